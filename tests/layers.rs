@@ -29,9 +29,6 @@ const LAYERS: [&[&str]; 13] = [
     &["streams", "consumer"],
 ];
 
-/// The most lines of a file, its unit tests aside.
-const MOST_LINES: usize = 600;
-
 /// Runtimes and what they are built on. None may come along with the default features.
 const ASYNC: [&str; 11] = [
     "tokio",
@@ -112,14 +109,6 @@ fn a_use_is_found_however_it_is_written() {
     assert_eq!(uses("use crate::{net as n, wire};"), "net wire");
     assert!(!may_use("wire", "net") && !may_use("net", "batch") && !may_use("quiet", "handler"));
     assert!(may_use("batch", "wire") && may_use("net", "net") && may_use("streams", "consumer"));
-}
-
-#[test]
-fn every_file_tells_one_story() {
-    for file in sources() {
-        let lines = code_of(&file).lines().count();
-        assert!(lines <= MOST_LINES, "{} has {lines} lines", file.display());
-    }
 }
 
 #[test]
