@@ -1,11 +1,11 @@
-//! How long to wait before trying again: the ladders, as plain iterators without clocks or sleeps.
+//! Backoff schedules. They only compute delays and never sleep or read a clock.
 
 use std::{
     hash::{BuildHasher, RandomState},
     time::Duration,
 };
 
-/// The waits before each retry of a message that must not be skipped: 1, 2, 4, 8, 16, then 30 s for ever.
+/// Retry delays for a blocked message: 1, 2, 4, 8, 16, then 30 s indefinitely.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BlockLadder(u32);
 
@@ -17,7 +17,7 @@ impl BlockLadder {
     }
 }
 
-/// The waits between polls of a stream that has nothing new: 0, 1, 2, 4, ... ms up to a cap.
+/// Polling delays for an idle stream: 0, 1, 2, 4, ... ms, up to a cap.
 #[derive(Clone, Debug)]
 pub(crate) struct IdleLadder {
     next_ms: u64,
@@ -32,12 +32,12 @@ impl IdleLadder {
         }
     }
 
-    /// To be called when something arrived.
+    /// Restarts the schedule. Call after a non-empty read.
     pub(crate) fn reset(&mut self) {
         self.next_ms = 0;
     }
 
-    /// To be called after each read that found nothing.
+    /// Returns the delay to apply after an empty read.
     pub(crate) fn next_wait(&mut self) -> Duration {
         let wait = self.next_ms;
         self.next_ms = (wait * 2).max(1).min(self.cap_ms);
@@ -45,8 +45,8 @@ impl IdleLadder {
     }
 }
 
-/// The pause before the `nth` attempt of some, counted from 1: `base`, doubled from one to the next up to
-/// `most`, then lengthened by up to `jitter` percent.
+/// Returns the delay before retry number `nth` (from 1): `base`, doubled per retry up to the
+/// maximum, plus up to `jitter` percent.
 pub(crate) fn exponential(nth: u32, base: Duration, most: Duration, jitter: u32) -> Duration {
     let doubled = 1u32.checked_shl(nth.saturating_sub(1));
     let pause = doubled.and_then(|factor| base.checked_mul(factor));
@@ -58,14 +58,14 @@ pub(crate) fn exponential(nth: u32, base: Duration, most: Duration, jitter: u32)
     pause + pause.mul_f64(f64::from(jitter) / 100.0 * dice())
 }
 
-/// `base` lengthened by up to a quarter, so that many who wait do not come back at once.
+/// Adds up to 25% to `base` so that clients do not all retry at once.
 pub(crate) fn jittered(base: Duration) -> Duration {
     base + base.mul_f64(dice() / 4.0)
 }
 
-/// Something from 0 to 1.
+/// Returns a random number in `0.0..=1.0`.
 fn dice() -> f64 {
-    // A fresh RandomState differs from call to call: enough randomness to spread a herd.
+    // Every RandomState has different keys, which is random enough for jitter.
     let r = RandomState::new().hash_one(()) as u32;
     f64::from(r) / f64::from(u32::MAX)
 }
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_blocked_message_is_retried_at_growing_intervals_up_to_half_a_minute() {
+    fn block_backoff_doubles_up_to_30_seconds() {
         let mut l = BlockLadder::default();
         let s: Vec<_> = (0..8).map(|_| l.next_wait().as_secs()).collect();
         assert_eq!(s, [1, 2, 4, 8, 16, 30, 30, 30]);
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_polling_slows_down_to_its_cap() {
+    fn idle_backoff_doubles_up_to_cap() {
         let ladder = |cap| {
             let mut l = IdleLadder::new(Duration::from_millis(cap));
             (0..9)
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn mq_07_pauses_double_up_to_their_longest_and_no_number_of_attempts_is_too_large() {
+    fn exponential_backoff_is_capped_and_never_overflows() {
         let ms = Duration::from_millis;
         let pause = |nth, jitter| exponential(nth, ms(100), ms(1000), jitter);
         let exact: Vec<_> = (1..8).map(|n| pause(n, 0).as_millis()).collect();
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn jitter_only_lengthens_and_at_most_by_a_quarter() {
+    fn jitter_adds_at_most_25_percent() {
         let base = Duration::from_secs(1);
         let waits: Vec<_> = (0..100).map(|_| jittered(base)).collect();
         assert!(waits.iter().all(|w| *w >= base && *w <= base.mul_f64(1.25)));

@@ -1,7 +1,10 @@
-//! The only place that reads clocks. Four of them, never compared with one another: the wall clock
-//! (for people and for ids), the monotonic clock (for deadlines and ladders), its coarse twin
-//! (a few nanoseconds to read, a few milliseconds wide; for watching), and the one that goes on while the
-//! machine is suspended (for leases).
+//! All clock access. Values from different clocks are never compared.
+//!
+//! - Wall clock: timestamps and stream IDs.
+//! - Monotonic clock: deadlines and backoff.
+//! - Coarse monotonic clock: monitoring. Takes nanoseconds to read and has a resolution of a few
+//!   milliseconds.
+//! - Boot clock: leases. Keeps running while the machine is suspended.
 
 use std::{
     fmt,
@@ -12,14 +15,14 @@ use jiff::{Timestamp, tz::Offset};
 #[cfg(not(loom))]
 use rustix::time::{ClockId, clock_gettime};
 
-/// Now, on the monotonic clock.
+/// Reads the monotonic clock.
 #[cfg(not(loom))]
 #[allow(clippy::disallowed_methods)]
 pub(crate) fn now() -> Instant {
     Instant::now()
 }
 
-/// In models time stands still, for each of their runs has to go as the one before.
+/// Returns a constant, because loom models must be deterministic.
 #[cfg(loom)]
 #[allow(clippy::disallowed_methods)]
 pub(crate) fn now() -> Instant {
@@ -27,52 +30,52 @@ pub(crate) fn now() -> Instant {
     *STILL
 }
 
-/// Milliseconds since some fixed moment, on the coarse monotonic clock.
+/// Reads the coarse monotonic clock, in milliseconds from an arbitrary origin.
 #[cfg(not(loom))]
 pub(crate) fn coarse_ms() -> u64 {
     let t = clock_gettime(ClockId::MonotonicCoarse);
     t.tv_sec.cast_unsigned() * 1000 + t.tv_nsec.cast_unsigned() / 1_000_000
 }
 
-/// Milliseconds since the machine was started, the time it was suspended included.
+/// Returns the milliseconds since boot, including time spent suspended.
 #[cfg(not(loom))]
 pub(crate) fn boot_ms() -> u64 {
     let t = clock_gettime(ClockId::Boottime);
     t.tv_sec.cast_unsigned() * 1000 + t.tv_nsec.cast_unsigned() / 1_000_000
 }
 
-/// As [`now`], in models.
+/// Constant under loom, like [`now`].
 #[cfg(loom)]
 pub(crate) fn boot_ms() -> u64 {
     coarse_ms()
 }
 
-/// As [`now`], in models.
+/// Constant under loom, like [`now`].
 #[cfg(loom)]
 pub(crate) fn coarse_ms() -> u64 {
     1 << 32
 }
 
-/// Now, on the wall clock.
+/// Reads the wall clock.
 #[allow(clippy::disallowed_methods)]
 pub(crate) fn wall() -> SystemTime {
     SystemTime::now()
 }
 
-/// Milliseconds since the Unix epoch; 0 for moments before it.
+/// Returns milliseconds since the Unix epoch, or 0 for earlier times.
 pub(crate) fn unix_ms(t: SystemTime) -> u64 {
     t.duration_since(UNIX_EPOCH)
         .map_or(0, |d| d.as_millis() as u64)
 }
 
-/// Milliseconds of a duration, rounded up, so that a wait never becomes 0 or too short.
+/// Converts to milliseconds, rounding up so that a timeout never becomes 0 or fires early.
 pub(crate) fn ceil_ms(d: Duration) -> u64 {
     let ms = u64::from(d.subsec_nanos().div_ceil(1_000_000));
     d.as_secs().saturating_mul(1000).saturating_add(ms)
 }
 
-/// A moment of UTC as peers write it: `2026-11-29T20:21:00.1945215+00:00`, seven digits of a second.
-/// Displaying it allocates nothing.
+/// Displays a UTC timestamp in the RedisEvents format, with seven fractional digits:
+/// `2026-11-29T20:21:00.1945215+00:00`. Does not allocate.
 pub(crate) struct RoundTrip(pub(crate) SystemTime);
 
 impl fmt::Display for RoundTrip {
@@ -82,7 +85,7 @@ impl fmt::Display for RoundTrip {
     }
 }
 
-/// Reads a moment such as `2026-01-31T08:00:00Z` or `…+02:00`.
+/// Parses a timestamp with a UTC offset, such as `2026-01-31T08:00:00Z`.
 pub(crate) fn parse_moment(text: &str) -> Result<SystemTime, String> {
     text.parse::<Timestamp>()
         .and_then(SystemTime::try_from)
@@ -94,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_are_written_as_peers_write_them() {
+    fn timestamps_use_redis_events_format() {
         for text in [
             "2026-11-29T20:21:00.1945215+00:00",
             "1970-01-01T00:00:00.0000000+00:00",
@@ -111,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn short_waits_never_round_to_nothing() {
+    fn ceil_ms_rounds_up() {
         for (d, ms) in [
             (0, 0),
             (1, 1),
@@ -125,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn the_coarse_clock_moves() {
+    fn coarse_clock_advances() {
         let (fine, coarse) = (now(), coarse_ms());
         while coarse_ms() == coarse {
             assert!(fine.elapsed() < Duration::from_secs(5));

@@ -1,48 +1,47 @@
-//! The one error type of the crate: what was tried, where, what the server said, whether it took
-//! effect, and whether trying again can help.
+//! The crate's error type and its classifications.
 
 use std::{borrow::Cow, error, fmt};
 
-/// What this crate's calls return.
+/// A `Result` whose error type defaults to [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// What went wrong, as a small value to match on.
+/// The category of an [`Error`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// A setting is missing, out of range or contradicts another. Found at start, or when a topic is
-    /// first used and turns out to be laid out otherwise.
+    /// A setting is missing, out of range or in conflict with another. Detected at startup, or on
+    /// first use of a topic whose stored layout differs from its settings.
     Config,
-    /// The arguments of one call were refused before anything was sent.
+    /// An argument is invalid. Nothing was sent.
     Argument,
-    /// What was asked about is not there: a topic that was never created, or a partition that it does not have.
+    /// The topic or partition does not exist.
     NotFound,
-    /// No connection could be made: name resolution, dialling or the handshake failed.
+    /// Name resolution, connecting or the handshake failed.
     Connect,
-    /// An established connection broke.
+    /// An established connection failed.
     Io,
-    /// No whole answer came within the deadline of the call.
+    /// No complete reply arrived before the deadline.
     Timeout,
-    /// The server answered with an error; see [`Error::server_class`].
+    /// The server returned an error; see [`Error::server_class`].
     Server,
-    /// The peer sent bytes that are no valid reply to what was asked. The connection is given up.
+    /// The server sent an invalid or unexpected reply. The connection is closed.
     Protocol,
-    /// An entry is not a message: a field is missing or its header block is broken.
+    /// A stream entry is not a valid message: a field is missing or its headers are corrupt.
     Malformed,
-    /// The body of a message is kept apart (`ClaimCheck`), and is not there any more.
+    /// The externally stored body of a message (`ClaimCheck`) no longer exists.
     PayloadMissing,
-    /// The message is larger than the server or the settings allow. Nothing was sent.
+    /// The message exceeds the server's or the configured size limit. Nothing was sent.
     TooLarge,
-    /// A queue had no room for the message, which was not taken into it or was dropped from it.
+    /// A queue was full, so the message was rejected or dropped.
     Full,
     /// The handle, consumer or partition was stopped.
     Stopped,
-    /// A handler failed under a policy that ends the consumer.
+    /// A handler failed and the error policy stopped the consumer.
     Handler,
 }
 
 impl ErrorKind {
-    /// As it is written here, for counters.
+    /// Returns the variant name, for use as a metric label.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Config => "Config",
@@ -63,47 +62,49 @@ impl ErrorKind {
     }
 }
 
-/// Whether a command that failed has changed anything on the server.
+/// Whether a failed operation took effect on the server.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Outcome {
-    /// Nothing was changed. The same call may be made again.
+    /// The operation had no effect. Retrying cannot create a duplicate.
     NotApplied,
-    /// The change was made; what failed came after it.
+    /// The operation took effect and a later step failed.
     Applied,
-    /// The answer was lost. The change may have been made, or may still be: a command on its way
-    /// when the connection broke can land after the next one. Repeating the call may apply it twice.
+    /// The reply was lost, so the operation may have taken effect. Retrying may apply it twice.
+    ///
+    /// A command that was in flight when the connection failed can still execute later, even after
+    /// the next command.
     Unknown,
 }
 
-/// What kind of refusal an error reply of the server is.
+/// The category of a Redis error reply.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum ServerClass {
-    /// It will pass by itself: `MASTERDOWN`, `CLUSTERDOWN`, `TRYAGAIN`, `BUSY`, `UNBLOCKED`,
-    /// `MISCONF`, `NOREPLICAS`, `NOSCRIPT`, `max number of clients`.
+    /// A temporary condition: `MASTERDOWN`, `CLUSTERDOWN`, `TRYAGAIN`, `BUSY`, `NOTBUSY`,
+    /// `UNBLOCKED`, `MISCONF`, `NOREPLICAS`, `NOSCRIPT` or `max number of clients`.
     Transient,
-    /// The server is a replica now (`READONLY`): the name must be resolved again.
+    /// The server is a replica (`READONLY`). The primary must be looked up again.
     ReadOnly,
-    /// The server is reading its data set from disk (`LOADING`).
+    /// The server is loading its dataset from disk (`LOADING`).
     Loading,
-    /// User name or password were refused (`NOAUTH`, `WRONGPASS`).
+    /// Authentication failed (`NOAUTH`, `WRONGPASS`).
     Auth,
-    /// The user may not run the command or touch the key (`NOPERM`).
+    /// The ACL denies access to the command or key (`NOPERM`).
     NoPermission,
     /// The server is at its memory limit (`OOM`). Reads still work.
     OutOfMemory,
-    /// The key holds another type (`WRONGTYPE`).
+    /// The key holds a value of a different type (`WRONGTYPE`).
     WrongType,
-    /// The server does not know the command or its syntax.
+    /// The server does not support the command or subcommand.
     UnknownCommand,
-    /// The key lives on another node (`MOVED`, `ASK`).
+    /// Another cluster node serves the key (`MOVED`, `ASK`).
     Moved,
-    /// Anything else.
+    /// Any other error reply.
     Other,
 }
 
 impl ServerClass {
-    /// Sorts an error reply, given without its leading `-` and line end.
+    /// Classifies an error reply, passed without the leading `-` and trailing CRLF.
     pub fn of(reply: &[u8]) -> Self {
         let code = reply.split(|b| *b == b' ').next().unwrap_or(reply);
         match code {
@@ -121,7 +122,7 @@ impl ServerClass {
         }
     }
 
-    /// `ERR` says nothing; the text has to.
+    /// Classifies a generic `ERR` reply by its text.
     fn of_plain(text: &[u8]) -> Self {
         let text = text.trim_ascii_start().to_ascii_lowercase();
         let starts = |p: &str| text.starts_with(p.as_bytes());
@@ -134,7 +135,7 @@ impl ServerClass {
         {
             Self::Auth
         } else if starts("the user executing the script can't") || starts("acl failure in script") {
-            // instead of NOPERM: Redis 7.0, and what came after it
+            // Inside scripts, Redis 7.0 and later return these instead of NOPERM.
             Self::NoPermission
         } else if starts("max number of clients") {
             Self::Transient
@@ -143,7 +144,7 @@ impl ServerClass {
         }
     }
 
-    /// Whether the same command can succeed later without anybody changing anything.
+    /// Returns `true` if the same command may succeed later without intervention.
     pub fn is_retryable(self) -> bool {
         matches!(
             self,
@@ -152,10 +153,21 @@ impl ServerClass {
     }
 }
 
-/// An error of this crate.
+/// The error type for all streamlane operations.
 ///
-/// One pointer wide. [`Display`](fmt::Display) says what was tried, on which key and endpoint, what
-/// happened and whether it took effect; no password is ever part of it.
+/// [`Display`](fmt::Display) prints the operation, key, endpoint, cause and outcome. It never
+/// includes a password. The type is one pointer wide.
+///
+/// # Examples
+///
+/// ```
+/// use streamlane::{Error, Outcome};
+///
+/// /// Whether a retry may succeed and cannot create a duplicate.
+/// fn is_safe_to_retry(e: &Error) -> bool {
+///     e.is_retryable() && e.outcome() == Outcome::NotApplied
+/// }
+/// ```
 pub struct Error(Box<Repr>);
 
 struct Repr {
@@ -170,19 +182,20 @@ struct Repr {
 }
 
 impl Error {
-    /// The category, for matching.
+    /// Returns the category of the error.
     pub fn kind(&self) -> ErrorKind {
         self.0.kind
     }
 
-    /// Whether anything was changed on the server.
+    /// Returns whether the operation took effect on the server.
     pub fn outcome(&self) -> Outcome {
         self.0.outcome
     }
 
-    /// Whether the same call can succeed later without anybody changing anything. After
-    /// [`Outcome::Unknown`] a retry may apply it twice; this method does not weigh that. Never after
-    /// [`Outcome::Applied`].
+    /// Returns `true` if the same call may succeed later without intervention.
+    ///
+    /// Always `false` after [`Outcome::Applied`]. Can be `true` after [`Outcome::Unknown`], when a
+    /// retry may apply the operation twice.
     pub fn is_retryable(&self) -> bool {
         match self.0.kind {
             _ if self.0.outcome == Outcome::Applied => false,
@@ -201,27 +214,27 @@ impl Error {
         }
     }
 
-    /// What kind of refusal it was, when the server answered with an error.
+    /// Returns the category of the server's error reply, if there was one.
     pub fn server_class(&self) -> Option<ServerClass> {
         self.0.server.as_ref().map(|(class, _)| *class)
     }
 
-    /// The server's own code, such as `OOM` or `READONLY`, when it answered with an error.
+    /// Returns the Redis error code, such as `OOM` or `READONLY`, if there was an error reply.
     pub fn server_code(&self) -> Option<&str> {
         self.0.server.as_ref().map(|(_, code)| &**code)
     }
 
-    /// The Redis key the operation was about, or the topic where no partition had been chosen yet.
+    /// Returns the Redis key involved, or the topic name if no partition had been chosen yet.
     pub fn key(&self) -> Option<&str> {
         self.0.key.as_deref()
     }
 
-    /// `host:port` or socket path of the server it was about.
+    /// Returns the server's `host:port` or socket path.
     pub fn endpoint(&self) -> Option<&str> {
         self.0.endpoint.as_deref()
     }
 
-    /// What was being done, such as `publish` or `connect`.
+    /// Returns the name of the failed operation, such as `publish` or `connect`.
     pub fn operation(&self) -> &str {
         &self.0.operation
     }
@@ -244,13 +257,12 @@ impl Error {
         }))
     }
 
-    /// A refused setting or combination of settings.
     #[cold]
     pub(crate) fn config(message: impl Into<Cow<'static, str>>) -> Self {
         Self::new(ErrorKind::Config, "settings", message)
     }
 
-    /// An error reply, given without its leading `-` and line end.
+    /// Wraps an error reply, passed without the leading `-` and trailing CRLF.
     #[cold]
     pub(crate) fn server(operation: impl Into<Cow<'static, str>>, reply: &[u8]) -> Self {
         let text = String::from_utf8_lossy(reply);
@@ -267,27 +279,29 @@ impl Error {
         e
     }
 
-    /// A failed read, write or dial; a timeout is told apart.
+    /// Wraps an I/O error. Timeouts become [`ErrorKind::Timeout`].
     #[cold]
     pub(crate) fn io(operation: impl Into<Cow<'static, str>>, source: std::io::Error) -> Self {
         use std::io::ErrorKind as Io;
         let (kind, message) = match source.kind() {
-            Io::WouldBlock | Io::TimedOut => (ErrorKind::Timeout, "no answer in time"),
+            Io::WouldBlock | Io::TimedOut => (ErrorKind::Timeout, "timed out"),
             Io::UnexpectedEof => (ErrorKind::Io, "the server closed the connection"),
             _ => (ErrorKind::Io, "the connection failed"),
         };
         let timed_out = kind == ErrorKind::Timeout;
         let mut e = Self::new(kind, operation, message);
         if !timed_out {
-            // errno 11 would only confuse: the message already says what timed out
+            // Timeouts have no source, because the EAGAIN text would be misleading.
             e.0.source = Some(Box::new(source));
         }
         e
     }
 
-    /// Whether the connection it came over is worth keeping: the server refused, and over another it
-    /// would refuse the same. Not so when its role, its place in a cluster or the login has changed, or
-    /// when what was sent made no sense to it, as an argument larger than it takes: then it hangs up.
+    /// Returns `true` if the connection can be reused: the server rejected the command, and
+    /// reconnecting would not change that.
+    ///
+    /// Role, cluster and authentication errors need a new connection. After a protocol error, such
+    /// as an oversized argument, the server closes it.
     pub(crate) fn keeps_connection(&self) -> bool {
         use ServerClass::{Auth, ReadOnly};
         self.0.kind == ErrorKind::Server
@@ -305,7 +319,7 @@ impl Error {
         self
     }
 
-    /// Keeps what the server said in an error about something that came of it.
+    /// Attaches the category and code of the error reply that caused this error.
     #[must_use]
     pub(crate) fn with_server(mut self, said: Option<(ServerClass, Box<str>)>) -> Self {
         self.0.server = said;
@@ -355,7 +369,8 @@ impl Error {
         self
     }
 
-    /// The same error for another call that it ended too. What caused it becomes part of its text.
+    /// Copies the error for another caller. The source cannot be cloned, so it is appended to the
+    /// message.
     #[cold]
     pub(crate) fn again(&self) -> Self {
         let e = &*self.0;
@@ -375,7 +390,7 @@ impl Error {
         }))
     }
 
-    /// What happened, without the place it happened at.
+    /// Returns the message without operation, key or endpoint.
     pub(crate) fn message(&self) -> &str {
         &self.0.message
     }
@@ -430,7 +445,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replies_are_sorted_and_keep_their_code() {
+    fn error_replies_are_classified_and_keep_their_code() {
         use ServerClass::*;
         for (reply, class, code) in [
             (
@@ -508,16 +523,16 @@ mod tests {
     }
 
     #[test]
-    fn display_tells_what_where_and_whether_it_took_effect() {
+    fn display_includes_operation_key_endpoint_and_outcome() {
         let timeout = std::io::Error::from(std::io::ErrorKind::WouldBlock);
         let e = Error::io("publish", timeout)
             .on_key(b"re:s:{orders}:0")
             .at("127.0.0.1:6379")
-            .saying("no answer within 500 ms")
+            .saying("no reply within 500 ms")
             .with_outcome(Outcome::Unknown);
         assert_eq!(
             e.to_string(),
-            "publish on re:s:{orders}:0 at 127.0.0.1:6379: no answer within 500 ms \
+            "publish on re:s:{orders}:0 at 127.0.0.1:6379: no reply within 500 ms \
              (it may have been applied)"
         );
         assert_eq!(e.kind(), ErrorKind::Timeout);

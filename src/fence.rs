@@ -1,9 +1,9 @@
-//! How long what an instance claimed is certainly its own, judged from this side alone.
+//! The fence: a local deadline until which this instance's leases are guaranteed to be valid.
 //!
-//! The server ends a claim its time to live after it has run the renewal. Here it ends so long after the
-//! renewal was *sent*, less a margin, whether or not the server answers: first here, then there. Time
-//! during which the machine was suspended counts, which the coarse clock does not know; so that is looked
-//! up wherever a few dozen nanoseconds do not matter.
+//! The server expires a lease one TTL after it executes the renewal. The fence expires one TTL,
+//! minus a margin, after the renewal was *sent*, so it always expires first. The coarse clock stops
+//! while the machine is suspended, so the slower boot clock is also checked outside the per-message
+//! path.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
@@ -12,15 +12,15 @@ use std::{
 
 use crate::clock;
 
-/// Until when the lanes of an instance may work.
+/// The deadline until which this instance's lanes may deliver messages.
 #[derive(Debug)]
 pub(crate) struct Fence {
-    /// When it ends, on the coarse clock and on the one that counts suspension.
+    /// The deadline on the coarse clock; `boot_ms` is the same deadline on the boot clock.
     coarse_ms: AtomicU64,
     boot_ms: AtomicU64,
 }
 
-/// A moment on both clocks.
+/// The time a renewal was sent, on both clocks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sent {
     coarse_ms: u64,
@@ -28,7 +28,7 @@ pub(crate) struct Sent {
 }
 
 impl Sent {
-    /// To be called right before a renewal is sent.
+    /// Call immediately before sending a renewal.
     pub(crate) fn now() -> Self {
         Self {
             coarse_ms: clock::coarse_ms(),
@@ -37,21 +37,21 @@ impl Sent {
     }
 }
 
-/// The least margin: ticks of the coarse clock, and what clocks of two machines gain on one another.
+/// Covers the resolution of the coarse clock and drift between client and server.
 const LEAST_MARGIN_MS: u64 = 25;
 
-/// What is taken off a time to live.
+/// Returns the safety margin to subtract from a TTL.
 fn margin_ms(ttl_ms: u64) -> u64 {
     (ttl_ms / 50).max(LEAST_MARGIN_MS)
 }
 
 impl Fence {
-    /// Never ends: for whoever shares with nobody.
+    /// Creates a fence that never expires, for consumers without leases.
     pub(crate) fn open() -> Self {
         Self::until(u64::MAX)
     }
 
-    /// Nothing is held yet.
+    /// Creates an expired fence, for use before the first renewal.
     pub(crate) fn closed() -> Self {
         Self::until(0)
     }
@@ -63,25 +63,25 @@ impl Fence {
         }
     }
 
-    /// Whether the claims are certainly ours, for who has just read the coarse clock. To be asked before
-    /// each message.
+    /// Returns `true` if the leases are valid at `coarse_ms`. Check before each message.
     #[inline]
     pub(crate) fn holds_at(&self, coarse_ms: u64) -> bool {
         coarse_ms < self.coarse_ms.load(Relaxed)
     }
 
-    /// As [`holds_at`](Self::holds_at), now. Costs a few nanoseconds.
+    /// Calls [`holds_at`](Self::holds_at) with the current time. Takes a few nanoseconds.
     #[inline]
     pub(crate) fn holds(&self) -> bool {
         self.holds_at(clock::coarse_ms())
     }
 
-    /// As [`holds`](Self::holds), even after the machine was suspended; to be asked before each batch.
+    /// Like [`holds`](Self::holds), but also correct after a system suspend. Check before each
+    /// batch.
     pub(crate) fn holds_for_certain(&self) -> bool {
         self.holds() && clock::boot_ms() < self.boot_ms.load(Relaxed)
     }
 
-    /// A renewal that was sent at that moment has succeeded.
+    /// Moves the deadline after a successful renewal.
     pub(crate) fn extend(&self, sent: Sent, ttl: Duration) {
         let ttl_ms = ttl.as_millis() as u64;
         let valid = ttl_ms.saturating_sub(margin_ms(ttl_ms));
@@ -89,13 +89,13 @@ impl Fence {
         self.coarse_ms.store(sent.coarse_ms + valid, Relaxed);
     }
 
-    /// Nothing is held any more.
+    /// Expires the fence immediately.
     pub(crate) fn end(&self) {
         self.coarse_ms.store(0, Relaxed);
         self.boot_ms.store(0, Relaxed);
     }
 
-    /// How long it holds yet.
+    /// Returns the time until the fence expires.
     pub(crate) fn left(&self) -> Duration {
         let coarse = self
             .coarse_ms
@@ -111,14 +111,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_held_before_a_renewal_nor_after_the_end() {
+    fn fence_is_valid_only_between_renewal_and_expiry() {
         let f = Fence::closed();
         assert!(!f.holds() && !f.holds_for_certain() && f.left().is_zero());
         f.extend(Sent::now(), Duration::from_secs(30));
         assert!(f.holds() && f.holds_for_certain());
         assert!(
             f.left() < Duration::from_secs(30),
-            "less than the server grants"
+            "the fence must expire before the lease"
         );
         f.end();
         assert!(!f.holds() && f.left().is_zero());
@@ -126,30 +126,30 @@ mod tests {
     }
 
     #[test]
-    fn time_counts_from_the_sending_of_the_renewal() {
+    fn ttl_counts_from_when_renewal_was_sent() {
         let f = Fence::closed();
         let long_ago = Sent {
             coarse_ms: clock::coarse_ms().saturating_sub(29_500),
             boot_ms: clock::boot_ms().saturating_sub(29_500),
         };
         f.extend(long_ago, Duration::from_secs(30));
-        assert!(!f.holds(), "within the margin of the end");
+        assert!(!f.holds(), "must be expired within the safety margin");
         f.extend(long_ago, Duration::from_mins(1));
         assert!(f.holds());
     }
 
     #[test]
-    fn a_suspension_ends_it_though_the_coarse_clock_stood_still() {
+    fn fence_expires_during_system_suspend() {
         let f = Fence::closed();
         let now = Sent::now();
         f.extend(now, Duration::from_secs(30));
-        f.boot_ms.store(now.boot_ms, Relaxed); // as if it had gone on for as long
+        f.boot_ms.store(now.boot_ms, Relaxed); // Simulates a suspend: only the boot clock advances.
         assert!(f.holds() && !f.holds_for_certain());
         assert!(f.left().is_zero());
     }
 
     #[test]
-    fn even_a_short_time_to_live_has_its_margin() {
+    fn short_ttl_gets_minimum_margin() {
         assert_eq!([0, 100, 1250, 30_000].map(margin_ms), [25, 25, 25, 600]);
     }
 }

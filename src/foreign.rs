@@ -1,4 +1,4 @@
-//! Where the panics of code end that is not ours: handlers, hooks, the texts of errors, the logger.
+//! Catches panics in user code: handlers, hooks, `Display` implementations and the logger.
 
 use std::{
     any::Any,
@@ -6,23 +6,22 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
 };
 
-/// Runs code that may panic: then what it said is the error.
+/// Runs `code`. If it panics, returns the panic message as the error.
 #[allow(clippy::disallowed_methods)]
 pub(crate) fn call<T>(code: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(code)).map_err(|payload| {
         let said = text_of(&*payload);
-        // What it panicked with is foreign, too, and may do so once more when it is dropped.
+        // The payload is a user type, so dropping it may panic again.
         if let Err(another) = catch_unwind(AssertUnwindSafe(|| drop(payload))) {
-            Box::leak(another); // there need be no end to it
+            Box::leak(another); // Dropping this one could panic too.
         }
         said
     })
 }
 
-/// The text of what may panic while it is written.
+/// Formats a value whose `Display` implementation may panic.
 pub(crate) fn text(of: &impl Display) -> String {
-    call(|| of.to_string())
-        .unwrap_or_else(|_| "an error whose text could not be made: formatting it panicked".into())
+    call(|| of.to_string()).unwrap_or_else(|_| "(panicked while formatting the error)".into())
 }
 
 fn text_of(payload: &(dyn Any + Send)) -> String {
@@ -30,7 +29,7 @@ fn text_of(payload: &(dyn Any + Send)) -> String {
         .downcast_ref::<&str>()
         .map(|s| (*s).to_owned())
         .or_else(|| payload.downcast_ref::<String>().cloned())
-        .unwrap_or_else(|| "(no text)".into())
+        .unwrap_or_else(|| "(non-string panic payload)".into())
 }
 
 #[cfg(test)]
@@ -39,7 +38,7 @@ mod tests {
 
     use super::*;
 
-    /// Leaves another behind whenever it is dropped.
+    /// Panics with another `Bomb` when dropped.
     struct Bomb;
 
     impl Drop for Bomb {
@@ -51,12 +50,12 @@ mod tests {
     }
 
     #[test]
-    fn whatever_code_panics_with_ends_here() {
+    fn catches_any_panic_payload() {
         assert_eq!(call(|| 7), Ok(7));
         let said = |code: fn()| call(code).unwrap_err();
         assert_eq!(said(|| panic!("a text")), "a text");
         assert_eq!(said(|| panic!("{} texts", 2)), "2 texts");
-        assert_eq!(said(|| panic_any(7)), "(no text)");
-        assert_eq!(said(|| panic_any(Bomb)), "(no text)");
+        assert_eq!(said(|| panic_any(7)), "(non-string panic payload)");
+        assert_eq!(said(|| panic_any(Bomb)), "(non-string panic payload)");
     }
 }

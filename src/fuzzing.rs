@@ -1,4 +1,4 @@
-//! Doors for the fuzz targets: one function for each, named like it.
+//! Entry points for the fuzz targets, one function per target.
 
 use crate::{
     batch::{Body, Filter, Index, Progress},
@@ -6,7 +6,7 @@ use crate::{
     wire::{Entry, Headers, ID_MAX, Malformed, Reference, StreamId, pack},
 };
 
-/// Whatever is read as an id is written and read again as the same.
+/// Checks that every parsed stream ID round-trips.
 pub fn stream_id(data: &[u8]) {
     if let Some(id) = StreamId::parse(data) {
         let mut buf = [0; ID_MAX];
@@ -15,7 +15,7 @@ pub fn stream_id(data: &[u8]) {
     }
 }
 
-/// A block that can be read holds no more than its bytes, and packs into an equal one.
+/// Checks that parsed headers are no larger than the input and round-trip.
 pub fn header_block(data: &[u8]) {
     let headers = Headers::new(data);
     let held = |(name, value): (&[u8], &[u8])| name.len() + value.len();
@@ -27,7 +27,7 @@ pub fn header_block(data: &[u8]) {
     }
 }
 
-/// Takes lines of `name=value` for fields: the entry they make is written and read as the same.
+/// Treats the input as `name=value` lines and checks that the resulting entry round-trips.
 pub fn entry(data: &[u8]) {
     let pairs = || {
         data.split(|b| *b == b'\n').map(|line| {
@@ -47,7 +47,7 @@ pub fn entry(data: &[u8]) {
     }
 }
 
-/// Pieces of replies, so that more than noise is put together from a few bytes.
+/// RESP fragments, so that short inputs produce plausible replies.
 const PIECES: [&[u8]; 32] = [
     b"*0\r\n",
     b"*1\r\n",
@@ -88,14 +88,15 @@ fn pieces(data: &[u8]) -> Vec<u8> {
     data.iter().flat_map(piece).copied().collect()
 }
 
-/// Where a value ends, what comes before decides: all of it is needed and nothing after it matters.
-/// What is put together of well-formed pieces ends where the redis crate's parser says, or is refused
-/// by both.
+/// Checks RESP framing: a value needs all of its bytes and ignores trailing ones. For inputs built
+/// from fragments, the result must match the `redis` crate's parser.
 ///
-/// Left out of the comparison, because the two differ by intent: values pushed out of turn (there a
-/// value, here something before one), lengths with signs or blanks and text after a nil's mark (taken
-/// there), the content of numbers and lines that are not UTF-8 (not looked at here), line feeds inside
-/// lines (taken there), and nesting of over 100 levels (refused there).
+/// The comparison excludes intentional differences. Unlike this parser, the `redis` crate:
+///
+/// - treats push messages as values;
+/// - accepts signs or spaces in lengths, text after a null marker, and line feeds inside lines;
+/// - validates numbers and UTF-8;
+/// - rejects nesting deeper than 100 levels.
 pub fn resp_value(data: &[u8]) {
     ends_by_itself(data);
     let (cut, data) = data
@@ -119,8 +120,10 @@ fn ends_by_itself(bytes: &[u8]) -> Option<usize> {
     Some(end)
 }
 
-/// An answer to a read comes out the same however it is cut into pieces, and its messages lie inside
-/// of it, in order. The first byte says how it is cut, the second what the rest is.
+/// Checks that indexing an `XREAD` reply does not depend on chunking, and that messages are in
+/// bounds and in order.
+///
+/// The first byte selects the chunk size, the second the input mode and filter.
 pub fn xread_index(data: &[u8]) {
     let [step, kind, rest @ ..] = data else {
         return;
@@ -135,7 +138,7 @@ pub fn xread_index(data: &[u8]) {
     assert_eq!(index(&bytes, usize::from(*step).max(1), &filter), whole);
 }
 
-/// What is understood of `bytes` when `step` of them come at a time.
+/// Indexes `bytes` in chunks of `step` and describes the result.
 fn index(bytes: &[u8], step: usize, filter: &Filter) -> (Vec<String>, String) {
     let mut index = Index::with_capacity(4);
     let mut until = 0;
@@ -159,7 +162,7 @@ fn index(bytes: &[u8], step: usize, filter: &Filter) -> (Vec<String>, String) {
     );
     let told = index.records().iter().map(|r| {
         let parts = [r.body, r.message_type, r.key].map(|p| p.of(bytes));
-        // what is to be fetched can be
+        // An external payload must have a valid reference.
         let apart = (r.kept != Body::Here).then(|| Reference::parse(parts[0]).map(Reference::len));
         assert_ne!(apart, Some(None));
         format!(

@@ -1,5 +1,4 @@
-//! The lines of this crate. They go to whatever the process logs with, which is foreign code: one that panics costs
-//! its line, and nothing else.
+//! Logging macros that catch panics in the application's logger. A panic loses only that record.
 
 use std::panic::Location;
 
@@ -8,7 +7,7 @@ use ::log::{Metadata, Record, STATIC_MAX_LEVEL, logger, max_level};
 
 use crate::foreign;
 
-/// Writes a line at a level. What it tells is only looked up when somebody wants it.
+/// Logs a record. The arguments are evaluated only if the level is enabled.
 macro_rules! log {
     ($level:expr, $($text:tt)+) => {{
         let (level, module) = ($level, module_path!());
@@ -22,7 +21,7 @@ macro_rules! error {
     ($($text:tt)+) => { $crate::log::log!($crate::log::Level::Error, $($text)+) };
 }
 
-// `warn` alone would be the attribute
+// The name `warn` would conflict with the built-in attribute.
 macro_rules! warning {
     ($($text:tt)+) => { $crate::log::log!($crate::log::Level::Warn, $($text)+) };
 }
@@ -37,7 +36,6 @@ macro_rules! debug {
 
 pub(crate) use {debug, error, info, log, warning as warn};
 
-/// Whether anybody wants lines of a module at a level.
 #[inline]
 pub(crate) fn is_wanted(level: Level, module: &str) -> bool {
     let asks = || {

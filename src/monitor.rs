@@ -1,5 +1,5 @@
-//! What a lane says about itself: atomics that it writes and anyone may read, without a lock and
-//! without an allocation on the way of a message.
+//! Per-lane state and counters, readable from any thread. The per-message path neither locks nor
+//! allocates.
 
 mod errors;
 mod histogram;
@@ -15,30 +15,30 @@ pub(crate) use errors::{Counts, Errors, Remedy};
 pub(crate) use histogram::{BOUNDS, Bounds, Counted, Histogram, SIZES, TIMES};
 pub(crate) use letters::{LetterCounts, Letters};
 
-/// What a lane is doing.
+/// The state of a lane, the thread that reads one partition.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum LaneState {
-    /// It has not read anything yet.
+    /// The lane has not read anything yet.
     Starting,
-    /// It reads, or waits at the server for something to read.
+    /// The lane is processing messages or waiting for new ones.
     Running,
-    /// It hands the same message over again and again, because its handler said that it must not be
-    /// skipped, or because its position cannot be stored.
+    /// The lane keeps retrying one message, because the handler blocked on it or its position
+    /// cannot be committed.
     Blocked,
-    /// It cannot read because the server is unreachable; it goes on trying.
+    /// The server is unreachable. The lane keeps retrying.
     Disconnected,
-    /// It cannot read because the server refuses, as while it loads its data, or because something panicked, as
-    /// what is called when a lane begins; it goes on trying.
+    /// The server rejects reads (for example while loading), or user code such as the lane start
+    /// hook panicked. The lane keeps retrying.
     Refused,
-    /// Its stored position lies ahead of the stream and does not belong to it; it waits for a person to
-    /// decide where to go on, as the setting `PositionAhead` says.
+    /// The stored position is ahead of the stream and does not belong to it. The lane waits for an
+    /// operator to reset it; see the `PositionAhead` setting.
     Ahead,
-    /// The claim on its partition may have ended, and it waits until that is made again.
+    /// The partition's lease may have expired. The lane waits until it is reacquired.
     Lapsed,
-    /// It was told to [`pause`](crate::Consumer::pause).
+    /// The lane was paused with [`pause`](crate::Consumer::pause).
     Paused,
-    /// It has ended.
+    /// The lane has exited.
     Stopped,
 }
 
@@ -56,14 +56,13 @@ impl LaneState {
     ];
 }
 
-/// What the threads of a consumer count together, where that is not on the way of a message.
+/// Counters shared by all threads of a consumer. Not updated on the hot path.
 #[derive(Debug, Default)]
 pub(crate) struct Meters {
     pub(crate) errors: Errors,
-    /// Attempts at storing positions that failed.
+    /// Failed position commits.
     pub(crate) flush_failures: AtomicU64,
-    /// How long handler calls had to wait for one another (`MaxInFlight`), in ns; those that had not to are not
-    /// in it.
+    /// Time spent waiting for a `MaxInFlight` permit, in ns. Excludes calls that did not wait.
     pub(crate) held_up: Histogram,
 }
 
@@ -71,63 +70,62 @@ pub(crate) struct Meters {
 #[derive(Debug, Default)]
 pub(crate) struct Monitor {
     state: AtomicU8,
-    /// On the coarse clock.
+    /// When the state was entered, on the coarse clock.
     since_ms: AtomicU64,
-    /// Why it is blocked, cannot read, or stopped. Written on changes of state only.
+    /// Why the lane is blocked, unable to read or stopped.
     reason: Mutex<String>,
     pub(crate) handled: AtomicU64,
     pub(crate) skipped: AtomicU64,
-    /// Messages that became dead letters.
+    /// Dead-lettered messages.
     pub(crate) parked: AtomicU64,
-    /// Dead letters that were trimmed to make room for others.
+    /// Dead letters trimmed to make room for newer ones.
     pub(crate) displaced: AtomicU64,
-    /// Messages that are to be handed over again out of their place.
+    /// Messages scheduled for an out-of-order retry.
     pub(crate) retried: AtomicU64,
-    /// Messages that were acknowledged, where a group keeps what is finished.
+    /// Acknowledged messages (queue modes).
     pub(crate) acked: AtomicU64,
-    /// Attempts at messages whose bodies are not where they were kept.
+    /// Delivery attempts that failed because the external payload was missing.
     pub(crate) payload_missing: AtomicU64,
-    /// Acknowledgements that were refused, since another had taken over.
+    /// Acknowledgements rejected because another member had taken over.
     pub(crate) late: AtomicU64,
     pub(crate) failures: AtomicU64,
     pub(crate) filtered: AtomicU64,
-    /// Reads that found nothing: proof that the lane had caught up.
+    /// Reads that returned no entries, which proves that the lane had caught up.
     pub(crate) empty_reads: AtomicU64,
     pub(crate) connects: AtomicU64,
-    /// One more than the number of entries that were ever added up to where an ordered lane has read; 0 where nobody has
-    /// counted.
+    /// For ordered lanes: the number of entries ever added up to the cursor, plus one. 0 if
+    /// unknown.
     read_upto: AtomicU64,
-    /// Gaps found, whatever is known of them.
+    /// Detected gaps, of known or unknown size.
     pub(crate) gaps: AtomicU64,
-    /// Messages known to be missing in them.
+    /// Messages known to be lost in gaps.
     pub(crate) lost: AtomicU64,
-    /// Gaps of which nobody can tell how large they are.
+    /// Gaps of unknown size.
     pub(crate) untold_gaps: AtomicU64,
-    /// Since when the handler call that runs has been running, on the coarse clock; 0 while none does.
+    /// Start of the current handler call on the coarse clock; 0 if none is running.
     call_since_ms: AtomicU64,
-    /// When the last gap was found, on the coarse clock; 0 while there was none.
+    /// Time of the last gap on the coarse clock; 0 if none.
     last_gap_ms: AtomicU64,
-    /// Whether the last read found nothing.
+    /// Whether the last read was empty.
     is_caught_up: AtomicBool,
-    /// When a read found nothing for the last time, on the coarse clock; 0 while none did.
+    /// Time of the last empty read on the coarse clock; 0 if none.
     caught_up_ms: AtomicU64,
-    /// How many calls in a row failed on what is in hand.
+    /// Consecutive failed handler calls for the in-flight messages.
     failed_calls: AtomicU32,
-    /// How long handing over took at a stretch, in ns.
+    /// Duration of each uninterrupted run of deliveries, in ns.
     pub(crate) durations: Histogram,
-    /// How many messages were handed over at a stretch.
+    /// Number of messages in each uninterrupted run of deliveries.
     pub(crate) sizes: Histogram,
 }
 
 impl Monitor {
-    /// Changes the state. The clock of a state starts when it is entered and goes on while it is only
-    /// confirmed.
+    /// Sets the state. Re-entering the current state does not restart its timer.
     pub(crate) fn enter(&self, state: LaneState, reason: &str) {
         if self.state() != state {
             self.since_ms.store(clock::coarse_ms(), Relaxed);
             self.state.store(state as u8, Relaxed);
         } else if reason.is_empty() {
-            return; // the usual case: still running
+            return; // Fast path: nothing changed.
         }
         let mut r = self.reason.lock();
         r.clear();
@@ -138,7 +136,7 @@ impl Monitor {
         LaneState::ALL[usize::from(self.state.load(Relaxed)) % LaneState::ALL.len()]
     }
 
-    /// Milliseconds in this state.
+    /// Returns the milliseconds spent in the current state.
     pub(crate) fn in_state_ms(&self) -> u64 {
         match self.since_ms.load(Relaxed) {
             0 => 0,
@@ -146,19 +144,18 @@ impl Monitor {
         }
     }
 
-    /// A handler call begins, at this moment of the coarse clock.
+    /// Records the start of a handler call. `now_ms` is on the coarse clock.
     #[inline]
     pub(crate) fn call_begins(&self, now_ms: u64) {
         self.call_since_ms.store(now_ms, Relaxed);
     }
 
-    /// The handler call has ended.
     #[inline]
     pub(crate) fn call_ends(&self) {
         self.call_since_ms.store(0, Relaxed);
     }
 
-    /// Milliseconds for which the handler call that runs has been running.
+    /// Returns the elapsed milliseconds of the current handler call, if any.
     pub(crate) fn in_call_ms(&self) -> Option<u64> {
         match self.call_since_ms.load(Relaxed) {
             0 => None,
@@ -166,19 +163,19 @@ impl Monitor {
         }
     }
 
-    /// A read found nothing: everything there is has been dealt with.
+    /// Records an empty read.
     pub(crate) fn caught_up(&self) {
         self.caught_up_ms.store(clock::coarse_ms().max(1), Relaxed);
         self.is_caught_up.store(true, Relaxed);
     }
 
-    /// Something was read, or what was known of the stream does not count any more.
+    /// Clears the caught-up flag, after a non-empty read or a restart.
     #[inline]
     pub(crate) fn falls_behind(&self) {
         self.is_caught_up.store(false, Relaxed);
     }
 
-    /// What was in hand is not any more, and is to be read again.
+    /// Records that the in-flight messages were discarded and will be fetched again.
     pub(crate) fn begins_anew(&self) {
         self.falls_behind();
         self.calls_failed(0);
@@ -188,7 +185,7 @@ impl Monitor {
         self.is_caught_up.load(Relaxed)
     }
 
-    /// When a read found nothing for the last time, on the coarse clock.
+    /// Returns the time of the last empty read, on the coarse clock.
     pub(crate) fn caught_up_ms(&self) -> Option<u64> {
         match self.caught_up_ms.load(Relaxed) {
             0 => None,
@@ -196,24 +193,23 @@ impl Monitor {
         }
     }
 
-    /// So many calls in a row have failed on what is in hand.
     pub(crate) fn calls_failed(&self, n: u32) {
         self.failed_calls.store(n, Relaxed);
     }
 
-    /// Which attempt at what is in hand runs, or was the last; 0 when nothing is in hand.
+    /// Returns the current or latest attempt number, or 0 if no message is in flight.
     pub(crate) fn attempt(&self) -> u32 {
         let runs = self.call_since_ms.load(Relaxed) != 0;
         let failed = self.failed_calls.load(Relaxed);
         failed.saturating_add(u32::from(runs))
     }
 
-    /// The lane has read up to where so many entries were ever added.
+    /// Records the number of entries ever added up to the cursor.
     pub(crate) fn came_to(&self, ordinal: Option<u64>) {
         self.read_upto.store(ordinal.map_or(0, |n| n + 1), Relaxed);
     }
 
-    /// How many of the entries that are `removed` from the stream it has yet to read, as far as is known.
+    /// Returns how many of the `removed` entries the lane has not read, or 0 if unknown.
     pub(crate) fn missing(&self, removed: u64) -> u64 {
         match self.read_upto.load(Relaxed) {
             0 => 0,
@@ -221,9 +217,9 @@ impl Monitor {
         }
     }
 
-    /// Counts a gap of so many messages; one that is not `alarming` may be none.
+    /// Records a gap. `alarming` is false if possibly nothing was lost.
     pub(crate) fn note_gap(&self, lost: Option<u64>, alarming: bool) {
-        // Not by the lane alone.
+        // Other threads also record gaps, so the addition must be atomic.
         let count = |counter: &AtomicU64, n| counter.fetch_add(n, Relaxed);
         if alarming {
             count(&self.gaps, 1);
@@ -248,7 +244,7 @@ impl Monitor {
     }
 }
 
-/// Adds to a counter that only this thread writes: no locked instruction.
+/// Adds to a single-writer counter without a locked instruction.
 #[inline]
 pub(crate) fn count(counter: &AtomicU64, n: u64) {
     counter.store(counter.load(Relaxed) + n, Relaxed);
@@ -259,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_keeps_its_clock_and_changes_its_reason() {
+    fn reentering_state_updates_reason_but_not_timer() {
         let m = Monitor::default();
         assert_eq!((m.state(), m.in_state_ms()), (LaneState::Starting, 0));
         for state in LaneState::ALL {
@@ -279,14 +275,14 @@ mod tests {
     }
 
     #[test]
-    fn attempts_are_counted_while_something_is_in_hand() {
+    fn attempt_counts_failed_and_running_calls() {
         let m = Monitor::default();
         assert_eq!(m.attempt(), 0);
         m.call_begins(7);
         assert_eq!(m.attempt(), 1);
         m.call_ends();
         m.calls_failed(1);
-        assert_eq!(m.attempt(), 1, "the one that failed");
+        assert_eq!(m.attempt(), 1, "should report the failed attempt");
         m.call_begins(8);
         assert_eq!(m.attempt(), 2);
         m.call_ends();

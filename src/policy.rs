@@ -1,5 +1,5 @@
-//! What is to be done about a failure: a pure function of the policy, the action asked for and how far
-//! the handler got. The lane only carries out what is decided here.
+//! Decides how to handle a failed handler call. The decision is a pure function of the error
+//! policy, the requested action and the handler's progress; the lane executes it.
 
 use std::time::Duration;
 
@@ -9,58 +9,57 @@ use crate::{Action, OnError, monitor::Remedy};
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Failed {
     pub(crate) policy: OnError,
-    /// What the failure, or the consumer's classify hook, asked for.
+    /// The action requested by the failure or by the `classify` hook.
     pub(crate) action: Option<Action>,
-    /// How many messages the call was given.
+    /// Number of messages passed to the handler.
     pub(crate) handed: usize,
-    /// How many of them the handler marked as done, if it said anything. A message handler is given one
-    /// message and marks nothing.
+    /// Number of messages the handler marked as done, if it marked any. Always `None` for message
+    /// handlers.
     pub(crate) done: Option<usize>,
-    /// Whether the failing message has had its `RetryAfter` already.
+    /// Whether the failed message has already used its `RetryAfter`.
     pub(crate) retried: bool,
-    /// How often the failing message has been handed over again because the policy is `Park` or `Retry`.
+    /// Retries of the failed message so far, under the dead-letter or retry policy.
     pub(crate) attempts: u32,
-    /// How often that may be.
+    /// The limit for `attempts`.
     pub(crate) most: u32,
-    /// Whether another attempt would be the same: it is about a single entry that is no proper message, or that
-    /// was given out too often.
+    /// Whether retrying is pointless: the entry is malformed or exceeded `MaxDeliveries`.
     pub(crate) hopeless: bool,
-    /// Whether a message that is to wait may be handed over out of its place, behind others.
+    /// Whether the message may be retried out of order.
     pub(crate) out_of_place: bool,
 }
 
-/// What to do next. `finished` counts messages from the start of what was handed over: positions move
-/// past them, and what is left is handed over again.
+/// The decision for a failure. The position advances past the first `finished` messages; the rest
+/// are redelivered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Step {
     pub(crate) finished: usize,
     pub(crate) then: Then,
 }
 
-/// What follows once the position has moved.
+/// The action to take after advancing the position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Then {
-    /// Go on with what is left, having stepped over the message at `finished - 1` (or the whole batch).
+    /// Skip the message at `finished - 1` (or the whole batch) and continue.
     GoOn,
-    /// Hand the rest over again at the ladder's next wait: the partition is blocked.
+    /// Block the partition and redeliver the remaining messages with backoff.
     Block,
-    /// Hand the rest over again after this long.
+    /// Redeliver the remaining messages after this delay.
     Retry(Duration),
-    /// Hand the rest over again after the pause that the policy `Park` makes.
+    /// Redeliver the remaining messages after the dead-letter policy's backoff.
     TryAgain,
-    /// Have so many of the messages that come next handed over again after this long, or after the pause that
-    /// the policy `Retry` makes, and go on behind them.
+    /// Schedule the next `n` messages for retry and continue. Without a delay, the retry policy's
+    /// backoff applies.
     Later(usize, Option<Duration>),
-    /// Make so many of the messages that come next dead letters, and go on behind them.
+    /// Dead-letter the next `n` messages and continue.
     Park(usize),
-    /// End this lane.
+    /// Stop this lane.
     StopPartition,
-    /// End every consumer and report the error.
+    /// Stop every consumer and report the error.
     Fail,
 }
 
 impl Then {
-    /// What a failure that leads to this is counted under.
+    /// Returns the metric label for this action.
     pub(crate) fn remedy(self) -> Remedy {
         match self {
             Self::GoOn => Remedy::BestEffort,
@@ -95,7 +94,7 @@ pub(crate) fn decide(f: &Failed) -> Step {
         },
     };
     let finished = match (then, f.done) {
-        // Nothing was said about progress: the failure concerns everything handed over.
+        // The handler reported no progress, so the whole batch failed.
         (Then::GoOn, None) => f.handed,
         (Then::GoOn, Some(_)) => (done + 1).min(f.handed),
         _ => done,
@@ -103,7 +102,7 @@ pub(crate) fn decide(f: &Failed) -> Step {
     Step { finished, then }
 }
 
-/// The messages that the failure concerns wait for their next attempt, or become dead letters.
+/// Schedules a retry of the failed messages, or dead-letters them if no attempts remain.
 fn retry(f: &Failed, done: usize, pause: Option<Duration>) -> Then {
     if f.attempts < f.most && !f.hopeless {
         return concerned(f, done, |n| Then::Later(n, pause));
@@ -111,12 +110,11 @@ fn retry(f: &Failed, done: usize, pause: Option<Duration>) -> Then {
     park(f, done)
 }
 
-/// The messages that the failure concerns become dead letters.
 fn park(f: &Failed, done: usize) -> Then {
     concerned(f, done, Then::Park)
 }
 
-/// So many messages the failure concerns; where all were done there is none.
+/// Builds an action from the number of failed messages. Continues if all were marked done.
 fn concerned(f: &Failed, done: usize, then: impl FnOnce(usize) -> Then) -> Then {
     match f.done {
         None => then(f.handed),
@@ -131,29 +129,29 @@ mod tests {
 
     const PAUSE: Duration = Duration::from_millis(20);
 
-    /// Every policy, action, progress and handler kind, with what must happen written out by hand.
+    /// Covers every combination of policy, action, progress and handler kind.
     #[test]
-    fn the_error_contract_as_a_table() {
+    fn decides_skip_block_stop_and_fail() {
         use Action::{Block as Blk, RetryAfter, Skip, Stop};
         use OnError::{BestEffort as Best, Fail as Fl, StopPartition as StopP};
         use Then::{Block, Fail, GoOn, Retry, StopPartition as End};
-        let (m, b) = (1, 5); // a message handler is handed one message, a batch handler here five
+        let (m, b) = (1, 5); // Messages per call: message handler, batch handler.
         let again = Some(RetryAfter(PAUSE));
         #[rustfmt::skip]
         let table = [
-            // policy action      handed done     retried -> finished, then
-            // A bare `?` and an explicit skip are the policy's business.
+            // Columns: policy, action, delivered, done, retried -> finished, next action.
+            // The policy decides for a bare `?` and for an explicit skip.
             (Best,  None,         m, None,    false, 1, GoOn),
             (Best,  Some(Skip),   m, None,    false, 1, GoOn),
             (StopP, None,         m, None,    false, 0, End),
             (StopP, Some(Skip),   m, None,    false, 0, End),
             (Fl,    None,         m, None,    false, 0, Fail),
             (Fl,    Some(Skip),   m, None,    false, 0, Fail),
-            // A batch without marks fails as a whole ...
+            // Without progress marks, the whole batch fails.
             (Best,  None,         b, None,    false, 5, GoOn),
             (StopP, None,         b, None,    false, 0, End),
             (Fl,    None,         b, None,    false, 0, Fail),
-            // ... with marks only the first message not done is concerned.
+            // With progress marks, only the first unfinished message fails.
             (Best,  None,         b, Some(0), false, 1, GoOn),
             (Best,  Some(Skip),   b, Some(2), false, 3, GoOn),
             (Best,  None,         b, Some(4), false, 5, GoOn),
@@ -164,7 +162,7 @@ mod tests {
             (Fl,    None,         b, Some(0), false, 0, Fail),
             (Fl,    None,         b, Some(2), false, 2, Fail),
             (Fl,    Some(Skip),   b, Some(5), false, 5, Fail),
-            // Block goes before every policy and never steps over anything.
+            // Block overrides every policy and never skips.
             (Best,  Some(Blk),    m, None,    false, 0, Block),
             (StopP, Some(Blk),    m, None,    false, 0, Block),
             (Fl,    Some(Blk),    m, None,    false, 0, Block),
@@ -173,7 +171,7 @@ mod tests {
             (StopP, Some(Blk),    b, Some(0), false, 0, Block),
             (Best,  Some(Blk),    b, Some(2), false, 2, Block),
             (Fl,    Some(Blk),    b, Some(4), true,  4, Block),
-            // RetryAfter waits in place once, then the policy decides.
+            // RetryAfter retries in place once, then the policy decides.
             (Best,  again,        m, None,    false, 0, Retry(PAUSE)),
             (StopP, again,        m, None,    false, 0, Retry(PAUSE)),
             (Fl,    again,        m, None,    false, 0, Retry(PAUSE)),
@@ -209,9 +207,8 @@ mod tests {
         }
     }
 
-    /// What `Park` and `DeadLetter` do, for every action, progress and number of attempts.
     #[test]
-    fn dead_letters_as_a_table() {
+    fn decides_dead_lettering() {
         use Action::{Block as Blk, DeadLetter as Dead, RetryAfter, Skip, Stop};
         use OnError::{BestEffort as Best, Fail as Fl, Park, StopPartition as StopP};
         use Then::{Block, GoOn, Park as Letters, Retry, StopPartition as End, TryAgain as Again};
@@ -220,31 +217,32 @@ mod tests {
         let most = 2;
         #[rustfmt::skip]
         let table = [
-            // policy action     handed done  retried attempts malformed -> finished, then
-            // A message is handed over so often again, then it is a dead letter.
+            // Columns: policy, action, delivered, done, retried, attempts, malformed -> finished,
+            // next action.
+            // A message is retried up to the limit, then dead-lettered.
             (Park,  None,         m, None,    false, 0, false, 0, Again),
             (Park,  None,         m, None,    false, 1, false, 0, Again),
             (Park,  None,         m, None,    false, 2, false, 0, Letters(1)),
             (Park,  None,         m, None,    false, 3, false, 0, Letters(1)),
             (Park,  Some(Skip),   m, None,    false, 1, false, 0, Again),
             (Park,  Some(Skip),   m, None,    false, 2, false, 0, Letters(1)),
-            // What is no message is none the next time either.
+            // Malformed entries are not retried.
             (Park,  None,         m, None,    false, 0, true,  0, Letters(1)),
             (Park,  Some(Skip),   m, None,    true,  0, true,  0, Letters(1)),
-            // A batch without marks is handed over again, and becomes dead letters, as a whole ...
+            // Without progress marks, the whole batch is retried and dead-lettered.
             (Park,  None,         b, None,    false, 1, false, 0, Again),
             (Park,  None,         b, None,    false, 2, false, 0, Letters(5)),
-            // ... with marks only the first message not done is concerned.
+            // With progress marks, only the first unfinished message fails.
             (Park,  None,         b, Some(0), false, 1, false, 0, Again),
             (Park,  None,         b, Some(0), false, 2, false, 0, Letters(1)),
             (Park,  None,         b, Some(3), false, 0, false, 3, Again),
             (Park,  None,         b, Some(3), false, 2, false, 3, Letters(1)),
             (Park,  None,         b, Some(3), false, 0, true,  3, Letters(1)),
             (Park,  None,         b, Some(4), false, 2, false, 4, Letters(1)),
-            // Where all was done nothing is left to be one.
+            // If all messages are done, none is dead-lettered.
             (Park,  None,         b, Some(5), false, 0, false, 5, GoOn),
             (Park,  None,         b, Some(5), false, 2, false, 5, GoOn),
-            // What was asked for goes before the policy.
+            // An explicit action overrides the policy.
             (Park,  Some(Blk),    m, None,    false, 2, false, 0, Block),
             (Park,  Some(Blk),    b, Some(2), false, 2, true,  2, Block),
             (Park,  Some(Stop),   m, None,    false, 2, false, 0, End),
@@ -255,7 +253,7 @@ mod tests {
             (Park,  later,        b, Some(2), true,  2, false, 2, Letters(1)),
             (Park,  Some(Dead),   m, None,    false, 0, false, 0, Letters(1)),
             (Park,  Some(Dead),   b, Some(1), false, 0, false, 1, Letters(1)),
-            // A dead letter that was asked for is one under every policy.
+            // The DeadLetter action applies under every policy.
             (Best,  Some(Dead),   m, None,    false, 0, false, 0, Letters(1)),
             (StopP, Some(Dead),   m, None,    true,  0, false, 0, Letters(1)),
             (Fl,    Some(Dead),   m, None,    false, 0, true,  0, Letters(1)),
@@ -263,7 +261,7 @@ mod tests {
             (StopP, Some(Dead),   b, Some(0), false, 0, false, 0, Letters(1)),
             (Fl,    Some(Dead),   b, Some(4), false, 0, false, 4, Letters(1)),
             (Best,  Some(Dead),   b, Some(5), false, 0, false, 5, GoOn),
-            // What is no message is the policy's business elsewhere.
+            // Other policies treat a malformed entry as an ordinary failure.
             (Best,  None,         m, None,    false, 0, true,  1, GoOn),
             (StopP, None,         m, None,    false, 0, true,  0, End),
             (Best,  later,        m, None,    true,  9, false, 1, GoOn),
@@ -284,9 +282,8 @@ mod tests {
         }
     }
 
-    /// What `Retry` does, and `RetryAfter` where a message may wait out of its place.
     #[test]
-    fn what_waits_behind_others_as_a_table() {
+    fn decides_out_of_order_retries() {
         use Action::{Block as Blk, DeadLetter as Dead, RetryAfter, Skip, Stop};
         use OnError::{BestEffort as Best, Fail as Fl, Park, Retry as Ret, StopPartition as StopP};
         use Then::{
@@ -299,8 +296,9 @@ mod tests {
         let most = 2;
         #[rustfmt::skip]
         let table = [
-            // policy action     handed done  retried attempts hopeless out_of_place -> finished, then
-            // A message waits so often, wherever that is said to be allowed, then it is a dead letter.
+            // Columns: policy, action, delivered, done, retried, attempts, permanent, out of order
+            // -> finished, next action.
+            // A message is rescheduled up to the limit, then dead-lettered.
             (Ret,   None,         m, None,    false, 0, false, true,  0, Later(1, None)),
             (Ret,   None,         m, None,    false, 1, false, true,  0, Later(1, None)),
             (Ret,   None,         m, None,    true,  1, false, true,  0, Later(1, None)),
@@ -309,33 +307,33 @@ mod tests {
             (Ret,   None,         m, None,    false, 0, false, false, 0, Later(1, None)),
             (Ret,   Some(Skip),   m, None,    false, 1, false, false, 0, Later(1, None)),
             (Ret,   Some(Skip),   m, None,    false, 2, false, false, 0, Letters(1)),
-            // What would fail the next time too does not wait for that.
+            // Permanent failures are not retried.
             (Ret,   None,         m, None,    false, 0, true,  true,  0, Letters(1)),
             (Ret,   after,        m, None,    false, 0, true,  true,  0, Letters(1)),
             (Ret,   None,         b, Some(3), false, 0, true,  true,  3, Letters(1)),
-            // A batch without marks waits, and becomes dead letters, as a whole ...
+            // Without progress marks, the whole batch is retried and dead-lettered.
             (Ret,   None,         b, None,    false, 0, false, true,  0, Later(5, None)),
             (Ret,   None,         b, None,    false, 2, false, true,  0, Letters(5)),
-            // ... with marks only the first message not done is concerned, if there is one.
+            // With progress marks, only the first unfinished message fails, if there is one.
             (Ret,   None,         b, Some(0), false, 0, false, true,  0, Later(1, None)),
             (Ret,   None,         b, Some(3), false, 0, false, true,  3, Later(1, None)),
             (Ret,   None,         b, Some(3), false, 2, false, true,  3, Letters(1)),
             (Ret,   None,         b, Some(5), false, 0, false, true,  5, GoOn),
             (Ret,   after,        b, Some(5), false, 2, false, true,  5, GoOn),
-            // The pause that was asked for is made each time, and each is one of the attempts.
+            // The requested delay applies every time, and each retry counts as an attempt.
             (Ret,   after,        m, None,    false, 0, false, true,  0, Later(1, own)),
             (Ret,   after,        m, None,    true,  1, false, true,  0, Later(1, own)),
             (Ret,   after,        m, None,    false, 0, false, false, 0, Later(1, own)),
             (Ret,   after,        m, None,    true,  2, false, true,  0, Letters(1)),
             (Ret,   after,        b, None,    false, 1, false, true,  0, Later(5, own)),
             (Ret,   after,        b, Some(2), false, 1, false, true,  2, Later(1, own)),
-            // What was asked for goes before the policy.
+            // An explicit action overrides the policy.
             (Ret,   Some(Blk),    m, None,    false, 2, true,  true,  0, Block),
             (Ret,   Some(Blk),    b, Some(2), false, 0, false, true,  2, Block),
             (Ret,   Some(Stop),   m, None,    false, 0, false, true,  0, End),
             (Ret,   Some(Dead),   m, None,    false, 0, false, true,  0, Letters(1)),
             (Ret,   Some(Dead),   b, Some(1), false, 0, false, true,  1, Letters(1)),
-            // Under the other policies a message waits out of its place once, then they decide.
+            // Other policies allow one out-of-order retry before they apply.
             (Best,  after,        m, None,    false, 0, false, true,  0, Later(1, own)),
             (StopP, after,        m, None,    false, 0, false, true,  0, Later(1, own)),
             (Fl,    after,        m, None,    false, 0, false, true,  0, Later(1, own)),
@@ -350,9 +348,9 @@ mod tests {
             (Fl,    after,        m, None,    true,  1, false, true,  0, Fail),
             (Park,  after,        m, None,    true,  1, false, true,  0, Again),
             (Park,  after,        m, None,    true,  2, false, true,  0, Letters(1)),
-            // In its place it waits where it may not be anywhere else.
+            // If order must be kept, the retry happens in place.
             (Best,  after,        m, None,    false, 0, false, false, 0, InPlace(PAUSE)),
-            // That it may wait elsewhere makes nothing wait that nobody asked for.
+            // Allowing out-of-order retries does not by itself cause one.
             (Best,  None,         m, None,    false, 0, false, true,  1, GoOn),
             (Park,  None,         m, None,    false, 0, false, true,  0, Again),
             (Best,  Some(Blk),    m, None,    false, 0, false, true,  0, Block),
@@ -376,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_asked_progress_is_kept_and_only_a_skip_steps_over_anything() {
+    fn progress_is_kept_and_only_skip_advances_further() {
         for policy in [
             OnError::BestEffort,
             OnError::StopPartition,
@@ -420,7 +418,8 @@ mod tests {
                                 assert!(if retries { may } else { once }, "{f:?} {s:?}");
                                 assert_eq!(pause.is_some(), asked, "{f:?} {s:?}");
                             }
-                            // what waits aside is never waited for in its place, and nothing that failed is dropped
+                            // The Retry policy never retries in place and never drops a failed
+                            // message.
                             let in_place = matches!(s.then, Then::TryAgain | Then::Retry(_));
                             assert!(!retries || !in_place, "{f:?} {s:?}");
                             let none_left = s.finished == done.unwrap_or(0);
@@ -430,7 +429,7 @@ mod tests {
                             assert!(s.finished >= done.unwrap_or(0) && s.finished <= handed);
                             let moved = s.finished > done.unwrap_or(0);
                             assert!(!moved || s.then == Then::GoOn, "{f:?} {s:?}");
-                            // going on always gets somewhere, or it would spin
+                            // Continuing must make progress, or the lane would spin.
                             assert!(s.then != Then::GoOn || s.finished > 0);
                         }
                     }

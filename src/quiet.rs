@@ -1,4 +1,4 @@
-//! Rate-limited logging: the first line at once, then at most one a window, with the number held back.
+//! Log throttling: allows one record per time window and counts the suppressed ones.
 
 use std::{
     fmt,
@@ -7,10 +7,9 @@ use std::{
 
 use crate::clock;
 
-/// The window of all repeated lines.
 const WINDOW: Duration = Duration::from_secs(30);
 
-/// Decides whether a repeated line may be written now. One for each thing that can repeat.
+/// Throttles one recurring log message.
 #[derive(Debug, Default)]
 pub(crate) struct Quiet {
     last: Option<Instant>,
@@ -18,12 +17,14 @@ pub(crate) struct Quiet {
 }
 
 impl Quiet {
-    /// `Some(n)` when the line may be written; `n` lines like it were held back since the last.
+    /// Returns `Some(n)` if the message may be logged now, where `n` records were suppressed since
+    /// the last one.
     pub(crate) fn permit(&mut self) -> Option<u64> {
         self.permit_of(1)
     }
 
-    /// As [`permit`](Self::permit) for a line that tells a number: `Some(n)` with the sum of those that were held back.
+    /// Like [`permit`](Self::permit), but sums `number` over the suppressed records instead of
+    /// counting them.
     pub(crate) fn permit_of(&mut self, number: u64) -> Option<u64> {
         self.permit_at(clock::now(), number)
     }
@@ -37,18 +38,18 @@ impl Quiet {
         Some(std::mem::take(&mut self.held_back))
     }
 
-    /// How many lines were held back since the last one written.
+    /// Returns the number of records suppressed since the last one logged.
     pub(crate) fn held_back(&self) -> u64 {
         self.held_back
     }
 
-    /// Forgets the past: the trouble is over and the next line is news again.
+    /// Allows the next record immediately. Call after recovery.
     pub(crate) fn reset(&mut self) {
         *self = Self::default();
     }
 }
 
-/// The end of a line that may be written again: how many like it were held back.
+/// Log suffix with the number of suppressed records. Empty for 0.
 pub(crate) struct HeldBack(pub(crate) u64);
 
 impl fmt::Display for HeldBack {
@@ -56,11 +57,12 @@ impl fmt::Display for HeldBack {
         if self.0 == 0 {
             return Ok(());
         }
-        write!(f, " ({} more like it since the last line)", self.0)
+        write!(f, " (suppressed={})", self.0)
     }
 }
 
-/// As [`HeldBack`] of lines about messages that are lost: how many those told, one for each that could not tell.
+/// Like [`HeldBack`], for the number of lost messages in suppressed records. A loss of unknown size
+/// counts as 1.
 pub(crate) struct MoreLost(pub(crate) u64);
 
 impl fmt::Display for MoreLost {
@@ -70,7 +72,7 @@ impl fmt::Display for MoreLost {
         }
         write!(
             f,
-            " (at least {} more were lost since the last line)",
+            " (at least {} more messages lost since the last report)",
             self.0
         )
     }
@@ -81,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_line_a_window_and_none_forgotten() {
+    fn allows_one_record_per_window_and_counts_the_rest() {
         let (mut q, t) = (Quiet::default(), clock::now());
         assert_eq!(q.permit_at(t, 1), Some(0));
         for ms in 1..=200 {
@@ -89,7 +91,7 @@ mod tests {
         }
         assert_eq!(q.permit_at(t + WINDOW, 1), Some(200));
         assert_eq!(q.permit_at(t + WINDOW * 2, 1), Some(0));
-        // what they told adds up
+        // Suppressed numbers are summed.
         let later = t + WINDOW * 2 + Duration::from_secs(1);
         assert_eq!(
             (q.permit_at(later, 31), q.permit_at(later, 32)),

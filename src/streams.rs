@@ -1,4 +1,4 @@
-//! The way in: a server, its settings, and everything that is done with it.
+//! [`Streams`], the entry point of the library.
 
 mod advice;
 mod counted;
@@ -37,9 +37,11 @@ use counted::Counted;
 pub(crate) use prepare::{NameGuard, Prepared};
 use topics::{Topics, Watch};
 
-/// A server and what is said about it: makes publishers and consumers.
+/// A client for one Redis deployment. Creates publishers and consumers.
 ///
-/// Cheap to clone; all clones are one. Running consumers hold one, so it lives as long as they do.
+/// Clones are cheap and share all state. Running consumers keep the client alive.
+///
+/// # Examples
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -77,14 +79,14 @@ struct Inner {
     delays: Arc<Delays>,
     retention: Retention,
     counted: Counted,
-    /// One queue for each topic.
+    /// At most one buffered publisher per topic.
     buffered: Mutex<BTreeMap<String, Weak<publish::Handle>>>,
     trace: Tracing,
     end: Mutex<End>,
     ended: Condvar,
 }
 
-/// All that were started and may still run.
+/// All started consumers that may still be running.
 type Consumers = Mutex<Vec<Weak<Running>>>;
 
 #[derive(Default)]
@@ -93,32 +95,34 @@ struct End {
     error: Option<Error>,
 }
 
-/// The pause between two tries of a start.
+/// Delay between startup attempts.
 const START_RETRY: Duration = Duration::from_millis(250);
 
 impl Streams {
-    /// Connects to a server given as a URL (`redis://user:password@host:6379/0`, `unix:///path`) or as
-    /// `host:port,password=…`, with default settings.
+    /// Connects to Redis with default settings.
     ///
-    /// Blocks for up to `ConnectTimeoutMs` (5 s).
+    /// Accepts a URL (`redis://user:password@host:6379/0`, `unix:///path`) or
+    /// `host:port,password=…`. Blocks like [`open`](Self::open).
     ///
     /// # Errors
     ///
-    /// A text that is no address, or a server that cannot be reached or refuses the login.
+    /// Fails if the address is invalid, the server is unreachable or authentication fails.
     pub fn connect(url: impl Into<String>) -> Result<Self> {
         Self::open(Settings::default().connection_string(url.into()))
     }
 
-    /// Opens what the settings describe, after checking all of them. One log line tells the values in
-    /// effect, secrets masked; each oddity is a warning of its own.
+    /// Validates the settings and connects to Redis.
     ///
-    /// Blocks for up to `ConnectTimeoutMs` (5 s); while the server says that it is loading its data, up to
-    /// `StartTimeoutMs` (60 s). A connection string with `abortConnect=false` lets a service start before
-    /// its server does.
+    /// Logs the effective settings with secrets masked, and a warning for each questionable value.
+    ///
+    /// Blocks for up to `ConnectTimeoutMs` (default 5 s), or up to `StartTimeoutMs` (default 60 s)
+    /// while the server is loading its dataset. With `abortConnect=false` in the connection string,
+    /// succeeds even if the server is not up yet.
     ///
     /// # Errors
     ///
-    /// Every setting that is wrong, all at once; or a server that cannot be reached or refuses the login.
+    /// Fails if the server is unreachable, authentication fails or the settings are invalid. The
+    /// error lists all invalid settings.
     pub fn open(mut settings: Settings) -> Result<Self> {
         let (warnings, target) = match (settings.check(), target_of(&settings)) {
             (Ok(warnings), Ok(target)) => (warnings, target),
@@ -175,7 +179,7 @@ impl Streams {
             settings,
         };
         for w in warnings {
-            log::warn!("{w}");
+            log::warn!("{w} (event=questionable_setting)");
         }
         log::info!(
             "streamlane {}: {}",
@@ -189,7 +193,10 @@ impl Streams {
             match streams.dial(&streams.inner.target, "streams", Duration::MAX) {
                 Ok(mut c) => advice::advise(&mut c),
                 Err(e) if e.is_retryable() => {
-                    log::warn!("{e}; going on without, as abortConnect=false says");
+                    log::warn!(
+                        "cannot connect, starting anyway because abortConnect=false: {e} \
+                     (event=started_disconnected)"
+                    );
                 }
                 Err(e) => return Err(e),
             }
@@ -202,16 +209,18 @@ impl Streams {
         Ok(streams)
     }
 
-    /// The settings in use.
+    /// Returns the effective settings.
     pub fn settings(&self) -> &Settings {
         &self.inner.settings
     }
 
-    /// A publisher for a topic, from its entry in `Topics` or with defaults. Connects on first use.
+    /// Creates a publisher for a topic.
+    ///
+    /// Uses the topic's entry in `Topics`, or defaults. Connects on first use.
     ///
     /// # Errors
     ///
-    /// A name that no topic can have, or one whose entry in `Producers` says `Buffered: true`.
+    /// Fails if the topic name is invalid or its entry in `Producers` has `Buffered: true`.
     pub fn publisher(&self, topic: impl Into<String>) -> Result<Publisher> {
         let topic = topic.into();
         let settings = &self.inner.settings;
@@ -219,13 +228,14 @@ impl Streams {
         Ok(Publisher::new(self.publish_plan("streams-pub", topic)?))
     }
 
-    /// A buffered publisher for a topic, from its entries in `Producers` and `Topics` or with defaults.
-    /// Connects on first use. While one is open, this is another handle of it.
+    /// Returns the buffered publisher for a topic, creating it unless one is open.
+    ///
+    /// Uses the topic's entries in `Producers` and `Topics`, or defaults. Connects on first use.
     ///
     /// # Errors
     ///
-    /// A name that no topic can have, one whose entry in `Producers` says `Buffered: false`, or a thread
-    /// that cannot be started.
+    /// Fails if the topic name is invalid, its entry in `Producers` has `Buffered: false`, or the
+    /// sender thread cannot be spawned.
     pub fn buffered(&self, topic: impl Into<String>) -> Result<BufferedPublisher> {
         let topic = topic.into();
         let inner = &*self.inner;
@@ -242,29 +252,31 @@ impl Streams {
         Ok(publisher)
     }
 
-    /// An outbox for a topic, from its entry in `Topics` or with defaults, on a connection of its own.
-    /// Connects on first use.
+    /// Creates an outbox for a topic.
+    ///
+    /// Uses the topic's entry in `Topics`, or defaults. Opens its own connection on first use.
     ///
     /// # Errors
     ///
-    /// A name that no topic can have.
+    /// Fails if the topic name is invalid.
     pub fn outbox(&self, topic: impl Into<String>) -> Result<Outbox> {
         Ok(Outbox::new(
             self.publish_plan("streams-outbox", topic.into())?,
         ))
     }
 
-    /// A state store for a topic, from its entry in `Topics` or with defaults, on a connection of its
-    /// own. Connects on first use.
+    /// Creates a state store for a topic.
+    ///
+    /// Uses the topic's entry in `Topics`, or defaults. Opens its own connection on first use.
     ///
     /// # Errors
     ///
-    /// A name that no topic can have, or a topic that is set to `CoLocatePartitions: false`.
+    /// Fails if the topic name is invalid or the topic has `CoLocatePartitions: false`.
     pub fn state_store(&self, topic: impl Into<String>) -> Result<StateStore> {
         StateStore::new(self.publish_plan("streams-outbox", topic.into())?)
     }
 
-    /// What is told to whoever publishes to a topic; `role` begins the name of its connections.
+    /// Builds a publisher's configuration. `role` is the prefix of its Redis client name.
     fn publish_plan(&self, role: &str, topic: String) -> Result<PublishPlan> {
         check_topic(&topic)?;
         let Inner {
@@ -300,23 +312,26 @@ impl Streams {
         })
     }
 
-    /// What publishes to a topic what comes of ordered sources, exactly once in effect; see
-    /// [`Forwarder`]. The topic is from its entry in `Topics` or with defaults. Connects on first use.
+    /// Creates a [`Forwarder`], which publishes messages from ordered sources to the topic `target`
+    /// without duplicates.
+    ///
+    /// Uses the topic's entry in `Topics`, or defaults. Connects on first use.
     ///
     /// # Errors
     ///
-    /// A name that no topic can have, or a topic that is set to `CoLocatePartitions: false`.
+    /// Fails if the topic name is invalid or the topic has `CoLocatePartitions: false`.
     pub fn forwarder(&self, target: impl Into<String>) -> Result<Forwarder> {
         Forwarder::new(self.publish_plan("streams-forward", target.into())?)
     }
 
-    /// What tells the first sight of an id from the others; see [`Idempotency`]. `scope` keeps the ids of
-    /// one purpose apart from all others, on this server and for every service that names it. Connects on
-    /// first use.
+    /// Creates an [`Idempotency`] store, which detects IDs that were already processed.
+    ///
+    /// `scope` is the namespace of the IDs, shared by all services on this server that use the same
+    /// name. Connects on first use.
     ///
     /// # Errors
     ///
-    /// A name that no scope can have: it is empty, or holds a brace or a control character.
+    /// Fails if `scope` is empty or contains a brace or a control character.
     pub fn idempotency(&self, scope: impl AsRef<str>) -> Result<Idempotency> {
         let scope = scope.as_ref();
         check_scope(scope)?;
@@ -330,7 +345,8 @@ impl Streams {
         ))
     }
 
-    /// For operators: to look at consumers, which may run anywhere, and to move them.
+    /// Returns the admin API, which inspects and modifies topics and consumers, including those of
+    /// other processes.
     pub fn admin(&self) -> Admin {
         let inner = &*self.inner;
         Admin::new(
@@ -343,16 +359,17 @@ impl Streams {
         )
     }
 
-    /// Begins to describe a consumer of a topic, with its entry in `Consumers` or with defaults.
+    /// Returns a builder for a consumer of `topic`, based on its entry in `Consumers` or on
+    /// defaults.
     pub fn consumer(&self, topic: impl Into<String>) -> ConsumerBuilder {
         ConsumerBuilder::of_topic(self.clone(), topic.into())
     }
 
-    /// Begins to describe a consumer from the entry of `Consumers` with this index.
+    /// Returns a builder for the consumer at `index` in the `Consumers` setting.
     ///
     /// # Errors
     ///
-    /// There are not that many entries.
+    /// Fails if `index` is out of range.
     pub fn consumer_at(&self, index: usize) -> Result<ConsumerBuilder> {
         Ok(ConsumerBuilder::of_entry(
             self.clone(),
@@ -360,23 +377,26 @@ impl Streams {
         ))
     }
 
-    /// Stops every consumer, all at once, and lets [`wait`](Self::wait) return. From then on no
-    /// consumer's start waits for a server that is not ready. Publishers publish on, and delayed messages are
-    /// moved, until the last of them and of the clones is dropped.
+    /// Stops all consumers in parallel and unblocks [`wait`](Self::wait).
     ///
-    /// Blocks for up to the longest of their shutdown timeouts.
+    /// Afterwards, starting a consumer no longer waits for the server to become ready. Publishers
+    /// and the delivery of delayed messages keep working until all publishers and all clones of
+    /// this client are dropped.
+    ///
+    /// Blocks for up to the longest shutdown timeout of the consumers.
     pub fn stop(&self) {
         self.stop_all();
         self.inner.end.lock().stopped = true;
         self.inner.ended.notify_all();
     }
 
-    /// Blocks until [`stop`](Self::stop) is called on a clone, or until a consumer ends by
-    /// `OnError: Fail`; for ever otherwise, even if every partition was stopped by its policy.
+    /// Blocks until [`stop`](Self::stop) is called or a consumer fails under `OnError: Fail`.
+    ///
+    /// Keeps blocking even if the error policy has stopped every partition.
     ///
     /// # Errors
     ///
-    /// The error that a consumer failed with, for everyone who waits; by then every consumer has been
+    /// Returns the failed consumer's error to every waiting thread, after all consumers have been
     /// stopped.
     pub fn wait(&self) -> Result<()> {
         let mut end = self.inner.end.lock();
@@ -391,7 +411,7 @@ impl Streams {
 
     fn stop_all(&self) {
         let running = self.running();
-        // All are told before any is waited for.
+        // Signal all consumers first so that they shut down in parallel.
         for consumer in &running {
             consumer.signal_stop();
         }
@@ -421,18 +441,18 @@ impl Streams {
         self.inner.settings.connect_timeout
     }
 
-    /// The server that has a topic.
+    /// Returns the server that stores `topic`.
     fn home(&self, topic: &str) -> Arc<Target> {
         self.inner.target.for_slot(self.inner.keys.slot(topic))
     }
 
-    /// Connects within `timeout`, which `ConnectTimeoutMs` may shorten.
+    /// Connects within `timeout` or `ConnectTimeoutMs`, whichever is shorter.
     fn dial(&self, target: &Target, role: &str, timeout: Duration) -> Result<Connection> {
         let name = client_name(&[role, &self.inner.pod]);
         Connection::dial(target, &name, None, timeout.min(self.connect_timeout()))
     }
 
-    /// Runs commands on a connection of their own, within `by`, connecting included.
+    /// Runs `f` on a new connection. Connecting counts against the deadline.
     pub(crate) fn on_control<T>(
         &self,
         home: &Target,
@@ -442,7 +462,7 @@ impl Streams {
         f(&mut self.dial(home, "streams-admin", by.left())?)
     }
 
-    /// Tries again while the server is there but says that it will be ready later.
+    /// Runs `f`, retrying for up to `StartTimeoutMs` while the server is not ready.
     fn when_ready<T>(
         &self,
         home: &Target,
@@ -465,18 +485,18 @@ impl Streams {
             }
             if !std::mem::replace(&mut told, true) {
                 log::warn!(
-                    "the server is not ready: {e}; waiting for up to {:?}",
+                    "server is not ready, waiting: {e} (event=server_not_ready timeout={:?})",
                     settings.start_timeout
                 );
             }
             if self.stopped_within(jittered(START_RETRY)) {
-                let what = format!("told to stop while the server was not ready: {e}");
+                let what = format!("stopped while waiting for the server: {e}");
                 return Err(Error::new(ErrorKind::Stopped, "start", what));
             }
         }
     }
 
-    /// Lets so much time pass, or less when everything is told to stop: then it returns true.
+    /// Sleeps for `time`. Returns `true` early if the client is stopped.
     fn stopped_within(&self, time: Duration) -> bool {
         let until = clock::now() + time;
         let mut end = self.inner.end.lock();
@@ -494,7 +514,7 @@ impl fmt::Debug for Streams {
     }
 }
 
-/// What lanes hold of their [`Streams`]: not enough to keep it alive.
+/// A weak reference to [`Streams`], held by lanes.
 #[derive(Clone)]
 pub(crate) struct WeakStreams(Weak<Inner>);
 
@@ -504,9 +524,9 @@ impl WeakStreams {
         Some(Streams { inner })
     }
 
-    /// Ends everything with this error. Called on a lane, so it waits for nothing.
+    /// Signals all consumers to stop and records `error`. Runs on a lane, so it must not block.
     pub(crate) fn fail(&self, error: Error) {
-        log::error!("stopping every consumer: {error}");
+        log::error!("stopping all consumers: {error} (event=consumers_stopping)");
         let Some(streams) = self.upgrade() else {
             return;
         };
@@ -518,11 +538,11 @@ impl WeakStreams {
     }
 }
 
-/// The server that settings name.
 fn target_of(settings: &Settings) -> Result<Target> {
     let Some(text) = &settings.connection_string else {
         return Err(Error::config(
-            "Streams:ConnectionString: no server is given; say redis://host:6379 or host:port,password=…",
+            "Streams:ConnectionString: no server is configured; use redis://host:6379 or \
+             host:port,password=…",
         ));
     };
     let mut target = Target::parse(text.reveal())?;
@@ -538,7 +558,7 @@ fn target_of(settings: &Settings) -> Result<Target> {
     Ok(target)
 }
 
-/// What the environment says of this instance; of its name the settings say it first.
+/// Reads an environment variable. The `PodName` setting overrides `POD_NAME`.
 fn ambient(settings: &Settings, name: &str) -> Option<String> {
     let named = settings.pod_name.clone().filter(|_| name == "POD_NAME");
     named.or_else(|| env::var(name).ok())

@@ -1,5 +1,5 @@
-//! The primitives that hand-made synchronisation is built of: the real ones, or loom's under
-//! `cfg(loom)`, so that the models explore the very code that runs.
+//! Synchronization primitives. Under `cfg(loom)` they are loom's, so the models check the
+//! production code.
 
 #[cfg(not(loom))]
 pub(crate) use {
@@ -16,7 +16,7 @@ pub(crate) use {
     modelled::{Condvar, Mutex, MutexGuard, OnceLock},
 };
 
-/// To be called in a loop that waits for another thread's few instructions.
+/// Spin-loop hint for very short waits.
 pub(crate) fn spin() {
     #[cfg(loom)]
     loom::thread::yield_now();
@@ -24,16 +24,16 @@ pub(crate) fn spin() {
     std::hint::spin_loop();
 }
 
-/// Lets other threads that could run on this core do so first. In models they may or may not, as always:
-/// loom's own yielding would have it that they do.
+/// Yields to other threads. Does nothing under loom, whose own yield forces a thread switch and
+/// would hide interleavings.
 pub(crate) fn pause() {
     #[cfg(not(loom))]
     std::thread::yield_now();
 }
 
-/// loom's lock and condition in the shape of parking_lot's, and the standard library's cell that is
-/// written once, in which loom sees who wrote it. No wait ever times out: a thread that relied on that
-/// shows as a deadlock.
+/// Loom-backed versions of `parking_lot`'s `Mutex` and `Condvar`, and of `OnceLock`.
+///
+/// Waits never time out, so code that relies on a timeout is reported as a deadlock.
 #[cfg(loom)]
 mod modelled {
     use std::{
@@ -50,7 +50,7 @@ mod modelled {
     #[derive(Debug, Default)]
     pub(crate) struct Mutex<T>(sync::Mutex<T>);
 
-    /// Empty only while its thread waits on a condition.
+    /// Holds `None` only during a `Condvar` wait.
     #[derive(Debug)]
     pub(crate) struct MutexGuard<'a, T>(Option<sync::MutexGuard<'a, T>>);
 
@@ -102,13 +102,13 @@ mod modelled {
         type Target = T;
 
         fn deref(&self) -> &T {
-            self.0.as_ref().expect("held")
+            self.0.as_ref().expect("the mutex is locked")
         }
     }
 
     impl<T> DerefMut for MutexGuard<'_, T> {
         fn deref_mut(&mut self) -> &mut T {
-            self.0.as_mut().expect("held")
+            self.0.as_mut().expect("the mutex is locked")
         }
     }
 
@@ -118,7 +118,7 @@ mod modelled {
         }
 
         pub(crate) fn wait<T>(&self, guard: &mut MutexGuard<'_, T>) {
-            let held = guard.0.take().expect("held");
+            let held = guard.0.take().expect("the mutex is locked");
             guard.0 = self.0.wait(held).ok();
         }
 

@@ -1,5 +1,5 @@
-//! Traces: in which one a message is published, and spans for what is published and handled, for whoever wants to
-//! see them. Nothing is looked up, and no clock is read, where nobody does.
+//! Distributed tracing: context propagation and span hooks. Without hooks, no span data is
+//! collected and no clock is read.
 
 use std::{
     cell::Cell,
@@ -18,91 +18,96 @@ use crate::{
     wire::{StreamId, Traceparent},
 };
 
-/// What becomes of spans: implemented by whoever hands them to OpenTelemetry, `tracing` or a log; see
-/// [`Streams::trace_spans`](crate::Streams::trace_spans).
+/// Callbacks that export spans, for example to OpenTelemetry, `tracing` or a log.
 ///
-/// Both are called on the thread that does the work, [`start`](Self::start) before and [`end`](Self::end) after
-/// it, so what is made current in between is current for a handler and whatever it calls. They are on the way of
-/// every call, so they should be quick. A panic in one is caught, and told in the log.
+/// Install them with [`Streams::trace_spans`](crate::Streams::trace_spans), which has an example.
+///
+/// Both run on the thread that does the work, so a context entered in [`start`](Self::start) is
+/// current in the handler until [`end`](Self::end). They run on every call and should be fast.
+/// Panics are caught and logged.
 pub trait SpanHooks: Send + Sync {
-    /// Work begins. What it returns is handed to [`end`](Self::end) with it.
+    /// Called when a span starts. Returns a token that is passed to [`end`](Self::end).
     fn start(&self, span: &Span<'_>) -> u64;
 
-    /// The work that [`start`](Self::start) returned `span` for has ended.
+    /// Called when a span ends. `span` is the token returned by [`start`](Self::start).
     fn end(&self, span: u64, end: &SpanEnd<'_>);
 }
 
-/// What a span is about.
+/// The operation that a span covers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum SpanKind {
-    /// A call that publishes, from before its first byte is written until its answers are there: one span for a
-    /// message, a batch or a transaction. A [`BufferedPublisher`](crate::BufferedPublisher) has one on its own thread
-    /// for each batch that it sends, and once more for what it sends again.
+    /// Publishing one message, batch or transaction, from before the first write until the last
+    /// reply.
+    ///
+    /// A [`BufferedPublisher`](crate::BufferedPublisher) creates a span on its sender thread for
+    /// each batch and each retry.
     Publish,
     /// A handler call, with one message or a batch.
     Process,
 }
 
-/// What is known of a piece of work when it begins.
+/// The data available at the start of a span.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Span<'a> {
-    /// What it is about.
+    /// The operation that the span covers.
     pub kind: SpanKind,
     /// The topic.
     pub topic: &'a str,
-    /// The consumer that handles; `None` where something is published.
+    /// The consumer name; `None` for publish spans.
     pub consumer: Option<&'a str>,
-    /// The partition that is handled, or that a message is to go to where that was said.
+    /// The partition being processed, or the explicitly chosen partition of a publish.
     pub partition: Option<u32>,
-    /// How many messages it is about.
+    /// The number of messages.
     pub messages: usize,
-    /// The type of the first of them; may be empty.
+    /// The type of the first message; may be empty.
     pub message_type: Text<'a>,
-    /// The id of the last of them, where something is handled.
+    /// The ID of the last message; `None` for publish spans.
     pub id: Option<StreamId>,
-    /// In which trace it is, under which span. A span that has none begins a trace.
+    /// The parent context. A span without one starts a new trace.
     ///
-    /// Of what is handled it is what the message brought along. A batch has one where no two messages are of
-    /// different traces. Of what is published it is what [`trace_with`](crate::Streams::trace_with) says; and that
-    /// is also what the message takes along, so what is published and what is handled are siblings. Of a batch of a
-    /// [`BufferedPublisher`](crate::BufferedPublisher) it is found as that of a batch that is handled.
+    /// For a process span, this is the message's `traceparent`. A batch has a parent only if all
+    /// its traced messages belong to one trace. The same rule applies to the batches of a
+    /// [`BufferedPublisher`](crate::BufferedPublisher).
+    ///
+    /// For other publish spans, it comes from [`trace_with`](crate::Streams::trace_with). The
+    /// message carries the same context, so its publish and process spans are siblings.
     pub parent: Option<Traceparent>,
-    /// Other spans that the messages come from which are handled, or which a
-    /// [`BufferedPublisher`](crate::BufferedPublisher) sends; of the first 16.
+    /// The contexts of the first 16 messages of a batch, excluding the parent. Set for handler
+    /// batches and [`BufferedPublisher`](crate::BufferedPublisher) batches.
     pub links: &'a [Traceparent],
-    /// For how long the last message had been in its stream, by the clocks of server and process, when its
-    /// handler was called.
+    /// The age of the last message when the handler was called. Includes any clock skew between
+    /// server and client.
     pub lag: Option<Duration>,
 }
 
-/// What is known when a piece of work has ended.
+/// The data available at the end of a span.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct SpanEnd<'a> {
-    /// The id that the server gave, of the last message published.
+    /// The stream ID of the last published message.
     pub id: Option<StreamId>,
-    /// The partition it went to.
+    /// The partition of the last published message.
     pub partition: Option<u32>,
-    /// Why it failed; of several messages, the first that did.
+    /// The error, if the operation failed. For a batch, the first error.
     pub error: Option<&'a dyn SpanError>,
 }
 
-/// A reason why work failed: it can be shown.
+/// An error reported to [`SpanHooks::end`]. Implemented for all `Display + Debug` types.
 pub trait SpanError: fmt::Display + fmt::Debug {}
 
 impl<E: fmt::Display + fmt::Debug> SpanError for E {}
 
-/// The value of an attribute.
+/// The value of a span attribute.
 #[derive(Clone, Copy, PartialEq, Debug)]
 #[non_exhaustive]
 pub enum SpanValue<'a> {
     /// A number.
     Number(u64),
-    /// A text, which may hold any bytes.
+    /// A string, not necessarily UTF-8.
     Text(Text<'a>),
-    /// The id of a message.
+    /// A stream ID.
     Id(StreamId),
 }
 
@@ -116,14 +121,14 @@ impl fmt::Display for SpanValue<'_> {
     }
 }
 
-/// What messages travel through, by the name that traces have for it.
+/// The value of the `messaging.system` attribute.
 const SYSTEM: &str = "redis_streams";
 
-/// How many messages of a batch are looked at for spans to link to.
+/// Links are collected from at most this many messages of a batch.
 const MOST_LINKS: usize = 16;
 
 impl<'a> Span<'a> {
-    /// For messages that are published, in no trace.
+    /// Creates a publish span without a parent.
     fn publishing(topic: &'a str, messages: usize, message_type: &'a [u8]) -> Self {
         Self {
             kind: SpanKind::Publish,
@@ -139,7 +144,7 @@ impl<'a> Span<'a> {
         }
     }
 
-    /// Its name, as `streams.publish orders` or `streams.process orders`.
+    /// Returns the span name, such as `streams.publish orders` or `streams.process orders`.
     pub fn name(&self) -> impl fmt::Display + '_ {
         fmt::from_fn(|f| {
             let what = match self.kind {
@@ -194,7 +199,7 @@ impl SpanEnd<'_> {
     }
 }
 
-/// What says in which trace a thread is, and what becomes of spans, once somebody has set it. All clones are one.
+/// The installed tracing hooks, shared by all clones.
 #[derive(Clone, Default)]
 pub(crate) struct Tracing(Arc<Hooks>);
 
@@ -208,31 +213,31 @@ struct Hooks {
 type CurrentTrace = dyn Fn() -> Option<Traceparent> + Send + Sync;
 
 thread_local! {
-    /// What a thread is publishing under a span; `None` otherwise.
+    /// The publish span that is open on this thread, if any.
     static PUBLISHING: Cell<Option<Publishing>> = const { Cell::new(None) };
 }
 
-/// What a thread is publishing under a span.
+/// State of an open publish span.
 #[derive(Clone, Copy)]
 struct Publishing {
-    /// In which trace the thread was before the span began.
+    /// The thread's trace context before the span started.
     trace: Option<Traceparent>,
-    /// Where the last message that was stored went, and its id.
+    /// Partition and ID of the last stored message.
     stored: Option<(u32, StreamId)>,
 }
 
 impl Tracing {
-    /// Whether it was set: the first one stays.
+    /// Returns `false` if a hook is already installed.
     pub(crate) fn set_current(&self, hook: Box<CurrentTrace>) -> bool {
         self.0.current.set(hook).is_ok()
     }
 
-    /// Whether it was set: the first one stays.
+    /// Returns `false` if hooks are already installed.
     pub(crate) fn set_spans(&self, hooks: Box<dyn SpanHooks>) -> bool {
         self.0.spans.set(hooks).is_ok()
     }
 
-    /// In which trace a message is that is being published.
+    /// Returns the trace context to attach to an outgoing message.
     #[inline]
     pub(crate) fn current(&self) -> Option<Traceparent> {
         self.0.current.get().and_then(|hook| Self::ask(&**hook))
@@ -246,7 +251,7 @@ impl Tracing {
         }
     }
 
-    /// A message was stored under this id. Costs a look where nobody wants to know.
+    /// Records a stored message in the open span. Without hooks, costs one load.
     #[inline]
     pub(crate) fn stored(&self, partition: u32, id: StreamId) {
         if self.has_spans() {
@@ -264,13 +269,12 @@ impl Tracing {
         }
     }
 
-    /// Whether somebody wants to know of spans.
     #[inline]
     pub(crate) fn has_spans(&self) -> bool {
         self.0.spans.get().is_some()
     }
 
-    /// Begins a span for what this thread publishes until it is over, when somebody wants to know.
+    /// Starts a publish span on this thread, if hooks are installed.
     #[cold]
     pub(crate) fn publishing(
         &self,
@@ -288,8 +292,8 @@ impl Tracing {
         Some(self.open_publishing(hooks, &span, trace))
     }
 
-    /// Begins a span for messages that this thread sends for others, when somebody wants to know. `traces` are the
-    /// texts that they take along, of each message one.
+    /// Starts a span for a buffered batch, if hooks are installed. `traces` yields each message's
+    /// `traceparent`.
     #[cold]
     pub(crate) fn sending<'a, I>(
         &self,
@@ -310,7 +314,7 @@ impl Tracing {
         Some(self.open_publishing(hooks, &span, None))
     }
 
-    /// `trace` is the one in which this thread is.
+    /// `trace` is the calling thread's current context.
     fn open_publishing(
         &self,
         hooks: &dyn SpanHooks,
@@ -318,7 +322,7 @@ impl Tracing {
         trace: Option<Traceparent>,
     ) -> OpenSpan {
         let open = self.open(hooks, span);
-        // A hook, or what a hook calls, may publish too, so this comes after it.
+        // Set after calling the hook, because the hook may itself publish.
         PUBLISHING.set(Some(Publishing {
             trace,
             stored: None,
@@ -326,7 +330,7 @@ impl Tracing {
         open
     }
 
-    /// Begins a span for a handler call with these messages, when somebody wants to know.
+    /// Starts a span for a handler call, if hooks are installed.
     pub(crate) fn handling<'a, I>(&self, messages: &I) -> Option<OpenSpan>
     where
         I: ExactSizeIterator<Item = Message<'a>> + Clone,
@@ -362,7 +366,7 @@ impl Tracing {
         }
     }
 
-    /// What a hook returns, unless it panics.
+    /// Runs a hook. Logs and returns `None` if it panics.
     fn guarded<R>(&self, hook: impl FnOnce() -> R) -> Option<R> {
         let result = foreign::call(hook);
         if result.is_err()
@@ -370,25 +374,25 @@ impl Tracing {
         {
             let held = HeldBack(held);
             log::error!(
-                "the hooks of spans panicked; what they were called about goes on without{held}"
+                "span hook panicked, continuing without the span \
+                 (event=span_hook_panicked){held}"
             );
         }
         result.ok()
     }
 }
 
-/// A span that has begun.
-#[must_use = "it is over when this is"]
+/// A span that has started and not yet ended.
+#[must_use = "the span ends when dropped"]
 pub(crate) struct OpenSpan {
     tracing: Tracing,
-    /// `None` where the hook panicked.
+    /// `None` if the start hook panicked.
     token: Option<u64>,
-    /// What this thread was publishing when it began.
+    /// The enclosing publish span, restored when this one ends.
     outer: Option<Publishing>,
 }
 
 impl OpenSpan {
-    /// It is over.
     pub(crate) fn end(mut self, error: Option<&dyn SpanError>) {
         self.close(error);
     }
@@ -409,10 +413,10 @@ impl OpenSpan {
 }
 
 impl Drop for OpenSpan {
-    /// After a panic on the way.
+    /// Ends the span during unwinding.
     fn drop(&mut self) {
         if self.token.is_some() {
-            self.close(Some(&"it panicked"));
+            self.close(Some(&"panicked"));
         }
     }
 }
@@ -426,8 +430,8 @@ impl fmt::Debug for Tracing {
     }
 }
 
-#[allow(single_use_lifetimes)] // one that is not named cannot be said of what an iterator yields
-/// Under which span messages with these texts are handled, and to which others that links. Empty is none.
+#[allow(single_use_lifetimes)] // Anonymous lifetimes in `impl Trait` are unstable.
+/// Derives the parent and links of a batch from its `traceparent` values. Empty values are ignored.
 fn lineage<'a>(
     traces: impl Iterator<Item = &'a [u8]> + Clone,
 ) -> (Option<Traceparent>, SmallVec<[Traceparent; MOST_LINKS]>) {
@@ -447,7 +451,7 @@ fn lineage<'a>(
     (parent, links.collect())
 }
 
-/// The trace that a text names, in whatever version of the format.
+/// Extracts the trace ID from a `traceparent` of any version.
 fn trace_id(text: &[u8]) -> Option<&[u8]> {
     text.get(3..35)
 }
@@ -456,7 +460,6 @@ fn trace_id(text: &[u8]) -> Option<&[u8]> {
 mod tests {
     use super::*;
 
-    /// A text that names this trace and this span.
     fn text(trace: u8, span: u8) -> String {
         Traceparent::new([trace; 16], [span; 8], 1).to_string()
     }
@@ -468,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_alone_is_under_what_it_brought() {
+    fn single_message_uses_its_traceparent_as_parent() {
         let a = text(1, 1);
         assert_eq!(of(&[&a]), (Some(a.clone()), vec![]));
         for none in ["", "nonsense", &a.replace("00-", "01-")] {
@@ -477,29 +480,29 @@ mod tests {
     }
 
     #[test]
-    fn messages_of_one_trace_are_under_the_first_and_link_to_the_others() {
+    fn single_trace_batch_uses_first_as_parent_and_links_others() {
         let [a, b, c] = [0xa, 0xb, 0xc].map(|span| text(0xd, span));
-        // who says nothing does not disagree, and one span is linked to once it is another
+        // Untraced messages are ignored, and the parent is not linked.
         let found = of(&["", &a, &b, "", &a, &c]);
         assert_eq!(found, (Some(a.clone()), vec![b.clone(), c]));
-        // the case of the letters does not matter, but such a one is no span to link to
+        // Trace IDs compare case-insensitively, but an uppercase value is not a valid link.
         let loud = b.to_uppercase();
         assert_eq!(of(&[&a, &loud]), (Some(a), vec![]));
     }
 
     #[test]
-    fn messages_of_several_traces_are_under_none_and_linked_to() {
+    fn multi_trace_batch_has_links_but_no_parent() {
         let (a, b) = (text(1, 1), text(2, 2));
         assert_eq!(of(&[&a, &b]), (None, vec![a.clone(), b.clone()]));
-        // one that is too short to name a trace is of another
+        // A truncated value counts as a different trace.
         assert_eq!(of(&[&a, "00-short"]), (None, vec![a.clone()]));
-        // the first decides, whatever can be made of it
+        // If the first value is invalid, there is no parent.
         assert_eq!(
             of(&["nonsense", &a, &a]),
             (None, vec![a.clone(), a.clone()])
         );
         assert_eq!(of(&["", "", ""]), (None, vec![]));
-        // all are asked whether they disagree, 16 are linked to
+        // All messages affect the parent, but only 16 are linked.
         let mut many = vec![&*a; 100];
         many[99] = &b;
         assert_eq!(of(&many), (None, vec![a.clone(); 16]));
@@ -508,20 +511,23 @@ mod tests {
     }
 
     #[test]
-    fn hooks_that_panic_are_in_nobodys_way() {
+    fn hook_panics_are_contained() {
         struct Panics;
         impl SpanHooks for Panics {
             fn start(&self, _: &Span<'_>) -> u64 {
                 panic!("no")
             }
             fn end(&self, _: u64, _: &SpanEnd<'_>) {
-                unreachable!("it never began")
+                unreachable!("the span never started")
             }
         }
         let tracing = Tracing::default();
         assert!(tracing.publishing("t", 1, (b"", None)).is_none());
         assert!(tracing.set_spans(Box::new(Panics)));
-        assert!(!tracing.set_spans(Box::new(Panics)), "the first stays");
+        assert!(
+            !tracing.set_spans(Box::new(Panics)),
+            "hooks must not be replaced"
+        );
         let span = tracing.publishing("t", 1, (b"", None)).unwrap();
         assert!(PUBLISHING.get().is_some());
         span.end(None);
@@ -529,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_takes_along_the_trace_from_before_its_span_and_spans_lie_within_one_another() {
+    fn nested_spans_propagate_outer_trace_context() {
         use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
         static NOW: AtomicU64 = AtomicU64::new(1);
         static ENDS: Mutex<Vec<(u64, Option<u32>)>> = Mutex::new(Vec::new());
@@ -559,7 +565,7 @@ mod tests {
         assert_eq!(
             tracing.current(),
             before,
-            "what is published within goes the same way"
+            "a nested publish must use the same context"
         );
         tracing.stored(7, StreamId::MIN);
         inner.end(None);

@@ -1,4 +1,4 @@
-//! What this process has trimmed, and where that took what somebody had yet to read.
+//! Counters for messages trimmed by this process.
 
 use std::{
     collections::BTreeMap,
@@ -14,22 +14,24 @@ use parking_lot::Mutex;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum TrimReason {
-    /// There were too many. What publishing trims is not counted, since servers do not tell.
+    /// The partition exceeded its maximum length. Excludes trimming by `XADD`, which Redis does not
+    /// report.
     MaxLen,
-    /// Every consumer had finished them, and another held back what follows.
+    /// All consumers had processed the messages, and trimming stopped at the slowest consumer's
+    /// position.
     MinId,
-    /// They were older than `RetentionSeconds`.
+    /// The messages were older than `RetentionSeconds`.
     Age,
-    /// They were finished, under [`AckDelete`](crate::AckDelete). Under `Immediate` each that was acknowledged counts,
-    /// also where somebody else had deleted it by then.
+    /// The messages were processed and deleted under [`AckDelete`](crate::AckDelete). With
+    /// `Immediate`, every acknowledged message counts, even if it was already deleted.
     Ack,
 }
 
 impl TrimReason {
-    /// All there are, in the order of [`as_str`](Self::as_str) `maxlen`, `minid`, `age`, `ack`.
+    /// All reasons, in the order `maxlen`, `minid`, `age`, `ack`.
     pub const ALL: [Self; 4] = [Self::MaxLen, Self::MinId, Self::Age, Self::Ack];
 
-    /// As metrics call it.
+    /// Returns the value used in metric labels.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::MaxLen => "maxlen",
@@ -40,7 +42,7 @@ impl TrimReason {
     }
 }
 
-/// What was deleted from one partition by this process since it began; see
+/// Trim counters for one partition since this process started; see
 /// [`Streams::trimmed`](crate::Streams::trimmed).
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -49,21 +51,22 @@ pub struct Trimmed {
     pub topic: String,
     /// The partition.
     pub partition: u32,
-    /// How many of these were deleted although a consumer had yet to read them, since it held too much back.
+    /// Messages deleted before a consumer read them, because it lagged too far behind.
     pub unread: u64,
-    /// How often a consumer came to hold back so much that it was not waited for any more.
+    /// Per consumer, how often it lagged so far that trimming stopped protecting its unread
+    /// messages.
     pub released: BTreeMap<String, u64>,
     messages: [u64; 4],
     attempts: [u64; 4],
 }
 
 impl Trimmed {
-    /// How many messages were deleted for this reason.
+    /// Returns the number of messages deleted for `reason`.
     pub fn messages(&self, reason: TrimReason) -> u64 {
         self.messages[reason as usize]
     }
 
-    /// How often that was tried, whether there was anything to delete or not.
+    /// Returns the number of trims for `reason`, including those that deleted nothing.
     pub fn attempts(&self, reason: TrimReason) -> u64 {
         self.attempts[reason as usize]
     }
@@ -79,7 +82,7 @@ pub(crate) struct PartitionTrims {
 }
 
 impl PartitionTrims {
-    /// It was tried once more, and so many went.
+    /// Records one trim that deleted `messages` entries.
     pub(crate) fn add(&self, reason: TrimReason, messages: u64) {
         self.messages[reason as usize].fetch_add(messages, Relaxed);
         self.attempts[reason as usize].fetch_add(1, Relaxed);
@@ -89,14 +92,13 @@ impl PartitionTrims {
         self.unread.fetch_add(messages, Relaxed);
     }
 
-    /// This consumer is not waited for any more.
+    /// Records that trimming stopped protecting this consumer's unread messages.
     pub(crate) fn released(&self, consumer: &str) {
         *self.released.lock().entry(consumer.to_owned()).or_default() += 1;
     }
 }
 
-/// The counters of every partition that was trimmed here. The lock is for finding them: who trims often
-/// keeps what it found.
+/// Trim counters by partition. The lock only guards the lookup; frequent callers cache the result.
 #[derive(Debug, Default)]
 pub(crate) struct AllTrims(Mutex<BTreeMap<(String, u32), Arc<PartitionTrims>>>);
 
@@ -111,13 +113,13 @@ impl AllTrims {
         all.keys().map(|(topic, _)| topic.clone()).collect()
     }
 
-    /// Forgets a topic, but for what somebody holds.
+    /// Removes a topic's counters, except those still referenced elsewhere.
     pub(crate) fn forget(&self, topic: &str) {
         let mut all = self.0.lock();
         all.retain(|(name, _), trims| name != topic || Arc::strong_count(trims) > 1);
     }
 
-    /// By topic and partition.
+    /// Returns all counters, sorted by topic and partition.
     pub(crate) fn snapshot(&self) -> Vec<Trimmed> {
         let all = self.0.lock();
         let each = all.iter().map(|((topic, partition), trims)| Trimmed {
@@ -148,7 +150,7 @@ mod tests {
         all.of("a", 1).released("slow");
         all.of("a", 1).released("slow");
         let [a, b] = &all.snapshot()[..] else {
-            panic!("two partitions");
+            panic!("expected two partitions");
         };
         assert_eq!((&*a.topic, a.partition, a.unread), ("a", 1, 7));
         let counts = TrimReason::ALL.map(|r| (r.as_str(), a.messages(r), a.attempts(r)));
@@ -164,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_that_is_forgotten_keeps_what_somebody_holds() {
+    fn removing_topic_keeps_referenced_counters() {
         let all = AllTrims::default();
         let held = all.of("a", 0);
         all.of("a", 1);

@@ -1,4 +1,4 @@
-//! Who reads a topic, and to forget who does not any more.
+//! Lists and deletes the consumers of a topic.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,49 +27,50 @@ use super::{
     trim::{places, strangers},
 };
 
-/// A member of a group that was seen within so long may live.
+/// A group member that was active within this time is considered alive.
 const ALIVE: Duration = Duration::from_mins(1);
-/// How many pending entries are acknowledged at once.
+/// Pending entries per `XACK`.
 const AT_ONCE: usize = 500;
 
-/// In which way a consumer keeps what it has finished.
+/// How a consumer stores its progress.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum ConsumerKind {
-    /// As positions ([`Delivery::Ordered`](crate::Delivery::Ordered), and services in other languages).
+    /// In positions. Used by [`Delivery::Ordered`](crate::Delivery::Ordered) and RedisEvents
+    /// consumers.
     Positions,
-    /// In a consumer group.
+    /// In a Redis consumer group.
     Group,
-    /// Not at all ([`Persist::None`](crate::Persist::None)).
+    /// Progress is not stored ([`Persist::None`](crate::Persist::None)).
     Nothing,
 }
 
-/// Somebody who reads a topic, or did once; see [`Admin::consumers`]. Displayed as a line, for people.
+/// A current or former consumer of a topic, returned by [`Admin::consumers`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct ConsumerInfo {
-    /// The consumer's name, which is that of its group.
+    /// The consumer name, which is also the name of its consumer group.
     pub name: String,
-    /// How it keeps what it has finished.
+    /// How the consumer stores its progress.
     pub kind: ConsumerKind,
-    /// Whether it is on the topic's register, as every consumer of this library is.
+    /// Whether the consumer is in the topic's consumer registry. All streamlane consumers are.
     pub registered: bool,
-    /// The instances of this library, and those in other languages that claim partitions, that live: their claims have
-    /// not run out.
+    /// Instances with an unexpired heartbeat, including RedisEvents instances that lease
+    /// partitions.
     pub members: Vec<Member>,
-    /// How far the partition in which it is least far has been finished, of those that have messages; `None` where there
-    /// is one among them of which nothing is known, or none has any.
+    /// The lowest committed ID among the non-empty partitions. `None` if one of them has no stored
+    /// progress or all partitions are empty.
     pub finished: Option<StreamId>,
-    /// How much younger than what it has finished the newest message is, in the partition where that is most; zero
-    /// where it has finished everything. `None` where nothing is known of a partition that has messages.
+    /// The time between the committed ID and the newest message, maximized over partitions. Zero if
+    /// caught up, `None` if a non-empty partition has no stored progress.
     pub behind: Option<Duration>,
-    /// How many messages it has yet to finish, where that can be told.
+    /// The number of unprocessed messages, if known.
     pub unread: Option<u64>,
-    /// Of a group: how many messages its members were given and have not acknowledged.
+    /// The number of delivered but unacknowledged messages. Consumer groups only.
     pub pending: u64,
-    /// When it last stored a position, or a member of its group asked for messages.
+    /// The time of the last position commit or group read.
     pub last_seen: Option<SystemTime>,
-    /// How many dead letters it has.
+    /// The number of dead letters.
     pub dead_letters: u64,
 }
 
@@ -78,16 +79,16 @@ impl fmt::Display for ConsumerInfo {
         let kind = match self.kind {
             ConsumerKind::Positions => "positions",
             ConsumerKind::Group => "group",
-            ConsumerKind::Nothing => "keeps nothing",
+            ConsumerKind::Nothing => "no stored progress",
         };
         write!(f, "{}: {kind}, {} members", self.name, self.members.len())?;
         match self.behind {
-            None => write!(f, ", how far it is behind is unknown")?,
-            Some(Duration::ZERO) => write!(f, ", not behind")?,
+            None => write!(f, ", lag unknown")?,
+            Some(Duration::ZERO) => write!(f, ", caught up")?,
             Some(behind) => write!(f, ", {behind:?} behind")?,
         }
         if let Some(unread) = self.unread {
-            write!(f, ", {unread} unread")?;
+            write!(f, ", lag {unread}")?;
         }
         if let Some(seen) = self.last_seen {
             write!(f, ", last seen {}", clock::RoundTrip(seen))?;
@@ -96,35 +97,38 @@ impl fmt::Display for ConsumerInfo {
     }
 }
 
-/// What is known of a topic when its consumers are looked at.
+/// The topic state needed to describe its consumers.
 struct Topic<'a> {
     name: &'a str,
     partitions: Vec<u32>,
     streams: Vec<String>,
     extents: Vec<Extent>,
-    /// Of each stream.
+    /// Indexed like `streams`.
     groups: Vec<Vec<GroupInfo>>,
     register: BTreeMap<String, Keeps>,
     by: Deadline,
 }
 
 impl Admin {
-    /// Everybody on the topic's register and every group of its streams, by name. Changes nothing, and looks at no
-    /// keys but the topic's. Blocks for up to 30 s, usually for some round trips for each.
+    /// Lists the registered consumers and the consumer groups of a topic, sorted by name.
+    ///
+    /// Reads only the topic's keys. Blocks for a few round trips per consumer, at most 30 s.
     ///
     /// # Errors
     ///
-    /// A topic that was never created; a server that cannot be reached or refuses.
+    /// Fails if the topic does not exist, or if Redis is unreachable or returns an error.
     pub fn consumers(&self, topic: impl AsRef<str>) -> Result<Vec<ConsumerInfo>> {
         self.list(topic.as_ref(), false)
     }
 
-    /// As [`consumers`](Self::consumers), and whoever else keeps positions on the topic, as services in other languages do:
-    /// for that all keys of the server are looked through, step by step and with pauses.
+    /// Like [`consumers`](Self::consumers), but also finds unregistered consumers, such as
+    /// RedisEvents services.
+    ///
+    /// Runs a throttled `SCAN` of the whole keyspace for position keys.
     ///
     /// # Errors
     ///
-    /// As of [`consumers`](Self::consumers); and a server that has more keys than can be looked through in 30 s.
+    /// Same as [`consumers`](Self::consumers). Also fails if the scan takes longer than 30 s.
     pub fn find_consumers(&self, topic: impl AsRef<str>) -> Result<Vec<ConsumerInfo>> {
         self.list(topic.as_ref(), true)
     }
@@ -149,15 +153,16 @@ impl Admin {
         work().map_err(|e: Error| e.during("list consumers"))
     }
 
-    /// Begins to describe a consumer that is to be forgotten, since nobody uses it any more; nothing is done before
-    /// [`preview`](Forget::preview) or [`apply`](Forget::apply).
+    /// Returns a builder that deletes the stored state of an unused consumer.
+    ///
+    /// Call [`preview`](Forget::preview) or [`apply`](Forget::apply) to run it.
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
     /// # let streams = streamlane::Streams::connect("redis://127.0.0.1:6379")?;
     /// let forget = streams.admin().forget("orders", "old-billing");
     /// println!("{}", forget.preview()?);
-    /// forget.apply()?; // what is older than RetentionSeconds is not kept for it any more
+    /// forget.apply()?; // the consumer no longer holds back retention
     /// # Ok(()) }
     /// ```
     pub fn forget(&self, topic: impl Into<String>, consumer: impl Into<String>) -> Forget {
@@ -236,7 +241,7 @@ impl<'a> Topic<'a> {
         info.unread = Some(0);
         for ((at, unread), extent) in marks.into_iter().zip(&self.extents) {
             let Some(newest) = extent.newest else {
-                continue; // there is nothing to read
+                continue; // empty partition
             };
             let is_through = at.is_some_and(|at| at >= newest);
             let behind = at.map(|at| newest.ms().saturating_sub(at.ms()));
@@ -249,7 +254,7 @@ impl<'a> Topic<'a> {
         Ok(info)
     }
 
-    /// Of each partition: the position, and how many entries lie behind it, where that is known.
+    /// Returns the position and lag of each partition, if known.
     fn positions(
         &self,
         shared: &Shared,
@@ -278,13 +283,13 @@ impl<'a> Topic<'a> {
             let ordinal = meta[0].as_deref().and_then(Ordinal::parse);
             let counted = ordinal.filter(|ordinal| at == Some(ordinal.id));
             let unread = counted.map(|ordinal| extent.added.saturating_sub(ordinal.entries));
-            // what it had yet to read and is gone is not there to be read
+            // Trimmed entries do not count as lag.
             marks.push((at, unread.map(|unread| unread.min(extent.length()))));
         }
         Ok(marks)
     }
 
-    /// As [`positions`](Self::positions), of a group.
+    /// Like [`positions`](Self::positions), for a consumer group.
     fn group(
         &self,
         c: &mut Connection,
@@ -312,13 +317,14 @@ impl<'a> Topic<'a> {
     }
 }
 
-/// A consumer that is to be forgotten; see [`Admin::forget`].
+/// A builder that deletes a consumer, created by [`Admin::forget`].
 ///
-/// Deletes what is kept for it and nothing else: its positions, what is noted beside them, its claims, its groups with
-/// what is pending in them, what waits to be handed over once more, and its place on the topic's register. Dead letters
-/// stay unless [asked for](Self::with_dead_letters). A consumer that starts under the name afterwards begins as a new one.
+/// Deletes the consumer's positions and their metadata, leases, consumer groups with their pending
+/// entries, scheduled retries and registry entry. Dead letters are kept unless
+/// [`with_dead_letters`](Self::with_dead_letters) is set. A consumer that later uses the same name
+/// starts as a new consumer.
 #[derive(Clone)]
-#[must_use = "nothing is done before `preview` or `apply`"]
+#[must_use = "this builder does nothing until `preview` or `apply` is called"]
 pub struct Forget {
     shared: Arc<Shared>,
     topic: String,
@@ -328,29 +334,29 @@ pub struct Forget {
     timeout: Duration,
 }
 
-/// What forgetting a consumer would delete, or has deleted. Displayed, it is a text for people.
+/// The state that deleting a consumer removes, or would remove.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Forgotten {
-    /// Its instances that live, and members of its groups that were seen within the last minute: it is not forgotten
-    /// while there are any, unless that is forced.
+    /// Live instances, and group members that were active in the last minute. These prevent
+    /// deletion unless it is forced.
     pub alive: Vec<String>,
-    /// The keys that are deleted.
+    /// The keys to delete.
     pub keys: Vec<String>,
-    /// The partitions in whose streams it has a group.
+    /// The partitions in which the consumer has a group.
     pub groups: Vec<u32>,
-    /// How many messages are pending in its groups.
+    /// The number of pending messages in those groups.
     pub pending: u64,
-    /// How many messages wait to be handed to it once more.
+    /// The number of messages scheduled for retry.
     pub waiting: u64,
-    /// How many dead letters it has, which stay unless asked for.
+    /// The number of dead letters. They are kept by default.
     pub dead_letters: u64,
-    /// Whether it is on the topic's register.
+    /// Whether the consumer is in the topic's consumer registry.
     pub registered: bool,
 }
 
 impl Forgotten {
-    /// Whether there is nothing to forget.
+    /// Returns `true` if there is nothing to delete.
     pub fn is_nothing(&self) -> bool {
         self.keys.is_empty() && self.groups.is_empty() && !self.registered
     }
@@ -359,7 +365,7 @@ impl Forgotten {
 impl fmt::Display for Forgotten {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_nothing() {
-            return f.write_str("nothing is kept for it");
+            return f.write_str("no stored state");
         }
         let Self {
             pending,
@@ -373,62 +379,66 @@ impl fmt::Display for Forgotten {
         writeln!(f, "groups in {} partitions", self.groups.len())?;
         write!(
             f,
-            "{pending} messages pending, {waiting} waiting for another try, {dead_letters} dead letters"
+            "{pending} pending messages, {waiting} scheduled retries, {dead_letters} dead \
+             letters"
         )?;
         if !self.alive.is_empty() {
-            write!(f, "\nit LIVES: {}", self.alive.join(", "))?;
+            write!(f, "\nactive members: {}", self.alive.join(", "))?;
         }
         Ok(())
     }
 }
 
 impl Forget {
-    /// Deletes its dead letters, too.
+    /// Also deletes the consumer's dead letters.
     pub fn with_dead_letters(mut self) -> Self {
         self.dead_letters = true;
         self
     }
 
-    /// Does it even while it lives. Who runs on keeps what it finishes anew.
+    /// Deletes the consumer even if it is running. Running instances recreate their state.
     pub fn force(mut self) -> Self {
         self.force = true;
         self
     }
 
-    /// How long [`preview`](Self::preview) and [`apply`](Self::apply) may take (default 30 s).
+    /// Sets the timeout of [`preview`](Self::preview) and [`apply`](Self::apply). Default: 30 s.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// What would be deleted, as of now. Changes nothing. Blocks for up to the timeout.
+    /// Reports the state that would be deleted, without deleting it. Blocks for at most the
+    /// timeout.
     ///
     /// # Errors
     ///
-    /// A topic that was never created; a server that cannot be reached or refuses.
+    /// Fails if the topic does not exist, or if Redis is unreachable or returns an error.
     pub fn preview(&self) -> Result<Forgotten> {
-        self.run("preview forgetting", |c, by| Ok(self.look(c, by)?.0))
+        self.run("preview consumer deletion", |c, by| Ok(self.look(c, by)?.0))
     }
 
-    /// Does it, and tells what was deleted. Blocks for up to the timeout.
-    ///
-    /// Refused while one of its instances lives, or a member of its group in another language was seen within the last
-    /// minute, unless [forced](Self::force). Who consumes without claims and groups, as under
-    /// [`Instances::Static`](crate::Instances::Static), is not seen.
+    /// Deletes the consumer and reports the deleted state. Blocks for at most the timeout.
     ///
     /// # Errors
     ///
-    /// As [`preview`](Self::preview); [`ErrorKind::Argument`] while it lives. After any other error some may be deleted:
-    /// it may be done again.
+    /// Unless [forced](Self::force), returns [`ErrorKind::Argument`] if an instance is alive or a
+    /// group member of another client was active in the last minute. Consumers that use neither
+    /// leases nor groups, as with [`Instances::Static`](crate::Instances::Static), are not
+    /// detected.
+    ///
+    /// Also fails like [`preview`](Self::preview). The deletion may then be incomplete, and is safe
+    /// to retry.
     pub fn apply(&self) -> Result<Forgotten> {
-        self.run("forget", |c, by| {
+        self.run("delete consumer", |c, by| {
             let (found, streams) = self.look(c, by)?;
             if !self.force && !found.alive.is_empty() {
                 let what = format!(
-                    "{self} lives: {}: stop it and try again when its claims have run out, or force it",
+                    "consumer has active members: {} ({self}); stop them and retry after \
+                     their leases expire, or use `force`",
                     found.alive.join(", ")
                 );
-                return Err(Error::new(ErrorKind::Argument, "forget", what));
+                return Err(Error::new(ErrorKind::Argument, "delete consumer", what));
             }
             for stream in &streams {
                 disband(c, stream, &self.consumer, by)?;
@@ -438,11 +448,11 @@ impl Forget {
                 unlink.arg(&found.keys);
                 c.call(&unlink, by.left())?;
             }
-            // Last, so that what is not done yet can be found.
+            // Unregister last, so that a partly deleted consumer is still listed.
             let mut register = redis::cmd("HDEL");
             register.arg(self.shared.keys.consumers(&self.topic));
             c.call(register.arg(&self.consumer), by.left())?;
-            log::warn!("{self}: the consumer was forgotten, as asked for");
+            log::warn!("consumer deleted on request (event=consumer_deleted {self})");
             Ok(found)
         })
     }
@@ -459,7 +469,7 @@ impl Forget {
         f(&mut connection, by).map_err(|e| e.during(operation))
     }
 
-    /// What there is, and the streams in which it has groups.
+    /// Returns the consumer's stored state and the streams in which it has a group.
     fn look(&self, c: &mut Connection, by: Deadline) -> Result<(Forgotten, Vec<String>)> {
         let (keys, topic, name) = (&self.shared.keys, &*self.topic, &*self.consumer);
         let all = Topic::look(&self.shared, c, topic, by)?;
@@ -483,7 +493,7 @@ impl Forget {
                 found.groups.push(*p);
                 found.pending += group.pending;
                 for member in members_of(c, &stream, name, by)? {
-                    // Ours have a sign of life of their own.
+                    // streamlane members were already detected by their heartbeats.
                     let lives = member.idle < ALIVE && !is_ours(&member.name);
                     if lives && !found.alive.contains(&member.name) {
                         found.alive.push(member.name);
@@ -528,13 +538,13 @@ impl Forget {
 
 impl fmt::Display for Forget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.topic, self.consumer)
+        write!(f, "topic={} consumer={}", self.topic, self.consumer)
     }
 }
 
 impl fmt::Debug for Forget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Forget")
+        f.debug_struct("DeleteConsumer")
             .field("topic", &self.topic)
             .field("consumer", &self.consumer)
             .field("dead_letters", &self.dead_letters)
@@ -549,7 +559,8 @@ fn cmd(name: &str, key: &str) -> Cmd {
     cmd
 }
 
-/// Deletes a group. What is pending goes before, in pieces: all of it at once could hold the server up.
+/// Destroys a group. Acknowledges its pending entries in chunks first, because freeing them all at
+/// once could block the server.
 fn disband(c: &mut Connection, stream: &str, group: &str, by: Deadline) -> Result<()> {
     loop {
         let mut cmd = redis::cmd("XPENDING");

@@ -1,4 +1,4 @@
-//! Dead letters: to look at them, to delete them, and to have them handled once more.
+//! Lists, deletes and replays dead letters.
 
 use std::{
     fmt,
@@ -21,15 +21,17 @@ use super::{
     stored::size,
 };
 
-/// The bytes of letters that one page aims at.
+/// Target size of one `XRANGE` reply.
 const PAGE_BYTES: usize = 1 << 20;
 const FIRST_PAGE: usize = 4;
 const LARGEST_PAGE: usize = 500;
 
 impl Admin {
-    /// The dead letters of a consumer: messages that failed for good under
-    /// [`OnError::Park`](crate::OnError::Park), or for which the handler asked for it
-    /// ([`Action::DeadLetter`](crate::Action::DeadLetter)). All of them, until it is said which.
+    /// Returns a handle to the dead letters of a consumer, initially unfiltered.
+    ///
+    /// A message becomes a dead letter when it fails permanently under
+    /// [`OnError::Park`](crate::OnError::Park), or when the handler returns
+    /// [`Action::DeadLetter`](crate::Action::DeadLetter).
     ///
     /// ```no_run
     /// use std::time::Duration;
@@ -38,13 +40,13 @@ impl Admin {
     /// # fn main() -> Result<(), streamlane::Error> {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
     /// let letters = streams.admin().dead_letters("orders", "billing");
-    /// let page = letters.page(None, 20)?; // the oldest first; page.next is where the next page begins
+    /// let page = letters.page(None, 20)?; // oldest first; continue with page.next
     /// for letter in &page.letters {
     ///     println!("{letter}");
     /// }
-    /// // The ledger knows these accounts by now: every consumer of the topic sees them once more.
-    /// let mended = letters.reason(DeadLetterReason::Retries).message_type("OrderPlaced");
-    /// let replayed = mended.replay_all(ReplayTo::EveryConsumerOfTheTopic, 50)?; // 50 a second
+    /// // After fixing the cause, republish the messages to every consumer of the topic.
+    /// let fixed = letters.reason(DeadLetterReason::Retries).message_type("OrderPlaced");
+    /// let replayed = fixed.replay_all(ReplayTo::EveryConsumerOfTheTopic, 50)?; // 50 per second
     /// println!("{replayed:?}");
     /// # Ok(()) }
     /// ```
@@ -64,12 +66,12 @@ impl Admin {
     }
 }
 
-/// The dead letters of one consumer, or those of them that are wanted; see [`Admin::dead_letters`].
+/// A filtered view of a consumer's dead letters, created by [`Admin::dead_letters`].
 ///
-/// Every call connects for itself, and each of its round trips takes up to the timeout (30 s). No call ever
-/// looks at other keys of the server than those of this consumer.
+/// Each call opens its own connection, and the timeout (default 30 s) applies to each round trip.
+/// No call scans the keyspace.
 #[derive(Clone)]
-#[must_use = "nothing is done before one of its calls"]
+#[must_use = "this handle does nothing until one of its methods is called"]
 pub struct DeadLetters {
     pub(super) shared: Arc<Shared>,
     pub(super) topic: String,
@@ -79,7 +81,6 @@ pub struct DeadLetters {
     pub(super) timeout: Duration,
 }
 
-/// Which letters are wanted.
 #[derive(Clone, Default)]
 struct Filter {
     message_type: Option<Vec<u8>>,
@@ -91,7 +92,7 @@ struct Filter {
 }
 
 impl Filter {
-    /// The first and the last id that a letter of the wanted time can have.
+    /// Returns the inclusive ID range that corresponds to `since` and `until`.
     fn range(&self) -> (StreamId, StreamId) {
         let from = self.since.map_or(StreamId::MIN, StreamId::starting_at);
         let last = |t| StreamId::new(clock::unix_ms(t), u64::MAX);
@@ -116,70 +117,76 @@ impl Filter {
     }
 }
 
-/// One message that failed for good: what became of it, and its fields byte for byte.
+/// A permanently failed message, with its original fields and the details of the failure.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct DeadLetter {
-    /// The letter's own id, which tells when it was written.
+    /// The ID in the dead-letter stream. Its timestamp is the time the message was dead-lettered.
     pub id: StreamId,
-    /// The topic the message comes from.
+    /// The source topic.
     pub topic: String,
-    /// The consumer that could not handle it.
+    /// The consumer that failed to process the message.
     pub consumer: String,
-    /// The partition it comes from.
+    /// The source partition.
     pub partition: u32,
-    /// The id under which it was published first: another than `last_id` when it was replayed since.
+    /// The original message ID. Differs from `last_id` if the message is a replay.
     pub first_id: StreamId,
-    /// The id under which it failed.
+    /// The ID that the message had when it failed.
     pub last_id: StreamId,
-    /// When it failed first, on the server's clock.
+    /// The server time of the first failure.
     pub first_failure: SystemTime,
-    /// When it failed last.
+    /// The server time of the last failure.
     pub last_failure: SystemTime,
-    /// How often it was handed over again because the policy said so.
+    /// The number of retries made under the failure policy.
     pub attempts: u32,
-    /// How often it was handed over in all; where an ordered consumer retried, by the process that gave up.
+    /// The total number of deliveries. For an ordered consumer, counts only retries by the process
+    /// that dead-lettered the message.
     pub deliveries: u32,
-    /// The error of the last time, its first KiB.
+    /// The last error message, truncated to 1 KiB.
     pub error: String,
-    /// Why it is a dead letter; `None` for a reason that this version does not know.
+    /// Why the message was dead-lettered. `None` if this version does not recognize the reason.
     pub reason: Option<DeadLetterReason>,
-    /// The message's fields as they were, unknown and repeated ones included. A body that was kept apart
-    /// (`ClaimCheck`) is among them, in its place, without a reference to where it was.
+    /// The original fields, including unknown and duplicate ones. An external payload
+    /// (`ClaimCheck`) is inlined as the body and its reference is removed.
     pub fields: Vec<(Vec<u8>, Vec<u8>)>,
-    /// How many of its fields were too many to keep; only messages of more than 3000 have such.
+    /// The number of fields dropped because the message had more than 3000.
     pub omitted: usize,
-    /// Whether and as what it was replayed.
+    /// The replay record, if the dead letter was replayed.
     pub replayed: Option<Replayed>,
-    /// Whether its body was kept apart.
+    /// Whether the body was stored externally.
     pub(super) was_apart: bool,
 }
 
 impl DeadLetter {
-    /// The type of the message; `None` when it had none.
+    /// Returns the message type, if present.
     pub fn message_type(&self) -> Option<&[u8]> {
         self.field(b"t")
     }
 
-    /// The body of the message; `None` when it had none, or when it was kept apart and is lost
+    /// Returns the body, or `None` if it is absent or its external payload was lost
     /// ([`DeadLetterReason::PayloadMissing`]).
     pub fn body(&self) -> Option<&[u8]> {
         self.field(b"b").filter(|_| self.lost_body().is_none())
     }
 
-    /// How things stand with a body that was kept apart (`ClaimCheck`): it is here, or it was gone before it could be
-    /// kept. `None` where it was not.
+    /// Returns whether the external payload (`ClaimCheck`) was preserved or lost. `None` if the
+    /// body was stored inline.
     pub fn payload(&self) -> Option<PayloadState> {
         let lost = self.lost_body().map(|lost| PayloadState::Gone(lost.len()));
         lost.or(self.was_apart.then_some(PayloadState::Here))
     }
 
-    /// The key of the message; `None` when it had none, which an empty one is not.
+    /// Returns the message headers.
+    pub fn headers(&self) -> crate::Headers<'_> {
+        crate::Headers::new(self.field(b"h").unwrap_or_default())
+    }
+
+    /// Returns the message key, if present. An empty key is returned as `Some`.
     pub fn key(&self) -> Option<&[u8]> {
         self.field(b"k")
     }
 
-    /// The value of the last field of this name, as readers take it.
+    /// Returns the last field with this name, which is the one that consumers use.
     pub(super) fn field(&self, name: &[u8]) -> Option<&[u8]> {
         let found = self.fields.iter().rfind(|(n, _)| n == name);
         found.map(|(_, value)| &value[..])
@@ -230,86 +237,89 @@ impl fmt::Display for DeadLetter {
     }
 }
 
-/// Some dead letters, the oldest first.
+/// A page of dead letters.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct DeadLetterPage {
-    /// The letters.
+    /// The dead letters, oldest first.
     pub letters: Vec<DeadLetter>,
-    /// Where the next page begins; `None` when there is none.
+    /// The cursor of the next page, or `None` on the last page.
     pub next: Option<StreamId>,
 }
 
-/// What became of the letters that were to be replayed.
+/// The counts returned by [`DeadLetters::replay_all`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct ReplayedAll {
-    /// So many were replayed now.
+    /// Dead letters replayed by this call.
     pub replayed: u64,
-    /// So many had been replayed before, or were by somebody else meanwhile.
+    /// Dead letters skipped because they were already replayed, or were deleted concurrently.
     pub before: u64,
-    /// So many are no proper messages, and would be none the next time.
+    /// Dead letters skipped because the message is malformed.
     pub malformed: u64,
-    /// So many have lost their bodies; see [`DeadLetters::even_without_body`].
+    /// Dead letters skipped because the external payload was lost. See
+    /// [`DeadLetters::even_without_body`].
     pub payload_missing: u64,
 }
 
 impl ReplayedAll {
-    /// How many letters that are.
     fn letters(&self) -> u64 {
         self.replayed + self.before + self.malformed + self.payload_missing
     }
 }
 
 impl DeadLetters {
-    /// Only those of messages of this type.
+    /// Filters by message type.
     pub fn message_type(mut self, message_type: impl Into<Vec<u8>>) -> Self {
         self.filter.message_type = Some(message_type.into());
         self
     }
 
-    /// Only those of this reason.
+    /// Filters by dead-letter reason.
     pub fn reason(mut self, reason: DeadLetterReason) -> Self {
         self.filter.reason = Some(reason);
         self
     }
 
-    /// Only those of this partition.
+    /// Filters by source partition.
     pub fn partition(mut self, partition: u32) -> Self {
         self.filter.partition = Some(partition);
         self
     }
 
-    /// Only those written at this moment of the server's clock or later.
+    /// Selects dead letters written at or after this server time.
     pub fn since(mut self, moment: SystemTime) -> Self {
         self.filter.since = Some(moment);
         self
     }
 
-    /// Only those written at this moment of the server's clock or earlier.
+    /// Selects dead letters written at or before this server time.
     pub fn until(mut self, moment: SystemTime) -> Self {
         self.filter.until = Some(moment);
         self
     }
 
-    /// Only those that were not replayed.
+    /// Selects dead letters that have not been replayed.
     pub fn unreplayed(mut self) -> Self {
         self.filter.unreplayed = true;
         self
     }
 
-    /// How long a round trip may take (default 30 s).
+    /// Sets the timeout of each round trip. Default: 30 s.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Up to `most` of them from `from` on, which is the `next` of the page before, or `None` for the oldest. Ends
-    /// early behind 16 MiB. Blocks for a few round trips, more when few of many letters are wanted.
+    /// Returns up to `limit` matching dead letters, oldest first.
+    ///
+    /// `from` is the previous page's `next`, or `None` for the first page. A page ends early after
+    /// 16 MiB. Blocks for a few round trips, or more if the filter rejects many entries.
     ///
     /// # Errors
     ///
-    /// A server that cannot be reached or refuses, or an entry that is no dead letter.
+    /// Fails if Redis is unreachable or returns an error, or if an entry is not a valid dead
+    /// letter.
     pub fn page(&self, from: Option<StreamId>, most: usize) -> Result<DeadLetterPage> {
         let (mut letters, mut bytes) = (Vec::new(), 0);
         let mut walk = self.walk("list dead letters", from)?;
@@ -331,11 +341,11 @@ impl DeadLetters {
         Ok(DeadLetterPage { letters, next })
     }
 
-    /// The letter of this id, whether it is of those that are wanted or not. Blocks for two round trips.
+    /// Returns the dead letter with this ID, ignoring filters. Blocks for two round trips.
     ///
     /// # Errors
     ///
-    /// As [`page`](Self::page).
+    /// Same as [`page`](Self::page).
     pub fn show(&self, id: StreamId) -> Result<Option<DeadLetter>> {
         let all = Self {
             filter: Filter::default(),
@@ -346,12 +356,14 @@ impl DeadLetters {
         walk.next()
     }
 
-    /// How many there are. Blocks for a round trip, or where only some are wanted for as long as it takes to
-    /// read all.
+    /// Counts the matching dead letters.
+    ///
+    /// Blocks for one round trip without filters. With filters, it reads every dead letter in the
+    /// time range.
     ///
     /// # Errors
     ///
-    /// As [`page`](Self::page).
+    /// Same as [`page`](Self::page).
     pub fn count(&self) -> Result<u64> {
         let mut walk = self.walk("count dead letters", None)?;
         if self.filter.is_everything() {
@@ -366,12 +378,13 @@ impl DeadLetters {
         Ok(n)
     }
 
-    /// Deletes letters by their ids, whether they are of those that are wanted or not. Returns how many there
-    /// were. What is deleted is gone for good. Blocks for a round trip for every 500.
+    /// Permanently deletes dead letters by ID, ignoring filters, and returns the number deleted.
+    ///
+    /// Blocks for two round trips per 500 IDs.
     ///
     /// # Errors
     ///
-    /// A server that cannot be reached or refuses. It may be done again.
+    /// Fails if Redis is unreachable or returns an error. Safe to retry.
     pub fn delete(&self, ids: &[StreamId]) -> Result<u64> {
         let mut walk = self.walk("delete dead letters", None)?;
         let mut n = 0;
@@ -381,12 +394,13 @@ impl DeadLetters {
         Ok(n)
     }
 
-    /// Deletes all that are wanted and there now, page by page. Returns how many. What is deleted is gone for
-    /// good. Blocks for two round trips a page.
+    /// Permanently deletes all matching dead letters and returns the number deleted.
+    ///
+    /// Dead letters added during the call are kept. Blocks for a few round trips per page.
     ///
     /// # Errors
     ///
-    /// As [`page`](Self::page); some may be deleted. It may be done again.
+    /// Same as [`page`](Self::page). The deletion may be incomplete, and is safe to retry.
     pub fn delete_all(&self) -> Result<u64> {
         let mut walk = self.walk_to_the_end_of_now("delete dead letters")?;
         let (mut n, mut ids) = (0, Vec::with_capacity(LARGEST_PAGE));
@@ -407,19 +421,20 @@ impl DeadLetters {
         }
     }
 
-    /// Replays one: publishes its message again, with the fields that it had, as a new message on its
-    /// partition, and marks the letter as replayed; both or neither. `to` says in so many words who gets it.
-    /// The id that it had first goes along in the header `streamlane-first-id`. It comes behind messages
-    /// of its key that were published since. A body that was kept apart is so again, and lives for the
-    /// `PayloadTtlSeconds` of the topic from now on. Blocks for a few round trips.
+    /// Republishes the message of a dead letter to the consumers selected by `to`.
     ///
-    /// A letter is never replayed twice, whatever answers are lost. What was replayed stays where it is until
-    /// it is deleted.
+    /// One script appends the message with its original fields and marks the dead letter as
+    /// replayed, so retrying after a lost reply does not replay it twice. The dead letter remains
+    /// until it is deleted. Blocks for a few round trips.
+    ///
+    /// A message replayed to the topic is ordered after newer messages with the same key, and
+    /// carries its original ID in the `streamlane-first-id` header. An external payload is stored
+    /// externally again, with a new `PayloadTtlSeconds` expiry.
     ///
     /// # Errors
     ///
-    /// A server that cannot be reached or refuses; a topic whose partitions are spread over the slots of a
-    /// cluster, where it cannot be both or neither. It may be done again.
+    /// Fails if the topic's partitions are not co-located in one hash slot, or if Redis is
+    /// unreachable or returns an error. Safe to retry.
     pub fn replay(&self, id: StreamId, to: ReplayTo) -> Result<Replay> {
         let Some(letter) = self.show(id)? else {
             return Ok(Replay::Gone);
@@ -429,16 +444,18 @@ impl DeadLetters {
         self.replay_counted(&mut walk.connection, &letter, to)
     }
 
-    /// Replays all that are wanted and there now, as [`replay`](Self::replay) does, and no more than so many
-    /// a second. Blocks for as long as that takes.
+    /// Calls [`replay`](Self::replay) for each matching dead letter, at most `per_second` times per
+    /// second.
+    ///
+    /// Dead letters added during the call are not replayed. Blocks until done.
     ///
     /// # Errors
     ///
-    /// As [`replay`](Self::replay); some may be replayed, and are not the next time. An argument error when
-    /// `per_second` is 0.
+    /// Fails if `per_second` is 0, and otherwise like [`replay`](Self::replay). A retry skips the
+    /// dead letters that were already replayed.
     pub fn replay_all(&self, to: ReplayTo, per_second: u32) -> Result<ReplayedAll> {
         if per_second == 0 {
-            let what = "0 a second would never end: give a number of at least 1";
+            let what = "the replay rate must be at least 1 per second";
             return Err(Error::new(ErrorKind::Argument, "replay dead letters", what));
         }
         self.refuse_spread()?;
@@ -471,7 +488,7 @@ impl DeadLetters {
         Ok(done)
     }
 
-    /// Connects, to walk through those that are wanted.
+    /// Opens a cursor over the matching dead letters.
     fn walk(&self, operation: &'static str, from: Option<StreamId>) -> Result<Walk<'_>> {
         check_topic(&self.topic)?;
         check_consumer(&self.consumer)?;
@@ -493,7 +510,7 @@ impl DeadLetters {
         })
     }
 
-    /// As [`walk`](Self::walk), and those that come meanwhile are left alone.
+    /// Like [`walk`](Self::walk), but stops at the current end of the stream.
     fn walk_to_the_end_of_now(&self, operation: &'static str) -> Result<Walk<'_>> {
         let mut walk = self.walk(operation, None)?;
         let mut cmd = redis::cmd("XREVRANGE");
@@ -516,20 +533,20 @@ impl fmt::Debug for DeadLetters {
     }
 }
 
-/// An entry as the server tells it.
+/// The ID and fields of an entry in an `XRANGE` reply.
 type Entry = (Vec<u8>, Vec<(Vec<u8>, Vec<u8>)>);
 
-/// A way through the letters that are wanted, the oldest first, page by page.
+/// A paging cursor over the matching dead letters, oldest first.
 struct Walk<'a> {
     connection: Connection,
     key: String,
     marks: String,
     letters: &'a DeadLetters,
     operation: &'static str,
-    /// Where the next page begins; `None` when there is none.
+    /// The start of the next page, or `None` at the end.
     from: Option<StreamId>,
     end: StreamId,
-    /// How many the next page asks for.
+    /// The `COUNT` of the next `XRANGE`.
     page: usize,
     read: std::vec::IntoIter<DeadLetter>,
 }
@@ -550,7 +567,6 @@ impl Walk<'_> {
         }
     }
 
-    /// Reads a page.
     fn read(&mut self, from: StreamId) -> Result<()> {
         let mut cmd = redis::cmd("XRANGE");
         cmd.arg(&*self.key).arg(from.to_string());
@@ -565,7 +581,7 @@ impl Walk<'_> {
         let mut ids = Vec::with_capacity(entries.len());
         for (id, _) in &entries {
             marks.arg(id);
-            ids.push(StreamId::parse(id).ok_or_else(|| self.odd("an entry whose id is none"))?);
+            ids.push(StreamId::parse(id).ok_or_else(|| self.odd("an invalid entry ID"))?);
         }
         let timeout = self.letters.timeout;
         let marks = self.connection.ask_fields(&marks, ids.len(), timeout);
@@ -578,7 +594,7 @@ impl Walk<'_> {
         let mut letters = Vec::with_capacity(entries.len());
         for ((id, (_, fields)), mark) in ids.into_iter().zip(entries).zip(marks) {
             let Some(letter) = ReadLetter::parse(fields) else {
-                return Err(self.odd("an entry that is no dead letter"));
+                return Err(self.odd("an entry that is not a dead letter"));
             };
             letters.push(DeadLetter::of(id, letter, mark.as_deref()));
         }
@@ -586,7 +602,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Deletes letters, and then what is noted of them.
+    /// Deletes dead letters, then their replay records.
     fn delete(&mut self, ids: &[StreamId]) -> Result<u64> {
         let ids: Vec<_> = ids.iter().map(StreamId::to_string).collect();
         if ids.is_empty() {
@@ -611,7 +627,7 @@ impl Walk<'_> {
 
     #[cold]
     fn odd(&self, what: &str) -> Error {
-        let what = format!("the reply has {what}");
+        let what = format!("the reply contains {what}");
         Error::new(ErrorKind::Protocol, self.operation, what).on_key(&*self.key)
     }
 }

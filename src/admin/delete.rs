@@ -1,4 +1,4 @@
-//! Deleting a topic: exactly what belongs to it, in small steps, and not while somebody uses it.
+//! Deletes the keys of a topic incrementally, after checking that it is not in use.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,15 +28,16 @@ use super::{
     topics::WINDOW,
 };
 
-/// A member of a group that has given no sign of life for so long is taken for dead. Of this library's own members
-/// their claims tell.
+/// A group member of another client is considered dead after this idle time. streamlane members are
+/// detected by their leases.
 const ALIVE: Duration = Duration::from_mins(1);
-/// How many keys are deleted by one round trip.
+/// Keys deleted per round trip.
 const AT_ONCE: usize = 100;
 
 impl Admin {
-    /// Begins to describe how a topic is to be deleted: its streams and all that belongs to it and to its
-    /// consumers. Nothing is done before [`preview`](DeleteTopic::preview) or [`apply`](DeleteTopic::apply).
+    /// Returns a builder that deletes a topic's streams, metadata and consumer state.
+    ///
+    /// Call [`preview`](DeleteTopic::preview) or [`apply`](DeleteTopic::apply) to run it.
     ///
     /// ```no_run
     /// use streamlane::Streams;
@@ -44,7 +45,7 @@ impl Admin {
     /// # fn main() -> Result<(), streamlane::Error> {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
     /// let delete = streams.admin().delete("orders");
-    /// println!("{}", delete.preview()?); // what would go, what would stay, and who is in the way
+    /// println!("{}", delete.preview()?); // affected keys and active consumers
     /// let keys = delete.apply()?;
     /// println!("{keys} keys deleted");
     /// # Ok(()) }
@@ -60,16 +61,15 @@ impl Admin {
     }
 }
 
-/// Deletes a topic; see [`Admin::delete`].
+/// A builder that deletes a topic, created by [`Admin::delete`].
 ///
-/// What belongs to a topic is found by the names of its keys, so all keys of the server are looked through, in small
-/// steps with pauses between them. Each is deleted by an `UNLINK` of its own, whose memory the server frees beside its
-/// work. Should that be interrupted, it may be done again.
+/// Finds the topic's keys with a throttled `SCAN` and removes each with `UNLINK`, so Redis frees
+/// the memory in the background. An interrupted deletion is safe to retry.
 ///
-/// *Stop who publishes to the topic and who reads it first.* Publishers are not seen, and whoever runs on makes the
-/// topic anew, with what it knows of it.
+/// **Stop the topic's publishers and consumers first.** Publishers are not detected, and a running
+/// client recreates the topic.
 #[derive(Clone)]
-#[must_use = "nothing is done before `preview` or `apply`"]
+#[must_use = "this builder does nothing until `preview` or `apply` is called"]
 pub struct DeleteTopic {
     shared: Arc<Shared>,
     topic: String,
@@ -78,29 +78,29 @@ pub struct DeleteTopic {
     timeout: Duration,
 }
 
-/// What deleting a topic would do, as of one moment. Displayed, it is some lines, for people.
+/// The expected effect of deleting a topic.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct DeletePreview {
-    /// The topic.
+    /// The topic name.
     pub topic: String,
-    /// How many partitions it has; 0 when there is no such topic.
+    /// The number of partitions, or 0 if the topic does not exist.
     pub partitions: u32,
-    /// How many entries these hold.
+    /// The number of entries in all partitions.
     pub entries: u64,
-    /// How many of them groups have given out and do not have back.
+    /// The number of entries pending in consumer groups.
     pub pending: u64,
-    /// How many keys of each kind would be deleted, by the names that the page about keys has for them.
+    /// The number of keys to delete, by key pattern.
     pub deleted: Vec<(String, u64)>,
-    /// The same of what would stay: dead letters, unless they are asked for, and what is yours.
+    /// The number of keys to keep, by key pattern: application keys and, by default, dead letters.
     pub kept: Vec<(String, u64)>,
-    /// Who reads the topic right now, as `consumer: member`: without [`force`](DeleteTopic::force) nothing is
-    /// deleted.
+    /// Active consumers, as `consumer: member`. They prevent deletion unless
+    /// [`force`](DeleteTopic::force) is set.
     pub alive: Vec<String>,
 }
 
 impl DeletePreview {
-    /// How many keys would be deleted. The place of the topic on the list of topics is none.
+    /// Returns the number of keys to delete. The topic's registry entry is not counted.
     pub fn keys(&self) -> u64 {
         self.deleted.iter().map(|(_, n)| n).sum()
     }
@@ -133,10 +133,9 @@ impl fmt::Display for DeletePreview {
     }
 }
 
-/// What was found of a topic.
 struct Found {
     layout: Layout,
-    /// How many keys of each use.
+    /// Key counts by kind.
     keys: BTreeMap<KeyUse, u64>,
     entries: u64,
     pending: u64,
@@ -144,30 +143,31 @@ struct Found {
 }
 
 impl DeleteTopic {
-    /// Deletes the dead letters of all its consumers, too (default: they are kept).
+    /// Also deletes the dead letters of all consumers. They are kept by default.
     pub fn dead_letters(mut self) -> Self {
         self.dead_letters = true;
         self
     }
 
-    /// Deletes it even while it is read. Who reads it makes it anew, or fails.
+    /// Deletes the topic even if consumers are running. They then recreate it or fail.
     pub fn force(mut self) -> Self {
         self.force = true;
         self
     }
 
-    /// How long each round trip may take (default 30 s).
+    /// Sets the timeout of each round trip. Default: 30 s.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// What it would do, as of now. Changes nothing. Blocks for as long as it takes to look through the keys of the
-    /// server, some seconds for a million.
+    /// Reports the keys that would be deleted, without deleting them.
+    ///
+    /// Blocks while it scans the keyspace, which takes a few seconds per million keys.
     ///
     /// # Errors
     ///
-    /// A name that no topic can have; a server that cannot be reached or refuses.
+    /// Fails if the topic name is invalid, or if Redis is unreachable or returns an error.
     pub fn preview(&self) -> Result<DeletePreview> {
         let mut c = self.connect()?;
         let found = self.look(&mut c).map_err(failed)?;
@@ -188,20 +188,23 @@ impl DeleteTopic {
         })
     }
 
-    /// Does it. Returns how many keys were deleted. Blocks for about twice as long as [`preview`](Self::preview).
+    /// Deletes the topic and returns the number of deleted keys.
+    ///
+    /// Blocks about twice as long as [`preview`](Self::preview).
     ///
     /// # Errors
     ///
-    /// As [`preview`](Self::preview); [`ErrorKind::Argument`] while somebody reads the topic, unless
-    /// [forced](Self::force). After an error some may be deleted. It may be done again.
+    /// Unless [forced](Self::force), returns [`ErrorKind::Argument`] if a consumer is active. Also
+    /// fails like [`preview`](Self::preview). The deletion may then be incomplete, and is safe to
+    /// retry.
     pub fn apply(&self) -> Result<u64> {
         let mut c = self.connect()?;
         let found = self.look(&mut c).map_err(failed)?;
         if !self.force && !found.alive.is_empty() {
             let (topic, alive) = (&self.topic, found.alive.join(", "));
             let what = format!(
-                "topic {topic:?} is in use by {alive}: stop them and try again when their claims have run out, or \
-                 force it"
+                "topic {topic:?} is in use by {alive}; stop them and retry after their \
+                 leases expire, or use `force`"
             );
             return Err(Error::new(ErrorKind::Argument, "delete a topic", what));
         }
@@ -209,7 +212,7 @@ impl DeleteTopic {
         let n = deleted.map_err(failed)?;
         let topic = &self.topic;
         log::warn!(
-            "topic {topic}: deleted as asked for, {n} keys with {} entries",
+            "topic deleted on request (event=topic_deleted topic={topic} keys={n} entries={})",
             found.entries
         );
         Ok(n)
@@ -221,7 +224,7 @@ impl DeleteTopic {
         self.shared.connect(&self.topic, by).map_err(failed)
     }
 
-    /// Whether keys of this use go with the topic.
+    /// Returns whether keys of this kind are deleted with the topic.
     fn deletes(&self, of: KeyUse) -> bool {
         let is_letters = matches!(of, KeyUse::DeadLetters | KeyUse::DeadLettersMeta);
         match KeyRow::about(of).owner {
@@ -230,8 +233,8 @@ impl DeleteTopic {
         }
     }
 
-    /// Hands the keys to `take` whose names say that they are of this topic, and what else they say, until that returns
-    /// false. Returns whether it came to the end.
+    /// Passes the topic's keys to the callback until it returns `false`. Returns whether the scan
+    /// completed.
     fn sweep(
         &self,
         c: &mut Connection,
@@ -305,7 +308,7 @@ impl DeleteTopic {
         Ok(found)
     }
 
-    /// Deletes what belongs to the topic: its record last, so that it can be done again.
+    /// Deletes the metadata last, so that an interrupted deletion can be retried.
     fn sweep_away(&self, c: &mut Connection, layout: &Layout) -> Result<u64> {
         let Shared { keys, .. } = &*self.shared;
         let mut n = 0;
@@ -338,27 +341,26 @@ fn failed(e: Error) -> Error {
     e.during("delete a topic")
 }
 
-/// What the name of a key says, if it is one of this topic.
+/// Parses a key name. Returns `None` if the key does not belong to the topic.
 fn of_topic<'a>(keys: &Keys, topic: &str, key: &'a [u8]) -> Option<KeyName<'a>> {
     let name = keys.read(key)?;
     let is_of_topics = !matches!(name.of, KeyUse::Dedupe | KeyUse::Topics);
     (is_of_topics && name.topic == topic).then_some(name)
 }
 
-/// Who reads a stream in this group of other implementations: of our own members their claims tell.
+/// Lists the active group members of other clients. streamlane members are detected by their
+/// leases.
 fn alive(c: &mut Connection, stream: &str, group: &GroupInfo, by: Deadline) -> Result<Vec<String>> {
     let (name, members) = (String::from_utf8_lossy(&group.name), group.members);
     if members > MOST_MEMBERS {
-        return Ok(vec![format!(
-            "{name}: {members} members, too many to look at"
-        )]);
+        return Ok(vec![format!("{name}: {members} members, too many to list")]);
     }
     let members = members_of(c, stream, &name, by)?.into_iter();
     let lives = members.filter(|m| m.idle < ALIVE && !is_ours(&m.name));
     Ok(lives.map(|m| format!("{name}: {}", m.name)).collect())
 }
 
-/// Deletes each of these keys by itself, in one round trip. Says how many there were.
+/// Pipelines one `UNLINK` per key and returns the number of deleted keys.
 fn unlink(c: &mut Connection, keys: &[&[u8]], timeout: Duration) -> Result<u64> {
     let unlink = |key: &&[u8]| {
         let mut cmd = redis::cmd("UNLINK");
@@ -388,7 +390,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_keys_of_the_topic_itself_are_its_keys() {
+    fn keys_of_other_topics_are_not_matched() {
         let keys = Keys::default();
         let ours = |key: &str| of_topic(&keys, "orders", key.as_bytes()).is_some();
         for key in [
@@ -417,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn a_preview_reads_line_by_line() {
+    fn preview_display_lists_keys_and_active_consumers() {
         let preview = DeletePreview {
             topic: "orders".into(),
             partitions: 2,

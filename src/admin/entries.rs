@@ -1,4 +1,4 @@
-//! Reading entries without being a consumer: one by its id, a range, or the newest.
+//! Reads entries by ID, range or recency, without a consumer.
 
 use std::{cmp::Reverse, fmt, sync::Arc, time::Duration};
 
@@ -16,34 +16,33 @@ use super::{
     topics::{WINDOW, never_created, no_such_partition},
 };
 
-/// The bytes of entries that one question aims at.
+/// Target size of one `XRANGE` reply.
 const PAGE_BYTES: usize = 1 << 20;
 const FIRST_STEP: usize = 16;
 const LARGEST_STEP: usize = 1000;
-/// The most entries of a page.
 const LARGEST_PAGE: usize = 10_000;
-/// The most entries of what is recent.
 const MOST_RECENT: usize = 1000;
 
-/// Some entries.
+/// A page of stream entries.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct EntryPage {
-    /// The entries, in the order that was asked for.
+    /// The entries, in the requested order.
     pub entries: Vec<StoredEntry>,
-    /// Where the next page begins; `None` when there is none.
+    /// The cursor of the next page, or `None` on the last page.
     pub next: Option<StreamId>,
 }
 
 impl Admin {
-    /// One entry by its id; `None` where there is none. Displayed, it tells what it holds. A body that is kept apart
-    /// (`ClaimCheck`) is fetched, however large it is. Blocks for a few round trips, and for one for each MiB of such
-    /// a body, each up to 30 s.
+    /// Returns the entry with this ID, if it exists.
+    ///
+    /// Fetches an external payload (`ClaimCheck`) of any size. Blocks for a few round trips plus
+    /// one per MiB of payload, each at most 30 s.
     ///
     /// # Errors
     ///
-    /// A name that no topic can have, a topic that was never created, or a partition that it does not have; a server
-    /// that cannot be reached or refuses.
+    /// Fails if the topic name is invalid, the topic or partition does not exist, or Redis is
+    /// unreachable or returns an error.
     pub fn entry(
         &self,
         topic: impl Into<String>,
@@ -58,10 +57,11 @@ impl Admin {
             }
             Ok(found)
         };
-        entry().map_err(|e: Error| e.during("look at an entry"))
+        entry().map_err(|e: Error| e.during("read an entry"))
     }
 
-    /// The entries of a partition, the oldest first. All of them, until it is said which.
+    /// Returns a query for the entries of a partition. By default it selects all entries, oldest
+    /// first.
     ///
     /// ```no_run
     /// use streamlane::Streams;
@@ -87,13 +87,15 @@ impl Admin {
         }
     }
 
-    /// The newest entries of all partitions together, the newest first: up to `most` of them (at least 1, at most
-    /// 1000), and fewer where these would have more than 16 MiB. Blocks for up to 30 s, usually for a few round trips
-    /// for each partition.
+    /// Returns the newest entries across all partitions, newest first.
+    ///
+    /// `limit` is clamped to `1..=1000`, and the result ends early after 16 MiB. Blocks for a few
+    /// round trips per partition, at most 30 s.
     ///
     /// # Errors
     ///
-    /// A name that no topic can have, or a topic that was never created; a server that cannot be reached or refuses.
+    /// Fails if the topic name is invalid, the topic does not exist, or Redis is unreachable or
+    /// returns an error.
     pub fn recent(&self, topic: impl AsRef<str>, most: usize) -> Result<Vec<StoredEntry>> {
         let topic = topic.as_ref();
         let most = most.clamp(1, MOST_RECENT);
@@ -101,17 +103,17 @@ impl Admin {
         let by = Deadline::after(TIMEOUT);
         let mut c = self.shared.connect(topic, by)?;
         let recent = self.shared.recent(&mut c, topic, most, by);
-        recent.map_err(|e| e.during("look at what is recent"))
+        recent.map_err(|e| e.during("read recent entries"))
     }
 }
 
-/// The entries of one partition, or those of them that are wanted; see [`Admin::entries`].
+/// A query for the entries of a partition, created by [`Admin::entries`].
 ///
-/// Every call connects for itself, and each of its round trips takes up to the timeout (30 s) and asks for about a
-/// MiB, so that large entries hold up nobody. Bodies that are kept apart (`ClaimCheck`) come along, but for
-/// [those over a MiB](crate::PayloadState::Left).
+/// Each call opens its own connection. Each round trip requests about 1 MiB to avoid blocking the
+/// server, and has its own timeout (default 30 s). External payloads (`ClaimCheck`) are included
+/// unless they [exceed 1 MiB](crate::PayloadState::Left).
 #[derive(Clone)]
-#[must_use = "nothing is read before `page`"]
+#[must_use = "this query does nothing until `page` is called"]
 pub struct Entries {
     shared: Arc<Shared>,
     topic: String,
@@ -123,37 +125,39 @@ pub struct Entries {
 }
 
 impl Entries {
-    /// Only from this id on.
+    /// Sets the lowest ID, inclusive.
     pub fn since(mut self, id: StreamId) -> Self {
         self.since = id;
         self
     }
 
-    /// Only up to this id.
+    /// Sets the highest ID, inclusive.
     pub fn until(mut self, id: StreamId) -> Self {
         self.until = id;
         self
     }
 
-    /// The newest first.
+    /// Returns entries in descending ID order.
     pub fn newest_first(mut self) -> Self {
         self.newest_first = true;
         self
     }
 
-    /// How long a round trip may take (default 30 s).
+    /// Sets the timeout of each round trip. Default: 30 s.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Up to `most` of them (at least 1, at most 10 000) from `from` on, which is the `next` of the page before, or
-    /// `None` for the first page. Ends early behind 16 MiB. Blocks for a few round trips.
+    /// Returns up to `limit` entries.
+    ///
+    /// `from` is the previous page's `next`, or `None` for the first page. `limit` is clamped to
+    /// `1..=10_000`, and a page ends early after 16 MiB. Blocks for a few round trips.
     ///
     /// # Errors
     ///
-    /// A name that no topic can have, a topic that was never created, or a partition that it does not have; a server
-    /// that cannot be reached or refuses.
+    /// Fails if the topic name is invalid, the topic or partition does not exist, or Redis is
+    /// unreachable or returns an error.
     pub fn page(&self, from: Option<StreamId>, most: usize) -> Result<EntryPage> {
         let operation = "read entries";
         check_topic(&self.topic)?;
@@ -202,7 +206,7 @@ impl fmt::Debug for Entries {
     }
 }
 
-/// The id that a way through a stream goes on at; `None` behind the end of all ids.
+/// Returns the ID that follows `last` in the read direction, or `None` on overflow.
 fn follow(last: StreamId, newest_first: bool) -> Option<StreamId> {
     if !newest_first {
         return (last < StreamId::MAX).then(|| last.next());
@@ -215,7 +219,7 @@ fn follow(last: StreamId, newest_first: bool) -> Option<StreamId> {
 }
 
 impl Shared {
-    /// Reads a page in steps of about as many bytes each.
+    /// Reads a page, adapting `COUNT` to keep each reply near `PAGE_BYTES`.
     fn read(
         &self,
         c: &mut Connection,
@@ -276,7 +280,7 @@ impl Shared {
             return Err(never_created(topic));
         }
         let streams = self.streams(topic, &layout);
-        // Where each partition ends, so that only those are read whose entries can be among the newest.
+        // Get each partition's last ID first, to skip partitions that have only older entries.
         let mut ends = Vec::with_capacity(streams.len());
         for (i, window) in streams.chunks(WINDOW).enumerate() {
             for (j, end) in Extent::of_all(c, window, by.left())?.iter().enumerate() {
@@ -312,7 +316,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_way_through_a_stream_goes_on_at_the_neighbour() {
+    fn next_cursor_is_the_adjacent_id() {
         let id = StreamId::new;
         for (last, newest_first, next) in [
             (id(5, 0), false, Some(id(5, 1))),

@@ -1,4 +1,4 @@
-//! Reading a topic as it grows, without being a consumer of it.
+//! Tails a topic without a consumer.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -17,19 +17,20 @@ use super::{
     topics::{WINDOW, never_created},
 };
 
-/// The bytes of entries that one question aims at, and how many entries of each partition at first and at most.
+/// Target size of one `XREAD` reply.
 const PAGE_BYTES: usize = 1 << 20;
 const FIRST_STEP: usize = 4;
 const LARGEST_STEP: usize = 1000;
-/// How often to look whether the topic has more partitions.
+/// How often to check for new partitions.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// What a read answers: the entries of each stream that has any.
+/// The key and entries of each stream that has new entries.
 type Answer = Option<Vec<(Vec<u8>, Vec<Told>)>>;
 
 impl Admin {
-    /// Reads all partitions of a topic from a place on, and what is published later, without being a consumer: no
-    /// position, group or claim is written. Blocks for up to 30 s, usually for a few round trips.
+    /// Starts tailing all partitions of a topic at `from`.
+    ///
+    /// Writes no position, consumer group or lease. Blocks for a few round trips, at most 30 s.
     ///
     /// ```no_run
     /// use std::time::Duration;
@@ -48,7 +49,8 @@ impl Admin {
     ///
     /// # Errors
     ///
-    /// A name that no topic can have, or a topic that was never created; a server that cannot be reached or refuses.
+    /// Fails if the topic name is invalid, the topic does not exist, or Redis is unreachable or
+    /// returns an error.
     pub fn follow(&self, topic: impl Into<String>, from: ResetTo) -> Result<Follow> {
         let topic = topic.into();
         check_topic(&topic)?;
@@ -78,39 +80,42 @@ impl Admin {
                 step: FIRST_STEP,
             })
         };
-        begin().map_err(|e| e.during("follow a topic"))
+        begin().map_err(|e| e.during("tail a topic"))
     }
 }
 
-/// A way through a topic; see [`Admin::follow`]. Partitions that are added to the topic on the way are read, too, from
-/// their beginning, within a few seconds.
+/// A reader that tails a topic, created by [`Admin::follow`].
+///
+/// Partitions added later are detected within a few seconds and read from their beginning.
 pub struct Follow {
     shared: Arc<Shared>,
     topic: String,
     from: ResetTo,
-    /// By their numbers.
+    /// Indexed by partition.
     partitions: Vec<Place>,
-    /// When to look whether the topic has more of them.
+    /// When to check for new partitions.
     look: Deadline,
     connection: Option<Connection>,
-    /// How many entries of each partition are asked for.
+    /// The `COUNT` of the next `XREAD`.
     step: usize,
 }
 
-/// How far one partition was read.
 struct Place {
     key: String,
     after: StreamId,
 }
 
 impl Follow {
-    /// The next entries, those of all partitions in the order of their ids; none where there were none within
-    /// `wait`. Blocks for up to that, and up to 30 s for the server. Zero only looks. Bodies that are kept apart
-    /// (`ClaimCheck`) come along, but for [those over a MiB](crate::PayloadState::Left).
+    /// Returns the next entries of all partitions, sorted by ID.
+    ///
+    /// Returns an empty vector if none arrive within `wait`; a zero `wait` polls. Blocks for at
+    /// most `wait` plus 30 s for the reply. External payloads (`ClaimCheck`) are included unless
+    /// they [exceed 1 MiB](crate::PayloadState::Left).
     ///
     /// # Errors
     ///
-    /// A server that cannot be reached or refuses. The next call connects again, and misses nothing.
+    /// Fails if Redis is unreachable or returns an error. The next call reconnects and resumes at
+    /// the same position.
     pub fn next(&mut self, wait: Duration) -> Result<Vec<StoredEntry>> {
         let by = Deadline::after(wait);
         loop {
@@ -118,14 +123,14 @@ impl Follow {
             if entries.is_err() {
                 self.connection = None;
             }
-            let entries = entries.map_err(|e| e.during("follow a topic"))?;
+            let entries = entries.map_err(|e| e.during("tail a topic"))?;
             if !entries.is_empty() || by.left().is_zero() {
                 return Ok(entries);
             }
         }
     }
 
-    /// Up to where a partition was read; `None` where there is none.
+    /// Returns the last ID read from a partition, or `None` if the partition does not exist.
     pub fn position(&self, partition: u32) -> Option<StreamId> {
         Some(self.partitions.get(partition as usize)?.after)
     }
@@ -160,7 +165,7 @@ impl Follow {
         entries.sort_by_key(|e| (e.id, e.partition));
         if self.shared.fetches {
             let n = fetch_page(connection, &mut entries, TIMEOUT)?;
-            entries.truncate(n); // the others are read again
+            entries.truncate(n); // the next call rereads the rest
         }
         for entry in &entries {
             self.partitions[entry.partition as usize].after = entry.id;
@@ -174,7 +179,6 @@ impl Follow {
     }
 }
 
-/// Asks for up to so many entries of each partition, behind where it was read.
 fn ask(
     connection: &mut Connection,
     partitions: &[Place],
@@ -198,7 +202,7 @@ fn ask(
 
 impl fmt::Debug for Follow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Follow")
+        f.debug_struct("Tail")
             .field("topic", &self.topic)
             .finish_non_exhaustive()
     }

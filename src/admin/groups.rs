@@ -1,4 +1,4 @@
-//! Consumer groups as the server tells of them.
+//! `XINFO` queries for consumer groups.
 
 use crate::{
     Result,
@@ -6,10 +6,10 @@ use crate::{
     queue::{GroupInfo, MemberInfo, groups_in, is_gone, members_in},
 };
 
-/// The members of larger groups are not listed: a server stops for everybody while it does that.
+/// Members of larger groups are not listed, because `XINFO CONSUMERS` would block the server.
 pub(super) const MOST_MEMBERS: u64 = 10_000;
 
-/// The groups of each of these streams; none where there is no stream. Blocks for one round trip.
+/// Returns the groups of each stream in one round trip. A missing stream has no groups.
 pub(super) fn groups_of(
     c: &mut Connection,
     streams: &[String],
@@ -31,7 +31,8 @@ pub(super) fn groups_of(
         .collect()
 }
 
-/// The members of a group of a stream, which has to have [few](MOST_MEMBERS); none where there is no such group.
+/// Lists the members of a group; empty if it does not exist. The caller must check
+/// [`MOST_MEMBERS`].
 pub(super) fn members_of(
     c: &mut Connection,
     stream: &str,

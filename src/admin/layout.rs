@@ -1,4 +1,4 @@
-//! What is on record of a topic, and which streams it has.
+//! Looks up the metadata and stream keys of a topic.
 
 use std::time::SystemTime;
 
@@ -12,11 +12,11 @@ use crate::{
 
 use super::Shared;
 
-/// A topic as it lies on the server.
+/// The layout of a topic as stored in Redis.
 pub(super) struct Layout {
-    /// 0 where there is neither a record nor a stream.
+    /// 0 if neither metadata nor streams exist.
     pub(super) partitions: u32,
-    /// Whether the number of partitions is on record; otherwise the streams were counted.
+    /// Whether the partition count comes from metadata rather than from counting streams.
     pub(super) recorded: bool,
     pub(super) co_located: bool,
     pub(super) created: Option<SystemTime>,
@@ -25,7 +25,7 @@ pub(super) struct Layout {
 }
 
 impl Shared {
-    /// Looks a topic up. Blocks for a few round trips.
+    /// Loads the layout of a topic in a few round trips.
     pub(super) fn layout(&self, c: &mut Connection, topic: &str, by: Deadline) -> Result<Layout> {
         const FIELDS: [&str; 5] = [
             field::PARTITIONS,
@@ -62,7 +62,7 @@ impl Shared {
         })
     }
 
-    /// How a topic is laid out: as its streams are, or where there is none, as the settings say.
+    /// Detects co-location from the existing stream keys, falling back to the settings.
     pub(super) fn is_co_located(
         &self,
         c: &mut Connection,
@@ -70,7 +70,7 @@ impl Shared {
         by: Deadline,
     ) -> Result<bool> {
         if c.is_in_cluster() {
-            return Ok(true); // where they lie apart is not supported there
+            return Ok(true); // a cluster supports only co-located partitions
         }
         let exists = [true, false].map(|co_located| {
             let mut cmd = redis::cmd("EXISTS");
@@ -88,7 +88,7 @@ impl Shared {
         })
     }
 
-    /// The stream keys of a topic's partitions; none where there is no such topic. Blocks for a few round trips.
+    /// Loads the layout and returns the stream keys; empty if the topic does not exist.
     pub(super) fn streams_of(
         &self,
         c: &mut Connection,
@@ -99,7 +99,6 @@ impl Shared {
         Ok(self.streams(topic, &layout))
     }
 
-    /// The stream keys of a topic's partitions.
     pub(super) fn streams(&self, topic: &str, layout: &Layout) -> Vec<String> {
         let key = |p| self.keys.stream(topic, p, layout.co_located);
         (0..layout.partitions).map(key).collect()

@@ -1,4 +1,4 @@
-//! What an operator does from outside: to look at a consumer that may run anywhere, and to move it.
+//! The operator API: inspects and manages topics, consumers and dead letters.
 
 mod consumers;
 mod dead_letters;
@@ -52,34 +52,42 @@ pub use stored::StoredEntry;
 pub use topics::{PartitionDescription, TopicConsumer, TopicDescription, TopicPage};
 pub use trim::{PartitionTrim, TrimTo, TrimTopic};
 
-/// Looks at and moves consumers, which may run in this process, elsewhere or not at all.
+/// Inspects and manages topics and consumers, whether or not they are running.
 ///
-/// Made by [`Streams::admin`](crate::Streams::admin). Cheap to clone; every call connects for itself.
+/// Created by [`Streams::admin`](crate::Streams::admin) and cheap to clone. Each call opens its own
+/// connection.
+///
+/// ```no_run
+/// # fn main() -> Result<(), streamlane::Error> {
+/// let streams = streamlane::Streams::connect("redis://127.0.0.1:6379")?;
+/// for consumer in streams.admin().consumers("orders")? {
+///     println!("{consumer}");
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Admin {
     shared: Arc<Shared>,
 }
 
-/// What every call needs.
 #[derive(Clone)]
 struct Shared {
-    /// The server that has the list of topics.
+    /// The server that holds the topic registry.
     target: Arc<Target>,
     keys: Keys,
     settings: Settings,
     client_name: String,
     trims: Arc<AllTrims>,
-    /// What was done with dead letters.
+    /// Counters of replayed and deleted dead letters.
     counts: Arc<Letters>,
-    /// Whether bodies that are kept apart are fetched with their entries.
+    /// Whether external payloads are fetched with their entries.
     fetches: bool,
-    /// Who is told how far a long call is.
+    /// The callback set by `on_progress`.
     watcher: Option<Arc<Watcher>>,
 }
 
 type Watcher = dyn Fn(u64) -> bool + Send + Sync;
 
-/// How long a call may take unless it is told otherwise.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Admin {
@@ -105,11 +113,13 @@ impl Admin {
         }
     }
 
-    /// The same, but calls that change much tell how far they are: [`DeadLetters::replay_all`] and
-    /// [`delete_all`](DeadLetters::delete_all), [`Reset::apply`], [`TrimTopic::apply`] and [`DeleteTopic::apply`].
-    /// `told` is given how many dead letters, partitions, messages or keys are done with, 0 before the first. It is
-    /// called between two steps, on the thread that made the call, so it should be quick. Where it returns false the
-    /// call ends there, and returns what was done until then.
+    /// Returns an `Admin` that reports the progress of long operations and can cancel them.
+    ///
+    /// Applies to [`DeadLetters::replay_all`], [`DeadLetters::delete_all`], [`Reset::apply`],
+    /// [`TrimTopic::apply`] and [`DeleteTopic::apply`]. The callback receives the number of dead
+    /// letters, partitions, messages or keys processed so far, starting at 0. It runs between steps
+    /// on the calling thread, so it should be fast. If it returns `false`, the operation stops and
+    /// returns its partial result.
     ///
     /// ```no_run
     /// use streamlane::{ReplayTo, Streams};
@@ -118,7 +128,7 @@ impl Admin {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
     /// let admin = streams.admin().on_progress(|letters| {
     ///     println!("{letters}");
-    ///     letters < 1000 // enough for today
+    ///     letters < 1000 // stop after 1000
     /// });
     /// let letters = admin.dead_letters("orders", "billing");
     /// println!("{:?}", letters.replay_all(ReplayTo::EveryConsumerOfTheTopic, 50)?);
@@ -129,7 +139,7 @@ impl Admin {
         self.with(|shared| shared.watcher = Some(Arc::new(told)))
     }
 
-    /// The same with another setting.
+    /// Returns a modified copy.
     fn with(&self, change: impl FnOnce(&mut Shared)) -> Self {
         let mut shared = Shared::clone(&self.shared);
         change(&mut shared);
@@ -138,8 +148,9 @@ impl Admin {
         }
     }
 
-    /// Begins to describe where a consumer of a topic is to go on; nothing is done before
-    /// [`preview`](Reset::preview) or [`apply`](Reset::apply).
+    /// Returns a builder that resets the positions of a consumer.
+    ///
+    /// Call [`preview`](Reset::preview) or [`apply`](Reset::apply) to run it.
     pub fn reset(
         &self,
         topic: impl Into<String>,
@@ -160,18 +171,18 @@ impl fmt::Debug for Admin {
 }
 
 impl Shared {
-    /// Tells how far a call is. False where it is to end.
+    /// Reports progress. Returns `false` if the operation is cancelled.
     fn goes_on(&self, done: u64) -> bool {
         self.watcher.as_ref().is_none_or(|told| told(done))
     }
 
-    /// Connects to the server that has a topic.
+    /// Connects to the server that holds a topic.
     fn connect(&self, topic: &str, by: Deadline) -> Result<Connection> {
         self.connect_beside(self.keys.topic_meta(topic).as_bytes(), by)
     }
 
-    /// Connects to the server that has a key. Of a cluster another may have it since this process last used it, which
-    /// is asked first.
+    /// Connects to the server that holds a key. In a cluster, probes with `EXISTS` because the slot
+    /// may have moved.
     fn connect_beside(&self, key: &[u8], by: Deadline) -> Result<Connection> {
         let target = self.target.for_slot(slot_of(key));
         target.follow(by, || {
@@ -184,7 +195,7 @@ impl Shared {
         })
     }
 
-    /// Connects to the server that has the list of topics.
+    /// Connects to the server that holds the topic registry.
     fn connect_to_list(&self, by: Deadline) -> Result<Connection> {
         self.connect_beside(self.keys.topics().as_bytes(), by)
     }

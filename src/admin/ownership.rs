@@ -1,4 +1,4 @@
-//! Who owns what, for whoever is no member.
+//! Reads a consumer's partition assignment from Redis.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,12 +14,13 @@ use crate::{
 use super::{Shared, TIMEOUT};
 
 impl Admin {
-    /// Who owns the partitions of a consumer right now, as its claims say. Changes nothing. Blocks for up to
-    /// 30 s, usually for a few round trips.
+    /// Returns the current owner of each partition, according to the consumer's leases.
+    ///
+    /// Blocks for a few round trips, at most 30 s.
     ///
     /// # Errors
     ///
-    /// A server that cannot be reached or refuses.
+    /// Fails if a name is invalid, or if Redis is unreachable or returns an error.
     pub fn ownership(
         &self,
         topic: impl AsRef<str>,
@@ -60,7 +61,7 @@ impl Admin {
     }
 }
 
-/// The claims and signs of life of a consumer that have not ended: field and value.
+/// Returns the unexpired lease and heartbeat fields of a consumer.
 pub(super) fn claims(
     c: &mut Connection,
     keys: &Keys,
@@ -70,7 +71,7 @@ pub(super) fn claims(
 ) -> Result<BTreeMap<String, String>> {
     let mut fields = redis::cmd("HGETALL");
     fields.arg(keys.ownership(topic, consumer));
-    // Where hash fields do not expire by themselves, a set beside them says when they do.
+    // On servers without hash field expiry, a sorted set holds the expiry times.
     let mut ends = redis::cmd("ZRANGE");
     ends.arg(keys.expiries(topic, consumer));
     ends.arg(0).arg(-1).arg("WITHSCORES");
@@ -115,6 +116,6 @@ fn texts(answer: Value) -> Result<Vec<String>> {
 }
 
 fn not_texts() -> Error {
-    let what = "the answer is no list of texts";
-    Error::new(ErrorKind::Protocol, "read claims", what)
+    let what = "the reply is not an array of strings";
+    Error::new(ErrorKind::Protocol, "read leases", what)
 }

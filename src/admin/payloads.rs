@@ -1,5 +1,4 @@
-//! Bodies that are kept apart (`ClaimCheck`), for who looks at messages from outside: fetched page by page, and in
-//! pieces that hold up nobody.
+//! Fetches external payloads (`ClaimCheck`) in chunks, to avoid blocking the server.
 
 use std::{fmt, time::Duration};
 
@@ -13,51 +12,56 @@ use crate::{
 
 use super::{Shared, StoredEntry, TIMEOUT};
 
-/// A page ends early behind so many bytes.
+/// A page ends early once it reaches this size.
 pub(super) const MOST_BYTES: usize = 16 << 20;
-/// Larger bodies are not fetched for a page.
+/// Pages omit payloads larger than this.
 const LARGEST: usize = 1 << 20;
-/// One question is about so many bytes.
+/// Bytes requested per round trip.
 const PIECE: usize = 1 << 20;
 
-/// How things stand with a body that is kept apart (`ClaimCheck`). Displayed, it says so, for people.
+/// The state of an externally stored message body (`ClaimCheck`).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum PayloadState {
-    /// It is here, with its message.
+    /// The payload was fetched.
     Here,
-    /// It was left where it is, so many bytes: it has over a MiB, which is fetched for [one entry](Admin::entry)
-    /// alone; or nobody [wanted](Admin::without_payloads) it, and then it may not even be there.
+    /// The payload was not fetched. Contains its size in bytes.
+    ///
+    /// Either it exceeds 1 MiB and must be read with [`Admin::entry`], or
+    /// [`Admin::without_payloads`] was used. In the second case its existence was not checked.
     Left(usize),
-    /// These so many bytes are not where they were kept: they have expired (`PayloadTtlSeconds`), were deleted, or
-    /// are others.
+    /// The payload expired (`PayloadTtlSeconds`), was deleted or was overwritten. Contains its
+    /// original size in bytes.
     Gone(usize),
 }
 
 impl fmt::Display for PayloadState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Here => f.write_str("kept apart"),
-            Self::Left(n) => write!(f, "{n} bytes, kept apart and left there"),
+            Self::Here => f.write_str("stored externally"),
+            Self::Left(n) => write!(f, "{n} bytes, stored externally, not fetched"),
             Self::Gone(n) => {
-                write!(f, "GONE: {n} bytes, kept apart and expired or deleted")
+                write!(
+                    f,
+                    "missing: {n} bytes, stored externally, expired or deleted"
+                )
             }
         }
     }
 }
 
-/// A body that is kept apart, as far as it was fetched.
+/// An external payload, possibly only partly fetched.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Payload {
     key: Vec<u8>,
-    /// How many bytes it has, which are some.
+    /// The expected size in bytes. Never zero.
     len: usize,
-    /// The first of these; `None` where it is not there, or is another.
+    /// The bytes fetched so far. `None` if the key is missing or has the wrong type or length.
     fetched: Option<Vec<u8>>,
 }
 
 impl Payload {
-    /// `prefix` is what the keys of payloads begin with.
+    /// `prefix` is the key prefix of the topic's payloads.
     pub(super) fn new(prefix: &str, reference: Reference) -> Self {
         Self {
             key: [prefix.as_bytes(), reference.id()].concat(),
@@ -83,20 +87,18 @@ impl Payload {
         matches!(self.state(), PayloadState::Left(_))
     }
 
-    /// How many bytes are asked for next, and from where on.
+    /// Returns the offset and length of the next chunk.
     fn piece(&self) -> (usize, usize) {
         let from = self.fetched.as_ref().map_or(0, Vec::len);
         (from, (self.len - from).min(PIECE))
     }
 
-    /// Asks for the next piece.
     fn ask(&self) -> Cmd {
         let (from, n) = self.piece();
         self.range(from, n)
     }
 
-    /// Asks for so many bytes, and where these are the last for one more than there should be, which shows what is
-    /// longer.
+    /// Builds a `GETRANGE`. The last chunk requests one extra byte to detect an oversized value.
     fn range(&self, from: usize, n: usize) -> Cmd {
         let is_last = from + n == self.len;
         let mut cmd = redis::cmd("GETRANGE");
@@ -115,7 +117,7 @@ impl Payload {
         Ok(())
     }
 
-    /// What was answered, if it is as long as it should be.
+    /// Returns the bytes of the reply if it has the expected length.
     fn bytes_of(&self, answer: Result<Value>, n: usize) -> Result<Option<Vec<u8>>> {
         match answer {
             Ok(Value::BulkString(bytes)) if bytes.len() == n => Ok(Some(bytes)),
@@ -133,13 +135,13 @@ fn saying_what_to_grant(e: Error) -> Error {
         return e;
     }
     let what = format!(
-        "{}; to see bodies that are kept apart needs ACL SETUSER <user> +getrange",
+        "{}; reading external payloads requires ACL SETUSER <user> +getrange",
         e.message()
     );
     e.saying(what)
 }
 
-/// Fetches all of these, with questions that are about a MiB each.
+/// Fetches the payloads, about 1 MiB per round trip.
 fn fetch(c: &mut Connection, mut left: Vec<&mut Payload>, timeout: Duration) -> Result<()> {
     while !left.is_empty() {
         let (mut cmds, mut bytes) = (Vec::new(), 0);
@@ -159,7 +161,7 @@ fn fetch(c: &mut Connection, mut left: Vec<&mut Payload>, timeout: Duration) -> 
     Ok(())
 }
 
-/// Looks whether these are there, by their last bytes.
+/// Checks that each payload exists by reading its last byte.
 fn look_for(c: &mut Connection, payloads: Vec<&mut Payload>, timeout: Duration) -> Result<()> {
     let cmds: Vec<_> = payloads.iter().map(|p| p.range(p.len - 1, 1)).collect();
     for (payload, answer) in payloads.into_iter().zip(c.pipeline(&cmds, timeout)?) {
@@ -170,7 +172,7 @@ fn look_for(c: &mut Connection, payloads: Vec<&mut Payload>, timeout: Duration) 
     Ok(())
 }
 
-/// How many of the first of these entries make up a page, with or without bodies that are yet to be fetched.
+/// Returns how many leading entries fit in a page, optionally counting unfetched payloads.
 pub(super) fn page_of(entries: &[StoredEntry], with_payloads: bool) -> usize {
     let mut bytes = 0;
     let fits = |entry: &&StoredEntry| {
@@ -185,13 +187,13 @@ pub(super) fn page_of(entries: &[StoredEntry], with_payloads: bool) -> usize {
     entries.iter().take_while(fits).count()
 }
 
-/// Whether it is yet to be fetched for a page.
+/// Returns whether the payload is unfetched and small enough to include in a page.
 fn is_small(payload: &Payload) -> bool {
     payload.is_left() && payload.len <= LARGEST
 }
 
-/// Fetches the bodies that are kept apart, of the first of these entries: those that make up a page. Of large ones it
-/// only looks whether they are there. Returns how many entries that are.
+/// Fetches the payloads of the leading entries that fit in a page, and returns the number of those
+/// entries. Large payloads are only checked for existence.
 pub(super) fn fetch_page(
     c: &mut Connection,
     entries: &mut [StoredEntry],
@@ -207,7 +209,7 @@ pub(super) fn fetch_page(
 }
 
 impl Shared {
-    /// Fetches the body of one entry, if it is kept apart, however large it is.
+    /// Fetches the external payload of an entry, regardless of its size.
     pub(super) fn fetch_whole(&self, entry: &mut StoredEntry) -> Result<()> {
         match entry.payload.as_mut().filter(|payload| payload.is_left()) {
             None => Ok(()),
@@ -220,8 +222,10 @@ impl Shared {
 }
 
 impl Admin {
-    /// The same, but everything that reads entries leaves bodies where they are that are kept apart (`ClaimCheck`):
-    /// for who wants few of many, and [fetches](Self::fetch_payloads) only theirs.
+    /// Returns an `Admin` that reads entries without their external payloads (`ClaimCheck`).
+    ///
+    /// Use it to filter many entries and then [fetch](Self::fetch_payloads) only the payloads you
+    /// need.
     ///
     /// ```no_run
     /// use streamlane::Streams;
@@ -244,14 +248,16 @@ impl Admin {
         self.with(|shared| shared.fetches = false)
     }
 
-    /// Fetches bodies that are kept apart and were [left](PayloadState::Left) there, of the first of these entries,
-    /// which are of one topic: until they make up 16 MiB. Returns how many entries that are, at least one if there is any. Those over a MiB
-    /// stay left: [`entry`](Self::entry) fetches them, one at a time. Blocks for a round trip for each MiB, each up
-    /// to 30 s, and for none where there is nothing to fetch.
+    /// Fetches the [unfetched](PayloadState::Left) payloads of the leading entries, up to 16 MiB in
+    /// total.
+    ///
+    /// All entries must belong to one topic. Returns the number of entries covered, which is at
+    /// least 1 for a non-empty slice. Payloads over 1 MiB are skipped; read them with
+    /// [`entry`](Self::entry). Blocks for one round trip per MiB, each at most 30 s.
     ///
     /// # Errors
     ///
-    /// A server that cannot be reached or refuses.
+    /// Fails if Redis is unreachable or returns an error.
     pub fn fetch_payloads(&self, entries: &mut [StoredEntry]) -> Result<usize> {
         let mut payloads = entries.iter().filter_map(|entry| entry.payload.as_ref());
         let Some(first) = payloads.find(|p| p.is_left()) else {
@@ -263,6 +269,6 @@ impl Admin {
             let mut c = self.shared.connect_beside(&key, by)?;
             fetch_page(&mut c, entries, TIMEOUT)
         };
-        fetch().map_err(|e| e.during("fetch bodies that are kept apart"))
+        fetch().map_err(|e| e.during("fetch external payloads"))
     }
 }

@@ -1,4 +1,4 @@
-//! What members of a group were given and have not acknowledged, page by page; and how a group stands.
+//! Lists pending entries and describes consumer groups.
 
 use std::{cmp::Reverse, collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
@@ -20,18 +20,18 @@ use super::{
     topics::{WINDOW, never_created, no_such_partition},
 };
 
-/// How many entries one question is about.
+/// Entries per `XPENDING`.
 const STEP: usize = 500;
-/// How many questions a page asks at most.
+/// Maximum `XPENDING` calls per page.
 const MOST_STEPS: usize = 200;
-/// The most messages of a page.
 const LARGEST_PAGE: usize = 10_000;
-/// So many unread entries are counted one by one.
+/// Maximum entries to count per partition when computing lag.
 const MOST_COUNTED: u64 = 10_000;
 
 impl Admin {
-    /// What the members of a group were given and have not acknowledged: of all partitions, and of what waited to
-    /// be tried again. All of it, until it is said which.
+    /// Returns a query for the delivered but unacknowledged messages of a consumer group.
+    ///
+    /// By default it covers all partitions and the retry stream.
     ///
     /// ```no_run
     /// use std::time::Duration;
@@ -40,7 +40,7 @@ impl Admin {
     /// # fn main() -> Result<(), streamlane::Error> {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
     /// let stuck = streams.admin().pending("mails", "sender").min_idle(Duration::from_secs(60));
-    /// let mut page = stuck.page(None, 100)?; // page.next is where the next page begins
+    /// let mut page = stuck.page(None, 100)?; // continue with page.next
     /// page.sort_by(PendingOrder::Idle);
     /// for message in &page.messages {
     ///     println!("{message}");
@@ -63,14 +63,15 @@ impl Admin {
         }
     }
 
-    /// How a consumer that is a group stands: what each partition has pending and unread, and what each member has.
-    /// `None` where no partition has such a group. Changes nothing. Blocks for up to 30 s, usually for a few round
-    /// trips for every 64 partitions.
+    /// Describes a consumer group: its members, and the pending count and lag of each partition.
+    ///
+    /// Returns `None` if no partition has the group. Blocks for a few round trips per partition, at
+    /// most 30 s.
     ///
     /// # Errors
     ///
-    /// A name that no topic or consumer can have, or a topic that was never created; a server that cannot be
-    /// reached or refuses.
+    /// Fails if a name is invalid, the topic does not exist, or Redis is unreachable or returns an
+    /// error.
     pub fn group(
         &self,
         topic: impl AsRef<str>,
@@ -86,12 +87,12 @@ impl Admin {
     }
 }
 
-/// What is pending in a group, or those of it that are wanted; see [`Admin::pending`].
+/// A query for the pending messages of a group, created by [`Admin::pending`].
 ///
-/// Every call connects for itself, and each of its round trips takes up to the timeout (30 s). The server is never
-/// asked for more than 500 entries at once, whatever is wanted.
+/// Each call opens its own connection. Each round trip requests at most 500 entries and has its own
+/// timeout (default 30 s).
 #[derive(Clone)]
-#[must_use = "nothing is asked before `page` or `count`"]
+#[must_use = "this query does nothing until `page` or `count` is called"]
 pub struct PendingMessages {
     shared: Arc<Shared>,
     topic: String,
@@ -102,26 +103,26 @@ pub struct PendingMessages {
     timeout: Duration,
 }
 
-/// One message that a member was given and has not acknowledged.
+/// A message that was delivered to a group member and is not yet acknowledged.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct PendingMessage {
-    /// The partition it is of, or [`RETRIES`](crate::PartitionStatus::RETRIES).
+    /// The partition, or [`RETRIES`](crate::PartitionStatus::RETRIES) for the retry stream.
     pub partition: u32,
-    /// Its id there.
+    /// The ID in that stream.
     pub id: StreamId,
-    /// Who has it: of this library's members the pod, a `#`, and what tells one start of it from another.
+    /// The [name](GroupMember::name) of the member that owns the message.
     pub member: String,
-    /// How long ago it was given out, or kept alive by whoever has it.
+    /// The time since the message was delivered or its owner last reset its idle time.
     pub idle: Duration,
-    /// How often it was given out.
+    /// The delivery count.
     pub deliveries: u64,
 }
 
 impl fmt::Display for PendingMessage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.partition {
-            RETRIES => f.write_str("retries")?,
+            RETRIES => f.write_str("retry")?,
             p => write!(f, "p{p}")?,
         }
         let (id, member, idle) = (self.id, &self.member, self.idle);
@@ -130,30 +131,30 @@ impl fmt::Display for PendingMessage {
     }
 }
 
-/// Some pending messages: partition by partition, and by id in each.
+/// A page of pending messages, sorted by partition and then by ID.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct PendingPage {
     /// The messages.
     pub messages: Vec<PendingMessage>,
-    /// The partition and the id at which the next page begins; `None` when there is none.
+    /// The cursor (partition and ID) of the next page, or `None` on the last page.
     pub next: Option<(u32, StreamId)>,
 }
 
-/// An order of pending messages.
+/// A sort order for pending messages.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum PendingOrder {
-    /// The oldest first.
+    /// Oldest first.
     Id,
-    /// Those first that were given out longest ago.
+    /// Longest idle time first.
     Idle,
-    /// Those first that were given out most often.
+    /// Highest delivery count first.
     Deliveries,
 }
 
 impl PendingPage {
-    /// Puts the messages of this page in order; what other pages have is not looked at.
+    /// Sorts the messages within this page.
     pub fn sort_by(&mut self, order: PendingOrder) {
         let messages = &mut self.messages;
         match order {
@@ -165,52 +166,54 @@ impl PendingPage {
 }
 
 impl PendingMessages {
-    /// Only those of this partition, or of [`RETRIES`](crate::PartitionStatus::RETRIES).
+    /// Filters by partition. [`RETRIES`](crate::PartitionStatus::RETRIES) selects the retry stream.
     pub fn partition(mut self, partition: u32) -> Self {
         self.partition = Some(partition);
         self
     }
 
-    /// Only those of this member.
+    /// Filters by group member.
     pub fn member(mut self, member: impl Into<String>) -> Self {
         self.member = Some(member.into());
         self
     }
 
-    /// Only those that were given out so long ago, or longer.
+    /// Selects messages that have been idle for at least this long.
     pub fn min_idle(mut self, idle: Duration) -> Self {
         self.min_idle = idle;
         self
     }
 
-    /// How long a round trip may take (default 30 s).
+    /// Sets the timeout of each round trip. Default: 30 s.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Up to `most` of them (at least 1, at most 10 000) from `from` on, which is the `next` of the page before, or
-    /// `None` for the first. Blocks for a round trip for every 500 that are looked at, and for no more than 200: where
-    /// few of very many are wanted a page may have fewer than `most`, or none, and there is a next one.
+    /// Returns up to `limit` matching messages.
+    ///
+    /// `from` is the previous page's `next`, or `None` for the first page. `limit` is clamped to
+    /// `1..=10_000`. Blocks for one round trip per 500 entries examined and stops after 200 round
+    /// trips, so a short or empty page may still have a `next`.
     ///
     /// # Errors
     ///
-    /// A name that no topic or consumer can have, a topic that was never created, or a partition that it does not
-    /// have; a server that cannot be reached or refuses.
+    /// Fails if a name is invalid, the topic or partition does not exist, or Redis is unreachable
+    /// or returns an error.
     pub fn page(&self, from: Option<(u32, StreamId)>, most: usize) -> Result<PendingPage> {
         let page = self.connect().and_then(|mut c| {
             let streams = self.streams(&mut c)?;
             self.read(&mut c, &streams, from, most.clamp(1, LARGEST_PAGE))
         });
-        page.map_err(|e| e.during("list what is pending"))
+        page.map_err(|e| e.during("list pending messages"))
     }
 
-    /// How many there are, whatever [`member`](Self::member) and [`min_idle`](Self::min_idle) say. Blocks for a
-    /// few round trips.
+    /// Counts the pending messages, ignoring [`member`](Self::member) and
+    /// [`min_idle`](Self::min_idle). Blocks for a few round trips.
     ///
     /// # Errors
     ///
-    /// As [`page`](Self::page).
+    /// Same as [`page`](Self::page).
     pub fn count(&self) -> Result<u64> {
         let count = self.connect().and_then(|mut c| {
             let by = || Deadline::after(self.timeout);
@@ -223,7 +226,7 @@ impl PendingMessages {
             }
             Ok(n)
         });
-        count.map_err(|e| e.during("count what is pending"))
+        count.map_err(|e| e.during("count pending messages"))
     }
 
     fn connect(&self) -> Result<Connection> {
@@ -233,12 +236,12 @@ impl PendingMessages {
             .connect(&self.topic, Deadline::after(self.timeout))
     }
 
-    /// The streams that are concerned, in the order in which they are read.
+    /// Returns the selected streams in paging order.
     fn streams(&self, c: &mut Connection) -> Result<Vec<(u32, String)>> {
         let by = Deadline::after(self.timeout);
         let mut all = lanes(&self.shared, c, &self.topic, &self.consumer, by)?;
         if let Some(p) = self.partition {
-            let partitions = all.len() as u32 - 1; // beside the retries
+            let partitions = all.len() as u32 - 1; // exclude the retry stream
             all.retain(|(partition, _)| *partition == p);
             if all.is_empty() {
                 return Err(no_such_partition(&self.topic, p, partitions));
@@ -307,7 +310,7 @@ impl fmt::Debug for PendingMessages {
     }
 }
 
-/// The streams that a consumer reads through a group: its partitions, and what is to be tried again.
+/// Returns the partition streams followed by the retry stream.
 fn lanes(
     shared: &Shared,
     c: &mut Connection,
@@ -324,7 +327,7 @@ fn lanes(
     Ok(all)
 }
 
-/// The first pending entries of a group, or of one member of it, from an id on: none where there is no such group.
+/// Runs `XPENDING` starting at `from`. Returns no entries if the group does not exist.
 fn pending_from(
     c: &mut Connection,
     (stream, group, member): (&str, &str, Option<&str>),
@@ -333,7 +336,7 @@ fn pending_from(
     most: usize,
     timeout: Duration,
 ) -> Result<Vec<PendingMessage>> {
-    // Not by idle time: the server would look at all there is, in one go.
+    // Avoid the IDLE option: it can scan the whole pending entries list in one call.
     let mut cmd = redis::cmd("XPENDING");
     cmd.arg(stream).arg(group);
     cmd.arg(from.to_string()).arg("+").arg(most);
@@ -357,49 +360,50 @@ fn pending_from(
     let n = found.len();
     let read: Vec<_> = found.into_iter().map_while(read).collect();
     if read.len() < n {
-        let what = "the reply has an entry whose id is none";
+        let what = "the reply contains an invalid entry ID";
         return Err(Error::new(ErrorKind::Protocol, "XPENDING", what).on_key(stream));
     }
     Ok(read)
 }
 
-/// How a consumer that is a group stands.
+/// The state of a consumer group, returned by [`Admin::group`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct GroupDescription {
     /// The topic.
     pub topic: String,
-    /// The consumer, and so the group.
+    /// The consumer name, which is also the group name.
     pub consumer: String,
-    /// Each partition, ascending; the last is [`RETRIES`](crate::PartitionStatus::RETRIES) where something was ever to be
-    /// tried again.
+    /// The partitions in ascending order, followed by [`RETRIES`](crate::PartitionStatus::RETRIES)
+    /// if the retry stream exists.
     pub partitions: Vec<GroupPartition>,
-    /// The members by name, with what they have in all partitions; `None` where a partition has more than 10 000.
+    /// The members, sorted by name, with totals over all partitions. `None` if a partition has more
+    /// than 10,000 members.
     pub members: Option<Vec<GroupMember>>,
-    /// How many messages wait to be tried again and are not due yet.
+    /// The number of scheduled retries that are not yet due.
     pub waiting: u64,
-    /// How many dead letters there are.
+    /// The number of dead letters.
     pub dead_letters: u64,
 }
 
-/// How a group stands in one partition.
+/// The state of a consumer group in one partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct GroupPartition {
     /// The partition, or [`RETRIES`](crate::PartitionStatus::RETRIES).
     pub partition: u32,
-    /// The last entry that was given to a member; `None` where there is no such group.
+    /// The last delivered ID, or `None` if the group does not exist.
     pub delivered: Option<StreamId>,
-    /// How many entries come after that; see [`unread_exact`](Self::unread_exact).
+    /// The number of entries after the last delivered ID. See [`unread_exact`](Self::unread_exact).
     pub unread: u64,
-    /// Whether `unread` are all; otherwise there are at least so many. Up to 10 000 are counted, one by one, since
-    /// what servers say of it is wrong where entries were deleted.
+    /// Whether the lag is exact rather than a lower bound. Up to 10,000 entries are counted with
+    /// `XRANGE`, because the lag that Redis reports is unreliable after deletions.
     pub unread_exact: bool,
-    /// How many entries were given out and not acknowledged.
+    /// The number of delivered but unacknowledged entries.
     pub pending: u64,
-    /// The first of these.
+    /// The oldest pending entry.
     pub oldest: Option<PendingMessage>,
-    /// How many members there are.
+    /// The number of group members.
     pub members: u64,
 }
 
@@ -407,16 +411,17 @@ pub struct GroupPartition {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct GroupMember {
-    /// Its name: of this library's members the pod, a `#`, and what tells one start of it from another.
+    /// The member name. streamlane uses the pod name, `#`, and a suffix that is unique to each
+    /// start.
     pub name: String,
-    /// How many messages it was given and has not acknowledged.
+    /// The number of messages delivered to this member and not yet acknowledged.
     pub pending: u64,
-    /// Since it last asked for anything, in any partition.
+    /// The time since the member's last request in any partition.
     pub idle: Duration,
 }
 
 impl GroupDescription {
-    /// How many messages are pending in all partitions.
+    /// Returns the number of pending messages in all partitions.
     pub fn pending(&self) -> u64 {
         self.partitions.iter().map(|p| p.pending).sum()
     }
@@ -499,7 +504,7 @@ impl Shared {
     }
 }
 
-/// How many entries come after an id, and whether these are all.
+/// Returns the number of entries after an ID, and whether that count is exact.
 fn unread(c: &mut Connection, stream: &str, after: StreamId, by: Deadline) -> Result<(u64, bool)> {
     let extent = Extent::of(c, stream.as_bytes(), by.left())?;
     let between = (after, extent.last);
@@ -525,7 +530,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_is_put_in_order_by_what_is_asked_for() {
+    fn page_sorts_by_id_idle_time_or_deliveries() {
         let message = |partition, ms, idle, deliveries| PendingMessage {
             partition,
             id: StreamId::new(ms, 0),
@@ -555,6 +560,6 @@ mod tests {
             "p1  2-0  svc-0#00ff00ff  idle 20.0s  deliveries 9"
         );
         let retried = message(RETRIES, 1, 0, 1).to_string();
-        assert!(retried.starts_with("retries  1-0  "), "{retried}");
+        assert!(retried.starts_with("retry  1-0  "), "{retried}");
     }
 }

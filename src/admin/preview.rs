@@ -1,4 +1,4 @@
-//! What a reset would do, told before it is done.
+//! The result of a reset dry run.
 
 use std::fmt;
 
@@ -6,65 +6,64 @@ use crate::{StreamId, clock::RoundTrip};
 
 use super::reset::ResetTo;
 
-/// What a [`Reset`](super::Reset) would do to each partition, as of one moment. Displayed, it is a line
-/// for each of them, for people.
+/// The expected effect of a [`Reset`](super::Reset). Displays as one line per partition.
 #[derive(Clone, PartialEq, Debug)]
 #[non_exhaustive]
 pub struct ResetPreview {
     /// The topic.
     pub topic: String,
-    /// The consumer that would be moved.
+    /// The consumer to reset.
     pub consumer: String,
-    /// Where to.
+    /// The reset target.
     pub to: ResetTo,
-    /// Every partition that is concerned, ascending.
+    /// The affected partitions, in ascending order.
     pub partitions: Vec<PartitionPreview>,
 }
 
-/// What a reset would do to one partition.
+/// The expected effect of a reset on one partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct PartitionPreview {
-    /// Its number.
+    /// The partition number.
     pub partition: u32,
-    /// The stored position; `None` when there is none that can be read.
+    /// The stored position, or `None` if it is missing or invalid.
     pub current: Option<StreamId>,
-    /// Where the consumer would begin without a stored position; `None` when it has one.
+    /// The assumed start position. Set only if no position is stored.
     pub assumed: Option<StreamId>,
-    /// The position it would have: what comes after it is read next.
+    /// The new position. The consumer resumes after this ID.
     pub target: StreamId,
-    /// Which way that is.
+    /// The direction in which the position moves.
     pub direction: ResetDirection,
-    /// How many entries would be handled again, or never.
+    /// The number of entries that would be reprocessed or skipped.
     pub entries: u64,
-    /// Whether `entries` are all of them; otherwise there are at least so many.
+    /// Whether `entries` is exact rather than a lower bound.
     pub exact: bool,
-    /// The first entry that is still there.
+    /// The ID of the oldest entry in the stream.
     pub oldest: Option<StreamId>,
-    /// The last entry that is there.
+    /// The ID of the newest entry in the stream.
     pub newest: Option<StreamId>,
-    /// How many entries there are.
+    /// The stream length.
     pub length: u64,
-    /// Whether entries that would be read from there on may be gone: the target lies before the oldest
-    /// entry, and some were trimmed or deleted.
+    /// Whether entries after the target may be missing: the target precedes the oldest entry, and
+    /// entries were trimmed or deleted.
     pub trimmed_away: bool,
-    /// Of a consumer that is a group: how many entries its members were given and have not acknowledged. A reset
-    /// has to be told what to do with them: [`Reset::pending`](super::Reset::pending).
+    /// The number of pending entries, for a consumer group. If nonzero, the reset requires
+    /// [`Reset::pending`](super::Reset::pending).
     pub pending: Option<u64>,
-    /// Who holds a claim on the partition, or is a member of the group, as `<instance>|<pod>`: without
-    /// [`force`](super::Reset::force) it is not reset.
+    /// The lease holder or a live group member, as `<instance>|<pod>`. If set, the reset requires
+    /// [`force`](super::Reset::force).
     pub owner: Option<String>,
 }
 
-/// Which way a reset goes.
+/// The direction in which a reset moves a position.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum ResetDirection {
-    /// The position stays where it is.
+    /// The position does not change.
     None,
-    /// Back: messages are handled again.
+    /// Backward: messages are reprocessed.
     Rewind,
-    /// Forward: messages are never handled.
+    /// Forward: messages are skipped.
     Skip,
 }
 
@@ -79,17 +78,18 @@ impl ResetDirection {
 }
 
 impl ResetPreview {
-    /// How many entries would be handled again, in all; at least so many where a partition is not exact.
+    /// Returns the total number of entries to reprocess. This is a lower bound if any count is
+    /// inexact.
     pub fn total_to_reprocess(&self) -> u64 {
         self.total(ResetDirection::Rewind)
     }
 
-    /// How many entries would never be handled, in all; at least so many where a partition is not exact.
+    /// Returns the total number of entries to skip. This is a lower bound if any count is inexact.
     pub fn total_to_skip(&self) -> u64 {
         self.total(ResetDirection::Skip)
     }
 
-    /// Whether entries may be missing from what would be read, in any partition.
+    /// Returns `true` if entries after the target may be missing in any partition.
     pub fn any_trimmed_away(&self) -> bool {
         self.partitions.iter().any(|p| p.trimmed_away)
     }
@@ -146,9 +146,7 @@ impl fmt::Display for PartitionPreview {
             write!(f, "  pending {pending}")?;
         }
         if self.trimmed_away {
-            f.write_str(
-                "  (the start asked for is older than the oldest entry left: that data is gone)",
-            )?;
+            f.write_str("  (target precedes the oldest entry; earlier entries were trimmed)")?;
         }
         Ok(())
     }
@@ -160,7 +158,7 @@ mod tests {
     use crate::clock::parse_moment;
 
     #[test]
-    fn a_preview_reads_line_by_line() {
+    fn preview_displays_one_line_per_partition() {
         let id = |ms| StreamId::new(ms, 0);
         let first = PartitionPreview {
             partition: 0,
@@ -208,8 +206,8 @@ mod tests {
         assert_eq!(
             preview.to_string(),
             "reset orders / billing  from 2026-01-31T08:00:00.0000000+00:00\n\
-             \x20 p0  current 90-0 -> 30-0  rewind ≥250000 of 400000  oldest 40-0  (the start asked for is \
-             older than the oldest entry left: that data is gone)\n\
+             \x20 p0  current 90-0 -> 30-0  rewind ≥250000 of 400000  oldest 40-0  (target precedes \
+             the oldest entry; earlier entries were trimmed)\n\
              \x20 p1  current (none, assuming 0-0) -> 30-0  skip 2 of 400000  oldest 40-0\n\
              \x20 p2  current 30-0 -> 30-0  none 0 of 0  oldest (empty)  pending 5\n\
              Warning: partition 0 has a live owner, 1b3a|svc-0"

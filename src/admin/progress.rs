@@ -1,5 +1,4 @@
-//! How far a consumer is that may run anywhere, as the server tells: claims, positions or groups, and the ends of
-//! the streams.
+//! Computes a consumer's progress from the leases, positions, groups and streams in Redis.
 
 use std::{
     cmp::Ordering,
@@ -22,13 +21,13 @@ use crate::{
 
 use super::{Shared, TIMEOUT, groups::groups_of, ownership::claims, stream};
 
-/// So many partitions are asked about by one round trip: each answer holds two whole entries.
+/// Partitions per round trip. Small because each `XINFO STREAM` reply includes two full entries.
 const WINDOW: usize = 32;
-/// Entries counted of a partition at most, and for how long in all partitions together.
+/// Limits for counting lag: entries per partition, and total time.
 const MOST_COUNTED: u64 = 10_000;
 const COUNTING: Duration = Duration::from_millis(500);
 
-/// How far a consumer of a topic is; see [`Admin::progress`].
+/// The progress of a consumer, returned by [`Admin::progress`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct ConsumerProgress {
@@ -36,21 +35,21 @@ pub struct ConsumerProgress {
     pub topic: String,
     /// The consumer.
     pub consumer: String,
-    /// Whether it keeps what is finished in a consumer group; otherwise in positions.
+    /// Whether progress is stored in a consumer group rather than in positions.
     pub is_group: bool,
-    /// When the server was asked, by its own clock.
+    /// The server time of the query.
     pub at: SystemTime,
-    /// Each partition, ascending; none where there is no such topic.
+    /// The partitions in ascending order. Empty if the topic does not exist.
     pub partitions: Vec<PartitionProgress>,
-    /// The instances that are present.
+    /// The live instances.
     pub members: Vec<Member>,
-    /// Of a group: how many messages wait to be handed over once more.
+    /// The number of messages awaiting retry, whether scheduled or due. Consumer groups only.
     pub retries: u64,
-    /// How many dead letters there are.
+    /// The number of dead letters.
     pub dead_letters: u64,
 }
 
-/// Nothing about nobody, as of 1970: to be filled, in a test of yours.
+/// An empty value dated at the Unix epoch, for use in tests.
 impl Default for ConsumerProgress {
     fn default() -> Self {
         Self {
@@ -66,88 +65,89 @@ impl Default for ConsumerProgress {
     }
 }
 
-/// How far it is in one partition.
+/// The progress of a consumer in one partition.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 #[non_exhaustive]
 pub struct PartitionProgress {
-    /// Its number.
+    /// The partition number.
     pub partition: u32,
-    /// Who has a claim on it.
+    /// The instance that holds the lease.
     pub owner: Option<Member>,
-    /// Everything up to here is finished; of a group, was given to a member. `None` where nothing is stored.
+    /// The committed position, or a group's last delivered ID. `None` if no progress is stored.
     pub position: Option<StreamId>,
-    /// The last entry that is there.
+    /// The ID of the newest entry.
     pub tail: Option<StreamId>,
-    /// How many entries are there.
+    /// The stream length.
     pub length: u64,
-    /// How many entries were ever added.
+    /// The number of entries ever added to the stream.
     pub added: u64,
-    /// How many entries lie behind the position; `None` where that cannot be told.
+    /// The number of entries after the position, if known.
     pub lag: Option<u64>,
-    /// Where that cannot be told because they are too many to be counted: there are more than so many. Of a group that
-    /// is in the midst of a stream of which something was trimmed or deleted nobody knows how many it has read, so
-    /// what lies behind it is counted: up to 10 000 entries of each partition, for up to half a second in all.
+    /// A lower bound for the lag, set if counting stopped early.
+    ///
+    /// When stored counters cannot provide the lag, as for a group in a trimmed stream, entries are
+    /// counted: up to 10,000 per partition, for at most 500 ms in total.
     pub lag_above: Option<u64>,
-    /// Of a group: how many entries were given to members and not acknowledged.
+    /// The number of delivered but unacknowledged entries. Consumer groups only.
     pub pending: Option<u64>,
-    /// The oldest entry that is not finished, which has waited since its [time](StreamId::timestamp); `None` where there is
-    /// none, where nothing is stored, and where the server does not tell.
+    /// The oldest unprocessed entry; its [timestamp](StreamId::timestamp) gives its age. `None` if
+    /// the consumer is caught up, no progress is stored, or Redis rejects the query.
     pub oldest: Option<StreamId>,
-    /// How things stand.
+    /// The overall state of the partition.
     pub state: ProgressState,
 }
 
-/// How a consumer stands in a partition. The first that is so.
+/// The state of a consumer in one partition.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 #[non_exhaustive]
 pub enum ProgressState {
-    /// There is no stream: nothing was published, or it is gone.
+    /// The stream was never created or was deleted.
     #[default]
     NoStream,
-    /// The position lies ahead of all that the stream ever held: it belongs to another.
+    /// The position is beyond the stream's last generated ID, so it refers to a different stream.
     Ahead,
-    /// Entries behind the position were trimmed or deleted before they were read.
+    /// Unread entries were trimmed or deleted.
     Gap,
-    /// Nothing is stored: it has not begun, or keeps nothing.
+    /// No position is stored: the consumer has not committed yet or does not persist progress.
     NoPosition,
-    /// There is nobody who would read it. Of a group without members, all partitions are so.
+    /// No instance owns the partition, or the consumer group has no live members.
     Unowned,
-    /// Something is to be read, or not acknowledged yet.
+    /// The partition has unread or unacknowledged entries.
     Behind,
-    /// Everything is finished.
+    /// All entries are processed.
     CaughtUp,
 }
 
 impl ProgressState {
-    /// Whether somebody should have a look: it will not mend itself.
+    /// Returns `true` if the state needs an operator's attention.
     pub fn is_wrong(self) -> bool {
         matches!(self, Self::Ahead | Self::Gap | Self::Unowned)
     }
 }
 
-/// What is stored about one partition.
 #[derive(Clone, Copy, Default, Debug)]
 struct Stored {
     position: Option<StreamId>,
-    /// How many entries were added up to there.
+    /// The number of entries added up to the position.
     ordinal: Option<u64>,
-    /// Of a group: how many were delivered, as the server counts.
+    /// The group's `entries-read` counter.
     read: Option<u64>,
     pending: Option<u64>,
 }
 
-/// What is known beside that.
 #[derive(Clone, Copy, Debug)]
 struct Around {
-    /// Whether partitions have owners.
+    /// Whether each partition is assigned to a single instance.
     exclusive: bool,
     owned: bool,
     members: bool,
 }
 
 impl Admin {
-    /// How far a consumer is in each partition, and who owns what, as the server tells. It may run anywhere or not at
-    /// all. Changes nothing. Blocks for up to 30 s, usually for a few round trips.
+    /// Returns the position, lag and owner of each partition of a consumer.
+    ///
+    /// Reads from Redis, so the consumer need not be running. Blocks for a few round trips, at most
+    /// 30 s.
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
@@ -161,7 +161,7 @@ impl Admin {
     ///
     /// # Errors
     ///
-    /// A name that no topic or consumer can have; a server that cannot be reached or refuses.
+    /// Fails if a name is invalid, or if Redis is unreachable or returns an error.
     pub fn progress(
         &self,
         topic: impl AsRef<str>,
@@ -179,7 +179,7 @@ impl Admin {
             by,
         };
         look.at_all(&mut c)
-            .map_err(|e| e.during("look how far a consumer is"))
+            .map_err(|e| e.during("read consumer progress"))
     }
 }
 
@@ -220,7 +220,7 @@ impl Look<'_> {
             } else {
                 self.positions(c, first, window.len())?
             };
-            // One of another implementation is in no list, and may be either.
+            // An unregistered consumer may use either positions or a group.
             if keeps.is_none() && stored.iter().all(|s| s.position.is_none()) && n == 0 {
                 let groups = self.groups(c, first, window)?;
                 if groups.iter().any(|g| g.position.is_some()) {
@@ -231,7 +231,7 @@ impl Look<'_> {
             found.extend((first..).zip(stored.into_iter().zip(extents)));
         }
         let around = |owned| Around {
-            // Nobody owns anything where members share everything.
+            // Work queues have no partition owners.
             exclusive: !is_group || !owners.is_empty(),
             owned,
             members: !members.is_empty(),
@@ -261,8 +261,8 @@ impl Look<'_> {
         })
     }
 
-    /// Finds the oldest entry that is not finished in each partition where there is one. All else is known by now, so
-    /// that a refusal only leaves it out.
+    /// Fills in the oldest unprocessed entry of each partition. The field is optional, so error
+    /// replies are ignored.
     fn find_oldest(
         &self,
         c: &mut Connection,
@@ -294,7 +294,7 @@ impl Look<'_> {
         Ok(())
     }
 
-    /// Counts what lies behind a place: how many entries that are, or more than how many.
+    /// Counts the entries after an ID. Returns `(exact count, lower bound)`.
     fn count(
         &self,
         c: &mut Connection,
@@ -312,7 +312,6 @@ impl Look<'_> {
         })
     }
 
-    /// The keys of all streams.
     fn streams(&self, c: &mut Connection) -> Result<Vec<String>> {
         let (topic, keys) = (self.topic, &self.shared.keys);
         let mut cmd = redis::cmd("HMGET");
@@ -356,7 +355,7 @@ impl Look<'_> {
             .collect())
     }
 
-    /// How many entries were added up to where the consumer was when that was written down.
+    /// Reads the stored ordinals: the number of entries added up to each committed position.
     fn ordinals(&self, c: &mut Connection, first: u32, n: usize) -> Result<Vec<Option<Ordinal>>> {
         let keys = &self.shared.keys;
         let mut cmd = redis::cmd("HMGET");
@@ -369,7 +368,7 @@ impl Look<'_> {
         Ok(ordinals.into_iter().map(read).collect())
     }
 
-    /// What waits to be handed over once more, the dead letters, and the time.
+    /// Returns the retry count, the dead-letter count and the server time.
     fn beside(&self, c: &mut Connection) -> Result<(u64, u64, SystemTime)> {
         let Self {
             topic, consumer, ..
@@ -391,7 +390,11 @@ impl Look<'_> {
             match answers.next() {
                 Some(Ok(Value::Int(n))) => Ok(n.unsigned_abs()),
                 Some(Err(e)) => Err(e),
-                _ => Err(Error::new(ErrorKind::Protocol, "call", "no number")),
+                _ => Err(Error::new(
+                    ErrorKind::Protocol,
+                    "call",
+                    "expected an integer",
+                )),
             }
         };
         let (waiting, due, letters) = (number()?, number()?, number()?);
@@ -403,7 +406,7 @@ impl Look<'_> {
     }
 }
 
-/// The id in the first line of an answer that has one in each.
+/// Returns the first ID of an `XPENDING` or `XRANGE` reply.
 fn first_id(answer: &Value) -> Option<StreamId> {
     let first = |value: &Value| match value {
         Value::Array(values) => values.first().cloned(),
@@ -415,12 +418,12 @@ fn first_id(answer: &Value) -> Option<StreamId> {
     }
 }
 
-/// How far the group of this name is; nothing where there is none.
+/// Returns the progress of the named group, or the default if it does not exist.
 fn group_of(groups: &[GroupInfo], name: &str, ordinal: Option<Ordinal>) -> Stored {
     let group = groups.iter().find(|g| g.name == name.as_bytes());
     group.map_or_else(Stored::default, |g| Stored {
         position: Some(g.delivered),
-        // What the server counts is right where it goes on from what a member has written down.
+        // Trust `entries-read` only if it is consistent with the stored checkpoint.
         ordinal: ordinal.and_then(|o| match o.id.cmp(&g.delivered) {
             Ordering::Less => g.read.filter(|read| *read > o.entries),
             Ordering::Equal => Some(o.entries),
@@ -454,7 +457,8 @@ fn progress_of(
     }
 }
 
-/// How many entries lie behind a place. What the server counts of a group is right while nothing was removed.
+/// Returns the number of entries after `id`. `entries-read` is reliable only if no entries were
+/// removed.
 fn lag(stream: &Extent, id: StreamId, stored: &Stored) -> Option<u64> {
     let read = stored.read.filter(|_| stream.removed == 0);
     stream.behind(id, stored.ordinal.or(read))
@@ -476,7 +480,7 @@ fn state_of(stored: Stored, stream: Option<&Extent>, around: Around) -> Progress
             ProgressState::NoPosition
         };
     };
-    // A place of a moment may lie ahead of what there is.
+    // A position derived from a timestamp may be beyond the end of the stream.
     if id > stream.last && !id.is_moment() {
         return ProgressState::Ahead;
     }
@@ -504,7 +508,7 @@ mod tests {
         StreamId::new(n, 0)
     }
 
-    /// Entries `from` to `to`, of which each number is an id, after `removed` others.
+    /// A stream with the IDs `from..=to` whose earlier entries were trimmed.
     fn stream(from: u64, to: u64) -> Extent {
         let is_empty = to < from;
         Extent {
@@ -533,7 +537,7 @@ mod tests {
     };
 
     #[test]
-    fn how_things_stand_is_told_by_what_is_worst() {
+    fn most_severe_state_is_reported() {
         use ProgressState::*;
         let nobody = Around {
             owned: false,
@@ -609,7 +613,7 @@ mod tests {
     }
 
     #[test]
-    fn what_needs_a_person_is_wrong() {
+    fn ahead_gap_and_unassigned_need_attention() {
         use ProgressState::*;
         let wrong = [Ahead, Gap, Unowned];
         for state in [NoStream, Ahead, Gap, NoPosition, Unowned, Behind, CaughtUp] {

@@ -1,5 +1,4 @@
-//! Moving a consumer that is a group: its groups are set to another place, and what is pending in them is dealt
-//! with as asked.
+//! Resets a consumer group with `XGROUP SETID`, keeping or dropping its pending entries.
 
 use crate::{
     Result, StreamId,
@@ -11,20 +10,20 @@ use crate::{
     queue::{Birth, Mark, found, groups, is_gone, mark_fields},
 };
 
-/// What becomes of messages that members were given and have not acknowledged, when their group is moved.
+/// How a reset treats the delivered but unacknowledged messages of a consumer group.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum Pending {
-    /// They stay pending, and are handled by whoever has them or takes them over: beside what is read from the
-    /// new place on.
+    /// Keep them pending. They are processed in addition to the messages after the new position.
     Keep,
-    /// They are acknowledged without having been handled: nothing of before the reset is handled after it.
+    /// Acknowledge them without processing them.
     Drop,
 }
 
-/// `KEYS`: the stream. `ARGV`: the group; the most entries; where the group is to be, and how many entries were added up
-/// to there. Acknowledges what is pending, whoever has it, and moves the group when that was all: what members are given
-/// from the new place on is not to be taken for it. Says how many these were.
+/// Acknowledges one chunk of pending entries and returns its size. The call that acknowledges the
+/// last chunk also moves the group, so entries delivered from the new position are never dropped.
+///
+/// `KEYS`: stream. `ARGV`: group, chunk size, target ID, `ENTRIESREAD` value.
 const DROP: Script = Script {
     text: r"#!lua flags=allow-oom
 local found, ids = redis.call('XPENDING', KEYS[1], ARGV[1], '-', '+', ARGV[2]), {}
@@ -36,12 +35,11 @@ return #ids",
     commands: "+eval +evalsha +xpending +xack +xgroup",
 };
 
-/// So many entries are dropped by one call.
+/// Entries acknowledged per script call.
 const AT_ONCE: u64 = 500;
 
-/// How a group stands in one stream.
 pub(super) struct Standing {
-    /// The last entry that was given to a member; `None` where there is no such group.
+    /// The last delivered ID, or `None` if the group does not exist.
     pub(super) delivered: Option<StreamId>,
     pub(super) pending: u64,
 }
@@ -60,24 +58,23 @@ pub(super) fn standing(
     })
 }
 
-/// Where a group is to go on.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Target {
-    /// After this entry.
+    /// The group resumes after this ID.
     pub(super) id: StreamId,
-    /// How many were added up to there. Where nobody knows, it is not noticed when the first of what comes behind is
-    /// trimmed unread.
+    /// The number of entries added up to `id`. Without it, trimming of the next unread entries
+    /// cannot be detected.
     pub(super) ordinal: Option<u64>,
 }
 
 impl Target {
-    /// As `ENTRIESREAD` has it.
+    /// Formats the `ENTRIESREAD` argument.
     fn entries_read(self) -> String {
         self.ordinal.map_or("-1".into(), |n| n.to_string())
     }
 }
 
-/// Moves the group of one stream. `meta` is where is written down how far it is.
+/// Resets the group of one stream and stores its checkpoint in the hash `meta`.
 pub(super) fn set(
     c: &mut Connection,
     (stream, meta, partition): (&str, &str, u32),
@@ -95,13 +92,13 @@ pub(super) fn set(
         Err(e) if is_gone(&e) => {
             let birth = Birth::After(to.id);
             if !found(c, stream.as_bytes(), group, birth, by.left())? {
-                // A member was quicker, and had it begin elsewhere.
+                // A member created the group concurrently, at a different position.
                 set_id(c, (stream, group), to, by)?;
             }
         }
         moved => moved?,
     }
-    // Should the group be lost before a member writes this down.
+    // Store the checkpoint now, in case the group is lost before a member stores one.
     let [group, count] = mark_fields(partition);
     let ordinal = to.ordinal.map_or("?".into(), |n| n.to_string());
     let mut mark = redis::cmd("HSET");
@@ -162,7 +159,7 @@ mod tests {
     use crate::testing::PrivateServer;
 
     #[test]
-    fn the_server_knows_the_script_by_its_hash() {
+    fn script_sha1_matches_source() {
         let server = PrivateServer::start().unwrap();
         let known = server.command(&["SCRIPT", "LOAD", DROP.text]).unwrap();
         assert_eq!(known.text(), DROP.sha1);

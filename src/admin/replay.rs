@@ -1,4 +1,4 @@
-//! Publishing the message of a dead letter once more.
+//! Republishes dead letters.
 
 use std::{borrow::Cow, time::SystemTime};
 
@@ -16,47 +16,46 @@ use crate::{
 
 use super::dead_letters::{DeadLetter, DeadLetters};
 
-/// Who gets the message of a dead letter that is replayed.
+/// The recipients of a replayed dead letter.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum ReplayTo {
-    /// It is published as a new message on its partition, so that every consumer of the topic is given it,
-    /// those included which handled it the first time.
+    /// Publish a new message to the original partition. Every consumer receives it, including those
+    /// that already processed the original.
     EveryConsumerOfTheTopic,
-    /// Only the consumer that failed at it is given it once more, which has to read the topic as a
-    /// [queue](crate::Delivery): its attempts begin anew, and it keeps its id.
+    /// Redeliver only to the consumer that failed, which must be a [work queue](crate::Delivery).
+    /// The message keeps its ID, and its attempt count is reset.
     ThisConsumer,
 }
 
-/// What became of a dead letter that was to be replayed.
+/// The result of replaying one dead letter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Replay {
-    /// Its message is published again, as this one.
+    /// The message was republished with this ID.
     Replayed(StreamId),
-    /// It had been replayed before, and nothing was done.
+    /// The dead letter was skipped because it was already replayed.
     Before(Replayed),
-    /// There is no such letter any more.
+    /// The dead letter does not exist.
     Gone,
-    /// It is no proper message, and would be none the next time: publish a mended one instead.
+    /// The message is malformed and would fail again. Publish a corrected message instead.
     Malformed,
-    /// Its body was kept apart and is lost, and it was not asked for
-    /// [even without](DeadLetters::even_without_body).
+    /// The external payload was lost and [`DeadLetters::even_without_body`] is not set.
     PayloadMissing,
 }
 
-/// As what a dead letter was replayed.
+/// The record of a dead letter's replay.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Replayed {
-    /// The id of the new message.
+    /// The ID of the new message.
     pub id: StreamId,
-    /// When, on the server's clock.
+    /// The server time of the replay.
     pub at: SystemTime,
 }
 
 impl Replayed {
-    /// As it is noted: the milliseconds and the id.
+    /// Parses `<unix ms> <id>`.
     pub(super) fn parse(mark: &[u8]) -> Option<Self> {
         let mut parts = mark.split(|b| *b == b' ');
         let ms = std::str::from_utf8(parts.next()?).ok()?.parse().ok()?;
@@ -67,12 +66,14 @@ impl Replayed {
     }
 }
 
-/// `KEYS`: the dead letters; what is noted of them; the stream of the partition; the payload, where the body is
-/// to be kept apart. `ARGV`: the id of the letter; with a payload, the milliseconds that it lives, and the body;
-/// the fields of the new message. It answers `d` and the new id; `a` and what is noted, when that was done
-/// before; `g` when there is no such letter; `n` when there is no such stream. When there are many more notes
-/// than letters, some are looked at, and those of letters that are gone are deleted: never so many at a time
-/// that the server is held up.
+/// Republishes a dead letter and records the replay. Also prunes up to 100 stale replay records
+/// when they far outnumber the dead letters.
+///
+/// `KEYS`: dead-letter stream, replay records, target stream, optional payload key. `ARGV`:
+/// dead-letter ID, payload TTL in ms and body (only with a payload key), message fields.
+///
+/// Returns `d<new ID>`, `a<record>` if already replayed, `g` if the dead letter is missing, or `n`
+/// if the target stream is missing.
 const REPLAY: Script = Script {
     text: r"#!lua
 local letters, marks, stream = unpack(KEYS)
@@ -105,26 +106,29 @@ return 'd' .. new",
 };
 
 impl DeadLetters {
-    /// Replays those as well whose bodies were kept apart and are lost, with an empty body and marked as such: the
-    /// header `streamlane-payload-missing` says how many bytes it had. Otherwise they are not replayed.
+    /// Also replays messages whose external payload was lost. By default they are skipped.
+    ///
+    /// They are published with an empty body, and the `streamlane-payload-missing` header holds the
+    /// original size in bytes.
     pub fn even_without_body(mut self) -> Self {
         self.even_without_body = true;
         self
     }
 
-    /// Refuses, with a configuration error, a topic whose partitions lie in several slots.
+    /// Returns a configuration error if the topic's partitions are not co-located.
     pub(super) fn refuse_spread(&self) -> Result<()> {
         match self.shared.settings.topics.get(&self.topic) {
             Some(topic) if !topic.co_locate_partitions => Err(Error::config(format!(
-                "topic {:?} has CoLocatePartitions false, so its messages and the dead letters lie in different \
-                 slots of a cluster, and cannot be written together; publish the message again by hand",
+                "cannot replay atomically: topic {:?} has CoLocatePartitions false, so its \
+                 partitions and dead letters are in different hash slots; republish the \
+                 message manually",
                 self.topic
             ))),
             _ => Ok(()),
         }
     }
 
-    /// Takes what was done into the counters of this process.
+    /// Updates this process's dead-letter metrics.
     pub(super) fn count_done(&self, change: impl FnOnce(&mut LetterCounts)) {
         let counts = &self.shared.counts;
         counts.count(&self.topic, &self.consumer, change);
@@ -201,7 +205,7 @@ impl DeadLetters {
                 .on_key(&*stream)
         })?;
         let odd = || {
-            let what = "the answer is none of the script's";
+            let what = "unexpected script reply";
             Error::new(ErrorKind::Protocol, "replay a dead letter", what)
         };
         let (first, rest) = answer.split_first().ok_or_else(odd)?;
@@ -212,11 +216,11 @@ impl DeadLetters {
             b'n' => {
                 let what = match to {
                     ReplayTo::EveryConsumerOfTheTopic => {
-                        "the partition has no stream under this key, so nobody would read it there"
+                        "the partition has no stream under this key"
                     }
                     ReplayTo::ThisConsumer => {
-                        "the consumer does not read the topic as a queue, and has nothing of its own to replay \
-                         into: say ReplayTo::EveryConsumerOfTheTopic, if that is what should be"
+                        "the consumer is not a work queue and has no retry stream; use \
+                         `ReplayTo::EveryConsumerOfTheTopic` to replay to all consumers"
                     }
                 };
                 Err(Error::config(what)
@@ -229,19 +233,19 @@ impl DeadLetters {
 }
 
 impl DeadLetter {
-    /// What refers to a body that is kept apart, and so is lost: otherwise the letter had it.
+    /// Returns the payload reference. A dead letter keeps it only if the payload was lost.
     pub(super) fn reference(&self) -> Option<&[u8]> {
         let is_empty = self.field(b"b").is_some_and(<[u8]>::is_empty);
         self.field(REFERENCE).filter(|_| is_empty)
     }
 
-    /// That, if it is a proper one.
+    /// Parses the reference of a lost payload.
     pub(super) fn lost_body(&self) -> Option<Reference> {
         Reference::parse(self.reference()?)
     }
 }
 
-/// A body that is to be kept apart.
+/// A body to store externally.
 struct Payload<'a> {
     key: Vec<u8>,
     ttl_ms: u64,
@@ -249,7 +253,7 @@ struct Payload<'a> {
 }
 
 impl DeadLetters {
-    /// Takes a body out of the fields that is to be kept apart: because it was, or because of its size.
+    /// Replaces the body with a reference if it was external before or exceeds the inline limit.
     fn take_apart<'a>(
         &self,
         letter: &DeadLetter,
@@ -279,7 +283,7 @@ impl DeadLetters {
 /// Name and value.
 type Field<'a> = (&'a [u8], Cow<'a, [u8]>);
 
-/// The fields of an entry of the consumer's own retry stream. `None` when they make no proper message.
+/// Builds the fields of a retry stream entry. Returns `None` if the message is malformed.
 fn fields_of_its_own(letter: &DeadLetter) -> Option<Vec<Field<'_>>> {
     let own = Origin::anew(letter.partition, letter.first_id).pairs();
     let own = own
@@ -288,11 +292,11 @@ fn fields_of_its_own(letter: &DeadLetter) -> Option<Vec<Field<'_>>> {
     Some(own.chain(message(letter, Vec::new())?).collect())
 }
 
-/// The fields of the new message: those it had, and in its headers the id that it had first. `None` when they
-/// make no proper message.
+/// Builds the fields of the new message, adding the original ID as a header. Returns `None` if the
+/// message is malformed.
 fn fields(letter: &DeadLetter) -> Option<Vec<Field<'_>>> {
     let mut added = Vec::new();
-    // one that was replayed before keeps the first of all
+    // A message that is replayed repeatedly keeps its earliest ID.
     let block = letter.field(b"h").unwrap_or_default();
     if Headers::new(block).get(FIRST_ID).ok()?.is_none() {
         added.push((FIRST_ID, letter.first_id.to_string()));
@@ -300,8 +304,8 @@ fn fields(letter: &DeadLetter) -> Option<Vec<Field<'_>>> {
     message(letter, added)
 }
 
-/// The fields of the message, with these headers and what says that it has lost its body. `None` when they make
-/// no proper message.
+/// Copies the message fields, appending the `added` headers and a header for a lost payload.
+/// Returns `None` if the message is malformed.
 fn message<'a>(letter: &'a DeadLetter, mut added: Vec<(&str, String)>) -> Option<Vec<Field<'a>>> {
     letter.message_type()?;
     let lost = letter.lost_body();
@@ -313,7 +317,7 @@ fn message<'a>(letter: &'a DeadLetter, mut added: Vec<(&str, String)>) -> Option
         .iter()
         .map(|(name, value)| (&name[..], Cow::from(&value[..])))
         .collect();
-    // Readers take the last field of a name.
+    // If a field is duplicated, consumers use the last value.
     let at = fields.iter().rposition(|(name, _)| *name == b"h");
     let block = at.map_or(&b""[..], |at| &letter.fields[at].1);
     Headers::new(block).check().ok()?;
@@ -344,14 +348,14 @@ mod tests {
     use crate::testing::PrivateServer;
 
     #[test]
-    fn the_server_knows_the_script_by_its_hash() {
+    fn script_sha1_matches_source() {
         let server = PrivateServer::start().unwrap();
         let known = server.command(&["SCRIPT", "LOAD", REPLAY.text]).unwrap();
         assert_eq!(known.text(), REPLAY.sha1);
     }
 
     #[test]
-    fn notes_of_letters_that_are_gone_go_little_by_little() {
+    fn stale_replay_records_are_pruned_incrementally() {
         const STALE: i64 = 2000;
         let server = PrivateServer::start().unwrap();
         server.command(&["XADD", "s", "1-1", "b", ""]).unwrap();
@@ -367,10 +371,10 @@ mod tests {
             let replay = [&replay[..], &["b", "body"]].concat();
             assert!(server.command(&replay).unwrap().text().starts_with('d'));
             assert!((before - 99..before).contains(&notes()), "{}", notes());
-            // the second time it is known
+            // The second replay is detected as a duplicate.
             assert!(server.command(&replay).unwrap().text().starts_with('a'));
         }
-        // what is noted of partitions, and of letters that are there, stays
+        // Partition fields and the records of existing dead letters are kept.
         let kept = ["HMGET", "marks", "p0", "9-1", "9-5"];
         let kept = server.command(&kept).unwrap();
         assert!(kept.items().iter().all(|n| !n.text().is_empty()));

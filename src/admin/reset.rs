@@ -1,4 +1,4 @@
-//! Moving a consumer to another place in its topic.
+//! Resets the positions of a consumer.
 
 use std::{
     fmt,
@@ -28,27 +28,27 @@ use super::{
     topics::{never_created, no_such_partition},
 };
 
-/// Entries counted of a partition at most to know how many were added up to where a group is set.
+/// Maximum entries to count per partition when computing a group's `ENTRIESREAD`.
 const MOST_RANKED: u64 = 10_000;
-/// Entries counted of a partition at most, unless told otherwise.
+/// Default limit on the entries that a preview counts per partition.
 const MOST_COUNTED: u64 = 250_000;
 
-/// Where a consumer is to go on. No position is ever set beyond the last id that its stream gave.
+/// The target of a reset. A reset clamps it to each stream's last generated ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum ResetTo {
-    /// Every entry that is there is read again.
+    /// Reread all retained entries.
     Start,
-    /// Nothing that is there now is read.
+    /// Skip all existing entries.
     End,
-    /// Strictly after this id, in every partition concerned.
+    /// Resume strictly after this ID in each selected partition.
     Id(StreamId),
-    /// With the first entry of this millisecond or later.
+    /// Resume with the first entry at or after this time, with millisecond precision.
     Date(SystemTime),
 }
 
 impl ResetTo {
-    /// After which entry that is, in a stream which ends with `last`.
+    /// Returns the ID to resume after, in a stream whose last ID is `last`.
     pub(super) fn in_stream(self, last: StreamId) -> StreamId {
         match self {
             Self::Start => StreamId::MIN,
@@ -59,7 +59,7 @@ impl ResetTo {
     }
 }
 
-/// A reset of a consumer that is being described; see [`Admin::reset`](super::Admin::reset).
+/// A builder that resets a consumer, created by [`Admin::reset`](super::Admin::reset).
 ///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
@@ -75,17 +75,17 @@ impl ResetTo {
 /// # Ok(()) }
 /// ```
 ///
-/// A reset writes, in one step, the position and a marker for each partition. A consumer that does not
-/// run begins at the marker when it starts next. One that runs looks for markers every
-/// `PersistIntervalMs`: it drops what it has read and not handled, finishes the call it is in, and goes
-/// on at the target; what it had finished before moves the position no more. The marker stays until the
-/// new position is stored, so that a crash on the way loses nothing of it.
+/// A reset atomically writes a position and a reset marker for each partition. A stopped consumer
+/// resumes at the marker when it next starts. A running consumer polls for markers every
+/// `PersistIntervalMs`. It then discards prefetched messages, completes the current handler call
+/// without committing it, and resumes at the target. The marker remains until the new position is
+/// committed, so the reset survives a crash.
 ///
-/// Of a consumer that is a group ([`Delivery`](crate::Delivery)) the group is set to the target, partition by
-/// partition and at once, and what its members have in hand is dealt with as [`pending`](Self::pending) says. A
-/// consumer with `Persist: None` never looks.
+/// A consumer group (see [`Delivery`](crate::Delivery)) is moved immediately, one partition at a
+/// time, and [`pending`](Self::pending) controls its unacknowledged messages. A consumer with
+/// `Persist: None` ignores resets.
 #[derive(Clone)]
-#[must_use = "nothing is done before `preview` or `apply`"]
+#[must_use = "this builder does nothing until `preview` or `apply` is called"]
 pub struct Reset {
     shared: Arc<Shared>,
     topic: String,
@@ -99,13 +99,12 @@ pub struct Reset {
     timeout: Duration,
 }
 
-/// What was found about a partition that is to be moved.
 struct Place {
     partition: u32,
     key: String,
     current: Option<StreamId>,
     owner: Option<String>,
-    /// Of a group: how many entries its members have.
+    /// The number of pending entries, for a consumer group.
     pending: Option<u64>,
     stream: Extent,
     target: StreamId,
@@ -127,53 +126,56 @@ impl Reset {
         }
     }
 
-    /// Only this partition (default: all).
+    /// Resets only this partition. Default: all partitions.
     pub fn partition(mut self, partition: u32) -> Self {
         self.partition = Some(partition);
         self
     }
 
-    /// Where the consumer begins in a partition that has no position stored: `Beginning` (the default) or
-    /// `Now`. Only the preview depends on it, which tells from there how many entries are concerned.
+    /// Sets the position that the preview assumes if none is stored: `Beginning` (default) or
+    /// `Now`.
     pub fn when_missing(mut self, from: StartFrom) -> Self {
         self.when_missing = from;
         self
     }
 
-    /// Entries that a preview counts one by one in a partition; from there on it says "at least"
-    /// (default 250 000, which 0 means too). To count them the server has to send them.
+    /// Limits how many entries the preview counts per partition before it reports a lower bound.
+    ///
+    /// Counting transfers the entries from Redis. The default is 250,000; 0 selects the default.
     pub fn most_counted(mut self, entries: u64) -> Self {
         self.most_counted = if entries == 0 { MOST_COUNTED } else { entries };
         self
     }
 
-    /// Applies it even if an instance owns a partition. The owner takes the reset while it runs.
+    /// Resets partitions even if they have a live owner. The owner applies the reset while running.
     pub fn force(mut self) -> Self {
         self.force = true;
         self
     }
 
-    /// Of a consumer that is a group ([`Delivery`](crate::Delivery)): what becomes of what its members were given
-    /// and have not acknowledged. It has to be said where there is any; the preview tells how many these are.
-    /// What waits to be handed over once more is left alone.
+    /// Sets how to treat the pending messages of a consumer group (see
+    /// [`Delivery`](crate::Delivery)).
+    ///
+    /// Required if any messages are pending; the preview reports how many. Scheduled retries are
+    /// not affected.
     pub fn pending(mut self, what: Pending) -> Self {
         self.pending = Some(what);
         self
     }
 
-    /// How long [`preview`](Self::preview) and [`apply`](Self::apply) may take (default 30 s). A preview
-    /// stops counting after half of it.
+    /// Sets the timeout of [`preview`](Self::preview) and [`apply`](Self::apply). Default: 30 s. A
+    /// preview stops counting entries after half of this time.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// What the reset would do, as of now. Changes nothing. Blocks for up to the timeout.
+    /// Reports the effect of the reset without applying it. Blocks for at most the timeout.
     ///
     /// # Errors
     ///
-    /// A topic that was never created, a partition that it does not have, or a `when_missing` other than
-    /// `Beginning` and `Now`; or a server that cannot be reached or refuses.
+    /// Fails if the topic or partition does not exist, `when_missing` is neither `Beginning` nor
+    /// `Now`, or Redis is unreachable or returns an error.
     pub fn preview(&self) -> Result<ResetPreview> {
         self.run("preview a reset", |connection, by| {
             let half = Deadline::after(self.timeout / 2);
@@ -190,18 +192,20 @@ impl Reset {
         })
     }
 
-    /// Does it. Returns each partition concerned and its new position, as [`preview`](Self::preview) names
-    /// it. All of them are moved, or none; of a group one after the other, and an error says how far that came.
-    /// Blocks for up to the timeout.
+    /// Applies the reset and returns the new position of each affected partition.
     ///
-    /// Refused while an instance holds a claim on one of the partitions, unless [forced](Self::force):
-    /// stop the consumer first. Claims are all that is seen: whoever consumes without writing any takes the
-    /// reset while it runs, as if it were forced.
+    /// Positions are reset atomically. Consumer groups are reset one partition at a time, and an
+    /// error lists the partitions already moved. Blocks for at most the timeout.
     ///
     /// # Errors
     ///
-    /// As [`preview`](Self::preview); [`ErrorKind::Argument`] under a live owner. After
-    /// [`Outcome::Unknown`](crate::Outcome::Unknown) it may be applied again, to the same effect.
+    /// Unless [forced](Self::force), returns [`ErrorKind::Argument`] if an instance holds a lease
+    /// on an affected partition. A consumer that uses no leases is not detected and applies the
+    /// reset while running. The same error kind is returned if a required
+    /// [`pending`](Self::pending) policy is not set.
+    ///
+    /// Also fails like [`preview`](Self::preview). Safe to retry after
+    /// [`Outcome::Unknown`](crate::Outcome::Unknown).
     pub fn apply(&self) -> Result<Vec<(u32, StreamId)>> {
         self.run("reset", |connection, by| {
             let mut places = self.look(connection, by)?;
@@ -218,7 +222,9 @@ impl Reset {
                 places.clear();
             }
             let moved: Vec<_> = places.iter().map(|p| (p.partition, p.target)).collect();
-            log::warn!("{self}: reset of (partition, position) {moved:?} asked for");
+            log::warn!(
+                "consumer reset requested (event=reset_requested {self} positions={moved:?})"
+            );
             Ok(moved)
         })
     }
@@ -231,7 +237,7 @@ impl Reset {
         check_topic(&self.topic)?;
         check_consumer(&self.consumer)?;
         if !matches!(self.when_missing, StartFrom::Beginning | StartFrom::Now) {
-            let what = "when_missing is Beginning or Now: nothing else can be assumed";
+            let what = "when_missing must be Beginning or Now";
             return Err(Error::new(ErrorKind::Argument, operation, what));
         }
         let by = Deadline::after(self.timeout);
@@ -239,7 +245,7 @@ impl Reset {
         f(&mut connection, by).map_err(|e| e.during(operation))
     }
 
-    /// Finds out which partitions there are and how they stand.
+    /// Reads the current state and computes the target of each selected partition.
     fn look(&self, c: &mut Connection, by: Deadline) -> Result<Vec<Place>> {
         let Shared { keys, settings, .. } = &*self.shared;
         let partitions = self.partitions(c, by)?;
@@ -272,8 +278,8 @@ impl Reset {
         {
             if stream.is_none() && self.to == ResetTo::End {
                 let what = format!(
-                    "partition {partition} has no stream {key}, so it has no end: let a publisher or \
-                     consumer create it, or reset to the start"
+                    "cannot reset to the end: partition {partition} has no stream {key}; \
+                     start a publisher or consumer to create it, or reset to the start"
                 );
                 return Err(Error::config(what));
             }
@@ -300,7 +306,6 @@ impl Reset {
         Ok(places)
     }
 
-    /// The partitions that are concerned.
     fn partitions(&self, c: &mut Connection, by: Deadline) -> Result<Vec<u32>> {
         let Shared { keys, settings, .. } = &*self.shared;
         let topic = &self.topic;
@@ -364,7 +369,7 @@ impl Reset {
             .iter()
             .filter_map(|p| {
                 Some(format!(
-                    "partition {} by {}",
+                    "partition {} is owned by {}",
                     p.partition,
                     p.owner.as_ref()?
                 ))
@@ -374,27 +379,26 @@ impl Reset {
             return Ok(());
         }
         let what = format!(
-            "{self} is running and owned, {}: scale to zero and try again when the claims have run out, \
-             or force it, and the owners take the reset while they run",
+            "consumer is running: {} ({self}); stop it and retry after its leases expire, or \
+             use `force` to reset it while it runs",
             owned.join(", ")
         );
         Err(Error::new(ErrorKind::Argument, "reset", what))
     }
 
-    /// What is pending has to be spoken about.
     fn refuse_silence(&self, places: &[Place]) -> Result<()> {
         let pending: u64 = places.iter().filter_map(|p| p.pending).sum();
         if pending == 0 || self.pending.is_some() {
             return Ok(());
         }
         let what = format!(
-            "members of the group {self} have {pending} messages that they have not acknowledged: say whether they \
-             are still to be handled (Pending::Keep), or not (Pending::Drop)"
+            "the consumer group has {pending} pending messages ({self}); use \
+             `PendingPolicy::Keep` to process them or `PendingPolicy::Drop` to discard them"
         );
         Err(Error::new(ErrorKind::Argument, "reset", what))
     }
 
-    /// One partition after the other. Returns how many were moved.
+    /// Resets the group in each partition in turn and returns the number of partitions moved.
     fn regroup(&self, c: &mut Connection, places: &[Place], by: Deadline) -> Result<usize> {
         let meta = self.shared.keys.positions_meta(&self.topic, &self.consumer);
         for (i, place) in places.iter().enumerate() {
@@ -410,7 +414,7 @@ impl Reset {
             set.map_err(|e| {
                 let moved: Vec<_> = places[..i].iter().map(|p| p.partition).collect();
                 let text = format!(
-                    "partition {} was not moved, and partitions {moved:?} were: {}",
+                    "failed to reset partition {} after resetting partitions {moved:?}: {}",
                     place.partition,
                     e.message()
                 );
@@ -420,7 +424,7 @@ impl Reset {
         Ok(places.len())
     }
 
-    /// Markers and positions in one command, so that nobody sees one without the other.
+    /// Writes markers and positions with one `HSET`, so that they become visible together.
     fn write(&self, c: &mut Connection, places: &[Place], by: Deadline) -> Result<()> {
         let keys = &self.shared.keys;
         let now = clock::wall();
@@ -452,23 +456,26 @@ impl Reset {
                 .arg(InstanceId::ADMIN.to_string());
         }
         c.call(&positions, by.left())?;
-        // For people: the reset stands without it.
+        // The metadata is only diagnostic, so a failure here does not fail the reset.
         if let Err(e) = c.call(&meta, by.left()) {
-            log::warn!("{self}: the diagnostics of a reset were not written: {e}");
+            log::warn!(
+                "reset applied, but writing its metadata failed: {e} \
+             (event=reset_metadata_failed {self})"
+            );
         }
         Ok(())
     }
 }
 
-/// The position to give a consumer. Ids that were never given may yet be given to others, and a position
-/// beyond them looks like one of another stream.
+/// Clamps the target to the last generated ID. A higher position could skip future entries and
+/// would look like it came from a different stream.
 fn target(to: ResetTo, stream: &Extent) -> StreamId {
     to.in_stream(stream.last).min(stream.last)
 }
 
 impl fmt::Display for Reset {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.topic, self.consumer)
+        write!(f, "topic={} consumer={}", self.topic, self.consumer)
     }
 }
 
@@ -484,8 +491,7 @@ impl fmt::Debug for Reset {
     }
 }
 
-/// How many entries were added to a stream up to where its group is to go on; `None` where too many would have to be
-/// counted.
+/// Returns the number of entries added up to the target, or `None` if there are too many to count.
 fn ordinal(c: &mut Connection, place: &Place, by: Deadline) -> Result<Option<u64>> {
     let (stream, behind) = (&place.stream, (place.target, place.stream.last));
     let half = Deadline::after(by.left() / 2);
@@ -500,7 +506,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_target_never_lies_beyond_the_last_id_given() {
+    fn target_is_clamped_to_last_generated_id() {
         let stream = Extent {
             last: StreamId::new(50, 3),
             ..Extent::default()

@@ -1,4 +1,4 @@
-//! Commands of one's own, for what no other call asks.
+//! Runs arbitrary Redis commands.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -12,9 +12,10 @@ use crate::{
 use super::Shared;
 
 impl Admin {
-    /// A connection of its own for [commands](Command) of your own: to ask the server what no other call of this
-    /// crate asks. Of a cluster each command goes to the node that has its first [key](Command::key), and those
-    /// without keys to one and the same. Blocks for up to `ConnectTimeoutMs` (5 s).
+    /// Opens a dedicated connection for arbitrary Redis [commands](Command).
+    ///
+    /// In a cluster, each command is routed by its first [key](Command::key), and keyless commands
+    /// all go to one node. Blocks for at most `ConnectTimeoutMs` (default 5 s).
     ///
     /// ```no_run
     /// use std::time::Duration;
@@ -30,17 +31,19 @@ impl Admin {
     ///
     /// # Errors
     ///
-    /// A server that cannot be reached or refuses the login.
+    /// Fails if Redis is unreachable or authentication fails.
     pub fn session(&self) -> Result<Session> {
         Session::begin(&self.shared, &self.shared.target)
     }
 
-    /// A session with each server that has keys: one, unless it is a cluster. They differ in where commands without
-    /// keys go, such as `INFO`. Blocks as [`session`](Self::session) does, for each.
+    /// Opens one session per primary node, or a single session outside a cluster.
+    ///
+    /// Each session sends keyless commands, such as `INFO`, to its own node. Blocks like
+    /// [`session`](Self::session) for each node.
     ///
     /// # Errors
     ///
-    /// As of [`session`](Self::session), for any of them.
+    /// Fails if any node is unreachable or authentication fails.
     pub fn sessions(&self) -> Result<Vec<Session>> {
         let first = self.session()?;
         let nodes = self.shared.target.nodes();
@@ -52,10 +55,11 @@ impl Admin {
     }
 }
 
-/// A connection for commands of one's own; see [`Admin::session`]. Closed when dropped. After it was lost the next call
-/// connects again.
+/// A connection for arbitrary Redis commands, created by [`Admin::session`].
+///
+/// It closes when dropped. If the connection is lost, the next call reconnects.
 pub struct Session {
-    /// Where commands without keys go.
+    /// The node for keyless commands.
     home: Arc<Target>,
     endpoint: String,
     lines: Lines,
@@ -74,7 +78,6 @@ impl Session {
         })
     }
 
-    /// Where a command goes.
     fn home_of(&self, command: &Command) -> Arc<Target> {
         match command.keys().next() {
             Some(key) => self.home.for_slot(slot_of(key)),
@@ -82,28 +85,32 @@ impl Session {
         }
     }
 
-    /// Runs a command and waits for its answer for up to `timeout`. A command that waits in the server, such as
-    /// `XREAD` with `BLOCK`, needs that time on top.
+    /// Runs a command and waits at most `timeout` for its reply.
+    ///
+    /// For a blocking command such as `XREAD BLOCK`, `timeout` must include the blocking time.
     ///
     /// # Errors
     ///
-    /// The server's own ([`ErrorKind::Server`]), which leaves the session as it was; a connection that was lost,
-    /// or no answer in time. An argument error for a command whose answers never end, or which would change or
-    /// end the connection.
+    /// Returns [`ErrorKind::Server`] for an error reply; the session remains usable. Returns
+    /// [`ErrorKind::Argument`] for commands that stream replies, change the connection state or
+    /// close the connection. Also fails on timeout or connection loss.
     pub fn call(&mut self, command: &Command, timeout: Duration) -> Result<Reply> {
         let mut replies = self.call_all(std::slice::from_ref(command), timeout)?;
         match replies.pop() {
             Some(reply) => reply,
-            None => Err(Error::new(ErrorKind::Protocol, "call", "no answer")),
+            None => Err(Error::new(ErrorKind::Protocol, "call", "no reply")),
         }
     }
 
-    /// Runs commands in one round trip, and waits for the answer to each, `timeout` in all. Where a cluster has their
-    /// keys apart it takes a round trip each time the next one goes to another node, and more while keys move.
+    /// Pipelines commands and waits at most `timeout` for all replies.
+    ///
+    /// In a cluster, each run of consecutive commands for the same node takes one round trip, and
+    /// redirects take more.
     ///
     /// # Errors
     ///
-    /// As [`call`](Self::call). The outer error is the connection's, those within are the server's.
+    /// Same as [`call`](Self::call). Connection errors are in the outer result, and error replies
+    /// in the inner results.
     pub fn call_all(
         &mut self,
         commands: &[Command],
@@ -128,14 +135,14 @@ impl Session {
             });
             let all = asked.map_err(|e| match answers.len() {
                 0 => e,
-                _ => e.with_outcome(Outcome::Unknown), // another node has done its part
+                _ => e.with_outcome(Outcome::Unknown), // earlier commands already ran
             })?;
             let replies = all.into_iter().zip(here).map(|(answer, command)| {
                 let about = |e: Error| home.about(e.during(command.name()));
                 answer.map(Reply::of).map_err(about)
             });
             answers.extend(replies);
-            // Those at the end that a cluster sends on are asked again, for nothing has overtaken them.
+            // Retry only trailing redirected commands, which preserves the execution order.
             let done = answers
                 .iter()
                 .rposition(|r| !r.as_ref().is_err_and(is_sent_on));
@@ -150,7 +157,8 @@ impl Session {
         Ok(answers)
     }
 
-    /// Where the server is, `host:port` or the path of a socket; of a cluster the node that is asked what has no keys.
+    /// Returns the server's `host:port` or socket path. In a cluster, this is the node for keyless
+    /// commands.
     pub fn endpoint(&self) -> &str {
         &self.endpoint
     }

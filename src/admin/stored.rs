@@ -1,4 +1,4 @@
-//! An entry as it lies in its stream, for who looks at it from outside.
+//! Raw stream entries, as returned by the admin API.
 
 use std::fmt;
 
@@ -10,10 +10,10 @@ use crate::{
 
 use super::payloads::Payload;
 
-/// So many bytes of a body are shown.
+/// The number of body bytes that `Display` prints.
 const SHOWN: usize = 48;
 
-/// An entry as it lies in its stream. Displayed, it is a few lines that say what it holds, for people.
+/// A raw stream entry. Displays as a multi-line summary.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct StoredEntry {
@@ -21,25 +21,24 @@ pub struct StoredEntry {
     pub topic: String,
     /// The partition.
     pub partition: u32,
-    /// Its id.
+    /// The entry ID.
     pub id: StreamId,
-    /// Its fields, names and values, in the order in which they are stored, whatever they are.
+    /// All field names and values, in stored order.
     pub fields: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Its body, where that is kept apart.
+    /// The external payload, if any.
     pub(super) payload: Option<Payload>,
 }
 
-/// An entry as the server tells it.
+/// The ID and fields of an entry in an `XRANGE` or `XREAD` reply.
 pub(super) type Told = (Vec<u8>, Vec<(Vec<u8>, Vec<u8>)>);
 
-/// The entry that was told, of a stream under this key.
 pub(super) fn stored(
     keys: &Keys,
     (topic, partition, key): (&str, u32, &str),
     (id, fields): Told,
 ) -> Result<StoredEntry> {
     let Some(id) = StreamId::parse(&id) else {
-        let what = "the reply has an entry whose id is none";
+        let what = "the reply contains an invalid entry ID";
         return Err(Error::new(ErrorKind::Protocol, "XRANGE", what).on_key(key));
     };
     let mut entry = StoredEntry {
@@ -50,7 +49,7 @@ pub(super) fn stored(
         payload: None,
     };
     if let Some(reference) = entry.reference().and_then(Reference::parse) {
-        // Payloads lie beside the topic, or where that is spread beside their stream.
+        // A payload key uses the same hash slot as its stream.
         let is_together = hash_tag(key.as_bytes()) == topic.as_bytes();
         let prefix = keys.payload(if is_together { topic } else { key });
         entry.payload = Some(Payload::new(&prefix, reference));
@@ -58,23 +57,24 @@ pub(super) fn stored(
     Ok(entry)
 }
 
-/// How many bytes fields have.
+/// Returns the total size of the fields in bytes.
 pub(super) fn size(fields: &[(Vec<u8>, Vec<u8>)]) -> usize {
     fields.iter().map(|(n, v)| n.len() + v.len()).sum()
 }
 
 impl StoredEntry {
-    /// The type of the message; `None` when it has none.
+    /// Returns the message type, if present.
     pub fn message_type(&self) -> Option<&[u8]> {
         self.field(b"t")
     }
 
-    /// The key of the message; `None` when it has none or an empty one.
+    /// Returns the message key, or `None` if it is absent or empty.
     pub fn key(&self) -> Option<&[u8]> {
         self.field(b"k").filter(|key| !key.is_empty())
     }
 
-    /// The body of the message; `None` when it has none, or when it is kept apart and [not here](Self::payload).
+    /// Returns the body, or `None` if it is absent or is an [external payload](Self::payload) that
+    /// was not fetched.
     pub fn body(&self) -> Option<&[u8]> {
         match &self.payload {
             Some(payload) => payload.body(),
@@ -82,40 +82,40 @@ impl StoredEntry {
         }
     }
 
-    /// Whether the body is kept apart (`ClaimCheck`).
+    /// Returns `true` if the body is stored externally (`ClaimCheck`).
     pub fn is_apart(&self) -> bool {
         self.reference().is_some()
     }
 
-    /// How things stand with a body that is kept apart; `None` where it is not.
+    /// Returns the state of the external payload, or `None` if the body is inline.
     pub fn payload(&self) -> Option<PayloadState> {
         self.payload.as_ref().map(Payload::state)
     }
 
-    /// The headers of the message.
+    /// Returns the message headers.
     pub fn headers(&self) -> Headers<'_> {
         Headers::new(self.field(b"h").unwrap_or_default())
     }
 
-    /// The value of the last field of this name, as readers take it.
+    /// Returns the last field with this name, which is the one that consumers use.
     pub fn field(&self, name: &[u8]) -> Option<&[u8]> {
         let found = self.fields.iter().rfind(|(n, _)| n == name);
         found.map(|(_, value)| &value[..])
     }
 
-    /// The bytes that it holds.
+    /// Returns the size of the fields and the fetched payload in bytes.
     pub(super) fn size(&self) -> usize {
         let payload = self.payload.as_ref().and_then(Payload::body);
         size(&self.fields) + payload.map_or(0, <[u8]>::len)
     }
 
-    /// Where the body is that is kept apart: its field `x`, where that means something.
+    /// Returns the payload reference in field `x`, which applies only if the body is empty.
     fn reference(&self) -> Option<&[u8]> {
         self.field(b"b").filter(|body| body.is_empty())?;
         self.field(REFERENCE)
     }
 
-    /// The message it is, and how many headers it has.
+    /// Decodes the message and counts its headers.
     fn message(&self) -> Result<(Entry<'_>, usize), Malformed> {
         let pairs = self.fields.iter().map(|(n, v)| (&n[..], &v[..]));
         let message = Entry::from_pairs(pairs)?;
@@ -142,7 +142,7 @@ impl fmt::Display for StoredEntry {
         let (message, headers) = match self.message() {
             Ok(message) => message,
             Err(why) => {
-                write!(f, "  UNDECODABLE: {why}")?;
+                write!(f, "  malformed: {why}")?;
                 for (name, value) in &self.fields {
                     let (name, value) = (legible(name), Shown(value));
                     write!(f, "\n{name:<9} {value}")?;
@@ -180,7 +180,7 @@ impl fmt::Display for StoredEntry {
     }
 }
 
-/// Text as it is, with what would move a terminal's cursor spelled out.
+/// Escapes control characters for terminal output.
 fn legible(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     for c in String::from_utf8_lossy(bytes).chars() {
@@ -193,7 +193,7 @@ fn legible(bytes: &[u8]) -> String {
     out
 }
 
-/// The beginning of some bytes: how many they are, in hexadecimal digits, and as text.
+/// Displays the length of a byte string, and its prefix as hex and ASCII.
 struct Shown<'a>(&'a [u8]);
 
 impl fmt::Display for Shown<'_> {
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_told_line_by_line() {
+    fn display_shows_one_attribute_per_line() {
         let trace = b"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
         let full = entry(&[
             ("b", b"{\"id\":\x001}"),
@@ -277,7 +277,7 @@ mod tests {
         let told = apart.to_string();
         assert!(
             told.ends_with(
-                "\nbody      65537 bytes, kept apart and left there\
+                "\nbody      65537 bytes, stored externally, not fetched\
                  \npayload   0123456789abcdef0123456789abcdef"
             ),
             "{told}"
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_message_is_told_field_by_field() {
+    fn display_shows_raw_fields_of_malformed_entry() {
         for (fields, why) in [
             (&[("t", &b"T"[..])][..], "field `b`"),
             (
@@ -300,7 +300,7 @@ mod tests {
             let told = entry(fields).to_string();
             let head = told.lines().next().unwrap();
             assert!(
-                head.contains("  UNDECODABLE: ") && head.contains(why),
+                head.contains("  malformed: ") && head.contains(why),
                 "{told}"
             );
             assert!(told.contains("\nt         1 bytes"), "{told}");

@@ -1,4 +1,4 @@
-//! How much of a stream lies between two places.
+//! Counts the entries in an ID range.
 
 use redis::Value;
 
@@ -9,13 +9,13 @@ use crate::{
     net::{Connection, Deadline},
 };
 
-/// The bytes of entries that one page aims at; what they hold is not wanted, but cannot be left out.
+/// Target size of one reply. Only IDs are needed, but `XRANGE` always returns the fields too.
 const PAGE_BYTES: usize = 1 << 20;
 const FIRST_PAGE: usize = 16;
 const LARGEST_PAGE: usize = 1000;
 
-/// How many entries lie after `after` and up to `upto`, and whether these are all: counting ends at `cap`
-/// of them or at `until`. Blocks for a round trip for every 1000 of them, or more when they are large.
+/// Counts the entries in `(after, upto]` and returns whether the count is exact. Stops at `cap`
+/// entries or at `until`. Reads at most 1000 entries per round trip.
 pub(super) fn count(
     connection: &mut Connection,
     key: &str,
@@ -47,7 +47,7 @@ pub(super) fn count(
         match entries.last().map(|(id, _)| StreamId::parse(id)) {
             Some(Some(last)) if entries.len() == asked => after = last,
             Some(None) => {
-                let what = "the reply has an entry whose id is none";
+                let what = "the reply contains an invalid entry ID";
                 return Err(Error::new(ErrorKind::Protocol, "XRANGE", what).on_key(key));
             }
             _ => break,

@@ -1,5 +1,5 @@
-//! Looking through the keys of a server: only when somebody asks for it, in small steps, and with pauses between
-//! them that are as long as the steps took, so that the server has at least half of its time for others.
+//! A throttled `SCAN`. It sleeps after each step for as long as the step took, which leaves the
+//! server about half of its time for other clients.
 
 use std::time::Duration;
 
@@ -8,13 +8,11 @@ use crate::{
     net::{Connection, Interrupt},
 };
 
-/// How many keys one step looks at.
 const STEP: u32 = 1000;
-/// No pause is longer.
 const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 
-/// Hands the keys that match a pattern to `take`, step by step, until that returns false; a key that is there all the
-/// time comes at least once. Each round trip takes up to `timeout`. Returns whether it came to the end.
+/// Passes matching keys to the callback until it returns `false`, and returns whether the scan
+/// completed. A key may be passed more than once. `timeout` applies to each round trip.
 pub(super) fn sweep(
     c: &mut Connection,
     pattern: &str,

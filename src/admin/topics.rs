@@ -1,4 +1,4 @@
-//! Topics: which there are, what they hold, and to make, enlarge and list them.
+//! Lists, describes, creates and grows topics.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,44 +18,45 @@ use crate::{
 
 use super::{Shared, TIMEOUT, groups::groups_of, layout::Layout, sweep::sweep};
 
-/// How many partitions are asked about by one round trip.
+/// Partitions queried per round trip.
 pub(super) const WINDOW: usize = 64;
-/// The most topics of a page.
 const LARGEST_PAGE: usize = 1000;
 
-/// Some topics, by name.
+/// A page of topic names.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct TopicPage {
-    /// Their names, ascending byte by byte.
+    /// The names, in ascending byte order.
     pub topics: Vec<String>,
-    /// What the next page begins after; `None` when there is none.
+    /// The cursor of the next page, or `None` on the last page.
     pub next: Option<String>,
 }
 
-/// A topic as it lies on the server.
+/// The state of a topic, returned by [`Admin::describe`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct TopicDescription {
-    /// Its name.
+    /// The topic name.
     pub topic: String,
-    /// Each partition, ascending.
+    /// The partitions, in ascending order.
     pub partitions: Vec<PartitionDescription>,
-    /// Whether it has metadata. Without, its streams were counted: see what deleted it.
+    /// Whether the topic's metadata exists. If it was deleted, the partition count is inferred from
+    /// the streams.
     pub recorded: bool,
-    /// Whether it is on the list of topics ([`Admin::topics`]).
+    /// Whether the topic is in the registry that [`Admin::topics`] lists.
     pub listed: bool,
-    /// Whether its partitions lie together.
+    /// Whether all partitions share a hash slot.
     pub co_located: bool,
-    /// When it was made, by the clock of whoever made it.
+    /// The creation time, by the creating client's clock.
     pub created: Option<SystemTime>,
-    /// What finds the partition of a key; `None` where another implementation made the topic, which means `xxh3`.
+    /// The partitioner name. `None` if another implementation created the topic, which implies
+    /// `xxh3`.
     pub partitioner: Option<String>,
-    /// `MaxLen` of whoever made it. Others may publish with another.
+    /// The `MaxLen` of the creating client. Other publishers may use a different value.
     pub max_len: Option<u64>,
-    /// How many messages wait for their time ([`Draft::deliver_after`](crate::Draft::deliver_after)).
+    /// The number of delayed messages ([`Draft::deliver_after`](crate::Draft::deliver_after)).
     pub delayed: u64,
-    /// Its consumers, by name: those of this library, and all groups.
+    /// The registered consumers and all consumer groups, sorted by name.
     pub consumers: Vec<TopicConsumer>,
 }
 
@@ -63,61 +64,62 @@ pub struct TopicDescription {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct TopicConsumer {
-    /// Its name.
+    /// The consumer name.
     pub name: String,
-    /// Whether it keeps what is finished in a consumer group; otherwise in positions, or not at all.
+    /// Whether the consumer stores its progress in a consumer group.
     pub is_group: bool,
-    /// Whether it is of this library: others are found by their groups only.
+    /// Whether this is a streamlane consumer. Other consumers are found only through their groups.
     pub registered: bool,
 }
 
-/// One partition.
+/// The state of one partition's stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct PartitionDescription {
-    /// Its number.
+    /// The partition number.
     pub partition: u32,
-    /// The key of its stream.
+    /// The stream key.
     pub key: String,
-    /// Whether there is such a stream.
+    /// Whether the stream exists.
     pub exists: bool,
-    /// How many entries it holds.
+    /// The stream length.
     pub length: u64,
-    /// The first entry that is still there.
+    /// The ID of the oldest entry.
     pub first: Option<StreamId>,
-    /// The last entry that is there.
+    /// The ID of the newest entry.
     pub last: Option<StreamId>,
-    /// The id that was given last, deleted or not.
+    /// The last generated ID, even if that entry was deleted.
     pub last_generated: StreamId,
-    /// How many entries were ever added.
+    /// The number of entries ever added.
     pub added: u64,
-    /// How many groups read it.
+    /// The number of consumer groups.
     pub groups: usize,
-    /// The bytes of memory it takes, as the server estimates; `None` where it does not say.
+    /// The `MEMORY USAGE` estimate in bytes, if available.
     pub memory: Option<u64>,
 }
 
 impl TopicDescription {
-    /// How many entries all partitions hold.
+    /// Returns the number of entries in all partitions.
     pub fn entries(&self) -> u64 {
         self.partitions.iter().map(|p| p.length).sum()
     }
 
-    /// The bytes of memory of all partitions, as the server estimates; `None` where it does not say.
+    /// Returns the estimated memory usage of all partitions in bytes, if available.
     pub fn memory(&self) -> Option<u64> {
         self.partitions.iter().map(|p| p.memory).sum()
     }
 }
 
 impl Admin {
-    /// Up to `most` topics (at least 1, at most 1000), in the order of their names, from behind `after` on: the
-    /// `next` of the page before, or `None` for the first page. These are the topics that this library has
-    /// used, and those that were [adopted](Self::adopt): nothing looks through the keys of the server. Blocks for
-    /// up to 30 s, usually for a round trip.
+    /// Lists up to `limit` topics, sorted by name.
+    ///
+    /// `after` is the previous page's `next`, or `None` for the first page. `limit` is clamped to
+    /// `1..=1000`. Lists only topics that streamlane has used or [adopted](Self::adopt), without
+    /// scanning the keyspace. Blocks for one round trip, at most 30 s.
     ///
     /// # Errors
     ///
-    /// A server that cannot be reached or refuses.
+    /// Fails if Redis is unreachable or returns an error.
     pub fn topics(&self, after: Option<&str>, most: usize) -> Result<TopicPage> {
         let by = Deadline::after(TIMEOUT);
         let most = most.clamp(1, LARGEST_PAGE);
@@ -141,12 +143,13 @@ impl Admin {
         Ok(TopicPage { topics, next })
     }
 
-    /// What a topic is made of and holds; `None` where there is neither metadata nor a stream. Changes nothing.
-    /// Blocks for up to 30 s, usually for a few round trips for every 64 partitions.
+    /// Describes a topic, or returns `None` if it has neither metadata nor streams.
+    ///
+    /// Blocks for a few round trips per 64 partitions, at most 30 s.
     ///
     /// # Errors
     ///
-    /// A name that no topic can have; a server that cannot be reached or refuses.
+    /// Fails if the topic name is invalid, or if Redis is unreachable or returns an error.
     pub fn describe(&self, topic: impl AsRef<str>) -> Result<Option<TopicDescription>> {
         let topic = topic.as_ref();
         check_topic(topic)?;
@@ -156,14 +159,15 @@ impl Admin {
         described.map_err(|e| e.during("describe a topic"))
     }
 
-    /// Makes a topic as these settings say, with [2 partitions](TopicSettings::partitions) if they say nothing.
-    /// Returns whether it was made: one that exists is left as it is, whatever it is like. Publishers and
-    /// consumers make the topics that they use by themselves. Blocks for up to 30 s, usually for a few round trips.
+    /// Creates a topic, with [2 partitions](TopicSettings::partitions) by default.
+    ///
+    /// Returns `false` and leaves the topic unchanged if it already exists. Publishers and
+    /// consumers also create topics automatically. Blocks for a few round trips, at most 30 s.
     ///
     /// # Errors
     ///
-    /// A name that no topic can have, or settings that contradict themselves; a server that cannot be reached or
-    /// refuses. It may be done again.
+    /// Fails if the name or settings are invalid, or if Redis is unreachable or returns an error.
+    /// Safe to retry.
     pub fn create(&self, topic: impl AsRef<str>, settings: TopicSettings) -> Result<bool> {
         let topic = topic.as_ref();
         check_topic(topic)?;
@@ -184,15 +188,17 @@ impl Admin {
         made.map_err(|e: Error| e.during("create a topic"))
     }
 
-    /// Enlarges a topic to so many partitions, and returns how many it had. Publishers and consumers that run take
-    /// the new ones up within their `TopicRefreshMs`; keys that move to another partition are not kept in order
-    /// across the change. Services whose `Partitions` says less are refused from then on. Blocks for up to 30 s.
+    /// Increases the partition count of a topic and returns the previous count.
+    ///
+    /// Running publishers and consumers detect the change within `TopicRefreshMs`. Keys that move
+    /// to another partition lose their ordering across the change. Services configured with fewer
+    /// `Partitions` are rejected afterwards. Blocks for at most 30 s.
     ///
     /// # Errors
     ///
-    /// A topic that was never created; fewer partitions than it has, for they would not be read any more: the error
-    /// names those that hold entries which not every consumer has finished; a server that cannot be reached or
-    /// refuses. It may be done again.
+    /// Fails if `partitions` is less than the current count; the error lists the excess partitions
+    /// that have unprocessed entries. Also fails if the topic does not exist, or if Redis is
+    /// unreachable or returns an error. Safe to retry.
     pub fn grow(&self, topic: impl AsRef<str>, partitions: u32) -> Result<u32> {
         let topic = topic.as_ref();
         check_topic(topic)?;
@@ -206,15 +212,15 @@ impl Admin {
             if partitions < had {
                 let unread = self.shared.unread(c, topic, &there, partitions, by)?;
                 let told = match &unread[..] {
-                    [] => "those above hold nothing unread now".to_owned(),
+                    [] => "the excess partitions currently have no unprocessed entries".to_owned(),
                     unread => {
                         let held = Listed(unread);
-                        format!("entries that not every consumer has finished are in {held}")
+                        format!("unprocessed entries are in {held}")
                     }
                 };
                 let what = format!(
-                    "topic {topic:?} has {had} partitions and never shrinks, so not to {partitions}: messages \
-                     would be left unread; {told}. To have fewer, let consumers finish, and publish to another topic"
+                    "cannot shrink topic {topic:?} from {had} to {partitions} partitions \
+                     ({told}); drain it and publish to a new topic instead"
                 );
                 return Err(Error::new(ErrorKind::Argument, "grow a topic", what));
             }
@@ -230,13 +236,15 @@ impl Admin {
         grown.map_err(|e| e.during("grow a topic"))
     }
 
-    /// Looks through all keys of the server for topics that are on no list, such as those of services in other
-    /// languages, and lists them. Returns their names. In small steps with pauses, so that the server has time for
-    /// others; this takes as long as it takes, some seconds for a million keys. Each round trip takes up to 30 s.
+    /// Finds unregistered topics, such as those of RedisEvents services, registers them and returns
+    /// their names.
+    ///
+    /// Blocks during a throttled `SCAN`, which takes a few seconds per million keys. Each round
+    /// trip takes at most 30 s.
     ///
     /// # Errors
     ///
-    /// A server that cannot be reached or refuses. It may be done again.
+    /// Fails if Redis is unreachable or returns an error. Safe to retry.
     pub fn adopt(&self) -> Result<Vec<String>> {
         let Shared { keys, .. } = &*self.shared;
         let by = || Deadline::after(TIMEOUT);
@@ -268,7 +276,7 @@ impl Admin {
 }
 
 pub(super) fn never_created(topic: &str) -> Error {
-    let what = format!("topic {topic:?} has never been created");
+    let what = format!("topic {topic:?} does not exist");
     Error::new(ErrorKind::NotFound, "look up a topic", what)
 }
 
@@ -279,7 +287,7 @@ pub(super) fn no_such_partition(topic: &str, partition: u32, partitions: u32) ->
     Error::new(ErrorKind::NotFound, "look up a partition", what)
 }
 
-/// The topic that a key shows to exist.
+/// Returns the topic name of a metadata key or stream key.
 fn topic_of<'a>(keys: &Keys, key: &'a [u8]) -> Option<&'a str> {
     let name = keys.read(key)?;
     let shows = matches!(
@@ -296,12 +304,13 @@ fn listing(keys: &Keys, topic: &str) -> redis::Cmd {
 }
 
 impl Shared {
-    /// Puts a topic on the list.
+    /// Adds a topic to the registry.
     fn list(&self, c: &mut Connection, topic: &str, by: Deadline) -> Result<()> {
         self.ask_list(c, &listing(&self.keys, topic), by).map(drop)
     }
 
-    /// Runs a command about the list of topics: over `c`, unless a cluster has the list on another node.
+    /// Runs a command on the topic registry. Uses `c` unless the registry is on another cluster
+    /// node.
     pub(super) fn ask_list(
         &self,
         c: &mut Connection,
@@ -388,7 +397,7 @@ impl Shared {
         score.arg(self.keys.topics()).arg(topic);
         let listed = match self.ask_list(c, &score, by) {
             Ok(score) => score != Value::Nil,
-            Err(e) if e.keeps_connection() => false, // nothing depends on it
+            Err(e) if e.keeps_connection() => false, // this field is only informational
             Err(e) => return Err(e),
         };
         Ok(Some(TopicDescription {
@@ -405,7 +414,7 @@ impl Shared {
         }))
     }
 
-    /// How many messages wait for their time.
+    /// Counts the topic's delayed messages.
     fn delayed(
         &self,
         c: &mut Connection,
@@ -436,8 +445,8 @@ impl Shared {
         Ok(n)
     }
 
-    /// Which partitions from `first` on hold entries that some consumer has not finished: all that hold any if
-    /// there is no consumer.
+    /// Returns the partitions, starting at `first`, that have unprocessed entries. Without
+    /// consumers, every entry counts as unprocessed.
     fn unread(
         &self,
         c: &mut Connection,
@@ -452,7 +461,7 @@ impl Shared {
         let registered = registered(c, &self.keys, topic, by.left())?;
         let by_position = registered.iter().filter(|(_, k)| **k == Keeps::Positions);
         readers.extend(by_position.map(|(name, _)| name.clone()));
-        // and those of other implementations
+        // Include unregistered consumers.
         let pattern = format!("{}*", escaped(&self.keys.positions(topic, "")));
         sweep(c, &pattern, by.left(), |_, found| {
             let names = found.iter().filter_map(|key| self.keys.read(key));
@@ -502,7 +511,7 @@ impl Shared {
     }
 }
 
-/// The bytes of memory of each key; `None` where the server does not say.
+/// Returns the `MEMORY USAGE` of each key, if available.
 fn memory(c: &mut Connection, keys: &[String], by: Deadline) -> Result<Vec<Option<u64>>> {
     let ask = |key: &String| {
         let mut cmd = redis::cmd("MEMORY");

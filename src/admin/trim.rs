@@ -1,4 +1,4 @@
-//! Trimming a topic by hand.
+//! Manual trimming of a topic.
 
 use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
 
@@ -20,31 +20,30 @@ use super::{
     topics::{never_created, no_such_partition},
 };
 
-/// Entries counted of a partition at most.
+/// Maximum entries that a preview counts per partition.
 const MOST_COUNTED: u64 = 250_000;
 
-/// What is to be left of each partition of a topic.
+/// The messages that a trim keeps in each partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum TrimTo {
-    /// The newest so many messages.
+    /// Keep this many of the newest messages.
     Length(u64),
-    /// What is not older than this, on the server's clock.
+    /// Keep messages up to this age, measured by the server's clock.
     Age(Duration),
 }
 
 impl Admin {
-    /// Trims a topic by age once, as the background trimmer does, whoever holds its lease: what is older than
-    /// `RetentionSeconds` goes, but for what a consumer has yet to read; and where that is too much
-    /// (`ClampReleaseThreshold`) that goes, too.
+    /// Runs one retention pass on a topic, regardless of which instance holds the trimmer lease.
     ///
-    /// Looks through all keys of the server for consumers that services in other languages have on the topic, step by
-    /// step and with pauses. Blocks for that, and up to 30 s.
+    /// Deletes entries older than `RetentionSeconds`. Unread entries are kept unless
+    /// `ClampReleaseThreshold` is exceeded. Runs a throttled `SCAN` to find unregistered consumers.
+    /// Blocks for at most 30 s.
     ///
     /// # Errors
     ///
-    /// A topic whose settings have no `RetentionSeconds`, or `Trim` `None`; a server that cannot be reached or refuses,
-    /// or that has more keys than can be looked through: some partitions may have been trimmed.
+    /// Fails if `RetentionSeconds` is not set, `Trim` is `None`, the scan times out, or Redis is
+    /// unreachable or returns an error. Some partitions may already be trimmed.
     pub fn trim_now(&self, topic: impl AsRef<str>) -> Result<Vec<PartitionSweep>> {
         let topic = topic.as_ref();
         check_topic(topic)?;
@@ -53,8 +52,8 @@ impl Admin {
         let policy = Policy::of(&settings).filter(|_| settings.trim != crate::Trim::None);
         let policy = policy.ok_or_else(|| {
             Error::config(format!(
-                "Streams:Topics:{topic}:RetentionSeconds: topic {topic:?} is kept for any time, so there is nothing to \
-                 trim by age; set it, or trim to an age or a length that you say"
+                "Streams:Topics:{topic}:RetentionSeconds: topic {topic:?} has no retention \
+                 period; set one, or trim to an explicit age or length"
             ))
         })?;
         let by = Deadline::after(TIMEOUT);
@@ -92,8 +91,9 @@ impl Admin {
         work().map_err(|e| e.during("trim"))
     }
 
-    /// Begins to describe how a topic is to be trimmed; nothing is done before [`preview`](TrimTopic::preview) or
-    /// [`apply`](TrimTopic::apply).
+    /// Returns a builder that trims a topic to a length or age.
+    ///
+    /// Call [`preview`](TrimTopic::preview) or [`apply`](TrimTopic::apply) to run it.
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
@@ -119,13 +119,13 @@ impl Admin {
     }
 }
 
-/// A trim of a topic that is being described; see [`Admin::trim`].
+/// A builder that trims a topic, created by [`Admin::trim`].
 ///
-/// What a consumer has yet to read stays, unless it is [forced](Self::force). To find who reads the topic all keys
-/// of the server are looked through for positions of services in other languages, step by step and with pauses.
-/// No step holds the server up.
+/// Unread entries are kept unless the trim is [forced](Self::force). A throttled `SCAN` finds the
+/// positions of unregistered consumers. Entries are deleted in small steps to avoid blocking the
+/// server.
 #[derive(Clone)]
-#[must_use = "nothing is done before `preview` or `apply`"]
+#[must_use = "this builder does nothing until `preview` or `apply` is called"]
 pub struct TrimTopic {
     shared: Arc<Shared>,
     topic: String,
@@ -135,22 +135,22 @@ pub struct TrimTopic {
     timeout: Duration,
 }
 
-/// What a trim does to a partition, or did. Displayed as a line, for people.
+/// The expected or actual effect of a trim on one partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct PartitionTrim {
     /// The partition.
     pub partition: u32,
-    /// How many messages it has, or had before.
+    /// The stream length before the trim.
     pub length: u64,
-    /// How many are deleted.
+    /// The number of deleted messages.
     pub trimmed: u64,
-    /// Whether `trimmed` are all of them; in a preview they may be at least so many.
+    /// Whether `trimmed` is exact. In a preview it may be a lower bound.
     pub exact: bool,
-    /// Up to where every consumer has finished; `None` where nobody keeps positions or groups, or where that was not
-    /// asked, since the trim is forced.
+    /// The lowest committed position of all consumers. `None` if no consumer stores progress or the
+    /// trim is forced.
     pub finished: Option<StreamId>,
-    /// The slowest consumers, where more would be deleted without them.
+    /// The slowest consumers, if they limit the trim.
     pub held_by: Vec<String>,
 }
 
@@ -177,46 +177,47 @@ impl fmt::Display for PartitionTrim {
     }
 }
 
-/// What was found of a partition, and what is to be done to it.
 struct Plan {
     partition: u32,
     stream: String,
     extent: Extent,
-    /// Up to where everybody is finished.
+    /// The lowest committed position of all consumers.
     low: Option<StreamId>,
     held_by: Vec<String>,
-    /// What lies before goes.
+    /// Entries below this ID are deleted.
     from: StreamId,
-    /// No more than so many go.
+    /// The maximum number of entries to delete.
     most: u64,
 }
 
 impl TrimTopic {
-    /// Only this partition (default: all).
+    /// Trims only this partition. Default: all partitions.
     pub fn partition(mut self, partition: u32) -> Self {
         self.partition = Some(partition);
         self
     }
 
-    /// Deletes what consumers have yet to read, too. Whoever had it yet to read reports a gap.
+    /// Also deletes unread entries. The affected consumers report a gap.
     pub fn force(mut self) -> Self {
         self.force = true;
         self
     }
 
-    /// How long [`preview`](Self::preview) and [`apply`](Self::apply) may take (default 30 s).
+    /// Sets the timeout of [`preview`](Self::preview) and [`apply`](Self::apply). Default: 30 s.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// What the trim would delete, as of now. Changes nothing. Blocks for up to the timeout, half of which is for
-    /// counting; after that it says "at least".
+    /// Reports how many entries would be deleted, without deleting them.
+    ///
+    /// Blocks for at most the timeout. After half of it, counting stops and the counts are lower
+    /// bounds.
     ///
     /// # Errors
     ///
-    /// A topic that was never created, a partition that it does not have; a server that cannot be reached or refuses,
-    /// or that has more keys than can be looked through.
+    /// Fails if the topic or partition does not exist, the keyspace scan times out, or Redis is
+    /// unreachable or returns an error.
     pub fn preview(&self) -> Result<Vec<PartitionTrim>> {
         self.run("preview a trim", |c, by| {
             let until = Deadline::after(self.timeout / 2);
@@ -235,24 +236,25 @@ impl TrimTopic {
         })
     }
 
-    /// Does it, partition by partition. Returns what was deleted. Blocks for up to the timeout.
+    /// Trims each partition and returns the deleted counts. Blocks for at most the timeout.
     ///
     /// # Errors
     ///
-    /// As [`preview`](Self::preview); what was deleted until then is. It may be done again.
+    /// Same as [`preview`](Self::preview). Some entries may already be deleted. Safe to retry.
     pub fn apply(&self) -> Result<Vec<PartitionTrim>> {
         self.run("trim", |c, by| {
             let mut all = Vec::new();
             let done = self.trim_each(c, by, &mut all);
-            // Whatever ended it: what is gone is gone, and somebody will ask where it went.
+            // Log even after an error, so that operators can trace the deleted messages.
             let deleted: u64 = all.iter().map(|p| p.trimmed).sum();
             log::warn!(
-                "topic {}: {deleted} messages were deleted by hand, by {:?}{}{}",
+                "topic trimmed on request (event=topic_trimmed topic={} count={deleted} \
+                 to={:?} forced={}){}",
                 self.topic,
                 self.to,
-                if self.force { ", forced" } else { "" },
+                self.force,
                 if done.is_err() {
-                    "; it broke off, and may have deleted more"
+                    "; the trim failed partway and may have deleted more"
                 } else {
                     ""
                 }
@@ -261,7 +263,7 @@ impl TrimTopic {
         })
     }
 
-    /// Trims each partition, and adds what was deleted to `all`, also of the one in which the time is over.
+    /// Trims each partition and appends its result to `all`, including a partial result on timeout.
     fn trim_each(
         &self,
         c: &mut Connection,
@@ -303,7 +305,7 @@ impl TrimTopic {
                 break;
             }
             if by.left().is_zero() {
-                let what = format!("the time was over in partition {partition}");
+                let what = format!("timed out while trimming partition {partition}");
                 return Err(Error::new(ErrorKind::Timeout, "trim", what));
             }
         }
@@ -321,7 +323,7 @@ impl TrimTopic {
         f(&mut connection, by).map_err(|e| e.during(operation))
     }
 
-    /// Finds out which partitions there are, how they stand, and what is to be done.
+    /// Computes the trim bounds of each selected partition.
     fn look(&self, c: &mut Connection, by: Deadline) -> Result<Vec<Plan>> {
         let (shared, topic) = (&*self.shared, &*self.topic);
         let (partitions, co_located) = places(shared, c, topic, self.partition, by)?;
@@ -367,7 +369,8 @@ impl TrimTopic {
                 if let Some((low, names)) = lowest(&readers) {
                     plan.low = Some(low);
                     let stream = plan.stream.as_bytes();
-                    // Who has finished all that would go holds nothing back.
+                    // A consumer limits the trim only if it has unread entries in the trimmed
+                    // range.
                     if low < wanted && is_any_between(c, stream, (low, wanted), by.left())? {
                         plan.from = low;
                         plan.held_by = names.into_iter().map(String::from).collect();
@@ -405,7 +408,7 @@ impl fmt::Debug for TrimTopic {
     }
 }
 
-/// The partitions of a topic, or the one of them that is asked for; and whether they lie together.
+/// Returns the selected partitions and whether they are co-located.
 pub(super) fn places(
     shared: &Shared,
     c: &mut Connection,
@@ -425,7 +428,7 @@ pub(super) fn places(
     }
 }
 
-/// Everybody who keeps positions on a topic, by their keys. Goes through all keys of the server, with pauses.
+/// Scans the keyspace for consumers that store positions for the topic.
 pub(super) fn strangers(
     shared: &Shared,
     c: &mut Connection,
@@ -437,9 +440,9 @@ pub(super) fn strangers(
     while !search.done {
         let pause = search.next.saturating_duration_since(clock::now());
         if by.left() <= pause {
-            let what = "the server has so many keys that they could not all be looked through for consumers of the \
-                        topic that are on no register: allow more time, or do it by force";
-            return Err(Error::new(ErrorKind::Timeout, "look for consumers", what));
+            let what = "timed out scanning the keyspace for unregistered consumers; increase the \
+             timeout, or use `force` to trim without this check";
+            return Err(Error::new(ErrorKind::Timeout, "scan for consumers", what));
         }
         idle.pause(pause);
         let found = search.step(c, &shared.keys, by.left())?.into_iter();

@@ -1,4 +1,4 @@
-//! The reused buffer that replies are received into.
+//! Reusable receive buffers.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 /// Offsets into an arena are 32 bits wide.
 const MAX_BYTES: usize = u32::MAX as usize;
 
-/// A lane's receive buffer. Its bytes stay as the server sent them until it is cleared.
+/// A lane's receive buffer. Received bytes are not modified until it is cleared.
 #[derive(Debug)]
 pub(crate) struct Arena {
     bytes: Vec<u8>,
@@ -15,7 +15,7 @@ pub(crate) struct Arena {
 }
 
 impl Arena {
-    /// An arena of so many bytes. Untouched pages cost no memory.
+    /// Allocates `bytes` bytes. Untouched pages use no physical memory.
     pub(crate) fn with_capacity(bytes: usize) -> Self {
         Self {
             bytes: vec![0; bytes],
@@ -23,17 +23,16 @@ impl Arena {
         }
     }
 
-    /// What has been received.
     pub(crate) fn received(&self) -> &[u8] {
         &self.bytes[..self.filled]
     }
 
-    /// Room for more; empty when the arena is full.
+    /// Returns the unfilled part of the buffer.
     pub(crate) fn room(&mut self) -> &mut [u8] {
         &mut self.bytes[self.filled..]
     }
 
-    /// Says that so many bytes were received into the [`room`](Self::room).
+    /// Marks `n` more bytes as received.
     pub(crate) fn filled(&mut self, n: usize) {
         self.filled += n;
         debug_assert!(self.filled <= self.bytes.len());
@@ -43,13 +42,13 @@ impl Arena {
         self.bytes.len()
     }
 
-    /// Makes it at least so large. False when that is more than an arena can hold.
+    /// Grows the buffer to at least `bytes`. Returns `false` if that exceeds the maximum size.
     pub(crate) fn grow_to(&mut self, bytes: usize) -> bool {
         if bytes > MAX_BYTES {
             return false;
         }
         if bytes > self.bytes.len() {
-            // Fresh pages are zero as they come, where a larger vector would be filled with zeros.
+            // A new zeroed allocation is mapped lazily, whereas `resize` would touch every page.
             let mut grown = vec![0; bytes];
             grown[..self.filled].copy_from_slice(self.received());
             self.bytes = grown;
@@ -57,7 +56,7 @@ impl Arena {
         true
     }
 
-    /// Forgets what was received behind the first `kept` bytes, as [`clear`](Self::clear) does.
+    /// Like [`clear`](Self::clear), but keeps a prefix.
     pub(crate) fn truncate(&mut self, kept: usize) {
         if cfg!(debug_assertions) {
             self.bytes[kept..self.filled].fill(POISON);
@@ -65,13 +64,12 @@ impl Arena {
         self.filled = kept;
     }
 
-    /// Forgets what was received. In debug builds the old bytes are overwritten, so that a stale
-    /// offset shows.
+    /// Discards the contents. Debug builds overwrite them to expose stale offsets.
     pub(crate) fn clear(&mut self) {
         self.truncate(0);
     }
 
-    /// Gives memory back after a burst: nothing may be held in it.
+    /// Releases excess memory. The arena must be empty.
     pub(crate) fn shrink_to(&mut self, bytes: usize) {
         debug_assert_eq!(self.filled, 0);
         if self.bytes.len() > bytes {
@@ -80,10 +78,9 @@ impl Arena {
     }
 }
 
-/// What cleared bytes are overwritten with in debug builds.
 const POISON: u8 = 0xDB;
 
-/// The arenas of a consumer. Lanes that end leave theirs to lanes that begin.
+/// Reuses arenas across a consumer's lanes.
 #[derive(Clone, Debug)]
 pub(crate) struct ArenaPool {
     spare: Arc<Mutex<Vec<Arena>>>,
@@ -91,7 +88,6 @@ pub(crate) struct ArenaPool {
 }
 
 impl ArenaPool {
-    /// A pool of arenas of so many bytes each.
     pub(crate) fn new(bytes: usize) -> Self {
         Self {
             spare: Arc::default(),
@@ -121,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_stay_as_received_while_it_grows() {
+    fn growing_preserves_contents() {
         let mut a = Arena::with_capacity(4);
         receive(&mut a, b"abcd");
         assert!(a.room().is_empty());
@@ -132,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn cleared_bytes_are_marked_in_debug_builds() {
+    fn cleared_bytes_are_poisoned_in_debug_builds() {
         let mut a = Arena::with_capacity(4);
         receive(&mut a, b"abcd");
         a.clear();
@@ -148,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn an_arena_given_back_is_used_again_at_its_old_size() {
+    fn pooled_arena_is_reused_at_original_size() {
         let pool = ArenaPool::new(16);
         let mut a = pool.take();
         a.grow_to(1000);

@@ -1,40 +1,39 @@
-//! Where the messages of a reply lie. The reply is scanned in place, as it arrives, and taken up again
-//! at the entry where it broke off.
+//! Incrementally parses an `XREAD` or `XREADGROUP` reply in place and records the offsets of its
+//! messages.
 
 use crate::{
     net::resp::{Cursor, Head, Scan, Span, Stop},
     wire::{Field, Headers, Malformed, REFERENCE, Reference, StreamId},
 };
 
-/// One message: its id, and where its parts lie in the arena.
+/// A message's ID and the offsets of its fields in the arena.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Record {
     pub(crate) id: StreamId,
-    /// Of one that is kept apart the reference, until it is [`here`](Body::Here).
+    /// For an external payload, this is the reference until the body is [fetched](Body::Here).
     pub(crate) body: Span,
     pub(crate) message_type: Span,
     pub(crate) key: Span,
-    /// Where the first field's name starts, for everything that is read seldom.
+    /// Offset of the first field, for looking up rarely used fields on demand.
     pub(crate) fields: u32,
     pub(crate) pairs: u32,
-    /// How many entries of this read lie at or before it, left-out ones included.
+    /// The entry's 1-based position in the reply, counting filtered entries.
     pub(crate) nth: u32,
     pub(crate) malformed: Option<Malformed>,
     pub(crate) kept: Body,
 }
 
-/// Where the body of a message is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Body {
     /// In the arena.
     Here,
-    /// In a key of its own.
+    /// Stored externally and not fetched yet.
     Apart,
-    /// It should be in a key of its own, and is not.
+    /// Stored externally, but not found.
     Missing,
 }
 
-/// Which message types a consumer wants; none named means all.
+/// The message types to deliver. An empty filter accepts all types.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Filter(Box<[Box<[u8]>]>);
 
@@ -55,14 +54,13 @@ impl Filter {
     }
 }
 
-/// How far a reply is understood.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Progress {
-    /// All of it; it ends at this offset.
+    /// The reply is complete and ends at this offset.
     Whole(usize),
     /// More bytes are needed, at least up to this offset.
     Partial(usize),
-    /// It is the server's refusal instead.
+    /// The reply is an error with this message.
     Refused(Span),
 }
 
@@ -73,29 +71,29 @@ pub(crate) struct Index {
     at: usize,
     part: Part,
     streams: Streams,
-    /// Of several streams only the one asked for is ours.
+    /// Whether the reply has several streams, so that keys must be compared.
     several: bool,
     found: bool,
     last: Option<StreamId>,
     read: u32,
     nils: u32,
-    /// How many bodies were kept apart.
+    /// Number of messages with external payloads.
     apart: u32,
     filtered: u32,
-    /// The ids of entries that are no records, for whoever has to answer for each; `None` for who has not.
+    /// Skipped entries, if tracked. Consumer groups must still acknowledge them.
     aside: Option<Vec<(StreamId, Aside)>>,
 }
 
-/// Why an entry that was read is no record.
+/// Why an entry is not delivered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Aside {
-    /// The consumer does not want its type.
+    /// Its type does not match the filter.
     Unwanted,
-    /// It was deleted from the stream since it was given to the group.
+    /// It was deleted from the stream while pending.
     Gone,
 }
 
-/// What comes next in the reply.
+/// The next element that the parser expects.
 #[derive(Clone, Copy, Debug)]
 enum Part {
     Top,
@@ -131,7 +129,7 @@ impl Index {
         }
     }
 
-    /// Keeps the ids of entries that are no records, too.
+    /// Enables tracking of skipped entries.
     pub(crate) fn keeping_aside(self) -> Self {
         Self {
             aside: Some(Vec::new()),
@@ -139,7 +137,7 @@ impl Index {
         }
     }
 
-    /// Begins a new reply, at this offset of the arena.
+    /// Resets the index for a reply that starts at arena offset `at`.
     pub(crate) fn clear(&mut self, at: usize) {
         self.records.clear();
         self.at = at;
@@ -161,24 +159,23 @@ impl Index {
         &mut self.records
     }
 
-    /// The entries that are no records, where they are kept.
+    /// Returns the skipped entries, or an empty slice if they are not tracked.
     pub(crate) fn aside(&self) -> &[(StreamId, Aside)] {
         self.aside.as_deref().unwrap_or_default()
     }
 
-    /// Whether there are messages whose bodies were kept apart when this was read.
+    /// Returns whether any message in the reply references an external payload.
     pub(crate) fn has_apart(&self) -> bool {
         self.apart > 0
     }
 
-    /// What the message at `nth` says of where its body is, if that is not here; `bytes` are those it was read
-    /// from.
+    /// Returns the payload reference of message `nth` if its body is not in the arena, `bytes`.
     pub(crate) fn reference(&self, nth: usize, bytes: &[u8]) -> Option<Reference> {
         let record = self.records.get(nth).filter(|r| r.kept != Body::Here)?;
         Reference::parse(record.body.of(bytes))
     }
 
-    /// Says where the body is that the message at `nth` refers to; `None` where there is none.
+    /// Records the fetched body of message `nth`, or marks it as missing.
     pub(crate) fn found(&mut self, nth: usize, body: Option<Span>) {
         let record = &mut self.records[nth];
         match body {
@@ -187,33 +184,31 @@ impl Index {
         }
     }
 
-    /// The last id read, wanted or not.
+    /// Returns the last ID read, including filtered entries.
     pub(crate) fn last(&self) -> Option<StreamId> {
         self.last
     }
 
-    /// How many entries were read, those left out included.
+    /// Returns the number of entries read, including filtered ones.
     pub(crate) fn read(&self) -> u32 {
         self.read
     }
 
-    /// How many entries the filter left out.
     pub(crate) fn filtered(&self) -> u32 {
         self.filtered
     }
 
-    /// Where the first entry starts that is not understood yet.
+    /// Returns the offset at which parsing resumes.
     pub(crate) fn at(&self) -> usize {
         self.at
     }
 
-    /// Goes on as far as `bytes` allow, in the answer to a read of the stream `key` after `cursor`.
+    /// Parses as much of `bytes` as possible, as the reply to a read of `key` after `cursor`.
     ///
     /// # Errors
     ///
-    /// When the bytes are not such an answer. Entries understood before stay understood, but nothing
-    /// of a reply that is wrong somewhere should be believed.
-    // By itself, so that its registers are its own: what it is inlined into is large.
+    /// Fails if the reply is invalid. Earlier entries stay indexed, but must not be used.
+    // Inlining into the large caller would cause register spills.
     #[inline(never)]
     pub(crate) fn advance(
         &mut self,
@@ -245,10 +240,10 @@ impl Index {
                 },
                 Part::Stream { left: 0 } => {
                     if self.several && !self.found {
-                        return Err(Stop::Bad("several streams, and none that was asked for"));
+                        return Err(Stop::Bad("several streams, but not the requested one"));
                     }
                     if self.nils > 0 && self.read == 0 {
-                        return Err(Stop::Bad("only nil entries: nowhere to go on from"));
+                        return Err(Stop::Bad("only nil entries, so the cursor cannot advance"));
                     }
                     Part::End
                 }
@@ -307,7 +302,7 @@ impl Index {
                     }
                 }
                 Head::Text(_) | Head::Scalar(_) => {
-                    return Err(Stop::Bad("a scalar where streams belong"));
+                    return Err(Stop::Bad("a scalar instead of a list of streams"));
                 }
             }
         };
@@ -317,10 +312,10 @@ impl Index {
 
     fn stream(&mut self, c: &mut Cursor<'_>, bytes: &[u8], key: &[u8], left: usize) -> Scan<Part> {
         if matches!(self.streams, Streams::Nested) && c.head()? != Head::Array(2) {
-            return Err(Stop::Bad("a stream that is no pair of key and entries"));
+            return Err(Stop::Bad("a stream that is not a pair of key and entries"));
         }
         let name = c.text()?.ok_or(Stop::Bad("a stream without a key"))?;
-        // A proxy may rename keys: a single stream is the answer whatever it is called.
+        // Accept a single stream under any name, because a proxy may rewrite keys.
         if self.several && name.of(bytes) != key {
             c.skip()?;
             return Ok(Part::Stream { left: left - 1 });
@@ -350,10 +345,10 @@ impl Index {
                 self.nils += 1;
                 return Ok(());
             }
-            _ => return Err(Stop::Bad("an entry that is no pair of id and fields")),
+            _ => return Err(Stop::Bad("an entry that is not a pair of id and fields")),
         }
         let id = c.text()?.ok_or(Stop::Bad("an entry without an id"))?;
-        let id = StreamId::parse(id.of(bytes)).ok_or(Stop::Bad("an id that is none"))?;
+        let id = StreamId::parse(id.of(bytes)).ok_or(Stop::Bad("an invalid entry id"))?;
         if id <= self.last.unwrap_or(cursor) {
             return Err(Stop::Bad("an id at or before one already read"));
         }
@@ -400,7 +395,7 @@ impl Index {
                 }
                 Field::Key => r.key = value,
                 Field::Headers => seen.headers = Some(value),
-                // A reference is looked for where it means something.
+                // References matter only for empty bodies, which are rescanned below.
                 Field::CorrelationId | Field::Traceparent | Field::Reference | Field::Other => {}
             }
         }
@@ -437,7 +432,7 @@ impl Index {
         Ok(())
     }
 
-    /// Takes note of a reference to where the body is, in the last entry, whose body is empty.
+    /// Checks the last entry, whose body is empty, for a payload reference.
     #[cold]
     #[inline(never)]
     fn refer(&mut self, bytes: &[u8]) {
@@ -447,7 +442,7 @@ impl Index {
         let mut c = Cursor::new(bytes, r.fields as usize);
         let mut reference = None;
         for _ in 0..r.pairs {
-            // The entry was scanned before: neither can be missing now.
+            // Cannot fail: the entry was already parsed.
             let (Ok(name), Ok(value)) = (c.text(), c.text()) else {
                 return;
             };

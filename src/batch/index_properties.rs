@@ -1,4 +1,4 @@
-//! Whatever comes, in whatever pieces, is understood as another parser and the plain rules have it.
+//! Property tests that compare the index with a reference parser and vary the input fragmentation.
 
 use proptest::{collection::vec, option, prelude::*, sample::select};
 
@@ -7,10 +7,10 @@ use super::{
     *,
 };
 
-/// One that leads to a body, of those that these replies hold.
+/// The only valid payload reference in the generated replies.
 const REFERENCE: &[u8] = b"0123456789abcdef0123456789abcdef 70000";
 
-/// The outcome of scanning a reply that arrives in pieces of these sizes, over and over.
+/// Parses a reply in fragments, cycling through `sizes`.
 fn in_pieces(bytes: &[u8], sizes: &[usize]) -> Result<Option<(Vec<String>, u32)>, &'static str> {
     let mut index = Index::with_capacity(1);
     let mut sizes = sizes.iter().cycle();
@@ -36,12 +36,12 @@ fn in_pieces(bytes: &[u8], sizes: &[usize]) -> Result<Option<(Vec<String>, u32)>
     }
 }
 
-/// What the redis crate's parser, which shares no code with ours, makes of a reply, read by the plain
-/// rules: id, value of each field, and whether the last field lacks its value.
+/// A reference implementation on top of the `redis` crate's parser. Yields each entry's ID, its
+/// fields, and whether the last field lacks a value.
 mod oracle {
     use redis::Value;
 
-    /// A text, or a nil in place of one.
+    /// A string, or `None` for nil.
     type Text = Option<Vec<u8>>;
     type Entry = (String, Vec<(Vec<u8>, Vec<u8>)>, bool);
 
@@ -121,7 +121,7 @@ mod oracle {
     }
 }
 
-/// What the rules make of an entry's fields, in the words of [`told`].
+/// Returns the expected description of an entry, in the format of [`told`].
 fn by_the_rules(fields: &[(Vec<u8>, Vec<u8>)], odd: bool) -> String {
     let last = |name: &[u8]| fields.iter().rfind(|(n, _)| n == name).map(|(_, v)| &v[..]);
     let why = if odd {
@@ -179,7 +179,7 @@ fn some_fields() -> impl Strategy<Value = Vec<u8>> {
         })
 }
 
-/// An entry `step` behind the one before it, or something else in an entry's place.
+/// Generates an ID increment and fields, or `u64::MAX` and an invalid entry.
 fn some_entry() -> impl Strategy<Value = (u64, Vec<u8>)> {
     let wrong = select(vec![
         "*-1\r\n",
@@ -228,9 +228,8 @@ fn some_reply() -> impl Strategy<Value = Vec<u8>> {
 }
 
 proptest! {
-    /// Another parser and the plain rules come to the same messages, or also find none.
     #[test]
-    fn another_parser_reads_the_same(reply in some_reply()) {
+    fn index_matches_reference_parser(reply in some_reply()) {
         let theirs = oracle::read(&reply, KEY).and_then(|entries| {
             let mut last = AFTER;
             let entries = entries.into_iter().enumerate().map(|(i, (id, fields, odd))| {
@@ -245,7 +244,7 @@ proptest! {
     }
 
     #[test]
-    fn how_a_reply_is_cut_into_pieces_does_not_matter(
+    fn fragmentation_does_not_change_result(
         reply in some_reply(),
         sizes in vec(1..40usize, 1..5),
     ) {
@@ -255,7 +254,7 @@ proptest! {
     }
 
     #[test]
-    fn noise_never_panics_in_any_pieces(
+    fn corrupted_fragmented_input_never_panics(
         mut reply in some_reply(),
         noise in vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
         cut in any::<prop::sample::Index>(),

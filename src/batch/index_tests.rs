@@ -28,12 +28,12 @@ fn good(id: &str) -> Vec<u8> {
     entry(id, &["b", "B", "t", "T", "k", "K"])
 }
 
-/// The reply of one stream as RESP2 has it.
+/// Builds a single-stream RESP2 reply.
 fn nested(entries: &[Vec<u8>]) -> Vec<u8> {
     array(&[array(&[bulk(KEY), array(entries)])])
 }
 
-/// The whole reply scanned in one piece.
+/// Parses a complete reply in one call.
 fn scan_with(bytes: &[u8], cursor: StreamId, filter: &Filter) -> Result<Index, &'static str> {
     let mut index = Index::with_capacity(4);
     match index.advance(bytes, KEY, cursor, filter)? {
@@ -47,7 +47,7 @@ pub(super) fn scan(bytes: &[u8]) -> Result<Index, &'static str> {
     scan_with(bytes, AFTER, &Filter::default())
 }
 
-/// The messages as text, one each.
+/// Formats each message for comparison.
 pub(super) fn told(bytes: &[u8], index: &Index) -> Vec<String> {
     let text = |span: Span| span.of(bytes).escape_ascii().to_string();
     index
@@ -77,7 +77,7 @@ fn refuses(bytes: &[u8], because: &str) {
 }
 
 #[test]
-fn the_layouts_of_both_protocol_versions_say_the_same() {
+fn resp2_and_resp3_layouts_are_equivalent() {
     let entries = array(&[good("1-0"), good("1-1")]);
     let want = ["1-0 #1 B,T,K", "1-1 #2 B,T,K"];
     let (key, pair) = (bulk(KEY), [bulk(KEY), entries.clone()]);
@@ -92,7 +92,7 @@ fn the_layouts_of_both_protocol_versions_say_the_same() {
 }
 
 #[test]
-fn nothing_is_nothing_however_it_is_spelled() {
+fn all_empty_reply_forms_yield_no_messages() {
     let key = bulk(KEY);
     for none in ["*-1\r\n", "$-1\r\n", "_\r\n", "*0\r\n", "%0\r\n", "~0\r\n"] {
         let none = none.as_bytes().to_vec();
@@ -108,7 +108,7 @@ fn nothing_is_nothing_however_it_is_spelled() {
 }
 
 #[test]
-fn of_several_streams_the_one_asked_for_is_picked() {
+fn requested_stream_is_selected_among_several() {
     let stream = |key: &str, id| [bulk(key), array(&[good(id)])];
     let (ours, other) = (stream("re:s:{t}:0", "2-0"), stream("other", "1-0"));
     let want = ["2-0 #1 B,T,K"];
@@ -118,8 +118,8 @@ fn of_several_streams_the_one_asked_for_is_picked() {
         reads(&sized('%', 2, &pair.map(|s| s.concat())), &want);
     }
     let strangers = [array(&other), array(&stream("third", "1-0"))];
-    refuses(&array(&strangers), "none that was asked for");
-    let name = "a single stream is ours even where a proxy renamed it";
+    refuses(&array(&strangers), "not the requested one");
+    let name = "a single stream should be accepted under any name";
     assert_eq!(scan(&array(&[array(&other)])).unwrap().read(), 1, "{name}");
 }
 
@@ -128,38 +128,44 @@ trait ReplaceCount {
 }
 
 impl ReplaceCount for Vec<u8> {
-    /// The same array with another count: a flattened list has two items for each pair.
+    /// Replaces the array length, because a flattened map has two elements per pair.
     fn replace_count(self, n: usize) -> Self {
         sized('*', n, &[self[4..].to_vec()])
     }
 }
 
 #[test]
-fn nil_entries_are_dropped_unless_there_is_nothing_else() {
+fn nil_entries_are_skipped_but_all_nil_is_an_error() {
     for nil in ["*-1\r\n", "$-1\r\n", "_\r\n"] {
         let nil = nil.as_bytes().to_vec();
         let some = [nil.clone(), good("1-0"), nil.clone(), good("1-1")];
         reads(&nested(&some), &["1-0 #1 B,T,K", "1-1 #2 B,T,K"]);
         for n in 1..3 {
-            refuses(&nested(&vec![nil.clone(); n]), "nowhere to go on from");
+            refuses(&nested(&vec![nil.clone(); n]), "only nil entries");
         }
     }
 }
 
 #[test]
-fn an_unexpected_shape_is_an_error_and_never_an_empty_reply() {
+fn unexpected_reply_shape_is_an_error() {
     let fields = array(&["b", "B", "t", "T"].map(bulk));
     for (entries, because) in [
-        (array(&[bulk("1-0")]), "no pair of id and fields"),
-        (array(&[bulk("1-0"), fields.clone(), bulk("x")]), "no pair"),
-        (bulk("1-0"), "no pair of id and fields"),
-        (b":1\r\n".to_vec(), "no pair of id and fields"),
-        (array(&[array(&[good("1-0")])]), "no pair of id and fields"),
+        (array(&[bulk("1-0")]), "not a pair of id and fields"),
+        (
+            array(&[bulk("1-0"), fields.clone(), bulk("x")]),
+            "not a pair",
+        ),
+        (bulk("1-0"), "not a pair of id and fields"),
+        (b":1\r\n".to_vec(), "not a pair of id and fields"),
+        (
+            array(&[array(&[good("1-0")])]),
+            "not a pair of id and fields",
+        ),
         (array(&[b"_\r\n".to_vec(), fields.clone()]), "without an id"),
         (array(&[array(&[]), fields.clone()]), "other than a string"),
-        (array(&[bulk("x"), fields.clone()]), "an id that is none"),
-        (array(&[bulk("1"), fields.clone()]), "an id that is none"),
-        (array(&[bulk("1-0-0"), fields]), "an id that is none"),
+        (array(&[bulk("x"), fields.clone()]), "invalid entry id"),
+        (array(&[bulk("1"), fields.clone()]), "invalid entry id"),
+        (array(&[bulk("1-0-0"), fields]), "invalid entry id"),
         (array(&[bulk("1-0"), bulk("b")]), "other than fields"),
         (
             array(&[bulk("1-0"), array(&[array(&[]), bulk("x")])]),
@@ -174,9 +180,9 @@ fn an_unexpected_shape_is_an_error_and_never_an_empty_reply() {
     }
     let entries = array(&[good("1-0")]);
     let stream = array(&[bulk(KEY), entries.clone()]);
-    refuses(&array(&[array(&[stream])]), "no pair of key and entries");
+    refuses(&array(&[array(&[stream])]), "not a pair of key and entries");
     let three = array(&[bulk(KEY), entries.clone(), bulk("x")]);
-    refuses(&array(&[three]), "no pair of key and entries");
+    refuses(&array(&[three]), "not a pair of key and entries");
     refuses(&array(&[bulk(KEY)]), "a stream key without its entries");
     refuses(
         &array(&[bulk(KEY), bulk("x")]),
@@ -187,12 +193,12 @@ fn an_unexpected_shape_is_an_error_and_never_an_empty_reply() {
         "other than a string",
     );
     for scalar in ["+OK\r\n", ":7\r\n", "$1\r\nx\r\n", "#t\r\n", ",1.5\r\n"] {
-        refuses(scalar.as_bytes(), "a scalar where streams belong");
+        refuses(scalar.as_bytes(), "a scalar instead of");
     }
 }
 
 #[test]
-fn ids_must_rise_from_the_cursor_on() {
+fn ids_must_increase_after_cursor() {
     let after = |cursor: &str, entries: &[Vec<u8>]| {
         let cursor = StreamId::parse(cursor.as_bytes()).unwrap();
         scan_with(&nested(entries), cursor, &Filter::default()).map(|i| i.last())
@@ -218,7 +224,7 @@ fn ids_must_rise_from_the_cursor_on() {
 }
 
 #[test]
-fn entries_that_are_no_messages_are_told_apart_and_stay_in_place() {
+fn malformed_entries_are_flagged_in_order() {
     for (fields, want) in [
         (&["foo", "bar"][..], ",, NoBody"),
         (&[], ",, NoBody"),
@@ -252,7 +258,7 @@ fn entries_that_are_no_messages_are_told_apart_and_stay_in_place() {
 }
 
 #[test]
-fn a_body_that_is_kept_apart_is_noticed_and_a_broken_reference_is_not_followed() {
+fn valid_payload_reference_is_detected_and_invalid_one_flagged() {
     let good = &format!("{:032} 70000", 7);
     let apart = format!("1-0 #1 {good},T,K apart");
     let of = |body, reference| entry("1-0", &["b", body, "t", "T", "k", "K", "x", reference]);
@@ -264,7 +270,7 @@ fn a_body_that_is_kept_apart_is_noticed_and_a_broken_reference_is_not_followed()
         ),
         (of("", ""), "1-0 #1 ,T,K Reference"),
         (of("", "re:x:{other}:1 70000"), "1-0 #1 ,T,K Reference"),
-        // somebody else's field, and no body at all
+        // Field `x` is ignored if the body is non-empty or missing.
         (of("B", good), "1-0 #1 B,T,K"),
         (of("B", "?"), "1-0 #1 B,T,K"),
         (
@@ -298,7 +304,7 @@ fn a_body_that_is_kept_apart_is_noticed_and_a_broken_reference_is_not_followed()
 }
 
 #[test]
-fn ten_thousand_fields_and_every_byte_value_are_taken() {
+fn many_fields_and_binary_values_are_accepted() {
     let all: Vec<u8> = (0..=255).collect();
     let mut fields: Vec<_> = (0..10_000)
         .flat_map(|n| [bulk(n.to_string()), bulk(&all)])
@@ -321,7 +327,7 @@ fn ten_thousand_fields_and_every_byte_value_are_taken() {
 }
 
 #[test]
-fn a_filter_keeps_the_types_named_and_counts_the_rest() {
+fn filter_keeps_listed_types_and_counts_others() {
     let reply = nested(&[
         entry("1-0", &["b", "1", "t", "A.On"]),
         entry("2-0", &["b", "2", "t", "A.Ones"]),
@@ -336,7 +342,7 @@ fn a_filter_keeps_the_types_named_and_counts_the_rest() {
         assert_eq!(
             index.last(),
             StreamId::parse(b"7-0"),
-            "dropped ones move the cursor too"
+            "filtered entries should advance the cursor"
         );
         let kept: Vec<u32> = index.records().iter().map(|r| r.nth).collect();
         assert_eq!((index.read(), index.filtered()), (7, 7 - kept.len() as u32));
@@ -345,7 +351,7 @@ fn a_filter_keeps_the_types_named_and_counts_the_rest() {
     assert_eq!(
         kept(&["A.On"]),
         [1, 7],
-        "the first type decides, case and all"
+        "the first type field should be matched case-sensitively"
     );
     assert_eq!(kept(&["B", "A.Ones", "A.On", "A.On", " "]), [1, 2, 4, 7]);
     assert_eq!(kept(&["nobody"]), [0u32; 0]);
@@ -355,7 +361,7 @@ fn a_filter_keeps_the_types_named_and_counts_the_rest() {
 }
 
 #[test]
-fn a_refusal_and_what_comes_out_of_turn_are_told_from_an_answer() {
+fn error_replies_are_detected_and_pushes_skipped() {
     let mut index = Index::with_capacity(1);
     for refusal in [&b"-LOADING wait\r\n"[..], b"!12\r\nLOADING wait\r\n"] {
         index.clear(0);
@@ -370,7 +376,7 @@ fn a_refusal_and_what_comes_out_of_turn_are_told_from_an_answer() {
 }
 
 #[test]
-fn an_index_begins_anew_behind_whatever_came_before() {
+fn cleared_index_restarts_at_given_offset() {
     let mut reply = b":1\r\n".to_vec();
     reply.extend(nested(&[good("1-0")]));
     let mut index = scan(&nested(&[good("9-0"), entry("9-1", &[])])).unwrap();
@@ -381,7 +387,7 @@ fn an_index_begins_anew_behind_whatever_came_before() {
 }
 
 #[test]
-fn cut_at_any_byte_it_waits_for_more_and_goes_on_where_it_was() {
+fn parsing_resumes_after_split_at_any_byte() {
     let entries = [
         good("1-0"),
         entry("1-1", &["b"]),

@@ -1,5 +1,5 @@
-//! What one read brought, and how a handler sees it: the arena holds the bytes as they were received,
-//! the index says where the messages lie in them, and the views lend them out for one call.
+//! Zero-copy access to received messages. The arena holds the raw reply, the index holds message
+//! offsets, and the views borrow from both for one handler call.
 
 mod arena;
 mod index;

@@ -1,6 +1,7 @@
-//! Where bodies are decoded and made: decoding in place would destroy the bytes it reads, and a message handed
-//! over again would then be another one; so the arena is never written to, and the copy costs about 1 %
-//! of the parse.
+//! Buffers for JSON encoding and decoding.
+//!
+//! Bodies are copied before decoding, because in-place parsing would corrupt the arena for
+//! redelivery. The copy costs about 1% of the parse.
 
 use std::{fmt, mem};
 
@@ -9,9 +10,10 @@ use simd_json::{Buffers, Deserializer, Tape, fill_tape_padded};
 
 use crate::{Error, ErrorKind, Result};
 
-/// JSON, as a [`Codec`](crate::Codec) for every value that implements [`Deserialize`]: strings are
-/// borrowed, those with escapes included. It keeps its working memory from one document to the next; a
-/// clone has its own.
+/// The JSON [`Codec`](crate::Codec), for any type that implements [`Deserialize`].
+///
+/// Strings can be borrowed even if they contain escapes. Working memory is reused between documents
+/// and is not shared with clones.
 pub struct Json {
     buffers: Buffers,
     tape: Tape<'static>,
@@ -38,18 +40,17 @@ impl fmt::Debug for Json {
     }
 }
 
-/// Past so many places of a buffer, what is not used is given back.
+/// Buffers up to this capacity are always kept.
 const KEPT: usize = 1 << 18;
 
-/// Whether a buffer of this capacity is much too large by now, of which so much was used last: one large
-/// document must not be paid for ever after.
+/// Returns whether a buffer should be freed, so that one large document does not pin memory.
 fn is_overgrown(capacity: usize, used: usize) -> bool {
     capacity > KEPT && capacity / 8 > used
 }
 
 impl Json {
-    /// Decodes a copy of `json`, made in `text`. Allocates nothing once both have seen a document of that
-    /// size.
+    /// Copies `json` into `text` and decodes it. Does not allocate once the buffers are large
+    /// enough.
     pub(crate) fn parse<'t, T: Deserialize<'t>>(
         &mut self,
         json: &[u8],
@@ -57,7 +58,7 @@ impl Json {
     ) -> Result<T, simd_json::Error> {
         text.clear();
         text.extend_from_slice(json);
-        // The parser may look past the end, at bytes it does not care about.
+        // The SIMD parser reads past the end of the input.
         text.resize(json.len() + simd_json::INPUT_PADDING, 0);
         let mut tape = mem::replace(&mut self.tape, Tape(Vec::new())).reset();
         let filled = fill_tape_padded(text, json.len(), &mut self.buffers, &mut tape);
@@ -75,21 +76,21 @@ impl Json {
         value
     }
 
-    /// Appends a value as JSON to `out`. What was written of one that refuses is taken back.
+    /// Appends `value` as JSON, leaving `out` unchanged on error.
     ///
-    /// `serde_json` does the writing: for documents of numbers and short texts it takes two thirds of the
-    /// time that `simd_json` does.
+    /// Uses `serde_json`, which takes about two thirds of the time of `simd_json` for numbers and
+    /// short strings.
     pub(crate) fn write<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) -> Result<()> {
         let start = out.len();
         serde_json::to_writer(&mut *out, value).map_err(|e| {
             out.truncate(start);
-            let what = "the value refuses to be written as JSON";
+            let what = "cannot serialize the value as JSON";
             Error::new(ErrorKind::Argument, "encode", what).caused_by(e)
         })
     }
 }
 
-/// The buffers that JSON is decoded and made in, reused from one message to the next; see
+/// Reusable buffers for JSON encoding and decoding. See
 /// [`Message::decode_json`](crate::Message::decode_json).
 #[derive(Default)]
 pub struct Scratch {
@@ -106,7 +107,7 @@ impl fmt::Debug for Scratch {
 }
 
 impl Scratch {
-    /// Decodes a copy of `json`. Allocates nothing once it has seen a document of that size.
+    /// Decodes a copy of `json`. Does not allocate once the buffers are large enough.
     pub(crate) fn decode<'s, T: Deserialize<'s>>(
         &'s mut self,
         json: &[u8],
@@ -117,7 +118,7 @@ impl Scratch {
         self.json.parse(json, &mut self.text)
     }
 
-    /// Makes a body of JSON, for messages that are published with options:
+    /// Serializes `value` as JSON, for use as the body of a message with options.
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
@@ -128,11 +129,11 @@ impl Scratch {
     /// # Ok(()) }
     /// ```
     ///
-    /// Allocates nothing once it has seen a document of that size.
+    /// Does not allocate once the buffer is large enough.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Argument`] when the value refuses to be serialized.
+    /// Returns [`ErrorKind::Argument`] if serialization fails.
     pub fn encode_json<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<&[u8]> {
         self.text.clear();
         Json::write(value, &mut self.text)?;
@@ -140,11 +141,11 @@ impl Scratch {
     }
 }
 
-/// An emptied vector at another lifetime of its values. These are of one layout, so they are collected in
-/// place, and its memory is kept.
+/// Clears a vector and changes its element lifetime. In-place `collect` reuses the allocation
+/// because the layouts match.
 pub(crate) fn emptied<A, B>(mut values: Vec<A>) -> Vec<B> {
     values.clear();
-    let none = |_| unreachable!("it was emptied");
+    let none = |_| unreachable!("the vector is empty");
     values.into_iter().map(none).collect()
 }
 
@@ -161,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_document_is_not_paid_for_ever_after() {
+    fn oversized_buffers_are_released() {
         let mut scratch = Scratch::default();
         let large = format!("[{}0]", "0,".repeat(4 * KEPT));
         let held = |s: &Scratch| [s.text.capacity(), s.json.tape.0.capacity()];
@@ -169,21 +170,21 @@ mod tests {
             let _: Vec<u8> = scratch.decode(large.as_bytes()).unwrap();
             assert!(
                 held(&scratch).iter().all(|n| *n > 4 * KEPT),
-                "it may come again"
+                "buffers in use should be kept"
             );
         }
         let half = format!("[{}0]", "0,".repeat(2 * KEPT));
         let _: Vec<u8> = scratch.decode(half.as_bytes()).unwrap();
         assert!(
             held(&scratch).iter().all(|n| *n > 4 * KEPT),
-            "or one much like it"
+            "buffers should be kept for a similar size"
         );
         let _: Vec<u8> = scratch.decode(b"[1]").unwrap();
         assert!(held(&scratch).iter().all(|n| *n <= KEPT));
     }
 
     #[test]
-    fn strings_are_borrowed_even_with_escapes_and_the_input_is_left_alone() {
+    fn escaped_strings_are_borrowed_and_input_is_unchanged() {
         let json = br#"{"id":1,"customer":"A\"B\u00e9"}"#.to_vec();
         let before = json.clone();
         let mut scratch = Scratch::default();
@@ -201,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_document_does_not_spoil_the_next() {
+    fn decode_succeeds_after_invalid_document() {
         let mut scratch = Scratch::default();
         for bad in [&b"{"[..], b"", b"\xff", br#"{"id":"x"}"#, b"[1,2"] {
             assert!(scratch.decode::<Order<'_>>(bad).is_err());
@@ -212,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn an_emptied_vector_keeps_its_memory() {
+    fn recycled_vector_keeps_allocation() {
         let text = "x".to_owned();
         let mut values: Vec<&str> = Vec::with_capacity(100);
         values.push(&text);

@@ -1,4 +1,4 @@
-//! What a handler is lent: borrowed views of the arena, valid for the length of one call.
+//! Borrowed views of messages in the arena, valid for one handler call.
 
 use std::{
     borrow::Cow,
@@ -24,7 +24,7 @@ use crate::{
     wire::{Field, Headers, Malformed, StreamId},
 };
 
-/// What all messages of a lane have in common.
+/// State shared by all messages of a lane.
 #[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) topic: Arc<str>,
@@ -32,9 +32,9 @@ pub(crate) struct Context {
     pub(crate) partition: u32,
     pub(crate) interrupt: Arc<Interrupt>,
     pub(crate) fence: Arc<Fence>,
-    /// How often the messages in hand have been handed over, this time included.
+    /// The 1-based delivery attempt of the current messages.
     pub(crate) attempt: AtomicU32,
-    /// Whether they come in the order in which they were published.
+    /// Whether messages are delivered in publish order.
     pub(crate) in_order: bool,
 }
 
@@ -44,10 +44,9 @@ impl Context {
     }
 }
 
-/// Messages of one partition, in stream order, lent to a handler for one call.
+/// Messages from one partition, in stream order, borrowed for one handler call.
 ///
-/// Every slice reached through it points into the lane's arena and is gone when the call returns; the
-/// compiler holds you to that:
+/// All slices point into the lane's receive buffer and cannot outlive the call:
 ///
 /// ```compile_fail,E0521
 /// # use streamlane::{Batch, HandlerResult};
@@ -61,7 +60,7 @@ impl Context {
 /// });
 /// ```
 ///
-/// The batch itself goes the same way:
+/// The same applies to the batch itself:
 ///
 /// ```compile_fail,E0521
 /// # use streamlane::{Batch, HandlerResult};
@@ -73,16 +72,16 @@ impl Context {
 /// });
 /// ```
 ///
-/// Copy what must live longer, with [`to_owned`](Self::to_owned) or [`Message::to_owned`].
+/// To keep data, copy it with [`to_owned`](Self::to_owned) or [`Message::to_owned`].
 pub struct Batch<'a> {
     arena: &'a [u8],
     records: &'a [Record],
-    /// How many of the records it is about.
+    /// The number of `records` visible to the handler.
     len: Cell<usize>,
     context: &'a Context,
-    /// Told of the last message that is done.
+    /// Called with the last message marked as done.
     finish: &'a dyn Fn(&Record),
-    /// One more than the number of messages marked done; 0 when nothing was said.
+    /// The number of messages marked as done plus one, or 0 if `done` was never called.
     done: Cell<usize>,
     /// Whether `each` ended before the last message.
     cut_short: Cell<bool>,
@@ -106,27 +105,27 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// How many messages there are. Never 0 inside a handler.
+    /// Returns the number of messages. A handler never receives an empty batch.
     pub fn len(&self) -> usize {
         self.len.get()
     }
 
-    /// Whether there are none.
+    /// Returns `true` if the batch has no messages.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The topic they come from.
+    /// Returns the topic name.
     pub fn topic(&self) -> &'a str {
         &self.context.topic
     }
 
-    /// The partition they come from.
+    /// Returns the partition number.
     pub fn partition(&self) -> u32 {
         self.context.partition
     }
 
-    /// The messages, in stream order.
+    /// Returns an iterator over the messages in stream order.
     pub fn messages(&self) -> Messages<'a> {
         Messages {
             arena: self.arena,
@@ -135,24 +134,26 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// As [`messages`](Self::messages).
+    /// Equivalent to [`messages`](Self::messages).
     pub fn iter(&self) -> Messages<'a> {
         self.messages()
     }
 
-    /// The message at `index`, counted from 0.
+    /// Returns the message at `index`, or `None` if it is out of range.
     pub fn get(&self, index: usize) -> Option<Message<'a>> {
         let record = self.records().get(index)?;
         Some(Message::new(self.arena, record, self.context))
     }
 
-    /// Says that messages `0..n` are finished and need not be handed over again if the call fails. The
-    /// position moves past them at once, so that under `AsyncBatch` they are stored within
-    /// `PersistIntervalMs` however long the call goes on.
+    /// Marks messages `0..n` as processed, so that they are not redelivered if the handler fails.
     ///
-    /// Once said, even as `done(0)`, a failure concerns message `n` alone: a skip steps over it and the
-    /// rest is handed over again. When it is never said, a failure concerns the whole batch. Smaller
-    /// numbers than before and numbers beyond the end are brought into range.
+    /// The position advances immediately. With `AsyncBatch` it is committed within
+    /// `PersistIntervalMs`, even while the handler is still running.
+    ///
+    /// After any call, including `done(0)`, a failure applies only to message `n`. If that message
+    /// is skipped, the rest are redelivered. Without a call, a failure applies to the whole batch.
+    ///
+    /// `n` is clamped to the batch length. A value lower than an earlier one is ignored.
     pub fn done(&self, n: usize) {
         let n = n.min(self.len());
         let before = self.done.get();
@@ -165,13 +166,15 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Calls `f` with each message and marks those for which it succeeds as done, so that a failure
-    /// concerns that one message alone. Ends early when [`is_cancelled`](Self::is_cancelled): then only
-    /// what is done counts as finished, even if the handler returns `Ok`.
+    /// Calls `f` for each message and marks it as done on success, so that a failure affects only
+    /// one message.
+    ///
+    /// Stops early if [`is_cancelled`](Self::is_cancelled) becomes true. The remaining messages
+    /// then stay unprocessed, even if the handler returns `Ok`.
     ///
     /// # Errors
     ///
-    /// The first failure of `f`.
+    /// Returns the first error from `f`.
     pub fn each<E>(&self, mut f: impl FnMut(&Message<'a>) -> Result<(), E>) -> Result<(), E> {
         self.done(0);
         for (i, m) in self.messages().enumerate() {
@@ -185,13 +188,15 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// Whether the consumer is being stopped: finish soon, or mark what is [`done`](Self::done) and
-    /// return an error; what is not done is handed over again by whoever comes next.
+    /// Returns `true` if the consumer is stopping or no longer holds the partition.
+    ///
+    /// The handler should then finish quickly, or call [`done`](Self::done) and return an error.
+    /// Unprocessed messages are redelivered to the partition's next owner.
     pub fn is_cancelled(&self) -> bool {
         self.context.is_cancelled()
     }
 
-    /// A copy that may be kept. Allocates for each message as [`Message::to_owned`] does.
+    /// Returns an owned copy. Allocates for each message, like [`Message::to_owned`].
     pub fn to_owned(&self) -> OwnedBatch {
         OwnedBatch {
             topic: self.context.topic.clone(),
@@ -200,8 +205,7 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Makes the call about its first messages alone. The others are handed over by the next call, as if
-    /// they had been read later.
+    /// Limits the batch to its first `len` messages. The next call delivers the rest.
     pub(crate) fn shorten(&self, len: usize) {
         self.len.set(len.min(self.len()));
     }
@@ -210,18 +214,19 @@ impl<'a> Batch<'a> {
         &self.records[..self.len()]
     }
 
-    /// Whether `each` ended early: then the handler's `Ok` is not about the rest.
+    /// Returns whether `each` stopped early, in which case `Ok` does not cover the remaining
+    /// messages.
     pub(crate) fn is_cut_short(&self) -> bool {
         self.cut_short.get()
     }
 
-    /// How many were said to be done, if anything was said.
+    /// Returns the number of messages marked as done, or `None` if `done` was never called.
     pub(crate) fn progress(&self) -> Option<usize> {
         self.done.get().checked_sub(1)
     }
 }
 
-/// As [`Batch::messages`].
+/// Equivalent to [`Batch::messages`].
 impl<'a> IntoIterator for &Batch<'a> {
     type Item = Message<'a>;
     type IntoIter = Messages<'a>;
@@ -241,7 +246,7 @@ impl fmt::Debug for Batch<'_> {
     }
 }
 
-/// The messages of a [`Batch`], in stream order.
+/// An iterator over the messages of a [`Batch`], in stream order.
 #[derive(Clone, Debug)]
 pub struct Messages<'a> {
     arena: &'a [u8],
@@ -275,9 +280,10 @@ impl DoubleEndedIterator for Messages<'_> {
 
 impl ExactSizeIterator for Messages<'_> {}
 
-/// One message, lent to a handler for one call.
+/// A message, borrowed for one handler call.
 ///
-/// Nothing in it has to be UTF-8: texts are [`Text`] views. A body cannot be kept past the call:
+/// Fields need not be UTF-8, so strings are returned as [`Text`]. Borrowed data cannot outlive the
+/// call:
 ///
 /// ```compile_fail,E0521
 /// # use streamlane::{HandlerResult, Message};
@@ -304,50 +310,53 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// The id the server gave it: unique in its partition, and the same whenever it is handed over.
+    /// Returns the stream ID, which is unique within the partition and stable across redeliveries.
     pub fn id(&self) -> StreamId {
         self.record.id
     }
 
-    /// The partition key; empty when it was published without.
+    /// Returns the partitioning key, which is empty if none was set.
     pub fn key(&self) -> Text<'a> {
         Text(self.record.key.of(self.arena))
     }
 
-    /// What kind of message it is, as its publisher called it.
+    /// Returns the message type set by the publisher.
     pub fn message_type(&self) -> Text<'a> {
         Text(self.record.message_type.of(self.arena))
     }
 
-    /// The payload, byte for byte as it was published, wherever it was kept.
+    /// Returns the body exactly as published, even if it was stored externally.
     pub fn body(&self) -> &'a [u8] {
         self.record.body.of(self.arena)
     }
 
-    /// The correlation id; empty when there is none.
+    /// Returns the correlation ID, which is empty if none was set.
     pub fn correlation_id(&self) -> Text<'a> {
         Text(self.field(Field::CorrelationId).unwrap_or_default())
     }
 
-    /// The W3C trace context of its publisher.
+    /// Returns the publisher's W3C trace context, if any.
     pub fn traceparent(&self) -> Option<Text<'a>> {
         self.field(Field::Traceparent).map(Text)
     }
 
-    /// The headers; empty when there are none. Reading a broken block is an error, and
-    /// [`malformed`](Self::malformed) says so beforehand.
+    /// Returns the headers, which may be empty.
+    ///
+    /// Reading invalid headers fails. [`malformed`](Self::malformed) reports this in advance.
     pub fn headers(&self) -> Headers<'a> {
         Headers::new(self.field(Field::Headers).unwrap_or_default())
     }
 
-    /// How often its publisher wants it handed over again at most after it failed, whatever more the
-    /// consumer would do; see [`Outgoing::max_attempts`](crate::Outgoing::max_attempts).
+    /// Returns the retry limit set by the publisher. See
+    /// [`Outgoing::max_attempts`](crate::Outgoing::max_attempts).
     pub fn max_attempts(&self) -> Option<u32> {
         self.headers().max_attempts()
     }
 
-    /// Every field of the entry as it is stored, unknown and repeated ones included. Of a body that is kept apart
-    /// (`ClaimCheck`) that is an empty `b` and an `x`; [`body`](Self::body) is the body itself.
+    /// Returns the entry's raw fields, including unknown and repeated ones.
+    ///
+    /// An externally stored body (`ClaimCheck`) appears as an empty `b` and a reference in `x`. Use
+    /// [`body`](Self::body) for its contents.
     pub fn fields(&self) -> Fields<'a> {
         Fields {
             cursor: Cursor::new(self.arena, self.record.fields as usize),
@@ -356,64 +365,67 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// What keeps the entry from being a proper message: a missing body or type, a dangling field, a
-    /// broken header block or reference. Message handlers never see such a message (it goes straight to the error
-    /// policy); batch handlers do, in its place.
+    /// Returns the reason the entry is not a valid message, if any.
+    ///
+    /// Only batch handlers see malformed entries, in stream order. With message handlers, such
+    /// entries go directly to the error policy.
     pub fn malformed(&self) -> Option<Malformed> {
         self.record.malformed
     }
 
-    /// The topic it comes from.
+    /// Returns the topic name.
     pub fn topic(&self) -> &'a str {
         &self.context.topic
     }
 
-    /// Whether it comes in the order in which its partition's messages were published.
+    /// Returns whether the partition is delivered in publish order.
     pub(crate) fn is_in_order(&self) -> bool {
         self.context.in_order
     }
 
-    /// The name of the consumer that reads it.
+    /// Returns the consumer name.
     pub fn consumer(&self) -> &'a str {
         &self.context.consumer
     }
 
-    /// The partition it comes from.
+    /// Returns the partition number.
     pub fn partition(&self) -> u32 {
         self.context.partition
     }
 
-    /// Which attempt at it this is: 1 at first, more when it is handed over again after it failed, or, in the
-    /// queue modes, after it was given to somebody who did not finish it. What is replayed begins anew. In a
-    /// batch it counts attempts at the first message.
+    /// Returns the delivery attempt, starting at 1.
+    ///
+    /// The count increases with each retry and, in the queue modes, when an unacknowledged message
+    /// is reclaimed. Replayed messages start at 1 again. In a batch, this is the count of the first
+    /// message.
     pub fn attempt(&self) -> u32 {
         self.context.attempt.load(Ordering::Relaxed)
     }
 
-    /// When the server took it, on the server's clock, to the millisecond.
+    /// Returns the time Redis stored the message, on the server clock with millisecond precision.
     pub fn timestamp(&self) -> SystemTime {
         self.id().timestamp()
     }
 
-    /// Whether the consumer is being stopped; see [`Batch::is_cancelled`].
+    /// Returns `true` if the handler should stop early. See [`Batch::is_cancelled`].
     pub fn is_cancelled(&self) -> bool {
         self.context.is_cancelled()
     }
 
-    /// Decodes a JSON body, borrowing strings from `scratch`. The body itself stays as it is.
+    /// Decodes the body as JSON, borrowing strings from `scratch`. The body is not modified.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Malformed`] when the body is not JSON or does not fit `T`.
+    /// Returns [`ErrorKind::Malformed`] if the body is not valid JSON for `T`.
     pub fn decode_json<'s, T: Deserialize<'s>>(&self, scratch: &'s mut Scratch) -> Result<T> {
         scratch.decode(self.body()).map_err(|e| {
             let (id, bytes) = (self.id(), self.body().len());
-            let what = format!("message {id}: JSON of {bytes} bytes does not decode");
+            let what = format!("message {id}: cannot decode JSON of {bytes} bytes");
             Error::new(ErrorKind::Malformed, "decode", what).caused_by(e)
         })
     }
 
-    /// A copy that may be kept. Allocates for each of its parts.
+    /// Returns an owned copy. Allocates for each field.
     pub fn to_owned(&self) -> OwnedMessage {
         OwnedMessage {
             id: self.id(),
@@ -432,7 +444,7 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// The value of the last field of that name.
+    /// Returns the last value of a field.
     fn field(&self, wanted: Field) -> Option<&'a [u8]> {
         self.fields()
             .filter(|(name, _)| Field::of(name) == wanted)
@@ -443,7 +455,7 @@ impl<'a> Message<'a> {
 
 impl fmt::Debug for Message<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Bodies and keys may be personal data: they stay out of logs.
+        // Omit the key and body, which may contain personal data.
         f.debug_struct("Message")
             .field("id", &self.id())
             .field("message_type", &self.message_type())
@@ -465,7 +477,7 @@ impl<'a> Iterator for Fields<'a> {
 
     fn next(&mut self) -> Option<Self::Item> {
         self.left = self.left.checked_sub(1)?;
-        // The entry was scanned before: neither can be missing now.
+        // Cannot fail: the entry was already parsed.
         let mut text =
             || -> Option<Span> { self.cursor.text().ok().map(Option::unwrap_or_default) };
         let (name, value) = (text()?, text()?);
@@ -482,26 +494,27 @@ impl<'a> Iterator for Fields<'a> {
 pub struct Text<'a>(&'a [u8]);
 
 impl<'a> Text<'a> {
-    /// The bytes as they are.
+    /// Returns the raw bytes.
     pub fn as_bytes(&self) -> &'a [u8] {
         self.0
     }
 
-    /// The text, if it is UTF-8.
+    /// Returns the text as a `str`.
     ///
     /// # Errors
     ///
-    /// Says where it stops being UTF-8.
+    /// Fails if the bytes are not valid UTF-8.
     pub fn as_str(&self) -> Result<&'a str, std::str::Utf8Error> {
         std::str::from_utf8(self.0)
     }
 
-    /// The text, with U+FFFD for what is not UTF-8. Allocates only in that case.
+    /// Returns the text with invalid UTF-8 replaced by U+FFFD. Allocates only if a replacement is
+    /// needed.
     pub fn to_string_lossy(&self) -> Cow<'a, str> {
         String::from_utf8_lossy(self.0)
     }
 
-    /// Whether there is none.
+    /// Returns `true` if the text is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -543,17 +556,17 @@ impl fmt::Debug for Text<'_> {
     }
 }
 
-/// A message that may be kept, made by [`Message::to_owned`].
+/// An owned copy of a message, created by [`Message::to_owned`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct OwnedMessage {
-    /// The id the server gave it.
+    /// The stream ID.
     pub id: StreamId,
-    /// The partition it came from.
+    /// The partition number.
     pub partition: u32,
     /// The partition key; empty when there was none.
     pub key: Box<[u8]>,
-    /// What kind of message it is.
+    /// The message type.
     pub message_type: Box<[u8]>,
     /// The payload.
     pub body: Box<[u8]>,
@@ -561,20 +574,20 @@ pub struct OwnedMessage {
     pub correlation_id: Box<[u8]>,
     /// The W3C trace context of its publisher.
     pub traceparent: Option<Box<[u8]>>,
-    /// The headers, as far as the block is well formed.
+    /// The headers, up to the first invalid one.
     pub headers: Vec<Header>,
 }
 
 /// Name and value.
 type Header = (Box<[u8]>, Box<[u8]>);
 
-/// A batch that may be kept, made by [`Batch::to_owned`].
+/// An owned copy of a batch, created by [`Batch::to_owned`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct OwnedBatch {
-    /// The topic it came from.
+    /// The topic name.
     pub topic: Arc<str>,
-    /// The partition it came from.
+    /// The partition number.
     pub partition: u32,
     /// The messages, in stream order.
     pub messages: Vec<OwnedMessage>,

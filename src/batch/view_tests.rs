@@ -30,7 +30,7 @@ fn context() -> Context {
     }
 }
 
-/// Lends the entries out as a handler would see them.
+/// Calls `f` with a batch built from `entries`.
 fn lent<R>(entries: &[(&str, &[&[u8]])], context: &Context, f: impl FnOnce(&Batch<'_>) -> R) -> R {
     let bytes = reply(entries);
     let mut index = Index::with_capacity(4);
@@ -46,7 +46,7 @@ const FULL: &[&[u8]] = &[
 const BARE: &[&[u8]] = &[b"t", b"T", b"b", b""];
 
 #[test]
-fn every_part_of_a_message_can_be_read() {
+fn accessors_return_all_message_fields() {
     let context = context();
     context.attempt.store(4, Ordering::Relaxed);
     lent(&[("1500-2", FULL), ("1501-0", BARE)], &context, |batch| {
@@ -78,7 +78,7 @@ fn every_part_of_a_message_can_be_read() {
 }
 
 #[test]
-fn the_last_of_a_repeated_field_counts_and_the_raw_view_shows_all() {
+fn last_duplicate_field_wins_and_raw_fields_show_all() {
     let fields: &[&[u8]] = &[
         b"b", b"1", b"c", b"one", b"t", b"T", b"b", b"2", b"c", b"two", b"", b"", b"h", b"1:a1:x",
         b"h", b"1:a1:y", b"p", b"", b"\0\xff", b"\r\n",
@@ -101,7 +101,7 @@ fn the_last_of_a_repeated_field_counts_and_the_raw_view_shows_all() {
 }
 
 #[test]
-fn a_dangling_field_is_left_out_of_the_raw_view() {
+fn raw_fields_omit_name_without_value() {
     lent(
         &[("1-0", &[b"b", b"1", b"t"]), ("2-0", &[])],
         &context(),
@@ -115,7 +115,7 @@ fn a_dangling_field_is_left_out_of_the_raw_view() {
 }
 
 #[test]
-fn progress_is_nothing_until_said_and_never_goes_back() {
+fn progress_starts_unset_and_never_decreases() {
     lent(
         &[("1-0", BARE), ("2-0", BARE), ("3-0", BARE)],
         &context(),
@@ -130,7 +130,7 @@ fn progress_is_nothing_until_said_and_never_goes_back() {
 }
 
 #[test]
-fn each_marks_what_succeeds_and_ends_at_a_failure_or_a_stop() {
+fn each_marks_progress_and_stops_on_error_or_cancellation() {
     let three = [("1-0", BARE), ("2-0", BARE), ("3-0", BARE)];
     let context = context();
     lent(&three, &context, |batch| {
@@ -148,13 +148,14 @@ fn each_marks_what_succeeds_and_ends_at_a_failure_or_a_stop() {
         assert!(batch.is_cancelled() && batch.get(0).unwrap().is_cancelled());
     });
     lent(&[("1-0", BARE)], &context, |batch| {
-        let never = |_: &Message<'_>| -> Result<(), ()> { unreachable!("stopped before") };
+        let never =
+            |_: &Message<'_>| -> Result<(), ()> { unreachable!("the batch is already cancelled") };
         assert_eq!((batch.each(never), batch.progress()), (Ok(()), Some(0)));
     });
 }
 
 #[test]
-fn copies_hold_the_same_and_outlive_the_arena() {
+fn owned_copies_match_and_outlive_arena() {
     let broken: &[&[u8]] = &[b"b", b"B", b"t", b"T", b"h", b"1:a1:b9:x"];
     let copy = lent(
         &[("1-0", FULL), ("2-0", BARE), ("3-0", broken)],
@@ -181,12 +182,12 @@ fn copies_hold_the_same_and_outlive_the_arena() {
     assert_eq!(
         copy.messages[2].headers,
         [header()],
-        "as far as the block can be read"
+        "headers before the invalid one should be kept"
     );
 }
 
 #[test]
-fn texts_need_not_be_utf8() {
+fn text_accepts_invalid_utf8() {
     let odd = Text(b"a\xff\0\r\n");
     assert_eq!(odd.as_bytes(), b"a\xff\0\r\n");
     assert_eq!(odd.as_str().unwrap_err().valid_up_to(), 1);
@@ -201,7 +202,7 @@ fn texts_need_not_be_utf8() {
 }
 
 #[test]
-fn what_logs_print_shows_no_bodies_and_no_keys() {
+fn debug_output_omits_bodies_and_keys() {
     let secret: &[&[u8]] = &[b"b", b"SECRET", b"t", b"T", b"k", b"SECRET"];
     lent(&[("1-0", secret)], &context(), |batch| {
         let told = format!("{batch:?} {:?}", batch.get(0).unwrap());
@@ -214,7 +215,7 @@ fn what_logs_print_shows_no_bodies_and_no_keys() {
 }
 
 #[test]
-fn a_body_is_decoded_on_demand_and_stays_as_it_was() {
+fn decode_json_leaves_body_unchanged() {
     let json: &[&[u8]] = &[b"b", br#"{"a":"x"}"#, b"t", b"T"];
     lent(&[("1-0", json), ("2-0", BARE)], &context(), |batch| {
         let mut scratch = Scratch::default();

@@ -1,5 +1,5 @@
-//! Reads logs of what was published and handled, and tells what was lost, doubled, reordered or handled
-//! by two owners at once.
+//! Checks recorded histories for lost, duplicated and reordered messages, and for overlapping
+//! partition ownership.
 
 use std::{
     env,
@@ -13,15 +13,15 @@ use streamlane::testing::{Checker, Rules};
 const USAGE: &str = "\
 usage: streamlane-check [OPTION]... LOG...
 
-Checks logs written by streamlane::testing::Recorder, all together as one.
+Check the combined logs written by streamlane::testing::Recorder.
 
-  --doubles-within MS  allow doubles whose first handling was at most MS milliseconds before the
-                       end of its handler: the interval in which positions are stored
-  --unordered          order per key is not promised
-  --shared             a partition may have several owners at a time
-  --open               others publish, too: messages nobody published are no fault
+  --doubles-within MS  allow duplicates first processed at most MS milliseconds before
+                       their handler stopped (set this to the commit interval)
+  --unordered          do not require ordering per key
+  --shared             allow several concurrent owners of a partition
+  --open               allow messages that have no publish record
 
-Exit status: 0 clean, 1 faults found, 2 nothing could be checked.
+Exit status: 0 no violations, 1 violations found, 2 invalid arguments or unreadable logs.
 ";
 
 fn main() -> ExitCode {
@@ -40,7 +40,7 @@ fn main() -> ExitCode {
     ExitCode::from(done.unwrap_or(2))
 }
 
-/// Nothing when help was asked for.
+/// Returns `None` for `--help`.
 fn read(mut args: impl Iterator<Item = String>) -> Result<Option<Checker>, String> {
     let (mut rules, mut logs) = (Rules::default(), Vec::new());
     while let Some(arg) = args.next() {

@@ -1,5 +1,5 @@
-//! Where a lane begins that has just been given its partition: at the position that is stored now, which
-//! others may have moved since it was last known here.
+//! Loads the stored position when a partition is assigned, because another instance may have
+//! advanced it.
 
 use std::time::Duration;
 
@@ -17,16 +17,13 @@ use super::{
     store::{Loaded, Stored},
 };
 
-/// How often a lane whose claim may have ended looks whether it holds again.
+/// How often a lane checks whether an expired lease was reacquired.
 const LOOK: Duration = Duration::from_millis(20);
 
 impl Lane<Positions> {
-    /// Takes up the stored position, unless that was done since the partition was claimed; a reset marker
-    /// goes before it. Nothing may be outstanding. Blocks for a few round trips.
+    /// Loads the stored position, once per assignment. A reset marker takes precedence.
     ///
-    /// # Errors
-    ///
-    /// Those of the connection, and the server's.
+    /// No read may be outstanding. Blocks for a few round trips.
     pub(super) fn acquire(&mut self) -> Result<()> {
         if self.progress.acquired.get() || self.plan.persist == Persist::None {
             return Ok(());
@@ -58,7 +55,10 @@ impl Lane<Positions> {
         match (&self.progress.unsettled, loaded) {
             (Some(marker), _) => {
                 let (reset, start) = (marker.reset, marker.start());
-                log::warn!("{self}: reset marker found at the start: {reset}");
+                log::warn!(
+                    "reset marker found at lane start: {reset} (event=reset_found_at_start \
+                 {self})"
+                );
                 self.begin_at(start);
                 self.progress.deliveries.forgive();
             }
@@ -68,8 +68,8 @@ impl Lane<Positions> {
             }
             (None, Loaded::Gone | Loaded::Never) => {
                 log::error!(
-                    "{self}: the stored position is gone, though it was stored once; the partition begins at \
-                     {}, and what was handled may be handled again, or missed",
+                    "stored position has disappeared, messages may be redelivered or missed \
+                     (event=position_lost {self} start={})",
                     known.id
                 );
                 self.begin_at(known);
@@ -80,16 +80,16 @@ impl Lane<Positions> {
         Ok(())
     }
 
-    /// The claim may have ended: waits until it holds again. What was read is forgotten, since another may
-    /// have handled it by then.
+    /// Waits until the lease is valid again. Discards fetched messages, which another instance may
+    /// have processed in the meantime.
     pub(super) fn wait_for_claim(&mut self) {
-        let why = "the claim may have ended, and was not renewed yet";
+        let why = "the lease may have expired and has not been renewed yet";
         self.monitor.enter(LaneState::Lapsed, why);
         self.reader.seek(self.progress.writer.load().id);
         self.progress.forget();
         self.progress.acquired.set(false);
         let fence = &self.plan.fence;
-        // A reset has to wait as well.
+        // Resets also wait for the lease.
         while !fence.holds_for_certain() && !self.context.interrupt.sleep(LOOK, STOP) {}
     }
 }

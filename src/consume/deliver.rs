@@ -1,4 +1,4 @@
-//! Handing over what was read, and carrying out what the error contract says about failures.
+//! Delivers fetched messages to the handler and applies the error policy.
 
 use std::{
     cell::RefCell,
@@ -33,7 +33,8 @@ use super::{
     stretch::Stretch,
 };
 
-/// Of a pause that is shorter it is not worth telling anyone.
+/// Before a retry delay of at least this length, the delivery is removed from the stored crash
+/// count.
 const LONG: Duration = Duration::from_secs(1);
 
 /// A lane's handler.
@@ -43,45 +44,45 @@ pub(crate) enum Handler {
 }
 
 impl Handler {
-    /// Stands where none could be made: fails every message, saying why.
+    /// A placeholder handler that fails every message with the given reason.
     pub(crate) fn missing(why: String) -> Self {
         let fail = move |_: &Message<'_>| -> HandlerResult { Err(why.clone().into()) };
         Self::Messages(Box::new(fail))
     }
 }
 
-/// Makes a handler for a partition; called by its lane.
+/// Creates a partition's handler. Called on the lane's thread.
 pub(crate) type HandlerFactory = Arc<dyn Fn(u32) -> Handler + Send + Sync>;
 
-/// The user's say on what an error type means.
+/// The user hook that maps an error to an action.
 pub(crate) type Classify = Arc<dyn Fn(&(dyn StdError + 'static)) -> Option<Action> + Send + Sync>;
 
-/// How the messages in hand fared so far.
+/// Retry state of the first unprocessed message.
 #[derive(Default)]
 struct Attempts {
-    /// Calls that were given the first of them.
+    /// Handler calls that included the message.
     made: u32,
     retried: bool,
-    /// How often it was handed over again because the policy is `Park`.
+    /// In-place retries under the dead-letter policy.
     parkings: u32,
-    /// When the first of them failed first.
+    /// The time of the first failure.
     failed_since: Option<Instant>,
     ladder: BlockLadder,
     blocked_since: Option<Instant>,
 }
 
-/// What a handler call was about.
+/// The messages covered by one handler call.
 struct Called {
-    /// The first message of the read that it was given.
+    /// Index of the first message within the fetched batch.
     start: usize,
-    /// How many it was given, or took of them.
+    /// Number of messages passed to the handler.
     handed: usize,
-    /// How many of those it marked as done, if it said anything.
+    /// Number of messages the handler marked as done, if it marked any.
     done: Option<usize>,
 }
 
 impl<P: Progress> Lane<P> {
-    /// Hands over every message of the last read, until all are finished or the lane has to end.
+    /// Delivers the fetched messages until all are processed or the lane is interrupted.
     pub(super) fn deliver(&mut self) -> Flow {
         let total = self.reader.records().len();
         let mut start = 0;
@@ -99,10 +100,10 @@ impl<P: Progress> Lane<P> {
                     Flow::On => {}
                     away => return away,
                 }
-                now_ms = clock::coarse_ms(); // that may have taken a while
+                now_ms = clock::coarse_ms(); // The call above may have blocked.
             }
             let Some((permit, now_ms)) = self.permitted(start, now_ms) else {
-                continue; // called away, or not ours any more after the wait
+                continue; // Interrupted, or the lease expired while waiting.
             };
             attempts.made += 1;
             let before = self.progress.before(start);
@@ -137,18 +138,20 @@ impl<P: Progress> Lane<P> {
                     P::finished(self, start, total)
                 }
                 Err(failure) if self.context.interrupt.bits() & STOP != 0 => {
-                    // Being told to stop is no failure: what is not done stays for whoever comes next.
+                    // An error during shutdown is not a failure. Unprocessed messages will be
+                    // redelivered.
                     let done = called.done.unwrap_or(0);
                     count(&self.monitor.handled, done as u64);
                     P::finished_at_the_end(self, start + done);
                     let why = foreign::text(&failure);
-                    log::debug!("{self}: a handler gave up while stopping: {why}");
+                    log::debug!("handler returned an error during shutdown: {why} ({self})");
                     Flow::End(LaneEnd::Stopped)
                 }
                 Err(failure) => {
                     let done = called.done.unwrap_or(0);
                     if done > 0 {
-                        // another message is at the head now, and this call was the first that was given it
+                        // A different message is now first, and this call counts as its first
+                        // attempt.
                         attempts = Attempts {
                             made: 1,
                             ..Attempts::default()
@@ -186,8 +189,8 @@ impl<P: Progress> Lane<P> {
         Flow::On
     }
 
-    /// Sees to it that the message at `start`, which has been handed over so often, has its body, if there is one,
-    /// and that nothing calls the lane away. Returns the coarse time.
+    /// Fetches the external payload of the message at `start` if needed, and handles pending
+    /// signals. Returns the coarse time.
     #[inline]
     fn make_ready(&mut self, start: usize, made: u32) -> Result<u64, Flow> {
         if self.reader.waits_for_body(start) || made > 0 && self.lacks_body(start) {
@@ -209,7 +212,8 @@ impl<P: Progress> Lane<P> {
         Ok(now_ms)
     }
 
-    /// The right to make a call, where that takes one, and the coarse time then. Waits for other calls to end.
+    /// Waits for a `MaxInFlight` permit if one is needed, and returns it with the coarse time.
+    /// Returns `None` if interrupted or if the lease expired.
     #[inline]
     fn permitted(&mut self, start: usize, now_ms: u64) -> Option<(Option<Permit>, u64)> {
         let Some(permits) = &self.plan.permits else {
@@ -242,8 +246,8 @@ impl<P: Progress> Lane<P> {
         errors.count(remedy, failure.type_name());
     }
 
-    /// A call ended when a reset waited, or when the partition was another's: it was about what does not
-    /// count here any more, so its result moves no position and no policy looks at it.
+    /// Counts a call that returned after a reset or reassignment. Its result neither moves the
+    /// position nor triggers the error policy.
     fn count_out(&mut self, result: HandlerResult, called: &Called) {
         let Err(failure) = result else {
             count(&self.monitor.handled, called.handed as u64);
@@ -254,12 +258,12 @@ impl<P: Progress> Lane<P> {
         let ids = Ids(&self.reader.records()[called.start..][..called.handed]);
         let why = foreign::text(&failure);
         log::warn!(
-            "{self}: handler failed on {ids}: {why}; it does not count, since the partition was reset or is \
-             another's by now"
+            "handler failed, result discarded because the partition was reset or reassigned: \
+             {why} (event=result_discarded {self} id={ids})"
         );
     }
 
-    /// One handler call, for the messages from `start` on.
+    /// Calls the handler once, starting with the message at `start`.
     fn call(&mut self, start: usize) -> (HandlerResult, Called) {
         let Self {
             reader,
@@ -281,7 +285,7 @@ impl<P: Progress> Lane<P> {
                 let progress = RefCell::new(progress);
                 let finish = |r: &Record| {
                     if context.interrupt.bits() & LOST != 0 {
-                        return; // the partition is another's, whose position it would be
+                        return; // Another instance owns the position now.
                     }
                     progress.borrow_mut().done(r);
                 };
@@ -332,7 +336,7 @@ impl<P: Progress> Lane<P> {
                 away => return away,
             }
         }
-        // what it is about, or, where all was done, what it came after
+        // The failed message, or the last one if all were marked done.
         let id = self.reader.records()[(*start).min(total - 1)].id;
         match step.then {
             Then::GoOn => {
@@ -395,18 +399,18 @@ impl<P: Progress> Lane<P> {
             }
             Then::StopPartition => Flow::End(LaneEnd::ByPolicy(format!(
                 "{} at message {id} after {}: {}",
-                // whatever the policy, nothing else stops a partition under it
+                // Under any other policy, only an explicit Stop action gets here.
                 if self.plan.on_error == OnError::StopPartition && failure.action().is_none() {
                     "OnError StopPartition"
                 } else {
-                    "the handler or the classify hook asked to stop"
+                    "stop requested by the handler or classify hook"
                 },
                 failure.type_name(),
                 foreign::text(&failure)
             ))),
             Then::Fail => {
                 let after = failure.type_name();
-                let what = format!("{self}: OnError Fail at message {id} after {after}");
+                let what = format!("OnError Fail at message {id} after {after} ({self})");
                 let error =
                     Error::new(ErrorKind::Handler, "handle", what).caused_by(failure.into_error());
                 Flow::End(LaneEnd::Failed(error))
@@ -414,7 +418,7 @@ impl<P: Progress> Lane<P> {
         }
     }
 
-    /// The pause before what is in hand is handed over again.
+    /// Sleeps before redelivering the in-flight messages.
     #[cold]
     fn rest(&mut self, pause: Duration) {
         if pause >= LONG && !self.progress.is_calm() {
@@ -423,15 +427,15 @@ impl<P: Progress> Lane<P> {
         self.context.interrupt.sleep(pause, CALLED);
     }
 
-    /// Whether a message was given out too often to be handed over once more.
     #[inline]
     fn is_hopeless(&self, before: Before) -> bool {
         let most = self.plan.max_deliveries;
-        // mostly there are none, which is seen without a look at the plan
+        // Test the common case first to avoid loading the configuration.
         before.deliveries > 0 && most > 0 && before.deliveries >= most
     }
 
-    /// Whether a failure is about a single entry that is no proper message.
+    /// Returns `true` if the failure concerns a single entry that is malformed or lacks its
+    /// payload.
     fn is_about_no_message(&self, called: &Called) -> bool {
         let nth = match called.done {
             None if called.handed > 1 => return false,
@@ -442,12 +446,11 @@ impl<P: Progress> Lane<P> {
         record.is_some_and(|r| r.malformed.is_some() || r.kept == Body::Missing)
     }
 
-    /// Whether the body of a message is known to be missing.
     fn lacks_body(&self, nth: usize) -> bool {
         self.reader.records()[nth].kept == Body::Missing
     }
 
-    /// How often what a failed call concerns may be handed over again.
+    /// Returns the retry limit: the lowest of the consumer's and the failed messages' own limits.
     #[cold]
     fn most_attempts(&self, called: &Called) -> u32 {
         let bytes = self.reader.bytes();
@@ -456,7 +459,7 @@ impl<P: Progress> Lane<P> {
         caps.fold(self.plan.parking.attempts, u32::min)
     }
 
-    /// The messages that a failure is about: where progress was marked, the first that is not done.
+    /// Returns the failed messages: the first unfinished one if progress was marked, otherwise all.
     fn concerned(&self, called: &Called) -> &[Record] {
         let records = &self.reader.records()[called.start..][..called.handed];
         match called.done {
@@ -469,34 +472,44 @@ impl<P: Progress> Lane<P> {
         let classify = self.plan.classify.as_ref()?;
         foreign::call(|| classify(failure.error())).unwrap_or_else(|why| {
             log::error!(
-                "{self}: the classify hook panicked; the error counts as an ordinary one: {why}"
+                "classify hook panicked, applying the error policy: {why} \
+                 (event=classify_panicked {self})"
             );
             None
         })
     }
 
-    /// What went wrong, with which messages, and what is done about it. One line a window; the others
-    /// at debug level.
+    /// Logs a handler failure and the action taken. Throttled records are logged at debug level.
     fn report(&mut self, failure: &Failure, called: &Called, step: Step, attempt: u32) {
-        let verdict = match step.then {
-            Then::GoOn => "stepped over (OnError BestEffort does not retry)",
-            Then::Retry(_) => "to be handed over once more",
-            Then::TryAgain => "to be handed over again (OnError Park)",
-            Then::Later(..) => "to be handed over again later, behind others",
-            Then::Park(_) => "it is to be a dead letter",
-            Then::Block => {
-                "BLOCKED: to be handed over again until it succeeds; the position is NOT advanced"
-            }
-            Then::StopPartition => "the partition STOPS; the position is NOT advanced",
-            Then::Fail => "the consumer STOPS (OnError Fail); the position is NOT advanced",
+        let (verdict, event) = match step.then {
+            Then::GoOn => (
+                "skipped (OnError BestEffort does not retry)",
+                "event=message_skipped",
+            ),
+            Then::Retry(_) => ("retrying once", "event=message_retrying"),
+            Then::TryAgain => ("retrying with backoff", "event=message_retrying"),
+            Then::Later(..) => ("retrying later", "event=retry_scheduled"),
+            Then::Park(_) => ("dead-lettering", "event=message_rejected"),
+            Then::Block => (
+                "blocking the partition until a retry succeeds",
+                "event=partition_blocked",
+            ),
+            Then::StopPartition => (
+                "stopping the partition without advancing the position",
+                "event=handler_stops_partition",
+            ),
+            Then::Fail => (
+                "stopping the consumer (OnError Fail) without advancing the position",
+                "event=handler_stops_consumer",
+            ),
         };
-        // Each has a window of its own: a retry must not hide that a message was dropped.
+        // Throttle skips separately so that a retry cannot hide a skipped message.
         let quiet = match step.then {
             Then::GoOn => &mut self.quiet_skips,
             _ => &mut self.quiet_failures,
         };
         let held_back = match step.then {
-            Then::Park(_) => None, // that it is one is said when it is
+            Then::Park(_) => None, // Logged once the dead letter is stored.
             _ => quiet.permit(),
         };
         let level = match (step.then, held_back) {
@@ -519,10 +532,11 @@ impl<P: Progress> Lane<P> {
             .escape_ascii();
         log::log!(
             level,
-            "{self}: handler failed on {} (type {of_type}, attempt {attempt}): {}: {}; {verdict}{}",
-            Ids(concerned),
+            "handler failed, {verdict}: {}: {} \
+             ({event} {self} id={} type={of_type} attempt={attempt}){}",
             failure.type_name(),
             foreign::text(failure),
+            Ids(concerned),
             HeldBack(held_back.unwrap_or(0)),
         );
     }
@@ -533,7 +547,8 @@ impl<P: Progress> Lane<P> {
         if let Some(since) = attempts.blocked_since {
             self.quiet_failures.reset();
             log::info!(
-                "{self}: recovered after {} attempts and {:.1} s; the position moves again",
+                "partition recovered after {} attempts and {:.1} s \
+                 (event=partition_unblocked {self})",
                 attempts.made,
                 since.elapsed().as_secs_f64()
             );
@@ -546,26 +561,30 @@ impl<P: Progress> Lane<P> {
         match foreign::call(|| factory(partition)) {
             Ok(handler) => {
                 let old = std::mem::replace(&mut self.handler, handler);
-                // Its drop is user code too, and what it owns is in an unknown state.
+                // Dropping the handler runs user code on state left behind by a panic.
                 if let Err(why) = foreign::call(|| drop(old)) {
                     log::warn!(
-                        "{self}: dropping a handler that had panicked panicked again: {why}"
+                        "handler panicked again while being dropped: {why} \
+                         (event=handler_drop_panicked {self})"
                     );
                 }
             }
             Err(why) => {
-                log::error!("{self}: the handler factory panicked; the old handler stays: {why}");
+                log::error!(
+                    "handler factory panicked, keeping the old handler: {why} \
+                 (event=handler_factory_panicked {self})"
+                );
             }
         }
     }
 }
 
-/// Fails a message without handing it over.
+/// Fails a message that reached `MaxDeliveries`, without calling the handler.
 #[cold]
 fn refused(start: usize, before: Before) -> (HandlerResult, Called) {
     let what = format!(
-        "it was given out {} times and nobody came back with a result, as of one that ends its process; it is not handed \
-         over any more (MaxDeliveries)",
+        "the message was delivered {} times without a result and may be crashing the \
+         process; it is not delivered again (MaxDeliveries)",
         before.deliveries
     );
     let called = Called {
@@ -573,11 +592,11 @@ fn refused(start: usize, before: Before) -> (HandlerResult, Called) {
         handed: 1,
         done: None,
     };
-    let e = Error::new(ErrorKind::Handler, "hand over", what);
+    let e = Error::new(ErrorKind::Handler, "deliver", what);
     (Err(e.into()), called)
 }
 
-/// The ids that a failure concerns.
+/// Displays a message ID, or `first..last` for several.
 struct Ids<'a>(&'a [Record]);
 
 impl fmt::Display for Ids<'_> {

@@ -1,12 +1,14 @@
-//! Messages that kill their process, or never come back: how often lanes of a partition began with the
-//! same message, one after the other, and did not get past it.
+//! Detects poison messages, which crash the process or hang the handler.
 //!
-//! A lane writes down the first message it hands over, and how many lanes have begun with it by now. That
-//! is all while things go well. Where it has happened before, the lane is *wary*: it reads the messages one
-//! by one, writes each down before it is handed over and stores the position behind it, so that what a
-//! death is put down to is the message that was in hand. One that comes back in whatever way is taken off
-//! the record again. After a batch of messages the lane reads batches, and stores the position behind each
-//! for a while, so that every life of a process gets somewhere.
+//! A lane stores the ID of the first message it delivers and how many lanes have started with that
+//! message. Normally nothing else is stored.
+//!
+//! After repeated starts at the same message, the lane *isolates* messages: it fetches one at a
+//! time, counts each in Redis before delivery and commits after it. A crash is then attributed to
+//! the right message. The count is undone if the handler returns, even with an error.
+//!
+//! After one batch's worth of messages, the lane fetches batches again. For a while it commits
+//! after each one, so that every restart makes progress.
 
 mod admission;
 
@@ -21,13 +23,13 @@ use std::{
 
 use crate::{ConsumerSettings, Persist, StreamId};
 
-/// A lane that begins with a message for so manieth time in a row is wary.
+/// A lane isolates messages on this many consecutive starts at the same message.
 const SUSPECT: u32 = 3;
-/// A lane that has been wary stores the position behind each batch for so many intervals of the flusher:
-/// what earlier lanes had handled when they died was finished within one.
+/// After isolation, commit every batch for this many flush intervals. A crashed lane was at most
+/// one interval ahead of its committed position.
 const CAREFUL_INTERVALS: u32 = 10;
 
-/// What is on record of a partition: a message, and how many lanes have begun with it.
+/// The stored delivery count of a partition: a message ID and how many lanes started with it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Tally {
     pub(crate) message: StreamId,
@@ -35,7 +37,7 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
-    /// `None` for what nobody here has written: nothing is held against anything.
+    /// Returns `None` for an invalid value, which is treated as no deliveries.
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         let (message, times) = std::str::from_utf8(text).ok()?.split_once(' ')?;
         Some(Self {
@@ -56,16 +58,16 @@ impl fmt::Display for Tally {
     }
 }
 
-/// How a consumer goes about messages that kill.
+/// Poison detection settings, shared by a consumer's lanes.
 #[derive(Clone)]
 pub(crate) struct Suspicion {
-    /// After so many deliveries in vain a message is not handed over any more; 0: it always is.
+    /// `MaxDeliveries`; 0 disables detection.
     most: u32,
-    /// How many messages in a row are read one by one.
+    /// The number of messages to isolate.
     batch: u32,
     careful: Duration,
-    /// Of the wary lanes of this process one at a time has a message in hand, or the death of the process
-    /// would be put down to all of them.
+    /// Allows one isolated message in flight at a time. Otherwise a crash would be attributed to
+    /// all of them.
     turn: Arc<AtomicBool>,
 }
 
@@ -85,45 +87,45 @@ impl Suspicion {
     }
 }
 
-/// What a lane does about it just now.
+/// The detector's current phase.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Pace {
-    /// What is on record has to be looked up.
+    /// The stored count has not been loaded.
     Unknown,
-    /// The first message is to be written down.
+    /// Only the first message is counted.
     First,
-    /// Messages are read one by one: so many more.
+    /// Messages are fetched one at a time; holds the number remaining.
     Wary(u32),
-    /// The position is stored behind each batch, until then.
+    /// Every batch is committed until this time.
     Careful(Instant),
-    /// Nothing.
+    /// Normal operation, with no counting.
     Calm,
 }
 
-/// What is to be done about a message that is next.
+/// The decision for the next message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Next {
     Hand,
-    /// This is to be on record before.
+    /// Store this count, then deliver.
     HandUnder(Tally),
-    /// It was handed over so often in vain.
+    /// Do not deliver: the message already had this many deliveries without a result.
     Refuse(u32),
 }
 
-/// One lane's part in it.
+/// The poison detection state of one lane.
 pub(super) struct Deliveries {
     suspicion: Suspicion,
     pace: Pace,
-    /// What was on record before this lane.
+    /// The count stored by earlier lanes.
     found: Option<Tally>,
-    /// What this lane has written, and not taken back: its message is in hand, or was finished.
+    /// The count this lane stored and has not undone. Its message is in flight or processed.
     charged: Option<Tally>,
-    /// What may be on record all the same: the answer to it was lost, as where a stop cut the connection.
+    /// A count that may have been stored, because the reply to the write was lost.
     doubtful: Option<Tally>,
-    /// How often the message that is next was handed over by lanes before.
+    /// Deliveries of the next message by earlier lanes.
     before: u32,
     turn: Option<Turn>,
-    /// Whether it still waits for the turns of others.
+    /// Whether the lane still waits for the isolation lock. Cleared after one timeout.
     patient: bool,
 }
 
@@ -145,32 +147,32 @@ impl Deliveries {
         }
     }
 
-    /// Whether there is nothing to be done about what comes next.
+    /// Returns `true` if deliveries need no counting.
     #[inline]
     pub(super) fn is_calm(&self) -> bool {
         self.pace == Pace::Calm
     }
 
-    /// How often the message that is next was handed over in vain by lanes before.
+    /// Returns how often earlier lanes delivered the next message without a result.
     #[cold]
     pub(super) fn before(&self) -> u32 {
         self.before
     }
 
-    /// The same of any message.
+    /// Returns how often earlier lanes delivered `message` without a result.
     pub(super) fn of(&self, message: StreamId) -> u32 {
         let on_record = self.charged.map(Tally::without_one).or(self.found);
         let its = on_record.filter(|t| t.message == message);
         its.map_or(0, |t| t.times)
     }
 
-    /// Whether the position is to be stored before anything else is handed over.
+    /// Returns `true` if the position must be committed before the next delivery.
     #[inline]
     pub(super) fn is_careful(&self) -> bool {
         matches!(self.pace, Pace::Wary(_) | Pace::Careful(_))
     }
 
-    /// The partition is taken up, maybe not for the first time: what is on record has to be looked up.
+    /// Forces a reload of the stored count. Call when the partition is acquired.
     pub(super) fn begin_anew(&mut self) {
         self.turn = None;
         if self.suspicion.most > 0 {
@@ -178,7 +180,7 @@ impl Deliveries {
         }
     }
 
-    /// A person said where to go on: whatever is on record is forgiven.
+    /// Ignores the stored count. Call after an operator's reset.
     pub(super) fn forgive(&mut self) {
         self.begin_anew();
         (self.found, self.charged, self.doubtful) = (None, None, None);
@@ -187,11 +189,11 @@ impl Deliveries {
         }
     }
 
-    /// This is on record.
+    /// Applies the count loaded from Redis.
     fn looked_up(&mut self, mut on_record: Option<Tally>) {
         let ours = self.charged.or(self.doubtful);
         if ours.is_some() && ours == on_record {
-            // nobody had the partition in between, and here the message did come back
+            // This lane wrote the count and did not crash, so that delivery does not count.
             on_record = on_record.map(Tally::without_one);
         }
         (self.found, self.charged, self.doubtful) = (on_record, None, None);
@@ -207,7 +209,7 @@ impl Deliveries {
         }
     }
 
-    /// A read is to follow.
+    /// Advances the phase before a read.
     fn before_read(&mut self, now: Instant) {
         self.pace = match self.pace {
             Pace::Wary(0) => Pace::Careful(now + self.suspicion.careful),
@@ -225,21 +227,20 @@ impl Deliveries {
         self.doubtful = None;
     }
 
-    /// Entries were read.
     pub(super) fn arrived(&mut self) {
         if let Pace::Wary(more) = &mut self.pace {
             *more = more.saturating_sub(1);
         }
     }
 
-    /// What was read is dealt with.
     pub(super) fn passed(&mut self) {
         if self.is_on_record() {
             self.calm_down();
         }
     }
 
-    /// Everything there is was handled, and its position is stored or will be.
+    /// Returns to normal operation after an empty read, unless the first message is still to be
+    /// counted.
     pub(super) fn caught_up(&mut self) {
         let began = self.charged.is_some() || self.pace != Pace::First;
         if began && self.pace != Pace::Unknown {
@@ -247,14 +248,13 @@ impl Deliveries {
         }
     }
 
-    /// What is to be done about the message that is next.
     fn next(&mut self, message: StreamId) -> Next {
         if self.charged.is_some_and(|t| t.message == message) {
             return Next::Hand;
         }
         self.before = 0;
         if self.charged.take().is_some() {
-            self.found = None; // it was finished
+            self.found = None; // The counted message was processed.
             if self.pace == Pace::First {
                 self.calm_down();
             }
@@ -272,15 +272,15 @@ impl Deliveries {
         })
     }
 
-    /// The server does not take what is to be on record.
+    /// Skips counting the first message, after the server rejected the write.
     fn give_up(&mut self) {
         if self.pace == Pace::First {
             self.calm_down();
         }
     }
 
-    /// Nothing is in hand any more, and everything up to `position` is finished: returns what is to be on
-    /// record instead of what is, if a message has come back that is not.
+    /// Call when no message is in flight. If the counted message is after `position`, returns the
+    /// decremented count to store.
     fn came_back(&mut self, position: StreamId) -> Option<Tally> {
         self.turn = None;
         let ours = self.charged.or(self.doubtful);
@@ -289,24 +289,24 @@ impl Deliveries {
         self.found
     }
 
-    /// Whether the message that is next is on record already.
+    /// Returns `true` if the lane's first message has been counted.
     pub(super) fn is_on_record(&self) -> bool {
         self.pace == Pace::First && self.charged.is_some()
     }
 
-    /// The message in hand is finished, or is not the lane's any more.
+    /// Releases the isolation lock.
     #[cold]
     pub(super) fn over(&mut self) {
         self.turn = None;
     }
 }
 
-/// The turn of a wary lane, until it is dropped.
+/// Holds the isolation lock until dropped.
 struct Turn(Arc<AtomicBool>);
 
 impl Turn {
     fn take(turn: &Arc<AtomicBool>) -> Option<Self> {
-        // The lanes share nothing but the turn itself.
+        // Relaxed is enough because the lock protects no data.
         let taken = turn.swap(true, Ordering::Relaxed);
         (!taken).then(|| Self(Arc::clone(turn)))
     }

@@ -1,4 +1,4 @@
-//! Where a stream begins and ends, and what it ever held, as the server tells it.
+//! Stream bounds and counters from `XINFO STREAM`.
 
 use std::{fmt, time::Duration};
 
@@ -11,40 +11,40 @@ use crate::{
     },
 };
 
-/// A stream at one moment. The default is one in which nothing ever was.
+/// A snapshot of a stream's bounds and counters. The default describes a stream that never had
+/// entries.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Extent {
-    /// The first entry that is still there; `None` when there is none.
+    /// The ID of the oldest entry; `None` if the stream is empty.
     pub(crate) first: Option<StreamId>,
-    /// The last that is still there. Not part of what is written down.
+    /// The ID of the newest entry. Not persisted.
     pub(crate) newest: Option<StreamId>,
-    /// The greatest id that was ever deleted by itself, which is not by trimming; `None` where none was, or where
-    /// the server does not say. Not part of what is written down.
+    /// `max-deleted-entry-id`, which trimming does not change. `None` if unset or not reported. Not
+    /// persisted.
     pub(crate) deleted: Option<StreamId>,
-    /// The id the server gave last, deleted or not; 0-0 when it gave none.
+    /// `last-generated-id`; 0-0 if nothing was ever added.
     pub(crate) last: StreamId,
     /// How many entries were ever added.
     pub(crate) added: u64,
-    /// How many of those are gone, trimmed or deleted.
+    /// How many entries were trimmed or deleted.
     pub(crate) removed: u64,
 }
 
 impl Extent {
-    /// Renders the question.
+    /// Appends the `XINFO STREAM` command to `out`.
     pub(crate) fn ask(out: &mut Vec<u8>, key: &[u8]) {
         resp::whole(out, &[b"XINFO", b"STREAM", key]);
     }
 
-    /// How many entries are there.
     pub(crate) fn length(&self) -> u64 {
         self.added - self.removed
     }
 
-    /// How many entries lie behind this one, before which, and with it, so many were added; `None` where that
-    /// cannot be told.
+    /// Returns the number of entries after `id`, or `None` if unknown. `ordinal` is the number of
+    /// entries ever added up to and including `id`.
     ///
-    /// The server counts what it ever added. Trimming takes from the front, so that all that was added behind the
-    /// place is still there; what was deleted from the middle is not, and how many those are nobody knows.
+    /// Trimming only removes from the front, so it keeps the result exact. An `XDEL` after `id`
+    /// makes it unknown.
     pub(crate) fn behind(&self, id: StreamId, ordinal: Option<u64>) -> Option<u64> {
         let at_the_end = id >= self.newest.unwrap_or(self.last);
         let Some(first) = self.first.filter(|_| !at_the_end) else {
@@ -56,18 +56,19 @@ impl Extent {
         if self.deleted.is_some_and(|deleted| deleted > id) {
             return None;
         }
-        // The first one is not behind it, and the last one is: a count that says otherwise is of another stream.
+        // `id` is between the first and last entry. A result outside that range means the ordinal
+        // is from a different stream.
         let behind = self.added.checked_sub(ordinal?)?;
         (1..self.length()).contains(&behind).then_some(behind)
     }
 
-    /// Reads one whole answer; `None` where there is no stream. What is not known is stepped over, in
-    /// whatever order it comes.
+    /// Parses a complete reply, ignoring unknown fields. Returns `None` if the stream does not
+    /// exist.
     ///
     /// # Errors
     ///
-    /// The server's own, without a word of what was asked; and [`ErrorKind::Protocol`] when the answer
-    /// does not say what has to be known, as with servers older than Redis 7.
+    /// Returns an error reply without key context, or [`ErrorKind::Protocol`] if required fields
+    /// are missing, as before Redis 7.
     pub(crate) fn read(answer: &[u8]) -> Result<Option<Self>> {
         let mut c = Cursor::new(answer, 0);
         match c.head() {
@@ -80,7 +81,7 @@ impl Extent {
             }
             Ok(Head::Array(n)) => Self::of_pairs(c, answer, n / 2).map(Some),
             Ok(Head::Map(n)) => Self::of_pairs(c, answer, n).map(Some),
-            _ => Err(odd("no list of facts")),
+            _ => Err(odd("a type other than array or map")),
         }
     }
 
@@ -113,13 +114,13 @@ impl Extent {
                 }
                 Ok(())
             };
-            value(&mut c).map_err(|_| odd("what is no list of names and values"))?;
+            value(&mut c).map_err(|_| odd("invalid field-value pairs"))?;
         }
         let (Some(last), Some(added), Some(length)) = (last, added, length) else {
             return Err(odd("no entries-added, length or last-generated-id"));
         };
         if (length > 0) != first.is_some() || length > added {
-            return Err(odd("a length that does not go with the rest"));
+            return Err(odd("a length that is inconsistent with its other fields"));
         }
         Ok(Self {
             first,
@@ -131,7 +132,7 @@ impl Extent {
         })
     }
 
-    /// As [`read`](Self::read), of each of these streams, after asking. Blocks for one round trip.
+    /// Queries several streams in one round trip; see [`read`](Self::read).
     pub(crate) fn of_all<K: AsRef<[u8]>>(
         connection: &mut Connection,
         keys: &[K],
@@ -149,13 +150,13 @@ impl Extent {
         answers.into_iter().zip(keys).map(about).collect()
     }
 
-    /// As [`of_all`](Self::of_all), of one stream, which may not be there.
+    /// Queries one stream. Returns the default if it does not exist.
     pub(crate) fn of(connection: &mut Connection, key: &[u8], timeout: Duration) -> Result<Self> {
         let mut extents = Self::of_all(connection, &[key], timeout)?;
         Ok(extents.pop().flatten().unwrap_or_default())
     }
 
-    /// Reads what was written down; nothing where that is anything else.
+    /// Parses the stored form.
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
         let mut words = std::str::from_utf8(text).ok()?.split(' ');
         let mut id = || StreamId::parse(words.next()?.as_bytes());
@@ -171,7 +172,7 @@ impl Extent {
         })
     }
 
-    /// This stream once it reached so far, if it had not.
+    /// Returns a copy with `last` and `added` raised to at least these values.
     pub(super) fn grown_to(&self, last: StreamId, added: u64) -> Self {
         Self {
             last: self.last.max(last),
@@ -180,12 +181,12 @@ impl Extent {
         }
     }
 
-    /// Whether this can be what became of `then`, its last entries lost and others added instead perhaps:
-    /// the same stream, and not another under its name.
+    /// Returns `true` if this can be a later state of the same stream, possibly after losing its
+    /// tail. Returns `false` if the stream must have been recreated.
     pub(super) fn may_come_of(&self, then: &Self) -> bool {
-        // more entries do not end earlier
+        // A lower last ID requires fewer added entries.
         let end = self.last >= then.last || self.added < then.added;
-        // a later beginning takes a removal; and what was the first ever stays so until it is removed
+        // The first ID only increases when entries are removed.
         let by = |older: &Self, younger: &Self| older.removed > younger.removed;
         let beginning = match (self.first, then.first) {
             (Some(now), Some(before)) if now > before => by(self, then),
@@ -196,7 +197,7 @@ impl Extent {
     }
 }
 
-/// As it is written down: `<first> <last> <added> <removed>`, with 0-0 for a first that is not there.
+/// The stored form: `<first> <last> <added> <removed>`, where `first` is 0-0 for an empty stream.
 impl fmt::Display for Extent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let first = self.first.unwrap_or(StreamId::MIN);
@@ -210,7 +211,7 @@ impl fmt::Display for Extent {
     }
 }
 
-/// The id of the last entry that is still in this stream; 0-0 when there is none.
+/// Returns the ID of the stream's newest entry, or 0-0 if it is empty.
 pub(crate) fn last_entry(
     connection: &mut Connection,
     key: &[u8],
@@ -251,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn r78_facts_are_found_among_others_in_any_order_and_either_protocol() {
+    fn parses_fields_in_any_order_in_resp2_and_resp3() {
         let want = Some(Extent {
             newest: Some(StreamId::new(8, 0)),
             deleted: Some(StreamId::new(6, 0)),
@@ -280,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_is_not_there_is_none_and_one_that_is_emptied_is_not_new() {
+    fn distinguishes_missing_from_emptied_stream() {
         assert_eq!(Extent::read(b"-ERR no such key\r\n").unwrap(), None);
         let emptied = "*8\r\n+length\r\n:0\r\n+entries-added\r\n:4\r\n+last-generated-id\r\n+4-0\r\n\
                        +first-entry\r\n$-1\r\n";
@@ -290,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_down_is_read_again() {
+    fn stored_form_round_trips() {
         for extent in [Extent::default(), extent(3, 9, 12, 3), extent(0, 4, 4, 0)] {
             assert_eq!(Extent::parse(extent.to_string().as_bytes()), Some(extent));
         }
@@ -300,13 +301,13 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_tell_enough_is_an_error() {
+    fn rejects_incomplete_or_inconsistent_reply() {
         for (answer, kind) in [
             ("-NOPERM no\r\n", ErrorKind::Server),
             ("+OK\r\n", ErrorKind::Protocol),
             ("*0\r\n", ErrorKind::Protocol),
             ("*2\r\n+length\r\n:1\r\n", ErrorKind::Protocol),
-            // as servers before Redis 7 answer
+            // The reply format before Redis 7.
             (
                 "*4\r\n+length\r\n:0\r\n+last-generated-id\r\n+4-0\r\n",
                 ErrorKind::Protocol,
@@ -326,9 +327,9 @@ mod tests {
     }
 
     #[test]
-    fn moments_of_one_stream_are_told_from_those_of_two() {
+    fn detects_recreated_stream() {
         let rows = [
-            // grown, trimmed, emptied, deleted from
+            // Appends, trims and deletions.
             (extent(1, 5, 5, 5), extent(1, 9, 9, 9), true),
             (extent(1, 5, 5, 5), extent(4, 9, 9, 6), true),
             (extent(1, 5, 5, 5), extent(0, 9, 9, 0), true),
@@ -336,18 +337,18 @@ mod tests {
             (extent(1, 5, 5, 5), extent(1, 5, 5, 5), true),
             (Extent::default(), extent(1, 5, 5, 5), true),
             (extent(0, 5, 5, 0), extent(6, 9, 9, 4), true),
-            // rolled back, and grown since
+            // Rolled back, possibly with later appends.
             (extent(4, 9, 9, 6), extent(1, 5, 5, 5), true),
             (extent(0, 9, 9, 0), extent(1, 5, 5, 5), true),
             (extent(1, 9, 9, 9), extent(1, 12, 7, 7), true),
             (extent(1, 9, 9, 9), extent(1, 12, 9, 9), true),
-            // more entries, and an earlier end
+            // A lower last ID without fewer entries.
             (extent(1, 9, 5, 5), extent(1, 5, 9, 9), false),
             (extent(1, 6, 5, 5), extent(1, 5, 5, 5), false),
-            // another first, and nothing was ever removed
+            // A different first ID although nothing was removed.
             (extent(7, 9, 9, 9), extent(2, 3, 2, 2), false),
             (extent(1, 9, 9, 9), extent(20, 29, 9, 9), false),
-            // a later first with fewer entries removed
+            // A higher first ID with fewer entries removed.
             (extent(7, 9, 9, 3), extent(8, 20, 20, 18), false),
         ];
         for (then, now, one) in rows {

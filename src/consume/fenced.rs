@@ -1,12 +1,12 @@
-//! Storing positions under a claim: scripts that look at the claim, the reset marker and the stored
-//! position first, and store a position only if nothing speaks against it.
+//! Lua scripts that commit positions after checking the lease, the reset marker and the stored
+//! position.
 //!
-//! Ids are compared as texts, for numbers of 64 bits lose their last digits in Lua.
+//! IDs are compared as strings, because Lua numbers cannot represent all 64-bit integers.
 
 use crate::{net::script::Script, ownership::owner_of};
 
-/// Lua: the two halves of the id that a position begins with, without leading zeros; nothing where it is none.
-/// `less` compares two halves as numbers.
+/// Lua helpers. `parts` returns the two halves of a position's stream ID without leading zeros, or
+/// nil if it is invalid. `less` compares two halves numerically.
 macro_rules! parts_of_ids {
     () => {
         r"local function less(a, b)
@@ -22,12 +22,14 @@ end
     };
 }
 
-/// `KEYS`: the position hash; the hash of diagnostics; the ownership hash; the set of expiries beside
-/// it. `ARGV`: our claim; `f` where hash fields expire by themselves, else `s`; then a partition, its
-/// value, and its ordinal or nothing, and so on.
+/// Commits the positions of several partitions.
 ///
-/// It answers one letter for each, as [`Fate::of`] reads them. What is stored already, as where the answer
-/// was lost, is not written again: in the server's own log of commands positions only rise.
+/// - `KEYS`: position hash, metadata hash, ownership hash, expiry set.
+/// - `ARGV`: lease token; `f` if the server expires hash fields, else `s`; then for each partition
+///   its number, position value and ordinal (or empty).
+///
+/// Returns one character per partition; see [`Fate::of`]. An unchanged position is not rewritten,
+/// so positions strictly increase in the server's command log.
 pub(super) const STORE: Script = Script {
     text: concat!(
         "#!lua flags=allow-oom\n",
@@ -94,11 +96,14 @@ return table.concat(fates)"
     commands: "+eval +evalsha +time +hmget +hset +zmscore",
 };
 
-/// The position of one partition, wherever the stored one is: a reset, or a stream that is another.
+/// Sets one position, even backwards, and deletes its reset marker. Used for resets and recreated
+/// streams.
 ///
-/// `KEYS`: the position hash; the ownership hash; the set of expiries beside it. `ARGV`: our claim, or
-/// nothing where there are none; `f` or `s` as for [`STORE`]; the partition; the value; and the value of
-/// the marker that asks for it, or nothing. It answers a letter as [`STORE`] does; the marker is deleted.
+/// - `KEYS`: position hash, ownership hash, expiry set.
+/// - `ARGV`: lease token (or empty); `f` or `s`; partition; position value; expected marker (or
+///   empty).
+///
+/// See [`STORE`] for `f`, `s` and the result.
 pub(super) const MOVE: Script = Script {
     text: concat!(
         "#!lua flags=allow-oom\n",
@@ -120,10 +125,12 @@ return 'd'"
     commands: "+eval +evalsha +time +hget +hset +hdel +zscore",
 };
 
-/// How often lanes of a partition began with a message.
+/// Stores a partition's delivery count for poison detection.
 ///
-/// `KEYS`: the hash of diagnostics; the ownership hash; the set of expiries beside it. `ARGV`: our claim;
-/// `f` or `s` as for [`STORE`]; the partition; the field, and its value. It answers a letter as [`STORE`] does.
+/// - `KEYS`: metadata hash, ownership hash, expiry set.
+/// - `ARGV`: lease token; `f` or `s`; partition; field; value.
+///
+/// See [`STORE`] for `f`, `s` and the result.
 pub(super) const COUNT: Script = Script {
     text: concat!(
         "#!lua flags=allow-oom\n",
@@ -140,19 +147,20 @@ return 'd'"
     commands: "+eval +evalsha +time +hget +hset +zscore",
 };
 
-/// A dead letter, and the position of its partition moved past its message: both or neither.
+/// Writes a dead letter and commits the position of its message in one step.
 ///
-/// `KEYS`: the position hash; the hash of diagnostics; the ownership hash; the set of expiries beside it;
-/// the dead letters; what is noted of them. `ARGV`: our claim, or nothing where there are none; `f` or `s`
-/// as for [`STORE`]; the partition; its new value, or nothing where positions are not stored; its ordinal
-/// or nothing; the id of the message; how many letters to keep; for how many milliseconds, or 0; how many
-/// milliseconds ago the message failed first, and last; how many own fields the letter has; then its
-/// fields, the message's behind its own, as [`Letter`](crate::wire::Letter) has them.
+/// - `KEYS`: position hash, metadata hash, ownership hash, expiry set, dead-letter stream,
+///   dead-letter metadata.
+/// - `ARGV`: lease token (or empty); `f` or `s`; partition; position value (empty if not
+///   persisted); ordinal (or empty); message ID; maximum dead letters; their maximum age in ms (or
+///   0); ms since the first and since the last failure; number of metadata fields; the fields of
+///   the [`Letter`](crate::wire::Letter); the fields of the message.
 ///
-/// It answers a letter as [`STORE`] does, with the id of the dead letter behind a `d`, and how many
-/// others were trimmed for it, where some were. What was done
-/// already, as where the answer was lost, is not done again: the last letter of each partition is noted.
-/// That holds also where the position was moved back since, unless that letter was deleted or replayed.
+/// Returns a character like [`STORE`]. A `d` is followed by the dead letter's ID and, if nonzero,
+/// the number of trimmed dead letters.
+///
+/// Retrying is safe because each partition's last dead letter is recorded. This also holds after
+/// the position was moved back, unless that dead letter was deleted or replayed.
 pub(super) const PARK: Script = Script {
     text: concat!(
         "#!lua flags=allow-oom\n",
@@ -203,17 +211,17 @@ return 'd' .. letter .. (trimmed > 0 and ' ' .. trimmed or '')"
     commands: "+eval +evalsha +time +hget +hmget +hset +hexists +zscore +xadd +xlen +xrange +xtrim",
 };
 
-/// What became of one position.
+/// The result of committing one position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Fate {
     Stored,
-    /// Nobody has a claim: it is to be made again.
+    /// No instance holds the lease. It must be reacquired.
     Unclaimed,
-    /// Another has the claim: nothing of ours counts any more.
+    /// Another instance holds the lease.
     Anothers,
-    /// A reset waits to be taken.
+    /// A reset is pending.
     Reset,
-    /// What is stored lies ahead.
+    /// The stored position is already further ahead.
     Behind,
 }
 
@@ -229,14 +237,14 @@ impl Fate {
         })
     }
 
-    /// Why a position is not stored, for people.
+    /// Returns a description for logs and errors.
     pub(super) fn why(self) -> &'static str {
         match self {
-            Self::Stored => "it is stored",
-            Self::Unclaimed => "the claim is gone from the server, and is made again",
+            Self::Stored => "committed",
+            Self::Unclaimed => "the lease is missing on the server and will be reacquired",
             Self::Anothers => "another instance owns the partition",
-            Self::Reset => "a reset waits to be taken",
-            Self::Behind => "what is stored lies ahead",
+            Self::Reset => "a reset is pending",
+            Self::Behind => "the stored position is further ahead",
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The timer thread of a consumer: stores what lanes have finished, and looks for reset markers, a group
-//! of partitions at a time.
+//! The background thread that commits positions and polls for reset markers, one group of
+//! partitions at a time.
 
 use std::{
     fmt,
@@ -25,10 +25,10 @@ use super::{
     store::{GROUP, PositionStore},
 };
 
-/// Asks for everything to be stored now.
+/// Requests an immediate commit of all positions.
 pub(crate) const FLUSH: u32 = 1 << 1;
 
-/// Keeps the stored positions of a consumer near those in the table.
+/// Periodically commits the in-memory positions to Redis.
 pub(crate) struct Flusher {
     name: String,
     table: Arc<Table>,
@@ -37,17 +37,17 @@ pub(crate) struct Flusher {
     target: Arc<Target>,
     client_name: String,
     interrupt: Arc<Interrupt>,
-    /// Woken whenever everything was stored, or could not be.
+    /// Notified after each full flush, successful or not.
     flushed: Arc<Interrupt>,
     connection: Option<Connection>,
     dirty: Vec<(u32, Snapshot)>,
-    /// What became of them.
+    /// The commit result for each element of `dirty`.
     fates: Vec<Fate>,
-    /// Of a group, the partitions whose markers are looked for.
+    /// The partitions of the current group to poll for reset markers.
     owned: Vec<u32>,
     commands: Vec<u8>,
     inbox: Inbox,
-    /// Since when positions cannot be stored, where a line was written about it.
+    /// The start of the current commit outage, if it was logged.
     announced: Option<Instant>,
     quiet: Quiet,
     quiet_polls: Quiet,
@@ -56,7 +56,7 @@ pub(crate) struct Flusher {
     timeout: Duration,
 }
 
-/// What a flusher keeps.
+/// The consumer state that the flusher works on.
 pub(crate) struct Kept {
     pub(crate) table: Arc<Table>,
     pub(crate) resets: Arc<Resets>,
@@ -64,13 +64,12 @@ pub(crate) struct Kept {
     pub(crate) meters: Arc<Meters>,
 }
 
-/// What a flusher does from time to time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rhythm {
-    /// How often every partition has its turn.
+    /// How often each partition is committed and polled.
     pub(crate) interval: Duration,
-    /// Whether positions are stored by the timer. In sync modes lanes do that, and what is left at the end
-    /// is the flusher's.
+    /// Whether to commit periodically. In the sync modes the lanes commit, and the flusher only
+    /// does the final commit.
     pub(crate) stores: bool,
 }
 
@@ -122,12 +121,11 @@ impl Flusher {
         }
     }
 
-    /// Gives each partition a turn in every interval, until one of the bits of `until` is set: its position
-    /// is stored and its reset marker looked for. The calls are spread over the interval, so that many
-    /// partitions never hold the server up together. [`FLUSH`] has everything stored in between.
+    /// Commits and polls each partition once per interval, until a bit of `until` is set. Requests
+    /// are spread over the interval to avoid load spikes. [`FLUSH`] triggers an immediate commit.
     pub(crate) fn run(&mut self, rhythm: Rhythm, until: u32) {
-        // Before there is anything to store, so that the first positions need not wait for it.
-        // What keeps it from connecting now is reported when it keeps it from storing.
+        // Connect early so that the first commit is fast. A failure is reported when a commit
+        // fails.
         self.connection = self.dial().ok();
         let mut group = 0;
         loop {
@@ -135,7 +133,7 @@ impl Flusher {
             let pause = (rhythm.interval / groups as u32).max(Duration::from_millis(1));
             if !self.interrupt.sleep(pause, until | FLUSH) {
                 group %= groups;
-                // A server that takes no position is not asked for markers: one line tells of the trouble.
+                // Skip the poll after a failed commit, so that one outage is logged once.
                 if !rhythm.stores || self.flush_group(group) {
                     self.look_for_resets(group);
                 }
@@ -148,17 +146,17 @@ impl Flusher {
         }
     }
 
-    /// Partitions are written in so many groups; there may be more of them each time.
+    /// Returns the number of partition groups, which grows with the topic.
     fn groups(&self) -> usize {
         (self.table.len() as usize).div_ceil(GROUP)
     }
 
-    /// Writes everything that is not stored yet. Returns the partitions whose position could not be.
+    /// Commits all changed positions. Returns the partitions that remain uncommitted.
     pub(crate) fn flush_all(&mut self) -> Vec<u32> {
-        self.interrupt.clear(FLUSH); // first: who asks from now on may have finished more
+        self.interrupt.clear(FLUSH); // Clear first, so that a later request triggers another flush.
         for group in 0..self.groups() {
             if !self.flush_group(group) {
-                break; // the others would fail the same way, each after its own timeout
+                break; // Each remaining group would wait for its own timeout.
             }
         }
         self.flushed.wake();
@@ -172,13 +170,14 @@ impl Flusher {
         first..(first + GROUP as u32).min(self.table.len())
     }
 
-    /// A position that is to be stored, and by nobody else: a reset that is under way decides for itself.
+    /// Returns the uncommitted position, unless a reset is in progress.
     fn unstored(&self, p: u32) -> Option<Snapshot> {
         let now = self.table.unstored(p)?;
         (!self.resets.is_under_way(p)).then_some(now)
     }
 
-    /// False when the group could not be written; what became of each position is another matter.
+    /// Returns `false` if the request failed or was not sent. Individual positions may be rejected
+    /// even on `true`.
     fn flush_group(&mut self, group: usize) -> bool {
         self.dirty.clear();
         for p in self.partitions_of(group) {
@@ -192,7 +191,7 @@ impl Flusher {
             .lease()
             .is_some_and(|lease| !lease.fence().holds_for_certain())
         {
-            return false; // they may be another's by now, and the lanes are told
+            return false; // The leases may have expired.
         }
         self.fates.clear();
         let written = self.ask("store positions", |f, connection| {
@@ -221,22 +220,21 @@ impl Flusher {
         }
     }
 
-    /// Draws the conclusions from what became of the positions of a group.
     fn heed_fates(&mut self, group: usize) {
         let (mut reset, mut disowned) = (false, false);
         for ((p, written), fate) in self.dirty.iter().zip(&self.fates) {
             match fate {
                 Fate::Stored => self.table.stored(*p, written.version),
                 Fate::Behind => {
-                    // Nothing of it has to be handled again.
+                    // The stored position already covers these messages.
                     self.table.stored(*p, written.version);
                     if self.resets.stored(*p) > written.id {
-                        continue; // our lane has moved it, as with a dead letter
+                        continue; // Our own lane committed it, for example with a dead letter.
                     }
                     if let Some(more) = self.quiet_fates.permit() {
                         log::warn!(
-                            "{}: position {} of partition {p} is not stored, since what is stored lies \
-                             ahead; somebody else has written it{}",
+                            "commit skipped: another writer stored a later position \
+                             (event=commit_stale {} partition={p} id={}){}",
                             self.name,
                             written.id,
                             HeldBack(more)
@@ -247,13 +245,17 @@ impl Flusher {
                 Fate::Reset => reset = true,
                 Fate::Unclaimed => disowned = true,
                 Fate::Anothers => {
-                    // It is for them to say, and they know no more than was stored before.
+                    // Discard it: the new owner resumes from the stored position.
                     self.table.stored(*p, written.version);
                     disowned = true;
                 }
             }
             if *fate != Fate::Stored {
-                log::debug!("{}: partition {p} is not stored: {}", self.name, fate.why());
+                log::debug!(
+                    "commit rejected: {1} ({0} partition={p})",
+                    self.name,
+                    fate.why()
+                );
             }
         }
         if let Some(lease) = self.lease().filter(|_| disowned) {
@@ -268,7 +270,7 @@ impl Flusher {
         self.store.lease()
     }
 
-    /// Finds the reset markers of a group and calls their lanes.
+    /// Polls a group's reset markers and signals the affected lanes.
     fn look_for_resets(&mut self, group: usize) {
         self.owned.clear();
         for p in self.partitions_of(group) {
@@ -287,31 +289,36 @@ impl Flusher {
             let found = |i: usize, value: &[u8]| {
                 let p = owned[i];
                 if let Some(reset) = resets.found(p, value) {
-                    log::warn!("{name}: reset marker found for partition {p}: {reset}");
+                    log::warn!(
+                        "reset marker found: {reset} (event=reset_found {name} partition={p})"
+                    );
                 }
             };
             f.inbox
                 .ask_fields(connection, &f.commands, owned.len(), f.timeout, found)
         });
         match looked {
-            // What is refused here may be granted elsewhere; of a server that is away the lanes tell.
+            // Only this thread sees this rejection. The lanes report an unreachable server.
             Err(e) if e.kind() == ErrorKind::Server => {
                 if let Some(more) = self.quiet_polls.permit() {
-                    log::warn!("{self}: {e}; tried again{}", HeldBack(more));
+                    log::warn!(
+                        "reset poll failed, retrying: {e} (event=reset_poll_failed {self}){}",
+                        HeldBack(more)
+                    );
                 }
             }
-            Err(e) => log::debug!("{self}: {e}"),
+            Err(e) => log::debug!("reset poll failed: {e} ({self})"),
             Ok(()) => {}
         }
     }
 
-    /// Runs commands over the connection that is kept, or a new one.
+    /// Runs commands on the cached connection, reconnecting if needed.
     fn ask(
         &mut self,
         operation: &'static str,
         run: impl FnOnce(&mut Self, &mut Connection) -> Result<()>,
     ) -> Result<()> {
-        // Servers hang up on the idle, which is no trouble before anything was written.
+        // Servers close idle connections. Reconnecting is safe because nothing was sent yet.
         let kept = self.connection.take();
         let kept = kept.and_then(|mut c| c.check_idle().is_ok().then_some(c));
         let mut connection = match kept {
@@ -333,13 +340,14 @@ impl Flusher {
         Connection::dial(&self.target, name, interrupt, self.timeout)
     }
 
-    /// The newest positions stay in the table and are written with the next flush that succeeds.
+    /// Logs a failed commit. The positions stay in the table for the next flush.
     fn failed(&mut self, e: &Error) {
         self.meters.flush_failures.fetch_add(1, Ordering::Relaxed);
         if let Some(more) = self.quiet.permit() {
             self.announced.get_or_insert_with(clock::now);
             log::warn!(
-                "{self}: positions of {} partitions are not stored: {e}; kept in memory and tried again{}",
+                "position commit failed, retrying: {e} (event=commit_failed {self} \
+                 count={}){}",
                 self.dirty.len(),
                 HeldBack(more)
             );
@@ -348,9 +356,11 @@ impl Flusher {
 
     fn succeeded(&mut self) {
         if let Some(since) = self.announced.take() {
-            // The window outlasts the trouble, or a server that comes and goes would fill the log.
+            // Do not reset the throttle, or a flapping server would flood the log.
             let seconds = since.elapsed().as_secs_f64();
-            log::info!("{self}: positions are stored again after {seconds:.1} s");
+            log::info!(
+                "position commits resumed after {seconds:.1} s (event=commit_recovered {self})"
+            );
         }
     }
 }

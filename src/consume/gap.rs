@@ -1,4 +1,4 @@
-//! What a stream says about a position in it: whether everything behind the position is still there.
+//! Gap detection: compares a read position with the stream's counters to find lost messages.
 
 use std::{fmt, sync::Arc};
 
@@ -6,8 +6,9 @@ use crate::StreamId;
 
 use super::extent::Extent;
 
-/// Messages that the server no longer had when their turn came. Told to
-/// [`on_gap`](crate::ConsumerBuilder::on_gap), once each.
+/// Messages that disappeared from a stream before the consumer read them.
+///
+/// Passed to the [`on_gap`](crate::ConsumerBuilder::on_gap) hook.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Gap {
@@ -17,41 +18,41 @@ pub struct Gap {
     pub consumer: Arc<str>,
     /// The partition.
     pub partition: u32,
-    /// How far it had been read: what is missing came after this.
+    /// The last ID read before the gap.
     pub position: StreamId,
-    /// The first message behind the gap that is still there. `None` when there is none, or when the gap
-    /// was noticed only after reading had come past it.
+    /// The first remaining message after the gap. `None` if there is none, or if the gap was
+    /// detected after the consumer had read past it.
     pub first: Option<StreamId>,
-    /// How many messages are missing, exactly; `None` when that cannot be told.
+    /// The exact number of missing messages, or `None` if unknown.
     pub lost: Option<u64>,
-    /// How they went missing.
+    /// Why the messages are missing.
     pub cause: GapCause,
-    /// Where reading goes on: after this id.
+    /// Reading resumes after this ID.
     pub resumes: StreamId,
 }
 
-/// How messages went missing.
+/// The cause of a [`Gap`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum GapCause {
-    /// They were trimmed or deleted before they were read.
+    /// The messages were trimmed or deleted before they were read.
     Removed,
-    /// Messages behind the position are gone, and it is not known how many of those had been read,
-    /// perhaps all: nobody counted up to this position. No alarm, and no fault of health.
+    /// Messages were removed, but possibly all of them had been read: the position has no entry
+    /// count to compare with. This needs no alert and does not affect health.
     Uncounted,
-    /// The server came back without the last messages it had, as after a failover or from an older
-    /// file. What is left had been handled and is not handled again.
+    /// The server lost its most recent messages, for example in a failover or a restore. The
+    /// remaining messages were already processed and are not redelivered.
     TailLost,
-    /// The stream was deleted, or flushed, and begins anew. It is read from its beginning, what was read
-    /// of it excepted.
+    /// The stream was deleted or flushed and then recreated. It is read from the beginning, except
+    /// for entries that were already read.
     Recreated,
-    /// The stored position lay ahead of a stream that it does not belong to, and the setting
-    /// `PositionAhead` moved it.
+    /// The stored position was ahead of the stream and did not belong to it, so it was moved
+    /// according to `PositionAhead`.
     Ahead,
 }
 
 impl Gap {
-    /// Both of them, where the other was found later.
+    /// Merges this gap with one that was detected later.
     pub(crate) fn and(self, other: Self) -> Self {
         let sum = self.lost.zip(other.lost);
         Self {
@@ -63,10 +64,10 @@ impl Gap {
 }
 
 impl GapCause {
-    /// What a line of the log adds for whoever reads it.
+    /// Returns the remedy to append to the log message.
     pub(crate) fn advice(self) -> &'static str {
         match self {
-            Self::Removed => " (keep more of the topic, as by a larger MaxLen, or read it faster)",
+            Self::Removed => "; raise MaxLen or consume faster",
             _ => "",
         }
     }
@@ -78,7 +79,7 @@ impl fmt::Display for Gap {
         match self.lost {
             Some(1) => f.write_str("1 message")?,
             Some(n) => write!(f, "{n} messages")?,
-            None => f.write_str("messages, it cannot be told how many,")?,
+            None => f.write_str("an unknown number of messages")?,
         }
         match self.cause {
             GapCause::Removed => write!(
@@ -87,71 +88,71 @@ impl fmt::Display for Gap {
             )?,
             GapCause::Uncounted => write!(
                 f,
-                " after {position} were trimmed or deleted, read or not: nobody counted up to there"
+                " after {position} were trimmed or deleted, and may or may not have been read"
             )?,
             GapCause::TailLost => write!(
                 f,
-                " are missing: the server came back without the end of the stream, which was read \
-                 up to {position}"
+                " are missing: the server lost the end of the stream, which had been read up \
+                 to {position}"
             )?,
             GapCause::Recreated => write!(
                 f,
-                " may be missing: the stream was deleted and begins anew; it had been read up to \
-                 {position}"
+                " may be missing: the stream was deleted and recreated after being read up \
+                 to {position}"
             )?,
             GapCause::Ahead => write!(
                 f,
-                " may be missing: the stored position {position} lay ahead of the stream"
+                " may be missing: the stored position {position} was ahead of the stream"
             )?,
         }
         match self.first {
-            Some(first) => write!(f, "; the first one behind the gap is {first}"),
-            None => write!(f, "; reading goes on after {}", self.resumes),
+            Some(first) => write!(f, "; the first message after the gap is {first}"),
+            None => write!(f, "; reading resumes after {}", self.resumes),
         }
     }
 }
 
-/// How far a stream was read, and what is known of that.
+/// A read position and its ordinal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Place {
-    /// Everything up to this id was read.
+    /// The last ID read.
     pub(super) id: StreamId,
-    /// How many entries the stream held up to there, where somebody counted.
+    /// The number of entries ever added up to and including `id`, if known.
     pub(super) ordinal: Option<u64>,
 }
 
-/// What is known of a stream beside its extent now.
+/// Earlier observations of a stream.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Past {
-    /// What it was like when it was last looked at.
+    /// The stream's state at the previous check.
     pub(super) seen: Option<Extent>,
-    /// Whether the place was come to by reading this stream, and is not merely written down somewhere.
+    /// Whether this lane reached the position by reading, as opposed to loading it.
     pub(super) read_here: bool,
-    /// Whether the stored position is gone from the server as well.
+    /// Whether the stored position has also disappeared from the server.
     pub(super) forgotten: bool,
 }
 
-/// What a look at the stream says about a place in it.
+/// The result of a gap check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Verdict {
-    /// Nothing is missing, and so many entries lie at or before the place, as far as is known.
+    /// No gap. Holds the position's ordinal, if known.
     Fine(Option<u64>),
-    /// Something is missing, and reading goes on at `at`.
+    /// Messages are missing. Reading resumes at `at`.
     Gap {
         cause: GapCause,
         lost: Option<u64>,
         first: Option<StreamId>,
         at: Place,
     },
-    /// The place lies ahead of the stream and has nothing to do with it.
+    /// The position is ahead of the stream and does not belong to it.
     Ahead,
 }
 
-/// Judges a place by what the stream is like.
+/// Checks a read position for gaps.
 ///
-/// The server counts what it ever added, and we what we ever read of it. Entries that are gone and that
-/// we did not count were not read: when all that is left lies behind the place, and when nothing does,
-/// the two numbers tell exactly how many those are. In between nobody can tell, and it is told later.
+/// Compares the server's count of added entries with the lane's count of read entries. The
+/// difference is exact if the position is before the first remaining entry or at the end of the
+/// stream. Otherwise a gap is only detected by a later check.
 pub(super) fn judge(place: Place, now: &Extent, past: &Past) -> Verdict {
     let Place { id, ordinal } = place;
     let gap = |cause, lost, first, id, ordinal| Verdict::Gap {
@@ -163,23 +164,23 @@ pub(super) fn judge(place: Place, now: &Extent, past: &Past) -> Verdict {
             ordinal: Some(ordinal),
         },
     };
-    // It reached at least to where we have come.
+    // The stream extended at least to the read position.
     let then = past
         .seen
         .map(|seen| seen.grown_to(id, ordinal.unwrap_or_default()));
-    // Where nothing was ever removed, nothing of ours can be.
+    // If nothing was ever removed, the entries already read must still exist.
     let ours_is_there = now.removed > 0 || ordinal.is_none_or(|n| n == 0);
     let one_life = match now.first {
         Some(first) if id < first && !ours_is_there => false,
         _ => !past.forgotten && then.is_none_or(|then| now.may_come_of(&then)),
     };
-    // The counters of a stream never go back by themselves.
+    // Counters only decrease if the tail was lost or the stream was recreated.
     let went_back = if now.added > 0 && one_life {
         GapCause::TailLost
     } else {
         GapCause::Recreated
     };
-    // All entries up to `end` are read or gone, and there were so many of them.
+    // All `upto` entries up to `end` were either read or removed.
     let settle = |upto: u64, first: Option<StreamId>, end: StreamId| match ordinal {
         Some(n) if n == upto => Verdict::Fine(ordinal),
         Some(n) if n < upto => gap(GapCause::Removed, Some(upto - n), first, end, upto),
@@ -187,7 +188,7 @@ pub(super) fn judge(place: Place, now: &Extent, past: &Past) -> Verdict {
         None => gap(GapCause::Uncounted, None, first, end, upto),
     };
     if id == StreamId::MIN && ordinal.is_none() {
-        // somebody begins with what there is
+        // A new consumer starts with the remaining entries.
         return Verdict::Fine(Some(now.removed));
     }
     if id > now.last {
@@ -202,7 +203,7 @@ pub(super) fn judge(place: Place, now: &Extent, past: &Past) -> Verdict {
         };
         let tail = || gap(GapCause::TailLost, None, None, now.last, now.added);
         return match ordinal {
-            // a moment after all that was published so far
+            // The position is a start time later than all messages.
             _ if id.is_moment() => Verdict::Fine(Some(now.added)),
             _ if now.added == 0 => beginning(),
             None if !past.read_here => Verdict::Ahead,
@@ -219,10 +220,10 @@ pub(super) fn judge(place: Place, now: &Extent, past: &Past) -> Verdict {
         };
     }
     match now.first {
-        // nothing is left of what came after it, and of what came before
+        // The stream is empty.
         None => settle(now.added, None, now.last),
         Some(first) if id < first => settle(now.removed, now.first, id),
-        // some lie before it and some, perhaps, behind
+        // The position is in the middle of the stream.
         Some(_) => match ordinal {
             Some(n) if n > now.added => Verdict::Gap {
                 cause: went_back,
@@ -254,7 +255,7 @@ mod tests {
         }
     }
 
-    /// `first` is that of a stream with entries.
+    /// `first` is ignored if `length` is 0.
     fn extent(first: u64, last: u64, added: u64, length: u64) -> Extent {
         Extent {
             newest: None,
@@ -303,12 +304,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_told_by_the_counters() {
+    fn counts_removed_unread_entries() {
         use GapCause::{Removed, Uncounted};
         use Verdict::Fine;
         let hundred = extent(1, 100, 100, 100);
         judged(&[
-            // all is there
+            // No gap.
             (place(0, 0), extent(1, 100, 100, 100), STORED, Fine(Some(0))),
             (place(40, 40), hundred, STORED, Fine(Some(40))),
             (place(100, 100), hundred, STORED, Fine(Some(100))),
@@ -326,7 +327,7 @@ mod tests {
                 STORED,
                 Fine(Some(100)),
             ),
-            // what was read is gone, and nothing else
+            // Only entries that were read are removed.
             (
                 place(40, 40),
                 extent(41, 100, 100, 60),
@@ -339,7 +340,7 @@ mod tests {
                 STORED,
                 Fine(Some(100)),
             ),
-            // more is
+            // Unread entries are removed.
             (
                 place(10, 10),
                 extent(96, 100, 100, 5),
@@ -358,7 +359,7 @@ mod tests {
                 STORED,
                 gap(Removed, 90, None, place(100, 100)),
             ),
-            // one in the middle, noticed at the end
+            // A deletion in the middle is detected at the end.
             (
                 place(50, 50),
                 extent(1, 100, 100, 99),
@@ -371,7 +372,7 @@ mod tests {
                 STORED,
                 gap(Removed, 1, None, place(100, 100)),
             ),
-            // nobody counted
+            // The ordinal is unknown.
             (place(40, None), hundred, STORED, Fine(None)),
             (place(100, None), hundred, STORED, Fine(Some(100))),
             (
@@ -390,11 +391,10 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_lost_its_end_is_read_on_from_what_is_left() {
+    fn lost_tail_resumes_at_remaining_end() {
         use GapCause::TailLost;
         let hundred = extent(1, 100, 100, 100);
         judged(&[
-            // the end of the stream was lost
             (
                 place(100, 100),
                 extent(1, 90, 90, 90),
@@ -413,7 +413,7 @@ mod tests {
                 read(extent(91, 100, 100, 10)),
                 gap(TailLost, None, None, place(90, 90)),
             ),
-            // and hidden by what came since
+            // Later appends hide the lost tail.
             (
                 place(100, 100),
                 extent(1, 101, 91, 91),
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn another_stream_is_read_from_its_beginning_if_ours_was_there_once() {
+    fn recreated_stream_is_read_from_beginning() {
         use GapCause::Recreated;
         let hundred = extent(1, 100, 100, 100);
         judged(&[
@@ -502,7 +502,7 @@ mod tests {
                 read(hundred),
                 gap(Recreated, None, None, place(209, 10)),
             ),
-            // where nothing is known that would say so, a person has to
+            // Without evidence of recreation, an operator must decide.
             (
                 place(100, None),
                 extent(1, 90, 90, 90),
@@ -519,7 +519,7 @@ mod tests {
         ]);
     }
     #[test]
-    fn a_moment_after_the_last_message_is_a_place_to_wait_at() {
+    fn future_start_time_is_not_a_gap() {
         let moment = Place {
             id: StreamId::new(200, 0).before(),
             ordinal: None,
@@ -536,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_says_what_is_missing_where_and_where_it_goes_on() {
+    fn display_includes_count_position_and_resume_point() {
         let gap = |lost, first, cause| Gap {
             topic: "orders".into(),
             consumer: "billing".into(),
@@ -550,15 +550,15 @@ mod tests {
         let text = gap(Some(85), Some(id(96)), GapCause::Removed).to_string();
         assert_eq!(
             text,
-            "85 messages after 10-0 were trimmed or deleted before they were read; \
-             the first one behind the gap is 96-0"
+            "85 messages after 10-0 were trimmed or deleted before they were read; the first \
+             message after the gap is 96-0"
         );
         let text = gap(None, None, GapCause::Removed).to_string();
-        assert!(text.contains("cannot be told how many"), "{text}");
-        assert!(text.ends_with("reading goes on after 95-0"), "{text}");
+        assert!(text.contains("unknown number"), "{text}");
+        assert!(text.ends_with("reading resumes after 95-0"), "{text}");
     }
 
-    /// A stream as the server keeps it, and a reader that knows by itself what it never saw.
+    /// A model of a stream and a reader that tracks the true number of lost entries.
     #[derive(Default)]
     struct World {
         entries: BTreeSet<u64>,
@@ -608,7 +608,7 @@ mod tests {
             }
         }
 
-        /// Looks as a lane does; `true` when everything lost so far must have been told.
+        /// Runs a gap check. Returns `true` if all losses so far must have been reported.
         fn look(&mut self) -> bool {
             let now = self.extent();
             let place = Place {
@@ -633,24 +633,24 @@ mod tests {
                     self.told += lost.unwrap();
                     at
                 }
-                Verdict::Ahead => panic!("nothing is ahead here"),
+                Verdict::Ahead => panic!("the position cannot be ahead in this model"),
             };
             self.reader = at.id.ms();
             self.counted = at.ordinal;
             assert_eq!(
                 judge(at, &now, &past),
                 Verdict::Fine(at.ordinal),
-                "a gap is told once"
+                "a gap must be reported only once"
             );
             self.reader >= self.last || self.entries.first().is_none_or(|f| self.reader < *f)
         }
     }
 
     proptest! {
-        /// However a stream is added to, trimmed, deleted from and read: what a look tells adds up to
-        /// exactly what was never read, whenever that can be told, and to no more at any time.
+        /// Reported losses never exceed actual losses, and equal them whenever an exact count is
+        /// possible.
         #[test]
-        fn what_is_told_is_what_was_lost(acts in prop::collection::vec(act(), 0..60)) {
+        fn reported_losses_match_actual_losses(acts in prop::collection::vec(act(), 0..60)) {
             let mut w = World { counted: Some(0), ..World::default() };
             for act in acts {
                 match act {
@@ -680,7 +680,7 @@ mod tests {
                         let certain = w.look();
                         prop_assert!(w.told <= w.unread_lost);
                         prop_assert!(!certain || w.told == w.unread_lost,
-                            "told {} of {}", w.told, w.unread_lost);
+                            "reported {} of {}", w.told, w.unread_lost);
                     }
                 }
             }

@@ -1,4 +1,4 @@
-//! The loop of one partition: read, hand over, move the position; and come back after any trouble.
+//! The lane loop: fetches, delivers and commits one partition, and recovers from errors.
 
 use std::{
     fmt,
@@ -32,24 +32,24 @@ use super::{
     watch::GapHook,
 };
 
-/// Set while a lane is to hold still.
+/// Set while the lane is paused.
 pub(crate) const PAUSE: u32 = 1 << 1;
-/// Set, with [`STOP`], when the partition is not ours any more: what the lane is at does not count.
+/// Set with [`STOP`] when this instance lost the partition. In-flight results are discarded.
 pub(crate) const LOST: u32 = 1 << 4;
-/// The number of a lane that reads what is to be handed over once more, which is no partition.
+/// The pseudo partition number of the retry lane.
 pub(crate) const RETRIES: u32 = u32::MAX;
 
-/// What calls a lane away from whatever it waits for.
+/// The signals that interrupt a lane's waits.
 pub(crate) const CALLED: u32 = STOP | RESET;
 
-/// How long a lane waits after a refusal before it asks again.
+/// Delay before retrying a failed request.
 const RETRY: Duration = Duration::from_secs(1);
-/// A connection that broke so soon after it was made was no good: the next is not made at once.
+/// If connections keep failing within this time, the lane backs off before reconnecting.
 const SHORT_LIVED_MS: u64 = 1000;
-/// The slowest that an empty stream is asked again where the server does not hold the question.
+/// The maximum polling delay if the server ignores `BLOCK`.
 const POLL_CAP: Duration = Duration::from_millis(100);
 
-/// How the lanes of a consumer work; fixed at start.
+/// Immutable configuration shared by a consumer's lanes.
 pub(crate) struct Plan {
     pub(crate) read: Arc<ReadPlan>,
     pub(crate) read_ahead: bool,
@@ -58,13 +58,12 @@ pub(crate) struct Plan {
     pub(crate) on_error: OnError,
     pub(crate) classify: Option<Classify>,
     pub(crate) parking: Parking,
-    /// A message that was given to somebody so often who did not finish it is not handed over any more; 0: it
-    /// always is.
+    /// Deliveries without a result after which a message fails; 0 means no limit.
     pub(crate) max_deliveries: u32,
     pub(crate) suspicion: Suspicion,
-    /// Whether a message that is to wait may be handed over out of its place.
+    /// Whether messages may be retried out of order.
     pub(crate) out_of_place: bool,
-    /// How many handler calls may run at once; `None`: one for each lane.
+    /// Limits concurrent handler calls. `None` allows one per lane.
     pub(crate) permits: Option<Arc<Permits>>,
     pub(crate) meters: Arc<Meters>,
     pub(crate) factory: HandlerFactory,
@@ -73,35 +72,35 @@ pub(crate) struct Plan {
     pub(crate) position_ahead: PositionAhead,
     pub(crate) pool: ArenaPool,
     pub(crate) target: Arc<Target>,
-    /// Nothing is handed over where it does not hold.
+    /// Messages are delivered only while the fence is valid.
     pub(crate) fence: Arc<Fence>,
     pub(crate) store: PositionStore,
     pub(crate) resets: Arc<Resets>,
 }
 
-/// Why a lane ended.
+/// Why a lane exited.
 #[derive(Debug)]
 pub(crate) enum LaneEnd {
-    /// It was told to.
+    /// A stop was requested.
     Stopped,
     /// The error policy or the handler stopped this partition.
     ByPolicy(String),
-    /// The error policy ends every consumer.
+    /// A handler failed under `OnError: Fail`.
     Failed(Error),
 }
 
-/// What a step of the lane leads to.
+/// How the lane loop proceeds after a step.
 pub(crate) enum Flow {
     On,
-    /// Away from what was read, which does not count any more: a reset was taken.
+    /// Discard the fetched messages and read again, for example after a reset.
     Anew,
     End(LaneEnd),
 }
 
-/// One partition being read, with its progress kept as `P` does.
+/// Reads one partition. `P` tracks and commits its progress.
 pub(crate) struct Lane<P> {
     pub(crate) plan: Arc<Plan>,
-    /// For people.
+    /// The `key=value` context for logs.
     name: Box<str>,
     pub(crate) reader: Reader,
     pub(crate) handler: Handler,
@@ -112,7 +111,6 @@ pub(crate) struct Lane<P> {
     pub(crate) quiet_skips: Quiet,
     pub(crate) quiet_parked: Quiet,
     pub(crate) quiet_trimmed: Quiet,
-    /// What is finished, and how the server is told of it.
     pub(crate) progress: P,
     pub(crate) commands: Vec<u8>,
     pub(crate) inbox: Inbox,
@@ -123,20 +121,20 @@ pub(crate) struct Lane<P> {
     short_lived: bool,
 }
 
-/// What keeps a lane from reading.
+/// An ongoing failure that prevents the lane from reading.
 pub(super) struct Trouble {
     since: Instant,
-    /// Whether a line was written about it, so that its end deserves one.
+    /// Whether the failure was logged, in which case the recovery is logged too.
     announced: bool,
 }
 
-/// What makes one lane differ from its siblings.
+/// The identity and shared handles of one lane.
 pub(crate) struct Seat {
     pub(crate) topic: Arc<str>,
     pub(crate) consumer: Arc<str>,
     pub(crate) partition: u32,
     pub(crate) key: Box<[u8]>,
-    /// What the keys of its payloads begin with.
+    /// The key prefix of external payloads.
     pub(crate) payloads: Box<[u8]>,
     pub(crate) client_name: String,
     pub(crate) interrupt: Arc<Interrupt>,
@@ -147,16 +145,17 @@ impl fmt::Display for Seat {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (topic, consumer) = (&self.topic, &self.consumer);
         match self.partition {
-            RETRIES => write!(f, "{topic}[retries]/{consumer}"),
-            partition => write!(f, "{topic}[{partition}]/{consumer}"),
+            RETRIES => write!(f, "topic={topic} partition=retry consumer={consumer}"),
+            partition => write!(f, "topic={topic} partition={partition} consumer={consumer}"),
         }
     }
 }
 
 impl<P: Progress> Lane<P> {
-    /// Runs a lane on this thread until it is told to stop or its policy ends it. A panic that gets
-    /// past the handler's own guard is reported, and the lane begins anew with what `keep` makes, which is
-    /// nothing when that is for another lane to do by then.
+    /// Runs a lane on this thread until it is stopped by a signal or its error policy.
+    ///
+    /// After a panic outside the handler, the lane restarts with a new tracker. It exits if none is
+    /// available because another lane has taken over.
     pub(crate) fn run(
         plan: &Arc<Plan>,
         seat: &Seat,
@@ -169,7 +168,7 @@ impl<P: Progress> Lane<P> {
                 return Ok(LaneEnd::Stopped);
             };
             let end = foreign::call(|| lane.turns());
-            // Its handler's drop is foreign, too, and whatever it does, this was the end.
+            // Dropping the handler runs user code. A panic there must not restart the lane.
             let _ = foreign::call(|| drop(lane));
             end
         };
@@ -181,7 +180,7 @@ impl<P: Progress> Lane<P> {
             seat.monitor.enter(LaneState::Refused, &what);
             if let Some(more) = quiet.permit() {
                 let more = HeldBack(more);
-                log::error!("{seat}: {what}; it begins anew{more}");
+                log::error!("{what} (event=lane_panicked {seat}){more}; the lane restarts");
             }
             if seat.interrupt.sleep(RETRY, STOP) {
                 return LaneEnd::Stopped;
@@ -193,7 +192,7 @@ impl<P: Progress> Lane<P> {
         if let Some(f) = plan.on_start.as_ref().filter(|_| seat.partition != RETRIES) {
             f(seat.partition);
         }
-        // Of all partitions, and this is the first.
+        // The retry lane serves all partitions and starts with partition 0.
         let partition = if seat.partition == RETRIES {
             0
         } else {
@@ -212,7 +211,7 @@ impl<P: Progress> Lane<P> {
         Self {
             name: seat.to_string().into(),
             handler: match seat.partition {
-                RETRIES => Handler::missing("none was made yet".into()), // made when there is a message
+                RETRIES => Handler::missing("the handler has not been created yet".into()), // Created on first use.
                 partition => (plan.factory)(partition),
             },
             reader,
@@ -247,21 +246,27 @@ impl<P: Progress> Lane<P> {
         }
     }
 
-    /// Reads and hands over until there is a reason to end.
+    /// Runs the lane loop, then cleans up.
     fn turns(&mut self) -> LaneEnd {
         let end = self.until_it_ends();
         if self.context.interrupt.bits() & LOST != 0 {
-            self.progress.forget(); // what is not stored is another's to say by now
+            self.progress.forget(); // Only the new owner may commit.
         } else {
             P::ended(self);
         }
         let untold = self.quiet_skips.held_back();
         if untold > 0 {
-            log::warn!("{self}: {untold} more failed calls were stepped over since the last line");
+            log::warn!(
+                "more failed handler calls were skipped since the last report \
+             (event=skips_suppressed {self} count={untold})"
+            );
         }
         let untold = self.quiet_parked.held_back();
         if untold > 0 {
-            log::warn!("{self}: {untold} more messages became dead letters since the last line");
+            log::warn!(
+                "more messages were dead-lettered since the last report \
+             (event=dead_letters_suppressed {self} count={untold})"
+            );
         }
         end
     }
@@ -290,19 +295,18 @@ impl<P: Progress> Lane<P> {
         }
     }
 
-    /// Hands over what was read, with the next request under way meanwhile if there is more to come.
+    /// Delivers the fetched messages, prefetching the next batch if this one was full.
     fn take(&mut self, full: bool) -> Flow {
-        // Between two reads nothing is outstanding, which is when the stream is looked at.
         let mut ahead = self.plan.read_ahead && full && self.progress.may_read_ahead();
         if ahead && !self.reader.is_ready() {
             match self.fetch(0) {
                 Flow::On => {}
                 away => return away,
             }
-            ahead = self.reader.is_ready(); // or the next bodies would be asked for behind it
+            ahead = self.reader.is_ready(); // Payload requests must not queue behind the prefetch.
         }
         if ahead && self.reader.is_connected() {
-            // A failure shows at the next receive, which is where failures are dealt with.
+            // The next receive reports any failure.
             let _ = self.reader.request(&[], false);
         }
         match self.heed_signals() {
@@ -336,7 +340,7 @@ impl<P: Progress> Lane<P> {
         Ok(())
     }
 
-    /// Ends the lane if it is to stop; takes a reset that waits; holds the lane while it is paused.
+    /// Handles stop, lease expiry, reset and pause. Blocks while paused or without a lease.
     pub(crate) fn heed_signals(&mut self) -> Flow {
         let mut flow = Flow::On;
         loop {
@@ -358,7 +362,7 @@ impl<P: Progress> Lane<P> {
             if bits & PAUSE == 0 {
                 return flow;
             }
-            // A lane that is in trouble says so, paused or not.
+            // An error state takes precedence over Paused.
             let runs = self.monitor.state() == LaneState::Running;
             if runs {
                 self.monitor.enter(LaneState::Paused, "");
@@ -371,13 +375,13 @@ impl<P: Progress> Lane<P> {
         }
     }
 
-    /// A read found nothing: everything there is has been handled.
+    /// Handles an empty read.
     fn caught_up(&mut self, asked_ms: u64) {
         count(&self.monitor.empty_reads, 1);
         if self.progress.knows_the_end() {
             self.monitor.caught_up();
         }
-        // A server that answers at once instead of holding the question must not be asked at full speed.
+        // Some servers ignore BLOCK and reply immediately; back off to avoid a busy loop.
         let held = self.plan.read.block.is_some_and(|block| {
             clock::coarse_ms().saturating_sub(asked_ms) >= block.as_millis() as u64 / 2
         });
@@ -395,14 +399,17 @@ impl<P: Progress> Lane<P> {
         self.monitor.enter(LaneState::Running, "");
         self.short_lived = false;
         if let Some(trouble) = self.trouble.take() {
-            // The window outlasts the trouble, or a server that comes and goes would fill the log.
+            // Do not reset the throttle, or a flapping server would flood the log.
             let level = if trouble.announced {
                 log::Level::Info
             } else {
                 log::Level::Debug
             };
             let seconds = trouble.since.elapsed().as_secs_f64();
-            log::log!(level, "{self}: reads again after {seconds:.1} s");
+            log::log!(
+                level,
+                "reading resumed after {seconds:.1} s (event=read_recovered {self})"
+            );
         }
     }
 
@@ -410,7 +417,7 @@ impl<P: Progress> Lane<P> {
         self.trouble.is_some()
     }
 
-    /// Reports what keeps the lane from reading and waits as long as is sensible before it tries again.
+    /// Reports a failed request and sleeps before the retry, if appropriate.
     pub(crate) fn wait_out(&mut self, e: &Error) {
         if self.context.interrupt.bits() & CALLED != 0 {
             return;
@@ -419,9 +426,9 @@ impl<P: Progress> Lane<P> {
         let short = lived < SHORT_LIVED_MS;
         let is_news = matches!(e.server_code(), Some("MOVED" | "NOSCRIPT"));
         if is_news && !short && !self.is_in_trouble() {
-            // Nothing is wrong: another node of the cluster has the topic now, or the server has forgotten its
-            // scripts, and is told them over the next connection.
-            log::debug!("{self}: {e}");
+            // Not an outage: the slot moved or the script cache was flushed. Reconnecting fixes
+            // both.
+            log::debug!("reconnecting: {e} ({self})");
             self.reader.disconnect();
             return;
         }
@@ -441,7 +448,7 @@ impl<P: Progress> Lane<P> {
         if let Some(more) = self.quiet_trouble.permit() {
             trouble.announced = true;
             log::error!(
-                "{self}: cannot go on: {e}; it keeps trying{}",
+                "request failed, retrying: {e} (event=read_failed {self}){}",
                 HeldBack(more)
             );
         }
@@ -449,7 +456,8 @@ impl<P: Progress> Lane<P> {
         if !keeps || self.reader.is_outstanding() {
             self.reader.disconnect();
         }
-        // A failed dial has waited at the gate. A connection that worked for a while is replaced at once.
+        // The circuit breaker already delays failed connects. A long-lived connection is replaced
+        // immediately.
         let at_once = match e.kind() {
             ErrorKind::Connect => true,
             ErrorKind::Io | ErrorKind::Timeout => {

@@ -1,4 +1,4 @@
-//! Reading: the loop of one lane, from the socket to the stored position.
+//! Lane internals: fetching, delivery and position commits.
 
 mod acquire;
 mod deliver;

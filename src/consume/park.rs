@@ -1,4 +1,4 @@
-//! Parking: retries of a message in its place, and what becomes of one that fails for good.
+//! Retry backoff and dead-lettering.
 
 use std::{
     sync::Arc,
@@ -27,20 +27,20 @@ use super::{
     store::Parked,
 };
 
-/// A user's pause before an attempt, which is counted from 1.
+/// A user function that maps the retry number (from 1) to a delay.
 pub(crate) type Backoff = Arc<dyn Fn(u32) -> Duration + Send + Sync>;
 
-/// How a consumer parks messages.
+/// Retry and dead-letter settings.
 pub(crate) struct Parking {
-    /// How often one that failed is handed over again.
+    /// The maximum number of retries.
     pub(crate) attempts: u32,
     pub(crate) base: Duration,
     pub(crate) most: Duration,
     /// In percent.
     pub(crate) jitter: u32,
-    /// Instead of the above.
+    /// Replaces the built-in exponential backoff.
     pub(crate) backoff: Option<Backoff>,
-    /// How many dead letters are kept, and for how long; zero: for ever.
+    /// Maximum number and age of dead letters. A zero age means no age limit.
     pub(crate) keep: (u64, Duration),
 }
 
@@ -50,16 +50,16 @@ impl Parking {
     }
 }
 
-/// A dead letter that was written.
+/// The result of writing a dead letter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Written {
     pub(crate) id: StreamId,
-    /// So many others, the oldest, were trimmed to make room for it.
+    /// The number of older dead letters trimmed to make room.
     pub(crate) trimmed: u64,
 }
 
 impl Written {
-    /// Reads what scripts answer: the id, then how many were trimmed, where some were.
+    /// Parses a script reply: `<id>` or `<id> <trimmed>`.
     pub(crate) fn parse(answer: &[u8]) -> Option<Self> {
         let text = str::from_utf8(answer).ok()?;
         let (id, trimmed) = text.split_once(' ').unwrap_or((text, "0"));
@@ -70,21 +70,20 @@ impl Written {
     }
 }
 
-/// What is known of a message's failures when it is parked.
+/// A message's failure history, stored in its dead letter.
 pub(crate) struct Failures<'a> {
-    /// Handed over again because the policy said so.
+    /// Retries made by the error policy.
     pub(crate) attempts: u32,
-    /// Handed over in all.
+    /// Total deliveries.
     pub(crate) deliveries: u32,
     pub(crate) since: Instant,
     pub(crate) until: Instant,
     pub(crate) error: &'a str,
-    /// Why it is given up, where it is a proper message.
+    /// The reason to store, unless the entry is malformed or lacks its payload.
     pub(crate) reason: DeadLetterReason,
 }
 
 impl Failures<'_> {
-    /// Why this message, of those that failed, is given up.
     pub(crate) fn reason_for(&self, record: &Record) -> DeadLetterReason {
         match record.malformed {
             Some(_) => DeadLetterReason::Malformed,
@@ -95,19 +94,22 @@ impl Failures<'_> {
 }
 
 impl<P: Progress> Lane<P> {
-    /// How long to wait before the `nth` attempt at a message, counted from 1.
+    /// Returns the delay before retry number `nth`, counted from 1.
     pub(super) fn pause_before(&self, nth: u32) -> Duration {
         let parking = &self.plan.parking;
         let Some(backoff) = &parking.backoff else {
             return parking.pause(nth);
         };
         foreign::call(|| backoff(nth)).unwrap_or_else(|why| {
-            log::error!("{self}: the backoff function panicked; the built-in pause is made: {why}");
+            log::error!(
+                "backoff function panicked, using the built-in backoff: {why} \
+             (event=backoff_panicked {self})"
+            );
             parking.pause(nth)
         })
     }
 
-    /// A message is a dead letter: counts it, and says so. One line a window; the others at debug level.
+    /// Counts and logs a stored dead letter. Throttled records are logged at debug level.
     pub(crate) fn parked(
         &mut self,
         record: &Record,
@@ -120,7 +122,7 @@ impl<P: Progress> Lane<P> {
             trimmed,
         }) = letter
         else {
-            return; // somebody else had it
+            return; // Another instance already handled the message.
         };
         count(&self.monitor.parked, 1);
         count(&self.monitor.displaced, trimmed);
@@ -128,8 +130,9 @@ impl<P: Progress> Lane<P> {
             && let Some(more) = self.quiet_trimmed.permit_of(trimmed)
         {
             log::error!(
-                "{self}: {} dead letters, the oldest, were trimmed to make room for others: they are GONE for \
-                 good; replay or delete what is there, or keep more (DeadLetters:MaxLen)",
+                "oldest dead letters were permanently deleted to make room \
+                 (event=dead_letters_evicted {self} count={}); replay or delete the \
+                 remaining ones, or raise DeadLetters:MaxLen",
                 trimmed + more
             );
         }
@@ -142,20 +145,20 @@ impl<P: Progress> Lane<P> {
         let (topic, consumer) = (&self.context.topic, &self.context.consumer);
         log::log!(
             level,
-            "{self}: message {} (type {of_type}) is DEAD LETTER {letter} (reason {reason}, deliveries \
-             {}): {}; look at it with streamlane dead-letters show {topic} {consumer} {letter}, then replay \
-             or delete it{}",
+            "message dead-lettered: {} (event=message_dead_lettered {self} id={} type={of_type} \
+             dead_letter={letter} reason={reason} deliveries={}){}; inspect it with streamlane \
+             dead-letters show {topic} {consumer} {letter}, then replay or delete it",
+            failures.error,
             record.id,
             failures.deliveries,
-            failures.error,
             HeldBack(held_back.unwrap_or(0)),
         );
     }
 }
 
 impl Lane<Positions> {
-    /// Makes a message of the last read a dead letter and moves the position past it, however often that
-    /// takes to be stored.
+    /// Dead-letters a fetched message and commits its position. Retries until it succeeds or is
+    /// interrupted.
     pub(super) fn park(&mut self, index: usize, failures: &Failures<'_>) -> Flow {
         let record = self.reader.records()[index];
         let reason = failures.reason_for(&record);
@@ -175,8 +178,7 @@ impl Lane<Positions> {
         }
     }
 
-    /// One attempt. Returns the letter; `None` when somebody else has moved the position past the
-    /// message.
+    /// Makes one attempt. Returns `None` if another writer already committed past the message.
     fn try_park(
         &mut self,
         record: &Record,
@@ -184,7 +186,7 @@ impl Lane<Positions> {
         failures: &Failures<'_>,
     ) -> Result<Option<Written>> {
         if self.reader.is_outstanding() {
-            // What was asked for ahead would be answered first, into the bytes of these messages.
+            // The prefetch reply would arrive first and overwrite the current messages.
             self.reader.disconnect();
         }
         self.connect()?;
@@ -194,7 +196,7 @@ impl Lane<Positions> {
             ordinal: self.progress.base.map(|n| n + u64::from(record.nth)),
             version: 0,
         };
-        // So that the connection may be borrowed beside them.
+        // Copy the fields so that the connection can be borrowed mutably.
         let (fields, payload, first) = {
             let message = Message::new(self.reader.bytes(), record, &self.context);
             let (fields, payload) = letter_fields(&message, record);
@@ -223,7 +225,11 @@ impl Lane<Positions> {
         };
         let patience = self.plan.read.patience();
         let Some(connection) = self.reader.connection() else {
-            return Err(Error::new(ErrorKind::Io, "park", "not connected"));
+            return Err(Error::new(
+                ErrorKind::Io,
+                "store a dead letter",
+                "not connected",
+            ));
         };
         self.progress.resets.stores(record.id);
         let done = self
@@ -239,7 +245,7 @@ impl Lane<Positions> {
             Fate::Stored | Fate::Behind => {
                 self.heed_fate(fate);
                 self.store_position(record.id, record.nth);
-                self.saved(); // with the letter
+                self.saved(); // The script committed the position.
                 Ok(letter)
             }
             fate => Err(self.unstored(fate)),

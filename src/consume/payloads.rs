@@ -1,5 +1,5 @@
-//! Bodies that are kept apart, as a lane goes about them: fetched before a message is handed over, and put
-//! into its dead letter, which lives on when the payload has expired.
+//! Lane support for externally stored payloads (claim check). They are fetched before delivery and
+//! copied into dead letters, which can outlive them.
 
 use crate::{
     Failure, Message, Result,
@@ -14,7 +14,7 @@ use super::{
 };
 
 impl<P: Progress> Lane<P> {
-    /// Fetches bodies from the message at `start` of the last read on, however often that takes.
+    /// Fetches payloads starting at message `start`. Retries until it succeeds or is interrupted.
     #[cold]
     pub(super) fn fetch(&mut self, start: usize) -> Flow {
         loop {
@@ -36,7 +36,7 @@ impl<P: Progress> Lane<P> {
 
     fn try_fetch(&mut self, start: usize) -> Result<()> {
         if self.reader.is_outstanding() {
-            // What was asked for ahead would be answered first.
+            // The prefetch reply would arrive first.
             self.reader.disconnect();
         }
         self.connect()?;
@@ -44,7 +44,7 @@ impl<P: Progress> Lane<P> {
     }
 }
 
-/// A message whose body is not where it was kept.
+/// Builds the failure for a message whose external payload is missing.
 #[cold]
 pub(super) fn missing(message: &Message<'_>) -> Failure {
     let reference = reference(message).unwrap_or_default();
@@ -52,13 +52,13 @@ pub(super) fn missing(message: &Message<'_>) -> Failure {
     let mut word = || words.next().map(|w| w.to_string()).unwrap_or_default();
     let (id, bytes) = (word(), word());
     let what = format!(
-        "the body of the message, {bytes} bytes, is not where it was kept, as payload {id}: it has expired \
-         (PayloadTtlSeconds), was deleted, or is another"
+        "external payload {id} ({bytes} bytes) is missing: it expired (PayloadTtlSeconds), \
+         or was deleted or overwritten"
     );
     Error::new(ErrorKind::PayloadMissing, "fetch", what).into()
 }
 
-/// The last reference of a message, whether it means anything or not.
+/// Returns the message's last payload reference field, without validating it.
 fn reference<'a>(message: &Message<'a>) -> Option<&'a [u8]> {
     let found = message.fields().filter(|(name, _)| name == REFERENCE);
     found.last().map(|(_, value)| value)
@@ -67,8 +67,8 @@ fn reference<'a>(message: &Message<'a>) -> Option<&'a [u8]> {
 /// Name and value.
 type Field = (Vec<u8>, Vec<u8>);
 
-/// The fields of a message for its dead letter. A body that was kept apart is among them, in its place; then
-/// there is no reference to it, but that is given beside them.
+/// Returns the fields to copy into a dead letter. A fetched external payload is inlined, and its
+/// reference is returned separately.
 pub(crate) fn letter_fields(
     message: &Message<'_>,
     record: &Record,

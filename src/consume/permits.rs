@@ -1,4 +1,4 @@
-//! How many handler calls of a consumer may run at once in this process.
+//! A semaphore that limits a consumer's concurrent handler calls (`MaxInFlight`).
 
 use std::{sync::Arc, time::Duration};
 
@@ -6,7 +6,6 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::net::Interrupt;
 
-/// So many calls may run.
 #[derive(Debug)]
 pub(crate) struct Permits {
     most: u32,
@@ -14,11 +13,11 @@ pub(crate) struct Permits {
     returned: Condvar,
 }
 
-/// The right to make one call; given back when it is dropped, whatever ends the call.
+/// Allows one handler call. Released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit(Arc<Permits>);
 
-/// How soon a lane that waits for a permit hears that it is called away.
+/// How often a waiting lane checks for interrupts.
 const TICK: Duration = Duration::from_millis(20);
 
 impl Permits {
@@ -30,7 +29,6 @@ impl Permits {
         }
     }
 
-    /// A permit, if there is one now.
     pub(crate) fn try_take(self: &Arc<Self>) -> Option<Permit> {
         let mut used = self.used.lock();
         if *used >= self.most {
@@ -40,7 +38,7 @@ impl Permits {
         Some(Permit(Arc::clone(self)))
     }
 
-    /// Waits for a permit. `None`, without one, as soon as one of the bits is set.
+    /// Waits for a permit. Returns `None` if a bit of `wake_on` is set while waiting.
     pub(crate) fn take(self: &Arc<Self>, interrupt: &Interrupt, wake_on: u32) -> Option<Permit> {
         let mut used = self.used.lock();
         while *used >= self.most {
@@ -77,7 +75,7 @@ mod tests {
     use crate::net::STOP;
 
     #[test]
-    fn mq_08_a_permit_is_never_lost_or_made_up_whatever_ends_the_wait() {
+    fn permit_count_is_exact_under_contention_and_interrupts() {
         let permits = Arc::new(Permits::new(3));
         let (now, most) = (AtomicU32::new(0), AtomicU32::new(0));
         let stop = Interrupt::default();
@@ -101,9 +99,12 @@ mod tests {
         thread::scope(|s| {
             let waits = s.spawn(|| permits.take(&stop, STOP).is_none());
             stop.set(STOP);
-            assert!(waits.join().unwrap(), "called away without a permit");
+            assert!(
+                waits.join().unwrap(),
+                "an interrupted wait must not get a permit"
+            );
         });
-        assert_eq!(permits.used(), 3, "none was lost or made up");
+        assert_eq!(permits.used(), 3, "the permit count changed");
         drop(all);
         assert_eq!(permits.used(), 0);
     }

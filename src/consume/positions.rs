@@ -1,4 +1,4 @@
-//! Progress as positions: everything up to one is finished.
+//! Progress tracking for ordered consumers: all messages up to the position are processed.
 
 use std::{
     cell::Cell,
@@ -27,31 +27,31 @@ use super::{
     watch::Watch,
 };
 
-/// What a lane knows of the position of its partition.
+/// Tracks and commits the position of one partition.
 pub(crate) struct Positions {
     pub(super) writer: Writer,
     /// The ordinal of the reader's position before the last read.
     pub(super) base: Option<u64>,
-    /// Whether what was read last lies behind that: it is in hand.
+    /// Whether the last fetched batch is in flight and not yet included in `base`.
     is_in_hand: bool,
     pub(super) watch: Watch,
     pub(super) store: PositionStore,
     pub(super) resets: Arc<LaneResets>,
-    /// Whether the position is the one stored at the server, or what came of it since.
+    /// Whether the stored position has been loaded since the partition was assigned.
     pub(super) acquired: Rc<Cell<bool>>,
-    /// A reset whose position is not stored yet.
+    /// A reset whose position is not committed yet.
     pub(super) unsettled: Option<Marker>,
-    /// In sync modes: a position that is not stored yet.
+    /// In the sync modes, a position that is not committed yet.
     unsaved: Option<Snapshot>,
-    /// Whether positions were stored over this connection, so that the server knows how.
+    /// Whether a commit succeeded on this connection, which implies that the script is cached.
     has_stored: bool,
     pub(super) deliveries: Deliveries,
 }
 
 impl Positions {
-    /// Makes what a lane of this seat begins with, and begins anew with after a panic.
+    /// Returns a factory that creates the tracker at lane start and after each panic.
     pub(crate) fn keep(plan: &Plan, seat: &Seat, writer: Writer) -> impl FnMut() -> Option<Self> {
-        // A lane that begins anew after a panic knows more than the server.
+        // Survives restarts, because the in-memory position is newer than the stored one.
         let acquired = Rc::<Cell<bool>>::default();
         let resets = Arc::new(plan.resets.join(seat.partition, &seat.interrupt));
         let store = plan.store.clone();
@@ -96,7 +96,8 @@ impl Progress for Positions {
         }
         let alone = lane.trouble.is_some() || !lane.progress.has_stored;
         if let Some(position) = lane.progress.unsaved.filter(|_| alone) {
-            // so that a refusal leaves no answer outstanding and the connection can stay
+            // Commit separately, so that a rejection leaves no read outstanding and the connection
+            // stays usable.
             lane.try_save(position)?;
         }
         let mut before = 0;
@@ -116,7 +117,7 @@ impl Progress for Positions {
             .reader
             .receive(before, Some(store.key()), |nth, answer| {
                 if nth > 0 {
-                    return Ok(()); // about diagnostics
+                    return Ok(()); // The reply to the diagnostics write.
                 }
                 store.fates(answer, 1, |_, f| fate = f)?;
                 store.heed(partition, answer);
@@ -127,7 +128,7 @@ impl Progress for Positions {
             });
         lane.heed_fate(fate);
         if before > 0 && lane.reader.is_confirmed() {
-            lane.saved(); // whatever became of the read
+            lane.saved(); // The commit succeeded even if the read failed.
         }
         if !lane.progress.is_calm() {
             lane.count_early(&brought);
@@ -136,7 +137,7 @@ impl Progress for Positions {
     }
 
     fn may_read_ahead(&self) -> bool {
-        // Between two reads nothing is outstanding, which is when the stream is looked at.
+        // A gap check needs a connection with no outstanding read.
         (self.is_calm() || self.deliveries.is_on_record()) && !self.watch.is_due()
     }
 
@@ -159,7 +160,7 @@ impl Progress for Positions {
 
     fn together(&self, plan: &Plan, _: usize, records: usize) -> usize {
         if plan.persist == Persist::SyncMessage {
-            return 1; // its position is stored before the next is handed over
+            return 1; // Each message is committed before the next is delivered.
         }
         records
     }
@@ -167,7 +168,7 @@ impl Progress for Positions {
     #[inline]
     fn before(&self, _: usize) -> Before {
         if self.is_calm() {
-            return Before::default(); // which is what the loop need not look at
+            return Before::default(); // Fast path.
         }
         Before {
             deliveries: self.deliveries.before(),
@@ -226,7 +227,8 @@ impl Progress for Positions {
         lane.park(index, failures)
     }
 
-    /// Out of its place nothing is handed over here: what a lane is asked to put aside by mistake is kept.
+    /// Ordered consumers never retry out of order. If this is called anyway, dead-letter the
+    /// message so that it is not lost.
     fn retry_later(
         lane: &mut Lane<Self>,
         index: usize,
@@ -252,13 +254,12 @@ impl Progress for Positions {
         self.watch.is_ahead()
     }
 
-    /// What was to be stored is not to be any more.
     fn forget(&mut self) {
         (self.unsaved, self.unsettled) = (None, None);
         self.writer.stored(self.writer.load().version);
     }
 
-    /// The last position is the flusher's to store.
+    /// The flusher commits the final position.
     fn ended(lane: &mut Lane<Self>) {
         lane.take_off_record();
     }
@@ -272,7 +273,7 @@ impl Lane<Positions> {
         };
         let records = self.reader.records();
         if end == records.len() {
-            // entries that were filtered out behind the last message are finished with it
+            // Also advance past filtered entries that follow the last message.
             return Positions::pass_over(self);
         }
         let last = records[last];
@@ -290,7 +291,7 @@ impl Lane<Positions> {
         }
     }
 
-    /// Where lanes before died: the position is stored before anything else is handed over.
+    /// Requests a synchronous commit if poison detection needs one.
     #[cold]
     fn store_with_care(&mut self, id: StreamId) {
         if self.progress.deliveries.is_careful() {
@@ -299,39 +300,39 @@ impl Lane<Positions> {
         }
     }
 
-    /// In sync modes: this is to be stored before anything else is handed over.
+    /// Requires `position` to be committed before the next delivery.
     pub(super) fn owe(&mut self, position: Snapshot) {
         self.progress.unsaved = Some(position);
     }
 
-    /// Makes this the position, whatever it was. It is not stored.
+    /// Overwrites the in-memory position without committing it.
     pub(super) fn begin_at(&mut self, start: Stored) {
         self.progress.writer.store(start.id, start.ordinal);
         self.begin_with(start);
     }
 
-    /// Goes on from this position.
+    /// Resets the tracking state to continue from `start`.
     pub(super) fn begin_with(&mut self, start: Stored) {
         self.set_base(start.ordinal);
         self.progress.watch.begin_anew();
         self.progress.unsaved = None;
     }
 
-    /// So many entries were ever added up to where the lane reads on.
+    /// Sets the number of entries ever added up to the cursor.
     pub(super) fn set_base(&mut self, ordinal: Option<u64>) {
         self.progress.base = ordinal;
         self.progress.is_in_hand = false;
         self.monitor.came_to(ordinal);
     }
 
-    /// The same of a message that is in hand.
+    /// Returns the ordinal of an in-flight message.
     pub(super) fn ordinal_of(&self, id: StreamId) -> Option<u64> {
         let records = Some(self.reader.records()).filter(|_| self.progress.is_in_hand)?;
         let record = records.iter().find(|record| record.id == id)?;
         self.progress.base.map(|n| n + u64::from(record.nth))
     }
 
-    /// Stores the position now, however often that takes.
+    /// Commits the pending position. Retries until it succeeds or is interrupted.
     pub(super) fn save_position(&mut self) -> Flow {
         while let Some(position) = self.progress.unsaved {
             match self.heed_signals() {
@@ -374,23 +375,26 @@ impl Lane<Positions> {
         }
     }
 
-    /// What became of the position concerns others, too.
+    /// Triggers a lease renewal or logs a warning, if the commit result calls for it.
     pub(super) fn heed_fate(&self, fate: Fate) {
         match (fate, self.progress.store.lease()) {
             (Fate::Unclaimed | Fate::Anothers, Some(lease)) => lease.desk().look_again(),
-            (Fate::Behind, _) => log::warn!("{self}: {}; somebody else has written it", fate.why()),
+            (Fate::Behind, _) => log::warn!(
+                "commit skipped: {}, moved by another writer (event=commit_stale {self})",
+                fate.why()
+            ),
             _ => {}
         }
     }
 
-    /// A position was not stored, for this reason.
+    /// Handles a rejected commit and converts it to an error.
     pub(super) fn unstored(&self, fate: Fate) -> Error {
         self.heed_fate(fate);
         let e = refused(fate).on_key(self.progress.store.key());
         self.plan.target.about(e)
     }
 
-    /// The position that was not is stored now.
+    /// Marks the pending position as committed.
     pub(super) fn saved(&mut self) {
         if let Some(position) = self.progress.unsaved.take() {
             self.progress.writer.stored(position.version);

@@ -1,5 +1,5 @@
-//! How a lane keeps what is finished: as the position of its partition, or as what a consumer group has
-//! been acknowledged. The loop around it is the same.
+//! The interface between the lane loop and its commit strategy: positions or consumer group
+//! acknowledgements.
 
 use std::time::Duration;
 
@@ -11,81 +11,81 @@ use super::{
     reader::Brought,
 };
 
-/// One way of keeping what is finished.
+/// Tracks and commits processed messages.
 pub(crate) trait Progress: Sized {
-    /// After which id the first read begins.
+    /// Returns the ID after which the first read starts.
     fn start(&self) -> StreamId;
-    /// The lane has a new connection.
+    /// Called after the lane connects.
     fn reconnected(&mut self);
-    /// Brings what comes next, once everything that has to be settled before is. Blocks for as long as a
-    /// read does.
+    /// Completes pending commits and resets, then fetches the next batch. Blocks for the duration
+    /// of the read.
     fn read(lane: &mut Lane<Self>) -> Result<Brought>;
-    /// Whether the next read may be asked for while what was read is handed over.
+    /// Returns `true` if the next batch may be prefetched during delivery.
     fn may_read_ahead(&self) -> bool;
-    /// Entries were read, and are handed over next.
+    /// Called after a non-empty read, before delivery.
     fn arrived(lane: &mut Lane<Self>);
-    /// All of them are dealt with.
+    /// Called when all fetched entries are processed.
     fn passed(lane: &mut Lane<Self>);
-    /// Of so many records from `start` on, how many may be handed over by one call.
+    /// Returns how many of the `records` messages from `start` may go into one handler call.
     fn together(&self, plan: &Plan, start: usize, records: usize) -> usize;
-    /// What befell the record at `start` before it was read here.
+    /// Returns the earlier deliveries and retries of the message at `start`.
     fn before(&self, start: usize) -> Before;
-    /// What is told to the handler of what comes at `start`, which has been handed over so often here.
+    /// Sets the handler context for the message at `start`, given its attempt number in this lane.
     fn about(lane: &mut Lane<Self>, start: usize, made: u32);
-    /// Whether messages are handed over without anything being done about them before.
+    /// Returns `true` if [`admit`](Self::admit) and [`came_back`](Self::came_back) need not be
+    /// called.
     fn is_calm(&self) -> bool {
         true
     }
-    /// Where that is not so: sees to what has to be done before the message at `start` is handed over,
-    /// however often that takes.
+    /// Does the bookkeeping required before delivering the message at `start`, retrying as needed.
     fn admit(_: &mut Lane<Self>, _start: usize) -> Flow {
         Flow::On
     }
-    /// Where that is not so: no message is in hand for a while.
+    /// Called before a long delay during which no handler runs.
     fn came_back(_: &mut Lane<Self>) {}
-    /// The lane is paused, and nobody knows for how long.
+    /// Called before the lane pauses indefinitely.
     fn holds_still(_: &mut Lane<Self>) {}
-    /// The handler says, in the middle of its call, that everything up to this one is finished.
+    /// Called during a handler call that marks all messages up to `record` as done.
     fn done(&mut self, record: &Record);
-    /// The records before `end` of `total` are finished.
+    /// Marks the first `end` of `total` messages as processed.
     fn finished(lane: &mut Lane<Self>, end: usize, total: usize) -> Flow;
-    /// As [`finished`](Self::finished), of a lane that is about to end.
+    /// Like [`finished`](Self::finished), for a lane that is about to exit.
     fn finished_at_the_end(lane: &mut Lane<Self>, end: usize);
-    /// Everything that was read is finished, wanted or not.
+    /// Marks all fetched entries as processed, including filtered ones.
     fn pass_over(lane: &mut Lane<Self>);
-    /// Makes the record at `index` a dead letter, which finishes it, however often that takes.
+    /// Dead-letters the message at `index` and marks it as processed, retrying as needed.
     fn park(lane: &mut Lane<Self>, index: usize, failures: &Failures<'_>) -> Flow;
-    /// Has the record at `index` handed over again after `pause`, out of its place, and finishes it here,
-    /// however often that takes.
+    /// Schedules a delayed, out-of-order retry of the message at `index` and marks it as processed,
+    /// retrying as needed.
     fn retry_later(
         lane: &mut Lane<Self>,
         index: usize,
         pause: Duration,
         failures: &Failures<'_>,
     ) -> Flow;
-    /// Goes by a reset that waits.
+    /// Applies a pending reset.
     fn take_reset(lane: &mut Lane<Self>);
-    /// The claim may have ended: waits until it holds again, with nothing read.
+    /// Discards fetched messages and waits until the lease is valid again.
     fn wait_for_claim(lane: &mut Lane<Self>);
-    /// Whether something that is finished has to be stored before anything else is handed over.
+    /// Returns `true` if a commit is required before the next delivery.
     fn owes(&self) -> bool;
-    /// Whether a read that found nothing says that there was nothing.
+    /// Returns `true` if an empty read proves that the lane has caught up.
     fn knows_the_end(&self) -> bool {
         true
     }
-    /// Whether the lane waits for a person to decide, with the connection in good order.
+    /// Returns `true` if the lane waits for an operator and its connection is healthy.
     fn waits_for_a_person(&self) -> bool;
-    /// What was to be stored is another's to say by now.
+    /// Discards uncommitted progress after the partition was lost.
     fn forget(&mut self);
-    /// The lane has ended as it was told to, or by its policy.
+    /// Called when the lane exits because of a stop request or its error policy.
     fn ended(lane: &mut Lane<Self>);
 }
 
-/// What befell a message before it was read here.
+/// Delivery and retry counts from earlier attempts.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Before {
-    /// How often it was given to somebody who has not finished it, whatever kept them.
+    /// Deliveries that ended without a result.
     pub(crate) deliveries: u32,
-    /// How often it was handed over again, out of its place, because the policy said so.
+    /// Out-of-order retries made by the error policy.
     pub(crate) attempts: u32,
 }

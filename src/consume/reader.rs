@@ -1,4 +1,4 @@
-//! One partition's connection and what it brings: requests go out, whole replies come in.
+//! A lane's connection: sends `XREAD` or `XREADGROUP` and receives the reply into the arena.
 
 use std::{
     sync::Arc,
@@ -25,26 +25,25 @@ use payloads::Payloads;
 
 mod payloads;
 
-/// How a lane reads; fixed at its start.
+/// Immutable read settings of a lane.
 #[derive(Clone, Debug)]
 pub(crate) struct ReadPlan {
     pub(crate) batch_size: u32,
     pub(crate) batch_bytes: usize,
-    /// How long a read may wait at the server; `None` to poll.
+    /// The `BLOCK` timeout; `None` to poll.
     pub(crate) block: Option<Duration>,
-    /// How much later than that an answer may come.
+    /// How long to wait for a reply beyond the `BLOCK` timeout.
     pub(crate) slack: Duration,
     /// How long to poll the socket before sleeping in a read.
     pub(crate) spin: Duration,
     pub(crate) connect_timeout: Duration,
-    /// The largest entry taken.
     pub(crate) max_entry_bytes: usize,
     pub(crate) filter: Filter,
-    /// Which consumer group reads, and as which of its members; `None` to read as nobody in particular.
+    /// The group member for `XREADGROUP`; `None` to use `XREAD`.
     pub(crate) group: Option<Member>,
 }
 
-/// What replies say that come before the answer to a read.
+/// Replies to the commands pipelined before a read.
 type Said = SmallVec<[Span; 2]>;
 
 /// A member of a consumer group.
@@ -55,46 +54,45 @@ pub(crate) struct Member {
 }
 
 impl ReadPlan {
-    /// What an arena holds to begin with, and shrinks back to: one reply of the size aimed at, and the
-    /// overshoot of a last entry.
+    /// Returns the normal arena size: the target reply size plus headroom for the last entry.
     pub(crate) fn arena_bytes(&self) -> usize {
         self.batch_bytes + self.batch_bytes / 4
     }
 
-    /// How long an answer may take.
     pub(crate) fn patience(&self) -> Duration {
         self.block.unwrap_or_default() + self.slack
     }
 
-    /// Whether a reply that began then should be here whole by now.
+    /// Returns `true` if a reply that started arriving at `began` is overdue.
     fn is_late(&self, began: Option<Instant>) -> bool {
         began.is_some_and(|since| since.elapsed() > self.slack * TAIL_SLACKS)
     }
 
-    /// Replies larger than this are used up to their last whole entry.
+    /// Replies larger than this are truncated after their last complete entry.
     fn budget(&self) -> usize {
         (4 * self.batch_bytes).max(1024 * 1024)
     }
 }
 
-/// What a read brought.
+/// The result of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Brought {
     Nothing,
-    /// At least one entry, though the filter may have left all of them out.
+    /// At least one entry was read, although all may have been filtered out.
     Entries {
-        /// As many as were asked for: there are probably more.
+        /// The reply had `COUNT` entries, so more are probably available.
         full: bool,
     },
 }
 
-/// What an entry holds beside what its publisher counted: its id, field names and lengths.
+/// Allowance for the parts of an entry that the size limit excludes: ID, field names and lengths.
 const FRAMING: usize = 64 * 1024;
-/// The rest of a reply that has begun must arrive within so many slacks; what has not is asked for again.
+/// A partial reply must complete within this multiple of `slack`. Otherwise the rest is requested
+/// again.
 const TAIL_SLACKS: u32 = 10;
-/// How long a brief request waits at the server.
+/// The maximum `BLOCK` timeout of a brief request.
 const BRIEF_MS: u64 = 1000;
-/// After so many small replies in a row a grown arena is given back.
+/// An enlarged arena shrinks after this many consecutive small replies.
 const SMALL_IN_A_ROW: u32 = 64;
 
 #[derive(Debug)]
@@ -109,26 +107,26 @@ pub(crate) struct Reader {
     index: Index,
     payloads: Payloads,
     key: Box<[u8]>,
-    /// The constant part of the request, for so many entries and milliseconds; `None`: it waits for nothing.
+    /// The cached request prefix. `rendered` holds the `COUNT` and `BLOCK` values it was encoded
+    /// with.
     head: Vec<u8>,
     rendered: (u32, Option<u64>),
-    /// Of a group: what comes next is what this member has been given before and not acknowledged, beyond
-    /// the cursor, instead of what nobody has been given.
+    /// Read this member's pending entries after the cursor instead of new entries (`>`).
     given_before: bool,
-    /// The most entries asked for, where fewer are wanted than a batch has.
+    /// A temporary upper bound on `COUNT`.
     most: u32,
-    /// The longest that a read waits, where that is less than the plan says.
+    /// A temporary upper bound on `BLOCK`.
     longest: Duration,
     out: Vec<u8>,
     sizing: Sizing,
     /// The last id read.
     cursor: StreamId,
-    /// How many entries the request on its way asked for.
+    /// The `COUNT` of the outstanding request, if any.
     asked: Option<u32>,
     small_in_a_row: u32,
-    /// The commands sent ahead of the last request were carried out.
+    /// Whether the commands pipelined before the last read succeeded.
     confirmed: bool,
-    /// The last read ended with the connection.
+    /// Whether the last read lost the connection.
     broke: bool,
 }
 
@@ -184,8 +182,8 @@ impl Reader {
         self.connection.is_some()
     }
 
-    /// Gives the connection up if its server has become a replica, which goes on answering: what was asked
-    /// is asked again over the next.
+    /// Disconnects if the server has become a replica, because it would keep serving reads without
+    /// an error.
     pub(crate) fn leave_replica(&mut self) {
         if self
             .connection
@@ -196,7 +194,6 @@ impl Reader {
         }
     }
 
-    /// What its connections are called.
     pub(crate) fn client_name(&self) -> &str {
         &self.client_name
     }
@@ -205,12 +202,12 @@ impl Reader {
         self.cursor
     }
 
-    /// Whether a request is on its way whose answer has not been received.
+    /// Returns `true` if a read was sent and its reply has not been received.
     pub(crate) fn is_outstanding(&self) -> bool {
         self.asked.is_some()
     }
 
-    /// Whether the commands sent ahead of the last request were carried out.
+    /// Returns `true` if the commands pipelined before the last read succeeded.
     pub(crate) fn is_confirmed(&self) -> bool {
         self.confirmed
     }
@@ -219,7 +216,6 @@ impl Reader {
         self.connection.as_mut()
     }
 
-    /// The connection, and the stream that it is for.
     pub(crate) fn connection_to(&mut self) -> (Option<&mut Connection>, &[u8]) {
         (self.connection.as_mut(), &self.key)
     }
@@ -236,19 +232,19 @@ impl Reader {
         Ok(())
     }
 
-    /// Gives the connection up: what may still come over it must not answer a later question.
+    /// Closes the connection, so that a late reply cannot be matched to a later request.
     pub(crate) fn disconnect(&mut self) {
         self.connection = None;
         self.asked = None;
     }
 
-    /// Goes on after `id`. Nothing may be outstanding.
+    /// Sets the cursor. No read may be outstanding.
     pub(crate) fn move_to(&mut self, id: StreamId) {
         debug_assert!(self.asked.is_none());
         self.cursor = id;
     }
 
-    /// Goes on after `id` as if nothing had been read: what was, and what is on its way, is dropped.
+    /// Sets the cursor and discards fetched and prefetched entries.
     pub(crate) fn seek(&mut self, id: StreamId) {
         self.disconnect();
         self.clear();
@@ -256,43 +252,42 @@ impl Reader {
         self.broke = false;
     }
 
-    /// Of a group: reads what this member was given before and has not acknowledged, from the first of it,
-    /// so many at a time. When there is no more it [goes on](Self::is_given_before) with what is new.
+    /// Rereads this member's pending entries from the start, then continues with new entries.
     pub(crate) fn begin_with_given(&mut self) {
         debug_assert!(self.asked.is_none());
         self.given_before = true;
         self.cursor = StreamId::MIN;
     }
 
-    /// Of a group: whether what it reads is what it was given before.
     pub(crate) fn is_given_before(&self) -> bool {
         self.given_before
     }
 
-    /// Another connection than the one it reads from, which nothing calls away.
+    /// Opens a separate connection that the lane's signals do not interrupt.
     pub(crate) fn dial_anew(&self, timeout: Duration) -> Result<Connection> {
         Connection::dial(&self.target, &self.client_name, None, timeout)
     }
 
-    /// Asks for so many entries at most, until it is said otherwise.
+    /// Limits `COUNT` for all following reads.
     pub(crate) fn at_most(&mut self, entries: u32) {
         self.most = entries;
     }
 
-    /// Waits for so long at most for something new, until it is said otherwise.
+    /// Limits `BLOCK` for all following reads.
     pub(crate) fn wait_at_most(&mut self, longest: Duration) {
         self.longest = longest;
     }
 
-    /// Asks for what comes after the cursor. Commands in `before` travel in the same write, and their
-    /// replies come first. A `brief` request is answered within a second even if there is nothing: for
-    /// when it is not known yet whether the server lets itself be read.
+    /// Sends a read, preceded in the same write by the commands in `before`.
+    ///
+    /// A `brief` read blocks for at most one second. Use it to confirm quickly that the server
+    /// accepts reads.
     pub(crate) fn request(&mut self, before: &[u8], brief: bool) -> Result<()> {
         debug_assert!(self.asked.is_none());
         let count = self.sizing.count().min(self.most);
         let block = self.plan.block.filter(|_| !self.given_before);
         let block = block.map(|block| {
-            // 0 would wait for ever
+            // BLOCK 0 would wait forever.
             let block = clock::ceil_ms(block.min(self.longest)).max(1);
             if brief { block.min(BRIEF_MS) } else { block }
         });
@@ -345,13 +340,15 @@ impl Reader {
         resp::arg(&mut self.head, &self.key);
     }
 
-    /// Receives the replies to `before` commands about `about_key`, or about the stream itself, then the answer to the request,
-    /// blocking until it is there whole. What each of those replies says has to be accepted, or the
-    /// request is left without an answer. Afterwards [`records`](Self::records) are the messages.
+    /// Receives the replies to `before` pipelined commands, then blocks for the read's reply. The
+    /// messages are then available from [`records`](Self::records).
+    ///
+    /// If `accept` rejects a pipelined reply, the read stays outstanding. The key is only used in
+    /// errors and defaults to the stream's.
     ///
     /// # Errors
     ///
-    /// The connection must be given up after any error but the server's own.
+    /// The caller must disconnect after any error other than a server error reply.
     pub(crate) fn receive(
         &mut self,
         before: usize,
@@ -366,7 +363,7 @@ impl Reader {
         }
         self.confirmed = true;
         self.index.clear(at);
-        // What a group is given need not lie beyond what it was given before.
+        // New group entries can have lower IDs than earlier deliveries.
         let after = if self.plan.group.is_some() && !self.given_before {
             StreamId::MIN
         } else {
@@ -395,7 +392,7 @@ impl Reader {
                     }
                     if self.index.read() > 0 && self.plan.is_late(began) {
                         self.sizing.halve();
-                        return Ok(self.cut_short("comes too slowly"));
+                        return Ok(self.cut_short("is too slow"));
                     }
                     self.fill(at, &mut began)?;
                 }
@@ -422,7 +419,7 @@ impl Reader {
         self.index.records()
     }
 
-    /// As [`records`](Self::records), with their bytes, to be looked at closely and left out.
+    /// Returns the reply bytes and the records, for filtering in place.
     pub(crate) fn records_mut(&mut self) -> (&[u8], &mut Vec<Record>) {
         (self.arena.received(), self.index.records_mut())
     }
@@ -435,15 +432,15 @@ impl Reader {
         self.arena.received()
     }
 
-    /// One receive for the reply whose place is `at`. Its first may wait as long as the read does, the
-    /// others only for what is on its way.
+    /// Receives more bytes of the reply that starts at offset `at`.
     fn fill(&mut self, at: usize, began: &mut Option<Instant>) -> Result<()> {
         let partial = self.arena.received().len() > at;
         match self.receive_more(partial, began, self.plan.patience()) {
             Ok(()) => Ok(()),
             Err(e) => {
-                // Servers end connections whose replies outgrow their output limits, most often before
-                // the first byte. A connection lost for another reason costs a few smaller reads.
+                // Servers close connections that exceed the output buffer limit, usually before
+                // sending anything, so request fewer entries. A false guess only costs a few
+                // smaller reads.
                 if e.kind() == ErrorKind::Io {
                     let again = std::mem::replace(&mut self.broke, true);
                     if !self.sizing.halve() && (partial || again) {
@@ -457,8 +454,8 @@ impl Reader {
         }
     }
 
-    /// Makes room for a reply that needs bytes up to `need`. True when it is larger than a reply may
-    /// be and should be cut short after its last whole entry.
+    /// Grows the arena to hold `need` bytes. Returns `true` if the reply is too large and must be
+    /// truncated instead.
     fn outgrown(&mut self, need: usize) -> Result<bool> {
         let capacity = self.arena.capacity();
         if need <= capacity && !self.arena.room().is_empty() {
@@ -469,7 +466,7 @@ impl Reader {
             if self.index.read() > 0 {
                 return Ok(true);
             }
-            // A single entry is larger than a whole reply should be. It has to be taken all the same.
+            // A single entry exceeds the reply limit, but must still be read.
             let size = want - self.index.at();
             if size > self.plan.max_entry_bytes + FRAMING {
                 let what = format!(
@@ -480,8 +477,7 @@ impl Reader {
                 return Err(self.about(Error::new(ErrorKind::TooLarge, "read", what)));
             }
         }
-        // Twice as much for a reply of many entries; a quarter more for one large one, whose next fields
-        // should not each make it grow again.
+        // Double for many entries. For one large entry, add 25% so that its remaining fields fit.
         let grown = if want > self.plan.budget() {
             want + want / 4
         } else {
@@ -491,17 +487,18 @@ impl Reader {
             return Err(self.about(Error::new(
                 ErrorKind::TooLarge,
                 "read",
-                "a reply of over 4 GiB",
+                "the reply exceeds 4 GiB",
             )));
         }
         Ok(false)
     }
 
-    /// Takes the whole entries that are here and gives up the connection with the rest.
+    /// Keeps the complete entries and closes the connection to discard the rest.
     fn cut_short(&mut self, why: &str) -> Brought {
         let (read, bytes) = (self.index.read(), self.index.at());
         log::debug!(
-            "a reply on {} {why}: taking its first {read} entries, {bytes} bytes, and asking anew",
+            "reply {why}, keeping its first {read} entries and requesting the rest again \
+             (key={} bytes={bytes})",
             String::from_utf8_lossy(&self.key),
         );
         self.sizing.learn(read, bytes);
@@ -511,7 +508,7 @@ impl Reader {
         Brought::Entries { full: false }
     }
 
-    /// Receives `n` replies that are not entries; returns where they end, and what they say.
+    /// Receives `n` scalar replies. Returns their end offset and contents.
     fn skip_replies(&mut self, n: usize, key: Option<&[u8]>) -> Result<(usize, Said)> {
         let (mut at, mut began) = (0, None);
         let (mut refused, mut said) = (None, Said::new());
@@ -529,7 +526,9 @@ impl Reader {
                         at = c.at();
                         break;
                     }
-                    Ok(_) => return Err(self.not_a_reply("an aggregate where a number belongs")),
+                    Ok(_) => {
+                        return Err(self.not_a_reply("an aggregate where a number was expected"));
+                    }
                     Err(resp::Stop::Bad(why)) => return Err(self.not_a_reply(why)),
                     Err(resp::Stop::Short(_)) => self.fill(at, &mut began)?,
                 }
@@ -537,7 +536,7 @@ impl Reader {
         }
         match refused {
             None => Ok((at, said)),
-            // The read that travelled along is still to be answered, by nobody who listens.
+            // The pipelined read is still outstanding, so the caller must disconnect.
             Some(text) => {
                 let text = text.of(self.arena.received());
                 let operation = match self.plan.group {
@@ -552,7 +551,7 @@ impl Reader {
         }
     }
 
-    /// Forgets the last read; every record of it is gone.
+    /// Discards the last read and its records.
     fn clear(&mut self) {
         self.index.clear(0);
         self.arena.clear();
@@ -581,7 +580,7 @@ impl Reader {
         ))
     }
 
-    /// A read changes nothing, so whether it was applied is no question.
+    /// Adds operation, key and endpoint. Reads are always reported as `NotApplied`.
     fn about(&self, e: Error) -> Error {
         let e = e.during("read").with_outcome(Outcome::NotApplied);
         self.target.about(e.on_key(&self.key))

@@ -9,7 +9,7 @@ use crate::{
 const LONG: Duration = Duration::from_secs(20);
 const MB: usize = 1024 * 1024;
 
-/// An entry `n-0` with a body of so many bytes.
+/// Builds entry `n-0` with a body of `bytes` bytes.
 fn entry(n: u64, bytes: usize) -> (StreamId, Reply) {
     let id = StreamId::new(n, 0);
     let body = vec![b'x'; bytes];
@@ -23,7 +23,7 @@ fn word(args: &[Vec<u8>], after: &str) -> String {
     String::from_utf8(args[at + 1].clone()).unwrap()
 }
 
-/// A server that holds these entries and answers reads of them as the real one does.
+/// Starts a stub that serves these entries through `XREAD`.
 fn serving(entries: Vec<(StreamId, Reply)>) -> Stub {
     Stub::start(move |args, _| match &args[0][..] {
         b"XREAD" => Answer::Reply(read(&entries, args)),
@@ -77,7 +77,7 @@ fn reader(stub: &Stub, plan: ReadPlan) -> Reader {
     )
 }
 
-/// One read, as a lane goes about it: after an error the connection is given up.
+/// Reads once and, like a lane, disconnects on error.
 fn once(reader: &mut Reader) -> Result<Brought> {
     if !reader.is_connected() {
         reader.connect()?;
@@ -104,7 +104,7 @@ fn counts(stub: &Stub) -> Vec<u32> {
 }
 
 #[test]
-fn a_reply_over_the_budget_is_used_up_to_its_last_whole_entry() {
+fn oversized_reply_is_truncated_after_last_complete_entry() {
     let stub = serving((1..=40).map(|n| entry(n, 100_000)).collect());
     let mut r = reader(&stub, plan());
     assert_eq!(once(&mut r).unwrap(), Brought::Entries { full: false });
@@ -114,21 +114,25 @@ fn a_reply_over_the_budget_is_used_up_to_its_last_whole_entry() {
     assert!(r.records().iter().all(|r| r.body.len == 100_000));
     assert!(
         !r.is_connected() && !r.is_outstanding(),
-        "the rest answers nothing"
+        "the rest of the reply must be discarded"
     );
     let mut all = first;
     while let Brought::Entries { .. } = once(&mut r).unwrap() {
         all.extend(ids(&r));
         assert!(r.arena.capacity() <= r.plan.budget());
     }
-    assert_eq!(all, (1..=40).collect::<Vec<_>>(), "all of them once");
+    assert_eq!(
+        all,
+        (1..=40).collect::<Vec<_>>(),
+        "each entry must be read once"
+    );
     let counts = counts(&stub);
     assert!(counts[0] == 16 && counts[1] == 1, "{counts:?}");
     assert_eq!(stub.accepted(), 2);
 }
 
 #[test]
-fn a_large_entry_grows_the_arena_once_and_it_shrinks_back() {
+fn arena_grows_for_large_entry_and_shrinks_later() {
     let big = 20 * MB;
     let stub = serving(vec![entry(1, 10), entry(2, big)]);
     let mut r = reader(&stub, plan());
@@ -136,7 +140,7 @@ fn a_large_entry_grows_the_arena_once_and_it_shrinks_back() {
     assert_eq!(
         (ids(&r), r.is_connected()),
         (vec![1], false),
-        "what is whole comes first"
+        "complete entries must be returned first"
     );
     let before = r.arena.capacity();
     once(&mut r).unwrap();
@@ -148,23 +152,30 @@ fn a_large_entry_grows_the_arena_once_and_it_shrinks_back() {
     );
     let mut idle = 0;
     while r.arena.capacity() > r.plan.arena_bytes() {
-        assert_eq!(r.arena.capacity(), grown, "it is kept for a while");
+        assert_eq!(
+            r.arena.capacity(),
+            grown,
+            "the arena must shrink in one step"
+        );
         once(&mut r).unwrap();
         idle += 1;
-        assert!(idle < 200, "it is never given back");
+        assert!(idle < 200, "the arena never shrank");
     }
-    assert!(idle > 10, "given back after {idle} small replies");
+    assert!(
+        idle > 10,
+        "the arena shrank after only {idle} small replies"
+    );
 }
 
 #[test]
-fn an_entry_of_very_many_fields_does_not_grow_the_arena_bit_by_bit() {
+fn arena_grows_geometrically_for_entry_with_many_fields() {
     let stub = serving(Vec::new());
     let mut r = reader(&stub, plan());
     let mut grown = 0;
     while r.arena.capacity() < 40 * MB {
         let room = r.arena.room().len();
         r.arena.filled(room);
-        // a line that has no end yet says no more than that
+        // An unterminated line only asks for one more byte.
         let need = r.arena.received().len() + 1;
         assert!(!r.outgrown(need).unwrap());
         grown += 1;
@@ -173,7 +184,7 @@ fn an_entry_of_very_many_fields_does_not_grow_the_arena_bit_by_bit() {
 }
 
 #[test]
-fn an_entry_over_the_limit_is_an_error_that_names_the_id_before_it() {
+fn oversized_entry_error_names_previous_id() {
     let stub = serving(vec![entry(5, 10), entry(6, 3 * MB)]);
     let limit = 2 * MB;
     let mut r = reader(
@@ -202,7 +213,7 @@ fn an_entry_over_the_limit_is_an_error_that_names_the_id_before_it() {
 }
 
 #[test]
-fn the_largest_message_that_may_be_published_can_be_read() {
+fn reads_message_of_maximum_size() {
     let limit = 2 * MB;
     let stub = serving(vec![entry(1, limit)]);
     let mut r = reader(
@@ -217,7 +228,7 @@ fn the_largest_message_that_may_be_published_can_be_read() {
 }
 
 #[test]
-fn a_server_that_hangs_up_over_a_long_reply_is_asked_for_less() {
+fn count_is_halved_when_server_closes_connection() {
     let entries: Vec<_> = (1..=9).map(|n| entry(n, 10)).collect();
     let stub = Stub::start(move |args, _| match &args[0][..] {
         b"XREAD" if word(args, "COUNT").parse::<u32>().unwrap() > 3 => Answer::Close,
@@ -240,7 +251,7 @@ fn a_server_that_hangs_up_over_a_long_reply_is_asked_for_less() {
 }
 
 #[test]
-fn a_server_that_hangs_up_over_a_single_entry_is_reported_as_such() {
+fn repeated_close_on_single_entry_suggests_output_buffer_limit() {
     let stub = Stub::start(|args, _| match &args[0][..] {
         b"XREAD" => Answer::Close,
         _ => Answer::Usual,
@@ -256,7 +267,7 @@ fn a_server_that_hangs_up_over_a_single_entry_is_reported_as_such() {
     let first = once(&mut r).unwrap_err().to_string();
     assert!(
         !first.contains("output-buffer"),
-        "once is no pattern: {first}"
+        "one failure must not blame the buffer limit: {first}"
     );
     let e = once(&mut r).unwrap_err();
     assert!(e.to_string().contains("client-output-buffer-limit"), "{e}");
@@ -264,7 +275,7 @@ fn a_server_that_hangs_up_over_a_single_entry_is_reported_as_such() {
 }
 
 #[test]
-fn a_refusal_leaves_the_connection_in_step_unless_more_came_with_it() {
+fn error_reply_keeps_connection_unless_extra_data_follows() {
     let turn = AtomicUsize::new(0);
     let stub = Stub::start(move |args, _| match &args[0][..] {
         b"XREAD" => Answer::Bytes(match turn.fetch_add(1, Ordering::Relaxed) {
@@ -299,7 +310,7 @@ fn a_refusal_leaves_the_connection_in_step_unless_more_came_with_it() {
 }
 
 #[test]
-fn commands_before_a_read_are_answered_before_it() {
+fn pipelined_replies_are_received_before_read_reply() {
     let stub = serving(vec![entry(1, 10)]);
     let mut r = reader(&stub, plan());
     r.connect().unwrap();
@@ -316,16 +327,13 @@ fn commands_before_a_read_are_answered_before_it() {
         e.kind() == ErrorKind::Server && e.to_string().contains("UNHEARD-OF"),
         "{e}"
     );
-    assert!(
-        r.is_outstanding(),
-        "the read itself was not answered: the connection must go"
-    );
+    assert!(r.is_outstanding(), "the read must still be outstanding");
     assert_eq!(r.cursor(), StreamId::new(1, 0));
 }
 
-/// A read that waits is not slow, however much of the answer is there when its time has come.
+/// Time spent in `BLOCK` must not count against the partial reply timeout.
 #[test]
-fn a_read_behind_other_commands_may_wait_as_long_as_any() {
+fn pipelined_read_gets_full_block_timeout() {
     let entries = vec![entry(1, MB), entry(2, MB)];
     let stub = Stub::start(move |args, _| match &args[0][..] {
         b"XREAD" => Answer::Delay(Duration::from_secs(3), read(&entries, args).to_bytes()),
@@ -339,7 +347,7 @@ fn a_read_behind_other_commands_may_wait_as_long_as_any() {
         ..plan()
     };
     let mut r = reader(&stub, plan);
-    r.arena = Arena::with_capacity(64 * 1024); // so that the answer comes in pieces
+    r.arena = Arena::with_capacity(64 * 1024); // Forces several receives.
     r.connect().unwrap();
     let mut before = Vec::new();
     resp::whole(&mut before, &[b"PING"]);
@@ -349,7 +357,7 @@ fn a_read_behind_other_commands_may_wait_as_long_as_any() {
 }
 
 #[test]
-fn silence_and_half_a_reply_end_in_an_error_that_names_the_key() {
+fn missing_or_truncated_reply_error_names_key() {
     let half = Reply::Array(vec![Reply::Array(vec![
         Reply::bulk("s"),
         Reply::Array(vec![entry(1, 10).1]),
@@ -375,12 +383,12 @@ fn silence_and_half_a_reply_end_in_an_error_that_names_the_key() {
     }
 }
 
-/// The reference of a body of so many bytes; each has an id of its own.
+/// Builds a reference to payload `n` of `bytes` bytes.
 fn reference(n: u64, bytes: usize) -> String {
     format!("{n:032x} {bytes}")
 }
 
-/// An entry `n-0` whose body of so many bytes is kept apart.
+/// Builds entry `n-0` with an external payload of `bytes` bytes.
 fn apart(n: u64, bytes: usize) -> (StreamId, Reply) {
     let id = StreamId::new(n, 0);
     let reference = reference(n, bytes);
@@ -389,8 +397,8 @@ fn apart(n: u64, bytes: usize) -> (StreamId, Reply) {
     (id, Reply::Array(vec![Reply::bulk(id.to_string()), fields]))
 }
 
-/// A server of these entries, and of the payloads of all but those that are named: as many bytes as it is asked
-/// for, all of them the last digit of the message's number.
+/// Starts a stub that serves these entries and all payloads not in `without`. A payload repeats the
+/// last digit of its message number.
 fn with_payloads(entries: Vec<(StreamId, Reply)>, without: &'static [u64]) -> Stub {
     Stub::start(move |args, _| match &args[0][..] {
         b"XREAD" => Answer::Reply(read(&entries, args)),
@@ -410,8 +418,8 @@ fn with_payloads(entries: Vec<(StreamId, Reply)>, without: &'static [u64]) -> St
     .unwrap()
 }
 
-/// Goes through the last read as a lane does, and returns the bodies, or what they begin with, of what could be
-/// handed over at a time.
+/// Walks the last read like a lane. Returns one string per delivery, with the first byte of each
+/// body.
 fn handed(r: &mut Reader) -> Vec<String> {
     let (mut start, mut all) = (0, Vec::new());
     while start < r.records().len() {
@@ -435,7 +443,7 @@ fn handed(r: &mut Reader) -> Vec<String> {
 }
 
 #[test]
-fn bodies_that_are_kept_apart_are_fetched_as_many_as_a_batch_may_hold() {
+fn payload_fetches_are_limited_by_batch_bytes() {
     const KB: usize = 1024;
     let all = vec![
         apart(1, 20 * KB),
@@ -455,23 +463,30 @@ fn bodies_that_are_kept_apart_are_fetched_as_many_as_a_batch_may_hold() {
     assert!(!r.is_ready() && r.waits_for_body(0));
     assert_eq!(handed(&mut r), ["12x4", "5", "6x", "8", "9x"]);
     assert!(r.is_ready());
-    assert!(r.arena.capacity() < MB + 128 * KB, "one window at a time");
+    assert!(
+        r.arena.capacity() < MB + 128 * KB,
+        "the arena must hold only one fetch"
+    );
     let asked = stub
         .seen()
         .iter()
         .filter(|s| s.name() == "GETRANGE")
         .count();
-    assert_eq!(asked, 7, "each once");
+    assert_eq!(asked, 7, "each payload must be fetched once");
     assert_eq!(once(&mut r).unwrap(), Brought::Nothing);
     assert!(r.is_ready());
     for _ in 0..=SMALL_IN_A_ROW {
         once(&mut r).unwrap();
     }
-    assert_eq!(r.arena.capacity(), r.plan.arena_bytes(), "given back");
+    assert_eq!(
+        r.arena.capacity(),
+        r.plan.arena_bytes(),
+        "the arena must shrink"
+    );
 }
 
 #[test]
-fn a_missing_body_is_by_itself_and_costs_its_neighbours_nothing() {
+fn missing_payload_does_not_affect_other_messages() {
     let all = (1..=6).map(|n| apart(n, 2000)).collect();
     let stub = with_payloads(all, &[1, 4, 6]);
     let mut r = reader(&stub, plan()).with_payloads(b"re:x:{t}:"[..].into());
@@ -480,7 +495,7 @@ fn a_missing_body_is_by_itself_and_costs_its_neighbours_nothing() {
 }
 
 #[test]
-fn an_answer_that_is_no_payload_is_an_error_and_is_asked_for_again() {
+fn invalid_payload_reply_fails_and_can_be_retried() {
     let entries = vec![apart(1, 2000)];
     let odd = AtomicUsize::new(0);
     let stub = Stub::start(move |args, _| match &args[0][..] {
@@ -499,7 +514,7 @@ fn an_answer_that_is_no_payload_is_an_error_and_is_asked_for_again() {
     once(&mut r).unwrap();
     let mut failed = Vec::new();
     while let Err(e) = r.fetch(0) {
-        assert!(e.to_string().contains("kept apart"), "{e}");
+        assert!(e.to_string().contains("external payload"), "{e}");
         if !e.keeps_connection() {
             r.disconnect();
             r.connect().unwrap();

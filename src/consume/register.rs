@@ -1,5 +1,7 @@
-//! Which consumers a topic has, and in which way each keeps what is finished: written down by each when it
-//! starts, so that a name is used in one way only, and whoever deletes messages knows who has to have read them.
+//! The registry of a topic's consumers and their commit modes.
+//!
+//! Consumers register at startup. This prevents one name from being used with incompatible modes,
+//! and lets trimming find the consumers it must wait for.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,21 +16,25 @@ use crate::{
     wire::Keys,
 };
 
-/// In which way a consumer keeps what is finished.
+/// How a consumer commits its progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Keeps {
-    /// Not at all.
+    /// Progress is not stored.
     Nothing,
     Positions,
-    /// In its consumer group.
+    /// Messages are acknowledged in a consumer group.
     Group,
-    /// In its consumer group, and deletes what is.
+    /// Messages are acknowledged in a consumer group and then deleted.
     DeletingGroup,
 }
 
 impl Keeps {
     const ALL: [(Self, &'static str, &'static str); 4] = [
-        (Self::Nothing, "nothing", "nothing (Persist None)"),
+        (
+            Self::Nothing,
+            "nothing",
+            "no stored progress (Persist None)",
+        ),
         (Self::Positions, "positions", "positions (Delivery Ordered)"),
         (
             Self::Group,
@@ -38,7 +44,7 @@ impl Keeps {
         (
             Self::DeletingGroup,
             "group, deleting",
-            "a consumer group that deletes what is finished (AckDelete Immediate)",
+            "a consumer group that deletes acknowledged messages (AckDelete Immediate)",
         ),
     ];
 
@@ -60,16 +66,20 @@ impl Keeps {
         found.map(|(keeps, ..)| *keeps)
     }
 
-    /// As it is stored, and for people.
+    /// Returns the stored value and a description for errors.
     fn texts(self) -> (&'static str, &'static str) {
         let found = Self::ALL.iter().find(|(keeps, ..)| *keeps == self);
         found.map_or(("", ""), |(_, stored, told)| (stored, told))
     }
 }
 
-/// `KEYS`: the consumers of the topic; the positions of this one. `ARGV`: its name; how it keeps what is
-/// finished. It answers nothing when that is written down; `m` and how the name is used, when that is another
-/// way; `o` and the name of another consumer that is in the way of one that deletes, or deletes itself.
+/// Registers a consumer.
+///
+/// - `KEYS`: the topic's consumer registry, the consumer's position hash.
+/// - `ARGV`: consumer name, commit mode.
+///
+/// Returns an empty string on success, `m<mode>` if the name is registered with an incompatible
+/// mode, or `o<name>` if another consumer exists and either of the two deletes messages.
 const REGISTER: Script = Script {
     text: r"#!lua flags=allow-oom
 local name, keeps = ARGV[1], ARGV[2]
@@ -87,12 +97,13 @@ return ''",
     commands: "+eval +evalsha +hget +hset +hgetall +exists",
 };
 
-/// Writes down that a consumer reads the topic. Blocks for a round trip, or two.
+/// Registers a consumer of the topic. Blocks for one or two round trips.
 ///
 /// # Errors
 ///
-/// A configuration error when its name is used in another way on this topic, or when it or another deletes
-/// messages that the other would have to read; and, of a group, the server's refusal.
+/// Returns a configuration error if the name is registered with an incompatible mode, or if one
+/// consumer would delete messages that another needs. A permanent server rejection is an error only
+/// for queue consumers.
 pub(crate) fn register(
     connection: &mut Connection,
     keys: &Keys,
@@ -109,40 +120,37 @@ pub(crate) fn register(
         connection.ask::<String>(&cmd, timeout)
     });
     let answer = match answer {
-        // Who deletes nothing and needs no scripts is let in all the same.
+        // Ordered consumers delete nothing, so they may run unregistered.
         Err(e) if e.keeps_connection() && !e.is_retryable() && !keeps.is_group() => {
-            log::debug!(
-                "{topic}/{consumer}: not written down among the consumers of the topic: {e}"
-            );
+            log::debug!("cannot register the consumer: {e} (topic={topic} consumer={consumer})");
             return Ok(());
         }
         Err(e) => {
             let e = REGISTER.saying_what_to_grant(e, &[&key, &positions]);
-            return Err(e
-                .during("join the consumers of the topic")
-                .on_key(key.as_bytes()));
+            return Err(e.during("register consumer").on_key(key.as_bytes()));
         }
         Ok(answer) => answer,
     };
     let what = match answer.split_at_checked(1) {
         None => return Ok(()),
         Some(("m", there)) => format!(
-            "consumer {consumer:?} keeps what is finished as {} on topic {topic:?}, and is to keep it as {}: what is \
-             finished in one is not in the other; use another Consumer name, or, when nobody uses it any more, \
-             HDEL {key} {consumer:?}",
+            "consumer {consumer:?} is registered on topic {topic:?} with {} but is \
+             configured with {}, and progress does not carry over; use another Consumer name \
+             or, if this one is no longer in use, run HDEL {key} {consumer:?}",
             Keeps::parse(there).map_or(there, |k| k.texts().1),
             keeps.texts().1,
         ),
         Some((_, other)) => format!(
-            "AckDelete Immediate deletes messages that other consumers of topic {topic:?} have not read, and {other:?} \
-             is one: of the two only one can read this topic; say AckDelete None and leave deleting to trimming, or, \
-             when nobody uses that name any more, HDEL {key} {other:?}"
+            "AckDelete Immediate deletes messages before other consumers read them, so this \
+             consumer and {other:?} cannot share topic {topic:?}; set AckDelete None and \
+             rely on trimming or, if that consumer is no longer in use, run HDEL {key} \
+             {other:?}"
         ),
     };
     Err(Error::new(ErrorKind::Config, "start", what))
 }
 
-/// The consumers of a topic, by name. Those that were written in another implementation are not among them.
+/// Returns the topic's registered consumers. Other RedisEvents implementations do not register.
 pub(crate) fn registered(
     connection: &mut Connection,
     keys: &Keys,
@@ -167,14 +175,14 @@ mod tests {
     use crate::testing::PrivateServer;
 
     #[test]
-    fn the_server_knows_the_script_by_its_hash() {
+    fn script_hash_matches_server() {
         let server = PrivateServer::start().unwrap();
         let known = server.command(&["SCRIPT", "LOAD", REGISTER.text]).unwrap();
         assert_eq!(known.text(), REGISTER.sha1);
     }
 
     #[test]
-    fn a_name_is_used_in_one_way_and_who_deletes_reads_alone() {
+    fn rejects_mode_change_and_sharing_with_deleting_consumer() {
         let server = PrivateServer::start().unwrap();
         let register = |topic: &str, name: &str, keeps: Keeps, there: &[&str]| {
             let mut args = vec![
@@ -188,17 +196,25 @@ mod tests {
             server.command(&args).unwrap().text()
         };
         assert_eq!(register("t", "a", Positions, &[]), "");
-        assert_eq!(register("t", "a", Nothing, &[]), "", "the same mode");
+        assert_eq!(
+            register("t", "a", Nothing, &[]),
+            "",
+            "both modes are ordered"
+        );
         assert_eq!(register("t", "a", Group, &[]), "mnothing");
         assert_eq!(register("t", "b", Group, &[]), "");
         assert_eq!(register("t", "b", Positions, &[]), "mgroup");
         assert_eq!(register("t", "b", DeletingGroup, &[]), "oa");
         assert_eq!(register("u", "b", DeletingGroup, &[]), "");
-        assert_eq!(register("u", "b", Group, &[]), "", "it may stop deleting");
+        assert_eq!(
+            register("u", "b", Group, &[]),
+            "",
+            "disabling deletion is allowed"
+        );
         assert_eq!(register("u", "b", DeletingGroup, &[]), "");
         assert_eq!(register("u", "a", Positions, &[]), "ob");
         assert_eq!(register("u", "c", Group, &[]), "ob");
-        // positions of before there was a register
+        // Positions of an unregistered consumer.
         server.command(&["HSET", "p", "0", "1-0|x"]).unwrap();
         assert_eq!(register("v", "a", Group, &["p"]), "mpositions");
         for (keeps, stored, _) in Keeps::ALL {

@@ -1,10 +1,13 @@
-//! Resets of a running consumer: the flusher finds their markers, and the lanes go by them.
+//! Position resets for a running consumer.
 //!
-//! A marker goes through the slot of its partition: *found* by the flusher, who calls the lane; *taken*
-//! by the lane, which forgets what it has read and not finished; *settled* once the lane has stored the
-//! new position and deleted the marker, and before it reads anything. While one is found or taken the
-//! flusher leaves the stored position alone: what was finished before the reset is not to overwrite it,
-//! and until it is settled the marker says where to begin.
+//! A reset marker passes through three stages:
+//!
+//! 1. Found: the flusher has read it and signalled the lane.
+//! 2. Applied: the lane has discarded its unprocessed messages and moved its cursor.
+//! 3. Committed: before its next read, the lane has stored the new position and deleted the marker.
+//!
+//! In the first two stages the flusher does not commit the partition, so that an old position
+//! cannot overwrite the reset.
 
 use std::{collections::BTreeMap, mem, sync::Arc};
 
@@ -20,10 +23,11 @@ use crate::{
 
 use super::{fenced::Fate, lane::Lane, positions::Positions, store::Stored};
 
-/// Set while a reset waits for its lane.
+/// Set while a reset is pending for the lane.
 pub(crate) const RESET: u32 = 1 << 3;
 
-/// A reset marker as it was found, so that it and no later one is deleted.
+/// A reset marker with its raw value, which is compared on deletion so that a newer marker
+/// survives.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Marker {
     pub(crate) reset: ResetMarker,
@@ -31,7 +35,6 @@ pub(crate) struct Marker {
 }
 
 impl Marker {
-    /// `None` for a value that asks for nothing.
     pub(crate) fn parse(value: &[u8]) -> Option<Self> {
         Some(Self {
             reset: ResetMarker::parse(value)?,
@@ -39,26 +42,27 @@ impl Marker {
         })
     }
 
-    /// The position it asks for.
+    /// Returns the target position.
     pub(crate) fn start(&self) -> Stored {
         Stored {
             id: self.reset.target,
-            // Nobody has counted up to there, and whoever goes back to the beginning wants what is left.
+            // The ordinal is unknown. This also keeps a reset to the start from reporting trimmed
+            // entries as a gap.
             ordinal: None,
         }
     }
 }
 
-/// The resets of a consumer, by partition, and which partitions have a lane to take them.
+/// The reset state of each partition of a consumer.
 #[derive(Debug, Default)]
 pub(crate) struct Resets(Mutex<BTreeMap<u32, Slot>>);
 
 #[derive(Debug, Default)]
 struct Slot {
-    /// How to call the lane; `None` while there is none, and then no marker is looked for.
+    /// Signals the lane. If `None`, the partition is not polled for markers.
     lane: Option<Arc<Interrupt>>,
     stage: Stage,
-    /// The last position that the lane may have stored by itself, as with a dead letter.
+    /// The last position that the lane may have committed itself, for example with a dead letter.
     stored: StreamId,
 }
 
@@ -68,14 +72,14 @@ enum Stage {
     None,
     Found(Marker),
     Taken(Marker),
-    /// Since the server was last asked: an answer that is still on its way may hold the marker once more.
+    /// Kept until the next poll starts, because a reply in flight may still contain the marker.
     Settled(Marker),
 }
 
 impl Resets {
-    /// A lane's end of its slot, for as long as the lane runs.
+    /// Registers a lane until the returned handle is dropped.
     pub(super) fn join(self: &Arc<Self>, partition: u32, interrupt: &Arc<Interrupt>) -> LaneResets {
-        // What was left behind was taken again by whoever found out where this lane begins.
+        // Old state can be dropped, because a new lane reloads the marker with its position.
         *self.slot(partition) = Slot {
             lane: Some(Arc::clone(interrupt)),
             stage: Stage::None,
@@ -88,7 +92,7 @@ impl Resets {
         }
     }
 
-    /// Whether the partition's marker is to be looked for. To be asked before the server is.
+    /// Returns `true` if the partition should be polled. Call before sending each poll.
     pub(super) fn is_owned(&self, partition: u32) -> bool {
         let mut slot = self.slot(partition);
         if matches!(slot.stage, Stage::Settled(_)) {
@@ -97,8 +101,7 @@ impl Resets {
         slot.lane.is_some()
     }
 
-    /// Passes a marker on to the lane, unless it is the one that it knows of already. Returns what it
-    /// asks for when it is news.
+    /// Passes a new marker to the lane and returns it. Ignores a marker that is already known.
     pub(super) fn found(&self, partition: u32, value: &[u8]) -> Option<ResetMarker> {
         let mut slot = self.slot(partition);
         let slot = &mut *slot;
@@ -113,13 +116,13 @@ impl Resets {
         Some(reset)
     }
 
-    /// Whether a reset is under way, so that the stored position is not to be touched.
+    /// Returns `true` if a reset is in progress, during which the flusher must not commit.
     pub(crate) fn is_under_way(&self, partition: u32) -> bool {
         let stage = &self.slot(partition).stage;
         matches!(stage, Stage::Found(_) | Stage::Taken(_))
     }
 
-    /// Up to where the lane may have stored the position by itself, as with a dead letter.
+    /// Returns the last position that the lane may have committed itself.
     pub(super) fn stored(&self, partition: u32) -> StreamId {
         self.slot(partition).stored
     }
@@ -138,7 +141,7 @@ impl Stage {
     }
 }
 
-/// A lane's end of its slot.
+/// A lane's handle to its reset state.
 #[derive(Debug)]
 pub(super) struct LaneResets {
     resets: Arc<Resets>,
@@ -147,7 +150,7 @@ pub(super) struct LaneResets {
 }
 
 impl LaneResets {
-    /// Takes the reset that was found, and lets sockets live again.
+    /// Takes the pending reset and clears the signal, so that the lane can reconnect.
     pub(super) fn take(&self) -> Option<Marker> {
         let mut slot = self.resets.slot(self.partition);
         if let Some(lane) = &slot.lane {
@@ -165,13 +168,13 @@ impl LaneResets {
         }
     }
 
-    /// Begins with the reset that the lane has found itself, or with none.
+    /// Sets the initial state from the marker that the lane loaded, if any.
     pub(super) fn begin_with(&self, marker: Option<&Marker>) {
         let stage = marker.map_or(Stage::None, |m| Stage::Taken(m.clone()));
         self.resets.slot(self.partition).stage = stage;
     }
 
-    /// The reset that was taken and is not settled.
+    /// Returns the reset that is applied but not committed.
     pub(super) fn taken(&self) -> Option<Marker> {
         match &self.resets.slot(self.partition).stage {
             Stage::Taken(marker) => Some(marker.clone()),
@@ -179,12 +182,12 @@ impl LaneResets {
         }
     }
 
-    /// Says that the lane is about to store this position by itself, as with a dead letter.
+    /// Records that the lane is about to commit `position` itself.
     pub(super) fn stores(&self, position: StreamId) {
         self.resets.slot(self.partition).stored = position;
     }
 
-    /// Says that the reset that was taken is stored; another may have been found meanwhile.
+    /// Marks the applied reset as committed, unless a newer one was found.
     pub(super) fn settled(&self) {
         let mut slot = self.resets.slot(self.partition);
         slot.stored = StreamId::MIN;
@@ -197,7 +200,7 @@ impl LaneResets {
 
 impl Drop for LaneResets {
     fn drop(&mut self) {
-        // The stage stays: what was taken and not settled is not stored by the last flush either.
+        // Keep the stage, so that the final flush does not overwrite an uncommitted reset.
         let mut slot = self.resets.slot(self.partition);
         // The next lane may have joined already.
         slot.lane.take_if(|l| Arc::ptr_eq(l, &self.interrupt));
@@ -205,8 +208,8 @@ impl Drop for LaneResets {
 }
 
 impl Lane<Positions> {
-    /// Goes by the reset that waits. What was read before is forgotten, and the position is the target;
-    /// it is stored before the next read.
+    /// Applies the pending reset and discards fetched messages. The new position is committed
+    /// before the next read.
     pub(super) fn take_reset(&mut self) {
         let Some(marker) = self.progress.resets.take() else {
             return;
@@ -214,7 +217,7 @@ impl Lane<Positions> {
         let from = self.progress.writer.load().id;
         let to = marker.start().id;
         let start = Stored {
-            // Of what is in hand it is known, so that what is missing behind it is counted.
+            // If the target is in flight, its ordinal is known and later gaps can be sized.
             ordinal: self.ordinal_of(to),
             ..marker.start()
         };
@@ -222,12 +225,10 @@ impl Lane<Positions> {
         self.progress.deliveries.forgive();
         self.begin_at(start);
         self.progress.unsettled = Some(marker);
-        log::warn!(
-            "{self}: reset: the position was {from} and is {to}; what comes after it is next"
-        );
+        log::warn!("position reset (event=position_reset {self} from={from} to={to})");
     }
 
-    /// Stores the position of a reset and deletes its marker, if there is one to settle.
+    /// Commits the applied reset, if any, and deletes its marker.
     pub(super) fn settle_reset(&mut self) -> Result<()> {
         let Some(marker) = &self.progress.unsettled else {
             return Ok(());
@@ -236,19 +237,23 @@ impl Lane<Positions> {
         if self.relocate(Some(&marker), position.id)? {
             self.progress.writer.stored(position.version);
             log::info!(
-                "{self}: reset marker cleared, position {} stored",
+                "reset committed and marker cleared (event=reset_committed {self} \
+                 position={})",
                 position.id
             );
         } else {
-            log::info!("{self}: another reset has come meanwhile, and will be taken next");
+            log::info!(
+                "a newer reset is pending and will be applied next (event=reset_superseded \
+             {self})"
+            );
         }
         self.progress.unsettled = None;
         self.progress.resets.settled();
         Ok(())
     }
 
-    /// Stores a position wherever the stored one is, for the marker that asks for it if one does. False
-    /// when another marker has come.
+    /// Overwrites the stored position and deletes `marker`. Returns `false` if a different marker
+    /// is present.
     pub(super) fn relocate(&mut self, marker: Option<&Marker>, to: StreamId) -> Result<bool> {
         if self.plan.persist == Persist::None {
             return Ok(true);
@@ -289,12 +294,15 @@ mod tests {
     }
 
     #[test]
-    fn a_marker_is_handed_out_once_and_forgotten_when_it_is_settled() {
+    fn marker_is_applied_once_and_cleared_on_commit() {
         let (resets, interrupt, lane) = slot();
         assert!(resets.is_owned(1) && !resets.is_under_way(1));
         assert!(resets.found(1, b"5-0|when").is_some());
         assert!(interrupt.is_cut() && resets.is_under_way(1));
-        assert!(resets.found(1, b"5-0|when").is_none(), "no news");
+        assert!(
+            resets.found(1, b"the marker is already known").is_none(),
+            "no news"
+        );
         assert_eq!(target(lane.take()), Some(StreamId::new(5, 0)));
         assert!(!interrupt.is_cut() && resets.is_under_way(1));
         assert!(lane.take().is_none() && resets.found(1, b"5-0|when").is_none());
@@ -304,31 +312,37 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_from_before_the_settling_brings_nothing_back_but_a_later_one_does() {
+    fn committed_marker_is_ignored_until_next_poll() {
         let (resets, _, lane) = slot();
         resets.found(1, b"5-0");
         lane.take();
         lane.settled();
-        assert!(resets.found(1, b"5-0").is_none(), "it was asked for before");
+        assert!(
+            resets.found(1, b"5-0").is_none(),
+            "the poll started before the commit"
+        );
         assert!(resets.is_owned(1));
-        // asked for now, and without a time two resets look the same
+        // In a new poll, an identical marker without a timestamp is a new reset.
         assert!(resets.found(1, b"5-0").is_some());
     }
 
     #[test]
-    fn a_newer_marker_takes_the_place_of_one_that_is_under_way() {
+    fn newer_marker_replaces_reset_in_progress() {
         let (resets, interrupt, lane) = slot();
         resets.found(1, b"5-0|a");
         resets.found(1, b"5-0|b");
         assert_eq!(*lane.take().unwrap().value, *b"5-0|b");
         assert!(resets.found(1, b"3-0").is_some() && interrupt.is_cut());
         lane.settled();
-        assert!(resets.is_under_way(1), "the newer one is not settled");
+        assert!(
+            resets.is_under_way(1),
+            "the newer reset must still be pending"
+        );
         assert_eq!(target(lane.take()), Some(StreamId::new(3, 0)));
     }
 
     #[test]
-    fn only_partitions_with_a_lane_are_looked_after() {
+    fn only_partitions_with_a_lane_are_polled() {
         let (resets, interrupt, lane) = slot();
         assert!(!resets.is_owned(0) && resets.found(0, b"5-0").is_none());
         for unreadable in [&b""[..], b"5", b"not-an-id"] {
@@ -338,11 +352,17 @@ mod tests {
         lane.take();
         drop(lane);
         assert!(!resets.is_owned(1) && resets.found(1, b"7-0").is_none());
-        assert!(resets.is_under_way(1), "the last flush must not undo it");
+        assert!(
+            resets.is_under_way(1),
+            "the final flush must not undo the reset"
+        );
         let last = resets.join(1, &interrupt);
         assert!(!resets.is_under_way(1));
         let _next = resets.join(1, &Arc::default());
         drop(last);
-        assert!(resets.is_owned(1), "the next one has joined before it left");
+        assert!(
+            resets.is_owned(1),
+            "dropping the old handle must not unregister the new lane"
+        );
     }
 }

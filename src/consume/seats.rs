@@ -1,4 +1,4 @@
-//! What the lanes of a consumer have in common by name.
+//! Derives each lane's keys and client name.
 
 use std::sync::Arc;
 
@@ -6,18 +6,17 @@ use crate::wire::{Keys, client_name};
 
 use super::lane::Seat;
 
-/// Makes the seat of any partition of a topic.
 pub(crate) struct Seats {
     pub(crate) topic: Arc<str>,
     pub(crate) consumer: Arc<str>,
     pub(crate) keys: Keys,
     pub(crate) co_located: bool,
-    /// The name of this machine, for connections.
+    /// The pod name used in Redis client names.
     pub(crate) pod: String,
 }
 
 impl Seats {
-    /// A lane that reads another stream than that of a partition, which its connections are called by.
+    /// Builds the spec of a lane that reads `key`. `name` becomes part of its client name.
     pub(crate) fn seat_at(&self, lane: u32, key: &str, name: &str) -> Seat {
         let (topic, consumer) = (&self.topic, &self.consumer);
         let tag = if self.co_located { topic } else { key };

@@ -1,7 +1,7 @@
-//! How many entries to ask for: as many as the user allows, unless they are large.
+//! Adapts the `COUNT` of reads to the size of the entries.
 
-/// The COUNT of a lane's reads. It starts small and follows the size of what is read, so that one reply
-/// stays near the byte target: a reply of a hundred large entries costs the server as much memory as us.
+/// Starts with a small `COUNT` and adjusts it to keep replies near the target size. Large replies
+/// use memory on both server and client.
 #[derive(Clone, Debug)]
 pub(crate) struct Sizing {
     count: u32,
@@ -9,7 +9,7 @@ pub(crate) struct Sizing {
     target_bytes: usize,
 }
 
-/// What the first read of a lane asks for, before anything is known of the entries.
+/// The `COUNT` of the first read, when entry sizes are unknown.
 const FIRST: u32 = 16;
 
 impl Sizing {
@@ -25,7 +25,7 @@ impl Sizing {
         self.count
     }
 
-    /// Learns from a reply of so many entries and bytes.
+    /// Adjusts the count after a reply.
     pub(crate) fn learn(&mut self, entries: u32, bytes: usize) {
         if entries == 0 {
             return;
@@ -39,7 +39,7 @@ impl Sizing {
         }
     }
 
-    /// The last reply was too large to be taken whole. False when it was for one entry already.
+    /// Halves the count after an oversized reply. Returns `false` if it was already 1.
     pub(crate) fn halve(&mut self) -> bool {
         let could = self.count > 1;
         self.count = (self.count / 2).max(1);
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_count_grows_to_what_the_user_allows() {
+    fn count_doubles_up_to_maximum() {
         let mut s = Sizing::new(100, 256 * 1024);
         let mut counts = vec![s.count()];
         for _ in 0..4 {
@@ -64,14 +64,14 @@ mod tests {
     }
 
     #[test]
-    fn large_entries_lower_it_at_once_and_a_quiet_stream_leaves_it_alone() {
+    fn count_drops_for_large_entries_and_ignores_short_reads() {
         let mut s = Sizing::new(1000, 256 * 1024);
         s.learn(16, 16 * 5_000_000);
         assert_eq!(s.count(), 1);
         s.learn(1, 5_000_000);
         assert_eq!(s.count(), 1);
         s.learn(1, 1000);
-        assert_eq!(s.count(), 2, "small again: it grows again");
+        assert_eq!(s.count(), 2, "the count must grow again for small entries");
         let mut quiet = Sizing::new(1000, 256 * 1024);
         quiet.learn(0, 5);
         quiet.learn(3, 600);
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_reply_halves_it_down_to_one() {
+    fn halving_stops_at_one() {
         let mut s = Sizing::new(100, 1 << 20);
         let tries: Vec<_> = (0..6).map(|_| (s.halve(), s.count())).collect();
         assert_eq!(tries[..4], [(true, 8), (true, 4), (true, 2), (true, 1)]);

@@ -1,4 +1,4 @@
-//! Spans around handler calls: a handler around the handler, so that where nobody wants them nothing is in the way.
+//! Wraps handlers in tracing spans. Without hooks, handlers are not wrapped and pay no overhead.
 
 use std::{iter, sync::Arc};
 
@@ -9,7 +9,7 @@ use crate::{
 
 use super::deliver::{Handler, HandlerFactory};
 
-/// Makes what `factory` makes, with a span around each call when somebody wants to know by then.
+/// Wraps each handler from `factory`, if span hooks are installed when it is created.
 pub(crate) fn traced(factory: HandlerFactory, trace: Tracing) -> HandlerFactory {
     Arc::new(move |partition| {
         let handler = factory(partition);
@@ -43,7 +43,7 @@ impl MessageHandler for Traced<Box<dyn MessageHandler>> {
     }
 }
 
-/// A span that is left by a panic says so itself.
+/// On a panic, the span's `Drop` reports the error instead.
 fn end(span: Option<OpenSpan>, result: HandlerResult) -> HandlerResult {
     match (span, &result) {
         (None, _) => {}

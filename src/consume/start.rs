@@ -1,4 +1,4 @@
-//! Where a consumer begins.
+//! Resolves a consumer's start positions.
 
 use std::{
     ops::Range,
@@ -19,11 +19,11 @@ use super::{
     store::{Loaded, OnRecord, PositionStore, Stored},
 };
 
-/// The field of the meta hash that says which start point has been applied, so that a restart goes on
-/// where it left off instead of starting over.
+/// The metadata field that records the applied `StartFrom`, so that a restart does not apply it
+/// again.
 const APPLIED: &str = "startFrom";
 
-/// What a consumer says about where to begin.
+/// A consumer's `StartFrom` settings.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StartPoint {
     pub(crate) from: StartFrom,
@@ -31,7 +31,7 @@ pub(crate) struct StartPoint {
     pub(crate) date: Option<SystemTime>,
 }
 
-/// Where the keys of a consumer lie.
+/// The keys, instance ID and timeout needed to resolve start positions.
 pub(crate) struct Places<'a> {
     pub(crate) streams: &'a [Box<[u8]>],
     pub(crate) ownership: &'a str,
@@ -41,7 +41,7 @@ pub(crate) struct Places<'a> {
 }
 
 impl StartPoint {
-    /// How an applied start point is written down; `None` for the one that is no reset.
+    /// Returns the value to store once applied, or `None` for `Stored`.
     fn label(&self) -> Result<Option<String>> {
         Ok(match self.from {
             StartFrom::Stored => None,
@@ -55,23 +55,23 @@ impl StartPoint {
     }
 
     fn moment(&self) -> Result<SystemTime> {
-        self.date.ok_or_else(|| {
-            Error::config("StartFrom: Date needs StartFromDate, the moment to start from")
-        })
+        self.date
+            .ok_or_else(|| Error::config("StartFrom: Date requires StartFromDate"))
     }
 }
 
-/// Where a partition begins that was added to a topic when its consumer had begun already: nothing that
-/// was ever in it may be missed.
+/// Partitions added after a consumer's first start are read from the beginning, so that no message
+/// is missed.
 const ADDED: Stored = Stored {
     id: StreamId::MIN,
     ordinal: Some(0),
 };
 
-/// The position of each partition to begin at. With `store`, a start point other than `Stored` is
-/// applied as a reset: once per consumer, and only while no other instance of it is alive; and what is not
-/// stored yet is stored before this returns, so that `Now` stays what it was. Reset markers are left to the
-/// lanes of whoever owns their partitions.
+/// Returns the start position of each partition.
+///
+/// With a `store`, a start point other than `Stored` acts as a reset. It is applied once per
+/// consumer, and only if no other instance is alive. Missing positions are stored before this
+/// returns, which pins `Now`. Reset markers are left for the lanes.
 pub(crate) fn resolve(
     connection: &mut Connection,
     places: &Places<'_>,
@@ -121,8 +121,8 @@ pub(crate) fn resolve(
     }
     if !gone.is_empty() {
         log::error!(
-            "{}: the stored positions of partitions {gone:?} are gone, though they were stored once; they \
-             begin where a new consumer does ({from:?}), and what was handled may be handled again, or missed",
+            "stored positions have disappeared, messages may be redelivered or missed \
+             (event=position_lost key={} partitions={gone:?} start={from:?})",
             String::from_utf8_lossy(store.key()),
         );
     }
@@ -135,8 +135,8 @@ pub(crate) fn resolve(
     Ok(starts)
 }
 
-/// Has partitions begin at their beginning that were added to a topic while its consumer runs, unless
-/// somebody has begun them already. Returns where they begin.
+/// Initializes the positions of new partitions, unless another instance already did. Returns their
+/// start positions.
 pub(crate) fn extend(
     connection: &mut Connection,
     store: &PositionStore,
@@ -155,8 +155,7 @@ pub(crate) fn extend(
     Ok(starts)
 }
 
-/// Stores where partitions begin that have no position. Another instance may have begun one of them
-/// meanwhile and be further by now: such a one is left alone and returned, with its position.
+/// Stores initial positions. If another instance stored one first, keeps and returns that position.
 fn begin(
     connection: &mut Connection,
     store: &PositionStore,
@@ -178,7 +177,7 @@ fn begin(
             if let Loaded::At(stored) = there {
                 others.push((*p, stored));
             } else {
-                // nobody can read what is there
+                // Overwrite the corrupt value.
                 then.push(set("HSET", *p, start));
                 is_new = true;
             }
@@ -199,7 +198,7 @@ fn begin(
     Ok(others)
 }
 
-/// The start point that has been applied.
+/// Loads the start point that was last applied.
 fn applied(
     connection: &mut Connection,
     places: &Places<'_>,
@@ -210,8 +209,8 @@ fn applied(
     connection.ask(&cmd, places.timeout)
 }
 
-/// Resets the consumer to where `label` says, unless it has been already, or another instance is alive:
-/// in one step, for instances may start at the same moment. Says whether it did.
+/// Resets all positions to `starts`, unless `label` was already applied or another instance is
+/// alive. Uses a script because instances may start concurrently. Returns `true` if applied.
 fn apply(
     connection: &mut Connection,
     places: &Places<'_>,
@@ -249,19 +248,24 @@ fn apply(
     })?;
     match refused.strip_prefix(PRESENCE) {
         Some(other) => log::warn!(
-            "{}: StartFrom {label} is not applied while another instance ({other}) is present",
+            "StartFrom {label} is not applied while another instance is running \
+             (event=start_from_ignored key={} instance={other})",
             places.ownership
         ),
         None if refused.is_empty() => return Ok(true),
-        None => {} // another was quicker
+        None => {} // Another instance applied it first.
     }
     Ok(false)
 }
 
-/// `KEYS`: the position hash; the hash of diagnostics; the ownership hash; the set of expiries beside it.
-/// `ARGV`: what is applied; our presence field; then a partition, its value, and its ordinal or nothing,
-/// and so on. It answers nothing when it was done, the presence of another instance that is alive, or
-/// `done` when it had been done before.
+/// Applies a start point.
+///
+/// - `KEYS`: position hash, metadata hash, ownership hash, expiry set.
+/// - `ARGV`: start point label; this instance's presence field; then for each partition its number,
+///   position value and ordinal (or empty).
+///
+/// Returns an empty string on success, `done` if already applied, or the presence field of another
+/// live instance.
 const RESET_TO: Script = Script {
     text: r"#!lua flags=allow-oom
 local positions, meta, hash, set = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
@@ -284,7 +288,7 @@ return ''",
     commands: "+eval +evalsha +time +hget +hset +hkeys +zscore",
 };
 
-/// Where everything begins that nothing is stored of.
+/// Computes the start position of every partition, ignoring stored positions.
 fn all_fresh(
     connection: &mut Connection,
     places: &Places<'_>,
@@ -297,7 +301,7 @@ fn all_fresh(
         .collect()
 }
 
-/// A start that does not depend on what is stored.
+/// Computes one start position, ignoring the stored position.
 fn fresh(
     connection: &mut Connection,
     places: &Places<'_>,
@@ -323,16 +327,17 @@ fn fresh(
         },
         StartFrom::Stored => {
             return Err(Error::config(
-                "StartFromWhenMissing: Stored goes round in a circle: \
-                 say Beginning, Now or Date for a consumer that has nothing stored",
+                "StartFromWhenMissing: Stored is not allowed, because the setting applies \
+                 when no position is stored; use Beginning, Now or Date",
             ));
         }
     })
 }
 
-/// How many entries were there once that a consumer which begins with the oldest does not miss, so that
-/// all that come from now on count. Where there are entries now, the lane will see: an answer about them
-/// may be larger than what the server lets through, and that is no reason not to start.
+/// Returns the number of entries removed from an empty stream, as the baseline for gap detection.
+///
+/// For a non-empty stream, the lane finds the baseline later. `XINFO STREAM` includes entries and
+/// could exceed the server's output limit, which must not prevent startup.
 fn gone_before(connection: &mut Connection, key: &[u8], timeout: Duration) -> Result<Option<u64>> {
     let mut cmd = redis::cmd("XLEN");
     cmd.arg(key);
@@ -341,7 +346,7 @@ fn gone_before(connection: &mut Connection, key: &[u8], timeout: Duration) -> Re
         Ok(empty.transpose()?.map(|now| now.removed))
     });
     match gone {
-        // What may not be asked can be read all the same.
+        // Reading still works if these commands are denied.
         Err(e) if e.keeps_connection() && !e.is_retryable() => Ok(None),
         gone => gone,
     }

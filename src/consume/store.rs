@@ -1,4 +1,4 @@
-//! Where positions are kept: what is read of them, and what is rendered about them.
+//! Reads and writes a consumer's positions in Redis.
 
 mod park;
 mod tally;
@@ -20,11 +20,11 @@ use crate::{
 
 use super::{extent::Extent, resets::Marker};
 
-/// At most so many partitions are written by one command: a larger one would hold the server up.
+/// The maximum number of partitions per commit, to avoid blocking the server.
 pub(crate) const GROUP: usize = 8;
 
-/// The field of the meta hash that says how many partitions of the topic the consumer has known. Those
-/// beyond were added later: nothing of them was passed over, whatever a start point says.
+/// The metadata field with the number of partitions the consumer has seen. Partitions added later
+/// are read from the beginning, regardless of `StartFrom`.
 pub(crate) const KNOWN: &str = "partitions";
 
 /// The position hashes of one consumer.
@@ -37,36 +37,35 @@ pub(crate) struct PositionStore {
     letters_key: Box<[u8]>,
     letters_meta_key: Box<[u8]>,
     instance: InstanceId,
-    /// What writes are made under; `None` where partitions are not claimed.
+    /// The lease that fences writes; `None` under static assignment.
     lease: Option<Arc<Lease>>,
-    /// Who is told of others who write the same; `None` where leases keep them out.
+    /// Collects conflicting writers under static assignment; `None` with leases.
     rivals: Option<Arc<Rivals>>,
     flushes: u32,
     text: String,
 }
 
-/// A position as it was stored. By default the beginning of a stream of which nothing is known.
+/// A stored position. The default is the start of the stream with an unknown ordinal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Stored {
     pub(crate) id: StreamId,
     pub(crate) ordinal: Option<u64>,
 }
 
-/// What the hashes say of a partition.
+/// The result of loading one partition's position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Loaded {
     At(Stored),
-    /// There was a position once, and it is gone or cannot be read.
+    /// A position was stored before, but is now missing or corrupt.
     Gone,
-    /// Nothing.
+    /// No position was ever stored.
     Never,
 }
 
-/// What is stored of a consumer.
 pub(crate) struct OnRecord {
-    /// Of each partition that was asked for.
+    /// One element per requested partition.
     pub(crate) positions: Vec<Loaded>,
-    /// How many partitions of the topic it has known; `None` before it ever began.
+    /// The number of partitions the consumer has seen; `None` before its first start.
     pub(crate) known: Option<u32>,
 }
 
@@ -87,15 +86,14 @@ impl PositionStore {
         }
     }
 
-    /// From now on nothing is written but under these claims, where they decide; else they are told of
-    /// others who write the same.
+    /// Enables lease fencing or conflict detection, depending on the assignment strategy.
     pub(crate) fn under(mut self, claims: &Claims) -> Self {
         self.lease = claims.lease().cloned();
         self.rivals = claims.rivals().cloned();
         self
     }
 
-    /// What writes are made under; `None` where partitions are not claimed.
+    /// Returns `None` under static assignment.
     pub(crate) fn lease(&self) -> Option<&Arc<Lease>> {
         self.lease.as_ref()
     }
@@ -129,8 +127,8 @@ impl PositionStore {
             ordinals.arg(format!("{p}:ordinal"));
         }
         ordinals.arg(KNOWN);
-        // In this order, for they are written in the other: another instance that begins between the two does
-        // not look as if positions had been deleted.
+        // Read in the reverse of the write order. Otherwise a concurrently starting instance would
+        // make positions appear deleted.
         let mut ordinals = connection.ask_fields(&ordinals, n + 1, timeout)?;
         let positions = connection.ask_fields(&positions, n, timeout)?;
         let known = ordinals.pop().flatten();
@@ -141,7 +139,8 @@ impl PositionStore {
                 let counted = ordinal.as_deref().and_then(Ordinal::parse);
                 match value.as_deref().and_then(PositionValue::parse) {
                     Some(PositionValue { id, .. }) => {
-                        // It belongs to one id; a peer that moved the position did not move it along.
+                        // An ordinal is valid for one ID only. Other implementations move the
+                        // position without updating it.
                         let ordinal = counted.filter(|o| o.id == id).map(|o| o.entries);
                         Loaded::At(Stored { id, ordinal })
                     }
@@ -156,7 +155,7 @@ impl PositionStore {
         })
     }
 
-    /// Says that the positions of so many partitions are stored.
+    /// Stores the number of partitions that have positions.
     pub(crate) fn know(
         &self,
         connection: &mut Connection,
@@ -168,7 +167,7 @@ impl PositionStore {
         connection.call(&cmd, timeout).map(drop)
     }
 
-    /// Renders the command that reads the reset markers of these partitions: a value for each.
+    /// Encodes an `HMGET` of these partitions' reset markers.
     pub(crate) fn render_marker_poll(&mut self, out: &mut Vec<u8>, partitions: &[u32]) {
         resp::command(out, 2 + partitions.len());
         resp::arg(out, b"HMGET");
@@ -196,7 +195,7 @@ impl PositionStore {
         Ok(values.into_iter().map(parse).collect())
     }
 
-    /// Renders the question whether a partition's position is stored: 1 or 0.
+    /// Encodes an `HEXISTS` of the partition's position.
     pub(crate) fn ask_whether_stored(&self, out: &mut Vec<u8>, partition: u32) {
         resp::command(out, 3);
         resp::arg(out, b"HEXISTS");
@@ -204,14 +203,14 @@ impl PositionStore {
         resp::arg_number(out, u64::from(partition));
     }
 
-    /// Renders the question what a partition's stream was like when that was last written down.
+    /// Encodes an `HGET` of the partition's saved stream info.
     pub(crate) fn ask_for_stream(&mut self, out: &mut Vec<u8>, partition: u32) {
         resp::command(out, 3);
         resp::arg(out, b"HGET");
         self.stream_field(out, partition);
     }
 
-    /// Renders the command that writes down what a partition's stream is like.
+    /// Encodes an `HSET` of the partition's stream info.
     pub(crate) fn note_stream(&mut self, out: &mut Vec<u8>, partition: u32, now: &Extent) {
         resp::command(out, 4);
         resp::arg(out, b"HSET");
@@ -224,7 +223,7 @@ impl PositionStore {
         self.arg(out, format_args!("{partition}:stream"));
     }
 
-    /// A position as it is stored, for where a few allocations do not matter.
+    /// Encodes a position value. Allocates, so avoid it on the hot path.
     pub(super) fn value_of(&self, id: StreamId) -> Vec<u8> {
         let value = PositionValue {
             id,
@@ -233,7 +232,7 @@ impl PositionStore {
         value.encode(&mut [0; POSITION_MAX]).to_vec()
     }
 
-    /// Adds an argument rendered in a reused buffer.
+    /// Appends a formatted argument, using a reusable buffer.
     fn arg(&mut self, out: &mut Vec<u8>, text: fmt::Arguments<'_>) {
         self.text.clear();
         let _ = self.text.write_fmt(text);

@@ -1,8 +1,7 @@
-//! How long handing over takes, and of how many messages at a time.
+//! Measures the duration and size of delivery runs.
 //!
-//! A stretch is what a handler of batches is given by one call, or what a handler of messages is given one after
-//! the other out of one read; a failure ends it, and so does whatever keeps the next call waiting. So the clock is
-//! read twice a stretch, and not once more for each message.
+//! A run is one batch handler call, or consecutive message handler calls from one read. A failure
+//! or a wait ends it. This needs two clock reads per run instead of per message.
 
 use std::time::Instant;
 
@@ -13,17 +12,17 @@ use crate::{
 
 use super::{deliver::Handler, lane::Lane, progress::Progress};
 
-/// The stretch that a lane is at.
+/// The delivery run being timed.
 #[derive(Default)]
 pub(super) struct Stretch {
-    /// None while nothing is handed over.
+    /// `None` if no run is in progress.
     since: Option<Instant>,
-    /// Its first message.
+    /// The index of the run's first message.
     first: usize,
 }
 
 impl<P: Progress> Lane<P> {
-    /// The message at `start` is handed over.
+    /// Starts a run at message `start`, unless one is in progress.
     #[inline]
     pub(super) fn stretches_from(&mut self, start: usize) {
         if self.stretch.since.is_none() {
@@ -34,13 +33,13 @@ impl<P: Progress> Lane<P> {
         }
     }
 
-    /// Whether a call that succeeded is a stretch by itself, whatever follows.
+    /// Returns `true` if every handler call is timed separately.
     pub(super) fn stretches_no_further(&self) -> bool {
-        // storing each position is a round trip, which is none of the handler's
+        // The commit round trip after each message must not count as handler time.
         matches!(self.handler, Handler::Batches(_)) || self.plan.persist == Persist::SyncMessage
     }
 
-    /// Nothing is handed over any more, and the message at `end` was not.
+    /// Records the current run, which ends before message `end`.
     pub(super) fn stretch_ends(&mut self, end: usize) {
         let Some(since) = self.stretch.since.take() else {
             return;

@@ -1,5 +1,5 @@
-//! Looking after what reads cannot show: entries that went missing, a stream that is another one, a
-//! stored position that is gone, a stream that is about to be deleted.
+//! Periodic checks for problems that reads do not reveal: missing entries, a recreated stream, a
+//! deleted position and a TTL on the stream.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,72 +22,70 @@ use super::{
     progress::Progress,
 };
 
-/// How often a lane looks, between two reads. It looks at every new connection as well.
+/// The interval between checks. A check also runs after connecting.
 const LOOK_EVERY_MS: u64 = 2000;
-/// A look that takes long, as where entries are large, is taken less often: the share of the time that
-/// looks may take is one in so many.
+/// The interval is at least this multiple of a check's duration, which can be long if entries are
+/// large.
 const SHARE: u64 = 100;
-/// What a stream is like is written down with one look in so many.
+/// The number of checks to skip between saves of the stream info.
 const NOTE_EVERY: u32 = 16;
-/// So many looks in a row that broke the connection are no accident: the next connection is read from
-/// before it is asked again.
+/// After this many consecutive checks that broke the connection, reconnecting no longer triggers a
+/// check.
 const ENOUGH: u32 = 2;
-/// How often the time between looks is doubled while they break the connection.
+/// The maximum number of times the interval doubles while checks break the connection.
 const DOUBLINGS: u32 = 7;
 
-/// What a user wants done about a gap.
 pub(crate) type GapHook = Arc<dyn Fn(&Gap) + Send + Sync>;
 
-/// What a lane's position is worth.
+/// Whether the position has been validated against the stream.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 enum Footing {
-    /// It is what was stored, and whether it fits the stream is not known.
+    /// Loaded but not checked yet.
     #[default]
     Stored,
-    /// It fits: the lane has looked.
+    /// Checked and consistent with the stream.
     Firm,
-    /// It lies ahead of the stream, and a person has to decide.
+    /// Ahead of the stream; an operator must intervene.
     Ahead,
 }
 
-/// What one lane knows of its stream beside what it reads.
+/// The gap detection state of one lane.
 #[derive(Default)]
 pub(super) struct Watch {
-    /// The questions and how many they are, rendered for a lane with this footing.
+    /// The cached commands. `rendered` holds the state they were encoded for and their number.
     question: Vec<u8>,
     rendered: Option<(Footing, usize)>,
-    /// The answers hold whole entries, which can be large.
+    /// Truncates replies, because `XINFO STREAM` includes entries that can be large.
     skim: Skim,
-    /// On the coarse clock.
+    /// The time of the next check, on the coarse clock.
     due_ms: u64,
-    /// What the stream was like at the last look, or as it was written down in another life.
+    /// The stream info from the last check, or saved by an earlier lane.
     seen: Option<Extent>,
-    /// Looks until that is written down again.
+    /// Checks remaining until the stream info is saved again.
     unnoted: u32,
     footing: Footing,
-    /// Looks in a row that ended with the connection.
+    /// Consecutive checks that broke the connection.
     broke: u32,
-    /// The server does not tell what has to be known, and that was said.
+    /// `XINFO STREAM` is unavailable. Prevents repeated warnings.
     blind: bool,
-    /// The stream has a time to live, and that was said.
+    /// The stream has a TTL. Prevents repeated warnings.
     expires: bool,
     quiet_gaps: Quiet,
     quiet_gone: Quiet,
 }
 
-/// What the server answered.
 struct Answers {
     extent: Result<Extent>,
-    /// In milliseconds, where the stream has a time to live.
+    /// The stream's TTL in milliseconds, if it has one.
     ttl: Option<u64>,
-    /// Whether the position is stored, where that was asked and answered.
+    /// Whether the stored position exists; `None` if not queried or unknown.
     is_stored: Option<bool>,
-    /// What the stream was like when that was last written down.
+    /// The last saved stream info.
     noted: Option<Extent>,
 }
 
 impl Watch {
-    /// A connection was made: it may lead to another server than the one before.
+    /// Schedules an immediate check, because the new connection may be to a different server.
     pub(super) fn reconnected(&mut self) {
         if self.broke < ENOUGH {
             self.due_ms = 0;
@@ -95,13 +93,13 @@ impl Watch {
         }
     }
 
-    /// Somebody said where to go on: whether that fits the stream is to be seen.
+    /// Schedules validation of a newly loaded or reset position.
     pub(super) fn begin_anew(&mut self) {
         self.footing = Footing::Stored;
         self.due_ms = 0;
     }
 
-    /// This is the first entry of what was read last. What a stream begins with is worth knowing.
+    /// Records the first entry of a previously empty stream, which helps to detect recreation.
     pub(super) fn read_first(&mut self, id: StreamId) {
         if let Some(seen) = self.seen.as_mut().filter(|s| s.first.is_none()) {
             seen.first = Some(id);
@@ -114,7 +112,7 @@ impl Watch {
         clock::coarse_ms() >= self.due_ms
     }
 
-    /// Whether the lane waits for a person, with the connection in good order.
+    /// Returns `true` if the position is ahead of the stream and needs an operator.
     pub(super) fn is_ahead(&self) -> bool {
         self.footing == Footing::Ahead
     }
@@ -127,23 +125,24 @@ impl Watch {
 }
 
 impl<P: Progress> Lane<P> {
-    /// Tells whoever asked to be told of gaps.
+    /// Calls the `on_gap` hook, if there is one.
     pub(crate) fn tell(&self, gap: &Gap) {
         if let Some(hook) = &self.plan.on_gap
             && let Err(why) = foreign::call(|| hook(gap))
         {
-            log::error!("{self}: the on_gap hook panicked: {why}");
+            log::error!("on_gap hook panicked: {why} (event=on_gap_panicked {self})");
         }
     }
 }
 
 impl Lane<Positions> {
-    /// Looks at the stream when it is time to; nothing may be outstanding. Blocks for one round trip.
+    /// Checks the stream if a check is due. No read may be outstanding. Usually blocks for one
+    /// round trip.
     ///
     /// # Errors
     ///
-    /// Those of the connection; the server's own when it will be ready later; and that the stored
-    /// position lies ahead of the stream, as long as a person has to decide about that.
+    /// Fails on connection errors and retryable server errors, and while the position is ahead of
+    /// the stream under `PositionAhead: Stop`.
     pub(super) fn look_when_due(&mut self) -> Result<()> {
         if !self.progress.watch.is_due() {
             return Ok(());
@@ -152,13 +151,13 @@ impl Lane<Positions> {
         let answers = match self.ask() {
             Ok(answers) => answers,
             Err(e) => {
-                // Where the connection breaks every time the question is asked, reading matters more
-                // than the answer.
+                // Back off, so that a check that always breaks the connection cannot prevent
+                // reading.
                 let wait = LOOK_EVERY_MS << self.progress.watch.broke.min(DOUBLINGS);
                 self.progress.watch.broke += 1;
                 self.progress.watch.due_ms = clock::coarse_ms() + wait;
                 return Err(e
-                    .during("look at the stream")
+                    .during("check the stream")
                     .with_outcome(Outcome::NotApplied)
                     .on_key(self.reader.key()));
             }
@@ -185,7 +184,7 @@ impl Lane<Positions> {
         Ok(())
     }
 
-    /// Asks all questions in one round trip.
+    /// Sends all queries in one round trip.
     fn ask(&mut self) -> Result<Answers> {
         let Self {
             progress: Positions { watch, store, .. },
@@ -220,19 +219,23 @@ impl Lane<Positions> {
             noted: None,
         };
         let Some(connection) = reader.connection() else {
-            return Err(Error::new(ErrorKind::Io, "look", "not connected"));
+            return Err(Error::new(
+                ErrorKind::Io,
+                "check the stream",
+                "not connected",
+            ));
         };
         let (skim, question, slack) = (&mut watch.skim, &watch.question, plan.read.slack);
         skim.exchange(connection, question, n, slack, |i, answer| match i {
             0 => answers.extent = Extent::read(answer).map(Option::unwrap_or_default),
-            1 => answers.ttl = number(answer), // negative when there is none
+            1 => answers.ttl = number(answer), // PTTL is negative without a TTL.
             2 => answers.is_stored = number(answer).map(|n| n != 0),
             _ => answers.noted = text(answer).and_then(Extent::parse),
         })?;
         Ok(answers)
     }
 
-    /// Draws the conclusions.
+    /// Runs the gap check and acts on its result.
     fn heed(&mut self, now: &Extent, is_stored: Option<bool>) -> Result<()> {
         let place = Place {
             id: self.reader.cursor(),
@@ -248,13 +251,14 @@ impl Lane<Positions> {
                 let learned = self.progress.base.is_none() && ordinal.is_some();
                 if learned && place.id == StreamId::MIN && now.removed > 0 {
                     log::info!(
-                        "{self}: begins with what there is; {} messages before it were trimmed or deleted",
+                        "starting at the oldest remaining message; {} messages before it \
+                         were trimmed or deleted (event=started_after_trim {self})",
                         now.removed
                     );
                 }
                 self.set_base(ordinal);
                 if learned {
-                    // Stored when there is time to: no message has to wait for it.
+                    // The flusher commits the ordinal later; delivery need not wait.
                     self.progress.writer.store(place.id, ordinal);
                 }
             }
@@ -288,8 +292,8 @@ impl Lane<Positions> {
         Ok(())
     }
 
-    /// Writes down what the stream is like, now and then, for whoever looks at it next. It is only a help
-    /// to tell streams apart: what keeps it from being written keeps nothing else.
+    /// Periodically saves the stream info, which helps later lanes to detect recreation. Errors are
+    /// ignored.
     fn note(&mut self, now: &Extent) {
         if self.plan.persist == Persist::None {
             return;
@@ -306,7 +310,7 @@ impl Lane<Positions> {
             .note_stream(&mut self.commands, partition, now);
         if let Some(connection) = self.reader.connection() {
             let patience = self.plan.read.slack;
-            // A connection that broke over it shows with the read that follows.
+            // The next read reports a broken connection.
             let (inbox, commands) = (&mut self.inbox, &self.commands);
             let _ = inbox.exchange(connection, commands, 1, patience, |_, _| {});
         }
@@ -316,17 +320,16 @@ impl Lane<Positions> {
         self.progress.watch.footing = Footing::Ahead;
         self.progress.watch.due_ms = 0;
         let what = format!(
-            "the stored position {} lies ahead of the stream, whose last id is {}, and does not belong \
-             to it: nothing would ever be read. Reset the position, or say PositionAhead: Beginning to \
-             read what there is, or PositionAhead: Tail to read what is to come",
+            "the stored position {} is ahead of the stream (last ID {}) and does not belong \
+             to it, so nothing would be read; reset the position, or set PositionAhead: \
+             Beginning to read existing messages or PositionAhead: Tail to read only new ones",
             self.reader.cursor(),
             now.last,
         );
-        let e = Error::new(ErrorKind::Config, "begin at the stored position", what);
+        let e = Error::new(ErrorKind::Config, "resume from the stored position", what);
         self.plan.target.about(e.on_key(self.reader.key()))
     }
 
-    /// Counts, logs and tells a gap.
     fn report_gap(
         &mut self,
         cause: GapCause,
@@ -347,20 +350,20 @@ impl Lane<Positions> {
         let alarming = cause != GapCause::Uncounted;
         self.monitor.note_gap(lost, alarming);
         if !alarming {
-            log::info!("{self}: {gap}");
+            log::info!("{gap} (event=possible_gap {self})");
         } else if let Some(more) = self.progress.watch.quiet_gaps.permit_of(lost.unwrap_or(1)) {
-            log::error!("{self}: GAP: {gap}{}{}", cause.advice(), MoreLost(more));
+            let (more, remedy) = (MoreLost(more), cause.advice());
+            log::error!("{gap} (event=gap_detected {self}){more}{remedy}");
         }
         self.tell(&gap);
     }
 
-    /// Goes on at a place that need not be the one it came to: the one way in which a position goes back
-    /// without having been told to, so that it is stored before anything else. `told` is what is said
-    /// about it, once it is settled.
+    /// Moves the lane to `at` and runs the callback. This is the only backward move other than a
+    /// reset, and it is committed first.
     fn go_on_at(&mut self, at: Place, told: impl FnOnce(&mut Self)) -> Result<()> {
         let moves = at.id != self.reader.cursor();
         if at.id < self.reader.cursor() {
-            // First here, or what was finished before and is not stored yet would be stored over it.
+            // Update memory first, or the flusher could overwrite the move with the old position.
             self.progress.writer.begin(at.id, at.ordinal);
             self.relocate(None, at.id)?;
         }
@@ -373,12 +376,13 @@ impl Lane<Positions> {
         Ok(())
     }
 
-    /// The stored position is gone, though it was stored: it is stored anew from memory.
+    /// Recommits the in-memory position after it was deleted from the server.
     fn store_again(&mut self) {
         let position = self.progress.writer.load();
         if let Some(more) = self.progress.watch.quiet_gone.permit() {
             log::error!(
-                "{self}: the stored position was deleted on the server; storing {} again from memory{}",
+                "stored position was deleted on the server, restoring it from memory \
+                 (event=position_deleted {self} id={}){}",
                 position.id,
                 HeldBack(more)
             );
@@ -394,8 +398,9 @@ impl Lane<Positions> {
         if let Some(ms) = ttl.filter(|_| !told) {
             let left = Duration::from_millis(ms);
             log::warn!(
-                "{self}: the stream {} has a time to live: in {left:?} the server deletes it, read or not \
-                 (PERSIST it, and find out who sets that)",
+                "stream has a TTL and will be deleted with any unread messages \
+                 (event=stream_has_ttl {self} key={} ttl={left:?}); run PERSIST on the key \
+                 and find what sets the TTL",
                 String::from_utf8_lossy(self.reader.key())
             );
         }
@@ -403,15 +408,15 @@ impl Lane<Positions> {
 
     fn go_blind(&mut self, e: &Error) {
         let told = std::mem::replace(&mut self.progress.watch.blind, true);
-        // What else is wrong with the stream is the read's to tell.
+        // The next read reports any other error.
         let by_design = matches!(
             e.server_class(),
             None | Some(ServerClass::NoPermission | ServerClass::UnknownCommand)
         );
         if by_design && !told {
             log::warn!(
-                "{self}: messages that are trimmed before they are read go unnoticed, since the server \
-                 does not tell enough of its streams: {e}"
+                "gap detection is unavailable, trimmed unread messages will go unnoticed: \
+                 {e} (event=gap_detection_unavailable {self})"
             );
         }
     }
@@ -424,7 +429,7 @@ fn text(answer: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// A whole number that is not negative.
+/// Parses a non-negative integer reply.
 fn number(answer: &[u8]) -> Option<u64> {
     match Cursor::new(answer, 0).head() {
         Ok(Head::Scalar(n)) => std::str::from_utf8(n.of(answer)).ok()?.parse().ok(),

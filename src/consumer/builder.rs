@@ -1,4 +1,4 @@
-//! How a consumer is described.
+//! The consumer builder.
 
 mod health;
 mod parking;
@@ -33,8 +33,27 @@ use crate::{
     streams::Prepared,
 };
 
-/// A consumer being described. Made by [`Streams::consumer`]; a handler makes it
-/// [`start`](ConsumerBuilder::start)able.
+/// Configures and starts a consumer.
+///
+/// Created by [`Streams::consumer`]. Set a handler, then call [`start`](ConsumerBuilder::start).
+///
+/// # Examples
+///
+/// ```no_run
+/// # use streamlane::{Message, Streams};
+/// # fn main() -> Result<(), streamlane::Error> {
+/// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
+/// let consumer = streams
+///     .consumer("orders")
+///     .name("billing")
+///     .batch_size(500)
+///     .messages(|_partition| |m: &Message<'_>| {
+///         println!("received {}", m.id());
+///         Ok(())
+///     })
+///     .start()?;
+/// # drop(consumer); Ok(()) }
+/// ```
 #[must_use = "a consumer does nothing before `start`"]
 pub struct ConsumerBuilder<H = NoHandler> {
     streams: Streams,
@@ -49,11 +68,11 @@ pub struct ConsumerBuilder<H = NoHandler> {
     handler: H,
 }
 
-/// What a [`ConsumerBuilder`] has before it is given a handler.
+/// Type state of a [`ConsumerBuilder`] without a handler.
 #[derive(Clone, Copy, Debug)]
 pub struct NoHandler;
 
-/// What a [`ConsumerBuilder`] has once it was given a handler.
+/// Type state of a [`ConsumerBuilder`] with a handler.
 pub struct HasHandler(HandlerFactory);
 
 impl fmt::Debug for HasHandler {
@@ -62,15 +81,15 @@ impl fmt::Debug for HasHandler {
     }
 }
 
-/// Where a consumer's settings begin.
+/// The source of a consumer's base settings.
 #[derive(Clone, Debug)]
 enum Seed {
-    /// The entry for this topic, chosen once the name is known.
+    /// The `Consumers` entry for this topic, selected once the consumer name is known.
     Topic(String),
     Entry(Box<ConsumerSettings>),
 }
 
-/// What code says, which goes before what the settings say.
+/// A builder option that overrides the loaded settings.
 type Change = Box<dyn FnOnce(ConsumerSettings) -> ConsumerSettings + Send>;
 
 impl<H: fmt::Debug> fmt::Debug for ConsumerBuilder<H> {
@@ -107,9 +126,11 @@ impl ConsumerBuilder {
         }
     }
 
-    /// Handles messages batch by batch. `make` is called on each lane, with its partition, when the lane
-    /// begins and after a panic; each lane has the handler it made to itself. When it panics itself, the
-    /// lane begins anew a second later, or goes on with the handler it has.
+    /// Sets a handler that receives messages in batches.
+    ///
+    /// Each lane has its own handler. `make` is called on the lane's thread with the partition
+    /// number, when the lane starts and after the handler panics. If `make` itself panics, the lane
+    /// keeps its current handler, or restarts after one second if it has none.
     pub fn batches<F, B>(self, make: F) -> ConsumerBuilder<HasHandler>
     where
         F: Fn(u32) -> B + Send + Sync + 'static,
@@ -118,8 +139,10 @@ impl ConsumerBuilder {
         self.handled_by(Arc::new(move |p| Handler::Batches(Box::new(make(p)))))
     }
 
-    /// Handles messages one by one. `make` is as for [`batches`](Self::batches). A closure has to name the
-    /// type of its argument: `.messages(|_partition| |m: &Message<'_>| Ok(()))`.
+    /// Sets a handler that receives one message at a time.
+    ///
+    /// See [`batches`](Self::batches) for `make`. A closure must annotate its argument type:
+    /// `.messages(|_partition| |m: &Message<'_>| Ok(()))`.
     pub fn messages<F, M>(self, make: F) -> ConsumerBuilder<HasHandler>
     where
         F: Fn(u32) -> M + Send + Sync + 'static,
@@ -128,8 +151,9 @@ impl ConsumerBuilder {
         self.handled_by(Arc::new(move |p| Handler::Messages(Box::new(make(p)))))
     }
 
-    /// Handles messages with JSON bodies one by one, decoded. `make` is as for
-    /// [`batches`](Self::batches); for closures see [`typed`](crate::typed).
+    /// Sets a handler that receives one decoded JSON message at a time.
+    ///
+    /// See [`batches`](Self::batches) for `make`, and [`typed`](crate::typed) to use a closure.
     pub fn json<F, T>(self, make: F) -> ConsumerBuilder<HasHandler>
     where
         F: Fn(u32) -> T + Send + Sync + 'static,
@@ -139,8 +163,10 @@ impl ConsumerBuilder {
         self.codec(Json::default(), make)
     }
 
-    /// Handles messages with JSON bodies batch by batch, decoded. `make` is as for
-    /// [`batches`](Self::batches); for closures see [`typed_batch`](crate::typed_batch).
+    /// Sets a handler that receives batches of decoded JSON messages.
+    ///
+    /// See [`batches`](Self::batches) for `make`, and [`typed_batch`](crate::typed_batch) to use a
+    /// closure.
     pub fn json_batches<F, T>(self, make: F) -> ConsumerBuilder<HasHandler>
     where
         F: Fn(u32) -> T + Send + Sync + 'static,
@@ -150,11 +176,11 @@ impl ConsumerBuilder {
         self.codec_batches(Json::default(), make)
     }
 
-    /// As [`json`](Self::json), for bodies of another format: `codec` is a [`Codec`](crate::Codec) of the
-    /// handler's values, and each lane has a clone of it.
+    /// Like [`json`](Self::json), but decodes with a custom [`Codec`](crate::Codec). Each lane
+    /// clones `codec`.
     #[expect(
         private_bounds,
-        reason = "a typed handler whose values the codec makes"
+        reason = "the bound only requires that the codec decodes the handler's values"
     )]
     pub fn codec<C, F, T>(self, codec: C, make: F) -> ConsumerBuilder<HasHandler>
     where
@@ -167,11 +193,11 @@ impl ConsumerBuilder {
         }))
     }
 
-    /// As [`json_batches`](Self::json_batches), for bodies of another format: `codec` is a
-    /// [`Codec`](crate::Codec) of the handler's values, and each lane has clones of it.
+    /// Like [`json_batches`](Self::json_batches), but decodes with a custom
+    /// [`Codec`](crate::Codec). Each lane clones `codec`.
     #[expect(
         private_bounds,
-        reason = "a typed handler whose values the codec makes"
+        reason = "the bound only requires that the codec decodes the handler's values"
     )]
     pub fn codec_batches<C, F, T>(self, codec: C, make: F) -> ConsumerBuilder<HasHandler>
     where
@@ -184,7 +210,7 @@ impl ConsumerBuilder {
         }))
     }
 
-    /// Handles messages one by one with one function that all lanes share, several at a time.
+    /// Sets a single message handler that all lanes call concurrently.
     pub fn shared<F>(self, handle: F) -> ConsumerBuilder<HasHandler>
     where
         F: Fn(&Message<'_>) -> HandlerResult + Send + Sync + 'static,
@@ -196,7 +222,7 @@ impl ConsumerBuilder {
         })
     }
 
-    /// As [`shared`](Self::shared), batch by batch.
+    /// Like [`shared`](Self::shared), but for batches.
     pub fn shared_batches<F>(self, handle: F) -> ConsumerBuilder<HasHandler>
     where
         F: Fn(&Batch<'_>) -> HandlerResult + Send + Sync + 'static,
@@ -224,104 +250,106 @@ impl ConsumerBuilder {
     }
 }
 
-/// Every option is also a key of [`ConsumerSettings`], where units, defaults and ranges are.
+/// General options. See [`ConsumerSettings`] for the corresponding setting keys and their ranges.
 impl<H> ConsumerBuilder<H> {
-    /// The consumer's name: positions are stored under it. Default: the `Consumer` of the settings, else
-    /// the executable's name.
+    /// Sets the consumer name, under which positions are stored. Default: the `Consumer` setting,
+    /// or else the name of the executable.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
     }
 
-    /// The most messages in one batch (default 100).
+    /// Sets the maximum number of messages per batch. Default: 100.
     pub fn batch_size(self, messages: u32) -> Self {
         self.with(move |s| s.batch_size(messages))
     }
 
-    /// How many bytes one read aims at (default 256 KiB).
+    /// Sets the target size of one read, in bytes. Default: 256 KiB.
     pub fn batch_bytes(self, bytes: u32) -> Self {
         self.with(move |s| s.batch_bytes(bytes))
     }
 
-    /// How long one read waits in the server (default 1 s). Stopping never waits for it.
+    /// Sets the `BLOCK` timeout of a read. It does not delay shutdown. Default: 1 s.
     pub fn block(self, at_most: Duration) -> Self {
         self.with(move |s| s.block(at_most))
     }
 
-    /// How much later than `block` an answer may come before the connection is given up (default 3 s).
+    /// Sets how long to wait for a reply beyond the `block` timeout before reconnecting. Default: 3
+    /// s.
     pub fn read_slack(self, slack: Duration) -> Self {
         self.with(move |s| s.read_slack(slack))
     }
 
-    /// Whether reads wait in the server or poll (default [`ReadMode::Block`]).
+    /// Selects blocking reads or polling. Default: [`ReadMode::Block`].
     pub fn read_mode(self, mode: ReadMode) -> Self {
         self.with(move |s| s.read_mode(mode))
     }
 
-    /// The longest pause between polls, under [`ReadMode::Poll`] (default 50 ms).
+    /// Sets the maximum delay between polls under [`ReadMode::Poll`]. Default: 50 ms.
     pub fn max_idle_delay(self, delay: Duration) -> Self {
         self.with(move |s| s.max_idle_delay(delay))
     }
 
-    /// How long to look for an answer without sleeping (default 0: sleep at once).
+    /// Sets how long to busy-wait for a reply before sleeping. Default: zero.
     pub fn spin(self, spin: Duration) -> Self {
         self.with(move |s| s.spin(spin))
     }
 
-    /// When positions are stored (default [`Persist::AsyncBatch`]).
+    /// Sets when positions are committed. Default: [`Persist::AsyncBatch`].
     pub fn persist(self, persist: Persist) -> Self {
         self.with(move |s| s.persist(persist))
     }
 
-    /// How long after a message is finished its position is stored, under `AsyncBatch`, and how often to
-    /// look whether the consumer is to be reset, in every mode (default 1 s).
+    /// Sets the commit interval under `AsyncBatch`. In every mode, this is also how often the
+    /// consumer checks for resets. Default: 1 s.
     pub fn persist_interval(self, interval: Duration) -> Self {
         self.with(move |s| s.persist_interval(interval))
     }
 
-    /// What an ordinary failure of the handler does (default [`OnError::BestEffort`]).
+    /// Sets the policy for handler errors that do not request an action. Default:
+    /// [`OnError::BestEffort`].
     pub fn on_error(self, policy: OnError) -> Self {
         self.with(move |s| s.on_error(policy))
     }
 
-    /// Where to begin (default [`StartFrom::Stored`]).
+    /// Sets where to start reading. Default: [`StartFrom::Stored`].
     pub fn start_from(self, from: StartFrom) -> Self {
         self.with(move |s| s.start_from(from))
     }
 
-    /// Begins with the first message of this moment or later.
+    /// Starts reading at the first message published at or after the given time.
     pub fn start_from_date(self, moment: SystemTime) -> Self {
         self.with(move |s| s.start_from(StartFrom::Date).start_from_date(moment))
     }
 
-    /// Where to begin when nothing is stored (default [`StartFrom::Beginning`]).
+    /// Sets where to start if no position is stored. Default: [`StartFrom::Beginning`].
     pub fn start_from_when_missing(self, from: StartFrom) -> Self {
         self.with(move |s| s.start_from_when_missing(from))
     }
 
-    /// What to do when the stored position lies ahead of a stream that it does not belong to (default
-    /// [`PositionAhead::Stop`]).
+    /// Sets the policy for a stored position that is ahead of the stream and does not belong to it.
+    /// Default: [`PositionAhead::Stop`].
     pub fn position_ahead(self, go_on: PositionAhead) -> Self {
         self.with(move |s| s.position_ahead(go_on))
     }
 
-    /// The message types to handle; all others are passed over (default: all are handled).
+    /// Delivers only messages of these types and skips the rest. Default: all types.
     pub fn filter(self, types: impl IntoIterator<Item = impl Into<String>>) -> Self {
         let types: Vec<String> = types.into_iter().map(Into::into).collect();
         self.with(move |s| s.filter(types))
     }
 
-    /// Whether the next batch is read while one is handled (default true).
+    /// Sets whether the next batch is prefetched while the handler runs. Default: `true`.
     pub fn read_ahead(self, on: bool) -> Self {
         self.with(move |s| s.backpressure_enabled(on))
     }
 
-    /// How partitions are divided between instances (default [`Instances::Lease`]).
+    /// Sets how partitions are assigned to instances. Default: [`Instances::Lease`].
     pub fn instances(self, mode: Instances) -> Self {
         self.with(move |s| s.instances(mode))
     }
 
-    /// Which instance this is and of how many, under [`Instances::Static`], which it implies.
+    /// Selects [`Instances::Static`] and makes this instance number `index` of `count`.
     pub fn instance_of(self, index: u32, count: u32) -> Self {
         self.with(move |s| {
             let s = s.instances(Instances::Static);
@@ -329,56 +357,66 @@ impl<H> ConsumerBuilder<H> {
         })
     }
 
-    /// Under [`Instances::Static`]: for how long another instance that stores positions of the same partition
-    /// is only warned of (default 1 min); then the one with the greater id stands down.
+    /// Sets how long two instances may commit to the same partition under [`Instances::Static`].
+    /// Default: 1 min.
+    ///
+    /// During this time the conflict is only logged. Then the instance with the greater ID stops
+    /// reading the partition.
     pub fn contested_grace(self, grace: Duration) -> Self {
         self.with(move |s| s.contested_grace(grace))
     }
 
-    /// Under [`Instances::Static`]: how often a partition that was left to another instance is looked at, to
-    /// take it up again when that one is gone (default 30 s; zero: never).
+    /// Sets how often to check whether a partition given up in a conflict is free again, under
+    /// [`Instances::Static`]. Zero disables the check. Default: 30 s.
     pub fn contested_recheck(self, interval: Duration) -> Self {
         self.with(move |s| s.contested_recheck(interval))
     }
 
-    /// How long a claim lasts that is not renewed (default 30 s): so long after an instance died without a
-    /// word its partitions are another's.
+    /// Sets the lease lifetime. If an instance crashes, its partitions are reassigned after this
+    /// time. Default: 30 s.
     pub fn lease_ttl(self, ttl: Duration) -> Self {
         self.with(move |s| s.lease_ttl(ttl))
     }
 
-    /// How often claims are renewed (default 10 s).
+    /// Sets the lease renewal interval. Default: 10 s.
     pub fn lease_renew(self, interval: Duration) -> Self {
         self.with(move |s| s.lease_renew(interval))
     }
 
-    /// The most partitions this instance takes (default: no limit).
+    /// Sets the maximum number of partitions this instance owns. Default: no limit.
     pub fn max_partitions(self, partitions: u32) -> Self {
         self.with(move |s| s.max_partitions(partitions))
     }
 
-    /// This instance takes the partitions that leave `remainder` when divided by `modulo` (default: all).
+    /// Restricts this instance to partitions where `partition % modulo == remainder`. Default: all
+    /// partitions.
     pub fn partitions_where(self, modulo: u32, remainder: u32) -> Self {
         self.with(move |s| s.partition_modulo(modulo).partition_remainder(remainder))
     }
 
-    /// From when on a handler that does not come back is a reason to look (default 5 min; zero: never).
+    /// Sets how long a handler call may run before it is reported as stalled. Zero disables the
+    /// check. Default: 5 min.
     pub fn stalled(self, after: Duration) -> Self {
         self.with(move |s| s.stalled(after))
     }
 
-    /// Whether the partition of a stalled handler goes to another instance (default false).
+    /// Sets whether the partition of a stalled handler is released to another instance. Default:
+    /// `false`.
     pub fn hand_over_when_stalled(self, on: bool) -> Self {
         self.with(move |s| s.hand_over_when_stalled(on))
     }
 
-    /// How long stopping waits for handlers (default 10 s).
+    /// Sets how long shutdown waits for running handlers. Default: 10 s.
     pub fn shutdown_timeout(self, timeout: Duration) -> Self {
         self.with(move |s| s.shutdown_timeout(timeout))
     }
 
-    /// Says what an error type means, for errors thrown with a bare `?`: `None` leaves it an ordinary
-    /// error, and so does a panic of it. Called on the lane, after a failure.
+    /// Sets a function that chooses the [`Action`] for errors returned with a bare `?`.
+    ///
+    /// It runs on the lane's thread after a failure. If it returns `None` or panics, the error
+    /// policy applies.
+    ///
+    /// # Examples
     ///
     /// ```no_run
     /// # use streamlane::{Action, Message, Streams};
@@ -405,19 +443,25 @@ impl<H> ConsumerBuilder<H> {
         self
     }
 
-    /// Called on each new lane, with its partition, before it reads: to pin it to a core, or to raise
-    /// its priority.
+    /// Sets a hook that runs on each new lane thread before its first read. It receives the
+    /// partition number. Use it to set CPU affinity or thread priority.
     pub fn on_lane_start(mut self, f: impl Fn(u32) + Send + Sync + 'static) -> Self {
         self.on_lane_start = Some(Arc::new(f));
         self
     }
 
-    /// Called for each [`Gap`], on the lane that found it and before it reads on: to raise an alarm, or to
-    /// fetch what is missing from elsewhere. Gaps are looked for at start, at every new connection and
-    /// every two seconds between reads; by the members of a queue also about once a second while they are held up,
-    /// and one of them is told for all. See [`GapCause`](crate::GapCause) for which of them call for an alarm.
-    /// Each is told once, but once more by an ordered consumer that is started again before it has handled
-    /// anything behind it.
+    /// Sets a hook that is called for each [`Gap`], for example to raise an alert or recover the
+    /// missing messages.
+    ///
+    /// The hook runs on the lane that detected the gap, before it continues reading. See
+    /// [`GapCause`](crate::GapCause) for which gaps warrant an alert.
+    ///
+    /// Lanes check for gaps at startup, after connecting and every two seconds between reads. Queue
+    /// members also check about once a second while they are blocked, and only one member reports
+    /// each gap. An ordered consumer reports a gap again if it restarts before processing a later
+    /// message.
+    ///
+    /// # Examples
     ///
     /// ```no_run
     /// # use streamlane::{Message, Streams};
@@ -435,9 +479,10 @@ impl<H> ConsumerBuilder<H> {
         self
     }
 
-    /// Called once, on the lane, when `OnError: Fail` ends the consumer, whose other lanes are being
-    /// stopped by then. Default: every consumer of the [`Streams`] is stopped, and [`Streams::wait`]
-    /// returns the error.
+    /// Sets a hook that is called once when the consumer fails under `OnError: Fail`.
+    ///
+    /// It runs on the failed lane, after the other lanes were signalled to stop. Without a hook,
+    /// all consumers of the [`Streams`] stop and [`Streams::wait`] returns the error.
     pub fn on_fail(mut self, f: impl Fn(&Error) + Send + Sync + 'static) -> Self {
         self.on_fail = Some(Arc::new(f));
         self
@@ -451,7 +496,7 @@ impl<H> ConsumerBuilder<H> {
         self
     }
 
-    /// What the settings say and code says on top.
+    /// Applies the builder's overrides to the loaded settings.
     fn settle(
         streams: &Streams,
         seed: Seed,
@@ -472,20 +517,21 @@ impl<H> ConsumerBuilder<H> {
 }
 
 impl ConsumerBuilder<HasHandler> {
-    /// Joins the instances of the consumer, starts one lane for each partition that is this one's, and
-    /// returns once they run; which they are changes as instances come and go. The topic is created if it
-    /// is missing, and where to begin is settled (and stored, unless `Persist` is `None`) before this
-    /// returns.
+    /// Starts the consumer, with one lane for each partition assigned to this instance.
     ///
-    /// Blocks for a few round trips; while the server says that it is loading its data, up to
-    /// `StartTimeoutMs`.
+    /// Creates the topic if needed. Start positions are resolved and, unless `Persist` is `None`,
+    /// stored before this returns. The assignment changes later as instances join and leave.
+    ///
+    /// Blocks for a few round trips, or up to `StartTimeoutMs` while the server is loading its
+    /// dataset.
     ///
     /// # Errors
     ///
-    /// Settings that contradict one another, a consumer of this topic and name that runs in this process
-    /// already, a topic that does not fit its settings, or a server that cannot be reached; and
-    /// [`ErrorKind::Stopped`](crate::ErrorKind::Stopped) when [`Streams::stop`] was called while it waited.
-    #[expect(clippy::too_many_lines, reason = "a list of what goes where")]
+    /// Fails if the settings are invalid or do not match the existing topic, a consumer with this
+    /// topic and name is already running in this process, or the server is unreachable. Returns
+    /// [`ErrorKind::Stopped`](crate::ErrorKind::Stopped) if [`Streams::stop`] is called while
+    /// waiting for the server.
+    #[expect(clippy::too_many_lines, reason = "only wires components together")]
     pub fn start(self) -> Result<Consumer> {
         let ConsumerBuilder {
             streams,

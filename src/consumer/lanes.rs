@@ -1,4 +1,4 @@
-//! The lanes of a running consumer, which come and go one by one.
+//! The set of lanes of a running consumer.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,21 +24,21 @@ use crate::{
     streams::WeakStreams,
 };
 
-/// What every new lane is given.
+/// Resources shared by all lanes.
 pub(super) struct Outfit {
     pub(super) plan: Arc<Plan>,
     pub(super) on_fail: Option<FailHook>,
-    /// A handle of the user's would keep everything alive; a lane must not.
+    /// Weak, so that a lane does not keep the client alive.
     pub(super) streams: WeakStreams,
     pub(super) seats: Seats,
-    /// The stream that holds what is to be handed over once more, where there is one.
+    /// The key of the retry stream (queue modes only).
     pub(super) retries: Option<String>,
-    /// How often the server is asked how far lanes are behind.
+    /// The lag sampling interval.
     pub(super) sample_interval: Duration,
 }
 
 impl Outfit {
-    /// The seat of a partition, or of the lane that reads what is to be handed over once more.
+    /// Returns the spec for a partition's lane or the retry lane.
     fn seat(&self, lane: u32) -> Seat {
         match &self.retries {
             Some(key) if lane == RETRIES => self.seats.seat_at(lane, key, "retries"),
@@ -47,36 +47,37 @@ impl Outfit {
     }
 }
 
-/// A lane whose thread runs or has run.
+/// A handle to a running or exited lane thread.
 pub(super) struct Lane {
     pub(super) seat: Seat,
-    /// What is known of it beside what it says itself.
+    /// Lag measurements from the sampler.
     pub(super) sight: Arc<Sight>,
     pub(super) ended: Ended,
-    /// Whether its handler did not come back when that was last looked at.
+    /// Whether the handler was stalled at the last check.
     pub(super) stalls: AtomicBool,
-    /// When it ends it is no lane of this consumer any more.
+    /// Whether to remove the lane from the set when it exits.
     leaves: AtomicBool,
-    /// Why it is to do nothing more, though it stays to be seen.
+    /// Why the lane yielded its partition. Such a lane remains visible in status reports.
     stood_down: OnceLock<String>,
-    /// It has ended, and has been told whether it leaves: who says so from now on says it to nobody.
+    /// The thread has made its final check for dismissal, so a later dismissal must remove the lane
+    /// itself.
     through: AtomicBool,
 }
 
-/// All that are here now, by partition. The lock is never held while anything is waited for.
+/// The current lanes by partition. The lock is never held across a blocking call.
 pub(super) struct Lanes(Mutex<State>);
 
 struct State {
-    /// None when the consumer ends: then no lane can begin.
+    /// `None` once shutdown has started, which prevents new lanes.
     outfit: Option<Arc<Outfit>>,
-    /// Whether the whole consumer is paused, and with it those that are yet to come.
+    /// Whether the whole consumer is paused. New lanes inherit this.
     paused: bool,
     here: BTreeMap<u32, Arc<Lane>>,
-    /// What those that left had counted.
+    /// The counters of removed lanes.
     before: Totals,
 }
 
-/// What all lanes did together since the consumer began.
+/// Counters summed over all lanes since the consumer started.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Totals {
     pub(super) handled: u64,
@@ -111,16 +112,20 @@ impl Lanes {
         }))
     }
 
-    /// A new lane, which takes the place of one that has ended; `ended` is to tell when it does so
-    /// itself. For whoever may write the partition's position: there is only one.
+    /// Registers a new lane, replacing an exited one. The caller must be the partition's only
+    /// position writer.
     ///
     /// # Errors
     ///
-    /// The consumer ends.
+    /// Fails if the consumer is stopping.
     pub(super) fn add(&self, partition: u32, ended: Ended) -> Result<(Arc<Lane>, Arc<Outfit>)> {
         let mut state = self.0.lock();
         let Some(outfit) = state.outfit.clone() else {
-            return Err(Error::new(ErrorKind::Stopped, "start", "the consumer ends"));
+            return Err(Error::new(
+                ErrorKind::Stopped,
+                "start",
+                "the consumer is stopping",
+            ));
         };
         let lane = Arc::new(Lane {
             seat: outfit.seat(partition),
@@ -140,18 +145,18 @@ impl Lanes {
         Ok((lane, outfit))
     }
 
-    /// A lane whose thread could not be started is none.
+    /// Removes a lane whose thread could not be spawned.
     pub(super) fn withdraw(&self, lane: &Arc<Lane>) {
         self.0.lock().remove(lane);
     }
 
-    /// What new lanes are given; `None` when the consumer ends.
+    /// Returns `None` if the consumer is stopping.
     pub(super) fn outfit(&self) -> Option<Arc<Outfit>> {
         self.0.lock().outfit.clone()
     }
 
-    /// Tells a lane to end and to leave, by these bits. False when it hears nothing of it: there is none,
-    /// or it was [through](Self::is_through) already, and has left now.
+    /// Signals a lane with `bits` and marks it for removal. Returns `false` if there is no lane, or
+    /// if it had already [exited](Self::is_through) and was removed by this call.
     pub(super) fn dismiss(&self, partition: u32, bits: u32) -> bool {
         let mut state = self.0.lock();
         let Some(lane) = state.here.get(&partition).cloned() else {
@@ -166,27 +171,26 @@ impl Lanes {
         !through
     }
 
-    /// Tells a lane to end, whose partition is another's to handle, and to say why.
+    /// Stops a lane whose partition is yielded to another instance, and records the reason.
     pub(super) fn stand_down(&self, partition: u32, why: String) {
         if let Some(lane) = self.get(partition) {
-            let _ = lane.stood_down.set(why); // the first reason is the one
+            let _ = lane.stood_down.set(why); // Keep the first reason.
             lane.seat.interrupt.cut(STOP | LOST);
         }
     }
 
-    /// Whether a partition has a lane whose thread has not ended.
     pub(super) fn is_running(&self, partition: u32) -> bool {
         self.get(partition).is_some_and(|lane| !lane.has_ended())
     }
 
-    /// The partitions of those that are like this.
+    /// Returns the partitions whose lanes match the predicate.
     pub(super) fn those(&self, like: impl Fn(&Arc<Lane>) -> bool) -> BTreeSet<u32> {
         let state = self.0.lock();
         let those = state.here.values().filter(|lane| like(lane));
         those.map(|lane| lane.seat.partition).collect()
     }
 
-    /// Asked by a lane that has ended, once: whether it was told to leave. Then it has.
+    /// Called once by an exiting lane. If it was dismissed, removes it and returns `true`.
     pub(super) fn is_through(&self, lane: &Arc<Lane>) -> bool {
         let mut state = self.0.lock();
         lane.through.store(true, Ordering::Relaxed);
@@ -197,12 +201,12 @@ impl Lanes {
         leaves
     }
 
-    /// Whether this lane is here to stay: it neither leaves, nor has left, nor been replaced.
+    /// Returns `true` if the lane has not been dismissed, removed or replaced.
     pub(super) fn keeps(&self, lane: &Arc<Lane>) -> bool {
         !lane.leaves() && self.0.lock().has(lane)
     }
 
-    /// Tells all to end. No other begins from now on.
+    /// Signals all lanes to stop and prevents new ones.
     pub(super) fn end_all(&self) {
         let outfit = {
             let mut state = self.0.lock();
@@ -211,10 +215,10 @@ impl Lanes {
             }
             state.outfit.take()
         };
-        let _ = foreign::call(|| drop(outfit)); // a user's closures, and what they hold, such as a handle of this
+        let _ = foreign::call(|| drop(outfit)); // Drops user closures, which may hold a consumer handle.
     }
 
-    /// Waits until all that are here have ended; false when that is not so by `until`.
+    /// Waits for all lanes to exit. Returns `false` on timeout.
     pub(super) fn all_ended(&self, until: Instant) -> bool {
         self.all().iter().all(|lane| lane.ended.by(until))
     }
@@ -235,7 +239,7 @@ impl Lanes {
         self.0.lock().here.get(&partition).cloned()
     }
 
-    /// All that are here, by partition.
+    /// Returns all lanes in partition order.
     pub(super) fn all(&self) -> Vec<Arc<Lane>> {
         self.0.lock().here.values().cloned().collect()
     }
@@ -274,29 +278,27 @@ impl Lane {
         self.seat.monitor.state()
     }
 
-    /// Why it does nothing more, where its partition was left to another.
+    /// Returns why the partition was yielded to another instance, if it was.
     pub(super) fn stood_down(&self) -> Option<&str> {
         self.stood_down.get().map(String::as_str)
     }
 
-    /// Whether it was told to leave.
     fn leaves(&self) -> bool {
         self.leaves.load(Ordering::Relaxed)
     }
 
-    /// Whether its thread has ended.
     pub(super) fn has_ended(&self) -> bool {
         self.ended.by(clock::now())
     }
 }
 
-/// Held by a thread for as long as it lives.
+/// Owned by a thread; dropping it signals that the thread has exited.
 pub(super) struct Alive(
-    #[expect(dead_code, reason = "dropping it is what is waited for")] Sender<Infallible>,
+    #[expect(dead_code, reason = "only dropped, to disconnect the channel")] Sender<Infallible>,
 );
 
-/// Tells when a thread has ended, however it does. Nothing is ever sent: when the thread drops its
-/// [`Alive`] the channel is disconnected.
+/// Detects a thread's exit, even by panic: the channel disconnects when the thread drops its
+/// [`Alive`].
 #[derive(Clone)]
 pub(super) struct Ended(Receiver<Infallible>);
 
@@ -306,7 +308,7 @@ pub(super) fn alive() -> (Alive, Ended) {
 }
 
 impl Ended {
-    /// Waits for it; false when it has not come by `until`.
+    /// Waits for the thread to exit. Returns `false` on timeout.
     pub(super) fn by(&self, until: Instant) -> bool {
         matches!(
             self.0.recv_deadline(until),

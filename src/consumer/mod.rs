@@ -1,4 +1,4 @@
-//! A consumer: how one is described, and the handle to a running one.
+//! The consumer builder and the handle to a running consumer.
 
 mod builder;
 mod lanes;
@@ -22,68 +22,86 @@ pub use builder::{ConsumerBuilder, HasHandler, NoHandler};
 use lanes::Lane;
 pub(crate) use running::Running;
 
-/// What a user wants to be told when `OnError: Fail` ends a consumer.
+/// Called when a consumer fails under `OnError: Fail`.
 type FailHook = Arc<dyn Fn(&Error) + Send + Sync>;
 
-/// How often a draining consumer is looked at.
+/// The polling interval of `drain`.
 const DRAIN_TICK: Duration = Duration::from_millis(2);
 
-/// A running consumer. Dropping it stops it, which blocks for up to its shutdown timeout.
+/// A handle to a running consumer.
+///
+/// Dropping it stops the consumer, which blocks for up to the shutdown timeout.
+///
+/// # Examples
+///
+/// ```no_run
+/// # use streamlane::Streams;
+/// # fn main() -> Result<(), streamlane::Error> {
+/// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
+/// let consumer = streams.consumer("orders").shared(|_message| Ok(())).start()?;
+/// println!("reading partitions {:?}", consumer.owned());
+/// let report = consumer.stop();
+/// println!("stopped at {:?}", report.positions);
+/// # Ok(()) }
+/// ```
 #[must_use = "dropping it stops the consumer"]
 pub struct Consumer {
     running: Arc<Running>,
     streams: Streams,
 }
 
-/// What a consumer left when it stopped.
+/// The final state of a stopped consumer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Stopped {
-    /// The position of each partition: everything up to it is finished.
+    /// The ID of the last processed message, indexed by partition.
     pub positions: Vec<StreamId>,
-    /// Partitions whose position could not be stored; what they handled last will be handled again.
+    /// Partitions whose position could not be committed. Their latest messages will be redelivered.
     pub unsaved: Vec<u32>,
     /// Partitions whose handler did not return in time.
     pub still_running: Vec<u32>,
 }
 
 impl Consumer {
-    /// The topic it reads.
+    /// Returns the topic name.
     pub fn topic(&self) -> &str {
         &self.running.topic
     }
 
-    /// Its name.
+    /// Returns the consumer name.
     pub fn name(&self) -> &str {
         &self.running.name
     }
 
-    /// Stops: no handler call starts any more, those that run are told (`is_cancelled`) and waited for,
-    /// and positions are stored. Returns what was left.
+    /// Stops the consumer and commits its positions.
     ///
-    /// Blocks for up to the shutdown timeout (10 s by default), usually far less: reads that wait in the
-    /// server are cut short. Calling it again, or from several threads, is fine, and waits no longer: the time
-    /// counts from the first call. From inside a handler it returns at once, and the consumer stops when the
-    /// handler returns.
+    /// No new handler calls start. Running calls see `is_cancelled` and are awaited.
+    ///
+    /// Blocks for up to the shutdown timeout (default 10 s), but usually much less because blocking
+    /// reads are interrupted. It may be called repeatedly and from several threads; the timeout
+    /// counts from the first call. Inside a handler it returns immediately, and the consumer stops
+    /// when the handler returns.
     pub fn stop(&self) -> Stopped {
         self.running.stop()
     }
 
-    /// Handles everything that is at this moment in the partitions that this instance owns, then
-    /// [`stop`](Self::stop)s. What others own is theirs, and what one that died had is nobody's until its
-    /// claims end: see [`owned`](Self::owned). The log says how many these are.
+    /// Processes all messages currently in this instance's partitions, then calls
+    /// [`stop`](Self::stop).
     ///
-    /// Blocks for up to `timeout`, asking the server included, and then for as long as the stop takes.
+    /// Only [`owned`](Self::owned) partitions are drained, and a log line reports if there are
+    /// others. The partitions of a crashed instance are not reassigned until its leases expire.
+    ///
+    /// Blocks for up to `timeout`, including Redis requests, plus the time needed to stop.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Timeout`] when it was not done in time, and [`ErrorKind::Stopped`] when a partition
-    /// was stopped by its error policy; the consumer is stopped in either case. Any error of asking the
-    /// server how far there is to go.
+    /// Returns [`ErrorKind::Timeout`] if `timeout` elapses, [`ErrorKind::Stopped`] if the error
+    /// policy stopped a partition, or the error from querying the streams. The consumer is stopped
+    /// in every case.
     pub fn drain(&self, timeout: Duration) -> Result<Stopped> {
         let outcome = self
             .await_tail(Deadline::after(timeout))
-            .map_err(|e| e.during(format!("drain {}", self.running)));
+            .map_err(|e| e.during(format!("drain {}/{}", self.topic(), self.name())));
         if outcome.is_ok() {
             self.tell_of_others();
         }
@@ -91,70 +109,73 @@ impl Consumer {
         outcome.map(|()| stopped)
     }
 
-    /// A drain is about what is ours: says what is not.
+    /// Logs if the drain did not cover all partitions.
     fn tell_of_others(&self) {
         let (owned, all) = (self.owned().len(), self.running.table.len());
         if owned < all as usize {
             log::info!(
-                "{}: drained {owned} of {all} partitions; the others are claimed by other instances, or not \
-                 claimed by anybody yet",
+                "drained {owned} of {all} partitions; the others are unassigned or owned by \
+                 other instances (event=partial_drain {})",
                 self.running
             );
         }
     }
 
-    /// Holds all partitions, those that are yet to come as well: no handler call starts until
-    /// [`resume`](Self::resume), and positions stay. Calls that run are not waited for.
+    /// Pauses all partitions, including those assigned later.
+    ///
+    /// No handler call starts until [`resume`](Self::resume). Does not wait for running calls.
     pub fn pause(&self) {
         self.running.lanes.pause();
     }
 
-    /// Lets all partitions go on.
+    /// Resumes all partitions.
     pub fn resume(&self) {
         self.running.lanes.resume();
     }
 
-    /// Holds one partition. False when there is no such partition.
+    /// Pauses one partition. Returns `false` if this instance has no lane for it.
     pub fn pause_partition(&self, partition: u32) -> bool {
         let lane = self.running.lanes.get(partition);
         lane.map(|l| l.seat.interrupt.set(PAUSE)).is_some()
     }
 
-    /// Lets one partition go on. False when there is no such partition.
+    /// Resumes one partition. Returns `false` if this instance has no lane for it.
     pub fn resume_partition(&self, partition: u32) -> bool {
         let lane = self.running.lanes.get(partition);
         lane.map(|l| l.seat.interrupt.clear(PAUSE)).is_some()
     }
 
-    /// How many handler calls run in this process right now; `MaxInFlight` says how many may.
+    /// Returns the number of handler calls currently running. `MaxInFlight` limits it.
     pub fn in_flight(&self) -> usize {
         let in_call = |lane: &Arc<Lane>| lane.seat.monitor.in_call_ms().is_some();
         self.running.lanes.those(in_call).len()
     }
 
-    /// How far a partition is finished, in memory: what is stored follows within `PersistIntervalMs`.
-    /// `None` when there is no such partition.
+    /// Returns a partition's in-memory position, or `None` if this instance has no lane for it.
+    ///
+    /// The committed position normally follows within `PersistIntervalMs`.
     pub fn position(&self, partition: u32) -> Option<Snapshot> {
         let lane = self.running.lanes.get(partition)?;
         Some(self.running.position(lane.seat.partition))
     }
 
-    /// The partitions that this instance owns now, ascending; they change as instances come and go.
+    /// Returns the partitions this instance currently owns, in ascending order. They change as
+    /// instances join and leave.
     pub fn owned(&self) -> Vec<u32> {
         self.ownership().owned
     }
 
-    /// Who owns what, as was seen at the last renewal. Asks no server.
+    /// Returns the partition owners as of the last lease renewal. Does not contact Redis.
     pub fn ownership(&self) -> Ownership {
         self.running.ownership()
     }
 
-    /// A snapshot of every partition of this instance.
+    /// Returns the status of each partition of this instance.
     pub fn partitions(&self) -> Vec<PartitionStatus> {
         self.running.statuses().collect()
     }
 
-    /// Waits until every partition that is here now is where its stream ends now, or has left.
+    /// Waits until each current lane has reached the current end of its stream or was removed.
     fn await_tail(&self, by: Deadline) -> Result<()> {
         let running = &*self.running;
         let empty_reads = |lane: &Lane| lane.seat.monitor.empty_reads.load(Ordering::Relaxed);
@@ -163,8 +184,8 @@ impl Consumer {
             lanes
                 .map(|lane| {
                     let tail = last_entry(connection, &lane.seat.key, by.left())?;
-                    // The last entry may be deleted before it is reached: then two reads that find
-                    // nothing, the second of which began after this call, are proof enough.
+                    // The last entry may be deleted before the lane reaches it. Two empty reads
+                    // also prove completion, because the second one started after this call.
                     let proof = empty_reads(&lane) + 2;
                     Ok((lane, tail, proof))
                 })
@@ -200,10 +221,7 @@ impl Consumer {
                 return Err(Error::new(ErrorKind::Stopped, "drain", told));
             }
             if by.left().is_zero() {
-                let what = format!(
-                    "{} partitions did not reach their end in time: {told}",
-                    left.len()
-                );
+                let what = format!("{} partitions were not drained in time: {told}", left.len());
                 return Err(Error::new(ErrorKind::Timeout, "drain", what));
             }
             pause.sleep(DRAIN_TICK, STOP);

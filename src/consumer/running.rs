@@ -1,4 +1,4 @@
-//! What the threads of a running consumer and its handles have in common, and how it all ends.
+//! The consumer supervisor: shared state, thread management and shutdown.
 
 use std::{
     collections::BTreeSet,
@@ -34,72 +34,71 @@ use crate::{
     streams::NameGuard,
 };
 
-/// Tells the flusher that the lanes are ending.
+/// Signals the flusher that the lanes are shutting down.
 const CLOSING: u32 = 1 << 2;
-/// What a handler may use of a lane's stack.
+/// Stack size of consumer threads, on which handlers run.
 const STACK_BYTES: usize = 2 * 1024 * 1024;
-/// A flush that was asked for and has not come to an end by then is asked for again.
+/// A requested flush is requested again if it has not completed after this time.
 const FLUSH_RETRY: Duration = Duration::from_secs(1);
-/// The pause after one that left something unstored.
+/// Delay after a flush that left positions uncommitted.
 const FLUSH_PAUSE: Duration = Duration::from_millis(50);
-/// Lanes whose handlers heed a stop have ended after so long.
+/// The time within which lanes with cooperative handlers normally exit.
 const PROMPT_EXIT: Duration = Duration::from_millis(10);
-/// How much longer than the shutdown timeout the flusher may take to notice that it is over.
+/// Extra time beyond the shutdown timeout for background threads to exit.
 const GRACE: Duration = Duration::from_millis(500);
 
-/// A running consumer, whoever holds it.
+/// State shared by a consumer's threads and handles.
 pub(crate) struct Running {
     pub(super) topic: Arc<str>,
     pub(super) name: Arc<str>,
-    /// The server that has them.
+    /// The server that stores the topic.
     pub(super) home: Arc<Target>,
-    /// How many the topic has.
+    /// The topic's current partition count.
     pub(super) partitions: Arc<Partitions>,
-    /// As many as are known here.
+    /// Positions of the partitions known to this consumer.
     pub(super) table: Arc<Table>,
     pub(super) resets: Arc<Resets>,
     pub(super) lanes: Lanes,
     pub(super) shutdown_timeout: Duration,
-    /// When it was first told to end: the shutdown timeout counts from then, whoever waits, however often.
+    /// The time of the first stop request, from which the shutdown timeout counts.
     pub(super) told_to_end: OnceLock<Instant>,
-    /// Whether it was said that handlers outlive it.
+    /// Whether the shutdown timeout warning was logged.
     pub(super) outlived: AtomicBool,
-    /// What is the same in every [status](Self::status).
+    /// The constant fields of every [status](Self::status).
     pub(super) status: PartitionStatus,
     pub(super) flush_interrupt: Arc<Interrupt>,
-    /// Woken by the flusher when it has done what it was asked to.
+    /// Notified when a requested flush completes.
     pub(super) flushed: Arc<Interrupt>,
-    /// Where partitions begin of which nothing is stored.
+    /// Start positions for partitions without a stored position.
     pub(super) begins: Mutex<Vec<Stored>>,
-    /// Of a consumer that is a group.
+    /// Consumer group state (queue modes only).
     pub(super) group: Option<Arc<GroupPlan>>,
-    /// Every instance reads every partition: what is claimed is no more than a place among the members.
+    /// Every instance reads every partition, and the lease only records membership.
     pub(super) shares: bool,
-    /// Empty where positions are not stored.
+    /// Unset if positions are not persisted.
     pub(super) flusher: OnceLock<Ended>,
-    /// How this instance comes by its partitions.
+    /// The partition assignment strategy.
     pub(super) claims: Claims,
-    /// The end of the thread that keeps them.
+    /// Signals the exit of the assignment thread.
     pub(super) claiming: OnceLock<Ended>,
-    /// Partitions that were taken while their lane of before had not ended.
+    /// Newly assigned partitions whose previous lane has not exited yet.
     pub(super) awaited: Mutex<BTreeSet<u32>>,
-    /// What its threads count together.
     pub(super) meters: Arc<Meters>,
-    /// How many handler calls may run at once, and how many partitions may be taken, where that is limited.
     pub(super) max_in_flight: Option<u32>,
     pub(super) max_partitions: Option<u32>,
-    /// Of a consumer that takes only those partitions that leave a remainder when divided: both numbers.
+    /// `(modulo, remainder)`: this instance only takes partitions where `p % modulo == remainder`.
     pub(super) share: (u32, u32),
-    /// From when on a handler that does not come back is stalled; zero: never.
+    /// How long a handler call may run before it counts as stalled. Zero disables the check.
     pub(super) stalled: Duration,
     pub(super) hand_over_when_stalled: bool,
-    /// Of lanes that ended some may be missing.
+    /// May omit threads that have exited.
     pub(super) threads: Mutex<Vec<JoinHandle<()>>>,
-    /// Whether `OnError: Fail` has ended it.
+    /// Whether the consumer failed under `OnError: Fail`.
     pub(super) failed: AtomicBool,
-    /// Partitions whose last position could not be stored.
+    /// Partitions whose final position could not be committed.
     pub(super) unsaved: Mutex<Vec<u32>>,
-    /// Given back when every thread has ended, and no sooner: two of one name would overlap.
+    /// Released only after all threads have exited, so that two consumers with one name never
+    /// overlap.
     pub(super) guard: Mutex<Option<NameGuard>>,
 }
 
@@ -113,11 +112,12 @@ impl Running {
         let (alive, ended) = alive();
         let _ = self.flusher.set(ended);
         self.spawn("positions".into(), move || {
-            let who = format_args!("{running}: positions");
-            keep_at(who, &running.flush_interrupt, || flusher.run(rhythm, CLOSING));
-            // Handlers that end slowly still finish messages, and the process may be killed before they
-            // are done: what they finish is stored as quickly as ever.
-            // A tenth of the time is kept for the last flush.
+            let who = format_args!("{running} thread=positions");
+            keep_at(who, &running.flush_interrupt, || {
+                flusher.run(rhythm, CLOSING)
+            });
+            // Keep committing at the normal interval while slow handlers finish, because the
+            // process may be killed first. Reserve a tenth of the timeout for the final flush.
             let until = clock::now() + running.shutdown_timeout.mul_f64(0.9);
             let interval = rhythm.stores.then_some(rhythm.interval);
             let mut pause = interval.map_or(running.shutdown_timeout, |i| i.min(PROMPT_EXIT));
@@ -126,12 +126,11 @@ impl Running {
                 flusher.flush_all();
                 pause = interval.unwrap_or(running.shutdown_timeout);
             }
-            // Now the lanes' last positions are in the table.
             let unsaved = flusher.flush_all();
             if !unsaved.is_empty() {
                 log::warn!(
-                    "{running}: stopped, and the positions of partitions {unsaved:?} are not stored: \
-                     their last messages will be handled again"
+                    "stopped without committing all positions, some messages will be \
+                     redelivered (event=final_commit_failed {running} partitions={unsaved:?})"
                 );
             }
             *running.unsaved.lock() = unsaved;
@@ -140,29 +139,28 @@ impl Running {
         })
     }
 
-    /// Starts the lane of a partition that has none, or whose lane has ended. Others are not disturbed. Any
-    /// thread may call it; it waits for nothing.
+    /// Starts a lane for a partition. Does not block and may be called from any thread.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Stopped`] when the partition has a lane, or when the consumer ends; and a thread that
-    /// cannot be started.
+    /// Returns [`ErrorKind::Stopped`] if the partition already has a running lane or the consumer
+    /// is stopping. Also fails if the thread cannot be spawned.
     pub(crate) fn start_lane(self: &Arc<Self>, partition: u32) -> Result<()> {
         if let Some(group) = &self.group {
             return self.start_group_lane(partition, group);
         }
         let Some(mut writer) = self.table.writer(partition) else {
-            let what = format!("partition {partition} of {self} has a lane already");
+            let what = format!("partition {partition} already has a lane ({self})");
             return Err(Error::new(ErrorKind::Stopped, "start", what));
         };
         let start = match self.table.load(partition) {
             Snapshot { version: 0, .. } => self.begins.lock().get(partition as usize).copied(),
-            // as far as it was read here before
+            // Resume where the previous lane stopped.
             Snapshot { id, ordinal, .. } => Some(Stored { id, ordinal }),
         };
         let (alive, ended) = alive();
         let (lane, outfit) = self.lanes.add(partition, ended)?;
-        // Where positions are stored the lane looks for itself.
+        // If positions are persisted, the lane replaces this with the stored position.
         let start = start.unwrap_or_default();
         writer.begin(start.id, start.ordinal);
         let name = format!("lane{partition}-{}", self.topic);
@@ -171,10 +169,10 @@ impl Running {
         })
     }
 
-    /// As [`start_lane`](Self::start_lane), where a group keeps what is finished; also of what is no partition.
+    /// [`start_lane`](Self::start_lane) for the queue modes, including the retry lane.
     fn start_group_lane(self: &Arc<Self>, number: u32, group: &Arc<GroupPlan>) -> Result<()> {
         if self.lanes.is_running(number) {
-            let what = format!("partition {number} of {self} has a lane already");
+            let what = format!("partition {number} already has a lane ({self})");
             return Err(Error::new(ErrorKind::Stopped, "start", what));
         }
         let (alive, ended) = alive();
@@ -207,32 +205,33 @@ impl Running {
         started.inspect_err(|_| self.lanes.withdraw(&ours))
     }
 
-    /// Looks after what is pending on a thread of its own.
+    /// Spawns the thread that manages pending entries.
     pub(super) fn spawn_keeper(self: &Arc<Self>, mut keeper: Keeper) -> Result<()> {
         let running = Arc::clone(self);
         self.spawn("claims".into(), move || {
             let told = &running.flush_interrupt;
             let over = || told.bits() & CLOSING != 0 && running.lanes.all_ended(clock::now());
-            keep_at(format_args!("{running}: claims"), told, || keeper.run(over));
+            keep_at(format_args!("{running} thread=claims"), told, || {
+                keeper.run(over)
+            });
         })
     }
 
-    /// The server that has its topic.
+    /// Returns the server that stores the topic.
     pub(crate) fn home(&self) -> &Arc<Target> {
         &self.home
     }
 
-    /// Whether the topic has partitions that are to be taken up.
     pub(crate) fn is_outgrown(&self) -> bool {
         self.table.len() < self.partitions.seen()
     }
 
-    /// Takes up the partitions that were added to the topic, if any were since it was last asked: they
-    /// begin at their beginning. Blocks for a few round trips.
+    /// Adds the topic's new partitions, which are read from the beginning. Blocks for a few round
+    /// trips.
     ///
     /// # Errors
     ///
-    /// A server that cannot be reached or refuses, or a thread that cannot be started: to be tried again.
+    /// Fails on a Redis error or if a thread cannot be spawned. The caller should retry.
     pub(crate) fn keep_up(
         self: &Arc<Self>,
         connection: &mut Connection,
@@ -252,12 +251,13 @@ impl Running {
             vec![Stored::default(); added.len()]
         };
         if self.shares {
-            // First, so that one that cannot be started is tried again.
+            // Start the lanes before growing the table, so that a failed start is retried.
             let missing = added.clone().filter(|p| !self.lanes.is_running(*p));
             missing.into_iter().try_for_each(|p| self.start_lane(p))?;
         }
         log::info!(
-            "{self}: the topic has grown; partitions {added:?} are read from their beginning"
+            "the topic has grown, reading new partitions from the beginning \
+             (event=partitions_added {self} partitions={added:?})"
         );
         self.begins.lock().extend(starts);
         self.table.grow(added.end);
@@ -265,7 +265,7 @@ impl Running {
         Ok(())
     }
 
-    /// What a lane does last.
+    /// Records why a lane exited and propagates a failure.
     fn lane_ended(&self, lane: &Arc<Lane>, end: LaneEnd, outfit: &Outfit) {
         let seat = &lane.seat;
         match end {
@@ -275,18 +275,23 @@ impl Running {
             }
             LaneEnd::ByPolicy(why) => {
                 seat.monitor.enter(LaneState::Stopped, &why);
-                log::warn!("{seat}: the partition has stopped: {why}");
+                log::warn!("partition stopped: {why} (event=partition_stopped {seat})");
             }
             LaneEnd::Failed(e) => {
                 seat.monitor.enter(LaneState::Stopped, &foreign::text(&e));
                 match &outfit.on_fail {
                     None => outfit.streams.fail(e),
-                    // Other lanes may fail before they hear of it.
+                    // Several lanes can fail before they see the stop signal. Call the hook only
+                    // once.
                     Some(hook) if !self.failed.swap(true, Ordering::Relaxed) => {
-                        log::error!("{self}: stopping: {e}");
+                        log::error!(
+                            "consumer failed, stopping: {e} (event=consumer_failed {self})"
+                        );
                         self.signal_stop();
                         if let Err(why) = foreign::call(|| hook(&e)) {
-                            log::error!("{self}: the on_fail hook panicked: {why}");
+                            log::error!(
+                                "on_fail hook panicked: {why} (event=on_fail_panicked {self})"
+                            );
                         }
                     }
                     Some(_) => {}
@@ -295,17 +300,18 @@ impl Running {
         }
     }
 
-    /// What is not stored of a partition is another's to say by now, also while a handler has not returned.
+    /// Discards the uncommitted position of a partition that this instance no longer owns, even if
+    /// its handler is still running.
     fn forget(&self, partition: u32) {
         let position = self.table.load(partition);
         self.table.stored(partition, position.version);
     }
 
-    /// What follows the end of a lane: its partition may be another's, or be taken again here.
+    /// After a lane exits, releases its partition or starts the next lane for it.
     fn let_go(self: &Arc<Self>, lane: &Arc<Lane>) {
         let leaves = self.lanes.is_through(lane);
         let (desk, p) = (self.claims.desk(), lane.seat.partition);
-        // Held, so that who gives the partition up meanwhile finds the new lane, or none to come.
+        // Hold the lock so that a concurrent revocation either sees the new lane or cancels it.
         let mut awaited = self.awaited.lock();
         let next = awaited.remove(&p).then(|| self.begin(p, &mut awaited));
         drop(awaited);
@@ -316,10 +322,10 @@ impl Running {
         } else if leaves && lane.seat.interrupt.bits() & LOST == 0 {
             let until = clock::now() + self.shutdown_timeout;
             let stored = self.is_stored(p, until);
-            // When the consumer ends, the last flush is yet to come; then everything is released. And where
-            // the claim ended meanwhile and was made again, the next lane has its own say.
+            // Do not release during shutdown, which releases everything after the final flush. Do
+            // not release if the lease was reacquired and a new lane exists.
             if (stored || clock::now() >= until) && self.lanes.get(p).is_none() {
-                // What could not be stored in time is handled again by whoever comes next.
+                // The next owner redelivers anything that was not committed in time.
                 self.forget(p);
                 desk.left(p);
             }
@@ -327,7 +333,7 @@ impl Running {
         desk.hear();
     }
 
-    /// Starts the lane of a partition that is ours, when the one of before has ended.
+    /// Starts a lane for an assigned partition, or defers it until the previous lane exits.
     fn begin(self: &Arc<Self>, partition: u32, awaited: &mut BTreeSet<u32>) -> Result<()> {
         if self.start_lane(partition).is_ok() {
             return Ok(());
@@ -336,24 +342,26 @@ impl Running {
             awaited.insert(partition);
             return Ok(());
         }
-        // it may have ended between the two
+        // The previous lane may have exited between the two checks.
         self.start_lane(partition)
     }
 
-    /// Whether a lane has begun, or will. Where the consumer ends nothing begins, and that is no trouble.
+    /// Logs a failed lane start, unless the consumer is stopping. Returns `true` on success.
     fn told_of(&self, partition: u32, begun: &Result<()>) -> bool {
         if let Err(e) = begun
             && self.lanes.outfit().is_some()
         {
-            log::error!("{self}: partition {partition} cannot be read here: {e}");
+            log::error!(
+                "cannot start lane: {e} (event=lane_start_failed {self} partition={partition})"
+            );
         }
         begun.is_ok()
     }
 
-    /// Has everything stored, until that is so for this partition or the time is over.
+    /// Flushes until the partition's position is committed. Returns `false` on timeout or shutdown.
     fn is_stored(&self, partition: u32, until: Instant) -> bool {
         let keeps = self.flusher.get().is_some() && partition < self.table.len();
-        // Of a reset that is under way the server knows by its marker.
+        // A reset in progress needs no commit, because its marker is stored in Redis.
         let unstored =
             || self.table.unstored(partition).is_some() && !self.resets.is_under_way(partition);
         let closing = || self.flush_interrupt.bits() & CLOSING != 0;
@@ -372,12 +380,11 @@ impl Running {
         true
     }
 
-    /// Keeps the claims of this instance on a thread of its own. Blocks for the first attempt, in which
-    /// lanes are started.
+    /// Spawns the assignment thread and waits for its first round, which starts the lanes.
     ///
     /// # Errors
     ///
-    /// What the server refuses for good; what may pass is tried again by the thread.
+    /// Returns permanent errors only. The thread retries transient ones.
     pub(super) fn spawn_claiming(self: &Arc<Self>, patience: Duration) -> Result<()> {
         let running = Arc::clone(self);
         let (alive, ended) = alive();
@@ -386,7 +393,7 @@ impl Running {
         self.spawn("leases".into(), move || {
             let lanes: &dyn ownership::Lanes = &running;
             let mut alive = Some(alive);
-            // Nobody listens for more than the first.
+            // Only the first result is received.
             running.claims.run(
                 lanes,
                 |begun| drop(tell.try_send(begun)),
@@ -400,23 +407,25 @@ impl Running {
     }
 
     fn spawn(&self, name: String, f: impl FnOnce() + Send + 'static) -> Result<()> {
-        let who = format!("{self}: {name}");
+        let who = format!("{self} thread={name}");
         let builder = thread::Builder::new().name(name).stack_size(STACK_BYTES);
         let thread = builder.spawn(move || {
-            // With it ends what it was given, such as the closures of a user.
+            // Also catches panics from dropping the user closures that `f` owns.
             if let Err(why) = foreign::call(f) {
-                log::error!("{who}: the thread has panicked: {why}");
+                log::error!(
+                    "consumer thread panicked: {why} (event=consumer_thread_panicked {who})"
+                );
             }
         });
         let thread = thread.map_err(|e| Error::io("start a thread", e))?;
         let mut threads = self.threads.lock();
-        // of lanes that came and went
+        // Prevents the list from growing with every rebalance.
         threads.retain(|t| !t.is_finished());
         threads.push(thread);
         Ok(())
     }
 
-    /// Tells every thread to end. Waits for nothing.
+    /// Signals all threads to stop. Does not block.
     pub(crate) fn signal_stop(&self) {
         self.told_to_end.get_or_init(clock::now);
         self.lanes.end_all();
@@ -424,14 +433,14 @@ impl Running {
         self.claims.desk().close();
     }
 
-    /// Tells every thread to end and waits for them, within the shutdown timeout. On a thread of its own
-    /// it only tells: that thread cannot wait for itself.
+    /// Stops all threads and waits for up to the shutdown timeout. Does not wait if called from one
+    /// of those threads.
     pub(crate) fn stop(&self) -> Stopped {
         self.signal_stop();
         self.stopped()
     }
 
-    /// Waits for the threads, which were told to end, for what is left of the shutdown timeout.
+    /// Waits for the signalled threads for the rest of the shutdown timeout.
     pub(crate) fn stopped(&self) -> Stopped {
         let me = thread::current().id();
         let ours = self.threads.lock().iter().any(|t| t.thread().id() == me);
@@ -457,22 +466,22 @@ impl Running {
     fn join(&self, until: Instant) {
         let lanes_ended = self.lanes.all_ended(until);
         if let Some(flusher) = self.flusher.get().filter(|f| !f.by(until)) {
-            // It may be waiting for a server that does not answer.
+            // The flusher may be blocked on an unresponsive server.
             self.flush_interrupt.cut(STOP);
             flusher.by(clock::now() + GRACE);
         }
         if self.group.is_some() {
-            // Nothing is left to be kept alive.
+            // Stops the reclaimer; no in-flight entries need refreshing any more.
             self.flush_interrupt.cut(STOP);
         }
         let release = clock::now() + GRACE;
         if let Some(claiming) = self.claiming.get().filter(|c| !c.by(release)) {
-            // A server that does not answer: the claims end by themselves.
+            // The server is unresponsive. Let the leases expire instead.
             self.claims.desk().abandon();
             claiming.by(clock::now() + GRACE);
         }
         if lanes_ended {
-            // What a lane drops last may be a handle of this consumer, which takes the lock.
+            // Join outside the lock: an exiting lane may drop a consumer handle, which takes it.
             let threads = std::mem::take(&mut *self.threads.lock());
             if !threads.is_empty() {
                 let Totals {
@@ -482,11 +491,12 @@ impl Running {
                     ..
                 } = self.lanes.totals();
                 log::info!(
-                    "{self}: stopped; handled {handled}, stepped over {skipped}, dead letters {parked}"
+                    "consumer stopped (event=consumer_stopped {self} handled={handled} \
+                     skipped={skipped} dead_letters={parked})"
                 );
             }
             for thread in threads {
-                let _ = thread.join(); // a panic was reported where it was caught
+                let _ = thread.join(); // Panics were logged where they were caught.
             }
             drop(self.guard.lock().take());
             return;
@@ -501,17 +511,17 @@ impl Running {
             .filter_map(|t| t.thread().name())
             .collect();
         log::warn!(
-            "{self}: stopped after {:.1} s with handlers still running on {stuck:?}; \
-             what they are at will be handled again",
+            "stopped after {:.1} s with handlers still running, their messages will be \
+             redelivered (event=shutdown_timed_out {self} threads={stuck:?})",
             self.shutdown_timeout.as_secs_f64()
         );
     }
 
-    /// Who owns what, as was seen at the last renewal.
+    /// Returns the partition owners as of the last renewal.
     pub(crate) fn ownership(&self) -> Ownership {
         let mut seen = self.claims.desk().ownership();
         if self.shares {
-            seen.owned = (0..self.table.len()).collect(); // as every other member does
+            seen.owned = (0..self.table.len()).collect(); // Every member reads every partition.
         }
         seen
     }
@@ -520,13 +530,12 @@ impl Running {
         self.lanes.all().into_iter().map(|lane| self.status(&lane))
     }
 
-    /// Whether a lane's handler does not come back.
     fn stalls(&self, lane: &Lane) -> bool {
         let limit = self.stalled.as_millis() as u64;
         limit > 0 && lane.seat.monitor.in_call_ms().is_some_and(|ms| ms > limit)
     }
 
-    /// How far a partition is finished; a group has no positions.
+    /// Returns the in-memory position, or the default in the queue modes.
     pub(super) fn position(&self, partition: u32) -> Snapshot {
         match &self.group {
             None => self.table.load(partition),
@@ -534,14 +543,15 @@ impl Running {
         }
     }
 
-    /// Has every lane noted how far it is, and says whose handler does not come back: once of each call.
+    /// Samples each lane's progress and logs stalled handlers, once per stall.
     pub(crate) fn note(&self) {
         for lane in self.lanes.all() {
             let seat = &lane.seat;
             let stalls = self.stalls(&lane);
             if !lane.stalls.swap(stalls, Ordering::Relaxed) && stalls {
                 log::error!(
-                    "{seat}: the handler has not come back for {} s (StalledSeconds), and what is behind it waits",
+                    "handler has not returned for {} s (StalledSeconds) and blocks its \
+                     partition (event=handler_stalled {seat})",
                     self.stalled.as_secs()
                 );
             }
@@ -550,7 +560,7 @@ impl Running {
         }
     }
 
-    /// What the server can be asked about.
+    /// Returns the streams that the lag sampler should query.
     pub(crate) fn subjects(&self) -> Vec<Subject> {
         let outfit = self.lanes.outfit();
         let mut letters = outfit.map(|o| o.plan.store.letters_key().into());
@@ -572,7 +582,8 @@ impl Running {
         self.lanes.all().iter().map(of).collect()
     }
 
-    /// Whether it was not told to stop. One that ended by its policy was not.
+    /// Returns `false` after a requested stop. A consumer stopped by its error policy still counts
+    /// as started.
     pub(crate) fn is_started(&self) -> bool {
         let failed = |lane: &Arc<Lane>| !lane.seat.monitor.reason().is_empty();
         self.lanes.outfit().is_some() || self.lanes.all().iter().any(failed)
@@ -581,7 +592,7 @@ impl Running {
     pub(super) fn status(&self, lane: &Lane) -> PartitionStatus {
         let seat = &lane.seat;
         let m = &seat.monitor;
-        // A lane that waits in the server notices only when the read ends.
+        // A lane in a blocking read only sees the pause when the read returns.
         let paused = seat.interrupt.bits() & PAUSE != 0 && m.state() == LaneState::Running;
         let mut status = PartitionStatus {
             partition: seat.partition,
@@ -609,11 +620,11 @@ impl Running {
             ..self.status.clone()
         };
         if seat.partition == RETRIES {
-            status.unhealthy_behind = Duration::ZERO; // every instance reads it
+            status.unhealthy_behind = Duration::ZERO; // All instances share the retry stream.
         }
         lane.sight.tell(m, &mut status);
         if status.state == LaneState::Running {
-            // before that it could not move, as while it was paused
+            // Exclude time in which the lane could not advance, such as a pause.
             status.behind_for = status.behind_for.map(|t| t.min(status.in_state));
         }
         status
@@ -626,7 +637,7 @@ impl ownership::Lanes for Arc<Running> {
     }
 
     fn take(&self, partition: u32) -> bool {
-        // Held, so that a lane that ends at this moment is not missed.
+        // Holds the lock so that a lane exiting concurrently is not missed.
         let begun = self.begin(partition, &mut self.awaited.lock());
         self.told_of(partition, &begun)
     }
@@ -673,6 +684,6 @@ impl ownership::Lanes for Arc<Running> {
 
 impl fmt::Display for Running {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.topic, self.name)
+        write!(f, "topic={} consumer={}", self.topic, self.name)
     }
 }

@@ -1,4 +1,4 @@
-//! A running consumer, for those who count.
+//! Snapshots of a running consumer for metrics and liveness checks.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -6,7 +6,6 @@ use super::running::Running;
 use crate::observe::{ConsumerSeen, LaneSeen, Life};
 
 impl Running {
-    /// How it is now.
     pub(crate) fn seen(&self) -> ConsumerSeen {
         let lanes = self.lanes.all();
         let totals = self.lanes.totals();
@@ -38,13 +37,13 @@ impl Running {
         }
     }
 
-    /// What is known of its threads. Where the consumer ends they may.
+    /// Returns the liveness of each thread. Background threads may exit during shutdown.
     pub(crate) fn lives(&self) -> Vec<Life> {
         let lanes = self.lanes.all();
         let mut lives: Vec<Life> = lanes
             .iter()
             .map(|lane| {
-                // first: what it says last it says before it ends
+                // Check this first: a lane sets its final state before it exits.
                 let has_ended = lane.has_ended();
                 let status = self.status(lane);
                 Life {
@@ -59,7 +58,7 @@ impl Running {
         for (thread, ended) in [("positions", &self.flusher), ("leases", &self.claiming)] {
             let ended = ended.get().is_some_and(|e| e.by(crate::clock::now()));
             lives.push(Life {
-                name: format!("{self}: {thread}"),
+                name: format!("{}/{}: {thread}", self.topic, self.name),
                 has_ended: ended && self.lanes.outfit().is_some(),
                 state: None,
                 handler_for: None,

@@ -1,18 +1,19 @@
-//! Formats: what makes a value of a body.
+//! The trait for decoding message bodies.
 
 use serde::Deserialize;
 
 use crate::{HandlerResult, Json};
 
-/// A format: makes values of type `V` from bodies, which they may borrow from for `'a`.
+/// Decodes message bodies into values of type `V`, which may borrow from the body for `'a`.
 ///
-/// [`Json`] is one. A format of yours is an implementation for every value that it can make, given to
-/// [`codec`](crate::ConsumerBuilder::codec) or [`codec_batches`](crate::ConsumerBuilder::codec_batches):
+/// [`Json`] is built in. To add a format, implement this trait for the values it can decode, and
+/// pass it to [`codec`](crate::ConsumerBuilder::codec) or
+/// [`codec_batches`](crate::ConsumerBuilder::codec_batches):
 ///
 /// ```
 /// use streamlane::{Codec, HandlerResult};
 ///
-/// /// What bodies of `name=value` lines can be read into.
+/// /// A type that can be parsed from a `name=value` body.
 /// trait FromLine<'a>: Sized {
 ///     fn from_line(name: &'a str, value: &'a str) -> Option<Self>;
 /// }
@@ -23,30 +24,32 @@ use crate::{HandlerResult, Json};
 /// impl<'a, V: FromLine<'a>> Codec<'a, V> for Lines {
 ///     fn decode(&mut self, body: &'a [u8], _: &'a mut Vec<u8>) -> HandlerResult<V> {
 ///         let (name, value) = std::str::from_utf8(body)?.split_once('=').ok_or("no '='")?;
-///         Ok(V::from_line(name, value).ok_or("not what was expected")?)
+///         Ok(V::from_line(name, value).ok_or("invalid value")?)
 ///     }
 /// }
 /// ```
 ///
-/// A format of serde's is as short, with `V: Deserialize<'a>` as its bound. There is no counterpart for
-/// publishing: a body is bytes, however they were made.
+/// For a serde format, use the bound `V: Deserialize<'a>`. There is no encoding trait, because
+/// publishers accept plain bytes.
 pub trait Codec<'a, V> {
-    /// Decodes one body. `self` is for what is reused from one to the next; each lane has a clone to itself.
+    /// Decodes one body. Each lane has its own clone of the codec, so `self` can hold reusable
+    /// state.
     ///
-    /// The value may borrow from `body` as it is, which costs nothing, or from `room`, where a format that
-    /// unpacks, or decodes in place, puts bytes of its own. `room` is empty at first, and keeps its capacity
-    /// from call to call, so that in steady state nothing needs to be allocated.
+    /// The value may borrow from `body`, or from the scratch buffer for formats that decompress or
+    /// decode in place. The buffer starts empty and keeps its capacity between calls, so decoding
+    /// need not allocate in steady state.
     ///
     /// # Errors
     ///
-    /// With a bare `?` it is an ordinary error of this message alone, of kind
-    /// [`ErrorKind::Malformed`](crate::ErrorKind::Malformed) with yours as its source. A codec may ask for
-    /// more, as a handler may: [`or_block`](crate::OrAction::or_block) is right where the registry of its
-    /// schemas cannot be reached.
+    /// An error returned with `?` is an ordinary failure of this message, wrapped in
+    /// [`ErrorKind::Malformed`](crate::ErrorKind::Malformed). Like a handler, a codec can request
+    /// another action, such as [`or_block`](crate::OrAction::or_block) when a schema registry is
+    /// unreachable.
     ///
     /// # Panics
     ///
-    /// A panic is caught and is an ordinary error of this message; the codec is then cloned anew.
+    /// A panic is caught and treated as an ordinary failure of this message. The codec is then
+    /// replaced with a new clone.
     fn decode(&mut self, body: &'a [u8], room: &'a mut Vec<u8>) -> HandlerResult<V>;
 }
 
@@ -56,12 +59,14 @@ impl<'a, V: Deserialize<'a>> Codec<'a, V> for Json {
     }
 }
 
-/// A typed handler whose values are made by `C`, and how it becomes an `H` that a lane can call: a boxed
-/// [`MessageHandler`](crate::MessageHandler) or [`BatchHandler`](crate::BatchHandler).
+/// Combines a typed handler with codec `C` into a boxed [`MessageHandler`](crate::MessageHandler)
+/// or [`BatchHandler`](crate::BatchHandler).
 ///
-/// It says the same as a bound on the codec would. But where the handler is still to be inferred, the
-/// compiler waits with a bound on it, while one on the codec it would refuse for a codec of one type.
-#[diagnostic::on_unimplemented(message = "`{C}` is no `Codec` of the values that `{Self}` takes")]
+/// This is equivalent to a bound on the codec, but the compiler defers it until the handler type is
+/// inferred. A bound on the codec would reject single-type codecs too early.
+#[diagnostic::on_unimplemented(
+    message = "`{C}` does not implement `Codec` for the value type of `{Self}`"
+)]
 pub(crate) trait DecodedBy<C, H: ?Sized> {
     fn decoded_by(self, codec: C) -> Box<H>;
 }

@@ -1,46 +1,49 @@
-//! A handler's error, and what it asks the lane to do.
+//! Handler errors and the actions they request.
 
 use std::{any::type_name, error::Error as StdError, fmt, time::Duration};
 
 use crate::{Error, ErrorKind, Malformed, Message};
 
-/// What a handler returns.
+/// The result type of handlers.
 pub type HandlerResult<T = ()> = std::result::Result<T, Failure>;
 
-/// What a lane does about a failure.
+/// The action that the consumer takes after a handler failure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Action {
-    /// An ordinary error: the consumer's policy decides ([`OnError`](crate::OnError); by default the
-    /// message is logged, counted and stepped over).
+    /// Apply the consumer's [`OnError`](crate::OnError) policy. By default the message is logged,
+    /// counted and skipped.
     Skip,
-    /// Never step over it: the same message is handed over again after 1, 2, 4, 8, 16 and then every
-    /// 30 seconds, for ever. Only this partition waits.
+    /// Retry the message indefinitely: after 1, 2, 4, 8 and 16 seconds, then every 30 seconds. Only
+    /// this partition is blocked.
     Block,
-    /// Hand it over once more after this long; if it fails again the policy decides. In place, but in a
-    /// [`WorkQueue`](crate::Delivery::WorkQueue) behind others. Under [`OnError::Retry`](crate::OnError::Retry) it
-    /// is one of its attempts, out of place and with this pause.
+    /// Retry once after this delay, then apply the policy if the message fails again.
+    ///
+    /// The retry preserves order, except in a [`WorkQueue`](crate::Delivery::WorkQueue). With
+    /// [`OnError::Retry`](crate::OnError::Retry), it counts as one of the policy's out-of-order
+    /// attempts and uses this delay.
     RetryAfter(Duration),
-    /// Make it a dead letter and go on behind it, whatever the policy: it is kept for a person to look at,
-    /// see [`Admin::dead_letters`](crate::Admin::dead_letters).
+    /// Dead-letter the message and continue, regardless of the policy. See
+    /// [`Admin::dead_letters`](crate::Admin::dead_letters).
     DeadLetter,
     /// Stop this partition and leave its position before the message.
     Stop,
 }
 
-/// A handler's error together with what it asks for.
+/// A handler error with an optional [`Action`].
 ///
-/// It does not implement [`std::error::Error`], so that a bare `?` can turn any error into one; that
-/// means [`Action::Skip`], unless the consumer's `classify` hook knows the error type better.
+/// This type does not implement [`std::error::Error`], which allows `?` to convert any error into
+/// it. Such a failure uses [`Action::Skip`] unless the consumer's `classify` hook chooses another
+/// action. Use [`OrAction`] to set one explicitly.
 pub struct Failure {
     action: Option<Action>,
     source: Box<dyn StdError + Send + Sync>,
-    /// Known where the error is converted, and nowhere else.
+    /// Captured on conversion, before the type is erased.
     type_name: &'static str,
 }
 
 impl Failure {
-    /// A failure that asks for `action`, whatever the consumer's `classify` hook says.
+    /// Creates a failure with `action`, which overrides the consumer's `classify` hook.
     pub fn new(action: Action, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
         Self {
             action: Some(action),
@@ -49,39 +52,40 @@ impl Failure {
         }
     }
 
-    /// What it asks for; `None` for a bare `?`.
+    /// Returns the requested action, or `None` if the error was converted with `?`.
     pub fn action(&self) -> Option<Action> {
         self.action
     }
 
-    /// The error behind it.
+    /// Returns the underlying error.
     pub fn error(&self) -> &(dyn StdError + Send + Sync + 'static) {
         &*self.source
     }
 
-    /// The name of the error's type, for logs and counters; `error` when it was a plain text.
+    /// Returns the error's type name for logs and metrics.
+    ///
+    /// This is `error` for strings, boxed errors and failures created with [`new`](Self::new).
     pub fn type_name(&self) -> &'static str {
         self.type_name
     }
 
-    /// A message that is none, whatever its body holds.
     #[cold]
     pub(crate) fn malformed(why: Malformed) -> Self {
         let what = format!("the entry is malformed: {why}");
         Error::new(ErrorKind::Malformed, "decode", what).into()
     }
 
-    /// A panic as an ordinary error of `who`.
+    /// Converts a panic in user code to an ordinary failure.
     #[cold]
     pub(crate) fn panicked(who: &'static str, said: String) -> Self {
         HandlerPanic { who, said }.into()
     }
 
-    /// What a codec said, as said of this message. What it asks for and its name stay.
+    /// Adds the message ID and size to a codec failure, keeping its action and type name.
     #[cold]
     pub(crate) fn decoding(self, message: &Message<'_>) -> Self {
         let (id, bytes) = (message.id(), message.body().len());
-        let what = format!("message {id}: a body of {bytes} bytes does not decode");
+        let what = format!("message {id}: cannot decode a body of {bytes} bytes");
         let error = Error::new(ErrorKind::Malformed, "decode", what).caused_by(self.source);
         Self {
             source: error.into(),
@@ -126,7 +130,7 @@ impl fmt::Display for Failure {
         let mut cause = self.source.source();
         while let Some(e) = cause {
             let text = e.to_string();
-            // Some errors tell their cause themselves.
+            // Some errors already include their source in their message.
             if !told.ends_with(&text) {
                 write!(f, ": {text}")?;
             }
@@ -147,7 +151,7 @@ impl fmt::Debug for Failure {
     }
 }
 
-/// A panic of the user's code.
+/// A panic in user code.
 #[derive(Debug)]
 struct HandlerPanic {
     who: &'static str,
@@ -162,35 +166,45 @@ impl fmt::Display for HandlerPanic {
 
 impl StdError for HandlerPanic {}
 
-/// Says at the place an error happens what is to be done about it: `post(order)?` is an ordinary error,
-/// `post(order).or_block()?` must never be stepped over.
+/// Attaches an [`Action`] to an error in a handler.
+///
+/// ```
+/// use streamlane::{HandlerResult, Message, OrAction};
+/// # fn post(_: &str) -> std::io::Result<()> { Ok(()) }
+///
+/// fn handle(message: &Message<'_>) -> HandlerResult {
+///     let order = std::str::from_utf8(message.body()).or_dead_letter()?;
+///     post(order).or_block()?; // retried until it succeeds
+///     Ok(())
+/// }
+/// ```
 pub trait OrAction<T> {
-    /// Asks for [`Action::Block`].
+    /// Retries the message until it succeeds.
     ///
     /// # Errors
     ///
-    /// The error, with the action.
+    /// Returns the original error with [`Action::Block`].
     fn or_block(self) -> HandlerResult<T>;
 
-    /// Asks for [`Action::RetryAfter`].
+    /// Retries the message once after a delay.
     ///
     /// # Errors
     ///
-    /// The error, with the action.
+    /// Returns the original error with [`Action::RetryAfter`].
     fn or_retry_after(self, pause: Duration) -> HandlerResult<T>;
 
-    /// Asks for [`Action::DeadLetter`].
+    /// Dead-letters the message on error.
     ///
     /// # Errors
     ///
-    /// The error, with the action.
+    /// Returns the original error with [`Action::DeadLetter`].
     fn or_dead_letter(self) -> HandlerResult<T>;
 
-    /// Asks for [`Action::Stop`].
+    /// Stops the partition on error.
     ///
     /// # Errors
     ///
-    /// The error, with the action.
+    /// Returns the original error with [`Action::Stop`].
     fn or_stop(self) -> HandlerResult<T>;
 }
 
@@ -230,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn the_action_is_named_where_the_error_happens() {
+    fn or_action_attaches_action_to_error() {
         let bare: Failure = post(false).map_err(Into::into).unwrap_err();
         assert_eq!((bare.action(), bare.type_name()), (None, "LedgerDown"));
         let second = Duration::from_secs(1);
@@ -252,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn any_error_and_any_text_can_be_thrown() {
+    fn errors_and_strings_convert_to_failure() {
         fn parse(text: &str) -> HandlerResult {
             if text.is_empty() {
                 return Err("nothing to read".into());

@@ -1,4 +1,4 @@
-//! The user's side: handlers, and how one says that it could not do its work.
+//! Handler traits, codecs and handler errors.
 
 mod codec;
 mod failure;

@@ -1,20 +1,20 @@
-//! Where codecs put bytes of their own, kept from call to call and given back after a burst.
+//! Reusable scratch buffers for codecs.
 
-/// A room for each message of a batch, or for the one at hand, for its value to borrow from.
+/// One scratch buffer per message, from which its decoded value can borrow.
 #[derive(Debug, Default)]
 pub(super) struct Rooms {
     all: Vec<Vec<u8>>,
-    /// The capacity of all of them.
+    /// Total capacity in bytes.
     held: usize,
-    /// How much of it a batch took, the largest of late.
+    /// A decaying maximum of the bytes used per batch.
     needed: usize,
 }
 
 impl Rooms {
-    /// More than this is kept only as long as batches need it.
+    /// Capacity above this is kept only while recent batches need it.
     const KEPT: usize = 4 << 20;
 
-    /// So many empty rooms, to be [taken back](Self::take_back).
+    /// Returns one empty buffer per message. Call [`take_back`](Self::take_back) afterwards.
     pub(super) fn lend(&mut self, messages: usize) -> &mut [Vec<u8>] {
         if self.all.len() < messages {
             self.all.resize_with(messages, Vec::new);
@@ -24,8 +24,8 @@ impl Rooms {
         rooms
     }
 
-    /// Empties those that were lent, and gives memory back some time after a burst. Without that, each
-    /// would grow to the largest body there ever was.
+    /// Clears the buffers, and frees them some time after a burst. Otherwise each would grow to the
+    /// largest body ever seen.
     pub(super) fn take_back(&mut self, messages: usize) {
         let mut used = 0;
         for room in &mut self.all[..messages] {
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rooms_are_kept_while_batches_need_them_and_given_back_after_a_burst() {
+    fn buffers_are_reused_and_freed_after_burst() {
         let mut rooms = Rooms::default();
         let mut batch = |messages: usize, bytes: usize| {
             for room in rooms.lend(messages) {
@@ -58,20 +58,29 @@ mod tests {
             held
         };
         for _ in 0..2 {
-            assert!(batch(100, 100) < 100 * 200, "small ones");
+            assert!(
+                batch(100, 100) < 100 * 200,
+                "small batches should use little memory"
+            );
             assert!(
                 batch(1, 100) >= 100 * 100,
-                "a batch of one gives nothing back"
+                "a smaller batch should not free buffers"
             );
         }
         for _ in 0..2 {
-            assert!(batch(20, 1 << 20) >= 20 << 20, "steadily large");
-            assert!(batch(1, 100) >= 20 << 20, "with small ones between");
+            assert!(
+                batch(20, 1 << 20) >= 20 << 20,
+                "large batches should keep their buffers"
+            );
+            assert!(
+                batch(1, 100) >= 20 << 20,
+                "one small batch should not free buffers"
+            );
         }
         let held = (0..200).map(|_| batch(20, 100)).last();
         assert!(
             held.is_some_and(|held| held <= Rooms::KEPT),
-            "after the burst"
+            "buffers should be freed after the burst"
         );
     }
 }

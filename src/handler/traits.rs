@@ -1,22 +1,22 @@
-//! What a handler is: of batches, or of messages.
+//! The batch and message handler traits.
 
 use crate::{Batch, HandlerResult, Message};
 
-/// Takes messages of one partition batch by batch, one call at a time.
+/// Handles the messages of one partition, one batch at a time.
 ///
-/// Each lane has a handler of its own, made by the factory given to the builder, so `&mut self` needs
-/// no lock. Closures of the right shape are handlers.
+/// The builder's factory creates one handler per lane, so its state needs no lock. Closures with a
+/// matching signature implement this trait.
 pub trait BatchHandler: Send {
-    /// Does the work. `Ok` means that every message of the batch is finished.
+    /// Processes a batch. Returning `Ok` marks all its messages as processed.
     ///
     /// # Errors
     ///
-    /// A [`Failure`](crate::Failure) concerns the first message that is not
-    /// [`done`](Batch::done), or the whole batch when nothing was marked.
+    /// A [`Failure`](crate::Failure) applies to the first message not marked as
+    /// [`done`](Batch::done), or to the whole batch if `done` was not called.
     ///
     /// # Panics
     ///
-    /// A panic is caught and treated as an ordinary error; the handler is then made anew.
+    /// A panic is caught and treated as an ordinary error. The handler is then recreated.
     fn handle(&mut self, batch: &Batch<'_>) -> HandlerResult;
 }
 
@@ -26,20 +26,20 @@ impl<F: FnMut(&Batch<'_>) -> HandlerResult + Send> BatchHandler for F {
     }
 }
 
-/// Takes messages of one partition one by one, in order.
+/// Handles the messages of one partition, one at a time and in order.
 ///
-/// Each lane has a handler of its own, made by the factory given to the builder, so `&mut self` needs
-/// no lock. Closures of the right shape are handlers.
+/// The builder's factory creates one handler per lane, so its state needs no lock. Closures with a
+/// matching signature implement this trait.
 pub trait MessageHandler: Send {
-    /// Does the work. `Ok` means that the message is finished.
+    /// Processes a message. Returning `Ok` marks it as processed.
     ///
     /// # Errors
     ///
-    /// A [`Failure`](crate::Failure) concerns this message alone.
+    /// A [`Failure`](crate::Failure) applies only to this message.
     ///
     /// # Panics
     ///
-    /// A panic is caught and treated as an ordinary error; the handler is then made anew.
+    /// A panic is caught and treated as an ordinary error. The handler is then recreated.
     fn handle(&mut self, message: &Message<'_>) -> HandlerResult;
 }
 

@@ -1,4 +1,4 @@
-//! Typed handlers: they are given values, decoded by a codec from the body of each message.
+//! Handlers that receive decoded values.
 
 use std::marker::PhantomData;
 
@@ -6,9 +6,9 @@ use crate::{Codec, HandlerResult, Message, MessageHandler};
 
 use super::{codec::DecodedBy, rooms::Rooms};
 
-/// Takes decoded messages of one partition, one by one, in order.
+/// Handles the decoded messages of one partition, one at a time and in order.
 ///
-/// `Value<'a>` is named with its lifetime open, so that each call can lend it strings:
+/// `Value<'a>` is generic over a lifetime, so that values can borrow their strings:
 ///
 /// ```
 /// use serde::Deserialize;
@@ -34,7 +34,7 @@ use super::{codec::DecodedBy, rooms::Rooms};
 /// }
 /// ```
 ///
-/// What is borrowed cannot be kept past the call:
+/// Borrowed data cannot outlive the call:
 ///
 /// ```compile_fail,E0521
 /// # use serde::Deserialize;
@@ -51,25 +51,26 @@ use super::{codec::DecodedBy, rooms::Rooms};
 /// }
 /// ```
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` is no handler of decoded messages",
+    message = "`{Self}` does not implement `TypedHandler`",
     note = "wrap a closure: `typed::<Order<'static>>(|order, message| Ok(()))`"
 )]
 pub trait TypedHandler: Send {
-    /// What bodies are decoded into, borrowing for `'a` from the lane. Its [`Codec`] says what it takes to
-    /// be decoded; for JSON it is to implement [`Deserialize`](serde::Deserialize).
+    /// The decoded type, which may borrow from the lane's buffers for `'a`.
+    ///
+    /// The [`Codec`] determines its bounds. JSON requires [`Deserialize`](serde::Deserialize).
     type Value<'a>;
 
-    /// Does the work. `Ok` means that the message is finished.
+    /// Processes a decoded message. Returning `Ok` marks it as processed.
     ///
     /// # Errors
     ///
-    /// As for [`MessageHandler::handle`]. A body that does not decode never gets here: it is an
-    /// ordinary error of kind [`ErrorKind::Malformed`](crate::ErrorKind::Malformed), unless the codec
-    /// asks for something else.
+    /// See [`MessageHandler::handle`]. If decoding fails, this method is not called. The message
+    /// then fails with an ordinary [`ErrorKind::Malformed`](crate::ErrorKind::Malformed) error,
+    /// unless the codec requests another action.
     fn handle(&mut self, value: Self::Value<'_>, message: &Message<'_>) -> HandlerResult;
 }
 
-/// Names a value type with its lifetime open, for closures, which cannot implement [`TypedHandler`] or
+/// Specifies the lifetime-generic value type of a closure that is used as a [`TypedHandler`] or
 /// [`TypedBatchHandler`](crate::TypedBatchHandler).
 ///
 /// ```
@@ -89,16 +90,16 @@ pub trait TypedHandler: Send {
 /// # drop(handler);
 /// ```
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` names no type to decode into",
-    note = "say which: `impl Schema for Order<'static> {{ type Of<'a> = Order<'a>; }}`; for a type that \
-            borrows nothing: `impl Schema for Order {{ type Of<'a> = Order; }}`"
+    message = "`{Self}` does not implement `Schema`",
+    note = "add `impl Schema for Order<'static> {{ type Of<'a> = Order<'a>; }}`, or for an owned \
+     type, `impl Schema for Order {{ type Of<'a> = Order; }}`"
 )]
 pub trait Schema {
-    /// This type at another lifetime.
+    /// This type with lifetime `'a`.
     type Of<'a>;
 }
 
-/// Makes a [`TypedHandler`] of a closure; see [`Schema`].
+/// Creates a [`TypedHandler`] from a closure. See [`Schema`] for an example.
 pub fn typed<S: Schema>(
     handle: impl FnMut(S::Of<'_>, &Message<'_>) -> HandlerResult + Send,
 ) -> impl for<'a> TypedHandler<Value<'a> = S::Of<'a>> {
@@ -119,7 +120,7 @@ where
     }
 }
 
-/// Makes a [`MessageHandler`] of a [`TypedHandler`].
+/// Adapts a [`TypedHandler`] to [`MessageHandler`].
 struct Decoded<C, H> {
     codec: C,
     handler: H,
@@ -136,7 +137,7 @@ where
         let value = self.codec.decode(message.body(), room);
         let value = value.map_err(|e| e.decoding(message));
         let result = value.and_then(|value| self.handler.handle(value, message));
-        // A handler that panics takes them down with it.
+        // Skipped on panic, when the buffers are dropped with the handler.
         self.rooms.take_back(1);
         result
     }

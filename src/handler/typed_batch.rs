@@ -1,5 +1,4 @@
-//! Typed batch handlers: the values of a whole batch at once, and what becomes of a body that does not
-//! decode between others that do.
+//! Handlers that receive batches of decoded values.
 
 use std::{marker::PhantomData, mem};
 
@@ -7,7 +6,7 @@ use crate::{Batch, BatchHandler, Codec, Failure, HandlerResult, Schema, batch::e
 
 use super::{codec::DecodedBy, rooms::Rooms};
 
-/// Takes messages of one partition batch by batch, decoded.
+/// Handles the decoded messages of one partition, one batch at a time.
 ///
 /// ```
 /// use serde::Deserialize;
@@ -34,7 +33,7 @@ use super::{codec::DecodedBy, rooms::Rooms};
 /// }
 /// ```
 ///
-/// What is borrowed cannot be kept past the call:
+/// Borrowed data cannot outlive the call:
 ///
 /// ```compile_fail,E0521
 /// # use serde::Deserialize;
@@ -51,31 +50,31 @@ use super::{codec::DecodedBy, rooms::Rooms};
 /// }
 /// ```
 ///
-/// Bodies are decoded on the lane, one after the other, before the handler is called: at half a
-/// microsecond for a small document, handing them to other threads would cost more than it saves.
+/// Bodies are decoded sequentially on the lane's thread before the handler is called. A small
+/// document takes about 0.5 µs, less than passing it to another thread would.
 ///
-/// A message that does not decode, or is [`malformed`](crate::Message::malformed), costs its neighbours nothing.
-/// The batch ends before it; it is then an ordinary error of its own, which the consumer's policy decides
-/// about as with message handlers; and what was read behind it is the next batch. So a handler is never
-/// given a value that is none, and what it says of its batch, with [`Batch::done`] or an error, is about
-/// what it was given alone.
+/// A message that fails to decode or is [`malformed`](crate::Message::malformed) does not affect
+/// the others. The batch ends before it, the consumer's error policy applies to that message alone,
+/// and the remaining messages form the next batch. [`Batch::done`] and handler errors apply only to
+/// the messages that the handler received.
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` is no handler of decoded batches",
+    message = "`{Self}` does not implement `TypedBatchHandler`",
     note = "wrap a closure: `typed_batch::<Order<'static>>(|orders, batch| Ok(()))`"
 )]
 pub trait TypedBatchHandler: Send {
-    /// What bodies are decoded into, as for [`TypedHandler`](crate::TypedHandler::Value).
+    /// The decoded type. See [`TypedHandler`](crate::TypedHandler::Value).
     type Value<'a>: Send;
 
-    /// Does the work. `values[i]` is of the message `batch.get(i)`. `Ok` means that all are finished.
+    /// Processes a batch, where `values[i]` is decoded from `batch.get(i)`. Returning `Ok` marks
+    /// all messages as processed.
     ///
     /// # Errors
     ///
-    /// As for [`BatchHandler::handle`].
+    /// See [`BatchHandler::handle`].
     fn handle(&mut self, values: &[Self::Value<'_>], batch: &Batch<'_>) -> HandlerResult;
 }
 
-/// Makes a [`TypedBatchHandler`] of a closure; see [`Schema`].
+/// Creates a [`TypedBatchHandler`] from a closure. See [`Schema`].
 ///
 /// ```
 /// # use serde::Deserialize;
@@ -116,14 +115,14 @@ where
     }
 }
 
-/// Makes a [`BatchHandler`] of a [`TypedBatchHandler`].
+/// Adapts a [`TypedBatchHandler`] to [`BatchHandler`].
 struct DecodedBatches<C, H: TypedBatchHandler> {
     codec: C,
-    /// What `codec` was cloned from: it is cloned anew after a panic.
+    /// An unused copy, cloned to replace `codec` after a panic.
     pristine: C,
     handler: H,
     rooms: Rooms,
-    /// Empty between calls; kept for its memory.
+    /// Empty between calls; only the allocation is reused.
     values: Vec<H::Value<'static>>,
 }
 
@@ -133,7 +132,7 @@ where
     C: for<'a> Codec<'a, H::Value<'a>> + Clone + Send,
 {
     fn handle(&mut self, batch: &Batch<'_>) -> HandlerResult {
-        // A handler that panics takes both down with it.
+        // Both are dropped if the handler panics.
         let mut rooms = mem::take(&mut self.rooms);
         let mut values = emptied(mem::take(&mut self.values));
         let lent = batch.len();
@@ -143,12 +142,12 @@ where
             Err(Failure::panicked("codec", said))
         });
         let result = match decoded {
-            // The first has no batch before it: the failure is about it alone.
+            // The first message failed to decode, so fail only that message.
             Err(failure) if values.is_empty() => {
                 batch.shorten(1);
                 Err(failure)
             }
-            // Any other will be the first of the next call, and fail there.
+            // A later failure recurs at the start of the next batch.
             _ => {
                 batch.shorten(values.len());
                 self.handler.handle(&values, batch)
@@ -177,8 +176,7 @@ where
     }
 }
 
-/// Decodes the messages of a batch into `values`, up to the first that does not decode or at which the
-/// codec panics.
+/// Decodes messages into `values`, stopping at the first error or codec panic.
 fn decode_all<'a, C: Codec<'a, V>, V>(
     codec: &mut C,
     batch: &Batch<'a>,

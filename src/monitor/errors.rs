@@ -1,4 +1,4 @@
-//! Failures by what was done about them and by the type of the error.
+//! Failure counters by action and error type.
 
 use std::{
     array,
@@ -8,24 +8,24 @@ use std::{
     },
 };
 
-/// What was done about a failure.
+/// The action taken after a failure. Exported as the `policy` label.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Remedy {
-    /// Stepped over.
+    /// The message was skipped.
     BestEffort,
     /// The partition stopped.
     StopPartition,
     /// Every consumer stopped.
     Fail,
-    /// Handed over again until it succeeds.
+    /// The message is redelivered until it succeeds.
     Block,
-    /// Handed over again in its place, or made a dead letter.
+    /// The message was retried in place or dead-lettered.
     Park,
-    /// Handed over again later.
+    /// The message was scheduled for a later retry.
     Retry,
-    /// It kept the lane from reading, and it tried again.
+    /// A read failed and is retried.
     Transport,
-    /// Nothing: by then the partition was reset, or another's.
+    /// The failure was ignored because the partition had been reset or reassigned.
     Void,
 }
 
@@ -57,16 +57,16 @@ impl Remedy {
     }
 }
 
-/// So many types of errors have counters of their own.
+/// The number of error types that get their own counters.
 const TYPES: usize = 32;
-/// What the others are counted under.
+/// The label for all further error types.
 const OTHER: &str = "other";
 
-/// The failures of a consumer. Never larger than it is, whatever handlers come up with; any thread may count.
+/// A consumer's failure counters. Thread-safe, with a fixed size that bounds label cardinality.
 #[derive(Debug)]
 pub(crate) struct Errors {
     types: [OnceLock<&'static str>; TYPES],
-    /// By type, the last being all others, and by remedy.
+    /// Indexed by error type and then by action. The last row is `other`.
     counts: [[AtomicU64; REMEDIES]; TYPES + 1],
 }
 
@@ -79,7 +79,6 @@ impl Default for Errors {
     }
 }
 
-/// Failures of one kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Counts {
     pub(crate) remedy: &'static str,
@@ -88,7 +87,7 @@ pub(crate) struct Counts {
 }
 
 impl Errors {
-    /// Counts a failure. Allocates nothing.
+    /// Counts a failure without allocating.
     #[cold]
     pub(crate) fn count(&self, remedy: Remedy, type_name: &'static str) {
         let is_it = |t: &OnceLock<&'static str>| *t.get_or_init(|| type_name) == type_name;
@@ -96,7 +95,7 @@ impl Errors {
         self.counts[at][remedy as usize].fetch_add(1, Relaxed);
     }
 
-    /// Those that there were, in the order in which their types were seen first.
+    /// Returns the nonzero counters, ordered by the first occurrence of their error type.
     pub(crate) fn look(&self) -> Vec<Counts> {
         let mut found = Vec::new();
         for (at, counts) in self.counts.iter().enumerate() {
@@ -146,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn every_remedy_has_its_place_and_name() {
+    fn every_action_has_its_own_counter() {
         for (at, remedy) in Remedy::ALL.into_iter().enumerate() {
             assert_eq!(remedy as usize, at);
             let errors = Errors::default();

@@ -1,4 +1,4 @@
-//! How often values fell into fixed ranges.
+//! Histograms with fixed buckets.
 
 use std::{
     array,
@@ -7,16 +7,16 @@ use std::{
 
 use super::count;
 
-/// How many ranges have an upper end; one more is open.
+/// The number of bounded buckets. One more bucket holds all larger values.
 pub(crate) const BOUNDS: usize = 16;
 
-/// Upper ends of ranges, ascending, each part of its range.
+/// Inclusive upper bounds, in ascending order.
 pub(crate) type Bounds = [u64; BOUNDS];
 
 const MICROSECOND: u64 = 1000;
 const MILLISECOND: u64 = 1000 * MICROSECOND;
 
-/// Times in ns, from 10 µs to 30 s.
+/// Bucket bounds for durations in nanoseconds, from 10 µs to 30 s.
 pub(crate) const TIMES: Bounds = [
     10 * MICROSECOND,
     50 * MICROSECOND,
@@ -36,12 +36,13 @@ pub(crate) const TIMES: Bounds = [
     30_000 * MILLISECOND,
 ];
 
-/// Numbers of messages.
+/// Bucket bounds for batch sizes.
 pub(crate) const SIZES: Bounds = [
     1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 10_000, 20_000, 50_000, 100_000,
 ];
 
-/// Counts of values by range, and their sum. Whoever records says in which ranges: always the same. Recording is a few instructions and allocates nothing.
+/// Bucket counts and their sum. Recording does not allocate. Callers must always pass the same
+/// bounds.
 #[derive(Debug, Default)]
 pub(crate) struct Histogram {
     counts: [AtomicU64; BOUNDS + 1],
@@ -49,14 +50,14 @@ pub(crate) struct Histogram {
 }
 
 impl Histogram {
-    /// Takes in a value; for the only thread that does.
+    /// Records a value. Requires a single writer thread.
     #[inline]
     pub(crate) fn record(&self, bounds: &Bounds, value: u64) {
         count(&self.counts[range_of(bounds, value)], 1);
         count(&self.sum, value);
     }
 
-    /// As [`record`](Self::record), for any thread.
+    /// Like [`record`](Self::record), but allows concurrent writers.
     pub(crate) fn record_shared(&self, bounds: &Bounds, value: u64) {
         self.counts[range_of(bounds, value)].fetch_add(1, Relaxed);
         self.sum.fetch_add(value, Relaxed);
@@ -75,7 +76,7 @@ fn range_of(bounds: &Bounds, value: u64) -> usize {
     bounds.partition_point(|bound| *bound < value)
 }
 
-/// What a histogram holds at a moment; those of the same bounds can be added.
+/// A non-atomic copy of a histogram. Copies with the same bounds can be added.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Counted {
     pub(crate) counts: [u64; BOUNDS + 1],
@@ -83,7 +84,6 @@ pub(crate) struct Counted {
 }
 
 impl Counted {
-    /// Takes in a value, for who keeps it under a lock.
     pub(crate) fn add(&mut self, bounds: &Bounds, value: u64) {
         self.counts[range_of(bounds, value)] += 1;
         self.sum = self.sum.wrapping_add(value);
@@ -96,7 +96,7 @@ impl Counted {
         }
     }
 
-    /// How many values there were.
+    /// Returns the number of recorded values.
     pub(crate) fn total(&self) -> u64 {
         self.counts.iter().sum()
     }
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bound_is_part_of_its_range_and_what_is_above_all_is_kept() {
+    fn bounds_are_inclusive_and_overflow_is_counted() {
         for bounds in [&TIMES, &SIZES] {
             assert!(bounds.is_sorted_by(|a, b| a < b));
             let h = Histogram::default();

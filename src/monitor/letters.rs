@@ -1,4 +1,4 @@
-//! What was done with dead letters from this process.
+//! Counts this process's dead-letter operations.
 
 use std::collections::BTreeMap;
 
@@ -6,19 +6,17 @@ use parking_lot::Mutex;
 
 use super::Counted;
 
-/// What was done with those of one consumer.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct LetterCounts {
-    /// How long publishing one once more took, in ns.
+    /// Replay durations in nanoseconds.
     pub(crate) replayed: Counted,
-    /// Could not be.
     pub(crate) not_replayed: u64,
     pub(crate) deleted: u64,
-    /// Deleted since they were too old.
+    /// Dead letters deleted because they exceeded the maximum age.
     pub(crate) trimmed: u64,
 }
 
-/// The same by topic and consumer. Only those are in it whose letters something was done with.
+/// Counters by topic and consumer, created on first use.
 #[derive(Debug, Default)]
 pub(crate) struct Letters(Mutex<BTreeMap<(String, String), LetterCounts>>);
 

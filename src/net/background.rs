@@ -1,4 +1,4 @@
-//! A thread that works in the background of a process until its owner is dropped.
+//! A background thread that restarts after panics and stops when its owner is dropped.
 
 use std::{
     convert::Infallible,
@@ -17,17 +17,19 @@ use crate::{
     quiet::{HeldBack, Quiet},
 };
 
-/// How long one that panicked rests, so that what goes wrong each time costs no core.
+/// Prevents a repeating panic from becoming a busy loop.
 const REST: Duration = Duration::from_secs(1);
 
-/// Has a thread do its `work`, which returns when that is over. A panic ends nothing: it is told of, and the work is
-/// done again after a rest, unless the thread was told to [`STOP`]. `who` is it, for people.
+/// Runs `work` until it returns. After a panic, logs it and restarts `work` unless [`STOP`] is set.
+///
+/// The first argument identifies the thread in the log.
 pub(crate) fn keep_at(who: impl fmt::Display, interrupt: &Interrupt, mut work: impl FnMut()) {
     let mut quiet = Quiet::default();
     while let Err(why) = foreign::call(&mut work) {
         if let Some(more) = quiet.permit() {
             log::error!(
-                "{who}: the thread panicked: {why}; it goes on{}",
+                "background thread panicked, restarting: {why} (event=worker_panicked \
+                 {who}){}",
                 HeldBack(more)
             );
         }
@@ -37,7 +39,7 @@ pub(crate) fn keep_at(who: impl fmt::Display, interrupt: &Interrupt, mut work: i
     }
 }
 
-/// Such a thread, which begins when it is first needed. It is told to stop, and waited for, when this is dropped.
+/// A lazily started thread. Dropping this stops and joins it.
 pub(crate) struct Background {
     interrupt: Arc<Interrupt>,
     grace: Duration,
@@ -46,13 +48,12 @@ pub(crate) struct Background {
 
 struct Thread {
     handle: JoinHandle<()>,
-    /// Disconnected when it has ended.
+    /// Disconnects when the thread exits.
     ended: Receiver<Infallible>,
 }
 
 impl Background {
-    /// `interrupt` tells it to [`STOP`]. It has the time of `grace` to end by itself, as to hand back what others
-    /// wait for; then whatever it waits for is cut off.
+    /// On drop, the thread has `grace` to react to [`STOP`] and clean up before its I/O is aborted.
     pub(crate) fn new(interrupt: Arc<Interrupt>, grace: Duration) -> Self {
         Self {
             interrupt,
@@ -61,9 +62,10 @@ impl Background {
         }
     }
 
-    /// Starts it unless it runs: says whether it ran. What it `does` returns when it is told to stop, and is done
-    /// again after a panic, which ends nothing. Where there can be no thread a line says what for, and that
-    /// `without` it.
+    /// Starts the thread if necessary and returns whether it was already running.
+    ///
+    /// The work must return on [`STOP`]. The second argument describes, for the log, the
+    /// consequence of failing to spawn.
     pub(crate) fn start<W>(&self, name: &str, without: &str, does: impl FnOnce() -> W) -> bool
     where
         W: FnMut() + Send + 'static,
@@ -74,14 +76,17 @@ impl Background {
         }
         let (alive, ended) = bounded(0);
         let (work, interrupt) = (does(), Arc::clone(&self.interrupt));
-        let who = name.to_owned();
+        let who = format!("thread={name}");
         let run = move || {
             keep_at(who, &interrupt, work);
             drop(alive);
         };
         match thread::Builder::new().name(name.into()).spawn(run) {
             Ok(handle) => *thread = Some(Thread { handle, ended }),
-            Err(e) => log::warn!("no thread {name:?}, {without}: {e}"),
+            Err(e) => log::warn!(
+                "failed to start a background thread, {without}: {e} (event=worker_spawn_failed \
+             thread={name})"
+            ),
         }
         false
     }
@@ -94,12 +99,12 @@ impl Drop for Background {
             return;
         };
         if handle.thread().id() == thread::current().id() {
-            return; // what it works for was dropped by itself, or by the logger, last of all
+            return; // The worker dropped the last reference and cannot join itself.
         }
         if ended.recv_timeout(self.grace) == Err(RecvTimeoutError::Timeout) {
             self.interrupt.cut(STOP);
         }
-        let _ = handle.join(); // a panic was caught where it happened
+        let _ = handle.join(); // Panics were already caught and logged.
     }
 }
 
@@ -120,30 +125,37 @@ mod tests {
     use crate::{clock, net::socket::Socket};
 
     #[test]
-    fn a_panic_ends_nothing_and_is_followed_by_a_rest() {
+    fn worker_restarts_after_panic_with_delay() {
         let interrupt = Arc::<Interrupt>::default();
         let background = Background::new(Arc::clone(&interrupt), Duration::from_secs(30));
         let (tx, calls) = unbounded();
         let work = || {
             move || {
-                tx.send(clock::now()).expect("the test waits");
-                assert!(interrupt.bits() & STOP != 0, "it was not told to stop");
+                tx.send(clock::now()).expect("receiver should be alive");
+                assert!(interrupt.bits() & STOP != 0, "injected panic");
             }
         };
         assert!(!background.start("panics", "in a test", work));
-        let next = || calls.recv_timeout(Duration::from_secs(30)).expect("a call");
+        let next = || {
+            calls
+                .recv_timeout(Duration::from_secs(30))
+                .expect("worker should run")
+        };
         let (first, second) = (next(), next());
         assert!(second - first >= REST, "{:?}", second - first);
-        assert!(background.start("panics", "in a test", || || ()), "it runs");
+        assert!(
+            background.start("panics", "in a test", || || ()),
+            "should be running"
+        );
         drop(background);
         assert!(
             calls.is_empty() || calls.len() == 1,
-            "the rest was cut short"
+            "drop should interrupt the restart delay"
         );
     }
 
     #[test]
-    fn what_does_not_end_in_time_is_cut_off_and_what_does_is_not() {
+    fn io_is_aborted_only_after_grace_period() {
         for (grace, cut) in [(Duration::ZERO, true), (Duration::from_secs(30), false)] {
             let interrupt = Arc::<Interrupt>::default();
             let background = Background::new(Arc::clone(&interrupt), grace);
@@ -154,7 +166,7 @@ mod tests {
             let work = || {
                 let (socket, interrupt) = (Arc::clone(&socket), Arc::clone(&interrupt));
                 move || {
-                    begun_tx.send(()).expect("the test waits");
+                    begun_tx.send(()).expect("receiver should be alive");
                     while interrupt.bits() & STOP == 0 || cut && !socket.is_shut() {
                         thread::yield_now();
                     }
@@ -163,7 +175,7 @@ mod tests {
             background.start("waits", "in a test", work);
             begun
                 .recv_timeout(Duration::from_secs(30))
-                .expect("it begins");
+                .expect("worker should start");
             drop(background);
             assert_eq!(socket.is_shut(), cut);
         }

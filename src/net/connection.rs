@@ -1,5 +1,5 @@
-//! One connection to one server: dialled through the endpoint's gate, used by one thread at a time,
-//! given up for good at the first sign that questions and answers might no longer match.
+//! A single-threaded connection to one server. It is closed permanently as soon as requests and
+//! replies may be out of sync.
 
 use std::{
     fmt, io,
@@ -28,13 +28,13 @@ use crate::{
     error::{Error, ErrorKind, Outcome, ServerClass},
 };
 
-/// The share of a dial's time kept for the dial itself, however long the wait for a turn was.
+/// The timeout divided by this is reserved for connecting after waiting at the circuit breaker.
 const DIAL_SHARE: u32 = 4;
 
-/// A connection that is logged in and has its database selected.
+/// An authenticated connection with its database selected.
 ///
-/// Hot paths write and read their own bytes ([`Self::send`], [`Self::recv`]); everything else uses
-/// [`Self::call`]. Do not mix the two while an answer is outstanding.
+/// Hot paths use raw [`Self::send`] and [`Self::recv`]; other code uses [`Self::call`]. Do not mix
+/// them while a reply is outstanding.
 pub(crate) struct Connection {
     socket: Arc<Socket>,
     gate: Arc<Gate>,
@@ -43,18 +43,18 @@ pub(crate) struct Connection {
     in_cluster: bool,
     topology: Arc<Topology>,
     server_version: Option<Box<str>>,
-    /// The time of one call, where the redis crate's traits leave no place to say it.
+    /// Timeout for calls through the `redis` crate's traits, which have no timeout parameter.
     timeout: Duration,
     out: Vec<u8>,
     replies: Replies,
     broken: AtomicBool,
-    /// Of the gate, when this was made.
+    /// The endpoint's demotion count when this connection was opened.
     demotions: u64,
 }
 
 impl Connection {
-    /// Connects to this one server within `timeout`, all included: the wait for a turn while it is down, name
-    /// resolution, connecting, and the handshake. For errors see [`dial`](Self::dial).
+    /// Connects to exactly this server. `timeout` covers the circuit breaker, DNS, connecting and
+    /// the handshake. See [`dial`](Self::dial) for errors.
     pub(super) fn dial_one(
         target: &Target,
         caller: Caller<'_>,
@@ -67,9 +67,9 @@ impl Connection {
         let interrupt = caller.interrupt;
         let pass = gate.enter(interrupt, super::after(timeout.saturating_sub(share)))?;
         if clock::now() >= deadline {
-            // No news of the server, and nothing to hold others back for.
+            // No attempt was made, so do not count a failure.
             pass.abandoned();
-            let what = "no time was left to connect";
+            let what = "timed out before the connection attempt started";
             let e = Error::new(ErrorKind::Connect, "connect", what);
             return Err(e.at(target.endpoint()));
         }
@@ -103,25 +103,27 @@ impl Connection {
             let ms = clock::ceil_ms(timeout);
             let error = |message| Error::new(ErrorKind::Connect, "connect", message);
             if e.kind() == io::ErrorKind::TimedOut {
-                error(format!("{step}: no answer within {ms} ms"))
+                error(format!("{step}: no reply within {ms} ms"))
             } else {
                 error(format!("{step} failed")).caused_by(e)
             }
         };
         let interrupt = caller.interrupt;
         let addresses = match target.place() {
-            Place::Unix(path) => vec![SockAddr::unix(path).map_err(|e| failed("the path", e))?],
+            Place::Unix(path) => {
+                vec![SockAddr::unix(path).map_err(|e| failed("parsing the socket path", e))?]
+            }
             Place::Tcp { host, port } => resolver::resolve(host, *port, deadline, interrupt)
-                .map_err(|e| failed("looking the name up", e))?
+                .map_err(|e| failed("DNS lookup", e))?
                 .into_iter()
                 .map(SockAddr::from)
                 .collect(),
         };
         let demotions = gate.demotions.load(Ordering::Relaxed);
         let socket = Socket::connect(&addresses, deadline, interrupt)
-            .map_err(|e| failed("reaching the server", e))?;
+            .map_err(|e| failed("connecting", e))?;
         let socket = Arc::new(socket);
-        // before the first word, so that a server which says nothing holds up no stop
+        // Attach before the handshake, so that a silent server cannot delay shutdown.
         interrupt.attach(&socket);
         let mut replies = Replies::default();
         let handshake = Handshake {
@@ -149,19 +151,22 @@ impl Connection {
         })
     }
 
-    /// To be told of refusals. A replica serves who only reads, and who does would never notice that the
-    /// name stands for another server by now: so whoever is refused a write tells the others.
+    /// Updates routing state after an error reply.
+    ///
+    /// `READONLY` invalidates all connections to the server, because read-only users would
+    /// otherwise never notice a failover.
     #[cold]
     pub(crate) fn heed(&self, refusal: &Error) {
         self.topology.heed(refusal);
         if refusal.server_class() == Some(ServerClass::ReadOnly) {
             let (seen, count) = (self.demotions, &self.gate.demotions);
-            // once for all connections that were made before
+            // Count one demotion, however many older connections report it.
             let _ = count.compare_exchange(seen, seen + 1, Ordering::Relaxed, Ordering::Relaxed);
         }
     }
 
-    /// Whether the server was found to be a replica, by whoever, since this was made.
+    /// Returns whether any connection has seen the server become a replica since this one was
+    /// opened.
     #[inline]
     pub(crate) fn is_outdated(&self) -> bool {
         self.demotions != self.gate.demotions.load(Ordering::Relaxed)
@@ -172,41 +177,37 @@ impl Connection {
         &self.endpoint
     }
 
-    /// Whether the server is one of several that share the keys.
     pub(crate) fn is_in_cluster(&self) -> bool {
         self.in_cluster
     }
 
-    /// Such as `7.0.15`; `None` where the server does not say.
+    /// Returns the version, such as `7.0.15`, if the server reported one.
     pub(crate) fn server_version(&self) -> Option<&str> {
         self.server_version.as_deref()
     }
 
-    /// Whether the connection was given up: every further use fails at once.
     #[cfg(test)]
     pub(crate) fn is_broken(&self) -> bool {
         self.broken.load(Ordering::Relaxed)
     }
 
-    /// The time of each call made through the redis crate's traits; at first that of the dial.
     #[cfg(test)]
     pub(crate) fn set_call_timeout(&mut self, timeout: Duration) {
         self.timeout = timeout;
     }
 
-    /// Writes raw bytes, waiting up to `timeout` for the server to take them.
+    /// Writes raw bytes, blocking for up to `timeout`.
     ///
-    /// A failure breaks the connection. It is `Unknown` unless not one byte was taken.
+    /// A failure closes the connection. Its outcome is `Unknown` if any byte was written.
     pub(crate) fn send(&mut self, bytes: &[u8], timeout: Duration) -> Result<(), Error> {
         self.refuse_if_broken()?;
         let sent = self.socket.send_all(bytes, timeout);
         sent.map_err(|e| self.unsent(e, timeout))
     }
 
-    /// Reads what has arrived, or the first that does within `timeout`, after up to `spin` of asking
-    /// over and over.
+    /// Reads available bytes, busy-polling for up to `spin` and then blocking for up to `timeout`.
     ///
-    /// A failure breaks the connection. Its outcome is `Unknown`: what was asked may have been done.
+    /// A failure closes the connection and has outcome `Unknown`.
     pub(crate) fn recv(
         &mut self,
         buf: &mut [u8],
@@ -222,39 +223,40 @@ impl Connection {
         got.map_err(|e| self.lost(e, timeout).with_outcome(Outcome::Unknown))
     }
 
-    /// Looks, without waiting, whether the connection still stands and nothing lies in it. To be
-    /// called before a command that must not be sent twice, after a pause: servers and networks hang
-    /// up on idle clients, and here that is still `NotApplied`.
+    /// Checks without blocking that the connection is open and has no unread data.
+    ///
+    /// Call this after an idle period, before a non-idempotent command, so that a dropped
+    /// connection fails as `NotApplied`.
     pub(crate) fn check_idle(&mut self) -> Result<(), Error> {
         self.refuse_if_broken()?;
         if self.is_outdated() {
-            let what = "the server is a replica now, as another connection has found";
+            let what = "the server has become a replica";
             return Err(Error::new(ErrorKind::Io, "call", what).at(&*self.endpoint));
         }
         let idle = self.socket.expect_silence();
         idle.map_err(|e| self.lost(e, Duration::ZERO))
     }
 
-    /// Runs one command and waits for its answer, `timeout` in total.
+    /// Runs one command and waits for its reply, all within `timeout`.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Server`] is `NotApplied` and leaves the connection as it was. Everything else
-    /// breaks it: `NotApplied` when the command did not go out whole, `Unknown` when it did.
+    /// [`ErrorKind::Server`] is `NotApplied` and keeps the connection open. Other errors close it,
+    /// and are `Unknown` if the command was fully written, otherwise `NotApplied`.
     pub(crate) fn call(&mut self, cmd: &Cmd, timeout: Duration) -> Result<Value, Error> {
         self.out.clear();
         cmd.write_packed_command(&mut self.out);
         let deadline = super::after(timeout);
         let answer = match self.send_out(timeout) {
             Ok(()) => self.answer(deadline, timeout),
-            // the server does not run half a command
+            // Redis never executes a partially written command.
             Err(e) => Err(e.with_outcome(Outcome::NotApplied)),
         };
         let answer = answer.and_then(|a| self.nothing_left().and(a));
         answer.map_err(|e| about(e, cmd))
     }
 
-    /// As [`Self::call`], and takes the answer for a `T`: anything else is [`ErrorKind::Protocol`].
+    /// Like [`Self::call`], but converts the reply to `T` or fails with [`ErrorKind::Protocol`].
     pub(crate) fn ask<T: redis::FromRedisValue>(
         &mut self,
         cmd: &Cmd,
@@ -264,7 +266,7 @@ impl Connection {
         redis::from_redis_value(answer).map_err(|e| self.odd(cmd, e.to_string()))
     }
 
-    /// As [`Self::ask`], for one answer, or a nil, to each of `n` fields.
+    /// Like [`Self::ask`], for a reply of exactly `n` optional values.
     pub(crate) fn ask_fields(
         &mut self,
         cmd: &Cmd,
@@ -285,12 +287,12 @@ impl Connection {
         about(e.at(&*self.endpoint), cmd)
     }
 
-    /// Runs commands in one round trip, `timeout` in total, and returns the answer to each.
+    /// Runs commands in one round trip within `timeout` and returns their replies.
     ///
     /// # Errors
     ///
-    /// As [`Self::call`], but `Unknown` covers the commands together: as soon as any byte went out
-    /// some may have been run.
+    /// Like [`Self::call`], but the outcome is `Unknown` once any byte is written, because some
+    /// commands may have run.
     pub(crate) fn pipeline(
         &mut self,
         cmds: &[Cmd],
@@ -314,10 +316,9 @@ impl Connection {
         Ok(answers)
     }
 
-    /// The next `n` answers, `timeout` in total, to what was sent by [`Self::send`]. There must be no
-    /// more of them.
+    /// Reads exactly `n` replies to commands written with [`Self::send`], all within `timeout`.
     ///
-    /// A failure breaks the connection. Its outcome is `Unknown`: what was asked may have been done.
+    /// A failure closes the connection and has outcome `Unknown`.
     pub(crate) fn answers(
         &mut self,
         n: usize,
@@ -337,7 +338,7 @@ impl Connection {
         sent.map_err(|e| self.unsent(e, timeout))
     }
 
-    /// The next answer; the outer error is the connection's, the inner one the server's.
+    /// Reads the next reply. The outer error is a connection failure, the inner one an error reply.
     fn answer(
         &mut self,
         deadline: Instant,
@@ -361,12 +362,12 @@ impl Connection {
         place.map_err(|e| self.lost(e, timeout).with_outcome(Outcome::Unknown))
     }
 
-    /// More answers than questions: which belongs to which is anybody's guess.
+    /// Fails on surplus data, because replies could no longer be matched to requests.
     fn nothing_left(&mut self) -> Result<(), Error> {
         if self.replies.unread().is_empty() {
             return Ok(());
         }
-        let e = io::Error::new(io::ErrorKind::InvalidData, "more answers than questions");
+        let e = io::Error::new(io::ErrorKind::InvalidData, "more replies than requests");
         Err(self.lost(e, Duration::ZERO).with_outcome(Outcome::Unknown))
     }
 
@@ -376,7 +377,7 @@ impl Connection {
             return Err(Error::new(
                 ErrorKind::Io,
                 "call",
-                "the connection was given up after an earlier failure",
+                "the connection was closed after an earlier failure",
             )
             .at(&*self.endpoint));
         }
@@ -393,7 +394,7 @@ impl Connection {
         self.lost(e.source, timeout).with_outcome(outcome)
     }
 
-    /// Gives the connection up: an answer that comes late must never meet the next question.
+    /// Closes the connection, so that a late reply cannot be matched to the next request.
     #[cold]
     fn lost(&self, source: io::Error, timeout: Duration) -> Error {
         self.broken.store(true, Ordering::Relaxed);
@@ -404,13 +405,13 @@ impl Connection {
             self.socket.shutdown();
         }
         let e = match source.kind() {
-            _ if cut_here => Error::new(ErrorKind::Io, "call", "cut off by this process"),
+            _ if cut_here => Error::new(ErrorKind::Io, "call", "connection closed by this process"),
             io::ErrorKind::InvalidData => {
                 Error::new(ErrorKind::Protocol, "call", source.to_string())
             }
             io::ErrorKind::TimedOut => {
                 let ms = clock::ceil_ms(timeout);
-                Error::io("call", source).saying(format!("no answer within {ms} ms"))
+                Error::io("call", source).saying(format!("no reply within {ms} ms"))
             }
             _ => Error::io("call", source),
         };
@@ -449,7 +450,7 @@ impl fmt::Debug for Connection {
     }
 }
 
-/// For the redis crate's own commands and scripts. Answers that are errors are values here.
+/// Supports the `redis` crate's commands and scripts. Error replies are returned as values.
 impl redis::ConnectionLike for Connection {
     fn req_packed_command(&mut self, cmd: &[u8]) -> RedisResult<Value> {
         Ok(self.values(cmd, 1)?.remove(0))
@@ -463,7 +464,7 @@ impl redis::ConnectionLike for Connection {
     ) -> RedisResult<Vec<Value>> {
         let mut values = self.values(cmd, offset + count)?;
         let wanted = values.split_off(offset);
-        // a command that was refused before `EXEC` says more than `EXEC` itself
+        // A queued command's error is more specific than the `EXEC` error.
         for value in values {
             value.extract_error()?;
         }
@@ -483,7 +484,6 @@ impl redis::ConnectionLike for Connection {
     }
 }
 
-/// Our errors in the terms of the redis crate, told apart as it tells its own.
 fn foreign(e: Error) -> RedisError {
     let kind = match e.kind() {
         ErrorKind::Timeout => io::ErrorKind::TimedOut,
@@ -493,7 +493,7 @@ fn foreign(e: Error) -> RedisError {
     io::Error::new(kind, e).into()
 }
 
-/// Names the command and its key.
+/// Adds the command name and key to an error.
 #[cold]
 fn about(e: Error, cmd: &Cmd) -> Error {
     let args: Vec<_> = cmd
@@ -511,7 +511,7 @@ fn about(e: Error, cmd: &Cmd) -> Error {
     e.during(name)
 }
 
-/// The first key among the arguments of a command of this crate.
+/// Returns a command's first key. Covers only the commands this crate uses.
 fn key_of<'a>(name: &str, args: &[&'a [u8]]) -> Option<&'a [u8]> {
     let at = match name {
         "ACL" | "AUTH" | "CLIENT" | "CLUSTER" | "COMMAND" | "CONFIG" | "DBSIZE" | "DEBUG"
@@ -531,17 +531,17 @@ fn key_of<'a>(name: &str, args: &[&'a [u8]]) -> Option<&'a [u8]> {
     args.get(at).copied()
 }
 
-/// A connection that one thread writes to while another reads from it. Who does which is for its owner
-/// to see to; that answers match questions too, and what a failure means for each of them.
+/// A connection that one thread can write to while another reads.
+///
+/// The owner must coordinate the threads, match replies to requests and determine outcomes.
 #[derive(Debug)]
 pub(crate) struct Duplex {
     connection: Connection,
-    /// What ended it. Who fails because another has failed before says what the other did.
+    /// The first failure, which all later operations return.
     failure: OnceLock<Error>,
 }
 
 impl Duplex {
-    /// From here on the connection is used for nothing else.
     pub(crate) fn of(connection: Connection) -> Self {
         Self {
             connection,
@@ -549,14 +549,14 @@ impl Duplex {
         }
     }
 
-    /// As [`Connection::send`], but tells how many bytes were taken before a failure.
+    /// Like [`Connection::send`], but an error includes the number of bytes written.
     pub(crate) fn send(&self, bytes: &[u8], timeout: Duration) -> Result<(), (usize, Error)> {
         self.refuse_if_ended().map_err(|e| (0, e))?;
         let sent = self.connection.socket.send_all(bytes, timeout);
         sent.map_err(|e| (e.written, self.lost(e.source, timeout)))
     }
 
-    /// As [`Connection::recv`], but nothing within `timeout` is no failure: it gives `None`.
+    /// Like [`Connection::recv`], but returns `None` on timeout.
     pub(crate) fn recv(&self, buf: &mut [u8], timeout: Duration) -> Result<Option<usize>, Error> {
         self.refuse_if_ended()?;
         match self.connection.socket.recv(buf, timeout) {
@@ -566,19 +566,18 @@ impl Duplex {
         }
     }
 
-    /// As [`Connection::check_idle`].
+    /// See [`Connection::check_idle`].
     pub(crate) fn check_idle(&self) -> Result<(), Error> {
         self.refuse_if_ended()?;
         let idle = self.connection.socket.expect_silence();
         idle.map_err(|e| self.lost(e, Duration::ZERO))
     }
 
-    /// Gives it up for having said nothing in `timeout`: whoever waits on it returns at once.
+    /// Closes the connection after `timeout` without a reply, unblocking all I/O.
     pub(crate) fn give_up(&self, timeout: Duration) -> Error {
         self.lost(io::ErrorKind::TimedOut.into(), timeout)
     }
 
-    /// Ends it, for having said what it should not.
     pub(crate) fn shutdown(&self) {
         self.connection.broken.store(true, Ordering::Relaxed);
         self.connection.socket.shutdown();

@@ -1,4 +1,4 @@
-//! The time one call may take, however many waits it is made of.
+//! A deadline shared by all the blocking steps of one call.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use crate::{
     error::{Error, ErrorKind},
 };
 
-/// When a call has to be over, on the coarse clock: precise to some milliseconds, nearly free to read.
+/// A deadline on the coarse clock, which is cheap to read and accurate to a few milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Deadline {
     at_ms: u64,
@@ -15,7 +15,7 @@ pub(crate) struct Deadline {
     allowed: Duration,
 }
 
-/// The coarse clock's tick, or more.
+/// Upper bound on the coarse clock's resolution.
 const TICK_MS: u64 = 10;
 
 impl Deadline {
@@ -28,7 +28,7 @@ impl Deadline {
         }
     }
 
-    /// One that has just passed.
+    /// Creates a deadline that has just expired.
     #[cfg(test)]
     pub(crate) fn spent(allowed: Duration) -> Self {
         Self {
@@ -38,17 +38,16 @@ impl Deadline {
         }
     }
 
-    /// What the whole call was allowed.
+    /// Returns the original timeout.
     pub(crate) fn allowed(self) -> Duration {
         self.allowed
     }
 
-    /// When it began, on the coarse clock.
     pub(crate) fn began_ms(self) -> u64 {
         self.at_ms.saturating_sub(self.allowed_ms)
     }
 
-    /// What is left of it; zero when it has passed.
+    /// Returns the remaining time, or zero after expiry.
     pub(crate) fn left(self) -> Duration {
         Duration::from_millis(self.left_ms())
     }
@@ -57,13 +56,13 @@ impl Deadline {
         self.at_ms.saturating_sub(clock::coarse_ms())
     }
 
-    /// Whether three quarters of its time, or more, come after a moment of the coarse clock.
+    /// Returns whether at least three quarters of the timeout lie after the coarse timestamp `ms`.
     pub(crate) fn is_mostly_after(self, ms: u64) -> bool {
         ms.saturating_add(clock::ceil_ms(self.allowed / 4 * 3)) <= self.at_ms
     }
 
-    /// What a single wait may take: all that was allowed while next to nothing of it is used up, so that
-    /// a socket's timeout need not be set anew for every call.
+    /// Returns the timeout for one blocking step. During the first tick this is the full timeout,
+    /// which avoids a `setsockopt` per call.
     pub(crate) fn wait(self) -> Duration {
         let left = self.left_ms();
         if left > 0 && left + TICK_MS >= self.allowed_ms {
@@ -73,16 +72,12 @@ impl Deadline {
         }
     }
 
-    /// As [`wait`](Self::wait), for the rest of an answer.
-    ///
-    /// # Errors
-    ///
-    /// The time is up.
+    /// Like [`wait`](Self::wait), but fails with a timeout error after expiry.
     #[inline]
     pub(crate) fn wait_for_answer(self) -> Result<Duration> {
         let wait = self.wait();
         if wait.is_zero() {
-            let what = format!("no whole answer within {} ms", self.allowed.as_millis());
+            let what = format!("no complete reply within {} ms", self.allowed.as_millis());
             return Err(Error::new(ErrorKind::Timeout, "receive", what));
         }
         Ok(wait)
@@ -94,13 +89,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deadline_that_has_passed_leaves_nothing() {
+    fn expired_deadline_has_no_time_remaining() {
         let d = Deadline::after(Duration::from_secs(5));
         assert!(d.left() <= Duration::from_secs(5) && d.allowed() == Duration::from_secs(5));
-        assert_eq!(d.wait(), d.allowed(), "as long as nothing is used up");
+        assert_eq!(
+            d.wait(),
+            d.allowed(),
+            "a new deadline should allow the full timeout"
+        );
         let past = Deadline::spent(d.allowed());
         assert!(past.left().is_zero() && past.wait().is_zero());
         let short = Deadline::spent(Duration::from_millis(1));
-        assert!(short.wait().is_zero(), "however short it was");
+        assert!(
+            short.wait().is_zero(),
+            "a timeout shorter than a tick should also expire"
+        );
     }
 }

@@ -1,6 +1,8 @@
-//! When a dial may begin. A server that is down is asked by one thread about once a second, however
-//! many want in; as soon as one dial succeeds all of them go. While all is well nobody waits, or, after
-//! a time without dials, for the first of those who come together.
+//! A per-endpoint circuit breaker that limits connection attempts.
+//!
+//! While a server is down, about one attempt per second is allowed across all threads. The first
+//! success releases all waiters. After an idle period, concurrent callers also wait for the first
+//! attempt.
 
 use std::{
     collections::HashMap,
@@ -21,23 +23,22 @@ use crate::{
     sync::Mutex,
 };
 
-/// Between two dials to a server that has not proven itself, lengthened by the jitter.
+/// Minimum interval between attempts without a recent success. Jitter is added.
 const SPACING: Duration = Duration::from_secs(1);
-/// How long a call without an answer speaks against the server. By then a dial has told more, if
-/// anybody needs the server at all.
+/// How long a request timeout marks the server as down, unless a connection succeeds first.
 const SILENCE: Duration = Duration::from_secs(15);
-/// How long one success speaks for the server.
+/// How long attempts are unrestricted after a success.
 const FRESH: Duration = Duration::from_secs(1);
 
-/// The rule, without clock, lock or log.
+/// The circuit breaker's state machine, without locking or logging.
 ///
-/// A success *proves* the server: for a second dials are free, unless somebody loses a connection.
-/// Without proof one dial may begin at a time, the next when the first succeeds or a second has
-/// passed. A dial that gets no answer therefore holds back nobody for longer than one that is refused.
+/// After a success, attempts are unrestricted for one second or until a connection is lost.
+/// Otherwise the next attempt starts when the previous one succeeds or a second has passed, so a
+/// hanging attempt delays others no longer than a refused one.
 #[derive(Debug)]
 struct Pace {
     proven: Option<Instant>,
-    /// When the next dial may begin, while there is no proof.
+    /// The earliest next attempt when there is no recent success.
     next: Instant,
     down: Option<Down>,
 }
@@ -48,9 +49,9 @@ struct Down {
     since_wall: SystemTime,
     failures: u64,
     last: String,
-    /// What the server answered, if it did.
+    /// The class and code of the server's error reply, if any.
     said: Option<(ServerClass, Box<str>)>,
-    /// Whether a line was written about it, so that its end deserves one.
+    /// Whether the outage was logged, in which case the recovery is logged too.
     announced: bool,
 }
 
@@ -63,7 +64,7 @@ impl Pace {
         }
     }
 
-    /// Lets a dial begin, or says when to ask again.
+    /// Allows an attempt, or returns the time to try again.
     fn ask(&mut self, now: Instant, spacing: Duration) -> Result<(), Instant> {
         if let Some(proven) = self.proven {
             if now.saturating_duration_since(proven) < FRESH {
@@ -79,7 +80,6 @@ impl Pace {
         Ok(())
     }
 
-    /// A connection was lost.
     fn suspect(&mut self) {
         if let Some(proven) = self.proven.take() {
             self.next = proven;
@@ -92,7 +92,8 @@ impl Pace {
         self.down.take()
     }
 
-    /// Returns false when the dial that failed began before the last success: it is old news.
+    /// Records a failure. Ignores it and returns `false` if the attempt started before the last
+    /// success.
     fn failed(&mut self, begun: Instant, now: Instant, spacing: Duration, why: &str) -> bool {
         if let Some(proven) = self.proven {
             if begun < proven {
@@ -114,7 +115,7 @@ impl Pace {
         true
     }
 
-    /// A dial was given up for reasons of its own: the next may begin.
+    /// Records a cancelled attempt, allowing the next immediately.
     fn abandoned(&mut self, now: Instant) {
         if self.proven.is_none() {
             self.next = now;
@@ -122,16 +123,16 @@ impl Pace {
     }
 }
 
-/// By endpoint and login.
+/// Keyed by endpoint and credentials hash.
 type Gates = HashMap<(String, u64), Arc<Gate>>;
 
-/// The gate of one endpoint, shared by the whole process.
+/// The process-wide circuit breaker for one endpoint.
 #[derive(Debug)]
 pub(crate) struct Gate {
     name: Box<str>,
     state: Mutex<State>,
     attempts: AtomicU64,
-    /// How often the server was found to have become a replica.
+    /// Number of times the server was seen to become a replica.
     pub(super) demotions: AtomicU64,
 }
 
@@ -139,18 +140,18 @@ pub(crate) struct Gate {
 struct State {
     pace: Pace,
     waiting: Vec<Arc<Interrupt>>,
-    /// The last call that got no answer in time, unless a dial has succeeded since.
+    /// The last request timeout since the last successful connection.
     unanswered: Option<(Instant, String)>,
     log: Quiet,
     last_attempt: Instant,
 }
 
 impl Gate {
-    /// The gate of the target's endpoint and login; logins are told apart because one that is refused
-    /// must not hold back another.
+    /// Returns the breaker for the target's endpoint and credentials, so that one rejected login
+    /// does not delay others.
     ///
-    /// Gates outlive the connections and targets that use them, for what they know matters most
-    /// when there are none. One that nobody holds is forgotten a minute after its last dial.
+    /// Breakers outlive connections because their state matters most during an outage. An unused
+    /// one can be evicted a minute after its last attempt.
     pub(crate) fn of(target: &Target) -> Arc<Self> {
         static GATES: LazyLock<Mutex<Gates>> = LazyLock::new(Mutex::default);
         let name = (target.endpoint().to_owned(), target.login_hash());
@@ -186,13 +187,12 @@ impl Gate {
         }
     }
 
-    /// How many dials have begun.
     #[cfg(test)]
     pub(crate) fn attempts(&self) -> u64 {
         self.attempts.load(Ordering::Relaxed)
     }
 
-    /// Why the server cannot be reached, while it cannot.
+    /// Describes the current outage, if any.
     pub(crate) fn down(&self) -> Option<String> {
         let (now, state) = (clock::now(), self.state.lock());
         let Some(down) = &state.pace.down else {
@@ -202,19 +202,18 @@ impl Gate {
         };
         let seconds = now.saturating_duration_since(down.since).as_secs_f64();
         Some(format!(
-            "{} has been out of reach for {seconds:.1} s: {}",
+            "{} has been unreachable for {seconds:.1} s: {}",
             self.name, down.last
         ))
     }
 
-    /// To be called when an established connection was lost: the next dial is made alone.
+    /// Records a lost connection, so that other attempts wait for the next one.
     pub(crate) fn suspect(&self) {
         self.state.lock().pace.suspect();
     }
 
-    /// To be called when a call got no answer in time: as [`Self::suspect`], and the server counts as
-    /// [`down`](Self::down) until a dial tells more. Those who publish notice a server that hangs by
-    /// nothing else.
+    /// Like [`Self::suspect`], but also marks the server as [`down`](Self::down). Publishers have
+    /// no other way to detect a hung server.
     pub(crate) fn unanswered(&self, why: String) {
         let mut state = self.state.lock();
         state.pace.suspect();
@@ -227,10 +226,10 @@ impl Gate {
         self.state.lock().pace.proven.is_some()
     }
 
-    /// Waits until a dial may begin, until `deadline` at most, or until `interrupt` is cut.
+    /// Waits for permission to connect.
     ///
-    /// Fails with [`ErrorKind::Stopped`], or with [`ErrorKind::Connect`], saying since when the
-    /// server is down and why the last dial failed.
+    /// Fails with [`ErrorKind::Stopped`] if interrupted, or at `deadline` with an
+    /// [`ErrorKind::Connect`] that describes the outage.
     pub(crate) fn enter(
         &self,
         interrupt: &Arc<Interrupt>,
@@ -277,8 +276,8 @@ impl Gate {
         let waited = clock::ceil_ms(now - begun);
         let message = match &pace.down {
             Some(down) => format!(
-                "the server has been down for {:.1} s, since {}; \
-                 failed dials: {}, the last: {}",
+                "the server has been down for {:.1} s, since {}; failed attempts: {}, last \
+                 error: {}",
                 now.saturating_duration_since(down.since).as_secs_f64(),
                 clock::RoundTrip(down.since_wall),
                 down.failures,
@@ -286,7 +285,9 @@ impl Gate {
                     .strip_prefix(&format!("connect at {}: ", self.name))
                     .unwrap_or(&down.last),
             ),
-            None => format!("waited {waited} ms for another dial, which has no answer yet"),
+            None => format!(
+                "waited {waited} ms for another connection attempt that is still in progress"
+            ),
         };
         let said = pace.down.as_ref().and_then(|down| down.said.clone());
         Error::new(ErrorKind::Connect, "connect", message)
@@ -295,18 +296,18 @@ impl Gate {
     }
 }
 
-/// What a dial that was called away returns.
 #[cold]
 pub(super) fn stopped(endpoint: &str) -> Error {
     Error::new(
         ErrorKind::Stopped,
         "connect",
-        "called away before it was done",
+        "the connection attempt was interrupted",
     )
     .at(endpoint)
 }
 
-/// The permission for one dial. To be told how it went; dropped untold, the dial counts as failed.
+/// Permission for one connection attempt. Dropping it without reporting a result counts as a
+/// failure.
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct Pass<'a> {
@@ -316,7 +317,7 @@ pub(crate) struct Pass<'a> {
 }
 
 impl Pass<'_> {
-    /// The server answered: whoever waits goes now.
+    /// Records a success and releases all waiters.
     pub(crate) fn succeeded(mut self) {
         self.told = true;
         let now = clock::now();
@@ -329,7 +330,8 @@ impl Pass<'_> {
         wake(waiting);
         if let Some(down) = over.filter(|down| down.announced) {
             log::warn!(
-                "{} answers again after {:.1} s and {} failed dials",
+                "server is reachable again (event=server_reconnected server={} \
+                 downtime_s={:.1} failed_attempts={})",
                 self.gate.name,
                 now.saturating_duration_since(down.since).as_secs_f64(),
                 down.failures
@@ -337,13 +339,13 @@ impl Pass<'_> {
         }
     }
 
-    /// The dial failed. One failure in half a minute is logged as an error, the others for debugging.
+    /// Records a failure. Logs an error at most every 30 s, and at debug level otherwise.
     pub(crate) fn failed(mut self, error: &Error) {
         self.told = true;
         self.fail(&error.to_string(), error.server_said());
     }
 
-    /// The dial was given up before it could tell anything of the server, as at a stop.
+    /// Records that the attempt was cancelled, for example on shutdown.
     pub(crate) fn abandoned(mut self) {
         self.told = true;
         let waiting = {
@@ -361,7 +363,7 @@ impl Pass<'_> {
             if !state.pace.failed(self.begun, now, jittered(SPACING), why) {
                 return;
             }
-            // The window outlasts an outage, or a server that comes and goes would fill the log.
+            // The throttle is not reset on recovery, so a flapping server cannot flood the log.
             let line = state.log.permit();
             if let Some(down) = &mut state.pace.down {
                 down.announced |= line.is_some();
@@ -370,9 +372,15 @@ impl Pass<'_> {
             line
         };
         match line {
-            None => log::debug!("{why}"),
-            Some(0) => log::error!("{why}; further attempts are a second or more apart"),
-            Some(more) => log::error!("{why}{}", HeldBack(more)),
+            None => log::debug!("connection failed: {why}"),
+            Some(0) => log::error!(
+                "connection failed, retrying at most once per second: {why} \
+             (event=connect_failed)"
+            ),
+            Some(more) => log::error!(
+                "connection failed: {why} (event=connect_failed){}",
+                HeldBack(more)
+            ),
         }
     }
 }
@@ -381,7 +389,10 @@ impl Drop for Pass<'_> {
     fn drop(&mut self) {
         if !self.told {
             self.fail(
-                &format!("connect at {}: the dial was not finished", self.gate.name),
+                &format!(
+                    "connect at {}: the attempt did not complete",
+                    self.gate.name
+                ),
                 None,
             );
         }
@@ -406,15 +417,14 @@ mod tests {
     const LONG: Duration = Duration::from_secs(20);
     const TICK: Duration = Duration::from_millis(1);
 
-    /// How a simulated dial goes.
+    /// The result of a simulated connection attempt.
     enum Dial {
         Refused,
         Silent(Duration),
     }
 
-    /// So many threads that want in for a minute of outage, on a clock of their own; afterwards the
-    /// server is back. Returns how many dials they made in the minute, and how long after it the
-    /// last of them was in.
+    /// Simulates `threads` callers during a one-minute outage. Returns the number of failed
+    /// attempts and the time from recovery until all are connected.
     fn outage(threads: usize, dial: &Dial, mut pace: Pace, start: Instant) -> (u32, Duration) {
         let back = start + Duration::from_mins(1);
         let mut dialling: Vec<Option<(Instant, Instant)>> = vec![None; threads];
@@ -450,14 +460,14 @@ mod tests {
     }
 
     #[test]
-    fn a_minute_of_outage_costs_at_most_sixty_dials_and_ends_for_all_together() {
+    fn outage_limits_attempts_to_one_per_second() {
         let start = clock::now();
         for dial in [Dial::Refused, Dial::Silent(Duration::from_millis(900))] {
             let (attempts, took) = outage(17, &dial, Pace::new(start), start);
             assert!((40..=60).contains(&attempts), "{attempts}");
             assert!(took < Duration::from_millis(1500), "{took:?}");
         }
-        // the server was fine a moment ago, then everybody lost their connection
+        // The server was healthy just before all connections were lost.
         let mut lost = Pace::new(start);
         lost.succeeded(start);
         lost.suspect();
@@ -466,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn dials_that_get_no_answer_hold_nobody_back() {
+    fn hanging_attempts_do_not_block_others() {
         let start = clock::now();
         let silent = Dial::Silent(Duration::from_secs(5));
         let (attempts, took) = outage(17, &silent, Pace::new(start), start);
@@ -475,14 +485,14 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_while_all_is_well() {
+    fn healthy_server_causes_no_waiting() {
         let t = clock::now();
         let mut p = Pace::new(t);
         p.ask(t, SPACING).unwrap();
         p.succeeded(t);
         for ms in 0..5000 {
             let now = t + Duration::from_millis(ms);
-            // a lost connection now and then, as a killed client is
+            // Simulate an occasional `CLIENT KILL`.
             if ms % 300 == 0 {
                 p.suspect();
             }
@@ -492,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn old_news_does_not_close_the_gate_and_a_dial_called_away_frees_its_place() {
+    fn stale_failure_is_ignored_and_cancellation_allows_next_attempt() {
         let t = clock::now();
         let mut p = Pace::new(t);
         p.ask(t, SPACING).unwrap();
@@ -507,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn those_who_wait_go_as_soon_as_the_first_is_in() {
+    fn first_success_releases_all_waiters() {
         let gate = Gate::new("here", clock::now());
         let first = gate.enter(&Arc::default(), clock::now() + LONG).unwrap();
         let started = clock::now();
@@ -531,12 +541,12 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_in_vain_learns_why_and_who_is_stopped_leaves() {
+    fn waiter_reports_outage_on_timeout_and_returns_on_stop() {
         let gate = Gate::new("here:1", clock::now());
         let idle = Arc::default();
         let pass = gate.enter(&idle, clock::now() + LONG).unwrap();
         let e = gate.enter(&idle, clock::now()).unwrap_err();
-        assert!(e.message().contains("another dial"), "{e}");
+        assert!(e.message().contains("another connection attempt"), "{e}");
         drop(pass);
         let e = gate.enter(&idle, clock::now()).unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Connect);
@@ -546,12 +556,12 @@ mod tests {
             text.starts_with("connect at here:1: the server has been down"),
             "{text}"
         );
-        assert!(text.contains("the dial was not finished"), "{text}");
+        assert!(text.contains("did not complete"), "{text}");
 
         let interrupt = Arc::new(Interrupt::default());
         thread::scope(|s| {
             let waiter = s.spawn(|| {
-                // the gate opens by itself once a second: fail until stopped
+                // An attempt is allowed every second, so keep failing until stopped.
                 loop {
                     match gate.enter(&interrupt, clock::now() + LONG) {
                         Ok(pass) => pass.failed(&Error::config("no")),
@@ -566,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn one_endpoint_and_user_have_one_gate() {
+    fn breaker_is_shared_per_endpoint_and_user() {
         let gate = |url| Gate::of(&Target::parse(url).unwrap());
         let a = gate("redis://gate.invalid:7000/1");
         assert!(Arc::ptr_eq(&a, &gate("redis://gate.invalid:7000/2")));
@@ -574,7 +584,7 @@ mod tests {
         assert!(!Arc::ptr_eq(&a, &gate("redis://gate.invalid:7001")));
     }
     #[test]
-    fn a_call_without_an_answer_counts_against_the_server_until_a_dial_succeeds() {
+    fn request_timeout_marks_server_down_until_reconnect() {
         let (gate, idle) = (Gate::new("h:1", clock::now()), Arc::default());
         let dial = || gate.enter(&idle, clock::now() + LONG).unwrap().succeeded();
         dial();

@@ -1,5 +1,5 @@
-//! The first words on a new connection: who we are, which database, and whether the other side is a
-//! server that can be worked with. One round trip, two where the server knows no `HELLO`.
+//! The connection handshake: authenticates, selects the database and checks the server's role.
+//! Takes one round trip, or two without `HELLO`.
 
 use std::time::{Duration, Instant};
 
@@ -15,10 +15,10 @@ use crate::{
     log,
 };
 
-/// Names longer than this are cut.
+/// Longer client names are truncated.
 const MAX_NAME: usize = 256;
 
-/// What the server said of itself.
+/// Server properties from the `HELLO` reply.
 #[derive(Debug, Default)]
 pub(super) struct Server {
     /// Such as `7.0.15`; `None` where `HELLO` is unknown or refused.
@@ -28,37 +28,34 @@ pub(super) struct Server {
 }
 
 impl Server {
-    /// Whether it is one of several that share the keys.
     pub(super) fn is_in_cluster(&self) -> bool {
         self.mode.as_deref() == Some("cluster")
     }
 }
 
-/// Who is good enough to talk to.
+/// The server roles that a connection accepts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Whom {
-    /// Who takes writes.
     Primary,
-    /// Also any node of a cluster, to ask it who that is.
+    /// A primary or any cluster node, for topology discovery.
     Node,
 }
 
-/// One conversation: where its words go and until when.
 pub(super) struct Handshake<'a> {
     pub(super) socket: &'a Socket,
     pub(super) replies: &'a mut Replies,
     pub(super) target: &'a Target,
     pub(super) whom: Whom,
     pub(super) deadline: Instant,
-    /// What the deadline was made of, for people.
+    /// The original timeout, for error messages.
     pub(super) timeout: Duration,
 }
 
 impl Handshake<'_> {
-    /// Makes the connection ready for use.
+    /// Runs the handshake.
     ///
-    /// Fails with [`ErrorKind::Connect`] and the step that failed; with [`ErrorKind::Config`] when
-    /// the server has no such database; with [`ErrorKind::Protocol`] when the peer is no such server.
+    /// Fails with [`ErrorKind::Config`] if the database does not exist, [`ErrorKind::Protocol`] if
+    /// the peer is not a Redis server, and otherwise [`ErrorKind::Connect`].
     pub(super) fn run(mut self, client_name: &str) -> Result<Server, Error> {
         let mut common = Vec::new();
         if self.target.db() != 0 {
@@ -70,7 +67,7 @@ impl Handshake<'_> {
             &mut common,
             &[b"CLIENT", b"SETNAME", sanitized(client_name).as_bytes()],
         );
-        // a server that still loads its data says so here, and not before
+        // Of these commands, only `PING` reports `LOADING`.
         resp::whole(&mut common, &[b"PING"]);
 
         let mut hello = Vec::new();
@@ -95,7 +92,7 @@ impl Handshake<'_> {
             return Err(
                 Error::server("connect", b"READONLY the server is a replica")
                     .of_kind(ErrorKind::Connect)
-                    .saying("the server is a replica, which takes no writes"),
+                    .saying("the server is a replica and does not accept writes"),
             );
         }
         self.named()?;
@@ -103,7 +100,7 @@ impl Handshake<'_> {
         Ok(server)
     }
 
-    /// As servers from before `HELLO` are greeted.
+    /// Falls back to `AUTH` for servers without `HELLO`.
     fn without_hello(&mut self, common: &[u8]) -> Result<Server, Error> {
         let commands_sent = if self.target.db() == 0 { 2 } else { 3 };
         for _ in 0..commands_sent {
@@ -130,13 +127,13 @@ impl Handshake<'_> {
         Ok(Server::default())
     }
 
-    /// `None` when the server has to be greeted without `HELLO`.
+    /// Returns `None` if the `AUTH` fallback is needed.
     fn hello(&mut self) -> Result<Option<Server>, Error> {
         let reply = self.reply("HELLO")?;
         if let Some(text) = error_text(&reply) {
             return match ServerClass::of(text) {
                 ServerClass::UnknownCommand | ServerClass::NoPermission => Ok(None),
-                // an old server, or something in between, that wants `AUTH` before all else
+                // An old server or a proxy that requires `AUTH` first.
                 ServerClass::Auth
                     if text.starts_with(b"NOAUTH") && self.target.credentials().is_some() =>
                 {
@@ -175,12 +172,12 @@ impl Handshake<'_> {
         Err(e.of_kind(ErrorKind::Config).saying(why))
     }
 
-    /// A name helps people who look at the server; it is not worth failing for.
+    /// The client name is only a diagnostic, so a rejection is not an error.
     fn named(&mut self) -> Result<(), Error> {
         let reply = self.reply("CLIENT SETNAME")?;
         if let Some(text) = error_text(&reply) {
             log::debug!(
-                "{} does not let connections have names: {}",
+                "CLIENT SETNAME failed: {1} (server={0})",
                 self.target.endpoint(),
                 String::from_utf8_lossy(text)
             );
@@ -192,7 +189,7 @@ impl Handshake<'_> {
         let telling: [&[u8]; 3] = [b"LOADING", b"MASTERDOWN", b"NOAUTH"];
         let reply = self.reply("PING")?;
         match error_text(&reply) {
-            // Other refusals of a PING (no permission, a disk that is full) do not concern reads.
+            // Other `PING` errors, such as `NOPERM` or a full disk, do not prevent reads.
             Some(text) if telling.iter().any(|code| text.starts_with(code)) => {
                 Err(self.refused("PING", text))
             }
@@ -203,7 +200,8 @@ impl Handshake<'_> {
     }
 
     fn send(&self, bytes: &[u8]) {
-        // A server that hangs up says why before it does: the reply, or its absence, tells more.
+        // Ignore write errors: a server sends an error reply before disconnecting, which is more
+        // informative.
         let left = self.deadline.saturating_duration_since(clock::now());
         let _ = self.socket.send_all(bytes, left);
     }
@@ -227,13 +225,13 @@ impl Handshake<'_> {
                 return Error::new(
                     ErrorKind::Connect,
                     "connect",
-                    format!("no answer to {step} within {ms} ms"),
+                    format!("no reply to {step} within {ms} ms"),
                 );
             }
             std::io::ErrorKind::UnexpectedEof if step == "HELLO" => {
-                "the peer hung up on HELLO, as one that expects TLS does".to_owned()
+                "the peer closed the connection after HELLO; it may require TLS".to_owned()
             }
-            _ => format!("the connection broke before {step} was answered"),
+            _ => format!("the connection was lost before the reply to {step}"),
         };
         Error::io("connect", source)
             .of_kind(ErrorKind::Connect)
@@ -245,20 +243,18 @@ impl Handshake<'_> {
         let text = self.without_secrets(text);
         let e = Error::server("connect", text.as_bytes()).of_kind(ErrorKind::Connect);
         let meaning = match e.server_class() {
-            _ if text.contains("max number of clients") => {
-                ": it has as many connections as its `maxclients` allows"
-            }
+            _ if text.contains("max number of clients") => ": the `maxclients` limit is reached",
             Some(ServerClass::Auth) if self.target.credentials().is_none() => {
-                ": it wants a password and none is set"
+                ": a password is required but none is configured"
             }
-            Some(ServerClass::Auth) => ": user name or password are wrong",
-            Some(ServerClass::Loading) => ": it is reading its data from disk",
+            Some(ServerClass::Auth) => ": wrong user name or password",
+            Some(ServerClass::Loading) => ": the server is loading its data from disk",
             _ => "",
         };
         e.saying(format!("{step} was refused{meaning}: {text}"))
     }
 
-    /// Servers repeat the arguments of a command they do not know.
+    /// Redacts the password, because servers echo the arguments of unknown commands.
     fn without_secrets(&self, text: &[u8]) -> String {
         let text = String::from_utf8_lossy(text);
         let text = text.split(", with args").next().unwrap_or_default();
@@ -273,12 +269,12 @@ impl Handshake<'_> {
     #[cold]
     fn no_server(&self, said: &[u8]) -> Error {
         let message = if is_tls(said) {
-            "the peer speaks TLS, and this connection does not".to_owned()
+            "the peer uses TLS, but this connection does not".to_owned()
         } else {
             let said = self.without_secrets(&said[..said.len().min(200)]);
             let said: String = said.chars().take(40).collect();
             format!(
-                "the peer is no Redis server: it said \"{}\"",
+                "the peer is not a Redis server: it sent \"{}\"",
                 said.escape_debug()
             )
         };
@@ -286,22 +282,22 @@ impl Handshake<'_> {
     }
 }
 
-/// TLS records that a server may begin with: an alert or a handshake, of any version.
+/// Detects the start of a TLS alert or handshake record.
 fn is_tls(said: &[u8]) -> bool {
     matches!(said, [0x15 | 0x16, 0x03, ..])
 }
 
-/// Role and version out of the reply to `HELLO`: names and values in turn, as an array or a map.
+/// Parses a `HELLO` reply in array or map form.
 fn introduction(reply: &[u8]) -> Result<Server, resp::Stop> {
     let mut cursor = Cursor::new(reply, 0);
     let pairs = match cursor.head()? {
         Head::Array(n) => n / 2,
         Head::Map(n) => n,
-        _ => return Err(resp::Stop::Bad("no list")),
+        _ => return Err(resp::Stop::Bad("not an array or map")),
     };
     let mut server = Server::default();
     for _ in 0..pairs {
-        let name = cursor.text()?.ok_or(resp::Stop::Bad("a nil for a name"))?;
+        let name = cursor.text()?.ok_or(resp::Stop::Bad("a nil field name"))?;
         let value = match name.of(reply) {
             b"version" => &mut server.version,
             b"role" => &mut server.role,
@@ -320,7 +316,7 @@ fn introduction(reply: &[u8]) -> Result<Server, resp::Stop> {
     Ok(server)
 }
 
-/// `CLIENT SETNAME` takes no spaces, and tools that list names nothing unusual.
+/// Replaces characters that `CLIENT SETNAME` or monitoring tools cannot handle.
 fn sanitized(name: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "._:-".contains(c);
     let name = name.chars().map(|c| if plain(c) { c } else { '-' });
@@ -338,8 +334,8 @@ mod tests {
     const MASTER: &str = "*4\r\n$7\r\nversion\r\n$6\r\n7.0.15\r\n$4\r\nrole\r\n$6\r\nmaster\r\n";
     const REPLICA: &str = "%2\r\n+version\r\n+9.1\r\n+role\r\n+replica\r\n";
 
-    /// A handshake with a peer that answers the first write with `first`, a second with `second`,
-    /// and then hangs up. Returns the result and all that was written.
+    /// Runs a handshake against a peer that replies with `first` and `second`, then disconnects.
+    /// Returns the result and the bytes the client sent.
     fn greet(url: &str, first: &str, second: &str) -> (Result<Server, Error>, String) {
         let (ours, theirs) = Socket::pair();
         let target = Target::parse(url).unwrap();
@@ -347,7 +343,7 @@ mod tests {
             let peer = s.spawn(|| {
                 let mut heard = Vec::new();
                 for answer in [first, second] {
-                    // one write of ours is one read here, as short as they are
+                    // The writes are small enough to arrive in one read.
                     let mut buf = [0; 4096];
                     let Ok(n) = theirs.recv(&mut buf, LONG) else {
                         break;
@@ -376,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn one_round_trip_does_it_all() {
+    fn handshake_takes_one_round_trip() {
         let answers = format!("{MASTER}+OK\r\n+OK\r\n+PONG\r\n");
         let (server, heard) = greet("redis://bob:pw@h/5", &answers, "");
         assert_eq!(server.unwrap().version.as_deref(), Some("7.0.15"));
@@ -391,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_without_hello_is_greeted_the_old_way() {
+    fn falls_back_to_auth_without_hello() {
         for refusal in [
             "-ERR unknown command `HELLO`, with args beginning with: `2`, `AUTH`, `pw`",
             "-NOAUTH Authentication required.",
@@ -412,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_names_its_step_and_its_class_and_no_secret() {
+    fn rejection_reports_step_and_class_without_password() {
         use ErrorKind::{Config, Connect};
         let unknown = "-ERR unknown command 'AUTH', with args beginning with: 's3cret'\r\n";
         let select = format!("{MASTER}-ERR DB index is out of range\r\n+OK\r\n+PONG\r\n");
@@ -422,7 +418,7 @@ mod tests {
             (
                 "-ERR max number of clients reached\r\n",
                 "",
-                "its `maxclients` allows",
+                "`maxclients` limit",
                 Connect,
                 ServerClass::Transient,
                 true,
@@ -430,7 +426,7 @@ mod tests {
             (
                 "-WRONGPASS s3cret is not the password\r\n",
                 "",
-                "HELLO was refused: user name or password are wrong: WRONGPASS *** is",
+                "HELLO was refused: wrong user name or password: WRONGPASS *** is",
                 Connect,
                 ServerClass::Auth,
                 false,
@@ -446,7 +442,7 @@ mod tests {
             (
                 "-LOADING Redis is loading\r\n",
                 "",
-                "HELLO was refused: it is reading its data",
+                "HELLO was refused: the server is loading",
                 Connect,
                 ServerClass::Loading,
                 true,
@@ -497,20 +493,20 @@ mod tests {
         }
         let first = "-NOAUTH HELLO must be called with the client already authenticated\r\n";
         let e = greet("redis://h", first, "").0.unwrap_err();
-        assert!(e.message().contains("wants a password"), "{e}");
+        assert!(e.message().contains("password is required"), "{e}");
     }
 
     #[test]
-    fn a_peer_of_another_kind_is_told_apart() {
+    fn non_redis_peer_is_detected() {
         let echo = "*2\r\n$5\r\nHELLO\r\n$1\r\n2\r\n";
         for (said, told) in [
             (
                 "HTTP/1.1 400 Bad Request\r\n\r\n",
-                "no Redis server: it said \"HTTP/1.1 400 Bad",
+                "not a Redis server: it sent \"HTTP/1.1 400 Bad",
             ),
-            ("\x15\x03\x01\0\x02\x02\x46", "speaks TLS"),
-            (echo, "no Redis server"),
-            ("+OK\r\n", "no Redis server"),
+            ("\x15\x03\x01\0\x02\x02\x46", "uses TLS"),
+            (echo, "not a Redis server"),
+            ("+OK\r\n", "not a Redis server"),
         ] {
             let e = greet("redis://h", said, "").0.unwrap_err();
             assert_eq!(e.kind(), ErrorKind::Protocol, "{e}");
@@ -518,18 +514,21 @@ mod tests {
         }
         let e = greet("redis://h", "", "").0.unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Connect);
-        assert!(e.message().contains("hung up on HELLO"), "{e}");
+        assert!(
+            e.message().contains("closed the connection after HELLO"),
+            "{e}"
+        );
         let e = greet("redis://h", &format!("{MASTER}+O"), "")
             .0
             .unwrap_err();
         assert!(
-            e.message().contains("before CLIENT SETNAME was answered"),
+            e.message().contains("before the reply to CLIENT SETNAME"),
             "{e}"
         );
     }
 
     #[test]
-    fn names_are_made_fit_for_the_server() {
+    fn client_name_is_sanitized() {
         assert_eq!(sanitized("streams:a b:pod-1_ü"), "streams:a-b:pod-1_-");
         assert_eq!(sanitized(&"x".repeat(300)).len(), MAX_NAME);
     }

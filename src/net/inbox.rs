@@ -1,4 +1,4 @@
-//! Short replies, received one after the other into a small reused buffer.
+//! Reads short replies into a small, reusable buffer.
 
 use std::time::Duration;
 
@@ -12,13 +12,12 @@ use super::{
     resp::{Cursor, Head, Span, Stop},
 };
 
-/// A reused receive buffer for short replies.
 #[derive(Debug)]
 pub(crate) struct Inbox {
     bytes: Vec<u8>,
     filled: usize,
     at: usize,
-    /// How long to poll for an answer before sleeping.
+    /// How long to busy-poll before blocking.
     spin: Duration,
 }
 
@@ -41,22 +40,23 @@ impl Inbox {
         self.spin = spin;
     }
 
-    /// To be called before a request goes out on a fresh connection: nothing of another may be left.
+    /// Discards buffered data. Call before using a new connection.
     pub(crate) fn clear(&mut self) {
         self.filled = 0;
         self.at = 0;
     }
 
-    /// Whether every byte received was part of a reply that was asked for.
+    /// Returns whether all received bytes have been consumed.
     pub(crate) fn is_drained(&self) -> bool {
         self.at == self.filled
     }
 
-    /// The next reply. Aggregates are refused: commands that answer with one are not for here.
+    /// Reads the next reply, which must not be an aggregate. An error reply is returned as
+    /// [`Head::Error`].
     ///
     /// # Errors
     ///
-    /// The connection must be given up. An error *reply* is no error here but a [`Head::Error`].
+    /// After any error the connection must be closed.
     #[inline]
     pub(crate) fn next(&mut self, connection: &mut Connection, by: Deadline) -> Result<Head> {
         self.next_by(Self::take, connection, by)
@@ -82,18 +82,18 @@ impl Inbox {
         }
     }
 
-    /// The next reply of those that have arrived, if there is a whole one; as [`next`](Self::next).
+    /// Like [`next`](Self::next), but returns `None` if no complete reply is buffered.
     #[inline]
     pub(crate) fn take(&mut self) -> Result<Option<Head>> {
         match self.take_head()? {
             Some(Head::Array(_) | Head::Map(_) | Head::Push(_) | Head::Attribute(_)) => {
-                Err(not_a_reply("an aggregate where a short reply belongs"))
+                Err(not_a_reply("an aggregate instead of a simple value"))
             }
             short => Ok(short),
         }
     }
 
-    /// As [`take`](Self::take), and of an aggregate its size.
+    /// Like [`take`](Self::take), but also accepts aggregate headers.
     #[inline]
     fn take_head(&mut self) -> Result<Option<Head>> {
         let mut c = Cursor::new(&self.bytes[..self.filled], self.at);
@@ -107,7 +107,8 @@ impl Inbox {
         }
     }
 
-    /// Where more is to be received into; [`filled`](Self::filled) says how much it was.
+    /// Returns the free space to read into. Call [`filled`](Self::filled) with the number of bytes
+    /// read.
     #[inline]
     pub(crate) fn room(&mut self) -> Result<&mut [u8]> {
         if self.is_drained() {
@@ -118,7 +119,7 @@ impl Inbox {
             self.at = 0;
         }
         if self.filled == self.bytes.len() {
-            return Err(not_a_reply("a short reply that has no end"));
+            return Err(not_a_reply("a value too long for the receive buffer"));
         }
         Ok(&mut self.bytes[self.filled..])
     }
@@ -127,7 +128,7 @@ impl Inbox {
         self.filled += n;
     }
 
-    /// What the reply just taken says.
+    /// Returns the contents of the most recent reply.
     #[inline]
     pub(crate) fn bytes_of(&self, head: Head) -> &[u8] {
         match head {
@@ -140,11 +141,12 @@ impl Inbox {
         span.of(&self.bytes)
     }
 
-    /// Sends `commands` and takes their `n` replies; `each` is given those that are no refusals.
+    /// Sends `commands`, reads `n` replies and calls `each` for the successful ones.
     ///
     /// # Errors
     ///
-    /// The first refusal, once all replies are in. After any other error the connection must be given up.
+    /// Returns the first error reply after reading all replies. After any other error the
+    /// connection must be closed.
     pub(crate) fn exchange(
         &mut self,
         connection: &mut Connection,
@@ -170,11 +172,11 @@ impl Inbox {
         refused.map_or(Ok(()), Err)
     }
 
-    /// Sends a command that is answered with `n` values, and passes on those that are not nil.
+    /// Sends a command that returns `n` values and calls `each` for the non-nil ones.
     ///
     /// # Errors
     ///
-    /// The server's refusal. After any other error the connection must be given up.
+    /// After any error except an error reply, the connection must be closed.
     pub(crate) fn ask_fields(
         &mut self,
         connection: &mut Connection,
@@ -189,7 +191,7 @@ impl Inbox {
         match self.next_by(Self::take_head, connection, by)? {
             Head::Array(size) if size == n => {}
             Head::Error(text) => return Err(Error::server("read", self.text(text))),
-            _ => return Err(not_a_reply("not a value for each field")),
+            _ => return Err(not_a_reply("the wrong number of values")),
         }
         for i in 0..n {
             match self.next(connection, by)? {
@@ -219,7 +221,7 @@ mod tests {
 
     const LONG: Duration = Duration::from_secs(20);
 
-    /// A stub that answers SAY with what comes after it, and a connection to it.
+    /// Connects to a stub that replies to `SAY` with its raw argument.
     fn parrot() -> (Stub, Connection) {
         let stub = Stub::start(|args, _| match &args[0][..] {
             b"SAY" => Answer::Bytes(args[1].clone()),
@@ -240,17 +242,20 @@ mod tests {
     }
 
     #[test]
-    fn replies_come_one_by_one_however_many_arrive_at_once() {
+    fn pipelined_replies_are_returned_one_at_a_time() {
         let (_stub, mut c) = parrot();
         let mut inbox = Inbox::default();
         let long = "x".repeat(300);
         let each = |n| format!("$303\r\n{n:03}{long}\r\n");
         let all = (0..500).map(each).collect::<Vec<_>>().concat();
-        assert!(all.len() > 4 * INBOX, "they do not fit at once");
+        assert!(
+            all.len() > 4 * INBOX,
+            "the replies should exceed the buffer"
+        );
         ask(&mut c, &[b"SAY", all.as_bytes()]);
         for n in 0..500 {
             let Head::Text(span) = inbox.next(&mut c, Deadline::after(LONG)).unwrap() else {
-                panic!("not a text");
+                panic!("expected a string reply");
             };
             assert_eq!(inbox.text(span), format!("{n:03}{long}").as_bytes());
         }
@@ -263,13 +268,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_short_reply_is_refused() {
+    fn aggregate_invalid_and_oversized_replies_are_rejected() {
         let endless = format!("+{}", "x".repeat(2 * INBOX));
         for (bytes, because) in [
             ("*1\r\n:1\r\n", "an aggregate"),
             ("%0\r\n", "an aggregate"),
-            ("hello\r\n", "unknown type mark"),
-            (&*endless, "no end"),
+            ("hello\r\n", "unknown type byte"),
+            (&*endless, "too long"),
         ] {
             let (_stub, mut c) = parrot();
             ask(&mut c, &[b"SAY", bytes.as_bytes()]);
@@ -282,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_that_does_not_come_whole_is_an_error() {
+    fn incomplete_reply_is_an_error() {
         let (_stub, mut c) = parrot();
         ask(&mut c, &[b"HALF", b"$10\r\n0123456789\r\n"]);
         let e = Inbox::default()
@@ -297,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_passed_on_with_their_place_and_nils_are_not() {
+    fn fields_are_reported_by_index_skipping_nils() {
         let fields = |c: &mut Connection, reply: &[u8], n| {
             let (mut out, mut seen) = (Vec::new(), Vec::new());
             resp::whole(&mut out, &[b"SAY", reply]);
@@ -310,7 +315,11 @@ mod tests {
         assert_eq!(seen.unwrap(), [(1, b"0-0".to_vec())]);
         let e = fields(&mut c, b"-WRONGTYPE no hash\r\n", 3).unwrap_err();
         assert_eq!(e.server_code(), Some("WRONGTYPE"));
-        assert_eq!(fields(&mut c, b"*0\r\n", 0).unwrap(), [], "in step");
+        assert_eq!(
+            fields(&mut c, b"*0\r\n", 0).unwrap(),
+            [],
+            "should stay in sync"
+        );
         for odd in [
             &b"*2\r\n$-1\r\n$-1\r\n"[..],
             b":3\r\n",
@@ -323,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn an_exchange_takes_every_reply_before_it_reports_a_refusal() {
+    fn exchange_reads_all_replies_before_returning_error() {
         let (_stub, mut c) = parrot();
         let mut inbox = Inbox::default();
         let mut three = Vec::new();
@@ -336,7 +345,7 @@ mod tests {
         assert_eq!(e.server_code(), Some("OOM"));
         assert!(
             inbox.is_drained() && c.check_idle().is_ok(),
-            "the connection is in step"
+            "the connection should stay in sync"
         );
         let mut one = Vec::new();
         resp::whole(&mut one, &[b"PING"]);

@@ -1,4 +1,4 @@
-//! How a thread is called away: out of a sleep, out of a wait for its turn, out of a read.
+//! Interrupts a thread that is sleeping, waiting or blocked on a socket.
 
 use std::{
     sync::{Arc, Weak},
@@ -11,11 +11,10 @@ use crate::{
     sync::{AtomicU32, Condvar, Mutex, Ordering},
 };
 
-/// The thread is to end: the one bit this module looks at itself. All others belong to the users.
+/// Requests thread shutdown. All other bits are defined by users of this module.
 pub(crate) const STOP: u32 = 1;
 
-/// Bits that others set and one thread watches, together with the socket that thread may be blocked
-/// on.
+/// Signal bits for one thread, and the socket it may be blocked on.
 #[derive(Debug, Default)]
 pub(crate) struct Interrupt {
     bits: AtomicU32,
@@ -25,7 +24,7 @@ pub(crate) struct Interrupt {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The bits that ask for more than a look: no read may block while one of them is set.
+    /// The set bits that also abort socket I/O.
     cut: u32,
     /// Counts calls of `wake`, so that one which comes before the wait is not missed.
     wakes: u64,
@@ -34,15 +33,15 @@ struct State {
 }
 
 impl Interrupt {
-    /// The bits now set. One load: cheap enough to ask before every message.
+    /// Returns the current bits. Cheap enough to call per message.
     #[inline]
     pub(crate) fn bits(&self) -> u32 {
         self.bits.load(Ordering::Acquire)
     }
 
-    /// Sets bits and ends sleeps that wake on them. A blocked read goes on.
+    /// Sets bits and wakes matching sleepers. Does not interrupt socket I/O.
     pub(crate) fn set(&self, bits: u32) {
-        // The lock is what makes a sleeper that has just looked see the notification.
+        // The lock prevents a lost wakeup between a sleeper's check and its wait.
         let _state = self.state.lock();
         self.bits.fetch_or(bits, Ordering::Release);
         self.woken.notify_all();
@@ -63,7 +62,7 @@ impl Interrupt {
         }
     }
 
-    /// Takes bits back. A socket they have shut stays shut.
+    /// Clears bits. A socket that was shut down stays closed.
     pub(crate) fn clear(&self, bits: u32) {
         let mut state = self.state.lock();
         state.cut &= !bits;
@@ -71,8 +70,8 @@ impl Interrupt {
         self.woken.notify_all();
     }
 
-    /// Makes `socket` the one that [`Self::cut`] shuts, in place of any other. There is no detaching:
-    /// a socket that was dropped is forgotten by itself.
+    /// Replaces the socket that [`Self::cut`] shuts down. A dropped socket is detached
+    /// automatically.
     pub(crate) fn attach(&self, socket: &Arc<Socket>) {
         let mut state = self.state.lock();
         state.socket = Arc::downgrade(socket);
@@ -81,8 +80,7 @@ impl Interrupt {
         }
     }
 
-    /// Sleeps for `time`, or until one of the bits `wake_on` is set: then it returns true, at once
-    /// when the bit was set before.
+    /// Sleeps for up to `time`. Returns `true` as soon as any bit in `wake_on` is set.
     pub(crate) fn sleep(&self, time: Duration, wake_on: u32) -> bool {
         let until = super::after(time);
         let mut state = self.state.lock();
@@ -104,7 +102,8 @@ impl Interrupt {
         }
     }
 
-    /// Whether nothing may block any more: [`STOP`], or a cut whose bits are still set.
+    /// Returns whether blocking operations must abort, because of [`STOP`] or an uncleared
+    /// [`Self::cut`].
     pub(crate) fn is_cut(&self) -> bool {
         let state = self.state.lock();
         self.is_cut_under(&state)
@@ -114,7 +113,7 @@ impl Interrupt {
         state.cut != 0 || self.bits() & STOP != 0
     }
 
-    /// How often [`Self::wake`] was called: to be read before looking at what one waits for.
+    /// Returns the wakeup count. Read it before checking the awaited condition.
     pub(crate) fn wakes(&self) -> u64 {
         self.state.lock().wakes
     }
@@ -125,7 +124,7 @@ impl Interrupt {
         self.woken.notify_all();
     }
 
-    /// Waits for a wake-up later than `seen`, a cut, or the moment `until`.
+    /// Waits until the wakeup count differs from `seen`, an abort, or `until`.
     pub(crate) fn wait(&self, seen: u64, until: Instant) {
         let mut state = self.state.lock();
         while state.wakes == seen && !self.is_cut_under(&state) {
@@ -135,7 +134,7 @@ impl Interrupt {
         }
     }
 
-    /// Waits for `time` at most, or until a cut.
+    /// Sleeps for up to `time`, returning early on a wakeup or abort.
     pub(crate) fn pause(&self, time: Duration) {
         self.wait(self.wakes(), clock::now() + time);
     }
@@ -151,7 +150,7 @@ mod tests {
     const LONG: Duration = Duration::from_secs(20);
 
     #[test]
-    fn a_bit_set_before_or_during_a_sleep_ends_it() {
+    fn bit_set_before_or_during_sleep_ends_it() {
         let interrupt = Arc::new(Interrupt::default());
         interrupt.set(RESET);
         assert!(interrupt.sleep(LONG, RESET));
@@ -172,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wake_up_between_the_look_and_the_wait_is_not_missed() {
+    fn wakeup_before_wait_is_not_lost() {
         let interrupt = Interrupt::default();
         let started = clock::now();
         let seen = interrupt.wakes();
@@ -185,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_ends_a_blocked_read_and_shuts_what_comes_later() {
+    fn abort_unblocks_read_and_closes_later_sockets() {
         let (ours, _theirs) = Socket::pair();
         let ours = Arc::new(ours);
         let interrupt = Interrupt::default();
@@ -212,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interrupt_keeps_no_socket_open() {
+    fn interrupt_does_not_keep_socket_open() {
         let (ours, theirs) = Socket::pair();
         let ours = Arc::new(ours);
         let interrupt = Interrupt::default();
@@ -233,8 +232,8 @@ mod model {
     const PAUSE: u32 = 2;
     const LONG: Duration = Duration::from_secs(20);
 
-    /// Runs `ours` and `theirs` at the same time on one interrupt, in every order. A wake-up that is
-    /// missed shows as a deadlock, because no wait times out here.
+    /// Explores all interleavings of `ours` and `theirs`. Waits never time out under loom, so a
+    /// lost wakeup appears as a deadlock.
     fn together(
         ours: fn(&Interrupt),
         theirs: fn(&Interrupt),
@@ -255,8 +254,9 @@ mod model {
     fn nothing(_: &Interrupt) {}
 
     #[test]
-    fn a_sleep_ends_with_each_way_of_setting_its_bit() {
-        let sleep = |i: &Interrupt| assert!(i.sleep(LONG, STOP), "woken for nothing");
+    fn sleep_wakes_on_set_or_abort() {
+        let sleep =
+            |i: &Interrupt| assert!(i.sleep(LONG, STOP), "sleep returned without the bit set");
         together(sleep, |i| i.set(STOP), nothing, nothing);
         together(sleep, |i| i.cut(STOP), nothing, nothing);
         let other_first = |i: &Interrupt| {
@@ -267,7 +267,7 @@ mod model {
     }
 
     #[test]
-    fn who_is_held_goes_on_when_cleared_or_stopped() {
+    fn paused_thread_resumes_on_clear_or_stop() {
         let held = |i: &Interrupt| i.wait_clear(PAUSE, STOP);
         let pause = |i: &Interrupt| i.set(PAUSE);
         together(held, |i| i.clear(PAUSE), pause, |i| assert_eq!(i.bits(), 0));
@@ -280,10 +280,10 @@ mod model {
     }
 
     #[test]
-    fn a_wait_ends_with_a_wake_up_after_the_look_or_with_a_cut() {
+    fn wait_returns_on_wakeup_or_abort() {
         let wait = |i: &Interrupt| {
             let seen = i.wakes();
-            // here one looks for what one waits for; STOP stands for it
+            // `STOP` stands in for the awaited condition.
             if i.bits() & STOP == 0 {
                 i.wait(seen, clock::now() + LONG);
             }
@@ -296,10 +296,8 @@ mod model {
         together(wait, |i| i.cut(PAUSE), nothing, nothing);
     }
 
-    /// The socket that is attached in the end is shut, and so is each that was attached while the cut
-    /// lasted.
     #[test]
-    fn a_cut_shuts_the_socket_however_late_it_is_attached() {
+    fn abort_closes_concurrently_attached_socket() {
         loom::model(|| {
             let interrupt = Arc::new(Interrupt::default());
             let other = Arc::clone(&interrupt);
@@ -308,14 +306,20 @@ mod model {
             interrupt.attach(&first);
             let seen = interrupt.is_cut();
             interrupt.attach(&second);
-            assert!(!seen || second.is_shut(), "attached during the cut");
+            assert!(
+                !seen || second.is_shut(),
+                "a socket attached after the abort should be closed"
+            );
             t.join().unwrap();
-            assert!(second.is_shut(), "the last one attached");
+            assert!(
+                second.is_shut(),
+                "the last attached socket should be closed"
+            );
         });
     }
 
     #[test]
-    fn what_is_attached_after_a_clear_stays_open() {
+    fn socket_attached_after_clear_stays_open() {
         loom::model(|| {
             let interrupt = Arc::new(Interrupt::default());
             let other = Arc::clone(&interrupt);

@@ -1,41 +1,43 @@
-//! Servers that are known to break on what somebody may ask of them, and what is therefore not asked.
+//! Known Redis server bugs and their workarounds.
 
-/// What is wrong with a range of versions of Redis, and what is done about it here.
+/// A known bug in a range of Redis versions, and this crate's workaround.
 ///
-/// Who connects to such a server finds it in the log; this is for tools that look at servers beforehand.
+/// Connecting to an affected server logs the bug. Tools can use this type to check a version in
+/// advance.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct ServerTrouble {
-    /// From this version on.
+    /// First affected version.
     first: [u32; 3],
-    /// Up to this one.
+    /// Last affected version.
     last: [u32; 3],
-    /// What happens.
+    /// A description of the bug.
     pub what: &'static str,
-    /// What is done about it here.
+    /// How this crate avoids the bug.
     pub avoided: &'static str,
-    /// The first version without it.
+    /// The first version with the fix.
     pub mended: &'static str,
-    /// Whether `XAUTOCLAIM` is not to be sent.
+    /// Whether `XAUTOCLAIM` must be avoided.
     pub(crate) no_autoclaim: bool,
 }
 
-/// What is known. What has to be avoided on any version is not in here, for nobody has to be told.
+/// Version-specific bugs only. Workarounds that apply to all versions are not reported.
 const TROUBLES: &[ServerTrouble] = &[
     ServerTrouble {
         first: [7, 0, 0],
         last: [7, 0, 4],
-        what: "XAUTOCLAIM over messages that were trimmed can crash it, and overrun its memory (CVE-2022-31144, \
-               CVE-2022-35951)",
-        avoided: "XAUTOCLAIM is not sent, so that what a member in another language has and gives no sign of is \
-                  not claimed",
+        what: "XAUTOCLAIM over trimmed entries can overflow the heap and crash the server \
+         (CVE-2022-31144, CVE-2022-35951)",
+        avoided: "XAUTOCLAIM is not sent, so pending entries of other clients that send no heartbeat \
+         are not reclaimed",
         mended: "7.0.5",
         no_autoclaim: true,
     },
     ServerTrouble {
         first: [8, 2, 0],
         last: [8, 2, 2],
-        what: "XACKDEL with several ids overruns its stack, and crashes it (CVE-2025-62507)",
+        what: "XACKDEL with several ids can overflow the stack and crash the server \
+         (CVE-2025-62507)",
         avoided: "XACKDEL is not sent",
         mended: "8.2.3",
         no_autoclaim: false,
@@ -43,12 +45,14 @@ const TROUBLES: &[ServerTrouble] = &[
 ];
 
 impl ServerTrouble {
-    /// What is known to be wrong with this version of Redis, which is written as `INFO` has it in `redis_version`
-    /// (`8.2.1`). Nothing is known of what is written in another way. Asks no server.
+    /// Returns the known bug for a Redis version, without contacting a server.
+    ///
+    /// `version` has the format of `redis_version` in `INFO`, such as `8.2.1`. Other formats return
+    /// `None`.
     ///
     /// ```
-    /// let trouble = streamlane::ServerTrouble::of("8.2.1").unwrap();
-    /// assert_eq!(trouble.mended, "8.2.3");
+    /// let bug = streamlane::ServerTrouble::of("8.2.1").unwrap();
+    /// assert_eq!(bug.mended, "8.2.3");
     /// assert!(streamlane::ServerTrouble::of("8.2.3").is_none());
     /// ```
     pub fn of(version: &str) -> Option<&'static Self> {
@@ -59,7 +63,7 @@ impl ServerTrouble {
     }
 }
 
-/// `7.0.15`, and whatever may follow.
+/// Parses a version such as `7.0.15`, ignoring any suffix.
 fn parse(text: &str) -> Option<[u32; 3]> {
     let mut parts = text.split(['.', '-', '+']).map(|part| part.parse().ok());
     Some([
@@ -74,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn servers_that_break_are_told_from_those_that_do_not() {
+    fn only_affected_versions_match() {
         for (version, mended) in [
             ("6.2.7", None),
             ("7.0.0", Some("7.0.5")),
@@ -96,7 +100,7 @@ mod tests {
             assert_eq!(found.map(|t| t.mended), mended, "{version}");
         }
         let [old, new] = TROUBLES else {
-            panic!("say here what is new");
+            panic!("update this test for the new table entry");
         };
         assert!(old.no_autoclaim && !new.no_autoclaim);
     }

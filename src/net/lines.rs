@@ -1,25 +1,22 @@
-//! The connections of a thread that works for several topics. Where one server has them all it has one, and of a
-//! cluster one to each node that has some.
+//! A per-thread connection pool with one connection per server.
 
 use std::{fmt, sync::Arc, time::Duration};
 
 use super::{Connection, Interrupt, Target};
 use crate::Result;
 
-/// What a server that is known to be out of reach may take to be reached while others wait for the same thread.
+/// Connect timeout for a server known to be down, so that it does not delay work on other servers.
 const BRIEF: Duration = Duration::from_secs(1);
 
-/// What one thread is connected to.
 pub(crate) struct Lines {
     client_name: Box<str>,
     interrupt: Arc<Interrupt>,
-    /// Of connecting.
     timeout: Duration,
     open: Vec<Connection>,
 }
 
 impl Lines {
-    /// Waits end when `interrupt` is cut.
+    /// Creates a pool whose blocking calls can be aborted by `interrupt`.
     pub(crate) fn new(client_name: &str, interrupt: &Arc<Interrupt>, timeout: Duration) -> Self {
         Self {
             client_name: client_name.into(),
@@ -33,13 +30,15 @@ impl Lines {
         self.open.is_empty()
     }
 
-    /// Hangs up.
+    /// Closes all connections.
     pub(crate) fn clear(&mut self) {
         self.open.clear();
     }
 
-    /// The connection to whoever has what a target is about: the one that there is, if it still stands, or a new
-    /// one. After an error that did not [keep it](crate::Error::keeps_connection), [hang up](Self::clear).
+    /// Returns a connection to the target's server, opening one if needed.
+    ///
+    /// Call [`clear`](Self::clear) after an error that does not [keep the
+    /// connection](crate::Error::keeps_connection).
     pub(crate) fn to(&mut self, target: &Target) -> Result<&mut Connection> {
         let at = self.reach(target, self.timeout)?;
         Ok(&mut self.open[at])
@@ -56,12 +55,11 @@ impl Lines {
         Ok(self.open.len() - 1)
     }
 
-    /// Does something for all of `those`, with as many of them at a time as one server has; their order changes.
-    /// What fails at one server keeps nobody from the others.
+    /// Groups the items by server, reordering them, and calls `f` for each group.
     ///
     /// # Errors
     ///
-    /// The last one.
+    /// Continues with the other servers after a failure and returns the last error.
     pub(crate) fn each<T>(
         &mut self,
         mut those: &mut [T],

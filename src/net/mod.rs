@@ -1,9 +1,8 @@
-//! Sockets, RESP and the connections made of them. Knows nothing of topics or streams.
+//! Sockets, RESP and connections. Independent of topics and streams.
 //!
-//! Every wait in here ends at a stated moment and can be cut short by an [`Interrupt`]. The pieces,
-//! from the outside in: a [`Target`] says where to connect and as whom; [`Connection::dial`] waits
-//! its turn at the endpoint's [`gate`], has the name looked up by the [`resolver`], connects a
-//! [`Socket`] and runs the [`handshake`] on it.
+//! Every blocking operation has a deadline and can be aborted by an [`Interrupt`]. A [`Target`]
+//! holds the address and credentials. [`Connection::dial`] waits at the endpoint's circuit breaker,
+//! resolves the host name, connects a [`Socket`] and runs the [`handshake`].
 
 mod background;
 mod connection;
@@ -39,7 +38,7 @@ pub(crate) use topology::{Detour, is_sent_on};
 
 use crate::clock;
 
-/// The moment `time` from now; a time too long to add is a year.
+/// Returns the instant `time` from now, or a year from now on overflow.
 pub(crate) fn after(time: Duration) -> Instant {
     let now = clock::now();
     now.checked_add(time)

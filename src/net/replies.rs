@@ -1,4 +1,4 @@
-//! Whole replies, read off a socket under one deadline however many pieces they come in.
+//! Reads complete replies from a socket under a single deadline.
 
 use std::{
     io,
@@ -11,12 +11,10 @@ use super::{
     socket::Socket,
 };
 
-/// The smallest room to read into.
 const ROOM: usize = 8 * 1024;
-/// A buffer that grew beyond this is given back once it is empty.
+/// Larger buffers are freed once empty.
 const KEEP: usize = 1 << 20;
 
-/// What was received and not yet taken.
 #[derive(Debug, Default)]
 pub(super) struct Replies {
     buf: Vec<u8>,
@@ -24,10 +22,10 @@ pub(super) struct Replies {
 }
 
 impl Replies {
-    /// The place of the next whole reply, good until the next call.
+    /// Reads the next reply and returns its range in the buffer, valid until the next call.
     ///
-    /// Fails as [`Socket::recv_by`] does, and with `InvalidData` when the bytes are no reply. After a
-    /// failure part of a reply may have been read: the connection is of no more use.
+    /// Fails like [`Socket::recv_by`], or with `InvalidData` for invalid RESP. The connection is
+    /// unusable after an error.
     pub(super) fn next(&mut self, socket: &Socket, deadline: Instant) -> io::Result<Range<usize>> {
         self.tidy();
         let mut needed = 1;
@@ -48,14 +46,14 @@ impl Replies {
                 }
             }
             if self.unread.end == self.buf.len() {
-                // doubled, not as large as the peer says: it may be lying
+                // Grow by doubling, because the length announced by the peer is untrusted.
                 self.buf.resize((self.buf.len() * 2).max(ROOM), 0);
             }
             self.unread.end += socket.recv_by(&mut self.buf[self.unread.end..], deadline)?;
         }
     }
 
-    /// What was received after the last reply taken.
+    /// Returns the bytes received after the last reply.
     pub(super) fn unread(&self) -> &[u8] {
         &self.buf[self.unread.clone()]
     }
@@ -78,7 +76,7 @@ impl Index<Range<usize>> for Replies {
     }
 }
 
-/// The text of an error reply, in either version of the protocol.
+/// Returns the message of a RESP2 or RESP3 error reply.
 pub(super) fn error_text(reply: &[u8]) -> Option<&[u8]> {
     match Cursor::new(reply, 0).head() {
         Ok(super::resp::Head::Error(text)) => Some(text.of(reply)),
@@ -100,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_come_out_whole_however_they_are_cut() {
+    fn fragmented_replies_are_reassembled() {
         let big = format!("$100000\r\n{}\r\n", "x".repeat(100_000));
         let wire = format!("+OK\r\n*2\r\n:1\r\n$2\r\nab\r\n{big}-ERR no\r\n");
         let (ours, theirs) = Socket::pair();
@@ -122,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trickle_does_not_stretch_the_deadline() {
+    fn slow_reply_does_not_extend_deadline() {
         let (ours, theirs) = Socket::pair();
         let time = Duration::from_millis(100);
         thread::scope(|s| {
@@ -131,7 +129,7 @@ mod tests {
                 ours.shutdown();
                 r.unwrap_err().kind()
             });
-            // a byte now and then, until the other side has had enough
+            // Send fragments until the reader disconnects.
             while theirs.send_all(b"*1\r\n", LONG).is_ok() {
                 let silent = theirs.recv(&mut [0], Duration::from_millis(10));
                 assert!(silent.is_err());
@@ -141,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn other_bytes_are_no_reply_and_errors_have_a_text() {
+    fn invalid_resp_is_rejected_and_error_text_is_extracted() {
         let (ours, theirs) = Socket::pair();
         theirs.send_all(b"HTTP/1.1 400\r\n", LONG).unwrap();
         let mut replies = Replies::default();

@@ -1,5 +1,5 @@
-//! Names to addresses. The system's lookup cannot be interrupted, so it runs on one thread of its
-//! own, and who asks waits no longer than they said.
+//! DNS resolution with a deadline. The system resolver cannot be interrupted, so it runs on a
+//! dedicated thread.
 
 use std::{
     collections::VecDeque,
@@ -21,9 +21,9 @@ type Lookup = fn(&str, u16) -> io::Result<Vec<SocketAddr>>;
 static RESOLVER: LazyLock<io::Result<Arc<Resolver>>> =
     LazyLock::new(|| Resolver::start(|host, port| Ok((host, port).to_socket_addrs()?.collect())));
 
-/// The addresses of `host`, at least one; an IP literal is its own, and needs no lookup.
+/// Resolves `host` to at least one address. IP literals need no lookup.
 ///
-/// Waits until `deadline` at most, and ends early when `interrupt` is cut.
+/// Blocks until `deadline` at most, or until interrupted.
 pub(crate) fn resolve(
     host: &str,
     port: u16,
@@ -44,12 +44,12 @@ pub(crate) fn resolve(
 
 struct Resolver {
     lookup: Lookup,
-    /// The first is the one being looked up.
+    /// The front job is in progress.
     queue: Mutex<VecDeque<Arc<Job>>>,
     filled: Condvar,
 }
 
-/// One lookup, shared by all who ask for the same name before it is answered.
+/// One lookup, shared by concurrent callers for the same host and port.
 struct Job {
     host: Box<str>,
     port: u16,
@@ -84,7 +84,7 @@ impl Resolver {
                 "the name has no address",
             ));
         }
-        // whoever joins from here on starts a lookup of their own
+        // Later callers start a new lookup.
         self.queue.lock().pop_front();
         let _ = job.answer.set(answer);
         for waiter in job.waiting.lock().drain(..) {
@@ -92,13 +92,13 @@ impl Resolver {
         }
     }
 
-    /// Waits for a job somebody still waits for; it stays first in the queue.
+    /// Waits for a job that still has a waiter, leaving it at the front of the queue.
     fn next_wanted(&self) -> Arc<Job> {
         let mut queue = self.queue.lock();
         loop {
             match queue.front() {
                 None => self.filled.wait(&mut queue),
-                // the queue alone holds it: all who asked have given up
+                // All of this job's callers have timed out or been interrupted.
                 Some(job) if Arc::strong_count(job) == 1 => _ = queue.pop_front(),
                 Some(job) => return Arc::clone(job),
             }
@@ -119,7 +119,7 @@ impl Resolver {
             match job.answer.get() {
                 Some(Ok(found)) => return Ok(found.clone()),
                 Some(Err(e)) => return Err(io::Error::new(e.kind(), e.to_string())),
-                None if interrupt.is_cut() => return Err(io::Error::other("asked to end")),
+                None if interrupt.is_cut() => return Err(io::Error::other("interrupted")),
                 None if clock::now() >= deadline => return Err(io::ErrorKind::TimedOut.into()),
                 None => interrupt.wait(seen, deadline),
             }
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_literals_become_addresses() {
+    fn resolves_host_names_and_ip_literals() {
         assert_eq!(resolved("::1").unwrap(), ["[::1]:7".parse().unwrap()]);
         assert_eq!(
             resolved("127.0.0.1").unwrap(),
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stuck_lookup_holds_nobody_beyond_their_time_and_the_same_name_is_asked_for_once() {
+    fn blocked_lookup_honours_deadlines_and_is_shared() {
         static STARTED: AtomicU32 = AtomicU32::new(0);
         static GATE: (Mutex<bool>, Condvar) = (Mutex::new(false), Condvar::new());
         let resolver = Resolver::start(|_, port| {
@@ -204,7 +204,7 @@ mod tests {
 
             patients.extend((0..4).map(|_| patient()));
             let job = resolver.join("stuck", 1);
-            // the two who gave up are still on the list
+            // The two callers that already returned are still listed.
             while job.waiting.lock().len() < 5 + 2 {
                 thread::yield_now();
             }
@@ -217,7 +217,7 @@ mod tests {
         assert_eq!(
             STARTED.load(Ordering::SeqCst),
             1,
-            "nobody waits for `other`"
+            "the abandoned lookup should be skipped"
         );
         ask("other", LONG, &idle).unwrap();
     }
@@ -231,9 +231,9 @@ mod model {
 
     use super::*;
 
-    /// Neither the resolver's wake-up nor that of who asks is missed: each would be a deadlock.
+    /// A lost wakeup of either thread appears as a deadlock.
     #[test]
-    fn who_asks_is_answered_whoever_is_first() {
+    fn lookup_completes_in_every_interleaving() {
         loom::model(|| {
             let resolver = Arc::new(Resolver {
                 lookup: |_, port| Ok(vec![([127, 0, 0, 1], port).into()]),

@@ -1,24 +1,23 @@
-//! RESP as bytes: writing commands into a reused buffer, and finding one's way through replies in
-//! place. Nothing here copies a payload or allocates in proportion to a length the peer claims.
+//! RESP2 and RESP3: command encoding and zero-copy reply parsing. The parser never allocates based
+//! on a length sent by the peer.
 
 /// Why scanning stopped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Stop {
-    /// More bytes are needed: at least up to this offset from the start of the slice.
+    /// The input is incomplete. Contains the minimum total length needed.
     Short(usize),
-    /// These are not the bytes of a reply.
+    /// The input is not valid RESP.
     Bad(&'static str),
 }
 
-/// What scanning one thing gives.
 pub(crate) type Scan<T> = Result<T, Stop>;
 
-/// The longest payload any server sends (`proto-max-bulk-len` is 512 MiB unless raised).
+/// Maximum accepted bulk string length. `proto-max-bulk-len` defaults to 512 MiB.
 const MAX_BULK: usize = 1 << 30;
-/// The longest line that is not a payload: numbers, and error replies.
+/// Maximum length of other lines, such as numbers and errors.
 const MAX_LINE: usize = 64 * 1024;
 
-/// Where a payload lies in the slice scanned.
+/// A byte range in the parsed input.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Span {
     pub(crate) at: u32,
@@ -31,28 +30,28 @@ impl Span {
     }
 }
 
-/// The first part of a value: all of it for a scalar, the size for an aggregate.
+/// A complete scalar, or the header of an aggregate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Head {
     /// A bulk, simple or verbatim string.
     Text(Span),
-    /// An error reply, without its mark and line end.
+    /// An error reply, without its type byte and CRLF.
     Error(Span),
-    /// Nil, in any spelling.
+    /// A RESP2 or RESP3 nil.
     Nil,
-    /// Another scalar: a number, a boolean.
+    /// A number or boolean.
     Scalar(Span),
-    /// An array or set of so many values.
+    /// An array or set, with its element count.
     Array(usize),
-    /// A map of so many pairs.
+    /// A map, with its pair count.
     Map(usize),
-    /// So many values that the peer pushes out of turn.
+    /// An out-of-band push, with its element count.
     Push(usize),
-    /// So many pairs of remarks about the value that follows.
+    /// Attributes of the following value, with their pair count.
     Attribute(usize),
 }
 
-/// A place in a reply. After an error it means nothing: start again from a place you remember.
+/// A parsing position. It is unspecified after an error, so restart from a saved offset.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cursor<'a> {
     bytes: &'a [u8],
@@ -75,7 +74,6 @@ impl<'a> Cursor<'a> {
         self.bytes.get(self.at..).unwrap_or_default()
     }
 
-    /// The next value's head.
     #[inline]
     pub(crate) fn head(&mut self) -> Scan<Head> {
         match self.bulk() {
@@ -84,7 +82,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// As [`head`](Self::head), and quicker where the next value is an array.
+    /// Like [`head`](Self::head), with a fast path for arrays.
     #[inline]
     pub(crate) fn aggregate(&mut self) -> Scan<Head> {
         let Some((n, after)) = self.short(b'*') else {
@@ -94,8 +92,7 @@ impl<'a> Cursor<'a> {
         Ok(Head::Array(n))
     }
 
-    /// A bulk string, spelled as servers do; `None` if the next value is anything else, or has not
-    /// arrived whole.
+    /// Fast path for a complete bulk string. Returns `None` for anything else.
     #[inline]
     fn bulk(&mut self) -> Option<Span> {
         let (n, at) = self.short(b'$')?;
@@ -110,9 +107,8 @@ impl<'a> Cursor<'a> {
         })
     }
 
-    /// A number of up to five digits behind this type mark, and where its line ends. Nearly every line
-    /// of a stream reply is one of these, so they are read without a search for the line's end, and
-    /// all else is left to [`any_head`](Self::any_head).
+    /// Fast path for `tag` followed by up to five digits, which covers nearly every header in a
+    /// stream reply. Returns the number and the offset after the CRLF.
     #[inline]
     fn short(&self, tag: u8) -> Option<(usize, usize)> {
         let line: &[u8; 8] = self.rest().first_chunk()?;
@@ -130,7 +126,7 @@ impl<'a> Cursor<'a> {
         None
     }
 
-    /// A one-byte text, such as the field names of our own entries; `None` if the next value is
+    /// Fast path for a one-byte bulk string, such as an entry's field name. Returns `None` for
     /// anything else.
     #[inline]
     pub(crate) fn one_byte(&mut self) -> Option<u8> {
@@ -165,7 +161,7 @@ impl<'a> Cursor<'a> {
                     let body = self.payload(n)?;
                     match tag {
                         b'!' => Head::Error(body),
-                        // "txt:" or "mkd:" comes before the text itself
+                        // Skip the verbatim string's `txt:` or `mkd:` prefix.
                         b'=' if body.len >= 4 => Head::Text(Span {
                             at: body.at + 4,
                             len: body.len - 4,
@@ -181,12 +177,12 @@ impl<'a> Cursor<'a> {
                 Some(n) if tag == b'|' => Head::Attribute(n),
                 Some(n) => Head::Array(n),
             },
-            _ => return Err(Stop::Bad("an unknown type mark")),
+            _ => return Err(Stop::Bad("an unknown type byte")),
         };
         Ok(head)
     }
 
-    /// `len` bytes and their line end.
+    /// Consumes `len` bytes and a CRLF.
     #[inline]
     fn payload(&mut self, len: usize) -> Scan<Span> {
         if len > MAX_BULK {
@@ -202,7 +198,7 @@ impl<'a> Cursor<'a> {
                     len: len as u32,
                 })
             }
-            Some(_) => Err(Stop::Bad("a string without its line end")),
+            Some(_) => Err(Stop::Bad("a string not terminated by CRLF")),
             None => Err(Stop::Short(end + 2)),
         }
     }
@@ -212,12 +208,12 @@ impl<'a> Cursor<'a> {
         let window = &rest[..rest.len().min(MAX_LINE)];
         let Some(n) = window.iter().position(|b| *b == b'\n') else {
             if window.len() == MAX_LINE {
-                return Err(Stop::Bad("a line without end"));
+                return Err(Stop::Bad("a line that is too long"));
             }
             return Err(Stop::Short(self.bytes.len() + 1));
         };
         if n == 0 || rest[n - 1] != b'\r' {
-            return Err(Stop::Bad("a line not ended by CR LF"));
+            return Err(Stop::Bad("a line not terminated by CRLF"));
         }
         let span = Span {
             at: self.at as u32,
@@ -227,14 +223,14 @@ impl<'a> Cursor<'a> {
         Ok(span)
     }
 
-    /// Steps over one whole value, whatever it is.
+    /// Skips one value, including nested values.
     pub(crate) fn skip(&mut self) -> Scan<()> {
         let mut left = 1usize;
         while left > 0 {
             let more = match self.head()? {
                 Head::Array(n) => n,
                 Head::Map(n) => n.saturating_mul(2),
-                // neither counts as a value itself
+                // Pushes and attributes precede the actual value.
                 Head::Push(n) => n.saturating_add(1),
                 Head::Attribute(n) => n.saturating_mul(2).saturating_add(1),
                 Head::Text(_) | Head::Error(_) | Head::Nil | Head::Scalar(_) => 0,
@@ -244,7 +240,7 @@ impl<'a> Cursor<'a> {
         Ok(())
     }
 
-    /// A text, or nothing for a nil; refuses everything else.
+    /// Parses a string or nil. Fails on other types.
     #[inline]
     pub(crate) fn text(&mut self) -> Scan<Option<Span>> {
         match self.bulk() {
@@ -269,23 +265,23 @@ fn digit(b: u8) -> usize {
     usize::from(b - b'0')
 }
 
-/// A length; `None` for the -1 of old nils.
+/// Parses a length. Returns `None` for the RESP2 nil length, -1.
 fn size(text: &[u8]) -> Scan<Option<usize>> {
     if text == b"-1" {
         return Ok(None);
     }
     if text.is_empty() || text.len() > 10 {
-        return Err(Stop::Bad("a length that is no number"));
+        return Err(Stop::Bad("an invalid length"));
     }
     text.iter()
         .try_fold(0usize, |n, b| {
             b.is_ascii_digit().then(|| n * 10 + digit(*b))
         })
         .map(Some)
-        .ok_or(Stop::Bad("a length that is no number"))
+        .ok_or(Stop::Bad("an invalid length"))
 }
 
-/// Where the value that starts `bytes` ends; `None` while it is incomplete.
+/// Returns the end offset of the first value, or `None` if it is incomplete.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn value_end(bytes: &[u8]) -> Result<Option<usize>, &'static str> {
     let mut c = Cursor::new(bytes, 0);
@@ -310,14 +306,14 @@ pub(crate) fn arg(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Adds two arguments, a name of one byte and what it names.
+/// Adds a one-byte field name and its value.
 #[inline]
 pub(crate) fn pair(out: &mut Vec<u8>, [name]: [u8; 1], value: &[u8]) {
     out.extend_from_slice(&[b'$', b'1', b'\r', b'\n', name, b'\r', b'\n']);
     arg(out, value);
 }
 
-/// Adds one argument that is in two parts.
+/// Adds the concatenation of two slices as one argument.
 pub(crate) fn arg_joined(out: &mut Vec<u8>, first: &[u8], then: &[u8]) {
     mark(out, b'$', first.len() + then.len());
     out.extend_from_slice(first);
@@ -325,13 +321,11 @@ pub(crate) fn arg_joined(out: &mut Vec<u8>, first: &[u8], then: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Adds one argument that is a number.
 #[inline]
 pub(crate) fn arg_number(out: &mut Vec<u8>, n: u64) {
     arg(out, decimal(&mut [0; 20], n));
 }
 
-/// Adds a whole command.
 pub(crate) fn whole(out: &mut Vec<u8>, args: &[&[u8]]) {
     command(out, args.len());
     for a in args {
@@ -356,7 +350,6 @@ fn mark(out: &mut Vec<u8>, tag: u8, n: usize) {
     }
 }
 
-/// The digits of `n`.
 fn decimal(buf: &mut [u8; 20], mut n: u64) -> &[u8] {
     let mut at = buf.len();
     loop {
@@ -376,7 +369,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn heads_of_both_protocol_versions_are_understood() {
+    fn parses_resp2_and_resp3_headers() {
         let text = |at, len| Head::Text(Span { at, len });
         for (bytes, want) in [
             (&b"$0\r\n\r\n"[..], text(4, 0)),
@@ -405,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn the_quick_ways_find_what_the_thorough_one_finds() {
+    fn fast_paths_match_general_parser() {
         for n in [0, 7, 10, 999, 9999, 99_999, 100_000] {
             let mut wire = format!("${n}\r\n{}\r\n", "x".repeat(n)).into_bytes();
             let mut slow = Cursor::new(&wire, 0);
@@ -431,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn an_argument_in_two_parts_is_one() {
+    fn joined_argument_equals_concatenation() {
         let [mut joined, mut whole] = [Vec::new(), Vec::new()];
         for (first, then) in [("re:once:{t}:", "id"), ("", "x"), ("x", ""), ("", "")] {
             arg_joined(&mut joined, first.as_bytes(), then.as_bytes());
@@ -441,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_reply_is_refused() {
+    fn invalid_resp_is_rejected() {
         for bytes in [
             &b"\r\n"[..],
             b"abc\r\n",
@@ -464,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_string_says_how_much_is_missing() {
+    fn incomplete_input_reports_required_length() {
         let r = Cursor::new(b"$1000\r\nab", 0).head();
         assert_eq!(r, Err(Stop::Short(7 + 1000 + 2)));
         assert_eq!(Cursor::new(b"$10", 0).head(), Err(Stop::Short(4)));
@@ -483,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_of_any_length_are_written_and_read_back() {
+    fn lengths_round_trip() {
         for n in [0, 9, 10, 99, 100, 101, 999, 1000, 12_345, 1_234_567] {
             let mut out = Vec::new();
             command(&mut out, n);
@@ -493,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn remarks_and_pushes_belong_to_the_value_after_them() {
+    fn attributes_and_pushes_are_skipped_with_next_value() {
         let wire = b"|1\r\n+a\r\n+b\r\n>2\r\n+x\r\n:1\r\n*2\r\n:1\r\n%1\r\n+k\r\n_\r\n+next\r\n";
         let end = value_end(wire).unwrap().unwrap();
         assert_eq!(&wire[end..], b"+next\r\n");
@@ -522,9 +515,8 @@ mod tests {
     }
 
     proptest! {
-        /// The redis crate's parser, which shares no code with this one, agrees where a value ends.
         #[test]
-        fn values_end_where_another_parser_says(wire in value(), cut in any::<prop::sample::Index>()) {
+        fn value_boundaries_match_redis_crate(wire in value(), cut in any::<prop::sample::Index>()) {
             prop_assert_eq!(value_end(&wire), Ok(Some(wire.len())));
             prop_assert!(redis::parse_redis_value(&wire).is_ok());
             let cut = cut.index(wire.len());

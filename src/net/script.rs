@@ -1,4 +1,4 @@
-//! Scripts of this crate, and how they are named to a server.
+//! Lua scripts and their invocation with `EVAL` or `EVALSHA`.
 
 use redis::Cmd;
 
@@ -8,26 +8,26 @@ use crate::{
     error::{Error, ServerClass},
 };
 
-/// A script, which the server runs as a whole or not at all.
+/// A Lua script. Redis runs it without interleaving other commands, but does not roll it back on
+/// error.
 #[derive(Debug)]
 pub(crate) struct Script {
     pub(crate) text: &'static str,
-    /// What the server knows it by once it has run it.
     pub(crate) sha1: &'static str,
-    /// The rights it needs, as ACL rules.
+    /// The ACL rules that the script requires.
     pub(crate) commands: &'static str,
 }
 
-/// How a script is named to the server.
+/// The command used to run a script.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Form {
-    /// As a whole: the server runs it and knows it from then on.
+    /// Sends the source, which the server then caches.
     Whole,
-    /// By its hash. The server answers `NOSCRIPT`, and has done nothing, if it does not know it.
+    /// Sends the hash. Fails with `NOSCRIPT` and has no effect if the script is not cached.
     Known,
 }
 
-/// Runs a script by its hash, and as a whole where the server does not know it: that had no effect.
+/// Runs a script with `EVALSHA`, falling back to `EVAL` on `NOSCRIPT`.
 pub(crate) fn by_hash_first<T>(mut run: impl FnMut(Form) -> Result<T>) -> Result<T> {
     match run(Form::Known) {
         Err(e) if e.server_code() == Some("NOSCRIPT") => run(Form::Whole),
@@ -36,7 +36,7 @@ pub(crate) fn by_hash_first<T>(mut run: impl FnMut(Form) -> Result<T>) -> Result
 }
 
 impl Script {
-    /// Begins the command that runs it. So many keys follow, then so many arguments.
+    /// Encodes the start of a script call. The caller must append `keys` keys and `args` arguments.
     pub(crate) fn begin(&self, out: &mut Vec<u8>, form: Form, keys: usize, args: usize) {
         let (name, script) = self.named(form);
         resp::command(out, 3 + keys + args);
@@ -45,7 +45,7 @@ impl Script {
         resp::arg_number(out, keys as u64);
     }
 
-    /// The command that runs it on one key, for where a few allocations do not matter.
+    /// Builds a single-key script call. Allocates, so avoid it on hot paths.
     pub(crate) fn on_key(&self, form: Form, key: &[u8], args: &[&[u8]]) -> Cmd {
         let (name, script) = self.named(form);
         let mut cmd = redis::cmd(name);
@@ -60,7 +60,8 @@ impl Script {
         }
     }
 
-    /// Says what to grant where it was refused; `keys` are the prefixes of its keys besides streams.
+    /// Adds the required ACL rules to a permission error. `keys` are the prefixes of the script's
+    /// non-stream keys.
     #[cold]
     pub(crate) fn saying_what_to_grant(&self, e: Error, keys: &[&str]) -> Error {
         if e.server_class() != Some(ServerClass::NoPermission) {
@@ -68,7 +69,7 @@ impl Script {
         }
         let keys: Vec<_> = keys.iter().map(|prefix| format!("~{prefix}*")).collect();
         let what = format!(
-            "{}; this is a script, which needs ACL SETUSER <user> {} {}",
+            "{}; the script needs ACL SETUSER <user> {} {}",
             e.message(),
             self.commands,
             keys.join(" ")
@@ -83,7 +84,7 @@ mod tests {
     use crate::error::ErrorKind;
 
     #[test]
-    fn a_script_is_named_by_its_hash_and_then_spelled_out_once() {
+    fn noscript_falls_back_to_eval_once() {
         let noscript = || Error::server("call", b"NOSCRIPT No matching script.");
         let mut forms = Vec::new();
         let done = by_hash_first(|form| {
@@ -110,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_script_begins_with_its_name_and_its_keys() {
+    fn script_call_header_is_encoded() {
         let script = Script {
             text: "return 1",
             sha1: "e0e1f9",

@@ -1,5 +1,4 @@
-//! Replies of which only the short texts are wanted: the long ones are let go of as they arrive, so that
-//! a reply about large entries takes no more memory than one about small ones.
+//! Reads replies while discarding long strings, so that memory use does not depend on entry sizes.
 
 use std::time::Duration;
 
@@ -13,36 +12,36 @@ use super::{
     resp::{Cursor, Head, Stop},
 };
 
-/// Texts longer than this are left out: an empty one stands in their place.
+/// Longer strings are replaced with empty strings.
 const LONGEST: usize = 256;
-/// What is received at once. No line and no text that is kept is longer.
+/// Also limits the length of a line.
 const ROOM: usize = 8 * 1024;
 
-/// A reused receive buffer for replies that are skimmed.
+/// A reusable reply reader that discards long strings.
 #[derive(Debug, Default)]
 pub(crate) struct Skim {
     bytes: Vec<u8>,
     at: usize,
     filled: usize,
-    /// The reply so far, long texts left out.
+    /// The reply so far, without its long strings.
     kept: Vec<u8>,
 }
 
-/// What a line begins.
+/// The data that follows a RESP header line.
 enum Begun {
-    /// So many values, which are still to come, in its place.
+    /// This number of further values.
     Values(usize),
-    /// A text of so many bytes.
+    /// A string of this length.
     Text(usize),
 }
 
 impl Skim {
-    /// Sends `commands` and hands each of their `n` replies to `take`, errors included, within `timeout`
-    /// in total. Allocates nothing in steady state.
+    /// Sends `commands` and passes all `n` replies, including error replies, to `take` within
+    /// `timeout`. Does not allocate in steady state.
     ///
     /// # Errors
     ///
-    /// The connection must be given up.
+    /// After any error the connection must be closed.
     pub(crate) fn exchange(
         &mut self,
         connection: &mut Connection,
@@ -60,7 +59,7 @@ impl Skim {
             take(i, &self.kept);
         }
         if self.at < self.filled {
-            return Err(not_a_reply("more than was asked for"));
+            return Err(not_a_reply("unexpected trailing data"));
         }
         Ok(())
     }
@@ -109,19 +108,18 @@ impl Skim {
         Ok(())
     }
 
-    /// One receive, behind what is there and not used yet.
+    /// Compacts the buffer and reads once.
     fn receive(&mut self, recv: &mut impl FnMut(&mut [u8]) -> Result<usize>) -> Result<()> {
         self.bytes.copy_within(self.at..self.filled, 0);
         (self.at, self.filled) = (0, self.filled - self.at);
         if self.filled == self.bytes.len() {
-            return Err(not_a_reply("a line that has no end"));
+            return Err(not_a_reply("a line that is too long"));
         }
         self.filled += recv(&mut self.bytes[self.filled..])?;
         Ok(())
     }
 }
 
-/// What a whole line begins.
 fn begun(line: &[u8]) -> Result<Begun> {
     if matches!(line[0], b'$' | b'=' | b'!') {
         let digits = &line[1..line.len() - 2];
@@ -131,13 +129,13 @@ fn begun(line: &[u8]) -> Result<Begun> {
         return match n {
             Some(n) => Ok(Begun::Text(n)),
             None if digits == b"-1" => Ok(Begun::Values(0)),
-            None => Err(not_a_reply("a length that is no number")),
+            None => Err(not_a_reply("an invalid length")),
         };
     }
     let more = match Cursor::new(line, 0).head() {
         Ok(Head::Array(n)) => n,
         Ok(Head::Map(n)) => n.saturating_mul(2),
-        // neither counts as a value itself
+        // Pushes and attributes precede the actual value.
         Ok(Head::Push(n)) => n.saturating_add(1),
         Ok(Head::Attribute(n)) => n.saturating_mul(2).saturating_add(1),
         Ok(Head::Text(_) | Head::Error(_) | Head::Nil | Head::Scalar(_)) => 0,
@@ -159,7 +157,7 @@ mod tests {
 
     use super::*;
 
-    /// The replies in `bytes`, which arrive `piece` bytes at a time, and how much room they took.
+    /// Parses `n` replies from fragmented input. Returns them and the buffer memory used.
     fn skimmed(bytes: &[u8], piece: usize, n: usize) -> Result<(Vec<String>, usize)> {
         let mut skim = Skim {
             bytes: vec![0; ROOM],
@@ -178,12 +176,15 @@ mod tests {
             })?;
             replies.push(String::from_utf8_lossy(&skim.kept).into_owned());
         }
-        assert!(rest.is_empty() && skim.at == skim.filled, "all is used up");
+        assert!(
+            rest.is_empty() && skim.at == skim.filled,
+            "all input should be consumed"
+        );
         Ok((replies, skim.bytes.len() + skim.kept.capacity()))
     }
 
     #[test]
-    fn short_replies_are_kept_as_they_came_and_long_texts_left_out() {
+    fn only_long_strings_are_discarded() {
         let long = "x\r\n".repeat(2_000_000);
         let replies = [
             ":12\r\n".to_owned(),
@@ -204,19 +205,19 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_reply_is_an_error() {
+    fn invalid_resp_is_rejected() {
         for bytes in ["$x\r\n", "$-2\r\n", "*x\r\n", "?\r\n"] {
             let e = skimmed(bytes.as_bytes(), 3, 1).unwrap_err();
             assert_eq!(e.kind(), ErrorKind::Protocol, "{bytes:?}: {e}");
         }
         let endless = format!("+{}", "x".repeat(2 * ROOM));
         let e = skimmed(endless.as_bytes(), 100, 1).unwrap_err();
-        assert!(e.to_string().contains("no end"), "{e}");
+        assert!(e.to_string().contains("too long"), "{e}");
     }
 
     proptest! {
         #[test]
-        fn no_bytes_make_it_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), piece in 1..9usize) {
+        fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), piece in 1..9usize) {
             let mut skim = Skim { bytes: vec![0; ROOM], ..Skim::default() };
             let mut rest = &bytes[..];
             let _ = skim.next(|room| {

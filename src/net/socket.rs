@@ -1,5 +1,5 @@
-//! One stream socket, TCP or Unix, with the waits of this crate: all of them end at a stated time,
-//! and all of them end when the socket is shut down from another thread.
+//! A TCP or Unix socket. Every blocking call has a timeout and returns when another thread shuts
+//! the socket down.
 
 use std::{
     fmt::Write as _,
@@ -18,15 +18,13 @@ use socket2::{Domain, SockAddr, TcpKeepalive, Type};
 use super::interrupt::Interrupt;
 use crate::clock;
 
-/// How soon a dial notices that it is to end.
+/// How often a pending connect checks for interruption.
 const SLICE: Duration = Duration::from_millis(50);
-/// An idle peer is asked for a sign of life after this time, ...
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
-/// ... again at this interval, ...
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// ... this many times.
 const KEEPALIVE_COUNT: u32 = 3;
-/// How long sent bytes may stay unacknowledged before the kernel gives the connection up.
+/// `TCP_USER_TIMEOUT`: the kernel drops the connection if sent data stays unacknowledged for this
+/// long.
 const USER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A connected stream socket. Reading and writing take `&self`: one thread may read while another
@@ -34,12 +32,12 @@ const USER_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Debug)]
 pub(crate) struct Socket {
     inner: socket2::Socket,
-    /// What the kernel's read timeout is set to, in microseconds; 0 for none.
+    /// Cached `SO_RCVTIMEO` in microseconds, or 0 if unset.
     read_timeout: AtomicU64,
     shut: AtomicBool,
 }
 
-/// A write that failed, and how many bytes the kernel had taken by then.
+/// A write error and the number of bytes written before it.
 #[derive(Debug)]
 pub(crate) struct SendError {
     pub(crate) written: usize,
@@ -47,9 +45,8 @@ pub(crate) struct SendError {
 }
 
 impl Socket {
-    /// Connects to the first address that accepts. Each is given an equal share of the time that is
-    /// left, so that a silent one does not use up what the others need. Ends early when `interrupt`
-    /// is cut.
+    /// Connects to the first address that accepts. The remaining time is split evenly, so that an
+    /// unresponsive address cannot use it all.
     pub(crate) fn connect(
         addresses: &[SockAddr],
         deadline: Instant,
@@ -87,12 +84,12 @@ impl Socket {
         loop {
             match inner.connect(address) {
                 Ok(()) => break,
-                // a signal does not stop a connect that has begun
+                // The connect continues asynchronously after `EINTR`.
                 Err(e) if is(&e, Errno::INPROGRESS) || is(&e, Errno::INTR) => {
                     await_connected(&inner, deadline, interrupt)?;
                     break;
                 }
-                // the queue of a Unix listener is full: nothing has begun
+                // The Unix listener's backlog is full, so the connect must be retried.
                 Err(e) if is(&e, Errno::AGAIN) => {
                     if clock::now() >= deadline || interrupt.is_cut() {
                         return Err(e);
@@ -104,8 +101,8 @@ impl Socket {
         }
         inner.set_nonblocking(false)?;
         if address.domain() != Domain::UNIX {
-            // A dial to a dead local port can be given that very port as its own, and then has
-            // itself as peer, while the server cannot come back because its port is in use.
+            // Reject a TCP self-connect, where the ephemeral port equals the closed target port. It
+            // would also prevent the server from rebinding.
             if inner.local_addr()?.as_socket() == inner.peer_addr()?.as_socket() {
                 return Err(io::ErrorKind::ConnectionRefused.into());
             }
@@ -128,29 +125,26 @@ impl Socket {
         }
     }
 
-    /// Two sockets connected to one another.
     #[cfg(test)]
     pub(crate) fn pair() -> (Self, Self) {
         let (a, b) = socket2::Socket::pair(Domain::UNIX, Type::STREAM, None).unwrap();
         (Self::of(a), Self::of(b))
     }
 
-    /// Reads what is there, or waits for it up to `timeout`; one system call as long as callers
-    /// agree on the timeout. `buf` must not be empty.
+    /// Reads into the non-empty `buf`, blocking for up to `timeout`. Takes one system call if the
+    /// timeout is unchanged.
     ///
-    /// Fails with `UnexpectedEof` when the peer, or [`Self::shutdown`], has closed the connection,
-    /// and with `TimedOut`.
+    /// Fails with `TimedOut`, or with `UnexpectedEof` if either side closed the connection.
     pub(crate) fn recv(&self, buf: &mut [u8], timeout: Duration) -> io::Result<usize> {
         self.set_read_timeout(timeout)?;
         match self.recv_with(buf, RecvFlags::empty()) {
-            // A signal starts the kernel's timeout afresh; from here on the clock is watched.
+            // Retrying after each signal would restart the kernel timeout, so switch to a deadline.
             Err(Errno::INTR) => self.recv_by(buf, super::after(timeout)),
             r => finished(r),
         }
     }
 
-    /// As [`Self::recv`], but first asks over and over for up to `spin`, which saves the wake-up
-    /// of the thread and costs the core.
+    /// Like [`Self::recv`], but busy-polls for up to `spin` first, trading CPU time for latency.
     pub(crate) fn recv_spin(
         &self,
         buf: &mut [u8],
@@ -167,7 +161,8 @@ impl Socket {
         }
     }
 
-    /// As [`Self::recv`], but ends at a moment: for what arrives in pieces. Two system calls.
+    /// Like [`Self::recv`], but with a deadline that several reads can share. Takes two system
+    /// calls.
     pub(crate) fn recv_by(&self, buf: &mut [u8], deadline: Instant) -> io::Result<usize> {
         loop {
             self.poll_until(PollFlags::IN, deadline)?;
@@ -178,28 +173,30 @@ impl Socket {
         }
     }
 
-    /// Whether the peer has said nothing and has not hung up either: what is to be expected between
-    /// two calls. Does not wait. Fails with `UnexpectedEof` when the connection was closed, and with
-    /// `InvalidData` when there are bytes nobody asked for.
+    /// Checks an idle connection without blocking. Fails with `UnexpectedEof` if it is closed, or
+    /// `InvalidData` if it has unread data.
     pub(crate) fn expect_silence(&self) -> io::Result<()> {
         let flags = RecvFlags::DONTWAIT | RecvFlags::PEEK;
         match self.recv_with(&mut [0], flags) {
             Err(Errno::AGAIN | Errno::INTR) => Ok(()),
             Ok(n) if n > 0 => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "the server said something unasked",
+                "the server sent unsolicited data",
             )),
             r => finished(r).map(|_| ()),
         }
     }
 
     fn recv_with(&self, buf: &mut [u8], flags: RecvFlags) -> Result<usize, Errno> {
-        debug_assert!(!buf.is_empty(), "nothing read would look like a hang-up");
+        debug_assert!(
+            !buf.is_empty(),
+            "an empty read is indistinguishable from EOF"
+        );
         rustix::net::recv(&self.inner, buf, flags).map(|(_, n)| n)
     }
 
-    /// Writes all of `bytes`, waiting up to `timeout` in total where the peer does not take them.
-    /// After a failure the peer may hold half a command: the connection is of no more use.
+    /// Writes all of `bytes` within `timeout`. After an error the peer may have a partial command,
+    /// so the connection is unusable.
     pub(crate) fn send_all(&self, bytes: &[u8], timeout: Duration) -> Result<(), SendError> {
         let mut written = 0;
         let mut deadline = None;
@@ -225,29 +222,28 @@ impl Socket {
         Ok(())
     }
 
-    /// Ends the connection for both sides: whoever waits on it returns at once. The descriptor is
-    /// freed when the last owner drops it.
+    /// Shuts down both directions and unblocks all I/O. The descriptor is closed on drop.
     pub(crate) fn shutdown(&self) {
         self.shut.store(true, Ordering::Release);
-        // fails only when the peer was faster
+        // Fails only if the peer has already disconnected.
         let _ = self.inner.shutdown(std::net::Shutdown::Both);
     }
 
-    /// As [`Self::shutdown`], and the kernel forgets what it has not delivered yet: after a time-out
-    /// that could arrive much later, behind what was sent over the next connection.
+    /// Like [`Self::shutdown`], but discards unsent data, which could otherwise arrive after data
+    /// from a newer connection.
     pub(crate) fn abort(&self) {
         let _ = self.inner.set_linger(Some(Duration::ZERO));
         self.shutdown();
     }
 
-    /// Whether it was this process that ended the connection.
+    /// Returns whether this process shut the socket down.
     pub(crate) fn is_shut(&self) -> bool {
         self.shut.load(Ordering::Acquire)
     }
 
     /// Costs a system call only when the value changes.
     fn set_read_timeout(&self, timeout: Duration) -> io::Result<()> {
-        // 0 would mean for ever to the kernel
+        // The kernel treats 0 as no timeout.
         let micros = timeout.as_micros().clamp(1, 1 << 50) as u64;
         if self.read_timeout.load(Ordering::Relaxed) != micros {
             self.inner
@@ -270,7 +266,6 @@ impl Socket {
     }
 }
 
-/// What a read gives, in the terms of this crate.
 fn finished(read: Result<usize, Errno>) -> io::Result<usize> {
     match read {
         Ok(0) => Err(io::ErrorKind::UnexpectedEof.into()),
@@ -280,7 +275,7 @@ fn finished(read: Result<usize, Errno>) -> io::Result<usize> {
     }
 }
 
-/// Whether anything happened within `time`. A signal counts as nothing.
+/// Returns whether the socket became ready within `time`. Returns `false` on `EINTR`.
 fn poll_for(socket: &socket2::Socket, flags: PollFlags, time: Duration) -> io::Result<bool> {
     let time = Timespec::try_from(time).ok();
     match poll(&mut [PollFd::new(socket, flags)], time.as_ref()) {
@@ -297,7 +292,7 @@ fn await_connected(
 ) -> io::Result<()> {
     loop {
         if interrupt.is_cut() {
-            return Err(io::Error::other("asked to end"));
+            return Err(io::Error::other("interrupted"));
         }
         let left = deadline.saturating_duration_since(clock::now());
         if poll_for(socket, PollFlags::OUT, left.min(SLICE))? {
@@ -338,14 +333,14 @@ mod tests {
         (ours.unwrap(), listener.accept().unwrap().0)
     }
 
-    /// A port nobody listens on.
+    /// Returns the address of a closed port.
     fn dead_address() -> SockAddr {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         listener.local_addr().unwrap().into()
     }
 
     #[test]
-    fn a_connection_is_set_up_for_low_latency_and_dead_peers() {
+    fn nodelay_and_keepalive_are_enabled() {
         let (s, _peer) = connected();
         assert!(s.inner.tcp_nodelay().unwrap());
         assert!(s.inner.keepalive().unwrap());
@@ -360,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn every_address_is_tried_and_every_failure_told() {
+    fn all_addresses_are_tried_and_reported() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let good = listener.local_addr().unwrap().into();
         let (bad, worse) = (dead_address(), SockAddr::unix("/nonexistent/sock").unwrap());
@@ -380,8 +375,8 @@ mod tests {
     }
 
     #[test]
-    fn a_dial_that_hangs_ends_at_its_deadline_or_when_stopped() {
-        // A Unix listener whose queue is full leaves a dial waiting, as a dead network does.
+    fn hanging_connect_returns_on_deadline_or_stop() {
+        // A full Unix listen backlog simulates an unresponsive network.
         let dir = std::env::temp_dir().join(format!("streamlane-queue-{}", std::process::id()));
         let _ = std::fs::remove_file(&dir);
         let address = SockAddr::unix(&dir).unwrap();
@@ -413,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_end_at_their_time_in_every_manner() {
+    fn all_read_methods_time_out() {
         let (s, mut peer) = connected();
         let mut buf = [0; 8];
         for timeout in [SHORT, SHORT, Duration::ZERO] {
@@ -443,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_takes_nothing_ends_a_write_and_how_far_it_came_is_known() {
+    fn write_timeout_reports_bytes_written() {
         let (s, mut peer) = connected();
         let big = vec![7; 32 << 20];
         let e = s.send_all(&big, SHORT).unwrap_err();
@@ -458,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_write_goes_on_as_the_peer_reads() {
+    fn large_write_completes_as_peer_reads() {
         let (s, mut peer) = connected();
         let big = vec![7; 8 << 20];
         thread::scope(|scope| {

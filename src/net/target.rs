@@ -1,5 +1,5 @@
-//! Where to connect, and as whom: URLs and connection strings, read so that a mistake is told by the
-//! part it is in. No text that was given is ever repeated in an error, for it may hold a password.
+//! Parses URLs and connection strings. Errors name the invalid part but never quote the input,
+//! which may contain a password.
 
 use std::{
     fmt,
@@ -18,9 +18,9 @@ use crate::{
 };
 
 const DEFAULT_PORT: u16 = 6379;
-/// The longest path a Unix socket address has room for.
+/// The size of `sun_path` without its NUL terminator.
 const MAX_PATH: usize = 107;
-/// Options of shared connection strings that say nothing about where to connect or as whom.
+/// Options used by other clients, ignored so that connection strings can be shared.
 const NO_MEANING_HERE: [&str; 19] = [
     "allowadmin",
     "asynctimeout",
@@ -42,10 +42,10 @@ const NO_MEANING_HERE: [&str; 19] = [
     "version",
     "tunnel",
 ];
-const ENCODING: &str = "in a URL these characters of a user name or password are written as percent \
-    codes: % as %25, @ as %40, : as %3A, / as %2F, ? as %3F, # as %23";
+const ENCODING: &str = "percent-encode these characters in a URL's user name or password: % as %25, @ as %40, : as \
+ %3A, / as %2F, ? as %3F, # as %23";
 
-/// Bytes that are never shown.
+/// Bytes that are redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Secret(Box<[u8]>);
 
@@ -54,7 +54,7 @@ impl Secret {
         Self(bytes.into())
     }
 
-    /// The bytes themselves: for the wire, not for any text.
+    /// Returns the secret. Never log it.
     pub(crate) fn reveal(&self) -> &[u8] {
         &self.0
     }
@@ -66,7 +66,6 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// What one address is made of.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Place {
     Tcp { host: Box<str>, port: u16 },
@@ -83,15 +82,15 @@ impl Place {
     }
 }
 
-/// What to connect to, as whom, and to which database.
+/// A server address with credentials and a database number.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
     place: Place,
     endpoint: Box<str>,
-    /// For when it is out of reach, or takes no writes: more nodes of its cluster, or its replicas.
+    /// Fallback addresses: other cluster nodes or replicas.
     others: Arc<[Place]>,
     topology: Arc<Topology>,
-    /// Of a cluster: what it is to have.
+    /// The hash slot that selects the node in a cluster.
     slot: u16,
     username: Option<Box<str>>,
     password: Option<Secret>,
@@ -101,17 +100,18 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// Reads `redis://`, `unix://` and `redis+unix://` URLs (also spelled `valkey`), and connection
-    /// strings such as `host:6379,password=…,defaultDatabase=2`. Several hosts, with commas between them, are nodes of
-    /// one cluster, or a server and its replicas.
+    /// Parses a `redis://`, `unix://` or `redis+unix://` URL (`valkey` also works), or a connection
+    /// string such as `host:6379,password=…,defaultDatabase=2`.
+    ///
+    /// Comma-separated hosts are nodes of one cluster, or a primary and its replicas.
     ///
     /// # Errors
     ///
-    /// `ErrorKind::Config`, naming the part that is wrong.
+    /// Returns `ErrorKind::Config`, naming the invalid part.
     pub(crate) fn parse(text: &str) -> Result<Self> {
         let text = text.trim();
         match text.split_once("://") {
-            // an option may hold a URL; only what comes first makes the whole a URL
+            // A `://` inside an option value does not make the whole string a URL.
             Some((scheme, rest)) if !scheme.contains([',', '=']) => Self::parse_url(scheme, rest),
             _ => Self::parse_options(text),
         }
@@ -146,7 +146,7 @@ impl Target {
             _ => {
                 return Err(refused(
                     "scheme",
-                    "must be redis, unix or redis+unix (rediss is TLS, which this version does not have)",
+                    "must be redis, unix or redis+unix (TLS is not supported)",
                 ));
             }
         };
@@ -187,7 +187,7 @@ impl Target {
         Ok(target)
     }
 
-    /// `user:password`, `:password` or `user:`.
+    /// Parses `user:password`, `:password` or `user:`.
     fn log_in(&mut self, login: &str) -> Result<()> {
         let Some((user, password)) = login.split_once(':') else {
             return Err(refused(
@@ -211,7 +211,7 @@ impl Target {
                 if self.db != 0 && self.db != db {
                     return Err(refused(
                         "parameter db",
-                        "names another database than the path",
+                        "conflicts with the database in the path",
                     ));
                 }
                 self.db = db;
@@ -220,12 +220,12 @@ impl Target {
             "pass" | "password" => {
                 self.password = Some(Secret::new(decoded("parameter pass", value)?));
             }
-            // the version of the protocol is our own business
+            // The client chooses the protocol version itself.
             "protocol" => {}
             _ => {
                 return Err(refused(
                     "query",
-                    "has an unknown parameter: db, user and pass are known",
+                    "has an unknown parameter; expected db, user or pass",
                 ));
             }
         }
@@ -241,7 +241,8 @@ impl Target {
                 None => {
                     return Err(refused(
                         "list of servers",
-                        "goes on behind an option (a password with a comma has to be given apart, or in a URL)",
+                        "continues after an option (if the password contains a comma, use \
+                         the Password setting or a URL)",
                     ));
                 }
                 Some((name, value)) => options.push((name.trim(), value.trim())),
@@ -270,10 +271,11 @@ impl Target {
                 self.connect_timeout = Some(millis("option connectTimeout", value)?);
             }
             known if NO_MEANING_HERE.contains(&known) => {}
-            // Its name is not told: it can be the end of a password that holds a comma.
+            // Do not log the name: it could be the tail of a password that contains a comma.
             _ => log::warn!(
-                "the connection string has an option that is not known and has no effect; known are \
-                 password, user, defaultDatabase, connectTimeout, abortConnect and ssl"
+                "ignoring an unknown connection string option \
+                 (event=unknown_connection_option); the supported options are password, \
+                 user, defaultDatabase, connectTimeout, abortConnect and ssl"
             ),
         }
         Ok(())
@@ -292,7 +294,7 @@ impl Target {
         &self.others
     }
 
-    /// All places that were given.
+    /// Returns all configured addresses.
     pub(super) fn places(&self) -> impl Iterator<Item = &Place> {
         iter::once(&self.place).chain(&*self.others)
     }
@@ -305,7 +307,7 @@ impl Target {
         self.slot
     }
 
-    /// The same, for what is in this slot where the server is a cluster.
+    /// Returns a copy that routes to the owner of `slot` in a cluster.
     #[must_use]
     pub(crate) fn for_slot(&self, slot: u16) -> Arc<Self> {
         let mut target = self.clone();
@@ -313,7 +315,7 @@ impl Target {
         Arc::new(target)
     }
 
-    /// One of its servers, to be reached as the same user.
+    /// Returns a copy for one specific address, with the same credentials.
     pub(super) fn at(&self, place: Place) -> Self {
         Self {
             endpoint: place.endpoint().into(),
@@ -331,13 +333,12 @@ impl Target {
         self.username.as_deref()
     }
 
-    /// Tells logins apart without keeping them.
+    /// Identifies the credentials without retaining them.
     pub(crate) fn login_hash(&self) -> u64 {
         static KEYED: LazyLock<RandomState> = LazyLock::new(RandomState::new);
         KEYED.hash_one(self.credentials())
     }
 
-    /// User name and password, when there is anything to log in with.
     pub(crate) fn credentials(&self) -> Option<(&str, &[u8])> {
         if self.username.is_none() && self.password.is_none() {
             return None;
@@ -346,7 +347,7 @@ impl Target {
         Some((self.username().unwrap_or("default"), password))
     }
 
-    /// Whether a start is to wait for a server that is down (`abortConnect=false`).
+    /// Returns whether startup waits for an unreachable server (`abortConnect=false`).
     pub(crate) fn wait_for_server(&self) -> bool {
         self.wait_for_server
     }
@@ -356,21 +357,19 @@ impl Target {
         self.connect_timeout
     }
 
-    /// Replaces the user name.
     #[must_use]
     pub(crate) fn with_username(mut self, username: &str) -> Self {
         self.username = Some(username.into());
         self
     }
 
-    /// Replaces the password, which is taken as it is: nothing is decoded.
+    /// Replaces the password, without percent-decoding it.
     #[must_use]
     pub(crate) fn with_password(mut self, password: Secret) -> Self {
         self.password = Some(password);
         self
     }
 
-    /// Replaces the database.
     #[must_use]
     pub(crate) fn with_db(mut self, db: u32) -> Self {
         self.db = db;
@@ -385,17 +384,17 @@ impl fmt::Display for Target {
 }
 
 fn refused(part: &str, why: &str) -> Error {
-    Error::config(format!("the server address: its {part} {why}"))
+    Error::config(format!("invalid server address: the {part} {why}"))
 }
 
 fn no_tls(what: &str) -> Error {
     Error::config(format!(
-        "the server address: {what} asks for TLS, which this version does not have: \
-         use a plain connection, or a tunnel such as stunnel"
+        "invalid server address: {what} requires TLS, which is not supported; use a plain \
+         connection, or a tunnel such as stunnel"
     ))
 }
 
-/// As [`refused`], with what a person needs to know whose password is not encoded.
+/// Like [`refused`], with a hint about percent-encoding.
 fn unencoded(part: &str, why: &str) -> Error {
     refused(part, &format!("{why}; {ENCODING}"))
 }
@@ -418,12 +417,12 @@ fn host_and_port(text: &str) -> Result<Place> {
             return Err(refused("host", "has a [ without its ]"));
         };
         if host.parse::<Ipv6Addr>().is_err() {
-            return Err(refused("host", "is no IPv6 address, though in brackets"));
+            return Err(refused("host", "is in brackets but is not an IPv6 address"));
         }
         match rest.strip_prefix(':') {
             Some(port) => (host, Some(port)),
             None if rest.is_empty() => (host, None),
-            None => return Err(refused("host", "goes on after its ]")),
+            None => return Err(refused("host", "has extra characters after the ]")),
         }
     } else if text.parse::<Ipv6Addr>().is_ok() {
         (text, None)
@@ -435,13 +434,13 @@ fn host_and_port(text: &str) -> Result<Place> {
     }
     let known = |c: char| c.is_alphanumeric() || "-._:".contains(c);
     if !host.chars().all(known) {
-        return Err(unencoded("host", "holds a character no host name has"));
+        return Err(unencoded("host", "contains an invalid character"));
     }
     let port = match port {
         None => DEFAULT_PORT,
         Some(port) => match port.parse() {
             Ok(port) if port != 0 => port,
-            _ => return Err(unencoded("port", "is no number from 1 to 65535")),
+            _ => return Err(unencoded("port", "must be a number from 1 to 65535")),
         },
     };
     Ok(Place::Tcp {
@@ -457,18 +456,18 @@ fn socket_path(path: &[u8]) -> Result<Place> {
     if path.len() > MAX_PATH {
         return Err(refused(
             "path",
-            "is longer than 107 bytes, the most a socket can have",
+            "exceeds the Unix socket limit of 107 bytes",
         ));
     }
     match std::str::from_utf8(path) {
         Ok(path) if !path.contains('\0') => Ok(Place::Unix(Path::new(path).to_owned())),
-        _ => Err(refused("path", "is not plain UTF-8")),
+        _ => Err(refused("path", "must be UTF-8 without NUL bytes")),
     }
 }
 
 fn database(part: &str, text: &str) -> Result<u32> {
     text.parse()
-        .map_err(|_| refused(part, "must be the number of a database, from 0"))
+        .map_err(|_| refused(part, "must be a database number (0 or greater)"))
 }
 
 fn boolean(part: &str, text: &str) -> Result<bool> {
@@ -492,7 +491,7 @@ fn text(part: &str, encoded: &str) -> Result<Box<str>> {
         .map_err(|_| refused(part, "is not UTF-8"))
 }
 
-/// Undoes percent codes. A `+` is a plus sign: these are not form fields.
+/// Percent-decodes a URL component. Unlike in form data, `+` is not a space.
 fn decoded(part: &str, encoded: &str) -> Result<Vec<u8>> {
     let mut out = Vec::with_capacity(encoded.len());
     let mut bytes = encoded.bytes();
@@ -503,7 +502,10 @@ fn decoded(part: &str, encoded: &str) -> Result<Vec<u8>> {
         }
         let mut digit = || char::from(bytes.next()?).to_digit(16);
         let (Some(high), Some(low)) = (digit(), digit()) else {
-            return Err(unencoded(part, "has a % that begins no percent code"));
+            return Err(unencoded(
+                part,
+                "has a % that is not followed by two hex digits",
+            ));
         };
         out.push((high * 16 + low) as u8);
     }
@@ -520,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_say_where_and_as_whom() {
+    fn parses_urls() {
         for (url, endpoint, db, login) in [
             ("redis://localhost", "localhost:6379", 0, None),
             ("redis://127.0.0.1:7000/5", "127.0.0.1:7000", 5, None),
@@ -557,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn connection_strings_say_the_same() {
+    fn parses_connection_strings() {
         let t = parsed(
             "[::1]:7000, password=p=%25:@x, USER=bob,defaultDatabase=5,ssl=False,abortConnect=false,\
              connectTimeout=1500,syncTimeout=800,name=billing,keepAlive=60,$CLIENT=x",
@@ -579,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn several_servers_are_told_one_after_another() {
+    fn parses_multiple_hosts() {
         for text in [
             "redis://bob:x@a:1,b,[::1]:3/",
             "a:1, b,[::1]:3,user=bob,password=x",
@@ -595,7 +597,7 @@ mod tests {
     }
 
     #[test]
-    fn separate_fields_go_before_what_the_text_says() {
+    fn explicit_settings_override_url() {
         let t = parsed("redis://a:b@h/1")
             .with_username("bob")
             .with_password(Secret::new(*b"p@s#s/%25+:=?&x"))
@@ -605,15 +607,15 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_told_by_its_part_and_never_repeated() {
-        // `s3cret` stands where people put passwords
+    fn errors_name_invalid_part_without_quoting_it() {
+        // `s3cret` appears wherever a password might end up.
         for (given, told) in [
             ("", "host is missing"),
             ("redis://", "host is missing"),
             ("redis://:s3cret@:6379", "host is missing"),
             ("s3cret://h", "scheme must be"),
-            ("rediss://:s3cret@h", "this version does not have"),
-            ("h,password=s3cret,ssl=true", "this version does not have"),
+            ("rediss://:s3cret@h", "requires TLS"),
+            ("h,password=s3cret,ssl=true", "requires TLS"),
             ("redis://:s3cret#x@h", "password is not encoded"),
             ("redis://:s3cret?x@h", "password is not encoded"),
             ("redis://:s3cret/x@h", "password is not encoded"),
@@ -625,24 +627,24 @@ mod tests {
             ("redis://:s3cret%2@h", "password has a %"),
             ("redis://s3cret%@h", "before the @ has no colon"),
             ("redis://s%ff:s3cret@h", "user name is not UTF-8"),
-            ("redis://h:s3cret", "port is no number"),
-            ("redis://h:0", "port is no number"),
-            ("redis://h:65536", "port is no number"),
-            ("redis://h/s3cret", "path must be the number"),
-            ("redis://h/-1", "path must be the number"),
-            ("redis://h/1?db=2", "names another database"),
+            ("redis://h:s3cret", "port must be a number"),
+            ("redis://h:0", "port must be a number"),
+            ("redis://h:65536", "port must be a number"),
+            ("redis://h/s3cret", "path must be a database"),
+            ("redis://h/-1", "path must be a database"),
+            ("redis://h/1?db=2", "conflicts with the database"),
             ("redis://h?s3cret=1", "unknown parameter"),
             ("redis://[::1", "[ without its ]"),
-            ("redis://[h]", "no IPv6 address"),
-            ("redis://[::1]s3cret", "goes on after"),
-            ("redis://s3cret h", "no host name has"),
+            ("redis://[h]", "not an IPv6 address"),
+            ("redis://[::1]s3cret", "extra characters"),
+            ("redis://s3cret h", "invalid character"),
             ("unix://s3cret/r", "host must be empty"),
             ("unix://", "path is missing"),
-            ("unix:///r%00", "path is not plain"),
-            ("a,password=b,s3cret", "goes on behind an option"),
-            ("a,,s3cret:x", "port is no number"),
-            ("redis://a,s3cret:x", "port is no number"),
-            ("/a,s3cret", "no host name has"),
+            ("unix:///r%00", "path must be UTF-8"),
+            ("a,password=b,s3cret", "continues after an option"),
+            ("a,,s3cret:x", "port must be a number"),
+            ("redis://a,s3cret:x", "port must be a number"),
+            ("/a,s3cret", "invalid character"),
             ("password=s3cret", "host is missing"),
             ("h,defaultDatabase=s3cret", "defaultDatabase must be"),
             ("h,abortConnect=s3cret", "abortConnect must be"),

@@ -1,5 +1,5 @@
-//! Which server has what. One by itself has everything. A cluster deals its keys out among its nodes, by
-//! *slots*, and may deal them anew at any time; who has which is told by the nodes themselves.
+//! Routes connections to the right server: a standalone primary, or the cluster node that owns a
+//! hash slot.
 
 use std::{
     fmt,
@@ -28,35 +28,34 @@ use crate::{
 };
 
 const LAST_SLOT: u16 = 16_383;
-/// The pause between two rounds of asking who has what, and the longest before a call is sent again.
+/// Minimum interval between slot map refreshes, and maximum backoff after a redirect.
 const PAUSE: Duration = Duration::from_millis(250);
-/// What one node may take to tell. There are others.
+/// Timeout for fetching the slot map from one node.
 const TELLING: Duration = Duration::from_secs(1);
-/// The share of a caller's time that one node may take to be reached: by then another may have its slots.
+/// Connecting to one node may use the timeout divided by this, leaving time to try its successor.
 const SHARE: u32 = 3;
-/// The first pause before somebody asks again for what is on its way from one node to another.
+/// Initial backoff while a slot is migrating.
 const MOMENT: Duration = Duration::from_millis(5);
-/// How often in a row one call is sent from one node to another.
+/// Maximum number of redirects followed without backing off.
 const HOPS: u32 = 4;
 
-/// The servers behind one address, as far as they are known: no more than that address, until one of them says that
-/// it is part of a cluster. Shared by all [targets](Target) that were made of it.
+/// The known servers behind a configured address, shared by all [targets](Target) derived from it.
 #[derive(Debug, Default)]
 pub(crate) struct Topology {
     map: Mutex<Map>,
-    /// Whether there is a cluster. Never taken back.
+    /// Never reset once set.
     is_cluster: AtomicBool,
-    /// Whether what is known may be wrong: somebody was not let in where they were sent.
+    /// Whether the slot map may be stale.
     in_doubt: AtomicBool,
-    /// Held by whoever asks the nodes, and since when the last answers are there.
+    /// Serializes refreshes and holds the time of the last one.
     asking: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
 struct Map {
-    /// What each node takes writes for.
+    /// Slot ranges and their primaries.
     shares: Vec<(RangeInclusive<u16>, Place)>,
-    /// All that can be asked, replicas too.
+    /// All nodes, including replicas.
     nodes: Vec<Place>,
 }
 
@@ -65,14 +64,13 @@ impl Topology {
         self.is_cluster.load(Relaxed)
     }
 
-    /// Where a slot is, as far as is known.
     fn owner(&self, slot: u16) -> Option<Place> {
         let map = self.map.lock();
         let share = map.shares.iter().find(|(slots, _)| slots.contains(&slot));
         share.map(|(_, place)| place.clone())
     }
 
-    /// Takes note of what a server's refusal says about who has what. Returns whether that was news.
+    /// Updates the topology from an error reply. Returns whether a slot's owner changed.
     #[cold]
     pub(super) fn heed(&self, refusal: &Error) -> bool {
         match refusal.server_code() {
@@ -88,7 +86,7 @@ impl Topology {
                 self.doubt();
             }
             Some("READONLY" | "CLUSTERDOWN") => self.doubt(),
-            // `ASK` is about one key on its way, which is refused by its new node until all are there.
+            // `ASK` concerns one key during a migration. The slot's owner has not changed yet.
             _ => {}
         }
         false
@@ -98,8 +96,8 @@ impl Topology {
         self.in_doubt.store(true, Relaxed);
     }
 
-    /// Asks one node after another until one tells who has what, where that is in doubt. Others who want to know
-    /// wait for the answer.
+    /// Refreshes a stale slot map from the first node that replies. Concurrent callers wait for the
+    /// result.
     fn settle(&self, target: &Target, caller: Caller<'_>, by: Deadline) {
         if !self.in_doubt.load(Relaxed) {
             return;
@@ -112,7 +110,7 @@ impl Topology {
             return;
         }
         let mut nodes = self.map.lock().nodes.clone();
-        // All that are known may have gone, and others be found under the names that were given.
+        // All known nodes may be gone while the configured names resolve to new ones.
         let given = target.places().filter(|place| !nodes.contains(place));
         nodes.extend(given.cloned().collect::<Vec<_>>());
         let nodes = in_turn(nodes.into_iter().map(|place| target.at(place)), |_| true);
@@ -127,23 +125,23 @@ impl Topology {
         *asked = Some(clock::now());
     }
 
-    /// Asks a node who has what.
+    /// Loads the slot map from a node.
     ///
     /// # Errors
     ///
-    /// It does not tell, or what it says is no good: it has lost touch with the others.
+    /// Fails if the request fails or the node reports `cluster_state:fail`.
     fn learn(&self, c: &mut Connection, timeout: Duration) -> Result<()> {
         let info = redis::cmd("CLUSTER").arg("INFO").take();
         let slots = redis::cmd("CLUSTER").arg("SLOTS").take();
         let mut answers = c.pipeline(&[info, slots], timeout)?.into_iter();
         let (info, slots) = (answers.next(), answers.next());
-        // What may not be asked says nothing against it.
+        // `CLUSTER INFO` is optional, because the ACL may deny it.
         let info = info.and_then(|info| redis::from_redis_value::<String>(info.ok()?).ok());
         let says = |what| info.as_ref().is_some_and(|info| info.contains(what));
         if says("cluster_state:fail") {
             let e = Error::server(
                 "connect",
-                b"CLUSTERDOWN the node has lost touch with others",
+                b"CLUSTERDOWN the node reports cluster_state:fail",
             );
             return Err(e.of_kind(ErrorKind::Connect).at(c.endpoint()));
         }
@@ -151,15 +149,14 @@ impl Topology {
             Error::new(
                 ErrorKind::Protocol,
                 "connect",
-                "CLUSTER SLOTS was answered oddly",
+                "unexpected reply to CLUSTER SLOTS",
             )
         };
         let map = if says("cluster_known_nodes:1\r") {
             Map::of_one(c.endpoint())
         } else {
             let slots = slots.ok_or_else(odd)?.map_err(|e| {
-                let grant =
-                    "the nodes of a cluster tell who has what only to who has +cluster|slots";
+                let grant = "cluster discovery requires the ACL permission +cluster|slots";
                 let what = format!("{}: {grant}", e.message());
                 e.saying(what)
             })?;
@@ -170,7 +167,7 @@ impl Topology {
         Ok(())
     }
 
-    /// The node that has what a target is about. Asks for it where that is in doubt.
+    /// Returns the owner of the target's slot, refreshing the slot map if necessary.
     fn node(&self, target: &Target, caller: Caller<'_>, by: Deadline) -> Result<Target> {
         let slot = target.slot();
         if self.owner(slot).is_none() {
@@ -179,7 +176,7 @@ impl Topology {
         self.settle(target, caller, by);
         let owner = self.owner(slot).map(|place| target.at(place));
         owner.ok_or_else(|| {
-            let what = format!("no node of the cluster has slot {slot}");
+            let what = format!("no cluster node serves slot {slot}");
             let e = Error::new(ErrorKind::Connect, "connect", what);
             caller.held_up(e.at(target.endpoint()), by)
         })
@@ -187,8 +184,7 @@ impl Topology {
 }
 
 impl Target {
-    /// Says in an error which server it came from, unless it says so, and takes note of what it tells about who has
-    /// what.
+    /// Adds the endpoint to an error if it has none, and updates the topology from the error.
     #[cold]
     pub(crate) fn about(&self, e: Error) -> Error {
         let e = match (e.endpoint(), self.topology().owner(self.slot())) {
@@ -200,7 +196,7 @@ impl Target {
         e
     }
 
-    /// Does something within `by`, and again where a cluster sends us on.
+    /// Runs `f`, retrying on cluster redirects until the deadline.
     pub(crate) fn follow<T>(&self, by: Deadline, mut f: impl FnMut() -> Result<T>) -> Result<T> {
         let mut detour = Detour::default();
         loop {
@@ -214,18 +210,17 @@ impl Target {
         }
     }
 
-    /// Whether it is one of several servers that share the keys, as far as is known.
     pub(crate) fn is_in_cluster(&self) -> bool {
         self.topology().is_cluster()
     }
 
-    /// Whether one server has what either is about, as far as is known.
+    /// Returns whether both targets map to the same server.
     pub(crate) fn is_beside(&self, other: &Self) -> bool {
         let topology = self.topology();
         self.slot() == other.slot() || topology.owner(self.slot()) == topology.owner(other.slot())
     }
 
-    /// One for each server that has anything: only this, unless it is known to be a cluster.
+    /// Returns one target per primary, or just this target outside a cluster.
     pub(crate) fn nodes(&self) -> Vec<Arc<Self>> {
         let map = self.topology().map.lock();
         let mut firsts: Vec<&(RangeInclusive<u16>, Place)> = Vec::new();
@@ -244,12 +239,12 @@ impl Target {
         nodes
     }
 
-    /// Why the server that has what this is about cannot be reached, while it cannot.
+    /// Describes the current outage of the target's server, if any.
     pub(crate) fn down(&self) -> Option<String> {
         if let Some(node) = self.topology().owner(self.slot()) {
             return Gate::of(&self.at(node)).down();
         }
-        // Of several any will do.
+        // With several addresses, report an outage only if all are down.
         let mut all = self
             .places()
             .map(|place| Gate::of(&self.at(place.clone())).down());
@@ -258,8 +253,8 @@ impl Target {
     }
 }
 
-/// Those first that are not known to be out of reach, and of these the one that did the last time: that another is out
-/// of reach is forgotten after a while.
+/// Sorts reachable servers first, preferring the last one that worked because outage records
+/// expire.
 fn in_turn(servers: impl Iterator<Item = Target>, did: impl Fn(&Place) -> bool) -> Vec<Target> {
     let mut servers: Vec<_> = servers.collect();
     servers.sort_by_cached_key(|server| (Gate::of(server).down().is_some(), !did(server.place())));
@@ -267,8 +262,8 @@ fn in_turn(servers: impl Iterator<Item = Target>, did: impl Fn(&Place) -> bool) 
 }
 
 impl Map {
-    /// A node that knows no other has everything. It is where it was asked, whatever it says: the way there may lead
-    /// through a port that it does not know of.
+    /// Builds the map of a single-node cluster. Uses the dialled endpoint, because port forwarding
+    /// can make the advertised one wrong.
     fn of_one(endpoint: &str) -> Option<Self> {
         let port = endpoint.rsplit_once(':').and_then(|(_, p)| p.parse().ok());
         let here = place("", port.unwrap_or_default(), endpoint)?;
@@ -278,7 +273,7 @@ impl Map {
         })
     }
 
-    /// Reads the answer of the node at `endpoint`; `None` when it is no such answer.
+    /// Parses a `CLUSTER SLOTS` reply from the node at `endpoint`.
     fn read(slots: &Value, endpoint: &str) -> Option<Self> {
         let mut map = Self::default();
         for share in list(slots)? {
@@ -306,7 +301,6 @@ impl Map {
         Some(map)
     }
 
-    /// One slot is another node's now.
     fn give(&mut self, slot: u16, to: Place) {
         let old = self
             .shares
@@ -345,8 +339,7 @@ fn slot(value: &Value) -> Option<u16> {
     redis::from_redis_value_ref(value).ok()
 }
 
-/// Where a node says that another is. One that does not know its own name is where it was asked; `None` where it
-/// does not know the other's.
+/// Resolves an advertised address. An empty host means the queried node's host; `?` means unknown.
 fn place(host: &str, port: u16, asked: &str) -> Option<Place> {
     let host = match host {
         "" if asked.starts_with('/') => return Some(Place::Unix(asked.into())),
@@ -360,38 +353,35 @@ fn place(host: &str, port: u16, asked: &str) -> Option<Place> {
     })
 }
 
-/// What `MOVED 3999 127.0.0.1:6381` says.
+/// Parses an error such as `MOVED 3999 127.0.0.1:6381`.
 fn moved(text: &str, asked: Option<&str>) -> Option<(u16, Place)> {
     let mut words = text.strip_prefix("MOVED ")?.split(' ');
     let slot = words.next()?.parse().ok()?;
     let (host, port) = words.next()?.rsplit_once(':')?;
-    // words of ours may follow
+    // This crate may have appended context to the message.
     let port = port.trim_end_matches(|c: char| !c.is_ascii_digit()).parse();
     let host = host.trim_matches(['[', ']']);
     let place = place(host, port.ok()?, asked.unwrap_or_default())?;
     Some((slot, place))
 }
 
-/// Whether a node of a cluster has refused something, of which nothing was done, that another may do, or the same in
-/// a moment.
+/// Returns whether the error is a redirect or temporary cluster error, and the command was not
+/// executed.
 pub(crate) fn is_sent_on(e: &Error) -> bool {
     const CODES: [&str; 5] = ["MOVED", "ASK", "TRYAGAIN", "READONLY", "CLUSTERDOWN"];
     e.outcome() == Outcome::NotApplied && e.server_code().is_some_and(|code| CODES.contains(&code))
 }
 
-/// The way of a call that a cluster may send from node to node: to be told how each try went.
+/// Tracks the redirects of one call.
 #[derive(Debug, Default)]
 pub(crate) struct Detour {
-    /// Why it was sent on.
     refusal: Option<Error>,
-    /// How often that was.
     times: u32,
 }
 
 impl Detour {
-    /// The error that the call ends with; `None` when it is to be made again, within `by`, for another node has what it
-    /// is about, or will have it in a moment. Nothing was changed then. Blocks for some milliseconds in between, and for
-    /// longer the longer that takes.
+    /// Returns `None` if the call should be retried, or the final error. May sleep with exponential
+    /// backoff before a retry.
     #[cold]
     pub(crate) fn end(&mut self, e: Error, target: &Target, by: Deadline) -> Option<Error> {
         let topology = target.topology();
@@ -400,14 +390,14 @@ impl Detour {
             return Some(e);
         }
         if by.left().is_zero() {
-            // That the time is over tells less than what it went by with.
+            // Prefer the redirect error, which is more informative than a timeout.
             return Some(self.refusal.take().unwrap_or(e));
         }
         if !is_sent_on(&e) {
             return Some(e);
         }
         self.times += 1;
-        // Two nodes may each say that the other has it.
+        // Back off in case two nodes redirect to each other.
         if !is_news || self.times > HOPS {
             let pause = exponential(self.times, MOMENT, PAUSE, 25);
             Interrupt::default().pause(pause.min(by.left()));
@@ -417,17 +407,15 @@ impl Detour {
     }
 }
 
-/// Who connects.
+/// The client name and interrupt for a connection attempt.
 #[derive(Clone, Copy)]
 pub(super) struct Caller<'a> {
-    /// What the server is to call the connection.
     pub(super) name: &'a str,
-    /// Ends every wait.
     pub(super) interrupt: &'a Arc<Interrupt>,
 }
 
 impl Caller<'_> {
-    /// What a dial ends with that no gate has held up: a while later, for whoever fails to connect tries again at once.
+    /// Delays an error that bypassed the circuit breaker, so that retrying callers do not spin.
     #[cold]
     fn held_up(&self, e: Error, by: Deadline) -> Error {
         self.interrupt.pause(PAUSE.min(by.left()));
@@ -439,14 +427,16 @@ impl Caller<'_> {
 }
 
 impl Connection {
-    /// Connects to whoever has what the target is about, within `timeout`, all included: the wait for a turn while
-    /// the server is down, name resolution, connecting, the handshake, and, of a cluster, finding out who that is.
-    /// `interrupt` can end each of these, and is left attached to the socket, so that it can end reads as well.
+    /// Connects to the server that owns the target's slot.
+    ///
+    /// `timeout` covers the circuit breaker, DNS, connecting, the handshake and cluster discovery.
+    /// `interrupt` can abort each step and stays attached to the socket.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Stopped`] when the interrupt was cut; otherwise [`ErrorKind::Connect`],
-    /// [`ErrorKind::Config`] (no such database) or [`ErrorKind::Protocol`] (not a Redis server).
+    /// Returns [`ErrorKind::Stopped`] if interrupted, [`ErrorKind::Config`] if the database does
+    /// not exist, [`ErrorKind::Protocol`] if the peer is not a Redis server, and otherwise
+    /// [`ErrorKind::Connect`].
     pub(crate) fn dial(
         target: &Target,
         client_name: &str,
@@ -486,18 +476,19 @@ impl Connection {
             }
             node = next;
         }
-        let what = "its nodes send us from one to another";
+        let slot = target.slot();
+        let what = format!("cannot connect to the owner of slot {slot} after {HOPS} attempts");
         let e = Error::new(ErrorKind::Connect, "connect", what);
         Err(caller.held_up(e.at(node.endpoint()), by))
     }
 
-    /// Whether it leads to whoever has what a target is about, as far as is known.
+    /// Returns whether this connection's server owns the target's slot, or the owner is unknown.
     pub(crate) fn serves(&self, target: &Target) -> bool {
         let owner = target.topology().owner(target.slot());
         owner.is_none_or(|node| node.endpoint() == self.endpoint())
     }
 
-    /// Connects to the first of the given places that will do.
+    /// Connects to the first usable configured address.
     fn dial_any(target: &Target, caller: Caller<'_>, timeout: Duration) -> Result<Self> {
         if target.others().is_empty() {
             return Self::dial_one(target, caller, Whom::Node, timeout);
@@ -538,7 +529,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_tells_who_has_what() {
+    fn parses_cluster_slots_reply() {
         let node = |host: Value, port| Value::Array(vec![host, Value::Int(port), Value::Nil]);
         let text = |t: &str| Value::BulkString(t.into());
         let share = |first, last, nodes: Vec<Value>| {
@@ -546,7 +537,7 @@ mod tests {
             Value::Array(slots.into_iter().chain(nodes).collect())
         };
         let answer = Value::Array(vec![
-            // it knows neither its own name nor one of the others'
+            // Includes empty, nil and unknown (`?`) hosts.
             share(
                 0,
                 9,
@@ -575,15 +566,15 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_tells_where_a_slot_has_gone() {
+    fn redirect_updates_slot_owner() {
         let topology = Topology::default();
         topology.map.lock().shares = vec![(0..=99, at("a", 1)), (100..=199, at("b", 1))];
         for (text, slot, owner) in [
             ("MOVED 50 10.0.0.9:7009", 50, Some(at("10.0.0.9", 7009))),
-            ("MOVED 0 [::1]:7, as we were told", 0, Some(at("::1", 7))),
+            ("MOVED 0 [::1]:7, extra context", 0, Some(at("::1", 7))),
             ("MOVED 99 :7009", 99, Some(at("10.0.0.1", 7009))),
             ("MOVED 300 b:1", 300, Some(at("b", 1))),
-            // one key of it, for the moment
+            // `ASK` must not change the owner.
             ("ASK 100 10.0.0.9:7009", 100, Some(at("b", 1))),
         ] {
             topology.heed(&refusal(text));

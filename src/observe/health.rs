@@ -1,21 +1,21 @@
-//! The verdict, and what it is made of.
+//! Health report types.
 
 use std::{fmt, sync::Arc, time::Duration};
 
 use crate::Ownership;
 
-/// How well a process, or one partition, is doing.
+/// The health of a process or a partition.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Status {
-    /// Everything works.
+    /// Working normally.
     Healthy,
-    /// It works, but somebody should have a look.
+    /// Working, but needs attention.
     Degraded,
-    /// It does not do its work.
+    /// Unable to process some or all messages.
     Unhealthy,
 }
 
-/// The enum, and for each variant its name and how bad it is, so that no two of them can disagree.
+/// Defines the rule enum together with each variant's name and status, to keep them in sync.
 macro_rules! rules {
     (
         $(#[$attr:meta])*
@@ -27,15 +27,15 @@ macro_rules! rules {
         pub enum $name { $( $(#[$vattr])* $variant, )+ }
 
         impl $name {
-            /// All of them, in the order in which they are tried.
+            /// All rules, in priority order.
             pub const ALL: &'static [Self] = &[$( Self::$variant ),+];
 
-            /// How well something is doing to which this rule applies.
+            /// Returns the status that results when this rule matches.
             pub const fn status(self) -> Status {
                 match self { $( Self::$variant => Status::$status, )+ }
             }
 
-            /// Its name, as it is written here.
+            /// Returns the variant name.
             pub const fn name(self) -> &'static str {
                 match self { $( Self::$variant => stringify!($variant), )+ }
             }
@@ -44,73 +44,70 @@ macro_rules! rules {
 }
 
 rules! {
-    /// The rule that decided a verdict, in the order in which rules are tried.
+    /// A health rule. Variants are listed in priority order.
     ///
     #[doc = include_str!("../docs/health.md")]
     pub enum Rule {
-        /// The server cannot be reached, or left a call without an answer within the last 15 s and was not
-        /// dialled successfully since.
+        /// Redis is unreachable, or a request timed out in the last 15 s and no connection has
+        /// succeeded since.
         ConnectionDown: Unhealthy,
-        /// The server refuses to let a partition be read, or its lane has panicked and begins anew.
+        /// Redis rejects reads of a partition, or its lane panicked and is restarting.
         Refused: Unhealthy,
-        /// The stored position of a partition lies ahead of a stream that it does not belong to, and a person
-        /// has to decide where to go on (`PositionAhead`).
+        /// A stored position is beyond the end of its stream, and an operator must reset it
+        /// (`PositionAhead`).
         PositionAhead: Unhealthy,
-        /// A process that started later goes by this one's name, and this one handles nothing.
+        /// A newer process uses the same pod name, so this instance stopped consuming.
         Superseded: Unhealthy,
-        /// This instance could not renew its claims in time and handles nothing until it can.
+        /// This instance's leases expired. It delivers no messages until it reacquires them.
         ClaimsLapsed: Unhealthy,
         /// A partition has been blocked for longer than `UnhealthyBlockSeconds`.
         BlockedTooLong: Unhealthy,
-        /// A partition was left to another instance that takes it for its own, has messages waiting, and has
-        /// been left for longer than `UnhealthyStoppedSeconds`.
+        /// A partition with a backlog has been stopped by an ownership conflict for longer than
+        /// `UnhealthyStoppedSeconds`.
         StoppedTooLong: Unhealthy,
-        /// A partition that is read has been before the end of its stream for `UnhealthyBehindSeconds` without
-        /// moving at all.
+        /// A running partition with a backlog has made no progress for `UnhealthyBehindSeconds`.
         BehindTail: Unhealthy,
-        /// There are consumers, and every one of them was told to stop.
+        /// Consumers exist, but all of them were stopped on request.
         NoConsumerStarted: Unhealthy,
-        /// Every partition was stopped, by the error policy or for another instance.
+        /// Every partition was stopped by the error policy or an ownership conflict.
         AllPartitionsStopped: Unhealthy,
-        /// No partition is read yet, and some are about to be, as for a moment after start.
+        /// Partitions are starting, and none is being read yet.
         NotReadingYet: Degraded,
-        /// A partition is blocked.
+        /// A partition is blocked by a failing message that must not be skipped.
         Blocked: Degraded,
-        /// A partition was stopped, by the error policy or for another instance.
+        /// A partition was stopped by the error policy or an ownership conflict.
         Stopped: Degraded,
-        /// The handler of a partition has not come back for longer than `StalledSeconds`.
+        /// A handler call has been running for longer than `StalledSeconds`.
         Stalled: Degraded,
-        /// Messages of a partition have been waiting for longer than `UnhealthyLagMs`, as far as is known.
+        /// A partition's estimated lag exceeds `UnhealthyLagMs`.
         Lagging: Degraded,
-        /// Partitions have been nobody's for longer than an interval of renewal.
+        /// Partitions have been unassigned for longer than one lease renewal interval.
         Unowned: Degraded,
-        /// Two instances take a partition for their own.
+        /// Two instances both act as the owner of a partition.
         Contested: Degraded,
-        /// Messages of a partition went missing before they were read, and that was found in the last 10
-        /// minutes.
+        /// Unread messages were found to be missing in the last 10 minutes.
         Gap: Degraded,
-        /// In the queue modes: a pending message has had no sign of life for longer than
-        /// `DegradedPendingSeconds`.
+        /// Queue modes: a pending message has been idle for longer than `DegradedPendingSeconds`.
         PendingTooLong: Degraded,
-        /// In the queue modes: a pending message was given out `DegradedDeliveries` times.
+        /// Queue modes: a pending message was delivered at least `DegradedDeliveries` times.
         DeliveredTooOften: Degraded,
-        /// `DegradedDeadLetters` messages of a partition became dead letters here within 10 minutes.
+        /// This instance dead-lettered at least `DegradedDeadLetters` messages of a partition
+        /// within 10 minutes.
         DeadLetters: Degraded,
-        /// A consumer has finished everything, and nothing has been published to it for longer than
-        /// `DegradedSilenceSeconds`.
+        /// A caught-up consumer has received no messages for longer than `DegradedSilenceSeconds`.
         Silent: Degraded,
-        /// None of the above.
+        /// No other rule matches.
         Fine: Healthy,
     }
 }
 
-/// How well one partition is doing.
+/// The health of one partition.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub struct Grade {
-    /// How well.
+    /// The resulting status.
     pub status: Status,
-    /// The rule that decided: the first that applies.
+    /// The highest-priority rule that matches.
     pub rule: Rule,
 }
 
@@ -121,92 +118,101 @@ impl Grade {
     }
 }
 
-/// What a verdict is about beside partitions. The default is a process that knows of nothing else.
+/// The process-wide inputs of a health evaluation. The default has no consumers and no failures.
 #[derive(Clone, Default, Debug)]
 #[non_exhaustive]
 pub struct HealthContext {
-    /// How the partitions of each consumer are divided between instances.
+    /// The partition assignment of each consumer.
     pub ownership: Vec<Ownership>,
-    /// Why the server cannot be reached; `None` while it can.
+    /// The connection error, if Redis is unreachable.
     pub down: Option<String>,
-    /// How many consumers there are.
+    /// The number of consumers.
     pub consumers: usize,
-    /// How many of them were not told to stop.
+    /// The number of consumers that were not stopped on request.
     pub consumers_started: usize,
-    /// What is the matter with threads that only a new start of the process can mend.
+    /// Descriptions of thread failures that require a process restart.
     pub deaths: Vec<String>,
 }
 
-/// A verdict over everything a process consumes.
+/// The health of all consumers in a process. Displays as one line.
 ///
-/// Displayed as one line.
+/// ```no_run
+/// # fn main() -> Result<(), streamlane::Error> {
+/// # let streams = streamlane::Streams::connect("redis://127.0.0.1:6379")?;
+/// let health = streams.health();
+/// if !health.is_ready() {
+///     eprintln!("{health}");
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Health {
-    /// How well it is doing.
+    /// The overall status.
     pub status: Status,
-    /// The rule that decided.
+    /// The highest-priority rule that matches.
     pub rule: Rule,
-    /// What is the matter, for people: names partitions, durations and reasons, the one that decided first, joined by
-    /// `; `. Of several that one rule is about the first is named and the others are counted. Empty when healthy.
+    /// A human-readable summary of the problems in priority order, joined by `; `. It describes the
+    /// first match of each rule and counts the others. Empty when healthy.
     pub description: String,
-    /// Everything that is the matter, in the order of the rules.
+    /// All detected problems, in priority order.
     pub reasons: Vec<Reason>,
-    /// What only a new start of the process can mend, for people; see [`is_live`](Self::is_live).
+    /// Descriptions of failures that require a process restart. See [`is_live`](Self::is_live).
     pub deaths: Vec<String>,
-    /// What the verdict is based on, for programs.
+    /// Machine-readable details.
     pub data: HealthData,
 }
 
-/// One thing that is the matter.
+/// One detected health problem.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Reason {
-    /// The rule that applies.
+    /// The rule that matched.
     pub rule: Rule,
-    /// To what: a partition as `topic[partition]/consumer`, a consumer as `topic/consumer`, or the process, which has
-    /// no name.
+    /// The affected partition (`topic[partition]/consumer`) or consumer (`topic/consumer`). Empty
+    /// if the whole process is affected.
     pub subject: String,
-    /// What is the matter, for people.
+    /// A human-readable description.
     pub what: String,
 }
 
-/// What a verdict is based on. Partitions and consumers that were told to stop do not count, but for
-/// [`consumers`](Self::consumers).
+/// Machine-readable health details. Only [`consumers`](Self::consumers) includes consumers that
+/// were stopped on request.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 #[non_exhaustive]
 pub struct HealthData {
-    /// How many consumers there are.
+    /// The number of consumers.
     pub consumers: usize,
-    /// How many of them were not told to stop.
+    /// The number of consumers that were not stopped on request.
     pub consumers_started: usize,
-    /// How many partitions are read here, or were until they stopped.
+    /// The number of partitions in this process, including those stopped by a failure.
     pub partitions: usize,
-    /// How many of them are blocked.
+    /// The number of blocked partitions.
     pub partitions_blocked: usize,
-    /// How many have stopped.
+    /// The number of stopped partitions.
     pub partitions_stopped: usize,
-    /// How many have not read anything yet.
+    /// The number of partitions that have not completed their first read.
     pub partitions_starting: usize,
-    /// How many have been seen before the end of their stream, and not moving since.
+    /// The number of partitions whose position is before the last sampled end of the stream.
     pub partitions_behind: usize,
-    /// The longest lag there is, and in which partition; `None` where no lag is known.
+    /// The partition with the highest lag and that lag, if known.
     pub worst_lag: Option<(String, Duration)>,
-    /// How many messages wait there, where that is known.
+    /// The lag of that partition in messages, if known.
     pub worst_lag_entries: Option<u64>,
-    /// Why the server cannot be reached; `None` while it can.
+    /// The connection error, if Redis is unreachable.
     pub connection: Option<String>,
-    /// The partition that `UnhealthyBehindSeconds` is about, and for how long it has been behind.
+    /// A partition that exceeds `UnhealthyBehindSeconds`, and its time without progress.
     pub behind: Option<(String, Duration)>,
-    /// Whether partitions are nobody's for too long, or two instances' at once.
+    /// Whether a partition has been unassigned for too long or has conflicting owners.
     pub ownership_degraded: bool,
-    /// The consumer to which nothing is published.
+    /// A consumer that exceeds `DegradedSilenceSeconds`.
     pub silent: Option<String>,
 }
 
 impl HealthData {
-    /// All of it as names and texts, by the names that peers use: durations in whole milliseconds, and no row
-    /// for what is not known.
+    /// Returns the details as key-value pairs, using the RedisEvents key names.
+    ///
+    /// Durations are integer milliseconds. Unknown values are omitted.
     pub fn pairs(&self) -> Vec<(&'static str, String)> {
         let mut pairs = vec![
             ("consumers", self.consumers.to_string()),
@@ -242,17 +248,18 @@ fn name((name, _): &(String, Duration)) -> String {
 }
 
 impl Health {
-    /// Whether the process should be left running, as `/healthz` says (feature `http`). It
-    /// should whatever is the matter, but for what starting it again may mend: a thread has ended that nobody told to, a
-    /// handler has not come back for `StalledSeconds`, or a partition does not move although there is something to
-    /// handle ([`BehindTail`](Rule::BehindTail), where a threshold was set). No outage of the server, no pause, no
-    /// partition that its policy stopped and no lack of messages makes it false.
+    /// Returns `false` if the process should be restarted. Served at `/healthz` (feature `http`).
+    ///
+    /// Liveness fails if a thread exited unexpectedly, a handler call exceeds `StalledSeconds`, or
+    /// [`BehindTail`](Rule::BehindTail) matches. It does not fail because of a Redis outage, a
+    /// pause, an idle topic or a partition stopped by its error policy, since a restart would not
+    /// help.
     pub fn is_live(&self) -> bool {
         self.deaths.is_empty()
     }
 
-    /// Whether the process does its work: it is not [`Unhealthy`](Status::Unhealthy), and reads what is its
-    /// own.
+    /// Returns `true` if the process has finished starting and is not
+    /// [`Unhealthy`](Status::Unhealthy).
     pub fn is_ready(&self) -> bool {
         self.status != Status::Unhealthy && self.rule != Rule::NotReadingYet
     }
@@ -267,7 +274,7 @@ impl fmt::Display for Health {
     }
 }
 
-/// A consumer to which nothing is published.
+/// A caught-up consumer that has received no messages for longer than its threshold.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Silence {
@@ -275,8 +282,8 @@ pub struct Silence {
     pub topic: Arc<str>,
     /// The consumer's name.
     pub consumer: Arc<str>,
-    /// For how long nothing has moved, in any of its partitions.
+    /// The time since any of its partitions made progress.
     pub lasts: Duration,
-    /// From when on that is a reason to look (`DegradedSilenceSeconds`).
+    /// The threshold (`DegradedSilenceSeconds`).
     pub limit: Duration,
 }

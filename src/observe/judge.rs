@@ -1,4 +1,4 @@
-//! Judging: pure functions of what was seen.
+//! Evaluates the health rules as pure functions of status snapshots.
 
 use std::time::Duration;
 
@@ -6,13 +6,13 @@ use crate::{LaneState, Ownership, Standing};
 
 use super::{Grade, Health, HealthContext, HealthData, PartitionStatus, Reason, Rule, Silence};
 
-/// How long a gap is a reason to have a look.
+/// How long a gap keeps a partition degraded.
 const GAP_SHOWS: Duration = Duration::from_mins(10);
 
 /// Whether a rule applies to a partition.
 type Applies = fn(&PartitionStatus) -> bool;
 
-/// The rules about one partition, in their order.
+/// The per-partition rules, in priority order.
 const OF_PARTITIONS: [(Rule, Applies); 15] = [
     (Rule::ConnectionDown, |p| p.state == LaneState::Disconnected),
     (Rule::Refused, |p| p.state == LaneState::Refused),
@@ -51,7 +51,7 @@ const OF_PARTITIONS: [(Rule, Applies); 15] = [
     }),
 ];
 
-/// Whether something has lasted for longer than a limit that is not off.
+/// Returns whether `time` exceeds `limit`. A zero limit is disabled.
 fn past(time: Option<Duration>, limit: Duration) -> bool {
     !limit.is_zero() && time > Some(limit)
 }
@@ -69,7 +69,7 @@ fn stopped_too_long(p: &PartitionStatus) -> bool {
     p.state == LaneState::Stopped && p.escalates && waits && p.in_state > p.unhealthy_stopped
 }
 
-/// The rules that apply to a partition. One that was told to stop is nothing to worry about.
+/// Returns the rules that match a partition. None match if it was stopped on request.
 fn rules_of(p: &PartitionStatus) -> impl Iterator<Item = Rule> {
     let judged = OF_PARTITIONS.iter().filter(|_| !p.was_dismissed());
     judged
@@ -77,7 +77,7 @@ fn rules_of(p: &PartitionStatus) -> impl Iterator<Item = Rule> {
         .map(|(rule, _)| *rule)
 }
 
-/// Judges one partition by itself. A pure function.
+/// Evaluates the health of one partition, without I/O.
 ///
 /// ```
 /// use std::time::Duration;
@@ -93,9 +93,10 @@ pub fn grade(partition: &PartitionStatus) -> Grade {
     Grade::by(rules_of(partition).next().unwrap_or(Rule::Fine))
 }
 
-/// The consumers that have finished everything and to which nothing has been published for longer than their
-/// `DegradedSilenceSeconds`: all their partitions that are here are read, known by a fresh sample, at their end,
-/// and have not moved for so long. A pure function.
+/// Returns the consumers that have been idle for longer than `DegradedSilenceSeconds`.
+///
+/// A consumer is idle if each of its partitions in the slice is running, is caught up according to
+/// a fresh sample, and has not advanced for that long. Performs no I/O.
 pub fn find_silent(partitions: &[PartitionStatus]) -> Vec<Silence> {
     let mut found: Vec<(Silence, bool)> = Vec::new();
     for p in partitions {
@@ -127,10 +128,10 @@ pub fn find_silent(partitions: &[PartitionStatus]) -> Vec<Silence> {
     silent.map(|(silence, _)| silence).collect()
 }
 
-/// Judges a process by its partitions, and by what else is known of it. Partitions that were told to stop do not
-/// count. The first [rule](Rule) that applies to anything decides. A pure function.
+/// Evaluates the health of a process, without I/O.
 ///
-/// It is never better than the worst [`grade`] of a partition.
+/// The highest-priority matching [rule](Rule) determines the status, which is never better than the
+/// worst [`grade`] of a partition. Partitions that were stopped on request are ignored.
 pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Health {
     let judged = partitions.iter().filter(|p| !p.was_dismissed());
     let judged: Vec<&PartitionStatus> = judged.collect();
@@ -163,7 +164,8 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
         let of = format!("{}/{}", s.topic, s.consumer);
         let (lasts, limit) = (s.lasts.as_secs_f64(), s.limit.as_secs());
         let what = format!(
-            "{of} has been given nothing for {lasts:.1} s, past DegradedSilenceSeconds of {limit}"
+            "{of} has received no messages for {lasts:.1} s; DegradedSilenceSeconds is \
+             {limit}"
         );
         add(Rule::Silent, of, what);
     }
@@ -184,7 +186,7 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
     }
 }
 
-/// The reasons in a sentence each, those of one rule in one.
+/// Summarizes the reasons with one clause per rule.
 fn describe(reasons: &[Reason]) -> String {
     let by_rule = reasons.chunk_by(|a, b| a.rule == b.rule);
     let sentences: Vec<String> = by_rule
@@ -197,7 +199,7 @@ fn describe(reasons: &[Reason]) -> String {
     sentences.join("; ")
 }
 
-/// What is the matter with a partition to which a rule applies.
+/// Describes why a rule matches a partition.
 fn told(rule: Rule, p: &PartitionStatus) -> String {
     let seconds = |time: Duration| format!("{:.1} s", time.as_secs_f64());
     let in_state = |what: &str| {
@@ -206,25 +208,26 @@ fn told(rule: Rule, p: &PartitionStatus) -> String {
         format!("{p} {what} for {}{why}", seconds(p.in_state))
     };
     match rule {
-        Rule::ConnectionDown => in_state("is cut off"),
+        Rule::ConnectionDown => in_state("has been disconnected"),
         Rule::Refused => in_state("could not be read"),
-        Rule::PositionAhead => in_state("has been waiting"),
-        Rule::ClaimsLapsed => in_state("has waited for its claim"),
+        Rule::PositionAhead => in_state("has had a position beyond the end of its stream"),
+        Rule::ClaimsLapsed => in_state("has been without a valid lease"),
         Rule::BlockedTooLong => {
             let limit = p.unhealthy_block.as_secs();
             let blocked = in_state("has been blocked");
             format!("{blocked}; UnhealthyBlockSeconds is {limit}")
         }
         Rule::StoppedTooLong => format!(
-            "{p} stood down {} ago and is {} entries behind, past UnhealthyStoppedSeconds of {}: {}",
+            "{p} was stopped by an ownership conflict {} ago and is {} entries behind, past \
+             UnhealthyStoppedSeconds of {}: {}",
             seconds(p.in_state),
             p.lag_entries.unwrap_or_default(),
             p.unhealthy_stopped.as_secs(),
             p.reason,
         ),
         Rule::BehindTail => format!(
-            "{p} has been behind the tail for {} without moving, past UnhealthyBehindSeconds of {}: it is at {}, \
-             and the stream ends at {}",
+            "{p} has been behind the tail for {} without progress, past \
+             UnhealthyBehindSeconds of {}: position {}, tail {}",
             seconds(p.behind_for.unwrap_or_default()),
             p.unhealthy_behind.as_secs(),
             p.position.id,
@@ -233,7 +236,7 @@ fn told(rule: Rule, p: &PartitionStatus) -> String {
         Rule::Blocked => in_state("has been blocked"),
         Rule::Stopped => in_state("has been stopped"),
         Rule::Stalled => format!(
-            "{p}: the handler has not come back for {}; StalledSeconds is {}",
+            "{p}: the handler has not returned for {}; StalledSeconds is {}",
             seconds(p.handler_for.unwrap_or_default()),
             p.stalled_after.as_secs()
         ),
@@ -249,7 +252,7 @@ fn told(rule: Rule, p: &PartitionStatus) -> String {
             )
         }
         Rule::Gap if p.missing > 0 => format!(
-            "{p} has yet to read {} messages that are gone; {} others are known to be lost since start",
+            "{p}: {} unread messages were trimmed; {} others are known to be lost since start",
             p.missing, p.lost
         ),
         Rule::Gap => format!(
@@ -259,12 +262,12 @@ fn told(rule: Rule, p: &PartitionStatus) -> String {
             p.gaps,
         ),
         Rule::PendingTooLong => format!(
-            "{p}: a pending message has had no sign of life for {}; DegradedPendingSeconds is {}",
+            "{p}: a pending message has been idle for {}; DegradedPendingSeconds is {}",
             seconds(p.oldest_idle.unwrap_or_default()),
             p.degraded_pending.as_secs()
         ),
         Rule::DeliveredTooOften => format!(
-            "{p}: a pending message was given out {} times; DegradedDeliveries is {}",
+            "{p}: a pending message was delivered {} times; DegradedDeliveries is {}",
             p.most_deliveries.unwrap_or_default(),
             p.degraded_deliveries
         ),
@@ -272,11 +275,11 @@ fn told(rule: Rule, p: &PartitionStatus) -> String {
             "{p}: {} messages became dead letters within 10 minutes; DegradedDeadLetters is {}",
             p.parked_lately, p.degraded_dead_letters
         ),
-        _ => p.to_string(), // about no partition
+        _ => p.to_string(), // not a per-partition rule
     }
 }
 
-/// What is the matter with all partitions together, and with their consumers.
+/// Evaluates the process-wide rules.
 fn together(judged: &[&PartitionStatus], context: &HealthContext) -> Vec<(Rule, String)> {
     let mut found = Vec::new();
     let HealthContext {
@@ -285,17 +288,17 @@ fn together(judged: &[&PartitionStatus], context: &HealthContext) -> Vec<(Rule, 
         ..
     } = *context;
     if consumers > 0 && consumers_started == 0 {
-        let what = format!("each of {consumers} consumers was told to stop");
+        let what = format!("all {consumers} consumers were stopped");
         found.push((Rule::NoConsumerStarted, what));
     }
-    // What is handed over once more is read by everybody, and by itself it is no work.
+    // Every instance has a retry lane, so it does not count as a running partition.
     let mut partitions = judged.iter();
     let first = partitions.find(|p| p.partition != PartitionStatus::RETRIES);
     let is_stopped = |p: &&&PartitionStatus| p.state == LaneState::Stopped;
     if let Some(first) = first.filter(is_stopped)
         && partitions.all(|p| is_stopped(&p) || p.partition == PartitionStatus::RETRIES)
     {
-        let what = format!("no partition is read; {}", told(Rule::Stopped, first));
+        let what = format!("all partitions are stopped; {}", told(Rule::Stopped, first));
         found.push((Rule::AllPartitionsStopped, what));
     }
     let reads = |p: &&PartitionStatus| {
@@ -306,35 +309,34 @@ fn together(judged: &[&PartitionStatus], context: &HealthContext) -> Vec<(Rule, 
     };
     let starts = |p: &&PartitionStatus| p.state == LaneState::Starting;
     if judged.iter().any(starts) && !judged.iter().any(reads) {
-        let what = "no partition has read anything yet".to_owned();
+        let what = "no partition has completed its first read".to_owned();
         found.push((Rule::NotReadingYet, what));
     }
     found
 }
 
-/// What is wrong with how partitions are divided.
+/// Evaluates the partition assignment rules.
 fn divided(o: &Ownership) -> Vec<(Rule, String)> {
     let of = format!("{}/{}", o.topic, o.consumer);
     let mut found = Vec::new();
     match o.standing {
         Standing::Superseded => {
-            let me = o.me.as_ref().map_or("its name", |me| &*me.pod);
-            let what =
-                format!("{of}: another process called {me} has started; this one stands down");
+            let me = o.me.as_ref().map_or("(unknown)", |me| &*me.pod);
+            let what = format!("{of}: superseded by a newer process with pod name {me}");
             found.push((Rule::Superseded, what));
         }
         Standing::Lapsed => {
-            let what = format!("{of}: the claims were not renewed in time");
+            let what = format!("{of}: the leases were not renewed in time");
             found.push((Rule::ClaimsLapsed, what));
         }
         Standing::Holding | Standing::Joining => {}
     }
     if o.unowned_for > Some(o.unowned_alarm) {
-        let what = format!("{of}: partitions {:?} are consumed by nobody", o.unowned());
+        let what = format!("{of}: partitions {:?} are unassigned", o.unowned());
         found.push((Rule::Unowned, what));
     }
     if let Some((p, by)) = o.contested.first() {
-        let what = format!("{of}: {by} takes partition {p} for its own, too");
+        let what = format!("{of}: ownership conflict with {by} on partition {p}");
         found.push((Rule::Contested, what));
     }
     found

@@ -1,8 +1,7 @@
-//! What the rules say of what, written by hand from the rules: both sides of each limit.
+//! Hand-written health cases that cover both sides of every threshold.
 
 use super::*;
 
-/// As most rows say it.
 pub(super) fn s(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
@@ -11,7 +10,7 @@ pub(super) fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// A partition that has been in this state for so many seconds, with the thresholds there are by default.
+/// A partition that has been in `state` for `seconds`, with default thresholds.
 pub(super) fn in_state(state: LaneState, seconds: u64) -> PartitionStatus {
     let why = if matches!(state, Running | Starting | Paused) {
         ""
@@ -30,14 +29,13 @@ pub(super) fn in_state(state: LaneState, seconds: u64) -> PartitionStatus {
     }
 }
 
-/// A partition in this state, changed.
 pub(super) fn with(state: LaneState, change: impl FnOnce(&mut PartitionStatus)) -> PartitionStatus {
     let mut p = in_state(state, 9);
     change(&mut p);
     p
 }
 
-/// A stop that escalates, of a partition in which so many messages wait.
+/// A partition stopped by an ownership conflict, with the given backlog.
 pub(super) fn left_to_another(seconds: u64, waiting: Option<u64>) -> PartitionStatus {
     PartitionStatus {
         escalates: true,
@@ -46,7 +44,7 @@ pub(super) fn left_to_another(seconds: u64, waiting: Option<u64>) -> PartitionSt
     }
 }
 
-/// Behind the end for so long, with a threshold of three seconds.
+/// A partition without progress for `ms_behind`, with a 3 s threshold.
 pub(super) fn behind(state: LaneState, ms_behind: u64) -> PartitionStatus {
     with(state, |p| {
         p.unhealthy_behind = s(3);
@@ -62,7 +60,7 @@ pub(super) fn lags(state: LaneState, lag_ms: u64, entries: Option<u64>) -> Parti
     })
 }
 
-/// At its end, by a fresh sample, for so many milliseconds, with a threshold of 60 seconds.
+/// A caught-up, idle partition with a fresh sample and a 60 s threshold.
 pub(super) fn still(partition: u32, still_ms: u64) -> PartitionStatus {
     with(Running, |p| {
         p.partition = partition;
@@ -74,7 +72,7 @@ pub(super) fn still(partition: u32, still_ms: u64) -> PartitionStatus {
     })
 }
 
-/// A queue's partition that was just looked at.
+/// A queue partition with a fresh sample.
 pub(super) fn queue(
     state: LaneState,
     change: impl FnOnce(&mut PartitionStatus),
@@ -92,7 +90,6 @@ pub(super) fn dismissed() -> PartitionStatus {
     }
 }
 
-/// Of so many consumers so many were not told to stop.
 pub(super) fn consumers(all: usize, started: usize) -> HealthContext {
     HealthContext {
         consumers: all,
@@ -138,7 +135,7 @@ pub(super) fn contested() -> HealthContext {
     shared_out(|o| o.contested.push((3, by)))
 }
 
-/// What there is, and what is said of it.
+/// The inputs, followed by the expected status and rule.
 pub(super) type Row = (Vec<PartitionStatus>, HealthContext, Status, Rule);
 
 #[allow(clippy::too_many_lines)]
@@ -147,7 +144,7 @@ pub(super) fn about_lanes() -> Vec<Row> {
     let p = in_state;
     let long = 99_999;
     vec![
-        // nothing, and nothing to do
+        // No partitions, or idle partitions.
         (vec![], consumers(0, 0), Healthy, Rule::Fine),
         (vec![], one(), Healthy, Rule::Fine),
         (vec![p(Running, 9)], one(), Healthy, Rule::Fine),
@@ -159,7 +156,7 @@ pub(super) fn about_lanes() -> Vec<Row> {
             Healthy,
             Rule::Fine,
         ),
-        // the server
+        // Connection and server failures.
         (vec![], down(), Unhealthy, Rule::ConnectionDown),
         (vec![p(Running, 9)], down(), Unhealthy, Rule::ConnectionDown),
         (
@@ -204,7 +201,7 @@ pub(super) fn about_lanes() -> Vec<Row> {
             Unhealthy,
             Rule::ClaimsLapsed,
         ),
-        // blocked: longer than 300 s
+        // Blocked: unhealthy after more than 300 s.
         (
             vec![p(Running, 1), p(Blocked, 0)],
             one(),
@@ -235,7 +232,7 @@ pub(super) fn about_lanes() -> Vec<Row> {
             Unhealthy,
             Rule::BlockedTooLong,
         ),
-        // a blocked partition answers to that rule alone
+        // Lag rules do not apply to a blocked partition.
         (vec![behind(Blocked, 4000)], one(), Degraded, Rule::Blocked),
         (
             vec![lags(Blocked, 999_999, Some(9))],
@@ -243,14 +240,14 @@ pub(super) fn about_lanes() -> Vec<Row> {
             Degraded,
             Rule::Blocked,
         ),
-        // none running and none starting is still no stop
+        // A blocked partition does not count as stopped.
         (
             vec![p(Blocked, 1), p(Stopped, 1)],
             one(),
             Degraded,
             Rule::Blocked,
         ),
-        // stopped by the policy: never more than Degraded while another is read
+        // Stopped by the error policy: only degraded while another partition runs.
         (
             vec![p(Stopped, long), p(Running, 1)],
             one(),
@@ -269,7 +266,7 @@ pub(super) fn about_lanes() -> Vec<Row> {
             Degraded,
             Rule::Stopped,
         ),
-        // stopped for another: with messages waiting, longer than 300 s
+        // Stopped by an ownership conflict: unhealthy with a backlog after more than 300 s.
         (
             vec![left_to_another(301, Some(42)), p(Running, 1)],
             one(),
@@ -300,7 +297,7 @@ pub(super) fn about_lanes() -> Vec<Row> {
             Degraded,
             Rule::Stopped,
         ),
-        // all
+        // All partitions stopped.
         (
             vec![p(Stopped, 1), p(Stopped, 1)],
             one(),
@@ -340,7 +337,7 @@ pub(super) fn about_lanes() -> Vec<Row> {
             Degraded,
             Rule::Stopped,
         ),
-        // told to stop
+        // Stopped on request.
         (vec![dismissed()], one(), Healthy, Rule::Fine),
         (vec![dismissed(), p(Running, 9)], one(), Healthy, Rule::Fine),
         (
@@ -363,7 +360,7 @@ pub(super) fn about_lanes() -> Vec<Row> {
             Unhealthy,
             Rule::NoConsumerStarted,
         ),
-        // not reading yet
+        // Still starting.
         (
             vec![p(Starting, 0), p(Starting, 0)],
             one(),
@@ -410,7 +407,7 @@ pub(super) fn about_progress() -> Vec<Row> {
         ]
     };
     vec![
-        // behind: so long, or longer
+        // Behind the tail: the threshold is inclusive.
         (
             vec![behind(Running, 3000)],
             one(),
@@ -425,14 +422,14 @@ pub(super) fn about_progress() -> Vec<Row> {
         ),
         (vec![behind(Running, 2999)], one(), Healthy, Rule::Fine),
         (vec![behind(Paused, 9999)], one(), Healthy, Rule::Fine),
-        // off unless it is set, however long
+        // The rule is disabled by default.
         (
             vec![with(Running, |p| p.behind_for = Some(s(day)))],
             one(),
             Healthy,
             Rule::Fine,
         ),
-        // at its end for a day
+        // Caught up and idle for a day.
         (
             vec![with(Running, |p| {
                 p.unhealthy_behind = s(3);
@@ -444,7 +441,7 @@ pub(super) fn about_progress() -> Vec<Row> {
             Healthy,
             Rule::Fine,
         ),
-        // stalled: longer than 300 s
+        // Stalled handler: more than 300 s.
         (stalls(300_000), one(), Healthy, Rule::Fine),
         (stalls(300_001), one(), Degraded, Rule::Stalled),
         (
@@ -456,7 +453,7 @@ pub(super) fn about_progress() -> Vec<Row> {
             Healthy,
             Rule::Fine,
         ),
-        // lag: longer than 120 s, unless nothing is known to wait
+        // Lag: more than 120 s, unless the backlog is known to be empty.
         (
             vec![lags(Running, 120_000, Some(5))],
             one(),
@@ -499,11 +496,11 @@ pub(super) fn about_progress() -> Vec<Row> {
             Healthy,
             Rule::Fine,
         ),
-        // a gap shows for 10 minutes, the last moment of them included
+        // A gap degrades health for 10 minutes, inclusive.
         (gap(0), one(), Degraded, Rule::Gap),
         (gap(600_000), one(), Degraded, Rule::Gap),
         (gap(600_001), one(), Healthy, Rule::Fine),
-        // queues: pending for longer than 900 s
+        // Pending message: idle for more than 900 s.
         (
             vec![queue(Running, |p| p.oldest_idle = Some(s(900)))],
             one(),
@@ -537,7 +534,7 @@ pub(super) fn about_progress() -> Vec<Row> {
             Healthy,
             Rule::Fine,
         ),
-        // given out ten times, or more often
+        // Deliveries: 10 or more.
         (
             vec![queue(Running, |p| p.most_deliveries = Some(9))],
             one(),
@@ -565,7 +562,7 @@ pub(super) fn about_progress() -> Vec<Row> {
             Healthy,
             Rule::Fine,
         ),
-        // a hundred dead letters, or more
+        // Dead letters: 100 or more.
         (
             vec![with(Running, |p| p.parked_lately = 99)],
             one(),
@@ -588,7 +585,7 @@ pub(super) fn about_progress() -> Vec<Row> {
             Healthy,
             Rule::Fine,
         ),
-        // silence: longer than 60 s in all partitions
+        // Idle consumer: more than 60 s in all partitions.
         (vec![still(0, 60_000)], one(), Healthy, Rule::Fine),
         (vec![still(0, 60_001)], one(), Degraded, Rule::Silent),
         (

@@ -14,7 +14,7 @@ use LaneState::{
 use Status::{Degraded, Healthy, Unhealthy};
 use table::*;
 
-/// What goes before what.
+/// Cases in which several rules match.
 #[allow(clippy::too_many_lines)]
 fn about_order() -> Vec<Row> {
     let one = || consumers(1, 1);
@@ -43,7 +43,7 @@ fn about_order() -> Vec<Row> {
             Unhealthy,
             Rule::BehindTail,
         ),
-        // ownership
+        // Assignment rules.
         (
             vec![p(Blocked, 301)],
             superseded(),
@@ -100,7 +100,7 @@ fn about_order() -> Vec<Row> {
             Degraded,
             Rule::Contested,
         ),
-        // Degraded ones among themselves
+        // Priority among the degraded rules.
         (
             vec![with(Running, |p| p.since_gap = Some(s(1))), p(Stopped, 1)],
             one(),
@@ -126,7 +126,7 @@ fn about_order() -> Vec<Row> {
 }
 
 #[test]
-fn the_first_rule_that_applies_decides() {
+fn highest_priority_rule_determines_status() {
     let rows: Vec<Row> = [about_lanes(), about_progress(), about_order()].concat();
     assert!(rows.len() >= 100, "{}", rows.len());
     let mut met = BTreeSet::new();
@@ -140,11 +140,11 @@ fn the_first_rule_that_applies_decides() {
         met.insert(rule);
     }
     let all: BTreeSet<_> = Rule::ALL.iter().copied().collect();
-    assert_eq!(met, all, "each has a row");
+    assert_eq!(met, all, "every rule needs a test case");
 }
 
 #[test]
-fn one_partition_is_graded_by_the_rules_about_it() {
+fn single_partition_uses_per_partition_rules() {
     let rows = [
         (in_state(Running, 9), Healthy, Rule::Fine),
         (in_state(Starting, 9), Healthy, Rule::Fine),
@@ -156,7 +156,7 @@ fn one_partition_is_graded_by_the_rules_about_it() {
         (in_state(Lapsed, 0), Unhealthy, Rule::ClaimsLapsed),
         (in_state(Blocked, 300), Degraded, Rule::Blocked),
         (in_state(Blocked, 301), Unhealthy, Rule::BlockedTooLong),
-        // by itself a stop is never all there is
+        // `AllPartitionsStopped` is not a per-partition rule.
         (in_state(Stopped, 99_999), Degraded, Rule::Stopped),
         (
             left_to_another(301, Some(1)),
@@ -174,7 +174,7 @@ fn one_partition_is_graded_by_the_rules_about_it() {
 }
 
 #[test]
-fn silence_is_of_a_consumer_and_only_where_all_its_partitions_are_known_to_be_at_their_end() {
+fn consumer_is_idle_only_if_all_partitions_are_caught_up() {
     let silent = |partitions: &[PartitionStatus]| {
         let found = find_silent(partitions);
         found
@@ -193,9 +193,9 @@ fn silence_is_of_a_consumer_and_only_where_all_its_partitions_are_known_to_be_at
     assert_eq!(
         silent(&[still(1, 99_000), quiet()]),
         lasts,
-        "the least of them"
+        "the shortest idle time is reported"
     );
-    // one consumer's noise is not another's
+    // Consumers are evaluated independently.
     let other = of("other", still(0, 5));
     assert_eq!(silent(&[other.clone(), quiet()]), lasts);
     let loud = of("other", still(1, 70_000));
@@ -217,7 +217,7 @@ fn silence_is_of_a_consumer_and_only_where_all_its_partitions_are_known_to_be_at
         change(&mut p);
         assert_eq!(silent(&[quiet(), p]), [], "{name}");
     }
-    // what is handed over once more is no partition
+    // The retry lane is ignored.
     let retries = PartitionStatus {
         partition: PartitionStatus::RETRIES,
         ..still(0, 1)
@@ -226,7 +226,7 @@ fn silence_is_of_a_consumer_and_only_where_all_its_partitions_are_known_to_be_at
 }
 
 #[test]
-fn the_description_names_the_partition_the_time_and_the_reason() {
+fn description_includes_partition_duration_and_reason() {
     let one = consumers(1, 1);
     let told = |p: &[PartitionStatus]| evaluate(p, &one).description;
     assert_eq!(evaluate(&[], &one).to_string(), "Healthy");
@@ -241,7 +241,7 @@ fn the_description_names_the_partition_the_time_and_the_reason() {
     );
     let text = told(&[left_to_another(301, Some(42)), in_state(Running, 1)]);
     for part in [
-        "stood down",
+        "ownership conflict",
         "42 entries behind",
         "UnhealthyStoppedSeconds of 300",
         "why",
@@ -263,7 +263,7 @@ fn the_description_names_the_partition_the_time_and_the_reason() {
     ] {
         assert!(text.contains(part), "{part}: {text}");
     }
-    // the decisive one first, each rule once
+    // Each rule appears once, in priority order.
     let gap = with(Running, |p| {
         p.since_gap = Some(s(1));
         (p.gaps, p.lost) = (2, 85);
@@ -292,7 +292,7 @@ fn the_description_names_the_partition_the_time_and_the_reason() {
 }
 
 #[test]
-fn programs_are_told_what_the_verdict_is_based_on_by_the_names_of_peers() {
+fn health_data_uses_redis_events_key_names() {
     let names = |h: &Health| h.data.pairs().iter().map(|(n, _)| *n).collect::<Vec<_>>();
     let always = [
         "consumers",
@@ -355,14 +355,14 @@ fn programs_are_told_what_the_verdict_is_based_on_by_the_names_of_peers() {
 }
 
 #[test]
-fn no_outage_and_no_idleness_asks_for_a_restart() {
+fn outage_and_idleness_do_not_fail_liveness() {
     let live = |partitions: &[PartitionStatus], context: &HealthContext| {
         let h = evaluate(partitions, context);
         (h.is_live(), h.is_ready())
     };
     let one = consumers(1, 1);
     let worst = [behind(Running, 9999), in_state(Stopped, 9)];
-    assert_eq!(live(&worst, &down()), (true, false), "the server is away");
+    assert_eq!(live(&worst, &down()), (true, false), "Redis is unreachable");
     assert_eq!(live(&worst, &one), (false, false));
     assert_eq!(live(&[in_state(Stopped, 9)], &one), (true, false));
     let dead = HealthContext {
@@ -379,9 +379,9 @@ fn no_outage_and_no_idleness_asks_for_a_restart() {
     assert_eq!(live(&[dismissed()], &consumers(1, 0)), (true, false));
 }
 
-/// The names and their order, how bad each is, and that each threshold is a key with this default.
+/// Compares the names, order, statuses and default thresholds.
 #[test]
-fn the_table_in_the_documentation_is_the_table_of_rules() {
+fn documented_rule_table_matches_code() {
     let page = include_str!("../docs/health.md");
     let rows: Vec<Vec<&str>> = page
         .lines()
@@ -409,12 +409,12 @@ fn the_table_in_the_documentation_is_the_table_of_rules() {
         let line = keys
             .lines()
             .find(|l| l.starts_with(&format!("| `Consumers[n]:{key}` |")));
-        let line = line.unwrap_or_else(|| panic!("{key} is no key"));
+        let line = line.unwrap_or_else(|| panic!("{key} is not a setting"));
         let cells: Vec<_> = line.split('|').map(str::trim).collect();
         assert_eq!(cells[4], default, "{key}");
     }
     assert_eq!(thresholds, 9);
-    // the rules about one partition are tried in the same order
+    // Per-partition rules use the same priority order.
     assert!(OF_PARTITIONS.windows(2).all(|w| w[0].0 < w[1].0));
     assert!(Rule::ALL.windows(2).all(|w| w[0] < w[1]));
     let worse = Rule::ALL.windows(2);
@@ -435,7 +435,7 @@ fn any_state() -> impl Strategy<Value = LaneState> {
     ])
 }
 
-/// Around thresholds of some seconds.
+/// Durations up to 8 s, plus the extremes.
 fn any_time() -> impl Strategy<Value = Duration> {
     prop_oneof![
         (0..8000u64).prop_map(ms),
@@ -491,7 +491,7 @@ prop_compose! {
     }
 }
 
-/// Some ways in which a partition can get worse while everything else stays as it is.
+/// Makes one property of a partition worse.
 fn worsen(p: &PartitionStatus, how: usize, by: Duration) -> PartitionStatus {
     let mut p = p.clone();
     let later = |t: Option<Duration>| Some(t.unwrap_or_default().saturating_add(by));
@@ -514,10 +514,9 @@ fn worsen(p: &PartitionStatus, how: usize, by: Duration) -> PartitionStatus {
 const WAYS: usize = 11;
 
 proptest! {
-    /// Whatever there is: a verdict, and the same once more; it is never better than a partition's grade; and
-    /// when something gets worse it does not get better.
+    /// The overall status is also never better than that of any partition.
     #[test]
-    fn a_verdict_is_total_and_never_better_for_what_is_worse(
+    fn evaluation_is_deterministic_and_monotonic(
         partitions in prop::collection::vec(any_partition(), 0..5),
         (all, started, down) in (0..3usize, 0..3usize, prop::option::of(Just("away".to_owned()))),
         (which, how, by) in (any::<prop::sample::Index>(), 0..WAYS, any_time()),
@@ -543,7 +542,7 @@ proptest! {
         after[at] = worse;
         let then = evaluate(&after, &context);
         prop_assert!(then.status >= h.status, "{h}\n{then}\n{:?}", after[at]);
-        // an outage hides nothing and helps nobody
+        // An outage is always unhealthy.
         let away = HealthContext { down: Some("away".into()), ..context };
         prop_assert!(evaluate(&partitions, &away).status == Unhealthy);
     }

@@ -1,25 +1,25 @@
-//! Whether a process is alive: what only a new start of it can mend, and nothing else.
+//! Detects failures that require a process restart.
 
 use std::time::Duration;
 
 use crate::LaneState;
 
-/// What is known of a thread that has to run.
+/// The state of a thread that should be running.
 #[derive(Clone, Debug)]
 pub(crate) struct Life {
-    /// Whose it is, for people.
+    /// The display name.
     pub(crate) name: String,
     pub(crate) has_ended: bool,
-    /// Of a lane: what it says that it is doing.
+    /// Set only for lane threads.
     pub(crate) state: Option<LaneState>,
-    /// For how long its handler has not come back.
+    /// The duration of the current handler call.
     pub(crate) handler_for: Option<Duration>,
-    /// From when on that is too long; zero: never.
+    /// The stall threshold. Zero disables it.
     pub(crate) stalled_after: Duration,
 }
 
-/// Why a new start is called for: a thread has ended that was not told to, or does not come back from its
-/// handler. An outage, lag, a block and a stop by policy are no reasons, since a new start mends none of them.
+/// Describes the threads that exited unexpectedly or are stuck in a handler. Outages, lag and
+/// blocked or stopped partitions are excluded, because a restart does not fix them.
 pub(crate) fn deaths(lives: impl Iterator<Item = Life>) -> Vec<String> {
     lives.filter_map(|life| death(&life)).collect()
 }
@@ -27,14 +27,14 @@ pub(crate) fn deaths(lives: impl Iterator<Item = Life>) -> Vec<String> {
 fn death(life: &Life) -> Option<String> {
     let name = &life.name;
     if life.has_ended {
-        // A lane that was told to end, by whomever, has said so before it did.
+        // A lane sets `Stopped` before any intentional exit.
         let said_so = life.state == Some(LaneState::Stopped);
-        return (!said_so).then(|| format!("{name}: its thread has ended, and nobody told it to"));
+        return (!said_so).then(|| format!("{name}: thread exited unexpectedly"));
     }
     let limit = Some(life.stalled_after).filter(|limit| !limit.is_zero())?;
     let since = life.handler_for.filter(|since| *since > limit)?;
     Some(format!(
-        "{name}: the handler has not come back for {:.1} s; StalledSeconds is {}",
+        "{name}: the handler has not returned for {:.1} s; StalledSeconds is {}",
         since.as_secs_f64(),
         limit.as_secs()
     ))
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_dead_and_the_wedged_call_for_a_new_start() {
+    fn only_exited_or_stalled_threads_fail_liveness() {
         use LaneState::{
             Ahead, Blocked, Disconnected, Lapsed, Paused, Refused, Running, Starting, Stopped,
         };
@@ -87,7 +87,7 @@ mod tests {
             );
             assert!(
                 lives(false, state, Some(limit * 9), Duration::ZERO),
-                "never"
+                "a zero threshold disables the check"
             );
         }
     }

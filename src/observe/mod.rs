@@ -1,4 +1,4 @@
-//! What the people on call see: a snapshot of every partition, and a verdict over all of them.
+//! Partition status, health checks and metrics.
 
 mod health;
 #[cfg(feature = "http")]

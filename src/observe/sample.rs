@@ -1,4 +1,4 @@
-//! What the server tells of a stream and of a group on it, and how much of it that leaves to be read.
+//! Parses `XINFO GROUPS` and `XPENDING` replies, and computes the lag of a consumer group.
 
 use std::time::Duration;
 
@@ -8,27 +8,27 @@ use crate::{
     net::resp::{Cursor, Head, Stop},
 };
 
-/// How far a group is on a stream.
+/// The `XINFO GROUPS` fields of one group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Group {
-    /// The last entry that a member was given.
+    /// `last-delivered-id`.
     pub(super) delivered: StreamId,
-    /// How many were given out and not acknowledged.
+    /// The number of delivered but unacknowledged entries.
     pub(super) pending: u64,
-    /// How many were given out, as the server has counted; it cannot always.
+    /// `entries-read`, which Redis cannot always provide.
     pub(super) read: Option<u64>,
 }
 
-/// The first of what is pending.
+/// A summary of the first pending entries.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct First {
-    /// For how long the most neglected of them has had no sign of life.
+    /// The longest idle time.
     pub(super) oldest_idle: Option<Duration>,
-    /// How often the one was given out that was most often.
+    /// The highest delivery count.
     pub(super) most_deliveries: Option<u64>,
 }
 
-/// A place in a stream of which it is certain how many entries were added up to there.
+/// A stream ID for which the number of entries added up to it is known exactly.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Anchor {
     id: StreamId,
@@ -40,8 +40,8 @@ fn is_at_the_end(stream: &Extent, id: StreamId) -> bool {
     id >= stream.newest.unwrap_or(stream.last)
 }
 
-/// Where a group is by our own count. The server's own (`lag`, and `entries-read` by itself) is wrong once
-/// something was trimmed that nobody had read; but how much it has grown since the `last` time is right.
+/// Computes the group's ordinal. Redis reports wrong `lag` and `entries-read` values after unread
+/// entries are trimmed, but the increase of `entries-read` since the `last` anchor is reliable.
 pub(super) fn anchor(stream: &Extent, group: &Group, last: Option<&Anchor>) -> Option<Anchor> {
     let Group {
         delivered: id,
@@ -56,13 +56,13 @@ pub(super) fn anchor(stream: &Extent, group: &Group, last: Option<&Anchor>) -> O
     ordinal.map(|ordinal| Anchor { id, ordinal, read })
 }
 
-/// How many entries were added up to where a group is, in the middle of a stream.
+/// Computes the ordinal of a group that is between the first and last entry.
 fn grown(stream: &Extent, group: &Group, last: Option<&Anchor>) -> Option<u64> {
     if let Some(last) = last {
         if last.id == group.delivered {
             return Some(last.ordinal);
         }
-        // Nothing was trimmed that had not been read then.
+        // The increase is valid only if no entry after the previous anchor was trimmed.
         let whole = stream.removed <= last.ordinal || stream.first <= Some(last.id);
         if last.id < group.delivered && whole {
             return Some(last.ordinal + group.read?.checked_sub(last.read?)?);
@@ -72,13 +72,14 @@ fn grown(stream: &Extent, group: &Group, last: Option<&Anchor>) -> Option<u64> {
 }
 
 impl Anchor {
-    /// How many entries lie behind it.
+    /// Returns the number of entries after the anchor.
     pub(super) fn unread(&self, stream: &Extent) -> Option<u64> {
         stream.behind(self.id, Some(self.ordinal))
     }
 }
 
-/// What `XINFO GROUPS` tells of the group of this name; `None` where there is none, or in what is no such answer.
+/// Finds a group in an `XINFO GROUPS` reply. Returns `None` if it is absent or the reply is
+/// malformed.
 pub(super) fn group_of(answer: &[u8], name: &[u8]) -> Option<Group> {
     let mut c = Cursor::new(answer, 0);
     let Ok(Head::Array(groups)) = c.head() else {
@@ -93,7 +94,7 @@ pub(super) fn group_of(answer: &[u8], name: &[u8]) -> Option<Group> {
     None
 }
 
-/// The next group: its name, and what has to be known of it.
+/// Parses the name and fields of the next group.
 fn next_group<'a>(
     c: &mut Cursor<'_>,
     bytes: &'a [u8],
@@ -101,7 +102,7 @@ fn next_group<'a>(
     let pairs = match c.head()? {
         Head::Array(n) => n / 2,
         Head::Map(n) => n,
-        _ => return Err(Stop::Bad("no group")),
+        _ => return Err(Stop::Bad("expected a group description")),
     };
     let (mut name, mut delivered, mut pending, mut read) = (None, None, None, None);
     for _ in 0..pairs {
@@ -124,7 +125,7 @@ fn next_group<'a>(
     Ok((name, group))
 }
 
-/// What `XPENDING` tells of some entries; nothing in what is no such answer.
+/// Summarizes an extended `XPENDING` reply. Returns the default if the reply is malformed.
 pub(super) fn first_of(answer: &[u8]) -> First {
     let mut first = First::default();
     let mut c = Cursor::new(answer, 0);
@@ -154,7 +155,7 @@ fn next_pending(c: &mut Cursor<'_>, bytes: &[u8]) -> Option<(Duration, u64)> {
     Some((Duration::from_millis(scalar()?), scalar()?))
 }
 
-/// How many there are of something, where the server tells.
+/// Parses an integer reply.
 pub(super) fn count_of(answer: &[u8]) -> Option<u64> {
     match Cursor::new(answer, 0).head() {
         Ok(Head::Scalar(n)) => number(n.of(answer)),
@@ -162,7 +163,6 @@ pub(super) fn count_of(answer: &[u8]) -> Option<u64> {
     }
 }
 
-/// A whole number that is not negative.
 fn number(digits: &[u8]) -> Option<u64> {
     std::str::from_utf8(digits).ok()?.parse().ok()
 }

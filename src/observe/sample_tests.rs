@@ -4,7 +4,6 @@ fn id(n: u64) -> StreamId {
     StreamId::new(n, 0)
 }
 
-/// A stream from `first` to `last`, to which so many were ever added, and which holds so many.
 fn stream(first: u64, last: u64, added: u64, length: u64) -> Extent {
     Extent {
         first: (length > 0).then(|| id(first)),
@@ -24,11 +23,11 @@ fn group(delivered: u64, read: impl Into<Option<u64>>) -> Group {
     }
 }
 
-/// The stream, the place, how many were added up to there, and how many lie behind it.
+/// The stream, the position, its ordinal and the expected lag.
 type Row = (Extent, u64, Option<u64>, Option<u64>);
 
 #[test]
-fn what_lies_behind_a_place_is_counted_or_not_known() {
+fn lag_is_exact_or_unknown() {
     let ten = stream(1, 10, 10, 10);
     let without_the_last = Extent {
         newest: Some(id(8)),
@@ -40,30 +39,30 @@ fn what_lies_behind_a_place_is_counted_or_not_known() {
         ..stream(1, 10, 10, 9)
     };
     let rows: [Row; 22] = [
-        // nothing there
+        // Empty stream.
         (Extent::default(), 0, Some(0), Some(0)),
         (Extent::default(), 0, None, Some(0)),
         (stream(0, 10, 10, 0), 3, None, Some(0)),
-        // before all of it, at its end, or behind that: no count is needed
+        // No ordinal is needed before the first entry, or at or after the last.
         (ten, 0, None, Some(10)),
         (ten, 10, None, Some(0)),
         (ten, 11, None, Some(0)),
         (stream(7, 10, 10, 4), 2, None, Some(4)),
         (stream(7, 10, 10, 4), 6, None, Some(4)),
-        // one message, read and not
+        // A single message, unread and then read.
         (stream(1, 1, 1, 1), 0, Some(0), Some(1)),
         (stream(1, 1, 1, 1), 1, Some(1), Some(0)),
-        // in the middle
+        // In the middle of the stream.
         (ten, 1, Some(1), Some(9)),
         (ten, 4, Some(4), Some(6)),
         (ten, 9, Some(9), Some(1)),
         (ten, 4, None, None),
         (stream(7, 10, 10, 4), 8, Some(8), Some(2)),
-        // a count that cannot be of this stream
+        // Ordinals that are impossible for this stream.
         (ten, 4, Some(11), None),
         (ten, 4, Some(10), None),
         (ten, 4, Some(0), None),
-        // deleted in front of the place, behind it, and at the end
+        // Entries deleted before the position, after it, and at the end.
         (without(3), 5, Some(5), Some(5)),
         (without(7), 5, Some(5), None),
         (without_the_last, 8, None, Some(0)),
@@ -79,27 +78,27 @@ fn what_lies_behind_a_place_is_counted_or_not_known() {
 }
 
 #[test]
-fn a_group_is_counted_on_from_where_it_was_certain() {
+fn group_lag_is_tracked_from_last_anchor() {
     let unread = |s: &Extent, g: &Group, last: Option<&Anchor>| {
         let anchor = anchor(s, g, last);
         (anchor.and_then(|a| a.unread(s)), anchor)
     };
     let ten = stream(1, 10, 10, 10);
-    // nothing was ever removed, and the server counts right
+    // Without trimming, `entries-read` is correct.
     assert_eq!(unread(&ten, &group(0, None), None).0, Some(10));
     assert_eq!(unread(&ten, &group(4, 4), None).0, Some(6));
     assert_eq!(unread(&ten, &group(10, None), None).0, Some(0));
-    // it does not count
+    // `entries-read` is unavailable.
     assert_eq!(unread(&ten, &group(4, None), None).0, None);
 
-    // Five entries, one read, all but the last trimmed: the server says that 1 was read, and then 2.
+    // Of five entries, one is read and four are trimmed. `entries-read` is 1 and then 2.
     let trimmed = stream(5, 5, 5, 1);
     assert_eq!(unread(&trimmed, &group(1, 1), None).0, Some(1));
     assert_eq!(unread(&trimmed, &group(5, 2), None).0, Some(0));
-    // What was never seen at a certain place stays unknown, whatever the server says,
+    // Without an anchor, the lag in a trimmed stream is unknown.
     let (many, after) = (stream(4, 9, 9, 6), group(6, 3));
     assert_eq!(unread(&many, &after, None).0, None);
-    // and is known again as soon as it was.
+    // A position before the first entry provides an anchor.
     let (n, certain) = unread(&many, &group(1, 1), None);
     assert_eq!(n, Some(6));
     let (n, again) = unread(&many, &group(6, 4), certain.as_ref());
@@ -107,30 +106,30 @@ fn a_group_is_counted_on_from_where_it_was_certain() {
     let grown = stream(4, 12, 12, 9);
     let (n, again) = unread(&grown, &group(11, 9), again.as_ref());
     assert_eq!((n, again.unwrap().ordinal), (Some(1), 11));
-    // without a move nothing has to be counted
+    // An unchanged position does not need `entries-read`.
     assert_eq!(unread(&grown, &group(11, None), again.as_ref()).0, Some(1));
-    // once the server cannot count
+    // Without `entries-read`, a new position has a known lag only at the end of the stream.
     assert_eq!(unread(&grown, &group(12, None), again.as_ref()).0, Some(0));
     let more = stream(4, 14, 14, 11);
     assert_eq!(unread(&more, &group(13, None), again.as_ref()).0, None);
 }
 
 #[test]
-fn what_was_trimmed_before_it_was_read_is_not_counted_as_read() {
+fn trimmed_unread_entries_invalidate_anchor() {
     let (_, last) = {
         let s = stream(1, 10, 10, 10);
         let a = anchor(&s, &group(5, 5), None);
         (s, a.unwrap())
     };
-    // up to 4: all of that had been read
+    // Entries 1 to 4 are trimmed, all of which were read.
     let s = stream(5, 20, 20, 16);
     let a = anchor(&s, &group(12, 12), Some(&last)).unwrap();
     assert_eq!(a.unread(&s), Some(8));
-    // up to 8: 6 to 8 may have been read before, or not
+    // Entries 1 to 8 are trimmed, and 6 to 8 may have been unread.
     let s = stream(9, 20, 20, 12);
     assert_eq!(anchor(&s, &group(12, 9), Some(&last)), None);
     assert_eq!(anchor(&s, &group(12, 12), Some(&last)), None);
-    // the group was moved back
+    // The group was rewound.
     let s = stream(1, 20, 20, 20);
     assert_eq!(
         anchor(&s, &group(3, 3), Some(&last)).and_then(|a| a.unread(&s)),
@@ -141,7 +140,7 @@ fn what_was_trimmed_before_it_was_read_is_not_counted_as_read() {
 }
 
 #[test]
-fn r78_a_group_is_found_by_its_name_in_either_protocol() {
+fn parses_group_from_resp2_and_resp3() {
     let facts = |name: &str, read: &str| {
         format!(
             "$4\r\nname\r\n${}\r\n{name}\r\n+consumers\r\n:2\r\n+pending\r\n:3\r\n\
@@ -175,7 +174,7 @@ fn r78_a_group_is_found_by_its_name_in_either_protocol() {
 }
 
 #[test]
-fn of_the_first_pending_entries_the_worst_is_told() {
+fn pending_summary_reports_maxima() {
     let answer = "*2\r\n*4\r\n$3\r\n1-0\r\n+a\r\n:1500\r\n:1\r\n*4\r\n+2-0\r\n+b\r\n:20\r\n:7\r\n";
     let want = First {
         oldest_idle: Some(Duration::from_millis(1500)),

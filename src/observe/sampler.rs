@@ -1,6 +1,5 @@
-//! The thread that asks the server how far each partition is behind. It works for everybody in the process,
-//! independently of lanes and handlers, and disturbs nobody: what it cannot find out is not known, and it asks
-//! again later.
+//! The background thread that samples partition lag from Redis. It is independent of lanes and
+//! handlers. If sampling fails, it retries later.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -24,42 +23,41 @@ use super::{
     sight::{Answer, Sight},
 };
 
-/// How often it looks whether anything has moved, which asks no server, and whether it is time to ask.
+/// How often to record local progress and check for due samples.
 const TICK: Duration = Duration::from_secs(1);
-/// How many streams are asked about in one round trip, at most and to begin with. Each answer holds two whole
-/// entries, which can be large.
+/// The maximum and initial number of streams per round trip. Each `XINFO STREAM` reply includes two
+/// full entries, which can be large.
 const MOST: usize = 64;
 const FEW: usize = 4;
-/// After a round trip that was this slow the next is about fewer, after one that was this quick about more.
+/// Round-trip times that halve or double the number of streams per round trip.
 const SLOW_MS: u64 = 250;
 const QUICK_MS: u64 = 25;
-/// Where the answers take long they are asked for less often: the share of the time they may take is one in so
-/// many.
+/// The sampling interval is at least this multiple of the round-trip time, which limits server
+/// load.
 const SHARE: u64 = 100;
-/// How many of the first pending entries are looked at.
+/// The `XPENDING` count.
 const PENDING: &[u8] = b"100";
 
-/// Who has partitions to be looked at.
+/// Provides the partitions to sample.
 pub(crate) trait Sampled: Send + Sync {
-    /// Has everybody note how far they are. Asks no server.
+    /// Records the current position of every lane, without I/O.
     fn note(&self);
-    /// Every partition that is here now.
+    /// Returns the partitions currently assigned to this process.
     fn subjects(&self) -> Vec<Subject>;
 }
 
-/// A partition to be asked about.
+/// A partition to sample.
 pub(crate) struct Subject {
     pub(crate) topic: Arc<str>,
     pub(crate) consumer: Arc<str>,
     pub(crate) partition: u32,
     pub(crate) key: Box<[u8]>,
-    /// The server that has it.
+    /// The server that holds the stream.
     pub(crate) home: Arc<Target>,
-    /// Where a group keeps what is finished.
+    /// The consumer group, in the queue modes.
     pub(crate) group: Option<Arc<GroupPlan>>,
-    /// Where the dead letters of the consumer are; of one of its partitions, since they are those of all.
+    /// The dead-letter key. Set on only one partition per consumer, because all share it.
     pub(crate) letters: Option<Box<[u8]>>,
-    /// How far it is now.
     pub(crate) position: Snapshot,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) sight: Arc<Sight>,
@@ -68,22 +66,29 @@ pub(crate) struct Subject {
 impl fmt::Display for Subject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.partition {
-            PartitionStatus::RETRIES => write!(f, "{}[retries]/{}", self.topic, self.consumer),
-            p => write!(f, "{}[{p}]/{}", self.topic, self.consumer),
+            PartitionStatus::RETRIES => write!(
+                f,
+                "topic={} partition=retry consumer={}",
+                self.topic, self.consumer
+            ),
+            p => write!(
+                f,
+                "topic={} partition={p} consumer={}",
+                self.topic, self.consumer
+            ),
         }
     }
 }
 
-/// What the sampler is told once.
 pub(crate) struct SamplerTerms {
     pub(crate) client_name: String,
-    /// How often each partition is asked about.
+    /// The time between samples of a partition.
     pub(crate) interval: Duration,
-    /// How long connecting may take, and one round trip.
+    /// The timeout for connecting and for each round trip.
     pub(crate) timeout: Duration,
 }
 
-/// The sampler of a process, which begins when it is first needed.
+/// The lag sampler. Its thread starts on first use.
 pub(crate) struct Sampler {
     shared: Arc<Shared>,
     thread: Background,
@@ -108,23 +113,23 @@ impl Sampler {
         }
     }
 
-    /// Starts the thread unless it runs. Without it everything goes on, and lags are not known.
+    /// Starts the thread if it is not running. If spawning fails, consumers still work but their
+    /// lag is unknown.
     pub(crate) fn start(&self) {
         let sample = || {
             let mut turns = Turns::new(Arc::clone(&self.shared));
             move || turns.run()
         };
-        let without = "it is not known how far consumers are behind";
+        let without = "consumer lag is unknown";
         self.thread.start("sampler", without, sample);
     }
 }
 
-/// What the thread has.
 struct Turns {
     shared: Arc<Shared>,
     questions: Vec<u8>,
     skim: Skim,
-    /// How many streams the next round trip is about.
+    /// The number of streams in the next round trip.
     many: usize,
     quiet: Quiet,
 }
@@ -148,7 +153,7 @@ impl Turns {
             shared.sampled.note();
             let now_ms = clock::coarse_ms();
             let mut due = shared.sampled.subjects();
-            // Half a turn early rather than a whole one late.
+            // Round to the nearest tick, so that a sample is not a whole tick late.
             due.retain(|s| s.sight.is_due(now_ms + TICK.as_millis() as u64 / 2));
             if due.is_empty() {
                 continue;
@@ -162,7 +167,7 @@ impl Turns {
         }
     }
 
-    /// Asks one server about all that it has.
+    /// Samples the due partitions of one server.
     fn sample(&mut self, connection: &mut Connection, due: &[Subject]) -> Result<()> {
         let mut rest = due;
         let mut later = None;
@@ -180,11 +185,8 @@ impl Turns {
         later.map_or(Ok(()), Err)
     }
 
-    /// Asks about some partitions in one round trip.
-    ///
-    /// # Errors
-    ///
-    /// Those of the connection; and the server's own when it will be ready later.
+    /// Samples partitions in one round trip. Returns connection errors and retryable server errors,
+    /// and logs the others.
     fn ask(&mut self, connection: &mut Connection, some: &[Subject]) -> Result<()> {
         let terms = &self.shared.terms;
         self.questions.clear();
@@ -207,7 +209,7 @@ impl Turns {
         let asking = self
             .skim
             .exchange(connection, questions, n, terms.timeout, take);
-        asking.map_err(|e| e.during("ask how far consumers are behind"))?;
+        asking.map_err(|e| e.during("sample consumer lag"))?;
         let now_ms = clock::coarse_ms();
         let took = now_ms.saturating_sub(began_ms);
         if took > SLOW_MS {
@@ -223,7 +225,7 @@ impl Turns {
                 Err(e) if e.is_retryable() || !e.keeps_connection() => later = Some(about(e)),
                 Err(e) => {
                     if subject.sight.refused(due_ms) {
-                        self.tell(subject, "how far it is behind", &about(e));
+                        self.tell(subject, "lag", &about(e));
                     }
                 }
                 Ok(stream) => {
@@ -239,14 +241,15 @@ impl Turns {
                     subject.sight.sampled(subject.position, &answer, due_ms);
                     if let Some(missing) = subject.sight.missing(&subject.monitor) {
                         log::error!(
-                            "{subject}: GAP: {missing} messages were trimmed that it has yet to read, and more may be \
-                             by the time it does: see what holds it up, or keep more of the topic"
+                            "unread messages were trimmed while the consumer is behind \
+                             (event=unread_trimmed {subject} count={missing}); find out why \
+                             it is slow or blocked, or raise MaxLen"
                         );
                     }
                     if let Some(e) = told.refusal
                         && subject.sight.half_refused()
                     {
-                        self.tell(subject, "what is pending", &about(e));
+                        self.tell(subject, "pending entries", &about(e));
                     }
                 }
             }
@@ -257,27 +260,31 @@ impl Turns {
     fn tell(&mut self, subject: &Subject, what: &str, e: &Error) {
         if let Some(more) = self.quiet.permit() {
             let more = HeldBack(more);
-            log::warn!("{subject}: {what} is not known, and so not part of health: {e}{more}");
+            log::warn!(
+                "cannot sample {what} for health checks: {e} (event=lag_sample_rejected \
+             {subject}){more}; check the XINFO and XPENDING permissions"
+            );
         }
     }
 
     fn failed(&mut self, e: &Error) {
-        // Of a server that is away others tell.
+        // Lanes already log outages.
         match e.kind() {
             ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout | ErrorKind::Server => {
-                log::debug!("how far consumers are behind is not known: {e}");
+                log::debug!("lag sampling failed: {e}");
             }
             _ => {
                 if let Some(more) = self.quiet.permit() {
                     let more = HeldBack(more);
-                    log::warn!("how far consumers are behind is not known: {e}; asked again{more}");
+                    log::warn!(
+                        "lag sampling failed, retrying: {e} (event=lag_sample_failed){more}"
+                    );
                 }
             }
         }
     }
 }
 
-/// One question about a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Question {
     Letters,
@@ -286,8 +293,8 @@ enum Question {
     Stream,
 }
 
-/// Renders the questions about a partition. The stream comes last, so that it holds at least what its group was
-/// given.
+/// Encodes the requests for a partition. `XINFO STREAM` comes last, so that it includes every entry
+/// delivered to the group.
 fn render(out: &mut Vec<u8>, subject: &Subject) -> &'static [Question] {
     let (key, mut all) = (&*subject.key, &[Question::Stream][..]);
     if let Some(plan) = &subject.group {
@@ -300,13 +307,13 @@ fn render(out: &mut Vec<u8>, subject: &Subject) -> &'static [Question] {
     all
 }
 
-/// What was answered about a partition.
+/// The parsed replies for one partition.
 struct Told {
     stream: Result<Option<Extent>>,
     group: Option<super::sample::Group>,
     first: super::sample::First,
     letters: Option<u64>,
-    /// What else the server will not tell.
+    /// A permanent error from `XPENDING` or `XINFO GROUPS`.
     refusal: Option<Error>,
 }
 
@@ -334,7 +341,8 @@ impl Told {
         }
     }
 
-    /// Whether the answer is an error. A group or stream that is not there is the lane's to tell.
+    /// Returns whether the reply is an error, and records it if it is permanent. A missing group or
+    /// stream is left for the lane to report.
     fn is_refused(&mut self, question: Question, answer: &[u8]) -> bool {
         let Ok(Head::Error(text)) = Cursor::new(answer, 0).head() else {
             return false;
@@ -356,7 +364,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_there_is_no_refusal() {
+    fn missing_keys_and_transient_errors_are_not_recorded() {
         for (answer, refused) in [
             ("-ERR no such key\r\n", false),
             ("-NOGROUP no such key or group\r\n", false),

@@ -1,5 +1,5 @@
-//! What is known of one partition beside what its lane says itself: what the server told last, and since when
-//! nothing has moved. It lasts as long as the lane does.
+//! Tracks the latest server sample and the progress times of a partition for the lifetime of its
+//! lane.
 
 use std::time::Duration;
 
@@ -12,61 +12,61 @@ use super::{
     sample::{self, Anchor, First, Group},
 };
 
-/// A sample is judged by for so long, or for four intervals.
+/// A sample is fresh for this long or for four intervals, whichever is longer.
 const FRESH: Duration = Duration::from_mins(1);
-/// Dead letters are counted by the minute, over so many of them.
+/// The number of one-minute buckets in the dead-letter window.
 const MINUTES: usize = 10;
 const MINUTE_MS: u64 = 60_000;
 
-/// What is known of one partition. All moments are of the coarse clock.
+/// The lag state of one partition. Timestamps use the coarse clock.
 #[derive(Debug)]
 pub(crate) struct Sight {
-    /// For how long a sample is judged by.
+    /// How long a sample stays fresh.
     fresh_ms: u64,
-    /// Whether a group keeps what is finished.
+    /// Whether progress is stored in a consumer group.
     is_queue: bool,
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// What the server told last, and when.
+    /// The latest sample and its timestamp.
     sample: Option<(Sample, u64)>,
-    /// When it is to be asked again.
+    /// When the next sample is due.
     due_ms: u64,
-    /// That it refuses to tell was said.
+    /// Whether a sampling error was already logged.
     is_told: bool,
-    /// That messages are gone which the lane has yet to read was said.
+    /// Whether trimmed unread messages were already logged.
     is_missed: bool,
     anchor: Option<Anchor>,
-    /// Up to where it was finished, or given out, at the last look.
+    /// The last observed position, or the group's last delivered ID.
     place: Option<StreamId>,
-    /// Since when.
+    /// When the position last changed.
     place_ms: u64,
-    /// Since when it has been before the end of the stream.
+    /// When the current position was first seen to be behind the tail.
     behind_ms: Option<u64>,
-    /// The last message that was seen at the end of the stream, and since when.
+    /// The newest entry ID and when it was first seen.
     tail: Option<(StreamId, u64)>,
     letters: Recent,
 }
 
-/// What the server tells in one round trip; `stream` is `None` where there is none.
+/// The server state from one round trip. `stream` is `None` if the stream does not exist.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Answer {
     pub(super) stream: Option<Extent>,
     pub(super) group: Option<Group>,
     pub(super) first: First,
-    /// How many dead letters the consumer has, where that was asked.
+    /// The length of the dead-letter stream, if requested.
     pub(super) dead_letters: Option<u64>,
 }
 
-/// What follows from that for the place where the consumer was then.
+/// The server state combined with the consumer's position at sampling time.
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     exists: bool,
     stream: Extent,
     lag: Option<u64>,
-    /// In the queue modes: for how long what nobody was given had been waiting then, at most.
+    /// Queue modes: an upper bound on the age of the oldest undelivered entry.
     waited: Option<Duration>,
     first: First,
     pending: Option<u64>,
@@ -80,7 +80,6 @@ impl Sample {
 }
 
 impl Sight {
-    /// Of a partition that is taken up now.
     pub(crate) fn new(is_queue: bool, interval: Duration) -> Self {
         let state = State {
             place_ms: clock::coarse_ms(),
@@ -93,7 +92,7 @@ impl Sight {
         }
     }
 
-    /// Takes note of how far the lane is, and of how many dead letters it has made.
+    /// Records the lane's position and its total number of dead letters.
     pub(crate) fn note(&self, position: Snapshot, letters: u64) {
         let now_ms = clock::coarse_ms();
         let mut state = self.state.lock();
@@ -103,7 +102,7 @@ impl Sight {
         }
     }
 
-    /// How many dead letters the consumer had when that was asked with this partition.
+    /// Returns the dead-letter count, if it was sampled with this partition.
     pub(crate) fn dead_letters(&self) -> Option<u64> {
         self.state.lock().sample.as_ref()?.0.dead_letters
     }
@@ -112,7 +111,7 @@ impl Sight {
         now_ms >= self.state.lock().due_ms
     }
 
-    /// Takes note of what the server told of a partition that was there when it was asked.
+    /// Records a sample, given the position at the time of the request.
     pub(super) fn sampled(&self, then: Snapshot, answer: &Answer, due_ms: u64) {
         let (now_ms, wall_ms) = (clock::coarse_ms(), clock::unix_ms(clock::wall()));
         let mut state = self.state.lock();
@@ -123,7 +122,7 @@ impl Sight {
         state.is_told = false;
     }
 
-    /// How many messages were gone at the last sample that the lane has yet to read, where that is news.
+    /// Returns the number of trimmed unread messages, only when it first becomes nonzero.
     pub(super) fn missing(&self, monitor: &Monitor) -> Option<u64> {
         let mut state = self.state.lock();
         let (sample, _) = state.sample.as_ref()?;
@@ -132,7 +131,7 @@ impl Sight {
         (missing > 0 && !was_missed).then_some(missing)
     }
 
-    /// The server does not tell. True when that is news.
+    /// Discards the sample after an error reply. Returns `true` if the error was not yet logged.
     pub(super) fn refused(&self, due_ms: u64) -> bool {
         let mut state = self.state.lock();
         state.sample = None;
@@ -143,12 +142,12 @@ impl Sight {
         !std::mem::replace(&mut state.is_told, true)
     }
 
-    /// The server does not tell all. True when that is news.
+    /// Records a rejected group query. Returns `true` if the error was not yet logged.
     pub(super) fn half_refused(&self) -> bool {
         !std::mem::replace(&mut self.state.lock().is_told, true)
     }
 
-    /// Tells all of it, of a lane with this state and position.
+    /// Fills in the lag fields of `status`, whose state and position must already be set.
     pub(crate) fn tell(&self, monitor: &Monitor, status: &mut PartitionStatus) {
         self.note(status.position, status.parked);
         let (now_ms, wall_ms) = (clock::coarse_ms(), clock::unix_ms(clock::wall()));
@@ -167,18 +166,17 @@ impl Sight {
     }
 }
 
-/// What the lane itself knows of the end of its stream.
+/// The result of the lane's own recent reads.
 #[derive(Clone, Copy)]
 struct LaneSight {
-    /// Whether it reads now.
     reads: bool,
-    /// Whether its last read found nothing.
+    /// Whether the last read returned no entries.
     found_nothing: bool,
     last_found_nothing_ms: Option<u64>,
 }
 
 impl State {
-    /// It is finished, or given out, up to here.
+    /// Records the current position, or the group's last delivered ID.
     fn moved(&mut self, place: StreamId, now_ms: u64) {
         if self.place != Some(place) {
             let begins = self.place.replace(place).is_none();
@@ -215,7 +213,7 @@ impl State {
             (Some((id, ordinal)), ..) => stream.behind(id, ordinal),
             (None, Some(anchor), _) => anchor.unread(&stream),
             (None, None, Some(group)) => stream.behind(group.delivered, None),
-            // of nobody there is nothing behind
+            // Without a position, the lag is known only if the stream is empty.
             (None, None, None) => (stream.length() == 0).then_some(0),
         };
         let waited = group.map(|g| {
@@ -242,7 +240,7 @@ impl State {
             self.tail = Some((tail, now_ms));
         }
         self.sample = Some((sample, now_ms));
-        // What was seen now may lie behind or before where it has been all along.
+        // The tail may have changed, so recheck whether the position is behind it.
         let place = group.map(|g| g.delivered).or(self.place);
         if let Some(place) = place {
             self.moved(place, now_ms);
@@ -297,7 +295,7 @@ impl State {
             status.lag = Some(Duration::ZERO);
             return;
         }
-        // What came since the lane found nothing has not waited for longer than since then.
+        // No unread entry can be older than the lane's last empty read.
         let at_most = lane.last_found_nothing_ms.map(since);
         let waits = match sample {
             Some((s, _)) if sight.is_queue => s.waited,
@@ -311,7 +309,7 @@ impl State {
                 next.map(|id| Duration::from_millis(wall_ms.saturating_sub(id.ms())))
             }
         };
-        // Nor has what was not there yet when the server was asked, where all that was is finished.
+        // If the sampled tail is processed, no unread entry can be older than the sample.
         let at_most = match sample {
             Some((s, at)) if !sight.is_queue && status.position.id >= s.tail() => {
                 Some(at_most.map_or(since(*at), |t| t.min(since(*at))))
@@ -325,17 +323,17 @@ impl State {
     }
 }
 
-/// A counter, and how much of it is of the last minutes.
+/// A counter with a sliding window of one-minute buckets.
 #[derive(Debug, Default)]
 struct Recent {
     total: u64,
-    /// The minute that was counted last.
+    /// The minute of the last update.
     minute: u64,
     of: [u64; MINUTES],
 }
 
 impl Recent {
-    /// It has come this far.
+    /// Adds the increase of `total` to the current bucket.
     fn reach(&mut self, total: u64, now_ms: u64) {
         let minute = now_ms / MINUTE_MS;
         for gone in (self.minute + 1..=minute).rev().take(MINUTES) {

@@ -1,7 +1,7 @@
 use super::*;
 
 const S: u64 = 1000;
-/// Ids are milliseconds of the wall clock, which is so much ahead of the coarse one.
+/// The offset of the wall clock, which IDs use, from the coarse clock.
 const WALL: u64 = 1_000_000_000;
 
 fn id(ms: u64) -> StreamId {
@@ -16,7 +16,7 @@ fn at(ms: u64, ordinal: u64) -> Snapshot {
     }
 }
 
-/// The stream at some moment, in milliseconds of the coarse clock: `length` entries, the last of them then.
+/// A stream whose first and last entries were added at these coarse-clock times.
 fn stream(first: u64, last: u64, length: u64) -> Extent {
     Extent {
         first: (length > 0).then(|| id(first)),
@@ -28,7 +28,7 @@ fn stream(first: u64, last: u64, length: u64) -> Extent {
     }
 }
 
-/// A partition on a clock of its own.
+/// A partition with a simulated clock.
 struct World {
     sight: Sight,
     position: Snapshot,
@@ -93,14 +93,13 @@ impl World {
     }
 }
 
-/// As most rows expect it.
 #[allow(clippy::unnecessary_wraps)]
 fn seconds(n: u64) -> Option<Duration> {
     Some(Duration::from_secs(n))
 }
 
 #[test]
-fn nothing_is_known_before_the_first_sample() {
+fn sampled_fields_are_unknown_before_first_sample() {
     let mut w = World::new(false);
     w.note(0);
     let s = w.status(7 * S);
@@ -109,7 +108,7 @@ fn nothing_is_known_before_the_first_sample() {
     assert_eq!((s.stream_exists, s.behind_for), (None, None));
     assert!(!s.caught_up && !s.sample_is_fresh);
     assert_eq!(s.position_unchanged, seconds(7));
-    // and not even where it is, nor for how long anything waits
+    // Without a position, the lag is unknown too.
     w = World::new(false);
     w.position = Snapshot::default();
     let s = w.status(7 * S);
@@ -117,22 +116,22 @@ fn nothing_is_known_before_the_first_sample() {
 }
 
 #[test]
-fn a_position_before_the_end_that_does_not_move_is_behind() {
+fn behind_timer_runs_while_position_is_stuck() {
     let mut w = World::new(false);
     w.position = at(5 * S, 1);
     w.note(5 * S);
     w.sample(stream(5 * S, 5 * S, 1), 6 * S);
     assert_eq!(w.status(90 * S / 10).behind_for, None);
-    // an entry after a long idle starts the clock at 0
+    // The timer starts when a new entry is seen, not when the idle period began.
     w.sample(stream(5 * S, 100 * S, 2), 105 * S);
     assert_eq!(w.status(105 * S).behind_for, seconds(0));
     assert_eq!(w.status(120 * S).behind_for, seconds(15));
-    // more entries do not start it again,
+    // Further entries do not restart the timer.
     w.sample(stream(5 * S, 119 * S, 3), 120 * S);
     assert_eq!(w.status(130 * S).behind_for, seconds(25));
     assert_eq!(w.status(130 * S).tail_unchanged, seconds(10));
     assert_eq!(w.status(130 * S).lag_entries, Some(2));
-    // a position that moves does, in either direction
+    // Any position change restarts the timer.
     w.position = at(100 * S, 2);
     w.note(131 * S);
     assert_eq!(w.status(132 * S).behind_for, seconds(1));
@@ -140,7 +139,7 @@ fn a_position_before_the_end_that_does_not_move_is_behind() {
     w.position = at(5 * S, 1);
     w.note(140 * S);
     assert_eq!(w.status(142 * S).behind_for, seconds(2));
-    // and at the end it is not behind
+    // Reaching the tail clears the timer.
     w.position = at(119 * S, 3);
     w.note(143 * S);
     assert_eq!(w.status(150 * S).behind_for, None);
@@ -150,7 +149,7 @@ fn a_position_before_the_end_that_does_not_move_is_behind() {
 }
 
 #[test]
-fn an_old_sample_does_not_count_and_its_clock_goes_on() {
+fn stale_sample_is_ignored_without_resetting_timers() {
     let mut w = World::new(false);
     w.note(0);
     w.sample(stream(S, 2 * S, 2), 10 * S);
@@ -162,14 +161,14 @@ fn an_old_sample_does_not_count_and_its_clock_goes_on() {
     w.sample(stream(S, 2 * S, 2), 100 * S);
     assert_eq!(w.status(100 * S).behind_for, seconds(90));
     assert_eq!(w.status(100 * S).tail_unchanged, seconds(90));
-    // where samples are far between they count for longer
+    // A longer interval keeps samples fresh for longer.
     w.sight.fresh_ms = Sight::new(false, Duration::from_mins(10)).fresh_ms;
     assert!(w.status(100 * S + 40 * 60 * S).sample_is_fresh);
     assert!(!w.status(100 * S + 40 * 60 * S + 1).sample_is_fresh);
 }
 
 #[test]
-fn a_stream_that_is_empty_or_missing_is_not_behind() {
+fn empty_or_missing_stream_has_no_lag() {
     let w = World::new(false);
     w.note(0);
     w.sample(stream(S, 2 * S, 2), 10 * S);
@@ -178,7 +177,7 @@ fn a_stream_that_is_empty_or_missing_is_not_behind() {
     let s = w.status(30 * S);
     assert_eq!((s.behind_for, s.lag_entries), (None, Some(0)));
     assert_eq!(s.tail, Some(StreamId::MIN));
-    // no other message was seen
+    // Emptying the stream does not count as a tail change.
     assert_eq!(s.tail_unchanged, seconds(20));
     let answer = Answer::default();
     let place = Some((StreamId::MIN, None));
@@ -189,7 +188,7 @@ fn a_stream_that_is_empty_or_missing_is_not_behind() {
 }
 
 #[test]
-fn what_is_refused_is_unknown_and_said_once() {
+fn rejected_sample_clears_lag_and_is_logged_once() {
     let w = World::new(false);
     w.note(0);
     w.sample(stream(S, 2 * S, 2), 10 * S);
@@ -200,11 +199,14 @@ fn what_is_refused_is_unknown_and_said_once() {
     assert_eq!((s.behind_for, s.sample_age), (None, None));
     assert!(!w.sight.is_due(29 * S) && w.sight.is_due(30 * S));
     w.sight.sampled(w.position, &Answer::default(), 0);
-    assert!(w.sight.refused(40 * S), "it was well in between");
+    assert!(
+        w.sight.refused(40 * S),
+        "a successful sample re-enables logging"
+    );
 }
 
 #[test]
-fn caught_up_is_what_the_lane_found_or_where_it_does_not_read_what_the_sample_says() {
+fn caught_up_uses_last_read_or_sample_when_paused() {
     let mut w = World::new(false);
     w.position = at(2 * S, 2);
     w.note(0);
@@ -212,18 +214,18 @@ fn caught_up_is_what_the_lane_found_or_where_it_does_not_read_what_the_sample_sa
     w.lane.found_nothing = true;
     w.lane.last_found_nothing_ms = Some(11 * S);
     let s = w.status(12 * S);
-    assert!(s.caught_up, "the sample is older than the proof");
+    assert!(s.caught_up, "the empty read is newer than the sample");
     assert_eq!((s.lag_entries, s.lag), (Some(0), seconds(0)));
-    // something was read since, and has waited for a second at most
+    // The empty read one second ago bounds the lag.
     w.lane.found_nothing = false;
     let s = w.status(12 * S);
     assert_eq!((s.caught_up, s.lag), (false, seconds(1)));
     assert_eq!(s.lag_entries, Some(1), "as of the sample");
-    // without that it may have waited since what came before it
+    // Without an empty read, the position's timestamp bounds the lag.
     w.lane.last_found_nothing_ms = None;
     assert_eq!(w.status(12 * S).lag, seconds(10));
 
-    // all that was seen is finished, so that what waits has come since
+    // The sampled tail is processed, so the sample's age bounds the lag.
     w.position = at(9 * S, 3);
     assert_eq!(w.status(600 * S).lag, seconds(590));
     w.sample(stream(S, 9 * S, 3), 598 * S);
@@ -231,24 +233,28 @@ fn caught_up_is_what_the_lane_found_or_where_it_does_not_read_what_the_sample_sa
     w.sample(stream(S, 9 * S, 3), 12 * S);
     w.position = at(2 * S, 2);
 
-    // paused: what the lane found does not count
+    // The last read of a paused lane is ignored.
     (w.running, w.lane.reads) = (LaneState::Paused, false);
     w.lane.found_nothing = true;
     assert!(!w.status(13 * S).caught_up);
     w.position = at(9 * S, 3);
     assert!(w.status(13 * S).caught_up);
-    assert!(!w.status(200 * S).caught_up, "nobody has looked for long");
+    assert!(!w.status(200 * S).caught_up, "the sample is stale");
 }
 
 #[test]
-fn what_waits_is_what_comes_after_the_position_or_the_first_there_is() {
+fn lag_is_measured_from_position_or_first_entry() {
     let mut w = World::new(false);
     w.position = at(2 * S, 2);
     w.note(0);
     assert_eq!(w.status(20 * S).lag, seconds(18));
     w.sample(stream(15 * S, 19 * S, 3), 20 * S);
-    assert_eq!(w.status(20 * S).lag, seconds(5), "the others are gone");
-    // nothing was finished yet
+    assert_eq!(
+        w.status(20 * S).lag,
+        seconds(5),
+        "older entries were trimmed"
+    );
+    // No entry has been processed yet.
     w.position = Snapshot {
         id: StreamId::MIN,
         ordinal: Some(0),
@@ -259,14 +265,14 @@ fn what_waits_is_what_comes_after_the_position_or_the_first_there_is() {
 }
 
 #[test]
-fn a_group_tells_what_nobody_was_given_and_what_is_pending_apart() {
+fn group_reports_undelivered_and_pending_separately() {
     let w = World::new(true);
     let group = |delivered, pending, read: u64| Group {
         delivered: id(delivered),
         pending,
         read: Some(read),
     };
-    // one unread and none pending; the other way round
+    // One entry is undelivered, then becomes pending.
     w.sample_group(stream(S, S, 1), group(0, 0, 0), 10 * S);
     let s = w.status(11 * S);
     assert_eq!(
@@ -283,14 +289,14 @@ fn a_group_tells_what_nobody_was_given_and_what_is_pending_apart() {
     );
     assert_eq!((s.lag, s.behind_for), (seconds(0), None));
     assert_eq!(s.position_unchanged, seconds(1));
-    // the lane finds nothing more to read, whatever is pending
+    // An empty read means caught up, even with pending entries.
     let mut w = w;
     w.sample_group(stream(S, 9 * S, 3), group(S, 1, 1), 30 * S);
     assert_eq!(w.status(30 * S).unread, Some(2));
     w.lane.found_nothing = true;
     let s = w.status(31 * S);
     assert_eq!((s.caught_up, s.unread, s.pending), (true, Some(0), Some(1)));
-    // a group that is gone is unknown
+    // The counts of a deleted group are unknown.
     w.lane.found_nothing = false;
     let answer = Answer {
         stream: Some(stream(S, 9 * S, 3)),
@@ -321,7 +327,7 @@ fn dead_letters_count_for_ten_minutes() {
     assert_eq!(r.sum(minute(123)), 0);
     r.reach(7, minute(1000));
     assert_eq!(r.sum(minute(1000)), 1);
-    // the clock need not begin at 0, nor the counter
+    // The first update may have a nonzero time and total.
     let mut r = Recent::default();
     r.reach(4, 5);
     assert_eq!(r.sum(6), 4);

@@ -1,18 +1,17 @@
-//! One partition as it is right now.
+//! The status snapshot of a partition.
 
 use std::{fmt, sync::Arc, time::Duration};
 
 use crate::{ConsumerSettings, Delivery, LaneState, Snapshot, StreamId, consume};
 
-/// One partition of one consumer, as it is right now.
+/// A snapshot of one partition of a consumer.
 ///
-/// What a thread of its own asks the server, every `SampleIntervalMs`, is as old as
-/// [`sample_age`](Self::sample_age) says, and `None` where it is not known, whatever the reason: nothing
-/// here is 0 because nobody could tell. All of it goes away with the lane when the partition is another's. An ACL
-/// user needs the right to `XINFO` for it, and in the queue modes to `XPENDING`; without, one warning says so.
+/// Lag, stream and pending fields are sampled from Redis every `SampleIntervalMs`; see
+/// [`sample_age`](Self::sample_age). Unknown values are `None`. Sampling needs the `XINFO`
+/// permission, plus `XPENDING` in the queue modes, and logs a warning if it is denied. Counters
+/// start at 0 each time the partition is assigned to this instance.
 ///
-/// The default is a partition of which nothing is known, with the thresholds that settings have by default:
-/// something to begin with in a test of one's own.
+/// The `Default` value has no sample and the default thresholds, for use in tests.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct PartitionStatus {
@@ -22,140 +21,140 @@ pub struct PartitionStatus {
     pub consumer: Arc<str>,
     /// The partition, or [`RETRIES`](Self::RETRIES).
     pub partition: u32,
-    /// What tells this start of the process from another in claims: see [`Member::epoch`](crate::Member::epoch).
+    /// Identifies this start of the process in leases. See [`Member::epoch`](crate::Member::epoch).
     pub epoch: Arc<str>,
-    /// What its lane is doing.
+    /// The state of the lane.
     pub state: LaneState,
-    /// Why. Empty while it runs, and when it was told to pause or to stop.
+    /// The cause of the state. Empty while running, and after a requested pause or stop.
     pub reason: String,
-    /// For how long it has been in this state.
+    /// The time spent in the current state.
     pub in_state: Duration,
-    /// Whether it stopped because another instance takes the partition for its own, and not because the
-    /// policy said so.
+    /// Whether the lane was stopped by an ownership conflict rather than by the error policy.
     pub escalates: bool,
-    /// Up to where it is finished. A [queue](crate::Delivery) has no position: there it is the default.
+    /// The position up to which messages are processed. Always the default value for a
+    /// [queue](crate::Delivery).
     pub position: Snapshot,
-    /// For how long the position has been where it is, as is looked once a second; in the queue modes, since when
-    /// the group was given nothing new.
+    /// The time since the position changed, checked once per second. Queue modes use the group's
+    /// last delivered ID.
     pub position_unchanged: Option<Duration>,
-    /// Whether everything there is is known to be finished: the lane's last read found nothing, or, where it
-    /// does not read now, the last sample says so.
+    /// Whether the lane's last read was empty or, if it is not reading, a fresh sample shows no
+    /// backlog.
     pub caught_up: bool,
-    /// How many messages there are that are not finished; in the queue modes, that nobody was given. Counted,
-    /// not estimated: `None` where that cannot be told, as where messages in the middle were deleted.
+    /// The exact number of unprocessed messages (queue modes: undelivered messages). `None` if it
+    /// cannot be determined, for example after `XDEL`.
     pub lag_entries: Option<u64>,
-    /// For how long the oldest message that is not finished has been waiting, at most; in the queue modes, the
-    /// oldest that nobody was given. Zero where everything is [known](Self::caught_up) to be finished.
+    /// An upper bound on the age of the oldest unprocessed message (queue modes: oldest undelivered
+    /// message). Zero if [caught up](Self::caught_up).
     pub lag: Option<Duration>,
-    /// Whether there is a stream. Who consumes or publishes makes it, so one that is missing was deleted.
+    /// Whether the stream exists. Publishers and consumers create it, so `false` means it was
+    /// deleted.
     pub stream_exists: Option<bool>,
-    /// How many messages the stream holds, read or not.
+    /// The stream length, including messages that were already read.
     pub stream_length: Option<u64>,
-    /// The last message in the stream; 0-0 where it is empty.
+    /// The ID of the newest entry, or `0-0` if the stream is empty.
     pub tail: Option<StreamId>,
-    /// How old what was asked of the server is; `None` where nothing is known.
+    /// The age of the last sample, if any.
     pub sample_age: Option<Duration>,
-    /// Whether that is young enough to judge by: at most a minute, or four intervals where that is longer.
+    /// Whether the sample is recent enough for health rules: at most one minute or four intervals
+    /// old, whichever is longer.
     pub sample_is_fresh: bool,
-    /// Since when no other message was seen at the end of the stream.
+    /// The time since a new entry was last seen at the end of the stream.
     pub tail_unchanged: Option<Duration>,
-    /// For how long the position has been before the end of the stream without moving at all; of one that is read
-    /// now, since it is. `None` where it is not, or where the sample is too old to say.
+    /// How long the position has been behind the tail without changing. `None` if it is not behind
+    /// or the sample is stale.
     pub behind_for: Option<Duration>,
     /// Messages handled successfully since start.
     pub handled: u64,
-    /// Messages stepped over since start, after a failure under `OnError: BestEffort`.
+    /// Messages skipped after a failure under `OnError: BestEffort`.
     pub skipped: u64,
-    /// Messages that became dead letters since start; see [`Admin::dead_letters`](crate::Admin::dead_letters).
+    /// Messages dead-lettered since start. See [`Admin::dead_letters`](crate::Admin::dead_letters).
     pub parked: u64,
-    /// Those of them that did within the last 10 minutes, about.
+    /// Messages dead-lettered in about the last 10 minutes.
     pub parked_lately: u64,
-    /// Dead letters, the oldest, that were trimmed since start to make room for others (`DeadLetters:MaxLen`): these
-    /// messages are gone for good.
+    /// Old dead letters that were permanently trimmed to stay within `DeadLetters:MaxLen`.
     pub displaced: u64,
-    /// In the queue modes: messages that were put aside since start, to be handed over again later.
+    /// Queue modes: messages scheduled for retry since start.
     pub retried: u64,
-    /// In the queue modes: messages that were finished here when another member had taken them over: they were
-    /// handled twice.
+    /// Queue modes: messages completed after another member claimed them, and therefore handled
+    /// twice.
     pub late: u64,
-    /// In the queue modes: messages that no member was given yet, when that was last looked at. `None` where it
-    /// cannot be told.
+    /// Queue modes: messages not yet delivered to any member, as of the last sample.
     pub unread: Option<u64>,
-    /// In the queue modes: messages that were given to a member and are not acknowledged, whichever member that
-    /// is, when that was last looked at. They are not among the [unread](Self::unread).
+    /// Queue modes: messages delivered to any member but not acknowledged, as of the last sample.
+    /// They are not counted in [`unread`](Self::unread).
     pub pending: Option<u64>,
-    /// In the queue modes: of the first hundred pending messages, for how long the most neglected has had no sign
-    /// of life. A handler that runs gives one every now and then.
+    /// Queue modes: the longest idle time among the first 100 pending messages. The idle time is
+    /// reset periodically while a handler runs.
     pub oldest_idle: Option<Duration>,
-    /// In the queue modes: of the first hundred pending messages, how often the one was given out that was most
-    /// often.
+    /// Queue modes: the highest delivery count among the first 100 pending messages.
     pub most_deliveries: Option<u64>,
-    /// Failed handler calls since start, each retry of a blocked message included.
+    /// Failed handler calls since start, including each retry of a blocked message.
     pub failures: u64,
-    /// Entries that the consumer's filter left out since start.
+    /// Entries rejected by the consumer's filter since start.
     pub filtered: u64,
-    /// Connections made since start.
+    /// Connections opened since start.
     pub connects: u64,
-    /// Gaps found since start: messages that went missing before they were read.
+    /// Gaps detected since start. A gap occurs when messages are removed before they are read.
     pub gaps: u64,
-    /// Messages known to be missing in those gaps.
+    /// Messages known to be lost in gaps.
     pub lost: u64,
-    /// Messages that were gone at the last sample and that the lane had yet to read, where it is held up: they are part of
-    /// `lost` when it comes to them. 0 where that is not known. Of a queue that is found at once.
+    /// Unread messages that were already trimmed at the last sample, or 0 if unknown. They move to
+    /// `lost` when the lane reaches the gap, or immediately in the queue modes.
     pub missing: u64,
-    /// How often messages were gone and nobody could tell how many of them had not been read, or whether
-    /// any. Not part of `lost`.
+    /// Possible gaps for which the number of lost messages is unknown. Not included in `lost`.
     pub untold_gaps: u64,
-    /// How long ago the last gap was found.
+    /// The time since the last gap was detected.
     pub since_gap: Option<Duration>,
-    /// For how long the handler call that runs has been running.
+    /// The duration of the current handler call, if any.
     pub handler_for: Option<Duration>,
-    /// Which attempt at what is in hand runs, or was the last one made, here and since it was read: 1 is the
-    /// first. 0 while nothing is in hand.
+    /// The current or latest local attempt at the in-flight message, starting at 1. It is 0 if no
+    /// message is in flight.
     pub attempt: u32,
-    /// From when on a handler that does not come back is stalled (`StalledSeconds`); zero: never.
+    /// The duration after which a handler call is stalled (`StalledSeconds`). Zero disables the
+    /// rule.
     pub stalled_after: Duration,
-    /// From when on a blocked partition is unhealthy (`UnhealthyBlockSeconds`).
+    /// The time after which a blocked partition is unhealthy (`UnhealthyBlockSeconds`).
     pub unhealthy_block: Duration,
-    /// From when on a partition that was left to another instance is unhealthy, with messages waiting
-    /// (`UnhealthyStoppedSeconds`).
+    /// The time after which a partition that has a backlog and was stopped by an ownership conflict
+    /// is unhealthy (`UnhealthyStoppedSeconds`).
     pub unhealthy_stopped: Duration,
-    /// From when on a partition that is behind and does not move is unhealthy (`UnhealthyBehindSeconds`);
-    /// zero: never.
+    /// The time without progress after which a partition with a backlog is unhealthy
+    /// (`UnhealthyBehindSeconds`). Zero disables the rule.
     pub unhealthy_behind: Duration,
-    /// From which lag on a partition is degraded (`UnhealthyLagMs`).
+    /// The lag above which a partition is degraded (`UnhealthyLagMs`).
     pub unhealthy_lag: Duration,
-    /// From when on a consumer to which nothing is published is degraded (`DegradedSilenceSeconds`); zero:
-    /// never.
+    /// The time without messages after which a consumer is degraded (`DegradedSilenceSeconds`).
+    /// Zero disables the rule.
     pub degraded_silence: Duration,
-    /// From when on a pending message without a sign of life is a reason to look (`DegradedPendingSeconds`, or
-    /// `Claim:IdleMs` where that is longer); zero: never.
+    /// The idle time of a pending message above which a partition is degraded: the larger of
+    /// `DegradedPendingSeconds` and `Claim:IdleMs`. Zero disables the rule.
     pub degraded_pending: Duration,
-    /// From how many deliveries of one message on that is a reason to look (`DegradedDeliveries`); 0: never.
+    /// The delivery count at which a pending message degrades the partition (`DegradedDeliveries`).
+    /// Zero disables the rule.
     pub degraded_deliveries: u64,
-    /// From how many dead letters within about 10 minutes on that is a reason to look (`DegradedDeadLetters`);
-    /// 0: never.
+    /// The number of dead letters within about 10 minutes that degrades the partition
+    /// (`DegradedDeadLetters`). Zero disables the rule.
     pub degraded_dead_letters: u64,
 }
 
 impl PartitionStatus {
-    /// The number in the place of a partition's where a [queue](crate::Delivery) reads what it hands over once
-    /// more: that has a lane of its own, with messages of all partitions.
+    /// The partition number of a [queue's](crate::Delivery) retry lane, which redelivers messages
+    /// from all partitions.
     pub const RETRIES: u32 = consume::RETRIES;
 
-    /// What is the same of all partitions of a consumer, at any time.
+    /// Creates a status with only the consumer's identity and thresholds set.
     pub(crate) fn of(
         topic: &Arc<str>,
         consumer: &Arc<str>,
         epoch: &str,
         settings: &ConsumerSettings,
     ) -> Self {
-        // Where members share the partitions none of them is behind.
+        // Work queue members share partitions, so no single member can be behind.
         let behind = match settings.delivery {
             Delivery::WorkQueue => Duration::ZERO,
             Delivery::Ordered | Delivery::LeasedQueue => settings.unhealthy_behind,
         };
-        // A handler that runs gives its sign of life in time for this.
+        // The idle time of an in-flight message may approach `claim_idle` between refreshes.
         let pending = match settings.degraded_pending {
             Duration::ZERO => Duration::ZERO,
             limit => limit.max(settings.claim_idle),
@@ -214,7 +213,7 @@ impl PartitionStatus {
         }
     }
 
-    /// Whether it ended because it was told to: that is nothing to worry about.
+    /// Returns whether the lane was stopped on request rather than by a failure.
     pub(super) fn was_dismissed(&self) -> bool {
         self.state == LaneState::Stopped && self.reason.is_empty()
     }
@@ -231,7 +230,7 @@ impl fmt::Display for PartitionStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (topic, consumer) = (&self.topic, &self.consumer);
         match self.partition {
-            Self::RETRIES => write!(f, "{topic}[retries]/{consumer}"),
+            Self::RETRIES => write!(f, "{topic}[retry]/{consumer}"),
             partition => write!(f, "{topic}[{partition}]/{consumer}"),
         }
     }

@@ -1,4 +1,4 @@
-//! How an instance comes by its partitions, for whoever runs their lanes.
+//! A common interface to the two partition assignment strategies.
 
 use std::sync::Arc;
 
@@ -6,17 +6,17 @@ use crate::{Result, fence::Fence};
 
 use super::{Desk, Lanes, Lease, Rivals, Roll};
 
-/// The claims of one instance of a consumer, whatever they are worth.
+/// The partition assignment strategy of one consumer instance.
 #[derive(Clone, Debug)]
 pub(crate) enum Claims {
-    /// They are leases, and decide who owns what.
+    /// Leases determine ownership.
     Lease(Arc<Lease>),
-    /// They only show who owns what by its number.
+    /// The instance index determines ownership. The entries in Redis are informational.
     Static(Arc<Roll>),
 }
 
 impl Claims {
-    /// What every handing over is to look at.
+    /// Returns the fence to check before each delivery.
     pub(crate) fn fence(&self) -> Arc<Fence> {
         match self {
             Self::Lease(lease) => Arc::clone(lease.fence()),
@@ -24,7 +24,7 @@ impl Claims {
         }
     }
 
-    /// What every write is to be made under; `None` where nothing fences it.
+    /// Returns the lease that fences writes; `None` under static assignment.
     pub(crate) fn lease(&self) -> Option<&Arc<Lease>> {
         match self {
             Self::Lease(lease) => Some(lease),
@@ -32,7 +32,7 @@ impl Claims {
         }
     }
 
-    /// Whom to tell of others who store positions, where that is not fenced.
+    /// Returns the collector of conflicting writers; `None` with leases.
     pub(crate) fn rivals(&self) -> Option<&Arc<Rivals>> {
         match self {
             Self::Lease(_) => None,
@@ -40,7 +40,7 @@ impl Claims {
         }
     }
 
-    /// Where to leave what the thread that keeps them has to know.
+    /// Returns the mailbox of the assignment thread.
     pub(crate) fn desk(&self) -> &Desk {
         match self {
             Self::Lease(lease) => lease.desk(),
@@ -48,7 +48,7 @@ impl Claims {
         }
     }
 
-    /// What tells this start of the instance from another.
+    /// Returns the ID that distinguishes this run of the instance from others.
     pub(crate) fn epoch(&self) -> &str {
         let claimant = match self {
             Self::Lease(lease) => lease.claimant(),
@@ -57,7 +57,7 @@ impl Claims {
         claimant.incarnation()
     }
 
-    /// As [`Lease::run`].
+    /// Runs the assignment loop; see [`Lease::run`].
     pub(crate) fn run(&self, lanes: &dyn Lanes, begun: impl FnMut(Result<()>), over: impl FnMut()) {
         match self {
             Self::Lease(lease) => lease.run(lanes, begun, over),

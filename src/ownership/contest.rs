@@ -1,7 +1,7 @@
-//! What an instance does about another that stores positions of the same partition: the two handle the
-//! same messages, and one of them has to leave off. No clock, no server.
+//! Resolves conflicts between statically assigned instances that commit to the same partition. Pure
+//! logic, with no I/O or clock access.
 //!
-//! It exists where partitions are divided by numbers alone; claims that are leases keep the other out.
+//! Both instances process the same messages, so one must yield. Leases prevent such conflicts.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -12,11 +12,11 @@ use parking_lot::Mutex;
 
 use crate::wire::{InstanceId, PositionValue};
 
-/// How often partitions come back that were left to another. Who is driven out more often than that has
-/// a rival that comes and goes, and stays away until it is started again.
+/// How often yielded partitions are resumed. After that they stay stopped until a restart, to
+/// prevent flapping.
 const RECOVERIES: u32 = 5;
 
-/// Who else has stored a position of a partition of ours, as whoever stores positions comes across it.
+/// Other instances that were seen committing to this instance's partitions.
 #[derive(Debug)]
 pub(crate) struct Rivals {
     me: InstanceId,
@@ -31,39 +31,39 @@ impl Rivals {
         }
     }
 
-    /// This was stored when we stored the position of a partition; empty when nothing was. Waits for nothing,
-    /// and takes a lock only when somebody else had written it.
+    /// Inspects the value that a commit overwrote (empty if none). Locks only if another instance
+    /// wrote it.
     pub(crate) fn saw(&self, partition: u32, value: &[u8]) {
         let Some(PositionValue { writer, .. }) = PositionValue::parse(value) else {
             return;
         };
-        // Who does not say who it is, and an operator, are nobody's rivals.
+        // Anonymous writers and admin resets are not conflicts.
         if ![self.me, InstanceId::default(), InstanceId::ADMIN].contains(&writer) {
             self.met.lock().insert(partition, writer);
         }
     }
 
-    /// Whether anybody was met since they were last taken.
+    /// Returns `true` if a writer was recorded since the last `take`.
     pub(super) fn any(&self) -> bool {
         !self.met.lock().is_empty()
     }
 
-    /// Those met since they were last taken, by partition: of each the last.
+    /// Removes and returns the latest conflicting writer of each partition.
     pub(super) fn take(&self) -> BTreeMap<u32, InstanceId> {
         std::mem::take(&mut *self.met.lock())
     }
 }
 
-/// The disputes of one instance.
+/// The conflict state of one instance.
 #[derive(Debug)]
 pub(super) struct Contest {
     me: InstanceId,
-    /// For how long a rival is only warned of.
+    /// How long a conflict is only logged.
     grace: Duration,
     disputes: BTreeMap<u32, Dispute>,
-    /// Partitions that are left to another.
+    /// Partitions yielded to another instance.
     left: BTreeMap<u32, InstanceId>,
-    /// Partitions with a position that somebody stored who is gone, and who was told of.
+    /// Partitions for which a write by a dead instance was already reported.
     stale: BTreeSet<u32>,
     recoveries: u32,
 }
@@ -73,33 +73,33 @@ struct Dispute {
     rival: InstanceId,
     since: Instant,
     last: Instant,
-    /// Whether it was said that we keep the partition.
+    /// Whether the decision to keep the partition was reported.
     kept: bool,
 }
 
-/// What is done about a rival.
+/// The response to a conflicting write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Verdict {
-    /// Nothing new: both go on.
+    /// Nothing new to report.
     Keep,
-    /// It is gone, and this was its last word. To be told once.
+    /// The writer is no longer alive. Returned once per partition.
     Stale,
-    /// It is there: to be warned of, for it may leave off by itself.
+    /// A new conflict with a live instance. The grace period starts.
     Warn,
-    /// It did not leave off, and has to yield to us. To be told once.
+    /// The grace period is over and the other instance must yield. Returned once.
     Hold,
-    /// It did not leave off, and we have to yield to it.
+    /// The grace period is over and this instance must yield.
     StandDown,
 }
 
-/// What becomes of a partition that was left to another.
+/// The result of rechecking a yielded partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Return {
-    /// The other is gone: the partition is taken up again.
+    /// The other instance is gone, so resume the partition.
     Back,
-    /// The other is there yet.
+    /// The other instance is still alive.
     Wait,
-    /// The other is gone, but that has happened too often.
+    /// The other instance is gone, but the recovery limit was reached.
     Never,
 }
 
@@ -115,10 +115,10 @@ impl Contest {
         }
     }
 
-    /// A rival has stored a position of a partition. `present` says whether it shows that it lives.
+    /// Records a conflicting write. `present` is whether the writer has a heartbeat.
     ///
-    /// The dispute is as old as the first time that was seen, unless a whole time of grace went by between
-    /// two of them: then the earlier one is forgotten.
+    /// The grace period starts at the first write. It restarts if two writes are more than one
+    /// grace period apart.
     pub(super) fn met(
         &mut self,
         partition: u32,
@@ -169,7 +169,7 @@ impl Contest {
         if told { Verdict::Keep } else { Verdict::Hold }
     }
 
-    /// Looks whether those are gone that partitions were left to.
+    /// Checks whether yielded partitions can be resumed.
     pub(super) fn recheck(
         &mut self,
         present: impl Fn(InstanceId) -> bool,
@@ -192,23 +192,21 @@ impl Contest {
         all
     }
 
-    /// Partitions that are another's to dispute from now on are forgotten.
+    /// Drops the state of partitions that are no longer assigned to this instance.
     pub(super) fn retain(&mut self, keeps: impl Fn(u32) -> bool) {
         self.disputes.retain(|p, _| keeps(*p));
         self.left.retain(|p, _| keeps(*p));
     }
 
-    /// Whether a partition is left to another.
     pub(super) fn is_left(&self, partition: u32) -> bool {
         self.left.contains_key(&partition)
     }
 
-    /// Whether any partition is left to another.
     pub(super) fn leaves_any(&self) -> bool {
         !self.left.is_empty()
     }
 
-    /// The partitions that another did not leave off, and who that is.
+    /// Returns the partitions whose conflict outlasted the grace period, with the other instance.
     pub(super) fn open(&self) -> impl Iterator<Item = (u32, InstanceId)> {
         let kept = self.disputes.iter().filter(|(_, d)| d.kept);
         let kept = kept.map(|(p, d)| (*p, d.rival));
@@ -223,7 +221,7 @@ mod tests {
 
     const GRACE: Duration = Duration::from_mins(1);
 
-    /// Three ids in their order.
+    /// Returns three instance IDs in ascending order.
     fn ids() -> [InstanceId; 3] {
         let mut ids = ["svc-0", "svc-1", "svc-2"].map(InstanceId::derive);
         ids.sort();
@@ -231,13 +229,13 @@ mod tests {
     }
 
     #[test]
-    fn a_rival_is_warned_of_and_then_the_greater_id_yields() {
-        // When it is seen, in seconds; whether it is present; and what follows.
+    fn greater_id_yields_after_grace_period() {
+        // Each step: time in seconds, whether the writer is alive, expected action.
         type Case<'a> = (&'a str, InstanceId, &'a [(u64, bool, Verdict)]);
         let [low, me, high] = ids();
         let cases: &[Case<'_>] = &[
             (
-                "yields to the lower, once",
+                "yields once to a lower ID",
                 low,
                 &[
                     (0, true, Warn),
@@ -249,7 +247,7 @@ mod tests {
                 ],
             ),
             (
-                "keeps it against the higher, and says so once",
+                "keeps the partition against a higher ID and reports it once",
                 high,
                 &[
                     (0, true, Warn),
@@ -263,17 +261,17 @@ mod tests {
                 ],
             ),
             (
-                "who is gone left a last word",
+                "a write by a dead instance is stale",
                 low,
                 &[(0, false, Stale), (1, false, Keep), (99, false, Keep)],
             ),
             (
-                "who goes in time ends it",
+                "the conflict ends if the writer exits within the grace period",
                 low,
                 &[(0, true, Warn), (40, false, Stale), (61, true, Warn)],
             ),
             (
-                "a later one begins anew",
+                "a long interval restarts the grace period",
                 low,
                 &[
                     (0, true, Warn),
@@ -294,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn without_grace_it_is_decided_at_once_and_each_partition_for_itself() {
+    fn zero_grace_resolves_each_partition_immediately() {
         let [low, me, high] = ids();
         let (mut contest, now) = (Contest::new(me, Duration::ZERO), clock::now());
         assert_eq!(contest.met(0, low, true, now), StandDown);
@@ -302,7 +300,11 @@ mod tests {
         assert_eq!(contest.met(1, low, false, now), Stale);
         assert_eq!(contest.met(1, low, true, now), StandDown);
         assert_eq!(contest.met(2, high, true, now), Hold);
-        assert_eq!(contest.met(2, low, true, now), StandDown, "another comes");
+        assert_eq!(
+            contest.met(2, low, true, now),
+            StandDown,
+            "a second writer appears"
+        );
         assert!(contest.is_left(0) && contest.is_left(1) && !contest.is_left(3));
         let open: Vec<_> = contest.open().collect();
         assert_eq!(open, [(0, low), (1, low), (2, low)]);
@@ -311,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_left_comes_back_when_the_other_is_gone_but_not_for_ever() {
+    fn yielded_partition_resumes_up_to_recovery_limit() {
         let [low, me, _] = ids();
         let (mut contest, now) = (Contest::new(me, Duration::ZERO), clock::now());
         for _ in 0..RECOVERIES {
@@ -327,11 +329,11 @@ mod tests {
         assert_eq!(contest.met(4, low, true, now), StandDown);
         assert_eq!(contest.recheck(|_| true), [(4, low, Return::Wait)]);
         assert_eq!(contest.recheck(|_| false), [(4, low, Return::Never)]);
-        assert!(contest.is_left(4), "it stays away");
+        assert!(contest.is_left(4), "the partition must stay yielded");
     }
 
     #[test]
-    fn only_another_instance_is_a_rival() {
+    fn only_other_instances_count_as_conflicts() {
         let [low, me, _] = ids();
         let rivals = Rivals::new(me);
         for harmless in [

@@ -1,6 +1,5 @@
-//! How the lanes of a consumer and the thread that keeps its claims speak with one another: the thread calls
-//! the [`Lanes`], and what they and others find out, such as a claim that is gone or a lane that has ended,
-//! they leave at its [`Desk`].
+//! Communication between a consumer's lanes and its assignment thread. The thread calls [`Lanes`],
+//! and other threads post events to its [`Desk`].
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -10,45 +9,44 @@ use crate::net::{Interrupt, STOP};
 
 use super::map::{Map, Ownership};
 
-/// What the lanes of a consumer are told, and asked. No call may wait for a server or a handler.
+/// Callbacks from the assignment thread to the consumer. They must not wait for Redis or a handler.
 pub(crate) trait Lanes {
-    /// How many partitions the topic has.
+    /// Returns the number of partitions to assign.
     fn partitions(&self) -> u32;
-    /// This is ours from now on: its lane is to be started. False when that cannot be.
+    /// Starts the lane of a newly assigned partition. Returns `false` on failure.
     fn take(&self, partition: u32) -> bool;
-    /// This is to be finished and stored; then the desk [hears](Desk::left) of it. False when there is
-    /// nothing to wait for.
+    /// Asks the lane to finish and commit, which is then reported through [`Desk::left`]. Returns
+    /// `false` if there is no lane to wait for.
     fn give_up(&self, partition: u32) -> bool;
-    /// This is not ours any more: nothing of it may be begun or stored.
+    /// Stops the lane of a lost partition without further deliveries or commits.
     fn cut(&self, partition: u32);
-    /// Partitions whose handler has not come back for so long that another instance should have a try.
+    /// Returns the partitions to release because their handler is stalled.
     fn stalled(&self) -> BTreeSet<u32>;
-    /// Partitions whose lane has not ended.
+    /// Returns the partitions whose lane has not exited.
     fn running(&self) -> BTreeSet<u32>;
-    /// Those of them whose lane was cut.
+    /// Returns the lost partitions whose lane has not exited.
     fn occupied(&self) -> BTreeSet<u32>;
-    /// This is another's to handle, for this reason, and nothing of it may be begun or stored; but it stays
-    /// ours to show.
+    /// Like [`cut`](Self::cut), but the partition stays in status reports with the given reason.
     fn stand_down(&self, partition: u32, why: String);
-    /// Whether all lanes have ended, and what they finished is stored if it can be.
+    /// Returns `true` once all lanes have exited and the final commit was attempted.
     fn all_done(&self) -> bool;
 }
 
-/// Look at the claims now.
+/// Requests an immediate renewal.
 pub(super) const LOOK: u32 = 1 << 1;
-/// Somebody has left something.
+/// The mailbox has new events.
 pub(super) const HEAR: u32 = 1 << 2;
-/// The consumer ends.
+/// The consumer is stopping.
 pub(super) const CLOSE: u32 = 1 << 3;
 
-/// What was left for the thread that keeps the claims, and what it shows of them. No call waits for anything.
+/// Events for the assignment thread, and the ownership map it publishes. No method blocks.
 #[derive(Debug)]
 pub(crate) struct Desk {
-    /// Wakes the thread, and ends it.
+    /// Wakes or stops the thread.
     pub(super) interrupt: Arc<Interrupt>,
-    /// Partitions whose lane has ended as it was asked to.
+    /// Revoked partitions that are ready to be released.
     pub(super) left: Mutex<BTreeSet<u32>>,
-    /// Partitions that have no lane, since its thread could not be started when the one of before had ended.
+    /// Partitions whose deferred lane start failed.
     pub(super) unread: Mutex<BTreeSet<u32>>,
     pub(super) map: Mutex<Map>,
 }
@@ -63,44 +61,43 @@ impl Desk {
         }
     }
 
-    /// A claim was found to be gone, or to be another's, or the topic has grown: looks at once.
+    /// Requests an immediate renewal, after a lease was found missing or the topic grew.
     pub(crate) fn look_again(&self) {
         self.interrupt.set(LOOK);
     }
 
-    /// A lane has ended as it was asked to, and what it finished is stored: another may have its partition.
+    /// Reports that a revoked partition's lane has exited and committed.
     pub(crate) fn left(&self, partition: u32) {
         self.left.lock().insert(partition);
         self.interrupt.set(HEAR);
     }
 
-    /// The lane of a partition that was [taken](Lanes::take) could not be started after all.
+    /// Reports that the lane of an [assigned](Lanes::take) partition failed to start.
     pub(crate) fn unread(&self, partition: u32) {
         self.unread.lock().insert(partition);
         self.interrupt.set(HEAR);
     }
 
-    /// Whether anything was left that is to be acted on at once.
     pub(super) fn is_heard(&self) -> bool {
         !self.left.lock().is_empty() || !self.unread.lock().is_empty()
     }
 
-    /// Something about the lanes has changed that the thread may wait for.
+    /// Wakes the thread after a change in the lanes.
     pub(crate) fn hear(&self) {
         self.interrupt.set(HEAR);
     }
 
-    /// The consumer ends: when all lanes have ended, everything is given up.
+    /// Makes the thread release all partitions once the lanes have exited.
     pub(crate) fn close(&self) {
         self.interrupt.set(CLOSE);
     }
 
-    /// Ends the thread, whatever it waits for.
+    /// Stops the thread immediately, interrupting any request.
     pub(crate) fn abandon(&self) {
         self.interrupt.cut(STOP);
     }
 
-    /// Who owned what when that was last looked at.
+    /// Returns the ownership as of the last renewal.
     pub(crate) fn ownership(&self) -> Ownership {
         self.map.lock().now()
     }

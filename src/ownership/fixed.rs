@@ -1,5 +1,4 @@
-//! Which partitions are whose where instances are numbered: arithmetic, the same in every instance. No
-//! clock, no server.
+//! Static assignment: computes an instance's partition range from its index and the instance count.
 
 use std::{
     fmt::{self, Write as _},
@@ -8,12 +7,12 @@ use std::{
 
 use crate::log::Level;
 
-/// How many instances the environment says there are.
+/// The environment variable for the instance count.
 pub(super) const COUNT: &str = "STREAMS_INSTANCE_COUNT";
-/// Which of them the environment says this one is.
+/// The environment variable for this instance's index.
 const INDEX: &str = "STREAMS_INSTANCE_INDEX";
 
-/// Which of how many instances this one is.
+/// This instance's index and the total instance count.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Place {
     index: u32,
@@ -21,13 +20,12 @@ pub(crate) struct Place {
     pod: Option<String>,
 }
 
-/// Something that people should know, and how much it matters.
+/// A log level and message.
 pub(crate) type Remark = (Level, String);
 
 impl Place {
-    /// What the settings say goes before the environment, and that before the number at the end of the
-    /// pod's name. Settings that contradict one another were refused when they were checked; an environment
-    /// that contradicts itself costs remarks.
+    /// Resolves the index and count from the settings, then the environment, then the pod name's
+    /// numeric suffix. Invalid environment values produce warnings.
     pub(crate) fn find(
         count: Option<u32>,
         index: Option<u32>,
@@ -42,9 +40,8 @@ impl Place {
             let text = set(name)?;
             let value = digits(&text).filter(|n| *n >= least);
             if value.is_none() {
-                let what = format!(
-                    "{name} is {text:?}, and not a whole number from {least}: as if it were not set"
-                );
+                let what =
+                    format!("ignoring {name}={text:?}: expected an integer of at least {least}");
                 remarks.push((Level::Warn, what));
             }
             value
@@ -55,8 +52,8 @@ impl Place {
         let index = index.unwrap_or_else(|| match pod.as_deref() {
             Some(pod) => ordinal(pod).unwrap_or_else(|| {
                 let what = format!(
-                    "the pod's name {pod:?} ends in no number, and neither Instances:Index nor {INDEX} is \
-                     set: this is taken for instance 0"
+                    "assuming instance 0: pod name {pod:?} has no numeric suffix, and \
+                     neither Instances:Index nor {INDEX} is set"
                 );
                 remarks.push((Level::Info, what));
                 0
@@ -66,7 +63,7 @@ impl Place {
         (Self { index, count, pod }, remarks)
     }
 
-    /// The partitions that this instance owns of so many.
+    /// Returns the partitions assigned to this instance.
     pub(crate) fn range(&self, partitions: u32) -> Range<u32> {
         if self.index >= self.count {
             return partitions..partitions;
@@ -76,7 +73,7 @@ impl Place {
         start..start + each + u32::from(self.index < over)
     }
 
-    /// Which instance owns this one of so many partitions.
+    /// Returns the index of the instance that owns `partition`.
     fn owner(&self, partition: u32, partitions: u32) -> u32 {
         let (each, over) = (partitions / self.count, partitions % self.count);
         let by_the_greater = (each + 1) * over;
@@ -91,28 +88,29 @@ impl Place {
         self.count
     }
 
-    /// What is odd about this place among so many partitions.
+    /// Returns warnings about instances that get no partitions.
     pub(super) fn oddities(&self, partitions: u32) -> Vec<Remark> {
         let (index, count) = (self.index, self.count);
         let mut remarks = Vec::new();
         if index >= count {
             let what = format!(
-                "instance {index} is none of {count}, which are numbered from 0, and owns NOTHING: set \
-                 Instances:Count or {COUNT} to the number of instances that run"
+                "instance {index} owns no partitions, because its index is not below the \
+                 instance count {count}; set Instances:Count or {COUNT} to the number of \
+                 running instances"
             );
             remarks.push((Level::Error, what));
         }
         if partitions < count {
             let what = format!(
-                "there are {partitions} partitions for {count} instances: those numbered from {partitions} \
-                 on own nothing"
+                "there are {partitions} partitions for {count} instances, so instances \
+                 {partitions} and above are idle"
             );
             remarks.push((Level::Warn, what));
         }
         remarks
     }
 
-    /// The ownership of so many partitions as it is meant to be, in one line.
+    /// Formats the intended assignment as one line.
     pub(crate) fn line(&self, partitions: u32) -> String {
         let own: Vec<u32> = self.range(partitions).collect();
         let mut line = format!(
@@ -128,10 +126,10 @@ impl Place {
         line
     }
 
-    /// What another instance is called, going by what this one is called.
+    /// Derives another instance's name from this pod's name.
     fn name(&self, index: u32) -> String {
         match self.pod.as_deref() {
-            // A name with another number in it says nothing of the others'.
+            // Only possible if the pod's suffix equals its index.
             Some(pod) if ordinal(pod) == Some(self.index) => {
                 let stem = pod.trim_end_matches(|c: char| c.is_ascii_digit());
                 format!("{stem}{index}")
@@ -142,19 +140,19 @@ impl Place {
     }
 }
 
-/// The number at the end of a pod's name, as a `StatefulSet` gives it: `svc-3`.
+/// Parses the numeric suffix of a `StatefulSet` pod name, such as `svc-3`.
 fn ordinal(pod: &str) -> Option<u32> {
     let (stem, number) = pod.rsplit_once('-')?;
     digits(number).filter(|_| !stem.is_empty())
 }
 
-/// A number without sign or blanks.
+/// Parses a number that consists only of digits.
 fn digits(text: &str) -> Option<u32> {
     let plain = text.bytes().all(|b| b.is_ascii_digit());
     text.parse().ok().filter(|_| plain)
 }
 
-/// Partitions, one by one: `0,1,2,3`.
+/// Displays a comma-separated list: `0,1,2,3`.
 pub(super) struct Each<'a>(pub(super) &'a [u32]);
 
 impl fmt::Display for Each<'_> {
@@ -214,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn the_line_names_the_others_after_this_one() {
+    fn summary_derives_instance_names_from_pod_name() {
         for (place, partitions, line) in [
             (
                 place(0, 2, Some("svc-0")),
@@ -249,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_statefulset_numbers_its_pods() {
+    fn parses_statefulset_ordinal() {
         for (pod, number) in [
             ("svc-0", Some(0)),
             ("svc-12", Some(12)),
@@ -271,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_go_before_the_environment_and_that_before_the_name() {
+    fn settings_override_environment_which_overrides_pod_name() {
         type Env<'a> = &'a [(&'a str, &'a str)];
         let all: Env<'_> = &[(COUNT, " 5 "), (INDEX, "\t3\n"), ("POD_NAME", " svc-4 ")];
         let malformed: Env<'_> = &[(COUNT, "-2"), (INDEX, "+1"), ("POD_NAME", "svc-2")];
@@ -312,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn who_can_own_nothing_says_so() {
+    fn warns_about_instances_without_partitions() {
         let levels = |p: &Place, n| -> Vec<_> { p.oddities(n).iter().map(|r| r.0).collect() };
         assert!(levels(&place(1, 2, None), 2).is_empty());
         assert_eq!(levels(&place(0, 3, None), 2), [Level::Warn]);

@@ -1,4 +1,4 @@
-//! What an instance holds of the partitions that its number gives it. No clock, no server.
+//! The state machine of static assignment. Pure logic, with no I/O or clock access.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,52 +7,49 @@ use std::{
 
 use crate::wire::Claimant;
 
-/// What stands in the hash of claims.
+/// The contents of the ownership hash.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Entries {
     pub(super) owners: BTreeMap<u32, Claimant>,
-    /// Who lives.
+    /// The instances with a heartbeat.
     pub(super) members: BTreeSet<Claimant>,
 }
 
-/// An instance's partitions, from one roll call to the next.
+/// The partitions an instance holds between heartbeats.
 #[derive(Debug, Default)]
 pub(super) struct Holding {
-    /// How many partitions the topic had when that was last looked at.
+    /// The partition count at the last step.
     known: u32,
-    /// What is claimed.
     held: BTreeSet<u32>,
-    /// What of it is to be released, when its lane has ended.
+    /// Held partitions to release once their lane has exited.
     leaving: BTreeSet<u32>,
-    /// What was claimed by the last roll call that succeeded.
+    /// The partitions written by the last successful heartbeat.
     written: BTreeSet<u32>,
 }
 
-/// What changes before a roll call.
+/// The assignment changes to apply before a heartbeat.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Step {
-    /// New here: a lane is to be started.
+    /// Partitions to start a lane for.
     pub(super) take: Vec<u32>,
-    /// Another's number gives it to that one now: to be finished, stored and released.
+    /// Partitions to commit and release, because they now belong to another instance.
     pub(super) give_up: Vec<u32>,
 }
 
-/// What a roll call found to be wrong.
+/// Problems detected by a heartbeat.
 #[derive(PartialEq, Eq, Debug, Default)]
 pub(super) struct Findings {
-    /// Nobody claims them.
+    /// Partitions without an owner.
     pub(super) unowned: Vec<u32>,
-    /// We claim them, and so does another.
+    /// Held partitions that another instance also holds.
     pub(super) contested: Vec<(u32, Claimant)>,
 }
 
 impl Holding {
-    /// Brings what is held in line with the range of our number among so many partitions. `waived` are
-    /// left to another for the time being.
+    /// Updates the held partitions to match `range`, except for the `waived` ones.
     ///
-    /// Whatever is new is taken at once, for numbers decide and not claims. But where a topic has grown, and
-    /// what was another's is ours now, that one finishes and releases it first: it is taken when `owners`, as
-    /// they were seen since, do not have it.
+    /// New partitions are taken immediately. A partition that moves here because the topic grew is
+    /// taken only once `owners` shows that the previous owner has released it.
     pub(super) fn step(
         &mut self,
         range: Range<u32>,
@@ -73,10 +70,10 @@ impl Holding {
         Step { take, give_up }
     }
 
-    /// A roll call has found `before`, claimed what is held, and left `after`.
+    /// Compares the ownership hash from before and after a heartbeat.
     ///
-    /// A claim of a process that goes by our own id is no wonder where we claim anew: it is that of our
-    /// predecessor. Where it stands in place of a claim that we have made, that process lives.
+    /// An entry with our instance ID from another run is expected on the first write: a previous
+    /// process left it. If it replaces our own entry, that process is still running.
     pub(super) fn called(
         &mut self,
         before: &Entries,
@@ -103,29 +100,26 @@ impl Holding {
         findings
     }
 
-    /// What is claimed.
     pub(super) fn held(&self) -> &BTreeSet<u32> {
         &self.held
     }
 
-    /// Whether this is claimed, and to stay so.
+    /// Returns `true` if the partition is held and not being released.
     pub(super) fn keeps(&self, partition: u32) -> bool {
         self.held.contains(&partition) && !self.leaving.contains(&partition)
     }
 
-    /// Whether this is to be released when its lane has ended.
     pub(super) fn is_leaving(&self, partition: u32) -> bool {
         self.leaving.contains(&partition)
     }
 
-    /// This is to be released.
+    /// Marks a held partition for release.
     pub(super) fn leave(&mut self, partition: u32) {
         if self.held.contains(&partition) {
             self.leaving.insert(partition);
         }
     }
 
-    /// This was released.
     pub(super) fn released(&mut self, partition: u32) {
         self.held.remove(&partition);
         self.leaving.remove(&partition);
@@ -154,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_decide_whatever_is_claimed() {
+    fn initial_assignment_ignores_existing_owners() {
         let (me, other) = (claimant("svc-0"), claimant("svc-1"));
         let mut h = Holding::default();
         let theirs = entries(&[(0, &other), (1, &other)]);
@@ -165,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn what_moves_as_a_topic_grows_is_released_before_it_is_taken() {
+    fn moved_partition_is_taken_only_after_release() {
         let (a, b) = (claimant("svc-0"), claimant("svc-1"));
         let (mut of_a, mut of_b) = (Holding::default(), Holding::default());
         let none = Entries::default();
@@ -173,24 +167,31 @@ mod tests {
         step(&mut of_b, 2..4, 4, &none, &b);
         let seen = entries(&[(0, &a), (1, &a), (2, &b), (3, &b)]);
 
-        // Of six, the third is the first one's.
+        // With six partitions, partition 2 moves to the first instance.
         let step_of_a = step(&mut of_a, 0..3, 6, &seen, &a);
-        assert_eq!(step_of_a.take, Vec::<u32>::new(), "it is the other's yet");
+        assert_eq!(
+            step_of_a.take,
+            Vec::<u32>::new(),
+            "the previous owner still holds it"
+        );
         let mut early = Holding::default();
         step(&mut early, 0..2, 4, &none, &a);
         let unseen = step(&mut early, 0..3, 6, &none, &a);
-        assert!(unseen.take.is_empty(), "what was seen before says nothing");
+        assert!(
+            unseen.take.is_empty(),
+            "owners seen before the growth are stale"
+        );
         let step_of_b = step(&mut of_b, 3..6, 6, &seen, &b);
         assert_eq!(
             (step_of_b.take, step_of_b.give_up),
             (vec![4, 5], vec![2]),
-            "what is new was nobody's"
+            "new partitions are taken immediately"
         );
         assert!(of_b.is_leaving(2) && of_b.held().contains(&2));
         assert_eq!(
             step(&mut of_b, 3..6, 6, &seen, &b).give_up,
             Vec::<u32>::new(),
-            "told once"
+            "revoked only once"
         );
         of_b.released(2);
         assert!(!of_b.held().contains(&2));
@@ -199,13 +200,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_to_another_is_taken_when_that_one_is_gone() {
+    fn yielded_partition_is_retaken_when_other_owner_is_gone() {
         let (me, other) = (claimant("svc-0"), claimant("svc-1"));
         let mut h = Holding::default();
         step(&mut h, 0..2, 2, &Entries::default(), &me);
         h.leave(1);
         h.leave(7);
-        assert!(h.is_leaving(1) && !h.is_leaving(7), "only what is held");
+        assert!(
+            h.is_leaving(1) && !h.is_leaving(7),
+            "only held partitions can be released"
+        );
         h.released(1);
         let theirs = entries(&[(0, &me), (1, &other)]);
         let waived = h.step(0..2, 2, &theirs.owners, &me, |p| p == 1);
@@ -216,8 +220,8 @@ mod tests {
     }
 
     #[test]
-    fn another_claim_is_found_before_ours_or_after_it() {
-        // What stood there before and after, whether we had claimed it, and whose claim is disputed.
+    fn detects_conflict_before_or_after_heartbeat() {
+        // Name, owner before, owner after, whether we had written the entry, expected conflict.
         type Case<'a> = (
             &'a str,
             Option<&'a Claimant>,
@@ -228,14 +232,44 @@ mod tests {
         let (me, other, old) = (claimant("svc-0"), claimant("svc-1"), claimant("svc-0"));
         let foreign = Claimant::read(format!("{}|svc-0", me.instance()).as_bytes());
         let cases: &[Case<'_>] = &[
-            ("nothing, then ours", None, Some(&me), false, None),
-            ("ours all along", Some(&me), Some(&me), true, None),
-            ("another", Some(&other), Some(&me), false, Some(&other)),
-            ("another since", Some(&me), Some(&other), true, Some(&other)),
-            ("a predecessor", Some(&old), Some(&me), false, None),
-            ("a double", Some(&old), Some(&me), true, Some(&old)),
-            ("a double since", Some(&me), Some(&old), true, Some(&old)),
-            ("a peer", Some(&foreign), Some(&me), true, Some(&foreign)),
+            ("first write", None, Some(&me), false, None),
+            ("renewal", Some(&me), Some(&me), true, None),
+            (
+                "other instance before the write",
+                Some(&other),
+                Some(&me),
+                false,
+                Some(&other),
+            ),
+            (
+                "other instance after the write",
+                Some(&me),
+                Some(&other),
+                true,
+                Some(&other),
+            ),
+            ("previous run", Some(&old), Some(&me), false, None),
+            (
+                "duplicate ID before the write",
+                Some(&old),
+                Some(&me),
+                true,
+                Some(&old),
+            ),
+            (
+                "duplicate ID after the write",
+                Some(&me),
+                Some(&old),
+                true,
+                Some(&old),
+            ),
+            (
+                "other implementation",
+                Some(&foreign),
+                Some(&me),
+                true,
+                Some(&foreign),
+            ),
         ];
         for (what, before, after, written, rival) in cases {
             let mut h = Holding::default();

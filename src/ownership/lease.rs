@@ -1,5 +1,4 @@
-//! The claims of an instance, as the threads of a consumer see them. They are kept by one thread, the
-//! [`Renewer`]: it alone writes claims.
+//! Lease state shared by a consumer's threads. Only the [`Renewer`] thread writes leases.
 
 use std::{
     fmt,
@@ -18,13 +17,13 @@ use super::{
     terms::Terms,
 };
 
-/// The claims of one instance of a consumer.
+/// The partition leases of one consumer instance.
 #[derive(Debug)]
 pub(crate) struct Lease {
     pub(super) terms: Terms,
     pub(super) claimant: Claimant,
     pub(super) fence: Arc<Fence>,
-    /// Whether the server's hash fields expire by themselves.
+    /// Whether the server supports hash field expiry.
     pub(super) by_field: AtomicBool,
     pub(super) desk: Desk,
 }
@@ -45,23 +44,22 @@ impl Lease {
         &self.fence
     }
 
-    /// The whole claim: what each write under it is compared with.
+    /// Returns the lease token, which fenced writes compare with the stored owner.
     pub(crate) fn claimant(&self) -> &Claimant {
         &self.claimant
     }
 
-    /// Whether the server's hash fields expire by themselves.
+    /// Returns `true` if the server supports hash field expiry.
     pub(crate) fn by_field(&self) -> bool {
         self.by_field.load(Relaxed)
     }
 
-    /// Where to leave what the thread has to know.
     pub(crate) fn desk(&self) -> &Desk {
         &self.desk
     }
 
-    /// Keeps the claims until the consumer ends. `begun` is told what came of the first attempt, and
-    /// `over` that what could be released was.
+    /// Renews the leases until the consumer stops. The first callback receives the result of the
+    /// first renewal; the second runs after the final release.
     pub(crate) fn run(
         &self,
         lanes: &dyn Lanes,
@@ -69,9 +67,13 @@ impl Lease {
         mut over: impl FnMut(),
     ) {
         let mut renewer = Renewer::new(self, lanes);
-        keep_at(format_args!("{self}: leases"), &self.desk.interrupt, || {
-            renewer.run(&mut begun, &mut over);
-        });
+        keep_at(
+            format_args!("{self} thread=leases"),
+            &self.desk.interrupt,
+            || {
+                renewer.run(&mut begun, &mut over);
+            },
+        );
     }
 
     pub(super) fn standing(&self, standing: Standing) {
@@ -85,6 +87,10 @@ impl Lease {
 
 impl fmt::Display for Lease {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.terms.topic, self.terms.consumer)
+        write!(
+            f,
+            "topic={} consumer={}",
+            self.terms.topic, self.terms.consumer
+        )
     }
 }

@@ -1,4 +1,4 @@
-//! Who owns what, for people and programs.
+//! The public view of partition ownership.
 
 use std::{
     fmt,
@@ -8,9 +8,10 @@ use std::{
 
 use crate::{Instances, clock, wire::Claimant};
 
-/// How the partitions of a consumer are divided between its instances, as this process saw it last.
+/// The assignment of a consumer's partitions to its instances, as last seen by this process.
 ///
-/// Displayed as one line: what is owned here, and the full map; of a work queue, which nobody owns, the members.
+/// Displays as one line with this instance's partitions and the full map. For a work queue, which
+/// has no owners, it lists the members.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Ownership {
@@ -18,37 +19,37 @@ pub struct Ownership {
     pub topic: Arc<str>,
     /// The consumer's name.
     pub consumer: Arc<str>,
-    /// How they are divided.
+    /// The assignment mode.
     pub mode: Instances,
-    /// Who this process is; `None` when it is no member itself, as where an operator looks from outside.
+    /// This instance, or `None` if the process is not a member, as in admin queries.
     pub me: Option<Member>,
-    /// What this process's claims are worth.
+    /// The state of this instance's leases.
     pub standing: Standing,
     /// The partitions that this process owns, ascending.
     pub owned: Vec<u32>,
-    /// Of each partition, who owns it.
+    /// The owner of each partition, indexed by partition number.
     pub owners: Vec<Option<Member>>,
-    /// All instances that are present.
+    /// All live instances.
     pub members: Vec<Member>,
-    /// Partitions that two instances take for their own, with the other one.
+    /// Partitions that a second instance also considers its own, with that instance.
     pub contested: Vec<(u32, Member)>,
-    /// For how long partitions have been nobody's, where some are.
+    /// How long there have been unassigned partitions; `None` if there are none.
     pub unowned_for: Option<Duration>,
-    /// How long partitions may be nobody's without anybody having to look: one interval of renewal.
+    /// How long partitions may be unassigned before health is affected: one renewal interval.
     pub unowned_alarm: Duration,
 }
 
-/// What the claims of an instance are worth.
+/// The state of an instance's leases.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum Standing {
-    /// They hold.
+    /// The leases are valid.
     Holding,
-    /// None is made: the consumer has not begun to, or has ended.
+    /// The instance has no leases, because it has not joined yet or has stopped.
     Joining,
-    /// They were not renewed in time: until they are, nothing is handled here.
+    /// The leases were not renewed in time. No messages are delivered until they are reacquired.
     Lapsed,
-    /// A process that started later goes by the same name, and this one stands down.
+    /// A newer process has the same instance ID, so this one has stopped consuming.
     Superseded,
 }
 
@@ -56,11 +57,11 @@ pub enum Standing {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 #[non_exhaustive]
 pub struct Member {
-    /// Its id, as claims and positions name it; all zeros when its claim names none.
+    /// The instance ID stored in leases and positions; all zeros if the lease has none.
     pub instance: String,
-    /// Its pod, or machine.
+    /// The pod or host name.
     pub pod: String,
-    /// What tells one start of it from another; empty where claims are made by another implementation.
+    /// Distinguishes runs of the same instance. Empty for other RedisEvents implementations.
     pub epoch: String,
 }
 
@@ -77,14 +78,14 @@ impl From<&Claimant> for Member {
 impl fmt::Display for Member {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.instance.bytes().all(|b| b"0-".contains(&b)) {
-            return f.write_str(&self.pod); // somebody who says no more
+            return f.write_str(&self.pod); // The lease has no instance ID.
         }
         write!(f, "{}({:.8})", self.pod, self.instance)
     }
 }
 
 impl Ownership {
-    /// Nobody has looked yet.
+    /// Returns the state before the first renewal.
     pub(crate) fn unseen(
         topic: &Arc<str>,
         consumer: &Arc<str>,
@@ -107,19 +108,19 @@ impl Ownership {
         }
     }
 
-    /// The partitions that nobody owns, ascending.
+    /// Returns the unassigned partitions in ascending order.
     pub fn unowned(&self) -> Vec<u32> {
         let all = (0..).zip(&self.owners);
         all.filter_map(|(p, o)| o.is_none().then_some(p)).collect()
     }
 
-    /// Whether every partition has one owner.
+    /// Returns `true` if every partition has exactly one owner.
     pub fn is_whole(&self) -> bool {
         self.owners.iter().all(Option::is_some) && self.contested.is_empty()
     }
 }
 
-/// The map as it was last drawn.
+/// The latest ownership, and since when partitions have been unassigned.
 #[derive(Debug)]
 pub(super) struct Map {
     pub(super) seen: Ownership,
@@ -134,7 +135,6 @@ impl Map {
         }
     }
 
-    /// What it says at this moment.
     pub(super) fn now(&self) -> Ownership {
         Ownership {
             unowned_for: self.unowned_since.map(|since| since.elapsed()),
@@ -142,7 +142,7 @@ impl Map {
         }
     }
 
-    /// Draws it anew; true when it says something new.
+    /// Replaces the ownership. Returns `true` if it changed.
     pub(super) fn draw(&mut self, seen: Ownership) -> bool {
         if seen.owners.contains(&None) {
             self.unowned_since.get_or_insert_with(clock::now);
@@ -184,7 +184,7 @@ impl fmt::Display for Ownership {
     }
 }
 
-/// Partitions, neighbours drawn together: `[0-3,7]`.
+/// Displays partitions as ranges: `[0-3,7]`.
 pub(crate) struct Ranges<'a>(pub(crate) &'a [u32]);
 
 impl fmt::Display for Ranges<'_> {
@@ -208,7 +208,7 @@ mod tests {
     use crate::wire::InstanceId;
 
     #[test]
-    fn a_line_says_who_owns_what() {
+    fn display_lists_owners_or_members() {
         let me = Claimant::new(InstanceId::derive("svc-0"), "svc-0");
         let foreign = Claimant::read(b"11c7db43-78ec-ec85-be43-a32aea5fd96e|svc-1");
         let odd = Claimant::read(b"who knows");
@@ -220,7 +220,7 @@ mod tests {
             Some(&me),
             Duration::ZERO,
         );
-        assert!(map.is_whole(), "nothing is known to be wrong");
+        assert!(map.is_whole(), "an empty map has no unassigned partitions");
         map.owned = vec![0, 1, 2, 5];
         map.owners = [&me, &me, &me, &foreign, &odd, &me]
             .map(|c| Some(Member::from(c)))
@@ -240,7 +240,7 @@ mod tests {
         map.owners.truncate(1);
         assert_eq!(map.to_string(), "full map: 0->svc-0(1b3a45ca)");
         assert_eq!(Ranges(&[]).to_string(), "[]");
-        // a work queue
+        // A work queue has no owners.
         map.me = Some(Member::from(&me));
         map.owners.clear();
         map.members = [&me, &foreign].map(Member::from).to_vec();

@@ -1,4 +1,4 @@
-//! Who owns which partition: claims that are renewed, and the map that shows them.
+//! Partition assignment, by leases or by static instance index.
 
 mod claims;
 mod contest;

@@ -1,5 +1,5 @@
-//! The hash of claims as numbered instances keep it: plain commands, since nobody waits for another's
-//! claim here, and whoever runs no scripts can do without them.
+//! Access to the ownership hash under static assignment. The entries are informational, so plain
+//! commands suffice and script permissions are optional.
 
 use std::collections::BTreeSet;
 
@@ -18,17 +18,17 @@ use super::{
     terms::Terms,
 };
 
-/// The rights it needs, as ACL rules, besides the one to set when fields end.
+/// The required ACL permissions, excluding those for expiry.
 const RIGHTS: &str = "+hset +hgetall +hdel +hmget +hpttl";
 
-/// A connection to the hash.
+/// A connection for reading and writing the ownership hash.
 #[derive(Debug)]
 pub(super) struct Register<'a> {
     terms: &'a Terms,
     me: &'a Claimant,
     pub(super) connection: Connection,
-    /// Whether the server's hash fields expire by themselves. Where they do not, the sorted set beside the
-    /// hash says when they end, and whoever calls the roll removes what has ended.
+    /// Whether the server supports hash field expiry. If not, a sorted set holds the expiry times
+    /// and each heartbeat removes expired fields.
     by_field: bool,
 }
 
@@ -46,12 +46,10 @@ impl<'a> Register<'a> {
         }
     }
 
-    /// Claims these partitions for one time to live, and shows that we live. Returns what stood there before
-    /// and what stands there now. Blocks for one round trip, or three where fields do not expire.
+    /// Writes this instance's partitions and presence with a fresh TTL. Returns the hash from
+    /// before and after the write.
     ///
-    /// # Errors
-    ///
-    /// Those of the connection, and the server's.
+    /// Blocks for one round trip, or four without hash field expiry.
     pub(super) fn call(&mut self, held: &BTreeSet<u32>) -> Result<[Entries; 2]> {
         let fields: Vec<String> = held
             .iter()
@@ -75,7 +73,7 @@ impl<'a> Register<'a> {
             for field in &fields {
                 note.arg(now + ttl).arg(field);
             }
-            // The end first: whoever dies in between has then claimed nothing.
+            // Write the expiry first, so that a crash cannot leave an entry without one.
             [all.clone(), note, claim, all]
         };
         let answers = self.exchange(&commands)?;
@@ -86,10 +84,10 @@ impl<'a> Register<'a> {
             (second, first)
         };
         if claimed.is_ok() && ends.is_err() {
-            // A claim that has no end would outlast us.
+            // An entry without an expiry would outlive this process.
             let mut undo = self.on_hash("HDEL");
             undo.arg(&fields);
-            let _ = self.exchange(&[undo]); // the refusal is what matters
+            let _ = self.exchange(&[undo]); // Report the original error.
         }
         if let Some(e) = claimed.err().or(ends.err()) {
             return Err(self.refused(e));
@@ -101,7 +99,7 @@ impl<'a> Register<'a> {
         Ok([read(before)?, read(after)?])
     }
 
-    /// Removes what has ended. Returns the time by the server's clock, in ms.
+    /// Removes expired entries. Returns the server time in ms.
     fn sweep(&mut self) -> Result<u64> {
         let (terms, timeout) = (self.terms, self.terms.timeout());
         let now = terms.time(&mut self.connection, timeout)?;
@@ -110,7 +108,7 @@ impl<'a> Register<'a> {
             cmd.arg(&terms.set);
             cmd
         };
-        // Watched, for what has ended may be claimed anew before it is removed.
+        // WATCH protects an entry that is renewed before the deletion.
         let mut over = on_set("ZRANGEBYSCORE");
         over.arg("-inf").arg(now);
         let mut answers = self.exchange(&[on_set("WATCH"), over])?.into_iter();
@@ -133,12 +131,8 @@ impl<'a> Register<'a> {
         Ok(now)
     }
 
-    /// Deletes claims of ours, and none that has come to be another's; and the sign of life, if `presence`.
-    /// Blocks for a round trip or two.
-    ///
-    /// # Errors
-    ///
-    /// Those of the connection, and the server's.
+    /// Deletes this instance's entries for `partitions`, and its heartbeat if `presence` is set.
+    /// Entries overwritten by another instance are kept.
     pub(super) fn release(&mut self, partitions: &BTreeSet<u32>, presence: bool) -> Result<()> {
         let mut fields: Vec<String> = partitions.iter().map(u32::to_string).collect();
         fields.extend(presence.then(|| self.me.presence()));
@@ -157,18 +151,18 @@ impl<'a> Register<'a> {
             Err(e) if e.server_class() == Some(ServerClass::NoPermission) => {
                 self.release_plainly(&fields)
             }
-            released => released.map_err(|e| terms.about(e.during("release claims"))),
+            released => released.map_err(|e| terms.about(e.during("release partitions"))),
         }
     }
 
-    /// Without a script: between the look and the deletion another may have claimed what we delete, which its
-    /// next roll call makes good.
+    /// The fallback without scripts. A race can delete another instance's entry, which its next
+    /// heartbeat restores.
     fn release_plainly(&mut self, fields: &[String]) -> Result<()> {
         let (terms, timeout) = (self.terms, self.terms.timeout());
         let mut look = self.on_hash("HMGET");
         look.arg(fields);
         let values = self.connection.ask_fields(&look, fields.len(), timeout);
-        let values = values.map_err(|e| terms.about(e.during("release claims")))?;
+        let values = values.map_err(|e| terms.about(e.during("release partitions")))?;
         let me = Some(self.me.as_str().as_bytes());
         let ours = fields.iter().zip(&values);
         let ours: Vec<_> = ours.filter(|(_, v)| v.as_deref() == me).collect();
@@ -201,10 +195,10 @@ impl<'a> Register<'a> {
     fn exchange(&mut self, commands: &[Cmd]) -> Result<Vec<Result<Value>>> {
         let terms = self.terms;
         let answers = self.connection.pipeline(commands, terms.timeout());
-        answers.map_err(|e| terms.about(e.during("claim partitions")))
+        answers.map_err(|e| terms.about(e.during("register ownership")))
     }
 
-    /// The server's refusal, and what to grant if it is for want of rights.
+    /// Adds context to an error reply, and the required ACL rules to a permission error.
     fn refused(&self, e: Error) -> Error {
         let terms = self.terms;
         let e = terms.about(e);
@@ -217,7 +211,7 @@ impl<'a> Register<'a> {
             "+time +zadd +zrem +zrangebyscore +watch +unwatch +multi +exec"
         };
         let what = format!(
-            "{}; claims need ACL SETUSER <user> {RIGHTS} {more} ~{}* ~{}*",
+            "{}; static assignment needs ACL SETUSER <user> {RIGHTS} {more} ~{}* ~{}*",
             e.message(),
             terms.hash,
             terms.set
@@ -226,13 +220,13 @@ impl<'a> Register<'a> {
     }
 
     fn odd(&self) -> Error {
-        let what = "the answer is none to what was asked";
-        let e = Error::new(ErrorKind::Protocol, "claim partitions", what);
+        let what = "unexpected reply";
+        let e = Error::new(ErrorKind::Protocol, "register ownership", what);
         self.terms.about(e)
     }
 }
 
-/// Reads the whole hash.
+/// Parses the `HGETALL` reply.
 fn entries(answer: Value) -> Option<Entries> {
     let fields: Vec<(Vec<u8>, Vec<u8>)> = redis::from_redis_value(answer).ok()?;
     let mut all = Entries::default();
@@ -298,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_claims_and_shows_what_there_was_and_what_has_ended_is_gone() {
+    fn heartbeat_writes_entries_and_removes_expired_ones() {
         let server = PrivateServer::start().unwrap();
         let (brief, long) = (Duration::from_millis(200), Duration::from_mins(10));
         let (of_a, of_b) = (terms(&server, brief), terms(&server, long));
@@ -313,17 +307,21 @@ mod tests {
         let mut second = register(&of_b, &b);
         let gone = || {
             let [before, after] = second.call(&[1, 2].into()).unwrap();
-            assert_eq!(after.owners[&1], b, "the last to write has it");
+            assert_eq!(after.owners[&1], b, "the last writer wins");
             owners(&before) == owners(&after) && after.members == [b.clone()].into()
         };
         assert!(eventually(Duration::from_secs(20), gone));
-        assert_eq!(fields(&server).len(), 3, "two claims and a sign of life");
+        assert_eq!(
+            fields(&server).len(),
+            3,
+            "expected two partitions and one presence field"
+        );
         let [before, _] = first.call(&BTreeSet::new()).unwrap();
-        assert_eq!(before.members, [b].into(), "and what was renewed is not");
+        assert_eq!(before.members, [b].into(), "renewed entries must remain");
     }
 
     #[test]
-    fn a_release_leaves_what_is_anothers_with_scripts_and_without() {
+    fn release_keeps_other_owners_with_and_without_scripts() {
         let server = PrivateServer::start().unwrap();
         let terms = terms(&server, Duration::from_mins(10));
         let (a, b) = (claimant("svc-0"), claimant("svc-1"));
@@ -351,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_refused_says_what_to_grant_and_leaves_no_claim_without_an_end() {
+    fn permission_error_names_acl_rule_and_leaves_no_entry() {
         let server = PrivateServer::start().unwrap();
         let terms = terms(&server, Duration::from_mins(10));
         let me = claimant("svc-0");

@@ -1,4 +1,4 @@
-//! What the server says to a renewal.
+//! Parses the reply of the lease renewal script.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -8,15 +8,15 @@ use crate::wire::{Claimant, PRESENCE};
 
 use super::share::View;
 
-/// What a renewal came to.
+/// The result of a renewal.
 #[derive(Debug)]
 pub(super) enum Renewal {
     Renewed(View),
-    /// A later process has taken our place.
+    /// A newer process has taken over this instance ID.
     Superseded(Claimant),
 }
 
-/// Reads what [`CYCLE`] answers.
+/// Parses the reply of [`CYCLE`].
 pub(super) fn read(answer: Value) -> Option<Renewal> {
     let Value::Array(parts) = answer else {
         return None;
@@ -45,7 +45,7 @@ pub(super) fn read(answer: Value) -> Option<Renewal> {
         surplus: numbers(&surplus)?,
         restored: numbers(restored)?,
         presence_gone,
-        // none either where somebody set one beyond all time
+        // Also None if the expiry is too large to represent.
         first_end: Duration::try_from_secs_f64(first_end / 1000.0).ok(),
         length: length.parse().ok()?,
         now_ms: now_ms.parse().ok()?,
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_end_beyond_all_time_keeps_no_answer_from_being_read() {
+    fn out_of_range_expiry_is_ignored() {
         let text = |text: &str| Value::BulkString(text.into());
         let ends = [
             ("-1", None),

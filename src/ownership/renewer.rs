@@ -1,8 +1,7 @@
-//! The thread that keeps an instance's claims alive: it renews, and runs nothing else, so that nothing
-//! else can keep it from renewing.
+//! The lease renewal thread. It does no other work, so that nothing can delay a renewal.
 //!
-//! What others leave with the [`Lease`] it acts on between two renewals: to a renewal under way what was
-//! given up meanwhile would still be ours.
+//! Mailbox events are handled between renewals, because a concurrent renewal would reacquire a
+//! partition that was just released.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,26 +32,25 @@ use super::{
     share::{Rhythm, Share, View},
 };
 
-/// No call waits for less.
+/// The minimum request timeout.
 const LEAST_WAIT: Duration = Duration::from_millis(10);
 
-/// The server's clock, as it was told last.
+/// The last observed server time.
 #[derive(Clone, Copy, Default)]
 struct ServerClock {
     ms: u64,
-    /// When it was asked for, by our own.
+    /// When the request was sent, on the local boot clock.
     asked_ms: u64,
 }
 
 impl ServerClock {
-    /// What it says so long from now; rather more than less, for it was looked at after it was asked for.
+    /// Estimates the server time after `time` has passed. Errs on the late side.
     fn after(self, time: Duration) -> u64 {
         let since = clock::boot_ms().saturating_sub(self.asked_ms);
         self.ms + since + clock::ceil_ms(time)
     }
 }
 
-/// What the thread knows.
 pub(super) struct Renewer<'a> {
     lease: &'a Lease,
     lanes: &'a dyn Lanes,
@@ -62,15 +60,16 @@ pub(super) struct Renewer<'a> {
     /// No renewal has succeeded yet.
     first: bool,
     superseded: bool,
-    /// Partitions whose lane could not be started, and when: they are refused for an interval.
+    /// When each partition's lane failed to start. Such a partition is not acquired for one
+    /// interval.
     unable: BTreeMap<u32, Instant>,
-    /// How many fields the hash had when it was last looked at.
+    /// The size of the ownership hash at the last poll.
     length: Option<u64>,
     looked: Instant,
-    /// When the wait for the lanes is over.
+    /// The deadline for the lanes to exit during shutdown.
     closing: Option<Instant>,
     is_over: bool,
-    /// Since when renewals fail, where a line was written about it.
+    /// The start of the current renewal outage, if it was logged.
     trouble: Option<Instant>,
     quiet: Quiet,
 }
@@ -98,7 +97,7 @@ impl<'a> Renewer<'a> {
     pub(super) fn run(&mut self, begun: &mut dyn FnMut(Result<()>), over: &mut dyn FnMut()) {
         let mut begun = Some(begun);
         loop {
-            // First: what comes from now on is seen by the wait.
+            // Clear first, so that later signals interrupt the next wait.
             self.lease.desk.interrupt.clear(LOOK | HEAR);
             if self.is_over {
                 return;
@@ -123,7 +122,7 @@ impl<'a> Renewer<'a> {
         }
     }
 
-    /// Whether the consumer ends and its lanes have done so, or have had their time.
+    /// Returns `true` if the consumer is stopping and its lanes have exited or timed out.
     fn is_closed(&mut self) -> bool {
         if self.lease.desk.interrupt.bits() & CLOSE == 0 {
             return false;
@@ -140,7 +139,7 @@ impl<'a> Renewer<'a> {
         }
     }
 
-    /// How long to wait for the server: not longer than claims last that have to be ended in time.
+    /// Returns the request timeout, capped so that lease expiry is handled on time.
     fn timeout(&self) -> Duration {
         let most = self.lease.terms.timeout();
         if self.share.held().is_empty() {
@@ -149,12 +148,13 @@ impl<'a> Renewer<'a> {
         most.min(self.lease.fence.left().max(LEAST_WAIT))
     }
 
-    /// One renewal, and what follows from it. Returns when to renew again.
+    /// Renews the leases and applies the result. Returns the delay until the next renewal.
     fn renew(&mut self) -> Result<Duration> {
         self.connect()?;
         self.release()?;
         let (sent, renewal) = self.cycle()?;
-        // Whatever was held under a fence that has ended was let go by the lanes.
+        // If the fence expired during the request, the lanes have already abandoned their
+        // partitions.
         self.end_if_over();
         let view = match renewal {
             Renewal::Superseded(by) => return Ok(self.stand_down(&by)),
@@ -162,7 +162,7 @@ impl<'a> Renewer<'a> {
         };
         self.lease.fence.extend(sent, self.lease.terms.ttl);
         if !self.lease.fence.holds_for_certain() {
-            let what = "the answer came when the claims may have ended again";
+            let what = "the reply arrived after the renewed leases may have expired";
             return Err(self.about(Error::new(ErrorKind::Timeout, "renew", what)));
         }
         (self.first, self.superseded) = (false, false);
@@ -171,14 +171,15 @@ impl<'a> Renewer<'a> {
         if let Some(since) = trouble {
             let seconds = since.elapsed().as_secs_f64();
             log::info!(
-                "{}: claims are renewed again after {seconds:.1} s",
+                "lease renewal resumed after {seconds:.1} s (event=lease_renewal_recovered \
+                 {})",
                 self.lease
             );
         }
         Ok(next)
     }
 
-    /// What a renewal found has consequences for the lanes.
+    /// Starts and stops lanes according to a renewal's result.
     fn apply(&mut self, view: &View) -> Duration {
         let (lease, lanes) = (self.lease, self.lanes);
         self.length = Some(view.length);
@@ -187,14 +188,14 @@ impl<'a> Renewer<'a> {
         let step = self
             .share
             .renewed(view, lanes.partitions(), clock::now(), rhythm);
-        // First all that has to be done, then what is to be told: the logger is foreign code.
+        // Act before logging, because the logger is user code and may block.
         step.lost.iter().for_each(|p| lanes.cut(*p));
         for p in &step.give_up {
             if !lanes.give_up(*p) {
                 lease.desk.left(*p);
             }
         }
-        // Where all is over nothing begins; what was claimed all the same is given up with the rest.
+        // Start no lanes during shutdown. The final release covers these partitions.
         for p in step.taken {
             if self.closing.is_none() && !lanes.take(p) {
                 self.cannot_read(p);
@@ -203,32 +204,36 @@ impl<'a> Renewer<'a> {
         let changed = self.draw(view);
         if !view.restored.is_empty() || view.presence_gone {
             log::error!(
-                "{lease}: claims were deleted on the server; those of partitions {} are made again from memory",
+                "leases were deleted on the server and restored from memory \
+                 (event=leases_deleted {lease} partitions={})",
                 ranges(&view.restored)
             );
         }
         for p in &step.lost {
             let owner = view.owners.get(p).map(Member::from);
-            let to = owner.map_or("nobody".into(), |m| format!("{m}, epoch {:?}", m.epoch));
+            let to = owner.map_or("none".into(), |m| format!("{m} owner_epoch={:?}", m.epoch));
             log::error!(
-                "{lease}: LOST partition {p} to {to}; its lane, epoch {:?}, stops, and what it is at does not \
-                 count",
+                "partition lease lost, stopping its lane and discarding in-flight results \
+                 (event=partition_lost {lease} partition={p} owner={to} epoch={:?})",
                 lease.claimant.incarnation()
             );
         }
         if !step.give_up.is_empty() {
             let to = ranges(&step.give_up);
-            log::info!("{lease}: gives up partitions {to}, which are another's share");
+            log::info!(
+                "revoking partitions to rebalance (event=partitions_revoked {lease} \
+             partitions={to})"
+            );
         }
         if changed {
-            // not under the lock: the logger may ask for health
+            // Log outside the lock, because the logger may query health.
             let seen = lease.desk.map.lock().seen.clone();
-            log::info!("{lease}: {seen}");
+            log::info!("{seen} (event=ownership_changed {lease})");
         }
         step.next
     }
 
-    /// Brings the map up to date; true when it says something new.
+    /// Updates the ownership map. Returns `true` if it changed.
     fn draw(&self, view: &View) -> bool {
         let mut map = self.lease.desk.map.lock();
         let mut seen = map.seen.clone();
@@ -248,7 +253,8 @@ impl<'a> Renewer<'a> {
             self.trouble.get_or_insert_with(clock::now);
             let left = self.lease.fence.left().as_secs_f64();
             log::warn!(
-                "{}: the claims were NOT RENEWED, and hold for {left:.1} s yet: {e}; tried again{}",
+                "lease renewal failed, retrying: {e} (event=lease_renewal_failed {} \
+                 expires_in={left:.1}s){}",
                 self.lease,
                 HeldBack(more)
             );
@@ -262,8 +268,9 @@ impl<'a> Renewer<'a> {
         lease.standing(Standing::Superseded);
         if !std::mem::replace(&mut self.superseded, true) {
             log::error!(
-                "{lease}: SUPERSEDED: {by}, epoch {}, goes by the same instance id and started after this \
-                 process, epoch {}, which stands down: give each process a POD_NAME of its own",
+                "a newer process has the same instance ID, so this one stops consuming \
+                 (event=instance_superseded {lease} other={by} other_epoch={} epoch={}); \
+                 give each process a unique POD_NAME",
                 by.epoch,
                 lease.claimant.incarnation()
             );
@@ -271,8 +278,8 @@ impl<'a> Renewer<'a> {
         lease.terms.renew
     }
 
-    /// Waits for the next renewal: until the time has come, somebody asks for it, or something has
-    /// changed at the server. Meanwhile it ends what is over and hears what is left.
+    /// Waits until `wake`, a renewal request or a change in the ownership hash. Handles lease
+    /// expiry and stalled lanes meanwhile.
     fn watch(&mut self, wake: Instant) {
         let wake = self.closing.map_or(wake, |until| wake.min(until));
         let interrupt = Arc::clone(&self.lease.desk.interrupt);
@@ -298,7 +305,7 @@ impl<'a> Renewer<'a> {
                 }
                 interrupt.clear(HEAR);
                 if self.lease.desk.is_heard() {
-                    return; // to be released, and looked at again
+                    return; // The next renewal releases the partitions.
                 }
             }
             self.hand_over();
@@ -308,12 +315,13 @@ impl<'a> Renewer<'a> {
         }
     }
 
-    /// Whether something has come or gone since the last look, or nobody can tell.
+    /// Polls the size of the ownership hash. A change, including a newly failing poll, returns
+    /// `true`.
     fn has_changed(&mut self) -> bool {
         self.looked = clock::now();
         let timeout = self.timeout();
         let Some(connection) = &mut self.connection else {
-            return false; // the next attempt to connect has its time
+            return false; // Reconnect at the next scheduled renewal.
         };
         let mut cmd = redis::cmd("HLEN");
         cmd.arg(&self.lease.terms.hash);
@@ -325,13 +333,13 @@ impl<'a> Renewer<'a> {
         std::mem::replace(&mut self.length, length) != length
     }
 
-    /// Gives the partitions of stalled lanes to whoever can handle them.
+    /// Releases the partitions of stalled lanes, if another instance exists.
     fn hand_over(&mut self) {
         let others = self.lease.desk.map.lock().seen.members.len() > 1;
         let stalled = self.lanes.stalled();
         let mut ours: Vec<u32> = stalled.intersection(self.share.held()).copied().collect();
         let left = self.lease.desk.left.lock().clone();
-        ours.retain(|p| !left.contains(p)); // else it was given up before
+        ours.retain(|p| !left.contains(p)); // Skip those already being released.
         if !others || ours.is_empty() || self.closing.is_some() {
             return;
         }
@@ -341,20 +349,21 @@ impl<'a> Renewer<'a> {
             self.lease.desk.left(*p);
         }
         log::error!(
-            "{}: the handlers of partitions {} do not come back; they go to another instance until they do \
-             (HandOverWhenStalled)",
+            "releasing partitions to another instance until their stalled handlers return, \
+             as set by HandOverWhenStalled (event=stalled_partitions_released {} \
+             partitions={})",
             self.lease,
             Ranges(&ours)
         );
     }
 
-    /// Lets go of everything when it may be another's.
+    /// Stops all lanes if the leases may have expired.
     fn end_if_over(&mut self) {
         if !self.share.held().is_empty() && !self.lease.fence.holds_for_certain() {
             self.end();
             log::error!(
-                "{}: the claims ENDED, since they were not renewed in time: nothing is handled until they \
-                 are made again",
+                "leases expired without renewal, delivery is suspended until they are \
+                 reacquired (event=leases_expired {})",
                 self.lease
             );
         }
@@ -369,37 +378,41 @@ impl<'a> Renewer<'a> {
         }
     }
 
-    /// No lane could be started: others are to have a try.
+    /// Releases a partition whose lane failed to start, so that another instance can take it.
     fn cannot_read(&mut self, partition: u32) {
         self.share.leave(partition);
         self.lease.desk.left(partition);
         self.unable.insert(partition, clock::now());
     }
 
-    /// Gives up what lanes have left.
+    /// Releases the partitions whose lanes have exited.
     fn release(&mut self) -> Result<()> {
         let unread = std::mem::take(&mut *self.lease.desk.unread.lock());
         for p in unread {
             self.cannot_read(p);
         }
         let mut left = self.lease.desk.left.lock().clone();
-        // Of an earlier tenure of a partition that was taken anew meanwhile nothing follows.
+        // Ignore stale events for partitions that were reacquired since.
         left.retain(|p| self.share.is_leaving(*p));
         if !left.is_empty() {
             self.give_up(&left, false)?;
             self.share.released(&left);
         }
-        // Those that come from now on are of the next turn.
+        // Keep events that arrived during the request for the next round.
         let leaving = |p: &u32| self.share.is_leaving(*p) && !left.contains(p);
         self.lease.desk.left.lock().retain(leaving);
         if !left.is_empty() {
-            log::info!("{}: released partitions {}", self.lease, ranges(&left));
+            log::info!(
+                "released partitions (event=partitions_released {} partitions={})",
+                self.lease,
+                ranges(&left)
+            );
         }
         Ok(())
     }
 
-    /// The end: all claims but those of lanes that have not ended, and the sign of life. Returns the
-    /// partitions of such lanes.
+    /// Releases the heartbeat and all leases whose lanes have exited. Returns the remaining
+    /// partitions.
     fn give_everything_up(&mut self, over: &mut dyn FnMut()) -> BTreeSet<u32> {
         let lease = self.lease;
         let running = self.lanes.running();
@@ -412,16 +425,20 @@ impl<'a> Renewer<'a> {
         lease.standing(Standing::Joining);
         over();
         match done {
-            Ok(()) => log::debug!("{lease}: released partitions {}", ranges(&free)),
+            Ok(()) => log::debug!(
+                "released partitions at shutdown ({lease} partitions={})",
+                ranges(&free)
+            ),
             Err(e) => log::warn!(
-                "{lease}: the claims could not be released, and end by themselves within {:?}: {e}",
+                "cannot release leases, they expire within {:?}: {e} (event=release_failed \
+                 {lease})",
                 lease.terms.ttl
             ),
         }
         stuck
     }
 
-    /// Releases the claims of lanes that end late, for as long as those claims last without renewal.
+    /// Releases the leases of lanes that exit late, for up to one TTL.
     fn linger(&mut self, mut stuck: BTreeSet<u32>) {
         let until = clock::now() + self.lease.terms.ttl;
         while !stuck.is_empty() && clock::now() < until {
@@ -445,7 +462,7 @@ impl<'a> Renewer<'a> {
         }
     }
 
-    /// Deletes claims; what is another's meanwhile is left alone.
+    /// Deletes the leases that this instance still owns.
     fn give_up(&mut self, partitions: &BTreeSet<u32>, presence: bool) -> Result<()> {
         let claimant = &self.lease.claimant;
         let mut args = vec![claimant.as_str().to_owned()];
@@ -453,10 +470,10 @@ impl<'a> Renewer<'a> {
         if presence {
             args.push(claimant.presence());
         }
-        self.call(&RELEASE, &args, "release claims").map(drop)
+        self.call(&RELEASE, &args, "release leases").map(drop)
     }
 
-    /// Makes a connection unless there is one, and finds out what its server can do.
+    /// Connects if needed, and reads the server's time and capabilities.
     fn connect(&mut self) -> Result<()> {
         let kept = self.connection.take();
         if let Some(kept) = kept.and_then(|mut c| c.check_idle().is_ok().then_some(c)) {
@@ -468,7 +485,7 @@ impl<'a> Renewer<'a> {
         let (mut connection, by_field) = terms.dial(&desk.interrupt, timeout)?;
         let asked_ms = clock::boot_ms();
         let ms = terms.time(&mut connection, timeout).map_err(|e| {
-            let e = e.during("renew claims");
+            let e = e.during("renew leases");
             CYCLE.saying_what_to_grant(e, &[&terms.hash, &terms.set])
         })?;
         self.server = ServerClock { ms, asked_ms };
@@ -515,10 +532,10 @@ impl<'a> Renewer<'a> {
             blanks(&refused),
         ];
         let (sent, asked_ms) = (Sent::now(), clock::boot_ms());
-        let answer = self.call(&CYCLE, &args, "renew claims")?;
+        let answer = self.call(&CYCLE, &args, "renew leases")?;
         let renewal = read(answer).ok_or_else(|| {
-            let what = "the answer is none of the script's";
-            self.about(Error::new(ErrorKind::Protocol, "renew claims", what))
+            let what = "unexpected script reply";
+            self.about(Error::new(ErrorKind::Protocol, "renew leases", what))
         })?;
         if let Renewal::Renewed(View { now_ms: ms, .. }) = renewal {
             self.server = ServerClock { ms, asked_ms };
@@ -526,7 +543,8 @@ impl<'a> Renewer<'a> {
         Ok((sent, renewal))
     }
 
-    /// Runs a script on the keys of the claims. It does nothing once nobody waits for the answer any more.
+    /// Runs a lease script with a deadline, so that it has no effect if it arrives after the
+    /// timeout.
     fn call(&mut self, script: &Script, args: &[String], operation: &'static str) -> Result<Value> {
         let (terms, timeout, server) = (&self.lease.terms, self.timeout(), self.server);
         let Some(connection) = &mut self.connection else {
@@ -545,8 +563,8 @@ impl<'a> Renewer<'a> {
         });
         answer.map_err(|e| {
             if e.server_code() == Some("LATE") {
-                // or the clocks have gone apart: of a new connection it is asked for anew
-                let what = "the server had it when nobody waited for its answer any more";
+                // Clock drift also causes this. Reconnecting reads the server time again.
+                let what = "the request reached the server after its deadline";
                 return self.about(Error::new(ErrorKind::Timeout, operation, what));
             }
             let e = script.saying_what_to_grant(e, &[&terms.hash, &terms.set]);

@@ -1,8 +1,7 @@
-//! The thread that calls the roll where instances are numbered: it claims what its number gives it, shows
-//! that it lives, and looks who else does.
+//! The heartbeat thread for static assignment.
 //!
-//! Claims decide nothing here. They are how people and peers see who owns what, how gaps and overlaps are
-//! noticed, and how an instance knows whether a rival is alive.
+//! The instance index alone determines ownership. The entries in Redis only make it visible, reveal
+//! unassigned and doubly assigned partitions, and show whether a conflicting instance is alive.
 
 use std::{
     fmt,
@@ -27,16 +26,16 @@ use super::{
     terms::Terms,
 };
 
-/// What is done about others that store positions of the same partitions.
+/// Settings for conflicts with instances that commit to the same partitions.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Contention {
-    /// For how long they are only warned of.
+    /// How long a conflict is only logged.
     pub(crate) grace: Duration,
-    /// How often one looks whether those are gone that partitions were left to; zero: never.
+    /// How often to check whether yielded partitions can be resumed. Zero disables the check.
     pub(crate) recheck: Duration,
 }
 
-/// The partitions of one numbered instance of a consumer.
+/// The static partition assignment of one consumer instance.
 #[derive(Debug)]
 pub(crate) struct Roll {
     terms: Terms,
@@ -47,10 +46,10 @@ pub(crate) struct Roll {
     desk: Desk,
 }
 
-/// How often one looks whether a rival was met, or what is awaited was released.
+/// The polling interval for conflicts and for partitions awaiting release.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// How soon the roll is called again that could not be.
+/// Delay after a failed heartbeat.
 const RETRY: Duration = Duration::from_secs(1);
 
 impl Roll {
@@ -70,24 +69,22 @@ impl Roll {
         }
     }
 
-    /// Who this instance is.
     pub(crate) fn claimant(&self) -> &Claimant {
         &self.claimant
     }
 
-    /// Where whoever stores positions is to leave whose it has come across.
     pub(crate) fn rivals(&self) -> &Arc<Rivals> {
         &self.rivals
     }
 
-    /// Where to leave what the thread has to know.
     pub(crate) fn desk(&self) -> &Desk {
         &self.desk
     }
 
-    /// Has lanes run for what is ours, and calls the roll until the consumer ends. `begun` is told what came
-    /// of the first call, when the lanes run; they do so whatever came of it, unless it was refused for
-    /// good. `over` is told that what could be released was.
+    /// Starts the assigned lanes and sends heartbeats until the consumer stops.
+    ///
+    /// The first callback receives the result of the first heartbeat; lanes start unless it failed
+    /// permanently. The second callback runs after the final release.
     pub(crate) fn run(
         &self,
         lanes: &dyn Lanes,
@@ -95,39 +92,48 @@ impl Roll {
         mut over: impl FnMut(),
     ) {
         let mut caller = Caller::new(self, lanes);
-        keep_at(format_args!("{self}: leases"), &self.desk.interrupt, || {
-            caller.run(&mut begun, &mut over);
-        });
+        keep_at(
+            format_args!("{self} thread=leases"),
+            &self.desk.interrupt,
+            || {
+                caller.run(&mut begun, &mut over);
+            },
+        );
     }
 }
 
 impl fmt::Display for Roll {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.terms.topic, self.terms.consumer)
+        write!(
+            f,
+            "topic={} consumer={}",
+            self.terms.topic, self.terms.consumer
+        )
     }
 }
 
-/// What the thread knows.
+/// The state of the heartbeat thread.
 struct Caller<'a> {
     roll: &'a Roll,
     lanes: &'a dyn Lanes,
     register: Option<Register<'a>>,
-    /// The first call has not come to an end yet.
+    /// Set until the first heartbeat completes.
     first: bool,
     introduced: bool,
     holding: Holding,
-    /// What the last call left.
+    /// The ownership hash after the last heartbeat.
     seen: Entries,
     contest: Contest,
     /// Partitions whose lane could not be started yet.
     unread: Vec<u32>,
-    /// When it was last looked whether rivals are gone.
+    /// When yielded partitions were last rechecked.
     rechecked: Instant,
-    /// When the wait for the lanes is over.
+    /// The deadline for the lanes to exit during shutdown.
     closing: Option<Instant>,
-    /// Since when calls fail, where a line was written about it.
+    /// The start of the current heartbeat outage, if it was logged.
     trouble: Option<Instant>,
-    /// What was last told of: partitions that nobody claims, and those that two do.
+    /// The unassigned partitions that were last logged. The next field holds the doubly assigned
+    /// ones.
     gap: Vec<u32>,
     doubles: Vec<(u32, Claimant)>,
     quiet: Quiet,
@@ -160,7 +166,7 @@ impl<'a> Caller<'a> {
 
     fn run(&mut self, begun: &mut dyn FnMut(Result<()>), over: &mut dyn FnMut()) {
         loop {
-            // First: what comes from now on is seen by the wait.
+            // Clear first, so that later signals interrupt the next wait.
             self.roll.desk.interrupt.clear(desk::LOOK | HEAR);
             if self.is_closed() {
                 self.give_everything_up();
@@ -183,7 +189,7 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// Whether the consumer ends and its lanes have done so, or have had their time.
+    /// Returns `true` if the consumer is stopping and its lanes have exited or timed out.
     fn is_closed(&mut self) -> bool {
         if self.roll.desk.interrupt.bits() & CLOSE == 0 {
             return false;
@@ -193,7 +199,7 @@ impl<'a> Caller<'a> {
         self.lanes.all_done() || clock::now() >= until
     }
 
-    /// One call, and what follows from it for the lanes.
+    /// Sends one heartbeat and starts or stops lanes.
     fn turn(&mut self) -> Result<()> {
         let roll = self.roll;
         let n = self.lanes.partitions();
@@ -216,14 +222,14 @@ impl<'a> Caller<'a> {
         }
         if !step.give_up.is_empty() {
             log::info!(
-                "{roll}: the topic has grown to {n} partitions, and {} go to another instance",
+                "the topic has grown to {n} partitions, moving some to another instance \
+                 (event=partitions_revoked {roll} partitions={})",
                 Each(&step.give_up)
             );
         }
         let called = self.call(n);
         if !(self.first && called.as_ref().is_err_and(|e| !e.is_retryable())) {
-            // Numbers decide who reads, whether claims can be written or not; but where all is over
-            // nothing begins.
+            // Start lanes even if the heartbeat failed, except during shutdown.
             let (lanes, holding, closing) = (self.lanes, &self.holding, self.closing);
             self.unread
                 .retain(|p| closing.is_none() && holding.keeps(*p) && !lanes.take(*p));
@@ -234,16 +240,19 @@ impl<'a> Caller<'a> {
         called
     }
 
-    /// Says who this is, and what is odd about that.
+    /// Logs the initial assignment and any configuration warnings.
     fn introduce(&self, partitions: u32) {
         let roll = self.roll;
-        log::info!("{roll}: {}", roll.place.line(partitions));
+        log::info!(
+            "{} (event=static_assignment {roll})",
+            roll.place.line(partitions)
+        );
         for (level, what) in roll.place.oddities(partitions) {
-            log::log!(level, "{roll}: {what}");
+            log::log!(level, "{what} (event=static_instance_idle {roll})");
         }
     }
 
-    /// Claims what is held, and looks who else claims what.
+    /// Writes this instance's entries and checks those of the others.
     fn call(&mut self, partitions: u32) -> Result<()> {
         self.connect()?;
         self.release()?;
@@ -256,7 +265,10 @@ impl<'a> Caller<'a> {
         self.seen = after;
         if let Some(since) = self.trouble.take() {
             let seconds = since.elapsed().as_secs_f64();
-            log::info!("{}: claims are made again after {seconds:.1} s", self.roll);
+            log::info!(
+                "heartbeats resumed after {seconds:.1} s (event=heartbeat_recovered {})",
+                self.roll
+            );
         }
         self.judge();
         self.recheck();
@@ -265,13 +277,13 @@ impl<'a> Caller<'a> {
         Ok(())
     }
 
-    /// What is ours, and to stay so.
+    /// Returns the held partitions that are not being released.
     fn kept(&self) -> Vec<u32> {
         let held = self.holding.held().iter().copied();
         held.filter(|p| self.holding.keeps(*p)).collect()
     }
 
-    /// What of our range is another's yet, and is to be released by that one.
+    /// Returns the assigned partitions that the previous owner has yet to release.
     fn awaited(&self) -> Vec<u32> {
         let range = self.roll.place.range(self.lanes.partitions());
         let held = self.holding.held();
@@ -280,16 +292,16 @@ impl<'a> Caller<'a> {
             .collect()
     }
 
-    /// How long until the next look at whether what is awaited was released.
+    /// Returns the delay until the next check for released partitions.
     fn until_release(&self) -> Duration {
         let free = |p: &u32| !self.seen.owners.contains_key(p);
         if self.awaited().iter().any(free) {
-            return Duration::ZERO; // it was
+            return Duration::ZERO; // Already released.
         }
         LOOK.min(self.roll.terms.renew / 2)
     }
 
-    /// Decides about those who were met.
+    /// Resolves the conflicts detected since the last heartbeat.
     fn judge(&mut self) {
         let (roll, now) = (self.roll, clock::now());
         if !self.contest.leaves_any() {
@@ -297,43 +309,47 @@ impl<'a> Caller<'a> {
         }
         for (p, rival) in roll.rivals.take() {
             if !self.holding.keeps(p) {
-                continue; // who was met is the rightful owner
+                continue; // The other writer is the new owner.
             }
             let who = self.member(rival);
             let me = roll.claimant.instance();
             match self.contest.met(p, rival, self.is_present(rival), now) {
                 Verdict::Keep => {}
                 Verdict::Stale => log::info!(
-                    "{roll}: partition {p} had a position that {who} stored, which is gone"
+                    "the previous position was committed by an instance that is gone \
+                     (event=previous_writer_gone {roll} partition={p} other={who})"
                 ),
                 Verdict::Warn => log::warn!(
-                    "{roll}: {who} has stored a position of partition {p}, too; if it goes on for \
-                     {:?}, the one with the greater id stands down (ContestedGraceSeconds)",
+                    "another instance also commits to this partition; if that continues for \
+                     {:?} (ContestedGraceSeconds), the instance with the greater ID yields \
+                     (event=position_conflict {roll} partition={p} other={who})",
                     roll.contention.grace
                 ),
                 Verdict::Hold => log::error!(
-                    "{roll}: partition {p} is processed twice: {who} stores its position, too. This \
-                     instance, {me}, keeps the partition, for its id is the lesser. Run a StatefulSet, not a \
-                     Deployment, so that each instance has a number of its own"
+                    "partition is processed twice, keeping it because this instance has the \
+                     lower ID (event=conflict_kept {roll} partition={p} instance={me} \
+                     other={who}); give each instance a unique index, for example with a \
+                     StatefulSet"
                 ),
                 Verdict::StandDown => {
                     let why = format!(
-                        "contested position: instance {rival} was also writing it, so this instance stood \
-                         down"
+                        "contested position: yielded the partition to instance {rival}, \
+                         which also commits to it"
                     );
                     self.lanes.stand_down(p, why);
                     self.leave(p);
                     log::error!(
-                        "{roll}: partition {p} is processed twice: {who} stores its position, too. This \
-                         instance, {me}, STANDS DOWN, for its id is the greater. Run a StatefulSet, not a \
-                         Deployment, so that each instance has a number of its own"
+                        "partition is processed twice, yielding it because this instance has \
+                         the greater ID (event=conflict_yielded {roll} partition={p} \
+                         instance={me} other={who}); give each instance a unique index, for \
+                         example with a StatefulSet"
                     );
                 }
             }
         }
     }
 
-    /// Whether those are gone that partitions were left to. What comes back is taken with the next step.
+    /// Checks whether yielded partitions are free again. The next heartbeat resumes them.
     fn recheck(&mut self) {
         let (roll, every) = (self.roll, self.roll.contention.recheck);
         if every.is_zero() || self.rechecked.elapsed() < every {
@@ -346,21 +362,24 @@ impl<'a> Caller<'a> {
             let who = self.member(rival);
             match what {
                 Return::Back => log::warn!(
-                    "{roll}: {who} is gone, to which partition {p} was left: it is taken up again"
+                    "resuming a yielded partition because the other instance is gone \
+                     (event=conflict_resolved {roll} partition={p} other={who})"
                 ),
                 Return::Wait => log::warn!(
-                    "{roll}: partition {p} is left to {who}, which is still there; looked at again in \
-                     {every:?}"
+                    "partition stays yielded because the other instance is still running \
+                     (event=conflict_persists {roll} partition={p} other={who} \
+                     recheck={every:?})"
                 ),
                 Return::Never => log::error!(
-                    "{roll}: partition {p} was left to others too often to be taken up again, though {who} \
-                     is gone: restart this instance when each has a number of its own"
+                    "partition was yielded too often and is not resumed, although the other \
+                     instance is gone (event=conflict_limit_reached {roll} partition={p} \
+                     other={who}); give each instance a unique index, then restart this one"
                 ),
             }
         }
     }
 
-    /// How long until the next look at who partitions were left to, or the next call if that comes first.
+    /// Returns the delay until yielded partitions are rechecked.
     fn until_recheck(&self) -> Duration {
         let Contention { recheck, .. } = self.roll.contention;
         if recheck.is_zero() {
@@ -369,7 +388,7 @@ impl<'a> Caller<'a> {
         recheck.saturating_sub(self.rechecked.elapsed())
     }
 
-    /// Gives up a partition whose lane does not count any more.
+    /// Queues a yielded partition for release.
     fn leave(&mut self, partition: u32) {
         self.holding.leave(partition);
         self.roll.desk.left(partition);
@@ -379,7 +398,7 @@ impl<'a> Caller<'a> {
         self.seen.members.iter().any(|m| m.instance() == id)
     }
 
-    /// An instance as people know it.
+    /// Looks up an instance's details for display.
     fn member(&self, id: InstanceId) -> Member {
         let known = self.seen.members.iter().chain(self.seen.owners.values());
         let mut known = known.filter(|c| c.instance() == id).map(Member::from);
@@ -390,7 +409,6 @@ impl<'a> Caller<'a> {
         })
     }
 
-    /// Brings the map up to date.
     fn draw(&self, findings: &Findings, partitions: u32) {
         let roll = self.roll;
         let mut map = roll.desk.map.lock();
@@ -409,18 +427,21 @@ impl<'a> Caller<'a> {
         seen.contested.sort();
         seen.standing = Standing::Holding;
         let news = map.draw(seen).then(|| map.seen.clone());
-        drop(map); // the logger is foreign code, and may ask for it
+        drop(map); // The logger is user code and may query the ownership.
         if let Some(map) = news {
-            log::info!("{roll}: claims partitions {}; {map}", Each(&map.owned));
+            log::info!(
+                "{map} (event=ownership_changed {roll} partitions={})",
+                Each(&map.owned)
+            );
         }
     }
 
-    /// Says what is wrong: at once when it is news, and else now and then.
+    /// Logs unassigned and doubly assigned partitions. Repeats are throttled.
     fn report(&mut self, findings: Findings, partitions: u32) {
         let roll = self.roll;
         let map = roll.desk.map.lock().now();
         let Findings { unowned, contested } = findings;
-        // Instances that start together are not there at the same moment.
+        // Allow one interval for the other instances to start.
         let lasts = map.unowned_for.is_some_and(|t| t >= roll.terms.renew);
         if unowned.is_empty() {
             self.gap.clear();
@@ -431,8 +452,10 @@ impl<'a> Caller<'a> {
             let unowned = &self.gap;
             if before != *unowned || more.is_some() {
                 log::error!(
-                    "{roll}: ownership gap: partitions {} of {partitions} are claimed by no instance and \
-                     consumed by nobody. Is {COUNT} or Instances:Count, {} here, how many instances run?{}; {map}",
+                    "ownership gap: partitions {} of {partitions} are unassigned and not \
+                     consumed (event=partitions_unassigned {roll} instances={}){}; check \
+                     that {COUNT} or Instances:Count equals the number of running instances; \
+                     {map}",
                     Each(unowned),
                     roll.place.count(),
                     HeldBack(more.unwrap_or(0))
@@ -449,9 +472,10 @@ impl<'a> Caller<'a> {
             news = true;
             let (me, by) = (Member::from(&roll.claimant), Member::from(by));
             log::error!(
-                "{roll}: partition {p} is processed twice: it is this instance's, {me}, and {by}, epoch \
-                 {:?}, claims it, too. Run a StatefulSet, not a Deployment, so that each instance has a \
-                 number of its own",
+                "partition is processed twice because two instances own it \
+                 (event=duplicate_owner {roll} partition={p} instance={me} other={by} \
+                 other_epoch={:?}); give each instance a unique index, for example with a \
+                 StatefulSet",
                 by.epoch
             );
         }
@@ -460,7 +484,8 @@ impl<'a> Caller<'a> {
         } else if let Some(more) = self.quiet_doubles.permit().filter(|_| !news) {
             let those: Vec<u32> = contested.iter().map(|(p, _)| *p).collect();
             log::error!(
-                "{roll}: partitions {} are still processed twice{}",
+                "partitions are still processed twice (event=duplicate_owner_persists {roll} \
+                 partitions={}){}",
                 Each(&those),
                 HeldBack(more)
             );
@@ -474,8 +499,8 @@ impl<'a> Caller<'a> {
         {
             self.trouble.get_or_insert_with(clock::now);
             log::warn!(
-                "{}: the claims could not be made: {e}; tried again, and the partitions are read all the \
-                 same{}",
+                "heartbeat failed, retrying while reading continues: {e} \
+                 (event=heartbeat_failed {}){}",
                 self.roll,
                 HeldBack(more)
             );
@@ -483,8 +508,7 @@ impl<'a> Caller<'a> {
         RETRY
     }
 
-    /// Waits for the next call: until the time has come, somebody asks for it, a lane has left, or a rival was
-    /// met.
+    /// Waits until `wake`, a signal, a mailbox event or a detected conflict.
     fn watch(&mut self, wake: Instant) {
         let wake = self.closing.map_or(wake, |until| wake.min(until));
         let interrupt = &self.roll.desk.interrupt;
@@ -497,7 +521,7 @@ impl<'a> Caller<'a> {
             if now >= wake {
                 return;
             }
-            // Who stores positions wakes nobody, and may meet rivals with every message.
+            // Poll for conflicts. Commits do not signal them, because every commit may find one.
             let nap = wake.saturating_duration_since(now).min(LOOK);
             if interrupt.sleep(nap, called) {
                 if interrupt.bits() & (called & !HEAR) != 0 || self.closing.is_some() {
@@ -505,7 +529,7 @@ impl<'a> Caller<'a> {
                 }
                 interrupt.clear(HEAR);
                 if self.roll.desk.is_heard() {
-                    return; // to be released, or tried again
+                    return; // A partition needs a release or another lane start.
                 }
             } else if self.roll.rivals.any() {
                 return;
@@ -513,7 +537,7 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// Gives up what lanes have left.
+    /// Releases the partitions whose lanes have exited.
     fn release(&mut self) -> Result<()> {
         let mut left = self.roll.desk.left.lock().clone();
         left.retain(|p| self.holding.is_leaving(*p));
@@ -523,15 +547,19 @@ impl<'a> Caller<'a> {
                 self.holding.released(*p);
             }
             let left: Vec<u32> = left.iter().copied().collect();
-            log::info!("{}: released partitions {}", self.roll, Each(&left));
+            log::info!(
+                "released partitions (event=partitions_released {} partitions={})",
+                self.roll,
+                Each(&left)
+            );
         }
         let mut all = self.roll.desk.left.lock();
         all.retain(|p| self.holding.is_leaving(*p));
         Ok(())
     }
 
-    /// The end: all claims but those of lanes that have not ended, which end by themselves, and the sign of
-    /// life.
+    /// Deletes this instance's heartbeat and entries. Entries of lanes that are still running are
+    /// left to expire.
     fn give_everything_up(&mut self) {
         let roll = self.roll;
         let running = self.lanes.running();
@@ -543,16 +571,16 @@ impl<'a> Caller<'a> {
         let mut map = roll.desk.map.lock();
         map.seen.standing = Standing::Joining;
         map.seen.owned.clear();
-        drop(map); // the logger is foreign code, and may ask for it
+        drop(map); // The logger is user code and may query the ownership.
         if let Err(e) = done {
             log::warn!(
-                "{roll}: the claims could not be released, and end by themselves within {:?}: {e}",
+                "cannot release partitions, their entries expire within {:?}: {e} \
+                 (event=release_failed {roll})",
                 roll.terms.ttl
             );
         }
     }
 
-    /// Makes a connection unless there is one.
     fn connect(&mut self) -> Result<()> {
         self.register
             .take_if(|r| r.connection.check_idle().is_err());

@@ -1,8 +1,8 @@
-//! The scripts that owners keep to. Each looks and acts in one step, on the server's clock.
+//! Lua scripts for partition leases. They use the server's clock.
 
 use crate::net::script::Script;
 
-/// Lua: who owns a partition, by the ownership hash and the set of expiries beside it; false where that is nobody.
+/// Lua helper that returns a partition's owner, or `false` if it has no unexpired lease.
 macro_rules! owner_of {
     () => {
         r"local function owner_of(p, hash, set, by_field)
@@ -19,33 +19,53 @@ end
 }
 pub(crate) use owner_of;
 
-/// One renewal: shows that the instance lives, extends what it holds, claims what is free and meant for it,
-/// and says what it holds that is meant for another.
+/// Renews this instance's heartbeat and leases, acquires its share of the free partitions, and
+/// reports the partitions it should release.
 ///
-/// What is meant for whom is planned anew each time, and alike by every member: what is free goes to
-/// whoever has least, and then whoever has most gives to whoever has least, until nobody could give to
-/// one who has less by two. So the members end up at most one apart, and what has settled stays. Members
-/// that keep to the fair share of the specification, which end their values in no incarnation, are meant
-/// to have that share, and as long as one of them lives nobody gives below it. Nobody is meant to have
-/// more than it takes: what a member does not take it says in a field of its own, `takes:<id>`, as the
-/// most it takes and the partitions it refuses, which goes when its presence goes.
+/// # Assignment
 ///
-/// Claims that were deleted though we certainly hold them are made again, and while they are nothing is
-/// claimed or meant for another: what looks free may have been deleted, too.
+/// Every member computes the same plan on each renewal. Free partitions go to the least loaded
+/// member. Partitions then move from the most to the least loaded member until their loads differ
+/// by at most one. A balanced assignment is left unchanged.
 ///
-/// `KEYS`: the ownership hash; the sorted set of expiries that stands beside it where the server has no
-/// expiry of hash fields. `ARGV`: our value; TTL in ms; partitions; our presence field; `f` where fields
-/// expire by themselves, else `s`; `first` for the first renewal of this process, `again` while the last
-/// one certainly holds, else `back`; the most we take; `1` if we may claim what is free and give up what is not meant for us, else `0`; then
-/// three lists of partitions, each as numbers between blanks: what we certainly hold, what we claim and
-/// keep whoever it is meant for, and what we refuse; and until when it counts, in ms by the server's clock:
-/// what reaches the server later does nothing, for whoever sent it has given it up, and may be no more.
+/// Other RedisEvents implementations, recognized by a token without an incarnation, take up to
+/// `ceil(partitions / members)`. While one is alive, no member gives up partitions below that
+/// share.
 ///
-/// It answers `superseded` and the value of a later process that has our presence, and has done no more than
-/// to give an end to what had none, for that process may be no more; else four texts and
-/// the fields of the hash: what we hold; what of it is meant for another; what was made again, with a `p`
-/// in front when our presence was; in how many ms the first field of another ends (-1: there is none), how
-/// many fields `HLEN` counts now, and the server's clock.
+/// A member publishes its maximum and its excluded partitions in the field `takes:<id>`, which
+/// expires with its heartbeat.
+///
+/// Leases that were deleted while still valid are restored. Such a renewal neither acquires nor
+/// releases anything, because other members' leases may have been deleted too.
+///
+/// # Arguments
+///
+/// `KEYS`: the ownership hash, and the expiry set used on servers without hash field expiry.
+/// `ARGV`:
+///
+/// 1. Lease token.
+/// 2. TTL in ms.
+/// 3. Partition count.
+/// 4. Presence field.
+/// 5. `f` if the server expires hash fields, else `s`.
+/// 6. `first` for the first renewal, `again` if the previous one is still valid, else `back`.
+/// 7. Maximum number of partitions.
+/// 8. `1` if acquiring and releasing are allowed, else `0`.
+/// 9. Partitions with a valid lease, separated by spaces.
+/// 10. Partitions to acquire and keep regardless of the plan.
+/// 11. Excluded partitions.
+/// 12. Deadline in ms on the server's clock. A later call fails with `LATE` and has no effect.
+///
+/// # Reply
+///
+/// If a newer process holds our presence field: `superseded` and its token. The script then only
+/// adds missing expiries, in case that process has died. Otherwise:
+///
+/// 1. Held partitions.
+/// 2. Partitions to release.
+/// 3. Restored partitions, prefixed with `p` if the presence field was restored.
+/// 4. Milliseconds until another member's field next expires (or -1), `HLEN`, and the server time.
+/// 5. The fields of the hash.
 pub(super) const CYCLE: Script = Script {
     text: r"#!lua flags=allow-oom
 local t = redis.call('TIME')
@@ -205,11 +225,14 @@ return {table.concat(held, ' '), table.concat(surplus, ' '), table.concat(restor
     commands: "+eval +evalsha +time +hget +hset +hsetnx +hdel +hkeys +hlen +hgetall +hpexpire +hpttl +del +zadd +zrem +zscore +zrangebyscore",
 };
 
-/// Gives up fields of ours, and none that has come to be another's; with our presence goes what we take.
-/// `KEYS` as for [`CYCLE`]; `ARGV`: our value, the fields, and until when it counts as for [`CYCLE`]: what
-/// was given up and taken again is not given up by what comes late. It answers how many were given up.
+/// Deletes fields that still hold our token and returns their number. Deleting the presence field
+/// also deletes `takes:<id>`.
 ///
-/// Only the thread that renews may run it: to a renewal under way, what was just given up is still ours.
+/// `KEYS` are as for [`CYCLE`]. `ARGV`: lease token, fields, deadline. The deadline prevents a
+/// delayed call from releasing a reacquired lease.
+///
+/// Only the renewal thread may run this script, because a concurrent renewal would restore the
+/// released leases.
 pub(super) const RELEASE: Script = Script {
     text: r"#!lua flags=allow-oom
 local t = redis.call('TIME')
@@ -233,7 +256,7 @@ return gone",
     commands: "+eval +evalsha +time +hget +hdel +zrem",
 };
 
-/// What is to count whenever it comes.
+/// A deadline that never passes.
 pub(super) const ALWAYS: u64 = u64::MAX;
 
 #[cfg(all(test, not(loom)))]

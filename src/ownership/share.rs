@@ -1,4 +1,4 @@
-//! What one renewal after the other means for the partitions of an instance. No clock, no server.
+//! Turns renewal results into lane starts and stops. Pure logic, with no I/O or clock access.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,52 +7,51 @@ use std::{
 
 use crate::wire::Claimant;
 
-/// What a renewal found.
+/// The ownership state returned by a renewal.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct View {
-    /// What is ours, what was free and is ours now included.
+    /// Our partitions, including newly acquired ones.
     pub(super) held: BTreeSet<u32>,
-    /// What of it is meant for another.
+    /// Held partitions that are planned for another member.
     pub(super) surplus: BTreeSet<u32>,
-    /// Who lives.
+    /// The members with a heartbeat.
     pub(super) members: BTreeSet<Claimant>,
     pub(super) owners: BTreeMap<u32, Claimant>,
-    /// What had been deleted though it was ours, and was claimed anew.
+    /// Our leases that had been deleted and were restored.
     pub(super) restored: BTreeSet<u32>,
-    /// Our sign of life had been deleted.
+    /// Whether our heartbeat had been deleted.
     pub(super) presence_gone: bool,
-    /// When something of another ends unless it is renewed.
+    /// The time until another member's field next expires.
     pub(super) first_end: Option<Duration>,
-    /// How many fields the hash had afterwards, by the server's count.
+    /// The `HLEN` of the ownership hash after the renewal.
     pub(super) length: u64,
     /// The server's clock.
     pub(super) now_ms: u64,
 }
 
-/// What is to be done after a renewal.
+/// The actions that follow from a renewal.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Step {
-    /// New here: a lane is to be started.
+    /// Partitions to start a lane for.
     pub(super) taken: BTreeSet<u32>,
-    /// Somebody else's all of a sudden: its lane must not go on.
+    /// Partitions lost unexpectedly. Their lanes must stop immediately.
     pub(super) lost: BTreeSet<u32>,
-    /// To be finished, stored and released.
+    /// Partitions to finish, commit and release.
     pub(super) give_up: BTreeSet<u32>,
-    /// When to renew again.
+    /// The delay until the next renewal.
     pub(super) next: Duration,
 }
 
-/// How often what one has is renewed while all is well.
+/// The renewal interval and lease lifetime.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rhythm {
     pub(super) renew: Duration,
-    /// How long claims last.
     pub(super) ttl: Duration,
 }
 
 impl Rhythm {
-    /// How often one looks for changes in between. Who comes, goes, or gives something up changes the
-    /// [length](View::length) of the hash, which costs the server next to nothing to say.
+    /// Returns the polling interval between renewals. Joins, exits and releases change the hash's
+    /// [length](View::length), which is cheap to poll.
     pub(super) fn look(self) -> Duration {
         LOOK.min(self.renew / 2)
     }
@@ -61,47 +60,48 @@ impl Rhythm {
 /// See [`Rhythm::look`].
 const LOOK: Duration = Duration::from_millis(500);
 
-/// So many looks are time enough for everybody to have had one.
+/// After this many polling intervals, every member is assumed to have polled.
 const LOOKS: u32 = 4;
 
-/// For so many intervals a partition is kept that another did not come for; for twice as many each time
-/// it does not come again, up to so many times.
+/// An adopted partition is kept for this many renewal intervals. The time doubles, up to a limit,
+/// whenever its planned owner again fails to take it.
 const KEPT: u32 = 10;
 const DOUBLINGS: u32 = 10;
 
-/// How often one renews while anything is unowned.
+/// The renewal interval while any partition is unassigned.
 const UNOWNED: Duration = Duration::from_secs(1);
 
-/// What has ended at a moment is gone a moment later.
+/// Added to an expiry time so that the field is gone at the next renewal.
 const A_MOMENT: Duration = Duration::from_millis(1);
 
-/// An instance's memory between two renewals.
+/// The rebalancing state kept between renewals.
 #[derive(Debug, Default)]
 pub(super) struct Share {
     held: BTreeSet<u32>,
-    /// Told to be given up, and still ours on the server.
+    /// Revoked partitions that are not released yet.
     leaving: BTreeSet<u32>,
     free_since: BTreeMap<u32, Instant>,
-    /// Claimed though it was meant for another, who did not come for it; kept until somebody comes or goes,
-    /// or until it is time to see whether the other comes by now.
+    /// Partitions adopted because their planned owner did not acquire them. They are kept until
+    /// membership changes or it is time to offer them again.
     beyond: BTreeMap<u32, Kept>,
     members: BTreeSet<Claimant>,
-    /// What others had at the last renewal.
+    /// Other members' partitions at the last renewal.
     others: BTreeSet<u32>,
     deleted: Option<Deleted>,
 }
 
-/// A partition that another did not come for.
+/// A partition adopted because its planned owner did not acquire it.
 #[derive(Debug)]
 struct Kept {
-    /// Unless it was given back.
+    /// `None` after it was released.
     since: Option<Instant>,
-    /// How often it was given back, and nobody came.
+    /// How often it was released without another member acquiring it.
     vain: u32,
 }
 
 impl Kept {
-    /// Whether it is kept yet: ever longer, so that it is nobody's ever more seldom.
+    /// Returns `true` while the partition should be kept. The time grows exponentially to limit
+    /// unassigned periods.
     fn lasts(&self, now: Instant, rhythm: Rhythm) -> bool {
         let time = KEPT * rhythm.renew * (1 << self.vain.min(DOUBLINGS));
         self.since
@@ -109,22 +109,21 @@ impl Kept {
     }
 }
 
-/// Claims were found deleted: others may not have made theirs again yet.
+/// A detected deletion of leases. Other members may not have restored theirs yet.
 #[derive(Debug)]
 struct Deleted {
     at: Instant,
-    /// What others had before, and have not made again.
+    /// Other members' leases that are not restored yet.
     missing: BTreeSet<u32>,
 }
 
 impl Share {
-    /// What is held, as of the last renewal.
     pub(super) fn held(&self) -> &BTreeSet<u32> {
         &self.held
     }
 
-    /// What may be claimed and kept whoever it is meant for: what was free for a whole renewal interval,
-    /// unless others may be holding off.
+    /// Returns the partitions to hold regardless of the plan: adopted ones, and those free for a
+    /// whole renewal interval unless leases were recently deleted.
     pub(super) fn beyond(&self, now: Instant, rhythm: Rhythm) -> BTreeSet<u32> {
         let since = |then: &Instant| now.duration_since(*then);
         let kept = self
@@ -144,9 +143,10 @@ impl Share {
         kept.chain(overdue).collect()
     }
 
-    /// Whether what is free may be claimed. After claims were deleted, what looks free may be another's who
-    /// has not found out: not before all have had a look, and not while a claim that was known of would
-    /// have lasted.
+    /// Returns `true` if free partitions may be acquired.
+    ///
+    /// After a deletion, a partition may look free while its owner is still processing it. Wait
+    /// until all members have polled, and all known leases are restored or would have expired.
     pub(super) fn may_claim(&self, now: Instant, rhythm: Rhythm) -> bool {
         self.deleted.as_ref().is_none_or(|deleted| {
             let since = now.duration_since(deleted.at);
@@ -155,7 +155,7 @@ impl Share {
         })
     }
 
-    /// A renewal has succeeded.
+    /// Applies a successful renewal.
     pub(super) fn renewed(
         &mut self,
         view: &View,
@@ -178,7 +178,7 @@ impl Share {
         if self.members == view.members {
             self.beyond.retain(|p, kept| {
                 kept.since.take_if(|_| !view.held.contains(p));
-                view.held.contains(p) || !owned(p) // else another came
+                view.held.contains(p) || !owned(p) // Otherwise another member acquired it.
             });
             let anew = beyond.intersection(&view.held);
             for p in anew.filter(|p| !self.held.contains(p)) {
@@ -217,20 +217,18 @@ impl Share {
         }
     }
 
-    /// A partition is to be given up for a reason of one's own.
+    /// Marks a partition for release for a local reason, such as a stalled handler.
     pub(super) fn leave(&mut self, partition: u32) {
         if self.held.contains(&partition) {
             self.leaving.insert(partition);
         }
     }
 
-    /// Whether a partition is to be released when its lane has ended.
     pub(super) fn is_leaving(&self, partition: u32) -> bool {
         self.leaving.contains(&partition)
     }
 
-    /// Partitions were released, after their lanes had ended. To be called by the thread that renews,
-    /// between two renewals: one under way would see as ours what no longer is.
+    /// Records released partitions. Call only on the renewal thread, between renewals.
     pub(super) fn released(&mut self, partitions: &BTreeSet<u32>) {
         for p in partitions {
             self.held.remove(p);
@@ -241,12 +239,12 @@ impl Share {
         }
     }
 
-    /// Nothing is held any more, whatever the server says. Returns what was.
+    /// Clears all state and returns the partitions that were held.
     pub(super) fn ended(&mut self) -> BTreeSet<u32> {
         std::mem::take(self).held
     }
 
-    /// The pause after a renewal that failed.
+    /// Returns the delay after a failed renewal.
     pub(super) fn failed(rhythm: Rhythm) -> Duration {
         UNOWNED.min(rhythm.renew)
     }
@@ -273,7 +271,8 @@ mod tests {
         Claimant::read(name.as_bytes())
     }
 
-    /// What a renewal finds where we hold these, another holds those, and these live.
+    /// Builds a renewal result from our partitions, another member's partitions and the live
+    /// members.
     fn view(held: &[u32], others: &[u32], members: &[&str]) -> View {
         let owned = |who, partitions: &[u32]| -> Vec<_> {
             partitions.iter().map(|p| (*p, member(who))).collect()
@@ -298,9 +297,9 @@ mod tests {
         }
     }
 
-    /// One story in steps: a moment in seconds, what the renewal found, and what is to be done.
+    /// Each step holds the time in seconds, the renewal result and the expected actions.
     #[test]
-    fn lanes_start_and_stop_as_renewals_find_it() {
+    fn renewals_start_and_stop_lanes() {
         let start = clock::now();
         let mut share = Share::default();
         let second = Duration::from_secs(1);
@@ -322,11 +321,11 @@ mod tests {
                 step(&[2, 3], &[], &[], RENEW),
             ),
             (2, surplus.clone(), step(&[], &[], &[2, 3], RENEW)),
-            // still finishing: nothing is told twice
+            // Partitions are revoked only once.
             (3, surplus, step(&[], &[], &[], RENEW)),
-            // 2 is another's now, though its lane has not ended; 1 is to follow
+            // Partition 2 is lost before its lane exits, and partition 1 is revoked.
             (4, less, step(&[], &[2], &[1], RENEW)),
-            // the others' claims have an end that is near
+            // The other member's leases are about to expire.
             (
                 5,
                 dying,
@@ -346,14 +345,18 @@ mod tests {
     }
 
     #[test]
-    fn what_was_released_may_come_back_and_what_was_told_is_forgotten() {
+    fn released_partition_can_be_reacquired_and_revoked_again() {
         let now = clock::now();
         let mut share = Share::default();
         let mut too_much = view(&[0, 1], &[], &["me", "other"]);
         too_much.surplus = set(&[1]);
         assert_eq!(share.renewed(&too_much, 2, now, RHYTHM).give_up, set(&[1]));
         share.released(&set(&[1]));
-        assert_eq!(share.held(), &set(&[0]), "not lost, but given up");
+        assert_eq!(
+            share.held(),
+            &set(&[0]),
+            "a released partition is no longer held"
+        );
         let step = share.renewed(&too_much, 2, now, RHYTHM);
         assert_eq!(
             (step.taken, step.lost, step.give_up),
@@ -362,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_forgets_all() {
+    fn expiry_clears_all_state() {
         let now = clock::now();
         let mut share = Share::default();
         let half = view(&[0, 1], &[], &["me"]);
@@ -373,19 +376,19 @@ mod tests {
         assert_eq!(
             share.beyond(later, RHYTHM),
             set(&[]),
-            "who knows who had it since"
+            "the time a partition was free must restart"
         );
         assert_eq!(share.renewed(&half, 4, later, RHYTHM).taken, set(&[0, 1]));
     }
 
     #[test]
-    fn what_nobody_comes_for_is_claimed_after_an_interval_and_kept_until_somebody_comes_or_goes() {
+    fn free_partition_is_adopted_until_membership_changes() {
         let now = clock::now();
         let at = |seconds| now + Duration::from_secs(seconds);
         let mut share = Share::default();
         share.renewed(&view(&[0], &[1], &["me", "other"]), 4, now, RHYTHM);
         assert_eq!(share.beyond(at(9), RHYTHM), set(&[]));
-        // 2 was somebody's in between, so its time begins anew
+        // Partition 2 was briefly owned, so its timer restarts.
         share.renewed(&view(&[0], &[1, 2], &["me", "other"]), 4, at(9), RHYTHM);
         assert_eq!(share.beyond(at(10), RHYTHM), set(&[3]));
         share.renewed(&view(&[0, 3], &[1], &["me", "other"]), 4, at(10), RHYTHM);
@@ -393,15 +396,13 @@ mod tests {
         assert_eq!(share.beyond(at(20), RHYTHM), set(&[2, 3]));
         share.renewed(&view(&[0, 3], &[1, 2], &["me", "other"]), 4, at(20), RHYTHM);
         assert_eq!(share.beyond(at(99), RHYTHM), set(&[3]));
-        // as many as before, and yet not the same
+        // The same number of members, but a different set.
         share.renewed(&view(&[0, 3], &[1, 2], &["me", "third"]), 4, at(99), RHYTHM);
         assert_eq!(share.beyond(at(199), RHYTHM), set(&[]));
     }
 
-    /// After a deletion nothing is claimed before all have had a look, nor while a claim that was known of
-    /// and has not come back would have lasted; and what is free then is nobody's only later.
     #[test]
-    fn after_a_deletion_what_looks_free_is_left_alone_for_a_while() {
+    fn acquisition_is_delayed_after_leases_are_deleted() {
         let now = clock::now();
         let at = |ms| now + Duration::from_millis(ms);
         let deleted = || {
@@ -414,23 +415,31 @@ mod tests {
             assert_eq!(
                 (step.taken, step.lost),
                 (set(&[]), set(&[])),
-                "its lane runs on"
+                "the lane must keep running"
             );
             share
         };
         let mut back = deleted();
         back.renewed(&view(&[0], &[1], &["me", "other"]), 3, at(500), RHYTHM);
         for (ms, may) in [(500, false), (1999, false), (2000, true)] {
-            assert_eq!(back.may_claim(at(ms), RHYTHM), may, "all are back, {ms} ms");
+            assert_eq!(
+                back.may_claim(at(ms), RHYTHM),
+                may,
+                "all leases restored, {ms} ms"
+            );
         }
         let missing = deleted();
         for (ms, may) in [(2000, false), (29_999, false), (30_000, true)] {
-            assert_eq!(missing.may_claim(at(ms), RHYTHM), may, "1 is not, {ms} ms");
+            assert_eq!(
+                missing.may_claim(at(ms), RHYTHM),
+                may,
+                "lease 1 missing, {ms} ms"
+            );
         }
         for (ms, beyond) in [(39_999, set(&[])), (40_000, set(&[1, 2]))] {
             assert_eq!(missing.beyond(at(ms), RHYTHM), beyond, "{ms} ms");
         }
-        // what is deleted once more counts from then
+        // A second deletion restarts the delay.
         let mut again = deleted();
         let mut gone = view(&[0], &[], &["me"]);
         gone.restored = set(&[0]);
@@ -439,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_claimed_beyond_is_tried_again_on_the_other_after_ten_intervals() {
+    fn adopted_partition_is_offered_again_after_ten_intervals() {
         let now = clock::now();
         let at = |seconds| now + Duration::from_secs(seconds);
         let mut share = Share::default();
@@ -449,9 +458,8 @@ mod tests {
         assert_eq!(share.beyond(at(110), RHYTHM), set(&[]));
     }
 
-    /// Each time in vain, it is kept for twice as long, until somebody comes or goes.
     #[test]
-    fn what_another_never_takes_is_nobodys_ever_more_seldom() {
+    fn adoption_time_doubles_until_membership_changes() {
         let now = clock::now();
         let (mut share, mut of_nobody) = (Share::default(), 0);
         let mut held = vec![0, 1];
@@ -460,17 +468,21 @@ mod tests {
             let at = now + n * RENEW;
             let live = ["me", members(n)];
             share.renewed(&view(&held, &[], &live), 2, at, RHYTHM);
-            // the other is meant to have 1, and never comes for it
+            // Partition 1 is planned for the other member, which never acquires it.
             held = vec![0];
             held.extend(share.beyond(at + RENEW, RHYTHM));
             of_nobody += u32::from(held.len() == 1);
         }
         assert!((8..=10).contains(&of_nobody), "{of_nobody} times of 1012");
-        assert_eq!(held, [0], "anew after ten intervals");
+        assert_eq!(
+            held,
+            [0],
+            "a membership change resets the time to ten intervals"
+        );
     }
 
     #[test]
-    fn trouble_shortens_the_pause_and_nothing_prolongs_it() {
+    fn renewal_delay_shrinks_but_never_exceeds_interval() {
         let now = clock::now();
         let ms = Duration::from_millis;
         for (free, first_end, renew, next) in [
@@ -495,7 +507,6 @@ mod tests {
         }
     }
 
-    /// Something that happens to a share, with what the model below needs to know.
     #[derive(Clone, Debug)]
     enum Event {
         Renewed {
@@ -520,12 +531,11 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever a server answers: a lane is started once, stopped once, and asked to end once.
         #[test]
-        fn lanes_are_told_each_thing_once(events in events()) {
+        fn each_lane_is_started_revoked_and_stopped_once(events in events()) {
             let mut now = clock::now();
             let mut share = Share::default();
-            // the lanes there are, and whether each was asked to end
+            // The running lanes, and whether each was revoked.
             let mut lanes: BTreeMap<u32, bool> = BTreeMap::new();
             let mut free_for: BTreeMap<u32, u64> = (0..8).map(|p| (p, 0)).collect();
             for (seconds, event) in events {
@@ -546,7 +556,7 @@ mod tests {
                             prop_assert!(lanes.insert(p, false).is_none(), "{p} was started twice");
                         }
                         for p in step.lost {
-                            prop_assert!(lanes.remove(&p).is_some(), "{p} was not there to lose");
+                            prop_assert!(lanes.remove(&p).is_some(), "partition {p} was lost without a lane");
                         }
                         for p in step.give_up {
                             prop_assert_eq!(lanes.insert(p, true), Some(false));
@@ -580,7 +590,7 @@ mod tests {
                 prop_assert_eq!(held, lanes.keys().copied().collect::<Vec<_>>());
                 for p in share.beyond(now, RHYTHM) {
                     let free = free_for.get(&p).is_some_and(|age| *age >= RENEW.as_secs());
-                    prop_assert!(free || share.beyond.contains_key(&p), "{p} is not for us yet");
+                    prop_assert!(free || share.beyond.contains_key(&p), "partition {p} was adopted too early");
                 }
             }
         }

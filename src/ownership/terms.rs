@@ -1,4 +1,4 @@
-//! What the threads that keep claims have in common: what they are told, and how they reach the claims.
+//! Configuration and connection setup shared by both assignment strategies.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,7 +11,6 @@ use crate::{
 
 use super::map::{Map, Ownership};
 
-/// What whoever keeps claims is told once.
 #[derive(Debug)]
 pub(crate) struct Terms {
     pub(crate) topic: Arc<str>,
@@ -19,28 +18,26 @@ pub(crate) struct Terms {
     pub(crate) target: Arc<Target>,
     pub(crate) client_name: String,
     pub(crate) connect_timeout: Duration,
-    /// The hash of claims, and the set of expiries beside it.
+    /// The key of the ownership hash. The next field is the key of its expiry set.
     pub(crate) hash: String,
     pub(crate) set: String,
     pub(crate) ttl: Duration,
     pub(crate) renew: Duration,
-    /// The most partitions this instance takes; this and what follows where they are shared out anew all the
-    /// time.
+    /// The maximum number of partitions to acquire (leases only).
     pub(crate) most: Option<u32>,
-    /// It takes those that leave this remainder when divided.
+    /// Only partitions where `p % modulo == remainder` are acquired (leases only).
     pub(crate) modulo: u32,
     pub(crate) remainder: u32,
-    /// How long the lanes may take when all is over.
     pub(crate) shutdown_timeout: Duration,
 }
 
 impl Terms {
-    /// How long one question may take at most.
+    /// Returns the timeout of one request.
     pub(super) fn timeout(&self) -> Duration {
         self.connect_timeout.min(self.ttl / 3)
     }
 
-    /// A map in which nothing is drawn yet.
+    /// Returns the empty ownership map used before the first renewal.
     pub(super) fn unseen(&self, mode: Instances, me: &Claimant) -> Map {
         let (topic, consumer) = (&self.topic, &self.consumer);
         Map::of(Ownership::unseen(
@@ -52,7 +49,7 @@ impl Terms {
         ))
     }
 
-    /// Makes a connection, and finds out whether the server's hash fields expire by themselves.
+    /// Connects and probes whether the server supports hash field expiry.
     pub(super) fn dial(
         &self,
         stop: &Arc<Interrupt>,
@@ -65,14 +62,14 @@ impl Terms {
         let by_field = match connection.call(&probe, timeout) {
             Ok(_) => true,
             Err(e) if e.server_class() == Some(ServerClass::UnknownCommand) => false,
-            // what may not be asked may not be done either, and the next step says so
+            // The command exists. The next request reports the missing permissions.
             Err(e) if e.server_class() == Some(ServerClass::NoPermission) => true,
             Err(e) => return Err(self.about(e)),
         };
         Ok((connection, by_field))
     }
 
-    /// The server's clock, in ms. Blocks for one round trip.
+    /// Returns the server time in ms. Blocks for one round trip.
     pub(super) fn time(&self, connection: &mut Connection, timeout: Duration) -> Result<u64> {
         let time: Result<(u64, u64)> = connection.ask(&redis::cmd("TIME"), timeout);
         let (seconds, micros) = time.map_err(|e| self.about(e))?;

@@ -1,4 +1,4 @@
-//! How far each partition is finished: a lock-free table that lanes write and the flusher reads.
+//! A lock-free table of partition positions, written by lanes and read by the flusher.
 
 mod table;
 

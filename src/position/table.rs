@@ -1,11 +1,10 @@
 //! One slot per partition, each with a single writer and any number of readers.
 //!
-//! A slot is a sequence lock: the version is odd while a write is under way, and a reader that saw it
-//! odd, or changed, tries again. A write is four plain stores between two version stores, a few
-//! nanoseconds; a reader never delays a writer.
+//! A slot is a seqlock: the version is odd during a write, and a reader retries if the version is
+//! odd or has changed. Writes take a few nanoseconds and never wait for readers.
 //!
-//! Slots never move, so a table grows under its readers and writers: it has segments, each twice as long
-//! as the one before, which are made when they are first needed.
+//! The table grows by adding segments that double in size. Slots never move, so growth does not
+//! disturb readers or writers.
 
 use std::{array, sync::Arc};
 
@@ -16,12 +15,12 @@ use crate::{
     sync::{AtomicBool, AtomicU32, AtomicU64, OnceLock, Ordering, fence, spin},
 };
 
-/// What is stored for "not known", in a number that never gets there by counting.
+/// Sentinel for an unknown ordinal.
 const UNKNOWN: u64 = u64::MAX;
 
-/// How many slots the first segment has. The fewer of them and of segments, the quicker is a model.
+/// The size of the first segment. Small under loom to keep the models fast.
 const FIRST: u64 = if cfg!(loom) { 1 } else { 16 };
-/// Enough for every partition that a `u32` can name.
+/// Enough segments for any `u32` partition number.
 const SEGMENTS: usize = if cfg!(loom) {
     2
 } else {
@@ -35,15 +34,15 @@ pub(crate) struct Table {
     len: AtomicU32,
 }
 
-/// A partition's position at one moment.
+/// A snapshot of a partition's position.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 #[non_exhaustive]
 pub struct Snapshot {
-    /// Everything up to this id is finished.
+    /// All messages up to and including this ID are processed.
     pub id: StreamId,
-    /// How many entries of the stream lie at or before it, where that is known.
+    /// The number of entries ever added to the stream up to and including `id`, if known.
     pub ordinal: Option<u64>,
-    /// Changes with every write; 0 while nothing was written.
+    /// Increases with every update; 0 before the first.
     pub version: u64,
 }
 
@@ -53,7 +52,7 @@ struct Slot {
     ms: AtomicU64,
     seq: AtomicU64,
     ordinal: AtomicU64,
-    /// The version that is stored.
+    /// The latest version committed to Redis.
     stored: AtomicU64,
     claimed: AtomicBool,
 }
@@ -71,7 +70,7 @@ impl Default for Slot {
     }
 }
 
-/// The segment that a partition's slot is in, and its place there.
+/// Returns a partition's segment and its index within the segment.
 fn place(partition: u32) -> (usize, usize) {
     let n = u64::from(partition) + FIRST;
     let segment = n.ilog2() - FIRST.ilog2();
@@ -89,12 +88,11 @@ impl Table {
     }
 
     pub(crate) fn len(&self) -> u32 {
-        // Acquire pairs with the Release of `grow`: the slots of all these partitions are there.
+        // Acquire pairs with the Release in `grow`, so all these slots are initialized.
         self.len.load(Ordering::Acquire)
     }
 
-    /// Makes room for partitions up to this many; a table never gets smaller. Who reads or writes a
-    /// position meanwhile is not disturbed.
+    /// Grows the table to at least `partitions` slots. Safe during concurrent reads and writes.
     pub(crate) fn grow(&self, partitions: u32) {
         let Some(last) = partitions.checked_sub(1) else {
             return;
@@ -112,9 +110,7 @@ impl Table {
         (partition < self.len()).then(|| &*slots[place])
     }
 
-    /// # Panics
-    ///
-    /// When there is no such partition.
+    /// Panics if the partition's segment is not allocated.
     fn slot(&self, partition: u32) -> &Slot {
         self.slot_at(place(partition))
     }
@@ -122,15 +118,14 @@ impl Table {
     #[inline]
     fn slot_at(&self, (segment, place): (usize, usize)) -> &Slot {
         let slots = self.segments[segment].get();
-        &slots.expect("a partition of the table")[place]
+        &slots.expect("partition out of range")[place]
     }
 
-    /// The right to write one partition's position; `None` while somebody else has it, or when there
-    /// is no such partition.
+    /// Returns the partition's exclusive writer, or `None` if it is taken or out of range.
     pub(crate) fn writer(self: &Arc<Self>, partition: u32) -> Option<Writer> {
         let slot = self.get(partition)?;
         let place = place(partition);
-        // Acquire: what the writer before us stored is what we go on from.
+        // Acquire makes the previous writer's stores visible.
         let taken = slot.claimed.swap(true, Ordering::Acquire);
         (!taken).then(|| Writer {
             table: Arc::clone(self),
@@ -139,11 +134,11 @@ impl Table {
         })
     }
 
-    /// A partition's position as of now, whole.
+    /// Returns a consistent snapshot of a partition's position.
     ///
     /// # Panics
     ///
-    /// When there is no such partition.
+    /// May panic if the partition is out of range.
     pub(crate) fn load(&self, partition: u32) -> Snapshot {
         let slot = self.slot(partition);
         loop {
@@ -154,15 +149,16 @@ impl Table {
         }
     }
 
-    /// A partition's position, unless it is stored.
+    /// Returns the partition's position if it has not been committed.
     pub(crate) fn unstored(&self, partition: u32) -> Option<Snapshot> {
         let now = self.load(partition);
-        // No older than what the writer had marked before it wrote what was just loaded.
+        // Relaxed is enough: `load` synchronized with any mark set before that position was
+        // written.
         let stored = self.slot(partition).stored.load(Ordering::Relaxed);
         (now.version > stored).then_some(now)
     }
 
-    /// Says that a partition's position is stored as it was in this version.
+    /// Marks this version of the position as committed.
     pub(crate) fn stored(&self, partition: u32, version: u64) {
         let slot = self.slot(partition);
         slot.stored.fetch_max(version, Ordering::Relaxed);
@@ -170,7 +166,7 @@ impl Table {
 }
 
 impl Slot {
-    /// One attempt; `None` if a write was under way.
+    /// Returns `None` if a write was in progress.
     fn try_load(&self) -> Option<Snapshot> {
         // Acquire pairs with the Release of the last store of `Writer::store`: an even version shows
         // everything stored before it.
@@ -194,20 +190,19 @@ impl Slot {
     }
 }
 
-/// The one who may write a partition's position.
+/// Exclusive write access to one partition's position.
 #[derive(Debug)]
 pub(crate) struct Writer {
     table: Arc<Table>,
     partition: u32,
-    /// Where its slot is, which never moves.
+    /// The cached segment and index of the slot.
     place: (usize, usize),
 }
 
 impl Writer {
-    /// Takes up the position that is stored at the server, in place of any that was left here. Nobody
-    /// takes it for one that has yet to be stored.
+    /// Sets the position loaded from Redis and marks it as committed.
     pub(crate) fn begin(&mut self, id: StreamId, ordinal: Option<u64>) {
-        // Before the write, whose Release then shows the mark to whoever sees the position.
+        // Mark first: the Release in `store` then publishes the mark with the position.
         let version = self
             .table
             .slot(self.partition)
@@ -218,11 +213,11 @@ impl Writer {
         self.store(id, ordinal);
     }
 
-    /// Moves the position to `id`, which must not lie before the present one, unless it is a reset.
+    /// Sets the position. It must not move backwards, except in a reset.
     #[inline]
     pub(crate) fn store(&mut self, id: StreamId, ordinal: Option<u64>) {
         let slot = self.table.slot_at(self.place);
-        // Only we write it.
+        // Relaxed is enough for the only writer.
         let version = slot.version.load(Ordering::Relaxed);
         slot.version.store(version + 1, Ordering::Relaxed);
         // Orders the odd version before the stores below; pairs with the Acquire fence of `try_load`.
@@ -231,7 +226,7 @@ impl Writer {
         slot.seq.store(id.seq(), Ordering::Relaxed);
         slot.ordinal
             .store(ordinal.unwrap_or(UNKNOWN), Ordering::Relaxed);
-        // Release: whoever loads this even version sees all of the above.
+        // Release: a reader that loads this even version sees the stores above.
         slot.version.store(version + 2, Ordering::Release);
     }
 
@@ -239,12 +234,12 @@ impl Writer {
         self.table.load(self.partition)
     }
 
-    /// Says that the position is stored as it was in this version.
+    /// Marks this version of the position as committed.
     pub(crate) fn stored(&self, version: u64) {
         self.table.stored(self.partition, version);
     }
 
-    /// A way to get the right back after this writer is gone.
+    /// Returns a function that reacquires the writer after this one is dropped.
     pub(crate) fn again(&self) -> impl Fn() -> Option<Writer> + use<> {
         let (table, partition) = (Arc::clone(&self.table), self.partition);
         move || table.writer(partition)
@@ -266,21 +261,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_stored_is_what_is_loaded() {
+    fn load_returns_stored_position() {
         let table = Arc::new(Table::new(2));
         let mut w = table.writer(1).unwrap();
         assert_eq!(table.load(1).version, 0);
         w.store(StreamId::new(5, 7), Some(12));
         let s = table.load(1);
         assert_eq!((s.id, s.ordinal), (StreamId::new(5, 7), Some(12)));
-        assert_eq!(table.load(0).version, 0, "its neighbour is untouched");
+        assert_eq!(
+            table.load(0).version,
+            0,
+            "other partitions must be unaffected"
+        );
         w.store(StreamId::new(6, 0), None);
         assert_eq!(table.load(1).ordinal, None);
         assert!(table.load(1).version > s.version);
     }
 
     #[test]
-    fn a_partition_has_one_writer_at_a_time() {
+    fn writer_is_exclusive() {
         let table = Arc::new(Table::new(1));
         let w = table.writer(0).unwrap();
         assert!(table.writer(0).is_none());
@@ -290,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn every_partition_has_a_place_of_its_own() {
+    fn partitions_map_to_consecutive_slots() {
         let mut next = (0, 0);
         for p in 0..5000 {
             assert_eq!(place(p), next, "{p}");
@@ -303,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_grows_around_its_writers_and_never_shrinks() {
+    fn table_grows_with_active_writers_and_never_shrinks() {
         let table = Arc::new(Table::new(0));
         assert_eq!((table.len(), table.writer(0).is_none()), (0, true));
         table.grow(3);
@@ -321,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_writer_begins_with_is_stored_already() {
+    fn initial_position_counts_as_committed() {
         let table = Arc::new(Table::new(1));
         let mut w = table.writer(0).unwrap();
         w.begin(StreamId::new(9, 0), Some(4));
@@ -330,7 +329,7 @@ mod tests {
         w.store(StreamId::new(10, 0), Some(5));
         let left = table.unstored(0).unwrap();
         drop(w);
-        // the partition was elsewhere meanwhile: what was not stored here is out of date
+        // Another instance owned the partition in between, so the uncommitted position is stale.
         let mut w = table.writer(0).unwrap();
         w.begin(StreamId::new(7, 0), None);
         assert_eq!(table.unstored(0), None);
@@ -340,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn readers_of_a_busy_slot_see_whole_positions_that_never_go_back() {
+    fn concurrent_reads_are_consistent_and_monotonic() {
         let table = Arc::new(Table::new(1));
         let mut w = table.writer(0).unwrap();
         std::thread::scope(|s| {
@@ -369,10 +368,9 @@ mod model {
 
     use super::*;
 
-    /// One writer that stores twice against a reader that looks twice: every snapshot is whole, and
-    /// none is older than the one before. Two looks are needed: with one, broken orderings pass.
+    /// Two writes race with two reads. A single read would not detect incorrect orderings.
     #[test]
-    fn snapshots_are_whole_and_never_go_back() {
+    fn snapshots_are_consistent_and_monotonic() {
         loom::model(|| {
             let table = Arc::new(Table::new(1));
             let mut w = table.writer(0).unwrap();
@@ -386,10 +384,10 @@ mod model {
                     continue;
                 };
                 if now.version > 0 {
-                    assert_eq!(now.id.seq(), now.id.ms() + 100, "torn");
-                    assert_eq!(now.ordinal, Some(now.id.ms() + 200), "torn");
+                    assert_eq!(now.id.seq(), now.id.ms() + 100, "torn read");
+                    assert_eq!(now.ordinal, Some(now.id.ms() + 200), "torn read");
                 }
-                assert!(now.id >= last, "went back");
+                assert!(now.id >= last, "the position moved backwards");
                 last = now.id;
             }
             writer.join().unwrap();
@@ -397,32 +395,30 @@ mod model {
         });
     }
 
-    /// A partition that is added while others look: what they see of it is what its writer wrote.
     #[test]
-    fn a_partition_that_is_there_is_there_whole() {
+    fn concurrently_added_slot_is_consistent() {
         loom::model(|| {
             let table = Arc::new(Table::new(1));
             let ours = Arc::clone(&table);
             let grower = thread::spawn(move || {
                 ours.grow(2);
-                let mut w = ours.writer(1).expect("nobody else takes it");
+                let mut w = ours.writer(1).expect("there is no other writer");
                 w.store(StreamId::new(1, 101), Some(201));
             });
-            table.grow(2); // both at once, as when two hear of it
+            table.grow(2); // Races with the other thread's grow.
             if let Some(now) = table.slot(1).try_load() {
                 let seen = (now.id, now.ordinal);
                 let whole = (StreamId::new(1, 101), Some(201));
-                assert!(now.version == 0 || seen == whole, "torn: {now:?}");
+                assert!(now.version == 0 || seen == whole, "torn read: {now:?}");
             }
             grower.join().unwrap();
             assert_eq!((table.len(), table.load(1).version), (2, 2));
         });
     }
 
-    /// The flusher at the moment a lane begins: it never finds the beginning unstored, for by then it
-    /// may be out of date at the server.
+    /// The flusher must not commit a lane's initial position, which may be stale by then.
     #[test]
-    fn a_beginning_is_never_taken_for_progress() {
+    fn initial_position_never_appears_uncommitted() {
         loom::model(|| {
             let table = Arc::new(Table::new(1));
             let mut w = table.writer(0).unwrap();
@@ -438,9 +434,8 @@ mod model {
         });
     }
 
-    /// A lane that ends and the one that takes its partition over.
     #[test]
-    fn a_writer_goes_on_from_what_its_predecessor_stored() {
+    fn new_writer_sees_previous_writers_stores() {
         loom::model(|| {
             let table = Arc::new(Table::new(1));
             let mut first = table.writer(0).unwrap();
@@ -448,7 +443,7 @@ mod model {
                 first.store(StreamId::new(1, 101), Some(201));
             });
             if let Some(mut second) = table.writer(0) {
-                // Without a look first: that would bring it up to date by itself.
+                // Do not load first: that would synchronize and hide a missing Acquire.
                 second.store(StreamId::new(2, 102), Some(202));
                 let now = second.load();
                 assert_eq!((now.id, now.version), (StreamId::new(2, 102), 4));

@@ -1,4 +1,4 @@
-//! A command of the user's own, and a reply to one.
+//! User-supplied Redis commands and their replies.
 
 use std::{fmt, ops::Range};
 
@@ -11,11 +11,10 @@ use crate::{
     wire::ID_MAX,
 };
 
-/// A command of yours, to run in a transaction of the outbox, or in a [session](crate::Admin::session).
+/// A Redis command to run in an outbox transaction or a [session](crate::Admin::session).
 ///
-/// Name what is a key with [`key`](Self::key): keys must live in the slot of the topic, which is checked
-/// before anything is sent. Values are sent as they are, bytes and all; nothing in them can become a
-/// command of its own.
+/// Add keys with [`key`](Self::key). In a transaction they must hash to the topic's slot, which is
+/// checked before sending. Arguments are binary-safe and cannot inject commands.
 ///
 /// ```
 /// use streamlane::Command;
@@ -24,14 +23,14 @@ use crate::{
 /// assert_eq!(format!("{save:?}"), "HSET re:{orders}:state:17 (+ 2 arguments)");
 /// ```
 #[derive(Clone)]
-#[must_use = "a command does nothing before it is called, or a transaction that holds it is committed"]
+#[must_use = "a command does nothing until it is called or its transaction is committed"]
 pub struct Command {
-    /// All words as they go out, without the count before them.
+    /// The RESP-encoded arguments, without the array header.
     packed: Vec<u8>,
     words: Vec<Word>,
 }
 
-/// Where a word lies in what is packed.
+/// The location of one argument in `packed`.
 #[derive(Clone, Debug)]
 struct Word {
     at: Range<usize>,
@@ -39,7 +38,7 @@ struct Word {
 }
 
 impl Command {
-    /// A command of this name, such as `HSET`.
+    /// Creates a command with the given name, such as `HSET`.
     pub fn new(name: impl AsRef<[u8]>) -> Self {
         let command = Self {
             packed: Vec::new(),
@@ -53,7 +52,7 @@ impl Command {
         self.word(key.as_ref(), true)
     }
 
-    /// Adds an argument: text, bytes, a whole number or an id.
+    /// Adds an argument: a string, bytes, an integer or a stream ID.
     pub fn arg(self, arg: impl Argument) -> Self {
         arg.give(|bytes| self.word(bytes, false))
     }
@@ -68,13 +67,12 @@ impl Command {
         self
     }
 
-    /// Writes it as it goes out.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         resp::command(out, self.words.len());
         out.extend_from_slice(&self.packed);
     }
 
-    /// Its name in capitals.
+    /// Returns the command name in upper case.
     pub(crate) fn name(&self) -> String {
         let name = self.words().next().unwrap_or_default();
         String::from_utf8_lossy(name).to_ascii_uppercase()
@@ -89,30 +87,30 @@ impl Command {
         self.words.iter().map(|w| &self.packed[w.at.clone()])
     }
 
-    /// Refuses what would end the transaction it is part of, change the connection, or keep it waiting.
+    /// Rejects commands that end the transaction, change connection state, or block.
     pub(super) fn check(&self) -> Result<(), Error> {
         let name = self.name();
         let why = match &*name {
-            "" => "it has no name",
+            "" => "the command name is empty",
             "MULTI" | "EXEC" | "DISCARD" | "WATCH" | "UNWATCH" => {
-                "the transaction is begun, watched over and ended for you"
+                "the outbox issues transaction commands itself"
             }
             name if let Some(why) = not_alone(name) => why,
             "BLPOP" | "BRPOP" | "BRPOPLPUSH" | "BLMOVE" | "BLMPOP" | "BZPOPMIN" | "BZPOPMAX"
-            | "BZMPOP" | "WAIT" | "WAITAOF" => "it waits, and nothing may wait in a transaction",
+            | "BZMPOP" | "WAIT" | "WAITAOF" => "blocking commands are not allowed",
             "XREAD" | "XREADGROUP" if self.has_word(b"BLOCK") => {
-                "it waits, and nothing may wait in a transaction"
+                "blocking commands are not allowed"
             }
             _ => return self.check_keys(&name),
         };
         Err(refused(&name, why))
     }
 
-    /// Refuses what a connection cannot be asked that is to be used again.
+    /// Rejects commands that would make the connection unusable afterwards.
     pub(crate) fn check_alone(&self) -> Result<(), Error> {
         let name = self.name();
         let why = match &*name {
-            "" => Some("it has no name"),
+            "" => Some("the command name is empty"),
             name => not_alone(name),
         };
         why.map_or(Ok(()), |why| {
@@ -123,7 +121,7 @@ impl Command {
 
     fn check_keys(&self, name: &str) -> Result<(), Error> {
         if self.keys().any(<[u8]>::is_empty) {
-            return Err(refused(name, "a key of it is empty"));
+            return Err(refused(name, "one of its keys is empty"));
         }
         Ok(())
     }
@@ -133,11 +131,13 @@ impl Command {
     }
 }
 
-/// Why a command of this name can be called nowhere.
+/// Returns the reason a command is never allowed, if any.
 fn not_alone(name: &str) -> Option<&'static str> {
     match name {
         "SUBSCRIBE" | "PSUBSCRIBE" | "SSUBSCRIBE" | "UNSUBSCRIBE" | "PUNSUBSCRIBE"
-        | "SUNSUBSCRIBE" | "MONITOR" | "SYNC" | "PSYNC" => Some("its answers never end"),
+        | "SUNSUBSCRIBE" | "MONITOR" | "SYNC" | "PSYNC" => {
+            Some("it switches the connection to streaming replies")
+        }
         "AUTH" | "HELLO" | "SELECT" | "CLIENT" | "RESET" | "QUIT" | "ASKING" | "READONLY"
         | "READWRITE" | "REPLCONF" | "SHUTDOWN" => Some("it changes or ends the connection"),
         _ => None,
@@ -149,7 +149,7 @@ fn refused(name: &str, why: &str) -> Error {
     Error::new(ErrorKind::Argument, "outbox", what)
 }
 
-/// Name and keys. Values are not shown: they may be secret.
+/// Shows the name and keys. Other arguments are hidden because they may be secret.
 impl fmt::Debug for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.name())?;
@@ -163,9 +163,10 @@ impl fmt::Debug for Command {
     }
 }
 
-/// What can be an argument of a [`Command`]: texts, bytes, whole numbers and ids, by value or reference.
+/// A value usable as a [`Command`] argument: a string, bytes, an integer or a stream ID, owned or
+/// borrowed.
 pub trait Argument: sealed::Sealed {
-    /// Gives the bytes that are sent.
+    /// Calls the closure with the encoded value.
     #[doc(hidden)]
     fn give<R>(&self, to: impl FnOnce(&[u8]) -> R) -> R;
 }
@@ -217,24 +218,24 @@ impl<T: Argument + ?Sized> Argument for &T {
     }
 }
 
-/// What the server answered to a [`Command`].
+/// The server's reply to a [`Command`].
 #[derive(Clone, PartialEq, Debug)]
 #[non_exhaustive]
 pub enum Reply {
-    /// Nothing: there is no such key, field or member.
+    /// A nil reply, as for a missing key, field or member.
     Nil,
-    /// A whole number; also what is true (1) or false (0).
+    /// An integer, or a boolean as 1 or 0.
     Int(i64),
-    /// A text or bytes, a status such as `OK` included; also a number that is not whole.
+    /// A bulk string, a status such as `OK`, or a floating-point number.
     Text(Vec<u8>),
-    /// Replies in a row, as for `HMGET`; names and values in turn, as for `HGETALL`.
+    /// An array. Maps, as from `HGETALL`, are flattened to alternating names and values.
     Array(Vec<Reply>),
-    /// An error within an array: its text. An error that is the whole reply is an [`Error`].
+    /// An error nested in an array. A top-level error reply is returned as an [`Error`].
     Failed(String),
 }
 
 impl Reply {
-    /// The bytes of a text; `None` for anything else.
+    /// Returns the bytes of a string reply, or `None` for other types.
     pub fn text(&self) -> Option<&[u8]> {
         match self {
             Self::Text(bytes) => Some(bytes),
@@ -242,7 +243,7 @@ impl Reply {
         }
     }
 
-    /// A whole number, also one that was sent as a text; `None` for anything else.
+    /// Returns the value of an integer or of a string containing one, otherwise `None`.
     pub fn int(&self) -> Option<i64> {
         match self {
             Self::Int(n) => Some(*n),
@@ -251,7 +252,7 @@ impl Reply {
         }
     }
 
-    /// What is in an array; nothing for anything else.
+    /// Returns the elements of an array, or an empty slice for other types.
     pub fn items(&self) -> &[Reply] {
         match self {
             Self::Array(items) => items,
@@ -276,13 +277,13 @@ impl Reply {
             Value::Map(pairs) => array(pairs.into_iter().flat_map(|(k, v)| [k, v]).collect()),
             Value::Attribute { data, .. } => Self::of(*data),
             Value::ServerError(e) => Self::Failed(error_line(&e)),
-            // a nil; kinds to come, too
+            // Nil, and any variants added to `Value` later.
             _ => Self::Nil,
         }
     }
 }
 
-/// An error reply as the server spelled it.
+/// Reconstructs the server's error line.
 fn error_line(e: &redis::ServerError) -> String {
     match e.details() {
         Some(details) => format!("{} {details}", e.code()),
@@ -295,7 +296,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_go_out_word_by_word() {
+    fn command_is_encoded_as_resp_array() {
         let id: StreamId = "5-1".parse().unwrap();
         let c = Command::new("XADD")
             .key("{t}:k")
@@ -316,13 +317,13 @@ mod tests {
     }
 
     #[test]
-    fn nothing_of_a_value_is_shown() {
+    fn debug_hides_argument_values() {
         let c = Command::new("set").key("k\n").arg("secret").arg(1);
         assert_eq!(format!("{c:?}"), "SET k\\n (+ 2 arguments)");
     }
 
     #[test]
-    fn what_would_break_a_transaction_is_refused_by_name() {
+    fn commands_unsafe_in_transactions_are_rejected() {
         for name in [
             "MULTI",
             "exec",
@@ -364,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_of_every_shape_are_handed_on() {
+    fn all_reply_types_are_converted() {
         let of = |wire: &[u8]| Reply::of(redis::parse_redis_value(wire).unwrap());
         let text = |t: &str| Reply::Text(t.into());
         for (wire, want) in [

@@ -1,4 +1,4 @@
-//! What must hold for a transaction to be carried out.
+//! Preconditions for outbox transactions.
 
 use std::fmt;
 
@@ -6,8 +6,10 @@ use crate::error::{Error, ErrorKind};
 
 use super::{Argument, Command, Reply};
 
-/// What must be true on the server for a transaction to be carried out, from the moment it is looked at
-/// until the transaction is done: a change in between counts as a condition that does not hold.
+/// A precondition for a transaction.
+///
+/// Its keys are guarded with `WATCH`. If one changes between the check and the commit, the
+/// condition fails.
 ///
 /// ```
 /// use streamlane::{Command, Condition};
@@ -19,13 +21,12 @@ use super::{Argument, Command, Reply};
 /// });
 /// # drop((unchanged, rich));
 /// ```
-#[must_use = "a condition does nothing before a transaction that holds it is committed"]
+#[must_use = "a condition does nothing until its transaction is committed"]
 pub struct Condition {
     read: Command,
     test: Test,
 }
 
-/// What a reply must be.
 enum Test {
     Text(Vec<u8>),
     NotText(Vec<u8>),
@@ -34,12 +35,12 @@ enum Test {
 }
 
 impl Condition {
-    /// The field of the hash has this value.
+    /// Requires the hash field to equal `value`.
     pub fn hash_equal(key: impl AsRef<[u8]>, field: impl Argument, value: impl Argument) -> Self {
         Self::new(hget(key, field), Test::Text(bytes(value)))
     }
 
-    /// The field of the hash has another value, or there is no such field or hash.
+    /// Requires the hash field to differ from `value` or be absent.
     pub fn hash_not_equal(
         key: impl AsRef<[u8]>,
         field: impl Argument,
@@ -48,40 +49,39 @@ impl Condition {
         Self::new(hget(key, field), Test::NotText(bytes(value)))
     }
 
-    /// The hash has no such field, or there is no hash.
+    /// Requires the hash field, or the whole hash, to be absent.
     pub fn hash_not_exists(key: impl AsRef<[u8]>, field: impl Argument) -> Self {
         Self::new(Command::new("HEXISTS").key(key).arg(field), Test::Int(0))
     }
 
-    /// There is such a key, of whatever type.
+    /// Requires the key to exist, with any type.
     pub fn key_exists(key: impl AsRef<[u8]>) -> Self {
         Self::new(Command::new("EXISTS").key(key), Test::Int(1))
     }
 
-    /// There is no such key.
+    /// Requires the key not to exist.
     pub fn key_not_exists(key: impl AsRef<[u8]>) -> Self {
         Self::new(Command::new("EXISTS").key(key), Test::Int(0))
     }
 
-    /// The string has this value.
+    /// Requires the string at `key` to equal `value`.
     pub fn string_equal(key: impl AsRef<[u8]>, value: impl Argument) -> Self {
         let read = Command::new("GET").key(key);
         Self::new(read, Test::Text(bytes(value)))
     }
 
-    /// The stream has so many entries; 0 if there is none.
+    /// Requires the stream to have the given length. A missing stream has length 0.
     pub fn stream_len(key: impl AsRef<[u8]>, entries: u64) -> Self {
-        // No stream is as long as that: what does not fit holds nowhere.
+        // No stream exceeds `i64::MAX` entries, so use a length that never matches.
         let entries = i64::try_from(entries).unwrap_or(-1);
         Self::new(Command::new("XLEN").key(key), Test::Int(entries))
     }
 
-    /// What your command answers passes your test.
+    /// Requires the reply to `read` to satisfy `test`.
     ///
-    /// The command must only read, and must name a key: its keys are watched until the transaction is
-    /// done. `test` runs between the two round trips of the transaction, while other callers of the
-    /// outbox wait, and should be quick. If it panics nothing was applied, and the panic goes on to the
-    /// caller.
+    /// The command must be read-only and have at least one key to watch. `test` runs between the
+    /// transaction's two round trips and blocks other callers of the outbox, so keep it short. If
+    /// it panics, nothing is applied and the panic propagates to the caller.
     pub fn check(read: Command, test: impl Fn(&Reply) -> bool + Send + Sync + 'static) -> Self {
         Self::new(read, Test::Passes(Box::new(test)))
     }
@@ -94,15 +94,14 @@ impl Condition {
         &self.read
     }
 
-    /// Refuses a condition that nothing could be watched for.
+    /// Rejects a condition whose command is not allowed or has no key.
     pub(super) fn check_read(&self) -> Result<(), Error> {
         self.read.check()?;
         if self.read.keys().next().is_some() {
             return Ok(());
         }
         let what = format!(
-            "the condition by {:?} names no key, so nothing could be watched: say which word is one \
-             with Command::key",
+            "condition {:?} has no key to watch; add one with Command::key",
             self.read
         );
         Err(Error::new(ErrorKind::Argument, "outbox", what))
@@ -137,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conditions_hold_for_what_they_say_and_nothing_else() {
+    fn conditions_match_only_expected_replies() {
         let text = |t: &str| Reply::Text(t.into());
         let (nil, int) = (Reply::Nil, Reply::Int);
         for (condition, reply, holds) in [
@@ -172,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_condition_that_watches_nothing_is_refused() {
+    fn condition_without_key_is_rejected() {
         let c = Condition::check(Command::new("GET").arg("k"), |_| true);
         let e = c.check_read().unwrap_err();
         assert!(

@@ -1,4 +1,4 @@
-//! What became of the messages of a topic that were published here.
+//! Per-topic publish counters.
 
 use std::{
     array,
@@ -16,43 +16,33 @@ use crate::{Error, Outcome, wire::RoundRobin};
 /// The counters of one topic, shared by all its publishers in this process.
 #[derive(Debug, Default)]
 pub(crate) struct PublishCounts {
-    /// Whose turn it is among the partitions.
     pub(super) turns: RoundRobin,
-    /// By partition. The lock is for growth; publishers hold on to the counters themselves.
+    /// Indexed by partition. Publishers clone the counters, so incrementing takes no lock.
     stored: Mutex<Vec<Arc<AtomicU64>>>,
     others: [AtomicU64; OTHERS],
 }
 
 const OTHERS: usize = 9;
 
-/// A count that no partition has of its own.
+/// A topic-wide counter. See [`PublishStatus`] for the meaning of each.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Count {
-    /// Certainly not stored.
     Refused,
-    /// The answer was lost.
     Unknown,
-    /// Stored before under the same dedupe id.
     Repeated,
-    /// Pushed out of a full queue.
     Dropped,
-    /// Given back from a queue.
     Returned,
-    /// Waiting in a queue now.
     Queued,
-    /// Stored to be published later.
     Scheduled,
-    /// Published by this process when they were due.
     Moved,
-    /// Could not be published when they were due.
     PutOff,
 }
 
-/// The counters of every topic that something was published to here.
+/// Publish counters by topic name.
 pub(crate) type AllCounts = Mutex<BTreeMap<String, Arc<PublishCounts>>>;
 
 impl PublishCounts {
-    /// The counters of `partitions` partitions.
+    /// Returns the per-partition counters, creating any that are missing.
     pub(crate) fn stored(&self, partitions: usize) -> Vec<Arc<AtomicU64>> {
         let mut stored = self.stored.lock();
         let wanted = partitions.max(stored.len());
@@ -72,7 +62,7 @@ impl PublishCounts {
         self.others[count as usize].fetch_sub(n, Ordering::Relaxed);
     }
 
-    /// Counts a message that has no id to show.
+    /// Counts a failed publish according to its outcome.
     pub(crate) fn failed(&self, e: &Error) {
         let count = match e.outcome() {
             Outcome::NotApplied => Count::Refused,
@@ -110,32 +100,32 @@ impl PublishCounts {
     }
 }
 
-/// What became of the messages published to one topic by this process since it began, whatever
-/// published them.
+/// Publish statistics for one topic, summed over all its publishers in this process.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct PublishStatus {
-    /// The topic.
+    /// The topic name.
     pub topic: String,
-    /// How many messages were stored, by partition.
+    /// Number of messages stored, by partition.
     pub stored: Vec<u64>,
-    /// How many were certainly not stored: refused by the server or before, or never sent.
+    /// Number of messages definitely not stored: rejected by Redis or the client, or never sent.
     pub refused: u64,
-    /// How many may or may not be stored, because the answer was lost.
+    /// Number of messages that may have been stored, but whose reply was lost.
     pub unknown: u64,
-    /// How many were found to be stored already, under the same dedupe id.
+    /// Number of duplicates suppressed by a dedupe ID.
     pub repeated: u64,
-    /// How many were pushed out of a full queue to make room.
+    /// Number of messages dropped from a full queue.
     pub dropped: u64,
-    /// How many were given back from a buffered publisher's queue. They are not stored.
+    /// Number of messages returned unsent by a buffered publisher.
     pub returned: u64,
-    /// How many wait in a buffered publisher's queue at this moment.
+    /// Number of messages currently queued in a buffered publisher.
     pub queued: u64,
-    /// How many were kept on the server, to be published later. `stored` does not count them.
+    /// Number of messages scheduled for later delivery. Not included in `stored`.
     pub scheduled: u64,
-    /// How many of those, whoever scheduled them, this process published when they were due.
+    /// Number of delayed messages that this process published, regardless of which process
+    /// scheduled them.
     pub moved: u64,
-    /// How often one could not be published when it was due, and was put off by a second or a minute, or
-    /// is gone; the log says which and why.
+    /// Number of times a due message was missing or had to be postponed by a second or a minute.
+    /// The log has the details.
     pub put_off: u64,
 }

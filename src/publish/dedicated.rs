@@ -1,4 +1,4 @@
-//! The publisher of one thread.
+//! A single-threaded publisher with its own connection.
 
 use std::{sync::Arc, time::Duration};
 
@@ -6,10 +6,10 @@ use crate::{Result, StreamId, net::Deadline, publish::message::Publish};
 
 use super::{Delayed, Draft, Outgoing, PublishPlan, Published, delayed::When, link::Link};
 
-/// A publisher for one thread, on a socket of its own: the fastest there is.
+/// A single-threaded publisher with its own connection, for the lowest latency.
 ///
-/// Made by [`Publisher::dedicated`](crate::Publisher::dedicated). Nothing is shared, so nothing is
-/// locked; give each hot thread one. Two threads cannot use one:
+/// Created by [`Publisher::dedicated`](crate::Publisher::dedicated). Publishing takes no locks.
+/// Create one per thread, because two threads cannot use it at the same time:
 ///
 /// ```compile_fail,E0499
 /// # fn main() -> Result<(), streamlane::Error> {
@@ -37,11 +37,12 @@ impl DedicatedPublisher {
         self.link.plan()
     }
 
-    /// As [`Publisher::publish`](crate::Publisher::publish). Allocates nothing once warm.
+    /// Publishes a message like [`Publisher::publish`](crate::Publisher::publish). Does not
+    /// allocate in steady state.
     ///
     /// # Errors
     ///
-    /// As for [`Publisher::publish`](crate::Publisher::publish).
+    /// See [`Publisher::publish`](crate::Publisher::publish).
     pub fn publish(
         &mut self,
         key: impl AsRef<[u8]>,
@@ -52,7 +53,7 @@ impl DedicatedPublisher {
         Ok(self.send(&m)?.id)
     }
 
-    /// Begins a message with options; see [`Publisher::message`](crate::Publisher::message).
+    /// Returns a message builder. See [`Publisher::message`](crate::Publisher::message).
     pub fn message<'a, T, B>(
         &'a mut self,
         message_type: &'a T,
@@ -68,16 +69,18 @@ impl DedicatedPublisher {
         }
     }
 
-    /// As [`Publisher::publish_batch`](crate::Publisher::publish_batch).
-    #[must_use = "each message has a result of its own"]
+    /// Publishes several messages. See
+    /// [`Publisher::publish_batch`](crate::Publisher::publish_batch).
+    #[must_use = "individual messages may have failed"]
     pub fn publish_batch(&mut self, messages: &[Outgoing<'_>]) -> Vec<Result<StreamId>> {
         let mut results = Vec::with_capacity(messages.len());
         self.publish_batch_into(messages, &mut results);
         results
     }
 
-    /// As [`publish_batch`](Self::publish_batch), with results appended to a vector of yours: of ids, or
-    /// of [`Published`] to learn as well which messages had been stored before under their dedupe ids.
+    /// Like [`publish_batch`](Self::publish_batch), but appends to `results`.
+    ///
+    /// `R` is [`StreamId`], or [`Published`] to also see which messages were duplicates.
     pub fn publish_batch_into<R: From<Published>>(
         &mut self,
         messages: &[Outgoing<'_>],
@@ -87,18 +90,20 @@ impl DedicatedPublisher {
         self.link.publish_batch(messages, by, results);
     }
 
-    /// As [`Publisher::cancel`](crate::Publisher::cancel).
+    /// Cancels a delayed message and returns whether it was still scheduled.
     ///
     /// # Errors
     ///
-    /// As for [`Publisher::cancel`](crate::Publisher::cancel).
+    /// See [`Publisher::cancel`](crate::Publisher::cancel).
     pub fn cancel(&mut self, delayed: &Delayed) -> Result<bool> {
         let by = Deadline::after(self.link.plan().timeout);
         self.link.cancel(delayed, by)
     }
 
-    /// Polls the socket for an answer for so long before sleeping in a read. Worth a few microseconds
-    /// where this thread has a core of its own, ruinous where it has not. Off by default.
+    /// Sets how long to busy-poll for a reply before blocking. Off by default.
+    ///
+    /// Saves a few microseconds on a dedicated core, but severely reduces performance on a shared
+    /// core.
     pub fn set_spin(&mut self, spin: Duration) {
         self.link.set_spin(spin);
     }

@@ -1,4 +1,4 @@
-//! Messages that are published later: what is said of one, and how it goes into its topic's bucket.
+//! Scheduling and cancelling delayed messages.
 
 use std::{
     fmt,
@@ -24,29 +24,28 @@ use super::{
     once::Dedupe,
 };
 
-/// When a message is to be published.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum When {
-    /// On the server's clock.
+    /// Measured on the server clock.
     After(Duration),
     At(SystemTime),
 }
 
-/// Nothing is kept for longer; the script says so too.
+/// Ten years. The schedule script enforces the same limit.
 const LONGEST: Duration = Duration::from_hours(87_660);
 
 impl When {
-    /// As the script takes it: how to read it, and milliseconds.
+    /// Returns the script arguments: `after` or `at`, and milliseconds.
     pub(super) fn encode(self) -> Result<(&'static [u8], u64)> {
         let (how, time) = match self {
             Self::After(delay) if delay > LONGEST => return Err(too_late()),
             Self::After(delay) => (&b"after"[..], delay),
             Self::At(moment) => match moment.duration_since(UNIX_EPOCH) {
-                // beyond this even the script could not tell
+                // Keep the value within the range that the script can check.
                 Ok(time) if time > LONGEST * 100 => return Err(too_late()),
                 Ok(time) => (&b"at"[..], time),
                 Err(_) => {
-                    let why = "it is to be delivered before 1970: is that a time?";
+                    let why = "delivery time is before 1970";
                     return Err(Error::new(ErrorKind::Argument, "publish", why));
                 }
             },
@@ -57,43 +56,44 @@ impl When {
 
 #[cold]
 fn too_late() -> Error {
-    let why = "it is to be delivered in more than 10 years: nothing is kept for so long";
+    let why = "delivery time is more than 10 years in the future";
     Error::new(ErrorKind::Argument, "publish", why)
 }
 
-/// A message that waits for its time on the server; see [`Draft::deliver_after`].
+/// A handle to a message scheduled for later delivery. See [`Draft::deliver_after`].
 ///
-/// It can be [withdrawn](crate::Publisher::cancel) with this, by another process too: it is written as text
-/// and read from it.
+/// Use it to [cancel](crate::Publisher::cancel) the message. To cancel from another process,
+/// convert it to a string and parse it there.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Delayed {
     partition: u32,
     due_ms: u64,
-    /// Its id in the bucket.
+    /// Together with `token`, forms the item ID.
     added_us: u64,
     token: u64,
     repeated: bool,
 }
 
 impl Delayed {
-    /// When it is due, on the server's clock.
+    /// Returns the due time, on the server clock.
     pub fn due(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_millis(self.due_ms)
     }
 
-    /// The partition it goes to.
+    /// Returns the destination partition.
     pub fn partition(&self) -> u32 {
         self.partition
     }
 
-    /// Whether a message with its dedupe id had been scheduled or published before, so that nothing was
-    /// scheduled now: then all this is about the first. It may have been published or withdrawn since. Never
-    /// true without a dedupe id.
+    /// Returns `true` if the dedupe ID was already used, so nothing was scheduled.
+    ///
+    /// The handle then refers to the original message, which may since have been published or
+    /// cancelled. Always `false` without a dedupe ID.
     pub fn repeated(&self) -> bool {
         self.repeated
     }
 
-    /// What the marker of a dedupe id says of a message that was scheduled.
+    /// Parses the dedupe marker of a scheduled message.
     pub(super) fn parse_marker(found: &[u8], partition: u32) -> Option<Self> {
         let delayed = Self::parse(found.strip_prefix(b"~")?, partition)?;
         Some(Self {
@@ -102,7 +102,7 @@ impl Delayed {
         })
     }
 
-    /// From when it is due and its id.
+    /// Parses `<due> <id>`.
     fn parse(text: &[u8], partition: u32) -> Option<Self> {
         let (due, id) = str::from_utf8(text).ok()?.split_once(' ')?;
         let (us, token) = id.split_once('-')?;
@@ -115,7 +115,7 @@ impl Delayed {
         })
     }
 
-    /// Its id in the bucket.
+    /// Returns the item ID in the delay queue.
     pub(super) fn id(&self) -> String {
         format!("{:016}-{:016x}", self.added_us, self.token)
     }
@@ -131,14 +131,14 @@ fn hexadecimal(text: &str) -> Option<u64> {
     u64::from_str_radix(text, 16).ok().filter(|_| digits)
 }
 
-/// Its partition, when it is due in milliseconds since 1970, and its id: `3 1764507600000 …`.
+/// Formats the partition, the due time in Unix milliseconds and the item ID: `3 1764507600000 …`.
 impl fmt::Display for Delayed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {} {}", self.partition, self.due_ms, self.id())
     }
 }
 
-/// Reads what [`Display`](fmt::Display) writes; [`repeated`](Self::repeated) is not part of it.
+/// Parses the [`Display`](fmt::Display) format, which omits [`repeated`](Self::repeated).
 impl FromStr for Delayed {
     type Err = Error;
 
@@ -149,13 +149,14 @@ impl FromStr for Delayed {
             Self::parse(rest.as_bytes(), partition)
         };
         read().ok_or_else(|| {
-            let why = format!("{text:?} is no delayed message: write one down as it is displayed");
+            let why =
+                format!("invalid scheduled message {text:?}: expected `<partition> <due ms> <id>`");
             Error::new(ErrorKind::Argument, "read", why)
         })
     }
 }
 
-/// A message under construction that is published later; see [`Draft::deliver_after`].
+/// A builder for a delayed message. See [`Draft::deliver_after`].
 #[derive(Debug)]
 #[must_use = "nothing is sent before `publish` is called"]
 pub struct DraftDelayed<'a, P> {
@@ -169,44 +170,47 @@ impl<'a, P> DraftDelayed<'a, P> {
     }
 }
 
-#[expect(private_bounds, reason = "made only by publishers of this crate")]
+#[expect(
+    private_bounds,
+    reason = "only this crate's publishers implement the bound"
+)]
 impl<P: Publish> DraftDelayed<'_, P> {
-    /// Has the server keep it until it is due. Blocks for one round trip, or two where the server has
-    /// to be told the script; the user needs the rights to run scripts.
+    /// Stores the message in Redis for delivery when it is due.
     ///
-    /// Somebody has to publish it then, with rights that this call does not need: besides those to scripts and
-    /// `XADD`, to `EXISTS`, `TIME`, `GET`, `SET`, `PEXPIRE`, `DEL`, `HGET`, `HDEL`, `ZADD`, `ZREM`, `ZRANGE` and
-    /// `ZRANGEBYSCORE`, on the keys `re:dl:*` and `re:di:*` and those of the topic. Where this process lacks one of
-    /// them it warns.
+    /// Blocks for one round trip, or two if the script is not cached. Requires permission to run
+    /// scripts.
+    ///
+    /// A running process must publish the message when it is due. That process needs ACL
+    /// permissions for scripts, `XADD`, `EXISTS`, `TIME`, `GET`, `SET`, `PEXPIRE`, `DEL`, `HGET`,
+    /// `HDEL`, `ZADD`, `ZREM`, `ZRANGE` and `ZRANGEBYSCORE` on `re:dl:*`, `re:di:*` and the topic's
+    /// keys. This process logs a warning if it lacks any of them.
     ///
     /// # Errors
     ///
-    /// As for [`Publisher::publish`](crate::Publisher::publish), and for a time before 1970 or more than 10
-    /// years away. After an unknown outcome it may be kept, and be published when it is due; to do it
-    /// again without a risk give it a [dedupe id](Draft::dedupe).
+    /// Fails like [`Publisher::publish`](crate::Publisher::publish), or if the time is before 1970
+    /// or more than 10 years ahead. After an unknown outcome the message may be scheduled. Set a
+    /// [dedupe ID](Draft::dedupe) to make retries safe.
     pub fn publish(self) -> Result<Delayed> {
         let Self { draft, when } = self;
         draft.publisher.delay(&draft.message, when)
     }
 }
 
-/// A message with all that is said of it.
 #[derive(Clone, Copy)]
 pub(super) struct Kept<'a> {
     pub(super) entry: &'a Entry<'a>,
     pub(super) dedupe: Option<Dedupe<'a>>,
     pub(super) partition: u32,
-    /// As [`When::encode`] has it.
+    /// The result of [`When::encode`].
     pub(super) when: (&'static [u8], u64),
 }
 
 impl Encoder {
-    /// The bucket in which messages for this partition wait.
     fn bucket(&self, partition: u32) -> BucketKeys {
         BucketKeys::new(&self.plan().keys, &self.tag(partition))
     }
 
-    /// Which of the streams that its bucket is moved to is this partition's.
+    /// Returns the partition's index among its delay queue's target streams.
     fn target(&self, partition: u32) -> u32 {
         if self.plan().settings.co_locate_partitions {
             partition
@@ -215,7 +219,7 @@ impl Encoder {
         }
     }
 
-    /// Adds the command that puts an entry into its bucket; the item is written to `room` meanwhile.
+    /// Encodes the schedule command into `out`, using the second buffer as scratch space.
     pub(super) fn schedule(
         &self,
         out: &mut Vec<u8>,
@@ -259,8 +263,8 @@ impl Encoder {
         }
     }
 
-    /// What the server's reply to [`schedule`](Self::schedule) means. Counts the message, and tells the
-    /// mover of it where nobody else would look in time.
+    /// Parses the reply to [`schedule`](Self::schedule), counts the message, and wakes the
+    /// scheduler if it took the lease.
     pub(super) fn scheduled(&self, head: Head, text: &[u8], partition: u32) -> Result<Delayed> {
         let plan = self.plan();
         if let Head::Error(_) = head {
@@ -285,8 +289,8 @@ impl Encoder {
                 .or_else(|| StreamId::parse(found).map(at_once));
             self.count_repeated();
             return found.ok_or_else(|| {
-                let why = "the marker of its dedupe id holds what no publisher has written: delete it or \
-                           use another dedupe id";
+                let why =
+                    "the dedupe marker has an invalid value; delete it or use another dedupe id";
                 let e = Error::config(why).with_outcome(Outcome::NotApplied);
                 self.about(e, partition)
             });
@@ -296,7 +300,7 @@ impl Encoder {
             None => (text, false),
         };
         let Some(delayed) = Delayed::parse(text, partition) else {
-            let why = "the reply is none that delaying has";
+            let why = "unexpected reply from the schedule script";
             let e = Error::new(ErrorKind::Protocol, "publish", why);
             return Err(self.about(e.with_outcome(Outcome::Unknown), partition));
         };
@@ -307,7 +311,6 @@ impl Encoder {
         Ok(delayed)
     }
 
-    /// Adds the command that takes a message out of its bucket.
     pub(super) fn withdraw(&self, out: &mut Vec<u8>, delayed: &Delayed, form: Form) {
         let keys = self.bucket(delayed.partition);
         CANCEL.begin(out, form, 2, 1);
@@ -316,7 +319,6 @@ impl Encoder {
         resp::arg(out, delayed.id().as_bytes());
     }
 
-    /// What the server's reply to [`withdraw`](Self::withdraw) means.
     pub(super) fn withdrawn(&self, head: Head, text: &[u8], partition: u32) -> Result<bool> {
         match (head, text) {
             (Head::Scalar(_), b"0") => Ok(false),
@@ -328,7 +330,7 @@ impl Encoder {
                 Err(CANCEL.saying_what_to_grant(e, &keys.each_ref().map(|k| &**k)))
             }
             _ => {
-                let why = "the reply is none that withdrawing has";
+                let why = "unexpected reply from the cancel script";
                 let e = Error::new(ErrorKind::Protocol, "cancel", why);
                 Err(e.with_outcome(Outcome::Unknown))
             }
@@ -342,7 +344,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_bounded_and_never_rounded_down() {
+    fn delivery_time_is_bounded_and_rounded_up() {
         let ms = Duration::from_millis;
         let at = |d| When::At(UNIX_EPOCH + d);
         let day = Duration::from_hours(24);
@@ -372,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_delayed_is_written_down_and_read() {
+    fn scheduled_message_round_trips_through_string() {
         let delayed = Delayed {
             partition: 3,
             due_ms: 1_764_507_600_123,

@@ -1,4 +1,4 @@
-//! A topic that is known to exist, and the commands that append to it.
+//! Encodes the commands that append to a topic.
 
 use std::{
     borrow::Cow,
@@ -17,20 +17,20 @@ use crate::{
 
 use super::{Count, Outgoing, PublishPlan, StreamKeys, payload::Payloads};
 
-/// Turns messages into commands. It never changes: it is made anew when the topic has grown.
+/// Encodes messages as commands. Immutable; replaced when the topic gains partitions.
 #[derive(Debug)]
 pub(super) struct Encoder {
     plan: Arc<PublishPlan>,
     streams: StreamKeys,
-    /// The arguments after an XADD's key, up to the `*` that asks for an id.
+    /// The encoded `XADD` arguments after the key, up to and including `*`.
     trim: Vec<u8>,
     trim_args: usize,
-    /// Each partition's command from its name to that `*`.
+    /// The encoded `XADD <key> … *` prefix for each partition.
     heads: Vec<Vec<u8>>,
-    /// What each partition's dedupe markers begin with.
+    /// The dedupe marker key prefix for each partition.
     markers: Vec<Box<[u8]>>,
     payloads: Payloads,
-    /// How many messages were stored, by partition.
+    /// Stored-message counters by partition.
     stored: Vec<Arc<AtomicU64>>,
 }
 
@@ -76,7 +76,7 @@ impl Encoder {
         &self.plan
     }
 
-    /// What puts a key beside the stream of this partition in a cluster.
+    /// Returns the hash tag that places a key in the same slot as the partition's stream.
     pub(super) fn tag(&self, partition: u32) -> Cow<'_, str> {
         tag(&self.plan, self.stream(partition))
     }
@@ -89,7 +89,6 @@ impl Encoder {
         &self.streams[partition as usize]
     }
 
-    /// What the marker of a dedupe id in this partition begins with; the id follows.
     pub(super) fn marker_prefix(&self, partition: u32) -> &[u8] {
         &self.markers[partition as usize]
     }
@@ -98,28 +97,28 @@ impl Encoder {
         &self.payloads
     }
 
-    /// What the key of every payload begins with.
+    /// Returns the key prefix shared by all external payloads.
     pub(super) fn payload_family(&self) -> String {
         format!("{}x:", self.plan.keys.prefix())
     }
 
-    /// What every marker begins with.
+    /// Returns the key prefix shared by all dedupe markers.
     pub(super) fn marker_family(&self) -> String {
         format!("{}once:", self.plan.keys.prefix())
     }
 
-    /// The next partition in turn, for messages that have neither key nor partition.
+    /// Returns the next round-robin partition.
     pub(super) fn turn(&self) -> u32 {
         self.plan.counts.turns.next(self.partitions())
     }
 
-    /// The partition of a message; `keyless` is asked when nothing in it decides.
+    /// Selects the partition. Calls `keyless` if the message has no partition, key or dedupe ID.
     #[inline]
     pub(super) fn route(&self, m: &Outgoing<'_>, keyless: impl FnOnce() -> u32) -> Result<u32> {
         let partitions = self.partitions();
         match m.partition {
             Some(p) => self.check(p),
-            // So that sending it again finds the marker, whoever's turn it is.
+            // Route by dedupe ID so that a retry finds the marker.
             None if m.key.is_empty() => Ok(match m.dedupe {
                 Some(dedupe) => partition_of(dedupe.id, partitions),
                 None => keyless(),
@@ -128,37 +127,34 @@ impl Encoder {
         }
     }
 
-    /// The partition of a key with this hash.
     pub(super) fn of_hash(&self, hash: u64) -> u32 {
         partition_of_hash(hash, self.partitions())
     }
 
-    /// A partition that was asked for, if the topic has it.
     pub(super) fn check(&self, partition: u32) -> Result<u32> {
         self.plan.check_partition(partition, self.partitions())?;
         Ok(partition)
     }
 
-    /// Adds the XADD of an entry.
     #[inline]
     pub(super) fn xadd(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
         self.head(out, entry.pair_count(), partition);
         fields(out, entry);
     }
 
-    /// Adds the XADD of an entry up to its fields, of which there are so many pairs.
+    /// Encodes the part of an `XADD` that precedes its `pairs` fields.
     #[inline]
     pub(super) fn head(&self, out: &mut Vec<u8>, pairs: usize, partition: u32) {
         resp::command(out, 2 + self.trim_args + 2 * pairs);
         out.extend_from_slice(&self.heads[partition as usize]);
     }
 
-    /// The arguments after an XADD's key, up to the `*` that asks for an id.
+    /// Returns the encoded `XADD` arguments after the key, up to and including `*`.
     pub(super) fn trim(&self) -> &[u8] {
         &self.trim
     }
 
-    /// How many these are.
+    /// Returns the number of arguments in [`trim`](Self::trim).
     pub(super) fn trim_args(&self) -> usize {
         self.trim_args
     }
@@ -168,22 +164,22 @@ impl Encoder {
         self.trim_args + 2 * entry.pair_count()
     }
 
-    /// Adds what follows the key in the XADD of an entry: for a script that runs it.
+    /// Encodes the `XADD` arguments after the key, for passing to a script.
     pub(super) fn after_key(&self, out: &mut Vec<u8>, entry: &Entry<'_>) {
         out.extend_from_slice(&self.trim);
         fields(out, entry);
     }
 
-    /// What the server's reply to an XADD means; `text` gives the bytes of it. Counts the message.
+    /// Parses an `XADD` reply and counts the stored message.
     #[inline]
     pub(super) fn id(&self, head: Head, text: &[u8], partition: u32) -> Result<StreamId> {
         let id = match head {
-            Head::Text(_) => StreamId::parse(text).ok_or("the reply is no stream id"),
+            Head::Text(_) => StreamId::parse(text).ok_or("the reply is not a valid stream id"),
             Head::Error(_) => {
                 let e = self.refused(Error::server("publish", text));
                 return Err(self.about(e, partition));
             }
-            _ => Err("the reply is no id"),
+            _ => Err("unexpected reply type, expected a stream id"),
         };
         match id {
             Ok(id) => {
@@ -197,14 +193,12 @@ impl Encoder {
         }
     }
 
-    /// Counts a message that was stored.
     #[inline]
     pub(super) fn count(&self, partition: u32) {
-        // a number to look at, nothing is published by it
+        // Relaxed: the counter does not synchronize other memory.
         self.stored[partition as usize].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts a message that was found to be stored before.
     pub(super) fn count_repeated(&self) {
         self.plan.counts.add(Count::Repeated, 1);
     }
@@ -214,7 +208,7 @@ impl Encoder {
     }
 }
 
-/// What puts a key beside this stream in a cluster, however the topic is laid out.
+/// Returns the hash tag that places a key in the same slot as `stream`.
 fn tag<'a>(plan: &'a PublishPlan, stream: &'a [u8]) -> Cow<'a, str> {
     if plan.settings.co_locate_partitions {
         Cow::from(&plan.topic)
@@ -223,7 +217,6 @@ fn tag<'a>(plan: &'a PublishPlan, stream: &'a [u8]) -> Cow<'a, str> {
     }
 }
 
-/// Adds the fields of an entry, names and values.
 #[inline]
 pub(super) fn fields(out: &mut Vec<u8>, entry: &Entry<'_>) {
     entry.each_pair(|name, value| resp::pair(out, *name, value));

@@ -1,4 +1,4 @@
-//! Making sure that a topic exists as it is configured.
+//! Creates topics and validates them against the settings.
 
 use std::ops::Range;
 
@@ -24,19 +24,19 @@ use super::unread;
 /// The stream key of each partition of a topic.
 pub(crate) type StreamKeys = Vec<Box<[u8]>>;
 
-/// On whose behalf a topic is looked at.
+/// The kind of client that opens a topic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Role<'a> {
-    /// It routes by key, so it must agree with the topic about how.
+    /// Routes by key, so its partitioner must match the topic's.
     Publisher,
-    /// The one of this name. It takes what it finds.
+    /// The named consumer. Accepts any partitioner.
     Consumer(&'a str),
-    /// Somebody who looks after it, and takes what there is.
+    /// An admin client. Accepts any partitioner.
     Operator,
 }
 
-/// Key: the topic's metadata. Argument: a number of partitions. Records it unless there are as many: two
-/// that let a topic grow at the same time must not end with the smaller number.
+/// Raises the stored partition count and never lowers it, so concurrent growth keeps the larger
+/// count. Key: the topic metadata. Argument: the count.
 pub(super) const RAISE: Script = Script {
     text: "#!lua
 local n = tonumber(redis.call('HGET', KEYS[1], 'partitions') or '')
@@ -47,12 +47,11 @@ return 1",
     commands: "+eval +evalsha +hget +hset",
 };
 
-/// After so many partitions in a row of which there is nothing, there are no more.
+/// Partitions are probed in windows of this size until a window is empty.
 const WINDOW: u32 = 64;
-/// No topic has more partitions than this, whatever a field says.
 pub(super) const MOST_PARTITIONS: u32 = 65_536;
 
-/// A topic, and the settings of whoever looks at it.
+/// A topic's name, key layout and local settings.
 #[derive(Clone, Copy)]
 pub(crate) struct Subject<'a> {
     pub(crate) keys: &'a Keys,
@@ -61,7 +60,6 @@ pub(crate) struct Subject<'a> {
 }
 
 impl Subject<'_> {
-    /// The stream keys of these partitions.
     pub(super) fn streams(&self, partitions: Range<u32>) -> StreamKeys {
         let co_located = self.settings.co_locate_partitions;
         partitions
@@ -77,14 +75,15 @@ impl Subject<'_> {
     }
 }
 
-/// Creates the topic's metadata and streams where they are missing, and checks them against what is
-/// configured. Several processes may do so at once. Metadata that is gone while partitions are still
-/// there is made anew after these, loudly.
+/// Creates missing topic metadata and streams, and validates them against the settings.
+///
+/// Safe to call from several processes at once. If partitions exist without metadata, rebuilds it
+/// and logs an error.
 ///
 /// # Errors
 ///
-/// A configured number of partitions below the recorded one, for a publisher a partitioner other than the
-/// recorded one, an unknown codec version, or a server that cannot be reached or refuses.
+/// Fails if fewer partitions are configured than stored, a publisher's partitioner differs from the
+/// stored one, the codec version is unknown, or a Redis request fails.
 pub(crate) fn ensure(
     connection: &mut Connection,
     topic: Subject<'_>,
@@ -94,8 +93,8 @@ pub(crate) fn ensure(
     let Subject { name, settings, .. } = topic;
     if !settings.co_locate_partitions && connection.is_in_cluster() {
         return Err(Error::config(format!(
-            "Streams:Topics:{name}:CoLocatePartitions: on a cluster this version keeps all partitions of a topic on \
-             one node: set it to true, or leave it out"
+            "Streams:Topics:{name}:CoLocatePartitions: all partitions of a topic must be on \
+             one cluster node; set it to true or remove it"
         )));
     }
     let mut record = read(connection, topic, by)?;
@@ -106,16 +105,17 @@ pub(crate) fn ensure(
             None => survey(connection, topic, role, by)?,
         };
         if left.is_some() && read(connection, topic, by)?.partitions.is_some() {
-            left = None; // what was found is of somebody who made the topic meanwhile
+            left = None; // Another process created the topic concurrently.
         }
         record = make(connection, topic, left.unwrap_or(wanted), by)?;
         if let Some(n) = left {
             raise(connection, topic, n, by)?;
             record.partitions = record.partitions.max(left);
             log::error!(
-                "topic {name}: its metadata was gone; it is made anew with {n} partitions, of which the \
-                 highest has left something, and the partitioner {:?}: see what deletes keys \
-                 (maxmemory-policy, a TTL, a person)",
+                "topic metadata was missing and was rebuilt from the existing partitions \
+                 (event=topic_metadata_recreated topic={name} partitions={n} \
+                 partitioner={:?}); check for eviction (maxmemory-policy), TTLs or manual \
+                 deletion",
                 settings.partitioner
             );
         }
@@ -137,17 +137,17 @@ pub(crate) fn ensure(
     create_streams(connection, &streams, by)?;
     if let Decision::Grow { from, to } = decision {
         log::warn!(
-            "topic {name}: partition count increased from {from} to {to}; the ordering of keys \
-             that move to another partition is not kept across the change. Publishers and consumers that \
-             run take up the new partitions within their TopicRefreshMs"
+            "partition count increased; keys that change partition may be reordered, and \
+             running clients pick up the change within TopicRefreshMs \
+             (event=partitions_increased topic={name} from={from} to={to})"
         );
         raise(connection, topic, to, by)?;
     }
     Ok(streams)
 }
 
-/// Puts a topic's record right that is gone, or says less than `seen`, while the topic is in use. Returns
-/// how many partitions there are.
+/// Repairs metadata that is missing or lists fewer than `seen` partitions. Returns the partition
+/// count.
 pub(crate) fn restore(
     connection: &mut Connection,
     topic: Subject<'_>,
@@ -163,12 +163,13 @@ pub(crate) fn restore(
     make(connection, topic, n, by)?;
     raise(connection, topic, n, by)?;
     let was = match found {
-        Some(found) => format!("says {found} partitions"),
-        None => "is gone".to_owned(),
+        Some(found) => format!("listed only {found} partitions"),
+        None => "was missing".to_owned(),
     };
     log::error!(
-        "topic {}: its metadata {was} while the topic is in use with {seen}; it is set to {n} again: a \
-         topic never shrinks, so see what changes or deletes it (maxmemory-policy, a TTL, a person)",
+        "topic metadata {was} and has been restored (event=topic_metadata_restored topic={} \
+         in_use={seen} partitions={n}); check for eviction (maxmemory-policy), TTLs or \
+         manual changes",
         topic.name
     );
     Ok(n)
@@ -182,7 +183,8 @@ fn read(connection: &mut Connection, topic: Subject<'_>, by: Deadline) -> Result
     Ok(TopicRecord::parse([get(0), get(1), get(2)]))
 }
 
-/// Records what is not recorded yet, and returns what is then: somebody else may have been first.
+/// Sets missing metadata fields and returns the stored record, which another process may have
+/// written first.
 fn make(
     connection: &mut Connection,
     topic: Subject<'_>,
@@ -190,7 +192,7 @@ fn make(
     by: Deadline,
 ) -> Result<TopicRecord> {
     let (meta, settings) = (topic.meta(), topic.settings);
-    // The partitioner first: whoever sees how many partitions there are sees it, too.
+    // Write the partitioner first, so that any reader of the partition count also sees it.
     let fields = [
         (field::PARTITIONER, settings.partitioner.clone()),
         (field::PARTITIONS, partitions.to_string()),
@@ -212,7 +214,7 @@ fn make(
     read(connection, topic, by)
 }
 
-/// Records that there are so many partitions, unless there are more.
+/// Raises the stored partition count to at least `n`.
 fn raise(connection: &mut Connection, topic: Subject<'_>, n: u32, by: Deadline) -> Result<()> {
     let (meta, n) = (topic.meta(), n.to_string());
     let raised = by_hash_first(|form| {
@@ -220,7 +222,8 @@ fn raise(connection: &mut Connection, topic: Subject<'_>, n: u32, by: Deadline) 
         connection.ask::<u8>(&cmd, by.left())
     });
     match raised {
-        // Without scripts as peers do it: should two collide, the larger number is restored by its watcher.
+        // Fall back to `HSET`, as other RedisEvents clients do. If a race lowers the count, the
+        // process that saw the larger count restores it.
         Err(e) if e.server_class() == Some(ServerClass::NoPermission) => {
             let mut cmd = redis::cmd("HSET");
             cmd.arg(&meta).arg(field::PARTITIONS).arg(n);
@@ -230,8 +233,8 @@ fn raise(connection: &mut Connection, topic: Subject<'_>, n: u32, by: Deadline) 
     }
 }
 
-/// One more than the highest partition of which there is something: its stream, or a position or a claim
-/// of the consumer. `None` when there is nothing, as of a topic that never was.
+/// Infers the partition count from existing streams and the consumer's positions and leases.
+/// Returns `None` if there are none.
 pub(crate) fn survey(
     connection: &mut Connection,
     topic: Subject<'_>,
@@ -257,7 +260,7 @@ pub(crate) fn survey(
             cmd.arg(key);
             let fields = match connection.ask::<Vec<Vec<u8>>>(&cmd, by.left()) {
                 Ok(fields) => fields,
-                // What may not be looked at tells nothing.
+                // Skip keys that cannot be read.
                 Err(e) if e.keeps_connection() => continue,
                 Err(e) => return Err(e),
             };
@@ -268,7 +271,7 @@ pub(crate) fn survey(
     Ok(found)
 }
 
-/// The partition that a field is about; others have other names.
+/// Parses a hash field name as a partition number.
 fn partition(field: &[u8]) -> Option<u32> {
     let digits = field.iter().all(u8::is_ascii_digit);
     let p = str::from_utf8(field).ok()?.parse().ok()?;
@@ -290,7 +293,7 @@ fn exist(connection: &mut Connection, streams: &[Box<[u8]>], by: Deadline) -> Re
         .collect()
 }
 
-/// A stream exists once a group was made on it. The group itself is not wanted.
+/// Creates empty streams with `XGROUP CREATE … MKSTREAM` and a temporary group.
 fn create_streams(connection: &mut Connection, streams: &[Box<[u8]>], by: Deadline) -> Result<()> {
     let there = exist(connection, streams, by)?;
     let group = format!("__streamlane-ensure-{}", InstanceId::random());
@@ -327,7 +330,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_plain_numbers_name_partitions() {
+    fn partition_field_must_be_plain_decimal() {
         for (field, p) in [
             ("0", Some(0)),
             ("12", Some(12)),

@@ -1,4 +1,4 @@
-//! Forwarding: from an ordered source into a topic, exactly once in effect.
+//! Effectively-once forwarding from an ordered source to a topic.
 
 use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
 
@@ -23,14 +23,15 @@ use super::{
     payload::KeptApart,
 };
 
-/// Publishes to a topic what comes of the messages of ordered sources, exactly once in effect: a message
-/// that is handed over again, or to two instances at once, is forwarded once.
+/// Forwards messages from ordered sources to a topic without duplicates.
 ///
-/// Made by [`Streams::forwarder`](crate::Streams::forwarder). Beside the target it keeps, for each
-/// source, a *mark*: the position up to which the source was forwarded; and for each message a *marker*
-/// under its dedupe id, for a while. Both are written in one step with the messages that are published,
-/// all or nothing, so there is no moment to die in between. The mark settles what was forwarded long ago;
-/// the marker also settles a message that turns up at another position, as when the source is made anew.
+/// A source message is forwarded once, even if it is redelivered or delivered to two instances.
+/// Created by [`Streams::forwarder`](crate::Streams::forwarder).
+///
+/// The forwarder stores a *high-water mark* per source (the last forwarded position) and an
+/// expiring *dedupe marker* per message. One script writes both with the published messages, so a
+/// client crash cannot separate them. The mark detects duplicates of any age. The marker also
+/// detects a message that reappears at a new position, for example after the source is recreated.
 ///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
@@ -46,7 +47,7 @@ use super::{
 ///         match shipping.forward(&Source::of(m), &out).or_block()? {
 ///             Forwarding::Forwarded(_) | Forwarding::AlreadyForwarded => Ok(()),
 ///             Forwarding::OutOfOrder { mark } => {
-///                 // A person is to look at it, rather than that it is stepped over.
+///                 // Stop for an operator to investigate instead of skipping the message.
 ///                 Err(format!("{} came after {mark}, which was forwarded", m.id())).or_stop()
 ///             }
 ///         }
@@ -56,15 +57,15 @@ use super::{
 /// # Ok(()) }
 /// ```
 ///
-/// What is forwarded are the messages given, so a large body is kept apart or not as the target's `ClaimCheck`
-/// has it, wherever it came from, and lives for the target's `PayloadTtlSeconds`.
+/// Large bodies follow the target topic's `ClaimCheck` and `PayloadTtlSeconds` settings, regardless
+/// of the source.
 ///
-/// Cheap to clone; threads share one connection and take turns. Peers of other languages share marks and
-/// markers.
+/// Cloning is cheap. Clones share one connection and their calls are serialized. Marks and markers
+/// are compatible with other RedisEvents clients.
 #[derive(Clone)]
 pub struct Forwarder {
     shared: Arc<Shared>,
-    /// The hash of marks.
+    /// Key of the hash of high-water marks.
     marks: String,
     marker_ttl: Duration,
 }
@@ -75,16 +76,16 @@ struct Shared {
     quiet: Mutex<Quiet>,
 }
 
-/// What one call needs at a time.
 struct Desk {
     link: Link,
     packing: Packing,
 }
 
-/// Where something to be forwarded comes from: an ordered source, a position in it, and a dedupe id.
+/// The origin of a forwarded message: a source name, a position and a dedupe ID.
 ///
-/// Sources must be in order: what lies at or below the mark counts as forwarded. A [queue](crate::Delivery) is
-/// none, for there a message may come after one that was published later: what is read from one is refused.
+/// The source must be ordered, because every position at or below the high-water mark counts as
+/// forwarded. Messages from a [work queue](crate::Delivery) can arrive out of order and are
+/// rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Source<'a> {
     name: Cow<'a, str>,
@@ -94,9 +95,10 @@ pub struct Source<'a> {
 }
 
 impl<'a> Source<'a> {
-    /// The partition a message was read from by an ordered consumer, under the name
-    /// `<topic>:<partition>/<consumer>`, at the message's id. The dedupe id is that name, `:` and the id. So
-    /// two consumers that forward one topic, say with different filters, are two sources.
+    /// Creates a source position from a message read by an ordered consumer.
+    ///
+    /// The name is `<topic>:<partition>/<consumer>`, so each consumer is a separate source. The
+    /// position is the message ID, and the dedupe ID is `<name>:<id>`.
     pub fn of(message: &Message<'_>) -> Source<'static> {
         let (topic, partition) = (message.topic(), message.partition());
         let name = format!("{topic}:{partition}/{}", message.consumer());
@@ -106,8 +108,10 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// A source of your own, which you know to be in order, by a name that nothing else forwarded to the
-    /// target has. The dedupe id is `<name>:<position>`.
+    /// Creates a position in a custom source whose order the caller guarantees.
+    ///
+    /// `name` must be unique among the target topic's sources. The dedupe ID is
+    /// `<name>:<position>`.
     pub fn in_order(name: impl Into<Cow<'a, str>>, position: StreamId) -> Self {
         let name = name.into();
         Self {
@@ -118,9 +122,10 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// What the message is known by wherever it turns up, such as an event's own id: 1 to 1024 bytes,
-    /// compared with all that is forwarded to the target and with the claims of
-    /// [`Streams::idempotency`](crate::Streams::idempotency) of the target's name.
+    /// Sets a dedupe ID (1 to 1024 bytes) that is independent of the position, such as an event ID.
+    ///
+    /// All sources of a target topic share one ID namespace, as does the
+    /// [`Streams::idempotency`](crate::Streams::idempotency) scope named after that topic.
     #[must_use]
     pub fn dedupe_id(mut self, id: impl Into<Cow<'a, [u8]>>) -> Self {
         self.dedupe_id = id.into();
@@ -128,40 +133,40 @@ impl<'a> Source<'a> {
     }
 }
 
-/// What became of what was to be forwarded.
+/// The result of [`Forwarder::forward`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[must_use = "what came out of order was not forwarded"]
+#[must_use = "out-of-order messages are not forwarded"]
 pub enum Forwarding {
-    /// It was published now. The ids, in the order of the messages.
+    /// The messages were published. Contains their IDs in order.
     Forwarded(Vec<StreamId>),
-    /// It had been forwarded before, and nothing was published. If that was from a lower position, the
-    /// mark has been moved up to this one.
+    /// The source message is a duplicate, and nothing was published. The high-water mark was
+    /// advanced if it was below this position.
     AlreadyForwarded,
-    /// It lies below the mark and no marker of it is left, and nothing was published: either the source is
-    /// not in order, and this message was never forwarded; or it was, longer ago than markers live. Also a
-    /// warning in the log.
+    /// The position is below the high-water mark and has no dedupe marker. Nothing was published,
+    /// and a warning is logged.
+    ///
+    /// Either the source is out of order and the message was never forwarded, or its marker has
+    /// expired.
     OutOfOrder {
-        /// How far its source had been forwarded.
+        /// The source's high-water mark.
         mark: StreamId,
     },
 }
 
-/// How long markers live unless set otherwise.
 const MARKER_TTL: Duration = Duration::from_hours(7 * 24);
 
-/// Whose marks they are unless set otherwise.
 const NAME: &str = "forward";
 
-/// Keys: the marks, the marker, the payload of each message whose body is kept apart, then the stream of each
-/// message. Arguments: the source, the position, the milliseconds to keep the marker for, how many payloads
-/// there are and how many milliseconds they live, the bodies, then for each message how many arguments follow,
-/// and what follows the key in its XADD. Answers with a word for what happened, and ids.
+/// Publishes messages and updates the high-water mark and dedupe marker. Returns a status and IDs.
 ///
-/// Ids are compared as text, by the length of their halves first: numbers would lose their last digits. A
-/// mark that is no id is below everything. Mark and marker are written before the messages, and each command
-/// that takes something back is tried where there is nothing to take, so that whatever may be refused is
-/// refused while nothing is published; a stream that takes no message (it is of another type, its ids are
-/// used up) makes it all undone.
+/// Keys: the marks hash, the marker, each external payload, then each message's stream. Arguments:
+/// the source, the position, the marker TTL (ms), the payload count, the payload TTL (ms), the
+/// bodies, then for each message an argument count and its `XADD` arguments after the key.
+///
+/// IDs are compared as strings, length first, because Lua numbers lose precision. An invalid mark
+/// sorts below all IDs. If an `XADD` fails, the script undoes its writes. It runs the undo commands
+/// as no-ops and writes the mark and marker first, so that permission errors occur before anything
+/// is published.
 pub(super) const FORWARD: Script = Script {
     text: "#!lua
 local function less(a, b)
@@ -212,8 +217,8 @@ impl Forwarder {
     pub(crate) fn new(plan: PublishPlan) -> Result<Self> {
         if !plan.settings.co_locate_partitions {
             let what = format!(
-                "topic {:?} has CoLocatePartitions false: marks are kept in one slot with all that is \
-                 forwarded, so forward to a topic that is co-located",
+                "topic {:?} has CoLocatePartitions false, but forwarding requires all \
+                 partitions in one slot; use a co-located topic",
                 plan.topic
             );
             return Err(Error::config(what));
@@ -233,13 +238,14 @@ impl Forwarder {
         })
     }
 
-    /// Keeps its marks apart from those of other names: for two that forward the same source to the same
-    /// topic for different reasons, which then also need [dedupe ids](Source::dedupe_id) of their own. The
-    /// default is `forward`.
+    /// Sets the name under which high-water marks are stored. Default: `forward`.
+    ///
+    /// Independent forwarders between the same source and topic need different names and different
+    /// [dedupe IDs](Source::dedupe_id).
     ///
     /// # Errors
     ///
-    /// A blank name.
+    /// Fails if the name is blank.
     pub fn name(mut self, name: impl AsRef<str>) -> Result<Self> {
         let name = name.as_ref();
         if name.trim().is_empty() {
@@ -249,35 +255,38 @@ impl Forwarder {
         Ok(self)
     }
 
-    /// How long markers live: 7 days by default, at least 1 ms, rounded up to milliseconds. Longer than a
-    /// message may take to come again at another position.
+    /// Sets the TTL of dedupe markers, rounded up to milliseconds. Default: 7 days.
+    ///
+    /// It should exceed the time in which a message can reappear at another position.
     ///
     /// # Errors
     ///
-    /// A time out of range.
+    /// Fails if `ttl` is less than 1 ms or more than 100 years.
     pub fn marker_ttl(mut self, ttl: Duration) -> Result<Self> {
         check_ttl("forward", ttl)?;
         self.marker_ttl = ttl;
         Ok(self)
     }
 
-    /// The topic it forwards to.
+    /// Returns the name of the target topic.
     pub fn topic(&self) -> &str {
         &self.shared.plan.topic
     }
 
-    /// Publishes what comes of one message of a source, unless that was done before: all messages, the mark
-    /// and the marker, or nothing. Keys, headers and partitions are those of the messages given; nothing is
-    /// added.
+    /// Publishes the messages derived from one source message, unless it was already forwarded.
     ///
-    /// Blocks for one round trip, for the calls of other threads, and for connecting and creating the topic
-    /// when it is the first; all within `PublishTimeoutMs` (5 s by default).
+    /// The messages, high-water mark and marker are written together or not at all. Keys, headers
+    /// and partitions are used as given.
+    ///
+    /// Blocks for one round trip, plus any time spent waiting for other threads, connecting or
+    /// creating the topic. The total is limited by `PublishTimeoutMs` (default 5 s).
     ///
     /// # Errors
     ///
-    /// No message, a message as for [`Publisher::publish`](crate::Publisher::publish), a blank source or
-    /// dedupe id ([`ErrorKind::Argument`]); a refusal of the server, or an answer that was lost. After any
-    /// error the same call may be made again: what was forwarded is not forwarded twice.
+    /// Returns [`ErrorKind::Argument`] if `messages` is empty, the source is a work queue, or its
+    /// name or dedupe ID is blank. Otherwise fails like
+    /// [`Publisher::publish`](crate::Publisher::publish). The call is safe to retry after any
+    /// error.
     pub fn forward(&self, source: &Source<'_>, messages: &[Outgoing<'_>]) -> Result<Forwarding> {
         let plan = &*self.shared.plan;
         let by = Deadline::after(plan.timeout);
@@ -315,13 +324,13 @@ impl Forwarder {
     fn check(&self, source: &Source<'_>, messages: &[Outgoing<'_>]) -> Result<()> {
         let refused = |why| Err(Error::new(ErrorKind::Argument, "forward", why));
         if messages.is_empty() {
-            return refused("there is nothing to forward: step over the message instead");
+            return refused("no messages to forward; skip the source message instead");
         }
         if !source.in_order {
             return refused(
-                "the message was read from a queue (Delivery WorkQueue or LeasedQueue), where it may come after \
-                 one that was published later, which would then count as forwarded: read the topic with Delivery \
-                 Ordered, or publish with a dedupe id instead",
+                "cannot forward from a queue (Delivery WorkQueue or LeasedQueue) because its \
+                 messages can arrive out of order; use Delivery Ordered, or publish with a \
+                 dedupe id",
             );
         }
         if source.name.trim().is_empty() {
@@ -335,9 +344,9 @@ impl Forwarder {
         let permit = self.shared.quiet.lock().permit();
         if let Some(held_back) = permit {
             log::warn!(
-                "forwarding to topic {}: {} is at {}, which is below its mark {mark}, and was not forwarded \
-                 of late: it was not forwarded now, for the source is out of order or this is a replay of \
-                 what is older than its markers{}",
+                "message not forwarded: it is below the high-water mark and has no dedupe \
+                 marker (event=forward_out_of_order topic={} source={} id={} mark={mark}); \
+                 check for an unordered source or a replay older than the marker TTL{}",
                 self.topic(),
                 source.name,
                 source.position,
@@ -360,7 +369,7 @@ impl Desk {
         by: Deadline,
     ) -> Result<Forwarding> {
         let plan = &forwarder.shared.plan;
-        // What can be refused before a server is asked.
+        // Validate every message before connecting.
         for m in messages {
             plan.entry(m, &mut self.packing)?;
         }
@@ -372,7 +381,7 @@ impl Desk {
         let answer = by_hash_first(|form| {
             self.encode(forwarder, &encoder, form, source, messages, &routes)?;
             match self.exchange(by) {
-                // Nothing went out over a connection that was cut since the last call.
+                // The connection was already closed and nothing was sent, so a retry is safe.
                 Err(e) if e.kind() == ErrorKind::Io && e.outcome() == Outcome::NotApplied => {
                     self.exchange(by)
                 }
@@ -436,10 +445,10 @@ impl Desk {
         Ok(())
     }
 
-    /// Sends what is in the buffer, one command, and takes its answer.
+    /// Sends the buffered command and reads its reply.
     fn exchange(&mut self, by: Deadline) -> Result<Value> {
         let mut c = self.link.take_connection(by)?;
-        // The server does not run a command it has only a part of.
+        // Redis never executes a partially written command.
         c.send(self.link.out(), by.wait())
             .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
         let answer = c.answers(1, by.wait())?.remove(0);
@@ -450,7 +459,6 @@ impl Desk {
     }
 }
 
-/// What the script's answer says of so many messages.
 fn judge(answer: Value, messages: usize) -> Result<Forwarding> {
     let Value::Array(items) = answer else {
         return Err(odd());
@@ -481,7 +489,7 @@ fn judge(answer: Value, messages: usize) -> Result<Forwarding> {
 
 #[cold]
 fn odd() -> Error {
-    let why = "the answer is none that forwarding has";
+    let why = "unexpected reply from the forward script";
     Error::new(ErrorKind::Protocol, "forward", why).with_outcome(Outcome::Unknown)
 }
 
@@ -505,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn the_answer_of_the_script_is_one_of_three() {
+    fn valid_script_replies_are_parsed() {
         let id = |ms| StreamId::new(ms, 0);
         for (answer, messages, forwarding) in [
             (
@@ -524,7 +532,7 @@ mod tests {
                 1,
                 Forwarding::OutOfOrder { mark: id(9) },
             ),
-            // as a peer may have written it
+            // Other clients may write leading zeros.
             (
                 texts(&["behind", "009-00"]),
                 1,
@@ -536,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn any_other_answer_leaves_the_outcome_open() {
+    fn invalid_script_reply_has_unknown_outcome() {
         for answer in [
             Value::Nil,
             Value::Okay,
@@ -557,7 +565,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_names_itself_and_its_messages() {
+    fn dedupe_id_defaults_to_name_and_position() {
         let source = Source::in_order("orders:3", StreamId::new(7, 1));
         assert_eq!(&*source.dedupe_id, b"orders:3:7-1");
         let event = source.dedupe_id(&b"event"[..]);

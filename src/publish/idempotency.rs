@@ -1,4 +1,4 @@
-//! Claims on ids: who is the first to see one.
+//! Idempotency keys: detects the first use of an ID.
 
 use std::{
     fmt,
@@ -26,29 +26,29 @@ use super::{
     plan::dial,
 };
 
-/// Tells the first sight of an id from the others, so that what must happen once is not done twice: for
-/// handlers, which may be handed a message again, and for requests that clients repeat.
+/// Detects repeated IDs, so that redelivered messages and retried requests are not processed twice.
 ///
-/// Made by [`Streams::idempotency`](crate::Streams::idempotency). Cheap to clone; threads share one
-/// connection and take turns. Ids are compared byte by byte within the scope, and shared with peers
-/// of other languages. Each call is one round trip and blocks for no longer than `PublishTimeoutMs`.
+/// Created by [`Streams::idempotency`](crate::Streams::idempotency). Cloning is cheap. Clones share
+/// one connection and their calls are serialized. IDs are compared bytewise within a scope and are
+/// shared with other RedisEvents clients. Each call takes one round trip and blocks for at most
+/// `PublishTimeoutMs`.
 ///
-/// There are two ways, and neither is free of loss, since no marker can be set in one step with work that
-/// is done elsewhere:
+/// A marker cannot be set atomically with work outside Redis, so neither method guarantees
+/// exactly-once execution:
 ///
-/// | | [`try_begin`](Self::try_begin) | [`claim`](Self::claim) |
+/// | Failure | [`try_begin`](Self::try_begin) | [`claim`](Self::claim) |
 /// |---|---|---|
-/// | the work fails | not done, until the time is over: it is **lost** unless you see to it | the claim is released, the next call may try |
-/// | the process dies between claim and work, or in it | the same | [`Claimed`](Sight::Claimed) until the claim's time is over, then as if it failed |
-/// | the work takes longer than the time | may be done **twice** | the same, but [`Claim::complete`] tells |
-/// | the answer to the call is lost | an error; if it was the first, nobody will be told so: **lost** as above | an error, then as above |
-/// | the marker is lost (failover, eviction) | may be done **twice** | the same |
+/// | The work fails | The ID stays marked until the TTL expires, so the work is **lost** unless you retry it yourself | The claim is released and the next call can retry |
+/// | The process crashes before finishing | **Lost**, as above | [`Claimed`](Sight::Claimed) until the TTL expires, then the next call can retry |
+/// | The work outlasts the TTL | May run **twice** | May run **twice**; [`Claim::complete`] reports the expiry |
+/// | The reply is lost | Returns an error; if the ID was marked, the work is **lost** | Returns an error; then as for a crash |
+/// | The marker is lost (failover, eviction) | May run **twice** | May run **twice** |
 ///
-/// A forwarder leaves its markers in the scope that is named like its target topic: there every id that was
-/// forwarded counts as done. Name scopes otherwise, such as `shipping/labels`.
+/// A forwarder stores its markers in the scope named after its target topic, where every forwarded
+/// ID counts as completed. Use distinct scope names, such as `shipping/labels`.
 ///
-/// Where the work is publishing, [`Draft::dedupe`](crate::Draft::dedupe) does both in one step and
-/// loses nothing.
+/// If the work is a publish, use [`Draft::dedupe`](crate::Draft::dedupe), which stores the message
+/// and marker atomically.
 #[derive(Clone)]
 pub struct Idempotency {
     shared: Arc<Shared>,
@@ -59,16 +59,18 @@ struct Shared {
     client_name: String,
     connect_timeout: Duration,
     timeout: Duration,
-    /// What each marker begins with; the id follows.
+    /// Marker key prefix; the ID is appended.
     prefix: String,
     connection: Mutex<Option<Connection>>,
 }
 
-/// What a marker holds that is no claim; the same for everyone.
+/// Marker value for completed work, shared with other RedisEvents clients.
 const DONE: &str = "1";
 
-/// Key: the marker. Arguments: the claim's token, what to leave, the milliseconds to keep it for. Says
-/// whether the claim still stood. One that ran out and was taken by nobody is marked all the same.
+/// Marks an ID as completed unless another caller has marked it. Returns whether the claim was
+/// still held.
+///
+/// Key: the marker. Arguments: the claim token, the new value, the TTL in milliseconds.
 const COMPLETE: Script = Script {
     text: "#!lua flags=allow-oom
 local held = redis.call('GET', KEYS[1])
@@ -79,7 +81,7 @@ return held and 1 or 0",
     commands: "+eval +evalsha +get +set",
 };
 
-/// Key: the marker. Argument: the claim's token. Says whether the claim still stood.
+/// Deletes a key if it holds the given token, and returns whether it did.
 pub(crate) const RELEASE: Script = Script {
     text: "#!lua flags=allow-oom
 if redis.call('GET', KEYS[1]) ~= ARGV[1] then return 0 end
@@ -88,12 +90,11 @@ return redis.call('DEL', KEYS[1])",
     commands: "+eval +evalsha +get +del",
 };
 
-/// For the test that looks at all scripts.
+/// Exposed for the script hash test.
 #[cfg(test)]
 pub(super) const SCRIPTS: [&Script; 2] = [&COMPLETE, &RELEASE];
 
 impl Idempotency {
-    /// Of the scope whose markers begin with `prefix`.
     pub(crate) fn new(
         target: Arc<Target>,
         client_name: String,
@@ -112,8 +113,9 @@ impl Idempotency {
         }
     }
 
-    /// Whether this is the first sight of `id` within `ttl`. The id is marked from now on, whatever
-    /// becomes of the work.
+    /// Marks `id` for `ttl` and returns `true` if it was not already marked.
+    ///
+    /// The ID stays marked even if the work fails.
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
@@ -128,22 +130,23 @@ impl Idempotency {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Argument`] for an id that is blank or above 1024 bytes, or a `ttl` below 1 ms or
-    /// above 100 years. Otherwise the server refused or could not be reached:
-    /// [`Error::outcome`] tells whether the id may be marked all the same.
+    /// Returns [`ErrorKind::Argument`] if `id` is blank or longer than 1024 bytes, or if `ttl` is
+    /// not between 1 ms and 100 years. Also fails if Redis is unreachable or rejects the command;
+    /// [`Error::outcome`] then indicates whether the ID may have been marked.
     pub fn try_begin(&self, id: impl AsRef<[u8]>, ttl: Duration) -> Result<bool> {
         let by = Deadline::after(self.shared.timeout);
         let before = self.shared.mark(id.as_ref(), DONE, ttl, by)?;
         Ok(before.is_none())
     }
 
-    /// A claim on `id` for up to `ttl`, which is how long the work may take, unless it is done already, or
-    /// claimed. Dropped without [`complete`](Claim::complete), the claim is released, so a failure lets the
-    /// next call try.
+    /// Claims `id` for `ttl`, unless it is already claimed or completed.
     ///
-    /// In a handler only [`Done`](Sight::Done) means that there is nothing to do.
-    /// [`Claimed`](Sight::Claimed) may be a claim of one's own, from before a crash or a lost answer: to
-    /// return `Ok` then would lose the message.
+    /// `ttl` should cover the duration of the work. Dropping the claim without calling
+    /// [`complete`](Claim::complete) releases it, so failed work can be retried.
+    ///
+    /// A handler should skip the message only on [`Done`](Sight::Done). [`Claimed`](Sight::Claimed)
+    /// may be its own claim from before a crash or a lost reply, so returning `Ok` could lose the
+    /// message.
     ///
     /// ```no_run
     /// # fn work(_: &streamlane::Message<'_>) -> Result<(), std::io::Error> { Ok(()) }
@@ -155,7 +158,7 @@ impl Idempotency {
     /// fn pay(payments: &Idempotency, m: &Message<'_>) -> HandlerResult {
     ///     match payments.claim(m.key().as_bytes(), Duration::from_secs(30)).or_block()? {
     ///         Sight::Mine(claim) => {
-    ///             work(m).or_block()?; // the claim is released, and this is tried again
+    ///             work(m).or_block()?; // an error releases the claim and retries the message
     ///             let _in_time = claim.complete(DAY).or_block()?;
     ///             Ok(())
     ///         }
@@ -168,8 +171,8 @@ impl Idempotency {
     ///
     /// # Errors
     ///
-    /// As for [`try_begin`](Self::try_begin). After [`Unknown`](crate::Outcome::Unknown) the id may stay
-    /// claimed until `ttl` is over.
+    /// See [`try_begin`](Self::try_begin). After an [`Unknown`](crate::Outcome::Unknown) outcome
+    /// the ID may stay claimed until `ttl` expires.
     pub fn claim(&self, id: impl AsRef<[u8]>, ttl: Duration) -> Result<Sight> {
         let by = Deadline::after(self.shared.timeout);
         let token = InstanceId::random().to_string();
@@ -179,7 +182,8 @@ impl Idempotency {
             None => Sight::Mine(Claim {
                 shared: Arc::clone(&self.shared),
                 key: self.shared.key(id),
-                // From before it was sent: here it is never over later than on the server.
+                // Measured from before the request, so it never expires later here than on the
+                // server.
                 until: asked + ttl,
                 open: true,
                 token,
@@ -190,22 +194,22 @@ impl Idempotency {
     }
 }
 
-/// What a claim found; see [`Idempotency::claim`].
+/// The result of [`Idempotency::claim`].
 #[derive(Debug)]
-#[must_use = "a claim that is dropped is released"]
+#[must_use = "dropping a claim releases it"]
 pub enum Sight {
-    /// Nobody has seen the id: the work is to be done now.
+    /// The claim was acquired. The caller should do the work.
     Mine(Claim),
-    /// It is done, as far as can be told: marked for good by a claim that was completed, by
-    /// [`Idempotency::try_begin`], by a forwarder or by a peer.
+    /// The ID is marked as completed, by [`Claim::complete`], [`Idempotency::try_begin`], a
+    /// forwarder or another RedisEvents client.
     Done,
-    /// Somebody has a claim on it: at work, or dead, in which case the id is free when the claim's time
-    /// is over. In a handler: try again later.
+    /// Another claim is active; retry later. If its holder has crashed, the ID becomes available
+    /// when the claim expires.
     Claimed,
 }
 
 impl Sight {
-    /// The claim, if it was made.
+    /// Returns the claim if it was acquired.
     pub fn mine(self) -> Option<Claim> {
         match self {
             Self::Mine(claim) => Some(claim),
@@ -214,17 +218,17 @@ impl Sight {
     }
 }
 
-/// Whether a claim was completed in its time.
+/// Whether a claim was completed before it expired.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[must_use = "somebody else may have done the same work"]
+#[must_use = "if the claim expired, the work may have been done twice"]
 pub enum Completion {
-    /// The claim stood: nobody else can have done the work under one.
+    /// The claim was still held, so no other caller could have claimed the ID.
     InTime,
-    /// Its time was over before: somebody else may have done the same work, or be about it.
+    /// The claim had expired. Another caller may have done, or be doing, the same work.
     Late,
 }
 
-/// Whether a marker holds a claim of ours, rather than what is left when the work is done.
+/// Returns whether a marker value is a claim token rather than a completion.
 fn is_token(held: &[u8]) -> bool {
     InstanceId::parse(held).is_some()
 }
@@ -238,36 +242,37 @@ impl fmt::Debug for Idempotency {
     }
 }
 
-/// The right to do what an id stands for, until it is completed, released or its time is over; see
+/// An exclusive claim on an ID, held until it is completed, released or expires. See
 /// [`Idempotency::claim`].
 ///
-/// Dropping it releases it, which is a round trip, blocks for up to `PublishTimeoutMs`, and is logged when
-/// it fails: then the id is free when the claim's time is over. A claim never frees that of another: the
-/// server compares before it deletes.
-#[must_use = "a claim that is dropped is released"]
+/// Dropping the claim releases it, which blocks for one round trip, at most `PublishTimeoutMs`. If
+/// that fails, a warning is logged and the ID stays claimed until the TTL expires. Releasing never
+/// removes another caller's claim.
+#[must_use = "dropping a claim releases it"]
 pub struct Claim {
     shared: Arc<Shared>,
     key: Vec<u8>,
-    /// What the marker holds while this claim stands. To peers it is a marker as any other.
+    /// The marker's value while the claim is held. Other RedisEvents clients treat it as a plain
+    /// marker.
     token: String,
     until: Instant,
-    /// Whether it is still to be released.
     open: bool,
 }
 
 impl Claim {
-    /// How much of the claim's time is left, by this machine's clock and on the safe side. Look at it
-    /// before a step that must not be made twice.
+    /// Returns a conservative estimate of the time until the claim expires, using the local clock.
+    ///
+    /// Check it before a step that must not run twice.
     pub fn remaining(&self) -> Duration {
         self.until.saturating_duration_since(clock::now())
     }
 
-    /// Says that the work is done, and marks the id for `ttl` from now on.
+    /// Marks the ID as completed for the next `ttl`.
     ///
     /// # Errors
     ///
-    /// As for [`Idempotency::try_begin`]. The claim is not released then, for the work is done: it stands
-    /// until its time is over.
+    /// See [`Idempotency::try_begin`]. Because the work is done, an error leaves the claim in place
+    /// until it expires.
     pub fn complete(mut self, ttl: Duration) -> Result<Completion> {
         self.open = false;
         check_ttl("complete", ttl).map_err(|e| self.shared.about(e))?;
@@ -281,12 +286,12 @@ impl Claim {
         })
     }
 
-    /// Frees the id, so that the next call may claim it. False when the claim's time was over before.
+    /// Releases the claim so that another call can acquire it. Returns `false` if it had already
+    /// expired.
     ///
     /// # Errors
     ///
-    /// The server refused or could not be reached: the id is free when the claim's time is over, at the
-    /// latest.
+    /// Fails if Redis is unreachable or rejects the command. The claim still expires after its TTL.
     pub fn release(mut self) -> Result<bool> {
         self.free()
     }
@@ -311,7 +316,11 @@ impl Drop for Claim {
         if self.open
             && let Err(e) = self.free()
         {
-            log::warn!("{e}; the id stays claimed for {:?}", self.remaining());
+            log::warn!(
+                "failed to release an idempotency claim: {e} (event=claim_release_failed \
+             expires_in={:?})",
+                self.remaining()
+            );
         }
     }
 }
@@ -330,7 +339,7 @@ impl Shared {
         [self.prefix.as_bytes(), id].concat()
     }
 
-    /// Sets the marker unless it is there; then it returns what it holds.
+    /// Sets the marker if it is absent. Otherwise returns its current value.
     fn mark(&self, id: &[u8], value: &str, ttl: Duration, by: Deadline) -> Result<Option<Vec<u8>>> {
         check_marker("claim", id, ttl).map_err(|e| self.about(e))?;
         let mut cmd = redis::cmd("SET");
@@ -360,7 +369,7 @@ impl Shared {
         cmd: &Cmd,
         by: Deadline,
     ) -> Result<Value> {
-        // An idle connection may have been closed by now, which is found out before anything is sent.
+        // Detect a closed connection before sending, to avoid an unknown outcome.
         if connection.as_mut().is_some_and(|c| c.check_idle().is_err()) {
             *connection = None;
         }

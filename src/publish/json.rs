@@ -1,4 +1,4 @@
-//! Publishing values as JSON: what they are called, and where their bodies are made.
+//! Publishes values as JSON, using thread-local serialization buffers.
 
 use std::{cell::Cell, mem, ops::Range};
 
@@ -8,7 +8,7 @@ use crate::{Error, Json, Result, StreamId, batch::emptied};
 
 use super::{BufferedPublisher, DedicatedPublisher, Outgoing, PublishPlan, Publisher};
 
-/// Says which message type a value is published as.
+/// Defines the message type under which a Rust type is published.
 ///
 /// ```
 /// use serde::Serialize;
@@ -25,10 +25,10 @@ use super::{BufferedPublisher, DedicatedPublisher, Outgoing, PublishPlan, Publis
 /// }
 /// ```
 ///
-/// [`As`] gives a type to a value that has none, or has another one each time.
+/// Use [`As`] to choose the message type at run time, or for types without this trait.
 pub trait MessageType {
-    /// The type, as consumers see it in [`Message::message_type`](crate::Message::message_type) and name
-    /// it in [`filter`](crate::ConsumerBuilder::filter).
+    /// The name returned by [`Message::message_type`](crate::Message::message_type) and matched by
+    /// [`filter`](crate::ConsumerBuilder::filter).
     const MESSAGE_TYPE: &'static str;
 }
 
@@ -36,7 +36,7 @@ impl<T: MessageType + ?Sized> MessageType for &T {
     const MESSAGE_TYPE: &'static str = T::MESSAGE_TYPE;
 }
 
-/// A value together with the message type it is published as:
+/// A value paired with an explicit message type.
 ///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
@@ -68,10 +68,10 @@ impl<T: Serialize + ?Sized> Serialize for As<'_, T> {
     }
 }
 
-/// What can be published as JSON: a value with a [`MessageType`], or one that is given one by [`As`].
+/// A serializable value that implements [`MessageType`] or is wrapped in [`As`].
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be published as JSON",
-    note = "implement `Serialize` and `MessageType` for it, or give it a type with `As`"
+    note = "implement `Serialize` and `MessageType` for it, or wrap it in `WithType`"
 )]
 pub(crate) trait JsonMessage: Serialize {
     fn message_type(&self) -> &str;
@@ -89,14 +89,15 @@ impl<T: Serialize + ?Sized> JsonMessage for As<'_, T> {
     }
 }
 
-#[expect(private_bounds, reason = "a value with a `MessageType`, or `As` one")]
+#[expect(private_bounds, reason = "users implement `MessageType` instead")]
 impl Publisher {
-    /// Publishes a value that has a [`MessageType`], or that is given one by [`As`], with a body of JSON.
-    /// Blocks as [`publish`](Self::publish) does, and allocates nothing once warm.
+    /// Serializes a value as JSON, publishes it and returns its stream ID.
     ///
-    /// For headers and the like, make the body with
-    /// [`Scratch::encode_json`](crate::Scratch::encode_json) and publish it with
-    /// [`message`](Self::message).
+    /// The value must implement [`MessageType`] or be wrapped in [`As`]. Blocks like
+    /// [`publish`](Self::publish) and does not allocate in steady state.
+    ///
+    /// To set headers or other options, use [`Scratch::encode_json`](crate::Scratch::encode_json)
+    /// with [`message`](Self::message).
     ///
     /// ```no_run
     /// # use serde::Serialize;
@@ -111,12 +112,13 @@ impl Publisher {
     ///
     /// # Errors
     ///
-    /// As for [`publish`](Self::publish), and of kind [`ErrorKind::Argument`](crate::ErrorKind::Argument)
-    /// when the value refuses to be serialized; nothing is sent then.
+    /// Fails like [`publish`](Self::publish). If serialization fails, returns
+    /// [`ErrorKind::Argument`](crate::ErrorKind::Argument) and sends nothing.
     ///
     /// # Panics
     ///
-    /// When serializing the value does. Nothing is sent then, and other callers notice nothing.
+    /// Panics if the value's `Serialize` implementation panics. Nothing is sent, and other callers
+    /// are unaffected.
     pub fn publish_json<V>(&self, key: impl AsRef<[u8]>, value: &V) -> Result<StreamId>
     where
         V: JsonMessage + ?Sized,
@@ -127,13 +129,16 @@ impl Publisher {
         })
     }
 
-    /// As [`publish_batch`](Self::publish_batch), with a key and a body of JSON for each value; one that
-    /// refuses to be serialized fails alone. All bodies are made before the first is sent.
+    /// Like [`publish_batch`](Self::publish_batch), for pairs of a key and a value to serialize as
+    /// JSON.
+    ///
+    /// All values are serialized before sending starts. A serialization error fails only that
+    /// value.
     ///
     /// # Panics
     ///
-    /// When serializing a value does. Nothing is sent then.
-    #[must_use = "each value has a result of its own"]
+    /// Panics if a `Serialize` implementation panics. Nothing is sent.
+    #[must_use = "individual values may have failed"]
     pub fn publish_json_batch<K, V>(&self, values: &[(K, V)]) -> Vec<Result<StreamId>>
     where
         K: AsRef<[u8]>,
@@ -149,17 +154,17 @@ impl Publisher {
     }
 }
 
-#[expect(private_bounds, reason = "a value with a `MessageType`, or `As` one")]
+#[expect(private_bounds, reason = "users implement `MessageType` instead")]
 impl DedicatedPublisher {
-    /// As [`Publisher::publish_json`](crate::Publisher::publish_json).
+    /// Serializes a value as JSON, publishes it and returns its stream ID.
     ///
     /// # Errors
     ///
-    /// As for [`Publisher::publish_json`](crate::Publisher::publish_json).
+    /// See [`Publisher::publish_json`](crate::Publisher::publish_json).
     ///
     /// # Panics
     ///
-    /// When serializing the value does. Nothing is sent then.
+    /// Panics if the value's `Serialize` implementation panics. Nothing is sent.
     pub fn publish_json<V>(&mut self, key: impl AsRef<[u8]>, value: &V) -> Result<StreamId>
     where
         V: JsonMessage + ?Sized,
@@ -170,12 +175,13 @@ impl DedicatedPublisher {
         })
     }
 
-    /// As [`Publisher::publish_json_batch`](crate::Publisher::publish_json_batch).
+    /// Publishes several values as JSON. See
+    /// [`Publisher::publish_json_batch`](crate::Publisher::publish_json_batch).
     ///
     /// # Panics
     ///
-    /// When serializing a value does. Nothing is sent then.
-    #[must_use = "each value has a result of its own"]
+    /// Panics if a `Serialize` implementation panics. Nothing is sent.
+    #[must_use = "individual values may have failed"]
     pub fn publish_json_batch<K, V>(&mut self, values: &[(K, V)]) -> Vec<Result<StreamId>>
     where
         K: AsRef<[u8]>,
@@ -186,12 +192,12 @@ impl DedicatedPublisher {
         results
     }
 
-    /// As [`publish_json_batch`](Self::publish_json_batch), with results appended to a vector of yours.
-    /// Allocates nothing once warm.
+    /// Like [`publish_json_batch`](Self::publish_json_batch), but appends to `results`. Does not
+    /// allocate in steady state.
     ///
     /// # Panics
     ///
-    /// When serializing a value does. Nothing is sent then.
+    /// Panics if a `Serialize` implementation panics. Nothing is sent.
     pub fn publish_json_batch_into<K, V>(
         &mut self,
         values: &[(K, V)],
@@ -209,22 +215,22 @@ impl DedicatedPublisher {
     }
 }
 
-#[expect(private_bounds, reason = "a value with a `MessageType`, or `As` one")]
+#[expect(private_bounds, reason = "users implement `MessageType` instead")]
 impl BufferedPublisher {
-    /// As [`enqueue`](Self::enqueue), with a value that has a [`MessageType`], or that is given one by
-    /// [`As`], and a body of JSON, made on the calling thread. Allocates nothing once warm.
+    /// Serializes a value as JSON on the calling thread and [enqueues](Self::enqueue) it.
     ///
-    /// For headers and the like, and for the other ways to enqueue, make the body with
+    /// The value must implement [`MessageType`] or be wrapped in [`As`]. Does not allocate in
+    /// steady state. To set headers or use another enqueue method, serialize with
     /// [`Scratch::encode_json`](crate::Scratch::encode_json).
     ///
     /// # Errors
     ///
-    /// As for [`enqueue`](Self::enqueue), and of kind [`ErrorKind::Argument`](crate::ErrorKind::Argument)
-    /// when the value refuses to be serialized; it is not taken then.
+    /// Fails like [`enqueue`](Self::enqueue). If serialization fails, returns
+    /// [`ErrorKind::Argument`](crate::ErrorKind::Argument) and queues nothing.
     ///
     /// # Panics
     ///
-    /// When serializing the value does. It is not taken then.
+    /// Panics if the value's `Serialize` implementation panics. Nothing is queued.
     pub fn enqueue_json<V>(&self, key: impl AsRef<[u8]>, value: &V) -> Result<()>
     where
         V: JsonMessage + ?Sized,
@@ -236,20 +242,20 @@ impl BufferedPublisher {
     }
 }
 
-/// Past so many bytes a thread's workbench is given up after use.
+/// Larger buffers are freed after use.
 const KEPT_BYTES: usize = 1024 * 1024;
 
 thread_local! {
     static WORKBENCH: Cell<Workbench> = const { Cell::new(Workbench::new()) };
 }
 
-/// What a thread makes bodies on.
+/// Reusable per-thread serialization buffers.
 #[derive(Default)]
 struct Workbench {
     bodies: Vec<u8>,
-    /// Where each body lies; `None` for a value that refused.
+    /// The range of each body, or `None` if serialization failed.
     spans: Vec<Option<Range<usize>>>,
-    /// Empty between calls; kept for its memory.
+    /// Empty between calls; only the allocation is reused.
     messages: Vec<Outgoing<'static>>,
 }
 
@@ -262,10 +268,10 @@ impl Workbench {
         }
     }
 
-    /// Takes the thread's workbench for one call. Serializing is the user's code: one that publishes meanwhile
-    /// finds an empty workbench, and one that panics takes it down with it.
+    /// Takes the thread's buffers for one call, so that a `Serialize` implementation can safely
+    /// publish or panic.
     fn borrow<R>(call: impl FnOnce(&mut Self) -> R) -> R {
-        // a thread that is ending has none any more
+        // Thread-locals may be unavailable during thread exit.
         let mut workbench = WORKBENCH.try_with(Cell::take).unwrap_or_default();
         let result = call(&mut workbench);
         if workbench.held() <= KEPT_BYTES {
@@ -280,15 +286,14 @@ impl Workbench {
             + self.messages.capacity() * size_of::<Outgoing<'_>>()
     }
 
-    /// The body of a value.
     fn one<V: Serialize + ?Sized>(&mut self, value: &V, plan: &PublishPlan) -> Result<&[u8]> {
         self.bodies.clear();
         Json::write(value, &mut self.bodies).map_err(|e| refused(e, plan))?;
         Ok(&self.bodies)
     }
 
-    /// Has `publish` append a result for each value that has a body, and puts those that refused in their
-    /// places between them.
+    /// Serializes and publishes `values`, merging serialization errors into `results` in input
+    /// order.
     fn many<K: AsRef<[u8]>, V: JsonMessage>(
         &mut self,
         values: &[(K, V)],
@@ -330,7 +335,7 @@ impl Workbench {
     }
 }
 
-/// A value that refused to be serialized is a message that was refused.
+/// Counts a serialization failure as a rejected message.
 #[cold]
 fn refused(e: Error, plan: &PublishPlan) -> Error {
     let e = plan.about(e);
@@ -343,7 +348,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_keeps_what_it_makes_bodies_on_unless_it_grew_too_large() {
+    fn buffers_are_reused_unless_oversized() {
         let grown = |by: usize| {
             Workbench::borrow(|b| b.bodies.reserve(by));
             Workbench::borrow(|b| b.held())
@@ -354,7 +359,7 @@ mod tests {
             outer.bodies.extend_from_slice(b"half a bo");
             Workbench::borrow(|inner| inner.bodies.len())
         });
-        assert_eq!(within, 0, "a value that publishes meanwhile has another");
+        assert_eq!(within, 0, "a nested call should get separate buffers");
         Workbench::borrow(|b| b.bodies.reserve(1000));
         let fails = || Workbench::borrow(|_| panic!("serializing"));
         crate::foreign::call(fails).unwrap_err();

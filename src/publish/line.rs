@@ -1,26 +1,26 @@
-//! One connection shared by many callers in both directions at once, and no thread of its own.
+//! Multiplexes concurrent callers over one connection, without a background thread.
 //!
-//! A caller puts its command on the line and gets a place in it, a *ticket*. Two roles go round among
-//! the callers that wait. The *writer* sends what is there: its own command straight away, then what
-//! others have queued meanwhile, all of it in one write. The *reader* receives, and hands each answer to
-//! the first ticket in line. A caller alone takes both roles, one after the other, and meets nobody.
+//! Each caller queues a command and a pending request. Waiting callers take on two roles. The
+//! *writer* sends its own command, then everything queued in the meantime in one write. The
+//! *reader* matches each reply to the oldest pending request. An uncontended caller performs both
+//! roles in turn.
 //!
-//! What keeps this from going wrong:
+//! Invariants:
 //!
-//! - Everything but the bytes themselves is decided under one lock, which is held during no read and no
-//!   write. Taking a reply, and telling the ticket's caller, are one step.
-//! - A role is only ever given to a caller that is *parked*: one that does nothing else until it is told
-//!   something. So the writer, whose answer may arrive while it still writes, is not made to read for
-//!   others before it is through, and the reader is not made to write while it sleeps in a read.
-//! - The writer's role goes to a caller whose own command is still in the queue, for no answer can reach
-//!   it before it has taken the role up; the reader's, to one whose command has gone out. So whoever is
-//!   parked can take over one of the two, and no writer has to go on past its own time.
-//! - Nothing is queued while nobody writes. Nobody waits for an answer to what was sent while nobody
-//!   reads, unless the writer is about to: it is the next reader when it is through.
-//! - Where the line is dead, whoever is still parked hears from the writer how far it got.
-//! - A caller that gives up leaves its ticket in line, so that its answer is taken by nobody else. When
-//!   nothing was said in most of its time, the line takes no more calls: those on it keep their own time,
-//!   but others need not find out for themselves, and somebody will be the last.
+//! - One lock guards all state and is never held during I/O. Removing a request and completing its
+//!   waiter are atomic.
+//! - Roles are passed only to *parked* callers, so a caller blocked in one role is never assigned
+//!   the other.
+//! - The writer role goes to a caller whose command is still queued, so its reply cannot arrive
+//!   first. The reader role goes to a caller whose command was sent. Every parked caller can take
+//!   one of the two, so no writer has to continue past its deadline.
+//! - A non-empty queue always has a writer. A caller awaiting a reply always has a reader, or a
+//!   writer that will become the reader.
+//! - If the connection fails during a write, the writer determines the outcome of the commands in
+//!   that write.
+//! - A caller that times out leaves its request in place, so that its reply is discarded. If
+//!   nothing was received for most of its timeout, the connection rejects new calls. Existing calls
+//!   keep their own deadlines.
 
 mod seat;
 mod state;
@@ -40,59 +40,57 @@ use {
     state::{Standing, State, Ticket},
 };
 
-/// What a line leads to.
+/// The connection under a multiplexer. A trait so that tests can replace it.
 pub(super) trait Far {
-    /// What a caller is told.
+    /// The parsed reply.
     type Answer;
 
-    /// Writes all of `bytes` within `timeout`, or says how many were taken before it failed.
+    /// Writes all of `bytes` within `timeout`. An error includes the number of bytes written.
     fn send(&self, bytes: &[u8], timeout: Duration) -> Result<(), (usize, Error)>;
 
-    /// Reads what has arrived; `None` when nothing does within `timeout`.
+    /// Reads available bytes. Returns `None` on timeout.
     fn receive(&self, buf: &mut [u8], timeout: Duration) -> Result<Option<usize>>;
 
-    /// Whether, after a pause, it is still there and has said nothing.
+    /// Checks that an idle connection is open and has no unexpected data.
     fn check_idle(&self) -> Result<()>;
 
-    /// Ends it for having said nothing in `timeout`: whoever sends or receives returns at once.
+    /// Closes the connection after `timeout` without a reply, unblocking all I/O.
     fn give_up(&self, timeout: Duration) -> Error;
 
-    /// Ends it for having said what it should not.
+    /// Closes the connection after an error.
     fn shut(&self);
 
-    /// What a reply means for the caller that gave this `tag`, and whether none but what is on its way
-    /// should go over this line any more.
+    /// Parses the reply to the request with `tag`. The flag is `true` if the connection must not
+    /// accept new calls.
     fn answer(&self, reply: Head, text: &[u8], tag: u32) -> (Result<Self::Answer>, bool);
 
-    /// Says in an error what the caller that gave this `tag` was about.
+    /// Adds the context of the request with `tag` to an error.
     fn about(&self, e: Error, tag: u32) -> Error;
 }
 
-/// A line that was not written to for so long is looked at first: the server may have closed it, and a
-/// message written to it would be neither stored nor known not to be.
+/// A connection idle for longer is checked before writing, because writing to a closed socket gives
+/// an unknown outcome.
 const IDLE_MS: u64 = 5;
 
-/// Past this many bytes a queue's buffer is given back after use.
+/// Larger queue buffers are freed after use.
 const KEPT_BYTES: usize = 1024 * 1024;
 
 pub(super) struct Line<F: Far> {
     far: F,
     state: Mutex<State<F::Answer>>,
-    /// Locked by nobody but the reader.
+    /// Locked only by the reader.
     reading: Mutex<Reading<F::Answer>>,
-    /// How many callers have what they waited for and have not left yet, most of them because they have
-    /// not run since. A hint, no more.
+    /// Number of callers that have their result but have not returned yet. Only a batching hint.
     leaving: AtomicU32,
 }
 
-/// What the reader works with.
 struct Reading<A> {
     inbox: Inbox,
-    /// Whom to wake once the lock of the state is free.
+    /// Waiters to wake after releasing the state lock.
     told: Vec<Arc<Seat<A>>>,
 }
 
-/// One call over the line: what stays the same while its caller goes from role to role.
+/// The parameters of one call.
 struct Call<'a, A> {
     seat: &'a Arc<Seat<A>>,
     tag: u32,
@@ -118,18 +116,17 @@ impl<F: Far> Line<F> {
         &self.far
     }
 
-    /// Whether it takes no further call.
+    /// Returns whether new calls are rejected.
     pub(super) fn is_over(&self) -> bool {
         !matches!(self.state.lock().standing, Standing::Open)
     }
 
-    /// Sends a command and waits for its answer. `None` when the line takes no further call.
+    /// Sends a command and waits for its reply. Returns `None` if new calls are rejected.
     ///
     /// # Errors
     ///
-    /// As [`Far::answer`] has them; or the line came to its end, or `by` has passed. Then the outcome is
-    /// [`NotApplied`](Outcome::NotApplied) when the command did not go out whole, for a server does not
-    /// run a command that it has only a part of.
+    /// Returns errors from [`Far::answer`], connection failures and timeouts. The outcome is
+    /// [`NotApplied`](Outcome::NotApplied) if the command was not fully written.
     pub(super) fn call(
         &self,
         seat: &Arc<Seat<F::Answer>>,
@@ -153,8 +150,8 @@ impl<F: Far> Line<F> {
         if s.has_writer {
             s.queue.extend_from_slice(command);
         } else if self.leaving.load(Ordering::Relaxed) > 0 {
-            // Others are about to go on, and likely to come back with more: one write for all of them
-            // is a write less for each, and a wake-up less for the server.
+            // Returning callers are likely to publish again. Yield so that their commands share
+            // this write.
             s.has_writer = true;
             s.queue.extend_from_slice(command);
             drop(s);
@@ -170,8 +167,8 @@ impl<F: Far> Line<F> {
         Some(answer)
     }
 
-    /// As the writer, writes what is next in line. Looks whether the far end is still there when told to.
-    /// When that fails the line is dead.
+    /// Writes `bytes`, optionally checking the idle connection first. An error fails the
+    /// connection.
     fn write<'a>(
         &'a self,
         mut s: Guard<'a, F::Answer>,
@@ -188,18 +185,18 @@ impl<F: Far> Line<F> {
         let taken = sent.as_ref().map_or_else(|(n, _)| *n, |()| bytes.len());
         s.written += taken as u64;
         if let Err((_, e)) = sent {
-            // what was not taken is under way no more
+            // The unwritten bytes are no longer in flight.
             s.begun = s.written;
             self.end(&mut s, e);
         } else if s.is_dead() {
-            // The reader has found the end of the line meanwhile, and left what was being written to us.
+            // The reader saw a failure during this write and left these requests to the writer.
             self.tell_of_the_end(&mut s);
         }
         s
     }
 
-    /// As the writer, goes on with what was queued meanwhile until nothing is left, or until the caller
-    /// has no more to wait for and another can take over.
+    /// Writes queued commands until none remain, or until this call is finished and another caller
+    /// can take over.
     fn write_queue<'a>(
         &'a self,
         mut s: Guard<'a, F::Answer>,
@@ -225,7 +222,7 @@ impl<F: Far> Line<F> {
         s
     }
 
-    /// Waits for the answer, in whatever role is left to do.
+    /// Waits for the reply, acting as reader or writer when required.
     fn settle<'a>(
         &'a self,
         mut s: Guard<'a, F::Answer>,
@@ -253,7 +250,7 @@ impl<F: Far> Line<F> {
         }
     }
 
-    /// A parked caller's deadline has passed; it may have been told something at the last moment.
+    /// Handles a parked caller's timeout, which may race with a reply or a role assignment.
     fn give_up_waiting(&self, call: &Call<'_, F::Answer>) -> Result<F::Answer> {
         let mut s = self.state.lock();
         let word = call.seat.take();
@@ -270,7 +267,7 @@ impl<F: Far> Line<F> {
         Err(self.late(call, outcome))
     }
 
-    /// As the reader, receives until the caller's own answer is there, and then passes the role on.
+    /// Reads until this caller's reply arrives, then passes on the reader role.
     fn read(&self, call: &Call<'_, F::Answer>) -> Result<F::Answer> {
         let mut reading = self.reading.lock();
         loop {
@@ -303,7 +300,7 @@ impl<F: Far> Line<F> {
                 reading.wake();
                 drop(reading);
                 if s.is_dead() {
-                    // It was told, or its command is in the write under way.
+                    // The call has already failed, or its command is in the current write.
                     return self.settle(s, call);
                 }
                 let outcome = s.abandon(call.seat, call.by);
@@ -327,7 +324,8 @@ impl<F: Far> Line<F> {
         seat.tell(Word::Done(answer))
     }
 
-    /// Hands every answer that has arrived to the first in line; the reader's own goes to `mine`.
+    /// Dispatches buffered replies to pending requests in order. The reader's own reply goes to the
+    /// last argument.
     fn deliver(
         &self,
         s: &mut State<F::Answer>,
@@ -346,7 +344,7 @@ impl<F: Far> Line<F> {
             let text = reading.inbox.bytes_of(reply);
             let (answer, is_last) = self.far.answer(reply, text, ticket.tag);
             let error = answer.as_ref().err();
-            // whose the next one is would be anybody's guess
+            // After a protocol error, later replies cannot be matched to requests.
             let out_of_step = error.filter(|e| e.kind() == ErrorKind::Protocol);
             let out_of_step = out_of_step.map(Error::again);
             if is_last {
@@ -359,7 +357,7 @@ impl<F: Far> Line<F> {
                 let before = self.tell(&seat, answer);
                 debug_assert!(
                     !matches!(before, Word::Read | Word::Write),
-                    "a role is lost"
+                    "a reply overwrote a role assignment"
                 );
                 reading.told.push(seat);
             }
@@ -373,13 +371,13 @@ impl<F: Far> Line<F> {
         Ok(())
     }
 
-    /// The reader has left without an answer.
+    /// Gives up the reader role after a timeout.
     fn stop_reading(&self, s: &mut State<F::Answer>, call: &Call<'_, F::Answer>) {
         if let Some(next) = s.pass_reading() {
             next.bell.notify_one();
         }
-        // Nobody waits any more? What said nothing all the time, or stopped in mid-word, is not worth
-        // keeping; what is merely slow is.
+        // With no waiters left, close a silent connection or one stalled mid-reply. Keep one that
+        // is only slow.
         let is_silent = call.by.is_mostly_after(s.used_ms);
         let is_empty = s.tickets.iter().all(|t| t.seat.is_none());
         if is_empty && !s.is_dead() && (s.half_read || is_silent) {
@@ -391,23 +389,23 @@ impl<F: Far> Line<F> {
     #[cold]
     fn late(&self, call: &Call<'_, F::Answer>, outcome: Outcome) -> Error {
         self.leaving.fetch_add(1, Ordering::Relaxed);
-        let what = format!("no answer within {} ms", clock::ceil_ms(call.by.allowed()));
+        let what = format!("no reply within {} ms", clock::ceil_ms(call.by.allowed()));
         let e = Error::new(ErrorKind::Timeout, "publish", what);
         self.far.about(e.with_outcome(outcome), call.tag)
     }
 
-    /// The line has come to its end; the first reason stays.
+    /// Marks the connection as failed, keeping the first error.
     fn end(&self, s: &mut State<F::Answer>, why: Error) {
         if !s.is_dead() {
             s.standing = Standing::Dead(why);
-            // so that nobody goes on waiting for it
+            // Unblock the reader and writer.
             self.far.shut();
         }
         self.tell_of_the_end(s);
     }
 
-    /// Tells everybody in line, but for those whose commands are in the write under way: how far it got
-    /// is for the writer to say.
+    /// Fails all pending requests except those in the current write, whose outcome only the writer
+    /// knows.
     fn tell_of_the_end(&self, s: &mut State<F::Answer>) {
         let under_way = s.written..s.begun;
         let Standing::Dead(why) = &s.standing else {
@@ -424,7 +422,7 @@ impl<F: Far> Line<F> {
             };
             if let Some(seat) = t.seat.take() {
                 let e = self.far.about(why.again().with_outcome(outcome), t.tag);
-                self.tell(&seat, Err(e)); // a role that it was given is of no use any more
+                self.tell(&seat, Err(e)); // May overwrite a role, which is no longer needed.
                 seat.bell.notify_one();
             }
             false
@@ -442,7 +440,7 @@ impl<A> Reading<A> {
 }
 
 fn unasked() -> Error {
-    let what = "the server said something that nobody asked for";
+    let what = "received an unsolicited reply";
     Error::new(ErrorKind::Protocol, "publish", what)
 }
 

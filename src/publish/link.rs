@@ -1,4 +1,4 @@
-//! A connection to one topic, with the buffers between it and a publisher. One call at a time.
+//! A publisher's connection to one topic, used by one caller at a time.
 
 mod delay;
 
@@ -16,24 +16,24 @@ use crate::{
 
 use super::{Encoder, Outgoing, Packing, PublishPlan, Published};
 
-/// A pipeline is sent in pieces of at most so many bytes or messages, each answered before the next
-/// goes out, so that neither side has to hold more.
+/// Pipelines are sent in chunks, each answered before the next, to bound memory on the client and
+/// server.
 pub(super) const PIECE_BYTES: usize = 128 * 1024;
 const PIECE_MESSAGES: usize = 512;
 
-/// Whether a piece of so many messages takes no more, or not the next one, of so many bytes. One that makes
-/// up a piece by itself is sent by itself: if the server takes offence at its size, no other is touched.
+/// Returns whether a message of `next` bytes must start a new chunk. Large messages are sent alone,
+/// so that a disconnect caused by their size affects no others.
 pub(super) fn is_full(piece: &[u8], messages: usize, next: usize) -> bool {
     messages == PIECE_MESSAGES
         || piece.len() >= PIECE_BYTES
         || next >= PIECE_BYTES && !piece.is_empty()
 }
 
-/// A connection that was idle for longer than this is looked at before it is written to: the server
-/// may have closed it, and a message written to it would be neither stored nor known not to be.
+/// A connection idle for longer is checked before writing, because writing to a closed socket gives
+/// an unknown outcome.
 const IDLE_MS: u64 = 5;
 
-/// Past this many bytes a send buffer is given back after use.
+/// Larger send buffers are freed after use.
 const KEPT_BYTES: usize = 1024 * 1024;
 
 /// A connection to one topic. One call at a time.
@@ -46,20 +46,19 @@ pub(super) struct Link {
     used_ms: u64,
     out: Vec<u8>,
     packing: Packing,
-    /// Where what is kept for later is written. Reused.
+    /// Scratch buffer for delay queue items.
     item: Vec<u8>,
-    /// Of each message of a piece, unless it was refused before it was sent. Reused.
+    /// The route or validation error of each message in the current chunk.
     routes: Vec<Result<Route>>,
     inbox: Inbox,
-    /// Calls whoever waits here away, where there is somebody to do so.
     interrupt: Option<Arc<Interrupt>>,
 }
 
-/// Where a message went, and what kind of reply it will have.
+/// A message's partition and expected reply format.
 #[derive(Clone, Copy, Debug)]
 struct Route {
     partition: u32,
-    /// Whether it was sent by the script.
+    /// Whether the message uses the dedupe script.
     once: bool,
 }
 
@@ -79,7 +78,7 @@ impl Link {
         }
     }
 
-    /// A link whose waits end when `interrupt` is cut.
+    /// Creates a connection whose blocking calls can be aborted by `interrupt`.
     pub(super) fn interruptible(plan: Arc<PublishPlan>, interrupt: Arc<Interrupt>) -> Self {
         Self {
             interrupt: Some(interrupt),
@@ -95,7 +94,6 @@ impl Link {
         &self.plan
     }
 
-    /// Publishes one message within `by`.
     pub(super) fn publish(&mut self, m: &Outgoing<'_>, by: Deadline) -> Result<Published> {
         if self.plan.trace.has_spans() {
             let plan = Arc::clone(&self.plan);
@@ -114,7 +112,7 @@ impl Link {
         published.inspect_err(|e| self.plan.counts.failed(e))
     }
 
-    /// Does something, and again where a cluster sends us on.
+    /// Runs `f`, retrying on cluster redirects.
     pub(super) fn follow<T>(
         &mut self,
         by: Deadline,
@@ -160,10 +158,10 @@ impl Link {
         published
     }
 
-    /// Sends what is in the buffer, one command, and takes its reply.
+    /// Sends the buffered command and reads its reply.
     #[inline]
     fn exchange(&mut self, encoder: &Encoder, route: Route, by: Deadline) -> Result<Published> {
-        // The server does not run a command it has only a part of.
+        // Redis never executes a partially written command.
         self.send(by)
             .map_err(|e| encoder.about(e.with_outcome(Outcome::NotApplied), route.partition))?;
         self.receive(encoder, route, by)
@@ -207,7 +205,7 @@ impl Link {
         }
     }
 
-    /// Publishes a message again that was refused, if a cluster sends it on.
+    /// Republishes a message if `e` is a cluster redirect.
     #[cold]
     pub(super) fn publish_again<R: From<Published>>(
         &mut self,
@@ -221,7 +219,7 @@ impl Link {
         result
     }
 
-    /// Publishes those again, in their order, that a cluster sends on.
+    /// Republishes redirected messages in order.
     fn publish_elsewhere<R: From<Published>>(
         &mut self,
         messages: &[Outgoing<'_>],
@@ -245,7 +243,7 @@ impl Link {
                 self.connection = None;
                 fail_rest(&mut done, again.len(), &self.plan.about(e));
             }
-            // That the time is over tells less than what it went by with.
+            // Keep the redirect error, which is more informative than a timeout.
             let is_late = |e: &Error| {
                 e.outcome() == Outcome::NotApplied && !is_sent_on(e) && by.left().is_zero()
             };
@@ -266,7 +264,7 @@ impl Link {
         let (mut rest, mut turn) = (messages, None);
         while !rest.is_empty() {
             let encoder = self.make_ready(by)?;
-            // Messages without a key stay together: one turn of the round robin for all of them.
+            // All keyless messages in a batch go to the same partition.
             let keyless = || *turn.get_or_insert_with(|| encoder.turn());
             self.publish_piece(&encoder, &mut rest, keyless, by, results)?;
             by = Deadline::after(self.plan.timeout);
@@ -274,8 +272,8 @@ impl Link {
         Ok(())
     }
 
-    /// Sends as many messages as make up a piece, takes their replies and appends a result for each. An
-    /// error says that those behind the piece are not to be tried.
+    /// Publishes one chunk and appends its results. An error means the rest of the batch must not
+    /// be sent.
     fn publish_piece<R: From<Published>>(
         &mut self,
         encoder: &Encoder,
@@ -297,7 +295,7 @@ impl Link {
         }
         let (tried, last) = (routes.len(), routes.iter().rposition(Result::is_ok));
         let unsent = last.and_then(|_| self.send(by).err());
-        // The server does not run a command it has only a part of, and the last one it has not whole.
+        // After a failed write the last command is incomplete, so it was not executed.
         let cut_off = last.filter(|_| unsent.is_some());
         let took_offence = tried == 1 && unsent.as_ref().is_some_and(|e| e.kind() == ErrorKind::Io);
         let (mut lost, mut over) = (unsent, false);
@@ -331,14 +329,14 @@ impl Link {
             self.connection = None;
         }
         match lost {
-            // It was sent by itself, and may be larger than the server accepts: the others are still tried.
+            // A message sent alone may exceed the server's size limit. Continue with the rest.
             Some(_) if took_offence => Ok(()),
             Some(e) => Err(e),
             None => Ok(()),
         }
     }
 
-    /// Adds the command that appends a message to its partition; `known` is whether the script is by now.
+    /// Encodes one message. The flag tracks whether this chunk already loads the dedupe script.
     fn encode(
         &mut self,
         encoder: &Encoder,
@@ -347,8 +345,7 @@ impl Link {
         known: &mut bool,
     ) -> Result<Route> {
         let (entry, dedupe) = self.plan.entry_once(m, &mut self.packing)?;
-        // The first of a piece makes the script known to the rest: order would be lost if one had to be
-        // sent again.
+        // Use `EVAL` for the first in each chunk: retrying after `NOSCRIPT` would reorder messages.
         let once = dedupe.is_some();
         let form = if once && mem::replace(known, true) {
             Form::Known
@@ -362,12 +359,12 @@ impl Link {
         Ok(Route { partition, once })
     }
 
-    /// The commands to send next.
+    /// Returns the send buffer.
     pub(super) fn out(&mut self) -> &mut Vec<u8> {
         &mut self.out
     }
 
-    /// To be called when nothing is on its way any more. Gives memory back after a large message.
+    /// Records the end of a call and frees an oversized send buffer.
     #[inline]
     pub(super) fn rest(&mut self) {
         self.used_ms = clock::coarse_ms();
@@ -376,12 +373,11 @@ impl Link {
         }
     }
 
-    /// Gives the connection up.
     pub(super) fn hang_up(&mut self) {
         self.connection = None;
     }
 
-    /// A connection that can be written to, and a topic that is known to exist.
+    /// Connects and creates the topic if necessary.
     pub(super) fn make_ready(&mut self, by: Deadline) -> Result<Arc<Encoder>> {
         if let Some(c) = &mut self.connection
             && (!self.inbox.is_drained()
@@ -400,7 +396,7 @@ impl Link {
             self.plan.keep_up(encoder);
             return Ok(Arc::clone(encoder));
         }
-        // A failure is not remembered: the next call tries again.
+        // Errors are not cached, so the next call retries.
         match self.plan.ensure(c, by) {
             Ok(encoder) => Ok(Arc::clone(self.encoder.insert(encoder))),
             Err(e) => {
@@ -412,8 +408,8 @@ impl Link {
         }
     }
 
-    /// Hands the connection over, ready, for an exchange that must not be left half done. Who takes it
-    /// [returns](Self::return_connection) it once nothing is outstanding on it, and drops it otherwise.
+    /// Takes the connection for an exchange. [Return](Self::return_connection) it only if no
+    /// replies are outstanding.
     pub(super) fn take_connection(&mut self, by: Deadline) -> Result<Connection> {
         self.make_ready(by)?;
         let c = self.connection.take();
@@ -425,8 +421,8 @@ impl Link {
         self.used_ms = clock::coarse_ms();
     }
 
-    /// Sends what is in the buffer. When nothing of it went out, as over a connection that was cut since
-    /// the last call, it is sent over the next one.
+    /// Sends the buffer. Reconnects and retries once if the connection failed before any byte was
+    /// written.
     #[inline]
     pub(super) fn send(&mut self, by: Deadline) -> Result<()> {
         match self.try_send(by) {
@@ -447,7 +443,6 @@ impl Link {
         c.send(&self.out, by.wait())
     }
 
-    /// Takes one id, or the server's refusal.
     pub(super) fn receive_id(
         &mut self,
         encoder: &Encoder,
@@ -459,7 +454,6 @@ impl Link {
         published.map(|p| p.id)
     }
 
-    /// Takes the reply to one message.
     #[inline]
     fn receive(&mut self, encoder: &Encoder, route: Route, by: Deadline) -> Result<Published> {
         let Some(c) = &mut self.connection else {
@@ -478,7 +472,6 @@ impl Link {
         }
     }
 
-    /// Takes one reply, whatever it is the reply to.
     fn receive_raw(&mut self, by: Deadline) -> Result<(Head, &[u8])> {
         let Some(c) = &mut self.connection else {
             return Err(Error::new(ErrorKind::Io, "publish", "not connected"));
@@ -488,7 +481,7 @@ impl Link {
     }
 }
 
-/// Those of a batch that a cluster sends on, and that may be published again without one overtaking another.
+/// Returns the indexes of redirected messages that can be retried without reordering.
 fn sent_on<R>(results: &[Result<R>]) -> Vec<usize> {
     let refused = |i: &usize| results[*i].as_ref().is_err_and(is_sent_on);
     let Some(first) = (0..results.len()).find(refused) else {
@@ -499,8 +492,8 @@ fn sent_on<R>(results: &[Result<R>]) -> Vec<usize> {
         Err(e) => e.outcome() != Outcome::NotApplied,
     };
     let last = results.iter().rposition(may_be_stored);
-    // Once a partition has moved its old node refuses all that follow. What is refused for another reason may have been
-    // overtaken, unless nothing behind it is stored.
+    // After a partition moves, its old node rejects all later messages too. Other errors are safe
+    // to retry only if no later message may have been stored.
     let keeps_order = |i: &usize| match &results[*i] {
         Err(e) if last > Some(*i) => matches!(e.server_code(), Some("MOVED" | "ASK" | "READONLY")),
         _ => true,
@@ -509,22 +502,20 @@ fn sent_on<R>(results: &[Result<R>]) -> Vec<usize> {
     refused.filter(keeps_order).collect()
 }
 
-/// Whether an error is about one message, and the replies to the others are still to come.
+/// Returns whether the error affects only one message, so the remaining replies can still be read.
 fn is_about_one(e: &Error) -> bool {
     matches!(e.kind(), ErrorKind::Server | ErrorKind::Config)
 }
 
-/// Whether the connection is of no more use after this error.
 pub(super) fn is_over(e: &Error) -> bool {
     !e.keeps_connection() && e.kind() != ErrorKind::Config
 }
 
-/// Why something failed, if it did.
 pub(super) fn error_of<T>(result: &Result<T>) -> Option<Error> {
     result.as_ref().err().map(Error::again)
 }
 
-/// Gives every message that has no result yet, and so was never sent, the same error.
+/// Fails all remaining, unsent messages with `e`.
 fn fail_rest<R>(results: &mut Vec<Result<R>>, until: usize, e: &Error) {
     while results.len() < until {
         results.push(Err(e.again().with_outcome(Outcome::NotApplied)));
@@ -536,7 +527,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_cluster_sends_on_keeps_its_order() {
+    fn redirect_retries_preserve_order() {
         let of = |text: &str| match text {
             "" => Ok(()),
             "lost" => {
@@ -548,10 +539,10 @@ mod tests {
             (&["", "", ""][..], &[][..]),
             (&["TRYAGAIN"], &[0]),
             (&["OOM"], &[]),
-            // Its partition has moved, and others have not.
+            // Only one of the partitions has moved.
             (&["MOVED 7 a:1", "", "MOVED 7 a:1", ""], &[0, 2]),
             (&["", "ASK 7 a:1", "ASK 7 a:1"], &[1, 2]),
-            // It may belong in front of what is stored.
+            // A retry could land after a later message.
             (&["TRYAGAIN", "", "TRYAGAIN", "OOM", "CLUSTERDOWN"], &[2, 4]),
             (&["CLUSTERDOWN", "TRYAGAIN", "lost"], &[]),
         ] {

@@ -1,4 +1,4 @@
-//! A message on its way out.
+//! Outgoing messages and their builders.
 
 use std::{
     fmt,
@@ -11,7 +11,8 @@ use crate::{Result, StreamId};
 
 use super::{Delayed, DraftDelayed, Published, delayed::When, once::Dedupe};
 
-/// A message to be published. It borrows everything; making one allocates nothing (beyond four headers).
+/// A message to publish. It borrows its contents and allocates only if it has more than four
+/// headers.
 ///
 /// ```
 /// use streamlane::Outgoing;
@@ -33,7 +34,7 @@ pub struct Outgoing<'a> {
 }
 
 impl<'a> Outgoing<'a> {
-    /// A message of this type and payload, without a key.
+    /// Creates a message with the given type and body, and no key.
     pub fn new<T, B>(message_type: &'a T, body: &'a B) -> Self
     where
         T: AsRef<[u8]> + ?Sized,
@@ -46,15 +47,18 @@ impl<'a> Outgoing<'a> {
         }
     }
 
-    /// Messages with equal keys go to one partition, where their order is kept. An empty key is none:
-    /// such messages take the partitions in turn.
+    /// Sets the partitioning key.
+    ///
+    /// Messages with the same key go to the same partition, in order. Messages with an empty key
+    /// are distributed round-robin.
     #[must_use]
     pub fn key<K: AsRef<[u8]> + ?Sized>(mut self, key: &'a K) -> Self {
         self.key = key.as_ref();
         self
     }
 
-    /// Adds a header. At most 64, and 8192 bytes packed; more are refused when publishing.
+    /// Adds a header. Publishing fails if there are more than 64 headers or they encode to more
+    /// than 8192 bytes.
     #[must_use]
     pub fn header<N, V>(mut self, name: &'a N, value: &'a V) -> Self
     where
@@ -65,41 +69,43 @@ impl<'a> Outgoing<'a> {
         self
     }
 
-    /// What ties this message to others of the same story. An empty one is none.
+    /// Sets the correlation ID, which links related messages. An empty ID means none.
     #[must_use]
     pub fn correlation_id<C: AsRef<[u8]> + ?Sized>(mut self, id: &'a C) -> Self {
         self.correlation_id = id.as_ref();
         self
     }
 
-    /// The W3C trace context of the caller, such as `00-4bf9…-00f0…-01`.
+    /// Sets the W3C trace context, such as `00-4bf9…-00f0…-01`.
     #[must_use]
     pub fn traceparent<T: AsRef<[u8]> + ?Sized>(mut self, traceparent: &'a T) -> Self {
         self.traceparent = Some(traceparent.as_ref());
         self
     }
 
-    /// Sends it to this partition, whatever its key says. The key is kept all the same.
+    /// Sets the partition, overriding key-based routing. The key is still stored.
     #[must_use]
     pub fn partition(mut self, partition: u32) -> Self {
         self.partition = Some(partition);
         self
     }
 
-    /// How often it is handed over again at most after it failed, by consumers that do that
-    /// ([`OnError::Park`](crate::OnError::Park) and [`OnError::Retry`](crate::OnError::Retry)); 0: it becomes a dead letter at its first failure. It makes
-    /// their own number smaller, never larger. Of a batch that fails as a whole the smallest counts.
+    /// Limits how many times the message is retried after a handler failure.
     ///
-    /// It travels in the header `streamlane-max-attempts`, as a number in decimal, and counts as one of the
-    /// headers.
+    /// Applies to consumers using [`OnError::Park`](crate::OnError::Park) or
+    /// [`OnError::Retry`](crate::OnError::Retry), and can only lower their configured limit. With
+    /// 0, the first failure dead-letters the message. If a whole batch fails, the lowest limit in
+    /// it applies.
+    ///
+    /// The value is stored in decimal in the `streamlane-max-attempts` header, which counts towards
+    /// the header limits.
     #[must_use]
     pub fn max_attempts(mut self, attempts: u32) -> Self {
         self.max_attempts = Some(attempts);
         self
     }
 
-    /// The same message for as long as this one is borrowed: the compiler does not see that a shorter
-    /// time would do, because of the headers.
+    /// Returns a copy with a shorter lifetime. Needed because `SmallVec` is invariant.
     pub(super) fn reborrow(&self) -> Outgoing<'_> {
         Outgoing {
             key: self.key,
@@ -114,10 +120,10 @@ impl<'a> Outgoing<'a> {
         }
     }
 
-    /// Stores it once, however often it is published under this id within `ttl`; see
-    /// [`Draft::dedupe`], whose limits hold here too. For a batch: read its results as [`Published`] to
-    /// learn which messages were stored before. Where messages wait in a queue, or are part of a transaction,
-    /// it is refused.
+    /// Suppresses duplicates with the same `id` for `ttl`. See [`Draft::dedupe`] for the limits.
+    ///
+    /// In a batch, collect [`Published`] results to see which messages were duplicates. Buffered
+    /// publishers and transactions reject messages with a dedupe ID.
     #[must_use]
     pub fn dedupe<I: AsRef<[u8]> + ?Sized>(mut self, id: &'a I, ttl: Duration) -> Self {
         let id = id.as_ref();
@@ -125,12 +131,12 @@ impl<'a> Outgoing<'a> {
         self
     }
 
-    /// The payload.
+    /// Returns the body.
     pub fn body(&self) -> &'a [u8] {
         self.body
     }
 
-    /// About how many bytes it takes: all but the headers, of which there may be few.
+    /// Returns the approximate size in bytes, excluding headers.
     pub(super) fn size(&self) -> usize {
         let traceparent = self.traceparent.unwrap_or_default();
         let parts = [self.body, self.message_type, self.key, self.correlation_id];
@@ -138,7 +144,7 @@ impl<'a> Outgoing<'a> {
     }
 }
 
-/// Type and length. Bodies and keys may be personal data: they stay out of logs.
+/// Shows only the type and body length, because keys and bodies may contain personal data.
 impl fmt::Debug for Outgoing<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Outgoing")
@@ -151,7 +157,7 @@ impl fmt::Debug for Outgoing<'_> {
     }
 }
 
-/// A message under construction at a publisher; see [`Publisher::message`](crate::Publisher::message).
+/// A builder for publishing one message. See [`Publisher::message`](crate::Publisher::message).
 #[derive(Debug)]
 #[must_use = "nothing is sent before `publish` is called"]
 pub struct Draft<'a, P> {
@@ -159,15 +165,18 @@ pub struct Draft<'a, P> {
     pub(super) message: Outgoing<'a>,
 }
 
-/// What a draft can be published by.
+/// The publisher operations that the message builders need.
 pub(super) trait Publish {
     fn send(self, message: &Outgoing<'_>) -> Result<Published>;
 
-    /// Has the server keep it until then.
+    /// Schedules the message for later delivery.
     fn delay(self, message: &Outgoing<'_>, when: When) -> Result<Delayed>;
 }
 
-#[expect(private_bounds, reason = "made only by publishers of this crate")]
+#[expect(
+    private_bounds,
+    reason = "only this crate's publishers implement the bound"
+)]
 impl<'a, P: Publish> Draft<'a, P> {
     /// See [`Outgoing::key`].
     pub fn key<K: AsRef<[u8]> + ?Sized>(mut self, key: &'a K) -> Self {
@@ -209,35 +218,34 @@ impl<'a, P: Publish> Draft<'a, P> {
         self
     }
 
-    /// Publishes it and waits for its id.
+    /// Publishes the message and returns its stream ID.
     ///
     /// # Errors
     ///
-    /// As for [`Publisher::publish`](crate::Publisher::publish).
+    /// See [`Publisher::publish`](crate::Publisher::publish).
     pub fn publish(self) -> Result<StreamId> {
         Ok(self.publisher.send(&self.message)?.id)
     }
 
-    /// Stores it once, however often it is published under this id within `ttl`: the way to publish
-    /// again after an [unknown outcome](crate::Outcome::Unknown), or from a handler that may be handed a
-    /// message twice.
+    /// Stores the message at most once per `id` within `ttl`.
     ///
-    /// Message and marker are stored by one script, so there is no moment between them. The marker holds
-    /// the message's id and lives for `ttl` from then on: the first call appends, the others learn the id
-    /// it got. What that means:
+    /// Use this to retry safely after an [unknown outcome](crate::Outcome::Unknown), or to publish
+    /// from a handler that may see redeliveries. A script atomically stores the message and a
+    /// marker holding its stream ID. Until the marker expires, later calls return that ID without
+    /// appending.
     ///
-    /// - the marker does not look at the message: one that was deleted or trimmed away since is still
-    ///   told as stored before. After `ttl` (on the server's clock) the next call appends again, so choose
-    ///   it longer than any resend may take.
-    /// - ids are compared byte by byte within the topic. With `CoLocatePartitions` false they are compared
-    ///   within the partition: send a message again with the same key. One without a key or partition goes
-    ///   where its dedupe id says; enlarging such a topic between the two calls may store it twice.
-    /// - they are no claims of [`Idempotency`](crate::Idempotency): the same id in both is two things.
-    /// - a server that loses what it acknowledged (a crash without fsync, a failover) loses both together
-    ///   or the marker first, and then the message may be stored again.
+    /// - A message still counts as published after it is deleted or trimmed.
+    /// - `ttl` is measured on the server clock from the first publish. It must cover all retries.
+    /// - IDs are compared bytewise within the topic. If `CoLocatePartitions` is false, they are
+    ///   compared per partition, so retry with the same key; adding partitions between attempts can
+    ///   then cause a duplicate.
+    /// - A message without a key or partition is routed by its dedupe ID.
+    /// - Dedupe IDs are independent of [`Idempotency`](crate::Idempotency) IDs.
+    /// - If Redis loses the marker (a crash without fsync, a failover), the message can be stored
+    ///   again.
     ///
-    /// The id is 1 to 1024 bytes and not blank, `ttl` at least 1 ms, and rounded up to milliseconds. The user needs the
-    /// rights to run scripts.
+    /// `id` must be 1 to 1024 bytes and not blank. `ttl` must be at least 1 ms and is rounded up to
+    /// milliseconds. Requires permission to run scripts.
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
@@ -259,25 +267,23 @@ impl<'a, P: Publish> Draft<'a, P> {
         DraftOnce(self)
     }
 
-    /// Has it published when so much time has passed on the server's clock: the server keeps it until then,
-    /// and consumers do not see it before. At most 10 years; rounded up to milliseconds. Zero is as soon as
-    /// the next move.
+    /// Delays delivery. Redis stores the message, invisible to consumers, until it is due.
     ///
-    /// What that means:
+    /// The delay is measured on the server clock, rounded up to milliseconds, and limited to 10
+    /// years. A zero delay makes the message due immediately.
     ///
-    /// - every process that publishes to the topic or consumes it looks once a second for what is due, and
-    ///   one at a time publishes it: the one that added what is due next, or one that holds a lease of 3 s.
-    ///   So a message comes within milliseconds of its time while the process that scheduled it runs, within
-    ///   some 4 s when that one died, and when the next process comes where there is none.
-    /// - it gets its id and its place in its partition when it is published, behind what was published until
-    ///   then: the order per key is that in which messages are due, and of those due in one millisecond
-    ///   the order in which they were scheduled.
-    /// - its partition is chosen now, as for any other message: a topic that grows until then does not move
-    ///   it. So is `MaxLen`, to which its partition is trimmed when it is published.
-    /// - what is kept counts for nobody's `MaxLen`: it takes memory of the server until it is due, and
-    ///   nothing else bounds it. Its body is with it, however large, and is not kept apart (`ClaimCheck`) later.
-    /// - one that cannot be published when it is due, because its partition's key holds something else, say,
-    ///   is put off by a minute, again and again, and is an error in the log. The others go on.
+    /// - Every process that uses the topic polls for due messages about once per second. The holder
+    ///   of a 3 s lease publishes them; scheduling the next due message takes the lease. Delivery
+    ///   is accurate to milliseconds while the scheduling process runs, and to about 4 s if it
+    ///   crashes. If no process is running, the message waits until one starts.
+    /// - The stream ID is assigned on delivery. Messages with the same key are ordered by due time,
+    ///   then by scheduling order.
+    /// - The partition and the `MaxLen` used for trimming are fixed at scheduling time, even if the
+    ///   topic grows.
+    /// - Scheduled messages use Redis memory that neither `MaxLen` nor any other setting limits.
+    ///   Their bodies are always stored inline, regardless of `ClaimCheck`.
+    /// - If a due message cannot be published, for example because the stream key has the wrong
+    ///   type, an error is logged and it is retried every minute. Other messages are unaffected.
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
@@ -289,49 +295,55 @@ impl<'a, P: Publish> Draft<'a, P> {
     ///     .deliver_after(Duration::from_secs(15 * 60))
     ///     .publish()?;
     /// // it was paid in time
-    /// let withdrawn = publisher.cancel(&reminder)?;
-    /// # drop(withdrawn);
+    /// let cancelled = publisher.cancel(&reminder)?;
+    /// # drop(cancelled);
     /// # Ok(()) }
     /// ```
     pub fn deliver_after(self, delay: Duration) -> DraftDelayed<'a, P> {
         DraftDelayed::new(self, When::After(delay))
     }
 
-    /// As [`deliver_after`](Self::deliver_after), at a moment, as the server's clock has it; rounded up to
-    /// milliseconds. One in the past is as soon as the next move.
+    /// Like [`deliver_after`](Self::deliver_after), but takes a timestamp, which is compared with
+    /// the server clock.
+    ///
+    /// The time is rounded up to milliseconds. A time in the past is due immediately.
     pub fn deliver_at(self, moment: SystemTime) -> DraftDelayed<'a, P> {
         DraftDelayed::new(self, When::At(moment))
     }
 }
 
-/// A message under construction that is stored once; see [`Draft::dedupe`].
+/// A builder for a deduplicated message. See [`Draft::dedupe`].
 #[derive(Debug)]
 #[must_use = "nothing is sent before `publish` is called"]
 pub struct DraftOnce<'a, P>(Draft<'a, P>);
 
-#[expect(private_bounds, reason = "made only by publishers of this crate")]
+#[expect(
+    private_bounds,
+    reason = "only this crate's publishers implement the bound"
+)]
 impl<P: Publish> DraftOnce<'_, P> {
-    /// Publishes it, or finds that it was published before, and waits for its id.
+    /// Publishes the message unless it is a duplicate, and returns the ID of the stored message.
     ///
     /// # Errors
     ///
-    /// As for [`Publisher::publish`](crate::Publisher::publish), and for an id or time out of bounds. After
-    /// any error the same call may be made again: it stores the message once.
+    /// Fails like [`Publisher::publish`](crate::Publisher::publish), or if the dedupe ID or TTL is
+    /// invalid. The call is safe to retry after any error.
     pub fn publish(self) -> Result<Published> {
         self.0.publisher.send(&self.0.message)
     }
 }
 
 impl<'a, P> DraftOnce<'a, P> {
-    /// As [`Draft::deliver_after`], and kept once, however often it is scheduled under its dedupe id: the
-    /// others learn [what was scheduled](Delayed) by the first. What is published with this id but without a
-    /// delay meanwhile is refused. Withdrawing it leaves the marker where it is. The time for which the id is
-    /// remembered begins now: choose a `ttl` longer than the delay plus any resend.
+    /// Like [`Draft::deliver_after`], but schedules at most one message per dedupe ID.
+    ///
+    /// Later calls return the [original message's handle](Delayed). While the marker exists,
+    /// publishing with the same ID and no delay fails. Cancelling does not remove the marker. The
+    /// TTL starts at scheduling, so it should exceed the delay plus any retries.
     pub fn deliver_after(self, delay: Duration) -> DraftDelayed<'a, P> {
         DraftDelayed::new(self.0, When::After(delay))
     }
 
-    /// As [`deliver_after`](Self::deliver_after), at a moment.
+    /// Like [`deliver_after`](Self::deliver_after), but takes a timestamp.
     pub fn deliver_at(self, moment: SystemTime) -> DraftDelayed<'a, P> {
         DraftDelayed::new(self.0, When::At(moment))
     }

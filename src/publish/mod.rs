@@ -1,4 +1,4 @@
-//! Publishing: one XADD, encoded into a reused buffer, one write, one read.
+//! Publishers, the outbox and idempotency. A plain publish is one `XADD`: one write and one read.
 
 pub(crate) mod bucket;
 mod buffered;
@@ -61,7 +61,7 @@ mod tests {
     use crate::testing::PrivateServer;
 
     #[test]
-    fn the_server_knows_each_script_by_its_hash() {
+    fn script_hashes_match_server() {
         let server = PrivateServer::start().unwrap();
         let [complete, release] = idempotency::SCRIPTS;
         let [due, schedule, cancel] = [&bucket::MOVE, &bucket::SCHEDULE, &bucket::CANCEL];
@@ -70,7 +70,8 @@ mod tests {
         ] {
             let known = server.command(&["SCRIPT", "LOAD", script.text]).unwrap();
             assert_eq!(known.text(), script.sha1, "{}", script.text);
-            // Redis 7 checks a script with a shebang as a whole: nothing of it runs on a full server.
+            // With a shebang, Redis 7 rejects a script up front when out of memory instead of
+            // running part of it.
             assert!(script.text.starts_with("#!lua"));
         }
     }

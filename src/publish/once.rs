@@ -1,5 +1,4 @@
-//! Publishing once under a dedupe id: a script that appends and leaves a marker, or finds the marker
-//! of an earlier call.
+//! Deduplicated publishing: a script appends the entry only if its dedupe marker is absent.
 
 use std::time::Duration;
 
@@ -15,19 +14,18 @@ use crate::{
 
 use super::{Delayed, Encoder};
 
-/// What became of a message with a dedupe id.
+/// The result of a publish that may have been deduplicated.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub struct Published {
-    /// The id of the message in its stream: of this one, or of the one that was stored before.
+    /// The stream ID of the message, or of the original if this was a duplicate.
     pub id: StreamId,
-    /// Whether a message with this dedupe id had been stored before, so that nothing was stored now. It
-    /// may have been handled and trimmed away since. Never true without a dedupe id.
+    /// Whether the message was a duplicate and was not stored. The original may since have been
+    /// trimmed. Always `false` without a dedupe ID.
     pub repeated: bool,
 }
 
 impl Published {
-    /// Of a message that was stored just now.
     pub(super) fn new(id: StreamId) -> Self {
         Self {
             id,
@@ -42,25 +40,22 @@ impl From<Published> for StreamId {
     }
 }
 
-/// Under which id a message is stored once, and for how long that is remembered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Dedupe<'a> {
     pub(super) id: &'a [u8],
     pub(super) ttl: Duration,
 }
 
-/// The longest id that is taken: it becomes part of a key.
+/// Limited because the ID becomes part of a Redis key.
 const LONGEST_ID: usize = 1024;
 
-/// The longest time anything is remembered; the server adds it to its clock.
+/// Limited so that the expiry time cannot overflow on the server.
 const LONGEST_TTL: Duration = Duration::from_hours(100 * 366 * 24);
 
-/// Refuses what can be no marker: an id that is blank or too long, or a time as [`check_ttl`] does.
+/// Validates a marker's ID and TTL.
 pub(super) fn check_marker(operation: &'static str, id: &[u8], ttl: Duration) -> Result<()> {
     let why = match id.len() {
-        _ if id.trim_ascii().is_empty() => {
-            "the id is empty or blank, so everything would be taken for the first".to_owned()
-        }
+        _ if id.trim_ascii().is_empty() => "the id must not be empty or blank".to_owned(),
         n if n > LONGEST_ID => {
             format!("the id has {n} bytes, more than {LONGEST_ID}: use a hash of it")
         }
@@ -69,22 +64,23 @@ pub(super) fn check_marker(operation: &'static str, id: &[u8], ttl: Duration) ->
     Err(Error::new(ErrorKind::Argument, operation, why))
 }
 
-/// Refuses a time below a millisecond or beyond all use.
 pub(super) fn check_ttl(operation: &'static str, ttl: Duration) -> Result<()> {
     if (Duration::from_millis(1)..=LONGEST_TTL).contains(&ttl) {
         return Ok(());
     }
-    let why =
-        format!("it is to be remembered for {ttl:?}: say 1 ms or more, and at most 100 years");
+    let why = format!("the TTL must be between 1 ms and 100 years, got {ttl:?}");
     Err(Error::new(ErrorKind::Argument, operation, why))
 }
 
-/// Keys: the stream, the marker, and the payload where the body is kept apart. Arguments: the milliseconds to
-/// remember it for; with a payload, the milliseconds that it lives, and the body; then what follows the
-/// key in XADD. What may be refused is refused before anything is appended: the marker is written empty
-/// first, and an empty one counts as none. That the payload cannot be deleted again never hides why nothing was
-/// appended. Ids stay text throughout: numbers would lose their last
-/// digits. A server without memory refuses the script as it does an XADD.
+/// Appends an entry unless its dedupe marker exists.
+///
+/// Keys: the stream, the marker, and optionally an external payload. Arguments: the marker TTL
+/// (ms), the payload TTL (ms) and body if there is a payload, then the `XADD` arguments after the
+/// key.
+///
+/// The marker is first set to an empty value, which counts as absent, so that a permission error
+/// occurs before the append. A failed payload cleanup never hides the `XADD` error. IDs stay
+/// strings because Lua numbers lose precision.
 pub(super) const ONCE: Script = Script {
     text: "#!lua
 local id = redis.call('GET', KEYS[2])
@@ -106,11 +102,10 @@ return id",
     commands: "+eval +evalsha +get +set +xadd +del",
 };
 
-/// What the script puts before an id that it found.
+/// Marks a script reply as the ID of an earlier message.
 const FOUND: &[u8] = b"=";
 
 impl Encoder {
-    /// Adds the command that appends an entry unless that was done before.
     pub(super) fn once(
         &self,
         out: &mut Vec<u8>,
@@ -133,7 +128,7 @@ impl Encoder {
         resp::arg_joined(out, self.marker_prefix(partition), dedupe.id);
     }
 
-    /// What the server's reply to [`once`](Self::once) means. Counts the message.
+    /// Parses the reply to [`once`](Self::once) and counts the message.
     pub(super) fn published(&self, head: Head, text: &[u8], partition: u32) -> Result<Published> {
         let Some(found) = text.strip_prefix(FOUND) else {
             let id = self.id(head, text, partition).map(Published::new);
@@ -141,13 +136,12 @@ impl Encoder {
         };
         let Some(id) = StreamId::parse(found) else {
             if Delayed::parse_marker(found, partition).is_some() {
-                let why = "a message with this dedupe id waits for its time, or was withdrawn: publish this \
-                           one with a delay too, to learn which, or use another dedupe id";
+                let why = "this dedupe id belongs to a delayed message; publish with a delay to get \
+                 its handle, or use another dedupe id";
                 let e = Error::new(ErrorKind::Argument, "publish", why);
                 return Err(self.about(e, partition));
             }
-            let why = "the marker of its dedupe id holds something else than an entry's id: it was not \
-                       written by a publisher, so delete it or use another dedupe id";
+            let why = "the dedupe marker has an invalid value; delete it or use another dedupe id";
             let e = Error::config(why).with_outcome(Outcome::NotApplied);
             return Err(self.about(e, partition));
         };
@@ -161,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_marker_has_an_id_and_a_time_within_bounds() {
+    fn marker_id_and_ttl_are_validated() {
         let ms = Duration::from_millis;
         let (one, long, longer) = (
             &b"x"[..],

@@ -1,4 +1,4 @@
-//! The outbox: a change of one's own state and the messages about it, both or neither.
+//! The transactional outbox: updates state and publishes messages in one `MULTI`/`EXEC`.
 
 use std::{error, fmt, sync::Arc};
 
@@ -16,7 +16,10 @@ use super::{
     transaction::{Parts, Session},
 };
 
-/// Changes state in Redis and publishes messages about it in one transaction: both happen, or neither.
+/// Updates state in Redis and publishes messages in one `MULTI`/`EXEC` transaction.
+///
+/// A client crash cannot separate the update from the messages. However, Redis does not roll back:
+/// if a command fails during `EXEC`, the others still take effect. See [`Transaction::commit`].
 ///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
@@ -32,19 +35,18 @@ use super::{
 ///     .commit()?;
 /// match commit {
 ///     Commit::Committed(done) => println!("published as {}", done.ids[0]),
-///     Commit::ConditionFailed => println!("somebody else was faster: read again, decide again"),
+///     Commit::ConditionFailed => println!("concurrent update: reload and retry"),
 /// }
 /// # Ok(()) }
 /// ```
 ///
-/// All keys of a transaction live in the slot of the topic: take them from
-/// [`state_key`](Self::state_key). A topic that is set to `CoLocatePartitions: false` has a slot for
-/// each partition, so there one transaction publishes to one partition, and its keys carry the whole
-/// stream key as their tag.
+/// All keys in a transaction must hash to the topic's slot; use [`state_key`](Self::state_key) to
+/// build them. With `CoLocatePartitions: false`, each partition has its own slot. A transaction can
+/// then publish to only one partition, and its keys must use the full stream key as their hash tag.
 ///
-/// Cheap to clone; all clones share one connection, and their transactions take turns. Each call of
-/// [`Streams::outbox`](crate::Streams::outbox) gives an outbox on a connection of its own, for threads
-/// that should not wait for one another. No other thread's commands ever get between those of a transaction.
+/// Cloning is cheap. Clones share one connection and run their transactions one at a time. For
+/// threads that must not wait for each other, call [`Streams::outbox`](crate::Streams::outbox)
+/// again to get a separate connection.
 #[derive(Clone)]
 pub struct Outbox {
     plan: Arc<PublishPlan>,
@@ -60,21 +62,23 @@ impl Outbox {
         }
     }
 
-    /// The topic it publishes to.
+    /// Returns the topic name.
     pub fn topic(&self) -> &str {
         &self.plan.topic
     }
 
-    /// The key of a piece of state that lives beside the topic, such as `re:{orders}:state:order-1`:
-    /// the same for all services that share the topic, and in its slot.
+    /// Returns a key for application state in the topic's slot, such as
+    /// `re:{orders}:state:order-1`.
+    ///
+    /// All services that share the topic derive the same key.
     ///
     /// # Errors
     ///
-    /// A blank name.
+    /// Fails if the name is blank.
     pub fn state_key(&self, name: impl AsRef<str>) -> Result<String> {
         let name = name.as_ref();
         if name.trim().is_empty() {
-            let what = format!("the name {name:?} of a piece of state is blank");
+            let what = format!("the state name {name:?} is blank");
             return Err(Error::new(ErrorKind::Argument, "outbox", what).on_key(self.topic()));
         }
         Ok(self.plan.keys.state(&self.plan.topic, name))
@@ -92,7 +96,7 @@ impl Outbox {
         &self.plan
     }
 
-    /// Runs commands that change nothing, over the same connection.
+    /// Runs read-only commands on the outbox connection.
     pub(super) fn read<T>(
         &self,
         mut f: impl FnMut(&mut Connection, Deadline) -> Result<T>,
@@ -131,23 +135,23 @@ impl fmt::Debug for Outbox {
     }
 }
 
-/// A transaction under construction; see [`Outbox`].
+/// A builder for an [`Outbox`] transaction.
 #[derive(Debug)]
 #[must_use = "nothing is sent before `commit` is called"]
 pub struct Transaction<'a> {
-    /// Not borrowed: its messages may have been made before it was.
+    /// Owned, so that `'a` depends only on the messages.
     outbox: Outbox,
     parts: Parts<'a>,
 }
 
 impl<'a> Transaction<'a> {
-    /// Carries it out only when this holds too.
+    /// Adds a precondition. The transaction runs only if all conditions hold.
     pub fn when(mut self, condition: Condition) -> Self {
         self.parts.conditions.push(condition);
         self
     }
 
-    /// Adds a command of yours. Commands run in the order they were added, before the messages are
+    /// Adds a command. Commands run in the order they were added, before the messages are
     /// published.
     pub fn command(mut self, command: Command) -> Self {
         self.parts.commands.push(command);
@@ -160,23 +164,23 @@ impl<'a> Transaction<'a> {
         self
     }
 
-    /// Carries it out: everything, or nothing when a condition does not hold.
+    /// Executes the transaction if all its conditions hold.
     ///
-    /// Blocks for two round trips, for the transactions of other threads over the same outbox, and for
-    /// connecting and creating the topic when it is the first; all within `PublishTimeoutMs` (5 s by
-    /// default). While the server is down it waits for it within the same deadline. Nothing is sent twice.
+    /// Blocks for two round trips, plus any time spent waiting for other threads, connecting or
+    /// creating the topic. The total, including any wait for an unreachable server, is limited by
+    /// `PublishTimeoutMs` (default 5 s). The transaction is never executed twice.
     ///
     /// # Errors
     ///
-    /// - Before anything is sent: no message, a command that would break the transaction, a key in another
-    ///   slot ([`ErrorKind::Argument`]), a message that is too large.
-    /// - [`Outcome::NotApplied`](crate::Outcome::NotApplied): the server refused the transaction, with the
-    ///   code and the key of the first command it refused; or the connection was lost before the server had all of it.
-    /// - [`Outcome::Unknown`](crate::Outcome::Unknown): the answer was lost. Look at the state: it was
-    ///   changed if, and only if, the messages were published.
-    /// - [`Outcome::Applied`](crate::Outcome::Applied), with [`Error::partly_failed`]: a command failed
-    ///   as it ran, such as one for a key of another type, which undoes nothing of the rest. The messages
-    ///   were published.
+    /// - Before sending: [`ErrorKind::Argument`] if there are no messages, a command is not allowed
+    ///   or a key is in another slot; [`ErrorKind::TooLarge`] for an oversized message.
+    /// - [`Outcome::NotApplied`](crate::Outcome::NotApplied): the transaction was not fully sent,
+    ///   or Redis rejected it. A rejection has the code and key of the first rejected command.
+    /// - [`Outcome::Unknown`](crate::Outcome::Unknown): the reply was lost. Read the state to find
+    ///   out whether the transaction ran.
+    /// - [`Outcome::Applied`](crate::Outcome::Applied): a command failed during `EXEC`, for example
+    ///   with `WRONGTYPE`, and the others were not rolled back. [`Error::partly_failed`] lists the
+    ///   messages that were published.
     pub fn commit(self) -> Result<Commit> {
         let Self { outbox, parts } = self;
         let plan = &outbox.plan;
@@ -195,7 +199,7 @@ impl<'a> Transaction<'a> {
     }
 }
 
-/// Counts the messages of a transaction that failed. Those that were published all the same are counted.
+/// Counts the messages of a failed transaction, except those that were published.
 fn count_failed(counts: &PublishCounts, e: &Error, messages: usize) {
     match e.partly_failed() {
         None => (0..messages).for_each(|_| counts.failed(e)),
@@ -206,19 +210,19 @@ fn count_failed(counts: &PublishCounts, e: &Error, messages: usize) {
     }
 }
 
-/// What became of a transaction.
+/// The result of [`Transaction::commit`].
 #[derive(Clone, PartialEq, Debug)]
-#[must_use = "the transaction may not have been carried out"]
+#[must_use = "a condition may have failed"]
 pub enum Commit {
-    /// It was carried out.
+    /// The transaction was executed.
     Committed(Committed),
-    /// A condition did not hold, or what it is about changed meanwhile. Nothing was changed and nothing published.
+    /// A condition was false or a watched key changed. Nothing was changed or published.
     ConditionFailed,
 }
 
 impl Commit {
-    /// What the server answered, if it was carried out.
-    #[must_use = "the transaction may not have been carried out"]
+    /// Returns the replies, or `None` if a condition failed.
+    #[must_use = "a condition may have failed"]
     pub fn committed(self) -> Option<Committed> {
         match self {
             Self::Committed(done) => Some(done),
@@ -227,7 +231,7 @@ impl Commit {
     }
 }
 
-/// What the server answered to a transaction that was carried out.
+/// The replies to an executed transaction.
 #[derive(Clone, PartialEq, Debug)]
 #[non_exhaustive]
 pub struct Committed {
@@ -237,22 +241,23 @@ pub struct Committed {
     pub replies: Vec<Reply>,
 }
 
-/// What was done of a transaction in which a command failed while it ran, and which the server does not
-/// undo. Found by [`Error::partly_failed`]; the error itself says why the command failed.
+/// Details of a transaction in which a command failed during `EXEC`. Redis does not roll back the
+/// other commands.
+///
+/// Returned by [`Error::partly_failed`]. The error itself describes the failure.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct PartlyFailed {
-    /// Which command failed, the first if several did: counted from 0 in the order they were added.
-    /// Those that publish come after all of yours.
+    /// The 0-based index of the first failed command. Publish commands are numbered after all user
+    /// commands.
     pub command: usize,
-    /// The ids of the messages that were published all the same, in the order they were added; `None`
-    /// for one that was not.
+    /// The ID of each message in the order added, or `None` if it was not published.
     pub published: Vec<Option<StreamId>>,
 }
 
 impl fmt::Display for PartlyFailed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the rest of the transaction was carried out; published: ")?;
+        f.write_str("the rest of the transaction was executed; published: ")?;
         for (i, id) in self.published.iter().enumerate() {
             f.write_str(if i == 0 { "" } else { ", " })?;
             match id {
@@ -267,9 +272,10 @@ impl fmt::Display for PartlyFailed {
 impl error::Error for PartlyFailed {}
 
 impl Error {
-    /// What was done all the same, when a command failed inside a transaction of the
-    /// [outbox](crate::Outbox) that was carried out. [`outcome`](Self::outcome) is then
-    /// [`Applied`](crate::Outcome::Applied): repeating the transaction would publish again.
+    /// Returns the details of a partially failed [outbox](crate::Outbox) transaction.
+    ///
+    /// In that case [`outcome`](Self::outcome) is [`Applied`](crate::Outcome::Applied), and
+    /// retrying the transaction would publish duplicates.
     pub fn partly_failed(&self) -> Option<&PartlyFailed> {
         error::Error::source(self)?.downcast_ref()
     }

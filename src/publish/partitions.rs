@@ -1,4 +1,4 @@
-//! How many partitions a topic has, as far as this process knows.
+//! The cached partition count of a topic.
 
 use std::sync::{
     Arc,
@@ -11,19 +11,19 @@ use crate::{
     net::{Connection, Deadline, Interrupt},
 };
 
-/// Tells the watcher of topics that one has grown by the doing of this process.
+/// Interrupt bit for the topic watcher: this process added partitions.
 pub(crate) const GROWN: u32 = 1 << 1;
 
-/// How many partitions one topic has: shared by all that publish to it or read it. It only ever grows,
-/// as topics do.
+/// A topic's partition count, shared by its publishers and consumers in this process. It never
+/// decreases.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Default))]
 pub(crate) struct Partitions {
-    /// 0 before anybody has looked.
+    /// 0 until the metadata is first read.
     seen: AtomicU32,
     watcher: Arc<Interrupt>,
     registry: Arc<Registry>,
-    /// Whether the topic was written down in the registry, or never can be.
+    /// Whether registering the topic has succeeded or failed permanently.
     listed: AtomicBool,
 }
 
@@ -37,11 +37,11 @@ impl Partitions {
         }
     }
 
-    /// Sees to it that the topic, of this name, is on the list of topics: once. Blocks for a round trip then.
+    /// Adds the topic to the registry on first use, which takes one round trip.
     ///
     /// # Errors
     ///
-    /// The connection is of no use any more.
+    /// Fails only if the connection has become unusable.
     pub(crate) fn list(&self, c: &mut Connection, topic: &str, by: Deadline) -> Result<()> {
         if !self.listed.load(Ordering::Relaxed) && self.registry.list(c, topic, by)? {
             self.listed.store(true, Ordering::Relaxed);
@@ -49,25 +49,25 @@ impl Partitions {
         Ok(())
     }
 
-    /// As [`list`](Self::list), again: what was written down may be gone.
+    /// Registers the topic again, in case its registry entry was deleted.
     pub(crate) fn list_again(&self, c: &mut Connection, topic: &str, by: Deadline) -> Result<()> {
         self.listed.store(false, Ordering::Relaxed);
         self.list(c, topic, by)
     }
 
-    /// The number as last seen; 0 before that. One load: cheap enough to ask for every message.
+    /// Returns the cached count, or 0 if unknown. Cheap enough to call per message.
     #[inline]
     pub(crate) fn seen(&self) -> u32 {
-        // the number is all there is to know, nothing else is published by it
+        // Relaxed: the count does not synchronize other memory.
         self.seen.load(Ordering::Relaxed)
     }
 
-    /// Takes note of what was found on record, and returns what was known before.
+    /// Raises the count to at least `n` and returns the previous value.
     pub(crate) fn note(&self, n: u32) -> u32 {
         self.seen.fetch_max(n, Ordering::Relaxed)
     }
 
-    /// As [`note`](Self::note), for whoever may have made the topic grow: the others here are told at once.
+    /// Like [`note`](Self::note), but wakes the topic watcher if the count grew.
     pub(crate) fn learn(&self, n: u32) {
         let before = self.note(n);
         if before > 0 && before < n {
@@ -81,11 +81,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_count_only_grows_and_growth_calls_the_watcher() {
+    fn count_never_decreases_and_growth_wakes_watcher() {
         let watcher = Arc::<Interrupt>::default();
         let p = Partitions::new(Arc::clone(&watcher), Arc::default());
         p.learn(4);
-        assert_eq!((p.seen(), watcher.bits()), (4, 0), "no news to anybody");
+        assert_eq!(
+            (p.seen(), watcher.bits()),
+            (4, 0),
+            "the initial count should not wake the watcher"
+        );
         p.learn(4);
         p.learn(2);
         assert_eq!((p.note(6), p.seen(), watcher.bits()), (4, 6, 0));

@@ -1,5 +1,5 @@
-//! Large bodies, kept apart: a script that writes the body to a key of its own and the entry that refers to
-//! it, both or neither. How they look is told in the module `payload` of `wire`.
+//! The claim check pattern: stores a large body under its own key and appends an entry that
+//! references it. See `wire::payload` for the format.
 
 use std::time::Duration;
 
@@ -19,9 +19,10 @@ use super::{
     once::{Dedupe, ONCE},
 };
 
-/// Keys: the stream, the payload. Arguments: the milliseconds that the payload lives, the body, then what
-/// follows the key in XADD. A stream that takes no message (it is of another type, its ids are used up) leaves
-/// no payload behind. A server without memory refuses the script as it does an XADD.
+/// Stores a payload and appends its entry. Deletes the payload if `XADD` fails.
+///
+/// Keys: the stream and the payload. Arguments: the payload TTL (ms), the body, then the `XADD`
+/// arguments after the key.
 pub(super) const APART: Script = Script {
     text: "#!lua
 redis.call('SET', KEYS[2], ARGV[2], 'PX', ARGV[1])
@@ -32,21 +33,21 @@ return id",
     commands: "+eval +evalsha +set +del +xadd",
 };
 
-/// How many arguments a reference adds to those of an entry.
+/// Extra `XADD` arguments for the reference field.
 const REFERENCE_ARGS: usize = 2;
 
-/// Which bodies are kept apart, and how.
+/// A topic's claim check configuration.
 #[derive(Debug)]
 pub(super) struct Payloads {
-    /// Bodies of more bytes are.
+    /// Larger bodies are stored externally.
     most_inline: usize,
     ttl_ms: u64,
-    /// What the keys begin with, by partition; empty when none are kept.
+    /// Payload key prefix by partition. Empty if the claim check is disabled.
     prefixes: Vec<Box<[u8]>>,
 }
 
 impl Payloads {
-    /// `prefixes` is asked only when there can be any.
+    /// Calls `prefixes` only if the claim check is enabled.
     pub(super) fn new(
         most_inline: usize,
         ttl: Duration,
@@ -63,25 +64,22 @@ impl Payloads {
         }
     }
 
-    /// Whether a body of so many bytes is kept apart.
     #[inline]
     pub(super) fn takes(&self, bytes: usize) -> bool {
         bytes > self.most_inline
     }
 
-    /// How many milliseconds they live.
     pub(super) fn ttl_ms(&self) -> u64 {
         self.ttl_ms
     }
 
-    /// Whether any body is.
     fn takes_any(&self) -> bool {
         !self.prefixes.is_empty()
     }
 }
 
 impl Encoder {
-    /// Adds the command that appends an entry: its XADD, or the script where its body is to be kept apart.
+    /// Encodes an `XADD`, or the claim check script for a large body.
     #[inline(never)]
     pub(super) fn append(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
         if self.payloads().takes(entry.body.len()) {
@@ -100,8 +98,8 @@ impl Encoder {
         self.after_key_apart(out, entry, &apart);
     }
 
-    /// As [`append`](Self::append) does for a body that is kept apart, of fields that are written already: the
-    /// `body` as one argument, and what comes behind it, of which with the body there are so many `pairs`.
+    /// Encodes the claim check script from fields that are already RESP-encoded. `pairs` includes
+    /// the body field.
     #[cold]
     #[inline(never)]
     pub(super) fn append_written(
@@ -121,7 +119,7 @@ impl Encoder {
         apart.refer(out);
     }
 
-    /// As [`append_apart`](Self::append_apart), unless that was done before.
+    /// Like [`append_apart`](Self::append_apart), with deduplication.
     #[cold]
     #[inline(never)]
     pub(super) fn once_apart(
@@ -143,8 +141,8 @@ impl Encoder {
         self.after_key_apart(out, entry, &apart);
     }
 
-    /// Adds how many arguments follow, and what follows the key in the XADD of an entry: for a script that runs
-    /// several. A body that is to be kept apart goes to `apart`. Returns how many arguments follow.
+    /// Encodes an argument count and the `XADD` arguments after the key, for a script that appends
+    /// several entries. Collects external bodies separately and returns the count.
     pub(super) fn numbered(
         &self,
         out: &mut Vec<u8>,
@@ -168,8 +166,8 @@ impl Encoder {
         n
     }
 
-    /// The script, always spelled out: beside such a body it is nothing, and whatever the server forgot in the
-    /// middle of a pipeline, order is kept.
+    /// Always uses `EVAL`: the script is small compared with the body, and a `NOSCRIPT` retry would
+    /// reorder a pipeline.
     fn begin_apart(&self, out: &mut Vec<u8>, apart: &Apart, args: usize, partition: u32) {
         APART.begin(out, Form::Whole, 2, 2 + args + REFERENCE_ARGS);
         resp::arg(out, self.stream(partition));
@@ -177,7 +175,7 @@ impl Encoder {
         resp::arg_number(out, self.payloads().ttl_ms);
     }
 
-    /// What follows the key in the XADD of an entry whose body is kept apart.
+    /// Encodes the `XADD` arguments after the key, with an empty body and a payload reference.
     #[cold]
     #[inline(never)]
     fn after_key_apart(&self, out: &mut Vec<u8>, entry: &Entry<'_>, apart: &Apart) {
@@ -195,7 +193,7 @@ impl Encoder {
         resp::arg_joined(out, prefix, apart.reference.id());
     }
 
-    /// Says what to grant where a message was refused whose body may be kept apart.
+    /// Adds the claim check's required ACL permissions to a permission error.
     #[cold]
     #[inline(never)]
     pub(super) fn refused(&self, e: Error) -> Error {
@@ -207,18 +205,16 @@ impl Encoder {
     }
 }
 
-/// The bodies of several entries that are to be kept apart.
+/// The external payloads of several entries.
 #[derive(Default)]
 pub(super) struct KeptApart {
-    /// How many there are.
     pub(super) n: usize,
-    /// Their keys, as arguments.
+    /// RESP-encoded.
     pub(super) keys: Vec<u8>,
-    /// The bodies, as arguments.
+    /// RESP-encoded.
     pub(super) bodies: Vec<u8>,
 }
 
-/// A body that is kept apart, wherever it is written.
 struct Apart {
     reference: Reference,
 }
@@ -230,7 +226,6 @@ impl Apart {
         }
     }
 
-    /// Adds the field that refers to it.
     fn refer(&self, out: &mut Vec<u8>) {
         resp::pair(
             out,

@@ -1,4 +1,4 @@
-//! What a publisher is told once, and what can be said about a message before a server is asked.
+//! Publisher configuration and client-side message validation.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,7 +15,7 @@ use super::{
     once::{Dedupe, check_marker},
 };
 
-/// What a publisher is told once.
+/// The configuration and shared services of a publisher.
 #[derive(Clone, Debug)]
 pub(crate) struct PublishPlan {
     pub(crate) target: Arc<Target>,
@@ -28,14 +28,14 @@ pub(crate) struct PublishPlan {
     pub(crate) max_message_bytes: usize,
     /// Shared by all publishers of the topic.
     pub(crate) counts: Arc<PublishCounts>,
-    /// Shared by all that use the topic.
+    /// Shared by all publishers and consumers of the topic.
     pub(crate) partitions: Arc<Partitions>,
     pub(crate) trace: Tracing,
-    /// What publishes delayed messages when they are due, for as long as somebody has a plan.
+    /// Keeps the scheduler thread alive while a publisher exists.
     pub(crate) delays: Arc<Delays>,
 }
 
-/// Where the parts of an entry are put that a message does not bring along ready made. Reused.
+/// Reusable storage for an entry's encoded headers and captured trace context.
 #[derive(Debug, Default)]
 pub(super) struct Packing {
     headers: Vec<u8>,
@@ -43,15 +43,14 @@ pub(super) struct Packing {
 }
 
 impl Packing {
-    /// How much memory it holds on to.
     pub(super) fn capacity(&self) -> usize {
         self.headers.capacity()
     }
 }
 
 impl PublishPlan {
-    /// Publishes these messages under a span; `error` says why that failed, if it did. For where somebody wants
-    /// to know of spans: where nobody does, less is to be done than to ask.
+    /// Runs `publish` inside a trace span; `error` extracts the failure from its result. Hot paths
+    /// skip this call when tracing is off.
     #[cold]
     pub(super) fn under_span<R>(
         self: &Arc<Self>,
@@ -72,7 +71,7 @@ impl PublishPlan {
         done
     }
 
-    /// The entry of a message where there is no way to store it once.
+    /// Builds the entry for a publisher that does not support deduplication.
     pub(super) fn entry<'a>(
         &self,
         m: &'a Outgoing<'_>,
@@ -81,11 +80,11 @@ impl PublishPlan {
         if m.dedupe.is_none() {
             return self.entry_of(m, packing);
         }
-        let why = "a dedupe id has no place here: publish the message by itself or in a batch";
+        let why = "a dedupe id is not supported here; publish the message directly or in a batch";
         Err(self.about(Error::new(ErrorKind::Argument, "publish", why)))
     }
 
-    /// The entry of a message, and how it is to be stored once, if it is.
+    /// Builds the entry and validates its dedupe options.
     #[inline]
     pub(super) fn entry_once<'a>(
         &self,
@@ -98,7 +97,7 @@ impl PublishPlan {
         Ok((self.entry_of(m, packing)?, m.dedupe))
     }
 
-    /// Everything that can be refused before a server is asked is refused here.
+    /// Builds the entry and runs every check that needs no server.
     #[inline]
     fn entry_of<'a>(&self, m: &'a Outgoing<'_>, packing: &'a mut Packing) -> Result<Entry<'a>> {
         packing.headers.clear();
@@ -133,15 +132,15 @@ impl PublishPlan {
         Ok(entry)
     }
 
-    /// Whether a partition can be found for a key.
+    /// Fails if this client cannot route keys with the topic's partitioner.
     fn check_routing(&self) -> Result<()> {
         let partitioner = &*self.settings.partitioner;
         if partitioner == XXH3 {
             return Ok(());
         }
         let why = format!(
-            "the topic's Partitioner is {partitioner:?}, which is not known here, so a message with a key \
-             needs an explicit partition"
+            "the topic's Partitioner {partitioner:?} is not supported, so a message with a \
+             key needs an explicit partition"
         );
         Err(self.about(Error::new(ErrorKind::Argument, "publish", why)))
     }
@@ -150,18 +149,16 @@ impl PublishPlan {
         if p < partitions {
             return Ok(());
         }
-        let why = format!(
-            "partition {p} is out of range: the topic has {partitions}, as far as is known here"
-        );
+        let why =
+            format!("partition {p} is out of range: the topic has {partitions} known partitions");
         Err(self.about(Error::new(ErrorKind::Argument, "publish", why)))
     }
 
-    /// As [`dial`], for this topic.
+    /// Connects to the topic's server. See [`dial`].
     pub(super) fn dial(&self, by: Deadline) -> Result<Connection> {
         self.dial_unless(None, by)
     }
 
-    /// The same, until `interrupt` is cut.
     pub(super) fn dial_unless(
         &self,
         interrupt: Option<&Arc<Interrupt>>,
@@ -172,7 +169,7 @@ impl PublishPlan {
         c.map_err(|e| self.about(e))
     }
 
-    /// Sees to it that the topic exists.
+    /// Creates and registers the topic if necessary.
     pub(super) fn ensure(
         self: &Arc<Self>,
         c: &mut Connection,
@@ -187,13 +184,12 @@ impl PublishPlan {
         Ok(Arc::new(Encoder::new(self, streams)))
     }
 
-    /// Whether the topic has more partitions by now than this knows.
+    /// Returns whether the topic has gained partitions since `encoder` was built.
     #[inline]
     pub(super) fn has_outgrown(&self, encoder: &Encoder) -> bool {
         encoder.partitions() < self.partitions.seen()
     }
 
-    /// Replaces an encoder that the topic has outgrown.
     pub(super) fn keep_up(self: &Arc<Self>, encoder: &mut Arc<Encoder>) {
         if self.has_outgrown(encoder) {
             let streams = self.subject().streams(0..self.partitions.seen());
@@ -209,14 +205,14 @@ impl PublishPlan {
         }
     }
 
-    /// An error of a call about no partition in particular.
+    /// Adds the operation, topic and server to an error.
     pub(super) fn about(&self, e: Error) -> Error {
         self.target.about(e.during("publish").on_key(&self.topic))
     }
 }
 
-/// Connects; while the server is down it is tried again until the time is up, for nothing has been sent
-/// yet. The gate sees to it that this is no storm. `interrupt` can end it.
+/// Connects, retrying until the deadline or an interrupt. The circuit breaker limits the retry
+/// rate.
 pub(super) fn dial(
     target: &Target,
     client_name: &str,
@@ -233,8 +229,8 @@ pub(super) fn dial(
     }
 }
 
-/// The headers of a message, and how often it is to be handed over again at most in front of them: the first
-/// of a name counts.
+/// Encodes the headers with the attempt limit first, so that it overrides a user header of the same
+/// name.
 fn pack_with_cap(out: &mut Vec<u8>, m: &Outgoing<'_>, attempts: u32) -> Result<()> {
     let mut room = [0; ATTEMPTS_MAX];
     let cap = wire::max_attempts(attempts, &mut room);

@@ -1,4 +1,4 @@
-//! The publisher that threads share.
+//! The thread-safe publisher.
 
 use std::{cell::Cell, fmt, slice, sync::Arc, time::Duration};
 
@@ -17,16 +17,24 @@ use super::{
     link::{Link, error_of, is_over},
 };
 
-/// Publishes to one topic, from any number of threads.
+/// A thread-safe publisher for one topic.
 ///
-/// Cheap to clone. Calls block until the server has answered, within the deadline of
-/// `PublishTimeoutMs` (5 s by default), waiting for one another included.
+/// Cloning is cheap. Calls block until Redis replies, for at most `PublishTimeoutMs` (default 5 s),
+/// including time spent waiting for other threads.
 ///
-/// Messages of all threads share one connection, in both directions at once: while one thread waits for
-/// its answer others write, and whoever waits first takes the answers in for all. A thread that publishes
-/// alone goes straight to the socket. Batches, messages above 64 KiB or `PayloadInlineMax` (key and type
-/// included) and those with a dedupe id or a delay take turns on a second connection, made when it is first
-/// needed.
+/// Concurrent calls are pipelined over one shared connection. An uncontended call uses the socket
+/// directly. A second connection, opened on demand and used by one call at a time, carries batches,
+/// deduplicated or delayed messages, and messages larger than 64 KiB or `PayloadInlineMax`
+/// (including key and type).
+///
+/// ```no_run
+/// # fn main() -> Result<(), streamlane::Error> {
+/// let streams = streamlane::Streams::connect("redis://127.0.0.1:6379")?;
+/// let orders = streams.publisher("orders")?;
+/// let id = orders.publish("order-1", "OrderPlaced", br#"{"id":1}"#)?;
+/// println!("stored as {id}");
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Publisher {
     shared: Arc<Shared>,
@@ -34,13 +42,13 @@ pub struct Publisher {
 
 struct Shared {
     plan: Arc<PublishPlan>,
-    /// Messages of more bytes are not for the line.
+    /// Larger messages use the exclusive connection.
     line_bytes: usize,
-    /// The line in use, and what is known of the topic even while there is none.
+    /// The current multiplexer, and the encoder, which survives reconnects.
     line: Mutex<Current>,
-    /// Held by the one thread that dials; a connection over which the topic could not be made yet.
+    /// Serializes connection attempts. Keeps the connection if topic creation failed.
     dialling: Mutex<Option<Connection>>,
-    /// What is not for the line.
+    /// For requests that are not multiplexed.
     link: Mutex<Link>,
 }
 
@@ -50,7 +58,7 @@ struct Current {
     encoder: Option<Arc<Encoder>>,
 }
 
-/// What more than so many bytes would take too long to write while others wait.
+/// Writing a larger message would delay other callers too long.
 const LINE_BYTES: usize = 64 * 1024;
 
 impl Publisher {
@@ -71,28 +79,31 @@ impl Publisher {
         &self.shared.plan
     }
 
-    /// The topic it publishes to.
+    /// Returns the topic name.
     pub fn topic(&self) -> &str {
         &self.shared.plan.topic
     }
 
-    /// Appends one message to its topic and returns the id the server gave it. Messages with equal keys
-    /// go to one partition, in the order in which calls return; messages with an empty key take the
-    /// partitions in turn.
+    /// Publishes a message and returns its stream ID.
     ///
-    /// The type may be empty here, as peers have it; a [buffered](crate::BufferedPublisher) publisher
-    /// refuses that.
+    /// Messages with the same `key` go to the same partition, and successive calls are stored in
+    /// order. Messages with an empty key are distributed round-robin. The type may be empty, as in
+    /// other RedisEvents clients, although a [buffered](crate::BufferedPublisher) publisher rejects
+    /// that.
     ///
-    /// Blocks for one round trip, and for connecting and creating the topic when it is the first. While
-    /// the server is down it waits for it within the same deadline. Nothing is sent twice.
+    /// Blocks for one round trip. The first call also connects and creates the topic. If Redis is
+    /// unreachable, waits for up to `PublishTimeoutMs` (default 5 s). A message that may have been
+    /// stored is never resent.
     ///
     /// # Errors
     ///
-    /// [`Error::outcome`] tells whether the message was stored:
-    /// [`NotApplied`](crate::Outcome::NotApplied) when it was refused, too large, or could not be sent;
-    /// [`Unknown`](crate::Outcome::Unknown) when the answer was lost. After an unknown outcome the
-    /// message may be stored already, or may yet land behind the next one; publishing it again may
-    /// store it twice, unless it has a [dedupe id](Draft::dedupe).
+    /// Check [`Error::outcome`] before retrying:
+    ///
+    /// - [`NotApplied`](crate::Outcome::NotApplied): the message was rejected, too large or not
+    ///   sent.
+    /// - [`Unknown`](crate::Outcome::Unknown): the reply was lost. The message may already be
+    ///   stored, or may still be stored after a later one. A retry can duplicate it unless it has a
+    ///   [dedupe ID](Draft::dedupe).
     pub fn publish(
         &self,
         key: impl AsRef<[u8]>,
@@ -103,7 +114,7 @@ impl Publisher {
         Ok(self.send(&m)?.id)
     }
 
-    /// Begins a message with options:
+    /// Returns a builder for a message with headers or other options.
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
@@ -128,21 +139,23 @@ impl Publisher {
         }
     }
 
-    /// Publishes messages in one pipeline, in order, and returns one result for each. They are not
-    /// stored all or nothing: each has its own result, and one that is too large fails alone. Those
-    /// without a key go to one partition together. Memory stays bounded however many there are.
+    /// Publishes messages in order in one pipeline and returns a result for each.
     ///
-    /// Blocks for a round trip per 128 KiB or 512 messages, each within a deadline of its own. Batches of
-    /// several threads take turns.
-    #[must_use = "each message has a result of its own"]
+    /// The batch is not atomic: each message succeeds or fails separately. All keyless messages go
+    /// to the same partition. Buffer sizes are bounded regardless of the batch size.
+    ///
+    /// Blocks for one round trip per 128 KiB or 512 messages, each with its own `PublishTimeoutMs`.
+    /// Concurrent batches run one at a time.
+    #[must_use = "individual messages may have failed"]
     pub fn publish_batch(&self, messages: &[Outgoing<'_>]) -> Vec<Result<StreamId>> {
         let mut results = Vec::with_capacity(messages.len());
         self.publish_batch_into(messages, &mut results);
         results
     }
 
-    /// As [`publish_batch`](Self::publish_batch), with results appended to a vector of yours: of ids, or
-    /// of [`Published`] to learn as well which messages had been stored before under their dedupe ids.
+    /// Like [`publish_batch`](Self::publish_batch), but appends to `results`.
+    ///
+    /// `R` is [`StreamId`], or [`Published`] to also see which messages were duplicates.
     pub fn publish_batch_into<R: From<Published>>(
         &self,
         messages: &[Outgoing<'_>],
@@ -159,17 +172,17 @@ impl Publisher {
         }
     }
 
-    /// Withdraws a message that was scheduled on this topic, by whatever publisher or process: true when it
-    /// will never be published. False when it is not there any more: it was published, or withdrawn before.
-    /// A message that was withdrawn leaves nothing behind but the marker of its dedupe id, if it has one.
+    /// Cancels a delayed message that any publisher scheduled on this topic.
     ///
-    /// Blocks as a message with a delay does.
+    /// Returns `true` if it will never be published, or `false` if it was already published or
+    /// cancelled. Its dedupe marker, if any, is kept. Blocks for one round trip, or two if the
+    /// script is not cached.
     ///
     /// # Errors
     ///
-    /// [`Argument`](ErrorKind::Argument) where the topic has no such partition, as far as is known here; else
-    /// the server refused or could not be reached. After an unknown outcome ask again; false may then mean
-    /// that the first call has withdrawn it.
+    /// Returns [`Argument`](ErrorKind::Argument) if the message's partition is unknown. Also fails
+    /// if Redis is unreachable or rejects the command. When retrying after an unknown outcome,
+    /// `false` may mean that the first call succeeded.
     pub fn cancel(&self, delayed: &Delayed) -> Result<bool> {
         let by = Deadline::after(self.shared.plan.timeout);
         let link = self.shared.link(by);
@@ -177,7 +190,7 @@ impl Publisher {
         link.cancel(delayed, by)
     }
 
-    /// A publisher on a socket of its own, for the hottest thread.
+    /// Creates a publisher with its own connection, for a latency-sensitive thread.
     pub fn dedicated(&self) -> DedicatedPublisher {
         DedicatedPublisher::new(Arc::clone(&self.shared.plan))
     }
@@ -235,8 +248,7 @@ impl Shared {
                 self.part_with(&line);
             }
             match id {
-                // Nothing went out over a line that was cut since the last call: it is sent over the
-                // next one.
+                // The connection was closed before anything was sent, so retry on a new one.
                 None => {}
                 Some(Err(e)) if again && never_left(&e) && !by.left().is_zero() => again = false,
                 Some(id) => return id.inspect(|id| self.plan.trace.stored(p, *id)),
@@ -244,10 +256,10 @@ impl Shared {
         }
     }
 
-    /// Publishes a message that was refused over the other connection, if a cluster sends it on.
+    /// Retries a redirected message on the exclusive connection.
     #[cold]
     fn publish_elsewhere(&self, e: Error, m: &Outgoing<'_>, by: Deadline) -> Result<StreamId> {
-        // What may have been stored must stay known as such, whoever has the other connection.
+        // Check before locking, so that a lock timeout cannot replace an unknown outcome.
         if !self.plan.target.is_in_cluster() || !is_sent_on(&e) {
             return Err(e);
         }
@@ -257,15 +269,15 @@ impl Shared {
         }
     }
 
-    /// A line that has come to its end makes room for the next.
+    /// Discards a closed multiplexer unless it was already replaced.
     #[cold]
     fn part_with(&self, line: &Arc<Line<Server>>) {
         self.line.lock().line.take_if(|l| Arc::ptr_eq(l, line));
     }
 
-    /// The line to publish over.
+    /// Returns the current multiplexer, connecting if necessary.
     fn line(&self, by: Deadline) -> Result<Arc<Line<Server>>> {
-        // A topic that has grown is published to over a line that knows it.
+        // The multiplexer owns its encoder, so it is replaced when the topic grows.
         let fits = |line: &Arc<Line<Server>>| !self.plan.has_outgrown(&line.far().encoder);
         let in_use = || self.line.lock().line.clone().filter(fits);
         if let Some(line) = in_use() {
@@ -288,7 +300,7 @@ impl Shared {
             }
             None => match self.plan.ensure(&mut connection, by) {
                 Ok(encoder) => encoder,
-                // It is not remembered: the next call tries again.
+                // Errors are not cached, so the next call retries.
                 Err(e) => {
                     *spare = Some(connection).filter(|_| !is_over(&e));
                     return Err(e);
@@ -321,7 +333,7 @@ impl Shared {
     }
 }
 
-/// Whether a message can be sent over another connection without a risk.
+/// Returns whether the message never reached the server and is safe to resend.
 fn never_left(e: &Error) -> bool {
     e.outcome() == Outcome::NotApplied && e.kind() != ErrorKind::Server
 }
@@ -330,7 +342,7 @@ thread_local! {
     static DESK: Cell<Option<Box<Desk>>> = const { Cell::new(None) };
 }
 
-/// What a thread needs to publish: its place in line, and where it writes its commands.
+/// Per-thread waiter and encoding buffers.
 #[derive(Default)]
 struct Desk {
     seat: Arc<Seat<StreamId>>,
@@ -339,8 +351,7 @@ struct Desk {
 }
 
 impl Desk {
-    /// Takes the thread's desk for one call. A call within another finds none and has a new one, and so
-    /// does a thread that is ending.
+    /// Takes the thread's state for one call. Nested calls and exiting threads get a new one.
     fn borrow<R>(call: impl FnOnce(&mut Self) -> R) -> R {
         let desk = DESK.try_with(Cell::take);
         let mut desk = desk.ok().flatten().unwrap_or_default();
@@ -350,7 +361,7 @@ impl Desk {
     }
 }
 
-/// A connection to a topic that exists.
+/// The multiplexer's transport for one topic.
 struct Server {
     connection: Duplex,
     encoder: Arc<Encoder>,

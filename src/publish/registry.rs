@@ -1,5 +1,4 @@
-//! The list of all topics, in which whoever uses one writes it down, so that nobody has to look through all keys
-//! of a server to find them.
+//! The topic registry, a sorted set that allows listing topics without `SCAN`.
 
 use std::{
     sync::{
@@ -17,19 +16,17 @@ use crate::{
     wire::{Keys, slot_of},
 };
 
-/// The share of a caller's time that the node of a cluster which has the list may take to be reached.
+/// Each step on another cluster node may use the caller's remaining time divided by this.
 const SHARE: u32 = 4;
-/// What it may take while it is known to be out of reach.
+/// Connect timeout when the registry's node is known to be down.
 const BRIEF: Duration = Duration::from_millis(250);
 
-/// The list, as one process sees it.
 #[derive(Debug)]
 pub(crate) struct Registry {
     key: String,
-    /// Where it is.
     home: Arc<Target>,
     client_name: String,
-    /// Whether it was told that the list may not be written.
+    /// Whether a permanent registration failure has been logged.
     told: AtomicBool,
 }
 
@@ -44,13 +41,14 @@ impl Registry {
         }
     }
 
-    /// Writes a topic down. Returns false where that is not possible for now. Blocks for a round trip over the
-    /// topic's own connection, or, where a cluster has the list elsewhere, one that is made for it.
+    /// Registers a topic. Returns `false` if the call should be retried later.
+    ///
+    /// Takes one round trip, on a temporary connection if the registry is on another cluster node.
     ///
     /// # Errors
     ///
-    /// The connection is of no use any more. What the server refuses is no error: nothing but finding the topic
-    /// depends on it.
+    /// Fails only if `c` has become unusable. Server errors are just logged, because only topic
+    /// discovery needs the registry.
     pub(super) fn list(&self, c: &mut Connection, topic: &str, by: Deadline) -> Result<bool> {
         let mut cmd = redis::cmd("ZADD");
         cmd.arg(&self.key).arg(0).arg(topic);
@@ -58,7 +56,7 @@ impl Registry {
         let listed = if is_here {
             c.call(&cmd, by.left())
         } else {
-            // Publishing is not to suffer for long from a node that it does not need, nor again and again.
+            // An outage of an unrelated node must not stall publishing.
             let patience = match self.home.down() {
                 Some(_) => BRIEF,
                 None => by.left() / SHARE,
@@ -68,25 +66,26 @@ impl Registry {
         };
         let e = match listed {
             Ok(_) => return Ok(true),
-            Err(e) if is_here && !e.keeps_connection() => return Err(e.during("list a topic")),
+            Err(e) if is_here && !e.keeps_connection() => return Err(e.during("register a topic")),
             Err(e) => e,
         };
         let for_good = e.server_class() == Some(ServerClass::NoPermission)
             || e.server_code() == Some("WRONGTYPE");
         if !for_good {
-            log::debug!("topic {topic}: not written down among the topics for now: {e}");
+            log::debug!("failed to register topic, will retry: {e} (topic={topic})");
         } else if !self.told.swap(true, Relaxed) {
             let key = &self.key;
             log::warn!(
-                "topic {topic} is not written down among the topics, nor are others that this process uses: \
-                 operators find them by Admin::adopt only. ACL SETUSER <user> ~{key} +zadd grants it: {e}"
+                "cannot register topics, so they will be missing from topic lists: {e} \
+                 (event=topic_register_failed topic={topic}); run ACL SETUSER <user> ~{key} \
+                 +zadd, or use Admin::adopt"
             );
         }
         Ok(for_good)
     }
 }
 
-/// One that is nowhere.
+/// A registry on an unreachable host.
 #[cfg(test)]
 impl Default for Registry {
     fn default() -> Self {

@@ -1,4 +1,4 @@
-//! The state store: what happened to one thing, kept in a stream of its own and published as well.
+//! An event store that keeps one stream per entity and also publishes the events to a topic.
 
 use redis::Value;
 
@@ -12,12 +12,14 @@ use super::{
     Command, Commit, Condition, Outbox, Outgoing, Packing, PublishPlan, Reply, Transaction,
 };
 
-/// Keeps the events of each thing (an order, an account) in a stream of its own, its *state*, and
-/// publishes them to the topic: both or neither. The state is never trimmed and is what the thing is
-/// rebuilt from; the topic is what others read.
+/// An event store that appends to a per-entity stream and publishes to a topic in one transaction.
 ///
-/// The *version* of a state is how many events it has. Whoever decides on the events up to a version
-/// appends under the condition that it is still the version.
+/// Each entity, such as an order or account, has a *state* stream that is never trimmed and from
+/// which it can be rebuilt. Other services read the topic. As with [`Outbox`], Redis does not roll
+/// back if a command fails during `EXEC`.
+///
+/// A state's *version* is its number of events. Pass the version you read to
+/// [`append`](Self::append) for optimistic concurrency control.
 ///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
@@ -33,24 +35,23 @@ use super::{
 /// }
 /// match accounts.append("account-7", version, &[Outgoing::new("Deposited", b"100")])? {
 ///     Append::Appended(ids) => println!("{} is its last event", ids[0]),
-///     Append::Conflict => println!("somebody else was faster: read on, decide again"),
+///     Append::Conflict => println!("concurrent append: read the new events and retry"),
 /// }
 /// # Ok(()) }
 /// ```
 ///
-/// A state lives at the key that [`Outbox::state_key`] names, as in services in other languages. Nothing
-/// else may write to it, trim it or delete from it. It has all bodies in it, even where the topic's `ClaimCheck`
-/// keeps those of the published messages apart, for those do not live for ever. Cheap to clone; clones share one connection and
-/// take turns, as those of an [`Outbox`] do.
+/// The state stream's key is given by [`Outbox::state_key`], as in other RedisEvents clients. Do
+/// not write to it, trim it or delete from it by other means. Its bodies are always stored inline,
+/// regardless of `ClaimCheck`, because external payloads expire.
+///
+/// Cloning is cheap. Clones share one connection and their calls are serialized.
 #[derive(Clone, Debug)]
 pub struct StateStore {
     outbox: Outbox,
 }
 
 impl StateStore {
-    /// # Errors
-    ///
-    /// A topic whose partitions do not share a slot.
+    /// Fails if the topic's partitions are not co-located.
     pub(crate) fn new(plan: PublishPlan) -> Result<Self> {
         if !plan.settings.co_locate_partitions {
             let why = format!(
@@ -65,26 +66,26 @@ impl StateStore {
         })
     }
 
-    /// The topic that events are published to.
+    /// Returns the name of the topic that events are published to.
     pub fn topic(&self) -> &str {
         self.outbox.topic()
     }
 
-    /// Appends events to the state of this name and publishes them, if the state has `expected` events
-    /// until then. 0 begins one.
+    /// Appends events to the named state and publishes them, if its version is `expected`. Use 0
+    /// for a new state.
     ///
-    /// Events that bring no key of their own are published under the name of the state, so that those
-    /// of one state stay in order. In the state itself they have type and body alone, unless
-    /// `StateMetadata` is set for the topic.
+    /// Events without a key are published with `name` as their key, which keeps them in order. The
+    /// state stream stores only the type and body, unless the topic sets `StateMetadata`.
     ///
-    /// Blocks as [`Transaction::commit`](crate::Transaction::commit) does.
+    /// Blocks like [`Transaction::commit`](crate::Transaction::commit).
     ///
     /// # Errors
     ///
-    /// A blank name, no events; otherwise as for [`Transaction::commit`](crate::Transaction::commit).
-    /// After [`Outcome::Unknown`] the same call may be made again: if it answers
-    /// [`Append::Conflict`], either the first one was carried out or somebody else was faster, which reading
-    /// on from the last event known will tell.
+    /// Fails like [`Transaction::commit`](crate::Transaction::commit), or if `name` is blank or
+    /// `events` is empty.
+    ///
+    /// It is safe to retry after [`Outcome::Unknown`]. If the retry returns [`Append::Conflict`],
+    /// read the new events to see whether the first attempt or another writer appended them.
     pub fn append(
         &self,
         name: impl AsRef<str>,
@@ -95,12 +96,12 @@ impl StateStore {
             .map_err(|e| e.during("append"))
     }
 
-    /// As [`append`](Self::append), whatever the version: for events that are true in any case. Returns
-    /// their ids in the state. Repeating it after [`Outcome::Unknown`] may append twice.
+    /// Like [`append`](Self::append), but without a version check. Returns the events' IDs in the
+    /// state stream.
     ///
     /// # Errors
     ///
-    /// As for [`append`](Self::append).
+    /// See [`append`](Self::append). Retrying after [`Outcome::Unknown`] may append duplicates.
     pub fn append_always(
         &self,
         name: impl AsRef<str>,
@@ -122,7 +123,7 @@ impl StateStore {
         events: &[Outgoing<'_>],
     ) -> Result<Append> {
         let transaction = self.transaction(name, expected, events).inspect_err(|e| {
-            // from here on the transaction does the counting
+            // `commit` counts later failures itself.
             let counts = &self.outbox.plan().counts;
             for _ in events {
                 counts.failed(e);
@@ -145,7 +146,7 @@ impl StateStore {
     ) -> Result<Transaction<'a>> {
         let key = self.outbox.state_key(name)?;
         if events.is_empty() {
-            let why = "there are no events to append: leave the call out";
+            let why = "there are no events to append";
             return Err(Error::new(ErrorKind::Argument, "append", why).on_key(key));
         }
         let mut transaction = self.outbox.transaction();
@@ -164,7 +165,7 @@ impl StateStore {
         Ok(transaction)
     }
 
-    /// Adds an event to its state: never trimmed, and with no more than the topic's settings ask for.
+    /// Builds the untrimmed `XADD` for the state stream.
     fn append_command(
         &self,
         key: &str,
@@ -187,14 +188,14 @@ impl StateStore {
             .fold(append, |append, (name, value)| append.arg(name).arg(value)))
     }
 
-    /// Up to `max` events of the state of this name, from the first after the id `after`;
-    /// [`StreamId::MIN`] begins at the beginning. Empty at the end, and for a state that has none.
+    /// Reads up to `max` events of the named state with IDs greater than `after`.
     ///
-    /// Blocks for one round trip, within the deadline of `PublishTimeoutMs`.
+    /// Pass [`StreamId::MIN`] to start at the first event. Returns an empty vector at the end or if
+    /// the state does not exist. Blocks for one round trip, at most `PublishTimeoutMs`.
     ///
     /// # Errors
     ///
-    /// A blank name, a `max` of 0, a server that cannot be reached or refuses, an entry that is no event.
+    /// Fails if `name` is blank, `max` is 0, an entry is malformed, or the Redis request fails.
     pub fn read(
         &self,
         name: impl AsRef<str>,
@@ -203,7 +204,7 @@ impl StateStore {
     ) -> Result<Vec<StateEvent>> {
         let key = self.outbox.state_key(name)?;
         if max == 0 {
-            let why = "a page of 0 events would look like the end: ask for 1 or more";
+            let why = "max must be 1 or more";
             return Err(Error::new(ErrorKind::Argument, "read state", why).on_key(key));
         }
         if after == StreamId::MAX {
@@ -219,18 +220,18 @@ impl StateStore {
         let page = page.and_then(|page| match page {
             Value::Array(entries) => entries.into_iter().map(StateEvent::of).collect(),
             Value::Nil => Ok(Vec::new()),
-            _ => Err(odd("the answer to XRANGE is no list of entries")),
+            _ => Err(odd("the XRANGE reply is not a list of entries")),
         });
         page.map_err(|e| e.during("read state").on_key(&key))
     }
 
-    /// How many events the state of this name has; 0 when there is none.
+    /// Returns the number of events in the named state, or 0 if it does not exist.
     ///
-    /// Blocks for one round trip, within the deadline of `PublishTimeoutMs`.
+    /// Blocks for one round trip, at most `PublishTimeoutMs`.
     ///
     /// # Errors
     ///
-    /// A blank name, a server that cannot be reached or refuses.
+    /// Fails if `name` is blank or the Redis request fails.
     pub fn version(&self, name: impl AsRef<str>) -> Result<u64> {
         let key = self.outbox.state_key(name)?;
         let mut cmd = redis::cmd("XLEN");
@@ -245,38 +246,37 @@ fn odd(why: &'static str) -> Error {
     Error::new(ErrorKind::Protocol, "read state", why)
 }
 
-/// The server has carried out a transaction, and answered something else than was asked.
 #[cold]
 fn unasked() -> Error {
-    let why = "the answers do not fit the commands of the transaction";
+    let why = "the replies do not match the commands in the transaction";
     Error::new(ErrorKind::Protocol, "append", why).with_outcome(Outcome::Unknown)
 }
 
-/// What became of an [append](StateStore::append).
+/// The result of [`StateStore::append`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[must_use = "the events may not have been appended"]
 pub enum Append {
-    /// The events were appended and published: their ids in the state.
+    /// The events were appended and published. Contains their IDs in the state stream.
     Appended(Vec<StreamId>),
-    /// The state has another version than was expected. Nothing was changed and nothing published.
+    /// The state's version was not the expected one. Nothing was changed or published.
     Conflict,
 }
 
-/// An event of a state.
+/// An event read from a state stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct StateEvent {
-    /// Its id in the state, which is another than that of the published message.
+    /// The ID in the state stream, which is independent of the published message's ID.
     pub id: StreamId,
-    /// What kind of event it is.
+    /// The event type.
     pub message_type: Box<[u8]>,
     /// The payload.
     pub body: Box<[u8]>,
-    /// The correlation id; empty when there was none, or when it was not kept (`StateMetadata`).
+    /// The correlation ID. Empty if there was none or `StateMetadata` was off.
     pub correlation_id: Box<[u8]>,
-    /// The W3C trace context of its publisher, if it was kept.
+    /// The publisher's W3C trace context, if stored.
     pub traceparent: Option<Box<[u8]>>,
-    /// The headers, if they were kept.
+    /// The headers, if stored.
     pub headers: Vec<Header>,
 }
 
@@ -284,13 +284,13 @@ pub struct StateEvent {
 type Header = (Box<[u8]>, Box<[u8]>);
 
 impl StateEvent {
-    /// Takes an entry as XRANGE gives it: its id, and its fields in a row.
+    /// Parses one entry of an `XRANGE` reply.
     fn of(entry: Value) -> Result<Self> {
         let Reply::Array(parts) = Reply::of(entry) else {
-            return Err(odd("an entry is no list"));
+            return Err(odd("an entry is not a list"));
         };
         let [id, fields] = &parts[..] else {
-            return Err(odd("an entry is no pair of id and fields"));
+            return Err(odd("an entry is not a pair of id and fields"));
         };
         let id = id.text().and_then(StreamId::parse);
         let id = id.ok_or_else(|| odd("an entry has no id"))?;
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_of_every_writer_are_events_and_all_else_is_named() {
+    fn valid_entries_parse_and_invalid_ones_report_the_cause() {
         let event =
             of("*2\r\n$3\r\n5-1\r\n*8\r\n+t\r\n+T\r\n+z\r\n+?\r\n+k\r\n+key\r\n+b\r\n$0\r\n\r\n")
                 .unwrap();

@@ -1,4 +1,5 @@
-//! A transaction on the wire: watched and looked at in one round trip, carried out in another.
+//! Runs an outbox transaction in two round trips: `WATCH`, condition reads and `MULTI`, then the
+//! commands and `EXEC`.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -18,7 +19,6 @@ use super::{
     verdict::{Begun, Executed, in_step, judge, look, odd},
 };
 
-/// What a transaction is made of.
 #[derive(Debug, Default)]
 pub(super) struct Parts<'a> {
     pub(super) conditions: Vec<Condition>,
@@ -27,11 +27,11 @@ pub(super) struct Parts<'a> {
 }
 
 impl Parts<'_> {
-    /// Refuses what can be refused before a server is asked.
+    /// Runs the checks that need no server.
     pub(super) fn check(&self, plan: &PublishPlan) -> Result<()> {
         if self.messages.is_empty() {
-            let why = "a transaction of the outbox publishes at least one message: use a client of \
-                       your own for commands alone";
+            let why = "an outbox transaction must publish at least one message; use a regular Redis \
+             client to run only commands";
             return Err(refused(why));
         }
         self.conditions.iter().try_for_each(Condition::check_read)?;
@@ -43,8 +43,8 @@ impl Parts<'_> {
         Ok(())
     }
 
-    /// Refuses keys that a cluster might keep elsewhere than the stream. By their text, so that what works
-    /// on one server works in a cluster.
+    /// Rejects keys whose hash tag differs from the stream's. Also checked on standalone servers,
+    /// so that working code still works in a cluster.
     fn check_slot(&self, stream: &[u8]) -> Result<()> {
         let reads = self.conditions.iter().map(Condition::read);
         let mut keys = self.commands.iter().chain(reads).flat_map(Command::keys);
@@ -64,7 +64,7 @@ impl Parts<'_> {
         }
     }
 
-    /// Says which command an error is about: one of the user's, or one that publishes.
+    /// Adds the index, name and key of command `i` to an error.
     fn about_command(&self, e: Error, i: usize, routes: &Routes<'_>) -> Error {
         let (name, key) = match self.commands.get(i) {
             Some(c) => (c.name(), c.keys().next()),
@@ -83,7 +83,6 @@ fn refused(why: impl Into<Cow<'static, str>>) -> Error {
     Error::new(ErrorKind::Argument, "outbox", why)
 }
 
-/// Where the messages of a transaction go.
 struct Routes<'a> {
     encoder: &'a Encoder,
     /// The partition of each message.
@@ -96,13 +95,13 @@ impl Routes<'_> {
     }
 }
 
-/// The connection that transactions go over, one at a time.
+/// A connection that runs one transaction at a time.
 #[derive(Debug)]
 pub(super) struct Session {
     plan: Arc<PublishPlan>,
-    /// Its buffer is for the second write.
+    /// Its send buffer holds the second round trip.
     link: Link,
-    /// The first write.
+    /// Send buffer for the first round trip.
     first: Vec<u8>,
     packing: Packing,
 }
@@ -117,7 +116,7 @@ impl Session {
         }
     }
 
-    /// Runs commands that change nothing.
+    /// Runs read-only commands.
     pub(super) fn read<T>(
         &mut self,
         by: Deadline,
@@ -134,7 +133,6 @@ impl Session {
         })
     }
 
-    /// Carries a transaction out: all of it, or nothing when a condition does not hold.
     pub(super) fn commit(&mut self, parts: &Parts<'_>, by: Deadline) -> Result<Commit> {
         let target = Arc::clone(&self.plan.target);
         let commit = target.follow(by, || self.try_commit(parts, by));
@@ -146,11 +144,12 @@ impl Session {
         let encoder = self.link.make_ready(by)?;
         let routes = self.route(parts, &encoder)?;
         self.encode(parts, &routes)?;
-        // The connection is returned only with nothing outstanding and nothing watched. However else
-        // this ends, a panic in a user's test included, it is closed, and the server forgets both.
+        // On an early return or a panic, dropping the connection discards its `WATCH` and `MULTI`
+        // state.
         let mut c = self.link.take_connection(by)?;
         let begun = match self.begin(parts, &mut c, by) {
-            // Nothing was changed: all that is lost is a connection that was cut since the last call.
+            // The connection was probably closed while idle. Nothing has changed yet, so retry
+            // once.
             Err(e) if e.kind() == ErrorKind::Io => {
                 c = self.link.take_connection(by)?;
                 self.begin(parts, &mut c, by)?
@@ -165,12 +164,12 @@ impl Session {
         }
         if by.left().is_zero() {
             let why = format!(
-                "the {} ms were over before the commands went out",
+                "timed out after {} ms before the commands were sent",
                 by.allowed().as_millis()
             );
             return Err(Error::new(ErrorKind::Timeout, "outbox", why));
         }
-        // The server runs nothing before it has the EXEC, which goes out last.
+        // `EXEC` is written last, so a failed write executes nothing.
         let sent = c
             .check_idle()
             .and_then(|()| c.send(self.link.out(), by.wait()));
@@ -196,13 +195,12 @@ impl Session {
         }
     }
 
-    /// Chooses the partition of each message.
     fn route<'e>(&self, parts: &Parts<'_>, encoder: &'e Encoder) -> Result<Routes<'e>> {
         let spread = !self.plan.settings.co_locate_partitions;
         let mut partitions: Vec<u32> = Vec::with_capacity(parts.messages.len());
         for m in &parts.messages {
             let keyless = || match partitions.first() {
-                // they could not be stored together otherwise
+                // One transaction cannot span slots.
                 Some(p) if spread => *p,
                 _ => encoder.turn(),
             };
@@ -227,9 +225,10 @@ impl Session {
         Ok(routes)
     }
 
-    /// The first round trip: watches what the conditions are about, reads it, and opens a transaction,
-    /// whose beginning must be certain before the first command of it is sent: behind a MULTI that was
-    /// refused the commands would simply run.
+    /// Sends `WATCH`, the condition reads and `MULTI`.
+    ///
+    /// This needs its own round trip: after a rejected `MULTI`, pipelined commands would run
+    /// outside a transaction.
     fn begin(&mut self, parts: &Parts<'_>, c: &mut Connection, by: Deadline) -> Result<Begun> {
         let conditions = &parts.conditions;
         let keys: Vec<&[u8]> = conditions.iter().flat_map(|c| c.read().keys()).collect();
@@ -252,16 +251,16 @@ impl Session {
         Ok(look(conditions, answers))
     }
 
-    /// Leaves a transaction that has no commands yet.
+    /// Discards a transaction that has no queued commands.
     fn abandon(&mut self, mut c: Connection, in_multi: bool, by: Deadline) {
         let name = if in_multi { "DISCARD" } else { "UNWATCH" };
-        // otherwise it is closed, which does the same
+        // On failure the connection is dropped, which has the same effect.
         if let Ok(Value::Okay) = c.call(&redis::cmd(name), by.wait()) {
             self.link.return_connection(c);
         }
     }
 
-    /// The second write: the commands in their order, then the messages in theirs.
+    /// Encodes the user commands, the messages and `EXEC`.
     fn encode(&mut self, parts: &Parts<'_>, routes: &Routes<'_>) -> Result<()> {
         let out = self.link.out();
         out.clear();
@@ -277,7 +276,7 @@ impl Session {
     }
 }
 
-/// Takes the answers of commands that were run apart: replies, ids, and the first that failed.
+/// Splits the `EXEC` reply into command replies and message IDs, and reports the first failure.
 fn sort(parts: &Parts<'_>, routes: &Routes<'_>, answers: Vec<Value>) -> Result<Commit> {
     let mut replies: Vec<_> = answers.into_iter().map(Reply::of).collect();
     let mut numbered = replies.iter().enumerate();
@@ -304,13 +303,13 @@ fn sort(parts: &Parts<'_>, routes: &Routes<'_>, answers: Vec<Value>) -> Result<C
     Err(e.with_outcome(Outcome::Applied).caused_by(partly))
 }
 
-/// The id that an XADD answered, unless it failed.
+/// Parses an `XADD` reply. Returns `None` for an error reply.
 fn published(reply: &Reply) -> Result<Option<StreamId>> {
     match reply {
         Reply::Failed(_) => Ok(None),
         id => match id.text().and_then(StreamId::parse) {
             Some(id) => Ok(Some(id)),
-            None => Err(odd("the answer to XADD is no stream id")),
+            None => Err(odd("the XADD reply is not a stream id")),
         },
     }
 }

@@ -1,4 +1,4 @@
-//! What would be left unread if a topic had fewer partitions.
+//! Reports which unread entries would be lost if a topic had fewer partitions.
 
 use std::{fmt, ops::Range, time::Duration};
 
@@ -10,17 +10,14 @@ use crate::{
 
 use super::ensure::{Role, Subject};
 
-/// How long it may take to find the consumers of a topic: the server is asked for every key it has.
+/// Time limit for finding consumers, which scans the whole keyspace.
 const SEARCH: Duration = Duration::from_secs(1);
-/// How many keys are looked at by one question.
 const KEYS: u32 = 1000;
-/// How many partitions are asked about by one write.
 const WINDOW: usize = 64;
-/// How many partitions are named.
 const NAMED: usize = 16;
 
-/// Says which of these partitions hold entries that are not read yet. On a publisher's behalf, which asks
-/// again with every message, nobody looks for consumers.
+/// Describes which of `partitions` have unread entries. Publishers skip the consumer scan, because
+/// they would repeat it for every message.
 pub(super) fn tell(
     connection: &mut Connection,
     topic: Subject<'_>,
@@ -37,23 +34,23 @@ pub(super) fn tell(
         Ok((last, read))
     });
     match told {
-        Err(e) => format!("which partitions hold unread entries cannot be told: {e}"),
+        Err(e) => format!("could not check the extra partitions for unread entries: {e}"),
         Ok((last, None)) => match &held(first, &last, &[])[..] {
-            [] => "the partitions above hold no entries now".to_owned(),
-            held => format!("entries that may be unread are in {}", Listed(held)),
+            [] => "the extra partitions have no entries".to_owned(),
+            held => format!("there may be unread entries in {}", Listed(held)),
         },
         Ok((last, Some(read))) => match &held(first, &last, &read)[..] {
-            [] => "the partitions above hold nothing unread now".to_owned(),
+            [] => "the extra partitions have no unread entries".to_owned(),
             held => format!(
-                "entries that not every consumer has read are in {}",
+                "at least one consumer has unread entries in {}",
                 Listed(held)
             ),
         },
     }
 }
 
-/// The partitions, counted from `first`, that hold an entry above the position of some consumer; every
-/// entry is if there is none.
+/// Returns the partitions, numbered from `first`, with an entry beyond some consumer's position.
+/// Without consumers, every entry is unread.
 fn held(first: u32, last: &[Option<StreamId>], read: &[Vec<StreamId>]) -> Vec<u32> {
     let unread = |i: usize, last: StreamId| read.is_empty() || read.iter().any(|r| r[i] < last);
     (first..)
@@ -63,7 +60,7 @@ fn held(first: u32, last: &[Option<StreamId>], read: &[Vec<StreamId>]) -> Vec<u3
         .collect()
 }
 
-/// The last entry of each partition that has one.
+/// Returns the last entry ID of each partition.
 fn last_entries(
     connection: &mut Connection,
     topic: Subject<'_>,
@@ -87,8 +84,7 @@ fn last_entries(
     Ok(last)
 }
 
-/// How far each consumer of the topic has read these partitions: 0-0 where nothing is stored. `None` when
-/// the consumers could not be found in time.
+/// Returns each consumer's positions (`0-0` if unset), or `None` if the scan timed out.
 fn positions(
     connection: &mut Connection,
     topic: Subject<'_>,
@@ -116,7 +112,7 @@ fn positions(
             return Ok(None);
         }
     }
-    // a key may be found twice
+    // `SCAN` may return duplicates.
     found.sort_unstable();
     found.dedup();
     let mut read = Vec::with_capacity(found.len());
@@ -133,7 +129,7 @@ fn positions(
     Ok(Some(read))
 }
 
-/// Partitions as people read them.
+/// Formats a list of partitions, truncating long lists.
 pub(crate) struct Listed<'a>(pub(crate) &'a [u32]);
 
 impl fmt::Display for Listed<'_> {
@@ -159,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_some_consumer_has_not_read_is_held() {
+    fn partition_is_unread_if_any_consumer_is_behind() {
         let id = |n| StreamId::new(n, 0);
         let last = [None, Some(id(5)), Some(id(7)), Some(id(1))];
         for (read, expected) in [
@@ -176,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_list_is_cut_short() {
+    fn long_partition_list_is_truncated() {
         assert_eq!(Listed(&[3]).to_string(), "partition 3");
         assert_eq!(Listed(&[3, 5]).to_string(), "partitions 3, 5");
         let many: Vec<u32> = (0..20).collect();

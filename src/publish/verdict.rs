@@ -1,4 +1,4 @@
-//! What the server's answers in a transaction mean.
+//! Interprets the replies of a `MULTI`/`EXEC` transaction.
 
 use redis::Value;
 
@@ -9,14 +9,14 @@ use crate::{
 
 use super::{Condition, Reply};
 
-/// What the answers to the first write mean.
+/// The result of the first round trip.
 pub(super) struct Begun {
-    /// Whether all conditions hold, or what was refused first.
+    /// Whether all conditions hold, or the first error.
     pub(super) holds: Result<bool>,
     pub(super) in_multi: bool,
 }
 
-/// Judges the answers to the WATCH, if there is a condition, to what the conditions read, and to MULTI.
+/// Interprets the replies to `WATCH` (if there are conditions), the condition reads and `MULTI`.
 pub(super) fn look(conditions: &[Condition], answers: Vec<Result<Value>>) -> Begun {
     let mut answers = answers.into_iter();
     let watch = if conditions.is_empty() {
@@ -29,7 +29,7 @@ pub(super) fn look(conditions: &[Condition], answers: Vec<Result<Value>>) -> Beg
     let agreed = |step: &str, answer: Result<Value>| {
         match answer {
             Ok(Value::Okay) => Ok(()),
-            Ok(_) => Err(odd("the answer is not OK").with_outcome(Outcome::NotApplied)),
+            Ok(_) => Err(odd("the reply is not OK").with_outcome(Outcome::NotApplied)),
             Err(e) => Err(e),
         }
         .map_err(|e| in_step(step, e))
@@ -51,18 +51,18 @@ pub(super) fn look(conditions: &[Condition], answers: Vec<Result<Value>>) -> Beg
     }
 }
 
-/// What the answers to the second write mean.
+/// The result of the second round trip.
 #[derive(Debug)]
 pub(super) enum Executed {
-    /// All ran, with these answers.
+    /// The transaction ran. Contains each command's reply.
     Done(Vec<Value>),
-    /// Something watched has changed. Nothing ran.
+    /// A watched key changed, so nothing ran.
     Raced,
-    /// Which command was refused first, if it was one, and why.
+    /// The index of the first rejected command, if any, and the error.
     Failed(Option<usize>, Error),
 }
 
-/// Judges the answers to the commands of a transaction and, last, to its EXEC.
+/// Interprets the replies to the queued commands and the final `EXEC`.
 pub(super) fn judge(mut answers: Vec<Result<Value>>) -> Executed {
     const BECAUSE: &str = "EXECABORT Transaction discarded because of: ";
     let exec = answers.pop().unwrap_or(Ok(Value::Nil));
@@ -71,14 +71,14 @@ pub(super) fn judge(mut answers: Vec<Result<Value>>) -> Executed {
         answer => answer.is_err(),
     };
     if !answers.iter().all(queued) {
-        let why = "a command was not put in the queue of its transaction";
+        let why = "a command in the transaction was not queued";
         return Executed::Failed(None, odd(why));
     }
     let n = answers.len();
     let mut refusals = answers.into_iter().enumerate();
     let refused = refusals.find_map(|(i, a)| Some((i, a.err()?)));
     match (exec, refused) {
-        // what EXEC says then is only that there was one
+        // The command's error is more specific than `EXECABORT`.
         (Err(_), Some((i, e))) => Executed::Failed(Some(i), e),
         (Err(e), None) => Executed::Failed(
             None,
@@ -89,18 +89,18 @@ pub(super) fn judge(mut answers: Vec<Result<Value>>) -> Executed {
         ),
         (Ok(Value::Nil), None) => Executed::Raced,
         (Ok(Value::Array(values)), None) if values.len() == n => Executed::Done(values),
-        _ => Executed::Failed(None, odd("the answer to EXEC fits no transaction")),
+        _ => Executed::Failed(None, odd("the EXEC reply does not match the transaction")),
     }
 }
 
-/// Says in which step of a transaction it went wrong.
+/// Prefixes an error message with the failed step.
 #[cold]
 pub(super) fn in_step(step: &str, e: Error) -> Error {
     let what = format!("{step}: {}", e.message());
     e.saying(what)
 }
 
-/// An answer that fits nothing: nobody can tell what was done.
+/// Creates a protocol error with an unknown outcome.
 #[cold]
 pub(super) fn odd(why: &'static str) -> Error {
     Error::new(ErrorKind::Protocol, "outbox", why).with_outcome(Outcome::Unknown)
@@ -127,7 +127,7 @@ mod tests {
     const ABORT: &str = "EXECABORT Transaction discarded because of previous errors.";
 
     #[test]
-    fn the_first_refused_command_is_named_and_not_the_abort_it_caused() {
+    fn first_rejection_is_reported_instead_of_execabort() {
         let oom = "OOM command not allowed when used memory > 'maxmemory'.";
         for (answers, command, class, retryable) in [
             (
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_are_asked_only_after_all_was_granted() {
+    fn conditions_have_a_result_only_if_every_step_succeeded() {
         let ok = || Ok(Value::Okay);
         let one = || Ok(Value::Int(1));
         let exists = || Condition::key_exists("{t}k");
@@ -209,7 +209,7 @@ mod tests {
                 false,
             ),
             (vec![], vec![err("NOPERM")], None, false),
-            // what another command left behind would be part of this one
+            // `QUEUED` means that an earlier transaction is still open.
             (vec![], vec![queued()], None, false),
             (vec![exists()], vec![queued(), one(), ok()], None, true),
         ] {
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn nil_is_a_race_and_an_answer_to_each_is_done() {
+    fn exec_nil_is_conflict_and_array_is_success() {
         assert!(matches!(
             judge(vec![queued(), Ok(Value::Nil)]),
             Executed::Raced
@@ -238,10 +238,10 @@ mod tests {
     }
 
     #[test]
-    fn what_fits_no_transaction_is_known_to_nobody() {
+    fn mismatched_replies_have_unknown_outcome() {
         let array = |n| Ok(Value::Array(vec![Value::Int(1); n]));
         for answers in [
-            // run at once, as behind a proxy that has lost the MULTI
+            // The command ran immediately, as if a proxy had dropped `MULTI`.
             vec![Ok(Value::Int(1)), no("ERR EXEC without MULTI")],
             vec![Ok(Value::Int(1)), array(1)],
             vec![Ok(Value::Okay), Ok(Value::Nil)],

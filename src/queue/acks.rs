@@ -1,4 +1,4 @@
-//! What is finished and not acknowledged yet.
+//! Buffers the IDs of processed entries until the next `XACK`.
 
 use std::time::Duration;
 
@@ -22,28 +22,26 @@ use super::{
     scripts::ACK,
 };
 
-/// So many are acknowledged by one command at most: more would hold the server up.
+/// The maximum number of IDs per request, to avoid blocking the server.
 const AT_ONCE: usize = 5000;
 
-/// What a lane owes the server: acknowledgements of what is finished here. They are owed until the server has
-/// answered, for what is finished is not to be handled here again.
+/// IDs of processed entries. Each stays buffered until the server confirms its acknowledgement.
 #[derive(Debug, Default)]
 pub(super) struct Debts {
     ids: Vec<StreamId>,
-    /// How many of them the question that is on its way is about.
+    /// The number of IDs in the outstanding request.
     asked: usize,
-    /// An answer was lost: some may have been acknowledged already.
+    /// A reply was lost, so some IDs may already be acknowledged.
     doubtful: bool,
 }
 
-/// What became of acknowledgements.
+/// The result of acknowledging entries.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Settled {
-    /// How many entries are acknowledged.
     pub(super) acked: u64,
-    /// How many were not ours any more.
+    /// The number of entries that this member no longer owned.
     pub(super) late: u64,
-    /// The first of those.
+    /// The first such entry, if known.
     pub(super) first_late: Option<StreamId>,
 }
 
@@ -60,23 +58,21 @@ impl Debts {
         self.ids.len()
     }
 
-    /// Whether one command is enough for all of them.
     pub(super) fn are_few(&self) -> bool {
         self.ids.len() <= AT_ONCE
     }
 
-    /// Whether an answer about them is on its way.
     pub(super) fn is_asked(&self) -> bool {
         self.asked > 0
     }
 
-    /// No answer comes any more; they may have been acknowledged, unless that is known not to be so.
+    /// Abandons the outstanding request, noting whether it may have been applied.
     pub(super) fn unasked(&mut self, outcome: Outcome) {
         self.doubtful |= self.asked > 0 && outcome != Outcome::NotApplied;
         self.asked = 0;
     }
 
-    /// Renders the acknowledgement of all of them, or of the first where they are [not few](Self::are_few).
+    /// Encodes an acknowledgement of up to [`AT_ONCE`] IDs.
     pub(super) fn render(
         &mut self,
         plan: &GroupPlan,
@@ -84,7 +80,7 @@ impl Debts {
         out: &mut Vec<u8>,
         of: (Source, &[u8]),
     ) {
-        self.ids.sort_unstable(); // as they mostly are
+        self.ids.sort_unstable(); // The script requires ascending IDs.
         self.asked = self.ids.len().min(AT_ONCE);
         plan.begin((&ACK, form), out, of, &[], self.asked);
         for id in &self.ids[..self.asked] {
@@ -92,10 +88,10 @@ impl Debts {
         }
     }
 
-    /// Takes in what the server has answered.
+    /// Applies the script's reply and removes the IDs it covers.
     pub(super) fn settle(&mut self, answer: &[u8]) -> Result<Settled> {
         if answer.len() != self.asked || answer.iter().any(|b| !b"dxy".contains(b)) {
-            let what = "the answer is none of the script's";
+            let what = "unexpected script reply";
             return Err(Error::new(ErrorKind::Protocol, "acknowledge", what));
         }
         let known = answer.iter().position(|letter| *letter == b'x');
@@ -106,7 +102,8 @@ impl Debts {
             first_late: known.map(|at| self.ids[at]),
         };
         if std::mem::take(&mut self.doubtful) {
-            // those that are not ours may be what we have acknowledged ourselves
+            // The request whose reply was lost may have acknowledged them, so do not count them as
+            // late.
             found = Settled {
                 acked: self.asked as u64,
                 ..Settled::default()
@@ -117,7 +114,7 @@ impl Debts {
         Ok(found)
     }
 
-    /// They are not owed any more.
+    /// Removes and returns all buffered IDs.
     pub(super) fn forget(&mut self) -> Vec<StreamId> {
         self.asked = 0;
         std::mem::take(&mut self.ids)
@@ -125,7 +122,7 @@ impl Debts {
 }
 
 impl Group {
-    /// Acknowledges what is owed, on the lane's connection. Nothing may be outstanding.
+    /// Acknowledges all buffered IDs on the lane's connection. No read may be outstanding.
     pub(super) fn pay_now(lane: &mut Lane<Self>) -> Result<()> {
         if lane.progress.debts.is_empty() {
             return Ok(());
@@ -198,13 +195,13 @@ impl Group {
         })
     }
 
-    /// In the middle of what was read. What cannot be acknowledged now is owed until it can.
+    /// Tries to acknowledge in the middle of a batch. On failure, the IDs stay buffered.
     pub(super) fn pay_meanwhile(lane: &mut Lane<Self>) {
         if !lane.reader.is_connected() || lane.reader.is_outstanding() {
             return;
         }
         if let Err(e) = Self::pay_now(lane) {
-            log::debug!("{lane}: finished messages are not acknowledged yet: {e}");
+            log::debug!("acknowledgement deferred: {e} ({lane})");
             lane.progress.heed_refusal(&e);
             lane.progress.next_ack_ms = clock::coarse_ms() + lane.progress.plan.ack_ms();
             if !e.keeps_connection() {
@@ -213,7 +210,7 @@ impl Group {
         }
     }
 
-    /// So many were acknowledged, by scripts that delete what they acknowledge where that is wanted.
+    /// Counts acknowledged entries as trimmed, under `AckDelete::Immediate`.
     pub(super) fn count_deleted(&self, acked: u64) {
         if let Some(deleted) = &self.deleted
             && acked > 0
@@ -222,7 +219,7 @@ impl Group {
         }
     }
 
-    /// Counts acknowledgements. Where some came too late another has the entries, or had them, which is told.
+    /// Counts acknowledgements and warns about entries that another member had claimed.
     pub(super) fn heed_settled(lane: &mut Lane<Self>, settled: Settled) {
         count(&lane.monitor.acked, settled.acked);
         lane.progress.count_deleted(settled.acked);
@@ -230,13 +227,13 @@ impl Group {
         if many == 0 {
             return;
         }
-        let first = first.map_or("nobody can tell".into(), |id| id.to_string());
+        let first = first.map_or("unknown".into(), |id| id.to_string());
         count(&lane.monitor.late, many);
         if let Some(held) = lane.progress.quiet_late.permit() {
             log::warn!(
-                "{lane}: {many} messages (the first: {first}) were finished here when another member had taken \
-                 them over: they are handled twice; see whether this process was suspended, or raise \
-                 Claim:IdleMs{}",
+                "another member claimed messages that were processed here, so they are \
+                 processed twice (event=ack_too_late {lane} count={many} first={first}){}; \
+                 check whether this process was suspended, or raise Claim:IdleMs",
                 HeldBack(held)
             );
         }

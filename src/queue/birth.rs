@@ -1,4 +1,4 @@
-//! Where a group begins, and where it begins again when it was lost.
+//! Creates consumer groups and recreates them after they were lost.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -12,19 +12,19 @@ use crate::{
 
 use super::{group::Group, low_water::groups, plan::GroupPlan};
 
-/// So many finished messages are remembered when their group was lost, the newest, and for how long: they are
-/// given out again at once, or never.
+/// Limits on the number and age of processed IDs remembered after a group is lost. Any redelivery
+/// happens soon.
 const MOST_FINISHED: usize = 10_000;
 pub(super) const REMEMBERED_MS: u64 = 60_000;
 
-/// Where groups begin that there is no mark of.
+/// Where a new group starts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Birth {
-    /// Behind what is there when it is made.
+    /// After the stream's last entry.
     Tail,
-    /// Behind this id.
+    /// After this ID.
     After(StreamId),
-    /// Before all that was ever in the stream: what is gone of that was missed.
+    /// At the very beginning. Entries already trimmed count as lost.
     Whole,
 }
 
@@ -38,19 +38,19 @@ impl Birth {
     }
 }
 
-/// How far a group was when that was written down.
+/// A checkpoint of a group's progress on one stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Mark {
-    /// How many were delivered and not acknowledged; not written down.
+    /// The number of pending entries. Not persisted.
     pub(super) many: u64,
-    /// The first that was delivered and not acknowledged.
+    /// The oldest pending entry.
     pub(super) pending: Option<StreamId>,
-    /// The last that was delivered.
+    /// The group's last delivered ID.
     pub(super) delivered: StreamId,
 }
 
 impl Mark {
-    /// As [`MARK`](super::scripts::MARK) writes it.
+    /// Parses the format written by [`MARK`](super::scripts::MARK).
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
         let blank = text.iter().position(|b| *b == b' ')?;
         let (pending, delivered) = (&text[..blank], &text[blank + 1..]);
@@ -64,7 +64,7 @@ impl Mark {
         })
     }
 
-    /// Of a group that begins after `id` with nothing pending.
+    /// Returns the checkpoint of a group that starts after `id`.
     pub(crate) fn at(id: StreamId) -> Self {
         Self {
             many: 0,
@@ -73,13 +73,13 @@ impl Mark {
         }
     }
 
-    /// As it is written down.
+    /// Returns the stored form.
     pub(crate) fn stored(self) -> String {
         let pending = self.pending.map(|id| id.to_string());
         format!("{} {}", pending.unwrap_or_default(), self.delivered)
     }
 
-    /// Everything up to here is finished.
+    /// Returns the ID up to which all entries are acknowledged.
     pub(super) fn finished(self) -> StreamId {
         match self.pending {
             Some(first) if first <= self.delivered => first.before(),
@@ -91,27 +91,20 @@ impl Mark {
 impl fmt::Display for Mark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.pending {
-            Some(first) => write!(
-                f,
-                "the first pending was {first}, the last delivered {}",
-                self.delivered
-            ),
-            None => write!(
-                f,
-                "nothing was pending, and the last delivered was {}",
-                self.delivered
-            ),
+            Some(first) => write!(f, "first_pending={first} last_delivered={}", self.delivered),
+            None => write!(f, "first_pending=none last_delivered={}", self.delivered),
         }
     }
 }
 
-/// The fields of the hash of diagnostics that say how far the group of a lane is: its [mark](Mark), and, as of a position,
-/// the [ordinal](crate::wire::Ordinal) of what was delivered last.
+/// Returns the metadata fields for a lane's [checkpoint](Mark) and for the
+/// [ordinal](crate::wire::Ordinal) of its last delivered entry.
 pub(crate) fn mark_fields(lane: u32) -> [String; 2] {
     ["group", "ordinal"].map(|what| field(lane, what))
 }
 
-/// The field of the same hash that says how many messages a member has found missing on a lane's stream.
+/// Returns the metadata field that counts the lost messages a member has detected on a lane's
+/// stream.
 pub(super) fn missed_field(lane: u32, member: &str) -> String {
     field(lane, &format!("missed:{member}"))
 }
@@ -123,7 +116,8 @@ fn field(lane: u32, what: &str) -> String {
     }
 }
 
-/// Makes a group where there is none; the stream, too. True when there was none. Blocks for a round trip.
+/// Creates the group, and the stream if needed. Returns `false` if the group exists. Blocks for one
+/// round trip.
 pub(crate) fn found(
     connection: &mut Connection,
     stream: &[u8],
@@ -140,13 +134,13 @@ pub(crate) fn found(
     match connection.call(&cmd, timeout) {
         Ok(_) => Ok(true),
         Err(e) if e.server_code() == Some("BUSYGROUP") => Ok(false),
-        Err(e) => Err(e.during("make the consumer group").on_key(stream)),
+        Err(e) => Err(e.during("create the consumer group").on_key(stream)),
     }
 }
 
 impl GroupPlan {
-    /// Makes the group on every stream where there is none, that of retries included. Where it was once it is
-    /// made where it was. Blocks for a few round trips for each.
+    /// Creates the group on all partitions and the retry stream, restoring lost groups from their
+    /// checkpoints. Blocks for a few round trips per stream.
     pub(crate) fn found_all(
         &self,
         connection: &mut Connection,
@@ -156,7 +150,7 @@ impl GroupPlan {
             self.refuse_others(connection, streams)?;
         }
         let known = self.known(connection)?;
-        // What this process has found missing as this consumer before, it has told.
+        // An earlier run of this consumer in this process already reported its losses.
         let lanes = (0..streams.len() as u32).chain([RETRIES]);
         let mut forget = redis::cmd("HDEL");
         forget.arg(&self.keys.meta);
@@ -174,8 +168,8 @@ impl GroupPlan {
             }) = again(connection, self, (lane, stream, &there), known)?
             {
                 log::error!(
-                    "{}: the consumer group {:?} was LOST while nobody was there, and was made again after {after}, \
-                     {why}; when it was last looked at {mark}",
+                    "consumer group was lost while no member was running and was recreated \
+                     after {after}, {why} (event=group_lost key={} group={:?} {mark})",
                     stream.escape_ascii(),
                     self.member.group,
                 );
@@ -190,7 +184,7 @@ impl GroupPlan {
         Ok(vec![Stored::default(); streams.len()])
     }
 
-    /// How many partitions of the topic the consumer has known; `None` before it ever began.
+    /// Loads the number of partitions the consumer has seen; `None` before its first start.
     fn known(&self, connection: &mut Connection) -> Result<Option<u32>> {
         let mut known = redis::cmd("HGET");
         known.arg(&self.keys.meta).arg(KNOWN);
@@ -198,7 +192,8 @@ impl GroupPlan {
         Ok(known.and_then(|n| str::from_utf8(&n).ok()?.parse().ok()))
     }
 
-    /// Refuses to delete what other groups have not read, whoever reads through them.
+    /// Fails if another group reads these streams, because deleting on acknowledgement would lose
+    /// its messages.
     fn refuse_others(&self, connection: &mut Connection, streams: &[Box<[u8]>]) -> Result<()> {
         for stream in streams {
             let groups = groups(connection, stream, self.timeout)?;
@@ -207,8 +202,9 @@ impl GroupPlan {
                 .find(|g| *g.name != *self.member.group.as_bytes());
             if let Some(other) = other {
                 let what = format!(
-                    "AckDelete Immediate would delete messages under the consumer group {:?}, which reads {}, too: \
-                     say AckDelete AllGroups, or None, or XGROUP DESTROY that group when nobody uses it any more",
+                    "AckDelete Immediate would delete messages before consumer group {:?} \
+                     reads them from {}; set AckDelete AllGroups or None, or run XGROUP \
+                     DESTROY if that group is no longer in use",
                     String::from_utf8_lossy(&other.name),
                     stream.escape_ascii()
                 );
@@ -218,7 +214,7 @@ impl GroupPlan {
         Ok(())
     }
 
-    /// Makes the group on the streams of partitions that were added to a topic.
+    /// Creates the group on newly added partitions.
     pub(crate) fn found_added(
         &self,
         connection: &mut Connection,
@@ -230,7 +226,7 @@ impl GroupPlan {
         Ok(())
     }
 
-    /// Makes the group on a lane's stream where there is none. True when there was none.
+    /// Creates the group on a lane's stream. Returns `false` if it exists.
     fn found(
         &self,
         connection: &mut Connection,
@@ -249,19 +245,19 @@ impl GroupPlan {
     }
 }
 
-/// A group that was made again.
 pub(super) struct Reborn {
-    /// What is delivered next comes after this.
+    /// Delivery resumes after this ID.
     pub(super) after: String,
     pub(super) why: &'static str,
-    /// How far it was.
+    /// The checkpoint used, if any.
     pub(super) mark: Option<Mark>,
 }
 
-/// Makes the group of a lane's stream where there is none: where it was as far as anybody knows, the
-/// smallest of what is known; so nothing is passed over, and what was finished behind it is handed over
-/// again. Of the partitions so many were `known` when the consumer last began; the stream was seen as `there`.
-/// `None` when there is one. Blocks for two round trips.
+/// Creates a missing group at the older of the stored and in-memory checkpoints, so that messages
+/// may be redelivered but are not skipped.
+///
+/// `known` is the partition count at the consumer's last start. Returns `None` if the group exists.
+/// Blocks for two round trips.
 fn again(
     connection: &mut Connection,
     plan: &GroupPlan,
@@ -272,7 +268,7 @@ fn again(
     stored.arg(&plan.keys.meta).arg(&mark_fields(lane)[0]);
     let stored: Option<Vec<u8>> = connection.ask(&stored, plan.timeout)?;
     if stored.is_none() {
-        // The whole hash may be gone, and with it how many this member has found missing.
+        // The whole hash may be gone, including this member's loss counter.
         plan.missed.lock().remove(&lane);
     }
     let stored = stored.and_then(|text| Mark::parse(&text));
@@ -283,18 +279,20 @@ fn again(
         .min_by_key(|m| m.finished());
     let fresh = match lane {
         RETRIES => Birth::After(StreamId::MIN),
-        // Added while nobody was there.
+        // The partition was added while the consumer was not running.
         _ if known.is_some_and(|known| lane >= known) => Birth::Whole,
         _ => plan.birth,
     };
     let (mut birth, mut why) = match mark {
-        Some(mark) => (Birth::After(mark.finished()), "as far as it was finished"),
-        None => (fresh, "where StartFrom says, since nothing else is known"),
+        Some(mark) => (Birth::After(mark.finished()), "at its last checkpoint"),
+        None => (
+            fresh,
+            "according to StartFrom, because no checkpoint exists",
+        ),
     };
     if mark.is_some_and(|mark| mark.finished() > there.last) {
-        // The stream is another one, whose ids have begun anew.
         birth = Birth::After(StreamId::MIN);
-        why = "at the beginning, since the stream is another one";
+        why = "at the beginning, because the stream was recreated";
     }
     let made = plan.found(connection, (lane, stream), birth)?;
     Ok(made.then(|| Reborn {
@@ -304,7 +302,7 @@ fn again(
     }))
 }
 
-/// Whether a refusal says that the group is gone, or the stream with it: however the server puts it.
+/// Returns `true` if an error reply means that the group or its stream no longer exists.
 pub(crate) fn is_gone(e: &Error) -> bool {
     matches!(e.server_code(), Some("NOGROUP" | "UNBLOCKED"))
         || e.server_code() == Some("ERR")
@@ -314,7 +312,7 @@ pub(crate) fn is_gone(e: &Error) -> bool {
 }
 
 impl Group {
-    /// The group is gone: makes it again, and says what that means.
+    /// Recreates the lost group and logs the consequences.
     pub(super) fn heal(lane: &mut Lane<Self>, e: &Error) -> Result<()> {
         if lane.reader.is_outstanding() || !e.keeps_connection() {
             lane.reader.disconnect();
@@ -328,7 +326,7 @@ impl Group {
         let Some(connection) = lane.reader.connection() else {
             return Err(Error::new(
                 ErrorKind::Io,
-                "make the group again",
+                "recreate the consumer group",
                 "not connected",
             ));
         };
@@ -339,7 +337,7 @@ impl Group {
         let owed = progress.debts.forget();
         progress.finished.extend(owed);
         if may_be_another(&there, &progress.finished) {
-            progress.finished.clear(); // rather handled twice than taken for one of another stream
+            progress.finished.clear(); // Prefer duplicates to skipping a new message with a reused ID.
         }
         let surplus = progress.finished.len().saturating_sub(MOST_FINISHED);
         progress.finished.drain(..surplus);
@@ -347,39 +345,37 @@ impl Group {
         progress.behind = true;
         let Some(Reborn { after, why, mark }) = reborn.inspect_err(|made| {
             if made.outcome() == Outcome::NotApplied {
-                return; // and is tried again
+                return; // The caller retries.
             }
-            // It may be there by now, and then nobody finds that it is not.
+            // Report now: if the group was created, the retry will not notice the loss.
             lane.monitor.note_gap(None, true);
             log::error!(
-                "{lane}: the consumer group {:?} of the stream {} was LOST (the server says {}), and may have been \
-                 made again where it was: {made}",
+                "consumer group was lost and may have been recreated: {made} \
+                 (event=group_lost {lane} group={:?} key={} code={})",
                 plan.member.group,
                 key.escape_ascii(),
-                e.server_code().unwrap_or("nothing"),
+                e.server_code().unwrap_or("none"),
             );
         })?
         else {
-            return Ok(()); // another was quicker, and has said so
+            return Ok(()); // Another member recreated the group and logged it.
         };
         lane.monitor.note_gap(None, true);
-        let was = mark.map_or("nobody knows how far it was".into(), |mark| {
-            mark.to_string()
-        });
+        let was = mark.map_or("last_delivered=unknown".into(), |mark| mark.to_string());
         log::error!(
-            "{lane}: the consumer group {:?} of the stream {} was LOST (the server says {}), and was made again \
-             after {after}, {why}; when it was last looked at {was}; what was published since may be gone with \
-             the stream, and what was finished behind may be handled again",
+            "consumer group was lost and was recreated after {after}, {why}; messages may be \
+             redelivered, or lost if the stream was deleted (event=group_lost {lane} \
+             group={:?} key={} code={} {was})",
             plan.member.group,
             key.escape_ascii(),
-            e.server_code().unwrap_or("nothing"),
+            e.server_code().unwrap_or("none"),
         );
         Ok(())
     }
 }
 
-/// Whether a stream may be another than the one in which these were finished, which gave the same ids: all it ever
-/// held comes after the first of them.
+/// Returns `true` if the stream may have been recreated and reused these IDs: it shows no sign of
+/// an entry older than the earliest of them.
 fn may_be_another(there: &Extent, finished: &[StreamId]) -> bool {
     let earliest = finished.iter().min();
     earliest.is_some_and(|earliest| {
@@ -394,7 +390,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_finished_counts_in_a_stream_that_is_surely_the_same() {
+    fn processed_ids_are_trusted_only_in_same_stream() {
         let id = StreamId::new;
         let holds = |first: Option<StreamId>, removed| Extent {
             first,
@@ -416,14 +412,14 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_says_up_to_where_everything_is_finished() {
+    fn checkpoint_gives_last_fully_acknowledged_id() {
         let id = StreamId::new;
         for (text, finished) in [
             (&b" 0-0"[..], Some(id(0, 0))),
             (b" 5-3", Some(id(5, 3))),
             (b"4-0 5-3", Some(id(4, 0).before())),
             (b"5-3 5-3", Some(id(5, 2))),
-            // a claim may leave what is older than a group that was moved back
+            // A group that was moved back can have pending entries after its last delivered ID.
             (b"9-0 5-3", Some(id(5, 3))),
             (b"5-3", None),
             (b"x 5-3", None),
@@ -441,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_that_is_gone_is_known_by_whatever_the_server_says() {
+    fn recognizes_all_missing_group_errors() {
         for (text, gone) in [
             ("NOGROUP No such key 's' or consumer group 'g'", true),
             ("UNBLOCKED the stream key no longer exists", true),

@@ -1,4 +1,4 @@
-//! Progress as acknowledgements: what a lane does that is a member of a consumer group.
+//! Progress tracking for queue consumers, using consumer group acknowledgements.
 
 use std::{
     cell::RefCell,
@@ -36,76 +36,76 @@ use super::{
     take::shown,
 };
 
-/// From how many deliveries on an entry is handed over alone: it may be what ends the process, and those beside
-/// it are not to be taken for it.
+/// An entry with this many deliveries is delivered alone, so that a crash is not attributed to
+/// other entries.
 pub(super) const SUSPECT: u32 = 3;
-/// How often a lane whose claim may have ended looks whether it holds again.
+/// How often a lane checks whether an expired lease was reacquired.
 const LOOK: Duration = Duration::from_millis(20);
-/// How soon a paused lane tries again to acknowledge what is finished.
+/// Delay between acknowledgement retries while paused.
 const PAY_AGAIN: Duration = Duration::from_millis(500);
 
-/// What a lane knows of its part in the group.
+/// Tracks the in-flight entries and acknowledgements of one lane.
 pub(crate) struct Group {
     pub(super) plan: Arc<GroupPlan>,
     pub(super) source: Source,
-    /// The number of the lane.
     pub(super) lane: u32,
     pub(super) hand: Arc<Hand>,
-    /// What is pending under our name has to be read before anything new.
+    /// Whether this member's pending entries must be read before new ones.
     pub(super) behind: bool,
-    /// Where partitions are claimed: what was another's has been taken over since this one was.
+    /// Under leases: whether the previous owners' pending entries have been claimed.
     pub(super) acquired: bool,
     pub(super) debts: Debts,
-    /// Where it is counted what acknowledgements delete from a partition, if they do.
+    /// Trim counters, if acknowledging deletes entries.
     pub(super) deleted: Option<Arc<PartitionTrims>>,
-    /// Finished here, and not acknowledged, since the group was lost: not to be handled again when it is given
-    /// to us again.
+    /// IDs that were processed but not acknowledged before the group was lost. They are skipped on
+    /// redelivery.
     pub(super) finished: Vec<StreamId>,
-    /// Until when, on the coarse clock.
+    /// When those IDs expire, on the coarse clock.
     pub(super) finished_until_ms: u64,
-    /// Where that is left for the lane that begins anew after a panic.
+    /// Passes those IDs to the next tracker after a panic.
     left: Rc<RefCell<Vec<StreamId>>>,
     pub(super) next_ack_ms: u64,
     pub(super) looks: Looks,
-    /// Whether acknowledgements were sent over this connection, so that the server knows how.
+    /// Whether an acknowledgement succeeded on this connection, which implies that the script is
+    /// cached.
     pub(super) has_acked: bool,
-    /// Of each record that is in hand, where there is something to know.
+    /// Delivery info for each in-flight record. Empty for first deliveries.
     known: Vec<Known>,
-    /// What was pending under our name before it was read, and how often it had been given to somebody.
+    /// This member's pending IDs and their delivery counts, from `XPENDING` before the read.
     pub(super) given: Vec<(StreamId, u32)>,
-    /// The records before this one have their acknowledgement, or owe it.
+    /// Records before this index are acknowledged or buffered for it.
     pub(super) settled: usize,
     handlers: Handlers,
     pub(super) quiet_late: Quiet,
     pub(super) quiet_gone: Quiet,
 }
 
-/// The handlers of a lane that reads messages of all partitions, as that of the retry stream does.
+/// Per-partition handlers for the retry lane, which receives messages of all partitions.
 struct Handlers {
-    /// By partition; that in hand is not among them.
+    /// All handlers except the active one.
     idle: BTreeMap<u32, Handler>,
-    /// Whether there is one in hand: none is made where the factory panics.
+    /// Whether the active handler is real and not a placeholder.
     has_one: bool,
 }
 
-/// What is known of an entry beside what is in it.
+/// An entry's origin and delivery history.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Known {
-    /// The id under which it is pending.
+    /// The entry's ID in the pending list.
     pub(super) entry: StreamId,
     pub(super) origin: Origin,
-    /// How often it was given to somebody before.
+    /// Earlier deliveries of this entry.
     pub(super) before: u32,
 }
 
 impl Known {
-    /// How often it was handed over in all.
+    /// Returns the total deliveries across all retries.
     pub(super) fn deliveries(&self, failures: &Failures<'_>) -> u32 {
         let earlier = self.origin.deliveries.saturating_add(self.before);
         earlier.saturating_add(failures.deliveries)
     }
 
-    /// When it failed first, in milliseconds of our clock.
+    /// Returns the time of the first failure, in Unix milliseconds on the client's clock.
     pub(super) fn failed_since_ms(&self, failures: &Failures<'_>) -> u64 {
         match self.origin.since_ms {
             0 => {
@@ -118,12 +118,12 @@ impl Known {
 }
 
 impl Group {
-    /// Makes what a lane of this seat begins with, and begins anew with after a panic.
+    /// Returns a factory that creates the tracker at lane start and after each panic.
     pub(crate) fn keep(plan: &Arc<GroupPlan>, seat: &Seat) -> impl FnMut() -> Option<Self> + use<> {
         let (plan, lane) = (Arc::clone(plan), seat.partition);
         let stream: Box<[u8]> = seat.key.clone();
         let whose = Whose::of(seat, &plan.member.name);
-        // What is finished here is not handled here again, whatever ends the lane.
+        // Survives restarts, so that processed messages are not handled twice.
         let left = Rc::<RefCell<Vec<StreamId>>>::default();
         move || {
             Some(Self {
@@ -154,7 +154,6 @@ impl Group {
         }
     }
 
-    /// What is known of the record at `index`.
     pub(super) fn known(&self, index: usize, record: &Record) -> Known {
         let known = self.known.get(index).copied();
         known.unwrap_or_else(|| self.unknown(record))
@@ -174,7 +173,7 @@ impl Group {
         }
     }
 
-    /// A claim that is gone, or is another's, concerns whoever keeps the claims.
+    /// Triggers a lease renewal if the error shows that the lease was lost.
     pub(super) fn heed_refusal(&self, e: &Error) {
         if let Some(lease) = &self.plan.lease
             && matches!(e.server_code(), Some("UNCLAIMED" | "CLAIMED"))
@@ -183,7 +182,7 @@ impl Group {
         }
     }
 
-    /// The records from the last settled one up to `end` are finished.
+    /// Buffers acknowledgements for all records before `end`.
     pub(super) fn owe(&mut self, records: &[Record], end: usize) {
         for (i, record) in records.iter().enumerate().take(end).skip(self.settled) {
             let entry = self.known.get(i).map_or(record.id, |known| known.entry);
@@ -199,7 +198,7 @@ impl Progress for Group {
     }
 
     fn reconnected(&mut self) {
-        // What was on its way is pending under our name, and nobody has seen it.
+        // Entries in a lost reply are pending for this member but were never received.
         self.behind = true;
         self.has_acked = false;
         self.looks = Looks::default();
@@ -220,12 +219,12 @@ impl Progress for Group {
         }
     }
 
-    /// The group that was made again begins with what is pending, and nothing of it has been read.
+    /// After the group is recreated, the lane reports an empty read without having read anything.
     fn knows_the_end(&self) -> bool {
         !self.behind
     }
 
-    /// What is read ahead would grow old in the hands of nobody.
+    /// Prefetched entries would accumulate idle time and could be claimed.
     fn may_read_ahead(&self) -> bool {
         false
     }
@@ -235,7 +234,7 @@ impl Progress for Group {
             progress, reader, ..
         } = lane;
         progress.settled = 0;
-        let mut gone = Vec::new(); // mostly nothing
+        let mut gone = Vec::new(); // Usually stays empty and does not allocate.
         for (id, why) in reader.index().aside() {
             progress.debts.add(*id);
             if *why == Aside::Gone {
@@ -334,8 +333,8 @@ impl Progress for Group {
             })
     }
 
-    /// Nothing is read meanwhile that an acknowledgement could travel with, and nobody keeps alive what is
-    /// finished: another would be given it.
+    /// Flushes acknowledgements. No read will carry them during the pause, and another member would
+    /// claim the idle entries.
     fn holds_still(lane: &mut Lane<Self>) {
         let is_held = |lane: &Lane<Self>| {
             let bits = lane.context.interrupt.bits();
@@ -351,7 +350,7 @@ impl Progress for Group {
         }
     }
 
-    /// Not worth a round trip: what is finished is acknowledged when the call is over.
+    /// Does nothing: entries are acknowledged after the call, to save round trips.
     fn done(&mut self, _: &Record) {}
 
     fn finished(lane: &mut Lane<Self>, end: usize, total: usize) -> Flow {
@@ -393,7 +392,7 @@ impl Progress for Group {
         failures: &Failures<'_>,
     ) -> Flow {
         if lane.reader.records()[index].pairs as usize > MOST_FIELDS {
-            // More than a script takes: what is left out has to be said, as a dead letter does.
+            // Too many fields for a script. A dead letter records that some were omitted.
             return Self::park(lane, index, failures);
         }
         let told = |lane: &mut Lane<Self>, _| count(&lane.monitor.retried, 1);
@@ -405,13 +404,13 @@ impl Progress for Group {
         )
     }
 
-    /// Positions are moved by resets, and a group has none.
+    /// Reset markers do not apply to consumer groups.
     fn take_reset(lane: &mut Lane<Self>) {
         lane.context.interrupt.clear(RESET);
     }
 
     fn wait_for_claim(lane: &mut Lane<Self>) {
-        let why = "the claim may have ended, and was not renewed yet";
+        let why = "the lease may have expired and has not been renewed yet";
         lane.monitor.enter(LaneState::Lapsed, why);
         lane.reader.seek(StreamId::MIN);
         lane.progress.hand.open();
@@ -433,15 +432,14 @@ impl Progress for Group {
         drop(self.debts.forget());
     }
 
-    /// What is finished is acknowledged, so that nobody handles it again; what is not stays pending for whoever
-    /// comes next.
+    /// Acknowledges processed entries. Unprocessed ones stay pending for another member.
     fn ended(lane: &mut Lane<Self>) {
         Self::tell_of_missed(lane);
         let owed = lane.progress.debts.len();
         if owed == 0 {
             return;
         }
-        // The lane's own connection was cut, so that the lane would hear.
+        // The stop signal has closed the lane's own connection.
         let timeout = lane.plan.read.connect_timeout;
         let dialled = Connection::dial(&lane.plan.target, lane.reader.client_name(), None, timeout);
         let paid = dialled.and_then(|mut connection| {
@@ -457,14 +455,15 @@ impl Progress for Group {
         match paid {
             Ok(settled) => Self::heed_settled(lane, settled),
             Err(e) => log::warn!(
-                "{lane}: {owed} finished messages could not be acknowledged, and will be handled again: {e}"
+                "cannot acknowledge processed messages, they will be redelivered: {e} \
+                 (event=final_ack_failed {lane} count={owed})"
             ),
         }
     }
 }
 
 impl Group {
-    /// Entries were deleted while they were pending.
+    /// Reports entries that were deleted while pending.
     pub(super) fn tell_of_gone(lane: &mut Lane<Self>, ids: &[StreamId]) {
         if ids.is_empty() {
             return;
@@ -473,8 +472,9 @@ impl Group {
         lane.monitor.note_gap(Some(many as u64), true);
         if let Some(held) = lane.progress.quiet_gone.permit() {
             log::error!(
-                "{lane}: {many} messages were deleted from the stream after they had been given out and before \
-                 they were finished: they are LOST: {}; find out who trims or deletes there{}",
+                "pending messages were deleted from the stream and are lost \
+                 (event=pending_deleted {lane} count={many} ids=[{}]){}; raise MaxLen or \
+                 find what deletes them",
                 shown(ids),
                 HeldBack(held)
             );
@@ -483,8 +483,7 @@ impl Group {
 }
 
 impl Lane<Group> {
-    /// Has the handler of another partition, which is made when there is none yet: each is given the messages
-    /// of its own.
+    /// Activates the handler of `partition`, creating it if needed.
     fn change_to(&mut self, partition: u32) {
         let there = self.progress.handlers.idle.remove(&partition).map(Ok);
         let factory = &self.plan.factory;

@@ -1,4 +1,5 @@
-//! What a lane has in its hands, for the thread that keeps it alive.
+//! In-flight entries of a lane. The reclaimer resets their idle time so that other members do not
+//! claim them.
 
 use std::sync::{
     Arc,
@@ -18,29 +19,29 @@ use crate::{
 
 use super::birth::{mark_fields, missed_field};
 
-/// What one lane has been given and is at. Shared with the [`Keeper`](super::Keeper).
+/// The entries a lane is processing, shared with the [`Keeper`](super::Keeper).
 #[derive(Debug)]
 pub(crate) struct Hand {
     whose: Whose,
     held: Mutex<Held>,
-    /// More has become pending under our name than the lane has read.
+    /// Entries were claimed for this member and the lane has not read them yet.
     more: AtomicBool,
-    /// Something of a partition that is ours is pending under the name of another.
+    /// Another member has pending entries in a partition that this instance owns.
     strays: AtomicBool,
-    /// Something was trimmed that nobody had been given, of which the lane has yet to tell.
+    /// A gap is waiting to be passed to the `on_gap` hook.
     has_missed: AtomicBool,
     missed: Mutex<Missed>,
-    /// How often it is yet worth writing down how far the group is.
+    /// The number of checkpoints still to write for the latest activity.
     moved: AtomicU8,
 }
 
-/// What a lane has, however often it begins anew.
+/// The parts of a lane that survive a restart.
 #[derive(Clone, Debug)]
 pub(super) struct Whose {
     name: Arc<str>,
     interrupt: Arc<Interrupt>,
     monitor: Arc<Monitor>,
-    /// Where it is written down how far the group is, and what this member has found missing.
+    /// The metadata fields for the checkpoint, the ordinal and this member's loss counter.
     fields: Arc<[String; 3]>,
 }
 
@@ -62,14 +63,15 @@ struct Missed {
     quiet: Quiet,
 }
 
-/// Acknowledgements follow what the hand shows.
+/// Checkpoint twice, because acknowledgements reach the server after the in-flight set changes.
 const MARKS: u8 = 2;
 
 #[derive(Debug, Default)]
 struct Held {
     /// Ascending.
     ids: Vec<StreamId>,
-    /// On the coarse clock: when they came, and when they were last known to be alive.
+    /// When the entries were fetched, on the coarse clock. `alive_ms` is when their idle time was
+    /// last reset.
     since_ms: u64,
     alive_ms: u64,
 }
@@ -87,39 +89,36 @@ impl Hand {
         }
     }
 
-    /// Where it is written down how far the group is, and what this member has found missing.
     pub(super) fn fields(&self) -> &[String; 3] {
         &self.whose.fields
     }
 
-    /// Whether the lane is paused: it would begin with nothing.
     pub(super) fn is_paused(&self) -> bool {
         self.whose.interrupt.bits() & PAUSE != 0
     }
 
-    /// The lane begins with these, which it has just been given.
+    /// Replaces the in-flight set with newly fetched entries.
     pub(super) fn take(&self, ids: impl Iterator<Item = StreamId>) {
         let mut held = self.held.lock();
         held.ids.clear();
         held.ids.extend(ids);
-        held.ids.sort_unstable(); // as they mostly are
+        held.ids.sort_unstable(); // The keep-alive script requires ascending IDs.
         held.since_ms = clock::coarse_ms();
         held.alive_ms = held.since_ms;
         self.moved.store(MARKS, Relaxed);
     }
 
-    /// The lane is through with all of them.
     pub(super) fn open(&self) {
         self.held.lock().ids.clear();
         self.moved.store(MARKS, Relaxed);
     }
 
-    /// Whether the lane waits for what is new, and misses nothing.
+    /// Returns `true` if the lane is waiting for new entries, and so cannot miss any.
     pub(super) fn waits(&self) -> bool {
         self.whose.monitor.state() == LaneState::Running && self.held.lock().ids.is_empty()
     }
 
-    /// What the lane is at, where it has had that for so long without a sign of life.
+    /// Returns the in-flight IDs if their idle time has not been reset for `ms`.
     pub(super) fn older_than(&self, ms: u64) -> Vec<StreamId> {
         let held = self.held.lock();
         match clock::coarse_ms().saturating_sub(held.alive_ms) {
@@ -128,57 +127,58 @@ impl Hand {
         }
     }
 
-    /// What the lane was at before that moment of the coarse clock was kept alive then.
+    /// Records that the idle time was reset at `at_ms` on the coarse clock.
     pub(super) fn kept(&self, at_ms: u64) {
         let mut held = self.held.lock();
         held.alive_ms = held.alive_ms.max(at_ms);
     }
 
-    /// Whether the lane has been at the same for so long: it could not begin with anything else.
+    /// Returns `true` if the same entries have been in flight for at least `ms`.
     pub(super) fn is_busy_for(&self, ms: u64) -> bool {
         let held = self.held.lock();
         !held.ids.is_empty() && clock::coarse_ms().saturating_sub(held.since_ms) >= ms
     }
 
-    /// Whether it is worth writing down how far the group is.
     pub(super) fn has_moved(&self) -> bool {
         self.moved.load(Relaxed) > 0
     }
 
-    /// That was done.
     pub(super) fn marked(&self) {
         let less = |n: u8| n.checked_sub(1);
         let _ = self.moved.fetch_update(Relaxed, Relaxed, less);
     }
 
-    /// More is pending under our name: the lane is to read it before anything new.
+    /// Makes the lane read its pending entries before new ones.
     pub(super) fn add(&self) {
         self.more.store(true, Relaxed);
     }
 
-    /// So many entries under our name were found to be gone from the stream.
+    /// Counts pending entries that were deleted from the stream.
     pub(super) fn lose(&self, entries: u64) {
         self.whose.monitor.note_gap(Some(entries), true);
     }
 
-    /// Messages were trimmed that nobody had been given. Counts and logs them at once, whatever the lane is at.
+    /// Counts and logs messages trimmed before delivery, even while the lane is busy.
     #[cold]
     pub(super) fn miss(&self, gap: Gap) {
         self.whose.monitor.note_gap(gap.lost, true);
         let mut missed = self.missed.lock();
         let permit = missed.quiet.permit_of(gap.lost.unwrap_or(1));
-        let line = permit.map(|more| format!("GAP: {gap}{}{}", gap.cause.advice(), MoreLost(more)));
-        // Those of a lane that is busy for long become one.
+        let line = permit.map(|more| {
+            let (lane, more, remedy) = (&self.whose.name, MoreLost(more), gap.cause.advice());
+            format!("{gap} (event=gap_detected {lane}){more}{remedy}")
+        });
+        // Merge gaps that the busy lane has not collected yet.
         let untold = missed.gap.take();
         missed.gap = Some(untold.map_or(gap.clone(), |untold| untold.and(gap)));
         drop(missed);
         self.has_missed.store(true, Relaxed);
         if let Some(line) = line {
-            log::error!("{}: {line}", self.whose.name);
+            log::error!("{line}");
         }
     }
 
-    /// Asked by the lane: what it has yet to tell.
+    /// Takes the gap to pass to the `on_gap` hook.
     pub(super) fn missed(&self) -> Option<Gap> {
         if !self.has_missed.load(Relaxed) || !self.has_missed.swap(false, Relaxed) {
             return None;
@@ -186,17 +186,17 @@ impl Hand {
         self.missed.lock().gap.take()
     }
 
-    /// Asked by the lane, once for each [`add`](Self::add).
+    /// Returns and clears the flag set by [`add`](Self::add).
     pub(super) fn has_more(&self) -> bool {
         self.more.load(Relaxed) && self.more.swap(false, Relaxed)
     }
 
-    /// Something of a partition that is ours is pending under the name of another: the lane is to take it over.
+    /// Makes the lane claim other members' pending entries in its partition.
     pub(super) fn stray(&self) {
         self.strays.store(true, Relaxed);
     }
 
-    /// Asked by the lane, once for each [`stray`](Self::stray).
+    /// Returns and clears the flag set by [`stray`](Self::stray).
     pub(super) fn has_strays(&self) -> bool {
         self.strays.load(Relaxed) && self.strays.swap(false, Relaxed)
     }

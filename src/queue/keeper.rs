@@ -1,5 +1,5 @@
-//! The thread that looks after what is pending in a consumer's group: it keeps alive what handlers are at, and
-//! makes pending here what members had that are no more. It never reads messages, and runs no user code.
+//! The reclaimer thread: resets the idle time of in-flight entries and claims the pending entries
+//! of dead members. It never reads messages or calls handlers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,29 +36,30 @@ use super::{
     trim::{How, Leave, has_holes, trim},
 };
 
-/// How often it looks who lives, and writes down how far the group is.
+/// The interval for membership checks and checkpoints.
 const LOOK: Duration = Duration::from_secs(1);
-/// A lane that has been at the same for so long is not given more to do, if another can have it.
+/// No entries are claimed for a lane that has been busy with one batch for this long.
 const BUSY_MS: u64 = 2000;
-/// How many entries are kept alive by one command: more would hold the server up.
+/// The maximum number of entries per keep-alive request, to avoid blocking the server.
 const KEPT: usize = 2000;
-/// Whoever begins is in the way of deleting for a moment, which is not worth a word.
+/// Warn only after this many blocked deletions in a row, because a starting consumer blocks
+/// deletion briefly.
 const ENOUGH: u32 = 5;
 
-/// The terms on which entries of others are claimed.
+/// Settings for claiming other members' entries.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Terms {
-    /// From when on an entry that nobody gave a sign of is claimed.
+    /// The idle time after which an entry is claimed.
     pub(crate) idle: Duration,
-    /// How often such entries are looked for.
+    /// How often to scan for idle entries.
     pub(crate) interval: Duration,
-    /// When a member is no more that gave no sign of life.
+    /// The time without a heartbeat after which a member is dead.
     pub(crate) ttl: Duration,
-    /// Whether members share the partitions, so that what is pending of one is for any other to take over.
+    /// Whether all members read all partitions, so that any member may claim any entry.
     pub(crate) shares: bool,
 }
 
-/// Looks after what is pending.
+/// Manages the pending entries of a consumer group.
 pub(crate) struct Keeper {
     name: String,
     plan: Arc<GroupPlan>,
@@ -70,23 +71,23 @@ pub(crate) struct Keeper {
     connection: Option<Connection>,
     commands: Vec<u8>,
     inbox: Inbox,
-    /// Who lived at the last look.
+    /// The live members at the last check.
     live: BTreeSet<String>,
-    /// Whether that has changed in the middle of a turn.
+    /// Whether membership changed during a round.
     has_changed: bool,
-    /// Since when members are known to live no more.
+    /// When each dead member was first noticed.
     dead: BTreeMap<String, Instant>,
-    /// Some of them were met in this turn.
+    /// Whether this round found a dead member.
     saw_dead: bool,
-    /// The lanes that have looked for what the dead had since anything changed. Others were not there, or busy.
+    /// Lanes scanned for dead members' entries since the last membership change.
     looked: BTreeSet<u32>,
-    /// Where the search for idle entries goes on, by lane.
+    /// The `XAUTOCLAIM` cursor of each lane.
     cursors: BTreeMap<u32, String>,
-    /// Whether the server may know how to trim what its groups have acknowledged, and nothing else.
+    /// Cleared once the server rejects `XTRIM ... ACKED`.
     looks_at_groups: bool,
-    /// Lanes in whose streams there is something left to be deleted when others have finished it.
+    /// Lanes with entries to delete once the other readers have processed them.
     undeleted: BTreeSet<u32>,
-    /// How often in a row it could not be told up to where that is.
+    /// Consecutive attempts in which the low watermark was unknown.
     in_the_way: u32,
     next_look: Instant,
     next_search: Instant,
@@ -134,11 +135,11 @@ impl Keeper {
         }
     }
 
-    /// Works until `over`, which is asked every now and then, or until it is stopped.
+    /// Runs until the predicate returns `true` or the thread is stopped.
     pub(crate) fn run(&mut self, over: impl Fn() -> bool) {
         let pause = (self.terms.idle / 10).clamp(Duration::from_millis(10), LOOK / 4);
         while !over() && self.interrupt.bits() & STOP == 0 {
-            // Who may be taken for dead has no say in what is whose.
+            // A member whose own lease may have expired must not claim entries.
             if self.fence.holds_for_certain()
                 && let Err(e) = self.turn()
             {
@@ -147,7 +148,8 @@ impl Keeper {
                     && let Some(more) = self.quiet.permit()
                 {
                     log::warn!(
-                        "{}: cannot look after what is pending: {e}; it keeps trying{}",
+                        "cannot manage pending entries, retrying: {e} (event=reclaim_failed \
+                         {}){}",
                         self.name,
                         HeldBack(more)
                     );
@@ -223,7 +225,7 @@ impl Keeper {
         for texts in texts.chunks(KEPT) {
             let mut args: Vec<&str> = vec![&member.group, &member.name];
             args.extend(texts.iter().map(String::as_str));
-            // Of a stream that is gone nothing can be kept alive, and the lane finds out for itself.
+            // The stream or group is gone. The lane detects that itself.
             if self.run_script(&KEEP, &[stream], &args)?.is_none() {
                 return Ok(());
             }
@@ -232,7 +234,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// Writes down how far the group is, and finds what it misses.
+    /// Writes a checkpoint and checks for gaps.
     fn look(&mut self, n: u32, stream: &[u8], hand: &Hand, depth: Depth) -> Result<()> {
         self.connection()?;
         let Self {
@@ -249,10 +251,10 @@ impl Keeper {
         Ok(())
     }
 
-    /// Deletes what every reader has finished.
+    /// Deletes the entries that all readers have processed.
     fn delete_finished(&mut self, n: u32, stream: &[u8]) -> Result<()> {
         let plan = Arc::clone(&self.plan);
-        self.undeleted.insert(n); // until nothing is left to be deleted
+        self.undeleted.insert(n); // Removed below once nothing remains to delete.
         let of = (&*plan.topic, n, stream);
         let strangers = BTreeSet::new();
         let all = readers(
@@ -274,7 +276,8 @@ impl Keeper {
                     && let Some(more) = self.quiet_undeleted.permit()
                 {
                     log::warn!(
-                        "{}: nothing is deleted (AckDelete AllGroups), and the stream {} grows: {why}{}",
+                        "cannot delete acknowledged messages (AckDelete AllGroups), so the \
+                         stream keeps growing: {why} (event=ack_delete_blocked {} key={}){}",
                         self.name,
                         stream.escape_ascii(),
                         HeldBack(more)
@@ -297,11 +300,11 @@ impl Keeper {
         Ok(())
     }
 
-    /// Deletes what lies before `id`, and says how many entries that were.
+    /// Deletes the entries before `id` and returns their number.
     fn delete_upto(&mut self, stream: &[u8], id: StreamId) -> Result<u64> {
         let timeout = self.plan.timeout;
         if self.looks_at_groups && !has_holes(self.connection()?, stream, id, timeout)? {
-            // From Redis 8.2 on the server itself leaves alone what a group has not acknowledged by then.
+            // With ACKED (Redis 8.2 and later), the server also protects unacknowledged entries.
             let mut careful = redis::cmd("XTRIM");
             careful
                 .arg(stream)
@@ -323,7 +326,7 @@ impl Keeper {
         trim(self.connection()?, stream, leave, how, &mut goes_on)
     }
 
-    /// Looks who lives; whether that has changed.
+    /// Refreshes the live members. Returns `true` if they changed.
     fn look_who_lives(&mut self) -> Result<bool> {
         let plan = Arc::clone(&self.plan);
         let keys = [
@@ -343,13 +346,14 @@ impl Keeper {
         Ok(changed)
     }
 
-    /// Whether what is pending of one member in a lane's stream is for any other to take over; else that is for
-    /// whoever owns the partition, whose lane does it.
+    /// Returns `true` if any member may claim entries of this stream. Otherwise only the partition
+    /// owner's lane does.
     fn shares(&self, n: u32) -> bool {
         self.terms.shares || n == RETRIES
     }
 
-    /// What a script answers; `None` for a refusal that has to do with this stream alone.
+    /// Runs a script. Returns `None` if the stream or group is missing or the key has the wrong
+    /// type.
     fn run_script(
         &mut self,
         script: &Script,
@@ -392,17 +396,17 @@ impl Keeper {
             let dialled = Connection::dial(target, name, Some(&self.interrupt), self.plan.timeout)?;
             self.connection = Some(dialled);
         }
-        let none = || Error::new(ErrorKind::Io, "look after what is pending", "not connected");
+        let none = || Error::new(ErrorKind::Io, "manage pending entries", "not connected");
         self.connection.as_mut().ok_or_else(none)
     }
 }
 
-/// What a process calls itself in groups: its pod, and what tells one start of it from another.
+/// Returns this process's member name: `<pod>#<incarnation>`.
 pub(crate) fn member_of(claimant: &Claimant) -> String {
     format!("{}#{}", claimant.pod(), claimant.incarnation())
 }
 
-/// Whether a member's name is one of those that this library gives: those have a presence of their own.
+/// Returns `true` for a member name generated by this library. Only those members send heartbeats.
 pub(crate) fn is_ours(name: &str) -> bool {
     let incarnation = name.rsplit_once('#').map(|(_, i)| i);
     incarnation.is_some_and(|i| i.len() == 8 && i.bytes().all(|b| b.is_ascii_hexdigit()))
@@ -413,7 +417,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_our_own_end_in_an_incarnation() {
+    fn recognizes_member_names_by_incarnation_suffix() {
         for (name, ours) in [
             ("svc-0#0a1b2c3d", true),
             ("a#b#0a1b2c3d", true),

@@ -1,8 +1,8 @@
-//! How far a group is, and what was trimmed before any member was given it.
+//! Group checkpoints, and detection of messages trimmed before delivery.
 //!
-//! Nobody reads a message that is gone, so nobody misses it either: a group simply goes on behind it. That something is
-//! missing shows only while the group stands in front of the gap. So whoever was busy for a moment looks as it reads on, in
-//! the same write, so that nothing comes between the two; and the [`Keeper`](super::Keeper) looks meanwhile.
+//! `XREADGROUP` silently skips trimmed entries, so a gap is visible only until the next read. A
+//! lane therefore pipelines the check with its read, and the [`Keeper`](super::Keeper) checks while
+//! the lane is busy.
 
 use crate::{
     Gap, GapCause, Result, StreamId, clock,
@@ -15,35 +15,35 @@ use crate::{
 
 use super::{birth::Mark, hand::Hand, plan::GroupPlan, scripts::MARK};
 
-/// What a [look](GroupPlan::look) takes note of.
+/// The scope of a [check](GroupPlan::look).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Depth {
-    /// Only whether messages are missing. Costs the server a few microseconds where there are none.
+    /// Only detects gaps. Costs the server a few microseconds if there are none.
     Gaps,
-    /// How far the group is, too.
+    /// Also writes a checkpoint.
     All,
 }
 
-/// How often a read looks for a gap at most. What is trimmed and read past between two looks may go unnoticed: no topic is
-/// that short, and that busy.
+/// The minimum interval between pipelined gap checks. A gap that appears and is read past within it
+/// can be missed.
 const MOMENT_MS: u64 = 10;
-/// Where messages are large a look costs the server more than reading them: the moment is longer by a millisecond for so
-/// many bytes of each.
+/// The interval grows by 1 ms per this many bytes of average message size, because large entries
+/// make checks expensive.
 const BYTES_A_MS: usize = 10_000;
 
-/// Whether a lane looks as it reads.
+/// Schedules the gap checks that are pipelined with reads.
 #[derive(Default, Debug)]
 pub(super) struct Looks {
-    /// Whether the server lets itself be asked; not known of a new connection.
+    /// Whether the ACL permits the check; `None` on a new connection.
     pub(super) allowed: Option<bool>,
-    /// Whether it was asked along with the last read.
+    /// Whether the last read included a check.
     pub(super) asked: bool,
-    /// When it was asked last, on the coarse clock.
+    /// The time of the last check, on the coarse clock.
     last_ms: u64,
 }
 
 impl Looks {
-    /// Decides whether the next read looks, where messages are of such a size.
+    /// Decides whether the next read includes a check. `size` is the average message size.
     pub(super) fn next(&mut self, size: usize) -> bool {
         let now = clock::coarse_ms();
         let moment = MOMENT_MS + (size / BYTES_A_MS) as u64;
@@ -55,13 +55,13 @@ impl Looks {
     }
 }
 
-/// What [`MARK`] answers.
+/// The reply of [`MARK`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Seen {
     mark: Mark,
-    /// So many messages this member has found missing in all.
+    /// The total number of lost messages that this member has detected.
     missed: u64,
-    /// The first that is there.
+    /// The stream's oldest entry.
     first: Option<StreamId>,
 }
 
@@ -84,12 +84,12 @@ impl Seen {
 }
 
 impl GroupPlan {
-    /// Looks how far the group is on a lane's stream. What is missing there is told, once for all members. Blocks for
-    /// one round trip.
+    /// Checks the group's progress on a lane's stream. Each gap is reported by only one member.
+    /// Blocks for one round trip.
     ///
     /// # Errors
     ///
-    /// The server's, as that the group is gone, and the connection's.
+    /// Fails on a connection or server error, including a missing group.
     pub(super) fn look(
         &self,
         connection: &mut Connection,
@@ -108,11 +108,10 @@ impl GroupPlan {
         });
         answered.map_err(|e| {
             let (stream, meta) = (String::from_utf8_lossy(stream), &*self.keys.meta);
-            MARK.saying_what_to_grant(e.during("look at the group"), &[&*stream, meta])
+            MARK.saying_what_to_grant(e.during("check the group"), &[&*stream, meta])
         })
     }
 
-    /// Renders the question.
     pub(super) fn ask_to_look(
         &self,
         form: Form,
@@ -134,14 +133,14 @@ impl GroupPlan {
         resp::arg(out, if depth == Depth::Gaps { b"q" } else { b"" });
     }
 
-    /// Takes in what the server has answered.
+    /// Records the checkpoint from a reply and reports new losses.
     pub(super) fn heed_look(&self, (lane, hand): (u32, &Hand), answer: &[u8]) -> Result<()> {
         if answer.is_empty() {
             return Ok(());
         }
         let wrong = || {
-            let what = "the answer is none of the script's";
-            Error::new(ErrorKind::Protocol, "look at the group", what)
+            let what = "unexpected script reply";
+            Error::new(ErrorKind::Protocol, "check the group", what)
         };
         let Seen {
             mark,
@@ -177,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_look_has_seen_is_read_as_it_is_written() {
+    fn parses_checkpoint_reply() {
         let id = StreamId::new;
         let seen = |many, pending, missed, first| Seen {
             mark: Mark {

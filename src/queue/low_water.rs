@@ -1,4 +1,5 @@
-//! Up to where every reader of a stream is finished, which is how far it may be deleted.
+//! The low watermark: the ID up to which all readers have processed a stream, and up to which it
+//! may be trimmed.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -13,7 +14,7 @@ use crate::{
 
 use super::told::{GroupInfo, groups_in};
 
-/// The groups of a stream; none when there is no stream.
+/// Returns a stream's groups, or none if the stream does not exist.
 pub(crate) fn groups(
     connection: &mut Connection,
     stream: &[u8],
@@ -28,7 +29,7 @@ pub(crate) fn groups(
     }
 }
 
-/// The first entry that a group has given out and not acknowledged.
+/// Returns the ID of a group's oldest pending entry.
 pub(crate) fn first_pending(
     connection: &mut Connection,
     stream: &[u8],
@@ -44,28 +45,28 @@ pub(crate) fn first_pending(
     })
 }
 
-/// How far one reader of a partition is.
+/// The progress of one reader of a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Standing {
-    /// Everything up to here is finished.
+    /// All entries up to this ID are processed.
     At(StreamId),
-    /// It keeps positions, and has none there.
+    /// An ordered consumer without a position for this partition.
     NoPosition,
-    /// It is a group, and there is none there.
+    /// A queue consumer whose group does not exist on this stream.
     NoGroup,
-    /// It keeps nothing of what it has finished.
+    /// A consumer that does not store its progress.
     KeepsNothing,
 }
 
-/// Somebody who reads a partition, in whatever way.
+/// An ordered consumer or consumer group that reads a partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Reader {
     pub(crate) name: String,
     pub(crate) standing: Standing,
 }
 
-/// Everybody who reads a partition: every group of the stream, every consumer on the topic's register, and of the
-/// `strangers`, who are on none, those that keep positions. Blocks for two round trips.
+/// Returns all readers of a partition: its groups, the registered consumers, and the given
+/// unregistered consumers that have positions. Blocks for a few round trips.
 pub(crate) fn readers(
     connection: &mut Connection,
     keys: &Keys,
@@ -115,7 +116,7 @@ pub(crate) fn readers(
         match position {
             Some(position) => add(name, Standing::At(position.id)),
             None if is_registered || there == Value::Int(1) => add(name, Standing::NoPosition),
-            // it is no more
+            // The unregistered consumer was deleted.
             None => {}
         }
     }
@@ -131,16 +132,15 @@ pub(crate) fn readers(
     Ok(readers)
 }
 
-/// Up to where a stream may be deleted because everybody has finished it.
+/// The ID up to which all readers have processed a stream.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Low {
     At(StreamId),
-    /// Nobody can tell, for this reason.
+    /// The watermark is unknown for this reason.
     Unknown(String),
 }
 
-/// Everything up to the answer is finished by everyone; that cannot be told where one has no position or no group
-/// there yet, or has lost it, or keeps none.
+/// Computes the low watermark. It is unknown if any reader's progress is unknown.
 pub(super) fn low_water(readers: &[Reader]) -> Low {
     let mut low = None;
     for Reader { name, standing } in readers {
@@ -149,17 +149,20 @@ pub(super) fn low_water(readers: &[Reader]) -> Low {
                 low = Some(low.map_or(*id, |low: StreamId| low.min(*id)));
                 continue;
             }
-            Standing::NoGroup => "has no group there",
-            Standing::NoPosition => "has no position there",
-            Standing::KeepsNothing => "keeps nothing of what it has finished (Persist None)",
+            Standing::NoGroup => "has no group on this partition",
+            Standing::NoPosition => "has no position for this partition",
+            Standing::KeepsNothing => "does not store its progress (Persist None)",
         };
         return Low::Unknown(format!("consumer {name:?} {why}"));
     }
-    low.map_or_else(|| Low::Unknown("nobody reads it".into()), Low::At)
+    low.map_or_else(
+        || Low::Unknown("the stream has no consumers".into()),
+        Low::At,
+    )
 }
 
-/// Up to where everybody who keeps anything is finished, and who is not further. Who has no position or group there
-/// has yet to read everything. `None` where nobody keeps anything.
+/// Returns the lowest position and the readers at it. A missing position or group counts as 0-0.
+/// Returns `None` if no reader stores its progress.
 pub(crate) fn lowest(readers: &[Reader]) -> Option<(StreamId, Vec<&str>)> {
     let mut lowest: Option<(StreamId, Vec<&str>)> = None;
     for reader in readers {
@@ -183,10 +186,10 @@ mod tests {
     use Standing::{At, KeepsNothing, NoGroup, NoPosition};
 
     #[test]
-    fn the_slowest_of_those_who_keep_anything_is_the_mark() {
+    fn watermark_is_position_of_slowest_reader() {
         let id = |ms| StreamId::new(ms, 0);
         let rows: [(&[Standing], _, _); 8] = [
-            (&[], None, "nobody reads it"),
+            (&[], None, "no consumers"),
             (&[At(id(5))], Some((id(5), "a")), ""),
             (&[At(id(5)), At(id(3)), At(id(9))], Some((id(3), "b")), ""),
             (&[At(id(3)), At(id(5)), At(id(3))], Some((id(3), "ac")), ""),
@@ -203,9 +206,9 @@ mod tests {
             (
                 &[KeepsNothing, At(id(3))],
                 Some((id(3), "b")),
-                "\"a\" keeps nothing",
+                "\"a\" does not store",
             ),
-            (&[KeepsNothing], None, "\"a\" keeps nothing"),
+            (&[KeepsNothing], None, "\"a\" does not store"),
         ];
         for (standings, clamp, unknown) in rows {
             let names = ["a", "b", "c"].map(String::from);

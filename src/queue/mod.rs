@@ -1,11 +1,11 @@
-//! Queues: partitions read through a consumer group, whose members share the work message by message and
-//! acknowledge each.
+//! Work queues, built on Redis consumer groups.
 //!
-//! What a member was given and has not acknowledged stays pending at the server, under its name. The lanes
-//! read, hand over and acknowledge; what is pending of members that are no more is found by the [`Keeper`],
-//! which makes it pending here, and the lanes read what is pending here before they read what is new. A message
-//! that has to wait goes into a bucket on the server and, when it is due, into the retry stream of the
-//! consumer, which has a lane of its own.
+//! Lanes read, deliver and acknowledge entries. An unacknowledged entry stays in its member's
+//! pending list. The [`Keeper`] claims the pending entries of dead members, and lanes read their
+//! own pending entries before new ones.
+//!
+//! A message to retry waits in a delay queue on the server. When it is due, it moves to the
+//! consumer's retry stream, which has its own lane.
 
 mod acks;
 mod birth;

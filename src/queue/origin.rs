@@ -1,35 +1,34 @@
-//! Where a message of the retry stream comes from: fields of its own in front of those of the message.
+//! Metadata fields that precede the message's own fields in a retry stream entry.
 //!
-//! The first of them, `!`, says how many they are, itself included; what follows is the message, whatever its
-//! fields are called. Own fields are found by name among so many, and unknown ones are passed over.
+//! The first field gives the number of metadata fields, so message fields can have any name.
+//! Unknown metadata fields are ignored.
 //!
-//! | field | what it holds |
+//! | Field | Value |
 //! |---|---|
-//! | `!` | how many own fields there are |
-//! | `!partition` | where it was published |
-//! | `!first` | the id it had there |
-//! | `!since` | when it failed first, in milliseconds of our clock; 0 where it did not |
-//! | `!attempts` | how often it has been handed over again by policy, the time to come included |
-//! | `!deliveries` | how often it was given to somebody so far; where that is not said, as often as it was tried |
+//! | `!` | Number of metadata fields, including this one |
+//! | `!partition` | Original partition |
+//! | `!first` | Original stream ID |
+//! | `!since` | Time of the first failure in Unix ms (client clock), or 0 |
+//! | `!attempts` | Retries by the error policy, including this one |
+//! | `!deliveries` | Deliveries so far; defaults to `!attempts` |
 
 use crate::{StreamId, batch::Record, net::resp::Cursor, wire::decimal};
 
-/// What an entry was when it was published, and how it fared since.
+/// A retried message's original location and retry history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Origin {
     pub(super) partition: u32,
     pub(super) first: StreamId,
     pub(super) since_ms: u64,
     pub(super) attempts: u32,
-    /// Those under ids of before included.
+    /// Includes deliveries under earlier entry IDs.
     pub(super) deliveries: u32,
 }
 
-/// How many own fields there are.
 const OWN: usize = 6;
 
 impl Origin {
-    /// Of a message that begins anew, as one that is replayed does.
+    /// Creates metadata with no history, as for a replayed message.
     pub(crate) fn anew(partition: u32, first: StreamId) -> Self {
         Self {
             partition,
@@ -40,7 +39,7 @@ impl Origin {
         }
     }
 
-    /// The own fields, as they are stored.
+    /// Returns the metadata fields in stored form.
     pub(crate) fn pairs(&self) -> [(&'static str, String); OWN] {
         [
             ("!", OWN.to_string()),
@@ -52,8 +51,8 @@ impl Origin {
         ]
     }
 
-    /// Takes the own fields off a record that was read from the retry stream. `None`, and the record is as it
-    /// was, when there are none: somebody else has put it there.
+    /// Parses and strips the metadata fields from `record`. Returns `None` and leaves it unchanged
+    /// if they are missing or invalid.
     pub(super) fn take_off(bytes: &[u8], record: &mut Record) -> Option<Self> {
         let mut c = Cursor::new(bytes, record.fields as usize);
         let mut pair = || {

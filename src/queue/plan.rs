@@ -1,4 +1,4 @@
-//! What all lanes of one consumer in its group have in common.
+//! State shared by the lanes of a queue consumer.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -24,7 +24,7 @@ use super::{
     low_water::groups,
 };
 
-/// What a lane reads.
+/// The stream that a lane reads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Source {
     Partition(u32),
@@ -33,7 +33,6 @@ pub(crate) enum Source {
 }
 
 impl Source {
-    /// Of the lane of this number.
     pub(crate) fn of(lane: u32) -> Self {
         match lane {
             RETRIES => Self::Retries,
@@ -42,34 +41,32 @@ impl Source {
     }
 }
 
-/// What all lanes of one consumer in its group have in common.
+/// Configuration and state shared by the lanes of a queue consumer.
 #[derive(Debug)]
 pub(crate) struct GroupPlan {
-    /// The group is called as the consumer is.
+    /// The group name equals the consumer name.
     pub(crate) member: Member,
-    /// What writes to a partition are made under; `None` where every member reads every partition.
+    /// The lease that fences writes; `None` if every member reads every partition.
     pub(crate) lease: Option<Arc<Lease>>,
-    /// Where groups begin.
+    /// Where new groups start.
     pub(crate) birth: Birth,
     pub(crate) ack_delete: AckDelete,
-    /// How long a finished message waits for its acknowledgement at most, while others are handled.
+    /// How often to flush acknowledgements in the middle of a batch.
     pub(crate) ack_interval: Duration,
     pub(crate) keys: GroupKeys,
     pub(crate) lanes: Lanes,
-    /// How far the group is on each lane's stream, as was last seen.
+    /// The latest checkpoint of each lane.
     pub(crate) marks: Mutex<BTreeMap<u32, Mark>>,
-    /// How many messages this member has found missing on each lane's stream, and told of.
+    /// The number of lost messages already reported for each lane.
     pub(crate) missed: Mutex<BTreeMap<u32, u64>>,
     pub(crate) topic: Arc<str>,
-    /// How the keys of everything are called.
     pub(crate) names: Keys,
-    /// How long one question may take.
+    /// The timeout of one request.
     pub(crate) timeout: Duration,
-    /// What was deleted here.
     pub(crate) trims: Arc<AllTrims>,
 }
 
-/// The keys of a consumer beside the streams of its topic.
+/// A queue consumer's Redis keys, other than the topic's streams.
 #[derive(Debug)]
 pub(crate) struct GroupKeys {
     pub(super) ownership: String,
@@ -95,15 +92,15 @@ impl GroupKeys {
     }
 }
 
-/// The lanes that there are, for the thread that looks after what they hold.
+/// The running lanes, as seen by the reclaimer.
 #[derive(Debug, Default)]
 pub(crate) struct Lanes(Mutex<BTreeMap<u32, Joined>>);
 
-/// The stream that a lane reads, and what it has in its hands.
+/// A lane's stream key and in-flight entries.
 type Joined = (Arc<[u8]>, Arc<Hand>);
 
 impl Lanes {
-    /// A lane begins, or begins anew.
+    /// Registers a started or restarted lane.
     pub(super) fn join(&self, lane: u32, stream: &[u8], whose: &Whose) -> Arc<Hand> {
         let mut all = self.0.lock();
         let hand = Arc::new(Hand::new(whose.clone()));
@@ -111,7 +108,7 @@ impl Lanes {
         hand
     }
 
-    /// A lane has ended, which had this in its hands.
+    /// Unregisters a lane, unless it has been replaced.
     pub(super) fn leave(&self, lane: u32, hand: &Arc<Hand>) {
         let mut all = self.0.lock();
         if all.get(&lane).is_some_and(|(_, h)| Arc::ptr_eq(h, hand)) {
@@ -119,7 +116,6 @@ impl Lanes {
         }
     }
 
-    /// All that are here: what each reads, and has in its hands.
     pub(super) fn all(&self) -> Vec<(u32, Arc<[u8]>, Arc<Hand>)> {
         let all = self.0.lock();
         let each = all.iter();
@@ -129,20 +125,20 @@ impl Lanes {
 }
 
 impl GroupPlan {
-    /// How many messages of a lane's stream are given out and not acknowledged, as was last seen.
+    /// Returns the last known number of pending entries in a lane's stream.
     pub(crate) fn pending(&self, lane: u32) -> Option<u64> {
         self.marks.lock().get(&lane).map(|mark| mark.many)
     }
 
-    /// So many are pending on a lane's stream, as somebody else has seen.
+    /// Updates the pending count with a sampled value.
     pub(crate) fn saw_pending(&self, lane: u32, many: u64) {
         if let Some(mark) = self.marks.lock().get_mut(&lane) {
             mark.many = many;
         }
     }
 
-    /// Whether the group was given everything up to `tail` of a stream, and this member has nothing of it in its
-    /// hands. Blocks for two round trips.
+    /// Returns `true` if the group has read up to `tail` and this member has no pending entries.
+    /// Blocks for two round trips.
     pub(crate) fn is_through(
         &self,
         connection: &mut Connection,
@@ -157,7 +153,7 @@ impl GroupPlan {
             .arg("+")
             .arg(1)
             .arg(&*self.member.name);
-        // In this order: what is given out between the two is seen by the other.
+        // Query in this order, so that an entry delivered in between shows up as pending.
         let groups = groups(connection, stream, timeout)?;
         let pending: Vec<redis::Value> = connection.ask(&ours, timeout)?;
         let of_ours = groups
@@ -171,7 +167,7 @@ impl GroupPlan {
         self.ack_interval.as_millis() as u64
     }
 
-    /// Begins a script of a lane: so many keys and arguments follow those that all of them have.
+    /// Encodes a lane script call with the common arguments. The caller appends `more_args` more.
     pub(super) fn begin(
         &self,
         (script, form): (&Script, Form),
@@ -196,7 +192,7 @@ impl GroupPlan {
         resp::arg(out, self.deletes(source).as_bytes());
     }
 
-    /// A script of a lane, for where a few allocations do not matter.
+    /// Builds a lane script call. Allocates, so avoid it on the hot path.
     pub(super) fn command(
         &self,
         (script, form): (&Script, Form),
@@ -217,25 +213,25 @@ impl GroupPlan {
         cmd
     }
 
-    /// The claim on a source, how claims end on this server, and the partition.
+    /// Returns the lease token, expiry mode and partition, as script arguments.
     fn claim(&self, source: Source) -> (&str, &'static str, u32) {
         match (&self.lease, source) {
             (Some(lease), Source::Partition(p)) => {
                 let mode = if lease.by_field() { "f" } else { "s" };
                 (lease.claimant().as_str(), mode, p)
             }
-            // whoever may read it may
+            // Shared streams are not fenced.
             _ => ("", "s", 0),
         }
     }
 
-    /// Whether what is acknowledged is deleted from the stream.
+    /// Returns the script flag that selects whether acknowledged entries are deleted.
     fn deletes(&self, source: Source) -> &'static str {
         let deletes = source == Source::Retries || self.ack_delete == AckDelete::Immediate;
         if deletes { "x" } else { "k" }
     }
 
-    /// Where it is counted what acknowledgements delete. The retry stream is nobody's topic.
+    /// Returns the trim counters if acknowledging deletes entries. The retry stream is not counted.
     pub(super) fn counts_deleted(&self, source: Source) -> Option<Arc<PartitionTrims>> {
         match source {
             Source::Partition(p) if self.ack_delete == AckDelete::Immediate => {

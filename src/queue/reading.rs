@@ -1,4 +1,4 @@
-//! What a member of a group reads next: what it was given before and has not finished, then what is new.
+//! Group reads: first this member's pending entries, then new ones.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,7 +22,8 @@ use super::{
     take::{Taken, take_over},
 };
 
-/// How many own fields a letter about a broken item has, the times and the error included.
+/// The number of metadata fields in the dead letter of a corrupt retry item, including the
+/// timestamps and error.
 const LETTER_PAIRS: &str = "12";
 
 impl Group {
@@ -59,19 +60,21 @@ impl Group {
         Self::tell_of_missed(lane);
         match brought {
             Err(e) if before > 0 && e.operation() == "acknowledge" => {
-                // Where the other question was refused this one may have had its answer.
+                // If the gap check was the command that failed, the acknowledgement may have
+                // succeeded.
                 let outcome = if looks { Outcome::Unknown } else { e.outcome() };
                 lane.progress.debts.unasked(outcome);
                 let key = String::from_utf8_lossy(lane.reader.key()).into_owned();
                 Err(ACK.saying_what_to_grant(e, &[&key]))
             }
-            // now for what is new
+            // No pending entries remain, so read new ones.
             Ok(Brought::Nothing) if was_given_before => Self::try_read(lane),
             brought => brought,
         }
     }
 
-    /// Over a new connection: looks how far the group is, and whether the server lets itself be asked.
+    /// Writes a checkpoint once per connection, which also tests the ACL permissions for gap
+    /// checks.
     fn look_at_first(lane: &mut Lane<Self>) -> Result<()> {
         if lane.progress.looks.allowed.is_some() {
             return Ok(());
@@ -86,7 +89,7 @@ impl Group {
         let (Some(connection), key) = reader.connection_to() else {
             return Err(Error::new(
                 ErrorKind::Io,
-                "look at the group",
+                "check the group",
                 "not connected",
             ));
         };
@@ -95,7 +98,7 @@ impl Group {
             .plan
             .look(connection, (commands, inbox), of, Depth::All);
         let allowed = match looked {
-            // The keeper says what to grant.
+            // The reclaimer logs the missing permissions.
             Err(e) if e.server_class() == Some(ServerClass::NoPermission) => false,
             looked => looked.map(|()| true)?,
         };
@@ -103,18 +106,18 @@ impl Group {
         Ok(())
     }
 
-    /// Tells whoever asked of what was found missing meanwhile.
+    /// Passes any detected gap to the `on_gap` hook.
     pub(super) fn tell_of_missed(lane: &Lane<Self>) {
         if let Some(gap) = lane.progress.hand.missed() {
             lane.tell(&gap);
         }
     }
 
-    /// Asks for what was given to us before, if there may be any, else for what is new, with the
-    /// acknowledgements that are owed in front, and the question whether anything is missing.
+    /// Sends a read for pending or new entries, preceded by buffered acknowledgements and a gap
+    /// check if one is due.
     pub(super) fn request(lane: &mut Lane<Self>, due: Option<Duration>) -> Result<()> {
         if !lane.progress.has_acked || lane.progress.behind || !lane.progress.debts.are_few() {
-            // What is finished is not to be among what is pending.
+            // Acknowledge first, so that processed entries are not reread as pending.
             Self::pay_now(lane)?;
         }
         if lane.progress.behind && !lane.reader.is_given_before() {
@@ -148,7 +151,8 @@ impl Group {
         lane.reader.request(&lane.commands, brief)
     }
 
-    /// Of what is pending under our name: how often it was given to somebody, as far as the next read goes.
+    /// Loads the delivery counts of the next pending entries, and limits the read to isolate
+    /// suspected poison messages.
     pub(super) fn look_at_given(lane: &mut Lane<Self>) -> Result<()> {
         let (key, after) = (lane.reader.key().to_vec(), lane.reader.cursor());
         let most = lane.plan.read.batch_size;
@@ -163,7 +167,7 @@ impl Group {
         let Some(connection) = lane.reader.connection() else {
             return Err(Error::new(
                 ErrorKind::Io,
-                "look at what is pending",
+                "list pending entries",
                 "not connected",
             ));
         };
@@ -186,7 +190,7 @@ impl Group {
         Ok(())
     }
 
-    /// Where partitions are claimed: takes over what others have of this one, once it is ours.
+    /// After acquiring a partition's lease, claims all other members' pending entries in it.
     pub(super) fn acquire(lane: &mut Lane<Self>) -> Result<()> {
         let claimed = lane.progress.plan.lease.is_some() && lane.progress.source != Source::Retries;
         if lane.progress.acquired || !claimed || lane.reader.is_outstanding() {
@@ -195,7 +199,11 @@ impl Group {
         let (key, plan) = (lane.reader.key().to_vec(), Arc::clone(&lane.progress.plan));
         let source = lane.progress.source;
         let Some(connection) = lane.reader.connection() else {
-            return Err(Error::new(ErrorKind::Io, "take over", "not connected"));
+            return Err(Error::new(
+                ErrorKind::Io,
+                "claim pending messages",
+                "not connected",
+            ));
         };
         let mut all = Taken::default();
         let taken = take_over(
@@ -207,7 +215,8 @@ impl Group {
         );
         if all.entries > 0 {
             log::info!(
-                "{lane}: took over {} messages that others had not finished",
+                "claimed pending messages of previous owners (event=pending_claimed {lane} \
+                 count={})",
                 all.entries
             );
         }
@@ -218,7 +227,7 @@ impl Group {
         Ok(())
     }
 
-    /// Of the retry stream: has what is due moved into it. Says when the next will be.
+    /// Moves due retries into the retry stream. Returns the time until the next one is due.
     pub(super) fn move_due(lane: &mut Lane<Self>) -> Result<Option<Duration>> {
         if lane.progress.source != Source::Retries || lane.reader.is_outstanding() {
             return Ok(None);
@@ -226,7 +235,7 @@ impl Group {
         let (plan, slack) = (Arc::clone(&lane.progress.plan), lane.plan.read.slack);
         let keys = &plan.keys;
         let most = lane.plan.parking.keep.0.to_string();
-        // A letter about an item that nobody can read, as far as it is the same for all of them.
+        // The constant part of the dead letter for a corrupt item.
         let letter = [
             ["MAXLEN", "~"],
             [&most, "*"],
@@ -250,7 +259,7 @@ impl Group {
         let Some(connection) = lane.reader.connection() else {
             return Err(Error::new(
                 ErrorKind::Io,
-                "move what is due",
+                "move due retries",
                 "not connected",
             ));
         };
@@ -261,7 +270,8 @@ impl Group {
         for (item, why) in &moved.put_off {
             if let Some(held) = lane.progress.quiet_gone.permit() {
                 log::error!(
-                    "{lane}: the item {item:?} of {} cannot be moved: {why}{}",
+                    "cannot move a due retry to the retry stream: {why} \
+                     (event=retry_move_failed {lane} item={item:?} key={}){}",
                     keys.bucket,
                     HeldBack(held)
                 );

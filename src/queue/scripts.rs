@@ -1,15 +1,17 @@
-//! What a member of a group does to the server, each in one step: a script that first compares who the
-//! entry belongs to. A plain `XCLAIM` by somebody who was given up for dead would steal an entry back, and
-//! a plain `XACK` of his succeeds while another handles it.
+//! Lua scripts for consumer groups, which check an entry's owner before acting on it.
+//!
+//! Without the check, a member presumed dead could take an entry back with `XCLAIM`, or `XACK` an
+//! entry that another member is processing.
 
 use crate::{net::script::Script, ownership::owner_of};
 
-/// How the scripts of a lane begin. `KEYS`: the stream; the ownership hash, and the set of expiries beside it.
-/// `ARGV`: the group; the member; its claim, or nothing where partitions are not claimed; `f` where hash
-/// fields expire by themselves, else `s`; the partition; `x` where what is acknowledged is deleted from the
-/// stream, else `k`.
+/// The prelude of lane scripts.
 ///
-/// They answer with an error `UNCLAIMED` or `CLAIMED` where the partition is nobody's, or another's.
+/// - `KEYS`: stream, ownership hash, expiry set.
+/// - `ARGV`: group; member; lease token (or empty); `f` if the server expires hash fields, else
+///   `s`; partition; `x` to delete acknowledged entries, else `k`.
+///
+/// Fails with `UNCLAIMED` if the partition is unassigned, or `CLAIMED` if another instance owns it.
 macro_rules! of_a_lane {
     ($rest:literal) => {
         concat!(
@@ -28,10 +30,11 @@ end
     };
 }
 
-/// Acknowledges what is this member's. After the common arguments: the ids, ascending. It answers a letter for
-/// each: `d` when that was done, `x` when the entry is not this member's (any more). Where nobody else has
-/// anything all can be acknowledged without a look at each, and `y` stands for one that was nobody's, whichever
-/// that is.
+/// Acknowledges entries owned by this member. Extra `ARGV`: the IDs, ascending.
+///
+/// Returns one character per ID: `d` if acknowledged, `x` if not owned. If no other member has
+/// pending entries, the per-entry check is skipped and each `y` stands for an unspecified ID that
+/// was not pending.
 pub(super) const ACK: Script = Script {
     text: of_a_lane!(
         r"local n = #ARGV - 6
@@ -68,12 +71,15 @@ return table.concat(fates)"
     commands: "+eval +evalsha +time +hget +zscore +xpending +xack +xdel",
 };
 
-/// Makes an entry a dead letter and acknowledges it: both or neither. Two more `KEYS`: the dead letters; what
-/// is noted of them. After the common arguments: the id; how many letters to keep; for how many milliseconds,
-/// or 0; how many milliseconds ago the message failed first, and last; how many own fields the letter has;
-/// then its fields, the message's behind its own, as [`Letter`](crate::wire::Letter) has them.
+/// Dead-letters and acknowledges an entry in one step.
 ///
-/// It answers the id of the letter, and how many others were trimmed for it, or `x` when the entry is not this member's (any more).
+/// - Extra `KEYS`: dead-letter stream.
+/// - Extra `ARGV`: ID; maximum dead letters; their maximum age in ms (or 0); ms since the first and
+///   since the last failure; number of metadata fields; the fields of the
+///   [`Letter`](crate::wire::Letter); the fields of the message.
+///
+/// Returns the dead letter's ID and, if nonzero, the number trimmed. Returns `x` if this member
+/// does not own the entry.
 pub(super) const PARK: Script = Script {
     text: of_a_lane!(
         r"local letters, id = KEYS[4], ARGV[7]
@@ -94,10 +100,13 @@ return trimmed > 0 and letter .. ' ' .. trimmed or letter"
     commands: "+eval +evalsha +time +hget +zscore +xpending +xack +xdel +xadd +xlen +xtrim",
 };
 
-/// Puts an entry into the delay bucket and acknowledges it: both or neither. Two more `KEYS`: the bucket, its
-/// items. After the common arguments: the id; the id of the item; the delay in milliseconds; then the fields.
+/// Adds an entry to the delay queue and acknowledges it in one step.
 ///
-/// It answers `d` when that was done, or had been, and `x` when the entry is not this member's (any more).
+/// - Extra `KEYS`: delay queue, item hash.
+/// - Extra `ARGV`: entry ID, item ID, delay in ms, fields.
+///
+/// Returns `d` if the item is stored, now or by an earlier call, or `x` if this member does not own
+/// the entry.
 pub(super) const RETRY: Script = Script {
     text: of_a_lane!(
         r"local bucket, items, id, item = KEYS[4], KEYS[5], ARGV[7], ARGV[8]
@@ -116,7 +125,7 @@ return 'd'"
     commands: "+eval +evalsha +time +hget +zscore +xpending +xack +xdel +hset +hexists +zadd",
 };
 
-/// Begins a script that looks at a stream, the first of its `KEYS`.
+/// The prelude of scripts that inspect the stream in `KEYS[1]`.
 macro_rules! of_a_stream {
     ($rest:literal) => {
         concat!(
@@ -138,9 +147,13 @@ end
     };
 }
 
-/// Keeps entries alive that are in the hands of a handler. `KEYS`: the stream. `ARGV`: the group; the member;
-/// the ids, ascending. How often they were delivered stays. It answers how many are not this member's (any
-/// more). What was trimmed is left alone: a claim would take it off the list, and with it whose it is.
+/// Resets the idle time of in-flight entries without changing their delivery counts.
+///
+/// - `KEYS`: stream.
+/// - `ARGV`: group, member, IDs in ascending order.
+///
+/// Returns the number of entries this member no longer owns. Skips trimmed entries, which `XCLAIM`
+/// would drop from the pending list.
 pub(super) const KEEP: Script = Script {
     text: of_a_stream!(
         r"local key, group, me = KEYS[1], ARGV[1], ARGV[2]
@@ -166,10 +179,10 @@ return n - #kept - gone"
     commands: "+eval +evalsha +xpending +xinfo +xclaim",
 };
 
-/// Takes over what other members have and will not finish. After the common arguments: another member, or
-/// nothing for all others; how many entries at most. How often they were delivered stays.
+/// Claims other members' pending entries without changing their delivery counts. Extra `ARGV`:
+/// member (empty for all others), maximum count.
 ///
-/// It answers how many were looked at, and the ids of those that are gone from the stream.
+/// Returns the number of entries found, followed by the IDs of those deleted from the stream.
 pub(super) const TAKE: Script = Script {
     text: of_a_lane!(
         r"local from, count = ARGV[7], tonumber(ARGV[8])
@@ -201,8 +214,10 @@ return answer"
     commands: "+eval +evalsha +time +hget +zscore +xpending +xclaim",
 };
 
-/// Removes a member that has nothing. `KEYS`: the stream; the hash of diagnostics. `ARGV`: the group; the other member;
-/// the field for how many it has found missing. It answers whether that was so.
+/// Removes a member that has no pending entries. Returns 1 if it had none.
+///
+/// - `KEYS`: stream, metadata hash.
+/// - `ARGV`: group, member, the member's loss counter field.
 pub(super) const PRUNE: Script = Script {
     text: r"#!lua flags=allow-oom
 if #redis.call('XPENDING', KEYS[1], ARGV[1], '-', '+', 1, ARGV[2]) > 0 then return 0 end
@@ -213,8 +228,7 @@ return 1",
     commands: "+eval +evalsha +xpending +xgroup +hdel",
 };
 
-/// Who lives. `KEYS`: the ownership hash, and the set of expiries beside it. It answers the values of the
-/// presence fields that have not ended.
+/// Returns the values of all unexpired presence fields. `KEYS`: ownership hash, expiry set.
 pub(super) const LIVE: Script = Script {
     text: r"#!lua flags=allow-oom,no-writes
 local t = redis.call('TIME')
@@ -231,22 +245,21 @@ return live",
     commands: "+eval +evalsha +time +hgetall +zscore",
 };
 
-/// Looks how far a group is, and writes it down, so that it can be made again there when it is lost, and so that
-/// what is trimmed before anybody was given it is found and counted, once. `KEYS`: the stream; the hash of
-/// diagnostics. `ARGV`: the group; the field for the first pending and the last delivered; the field for the last
-/// delivered and how many entries were added up to there; the field for how many this member has found missing; `q` to
-/// leave it at that while some of what was delivered is still in the stream.
+/// Stores a group's checkpoint and counts entries trimmed before delivery, once per group.
 ///
-/// It answers nothing then; else how many entries are pending, the first of them, the last that was delivered, how
-/// many this member has found missing in all, so that an answer that is lost costs nothing, and the first that is left,
-/// with `-` for none.
+/// - `KEYS`: stream, metadata hash.
+/// - `ARGV`: group; checkpoint field; ordinal field; this member's loss counter field; `q` to
+///   return an empty string early if delivered entries remain in the stream.
 ///
-/// The server's own count (`entries-read`) is set right wherever what is known tells what it has to be. Redis 7.0 leaves
-/// out what was trimmed, and neither its replicas nor its append-only file count at all: where it has not come beyond what
-/// was written down, though something was delivered since, it is not trusted until the place tells again.
+/// Returns the pending count, first pending ID, last delivered ID, this member's total losses and
+/// the stream's first ID, with `-` for a missing ID. The total is cumulative so that a lost reply
+/// is harmless.
 ///
-/// The stream itself is looked at only where that tells something: its first entry and its last come along, which may be
-/// large.
+/// Corrects `entries-read` when the true value is known. Redis 7.0 omits trimmed entries from it,
+/// and does not maintain it on replicas or in the AOF. If it has not advanced despite deliveries,
+/// it is ignored until it can be derived again.
+///
+/// Avoids `XINFO STREAM` where possible, because its reply includes two entries that can be large.
 pub(super) const MARK: Script = Script {
     text: of_a_stream!(
         r"local function note(field, text)
@@ -299,7 +312,7 @@ mod tests {
     use crate::testing::PrivateServer;
 
     #[test]
-    fn the_server_knows_each_script_by_its_hash() {
+    fn script_hashes_match_server() {
         let server = PrivateServer::start().unwrap();
         for script in [ACK, PARK, RETRY, KEEP, TAKE, PRUNE, LIVE, MARK] {
             let known = server.command(&["SCRIPT", "LOAD", script.text]).unwrap();

@@ -1,5 +1,5 @@
-//! What becomes of a message that failed: a dead letter, or an item of the delay bucket. Each is written by the
-//! script that acknowledges the entry.
+//! Rejects a failed message: one script acknowledges it and writes a dead letter or a delayed
+//! retry.
 
 use std::time::Duration;
 
@@ -26,15 +26,15 @@ use super::{
     scripts::{PARK, RETRY},
 };
 
-/// What became of an entry.
+/// The result of rejecting an entry.
 pub(super) enum Fate {
-    /// It has its successor. Of a dead letter what was written.
+    /// The retry or dead letter is stored. `Some` for a dead letter.
     Done(Option<Written>),
-    /// It was not ours any more.
+    /// This member no longer owns the entry.
     Anothers,
 }
 
-/// The successor of one entry, ready to be written.
+/// A prepared call of the dead-letter or retry script.
 struct Successor {
     script: &'static Script,
     keys: Vec<String>,
@@ -42,7 +42,7 @@ struct Successor {
 }
 
 impl Lane<Group> {
-    /// One attempt to make a record a dead letter.
+    /// Makes one attempt to dead-letter a message.
     pub(super) fn try_park(
         &mut self,
         index: usize,
@@ -90,7 +90,7 @@ impl Lane<Group> {
         self.write(&Successor { script, keys, args })
     }
 
-    /// One attempt to have a record handed over again after `pause`.
+    /// Makes one attempt to schedule a delayed retry.
     pub(super) fn try_retry(
         &mut self,
         index: usize,
@@ -107,7 +107,7 @@ impl Lane<Group> {
             ..origin
         };
         let plan = &self.progress.plan;
-        // An id of the retry stream may be one of the partition, too.
+        // The prefix prevents collisions between IDs of the retry stream and of the partition.
         let of = match self.progress.source {
             Source::Retries => "r",
             Source::Partition(_) => "",
@@ -132,7 +132,7 @@ impl Lane<Group> {
         self.write(&Successor { script, keys, args })
     }
 
-    /// The fields of a message, as many as a script takes.
+    /// Copies the message's fields, up to the script argument limit.
     fn fields_of(&self, record: &Record) -> Vec<(Vec<u8>, Vec<u8>)> {
         let message = Message::new(self.reader.bytes(), record, &self.context);
         let own = |(name, value): (&[u8], &[u8])| (name.to_vec(), value.to_vec());
@@ -151,7 +151,7 @@ impl Lane<Group> {
         let (Some(connection), key) = reader.connection_to() else {
             return Err(Error::new(
                 ErrorKind::Io,
-                "write a successor",
+                "store a retry or dead letter",
                 "not connected",
             ));
         };
@@ -196,14 +196,15 @@ impl Group {
             };
         })?;
         fate.ok_or_else(|| {
-            let what = "the answer is none of the script's";
-            Error::new(ErrorKind::Protocol, "write a successor", what)
+            let what = "unexpected script reply";
+            Error::new(ErrorKind::Protocol, "store a retry or dead letter", what)
         })
     }
 }
 
 impl Group {
-    /// Writes what comes in the place of a record, however often that takes.
+    /// Calls `attempt` until the retry or dead letter is stored, the entry is lost or the lane is
+    /// interrupted.
     pub(super) fn succeed(
         lane: &mut Lane<Self>,
         index: usize,
@@ -230,7 +231,9 @@ impl Group {
                             told(lane, letter);
                         }
                         Fate::Anothers if may_be_done => log::info!(
-                            "{lane}: an answer was lost: a failed message has its successor, or is another's"
+                            "reply lost: the failed message was either stored as a retry or \
+                             dead letter, or claimed by another member \
+                             (event=reject_unconfirmed {lane})"
                         ),
                         Fate::Anothers => {
                             let late = Settled {
@@ -247,7 +250,7 @@ impl Group {
                     may_be_done |= e.outcome() != Outcome::NotApplied;
                     lane.progress.heed_refusal(&e);
                     if birth::is_gone(&e) {
-                        // Whoever is given it next deals with it.
+                        // The recreated group redelivers the entry.
                         lane.progress.settled = index + 1;
                         return Flow::On;
                     }

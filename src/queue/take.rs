@@ -1,4 +1,4 @@
-//! Taking over what other members have been given and will not finish.
+//! Claims the pending entries of other members.
 
 use crate::{
     Result, StreamId,
@@ -11,23 +11,21 @@ use super::{
     scripts::TAKE,
 };
 
-/// How many entries are taken over by one call: a larger one would hold the server up.
+/// The maximum number of entries per request, to avoid blocking the server.
 const AT_ONCE: u64 = 200;
 
-/// What was taken over.
 #[derive(Debug, Default)]
 pub(super) struct Taken {
     pub(super) entries: u64,
-    /// Entries beside those that are gone from the stream.
+    /// Pending entries that were deleted from the stream. Not included in `entries`.
     pub(super) gone: Vec<StreamId>,
-    /// There may be more.
+    /// Whether more entries may remain.
     pub(super) more: bool,
 }
 
-/// So many ids are told of entries that are gone.
 const SHOWN: usize = 10;
 
-/// Ids of entries that are gone, for people.
+/// Formats the first few IDs for a log message.
 pub(super) fn shown(ids: &[StreamId]) -> String {
     let mut texts: Vec<_> = ids.iter().take(SHOWN).map(StreamId::to_string).collect();
     if ids.len() > SHOWN {
@@ -36,13 +34,13 @@ pub(super) fn shown(ids: &[StreamId]) -> String {
     texts.join(" ")
 }
 
-/// Makes what is pending under the name of `other`, or of all others where that is empty, pending under ours;
-/// how often it was delivered stays. No more than `rounds` round trips are made; `taken` is what came of them,
-/// also where one failed.
+/// Claims the pending entries of `other`, or of all other members if it is empty, in at most
+/// `rounds` requests. Delivery counts do not change.
 ///
 /// # Errors
 ///
-/// The server's, and the connection's. What was taken over is ours all the same, and what was on its way may be.
+/// On a Redis error, the output argument still holds the earlier rounds' results. The failed
+/// request may also have claimed entries.
 pub(super) fn take_over(
     connection: &mut Connection,
     plan: &GroupPlan,
@@ -78,11 +76,11 @@ fn take_some(
     })
     .map_err(|e| {
         let e = TAKE.saying_what_to_grant(e, &[&*String::from_utf8_lossy(stream)]);
-        e.during("take over pending messages").on_key(stream)
+        e.during("claim pending messages").on_key(stream)
     })?;
     let wrong = || {
-        let what = "the answer is none of the script's";
-        Error::new(ErrorKind::Protocol, "take over pending messages", what)
+        let what = "unexpected script reply";
+        Error::new(ErrorKind::Protocol, "claim pending messages", what)
     };
     let redis::Value::Array(answer) = answer else {
         return Err(wrong());

@@ -1,7 +1,7 @@
-//! What the server tells of groups and their members: names and values, whatever else is among them, and in whatever
+//! Parsers for `XINFO GROUPS` and `XINFO CONSUMERS`. They accept unknown fields and any field
 //! order.
 //!
-//! Who trims has to know of every group. One of which not enough is told is therefore an error, and not left out.
+//! An incomplete group is an error, because trimming must not overlook a group.
 
 use std::time::Duration;
 
@@ -17,11 +17,11 @@ use crate::{
 pub(crate) struct GroupInfo {
     pub(crate) name: Vec<u8>,
     pub(crate) members: u64,
-    /// The last entry that was given to a member.
+    /// `last-delivered-id`.
     pub(crate) delivered: StreamId,
-    /// How many entries were given out and not acknowledged.
+    /// The number of delivered but unacknowledged entries.
     pub(crate) pending: u64,
-    /// How many were given out, as the server has counted; it cannot always.
+    /// `entries-read`, if the server knows it.
     pub(crate) read: Option<u64>,
 }
 
@@ -30,11 +30,11 @@ pub(crate) struct GroupInfo {
 pub(crate) struct MemberInfo {
     pub(crate) name: String,
     pub(crate) pending: u64,
-    /// Since it last asked for anything.
+    /// The time since the member's last read or claim attempt.
     pub(crate) idle: Duration,
 }
 
-/// Reads the answer to `XINFO GROUPS`.
+/// Parses an `XINFO GROUPS` reply.
 pub(crate) fn groups_in(answer: Value) -> Result<Vec<GroupInfo>> {
     all_in(answer, "group", |facts| {
         Some(GroupInfo {
@@ -47,9 +47,9 @@ pub(crate) fn groups_in(answer: Value) -> Result<Vec<GroupInfo>> {
     })
 }
 
-/// Reads the answer to `XINFO CONSUMERS`.
+/// Parses an `XINFO CONSUMERS` reply.
 pub(crate) fn members_in(answer: Value) -> Result<Vec<MemberInfo>> {
-    all_in(answer, "member of a group", |facts| {
+    all_in(answer, "group member", |facts| {
         Some(MemberInfo {
             name: String::from_utf8_lossy(facts.text("name")?).into_owned(),
             pending: facts.number("pending")?,
@@ -65,7 +65,7 @@ fn all_in<T>(answer: Value, what: &str, read: impl Fn(&Facts) -> Option<T>) -> R
     };
     let each = items.into_iter().map(|item| {
         read(&Facts::of(item)).ok_or_else(|| {
-            let what = format!("the server tells too little of a {what}");
+            let what = format!("the reply lacks required fields of a {what}");
             Error::new(ErrorKind::Protocol, "XINFO", what)
         })
     });
@@ -124,7 +124,7 @@ mod tests {
         Value::SimpleString(text.into())
     }
 
-    /// What nobody has heard of yet, under names that need not be text.
+    /// Returns unknown fields, some with non-string names.
     fn unheard_of() -> Vec<(Value, Value)> {
         vec![
             (bulk("lag"), Value::Nil),
@@ -135,7 +135,7 @@ mod tests {
         ]
     }
 
-    /// The same facts in every order that turning them gives, as either protocol has them.
+    /// Returns every rotation of the fields, in RESP2 and RESP3 form.
     fn shuffled(facts: &[(Value, Value)]) -> Vec<Value> {
         let mut all = Vec::new();
         for turn in 0..facts.len() {
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn r78_groups_are_read_whatever_else_is_told_of_them() {
+    fn parses_groups_with_unknown_fields() {
         let want = GroupInfo {
             name: b"billing".to_vec(),
             members: 2,
@@ -157,7 +157,7 @@ mod tests {
             pending: 3,
             read: None,
         };
-        // as Redis 6.2 tells it, and as others may
+        // The Redis 6.2 encoding, and one that other servers may use.
         for (as_text, pending) in [
             (bulk as fn(&str) -> Value, Value::Int(3)),
             (simple, bulk("3")),
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn r78_members_are_read_whatever_else_is_told_of_them() {
+    fn parses_members_with_unknown_fields() {
         let mut facts = unheard_of();
         facts.extend([
             (bulk("idle"), Value::Int(1500)),
@@ -199,9 +199,9 @@ mod tests {
         assert!(members.iter().all(|m| *m == want), "{members:?}");
     }
 
-    /// Else what it has yet to read would be deleted.
+    /// Ignoring the group would let trimming delete its unread entries.
     #[test]
-    fn r78_a_group_of_which_too_little_is_told_is_not_left_out() {
+    fn incomplete_group_is_an_error() {
         let half = Value::Array(vec![bulk("name"), bulk("half")]);
         for odd in [half, Value::Int(7), Value::Nil] {
             let e = groups_in(Value::Array(vec![odd])).unwrap_err();

@@ -1,7 +1,7 @@
-//! Trimming a stream in steps none of which holds the server up.
+//! Trims streams in small steps, to avoid blocking the server.
 //!
-//! A server keeps the entries of a stream in nodes of up to 100. An approximate trim drops whole nodes, which is
-//! cheap and bounded; an exact one then rewrites the one node that is left to be cut.
+//! Redis stores entries in nodes of up to 100 by default. Approximate trims drop whole nodes
+//! cheaply. A final exact trim then rewrites only one node.
 
 use std::time::Duration;
 
@@ -11,26 +11,25 @@ use crate::{Result, StreamId, net::Connection};
 
 use super::birth::is_gone;
 
-/// The most entries of one step.
+/// The maximum number of entries per `XTRIM`.
 const STEP: u32 = 1000;
-/// The most entries that are looked at together where they are deleted one by one.
+/// The maximum number of entries per `XDEL`.
 const FEW: usize = 16;
 
-/// What is to be left of a stream.
+/// The entries to keep.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Leave {
-    /// What has this id or a later one.
+    /// Keep entries with this ID or a higher one.
     From(StreamId),
-    /// So many, the newest.
+    /// Keep this many of the newest entries.
     Newest(u64),
 }
 
-/// How a stream is trimmed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct How {
-    /// To the entry; else up to a node of entries may stay too many.
+    /// If `false`, up to one node of extra entries may remain.
     pub(crate) exact: bool,
-    /// How long one step may take.
+    /// The timeout of each step.
     pub(crate) timeout: Duration,
 }
 
@@ -46,12 +45,12 @@ impl Leave {
     }
 }
 
-/// Trims a stream, step by step for as long as `goes_on` says so, which is asked between steps and told how many
-/// entries were deleted so far. Returns how many were; none where there is no stream. References of groups to what is
-/// deleted stay.
+/// Trims a stream and returns the number of deleted entries, or 0 if it does not exist. Pending
+/// lists are not changed.
 ///
-/// No step deletes much more than 1000 entries, unless the server keeps more of them in one node. After an error
-/// some may have been deleted.
+/// Between steps, the callback receives the running total and returns whether to continue. A step
+/// deletes about 1000 entries at most, unless nodes are larger. After an error, some entries may
+/// have been deleted.
 pub(crate) fn trim(
     connection: &mut Connection,
     stream: &[u8],
@@ -65,7 +64,7 @@ pub(crate) fn trim(
     let mut all = 0;
     let mut bounded = leave.command(stream, "~");
     bounded.arg("LIMIT").arg(STEP);
-    // Where a node has more entries than a step may delete, only the server's own bound gets rid of it.
+    // A node larger than LIMIT is only removed under the server's default limit.
     for cmd in [bounded, leave.command(stream, "~")] {
         loop {
             let done = deleted(connection, &cmd, how.timeout)?;
@@ -91,7 +90,7 @@ pub(crate) fn trim(
     Ok(all + deleted(connection, &exact, how.timeout)?)
 }
 
-/// Deletes the oldest entries: so many at most, and none from `id` on. Otherwise as [`trim`], exact.
+/// Like an exact [`trim`], but deletes a limited number of the oldest entries before `id`.
 pub(crate) fn trim_oldest(
     connection: &mut Connection,
     stream: &[u8],
@@ -109,7 +108,7 @@ pub(crate) fn trim_oldest(
             break;
         }
     }
-    // What is left is part of a node.
+    // The remainder is less than a node.
     while left > 0 && goes_on(most - left) {
         let few = left.min(FEW as u64) as usize;
         let done = delete_few(connection, stream, id, few, timeout)?;
@@ -121,8 +120,10 @@ pub(crate) fn trim_oldest(
     Ok(most - left)
 }
 
-/// Whether entries from `id` on were deleted one by one. A node that ends with such, and whose other entries an
-/// exact trim then deletes, is left behind empty by some servers, which refuse to load what they have saved of it.
+/// Returns `true` if `XDEL` removed an entry at or after `id`.
+///
+/// If a node ends with deleted entries and an exact trim removes the rest, some servers keep the
+/// empty node and then cannot load their own dump.
 pub(super) fn has_holes(
     connection: &mut Connection,
     stream: &[u8],
@@ -136,7 +137,7 @@ pub(super) fn has_holes(
         facts => facts?,
     };
     let Value::Array(facts) = facts else {
-        return Ok(true); // who does not tell may have some
+        return Ok(true); // Assume the worst for an unknown reply format.
     };
     let found = facts.chunks_exact(2).find_map(|pair| match pair {
         [Value::BulkString(name), Value::BulkString(last)] if name == b"max-deleted-entry-id" => {
@@ -147,7 +148,7 @@ pub(super) fn has_holes(
     Ok(found.is_none_or(|last| last >= id))
 }
 
-/// Deletes the few entries before `id` that whole nodes have left.
+/// Uses `XDEL` on the entries before `id` that approximate trimming left.
 fn one_by_one(
     connection: &mut Connection,
     stream: &[u8],
@@ -165,7 +166,7 @@ fn one_by_one(
     }
 }
 
-/// Deletes the oldest entries before `id`, up to so many, each by its id.
+/// Uses `XDEL` on up to `few` of the oldest entries before `id`.
 fn delete_few(
     connection: &mut Connection,
     stream: &[u8],

@@ -1,21 +1,19 @@
-//! How far a partition is trimmed by age: a pure function of what was seen of it.
+//! Decides how far to trim a partition by age. Pure logic, with no I/O.
 
 use crate::StreamId;
 
-/// What was seen of a partition, without what everybody has finished.
+/// A partition's state after trimming the expired entries that all consumers have processed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Sight {
-    /// What lies before is older than messages are kept.
+    /// Entries before this ID are expired.
     pub(crate) cutoff: StreamId,
-    /// How many entries there are.
     pub(crate) length: u64,
-    /// Up to where everybody is finished; `None` where nobody keeps anything.
+    /// The low watermark; `None` if no consumer stores its progress.
     pub(crate) low: Option<StreamId>,
-    /// Whether there is an entry behind that and before the cutoff.
+    /// Whether any entry lies between the low watermark and the cutoff.
     pub(crate) unread: bool,
 }
 
-/// The settings that decide.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) struct Terms {
     /// `MaxLen`.
@@ -24,20 +22,18 @@ pub(crate) struct Terms {
     pub(crate) threshold: f64,
 }
 
-/// What is to be done.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Verdict {
-    /// What is too old goes: nobody has yet to read it.
+    /// Trim all expired entries. None is unread.
     Free,
-    /// What is too old stays where somebody has yet to read it.
+    /// Keep the expired entries that are unread.
     Held,
-    /// What is too old goes although somebody has yet to read it, and of the rest all but the newest of this
-    /// number; `None` for all of the rest stays.
+    /// Trim expired entries even if unread, then trim to this length if one is given.
     Released(Option<u64>),
 }
 
 impl Terms {
-    /// From how many entries on nobody is waited for.
+    /// Returns the length at which unread entries are no longer protected.
     fn release_at(&self) -> u64 {
         if self.threshold.is_nan() || self.threshold <= 0.0 {
             return 0;
@@ -45,25 +41,24 @@ impl Terms {
         #[expect(
             clippy::cast_precision_loss,
             clippy::cast_sign_loss,
-            reason = "peers compute it with the same loss"
+            reason = "RedisEvents computes this with the same precision loss"
         )]
         let share = (self.max_len as f64 * self.threshold.min(1.0)) as u64;
         share.max(1)
     }
 
-    /// How many are kept when nobody is waited for any more: so many fewer that there is room for a while, and no
-    /// more than that makes.
+    /// Returns the length to trim to once the threshold is reached. It leaves headroom for new
+    /// entries.
     fn target(&self, length: u64) -> Option<u64> {
         let release_at = self.release_at();
         if release_at == 0 {
-            return None; // age alone decides
+            return None; // Trim by age only.
         }
         let room = self.max_len.saturating_sub(release_at).max(1);
         Some(length.saturating_sub(room).min(release_at).max(1))
     }
 }
 
-/// Decides how a partition is trimmed.
 pub(crate) fn decide(sight: &Sight, terms: &Terms) -> Verdict {
     let held = sight.unread && sight.low.is_some_and(|low| low < sight.cutoff);
     if !held {
@@ -93,10 +88,10 @@ mod tests {
     }
 
     #[test]
-    fn the_table_of_the_clamp() {
-        // MaxLen, threshold, length, low (cutoff is 100), unread, what is decided
+    fn decision_depends_on_length_threshold_and_watermark() {
+        // Columns: MaxLen, threshold, length, watermark (the cutoff is 100), unread, decision.
         let rows = [
-            // as peers have it: at 8000 of 10 000 a slice of 2000 goes
+            // As in RedisEvents: at 8000 of 10,000 entries, 2000 are trimmed.
             (10_000, 0.8, 7999, Some(50), true, HELD),
             (10_000, 0.8, 8000, Some(50), true, released(6000)),
             (10_000, 0.8, 8001, Some(50), true, released(6001)),
@@ -104,29 +99,29 @@ mod tests {
             (10_000, 0.8, 10_000, Some(50), true, released(8000)),
             (10_000, 0.8, 12_000, Some(50), true, released(8000)),
             (10_000, 0.8, u64::MAX, Some(50), true, released(8000)),
-            // nobody reads, or nobody is behind the cutoff, or nothing lies between
+            // No expired entry is unread.
             (10_000, 0.8, 12_000, None, true, FREE),
             (10_000, 0.8, 12_000, Some(100), true, FREE),
             (10_000, 0.8, 12_000, Some(101), true, FREE),
             (10_000, 0.8, 12_000, Some(50), false, FREE),
             (10_000, 0.8, 12_000, Some(99), true, released(8000)),
             (10_000, 0.8, 0, Some(0), true, HELD),
-            // all of it may be held, or all but one
+            // A threshold of 1 or more protects entries until MaxLen.
             (10_000, 1.0, 9999, Some(50), true, HELD),
             (10_000, 1.0, 10_000, Some(50), true, released(9999)),
             (10_000, 7.0, 9999, Some(50), true, HELD),
-            // thresholds are cut off, not rounded
+            // The threshold is rounded down.
             (9, 0.5, 3, Some(50), true, HELD),
             (9, 0.5, 4, Some(50), true, released(1)),
             (9, 0.5, 6, Some(50), true, released(1)),
             (9, 0.5, 8, Some(50), true, released(3)),
             (9, 0.5, 9, Some(50), true, released(4)),
-            // at least one stays
+            // At least one entry remains.
             (1, 0.8, 1, Some(50), true, released(1)),
             (1, 0.8, 5, Some(50), true, released(1)),
             (1, 0.0001, 0, Some(50), true, HELD),
             (100, 0.0001, 1, Some(50), true, released(1)),
-            // nobody is ever waited for, and age alone decides
+            // A threshold of 0 or less disables the protection.
             (10_000, 0.0, 1, Some(50), true, Verdict::Released(None)),
             (10_000, -1.0, 9000, Some(50), true, Verdict::Released(None)),
             (10_000, f64::NAN, 1, Some(50), true, Verdict::Released(None)),
@@ -145,9 +140,9 @@ mod tests {
     }
 
     proptest! {
-        /// Against a stream that is a list: what is done to it is what a sweep does.
+        /// Simulates a sweep on an in-memory stream.
         #[test]
-        fn nothing_unread_goes_unless_released_and_then_no_more_than_said(
+        fn unread_entries_are_trimmed_only_past_threshold(
             gaps in prop::collection::vec(1u64..5, 0..200),
             readers in prop::collection::vec(0u64..500, 0..4),
             cutoff in 0u64..500,
@@ -158,7 +153,7 @@ mod tests {
             let stream: Vec<u64> = gaps.iter().map(|gap| { at += gap; at }).collect();
             let low = readers.iter().min().copied();
             let finished = |e: &&u64| low.is_none_or(|low| **e <= low);
-            // everybody has finished these, and they are too old
+            // Remove the expired entries that all readers have processed.
             let rest: Vec<u64> =
                 stream.iter().filter(|e| !(finished(e) && **e < cutoff)).copied().collect();
             let sight = Sight {
@@ -187,16 +182,15 @@ mod tests {
                 Verdict::Held => {
                     prop_assert_eq!(unread_gone, 0);
                     prop_assert!((rest.len() as u64) < terms.release_at());
-                    prop_assert!(young < sight.length, "something is held");
+                    prop_assert!(young < sight.length, "an expired entry must be kept");
                 }
                 Verdict::Released(target) => {
-                    prop_assert!(unread_gone > 0, "else there is nothing to tell");
+                    prop_assert!(unread_gone > 0, "a forced trim must delete an unread entry");
                     prop_assert!(sight.length >= terms.release_at());
                     if let Some(target) = target {
                         prop_assert!(left.len() as u64 <= target && 1 <= target);
                         prop_assert!(target <= terms.release_at().max(1));
                         prop_assert!(target < sight.length || sight.length == 1);
-                        // there is room for what comes next
                         prop_assert!(left.len() as u64 <= terms.max_len);
                     } else {
                         prop_assert_eq!(left.len() as u64, young);

@@ -1,8 +1,8 @@
-//! Retention by age: what is too old is deleted, but for what somebody has yet to read.
+//! Retention by age: deletes expired messages unless a consumer has yet to read them.
 //!
-//! Of all processes that use a topic one trims it, the one whose lease stands: a key that expires within
-//! seconds. Two that take themselves for the trimmer do no harm, for what they do follows from what is on the
-//! server. One thread serves all topics of a process, and dead letters that have an age.
+//! A short-lived lock key elects one trimming process per topic. Two concurrent trimmers are
+//! harmless, because decisions depend only on server state. One thread serves all topics of a
+//! client and also expires dead letters.
 
 mod clamp;
 mod search;
@@ -32,38 +32,36 @@ pub(crate) use sweep::{Cut, Place, Policy, Strangers, everybody, is_any_between,
 use trimmer::Trimmer;
 pub(crate) use trimmer::server_ms;
 
-/// There is something new to look after.
+/// Signals that a topic or dead-letter stream was added.
 const ADDED: u32 = 1 << 1;
-/// How long the end of the trimmer, which hands its leases back, may take before it is cut off.
+/// How long the trimmer may take to release its locks at shutdown.
 const GRACE: Duration = Duration::from_millis(300);
 
-/// What the trimmer is told once.
 pub(crate) struct Terms {
     pub(crate) target: Arc<Target>,
     pub(crate) keys: Keys,
     pub(crate) client_name: String,
-    /// What tells this process from all others: 16 digits.
+    /// The 16-digit lock token that identifies this client.
     pub(crate) token: String,
     pub(crate) timeout: Duration,
     pub(crate) counts: Arc<AllTrims>,
-    /// What is done with dead letters.
+    /// Dead-letter counters.
     pub(crate) letters: Arc<monitor::Letters>,
 }
 
 impl Terms {
-    /// The server that has a topic.
+    /// Returns the server that stores `topic`.
     fn home(&self, topic: &str) -> Arc<Target> {
         self.target.for_slot(self.keys.slot(topic))
     }
 }
 
-/// The topics that are trimmed here, and the thread that does it. It ends when this is dropped.
+/// A handle to the trimmer thread, which stops on drop.
 pub(crate) struct Retention {
     shared: Arc<Shared>,
     thread: Background,
 }
 
-/// What the trimmer and its handle share.
 struct Shared {
     terms: Terms,
     interrupt: Arc<Interrupt>,
@@ -78,18 +76,18 @@ struct Topic {
     policy: Policy,
     interval: Duration,
     co_located: bool,
-    /// Gone when nobody uses the topic any more.
+    /// Dropped when the topic is no longer in use.
     partitions: Weak<Partitions>,
 }
 
-/// Dead letters that are kept for so long; by their key.
+/// A dead-letter stream with a maximum age.
 #[derive(Clone)]
 struct Letters {
     home: Arc<Target>,
     /// Topic and consumer.
     of: [String; 2],
     age: Duration,
-    /// As of the topic.
+    /// Dropped when the topic is no longer in use.
     partitions: Weak<Partitions>,
 }
 
@@ -107,7 +105,7 @@ impl Retention {
         }
     }
 
-    /// Trims this topic, if its settings ask for it, for as long as somebody holds `partitions`.
+    /// Trims the topic by age, if configured, for as long as `partitions` is alive.
     pub(crate) fn watch(&self, name: &str, settings: &TopicSettings, partitions: &Arc<Partitions>) {
         let Some(policy) = Policy::of(settings).filter(|_| settings.is_trimmed_by_age()) else {
             return;
@@ -134,8 +132,8 @@ impl Retention {
         self.start();
     }
 
-    /// Deletes the dead letters of a consumer that are older than `age`, unless that is zero, for as long as
-    /// somebody holds `partitions`.
+    /// Deletes a consumer's dead letters older than `age`, for as long as `partitions` is alive.
+    /// Does nothing if `age` is zero.
     pub(crate) fn watch_letters(
         &self,
         (topic, consumer): (&str, &str),
@@ -162,7 +160,7 @@ impl Retention {
             let mut trimmer = Trimmer::new(Arc::clone(&self.shared));
             move || trimmer.run()
         };
-        let without = "others have to trim topics by age";
+        let without = "this process will not trim topics by age";
         if self.thread.start("retention", without, trim) {
             self.shared.interrupt.set(ADDED);
         }

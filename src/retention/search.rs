@@ -1,4 +1,5 @@
-//! Services in other languages keep positions and write no register: they are found by their keys.
+//! Finds consumers of other RedisEvents implementations, which do not register, by scanning for
+//! their position keys.
 
 use std::time::{Duration, Instant};
 
@@ -8,25 +9,25 @@ use crate::{
     wire::{Keys, position_owner},
 };
 
-/// How many keys one step looks at.
+/// The `COUNT` of each `SCAN`.
 const STEP: u32 = 500;
-/// How much longer than a step the pause after it is, so that the server has time for others.
+/// The delay after a step is this multiple of its duration, to limit server load.
 const SHARE: u32 = 4;
-/// The shortest pause.
+/// The minimum delay between steps.
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// A walk through the keys of a server, step by step, for the positions of consumers.
+/// An incremental `SCAN` for position keys.
 #[derive(Debug)]
 pub(crate) struct Search {
     cursor: Vec<u8>,
     pattern: String,
-    /// When the next step may be.
+    /// The earliest time for the next step.
     pub(crate) next: Instant,
     pub(crate) done: bool,
 }
 
 impl Search {
-    /// For the consumers of one topic, or of all.
+    /// Scans for the consumers of one topic, or of all topics.
     pub(crate) fn new(keys: &Keys, topic: Option<&str>) -> Self {
         Self {
             cursor: b"0".to_vec(),
@@ -36,8 +37,7 @@ impl Search {
         }
     }
 
-    /// Takes one step: topics and consumers that were found, some of them again. Blocks for a round trip, and
-    /// says in `next` when there may be another.
+    /// Runs one `SCAN` and returns `(topic, consumer)` pairs, which may repeat across steps.
     pub(crate) fn step(
         &mut self,
         connection: &mut Connection,

@@ -1,4 +1,4 @@
-//! One look at one partition, and the trimming that follows from it.
+//! Applies the retention policy to one partition.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -14,10 +14,10 @@ use crate::{
 
 use super::clamp::{Sight, Terms, Verdict, decide};
 
-/// Who is waited for while it is not known whether services that write no register read the topic.
-const UNKNOWN: &str = "(others that may read it are still looked for)";
+/// A placeholder reader that protects unread entries until the consumer scan completes.
+const UNKNOWN: &str = "(consumer scan in progress)";
 
-/// How a topic is trimmed.
+/// A topic's retention policy.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Policy {
     pub(crate) age: Duration,
@@ -26,7 +26,7 @@ pub(crate) struct Policy {
 }
 
 impl Policy {
-    /// `None` where messages of any age are kept.
+    /// Returns `None` if the topic has no age limit.
     pub(crate) fn of(settings: &TopicSettings) -> Option<Self> {
         Some(Self {
             age: settings.retention?,
@@ -38,14 +38,13 @@ impl Policy {
         })
     }
 
-    /// What lies before the answer is too old at this moment of the server's.
+    /// Returns the ID before which entries are expired at the given server time.
     pub(crate) fn cutoff(&self, server_ms: u64) -> StreamId {
         let age = u64::try_from(self.age.as_millis()).unwrap_or(u64::MAX);
         StreamId::new(server_ms.saturating_sub(age), 0)
     }
 }
 
-/// A partition to be looked at.
 pub(crate) struct Place<'a> {
     pub(crate) keys: &'a Keys,
     pub(crate) topic: &'a str,
@@ -53,37 +52,37 @@ pub(crate) struct Place<'a> {
     pub(crate) stream: &'a [u8],
 }
 
-/// Who reads a topic without having written it down.
+/// Consumers that have position keys but may not be registered.
 #[derive(Clone, Copy)]
 pub(crate) struct Strangers<'a> {
     pub(crate) names: &'a BTreeSet<String>,
-    /// Whether these are all.
+    /// Whether the scan has completed.
     pub(crate) complete: bool,
 }
 
-/// What a sweep found of a partition and did to it.
+/// The result of applying retention to one partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct PartitionSweep {
     /// The partition.
     pub partition: u32,
-    /// What lies before this is too old.
+    /// Messages before this ID are older than the retention period.
     pub cutoff: StreamId,
     /// How many messages were deleted.
     pub trimmed: u64,
-    /// How many of these a consumer had yet to read.
+    /// How many of the deleted messages a consumer had not read.
     pub unread: u64,
-    /// How many are left.
+    /// How many messages remain.
     pub length: u64,
-    /// Up to where every consumer has finished; `None` where nobody keeps positions or groups.
+    /// The ID up to which all consumers have processed; `None` if none stores its progress.
     pub finished: Option<StreamId>,
-    /// Who had too old messages yet to read, the slowest: empty when nobody had.
+    /// The slowest consumers, if they had unread expired messages; otherwise empty.
     pub held_by: Vec<String>,
-    /// Whether nobody was waited for any more, since too much was held.
+    /// Whether `ClampReleaseThreshold` was reached, so that unread messages were not protected.
     pub released: bool,
 }
 
-/// Everybody who has a say in how far a partition is trimmed.
+/// Returns all readers that limit how far a partition can be trimmed.
 pub(crate) fn everybody(
     connection: &mut Connection,
     place: &Place<'_>,
@@ -106,11 +105,11 @@ pub(crate) struct Cut<'a> {
     pub(crate) connection: &'a mut Connection,
     pub(crate) stream: &'a [u8],
     pub(crate) counts: &'a PartitionTrims,
-    /// How long one question may take.
+    /// The timeout of one request.
     pub(crate) timeout: Duration,
-    /// Asked between two steps: whether there may be another.
+    /// Called between steps; returns whether to continue.
     pub(crate) goes_on: &'a mut dyn FnMut(u64) -> bool,
-    /// How many were deleted.
+    /// The number of entries deleted so far.
     pub(crate) trimmed: u64,
 }
 
@@ -129,7 +128,7 @@ impl Cut<'_> {
     }
 }
 
-/// Looks at a partition and trims it. After an error some may have been deleted.
+/// Trims one partition. After an error, some entries may have been deleted.
 pub(crate) fn sweep(
     mut cut: Cut<'_>,
     place: &Place<'_>,
@@ -151,13 +150,13 @@ pub(crate) fn sweep(
         let between = (low, cutoff);
         sight.unread = is_any_between(cut.connection, cut.stream, between, cut.timeout)?;
         if sight.unread {
-            // What everybody has finished goes in any case, but for the last of it.
+            // Always trim the entries that all readers have processed, except the last one.
             cut.to(Leave::From(low), exact, TrimReason::MinId)?;
             sight.length = cut.length()?;
             verdict = decide(&sight, &policy.terms);
         }
         if matches!(verdict, Verdict::Released(_)) {
-            // From here on everything that goes is unread.
+            // Trim exactly, so that every later deletion counts as unread.
             cut.to(Leave::From(low.next()), true, TrimReason::MinId)?;
             sight.length = cut.length()?;
             verdict = decide(&sight, &policy.terms);
@@ -190,14 +189,13 @@ pub(crate) fn sweep(
     })
 }
 
-/// How many entries a stream has.
 fn length(connection: &mut Connection, stream: &[u8], timeout: Duration) -> Result<u64> {
     let mut cmd = redis::cmd("XLEN");
     cmd.arg(stream);
     connection.ask(&cmd, timeout)
 }
 
-/// Whether there is an entry after `after` and before `before`.
+/// Returns `true` if an entry lies strictly between `after` and `before`.
 pub(crate) fn is_any_between(
     connection: &mut Connection,
     stream: &[u8],

@@ -1,4 +1,4 @@
-//! The thread that trims topics by age: which of them are to be trimmed here, and when.
+//! The retention thread: acquires trim locks and schedules sweeps.
 
 use std::{
     cell::Cell,
@@ -30,24 +30,24 @@ use super::{
     sweep::{Cut, PartitionSweep, Place, Strangers, sweep},
 };
 
-/// How long a lease lasts unless it is renewed.
+/// The TTL of a trim lock.
 const LEASE: Duration = Duration::from_secs(6);
-/// How often leases are renewed, or looked for.
+/// How often locks are renewed or acquired.
 const LOOK: Duration = Duration::from_secs(2);
-/// How long after a failure it is tried again.
+/// Delay after a failure.
 const REST: Duration = Duration::from_secs(3);
-/// How often it is looked again who reads topics without having written it down.
+/// The interval between scans for unregistered consumers.
 const SEARCH: Duration = Duration::from_mins(10);
-/// The longest time between two looks at dead letters that have an age; and the shortest.
+/// The maximum and minimum interval between dead-letter trims.
 const LETTERS: [Duration; 2] = [Duration::from_mins(1), Duration::from_secs(1)];
-/// No topic has more partitions than this, whatever a field says.
+/// Caps the stored partition count, in case it is corrupt.
 const MOST_PARTITIONS: u32 = 65_536;
 
-/// The rights that trimming takes.
+/// The ACL permissions that trimming needs.
 const RIGHTS: &str = "+evalsha +eval +get +set +pexpire +del +time +hget +hgetall +exists +scan +xlen +xrange \
                       +xtrim +xdel +xinfo +xpending";
 
-/// Takes or renews a lease. Key: the lease. Arguments: who; for how many milliseconds. Says whether it is held.
+/// Acquires or renews a lock. `KEYS`: the lock. `ARGV`: token, TTL in ms. Returns 1 if held.
 const HOLD: Script = Script {
     text: "#!lua flags=allow-oom
 local holder = redis.call('GET', KEYS[1])
@@ -63,35 +63,33 @@ return 1",
     commands: "+eval +evalsha +get +set +pexpire",
 };
 
-/// The thread's own.
 pub(super) struct Trimmer {
     shared: Arc<Shared>,
     lines: Lines,
     watched: Vec<Watched>,
-    /// When leases are renewed, or looked for.
+    /// When to next renew or acquire locks.
     look: Instant,
-    /// Nothing is tried before this.
+    /// The end of the backoff after a failure.
     rest: Instant,
-    /// Of one server at a time.
+    /// The scan in progress. Servers are scanned one at a time.
     search: Option<(Arc<Target>, Search)>,
-    /// When the next search begins.
     next_search: Instant,
-    /// By key.
+    /// The next trim time of each dead-letter stream, by key.
     letters: BTreeMap<String, Instant>,
     quiet: Quiet,
 }
 
-/// A topic that is to be trimmed by somebody.
+/// The trimming state of one topic.
 struct Watched {
     topic: Arc<Topic>,
     lease: String,
     held: bool,
     due: Instant,
-    /// Who reads it without having written it down.
+    /// Consumers found by scanning for position keys.
     strangers: BTreeSet<String>,
-    /// Whether it was there when the search under way began; and whether one has ended since.
+    /// Whether the current scan covers this topic, and whether such a scan has completed.
     searched: [bool; 2],
-    /// The partitions in which nobody is waited for any more.
+    /// Partitions whose unread entries are currently not protected.
     released: BTreeSet<u32>,
     quiet: Quiet,
     quiet_failed: Quiet,
@@ -104,7 +102,7 @@ impl Trimmer {
             lines: Lines::new(&terms.client_name, &shared.interrupt, terms.timeout),
             shared,
             watched: Vec::new(),
-            // not at once: a process that lives for a moment trims nothing
+            // Start after a delay, so that short-lived processes do not trim.
             look: now + jittered(LOOK / 8),
             rest: now,
             search: None,
@@ -114,7 +112,6 @@ impl Trimmer {
         }
     }
 
-    /// Until it is told to stop.
     pub(super) fn run(&mut self) {
         let interrupt = Arc::clone(&self.shared.interrupt);
         loop {
@@ -135,7 +132,7 @@ impl Trimmer {
         }
     }
 
-    /// When there is something to do.
+    /// Returns when the next task is due.
     fn next(&self) -> Instant {
         let held = self.watched.iter().filter(|w| w.held);
         let sweeps = held.map(|w| w.due);
@@ -148,7 +145,7 @@ impl Trimmer {
         next.max(self.rest)
     }
 
-    /// The topics that somebody uses here. Returns those that nobody uses any more and whose lease is held.
+    /// Refreshes the watched topics. Returns the removed ones whose lock is still held.
     fn collect(&mut self) -> Vec<Watched> {
         let mut topics = self.shared.topics.lock();
         topics.retain(|_, t| t.partitions.strong_count() > 0);
@@ -175,7 +172,7 @@ impl Trimmer {
         unused
     }
 
-    /// Does what is due.
+    /// Runs all tasks that are due.
     fn turn(&mut self, unused: &[Watched]) -> Result<()> {
         let is_idle = self.watched.is_empty() && self.letters.is_empty();
         if is_idle && unused.is_empty() {
@@ -203,8 +200,8 @@ impl Trimmer {
         done.and(self.trim_letters().and_then(|()| self.find_strangers()))
     }
 
-    /// Does something for each topic. Where a server fails its others are left out, and all their leases count as lost;
-    /// other servers have nothing to do with that.
+    /// Calls `f` for each topic. After an error, skips the other topics on that server and treats
+    /// their locks as lost.
     fn for_each_topic(&mut self, mut f: impl FnMut(&mut Self, usize) -> Result<()>) -> Result<()> {
         let (mut all, mut away) = (Ok(()), Vec::<Arc<Target>>::new());
         for i in 0..self.watched.len() {
@@ -222,7 +219,7 @@ impl Trimmer {
         all
     }
 
-    /// Renews leases, and takes those that nobody has.
+    /// Renews held locks and acquires free ones.
     fn hold(&mut self) -> Result<()> {
         self.look = clock::now() + jittered(LOOK);
         let shared = Arc::clone(&self.shared);
@@ -242,7 +239,11 @@ impl Trimmer {
         match held {
             Ok(held) => {
                 if held == 1 && !mem::replace(&mut w.held, held == 1) {
-                    log::info!("topic {}: it is trimmed by age here", w.topic.name);
+                    log::info!(
+                        "this process now trims the topic by age (event=retention_started \
+                     topic={})",
+                        w.topic.name
+                    );
                 }
                 w.held = held == 1;
             }
@@ -327,27 +328,27 @@ impl Trimmer {
                 }
                 Err(e) => return Err(e),
             }
-            // What was cut short goes on when the lease has been renewed.
+            // Repeat an interrupted partition after renewing the lock.
             partition += u32::from(!is_cut_short.get());
         }
         Ok(())
     }
 
-    /// Of one topic, or one partition; others are trimmed.
+    /// Logs a failure that affects only one topic or partition.
     fn sweep_failed(&mut self, i: usize, partition: Option<u32>, e: &Error) {
         let w = &mut self.watched[i];
         if let Some(more) = w.quiet_failed.permit() {
             let (topic, more) = (&w.topic.name, HeldBack(more));
-            let of = partition.map_or(String::new(), |p| format!(" partition {p}:"));
+            let of = partition.map_or(String::new(), |p| format!(" partition={p}"));
             let grant = grant(e, self.shared.terms.keys.prefix(), topic);
             log::error!(
-                "topic {topic}:{of} it is not trimmed by age: {e}{grant}; tried again{more}"
+                "cannot trim by age, retrying: {e} (event=retention_sweep_failed \
+                 topic={topic}{of}){more}{grant}"
             );
         }
     }
 
-    /// Deletes dead letters that are too old. Letters may be deleted by hand, so only whole nodes go at once, and
-    /// the rest one by one.
+    /// Deletes expired dead letters.
     fn trim_letters(&mut self) -> Result<()> {
         let now = clock::now();
         let due = self.letters.iter().filter(|(_, due)| **due <= now);
@@ -378,7 +379,10 @@ impl Trimmer {
                     let [topic, consumer] = &letters.of;
                     let all = &shared.terms.letters;
                     all.count(topic, consumer, |counts| counts.trimmed += n);
-                    log::info!("{key}: {n} dead letters were too old, and are deleted");
+                    log::info!(
+                        "deleted expired dead letters (event=dead_letters_expired topic={topic} \
+                     consumer={consumer} count={n} key={key})"
+                    );
                 }
                 Err(e) if e.keeps_connection() => {
                     connection.heed(&e);
@@ -390,8 +394,8 @@ impl Trimmer {
         Ok(())
     }
 
-    /// Looks for positions of services that write no register, a step at a time: when a lease is taken, and
-    /// then rarely.
+    /// Advances the scan for unregistered consumers. A scan starts after a lock is acquired, and
+    /// then periodically.
     fn find_strangers(&mut self) -> Result<()> {
         let shared = Arc::clone(&self.shared);
         let now = clock::now();
@@ -442,23 +446,23 @@ impl Trimmer {
         Ok(())
     }
 
-    /// The topics that the same server has.
+    /// Returns the topics stored on the given server.
     fn beside(&mut self, home: &Target) -> impl Iterator<Item = &mut Watched> {
         self.watched
             .iter_mut()
             .filter(|w| w.topic.home.is_beside(home))
     }
 
-    /// Lets others go on at once.
+    /// Releases all locks so that other processes can take over immediately.
     fn hand_back(&mut self) {
         for w in mem::take(&mut self.watched).iter().filter(|w| w.held) {
             if self.lines.is_empty() || self.give_back(&w.topic.home, &w.lease).is_err() {
-                return; // they expire
+                return; // The remaining locks expire.
             }
         }
     }
 
-    /// Deletes a lease if it is held here.
+    /// Deletes a lock if this process holds it.
     fn give_back(&mut self, home: &Target, lease: &str) -> Result<()> {
         let shared = Arc::clone(&self.shared);
         let (token, timeout) = (
@@ -470,25 +474,25 @@ impl Trimmer {
             connection.call(&RELEASE.on_key(form, lease.as_bytes(), &[token]), timeout)
         });
         match given {
-            // it expires
-            Err(e) if e.keeps_connection() => log::debug!("a lease is not handed back: {e}"),
+            // The lock expires anyway.
+            Err(e) if e.keeps_connection() => log::debug!("cannot release the trim lock: {e}"),
             given => drop(given?),
         }
         Ok(())
     }
 
     fn failed(&mut self, e: &Error) {
-        // Of a server that is away others tell.
+        // Other threads already report an unreachable server.
         let told_elsewhere = matches!(
             e.kind(),
             ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout | ErrorKind::Stopped
         );
         if told_elsewhere {
-            log::debug!("topics are not trimmed by age: {e}");
+            log::debug!("cannot trim topics by age: {e}");
         } else if let Some(more) = self.quiet.permit() {
             let grant = grant(e, self.shared.terms.keys.prefix(), "<topic>");
             log::warn!(
-                "trimming topics by age: {e}{grant}; tried again{}",
+                "cannot trim topics by age, retrying: {e} (event=retention_failed){}{grant}",
                 HeldBack(more)
             );
         }
@@ -510,7 +514,7 @@ impl Watched {
         }
     }
 
-    /// Tells of a partition what somebody should know. Says whether nobody is waited for from now on.
+    /// Logs the result of a sweep. Returns `true` if it newly reached the release threshold.
     fn tell(&mut self, done: &PartitionSweep) -> bool {
         let PartitionSweep {
             partition: p,
@@ -519,15 +523,19 @@ impl Watched {
             length,
             ..
         } = done;
-        let (topic, names) = (&self.topic.name, done.held_by.join(", "));
-        log::debug!("topic {topic} partition {p}: trimmed {trimmed}, {length} are left");
+        let (topic, names) = (&self.topic.name, done.held_by.join(","));
+        log::debug!(
+            "retention sweep finished (topic={topic} partition={p} trimmed={trimmed} \
+         length={length})"
+        );
         if done.released {
             let finished = done.finished.unwrap_or_default();
             if self.released.insert(*p) {
                 log::error!(
-                    "topic {topic} partition {p}: {unread} messages were deleted that {names} had yet to read: its \
-                     position is {finished}, and it held back so much that ClampReleaseThreshold was reached; {length} \
-                     are left. Is it still in use? If not: admin().forget(..)"
+                    "deleted unread messages because a lagging consumer reached \
+                     ClampReleaseThreshold (event=retention_forced topic={topic} \
+                     partition={p} consumer={names} count={unread} position={finished} \
+                     length={length}); if the consumer is no longer in use, delete it"
                 );
                 return true;
             }
@@ -535,23 +543,27 @@ impl Watched {
                 && let Some(more) = self.quiet.permit()
             {
                 log::warn!(
-                    "topic {topic} partition {p}: {unread} more messages were deleted that {names} had yet to \
-                     read{}",
+                    "deleted more unread messages (event=retention_still_forced \
+                     topic={topic} partition={p} consumer={names} count={unread}){}",
                     HeldBack(more)
                 );
             }
             return false;
         }
         if self.released.remove(p) {
-            log::info!("topic {topic} partition {p}: unread messages are kept again");
+            log::info!(
+                "unread messages are protected again (event=unread_protected topic={topic} \
+             partition={p})"
+            );
         }
         if !done.held_by.is_empty()
             && *length > 0
             && let Some(more) = self.quiet.permit()
         {
             log::warn!(
-                "topic {topic} partition {p}: messages older than RetentionSeconds are kept for {names}, whose \
-                 position is {}; {length} are there{}",
+                "keeping unread messages older than RetentionSeconds \
+                 (event=retention_blocked topic={topic} partition={p} consumer={names} \
+                 position={} length={length}){}",
                 done.finished.unwrap_or_default(),
                 HeldBack(more)
             );
@@ -560,7 +572,7 @@ impl Watched {
     }
 }
 
-/// The server's clock, and how many partitions a topic has.
+/// Returns the server time in ms and the topic's partition count.
 fn facts(connection: &mut Connection, shared: &Shared, topic: &Topic) -> Result<(u64, u32)> {
     let (keys, timeout) = (&shared.terms.keys, shared.terms.timeout);
     let ms = server_ms(connection, timeout)?;
@@ -570,19 +582,19 @@ fn facts(connection: &mut Connection, shared: &Shared, topic: &Topic) -> Result<
     Ok((ms, partitions.unwrap_or(0).min(MOST_PARTITIONS)))
 }
 
-/// The milliseconds of the server's clock.
+/// Returns the server time in Unix milliseconds.
 pub(crate) fn server_ms(connection: &mut Connection, timeout: Duration) -> Result<u64> {
     let (seconds, micros): (u64, u64) = connection.ask(&redis::cmd("TIME"), timeout)?;
     Ok(seconds * 1000 + micros / 1000)
 }
 
-/// How often dead letters of such an age are looked at.
+/// Returns the trim interval for dead letters with this maximum age.
 fn often(age: Duration) -> Duration {
     let [most, least] = LETTERS;
     (age / 10).clamp(least, most)
 }
 
-/// The end of a line about a refusal: what to grant, where a right is missing.
+/// Returns the ACL hint to append for a permission error, or an empty string.
 fn grant(e: &Error, prefix: &str, topic: &str) -> String {
     if e.server_class() != Some(ServerClass::NoPermission) {
         return String::new();
@@ -598,7 +610,7 @@ mod tests {
     use crate::{TopicSettings, retention::Policy, testing::PrivateServer};
 
     #[test]
-    fn the_server_knows_the_script_by_its_hash_and_one_holds_a_lease() {
+    fn lock_script_matches_hash_and_is_exclusive() {
         let server = PrivateServer::start().unwrap();
         let known = server.command(&["SCRIPT", "LOAD", HOLD.text]).unwrap();
         assert_eq!(known.text(), HOLD.sha1);
@@ -613,7 +625,7 @@ mod tests {
     }
 
     #[test]
-    fn r77_that_nobody_is_waited_for_is_told_once_until_somebody_is_again() {
+    fn release_threshold_is_reported_once_until_recovery() {
         let settings = TopicSettings::default().retention(Duration::from_hours(1));
         let topic = Topic {
             name: "orders".into(),
@@ -642,7 +654,7 @@ mod tests {
     }
 
     #[test]
-    fn letters_are_looked_at_as_often_as_their_age_asks_for() {
+    fn dead_letter_trim_interval_scales_with_max_age() {
         let seconds = Duration::from_secs;
         for (age, want) in [(1, 1), (10, 1), (50, 5), (600, 60), (86_400, 60)] {
             assert_eq!(often(seconds(age)), seconds(want), "{age}");

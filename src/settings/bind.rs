@@ -1,4 +1,4 @@
-//! Puts pairs into settings, and says of each that does not fit what is wrong and what to do.
+//! Applies path-value pairs to the settings and reports invalid ones.
 
 use std::{collections::BTreeMap, mem};
 
@@ -13,9 +13,9 @@ use super::{
 /// The lists and maps of the root.
 const SECTIONS: [&str; 3] = ["Topics", "Consumers", "Producers"];
 
-const NO_OBJECT: &str = "is no object; give its keys, or remove it";
+const NO_OBJECT: &str = "must be an object; add its keys or remove it";
 
-/// Binds the pairs of one source; where a later origin has spoken already, nothing changes.
+/// Applies the pairs of one source, keeping values from sources of higher precedence.
 pub(super) fn bind(
     settings: &mut Settings,
     pairs: &[Pair],
@@ -36,7 +36,7 @@ pub(super) fn bind(
 struct Binder<'a> {
     origin: Origin,
     problems: &'a mut Problems,
-    /// Each once, whatever the number of entries and sources it is found in.
+    /// Deduplicated across entries and sources.
     warnings: Vec<String>,
 }
 
@@ -50,7 +50,7 @@ impl Binder<'_> {
         let path = format!("Streams:{list}");
         let [_, name, rest @ ..] = pair.path.as_slice() else {
             if let Leaf::Text(_) = pair.leaf {
-                let problem = "holds several entries; give them one by one";
+                let problem = "must be a collection of entries, not a single value";
                 self.problems.refuse(path, problem);
             }
             return;
@@ -58,7 +58,7 @@ impl Binder<'_> {
         match *list {
             "Topics" => {
                 let name = match self.origin {
-                    // names of variables are often all capitals
+                    // Environment variable names are often upper case.
                     Origin::Environment => same_topic(&s.topics, name),
                     _ => name.clone(),
                 };
@@ -78,7 +78,7 @@ impl Binder<'_> {
         }
     }
 
-    /// The entry of a list that a number names, made when it is the next.
+    /// Returns the list entry with index `number`, appending one if it is the next index.
     fn numbered<'s, S: Section>(
         &mut self,
         list: &'s mut Vec<S>,
@@ -87,13 +87,13 @@ impl Binder<'_> {
     ) -> Option<(String, &'s mut S)> {
         let Some(i) = index(number) else {
             let path = format!("{path}:{}", printable(number));
-            let problem = "is no number, and the entries of a list are numbered from 0";
+            let problem = "is not a list index; entries are numbered from 0";
             self.problems.refuse(path, problem);
             return None;
         };
         let (path, next) = (format!("{path}[{i}]"), list.len());
         if i > next {
-            let problem = format!("leaves a hole; the next entry is [{next}]");
+            let problem = format!("skips an index; the next entry is [{next}]");
             self.problems.refuse(path, &problem);
             return None;
         }
@@ -103,7 +103,7 @@ impl Binder<'_> {
         Some((path, &mut list[i]))
     }
 
-    /// An entry is an object, if an empty one; `null` is refused, as a mistake of indentation.
+    /// Rejects a `null` entry, which usually indicates a nesting mistake.
     fn entry<S: Section>(&mut self, section: &mut S, at: &str, pair: &Pair, rest: &[String]) {
         if rest.is_empty() && pair.leaf == Leaf::Null {
             return self.problems.refuse(at.into(), NO_OBJECT);
@@ -111,13 +111,13 @@ impl Binder<'_> {
         self.key(section, at, pair, rest);
     }
 
-    /// Finds the key of a section that a path names, or says why there is none.
+    /// Applies a pair to the matching key, or reports an unknown key.
     fn key<S: Section>(&mut self, section: &mut S, at: &str, pair: &Pair, rest: &[String]) {
         let Some(first) = rest.first() else {
             if let Leaf::Text(_) = pair.leaf {
                 self.problems.refuse(at.into(), NO_OBJECT);
             }
-            return; // nothing set
+            return;
         };
         if let Some((key, below)) = find::<S>(rest) {
             return self.put(section, key, at, pair, below);
@@ -164,22 +164,22 @@ impl Binder<'_> {
             [] => None,
             [part] if key.is_list && index(part).is_some() => index(part),
             _ => {
-                let text = format!("has nothing below it; give {}", (key.allowed)());
+                let text = format!("has no nested keys; expected {}", (key.allowed)());
                 return self.problems.refuse(path, &with_variable(pair, &text));
             }
         };
         let text = match &pair.leaf {
             Leaf::Text(text) => text,
-            Leaf::Null if item.is_none() => return, // as if it were not there
+            Leaf::Null if item.is_none() => return, // `null` means unset.
             Leaf::Empty if item.is_none() && key.is_list => return,
             Leaf::Null | Leaf::Empty => {
-                let text = format!("has no value; give {}", (key.allowed)());
+                let text = format!("has no value; expected {}", (key.allowed)());
                 return self.problems.refuse(path, &text);
             }
         };
         let target = item.map_or_else(|| path.clone(), |i| format!("{path}[{i}]"));
         if !self.problems.seen.insert(target.clone()) {
-            let text = with_variable(pair, "is given twice; remove one");
+            let text = with_variable(pair, "is set twice; remove one");
             return self.problems.refuse(target, &text);
         }
         let outranked = section
@@ -188,7 +188,7 @@ impl Binder<'_> {
             .is_some_and(|by| by > self.origin);
         let fits = match (outranked, item) {
             (false, _) => (key.put)(section, item, text),
-            // without effect, but a mistake all the same
+            // The value is overridden, but is still validated.
             (true, None) => (key.put)(&mut S::default(), item, text),
             (true, Some(_)) => true,
         };
@@ -201,7 +201,7 @@ impl Binder<'_> {
     }
 }
 
-/// The topic that `name` means: the only one known that differs at most in case, else `name` itself.
+/// Returns the unique case-insensitive match among known topics, or `name` if there is none.
 fn same_topic(known: &BTreeMap<String, TopicSettings>, name: &str) -> String {
     let mut similar = known.keys().filter(|k| k.eq_ignore_ascii_case(name));
     match (similar.next(), similar.next()) {
@@ -210,7 +210,7 @@ fn same_topic(known: &BTreeMap<String, TopicSettings>, name: &str) -> String {
     }
 }
 
-/// The key a path begins with, and what of the path is left.
+/// Returns the key that `path` starts with, and the rest of the path.
 fn find<S: Section>(path: &[String]) -> Option<(&'static Key<S>, &[String])> {
     S::KEYS.iter().find_map(|key| {
         let names = [Some(key.name), key.alias];
@@ -222,7 +222,7 @@ fn find<S: Section>(path: &[String]) -> Option<(&'static Key<S>, &[String])> {
     })
 }
 
-/// `path` behind the parts of `name`, if it begins with them.
+/// Strips the segments of `name` from the start of `path`, ignoring case.
 fn strip<'p>(name: &str, path: &'p [String]) -> Option<&'p [String]> {
     let mut parts = path.iter();
     for part in name.split(':') {
@@ -233,7 +233,7 @@ fn strip<'p>(name: &str, path: &'p [String]) -> Option<&'p [String]> {
     Some(parts.as_slice())
 }
 
-/// Whether `name` is the name of a key below `path`.
+/// Returns whether the key `name` is nested under `path`.
 fn is_below(name: &str, path: &[String]) -> bool {
     let parts: Vec<_> = name.split(':').collect();
     parts.len() > path.len()
@@ -250,11 +250,14 @@ fn with_variable(pair: &Pair, text: &str) -> String {
     }
 }
 
-/// What an unknown key may have been meant to be, and how to say it.
+/// Returns the probably intended path, if any, and an error message for an unknown key.
 fn explain<S: Section>(at: &str, rest: &[String]) -> (Option<String>, String) {
     let given = rest.join(":");
     if let Some(place) = elsewhere(S::PLACE, rest) {
-        return (None, format!("does not belong here but under {place}"));
+        return (
+            None,
+            format!("is in the wrong section; move it under {place}"),
+        );
     }
     let own = S::KEYS
         .iter()
@@ -266,16 +269,16 @@ fn explain<S: Section>(at: &str, rest: &[String]) -> (Option<String>, String) {
     let (far, name) = nearest.unwrap_or_default();
     let path = format!("{at}:{name}");
     if far * 2 <= name.len() {
-        let text = format!("is not known; did you mean {path}?");
+        let text = format!("unknown key; did you mean {path}?");
         return (Some(path), text);
     }
     (
         None,
-        format!("is not known; the nearest known key is {path}"),
+        format!("unknown key; the nearest known key is {path}"),
     )
 }
 
-/// The kind of section, other than `here`, that has a key of this name.
+/// Finds another section that has this key.
 fn elsewhere(here: Place, rest: &[String]) -> Option<&'static str> {
     fn has<S: Section>(rest: &[String]) -> Option<Place> {
         let known = find::<S>(rest).is_some_and(|(key, below)| key.is_list || below.is_empty());
@@ -300,60 +303,60 @@ mod tests {
         let text = Settings::from_json(json).unwrap_err().to_string();
         let text = text
             .strip_prefix("settings: ")
-            .expect("it is about settings");
+            .expect("should be a settings error");
         text.lines().map(Into::into).collect()
     }
 
     #[test]
-    fn a_value_that_is_not_allowed_is_named_with_its_path_and_the_fix() {
+    fn invalid_value_error_has_path_and_remedy() {
         for (json, line) in [
             (
                 r#"{"Consumers": [{"BatchSize": "many"}]}"#,
-                r#"Streams:Consumers[0]:BatchSize: "many" is not allowed; give a whole number from 1 to 1000000 (messages)"#,
+                r#"Streams:Consumers[0]:BatchSize: "many" is not allowed; expected an integer from 1 to 1000000 (messages)"#,
             ),
             (
                 r#"{"Consumers": [{"Topic": "t", "BlockMs": 0}]}"#,
-                r#"Streams:Consumers[0]:BlockMs: "0" is not allowed; give a whole number from 1 to 3600000 (milliseconds)"#,
+                r#"Streams:Consumers[0]:BlockMs: "0" is not allowed; expected an integer from 1 to 3600000 (milliseconds)"#,
             ),
             (
                 r#"{"Topics": {"orders": {"Trim": "Some"}}}"#,
-                r#"Streams:Topics:orders:Trim: "Some" is not allowed; give one of Approx, Exact, None"#,
+                r#"Streams:Topics:orders:Trim: "Some" is not allowed; expected one of Approx, Exact, None"#,
             ),
             (
                 r#"{"Topics": {"orders": null}}"#,
-                "Streams:Topics:orders: is no object; give its keys, or remove it",
+                "Streams:Topics:orders: must be an object; add its keys or remove it",
             ),
             (
                 r#"{"Consumers": [{"Topic": "t", "Backpressure": null}]}"#,
-                "Streams:Consumers[0]:Backpressure: is no object; give its keys, or remove it",
+                "Streams:Consumers[0]:Backpressure: must be an object; add its keys or remove it",
             ),
             (
                 r#"{"Consumers": [null]}"#,
-                "Streams:Consumers[0]: is no object; give its keys, or remove it",
+                "Streams:Consumers[0]: must be an object; add its keys or remove it",
             ),
             (
                 r#"{"Consumer": {"Name": "x"}}"#,
-                "Streams:Consumer: has nothing below it; give text",
+                "Streams:Consumer: has no nested keys; expected a string",
             ),
             (
                 r#"{"Consumers": "x"}"#,
-                "Streams:Consumers: holds several entries; give them one by one",
+                "Streams:Consumers: must be a collection of entries, not a single value",
             ),
             (
                 r#"{"Consumers": [{"Topic": "t", "Filter": "x"}]}"#,
-                r#"Streams:Consumers[0]:Filter: "x" is not allowed; give a list of texts, its items numbered from 0"#,
+                r#"Streams:Consumers[0]:Filter: "x" is not allowed; expected a list of strings, indexed from 0"#,
             ),
             (
                 r#"{"Url": "a", "ConnectionString": "b"}"#,
-                "Streams:ConnectionString: is given twice; remove one",
+                "Streams:ConnectionString: is set twice; remove one",
             ),
             (
                 r#"{"Database": 1, "database": 1}"#,
-                "Streams:Database: is given twice; remove one",
+                "Streams:Database: is set twice; remove one",
             ),
             (
                 r#"{"Streams": 5}"#,
-                "Streams: is no object; give its keys, or remove it",
+                "Streams: must be an object; add its keys or remove it",
             ),
         ] {
             let lines = refused(json);
@@ -362,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_keys_are_refused_with_the_nearest_known_one() {
+    fn unknown_key_error_suggests_nearest_key() {
         for (json, path, hint) in [
             (
                 r#"{"Consumers": [{"Topic": "t", "BatchSise": 1}]}"#,
@@ -400,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_peers_warn_once_or_are_refused_by_name() {
+    fn redisevents_only_keys_warn_once_or_are_rejected() {
         let s = Settings::from_json(
             r#"{"Consumers": [
                 {"Topic": "a", "ReaderThreads": 4, "Delivery": "Ordered", "ResetOnStart": false},
@@ -422,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_changes_entries_and_adds_the_next() {
+    fn environment_modifies_and_appends_entries() {
         let s = Settings::from_json(
             r#"{"Topics": {"orders": {"MaxLen": 5}}, "Consumers": [{"Topic": "a", "Filter": ["x", "y"]}]}"#,
         )
@@ -452,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_in_the_environment_name_the_variable() {
+    fn environment_errors_name_the_variable() {
         let e = Settings::from_env_with([
             ("Streams__Consumers__1__Topic", "b"),
             ("Streams__Consumers__x__Topic", "b"),
@@ -464,10 +467,10 @@ mod tests {
         .unwrap_err()
         .to_string();
         for part in [
-            "Streams:Consumers[1]: leaves a hole; the next entry is [0]",
-            "Streams:Consumers:x: is no number",
+            "Streams:Consumers[1]: skips an index; the next entry is [0]",
+            "Streams:Consumers:x: is not a list index",
             "(environment variable STREAMS__DATABASE)",
-            "Streams:KeyPrefix: is given twice",
+            "Streams:KeyPrefix: is set twice",
             "(environment variable Streams__Nonsense)",
         ] {
             assert!(e.contains(part), "{part} in {e}");

@@ -1,5 +1,4 @@
-//! Every contradiction a user can write, found at once. Ranges are the business of each key's codec;
-//! what concerns more than one key is here.
+//! Validates combinations of settings. Each key's codec checks its own range.
 
 use std::collections::BTreeMap;
 
@@ -12,13 +11,12 @@ use super::{
 use crate::error::Result;
 
 impl Settings {
-    /// Checks everything that can be checked without a server, and returns what is odd but harmless,
-    /// one sentence each.
+    /// Validates the settings without contacting a server, and returns any warnings.
     ///
     /// # Errors
     ///
-    /// Something is out of range, missing, or contradicts something else. All of it is reported at
-    /// once, one a line, each with the path of the key and the fix.
+    /// Fails if a value is missing, out of range or conflicts with another. The error lists every
+    /// problem on its own line, with the key's path and a remedy.
     pub fn check(&self) -> Result<Vec<String>> {
         let mut problems = Problems::default();
         contradictions(self, true, &mut problems);
@@ -29,14 +27,15 @@ impl Settings {
     }
 }
 
-/// Adds what is wrong to `problems`. What depends on the environment is left out until it is known.
+/// Adds all validation errors to `problems`, skipping environment-dependent checks until the
+/// environment is known.
 pub(super) fn contradictions(s: &Settings, environment_known: bool, problems: &mut Problems) {
     ranges(s, "Streams", problems);
     if s.key_prefix.trim().is_empty() {
         problems.contradict(
             "Streams",
             &["KeyPrefix"],
-            "is blank; remove it to have the default, or give a prefix",
+            "is blank; set a prefix, or remove it to use the default",
         );
     }
     for (name, topic) in &s.topics {
@@ -51,7 +50,7 @@ pub(super) fn contradictions(s: &Settings, environment_known: bool, problems: &m
     duplicates(s, problems);
 }
 
-/// Refuses values that only code can have given: what was loaded has passed its codec.
+/// Checks the range of values set in code, which bypass the codecs.
 fn ranges<S: Section>(section: &S, at: &str, problems: &mut Problems) {
     let fits = |key: &Key<S>, item, value: &str| {
         let mut scratch = S::default();
@@ -92,7 +91,7 @@ fn check_topic(
         problems.contradict(
             &at,
             &["Partitioner"],
-            "is blank; remove it to have xxh3, or name what finds the partition of a key",
+            "is blank; name a partitioner, or remove it to use xxh3",
         );
     }
     for key in ["PayloadInlineMax", "PayloadTtlSeconds"] {
@@ -145,8 +144,8 @@ fn check_retention(at: &str, topic: &TopicSettings, problems: &mut Problems) {
         problems.contradict(
             at,
             &["RetentionSeconds", "MaxLen"],
-            "needs MaxLen, which is not configured, and whose default of 10000 messages would be \
-             the end of most before their age is; set MaxLen to what may come in that time",
+            "needs MaxLen, which is not configured; its default of 10000 could trim messages \
+             early, so set MaxLen to the number of messages expected in the retention period",
         );
     }
     if topic.claim_check && topic.payload_ttl < age {
@@ -154,15 +153,15 @@ fn check_retention(at: &str, topic: &TopicSettings, problems: &mut Problems) {
             at,
             &["PayloadTtlSeconds", "RetentionSeconds"],
             &format!(
-                "bodies that are kept apart live for {:?} and messages for {age:?}, so that they would outlive \
-                 their bodies; raise PayloadTtlSeconds",
+                "external payloads expire after {:?} but messages are retained for {age:?}, \
+                 so messages would outlive their bodies; raise PayloadTtlSeconds",
                 topic.payload_ttl
             ),
         );
     }
 }
 
-/// What is said about trimming by age and comes to nothing.
+/// Returns a warning if a retention setting has no effect.
 fn trims_in_vain(name: &str, topic: &TopicSettings) -> Option<String> {
     let (often, age) = (topic.background_trim_interval, topic.retention);
     let why = match (often.is_zero(), age) {
@@ -171,7 +170,8 @@ fn trims_in_vain(name: &str, topic: &TopicSettings) -> Option<String> {
         }
         (false, None) => "BackgroundTrimIntervalSeconds has no effect without RetentionSeconds",
         (true, Some(_)) => {
-            "RetentionSeconds has no effect while BackgroundTrimIntervalSeconds is 0, but for a trim by hand"
+            "RetentionSeconds applies only to manual trims while \
+             BackgroundTrimIntervalSeconds is 0"
         }
         _ => return None,
     };
@@ -204,7 +204,7 @@ fn check_consumer(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
 fn check_producer(at: &str, p: &ProducerSettings, problems: &mut Problems) {
     ranges(p, at, problems);
     need_topic(&p.topic, at, problems);
-    // unset, the code decides
+    // If unset, the application may still create a buffered publisher.
     if p.buffered != Some(false) {
         return;
     }
@@ -246,16 +246,16 @@ fn check_start(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         problems.contradict(
             at,
             &["StartFromWhenMissing"],
-            "cannot be Stored, since it is asked when nothing is stored; \
-             use Beginning, Now or Date",
+            "cannot be Stored, because it applies only when no position is stored; use \
+             Beginning, Now or Date",
         );
     }
     if c.persist == Persist::None && c.start_from == StartFrom::Stored {
         problems.contradict(
             at,
             &["Persist", "StartFrom"],
-            "None stores no position that StartFrom Stored could resume at; \
-             set StartFrom to Beginning, Now or Date, or Persist to AsyncBatch",
+            "None stores no position, but StartFrom Stored needs one; set StartFrom to \
+             Beginning, Now or Date, or Persist to AsyncBatch",
         );
     }
 }
@@ -291,7 +291,11 @@ fn check_instances(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         ("Instances:LeaseRenewMs", "Instances:LeaseRenewSeconds"),
     ] {
         if c.is_set(ms) && c.is_set(seconds) && c.marks().of(ms) == c.marks().of(seconds) {
-            problems.contradict(at, &[ms, seconds], "both say the same thing; remove one");
+            problems.contradict(
+                at,
+                &[ms, seconds],
+                "is set in both milliseconds and seconds; remove one",
+            );
         }
     }
     if c.renew() >= c.ttl() {
@@ -299,7 +303,8 @@ fn check_instances(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
             at,
             &["Instances:LeaseRenewMs", "Instances:LeaseTtlMs"],
             &format!(
-                "claims that last {:?} cannot be renewed every {:?}; renew at least twice while they last",
+                "leases that last {:?} cannot be renewed every {:?}; use an interval of at \
+                 most half the lease TTL",
                 c.ttl(),
                 c.renew()
             ),
@@ -309,7 +314,7 @@ fn check_instances(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         problems.contradict(
             at,
             &["Instances:PartitionRemainder", "Instances:PartitionModulo"],
-            "leaves no partition, since a remainder is less than what is divided by; make it less",
+            "matches no partition; it must be less than Instances:PartitionModulo",
         );
     }
     if let (Some(index), Some(count)) = (c.instances_index, c.instances_count)
@@ -318,7 +323,7 @@ fn check_instances(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         problems.contradict(
             at,
             &["Instances:Index", "Instances:Count"],
-            &format!("{index} is none of {count} instances, which are numbered from 0"),
+            &format!("{index} is out of range for {count} instances, which are numbered from 0"),
         );
     }
     if c.hand_over_when_stalled && c.stalled.is_zero() {
@@ -350,14 +355,15 @@ fn check_parking(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
             at,
             &["Park:BackoffMaxMs", "Park:BackoffBaseMs"],
             &format!(
-                "the longest pause, {:?}, is shorter than the first, {:?}; make it at least as long",
+                "the maximum backoff ({:?}) is less than the initial backoff ({:?}); raise \
+                 it or lower Park:BackoffBaseMs",
                 c.park_backoff_max, c.park_backoff_base
             ),
         );
     }
 }
 
-/// What belongs to a mode of delivery has no meaning in another.
+/// Rejects settings that do not apply to the delivery mode.
 fn check_delivery(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
     const ORDERED: [&str; 5] = [
         "Persist",
@@ -411,7 +417,7 @@ fn check_delivery(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         problems.contradict(
             at,
             &["OnError", "Delivery"],
-            "is Retry, which hands messages over behind others, and Delivery Ordered keeps their order; use \
+            "is Retry, which reorders messages and conflicts with Delivery Ordered; use \
              Park, or Delivery WorkQueue",
         );
     }
@@ -433,7 +439,7 @@ fn check_delivery(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         problems.contradict(
             at,
             &["Retry:BackoffMaxMs", "Retry:BackoffBaseMs"],
-            "is shorter than the first pause; raise it or lower Retry:BackoffBaseMs",
+            "is less than the initial backoff; raise it or lower Retry:BackoffBaseMs",
         );
     }
 }
@@ -450,8 +456,8 @@ fn check_persist(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         problems.contradict(
             at,
             &["MaxDeliveries", "Persist"],
-            "has no effect while Persist is None, which keeps nothing from one process to the next; remove \
-             it or change Persist",
+            "has no effect while Persist is None, which keeps no delivery counts across \
+             restarts; remove it or change Persist",
         );
     }
     if c.is_set("PersistIntervalMs") && c.persist == Persist::None {
@@ -470,15 +476,15 @@ fn check_persist(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
             at,
             &["Backpressure:Capacity", "Persist"],
             &format!(
-                "{} asks to read ahead, which Persist {:?} never does; remove it, set it to 1, \
-                 or set Persist to AsyncBatch",
+                "{} enables read-ahead, which Persist {:?} does not support; remove it, set \
+                 it to 1, or set Persist to AsyncBatch",
                 c.backpressure_capacity, c.persist
             ),
         );
     }
 }
 
-/// Refuses a consumer, or a declaration of what is published, that is there twice.
+/// Rejects duplicate consumer and producer entries.
 fn duplicates(s: &Settings, problems: &mut Problems) {
     let mut consumers = BTreeMap::new();
     for (i, c) in s.consumers.iter().enumerate() {
@@ -503,13 +509,13 @@ fn duplicates(s: &Settings, problems: &mut Problems) {
         if let Some(first) = producers.insert(&p.topic, i)
             && !p.topic.trim().is_empty()
         {
-            let text = format!("Streams:Producers[{first}] names it already; remove one");
+            let text = format!("duplicates Streams:Producers[{first}]; remove one");
             problems.contradict(&format!("Streams:Producers[{i}]"), &["Topic"], &text);
         }
     }
 }
 
-/// What does no harm but is hardly meant.
+/// Returns warnings for valid settings that are probably unintended.
 fn oddities(s: &Settings) -> Vec<String> {
     let mut found = Vec::new();
     for (i, c) in s.consumers.iter().enumerate() {
@@ -527,8 +533,8 @@ fn oddities(s: &Settings) -> Vec<String> {
         let (ttl, renew) = (c.ttl(), c.renew());
         if renew * 2 > ttl {
             found.push(format!(
-                "Streams:Consumers[{i}]:Instances: claims that last {ttl:?} are renewed every {renew:?} only, \
-                 so that one renewal that fails ends them"
+                "Streams:Consumers[{i}]:Instances: leases last {ttl:?} but are renewed only \
+                 every {renew:?}, so they expire after one failed renewal"
             ));
         }
     }
@@ -541,7 +547,8 @@ fn oddities(s: &Settings) -> Vec<String> {
         let similar = used.iter().find(|u| u.eq_ignore_ascii_case(name));
         if let Some(similar) = similar.filter(|_| !used.contains(&name)) {
             found.push(format!(
-                "Streams:Topics:{} is another topic than {similar:?}: names differ by case",
+                "Streams:Topics:{} does not apply to topic {similar:?}: topic names are \
+                 case-sensitive",
                 printable(name)
             ));
         }

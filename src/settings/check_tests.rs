@@ -1,4 +1,4 @@
-//! What is refused, and what is only remarked upon.
+//! Tests for settings validation errors and warnings.
 
 use std::time::{Duration, SystemTime};
 
@@ -6,15 +6,15 @@ use super::*;
 use crate::settings::{AckDelete, PositionAhead};
 
 fn refused(s: &Settings) -> Vec<String> {
-    let text = s.check().expect_err("it is refused").to_string();
+    let text = s.check().expect_err("validation should fail").to_string();
     let text = text
         .strip_prefix("settings: ")
-        .expect("it is about settings");
+        .expect("should be a settings error");
     text.lines().map(Into::into).collect()
 }
 
 #[test]
-fn what_instances_are_told_must_fit_together() {
+fn conflicting_instance_settings_are_rejected() {
     let c = || ConsumerSettings::new("t");
     let fixed = || c().instances(Instances::Static);
     let (ms, seconds) = (Duration::from_millis, Duration::from_secs);
@@ -25,7 +25,7 @@ fn what_instances_are_told_must_fit_together() {
         (
             fixed().instances_count(2).instances_index(2),
             "Index",
-            "none of 2",
+            "out of range for 2",
         ),
         (
             c().partition_modulo(2).partition_remainder(2),
@@ -56,22 +56,19 @@ fn what_instances_are_told_must_fit_together() {
     let lines = refused(&Settings::default().with_consumer(stuck));
     assert!(lines[0].contains("HandOverWhenStalled") && lines[0].contains("StalledSeconds"));
 
-    // a peer's file may renew rarely, which is worth a word
+    // Settings shared with other clients may renew infrequently, so this is only a warning.
     let rare = c().lease_ttl(seconds(30)).lease_renew(seconds(20));
     let told = Settings::default().with_consumer(rare).check().unwrap();
-    assert!(
-        told[0].contains("one renewal that fails ends them"),
-        "{told:?}"
-    );
+    assert!(told[0].contains("one failed renewal"), "{told:?}");
     let file = r#"{"Consumers": [{"Topic": "t", "Instances": {"LeaseTtlSeconds": 6, "LeaseRenewSeconds": 2}}]}"#;
     let mut of_file = Settings::from_json(file).unwrap().consumers.remove(0);
     assert_eq!((of_file.ttl(), of_file.renew()), (seconds(6), seconds(2)));
     of_file = of_file.lease_ttl(ms(1500));
-    assert_eq!(of_file.ttl(), ms(1500), "code goes before the file");
+    assert_eq!(of_file.ttl(), ms(1500), "code should override the file");
 }
 
 #[test]
-fn each_contradiction_is_refused_by_the_names_of_its_keys() {
+fn conflict_errors_name_their_keys() {
     let c = || ConsumerSettings::new("t");
     let ms = Duration::from_millis;
     for (consumer, path, also) in [
@@ -163,7 +160,7 @@ fn each_contradiction_is_refused_by_the_names_of_its_keys() {
 }
 
 #[test]
-fn what_only_bodies_that_are_kept_apart_heed_is_refused_where_there_are_none() {
+fn payload_settings_require_claim_check() {
     let t = || {
         TopicSettings::default()
             .payload_inline_max(2048)
@@ -201,7 +198,11 @@ fn what_only_bodies_that_are_kept_apart_heed_is_refused_where_there_are_none() {
         assert!(lines.len() == 1 && lines[0].contains(key), "{lines:#?}");
     }
     let unset = TopicSettings::default();
-    assert_eq!(unset.most_inline(), usize::MAX, "nothing is kept apart");
+    assert_eq!(
+        unset.most_inline(),
+        usize::MAX,
+        "all bodies should be inline"
+    );
     assert_eq!(unset.claim_check(true).most_inline(), 64 * 1024);
     let file = r#"{"Topics": {"t": {"ClaimCheck": true, "PayloadInlineMax": 4096, "PayloadTtlSeconds": 0}}}"#;
     let e = Settings::from_json(file).unwrap_err().to_string();
@@ -209,7 +210,7 @@ fn what_only_bodies_that_are_kept_apart_heed_is_refused_where_there_are_none() {
 }
 
 #[test]
-fn what_only_a_buffer_heeds_is_refused_where_there_is_none() {
+fn buffer_settings_are_rejected_when_unbuffered() {
     let p = || ProducerSettings::new("t").max_batch(5).drop_oldest(false);
     let with = |p| Settings::default().with_producer(p);
     let lines = refused(&with(p().buffered(false)));
@@ -231,7 +232,7 @@ fn what_only_a_buffer_heeds_is_refused_where_there_is_none() {
 }
 
 #[test]
-fn what_only_parking_heeds_is_refused_without_it() {
+fn park_settings_require_on_error_park() {
     let c = || {
         let c = ConsumerSettings::new("t").park_attempts(3);
         let c = c.park_backoff_base(Duration::from_secs(1));
@@ -255,7 +256,7 @@ fn what_only_parking_heeds_is_refused_without_it() {
     ));
     assert!(
         lines[0].starts_with("Streams:Consumers[0]:Park:BackoffMaxMs: ")
-            && lines[0].contains("2s, is shorter than the first, 3s; make it at least as long"),
+            && lines[0].contains("(2s) is less than the initial backoff (3s)"),
         "{lines:#?}"
     );
     for (outside, key) in [
@@ -272,7 +273,7 @@ fn what_only_parking_heeds_is_refused_without_it() {
     ] {
         let lines = refused(&with(outside));
         assert!(
-            lines[0].contains(key) && lines[0].contains("give a whole number"),
+            lines[0].contains(key) && lines[0].contains("expected an integer"),
             "{lines:#?}"
         );
     }
@@ -294,7 +295,7 @@ fn retrying(c: ConsumerSettings) -> ConsumerSettings {
     c.on_error(OnError::Retry)
 }
 
-/// These keys are what is refused in these words, each in a line, and no other is.
+/// Asserts that exactly `keys` are rejected with the message `text`.
 #[track_caller]
 fn refused_in_words(consumer: ConsumerSettings, keys: &[&str], text: &str) {
     let check = Settings::default().with_consumer(consumer).check();
@@ -312,9 +313,9 @@ fn accepted(consumer: ConsumerSettings) {
     assert_eq!(s.check().unwrap(), Vec::<String>::new(), "{s:?}");
 }
 
-/// All keys of a kind at once, and each for itself.
+/// Checks the keys both together and individually.
 #[test]
-fn what_keeps_positions_is_refused_for_queues_and_what_acknowledges_without_one() {
+fn settings_of_other_delivery_modes_are_rejected() {
     let c = || under(Delivery::Ordered);
     let ms = Duration::from_millis;
     let of_positions = |c: ConsumerSettings| {
@@ -372,13 +373,13 @@ fn what_keeps_positions_is_refused_for_queues_and_what_acknowledges_without_one(
     accepted(of_positions(c()));
     accepted(of_queues(work()).max_in_flight(2));
     accepted(of_queues(leased()));
-    // there is no other way, and it may be said
+    // Queues always use leases, so setting that explicitly is allowed.
     accepted(work().instances(Instances::Lease));
     accepted(leased().instances(Instances::Lease));
 }
 
 #[test]
-fn what_divides_partitions_is_refused_where_every_instance_has_all() {
+fn assignment_settings_are_rejected_for_work_queues() {
     let of_owners = |c: ConsumerSettings| {
         let c = c.max_partitions(2).partition_modulo(2);
         let c = c.partition_remainder(1).hand_over_when_stalled(true);
@@ -417,7 +418,7 @@ fn what_divides_partitions_is_refused_where_every_instance_has_all() {
 }
 
 #[test]
-fn what_only_retries_heed_is_refused_without_them_and_they_are_where_order_is_kept() {
+fn retry_settings_require_retry_policy_and_queue_delivery() {
     let ms = Duration::from_millis;
     let of_retries = |c: ConsumerSettings| {
         let c = c.retry_attempts(3).retry_backoff_base(ms(10));
@@ -442,13 +443,13 @@ fn what_only_retries_heed_is_refused_without_them_and_they_are_where_order_is_ke
     ] {
         refused_in_words(consumer, keys, text);
     }
-    let text = "is Retry, which hands messages over behind others, and Delivery Ordered keeps their \
-                order; use Park, or Delivery WorkQueue";
+    let text = "is Retry, which reorders messages and conflicts with Delivery Ordered; use Park, or \
+     Delivery WorkQueue";
     let ordered = || retrying(under(Delivery::Ordered));
     refused_in_words(ordered(), &["OnError"], text);
     refused_in_words(of_retries(ordered()), &["OnError"], text);
     refused_in_words(retrying(ConsumerSettings::new("t")), &["OnError"], text);
-    let text = "is shorter than the first pause; raise it or lower Retry:BackoffBaseMs";
+    let text = "is less than the initial backoff; raise it or lower Retry:BackoffBaseMs";
     for c in [work(), leased()] {
         let c = retrying(c).retry_backoff_base(ms(20));
         let shorter = c.clone().retry_backoff_max(ms(19));
@@ -461,7 +462,7 @@ fn what_only_retries_heed_is_refused_without_them_and_they_are_where_order_is_ke
 }
 
 #[test]
-fn what_goes_together_is_accepted() {
+fn compatible_settings_are_accepted() {
     let c = || ConsumerSettings::new("t");
     for consumer in [
         c(),
@@ -494,7 +495,7 @@ fn what_goes_together_is_accepted() {
 }
 
 #[test]
-fn reading_ahead_follows_from_capacity_and_persist() {
+fn read_ahead_depends_on_capacity_and_persist() {
     let c = ConsumerSettings::new("t");
     assert!(c.reads_ahead());
     assert!(!c.clone().persist(Persist::SyncMessage).reads_ahead());
@@ -503,7 +504,7 @@ fn reading_ahead_follows_from_capacity_and_persist() {
 }
 
 #[test]
-fn a_topic_without_trimming_must_be_asked_for() {
+fn untrimmed_topic_requires_opt_in() {
     let untrimmed = TopicSettings::default().trim(Trim::None);
     let s = Settings::default().with_topic("orders", untrimmed.clone());
     let lines = refused(&s);
@@ -529,7 +530,7 @@ fn a_topic_without_trimming_must_be_asked_for() {
 }
 
 #[test]
-fn a_consumer_or_producer_that_is_there_twice_is_refused_with_both_places() {
+fn duplicate_entry_error_names_both_indexes() {
     let s = Settings::default()
         .consumer("svc")
         .with_consumer(ConsumerSettings::new("a"))
@@ -548,7 +549,7 @@ fn a_consumer_or_producer_that_is_there_twice_is_refused_with_both_places() {
 }
 
 #[test]
-fn everything_is_reported_at_once() {
+fn all_errors_are_reported_together() {
     let s = Settings::default()
         .key_prefix("")
         .max_message_bytes(0)
@@ -579,7 +580,7 @@ fn everything_is_reported_at_once() {
 }
 
 #[test]
-fn what_is_odd_but_harmless_is_a_warning() {
+fn suspicious_settings_produce_warnings() {
     let s = Settings::default()
         .with_topic("Orders", TopicSettings::default())
         .with_consumer(
@@ -594,7 +595,7 @@ fn what_is_odd_but_harmless_is_a_warning() {
 }
 
 #[test]
-fn what_is_kept_for_a_time_needs_room_and_its_bodies() {
+fn retention_requires_max_len_and_sufficient_payload_ttl() {
     let seconds = Duration::from_secs;
     let t = || TopicSettings::default().retention(seconds(3600));
     let all = |t: TopicSettings| t.max_len(5000).background_trim_interval(seconds(60));

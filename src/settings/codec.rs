@@ -1,30 +1,30 @@
-//! How each type of value is read from text, written to text, and explained.
+//! Parses, formats and describes setting values.
 
 use std::{fmt::Display, marker::PhantomData, str::FromStr, time::Duration, time::SystemTime};
 
 use super::secret::{ConnectionString, MASK, Secret};
 use crate::clock::{self, RoundTrip};
 
-/// A type of value and the limits of one setting.
+/// The value type and limits of a setting.
 pub(crate) trait Codec {
     type Value;
     const LIST: bool = false;
     const SECRET: bool = false;
 
-    /// What may be given, to follow "give".
+    /// Describes the allowed values, as a phrase that follows "expected".
     fn allowed(&self) -> String;
 
     fn unit(&self) -> &'static str {
         ""
     }
 
-    /// `None` when the text is not allowed.
+    /// Returns `None` for an invalid value.
     fn read(&self, text: &str) -> Option<Self::Value>;
 
-    /// The value, or the items of a list; nothing when unset.
+    /// Returns one string per value or list item, and none if unset.
     fn write(&self, value: &Self::Value) -> Vec<String>;
 
-    /// The same with secrets masked.
+    /// Like `write`, with secrets masked.
     fn show(&self, value: &Self::Value) -> Vec<String> {
         self.write(value)
     }
@@ -48,14 +48,14 @@ pub(crate) const fn is_secret<C: Codec>(_: &C) -> bool {
     C::SECRET
 }
 
-/// A whole number with its unit, smallest and greatest value.
+/// An integer with a unit, a minimum and a maximum.
 pub(crate) struct Whole<T>(pub(crate) &'static str, pub(crate) T, pub(crate) T);
 
 impl<T: Copy + PartialOrd + Display + FromStr> Codec for Whole<T> {
     type Value = T;
 
     fn allowed(&self) -> String {
-        format!("a whole number from {} to {}", self.1, self.2)
+        format!("an integer from {} to {}", self.1, self.2)
     }
 
     fn unit(&self) -> &'static str {
@@ -72,7 +72,7 @@ impl<T: Copy + PartialOrd + Display + FromStr> Codec for Whole<T> {
     }
 }
 
-/// A part of a whole.
+/// A fraction from 0 to 1.
 pub(crate) struct Share;
 
 impl Codec for Share {
@@ -92,7 +92,7 @@ impl Codec for Share {
     }
 }
 
-/// A span of time, as a whole number of some unit between two limits.
+/// A duration, written as a bounded integer in a fixed unit.
 pub(crate) struct Span {
     unit: &'static str,
     nanos: u64,
@@ -140,7 +140,7 @@ impl Codec for Span {
     }
 
     fn write(&self, value: &Duration) -> Vec<String> {
-        // upwards, so that a short wait never becomes none
+        // Round up so that a short duration never becomes zero.
         vec![value.as_nanos().div_ceil(self.nanos.into()).to_string()]
     }
 }
@@ -164,14 +164,14 @@ impl Codec for Flag {
     }
 }
 
-/// Any text, verbatim.
+/// Any string, unmodified.
 pub(crate) struct Text;
 
 impl Codec for Text {
     type Value = String;
 
     fn allowed(&self) -> String {
-        "text".into()
+        "a string".into()
     }
 
     fn read(&self, text: &str) -> Option<String> {
@@ -183,15 +183,15 @@ impl Codec for Text {
     }
 }
 
-/// The start of every key; blank counts as the default.
+/// The Redis key prefix. A blank value selects the default.
 pub(crate) struct Prefix(pub(crate) &'static str);
 
 impl Codec for Prefix {
     type Value = String;
 
     fn allowed(&self) -> String {
-        // a brace before the hash tag would decide the cluster slot of every key
-        "text without braces".into()
+        // Braces in the prefix would become the hash tag of every key.
+        "a string without braces".into()
     }
 
     fn read(&self, text: &str) -> Option<String> {
@@ -204,7 +204,6 @@ impl Codec for Prefix {
     }
 }
 
-/// A password.
 pub(crate) struct Password;
 
 impl Codec for Password {
@@ -212,7 +211,7 @@ impl Codec for Password {
     const SECRET: bool = true;
 
     fn allowed(&self) -> String {
-        "text".into()
+        "a string".into()
     }
 
     fn read(&self, text: &str) -> Option<Secret> {
@@ -228,7 +227,7 @@ impl Codec for Password {
     }
 }
 
-/// Where the server is, possibly with a password in it.
+/// A connection string, which may contain a password.
 pub(crate) struct Server;
 
 impl Codec for Server {
@@ -252,7 +251,7 @@ impl Codec for Server {
     }
 }
 
-/// A moment with its offset from UTC.
+/// A timestamp with a UTC offset.
 pub(crate) struct Moment;
 
 impl Codec for Moment {
@@ -271,7 +270,6 @@ impl Codec for Moment {
     }
 }
 
-/// A list of texts.
 pub(crate) struct Texts;
 
 impl Codec for Texts {
@@ -279,7 +277,7 @@ impl Codec for Texts {
     const LIST: bool = true;
 
     fn allowed(&self) -> String {
-        "a list of texts, its items numbered from 0".into()
+        "a list of strings, indexed from 0".into()
     }
 
     fn read(&self, _: &str) -> Option<Vec<String>> {
@@ -305,7 +303,7 @@ pub(crate) trait Named: Copy + PartialEq + 'static {
     const ALL: &'static [(&'static str, Self)];
 }
 
-/// One name out of a few, in any case.
+/// A case-insensitive enum variant name.
 pub(crate) struct Choice<T>(PhantomData<T>);
 
 pub(crate) const fn choice<T: Named>() -> Choice<T> {
@@ -370,7 +368,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_keep_within_their_limits() {
+    fn integers_are_range_checked() {
         let c = Whole("messages", 1u32, 100);
         for (text, value) in [
             ("1", Some(1)),
@@ -385,11 +383,11 @@ mod tests {
         ] {
             assert_eq!(c.read(text), value, "{text:?}");
         }
-        assert_eq!(c.allowed(), "a whole number from 1 to 100");
+        assert_eq!(c.allowed(), "an integer from 1 to 100");
     }
 
     #[test]
-    fn a_share_is_a_part_of_one() {
+    fn fraction_must_be_between_zero_and_one() {
         for (text, value) in [
             ("0", Some(0.0)),
             (" 0.8", Some(0.8)),
@@ -406,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn spans_are_written_upwards_and_never_as_nothing() {
+    fn durations_round_up() {
         let c = millis(0, 5000);
         assert_eq!(c.write(&Duration::from_micros(1)), ["1"]);
         assert_eq!(c.write(&Duration::from_micros(1500)), ["2"]);
@@ -417,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_and_moments_and_lists() {
+    fn parses_booleans_timestamps_and_lists() {
         assert_eq!(Flag.read(" True"), Some(true));
         assert_eq!(Flag.read("FALSE"), Some(false));
         assert_eq!(Flag.read("1"), None);
@@ -433,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blank_optional_is_unset_and_a_blank_prefix_the_default() {
+    fn blank_means_unset_or_default_prefix() {
         assert_eq!(Opt(Text).read("  "), Some(None));
         assert_eq!(Opt(Whole("", 0u32, 9)).read(""), Some(None));
         assert_eq!(Prefix("re:").read(" ").as_deref(), Some("re:"));

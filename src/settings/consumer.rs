@@ -9,210 +9,213 @@ use super::key::Section as _;
 const DAY: u64 = 86_400;
 
 section! {
-    /// How one consumer reads one topic. An entry of `Consumers`.
+    /// Settings for one consumer of one topic. An entry of `Consumers`.
     pub struct ConsumerSettings in Consumers {
-        /// The topic it reads. Required.
+        /// The topic to read. Required.
         topic: String = String::new(), "Topic", Text, set(topic: impl Into<String>) topic.into();
-        /// The consumer's name; positions are kept under it. Unset: the `Consumer` of the root.
-        /// Two services with one name share its positions.
+        /// The consumer name, under which positions are stored. Services with the same name share
+        /// positions. Defaults to the top-level `Consumer`.
         consumer: Option<String> = None, "Consumer", Opt(Text),
             set(name: impl Into<String>) Some(name.into());
-        /// The most messages handed over at once.
+        /// Maximum number of messages per batch.
         batch_size: u32 = 100, "BatchSize", Whole("messages", 1, 1_000_000);
-        /// How much one read aims at; fewer than `BatchSize` are read of large messages. A single
-        /// message may be larger.
+        /// Target size of one read. With large messages, fewer than `BatchSize` are read. A single
+        /// message may exceed this size.
         batch_bytes: u32 = 262_144, "BatchBytes", Whole("bytes", 4096, 268_435_456);
-        /// The message types to handle, compared byte by byte; the others are passed over and count
-        /// as finished. Empty: all.
+        /// The message types to handle, compared bytewise. Other messages are skipped and count as
+        /// processed. If empty, all types are handled.
         filter: Vec<String> = Vec::new(), "Filter", Texts,
             set(types: impl IntoIterator<Item = impl Into<String>>)
                 types.into_iter().map(Into::into).collect();
-        /// Where to begin: `Stored` resumes at the stored position; `Beginning`, `Now` and `Date`
-        /// are applied as a reset, once per consumer and while no other instance is present.
+        /// Where to start reading. `Stored` resumes at the stored position. `Beginning`, `Now` and
+        /// `Date` reset the position, once per consumer and only while no other instance is
+        /// running.
         start_from: StartFrom = StartFrom::Stored, "StartFrom", choice::<StartFrom>();
-        /// The moment `Date` means: the first message handled is of then or later.
+        /// The timestamp for `Date`. Reading starts at the first message at or after it.
         start_from_date: Option<SystemTime> = None, "StartFromDate", Opt(Moment),
             set(moment: SystemTime) Some(moment);
-        /// Where `Stored` begins when nothing is stored: `Beginning`, `Now` or `Date`.
+        /// Where `Stored` starts if no position is stored: `Beginning`, `Now` or `Date`.
         start_from_when_missing: StartFrom = StartFrom::Beginning, "StartFromWhenMissing",
             choice::<StartFrom>();
-        /// What is done when the stored position lies ahead of a stream that it does not belong to, as
-        /// after a backup of another was restored: `Stop` waits for a person, `Beginning` reads what
-        /// there is, `Tail` reads what is to come.
+        /// The action when the stored position is beyond the end of a replaced stream, for example
+        /// after restoring a backup. `Stop` waits for an operator, `Beginning` reads all entries,
+        /// and `Tail` reads only new ones.
         position_ahead: PositionAhead = PositionAhead::Stop, "PositionAhead",
             choice::<PositionAhead>();
-        /// When positions are stored: `AsyncBatch` in the background, `SyncBatch` before the next
-        /// batch, `SyncMessage` before the next message, `None` never.
+        /// When positions are committed: in the background (`AsyncBatch`), before the next batch
+        /// (`SyncBatch`), before the next message (`SyncMessage`), or never (`None`).
         persist: Persist = Persist::AsyncBatch, "Persist", choice::<Persist>();
-        /// How long after a message is finished its position is stored, under `AsyncBatch`: a crash
-        /// hands over again what was handled since. In every mode, how often the consumer looks
-        /// whether it is to be reset. In the queue modes, how long a finished message waits at most for its
-        /// acknowledgement while others of its batch are handled, as is looked between calls.
+        /// The commit interval for `AsyncBatch`. After a crash, messages processed since the last
+        /// commit are redelivered. In all modes, this is also how often the consumer checks for a
+        /// reset. In the queue modes, it limits how long an acknowledgement is buffered during a
+        /// batch (checked between handler calls).
         persist_interval: Duration = Duration::from_secs(1), "PersistIntervalMs",
             millis(1, 3_600_000);
-        /// Whether a batch is read ahead while the one before it is handled. False is the same as a
-        /// capacity of 1.
+        /// Whether the next batch is prefetched while the current one is handled. False is
+        /// equivalent to a capacity of 1.
         backpressure_enabled: bool = true, "Backpressure:Enabled", Flag;
-        /// 1: nothing is read ahead. 2 or more: one batch is.
+        /// A value of 1 disables prefetching. Any larger value prefetches one batch.
         backpressure_capacity: u32 = 4, "Backpressure:Capacity", Whole("batches", 1, 1_000_000);
-        /// How new messages are waited for: `Block` in the server (the lowest latency), `Poll` by
-        /// asking again at growing intervals.
+        /// How to wait for new messages. `Block` uses blocking reads and has the lowest latency.
+        /// `Poll` repeats non-blocking reads with backoff.
         read_mode: ReadMode = ReadMode::Block, "ReadMode", choice::<ReadMode>();
-        /// How long one read waits in the server, under `Block`. 0 would mean for ever and is refused.
+        /// The `BLOCK` timeout of each read in `Block` mode. 0, which would block indefinitely, is
+        /// not allowed.
         block: Duration = Duration::from_secs(1), "BlockMs", millis(1, 3_600_000);
-        /// How much later than expected an answer may come before the connection is given up.
+        /// Extra time allowed for a reply, beyond the expected time, before the connection is
+        /// closed.
         read_slack: Duration = Duration::from_secs(3), "ReadSlackMs", millis(1, 600_000);
-        /// The longest pause between two reads that find nothing, under `Poll`.
+        /// Maximum delay between empty reads in `Poll` mode.
         max_idle_delay: Duration = Duration::from_millis(50), "MaxIdleDelayMs", millis(0, 60_000);
-        /// How long a lane looks for an answer without sleeping before it waits, under `Block`.
-        /// It buys latency with a whole core; 0 is off.
+        /// How long a lane busy-polls for a reply before blocking, in `Block` mode. Reduces latency
+        /// at the cost of a full core. 0 disables it.
         spin: Duration = Duration::ZERO, "SpinMicros", micros(0, 1_000_000);
-        /// How messages are delivered: `Ordered` by one owner of each partition, in order; `WorkQueue` to
-        /// whichever instance is free, each message for itself; `LeasedQueue` by one owner of each partition
-        /// that acknowledges each message for itself.
+        /// The delivery mode. `Ordered`: each partition's owner processes it in order. `WorkQueue`:
+        /// each message goes to any available instance. `LeasedQueue`: each partition's owner
+        /// acknowledges messages individually.
         delivery: Delivery = Delivery::Ordered, "Delivery", choice::<Delivery>();
-        /// In the queue modes: from when on a message is given to another member that nobody gave a sign of. A
-        /// handler that runs gives signs of it, however long it does.
+        /// Queue modes only. How long a pending message must be idle before another member can
+        /// claim it. The idle time is reset for as long as its handler is running.
         claim_idle: Duration = Duration::from_mins(5), "Claim:IdleMs", millis(100, 86_400_000);
-        /// In the queue modes: how often such messages are looked for.
+        /// Queue modes only. How often to check for idle pending messages to claim.
         claim_interval: Duration = Duration::from_secs(30), "Claim:IntervalMs",
             millis(50, 3_600_000);
-        /// How many handler calls of this consumer may run at once in this process, whatever the number of
-        /// partitions. Unset: one for each partition, and in the queue modes one for what is tried again.
+        /// Maximum number of concurrent handler calls for this consumer in this process. Defaults
+        /// to one per partition, plus one for retries in the queue modes.
         max_in_flight: Option<u32> = None, "MaxInFlight", Opt(Whole("calls", 1, 65_536)),
             set(calls: u32) Some(calls);
-        /// In the queue modes: whether messages are deleted once they are finished: `None` leaves that to
-        /// trimming; `Immediate` deletes each when it is acknowledged, and is for topics that nobody else
-        /// reads; `AllGroups` deletes what every consumer of the topic has finished.
+        /// Queue modes only. When processed messages are deleted. `None` leaves them until the
+        /// topic is trimmed. `Immediate` deletes them on acknowledgement; use it only if the topic
+        /// has no other consumers. `AllGroups` deletes them once every consumer has processed them.
         ack_delete: AckDelete = AckDelete::None, "AckDelete", choice::<AckDelete>();
-        /// What an ordinary failure of the handler does: `BestEffort` skips the message,
-        /// `StopPartition` stops its partition, `Fail` ends the consumer, `Park` hands the message over
-        /// again, in its place, and then makes it a dead letter; `Retry`, in the queue modes, hands it over
-        /// again later and behind others, and then makes it a dead letter.
+        /// The policy for ordinary handler errors. `BestEffort` skips the message. `StopPartition`
+        /// stops its partition. `Fail` stops the consumer. `Park` retries the message in order,
+        /// then dead-letters it. `Retry` (queue modes only) retries it later, out of order, then
+        /// dead-letters it.
         on_error: OnError = OnError::BestEffort, "OnError", choice::<OnError>();
-        /// How often a message may be handed over at which the process dies, or whose handler never comes
-        /// back: after that it fails without being handed over, and `OnError` decides. Stops and restarts
-        /// in which its handler is cut off count, so leave room for some. 0: it is handed over for ever.
+        /// Maximum deliveries of a message that crashes the process or hangs its handler. After
+        /// that, the message fails without calling the handler and `OnError` applies. Shutdowns
+        /// that interrupt the handler also count, so allow a margin. 0 means no limit.
         max_deliveries: u32 = 20, "MaxDeliveries", Whole("deliveries", 0, 1_000_000);
-        /// How often a message that failed is handed over again, under `Park`, before it becomes a dead
-        /// letter. 0: at its first failure. A message may ask for less in its header
-        /// `streamlane-max-attempts`.
+        /// Number of retries under `Park` before a message is dead-lettered. With 0, the first
+        /// failure dead-letters it. The `streamlane-max-attempts` header can lower the limit.
         park_attempts: u32 = 5, "Park:Attempts", Whole("attempts", 0, 1_000_000);
-        /// The pause before the first of these attempts; it doubles from one to the next.
+        /// Initial backoff under `Park`. It doubles with each retry.
         park_backoff_base: Duration = Duration::from_millis(100), "Park:BackoffBaseMs",
             millis(0, 3_600_000);
-        /// The longest of these pauses, lengthening aside.
+        /// Maximum backoff under `Park`, before jitter.
         park_backoff_max: Duration = Duration::from_secs(10), "Park:BackoffMaxMs",
             millis(0, 86_400_000);
-        /// By how much of itself each pause is lengthened at most, at random.
+        /// Maximum random increase of each backoff under `Park`.
         park_jitter: u32 = 25, "Park:JitterPercent", Whole("percent", 0, 100);
-        /// How often a message that failed is handed over again, under `Retry`, before it becomes a dead letter.
-        /// 0: at its first failure. A message may say less in the header `streamlane-max-attempts`.
+        /// Number of retries under `Retry` before a message is dead-lettered. With 0, the first
+        /// failure dead-letters it. The `streamlane-max-attempts` header can lower the limit.
         retry_attempts: u32 = 5, "Retry:Attempts", Whole("attempts", 0, 1_000_000);
-        /// The pause before the first of these attempts; it doubles from one to the next.
+        /// Initial backoff under `Retry`. It doubles with each retry.
         retry_backoff_base: Duration = Duration::from_secs(1), "Retry:BackoffBaseMs",
             millis(0, 86_400_000);
-        /// The longest of these pauses, lengthening aside.
+        /// Maximum backoff under `Retry`, before jitter.
         retry_backoff_max: Duration = Duration::from_mins(1), "Retry:BackoffMaxMs",
             millis(0, 86_400_000);
-        /// By how much of itself each of these pauses is lengthened at most, at random.
+        /// Maximum random increase of each backoff under `Retry`.
         retry_jitter: u32 = 25, "Retry:JitterPercent", Whole("percent", 0, 100);
-        /// About how many dead letters are kept, the newest: the others are deleted when one is added.
+        /// Approximate maximum number of dead letters. The oldest are deleted when a new one is
+        /// added.
         dead_letters_max_len: u64 = 100_000, "DeadLetters:MaxLen",
             Whole("messages", 1, 1_000_000_000);
-        /// For how long dead letters are kept, about: older ones are deleted when one is added, and by a running
-        /// consumer at least each minute. 0: until there are too many.
+        /// Approximate maximum age of dead letters. Older ones are deleted when a new one is added,
+        /// and at least once a minute while the consumer runs. 0 means no age limit.
         dead_letters_max_age: Duration = Duration::ZERO, "DeadLetters:MaxAgeSeconds",
             seconds(0, 3650 * DAY);
-        /// A partition blocked for longer is Unhealthy, before that Degraded.
+        /// A blocked partition is Degraded, and becomes Unhealthy after this time.
         unhealthy_block: Duration = Duration::from_mins(5), "UnhealthyBlockSeconds",
             seconds(0, 365 * DAY);
-        /// A partition that was left to another instance which takes it for its own, and that has messages
-        /// waiting, is Unhealthy after so long, before that Degraded. One that `OnError` stopped never is
-        /// more than Degraded.
+        /// A partition that was yielded to a conflicting instance is Degraded, and becomes
+        /// Unhealthy after this time if it has unread messages. A partition stopped by `OnError` is
+        /// never worse than Degraded.
         unhealthy_stopped: Duration = Duration::from_mins(5), "UnhealthyStoppedSeconds",
             seconds(0, 365 * DAY);
-        /// A partition that is read and has been before the end of its stream for so long without moving at all
-        /// is Unhealthy. 0: never.
+        /// An active partition is Unhealthy if it has unread messages and makes no progress for
+        /// this long. 0 disables the check.
         unhealthy_behind: Duration = Duration::ZERO, "UnhealthyBehindSeconds",
             seconds(0, 365 * DAY);
-        /// A partition in which messages have waited for longer is Degraded.
+        /// A partition is Degraded if its messages have waited longer than this.
         unhealthy_lag: Duration = Duration::from_mins(2), "UnhealthyLagMs",
             millis(0, 365 * DAY * 1000);
-        /// A consumer that has finished everything and to which nothing has been published for longer is
-        /// Degraded. 0: never.
+        /// A caught-up consumer is Degraded if nothing is published to its topic for this long. 0
+        /// disables the check.
         degraded_silence: Duration = Duration::ZERO, "DegradedSilenceSeconds",
             seconds(0, 365 * DAY);
-        /// In the queue modes: a partition with a pending message that has had no sign of life for longer, and for
-        /// longer than `Claim:IdleMs`, is Degraded. 0: never.
+        /// Queue modes only. A partition is Degraded if a pending message is idle for longer than
+        /// both this and `Claim:IdleMs`. 0 disables the check.
         degraded_pending: Duration = Duration::from_mins(15), "DegradedPendingSeconds",
             seconds(0, 365 * DAY);
-        /// In the queue modes: a partition with a pending message that was given out so often is Degraded.
-        /// 0: never.
+        /// Queue modes only. A partition is Degraded if a pending message has been delivered this
+        /// many times. 0 disables the check.
         degraded_deliveries: u32 = 10, "DegradedDeliveries", Whole("deliveries", 0, 1_000_000);
-        /// A partition of which so many messages became dead letters here within 10 minutes is Degraded. 0: never.
+        /// A partition is Degraded if this instance dead-letters this many of its messages within
+        /// 10 minutes. 0 disables the check.
         degraded_dead_letters: u32 = 100, "DegradedDeadLetters", Whole("messages", 0, 1_000_000);
-        /// How the partitions are divided between the instances of the consumer: `Lease` by claims in
-        /// Redis that are renewed, so that instances may come and go; `Static` by the numbers
-        /// `Instances:Count` and `Instances:Index`.
+        /// How partitions are assigned to instances. `Lease` uses renewable leases in Redis, so
+        /// instances can join and leave. `Static` uses `Instances:Count` and `Instances:Index`.
         instances: Instances = Instances::Lease, "Instances:Mode", choice::<Instances>();
-        /// How many instances there are, under `Static`. Unset: the environment's
-        /// `STREAMS_INSTANCE_COUNT`, else 1.
+        /// Number of instances in `Static` mode. Defaults to the `STREAMS_INSTANCE_COUNT`
+        /// environment variable, or 1.
         instances_count: Option<u32> = None, "Instances:Count", Opt(Whole("instances", 1, 65_536)),
             set(instances: u32) Some(instances);
-        /// Which of them this one is, from 0, under `Static`. Unset: the environment's
-        /// `STREAMS_INSTANCE_INDEX`, else the number at the end of `POD_NAME`, else 0.
+        /// This instance's 0-based index in `Static` mode. Defaults to the `STREAMS_INSTANCE_INDEX`
+        /// environment variable, then the number at the end of `POD_NAME`, then 0.
         instances_index: Option<u32> = None, "Instances:Index", Opt(Whole("", 0, 65_535)),
             set(index: u32) Some(index);
-        /// How long a claim lasts that is not renewed: so long after an instance died without a word,
-        /// or was cut off, its partitions are another's.
+        /// Lease lifetime. If an instance crashes or loses its connection, its partitions are
+        /// reassigned after this time.
         lease_ttl: Duration = Duration::from_secs(30), "Instances:LeaseTtlMs", millis(200, 86_400_000);
-        /// `Instances:LeaseTtlMs` in seconds, as peers have it.
+        /// `Instances:LeaseTtlMs` in seconds, for RedisEvents compatibility.
         lease_ttl_seconds: Option<Duration> = None, "Instances:LeaseTtlSeconds",
             Opt(seconds(1, DAY)), set(ttl: Duration) Some(ttl);
-        /// How often claims are renewed; less than half of how long they last, so that one renewal may
-        /// fail.
+        /// Lease renewal interval. Keep it below half the lease lifetime to tolerate one failed
+        /// renewal.
         lease_renew: Duration = Duration::from_secs(10), "Instances:LeaseRenewMs",
             millis(20, 43_200_000);
-        /// `Instances:LeaseRenewMs` in seconds, as peers have it.
+        /// `Instances:LeaseRenewMs` in seconds, for RedisEvents compatibility.
         lease_renew_seconds: Option<Duration> = None, "Instances:LeaseRenewSeconds",
             Opt(seconds(1, DAY)), set(interval: Duration) Some(interval);
-        /// The most partitions this instance takes, under `Lease`. What it leaves others may claim
-        /// above their share. Unset: as many as there are.
+        /// Maximum number of partitions this instance owns in `Lease` mode. Other instances may
+        /// exceed their even share to take the rest. Unlimited by default.
         max_partitions: Option<u32> = None, "Instances:MaxPartitions",
             Opt(Whole("partitions", 0, 65_536)), set(partitions: u32) Some(partitions);
-        /// Of the partitions, this instance takes those that leave `Instances:PartitionRemainder` when
-        /// divided by this, under `Lease`. 1: all.
+        /// In `Lease` mode, restricts this instance to partitions whose number modulo this value
+        /// equals `Instances:PartitionRemainder`. 1 allows all partitions.
         partition_modulo: u32 = 1, "Instances:PartitionModulo", Whole("", 1, 65_536);
         /// See `Instances:PartitionModulo`.
         partition_remainder: u32 = 0, "Instances:PartitionRemainder", Whole("", 0, 65_535);
-        /// Under `Static`: how long another instance that stores positions of the same partition is
-        /// only warned of; then the one with the greater id stands down.
+        /// `Static` mode only. How long two instances may commit positions for the same partition
+        /// with only a warning. After that, the instance with the greater ID yields the partition.
         contested_grace: Duration = Duration::from_mins(1), "ContestedGraceSeconds", seconds(0, DAY);
-        /// Under `Static`: how often a partition that was left to another instance is looked at, to take
-        /// it up again when that one is gone. 0: never.
+        /// `Static` mode only. How often to check whether a yielded partition can be resumed. 0
+        /// disables the check.
         contested_recheck: Duration = Duration::from_secs(30), "ContestedRecheckSeconds",
             seconds(0, DAY);
-        /// A partition whose handler has not come back for so long is Degraded. 0: never. A blocked one
-        /// is none of these.
+        /// A partition is Degraded if a handler call runs for this long. Does not apply to blocked
+        /// partitions. 0 disables the check.
         stalled: Duration = Duration::from_mins(5), "StalledSeconds" | "UnhealthyStalledSeconds",
             seconds(0, 365 * DAY);
-        /// Whether a partition whose handler has not come back for `StalledSeconds` is given to another
-        /// instance, under `Lease`, until it does. A handler that is merely slow looks the same.
+        /// `Lease` mode only. Whether to release a partition to other instances while a handler
+        /// call exceeds `StalledSeconds`. A slow handler cannot be distinguished from a hung one.
         hand_over_when_stalled: bool = false, "HandOverWhenStalled", Flag;
-        /// How long stopping waits for handlers to return and positions to be stored.
+        /// How long shutdown waits for handlers to return and positions to be committed.
         shutdown_timeout: Duration = Duration::from_secs(10), "ShutdownTimeoutSeconds",
             seconds(1, DAY);
     }
 }
 
 impl ConsumerSettings {
-    /// Defaults for reading `topic`.
+    /// Creates default settings for consuming `topic`.
     pub fn new(topic: impl Into<String>) -> Self {
         Self::default().topic(topic)
     }
 
-    /// How long a claim lasts, in whatever unit that was said.
+    /// Returns the effective lease lifetime.
     pub(crate) fn ttl(&self) -> Duration {
         self.in_either(
             "Instances:LeaseTtlMs",
@@ -222,13 +225,13 @@ impl ConsumerSettings {
         )
     }
 
-    /// How often claims are renewed, in whatever unit that was said.
+    /// Returns the effective lease renewal interval.
     pub(crate) fn renew(&self) -> Duration {
         let (ms, seconds) = ("Instances:LeaseRenewMs", "Instances:LeaseRenewSeconds");
         self.in_either(ms, self.lease_renew, seconds, self.lease_renew_seconds)
     }
 
-    /// Of two keys for one thing, the one that goes before the other.
+    /// Chooses between a key's millisecond and second forms by source precedence.
     fn in_either(
         &self,
         ms: &str,
@@ -242,18 +245,19 @@ impl ConsumerSettings {
         }
     }
 
-    /// Whether one batch is read while the one before it is handled.
+    /// Returns whether the next batch is prefetched.
     pub(crate) fn reads_ahead(&self) -> bool {
         self.backpressure_enabled && self.backpressure_capacity >= 2 && !self.persist.is_sync()
     }
 }
 
 choices! {
-    /// How the partitions of a topic are divided between the instances of a consumer.
+    /// How a topic's partitions are assigned to the instances of a consumer.
     pub enum Instances {
-        /// By claims in Redis that are renewed: instances may come and go, and one that dies is replaced.
+        /// Renewable leases in Redis. Instances can join and leave, and a crashed instance's
+        /// partitions are reassigned.
         Lease,
-        /// By numbers: each instance is told how many there are and which of them it is.
+        /// A fixed assignment, computed from each instance's configured count and index.
         Static,
     }
 }
@@ -261,107 +265,108 @@ choices! {
 choices! {
     /// How the messages of a topic are delivered to the instances of a consumer.
     pub enum Delivery {
-        /// Each partition has one owner, who handles its messages in order and keeps a position.
+        /// Each partition has one owner, which processes messages in order and commits a position.
         Ordered,
-        /// Every instance reads every partition; each message goes to one of them, and is acknowledged for
-        /// itself. There is no order.
+        /// Every instance reads every partition. Each message goes to one instance and is
+        /// acknowledged individually. Order is not preserved.
         WorkQueue,
-        /// Each partition has one owner, who acknowledges each message for itself.
+        /// Each partition has one owner, which acknowledges messages individually.
         LeasedQueue,
     }
 }
 
 impl Delivery {
-    /// Whether a consumer group keeps what is finished.
+    /// Returns whether the mode uses a Redis consumer group.
     pub(crate) fn is_queue(self) -> bool {
         self != Self::Ordered
     }
 }
 
 choices! {
-    /// Whether finished messages are deleted.
+    /// When a queue deletes processed messages.
     pub enum AckDelete {
-        /// They stay until the topic is trimmed.
+        /// Keep messages until the topic is trimmed.
         None,
-        /// Each is deleted when it is acknowledged: for topics that nobody else reads.
+        /// Delete each message on acknowledgement. Use only if the topic has no other consumers.
         Immediate,
-        /// They are deleted within a second or two of having been finished by every consumer of the topic that is
-        /// known here: those of this library, and all groups.
+        /// Delete messages within about two seconds after all streamlane consumers and all consumer
+        /// groups have processed them.
         AllGroups,
     }
 }
 
 choices! {
-    /// Where a consumer begins.
+    /// Where a consumer starts reading.
     pub enum StartFrom {
         /// At the stored position.
         Stored,
-        /// At the oldest message kept.
+        /// At the oldest retained message.
         Beginning,
-        /// Behind the newest message there is at start.
+        /// After the newest message that exists at startup.
         Now,
-        /// At the moment given as `StartFromDate`.
+        /// At the time set by `StartFromDate`.
         Date,
     }
 }
 
 choices! {
-    /// What is done when the stored position lies ahead of a stream that it does not belong to.
+    /// The action when the stored position is beyond the end of a replaced stream.
     pub enum PositionAhead {
-        /// The partition is not read until a person has decided.
+        /// Stop the partition until an operator intervenes.
         Stop,
-        /// It is read from its oldest message.
+        /// Read from the oldest message.
         Beginning,
-        /// It is read from behind its newest message.
+        /// Read only new messages.
         Tail,
     }
 }
 
 choices! {
-    /// When positions are stored.
+    /// When positions are committed to Redis.
     pub enum Persist {
         /// In the background, within `PersistIntervalMs`.
         AsyncBatch,
-        /// After each batch, before the next is handed over.
+        /// After each batch, before the next is delivered.
         SyncBatch,
-        /// After each message, before the next is handed over; batch handlers are given them one by one.
+        /// After each message, before the next is delivered. Batch handlers receive one message at
+        /// a time.
         SyncMessage,
-        /// Never: a restart begins anew.
+        /// Never. After a restart, reading starts at `StartFrom`.
         None,
     }
 }
 
 impl Persist {
-    /// Whether the next message waits for the position to be stored.
+    /// Returns whether delivery waits for each commit.
     pub(crate) fn is_sync(self) -> bool {
         matches!(self, Self::SyncBatch | Self::SyncMessage)
     }
 }
 
 choices! {
-    /// How new messages are waited for.
+    /// How a consumer waits for new messages.
     pub enum ReadMode {
-        /// The server holds the read until something arrives.
+        /// Use blocking reads, which return as soon as a message arrives.
         Block,
-        /// Reads that return at once, at growing intervals while nothing arrives.
+        /// Use non-blocking reads, backing off while the stream is idle.
         Poll,
     }
 }
 
 choices! {
-    /// What an ordinary failure of the handler does.
+    /// The policy for ordinary handler errors.
     pub enum OnError {
         /// The message is logged and skipped.
         BestEffort,
-        /// The partition stops before the message; the others go on.
+        /// The partition stops at the failed message. Other partitions continue.
         StopPartition,
-        /// The consumer ends with the error.
+        /// The consumer stops with the error.
         Fail,
-        /// The message is handed over again up to `Park:Attempts` times, in its place and with growing
-        /// pauses, while the partition waits; then it becomes a dead letter, and the partition goes on.
+        /// The message is retried with backoff up to `Park:Attempts` times while the partition
+        /// waits. It is then dead-lettered and the partition continues.
         Park,
-        /// In the queue modes: the message is put aside, and handed over again up to `Retry:Attempts` times
-        /// after growing pauses, behind whatever came meanwhile; then it becomes a dead letter.
+        /// Queue modes only. The message is retried with backoff up to `Retry:Attempts` times while
+        /// other messages continue. It is then dead-lettered.
         Retry,
     }
 }

@@ -1,14 +1,14 @@
-//! Keys of `RedisEvents` that are no keys of ours, so that a settings file can be shared and still
-//! nothing is accepted that would then do nothing in silence.
+//! RedisEvents settings that this crate does not implement. Recognizing them lets services share a
+//! settings file without silently ignoring keys.
 
 use super::key::Place;
 
-/// A key that is refused, unless its value asks for nothing.
+/// A key that is rejected unless its value is a no-op.
 struct Refused {
     place: Place,
-    /// With everything below it.
+    /// Also matches nested keys.
     key: &'static str,
-    /// Values that ask for what happens anyway.
+    /// Values that match this crate's behaviour.
     harmless: &'static [&'static str],
     why: &'static str,
 }
@@ -18,41 +18,38 @@ const REFUSED: &[Refused] = &[
         place: Place::Consumers,
         key: "UseConsumerGroup",
         harmless: &["false"],
-        why: "an older spelling; set Delivery to WorkQueue",
+        why: "is obsolete; set Delivery to WorkQueue instead",
     },
     Refused {
         place: Place::Consumers,
         key: "ResetOnStart",
         harmless: &["false"],
-        why: "refused, since every restart would handle everything again; \
-              set StartFrom to Beginning, which is applied once, or reset the position by hand",
+        why: "is not supported, because every restart would reprocess all messages; set StartFrom \
+         to Beginning, which is applied once, or reset the position manually",
     },
 ];
 
-/// Keys that bind and do nothing, with the reason.
+/// Keys that are accepted but ignored, with the reason.
 const WITHOUT_EFFECT: &[(Place, &str, &str)] = &[
     (
         Place::Consumers,
         "ReaderThreads",
-        "each partition has a thread of its own",
+        "each partition has its own thread",
     ),
     (
         Place::Consumers,
         "UseConsumerGroup",
-        "false is what Delivery says anyway",
+        "the delivery mode is set by Delivery",
     ),
 ];
 
-/// What becomes of a key that is none of ours.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Verdict {
-    /// It binds.
     Fine,
-    /// It binds and does nothing, which is worth a warning: its name, and why.
+    /// Accepted with a warning. Contains the key and the reason.
     Idle(&'static str, &'static str),
-    /// It is refused: why, and what to do.
+    /// Contains the reason and remedy.
     Refused(&'static str),
-    /// Nobody knows it.
     Unknown,
 }
 
@@ -76,7 +73,7 @@ fn is(place: Place, name: &str, asked_place: Place, asked_name: &str) -> bool {
     place == asked_place && name.eq_ignore_ascii_case(asked_name)
 }
 
-/// The names of such keys in one kind of section, to guess from when a name is mistyped.
+/// Returns the compatibility keys of a section, for spelling suggestions.
 pub(super) fn names(place: Place) -> impl Iterator<Item = &'static str> {
     let refused = REFUSED
         .iter()
@@ -91,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_of_peers_bind_warn_or_are_refused() {
+    fn compatibility_keys_are_accepted_ignored_or_rejected() {
         use Place::{Consumers, Root};
         let idle = |v: &Verdict| matches!(v, Verdict::Idle(..));
         let refused = |v: &Verdict| matches!(v, Verdict::Refused(_));

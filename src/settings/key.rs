@@ -1,9 +1,9 @@
-//! One declaration for each setting. [`section!`] makes of a list of fields the plain struct, its
-//! defaults, its setters and the table of its keys, so that no two of them can disagree.
+//! The [`section!`] macro, which generates a settings struct, its defaults, setters and key table
+//! from one declaration.
 
 use std::fmt;
 
-/// Where a value came from. A later one goes before an earlier one, whichever is applied first.
+/// The source of a value, in increasing order of precedence.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Origin {
     File,
@@ -11,8 +11,8 @@ pub(crate) enum Origin {
     Code,
 }
 
-/// The keys of one section that somebody gave, and who did. No part of what a section *is*: all
-/// marks are equal, so comparing two sections compares their values.
+/// Records which keys were set and by which source. Always compares equal, so that sections compare
+/// by value.
 #[derive(Clone, Default)]
 pub(crate) struct Marks(Vec<(&'static str, Origin)>);
 
@@ -43,7 +43,6 @@ impl fmt::Debug for Marks {
     }
 }
 
-/// The kinds of section a key can stand in.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Place {
     Root,
@@ -53,7 +52,7 @@ pub(crate) enum Place {
 }
 
 impl Place {
-    /// The path of such a section, with a placeholder where a name or number stands.
+    /// Returns the section's path, with a placeholder for the topic name or index.
     pub(crate) fn pattern(self) -> &'static str {
         match self {
             Self::Root => "Streams",
@@ -64,10 +63,10 @@ impl Place {
     }
 }
 
-/// One setting: its row in every table. Values pass as text, since environment variables know
-/// nothing else and settings files may quote their numbers.
+/// Metadata and accessors for one setting. Values are strings, to support environment variables and
+/// quoted JSON numbers.
 pub(crate) struct Key<S> {
-    /// The name within its section; a colon where a section is nested in it.
+    /// The name within its section. Colons separate nested names.
     pub(crate) name: &'static str,
     pub(crate) alias: Option<&'static str>,
     /// The field of `S` that holds it.
@@ -78,11 +77,11 @@ pub(crate) struct Key<S> {
     pub(crate) allowed: fn() -> String,
     pub(crate) is_list: bool,
     pub(crate) is_secret: bool,
-    /// Takes a value, of a list the item of that index; false when it is not allowed.
+    /// Sets the value, or the list item at an index. Returns `false` if the value is invalid.
     pub(crate) put: fn(&mut S, Option<usize>, &str) -> bool,
-    /// The value, or the items of a list; nothing when unset.
+    /// Returns one string per value or list item, and none if unset.
     pub(crate) get: fn(&S) -> Vec<String>,
-    /// The same for eyes and logs: secrets are masked.
+    /// Like `get`, with secrets masked.
     pub(crate) show: fn(&S) -> Vec<String>,
 }
 
@@ -94,23 +93,24 @@ pub(crate) trait Section: Default + 'static {
     fn marks(&self) -> &Marks;
     fn marks_mut(&mut self) -> &mut Marks;
 
-    /// Whether somebody gave this key a value, be it the default.
+    /// Returns whether the key was set explicitly, even to its default.
     fn is_set(&self, name: &str) -> bool {
         let key = Self::KEYS.iter().find(|k| k.name == name);
-        debug_assert!(key.is_some(), "{name} is a key");
+        debug_assert!(key.is_some(), "unknown setting {name}");
         key.is_some_and(|key| {
             let value = (key.get)(self);
-            // a field assigned without its setter carries no mark
+            // A directly assigned field has no recorded origin.
             !value.is_empty()
                 && (self.marks().of(name).is_some() || value != (key.get)(&Self::default()))
         })
     }
 }
 
-/// See the module's documentation. A row reads
-/// `field: Type = default, "Key" | "Alias", codec, set(argument: Type) conversion;` where alias and
-/// `set` are optional. Its doc comment is also the meaning in the table of keys. Fields under `plus`
-/// are no keys.
+/// Declares a settings struct.
+///
+/// Each row is `field: Type = default, "Key" | "Alias", codec, set(argument: Type) conversion;`,
+/// where the alias and `set` are optional. A row's doc comment also appears in the settings table.
+/// Fields under `plus` are not settings keys.
 macro_rules! section {
     (
         $(#[$attr:meta])*
@@ -179,7 +179,7 @@ macro_rules! section {
         section!(@setter $key, $field, $ty, value, $ty, value);
     };
     (@setter $key:literal, $field:ident, $ty:ty, $arg:ident, $argty:ty, $conv:expr) => {
-        #[doc = concat!("Sets `", $key, "`, before whatever file and environment say.")]
+        #[doc = concat!("Sets `", $key, "`, overriding the settings file and the environment.")]
         #[must_use]
         pub fn $field(mut self, $arg: $argty) -> Self {
             self.$field = $conv;
@@ -189,7 +189,7 @@ macro_rules! section {
     };
 }
 
-/// An enum whose variants are the allowed names of a setting.
+/// Declares an enum whose variant names are the allowed values of a setting.
 macro_rules! choices {
     (
         $(#[$attr:meta])*

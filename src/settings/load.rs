@@ -1,4 +1,4 @@
-//! Where settings come from: a JSON text, a file, the environment.
+//! Loads settings from JSON and environment variables.
 
 use std::{env, fs, path::Path};
 
@@ -6,24 +6,25 @@ use super::{Settings, bind::bind, check, key::Origin, problem::Problems, source}
 use crate::error::{Error, Result};
 
 impl Settings {
-    /// Reads a JSON text: its section `Streams` if it has one, else the whole of it.
+    /// Parses settings from JSON, using the `Streams` section if present and the whole document
+    /// otherwise.
     ///
-    /// Names of keys and their values may be spelled in any case; numbers and flags may be quoted.
-    /// Comments and trailing commas are fine, and `null` is the same as leaving the key out.
+    /// Key names and enum values are case-insensitive. Numbers and booleans may be quoted. Comments
+    /// and trailing commas are allowed, and a `null` value is treated as unset.
     ///
     /// # Errors
     ///
-    /// The text is no JSON (with line and column), or a key is unknown, given twice, or has a value
-    /// that is not allowed. All of them are reported at once, one a line, with the fix.
+    /// Fails with a line and column if the JSON is invalid. Unknown keys, duplicate keys and
+    /// invalid values are reported together, one per line with a remedy.
     pub fn from_json(text: &str) -> Result<Self> {
         Self::from_json_bytes(text.as_bytes())
     }
 
-    /// Reads a JSON file as [`from_json`](Self::from_json) does.
+    /// Reads settings from a JSON file. See [`from_json`](Self::from_json).
     ///
     /// # Errors
     ///
-    /// As `from_json`, or the file cannot be read. The error names the file.
+    /// Fails like `from_json`, or if the file cannot be read. The error includes the path.
     pub fn from_json_file(path: impl AsRef<Path>) -> Result<Self> {
         let path = path.as_ref();
         let named = |e: Error| e.during(format!("settings in {}", path.display()));
@@ -33,33 +34,35 @@ impl Settings {
     }
 
     fn from_json_bytes(text: &[u8]) -> Result<Self> {
-        let pairs = source::from_json(text).map_err(|e| Error::config(format!("no JSON: {e}")))?;
+        let pairs =
+            source::from_json(text).map_err(|e| Error::config(format!("invalid JSON: {e}")))?;
         let mut settings = Self::default();
         let mut problems = Problems::default();
         bind(&mut settings, &pairs, Origin::File, &mut problems);
         settings.or_all(problems, false)
     }
 
-    /// The defaults, overlaid with the environment; see [`overlay_env`](Self::overlay_env).
+    /// Reads settings from environment variables, using defaults for the rest.
     ///
     /// # Errors
     ///
-    /// As `overlay_env`.
+    /// See [`overlay_env`](Self::overlay_env).
     pub fn from_env() -> Result<Self> {
         Self::default().overlay_env()
     }
 
-    /// Lays the environment over these settings.
+    /// Applies environment variables to these settings. Values set through setters take precedence.
     ///
-    /// `Streams__Consumers__0__BatchSize` sets the key `BatchSize` of the first consumer; the case
-    /// does not matter, and a topic's name is best written as it is. Entries of lists that are
-    /// there are changed, the next number adds one. `STREAMS_KEY_PREFIX` sets `KeyPrefix` when not
-    /// blank, and `ASPNETCORE_ENVIRONMENT` or else `DOTNET_ENVIRONMENT` names the environment. What
-    /// code has set by a setter stays.
+    /// - `Streams__Consumers__0__BatchSize` sets `BatchSize` of the first consumer. Names are
+    ///   case-insensitive, but topic names should use their exact case.
+    /// - An existing list index modifies that entry. The next index appends one.
+    /// - `STREAMS_KEY_PREFIX` sets `KeyPrefix` unless it is blank.
+    /// - `ASPNETCORE_ENVIRONMENT`, or else `DOTNET_ENVIRONMENT`, sets the environment name.
     ///
     /// # Errors
     ///
-    /// A variable names an unknown key or has a value that is not allowed; all are reported at once.
+    /// Fails if a variable has an unknown key or an invalid value. All problems are reported
+    /// together.
     pub fn overlay_env(self) -> Result<Self> {
         let ours = env::vars_os().filter_map(|(name, value)| {
             let name = name.into_string().ok()?;
@@ -73,11 +76,11 @@ impl Settings {
         self.overlay_env_with(ours.collect::<Result<Vec<_>>>()?)
     }
 
-    /// As [`from_env`](Self::from_env), from variables that are given.
+    /// Like [`from_env`](Self::from_env), but uses `variables` instead of the process environment.
     ///
     /// # Errors
     ///
-    /// As `overlay_env`.
+    /// See [`overlay_env`](Self::overlay_env).
     pub fn from_env_with<K, V>(variables: impl IntoIterator<Item = (K, V)>) -> Result<Self>
     where
         K: Into<String>,
@@ -86,11 +89,12 @@ impl Settings {
         Self::default().overlay_env_with(variables)
     }
 
-    /// As [`overlay_env`](Self::overlay_env), from variables that are given.
+    /// Like [`overlay_env`](Self::overlay_env), but uses `variables` instead of the process
+    /// environment.
     ///
     /// # Errors
     ///
-    /// As `overlay_env`.
+    /// See [`overlay_env`](Self::overlay_env).
     pub fn overlay_env_with<K, V>(
         mut self,
         variables: impl IntoIterator<Item = (K, V)>,
@@ -107,8 +111,7 @@ impl Settings {
         self.or_all(problems, true)
     }
 
-    /// These settings, or, when there are problems, these together with every contradiction: nobody
-    /// should have to start twice to learn of the second mistake.
+    /// If loading failed, also runs validation so that all errors are reported together.
     fn or_all(self, mut problems: Problems, environment_known: bool) -> Result<Self> {
         if !problems.is_empty() {
             check::contradictions(&self, environment_known, &mut problems);
@@ -133,14 +136,14 @@ mod tests {
         let text = Settings::from_json(json).unwrap_err().to_string();
         let text = text
             .strip_prefix("settings: ")
-            .expect("it is about settings");
+            .expect("should be a settings error");
         text.lines().map(Into::into).collect()
     }
 
     const NO_VARIABLES: [(&str, &str); 0] = [];
 
     #[test]
-    fn every_key_binds() {
+    fn json_keys_set_their_fields() {
         let s = Settings::from_json(
             r#"{ "Logging": {}, "Streams": {
             "url": "redis://h", "USERNAME": "u", "Password": "p", "Database": 2, "Consumer": "svc",
@@ -215,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_given_is_the_defaults() {
+    fn empty_input_yields_defaults() {
         for json in [
             "{}",
             r#"{"Streams": {}}"#,
@@ -230,7 +233,7 @@ mod tests {
             Settings::from_env_with(NO_VARIABLES).unwrap(),
             Settings::default()
         );
-        // a server that is busy answers late, one that is gone does not answer
+        // The default timeouts must tolerate a busy server but detect a dead one.
         let seconds = Duration::from_secs;
         assert_eq!(Settings::default().connect_timeout, seconds(5));
         let consumer = ConsumerSettings::new("t");
@@ -241,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn all_mistakes_are_reported_at_once_and_none_that_follows_from_another() {
+    fn all_errors_are_reported_without_follow_on_errors() {
         let lines = refused(
             r#"{ "Consumr": "x", "Topics": { "a": { "Partitions": 0, "Trim": "None", "MaxLen": 5 } },
                "Consumers": [
@@ -271,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_text_is_refused_with_line_column_and_file() {
+    fn invalid_json_error_has_line_column_and_path() {
         let e = Settings::from_json("{\n \"Consumer\": }")
             .unwrap_err()
             .to_string();
@@ -285,13 +288,13 @@ mod tests {
         let file = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
         let e = Settings::from_json_file(file).unwrap_err().to_string();
         assert!(
-            e.contains("Cargo.toml: no JSON: ") && e.contains("line 1"),
+            e.contains("Cargo.toml: invalid JSON: ") && e.contains("line 1"),
             "{e}"
         );
     }
 
     #[test]
-    fn a_file_and_the_environment_of_the_process_are_read() {
+    fn loads_from_file_and_process_environment() {
         let name = format!("streamlane-settings-{}.json", std::process::id());
         let path = env::temp_dir().join(name);
         fs::write(
@@ -310,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn no_message_repeats_a_secret() {
+    fn errors_do_not_contain_secrets() {
         let json = r#"{"Password": {"x": "hunter2"}, "Url": ["redis://:hunter2@h"]}"#;
         let text = refused(json).join(" ");
         assert!(
@@ -320,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn code_goes_before_environment_before_file_in_whatever_order() {
+    fn precedence_is_code_then_environment_then_file() {
         let file =
             || Settings::from_json(r#"{"Consumer": "file", "Database": 1, "Username": "file"}"#);
         let env = || [("Streams__Consumer", "env"), ("Streams__Database", "2")];
@@ -346,7 +349,7 @@ mod tests {
             assert_eq!(s.username.as_deref(), Some("file"));
             assert_eq!(s.summary(), env_first.summary());
         }
-        // without effect, but wrong all the same
+        // An overridden value is still validated.
         let wrong = Settings::default()
             .database(1)
             .overlay_env_with([("Streams__Database", "x")]);
@@ -354,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_default_written_out_counts_as_given() {
+    fn explicit_default_counts_as_set() {
         let topic = |json: &str| Settings::from_json(json).unwrap().topic("t");
         assert!(topic(r#"{"Topics": {"t": {"MaxLen": 10000}}}"#).is_set("MaxLen"));
         assert!(!topic(r#"{"Topics": {"t": {"MaxLen": null}}}"#).is_set("MaxLen"));
@@ -367,7 +370,7 @@ mod tests {
         assert!(!blank.is_set("Consumer"));
     }
 
-    /// A value for a key: the text that `put` takes, chosen by `pick` among those it allows.
+    /// Returns a valid value for `key`, derived from `pick`.
     fn candidate<S: Section>(key: &crate::settings::key::Key<S>, pick: u64) -> String {
         let moment = format!("2026-01-31T08:00:{:02}.5Z", pick % 60);
         let names = (key.allowed)();
@@ -437,7 +440,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn settings_written_as_json_are_read_back(
+        fn settings_round_trip_through_json(
             picks in proptest::collection::vec(proptest::option::of(0u64..1_000_000), 1..40),
             topic in "[a-z: \"]{1,8}",
             quoted: bool,
@@ -459,7 +462,7 @@ mod tests {
         }
 
         #[test]
-        fn no_text_makes_loading_panic(text in "\\PC*", value in "\\PC*", name in "(Consumers|[A-Z_a-z0-9:]){0,6}") {
+        fn arbitrary_input_never_panics(text in "\\PC*", value in "\\PC*", name in "(Consumers|[A-Z_a-z0-9:]){0,6}") {
             let _ = Settings::from_json(&text);
             let json = serde_json::json!({ &name: [{ &value: &text }] }).to_string();
             if let Ok(s) = Settings::from_json(&json) {

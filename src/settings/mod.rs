@@ -1,4 +1,4 @@
-//! What a user may set: plain structs, each key declared once; loading, checking and showing them.
+//! Settings: declaration, loading, validation and display.
 
 #[macro_use]
 mod key;

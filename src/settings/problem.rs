@@ -1,17 +1,17 @@
-//! What is wrong with settings, collected and put into words.
+//! Collects and formats settings errors.
 
 use std::{collections::HashSet, mem};
 
 use super::{key::Key, secret::MASK};
 use crate::error::{Error, Result};
 
-/// Everything found wrong, one line each.
+/// Validation errors, one per line.
 #[derive(Default)]
 pub(super) struct Problems {
     lines: Vec<String>,
-    /// Paths whose value was not understood: what contradicts them may only do so because of that.
+    /// Paths with invalid values. Conflicts that involve them are suppressed as follow-on errors.
     pub(super) failed: HashSet<String>,
-    /// Paths already given by this source.
+    /// Paths already set by the current source.
     pub(super) seen: HashSet<String>,
 }
 
@@ -20,13 +20,12 @@ impl Problems {
         self.lines.is_empty()
     }
 
-    /// Refuses the value of one key.
     pub(super) fn refuse(&mut self, path: String, text: &str) {
         self.lines.push(format!("{path}: {text}"));
         self.failed.insert(path);
     }
 
-    /// Refuses values of one section that do not go together, naming the first of their keys.
+    /// Records a conflict between `keys`, under the path of the first.
     pub(super) fn contradict(&mut self, section: &str, keys: &[&str], text: &str) {
         let path = |key: &&str| format!("{section}:{key}");
         if !keys.iter().any(|key| self.failed.contains(&path(key))) {
@@ -42,7 +41,7 @@ impl Problems {
     }
 }
 
-/// Why a value is refused, with what may be given.
+/// Formats the error for an invalid value, including the allowed values.
 pub(super) fn not_allowed<S>(key: &Key<S>, value: &str) -> String {
     let value = if key.is_secret {
         MASK.into()
@@ -53,10 +52,13 @@ pub(super) fn not_allowed<S>(key: &Key<S>, value: &str) -> String {
         "" => String::new(),
         unit => format!(" ({unit})"),
     };
-    format!("\"{value}\" is not allowed; give {}{unit}", (key.allowed)())
+    format!(
+        "\"{value}\" is not allowed; expected {}{unit}",
+        (key.allowed)()
+    )
 }
 
-/// How many letters must be changed, added or removed to make `a` of `b`, in any case.
+/// Returns the case-insensitive Levenshtein distance.
 pub(super) fn distance(a: &str, b: &str) -> usize {
     const LONG: usize = 64;
     let (a, b) = (a.to_ascii_lowercase(), b.to_ascii_lowercase());
@@ -75,7 +77,7 @@ pub(super) fn distance(a: &str, b: &str) -> usize {
     row[row.len() - 1]
 }
 
-/// A text of others on one line of reasonable length.
+/// Escapes and truncates user input for a single-line message.
 pub(super) fn printable(text: &str) -> String {
     const MOST: usize = 100;
     let mut shown: String = text
@@ -94,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn distances_count_letters() {
+    fn edit_distance_ignores_case() {
         for (a, b, d) in [
             ("BatchSise", "BatchSize", 1),
             ("batchsize", "BatchSize", 0),
@@ -108,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_of_others_stay_on_one_line() {
+    fn user_input_is_escaped_and_truncated() {
         assert_eq!(printable("a\nb"), "a\\nb");
         assert_eq!(printable(&"x".repeat(500)).len(), 103);
     }

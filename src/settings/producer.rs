@@ -1,4 +1,4 @@
-//! The settings of publishing to one topic.
+//! Per-topic publisher settings.
 
 use std::time::Duration;
 
@@ -8,40 +8,41 @@ use super::codec::{Codec, Flag, Opt, Text, Whole, millis, seconds};
 const DAY: u64 = 86_400;
 
 section! {
-    /// How a service publishes to one topic. An entry of `Producers`.
+    /// Settings for publishing to one topic. An entry of `Producers`.
     pub struct ProducerSettings in Producers {
         /// The topic. Required.
         topic: String = String::new(), "Topic", Text, set(topic: impl Into<String>) topic.into();
-        /// Whether messages wait in memory and are sent in batches by a thread of their own. True or
-        /// false holds the code to it; unset leaves the choice to the code.
+        /// Whether messages are queued in memory and sent in batches by a background thread. If
+        /// set, creating the other kind of publisher fails. If unset, both kinds are allowed.
         buffered: Option<bool> = None, "Buffered", Opt(Flag), set(yes: bool) Some(yes);
-        /// The most messages of one batch.
+        /// Maximum number of messages per batch.
         max_batch: u32 = 500, "MaxBatch", Whole("messages", 1, 100_000);
-        /// How long a message waits for others to make a batch with. 0 sends whatever is there.
+        /// Maximum time a message waits for its batch to fill. With 0, messages are sent
+        /// immediately.
         max_wait: Duration = Duration::from_millis(20), "MaxWaitMs", millis(0, 3_600_000);
-        /// The most messages that wait. They are held in memory, with their bodies, and so are up to
-        /// `MaxBatch` more that are being made into a batch or sent.
+        /// Maximum number of messages queued in memory, including their bodies. The current batch
+        /// holds up to `MaxBatch` more.
         max_queue: u32 = 100_000, "MaxQueue", Whole("messages", 1, 10_000_000);
-        /// What happens when the queue is full: true drops the oldest message that waits, false lets
-        /// the caller wait for room, for up to `PublishTimeoutMs`.
+        /// The action when the queue is full. If true, the oldest queued message is dropped. If
+        /// false, the caller blocks for up to `PublishTimeoutMs`.
         drop_oldest: bool = false, "DropOldest", Flag;
-        /// How long after it was enqueued a message that is certainly not stored is tried again; then
-        /// it is given up. It is tried once in any case.
+        /// How long, from enqueueing, to retry a message that was definitely not stored. Every
+        /// message is attempted at least once.
         retry_for: Duration = Duration::from_mins(2), "RetryForMs", millis(0, DAY * 1000);
-        /// How long dropping the last handle waits for what is queued to be stored. What is left then
-        /// is discarded.
+        /// How long dropping the last handle waits for queued messages to be stored. Any that
+        /// remain are discarded.
         shutdown_timeout: Duration = Duration::from_secs(5), "ShutdownTimeoutSeconds",
             seconds(0, DAY);
     }
 }
 
 impl ProducerSettings {
-    /// Defaults for publishing to `topic`.
+    /// Creates default settings for publishing to `topic`.
     pub fn new(topic: impl Into<String>) -> Self {
         Self::default().topic(topic)
     }
 
-    /// The keys that only a buffered publisher heeds.
+    /// The keys that apply only to buffered publishers.
     pub(super) const OF_THE_BUFFER: [&str; 6] = [
         "MaxBatch",
         "MaxWaitMs",

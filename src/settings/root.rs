@@ -1,4 +1,4 @@
-//! The root of the settings, and what it says about one consumer or topic.
+//! The top-level settings, with lookups by topic and consumer.
 
 use std::{collections::BTreeMap, env, time::Duration};
 
@@ -9,17 +9,17 @@ use super::{
 };
 use crate::error::{Error, Result};
 
-/// The prefix every peer uses unless told otherwise.
+/// The RedisEvents default key prefix.
 const DEFAULT_PREFIX: &str = "re:";
 
 section! {
-    /// Everything that can be set.
+    /// The complete configuration of a service.
     ///
-    /// Comes from a file ([`from_json_file`](Self::from_json_file)), the environment
-    /// ([`overlay_env`](Self::overlay_env)) and code (the setters); code goes before the environment
-    /// and the environment before the file, in whatever order they are applied. Setters, rather than
-    /// assignments to fields, mark a value as given by code. Nothing is trusted before
-    /// [`check`](Self::check), which opening a connection calls.
+    /// Settings come from a file ([`from_json_file`](Self::from_json_file)), the environment
+    /// ([`overlay_env`](Self::overlay_env)) and setters. Setters override the environment, which
+    /// overrides the file, regardless of the order in which they are applied. Assigning a field
+    /// directly does not give it this precedence. Opening a connection validates the settings with
+    /// [`check`](Self::check).
     ///
     /// ```
     /// use streamlane::{ConsumerSettings, Settings};
@@ -32,51 +32,52 @@ section! {
     ///
     #[doc = include_str!("keys.md")]
     pub struct Settings in Root {
-        /// The server: a URL (`redis://host:6379/0`) or `host:port,password=...,connectTimeout=1500`. Several hosts,
-        /// with commas between them, are nodes of one cluster, or a server and its replicas. There is no default. May
-        /// also be called `Url`.
+        /// The server address: a URL (`redis://host:6379/0`) or
+        /// `host:port,password=...,connectTimeout=1500`. Comma-separated hosts are nodes of one
+        /// cluster, or a primary and its replicas. Required. Alias: `Url`.
         connection_string: Option<ConnectionString> = None, "ConnectionString" | "Url", Opt(Server),
             set(text: impl Into<ConnectionString>) Some(text.into());
-        /// The user to log in as; goes before one in the connection string.
+        /// The ACL user name. Overrides the connection string.
         username: Option<String> = None, "Username", Opt(Text),
             set(name: impl Into<String>) Some(name.into());
-        /// The password; goes before one in the connection string. Never printed.
+        /// The password. Overrides the connection string. Never printed.
         password: Option<Secret> = None, "Password", Opt(Password),
             set(text: impl Into<Secret>) Some(text.into());
-        /// The database's number; goes before one in the connection string. Unset: 0.
+        /// The database number. Overrides the connection string. If neither sets it, 0 is used.
         database: Option<u32> = None, "Database", Opt(Whole("", 0, i32::MAX as u32)),
             set(n: u32) Some(n);
-        /// The name of consumers that have none of their own. Unset: the executable's name without
-        /// its extension.
+        /// The default consumer name. If unset, the executable's name without its extension is
+        /// used.
         consumer: Option<String> = None, "Consumer", Opt(Text),
             set(name: impl Into<String>) Some(name.into());
-        /// What every key starts with, verbatim. Must be the same for all services that share topics.
+        /// The prefix of every Redis key, used verbatim. Must be the same for all services that
+        /// share topics.
         key_prefix: String = DEFAULT_PREFIX.into(), "KeyPrefix", Prefix(DEFAULT_PREFIX),
             set(text: impl Into<String>) text.into();
-        /// Whether topics may be left to grow without end (`Trim` `None`).
+        /// Whether topics may set `Trim` to `None` and grow without limit.
         allow_untrimmed: bool = false, "AllowUntrimmed", Flag;
-        /// How long dialling and greeting one server may take. Unset: the `connectTimeout` of the
-        /// connection string, if it says one.
+        /// Timeout for connecting to one server, including the handshake. If unset, the connection
+        /// string's `connectTimeout` is used when present.
         connect_timeout: Duration = Duration::from_secs(5), "ConnectTimeoutMs", millis(1, 600_000);
-        /// What this instance is called, for people and in claims. Instances of one consumer have names of
-        /// their own, and one that is started again should have the same. Unset: the environment's
-        /// `POD_NAME`, else the name of the machine, and a random id.
+        /// The instance name, shown to operators and stored in leases. It should be unique among a
+        /// consumer's instances and stable across restarts. Defaults to the `POD_NAME` environment
+        /// variable, or else the host name with a random instance ID.
         pod_name: Option<String> = None, "PodName", Opt(Text), set(name: impl Into<String>) Some(name.into());
-        /// The deadline of one publish call, all included. Below 1.5 s a call just after an outage may fail
-        /// without an attempt, since dials to a server that was down are a second apart.
+        /// Total timeout for one publish call. Reconnects are a second apart, so with less than 1.5
+        /// s a call just after an outage may fail without an attempt.
         publish_timeout: Duration = Duration::from_secs(5), "PublishTimeoutMs",
             millis(1, 3_600_000);
-        /// How long start waits for a server that answers but is not ready, as while it loads its data.
+        /// How long startup waits for a server that is reachable but not ready, for example while
+        /// it loads its data.
         start_timeout: Duration = Duration::from_mins(1), "StartTimeoutMs",
             millis(1, 86_400_000);
-        /// How often the number of partitions of each topic in use is looked up: so long after a topic was
-        /// enlarged everyone publishes to the new partitions and reads them.
+        /// How often each topic's partition count is refreshed. Publishers and consumers start
+        /// using new partitions within this time.
         topic_refresh: Duration = Duration::from_secs(5), "TopicRefreshMs", millis(10, 3_600_000);
-        /// How often the server is asked how far each partition that is consumed here is behind: what health and
-        /// metrics know of lag and of what is pending is as old as that. Where the answers take long, as with
-        /// large messages, less often.
+        /// How often lag and pending entries are sampled for health checks and metrics. Sampling
+        /// slows down if the queries take long, for example with large messages.
         sample_interval: Duration = Duration::from_secs(15), "SampleIntervalMs", millis(1000, 3_600_000);
-        /// Larger messages are refused before anything is sent.
+        /// Maximum message size. Larger messages are rejected before sending.
         max_message_bytes: u32 = 64 << 20, "MaxMessageBytes", Whole("bytes", 1, 512 << 20);
     }
     plus {
@@ -86,24 +87,23 @@ section! {
         pub consumers: Vec<ConsumerSettings>,
         /// The topics this service publishes to.
         pub producers: Vec<ProducerSettings>,
-        /// The name of the environment, such as `Development`, where `Trim` `None` is allowed. Read
-        /// from `ASPNETCORE_ENVIRONMENT` or `DOTNET_ENVIRONMENT` unless set. Unset: `Production`.
+        /// The environment name. `Development` allows `Trim` to be `None`. Defaults to
+        /// `ASPNETCORE_ENVIRONMENT`, then `DOTNET_ENVIRONMENT`, then `Production`.
         pub environment: Option<String>,
-        /// What loading found odd but harmless, one sentence each; [`check`](Self::check) returns
-        /// these too.
+        /// Warnings from loading. [`check`](Self::check) also returns them.
         pub warnings: Vec<String>,
     }
 }
 
 impl Settings {
-    /// Adds a topic, or replaces what was said about it.
+    /// Adds or replaces a topic's settings.
     #[must_use]
     pub fn with_topic(mut self, name: impl Into<String>, topic: TopicSettings) -> Self {
         self.topics.insert(name.into(), topic);
         self
     }
 
-    /// Adds a consumer behind those there are.
+    /// Appends a consumer entry.
     #[must_use]
     pub fn with_consumer(mut self, consumer: ConsumerSettings) -> Self {
         self.consumers.push(consumer);
@@ -117,30 +117,30 @@ impl Settings {
         self
     }
 
-    /// Sets the name of the environment, before what the environment itself says.
+    /// Sets the environment name, overriding environment variables.
     #[must_use]
     pub fn environment(mut self, name: impl Into<String>) -> Self {
         self.environment = Some(name.into());
         self
     }
 
-    /// Takes the `connectTimeout` of a connection string over, unless `ConnectTimeoutMs` is set.
+    /// Applies the connection string's `connectTimeout`, unless `ConnectTimeoutMs` is set.
     pub(crate) fn heed_connect_timeout(&mut self, said: Option<Duration>) {
         if let Some(timeout) = said.filter(|_| !self.is_set("ConnectTimeoutMs")) {
             self.connect_timeout = timeout;
         }
     }
 
-    /// What is said about a topic, or the defaults.
+    /// Returns a topic's settings, or the defaults if it is not listed.
     pub fn topic(&self, name: &str) -> TopicSettings {
         self.topics.get(name).cloned().unwrap_or_default()
     }
 
-    /// The entry of `Consumers` that reads `topic`, or the defaults; its consumer name is filled in.
+    /// Returns the `Consumers` entry for `topic`, or the defaults, with the consumer name resolved.
     ///
     /// # Errors
     ///
-    /// More than one entry reads the topic, so that the choice is the caller's.
+    /// Fails if more than one entry reads the topic.
     pub fn consumer_for(&self, topic: &str) -> Result<ConsumerSettings> {
         let mut found = self
             .consumers
@@ -157,7 +157,7 @@ impl Settings {
         }
     }
 
-    /// The entry of `Consumers` that reads `topic` under this name, or the defaults.
+    /// Returns the `Consumers` entry with this topic and name, or the defaults.
     pub fn consumer_named(&self, topic: &str, name: &str) -> ConsumerSettings {
         self.consumers
             .iter()
@@ -166,11 +166,11 @@ impl Settings {
             .unwrap_or_else(|| ConsumerSettings::new(topic).consumer(name))
     }
 
-    /// The entry of `Consumers` with this index; its consumer name is filled in.
+    /// Returns the `Consumers` entry at `index`, with the consumer name resolved.
     ///
     /// # Errors
     ///
-    /// There are not that many entries.
+    /// Fails if `index` is out of range.
     pub fn consumer_at(&self, index: usize) -> Result<ConsumerSettings> {
         let entry = self.consumers.get(index).ok_or_else(|| {
             let count = match self.consumers.len() {
@@ -185,12 +185,12 @@ impl Settings {
         Ok(self.named(entry.clone()))
     }
 
-    /// How a topic is published to: its entry of `Producers`, or the defaults.
+    /// Returns the `Producers` entry for `topic`, or the defaults.
     ///
     /// # Errors
     ///
-    /// The entry says `Buffered`, and says it otherwise. Both sources are named: who said so, and the
-    /// `call` that wants it so.
+    /// Fails if the entry's `Buffered` conflicts with `buffered`. The error names the setting's
+    /// source and `call`.
     pub(crate) fn producer_for(
         &self,
         topic: &str,
@@ -208,21 +208,21 @@ impl Settings {
         let source = match entry.marks().of("Buffered") {
             Some(Origin::File) => "the settings file",
             Some(Origin::Environment) => "the environment",
-            Some(Origin::Code) | None => "the settings made by code",
+            Some(Origin::Code) | None => "code",
         };
         Err(Error::config(format!(
-            "Streams:Producers[{i}]:Buffered is {said} by {source}, and {call}({topic:?}) asks for the \
-             opposite: change one of the two, or remove Buffered, which leaves the choice to the code"
+            "Streams:Producers[{i}]:Buffered is {said} in {source}, which conflicts with \
+             {call}({topic:?}); change one of them, or remove Buffered to allow both"
         )))
     }
 
-    /// The name of consumers that have none of their own: `Consumer`, else the executable's name.
+    /// Returns the default consumer name: `Consumer` if set, otherwise the executable's name.
     pub fn default_consumer_name(&self) -> String {
         let given = self.consumer.clone().filter(|name| !name.trim().is_empty());
         given.unwrap_or_else(executable)
     }
 
-    /// The consumer name an entry works under.
+    /// Returns an entry's effective consumer name.
     pub(crate) fn name_of(&self, entry: &ConsumerSettings) -> String {
         let own = entry
             .consumer
@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn code_that_contradicts_what_is_said_of_buffering_is_refused_by_both_names() {
+    fn buffered_conflict_names_setting_and_call() {
         let s = Settings::from_json(
             r#"{ "Streams": { "Producers": [
                 { "Topic": "open", "MaxBatch": 7 }, { "Topic": "direct", "Buffered": false },
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_consumer_without_a_name_is_called_after_the_executable() {
+    fn consumer_name_defaults_to_executable_name() {
         let s = Settings::default();
         assert!(s.default_consumer_name().starts_with("streamlane"));
         assert_eq!(s.consumer(" ").default_consumer_name(), executable());
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn printing_settings_prints_no_secret() {
+    fn debug_output_hides_secrets() {
         let s = Settings::default()
             .connection_string("redis://u:hunter2@h")
             .password("hunter2");
@@ -324,14 +324,14 @@ mod tests {
     }
 
     #[test]
-    fn a_timeout_of_the_connection_string_counts_unless_the_key_is_set() {
+    fn connect_timeout_setting_overrides_connection_string() {
         let said = Some(Duration::from_millis(1500));
         let mut settings = Settings::default();
         settings.heed_connect_timeout(None);
         assert_eq!(settings.connect_timeout, Duration::from_secs(5));
         settings.heed_connect_timeout(said);
         assert_eq!(settings.connect_timeout, Duration::from_millis(1500));
-        // the default, but said aloud
+        // Explicitly set to the default value.
         let mut settings = Settings::default().connect_timeout(Duration::from_secs(5));
         settings.heed_connect_timeout(said);
         assert_eq!(settings.connect_timeout, Duration::from_secs(5));

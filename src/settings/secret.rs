@@ -1,16 +1,15 @@
-//! Texts that must not be printed, or not whole.
+//! Strings whose secrets are masked when printed.
 
 use std::fmt;
 
-/// What stands in place of a secret.
 pub(crate) const MASK: &str = "***";
 
-/// A password. Printing it, in whatever way, prints `***`.
+/// A password. Both `Display` and `Debug` print `***`.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Secret(String);
 
 impl Secret {
-    /// The text itself. It must not be logged.
+    /// Returns the password. Do not log it.
     pub fn reveal(&self) -> &str {
         &self.0
     }
@@ -34,13 +33,15 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Where the server is: a URL (`redis://user:password@host:6379/0`) or
-/// `host:port,password=...,connectTimeout=1500`. Printing it leaves out every password in it.
+/// A server address: a URL (`redis://user:password@host:6379/0`) or
+/// `host:port,password=...,connectTimeout=1500`.
+///
+/// `Display` and `Debug` mask any passwords.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct ConnectionString(String);
 
 impl ConnectionString {
-    /// The text itself, with any password in it. It must not be logged.
+    /// Returns the full string, including any password. Do not log it.
     pub fn reveal(&self) -> &str {
         &self.0
     }
@@ -64,23 +65,23 @@ impl fmt::Debug for ConnectionString {
     }
 }
 
-/// `text` without its passwords. Where it is unclear how far one reaches, too much is masked.
+/// Masks passwords, masking extra text if their extent is ambiguous.
 fn masked(text: &str) -> String {
     mask_pairs(&mask_authority(text))
 }
 
-/// Masks what stands before the host of a URL, but for a user name.
+/// Masks a URL's userinfo, except for the user name.
 fn mask_authority(text: &str) -> String {
     let Some(start) = text.find("://").map(|i| i + 3) else {
         return text.into();
     };
-    // the last one: a password may hold a bare @ or / that should have been escaped
+    // Use the last `@`, because a password may contain an unescaped `@` or `/`.
     let Some(end) = text.rfind('@').filter(|end| *end >= start) else {
         return text.into();
     };
     let login = &text[start..end];
     if split_after_password(login).is_some() {
-        // the @ may stand in a password behind the host
+        // The `@` may be part of a password parameter after the host.
         return format!("{}{MASK}{}", &text[..start], next_pair(&text[end..]));
     }
     let user = login.split_once(':').map_or("", |(user, _)| user);
@@ -100,7 +101,7 @@ fn mask_pairs(text: &str) -> String {
     out + rest
 }
 
-/// Splits behind the `=` of the first pair whose name speaks of a password.
+/// Splits after the `=` of the first parameter with a password-like name.
 fn split_after_password(text: &str) -> Option<(&str, &str)> {
     text.match_indices('=').find_map(|(i, _)| {
         let name = text[..i].rsplit([',', '&', '?', ';']).next()?;
@@ -112,8 +113,8 @@ fn split_after_password(text: &str) -> Option<(&str, &str)> {
     })
 }
 
-/// The rest of `text` from the separator before the next `name=`. A separator with no name behind
-/// it may belong to the password.
+/// Returns `text` from the separator before the next `name=`. Other separators may be part of the
+/// password.
 fn next_pair(text: &str) -> &str {
     let is_name = |s: &str| !s.is_empty() && s.bytes().all(|b| b.is_ascii_alphanumeric());
     text.match_indices([',', '&', ';'])
@@ -132,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_secret_stays_readable() {
+    fn only_passwords_are_masked() {
         for (text, shown) in [
             ("redis://h:6379/2", "redis://h:6379/2"),
             ("redis://user:pw@h:1/0", "redis://user:***@h:1/0"),

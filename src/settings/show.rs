@@ -1,4 +1,4 @@
-//! Settings for eyes: one line of what is in effect, and the table of all keys.
+//! Formats the settings summary and the reference table.
 
 use std::fmt::Write;
 
@@ -9,8 +9,10 @@ use super::{
 };
 
 impl Settings {
-    /// One line for the log: every value in effect, and for those that were given by whom (`file`,
-    /// `env` or `code`). Passwords are masked, also within the connection string.
+    /// Returns a one-line summary of the effective settings, for logging.
+    ///
+    /// Explicit values show their source (`file`, `env` or `code`). Passwords are masked, including
+    /// in the connection string.
     pub fn summary(&self) -> String {
         let mut root = self.clone();
         root.consumer = Some(self.default_consumer_name());
@@ -90,7 +92,7 @@ mod tests {
 
     use super::*;
 
-    /// The names of the fields of a struct, from what its `Debug` prints.
+    /// Extracts a struct's field names from its `Debug` output.
     fn fields(of: &impl Debug) -> Vec<String> {
         let text = format!("{of:#?}");
         let lines = text.lines().filter_map(|l| l.strip_prefix("    "));
@@ -104,8 +106,8 @@ mod tests {
         assert_eq!(fields(&S::default()), rows);
         for key in S::KEYS {
             let same = S::KEYS.iter().filter(|k| k.name == key.name);
-            assert_eq!(same.count(), 1, "{} is there once", key.name);
-            // BatchSize is batch_size; units are in the name of the key only
+            assert_eq!(same.count(), 1, "duplicate key {}", key.name);
+            // Field names match key names, apart from case, underscores and unit suffixes.
             let plain = |s: &str| s.replace([':', '_'], "").to_lowercase();
             let (whole, last) = (key.name, key.name.rsplit(':').next().unwrap_or_default());
             let named = |s: &str| plain(s).starts_with(&plain(key.field));
@@ -114,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn each_field_has_a_row_and_each_row_a_field() {
+    fn fields_and_keys_match() {
         let sections = [
             "topics",
             "consumers",
@@ -130,16 +132,16 @@ mod tests {
     }
 
     #[test]
-    fn the_table_in_the_documentation_is_the_table_of_keys() {
+    fn documented_settings_table_is_up_to_date() {
         assert_eq!(
             include_str!("keys.md"),
             settings_table(),
-            "bring keys.md up to date"
+            "src/settings/keys.md must be regenerated"
         );
     }
 
     #[test]
-    fn the_summary_is_one_line_with_origins_and_without_secrets() {
+    fn summary_is_one_line_with_origins_and_no_secrets() {
         let s = Settings::from_json(
             r#"{ "ConnectionString": "h:1,password=hunter2", "Consumers": [{ "Topic": "a\nb",
                  "BatchSize": 7, "Filter": ["x", "y"] }], "Producers": [{ "Topic": "p" }],

@@ -1,11 +1,10 @@
-//! The two sources of settings, a JSON text and the environment, brought to one shape: pairs of a
-//! path and a text.
+//! Flattens JSON and environment variables into path-value pairs.
 
 use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
 
-/// One value somewhere below `Streams`.
+/// A value and its path relative to `Streams`.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Pair {
     pub(super) path: Vec<String>,
@@ -22,8 +21,8 @@ pub(super) enum Leaf {
     Empty,
 }
 
-/// The pairs of a JSON text, in its order: of its section `Streams` if it has one, else of the whole.
-/// As in settings files of other platforms, comments, trailing commas and a byte order mark are fine.
+/// Flattens the `Streams` section, or the whole document if there is none, in document order.
+/// Allows comments, trailing commas and a byte order mark.
 pub(super) fn from_json(text: &[u8]) -> Result<Vec<Pair>, serde_json::Error> {
     let text = without_comments(text);
     let mut pairs = Vec::new();
@@ -35,7 +34,9 @@ pub(super) fn from_json(text: &[u8]) -> Result<Vec<Pair>, serde_json::Error> {
     .deserialize(&mut json)?;
     json.end()?;
     if text.trim_ascii_start().first() != Some(&b'{') {
-        return Err(serde_json::Error::custom("the text must be one object"));
+        return Err(serde_json::Error::custom(
+            "the top-level value must be an object",
+        ));
     }
     if pairs.iter().any(is_section) {
         pairs.retain(is_section);
@@ -43,7 +44,7 @@ pub(super) fn from_json(text: &[u8]) -> Result<Vec<Pair>, serde_json::Error> {
             pair.path.remove(0);
         }
     }
-    // the whole or the section is empty or null: nothing is set
+    // An empty or null root sets nothing.
     pairs.retain(|p| !p.path.is_empty() || matches!(p.leaf, Leaf::Text(_)));
     Ok(pairs)
 }
@@ -53,14 +54,14 @@ fn is_section(pair: &Pair) -> bool {
     first.is_some_and(|name| name.eq_ignore_ascii_case("Streams"))
 }
 
-/// Replaces what JSON does not know by blanks, so that lines and columns stay what they are.
+/// Replaces comments, trailing commas and the BOM with spaces, preserving line and column numbers.
 fn without_comments(text: &[u8]) -> Vec<u8> {
     let mut out = text.to_vec();
     if out.starts_with(b"\xef\xbb\xbf") {
         out[..3].fill(b' ');
     }
     let mut i = 0;
-    // the last two bytes that mean something, and where the last of them is
+    // The last two significant bytes, and the offset of the last.
     let mut last = (b' ', b' ', 0);
     while i < out.len() {
         let start = i;
@@ -82,7 +83,7 @@ fn without_comments(text: &[u8]) -> Vec<u8> {
             (b'/', Some(b'*')) => {
                 let rest = &out[i + 2..];
                 let Some(len) = rest.windows(2).position(|w| w == b"*/") else {
-                    break; // let the parser say where
+                    break; // The JSON parser reports the unterminated comment.
                 };
                 for b in &mut out[i..i + len + 4] {
                     if *b != b'\n' {
@@ -108,8 +109,7 @@ fn without_comments(text: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Walks a JSON value and notes each of its leaves under its path. A map type would lose keys that
-/// are given twice.
+/// Collects each JSON leaf with its path. Deserializing to a map would hide duplicate keys.
 struct Flatten<'a> {
     path: Vec<String>,
     out: &'a mut Vec<Pair>,
@@ -210,7 +210,7 @@ impl<'de> Visitor<'de> for Flatten<'_> {
     }
 }
 
-/// What the environment says.
+/// Settings read from environment variables.
 #[derive(Default)]
 pub(super) struct Env {
     pub(super) pairs: Vec<Pair>,
@@ -226,7 +226,7 @@ pub(super) fn is_ours(variable: &str) -> bool {
         )
 }
 
-/// The path below `Streams` that a variable such as `Streams__Consumers__0__Topic` names.
+/// Converts a name such as `Streams__Consumers__0__Topic` to a path relative to `Streams`.
 fn section_path(variable: &str) -> Option<Vec<String>> {
     let path = variable.replace("__", ":");
     let (first, rest) = path.split_once(':')?;
@@ -235,7 +235,7 @@ fn section_path(variable: &str) -> Option<Vec<String>> {
         .then(|| rest.split(':').map(Into::into).collect())
 }
 
-/// Sorts variables, in whatever order they come, into pairs: items of lists in their order.
+/// Converts variables to pairs, sorted so that list items are in index order.
 pub(super) fn from_env(variables: impl Iterator<Item = (String, String)>) -> Env {
     let mut env = Env::default();
     let mut fallback = None;
@@ -267,7 +267,7 @@ pub(super) fn from_env(variables: impl Iterator<Item = (String, String)>) -> Env
     env
 }
 
-/// The place in a list that a part of a path means.
+/// Parses a path segment as a list index.
 pub(super) fn index(part: &str) -> Option<usize> {
     let digits = part.bytes().all(|b| b.is_ascii_digit());
     digits.then(|| part.parse().ok()).flatten()
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn json_becomes_paths_and_texts() {
+    fn json_is_flattened_to_pairs() {
         assert_eq!(
             pairs(r#"{"A": 1, "B": [true, {"C": "x", "C": 1.5}], "D": {}, "E": [], "F": null}"#),
             [
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn the_streams_section_is_picked_out_of_a_larger_file() {
+    fn streams_section_is_extracted() {
         assert_eq!(
             pairs(r#"{"Logging": {"Level": "Debug"}, "streams": {"A": 1}}"#),
             [text("A", "1")]
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn comments_and_trailing_commas_are_passed_over() {
+    fn comments_and_trailing_commas_are_ignored() {
         let json = "\u{feff}{ // one, two\n \"A\": \"// \\\" /* */\", /* \n , } */\n\
                     \"B\": [1, 2, ], // x\n }";
         assert_eq!(
@@ -340,14 +340,14 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_in_the_text_keep_their_line_and_column() {
+    fn syntax_errors_keep_line_and_column() {
         let e = from_json(b"{ // comment\n  \"A\": 1,\n  \"B\" 2 }").unwrap_err();
         assert_eq!((e.line(), e.column()), (3, 7));
         assert!(from_json("[".repeat(100_000).as_bytes()).is_err());
     }
 
     #[test]
-    fn variables_are_sorted_with_numbers_as_numbers() {
+    fn list_indexes_sort_numerically() {
         let names = ["10", "1a", "9", "2"].map(|n| (format!("STREAMS__L__{n}"), n.to_string()));
         let env = from_env(names.into_iter());
         let values: Vec<_> = env.pairs.iter().map(|p| &*p.path[1]).collect();
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn only_variables_of_ours_are_read() {
+    fn unrelated_variables_are_ignored() {
         let vars = [
             ("streams__Consumer", "a"),
             ("Streams:Url", "h"),

@@ -4,69 +4,69 @@ use std::time::Duration;
 
 use super::codec::{Codec, Flag, Opt, Share, Text, Whole, choice, seconds};
 
-/// Seconds.
+/// A day, in seconds.
 const DAY: u64 = 24 * 60 * 60;
 
 section! {
-    /// How one topic is laid out and trimmed. An entry of `Topics`, under the topic's name.
+    /// A topic's partitioning and retention settings. An entry of `Topics`, keyed by topic name.
     pub struct TopicSettings in Topics {
-        /// How many partitions the topic has. Unset: the count recorded on the server, or 2 for a
-        /// topic that does not exist yet. More than recorded enlarges the topic, fewer is refused.
-        /// Consumers and publishers that run already, here and elsewhere, take the new partitions up
-        /// within `TopicRefreshMs`, and consumers read them from their beginning. Keys that move to another
-        /// partition are not kept in order across the change.
+        /// Number of partitions. Defaults to the count stored in Redis, or 2 for a new topic. A
+        /// higher value adds partitions; a lower one is an error. Running publishers and consumers
+        /// pick up new partitions within `TopicRefreshMs`, and consumers read them from the
+        /// beginning. Keys that move to another partition may be reordered across the change.
         partitions: Option<u32> = None, "Partitions", Opt(Whole("partitions", 1, 65_536)),
             set(n: u32) Some(n);
-        /// How many messages a partition keeps. Publishing trims what is above, read or not: choose
-        /// it well above what arrives during the longest outage of a consumer.
+        /// Maximum number of messages per partition. Publishing trims older messages even if they
+        /// are unread, so set this well above the backlog of the longest consumer outage.
         max_len: u64 = 10_000, "MaxLen", Whole("messages", 1, i64::MAX as u64);
-        /// How publishing trims: `Approx` to `MaxLen` or somewhat more (cheap), `Exact` to the
-        /// message, `None` never (memory grows without end; refused unless `AllowUntrimmed` is set
-        /// or the environment is Development).
+        /// How publishing trims to `MaxLen`. `Approx` is cheap and may keep slightly more. `Exact`
+        /// keeps exactly `MaxLen`. `None` never trims, so memory use is unbounded; it requires
+        /// `AllowUntrimmed` or the Development environment.
         trim: Trim = Trim::Approx, "Trim", choice::<Trim>();
-        /// How long messages are kept, at least: older ones are deleted by the background trimmer, but for what a
-        /// consumer has yet to read. Needs `MaxLen`, which goes on to apply. Unset: as long as there is room.
+        /// The age at which the background trimmer deletes messages that all consumers have read.
+        /// Requires `MaxLen`, which can still trim messages earlier. If unset, there is no age
+        /// limit.
         retention: Option<Duration> = None, "RetentionSeconds", Opt(seconds(1, 3650 * DAY)),
             set(age: Duration) Some(age);
-        /// How often one of the processes that use the topic looks for messages older than
-        /// `RetentionSeconds`, on the server's clock. 0: nobody does.
+        /// How often one of the topic's processes trims messages older than `RetentionSeconds`, by
+        /// the server clock. 0 disables background trimming.
         background_trim_interval: Duration = Duration::ZERO, "BackgroundTrimIntervalSeconds", seconds(0, 366 * DAY);
-        /// From which share of `MaxLen` on the background trimmer deletes what is older than `RetentionSeconds`
-        /// although a consumer has not read it, and shortens the partition; which is an error in the log and
-        /// counted. Below it, what is unread stays. 0: age alone decides.
+        /// Once a partition reaches this fraction of `MaxLen`, the background trimmer shortens it
+        /// and deletes messages older than `RetentionSeconds` even if they are unread. The loss is
+        /// counted and logged as an error. With 0, only age is considered.
         clamp_release_threshold: f64 = 0.8, "ClampReleaseThreshold", Share;
-        /// Whether all partitions live in one cluster slot. False spreads them over a cluster,
-        /// without transactions across partitions.
+        /// Whether all partitions share one hash slot. If false, transactions cannot span
+        /// partitions. Must be true on Redis Cluster.
         co_locate_partitions: bool = true, "CoLocatePartitions", Flag;
-        /// Whether a state store keeps correlation id, trace context and headers of an event in the
-        /// state too. They are published in any case.
+        /// Whether state streams also store each event's correlation ID, trace context and headers.
+        /// Published messages always include them.
         state_metadata: bool = false, "StateMetadata", Flag;
-        /// What finds the partition of a key. It is recorded when the topic is made, and a publisher
-        /// that names another is refused. With any other than `xxh3` nothing is routed by key here:
-        /// messages that have one need an explicit partition.
+        /// The function that maps keys to partitions. It is stored when the topic is created, and
+        /// publishers with a different value are rejected. Only `xxh3` is implemented; with other
+        /// values, keyed messages need an explicit partition.
         partitioner: String = String::from("xxh3"), "Partitioner", Text,
             set(name: impl Into<String>) name.into();
-        /// Whether publishing keeps large bodies apart, each in a key of its own that the message refers
-        /// to. Every consumer of this library fetches them, whatever its settings say; services in other
-        /// languages see such messages without a body. Publishing then needs the rights to run scripts.
+        /// Whether large bodies are stored under separate keys and referenced from the entry. All
+        /// streamlane consumers fetch them automatically, but other RedisEvents clients see an
+        /// empty body. Publishers need permission to run scripts.
         claim_check: bool = false, "ClaimCheck", Flag;
-        /// Bodies above this are kept apart.
+        /// With `ClaimCheck`, bodies larger than this are stored externally.
         payload_inline_max: u32 = 64 << 10, "PayloadInlineMax", Whole("bytes", 1024, 512 << 20);
-        /// How long a body that is kept apart lives. A message whose body has expired is not handled: choose
-        /// it longer than any consumer may lag behind, or be reset.
+        /// TTL of externally stored bodies. A message whose body has expired cannot be handled, so
+        /// this must exceed the longest consumer lag or replay.
         payload_ttl: Duration = Duration::from_hours(7 * 24), "PayloadTtlSeconds", seconds(1, 3650 * DAY);
     }
 }
 
 impl TopicSettings {
-    /// Whether there is anything for a background trimmer to do.
+    /// Returns whether background trimming is enabled.
     pub(crate) fn is_trimmed_by_age(&self) -> bool {
         self.retention.is_some()
             && !self.background_trim_interval.is_zero()
             && self.trim != Trim::None
     }
 
-    /// Publishing keeps bodies of more bytes apart.
+    /// Returns the size of the largest body that is stored inline.
     pub(crate) fn most_inline(&self) -> usize {
         if self.claim_check {
             self.payload_inline_max as usize
@@ -79,11 +79,12 @@ impl TopicSettings {
 choices! {
     /// How publishing trims a partition.
     pub enum Trim {
-        /// To `MaxLen` or somewhat more, in whole blocks; cheap.
+        /// `MAXLEN ~`: removes only whole stream nodes. Cheap, but may keep slightly more than
+        /// `MaxLen`.
         Approx,
-        /// To exactly `MaxLen`.
+        /// Trims to exactly `MaxLen`.
         Exact,
-        /// Never.
+        /// Never trims.
         None,
     }
 }

@@ -1,4 +1,4 @@
-//! What somebody should know about a server that would lose data.
+//! Startup warnings about server configurations that can lose data.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -7,14 +7,15 @@ use crate::{
     net::{Connection, ServerTrouble},
 };
 
-/// What the one look at the server's configuration may cost.
+/// Timeout for `CONFIG GET`.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// One look at what the server would lose, silent where it is not permitted; and at its version.
+/// Warns about known server bugs and unsafe configuration. Skips the latter if `CONFIG GET` fails.
 pub(super) fn advise(connection: &mut Connection) {
     if let Some(trouble) = connection.server_version().and_then(ServerTrouble::of) {
         log::warn!(
-            "{}: the server is of a version that is known to break: {}; {}; upgrade to {} or later",
+            "this server version has a known bug: {1}; {2} (event=known_server_bug \
+             server={0}); upgrade to {3} or later",
             connection.endpoint(),
             trouble.what,
             trouble.avoided,
@@ -34,31 +35,34 @@ pub(super) fn advise(connection: &mut Connection) {
         return;
     };
     for line in advice(|key| config.get(key).map(String::as_str)) {
-        log::warn!("{}: {line}", connection.endpoint());
+        log::warn!(
+            "{line} (event=server_not_durable server={})",
+            connection.endpoint()
+        );
     }
 }
 
-/// What somebody should know about a server so configured.
+/// Returns a warning for each server setting that can lose data.
 fn advice<'c>(get: impl Fn(&str) -> Option<&'c str>) -> Vec<String> {
     let mut lines = Vec::new();
     if get("save") == Some("") && get("appendonly") == Some("no") {
         lines.push(
-            "the server keeps nothing on disk: a restart loses every message, position and claim \
-             (set appendonly yes)"
+            "persistence is disabled: a server restart loses all messages, positions and \
+             leases; set appendonly yes"
                 .to_owned(),
         );
     }
     let limited = get("maxmemory").is_some_and(|m| m != "0");
     if let Some(policy) = get("maxmemory-policy").filter(|p| limited && *p != "noeviction") {
-        // volatile policies only evict keys with a TTL, of which topics and positions have none
+        // Volatile policies only evict keys with a TTL. Topics and positions have none.
         let what = if policy.starts_with("allkeys") {
             "whole topics and positions"
         } else {
-            "claims and markers that carry a TTL"
+            "leases and markers that have a TTL"
         };
         lines.push(format!(
-            "maxmemory-policy is {policy}: when memory is short the server deletes {what} unread \
-             (set maxmemory-policy noeviction)"
+            "maxmemory-policy is {policy}: the server may evict {what} when memory is low; \
+             set maxmemory-policy noeviction"
         ));
     }
     lines
@@ -69,14 +73,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn advice_is_given_where_data_would_be_lost() {
+    fn warns_about_settings_that_can_lose_data() {
         let of = |pairs: &[(&str, &'static str)]| {
             let map: HashMap<_, _> = pairs.iter().copied().collect();
             advice(|k| map.get(k).copied())
         };
         assert!(of(&[("save", "3600 1"), ("appendonly", "no")]).is_empty());
         assert!(of(&[("save", ""), ("appendonly", "yes")]).is_empty());
-        assert!(of(&[("save", ""), ("appendonly", "no")])[0].contains("nothing on disk"));
+        assert!(of(&[("save", ""), ("appendonly", "no")])[0].contains("persistence is disabled"));
         assert!(of(&[("maxmemory", "0"), ("maxmemory-policy", "allkeys-lru")]).is_empty());
         assert!(of(&[("maxmemory", "1"), ("maxmemory-policy", "noeviction")]).is_empty());
         assert!(
@@ -84,6 +88,9 @@ mod tests {
                 .contains("whole topics")
         );
         assert!(of(&[("maxmemory", "1"), ("maxmemory-policy", "volatile-ttl")])[0].contains("TTL"));
-        assert!(of(&[]).is_empty(), "nothing known, nothing said");
+        assert!(
+            of(&[]).is_empty(),
+            "unknown settings must not cause warnings"
+        );
     }
 }

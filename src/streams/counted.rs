@@ -1,21 +1,19 @@
-//! What is counted by topic in this process, for as long as there is such a topic.
+//! Per-topic counters of this process, kept until the topic is deleted.
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use crate::{monitor::Letters, publish::AllCounts, trims::AllTrims};
 
-/// Everything of the kind, whoever counts it.
 #[derive(Clone, Default)]
 pub(super) struct Counted {
     pub(super) published: Arc<AllCounts>,
-    /// What was trimmed.
     pub(super) trims: Arc<AllTrims>,
-    /// What was done with dead letters.
+    /// Admin and retention operations on dead letters.
     pub(super) letters: Arc<Letters>,
 }
 
 impl Counted {
-    /// The topics of which something was counted, and nobody publishes to them now.
+    /// Returns the topics that have counters but no live publisher.
     pub(super) fn idle(&self) -> BTreeSet<String> {
         let mut topics: BTreeSet<String> = self.trims.topics().into_iter().collect();
         topics.extend(self.letters.topics());
@@ -29,7 +27,7 @@ impl Counted {
         topics
     }
 
-    /// Forgets a topic that is gone, but for what somebody goes on counting.
+    /// Removes the counters of a deleted topic, except those still in use.
     pub(super) fn forget(&self, topic: &str) {
         let mut published = self.published.lock();
         published.retain(|name, counts| name != topic || is_used(counts));

@@ -1,4 +1,4 @@
-//! What can be seen of what goes on in this process.
+//! Status, metrics and health accessors of `Streams`.
 
 use std::{
     collections::BTreeMap,
@@ -14,7 +14,7 @@ use crate::{
     wire::client_name,
 };
 
-/// What asks the server how far the consumers of this process are behind.
+/// Creates the sampler that measures the lag of this process's consumers.
 pub(super) fn sampler(settings: &Settings, pod: &str, consumers: &Arc<Consumers>) -> Sampler {
     let terms = SamplerTerms {
         client_name: client_name(&["streams-sampler", pod]),
@@ -45,20 +45,23 @@ impl Sampled for Here {
 }
 
 impl Streams {
-    /// What became of the messages published here, topic by topic.
+    /// Returns this client's publish counters for each topic.
     pub fn published(&self) -> Vec<PublishStatus> {
         let published = self.inner.counted.published.lock();
         published.iter().map(|(topic, c)| c.status(topic)).collect()
     }
 
-    /// What was deleted by this process since it began, by topic and partition: by the background trimmer
-    /// (`BackgroundTrimIntervalSeconds`) and under [`AckDelete`](crate::AckDelete). What publishing trims to `MaxLen` is
-    /// not among it, since servers do not tell.
+    /// Returns the number of messages this client has deleted, by topic and partition.
+    ///
+    /// Covers the background trimmer (`BackgroundTrimIntervalSeconds`) and
+    /// [`AckDelete`](crate::AckDelete). Excludes trimming to `MaxLen` on publish, which Redis does
+    /// not report.
     pub fn trimmed(&self) -> Vec<Trimmed> {
         self.inner.counted.trims.snapshot()
     }
 
-    /// A snapshot of every partition of every consumer that was started here and still has a handle.
+    /// Returns the status of each partition of every consumer that this client started and that has
+    /// not been dropped.
     pub fn partitions(&self) -> Vec<PartitionStatus> {
         self.running()
             .iter()
@@ -66,22 +69,23 @@ impl Streams {
             .collect()
     }
 
-    /// Who owns the partitions of every consumer that was started here and still has a handle, as was seen
-    /// at the last renewal. Asks no server.
+    /// Returns the partition owners of this client's consumers as of the last lease renewal. Does
+    /// not contact Redis.
     pub fn ownership(&self) -> Vec<Ownership> {
         self.running().iter().map(|c| c.ownership()).collect()
     }
 
-    /// Everything that is counted and measured of what goes on here. Asks no server, now or later.
+    /// Returns a handle to this client's metrics. Reading them never contacts Redis.
     pub fn metrics(&self) -> Metrics {
         Metrics::new(Arc::new(self.downgrade()))
     }
 
-    /// A verdict over everything consumed here, from memory: it asks no server, and takes one lock that
-    /// is held for no longer than it takes to look.
+    /// Evaluates the health of this client's consumers.
+    ///
+    /// Uses in-memory state only: it does not contact Redis and holds locks only briefly.
     pub fn health(&self) -> Health {
         let consumers = self.running();
-        // Of a cluster only those nodes matter that have something of ours.
+        // In a cluster, only nodes that store topics in use affect health.
         let mut homes: Vec<_> = consumers.iter().map(|c| Arc::clone(c.home())).collect();
         homes.extend(
             self.inner
@@ -114,7 +118,7 @@ impl Source for WeakStreams {
             open.map(|(topic, _)| topic.clone()).collect()
         };
         let topics = streams.published().into_iter();
-        // Of two that go by one name the first has ended, and only its handle is left.
+        // If two consumers share a name, the earlier one has stopped, so keep the later.
         let mut consumers = BTreeMap::new();
         for running in streams.running() {
             let seen = running.seen();

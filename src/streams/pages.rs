@@ -1,4 +1,4 @@
-//! What is answered over HTTP.
+//! Routes of the HTTP endpoint.
 
 use std::{net::ToSocketAddrs, sync::Arc, time::Duration};
 
@@ -13,32 +13,37 @@ use crate::{
 
 const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
-/// As Prometheus asks for it.
+/// Content type of the Prometheus text format.
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 const WAYS: &str = "\
-/metrics  what is counted and measured, for Prometheus
-/healthz  503 when only a new start of the process helps
-/readyz   503 while it does not do its work
-/status   all of it, as JSON
+/metrics  Prometheus metrics
+/healthz  liveness: 503 if the process needs a restart
+/readyz   readiness: 503 while starting or unhealthy
+/status   detailed status as JSON
 ";
 
 impl Streams {
-    /// Answers over HTTP at this address, on a thread of its own, until what is returned is dropped:
+    /// Serves metrics and health over HTTP on a background thread, until the returned server is
+    /// dropped.
     ///
-    /// - `/metrics`: the [metrics](Self::metrics), as Prometheus reads them.
-    /// - `/healthz`, whether the process is alive: 503 when a thread of a consumer has ended that nobody told to,
-    ///   a handler has not come back for `StalledSeconds`, or a partition has been behind without moving at all for
-    ///   `UnhealthyBehindSeconds`, where that is set. An outage of the server, lag, a block or a partition that its
-    ///   policy stopped is no reason: a new start would mend none of them.
-    /// - `/readyz`, whether it does its work: 503 while [`health`](Self::health) is unhealthy, and until a partition
-    ///   was read.
-    /// - `/status`: health, partitions, ownership and what was published, as JSON.
+    /// - `/metrics`: the [metrics](Self::metrics) in Prometheus text format.
+    /// - `/healthz` (liveness): 503 if a consumer thread exited unexpectedly, a handler has not
+    ///   returned for `StalledSeconds`, or a lagging partition has made no progress for
+    ///   `UnhealthyBehindSeconds` (if set). Redis outages, lag, and blocked or stopped partitions
+    ///   do not count, because a restart would not fix them.
+    /// - `/readyz` (readiness): 503 until a partition has been read, and while
+    ///   [`health`](Self::health) is unhealthy.
+    /// - `/status`: health, partitions, ownership and publish counters as JSON.
     ///
-    /// Everybody who can reach the address can read all that, names and error texts included: listen on a loopback
-    /// or pod address. Nobody holds up another: at most 32 clients are served at a time, for at most 5 s each, and
-    /// one more takes the place of the first. No body of a request is read. It keeps nothing alive: when the
-    /// last handle of the `Streams` is gone, `/healthz` and `/readyz` answer 503.
+    /// There is no authentication, and responses include names and error messages, so bind to a
+    /// loopback or pod address. Up to 32 clients are served concurrently, for at most 5 s each; a
+    /// further client evicts the oldest. Request bodies are not read.
+    ///
+    /// The server does not keep the `Streams` alive. After its last clone is dropped, `/healthz`
+    /// and `/readyz` return 503.
+    ///
+    /// # Examples
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
@@ -51,7 +56,7 @@ impl Streams {
     ///
     /// # Errors
     ///
-    /// An address that cannot be listened at, or a thread that cannot be started.
+    /// Fails if the address cannot be bound or the thread cannot be spawned.
     pub fn serve_http(&self, addr: impl ToSocketAddrs) -> Result<HttpServer> {
         HttpServer::start(addr, Arc::new(self.downgrade()))
     }
@@ -85,7 +90,7 @@ fn fine(content_type: &'static str, body: String) -> Page {
 fn ended() -> Page {
     Page {
         is_fine: false,
-        ..fine(TEXT, "it has ended\n".into())
+        ..fine(TEXT, "stopped\n".into())
     }
 }
 
@@ -124,7 +129,7 @@ fn ms(time: Option<Duration>) -> Value {
     time.map_or(Value::Null, |t| json!(t.as_millis() as u64))
 }
 
-/// What is not known is null.
+/// Unknown values are `null`.
 fn partition(p: &PartitionStatus) -> Value {
     let is_partition = p.partition != PartitionStatus::RETRIES;
     json!({

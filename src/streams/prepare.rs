@@ -1,4 +1,4 @@
-//! What a consumer needs to start.
+//! Consumer startup: validates settings, creates the topic and resolves start positions.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -21,19 +21,19 @@ use crate::{
     wire::{Claimant, check_consumer, check_topic, client_name},
 };
 
-/// What a consumer needs to start.
+/// The resources needed to start a consumer.
 pub(crate) struct Prepared {
     pub(crate) settings: ConsumerSettings,
     pub(crate) seats: Seats,
-    /// How many the topic has.
+    /// The topic's current partition count.
     pub(crate) partitions: Arc<Partitions>,
     pub(crate) starts: Vec<Stored>,
     pub(crate) store: PositionStore,
-    /// Of a consumer that is a group: what its lanes have in common.
+    /// Consumer group state shared by the lanes (queue modes only).
     pub(crate) group: Option<Arc<GroupPlan>>,
-    /// The claims to be made.
+    /// The partition assignment strategy.
     pub(crate) claims: Claims,
-    /// How long a start waits for the first of them.
+    /// How long startup waits for the first assignment.
     pub(crate) patience: Duration,
     pub(crate) read_plan: Arc<ReadPlan>,
     pub(crate) pool: ArenaPool,
@@ -44,8 +44,7 @@ pub(crate) struct Prepared {
 }
 
 impl Streams {
-    /// Everything about a consumer's start that asks the server, repeated while the server answers that
-    /// it is not ready.
+    /// Runs the startup steps that need Redis, retrying while the server is not ready.
     pub(crate) fn prepare(&self, entry: &ConsumerSettings) -> Result<Prepared> {
         let inner = &*self.inner;
         let settings = checked(&inner.settings, entry)?;
@@ -93,7 +92,7 @@ impl Streams {
             filter: Filter::new(settings.filter.iter().map(String::as_str)),
             group: group.as_ref().map(|group| group.member.clone()),
         };
-        // The connections of a member tell which start of its process they belong to.
+        // The member name identifies this run of the process in CLIENT LIST.
         let pod = group
             .as_ref()
             .map_or(&*inner.pod, |group| &group.member.name);
@@ -121,7 +120,7 @@ impl Streams {
         })
     }
 
-    /// The claims that a consumer makes.
+    /// Creates the consumer's partition assignment strategy.
     fn claims(&self, c: &ConsumerSettings, consumer: &str) -> Claims {
         let (inner, topic) = (&*self.inner, &c.topic);
         let terms = Terms {
@@ -146,7 +145,10 @@ impl Streams {
         let (count, index) = (c.instances_count, c.instances_index);
         let (place, remarks) = Place::find(count, index, |name| ambient(&inner.settings, name));
         for (level, what) in remarks {
-            log::log!(level, "{topic}/{consumer}: {what}");
+            log::log!(
+                level,
+                "{what} (event=static_instance_config topic={topic} consumer={consumer})"
+            );
         }
         let contention = Contention {
             grace: c.contested_grace,
@@ -155,13 +157,13 @@ impl Streams {
         Claims::Static(Arc::new(Roll::new(terms, place, contention, claimant)))
     }
 
-    /// What the lanes of a consumer have in common that is a group.
+    /// Creates the consumer group state for a queue consumer.
     fn group(&self, c: &ConsumerSettings, consumer: &str, claims: &Claims) -> Result<GroupPlan> {
         let inner = &*self.inner;
         if !inner.settings.topic(&c.topic).co_locate_partitions {
             let what = format!(
-                "Delivery {:?} needs a topic whose partitions lie together: set CoLocatePartitions of topic \
-                 {:?} to true",
+                "Delivery {:?} requires co-located partitions; set CoLocatePartitions of \
+                 topic {:?} to true",
                 c.delivery, c.topic
             );
             return Err(Error::new(ErrorKind::Config, "start", what));
@@ -170,7 +172,7 @@ impl Streams {
             Error::new(
                 ErrorKind::Config,
                 "start",
-                "queues need Instances:Mode Lease",
+                "queue delivery requires Instances:Mode Lease",
             )
         })?;
         let member = Member {
@@ -251,11 +253,11 @@ impl Streams {
     }
 }
 
-/// The right to run this instance of a consumer in this process.
+/// Reserves a consumer instance's name in this process until dropped.
 #[derive(Debug)]
 pub(crate) struct NameGuard(String);
 
-/// Two of one name in a process would be one member twice, and fight over its positions.
+/// Two consumers with the same identity would overwrite each other's positions.
 static NAMES: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 impl NameGuard {
@@ -272,9 +274,9 @@ impl NameGuard {
             return Ok(Self(name));
         }
         let what = format!(
-            "consumer {consumer:?} of topic {topic:?} runs in this process already, or was stopped and a \
-             handler of it has not returned: stop it first, or give each a distinct Consumer name (or, to be \
-             two instances of one consumer, a distinct PodName)"
+            "consumer {consumer:?} of topic {topic:?} is already running in this process, or \
+             was stopped and its handler has not returned; stop it first, or use a distinct \
+             Consumer name (or a distinct PodName to run two instances of one consumer)"
         );
         Err(Error::new(ErrorKind::Config, "start", what))
     }
@@ -286,7 +288,7 @@ impl Drop for NameGuard {
     }
 }
 
-/// A consumer's settings, after the same checks that those of a file go through.
+/// Validates a consumer's settings with the same rules as a settings file.
 fn checked(all: &Settings, entry: &ConsumerSettings) -> Result<ConsumerSettings> {
     let mut one = all.clone();
     one.consumers = vec![entry.clone()];

@@ -1,7 +1,6 @@
-//! Notices when topics grow: one thread that looks up the number of partitions of each topic in use.
+//! A background thread that polls the partition count of every topic in use.
 //!
-//! It serves everybody in the process and disturbs nobody: what it cannot find out it asks again later,
-//! and everything goes on with the partitions that are known.
+//! A failed lookup is retried at the next interval. Until then, the last known count applies.
 
 use std::{
     collections::BTreeMap,
@@ -32,15 +31,15 @@ pub(super) struct Topics {
     thread: Background,
 }
 
-/// What the watcher is told once.
+/// Configuration of the topic watcher.
 pub(super) struct Watch {
     pub(super) target: Arc<Target>,
     pub(super) keys: Keys,
     pub(super) client_name: String,
-    /// How often it looks.
+    /// The polling interval.
     pub(super) interval: Duration,
     pub(super) timeout: Duration,
-    /// Whom to tell.
+    /// The consumers to notify of new partitions.
     pub(super) consumers: Arc<Consumers>,
     pub(super) counted: Counted,
 }
@@ -57,7 +56,7 @@ struct Topic {
     home: Arc<Target>,
     meta: String,
     settings: TopicSettings,
-    /// Gone when nobody uses the topic any more.
+    /// Dropped when the topic is no longer in use.
     partitions: Weak<Partitions>,
 }
 
@@ -79,7 +78,7 @@ impl Topics {
         }
     }
 
-    /// How many partitions a topic has, from now on kept up to date for as long as somebody holds it.
+    /// Returns a topic's partition count, which is refreshed for as long as the handle exists.
     pub(super) fn partitions(&self, name: &str, settings: &TopicSettings) -> Arc<Partitions> {
         let shared = &self.shared;
         let partitions = {
@@ -104,13 +103,13 @@ impl Topics {
         partitions
     }
 
-    /// Starts the thread unless it runs. Without it everything goes on with the partitions that are known.
+    /// Starts the thread if it is not running. If that fails, partition counts are not refreshed.
     fn start(&self) {
         let watch = || {
             let mut watcher = Watcher::new(Arc::clone(&self.shared));
             move || watcher.run()
         };
-        let without = "it is not noticed when topics grow";
+        let without = "new partitions will not be detected";
         self.thread.start("topics", without, watch);
     }
 }
@@ -118,11 +117,11 @@ impl Topics {
 struct Watcher {
     shared: Arc<Shared>,
     lines: Lines,
-    /// What is looked up this time.
+    /// The topics to query in this round.
     topics: Vec<(Arc<Topic>, Arc<Partitions>)>,
-    /// Topics that nobody uses any more, and of which something was counted.
+    /// Unused topics that still have counters.
     left: Vec<(Arc<Target>, String)>,
-    /// Who is told this time.
+    /// The consumers to notify in this round.
     consumers: Vec<Arc<Running>>,
     commands: Vec<u8>,
     inbox: Inbox,
@@ -151,7 +150,7 @@ impl Watcher {
             if interrupt.bits() & STOP != 0 {
                 return;
             }
-            interrupt.clear(GROWN); // first: what grows from now on is looked at again
+            interrupt.clear(GROWN); // Clear first, so that later growth triggers another round.
             self.collect();
             let looked = self.look();
             let told = self.tell().and(self.forget_gone());
@@ -163,7 +162,7 @@ impl Watcher {
         }
     }
 
-    /// The topics that somebody uses and whose partitions were counted before; and those that nobody uses any more.
+    /// Collects the topics in use that have a known partition count, and the unused topics.
     fn collect(&mut self) {
         let mut topics = self.shared.topics.lock();
         topics.retain(|_, t| t.partitions.strong_count() > 0);
@@ -183,7 +182,8 @@ impl Watcher {
         self.left = left.map(|name| (home(&name), name)).collect();
     }
 
-    /// Takes note of what the record of each topic says. One that says less than was seen is put right.
+    /// Reads each topic's partition count. Restores the metadata if the count is missing or has
+    /// decreased.
     fn look(&mut self) -> Result<()> {
         let Self {
             shared,
@@ -239,7 +239,7 @@ impl Watcher {
         )
     }
 
-    /// Has consumers take up what was added.
+    /// Makes consumers pick up new partitions.
     fn tell(&mut self) -> Result<()> {
         let watch = &self.shared.watch;
         let all = watch.consumers.lock();
@@ -264,7 +264,7 @@ impl Watcher {
         )
     }
 
-    /// What was counted of a topic goes when that was deleted, by whomever.
+    /// Removes the counters of deleted topics.
     fn forget_gone(&mut self) -> Result<()> {
         let watch = &self.shared.watch;
         let (commands, inbox) = (&mut self.commands, &mut self.inbox);
@@ -280,7 +280,7 @@ impl Watcher {
                 }
             };
             match inbox.exchange(connection, commands, left.len(), watch.timeout, forget) {
-                Err(e) if e.keeps_connection() => Ok(()), // what it does not tell is remembered
+                Err(e) if e.keeps_connection() => Ok(()), // Keep the counters if EXISTS is rejected.
                 asked => asked,
             }
         };
@@ -288,15 +288,18 @@ impl Watcher {
     }
 
     fn failed(&mut self, e: &Error) {
-        // Of a server that is away others tell.
+        // Other threads already report an unreachable server.
         match e.kind() {
             ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout => {
-                log::debug!("whether topics have grown is not known: {e}");
+                log::debug!("partition count refresh failed: {e}");
             }
             _ => {
                 if let Some(more) = self.quiet.permit() {
                     let more = HeldBack(more);
-                    log::warn!("whether topics have grown is not known: {e}; asked again{more}");
+                    log::warn!(
+                        "partition count refresh failed, retrying: {e} \
+                     (event=topic_refresh_failed){more}"
+                    );
                 }
             }
         }
@@ -307,7 +310,8 @@ fn note(topic: &Topic, partitions: &Partitions, n: u32) {
     let before = partitions.note(n);
     if before < n {
         log::info!(
-            "topic {}: it has grown from {before} to {n} partitions",
+            "topic has grown from {before} to {n} partitions (event=topic_growth_detected \
+             topic={})",
             topic.name
         );
     }

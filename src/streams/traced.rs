@@ -1,13 +1,17 @@
-//! Traces, for whoever wants to see them.
+//! Tracing methods of `Streams`.
 
 use super::Streams;
 use crate::{Error, ErrorKind, Result, SpanHooks, Traceparent, trace::Tracing};
 
 impl Streams {
-    /// Says how to find out in which trace the calling thread is: `current` is asked for every message
-    /// published here that has no [`traceparent`](crate::Outgoing::traceparent) of its own, on the
-    /// thread that publishes it. It should be quick. It may publish a small message that has a
-    /// `traceparent`; what takes turns with others (batches, dedupe ids) could wait for itself here.
+    /// Installs a callback that returns the calling thread's trace context.
+    ///
+    /// `current` runs on the publishing thread for every message without an explicit
+    /// [`traceparent`](crate::Outgoing::traceparent), so it should be fast. It may itself publish a
+    /// small message that has a `traceparent`. Publishing a batch or a deduplicated message from it
+    /// can deadlock.
+    ///
+    /// # Examples
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
@@ -21,7 +25,7 @@ impl Streams {
     ///
     /// # Errors
     ///
-    /// It was said before: the first one stays.
+    /// Fails if a callback is already installed. The existing one is kept.
     pub fn trace_with(
         &self,
         current: impl Fn() -> Option<Traceparent> + Send + Sync + 'static,
@@ -29,13 +33,17 @@ impl Streams {
         if self.inner.trace.set_current(Box::new(current)) {
             return Ok(());
         }
-        let what = "the source of trace contexts was set before, and stays";
+        let what = "a trace context callback is already installed";
         Err(Error::new(ErrorKind::Argument, "trace", what))
     }
 
-    /// Says who is told of the spans of this process: of every call that publishes, and of every handler call.
-    /// They have the names and attributes that [`Span`](crate::Span) tells. Consumers see them that are started
-    /// after this. Without it nothing is looked up for them; with it, what the hooks take is added to each call.
+    /// Installs hooks that receive a span for every publish call and every handler call.
+    ///
+    /// See [`Span`](crate::Span) for names and attributes. Consumers that are already running are
+    /// not affected. The hooks run inline and add to the latency of each call. Without hooks, no
+    /// span data is collected.
+    ///
+    /// # Examples
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
@@ -47,7 +55,7 @@ impl Streams {
     ///     fn start(&self, span: &Span<'_>) -> u64 {
     ///         println!("{} begins, under {:?}", span.name(), span.parent);
     ///         span.attributes(&mut |name, value| println!("  {name}={value}"));
-    ///         7 // whatever tells spans apart, such as the index in a slab
+    ///         7 // any token that identifies the span, such as a slab index
     ///     }
     ///
     ///     fn end(&self, span: u64, end: &SpanEnd<'_>) {
@@ -65,12 +73,12 @@ impl Streams {
     ///
     /// # Errors
     ///
-    /// It was said before: the first one stays.
+    /// Fails if hooks are already installed. The existing ones are kept.
     pub fn trace_spans(&self, hooks: impl SpanHooks + 'static) -> Result<()> {
         if self.inner.trace.set_spans(Box::new(hooks)) {
             return Ok(());
         }
-        let what = "who is told of spans was set before, and stays";
+        let what = "span hooks are already installed";
         Err(Error::new(ErrorKind::Argument, "trace", what))
     }
 

@@ -1,7 +1,7 @@
-//! The checker: finds what went wrong between publishing and handling.
+//! Checks a recorded history for lost, duplicated and reordered messages.
 //!
-//! Nothing here depends on the order in which events are read, only on what they say, so logs of several
-//! threads and processes need no merging: events are collected per partition, sorted once, and compared.
+//! Events are grouped by partition and sorted, so logs from several threads or processes can be
+//! added in any order.
 
 use std::{
     borrow::Borrow,
@@ -20,17 +20,17 @@ use super::{
     report::{Double, Overlap, Owner, Place, Reorder, Report},
 };
 
-/// What counts as a fault. The default is the strictest: everything does.
+/// Selects which findings count as faults. By default, all do.
 #[derive(Clone, Debug)]
 pub struct Rules {
-    /// Messages of one key are handled in the order of their ids.
+    /// Requires messages with the same key to be handled in ID order.
     pub ordered: bool,
-    /// A partition has one owner at a time.
+    /// Requires each partition to have one owner at a time.
     pub exclusive: bool,
-    /// Every message that is handled was published, or may have been, according to the log. To be
-    /// switched off when others publish to the topic, too.
+    /// Requires a `Published` or `Unknown` event for every handled message. Disable this if
+    /// unrecorded producers also publish to the topic.
     pub closed: bool,
-    /// How old a double may be, measured by [`Double::exposure`]. Zero: there may be none.
+    /// The maximum allowed [`Double::exposure`] of a duplicate. Zero forbids all duplicates.
     pub doubles: Duration,
 }
 
@@ -45,10 +45,22 @@ impl Default for Rules {
     }
 }
 
-/// Takes events one by one, in any order, and makes a [`Report`] of them. The events are those of one
-/// consumer: what two consumers of a topic handled belongs into two logs, each with what was published.
+/// Collects events in any order and produces a [`Report`].
 ///
-/// Memory: 24 to 40 bytes an event, and each distinct key once.
+/// A checker covers one consumer. To check two consumers, use two checkers and add the publish
+/// events to both. It uses 24 to 40 bytes per event, plus each distinct key.
+///
+/// # Examples
+///
+/// ```
+/// use streamlane::testing::{Checker, Event, Kind, Rules};
+///
+/// let mut checker = Checker::new(Rules::default());
+/// for kind in [Kind::Published, Kind::Handled] {
+///     checker.add(&Event::now(kind, "orders", 0, (1, 0), b"order-1"));
+/// }
+/// assert!(checker.finish().is_clean());
+/// ```
 #[derive(Debug, Default)]
 pub struct Checker {
     report: Report,
@@ -59,27 +71,27 @@ pub struct Checker {
     owner_numbers: HashMap<(u32, u64), u32>,
     lane_numbers: HashMap<(u32, u32), usize>,
     lanes: Vec<Lane>,
-    /// By topic and key: how many messages may exist that nobody knows of.
+    /// The number of publishes with an unknown outcome, by topic and key.
     unknown: HashMap<(u32, u32), u64>,
-    /// By instance: when it was killed.
+    /// The kill times of each instance.
     killed: HashMap<u32, Vec<u64>>,
 }
 
-/// All about one partition.
+/// The events of one partition.
 #[derive(Debug, Default)]
 struct Lane {
     topic: u32,
     partition: u32,
     published: Vec<Mark>,
-    /// Skipped, parked or reported lost.
+    /// Messages that were skipped, dead-lettered or reported lost.
     settled: Vec<Mark>,
     handled: Vec<Handling>,
     reigns: Reigns,
-    /// The same by handler calls begun, where they were recorded.
+    /// Each owner's active period according to `Started` events.
     started: Reigns,
 }
 
-/// A message. The key is part of it: an entry handled under another key is not the one published.
+/// Identifies a message. The same ID with a different key is a different message.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Mark {
     id: (u64, u64),
@@ -93,18 +105,18 @@ struct Handling {
     owner: u32,
 }
 
-/// By owner: the first and the last time it did something.
+/// The times of each owner's first and last event.
 type Reigns = HashMap<u32, (u64, u64)>;
 
 impl Checker {
-    /// A checker that has seen nothing.
+    /// Creates an empty checker.
     pub fn new(rules: Rules) -> Self {
         let mut checker = Self::default();
         checker.report.rules = rules;
         checker
     }
 
-    /// Takes an event.
+    /// Adds one event.
     pub fn add(&mut self, event: &Event<'_>) {
         let counts = &mut self.report.counts;
         let instance = self.instances.number(&*event.instance);
@@ -165,10 +177,11 @@ impl Checker {
         }
     }
 
-    /// Takes all events of a log. A line whose writer died is counted; see [`Report::torn`].
+    /// Adds all events of a log file. Incomplete lines are counted in [`Report::torn`].
     ///
     /// # Errors
-    /// When the file cannot be read, is no log, or holds no event at all.
+    ///
+    /// Fails if the file cannot be read, has an invalid line or contains no events.
     pub fn add_file(&mut self, path: impl AsRef<Path>) -> io::Result<()> {
         let path = path.as_ref();
         let at = |n: u64, e: &io::Error| failed(format!("{}:{n}: {e}", path.display()));
@@ -188,12 +201,12 @@ impl Checker {
             line.clear();
         }
         if events == 0 {
-            return Err(at(n, &failed("there is no event in it")));
+            return Err(at(n, &failed("the file contains no events")));
         }
         Ok(())
     }
 
-    /// Compares everything. Findings are ordered by topic, partition and id.
+    /// Runs all checks. Findings are sorted by topic, partition and ID.
     pub fn finish(mut self) -> Report {
         let mut lanes = std::mem::take(&mut self.lanes);
         lanes.sort_by_key(|l| (self.topics.name(l.topic), l.partition));
@@ -219,10 +232,11 @@ impl Checker {
         }
     }
 
-    /// Everything that shows in the handlings of one message, the first of which decides the order.
+    /// Finds unexpected, duplicated and reordered messages. Only first deliveries count for
+    /// ordering.
     fn walk_handled(&mut self, lane: &Lane) {
         let mut published = lane.published.iter().copied().peekable();
-        // by key: the latest of the first handlings so far, and of which message
+        // For each key, the first delivery with the latest timestamp so far.
         let mut latest: HashMap<u32, Handling> = HashMap::new();
         for same in lane.handled.chunk_by(|a, b| a.mark == b.mark) {
             let first = same[0];
@@ -276,8 +290,8 @@ impl Checker {
         }
     }
 
-    /// An owner that acts after a newer one has begun. Newer is the larger epoch; among equal ones, who
-    /// began later.
+    /// Finds owners that were active after a newer owner started. Owners are ordered by epoch, then
+    /// by start time.
     fn find_overlaps(&mut self, lane: &Lane) {
         let reigns = if lane.started.is_empty() {
             &lane.reigns
@@ -315,20 +329,20 @@ impl Checker {
     }
 }
 
-/// Extends an owner's reign to this moment.
+/// Extends an owner's active period to include `ns`.
 fn reign(reigns: &mut Reigns, owner: u32, ns: u64) {
     let (first, last) = reigns.entry(owner).or_insert((ns, ns));
     *first = ns.min(*first);
     *last = ns.max(*last);
 }
 
-/// Advances a sorted sequence up to `mark` and says whether it is in it.
+/// Advances a sorted iterator to the given message and returns whether it is present.
 fn reaches(marks: &mut std::iter::Peekable<impl Iterator<Item = Mark>>, mark: Mark) -> bool {
     while marks.next_if(|m| *m < mark).is_some() {}
     marks.peek() == Some(&mark)
 }
 
-/// Gives numbers to texts.
+/// A string interner.
 #[derive(Debug)]
 struct Names<T: ?Sized> {
     numbers: HashMap<Arc<T>, u32>,

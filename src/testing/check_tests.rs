@@ -3,7 +3,7 @@ use std::fs;
 use super::*;
 use crate::testing::Recorder;
 
-/// An event of partition 0, `t` milliseconds after the beginning.
+/// Builds an event for partition 0 at `t` milliseconds.
 fn at(t: u64, kind: Kind, id: u64, key: &'static str, who: (&'static str, u64)) -> Event<'static> {
     Event {
         time_ns: t * 1_000_000,
@@ -24,7 +24,7 @@ fn handled(t: u64, id: u64, key: &'static str, who: (&'static str, u64)) -> Even
 const A: (&str, u64) = ("a", 1);
 const B: (&str, u64) = ("b", 2);
 
-/// The verdict must not depend on the order of the lines, so each log is checked in three.
+/// Checks the log in three different orders, which must give the same report.
 fn check(rules: &Rules, log: &[Event<'_>]) -> Report {
     let run = |log: &mut dyn Iterator<Item = &Event<'_>>| {
         let mut checker = Checker::new(rules.clone());
@@ -42,7 +42,8 @@ fn check(rules: &Rules, log: &[Event<'_>]) -> Report {
     report
 }
 
-/// Two keys, a handover from one owner to the next, a message skipped, one parked, one reported lost.
+/// A valid history with two keys, an ownership change, and one skipped, one dead-lettered and one
+/// lost message.
 fn clean() -> Vec<Event<'static>> {
     vec![
         published(1, 1, "x"),
@@ -68,7 +69,7 @@ fn strict(log: &[Event<'_>]) -> Report {
     check(&Rules::default(), log)
 }
 
-/// Losses, strangers, doubles, reorders, overlaps.
+/// Returns the number of losses, unexpected messages, duplicates, reorders and overlaps.
 fn found(r: &Report) -> [usize; 5] {
     [
         r.losses.len(),
@@ -80,7 +81,7 @@ fn found(r: &Report) -> [usize; 5] {
 }
 
 #[test]
-fn a_clean_log_is_clean() {
+fn valid_history_has_no_faults() {
     let r = strict(&clean());
     assert_eq!(found(&r), [0; 5], "{r}");
     assert!(r.is_clean());
@@ -91,12 +92,12 @@ fn a_clean_log_is_clean() {
 }
 
 #[test]
-fn a_published_message_nobody_accounts_for_is_lost() {
+fn unhandled_published_message_is_a_loss() {
     let r = strict(&with([published(10, 7, "z")]));
     assert_eq!(found(&r), [1, 0, 0, 0, 0]);
     assert_eq!(r.losses[0].to_string(), "orders/0 1000-7 key \"z\"");
     assert!(!r.is_clean());
-    // the same id on another partition or topic is another message
+    // The same ID in another partition or topic is a different message.
     let elsewhere = [
         Event {
             partition: 1,
@@ -109,13 +110,13 @@ fn a_published_message_nobody_accounts_for_is_lost() {
     ];
     let r = strict(&with([published(10, 7, "z")].into_iter().chain(elsewhere)));
     assert_eq!(found(&r), [1, 2, 0, 0, 0]);
-    // a call that only began saves nobody
+    // A started call does not count as handled.
     let r = strict(&[published(1, 1, "x"), at(2, Kind::Started, 1, "x", A)]);
     assert_eq!(found(&r), [1, 0, 0, 0, 0]);
 }
 
 #[test]
-fn a_message_under_a_foreign_key_is_a_loss_and_a_stranger() {
+fn wrong_key_counts_as_loss_and_unexpected_message() {
     let r = strict(&[published(1, 1, "x"), handled(2, 1, "y", A)]);
     assert_eq!(found(&r), [1, 1, 0, 0, 0]);
     assert_eq!(&*r.strangers[0].key, b"y");
@@ -128,7 +129,7 @@ fn an_unknown_publish_may_or_may_not_appear() {
     let r = strict(&[unknown(), handled(2, 1, "x", A)]);
     assert!(r.is_clean());
     assert_eq!(r.counts.unknown_handled, 1);
-    // one of them excuses one message of its key
+    // Each unknown publish accounts for one message with its key.
     let r = strict(&[unknown(), handled(2, 1, "x", A), handled(3, 2, "x", A)]);
     assert_eq!(found(&r), [0, 1, 0, 0, 0]);
     let r = strict(&[unknown(), handled(2, 1, "y", A)]);
@@ -141,7 +142,7 @@ fn an_unknown_publish_may_or_may_not_appear() {
 }
 
 #[test]
-fn doubles_are_measured_from_the_first_handling_to_the_end_of_its_handler() {
+fn duplicate_exposure_ends_when_first_handler_is_killed() {
     let again = [handled(30, 1, "x", B), handled(31, 2, "y", B)];
     let r = strict(&with(again.clone()));
     assert_eq!(found(&r), [0, 0, 2, 0, 0]);
@@ -152,7 +153,7 @@ fn doubles_are_measured_from_the_first_handling_to_the_end_of_its_handler() {
     let exposed =
         |r: &Report| -> Vec<u128> { r.doubles.iter().map(|d| d.exposure.as_millis()).collect() };
     assert_eq!(exposed(&r), [25, 25]);
-    // the kill of another, or one before it all, says nothing
+    // Kills of other instances and earlier kills are ignored.
     let killed = |t, who: &'static str| at(t, Kind::Killed, 0, "", (who, 0));
     let more = [
         killed(2, "a"),
@@ -174,18 +175,18 @@ fn doubles_are_measured_from_the_first_handling_to_the_end_of_its_handler() {
 }
 
 #[test]
-fn each_further_handling_is_a_double() {
+fn every_redelivery_counts_as_duplicate() {
     let r = strict(&with([handled(30, 4, "x", B), handled(31, 4, "x", B)]));
     assert_eq!(found(&r), [0, 0, 2, 0, 0]);
     assert!(r.doubles.iter().all(|d| d.first_ns == 8_000_000));
-    // even in the same nanosecond
+    // Even with an identical timestamp.
     let r = strict(&with([handled(8, 4, "x", B)]));
     assert_eq!(found(&r), [0, 0, 1, 0, 0]);
     assert!(!r.is_clean());
 }
 
 #[test]
-fn a_key_whose_later_message_came_first_is_reordered() {
+fn detects_reordering_within_key() {
     let log = [
         published(1, 1, "x"),
         published(2, 2, "x"),
@@ -208,14 +209,14 @@ fn a_key_whose_later_message_came_first_is_reordered() {
 }
 
 #[test]
-fn a_redelivery_is_no_reorder() {
-    // 1 2 3, and from 1 again
+fn redelivery_is_not_a_reorder() {
+    // Messages 1 to 3 are handled twice, in order.
     let log = (1..=3).map(|n| published(n, n, "x"));
     let once = (1..=3).map(|n| handled(10 + n, n, "x", A));
     let again = (1..=3).map(|n| handled(20 + n, n, "x", B));
     let log: Vec<_> = log.chain(once).chain(again).collect();
     assert_eq!(found(&strict(&log)), [0, 0, 3, 0, 0]);
-    // 3 jumped ahead before 2 was ever handled
+    // Message 3 is handled before the first delivery of message 2.
     let log: Vec<_> = log
         .into_iter()
         .filter(|e| e.time_ns != 12_000_000)
@@ -224,7 +225,7 @@ fn a_redelivery_is_no_reorder() {
 }
 
 #[test]
-fn an_owner_that_acts_after_a_newer_one_began_overlaps() {
+fn detects_old_owner_active_after_new_owner_started() {
     let log = with([published(10, 7, "z"), handled(11, 7, "z", A)]);
     let r = strict(&log);
     assert_eq!(found(&r), [0, 0, 0, 0, 1]);
@@ -237,7 +238,7 @@ fn an_owner_that_acts_after_a_newer_one_began_overlaps() {
         ..Rules::default()
     };
     assert!(check(&shared, &log).is_clean());
-    // another partition is another matter
+    // Partitions are checked independently.
     let moved = |e: Event<'static>| Event { partition: 1, ..e };
     let r = strict(&with(
         [published(10, 7, "z"), handled(11, 7, "z", A)].map(moved),
@@ -246,7 +247,7 @@ fn an_owner_that_acts_after_a_newer_one_began_overlaps() {
 }
 
 #[test]
-fn without_epochs_whoever_began_later_is_newer() {
+fn equal_epochs_are_ordered_by_start_time() {
     let log = |last: &'static str| {
         [
             published(1, 1, "x"),
@@ -262,7 +263,7 @@ fn without_epochs_whoever_began_later_is_newer() {
 }
 
 #[test]
-fn each_older_owner_is_held_against_the_first_of_all_newer_ones() {
+fn overlap_is_reported_against_earliest_newer_owner() {
     let owners = [("a", 1), ("c", 3), ("a", 1), ("b", 2), ("c", 3)];
     let log: Vec<_> = (1..)
         .zip(owners)
@@ -274,8 +275,8 @@ fn each_older_owner_is_held_against_the_first_of_all_newer_ones() {
 }
 
 #[test]
-fn where_calls_are_recorded_they_decide_who_overlaps() {
-    // a's call began before b's and ended after it: fenced, as promised
+fn started_events_take_precedence_for_overlaps() {
+    // Fencing allows a call that started before the ownership change to finish after it.
     let mut log = vec![
         published(1, 1, "x"),
         published(1, 2, "y"),
@@ -290,7 +291,7 @@ fn where_calls_are_recorded_they_decide_who_overlaps() {
 }
 
 #[test]
-fn logs_are_read_from_files_torn_lines_and_all() {
+fn reads_log_files_with_torn_lines() {
     let dir = crate::testing::new_dir().unwrap();
     let (one, two) = (dir.join("one"), dir.join("two"));
     let log = clean();
@@ -312,7 +313,7 @@ fn logs_are_read_from_files_torn_lines_and_all() {
     assert!(r.is_clean(), "{r}");
     assert_eq!((r.torn, r.counts.published, r.counts.handled), (1, 6, 3));
     for (content, complaint) in [
-        ("", ":0: there is no event"),
+        ("", ":0: the file contains no events"),
         (">killed 1 - 0 0-0 - b 0 .\nnoise\n", ":2: not an event"),
     ] {
         fs::write(&one, content).unwrap();
@@ -324,7 +325,7 @@ fn logs_are_read_from_files_torn_lines_and_all() {
 }
 
 #[test]
-fn long_lists_of_findings_are_cut_short() {
+fn report_truncates_long_lists() {
     let log: Vec<_> = (1..=25).map(|n| published(n, n, "x")).collect();
     let text = strict(&log).to_string();
     assert!(

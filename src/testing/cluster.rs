@@ -4,25 +4,28 @@ use std::{io, time::Duration};
 
 use super::{PrivateServer, Reply, ServerBuilder, eventually, failed};
 
-/// How long the nodes may take to agree. A busy machine needs seconds.
+/// The timeout for the nodes to converge, which can take seconds on a busy machine.
 const PATIENCE: Duration = Duration::from_mins(1);
 const SLOTS: usize = 16_384;
 
-/// Servers that share the keys, and are gone when the test is; see [`PrivateServer`]. Each of them can be killed, frozen
-/// and started again by itself.
+/// A temporary Redis Cluster made of [`PrivateServer`] nodes.
 ///
-/// All methods take `&self` and may be called from any thread.
+/// Each node can be killed, paused and restarted individually. All methods may be called from any
+/// thread.
 #[derive(Debug)]
 pub struct PrivateCluster {
     nodes: Vec<PrivateServer>,
 }
 
 impl PrivateCluster {
-    /// Starts so many nodes that share the slots evenly, each with so many replicas, and waits until they agree, for
-    /// a minute at most. A node that does not answer for a second is replaced by one of its replicas.
+    /// Starts `primaries` nodes that share the slots evenly, each with `replicas` replicas.
+    ///
+    /// Blocks until the cluster is ready, for up to a minute per setup step. A primary that is
+    /// unresponsive for one second fails over.
     ///
     /// # Errors
-    /// When a server does not start, or they do not agree.
+    ///
+    /// Fails if a server does not start or the cluster does not converge.
     pub fn start(primaries: usize, replicas: usize) -> io::Result<Self> {
         let node = || {
             let lines = [
@@ -64,7 +67,7 @@ impl PrivateCluster {
                 .text();
             let follows = || done(replica, &["CLUSTER", "REPLICATE", &id]).is_ok();
             if !eventually(PATIENCE, follows) {
-                return Err(failed("a node does not become a replica"));
+                return Err(failed("timed out configuring a replica"));
             }
         }
         let is_linked = |replica: &PrivateServer| {
@@ -73,12 +76,13 @@ impl PrivateCluster {
         };
         let linked = || self.nodes[primaries..].iter().all(is_linked);
         if !eventually(PATIENCE, linked) {
-            return Err(failed("the replicas have no link to their primaries"));
+            return Err(failed("timed out waiting for the replication links"));
         }
         self.agree(|_| true)
     }
 
-    /// Waits until every node that is up says that all is well, and this of itself.
+    /// Waits until every running node reports `cluster_state:ok` and its `CLUSTER INFO` satisfies
+    /// the predicate.
     fn agree(&self, holds: impl Fn(&str) -> bool) -> io::Result<()> {
         let is_well = |node: &PrivateServer| {
             let info = node.command(&["CLUSTER", "INFO"]);
@@ -88,32 +92,34 @@ impl PrivateCluster {
         if eventually(PATIENCE, all) {
             return Ok(());
         }
-        Err(failed("the nodes of the cluster do not agree"))
+        Err(failed("timed out waiting for the cluster to converge"))
     }
 
-    /// Waits until all slots are served again, for a minute at most, as after a [kill](PrivateServer::kill).
+    /// Waits until all slots are served, for example after a [`kill`](PrivateServer::kill).
     ///
     /// # Errors
-    /// When they are not.
+    ///
+    /// Times out after one minute.
     pub fn heal(&self) -> io::Result<()> {
         self.agree(|info| info.contains("cluster_slots_ok:16384\r"))
     }
 
-    /// Where they listen: a `redis:` URL that names all of them.
+    /// Returns a `redis:` URL that lists all nodes.
     pub fn url(&self) -> String {
         let places = self.nodes.iter().map(|n| format!("127.0.0.1:{}", n.port()));
         format!("redis://{}", places.collect::<Vec<_>>().join(","))
     }
 
-    /// All nodes, those first that had slots in the beginning.
+    /// Returns all nodes, with the initial primaries first.
     pub fn nodes(&self) -> &[PrivateServer] {
         &self.nodes
     }
 
-    /// The node that takes writes for a key now.
+    /// Returns the primary that currently serves `key`.
     ///
     /// # Errors
-    /// When none says that it does, for a minute.
+    ///
+    /// Fails if no node serves the key within one minute.
     pub fn owner(&self, key: &str) -> io::Result<&PrivateServer> {
         let asked = ["EXISTS", key];
         let owns = |n: &&PrivateServer| matches!(n.command(&asked), Ok(Reply::Int(_)));
@@ -122,30 +128,33 @@ impl PrivateCluster {
             owner = self.nodes.iter().find(owns);
             owner.is_some()
         });
-        owner.ok_or_else(|| failed(format!("no node has {key}")))
+        owner.ok_or_else(|| failed(format!("no node serves {key}")))
     }
 
-    /// Sends a command to the node that has this key.
+    /// Sends a command to the node that serves `key`.
     ///
     /// # Errors
-    /// As [`owner`](Self::owner) and [`PrivateServer::command`].
+    ///
+    /// See [`owner`](Self::owner) and [`PrivateServer::command`].
     pub fn command<A: AsRef<[u8]>>(&self, key: &str, args: &[A]) -> io::Result<Reply> {
         self.owner(key)?.command(args)
     }
 
-    /// Moves the slot of a key, with everything in it, to another node, key by key as tools do.
+    /// Migrates the slot of `key` to another node, one key at a time.
     ///
     /// # Errors
-    /// When a node refuses.
+    ///
+    /// Fails if a node is unreachable or rejects a command.
     pub fn move_slot(&self, key: &str, to: &PrivateServer) -> io::Result<()> {
         self.move_slot_while(key, to, || ())
     }
 
-    /// As [`move_slot`](Self::move_slot), and does something when half of the keys have moved: what is about several of
-    /// them is refused then.
+    /// Like [`move_slot`](Self::move_slot), but calls `halfway` when half of the keys have moved.
+    /// Multi-key commands can fail with `TRYAGAIN` at that point.
     ///
     /// # Errors
-    /// When a node refuses.
+    ///
+    /// Fails if a node is unreachable or rejects a command.
     pub fn move_slot_while(
         &self,
         key: &str,
@@ -156,11 +165,11 @@ impl PrivateCluster {
         let id =
             |node: &PrivateServer| Ok::<_, io::Error>(node.command(&["CLUSTER", "MYID"])?.text());
         let (source, target) = (id(from)?, id(to)?);
-        // A node's claim counts for more than an older one only if it has heard of that.
+        // The target must know the source's epoch in order to take the slot with a higher one.
         let has_heard =
             || Some(epoch(to, "cluster_current_epoch")? >= epoch(from, "cluster_my_epoch")?);
         if !eventually(PATIENCE, || has_heard() == Some(true)) {
-            return Err(failed("a node does not hear of the other"));
+            return Err(failed("timed out waiting for the epoch to propagate"));
         }
         let slot = from
             .command(&["CLUSTER", "KEYSLOT", key])?
@@ -188,7 +197,7 @@ impl PrivateCluster {
     }
 }
 
-/// A number that a node knows of the order of claims.
+/// Reads an epoch field from `CLUSTER INFO`.
 fn epoch(node: &PrivateServer, name: &str) -> Option<u64> {
     let info = node.command(&["CLUSTER", "INFO"]).ok()?.text();
     let line = info.lines().find_map(|line| line.strip_prefix(name))?;

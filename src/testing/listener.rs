@@ -1,4 +1,4 @@
-//! A thread that accepts connections until it is told to stop, and ports to listen on.
+//! Port reservation and a TCP accept thread.
 
 use std::{
     fmt,
@@ -17,18 +17,15 @@ use socket2::Socket;
 
 use super::{failed, rest};
 
-/// A loopback TCP port that no other `Port` is given while this one lives, in whatever process, also
-/// while nobody listens on it: a relay that refuses, or a server that is down, would otherwise lose its
-/// port to a neighbour, and their clients would meet the wrong server.
+/// A loopback TCP port, reserved across processes even while nothing listens on it. Otherwise
+/// another test could take the port of a stopped server.
 ///
-/// It is taken from below the range the system gives to outgoing connections: there, a client that dials
-/// a server which is down could be given the server's port and end up talking to itself, and the server
-/// could not come back. The port 10000 higher, where the nodes of a cluster meet, lies below that range
-/// as well.
+/// The port is below the ephemeral range, where a client could connect to itself and block the
+/// server's restart. The cluster bus port (10000 higher) is below that range too.
 #[derive(Debug)]
 pub(super) struct Port {
     number: u16,
-    /// The UDP port of the same number: it is in nobody's way and says that the number is taken.
+    /// A UDP socket on the same port number acts as the reservation.
     _claim: UdpSocket,
 }
 
@@ -59,7 +56,8 @@ impl Port {
     }
 }
 
-/// Accepts on a loopback port. Dropping it closes the port; connections live on.
+/// Accepts connections on a loopback port. Dropping it closes the port but not existing
+/// connections.
 pub(super) struct Listener {
     socket: Arc<Socket>,
     stopping: Arc<AtomicBool>,
@@ -87,7 +85,7 @@ impl Listener {
                         let _ = peer.set_tcp_nodelay(true);
                         accepted(peer);
                     }
-                    // out of file descriptors, say: better late than a busy loop
+                    // Avoid a busy loop, for example when out of file descriptors.
                     Err(_) => rest(Duration::from_millis(10)),
                 }
             }
@@ -103,7 +101,7 @@ impl Listener {
 impl Drop for Listener {
     fn drop(&mut self) {
         self.stopping.store(true, Ordering::Relaxed);
-        // wakes the thread out of accept
+        // Wakes the thread from accept.
         let _ = self.socket.shutdown(Shutdown::Both);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -124,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listener_that_is_gone_comes_back_on_its_port() {
+    fn listener_can_restart_on_same_port() {
         let (tx, rx) = crossbeam_channel::unbounded();
         let again = tx.clone();
         let port = Port::free().unwrap();
@@ -139,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_else_is_given_a_port_that_is_not_listened_on_just_now() {
+    fn reserved_ports_are_unique_without_listeners() {
         let mut ports: Vec<_> = (0..200).map(|_| Port::free().unwrap()).collect();
         ports.sort_by_key(Port::number);
         assert!(

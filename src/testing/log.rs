@@ -1,4 +1,4 @@
-//! The log of a proof: what was published and what became of it, one line an event.
+//! The history log: one line per publish or delivery event.
 
 use std::{
     borrow::Cow,
@@ -11,34 +11,38 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::failed;
 
-/// Nanoseconds on the machine's monotonic clock. Unlike an `Instant` it can be written down, and all
-/// processes of the machine read the same one; it means nothing after a reboot.
+/// Returns the monotonic clock in nanoseconds.
+///
+/// Unlike an `Instant`, the value can be stored and compared across processes on one machine, until
+/// it reboots.
 pub fn now_ns() -> u64 {
     let t = clock_gettime(ClockId::Monotonic);
     t.tv_sec.cast_unsigned() * 1_000_000_000 + t.tv_nsec.cast_unsigned()
 }
 
-/// What happened.
+/// The type of an [`Event`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Kind {
-    /// A publish returned this id: from here on the message must not get lost.
+    /// A publish returned this ID, so the message must not be lost.
     Published,
-    /// A message with this key may or may not exist: a publish whose outcome is unknown, or one that is
-    /// about to be made by a process that may be killed before it can write down the answer. The id
-    /// does not count. Each such line lets one message of that key be handled that was never published.
+    /// A publish with an unknown outcome. Also record this before publishing if the process may be
+    /// killed.
+    ///
+    /// The ID is ignored. Each such event allows one message with this key to be handled without a
+    /// `Published` event.
     Unknown,
-    /// A handler call begins.
+    /// A handler call started.
     Started,
-    /// The handler has finished the message. A process that may be killed writes this down before the
-    /// handler returns.
+    /// The handler processed the message. Record this before returning if the process may be
+    /// killed.
     Handled,
     /// A policy skipped the message.
     Skipped,
-    /// The message lies in a dead-letter stream.
+    /// The message was dead-lettered.
     Parked,
-    /// The service itself reported the message as lost, trimmed before it was read, say.
+    /// The service reported the message as lost, for example because it was trimmed unread.
     Lost,
-    /// The instance was killed, frozen or cut off at this moment. Only `instance` and `time_ns` count.
+    /// The instance was killed, paused or disconnected. Only `instance` and `time_ns` are used.
     Killed,
 }
 
@@ -62,9 +66,9 @@ impl Kind {
 /// One event of a log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Event<'a> {
-    /// What happened.
+    /// The event type.
     pub kind: Kind,
-    /// When, as [`now_ns`] tells it.
+    /// The timestamp from [`now_ns`].
     pub time_ns: u64,
     /// The topic.
     pub topic: Cow<'a, str>,
@@ -74,14 +78,15 @@ pub struct Event<'a> {
     pub id: (u64, u64),
     /// The partition key; may be empty.
     pub key: Cow<'a, [u8]>,
-    /// Who says so: the process, in a way that tells it from its predecessors.
+    /// The recording process. Must differ between restarts.
     pub instance: Cow<'a, str>,
-    /// The owner's epoch for this partition: larger for every new claim. 0 where there are no claims.
+    /// The ownership epoch, which increases with each new lease on the partition; 0 without leases.
     pub epoch: u64,
 }
 
 impl<'a> Event<'a> {
-    /// An event that happens now. Fields not named here are empty; set them with struct update syntax.
+    /// Creates an event with the current time. Set `instance` and `epoch` with struct update
+    /// syntax.
     ///
     /// ```
     /// use streamlane::testing::{Event, Kind};
@@ -106,7 +111,7 @@ impl<'a> Event<'a> {
         }
     }
 
-    /// The mark of the end of an instance, now.
+    /// Creates a [`Kind::Killed`] event with the current time.
     pub fn killed(instance: &'a str) -> Self {
         Self {
             instance: instance.into(),
@@ -114,12 +119,11 @@ impl<'a> Event<'a> {
         }
     }
 
-    /// Appends the event as a line: `>`, eight fields and a full stop, separated by blanks. Neither of
-    /// the marks can occur in a field, so a line that a dying process left unfinished is known as such,
-    /// even when another process has gone on writing right behind it.
+    /// Appends `>`, eight space-separated fields and ` .`. The delimiters reveal a torn line, even
+    /// if another process appends directly after it.
     fn write(&self, out: &mut Vec<u8>) {
         let (word, time, (ms, seq)) = (self.kind.word(), self.time_ns, self.id);
-        // writing to a Vec cannot fail
+        // Writing to a Vec cannot fail.
         let _ = write!(out, ">{word} {time} ");
         escape(self.topic.as_bytes(), out);
         let _ = write!(out, " {} {ms}-{seq} ", self.partition);
@@ -129,7 +133,7 @@ impl<'a> Event<'a> {
         let _ = writeln!(out, " {} .", self.epoch);
     }
 
-    /// Reads what stands between `>` and the full stop.
+    /// Parses the text between the delimiters.
     fn parse(text: &'a [u8]) -> Option<Self> {
         let mut fields = text.split(|b| *b == b' ');
         let mut next = || fields.next();
@@ -152,20 +156,21 @@ impl<'a> Event<'a> {
     }
 }
 
-/// What a line of a log holds.
+/// One parsed item of a log line.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Line<'a> {
     /// An event.
     Event(Event<'a>),
-    /// The beginning of an event whose writer died.
+    /// An incomplete event, left by a writer that was killed.
     Torn,
 }
 
 impl<'a> Line<'a> {
-    /// Reads a line, with or without its line end. There is one event in it, unless a writer died.
+    /// Parses a line, with or without its newline. Yields one item, or several after a torn write.
     ///
     /// # Errors
-    /// Each part that no [`Recorder`] has written.
+    ///
+    /// Yields an error for each part that is not in the [`Recorder`] format.
     pub fn parse(line: &'a [u8]) -> impl Iterator<Item = io::Result<Self>> {
         let line = line.strip_suffix(b"\n").unwrap_or(line);
         let mut parts = line.split(|b| *b == b'>');
@@ -186,35 +191,38 @@ fn not_ours(part: &[u8]) -> io::Error {
     failed(format!("not an event: {:?}", String::from_utf8_lossy(part)))
 }
 
-/// Appends events to a log.
+/// Appends events to a log file.
 ///
-/// Any number of threads and processes may append to one file, each call with a single write: nothing
-/// is held back in memory, so that what was recorded before a `kill -9` is there after it.
+/// Several threads and processes may share one file. Each call is a single unbuffered write, so
+/// recorded events survive `kill -9`.
 #[derive(Debug)]
 pub struct Recorder(File);
 
 impl Recorder {
-    /// Opens a log to append to, made when it does not exist.
+    /// Opens a log for appending, creating it if needed.
     ///
     /// # Errors
-    /// When the file cannot be opened.
+    ///
+    /// Fails if the file cannot be opened.
     pub fn append(path: impl AsRef<Path>) -> io::Result<Self> {
         let file = File::options().create(true).append(true).open(path)?;
         Ok(Self(file))
     }
 
-    /// Writes one event.
+    /// Records one event.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    ///
+    /// Fails if the file cannot be written.
     pub fn record(&self, event: &Event<'_>) -> io::Result<()> {
         self.record_all([event])
     }
 
-    /// Writes several events with one write.
+    /// Records several events with a single write.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    ///
+    /// Fails if the file cannot be written.
     pub fn record_all<'a>(
         &self,
         events: impl IntoIterator<Item = &'a Event<'a>>,
@@ -227,7 +235,7 @@ impl Recorder {
     }
 }
 
-/// Digits only: `str::parse` would take a sign as well, and demand UTF-8 first.
+/// Parses digits only. `str::parse` would accept a sign and require UTF-8 validation.
 fn number(digits: &[u8]) -> Option<u64> {
     if digits.is_empty() {
         return None;
@@ -245,7 +253,7 @@ fn utf8(bytes: Cow<'_, [u8]>) -> Option<Cow<'_, str>> {
     }
 }
 
-/// Percent-encodes what is not printable ASCII and what has a meaning here. Nothing is written as `-`.
+/// Percent-encodes delimiters and non-printable bytes. An empty field becomes `-`.
 fn escape(text: &[u8], out: &mut Vec<u8>) {
     if text.is_empty() {
         out.push(b'-');
@@ -340,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_line_is_never_taken_for_an_event_nor_hides_the_next() {
+    fn torn_line_is_detected_and_next_event_survives() {
         let e = event();
         let whole = line(&e);
         for n in 1..whole.len() - 1 {
@@ -353,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_recorder_wrote_is_refused() {
+    fn rejects_invalid_lines() {
         for bad in [
             "hello",
             "handled 5 orders 3 1-0 k a 7 .",

@@ -1,17 +1,16 @@
-//! Tools that prove what a messaging service does when things break, for this crate's tests and for
-//! yours (cargo feature `testing`).
+//! Fault injection and history checking for tests (Cargo feature `testing`).
 //!
-//! - [`PrivateServer`]: a Redis or Valkey server of your own, to kill, freeze and start again.
-//! - [`PrivateCluster`]: several of them that share the keys.
-//! - [`Relay`]: stands between a client and a server and spoils the connection on demand.
-//! - [`Stub`]: a server that answers what your script says.
-//! - [`Recorder`] writes down what was published and handled, [`Checker`] reads it back and names every
-//!   message that was lost, doubled, reordered or handled by two owners at once. The program
-//!   `streamlane-check` does the same from the command line.
+//! - [`PrivateServer`]: a temporary Redis or Valkey server that can be killed, paused and
+//!   restarted.
+//! - [`PrivateCluster`]: a temporary Redis Cluster.
+//! - [`Relay`]: a TCP proxy that injects network faults.
+//! - [`Stub`]: a server with scripted replies.
+//! - [`Recorder`] logs published and handled messages. [`Checker`] then reports losses, duplicates,
+//!   reordering and overlapping owners. The `streamlane-check` binary runs it from the command
+//!   line.
 //!
-//! They are made for tests: calls block, deadlines are generous, failures are [`std::io::Error`]s with
-//! a sentence in them. All traffic stays on the machine. None of them uses the rest of this crate, so
-//! what is tested cannot hide its own mistakes.
+//! Calls block, timeouts are generous and failures are [`std::io::Error`]s. All traffic is local.
+//! The tools have their own protocol code, so a bug in the library cannot hide itself.
 
 mod check;
 mod cluster;
@@ -45,8 +44,7 @@ pub use self::{
 
 use crate::clock;
 
-/// Asks every few milliseconds until `happened` says yes, for at most `patience`. Blocks meanwhile.
-/// Returns whether it happened, so that an assertion can say what did not.
+/// Polls a condition every 2 ms until it holds or the timeout elapses. Returns whether it held.
 pub fn eventually(patience: Duration, mut happened: impl FnMut() -> bool) -> bool {
     let start = clock::now();
     loop {
@@ -60,17 +58,16 @@ pub fn eventually(patience: Duration, mut happened: impl FnMut() -> bool) -> boo
     }
 }
 
-/// Lets time pass where there is nothing that could end the wait.
+/// Sleeps uninterruptibly.
 fn rest(d: Duration) {
     let _ = crossbeam_channel::never::<()>().recv_timeout(d);
 }
 
-/// An I/O error that says what went wrong in a sentence.
 fn failed(message: impl Into<String>) -> io::Error {
     io::Error::other(message.into())
 }
 
-/// A new directory; one that a dead process of the same number left behind is passed over.
+/// Creates a temporary directory, skipping any left by an earlier process with the same PID.
 fn new_dir() -> io::Result<PathBuf> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     loop {

@@ -1,4 +1,4 @@
-//! A relay between client and server that spoils connections on demand.
+//! A TCP proxy that injects network faults.
 
 use std::{
     collections::BTreeMap,
@@ -28,30 +28,44 @@ pub enum Way {
     Replies,
 }
 
-/// What happens to the bytes of one direction.
+/// A fault applied to one direction of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
-    /// They pass.
+    /// Forwards data normally.
     Pass,
-    /// Nothing passes, an end of the connection included, and nobody is told: a dead link. What was held
-    /// back goes on when the fault is lifted, as lost packets do once a link comes back.
+    /// Silently holds back all data and the end of the stream, like a dead link. The data is
+    /// delivered when the fault is removed.
     BlackHole,
-    /// They are taken and thrown away.
+    /// Reads and discards data.
     Swallow,
-    /// Each piece waits this long; what arrives meanwhile waits behind it.
+    /// Delays each chunk by this duration. Later data queues behind it.
     Delay(Duration),
-    /// One byte passes each interval.
+    /// Forwards one byte per interval.
     Trickle(Duration),
-    /// So many more bytes pass on each connection, then it is closed on both sides. With 0 it is closed
-    /// as soon as there is something to pass.
+    /// Forwards this many more bytes per connection, then closes both sides. With 0, closes as soon
+    /// as data arrives.
     CutAfter(u64),
 }
 
-/// A TCP relay on a loopback port, to stand between a client and a server.
+/// A fault-injecting TCP proxy on a loopback port.
 ///
-/// Faults are set for each direction at any time, and concern the connections that exist, those to
-/// come, or both. A server that is down shows as connections that are accepted and closed at once; for
-/// a refused connection there is [`refuse_new`](Self::refuse_new). Everything ends on drop.
+/// Faults are set per direction, for existing connections, new connections or both. If the server
+/// is down, connections are accepted and closed immediately; use [`refuse_new`](Self::refuse_new)
+/// to refuse them. Dropping the relay closes all connections.
+///
+/// # Examples
+///
+/// ```no_run
+/// use streamlane::testing::{Client, PrivateServer, Relay};
+///
+/// let server = PrivateServer::start()?;
+/// let relay = Relay::to(&server)?;
+/// let mut client = Client::connect(relay.addr())?;
+/// client.command(&["PING"])?;
+/// relay.reset();
+/// assert!(client.command(&["PING"]).is_err());
+/// # Ok::<(), std::io::Error>(())
+/// ```
 pub struct Relay {
     shared: Arc<Shared>,
     listener: Mutex<Option<Listener>>,
@@ -60,21 +74,21 @@ pub struct Relay {
 
 struct Shared {
     state: Mutex<State>,
-    /// Faults or connections have changed.
+    /// Notified when faults or connections change.
     changed: Condvar,
 }
 
 struct State {
-    /// Where connections to come lead.
+    /// The upstream address for new connections.
     target: SockAddr,
-    /// By direction, for connections to come.
+    /// The faults for new connections, by direction.
     faults: [Fault; 2],
     links: BTreeMap<u64, Link>,
     accepted: u64,
 }
 
-/// One connection: its ends are the client's and the server's, its directions are numbered after the
-/// end they come from.
+/// One proxied connection. Index 0 is the client and index 1 the server; a direction has the index
+/// of its source.
 struct Link {
     ends: [Arc<Socket>; 2],
     faults: [Fault; 2],
@@ -82,28 +96,30 @@ struct Link {
     pumps: Vec<JoinHandle<()>>,
 }
 
-/// What a pump may do with the bytes it holds.
+/// The action for a chunk of data.
 enum Verdict {
     Forward(usize),
     ForwardAndCut(usize),
     Drop,
-    /// The connection is no more.
+    /// The connection was closed.
     Over,
 }
 
 impl Relay {
-    /// A relay to a server, over its Unix socket, so the server needs no port.
+    /// Starts a relay to the server's Unix socket.
     ///
     /// # Errors
-    /// When no port can be had.
+    ///
+    /// Fails if no port is available.
     pub fn to(server: &PrivateServer) -> io::Result<Self> {
         Self::start(SockAddr::unix(server.socket_path())?)
     }
 
-    /// A relay to whatever listens there, now or later.
+    /// Starts a relay to a TCP address, which need not be listening yet.
     ///
     /// # Errors
-    /// When no port can be had.
+    ///
+    /// Fails if no port is available.
     pub fn to_addr(target: SocketAddr) -> io::Result<Self> {
         Self::start(target.into())
     }
@@ -127,23 +143,23 @@ impl Relay {
         })
     }
 
-    /// Where clients connect to.
+    /// Returns the address that clients connect to.
     pub fn addr(&self) -> SocketAddr {
         self.port.addr()
     }
 
-    /// The same as a `redis:` URL, without a password.
+    /// Returns the relay's `redis:` URL, without a password.
     pub fn url(&self) -> String {
         format!("redis://{}", self.addr())
     }
 
-    /// Sets a fault for one direction of all connections, present and to come.
+    /// Sets a fault for one direction of existing and new connections.
     pub fn fault(&self, way: Way, fault: Fault) {
         self.fault_new(way, fault);
         self.fault_existing(way, fault);
     }
 
-    /// Sets a fault for one direction of the connections there are.
+    /// Sets a fault for one direction of existing connections.
     pub fn fault_existing(&self, way: Way, fault: Fault) {
         for link in self.shared.state.lock().links.values_mut() {
             link.faults[way as usize] = fault;
@@ -151,49 +167,51 @@ impl Relay {
         self.shared.changed.notify_all();
     }
 
-    /// Sets a fault for one direction of connections to come.
+    /// Sets a fault for one direction of new connections.
     pub fn fault_new(&self, way: Way, fault: Fault) {
         self.shared.state.lock().faults[way as usize] = fault;
     }
 
-    /// Lets everything pass again.
+    /// Removes all faults.
     pub fn heal(&self) {
         self.fault(Way::Requests, Fault::Pass);
         self.fault(Way::Replies, Fault::Pass);
     }
 
-    /// Leads connections to come to another server; those there are stay where they are. So does a name
-    /// that stands for another machine after a failover.
+    /// Routes new connections to another server, like a DNS change after a failover. Existing
+    /// connections are unaffected.
     ///
     /// # Errors
-    /// When the path of its socket is none.
+    ///
+    /// Fails if the server's socket path is invalid.
     pub fn lead_to(&self, server: &PrivateServer) -> io::Result<()> {
         let target = SockAddr::unix(server.socket_path())?;
         self.shared.state.lock().target = target;
         Ok(())
     }
 
-    /// Closes the connections there are, in good order (FIN), and waits until they are gone.
+    /// Closes existing connections gracefully (FIN) and waits until they are closed.
     pub fn close(&self) {
         self.shared.sever(|end| {
             let _ = end.shutdown(Shutdown::Both);
         });
     }
 
-    /// Resets the connections there are (RST): both sides see an error, and bytes on their way are lost.
-    /// Waits until they are gone.
+    /// Resets existing connections (RST) and waits until they are closed. Data in transit is lost.
     pub fn reset(&self) {
         self.shared.sever(|end| {
             let _ = end.set_linger(Some(Duration::ZERO));
-            // wakes the pump and sends nothing; the reset goes out when the last pump lets go
+            // Wakes the forwarding thread without sending FIN. The RST is sent when the socket is
+            // dropped.
             let _ = end.shutdown(Shutdown::Read);
         });
     }
 
-    /// Whether to refuse new connections, by closing the port. Those that exist are left alone.
+    /// Closes or reopens the listening port. Existing connections are unaffected.
     ///
     /// # Errors
-    /// When the port cannot be opened again.
+    ///
+    /// Fails if the port cannot be reopened.
     pub fn refuse_new(&self, refuse: bool) -> io::Result<()> {
         let mut listener = self.listener.lock();
         if refuse {
@@ -204,12 +222,12 @@ impl Relay {
         Ok(())
     }
 
-    /// How many connections were ever accepted.
+    /// Returns the total number of accepted connections.
     pub fn accepted(&self) -> u64 {
         self.shared.state.lock().accepted
     }
 
-    /// How many connections there are.
+    /// Returns the number of open connections.
     pub fn open(&self) -> usize {
         self.shared.state.lock().links.len()
     }
@@ -232,7 +250,7 @@ impl Shared {
     fn listen(self: &Arc<Self>, port: &Port) -> io::Result<Listener> {
         let shared = Arc::clone(self);
         Listener::start(port, "relay", move |client| {
-            // a client whose server is down, or for which there is no thread, is closed here
+            // On failure, dropping the socket disconnects the client.
             let _ = shared.link(client);
         })
     }
@@ -249,7 +267,7 @@ impl Shared {
             server.set_tcp_nodelay(true)?;
         }
         for end in [&client, &server] {
-            // so that a pump whose peer takes nothing looks up now and then
+            // Lets a thread that is blocked on a full socket notice a closed link.
             end.set_write_timeout(Some(Duration::from_millis(50)))?;
         }
         let mut state = self.state.lock();
@@ -298,7 +316,8 @@ impl Shared {
         self.end(id, way);
     }
 
-    /// Waits until something can be done with `len` bytes that were here `since` then.
+    /// Waits as the current fault requires, then returns the action for `len` bytes received at
+    /// `since`.
     fn judge(&self, id: u64, way: usize, len: usize, since: Instant) -> Verdict {
         let mut state = self.state.lock();
         loop {
@@ -346,7 +365,7 @@ impl Shared {
         Ok(())
     }
 
-    /// One side has sent its last byte: the other is told, unless the link is dead.
+    /// Forwards the end of the stream, once any black hole is removed.
     fn end(&self, id: u64, way: usize) {
         let mut state = self.state.lock();
         while let Some(link) = state.links.get_mut(&id) {
@@ -363,7 +382,7 @@ impl Shared {
         }
     }
 
-    /// Closes one connection. Its pumps end by themselves.
+    /// Closes one connection without waiting for its threads.
     fn cut(&self, id: u64) {
         if let Some(link) = self.state.lock().links.remove(&id) {
             for end in &link.ends {
@@ -373,7 +392,7 @@ impl Shared {
         self.changed.notify_all();
     }
 
-    /// Ends all connections in the given manner and waits for their pumps.
+    /// Closes all connections with `end` and joins their threads.
     fn sever(&self, end: impl Fn(&Socket)) {
         let links = std::mem::take(&mut self.state.lock().links);
         self.changed.notify_all();

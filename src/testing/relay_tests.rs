@@ -16,7 +16,7 @@ fn ping(client: &mut Client) -> io::Result<String> {
     client.command(&["PING"]).map(|r| r.text())
 }
 
-/// No answer for a while, and the connection stays.
+/// Asserts that a read times out while the connection stays open.
 fn assert_silent(client: &mut Client) {
     client.set_patience(Duration::from_millis(100)).unwrap();
     let e = client.receive().unwrap_err();
@@ -25,7 +25,7 @@ fn assert_silent(client: &mut Client) {
 }
 
 #[test]
-fn without_faults_everything_passes() {
+fn forwards_data_without_faults() {
     let (server, relay, mut client) = between();
     let big = vec![b'x'; 3_000_000];
     client.command(&[b"SET", &b"k"[..], &big]).unwrap();
@@ -47,7 +47,7 @@ fn without_faults_everything_passes() {
 }
 
 #[test]
-fn a_black_hole_takes_old_connections_and_spares_new_ones() {
+fn black_hole_affects_only_existing_connections() {
     let (_server, relay, mut old) = between();
     ping(&mut old).unwrap();
     for way in [Way::Requests, Way::Replies] {
@@ -57,7 +57,7 @@ fn a_black_hole_takes_old_connections_and_spares_new_ones() {
     assert_silent(&mut old);
     let mut new = Client::connect(relay.addr()).unwrap();
     assert_eq!(ping(&mut new).unwrap(), "PONG");
-    // an end does not get through a dead link either
+    // A black hole also holds back the close.
     relay.fault_existing(Way::Requests, Fault::BlackHole);
     drop(new);
     let noticed = eventually(Duration::from_millis(100), || relay.open() < 2);
@@ -68,7 +68,7 @@ fn a_black_hole_takes_old_connections_and_spares_new_ones() {
 }
 
 #[test]
-fn faults_for_new_connections_spare_the_old() {
+fn fault_new_affects_only_new_connections() {
     let (_server, relay, mut old) = between();
     ping(&mut old).unwrap();
     relay.fault_new(Way::Replies, Fault::BlackHole);
@@ -79,13 +79,13 @@ fn faults_for_new_connections_spare_the_old() {
 }
 
 #[test]
-fn swallowed_replies_leave_the_command_done() {
+fn command_is_applied_when_reply_is_discarded() {
     let (server, relay, mut client) = between();
     relay.fault(Way::Replies, Fault::Swallow);
     client.send(&["INCR", "n"]).unwrap();
     assert_silent(&mut client);
     assert_eq!(server.command(&["GET", "n"]).unwrap().int(), Some(1));
-    // what was swallowed does not come later
+    // Discarded data is not delivered later.
     relay.heal();
     assert_eq!(ping(&mut client).unwrap(), "PONG");
 }
@@ -114,7 +114,7 @@ fn a_trickle_passes_byte_by_byte() {
 }
 
 #[test]
-fn a_cut_comes_after_so_many_bytes() {
+fn cut_after_closes_at_byte_limit() {
     let (_server, relay, mut client) = between();
     relay.fault(Way::Replies, Fault::CutAfter(7 + 3));
     assert_eq!(ping(&mut client).unwrap(), "PONG");
@@ -123,7 +123,7 @@ fn a_cut_comes_after_so_many_bytes() {
         assert_eq!(client.byte().unwrap(), want);
     }
     assert!(eventually(LONG, || relay.open() == 0));
-    // the count begins anew with each connection
+    // The limit is per connection.
     let mut next = Client::connect(relay.addr()).unwrap();
     assert_eq!(ping(&mut next).unwrap(), "PONG");
 }
@@ -147,14 +147,14 @@ fn closing_and_resetting_look_different_to_the_client() {
 }
 
 #[test]
-fn a_reset_does_not_wait_for_a_peer_that_takes_nothing() {
+fn reset_does_not_block_on_client_that_stopped_reading() {
     let (server, relay, mut client) = between();
     server
         .command(&["SET", "k", &"x".repeat(20_000_000)])
         .unwrap();
     client.send(&["GET", "k"]).unwrap();
     assert_eq!(client.byte().unwrap(), Some(b'$'));
-    // every buffer on the way is full once the server gets rid of nothing more
+    // All buffers are full once the server's output buffer stops shrinking.
     let waiting = || {
         let list = server.command(&["CLIENT", "LIST"]).unwrap().text();
         let (_, omem) = list.split_once(" omem=").unwrap();
@@ -186,7 +186,7 @@ fn new_connections_can_be_refused_for_a_while() {
     let mut new = Client::connect(relay.addr()).unwrap();
     assert_eq!(ping(&mut new).unwrap(), "PONG");
     assert_eq!(relay.accepted(), 2);
-    // a server that is down: accepted, then closed
+    // If the server is down, the connection is accepted and then closed.
     server.kill();
     let mut none = Client::connect(relay.addr()).unwrap();
     assert!(none.byte().unwrap_or(None).is_none());

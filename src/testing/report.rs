@@ -1,10 +1,10 @@
-//! What the checker found.
+//! The checker's findings.
 
 use std::{fmt, sync::Arc, time::Duration};
 
 use super::check::Rules;
 
-/// How many events of each kind there were.
+/// The number of events of each kind.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Counts {
     /// [`Kind::Published`](super::Kind::Published).
@@ -23,11 +23,11 @@ pub struct Counts {
     pub lost: u64,
     /// [`Kind::Killed`](super::Kind::Killed).
     pub killed: u64,
-    /// How many of the unknown turned out to exist.
+    /// The number of publishes with an unknown outcome that were handled.
     pub unknown_handled: u64,
 }
 
-/// Which message.
+/// Identifies a message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Place {
     /// The topic.
@@ -51,7 +51,7 @@ impl fmt::Display for Place {
     }
 }
 
-/// Who handled it.
+/// The instance that handled a message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Owner {
     /// The instance.
@@ -66,22 +66,22 @@ impl fmt::Display for Owner {
     }
 }
 
-/// A message handled again. Handled `n` times makes `n - 1` doubles, each against the first.
+/// A duplicate delivery. A message handled `n` times has `n - 1` duplicates, each compared with the
+/// first delivery.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Double {
-    /// Which message.
+    /// The message.
     pub place: Place,
-    /// Who handled it first.
+    /// The owner that handled it first.
     pub first_by: Owner,
-    /// When.
+    /// The time of the first delivery, in ns.
     pub first_ns: u64,
-    /// Who handled it again.
+    /// The owner that handled it again.
     pub again_by: Owner,
-    /// When.
+    /// The time of the duplicate delivery, in ns.
     pub again_ns: u64,
-    /// How long the first handler had to make its progress durable: until it was killed, when the log
-    /// says so, else until the message was handled again. After a crash this must not be longer than
-    /// the interval in which positions are stored.
+    /// The time the first owner had to commit: from its delivery until it was killed, or else until
+    /// the duplicate. After a crash, this should not exceed the commit interval.
     pub exposure: Duration,
 }
 
@@ -96,16 +96,16 @@ impl fmt::Display for Double {
     }
 }
 
-/// Messages of one key whose *first* handlings are in another order than their ids. Handling a message
-/// again, out of place or not, is a [`Double`] and never a reorder. Skipped and parked messages have no
-/// place in the order.
+/// Messages with the same key that were first handled out of ID order.
+///
+/// A redelivery is a [`Double`], never a reorder. Skipped and dead-lettered messages are ignored.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Reorder {
     /// The message that was handled too early.
     pub place: Place,
     /// The message with a smaller id that was handled after it.
     pub overtaken: (u64, u64),
-    /// How long before that one it was handled.
+    /// The time between the two deliveries.
     pub by: Duration,
 }
 
@@ -116,8 +116,8 @@ impl fmt::Display for Reorder {
     }
 }
 
-/// An owner that handled something after a newer owner had begun. Judged by [`Kind::Started`] on a
-/// partition where there is any, else by [`Kind::Handled`].
+/// An owner that was active after a newer owner started. Based on [`Kind::Started`] events if the
+/// partition has any, otherwise on [`Kind::Handled`].
 ///
 /// [`Kind::Started`]: super::Kind::Started
 /// [`Kind::Handled`]: super::Kind::Handled
@@ -127,11 +127,11 @@ pub struct Overlap {
     pub topic: Arc<str>,
     /// The partition.
     pub partition: u32,
-    /// Who should have stopped.
+    /// The owner that should have stopped.
     pub older: Owner,
-    /// Who had begun: of several newer ones, the first.
+    /// The newer owner that started first.
     pub newer: Owner,
-    /// From the newer one's first event to the older one's last.
+    /// The time from the newer owner's first event to the older owner's last.
     pub by: Duration,
 }
 
@@ -139,41 +139,41 @@ impl fmt::Display for Overlap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{}/{}: {} still at work {:?} after {} had begun",
+            "{}/{}: {} still active {:?} after {} started",
             self.topic, self.partition, self.older, self.by, self.newer
         )
     }
 }
 
-/// What a [`Checker`](super::Checker) found. Displayed, it is a summary with up to ten findings of each
-/// sort.
+/// The findings of a [`Checker`](super::Checker). Displays as a summary with up to ten findings per
+/// category.
 #[derive(Clone, Default, Debug)]
 pub struct Report {
-    /// How many events there were.
+    /// The event counts.
     pub counts: Counts,
-    /// How many lines were left unfinished by processes that died.
+    /// The number of incomplete lines left by killed processes.
     pub torn: u64,
-    /// Published, and then neither handled, skipped, parked nor reported lost.
+    /// Published messages that were not handled, skipped, dead-lettered or reported lost.
     pub losses: Vec<Place>,
-    /// Handled, and never published as far as the log knows. An entry that was handled under another key
-    /// than its own shows up here, and as a loss.
+    /// Handled messages without a publish event. A message handled with the wrong key appears both
+    /// here and as a loss.
     pub strangers: Vec<Place>,
-    /// Handled more than once.
+    /// Messages handled more than once.
     pub doubles: Vec<Double>,
-    /// Handled in the wrong order.
+    /// Messages handled out of order.
     pub reorders: Vec<Reorder>,
-    /// Handled by two owners at a time.
+    /// Periods in which a partition had two active owners.
     pub overlaps: Vec<Overlap>,
     pub(super) rules: Rules,
 }
 
 impl Report {
-    /// The doubles whose [`exposure`](Double::exposure) is longer than this.
+    /// Returns the duplicates whose [`exposure`](Double::exposure) exceeds `window`.
     pub fn doubles_beyond(&self, window: Duration) -> impl Iterator<Item = &Double> {
         self.doubles.iter().filter(move |d| d.exposure > window)
     }
 
-    /// How many findings are faults under the rules.
+    /// Returns the number of findings that violate the rules.
     pub fn faults(&self) -> usize {
         let rules = &self.rules;
         let doubles = if rules.doubles.is_zero() {
@@ -189,7 +189,7 @@ impl Report {
             + count(rules.exclusive, self.overlaps.len())
     }
 
-    /// Whether there is no fault.
+    /// Returns `true` if there are no faults.
     pub fn is_clean(&self) -> bool {
         self.faults() == 0
     }
@@ -200,8 +200,8 @@ impl fmt::Display for Report {
         let c = &self.counts;
         writeln!(
             f,
-            "published {} (and {} of {} unknown), handled {}, skipped {}, parked {}, reported lost {}; \
-             started {}, kills {}, torn lines {}",
+            "published {} (and {} of {} unknown), handled {}, skipped {}, dead-lettered {}, \
+             reported lost {}; started {}, kills {}, torn lines {}",
             c.published,
             c.unknown_handled,
             c.unknown,
@@ -217,14 +217,14 @@ impl fmt::Display for Report {
         section(f, "lost", &self.losses, true)?;
         section(f, "never published", &self.strangers, rules.closed)?;
         if rules.doubles.is_zero() {
-            section(f, "doubled", &self.doubles, true)?;
+            section(f, "duplicated", &self.doubles, true)?;
         } else {
             let beyond: Vec<_> = self.doubles_beyond(rules.doubles).collect();
-            let name = format!("doubled beyond {:?}", rules.doubles);
+            let name = format!("duplicated beyond {:?}", rules.doubles);
             section(f, &name, &beyond, true)?;
             writeln!(
                 f,
-                "doubled within it: {}",
+                "duplicated within the window: {}",
                 self.doubles.len() - beyond.len()
             )?;
         }

@@ -1,4 +1,4 @@
-//! As much of the Redis protocol as tests need: replies as values, and a client that blocks.
+//! A minimal RESP codec and blocking client for tests.
 
 use std::{
     io::{self, BufRead, BufReader, ErrorKind, Write},
@@ -11,30 +11,30 @@ use socket2::{Domain, SockAddr, Socket, Type};
 
 use super::failed;
 
-/// What a server answers.
+/// A RESP reply.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reply {
-    /// Nothing: a nil of any spelling.
+    /// A null in any encoding.
     Nil,
-    /// A number.
+    /// An integer.
     Int(i64),
-    /// A short word such as `OK`; the doubles and booleans of RESP3 arrive as one, too.
+    /// A simple string such as `OK`. Also used for RESP3 doubles and booleans.
     Status(String),
-    /// Bytes.
+    /// A bulk string.
     Bulk(Vec<u8>),
-    /// A list. Maps and sets of RESP3 arrive as flat lists.
+    /// An array. RESP3 maps and sets are flattened into arrays.
     Array(Vec<Reply>),
-    /// An error, code first.
+    /// An error reply, starting with its code.
     Error(String),
 }
 
 impl Reply {
-    /// Bytes, from text or bytes.
+    /// Creates a bulk string.
     pub fn bulk(bytes: impl AsRef<[u8]>) -> Self {
         Self::Bulk(bytes.as_ref().to_vec())
     }
 
-    /// The reply as text; empty for a nil or a list. Bytes that are no UTF-8 are replaced.
+    /// Returns the reply as a string, replacing invalid UTF-8. Empty for nulls and arrays.
     pub fn text(&self) -> String {
         match self {
             Self::Nil | Self::Array(_) => String::new(),
@@ -44,12 +44,12 @@ impl Reply {
         }
     }
 
-    /// The number, also when it was sent as text.
+    /// Returns the value of an integer or numeric string.
     pub fn int(&self) -> Option<i64> {
         self.text().parse().ok()
     }
 
-    /// The parts of a list; none for anything else.
+    /// Returns the elements of an array, or an empty slice for other types.
     pub fn items(&self) -> &[Reply] {
         match self {
             Self::Array(items) => items,
@@ -57,7 +57,7 @@ impl Reply {
         }
     }
 
-    /// The reply as a server sends it, in RESP2.
+    /// Encodes the reply as RESP2.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
         self.encode(&mut out);
@@ -89,7 +89,7 @@ impl Reply {
         }
     }
 
-    /// Reads one whole reply; an end of stream before it is complete is an error.
+    /// Reads one reply. Fails if the stream ends before it is complete.
     pub(super) fn read(from: &mut impl BufRead) -> io::Result<Self> {
         let mut line = String::new();
         if from.read_line(&mut line)? == 0 {
@@ -131,7 +131,7 @@ impl Reply {
     }
 }
 
-/// A plain connection to a server: one command, one reply. Not pooled, never reconnected.
+/// A single blocking connection to a server. It never reconnects.
 #[derive(Debug)]
 pub struct Client(BufReader<Socket>);
 
@@ -139,7 +139,8 @@ impl Client {
     /// Connects over TCP.
     ///
     /// # Errors
-    /// When nobody listens there.
+    ///
+    /// Fails if the connection cannot be established.
     pub fn connect(to: SocketAddr) -> io::Result<Self> {
         Self::dial(Domain::for_address(to), &to.into())
     }
@@ -147,7 +148,8 @@ impl Client {
     /// Connects to a Unix socket.
     ///
     /// # Errors
-    /// When nobody listens there.
+    ///
+    /// Fails if the connection cannot be established.
     pub fn connect_unix(path: impl AsRef<Path>) -> io::Result<Self> {
         Self::dial(Domain::UNIX, &SockAddr::unix(path)?)
     }
@@ -163,20 +165,22 @@ impl Client {
         Ok(client)
     }
 
-    /// How long each read and write may wait; 10 s at first. Zero is refused.
+    /// Sets the timeout of each read and write. Default: 10 s.
     ///
     /// # Errors
-    /// When the system refuses the duration.
+    ///
+    /// Fails if the operating system rejects the value.
     pub fn set_patience(&mut self, patience: Duration) -> io::Result<()> {
         self.0.get_ref().set_read_timeout(Some(patience))?;
         self.0.get_ref().set_write_timeout(Some(patience))
     }
 
-    /// Sends a command and waits for its reply. Use the client no further after an I/O error.
+    /// Sends a command and waits for its reply. Discard the client after an I/O error.
     ///
     /// # Errors
-    /// When the connection fails, the patience runs out (`WouldBlock`), or the reply is an error, whose
-    /// text then is the message. Errors inside a list stay where they are.
+    ///
+    /// Fails on a connection error, a timeout (`WouldBlock`) or an error reply, whose text becomes
+    /// the message. Errors nested in an array are returned as values.
     pub fn command<A: AsRef<[u8]>>(&mut self, args: &[A]) -> io::Result<Reply> {
         self.send(args)?;
         match self.receive()? {
@@ -185,32 +189,35 @@ impl Client {
         }
     }
 
-    /// Sends a command and leaves its reply for [`receive`](Self::receive).
+    /// Sends a command without waiting. Use [`receive`](Self::receive) to read the reply.
     ///
     /// # Errors
-    /// When the connection fails or takes no more bytes in time.
+    ///
+    /// Fails on a connection error or timeout.
     pub fn send<A: AsRef<[u8]>>(&mut self, args: &[A]) -> io::Result<()> {
         let args = args.iter().map(Reply::bulk).collect();
         self.send_bytes(&Reply::Array(args).to_bytes())
     }
 
-    /// Sends bytes as they are.
+    /// Sends raw bytes.
     ///
     /// # Errors
-    /// When the connection fails or takes no more bytes in time.
+    ///
+    /// Fails on a connection error or timeout.
     pub fn send_bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.0.get_mut().write_all(bytes)
     }
 
-    /// Waits for the next reply, an error reply included.
+    /// Waits for the next reply. Error replies are returned as [`Reply::Error`].
     ///
     /// # Errors
-    /// When the connection fails, ends or stays silent for too long.
+    ///
+    /// Fails on a connection error, end of stream or timeout.
     pub fn receive(&mut self) -> io::Result<Reply> {
         Reply::read(&mut self.0)
     }
 
-    /// Reads the next byte, or nothing at the end of the stream.
+    /// Returns the next byte, or `None` at the end of the stream.
     #[cfg(test)]
     pub(super) fn byte(&mut self) -> io::Result<Option<u8>> {
         let byte = self.0.fill_buf()?.first().copied();
@@ -228,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_survive_a_round_trip_and_cut_ones_are_refused() {
+    fn replies_round_trip_and_truncated_ones_fail() {
         let reply = Reply::Array(vec![
             Reply::Nil,
             Reply::Int(-7),
@@ -245,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_shapes_are_read_too() {
+    fn parses_resp3_types() {
         for (bytes, want) in [
             ("_\r\n", Reply::Nil),
             ("*-1\r\n", Reply::Nil),

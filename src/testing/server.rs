@@ -1,5 +1,4 @@
-//! A Redis or Valkey server of one's own: started in a directory of its own, killed, frozen and started
-//! again at will, and gone when the test is.
+//! A temporary Redis or Valkey server process for tests.
 
 use std::{
     env,
@@ -24,10 +23,10 @@ use super::{
 };
 use crate::clock;
 
-/// How long a start or a stop may take before it is given up. A busy machine needs seconds.
+/// The timeout for starting or stopping, which can take seconds on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// When the append-only file is written through to the disk.
+/// The `appendfsync` policy of the append-only file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Aof {
     /// Before each reply.
@@ -36,7 +35,7 @@ pub enum Aof {
     EverySecond,
 }
 
-/// The settings of a [`PrivateServer`] to be.
+/// Configures a [`PrivateServer`].
 #[derive(Clone, Default, Debug)]
 #[must_use = "call start()"]
 pub struct ServerBuilder {
@@ -49,7 +48,7 @@ pub struct ServerBuilder {
 }
 
 impl ServerBuilder {
-    /// The server program. Default: what `STREAMLANE_TEST_SERVER` names, else `redis-server`.
+    /// Sets the server executable. Default: `$STREAMLANE_TEST_SERVER`, or else `redis-server`.
     pub fn binary(mut self, path: impl Into<PathBuf>) -> Self {
         self.binary = Some(path.into());
         self
@@ -67,8 +66,8 @@ impl ServerBuilder {
         self
     }
 
-    /// Keeps the data in an append-only file, so that it outlives [`PrivateServer::kill`]. Default:
-    /// nothing is kept.
+    /// Enables the append-only file, so that data survives [`PrivateServer::kill`]. Default: no
+    /// persistence.
     pub fn aof(mut self, sync: Aof) -> Self {
         self.aof = Some(sync);
         self
@@ -80,16 +79,18 @@ impl ServerBuilder {
         self
     }
 
-    /// Asks clients for this password.
+    /// Requires clients to authenticate with this password.
     pub fn password(mut self, password: impl Into<String>) -> Self {
         self.password = Some(password.into());
         self
     }
 
-    /// Starts the server and waits until it answers, for 30 s at most.
+    /// Starts the server and waits up to 30 s for it to become ready.
     ///
     /// # Errors
-    /// When there is no such program, or it does not come up; its log is part of the message then.
+    ///
+    /// Fails if the executable is missing or the server does not become ready. In the latter case,
+    /// the error includes its log.
     pub fn start(self) -> io::Result<PrivateServer> {
         let binary = self
             .binary
@@ -116,7 +117,7 @@ impl ServerBuilder {
             }
             fs::write(server.dir.join("server.conf"), self.text(&server))?;
             match server.launch(&[], Client::is_ready) {
-                // another process was quicker to take the port
+                // Another process took the port first.
                 Err(e) if left > 0 && e.kind() == ErrorKind::AddrInUse => {}
                 done => return done.map(|()| server),
             }
@@ -156,7 +157,8 @@ impl ServerBuilder {
 pub struct Engine {
     /// `redis` or `valkey`.
     pub name: String,
-    /// Major, minor, patch: of that product, not the Redis version a Valkey server says it resembles.
+    /// Major, minor and patch version. For Valkey, its own version and not the Redis compatibility
+    /// version.
     pub version: (u32, u32, u32),
 }
 
@@ -167,13 +169,25 @@ impl fmt::Display for Engine {
     }
 }
 
-/// A server process that belongs to the test that started it.
+/// A temporary server process owned by a test.
 ///
-/// It listens on a Unix socket in a temporary directory and, when asked, on a loopback port. Both stay
-/// the same over [`restart`](Self::restart). The process and the directory go away on drop, and also
-/// when the test itself is killed: a guard process waits for that.
+/// It listens on a Unix socket in a temporary directory, and optionally on a loopback port. Both
+/// addresses survive a [`restart`](Self::restart). The process and directory are removed on drop,
+/// or by a guard process if the test is killed.
 ///
-/// All methods take `&self` and may be called from any thread.
+/// All methods may be called from any thread.
+///
+/// # Examples
+///
+/// ```no_run
+/// use streamlane::testing::PrivateServer;
+///
+/// let server = PrivateServer::start()?;
+/// assert_eq!(server.command(&["PING"])?.text(), "PONG");
+/// server.kill();
+/// server.restart()?;
+/// # Ok::<(), std::io::Error>(())
+/// ```
 #[derive(Debug)]
 pub struct PrivateServer {
     dir: PathBuf,
@@ -185,20 +199,21 @@ pub struct PrivateServer {
 }
 
 impl PrivateServer {
-    /// Starts a server on a Unix socket that keeps nothing.
+    /// Starts a server on a Unix socket, without persistence.
     ///
     /// # Errors
-    /// As [`ServerBuilder::start`].
+    ///
+    /// See [`ServerBuilder::start`].
     pub fn start() -> io::Result<Self> {
         Self::builder().start()
     }
 
-    /// To set things first.
+    /// Returns a builder for a server with custom settings.
     pub fn builder() -> ServerBuilder {
         ServerBuilder::default()
     }
 
-    /// Where it listens, as a `redis+unix:` URL with the password in it.
+    /// Returns the `redis+unix:` URL, including the password.
     pub fn url(&self) -> String {
         let path = self.socket_path();
         let pass = self.password.as_deref().map(escaped);
@@ -206,46 +221,48 @@ impl PrivateServer {
         format!("redis+unix://{}{query}", path.display())
     }
 
-    /// Where it listens, as a `redis:` URL with the password in it.
+    /// Returns the `redis:` URL, including the password.
     ///
     /// # Panics
-    /// When it was started without [`ServerBuilder::tcp`].
+    ///
+    /// Panics if the server was started without [`ServerBuilder::tcp`].
     pub fn tcp_url(&self) -> String {
         let pass = self.password.as_deref().map(escaped);
         let auth = pass.map_or_else(String::new, |p| format!(":{p}@"));
         format!("redis://{auth}127.0.0.1:{}", self.port())
     }
 
-    /// Its loopback port.
+    /// Returns the loopback port.
     ///
     /// # Panics
-    /// When it was started without [`ServerBuilder::tcp`].
+    ///
+    /// Panics if the server was started without [`ServerBuilder::tcp`].
     pub fn port(&self) -> u16 {
         let port = self.port.as_ref();
         port.expect("the server was started without tcp()").number()
     }
 
-    /// Its Unix socket.
+    /// Returns the path of the Unix socket.
     pub fn socket_path(&self) -> PathBuf {
         self.dir.join("s")
     }
 
-    /// Its directory: configuration, log and data.
+    /// Returns the directory that holds the configuration, log and data.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// What it has logged so far, over all its starts.
+    /// Returns the server log, including earlier runs.
     pub fn log(&self) -> String {
         let bytes = fs::read(self.log_path()).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
-    /// Has it write a dump, and the engine's own tool (`redis-check-rdb`, which is the server by another name) look at
-    /// that.
+    /// Runs `SAVE` and validates the dump with `redis-check-rdb`.
     ///
     /// # Errors
-    /// When the server is down or refuses; and what the tool says when it finds something wrong.
+    ///
+    /// Fails if the server is down, `SAVE` fails or the dump is invalid.
     pub fn check_dump(&self) -> io::Result<()> {
         if let Reply::Error(e) = self.command(&["SAVE"])? {
             return Err(failed(e));
@@ -263,20 +280,22 @@ impl PrivateServer {
         Err(failed(String::from_utf8_lossy(&checked.stdout)))
     }
 
-    /// Its process id; nothing while it is down.
+    /// Returns the process ID, or `None` while the server is down.
     pub fn pid(&self) -> Option<u32> {
         self.running.lock().as_ref().map(|r| r.child.id())
     }
 
-    /// Kills it with SIGKILL, like a crash. Nothing happens when it is down.
+    /// Simulates a crash with SIGKILL. Does nothing if the server is down.
     pub fn kill(&self) {
         *self.running.lock() = None;
     }
 
-    /// Asks it to end (SIGTERM), and kills it when it has not within 30 s.
+    /// Sends SIGTERM, then SIGKILL if the server has not exited after 30 s. Does nothing if it is
+    /// down.
     ///
     /// # Errors
-    /// When the signal cannot be sent. Nothing happens when it is down.
+    ///
+    /// Fails if the signal cannot be sent.
     pub fn stop(&self) -> io::Result<()> {
         let mut running = self.running.lock();
         if let Some(r) = &mut *running {
@@ -291,18 +310,20 @@ impl PrivateServer {
         Ok(())
     }
 
-    /// Freezes it (SIGSTOP): connections stay open and connecting still works, but nothing answers.
+    /// Suspends the server with SIGSTOP. Clients can still connect, but get no replies.
     ///
     /// # Errors
-    /// When it is down.
+    ///
+    /// Fails if the server is down.
     pub fn pause(&self) -> io::Result<()> {
         self.signal(Signal::STOP)
     }
 
-    /// Lets it go on after [`pause`](Self::pause).
+    /// Resumes the server after [`pause`](Self::pause).
     ///
     /// # Errors
-    /// When it is down.
+    ///
+    /// Fails if the server is down.
     pub fn resume(&self) -> io::Result<()> {
         self.signal(Signal::CONT)
     }
@@ -314,36 +335,40 @@ impl PrivateServer {
         }
     }
 
-    /// Starts it again on the same directory, socket and port, after killing it when it is up, and waits
-    /// until it has read its data and answers.
+    /// Kills the server if it is running and starts it with the same directory and addresses.
+    /// Blocks until it has loaded its data.
     ///
     /// # Errors
-    /// As [`ServerBuilder::start`].
+    ///
+    /// See [`ServerBuilder::start`].
     pub fn restart(&self) -> io::Result<()> {
         self.relaunch(&[], Client::is_ready)
     }
 
-    /// As [`restart`](Self::restart) with more arguments for this one run, and without waiting for the
-    /// data: returns as soon as the server takes connections, so that `LOADING` can be seen.
+    /// Like [`restart`](Self::restart), with extra arguments for this run. Returns as soon as the
+    /// server accepts connections, so tests can observe `LOADING`.
     ///
     /// # Errors
-    /// As [`ServerBuilder::start`].
+    ///
+    /// See [`ServerBuilder::start`].
     pub fn restart_with(&self, args: &[&str]) -> io::Result<()> {
         self.relaunch(args, |_| Ok(true))
     }
 
-    /// Sends a command on a connection of its own.
+    /// Sends a command on a new connection.
     ///
     /// # Errors
-    /// As [`Client::command`]; a frozen server gives an error after 10 s.
+    ///
+    /// See [`Client::command`]. A paused server causes a timeout after 10 s.
     pub fn command<A: AsRef<[u8]>>(&self, args: &[A]) -> io::Result<Reply> {
         self.client()?.command(args)
     }
 
-    /// A connection of its own, already authenticated.
+    /// Opens a new authenticated connection.
     ///
     /// # Errors
-    /// When the server is down, or frozen for more than 10 s.
+    ///
+    /// Fails if the server is down or authentication times out after 10 s.
     pub fn client(&self) -> io::Result<Client> {
         let mut client = Client::connect_unix(self.socket_path())?;
         if let Some(password) = &self.password {
@@ -352,10 +377,11 @@ impl PrivateServer {
         Ok(client)
     }
 
-    /// What kind of server this is.
+    /// Returns the server's product name and version.
     ///
     /// # Errors
-    /// As [`command`](Self::command).
+    ///
+    /// See [`command`](Self::command).
     pub fn engine(&self) -> io::Result<Engine> {
         let info = self.command(&["INFO", "server"])?.text();
         let find = |name: &str| {
@@ -376,7 +402,7 @@ impl PrivateServer {
         self.dir.join("server.log")
     }
 
-    /// After a kill the port may be held for a moment by whoever borrowed it.
+    /// Retries, because another process may briefly hold the port after the kill.
     fn relaunch(&self, args: &[&str], up: fn(&mut Client) -> io::Result<bool>) -> io::Result<()> {
         self.kill();
         let start = clock::now();
@@ -419,7 +445,7 @@ impl PrivateServer {
             if ended.is_some() || start.elapsed() > PATIENCE {
                 let log = self.log();
                 let log = log.get(logged_before..).unwrap_or(&log);
-                let what = ended.map_or_else(|| "does not answer".into(), |s| s.to_string());
+                let what = ended.map_or_else(|| "startup timed out".into(), |s| s.to_string());
                 let message = format!("{}: {what}; its log: {log}", self.binary.display());
                 let taken = log.contains("ddress already in use");
                 let kind = if taken {
@@ -437,8 +463,8 @@ impl PrivateServer {
         let binary = self.binary.display();
         if e.kind() == ErrorKind::NotFound {
             failed(format!(
-                "no {binary} here: install the package redis-server (apt-get install redis-server), \
-                 or name a server program in STREAMLANE_TEST_SERVER"
+                "{binary} not found; install it (apt-get install redis-server) or set \
+                 STREAMLANE_TEST_SERVER to a server executable"
             ))
         } else {
             failed(format!("{binary}: {e}"))
@@ -454,7 +480,7 @@ impl Drop for PrivateServer {
 }
 
 impl Client {
-    /// Whether the server has read its data. Any other refusal comes from a server that is up.
+    /// Returns `false` only for `LOADING`. Any other reply means that the server is up.
     fn is_ready(&mut self) -> io::Result<bool> {
         self.send(&["PING"])?;
         Ok(!matches!(self.receive()?, Reply::Error(e) if e.starts_with("LOADING")))
@@ -469,10 +495,11 @@ struct Running {
 }
 
 impl Running {
-    /// The guard is a shell that reads from a pipe only this process holds open: its end means that this
-    /// process is dead, whatever killed it. Both run in groups of their own, so that Ctrl-C on the test
-    /// does not end the guard before its work. (A parent-death signal would do with less, but it fires
-    /// when the *thread* that started the server ends.)
+    /// Spawns a shell that cleans up when its stdin pipe closes, which happens however this process
+    /// dies.
+    ///
+    /// Separate process groups keep Ctrl-C from killing the guard. A parent-death signal would not
+    /// work, because it fires when the spawning *thread* exits.
     fn guarded(child: Child, dir: &Path) -> io::Result<Self> {
         let mut running = Self { child, guard: None };
         let guard = Command::new("/bin/sh")
@@ -495,7 +522,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // the guard first: once the server is reaped its number may belong to another process
+        // Kill the guard first: the server's PID can be reused once it is reaped.
         for process in self.guard.iter_mut().chain([&mut self.child]) {
             let _ = process.kill();
             let _ = process.wait();
@@ -503,7 +530,7 @@ impl Drop for Running {
     }
 }
 
-/// Percent-encodes whatever could mean something in a URL.
+/// Percent-encodes all non-alphanumeric bytes.
 fn escaped(text: &str) -> String {
     text.bytes().fold(String::new(), |mut out, b| {
         if b.is_ascii_alphanumeric() {

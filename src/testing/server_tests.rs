@@ -8,7 +8,7 @@ fn aof() -> ServerBuilder {
 }
 
 #[test]
-fn a_server_answers_and_leaves_nothing_behind() {
+fn server_replies_and_is_cleaned_up_on_drop() {
     let server = PrivateServer::start().unwrap();
     assert_eq!(server.command(&["PING"]).unwrap().text(), "PONG");
     assert!(server.url().starts_with("redis+unix:///"));
@@ -23,7 +23,7 @@ fn a_server_answers_and_leaves_nothing_behind() {
 }
 
 #[test]
-fn what_the_append_only_file_holds_outlives_a_kill() {
+fn aof_data_survives_kill() {
     let server = aof().tcp().start().unwrap();
     let (port, pid) = (server.port(), server.pid());
     server.command(&["SET", "k", "v"]).unwrap();
@@ -37,14 +37,14 @@ fn what_the_append_only_file_holds_outlives_a_kill() {
     assert_eq!(tcp.command(&["GET", "k"]).unwrap().text(), "v");
     server.stop().unwrap();
     assert!(server.log().contains("bye bye"), "{}", server.log());
-    // a restart of a running one is a crash and a start
+    // Restarting a running server kills it first.
     server.restart().unwrap();
     server.restart().unwrap();
     assert_eq!(server.command(&["GET", "k"]).unwrap().text(), "v");
 }
 
 #[test]
-fn a_server_can_be_seen_loading() {
+fn restart_with_returns_while_loading() {
     let server = aof().start().unwrap();
     let mut client = server.client().unwrap();
     for n in 0..2000 {
@@ -73,7 +73,7 @@ fn a_server_can_be_seen_loading() {
 }
 
 #[test]
-fn a_frozen_server_is_silent_until_it_goes_on() {
+fn paused_server_replies_after_resume() {
     let server = PrivateServer::start().unwrap();
     let mut client = server.client().unwrap();
     client.set_patience(Duration::from_millis(50)).unwrap();
@@ -83,13 +83,13 @@ fn a_frozen_server_is_silent_until_it_goes_on() {
     server.resume().unwrap();
     client.set_patience(PATIENCE).unwrap();
     assert_eq!(client.receive().unwrap().text(), "PONG");
-    // a frozen one can be stopped, too
+    // A paused server can also be stopped.
     server.pause().unwrap();
     server.stop().unwrap();
 }
 
 #[test]
-fn passwords_may_hold_anything() {
+fn password_can_contain_special_characters() {
     let password = r#"p@s#s/%25+:=?&x "\'"#;
     let server = PrivateServer::builder().password(password).tcp();
     let server = server.start().unwrap();
@@ -104,7 +104,7 @@ fn passwords_may_hold_anything() {
 }
 
 #[test]
-fn a_server_that_cannot_start_says_why() {
+fn start_failure_includes_cause() {
     let missing = PrivateServer::builder().binary("no-such-server").start();
     let missing = missing.unwrap_err().to_string();
     assert!(
@@ -117,7 +117,7 @@ fn a_server_that_cannot_start_says_why() {
 }
 
 #[test]
-fn a_sentinel_is_a_server_as_well() {
+fn can_run_as_sentinel() {
     let master = PrivateServer::builder().tcp().start().unwrap();
     let sentinel = PrivateServer::builder()
         .tcp()
@@ -130,7 +130,7 @@ fn a_sentinel_is_a_server_as_well() {
 }
 
 #[test]
-fn a_node_of_a_cluster_is_a_server_as_well() {
+fn can_run_as_cluster_node() {
     let node = PrivateServer::builder().tcp().config("cluster-enabled yes");
     let node = node.start().unwrap();
     let all = ["CLUSTER", "ADDSLOTSRANGE", "0", "16383"];
@@ -140,8 +140,8 @@ fn a_node_of_a_cluster_is_a_server_as_well() {
 }
 
 #[test]
-fn the_server_dies_with_a_process_that_was_killed() {
-    // the child is this test again: it starts a server, tells about it and waits to be killed
+fn server_exits_when_test_process_is_killed() {
+    // The child reruns this test: it starts a server, prints its PID and waits to be killed.
     const CHILD: &str = "STREAMLANE_TEST_GUARD_CHILD";
     if env::var_os(CHILD).is_some() {
         let server = PrivateServer::start().unwrap();
@@ -170,7 +170,7 @@ fn the_server_dies_with_a_process_that_was_killed() {
     assert!(eventually(PATIENCE, || !runs(pid) && !dir.exists()));
 }
 
-/// Whether a process lives; one that only waits to be reaped does not.
+/// Returns `true` if the process exists and is not a zombie.
 fn runs(pid: u32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit(") ")

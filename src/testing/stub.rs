@@ -1,4 +1,4 @@
-//! A server that follows a script: for what no real server does on demand.
+//! A scripted server, for behaviour that a real server cannot produce on demand.
 
 use std::{
     collections::BTreeMap,
@@ -19,44 +19,44 @@ use super::{
 };
 use crate::clock;
 
-/// What a [`Stub`] does about a command.
+/// A [`Stub`]'s response to a command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Answer {
-    /// What a harmless server would say: it shakes hands (`HELLO`, `AUTH`, `SELECT`, `CLIENT`, `PING`,
-    /// `ECHO`, `INFO`, `ROLE`, `COMMAND`, `QUIT`) and knows no other command.
+    /// The default response: supports `HELLO`, `AUTH`, `SELECT`, `CLIENT`, `PING`, `ECHO`, `INFO`,
+    /// `ROLE`, `COMMAND` and `QUIT`, and rejects other commands as unknown.
     Usual,
-    /// A reply.
+    /// Sends this reply.
     Reply(Reply),
-    /// These bytes, whatever they are: RESP3, several replies, half of one, or noise.
+    /// Sends raw bytes, which need not be valid RESP.
     Bytes(Vec<u8>),
-    /// These bytes after a while. Other connections go on.
+    /// Sends these bytes after a delay, without blocking other connections.
     Delay(Duration, Vec<u8>),
-    /// The first half of these bytes, then the connection is closed.
+    /// Sends the first half of these bytes and closes the connection.
     Half(Vec<u8>),
-    /// Silence. The next command is read.
+    /// Sends no reply and reads the next command.
     Nothing,
-    /// The connection is closed.
+    /// Closes the connection.
     Close,
 }
 
 /// A command a [`Stub`] received.
 #[derive(Clone, Debug)]
 pub struct Seen {
-    /// When it was there as a whole.
+    /// When the complete command was received.
     pub at: Instant,
-    /// On which connection; the first is 1.
+    /// The connection number, starting at 1.
     pub connection: u64,
-    /// Its words, name first.
+    /// The command name and arguments.
     pub args: Vec<Vec<u8>>,
 }
 
 impl Seen {
-    /// The command's name in capitals, as text.
+    /// Returns the command name in upper case.
     pub fn name(&self) -> String {
         name(&self.args)
     }
 
-    /// The whole command as text, words separated by blanks.
+    /// Returns the name and arguments, separated by spaces.
     pub fn text(&self) -> String {
         let words = self.args.iter().map(|a| String::from_utf8_lossy(a));
         words.collect::<Vec<_>>().join(" ")
@@ -65,7 +65,7 @@ impl Seen {
 
 type Script = dyn FnMut(&[Vec<u8>], u64) -> Answer + Send;
 
-/// A server on a loopback port that answers as its script says, and remembers what it was asked.
+/// A server on a loopback port that sends scripted replies and records the commands it receives.
 ///
 /// ```
 /// use streamlane::testing::{Answer, Client, Reply, Stub};
@@ -102,12 +102,14 @@ struct Connections {
 }
 
 impl Stub {
-    /// Starts a stub. The script is given a command's words and the number of its connection (the first
-    /// is 1), is called for one command at a time, and must not block: that is what [`Answer::Delay`] is
-    /// for.
+    /// Starts a stub.
+    ///
+    /// `script` receives each command's arguments and its connection number (from 1). Calls are
+    /// serialized, so it must not block; use [`Answer::Delay`] instead.
     ///
     /// # Errors
-    /// When no port or thread can be had.
+    ///
+    /// Fails if no port is available or the thread cannot be spawned.
     pub fn start(
         script: impl FnMut(&[Vec<u8>], u64) -> Answer + Send + 'static,
     ) -> io::Result<Self> {
@@ -120,7 +122,7 @@ impl Stub {
         let s = Arc::clone(&shared);
         let port = Port::free()?;
         let listener = Listener::start(&port, "stub", move |socket| {
-            // without a thread for it, the connection is closed
+            // On failure, dropping the socket disconnects the client.
             let _ = s.accept(socket);
         })?;
         Ok(Self {
@@ -130,22 +132,22 @@ impl Stub {
         })
     }
 
-    /// Where it listens.
+    /// Returns the listening address.
     pub fn addr(&self) -> SocketAddr {
         self.port.addr()
     }
 
-    /// The same as a `redis:` URL.
+    /// Returns the stub's `redis:` URL.
     pub fn url(&self) -> String {
         format!("redis://{}", self.addr())
     }
 
-    /// Every command so far, in the order they came.
+    /// Returns all received commands in order.
     pub fn seen(&self) -> Vec<Seen> {
         self.shared.seen.lock().clone()
     }
 
-    /// How many commands of this name came so far, whatever their case.
+    /// Returns the number of received commands with this name, ignoring case.
     pub fn count(&self, name: &str) -> usize {
         let seen = self.shared.seen.lock();
         let is = |s: &&Seen| {
@@ -156,12 +158,12 @@ impl Stub {
         seen.iter().filter(is).count()
     }
 
-    /// How many connections were ever accepted.
+    /// Returns the total number of accepted connections.
     pub fn accepted(&self) -> u64 {
         self.shared.connections.lock().accepted
     }
 
-    /// How many connections are open.
+    /// Returns the number of open connections.
     pub fn open(&self) -> usize {
         self.shared.connections.lock().open.len()
     }
@@ -198,7 +200,7 @@ impl Shared {
         let (n, socket, shared) = (c.accepted, Arc::new(socket), Arc::clone(self));
         let s = Arc::clone(&socket);
         let thread = Builder::new().name(format!("stub-{n}")).spawn(move || {
-            // however it ended: the client hung up, or the script did
+            // An error only means that the connection ended.
             let _ = shared.serve(&s, n);
             let _ = s.shutdown(Shutdown::Both);
             shared.connections.lock().open.remove(&n);
@@ -213,7 +215,7 @@ impl Shared {
         let mut from = BufReader::new(socket);
         loop {
             let args = words(Reply::read(&mut from)?);
-            // the same lock orders what is seen as the script sees it
+            // Record under the script lock, so that both see the same order.
             let mut script = self.script.lock();
             self.seen.lock().push(Seen {
                 at: clock::now(),
@@ -312,7 +314,7 @@ mod tests {
     const LONG: Duration = Duration::from_secs(20);
 
     #[test]
-    fn a_stub_without_a_script_shakes_hands() {
+    fn default_response_supports_handshake() {
         let stub = Stub::start(|_, _| Answer::Usual).unwrap();
         let mut c = Client::connect(stub.addr()).unwrap();
         for hello in [&["HELLO"][..], &["hello", "3", "AUTH", "u", "p"]] {
@@ -335,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_script_can_misbehave_in_every_way() {
+    fn script_can_delay_truncate_and_drop_replies() {
         let mut gets = 0;
         let stub = Stub::start(move |args, _| match &args[0][..] {
             b"GET" => {
@@ -368,7 +370,7 @@ mod tests {
         let mut closed = connect();
         closed.send(&["BYE"]).unwrap();
         assert_eq!(closed.byte().unwrap(), None);
-        // a drop does not wait for a delay to pass
+        // Dropping the stub interrupts a pending delay.
         connect().send(&["NEVER"]).unwrap();
         assert!(eventually(LONG, || stub.count("NEVER") == 1));
         drop(stub);

@@ -1,24 +1,24 @@
-//! Who owns a partition, as the ownership hash has it: fields and values.
+//! The fields and values of the partition ownership hash.
 
 use super::InstanceId;
 
-/// What a claim, or an instance's sign of life, says: `<instance id>|<pod>`. Of our own, the pod's name
-/// ends in `#` and the incarnation, which tells two processes apart that take themselves for one pod.
+/// The value of a lease or heartbeat: `<instance id>|<pod>`.
+///
+/// This crate appends `#<incarnation>` to distinguish processes with the same pod name.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct Claimant(Box<str>);
 
-/// The mark between a pod's name and its incarnation.
 const INCARNATION: char = '#';
 
 impl Claimant {
-    /// This process, from now on: a value that no other process and no earlier start has.
+    /// Creates a value with a new random incarnation.
     pub(crate) fn new(instance: InstanceId, pod: &str) -> Self {
         let fresh = InstanceId::random().to_string();
         let incarnation = fresh.split('-').next().unwrap_or_default();
         Self(format!("{instance}|{pod}{INCARNATION}{incarnation}").into())
     }
 
-    /// Whatever stands in the hash.
+    /// Wraps a stored value without validating it.
     pub(crate) fn read(value: &[u8]) -> Self {
         Self(String::from_utf8_lossy(value).into())
     }
@@ -27,14 +27,14 @@ impl Claimant {
         &self.0
     }
 
-    /// The instance, or all zeros when the value names none.
+    /// Returns the instance ID, or all zeros if there is none.
     pub(crate) fn instance(&self) -> InstanceId {
         let id = self.0.split_once('|').map(|(id, _)| id);
         id.and_then(|id| InstanceId::parse(id.as_bytes()))
             .unwrap_or_default()
     }
 
-    /// The pod's name, without the incarnation; all of the value when it names no instance.
+    /// Returns the value without its instance ID and incarnation.
     pub(crate) fn pod(&self) -> &str {
         let text = match self.0.split_once('|') {
             Some((id, pod)) if InstanceId::parse(id.as_bytes()).is_some() => pod,
@@ -43,23 +43,23 @@ impl Claimant {
         text.rsplit_once(INCARNATION).map_or(text, |(pod, _)| pod)
     }
 
-    /// What tells this process from another of the same pod; peers have none.
+    /// Returns the incarnation, which is empty for other RedisEvents clients.
     pub(crate) fn incarnation(&self) -> &str {
         self.0.rsplit_once(INCARNATION).map_or("", |(_, i)| i)
     }
 
-    /// The field that shows that an instance lives.
+    /// Returns the name of this instance's heartbeat field.
     pub(crate) fn presence(&self) -> String {
         presence_of(self.instance())
     }
 }
 
-/// The field that shows that an instance lives.
+/// Returns the name of an instance's heartbeat field.
 pub(crate) fn presence_of(instance: InstanceId) -> String {
     format!("{PRESENCE}{instance}")
 }
 
-/// What the fields begin with that show who lives; the others are partitions.
+/// Prefix of heartbeat fields. The other fields are partition numbers.
 pub(crate) const PRESENCE: &str = "i:";
 
 #[cfg(test)]
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_process_claims_under_its_own_value() {
+    fn each_incarnation_has_unique_value() {
         let id = InstanceId::derive("svc-0");
         let (a, b) = (Claimant::new(id, "svc-0"), Claimant::new(id, "svc-0"));
         assert_ne!(a, b);
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_a_peer_wrote_can_be_shown() {
+    fn values_from_other_clients_are_parsed() {
         for (value, id, pod) in [
             (
                 "1b3a45ca-59c5-d080-8e1c-02429c2efc50|svc-0",

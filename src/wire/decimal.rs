@@ -1,14 +1,14 @@
-//! Unsigned decimals in bytes, both ways, without allocating.
+//! Allocation-free parsing and formatting of unsigned decimals.
 
 /// Digits of the longest `u64`.
 pub(super) const DIGITS_MAX: usize = 20;
 
-/// The number `text` begins with, and what follows its last digit. At least one digit; leading
-/// zeros are accepted; `None` beyond 64 bits.
+/// Parses the leading digits and returns the number and the rest. Allows leading zeros. Returns
+/// `None` if there are no digits or on overflow.
 #[inline]
 pub(super) fn split(text: &[u8]) -> Option<(u64, &[u8])> {
     if text.len() < DIGITS_MAX {
-        // too short for a number beyond 64 bits
+        // Too short to overflow.
         split_with(text, |n, scale, more| Some(n.wrapping_mul(scale) + more))
     } else {
         split_with(text, |n, scale, more| {
@@ -17,7 +17,7 @@ pub(super) fn split(text: &[u8]) -> Option<(u64, &[u8])> {
     }
 }
 
-/// `join` appends digits: what was read so far, what it is to be multiplied with, what is to be added.
+/// `join(n, scale, more)` computes `n * scale + more`.
 #[inline]
 fn split_with(text: &[u8], join: impl Fn(u64, u64, u64) -> Option<u64>) -> Option<(u64, &[u8])> {
     let (mut n, mut rest) = (0u64, text);
@@ -36,14 +36,14 @@ fn split_with(text: &[u8], join: impl Fn(u64, u64, u64) -> Option<u64>) -> Optio
     (rest.len() < text.len()).then_some((n, rest))
 }
 
-/// The number that all of `text` spells, by the rules of [`split`].
+/// Like [`split`], but the number must span all of `text`.
 #[inline]
 pub(crate) fn parse(text: &[u8]) -> Option<u64> {
     let (n, rest) = split(text)?;
     rest.is_empty().then_some(n)
 }
 
-/// The powers of ten that up to eight digits are worth.
+/// Powers of ten from 10^0 to 10^8.
 const POWERS: [u64; 9] = {
     let mut powers = [1; 9];
     let mut i = 1;
@@ -54,22 +54,21 @@ const POWERS: [u64; 9] = {
     powers
 };
 
-/// How many digits these bytes begin with, and their number, found for all at once: neighbouring
-/// digits are [`joined`] to pairs, then to fours, then to one number.
+/// Returns the count and value of the leading digits, processing all eight bytes at once (SWAR).
 #[inline]
 fn leading_digits(text: [u8; 8]) -> (usize, u64) {
     let n = values(text);
     let count = others(n).trailing_zeros() / 8;
-    // zeros in front instead of what follows the digits
+    // Shift out the non-digits, leaving leading zeros.
     let n = n.checked_shl(64 - 8 * count).unwrap_or(0);
     (count as usize, joined(n))
 }
 
-/// The number that the last `digits` bytes spell, of which there are one to eight.
+/// Parses the last `digits` bytes (1 to 8).
 #[inline]
 fn last_digits(text: [u8; 8], digits: usize) -> Option<u64> {
     let others_bits = 64 - 8 * digits as u32;
-    // zeros in front instead of what comes before the digits
+    // Zero the preceding bytes.
     let n = values(text) >> others_bits << others_bits;
     (others(n) == 0).then(|| joined(n))
 }
@@ -78,21 +77,21 @@ const fn each(byte: u8) -> u64 {
     u64::from_le_bytes([byte; 8])
 }
 
-/// What each byte is worth as a digit, and above 9 if it is none.
+/// Maps each byte to its digit value. Non-digits map to values above 9.
 #[inline]
 fn values(text: [u8; 8]) -> u64 {
     u64::from_le_bytes(text) ^ each(b'0')
 }
 
-/// The top bits of the bytes above 9, and maybe of some after the first of them.
+/// Sets the top bit of each non-digit byte. Bytes after the first non-digit may be false positives.
 #[inline]
 fn others(values: u64) -> u64 {
-    // a byte above 9 has its top bit set, or gets it by adding 0x76; what carries over to the bytes
-    // after it does not matter any more
+    // A byte above 9 has its top bit set, either already or after adding 0x76. Carries affect only
+    // later bytes.
     (values | values.wrapping_add(each(0x76))) & each(0x80)
 }
 
-/// The number of eight digits.
+/// Combines eight digit values into pairs, then groups of four, then one number.
 #[inline]
 fn joined(n: u64) -> u64 {
     let n = (n * 10 + (n >> 8)) & 0x00ff_00ff_00ff_00ff;
@@ -103,8 +102,8 @@ fn joined(n: u64) -> u64 {
 /// Digits of a time in milliseconds between 2001 and 2286.
 const TIME: usize = 13;
 
-/// The two numbers of an id as servers give it out today: a time of 13 digits, `-`, and up to eight
-/// digits. Nothing for any other.
+/// Fast path for stream IDs with a 13-digit timestamp and up to 8 sequence digits. Returns `None`
+/// for anything else.
 #[inline]
 pub(super) fn usual_id(text: &[u8]) -> Option<(u64, u64)> {
     let digits = text.len().checked_sub(TIME + 1)?;
@@ -117,16 +116,12 @@ pub(super) fn usual_id(text: &[u8]) -> Option<(u64, u64)> {
     Some((first * POWERS[TIME - 8] + last, seq))
 }
 
-/// How many digits `n` has.
+/// Returns the number of decimal digits in `n`.
 pub(super) fn width(n: u64) -> usize {
     n.checked_ilog10().map_or(1, |log| log as usize + 1)
 }
 
-/// Writes `n` at `buf[at..]` and returns where it ends.
-///
-/// # Panics
-///
-/// When the buffer is too short.
+/// Writes `n` at `buf[at..]` and returns the end offset. Panics if `buf` is too short.
 pub(super) fn write(buf: &mut [u8], at: usize, mut n: u64) -> usize {
     let end = at + width(n);
     for slot in buf[at..end].iter_mut().rev() {
@@ -143,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_whole_numbers_of_64_bits_are_read() {
+    fn only_u64_decimals_are_accepted() {
         for (text, n) in [
             ("0", 0),
             ("7", 7),
@@ -192,7 +187,7 @@ mod tests {
         }
 
         #[test]
-        fn a_number_ends_at_the_first_byte_that_is_no_digit(n: u64, zeros in 0usize..20, rest: Vec<u8>) {
+        fn parsing_stops_at_first_non_digit(n: u64, zeros in 0usize..20, rest: Vec<u8>) {
             let rest = &rest[rest.iter().take_while(|b| b.is_ascii_digit()).count()..];
             let text = [format!("{}{n}", "0".repeat(zeros)).as_bytes(), rest].concat();
             prop_assert_eq!(split(&text), Some((n, rest)));
@@ -200,7 +195,7 @@ mod tests {
         }
 
         #[test]
-        fn the_quick_way_reads_ids_as_the_thorough_one(text in "[0-9]{12,14}[-.0][0-9]{0,9}|[0-9]{13}-[0-9/:-]{1,3}") {
+        fn id_fast_path_matches_general_parser(text in "[0-9]{12,14}[-.0][0-9]{0,9}|[0-9]{13}-[0-9/:-]{1,3}") {
             let halves = text.split_once('-').filter(|(ms, seq)| ms.len() == TIME && seq.len() <= 8);
             let expected = halves.and_then(|(ms, seq)| {
                 Some((parse(ms.as_bytes())?, parse(seq.as_bytes())?))
@@ -209,7 +204,7 @@ mod tests {
         }
 
         #[test]
-        fn any_text_is_read_as_the_standard_library_reads_it(text in "[0-9]{0,24}|[+0-9a-]{0,4}") {
+        fn parser_matches_standard_library(text in "[0-9]{0,24}|[+0-9a-]{0,4}") {
             let plain = text.bytes().all(|b| b.is_ascii_digit());
             let expected = text.parse::<u64>().ok().filter(|_| plain);
             prop_assert_eq!(parse(text.as_bytes()), expected);

@@ -1,4 +1,4 @@
-//! The fields of an entry, one letter each, and the message they make.
+//! The RedisEvents entry format, which stores a message in single-letter fields.
 
 use std::{error, fmt};
 
@@ -12,10 +12,10 @@ const KEY: &[u8; 1] = b"k";
 const CORRELATION_ID: &[u8; 1] = b"c";
 const TRACEPARENT: &[u8; 1] = b"p";
 const HEADERS: &[u8; 1] = b"h";
-/// Where a body is that is kept apart.
+/// The field that references an externally stored body.
 pub(crate) const REFERENCE: &[u8; 1] = b"x";
 
-/// Which field of a message a name stands for.
+/// The meaning of an entry's field name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Field {
     Body,
@@ -24,9 +24,9 @@ pub(crate) enum Field {
     CorrelationId,
     Traceparent,
     Headers,
-    /// Where the body is, if it is kept apart; see [`Reference`](super::Reference).
+    /// A [`Reference`](super::Reference) to an externally stored body.
     Reference,
-    /// A field somebody else gave a meaning to. Readers pass over it.
+    /// An unknown field, which readers ignore.
     Other,
 }
 
@@ -46,7 +46,7 @@ impl Field {
     }
 }
 
-/// What a message is made of on the wire, borrowed from wherever it lies.
+/// The borrowed fields of a message as stored in a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Entry<'a> {
     pub(crate) body: &'a [u8],
@@ -55,21 +55,21 @@ pub(crate) struct Entry<'a> {
     pub(crate) key: &'a [u8],
     /// Empty when the message has none.
     pub(crate) correlation_id: &'a [u8],
-    /// Told apart from an empty one.
+    /// An absent value is distinct from an empty one.
     pub(crate) traceparent: Option<&'a [u8]>,
     /// The packed block; see [`Headers`](super::Headers). Not checked.
     pub(crate) headers: &'a [u8],
 }
 
 impl<'a> Entry<'a> {
-    /// The fields of a topic entry: name and value, in the order they are written.
+    /// Returns the field names and values in write order.
     pub(crate) fn pairs(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + use<'a> {
         let mut pairs = SmallVec::<[(&'a [u8], &'a [u8]); 6]>::new();
         self.each_pair(|name, value| pairs.push((name, value)));
         pairs.into_iter()
     }
 
-    /// As [`pairs`](Self::pairs), for the way of every message.
+    /// Like [`pairs`](Self::pairs), but uses a callback for the hot path.
     #[inline]
     pub(crate) fn each_pair(&self, mut pair: impl FnMut(&'static [u8; 1], &'a [u8])) {
         pair(BODY, self.body);
@@ -86,12 +86,12 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// The fields of an entry of a state, where the key says nothing new.
+    /// Returns the fields for a state stream, which omit the redundant key.
     pub(crate) fn state_pairs(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + use<'a> {
         self.pairs().filter(|(name, _)| name != KEY)
     }
 
-    /// The bytes of all its values together.
+    /// Returns the total size of the values in bytes.
     pub(crate) fn size(&self) -> usize {
         let traceparent = self.traceparent.unwrap_or_default();
         let strings = [
@@ -105,15 +105,14 @@ impl<'a> Entry<'a> {
         strings.iter().map(|s| s.len()).sum()
     }
 
-    /// How many [`pairs`](Self::pairs) there are.
     pub(crate) fn pair_count(&self) -> usize {
         3 + usize::from(!self.correlation_id.is_empty())
             + usize::from(self.traceparent.is_some())
             + usize::from(!self.headers.is_empty())
     }
 
-    /// The message that names and values make, in whatever order they come. The last value of a
-    /// name counts, and unknown names are passed over, as is a reference to where the body is.
+    /// Builds an entry from fields in any order. The last duplicate wins. Unknown fields and
+    /// payload references are ignored.
     pub(crate) fn from_pairs(
         pairs: impl IntoIterator<Item = (&'a [u8], &'a [u8])>,
     ) -> Result<Self, Malformed> {
@@ -136,22 +135,22 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// Why an entry of a stream is not a message.
+/// The reason a stream entry is not a valid message.
 ///
 /// Converts into an [`Error`] of kind [`ErrorKind::Malformed`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum Malformed {
-    /// It has no body, field `b`. An empty one would do.
+    /// The body field `b` is missing. An empty body is valid.
     NoBody,
-    /// It has no message type, field `t`. An empty one would do.
+    /// The type field `t` is missing. An empty type is valid.
     NoType,
-    /// Its last field has a name but no value.
+    /// The last field has a name but no value.
     OddFields,
-    /// Its header block, field `h`, is cut short or holds something else.
+    /// The header field `h` is truncated or invalid.
     Headers,
-    /// Its body is empty, and its field `x`, which says where a body is that is kept apart, says nothing that
-    /// a publisher writes. Nothing was looked up.
+    /// The body is empty and the external payload reference in field `x` is invalid. No payload was
+    /// fetched.
     Reference,
 }
 
@@ -161,8 +160,8 @@ impl fmt::Display for Malformed {
             Self::NoBody => "the entry has no body (field `b`)",
             Self::NoType => "the entry has no message type (field `t`)",
             Self::OddFields => "the entry ends with a field name that has no value",
-            Self::Headers => "the header block of the entry (field `h`) is broken",
-            Self::Reference => "the reference to its body (field `x`) is broken",
+            Self::Headers => "the entry's header block (field `h`) is invalid",
+            Self::Reference => "the entry's payload reference (field `x`) is invalid",
         })
     }
 }
@@ -196,7 +195,7 @@ mod tests {
     };
 
     #[test]
-    fn fields_are_written_in_one_order_and_absent_ones_left_out() {
+    fn fields_have_fixed_order_and_absent_ones_are_omitted() {
         assert_eq!(
             text(FULL.pairs()),
             "b {} t OrderPlaced k order-1 c c1 p 00-1-2-01 h 6:source3:web"
@@ -211,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_found_by_name_whatever_their_order() {
+    fn fields_are_parsed_in_any_order() {
         let pairs: &[(&[u8], &[u8])] = &[
             (b"zz", b"?"),
             (b"t", b"Old"),
@@ -239,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_has_a_body_and_a_type() {
+    fn body_and_type_are_required() {
         let of = |pairs: &[(&'static [u8], &'static [u8])]| Entry::from_pairs(pairs.to_vec());
         assert_eq!(of(&[]), Err(Malformed::NoBody));
         assert_eq!(of(&[(b"t", b"T")]), Err(Malformed::NoBody));
@@ -251,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_body_comes_back_byte_for_byte() {
+    fn large_body_round_trips() {
         let body: Vec<u8> = (0..1u32 << 20).map(|i| (i % 251) as u8).collect();
         let entry = Entry {
             body: &body,
@@ -274,7 +273,7 @@ mod tests {
         }
 
         #[test]
-        fn any_pairs_make_a_message_or_say_why_not(
+        fn arbitrary_fields_parse_or_report_missing_field(
             pairs in vec((vec(prop::sample::select(&b"btkcphx"[..]), 0..3), vec(any::<u8>(), 0..9)), 0..12),
         ) {
             let last = |name: &[u8]| pairs.iter().rfind(|(n, _)| n == name).map(|(_, v)| &v[..]);

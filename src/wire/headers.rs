@@ -1,33 +1,32 @@
-//! The header block of an entry: names and values in a row, each as its length in decimal, a colon
-//! and its bytes, with nothing between them. `6:source3:web` is one header.
+//! The RedisEvents header encoding: alternating names and values, each as `<length>:<bytes>`. For
+//! example, `6:source3:web` is one header.
 
 use std::{fmt, iter::FusedIterator};
 
 use super::{decimal, entry::Malformed};
 use crate::error::{Error, ErrorKind};
 
-/// Headers of one message, at most.
 const MAX_HEADERS: usize = 64;
 
-/// Bytes of one packed block, at most.
+/// Maximum encoded size of a message's headers.
 const MAX_PACKED: usize = 8192;
 
-/// The header by which a message asks to be handed over again less often than its consumer would.
+/// The header that lowers the retry limit for one message.
 const MAX_ATTEMPTS: &str = "streamlane-max-attempts";
 
-/// Room for the value of that header.
+/// Buffer size for the value of [`MAX_ATTEMPTS`].
 pub(crate) const ATTEMPTS_MAX: usize = decimal::DIGITS_MAX;
 
-/// That header, with its value written into `room`.
+/// Returns the name and value of the [`MAX_ATTEMPTS`] header.
 pub(crate) fn max_attempts(attempts: u32, room: &mut [u8; ATTEMPTS_MAX]) -> (&[u8], &[u8]) {
     let end = decimal::write(room, 0, attempts.into());
     (MAX_ATTEMPTS.as_bytes(), &room[..end])
 }
 
-/// Appends the packed form of `headers` to `out`: nothing when there are none.
+/// Appends the encoded `headers` to `out`.
 ///
-/// Fails with [`ErrorKind::Argument`] beyond [`MAX_HEADERS`] or [`MAX_PACKED`], and then leaves `out`
-/// as it was. What is being read is not held to these limits.
+/// Fails with [`ErrorKind::Argument`], leaving `out` unchanged, if they exceed [`MAX_HEADERS`] or
+/// [`MAX_PACKED`]. These limits do not apply to reading.
 pub(crate) fn pack<N: AsRef<[u8]>, V: AsRef<[u8]>>(
     out: &mut Vec<u8>,
     headers: impl IntoIterator<Item = (N, V)>,
@@ -35,7 +34,7 @@ pub(crate) fn pack<N: AsRef<[u8]>, V: AsRef<[u8]>>(
     let start = out.len();
     for (i, (name, value)) in headers.into_iter().enumerate() {
         let (name, value) = (name.as_ref(), value.as_ref());
-        // measured first, so that a huge value is refused without being copied
+        // Check the size first, to avoid copying an oversized value.
         let size = out.len() - start + packed_len(name) + packed_len(value);
         if i == MAX_HEADERS || size > MAX_PACKED {
             out.truncate(start);
@@ -51,7 +50,7 @@ fn packed_len(field: &[u8]) -> usize {
     decimal::width(field.len() as u64) + 1 + field.len()
 }
 
-/// Appends one header's name or value, whatever the limits say.
+/// Appends one name or value without checking the limits.
 pub(crate) fn pack_one(out: &mut Vec<u8>, field: &[u8]) {
     let mut prefix = [0; decimal::DIGITS_MAX + 1];
     let colon = decimal::write(&mut prefix, 0, field.len() as u64);
@@ -63,7 +62,7 @@ pub(crate) fn pack_one(out: &mut Vec<u8>, field: &[u8]) {
 #[cold]
 fn too_many(before: usize, size: usize) -> Error {
     let message = if before == MAX_HEADERS {
-        format!("a message has at most {MAX_HEADERS} headers")
+        format!("a message can have at most {MAX_HEADERS} headers")
     } else {
         format!(
             "header {} brings the packed headers to {size} bytes; at most {MAX_PACKED} are allowed",
@@ -73,36 +72,34 @@ fn too_many(before: usize, size: usize) -> Error {
     Error::new(ErrorKind::Argument, "headers", message)
 }
 
-/// The headers of a message, as they lie in its entry.
+/// A borrowed view of a message's headers.
 ///
-/// A view to copy around: it borrows, allocates nothing, and is read anew by each call. The bytes
-/// come from whoever wrote the entry, so every read can find the block [`Malformed`]; names and
-/// values need not be UTF-8, and a name may come more than once. Two views are equal when their
-/// bytes are.
+/// The view is `Copy` and does not allocate. Each call parses the stored bytes, so it can fail with
+/// [`Malformed`]. Names and values need not be UTF-8, and names may repeat. Views are equal if
+/// their encoded bytes are equal.
 ///
-/// `Debug` shows `name=value; name=value`, values included.
+/// `Debug` prints `name=value; name=value`, including the values.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Headers<'a> {
     block: &'a [u8],
 }
 
 impl<'a> Headers<'a> {
-    /// The view of a packed block; of an empty one when the entry has none.
     pub(crate) const fn new(block: &'a [u8]) -> Self {
         Self { block }
     }
 
-    /// Name and value of each header, in the order they were written. Ends after the first error.
+    /// Iterates over names and values in stored order. Stops after the first error.
     pub const fn iter(self) -> HeaderIter<'a> {
         HeaderIter { rest: self.block }
     }
 
-    /// The value of the first header with this name, byte for byte. What lies behind it is not
-    /// looked at.
+    /// Returns the value of the first header named `name`, compared bytewise.
     ///
     /// # Errors
     ///
-    /// [`Malformed::Headers`] when the block is broken before such a header is found.
+    /// Returns [`Malformed::Headers`] if the encoding is invalid up to the first match. Later
+    /// headers are not validated.
     pub fn get(self, name: &str) -> Result<Option<&'a [u8]>, Malformed> {
         for header in self {
             let (found, value) = header?;
@@ -113,32 +110,32 @@ impl<'a> Headers<'a> {
         Ok(None)
     }
 
-    /// What [`MAX_ATTEMPTS`] says; `None` where that is absent or no number.
+    /// Returns the [`MAX_ATTEMPTS`] value, or `None` if it is absent or invalid.
     pub(crate) fn max_attempts(self) -> Option<u32> {
         let text = self.get(MAX_ATTEMPTS).ok()??;
         let attempts = decimal::parse(text)?;
         Some(u32::try_from(attempts).unwrap_or(u32::MAX))
     }
 
-    /// How many headers there are. Walks the whole block.
+    /// Returns the number of headers, parsing all of them.
     ///
     /// # Errors
     ///
-    /// [`Malformed::Headers`] when the block is broken.
+    /// Returns [`Malformed::Headers`] if the encoding is invalid.
     pub fn len(self) -> Result<usize, Malformed> {
         self.iter().try_fold(0, |n, header| header.map(|_| n + 1))
     }
 
-    /// Whether there are none. Never fails: a broken block is not empty.
+    /// Returns `true` if there are no headers. An invalid block counts as non-empty.
     pub const fn is_empty(self) -> bool {
         self.block.is_empty()
     }
 
-    /// Whether the whole block can be read.
+    /// Validates all headers.
     ///
     /// # Errors
     ///
-    /// [`Malformed::Headers`] when it cannot.
+    /// Returns [`Malformed::Headers`] if the encoding is invalid.
     pub fn check(self) -> Result<(), Malformed> {
         self.len().map(drop)
     }
@@ -182,7 +179,7 @@ impl<'a> Iterator for HeaderIter<'a> {
         if self.rest.is_empty() {
             return None;
         }
-        let block = std::mem::take(&mut self.rest); // nothing is left after an error
+        let block = std::mem::take(&mut self.rest); // An error leaves `rest` empty.
         let header = unpack_one(block).and_then(|(name, rest)| {
             let (value, rest) = unpack_one(rest)?;
             self.rest = rest;
@@ -194,7 +191,7 @@ impl<'a> Iterator for HeaderIter<'a> {
 
 impl FusedIterator for HeaderIter<'_> {}
 
-/// The first field of a block, and what follows it.
+/// Splits off the first name or value.
 fn unpack_one(block: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = decimal::split(block)?;
     rest.strip_prefix(b":")?
@@ -214,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_are_packed_as_everywhere() {
+    fn encoding_matches_redisevents() {
         for (headers, text) in [
             (&[] as &[_], ""),
             (&[("source", "web")], "6:source3:web"),
@@ -242,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_header_of_a_name_is_found() {
+    fn get_returns_first_match() {
         let block = packed(&[("a", "1"), ("b", ""), ("a", "2"), ("", "e")]);
         let view = Headers::new(&block);
         assert_eq!(view.get("a"), Ok(Some(&b"1"[..])));
@@ -258,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cap_of_attempts_is_a_number_or_none() {
+    fn invalid_max_attempts_is_ignored() {
         for (text, cap) in [
             ("0", Some(0)),
             ("3", Some(3)),
@@ -280,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_blocks_are_refused_once_and_then_end() {
+    fn invalid_block_yields_one_error() {
         for text in [
             "1:a",
             "x:a1:b",
@@ -311,12 +308,12 @@ mod tests {
     }
 
     #[test]
-    fn the_limits_are_named_and_nothing_is_left_behind() {
+    fn exceeding_limits_fails_without_changing_output() {
         let mut out = b"kept".to_vec();
         pack(&mut out, vec![("n", "v"); 64]).unwrap();
         assert_eq!(Headers::new(&out[4..]).len(), Ok(64));
 
-        // `1:n` and `4:` before 8181 bytes of value: 8192 in all
+        // The name (3 bytes), length prefix (5 bytes) and value total 8192 bytes.
         let fits = "v".repeat(MAX_PACKED - 3 - 5);
         let over = "v".repeat(MAX_PACKED - 3 - 4);
         out.truncate(4);
@@ -335,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn reading_is_not_held_to_the_limits_of_writing() {
+    fn write_limits_do_not_apply_to_reading() {
         let block = b"1:n1:v".repeat(2000);
         assert_eq!(Headers::new(&block).len(), Ok(2000));
     }
@@ -355,7 +352,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_read_without_reaching_beyond_them(
+        fn arbitrary_input_stays_in_bounds(
             block in prop_oneof![vec(any::<u8>(), 0..64), "([0-9]{0,22}:?[a-z]{0,3}){0,6}".prop_map(String::into_bytes)],
         ) {
             let view = Headers::new(&block);

@@ -1,4 +1,4 @@
-//! Ids of stream entries.
+//! Stream entry IDs.
 
 use std::{
     fmt,
@@ -12,17 +12,16 @@ use crate::{
     error::{Error, ErrorKind},
 };
 
-/// Bytes of the longest id.
 pub(crate) const ID_MAX: usize = 2 * DIGITS_MAX + 1;
 
-/// Implementations in other languages keep sequences as signed numbers.
+/// Other RedisEvents clients store sequence numbers as signed 64-bit integers.
 const LAST_PORTABLE_SEQ: u64 = i64::MAX as u64;
 
-/// The id of a stream entry: a time in milliseconds since the Unix epoch, and a sequence number
-/// that tells entries of one millisecond apart.
+/// A stream entry ID: a Unix timestamp in milliseconds and a sequence number within that
+/// millisecond.
 ///
-/// The server gives ids out in growing order within a stream, and they compare in that order.
-/// Written as `1726000000000-42`, which is also what parsing expects: both halves, digits only.
+/// IDs increase within a stream and compare in that order. The text form is `1726000000000-42`.
+/// Parsing requires both parts and accepts only digits in them.
 ///
 /// ```
 /// use streamlane::StreamId;
@@ -39,13 +38,13 @@ pub struct StreamId {
 }
 
 impl StreamId {
-    /// `0-0`: before every entry. No entry has this id. Also the default.
+    /// `0-0`, the default. It precedes every entry and is never assigned to one.
     pub const MIN: Self = Self::new(0, 0);
 
-    /// The largest id there is.
+    /// The largest possible ID.
     pub const MAX: Self = Self::new(u64::MAX, u64::MAX);
 
-    /// An id of its two halves: milliseconds since the Unix epoch, and the sequence number.
+    /// Creates an ID from a Unix timestamp in milliseconds and a sequence number.
     pub const fn new(ms: u64, seq: u64) -> Self {
         Self { ms, seq }
     }
@@ -60,22 +59,23 @@ impl StreamId {
         self.seq
     }
 
-    /// When the entry was added, to the millisecond.
+    /// Returns the time the entry was added, with millisecond precision.
     pub fn timestamp(self) -> SystemTime {
         UNIX_EPOCH + Duration::from_millis(self.ms)
     }
 
-    /// The smallest id an entry added at `moment` can have; fractions of a millisecond are dropped.
-    /// [`MIN`](Self::MIN) for moments before 1970.
+    /// Returns the smallest ID for the given time, rounded down to milliseconds.
+    ///
+    /// Returns [`MIN`](Self::MIN) for times before 1970.
     pub fn starting_at(moment: SystemTime) -> Self {
         Self::new(clock::unix_ms(moment), 0)
     }
 
-    /// The id to have read up to, so that the entry `self` comes next. `0-0` stays as it is.
+    /// Returns the preceding ID, so that reading after it starts at `self`. Saturates at `0-0`.
     ///
-    /// It is the largest id below `self`, save that the last sequence number of a millisecond counts
-    /// as 9223372036854775807 (2⁶³ − 1): readers in other languages take a position above that for
-    /// no position at all. No server gives out a sequence number that large by itself.
+    /// When moving to the previous millisecond, the sequence number is `i64::MAX`, because other
+    /// RedisEvents clients cannot parse larger values. Redis never generates such sequence numbers
+    /// in practice.
     #[must_use]
     pub const fn before(self) -> Self {
         match self {
@@ -85,13 +85,13 @@ impl StreamId {
         }
     }
 
-    /// Whether it stands for a moment, as the place before the first entry of a millisecond does, and
-    /// not for an entry: see [`before`](Self::before).
+    /// Returns whether this is a millisecond boundary from [`before`](Self::before) rather than a
+    /// real entry ID.
     pub(crate) const fn is_moment(self) -> bool {
         self.seq == LAST_PORTABLE_SEQ
     }
 
-    /// The smallest id above `self`. [`MAX`](Self::MAX) stays as it is.
+    /// Returns the next larger ID. Saturates at [`MAX`](Self::MAX).
     #[must_use]
     pub const fn next(self) -> Self {
         match self {
@@ -101,7 +101,7 @@ impl StreamId {
         }
     }
 
-    /// Reads `ms-seq`; `None` on anything else, the shorthands of commands (`5`, `$`, `*`) included.
+    /// Parses `ms-seq`. Shorthands such as `5`, `$` and `*` are not accepted.
     #[inline]
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         match decimal::usual_id(text) {
@@ -117,7 +117,7 @@ impl StreamId {
         Some(Self { ms, seq })
     }
 
-    /// Writes the id at the front of `buf` and returns what was written.
+    /// Formats the ID into `buf` and returns the written bytes.
     pub(crate) fn encode(self, buf: &mut [u8; ID_MAX]) -> &[u8] {
         let end = self.write(buf, 0);
         &buf[..end]
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_written_and_read_as_the_server_does() {
+    fn text_format_matches_redis() {
         for (ms, seq, text) in [
             (0, 0, "0-0"),
             (1, 0, "1-0"),
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_id_is_refused() {
+    fn invalid_ids_are_rejected() {
         for text in [
             "",
             "-",
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_and_moments_convert() {
+    fn ids_convert_to_and_from_timestamps() {
         let t = clock::parse_moment("2024-09-10T20:26:40.123999Z").unwrap();
         let east = clock::parse_moment("2024-09-10T22:26:40.123999+02:00").unwrap();
         let start = StreamId::starting_at(t);
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_step_over_milliseconds() {
+    fn before_and_next_cross_millisecond_boundaries() {
         for (of, before) in [
             ("0-0", "0-0"),
             ("0-1", "0-0"),
@@ -294,7 +294,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_make_the_parser_panic(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+        fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
             if let Some(id) = StreamId::parse(&bytes) {
                 prop_assert_eq!(StreamId::parse(id.to_string().as_bytes()), Some(id));
             }

@@ -1,5 +1,4 @@
-//! Who an instance is: the id that claims and positions carry, the pod it runs in, and the name its
-//! connections show to `CLIENT LIST`.
+//! Instance IDs, pod names and the client names shown by `CLIENT LIST`.
 
 use std::{
     fmt,
@@ -11,44 +10,41 @@ use sha2::{Digest, Sha256};
 
 use crate::clock;
 
-/// Bytes of an id in its text form.
 pub(crate) const GUID_LEN: usize = 36;
 
-/// Where the text form has its hyphens.
 const HYPHENS: [usize; 4] = [8, 13, 18, 23];
 
 const CLIENT_NAME_MAX: usize = 256;
 
-/// The id of an instance, written like `1b3a45ca-59c5-d080-8e1c-02429c2efc50`.
+/// An instance's UUID, such as `1b3a45ca-59c5-d080-8e1c-02429c2efc50`.
 ///
-/// It holds its bytes in the order of the text, so it compares as the text does, which is what
-/// breaks ties between instances.
+/// IDs compare like their text form. That order breaks ties between instances.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub(crate) struct InstanceId([u8; 16]);
 
 impl InstanceId {
-    /// Nobody: what is read where no id was written.
+    /// The value used when no ID is stored.
     #[cfg(test)]
     pub(crate) const ZERO: Self = Self([0; 16]);
 
-    /// Stamped on what an operator writes, so that no instance takes it for its own or a rival's.
+    /// Marks admin writes, so that instances do not mistake them for their own or for a conflict.
     pub(crate) const ADMIN: Self = Self(*b"orangeAdminReset");
 
-    /// The id that belongs to a name, the same in every process and every implementation.
+    /// Derives an ID from the SHA-256 of `name`, as all RedisEvents clients do.
     pub(crate) fn derive(name: &str) -> Self {
         let digest = Sha256::digest(name.as_bytes());
         let mut b = [0; 16];
         b.copy_from_slice(&digest[..16]);
         b[6] = b[6] & 0x0f | 0x80;
         b[8] = b[8] & 0x3f | 0x80;
-        // Peers keep the first three groups little-endian in memory, which turns them round in text.
+        // Match the .NET `Guid` layout, in which the first three groups are little-endian.
         b[0..4].reverse();
         b[4..6].reverse();
         b[6..8].reverse();
         Self(b)
     }
 
-    /// A new id, different at every call and in every process.
+    /// Generates a random version 4 UUID.
     pub(crate) fn random() -> Self {
         let mut b = random_bytes();
         b[6] = b[6] & 0x0f | 0x40;
@@ -56,8 +52,8 @@ impl InstanceId {
         Self(b)
     }
 
-    /// The id of this process: of its `POD_NAME`, else of its host and `STREAMS_INSTANCE_INDEX`,
-    /// else random, but then the same at every call. Set but empty counts as not set.
+    /// Derives the ID from `POD_NAME`, or else from the host name and `STREAMS_INSTANCE_INDEX`.
+    /// Falls back to one random ID per process. Empty variables count as unset.
     pub(crate) fn from_env(lookup: impl Fn(&str) -> Option<String>) -> Self {
         static OF_PROCESS: OnceLock<InstanceId> = OnceLock::new();
         let set = |name| lookup(name).filter(|value| !value.is_empty());
@@ -70,7 +66,7 @@ impl InstanceId {
         }
     }
 
-    /// Reads the text form, in either case.
+    /// Parses the hyphenated form, ignoring case.
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         if text.len() != GUID_LEN || HYPHENS.iter().any(|at| text[*at] != b'-') {
             return None;
@@ -87,7 +83,6 @@ impl InstanceId {
         Some(Self(bytes))
     }
 
-    /// The text form.
     pub(crate) fn encode(self) -> [u8; GUID_LEN] {
         let digits = self.0.iter().flat_map(|b| [b >> 4, b & 0x0f]);
         let mut text = [b'-'; GUID_LEN];
@@ -102,10 +97,9 @@ impl InstanceId {
     }
 }
 
-/// Bytes that differ at every call and in every process. No secret is made of them.
+/// Returns random bytes that are not suitable for cryptography.
 pub(super) fn random_bytes() -> [u8; 16] {
-    // Each RandomState has fresh keys out of the system's randomness. Process and time keep a
-    // forked child, which inherits them, apart from its parent.
+    // A forked child inherits the `RandomState` keys, so also mix in the process ID and time.
     let (state, salt) = (RandomState::new(), (std::process::id(), clock::wall()));
     let mut b = [0; 16];
     b[..8].copy_from_slice(&state.hash_one((salt, 0)).to_le_bytes());
@@ -125,8 +119,7 @@ impl fmt::Debug for InstanceId {
     }
 }
 
-/// The pod this process runs in, for people to read: `POD_NAME` without surrounding blanks, else the
-/// name of the host, else `unknown`.
+/// Returns the trimmed `POD_NAME`, or else the host name, or `unknown`.
 pub(crate) fn pod_name(lookup: impl Fn(&str) -> Option<String>) -> String {
     let pod = lookup("POD_NAME").unwrap_or_default();
     match pod.trim() {
@@ -135,7 +128,7 @@ pub(crate) fn pod_name(lookup: impl Fn(&str) -> Option<String>) -> String {
     }
 }
 
-/// The host's name up to its first dot, as peers see it too.
+/// Returns the host name up to the first dot, as other RedisEvents clients do.
 fn host_name() -> String {
     let uname = rustix::system::uname();
     let name = uname.nodename().to_string_lossy();
@@ -145,8 +138,8 @@ fn host_name() -> String {
     }
 }
 
-/// A connection's name: the parts joined by `:`, with what a name may not hold replaced by `-`,
-/// `unknown` for empty parts, cut to 256 bytes.
+/// Joins `parts` with `:` into a client name of at most 256 bytes. Invalid characters become `-`
+/// and empty parts become `unknown`.
 pub(crate) fn client_name(parts: &[&str]) -> String {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "._:-".contains(c);
     let mut name = String::new();
@@ -157,7 +150,7 @@ pub(crate) fn client_name(parts: &[&str]) -> String {
         let part = if part.is_empty() { "unknown" } else { part };
         name.extend(part.chars().map(|c| if allowed(c) { c } else { '-' }));
     }
-    name.truncate(CLIENT_NAME_MAX); // ASCII by now
+    name.truncate(CLIENT_NAME_MAX); // Cannot panic: the name is ASCII.
     name
 }
 
@@ -175,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn names_have_the_ids_other_implementations_derive() {
+    fn derived_ids_match_redisevents() {
         for (name, id) in [
             ("svc-0", "1b3a45ca-59c5-d080-8e1c-02429c2efc50"),
             ("svc-1", "11c7db43-78ec-ec85-be43-a32aea5fd96e"),
@@ -198,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn random_ids_differ_and_say_that_they_are_random() {
+    fn random_ids_are_unique_v4_uuids() {
         let ids: Vec<_> = (0..100).map(|_| InstanceId::random()).collect();
         for (i, id) in ids.iter().enumerate() {
             let text = id.to_string();
@@ -209,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_hyphenated_form_is_read() {
+    fn only_hyphenated_form_is_parsed() {
         let text = "1b3a45ca-59c5-d080-8e1c-02429c2efc50";
         let id = InstanceId::derive("svc-0");
         assert_eq!(InstanceId::parse(text.as_bytes()), Some(id));
@@ -230,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pod_name_goes_before_the_index_and_both_before_chance() {
+    fn id_prefers_pod_name_then_index_then_random() {
         let by_pod = env(&[("POD_NAME", "svc-0"), ("STREAMS_INSTANCE_INDEX", "7")]);
         assert_eq!(InstanceId::from_env(by_pod), InstanceId::derive("svc-0"));
 
@@ -244,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_always_has_a_name() {
+    fn pod_name_falls_back_to_host_name() {
         assert_eq!(pod_name(env(&[("POD_NAME", " svc-0\n")])), "svc-0");
         let host = pod_name(env(&[]));
         assert_eq!(pod_name(env(&[("POD_NAME", "  ")])), host);
@@ -252,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn client_names_hold_only_what_the_server_takes() {
+    fn client_names_are_sanitized() {
         for (parts, name) in [
             (&["streams", "shop", "svc-0"] as &[_], "streams:shop:svc-0"),
             (
@@ -276,7 +269,7 @@ mod tests {
         }
 
         #[test]
-        fn no_text_makes_the_parser_panic(bytes in prop::collection::vec(any::<u8>(), 30..40)) {
+        fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 30..40)) {
             if let Some(id) = InstanceId::parse(&bytes) {
                 prop_assert_eq!(id.to_string().into_bytes(), bytes.to_ascii_lowercase());
             }

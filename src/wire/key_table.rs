@@ -1,11 +1,11 @@
-//! Every key there can be under the prefix: what it is called, what it holds and how long it lives. One table,
-//! which the page about keys shows, and by which whoever deletes a topic or looks at a server reads key names.
+//! The table of all Redis keys, used to generate the key reference and to parse key names in admin
+//! operations.
 
 use std::fmt::Write as _;
 
 use super::Keys;
 
-/// What a key is for. The order is that of the page.
+/// The purpose of a key, in documentation order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) enum KeyUse {
     Topics,
@@ -32,31 +32,29 @@ pub(crate) enum KeyUse {
     Dedupe,
 }
 
-/// How long a key lives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Lifetime {
-    /// Until somebody deletes it.
+    /// No TTL.
     Stays,
-    /// The key stays for as long as it has fields, and these expire where the server can do that.
+    /// No key TTL, but the fields expire if the server supports it.
     FieldsExpire,
-    /// It has a time to live.
     Expires,
 }
 
-/// Who a key belongs to: with what it is deleted.
+/// The entity whose deletion also deletes the key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Owner {
-    /// All topics together.
+    /// Shared by all topics.
     Prefix,
     Topic,
-    /// A topic, or one of its partitions where they are spread over the slots of a cluster.
+    /// The topic, or a partition if partitions are not co-located.
     Place,
     Consumer,
-    /// Whoever uses the library: no call deletes it.
+    /// The application. Admin operations never delete these keys.
     User,
 }
 
-/// The text in braces, by which a cluster places a key.
+/// The contents of a key's hash tag.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Tag {
     None,
@@ -66,7 +64,7 @@ enum Tag {
     Scope,
 }
 
-/// What follows.
+/// The part of a key after its hash tag.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Tail {
     Text(&'static str),
@@ -78,22 +76,20 @@ enum Tail {
     Consumer,
     /// `:C:meta`.
     ConsumerMeta,
-    /// This text and anything behind it.
+    /// A literal prefix, and the documentation placeholder for the name after it.
     Named(&'static str, &'static str),
 }
 
-/// One row of the table.
 #[derive(Debug)]
 pub(crate) struct KeyRow {
     pub(crate) of: KeyUse,
     head: &'static str,
     tag: Tag,
     tail: Tail,
-    /// As `TYPE` names it; `any` where that is for its owner to say.
+    /// The Redis `TYPE`, or `any` if the application chooses it.
     pub(crate) holds: &'static str,
     pub(crate) lifetime: Lifetime,
     pub(crate) owner: Owner,
-    /// For people.
     what: &'static str,
 }
 
@@ -116,7 +112,6 @@ const fn row(
     }
 }
 
-/// The table.
 pub(crate) const KEY_TABLE: &[KeyRow] = {
     use Lifetime::{Expires, FieldsExpire, Stays};
     &[
@@ -125,188 +120,191 @@ pub(crate) const KEY_TABLE: &[KeyRow] = {
             ("topics", Tag::None, Tail::Text("")),
             "zset",
             (Stays, Owner::Prefix),
-            "The names of all topics, each with the score 0, so that they are found in order and page by page. \
-             Written by every publisher and consumer, once for each topic it uses, and by `Admin::adopt`.",
+            "All topic names, with score 0 for lexicographic paging. Written by publishers \
+             and consumers on first use of a topic, and by `Admin::adopt`.",
         ),
         row(
             KeyUse::TopicMeta,
             ("m:", Tag::Topic, Tail::Text("")),
             "hash",
             (Stays, Owner::Topic),
-            "How many partitions a topic has, the version of its entries, its partitioner, and when it was made. \
-             Written by whoever uses it first or enlarges it.",
+            "Topic metadata: partition count, entry format version, partitioner and creation \
+             time. Written when the topic is created or gains partitions.",
         ),
         row(
             KeyUse::Stream,
             ("s:", Tag::Topic, Tail::Partition),
             "stream",
             (Stays, Owner::Topic),
-            "The entries of a partition, and the groups of the queues that read it. Written by publishers.",
+            "A partition's entries and consumer groups. Written by publishers.",
         ),
         row(
             KeyUse::SpreadStream,
             ("s:", Tag::None, Tail::TopicAndPartition),
             "stream",
             (Stays, Owner::Topic),
-            "The same, where `CoLocatePartitions` is false.",
+            "A partition's stream when `CoLocatePartitions` is false.",
         ),
         row(
             KeyUse::Consumers,
             ("c:", Tag::Topic, Tail::Text("")),
             "hash",
             (Stays, Owner::Topic),
-            "The consumers of a topic by name, and in which way each keeps what is finished. Written by each when \
-             it starts.",
+            "The topic's consumers and how each tracks its progress. Written by consumers at \
+             startup.",
         ),
         row(
             KeyUse::Positions,
             ("p:", Tag::Topic, Tail::Consumer),
             "hash",
             (Stays, Owner::Consumer),
-            "The position of each partition, and reset markers. Written by the owners of the partitions.",
+            "Committed positions and reset markers, by partition. Written by partition \
+             owners.",
         ),
         row(
             KeyUse::PositionsMeta,
             ("p:", Tag::Topic, Tail::ConsumerMeta),
             "hash",
             (Stays, Owner::Consumer),
-            "When each position was stored and by whom, its ordinal, what is being handled, and how far groups \
-             are. Written beside positions, and by queues.",
+            "Position metadata: commit time, writer, ordinal, in-flight message and consumer \
+             group checkpoints. Written with positions, and by queues.",
         ),
         row(
             KeyUse::Claims,
             ("o:", Tag::Topic, Tail::Consumer),
             "hash",
             (FieldsExpire, Owner::Consumer),
-            "Who owns which partition, and which instances live. Written and renewed by each instance.",
+            "Partition leases and instance heartbeats. Written and renewed by each instance.",
         ),
         row(
             KeyUse::Expiries,
             ("e:", Tag::Topic, Tail::Consumer),
             "zset",
             (Stays, Owner::Consumer),
-            "When the claims end, on servers whose hash fields cannot expire (Redis before 7.4, Valkey before 9). \
-             Written with the claims.",
+            "Lease expiry times, on servers without hash field expiration (Redis before 7.4, \
+             Valkey before 9). Written with the leases.",
         ),
         row(
             KeyUse::Retries,
             ("rt:", Tag::Topic, Tail::Consumer),
             "stream",
             (Stays, Owner::Consumer),
-            "What a queue is to be handed once more, and what was replayed for it. Written by its instances and \
-             by `DeadLetters::replay`.",
+            "A queue's due retries and replayed messages. Written by its instances and by \
+             `DeadLetters::replay`.",
         ),
         row(
             KeyUse::RetryBucket,
             ("r:", Tag::Topic, Tail::Consumer),
             "zset",
             (Stays, Owner::Consumer),
-            "When a queue is to be handed what failed: ids of items by milliseconds of the server's clock. Written \
-             by its instances.",
+            "IDs of a queue's scheduled retries, scored by due time (server clock, \
+             milliseconds). Written by its instances.",
         ),
         row(
             KeyUse::RetryItems,
             ("ri:", Tag::Topic, Tail::Consumer),
             "hash",
             (Stays, Owner::Consumer),
-            "Those items themselves.",
+            "The messages of scheduled retries, by ID.",
         ),
         row(
             KeyUse::DeadLetters,
             ("d:", Tag::Topic, Tail::Consumer),
             "stream",
             (Stays, Owner::Consumer),
-            "Messages that failed for good, with their bodies. Written by the consumer; bounded by `DeadLetters`.",
+            "Dead letters, including their bodies. Written by the consumer and limited by \
+             the `DeadLetters` settings.",
         ),
         row(
             KeyUse::DeadLettersMeta,
             ("d:", Tag::Topic, Tail::ConsumerMeta),
             "hash",
             (Stays, Owner::Consumer),
-            "Which letters were replayed and as what, and which was the last of each partition.",
+            "Replay records, and the last dead letter of each partition.",
         ),
         row(
             KeyUse::Payload,
             ("x:", Tag::Place, Tail::Named(":", "ID")),
             "string",
             (Expires, Owner::Place),
-            "A body that is kept apart (`ClaimCheck`), for `PayloadTtlSeconds`. Written with the entry that refers \
-             to it.",
+            "An externally stored body (`ClaimCheck`), kept for `PayloadTtlSeconds`. Written \
+             with the entry that references it.",
         ),
         row(
             KeyUse::Once,
             ("once:", Tag::Place, Tail::Named(":", "ID")),
             "string",
             (Expires, Owner::Place),
-            "Under which id the message of a dedupe id was published, or that it waits for its time; for as long \
-             as the publisher said.",
+            "A dedupe marker with the ID of the published or scheduled message. The \
+             publisher sets the TTL.",
         ),
         row(
             KeyUse::Delays,
             ("dl:", Tag::Place, Tail::Text("")),
             "zset",
             (Stays, Owner::Place),
-            "When delayed messages are due: their ids by milliseconds of the server's clock. Written by publishers.",
+            "IDs of delayed messages, scored by due time (server clock, milliseconds). \
+             Written by publishers.",
         ),
         row(
             KeyUse::DelayItems,
             ("di:", Tag::Place, Tail::Text("")),
             "hash",
             (Stays, Owner::Place),
-            "Those messages themselves.",
+            "Delayed messages, by ID.",
         ),
         row(
             KeyUse::DelayLease,
             ("dl:", Tag::Place, Tail::Text(":mover")),
             "string",
             (Expires, Owner::Place),
-            "Which process publishes them when they are due. It is there only while something is due soon.",
+            "The lease of the process that publishes delayed messages. Exists only while a \
+             message is due soon.",
         ),
         row(
             KeyUse::TrimLease,
             ("tr:", Tag::Topic, Tail::Text("")),
             "string",
             (Expires, Owner::Topic),
-            "Which process trims the topic by age, where that is set (`RetentionSeconds`).",
+            "The lease of the process that trims the topic by age (`RetentionSeconds`).",
         ),
         row(
             KeyUse::State,
             ("", Tag::Topic, Tail::Named(":state:", "NAME")),
             "any",
             (Stays, Owner::User),
-            "What an outbox writes beside a topic; the streams of a state store; and, under a `NAME` that ends in \
-             `:high-water`, how far a forwarder is.",
+            "Outbox state, state store streams, and forwarder high-water marks (if `NAME` \
+             ends in `:high-water`).",
         ),
         row(
             KeyUse::Dedupe,
             ("dedupe:", Tag::Scope, Tail::Named(":", "ID")),
             "string",
             (Expires, Owner::User),
-            "That an id was seen: of an `Idempotency` of that scope, or of a forwarder.",
+            "An `Idempotency` marker or a forwarder's dedupe marker.",
         ),
     ]
 };
 
-/// What a key name says.
+/// A parsed key name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct KeyName<'a> {
     pub(crate) of: KeyUse,
-    /// The topic; of a dedupe key its scope; empty for what belongs to all of them.
+    /// The topic, or the scope of an idempotency key. Empty for global keys.
     pub(crate) topic: &'a str,
-    /// Empty unless it is a consumer's.
+    /// Empty unless the key belongs to a consumer.
     pub(crate) consumer: &'a str,
-    /// Of what lies beside one stream of a topic whose partitions are spread, and of streams.
+    /// Set for streams, and for per-partition keys of topics that are not co-located.
     pub(crate) partition: Option<u32>,
 }
 
 impl KeyRow {
-    /// The row about keys of this use.
     pub(crate) fn about(of: KeyUse) -> &'static Self {
         let found = KEY_TABLE.iter().find(|row| row.of == of);
-        found.unwrap_or(&KEY_TABLE[0]) // a test sees to it that there is one
+        found.unwrap_or(&KEY_TABLE[0]) // A test checks that every kind has a row.
     }
 
-    /// What a key says whose prefix was taken off; `None` when it is not of this row.
+    /// Parses a key without its prefix. Returns `None` if it does not match this row.
     fn read<'a>(&self, keys: &Keys, key: &'a str) -> Option<KeyName<'a>> {
         let rest = key.strip_prefix(self.head)?;
         let mut name = KeyName {
@@ -358,7 +356,7 @@ impl KeyRow {
         }
     }
 
-    /// The names of such keys, as the page has them.
+    /// Returns the key pattern shown in the documentation.
     pub(crate) fn pattern(&self) -> String {
         let tag = match self.tag {
             Tag::None => "",
@@ -378,7 +376,7 @@ impl KeyRow {
     }
 }
 
-/// A partition's number as it stands in a key.
+/// Parses a partition number without a sign or leading zeros.
 fn partition(digits: &str) -> Option<u32> {
     let plain = digits.bytes().all(|b| b.is_ascii_digit());
     let canonical = digits == "0" || !digits.starts_with('0');
@@ -389,14 +387,14 @@ fn partition(digits: &str) -> Option<u32> {
 }
 
 impl Keys {
-    /// The topic and partition of a stream's whole key that has no braces.
+    /// Parses the topic and partition from a stream key that has no hash tag.
     fn spread_stream<'a>(&self, key: &'a str) -> Option<(&'a str, u32)> {
         let name = key.strip_prefix(self.prefix())?.strip_prefix("s:")?;
         let (topic, p) = name.rsplit_once(':')?;
         Some((topic, partition(p)?)).filter(|_| !topic.is_empty())
     }
 
-    /// What the name of a key says; `None` when it is none of the table's.
+    /// Parses a key name. Returns `None` if it is not in the table.
     pub(crate) fn read<'a>(&self, key: &'a [u8]) -> Option<KeyName<'a>> {
         self.read_all(key).next()
     }
@@ -409,15 +407,15 @@ impl Keys {
     }
 }
 
-/// The table as the page about keys has it. Not for use: it keeps the page and the code together.
+/// Renders the key reference as Markdown. Not public API.
 pub fn keys_table() -> String {
     let mut out = String::from(
-        "| key | type | lifetime | belongs to | what it holds, and who writes it |\n| --- | --- | --- | --- | --- |\n",
+        "| key | type | lifetime | belongs to | contents and writer |\n| --- | --- | --- | --- | --- |\n",
     );
     for row in KEY_TABLE {
         let lifetime = match row.lifetime {
-            Lifetime::Stays => "stays",
-            Lifetime::FieldsExpire => "stays while it has fields, which expire",
+            Lifetime::Stays => "persistent",
+            Lifetime::FieldsExpire => "until its last field expires",
             Lifetime::Expires => "expires",
         };
         let owner = match row.owner {
@@ -425,7 +423,7 @@ pub fn keys_table() -> String {
             Owner::Topic => "topic",
             Owner::Place => "topic `T`, or its partition",
             Owner::Consumer => "consumer `C` of `T`",
-            Owner::User => "you",
+            Owner::User => "application",
         };
         let (pattern, holds, what) = (row.pattern(), row.holds, row.what);
         let _ = writeln!(
@@ -436,8 +434,8 @@ pub fn keys_table() -> String {
     out
 }
 
-/// Which rows of the table a key is of: name, type and whether it expires. Not for use: it is how a test
-/// compares the table with a server.
+/// Returns the pattern, type and expiry flag of each row that matches `key`. Only for tests; not
+/// public API.
 pub fn keys_of(prefix: &str, key: &[u8]) -> Vec<(String, &'static str, bool)> {
     let Ok(keys) = Keys::with_prefix(prefix) else {
         return Vec::new();
@@ -463,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_that_is_built_is_read_as_what_it_is() {
+    fn every_generated_key_is_parsed() {
         let keys = Keys::default();
         let spread = keys.stream("a:b", 3, false);
         for (key, of, consumer, partition) in [
@@ -523,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_of_nobody_is_read_as_nothing() {
+    fn unknown_keys_are_not_parsed() {
         for key in [
             "",
             "m:{a}",
@@ -554,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn every_use_has_one_row() {
+    fn every_key_kind_has_one_row() {
         let mut uses: Vec<_> = KEY_TABLE.iter().map(|row| row.of).collect();
         for of in &uses {
             assert_eq!(KeyRow::about(*of).of, *of);
@@ -563,15 +561,15 @@ mod tests {
         uses.sort_unstable();
         uses.dedup();
         assert_eq!((uses.len(), uses.last()), (n, Some(&KeyUse::Dedupe)));
-        assert_eq!(KeyUse::Dedupe as usize + 1, n, "a use without a row");
+        assert_eq!(KeyUse::Dedupe as usize + 1, n, "a key kind has no row");
     }
 
     #[test]
-    fn the_page_shows_the_table() {
+    fn documented_key_table_is_up_to_date() {
         let (page, table) = (include_str!("../docs/keys.md"), keys_table());
         assert!(
             page.contains(&table),
-            "bring docs/keys.md up to date:\n{table}"
+            "src/docs/keys.md must be regenerated:\n{table}"
         );
     }
 }

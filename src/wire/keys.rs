@@ -1,14 +1,13 @@
-//! The names of the keys a topic lives under, and which names a topic or a consumer may have.
+//! Redis key names, and validation of topic and consumer names.
 
 use crate::error::Error;
 
-/// What every key starts with unless set otherwise.
 pub(crate) const DEFAULT_PREFIX: &str = "re:";
 
-/// Ends the key of the diagnostics beside a position hash.
+/// Suffix of metadata keys.
 const META: &str = ":meta";
 
-/// Builds key names. The braces around the topic put all its keys into one slot of a cluster.
+/// Builds key names. The topic is the hash tag, so all its keys share a cluster slot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Keys {
     prefix: Box<str>,
@@ -23,10 +22,9 @@ impl Default for Keys {
 }
 
 impl Keys {
-    /// Keys that start with `prefix`, taken as it is; [`DEFAULT_PREFIX`] when it is blank.
+    /// Uses `prefix` verbatim, or [`DEFAULT_PREFIX`] if it is blank.
     ///
-    /// A configuration error when the prefix holds a brace, which would change the slots of its
-    /// keys, or a control character.
+    /// Fails if it contains a control character or a brace, which would change the hash tag.
     pub(crate) fn with_prefix(prefix: &str) -> Result<Self, Error> {
         if prefix.trim().is_empty() {
             return Ok(Self::default());
@@ -41,8 +39,7 @@ impl Keys {
         &self.prefix
     }
 
-    /// The stream of a partition. Without `co_located` the partitions of a topic spread over the
-    /// slots of a cluster.
+    /// A partition's stream. It has a hash tag only if `co_located`.
     pub(crate) fn stream(&self, topic: &str, partition: u32, co_located: bool) -> String {
         let prefix = &self.prefix;
         if co_located {
@@ -57,108 +54,105 @@ impl Keys {
         format!("{}p:{{{topic}}}:{consumer}", self.prefix)
     }
 
-    /// What [`positions`](Self::positions) of a topic, or of all of them, match, as `SCAN` takes it.
+    /// A `SCAN` pattern for the [`positions`](Self::positions) keys of one topic or all topics.
     pub(crate) fn positions_pattern(&self, topic: Option<&str>) -> String {
         let topic = topic.map_or_else(|| "*".into(), escaped);
         format!("{}p:{{{topic}}}:*", escaped(&self.prefix))
     }
 
-    /// The hash of diagnostics and ordinals beside the positions.
+    /// The hash of position metadata and ordinals.
     pub(crate) fn positions_meta(&self, topic: &str, consumer: &str) -> String {
         format!("{}p:{{{topic}}}:{consumer}{META}", self.prefix)
     }
 
-    /// Who owns which partition, and which instances are present.
+    /// The hash of partition leases and instance heartbeats.
     pub(crate) fn ownership(&self, topic: &str, consumer: &str) -> String {
         format!("{}o:{{{topic}}}:{consumer}", self.prefix)
     }
 
-    /// When what is in the hash of [`ownership`](Self::ownership) ends, where the server has no expiry of
-    /// hash fields: a sorted set of the fields by the milliseconds of the server's clock.
+    /// The sorted set of [`ownership`](Self::ownership) expiry times, for servers without hash
+    /// field expiration.
     pub(crate) fn expiries(&self, topic: &str, consumer: &str) -> String {
         format!("{}e:{{{topic}}}:{consumer}", self.prefix)
     }
 
-    /// The dead letters of a consumer: a stream.
+    /// A consumer's dead-letter stream.
     pub(crate) fn dead_letters(&self, topic: &str, consumer: &str) -> String {
         format!("{}d:{{{topic}}}:{consumer}", self.prefix)
     }
 
-    /// What became of its dead letters, and which was the last of each partition: a hash.
+    /// The hash of replay records and each partition's last dead letter.
     pub(crate) fn dead_letters_meta(&self, topic: &str, consumer: &str) -> String {
         format!("{}d:{{{topic}}}:{consumer}{META}", self.prefix)
     }
 
-    /// The consumers of a topic by name, and in which way each keeps what is finished: a hash.
+    /// The hash of a topic's registered consumers.
     pub(crate) fn consumers(&self, topic: &str) -> String {
         format!("{}c:{{{topic}}}", self.prefix)
     }
 
-    /// What a consumer in a group is to be handed once more, and what was replayed for it: a stream.
+    /// The stream of a queue's due retries and replayed messages.
     pub(crate) fn retries(&self, topic: &str, consumer: &str) -> String {
         format!("{}rt:{{{topic}}}:{consumer}", self.prefix)
     }
 
-    /// When that is to be: a sorted set of the ids of [items](Self::retry_items).
+    /// The sorted set of [retry item](Self::retry_items) IDs by due time.
     pub(crate) fn retry_bucket(&self, topic: &str, consumer: &str) -> String {
         format!("{}r:{{{topic}}}:{consumer}", self.prefix)
     }
 
-    /// What is to be handed over once more when it is due: a hash.
+    /// The hash of scheduled retries.
     pub(crate) fn retry_items(&self, topic: &str, consumer: &str) -> String {
         format!("{}ri:{{{topic}}}:{consumer}", self.prefix)
     }
 
-    /// What the marker of a dedupe id begins with; the id follows. `tag` puts it into a slot of a
-    /// cluster: the topic's name beside all its keys, or a stream's whole key beside that stream.
+    /// The prefix of dedupe markers. `tag` is the hash tag: the topic name, or a stream key if
+    /// partitions are not co-located.
     pub(crate) fn once(&self, tag: &str) -> String {
         format!("{}once:{{{tag}}}:", self.prefix)
     }
 
-    /// The messages that are to be published later, by when they are due: a sorted set. `tag` as for
-    /// [`once`](Self::once).
+    /// The sorted set of delayed message IDs by due time. See [`once`](Self::once) for `tag`.
     pub(crate) fn delays(&self, tag: &str) -> String {
         format!("{}dl:{{{tag}}}", self.prefix)
     }
 
-    /// Those messages themselves: a hash.
+    /// The hash of delayed messages.
     pub(crate) fn delay_items(&self, tag: &str) -> String {
         format!("{}di:{{{tag}}}", self.prefix)
     }
 
-    /// Which process publishes them. It expires by itself.
+    /// The scheduler's lease.
     pub(crate) fn delay_lease(&self, tag: &str) -> String {
         format!("{}dl:{{{tag}}}:mover", self.prefix)
     }
 
-    /// Which process trims the topic by age. It expires by itself.
+    /// The background trimmer's lease.
     pub(crate) fn trim_lease(&self, topic: &str) -> String {
         format!("{}tr:{{{topic}}}", self.prefix)
     }
 
-    /// What the key of a payload, a body that is kept apart, begins with; its id follows. `tag` as for
-    /// [`once`](Self::once).
+    /// The prefix of external payload keys. See [`once`](Self::once) for `tag`.
     pub(crate) fn payload(&self, tag: &str) -> String {
         format!("{}x:{{{tag}}}:", self.prefix)
     }
 
-    /// What the idempotency markers of a scope begin with; the id follows. Shared with peers.
+    /// The prefix of a scope's idempotency markers, shared with other RedisEvents clients.
     pub(crate) fn dedupe(&self, scope: &str) -> String {
         format!("{}dedupe:{{{scope}}}:", self.prefix)
     }
 
-    /// A piece of state that lives beside a topic, in its slot.
+    /// An application state key in the topic's slot.
     pub(crate) fn state(&self, topic: &str, name: &str) -> String {
         format!("{}{{{topic}}}:state:{name}", self.prefix)
     }
 
-    /// The names of all topics: a sorted set, in which all have the score 0. The only key that belongs to no
-    /// topic.
+    /// The sorted set of all topic names, each with score 0.
     pub(crate) fn topics(&self) -> String {
         format!("{}topics", self.prefix)
     }
 
-    /// The slot of a cluster that a topic's keys lie in.
+    /// Returns the topic's cluster hash slot.
     pub(crate) fn slot(&self, topic: &str) -> u16 {
         slot_of(self.topic_meta(topic).as_bytes())
     }
@@ -169,22 +163,22 @@ impl Keys {
     }
 }
 
-/// The topic and the consumer whose positions are under a key; `None` for any other key.
+/// Parses the topic and consumer from a positions key.
 pub(crate) fn position_owner<'k>(keys: &Keys, key: &'k str) -> Option<(&'k str, &'k str)> {
     let rest = key.strip_prefix(&*keys.prefix)?.strip_prefix("p:{")?;
     let (topic, consumer) = rest.split_once("}:")?;
     (!consumer.is_empty() && !consumer.ends_with(META)).then_some((topic, consumer))
 }
 
-/// A text as patterns of keys have it, so that it is found as it is.
+/// Escapes glob characters for use in a `SCAN` pattern.
 pub(crate) fn escaped(text: &str) -> String {
     let special = |c| matches!(c, '*' | '?' | '[' | ']' | '\\' | '^' | '-');
     let escape = |c| [special(c).then_some('\\'), Some(c)].into_iter().flatten();
     text.chars().flat_map(escape).collect()
 }
 
-/// What a cluster places a key by: the text between the first `{` and the next `}`, unless that is
-/// empty or missing; then the whole key.
+/// Returns the Redis Cluster hash tag: the text between the first `{` and the next `}`, or the
+/// whole key if that is empty or missing.
 pub(crate) fn hash_tag(key: &[u8]) -> &[u8] {
     let tag = || {
         let start = key.iter().position(|b| *b == b'{')? + 1;
@@ -194,33 +188,33 @@ pub(crate) fn hash_tag(key: &[u8]) -> &[u8] {
     tag().filter(|tag| !tag.is_empty()).unwrap_or(key)
 }
 
-/// The slot of a cluster that a key lies in: the CRC-16 (XMODEM) of its [tag](hash_tag), of 14 bits.
+/// Returns a key's cluster slot: the CRC-16 (XMODEM) of its [hash tag](hash_tag), modulo 16384.
 pub(crate) fn slot_of(key: &[u8]) -> u16 {
     let step = |crc: u16, _| (crc << 1) ^ (0x1021 * (crc >> 15));
     let byte = |crc: u16, b: &u8| (0..8).fold(crc ^ (u16::from(*b) << 8), step);
     hash_tag(key).iter().fold(0, byte) % 16_384
 }
 
-/// Refuses, with a configuration error, what cannot be a topic: an empty name, braces, control
-/// characters, blanks around the name.
+/// Rejects names that are empty, contain braces or control characters, or have surrounding
+/// whitespace.
 pub(crate) fn check_topic(topic: &str) -> Result<(), Error> {
     check_name("topic", topic)
 }
 
-/// Refuses what [`check_topic`] does, and a name ending in `:meta`: its position hash would be the
-/// diagnostics of another consumer.
+/// Like [`check_topic`], but also rejects the suffix `:meta`, which would collide with another
+/// consumer's metadata key.
 pub(crate) fn check_consumer(consumer: &str) -> Result<(), Error> {
     check_name("consumer name", consumer)?;
     if consumer.ends_with(META) {
         return Err(Error::config(format!(
-            "consumer name {consumer:?} ends in {META:?}, which is kept for the diagnostics of the \
-             consumer named before it: choose another ending"
+            "consumer name {consumer:?} ends in the reserved suffix {META:?}; choose another \
+             name"
         )));
     }
     Ok(())
 }
 
-/// Refuses what [`check_topic`] does.
+/// Applies the rules of [`check_topic`] to an idempotency scope.
 pub(crate) fn check_scope(scope: &str) -> Result<(), Error> {
     check_name("idempotency scope", scope)
 }
@@ -231,7 +225,7 @@ fn check_name(what: &str, name: &str) -> Result<(), Error> {
     }
     if name.trim() != name {
         return Err(Error::config(format!(
-            "{what} {name:?} begins or ends with a blank: remove it"
+            "{what} {name:?} has leading or trailing whitespace; remove it"
         )));
     }
     check_characters(what, name)
@@ -244,8 +238,7 @@ fn check_characters(what: &str, name: &str) -> Result<(), Error> {
     {
         None => Ok(()),
         Some(c) => Err(Error::config(format!(
-            "{what} {name:?} contains {c:?}: braces decide where a cluster keeps the key, and \
-             control characters cannot be typed, so neither is allowed"
+            "{what} {name:?} contains {c:?}; braces and control characters are not allowed"
         ))),
     }
 }
@@ -256,8 +249,7 @@ mod tests {
     use crate::error::ErrorKind;
 
     #[test]
-    fn slots_are_those_of_servers() {
-        // as `CLUSTER KEYSLOT` says
+    fn slots_match_cluster_keyslot() {
         for (key, slot) in [
             ("123456789", 12_739),
             ("foo", 12_182),
@@ -269,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_named_as_everywhere() {
+    fn key_names_are_stable() {
         let keys = Keys::default();
         assert_eq!(keys.stream("orders", 0, true), "re:s:{orders}:0");
         assert_eq!(keys.stream("orders", 12, false), "re:s:orders:12");
@@ -318,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn positions_are_found_and_told_from_other_keys() {
+    fn position_keys_are_matched_and_parsed() {
         let keys = Keys::with_prefix("a*:").unwrap();
         assert_eq!(keys.positions_pattern(None), "a\\*:p:{*}:*");
         assert_eq!(
@@ -339,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_placed_by_their_tag_as_a_cluster_does() {
+    fn hash_tag_follows_redis_cluster_rules() {
         for (key, tag) in [
             ("re:s:{orders}:0", "orders"),
             ("re:{orders}:state:{x}", "orders"),
@@ -357,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blank_prefix_is_the_default_and_any_other_is_taken_as_it_is() {
+    fn blank_prefix_uses_default_and_others_are_verbatim() {
         for blank in ["", " ", "\t"] {
             assert_eq!(Keys::with_prefix(blank).unwrap(), Keys::default());
         }
@@ -369,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_would_go_wrong_later_are_refused_at_once() {
+    fn invalid_names_are_rejected() {
         for good in [
             "orders",
             "a:b",

@@ -1,55 +1,53 @@
-//! A dead letter: the fields of a message as they were, behind fields that say what became of it.
+//! The dead-letter entry format: metadata fields followed by the message's original fields.
 //!
-//! The letter's own fields come first. The first of them, `!`, says how many they are, itself included;
-//! what follows is the message, whatever its fields are called. Own fields are found by name among so many,
-//! and unknown ones are passed over.
+//! The first field, `!`, holds the number of metadata fields, so the original fields can have any
+//! name. Unknown metadata fields are ignored.
 //!
-//! | field | what it holds |
+//! | Field | Contents |
 //! |---|---|
-//! | `!` | how many own fields there are |
-//! | `!since`, `!until` | when it failed first and last, in milliseconds of the server's clock |
-//! | `!topic`, `!partition` | where it comes from |
-//! | `!first` | the id it had when it was published first, before any replay |
-//! | `!last` | the id it had there |
-//! | `!attempts` | how often it was handed over again because the policy said so |
-//! | `!deliveries` | how often it was handed over in all |
-//! | `!error` | the error, of 1 KiB at most |
-//! | `!consumer` | whose message it was |
-//! | `!reason` | a [`DeadLetterReason`] |
-//! | `!payload` | of a body that was kept apart, the [`Reference`](super::Reference) to it; the letter has the body itself, in its place. Absent when it was not |
-//! | `!omitted` | how many fields of the message were too many to keep; absent when there are none |
+//! | `!` | Number of metadata fields, including this one |
+//! | `!since`, `!until` | Times of the first and last failure (server clock, milliseconds) |
+//! | `!topic`, `!partition` | The message's source |
+//! | `!first` | The original ID, before any replay |
+//! | `!last` | The ID of the entry that failed |
+//! | `!attempts` | Number of retries under the error policy |
+//! | `!deliveries` | Total number of deliveries |
+//! | `!error` | The error message, truncated to 1 KiB |
+//! | `!consumer` | The consumer name |
+//! | `!reason` | A [`DeadLetterReason`] |
+//! | `!payload` | Optional. The [`Reference`](super::Reference) of an external body, which the dead letter stores inline |
+//! | `!omitted` | Optional. Number of original fields dropped because of the field limit |
 
 use super::id::StreamId;
 
-/// The header under which a replayed message keeps the id it had when it was published first.
+/// The header that holds a replayed message's original ID.
 pub(crate) const FIRST_ID: &str = "streamlane-first-id";
 
-/// The header that marks a message which was replayed without the body that it had, for that was lost. It says how
-/// many bytes it had.
+/// The header that marks a message replayed without its lost body. Holds the body's original
+/// length.
 pub(crate) const PAYLOAD_MISSING: &str = "streamlane-payload-missing";
 
-/// More fields of one message are not kept: a script takes no more arguments.
+/// Further fields are dropped, because Lua limits the number of arguments.
 pub(crate) const MOST_FIELDS: usize = 3000;
 
-/// The bytes of an error that are kept, at most.
 const MOST_ERROR: usize = 1024;
 
-/// How many own fields there are at least.
 const OWN: usize = 12;
 
 /// Why a message became a dead letter.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum DeadLetterReason {
-    /// It failed whenever it was handed over, as often as the policy allows.
+    /// The handler failed on every attempt that the policy allows.
     Retries,
-    /// It was delivered too often without a result, as one that kills its process.
+    /// The message reached `MaxDeliveries` without a result, for example because it crashes the
+    /// process.
     Deliveries,
-    /// The handler, or the classify hook, asked for it.
+    /// The handler or the `classify` hook requested dead-lettering.
     Handler,
-    /// It is no proper message; see [`Malformed`](crate::Malformed).
+    /// The entry is not a valid message. See [`Malformed`](crate::Malformed).
     Malformed,
-    /// Its body was kept apart (`ClaimCheck`), and is gone.
+    /// The externally stored body (`ClaimCheck`) has expired or was deleted.
     PayloadMissing,
 }
 
@@ -62,7 +60,7 @@ impl DeadLetterReason {
         (Self::PayloadMissing, "payload-missing"),
     ];
 
-    /// As it is stored.
+    /// Returns the name stored in Redis.
     pub fn as_str(self) -> &'static str {
         let found = Self::ALL.iter().find(|(reason, _)| *reason == self);
         found.map_or("", |(_, text)| text)
@@ -80,7 +78,7 @@ impl std::fmt::Display for DeadLetterReason {
     }
 }
 
-/// What is said of a message when it becomes a dead letter. The script that writes it adds the times.
+/// The metadata of a new dead letter. The script that writes it adds the timestamps.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Letter<'a> {
     pub(crate) topic: &'a str,
@@ -89,23 +87,22 @@ pub(crate) struct Letter<'a> {
     pub(crate) last: StreamId,
     pub(crate) attempts: u32,
     pub(crate) deliveries: u32,
-    /// Of any length.
+    /// Truncated when written.
     pub(crate) error: &'a str,
     pub(crate) consumer: &'a str,
     pub(crate) reason: DeadLetterReason,
-    /// How many fields of the message are not kept.
+    /// Number of original fields that were dropped.
     pub(crate) omitted: usize,
-    /// What referred to its body before the letter had it.
+    /// The original reference, if the body was stored externally.
     pub(crate) payload: Option<&'a [u8]>,
 }
 
 impl Letter<'_> {
-    /// How many own fields it has.
     pub(crate) fn own(&self) -> usize {
         OWN + usize::from(self.omitted > 0) + usize::from(self.payload.is_some())
     }
 
-    /// The own fields but for the number of them and the times.
+    /// Returns the metadata fields, except for the count and timestamps.
     pub(crate) fn pairs(&self) -> Vec<(&'static str, String)> {
         let mut pairs = vec![
             ("!topic", self.topic.to_owned()),
@@ -128,12 +125,12 @@ impl Letter<'_> {
     }
 }
 
-/// The beginning of a text, of 1 KiB at most and of whole characters.
+/// Truncates to at most 1 KiB at a character boundary.
 fn cut(text: &str) -> &str {
     &text[..text.floor_char_boundary(MOST_ERROR)]
 }
 
-/// A dead letter as it was read: what it says, and the fields of the message.
+/// A dead letter's metadata and original fields.
 #[derive(Debug, Default)]
 pub(crate) struct ReadLetter {
     pub(crate) since_ms: u64,
@@ -148,13 +145,13 @@ pub(crate) struct ReadLetter {
     pub(crate) consumer: String,
     pub(crate) reason: Option<DeadLetterReason>,
     pub(crate) omitted: usize,
-    /// Whether its body was kept apart before the letter had it.
+    /// Whether the body was originally stored externally.
     pub(crate) was_apart: bool,
     pub(crate) fields: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
 impl ReadLetter {
-    /// `None` when it is no dead letter.
+    /// Returns `None` if the fields are not a valid dead letter.
     pub(crate) fn parse(fields: Vec<(Vec<u8>, Vec<u8>)>) -> Option<Self> {
         let (name, own) = fields.first()?;
         if name != b"!" {
@@ -228,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_letter_comes_back_with_its_message_whatever_the_fields_of_that_are_called() {
+    fn round_trip_preserves_any_field_names() {
         let message = [
             ("!error", "mine"),
             ("b", "x"),
@@ -259,18 +256,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_letter_is_none() {
+    fn invalid_dead_letter_is_rejected() {
         assert!(ReadLetter::parse(Vec::new()).is_none());
         let all = stored(&letter(), &[]);
         assert!(ReadLetter::parse(all[1..].to_vec()).is_none());
-        assert!(ReadLetter::parse(all[..5].to_vec()).is_none(), "cut short");
+        assert!(ReadLetter::parse(all[..5].to_vec()).is_none(), "truncated");
         let mut odd = all;
         odd[0].1 = b"1".to_vec();
         assert!(ReadLetter::parse(odd).is_none());
     }
 
     #[test]
-    fn an_error_is_cut_between_characters() {
+    fn error_is_truncated_at_char_boundary() {
         let long = "ä".repeat(600);
         assert_eq!(cut(&long).len(), 1024);
         let odd = format!("x{long}");

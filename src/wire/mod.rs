@@ -1,8 +1,8 @@
-//! What lies on the server, byte for byte: ids, key names, identities, routing, entries, headers
-//! and topic metadata. Nothing here knows of sockets or of the protocol that carries it.
+//! The formats stored in Redis: IDs, key names, instance identities, partitioning, entries, headers
+//! and topic metadata. Independent of sockets and RESP.
 //!
-//! Reading borrows from the bytes it is given and never trusts a length in them; writing fills
-//! buffers of the caller.
+//! Parsers borrow from their input and validate all lengths. Encoders write to caller-provided
+//! buffers.
 
 mod claim;
 pub(crate) mod decimal;

@@ -1,29 +1,26 @@
-//! Claim-check: a large body lies in a key of its own, its *payload*, and the entry refers to it.
+//! The claim check format: a large body, the *payload*, is stored under its own key and referenced
+//! from the entry.
 //!
-//! Such an entry has an empty body (field `b`) and a field `x` with the reference: the id of the payload, which
-//! is 32 hexadecimal digits in lower case, a blank, and the length of the body in bytes, a decimal of at most
-//! nine digits that begins with no zero. The payload is the string under `P x:{T}:ID`, or `P x:{stream key}:ID` where
-//! the partitions of the topic are spread over a cluster. It always has a time to live.
+//! The entry has an empty field `b` and a field `x` containing `<id> <length>`. The ID is 32
+//! lowercase hex digits. The length is in bytes, with at most nine digits and no leading zero. The
+//! payload is a string with a TTL at `<prefix>x:{<topic>}:<id>`. If partitions are not co-located,
+//! the stream key is the hash tag instead.
 //!
-//! A reference names no key. The key is built from the prefix and the topic of whoever reads, so whatever an entry
-//! says, it leads to nothing but payloads of its own topic. Beside a body that is not empty a field `x` means
-//! nothing: it is somebody else's.
+//! Readers build the key from their own prefix and topic, so an entry cannot reference arbitrary
+//! keys. Field `x` is ignored if the body is not empty.
 
 use super::{decimal, identity::random_bytes};
 
-/// The digits of an id.
 const ID: usize = 32;
 
-/// The most digits of a length.
 const LENGTH: usize = 9;
 
-/// The bytes of the longest reference.
 pub(crate) const REFERENCE_MAX: usize = ID + 1 + LENGTH;
 
-/// The longest body that a publisher takes, whatever `MaxMessageBytes` says.
+/// The upper limit of `MaxMessageBytes`.
 const MOST_BYTES: u64 = 512 << 20;
 
-/// What an entry says of its payload.
+/// The ID and length of an external payload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Reference {
     id: [u8; ID],
@@ -31,7 +28,7 @@ pub(crate) struct Reference {
 }
 
 impl Reference {
-    /// A reference to a payload that nobody else has written, of so many bytes.
+    /// Creates a reference with a new random ID.
     pub(crate) fn mint(len: usize) -> Self {
         let mut id = [0; ID];
         for (digits, byte) in id.chunks_exact_mut(2).zip(random_bytes()) {
@@ -45,7 +42,7 @@ impl Reference {
         }
     }
 
-    /// `None` for everything that [`encode`](Self::encode) does not write.
+    /// Accepts only the canonical form written by [`encode`](Self::encode).
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         let (id, rest) = text.split_first_chunk::<ID>()?;
         let length = rest.strip_prefix(b" ")?;
@@ -60,7 +57,7 @@ impl Reference {
         })
     }
 
-    /// As it stands in the field `x`.
+    /// Formats the value of field `x`.
     pub(crate) fn encode(self, buf: &mut [u8; REFERENCE_MAX]) -> &[u8] {
         buf[..ID].copy_from_slice(&self.id);
         buf[ID] = b' ';
@@ -68,12 +65,11 @@ impl Reference {
         &buf[..end]
     }
 
-    /// What the payload's key ends in.
     pub(crate) fn id(&self) -> &[u8] {
         &self.id
     }
 
-    /// How many bytes the body has.
+    /// Returns the body length in bytes.
     pub(crate) fn len(self) -> usize {
         self.len as usize
     }
@@ -94,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reference_has_one_spelling() {
+    fn only_canonical_references_are_accepted() {
         assert_eq!(parse(format!("{GOOD} 65537")), Some(65537));
         assert_eq!(parse(format!("{GOOD} 1")), Some(1));
         assert_eq!(parse(format!("{GOOD} 536870912")), Some(512 << 20));
@@ -139,21 +135,21 @@ mod tests {
     }
 
     #[test]
-    fn no_two_are_minted_alike() {
+    fn generated_ids_are_unique() {
         let minted: BTreeSet<_> = (0..1000).map(|n| Reference::mint(n + 1).id).collect();
         assert_eq!(minted.len(), 1000);
     }
 
     proptest! {
         #[test]
-        fn what_is_minted_is_read_and_what_is_read_is_written_the_same(len in 1..=512usize << 20) {
+        fn references_round_trip(len in 1..=512usize << 20) {
             let minted = Reference::mint(len);
             let mut buf = [0; REFERENCE_MAX];
             prop_assert_eq!(Reference::parse(minted.encode(&mut buf)), Some(minted));
         }
 
         #[test]
-        fn bytes_are_read_only_where_they_would_be_written(text in proptest::collection::vec(any::<u8>(), 0..50)) {
+        fn accepted_input_reencodes_identically(text in proptest::collection::vec(any::<u8>(), 0..50)) {
             if let Some(read) = Reference::parse(&text) {
                 let mut buf = [0; REFERENCE_MAX];
                 prop_assert_eq!(read.encode(&mut buf), &text[..]);

@@ -1,5 +1,4 @@
-//! Values of the position hashes: how far a consumer has come, how many entries that makes, and where
-//! somebody wants it to go on instead.
+//! The values in the position hashes: positions, ordinals and reset markers.
 
 use std::{fmt, time::SystemTime};
 
@@ -10,24 +9,22 @@ use super::{
 };
 use crate::clock::{RoundTrip, parse_moment};
 
-/// Bytes of the longest position value.
 pub(crate) const POSITION_MAX: usize = ID_MAX + 1 + GUID_LEN;
 
-/// Bytes of the longest ordinal value.
 pub(crate) const ORDINAL_MAX: usize = ID_MAX + 1 + DIGITS_MAX;
 
 /// A stored position: `<id>|<instance>`, field `<partition>` of the position hash.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct PositionValue {
-    /// Everything up to here is finished.
+    /// All entries up to and including this ID are processed.
     pub(crate) id: StreamId,
-    /// Who stored it; all zeros when the value does not say.
+    /// The instance that committed the position, or all zeros if unknown.
     pub(crate) writer: InstanceId,
 }
 
 impl PositionValue {
-    /// `None` when the id cannot be read: such a field is to be treated as if it were not there.
-    /// A missing or unreadable instance is no reason to lose a position.
+    /// Returns `None` if the ID is invalid; treat the position as absent. A missing or invalid
+    /// instance ID is tolerated.
     pub(crate) fn parse(value: &[u8]) -> Option<Self> {
         let (id, writer) = split_at_byte(value, b'|');
         Some(Self {
@@ -36,7 +33,7 @@ impl PositionValue {
         })
     }
 
-    /// Writes the value at the front of `buf` and returns what was written.
+    /// Formats the value into `buf` and returns the written bytes.
     pub(crate) fn encode(self, buf: &mut [u8; POSITION_MAX]) -> &[u8] {
         let bar = self.id.write(buf, 0);
         buf[bar] = b'|';
@@ -46,13 +43,13 @@ impl PositionValue {
     }
 }
 
-/// How many entries the stream ever held at or before a position: `<id> <n>`, field
-/// `<partition>:ordinal` of the diagnostics hash. It counts only while `id` is the stored position.
+/// The number of entries ever added to the stream up to a position.
+///
+/// Stored as `<id> <n>` in field `<partition>:ordinal` of the position metadata. Valid only while
+/// `id` equals the stored position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Ordinal {
-    /// The position that was counted.
     pub(crate) id: StreamId,
-    /// Entries at or before it.
     pub(crate) entries: u64,
 }
 
@@ -65,7 +62,7 @@ impl Ordinal {
         })
     }
 
-    /// Writes the value at the front of `buf` and returns what was written.
+    /// Formats the value into `buf` and returns the written bytes.
     pub(crate) fn encode(self, buf: &mut [u8; ORDINAL_MAX]) -> &[u8] {
         let space = self.id.write(buf, 0);
         buf[space] = b' ';
@@ -74,21 +71,23 @@ impl Ordinal {
     }
 }
 
-/// Somebody wants a partition to go on elsewhere: `<id>|<moment>`, field `__reset:<partition>` of the
-/// position hash, until its owner has moved there. Displayed as it is written.
+/// A request for a partition's owner to reset its position.
+///
+/// Stored as `<id>|<timestamp>` in field `__reset:<partition>` of the position hash until it is
+/// applied. `Display` produces this format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ResetMarker {
-    /// The position to be: what comes after it is read next.
+    /// The new position. Reading resumes after it.
     pub(crate) target: StreamId,
-    /// When it was asked for; `None` when the marker does not say.
+    /// The time of the request, if recorded.
     pub(crate) issued: Option<SystemTime>,
 }
 
 impl ResetMarker {
-    /// What the name of its field begins with; the partition follows.
+    /// Field name prefix; the partition number is appended.
     pub(crate) const FIELD: &str = "__reset:";
 
-    /// `None` when the id cannot be read: such a marker asks for nothing.
+    /// Returns `None` if the ID is invalid; ignore such markers.
     pub(crate) fn parse(value: &[u8]) -> Option<Self> {
         let (target, issued) = split_at_byte(value, b'|');
         let issued = issued.and_then(|text| parse_moment(str::from_utf8(text).ok()?).ok());
@@ -107,7 +106,7 @@ impl fmt::Display for ResetMarker {
     }
 }
 
-/// What lies before the first `at`, and what lies behind it.
+/// Splits at the first occurrence of `at`.
 fn split_at_byte(text: &[u8], at: u8) -> (&[u8], Option<&[u8]>) {
     match text.iter().position(|b| *b == at) {
         Some(i) => (&text[..i], Some(&text[i + 1..])),
@@ -124,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn positions_are_read_generously_but_never_guessed() {
+    fn position_requires_valid_id_but_not_writer() {
         let writer = InstanceId::derive("svc-0");
         let guid = writer.to_string();
         let id = StreamId::new(1_726_000_000_000, 42);
@@ -167,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn markers_are_written_as_peers_do_and_read_without_their_time_too() {
+    fn reset_marker_matches_redisevents_and_timestamp_is_optional() {
         let target = StreamId::new(1_699_999_999_999, i64::MAX as u64);
         let issued = parse_moment("2026-11-29T20:21:00.1945215Z").ok();
         let marker = ResetMarker { target, issued };
@@ -188,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_ordinal_is_none() {
+    fn invalid_ordinal_is_rejected() {
         for value in ["", "1-0", "1-0 ", "1-0  5", "1-0 -5", "1-0 5 ", "1 5", " 5"] {
             assert_eq!(Ordinal::parse(value.as_bytes()), None, "{value}");
         }

@@ -1,14 +1,14 @@
-//! Which partition a message goes to. Every implementation that shares a topic must agree on this,
-//! or equal keys stop being handled in order.
+//! Maps messages to partitions. All RedisEvents clients must use the same mapping to preserve
+//! per-key order.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The name of [`partition_of`] among partitioners.
+/// The `Partitioner` name of [`partition_of`].
 pub(crate) const XXH3: &str = "xxh3";
 
-/// The partition of a key. Whether an empty key means "no key" is the caller's to decide.
+/// Returns the XXH3-64 hash of `key` modulo `partitions`. An empty key is hashed like any other.
 pub(crate) fn partition_of(key: &[u8], partitions: u32) -> u32 {
     if partitions <= 1 {
         return 0;
@@ -16,28 +16,26 @@ pub(crate) fn partition_of(key: &[u8], partitions: u32) -> u32 {
     partition_of_hash(hash_of(key), partitions)
 }
 
-/// What of a key decides its partition.
 pub(crate) fn hash_of(key: &[u8]) -> u64 {
     xxh3_64(key)
 }
 
-/// The partition of a key with this hash.
 pub(crate) fn partition_of_hash(hash: u64, partitions: u32) -> u32 {
     (hash % u64::from(partitions.max(1))) as u32
 }
 
-/// Takes turns for messages without a key.
+/// Distributes keyless messages across partitions.
 #[derive(Debug, Default)]
 pub(crate) struct RoundRobin(AtomicU32);
 
 impl RoundRobin {
-    /// The next partition in turn. The first is partition 1, as everywhere else. When the counter
-    /// wraps at 2³² the turns may skip once.
+    /// Returns the next partition, starting at 1 like other RedisEvents clients. The sequence may
+    /// skip when the counter wraps.
     pub(crate) fn next(&self, partitions: u32) -> u32 {
         if partitions <= 1 {
             return 0;
         }
-        // only the count itself matters, nothing is published by it
+        // Relaxed: the counter does not synchronize other memory.
         let turn = self.0.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
         turn % partitions
     }
@@ -51,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_go_where_other_implementations_put_them() {
+    fn partitions_match_redisevents_vectors() {
         let golden: Value = serde_json::from_str(include_str!("vectors/partition.json")).unwrap();
         let vectors = golden["vectors"].as_array().unwrap();
         assert_eq!(vectors.len(), 48);
@@ -67,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_is_the_frozen_one() {
+    fn hash_values_are_stable() {
         for (key, hash) in [
             ("", 0x2d06_8005_38d3_94c2),
             ("a", 0xe6c6_32b6_1e96_4e1f),
@@ -77,10 +75,9 @@ mod tests {
         }
     }
 
-    /// Of keys of each length up to 999, of all bytes; the sum was made with the reference implementation,
-    /// xxHash 0.8.4.
+    /// Covers key lengths 0 to 999. The checksum was generated with xxHash 0.8.4.
     #[test]
-    fn a_thousand_keys_hash_as_anywhere_else() {
+    fn hashes_match_reference_implementation() {
         let mut sum = Sha256::new();
         for len in 0..1000usize {
             let key: Vec<u8> = (0..len).map(|i| (i * 31 + len * 7) as u8).collect();
@@ -113,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn keyless_messages_take_turns_beginning_with_the_second_partition() {
+    fn round_robin_starts_at_partition_one() {
         assert_eq!(turns(0, 4, 9), [1, 2, 3, 0, 1, 2, 3, 0, 1]);
         assert_eq!(turns(0, 3, 7), [1, 2, 0, 1, 2, 0, 1]);
         assert_eq!(RoundRobin::default().next(2), 1);
@@ -122,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn the_counter_wraps_cleanly_and_rests_where_there_is_no_choice() {
+    fn round_robin_wraps_and_does_not_advance_for_one_partition() {
         assert_eq!(turns(u32::MAX - 2, 8, 6), [6, 7, 0, 1, 2, 3]);
         assert!(turns(u32::MAX - 5, 10, 20).iter().all(|p| *p < 10));
         let robin = RoundRobin::default();

@@ -1,5 +1,4 @@
-//! What a topic's metadata says, and what follows from it for the number of partitions and for who may
-//! route by key.
+//! Topic metadata, and validation of the configured partition count and partitioner against it.
 
 use super::route::XXH3;
 use crate::error::Error;
@@ -7,7 +6,6 @@ use crate::error::Error;
 /// The version of the entry format this crate writes, and the only one it reads.
 pub(crate) const VERSION: u32 = 1;
 
-/// Partitions of a new topic that nobody configured.
 const DEFAULT_PARTITIONS: u32 = 2;
 
 /// Fields of the metadata hash.
@@ -16,31 +14,31 @@ pub(crate) mod field {
     pub(crate) const PARTITIONS: &str = "partitions";
     /// [`VERSION`](super::VERSION), decimal.
     pub(crate) const VERSION: &str = "v";
-    /// When the topic was made; see [`RoundTrip`](crate::clock::RoundTrip). For people.
+    /// Creation time in [`RoundTrip`](crate::clock::RoundTrip) format. Informational only.
     pub(crate) const CREATED: &str = "createdUtc";
-    /// The cap on its streams when it was made. For people.
+    /// `MaxLen` at creation. Informational only.
     pub(crate) const MAX_LEN: &str = "maxLen";
-    /// The name of what finds the partition of a key. Peers do not write it.
+    /// The partitioner name. Other RedisEvents clients do not write it.
     pub(crate) const PARTITIONER: &str = "partitioner";
 }
 
-/// What the server has on record of a topic.
+/// A topic's stored metadata.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct TopicRecord {
-    /// At least 1. `None` when the record is missing or says nothing of use.
+    /// At least 1, or `None` if missing or invalid.
     pub(crate) partitions: Option<u32>,
-    /// `None` when missing or not a number, which is let pass.
+    /// `None` if missing or not a number, which is tolerated.
     pub(crate) version: Option<i64>,
-    /// `None` when missing, as where a peer made the topic: that means [`XXH3`].
+    /// `None` means [`XXH3`], as for topics created by other RedisEvents clients.
     pub(crate) partitioner: Option<Box<str>>,
 }
 
 impl TopicRecord {
-    /// The fields to ask for, in the order [`parse`](Self::parse) takes their values.
+    /// The fields to fetch, in the order that [`parse`](Self::parse) expects.
     pub(crate) const FIELDS: [&str; 3] = [field::PARTITIONS, field::VERSION, field::PARTITIONER];
 
     pub(crate) fn parse([partitions, version, partitioner]: [Option<&[u8]>; 3]) -> Self {
-        // signed and trimmed: a number that peers can read should not look like none to us
+        // Accept signs and whitespace, as other RedisEvents clients do.
         let number = |value| str::from_utf8(value).ok()?.trim().parse::<i64>().ok();
         Self {
             partitions: partitions
@@ -53,8 +51,8 @@ impl TopicRecord {
     }
 }
 
-/// Settles whether a publisher may route by the partitioner it is set to: only by the recorded one, for
-/// equal keys must meet in one partition whoever publishes them.
+/// Fails unless the configured partitioner matches the stored one, because all publishers must
+/// route a key identically.
 pub(crate) fn check_partitioner(
     topic: &str,
     configured: &str,
@@ -65,26 +63,24 @@ pub(crate) fn check_partitioner(
         return Ok(());
     }
     Err(Error::config(format!(
-        "topic {topic:?} finds the partition of a key by {recorded:?}, as recorded when it was made, and \
-         its Partitioner is set to {configured:?}: set {recorded:?}, or publish to another topic, since \
-         equal keys would go to different partitions"
+        "topic {topic:?} was created with partitioner {recorded:?} but Partitioner is \
+         {configured:?}, which would route keys differently; set it to {recorded:?} or use \
+         another topic"
     )))
 }
 
-/// How many partitions a topic has from now on.
+/// The result of reconciling the configured and stored partition counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Decision {
-    /// Nothing is on record: make the topic with this many.
+    /// No count is stored.
     Create(u32),
-    /// What is on record holds.
+    /// Use the stored count.
     Keep(u32),
-    /// The configuration asks for more: raise the record. Keys are routed anew by it, which breaks
-    /// their order once, so it deserves a warning.
+    /// Raise the stored count. This remaps keys and can reorder them, so the caller logs a warning.
     Grow { from: u32, to: u32 },
 }
 
 impl Decision {
-    /// The count to use.
     pub(crate) fn partitions(self) -> u32 {
         match self {
             Self::Create(n) | Self::Keep(n) | Self::Grow { to: n, .. } => n,
@@ -92,11 +88,9 @@ impl Decision {
     }
 }
 
-/// Settles the number of partitions: the configured one, else the recorded one, else
-/// [`DEFAULT_PARTITIONS`].
+/// Chooses the partition count: configured, else stored, else [`DEFAULT_PARTITIONS`].
 ///
-/// A configuration error when the count would be 0 or shrink, or when the topic is written in
-/// another version of the format.
+/// Fails if the count would be 0 or decrease, or if the topic uses another format version.
 pub(crate) fn decide(
     topic: &str,
     configured: Option<u32>,
@@ -104,17 +98,17 @@ pub(crate) fn decide(
 ) -> Result<Decision, Error> {
     if let Some(version) = record.version.filter(|v| *v != i64::from(VERSION)) {
         return Err(Error::config(format!(
-            "topic {topic:?} is written in version {version} of the entry format, and this release \
-             reads version {VERSION} only: upgrade it, or use another topic"
+            "topic {topic:?} uses version {version} of the entry format, but this release \
+             supports only version {VERSION}; upgrade streamlane or use another topic"
         )));
     }
     match (configured, record.partitions) {
         (Some(0), _) => Err(Error::config(format!(
-            "topic {topic:?} is set to 0 partitions: set 1 or more, or leave the setting out"
+            "topic {topic:?} is set to 0 partitions; set 1 or more, or remove the setting"
         ))),
         (Some(configured), Some(recorded)) if configured < recorded => Err(Error::config(format!(
-            "topic {topic:?} has {recorded} partitions and is set to {configured}: fewer would \
-                 leave messages unread, so set {recorded} or more, or leave the setting out"
+            "topic {topic:?} has {recorded} partitions and is set to {configured}, which \
+             would leave messages unread; set {recorded} or more, or remove the setting"
         ))),
         (Some(to), Some(from)) if to > from => Ok(Decision::Grow { from, to }),
         (_, Some(recorded)) => Ok(Decision::Keep(recorded)),
@@ -132,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn only_usable_counts_are_taken_from_the_record() {
+    fn invalid_stored_count_is_ignored() {
         for (text, n) in [
             ("1", Some(1)),
             ("16", Some(16)),
@@ -154,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn the_configured_count_goes_before_the_recorded_and_never_below_it() {
+    fn configured_count_can_grow_but_not_shrink_topic() {
         use Decision::{Create, Grow, Keep};
         for (configured, recorded, expected) in [
             (None, None, Some(Create(2))),
@@ -179,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_names_the_topic_and_both_counts() {
+    fn shrink_error_names_topic_and_both_counts() {
         let e = decide("orders", Some(4), &record(Some("16"), None)).unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Config);
         let text = e.to_string();
@@ -192,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn other_versions_are_refused_and_unreadable_ones_let_pass() {
+    fn other_versions_are_rejected_and_unparsable_ones_ignored() {
         for version in ["2", "0", "-1", " 7 "] {
             let e = decide("orders", Some(2), &record(Some("2"), Some(version))).unwrap_err();
             assert_eq!(e.kind(), ErrorKind::Config);
@@ -206,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_publisher_routes_by_the_recorded_partitioner_or_not_at_all() {
+    fn partitioner_must_match_stored_value() {
         for (configured, recorded, fits) in [
             ("xxh3", None, true),
             ("xxh3", Some("xxh3"), true),

@@ -1,15 +1,16 @@
-//! The W3C trace context that travels with a message.
+//! The W3C trace context stored with a message.
 
 use std::{fmt, str};
 
-/// A W3C `traceparent` of version 00, such as `00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01`.
+/// A version 00 W3C `traceparent`, such as
+/// `00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01`.
 ///
-/// Plain data of 55 bytes, so that making one costs no allocation.
+/// Stored inline in 55 bytes, without allocating.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Traceparent([u8; 55]);
 
 impl Traceparent {
-    /// Of a trace, a span in it, and flags (1: sampled).
+    /// Creates a value from a trace ID, a span ID and trace flags (1 means sampled).
     pub fn new(trace_id: [u8; 16], span_id: [u8; 8], flags: u8) -> Self {
         let mut text = *b"00-................................-................-..";
         hex(&mut text[3..35], &trace_id);
@@ -18,7 +19,8 @@ impl Traceparent {
         Self(text)
     }
 
-    /// Takes one that is written out. `None` when it is not of version 00, or names no trace or span.
+    /// Parses the text form. Returns `None` if it is invalid, is not version 00, or has an all-zero
+    /// trace or span ID.
     pub fn parse(text: &str) -> Option<Self> {
         let bytes: [u8; 55] = text.as_bytes().try_into().ok()?;
         let lower_hex = |b: &u8| matches!(b, b'0'..=b'9' | b'a'..=b'f');
@@ -32,12 +34,12 @@ impl Traceparent {
         whole.then_some(Self(bytes))
     }
 
-    /// Written out.
+    /// Returns the text form.
     pub fn as_str(&self) -> &str {
         str::from_utf8(&self.0).unwrap_or_default()
     }
 
-    /// What tells its span from others, as text.
+    /// Returns the span ID as hex digits.
     pub(crate) fn span_id(&self) -> &[u8] {
         &self.0[36..52]
     }
@@ -73,7 +75,7 @@ mod tests {
     const TEXT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
     #[test]
-    fn what_is_made_of_numbers_is_what_was_written() {
+    fn formats_and_parses_w3c_example() {
         let trace = 0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736_u128.to_be_bytes();
         let span = 0x00f0_67aa_0ba9_02b7_u64.to_be_bytes();
         let made = Traceparent::new(trace, span, 1);
@@ -82,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_none_is_refused() {
+    fn invalid_values_are_rejected() {
         for bad in [
             "",
             "00-deadbeef",

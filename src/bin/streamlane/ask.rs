@@ -1,4 +1,4 @@
-//! Nothing is destroyed before somebody has said yes.
+//! Confirmation prompts for destructive commands.
 
 use std::io::{self, BufRead, IsTerminal, Write};
 
@@ -7,13 +7,12 @@ use crate::{
     open::Global,
 };
 
-/// Whether to go on, and what has to happen before that is known.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Consent {
     Given,
-    /// There is somebody who can be asked.
+    /// Stdin is a terminal, so the user can be prompted.
     Ask,
-    /// There is nobody.
+    /// Stdin is not a terminal and `--yes` was not passed.
     Missing,
 }
 
@@ -29,18 +28,18 @@ fn means_yes(answer: &str) -> bool {
     matches!(&*answer.trim().to_ascii_lowercase(), "y" | "yes")
 }
 
-/// Says what will be done and returns when that is wanted. `what` is a sentence.
+/// Describes an action in one sentence and returns `Ok` if the user confirms it.
 pub(crate) fn before(global: &Global, what: &str) -> Result<()> {
     let mut err = io::stderr().lock();
     match consent(global.yes, io::stdin().is_terminal()) {
         Consent::Given => return Ok(()),
         Consent::Missing => {
             return Err(Failure::Unconfirmed(format!(
-                "{what} Nothing was done: say --yes to do it where nobody can be asked"
+                "{what} Aborted: stdin is not a terminal; pass --yes to confirm"
             )));
         }
         Consent::Ask => {
-            write!(err, "{what}\nGo on? [y/N] ")?;
+            write!(err, "{what}\nContinue? [y/N] ")?;
             err.flush()?;
         }
     }
@@ -49,7 +48,7 @@ pub(crate) fn before(global: &Global, what: &str) -> Result<()> {
     if means_yes(&answer) {
         return Ok(());
     }
-    Err(Failure::Unconfirmed("Nothing was done".into()))
+    Err(Failure::Unconfirmed("Aborted".into()))
 }
 
 #[cfg(test)]
@@ -57,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_yes_is_a_yes() {
+    fn confirmation_requires_an_explicit_yes() {
         assert_eq!(consent(true, true), Consent::Given);
         assert_eq!(consent(true, false), Consent::Given);
         assert_eq!(consent(false, true), Consent::Ask);

@@ -1,4 +1,4 @@
-//! `streamlane bench`: what a server and the way to it are good for, in figures.
+//! `streamlane bench`: measures throughput and latency against a server.
 
 use std::{
     hash::{BuildHasher, RandomState},
@@ -23,34 +23,34 @@ use crate::{
 
 const CONSUMER: &str = "bench";
 
-/// Measure publishing and handling on this server, in a few seconds
+/// Measure publish and consume performance on a server
 ///
 ///   streamlane bench
 ///   streamlane bench --messages 200000 --size 1000 --partitions 8
 ///
-/// It publishes one message at a time, then in batches, to a topic of its own,
-/// whose name is new, and handles all of them. The topic is removed at the end; a
-/// run that is interrupted leaves it behind, under keys with `{bench-`.
+/// Publishes single messages and then batches to a temporary topic, consumes
+/// them, and deletes the topic. An interrupted run leaves keys containing
+/// `{bench-`.
 ///
-/// With --json an object: "messages", "size", "partitions", "single" and "batches"
-/// (each with "messages", "per_s", "p50_us", "p99_us"), "handled" ("messages",
-/// "per_s").
+/// JSON output: one object with "messages", "size", "partitions", "single" and
+/// "batches" (each with "messages", "per_s", "p50_us", "p99_us"), and "handled"
+/// ("messages", "per_s").
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Bench {
-    /// How many messages
+    /// Number of messages
     #[arg(long, value_name = "N", default_value_t = 50_000, value_parser = clap::value_parser!(u32).range(1000..=5_000_000))]
     messages: u32,
 
-    /// How many bytes each body has
+    /// Body size in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 100, value_parser = clap::value_parser!(u32).range(0..=1_048_576))]
     size: u32,
 
-    /// How many partitions
+    /// Number of partitions
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=256))]
     partitions: u32,
 
-    /// How many messages are published at once, in batches
+    /// Messages per batch
     #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..=5000))]
     batch: u32,
 }
@@ -173,7 +173,6 @@ impl Bench {
     }
 }
 
-/// Handles all there is.
 fn drain(streams: &Streams, topic: &str, all: u64, done: &AtomicU64) -> Result<Handled> {
     let began = now_ns();
     let consumer = streams.consumer(topic).name(CONSUMER).batch_size(1000);
@@ -187,7 +186,7 @@ fn drain(streams: &Streams, topic: &str, all: u64, done: &AtomicU64) -> Result<H
     let seconds = Duration::from_nanos(now_ns() - began).as_secs_f64();
     if !finished {
         return Err(Failure::failed(format!(
-            "only {} of {all} were handled within 5 minutes",
+            "only {} of {all} messages were handled within 5 minutes",
             handled()
         )));
     }
@@ -216,7 +215,7 @@ fn remove(streams: &Streams, topic: &str, partitions: u32, timeout: Duration) ->
 #[expect(
     clippy::cast_sign_loss,
     clippy::cast_precision_loss,
-    reason = "figures for people"
+    reason = "the value is only displayed"
 )]
 fn rate(n: u64, seconds: f64) -> u64 {
     (n as f64 / seconds.max(1e-9)) as u64
@@ -232,7 +231,7 @@ fn table(f: &Figures) -> Table {
     let handled = [f.handled.messages, f.handled.per_s].map(grouped);
     let [messages, per_s] = handled;
     Table::rows(
-        &["", ">messages", ">a second", ">a call, p50", ">p99"],
+        &["", ">messages", ">messages/s", ">p50", ">p99"],
         [
             published("published one at a time", &f.single),
             published("published in batches", &f.batches),

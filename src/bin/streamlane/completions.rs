@@ -1,4 +1,4 @@
-//! `streamlane completions`: what a shell needs to complete words.
+//! `streamlane completions`: generates shell completion scripts.
 
 use std::io::{self, Write};
 
@@ -10,7 +10,7 @@ use crate::{
     end::{End, Result},
 };
 
-/// Print what a shell needs to complete what is typed
+/// Generate a shell completion script
 ///
 ///   streamlane completions bash > /etc/bash_completion.d/streamlane
 ///   streamlane completions zsh > "${fpath[1]}/_streamlane"
@@ -18,7 +18,7 @@ use crate::{
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Completions {
-    /// Which shell
+    /// Target shell
     shell: Shell,
 }
 

@@ -1,4 +1,4 @@
-//! `streamlane consumers`: who reads a topic, and to forget who does not any more.
+//! `streamlane consumers`: lists and deletes consumers.
 
 use serde_json::json;
 use streamlane::{Admin, ConsumerInfo, ConsumerKind, Forgotten};
@@ -13,10 +13,10 @@ use crate::{
     stderr::{say, with_progress},
 };
 
-/// List who reads a topic, and forget who does not any more
+/// List and delete the consumers of a topic
 ///
 ///   streamlane consumers list orders
-///   streamlane consumers forget orders old-billing
+///   streamlane consumers delete orders old-billing
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Consumers {
@@ -27,51 +27,54 @@ pub(crate) struct Consumers {
 #[derive(Debug, clap::Subcommand)]
 enum What {
     List(List),
+    #[command(name = "delete", alias = "forget")]
     Forget(Forget),
 }
 
-/// List who reads a topic, or did once
+/// List the current and former consumers of a topic
 ///
 ///   streamlane consumers list orders
 ///
-/// Behind is how much older what it has finished is than the newest message.
+/// `committed` is the lowest committed ID of any partition. `behind` is the
+/// largest time difference between a committed ID and the newest message. `lag`
+/// is the number of unprocessed messages.
 ///
-/// With --json a line for each: "name", "keeps" (positions, group or nothing),
-/// "registered", "members" (how many live), "finished", "behind_ms", "unread",
-/// "pending", "last_seen", "dead_letters".
+/// JSON output: one line per consumer with "consumer", "kind" (positions, group
+/// or ephemeral), "registered", "members" (live instances), "committed",
+/// "behind_ms", "lag", "pending", "last_seen", "dead_letters".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 struct List {
-    /// The topic
+    /// Topic name
     topic: String,
 
-    /// Look through all keys for those of services in other languages, too
+    /// Also scan the keyspace for unregistered consumers
     #[arg(long)]
     all: bool,
 }
 
-/// Forget a consumer that nobody uses any more: its positions, claims and groups
+/// Delete the positions, leases and groups of an unused consumer
 ///
-///   streamlane consumers forget orders old-billing
+///   streamlane consumers delete orders old-billing
 ///
-/// Shows what would go, and asks. Nothing is kept for it from then on. One that
-/// lives is not forgotten unless --force is said.
+/// Shows a preview and prompts for confirmation. Afterwards the consumer no
+/// longer holds back retention. Deleting a running consumer requires --force.
 ///
-/// Status 1 when there is nothing to forget.
+/// Exits with status 1 if the consumer has no stored state.
 ///
-/// With --json an object: "keys", "groups" (partitions), "pending", "waiting",
-/// "dead_letters".
+/// JSON output: one object with "keys", "groups" (partition numbers), "pending",
+/// "scheduled_retries", "dead_letters".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 struct Forget {
-    /// The topic
+    /// Topic name
     topic: String,
-    /// The consumer
+    /// Consumer name
     consumer: String,
-    /// Delete its dead letters, too
+    /// Also delete the consumer's dead letters
     #[arg(long)]
     dead_letters: bool,
-    /// Do it even while it lives
+    /// Delete the consumer even if it is running
     #[arg(long)]
     force: bool,
 }
@@ -92,7 +95,7 @@ impl Consumers {
 impl List {
     fn run(&self, admin: &Admin, out: &mut Out) -> Result {
         let found = if self.all {
-            let looking = || "looking through the keys".to_owned();
+            let looking = || "scanning keys".to_owned();
             with_progress(looking, || admin.find_consumers(&self.topic))??
         } else {
             admin.consumers(&self.topic)?
@@ -103,11 +106,11 @@ impl List {
         if !out.is_json() {
             let head = [
                 "consumer",
-                "keeps",
+                "kind",
                 ">members",
-                "finished",
+                "committed",
                 ">behind",
-                ">unread",
+                ">lag",
                 ">pending",
                 ">dead letters",
                 "last seen",
@@ -126,20 +129,20 @@ fn keeps(kind: ConsumerKind) -> &'static str {
     match kind {
         ConsumerKind::Positions => "positions",
         ConsumerKind::Group => "group",
-        _ => "nothing",
+        _ => "ephemeral",
     }
 }
 
 fn object(c: &ConsumerInfo) -> serde_json::Value {
     let ms = |d: std::time::Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
     json!({
-        "name": c.name,
-        "keeps": keeps(c.kind),
+        "consumer": c.name,
+        "kind": keeps(c.kind),
         "registered": c.registered,
         "members": c.members.len(),
-        "finished": c.finished.map(|id| id.to_string()),
+        "committed": c.finished.map(|id| id.to_string()),
         "behind_ms": c.behind.map(ms),
-        "unread": c.unread,
+        "lag": c.unread,
         "pending": c.pending,
         "last_seen": c.last_seen.map(date),
         "dead_letters": c.dead_letters,
@@ -177,7 +180,7 @@ impl Forget {
         } = self;
         if preview.is_nothing() {
             say(format_args!(
-                "nothing is kept for {consumer} on topic {topic}"
+                "consumer {consumer} has no stored state on topic {topic}"
             ));
             return Ok(End::Wrong);
         }
@@ -185,16 +188,16 @@ impl Forget {
         out.flush()?;
         if !self.force && !preview.alive.is_empty() {
             return Err(Failure::failed(format!(
-                "{consumer} lives: stop it first, or say --force"
+                "consumer {consumer} is running; stop it first, or pass --force"
             )));
         }
         ask::before(
             global,
-            &format!("This forgets how far {consumer} is on topic {topic}, for good."),
+            &format!("This permanently deletes consumer {consumer} of topic {topic}."),
         )?;
         let done = forget.apply()?;
         out.object(&told(&done))?;
-        out.line("forgotten")?;
+        out.line("deleted")?;
         Ok(End::Done)
     }
 }
@@ -204,7 +207,7 @@ fn told(f: &Forgotten) -> serde_json::Value {
         "keys": f.keys,
         "groups": f.groups,
         "pending": f.pending,
-        "waiting": f.waiting,
+        "scheduled_retries": f.waiting,
         "dead_letters": f.dead_letters,
     })
 }

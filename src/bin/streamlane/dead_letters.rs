@@ -1,4 +1,4 @@
-//! `streamlane dead-letters`: what failed for good, and what is done about it.
+//! `streamlane dead-letters`: inspects, replays and deletes dead letters.
 
 use std::time::SystemTime;
 
@@ -19,10 +19,9 @@ use crate::{
     text::{Bytes, insert},
 };
 
-/// So many letters are fetched at a time.
 const PAGE: usize = 500;
 
-/// Look at messages that failed for good, handle them once more, or delete them
+/// Inspect, replay and delete permanently failed messages
 ///
 ///   streamlane dead-letters list orders billing --reason retries
 ///   streamlane dead-letters show orders billing 1726000000000-0
@@ -45,14 +44,14 @@ enum What {
 
 #[derive(Debug, clap::Args)]
 struct Of {
-    /// The topic
+    /// Topic name
     topic: String,
-    /// The consumer that failed at them
+    /// Consumer name
     consumer: String,
 }
 
 impl Of {
-    /// Refuses names that mean nothing: they look like those of a consumer that never failed.
+    /// Rejects unknown names, so that a typo does not look like an empty dead-letter stream.
     fn check(&self, admin: &Admin) -> Result<()> {
         let Self { topic, consumer } = self;
         let described = admin.describe(topic)?;
@@ -71,27 +70,27 @@ impl Of {
 
 #[derive(Debug, clap::Args)]
 struct Which {
-    /// Only of messages of this type
+    /// Filter by message type
     #[arg(long = "type", value_name = "TYPE")]
     message_type: Option<String>,
 
-    /// Only those that failed for this reason
+    /// Filter by failure reason
     #[arg(long, value_name = "REASON", value_parser = reason)]
     reason: Option<DeadLetterReason>,
 
-    /// Only of this partition
+    /// Filter by partition
     #[arg(long, value_name = "N")]
     partition: Option<u32>,
 
-    /// Only those written then or later: a date, or how long ago
-    #[arg(long, value_name = "WHEN", value_parser = moment)]
+    /// Earliest dead-letter time: an RFC 3339 timestamp or an age such as 2h
+    #[arg(long, value_name = "TIME", value_parser = moment)]
     since: Option<SystemTime>,
 
-    /// Only those written then or earlier
-    #[arg(long, value_name = "WHEN", value_parser = moment)]
+    /// Latest dead-letter time, in the same format as --since
+    #[arg(long, value_name = "TIME", value_parser = moment)]
     until: Option<SystemTime>,
 
-    /// Only those that were not replayed
+    /// Exclude dead letters that were already replayed
     #[arg(long)]
     unreplayed: bool,
 }
@@ -137,15 +136,16 @@ impl Which {
     }
 }
 
-/// List them, the oldest first
+/// List dead letters, oldest first
 ///
 ///   streamlane dead-letters list orders billing --since 1d --unreplayed
 ///
-/// With --json a line for each: "id", "topic", "consumer", "partition",
-/// "first_id", "last_id", "first_failure", "last_failure", "attempts",
-/// "deliveries", "reason", "error", "type", "key", "body" (or "body_hex" where it
-/// is no UTF-8), "payload" (of a body that was kept apart: here or gone; else
-/// null) and "replayed" (an id, or null).
+/// JSON output: one line per dead letter with "id", "topic", "consumer",
+/// "partition", "first_id", "last_id", "first_failure", "last_failure",
+/// "retries", "deliveries", "reason", "error", "type", "key", "headers" (objects
+/// with "name" and "value"), "body" ("body_hex" if not UTF-8), "payload" (fetched
+/// or missing for an external payload, otherwise null), "replayed" (the new ID,
+/// or null).
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 struct List {
@@ -154,16 +154,16 @@ struct List {
     #[command(flatten)]
     which: Which,
 
-    /// So many at most
+    /// Maximum number of dead letters to list
     #[arg(long, value_name = "N", default_value_t = 100)]
     limit: usize,
 
-    /// Only how many there are
+    /// Print only the number of matches
     #[arg(long, conflicts_with = "limit")]
     count: bool,
 }
 
-/// Show one of them whole
+/// Show one dead letter, including its headers and body
 ///
 ///   streamlane dead-letters show orders billing 1726000000000-0
 #[derive(Debug, clap::Args)]
@@ -171,52 +171,52 @@ struct List {
 struct Show {
     #[command(flatten)]
     of: Of,
-    /// The letter
+    /// Dead-letter ID
     id: StreamId,
 }
 
-/// Have them handled once more
+/// Republish dead letters
 ///
 ///   streamlane dead-letters replay orders billing --all --to everyone
 ///
-/// `everyone` publishes the message again for all consumers of the topic;
-/// `consumer` hands it to the one that failed at it alone, which has to be a
-/// queue. A letter is never replayed twice.
+/// `--to everyone` publishes to the topic, so all consumers receive the message.
+/// `--to consumer` redelivers it only to the consumer that failed, which must be
+/// a work queue. Each dead letter is replayed at most once.
 ///
-/// With --json an object: "replayed", "before", "malformed", "payload_missing",
-/// "gone".
+/// JSON output: one object with "replayed", "already_replayed", "malformed",
+/// "payload_missing", "not_found".
 #[derive(Debug, clap::Args)]
 #[command(
     verbatim_doc_comment,
-    override_usage = "streamlane dead-letters replay --to <WHOM> <TOPIC> <CONSUMER> [ID]..."
+    override_usage = "streamlane dead-letters replay --to <DEST> <TOPIC> <CONSUMER> [ID]..."
 )]
 struct ReplayThem {
     #[command(flatten)]
     of: Of,
-    /// The letters
+    /// Dead-letter IDs
     #[arg(
         value_name = "ID",
         required_unless_present = "all",
         conflicts_with = "all"
     )]
     ids: Vec<StreamId>,
-    /// All of them, or all that the filters leave
+    /// Select all dead letters that match the filters
     #[arg(long)]
     all: bool,
     #[command(flatten)]
     which: Which,
 
-    /// Who is to be given them
-    #[arg(long, value_enum, value_name = "WHOM")]
+    /// Recipients of the replayed messages
+    #[arg(long, value_enum, value_name = "DEST")]
     to: Recipient,
 
-    /// How many a second
+    /// Maximum replays per second
     #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
     rate: u32,
 
-    /// Even those whose body was kept apart and is lost
+    /// Use an empty body if a message's external payload was lost
     #[arg(long)]
-    even_without_body: bool,
+    allow_missing_payload: bool,
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -227,24 +227,24 @@ enum Recipient {
     Consumer,
 }
 
-/// Delete them for good
+/// Permanently delete dead letters
 ///
 ///   streamlane dead-letters delete orders billing --all --until 30d
 ///
-/// With --json an object: "deleted".
+/// JSON output: one object with "deleted".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 struct Delete {
     #[command(flatten)]
     of: Of,
-    /// The letters
+    /// Dead-letter IDs
     #[arg(
         value_name = "ID",
         required_unless_present = "all",
         conflicts_with = "all"
     )]
     ids: Vec<StreamId>,
-    /// All of them, or all that the filters leave
+    /// Select all dead letters that match the filters
     #[arg(long)]
     all: bool,
     #[command(flatten)]
@@ -254,10 +254,10 @@ struct Delete {
 #[derive(Serialize, Default)]
 struct Outcome {
     replayed: u64,
-    before: u64,
+    already_replayed: u64,
     malformed: u64,
     payload_missing: u64,
-    gone: u64,
+    not_found: u64,
 }
 
 impl DeadLetters {
@@ -288,13 +288,13 @@ impl List {
         let head = [
             ">partition",
             "id",
-            "failed",
+            "last failure",
             "reason",
-            ">handed over",
+            ">deliveries",
             "type",
             "key",
             "error",
-            "replayed as",
+            "replayed",
         ];
         let mut table = Table::new(&head);
         loop {
@@ -309,7 +309,7 @@ impl List {
                 break;
             }
         }
-        // Those of a topic that was deleted may still be there, and of a consumer that nobody knows.
+        // Check the names only now: dead letters can outlive their topic and consumer.
         if table.is_empty() {
             self.of.check(admin)?;
         }
@@ -318,7 +318,7 @@ impl List {
         }
         if from.is_some() {
             out.line(format_args!(
-                "and more: --limit shows them, --count counts them"
+                "output truncated; raise --limit, or pass --count for the total"
             ))?;
         }
         Ok(End::Done)
@@ -344,7 +344,7 @@ impl ReplayThem {
         refuse_filters(&self.ids, &self.which)?;
         let job = Job::new()?;
         let mut letters = self.which.of(self.of.letters(&job.watch(admin), global));
-        if self.even_without_body {
+        if self.allow_missing_payload {
             letters = letters.even_without_body();
         }
         let (to, whom) = match self.to {
@@ -352,7 +352,7 @@ impl ReplayThem {
                 ReplayTo::EveryConsumerOfTheTopic,
                 "to every consumer of the topic",
             ),
-            Recipient::Consumer => (ReplayTo::ThisConsumer, "to this consumer alone"),
+            Recipient::Consumer => (ReplayTo::ThisConsumer, "to this consumer only"),
         };
         let n = if self.all {
             letters.count()?
@@ -362,9 +362,7 @@ impl ReplayThem {
         let Of { topic, consumer } = &self.of;
         ask::before(
             global,
-            &format!(
-                "This hands {n} dead letter(s) of {consumer} on topic {topic} over once more, {whom}."
-            ),
+            &format!("This replays {n} dead letter(s) of {consumer} on topic {topic} {whom}."),
         )?;
         let done = job.run("replaying", (n, "dead letters"), || {
             if self.all {
@@ -375,11 +373,12 @@ impl ReplayThem {
         })?;
         out.show(&done, |d| {
             format!(
-                "replayed {}, replayed before {}, no proper messages {}, bodies lost {}, not there {}",
-                d.replayed, d.before, d.malformed, d.payload_missing, d.gone
+                "replayed {}, already replayed {}, malformed {}, payload missing {}, not \
+                 found {}",
+                d.replayed, d.already_replayed, d.malformed, d.payload_missing, d.not_found
             )
         })?;
-        let is_well = done.malformed + done.payload_missing + done.gone == 0;
+        let is_well = done.malformed + done.payload_missing + done.not_found == 0;
         Ok(job.end(End::well(is_well)))
     }
 }
@@ -398,11 +397,11 @@ impl ReplayThem {
             }
             match letters.replay(*id, to)? {
                 Replay::Replayed(_) => done.replayed += 1,
-                Replay::Before(_) => done.before += 1,
+                Replay::Before(_) => done.already_replayed += 1,
                 Replay::Malformed => done.malformed += 1,
                 Replay::PayloadMissing => done.payload_missing += 1,
                 _ => {
-                    done.gone += 1;
+                    done.not_found += 1;
                     not_there(*id);
                 }
             }
@@ -415,10 +414,10 @@ impl From<ReplayedAll> for Outcome {
     fn from(all: ReplayedAll) -> Self {
         Self {
             replayed: all.replayed,
-            before: all.before,
+            already_replayed: all.before,
             malformed: all.malformed,
             payload_missing: all.payload_missing,
-            gone: 0,
+            not_found: 0,
         }
     }
 }
@@ -436,7 +435,7 @@ impl Delete {
         let Of { topic, consumer } = &self.of;
         ask::before(
             global,
-            &format!("This deletes {n} dead letter(s) of {consumer} on topic {topic} for good."),
+            &format!("This permanently deletes {n} dead letter(s) of {consumer} on topic {topic}."),
         )?;
         let deleted = if self.all {
             job.run("deleting", (n, "dead letters"), || letters.delete_all())?
@@ -450,7 +449,7 @@ impl Delete {
 }
 
 impl Delete {
-    /// One by one, to name those that are not there.
+    /// Deletes the IDs individually, so that missing ones can be reported.
     fn delete_each(&self, letters: &Letters) -> streamlane::Result<u64> {
         let mut deleted = 0;
         for id in &self.ids {
@@ -464,16 +463,16 @@ impl Delete {
 }
 
 fn not_there(id: StreamId) {
-    crate::stderr::say(format_args!("there is no dead letter {id}"));
+    crate::stderr::say(format_args!("dead letter {id} not found"));
 }
 
-/// Ids are what they are: a filter beside them would be taken for a condition that nobody heeds.
+/// Filters do not apply to explicit IDs, so reject the combination instead of ignoring them.
 fn refuse_filters(ids: &[StreamId], which: &Which) -> Result<()> {
     if ids.is_empty() || which.is_everything() {
         return Ok(());
     }
     Err(Failure::usage(
-        "filters choose among all: give ids, or --all with filters",
+        "filters require --all and cannot be combined with IDs",
     ))
 }
 
@@ -497,17 +496,12 @@ fn whole(letter: &DeadLetter) -> Vec<(&'static str, String)> {
     vec![
         ("id", letter.id.to_string()),
         ("partition", letter.partition.to_string()),
-        ("published as", letter.first_id.to_string()),
-        ("failed as", letter.last_id.to_string()),
-        ("failed first", date(letter.first_failure)),
-        ("failed last", date(letter.last_failure)),
-        (
-            "handed over",
-            format!(
-                "{}, {} of these by policy",
-                letter.deliveries, letter.attempts
-            ),
-        ),
+        ("first id", letter.first_id.to_string()),
+        ("last id", letter.last_id.to_string()),
+        ("first failure", date(letter.first_failure)),
+        ("last failure", date(letter.last_failure)),
+        ("deliveries", letter.deliveries.to_string()),
+        ("retries", letter.attempts.to_string()),
         (
             "reason",
             letter.reason.map_or("?", DeadLetterReason::as_str).into(),
@@ -515,11 +509,12 @@ fn whole(letter: &DeadLetter) -> Vec<(&'static str, String)> {
         ("error", shown(letter.error.as_bytes())),
         ("type", text(letter.message_type())),
         ("key", text(letter.key())),
+        ("headers", headers(letter)),
         (
-            "replayed as",
-            letter.replayed.map_or("not replayed".into(), |r| {
-                format!("{} {}", r.id, date(r.at))
-            }),
+            "replayed",
+            letter
+                .replayed
+                .map_or("no".into(), |r| format!("{} {}", r.id, date(r.at))),
         ),
         (
             "body",
@@ -529,6 +524,18 @@ fn whole(letter: &DeadLetter) -> Vec<(&'static str, String)> {
             },
         ),
     ]
+}
+
+fn headers(letter: &DeadLetter) -> String {
+    let headers = letter.headers().iter().map(|header| match header {
+        Ok((name, value)) => format!("{}={}", shown(name), shown(value)),
+        Err(_) => "(malformed)".into(),
+    });
+    let headers: Vec<_> = headers.collect();
+    if headers.is_empty() {
+        return "(none)".into();
+    }
+    headers.join("; ")
 }
 
 fn json(letter: &DeadLetter) -> serde_json::Value {
@@ -541,12 +548,13 @@ fn json(letter: &DeadLetter) -> serde_json::Value {
         "last_id": letter.last_id.to_string(),
         "first_failure": date(letter.first_failure),
         "last_failure": date(letter.last_failure),
-        "attempts": letter.attempts,
+        "retries": letter.attempts,
         "deliveries": letter.deliveries,
         "reason": letter.reason.map(DeadLetterReason::as_str),
         "error": letter.error,
         "replayed": letter.replayed.map(|r| r.id.to_string()),
         "payload": entry::payload(letter.payload()),
+        "headers": entry::headers_json(letter.headers()),
     });
     for (name, value) in [
         ("type", letter.message_type()),
@@ -562,5 +570,10 @@ fn reason(text: &str) -> std::result::Result<DeadLetterReason, String> {
     use DeadLetterReason::{Deliveries, Handler, Malformed, PayloadMissing, Retries};
     let all = [Retries, Deliveries, Handler, Malformed, PayloadMissing];
     let found = all.into_iter().find(|r| r.as_str() == text);
-    found.ok_or_else(|| format!("one of {}", all.map(DeadLetterReason::as_str).join(", ")))
+    found.ok_or_else(|| {
+        format!(
+            "expected one of: {}",
+            all.map(DeadLetterReason::as_str).join(", ")
+        )
+    })
 }

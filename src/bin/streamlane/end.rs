@@ -1,32 +1,38 @@
-//! How a command ends, and what the shell is told of it.
+//! Command results and exit statuses.
 
 use std::{error, fmt, io, process::ExitCode};
 
 use streamlane::ErrorKind;
 
-/// What `--help` and the documentation say about it.
 pub(crate) const EXIT_STATUS: &str = "\
 Exit status:
-  0   done, and nothing is wrong
-  1   something is wrong, or what was asked for is not there
-  2   it failed: the server was not reached, or refused
-  3   nothing was done, since nobody said yes
-  64  the arguments or the settings are wrong
-  130 interrupted, and what was done until then was told";
+  0   success
+  1   a check failed, or the requested item was not found
+  2   the server is unreachable or the operation failed
+  3   aborted without confirmation
+  64  invalid arguments or settings
+  130 interrupted; partial results were printed";
 
-/// A command that did its work.
+/// Library options that appear in error messages, and the flags that set them.
+const FLAGS: [(&str, &str); 5] = [
+    ("`PendingPolicy::Keep`", "--pending keep"),
+    ("`PendingPolicy::Drop`", "--pending drop"),
+    ("`ReplayTo::EveryConsumerOfTheTopic`", "--to everyone"),
+    ("`force`", "--force"),
+    ("increase the timeout", "increase --timeout"),
+];
+
+/// The status of a command that ran without an error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum End {
-    /// Nothing is wrong.
     Done,
-    /// Something is wrong, or what was asked for is not there. What it is has been said.
+    /// A check failed or an item was not found. The details were already printed.
     Wrong,
-    /// Somebody has ended it on the way. What was done until then has been said.
+    /// Cancelled by Ctrl-C. The partial results were already printed.
     Interrupted,
 }
 
 impl End {
-    /// `Wrong` unless all is well.
     pub(crate) fn well(all_is_well: bool) -> Self {
         if all_is_well { Self::Done } else { Self::Wrong }
     }
@@ -40,18 +46,16 @@ impl End {
     }
 }
 
-/// Why a command did not do its work.
+/// An error that stops a command.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// It was asked for in a way that cannot be meant.
+    /// Invalid arguments or settings.
     Usage(String),
-    /// Somebody has to say yes, and nobody did.
+    /// The user did not confirm a destructive action.
     Unconfirmed(String),
-    /// What it is about is not there.
     NotThere(String),
-    /// It was tried.
     Failed(Box<dyn error::Error>),
-    /// Whoever read what it writes has gone away, which is no failure.
+    /// Stdout was closed, as with `| head`. Exits successfully.
     NobodyReads,
 }
 
@@ -65,12 +69,13 @@ impl Failure {
     }
 
     pub(crate) fn no_topic(topic: &str) -> Self {
-        Self::NotThere(format!("there is no topic {topic:?}"))
+        Self::NotThere(format!("topic {topic:?} does not exist"))
     }
 
     pub(crate) fn no_consumer(topic: &str, consumer: &str) -> Self {
         Self::NotThere(format!(
-            "nothing is known of a consumer {consumer:?}: `streamlane consumers list {topic}` has those there are"
+            "consumer {consumer:?} not found; run `streamlane consumers list {topic}` to \
+             list consumers"
         ))
     }
 
@@ -89,8 +94,14 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Usage(what) | Self::Unconfirmed(what) | Self::NotThere(what) => f.write_str(what),
-            Self::Failed(e) => write!(f, "{e}"),
-            Self::NobodyReads => f.write_str("nobody reads what is written"),
+            Self::Failed(e) => {
+                let mut text = e.to_string();
+                for (option, flag) in FLAGS {
+                    text = text.replace(option, flag);
+                }
+                f.write_str(&text)
+            }
+            Self::NobodyReads => f.write_str("broken pipe"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `streamlane entry`, and entries as they are shown.
+//! `streamlane entry`, and the entry formatting shared with other commands.
 
 use serde_json::{Value, json};
 use streamlane::{PayloadState, StoredEntry, StreamId};
@@ -12,31 +12,31 @@ use crate::{
     text::{Bytes, insert},
 };
 
-/// Show one entry with all it has
+/// Show one stream entry
 ///
 ///   streamlane entry orders 3 1726000000000-0
 ///   streamlane entry orders 3 1726000000000-0 --raw > body
 ///
-/// A body that is kept apart (ClaimCheck) is fetched, however large it is.
+/// An external payload (ClaimCheck) is fetched regardless of its size.
 ///
-/// Status 1 when there is no such entry, or its body is gone.
+/// Exits with status 1 if the entry or its payload is missing.
 ///
-/// With --json an object: "topic", "partition", "id", "at", "type", "key",
-/// "correlation_id", "traceparent", "headers" (a list of objects with "name" and
-/// "value"), "body", "apart", "payload" (of a body that is kept apart: here, left
-/// or gone; else null), "fields" (all there are, as headers are). What is no
-/// UTF-8 is told as "body_hex" and the like.
+/// JSON output: one object with "topic", "partition", "id", "at", "type", "key",
+/// "correlation_id", "traceparent", "headers" (objects with "name" and "value"),
+/// "body", "external", "payload" (fetched, not_fetched or missing for an external
+/// payload, otherwise null), "fields" (all raw fields, in the same form as
+/// headers). Values that are not UTF-8 are hex-encoded, as in "body_hex".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Entry {
-    /// The topic
+    /// Topic name
     topic: String,
-    /// The partition
+    /// Partition number
     partition: u32,
-    /// The entry
+    /// Entry ID
     id: StreamId,
 
-    /// Only the body, as it is
+    /// Print only the raw body
     #[arg(long, conflicts_with = "json")]
     raw: bool,
 }
@@ -48,7 +48,7 @@ impl Entry {
             .entry(&self.topic, self.partition, self.id)?;
         let Some(entry) = found else {
             say(format_args!(
-                "{}[{}] has no entry at {}",
+                "entry not found (topic={} partition={} id={})",
                 self.topic, self.partition, self.id
             ));
             return Ok(End::Wrong);
@@ -71,11 +71,11 @@ impl Entry {
     }
 }
 
-/// Writes the body as it is, or says why there is none to be written.
+/// Writes the raw body, or reports on stderr why it is unavailable.
 pub(crate) fn body(entry: &StoredEntry, out: &mut Out) -> Result<()> {
     match (entry.body(), entry.payload()) {
         (None, Some(payload)) => say(format_args!(
-            "{}[{}] {}: {payload}",
+            "body unavailable: {payload} (topic={} partition={} id={})",
             entry.topic, entry.partition, entry.id
         )),
         (body, _) => out.raw(body.unwrap_or_default())?,
@@ -83,23 +83,22 @@ pub(crate) fn body(entry: &StoredEntry, out: &mut Out) -> Result<()> {
     Ok(())
 }
 
-/// What became of a body that is kept apart, for programs.
+/// Returns the JSON name of a payload state.
 pub(crate) fn payload(state: Option<PayloadState>) -> Option<&'static str> {
     Some(match state? {
-        PayloadState::Here => "here",
-        PayloadState::Gone(_) => "gone",
-        _ => "left",
+        PayloadState::Here => "fetched",
+        PayloadState::Gone(_) => "missing",
+        _ => "not_fetched",
     })
 }
 
-/// An entry for programs.
 pub(crate) fn object(entry: &StoredEntry) -> Value {
     let mut object = json!({
         "topic": entry.topic,
         "partition": entry.partition,
         "id": entry.id.to_string(),
         "at": date(entry.id.timestamp()),
-        "apart": entry.is_apart(),
+        "external": entry.is_apart(),
         "payload": payload(entry.payload()),
     });
     for (name, value) in [
@@ -111,9 +110,12 @@ pub(crate) fn object(entry: &StoredEntry) -> Value {
     ] {
         insert(&mut object, name, value.map(Bytes));
     }
-    let headers = entry.headers().iter().flatten();
-    object["headers"] = headers.map(|(n, v)| pair(n, v)).collect();
+    object["headers"] = headers_json(entry.headers());
     object
+}
+
+pub(crate) fn headers_json(headers: streamlane::Headers<'_>) -> Value {
+    headers.iter().flatten().map(|(n, v)| pair(n, v)).collect()
 }
 
 fn pair(name: &[u8], value: &[u8]) -> Value {
@@ -123,7 +125,7 @@ fn pair(name: &[u8], value: &[u8]) -> Value {
     pair
 }
 
-/// An entry for people, on a line.
+/// Formats an entry as one line of text.
 pub(crate) fn line(entry: &StoredEntry) -> String {
     let text = |bytes: Option<&[u8]>| bytes.map_or("-".into(), shown);
     let body = match (entry.body(), entry.payload()) {

@@ -1,4 +1,4 @@
-//! Calls that change much and may take long: how far they are, and what Ctrl-C does to them.
+//! Progress display and Ctrl-C handling for long operations.
 
 use std::{
     io,
@@ -17,13 +17,13 @@ use crate::{
     stderr::{say, with_progress},
 };
 
-/// What is being done. Until something is changed Ctrl-C ends the program, as ever; from then on it ends the call, which
-/// tells what was done, and only once more the program.
+/// A cancellable operation. Before the first change, Ctrl-C exits immediately. Afterwards, the
+/// first Ctrl-C cancels the operation so that it can report partial results, and a second one
+/// exits.
 #[derive(Clone)]
 pub(crate) struct Job {
     done: Arc<AtomicU64>,
     is_interrupted: Arc<AtomicBool>,
-    /// Whether Ctrl-C ends the program.
     is_deadly: Arc<AtomicBool>,
 }
 
@@ -34,20 +34,20 @@ impl Job {
             is_interrupted: Arc::default(),
             is_deadly: Arc::new(AtomicBool::new(true)),
         };
-        // They are called in this order.
+        // Signal handlers run in registration order.
         flag::register_conditional_default(SIGINT, Arc::clone(&job.is_deadly))?;
         flag::register(SIGINT, Arc::clone(&job.is_interrupted))?;
         flag::register(SIGINT, Arc::clone(&job.is_deadly))?;
         Ok(job)
     }
 
-    /// What is done by way of this is part of the job.
+    /// Returns an `Admin` that reports its progress to this job.
     pub(crate) fn watch(&self, admin: &Admin) -> Admin {
         let job = self.clone();
         admin.on_progress(move |done| job.goes_on(done))
     }
 
-    /// So much is done. False where it is to end with that.
+    /// Records progress. Returns `false` if the job was interrupted.
     pub(crate) fn goes_on(&self, done: u64) -> bool {
         self.done.store(done, Relaxed);
         let is_interrupted = self.is_interrupted.load(Relaxed);
@@ -55,7 +55,7 @@ impl Job {
         !is_interrupted
     }
 
-    /// Does it, and shows how far it is, as in `deleting: 5 of 10 messages`.
+    /// Runs `work` while showing progress, as in `deleting: 5 of 10 messages`.
     pub(crate) fn run<T>(
         &self,
         doing: &str,
@@ -69,16 +69,16 @@ impl Job {
         let result = with_progress(|| format!("{doing}: {}", so_far()), work)?;
         result.map_err(|e| match self.done.load(Relaxed) {
             0 => e.into(),
-            _ => Failure::failed(format!("{e}; it came to {}", so_far())),
+            _ => Failure::failed(format!("{e}; completed {}", so_far())),
         })
     }
 
-    /// How the command ends, if it was not interrupted.
+    /// Overrides the exit status if the job was interrupted.
     pub(crate) fn end(&self, end: End) -> End {
         if !self.is_interrupted.load(Relaxed) {
             return end;
         }
-        say(format_args!("interrupted: no more was done than that"));
+        say(format_args!("interrupted: the operation is incomplete"));
         End::Interrupted
     }
 }

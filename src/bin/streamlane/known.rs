@@ -1,4 +1,4 @@
-//! What the server has on record of a topic.
+//! Topic metadata lookups.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use streamlane::{Command, Streams};
 
 use crate::end::Result;
 
-/// How many partitions a topic has; nothing where there is no such topic.
+/// Returns the partition count, or `None` if the topic does not exist.
 pub(crate) fn partitions(streams: &Streams, topic: &str, timeout: Duration) -> Result<Option<u32>> {
     let key = format!("{}m:{{{topic}}}", prefix(streams));
     let ask = Command::new("HGET").key(key).arg("partitions");
@@ -15,7 +15,7 @@ pub(crate) fn partitions(streams: &Streams, topic: &str, timeout: Duration) -> R
     Ok(n.filter(|n| *n > 0))
 }
 
-/// What every key begins with.
+/// Returns the effective key prefix.
 pub(crate) fn prefix(streams: &Streams) -> &str {
     match &*streams.settings().key_prefix {
         blank if blank.trim().is_empty() => "re:",

@@ -1,7 +1,7 @@
-//! The operator's tool.
+//! The `streamlane` command-line tool.
 #![allow(
     clippy::doc_markdown,
-    reason = "what is said of commands is read in a terminal"
+    reason = "doc comments are rendered as terminal help"
 )]
 
 mod ask;
@@ -37,14 +37,14 @@ use clap::{Parser, Subcommand, error::ErrorKind};
 use end::{EXIT_STATUS, End, Failure, Result};
 use open::Global;
 
-/// Ordered, durable messaging over Redis Streams, from the command line
+/// Inspect and manage streamlane topics and consumers
 ///
-/// Begin with `demo`, which needs nothing but a redis-server on the machine and
-/// handles a million messages. Then, with a server:
+/// Run `streamlane demo` to try the library; it needs only redis-server on the
+/// PATH. Other commands connect to an existing server:
 ///
 ///   streamlane --url redis://localhost:6379 ownership orders billing
 ///
-/// `streamlane help COMMAND` tells all about a command, with examples.
+/// Run `streamlane help COMMAND` for details and examples.
 #[derive(Debug, Parser)]
 #[command(name = "streamlane", version, max_term_width = 79, verbatim_doc_comment,
           after_long_help = EXIT_STATUS)]
@@ -79,7 +79,7 @@ fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(e) => {
-            // There is nobody left to tell when this fails.
+            // A failure to print cannot be reported.
             let _ = e.print();
             return match e.kind() {
                 ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => ExitCode::SUCCESS,

@@ -1,4 +1,4 @@
-//! Which server, and how: what every command is told.
+//! Global options and connection setup.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -9,45 +9,45 @@ use crate::{
     place::duration,
 };
 
-/// The longest that connecting may take, whatever `--timeout` says.
+/// Caps the connect timeout regardless of `--timeout`.
 const CONNECT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Everywhere")]
+#[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
-    /// The server; goes before STREAMS__CONNECTIONSTRING and --settings
+    /// Redis URL; overrides STREAMS__CONNECTIONSTRING and --settings
     ///
-    /// Such as redis://:password@host:6379/0, unix:///path or host:port,password=...
+    /// For example redis://:password@host:6379/0, unix:///path or host:port,password=...
     #[arg(long, global = true, value_name = "URL")]
     url: Option<String>,
 
-    /// A file of settings, such as services have
+    /// JSON settings file, in the format that services use
     #[arg(long, global = true, value_name = "FILE")]
     settings: Option<PathBuf>,
 
-    /// What every key begins with, where that is not "re:"
-    #[arg(long, global = true, value_name = "TEXT")]
+    /// Key prefix (default: "re:")
+    #[arg(long, global = true, value_name = "PREFIX")]
     prefix: Option<String>,
 
-    /// Print JSON: one object, or one a line for lists
+    /// Print JSON; lists have one object per line
     #[arg(long, global = true)]
     pub(crate) json: bool,
 
-    /// Do what destroys something without asking
+    /// Skip confirmation prompts
     #[arg(long, short, global = true)]
     pub(crate) yes: bool,
 
-    /// How long a call to the server may take, such as 500ms, 10s or 2m
-    #[arg(long, global = true, value_name = "TIME", default_value = "30s", value_parser = duration)]
+    /// Timeout for server requests, such as 500ms, 10s or 2m
+    #[arg(long, global = true, value_name = "DURATION", default_value = "30s", value_parser = duration)]
     pub(crate) timeout: Duration,
 
-    /// Show the warnings of the library, too
+    /// Also print library warnings
     #[arg(long, short, global = true)]
     pub(crate) verbose: bool,
 }
 
 impl Global {
-    /// The settings: the file, the environment over it, and what was said here over both.
+    /// Loads the settings. Flags override the environment, which overrides the file.
     pub(crate) fn settings(&self) -> Result<Settings> {
         let wrong = |e: streamlane::Error| Failure::usage(e.to_string());
         let file = self.settings.as_ref().map(Settings::from_json_file);
@@ -61,19 +61,18 @@ impl Global {
         }
         if settings.connection_string.is_none() {
             return Err(Failure::usage(
-                "no server is given: say --url redis://host:6379, or name a file with --settings, or set \
-                 STREAMS__CONNECTIONSTRING in the environment",
+                "no server specified; pass --url redis://host:6379 or --settings FILE, or \
+                 set STREAMS__CONNECTIONSTRING",
             ));
         }
         settings.check().map_err(wrong)?;
-        // Who asks wants to know that a server is not ready rather than wait until it is.
+        // Fail immediately if the server is not ready, instead of waiting as a service would.
         Ok(settings
             .connect_timeout(self.timeout.min(CONNECT))
             .publish_timeout(self.timeout)
             .start_timeout(Duration::from_millis(1)))
     }
 
-    /// Connects.
     pub(crate) fn open(&self) -> Result<Streams> {
         Ok(Streams::open(self.settings()?)?)
     }

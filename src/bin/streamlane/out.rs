@@ -1,4 +1,4 @@
-//! What goes to standard output: lines and tables for people, JSON for programs.
+//! Text, table and JSON output.
 
 use std::{
     fmt::{Display, Write as _},
@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use crate::{end::Result, open::Global};
 
-/// Standard output, of one kind or the other.
+/// Buffered stdout in text or JSON mode.
 pub(crate) struct Out {
     to: BufWriter<io::Stdout>,
     json: bool,
@@ -25,7 +25,7 @@ impl Out {
         }
     }
 
-    /// From now on each line is written as soon as it is there.
+    /// Flushes after every write.
     pub(crate) fn at_once(mut self) -> Self {
         self.each_at_once = true;
         self
@@ -35,7 +35,7 @@ impl Out {
         self.json
     }
 
-    /// A line for people.
+    /// Writes a line of text. Does nothing in JSON mode.
     pub(crate) fn line(&mut self, text: impl Display) -> Result<()> {
         if !self.json {
             writeln!(self.to, "{text}")?;
@@ -44,7 +44,7 @@ impl Out {
         Ok(())
     }
 
-    /// An object for programs, on a line of its own.
+    /// Writes one line of JSON. Does nothing in text mode.
     pub(crate) fn object(&mut self, object: &impl Serialize) -> Result<()> {
         if self.json {
             serde_json::to_writer(&mut self.to, object)?;
@@ -54,7 +54,7 @@ impl Out {
         Ok(())
     }
 
-    /// One or the other.
+    /// Writes an item as JSON or text, depending on the mode.
     pub(crate) fn show<T: Serialize>(
         &mut self,
         item: &T,
@@ -67,13 +67,11 @@ impl Out {
         }
     }
 
-    /// Bytes as they are.
     pub(crate) fn raw(&mut self, bytes: &[u8]) -> Result<()> {
         self.to.write_all(bytes)?;
         self.written()
     }
 
-    /// What is written is out when this returns.
     pub(crate) fn flush(&mut self) -> Result<()> {
         Ok(self.to.flush()?)
     }
@@ -86,14 +84,14 @@ impl Out {
     }
 }
 
-/// Rows whose columns are as wide as their widest text.
+/// A text table whose columns fit their widest cell.
 pub(crate) struct Table {
     head: Vec<&'static str>,
     rows: Vec<Vec<String>>,
 }
 
 impl Table {
-    /// Columns by their names; those with a `>` before them are numbers, which end in one line.
+    /// Creates a table from column names. A `>` prefix right-aligns the column.
     pub(crate) fn new(head: &[&'static str]) -> Self {
         Self {
             head: head.to_vec(),
@@ -147,7 +145,7 @@ impl Display for Table {
     }
 }
 
-/// Text from elsewhere, with nothing in it that a terminal would take for an order.
+/// Escapes control characters so that untrusted text is safe to print to a terminal.
 pub(crate) fn shown(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     for c in String::from_utf8_lossy(bytes).chars() {
@@ -160,13 +158,13 @@ pub(crate) fn shown(bytes: &[u8]) -> String {
     out
 }
 
-/// As [`shown`], of a text of several lines.
+/// Like [`shown`], but preserves line breaks.
 pub(crate) fn shown_lines(text: &str) -> String {
     let lines = text.lines().map(|line| shown(line.as_bytes()));
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// No more of a text than so many characters, and a sign that there was more.
+/// Truncates text to a number of characters, ending it with an ellipsis.
 pub(crate) fn cut(text: &str, most: usize) -> String {
     if text.chars().count() <= most {
         return text.to_owned();
@@ -180,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_stand_below_their_names() {
+    fn table_columns_are_aligned() {
         let rows = [
             vec!["0".into(), "billing".into()],
             vec!["1000".into(), "ü".into()],
@@ -190,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_terminal_is_given_no_orders() {
+    fn control_characters_are_escaped() {
         assert_eq!(
             shown(b"a\x1b[2J\n\xff\xc2\x9b"),
             "a\\u{1b}[2J\\n\u{fffd}\\u{9b}"

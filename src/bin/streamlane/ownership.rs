@@ -1,4 +1,4 @@
-//! `streamlane ownership`: who has which partition.
+//! `streamlane ownership`: shows the partition assignment.
 
 use serde::Serialize;
 use streamlane::Member;
@@ -9,22 +9,22 @@ use crate::{
     out::{Out, Table, shown},
 };
 
-/// Show who owns the partitions of a consumer
+/// Show which instance owns each partition of a consumer
 ///
 ///   streamlane ownership orders billing
 ///
-/// Status 1 when no instance is there, or when a partition is nobody's while
-/// others have owners. Members of a work queue own nothing, which is right.
+/// Exits with status 1 if no instance is running or only some partitions are
+/// assigned. Work queues do not assign partitions, which is not an error.
 ///
-/// With --json an object with "topic", "consumer", "whole" (whether each
-/// partition has an owner), "partitions" (each with "partition" and "owner", an
-/// object of "instance", "pod" and "epoch", or null) and "members".
+/// JSON output: one object with "topic", "consumer", "fully_assigned", "members"
+/// and "partitions". Each partition has "partition" and "owner" (null, or an
+/// object with "instance", "pod" and "epoch").
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Ownership {
-    /// The topic
+    /// Topic name
     topic: String,
-    /// The consumer
+    /// Consumer name
     consumer: String,
 }
 
@@ -32,7 +32,7 @@ pub(crate) struct Ownership {
 struct Shown {
     topic: String,
     consumer: String,
-    whole: bool,
+    fully_assigned: bool,
     partitions: Vec<Partition>,
     members: Vec<Instance>,
 }
@@ -44,7 +44,7 @@ struct Partition {
 }
 
 #[derive(Serialize)]
-#[expect(clippy::struct_field_names, reason = "as the documentation calls them")]
+#[expect(clippy::struct_field_names, reason = "these are the JSON field names")]
 struct Instance {
     instance: String,
     pod: String,
@@ -69,7 +69,7 @@ impl Ownership {
         let shown = Shown {
             topic: self.topic.clone(),
             consumer: self.consumer.clone(),
-            whole: map.is_whole() && owned > 0,
+            fully_assigned: map.is_whole() && owned > 0,
             partitions: (map.owners.iter().enumerate())
                 .map(|(partition, owner)| Partition {
                     partition,
@@ -119,7 +119,7 @@ fn row(p: &Partition) -> Vec<String> {
             .map_or(String::new(), |o| shown(f(o).as_bytes()))
     };
     let pod = match &p.owner {
-        None => "nobody".into(),
+        None => "unassigned".into(),
         Some(_) => of(|o| &o.pod),
     };
     vec![
@@ -135,10 +135,10 @@ mod tests {
     use super::judge;
 
     #[test]
-    fn what_is_owned_in_part_or_by_nobody_is_wrong() {
+    fn partial_assignment_or_no_instances_is_unhealthy() {
         for (owned, partitions, members, well) in [
             (4, 4, 2, true),
-            (4, 4, 0, true), // claims of others, which show no presence
+            (4, 4, 0, true), // other clients hold leases without heartbeats
             (3, 4, 2, false),
             (0, 4, 2, true), // a work queue
             (0, 4, 0, false),

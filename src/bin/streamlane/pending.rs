@@ -1,4 +1,4 @@
-//! `streamlane pending`: what members of a queue have in hand.
+//! `streamlane pending`: lists unacknowledged messages.
 
 use std::time::Duration;
 
@@ -12,58 +12,56 @@ use crate::{
     place::{duration, span},
 };
 
-/// So many are fetched at a time.
 const PAGE: usize = 1000;
 
-/// Show what members of a queue were given and have not acknowledged
+/// List the delivered but unacknowledged messages of a consumer group
 ///
 ///   streamlane pending mails sender
 ///   streamlane pending mails sender --min-idle 5m --by idle
 ///
-/// Idle is the time since a message was given out or kept alive; what a member
-/// works on is kept alive. `retries` stands for what was put aside to be tried
-/// again.
+/// `idle` is the time since delivery. Members periodically reset it for messages
+/// that they are still processing. Partition `retry` is the retry stream.
 ///
-/// Status 1 when there is no such group.
+/// Exits with status 1 if the group does not exist.
 ///
-/// With --json a line for each: "partition" (a number, or "retries"), "id",
-/// "member", "idle_ms", "deliveries".
+/// JSON output: one line per message with "partition" (a number or "retry"),
+/// "id", "member", "idle_ms", "deliveries".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Pending {
-    /// The topic
+    /// Topic name
     topic: String,
-    /// The consumer
+    /// Consumer name
     consumer: String,
 
-    /// Only of this partition
+    /// Filter by partition
     #[arg(long, value_name = "N")]
     partition: Option<u32>,
 
-    /// Only what this member has
+    /// Filter by group member
     #[arg(long, value_name = "NAME")]
     member: Option<String>,
 
-    /// Only what is idle for so long, or longer
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    /// Minimum idle time, such as 5m
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
     min_idle: Option<Duration>,
 
-    /// So many at most
+    /// Maximum number of messages to list
     #[arg(long, value_name = "N", default_value_t = 100)]
     limit: usize,
 
-    /// In which order
+    /// Sort order
     #[arg(long, value_enum, value_name = "ORDER", default_value = "id")]
     by: By,
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum By {
-    /// The oldest first
+    /// Oldest first
     Id,
-    /// Those first that are idle longest
+    /// Longest idle time first
     Idle,
-    /// Those first that were given out most often
+    /// Highest delivery count first
     Deliveries,
 }
 
@@ -72,7 +70,7 @@ impl Pending {
         let admin = global.admin()?;
         let Some(group) = admin.group(&self.topic, &self.consumer)? else {
             crate::stderr::say(format_args!(
-                "{} has no group {}",
+                "topic {} has no consumer group {}",
                 self.topic, self.consumer
             ));
             return Ok(End::Wrong);
@@ -104,7 +102,7 @@ impl Pending {
                 break;
             }
         }
-        let mut page = found.unwrap_or_else(|| unreachable!("a page was read"));
+        let mut page = found.unwrap_or_else(|| unreachable!("the loop reads at least one page"));
         page.sort_by(match self.by {
             By::Id => PendingOrder::Id,
             By::Idle => PendingOrder::Idle,
@@ -113,7 +111,7 @@ impl Pending {
         let mut out = Out::of(global);
         for m in &page.messages {
             out.object(&json!({
-                "partition": if m.partition == PartitionStatus::RETRIES { json!("retries") } else { json!(m.partition) },
+                "partition": if m.partition == PartitionStatus::RETRIES { json!("retry") } else { json!(m.partition) },
                 "id": m.id.to_string(),
                 "member": m.member,
                 "idle_ms": u64::try_from(m.idle.as_millis()).unwrap_or(u64::MAX),
@@ -128,11 +126,11 @@ impl Pending {
             );
             out.raw(table.to_string().as_bytes())?;
             if from.is_some() {
-                out.line("and more: --limit shows them")?;
+                out.line("output truncated; raise --limit to see more")?;
             }
             let waiting = group.waiting;
             out.line(format_args!(
-                "{} in all, {waiting} to be tried again later",
+                "{} pending, {waiting} scheduled retries",
                 group.pending()
             ))?;
         }
@@ -143,7 +141,7 @@ impl Pending {
 
 fn row(m: &PendingMessage) -> Vec<String> {
     let partition = match m.partition {
-        PartitionStatus::RETRIES => "retries".into(),
+        PartitionStatus::RETRIES => "retry".into(),
         p => p.to_string(),
     };
     vec![

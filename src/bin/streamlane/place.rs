@@ -1,4 +1,4 @@
-//! Times and places in a topic, as people write them.
+//! Parses and formats durations, timestamps and stream positions.
 
 use std::{
     str::FromStr,
@@ -9,14 +9,14 @@ use crossbeam_channel::bounded;
 use jiff::Timestamp;
 use streamlane::{ResetTo, StreamId};
 
-/// A place in the partitions of a topic.
+/// The value of `--from` or `--to`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Place {
     Start,
     End,
-    /// Strictly behind this entry.
+    /// Strictly after this ID.
     After(StreamId),
-    /// At the first entry of this moment or later.
+    /// The first entry at or after this time.
     At(SystemTime),
 }
 
@@ -33,8 +33,8 @@ impl FromStr for Place {
             return Ok(Self::After(id));
         }
         moment(text).map(Self::At).map_err(|_| {
-            "neither start, end, an id (1726000000000-0), a date with its offset \
-             (2026-01-31T08:00:00Z) nor how long ago (90m)"
+            "expected start, end, an ID (1726000000000-0), an RFC 3339 timestamp \
+             (2026-01-31T08:00:00Z) or an age (90m)"
                 .into()
         })
     }
@@ -51,33 +51,30 @@ impl From<Place> for ResetTo {
     }
 }
 
-/// A date with its offset, or how long ago.
+/// Parses an RFC 3339 timestamp or an age such as `90m`.
 pub(crate) fn moment(text: &str) -> Result<SystemTime, String> {
     if let Ok(ago) = duration(text) {
         return now()
             .checked_sub(ago)
-            .ok_or_else(|| "before all time".into());
+            .ok_or_else(|| "time is out of range".into());
     }
     let date = text.parse::<Timestamp>();
-    date.and_then(SystemTime::try_from).map_err(|_| {
-        "neither a date with its offset (2026-01-31T08:00:00Z) nor how long ago (90m)".into()
-    })
+    date.and_then(SystemTime::try_from)
+        .map_err(|_| "expected an RFC 3339 timestamp (2026-01-31T08:00:00Z) or an age (90m)".into())
 }
 
-/// What the clock of this machine says.
 pub(crate) fn now() -> SystemTime {
     SystemTime::try_from(Timestamp::now()).unwrap_or(SystemTime::UNIX_EPOCH)
 }
 
-/// Lets so much time pass.
 pub(crate) fn wait(time: Duration) {
     let (_open, never) = bounded::<()>(0);
     let _ = never.recv_timeout(time);
 }
 
-/// A whole number and its unit: 500ms, 10s, 5m, 2h, 7d.
+/// Parses an integer with a unit: 500ms, 10s, 5m, 2h, 7d.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let odd = || "a whole number and its unit is wanted: 500ms, 10s, 5m, 2h or 7d".to_owned();
+    let odd = || "expected an integer with a unit, such as 500ms, 10s, 5m, 2h or 7d".to_owned();
     let unit = text.find(|c: char| !c.is_ascii_digit()).ok_or_else(odd)?;
     let (number, unit) = text.split_at(unit);
     let number: u64 = number.parse().map_err(|_| odd())?;
@@ -90,20 +87,20 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
         _ => return Err(odd()),
     };
     let ms = number.checked_mul(ms).filter(|ms| *ms <= 366 * 86_400_000);
-    let ms = ms.ok_or("more than a year")?;
+    let ms = ms.ok_or("duration must be at most 366 days")?;
     if ms == 0 {
-        return Err("more than nothing is wanted".into());
+        return Err("duration must be greater than zero".into());
     }
     Ok(Duration::from_millis(ms))
 }
 
-/// A moment to the millisecond.
+/// Formats a time as RFC 3339 with milliseconds.
 pub(crate) fn date(moment: SystemTime) -> String {
     let moment = Timestamp::try_from(moment).unwrap_or(Timestamp::UNIX_EPOCH);
     format!("{moment:.3}")
 }
 
-/// How long something takes or took, in the two units that say most.
+/// Formats a duration using its two largest units.
 pub(crate) fn span(d: Duration) -> String {
     let s = d.as_secs();
     match s {
@@ -122,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_read_as_people_write_them() {
+    fn parses_position_arguments() {
         let date = UNIX_EPOCH + Duration::from_hours(491_624);
         for (text, place) in [
             ("start", Place::Start),
@@ -138,7 +135,7 @@ mod tests {
             assert_eq!(text.parse(), Ok(place), "{text}");
         }
         let Ok(Place::At(then)) = "2h".parse() else {
-            panic!("no moment")
+            panic!("expected a timestamp")
         };
         let ago = now().duration_since(then).unwrap();
         assert!((7200..7260).contains(&ago.as_secs()), "{ago:?}");
@@ -157,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_have_a_unit() {
+    fn durations_require_a_unit() {
         for (text, ms) in [
             ("1ms", 1),
             ("10s", 10_000),
@@ -184,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn spans_and_dates_are_short() {
+    fn formats_durations_and_timestamps() {
         for (ms, text) in [
             (0, "0 ms"),
             (999, "999 ms"),

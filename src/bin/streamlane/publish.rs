@@ -1,4 +1,4 @@
-//! `streamlane publish`: one message, or one a line.
+//! `streamlane publish`: publishes messages from arguments or stdin.
 
 use std::{
     io::{self, BufRead, Read},
@@ -19,65 +19,64 @@ use crate::{
     stderr::with_progress,
 };
 
-/// So many lines are published in one round trip.
+/// Lines published per round trip.
 const AT_ONCE: usize = 512;
 
-/// Publish a message, or one for each line of standard input
+/// Publish one message, or one per line of standard input
 ///
-/// The body is the argument, or all of standard input. With --lines each line is
-/// a message; with --keyed each line is a key, a tab and a body. What was
-/// published is told by its id.
+/// The body is the BODY argument or all of standard input. With --lines or
+/// --keyed, each input line is a message. Prints the ID of each message.
 ///
 ///   streamlane publish orders --type OrderPlaced --key customer-7 '{"id":1}'
 ///   streamlane publish orders --type OrderPlaced < order.json
 ///   streamlane publish ticks --type Tick --keyed < ticks.tsv
 ///   streamlane publish orders --type Reminder --delay 10m '{"id":1}'
 ///
-/// With --json each message is an object with "id", or for a message with a
-/// delay one with "delayed" and "due".
+/// JSON output: one line per message with "id", or with "delayed" and "due" if
+/// --delay is set.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Publish {
-    /// The topic
+    /// Topic name
     topic: String,
 
-    /// The body; without it, standard input
+    /// Message body (default: standard input)
     #[arg(conflicts_with_all = ["lines", "keyed"])]
     body: Option<String>,
 
-    /// What kind of message it is
+    /// Message type
     #[arg(long = "type", value_name = "TYPE")]
     message_type: String,
 
-    /// Messages of one key are handled in order
+    /// Message key; messages with the same key are handled in order
     #[arg(long)]
     key: Option<String>,
 
-    /// A header; may be given more than once
+    /// Add a header (repeatable)
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = pair)]
     headers: Vec<(String, String)>,
 
-    /// What ties messages together that belong to one doing
+    /// Correlation ID that links related messages
     #[arg(long, value_name = "ID")]
     correlation_id: Option<String>,
 
-    /// The partition, instead of that of the key
+    /// Publish to this partition instead of routing by key
     #[arg(long, value_name = "N")]
     partition: Option<u32>,
 
-    /// Each line is a body
+    /// Read one body per line
     #[arg(long)]
     lines: bool,
 
-    /// Each line is a key, a tab and a body
+    /// Read one tab-separated key and body per line
     #[arg(long, conflicts_with_all = ["lines", "key"])]
     keyed: bool,
 
-    /// Publish it only after so long, such as 10m
-    #[arg(long, value_name = "TIME", value_parser = duration, conflicts_with_all = ["lines", "keyed"])]
+    /// Delay delivery by this duration, such as 10m
+    #[arg(long, value_name = "DURATION", value_parser = duration, conflicts_with_all = ["lines", "keyed"])]
     delay: Option<Duration>,
 
-    /// Make the topic if there is none
+    /// Create the topic if it does not exist
     #[arg(long)]
     create: bool,
 }
@@ -99,7 +98,7 @@ impl Publish {
         if !self.create && known::partitions(&streams, &self.topic, global.timeout)?.is_none() {
             let what = Failure::no_topic(&self.topic);
             return Err(Failure::NotThere(format!(
-                "{what}: say --create to make it"
+                "{what}; pass --create to create it"
             )));
         }
         let publisher = streams.publisher(&self.topic)?;
@@ -126,7 +125,7 @@ impl Publish {
             let mut published = publisher.publish_batch(&[message]);
             let id = published
                 .pop()
-                .ok_or_else(|| Failure::failed("no answer"))??;
+                .ok_or_else(|| Failure::failed("no reply"))??;
             return out.show(&Stored { id: id.to_string() }, |s| s.id.clone());
         };
         let mut draft = publisher.message(&*self.message_type, &body);
@@ -186,7 +185,8 @@ impl Publish {
                     line += 1;
                     let id = result.map_err(|e| {
                         Failure::failed(format!(
-                            "line {line}: {e}; {} were published before it, and lines up to {} may have been",
+                            "line {line}: {e}; {} earlier lines were published, and lines up \
+                             to {} may also have been published",
                             published.load(Relaxed),
                             line + lines.len() as u64 - 1,
                         ))
@@ -206,14 +206,14 @@ impl Publish {
         let Some(tab) = line.iter().position(|b| *b == b'\t') else {
             let text = crate::out::cut(&shown(line), 40);
             return Err(Failure::usage(format!(
-                "line {n} has no tab behind its key: {text}"
+                "line {n} has no tab after its key: {text}"
             )));
         };
         Ok(self.message(&line[tab + 1..], &line[..tab]))
     }
 }
 
-/// The next lines, without what ends them; none when there are no more. Those of one chunk are published together.
+/// Reads the next batch of lines without their line endings. Empty at end of input.
 fn chunk(input: &mut impl BufRead) -> io::Result<Vec<Vec<u8>>> {
     let mut lines = Vec::new();
     while lines.len() < AT_ONCE {
@@ -231,9 +231,9 @@ fn chunk(input: &mut impl BufRead) -> io::Result<Vec<Vec<u8>>> {
     Ok(lines)
 }
 
-/// A name, an equals sign, and a value.
+/// Parses `NAME=VALUE`.
 pub(crate) fn pair(text: &str) -> std::result::Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or("NAME=VALUE is wanted")?;
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     Ok((name.into(), value.into()))
 }
 
@@ -242,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_taken_as_they_are_but_for_their_ends() {
+    fn only_line_endings_are_stripped() {
         let mut input = &b"a\n\n b \r\nlast"[..];
         let lines = chunk(&mut input).unwrap();
         assert_eq!(lines, [&b"a"[..], b"", b" b ", b"last"]);

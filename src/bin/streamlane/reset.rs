@@ -1,4 +1,4 @@
-//! `streamlane reset`: to move a consumer to another place.
+//! `streamlane reset`: resets the positions of a consumer.
 
 use serde::Serialize;
 use streamlane::{Admin, PartitionPreview, Pending, ResetDirection, ResetPreview, StartFrom};
@@ -13,61 +13,59 @@ use crate::{
     stderr::with_progress,
 };
 
-/// Move a consumer to another place in its topic
+/// Reset the positions of a consumer
 ///
-/// Shows what it would do, and changes nothing, unless --apply is said. A place
-/// is `start`, `end`, an id (what comes after it is handled next), a date with its
-/// offset, or how long ago:
+/// Shows a preview unless --apply is passed. The target is `start`, `end`, an ID
+/// to resume after, an RFC 3339 timestamp, or an age:
 ///
 ///   streamlane reset orders billing --to 2h
 ///   streamlane reset orders billing --to 2026-01-31T08:00:00Z --apply
 ///   streamlane reset orders billing --to end --partition 3 --apply
 ///
-/// A consumer that runs is not moved unless --force is said; then it takes the
-/// reset while it runs. Of a queue it has to be said what becomes of what its
-/// members have in hand: --pending.
+/// Resetting a running consumer requires --force. A consumer group with
+/// unacknowledged messages requires --pending.
 ///
-/// With --json a line for each partition: "partition", "current", "assumed",
+/// JSON output: one line per partition with "partition", "current", "assumed",
 /// "target", "direction" (none, rewind or skip), "entries", "exact", "oldest",
 /// "newest", "length", "trimmed_away", "pending", "owner", "applied".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Reset {
-    /// The topic
+    /// Topic name
     topic: String,
-    /// The consumer
+    /// Consumer name
     consumer: String,
 
-    /// Where it is to go on: start, end, an id, a date, or how long ago
-    #[arg(long, value_name = "PLACE")]
+    /// Target: start, end, an ID, a timestamp or an age
+    #[arg(long, value_name = "POSITION")]
     to: Place,
 
-    /// Only this partition
+    /// Reset only this partition
     #[arg(long, value_name = "N")]
     partition: Option<u32>,
 
-    /// Do it
+    /// Apply the reset instead of previewing it
     #[arg(long)]
     apply: bool,
 
-    /// Do it even while an instance owns a partition
+    /// Reset even if the consumer is running
     #[arg(long)]
     force: bool,
 
-    /// What becomes of what members of a queue have in hand
-    #[arg(long, value_enum, value_name = "WHAT")]
+    /// How to treat the unacknowledged messages of a consumer group
+    #[arg(long, value_enum, value_name = "POLICY")]
     pending: Option<InHand>,
 
-    /// Where the consumer begins that has no position yet (for the preview)
-    #[arg(long, value_enum, value_name = "WHERE", default_value = "beginning")]
+    /// Position that the preview assumes if none is stored
+    #[arg(long, value_enum, value_name = "START", default_value = "beginning")]
     when_missing: Missing,
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum InHand {
-    /// It is still to be handled
+    /// Keep them pending, so that they are still processed
     Keep,
-    /// It is not to be handled any more
+    /// Acknowledge them without processing
     Drop,
 }
 
@@ -133,12 +131,12 @@ impl Reset {
             self.refuse_owners(&preview)?;
             ask::before(global, &question(&preview))?;
             let all = preview.partitions.len() as u64;
-            moved = job.run("moving", (all, "partitions"), || reset.apply())?;
+            moved = job.run("resetting", (all, "partitions"), || reset.apply())?;
             for (partition, target) in &moved {
-                out.line(format_args!("partition {partition} goes on after {target}"))?;
+                out.line(format_args!("partition {partition} resumes after {target}"))?;
             }
         } else {
-            out.line("Nothing was changed: say --apply to do it")?;
+            out.line("Preview only; pass --apply to reset")?;
         }
         for p in &preview.partitions {
             let applied = moved.iter().any(|(partition, _)| *partition == p.partition);
@@ -148,15 +146,15 @@ impl Reset {
         Ok(job.end(End::Done))
     }
 
-    /// Before anybody is asked: it would be refused afterwards.
+    /// Fails before the confirmation prompt if the reset would be rejected anyway.
     fn refuse_owners(&self, preview: &ResetPreview) -> Result<()> {
         let is_owned = |p: &PartitionPreview| p.owner.is_some();
         if self.force || !preview.partitions.iter().any(is_owned) {
             return Ok(());
         }
         Err(Failure::failed(format!(
-            "{} is running and owned: stop it, and try again when its claims have ended; or say --force, and it \
-             goes there while it runs",
+            "consumer {} is running; stop it and retry after its leases expire, or pass \
+             --force",
             shown(preview.consumer.as_bytes())
         )))
     }
@@ -191,7 +189,8 @@ fn question(preview: &ResetPreview) -> String {
         "at least "
     };
     format!(
-        "This moves {} of topic {} in {} partition(s): {least}{} entries will be handled again and {} never.",
+        "This resets {} on topic {} in {} partition(s): {least}{} entries will be \
+         reprocessed and {} skipped.",
         preview.consumer,
         preview.topic,
         preview.partitions.len(),

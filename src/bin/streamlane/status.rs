@@ -1,4 +1,4 @@
-//! `streamlane status`: how far a consumer is.
+//! `streamlane status`: shows consumer progress.
 
 use std::time::SystemTime;
 
@@ -14,36 +14,41 @@ use crate::{
     topics,
 };
 
-/// Show how far consumers are in each partition, and who reads them
+/// Show the state, lag and owner of each partition of a consumer
 ///
 ///   streamlane status
 ///   streamlane status orders
 ///   streamlane status orders billing
 ///
-/// It asks the server, so it may run anywhere. How things stand, the first that
-/// is so: `no stream`; AHEAD (the position belongs to another stream); GAP
-/// (entries were trimmed before they were read); `new` (nothing is stored yet);
-/// NOBODY reads it; `behind`; `caught up`. Those in capitals need somebody. So
-/// does one that is behind with an entry that has been waiting for long: its
-/// consumer knows why, and says so in its log and at /status.
+/// Reads from Redis, so the consumer need not be running. States:
 ///
-/// Status 1 when a state is in capitals, or there is no such topic.
+///   no stream   the partition's stream does not exist
+///   ahead       the position is beyond the end of the stream
+///   gap         unread entries were trimmed
+///   unassigned  no instance is reading the partition
+///   new         no position is stored yet
+///   behind      some entries are unprocessed
+///   caught up   all entries are processed
 ///
-/// With --json a line for each partition: "topic", "consumer", "partition",
-/// "state", "lag" (entries; null where that cannot be told), "lag_above" (where
-/// these are too many to be counted: more than so many; else null), "pending" (of
-/// a queue), "oldest" (the first entry that is not finished), "position", "tail",
-/// "length", "owner", "at" (the server's clock).
+/// `oldest age` is the age of the oldest unprocessed entry. If it keeps growing,
+/// check the consumer's log and its /status endpoint.
+///
+/// Exits with status 1 if the topic does not exist or any state is `ahead`,
+/// `gap` or `unassigned`.
+///
+/// JSON output: one line per partition with "topic", "consumer", "partition",
+/// "state", "lag" (entries, or null if unknown), "lag_above" (a lower bound if
+/// counting stopped early), "pending" (groups only), "oldest" (the oldest
+/// unprocessed ID), "position", "tail", "length", "owner", "at" (server time).
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Status {
-    /// The topic; without it all
+    /// Topic name (default: all topics)
     topic: Option<String>,
-    /// The consumer; without it all of the topic
+    /// Consumer name (default: all consumers of the topic)
     consumer: Option<String>,
 }
 
-/// A line for programs.
 #[derive(Serialize)]
 pub(crate) struct Line<'a> {
     topic: &'a str,
@@ -95,7 +100,8 @@ impl Status {
         };
         if topics.is_empty() {
             out.line(
-                "no topic is listed: `streamlane topics adopt` finds those of other services",
+                "no registered topics; run `streamlane topics adopt` to find topics created \
+                 by other clients",
             )?;
         }
         for topic in topics {
@@ -104,7 +110,7 @@ impl Status {
                 None => consumers(&admin, &topic)?,
             };
             if consumers.is_empty() {
-                out.line(format_args!("{}: read by nobody", shown(topic.as_bytes())))?;
+                out.line(format_args!("{}: no consumers", shown(topic.as_bytes())))?;
             }
             for consumer in consumers {
                 let all = admin.progress(&topic, &consumer)?;
@@ -131,7 +137,7 @@ pub(crate) fn is_well(all: &ConsumerProgress) -> bool {
     !all.partitions.is_empty() && !all.partitions.iter().any(|p| p.state.is_wrong())
 }
 
-/// Writes it: a table and a line below it, or an object for each partition.
+/// Prints a table with a summary line, or one JSON object per partition.
 pub(crate) fn show(out: &mut Out, all: &ConsumerProgress) -> Result<()> {
     for p in &all.partitions {
         out.object(&Line::of(all, p))?;
@@ -140,14 +146,14 @@ pub(crate) fn show(out: &mut Out, all: &ConsumerProgress) -> Result<()> {
         return Ok(());
     }
     if all.partitions.is_empty() {
-        return out.line(format_args!("there is no topic {:?}", all.topic));
+        return out.line(format_args!("topic {:?} does not exist", all.topic));
     }
     let head = [
         ">partition",
         "state",
         ">lag",
         ">pending",
-        ">waiting for",
+        ">oldest age",
         "position",
         "tail",
         ">length",
@@ -161,28 +167,27 @@ pub(crate) fn show(out: &mut Out, all: &ConsumerProgress) -> Result<()> {
     out.line(summary(all))
 }
 
-/// Whether nobody of this name has ever left a trace: it may be written in another way.
+/// Returns `true` if the consumer has no stored state, which suggests a misspelled name.
 fn is_unheard_of(all: &ConsumerProgress) -> bool {
     let is_blank = |p: &PartitionProgress| p.position.is_none() && p.owner.is_none();
     let beside = all.members.len() as u64 + all.retries + all.dead_letters;
     beside == 0 && all.partitions.iter().all(is_blank)
 }
 
-/// How a state is called: in capitals where it needs somebody.
 pub(crate) fn word(state: ProgressState) -> &'static str {
     match state {
         ProgressState::NoStream => "no stream",
-        ProgressState::Ahead => "AHEAD",
-        ProgressState::Gap => "GAP",
+        ProgressState::Ahead => "ahead",
+        ProgressState::Gap => "gap",
         ProgressState::NoPosition => "new",
-        ProgressState::Unowned => "NOBODY",
+        ProgressState::Unowned => "unassigned",
         ProgressState::Behind => "behind",
         ProgressState::CaughtUp => "caught up",
         _ => "?",
     }
 }
 
-/// All partitions together, in a line.
+/// Formats the totals of all partitions.
 pub(crate) fn summary(all: &ConsumerProgress) -> String {
     let known = all.partitions.iter().filter_map(|p| p.lag.or(p.lag_above));
     let known: u64 = known.sum();
@@ -197,7 +202,7 @@ pub(crate) fn summary(all: &ConsumerProgress) -> String {
     if all.is_group {
         let pending: u64 = all.partitions.iter().filter_map(|p| p.pending).sum();
         let more = format!(
-            ", pending {}, to be retried {}",
+            ", pending {}, awaiting retry {}",
             grouped(pending),
             grouped(all.retries)
         );
@@ -212,7 +217,7 @@ pub(crate) fn owner(p: &PartitionProgress) -> String {
         .map_or(String::new(), |o| shown(o.to_string().as_bytes()))
 }
 
-/// How many entries lie behind the position, as far as that is known.
+/// Formats the lag as an exact value, a lower bound or `?`.
 pub(crate) fn lag(p: &PartitionProgress) -> String {
     match (p.lag, p.lag_above) {
         (None, Some(n)) => format!(">{}", grouped(n)),
@@ -248,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_known_of_the_lag_is_no_zero() {
+    fn unknown_lag_is_not_shown_as_zero() {
         let mut all = ConsumerProgress::default();
         for (known, above, text) in [
             (Some(1_234), None, "1,234"),

@@ -1,5 +1,4 @@
-//! What is said to the person at the terminal: warnings of the library, errors, and a line of progress
-//! that they do not get mixed up with.
+//! Writes logs, errors and the progress line to stderr without interleaving them.
 
 use std::{
     fmt,
@@ -11,14 +10,14 @@ use std::{
 use crossbeam_channel::{RecvTimeoutError, bounded};
 use log::{LevelFilter, Log, Metadata, Record};
 
-/// Back to the beginning of the line, and nothing left on it.
+/// Moves the cursor to column 0 and erases the line.
 const CLEAR: &str = "\r\x1b[K";
-/// How often the line of progress is written anew.
+/// Redraw interval of the progress line.
 const TICK: Duration = Duration::from_millis(100);
 
 struct Logger;
 
-/// What connections log: whoever needs one says himself that there is none.
+/// Connection logs are hidden by default, because commands report connection errors themselves.
 const CONNECTIONS: &str = "streamlane::net::";
 
 impl Log for Logger {
@@ -34,8 +33,7 @@ impl Log for Logger {
     fn flush(&self) {}
 }
 
-/// Shows what the library logs: errors but those that the command tells, and warnings if they are wanted, with all
-/// errors.
+/// Installs the logger. With `warnings`, it also prints warnings and connection errors.
 pub(crate) fn install(warnings: bool) {
     if log::set_logger(&Logger).is_ok() {
         log::set_max_level(if warnings {
@@ -46,15 +44,15 @@ pub(crate) fn install(warnings: bool) {
     }
 }
 
-/// Writes a line of its own.
+/// Clears the progress line and prints a message.
 pub(crate) fn say(line: fmt::Arguments<'_>) {
     let mut err = io::stderr().lock();
     let clear = if err.is_terminal() { CLEAR } else { "" };
-    // There is nobody left to tell when this fails.
+    // A failure to write to stderr cannot be reported.
     let _ = writeln!(err, "{clear}{line}");
 }
 
-/// Does the work, and shows meanwhile what `line` says about it, when there is a terminal to show it on.
+/// Runs `work`, showing `line` as a progress indicator if stderr is a terminal.
 pub(crate) fn with_progress<T>(
     line: impl Fn() -> String + Send,
     work: impl FnOnce() -> T,

@@ -1,4 +1,4 @@
-//! `streamlane tail`: what is published.
+//! `streamlane tail`: prints the messages of a topic.
 
 use std::time::Duration;
 
@@ -14,63 +14,62 @@ use crate::{
     stderr::say,
 };
 
-/// How long one read waits in the server.
+/// The `BLOCK` timeout of each read.
 const WAIT: Duration = Duration::from_secs(1);
-/// The most that can be asked for without saying from where.
+/// The number of recent entries searched when filtering without `--from`.
 const MOST_RECENT: usize = 1000;
 
-/// Show what is published to a topic
+/// Print the messages of a topic
 ///
 ///   streamlane tail orders
 ///   streamlane tail orders --follow --type OrderPlaced
 ///   streamlane tail orders --from 2h --key customer-7 --json
 ///   streamlane tail orders --from start --raw > bodies
 ///
-/// Without --from the newest messages. A place is `start`, `end`, an id (what
-/// comes after it), a date with its offset, or how long ago; from there to what is
-/// the end now, or with --follow for ever. It reads without a group and leaves no
-/// trace. Messages of one partition are in order; between partitions the order is
-/// that of time.
+/// Prints the newest messages by default. With --from, it reads from that
+/// position to the current end, or indefinitely with --follow. It does not affect
+/// consumers. Messages of a partition are in order, and partitions are merged by
+/// timestamp.
 ///
-/// Bodies that are kept apart (ClaimCheck) are fetched for what is shown, but for
-/// those over a MiB, which `entry` has. What has expired is GONE.
+/// External payloads (ClaimCheck) are fetched up to 1 MiB; use `entry` for larger
+/// ones. Expired payloads are shown as missing.
 ///
-/// With --json a line for each, as `entry` has it, without "fields".
+/// JSON output: one line per message, as for `entry` but without "fields".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Tail {
-    /// The topic
+    /// Topic name
     topic: String,
 
-    /// Go on with what is published later
+    /// Keep printing new messages
     #[arg(long, short)]
     follow: bool,
 
-    /// From where on
-    #[arg(long, value_name = "PLACE")]
+    /// Start position: start, end, an ID (exclusive), a timestamp or an age
+    #[arg(long, value_name = "POSITION")]
     from: Option<Place>,
 
-    /// So many of the newest; with --from, no more than so many
+    /// Maximum number of messages (default: 10, or unlimited with --from)
     #[arg(long, short = 'n', value_name = "N")]
     lines: Option<usize>,
 
-    /// Only of this partition
+    /// Filter by partition
     #[arg(long, value_name = "N")]
     partition: Option<u32>,
 
-    /// Only of this key
+    /// Filter by message key
     #[arg(long)]
     key: Option<String>,
 
-    /// Only of this type
+    /// Filter by message type
     #[arg(long = "type", value_name = "TYPE")]
     message_type: Option<String>,
 
-    /// Only with this header; may be given more than once
+    /// Filter by header (repeatable)
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = pair)]
     headers: Vec<(String, String)>,
 
-    /// Only the bodies, as they are, each with a line break behind it
+    /// Print only the raw bodies, each followed by a newline
     #[arg(long, conflicts_with = "json")]
     raw: bool,
 }
@@ -106,12 +105,12 @@ impl Tail {
         Ok(End::Done)
     }
 
-    /// What a call brings. Who follows a topic waits until the server is back.
+    /// Runs `call`. With `--follow`, retries transient errors indefinitely.
     fn patiently<T>(&self, mut call: impl FnMut() -> streamlane::Result<T>) -> Result<T> {
         loop {
             match call() {
                 Err(e) if self.follow && e.is_retryable() => {
-                    say(format_args!("{e}; trying again"));
+                    say(format_args!("{e}; retrying"));
                     wait(WAIT);
                 }
                 done => return Ok(done?),
@@ -119,7 +118,7 @@ impl Tail {
         }
     }
 
-    /// The newest that were there before what is followed.
+    /// Prints the newest entries before the tail position.
     fn recent(&self, admin: &Admin, follow: &Follow, out: &mut Out) -> Result<()> {
         let wanted = self.lines.unwrap_or(10);
         let mut recent = admin.recent(
@@ -136,7 +135,7 @@ impl Tail {
         self.show(admin, recent, &mut usize::MAX.clone(), out)
     }
 
-    /// Everything up to where the topic ends now.
+    /// Prints entries up to the current end of the topic.
     fn up_to_now(
         &self,
         admin: &Admin,
@@ -159,7 +158,7 @@ impl Tail {
         Ok(())
     }
 
-    /// Shows those that are wanted, no more than `left`, with their bodies page by page.
+    /// Prints up to `left` matching entries, fetching their payloads page by page.
     fn show(
         &self,
         admin: &Admin,

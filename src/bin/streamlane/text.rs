@@ -1,15 +1,15 @@
-//! Bytes of messages as JSON has them.
+//! Encodes byte strings as JSON.
 
 use std::fmt::Write;
 
 use serde_json::Value;
 
-/// Bytes that are text most of the time.
+/// Bytes that are usually UTF-8.
 #[derive(Clone, Copy)]
 pub(crate) struct Bytes<'a>(pub(crate) &'a [u8]);
 
-/// Adds bytes to an object: as text under this name, or where they are no UTF-8 in hexadecimal digits under the
-/// name with `_hex` behind it. What there is not is null.
+/// Inserts UTF-8 bytes as a string under `name`, other bytes as hex under `<name>_hex`, and `None`
+/// as null.
 pub(crate) fn insert(object: &mut Value, name: &str, bytes: Option<Bytes<'_>>) {
     match bytes.map(|Bytes(b)| (str::from_utf8(b), b)) {
         None => object[name] = Value::Null,
@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_text_is_told_in_digits() {
+    fn invalid_utf8_is_hex_encoded() {
         let mut object = serde_json::json!({});
         insert(&mut object, "key", Some(Bytes("grün".as_bytes())));
         insert(&mut object, "body", Some(Bytes(&[0, 0xff])));

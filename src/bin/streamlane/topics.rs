@@ -1,4 +1,4 @@
-//! `streamlane topics`: which there are, and what becomes of them.
+//! `streamlane topics`: manages topics.
 
 use std::fmt::Write;
 
@@ -17,10 +17,9 @@ use crate::{
     stderr::{say, with_progress},
 };
 
-/// So many are fetched at a time.
 const PAGE: usize = 1000;
 
-/// List, describe, make, enlarge and delete topics
+/// List, describe, create, grow and delete topics
 ///
 ///   streamlane topics list
 ///   streamlane topics describe orders
@@ -44,101 +43,102 @@ enum What {
     Adopt(Adopt),
 }
 
-/// List the topics there are, by name
+/// List topics by name
 ///
 ///   streamlane topics list
 ///
-/// These are the topics that this library has used, or that were adopted.
+/// Lists the topics that streamlane has used or adopted.
 ///
-/// With --json a line for each: "topic".
+/// JSON output: one line per topic with "topic".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 struct List {}
 
-/// Describe a topic: its partitions and who reads it
+/// Show the partitions and consumers of a topic
 ///
 ///   streamlane topics describe orders
 ///
-/// Status 1 when there is none.
+/// Exits with status 1 if the topic does not exist.
 ///
-/// With --json an object: "topic", "recorded", "listed", "co_located", "created",
-/// "partitioner", "max_len", "delayed", "entries", "memory", "consumers" (each
-/// with "name", "is_group", "registered"), "partitions" (each with "partition",
-/// "key", "exists", "length", "first", "last", "added", "groups", "memory").
+/// JSON output: one object with "topic", "has_metadata", "registered",
+/// "co_located", "created", "partitioner", "max_len", "delayed", "entries",
+/// "memory", "consumers" (each with "name", "is_group", "registered"),
+/// "partitions" (each with "partition", "key", "exists", "length", "first",
+/// "last", "added", "groups", "memory").
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 struct Describe {
-    /// The topic
+    /// Topic name
     topic: String,
 }
 
-/// Make a topic
+/// Create a topic
 ///
 ///   streamlane topics create orders --partitions 8 --max-len 1000000
 ///
-/// Status 1 when it is there already; it is left as it is.
+/// If the topic already exists, leaves it unchanged and exits with status 1.
 ///
-/// With --json an object: "topic", "created".
+/// JSON output: one object with "topic", "created".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 struct Create {
-    /// The topic
+    /// Topic name
     topic: String,
-    /// How many partitions
+    /// Number of partitions
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65536))]
     partitions: Option<u32>,
-    /// How many messages a partition keeps, by what is on record; publishers have their own settings
+    /// Messages per partition to record in the metadata; publishers use their own MaxLen
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max_len: Option<u64>,
 }
 
-/// Give a topic more partitions
+/// Add partitions to a topic
 ///
 ///   streamlane topics grow orders 16
 ///
-/// Keys that move to another partition are not kept in order across the change.
-/// A topic never shrinks.
+/// Keys that move to another partition lose their ordering across the change. The
+/// partition count cannot be reduced.
 ///
-/// With --json an object: "topic", "before", "partitions".
+/// JSON output: one object with "topic", "before", "partitions".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 struct Grow {
-    /// The topic
+    /// Topic name
     topic: String,
-    /// How many partitions it is to have
+    /// New total number of partitions
     #[arg(value_parser = clap::value_parser!(u32).range(1..=65536))]
     partitions: u32,
 }
 
-/// Delete a topic with all that belongs to it
+/// Delete a topic and its consumer state
 ///
 ///   streamlane topics delete orders
 ///
-/// Shows what would go and what would stay, and asks. Stop who publishes to it and
-/// who reads it first. All keys of the server are looked through.
+/// Stop all publishers and consumers first. Scans the keyspace, shows a preview
+/// and prompts for confirmation.
 ///
-/// With --json an object: "topic", "partitions", "entries", "pending", "keys",
-/// "deleted", "kept" (lists of objects with "kind" and "keys").
+/// JSON output: one object with "topic", "partitions", "entries", "pending",
+/// "keys", and the lists "deleted" and "kept" (objects with "kind" and "keys").
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 struct Delete {
-    /// The topic
+    /// Topic name
     topic: String,
-    /// Delete the dead letters of its consumers, too
+    /// Also delete the dead letters of all consumers
     #[arg(long)]
     dead_letters: bool,
-    /// Delete it even while it is read
+    /// Delete the topic even if consumers are running
     #[arg(long)]
     force: bool,
 }
 
-/// Look through all keys for topics that are on no list, and list them
+/// Scan the keyspace for unregistered topics and register them
 ///
 ///   streamlane topics adopt
 ///
-/// Such as topics of services in other languages.
+/// Use this for topics created by other clients, such as RedisEvents services.
 ///
-/// With --json a line for each that is listed now: "topic".
+/// JSON output: one line per newly registered topic with "topic".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 struct Adopt {}
@@ -159,8 +159,7 @@ impl Topics {
             What::Grow(grow) => grow.run(&admin, &mut out),
             What::Delete(delete) => delete.run(&admin, global, &mut out),
             What::Adopt(_) => {
-                let found =
-                    with_progress(|| "looking through the keys".to_owned(), || admin.adopt())?;
+                let found = with_progress(|| "scanning keys".to_owned(), || admin.adopt())?;
                 for topic in found? {
                     name(&mut out, &topic)?;
                 }
@@ -172,7 +171,7 @@ impl Topics {
     }
 }
 
-/// The names of all topics.
+/// Returns the names of all registered topics.
 pub(crate) fn all(admin: &Admin) -> Result<Vec<String>> {
     let (mut topics, mut after) = (Vec::new(), None);
     loop {
@@ -193,7 +192,7 @@ fn name(out: &mut Out, topic: &str) -> Result<()> {
 impl Describe {
     fn run(&self, admin: &Admin, out: &mut Out) -> Result {
         let Some(topic) = admin.describe(&self.topic)? else {
-            say(format_args!("there is no topic {:?}", self.topic));
+            say(format_args!("topic {:?} does not exist", self.topic));
             return Ok(End::Wrong);
         };
         out.object(&object(&topic))?;
@@ -216,9 +215,9 @@ impl Create {
         let created = admin.create(&self.topic, settings)?;
         out.object(&json!({ "topic": self.topic, "created": created }))?;
         out.line(if created {
-            "made"
+            "created"
         } else {
-            "it is there already, and was left as it is"
+            "topic already exists and was not changed"
         })?;
         Ok(End::well(created))
     }
@@ -229,7 +228,7 @@ impl Grow {
         let before = admin.grow(&self.topic, self.partitions)?;
         let now = self.partitions;
         out.object(&json!({ "topic": self.topic, "before": before, "partitions": now }))?;
-        out.line(format_args!("{before} partitions before, {now} now"))?;
+        out.line(format_args!("partitions: {before} -> {now}"))?;
         Ok(End::Done)
     }
 }
@@ -245,17 +244,17 @@ impl Delete {
         if self.force {
             delete = delete.force();
         }
-        let looking = || "looking through the keys".to_owned();
+        let looking = || "scanning keys".to_owned();
         let preview = with_progress(looking, || delete.preview())??;
         if preview.partitions == 0 && preview.keys() == 0 {
-            say(format_args!("there is no topic {:?}", self.topic));
+            say(format_args!("topic {:?} does not exist", self.topic));
             return Ok(End::Wrong);
         }
         out.line(shown_lines(&preview.to_string()))?;
         if !self.force && !preview.alive.is_empty() {
             out.flush()?;
             return Err(Failure::failed(format!(
-                "{} is in use: stop who reads it, or say --force",
+                "topic {} is in use; stop its consumers, or pass --force",
                 self.topic
             )));
         }
@@ -263,7 +262,7 @@ impl Delete {
         ask::before(
             global,
             &format!(
-                "This deletes topic {} with {} entries for good.",
+                "This permanently deletes topic {} with {} entries.",
                 self.topic,
                 grouped(preview.entries)
             ),
@@ -305,8 +304,8 @@ fn object(t: &TopicDescription) -> serde_json::Value {
     let consumer = |c: &streamlane::TopicConsumer| json!({ "name": c.name, "is_group": c.is_group, "registered": c.registered });
     json!({
         "topic": t.topic,
-        "recorded": t.recorded,
-        "listed": t.listed,
+        "has_metadata": t.recorded,
+        "registered": t.listed,
         "co_located": t.co_located,
         "created": t.created.map(date),
         "partitioner": t.partitioner,
@@ -331,15 +330,15 @@ fn text(t: &TopicDescription) -> String {
     );
     let _ = writeln!(
         lines,
-        "made {}, max length {}, partitioner {}{}{}",
+        "created {}, max length {}, partitioner {}{}{}",
         t.created.map_or_else(unknown, date),
         t.max_len.map_or_else(unknown, grouped),
         t.partitioner.as_deref().unwrap_or("xxh3"),
-        if t.recorded { "" } else { ", WITHOUT METADATA" },
+        if t.recorded { "" } else { ", metadata missing" },
         if t.listed {
             ""
         } else {
-            ", on no list (topics adopt)"
+            ", not registered (run `topics adopt`)"
         },
     );
     let consumers: Vec<_> = (t.consumers.iter())
@@ -347,15 +346,15 @@ fn text(t: &TopicDescription) -> String {
             format!(
                 "{}{}",
                 shown(c.name.as_bytes()),
-                if c.is_group { " (a group)" } else { "" }
+                if c.is_group { " (group)" } else { "" }
             )
         })
         .collect();
     let _ = writeln!(
         lines,
-        "read by {}",
+        "consumers: {}",
         if consumers.is_empty() {
-            "nobody".into()
+            "none".into()
         } else {
             consumers.join(", ")
         }
@@ -378,7 +377,7 @@ fn text(t: &TopicDescription) -> String {
     let head = [
         ">partition",
         ">length",
-        ">ever added",
+        ">added",
         "first",
         "last",
         ">groups",

@@ -1,4 +1,4 @@
-//! `streamlane trim`: to delete what is oldest.
+//! `streamlane trim`: deletes the oldest messages of a topic.
 
 use std::time::Duration;
 
@@ -16,23 +16,24 @@ use crate::{
     stderr::with_progress,
 };
 
-/// Delete what is oldest in a topic, but for what somebody has yet to read
+/// Delete the oldest messages of a topic
 ///
 ///   streamlane trim orders --older-than 7d
 ///   streamlane trim orders --max-len 100000 --partition 3
 ///
-/// Shows what would go, and asks. What a consumer has yet to read stays, unless
-/// --force is said. All keys of the server are looked through for consumers.
+/// Scans the keyspace for consumers, shows a preview and prompts for
+/// confirmation. Unread messages are kept unless --force is passed.
 ///
-/// With --json a line for each partition: "partition", "length" (before),
-/// "trimmed", "exact", "finished" (up to where every consumer is), "held_by".
+/// JSON output: one line per partition with "partition", "length" (before
+/// trimming), "trimmed", "exact", "committed" (the slowest consumer's position),
+/// "held_by".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Trim {
-    /// The topic
+    /// Topic name
     topic: String,
 
-    /// Keep the newest so many messages of each partition
+    /// Keep the newest N messages of each partition
     #[arg(
         long,
         value_name = "N",
@@ -41,15 +42,15 @@ pub(crate) struct Trim {
     )]
     max_len: Option<u64>,
 
-    /// Delete what is older than this, such as 7d
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    /// Delete messages older than this, such as 7d
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
     older_than: Option<Duration>,
 
-    /// Only this partition
+    /// Trim only this partition
     #[arg(long, value_name = "N")]
     partition: Option<u32>,
 
-    /// Delete what consumers have yet to read, too
+    /// Also delete unread messages
     #[arg(long)]
     force: bool,
 }
@@ -84,14 +85,14 @@ impl Trim {
             "at least "
         };
         let what = if self.force {
-            ", whether they were read or not"
+            ", including unread messages"
         } else {
             ""
         };
         ask::before(
             global,
             &format!(
-                "This deletes {least}{} messages of topic {} for good{what}.",
+                "This permanently deletes {least}{} messages of topic {}{what}.",
                 grouped(all),
                 self.topic
             ),
@@ -101,7 +102,7 @@ impl Trim {
             out.object(&object(p))?;
         }
         let all = done.iter().map(|p| p.trimmed).sum();
-        out.line(format_args!("{} were deleted", grouped(all)))?;
+        out.line(format_args!("{} messages were deleted", grouped(all)))?;
         out.flush()?;
         Ok(job.end(End::Done))
     }
@@ -113,7 +114,7 @@ fn object(p: &PartitionTrim) -> serde_json::Value {
         "length": p.length,
         "trimmed": p.trimmed,
         "exact": p.exact,
-        "finished": p.finished.map(|id| id.to_string()),
+        "committed": p.finished.map(|id| id.to_string()),
         "held_by": p.held_by,
     })
 }

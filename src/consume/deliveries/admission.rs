@@ -1,4 +1,4 @@
-//! What a lane does so that its messages are on record before they are handed over, and not after they came back.
+//! Stores the delivery count before a handler call and undoes it when the handler returns.
 
 use std::time::{Duration, Instant};
 
@@ -17,16 +17,16 @@ use crate::{
 
 use super::{Next, Pace, Tally, Turn};
 
-/// How long a wary lane waits for others of its process to have their messages back, once.
+/// The longest a lane waits for the isolation lock. After one timeout it no longer waits.
 const TURN: Duration = Duration::from_secs(10);
-/// How often it looks.
+/// The polling interval for the isolation lock.
 const LOOK: Duration = Duration::from_millis(5);
-/// How long a lane that was told to stop tries to say that its message came back.
+/// Timeout for undoing the count during shutdown.
 const LAST_WORD: Duration = Duration::from_secs(1);
 
 impl Lane<Positions> {
-    /// Looks up what is on record where that is to be done, and says how to read. Nothing may be
-    /// outstanding. Blocks for a round trip at most.
+    /// Loads the stored count if needed and sets the fetch size. No read may be outstanding. Blocks
+    /// for at most one round trip.
     pub(in crate::consume) fn attend_to_deliveries(&mut self) -> Result<()> {
         let deliveries = &mut self.progress.deliveries;
         if deliveries.pace == Pace::Unknown {
@@ -38,8 +38,9 @@ impl Lane<Positions> {
             deliveries.looked_up(on_record);
             if let (Pace::Wary(_), Some(t)) = (deliveries.pace, on_record) {
                 log::warn!(
-                    "{self}: lanes have begun {} times with message {} and did not get past it; messages are \
-                     read one by one for a while",
+                    "lanes started {} times at the same message without getting past it, \
+                     temporarily reading one message at a time (event=poison_suspected \
+                     {self} id={})",
                     t.times,
                     t.message
                 );
@@ -52,9 +53,8 @@ impl Lane<Positions> {
         Ok(())
     }
 
-    /// Puts the first message of the lane on record as soon as it is read, so that the next read may travel
-    /// while it is handled. What does not work is for [`admit_message`](Self::admit_message) to do. Where
-    /// nothing more was there to be read the lane is calm.
+    /// Counts the lane's first message right after the read, so that prefetching can start. On
+    /// failure, [`admit_message`](Self::admit_message) retries.
     pub(in crate::consume) fn count_early(&mut self, brought: &Result<Brought>) {
         match brought {
             Ok(Brought::Entries { .. }) => {}
@@ -75,7 +75,7 @@ impl Lane<Positions> {
         }
     }
 
-    /// Sees to it that the message at `start` is on record, if it has to be, before it is handed over.
+    /// Stores the delivery count of the message at `start`, if required.
     #[cold]
     pub(in crate::consume) fn admit_message(&mut self, start: usize) -> Flow {
         let message = self.reader.records()[start].id;
@@ -98,15 +98,15 @@ impl Lane<Positions> {
                     if self.trouble.is_some() {
                         self.reads_again();
                     }
-                    // time has passed: the claim is looked at once more, and what is on record stays
+                    // Loop again to recheck the lease after the round trip.
                 }
                 Ok(fate) => {
                     let e = self.unstored(fate).during("count a delivery");
                     self.wait_out(&e);
                 }
                 Err(e) if e.keeps_connection() => {
-                    // Not to be able to count is no reason not to handle.
-                    log::debug!("{self}: {e}; handed over all the same");
+                    // A rejected count must not block delivery.
+                    log::debug!("cannot store the delivery count, delivering anyway: {e} ({self})");
                     self.progress.deliveries.give_up();
                     return Flow::On;
                 }
@@ -115,8 +115,8 @@ impl Lane<Positions> {
         }
     }
 
-    /// Whether this is the wary lane of the process that may have a message in hand now. One that has
-    /// waited for long goes on all the same: a handler that never comes back holds nobody else up.
+    /// Tries to take the isolation lock. Also returns `true` after a timeout, so that a hung
+    /// handler does not block other lanes.
     fn has_turn(&mut self, since: Instant) -> bool {
         let deliveries = &mut self.progress.deliveries;
         if !matches!(deliveries.pace, Pace::Wary(_)) || deliveries.turn.is_some() {
@@ -127,9 +127,10 @@ impl Lane<Positions> {
         deliveries.turn.is_some() || !deliveries.patient
     }
 
-    /// The handler has come back, and the lane waits or ends. If not even the first message was finished
-    /// that is no death: it is taken off the record. What cannot be written now is held against the message
-    /// as if it were one. Blocks for a round trip, or, where the lane was told to stop, for a second at most.
+    /// Undoes the count of a message that is unprocessed although its handler returned. If the
+    /// write fails, the delivery counts as a crash.
+    ///
+    /// Blocks for one round trip, with a one-second timeout during shutdown.
     pub(in crate::consume) fn take_off_record(&mut self) {
         let position = self.progress.writer.load().id;
         let Some(before) = self.progress.deliveries.came_back(position) else {
@@ -138,7 +139,7 @@ impl Lane<Positions> {
         let written = if self.context.interrupt.bits() & STOP == 0 {
             self.put_on_record(before)
         } else {
-            // the lane's own connection is cut by then
+            // The stop signal has closed the lane's own connection.
             let p = self.context.partition;
             self.reader.dial_anew(LAST_WORD).and_then(|mut c| {
                 let store = &self.progress.store;
@@ -147,12 +148,12 @@ impl Lane<Positions> {
         };
         match written {
             Ok(Fate::Stored) => {}
-            Ok(fate) => log::debug!("{self}: a delivery stays counted: {}", fate.why()),
-            Err(e) => log::debug!("{self}: a delivery stays counted: {e}"),
+            Ok(fate) => log::debug!("cannot undo the delivery count: {} ({self})", fate.why()),
+            Err(e) => log::debug!("cannot undo the delivery count: {e} ({self})"),
         }
     }
 
-    /// Puts a message on record that is about to be handed over.
+    /// Stores the count of a message that is about to be delivered.
     fn charge(&mut self, tally: Tally) -> Result<Fate> {
         let put = self.put_on_record(tally);
         let deliveries = &mut self.progress.deliveries;
@@ -164,10 +165,10 @@ impl Lane<Positions> {
         put
     }
 
-    /// After an error that does not keep the connection there is none.
+    /// Writes the count. Disconnects if an error leaves the connection unusable.
     fn put_on_record(&mut self, tally: Tally) -> Result<Fate> {
         if self.reader.is_outstanding() {
-            // What was asked for ahead would be answered first, into the bytes of these messages.
+            // The prefetch reply would arrive first and overwrite the current messages.
             self.reader.disconnect();
         }
         self.connect()?;

@@ -1,4 +1,4 @@
-//! What a lane does about what is on record, case by case and in whole lives.
+//! Tests of poison detection, including simulated crash loops.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ fn suspicion(most: u32, batch: u32) -> Suspicion {
     )
 }
 
-/// A lane that finds this on record.
+/// Creates a detector that has loaded the given count.
 fn lane(most: u32, found: Option<Tally>) -> Deliveries {
     let mut lane = Deliveries::new(suspicion(most, 2));
     assert_eq!(lane.pace, Pace::Unknown);
@@ -34,7 +34,7 @@ fn lane(most: u32, found: Option<Tally>) -> Deliveries {
     lane
 }
 
-/// As the lane does before it hands a message over.
+/// Admits message `n` and simulates storing its count.
 fn hands(lane: &mut Deliveries, n: u64) -> Next {
     let next = lane.next(id(n));
     if let Next::HandUnder(tally) = next {
@@ -44,7 +44,7 @@ fn hands(lane: &mut Deliveries, n: u64) -> Next {
 }
 
 #[test]
-fn what_is_on_record_is_written_as_it_is_read() {
+fn delivery_count_round_trips() {
     for (text, found) in [
         ("5-1 3", Some((StreamId::new(5, 1), 3))),
         ("0-0 0", Some((StreamId::MIN, 0))),
@@ -66,13 +66,14 @@ fn what_is_on_record_is_written_as_it_is_read() {
 }
 
 #[test]
-fn what_is_next_as_a_table() {
+fn admission_depends_on_stored_count() {
     use Next::{Hand, HandUnder, Refuse};
     use Pace::{Calm, First, Wary};
     let (most, wary) = (4, Wary(2));
     #[rustfmt::skip]
     let table = [
-        // on record         -> pace;  message 5 is next, and after it 6 -> then the pace is
+        // Columns: stored count -> phase, decision for message 5, decision for message 6, final
+        // phase.
         (None,                  First, HandUnder(tally(5, 1)), Hand,                  Calm),
         (Some(tally(5, 0)),     First, HandUnder(tally(5, 1)), Hand,                  Calm),
         (Some(tally(5, 1)),     First, HandUnder(tally(5, 2)), Hand,                  Calm),
@@ -80,7 +81,7 @@ fn what_is_next_as_a_table() {
         (Some(tally(5, 3)),     wary,  HandUnder(tally(5, 4)), HandUnder(tally(6, 1)), wary),
         (Some(tally(5, 4)),     wary,  Refuse(4),              HandUnder(tally(6, 1)), wary),
         (Some(tally(5, 9)),     wary,  Refuse(9),              HandUnder(tally(6, 1)), wary),
-        // Another message than the one that comes: that one was handled, or is gone.
+        // The count belongs to a different message, which was processed or deleted.
         (Some(tally(4, 1)),     First, HandUnder(tally(5, 1)), Hand,                  Calm),
         (Some(tally(4, 9)),     wary,  HandUnder(tally(5, 1)), HandUnder(tally(6, 1)), wary),
         (Some(tally(6, 9)),     wary,  HandUnder(tally(5, 1)), HandUnder(tally(6, 1)), wary),
@@ -95,7 +96,7 @@ fn what_is_next_as_a_table() {
 }
 
 #[test]
-fn off_there_is_nothing_to_do_ever() {
+fn disabled_detector_never_counts() {
     let none = ConsumerSettings::new("t").persist(Persist::None);
     for suspicion in [suspicion(0, 2), Suspicion::of(&none)] {
         let mut lane = Deliveries::new(suspicion);
@@ -107,32 +108,36 @@ fn off_there_is_nothing_to_do_ever() {
 }
 
 #[test]
-fn what_came_back_is_taken_off_the_record_and_put_on_it_again_for_the_next_attempt() {
+fn count_is_undone_when_handler_returns() {
     let mut lane = lane(4, Some(tally(5, 1)));
     for _ in 0..9 {
         assert_eq!(hands(&mut lane, 5), Next::HandUnder(tally(5, 2)));
         assert_eq!(lane.came_back(id(4)), Some(tally(5, 1)));
-        assert_eq!(lane.came_back(id(4)), None, "once");
+        assert_eq!(lane.came_back(id(4)), None, "undone only once");
     }
     assert_eq!(hands(&mut lane, 5), Next::HandUnder(tally(5, 2)));
-    assert_eq!(lane.came_back(id(5)), None, "it was finished");
+    assert_eq!(lane.came_back(id(5)), None, "the message was processed");
     assert_eq!(hands(&mut lane, 6), Next::Hand);
     assert_eq!(lane.came_back(id(5)), None);
 }
 
-/// A stop cuts the connection, and with it the answer.
+/// A stop closes the connection, so the reply to the write can be lost.
 #[test]
-fn what_may_be_on_record_is_taken_off_it_too() {
+fn unconfirmed_count_is_undone() {
     let mut lane = lane(4, Some(tally(5, 1)));
     assert_eq!(lane.next(id(5)), Next::HandUnder(tally(5, 2)));
     lane.doubtful = Some(tally(5, 2));
-    assert_eq!(lane.next(id(5)), Next::HandUnder(tally(5, 2)), "to be sure");
+    assert_eq!(
+        lane.next(id(5)),
+        Next::HandUnder(tally(5, 2)),
+        "must be written again"
+    );
     assert_eq!(lane.came_back(id(4)), Some(tally(5, 1)));
-    assert_eq!(lane.came_back(id(4)), None, "once");
+    assert_eq!(lane.came_back(id(4)), None, "undone only once");
 }
 
 #[test]
-fn a_lane_that_takes_its_partition_up_again_knows_its_own_hand() {
+fn reacquiring_lane_discounts_its_own_delivery() {
     for (others, times) in [(None, 2), (Some(tally(5, 3)), 4), (Some(tally(6, 1)), 1)] {
         let mut lane = lane(9, Some(tally(5, 1)));
         assert_eq!(hands(&mut lane, 5), Next::HandUnder(tally(5, 2)));
@@ -143,7 +148,7 @@ fn a_lane_that_takes_its_partition_up_again_knows_its_own_hand() {
 }
 
 #[test]
-fn a_reset_forgives() {
+fn reset_clears_count() {
     let mut lane = lane(3, Some(tally(5, 3)));
     assert_eq!(lane.next(id(5)), Next::Refuse(3));
     lane.forgive();
@@ -152,7 +157,7 @@ fn a_reset_forgives() {
 }
 
 #[test]
-fn a_wary_lane_reads_so_many_one_by_one_then_is_careful_and_then_calm() {
+fn isolation_is_followed_by_sync_commits_then_normal_operation() {
     let mut lane = lane(9, Some(tally(5, 7)));
     let now = clock::now();
     for n in 0..2 {
@@ -171,7 +176,7 @@ fn a_wary_lane_reads_so_many_one_by_one_then_is_careful_and_then_calm() {
 }
 
 #[test]
-fn who_has_handled_everything_there_is_is_calm_and_who_has_handled_nothing_is_not() {
+fn catching_up_ends_counting_unless_nothing_was_delivered() {
     let mut new = lane(9, None);
     new.caught_up();
     assert_eq!(new.pace, Pace::First);
@@ -183,14 +188,14 @@ fn who_has_handled_everything_there_is_is_calm_and_who_has_handled_nothing_is_no
     assert!(wary.is_calm());
     let mut filtered = lane(9, None);
     filtered.passed();
-    assert_eq!(filtered.pace, Pace::First, "nothing was handed over");
+    assert_eq!(filtered.pace, Pace::First, "nothing was delivered");
     hands(&mut filtered, 5);
     filtered.passed();
     assert!(filtered.is_calm());
 }
 
 #[test]
-fn one_wary_lane_of_a_process_at_a_time_has_its_turn() {
+fn isolation_lock_is_exclusive() {
     let turn = Arc::default();
     let first = Turn::take(&turn);
     assert!(first.is_some() && Turn::take(&turn).is_none());
@@ -198,14 +203,14 @@ fn one_wary_lane_of_a_process_at_a_time_has_its_turn() {
     assert!(Turn::take(&turn).is_some());
 }
 
-/// A consumer of one partition whose process dies at some messages, and is started again each time.
+/// Simulates a one-partition consumer that crashes on some messages and is restarted.
 struct Lives {
     messages: u64,
     killers: std::collections::BTreeSet<u64>,
     suspicion: Suspicion,
-    /// After so many messages a calm lane has its position stored; one that dies earlier has nothing.
+    /// Messages between commits in normal operation.
     flush: u64,
-    /// How many messages the careful time is enough for.
+    /// The length of the synchronous commit phase, in messages.
     careful: u64,
     stored: u64,
     record: Option<Tally>,
@@ -215,7 +220,7 @@ struct Lives {
 }
 
 impl Lives {
-    /// One process. True when it lived to see the end.
+    /// Simulates one process. Returns `true` if it reaches the end without crashing.
     fn live(&mut self) -> bool {
         let mut lane = Deliveries::new(self.suspicion.clone());
         if !lane.is_calm() {
@@ -233,7 +238,7 @@ impl Lives {
                 });
             }
             if lane.is_careful() {
-                self.stored = position; // with the read
+                self.stored = position; // Committed together with the read.
             }
             if position == self.messages {
                 return true;
@@ -256,7 +261,7 @@ impl Lives {
                     lane.charged = Some(tally);
                 }
                 if let Next::Refuse(times) = next {
-                    assert_eq!(self.refused.insert(n, times), None, "once");
+                    assert_eq!(self.refused.insert(n, times), None, "rejected twice");
                 } else {
                     *self.handed.entry(n).or_default() += 1;
                     if self.killers.contains(&n) {
@@ -276,10 +281,9 @@ impl Lives {
 }
 
 proptest! {
-    /// Whatever kills, wherever it lies and however rarely positions are stored: every killer is given up
-    /// in the end, nothing else ever is, and each process gets somewhere.
+    /// Holds for any placement of poison messages and any commit frequency.
     #[test]
-    fn killers_are_given_up_and_nobody_else(
+    fn rejects_exactly_the_poison_messages(
         messages in 1..60_u64,
         killers in btree_set(1..60_u64, 0..4),
         most in 1..12_u32,
@@ -309,14 +313,14 @@ proptest! {
         let refused: std::collections::BTreeSet<_> = lives.refused.keys().copied().collect();
         prop_assert_eq!(&refused, &killers);
         for (killer, times) in &lives.refused {
-            // on record only where it came first
+            // Not every delivery is counted, so the real number can be higher.
             prop_assert_eq!(*times, most);
             prop_assert!(lives.handed[killer] >= most);
         }
         for n in 1..=messages {
             prop_assert!(killers.contains(&n) || lives.finished.contains(&n));
         }
-        // where a careful lane lives long enough to get to the next one
+        // Crashes are bounded if synchronous commits last until the next poison message.
         if careful > messages {
             let each = most + 2 * SUSPECT;
             prop_assert!(deaths <= each * killers.len() as u32, "{deaths}");

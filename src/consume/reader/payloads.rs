@@ -1,5 +1,5 @@
-//! Bodies that are kept apart: asked for in one pipeline, and received into the arena behind the reply that
-//! refers to them. As many at a time as a batch may hold.
+//! Fetches external payloads in one pipeline, up to one batch's worth of bytes at a time. They are
+//! stored in the arena after the read reply.
 
 use std::time::{Duration, Instant};
 
@@ -14,62 +14,60 @@ use crate::{
 
 use super::Reader;
 
-/// At most so many are asked for at a time.
+/// The maximum number of payloads per pipeline.
 const MOST_AT_A_TIME: usize = 512;
 
-/// What comes with a payload at most: the marks around it, or a refusal in its place.
+/// Extra bytes reserved per payload, for RESP framing or an error reply.
 const AROUND: usize = 512;
 
-/// How far the bodies of the last read are here.
+/// Payload fetch state for the last read.
 #[derive(Debug, Default)]
 pub(super) struct Payloads {
-    /// What the key of every payload begins with; the id follows.
+    /// The prefix of payload keys, to which the payload ID is appended.
     prefix: Box<[u8]>,
-    /// Messages before this one can be handed over; beyond the last where that is all of them.
+    /// Messages before this index can be delivered. May exceed the number of messages.
     ready: usize,
-    /// Where the reply ends, and payloads begin.
+    /// The arena offset where the read reply ends and payloads start.
     behind: usize,
-    /// What was asked for.
     wanted: Vec<Wanted>,
 }
 
-/// A payload that was asked for.
 #[derive(Clone, Copy, Debug)]
 struct Wanted {
-    /// The message that refers to it.
+    /// The index of the message that references the payload.
     nth: usize,
     reference: Reference,
     found: Option<Span>,
 }
 
 impl Reader {
-    /// What the keys of payloads begin with; the id follows.
+    /// Sets the prefix of payload keys.
     pub(crate) fn with_payloads(mut self, prefix: Box<[u8]>) -> Self {
         self.payloads.prefix = prefix;
         self
     }
 
-    /// The messages of the last read from `start` on that can be handed over: their bodies are here, or, of one
-    /// by itself, known to be missing.
+    /// Returns the deliverable messages from `start`. A message with a missing payload is returned
+    /// alone.
     #[inline]
     pub(crate) fn ready_from(&self, start: usize) -> &[Record] {
         let records = self.index.records();
         &records[start..self.payloads.ready.min(records.len())]
     }
 
-    /// Whether there is none of these.
+    /// Returns `true` if payloads must be fetched before delivering the message at `start`.
     #[inline]
     pub(crate) fn waits_for_body(&self, start: usize) -> bool {
         start >= self.payloads.ready
     }
 
-    /// Whether all messages of the last read can be handed over.
+    /// Returns `true` if all messages of the last read can be delivered.
     #[inline]
     pub(crate) fn is_ready(&self) -> bool {
         self.payloads.ready >= self.index.records().len()
     }
 
-    /// Takes note of what a read brought.
+    /// Resets the payload state after a read.
     #[inline]
     pub(super) fn heed_payloads(&mut self) {
         self.payloads.ready = if self.index.has_apart() {
@@ -80,13 +78,12 @@ impl Reader {
         self.payloads.behind = self.arena.received().len();
     }
 
-    /// Fetches bodies from the message at `start` on, which are those of one batch; what was fetched before is
-    /// gone. Nothing may be outstanding. Afterwards at least that message is [ready](Self::ready_from), and
-    /// one whose body is missing is so by itself.
+    /// Fetches the next payloads from message `start`, replacing those fetched earlier. No read may
+    /// be outstanding. On success, at least that message is [ready](Self::ready_from).
     ///
     /// # Errors
     ///
-    /// The connection must be given up after any error but the server's own.
+    /// The caller must disconnect after any error other than a server error reply.
     pub(crate) fn fetch(&mut self, start: usize) -> Result<()> {
         debug_assert!(self.asked.is_none());
         self.payloads.ready = start;
@@ -99,7 +96,7 @@ impl Reader {
         for wanted in &self.payloads.wanted {
             self.index.found(wanted.nth, wanted.found);
             if wanted.found.is_none() {
-                // by itself; those behind it are asked for again
+                // Deliver this message alone. Later payloads are fetched again.
                 ready = wanted.nth.max(start + 1);
                 break;
             }
@@ -111,7 +108,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Writes the commands; returns the first message that is not among those they are about.
+    /// Encodes the fetch commands. Returns the index of the first message they do not cover.
     fn ask_for_payloads(&mut self, start: usize) -> usize {
         self.out.clear();
         self.payloads.wanted.clear();
@@ -126,7 +123,7 @@ impl Reader {
                 self.is_too_large(reference),
             );
             let full = self.payloads.wanted.len() == MOST_AT_A_TIME;
-            // One that is too large must not hold up those before it.
+            // An oversized payload must not block the messages before it.
             if full || !first && bytes + len > self.plan.batch_bytes || large && nth > start {
                 return nth;
             }
@@ -134,7 +131,7 @@ impl Reader {
             resp::arg(&mut self.out, if large { b"STRLEN" } else { b"GETRANGE" });
             resp::arg_joined(&mut self.out, &self.payloads.prefix, reference.id());
             if !large {
-                // One byte more than there should be shows what is longer, whatever it holds.
+                // Request one extra byte to detect a value that is too long.
                 resp::arg(&mut self.out, b"0");
                 resp::arg_number(&mut self.out, len as u64);
             }
@@ -163,7 +160,7 @@ impl Reader {
         };
         let limit = behind + self.payloads.wanted.iter().map(room).sum::<usize>();
         if !self.arena.grow_to(limit) {
-            let why = "payloads of over 4 GiB";
+            let why = "the payloads exceed 4 GiB";
             return Err(self.about_payloads(Error::new(ErrorKind::TooLarge, "fetch", why)));
         }
         let Some(connection) = &mut self.connection else {
@@ -185,7 +182,7 @@ impl Reader {
                         let more = self.receive_more(partial, &mut began, self.plan.slack);
                         more.map_err(|e| self.about_payloads(e))?;
                     }
-                    Err(Stop::Short(_)) => return Err(self.no_payload("more than was asked for")),
+                    Err(Stop::Short(_)) => return Err(self.no_payload("excess data")),
                     Err(Stop::Bad(why)) => return Err(self.no_payload(why)),
                 }
             };
@@ -197,12 +194,12 @@ impl Reader {
             }
         }
         if at != self.arena.received().len() {
-            return Err(self.no_payload("more than was asked for"));
+            return Err(self.no_payload("excess data"));
         }
         refused.map_or(Ok(()), Err)
     }
 
-    /// One receive, of the rest of what has begun to arrive if it is `partial`.
+    /// Reads from the socket once. `partial` means that part of the reply has already arrived.
     pub(super) fn receive_more(
         &mut self,
         partial: bool,
@@ -215,11 +212,11 @@ impl Reader {
         if partial {
             began.get_or_insert_with(clock::now);
             if self.plan.is_late(*began) {
-                let why = "a reply came too slowly";
+                let why = "the reply arrived too slowly";
                 return Err(Error::new(ErrorKind::Timeout, "read", why));
             }
         }
-        // The rest of a reply is on its way already.
+        // Only spin for the first bytes of a reply.
         let spin = if partial {
             Duration::ZERO
         } else {
@@ -230,7 +227,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Where the payload is that an answer holds; `None` when it is not there.
+    /// Returns the payload's location in the arena, or `None` if it is missing.
     fn judge_payload(&self, i: usize, head: Head) -> Result<Option<Span>> {
         let Wanted { nth, reference, .. } = self.payloads.wanted[i];
         let received = self.arena.received();
@@ -246,7 +243,7 @@ impl Reader {
                 );
                 Err(self.about_payloads(Error::new(ErrorKind::TooLarge, "fetch", what)))
             }
-            // Nothing, or not what was written there.
+            // The payload is missing or has the wrong length.
             Head::Text(_) | Head::Nil | Head::Scalar(_) => Ok(None),
             Head::Error(text) => {
                 let e = Error::server("fetch", text.of(received));
@@ -257,7 +254,8 @@ impl Reader {
                 let e = if e.server_class() == Some(ServerClass::NoPermission) {
                     let prefix = String::from_utf8_lossy(&self.payloads.prefix);
                     let what = format!(
-                        "{}; bodies that are kept apart need ACL SETUSER <user> +getrange +strlen ~{prefix}*",
+                        "{}; external payloads need ACL SETUSER <user> +getrange +strlen \
+                         ~{prefix}*",
                         e.message()
                     );
                     e.saying(what)
@@ -272,12 +270,12 @@ impl Reader {
 
     #[cold]
     fn no_payload(&self, why: &'static str) -> Error {
-        let what = format!("the reply has {why} where a payload belongs");
+        let what = format!("the reply has {why} where a payload was expected");
         self.about_payloads(Error::new(ErrorKind::Protocol, "fetch", what))
     }
 
     #[cold]
     fn about_payloads(&self, e: Error) -> Error {
-        self.about(e).during("fetch a body that is kept apart")
+        self.about(e).during("fetch external payload")
     }
 }

@@ -1,4 +1,4 @@
-//! Making a message a dead letter: the one command that writes it and moves the position.
+//! Runs the script that writes a dead letter and commits its position.
 
 use std::time::Duration;
 
@@ -22,28 +22,27 @@ use super::{
     write::{not_fates, ordinal},
 };
 
-/// A message that is to be a dead letter.
+/// The arguments for dead-lettering one message.
 pub(in crate::consume) struct Parked<'a> {
     pub(in crate::consume) letter: Letter<'a>,
-    /// Every field of it, in order, as many as are kept.
+    /// The message's fields in order, up to the field limit.
     pub(in crate::consume) fields: &'a [(&'a [u8], &'a [u8])],
-    /// The position behind it; `None` where positions are not stored.
+    /// The position to commit; `None` if positions are not persisted.
     pub(in crate::consume) position: Option<Snapshot>,
-    /// How long ago it failed first, and last.
+    /// The time since the first and since the last failure.
     pub(in crate::consume) ago: [Duration; 2],
-    /// How many letters are kept, and for how long; zero: for ever.
+    /// Maximum number and age of dead letters. A zero age means no age limit.
     pub(in crate::consume) keep: (u64, Duration),
 }
 
 impl PositionStore {
-    /// Writes the letter and moves the position, or does neither. Tells what became of the position, and
-    /// the id of the letter where it is stored. Blocks for a round trip, or two when the server has to be
-    /// told the script; what it needs is allocated.
+    /// Writes the dead letter and commits the position in one script. Allocates, and blocks for one
+    /// round trip, or two if the script is not cached.
     ///
     /// # Errors
     ///
-    /// The server's refusal. After any other error the connection must be given up; doing it again is
-    /// doing it once.
+    /// The caller must disconnect after any error other than a server error reply. Retrying does
+    /// not create a duplicate.
     pub(in crate::consume) fn park(
         &mut self,
         connection: &mut Connection,
@@ -111,14 +110,13 @@ impl PositionStore {
     }
 }
 
-/// What the script answers.
 fn read(reply: &[u8]) -> Result<(Fate, Option<Written>)> {
     let (letter, written) = reply.split_first().ok_or_else(not_fates)?;
     let fate = Fate::of(*letter).ok_or_else(not_fates)?;
     let written = match fate {
         Fate::Stored => Some(Written::parse(written).ok_or_else(|| {
-            let what = "the answer names no dead letter";
-            Error::new(ErrorKind::Protocol, "park", what)
+            let what = "the reply has no dead letter ID";
+            Error::new(ErrorKind::Protocol, "store a dead letter", what)
         })?),
         _ => None,
     };

@@ -1,4 +1,4 @@
-//! How often lanes of a partition began with the same message: one field of the meta hash.
+//! Stores each partition's delivery count for poison detection in the metadata hash.
 
 use std::time::Duration;
 
@@ -17,20 +17,20 @@ use super::{
 };
 
 impl PositionStore {
-    /// What is on record of a partition. Blocks for a round trip.
+    /// Loads the count. Blocks for one round trip.
     pub(in crate::consume) fn tally(
         &self,
         connection: &mut Connection,
         partition: u32,
         timeout: Duration,
     ) -> Result<Option<Tally>> {
-        let mut cmd = redis::cmd("HMGET"); // which is allowed where positions are read
+        let mut cmd = redis::cmd("HMGET"); // Needs the same ACL permission as loading positions.
         cmd.arg(self.meta_key()).arg(field(partition));
         let found = connection.ask_fields(&cmd, 1, timeout)?.pop().flatten();
         Ok(found.and_then(|text| Tally::parse(&text)))
     }
 
-    /// Puts this on record. Blocks for a round trip, or two when the server has to be told the script.
+    /// Stores the count. Blocks for one round trip, or two if the script is not cached.
     pub(in crate::consume) fn put_tally(
         &self,
         connection: &mut Connection,

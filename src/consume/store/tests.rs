@@ -1,4 +1,4 @@
-//! What is read and written of positions, on a real server.
+//! Position store tests against a real server.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use super::{
@@ -56,7 +56,7 @@ impl Scene {
     }
 }
 
-/// A lease whose claims the test writes itself, on a server whose hash fields do not expire.
+/// Creates a lease that uses the expiry set. The test writes the lease entries itself.
 fn lease(server: &PrivateServer) -> Arc<Lease> {
     let keys = Keys::default();
     let me = InstanceId::derive("me");
@@ -87,7 +87,7 @@ fn at(ms: u64) -> Snapshot {
 }
 
 #[test]
-fn the_server_knows_each_script_by_its_hash() {
+fn script_hashes_match_server() {
     let scene = Scene::new();
     for script in [&STORE, &MOVE, &PARK, &COUNT] {
         let known = scene.server.command(&["SCRIPT", "LOAD", script.text]);
@@ -96,7 +96,7 @@ fn the_server_knows_each_script_by_its_hash() {
 }
 
 #[test]
-fn under_a_claim_a_position_is_stored_if_nothing_speaks_against_it() {
+fn commit_checks_lease_reset_marker_and_stored_position() {
     let mut scene = Scene::new();
     let lease = lease(&scene.server);
     scene.store = scene
@@ -116,7 +116,7 @@ fn under_a_claim_a_position_is_stored_if_nothing_speaks_against_it() {
     ] {
         claim(p, by);
     }
-    scene.server.command(&["ZADD", set, "1", "5"]).unwrap(); // over long ago
+    scene.server.command(&["ZADD", set, "1", "5"]).unwrap(); // Expired.
     scene.server.command(&["ZADD", set, "1e15", "6"]).unwrap();
     let most = "18446744073709551615-18446744073709551615|x";
     scene.set(&[
@@ -177,7 +177,7 @@ fn under_a_claim_a_position_is_stored_if_nothing_speaks_against_it() {
     };
     assert_eq!([0, 1, 4].map(ordinal), ["10-0 10", "", ""]);
 
-    // ids are more than what Lua can count to
+    // IDs beyond the precision of Lua numbers.
     scene.set(&["0", most]);
     let almost = Snapshot {
         id: StreamId::new(u64::MAX, u64::MAX - 1),
@@ -199,7 +199,7 @@ fn under_a_claim_a_position_is_stored_if_nothing_speaks_against_it() {
 }
 
 #[test]
-fn only_the_owner_moves_a_position_back() {
+fn only_owner_can_move_position_back() {
     let mut scene = Scene::new();
     let lease = lease(&scene.server);
     scene.store = scene
@@ -225,33 +225,41 @@ fn only_the_owner_moves_a_position_back() {
     assert_eq!(scene.get("0"), "9-0|x");
     claim(&scene, lease.claimant().as_str());
     scene.set(&["__reset:0", "5-0|a"]);
-    assert_eq!(moves(&mut scene, None), Fate::Reset, "it goes before");
+    assert_eq!(
+        moves(&mut scene, None),
+        Fate::Reset,
+        "a pending reset takes precedence"
+    );
     assert_eq!(moves(&mut scene, Some("5-0|a")), Fate::Stored);
     assert!(scene.get("0").starts_with("1-0|") && scene.get("__reset:0").is_empty());
 }
 
 #[test]
-fn a_reset_is_settled_by_its_own_marker_only() {
+fn reset_commit_requires_matching_marker() {
     let mut scene = Scene::new();
     let position = |id: &str| format!("{id}|{}", InstanceId::derive("me"));
     scene.set(&["0", "9-0", "__reset:0", "5-0|a", "__reset:1", "5-0|a"]);
-    assert!(!scene.settle("5-0|b", 5), "another has come");
+    assert!(!scene.settle("5-0|b", 5), "a different marker is stored");
     assert_eq!(scene.get("0"), "9-0");
     assert!(scene.settle("5-0|a", 5));
     assert_eq!(
         (scene.get("0"), scene.get("__reset:0")),
         (position("5-0"), String::new())
     );
-    assert_eq!(scene.get("__reset:1"), "5-0|a", "that of a neighbour");
+    assert_eq!(
+        scene.get("__reset:1"),
+        "5-0|a",
+        "other partitions must be unaffected"
+    );
     assert!(
         scene.settle("5-0|a", 6),
-        "one that somebody deleted is over too"
+        "a deleted marker must not block the commit"
     );
     assert_eq!(scene.get("0"), position("6-0"));
 }
 
 #[test]
-fn without_the_right_to_scripts_a_reset_is_settled_as_peers_do() {
+fn reset_commit_falls_back_without_script_permission() {
     let mut scene = Scene::new();
     scene.set(&["__reset:0", "5-0|a"]);
     let no_scripts = ["ACL", "SETUSER", "default", "-@scripting"];
@@ -261,7 +269,7 @@ fn without_the_right_to_scripts_a_reset_is_settled_as_peers_do() {
 }
 
 #[test]
-fn markers_are_found_for_each_partition_and_unreadable_ones_are_none() {
+fn loads_markers_per_partition_and_ignores_invalid_ones() {
     let mut scene = Scene::new();
     scene.set(&["0", "1-0|x", "0:updatedUtc", "now", "__reset:0", "5-0"]);
     scene.set(&[
@@ -291,7 +299,7 @@ fn markers_are_found_for_each_partition_and_unreadable_ones_are_none() {
     assert_eq!(seen, [(0, Some(7)), (2, Some(5))]);
 }
 
-/// A message that failed for good, of this id.
+/// Dead-letters the message with ID `ms-0`.
 fn parks(scene: &mut Scene, ms: u64, position: bool) -> (Fate, Option<StreamId>) {
     let id = StreamId::new(ms, 0);
     let parked = Parked {
@@ -319,7 +327,7 @@ fn parks(scene: &mut Scene, ms: u64, position: bool) -> (Fate, Option<StreamId>)
     (fate, written.map(|written| written.id))
 }
 
-/// The messages that are dead letters, by their ids, in the order in which they became ones.
+/// Returns the IDs of the dead-lettered messages, in order.
 fn letters(scene: &Scene) -> Vec<u64> {
     let all = scene.server.command(&["XRANGE", "re:d:{t}:c", "-", "+"]);
     let all = all.unwrap();
@@ -335,20 +343,20 @@ fn letters(scene: &Scene) -> Vec<u64> {
 }
 
 #[test]
-fn a_dead_letter_and_its_position_are_stored_together_and_once() {
+fn dead_letter_commits_position_and_is_idempotent() {
     let mut scene = Scene::new();
     scene.set(&["0", "3-0|x"]);
     let (fate, letter) = parks(&mut scene, 5, true);
     assert_eq!(fate, Fate::Stored);
     assert!(scene.get("0").starts_with("5-0|"));
-    // as after a lost answer
+    // A retry after a lost reply.
     assert_eq!(parks(&mut scene, 5, true), (Fate::Stored, letter));
-    // as where the position was written back by somebody who had an older one
+    // A stale writer moved the position back.
     scene.set(&["0", "4-0|x"]);
     assert_eq!(parks(&mut scene, 5, true), (Fate::Stored, letter));
     assert!(scene.get("0").starts_with("5-0|"));
     assert_eq!(letters(&scene), [5]);
-    // the position is past it, and it is no dead letter: somebody else had it
+    // Another instance already processed the message.
     scene.set(&["0", "8-0|x"]);
     assert_eq!(parks(&mut scene, 7, true), (Fate::Behind, None));
     assert_eq!(parks(&mut scene, 8, true), (Fate::Behind, None));
@@ -359,7 +367,7 @@ fn a_dead_letter_and_its_position_are_stored_together_and_once() {
         .server
         .command(&["HGET", "re:p:{t}:c:meta", "0:ordinal"]);
     assert_eq!(ordinal.unwrap().text(), "10-0 10");
-    // gone back to: the last one is not written twice, unless it was deleted or replayed
+    // After a rewind, the last dead letter is written again only if it was deleted or replayed.
     scene.set(&["0", "9-0|x"]);
     assert_eq!(parks(&mut scene, 10, true), (Fate::Stored, next));
     scene.set(&["0", "9-0|x"]);
@@ -380,9 +388,9 @@ fn a_dead_letter_and_its_position_are_stored_together_and_once() {
 }
 
 #[test]
-fn without_positions_a_dead_letter_is_stored_alone_and_once() {
+fn dead_letter_is_idempotent_without_positions() {
     let mut scene = Scene::new();
-    scene.set(&["__reset:0", "1-0"]); // which nobody takes there
+    scene.set(&["__reset:0", "1-0"]); // Ignored if positions are not persisted.
     let first = parks(&mut scene, 5, false);
     assert_eq!(parks(&mut scene, 5, false), first);
     assert!(parks(&mut scene, 6, false).1 > first.1);
@@ -391,7 +399,7 @@ fn without_positions_a_dead_letter_is_stored_alone_and_once() {
 }
 
 #[test]
-fn under_a_claim_a_message_becomes_a_dead_letter_if_nothing_speaks_against_it() {
+fn dead_letter_checks_lease_and_reset_marker() {
     let mut scene = Scene::new();
     let lease = lease(&scene.server);
     let claims = Claims::Lease(Arc::clone(&lease));
@@ -423,7 +431,7 @@ fn under_a_claim_a_message_becomes_a_dead_letter_if_nothing_speaks_against_it() 
     assert_eq!(parks(&mut scene, 5, true).0, Fate::Stored);
     assert_eq!(letters(&scene), [5]);
     assert!(scene.get("0").starts_with("5-0|"));
-    // neither, where one of them cannot be
+    // If the XADD fails, the position must not move.
     scene
         .server
         .command(&["SET", "re:d:{t}:c", "mine"])
@@ -456,9 +464,9 @@ fn under_a_claim_a_message_becomes_a_dead_letter_if_nothing_speaks_against_it() 
     assert!(scene.get("0").starts_with("5-0|"));
 }
 
-/// Among them texts as long as ours, which compare otherwise than the ids in them.
+/// Includes values of equal length whose string order differs from their ID order.
 #[test]
-fn whoever_wrote_what_is_stored_its_id_decides() {
+fn commit_compares_ids_numerically() {
     let mut scene = Scene::new();
     let lease = lease(&scene.server);
     scene.store = scene
@@ -511,9 +519,9 @@ fn whoever_wrote_what_is_stored_its_id_decides() {
     }
 }
 
-/// Positions and ordinals are read one after the other, and another instance may begin in between.
+/// Another instance can start between the reads of ordinals and positions.
 #[test]
-fn who_begins_while_positions_are_read_has_deleted_none() {
+fn concurrent_start_is_not_mistaken_for_lost_position() {
     let mut asked = 0;
     let stub = Stub::start(move |args, _| match &args[0][..] {
         b"HMGET" => {

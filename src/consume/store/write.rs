@@ -1,5 +1,5 @@
-//! How positions are written: under a claim where partitions are claimed, else as peers do. Rendered
-//! without allocation.
+//! Position commits: a fenced script under leases, otherwise a plain `HSET` as in RedisEvents.
+//! Encoding does not allocate.
 
 use std::time::Duration;
 
@@ -24,12 +24,12 @@ use super::{
     PositionStore,
 };
 
-/// Diagnostics go along with every so manieth flush.
+/// Diagnostic fields are written once per this many commits.
 const DIAGNOSTICS_EVERY: u32 = 10;
 
 impl PositionStore {
-    /// Moves a position to wherever it is to be, be it back, and deletes the marker that asks for it.
-    /// Blocks for one round trip, or two.
+    /// Overwrites a position, even backwards, and deletes its reset marker. Blocks for one or two
+    /// round trips.
     pub(in crate::consume) fn relocate(
         &self,
         connection: &mut Connection,
@@ -62,7 +62,10 @@ impl PositionStore {
             {
                 let e =
                     about(MOVE.saying_what_to_grant(e, &[&String::from_utf8_lossy(self.key())]));
-                log::warn!("{e}; done without a look, as peers do");
+                log::warn!(
+                    "scripts are not permitted, moving the position without checking for a newer \
+                 reset: {e} (event=reset_unchecked partition={partition})"
+                );
                 let mut store = redis::cmd("HSET");
                 store.arg(self.key()).arg(&*number).arg(value);
                 let mut delete = redis::cmd("HDEL");
@@ -78,12 +81,12 @@ impl PositionStore {
         }
     }
 
-    /// Stores positions. `each` is told what became of which. Blocks for one round trip, or two when the
-    /// server has to be told a script; `commands` and `inbox` are room to work in.
+    /// Commits positions and calls `each` with the index and result of each one. Blocks for one
+    /// round trip, or two if the script is not cached.
     ///
     /// # Errors
     ///
-    /// The server's refusal. After any other error the connection must be given up.
+    /// The caller must disconnect after any error other than a server error reply.
     pub(in crate::consume) fn store(
         &mut self,
         connection: &mut Connection,
@@ -108,9 +111,10 @@ impl PositionStore {
         })
     }
 
-    /// Renders the commands that store these positions, for a server that knows the script if one is
-    /// needed. Returns how many replies to expect; [`fates`](Self::fates) reads the first, and
-    /// [`heed`](Self::heed) that in the place of each.
+    /// Encodes a commit, assuming that the script is cached, and returns the number of replies.
+    ///
+    /// Pass the first reply to [`fates`](Self::fates), and reply `i` to [`heed`](Self::heed) for
+    /// position `i`.
     pub(in crate::consume) fn render(
         &mut self,
         out: &mut Vec<u8>,
@@ -119,7 +123,7 @@ impl PositionStore {
         self.render_as(Form::Known, out, positions)
     }
 
-    /// What became of `n` positions, by the first reply to what was rendered.
+    /// Parses the results of `n` positions from the first reply.
     pub(in crate::consume) fn fates(
         &self,
         reply: &[u8],
@@ -139,7 +143,7 @@ impl PositionStore {
         Ok(())
     }
 
-    /// Looks whether another has written a partition's position, by the reply in its place.
+    /// Checks a position's previous value for a conflicting writer.
     pub(in crate::consume) fn heed(&self, partition: u32, reply: &[u8]) {
         if let Some(rivals) = &self.rivals {
             rivals.saw(partition, reply);
@@ -151,7 +155,7 @@ impl PositionStore {
         self.flushes = self.flushes.wrapping_add(1);
         let mut replies = 1;
         if self.rivals.is_some() {
-            // What stands there before it is written over.
+            // Read the previous values to detect conflicting writers.
             replies += positions.len();
             for (p, _) in positions {
                 resp::command(out, 3);
@@ -176,7 +180,7 @@ impl PositionStore {
                 .iter()
                 .filter(|(_, s)| s.ordinal.is_some())
                 .count(),
-            Some(_) => 0, // they went with the positions
+            Some(_) => 0, // The script writes the ordinals.
         };
         let fields = ordinals + if diagnostics { 2 * positions.len() } else { 0 };
         if fields == 0 {
@@ -225,7 +229,7 @@ impl PositionStore {
         resp::arg(out, value.encode(&mut [0; POSITION_MAX]));
     }
 
-    /// Our claim, or nothing where there are none, and how claims end on this server.
+    /// Returns the lease token (empty without leases) and the expiry mode, as script arguments.
     pub(super) fn claim(&self) -> (&str, &'static str) {
         match &self.lease {
             Some(lease) if lease.by_field() => (lease.claimant().as_str(), "f"),
@@ -235,7 +239,7 @@ impl PositionStore {
     }
 }
 
-/// Adds a position's ordinal, or nothing where none is known.
+/// Appends the position's ordinal, or an empty argument if it is unknown.
 pub(super) fn ordinal(out: &mut Vec<u8>, position: Snapshot) {
     match position.ordinal {
         Some(entries) => {
@@ -246,7 +250,7 @@ pub(super) fn ordinal(out: &mut Vec<u8>, position: Snapshot) {
     }
 }
 
-/// The fate of the only position that was asked about.
+/// Parses the result of a single commit.
 pub(super) fn only_fate(reply: &[u8]) -> Result<Fate> {
     match reply {
         [letter] => Fate::of(*letter).ok_or_else(not_fates),
@@ -255,6 +259,6 @@ pub(super) fn only_fate(reply: &[u8]) -> Result<Fate> {
 }
 
 pub(super) fn not_fates() -> Error {
-    let what = "the answer is none of the script's";
+    let what = "unexpected script reply";
     Error::new(ErrorKind::Protocol, "store positions", what)
 }

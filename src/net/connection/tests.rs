@@ -29,12 +29,12 @@ fn attempts(target: &Target) -> u64 {
     Gate::of(target).attempts()
 }
 
-/// What a loop that waits for another thread does in between.
+/// Sleeps briefly between polls.
 fn nap() {
     Interrupt::default().sleep(Duration::from_millis(1), 0);
 }
 
-/// A server of its own, on a Unix socket in a directory of its own.
+/// A private Redis server on a Unix socket.
 struct Server {
     child: Child,
     dir: PathBuf,
@@ -118,7 +118,7 @@ impl Drop for Server {
     }
 }
 
-/// A listener that gives each connection to the next of `scripts`, in turn.
+/// Starts a listener that handles each connection with the next of `scripts`.
 fn stub(scripts: Vec<Box<dyn FnOnce(TcpStream) + Send>>) -> Target {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let target = Target::parse(&listener.local_addr().unwrap().to_string()).unwrap();
@@ -133,18 +133,18 @@ fn stub(scripts: Vec<Box<dyn FnOnce(TcpStream) + Send>>) -> Target {
     target
 }
 
-/// Reads until a `PING` came by, which ends every handshake.
+/// Reads up to the `PING` that ends the handshake.
 fn hear_ping(peer: &mut TcpStream) {
     let mut heard = Vec::new();
     let mut buf = [0; 512];
     while !heard.ends_with(b"PING\r\n") {
         let n = peer.read(&mut buf).unwrap();
-        assert!(n > 0, "hung up before the end of the handshake");
+        assert!(n > 0, "client disconnected during the handshake");
         heard.extend_from_slice(&buf[..n]);
     }
 }
 
-/// Greets, waits for a command, and goes on with `then`.
+/// Completes the handshake, reads one command, then runs `then`.
 fn after_a_command(
     then: impl FnOnce(TcpStream) + Send + 'static,
 ) -> Box<dyn FnOnce(TcpStream) + Send> {
@@ -157,13 +157,13 @@ fn after_a_command(
     })
 }
 
-/// Says nothing until the other side hangs up.
+/// Discards input until the client disconnects.
 fn silence(mut peer: TcpStream) {
     let _ = peer.read_to_end(&mut Vec::new());
 }
 
 #[test]
-fn awkward_passwords_work_encoded_or_by_themselves_and_the_database_is_selected() {
+fn special_character_passwords_work_and_database_is_selected() {
     let server = Server::start(&["--requirepass", "p@s#s/%25+:=?&x", "--databases", "6"]);
     let encoded = server.target("?db=5&pass=p%40s%23s%2F%2525%2B%3A%3D%3F%26x");
     let plain = server
@@ -187,14 +187,14 @@ fn awkward_passwords_work_encoded_or_by_themselves_and_the_database_is_selected(
     );
     assert!(e.endpoint().unwrap().ends_with("/s") && !e.to_string().contains("wr0ng"));
     let e = dial(&server.target("")).unwrap_err();
-    assert!(e.message().contains("wants a password"), "{e}");
+    assert!(e.message().contains("password is required"), "{e}");
     let e = dial(&plain.with_db(99)).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Config);
     assert!(e.message().contains("no database 99"), "{e}");
 }
 
 #[test]
-fn what_a_user_may_not_do_in_the_handshake_is_done_without() {
+fn handshake_tolerates_denied_optional_commands() {
     let server = Server::start(&[
         "--user", "bob", "on", ">pw", "~*", "&*", "+@all", "-client", "-ping",
     ]);
@@ -210,7 +210,7 @@ fn what_a_user_may_not_do_in_the_handshake_is_done_without() {
 }
 
 #[test]
-fn refusals_leave_the_connection_as_it_was_and_say_what_was_tried() {
+fn error_reply_keeps_connection_and_names_command() {
     let server = Server::start(&[]);
     let mut con = dial(&server.target("")).unwrap();
     con.call(cmd("SET").arg("k").arg("v"), LONG).unwrap();
@@ -245,7 +245,7 @@ fn refusals_leave_the_connection_as_it_was_and_say_what_was_tried() {
 }
 
 #[test]
-fn the_redis_crate_runs_its_commands_and_transactions_on_it() {
+fn redis_crate_commands_and_transactions_work() {
     let server = Server::start(&[]);
     let mut con = dial(&server.target("")).unwrap();
     con.set_call_timeout(SHORT);
@@ -281,7 +281,7 @@ fn the_redis_crate_runs_its_commands_and_transactions_on_it() {
 }
 
 #[test]
-fn a_frozen_server_is_given_up_in_time_and_its_late_answer_reaches_nobody() {
+fn frozen_server_times_out_and_late_reply_is_discarded() {
     let server = Server::start(&[]);
     let target = server.target("");
     let mut con = dial(&target).unwrap();
@@ -296,12 +296,12 @@ fn a_frozen_server_is_given_up_in_time_and_its_late_answer_reaches_nobody() {
         (ErrorKind::Timeout, Outcome::Unknown)
     );
     assert!(e.is_retryable() && e.key() == Some("a"));
-    assert!(e.to_string().contains(": no answer within 200 ms"), "{e}");
+    assert!(e.to_string().contains(": no reply within 200 ms"), "{e}");
 
     let e = Connection::dial(&target, "test", None, SHORT).unwrap_err();
     assert_eq!(
         (e.kind(), e.message()),
-        (ErrorKind::Connect, "no answer to HELLO within 200 ms")
+        (ErrorKind::Connect, "no reply to HELLO within 200 ms")
     );
     server.signal("-CONT");
     let e = con.call(cmd("GET").arg("b"), LONG).unwrap_err();
@@ -316,7 +316,7 @@ fn a_frozen_server_is_given_up_in_time_and_its_late_answer_reaches_nobody() {
 }
 
 #[test]
-fn a_connection_closed_while_idle_fails_before_anything_is_sent() {
+fn connection_closed_while_idle_fails_before_sending() {
     let server = Server::start(&[]);
     let target = server.target("");
     let mut admin = dial(&target).unwrap();
@@ -347,7 +347,7 @@ fn a_connection_closed_while_idle_fails_before_anything_is_sent() {
 }
 
 #[test]
-fn threads_of_a_dead_server_share_their_dials_and_come_back_together() {
+fn reconnect_attempts_are_shared_during_outage() {
     let mut server = Server::start(&[]);
     let target = server.target("");
     let mut cons: Vec<_> = (0..17).map(|_| dial(&target).unwrap()).collect();
@@ -376,19 +376,19 @@ fn threads_of_a_dead_server_share_their_dials_and_come_back_together() {
             lane.join().unwrap();
         }
     });
-    // one a second while it was down, and one for each once it was back
+    // One attempt per second during the outage, then one per thread.
     let spent = attempts(&target) - before;
     assert!(spent <= died.elapsed().as_secs() + 2 + 17, "{spent}");
 }
 
 #[test]
-fn a_peer_that_accepts_and_says_nothing_holds_up_neither_deadline_nor_stop() {
+fn handshake_with_silent_peer_honours_timeout_and_stop() {
     let target = stub(vec![Box::new(silence), Box::new(silence)]);
     let started = clock::now();
     let e = Connection::dial(&target, "test", None, SHORT).unwrap_err();
     assert_eq!(
         (e.kind(), e.message()),
-        (ErrorKind::Connect, "no answer to HELLO within 200 ms")
+        (ErrorKind::Connect, "no reply to HELLO within 200 ms")
     );
     assert_eq!(e.endpoint(), Some(target.endpoint()));
 
@@ -409,7 +409,7 @@ fn a_peer_that_accepts_and_says_nothing_holds_up_neither_deadline_nor_stop() {
 }
 
 #[test]
-fn a_cut_ends_a_call_and_is_not_held_against_the_server() {
+fn interrupt_aborts_call_without_tripping_circuit_breaker() {
     let asked = Arc::new(AtomicU32::new(0));
     let heard = Arc::clone(&asked);
     let target = stub(vec![after_a_command(move |peer| {
@@ -427,14 +427,14 @@ fn a_cut_ends_a_call_and_is_not_held_against_the_server() {
         let e = caller.join().unwrap();
         assert_eq!(
             (e.message(), e.outcome()),
-            ("cut off by this process", Outcome::Unknown)
+            ("connection closed by this process", Outcome::Unknown)
         );
     });
     assert!(con.is_broken() && Gate::of(&target).is_proven());
 }
 
 #[test]
-fn answers_that_break_off_leave_the_outcome_unknown() {
+fn incomplete_reply_has_unknown_outcome() {
     let half = |said: &'static [u8]| {
         after_a_command(move |mut peer| {
             peer.write_all(said).unwrap();
@@ -480,7 +480,7 @@ fn answers_that_break_off_leave_the_outcome_unknown() {
 }
 
 #[test]
-fn a_server_that_is_full_or_loading_is_named_and_asked_again() {
+fn maxclients_and_loading_errors_are_retryable() {
     let full = |mut peer: TcpStream| {
         peer.write_all(b"-ERR max number of clients reached\r\n")
             .unwrap();
@@ -510,7 +510,7 @@ fn a_server_that_is_full_or_loading_is_named_and_asked_again() {
 }
 
 #[test]
-fn who_is_refused_a_write_by_a_replica_tells_all_who_are_connected_to_it() {
+fn readonly_error_invalidates_all_connections_to_server() {
     let server = Server::start(&[]);
     let target = server.target("");
     let (mut one, mut other) = (dial(&target).unwrap(), dial(&target).unwrap());
@@ -520,7 +520,7 @@ fn who_is_refused_a_write_by_a_replica_tells_all_who_are_connected_to_it() {
     };
     role(&mut one, "127.0.0.1", "1");
     let reads = |c: &mut Connection| c.call(cmd("EXISTS").arg("k"), LONG).is_ok();
-    assert!(reads(&mut other), "nobody can tell by reading");
+    assert!(reads(&mut other), "reads should still succeed on a replica");
     let e = one.call(cmd("SET").arg("k").arg("v"), LONG).unwrap_err();
     assert_eq!(e.server_class(), Some(ServerClass::ReadOnly), "{e}");
     assert!(one.is_outdated() && other.is_outdated());
@@ -541,12 +541,12 @@ fn who_is_refused_a_write_by_a_replica_tells_all_who_are_connected_to_it() {
     one.heed(&Error::server("call", b"READONLY of old"));
     assert!(
         reads(&mut new),
-        "what is told late concerns those of before"
+        "an old connection's error must not invalidate a new one"
     );
 }
 
 #[test]
-fn raw_bytes_go_both_ways() {
+fn raw_send_and_receive() {
     let server = Server::start(&[]);
     let mut con = dial(&server.target("")).unwrap();
     let mut buf = [0; 64];
@@ -565,7 +565,7 @@ fn raw_bytes_go_both_ways() {
 }
 
 #[test]
-fn commands_are_named_by_their_first_key() {
+fn first_key_is_extracted_from_commands() {
     for (line, key) in [
         ("GET k", Some("k")),
         ("EVALSHA abc 1 k v", Some("k")),
@@ -582,7 +582,7 @@ fn commands_are_named_by_their_first_key() {
 }
 
 #[test]
-fn who_has_no_time_to_dial_holds_nobody_up() {
+fn zero_timeout_does_not_trip_circuit_breaker() {
     let server = Server::start(&[]);
     let target = server.target("");
     let e = Connection::dial(&target, "test", None, Duration::ZERO).unwrap_err();
@@ -592,13 +592,13 @@ fn who_has_no_time_to_dial_holds_nobody_up() {
     );
     assert!(
         Gate::of(&target).down().is_none(),
-        "nothing was learned of the server"
+        "the server should not be marked as down"
     );
     dial(&target).unwrap();
 }
 
 #[test]
-fn all_who_use_an_ended_connection_hear_what_ended_it() {
+fn duplex_returns_first_failure_to_all_callers() {
     let hangs_up = |peer: TcpStream| drop(peer);
     let target = stub(vec![after_a_command(hangs_up), after_a_command(silence)]);
     let duplex = || Duplex::of(dial(&target).unwrap());

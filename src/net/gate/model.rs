@@ -1,4 +1,4 @@
-//! Every order in which two dials can meet at the gate.
+//! Loom models of two concurrent connection attempts.
 
 use loom::thread;
 
@@ -7,8 +7,8 @@ use crate::net::interrupt::STOP;
 
 const LONG: Duration = Duration::from_secs(20);
 
-/// One dial is under way and a second thread wants in, while the first comes to an `end`. A
-/// wake-up that is missed shows as a deadlock.
+/// A second thread waits while `end` finishes the first attempt. A lost wakeup appears as a
+/// deadlock.
 fn second_in_line(end: fn(Pass<'_>, &Interrupt), told: fn(Result<Pass<'_>, Error>)) {
     loom::model(move || {
         let gate = Arc::new(Gate::new("here", clock::now()));
@@ -18,18 +18,21 @@ fn second_in_line(end: fn(Pass<'_>, &Interrupt), told: fn(Result<Pass<'_>, Error
         let second = thread::spawn(move || told(there.enter(&theirs, clock::now() + LONG)));
         end(first, &interrupt);
         second.join().unwrap();
-        assert!(gate.state.lock().waiting.is_empty(), "left in line");
+        assert!(
+            gate.state.lock().waiting.is_empty(),
+            "waiter was not removed"
+        );
     });
 }
 
 #[test]
-fn who_waits_is_let_in_however_the_first_dial_ends() {
+fn waiter_proceeds_after_success_or_cancellation() {
     second_in_line(|first, _| first.succeeded(), |r| r.unwrap().succeeded());
     second_in_line(|first, _| first.abandoned(), |r| r.unwrap().succeeded());
 }
 
 #[test]
-fn who_is_stopped_leaves_the_line() {
+fn stopped_waiter_is_removed() {
     second_in_line(
         |first, interrupt| {
             interrupt.cut(STOP);

@@ -1,4 +1,4 @@
-//! One client: its request, the answer, and the end.
+//! The state machine of one HTTP request and response.
 
 use std::{
     fmt::Write as _,
@@ -9,30 +9,29 @@ use std::{
 
 use super::Page;
 
-/// A head that is longer is refused.
+/// The maximum size of the request line and headers.
 const LONGEST_HEAD: usize = 8 * 1024;
-/// So much of what a client sends on after its head is looked away from; then it is cut off.
+/// The number of trailing request bytes to discard before closing the connection.
 const MOST_IGNORED: usize = 64 * 1024;
 
-/// A client and how far it is served.
+/// A non-blocking client connection.
 pub(super) struct Exchange {
     pub(super) stream: TcpStream,
-    /// When it is given up.
     pub(super) until: Instant,
     state: State,
 }
 
 enum State {
-    /// The head comes in.
+    /// Holds the request bytes received so far.
     Asked(Vec<u8>),
-    /// The answer goes out, and so much of it has gone.
+    /// Holds the response and the number of bytes written.
     Answered(Vec<u8>, usize),
-    /// It has its answer, and so much was ignored since. A socket that is closed with something unread takes the
-    /// answer back.
+    /// Counts discarded input. Closing a socket with unread data sends a reset, which can destroy
+    /// the response.
     Ending(usize),
 }
 
-/// What a client waits for.
+/// The readiness event to poll for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Wants {
     ToRead,
@@ -55,7 +54,7 @@ impl Exchange {
         }
     }
 
-    /// Goes on without waiting. False when there is nothing more to be done.
+    /// Advances without blocking. Returns `false` when the connection should be closed.
     pub(super) fn step(&mut self, page: impl Fn(&str) -> Option<Page>) -> bool {
         loop {
             match self.advance(&page) {
@@ -95,7 +94,7 @@ impl Exchange {
     }
 }
 
-/// The whole answer to a request; `None` while its head is not complete.
+/// Builds the response, or returns `None` if the request headers are incomplete.
 pub(super) fn answer(head: &[u8], page: &impl Fn(&str) -> Option<Page>) -> Option<Vec<u8>> {
     let complete =
         head.windows(4).any(|w| w == b"\r\n\r\n") || head.windows(2).any(|w| w == b"\n\n");
@@ -113,20 +112,24 @@ pub(super) fn answer(head: &[u8], page: &impl Fn(&str) -> Option<Page>) -> Optio
         (
             "400 Bad Request",
             TEXT,
-            "this is no HTTP/1 request\n".into(),
+            "malformed HTTP/1.x request\n".into(),
         )
     } else if !matches!(method, Some("GET" | "HEAD")) {
-        ("405 Method Not Allowed", TEXT, "only GET and HEAD\n".into())
+        (
+            "only GET and HEAD are allowed\n",
+            TEXT,
+            "only GET and HEAD\n".into(),
+        )
     } else {
         let path = target.unwrap_or_default();
         match page(path.split('?').next().unwrap_or_default()) {
-            None => ("404 Not Found", TEXT, "there is no such page\n".into()),
+            None => ("404 Not Found", TEXT, "not found\n".into()),
             Some(page) if page.is_fine => ("200 OK", page.content_type, page.body),
             Some(page) => ("503 Service Unavailable", page.content_type, page.body),
         }
     };
     let mut out = format!("HTTP/1.1 {status}\r\n");
-    // never fails: it is a String
+    // Writing to a `String` cannot fail.
     let _ = write!(
         out,
         "Content-Type: {content_type}\r\nContent-Length: {}\r\n",

@@ -1,5 +1,5 @@
-//! A small listener for those who look from outside: one thread that waits for all its clients at once, so that
-//! none holds up another, and a bounded number of them.
+//! A minimal HTTP server for metrics and health. One thread polls a bounded number of non-blocking
+//! connections, so a slow client cannot delay others.
 
 mod exchange;
 
@@ -18,41 +18,42 @@ use crate::{Error, Result, clock, foreign, log};
 
 use exchange::{Exchange, Wants};
 
-/// So many clients are served at a time. One more takes the place of the one that came first.
+/// Above this limit, a new connection evicts the oldest one.
 const MOST: usize = 32;
-/// After so long a client is given up, whatever it does.
+/// The maximum lifetime of a connection.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// The pause after a failure to accept, as when there are no more descriptors.
+/// The backoff after `accept` fails, for example with `EMFILE`.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What is answered to a path.
+/// Maps request paths to responses.
 pub(crate) trait Pages: Send + Sync {
-    /// The page there is under a path; `None` when there is none. Asks no server.
+    /// Returns the response for a path, or `None` for a 404. Must not contact Redis.
     fn page(&self, path: &str) -> Option<Page>;
 }
 
-/// A page.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Page {
-    /// 200 or 503.
+    /// Selects status 200 if true and 503 if false.
     pub(crate) is_fine: bool,
     pub(crate) content_type: &'static str,
     pub(crate) body: String,
 }
 
-/// A listener for metrics and health, made by [`Streams::serve_http`](crate::Streams::serve_http). Dropping it
-/// closes its socket, gives up who is connected, and waits for its thread, which takes no longer than making
-/// one page.
-#[must_use = "dropping it closes it"]
+/// An HTTP server for metrics and health, created by
+/// [`Streams::serve_http`](crate::Streams::serve_http).
+///
+/// Dropping it closes the listener and all connections, and waits for the thread to finish
+/// rendering its current response.
+#[must_use = "the server stops when dropped"]
 pub struct HttpServer {
     addr: SocketAddr,
-    /// Closed to end the thread.
+    /// Closing this socket stops the thread.
     stop: Option<UnixStream>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl HttpServer {
-    /// Listens at the first of these addresses that can be listened at.
+    /// Listens on the first address that can be bound.
     pub(crate) fn start(addr: impl ToSocketAddrs, pages: Arc<dyn Pages>) -> Result<Self> {
         let failed = |e| Error::io("listen for HTTP", e);
         let listener = TcpListener::bind(addr).map_err(failed)?;
@@ -74,7 +75,7 @@ impl HttpServer {
         })
     }
 
-    /// Where it listens: of port 0 the one that was chosen.
+    /// Returns the bound address, including the assigned port if port 0 was requested.
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
@@ -84,7 +85,7 @@ impl Drop for HttpServer {
     fn drop(&mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
-            let _ = thread.join(); // it catches what pages throw
+            let _ = thread.join(); // the thread catches panics in routes
         }
     }
 }
@@ -97,12 +98,11 @@ impl fmt::Debug for HttpServer {
     }
 }
 
-/// What the thread has.
 struct Serving {
     listener: TcpListener,
     stopped: UnixStream,
     pages: Arc<dyn Pages>,
-    /// Those who came first are first.
+    /// Oldest first.
     clients: Vec<Exchange>,
 }
 
@@ -114,7 +114,10 @@ impl Serving {
                 Ok(Some(ready)) => ready,
                 Ok(None) => return,
                 Err(e) => {
-                    log::error!("metrics and health are not served any more: {e}");
+                    log::error!(
+                        "metrics and health server stopped: {e} (event=http_server_failed); \
+                     restart the process"
+                    );
                     return;
                 }
             };
@@ -133,7 +136,7 @@ impl Serving {
         }
     }
 
-    /// Waits until there is something to do. Says which clients are ready; `None` when all is over.
+    /// Polls all sockets and returns the readiness of each client, or `None` on shutdown.
     fn wait(&self, rests_until: Option<Instant>) -> io::Result<Option<Vec<bool>>> {
         let now = clock::now();
         let mut fds = vec![PollFd::new(&self.stopped, PollFlags::IN)];
@@ -164,13 +167,12 @@ impl Serving {
         Ok(Some(ready.collect()))
     }
 
-    /// Takes in who waits to be served.
     fn accept(&mut self, now: Instant) -> io::Result<()> {
         for _ in 0..MOST {
             let stream = match self.listener.accept() {
                 Ok((stream, _)) => stream,
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Ok(()),
-                // the client has gone already
+                // The client disconnected before it was accepted.
                 Err(e) if e.kind() == io::ErrorKind::ConnectionAborted => continue,
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
                 Err(e) => return Err(e),
@@ -185,13 +187,13 @@ impl Serving {
     }
 }
 
-/// A page, or that it could not be made.
+/// Renders a response, turning a panic into a 503.
 fn page(pages: &dyn Pages, path: &str) -> Option<Page> {
     foreign::call(|| pages.page(path)).unwrap_or_else(|_| {
         Some(Page {
             is_fine: false,
             content_type: "text/plain; charset=utf-8",
-            body: "this page could not be made: that panicked\n".into(),
+            body: "internal error: panic while rendering the response\n".into(),
         })
     })
 }

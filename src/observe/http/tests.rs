@@ -14,7 +14,7 @@ impl Pages for Fixed {
             "/fine" => (true, "fine\n".to_owned()),
             "/ill" => (false, "ill\n".to_owned()),
             "/large" => (true, "x".repeat(4 << 20)),
-            "/panics" => panic!("as it should"),
+            "/panics" => panic!("intentional panic"),
             _ => return None,
         };
         let content_type = "text/plain";
@@ -39,7 +39,7 @@ fn status(request: &str) -> Option<String> {
 }
 
 #[test]
-fn requests_have_their_answers() {
+fn requests_get_expected_status_codes() {
     let long = format!("GET /fine HTTP/1.1\r\nX: {}", "y".repeat(9000));
     let table = [
         ("GET /fine HTTP/1.1\r\nHost: x\r\n\r\n", Some("200")),
@@ -78,12 +78,12 @@ fn get(addr: SocketAddr, path: &str) -> String {
 }
 
 #[test]
-fn slow_clients_hold_nobody_up_and_all_ends_with_the_server() {
+fn slow_clients_do_not_block_others_or_shutdown() {
     let server = HttpServer::start("127.0.0.1:0", Arc::new(Fixed)).unwrap();
     let addr = server.addr();
     let taken = HttpServer::start(addr, Arc::new(Fixed)).unwrap_err();
     assert!(taken.to_string().contains("listen for HTTP"), "{taken}");
-    // Some say nothing, some not all, some do not take what they asked for.
+    // Slow clients send nothing, send a partial request, or never read the response.
     let mut slow = Vec::new();
     for n in 0..3 * MOST {
         let mut stream = TcpStream::connect(addr).unwrap();
@@ -100,7 +100,7 @@ fn slow_clients_hold_nobody_up_and_all_ends_with_the_server() {
         4 << 20
     );
     assert!(get(addr, "/panics").starts_with("HTTP/1.1 503"));
-    // who sends a body has an answer all the same
+    // A request with a body still gets its response.
     let mut stream = TcpStream::connect(addr).unwrap();
     stream.write_all(b"POST /fine HTTP/1.1\r\n\r\n").unwrap();
     stream.write_all(&[b'x'; 10_000]).unwrap();
@@ -109,11 +109,14 @@ fn slow_clients_hold_nobody_up_and_all_ends_with_the_server() {
     stream.read_to_string(&mut text).unwrap();
     assert!(text.starts_with("HTTP/1.1 405"), "{text}");
     drop(server);
-    assert!(TcpStream::connect(addr).is_err(), "nobody listens any more");
+    assert!(
+        TcpStream::connect(addr).is_err(),
+        "the listener must be closed"
+    );
 }
 
 #[test]
-fn a_client_is_given_up_after_a_while() {
+fn incomplete_request_times_out() {
     let server = HttpServer::start("127.0.0.1:0", Arc::new(Fixed)).unwrap();
     let mut stream = TcpStream::connect(server.addr()).unwrap();
     stream.write_all(b"GET /fine HTTP/1.1\r\n").unwrap();

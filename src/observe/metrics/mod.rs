@@ -1,4 +1,4 @@
-//! What is counted and measured, for whoever collects it.
+//! The metrics API.
 
 mod seen;
 mod table;
@@ -9,47 +9,47 @@ use std::{fmt, sync::Arc};
 pub(crate) use seen::{ConsumerSeen, LaneSeen, Seen, TopicSeen};
 use table::{INSTRUMENTS, Row};
 
-/// The metrics of everything that goes on in this process through one [`Streams`](crate::Streams), as they are at
-/// the moment when they are asked for. `streamlane::metrics` in the documentation lists them.
+/// A handle that reads the current metrics of a [`Streams`](crate::Streams).
 ///
-/// Cheap to clone. It keeps nothing alive: once the last handle of the `Streams` is gone there is nothing to see.
+/// [`instruments`](Self::instruments) lists the metrics. The handle is cheap to clone and holds a
+/// weak reference: it reports no samples after the last `Streams` handle is dropped.
 #[derive(Clone)]
 pub struct Metrics {
     source: Arc<dyn Source>,
 }
 
-/// Where metrics come from.
 pub(crate) trait Source: Send + Sync {
-    /// How things are now. `None` when nothing is there any more.
+    /// Takes a snapshot, or returns `None` if the `Streams` was dropped.
     fn look(&self) -> Option<Seen>;
 }
 
-/// How the values of an instrument are to be read.
+/// The type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum InstrumentKind {
-    /// It only grows. It begins at 0 when what it is about does: the process, or the lane of a partition that was
-    /// taken.
+    /// A monotonic count. It starts at 0 with the process or, for lane metrics, when the partition
+    /// is assigned.
     Counter,
-    /// It is as large as it is now. A series that is not there is unknown, or about nothing: never 0 instead.
+    /// A current value. If it is unknown or not applicable, the series is omitted instead of
+    /// reporting 0.
     Gauge,
-    /// Values by range, since the process began.
+    /// A bucketed distribution of the values recorded since the process started.
     Histogram,
 }
 
-/// What is measured in one respect, under one name.
+/// The definition of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Instrument {
     /// The name, such as `streams.published`.
     pub name: &'static str,
-    /// How its values are to be read.
+    /// The metric type.
     pub kind: InstrumentKind,
-    /// What they count: `messages`, `ms` and so on.
+    /// The unit, such as `messages` or `ms`.
     pub unit: &'static str,
-    /// The names of its labels, in the order in which samples have them.
+    /// The label names, in the order used by samples.
     pub labels: &'static [&'static str],
-    /// What it tells, in a sentence.
+    /// A short description.
     pub help: &'static str,
 }
 
@@ -57,9 +57,9 @@ pub struct Instrument {
 #[derive(Clone, Copy, PartialEq, Debug)]
 #[non_exhaustive]
 pub struct Sample<'a> {
-    /// What was measured.
+    /// The metric that this sample belongs to.
     pub instrument: &'a Instrument,
-    /// Of what: names and values, in the order of the instrument's labels.
+    /// The label names and values, in the instrument's order.
     pub labels: &'a [(&'static str, &'a str)],
     /// The value.
     pub value: Value<'a>,
@@ -69,20 +69,20 @@ pub struct Sample<'a> {
 #[derive(Clone, Copy, PartialEq, Debug)]
 #[non_exhaustive]
 pub enum Value<'a> {
-    /// Of a counter.
+    /// A counter value.
     Counter(u64),
-    /// Of a gauge.
+    /// A gauge value.
     Gauge(f64),
-    /// Of a histogram.
+    /// A histogram.
     #[non_exhaustive]
     Histogram {
-        /// The upper ends of all ranges but the last, which has none; ascending. An end is part of its range.
+        /// The inclusive upper bounds of the buckets, ascending. The last bucket is unbounded.
         bounds: &'a [f64],
-        /// How many values fell into each range. There is one more than there are bounds.
+        /// The non-cumulative count of each bucket. Has one more element than `bounds`.
         counts: &'a [u64],
-        /// All values together.
+        /// The sum of all values.
         sum: f64,
-        /// How many there were.
+        /// The number of values.
         count: u64,
     },
 }
@@ -92,13 +92,15 @@ impl Metrics {
         Self { source }
     }
 
-    /// Everything that is measured, in the order in which [`visit`](Self::visit) comes to it.
+    /// Returns all metric definitions, in the order used by [`visit`](Self::visit).
     pub fn instruments() -> impl ExactSizeIterator<Item = &'static Instrument> {
         INSTRUMENTS.iter().map(|row| &row.instrument)
     }
 
-    /// Calls `visitor` with every value there is now, all of one instrument together. Asks no server. It takes
-    /// locks that are held for no longer than it takes to look, and none while the visitor runs.
+    /// Calls `visitor` with every current sample, grouped by instrument.
+    ///
+    /// Does not contact Redis. Locks are held briefly to take a snapshot, and never while the
+    /// visitor runs.
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
@@ -118,15 +120,17 @@ impl Metrics {
         }
     }
 
-    /// All values as the text that Prometheus reads (`text/plain; version=0.0.4`): dots in names become
-    /// underscores, counters end in `_total`, and what is measured in ms ends in `_ms`.
+    /// Renders all samples in the Prometheus text format (`text/plain; version=0.0.4`).
+    ///
+    /// Dots in names become underscores. Counters end in `_total`, and millisecond values end in
+    /// `_ms`.
     pub fn to_prometheus(&self) -> String {
         let mut out = String::new();
         self.write_prometheus(&mut out);
         out
     }
 
-    /// As [`to_prometheus`](Self::to_prometheus), to the end of `out`.
+    /// Like [`to_prometheus`](Self::to_prometheus), but appends to `out`.
     pub fn write_prometheus(&self, out: &mut String) {
         let mut writer = text::Writer::new(out);
         self.visit(&mut |sample| writer.write(sample));
@@ -139,7 +143,6 @@ impl fmt::Debug for Metrics {
     }
 }
 
-/// Every value of what was seen, all of one instrument together.
 fn visit(seen: &Seen, visitor: &mut dyn FnMut(&Sample<'_>)) {
     for Row { instrument, read } in INSTRUMENTS {
         read(
@@ -152,14 +155,14 @@ fn visit(seen: &Seen, visitor: &mut dyn FnMut(&Sample<'_>)) {
     }
 }
 
-/// Passes the values of one instrument on.
+/// Passes the samples of one instrument to the visitor.
 struct Emit<'a> {
     instrument: &'static Instrument,
     visitor: &'a mut dyn FnMut(&Sample<'_>),
 }
 
 impl Emit<'_> {
-    /// One value, with those of the labels in the order of their names.
+    /// Emits a sample. `labels` holds the label values in the instrument's order.
     fn send(&mut self, labels: &[&str], value: Value<'_>) {
         debug_assert_eq!(labels.len(), self.instrument.labels.len());
         let names = self.instrument.labels.iter().copied();

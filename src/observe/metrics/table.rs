@@ -1,5 +1,4 @@
-//! Every instrument: what it is called, what it tells, and how it is read. The page `docs/metrics.md` is made of
-//! this table.
+//! The metric definitions. A test checks that `docs/metrics.md` matches this table.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,7 +14,7 @@ use super::{
     seen::{ConsumerSeen, LaneSeen, TopicSeen},
 };
 
-/// An instrument and how it is read.
+/// An instrument and the function that reads its samples.
 pub(super) struct Row {
     pub(super) instrument: Instrument,
     pub(super) read: Read,
@@ -38,7 +37,8 @@ const MS: &str = "ms";
 pub(super) static INSTRUMENTS: &[Row] = &[
     row(
         (Counter, "streams.published", MESSAGES, TP),
-        "Messages stored, whatever published them; not those that wait for their time.",
+        "Messages stored by any publishing method, excluding delayed messages that are not \
+         yet due.",
         |seen, to| {
             for topic in &seen.topics {
                 let name = &*topic.published.topic;
@@ -50,22 +50,22 @@ pub(super) static INSTRUMENTS: &[Row] = &[
     ),
     row(
         (Counter, "streams.publish.refused", MESSAGES, T),
-        "Messages that are certainly not stored.",
+        "Messages whose publish failed and that were definitely not stored.",
         |seen, to| of_topics(seen, to, |t| t.published.refused),
     ),
     row(
         (Counter, "streams.publish.unknown", MESSAGES, T),
-        "Messages that may or may not be stored, since the answer was lost.",
+        "Messages that may or may not be stored because the reply was lost.",
         |seen, to| of_topics(seen, to, |t| t.published.unknown),
     ),
     row(
         (Counter, "streams.publish.repeated", MESSAGES, T),
-        "Messages that were stored before, under the same dedupe id.",
+        "Duplicate publishes suppressed by a dedupe ID.",
         |seen, to| of_topics(seen, to, |t| t.published.repeated),
     ),
     row(
         (Gauge, "streams.buffer.queued", MESSAGES, T),
-        "Messages that wait in the queue of a buffered publisher; gone when it is closed.",
+        "Messages queued in a buffered publisher; absent after it is closed.",
         |seen, to| {
             for topic in seen.topics.iter().filter(|t| t.has_queue) {
                 let queued = gauge(topic.published.queued);
@@ -75,27 +75,27 @@ pub(super) static INSTRUMENTS: &[Row] = &[
     ),
     row(
         (Counter, "streams.buffer.dropped", MESSAGES, T),
-        "Messages pushed out of a full queue. They are not stored.",
+        "Messages dropped from a full publish buffer without being stored.",
         |seen, to| of_topics(seen, to, |t| t.published.dropped),
     ),
     row(
         (Counter, "streams.buffer.returned", MESSAGES, T),
-        "Messages given back from a queue that was closed. They are not stored.",
+        "Unsent messages returned to the caller when a buffered publisher was closed.",
         |seen, to| of_topics(seen, to, |t| t.published.returned),
     ),
     row(
         (Counter, "streams.delayed.scheduled", MESSAGES, T),
-        "Messages kept on the server until their time has come.",
+        "Messages scheduled for delayed delivery.",
         |seen, to| of_topics(seen, to, |t| t.published.scheduled),
     ),
     row(
         (Counter, "streams.delayed.moved", MESSAGES, T),
-        "Messages published here when their time had come.",
+        "Delayed messages that this process published when they became due.",
         |seen, to| of_topics(seen, to, |t| t.published.moved),
     ),
     row(
         (Counter, "streams.delayed.put_off", "attempts", T),
-        "Attempts at that which failed; the log says what follows.",
+        "Failed attempts to publish a delayed message; the log gives the cause.",
         |seen, to| of_topics(seen, to, |t| t.published.put_off),
     ),
     row(
@@ -105,12 +105,12 @@ pub(super) static INSTRUMENTS: &[Row] = &[
     ),
     row(
         (Counter, "streams.filtered", MESSAGES, TC),
-        "Entries left out by the filter.",
+        "Entries rejected by the consumer's filter.",
         |seen, to| of_consumers(seen, to, |c| Some(Value::Counter(c.filtered))),
     ),
     row(
         (Counter, "streams.errors", "failures", ERROR),
-        "Failed handler calls, by what was done about them and by the type of the error, or failed reads.",
+        "Failed handler calls and reads, by action taken and error type.",
         |seen, to| {
             for c in &seen.consumers {
                 for e in &c.errors {
@@ -122,7 +122,7 @@ pub(super) static INSTRUMENTS: &[Row] = &[
     ),
     row(
         (Counter, "streams.skipped", MESSAGES, TPC),
-        "Messages stepped over after a failure.",
+        "Messages skipped after a failure.",
         |seen, to| of_lanes(seen, to, |_, l| Some(Value::Counter(l.status.skipped))),
     ),
     row(
@@ -132,69 +132,71 @@ pub(super) static INSTRUMENTS: &[Row] = &[
     ),
     row(
         (Counter, "streams.dead.displaced", MESSAGES, TPC),
-        "Dead letters trimmed to make room for others (DeadLetters:MaxLen).",
+        "Dead letters trimmed because their stream exceeded DeadLetters:MaxLen.",
         |seen, to| of_lanes(seen, to, |_, l| Some(Value::Counter(l.status.displaced))),
     ),
     row(
         (Counter, "streams.payload.missing", "attempts", TPC),
-        "Attempts at messages whose bodies are not where they were kept.",
+        "Delivery attempts for which the external payload was missing.",
         |seen, to| of_lanes(seen, to, |_, l| Some(Value::Counter(l.payload_missing))),
     ),
     row(
         (Counter, "streams.acked", MESSAGES, TPC),
-        "Queues: messages acknowledged, whatever became of them.",
+        "Queues: messages acknowledged, regardless of the handler's result.",
         |seen, to| of_queues(seen, to, |l| Some(Value::Counter(l.acked))),
     ),
     row(
         (Counter, "streams.retried", MESSAGES, TPC),
-        "Queues: messages put aside, to be handed over again later.",
+        "Queues: messages scheduled for retry.",
         |seen, to| of_queues(seen, to, |l| Some(Value::Counter(l.status.retried))),
     ),
     row(
         (Counter, "streams.late", MESSAGES, TPC),
-        "Queues: messages finished here when another member had taken them over. They are handled twice.",
+        "Queues: messages completed after another member claimed them, and therefore handled \
+         twice.",
         |seen, to| of_queues(seen, to, |l| Some(Value::Counter(l.status.late))),
     ),
     row(
         (Gauge, "streams.unread", MESSAGES, TPC),
-        "Queues: messages that no member was given yet.",
+        "Queues: messages not yet delivered to any member.",
         |seen, to| of_queues(seen, to, |l| l.status.unread.map(gauge)),
     ),
     row(
         (Gauge, "streams.pending", MESSAGES, TPC),
-        "Queues: messages given to a member and not acknowledged.",
+        "Queues: messages delivered but not acknowledged.",
         |seen, to| of_queues(seen, to, |l| l.status.pending.map(gauge)),
     ),
     row(
         (Gauge, "streams.pending.oldest_idle_ms", MS, TPC),
-        "Queues: of the first hundred of these, for how long the most neglected had no sign of life.",
+        "Queues: longest idle time among the first 100 pending messages.",
         |seen, to| of_queues(seen, to, |l| l.status.oldest_idle.map(ms)),
     ),
     row(
         (Gauge, "streams.pending.most_deliveries", "deliveries", TPC),
-        "Queues: of the same, how often the one was given out that was most often.",
+        "Queues: highest delivery count among the first 100 pending messages.",
         |seen, to| of_queues(seen, to, |l| l.status.most_deliveries.map(gauge)),
     ),
     row(
         (Gauge, "streams.lag.entries", "entries", TPC),
-        "Messages that are not finished; of queues, that no member was given yet.",
+        "Unprocessed messages; for queues, undelivered messages.",
         |seen, to| of_lanes(seen, to, |_, l| l.status.lag_entries.map(gauge)),
     ),
     row(
         (Gauge, "streams.lag.ms", MS, TPC),
-        "For how long the oldest of these has been waiting, at most.",
+        "Upper bound on the age of the oldest unprocessed message; for queues, the oldest \
+         undelivered one.",
         |seen, to| of_lanes(seen, to, |_, l| l.status.lag.map(ms)),
     ),
     row(
         (Gauge, "streams.sample.age_ms", MS, TPC),
-        "How old what was asked of the server is: lag, lengths, and what is pending.",
+        "Time since lag, stream lengths and pending counts were sampled from Redis.",
         |seen, to| of_lanes(seen, to, |_, l| l.status.sample_age.map(ms)),
     ),
     row(
         (Gauge, "streams.stream.length", "entries", TP),
-        "Entries in the stream of a partition that is read here.",
+        "Stream length of a partition consumed by this process.",
         |seen, to| {
-            // Several consumers may read one; the youngest sample counts.
+            // If several consumers read a stream, use the newest sample.
             let lanes = seen.consumers.iter().flat_map(ConsumerSeen::live);
             let mut lengths = BTreeMap::new();
             for PartitionStatus {
@@ -222,32 +224,33 @@ pub(super) static INSTRUMENTS: &[Row] = &[
     ),
     row(
         (Counter, "streams.gaps", "gaps", TPC),
-        "How often messages had gone missing before they were read.",
+        "Gaps detected: occasions on which messages were removed before they were read.",
         |seen, to| of_lanes(seen, to, |_, l| Some(Value::Counter(l.status.gaps))),
     ),
     row(
         (Counter, "streams.gaps.untold", "gaps", TPC),
-        "How often nobody could tell how many were missing, or whether any.",
+        "Possible gaps for which the number of lost messages is unknown.",
         |seen, to| of_lanes(seen, to, |_, l| Some(Value::Counter(l.status.untold_gaps))),
     ),
     row(
         (Gauge, "streams.missing", MESSAGES, TPC),
-        "Messages that are gone and that a partition which is held up has yet to read.",
+        "Unread messages that were trimmed but are not yet counted as lost because the lane \
+         is behind.",
         |seen, to| of_lanes(seen, to, |_, l| Some(gauge(l.status.missing))),
     ),
     row(
         (Counter, "streams.lost", MESSAGES, TPC),
-        "Messages known to be missing.",
+        "Messages known to be lost in gaps.",
         |seen, to| of_lanes(seen, to, |_, l| Some(Value::Counter(l.status.lost))),
     ),
     row(
         (Counter, "streams.connections", "connections", TPC),
-        "Connections made to read.",
+        "Connections opened to read the partition.",
         |seen, to| of_lanes(seen, to, |_, l| Some(Value::Counter(l.status.connects))),
     ),
     row(
         (Counter, "streams.positions.flush_failures", "failures", TC),
-        "Attempts of the timer at storing positions that failed.",
+        "Failed periodic position commits.",
         |seen, to| {
             of_consumers(seen, to, |c| {
                 (!c.is_queue).then_some(Value::Counter(c.flush_failures))
@@ -256,12 +259,12 @@ pub(super) static INSTRUMENTS: &[Row] = &[
     ),
     row(
         (Histogram, "streams.batch.duration", MS, TC),
-        "How long a batch was in the hands of the handler: one call, or the messages of one read.",
+        "Handler time per batch: one batch call, or the messages of one read.",
         |seen, to| times(seen, to, |c| Some(&c.durations)),
     ),
     row(
         (Histogram, "streams.batch.size", MESSAGES, TC),
-        "How many messages those were.",
+        "Messages per handler batch.",
         |seen, to| {
             for c in &seen.consumers {
                 send_counted(to, &[&c.topic, &c.name], &SIZES, &c.sizes, 1.0);
@@ -270,12 +273,12 @@ pub(super) static INSTRUMENTS: &[Row] = &[
     ),
     row(
         (Histogram, "streams.backpressure.wait", MS, TC),
-        "Under MaxInFlight: how long handler calls that had to wait for others waited.",
+        "Time that handler calls waited because MaxInFlight was reached.",
         |seen, to| times(seen, to, |c| c.max_in_flight.map(|_| &c.held_up)),
     ),
     row(
         (Gauge, "streams.in_flight", "calls", TC),
-        "Handler calls that run now.",
+        "Handler calls in progress.",
         |seen, to| {
             of_consumers(seen, to, |c| {
                 let runs = |l: &&LaneSeen| l.status.handler_for.is_some();
@@ -285,7 +288,7 @@ pub(super) static INSTRUMENTS: &[Row] = &[
     ),
     row(
         (Gauge, "streams.in_flight.max", "calls", TC),
-        "How many may run at once: MaxInFlight, or one for each lane.",
+        "Maximum concurrent handler calls: MaxInFlight, or the number of lanes.",
         |seen, to| {
             of_consumers(seen, to, |c| {
                 let lanes = c.live().count() as u64;
@@ -304,7 +307,7 @@ pub(super) static INSTRUMENTS: &[Row] = &[
     ),
     row(
         (Gauge, "streams.block.duration_ms", MS, TPC),
-        "For how long it has been; 0 while it is not.",
+        "Time for which the partition has been blocked, or 0.",
         |seen, to| {
             of_lanes(seen, to, |_, l| {
                 let is_blocked = l.status.state == LaneState::Blocked;
@@ -315,7 +318,7 @@ pub(super) static INSTRUMENTS: &[Row] = &[
     ),
     row(
         (Gauge, "streams.stopped", "status", TPC),
-        "1 when the partition was stopped by its error policy, or left to another, else 0.",
+        "1 if the partition was stopped by its error policy or an ownership conflict, else 0.",
         |seen, to| {
             of_lanes(seen, to, |_, l| {
                 Some(gauge(u64::from(l.status.state == LaneState::Stopped)))
@@ -333,7 +336,7 @@ pub(super) static INSTRUMENTS: &[Row] = &[
     ),
     row(
         (Gauge, "streams.handler.busy_ms", MS, TPC),
-        "For how long the handler call that runs has been running; 0 while none does.",
+        "Duration of the current handler call, or 0.",
         |seen, to| {
             of_lanes(seen, to, |_, l| {
                 Some(ms(l.status.handler_for.unwrap_or_default()))
@@ -342,7 +345,7 @@ pub(super) static INSTRUMENTS: &[Row] = &[
     ),
     row(
         (Gauge, "streams.partitions.eligible", PARTITIONS, TC),
-        "Partitions that this instance may take.",
+        "Partitions that this instance may lease.",
         |seen, to| of_consumers(seen, to, |c| Some(gauge(c.eligible))),
     ),
     row(
@@ -354,29 +357,29 @@ pub(super) static INSTRUMENTS: &[Row] = &[
     ),
     row(
         (Gauge, "streams.partitions.leased.max", PARTITIONS, TC),
-        "How many it takes at most (Instances:MaxPartitions); not there without a limit.",
+        "The Instances:MaxPartitions limit; absent if unlimited.",
         |seen, to| of_consumers(seen, to, |c| c.max_partitions.map(|n| gauge(n.into()))),
     ),
     row(
         (Gauge, "streams.partitions.unowned", PARTITIONS, TC),
-        "Partitions that nobody owns; not there when there are none.",
+        "Unassigned partitions; absent if there are none.",
         |seen, to| {
             of_consumers(seen, to, |c| some(c.ownership.unowned().len()));
         },
     ),
     row(
         (Gauge, "streams.partitions.contested", PARTITIONS, TC),
-        "Partitions that two instances take for their own; not there when there are none.",
+        "Partitions with conflicting owners; absent if there are none.",
         |seen, to| of_consumers(seen, to, |c| some(c.ownership.contested.len())),
     ),
     row(
         (Counter, "streams.trimmed", MESSAGES, TRIM),
-        "Messages deleted by this process, apart from those that publishing trims to MaxLen.",
+        "Messages trimmed by this process, excluding MaxLen trimming during publish.",
         |seen, to| of_trims(seen, to, Trimmed::messages),
     ),
     row(
         (Counter, "streams.trimmed.unread", MESSAGES, TP),
-        "Those of them that a consumer had yet to read, since it held too much back.",
+        "Unread messages trimmed because a consumer exceeded ClampReleaseThreshold.",
         |seen, to| {
             for t in &seen.trimmed {
                 let labels = [&*t.topic, &*t.partition.to_string()];
@@ -386,12 +389,13 @@ pub(super) static INSTRUMENTS: &[Row] = &[
     ),
     row(
         (Counter, "streams.trim.attempts", "attempts", TRIM),
-        "How often this process tried to delete some, whether there was anything to delete or not.",
+        "Trim attempts by this process, including those that deleted no messages.",
         |seen, to| of_trims(seen, to, Trimmed::attempts),
     ),
     row(
         (Counter, "streams.clamp.released", "releases", TPC),
-        "How often a consumer came to hold back so much that it was not waited for any more.",
+        "Times that retention stopped protecting a consumer's unread messages \
+         (ClampReleaseThreshold).",
         |seen, to| {
             for t in &seen.trimmed {
                 for (consumer, n) in &t.released {
@@ -403,17 +407,17 @@ pub(super) static INSTRUMENTS: &[Row] = &[
     ),
     row(
         (Gauge, "streams.dead.length", MESSAGES, TC),
-        "Dead letters that there are, replayed ones included, of a consumer that runs here.",
+        "Length of a local consumer's dead-letter stream, including replayed entries.",
         |seen, to| of_consumers(seen, to, |c| c.dead_letters.map(gauge)),
     ),
     row(
         (Counter, "streams.dead.replayed", MESSAGES, TC),
-        "Dead letters replayed from this process.",
+        "Dead letters replayed by this process.",
         |seen, to| of_letters(seen, to, |n| n.replayed.total()),
     ),
     row(
         (Histogram, "streams.dead.replay.duration", MS, TC),
-        "How long replaying one of them took.",
+        "Time to replay one dead letter.",
         |seen, to| {
             for ((topic, consumer), n) in &seen.letters {
                 send_counted(to, &[topic, consumer], &TIMES, &n.replayed, 1e6);
@@ -422,17 +426,19 @@ pub(super) static INSTRUMENTS: &[Row] = &[
     ),
     row(
         (Counter, "streams.dead.replay_failures", "attempts", TC),
-        "Dead letters that could not be replayed: refused, or no proper messages.",
+        "Replays that failed because of a Redis error, a malformed message or a missing \
+         payload.",
         |seen, to| of_letters(seen, to, |n| n.not_replayed),
     ),
     row(
         (Counter, "streams.dead.deleted", MESSAGES, TC),
-        "Dead letters deleted from this process by hand.",
+        "Dead letters deleted by this process through the admin API.",
         |seen, to| of_letters(seen, to, |n| n.deleted),
     ),
     row(
         (Counter, "streams.dead.trimmed", MESSAGES, TC),
-        "Dead letters deleted by this process since they were too old (DeadLetters:MaxAgeSeconds).",
+        "Dead letters deleted by this process because they exceeded \
+         DeadLetters:MaxAgeSeconds.",
         |seen, to| of_letters(seen, to, |n| n.trimmed),
     ),
 ];
@@ -508,14 +514,14 @@ fn send_lanes(
     for lane in c.live() {
         let Some(value) = read(lane) else { continue };
         let partition = match lane.status.partition {
-            PartitionStatus::RETRIES => "retries".to_owned(),
+            PartitionStatus::RETRIES => "retry".to_owned(),
             partition => partition.to_string(),
         };
         to.send(&[&c.topic, &partition, &c.name], value);
     }
 }
 
-/// Histograms of times, which are kept in ns.
+/// Emits duration histograms, converting nanoseconds to milliseconds.
 fn times(seen: &Seen, to: &mut Emit<'_>, read: fn(&ConsumerSeen) -> Option<&Counted>) {
     for c in &seen.consumers {
         if let Some(counted) = read(c) {
@@ -524,7 +530,7 @@ fn times(seen: &Seen, to: &mut Emit<'_>, read: fn(&ConsumerSeen) -> Option<&Coun
     }
 }
 
-/// A histogram whose values are `per` to the unit of the instrument.
+/// Emits a histogram, dividing its bounds and sum to convert them to the instrument's unit.
 #[allow(clippy::cast_precision_loss)]
 fn send_counted(to: &mut Emit<'_>, labels: &[&str], bounds: &Bounds, counted: &Counted, per: f64) {
     let bounds: [f64; BOUNDS] = bounds.map(|bound| bound as f64 / per);
@@ -542,7 +548,6 @@ fn gauge(n: u64) -> Value<'static> {
     Value::Gauge(n as f64)
 }
 
-/// Unless there are none.
 fn some(n: usize) -> Option<Value<'static>> {
     (n > 0).then(|| gauge(n as u64))
 }

@@ -35,7 +35,7 @@ fn member() -> Member {
     }
 }
 
-/// A partition with something of everything.
+/// A partition status with nonzero metric values.
 fn status(topic: &str, consumer: &str, partition: u32) -> PartitionStatus {
     PartitionStatus {
         topic: topic.into(),
@@ -93,7 +93,7 @@ fn trims() -> Vec<crate::Trimmed> {
     all.snapshot()
 }
 
-/// Everything there can be, all above 0.
+/// A snapshot that populates every metric of a queue consumer.
 fn full() -> Seen {
     let sizes = Histogram::default();
     let times = Histogram::default();
@@ -167,7 +167,7 @@ fn series(seen: &Seen) -> BTreeSet<(String, Vec<String>)> {
 }
 
 #[test]
-fn what_is_written_can_be_read_whatever_names_hold() {
+fn prometheus_output_parses_with_special_characters_in_labels() {
     let metrics = Metrics::new(Arc::new(Still(|| Some(full()))));
     let text = metrics.to_prometheus();
     let families = prometheus::parse(&text).unwrap_or_else(|e| panic!("{e}\n{text}"));
@@ -186,7 +186,7 @@ fn what_is_written_can_be_read_whatever_names_hold() {
     assert_eq!(errors[0].0["exception_type"], "LedgerDown");
     let consumed = of("streams_consumed_total");
     let partitions: Vec<_> = consumed.iter().map(|s| &*s.0["partition"]).collect();
-    assert_eq!(partitions, ["0", "retries"]);
+    assert_eq!(partitions, ["0", "retry"]);
     let durations = &families["streams_batch_duration_ms"];
     let at = |end: &str| {
         let is_it = |s: &&(String, prometheus::Series)| s.1.0.get("le").is_some_and(|le| le == end);
@@ -198,7 +198,7 @@ fn what_is_written_can_be_read_whatever_names_hold() {
     for (row, name) in INSTRUMENTS.iter().zip(names()) {
         let instrument = row.instrument;
         let help = families.get(&name).map(|f| &*f.help);
-        // which a queue has not
+        // Queues store no positions.
         let expected = instrument.name != "streams.positions.flush_failures";
         assert_eq!(help, expected.then_some(instrument.help), "{name}");
     }
@@ -211,7 +211,7 @@ fn names() -> impl Iterator<Item = String> {
 }
 
 #[test]
-fn nothing_is_unknown_as_0_and_what_is_released_is_gone() {
+fn unknown_values_and_released_lanes_are_omitted() {
     let mut seen = full();
     let all = series(&seen);
     let c = &mut seen.consumers[0];
@@ -228,7 +228,7 @@ fn nothing_is_unknown_as_0_and_what_is_released_is_gone() {
     let rest = series(&seen);
     let gone: BTreeSet<&str> = all
         .difference(&rest)
-        .filter(|(_, labels)| !labels.contains(&"retries".to_owned()))
+        .filter(|(_, labels)| !labels.contains(&"retry".to_owned()))
         .map(|(name, _)| &**name)
         .collect();
     let expected = [
@@ -248,8 +248,8 @@ fn nothing_is_unknown_as_0_and_what_is_released_is_gone() {
         "streams.unread",
     ];
     assert_eq!(gone.into_iter().collect::<Vec<_>>(), expected);
-    assert!(!rest.iter().any(|(_, l)| l.contains(&"retries".to_owned())));
-    // a lane that was told to end, and did, has nothing more to say
+    assert!(!rest.iter().any(|(_, l)| l.contains(&"retry".to_owned())));
+    // A lane that was stopped on request exports no series.
     let status = &mut seen.consumers[0].lanes[0].status;
     (status.state, status.reason) = (LaneState::Stopped, String::new());
     let left = series(&seen);
@@ -258,7 +258,7 @@ fn nothing_is_unknown_as_0_and_what_is_released_is_gone() {
 }
 
 #[test]
-fn a_stream_that_several_read_has_one_length_the_youngest() {
+fn stream_length_uses_newest_sample() {
     let mut seen = full();
     let mut second = full().consumers.remove(0);
     second.name = "d".into();
@@ -279,7 +279,7 @@ fn a_stream_that_several_read_has_one_length_the_youngest() {
 }
 
 #[test]
-fn what_only_queues_have_is_not_there_of_others() {
+fn queue_metrics_are_omitted_for_ordered_consumers() {
     let mut seen = full();
     let all = series(&seen);
     seen.consumers[0].is_queue = false;
@@ -299,7 +299,7 @@ fn what_only_queues_have_is_not_there_of_others() {
 }
 
 #[test]
-fn there_is_nothing_to_see_when_nothing_is_there() {
+fn missing_or_empty_source_produces_no_output() {
     let metrics = Metrics::new(Arc::new(Still(|| None)));
     assert_eq!(metrics.to_prometheus(), "");
     assert_eq!(format!("{metrics:?}"), "Metrics { .. }");
@@ -308,7 +308,7 @@ fn there_is_nothing_to_see_when_nothing_is_there() {
 }
 
 #[test]
-fn names_are_names_and_no_two_are_one() {
+fn metric_names_are_well_formed_and_unique() {
     let mut seen: BTreeMap<String, &str> = BTreeMap::new();
     for (row, name) in INSTRUMENTS.iter().zip(names()) {
         let i = &row.instrument;
@@ -320,9 +320,9 @@ fn names_are_names_and_no_two_are_one() {
 }
 
 #[test]
-fn the_page_has_the_table() {
+fn documented_metric_table_matches_code() {
     let mut table = String::from(
-        "| name | for Prometheus | kind | unit | labels | what it tells |\n|---|---|---|---|---|---|\n",
+        "| Name | Prometheus name | Type | Unit | Labels | Description |\n|---|---|---|---|---|---|\n",
     );
     for (row, name) in INSTRUMENTS.iter().zip(names()) {
         let Instrument {
@@ -342,6 +342,6 @@ fn the_page_has_the_table() {
     let page = include_str!("../../docs/metrics.md");
     assert!(
         page.contains(&table),
-        "bring docs/metrics.md up to date:\n{table}"
+        "docs/metrics.md is out of date; expected:\n{table}"
     );
 }

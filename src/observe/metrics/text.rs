@@ -1,13 +1,13 @@
-//! Metrics as the text that Prometheus reads.
+//! The Prometheus text exposition format, version 0.0.4.
 
 use std::fmt::{self, Write as _};
 
 use super::{Instrument, InstrumentKind, Sample, Value};
 
-/// Writes samples, all of one instrument together.
+/// Writes samples, which must be grouped by instrument.
 pub(super) struct Writer<'a> {
     out: &'a mut String,
-    /// The instrument whose head was written last.
+    /// The instrument whose `HELP` and `TYPE` lines were written last.
     of: Option<&'static str>,
 }
 
@@ -63,7 +63,7 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// What an instrument is called there.
+/// Displays the Prometheus name of an instrument.
 pub(super) struct Name<'a>(pub(super) &'a Instrument);
 
 impl fmt::Display for Name<'_> {
@@ -87,7 +87,7 @@ fn write_name(f: &mut fmt::Formatter<'_>, name: &str) -> fmt::Result {
         .try_for_each(|c| f.write_char(if c == '.' { '_' } else { c }))
 }
 
-/// Labels in braces; of a range of a histogram with its upper end.
+/// Displays a label set, with an optional `le` bucket bound.
 struct Labels<'a>(&'a [(&'static str, &'a str)], Option<f64>);
 
 impl fmt::Display for Labels<'_> {
@@ -108,7 +108,7 @@ impl fmt::Display for Labels<'_> {
     }
 }
 
-/// A text with everything escaped that would end it; quotes where they would.
+/// Escapes backslashes, newlines and, if the flag is set, quotes.
 struct Escaped<'a>(&'a str, bool);
 
 impl fmt::Display for Escaped<'_> {

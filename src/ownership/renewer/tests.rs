@@ -1,4 +1,4 @@
-//! The thread against a real server, with lanes that are none.
+//! Renewer tests with a real server and fake lanes.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests")]
 
 use std::{
@@ -22,12 +22,12 @@ use crate::{
 const N: u32 = 4;
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Lanes that do as they are told, but for one of partition 2.
+/// Fake lanes with injectable failures.
 #[derive(Default)]
 struct Obedient {
-    /// How often the lane of partition 2 could not be started; where it can, nothing.
+    /// If set, starting partition 2 fails and the attempts are counted.
     fails: Option<AtomicU32>,
-    /// Whether the handler of partition 1 does not come back.
+    /// Whether the handler of partition 1 is stalled.
     stalls: AtomicBool,
     cuts: AtomicU32,
 }
@@ -94,7 +94,7 @@ fn lease(url: &str, pod: &str, ttl: Duration, renew: Duration) -> Lease {
     Lease::new(terms, Claimant::new(InstanceId::derive(pod), pod))
 }
 
-/// Ends the threads of a test, also of one that fails.
+/// Stops the renewer threads on drop, even if the test fails.
 struct Closing<'a>(&'a [Lease]);
 
 impl Drop for Closing<'_> {
@@ -122,7 +122,7 @@ fn owned(lease: &Lease) -> Vec<u32> {
 }
 
 #[test]
-fn a_lane_that_cannot_be_started_is_left_to_others_and_tried_again_only_now_and_then() {
+fn failed_lane_start_releases_partition_and_backs_off() {
     let server = PrivateServer::start().unwrap();
     let lease = |pod| {
         lease(
@@ -152,7 +152,7 @@ fn a_lane_that_cannot_be_started_is_left_to_others_and_tried_again_only_now_and_
 }
 
 #[test]
-fn who_was_superseded_looks_now_and_then_and_is_not_alarmed_each_time() {
+fn superseded_instance_renews_only_at_normal_interval() {
     let server = PrivateServer::start().unwrap();
     let lease = || {
         lease(
@@ -183,9 +183,8 @@ fn who_was_superseded_looks_now_and_then_and_is_not_alarmed_each_time() {
     });
 }
 
-/// Nobody is there any more whom it could be about.
 #[test]
-fn a_renewal_that_comes_late_revives_nobody() {
+fn late_renewal_does_not_restore_leases() {
     let server = PrivateServer::start().unwrap();
     let relay = Relay::to(&server).unwrap();
     let (ttl, renew) = (Duration::from_secs(3), Duration::from_secs(1));
@@ -196,7 +195,7 @@ fn a_renewal_that_comes_late_revives_nobody() {
         let [a] = &leases;
         s.spawn(|| a.run(&lanes, |_| {}, || {}));
         assert!(eventually(PATIENCE, || owned(a).len() == 4));
-        // the next look is some time away
+        // Wait for a poll, so that the next request is the renewal.
         let looks = called(&server, "hlen");
         assert!(eventually(PATIENCE, || called(&server, "hlen") > looks));
         relay.fault(Way::Requests, Fault::BlackHole);
@@ -204,19 +203,22 @@ fn a_renewal_that_comes_late_revives_nobody() {
         assert!(eventually(PATIENCE, || standing(a) == Standing::Lapsed));
         a.desk.abandon();
     });
-    // its time is over at the server, too
+    // Simulate expiry on the server.
     let keys = ["DEL", "re:o:{t}:c", "re:e:{t}:c"];
     server.command(&keys).unwrap();
     let before = called(&server, "evalsha");
     relay.heal();
     let arrives = || called(&server, "evalsha") > before;
-    assert!(eventually(PATIENCE, arrives), "what was sent");
+    assert!(
+        eventually(PATIENCE, arrives),
+        "the delayed renewal never arrived"
+    );
     let there = server.command(&["EXISTS", "re:o:{t}:c"]).unwrap();
     assert_eq!(there.text(), "0");
 }
 
 #[test]
-fn a_stalled_lane_is_given_up_once_also_where_the_server_does_not_hear_of_it() {
+fn stalled_lane_is_stopped_once_while_server_is_unreachable() {
     let server = PrivateServer::start().unwrap();
     let relay = Relay::to(&server).unwrap();
     let (ttl, renew) = (Duration::from_secs(6), Duration::from_secs(1));
@@ -242,7 +244,7 @@ fn a_stalled_lane_is_given_up_once_also_where_the_server_does_not_hear_of_it() {
 }
 
 #[test]
-fn a_lane_that_could_not_follow_the_one_before_it_is_tried_again() {
+fn failed_deferred_lane_start_is_retried() {
     let server = PrivateServer::start().unwrap();
     let (ttl, renew) = (Duration::from_secs(6), Duration::from_secs(1));
     let leases = [lease(&server.url(), "a", ttl, renew)];

@@ -1,5 +1,5 @@
-//! Members of every kind that come, go, die and return, on a real server whose time is moved by hand,
-//! beside a model that says what becomes of each field, and when it ends.
+//! Model-based tests of the lease scripts. Members join, leave and crash on a real server with
+//! simulated time, and each field's value and expiry is compared with a model.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod checks;
@@ -48,7 +48,7 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
 }
 
 #[test]
-fn the_server_knows_each_script_by_its_hash() {
+fn script_hashes_match_server() {
     let server = PrivateServer::start().unwrap();
     for script in [&CYCLE, &RELEASE] {
         let known = server.command(&["SCRIPT", "LOAD", script.text]).unwrap();
@@ -57,7 +57,7 @@ fn the_server_knows_each_script_by_its_hash() {
 }
 
 #[test]
-fn what_comes_late_does_nothing() {
+fn script_after_deadline_has_no_effect() {
     let server = PrivateServer::start().unwrap();
     let run = |script: &Script, args: &[&str], by: u64| {
         let (hash, set, by) = ("re:o:{t}:c", "re:e:{t}:c", by.to_string());
@@ -105,7 +105,7 @@ proptest! {
         for event in events {
             world.happen(event);
         }
-        // Peers leave a field that has no end as it is.
+        // Other implementations never repair a field without an expiry, so add a streamlane member.
         if world
             .alive()
             .iter()

@@ -1,4 +1,4 @@
-//! The topics whose delayed messages are moved here, and the thread that does it.
+//! Handle to the scheduler thread, and the set of topics it serves.
 
 use std::{
     collections::BTreeMap,
@@ -21,13 +21,12 @@ use super::{
     mover::Mover,
 };
 
-/// Something is due before what the mover knows of.
+/// Interrupt bit: a new message is due earlier than the scheduler expects.
 pub(super) const ADDED: u32 = 1 << 1;
 
-/// How long the end of the mover may take before it is cut off.
+/// Time the scheduler gets to shut down before its connections are closed.
 pub(super) const GRACE: Duration = Duration::from_millis(300);
 
-/// What the mover is told once.
 pub(crate) struct Terms {
     pub(crate) target: Arc<Target>,
     pub(crate) keys: Keys,
@@ -36,16 +35,15 @@ pub(crate) struct Terms {
     pub(crate) counts: Arc<AllCounts>,
 }
 
-/// The topics whose delayed messages are moved, and the thread that does it. It ends when this is dropped.
+/// Handle to the thread that publishes delayed messages. Dropping it stops the thread.
 pub(crate) struct Delays {
     shared: Arc<Shared>,
     thread: Background,
 }
 
-/// What the mover and its handle share.
 pub(super) struct Shared {
     pub(super) terms: Terms,
-    /// What tells this from all others that move or schedule: 16 digits.
+    /// Identifies this scheduler in leases and item IDs (16 hex digits).
     pub(super) token: String,
     pub(super) interrupt: Arc<Interrupt>,
     pub(super) topics: Mutex<BTreeMap<String, Arc<Topic>>>,
@@ -53,10 +51,10 @@ pub(super) struct Shared {
 
 pub(super) struct Topic {
     pub(super) name: String,
-    /// The server that has it.
+    /// The server that stores the topic.
     pub(super) home: Arc<Target>,
     pub(super) settings: TopicSettings,
-    /// Gone when nobody uses the topic any more.
+    /// Weak, so that the scheduler drops topics that are no longer in use.
     pub(super) partitions: Weak<Partitions>,
 }
 
@@ -80,7 +78,7 @@ impl Delays {
         &self.shared.token
     }
 
-    /// Moves what is delayed on this topic, for as long as somebody holds `partitions`.
+    /// Publishes the topic's delayed messages for as long as `partitions` is alive.
     pub(crate) fn watch(&self, name: &str, settings: &TopicSettings, partitions: &Arc<Partitions>) {
         {
             let mut topics = self.shared.topics.lock();
@@ -103,7 +101,7 @@ impl Delays {
         self.start();
     }
 
-    /// Has the mover look at once: something is due before what it knows of.
+    /// Makes the scheduler poll immediately.
     pub(in crate::publish) fn wake(&self) {
         self.shared.interrupt.set(ADDED);
     }
@@ -113,7 +111,7 @@ impl Delays {
             let mut mover = Mover::new(Arc::clone(&self.shared));
             move || mover.run()
         };
-        let without = "others have to publish delayed messages";
+        let without = "this process will not publish delayed messages";
         self.thread.start("delays", without, move_all);
     }
 }

@@ -1,20 +1,20 @@
-//! What waits in a bucket: an entry, and where it goes, as one msgpack array that a script reads.
+//! Encodes delay queue items: an entry and its destination as a `MessagePack` array of strings.
 //!
-//! All are texts: the number of the target among the streams that the script is given, from 1; the longest
-//! it may get, or nothing where it is not trimmed; `~` or `=`; then field names and values alternating.
-//! Written as `cmsgpack.pack` writes it, so that scripts can make and change items too.
+//! The elements are the 1-based index of the target among the script's streams, the `MAXLEN` limit
+//! (empty for no trimming), `~` or `=`, then alternating field names and values. The encoding
+//! matches `cmsgpack.pack`, so scripts can also create and modify items.
 
 use crate::Trim;
 
-/// How a target is trimmed when something is appended to it.
+/// Trimming applied to the target stream on append.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Trimmed {
     pub(crate) how: Trim,
     pub(crate) max_len: u64,
 }
 
-/// Begins an item for the `target`-th stream, counted from 0. So many pairs of fields follow, each by two
-/// calls of [`text`].
+/// Writes the item header for stream `target` (0-based). Call [`text`] twice for each of the
+/// `pairs` fields afterwards.
 pub(crate) fn begin(out: &mut Vec<u8>, target: u32, trimmed: Trimmed, pairs: usize) {
     array(out, 3 + 2 * pairs);
     text(out, (u64::from(target) + 1).to_string().as_bytes());
@@ -26,7 +26,7 @@ pub(crate) fn begin(out: &mut Vec<u8>, target: u32, trimmed: Trimmed, pairs: usi
     text(out, if exactly { b"=" } else { b"~" });
 }
 
-/// Adds one text, whatever its bytes are.
+/// Appends a binary-safe string.
 pub(crate) fn text(out: &mut Vec<u8>, bytes: &[u8]) {
     let n = bytes.len();
     match n {
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn an_item_is_an_array_of_texts() {
+    fn item_is_encoded_as_string_array() {
         let bytes = item(0, Trim::Approx, &[(b"b", b"\x00\xff"), (b"k", b"")]);
         assert_eq!(bytes, b"\x97\xa11\xa210\xa1~\xa1b\xa2\x00\xff\xa1k\xa0");
         let bytes = item(65_535, Trim::None, &[]);
@@ -84,9 +84,8 @@ mod tests {
         assert_eq!(bytes, b"\x93\xa12\xa210\xa1=");
     }
 
-    /// What a script reads is what was written, and it would have written the same.
     #[test]
-    fn a_server_reads_what_is_written() {
+    fn encoding_matches_server_cmsgpack() {
         let server = PrivateServer::start().unwrap();
         let all: Vec<u8> = (0..=255).collect();
         let large = all.repeat(20_000_000 / all.len());
@@ -107,10 +106,10 @@ mod tests {
         let few: Vec<_> = texts.iter().map(|t| (*t, *t)).collect();
         let one: &[u8] = b"1";
         let many = vec![(one, one); 3000];
-        let most = vec![(&b""[..], &all[..]); 33_000]; // needs the largest kind of array
+        let most = vec![(&b""[..], &all[..]); 33_000]; // requires a 32-bit array length
         for fields in [&few[..], &few[..6], &few[..7], &[], &many, &most] {
             let bytes = item(3, Trim::Exact, fields);
-            // The texts one after the other, each behind its length, and whether packing them gives the item.
+            // Returns the length-prefixed strings, and whether repacking reproduces the item.
             let script = "local parts = cmsgpack.unpack(ARGV[1])
                 local out = {}
                 for i = 1, #parts do out[i] = #parts[i] .. ':' .. parts[i] end

@@ -1,8 +1,8 @@
-//! Delay buckets: what is to be appended to a stream later, kept on the server until it is due.
+//! Delay queues, which store entries in Redis until they are due.
 //!
-//! A bucket is a sorted set of item ids, by the milliseconds of the server's clock at which each is due, and
-//! a hash of the [items](item). Ids sort in the order in which they were added: the microsecond they were
-//! added in, of 16 digits and made larger where it must be, then `-` and what tells processes apart.
+//! A queue is a sorted set of item IDs, scored by due time (server clock, milliseconds), and a hash
+//! of [items](item). An ID is the insertion time in microseconds (16 digits, incremented on
+//! collision), `-`, and the scheduler token, so IDs sort in insertion order.
 
 mod delays;
 pub(crate) mod item;
@@ -24,21 +24,19 @@ use crate::{
 
 pub(crate) use delays::{Delays, Terms};
 
-/// Publishes what is due, in the order in which it became due, and in the order in which it was added where
-/// that is the same.
+/// Publishes due items, ordered by due time and then by insertion. Safe to retry.
 ///
-/// Keys: the bucket, its items, where letters about broken items go (or the bucket again, where there is no
-/// such place), then the streams, all in one slot. Arguments: how many are published at most; where letters
-/// go, what follows the key in the XADD of one as far as it is the same for all, from `!` on.
+/// Keys, all in one slot: the sorted set, the item hash, the dead-letter stream for corrupt items
+/// (the sorted set again if there is none), then the target streams. Arguments: the maximum item
+/// count, then the `XADD` arguments common to all dead letters.
 ///
-/// Answers how many were published; in how many milliseconds the next is due, or -1 where there is none;
-/// then the id and a text for each that could not be: why, and what follows. An empty id is for something that holds up all, such as
-/// a server without memory: then nothing more was tried. Whatever else is wrong with one item is no matter of
-/// the others: it is put off by a minute (where its stream is none of those given, by a second, for a topic
-/// may have grown), or becomes a letter. What has no item is gone, and is said to be. Doing it again does what
-/// is left.
+/// Returns the number published, the milliseconds until the next item (-1 if none), then an ID and
+/// an error for each failed item. An empty ID marks an error that affects all items, such as `OOM`,
+/// and ends the run. Other failed items are dead-lettered or postponed by a minute (a second if the
+/// target is unknown, because the topic may have grown). IDs without an item are removed and
+/// reported.
 ///
-/// It ends early after a mebibyte, so that it never holds the server up for long.
+/// Stops after 1 MiB to avoid blocking the server.
 pub(crate) const MOVE: Script = Script {
     text: "#!lua
 local t = redis.call('TIME')
@@ -132,13 +130,15 @@ return answer",
     commands: "+eval +evalsha +time +zrange +zrangebyscore +zadd +zrem +hget +hdel +xadd",
 };
 
-/// Keys: the bucket, its items, the mover's lease, and the marker of a dedupe id if there is one. Arguments:
-/// `after` or `at`, milliseconds, the item, what tells processes apart, how long the lease lasts; the
-/// milliseconds to remember the dedupe id for. Times are those of the server's clock.
+/// Adds an item to a delay queue. Times use the server clock.
 ///
-/// What is due before all others, and soon, makes who adds it the mover, for nobody else knows of it: that is
-/// said with `!` behind when it is due, and the id. A marker that is found is answered behind `=`. What is due
-/// too late is answered with `far`.
+/// Keys: the sorted set, the item hash, the scheduler lease, and optionally a dedupe marker.
+/// Arguments: `after` or `at`, milliseconds, the item, the scheduler token, the lease TTL and the
+/// dedupe TTL (both in milliseconds).
+///
+/// Returns `<due> <id>`, `=<marker>` for a duplicate, or `far` if the due time is too distant. If
+/// the item is first in the queue and due soon, no other scheduler would notice in time, so the
+/// caller takes the lease and `!` is appended to the reply.
 pub(super) const SCHEDULE: Script = Script {
     text: "#!lua
 local t = redis.call('TIME')
@@ -171,7 +171,8 @@ return first and answer .. ' !' or answer",
     commands: "+eval +evalsha +time +zrange +zrevrangebyscore +zadd +hsetnx +get +set",
 };
 
-/// Keys: the bucket, its items. Argument: an id. Says whether it was there.
+/// Removes an item and returns whether it existed. Keys: the sorted set and the item hash.
+/// Argument: the item ID.
 pub(super) const CANCEL: Script = Script {
     text: "#!lua flags=allow-oom
 local there = redis.call('ZREM', KEYS[1], ARGV[1])
@@ -181,10 +182,10 @@ return there",
     commands: "+eval +evalsha +zrem +hdel",
 };
 
-/// How long the mover's lease lasts unless it is renewed.
+/// TTL of the scheduler lease.
 pub(super) const LEASE: Duration = Duration::from_secs(3);
 
-/// The keys of the bucket of a topic's delayed messages.
+/// The Redis keys of one delay queue.
 #[derive(Debug)]
 pub(super) struct BucketKeys {
     pub(super) bucket: String,
@@ -193,7 +194,7 @@ pub(super) struct BucketKeys {
 }
 
 impl BucketKeys {
-    /// `tag` is the topic, or the key of a stream that is kept apart from the others.
+    /// `tag` is the topic name, or the stream key if partitions are not co-located.
     pub(super) fn new(keys: &Keys, tag: &str) -> Self {
         Self {
             bucket: keys.delays(tag),
@@ -203,41 +204,38 @@ impl BucketKeys {
     }
 }
 
-/// A bucket, and where what is in it goes.
+/// A delay queue and its target streams.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Due<'a, K> {
     pub(crate) bucket: &'a [u8],
     pub(crate) items: &'a [u8],
-    /// Where letters about broken items go, and how such a letter begins; see [`MOVE`].
+    /// Dead-letter stream and common `XADD` arguments for corrupt items; see [`MOVE`].
     pub(crate) letters: Option<(&'a [u8], &'a [&'a [u8]])>,
-    /// The streams, in the order in which items count them.
+    /// Stream keys, indexed by an item's target.
     pub(crate) targets: &'a [K],
 }
 
-/// What became of what was due.
+/// The result of one [`MOVE`] call.
 #[derive(Debug, Default)]
 pub(crate) struct Moved {
-    /// How many were appended to their streams.
     pub(crate) published: u64,
-    /// When the next is due; `None` when the bucket is empty.
+    /// Time until the next item is due, or `None` if the queue is empty.
     pub(crate) next: Option<Duration>,
-    /// Those that could not be, why, and what follows.
+    /// ID and error message of each item that failed.
     pub(crate) put_off: Vec<(String, String)>,
-    /// What holds up all of them.
+    /// An error that affects all items.
     pub(crate) refused: Option<Error>,
 }
 
-/// No more are moved at a time.
 const AT_A_TIME: u32 = 100;
 
 impl<K: AsRef<[u8]>> Due<'_, K> {
-    /// Moves what is due, as much as one script may. Blocks for a round trip, or two when the server has to
-    /// be told the script.
+    /// Publishes one batch of due items. Blocks for one round trip, or two if the script is not
+    /// cached. Safe to retry.
     ///
     /// # Errors
     ///
-    /// The server's refusal of the whole. After any other error the connection must be given up. Doing it
-    /// again does what is left.
+    /// Fails if the server rejects the script. After any other error the connection must be closed.
     pub(crate) fn publish(&self, connection: &mut Connection, timeout: Duration) -> Result<Moved> {
         let (letters, letter) = self.letters.unwrap_or((self.bucket, &[]));
         let answer = by_hash_first(|form| {
@@ -256,8 +254,8 @@ impl<K: AsRef<[u8]>> Due<'_, K> {
             MOVE.saying_what_to_grant(e, &[&keys[0], &keys[1]])
         });
         read(&answer?).ok_or_else(|| {
-            let what = "the answer is none that moving has";
-            let e = Error::new(ErrorKind::Protocol, "move what is due", what);
+            let what = "unexpected reply from the delay queue script";
+            let e = Error::new(ErrorKind::Protocol, "publish due messages", what);
             e.with_outcome(Outcome::Unknown).on_key(self.bucket)
         })
     }
@@ -280,7 +278,7 @@ fn read(answer: &Value) -> Option<Moved> {
             return None;
         };
         if id.is_empty() {
-            all.refused = Some(Error::server("move what is due", why));
+            all.refused = Some(Error::server("publish due messages", why));
         } else {
             let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
             all.put_off.push((text(id), text(why)));

@@ -1,8 +1,7 @@
-//! Publishes delayed messages when they are due: one thread for all topics that are in use here.
+//! The scheduler thread, which publishes due messages for all topics in use.
 //!
-//! Of all processes that use a topic one moves what is in its bucket, the one whose lease stands: a key that
-//! always expires. Moving is one script, so two that take themselves for the mover do no harm. Where nothing
-//! is delayed all this is one short question for each topic about once a second.
+//! An expiring lease selects one process per delay queue. Publishing is a single script, so
+//! overlapping lease holders are harmless. An empty queue costs about one `EXISTS` per second.
 
 use std::{
     mem,
@@ -35,19 +34,18 @@ use super::{
     delays::{ADDED, GRACE, Shared, Topic},
 };
 
-/// How often the mover looks what there is, before the jitter.
+/// Poll interval before jitter.
 const LOOK: Duration = Duration::from_millis(800);
 
-/// What is due within so long is somebody's to move. More than the time between two looks.
+/// The lease is acquired when an item is due within this time. Must exceed the poll interval.
 const SOON: Duration = Duration::from_secs(2);
 
-/// How long a bucket that may not be looked at is left alone.
+/// How long a queue is skipped after a `NOPERM` error.
 const REST: Duration = Duration::from_mins(1);
 
-/// What looking, and having the lease, needs besides the rights of [`MOVE`].
+/// ACL permissions for polling and leasing, in addition to those of [`MOVE`].
 const MOVER_RIGHTS: &str = "+exists +get +set +pexpire +del";
 
-/// The thread's own.
 pub(super) struct Mover {
     shared: Arc<Shared>,
     watched: Vec<Watched>,
@@ -56,26 +54,24 @@ pub(super) struct Mover {
     quiet: Quiet,
 }
 
-/// A topic and its buckets: one, or one for each partition where these are kept apart.
+/// A topic and its delay queues: one if partitions are co-located, otherwise one per partition.
 struct Watched {
     topic: Arc<Topic>,
     buckets: Vec<Bucket>,
-    /// As many as are known.
     streams: StreamKeys,
     quiet: Quiet,
-    /// Whether the last thing that was to be done at its server was.
+    /// Whether the last operation on the topic's server succeeded.
     done: bool,
 }
 
 struct Bucket {
     keys: BucketKeys,
-    /// Whether anything was in it at the last look.
+    /// Whether the queue had items at the last poll.
     filled: bool,
-    /// Whether the lease is held here, as far as is known.
+    /// Whether this process held the lease at the last poll.
     held: bool,
-    /// When the next is due, where that is soon and the lease is held.
+    /// The next due time, if it is soon and the lease is held.
     next: Option<Instant>,
-    /// Until when it is left alone.
     rests: Option<Instant>,
 }
 
@@ -94,7 +90,7 @@ impl Bucket {
         self.held && self.next.is_some_and(|next| next <= now)
     }
 
-    /// Leaves it alone for a while where the server will not have it looked at: says whether that is so.
+    /// Suspends polling and returns `true` if `e` is a permission error.
     fn rest_after(&mut self, e: &Error) -> bool {
         let refused = e.server_class() == Some(ServerClass::NoPermission);
         if refused {
@@ -110,7 +106,7 @@ impl Bucket {
     }
 }
 
-/// What was refused in one look: the first that is worth a warning, else the first of all.
+/// The error to log for one poll: the first that merits a warning, otherwise the first.
 #[derive(Default)]
 struct Refused(Option<(Error, bool)>);
 
@@ -123,14 +119,14 @@ impl Refused {
 }
 
 impl Watched {
-    /// Whether this process has anything delayed there, as far as it remembers.
+    /// Returns whether this process has scheduled a message on the topic.
     fn is_delayed_here(&self, counts: &AllCounts) -> bool {
         let counts = counts.lock();
         let counts = counts.get(&self.topic.name);
         counts.is_some_and(|c| c.get(Count::Scheduled) > 0)
     }
 
-    /// Takes up partitions that are known by now.
+    /// Adds streams and queues for newly discovered partitions.
     fn keep_up(&mut self, keys: &Keys, partitions: u32) {
         let Topic { name, settings, .. } = &*self.topic;
         let known = self.streams.len() as u32;
@@ -166,12 +162,11 @@ impl Mover {
         }
     }
 
-    /// Until it is told to stop.
     pub(super) fn run(&mut self) {
         let shared = Arc::clone(&self.shared);
         let (terms, interrupt) = (&shared.terms, &shared.interrupt);
         let mut lines = Lines::new(&terms.client_name, interrupt, terms.timeout);
-        // Not at once: a process that lives for a moment moves nothing.
+        // Delay the first poll so that short-lived processes do not take leases.
         let mut look_at = clock::now() + jittered(LOOK);
         loop {
             let next = self.next().map_or(look_at, |next| next.min(look_at));
@@ -181,7 +176,7 @@ impl Mover {
                 self.hand_back(&mut lines);
                 return;
             }
-            interrupt.clear(ADDED); // first: what is added from now on is looked at again
+            interrupt.clear(ADDED); // Clear before polling so that no wakeup is lost.
             let added = bits & ADDED != 0;
             let mut done = Ok(());
             if added || clock::now() >= look_at {
@@ -201,12 +196,13 @@ impl Mover {
         self.watched.iter_mut().flat_map(|w| &mut w.buckets)
     }
 
-    /// When the next is due that is to be moved here.
+    /// The earliest due time among the leased queues.
     fn next(&mut self) -> Option<Instant> {
         self.buckets().filter_map(|b| b.next).min()
     }
 
-    /// Does something at each server, with the topics that it has. Where it fails their buckets are let go, and no others.
+    /// Calls `f` for each server with its topics. A failure resets the lease state of that server's
+    /// queues only.
     fn at_each_server(
         &mut self,
         lines: &mut Lines,
@@ -233,7 +229,7 @@ impl Mover {
         done
     }
 
-    /// The topics that somebody uses, and their buckets. Returns those that nobody uses any more.
+    /// Refreshes the watched topics and returns those no longer in use.
     fn collect(&mut self) -> Vec<Watched> {
         let mut topics = self.shared.topics.lock();
         topics.retain(|_, t| t.partitions.strong_count() > 0);
@@ -261,7 +257,7 @@ impl Mover {
         unused
     }
 
-    /// Finds out which buckets are to be moved here, and when.
+    /// Polls all queues and updates their leases and due times.
     fn look(&mut self, lines: &mut Lines, added: bool) -> Result<()> {
         let (unused, terms) = (self.collect(), &self.shared.terms);
         for w in &unused {
@@ -283,7 +279,7 @@ impl Mover {
             if here.iter().flat_map(|w| &w.buckets).any(|b| b.filled) {
                 mover.claim(c, here, &mut refused)?;
             }
-            // What is refused about one bucket is no matter of the others.
+            // An error on one queue must not affect the others.
             if let Refused(Some((e, matters))) = refused {
                 mover.failed(&e, matters);
             }
@@ -291,7 +287,7 @@ impl Mover {
         })
     }
 
-    /// Allocates nothing once it is warm.
+    /// Does not allocate in steady state.
     fn ask_which_are_filled(
         &mut self,
         c: &mut Connection,
@@ -320,7 +316,7 @@ impl Mover {
                 let head = self.inbox.next(c, by)?;
                 let text = self.inbox.bytes_of(head);
                 if let resp::Head::Error(_) = head {
-                    let e = Error::server("look for delayed messages", text).on_key(&b.keys.bucket);
+                    let e = Error::server("poll delayed messages", text).on_key(&b.keys.bucket);
                     c.heed(&e);
                     if b.rest_after(&e) {
                         without_rights.get_or_insert(e);
@@ -335,14 +331,15 @@ impl Mover {
                 }
             }
             if let Some(e) = without_rights {
-                // Who may not look has nothing delayed, but for one whose rights end there.
+                // Missing permissions only merit a warning if this process schedules messages.
                 refused.add(e, w.is_delayed_here(counts));
             }
         }
         Ok(())
     }
 
-    /// Claims the buckets in which something is due soon, unless somebody else has them.
+    /// Acquires or renews the lease on each queue with an item due soon, unless another process
+    /// holds it.
     fn claim(&self, c: &mut Connection, here: &mut [Watched], refused: &mut Refused) -> Result<()> {
         let (terms, token) = (&self.shared.terms, &*self.shared.token);
         let mut cmds = vec![cmd("TIME")];
@@ -362,7 +359,7 @@ impl Mover {
         let now = clock::now();
         let time = answers.next().unwrap_or(Ok(Value::Nil))?;
         let time = redis::from_redis_value::<(u64, u64)>(time);
-        let (seconds, micros) = time.map_err(|_| odd("the answer is no time"))?;
+        let (seconds, micros) = time.map_err(|_| odd("unexpected reply to TIME"))?;
         let server_ms = seconds * 1000 + micros / 1000;
         let mut claims = Vec::new();
         for w in &mut *here {
@@ -379,7 +376,7 @@ impl Mover {
                     }
                     None => Value::Nil,
                 };
-                // without what is recorded, those that are known have to do
+                // The stored partition count is optional: fall back to the known partitions.
                 let (head, lease, partitions) = (answer(true), answer(true), answer(false));
                 let partitions = bytes(&partitions);
                 let record = TopicRecord::parse([partitions, None, None]);
@@ -432,7 +429,7 @@ impl Mover {
         Ok(())
     }
 
-    /// Moves what is due, from each bucket as much as one script may.
+    /// Publishes one batch from each queue that has due items.
     fn move_due(&mut self, c: &mut Connection, here: &mut [Watched]) -> Result<()> {
         let Shared { terms, token, .. } = &*self.shared;
         for w in here {
@@ -470,12 +467,12 @@ impl Mover {
                         if let Some(more) = quiet.permit() {
                             let more = HeldBack(more);
                             log::error!(
-                                "topic {}: delayed messages that are due are NOT PUBLISHED: {e}; tried \
-                                 again{more}",
+                                "failed to publish due messages, retrying: {e} \
+                                 (event=delayed_publish_failed topic={}){more}",
                                 topic.name
                             );
                         }
-                        b.next = None; // until the next look
+                        b.next = None; // Retry at the next poll.
                         b.rest_after(&e)
                     }
                     Err(e) => return Err(e),
@@ -489,7 +486,7 @@ impl Mover {
         Ok(())
     }
 
-    /// Lets others go on at once.
+    /// Releases all leases so that other processes can take over immediately.
     fn hand_back(&mut self, lines: &mut Lines) {
         if lines.is_empty() {
             return;
@@ -502,38 +499,39 @@ impl Mover {
                     .and_then(|c| give_back(c, &b.keys, token, GRACE / 2))
                     .is_err()
                 {
-                    return; // they expire
+                    return; // The remaining leases will expire.
                 }
             }
         }
     }
 
-    /// `matters` unless nothing is known to be delayed where it failed.
+    /// Logs a poll failure, at debug level if no delayed messages are known to be affected.
     fn failed(&mut self, e: &Error, matters: bool) {
-        // Of a server that is away others tell.
+        // Outages are logged elsewhere.
         let told_elsewhere = matches!(
             e.kind(),
             ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout | ErrorKind::Stopped
         );
         if told_elsewhere || !matters {
-            log::debug!("whether delayed messages are due is not known: {e}");
+            log::debug!("failed to poll delayed messages: {e}");
         } else if let Some(more) = self.quiet.permit() {
             let (more, mut grant) = (HeldBack(more), String::new());
             if e.server_class() == Some(ServerClass::NoPermission) {
                 let (rights, prefix) = (MOVE.commands, self.shared.terms.keys.prefix());
                 grant = format!(
-                    "; to publish them needs ACL SETUSER <user> {rights} {MOVER_RIGHTS} ~{prefix}dl:* \
-                     ~{prefix}di:* besides the keys of the topic"
+                    "; grant access to the topic's keys and run ACL SETUSER <user> {rights} \
+                     {MOVER_RIGHTS} ~{prefix}dl:* ~{prefix}di:*"
                 );
             }
             log::warn!(
-                "whether delayed messages are due is not known: {e}{grant}; asked again{more}"
+                "failed to poll delayed messages, retrying: {e} \
+                 (event=delayed_poll_failed){grant}{more}"
             );
         }
     }
 }
 
-/// Counts what was moved, and tells of what could not be.
+/// Updates the counters and logs failed items.
 fn tell(topic: &Topic, quiet: &mut Quiet, counts: &AllCounts, moved: &Moved) {
     let n = moved.put_off.len() as u64;
     if n > 0 || moved.published > 0 {
@@ -545,21 +543,22 @@ fn tell(topic: &Topic, quiet: &mut Quiet, counts: &AllCounts, moved: &Moved) {
         if let Some(more) = quiet.permit() {
             let more = HeldBack(more);
             log::error!(
-                "topic {}: the delayed message {id} was NOT PUBLISHED when it was due: {why}{more}",
+                "delayed message was not published when due: {why} \
+                 (event=delayed_message_failed topic={} id={id}){more}",
                 topic.name
             );
         }
     }
 }
 
-/// Deletes the lease if it is held here.
+/// Deletes the lease if this process holds it.
 fn give_back(c: &mut Connection, keys: &BucketKeys, token: &str, timeout: Duration) -> Result<()> {
     let key = keys.lease.as_bytes();
     let given =
         by_hash_first(|form| c.call(&RELEASE.on_key(form, key, &[token.as_bytes()]), timeout));
     match given {
-        // it expires
-        Err(e) if e.keeps_connection() => log::debug!("a lease is not handed back: {e}"),
+        // Harmless: the lease will expire.
+        Err(e) if e.keeps_connection() => log::debug!("failed to release the scheduler lease: {e}"),
         Err(e) => return Err(e),
         Ok(_) => {}
     }
@@ -577,17 +576,20 @@ fn text(value: &Value) -> Option<&str> {
     str::from_utf8(bytes(value)?).ok()
 }
 
-/// When the first of a bucket is due; scores may be written as any number may.
+/// Parses the first item's due time. Redis may format scores as floats.
 fn due_ms(answer: &Value) -> Option<u64> {
     let Value::Array(parts) = answer else {
         return None;
     };
     let score: f64 = text(parts.get(1)?)?.parse().ok()?;
-    #[expect(clippy::cast_sign_loss, reason = "what is below is due, too")]
+    #[expect(
+        clippy::cast_sign_loss,
+        reason = "negative scores saturate to 0 and are still due"
+    )]
     Some(score.ceil() as u64)
 }
 
 #[cold]
 fn odd(why: &'static str) -> Error {
-    Error::new(ErrorKind::Protocol, "look for delayed messages", why)
+    Error::new(ErrorKind::Protocol, "poll delayed messages", why)
 }

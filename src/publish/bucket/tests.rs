@@ -14,7 +14,6 @@ const BUCKET: &str = "re:dl:{t}";
 const ITEMS: &str = "re:di:{t}";
 const LETTERS: &str = "re:d:{t}:c";
 
-/// A server, and a connection to it.
 struct World {
     server: PrivateServer,
     connection: Connection,
@@ -34,7 +33,7 @@ fn streams(n: usize) -> Vec<String> {
     (0..n).map(|p| format!("re:s:{{t}}:{p}")).collect()
 }
 
-/// An item for the `target`-th stream, with one field `b`.
+/// Builds an item for stream `target` with the single field `b`.
 fn item(target: u32, body: &[u8]) -> Vec<u8> {
     trimmed(target, Trim::None, 0, body)
 }
@@ -56,7 +55,7 @@ impl World {
         self.command(&[command, key]).int().unwrap()
     }
 
-    /// Puts an item into the bucket, due in so many milliseconds.
+    /// Adds an item that is due in `ms` milliseconds.
     fn add(&self, id: &str, ms: i64, item: &[u8]) {
         self.add_at(id, self.now_ms() + ms, item);
     }
@@ -124,9 +123,13 @@ impl World {
 }
 
 #[test]
-fn what_is_due_is_moved_in_the_order_of_time_and_ids() {
+fn due_items_are_published_by_time_then_id() {
     let mut w = world();
-    assert_eq!(w.run(2, None).unwrap().next, None, "nothing at all");
+    assert_eq!(
+        w.run(2, None).unwrap().next,
+        None,
+        "the queue should be empty"
+    );
     let now = w.now_ms();
     for (id, ms, target, body) in [
         ("2", -5, 1, "third"),
@@ -147,12 +150,12 @@ fn what_is_due_is_moved_in_the_order_of_time_and_ids() {
     assert_eq!(w.texts(1), ["first", "second", "third"]);
     assert_eq!(w.texts(0), ["alone"]);
     let again = w.run(2, None).unwrap();
-    assert_eq!(again.published, 0, "the answer may have been lost");
+    assert_eq!(again.published, 0, "a retry must not publish duplicates");
     assert_eq!((w.count("ZCARD", BUCKET), w.count("HLEN", ITEMS)), (1, 1));
 }
 
 #[test]
-fn one_run_is_bounded_by_number_and_by_bytes() {
+fn script_call_is_limited_by_count_and_bytes() {
     let mut w = world();
     let now = w.now_ms();
     for n in 0..250 {
@@ -161,7 +164,11 @@ fn one_run_is_bounded_by_number_and_by_bytes() {
     let moved: Vec<_> = (0..3).map(|_| w.run(1, None).unwrap()).collect();
     let counts: Vec<_> = moved.iter().map(|m| m.published).collect();
     assert_eq!(counts, [100, 100, 50]);
-    assert_eq!(moved[0].next, Some(Duration::ZERO), "at once");
+    assert_eq!(
+        moved[0].next,
+        Some(Duration::ZERO),
+        "more items are already due"
+    );
     assert_eq!(moved[2].next, None);
     let all: Vec<_> = (0..250).map(|n| n.to_string()).collect();
     assert_eq!(w.texts(0), all);
@@ -174,7 +181,7 @@ fn one_run_is_bounded_by_number_and_by_bytes() {
 }
 
 #[test]
-fn bytes_go_through_as_they_are_many_and_large() {
+fn binary_and_large_items_are_preserved() {
     let mut w = world();
     let all: Vec<u8> = (0..=255).collect();
     let large = all.repeat(20_000_000 / all.len());
@@ -207,7 +214,7 @@ fn bytes_go_through_as_they_are_many_and_large() {
 }
 
 #[test]
-fn a_move_trims_as_a_publish_does() {
+fn publishing_due_items_trims_the_stream() {
     let mut w = world();
     for n in 0..10 {
         w.add(&format!("0{n}"), -5, &trimmed(0, Trim::Exact, 3, b"x"));
@@ -219,12 +226,12 @@ fn a_move_trims_as_a_publish_does() {
     assert_eq!(
         lengths,
         [3, 10, 10],
-        "whole blocks only, where it is roughly"
+        "approximate trimming removes only whole nodes"
     );
 }
 
 #[test]
-fn a_bad_item_is_out_of_the_way_of_the_others() {
+fn corrupt_item_does_not_block_others() {
     let mut w = world();
     w.command(&["SET", "re:s:{t}:1", "no stream"]);
     let good = item(0, b"good");
@@ -275,7 +282,7 @@ fn a_bad_item_is_out_of_the_way_of_the_others() {
     }
     assert!(!why("20").contains("again"), "{}", why("20"));
     assert!(!why("13").is_empty());
-    // Each is there yet, and due in a minute, but for what a moment may bring.
+    // Failed items are postponed by a minute, or by a second for an unknown partition.
     assert_eq!((w.count("ZCARD", BUCKET), w.count("HLEN", ITEMS)), (13, 13));
     let now = w.now_ms();
     for (id, least, most) in [
@@ -290,7 +297,7 @@ fn a_bad_item_is_out_of_the_way_of_the_others() {
 }
 
 #[test]
-fn a_broken_item_becomes_a_letter_where_there_is_a_place_for_it() {
+fn corrupt_item_is_dead_lettered_if_configured() {
     let mut w = world();
     w.add("1", -2, b"\xc1\xff");
     w.add("2", -1, &item(0, b"good"));
@@ -314,7 +321,7 @@ fn a_broken_item_becomes_a_letter_where_there_is_a_place_for_it() {
         "{letter:?}"
     );
     assert_eq!(letter.reason, Some(crate::DeadLetterReason::Malformed));
-    // Where that is no place either, it waits.
+    // The item stays queued if dead-lettering fails.
     w.command(&["SET", LETTERS, "no stream"]);
     w.add("3", -2, b"\xc1\xff");
     let moved = w.run(1, Some(LETTERS)).unwrap();
@@ -325,7 +332,7 @@ fn a_broken_item_becomes_a_letter_where_there_is_a_place_for_it() {
 }
 
 #[test]
-fn a_server_that_takes_nothing_leaves_all_where_it_is() {
+fn items_stay_queued_when_server_rejects_writes() {
     let mut w = world();
     w.add("1", -2, &item(0, b"one"));
     w.add("2", -1, &item(0, b"two"));
@@ -342,9 +349,9 @@ fn a_server_that_takes_nothing_leaves_all_where_it_is() {
     assert_eq!(w.run(1, None).unwrap().published, 2);
 }
 
-/// One that may run scripts but not append: others may.
+/// Another process may have the permission, so the item must not be postponed.
 #[test]
-fn a_user_who_may_not_append_leaves_all_where_it_is() {
+fn items_stay_queued_without_xadd_permission() {
     let w = world();
     w.add("1", -2, &item(0, b"one"));
     w.command(&["ACL", "SETUSER", "poor", "on", ">x", "~*", "+@all", "-xadd"]);
@@ -365,10 +372,10 @@ fn a_user_who_may_not_append_leaves_all_where_it_is() {
     assert!(refused.keeps_connection(), "{refused}");
     assert_eq!((w.count("ZCARD", BUCKET), w.count("HLEN", ITEMS)), (1, 1));
     let due = w.command(&["ZSCORE", BUCKET, "1"]).int().unwrap();
-    assert!(due < w.now_ms(), "as it was");
+    assert!(due < w.now_ms(), "the due time should be unchanged");
 }
 
-/// As the script has it: answers when it is due and the id.
+/// Runs the schedule script and returns its raw reply.
 fn schedule(w: &World, how: &str, ms: &str, token: &str) -> String {
     let item = item(0, b"x");
     let args: [&[u8]; 11] = [
@@ -388,7 +395,7 @@ fn schedule(w: &World, how: &str, ms: &str, token: &str) -> String {
 }
 
 #[test]
-fn ids_of_one_moment_sort_as_they_were_added() {
+fn ids_with_equal_due_time_sort_in_insertion_order() {
     let mut w = world();
     let due = (w.now_ms() + 5).to_string();
     let token = |n: u32| format!("{:016x}", u64::MAX - u64::from(n));
@@ -403,7 +410,7 @@ fn ids_of_one_moment_sort_as_they_were_added() {
     let members = w.command(&["ZRANGE", BUCKET, "0", "-1"]);
     let members: Vec<_> = members.items().iter().map(Reply::text).collect();
     assert_eq!(members, ids);
-    // Even where the clock was ahead when one of them was added.
+    // The order also holds after the clock has moved backwards.
     let ahead = "9000000000000000-00000000000000ff";
     w.command(&["ZADD", BUCKET, &due, ahead]);
     let next = schedule(&w, "at", &due, &token(0));
@@ -414,18 +421,18 @@ fn ids_of_one_moment_sort_as_they_were_added() {
 }
 
 #[test]
-fn who_adds_what_is_due_first_and_soon_becomes_the_mover() {
+fn scheduling_earliest_imminent_item_takes_the_lease() {
     let w = world();
     let holder = || w.command(&["GET", "re:dl:{t}:mover"]).text();
     let [one, two] = [1, 2].map(|n: u64| format!("{n:016x}"));
     assert!(!schedule(&w, "after", "60000", &one).contains('!'));
-    assert_eq!(holder(), "", "nothing to do yet");
+    assert_eq!(holder(), "", "no item is due soon");
     assert!(schedule(&w, "after", "1500", &one).ends_with('!'));
     assert_eq!(holder(), one);
     let ttl = w.count("PTTL", "re:dl:{t}:mover");
     assert!(ttl > 0 && ttl <= 3000, "{ttl}");
     assert!(!schedule(&w, "after", "1900", &two).contains('!'));
-    assert_eq!(holder(), one, "who will be there anyway");
+    assert_eq!(holder(), one, "a later item must not take the lease");
     assert!(schedule(&w, "after", "10", &two).ends_with('!'));
     assert_eq!(holder(), two);
     assert!(schedule(&w, "at", "0", &one).ends_with('!'), "in the past");

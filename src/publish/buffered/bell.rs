@@ -1,4 +1,4 @@
-//! How the pump is called to work: once, by whoever queues the message it waits for.
+//! Wakes the sender thread when enough messages are queued.
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,19 +7,18 @@ use crate::{
     sync::{AtomicU64, Ordering, fence},
 };
 
-/// Somebody wants the pump to look around.
+/// Interrupt bit that wakes the sender.
 const RING: u32 = 1 << 1;
 
-/// The pump is at work and will look at the queue by itself.
+/// The sender is running and needs no wakeup.
 const BUSY: u64 = u64::MAX;
-/// The pump has gone and will not look again.
+/// The sender has exited.
 const GONE: u64 = 0;
 
-/// Between those who queue messages and the pump. Queueing wakes nobody, unless the message completes
-/// what the pump waits for.
+/// Avoids a wakeup per message: only the message that reaches the threshold wakes the sender.
 #[derive(Debug)]
 pub(super) struct Bell {
-    /// How many queued messages the pump waits for.
+    /// The queue length at which the sender must be woken.
     wanted: AtomicU64,
     interrupt: Arc<Interrupt>,
 }
@@ -32,12 +31,13 @@ impl Bell {
         }
     }
 
-    /// To be called after a message was queued; `len` tells how many there are. True when the pump has
-    /// gone and will never see the message.
+    /// Call after enqueueing; `len` returns the queue length. Returns `true` if the sender has
+    /// exited.
     #[inline]
     #[must_use]
     pub(super) fn queued(&self, len: impl FnOnce() -> usize) -> bool {
-        // Either the pump sees the message, or it is seen here what the pump waits for.
+        // Pairs with the fence in `wait`: the sender sees the message, or this thread sees the
+        // threshold.
         fence(Ordering::SeqCst);
         let wanted = self.wanted.load(Ordering::Relaxed);
         if wanted == BUSY {
@@ -59,13 +59,13 @@ impl Bell {
         false
     }
 
-    /// Calls the pump whatever it waits for.
+    /// Wakes the sender regardless of the threshold.
     pub(super) fn ring(&self) {
         self.interrupt.set(RING);
     }
 
-    /// Waits until `n` messages are queued, somebody rings, or `time` has passed; perhaps for less. Only
-    /// the pump calls it.
+    /// Blocks the sender until `n` messages are queued, it is woken, or `time` elapses. May return
+    /// spuriously.
     pub(super) fn wait(&self, n: usize, time: Duration, len: impl FnOnce() -> usize) {
         self.wanted.store(n as u64, Ordering::Relaxed);
         fence(Ordering::SeqCst);
@@ -76,7 +76,7 @@ impl Bell {
         self.wanted.store(BUSY, Ordering::Relaxed);
     }
 
-    /// The pump goes. It looks at the queue once more after this.
+    /// Marks the sender as exited. The sender must drain the queue once more afterwards.
     pub(super) fn leave(&self) {
         self.wanted.store(GONE, Ordering::Relaxed);
         fence(Ordering::SeqCst);
@@ -91,10 +91,10 @@ mod tests {
     const LONG: Duration = Duration::from_secs(20);
 
     #[test]
-    fn only_the_message_that_is_waited_for_rings() {
+    fn wakes_only_at_threshold() {
         let interrupt = Arc::<Interrupt>::default();
         let bell = Bell::new(Arc::clone(&interrupt));
-        assert!(!bell.queued(|| 1000), "the pump is at work");
+        assert!(!bell.queued(|| 1000), "a busy sender needs no wakeup");
         bell.wanted.store(3, Ordering::Relaxed);
         let rung = || interrupt.bits() == RING;
         for n in 1..3 {
@@ -102,13 +102,13 @@ mod tests {
         }
         assert!(!bell.queued(|| 3) && rung());
         interrupt.clear(RING);
-        assert!(!bell.queued(|| 4) && !rung(), "once is enough");
+        assert!(!bell.queued(|| 4) && !rung(), "should wake only once");
         bell.leave();
         assert!(bell.queued(|| 1));
     }
 
     #[test]
-    fn a_wait_ends_with_what_is_there_a_ring_a_stop_or_in_time() {
+    fn wait_returns_on_threshold_wakeup_stop_or_timeout() {
         let interrupt = Arc::<Interrupt>::default();
         let bell = Bell::new(Arc::clone(&interrupt));
         let start = clock::now();
@@ -130,7 +130,7 @@ mod model {
 
     const LONG: Duration = Duration::from_secs(20);
 
-    /// A queue of which only the length matters.
+    /// Models only the length of the queue.
     #[derive(Debug, Default)]
     struct Queue(AtomicU64);
 
@@ -152,9 +152,9 @@ mod model {
         Arc::new((Bell::new(Arc::default()), Queue::default()))
     }
 
-    /// A call that is missed shows as a deadlock, because no wait times out here.
+    /// Waits never time out under loom, so a lost wakeup appears as a deadlock.
     #[test]
-    fn the_pump_is_called_for_the_last_message_it_waits_for() {
+    fn sender_wakes_when_threshold_is_reached() {
         loom::model(|| {
             let shared = of_two();
             let other = Arc::clone(&shared);
@@ -172,7 +172,7 @@ mod model {
     }
 
     #[test]
-    fn of_two_messages_one_calls_the_pump() {
+    fn concurrent_enqueues_wake_the_sender() {
         loom::model(|| {
             let shared = of_two();
             let others: Vec<_> = (0..2)
@@ -194,7 +194,7 @@ mod model {
     }
 
     #[test]
-    fn no_message_stays_behind_when_the_pump_goes() {
+    fn no_message_is_stranded_when_sender_exits() {
         loom::model(|| {
             let shared = of_two();
             let other = Arc::clone(&shared);

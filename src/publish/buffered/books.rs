@@ -1,4 +1,4 @@
-//! The accounts of a queue: each message that was taken into it leaves it in exactly one way.
+//! Queue accounting: every accepted message is counted under exactly one outcome.
 
 use std::ops::{AddAssign, Sub};
 
@@ -8,7 +8,7 @@ use crate::error::{Error, Outcome};
 
 use super::parcel::{BoxedParcel, Undelivered};
 
-/// How messages have left the queue, by their number.
+/// Message counts by outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Totals {
     pub(super) stored: u64,
@@ -19,7 +19,6 @@ pub(super) struct Totals {
 }
 
 impl Totals {
-    /// Counts a message that was given up with an error of this outcome.
     pub(super) fn failed(&mut self, outcome: Outcome) {
         match outcome {
             Outcome::NotApplied => self.refused += 1,
@@ -27,7 +26,7 @@ impl Totals {
         }
     }
 
-    /// The later of two, of which one was counted after the other.
+    /// Returns the later of two snapshots of the same counters.
     pub(super) fn max(self, other: Self) -> Self {
         if other.all() > self.all() {
             other
@@ -69,44 +68,43 @@ impl Sub for Totals {
     }
 }
 
-/// What a flush is told.
 #[derive(Debug)]
 pub(super) struct Told {
     pub(super) totals: Totals,
-    /// Of the messages it was to wait for, those that wait still.
+    /// Messages covered by the flush that are still queued.
     pub(super) queued: u64,
-    /// The newest reason why messages were lost.
+    /// The most recent error that caused message loss.
     pub(super) error: Option<Error>,
-    /// Why messages wait, or were given back, if the last try says.
+    /// The retryable error from the last attempt, if any.
     pub(super) trouble: Option<Error>,
 }
 
-/// Somebody waits until everything up to a place in the queue is settled.
+/// A flush that waits for all messages up to a queue offset to complete.
 #[derive(Debug)]
 struct Flush {
     number: u64,
-    /// How many messages will have left the channel by then.
+    /// The value of `taken` at which the flush is complete.
     place: u64,
     told: Option<Told>,
 }
 
-/// The receiving end of the queue and its accounts. Behind one lock, since a place in the queue means
-/// something only while nobody takes from it.
+/// The receiving end of the queue and its counters. They share one lock so that queue offsets stay
+/// consistent.
 #[derive(Debug)]
 pub(super) struct Books {
     queue: Receiver<BoxedParcel>,
-    /// How many messages were taken from the channel, ever.
+    /// Total number of messages received from the channel.
     taken: u64,
-    /// How many of these the pump has and has not settled.
+    /// Messages that the sender has taken but not completed.
     in_hand: u64,
     totals: Totals,
-    /// The newest reason why a message was refused, or its answer lost.
+    /// The most recent error that caused a rejection or an unknown outcome.
     error: Option<Error>,
-    /// Why what was tried last has to be tried again.
+    /// The retryable error from the last attempt, if any.
     trouble: Option<Error>,
     flushes: Vec<Flush>,
     flushes_ever: u64,
-    /// What is left when the pump has gone.
+    /// Messages left unsent when the sender exited.
     left: Vec<Undelivered>,
     pub(super) ended: bool,
 }
@@ -127,13 +125,12 @@ impl Books {
         }
     }
 
-    /// How many messages wait or are on their way.
+    /// Returns the number of queued and in-flight messages.
     pub(super) fn queued(&self) -> u64 {
         self.in_hand + self.queue.len() as u64
     }
 
-    /// Moves messages into the pump's hand until it holds `most`, but none from beyond a place that
-    /// somebody waits for.
+    /// Fills the batch up to the given size, stopping at the offset of the earliest pending flush.
     pub(super) fn take_into(&mut self, hand: &mut Vec<BoxedParcel>, most: usize) {
         let places = self.open().map(|f| f.place.saturating_sub(self.taken));
         let most = match places.min() {
@@ -149,7 +146,6 @@ impl Books {
         }
     }
 
-    /// Whether somebody waits for what is queued.
     pub(super) fn is_hurried(&self) -> bool {
         self.open().next().is_some()
     }
@@ -158,18 +154,17 @@ impl Books {
         self.flushes.iter().filter(|f| f.told.is_none())
     }
 
-    /// The messages counted here have left the pump's hand; `error` is why some of them were lost,
-    /// `trouble` why others are still in it.
+    /// Records completed messages, the error of those that failed, and the error of those that will
+    /// be retried.
     pub(super) fn settle(&mut self, totals: Totals, error: Option<Error>, trouble: Option<Error>) {
         self.in_hand -= totals.all();
-        // What ends with no try at all, as at a close, is no news of the server.
+        // Keep the previous error if no send was attempted, as on close.
         if trouble.is_some() || totals.stored > 0 {
             self.trouble = trouble;
         }
         self.left_as(totals, error);
     }
 
-    /// Takes the oldest message that waits out of the queue, as dropped.
     pub(super) fn drop_oldest(&mut self) -> Option<BoxedParcel> {
         let oldest = self.queue.try_recv().ok()?;
         self.taken += 1;
@@ -181,7 +176,7 @@ impl Books {
         Some(oldest)
     }
 
-    /// Takes everything that waits out of the queue, to be given back.
+    /// Drains the queue and counts the messages as returned.
     pub(super) fn take_back(&mut self) -> Vec<Undelivered> {
         let back: Vec<_> = self.queue.try_iter().map(Undelivered).collect();
         self.taken += back.len() as u64;
@@ -193,13 +188,13 @@ impl Books {
         back
     }
 
-    /// Keeps messages that were never sent, and that nobody will send any more.
+    /// Stores unsent messages for `close` to return.
     pub(super) fn keep(&mut self, parcels: impl IntoIterator<Item = Undelivered>) {
         self.left.extend(parcels);
     }
 
-    /// Takes one message back that was queued after the last look at the queue. Each that was is taken back
-    /// by whoever queued one, so it does not matter whose it is; none was ever counted here.
+    /// Removes one uncounted message that was enqueued after the final drain. Every late caller
+    /// removes one, so it need not be the caller's own.
     pub(super) fn take_late(&mut self) -> Option<BoxedParcel> {
         if self.ended {
             self.queue.try_recv().ok()
@@ -212,7 +207,7 @@ impl Books {
         std::mem::take(&mut self.left)
     }
 
-    /// Messages have left the queue, and so some flushes may be over.
+    /// Updates the totals and completes the flushes whose offset was reached.
     fn left_as(&mut self, totals: Totals, error: Option<Error>) {
         self.totals += totals;
         if error.is_some() {
@@ -232,7 +227,7 @@ impl Books {
         }
     }
 
-    /// Begins to wait for everything queued so far. The number is for [`told`](Self::told).
+    /// Starts a flush of all queued messages and returns its number for [`told`](Self::told).
     pub(super) fn flush(&mut self) -> u64 {
         self.flushes_ever += 1;
         self.flushes.push(Flush {
@@ -244,13 +239,12 @@ impl Books {
         self.flushes_ever
     }
 
-    /// Whether a flush is over.
     pub(super) fn is_told(&self, number: u64) -> bool {
         let mut flushes = self.flushes.iter();
         flushes.any(|f| f.number == number && f.told.is_some())
     }
 
-    /// Ends a flush: what it was told, or how things are now.
+    /// Removes a flush and returns its result, or the current state if it is incomplete.
     pub(super) fn told(&mut self, number: u64) -> Told {
         let at = self.flushes.iter().position(|f| f.number == number);
         let Some(flush) = at.map(|at| self.flushes.swap_remove(at)) else {
@@ -262,7 +256,6 @@ impl Books {
         }
     }
 
-    /// How things are now.
     pub(super) fn now(&self, queued: u64) -> Told {
         Told {
             totals: self.totals,
@@ -286,7 +279,11 @@ mod tests {
     }
 
     fn put(queue: &Sender<BoxedParcel>, n: usize) {
-        (0..n).for_each(|_| queue.try_send(Parcel::new()).expect("room"));
+        (0..n).for_each(|_| {
+            queue
+                .try_send(Parcel::new())
+                .expect("queue should have capacity")
+        });
     }
 
     fn stored(n: u64) -> Totals {
@@ -301,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flush_is_told_of_what_lies_before_it_and_of_nothing_behind() {
+    fn flush_reports_only_earlier_messages() {
         let (queue, mut books) = books();
         let mut hand = Vec::new();
         put(&queue, 3);
@@ -311,7 +308,7 @@ mod tests {
         put(&queue, 1);
         assert!(books.is_hurried() && books.queued() == 6);
         books.take_into(&mut hand, 100);
-        assert_eq!(hand.len(), 3, "none from beyond the first place");
+        assert_eq!(hand.len(), 3, "the batch should end at the first flush");
         books.take_into(&mut hand, 100);
         assert_eq!(hand.len(), 3);
         assert!(!books.is_told(first));
@@ -333,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flush_that_is_given_up_knows_what_it_waited_for() {
+    fn incomplete_flush_reports_remaining_messages() {
         let (queue, mut books) = books();
         let mut hand = Vec::new();
         put(&queue, 5);
@@ -344,17 +341,20 @@ mod tests {
         books.settle(stored(1), None, None);
         let number = books.flush();
         assert_eq!(books.told(number).queued, 13);
-        assert!(!books.is_hurried(), "nobody waits any more");
+        assert!(!books.is_hurried(), "no flush should be pending");
         let number = books.flush();
         books.settle(stored(2), None, None);
         assert!(!books.is_told(number));
         assert_eq!(books.take_back().len(), 11);
-        assert!(books.is_told(number), "nothing is left to wait for");
+        assert!(
+            books.is_told(number),
+            "draining the queue should complete the flush"
+        );
         assert_eq!(books.told(number).totals.returned, 11);
     }
 
     #[test]
-    fn what_is_dropped_moves_the_place_but_not_past_what_is_in_hand() {
+    fn flush_waits_for_in_flight_messages_after_drops() {
         let (queue, mut books) = books();
         let mut hand = Vec::new();
         put(&queue, 4);
@@ -362,16 +362,19 @@ mod tests {
         let number = books.flush();
         assert!(books.drop_oldest().is_some() && books.drop_oldest().is_some());
         assert!(books.drop_oldest().is_none());
-        assert!(!books.is_told(number), "two are on their way");
+        assert!(!books.is_told(number), "two messages are still in flight");
         books.settle(stored(2), None, None);
         let told = books.told(number);
         assert_eq!((told.totals.stored, told.totals.dropped), (2, 2));
         let empty = books.flush();
-        assert!(books.is_told(empty), "there is nothing to wait for");
+        assert!(
+            books.is_told(empty),
+            "an empty flush should complete immediately"
+        );
     }
 
     #[test]
-    fn numbers_add_up() {
+    fn totals_arithmetic() {
         let mut t = stored(5);
         t.failed(Outcome::NotApplied);
         t.failed(Outcome::Unknown);

@@ -1,4 +1,4 @@
-//! The publisher that lets messages wait in memory, so that calling it costs next to nothing.
+//! A publisher that queues messages in memory and sends them from a background thread.
 
 mod bell;
 mod books;
@@ -33,15 +33,16 @@ use {
 pub use parcel::Undelivered;
 pub use receipt::Receipt;
 
-/// How much longer than it was given a close waits for a pump that was called away.
+/// Extra time `close` waits for the sender after interrupting it.
 const GRACE: Duration = Duration::from_millis(400);
 
-/// Publishes to one topic from memory: messages wait in a queue and a thread of its own sends them in
-/// batches, in one round trip each. For the highest rates, and for callers that must not wait for a
-/// server.
+/// A publisher that queues messages in memory and sends them in batches from a background thread.
 ///
-/// Made by [`Streams::buffered`](crate::Streams::buffered), with the settings of the topic's entry in
-/// `Producers`. All handles of a topic share one queue, one thread and one connection.
+/// Use it for the highest throughput, or when callers must not wait for Redis. Each batch takes one
+/// round trip.
+///
+/// Created by [`Streams::buffered`](crate::Streams::buffered) and configured by the topic's entry
+/// in `Producers`. All handles for a topic share one queue, thread and connection.
 ///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
@@ -55,60 +56,64 @@ const GRACE: Duration = Duration::from_millis(400);
 /// # Ok(()) }
 /// ```
 ///
-/// # What is kept
+/// # Delivery guarantees
 ///
-/// The queue is memory: a crash of the process loses what waits in it. Messages of one partition are
-/// stored in the order in which they were enqueued; those with equal keys share a partition. A message
-/// that is certainly not stored is tried again, before any later one of its partition, until it is
-/// `RetryForMs` old, whether the server is away, takes nothing or lets nobody in; one that the server
-/// refuses for good fails alone; one whose answer was lost is never sent again and counts as unknown. After an unknown outcome the old append may yet land behind
-/// later messages. A message that was refused for now is given up when a later one of its partition was
-/// stored.
+/// Queued messages are lost if the process crashes. Messages with the same key go to the same
+/// partition, and are stored there in the order they were enqueued.
 ///
-/// Every message leaves the queue in exactly one way, and [`flush`](Self::flush) and
-/// [`close`](Self::close) tell the numbers.
+/// - After a connection, authentication or temporary server error, a message that was definitely
+///   not stored is retried until it is `RetryForMs` old, ahead of later messages for its partition.
+///   It fails instead if a later message for that partition was already stored.
+/// - A message that Redis rejects permanently fails without affecting the others.
+/// - A message whose reply was lost is counted as unknown and never resent. It may still be stored,
+///   possibly after later messages.
+///
+/// Every message has exactly one outcome. [`flush`](Self::flush) and [`close`](Self::close) report
+/// the counts.
 ///
 /// # When the queue is full
 ///
-/// [`enqueue`](Self::enqueue) waits for room, for up to `PublishTimeoutMs`, or drops the oldest message
-/// that waits, as `DropOldest` says; [`try_enqueue`](Self::try_enqueue) fails at once;
-/// [`enqueue_timeout`](Self::enqueue_timeout) waits as long as it is told.
+/// [`enqueue`](Self::enqueue) blocks for up to `PublishTimeoutMs`, or drops the oldest queued
+/// message if `DropOldest` is set. [`try_enqueue`](Self::try_enqueue) fails immediately.
+/// [`enqueue_timeout`](Self::enqueue_timeout) blocks for up to the given timeout.
 ///
-/// Dropping the last handle closes it, within `ShutdownTimeoutSeconds` (5 s) and half a second more.
+/// Dropping the last handle closes the publisher, blocking for up to `ShutdownTimeoutSeconds`
+/// (default 5 s) plus 0.5 s.
 pub struct BufferedPublisher {
     handle: Arc<Handle>,
-    /// What this handle was told before.
+    /// The totals at this handle's last report.
     told: Mutex<Totals>,
 }
 
-/// What became of the messages since the last report to this handle, those of other handles included.
+/// Message outcomes since this handle's last report, including messages enqueued through other
+/// handles.
 ///
-/// The numbers add up: each message that was enqueued is in one of them, once in the reports of one
-/// handle, or waits still.
+/// Each completed message is counted exactly once across the reports of a handle.
 #[derive(Debug)]
-#[must_use = "messages may be lost or wait still"]
+#[must_use = "messages may have been lost or may still be queued"]
 #[non_exhaustive]
 pub struct Flushed {
-    /// How many were stored.
+    /// Number of messages stored.
     pub stored: u64,
-    /// How many were given up and are certainly not stored.
+    /// Number of messages that failed and were definitely not stored.
     pub refused: u64,
-    /// How many may or may not be stored, because the answer was lost.
+    /// Number of messages that may have been stored, but whose reply was lost.
     pub unknown: u64,
-    /// How many were dropped to make room, under `DropOldest`.
+    /// Number of messages dropped from a full queue because of `DropOldest`.
     pub dropped: u64,
-    /// How many were given back by [`reclaim`](BufferedPublisher::reclaim) or
+    /// Number of messages returned by [`reclaim`](BufferedPublisher::reclaim) or
     /// [`close`](BufferedPublisher::close).
     pub returned: u64,
-    /// How many that were to be waited for wait still. They are tried on.
+    /// Number of messages covered by the flush that are still queued. The publisher keeps retrying
+    /// them.
     pub queued: u64,
-    /// The newest reason why messages were refused, unknown or dropped; or else why they wait or were given
-    /// back, if that is known.
+    /// The most recent error for a rejected, unknown or dropped message. If there are none, the
+    /// reason messages are still queued or were returned, if known.
     pub error: Option<Error>,
 }
 
 impl Flushed {
-    /// Whether all were stored: none was lost or given back, and none waits.
+    /// Returns `true` if all messages were stored.
     pub fn is_clean(&self) -> bool {
         self.lost() + self.returned + self.queued == 0
     }
@@ -117,22 +122,23 @@ impl Flushed {
         self.refused + self.unknown + self.dropped
     }
 
-    /// An error unless all were stored.
+    /// Returns `Ok` if all messages were stored.
     ///
     /// # Errors
     ///
-    /// The newest reason why messages were lost; when none was, [`ErrorKind::Timeout`] if some wait, or
-    /// [`ErrorKind::Stopped`] if they were given back.
+    /// Returns the most recent error if messages were lost. Otherwise returns
+    /// [`ErrorKind::Timeout`] if some are still queued, or [`ErrorKind::Stopped`] if some were
+    /// returned unsent.
     pub fn into_result(self) -> Result<()> {
         if self.is_clean() {
             return Ok(());
         }
         let (kind, what) = match self.queued {
             0 => {
-                let what = format!("{} message(s) were given back", self.returned);
+                let what = format!("{} message(s) returned unsent", self.returned);
                 (ErrorKind::Stopped, what)
             }
-            n => (ErrorKind::Timeout, format!("{n} message(s) wait still")),
+            n => (ErrorKind::Timeout, format!("{n} message(s) still queued")),
         };
         let unlost = Error::new(kind, "flush", what);
         let is_lost = self.lost() > 0;
@@ -144,18 +150,18 @@ impl Flushed {
     }
 }
 
-/// What [`BufferedPublisher::close`] leaves behind.
+/// The result of [`BufferedPublisher::close`].
 #[derive(Debug)]
-#[must_use = "messages may be lost or given back"]
+#[must_use = "messages may have been lost or returned unsent"]
 #[non_exhaustive]
 pub struct Closed {
-    /// What became of the messages; those given back here are among the `returned`.
+    /// Message outcomes. Its `returned` count includes the `undelivered` messages.
     pub report: Flushed,
-    /// What was certainly not stored when the time was up, oldest first.
+    /// Messages that were definitely not stored before the timeout, oldest first.
     pub undelivered: Vec<Undelivered>,
 }
 
-/// What keeps the pump running.
+/// Owns the sender thread and closes the publisher on drop.
 pub(crate) struct Handle {
     shared: Arc<Shared>,
     thread: Mutex<Option<thread::JoinHandle<()>>>,
@@ -182,7 +188,7 @@ impl BufferedPublisher {
         }
     }
 
-    /// Another handle, unless the publisher was closed.
+    /// Returns another handle, or `None` if the publisher is closed.
     pub(crate) fn upgrade(handle: &Weak<Handle>) -> Option<Self> {
         let handle = handle.upgrade().filter(|h| !h.shared.is_closing())?;
         Some(Self::of(handle))
@@ -196,55 +202,58 @@ impl BufferedPublisher {
         &self.shared().plan
     }
 
-    /// The topic it publishes to.
+    /// Returns the topic name.
     pub fn topic(&self) -> &str {
         &self.shared().plan.topic
     }
 
-    /// How many messages wait or are on their way.
+    /// Returns the number of queued and in-flight messages.
     pub fn queued(&self) -> u64 {
         self.shared().books.lock().queued()
     }
 
-    /// Copies a message into the queue. Allocates nothing once warm.
+    /// Copies a message into the queue. Does not allocate in steady state.
     ///
-    /// Returns at once while there is room. When there is none, it waits for up to `PublishTimeoutMs` or,
-    /// under `DropOldest`, drops the oldest message that waits.
+    /// If the queue is full, blocks for up to `PublishTimeoutMs`, or drops the oldest queued
+    /// message if `DropOldest` is set.
     ///
     /// # Errors
     ///
-    /// The message was not taken: it is too large or otherwise not fit to be published
-    /// ([`ErrorKind::TooLarge`], [`ErrorKind::Argument`]; here a message needs a type and has no dedupe
-    /// id), there was no room in time ([`ErrorKind::Full`]), or the publisher was closed ([`ErrorKind::Stopped`]).
+    /// On error the message is not queued.
+    ///
+    /// - [`ErrorKind::TooLarge`]: the message exceeds the size limit.
+    /// - [`ErrorKind::Argument`]: the message is invalid. It must have a type and no dedupe ID.
+    /// - [`ErrorKind::Full`]: the queue stayed full until the timeout.
+    /// - [`ErrorKind::Stopped`]: the publisher is closed.
     pub fn enqueue(&self, message: &Outgoing<'_>) -> Result<()> {
         self.shared().enqueue(message, None, self.shared().room())
     }
 
-    /// As [`enqueue`](Self::enqueue), but fails at once when there is no room, whatever the settings say.
+    /// Like [`enqueue`](Self::enqueue), but always fails immediately if the queue is full.
     ///
     /// # Errors
     ///
-    /// As for [`enqueue`](Self::enqueue).
+    /// See [`enqueue`](Self::enqueue).
     pub fn try_enqueue(&self, message: &Outgoing<'_>) -> Result<()> {
         self.shared().enqueue(message, None, Room::Now)
     }
 
-    /// As [`enqueue`](Self::enqueue), but waits for up to `timeout` when there is no room, whatever the
-    /// settings say.
+    /// Like [`enqueue`](Self::enqueue), but blocks for up to `timeout` if the queue is full,
+    /// regardless of the settings.
     ///
     /// # Errors
     ///
-    /// As for [`enqueue`](Self::enqueue).
+    /// See [`enqueue`](Self::enqueue).
     pub fn enqueue_timeout(&self, message: &Outgoing<'_>, timeout: Duration) -> Result<()> {
         self.shared().enqueue(message, None, Room::Within(timeout))
     }
 
-    /// As [`enqueue`](Self::enqueue), with a handle to learn what becomes of the message. Allocates that
-    /// handle.
+    /// Like [`enqueue`](Self::enqueue), but allocates and returns a [`Receipt`] for the message's
+    /// result.
     ///
     /// # Errors
     ///
-    /// As for [`enqueue`](Self::enqueue).
+    /// See [`enqueue`](Self::enqueue).
     pub fn enqueue_tracked(&self, message: &Outgoing<'_>) -> Result<Receipt> {
         let (tell, receipt) = Receipt::new();
         let room = self.shared().room();
@@ -252,11 +261,11 @@ impl BufferedPublisher {
         Ok(receipt)
     }
 
-    /// Sends what is queued without waiting for more, and blocks for up to `timeout` until all that was
-    /// enqueued before has been settled. What is not settled by then stays queued.
+    /// Sends queued messages immediately and blocks for up to `timeout` until each has been stored
+    /// or has failed.
     ///
-    /// Reports everything since the last report to this handle; give each thread that flushes a
-    /// [clone](Clone) of its own, or two of them share one report.
+    /// Messages that do not complete in time stay queued. The report covers everything since this
+    /// handle's last report, so give each flushing thread its own [clone](Clone).
     pub fn flush(&self, timeout: Duration) -> Flushed {
         let shared = self.shared();
         let until = after(timeout);
@@ -273,20 +282,22 @@ impl BufferedPublisher {
         self.report(told)
     }
 
-    /// Takes everything out of the queue, oldest first, but for the batch that is being made or sent: for
-    /// a caller that gives up on the server, or knows another place for it. Those who await these
-    /// messages learn that they were not stored. Does not wait.
-    #[must_use = "these messages are not stored, and nobody else has them"]
+    /// Removes and returns all queued messages, oldest first, without blocking.
+    ///
+    /// Use it to redirect messages during an outage. The batch being assembled or sent is not
+    /// included. The receipts of the returned messages report that they were not stored.
+    #[must_use = "the returned messages were not stored and are lost if dropped"]
     pub fn reclaim(&self) -> Vec<Undelivered> {
         self.shared().take_back()
     }
 
-    /// Takes no more messages, blocks for up to `timeout` until those that wait are stored, and gives back
-    /// what is left, for all handles. Callers that wait for room are turned away. After `timeout` the
-    /// connection is cut, and messages on their way at that moment count as unknown; it returns within half
-    /// a second more.
+    /// Closes the publisher for all handles and returns the messages that could not be sent.
     ///
-    /// Closing again reports what the first one left.
+    /// Rejects new messages and blocked `enqueue` calls, then waits for up to `timeout` for the
+    /// queue to drain. After `timeout` it closes the connection, counts in-flight messages as
+    /// unknown, and returns within 0.5 s.
+    ///
+    /// A second call reports only what the first did not.
     pub fn close(&self, timeout: Duration) -> Closed {
         let (told, undelivered) = self.handle.close(timeout);
         Closed {
@@ -299,10 +310,10 @@ impl BufferedPublisher {
         &self.handle.shared
     }
 
-    /// What is new to this handle.
+    /// Builds a report of the changes since this handle's last report.
     fn report(&self, told: Told) -> Flushed {
         let mut before = self.told.lock();
-        // another flush by this handle may have been told more meanwhile
+        // A concurrent flush on this handle may have reported newer totals.
         let totals = told.totals.max(*before);
         let new = totals - *before;
         *before = totals;
@@ -328,7 +339,8 @@ impl BufferedPublisher {
     }
 }
 
-/// A handle of the same queue. Its reports begin where those of this one are.
+/// Creates another handle to the same queue. Its first report starts from this handle's last
+/// report.
 impl Clone for BufferedPublisher {
     fn clone(&self) -> Self {
         Self {
@@ -357,7 +369,8 @@ impl Handle {
             shared.interrupt.cut(STOP);
             if !shared.has_ended(GRACE) {
                 log::error!(
-                    "buffered publisher of {}: its thread does not end",
+                    "sender thread did not stop in time (event=buffered_stop_timeout \
+                     topic={})",
                     shared.plan.topic
                 );
                 shared.bell.leave();
@@ -371,7 +384,7 @@ impl Handle {
         drop(books);
         let thread = self.thread.lock().take();
         if let Some(thread) = thread.filter(|_| ended) {
-            // what it panicked with, it has said
+            // A panic has already been logged.
             let _ = thread.join();
         }
         (told, left)
@@ -384,8 +397,9 @@ impl Drop for Handle {
         if !left.is_empty() {
             let reason = self.shared.reason(told.trouble).map(|e| format!(": {e}"));
             log::error!(
-                "buffered publisher of {}: abandoned {} message(s) that were not stored by the time it was \
-                 dropped{}",
+                "buffered publisher was dropped with unsent messages{2} \
+                 (event=buffered_abandoned topic={0} count={1}); call `close` to recover \
+                 unsent messages",
                 self.shared.plan.topic,
                 left.len(),
                 reason.unwrap_or_default()
@@ -441,7 +455,7 @@ mod tests {
         Arc::new(Shared::new(plan, settings))
     }
 
-    /// A handle without a pump.
+    /// Creates a handle without a sender thread.
     fn handle(shared: &Arc<Shared>) -> BufferedPublisher {
         BufferedPublisher::of(Arc::new(Handle {
             shared: Arc::clone(shared),
@@ -450,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pump_that_panics_leaves_nobody_waiting() {
+    fn sender_panic_unblocks_all_waiters() {
         let shared = shared(ProducerSettings::new("orders"));
         let publisher = handle(&shared);
         let m = Outgoing::new("T", "B");
@@ -468,7 +482,10 @@ mod tests {
             assert_eq!((flushed.unknown, flushed.returned), (2, 3), "{flushed:?}");
         });
         for (i, receipt) in tracked.iter_mut().enumerate() {
-            let e = receipt.wait(LONG).expect("settled").unwrap_err();
+            let e = receipt
+                .wait(LONG)
+                .expect("receipt should have a result")
+                .unwrap_err();
             let outcome = [Outcome::NotApplied, Outcome::Unknown][usize::from(i < 2)];
             assert_eq!((e.kind(), e.outcome()), (ErrorKind::Stopped, outcome));
         }
@@ -480,7 +497,7 @@ mod tests {
         assert_eq!((status.queued, status.unknown), (0, 2));
     }
 
-    /// All there is to a message.
+    /// Formats every field of a message for comparison.
     fn parts(m: &Outgoing<'_>) -> String {
         let texts = [m.key, m.message_type, m.body, m.correlation_id];
         let (trace, headers, p) = (m.traceparent, &m.headers, m.partition);
@@ -488,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_comes_back_as_it_was_given() {
+    fn reclaimed_message_is_unchanged() {
         let shared = shared(ProducerSettings::new("orders"));
         let publisher = handle(&shared);
         let full = Outgoing::new("T\0", "b\r\n$1")
@@ -520,13 +537,13 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_is_queued_behind_the_last_look_is_not_taken() {
+    fn enqueue_after_final_drain_is_rejected() {
         let shared = shared(ProducerSettings::new("orders").max_queue(1));
         let publisher = handle(&shared);
         let m = Outgoing::new("T", "B");
         publisher.enqueue(&m).unwrap();
         let late = thread::scope(|s| {
-            // they wait for room until the pump has gone
+            // These callers block on the full queue until the sender exits.
             let wait = || s.spawn(|| publisher.enqueue_timeout(&m, LONG));
             let late: Vec<_> = (0..4).map(|_| wait()).collect();
             while shared.plan.counts.status("orders").queued < 5 {
@@ -537,7 +554,7 @@ mod tests {
                 .map(|t| t.join().unwrap())
                 .collect::<Vec<_>>()
         });
-        // the last look may have seen some of them
+        // The final drain may have included some of the late messages.
         let seen = 1 + late.iter().filter(|r| r.is_ok()).count();
         let refused = late.iter().filter_map(|r| r.as_ref().err());
         for e in refused {

@@ -1,4 +1,4 @@
-//! A message that waits: copied once, into the bytes that will be sent. The buffers go round.
+//! Queued messages, encoded once into pooled buffers.
 
 use std::fmt;
 
@@ -12,37 +12,36 @@ use crate::{
 
 use super::super::{Encoder, Outgoing, Packing, PublishPlan, encoder::fields};
 
-/// What of a message decides its partition.
+/// Determines a message's partition.
 #[derive(Clone, Copy, Debug)]
 enum Route {
     Partition(u32),
-    /// The hash of its key: the topic may not be known yet.
+    /// The key hash. The partition count may not be known yet.
     Key(u64),
-    /// It takes its turn.
     Turn,
 }
 
-/// A message that waits. Reused.
+/// A reusable buffer holding one encoded message.
 #[derive(Debug)]
 pub(super) struct Parcel {
-    /// The fields of its entry as arguments of a command.
+    /// The entry's fields, encoded as RESP arguments.
     fields: Vec<u8>,
     pairs: usize,
-    /// The bytes of its body.
+    /// Body length in bytes.
     body: usize,
     route: Route,
-    /// When it was queued, on the coarse clock.
+    /// Enqueue time on the coarse clock.
     queued_ms: u64,
-    /// How often the connection broke while it was being sent.
+    /// Number of connection failures while this message was being sent.
     pub(super) broken_sends: u32,
     packing: Packing,
     receipt: Option<Sender<Result<StreamId>>>,
 }
 
-/// What a field takes at most beside its value: its name, and the marks of both.
+/// Upper bound on the bytes a field needs for its name and RESP framing.
 const AROUND_PAIR: usize = 32;
 
-/// How it goes from hand to hand: one pointer.
+/// Boxed so that channels move only a pointer.
 pub(super) type BoxedParcel = Box<Parcel>;
 
 impl Parcel {
@@ -59,7 +58,7 @@ impl Parcel {
         })
     }
 
-    /// Copies a message. Everything that can be refused before a server is asked is refused here.
+    /// Validates and encodes a message.
     pub(super) fn fill(
         &mut self,
         plan: &PublishPlan,
@@ -84,7 +83,6 @@ impl Parcel {
         Ok(())
     }
 
-    /// Its partition.
     pub(super) fn partition(&self, encoder: &Encoder) -> Result<u32> {
         match self.route {
             Route::Partition(p) => encoder.check(p),
@@ -93,11 +91,11 @@ impl Parcel {
         }
     }
 
-    /// Adds the command that appends it to its partition.
+    /// Encodes the command that appends this message to `partition`.
     pub(super) fn write(&self, out: &mut Vec<u8>, encoder: &Encoder, partition: u32) {
         if encoder.payloads().takes(self.body) {
             let mut c = Cursor::new(&self.fields, 0);
-            // the name of the first field, which is the body, and then the body
+            // The first field is the body: skip its name, then find the end of its value.
             let mut end = || c.text().map_or(0, |_| c.at());
             let (start, end) = (end(), end());
             let parts = (&self.fields[start..end], &self.fields[end..]);
@@ -107,7 +105,6 @@ impl Parcel {
         out.extend_from_slice(&self.fields);
     }
 
-    /// Its fields, by what they mean.
     fn fields(&self) -> impl Iterator<Item = (Field, &[u8])> {
         let mut c = Cursor::new(&self.fields, 0);
         std::iter::from_fn(move || match (c.text(), c.text()) {
@@ -118,7 +115,7 @@ impl Parcel {
         })
     }
 
-    /// Its type, and the trace that it takes along; empty where it has none.
+    /// Returns the message type and `traceparent`, each empty if absent.
     pub(super) fn type_and_trace(&self) -> [&[u8]; 2] {
         let mut found = [&b""[..]; 2];
         for (field, value) in self.fields() {
@@ -131,20 +128,19 @@ impl Parcel {
         found
     }
 
-    /// The bytes of its fields.
+    /// Returns the encoded size in bytes.
     pub(super) fn len(&self) -> usize {
         self.fields.len()
     }
 
-    /// How long it has been queued, in milliseconds.
     pub(super) fn age_ms(&self) -> u64 {
         clock::coarse_ms().saturating_sub(self.queued_ms)
     }
 
-    /// Tells whoever awaits its result. Only the first time counts.
+    /// Sends the result to the receipt, if any. Later calls have no effect.
     pub(super) fn tell(&mut self, result: impl FnOnce() -> Result<StreamId>) {
         if let Some(receipt) = self.receipt.take() {
-            // nobody may be waiting any more
+            // The receipt may have been dropped.
             let _ = receipt.try_send(result());
         }
     }
@@ -154,15 +150,15 @@ impl Parcel {
     }
 }
 
-/// Empty parcels. They keep their memory as long as it is little, so that a burst of large messages is
-/// not paid for ever after.
+/// A pool of message buffers, limited in size so that a burst of large messages does not pin
+/// memory.
 #[derive(Debug)]
 pub(super) struct Pool {
     put: Sender<BoxedParcel>,
     take: Receiver<BoxedParcel>,
 }
 
-/// About the most that empty parcels keep.
+/// Approximate memory limit of the pool.
 const POOL_BYTES: usize = 16 << 20;
 
 impl Pool {
@@ -176,20 +172,20 @@ impl Pool {
     }
 
     pub(super) fn put(&self, parcel: BoxedParcel) {
-        // as if all were of this size, which costs no counter that threads fight over
+        // Estimate from this buffer's size, to avoid a contended byte counter.
         if self.put.len().saturating_mul(parcel.kept()) <= POOL_BYTES {
             let _ = self.put.try_send(parcel);
         }
     }
 }
 
-/// A message that a [`BufferedPublisher`](crate::BufferedPublisher) gives back: it is certainly not
+/// A message returned by a [`BufferedPublisher`](crate::BufferedPublisher). It was definitely not
 /// stored.
 pub struct Undelivered(pub(super) BoxedParcel);
 
 impl Undelivered {
-    /// The message as it was given, to be published or enqueued again. A trace context that was asked
-    /// for when it was enqueued is part of it.
+    /// Returns the original message for republishing, including any trace context captured when it
+    /// was enqueued.
     pub fn message(&self) -> Outgoing<'_> {
         let mut m = Outgoing::default();
         for (field, value) in self.0.fields() {
@@ -221,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn empty_parcels_are_kept_but_not_their_bulk() {
+    fn pool_limits_retained_memory() {
         let pool = Pool::new(100);
         let of = |bytes| {
             let mut parcel = Parcel::new();
@@ -231,11 +227,15 @@ mod tests {
         (0..50).for_each(|_| pool.put(of(1000)));
         assert_eq!(pool.put.len(), 50);
         (0..50).for_each(|_| pool.put(of(1 << 20)));
-        assert_eq!(pool.put.len(), 50, "with so many, none so large");
+        assert_eq!(pool.put.len(), 50, "large buffers should be discarded");
         (0..60).for_each(|_| pool.put(of(10)));
         assert_eq!(pool.put.len(), 100);
         (0..100).for_each(|_| assert!(pool.take().kept() > 0));
-        assert_eq!(pool.take().kept(), 0, "a new one");
+        assert_eq!(
+            pool.take().kept(),
+            0,
+            "an empty pool should create a new buffer"
+        );
         (0..50).for_each(|_| pool.put(of(1 << 20)));
         assert!((10..=20).contains(&pool.put.len()), "{}", pool.put.len());
     }

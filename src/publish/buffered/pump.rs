@@ -1,4 +1,4 @@
-//! The thread that sends what waits, batch by batch, each settled before the next is taken.
+//! The sender thread. It completes each batch before taking the next.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,30 +23,28 @@ use super::{
     shared::Shared,
 };
 
-/// The longest pause between two tries.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
-/// So often the connection may break while one large message is on its way. Then it is taken for larger
-/// than the server accepts.
+/// After this many connection failures, a large message is assumed to exceed the server's size
+/// limit.
 const MAX_BROKEN_SENDS: u32 = 3;
 
-/// What becomes of a message that was tried.
+/// The result of one attempt to send a message.
 #[derive(Debug)]
 enum Fate {
-    /// Its answer is still to come.
+    /// Awaiting the reply.
     Sent,
     Stored(StreamId),
-    /// It is certainly not stored, and may be tried again.
+    /// Definitely not stored; may be retried.
     Again(Error),
-    /// It is given up.
+    /// Failed permanently.
     Lost(Error),
 }
 
 impl Fate {
-    /// Of a message that failed with this error.
     fn of(e: Error) -> Self {
-        // Whom the server lets in is put right while messages wait, and is about none of them. Nor is being
-        // called away in the middle: then they are given back.
+        // Connection and authentication errors are not specific to a message and can be fixed while
+        // it waits. Interrupted messages are kept so that `close` can return them.
         let is_outside = matches!(e.kind(), ErrorKind::Connect | ErrorKind::Stopped)
             || e.server_class() == Some(Auth);
         if e.outcome() == Outcome::NotApplied && (e.is_retryable() || is_outside) {
@@ -57,16 +55,15 @@ impl Fate {
     }
 }
 
-/// What a pump owns.
 pub(super) struct Pump {
     shared: Arc<Shared>,
     link: Link,
-    /// The batch, in the order of the queue; what was settled has left it.
+    /// The incomplete messages of the current batch, in queue order.
     hand: Vec<BoxedParcel>,
-    /// Of the first messages in hand, which are tried at the moment.
+    /// Results for the prefix of the batch that is being sent.
     fates: Vec<Fate>,
     routes: Vec<u32>,
-    /// Reused in between.
+    /// Scratch buffers, reused between attempts.
     again: Vec<BoxedParcel>,
     taken: Vec<bool>,
     pauses: IdleLadder,
@@ -91,17 +88,19 @@ impl Pump {
         }
     }
 
-    /// Sends what is queued until it is told to end.
     pub(super) fn run(self) {
         self.until_end(Self::pump);
     }
 
-    /// Does its `work`. However that ends, nobody is left waiting.
+    /// Runs `work`, then releases all waiters, even after a panic.
     fn until_end(mut self, work: impl FnOnce(&mut Self)) {
         let ran = foreign::call(|| work(&mut self));
         if ran.is_err() {
-            let why = "the pump panicked while it had the message in hand";
-            log::error!("buffered publisher of {}: {why}", self.shared.plan.topic);
+            let why = "sender thread panicked with messages in flight";
+            log::error!(
+                "{why} (event=buffered_sender_panicked topic={})",
+                self.shared.plan.topic
+            );
             let lost = self.about(Error::new(ErrorKind::Stopped, "publish", why));
             let lost = lost.with_outcome(Outcome::Unknown);
             self.fates.clear();
@@ -127,8 +126,8 @@ impl Pump {
         self.shared.interrupt.bits() & STOP != 0
     }
 
-    /// Takes a batch in hand: when enough is there, when the oldest message has waited long enough, or
-    /// when somebody waits for it. False when there will be no more.
+    /// Collects a batch until it is full, the oldest message reaches `MaxWaitMs`, or a flush is
+    /// pending. Returns `false` on shutdown.
     fn collect(&mut self) -> bool {
         let shared = Arc::clone(&self.shared);
         let most = shared.settings.max_batch as usize;
@@ -156,7 +155,7 @@ impl Pump {
         false
     }
 
-    /// Tries the first messages in hand: as many as make up a piece.
+    /// Makes one attempt to send the next chunk of the batch.
     fn deliver(&mut self) {
         let by = Deadline::after(self.shared.plan.timeout);
         self.fates.clear();
@@ -171,10 +170,9 @@ impl Pump {
                 }
                 keep_order(&mut self.fates, &self.routes, &mut self.taken);
             }
-            // told to end
             Err(e) if e.kind() == ErrorKind::Stopped => return,
-            // None of them was sent, and it is about none of them. Rights may be granted while they wait, but
-            // settings that do not fit the topic stay as they are.
+            // Nothing was sent. Retry unless the settings conflict with the topic: other problems,
+            // such as missing permissions, can be fixed at run time.
             Err(e) => self.fates.extend(self.hand.iter().map(|_| match e.kind() {
                 ErrorKind::Config => Fate::Lost(e.again()),
                 _ => Fate::Again(e.again()),
@@ -188,7 +186,7 @@ impl Pump {
         }
     }
 
-    /// Writes the commands of a piece.
+    /// Encodes the commands of one chunk.
     fn write(&mut self, encoder: &Encoder) {
         let out = self.link.out();
         out.clear();
@@ -208,7 +206,7 @@ impl Pump {
         }
     }
 
-    /// Does it under a span about the piece, which knows what became of it.
+    /// Runs `exchange` inside a trace span that records the chunk's results.
     #[cold]
     fn under_span(&mut self, exchange: impl FnOnce(&mut Self)) {
         let shared = Arc::clone(&self.shared);
@@ -231,7 +229,7 @@ impl Pump {
         }
     }
 
-    /// Sends the piece and takes the answers to it.
+    /// Sends the chunk and reads its replies.
     fn exchange(&mut self, encoder: &Encoder, by: Deadline) {
         if self.link.out().is_empty() {
             return;
@@ -262,19 +260,19 @@ impl Pump {
         }
     }
 
-    /// What became of a piece that did not go out whole.
+    /// Records the results of a partially written chunk.
     fn unsent(&mut self, e: &Error) {
         let mut sent = self.fates.iter_mut().zip(&mut self.hand).rev();
         let mut sent = sent.by_ref().filter(|(f, _)| matches!(f, Fate::Sent));
-        // The server does not run a command it has only a part of, and the last one it has not whole.
+        // The last command is incomplete, so the server cannot have executed it.
         if let Some((fate, parcel)) = sent.next() {
             let again = e.again().with_outcome(Outcome::NotApplied);
             parcel.broken_sends += 1;
             let hopeless = parcel.len() >= PIECE_BYTES && parcel.broken_sends >= MAX_BROKEN_SENDS;
             *fate = if hopeless {
                 let what = format!(
-                    "{}; {MAX_BROKEN_SENDS} times the connection broke while this message was sent: is it \
-                     larger than the server accepts (proto-max-bulk-len)?",
+                    "{}; the connection failed {MAX_BROKEN_SENDS} times while sending this \
+                     message, which may exceed the server's proto-max-bulk-len",
                     again.message()
                 );
                 Fate::Lost(again.saying(what))
@@ -285,7 +283,7 @@ impl Pump {
         sent.for_each(|(fate, _)| *fate = Fate::of(e.again()));
     }
 
-    /// The messages that were sent and have no answer yet will have none.
+    /// Marks every message still awaiting a reply as having an unknown outcome.
     fn unanswered(&mut self, e: &Error) {
         let sent = self.fates.iter_mut().filter(|f| matches!(f, Fate::Sent));
         sent.for_each(|fate| *fate = Fate::Lost(e.again().with_outcome(Outcome::Unknown)));
@@ -295,8 +293,8 @@ impl Pump {
         self.shared.plan.about(e)
     }
 
-    /// Settles the messages that were tried; those that may be tried again stay in hand, in their order.
-    /// Returns why they have to wait.
+    /// Completes the attempted messages, keeping retryable ones in order. Returns the first
+    /// retryable error.
     fn settle(&mut self) -> Option<Error> {
         let shared = Arc::clone(&self.shared);
         let retry_ms = clock::ceil_ms(shared.settings.retry_for);
@@ -316,7 +314,7 @@ impl Pump {
                     continue;
                 }
                 Fate::Again(e) | Fate::Lost(e) => e,
-                Fate::Sent => unreachable!("every message that was sent has a fate"),
+                Fate::Sent => unreachable!("every sent message should have a result"),
             };
             totals.failed(e.outcome());
             shared.plan.counts.failed(&e);
@@ -334,14 +332,15 @@ impl Pump {
             && let Some(n) = self.losses.permit()
         {
             log::error!(
-                "buffered publisher of {}: {} message(s) given up: {e}{}",
+                "failed to publish buffered messages, not retrying: {e} \
+                 (event=buffered_publish_failed topic={} count={}){}",
                 shared.plan.topic,
                 totals.lost(),
                 HeldBack(n)
             );
         }
         shared.plan.counts.sub(Count::Queued, totals.all());
-        // that it was called away says nothing about why they waited until then
+        // An interruption must not replace the error that delayed the messages.
         let tried = trouble.as_ref().filter(|e| e.kind() != ErrorKind::Stopped);
         let waits = tried.map(Error::again);
         shared.books.lock().settle(totals, lost, waits);
@@ -349,13 +348,13 @@ impl Pump {
         trouble
     }
 
-    /// Lets some time pass before the next try.
     fn pause(&mut self, e: &Error) {
         if let Some(n) = self.trouble.permit() {
-            // before the log is written: that may take its time, or publish by way of this queue
+            // Release the lock before logging: the logger may block or publish to this queue.
             let queued = self.shared.books.lock().queued();
             log::warn!(
-                "buffered publisher of {}: {e}; trying again, {queued} message(s) wait{}",
+                "failed to publish buffered messages, retrying: {e} \
+                 (event=buffered_publish_retry topic={} queued={queued}){}",
                 self.shared.plan.topic,
                 HeldBack(n)
             );
@@ -365,8 +364,8 @@ impl Pump {
     }
 }
 
-/// A message that was refused is tried again only while none that came after it in its partition may be
-/// stored: otherwise it would end up behind it.
+/// Preserves ordering by failing retryable messages if a later message for the same partition may
+/// have been stored.
 fn keep_order(fates: &mut [Fate], routes: &[u32], taken: &mut Vec<bool>) {
     if !fates.iter().any(|f| matches!(f, Fate::Again(_))) {
         return;
@@ -382,7 +381,8 @@ fn keep_order(fates: &mut [Fate], routes: &[u32], taken: &mut Vec<bool>) {
             Fate::Lost(e) => taken[route] |= e.outcome() != Outcome::NotApplied,
             Fate::Again(e) if taken[route] => {
                 let what = format!(
-                    "{}; not tried again, since a later message of the partition is stored",
+                    "{}; not retried because a later message for the partition may already \
+                     be stored",
                     e.message()
                 );
                 *fate = Fate::Lost(e.again().saying(what));
@@ -397,17 +397,17 @@ mod tests {
     use super::*;
 
     impl Pump {
-        /// Takes so many messages in hand, and panics.
+        /// Takes `n` messages from the queue, then panics.
         pub(in super::super) fn panics_with(self, n: usize) {
             self.until_end(|pump| {
                 pump.shared.books.lock().take_into(&mut pump.hand, n);
-                panic!("as the test wants it");
+                panic!("injected panic");
             });
         }
     }
 
     #[test]
-    fn what_is_tried_again_never_lands_behind_its_successors() {
+    fn retries_never_reorder_a_partition() {
         let refused = || Error::server("publish", b"OOM no memory");
         let lost = |outcome| Error::new(ErrorKind::Io, "publish", "gone").with_outcome(outcome);
         let fate = |c: char| match c {

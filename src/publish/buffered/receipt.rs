@@ -1,4 +1,4 @@
-//! What becomes of one message of many.
+//! Per-message results for buffered publishing.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::{
     error::{Error, ErrorKind, Outcome},
 };
 
-/// The result of one message that was enqueued, to be waited for. Dropping it changes nothing about the
+/// A handle for waiting on the result of an enqueued message. Dropping it does not cancel the
 /// message.
 #[derive(Debug)]
 pub struct Receipt {
@@ -23,16 +23,17 @@ impl Receipt {
         (tell, Self { from, told: None })
     }
 
-    /// Blocks for up to `timeout` until it is known what became of the message: its id, or why it was given
-    /// up, and [`Error::outcome`] tells whether it may be stored all the same. `None` when nothing is known
-    /// yet: it is queued still, or on its way. May be called again.
+    /// Blocks for up to `timeout` and returns the message's stream ID or error.
+    ///
+    /// Returns `None` if the message is still queued or in flight. May be called repeatedly. After
+    /// an error, [`Error::outcome`] indicates whether the message may have been stored.
     pub fn wait(&mut self, timeout: Duration) -> Option<Result<StreamId>> {
         if self.told.is_none() {
             self.told = match self.from.recv_timeout(timeout) {
                 Ok(result) => Some(result),
                 Err(RecvTimeoutError::Timeout) => None,
                 Err(RecvTimeoutError::Disconnected) => {
-                    let what = "the publisher ended without saying what became of the message";
+                    let what = "the publisher stopped without reporting a result";
                     let e = Error::new(ErrorKind::Stopped, "await a message", what);
                     Some(Err(e.with_outcome(Outcome::Unknown)))
                 }

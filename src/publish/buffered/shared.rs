@@ -1,4 +1,4 @@
-//! The queue between those who call and the pump, and what is done when it is full or has ended.
+//! The queue shared by callers and the sender thread, with overflow and shutdown handling.
 
 use std::{
     sync::{
@@ -26,27 +26,25 @@ use super::{
     parcel::{BoxedParcel, Pool, Undelivered},
 };
 
-/// As many threads may be about to queue a message, each with a buffer in hand, before one too many is
-/// made.
+/// Extra pool capacity for buffers held by concurrent `enqueue` calls.
 const CALLERS: usize = 64;
 
-/// What the handles and the pump share.
 pub(super) struct Shared {
     pub(super) plan: Arc<PublishPlan>,
     pub(super) settings: ProducerSettings,
-    /// Messages are taken out of it by way of the books alone.
+    /// The receiving end is owned by [`Books`].
     pub(super) queue: Sender<BoxedParcel>,
     pub(super) pool: Pool,
     pub(super) bell: Bell,
     pub(super) interrupt: Arc<Interrupt>,
     pub(super) books: Mutex<Books>,
-    /// Messages have left the queue, or the pump has ended.
+    /// Notified when messages complete or the sender exits.
     pub(super) settled: Condvar,
     pub(super) closing: AtomicBool,
     pub(super) drops: Mutex<Quiet>,
 }
 
-/// What is done about a full queue.
+/// The action to take when the queue is full.
 #[derive(Clone, Copy)]
 pub(super) enum Room {
     Now,
@@ -60,7 +58,6 @@ impl Shared {
         let (queue, messages) = bounded(room);
         let interrupt = Arc::<Interrupt>::default();
         Self {
-            // all there can be at a time: queued, with the pump, about to be queued
             pool: Pool::new(room + batch + CALLERS),
             bell: Bell::new(Arc::clone(&interrupt)),
             books: Mutex::new(Books::new(messages)),
@@ -74,7 +71,6 @@ impl Shared {
         }
     }
 
-    /// What the settings say about a full queue.
     pub(super) fn room(&self) -> Room {
         if self.settings.drop_oldest {
             Room::DropOldest
@@ -97,7 +93,7 @@ impl Shared {
             self.pool.put(parcel);
             return Err(self.refused(e));
         }
-        // before it can be settled
+        // Count first, because the sender may complete the message immediately.
         self.plan.counts.add(Count::Queued, 1);
         if let Err((mut parcel, e)) = self.push(parcel, room) {
             self.plan.counts.sub(Count::Queued, 1);
@@ -111,8 +107,7 @@ impl Shared {
         Ok(())
     }
 
-    /// The pump has gone. What it did not see any more, such as the message of a caller that waited for
-    /// room until then, was not taken.
+    /// Rejects a message that was enqueued after the sender's final drain.
     #[cold]
     fn take_late(&self) -> Result<()> {
         let late = self.books.lock().take_late();
@@ -175,7 +170,8 @@ impl Shared {
         let permit = self.drops.lock().permit();
         if let Some(n) = permit {
             log::error!(
-                "buffered publisher of {}: the queue is full, {} messages; dropping the oldest{}",
+                "queue is full, dropping the oldest message (event=buffered_queue_overflow \
+                 topic={} capacity={}){}",
                 self.plan.topic,
                 self.settings.max_queue,
                 HeldBack(n)
@@ -187,7 +183,7 @@ impl Shared {
         self.closing.load(Ordering::Relaxed)
     }
 
-    /// Takes everything that waits out of the queue, and tells whoever awaits it.
+    /// Drains the queue and fails the receipts of the drained messages.
     pub(super) fn take_back(&self) -> Vec<Undelivered> {
         let mut back = self.books.lock().take_back();
         self.settled.notify_all();
@@ -201,19 +197,19 @@ impl Shared {
         self.plan.counts.add(Count::Returned, n);
         for m in messages {
             m.0.tell(|| {
-                let what = "given back before it was sent";
+                let what = "message was returned unsent";
                 Err(self.about(Error::new(ErrorKind::Stopped, "publish", what)))
             });
         }
     }
 
-    /// Keeps what waits in the queue for whoever closes.
+    /// Drains the queue and stores the messages for `close` to return.
     pub(super) fn sweep(&self) {
         let back = self.take_back();
         self.books.lock().keep(back);
     }
 
-    /// The pump's last word: what it has in hand was never sent, and it looks at the queue no more.
+    /// Records that the sender has exited, leaving the given messages unsent.
     pub(super) fn pump_ended(&self, in_hand: impl Iterator<Item = Undelivered>) {
         let mut in_hand: Vec<_> = in_hand.collect();
         self.closing.store(true, Ordering::Relaxed);
@@ -226,7 +222,7 @@ impl Shared {
         let mut books = self.books.lock();
         books.settle(returned, None, None);
         books.keep(in_hand);
-        // the last look: what is queued behind it is late
+        // Final drain. Later messages are rejected by `take_late`.
         let mut back = books.take_back();
         self.give_back(&mut back);
         books.keep(back);
@@ -235,8 +231,8 @@ impl Shared {
         self.settled.notify_all();
     }
 
-    /// Why messages were not stored: what the last try came to, or that the server is down, when the
-    /// first try is still at that.
+    /// Returns the last send error, or the current outage if the first attempt is still in
+    /// progress.
     pub(super) fn reason(&self, trouble: Option<Error>) -> Option<Error> {
         trouble.or_else(|| {
             let down = Gate::of(&self.plan.target).down()?;
@@ -260,7 +256,7 @@ impl Shared {
     #[cold]
     fn full(&self, waited: Duration) -> Error {
         let what = format!(
-            "the queue is full: {} messages, and no room came within {} ms",
+            "the queue is full ({} messages) after waiting {} ms",
             self.settings.max_queue,
             waited.as_millis()
         );
@@ -270,13 +266,13 @@ impl Shared {
     #[cold]
     pub(super) fn dropped(&self) -> Error {
         let what = format!(
-            "dropped to make room in the full queue of {} messages, as DropOldest says",
+            "message dropped because the queue is full ({} messages) and DropOldest is set",
             self.settings.max_queue
         );
         self.about(Error::new(ErrorKind::Full, "publish", what))
     }
 
-    /// Waits for the pump's end.
+    /// Waits for the sender to exit. Returns `false` on timeout.
     pub(super) fn has_ended(&self, time: Duration) -> bool {
         let until = after(time);
         let mut books = self.books.lock();

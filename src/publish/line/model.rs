@@ -1,4 +1,4 @@
-//! Every order in which callers, answers and deadlines can meet on a line.
+//! Loom models of the multiplexer, covering interleavings of callers, replies and timeouts.
 
 use std::io;
 
@@ -7,13 +7,12 @@ use loom::thread;
 use super::*;
 use crate::sync::Condvar;
 
-/// The time that a caller brings.
 #[derive(Clone, Copy)]
 enum Time {
     Enough,
-    /// None at all: to this one the line was silent for all of it.
+    /// A zero timeout, so the connection appears silent for the whole call.
     None,
-    /// None any more: it was spent elsewhere.
+    /// A long timeout that expired before the call.
     Spent,
 }
 
@@ -28,35 +27,35 @@ impl Time {
     }
 }
 
-/// A server that answers a command of one letter with that letter.
+/// A server that echoes single-byte commands.
 struct Echo {
     pipe: Mutex<Pipe>,
     something: Condvar,
-    /// The answer after which nothing more should be sent.
+    /// The reply that closes the connection to new calls.
     last: Option<u8>,
-    /// The commands of those who have no time.
+    /// The commands of callers with expired deadlines.
     hasty: Vec<u8>,
-    /// Whether those who have no time to wait for an answer hear none.
+    /// Whether reads with a zero timeout always time out.
     is_slow: bool,
 }
 
 struct Pipe {
     taken: Vec<u8>,
     answers: Vec<u8>,
-    /// How many more answers it gives.
+    /// Number of replies remaining.
     left: usize,
     then: Then,
     shut: bool,
 }
 
-/// What a server does once it has given its answers.
+/// The server's behaviour after its last reply.
 #[derive(Clone, Copy, PartialEq)]
 enum Then {
-    /// It takes what it is sent and says nothing any more.
+    /// Accepts writes without replying.
     Silence,
-    /// It takes nothing any more.
+    /// Fails writes.
     Refuse,
-    /// It takes what it is sent, and hangs up once its answers are read.
+    /// Accepts writes, and disconnects once all replies are read.
     HangUp,
 }
 
@@ -159,7 +158,11 @@ impl Far for Echo {
     }
 
     fn answer(&self, _: Head, text: &[u8], tag: u32) -> (Result<u8>, bool) {
-        assert_eq!(u32::from(text[0]), tag, "the answer to another's question");
+        assert_eq!(
+            u32::from(text[0]),
+            tag,
+            "reply was matched to the wrong request"
+        );
         (Ok(text[0]), self.last == Some(text[0]))
     }
 
@@ -168,7 +171,7 @@ impl Far for Echo {
     }
 }
 
-/// One call, and whether what it is told is what the server has seen of it.
+/// Makes a call and checks its outcome against the commands the server received.
 fn call_from(
     seat: &Arc<Seat<u8>>,
     line: &Line<Echo>,
@@ -191,12 +194,15 @@ fn call(line: &Line<Echo>, letter: u8, time: Time) -> Option<Result<u8>> {
     call_from(&Arc::default(), line, letter, time)
 }
 
-/// What a line is like when everybody has left.
+/// Checks the state after all callers have returned.
 fn assert_left_alone(line: &Line<Echo>) {
     let s = line.state.lock();
     let a_role = s.has_writer || s.has_reader;
-    assert!(s.is_dead() || !a_role, "a role was left behind");
-    assert!(s.queue.is_empty(), "something was left unsent");
+    assert!(
+        s.is_dead() || !a_role,
+        "reader or writer role was not released"
+    );
+    assert!(s.queue.is_empty(), "commands were left in the queue");
     assert!(s.is_dead() || s.written == s.begun);
     assert!(s.tickets.iter().all(|t| t.seat.is_none()));
     assert_eq!(line.leaving.load(Ordering::Relaxed), 0);
@@ -208,7 +214,7 @@ fn check(preemptions: Option<usize>, run: impl Fn() + Send + Sync + 'static) {
     model.check(run);
 }
 
-/// Callers with their times, all at once, and what each is told.
+/// Runs one concurrent caller per timeout and checks the results.
 fn meet<const N: usize>(
     line: fn() -> Line<Echo>,
     times: [Time; N],
@@ -217,7 +223,7 @@ fn meet<const N: usize>(
     bounded(None, line, times, told);
 }
 
-/// As [`meet`], with so many preemptions at most instead of as many as the environment says.
+/// Like [`meet`], but overrides loom's preemption bound.
 fn bounded<const N: usize>(
     preemptions: Option<usize>,
     line: fn() -> Line<Echo>,
@@ -251,29 +257,28 @@ fn all_answered<const N: usize>(line: &Line<Echo>, results: [Option<Result<u8>>;
 }
 
 #[test]
-fn model_two_callers_have_their_own_answers() {
+fn model_two_callers_receive_own_replies() {
     meet(Echo::always, [Time::Enough; 2], all_answered);
 }
 
 #[test]
-fn model_three_callers_have_their_own_answers() {
+fn model_three_callers_receive_own_replies() {
     meet(Echo::always, [Time::Enough; 3], all_answered);
 }
 
 #[test]
-fn model_four_callers_have_their_own_answers() {
+fn model_four_callers_receive_own_replies() {
     bounded(
-        Some(2), // all that a build can wait for
+        Some(2), // A higher bound is too slow for CI.
         Echo::always,
         [Time::Enough; 4],
         all_answered,
     );
 }
 
-/// One has no time left: it may read, write or wait when it finds out. The other goes on, and the answer
-/// that nobody waits for is nobody's.
+/// The timeout may occur while reading, writing or parked. The abandoned reply must be discarded.
 #[test]
-fn model_a_caller_without_time_leaves_the_others_alone() {
+fn model_timeout_does_not_affect_other_caller() {
     for server in [Echo::always, Echo::slow] {
         meet(
             server,
@@ -291,7 +296,7 @@ fn model_a_caller_without_time_leaves_the_others_alone() {
 }
 
 #[test]
-fn model_two_without_time_are_in_nobodys_way() {
+fn model_two_timeouts_do_not_affect_other_caller() {
     meet(
         Echo::slow,
         [Time::Enough, Time::Spent, Time::Spent],
@@ -299,10 +304,8 @@ fn model_two_without_time_are_in_nobodys_way() {
     );
 }
 
-/// To one the line was silent for all of its time. Nobody else comes then, but the other keeps its own
-/// time.
 #[test]
-fn model_a_silent_line_closes_behind_those_who_are_on_it() {
+fn model_silent_connection_rejects_only_new_calls() {
     for others in [Time::None, Time::Spent] {
         bounded(
             Some(2),
@@ -319,10 +322,9 @@ fn model_a_silent_line_closes_behind_those_who_are_on_it() {
     }
 }
 
-/// The line ends after one answer: the other caller is told, whatever it was doing, and what did not go
-/// out is not called unknown.
+/// The connection fails after one reply. Unsent commands must not get an unknown outcome.
 #[test]
-fn model_everybody_hears_of_the_end() {
+fn model_write_failure_unblocks_two_callers() {
     meet(
         || Echo::answering(1, Then::Refuse),
         [Time::Enough; 2],
@@ -341,7 +343,7 @@ fn model_everybody_hears_of_the_end() {
 }
 
 #[test]
-fn model_three_hear_of_the_end() {
+fn model_write_failure_unblocks_three_callers() {
     meet(
         || Echo::answering(1, Then::Refuse),
         [Time::Enough; 3],
@@ -350,7 +352,7 @@ fn model_three_hear_of_the_end() {
 }
 
 #[test]
-fn model_three_hear_that_the_server_hung_up() {
+fn model_disconnect_unblocks_three_callers() {
     meet(
         || Echo::answering(1, Then::HangUp),
         [Time::Enough; 3],
@@ -362,9 +364,8 @@ fn model_three_hear_that_the_server_hung_up() {
     );
 }
 
-/// Who gives up while it is said that the line is dead makes nobody believe otherwise.
 #[test]
-fn model_one_without_time_meets_the_end() {
+fn model_concurrent_timeout_keeps_connection_failed() {
     meet(
         || Echo::answering(0, Then::HangUp),
         [Time::Enough, Time::Enough, Time::None],
@@ -372,10 +373,8 @@ fn model_one_without_time_meets_the_end() {
     );
 }
 
-/// What is in line when an answer says that this is the end of the line is answered, and nothing that
-/// comes later is taken.
 #[test]
-fn model_a_line_closes_behind_those_who_are_in_it() {
+fn model_closing_connection_completes_pending_calls() {
     meet(
         || Echo::until(b'a'),
         [Time::Enough; 3],
@@ -389,9 +388,8 @@ fn model_a_line_closes_behind_those_who_are_in_it() {
     );
 }
 
-/// Whatever role one without time has, or is given at the last moment, goes on to those who have time.
 #[test]
-fn model_one_without_time_holds_up_neither_of_two() {
+fn model_timed_out_caller_passes_on_its_role() {
     bounded(
         Some(2),
         Echo::slow,
@@ -404,10 +402,9 @@ fn model_one_without_time_holds_up_neither_of_two() {
     );
 }
 
-/// A caller comes back at once, to the seat that it had when it gave up, while what it left behind is still
-/// in line.
+/// The abandoned request is still pending when the waiter is reused.
 #[test]
-fn model_who_gave_up_comes_back_to_its_seat() {
+fn model_waiter_is_reusable_after_timeout() {
     check(None, || {
         let mut line = Echo::slow();
         line.far.hasty = vec![b'h'];
@@ -423,9 +420,8 @@ fn model_who_gave_up_comes_back_to_its_seat() {
     });
 }
 
-/// Who was just answered goes on while the next comes, who then lets it go first.
 #[test]
-fn model_callers_come_back_while_others_leave() {
+fn model_new_calls_overlap_returning_callers() {
     check(None, || {
         let line = Arc::new(Echo::always());
         let other = Arc::clone(&line);
@@ -444,10 +440,9 @@ fn model_callers_come_back_while_others_leave() {
     });
 }
 
-/// Somebody else is about to leave all the time, so that everybody lets others go first. One has no time
-/// when it finds that nobody came.
+/// Forces every writer to yield for batching, including one whose deadline has expired.
 #[test]
-fn model_a_caller_lets_others_go_first() {
+fn model_writer_yields_for_batching() {
     check(Some(3), || {
         let mut line = Echo::slow();
         line.far.hasty = vec![b'h'];

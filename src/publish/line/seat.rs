@@ -1,4 +1,4 @@
-//! Where one caller waits, and what it can be told there.
+//! The slot in which a caller waits for a reply or a role.
 
 use std::mem;
 
@@ -8,17 +8,17 @@ use crate::{
     sync::{Condvar, Mutex},
 };
 
-/// Where one caller waits. A caller brings its own and can use it for one call after another.
+/// A caller's wait slot, reusable across calls.
 pub(in crate::publish) struct Seat<A> {
     word: Mutex<Word<A>>,
     pub(super) bell: Condvar,
 }
 
-/// What a caller in line is doing, or has been told to do. Changed only with the state locked.
+/// A caller's current activity or assignment. Assigned only under the multiplexer's state lock.
 pub(super) enum Word<A> {
-    /// It writes, or reads, or is about to look.
+    /// Running: reading, writing or checking the state.
     Busy,
-    /// It waits to be told something.
+    /// Waiting for a reply or a role.
     Parked,
     Write,
     Read,
@@ -35,12 +35,12 @@ impl<A> Default for Seat<A> {
 }
 
 impl<A> Seat<A> {
-    /// Says something, and returns what was said before.
+    /// Sets the state and returns the previous one.
     pub(super) fn tell(&self, word: Word<A>) -> Word<A> {
         mem::replace(&mut *self.word.lock(), word)
     }
 
-    /// What was said, and the seat is [`Busy`](Word::Busy) again.
+    /// Returns the state and resets it to [`Busy`](Word::Busy).
     pub(super) fn take(&self) -> Word<A> {
         self.tell(Word::Busy)
     }
@@ -53,13 +53,13 @@ impl<A> Seat<A> {
         matches!(*self.word.lock(), Word::Parked)
     }
 
-    /// Waits until something is said; [`Parked`](Word::Parked) when nothing is by then.
+    /// Waits for a reply or a role. Returns [`Parked`](Word::Parked) on timeout.
     pub(super) fn wait(&self, by: Deadline) -> Word<A> {
         let mut word = self.word.lock();
         while matches!(*word, Word::Parked) {
             let left = by.left();
             if left.is_zero() {
-                // what is said from here on is found with the state locked
+                // The caller rechecks under the state lock to catch a late assignment.
                 return Word::Parked;
             }
             self.bell.wait_until(&mut word, clock::now() + left);

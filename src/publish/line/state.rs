@@ -1,4 +1,4 @@
-//! Who is in line, and what is to be sent: everything about a line but its bytes on the way.
+//! The multiplexer's lock-protected state: queued commands and pending requests.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -9,41 +9,38 @@ use super::seat::{Seat, Word};
 pub(super) struct State<A> {
     /// Commands that were queued while another was being written.
     pub(super) queue: Vec<u8>,
-    /// The buffer that takes turns with the queue.
+    /// Swapped with `queue` for each write.
     pub(super) spare: Vec<u8>,
-    /// Where commands end, counted in bytes since the line began: the last in the queue; the last that
-    /// was given to a write; the last byte the kernel has taken.
+    /// Byte offsets since connecting: total queued, total passed to a write, and total accepted by
+    /// the kernel.
     pub(super) queued: u64,
     pub(super) begun: u64,
     pub(super) written: u64,
-    /// In the order of their commands.
+    /// In command order.
     pub(super) tickets: VecDeque<Ticket<A>>,
     pub(super) has_writer: bool,
     pub(super) has_reader: bool,
-    /// When anything was last received, or asked after a rest, on the coarse clock.
+    /// Coarse time of the last read, or of the first request after an idle period.
     pub(super) used_ms: u64,
-    /// Whether part of an answer has arrived.
+    /// Whether a partial reply is buffered.
     pub(super) half_read: bool,
     pub(super) standing: Standing,
 }
 
-/// Room for what some threads queue during one write.
 const QUEUE: usize = 8 * 1024;
 
-/// How a line stands.
 pub(super) enum Standing {
     Open,
-    /// What is on its way is waited for, but nothing more is taken.
+    /// Completes pending requests but rejects new ones.
     Closing,
-    /// Everybody in line has been told why.
     Dead(Error),
 }
 
 pub(super) struct Ticket<A> {
-    /// Where its command ends.
+    /// Byte offset of the end of the command.
     pub(super) end: u64,
     pub(super) tag: u32,
-    /// None when its caller has given up.
+    /// `None` if the caller timed out.
     pub(super) seat: Option<Arc<Seat<A>>>,
 }
 
@@ -68,14 +65,14 @@ impl<A> State<A> {
         matches!(self.standing, Standing::Dead(_))
     }
 
-    /// Lets nobody else come.
+    /// Stops accepting new calls.
     pub(super) fn close(&mut self) {
         if matches!(self.standing, Standing::Open) {
             self.standing = Standing::Closing;
         }
     }
 
-    /// Something is asked after a rest. Returns how long that was.
+    /// Ends an idle period and returns its length in milliseconds.
     pub(super) fn end_rest(&mut self) -> u64 {
         let now = clock::coarse_ms();
         let rest = now.saturating_sub(self.used_ms);
@@ -83,15 +80,15 @@ impl<A> State<A> {
         rest
     }
 
-    /// A caller that does nothing but wait, and will not be told anything else before its command in the
-    /// queue is written.
+    /// Finds a parked caller whose command is still queued, to become the writer.
     pub(super) fn parked_in_queue(&self) -> Option<Arc<Seat<A>>> {
         let queued = self.tickets.iter().rev().take_while(|t| t.end > self.begun);
         let mut seats = queued.filter_map(|t| t.seat.as_ref());
         seats.find(|seat| seat.is_parked()).cloned()
     }
 
-    /// Gives the reader's role to the first that waits for an answer. It is to be woken.
+    /// Assigns the reader role to the first parked caller whose command was sent. The returned
+    /// waiter must be woken.
     pub(super) fn pass_reading(&mut self) -> Option<Arc<Seat<A>>> {
         self.has_reader = false;
         let sent = self.tickets.iter().take_while(|t| t.end <= self.begun);
@@ -102,8 +99,9 @@ impl<A> State<A> {
         Some(next)
     }
 
-    /// Takes a caller that has waited in vain out of the line: its command, when that has not gone out yet,
-    /// else only its name. Where nothing was said in most of its time nobody else should come.
+    /// Cancels a timed-out call: removes an unsent command, or detaches the waiter from a sent one.
+    ///
+    /// Stops accepting calls if nothing was received for most of the timeout.
     pub(super) fn abandon(&mut self, seat: &Arc<Seat<A>>, by: Deadline) -> Outcome {
         if by.is_mostly_after(self.used_ms) {
             self.close();

@@ -5,10 +5,10 @@ use crate::sync::Condvar;
 
 const LONG: Duration = Duration::from_mins(1);
 const SHORT: Duration = Duration::from_secs(1);
-/// More than a quarter of that.
+/// More than a quarter of `SHORT`.
 const LATER_MS: u64 = 300;
 
-/// A far end that does what the test says, when it says it.
+/// A transport controlled by the test.
 #[derive(Default)]
 struct Puppet {
     strings: Mutex<Strings>,
@@ -17,13 +17,12 @@ struct Puppet {
 
 #[derive(Default)]
 struct Strings {
-    /// Every write, whole.
     writes: Vec<Vec<u8>>,
     answers: Vec<u8>,
-    /// Whether a write waits before it takes anything, except for the first so many.
+    /// Whether writes block, except for the first `passes`.
     is_stuck: bool,
     passes: usize,
-    /// Which write fails, the first being 1, and how much it takes before that.
+    /// The write that fails (1-based) and the bytes it accepts first.
     breaks: Option<(usize, usize)>,
     is_gone: bool,
     is_shut: bool,
@@ -42,13 +41,13 @@ impl Puppet {
         self.pull(|s| s.answers.extend_from_slice(text.as_bytes()));
     }
 
-    /// Waits until the strings hang as wanted.
+    /// Waits until the state satisfies `f`.
     fn until(&self, mut f: impl FnMut(&Strings) -> bool) {
         let mut s = self.strings.lock();
         let deadline = clock::now() + LONG;
         while !f(&s) {
             let late = self.pulled.wait_until(&mut s, deadline).timed_out();
-            assert!(!late, "not in time");
+            assert!(!late, "timed out waiting for the transport state");
         }
     }
 }
@@ -142,7 +141,7 @@ fn line() -> Arc<Line<Puppet>> {
 
 type Told = Option<Result<String>>;
 
-/// A call on a thread of its own; it has reached its place in line when this returns.
+/// Starts a call on a new thread and waits until it is queued.
 fn call(line: &Arc<Line<Puppet>>, command: &str, within: Duration) -> mpsc::Receiver<Told> {
     let (told, hear) = mpsc::channel();
     let before = line.state.lock().queued;
@@ -157,25 +156,28 @@ fn call(line: &Arc<Line<Puppet>>, command: &str, within: Duration) -> mpsc::Rece
     named.spawn(call).expect("a thread");
     let deadline = clock::now() + LONG;
     while line.state.lock().queued == before {
-        assert!(clock::now() < deadline, "not in line in time");
+        assert!(
+            clock::now() < deadline,
+            "timed out waiting for the call to be queued"
+        );
         thread::yield_now();
     }
     hear
 }
 
-/// A line with one call on it that is through with writing.
+/// Returns a multiplexer with one call that is blocked reading.
 fn reading(command: &str) -> (Arc<Line<Puppet>>, mpsc::Receiver<Told>) {
     let line = line();
     let reader = call(&line, command, LONG);
     let deadline = clock::now() + LONG;
     while !line.state.lock().has_reader {
-        assert!(clock::now() < deadline, "not reading in time");
+        assert!(clock::now() < deadline, "timed out waiting for a reader");
         thread::yield_now();
     }
     (line, reader)
 }
 
-/// Waits until the coarse clock has moved on by more than this.
+/// Waits until the coarse clock has advanced by more than `ms`.
 fn pass(ms: u64) {
     let until = clock::coarse_ms() + ms;
     while clock::coarse_ms() <= until {
@@ -183,7 +185,7 @@ fn pass(ms: u64) {
     }
 }
 
-/// Whether a line refuses the next call.
+/// Returns whether the next call is rejected.
 fn closed(line: &Line<Puppet>) -> bool {
     let next = line.call(&Arc::default(), b"next", 0, Deadline::after(LONG));
     next.is_none() && line.is_over()
@@ -191,15 +193,15 @@ fn closed(line: &Line<Puppet>) -> bool {
 
 fn told(hear: &mpsc::Receiver<Told>) -> Result<String> {
     hear.recv_timeout(LONG)
-        .expect("told in time")
-        .expect("the line takes calls")
+        .expect("call should return before the timeout")
+        .expect("call should be accepted")
 }
 
 fn outcome(hear: &mpsc::Receiver<Told>) -> Outcome {
-    told(hear).expect_err("a failure").outcome()
+    told(hear).expect_err("call should fail").outcome()
 }
 
-/// A line whose first write, of this command, is under way.
+/// Returns a multiplexer that is blocked writing `command`.
 fn writing(command: &str) -> (Arc<Line<Puppet>>, mpsc::Receiver<Told>) {
     let line = line();
     line.far.pull(|s| s.is_stuck = true);
@@ -220,7 +222,7 @@ fn assert_written(line: &Line<Puppet>, what: &[&str]) {
 }
 
 #[test]
-fn what_comes_during_a_write_goes_out_with_the_next_and_each_has_its_answer() {
+fn calls_queued_during_write_share_next_write() {
     let (line, a) = writing("a");
     let others = ["b", "c", "d"].map(|c| call(&line, c, LONG));
     go_on(&line);
@@ -234,7 +236,7 @@ fn what_comes_during_a_write_goes_out_with_the_next_and_each_has_its_answer() {
 }
 
 #[test]
-fn an_answer_in_pieces_is_put_together_by_whoever_reads() {
+fn partial_reply_survives_reader_change() {
     let line = line();
     let a = call(&line, "a", LONG);
     let b = call(&line, "b", LONG);
@@ -244,8 +246,8 @@ fn an_answer_in_pieces_is_put_together_by_whoever_reads() {
     assert_eq!(told(&b).unwrap(), "second");
 }
 
-/// A line on which `w` waits for its answer in front of `x`, who reads, and `y`: the old reader left while
-/// `w` was still writing for the others.
+/// Sets up pending calls `w`, `x` and `y` with `x` as reader, by completing the previous reader
+/// while `w` is writing.
 fn reading_behind_another() -> (Arc<Line<Puppet>>, [mpsc::Receiver<Told>; 3]) {
     let (line, reader) = reading("r");
     line.far.pull(|s| s.is_stuck = true);
@@ -255,19 +257,22 @@ fn reading_behind_another() -> (Arc<Line<Puppet>>, [mpsc::Receiver<Told>; 3]) {
     line.far.pull(|s| s.passes = 2);
     assert_written(&line, &["r", "w", "xy"]);
     line.far.says("+r\r\n");
-    assert_eq!(told(&reader).expect("its answer"), "r");
+    assert_eq!(told(&reader).expect("call should succeed"), "r");
     go_on(&line);
     let deadline = clock::now() + LONG;
     let waits = |t: &Ticket<String>| t.seat.as_ref().is_some_and(|s| s.is_parked());
     while !line.state.lock().tickets.front().is_some_and(waits) {
-        assert!(clock::now() < deadline, "not parked in time");
+        assert!(
+            clock::now() < deadline,
+            "timed out waiting for the caller to park"
+        );
         thread::yield_now();
     }
     (line, [w, x, y])
 }
 
 #[test]
-fn a_reader_wakes_whom_it_tells_before_it_waits_again() {
+fn reader_wakes_completed_callers_before_blocking() {
     let (line, [w, x, y]) = reading_behind_another();
     line.far.says("+w\r\n");
     assert_eq!(told(&w).unwrap(), "w");
@@ -277,7 +282,7 @@ fn a_reader_wakes_whom_it_tells_before_it_waits_again() {
 }
 
 #[test]
-fn a_reader_that_finds_the_end_wakes_whom_it_has_told_before() {
+fn reader_wakes_completed_callers_on_failure() {
     let (line, [w, x, y]) = reading_behind_another();
     line.far.says("+w\r\n?\r\n");
     assert_eq!(told(&w).unwrap(), "w");
@@ -286,7 +291,7 @@ fn a_reader_that_finds_the_end_wakes_whom_it_has_told_before() {
 }
 
 #[test]
-fn a_common_write_that_breaks_tells_apart_who_may_have_been_heard() {
+fn partial_write_gives_each_caller_correct_outcome() {
     let (line, a) = writing("a");
     let others = ["bb", "cc", "dd"].map(|c| call(&line, c, LONG));
     line.far.pull(|s| s.breaks = Some((2, 3)));
@@ -309,7 +314,7 @@ fn a_common_write_that_breaks_tells_apart_who_may_have_been_heard() {
 }
 
 #[test]
-fn an_end_found_by_the_reader_leaves_the_write_under_way_to_the_writer() {
+fn writer_determines_outcome_when_read_fails_mid_write() {
     let (line, reader) = reading("r");
     line.far.pull(|s| s.is_stuck = true);
     let writer = call(&line, "w", LONG);
@@ -328,7 +333,7 @@ fn an_end_found_by_the_reader_leaves_the_write_under_way_to_the_writer() {
 }
 
 #[test]
-fn a_line_that_was_idle_is_looked_at_before_anything_is_sent() {
+fn idle_connection_is_checked_before_write() {
     let line = line();
     pass(IDLE_MS + 1);
     let a = call(&line, "a", LONG);
@@ -345,12 +350,12 @@ fn a_line_that_was_idle_is_looked_at_before_anything_is_sent() {
 }
 
 #[test]
-fn who_gives_up_leaves_its_place_so_that_its_answer_is_nobodys() {
+fn reply_to_timed_out_call_is_discarded() {
     let (line, first) = reading("f");
     let hasty = call(&line, "h", SHORT);
     let patient = call(&line, "p", LONG);
     pass(LATER_MS);
-    line.far.says("+1\r\n"); // the hasty one reads from here on
+    line.far.says("+1\r\n"); // The call with the short timeout becomes the reader.
     assert_eq!(told(&first).unwrap(), "1");
     let e = told(&hasty).unwrap_err();
     assert_eq!(
@@ -363,7 +368,7 @@ fn who_gives_up_leaves_its_place_so_that_its_answer_is_nobodys() {
 }
 
 #[test]
-fn what_is_silent_for_most_of_a_callers_time_takes_no_more_calls() {
+fn silent_connection_rejects_new_calls() {
     let line = line();
     let hasty = call(&line, "h", SHORT);
     let patient = call(&line, "p", LONG);
@@ -378,9 +383,9 @@ fn what_is_silent_for_most_of_a_callers_time_takes_no_more_calls() {
 }
 
 #[test]
-fn who_comes_with_little_time_left_does_not_call_the_line_silent() {
+fn already_expired_deadline_does_not_close_connection() {
     let line = line();
-    pass(1000); // longer than the caller's time
+    pass(1000); // Longer than the caller's timeout.
     let told = line.call(&Arc::default(), b"a", 0, Deadline::spent(SHORT));
     let told = told.expect("open");
     assert_eq!(told.unwrap_err().kind(), ErrorKind::Timeout);
@@ -388,13 +393,13 @@ fn who_comes_with_little_time_left_does_not_call_the_line_silent() {
 }
 
 #[test]
-fn a_parked_caller_gives_up_as_the_reader_does() {
+fn parked_caller_times_out() {
     let line = line();
     let first = call(&line, "f", LONG);
     let patient = call(&line, "p", LONG);
     let hasty = call(&line, "h", SHORT);
     pass(LATER_MS);
-    line.far.says("+1\r\n"); // the patient one reads from here on
+    line.far.says("+1\r\n"); // The call with the long timeout becomes the reader.
     assert_eq!(told(&first).unwrap(), "1");
     assert_eq!(outcome(&hasty), Outcome::Unknown);
     line.far.says("+2\r\n+3\r\n");
@@ -405,7 +410,7 @@ fn a_parked_caller_gives_up_as_the_reader_does() {
 }
 
 #[test]
-fn who_gives_up_before_its_command_went_out_takes_it_along() {
+fn timeout_removes_unsent_command() {
     let (line, writer) = writing("w");
     let queued = [("aa", LONG), ("hhh", SHORT), ("b", LONG)].map(|(c, t)| call(&line, c, t));
     assert_eq!(outcome(&queued[1]), Outcome::NotApplied);
@@ -418,7 +423,7 @@ fn who_gives_up_before_its_command_went_out_takes_it_along() {
 }
 
 #[test]
-fn what_was_silent_all_the_time_is_not_waited_for_again() {
+fn silent_connection_is_closed_on_timeout() {
     let line = line();
     assert_eq!(outcome(&call(&line, "a", SHORT)), Outcome::Unknown);
     assert!(line.is_over());
@@ -426,7 +431,7 @@ fn what_was_silent_all_the_time_is_not_waited_for_again() {
 }
 
 #[test]
-fn what_is_merely_slow_is_kept() {
+fn slow_connection_stays_open() {
     let line = line();
     let first = call(&line, "f", LONG);
     let hasty = call(&line, "h", SHORT);
@@ -441,7 +446,7 @@ fn what_is_merely_slow_is_kept() {
 }
 
 #[test]
-fn what_stops_in_mid_word_is_given_up() {
+fn connection_stalled_mid_reply_is_closed() {
     let line = line();
     let hasty = call(&line, "h", SHORT);
     pass(LATER_MS);
@@ -451,7 +456,7 @@ fn what_stops_in_mid_word_is_given_up() {
 }
 
 #[test]
-fn more_answers_than_questions_end_the_line() {
+fn unsolicited_reply_closes_connection() {
     for surplus in ["+2\r\n", "+"] {
         let line = line();
         let a = call(&line, "a", LONG);
@@ -462,7 +467,7 @@ fn more_answers_than_questions_end_the_line() {
 }
 
 #[test]
-fn after_an_answer_that_is_none_nobody_takes_the_next_for_its_own() {
+fn invalid_reply_fails_all_pending_calls() {
     let line = line();
     let callers = ["a", "b"].map(|c| call(&line, c, LONG));
     line.far.says(":1\r\n+2\r\n");
@@ -473,7 +478,7 @@ fn after_an_answer_that_is_none_nobody_takes_the_next_for_its_own() {
 }
 
 #[test]
-fn an_answer_to_what_was_not_sent_yet_ends_the_line() {
+fn reply_to_unsent_command_closes_connection() {
     let (line, reader) = reading("r");
     line.far.pull(|s| s.is_stuck = true);
     let writer = call(&line, "w", LONG);
@@ -486,7 +491,7 @@ fn an_answer_to_what_was_not_sent_yet_ends_the_line() {
 }
 
 #[test]
-fn after_a_change_of_role_only_what_is_under_way_is_finished() {
+fn readonly_error_completes_pending_calls_and_rejects_new_ones() {
     let line = line();
     let a = call(&line, "a", LONG);
     let b = call(&line, "b", LONG);
@@ -499,7 +504,7 @@ fn after_a_change_of_role_only_what_is_under_way_is_finished() {
 }
 
 #[test]
-fn who_gives_up_on_a_dead_line_does_not_bring_it_back() {
+fn timeout_does_not_reopen_failed_connection() {
     let line = line();
     let mut s = line.state.lock();
     s.standing = Standing::Dead(broken());

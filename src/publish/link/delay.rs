@@ -1,4 +1,4 @@
-//! Delayed messages: into their bucket, and out of it.
+//! Schedules and cancels delayed messages over an exclusive connection.
 
 use std::{mem, slice, sync::Arc};
 
@@ -17,7 +17,7 @@ use super::{
 };
 
 impl Link {
-    /// Has the server keep a message until it is due, within `by`.
+    /// Adds a message to its delay queue.
     pub(in crate::publish) fn delay(
         &mut self,
         m: &Outgoing<'_>,
@@ -64,7 +64,7 @@ impl Link {
         })
     }
 
-    /// Takes a message out of its bucket, if it is there.
+    /// Removes a message from its delay queue and returns whether it was present.
     pub(in crate::publish) fn cancel(&mut self, delayed: &Delayed, by: Deadline) -> Result<bool> {
         let withdrawn = self.follow(by, |link| link.try_cancel(delayed, by));
         self.rest();
@@ -86,7 +86,7 @@ impl Link {
         })
     }
 
-    /// Sends what is in the buffer, one command, and takes its reply.
+    /// Sends the buffered command and parses its reply with `read`.
     fn ask<T>(
         &mut self,
         encoder: &Encoder,
@@ -94,7 +94,7 @@ impl Link {
         by: Deadline,
         read: fn(&Encoder, Head, &[u8], u32) -> Result<T>,
     ) -> Result<T> {
-        // The server does not run a command it has only a part of.
+        // Redis never executes a partially written command.
         self.send(by)
             .map_err(|e| encoder.about(e.with_outcome(Outcome::NotApplied), partition))?;
         let (head, text) = self

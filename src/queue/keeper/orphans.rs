@@ -1,5 +1,4 @@
-//! What members have left behind: it is taken over from those that are no more, and claimed from those that give no
-//! sign of it.
+//! Claims the pending entries of dead members and entries that have been idle too long.
 
 use std::sync::Arc;
 
@@ -18,15 +17,15 @@ use super::{
     KEPT, Keeper, is_ours,
 };
 
-/// How often something is taken over from one member before it is looked for the next.
+/// The maximum number of claim requests per member in one round.
 const ROUNDS: usize = 10;
-/// How many idle entries are claimed from one stream at once.
+/// The `COUNT` of `XAUTOCLAIM`.
 const CLAIMED: usize = 100;
-/// Members that were not seen for so long are not remembered.
+/// The map of dead members is cleared when it reaches this size.
 const MOST_DEAD: usize = 10_000;
 
 impl Keeper {
-    /// Takes over what members had that are no more, and removes those that have nothing.
+    /// Claims the entries of dead members, and removes dead members that have none.
     pub(super) fn take_from_the_dead(
         &mut self,
         n: u32,
@@ -45,14 +44,15 @@ impl Keeper {
                 continue;
             };
             if pending > 0 && !self.shares(n) && *name != *plan.member.name {
-                // A question of who owned the partition before may be answered after it was taken from him.
+                // The previous owner's blocking read can still receive entries after it lost the
+                // partition.
                 hand.stray();
             }
             if *name == *plan.member.name || !is_ours(&name) || self.live.contains(&name) {
                 continue;
             }
             if !self.dead.contains_key(&name) {
-                // It may have come since it was looked who lives.
+                // The member may have joined since the last check.
                 self.has_changed |= self.look_who_lives()?;
                 if self.live.contains(&name) {
                     continue;
@@ -72,8 +72,9 @@ impl Keeper {
                     let keys = [stream, plan.keys.meta.as_bytes()];
                     self.run_script(&PRUNE, &keys, &args)?;
                     log::debug!(
-                        "{}: removed the member {name:?}, which is no more, from lane {n}",
-                        self.name
+                        "removed dead group member ({} partition={} member={name:?})",
+                        self.name,
+                        label(n)
                     );
                 }
                 continue;
@@ -81,7 +82,8 @@ impl Keeper {
             if !self.shares(n) {
                 continue;
             }
-            // Whose presence another has written over may be a process that has not heard of it.
+            // A process whose heartbeat was overwritten by another with the same pod name may still
+            // be running.
             if !for_sure && self.has_namesake(&name) && self.is_connected(&name, connected)? {
                 continue;
             }
@@ -89,25 +91,29 @@ impl Keeper {
             let of = (Source::of(n), stream);
             let connection = self.connection()?;
             let taken = take_over(connection, &plan, of, (&name, ROUNDS), &mut all);
-            // Also what was on its way when that failed may be ours by now.
+            // Even a failed request may have claimed entries.
             hand.add();
             if all.entries > 0
                 && let Some(more) = self.quiet_taken.permit()
             {
                 log::info!(
-                    "{}: took over {} unfinished messages of lane {n} from {name:?}, which is no more{}{}",
+                    "claimed pending messages of a dead member (event=pending_claimed {} \
+                     partition={} count={} member={name:?}){}{}",
                     self.name,
+                    label(n),
                     all.entries,
-                    if all.more { "; others follow" } else { "" },
+                    if all.more { "; more remain" } else { "" },
                     HeldBack(more)
                 );
             }
             if !all.gone.is_empty() {
                 if let Some(more) = self.quiet_gone.permit() {
                     log::error!(
-                        "{}: {} messages of lane {n} that {name:?} had not finished were deleted from the stream: \
-                         they are LOST: {}{}",
+                        "pending messages were deleted from the stream and are lost \
+                         (event=pending_deleted {} partition={} count={} member={name:?} \
+                         ids=[{}]){}",
                         self.name,
+                        label(n),
                         all.gone.len(),
                         shown(&all.gone),
                         HeldBack(more)
@@ -117,7 +123,10 @@ impl Keeper {
             }
             match taken {
                 Err(e) if e.keeps_connection() => {
-                    log::debug!("{}: cannot take over from {name:?}: {e}", self.name);
+                    log::debug!(
+                        "cannot claim pending messages: {e} ({} member={name:?})",
+                        self.name
+                    );
                 }
                 taken => taken?,
             }
@@ -125,10 +134,10 @@ impl Keeper {
         Ok(())
     }
 
-    /// Claims what nobody has given a sign of for too long.
+    /// Claims entries that have exceeded the idle timeout.
     pub(super) fn claim_idle(&mut self, n: u32, stream: &[u8], hand: &Hand) -> Result<()> {
         let plan = Arc::clone(&self.plan);
-        // Told at the start.
+        // A known XAUTOCLAIM bug was already logged at startup.
         let trouble = self
             .connection()?
             .server_version()
@@ -150,7 +159,7 @@ impl Keeper {
             .arg(&*plan.member.name);
         cmd.arg(self.terms.idle.as_millis() as u64).arg(&cursor);
         cmd.arg("COUNT").arg(CLAIMED).arg("JUSTID");
-        // Where the answer is lost something may be ours all the same.
+        // Entries may have been claimed even if the reply is lost.
         let answer = self.ask(&cmd).inspect_err(|_| hand.add())?;
         let Some(Value::Array(answer)) = answer else {
             return Ok(());
@@ -163,8 +172,10 @@ impl Keeper {
             answer.get(1).filter(|c| **c != Value::Array(Vec::new()))
         {
             log::info!(
-                "{}: claimed {} messages of lane {n} that nobody gave a sign of for {:?}",
+                "claimed idle messages (event=idle_claimed {} partition={} count={} \
+                 min_idle={:?})",
                 self.name,
+                label(n),
                 claimed.len(),
                 self.terms.idle
             );
@@ -178,8 +189,10 @@ impl Keeper {
                 .filter_map(|id| StreamId::parse(text(id)?.as_bytes()))
                 .collect();
             log::error!(
-                "{}: {} pending messages of lane {n} were deleted from the stream: they are LOST: {}",
+                "pending messages were deleted from the stream and are lost \
+                 (event=pending_deleted {} partition={} count={} ids=[{}])",
                 self.name,
+                label(n),
                 gone.len(),
                 shown(&ids),
             );
@@ -188,8 +201,10 @@ impl Keeper {
         Ok(())
     }
 
-    /// Where one that lives is at something that was trimmed meanwhile: the first that is still there. A claim, whatever
-    /// it is after, would take what is gone off the list, where whoever has it looks when it is finished.
+    /// Returns the stream's first ID if a live member is processing a trimmed entry.
+    ///
+    /// `XAUTOCLAIM` must start there. It drops trimmed entries from the pending list, which would
+    /// make their acknowledgement fail.
     fn first_to_claim(&mut self, stream: &[u8]) -> Result<Option<StreamId>> {
         let timeout = self.plan.timeout;
         let there = Extent::of(self.connection()?, stream, timeout)?;
@@ -213,18 +228,18 @@ impl Keeper {
         Ok(is_in_hand.then(|| there.first.unwrap_or(StreamId::MAX)))
     }
 
-    /// Whether one that lives goes by the same pod's name.
+    /// Returns `true` if a live member has the same pod name.
     fn has_namesake(&self, name: &str) -> bool {
         let pod = |name: &str| name.rsplit_once('#').map(|(pod, _)| pod.to_owned());
         self.live.iter().any(|l| pod(l) == pod(name))
     }
 
-    /// Whether a member has a connection, as far as the server tells. Where it does not, it may.
+    /// Returns `false` only if `CLIENT LIST` shows that the member has no connection.
     fn is_connected(&mut self, name: &str, list: &mut Option<String>) -> Result<bool> {
         let Some((_, incarnation)) = name.rsplit_once('#') else {
             return Ok(true);
         };
-        // As ours, theirs may be too long to be told in full.
+        // If our client name was truncated, the other member's may be too.
         let (_, ours) = self.plan.member.name.rsplit_once('#').unwrap_or_default();
         if !self.client_name.ends_with(ours) {
             return Ok(true);
@@ -234,7 +249,7 @@ impl Keeper {
             cmd.arg("LIST").arg("TYPE").arg("normal");
             *list = match self.ask(&cmd) {
                 Err(e) if !e.keeps_connection() => return Err(e),
-                // without the right to ask, too
+                // Any error reply, including NOPERM, means unknown.
                 told => told.ok().flatten().and_then(|value| text(&value)),
             };
         }
@@ -243,7 +258,15 @@ impl Keeper {
     }
 }
 
-/// A member's name and how much it has, as `XINFO CONSUMERS` tells.
+/// Formats a lane number for the `partition=` log key.
+fn label(lane: u32) -> String {
+    match Source::of(lane) {
+        Source::Partition(p) => p.to_string(),
+        Source::Retries => "retry".into(),
+    }
+}
+
+/// Parses a member's name and pending count from `XINFO CONSUMERS`.
 fn consumer_of(value: &Value) -> Option<(String, i64)> {
     let Value::Array(fields) = value else {
         return None;

@@ -10,7 +10,7 @@ struct World {
     connection: Connection,
 }
 
-/// A server with a stream `s` of so many entries, with ids 1-0 and up.
+/// Fills stream `s` with `n` entries, starting at ID 1-0.
 fn world(server: PrivateServer, n: u64) -> World {
     let target = Target::parse(&server.url()).unwrap();
     let connection = Connection::dial(&target, "test", None, LONG).unwrap();
@@ -46,7 +46,7 @@ impl World {
 }
 
 #[test]
-fn whole_nodes_go_first_and_the_rest_where_it_is_to_be_exact() {
+fn approximate_trim_drops_nodes_and_exact_trim_the_rest() {
     let mut w = world(PrivateServer::start().unwrap(), 3350);
     let id = |ms| StreamId::new(ms, 0);
     assert_eq!(w.trim(Leave::From(id(1151)), false), 1100);
@@ -63,7 +63,7 @@ fn whole_nodes_go_first_and_the_rest_where_it_is_to_be_exact() {
 }
 
 #[test]
-fn so_many_of_the_oldest_go_and_none_from_an_id_on() {
+fn trim_oldest_respects_count_and_id_limits() {
     let mut w = world(PrivateServer::start().unwrap(), 3350);
     let mut oldest = |id, most| {
         let upto = (StreamId::new(id, 0), most);
@@ -77,7 +77,7 @@ fn so_many_of_the_oldest_go_and_none_from_an_id_on() {
 }
 
 #[test]
-fn it_ends_between_two_steps_when_it_is_told_to() {
+fn trim_stops_when_callback_returns_false() {
     let mut w = world(PrivateServer::start().unwrap(), 2500);
     let how = How {
         exact: true,
@@ -95,7 +95,7 @@ fn it_ends_between_two_steps_when_it_is_told_to() {
 }
 
 #[test]
-fn nodes_that_are_larger_than_a_step_are_got_rid_of_too() {
+fn trims_nodes_larger_than_one_step() {
     let server = PrivateServer::builder()
         .config("stream-node-max-entries 3000")
         .config("stream-node-max-bytes 0")
@@ -107,7 +107,7 @@ fn nodes_that_are_larger_than_a_step_are_got_rid_of_too() {
 }
 
 #[test]
-fn a_node_whose_last_entries_were_deleted_is_not_left_behind_empty() {
+fn exact_trim_leaves_no_empty_node() {
     for tail in [150, 199] {
         let mut w = world(PrivateServer::start().unwrap(), 300);
         for i in tail..=200 {

@@ -1,4 +1,4 @@
-//! What a run has found, as programs read it; [`text`](super::text) is for people.
+//! The demo's results, serializable as JSON. [`text`](super::text) formats them for the terminal.
 
 use serde::Serialize;
 use streamlane::StreamId;
@@ -23,7 +23,7 @@ pub(crate) struct Figures {
     pub(crate) phases: Vec<PhaseFigures>,
     pub(crate) positions: Vec<Position>,
     pub(crate) verdict: Verdict,
-    /// From start to end, verification included.
+    /// Total run time, including verification.
     pub(crate) seconds: f64,
 }
 
@@ -31,20 +31,20 @@ pub(crate) struct Figures {
 pub(crate) struct PhaseFigures {
     #[serde(rename = "name")]
     pub(super) phase: Phase,
-    /// Published, that is: their ids were returned.
+    /// Messages whose publish returned an ID.
     pub(super) messages: u64,
     pub(super) published_per_s: u64,
-    /// From the first publish to the last handler call.
+    /// Measured from the first publish to the last handler call.
     pub(super) handled_per_s: u64,
-    /// Of one call: one message, or one batch.
+    /// Latency of one publish call, which sends one message or one batch.
     pub(super) publish: Quantiles,
-    /// From just before the call that publishes a message to its handler.
+    /// Latency from the start of the publish call to the handler call.
     pub(super) end_to_end: Quantiles,
 }
 
 #[expect(
     clippy::struct_field_names,
-    reason = "whoever reads the JSON must see the unit"
+    reason = "JSON field names include the unit"
 )]
 #[derive(Debug, Serialize)]
 pub(super) struct Quantiles {
@@ -53,7 +53,7 @@ pub(super) struct Quantiles {
     pub(super) p99_9_ns: u64,
 }
 
-/// A partition's position as the server has it.
+/// Compares a partition's stored position with its last handled ID.
 #[derive(Debug, Serialize)]
 pub(crate) struct Position {
     pub(super) partition: usize,
@@ -64,7 +64,7 @@ pub(crate) struct Position {
 }
 
 impl Position {
-    /// A partition where nothing was handled is at `0-0`.
+    /// A partition with no handled messages is expected at `0-0`.
     pub(crate) fn of(partition: usize, log: &Log, stored: Option<String>) -> Self {
         let last = log.last().map_or(StreamId::MIN, |h| h.id).to_string();
         Self {
@@ -78,7 +78,7 @@ impl Position {
 }
 
 impl Figures {
-    /// Everything but what was found, which is said to be nothing yet.
+    /// Creates a report with empty results.
     pub(crate) fn new(server: String, topic: String, plan: Plan) -> Self {
         Self {
             ok: false,
@@ -98,7 +98,7 @@ impl Figures {
 }
 
 impl PhaseFigures {
-    /// Nothing when the phase was empty.
+    /// Returns `None` if the phase had no messages.
     pub(crate) fn of(plan: Plan, phase: Phase, timing: Timing, logs: &[Log]) -> Option<Self> {
         let of_phase = |h: &&Handled| h.name != Name::STRANGER && plan.phase(h.name) == phase;
         let handled: Vec<_> = logs.iter().flatten().filter(of_phase).collect();
@@ -121,7 +121,7 @@ impl PhaseFigures {
 }
 
 impl Quantiles {
-    /// Exact, from every single value.
+    /// Computes exact quantiles by the nearest-rank method.
     fn of(mut ns: Vec<u64>) -> Self {
         ns.sort_unstable();
         let at = |per_mille: usize| {
@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_values_that_were_measured() {
+    fn quantiles_use_nearest_rank() {
         let of = |n: u64| {
             let q = Quantiles::of((1..=n).rev().collect());
             [q.p50_ns, q.p99_ns, q.p99_9_ns]
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_position_has_to_be_that_of_the_last_message() {
+    fn stored_position_must_equal_last_handled_id() {
         let at = |stored: &str| Position::of(0, &Log::new(), Some(stored.into())).matches;
         assert!(at("0-0"));
         assert!(!at("0-1"));

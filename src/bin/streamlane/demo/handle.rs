@@ -1,11 +1,11 @@
-//! The handling side: writes down what it is given.
+//! The demo's handler, which records every message it receives.
 
 use crossbeam_channel::Sender;
 use streamlane::{HandlerResult, Message, MessageHandler, StreamId, testing::now_ns};
 
 use super::plan::{Name, PARTITIONS, Plan};
 
-/// One call of a handler.
+/// The record of one handler call.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Handled {
     pub(crate) id: StreamId,
@@ -14,10 +14,10 @@ pub(crate) struct Handled {
     pub(crate) at_ns: u64,
 }
 
-/// What the handler of one partition was given, in the order of calls.
+/// The handler calls of one partition, in order.
 pub(crate) type Log = Vec<Handled>;
 
-/// The handler of one lane. It has its log to itself, and hands it over when the lane ends.
+/// Records one lane's messages without locking, and sends the log when dropped.
 #[derive(Debug)]
 pub(crate) struct Recording {
     partition: u32,
@@ -26,7 +26,7 @@ pub(crate) struct Recording {
 }
 
 impl Recording {
-    /// Has room for twice a fair share, so that the log does not grow while it is measured.
+    /// Preallocates twice the expected size to avoid reallocating during the measurement.
     pub(crate) fn new(partition: u32, plan: Plan, to: Sender<(u32, Log)>) -> Self {
         Self {
             partition,
@@ -54,7 +54,7 @@ impl MessageHandler for Recording {
 impl Drop for Recording {
     fn drop(&mut self) {
         let log = std::mem::take(&mut self.log);
-        // Refused only when the run has been given up.
+        // Sending fails only if the run was aborted.
         let _ = self.to.send((self.partition, log));
     }
 }

@@ -1,4 +1,4 @@
-//! `streamlane demo`: publishes, handles, measures, and proves that nothing went wrong.
+//! `streamlane demo`: publishes and consumes messages, measures performance and verifies delivery.
 
 mod figures;
 mod handle;
@@ -30,71 +30,59 @@ use self::{
 };
 use crate::stderr::{say, with_progress};
 
-/// The name of the demo's consumer.
 const CONSUMER: &str = "demo";
-/// How long handling may go on after publishing has ended.
+/// How long to wait for the consumer after publishing ends.
 const PATIENCE: Duration = Duration::from_mins(2);
 
-/// Publish a million messages, handle them, and prove that all went well
+/// Publish, consume and verify a million messages
 ///
-/// Two threads publish to a topic of four partitions while four lanes handle it:
-/// first one message at a time, which shows the latency of a blocking publish,
-/// then in batches, which shows how much goes through. Afterwards every single
-/// message is accounted for: each must have been handled exactly once, under the
-/// id its publish returned, and in the order in which its key was published; and
-/// the positions stored in Redis must be those of the last messages handled.
+/// Two threads publish to four partitions while a consumer reads them. Single
+/// messages are published first to measure latency, then batches to measure
+/// throughput. The demo then verifies that every message was handled exactly
+/// once, with the published ID and in order per key, and that the stored
+/// positions match the last handled messages.
 ///
-/// Without --url it starts a redis-server of its own on a unix socket, which
-/// keeps nothing and is gone afterwards (`STREAMLANE_TEST_SERVER` names another
-/// server program, such as valkey-server).
+/// Without --url, it starts a temporary redis-server on a Unix socket. Set
+/// `STREAMLANE_TEST_SERVER` to use another executable, such as valkey-server.
 ///
-/// With --url it needs some 150 bytes of the server's memory a message, since
-/// nothing is trimmed. The topic's name T is new in every run, and these keys
-/// are deleted at the end:
+/// With --url, it needs about 150 bytes of server memory per message. It creates
+/// a topic with a random name and deletes it afterwards. An interrupted run
+/// leaves keys containing `{demo-`.
 ///
-///   re:m:{T}            what the topic is
-///   re:c:{T}            who consumes it
-///   re:s:{T}:0 .. 3     the messages
-///   re:p:{T}:demo       positions (and re:p:{T}:demo:meta)
-///   re:o:{T}:demo       who handles what
-///
-/// A run that is interrupted leaves them behind.
-///
-/// Exit status: 0 all is well, 1 something went wrong with the messages, 2 the
-/// demo could not be run.
+/// Exits with status 1 if verification fails, and 2 if the demo cannot run.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Demo {
-    /// How many messages to publish
+    /// Number of messages to publish
     #[arg(long, value_name = "N", default_value_t = 1_000_000,
           value_parser = clap::value_parser!(u32).range(1..=50_000_000))]
     messages: u32,
 
-    /// How many of them one at a time, first
+    /// Number of messages to publish individually before batching
     #[arg(long, value_name = "N", default_value_t = 100_000)]
     blocking: u32,
 
-    /// A server to use instead of one of its own
+    /// Use this server instead of a temporary one
     ///
-    /// Such as `redis://:password@host:6379/0` or `unix:///path`.
+    /// For example `redis://:password@host:6379/0` or `unix:///path`.
     #[arg(long, verbatim_doc_comment)]
     url: Option<String>,
 
-    /// Leave the topic on the server, to be looked at
+    /// Keep the topic after the run
     #[arg(long, requires = "url")]
     keep: bool,
 
-    /// Print the figures as one JSON object
+    /// Print the results as one JSON object
     #[arg(long)]
     json: bool,
 
-    /// Spoil what was recorded, to see that it is found
-    #[arg(long, hide = true, value_name = "HOW")]
+    /// Inject a fault into the recorded history to test the verifier
+    #[arg(long, hide = true, value_name = "FAULT")]
     break_it: Option<Break>,
 }
 
 impl Demo {
-    /// Whether everything went as it should.
+    /// Returns whether verification passed.
     pub(crate) fn run(&self) -> Result<bool, Box<dyn Error>> {
         let server = Server::open(self.url.as_deref())?;
         let topic = format!("demo-{:016x}", RandomState::new().hash_one(0));
@@ -140,7 +128,7 @@ impl Demo {
         let timings = with_progress(progress, || -> io::Result<_> {
             let single = publishers.run(plan, Phase::Single, &published)?;
             let batches = publishers.run(plan, Phase::Batches, &published)?;
-            // Everything counts from here on, so what is missing is found below.
+            // Continue after an error: verification reports any missing messages.
             if let Err(e) = consumer.drain(PATIENCE) {
                 say(format_args!("error: {e}"));
             }
@@ -162,7 +150,7 @@ impl Demo {
         }
         let stored = server.positions(&positions_key(topic), PARTITIONS);
         let stored = stored.unwrap_or_else(|e| {
-            say(format_args!("error: stored positions cannot be read: {e}"));
+            say(format_args!("error: failed to read stored positions: {e}"));
             vec![None; PARTITIONS as usize]
         });
         figures.positions = (logs.iter().zip(stored).enumerate())
@@ -176,7 +164,7 @@ impl Demo {
     }
 }
 
-/// Starts the lanes; their logs arrive when they end.
+/// Starts the consumer. Each lane sends its log to the receiver when it stops.
 fn consume(
     streams: &Streams,
     topic: &str,
@@ -206,7 +194,7 @@ fn progress(plan: Plan, published: &AtomicU64, consumer: &Consumer) -> String {
     let how = match published {
         n if n < plan.singles => "one at a time",
         n if n < plan.messages => "in batches",
-        _ => "handling the rest",
+        _ => "draining",
     };
     let percent = handled * 100 / plan.messages as u64;
     format!(
@@ -220,7 +208,7 @@ fn positions_key(topic: &str) -> String {
     format!("re:p:{{{topic}}}:{CONSUMER}")
 }
 
-/// All that a topic leaves on its server that one ordered consumer has read.
+/// Returns the keys of a topic that has one ordered consumer.
 pub(crate) fn keys_of(prefix: &str, topic: &str, consumer: &str, partitions: u32) -> Vec<String> {
     let mut keys: Vec<_> = ["m", "c", "dl", "di"]
         .map(|kind| format!("{prefix}{kind}:{{{topic}}}"))

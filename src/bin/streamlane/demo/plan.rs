@@ -1,5 +1,5 @@
-//! What a run publishes. Everything follows from a message's number, so publishers, handlers and
-//! verification agree without telling each other anything.
+//! The demo workload. Each message is derived from its index, so publishers, handlers and the
+//! verifier need no shared state.
 
 use std::ops::Range;
 
@@ -8,14 +8,14 @@ use serde::Serialize;
 pub(crate) const PUBLISHERS: usize = 2;
 pub(crate) const PARTITIONS: u32 = 4;
 pub(crate) const KEYS: usize = 1000;
-/// How many messages one `publish_batch` takes.
+/// Messages per `publish_batch` call.
 pub(crate) const BATCH: usize = 500;
 pub(crate) const BODY_BYTES: usize = 100;
 
 const KEYS_EACH: usize = KEYS / PUBLISHERS;
 
-/// Which message: the `seq`-th of its key, counted from 0. This is also what travels: the key as the
-/// message's key, `seq` in its body.
+/// Identifies a message by its key and its zero-based sequence number within that key. The sequence
+/// number is sent in the body.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Name {
     pub(crate) key: u32,
@@ -23,14 +23,14 @@ pub(crate) struct Name {
 }
 
 impl Name {
-    /// What a message is called that no publisher of ours has sent.
+    /// Marks a message that the demo did not publish.
     pub(crate) const STRANGER: Self = Self {
         key: u32::MAX,
         seq: u32::MAX,
     };
 
-    /// The `index`-th message of a publisher. Each takes its own keys in turn, so a key is always
-    /// published by the same thread.
+    /// Returns a publisher's `index`-th message. Publishers cycle through disjoint keys, so each
+    /// key has one publishing thread.
     pub(crate) fn of(publisher: usize, index: usize) -> Self {
         Self {
             key: (index % KEYS_EACH * PUBLISHERS + publisher) as u32,
@@ -38,13 +38,13 @@ impl Name {
         }
     }
 
-    /// The other way round: the publisher and its index.
+    /// Returns the publisher and the index. The inverse of [`of`](Self::of).
     pub(crate) fn place(self) -> (usize, usize) {
         let (key, seq) = (self.key as usize, self.seq as usize);
         (key % PUBLISHERS, seq * KEYS_EACH + key / PUBLISHERS)
     }
 
-    /// Reads a message as [`write_body`] and [`key_text`] made it.
+    /// Parses the output of [`write_body`] and [`key_text`].
     pub(crate) fn read(key: &[u8], body: &[u8]) -> Option<(Self, u64)> {
         let key = str::from_utf8(key.strip_prefix(b"key-")?).ok()?;
         let key = key.parse().ok().filter(|k| (*k as usize) < KEYS)?;
@@ -59,13 +59,13 @@ pub(crate) fn key_text(key: usize) -> String {
     format!("key-{key:03}")
 }
 
-/// Where a message is in its key's sequence and when it was handed to the publisher; the rest is filler.
+/// Writes the sequence number and send time. The rest of the body is padding.
 pub(crate) fn write_body(body: &mut [u8; BODY_BYTES], name: Name, sent_ns: u64) {
     body[..4].copy_from_slice(&name.seq.to_le_bytes());
     body[4..12].copy_from_slice(&sent_ns.to_le_bytes());
 }
 
-/// A way of publishing that is measured by itself.
+/// A publishing mode that is measured separately.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub(crate) enum Phase {
     /// Each call sends one message and waits for its id.
@@ -76,11 +76,10 @@ pub(crate) enum Phase {
     Batches,
 }
 
-/// How many messages there are.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Plan {
     pub(crate) messages: usize,
-    /// The first of them, to be published one at a time.
+    /// The number of messages published individually before batching starts.
     pub(crate) singles: usize,
 }
 
@@ -94,7 +93,6 @@ impl Plan {
         }
     }
 
-    /// The phase a message belongs to.
     pub(crate) fn phase(&self, name: Name) -> Phase {
         let (publisher, index) = name.place();
         if index < share(self.singles, publisher) {
@@ -105,7 +103,7 @@ impl Plan {
     }
 }
 
-/// What of a total is one publisher's.
+/// Returns one publisher's share of `total`.
 fn share(total: usize, publisher: usize) -> usize {
     (total + PUBLISHERS - 1 - publisher) / PUBLISHERS
 }
@@ -115,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_message_has_one_place_and_comes_back_from_the_wire_as_itself() {
+    fn message_tags_are_unique_and_round_trip() {
         let plan = Plan {
             messages: 4321,
             singles: 1235,
@@ -143,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_published_is_not_taken_for_ours() {
+    fn unrelated_messages_are_not_parsed() {
         let body = [0; BODY_BYTES];
         for key in ["", "key", "key-", "key-x", "key-1000", "key--1", "other-1"] {
             assert_eq!(Name::read(key.as_bytes(), &body), None, "{key}");

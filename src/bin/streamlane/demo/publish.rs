@@ -1,4 +1,4 @@
-//! The publishing side: two hot threads, each with a publisher and keys of its own.
+//! The demo's publishing threads. Each has a dedicated publisher and its own keys.
 
 use std::{
     io,
@@ -14,27 +14,25 @@ use super::plan::{BATCH, BODY_BYTES, KEYS, Name, PUBLISHERS, Phase, Plan, key_te
 
 const MESSAGE_TYPE: &str = "Demo";
 
-/// What one publisher has published so far, kept from phase to phase.
+/// The results of one publisher across all phases.
 #[derive(Debug)]
 pub(crate) struct Sent {
-    /// By index: the id the server gave. [`StreamId::MIN`] where publishing failed, and the message may
-    /// or may not have been stored.
+    /// The ID of each message, by index. [`StreamId::MIN`] marks a failed publish, which may still
+    /// have been stored.
     pub(crate) ids: Vec<StreamId>,
-    /// A publisher gives up at its first failure.
+    /// The first error, after which the publisher stops.
     pub(crate) error: Option<Error>,
 }
 
-/// What one phase took.
 #[derive(Debug)]
 pub(crate) struct Timing {
     pub(crate) began_ns: u64,
     pub(crate) ended_ns: u64,
     pub(crate) published: u64,
-    /// Of each call that succeeded, in nanoseconds.
+    /// The duration of each successful call in nanoseconds.
     pub(crate) calls: Vec<u64>,
 }
 
-/// All publishing threads.
 #[derive(Debug)]
 pub(crate) struct Publishers {
     keys: Vec<String>,
@@ -56,7 +54,7 @@ impl Publishers {
         }
     }
 
-    /// Publishes all of a phase, one thread for each publisher, and counts into `published`.
+    /// Runs one phase with a thread per publisher, counting messages in `published`.
     pub(crate) fn run(
         &mut self,
         plan: Plan,
@@ -88,7 +86,7 @@ impl Publishers {
             let calls = threads.into_iter().map(ScopedJoinHandle::join);
             calls
                 .collect::<Result<Vec<_>, _>>()
-                .map_err(|_| io::Error::other("a publishing thread has panicked"))
+                .map_err(|_| io::Error::other("a publishing thread panicked"))
         })?;
         Ok(Timing {
             began_ns,
@@ -99,7 +97,6 @@ impl Publishers {
     }
 }
 
-/// One thread at its work.
 struct Hand<'a> {
     number: usize,
     publisher: &'a mut DedicatedPublisher,

@@ -1,4 +1,4 @@
-//! The server a run uses: its own, or one that was named.
+//! The demo's Redis server: either temporary or given by `--url`.
 
 use std::{error::Error, time::Duration};
 
@@ -11,12 +11,12 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(crate) struct Server {
     url: String,
-    /// Lives as long as the run does.
+    /// Stopped on drop.
     private: Option<PrivateServer>,
 }
 
 impl Server {
-    /// The one at this URL, or one of our own on a Unix socket.
+    /// Uses the server at `url`, or starts a temporary one on a Unix socket.
     pub(crate) fn open(url: Option<&str>) -> Result<Self, Box<dyn Error>> {
         if let Some(url) = url {
             return Ok(Self {
@@ -24,7 +24,8 @@ impl Server {
                 private: None,
             });
         }
-        // Snapshots as servers make them unless told otherwise: a run is over before the first.
+        // Enable snapshots to avoid the persistence warning. The run ends before the first
+        // snapshot.
         let server = PrivateServer::builder().config("save 3600 1").start()?;
         Ok(Self {
             url: server.url(),
@@ -40,7 +41,7 @@ impl Server {
         self.private.is_some()
     }
 
-    /// Its name and version and where it is, without any password.
+    /// Returns the server's name, version and address, without credentials.
     pub(crate) fn describe(&self) -> Result<String, Box<dyn Error>> {
         let mut info = redis::cmd("INFO");
         let info: String = info.arg("server").query(&mut self.connect()?)?;
@@ -51,14 +52,14 @@ impl Server {
         let name = find("server_name").unwrap_or("redis");
         let version = find(&format!("{name}_version")).unwrap_or("?");
         let place = if self.is_private() {
-            "of its own, on a unix socket".to_owned()
+            "(temporary, Unix socket)".to_owned()
         } else {
             format!("at {}", self.client()?.get_connection_info().addr())
         };
         Ok(format!("{name} {version} {place}"))
     }
 
-    /// The id in each partition's stored position; nothing where none is stored.
+    /// Returns the stored position of each partition, if any.
     pub(crate) fn positions(&self, key: &str, partitions: u32) -> RedisResult<Vec<Option<String>>> {
         let mut cmd = redis::cmd("HMGET");
         cmd.arg(key).arg((0..partitions).collect::<Vec<_>>());
@@ -67,7 +68,7 @@ impl Server {
         Ok(values.into_iter().map(|v| v.map(id)).collect())
     }
 
-    /// Deletes the keys of a topic, and takes it off the list of topics.
+    /// Deletes the keys of a topic and unregisters it.
     pub(crate) fn delete(&self, topic: &str, keys: &[String]) -> RedisResult<()> {
         let mut c = self.connect()?;
         redis::cmd("UNLINK").arg(keys).exec(&mut c)?;

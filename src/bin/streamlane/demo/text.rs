@@ -1,4 +1,4 @@
-//! Figures as people read them, in less than 80 columns.
+//! Formats the demo report for an 80-column terminal.
 
 use std::{
     fmt::{self, Formatter},
@@ -44,10 +44,10 @@ impl Figures {
         head(f, "latency", ["p50", "p99", "p99.9"])?;
         for p in &self.phases {
             let (call, way) = match p.phase {
-                Phase::Single => ("publish, one at a time".into(), "to handler, one at a time"),
+                Phase::Single => ("publish, one at a time".into(), "end to end, one at a time"),
                 Phase::Batches => (
                     format!("publish, a batch of {BATCH}"),
-                    "to handler, batches *",
+                    "end to end, batches *",
                 ),
             };
             let times = |q: &Quantiles| [q.p50_ns, q.p99_ns, q.p99_9_ns].map(time);
@@ -55,7 +55,7 @@ impl Figures {
             row(f, way, times(&p.end_to_end))?;
         }
         if self.phases.iter().any(|p| p.phase == Phase::Batches) {
-            writeln!(f, "  * includes waiting behind what was published before")?;
+            writeln!(f, "  * includes queueing behind earlier messages")?;
         }
         Ok(())
     }
@@ -67,7 +67,7 @@ impl Figures {
             let (partition, handled) = (p.partition, grouped(p.handled as u64));
             let last = &p.last_handled;
             let stored = p.stored.as_deref().unwrap_or("none");
-            let mark = if p.matches { "" } else { "  DIFFERS" };
+            let mark = if p.matches { "" } else { "  mismatch" };
             writeln!(f, "{partition:>9}  {handled:>10}   {last:22}{stored}{mark}")?;
         }
         Ok(())
@@ -76,9 +76,9 @@ impl Figures {
     fn found(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let Verdict {
             lost,
-            doubled,
+            duplicated,
             reordered,
-            strangers,
+            unexpected,
             unpublished,
             ..
         } = self.verdict;
@@ -88,8 +88,11 @@ impl Figures {
             f,
             "\npublished {published}, handled {handled}, compared id by id:"
         )?;
-        write!(f, "lost {lost}, doubled {doubled}, reordered {reordered}, ")?;
-        writeln!(f, "strangers {strangers}, not published {unpublished}")?;
+        write!(
+            f,
+            "lost {lost}, duplicated {duplicated}, reordered {reordered}, "
+        )?;
+        writeln!(f, "unexpected {unexpected}, unpublished {unpublished}")?;
         for example in &self.verdict.examples {
             writeln!(f, "  {example}")?;
         }
@@ -110,12 +113,11 @@ fn row(f: &mut Formatter<'_>, what: &str, [a, b, c]: [String; 3]) -> fmt::Result
     writeln!(f, "  {what:25}{a:>12}{b:>15}{c:>15}")
 }
 
-/// A duration with a unit that suits.
 fn time(ns: u64) -> String {
     format!("{:.1?}", Duration::from_nanos(ns))
 }
 
-/// A number with commas between thousands.
+/// Formats a number with thousands separators.
 pub(crate) fn grouped(n: u64) -> String {
     let digits = n.to_string();
     let mut out = String::with_capacity(digits.len() * 4 / 3);
@@ -133,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_written_for_people() {
+    fn formats_numbers_and_durations() {
         for (n, text) in [
             (0, "0"),
             (999, "999"),

@@ -1,7 +1,4 @@
-//! The verdict: compares, id by id, what publishing returned with what handlers were given.
-//!
-//! Since a message's name tells its key and its place in it, three arrays decide everything: the ids that
-//! publishing returned, which of them were handled, and how far each key has come.
+//! Verifies the demo by comparing the published IDs with the handled IDs.
 
 use serde::Serialize;
 use streamlane::StreamId;
@@ -11,27 +8,27 @@ use super::{
     plan::{KEYS, Name},
 };
 
-/// How many findings of each kind are described.
+/// The number of examples reported per kind of violation.
 const EXAMPLES: usize = 3;
 
-/// What was found. Clean when all but `published` and `handled` is zero.
+/// The verification counts. All except `published` and `handled` should be zero.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize)]
 pub(crate) struct Verdict {
     /// Messages whose publish returned an id.
     pub(crate) published: usize,
     /// Handler calls.
     pub(crate) handled: usize,
-    /// Published and never handled.
+    /// Messages that were published but never handled.
     pub(crate) lost: usize,
-    /// Handler calls beyond the first for a message.
-    pub(crate) doubled: usize,
-    /// Handled after a later message of the same key, or on another lane than the key's others.
+    /// Repeated handler calls for the same message.
+    pub(crate) duplicated: usize,
+    /// Messages handled after a later message with the same key, or on a different partition.
     pub(crate) reordered: usize,
-    /// Handled under an id that publishing never returned for it.
-    pub(crate) strangers: usize,
-    /// Messages whose publish failed. Stored or not, they count neither as lost nor as strangers.
+    /// Messages handled with an ID that their publish did not return.
+    pub(crate) unexpected: usize,
+    /// Messages whose publish failed. They never count as lost or unexpected.
     pub(crate) unpublished: usize,
-    /// The first few findings of each kind, in words.
+    /// Descriptions of the first few violations of each kind.
     pub(crate) examples: Vec<String>,
 }
 
@@ -40,29 +37,29 @@ impl Verdict {
     pub(crate) fn is_clean(&self) -> bool {
         let faults = [
             self.lost,
-            self.doubled,
+            self.duplicated,
             self.reordered,
-            self.strangers,
+            self.unexpected,
             self.unpublished,
         ];
         faults == [0; 5]
     }
 }
 
-/// Compares `sent`, by publisher and index the ids that publishing returned ([`StreamId::MIN`] where it
-/// failed), with `logs`, by partition what was handled.
+/// Compares the IDs of each publisher ([`StreamId::MIN`] for a failure) with the handler log of
+/// each partition.
 pub(crate) fn verify(sent: &[&[StreamId]], logs: &[Log]) -> Verdict {
     let mut seen: Vec<Vec<bool>> = sent.iter().map(|ids| vec![false; ids.len()]).collect();
-    // By key: its partition, and the latest message of it that was handled.
+    // The partition and last handled sequence number of each key.
     let mut latest: Vec<Option<(usize, u32)>> = vec![None; KEYS];
     let mut verdict = Verdict {
         handled: logs.iter().map(Vec::len).sum(),
         ..Verdict::default()
     };
     let Verdict {
-        doubled,
+        duplicated,
         reordered,
-        strangers,
+        unexpected,
         lost,
         examples,
         ..
@@ -70,7 +67,7 @@ pub(crate) fn verify(sent: &[&[StreamId]], logs: &[Log]) -> Verdict {
     let mut find = |count: &mut usize, what: &str, id: StreamId, Name { key, seq }| {
         *count += 1;
         if *count <= EXAMPLES {
-            examples.push(format!("{what}: key {key}, message {seq} of it, id {id}"));
+            examples.push(format!("{what}: key {key}, message {seq}, id {id}"));
         }
     };
     for (partition, log) in logs.iter().enumerate() {
@@ -78,13 +75,13 @@ pub(crate) fn verify(sent: &[&[StreamId]], logs: &[Log]) -> Verdict {
             let (publisher, index) = h.name.place();
             let id = sent.get(publisher).and_then(|ids| ids.get(index));
             if id.is_none_or(|id| *id != h.id && *id != StreamId::MIN) {
-                find(strangers, "nobody published this", h.id, h.name);
+                find(unexpected, "unexpected", h.id, h.name);
             } else if std::mem::replace(&mut seen[publisher][index], true) {
-                find(doubled, "handled again", h.id, h.name);
+                find(duplicated, "duplicated", h.id, h.name);
             } else {
                 let latest = &mut latest[h.name.key as usize];
                 if latest.is_some_and(|(p, seq)| p != partition || seq > h.name.seq) {
-                    find(reordered, "handled out of order", h.id, h.name);
+                    find(reordered, "reordered", h.id, h.name);
                 } else {
                     *latest = Some((partition, h.name.seq));
                 }
@@ -104,21 +101,21 @@ pub(crate) fn verify(sent: &[&[StreamId]], logs: &[Log]) -> Verdict {
     verdict
 }
 
-/// A fault put in on purpose, to see that it is found.
+/// A fault injected to test the verifier.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub(crate) enum Break {
     /// One message is never handled.
     Lose,
     /// One message is handled twice.
     Double,
-    /// Two messages of a key change places.
+    /// Two messages with the same key are swapped.
     Reorder,
-    /// One message is handled under another id.
+    /// One message is handled with the wrong ID.
     Forge,
 }
 
 impl Break {
-    /// Does it, to the first log that is long enough.
+    /// Injects the fault into the first non-empty log.
     pub(crate) fn apply(self, logs: &mut [Log]) {
         let Some(log) = logs.iter_mut().find(|log| !log.is_empty()) else {
             return;
@@ -144,8 +141,7 @@ mod tests {
     use super::super::{handle::Handled, plan::PUBLISHERS};
     use super::*;
 
-    /// Three messages of each key, handled as they should be on two partitions: keys below 500, and the
-    /// others.
+    /// Builds a correct history with three messages per key on two partitions.
     fn clean() -> (Vec<Vec<StreamId>>, Vec<Log>) {
         let each = 3 * KEYS / PUBLISHERS;
         let mut sent = vec![Vec::new(); PUBLISHERS];
@@ -173,13 +169,18 @@ mod tests {
         verify(&sent, logs)
     }
 
-    /// Lost, doubled, reordered, strangers, unpublished.
     fn faults(v: &Verdict) -> [usize; 5] {
-        [v.lost, v.doubled, v.reordered, v.strangers, v.unpublished]
+        [
+            v.lost,
+            v.duplicated,
+            v.reordered,
+            v.unexpected,
+            v.unpublished,
+        ]
     }
 
     #[test]
-    fn what_went_well_is_clean() {
+    fn correct_history_is_clean() {
         let (sent, logs) = clean();
         let v = judge(&sent, &logs);
         assert_eq!((v.published, v.handled, v.is_clean()), (3000, 3000, true));
@@ -187,29 +188,25 @@ mod tests {
     }
 
     #[test]
-    fn each_fault_is_found_and_called_by_its_name() {
+    fn each_injected_fault_is_reported() {
         for (fault, expected, words) in [
             (
                 Break::Lose,
                 [1, 0, 0, 0, 0],
-                "lost: key 0, message 0 of it, id 1-0",
+                "lost: key 0, message 0, id 1-0",
             ),
             (
                 Break::Double,
                 [0, 1, 0, 0, 0],
-                "handled again: key 0, message 0",
+                "duplicated: key 0, message 0",
             ),
             (
                 Break::Reorder,
                 [0, 0, 1, 0, 0],
-                "handled out of order: key 0, message 0",
+                "reordered: key 0, message 0",
             ),
-            // under the wrong id it is no message of ours, and ours is missing
-            (
-                Break::Forge,
-                [1, 0, 0, 1, 0],
-                "nobody published this: key 0",
-            ),
+            // A wrong ID counts as one unexpected and one lost message.
+            (Break::Forge, [1, 0, 0, 1, 0], "unexpected: key 0"),
         ] {
             let (sent, mut logs) = clean();
             fault.apply(&mut logs);
@@ -221,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_changes_lanes_is_out_of_order() {
+    fn key_that_changes_partition_counts_as_reordered() {
         let (sent, mut logs) = clean();
         let moved = logs[0].pop().unwrap();
         logs[1].push(moved);
@@ -229,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_can_have_published_is_a_stranger() {
+    fn unknown_messages_count_as_unexpected() {
         let (sent, mut logs) = clean();
         for name in [
             Name::STRANGER,
@@ -246,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_publish_is_a_fault_but_its_message_may_be_handled_or_not() {
+    fn failed_publish_is_neither_lost_nor_unexpected() {
         let (mut sent, mut logs) = clean();
         sent[0][0] = StreamId::MIN;
         assert_eq!(faults(&judge(&sent, &logs)), [0, 0, 0, 0, 1]);
@@ -257,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_findings_is_counted_whole_and_shown_in_part() {
+    fn all_violations_are_counted_but_examples_are_capped() {
         let (sent, _) = clean();
         let v = judge(&sent, &[]);
         assert_eq!((v.lost, v.examples.len()), (3000, EXAMPLES));

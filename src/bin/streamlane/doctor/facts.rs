@@ -1,4 +1,4 @@
-//! What there is to be known about a server. Nothing is changed to find it out.
+//! Collects server information with read-only commands.
 
 use std::{
     collections::BTreeMap,
@@ -11,44 +11,43 @@ use crate::{end::Result, place::now, stderr::with_progress};
 
 use super::rights::{self, Right};
 
-/// How often the server is asked to answer at once, and how often to wait.
+/// Sample counts for `PING` and for blocking reads.
 const PINGS: usize = 300;
 const WAITS: usize = 20;
 
-/// How long the server is asked to wait.
+/// The `BLOCK` timeout of the blocking read.
 const WAIT: Duration = Duration::from_millis(20);
 
-/// What is to be looked at.
 pub(crate) struct Subject<'a> {
     pub(crate) prefix: &'a str,
     pub(crate) topics: &'a [String],
-    /// Whose rights, if not one's own.
+    /// The user whose ACL permissions are checked. Defaults to the connected user.
     pub(crate) user: Option<&'a str>,
     pub(crate) timeout: Duration,
 }
 
 #[derive(Default, Debug)]
 pub(crate) struct Facts {
-    /// All that `INFO` tells; nothing where it may not be asked.
+    /// The `INFO` fields. Empty if the command is denied.
     pub(crate) info: BTreeMap<String, String>,
-    /// What `CONFIG GET` tells; nothing where it may not be asked.
+    /// The `CONFIG GET` values. Empty if the command is denied.
     pub(crate) config: BTreeMap<String, String>,
     pub(crate) user: Option<String>,
     pub(crate) rights: Vec<Right>,
     pub(crate) clock: Option<Clock>,
-    /// How long an answer takes.
+    /// The `PING` round-trip time.
     pub(crate) ping: Option<Latency>,
-    /// How much later than asked for one comes that the server waits with.
+    /// How late a blocking read returns after its timeout.
     pub(crate) wait: Option<Latency>,
     pub(crate) topics: Vec<Topic>,
 }
 
-/// What the server's clock says beside ours.
+/// The offset of the server's clock from the local clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Clock {
-    /// By how much it is ahead, in milliseconds.
+    /// Positive if the server is ahead.
     pub(crate) ahead_ms: i64,
-    /// How far that may be wrong.
+    /// The measurement uncertainty.
     pub(crate) within_ms: u64,
 }
 
@@ -59,12 +58,11 @@ pub(crate) struct Latency {
     pub(crate) most: Duration,
 }
 
-/// The keys of a topic.
 #[derive(Debug)]
 pub(crate) struct Topic {
     pub(crate) name: String,
     pub(crate) partitions: u32,
-    /// Keys that will expire, and when.
+    /// Keys that have a TTL, with the remaining time.
     pub(crate) expiring: Vec<(String, Duration)>,
 }
 
@@ -72,7 +70,7 @@ impl Facts {
     pub(crate) fn gather(session: &mut Session, subject: &Subject<'_>) -> Result<Self> {
         let timeout = subject.timeout;
         let facts = with_progress(
-            || "looking at the server".to_owned(),
+            || "checking the server".to_owned(),
             || -> Result<Self> {
                 let info = ask(session, &Command::new("INFO").arg("everything"), timeout)?;
                 let info = info.as_ref().and_then(Reply::text).unwrap_or_default();
@@ -110,7 +108,7 @@ impl Facts {
     }
 }
 
-/// Asks, and takes a refusal of the server for nothing.
+/// Runs a command, mapping an error reply to `None`.
 pub(super) fn ask(
     session: &mut Session,
     command: &Command,
@@ -134,7 +132,7 @@ fn pairs(reply: &Reply) -> BTreeMap<String, String> {
     all.map(|pair| (text(&pair[0]), text(&pair[1]))).collect()
 }
 
-/// Of a few questions, what the quickest answer says.
+/// Samples `TIME` several times and uses the fastest round trip.
 fn clock(session: &mut Session, timeout: Duration) -> Result<Option<Clock>> {
     let mut best: Option<Clock> = None;
     for _ in 0..5 {
@@ -259,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_is_compared_with_the_middle_of_the_question() {
+    fn clock_skew_is_measured_from_round_trip_midpoint() {
         let at = |ms| UNIX_EPOCH + Duration::from_millis(ms);
         let clock = |ahead_ms, within_ms| Clock {
             ahead_ms,
@@ -271,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_of_what_was_measured() {
+    fn computes_latency_percentiles() {
         let ms = Duration::from_millis;
         let of = latency((1..=100).rev().map(ms).collect()).unwrap();
         assert_eq!((of.p50, of.p99, of.most), (ms(51), ms(100), ms(100)));
@@ -280,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn info_is_read_line_by_line() {
+    fn parses_info_fields() {
         let info = info_fields("# Server\r\nredis_version:7.0.15\r\nos:Linux 6:1\r\n\r\n");
         assert_eq!(info["redis_version"], "7.0.15");
         assert_eq!(info["os"], "Linux 6:1");

@@ -1,4 +1,4 @@
-//! What the facts about a server mean. Pure, so that each line is tried in a table.
+//! Evaluates the collected server information. The checks are pure functions.
 
 use std::time::Duration;
 
@@ -11,12 +11,13 @@ use super::{
 };
 use crate::place::span;
 
-/// Answers that take longer are worth a look. Whether that must be fixed is for people to say.
+/// Latency above this is a warning, never an error: the acceptable value depends on the
+/// application.
 const SLOW: Duration = Duration::from_millis(10);
-/// An idle server looks ten times a second who has waited long enough.
+/// An idle server checks blocking timeouts only every 100 ms.
 const SLOW_WAIT: Duration = Duration::from_millis(250);
 
-/// Clocks that differ by more are worth a look, or worse.
+/// Clock skew thresholds for a warning and for an error.
 const APART_MS: u64 = 1_000;
 const TOO_FAR_APART_MS: u64 = 30_000;
 
@@ -35,10 +36,10 @@ pub(crate) fn judge(facts: &Facts) -> Vec<Finding> {
     all.extend(connections(facts));
     all.extend(rights(facts.user.as_deref(), &facts.rights));
     all.push(clock(facts.clock));
-    all.push(latency("latency", "an answer takes", SLOW, facts.ping));
+    all.push(latency("latency", "PING round trip", SLOW, facts.ping));
     all.push(latency(
-        "waiting",
-        "a read that waits comes back later than asked by",
+        "blocking",
+        "XREAD BLOCK timeout overshoot",
         SLOW_WAIT,
         facts.wait,
     ));
@@ -49,8 +50,8 @@ pub(crate) fn judge(facts: &Facts) -> Vec<Finding> {
 fn finding(check: &'static str, verdict: Verdict, what: impl Into<String>) -> Finding {
     Finding {
         check,
-        verdict,
-        what: what.into(),
+        status: verdict,
+        message: what.into(),
         fix: None,
     }
 }
@@ -74,7 +75,7 @@ fn version(facts: &Facts) -> Finding {
         .map(|text| (Family::Valkey, "Valkey", text));
     let redis = || Some((Family::Redis, "Redis", facts.info("redis_version")?));
     let Some((family, name, text)) = valkey.or_else(redis) else {
-        let why = "the user may not ask for INFO";
+        let why = "INFO is not permitted";
         return finding("version", Verdict::Unknown, why)
             .with("grant +info, or run this as an administrator");
     };
@@ -83,14 +84,15 @@ fn version(facts: &Facts) -> Finding {
     };
     if family == Family::Redis && version < (7, 0, 0) {
         let what = format!("{name} {text} is too old");
-        return finding("version", Verdict::Fix, what).with("Redis 7.0 or later, or Valkey");
+        return finding("version", Verdict::Error, what)
+            .with("upgrade to Redis 7.0 or later, or to Valkey");
     }
     if family == Family::Redis
         && let Some(trouble) = ServerTrouble::of(text)
     {
         let what = format!("{name} {text}: {}; {}", trouble.what, trouble.avoided);
         let fix = format!("upgrade to {} or later", trouble.mended);
-        return finding("version", Verdict::Fix, what).with(fix);
+        return finding("version", Verdict::Error, what).with(fix);
     }
     finding("version", Verdict::Ok, format!("{name} {text}"))
 }
@@ -101,12 +103,8 @@ fn role(facts: &Facts) -> Finding {
         _ => "",
     };
     match facts.info("role") {
-        Some("slave") => finding(
-            "role",
-            Verdict::Fix,
-            "the server is a replica, which refuses to be written to",
-        )
-        .with("name the primary, or a name that follows it"),
+        Some("slave") => finding("role", Verdict::Error, "the server is a read-only replica")
+            .with("connect to the primary, or to a hostname that follows failovers"),
         Some("master") => {
             let n = facts.number("connected_slaves").unwrap_or(0);
             finding(
@@ -118,7 +116,7 @@ fn role(facts: &Facts) -> Finding {
         _ => finding(
             "role",
             Verdict::Unknown,
-            "the server does not say what it is",
+            "the server does not report its role",
         ),
     }
 }
@@ -132,33 +130,41 @@ fn persistence(facts: &Facts) -> Vec<Finding> {
     let snapshots = facts.config("save").map(|save| !save.is_empty());
     found.push(match (aof, snapshots) {
         (Some(true), _) if facts.config("appendfsync") == Some("no") => {
-            let what = "each write goes to a file, but when it reaches the disk is left to the system (appendfsync no)";
-            finding("persistence", Verdict::Note, what).with("appendfsync everysec")
+            let what = "AOF is enabled, but fsync is left to the operating system (appendfsync no)";
+            finding("persistence", Verdict::Warn, what).with("appendfsync everysec")
         }
-        (Some(true), _) => finding("persistence", Verdict::Ok, "each write goes to a file (appendonly yes)"),
+        (Some(true), _) => finding(
+            "persistence",
+            Verdict::Ok,
+            "AOF is enabled (appendonly yes)",
+        ),
         (Some(false), Some(true)) => {
-            let what = "only snapshots are kept: a crash of the server loses what was written since the last";
-            finding("persistence", Verdict::Note, what).with("appendonly yes, where that must not be")
+            let what =
+                "only RDB snapshots are enabled: a crash loses all writes since the last snapshot";
+            finding("persistence", Verdict::Warn, what).with("appendonly yes")
         }
         (Some(false), Some(false)) => {
-            let what = "the server keeps nothing on disk: a restart loses every message, position and claim";
-            finding("persistence", Verdict::Fix, what).with("appendonly yes")
+            let what =
+                "persistence is disabled: a restart loses all messages, positions and leases";
+            finding("persistence", Verdict::Error, what).with("appendonly yes")
         }
-        _ => finding("persistence", Verdict::Unknown, "the user may not ask for CONFIG GET").with("grant +config|get"),
+        _ => finding(
+            "persistence",
+            Verdict::Unknown,
+            "CONFIG GET is not permitted",
+        )
+        .with("grant +config|get"),
     });
     for (field, what) in [
         ("rdb_last_bgsave_status", "the last snapshot failed"),
-        ("aof_last_write_status", "the last write to the file failed"),
-        (
-            "aof_last_bgrewrite_status",
-            "the last rewrite of the file failed",
-        ),
+        ("aof_last_write_status", "the last AOF write failed"),
+        ("aof_last_bgrewrite_status", "the last AOF rewrite failed"),
     ] {
         if facts.info(field).is_some_and(|status| status != "ok") {
-            let what = format!("{what}: the server may refuse every write (MISCONF)");
+            let what = format!("{what}: the server may reject all writes (MISCONF)");
             found.push(
-                finding("disk", Verdict::Fix, what)
-                    .with("look at its log, its disk and the rights to its directory"),
+                finding("disk", Verdict::Error, what)
+                    .with("check the server log, free disk space and directory permissions"),
             );
         }
     }
@@ -174,11 +180,12 @@ fn memory(facts: &Facts) -> Vec<Finding> {
     found.push(match (used, limit) {
         (Some(used), Some(limit)) if limit > 0 && used >= limit / 10 * 9 => {
             let what = format!(
-                "{} MB of {} MB are in use: when it is full, publishing is refused",
+                "{} MB of {} MB are in use: publishing fails when memory is full",
                 mb(used),
                 mb(limit)
             );
-            finding("memory", Verdict::Fix, what).with("raise maxmemory, or lower MaxLen of topics")
+            finding("memory", Verdict::Error, what)
+                .with("raise maxmemory, or lower MaxLen of topics")
         }
         (Some(used), Some(limit)) if limit > 0 => finding(
             "memory",
@@ -187,15 +194,17 @@ fn memory(facts: &Facts) -> Vec<Finding> {
         ),
         (Some(used), Some(_)) => {
             let what = format!(
-                "{} MB are in use, without a limit: the system ends the server when none is left",
+                "{} MB are in use and maxmemory is not set: the OOM killer may stop the \
+                 server",
                 mb(used)
             );
-            finding("memory", Verdict::Note, what).with("set maxmemory below what the machine has")
+            finding("memory", Verdict::Warn, what)
+                .with("set maxmemory below the machine's available memory")
         }
         _ => finding(
             "memory",
             Verdict::Unknown,
-            "the server does not say how much is in use",
+            "the server does not report its memory usage",
         ),
     });
     let policy = facts
@@ -205,29 +214,26 @@ fn memory(facts: &Facts) -> Vec<Finding> {
         None => finding(
             "eviction",
             Verdict::Unknown,
-            "the server does not say what it deletes when memory is short",
+            "the server does not report its eviction policy",
         ),
-        Some("noeviction") => finding(
-            "eviction",
-            Verdict::Ok,
-            "nothing is deleted when memory is short (noeviction)",
-        ),
+        Some("noeviction") => finding("eviction", Verdict::Ok, "eviction is disabled (noeviction)"),
         Some(policy) => {
-            // volatile policies only evict keys with a TTL, of which topics and positions have none
+            // Volatile policies evict only keys with a TTL, which excludes streams and positions.
             let what = if policy.starts_with("allkeys") {
                 "whole topics and positions"
             } else {
-                "claims and markers that carry a TTL"
+                "leases and markers that have a TTL"
             };
             let evicted = facts.number("evicted_keys").unwrap_or(0);
             let what = format!(
-                "{policy}: when memory is short the server deletes {what} ({evicted} keys so far)"
+                "{policy}: under memory pressure the server evicts {what} ({evicted} keys so \
+                 far)"
             );
             let limited = limit.is_none_or(|limit| limit > 0);
             let verdict = if limited || evicted > 0 {
-                Verdict::Fix
+                Verdict::Error
             } else {
-                Verdict::Note
+                Verdict::Warn
             };
             finding("eviction", verdict, what).with("maxmemory-policy noeviction")
         }
@@ -242,17 +248,17 @@ fn connections(facts: &Facts) -> Vec<Finding> {
     if let (Some(now), Some(most)) = (facts.number("connected_clients"), most) {
         let what = format!("{now} of {most} connections are in use");
         found.push(if now * 10 >= most * 8 {
-            finding("connections", Verdict::Fix, what)
-                .with("raise maxclients: each partition that is read takes one")
+            finding("connections", Verdict::Error, what)
+                .with("raise maxclients: each consumed partition uses one connection")
         } else {
             finding("connections", Verdict::Ok, what)
         });
     }
     if let Some(seconds) = facts.config("timeout").filter(|t| *t != "0") {
         let what = format!(
-            "the server hangs up on clients that are idle for {seconds} s, and they connect again"
+            "the server closes connections that are idle for {seconds} s, forcing reconnects"
         );
-        found.push(finding("idle", Verdict::Note, what).with("timeout 0"));
+        found.push(finding("idle", Verdict::Warn, what).with("timeout 0"));
     }
     found
 }
@@ -274,26 +280,26 @@ fn rights(user: Option<&str>, rights: &[Right]) -> Vec<Finding> {
                 .map(|(c, _)| format!("+{}", c.to_ascii_lowercase()))
                 .collect();
             commands.dedup();
-            let what = format!("{user} lacks rights for {name}: {why}");
+            let what = format!("{user} lacks permissions for {name}: {why}");
             let verdict = match role {
-                Role::Publish | Role::Consume => Verdict::Fix,
-                Role::Queue | Role::Operate => Verdict::Note,
+                Role::Publish | Role::Consume => Verdict::Error,
+                Role::Queue | Role::Operate => Verdict::Warn,
             };
-            found.push(finding("rights", verdict, what).with(format!(
-                "ACL SETUSER {user} {} and the keys of the topics, if that is what it is for",
+            found.push(finding("acl", verdict, what).with(format!(
+                "ACL SETUSER {user} {} and allow the topic keys, if the user needs this role",
                 commands.join(" ")
             )));
         } else if of_role().all(|r| r.held == Held::Unknown) {
             found.push(finding(
-                "rights",
+                "acl",
                 Verdict::Unknown,
-                format!("what {user} may do for {name}"),
+                format!("cannot determine the permissions of {user} for {name}"),
             ));
         } else {
             found.push(finding(
-                "rights",
+                "acl",
                 Verdict::Ok,
-                format!("{user} may do all that is needed for {name}"),
+                format!("{user} has the permissions for {name}"),
             ));
         }
     }
@@ -306,35 +312,35 @@ fn clock(clock: Option<Clock>) -> Finding {
         within_ms,
     }) = clock
     else {
-        return finding("clock", Verdict::Unknown, "the user may not ask for TIME")
-            .with("grant +time");
+        return finding("clock", Verdict::Unknown, "TIME is not permitted").with("grant +time");
     };
     let apart = ahead_ms.unsigned_abs().saturating_sub(within_ms);
     let (far, which) = (
         span(Duration::from_millis(ahead_ms.unsigned_abs())),
         if ahead_ms < 0 { "behind" } else { "ahead of" },
     );
-    let what = format!("the server's clock is {far} {which} that of this machine");
-    let fix = "let both follow a time server: dates, ages and delays are by the server's clock";
+    let what = format!("the server's clock is {far} {which} the local clock");
+    let fix =
+        "synchronize both clocks with NTP: timestamps, ages and delays use the server's clock";
     match apart {
-        TOO_FAR_APART_MS.. => finding("clock", Verdict::Fix, what).with(fix),
-        APART_MS.. => finding("clock", Verdict::Note, what).with(fix),
-        _ => finding(
-            "clock",
-            Verdict::Ok,
-            "the server's clock is that of this machine, within a second",
-        ),
+        TOO_FAR_APART_MS.. => finding("clock", Verdict::Error, what).with(fix),
+        APART_MS.. => finding("clock", Verdict::Warn, what).with(fix),
+        _ => finding("clock", Verdict::Ok, "clock skew is below one second"),
     }
 }
 
 fn latency(check: &'static str, what: &str, slow: Duration, found: Option<Latency>) -> Finding {
     let Some(Latency { p50, p99, most }) = found else {
-        return finding(check, Verdict::Unknown, "the server refuses to be asked");
+        return finding(
+            check,
+            Verdict::Unknown,
+            "the server rejected the probe command",
+        );
     };
-    let what = format!("{what} {p50:.1?} (p50), {p99:.1?} (p99), {most:.1?} at most");
-    let fix = "look at SLOWLOG, at what else runs on the machine, and at the network";
+    let what = format!("{what} {p50:.1?} (p50), {p99:.1?} (p99), {most:.1?} (max)");
+    let fix = "check SLOWLOG, the load on the server's host, and the network";
     if p99 >= slow {
-        finding(check, Verdict::Note, what).with(fix)
+        finding(check, Verdict::Warn, what).with(fix)
     } else {
         finding(check, Verdict::Ok, what)
     }
@@ -342,26 +348,23 @@ fn latency(check: &'static str, what: &str, slow: Duration, found: Option<Latenc
 
 fn topic(topic: &Topic) -> Vec<Finding> {
     if topic.partitions == 0 {
-        let what = format!("there is no topic {:?}", topic.name);
+        let what = format!("topic {:?} does not exist", topic.name);
         return vec![
-            finding("topic", Verdict::Fix, what)
-                .with("look whether --prefix and the name are right"),
+            finding("topic", Verdict::Error, what).with("check the topic name and --prefix"),
         ];
     }
     if topic.expiring.is_empty() {
         let what = format!(
-            "{}: {} partition(s), none of whose keys expires",
+            "{}: {} partition(s), no expiring keys",
             topic.name, topic.partitions
         );
         return vec![finding("topic", Verdict::Ok, what)];
     }
     let expiring = topic.expiring.iter().map(|(key, left)| {
-        let what = format!(
-            "{key} expires in {}: what is in it is lost then",
-            span(*left)
-        );
-        finding("topic", Verdict::Fix, what)
-            .with(format!("PERSIST {key}, and find out who set that"))
+        let what = format!("{key} expires in {}: its data will be lost", span(*left));
+        finding("topic", Verdict::Error, what).with(format!(
+            "PERSIST {key}, and find the client that set the TTL"
+        ))
     });
     expiring.collect()
 }

@@ -18,39 +18,39 @@ fn verdict(all: &[Finding], check: &str) -> Verdict {
     let found = all.iter().find(|f| f.check == check);
     found
         .unwrap_or_else(|| panic!("no {check} in {all:?}"))
-        .verdict
+        .status
 }
 
-use Verdict::{Fix, Note, Ok as Fine, Unknown};
+use Verdict::{Error, Ok as Fine, Unknown, Warn};
 
 #[test]
-fn versions_that_break_things_are_known() {
+fn unsupported_and_buggy_versions_are_errors() {
     for (field, text, expected) in [
         ("redis_version", "7.0.15", Fine),
-        ("redis_version", "6.2.14", Fix),
-        ("redis_version", "7.0.3", Fix),
-        ("redis_version", "7.0.4", Fix),
+        ("redis_version", "6.2.14", Error),
+        ("redis_version", "7.0.3", Error),
+        ("redis_version", "7.0.4", Error),
         ("redis_version", "7.0.5", Fine),
-        ("redis_version", "8.2.0", Fix),
-        ("redis_version", "8.2.1", Fix),
-        ("redis_version", "8.2.2", Fix),
+        ("redis_version", "8.2.0", Error),
+        ("redis_version", "8.2.1", Error),
+        ("redis_version", "8.2.2", Error),
         ("redis_version", "8.2.3", Fine),
         ("redis_version", "8.4-rc1", Fine),
         ("valkey_version", "8.2.1", Fine),
         ("redis_version", "unstable", Unknown),
     ] {
-        // Valkey says so beside a version of Redis that it is like.
+        // Valkey also reports a compatible `redis_version`.
         let found = version(&facts(&[("redis_version", "7.2.4"), (field, text)], &[]));
-        assert_eq!(found.verdict, expected, "{field} {text}: {found:?}");
+        assert_eq!(found.status, expected, "{field} {text}: {found:?}");
     }
-    assert_eq!(version(&Facts::default()).verdict, Unknown);
+    assert_eq!(version(&Facts::default()).status, Unknown);
 }
 
 #[test]
-fn what_would_be_lost_is_said() {
+fn checks_persistence_settings() {
     for (config, expected) in [
-        (&[("save", ""), ("appendonly", "no")][..], Fix),
-        (&[("save", "3600 1"), ("appendonly", "no")], Note),
+        (&[("save", ""), ("appendonly", "no")][..], Error),
+        (&[("save", "3600 1"), ("appendonly", "no")], Warn),
         (
             &[
                 ("save", ""),
@@ -61,7 +61,7 @@ fn what_would_be_lost_is_said() {
         ),
         (
             &[("save", ""), ("appendonly", "yes"), ("appendfsync", "no")],
-            Note,
+            Warn,
         ),
         (&[], Unknown),
     ] {
@@ -78,30 +78,30 @@ fn what_would_be_lost_is_said() {
     ] {
         assert_eq!(
             verdict(&persistence(&facts(&[(field, "err")], &[])), "disk"),
-            Fix
+            Error
         );
         assert_eq!(persistence(&facts(&[(field, "ok")], &[])).len(), 1);
     }
 }
 
 #[test]
-fn memory_and_what_is_deleted_when_it_is_short() {
+fn checks_memory_usage_and_eviction_policy() {
     let mb = |n: u64| (n << 20).to_string();
     let (limit, low, high) = (mb(100), mb(89), mb(90));
     for (used, limit, expected) in [
         (&low, &*limit, Fine),
-        (&high, &limit, Fix),
-        (&high, "0", Note),
+        (&high, &limit, Error),
+        (&high, "0", Warn),
     ] {
         let found = memory(&facts(&[("used_memory", used)], &[("maxmemory", limit)]));
         assert_eq!(verdict(&found, "memory"), expected, "{used} of {limit}");
     }
     for (policy, limit, evicted, expected) in [
         ("noeviction", "1", "0", Fine),
-        ("allkeys-lru", "1", "0", Fix),
-        ("volatile-ttl", "1", "0", Fix),
-        ("allkeys-lru", "0", "0", Note),
-        ("allkeys-lru", "0", "3", Fix),
+        ("allkeys-lru", "1", "0", Error),
+        ("volatile-ttl", "1", "0", Error),
+        ("allkeys-lru", "0", "0", Warn),
+        ("allkeys-lru", "0", "3", Error),
     ] {
         let config = [("maxmemory-policy", policy), ("maxmemory", limit)];
         let found = memory(&facts(&[("evicted_keys", evicted)], &config));
@@ -119,16 +119,16 @@ fn memory_and_what_is_deleted_when_it_is_short() {
 }
 
 #[test]
-fn who_it_is_and_how_many_it_serves() {
+fn checks_role_and_connection_limits() {
     for (info, expected) in [
         (&[("role", "master")][..], Fine),
-        (&[("role", "slave")], Fix),
+        (&[("role", "slave")], Error),
         (&[("role", "master"), ("cluster_enabled", "1")], Verdict::Ok),
         (&[], Unknown),
     ] {
-        assert_eq!(role(&facts(info, &[])).verdict, expected, "{info:?}");
+        assert_eq!(role(&facts(info, &[])).status, expected, "{info:?}");
     }
-    for (clients, expected) in [("79", Fine), ("80", Fix)] {
+    for (clients, expected) in [("79", Fine), ("80", Error)] {
         let found = connections(&facts(
             &[("connected_clients", clients), ("maxclients", "100")],
             &[],
@@ -137,13 +137,13 @@ fn who_it_is_and_how_many_it_serves() {
     }
     assert_eq!(
         verdict(&connections(&facts(&[], &[("timeout", "300")])), "idle"),
-        Note
+        Warn
     );
     assert!(connections(&facts(&[], &[("timeout", "0")])).is_empty());
 }
 
 #[test]
-fn rights_that_a_service_lacks_must_be_granted() {
+fn missing_permissions_suggest_acl_setuser() {
     let right = |role, command, held| Right {
         role,
         command,
@@ -161,8 +161,8 @@ fn rights_that_a_service_lacks_must_be_granted() {
             right(Role::Operate, "INFO", Held::Unknown),
         ],
     );
-    let verdicts: Vec<_> = found.iter().map(|f| f.verdict).collect();
-    assert_eq!(verdicts, [Fine, Fix, Note, Unknown]);
+    let verdicts: Vec<_> = found.iter().map(|f| f.status).collect();
+    assert_eq!(verdicts, [Fine, Error, Warn, Unknown]);
     assert!(
         found[1]
             .fix
@@ -174,25 +174,25 @@ fn rights_that_a_service_lacks_must_be_granted() {
 }
 
 #[test]
-fn clocks_and_answers_have_bounds() {
+fn checks_clock_skew_and_latency_thresholds() {
     for (ahead_ms, within_ms, expected) in [
         (0, 1, Fine),
         (999, 0, Fine),
-        (1_000, 0, Note),
-        (-1_000, 0, Note),
+        (1_000, 0, Warn),
+        (-1_000, 0, Warn),
         (1_400, 500, Fine),
-        (-29_999, 0, Note),
-        (30_000, 0, Fix),
-        (-30_000, 0, Fix),
+        (-29_999, 0, Warn),
+        (30_000, 0, Error),
+        (-30_000, 0, Error),
     ] {
         let found = clock(Some(Clock {
             ahead_ms,
             within_ms,
         }));
-        assert_eq!(found.verdict, expected, "{ahead_ms} {within_ms}");
+        assert_eq!(found.status, expected, "{ahead_ms} {within_ms}");
     }
-    assert_eq!(clock(None).verdict, Unknown);
-    for (us, expected) in [(9_999, Fine), (10_000, Note), (10_000_000, Note)] {
+    assert_eq!(clock(None).status, Unknown);
+    for (us, expected) in [(9_999, Fine), (10_000, Warn), (10_000_000, Warn)] {
         let took = Duration::from_micros(us);
         let found = latency(
             "latency",
@@ -204,13 +204,13 @@ fn clocks_and_answers_have_bounds() {
                 most: took,
             }),
         );
-        assert_eq!(found.verdict, expected, "{us}");
+        assert_eq!(found.status, expected, "{us}");
     }
-    assert_eq!(latency("latency", "", SLOW, None).verdict, Unknown);
+    assert_eq!(latency("latency", "", SLOW, None).status, Unknown);
 }
 
 #[test]
-fn keys_of_topics_must_not_expire() {
+fn expiring_topic_keys_are_errors() {
     let of = |partitions, expiring: &[(&str, u64)]| {
         let expiring = expiring
             .iter()
@@ -222,12 +222,12 @@ fn keys_of_topics_must_not_expire() {
             expiring,
         })
     };
-    assert_eq!(verdict(&of(0, &[]), "topic"), Fix);
+    assert_eq!(verdict(&of(0, &[]), "topic"), Error);
     assert_eq!(verdict(&of(2, &[]), "topic"), Fine);
     let found = of(2, &[("a", 60), ("b", 1)]);
     assert_eq!(found.len(), 2);
     assert_eq!(
         found[1].fix.as_ref().unwrap(),
-        "PERSIST b, and find out who set that"
+        "PERSIST b, and find the client that set the TTL"
     );
 }

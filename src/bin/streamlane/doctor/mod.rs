@@ -1,4 +1,4 @@
-//! `streamlane doctor`: whether a server is fit for what is asked of it.
+//! `streamlane doctor`: checks a server's configuration and health.
 
 mod facts;
 mod judge;
@@ -21,39 +21,38 @@ use self::{
     judge::judge,
 };
 
-/// Look whether a server is fit for it, and say what to fix
+/// Check the server's configuration and suggest fixes
 ///
 ///   streamlane doctor
 ///   streamlane doctor orders payments
 ///   streamlane doctor --user billing-service
 ///
-/// It looks at the version, at what is kept on disk, at memory and what is
-/// deleted when it is short, at what the user may do, at the clock, at how long an
-/// answer takes, and whether keys of topics would expire. Nothing is changed. It
-/// takes a few seconds.
+/// Checks the version, persistence, memory, eviction policy, ACL permissions,
+/// clock skew, latency, and TTLs on topic keys. It is read-only and takes a few
+/// seconds.
 ///
-/// Status 1 when something must be fixed.
+/// Exits with status 1 if any check reports an error.
 ///
-/// With --json a line for each: "server" (of a cluster, the node), "check",
-/// "verdict" (ok, note, fix or unknown), "what", "fix" (what to do about it, or
-/// null).
+/// JSON output: one line per check with "server" (the node, in a cluster),
+/// "check", "status" (ok, warn, error or unknown), "message", "fix" (the
+/// suggested remedy, or null).
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Doctor {
-    /// Topics whose keys to look at; without any, all
+    /// Topics to check (default: all)
     topics: Vec<String>,
 
-    /// Whose rights to look at, instead of one's own
+    /// Check the ACL permissions of this user instead of the connected user
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
 }
 
-/// What was found about one thing.
+/// The result of one check.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub(crate) struct Finding {
     check: &'static str,
-    verdict: Verdict,
-    what: String,
+    status: Verdict,
+    message: String,
     fix: Option<String>,
 }
 
@@ -61,15 +60,12 @@ pub(crate) struct Finding {
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Verdict {
     Ok,
-    /// To be known; nothing is wrong.
-    Note,
-    /// This must be fixed.
-    Fix,
-    /// It could not be found out.
+    Warn,
+    Error,
+    /// The check could not be performed.
     Unknown,
 }
 
-/// What was found, and where.
 #[derive(Serialize)]
 struct Found<'a> {
     server: &'a str,
@@ -79,19 +75,19 @@ struct Found<'a> {
 
 impl Finding {
     fn text(&self) -> String {
-        let verdict = match self.verdict {
+        let verdict = match self.status {
             Verdict::Ok => "ok",
-            Verdict::Note => "note",
-            Verdict::Fix => "FIX",
-            Verdict::Unknown => "?",
+            Verdict::Warn => "warn",
+            Verdict::Error => "error",
+            Verdict::Unknown => "unknown",
         };
         let mut text = format!(
-            "{verdict:5} {:12} {}",
+            "{verdict:7} {:12} {}",
             self.check,
-            shown(self.what.as_bytes())
+            shown(self.message.as_bytes())
         );
         if let Some(fix) = &self.fix {
-            let _ = write!(text, "\n{:19}-> {}", "", shown(fix.as_bytes()));
+            let _ = write!(text, "\n{:21}-> {}", "", shown(fix.as_bytes()));
         }
         text
     }
@@ -103,7 +99,7 @@ impl Doctor {
         let admin = streams.admin();
         let mut topics = self.topics.clone();
         if topics.is_empty() {
-            // Who may not read the list is told of that by what is said of rights.
+            // If listing is denied, the ACL check reports the missing permissions.
             topics = topics::all(&admin).unwrap_or_default();
         }
         let mut subject = Subject {
@@ -121,16 +117,16 @@ impl Doctor {
             }
             let facts = Facts::gather(session, &subject)?;
             for finding in judge(&facts) {
-                bad += usize::from(finding.verdict == Verdict::Fix);
+                bad += usize::from(finding.status == Verdict::Error);
                 let server = session.endpoint();
                 out.show(&Found { server, finding }, |f| f.finding.text())?;
             }
-            // They are looked at wherever they are.
+            // Topic checks are routed by key, so run them only once.
             subject.topics = &[];
         }
         out.line(match bad {
-            0 => "Nothing must be fixed".to_owned(),
-            n => format!("{n} thing(s) must be fixed"),
+            0 => "No errors found".to_owned(),
+            n => format!("{n} error(s) found"),
         })?;
         out.flush()?;
         Ok(End::well(bad == 0))

@@ -1,4 +1,4 @@
-//! What a user may do, as the server says when it is asked what it would say.
+//! Checks a user's ACL permissions.
 
 use streamlane::{Command, ErrorKind, Session};
 
@@ -6,7 +6,7 @@ use crate::end::Result;
 
 use super::facts::{Subject, ask};
 
-/// What somebody does with a server.
+/// A workload that needs a particular set of permissions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Role {
     Publish,
@@ -19,9 +19,9 @@ impl Role {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Publish => "publishing",
-            Self::Consume => "consuming in order",
-            Self::Queue => "consuming as a queue",
-            Self::Operate => "operating with this program",
+            Self::Consume => "ordered consumers",
+            Self::Queue => "work queues",
+            Self::Operate => "the command-line tool",
         }
     }
 }
@@ -37,14 +37,13 @@ pub(crate) struct Right {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Held {
     Yes,
-    /// The server's own words.
+    /// Denied, with the server's error message.
     No(String),
     Unknown,
 }
 
-/// What each role needs, as it would be said of keys of a topic that nobody has. `S`, `H` and `D` stand for a stream, a
-/// hash of positions, and a stream of dead letters. Done for real, on keys that are not there, none of them changes
-/// anything; but those that begin with a `!` would, and are not.
+/// The commands that each role needs. `S`, `H` and `D` stand for nonexistent stream, position and
+/// dead-letter keys. Commands prefixed with `!` would write, so they are only dry-run.
 const NEEDS: [(Role, &str); 32] = [
     (Role::Publish, "XADD S NOMKSTREAM * b x t x"),
     (Role::Publish, "HMGET H f"),
@@ -83,7 +82,7 @@ const NEEDS: [(Role, &str); 32] = [
     (Role::Operate, "CONFIG GET save"),
 ];
 
-/// A key of a topic that nobody has.
+/// Returns a key of a nonexistent topic.
 pub(super) fn probe_key(prefix: &str, kind: &str) -> String {
     match kind {
         "s" => format!("{prefix}s:{{streamlane-doctor}}:0"),
@@ -91,8 +90,8 @@ pub(super) fn probe_key(prefix: &str, kind: &str) -> String {
     }
 }
 
-/// Finds out what a user may do, without doing anything: by asking the server what it would say, or where that may not
-/// be asked, of oneself, by what it says about keys that are not there.
+/// Checks permissions with `ACL DRYRUN`. If that is denied, checks the connected user by running
+/// the commands on nonexistent keys.
 pub(super) fn look(
     session: &mut Session,
     subject: &Subject<'_>,
@@ -138,7 +137,7 @@ fn words(need: &str, prefix: &str) -> Vec<String> {
     need.split(' ').map(word).collect()
 }
 
-/// What a dry run says.
+/// Parses an `ACL DRYRUN` reply.
 fn read(answer: &[u8]) -> Held {
     if answer == b"OK" {
         return Held::Yes;
@@ -152,7 +151,7 @@ fn probe(session: &mut Session, words: &[String], subject: &Subject<'_>) -> Resu
     match session.call(&command, subject.timeout) {
         Ok(_) => Ok(Held::Yes),
         Err(e) if e.server_code() == Some("NOPERM") => Ok(Held::No(e.to_string())),
-        // whatever else it says, it was let through
+        // Any other error means that the command passed the ACL check.
         Err(e) if e.kind() == ErrorKind::Server => Ok(Held::Yes),
         Err(e) => Err(e.into()),
     }
@@ -163,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_asked_is_asked_of_keys_that_nobody_has() {
+    fn probes_use_only_reserved_keys() {
         assert_eq!(
             words("EVAL return~1 1 H", "re:"),
             ["EVAL", "return 1", "1", "re:p:{streamlane-doctor}:doctor"]

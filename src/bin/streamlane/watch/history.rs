@@ -1,23 +1,22 @@
-//! What was seen before, for rates.
+//! Computes rates from successive progress samples.
 
 use std::{collections::VecDeque, time::SystemTime};
 
 use streamlane::ConsumerProgress;
 
-/// So many rates are kept.
 const KEPT: usize = 120;
 
-/// How quickly a partition moves, the oldest first; `None` where that could not be told.
+/// The throughput of one partition. `None` marks an unknown rate.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub(crate) struct Rates {
-    /// Entries finished a second.
+    /// Entries processed per second, oldest sample first.
     pub(crate) finished: VecDeque<Option<f64>>,
-    /// Entries added a second, now.
+    /// Entries published per second in the latest sample.
     pub(crate) added: Option<f64>,
 }
 
 impl Rates {
-    /// Entries finished a second, now.
+    /// Returns the latest processing rate per second.
     pub(crate) fn now(&self) -> Option<f64> {
         *self.finished.back()?
     }
@@ -32,13 +31,13 @@ pub(crate) struct History {
 #[derive(Clone, Default)]
 struct Partition {
     added: u64,
-    /// How many were finished; `None` where that cannot be told.
+    /// The total number of processed entries, if known.
     finished: Option<u64>,
     rates: Rates,
 }
 
 impl History {
-    /// Takes note of what was seen. The same once more changes nothing.
+    /// Records a sample, unless it has the same timestamp as the previous one.
     pub(crate) fn note(&mut self, seen: &ConsumerProgress) {
         let since = self.at.and_then(|at| seen.at.duration_since(at).ok());
         if since.is_some_and(|since| since.is_zero()) {
@@ -69,8 +68,8 @@ impl History {
     }
 }
 
-/// What goes back, as behind a reset, is no rate.
-#[expect(clippy::cast_precision_loss, reason = "figures for people")]
+/// Returns 0 if the count decreased, as it does after a reset.
+#[expect(clippy::cast_precision_loss, reason = "the value is only displayed")]
 fn rate(then: u64, now: u64, seconds: f64) -> f64 {
     now.saturating_sub(then) as f64 / seconds
 }

@@ -1,4 +1,4 @@
-//! `streamlane watch`: how far a consumer is, again and again.
+//! `streamlane watch`: a live view of consumer progress.
 
 mod history;
 mod terminal;
@@ -22,34 +22,33 @@ use self::{
     view::{Screen, view},
 };
 
-/// Watch how far a consumer is, live
+/// Show a live view of a consumer's progress
 ///
 ///   streamlane watch orders billing
 ///
-/// Shows each partition with its state, lag and rate, drawn anew each second. q or
-/// ctrl-c ends it. What needs somebody is in capitals; see `status`. Where it is
-/// not a terminal the same is written as plain text, or with --json as lines like
-/// those of `status`.
+/// Shows the state, lag and rate of each partition. Press q or Ctrl-C to quit.
+/// See `streamlane help status` for the states. Without a terminal, or with
+/// --json, it repeatedly prints the output of `status`.
 ///
-/// Status as that of `status`, by what was seen last.
+/// The exit status is that of `status` for the last sample.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Watch {
-    /// The topic
+    /// Topic name
     topic: String,
-    /// The consumer
+    /// Consumer name
     consumer: String,
 
-    /// How long after each look the next one is
-    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = duration)]
+    /// Refresh interval
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = duration)]
     every: Duration,
 
-    /// Only so many looks
+    /// Exit after this many refreshes
     #[arg(long, value_name = "N")]
     times: Option<u64>,
 }
 
-/// The last look, and why there was none since.
+/// The last successful sample, and the error if a later refresh failed.
 struct Seen {
     progress: ConsumerProgress,
     trouble: Option<String>,
@@ -110,7 +109,7 @@ impl Watch {
         Ok(End::well(status::is_well(&seen.progress)))
     }
 
-    /// Looks once more. While the server is away, what was seen last stays.
+    /// Fetches a new sample, keeping the previous one on error.
     fn look(&self, admin: &Admin, seen: &mut Seen) {
         match admin.progress(&self.topic, &self.consumer) {
             Ok(progress) => {

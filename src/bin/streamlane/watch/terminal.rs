@@ -1,4 +1,4 @@
-//! A terminal that is drawn on as a whole and listened to key by key.
+//! Full-screen terminal output and unbuffered key input.
 
 use std::{
     io::{self, IsTerminal, Read, Write},
@@ -13,34 +13,34 @@ use streamlane::testing::now_ns;
 
 use crate::end::Result;
 
-/// The other screen, without a cursor.
+/// Switches to the alternate screen and hides the cursor.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l";
 const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
 const HOME: &str = "\x1b[H";
 const REST_OF_LINE: &str = "\x1b[K";
 const REST_OF_SCREEN: &str = "\x1b[J";
 
-/// Where nobody says how large it is.
+/// Used if the terminal does not report its size.
 const USUAL: (usize, usize) = (80, 24);
 
-/// The terminal of this process. As it was once this is dropped.
+/// Restores the original terminal mode when dropped.
 pub(super) struct Terminal {
     before: Termios,
 }
 
 #[expect(
     clippy::unused_self,
-    reason = "it is the terminal of this process while this is there"
+    reason = "`self` proves that the terminal is in full-screen mode"
 )]
 impl Terminal {
-    /// Where standard input and output are one.
+    /// Returns `None` unless both stdin and stdout are terminals.
     pub(super) fn open() -> Result<Option<Self>> {
         if !io::stdin().is_terminal() || !io::stdout().is_terminal() {
             return Ok(None);
         }
         let before = tcgetattr(io::stdin()).map_err(io::Error::from)?;
         let mut ours = before.clone();
-        // Ctrl-C comes as a key, so that the terminal is left as it was found.
+        // Read Ctrl-C as input instead of a signal, so that `Drop` can restore the terminal.
         ours.local_modes -= LocalModes::ICANON | LocalModes::ECHO | LocalModes::ISIG;
         tcsetattr(io::stdin(), OptionalActions::Now, &ours).map_err(io::Error::from)?;
         let terminal = Self { before };
@@ -48,7 +48,7 @@ impl Terminal {
         Ok(Some(terminal))
     }
 
-    /// Columns and lines.
+    /// Returns `(columns, rows)`.
     pub(super) fn size(&self) -> (usize, usize) {
         match tcgetwinsize(io::stdout()) {
             Ok(size) if size.ws_col > 0 && size.ws_row > 0 => {
@@ -58,11 +58,11 @@ impl Terminal {
         }
     }
 
-    /// Draws these lines over what was there.
+    /// Replaces the screen contents.
     pub(super) fn draw(&mut self, lines: &[String]) -> Result<()> {
         let mut text = String::from(HOME);
         for (n, line) in lines.iter().enumerate() {
-            // No line break behind the last one: that would move everything up.
+            // A newline after the last row would scroll the screen.
             text += if n > 0 { "\r\n" } else { "" };
             text += line;
             text += REST_OF_LINE;
@@ -71,7 +71,7 @@ impl Terminal {
         Ok(self.write(&text)?)
     }
 
-    /// Whether somebody wants it to end; waits for so long to find out.
+    /// Waits up to `time` and returns whether a quit key was pressed.
     pub(super) fn ended_within(&mut self, time: Duration) -> Result<bool> {
         let until = now_ns() + u64::try_from(time.as_nanos()).unwrap_or(u64::MAX / 2);
         loop {
@@ -80,7 +80,7 @@ impl Terminal {
             let mut fds = [PollFd::new(&stdin, PollFlags::IN)];
             let left = Timespec::try_from(left).ok();
             match poll(&mut fds, left.as_ref()) {
-                // The second when the window has another size, say.
+                // EINTR can be caused by a window resize.
                 Ok(0) | Err(rustix::io::Errno::INTR) => return Ok(false),
                 Ok(_) => {}
                 Err(e) => return Err(io::Error::from(e).into()),
@@ -101,7 +101,7 @@ impl Terminal {
 
 impl Drop for Terminal {
     fn drop(&mut self) {
-        // There is nobody left to tell when this fails.
+        // Errors cannot be reported from `drop`.
         let _ = self.write(LEAVE);
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.before);
     }

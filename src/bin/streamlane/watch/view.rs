@@ -1,4 +1,4 @@
-//! The live view: a pure function of what was seen and of the size of the screen.
+//! Renders the live view as a pure function of the sample and the screen size.
 
 use streamlane::{ConsumerProgress, PartitionProgress, ProgressState};
 
@@ -11,18 +11,16 @@ use crate::{
 
 use super::history::Rates;
 
-/// What is to be shown.
 pub(crate) struct Screen<'a> {
-    /// Where the server is.
     pub(crate) place: &'a str,
     pub(crate) progress: &'a ConsumerProgress,
-    /// Of each partition.
+    /// Indexed by partition.
     pub(crate) rates: &'a [Rates],
-    /// Why what is shown is not of now.
+    /// The error that makes the displayed data stale.
     pub(crate) trouble: Option<&'a str>,
 }
 
-/// Lines above and below the partitions.
+/// The number of header and footer lines.
 const AROUND: usize = 6;
 
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
@@ -48,7 +46,7 @@ impl Column {
             Self::Lag => "lag",
             Self::Pending => "pending",
             Self::Rate => "rate/s",
-            Self::Spark => "rate so far",
+            Self::Spark => "rate history",
             Self::Position => "position",
             Self::Tail => "tail",
             Self::Owner => "owner",
@@ -63,7 +61,7 @@ impl Column {
     }
 }
 
-/// The lines of the screen, none wider and no more than there is room for.
+/// Renders the screen, clipped to `width` and `height`.
 pub(crate) fn view(screen: &Screen<'_>, width: usize, height: usize) -> Vec<String> {
     let all = screen.progress;
     let mut lines = vec![
@@ -93,7 +91,7 @@ pub(crate) fn view(screen: &Screen<'_>, width: usize, height: usize) -> Vec<Stri
         lines.push(row(&columns, |c| cell(c, p, rates, spark)));
     }
     if all.partitions.is_empty() {
-        lines.push("there is no such topic".to_owned());
+        lines.push("topic does not exist".to_owned());
     }
     if let Some(left_out) = left_out {
         lines.push(left_out);
@@ -101,21 +99,21 @@ pub(crate) fn view(screen: &Screen<'_>, width: usize, height: usize) -> Vec<Stri
     while lines.len() + 1 < height {
         lines.push(String::new());
     }
-    lines.push("q or ctrl-c ends".to_owned());
+    lines.push("Press q or Ctrl-C to quit".to_owned());
     lines.truncate(height);
     let fitting = lines.iter().map(|line| cut(line.trim_end(), width));
     fitting.collect()
 }
 
-/// Columns and their widths: what matters most is always there, the rest where there is room.
+/// Returns the columns and their widths. Position and tail appear only on wide screens.
 fn columns(width: usize, is_group: bool) -> Vec<(Column, usize)> {
     let mut columns = vec![
         (Column::Partition, 5),
-        (Column::State, 9),
+        (Column::State, 10),
         (Column::Lag, 10),
         (Column::Rate, 8),
         (Column::Spark, 12),
-        (Column::Owner, 14),
+        (Column::Owner, 13),
     ];
     if is_group {
         columns.insert(3, (Column::Pending, 9));
@@ -166,7 +164,7 @@ fn cell(column: Column, p: &PartitionProgress, rates: Option<&Rates>, width: usi
     }
 }
 
-/// The latest rates, each as high as it is beside the highest of them.
+/// Draws the latest rates, scaled to their maximum.
 fn sparkline(rates: &Rates, width: usize) -> String {
     let from = rates.finished.len().saturating_sub(width);
     let latest = || rates.finished.iter().skip(from);
@@ -184,7 +182,7 @@ fn bar(rate: f64, most: f64) -> char {
         return BARS[0];
     }
     let last = BARS.len() - 1;
-    // What moves at all stands out from what does not.
+    // Any nonzero rate must look different from zero.
     BARS[((rate / most * 7.0).ceil() as usize).clamp(1, last)]
 }
 
@@ -197,8 +195,8 @@ fn whole(rate: f64) -> String {
     }
 }
 
-/// What there is room for, in the order of their numbers: where that is not all, what needs somebody first, then what
-/// is behind. Says what is left out.
+/// Selects the partitions that fit, preferring unhealthy and then lagging ones, and summarizes the
+/// rest.
 fn choose(all: &[PartitionProgress], room: usize) -> (Vec<&PartitionProgress>, Option<String>) {
     if all.len() <= room {
         return (all.iter().collect(), None);
@@ -213,7 +211,7 @@ fn choose(all: &[PartitionProgress], room: usize) -> (Vec<&PartitionProgress>, O
         .filter(|p| p.state == ProgressState::Behind)
         .count();
     let text = format!(
-        "... and {} more: {wrong} in capitals, {behind} behind, {} others",
+        "... and {} more: {wrong} need attention, {behind} behind, {} others",
         left_out.len(),
         left_out.len() - wrong - behind
     );
@@ -228,7 +226,7 @@ fn urgency(state: ProgressState) -> u8 {
     }
 }
 
-/// All partitions together.
+/// Formats the total publish and processing rates.
 fn pace(screen: &Screen<'_>) -> String {
     let sum = |of: fn(&Rates) -> Option<f64>| {
         let known: Vec<_> = screen.rates.iter().filter_map(of).collect();
@@ -239,7 +237,7 @@ fn pace(screen: &Screen<'_>) -> String {
         }
     };
     let (added, finished) = (sum(|r| r.added), sum(Rates::now));
-    format!("published {added}/s, finished {finished}/s")
+    format!("published {added}/s, processed {finished}/s")
 }
 
 fn both_ends(left: &str, right: &str, width: usize) -> String {

@@ -24,7 +24,7 @@ fn partition(n: u32, state: ProgressState, lag: Option<u64>) -> PartitionProgres
     p
 }
 
-/// A consumer of so many partitions, in all states that there are, after it was watched for so many seconds.
+/// Simulates watching a consumer whose partitions cover every state.
 fn watched(partitions: u32, is_group: bool, seconds: u64) -> (ConsumerProgress, Vec<Rates>) {
     use ProgressState::{Ahead, Behind, CaughtUp, Gap, NoPosition, NoStream, Unowned};
     let mut all = ConsumerProgress::default();
@@ -58,7 +58,7 @@ fn watched(partitions: u32, is_group: bool, seconds: u64) -> (ConsumerProgress, 
         all.at = StreamId::new(BEGAN_MS + 1000 * second, 0).timestamp();
         history.note(&all);
         for p in &mut all.partitions {
-            // Each has a pace of its own, and the even ones come and go.
+            // Each partition has a different rate, and the rates of even partitions fluctuate.
             let pace = u64::from(p.partition + 1) * 100;
             p.added += if p.partition % 2 == 0 {
                 pace * (second % 8)
@@ -83,7 +83,7 @@ fn screen<'a>(
     }
 }
 
-/// Compares with a screen that was looked at and committed.
+/// Compares a rendered screen with its golden file.
 #[track_caller]
 fn golden(name: &str, lines: &[String], width: usize, height: usize) {
     for line in lines {
@@ -103,12 +103,12 @@ fn golden(name: &str, lines: &[String], width: usize, height: usize) {
     let there = fs::read_to_string(&path).unwrap_or_default();
     assert!(
         text == there,
-        "{name} is another by now (STREAMLANE_WRITE=1 writes it):\n{text}"
+        "{name} differs (set STREAMLANE_WRITE=1 to update it):\n{text}"
     );
 }
 
 #[test]
-fn an_ordered_consumer_on_a_usual_screen() {
+fn renders_ordered_consumer_at_80x24() {
     let (all, rates) = watched(10, false, 30);
     golden(
         "watch-ordered-80x24.txt",
@@ -119,7 +119,7 @@ fn an_ordered_consumer_on_a_usual_screen() {
 }
 
 #[test]
-fn an_ordered_consumer_on_a_large_screen() {
+fn renders_ordered_consumer_at_200x50() {
     let (all, rates) = watched(40, false, 100);
     golden(
         "watch-ordered-200x50.txt",
@@ -130,10 +130,10 @@ fn an_ordered_consumer_on_a_large_screen() {
 }
 
 #[test]
-fn a_queue_on_a_usual_screen_while_the_server_is_away() {
+fn renders_work_queue_during_outage() {
     let (all, rates) = watched(10, true, 30);
     let trouble =
-        "look how far a consumer is at redis.internal:6379: connect: reaching the server failed";
+        "read consumer progress at redis.internal:6379: connect failed: connection refused";
     golden(
         "watch-queue-80x24.txt",
         &view(&screen(&all, &rates, Some(trouble)), 80, 24),
@@ -143,18 +143,18 @@ fn a_queue_on_a_usual_screen_while_the_server_is_away() {
 }
 
 #[test]
-fn more_partitions_than_lines_leave_out_what_is_well() {
+fn healthy_partitions_are_omitted_when_rows_overflow() {
     let (all, rates) = watched(100, true, 100);
     let lines = view(&screen(&all, &rates, None), 200, 50);
     golden("watch-queue-200x50.txt", &lines, 200, 50);
     let text = lines.join("\n");
-    for word in ["AHEAD", "GAP", "NOBODY"] {
+    for word in ["ahead", "gap", "unassigned"] {
         assert_eq!(text.matches(word).count(), 10, "{word}");
     }
 }
 
 #[test]
-fn no_screen_is_too_small() {
+fn output_fits_any_screen_size() {
     let (all, rates) = watched(30, true, 3);
     for (width, height) in [(0, 0), (1, 1), (10, 3), (40, 7), (79, 8), (1000, 300)] {
         let lines = view(&screen(&all, &rates, Some("away")), width, height);
@@ -167,13 +167,13 @@ fn no_screen_is_too_small() {
     let nothing = ConsumerProgress::default();
     let lines = view(&screen(&nothing, &[], None), 80, 24);
     assert!(
-        lines.contains(&"there is no such topic".to_owned()),
+        lines.contains(&"topic does not exist".to_owned()),
         "{lines:?}"
     );
 }
 
 #[test]
-fn a_topic_gives_the_terminal_no_orders() {
+fn control_characters_in_names_are_escaped() {
     let (mut all, rates) = watched(1, false, 1);
     all.topic = "a\x1b[2J".into();
     all.partitions[0].owner.as_mut().unwrap().pod = "b\x1b]0;x\x07".into();
@@ -182,7 +182,7 @@ fn a_topic_gives_the_terminal_no_orders() {
 }
 
 #[test]
-fn rates_are_of_what_was_finished_between_two_looks() {
+fn rates_are_computed_between_samples() {
     let mut history = History::default();
     let mut all = ConsumerProgress::default();
     let mut look = |second: u64, added: u64, lag: Option<u64>| {
@@ -198,17 +198,21 @@ fn rates_are_of_what_was_finished_between_two_looks() {
     assert_eq!(look(10, 200, Some(50)), (None, None), "no time has passed");
     assert_eq!(look(12, 300, Some(50)), (Some(100.0), Some(100.0)));
     assert_eq!(look(13, 300, Some(20)), (Some(30.0), Some(0.0)));
-    assert_eq!(look(14, 310, None), (None, Some(10.0)), "unknown is not 0");
+    assert_eq!(
+        look(14, 310, None),
+        (None, Some(10.0)),
+        "an unknown rate must not be reported as 0"
+    );
     assert_eq!(look(15, 310, Some(10)), (None, Some(0.0)));
     assert_eq!(
         look(16, 310, Some(310)),
         (Some(0.0), Some(0.0)),
-        "a reset is no rate"
+        "a reset must not produce a negative rate"
     );
 }
 
 #[test]
-fn a_sparkline_shows_what_moves() {
+fn sparkline_distinguishes_zero_from_low_rates() {
     let mut rates = Rates::default();
     rates.finished.extend([
         Some(9.0),

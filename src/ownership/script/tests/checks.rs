@@ -1,4 +1,4 @@
-//! What must be so after each step, and once all has come to rest.
+//! Invariants checked after each step and after convergence.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use crate::{
 };
 
 impl World {
-    /// The server has what the model has, and for as long.
+    /// Asserts that the server's values and expiries match the model.
     pub(super) fn compare(&mut self) {
         let there = self.run(LOOK, &[self.mode()]);
         let mut server = BTreeMap::new();
@@ -27,13 +27,17 @@ impl World {
         assert_eq!(found, model);
         for (name, (_, left)) in &server {
             let end = self.fields[name].end;
-            assert_eq!(left.is_some(), end.is_some(), "whether {name} ends");
+            assert_eq!(
+                left.is_some(),
+                end.is_some(),
+                "only one of server and model has an expiry for {name}"
+            );
             if let (Some(left), Some(end)) = (left, end) {
                 let ahead = end.saturating_duration_since(self.now).as_millis() as i64;
                 let ago = self.now.saturating_duration_since(end).as_millis() as i64;
                 let off = (left - (ahead - ago)).unsigned_abs();
                 let slack = SLACK.as_millis() as u64;
-                assert!(off < slack, "{name} ends {off} ms too early or too late");
+                assert!(off < slack, "the expiry of {name} is off by {off} ms");
             }
         }
     }
@@ -60,7 +64,7 @@ impl World {
         }
     }
 
-    /// Nobody is certain of what another is certain of, unless a third deleted the claim.
+    /// Asserts that no two members consider the same lease valid, unless it was deleted externally.
     pub(super) fn assert_one_holder(&mut self) {
         let mut settled: BTreeSet<u32> = (0..N).collect();
         for m in &self.members {
@@ -70,7 +74,8 @@ impl World {
                     settled.remove(&p);
                     assert!(
                         self.doubtful.contains(&p),
-                        "{p} is {owner:?}'s, thinks not {m:?}"
+                        "partition {p} is owned by {owner:?}, but {m:?} believes it holds \
+                         the lease"
                     );
                 }
             }
@@ -78,7 +83,7 @@ impl World {
         self.doubtful.retain(|p| !settled.contains(p));
     }
 
-    /// All live on undisturbed, for longer than anything lasts that somebody left behind.
+    /// Runs renewals without faults until all stale fields have expired.
     pub(super) fn settle(&mut self) {
         for _ in 0..25 {
             for i in self.alive() {
@@ -89,18 +94,26 @@ impl World {
         }
     }
 
-    /// Everything that somebody takes is owned, evenly among our own, and stays where it is.
+    /// Asserts that the assignment is complete, stable, and balanced if all members are
+    /// unrestricted.
     pub(super) fn assert_settled(&mut self) {
         let live = self.members.iter().filter(|m| m.alive && !m.superseded);
         let live: Vec<(&Taste, BTreeSet<u32>)> = live
             .map(|m| (&m.taste, self.owned_by(m.claimant.as_str())))
             .collect();
         for p in (0..N).filter(|p| live.iter().all(|(_, owned)| !owned.contains(p))) {
-            assert_eq!(self.owner(p), None, "{p}'s owner is no more");
+            assert_eq!(
+                self.owner(p),
+                None,
+                "partition {p} is owned by a dead member"
+            );
             for (taste, owned) in &live {
                 let full = owned.len() >= taste.most as usize;
                 let takes = !taste.foreign && !full && !taste.refused.contains(&p);
-                assert!(!takes, "{p} is nobody's, though one takes it: {live:?}");
+                assert!(
+                    !takes,
+                    "partition {p} is unassigned although a member has capacity: {live:?}"
+                );
             }
         }
         for (taste, owned) in &live {
@@ -124,7 +137,7 @@ impl World {
             for i in self.alive() {
                 self.cycle(i);
             }
-            assert_eq!(owners(self), settled, "it stays where it is");
+            assert_eq!(owners(self), settled, "the assignment must be stable");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What a renewal means for whom, once more and apart from the script.
+//! An independent implementation of the script's assignment algorithm.
 
 use std::{
     cmp::Reverse,
@@ -8,18 +8,18 @@ use std::{
 use super::world::{Field, Fields, N};
 use crate::wire::{Claimant, PRESENCE};
 
-/// One who lives, in the model of the plan.
+/// A live member in the plan.
 pub(super) struct Party<'a> {
     pub(super) value: &'a str,
     pub(super) most: usize,
     pub(super) refuses: BTreeSet<u32>,
-    /// What it is meant to have.
+    /// The number of partitions planned for the member.
     pub(super) has: usize,
-    /// What of it may be meant for another yet.
+    /// The planned partitions that may still be moved.
     pub(super) gives: Vec<u32>,
 }
 
-/// Who is meant to have each partition that anybody alive is meant to have.
+/// Returns the planned owner of each assignable partition.
 pub(super) fn plan(fields: &Fields, me: &str, beyond: &BTreeSet<u32>) -> BTreeMap<u32, String> {
     let living = fields.iter().filter(|(name, _)| name.starts_with(PRESENCE));
     let mut living: Vec<_> = living.collect();
@@ -79,7 +79,7 @@ pub(super) fn plan(fields: &Fields, me: &str, beyond: &BTreeSet<u32>) -> BTreeMa
             give(&mut parties, p, to);
         }
     }
-    // The richest who can gives one, until nobody can.
+    // Move partitions from the most loaded member until no move is possible.
     loop {
         let mut richest: Vec<usize> = (0..parties.len()).collect();
         richest.sort_by_key(|i| Reverse(parties[*i].has));

@@ -1,4 +1,4 @@
-//! Members of every kind and the server they share, beside a model of what may become of each field.
+//! Simulated members, their shared server and a model of the ownership hash.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,21 +21,21 @@ use crate::{
 };
 
 pub(super) const N: u32 = 8;
-/// Time is skipped in pieces so long that what really goes by meanwhile does not count.
+/// The unit of simulated time, long enough that real elapsed time is negligible.
 pub(super) const PIECE: Duration = Duration::from_secs(1000);
 pub(super) const RHYTHM: Rhythm = Rhythm {
     renew: Duration::from_mins(500),
     ttl: Duration::from_hours(25),
 };
-/// What may really have gone by while a case runs.
+/// The tolerance for real time that passes during a test case.
 pub(super) const SLACK: Duration = Duration::from_secs(500);
 
-/// What a member takes.
+/// A member's partition limits and implementation.
 #[derive(Clone, Debug)]
 pub(super) struct Taste {
     pub(super) most: u32,
     pub(super) refused: BTreeSet<u32>,
-    /// It follows the specification and knows nothing of incarnations.
+    /// The member is another RedisEvents implementation, without incarnations.
     pub(super) foreign: bool,
 }
 
@@ -59,7 +59,7 @@ pub(super) struct Member {
     pub(super) taste: Taste,
     pub(super) share: Share,
     pub(super) first: bool,
-    /// Until when its own clock says that its claims hold.
+    /// When the member considers its leases expired.
     pub(super) until: Instant,
     pub(super) alive: bool,
     pub(super) superseded: bool,
@@ -74,7 +74,7 @@ impl Member {
         format!("takes:{}", self.claimant.instance())
     }
 
-    /// What it may handle.
+    /// Returns the partitions the member believes it holds.
     pub(super) fn certain(&self, now: Instant) -> BTreeSet<u32> {
         let held = self.share.held().iter().copied();
         held.filter(|_| now < self.until).collect()
@@ -84,13 +84,13 @@ impl Member {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Field {
     pub(super) value: String,
-    /// When it ends; it was deprived of its end where there is none.
+    /// `None` if the expiry was removed.
     pub(super) end: Option<Instant>,
 }
 
 pub(super) type Fields = BTreeMap<String, Field>;
 
-/// What the model says of a renewal.
+/// The model's prediction for a renewal.
 pub(super) struct Expected {
     pub(super) held: BTreeSet<u32>,
     pub(super) surplus: BTreeSet<u32>,
@@ -106,13 +106,13 @@ pub(super) struct World {
     pub(super) set: String,
     pub(super) now: Instant,
     pub(super) members: Vec<Member>,
-    /// Where fields do not end by themselves, what has ended is here until the next renewal.
+    /// Without hash field expiry, expired fields remain until the next renewal.
     pub(super) fields: Fields,
-    /// Claims that somebody else deleted: two members may take them for theirs for a while.
+    /// Externally deleted leases, which two members may hold temporarily.
     pub(super) doubtful: BTreeSet<u32>,
 }
 
-/// The renewal of the specification, word for word.
+/// The renewal script used by other RedisEvents implementations.
 pub(super) const FOREIGN: &str = r"
 local o, me, ttl, n, presence = KEYS[1], ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4]
 redis.call('HSET', o, presence, me)
@@ -136,7 +136,7 @@ for p = 0, n - 1 do
 end
 return held";
 
-/// Lets so many ms pass.
+/// Simulates elapsed time by shortening all expiries by `ARGV[1]` ms.
 pub(super) const SKIP: &str = r"
 local ms = tonumber(ARGV[1])
 for _, name in ipairs(redis.call('ZRANGE', KEYS[2], 0, -1)) do
@@ -152,7 +152,7 @@ for _, name in ipairs(redis.call('HKEYS', KEYS[1])) do
   end
 end";
 
-/// All fields: name, value, and how many ms it lasts, or nothing.
+/// Returns each field's name, value and remaining TTL in ms (empty if none).
 pub(super) const LOOK: &str = r"
 local t, found = redis.call('TIME'), {}
 local all = redis.call('HGETALL', KEYS[1])
@@ -222,7 +222,7 @@ impl World {
         });
     }
 
-    /// Lets time pass, for the server too.
+    /// Advances time in the model and on the server.
     pub(super) fn wait(&mut self, pieces: u32) {
         let time = PIECE * pieces;
         self.now += time;
@@ -261,7 +261,7 @@ impl World {
         all.filter_map(|(name, _)| name.parse().ok()).collect()
     }
 
-    /// One renewal, and everything that may be said about it.
+    /// Runs one renewal and checks its result.
     pub(super) fn cycle(&mut self, i: usize) {
         if self.members[i].taste.foreign {
             return self.foreign_cycle(i);
@@ -294,7 +294,7 @@ impl World {
             numbers(&self.members[i].taste.refused),
         ];
         let answer = self.script(&CYCLE, &args);
-        let renewal = read(value_of(&answer)).expect("an answer of the script's");
+        let renewal = read(value_of(&answer)).expect("a valid script reply");
 
         let (me, presence) = (&args[0], &args[3]);
         let live = self.value(presence).filter(|value| value != me);
@@ -311,7 +311,7 @@ impl World {
             return self.compare();
         }
         let Renewal::Renewed(view) = renewal else {
-            panic!("{renewal:?} by nobody");
+            panic!("{renewal:?} without a newer process");
         };
         let before = view.held.intersection(&self.owned_by(me)).count();
         let expected = self.expect(i, standing == "again", may_claim, &certain, &beyond);
@@ -322,23 +322,29 @@ impl World {
         self.compare();
         self.compare_view(&view, me);
 
-        // Whatever the model says.
+        // Invariants that do not depend on the model.
         let m = &mut self.members[i];
         let (claimed, taste) = (&expected.claimed, &m.taste);
         assert!(claimed.is_empty() || may_claim && expected.restored.is_empty());
         assert!(claimed.is_disjoint(&taste.refused));
         assert!(claimed.is_empty() || before + claimed.len() <= taste.most as usize);
-        assert!(claimed.is_disjoint(&view.surplus), "taken to be given up");
+        assert!(
+            claimed.is_disjoint(&view.surplus),
+            "acquired a surplus partition"
+        );
 
         (m.first, m.superseded, m.until) = (false, false, now + RHYTHM.ttl.saturating_sub(SLACK));
         let step = m.share.renewed(&view, N, now, RHYTHM);
         assert!(step.taken.is_disjoint(&certain) && step.lost.is_subset(&certain));
-        assert!(step.taken.is_disjoint(&view.restored), "its lane runs on");
+        assert!(
+            step.taken.is_disjoint(&view.restored),
+            "a restored lease must not restart its lane"
+        );
         assert_eq!(m.share.held(), &view.held);
         self.assert_one_holder();
     }
 
-    /// What a renewal that is not refused does to the fields, and what it says.
+    /// Applies a successful renewal to the model and returns the expected reply.
     pub(super) fn expect(
         &mut self,
         i: usize,
@@ -405,7 +411,7 @@ impl World {
         self.compare();
     }
 
-    /// Gives up what was told to be; all of it, or some.
+    /// Releases the revoked partitions, or only one of them if `some` is set.
     pub(super) fn release(&mut self, i: usize, some: bool) {
         let m = &mut self.members[i];
         let leaving = (0..N).filter(|p| m.share.is_leaving(*p));
@@ -419,7 +425,7 @@ impl World {
         self.give_up(&me, &names);
     }
 
-    /// Ends as it should: everything is given up, with what shows that it lives.
+    /// Shuts a member down cleanly, releasing its leases and heartbeat.
     pub(super) fn leave(&mut self, i: usize) {
         let m = &mut self.members[i];
         m.alive = false;
@@ -444,7 +450,7 @@ impl World {
         self.compare();
     }
 
-    /// Somebody meddles with the keys.
+    /// Modifies the keys externally.
     pub(super) fn meddle(&mut self, how: &Meddling) {
         let (hash, set) = (self.hash.clone(), self.set.clone());
         let delete = |name: &str| vec!["HDEL".to_owned(), hash.clone(), name.to_owned()];
@@ -480,7 +486,7 @@ impl World {
             }
             Meddling::Set => {
                 if self.by_field {
-                    // left behind by an older server
+                    // Simulates an expiry set left by an older server version.
                     ["ZADD", &set, "1", "0"].map(str::to_owned).to_vec()
                 } else {
                     self.fields.values_mut().for_each(|field| field.end = None);
@@ -505,9 +511,10 @@ impl World {
     pub(super) fn happen(&mut self, event: Event) {
         match event {
             Event::Join(id, mut taste) => {
-                // where fields do not end by themselves, peers cannot take part
+                // Other implementations require hash field expiry.
                 taste.foreign &= self.by_field;
-                // a foreign process knows of no incarnations, so that none shares its name
+                // Other implementations cannot detect a duplicate instance ID, so do not create
+                // one.
                 let instance = InstanceId::derive(&id.to_string());
                 let same = |m: &&Member| m.alive && m.claimant.instance() == instance;
                 let mut same = self.members.iter().filter(same);
@@ -530,7 +537,7 @@ fn numbers(set: &BTreeSet<u32>) -> String {
     all.join(" ")
 }
 
-/// An answer as the library reads it.
+/// Converts a reply to the type that the library parses.
 fn value_of(reply: &Reply) -> redis::Value {
     match reply {
         Reply::Array(items) => redis::Value::Array(items.iter().map(value_of).collect()),
@@ -549,12 +556,12 @@ pub(super) enum Event {
     Meddle(Meddling),
 }
 
-/// What is deleted.
+/// The item to delete externally.
 #[derive(Clone, Debug)]
 pub(super) enum Meddling {
     Claim(u32),
     Presence(u32),
-    /// That a claim ends.
+    /// The expiry of a lease.
     End(u32),
     Hash,
     Set,
