@@ -1,5 +1,4 @@
-//! What users build upon without ever reading it: which types cross threads, which traits can be boxed,
-//! how large a result is, which enums may grow.
+//! Implicit API guarantees: auto traits, dyn compatibility, type sizes and `#[non_exhaustive]`.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, missing_docs)]
 
 use std::{
@@ -22,9 +21,9 @@ fn shown<T: Display + Debug>() {}
 fn owned<T: Send + Sync + Clone + Debug + 'static>() {}
 fn small<T: Copy + Eq + Hash + Debug + Send + Sync + 'static>() {}
 
-/// That this compiles is the proof.
+/// Checked at compile time.
 #[test]
-fn types_cross_threads() {
+fn public_types_implement_expected_traits() {
     owned::<Streams>();
     owned::<Publisher>();
     owned::<BufferedPublisher>();
@@ -100,9 +99,9 @@ fn types_cross_threads() {
     small::<GapCause>();
 }
 
-/// A batch counts what is done without a lock, so two threads must not share one.
+/// `Batch` tracks progress without a lock, so it must not be shared between threads.
 #[test]
-fn a_batch_stays_on_its_lane() {
+fn batch_is_not_sync() {
     trait Ambiguous<Marker> {
         fn holds() -> bool {
             true
@@ -130,7 +129,7 @@ impl MessageHandler for Handles {
 }
 
 #[test]
-fn handlers_can_be_chosen_at_run_time() {
+fn handlers_can_be_boxed() {
     let batches: [Box<dyn BatchHandler>; 2] = [Box::new(Handles), Box::new(|_: &Batch<'_>| Ok(()))];
     let messages: [Box<dyn MessageHandler>; 2] =
         [Box::new(Handles), Box::new(|_: &Message<'_>| Ok(()))];
@@ -156,7 +155,7 @@ impl Schema for u64Of {
 
 #[test]
 fn results_are_small() {
-    // An error is one pointer, so that the usual case carries nothing for it.
+    // `Error` is a single pointer, which keeps `Result` small on the success path.
     assert_eq!(size_of::<Error>(), size_of::<usize>());
     assert_eq!(size_of::<Option<Error>>(), size_of::<usize>());
     assert_eq!(size_of::<Result<()>>(), size_of::<usize>());
@@ -166,7 +165,7 @@ fn results_are_small() {
 }
 
 #[test]
-fn errors_are_errors() {
+fn error_types_implement_std_traits() {
     is_error::<Error>();
     is_error::<Malformed>();
     shown::<Error>();
@@ -178,7 +177,7 @@ fn errors_are_errors() {
     assert_eq!(no_id.unwrap_err().action(), Some(Action::Block));
 }
 
-/// These are complete by their meaning, and matching all of one is what they are for.
+/// Enums that are intentionally exhaustive.
 const CLOSED: [&str; 7] = [
     "Append",
     "Commit",
@@ -189,9 +188,8 @@ const CLOSED: [&str; 7] = [
     "Status",
 ];
 
-/// All other enums that users match on may grow without breaking them.
 #[test]
-fn enums_may_grow() {
+fn public_enums_are_non_exhaustive() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let root = fs::read_to_string(src.join("lib.rs")).unwrap();
     let exports: BTreeSet<&str> = root

@@ -1,4 +1,4 @@
-//! The program `streamlane-check`: its exit status and what it prints.
+//! Exit status and output of `streamlane-check`.
 
 #![allow(clippy::unwrap_used)]
 
@@ -37,7 +37,7 @@ fn event(kind: Kind, ms: u64, instance: &str) -> Event<'_> {
 }
 
 #[test]
-fn the_exit_status_tells_clean_from_faulty_from_unusable() {
+fn exit_status_distinguishes_success_violation_and_bad_input() {
     let published = log("published", &[event(Kind::Published, 1, "p")]);
     let handled = log("handled", &[event(Kind::Handled, 2, "a")]);
     let again = log("again", &[event(Kind::Handled, 7, "b")]);

@@ -1,4 +1,4 @@
-//! Draining one lane: a stream that is there already, read to its end as fast as it goes.
+//! Measures how fast one lane consumes a prefilled stream.
 
 use std::{cell::Cell, hint::black_box, time::Duration};
 
@@ -15,14 +15,14 @@ use crate::{
     source,
 };
 
-/// A body of exactly so many bytes.
+/// Returns a JSON body of exactly this size.
 pub(crate) fn body(bytes: usize) -> Vec<u8> {
     let frame = br#"{"id":1234567,"customer":""}"#.len();
     let name = "x".repeat(bytes - frame);
     format!(r#"{{"id":1234567,"customer":"{name}"}}"#).into_bytes()
 }
 
-/// A document of 184 bytes, with a field of most kinds.
+/// A JSON document with string, integer, float and boolean fields.
 const DOCUMENT: &[u8; 184] = br#"{"id":1234567,"customer":"a customer of renown","symbol":"EURUSD","side":"buy","price":1.08425,"quantity":250000,"venue":"somewhere","comment":"at the best price there is","firm":true}"#;
 
 #[derive(Deserialize)]
@@ -43,7 +43,7 @@ impl Schema for Trade<'static> {
 }
 
 impl Trade<'_> {
-    /// What a right one counts.
+    /// Returns the document size if it was parsed correctly, and 0 otherwise.
     fn size(&self) -> usize {
         let texts = [
             self.customer,
@@ -61,11 +61,11 @@ impl Trade<'_> {
     }
 }
 
-/// What a read aims at unless told otherwise.
+/// The library's default target size of a read.
 const BATCH_BYTES: usize = 256 * 1024;
-/// In front of each body and behind the last.
+/// Approximate protocol overhead per entry, in bytes.
 const FRAMING: usize = 100;
-/// So much work a message makes it worth to read ahead.
+/// Simulated work per message, long enough for read-ahead to help.
 const WORK: Duration = Duration::from_nanos(500);
 
 pub(crate) fn topic(body: usize) -> String {
@@ -115,7 +115,7 @@ pub(crate) fn measure(bench: &Bench) -> Outcome<()> {
     documents(bench)
 }
 
-/// Bodies that are parsed.
+/// Measures handlers that deserialize JSON.
 fn documents(bench: &Bench) -> Outcome<()> {
     let filled = Cell::new(false);
     for &count in &bench.options.counts {
@@ -136,7 +136,7 @@ fn documents(bench: &Bench) -> Outcome<()> {
                     trade.map_or(0, |t: Trade<'_>| t.size())
                 });
                 if failed {
-                    Err("a document was not understood".into())
+                    Err("failed to parse a document".into())
                 } else {
                     figures
                 }
@@ -150,7 +150,7 @@ fn documents(bench: &Bench) -> Outcome<()> {
     Ok(())
 }
 
-/// What a handler does with a body: it looks at each byte of it, and counts them.
+/// The benchmark handler: reads every byte and returns the length.
 pub(crate) fn sum(body: &[u8]) -> usize {
     let (words, rest) = body.as_chunks::<8>();
     let words = words.iter().map(|w| u64::from_le_bytes(*w));
@@ -162,14 +162,13 @@ pub(crate) fn sum(body: &[u8]) -> usize {
     body.len()
 }
 
-/// As [`sum`], for longer.
+/// Like [`sum`], after spinning for [`WORK`].
 fn sum_slowly(body: &[u8]) -> usize {
     let until = crate::machine::now_ns() + WORK.as_nanos() as u64;
     while crate::machine::now_ns() < until {}
     sum(body)
 }
 
-/// What a drain is about.
 struct Lane<'a> {
     bench: &'a Bench,
     topic: &'a str,
@@ -179,7 +178,7 @@ struct Lane<'a> {
 }
 
 impl Lane<'_> {
-    /// What a handler that takes its time gains from the next batch being under way meanwhile.
+    /// Compares a slow handler with and without read-ahead.
     fn work(&self) -> Outcome<()> {
         let title = format!(
             "read-ahead: {} ns of work a message, batches of {}",
@@ -198,7 +197,7 @@ impl Lane<'_> {
         Request::new(&stream(self.topic), self.count.min(fits))
     }
 
-    /// Looks at each body as soon as it has found it, and asks for more when it has seen all.
+    /// Baseline that handles each body while scanning, then sends the next read.
     fn floor(&self) -> Outcome<Vec<f64>> {
         let meter = self.meter()?;
         let (mut lap, mut request) = (meter.lap(0), self.request());
@@ -215,7 +214,7 @@ impl Lane<'_> {
         self.figures(&meter)
     }
 
-    /// Finds all bodies, asks for more, and only then looks at them.
+    /// Baseline that indexes the reply and sends the next read before handling the bodies.
     fn floor_ahead(&self, mut look: impl FnMut(&mut [u8]) -> usize) -> Outcome<Vec<f64>> {
         let meter = self.meter()?;
         let (mut lap, mut request) = (meter.lap(0), self.request());
@@ -234,8 +233,7 @@ impl Lane<'_> {
         self.figures(&meter)
     }
 
-    /// As [`floor`](Self::floor), as a member of a group that acknowledges what it was given before with each
-    /// read.
+    /// Consumer group baseline that pipelines `XACK` for the previous batch with each read.
     fn floor_of_a_group(&self) -> Outcome<Vec<f64>> {
         let (key, group) = (stream(self.topic), source::group());
         let meter = self.meter()?;
@@ -352,7 +350,7 @@ impl Lane<'_> {
         })
     }
 
-    /// Drains with a consumer of its own.
+    /// Drains the stream with a new consumer.
     fn run(
         &self,
         handle: impl FnOnce(ConsumerBuilder, Meter) -> ConsumerBuilder<HasHandler>,

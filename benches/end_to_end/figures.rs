@@ -1,8 +1,8 @@
-//! Rounds of measurements, and the tables they end in.
+//! Runs interleaved rounds and prints the result tables.
 
 use crate::{Outcome, options::Options};
 
-/// One way of doing a thing: its name, and how it is measured once. Gives one figure per column.
+/// A labelled benchmark case. Each run returns one value per column.
 pub(crate) struct Way<'a> {
     pub(crate) label: String,
     is_floor: bool,
@@ -21,7 +21,7 @@ impl<'a> Way<'a> {
         }
     }
 
-    /// One that all ways are compared with.
+    /// Creates a baseline that all cases are compared with.
     pub(crate) fn floor(
         label: impl Into<String>,
         run: impl FnMut() -> Outcome<Vec<f64>> + 'a,
@@ -33,10 +33,10 @@ impl<'a> Way<'a> {
     }
 }
 
-/// The figures of one way, round by round.
+/// The results of one case, indexed by round and then by column.
 pub(crate) type Samples = Vec<Vec<f64>>;
 
-/// Measures each way once a round, each round beginning with another.
+/// Runs every case once per round, rotating their order to reduce bias.
 pub(crate) fn measure(rounds: usize, ways: &mut [Way<'_>]) -> Outcome<Vec<Samples>> {
     let mut samples = vec![Samples::new(); ways.len()];
     for round in 0..rounds {
@@ -48,18 +48,16 @@ pub(crate) fn measure(rounds: usize, ways: &mut [Way<'_>]) -> Outcome<Vec<Sample
     Ok(samples)
 }
 
-/// One column of them.
 pub(crate) fn column(samples: &Samples, c: usize) -> Vec<f64> {
     samples.iter().map(|round| round[c]).collect()
 }
 
-/// The median over rounds of a figure by another of the same round.
+/// Returns the median of the per-round ratios.
 pub(crate) fn ratio(figures: &[f64], by: &[f64]) -> f64 {
     median(figures.iter().zip(by).map(|(a, b)| a / b).collect())
 }
 
-/// Measures the ways and prints the table: for each column the figure, and then what it is by that of
-/// each floor.
+/// Runs the cases and prints each result with its ratio to each baseline.
 pub(crate) fn compare(
     options: &Options,
     title: &str,
@@ -75,7 +73,7 @@ pub(crate) fn compare(
     let names: Vec<_> = floors.iter().map(|f| &*ways[*f].label).collect();
     println!("\n**{title}**\n");
     if !names.is_empty() {
-        println!("x: by {}\n", names.join(" / "));
+        println!("x: ratio to {}\n", names.join(" / "));
     }
     let heads = columns.iter().map(|c| format!(" {c} | x |"));
     println!("| |{}", heads.collect::<String>());
@@ -94,7 +92,7 @@ pub(crate) fn compare(
     Ok(())
 }
 
-/// The median and, in brackets, the extremes.
+/// Formats `median [min-max]`.
 pub(crate) fn spread(figures: &[f64]) -> String {
     let least = figures.iter().copied().fold(f64::INFINITY, f64::min);
     let most = figures.iter().copied().fold(0.0, f64::max);

@@ -1,5 +1,5 @@
-//! The bare socket: bytes prepared beforehand, and a scanner that looks at lengths and nothing else.
-//! It knows only the answers its own questions can get, and shares no code with the library.
+//! The bare-socket baseline: pre-encoded commands and a minimal RESP scanner. It parses only the
+//! replies that the benchmarks need and shares no code with the library.
 
 use std::{
     io::{self, ErrorKind, Read, Write},
@@ -62,7 +62,7 @@ impl Wire {
         }
     }
 
-    /// How many line ends have arrived; waits for some only if asked to. What arrived is thrown away.
+    /// Receives once, discards the data and returns its number of newlines.
     pub(crate) fn line_ends(&mut self, flags: RecvFlags) -> io::Result<u64> {
         match recv(&self.socket, &mut self.buffer[..], flags) {
             Ok((_, 0)) => Err(ErrorKind::UnexpectedEof.into()),
@@ -75,7 +75,7 @@ impl Wire {
         }
     }
 
-    /// Receives the ids that answer `n` XADDs.
+    /// Receives the replies to `n` `XADD` commands.
     pub(crate) fn ids(&mut self, n: usize) -> io::Result<()> {
         let (mut at, mut left) = (0, n);
         loop {
@@ -94,8 +94,8 @@ impl Wire {
         }
     }
 
-    /// Receives the answer to an XREAD of one stream, and calls `each` with the body of each entry.
-    /// Returns how many entries there were; the last id is then in `cursor`.
+    /// Receives a single-stream `XREAD` reply and calls `each` for every body. Returns the entry
+    /// count and stores the last ID in `cursor`.
     pub(crate) fn entries(
         &mut self,
         cursor: &mut Vec<u8>,
@@ -104,8 +104,8 @@ impl Wire {
         self.scan(cursor, |bytes, (at, len)| each(&bytes[at..][..len]))
     }
 
-    /// As [`entries`](Self::entries), for the answer to an XREADGROUP behind that to an XACK, if there is one;
-    /// `ids` gets the ids, as arguments.
+    /// Like [`entries`](Self::entries), for an `XREADGROUP` reply that may follow an `XACK` reply.
+    /// Writes the IDs to `ids` as RESP arguments.
     pub(crate) fn given(
         &mut self,
         acknowledged: bool,
@@ -119,7 +119,7 @@ impl Wire {
             at = header(&self.buffer[..self.filled], 0).map_or(0, |(_, end)| end);
         }
         self.scan_from(at, &mut Vec::new(), |bytes, (id, len), (body, size)| {
-            // never fails: it is a Vec
+            // Writing to a `Vec` cannot fail.
             let _ = write!(ids, "${len}\r\n");
             ids.extend_from_slice(&bytes[id..][..len]);
             ids.extend_from_slice(b"\r\n");
@@ -127,7 +127,7 @@ impl Wire {
         })
     }
 
-    /// As [`entries`](Self::entries), and only notes where the bodies lie: see [`body`](Self::body).
+    /// Like [`entries`](Self::entries), but only records spans for [`body`](Self::body).
     pub(crate) fn index(
         &mut self,
         cursor: &mut Vec<u8>,
@@ -137,7 +137,7 @@ impl Wire {
         self.scan(cursor, |_, place| places.push(place))
     }
 
-    /// A body that was found, until the next answer is received.
+    /// Returns an indexed body. Spans are valid until the next reply is received.
     pub(crate) fn body(&mut self, (at, len): (usize, usize)) -> &mut [u8] {
         &mut self.buffer[at..][..len]
     }
@@ -150,7 +150,7 @@ impl Wire {
         self.scan_from(0, cursor, |bytes, _, body| each(bytes, body))
     }
 
-    /// Scans the answer that begins at `from`, and calls `each` with where ids and bodies lie.
+    /// Scans the reply at offset `from`, calling `each` with the ID and body span of every entry.
     #[inline]
     fn scan_from(
         &mut self,
@@ -192,10 +192,10 @@ impl Wire {
 }
 
 fn refusal(bytes: &[u8]) -> io::Error {
-    io::Error::other(format!("the server says {}", bytes.escape_ascii()))
+    io::Error::other(format!("server error: {}", bytes.escape_ascii()))
 }
 
-/// A number between the type mark at `at` and the line end, and where the line ends.
+/// Parses the RESP header at `at`. Returns its integer and the offset after it.
 #[inline]
 fn header(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
     let (mut n, mut i) = (0, at + 1);
@@ -208,7 +208,7 @@ fn header(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
     }
 }
 
-/// Where the string at `at` ends.
+/// Returns the offset after the bulk string at `at`.
 #[inline]
 fn string(bytes: &[u8], at: usize) -> Option<usize> {
     let (len, text) = header(bytes, at)?;
@@ -216,7 +216,7 @@ fn string(bytes: &[u8], at: usize) -> Option<usize> {
     (end <= bytes.len()).then_some(end)
 }
 
-/// Where the entries of the one stream begin, and how many there are.
+/// Returns the offset of the first entry and the entry count.
 fn first_entry(bytes: &[u8]) -> Option<(usize, usize)> {
     let (_, streams) = header(bytes, 0)?;
     let (_, pair) = header(bytes, streams)?;
@@ -224,7 +224,7 @@ fn first_entry(bytes: &[u8]) -> Option<(usize, usize)> {
     Some((entries, n))
 }
 
-/// Places (offset, length) in an entry, and where it ends.
+/// The `(offset, length)` spans of an entry, and its end offset.
 struct Entry {
     id: (usize, usize),
     body: (usize, usize),
@@ -249,7 +249,7 @@ fn entry(bytes: &[u8], at: usize) -> Option<Entry> {
     (at <= bytes.len()).then_some(Entry { id, body, end: at })
 }
 
-/// A command as it goes over the wire.
+/// Encodes a command as RESP.
 pub(crate) fn command(args: &[&[u8]]) -> Vec<u8> {
     let mut out = format!("*{}\r\n", args.len()).into_bytes();
     for arg in args {
@@ -260,17 +260,17 @@ pub(crate) fn command(args: &[&[u8]]) -> Vec<u8> {
     out
 }
 
-/// The stream of a topic that has one partition.
+/// Returns the stream key of a single-partition topic.
 pub(crate) fn stream(topic: &str) -> String {
     partition(topic, 0)
 }
 
-/// The stream of one of a topic's partitions.
+/// Returns the stream key of a partition.
 pub(crate) fn partition(topic: &str, n: u32) -> String {
     format!("re:s:{{{topic}}}:{n}")
 }
 
-/// An XADD as a publisher sends it, trimming included.
+/// Encodes the same `XADD` as a publisher, including `MAXLEN`.
 pub(crate) fn xadd(topic: &str, body: &[u8]) -> Vec<u8> {
     let (key, kept) = (stream(topic), KEPT.to_string());
     let head: [&[u8]; 6] = [
@@ -284,19 +284,17 @@ pub(crate) fn xadd(topic: &str, body: &[u8]) -> Vec<u8> {
     command(&[&head[..], &fields(body)].concat())
 }
 
-/// Names and values of an entry.
 pub(crate) fn fields(body: &[u8]) -> [&[u8]; 6] {
     [b"b", body, b"t", TYPE, b"k", KEY]
 }
 
-/// What an XREAD begins with; the cursor is all that is missing.
+/// A pre-encoded `XREAD` without its final ID argument.
 pub(crate) struct Request {
     bytes: Vec<u8>,
     head: usize,
 }
 
 impl Request {
-    /// Reads a stream, at most so many entries at a time.
     pub(crate) fn new(key: &str, count: u32) -> Self {
         let count = count.to_string();
         let args: [&[u8]; 8] = [
@@ -317,10 +315,10 @@ impl Request {
         }
     }
 
-    /// The whole of it.
+    /// Returns the complete command for reading after `cursor`.
     pub(crate) fn after(&mut self, cursor: &[u8]) -> &[u8] {
         self.bytes.truncate(self.head);
-        // never fails: it is a Vec
+        // Writing to a `Vec` cannot fail.
         let _ = write!(self.bytes, "${}\r\n", cursor.len());
         self.bytes.extend_from_slice(cursor);
         self.bytes.extend_from_slice(b"\r\n");

@@ -1,4 +1,4 @@
-//! Many lanes at once, beside as many threads with a bare socket each.
+//! Compares concurrent lanes with the same number of bare-socket threads.
 
 use std::thread;
 
@@ -15,7 +15,6 @@ use crate::{
 const BODY: usize = 100;
 const COUNT: u32 = 100;
 
-/// The topic of so many lanes.
 pub(crate) fn topic(lanes: u32) -> String {
     format!("lanes-{lanes}")
 }

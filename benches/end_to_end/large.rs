@@ -1,4 +1,4 @@
-//! Messages that are larger than everything that was made for them.
+//! Measures messages that exceed all default buffer sizes.
 
 use streamlane::Batch;
 

@@ -1,4 +1,4 @@
-//! From publishing to the handler, at a fixed rate that nobody can slow down.
+//! Measures publish-to-handler latency under a fixed-rate, open-loop load.
 
 use std::{
     sync::{
@@ -23,13 +23,12 @@ use crate::{
 
 pub(crate) const TOPIC: &str = "latency";
 
-/// Messages a second.
+/// Messages per second.
 const RATE: u64 = 10_000;
 /// How long a spinning lane polls its socket before it sleeps.
 const SPIN: Duration = Duration::from_micros(100);
-/// Lines in the answer to an XADD.
+/// Lines per `XADD` reply.
 const LINES: u64 = 2;
-/// After this long without an end something is broken.
 const PATIENCE: Duration = Duration::from_mins(1);
 
 pub(crate) fn measure(bench: &Bench) -> Outcome<()> {
@@ -56,7 +55,7 @@ fn floor(bench: &Bench, size: usize) -> Outcome<Vec<f64>> {
             while times.left > 0 {
                 wire.send(request.after(&cursor))?;
                 if wire.entries(&mut cursor, |body| times.add(body))? == 0 && now_ns() > give_up {
-                    return Err("nothing arrives any more".into());
+                    return Err("timed out waiting for messages".into());
                 }
             }
             Ok(times)
@@ -80,7 +79,7 @@ fn lane(bench: &Bench, size: usize, spin: Duration) -> Outcome<Vec<f64>> {
         .spin(spin)
         .messages(move |_| {
             let times = lent.lock().take();
-            let mut times = times.expect("one handler for the one partition");
+            let mut times = times.expect("the topic has one partition");
             let done = done.clone();
             move |m: &Message<'_>| {
                 times.add(m.body());
@@ -94,7 +93,7 @@ fn lane(bench: &Bench, size: usize, spin: Duration) -> Outcome<Vec<f64>> {
     if !eventually(PATIENCE, || {
         consumer.partitions()[0].state == LaneState::Running
     }) {
-        return Err("the lane does not run".into());
+        return Err("the lane did not start".into());
     }
     let used = publish(bench, size)?;
     let figures = all.recv_timeout(PATIENCE)?.figures(used);
@@ -112,8 +111,7 @@ fn newest(bench: &Bench, size: usize) -> Outcome<String> {
     Ok(id.text())
 }
 
-/// Publishes at the rate, each message with the time in its first bytes. Returns the microseconds of CPU
-/// that this process used meanwhile.
+/// Publishes timestamped messages at `RATE`. Returns the process CPU time used, in microseconds.
 fn publish(bench: &Bench, size: usize) -> Outcome<f64> {
     thread::scope(|s| {
         let publisher = s.spawn(|| -> Outcome<f64> {
@@ -131,7 +129,8 @@ fn publish(bench: &Bench, size: usize) -> Outcome<f64> {
                 wire.send(&bytes)?;
                 answered += wire.line_ends(RecvFlags::DONTWAIT)?;
             }
-            // hanging up earlier would take back what the server has not looked at yet
+            // Wait for all replies: closing early could discard commands that the server has not
+            // read.
             while answered < bench.options.paced * LINES {
                 answered += wire.line_ends(RecvFlags::empty())?;
             }
@@ -146,7 +145,7 @@ fn place_of(part: &[u8], whole: &[u8]) -> Option<usize> {
     whole.windows(part.len()).position(|w| w == part)
 }
 
-/// How long messages took, and how many are still to come.
+/// The latency histogram and the number of messages still expected.
 #[derive(Clone)]
 struct Times {
     took: Histogram<u64>,
@@ -163,7 +162,7 @@ impl Times {
 
     fn add(&mut self, body: &[u8]) {
         let sent = body.first_chunk().map_or(0, |b| u64::from_le_bytes(*b));
-        // never fails: it grows
+        // The histogram resizes automatically, so recording cannot fail.
         let _ = self.took.record(now_ns().saturating_sub(sent));
         self.left -= 1;
     }

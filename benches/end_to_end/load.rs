@@ -1,4 +1,4 @@
-//! Callers that publish as fast as they are answered, for as long as a round lasts.
+//! Generates closed-loop publishing load for the duration of a round.
 
 use std::thread;
 
@@ -9,7 +9,6 @@ use crate::{
     machine::{Mark, now_ns, sleep_until},
 };
 
-/// What a run measures.
 pub(crate) const COLUMNS: [&str; 5] = [
     "k msg/s",
     "call p50 us",
@@ -18,10 +17,10 @@ pub(crate) const COLUMNS: [&str; 5] = [
     "server CPU ns/msg",
 ];
 
-/// How long threads have to come up before all of them begin at once.
+/// Time allowed for threads to spawn, so that they start together.
 const HEAD_START_NS: u64 = 2_000_000;
 
-/// Lets one caller publish. Each of its calls publishes so many messages.
+/// Runs one caller that publishes `messages` messages per call.
 pub(crate) fn alone(
     bench: &Bench,
     messages: usize,
@@ -30,7 +29,7 @@ pub(crate) fn alone(
     together(bench, messages, vec![call])
 }
 
-/// Lets several callers publish, each on a thread of its own.
+/// Runs each caller on its own thread.
 pub(crate) fn together<C>(bench: &Bench, messages: usize, mut callers: Vec<C>) -> Outcome<Vec<f64>>
 where
     C: FnMut() -> Outcome<()> + Send,
@@ -69,7 +68,7 @@ where
     ])
 }
 
-/// Calls at least once, and until a moment of [`now_ns`]. Returns how long calls took.
+/// Calls at least once and repeats until the [`now_ns`] deadline. Returns the call latencies.
 fn time(call: &mut impl FnMut() -> Outcome<()>, until: u64) -> Outcome<Histogram<u64>> {
     let mut times = Histogram::new(3)?;
     let mut last = now_ns();

@@ -1,4 +1,4 @@
-//! The machine: which core runs what, what time it is, and who used how much of it.
+//! CPU affinity, clocks and CPU time accounting.
 
 use std::{fs, num::NonZeroU64, str::FromStr};
 
@@ -9,14 +9,14 @@ use rustix::{
 
 use crate::Outcome;
 
-/// Who shares a core with whom.
+/// How the server and client are assigned to cores.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Cores {
-    /// Server and client are together on one.
+    /// They share one core.
     One,
-    /// Each has one.
+    /// Each has its own core.
     Each,
-    /// Server and client are together on two.
+    /// They share two cores.
     Two,
 }
 
@@ -28,16 +28,16 @@ impl FromStr for Cores {
             "1" => Ok(Self::One),
             "1+1" => Ok(Self::Each),
             "2" => Ok(Self::Two),
-            _ => Err("the cores are 1, 1+1 or 2"),
+            _ => Err("--cores must be 1, 1+1 or 2"),
         }
     }
 }
 
-/// The cores of server and client. Threads and processes inherit what their maker has.
+/// The cores of the server and client. New threads and processes inherit their parent's affinity.
 pub(crate) struct Placement {
     server: Vec<usize>,
     client: Vec<usize>,
-    /// How many there are to choose from.
+    /// The number of available cores.
     of: u32,
 }
 
@@ -79,7 +79,7 @@ fn pin(cpus: &[usize]) -> Outcome<()> {
     Ok(sched_setaffinity(None, &set)?)
 }
 
-/// One moment: the time, and the CPU time used so far by this process and by the server, in nanoseconds.
+/// A timestamp and the cumulative CPU times of this process and the server, in nanoseconds.
 #[derive(Clone, Copy)]
 pub(crate) struct Mark {
     pub(crate) at: u64,
@@ -102,17 +102,17 @@ pub(crate) fn now_ns() -> u64 {
     nanos(clock_gettime(ClockId::Monotonic))
 }
 
-/// Sleeps to a moment of [`now_ns`].
+/// Sleeps until a [`now_ns`] timestamp.
 pub(crate) fn sleep_until(at_ns: u64) {
     let at = Timespec {
         tv_sec: (at_ns / 1_000_000_000).cast_signed(),
         tv_nsec: (at_ns % 1_000_000_000).cast_signed(),
     };
-    // a signal only makes it too short
+    // Waking early on a signal is harmless.
     let _ = clock_nanosleep_absolute(ClockId::Monotonic, &at);
 }
 
-/// Lets this thread wake up at the moment it asks for, not some 50 µs later.
+/// Minimizes this thread's timer slack, which defaults to 50 µs.
 pub(crate) fn wake_on_time() {
     let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1));
 }
@@ -121,7 +121,7 @@ fn nanos(t: Timespec) -> u64 {
     t.tv_sec.cast_unsigned() * 1_000_000_000 + t.tv_nsec.cast_unsigned()
 }
 
-/// CPU time of all threads of a process; what cannot be read counts nothing.
+/// Returns the CPU time of all threads of a process, skipping unreadable ones.
 fn used_by(pid: u32) -> u64 {
     let Ok(tasks) = fs::read_dir(format!("/proc/{pid}/task")) else {
         return 0;
@@ -133,7 +133,7 @@ fn used_by(pid: u32) -> u64 {
     tasks.flatten().filter_map(used).sum()
 }
 
-/// What figures depend on.
+/// Describes the machine and the benchmark setup.
 pub(crate) fn conditions(rounds: usize, placement: &Placement) -> String {
     let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let cpu = info

@@ -1,9 +1,9 @@
-//! Streamlane beside a bare socket that does the least possible work on the same traffic, in one run, on
-//! one private server: `cargo bench --bench end_to_end -- --help`.
+//! Compares streamlane with a bare-socket baseline on one private server:
+//! `cargo bench --bench end_to_end -- --help`.
 //!
-//! Figures, not assertions: what a machine gives depends on what else it does. The ratios in a row are
-//! medians over rounds of the row's figure by that of a floor in the same round, which is the part that
-//! carries over to other machines.
+//! Results depend on machine load, so they are reported rather than asserted. Each ratio is the
+//! median of the per-round ratios to a baseline, and transfers between machines better than
+//! absolute values.
 #![allow(
     clippy::print_stdout,
     clippy::cast_precision_loss,
@@ -31,16 +31,14 @@ use streamlane::{ProducerSettings, Settings, Streams, TopicSettings, testing::Pr
 
 use self::{machine::Placement, options::Options};
 
-/// What measuring gives.
 pub(crate) type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// The message type and the key of everything that is published here.
+/// The type and key of every benchmark message.
 pub(crate) const TYPE: &[u8] = b"OrderPlaced";
 pub(crate) const KEY: &[u8] = b"order-123456";
-/// What topics that are published to are trimmed to, about.
+/// The approximate `MAXLEN` of the publishing benchmarks.
 pub(crate) const KEPT: u64 = 10_000;
 
-/// What all measurements need.
 pub(crate) struct Bench {
     pub(crate) options: Options,
     pub(crate) server: PrivateServer,
@@ -61,7 +59,7 @@ impl Bench {
         let (version, engine) = (env!("CARGO_PKG_VERSION"), server.engine()?);
         println!("streamlane {version} on {engine}, {transport}");
         println!("{}", machine::conditions(options.rounds, &placement));
-        println!("x: by a floor's figure");
+        println!("x: ratio to a baseline");
         let topic = || TopicSettings::default().partitions(1);
         let settings = [latency::TOPIC, paths::TOPIC, sharing::TOPIC]
             .into_iter()
@@ -103,7 +101,6 @@ impl Bench {
         }
     }
 
-    /// The server's process.
     pub(crate) fn server_pid(&self) -> Outcome<u32> {
         self.server.pid().ok_or_else(|| "the server is down".into())
     }

@@ -1,5 +1,5 @@
-//! Counts what lanes have seen. The clock runs from when the first of them has seen a tenth of its share,
-//! and everything is warm, to when the last has seen all.
+//! Measures consumer throughput. To exclude warm-up, timing starts when the first lane has handled
+//! 10% of its messages. It ends when all lanes are done.
 
 use std::{
     sync::{
@@ -14,7 +14,6 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::{Bench, Outcome, machine::Mark};
 
-/// After this long without an end something is broken.
 const PATIENCE: Duration = Duration::from_mins(5);
 
 #[derive(Clone)]
@@ -23,7 +22,7 @@ pub(crate) struct Meter(Arc<Shared>);
 struct Shared {
     lanes: Vec<CachePadded<AtomicU64>>,
     sum: AtomicU64,
-    /// What each lane is to see.
+    /// The number of messages per lane.
     share: u64,
     running: AtomicUsize,
     server_pid: u32,
@@ -31,7 +30,7 @@ struct Shared {
     ended: Condvar,
 }
 
-/// How many messages had been seen at which moment.
+/// The message counts and clock readings at the start and end of the measurement.
 #[derive(Default)]
 struct Marks {
     first: Option<(u64, Mark)>,
@@ -39,7 +38,6 @@ struct Marks {
 }
 
 impl Meter {
-    /// For so many lanes with so many messages each.
     pub(crate) fn new(bench: &Bench, lanes: u32, share: u64) -> Outcome<Self> {
         Ok(Self(Arc::new(Shared {
             lanes: (0..lanes).map(|_| CachePadded::default()).collect(),
@@ -52,7 +50,7 @@ impl Meter {
         })))
     }
 
-    /// The part of it that one lane keeps.
+    /// Returns the counter for one lane.
     pub(crate) fn lap(&self, lane: u32) -> Lap {
         Lap {
             of: self.clone(),
@@ -63,10 +61,10 @@ impl Meter {
         }
     }
 
-    /// Waits until all is seen.
+    /// Waits until all lanes are done.
     pub(crate) fn wait(&self) -> Outcome<()> {
         let mut marks = self.0.marks.lock();
-        let ended = || "not everything was seen".into();
+        let ended = || "timed out waiting for messages".into();
         while marks.last.is_none() {
             if self.0.ended.wait_for(&mut marks, PATIENCE).timed_out() {
                 return Err(ended());
@@ -75,21 +73,21 @@ impl Meter {
         Ok(())
     }
 
-    /// Thousands of messages a second, and the client's and the server's CPU nanoseconds a message. Their
-    /// bytes were added up.
+    /// Verifies the total body size. Returns thousands of messages per second, and the client and
+    /// server CPU nanoseconds per message.
     pub(crate) fn figures(&self, body: usize) -> Outcome<Vec<f64>> {
         let all = self.0.share * self.0.lanes.len() as u64;
         self.figures_of(all * body as u64)
     }
 
-    /// The same, when it is known what is added up to what.
+    /// Like [`figures`](Self::figures), but verifies an arbitrary checksum.
     pub(crate) fn figures_of(&self, sum: u64) -> Outcome<Vec<f64>> {
         if self.0.sum.load(Relaxed) != sum {
-            return Err("not every body was seen once".into());
+            return Err("checksum mismatch: messages were lost or duplicated".into());
         }
         let marks = self.0.marks.lock();
         let (Some((from, before)), Some((to, after))) = (marks.first, marks.last) else {
-            return Err("it has not ended".into());
+            return Err("the measurement is incomplete".into());
         };
         let n = (to - from) as f64;
         Ok(vec![
@@ -99,7 +97,7 @@ impl Meter {
         ])
     }
 
-    /// What all have seen so far, and when that is.
+    /// Returns the total message count and the current clock readings.
     fn here(&self) -> (u64, Mark) {
         let seen = self.0.lanes.iter().map(|n| n.load(Relaxed)).sum();
         (seen, Mark::now(self.0.server_pid))
@@ -119,7 +117,7 @@ impl Lap {
         self.seen < self.of.0.share
     }
 
-    /// Messages were seen, with so many bytes, or with whatever else is added up of all of them.
+    /// Counts messages and adds their size or checksum to the total.
     #[inline]
     pub(crate) fn add(&mut self, messages: usize, sum: usize) {
         self.seen += messages as u64;

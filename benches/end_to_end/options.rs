@@ -1,11 +1,11 @@
-//! What to measure, and how.
+//! Command-line options.
 
 use std::time::Duration;
 
 use crate::{Outcome, machine::Cores};
 
 pub(crate) const HELP: &str = "\
-Measures streamlane beside a bare socket on one private server.
+Compares streamlane with a bare socket on one private server.
 
   --unix           over a Unix socket instead of loopback TCP
   --cores 1|1+1|2  server and client together on one core (default), on one each, or together on two
@@ -16,9 +16,9 @@ Measures streamlane beside a bare socket on one private server.
   --lanes A,B      partitions that are read at once (default 1,4,16,64)
   --entries N      messages in a drained stream of 100 B bodies (default 300000)
   --only TEXT      only rows whose title and label contain TEXT, such as 'drain', '100 B' or 'batch handler'
-  --smoke          next to nothing of everything, to see that it works; so does `cargo test --benches`
+  --smoke          run every benchmark briefly, as does `cargo test --benches`
 
-The server program is `redis-server`, or what STREAMLANE_TEST_SERVER names.";
+Set STREAMLANE_TEST_SERVER to use a server other than `redis-server`.";
 
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
@@ -30,11 +30,11 @@ pub(crate) struct Options {
     pub(crate) threads: Vec<usize>,
     pub(crate) lanes: Vec<u32>,
     pub(crate) only: Option<String>,
-    /// Messages in a drained stream of small bodies; of large ones there are fewer.
+    /// The length of a drained stream. Bodies over 512 bytes use a third of it.
     pub(crate) entries: u64,
-    /// How long publishing at full speed lasts in a round.
+    /// The duration of one full-speed publishing round.
     pub(crate) window: Duration,
-    /// Messages of a round of paced publishing.
+    /// Messages per round of the latency benchmark.
     pub(crate) paced: u64,
 }
 
@@ -57,7 +57,6 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Next to nothing of everything.
     fn smoke() -> Self {
         Self {
             rounds: 1,
@@ -68,11 +67,11 @@ impl Options {
         }
     }
 
-    /// Reads the command line; nothing when help is asked for.
+    /// Parses the arguments. Returns `None` for `--help`.
     pub(crate) fn parse(args: impl Iterator<Item = String>) -> Outcome<Option<Self>> {
         let args: Vec<String> = args.collect();
         let given = |flag: &str| args.iter().any(|a| a == flag);
-        // `cargo bench` says so; `cargo test --benches` only wants to see that it works
+        // Only `cargo bench` passes `--bench`, so `cargo test --benches` runs in smoke mode.
         let measures = given("--bench") && !given("--smoke");
         let mut o = if measures {
             Self::default()
@@ -98,21 +97,21 @@ impl Options {
             }
         }
         if o.rounds == 0 || o.threads.contains(&0) || o.lanes.contains(&0) {
-            return Err("at least one round, one thread and one lane".into());
+            return Err("--rounds, --threads and --lanes must be at least 1".into());
         }
         if o.bodies.iter().any(|b| *b < 64) {
-            return Err("bodies have 64 bytes or more".into());
+            return Err("--bodies must be at least 64".into());
         }
         Ok(Some(o))
     }
 
-    /// How many messages of this body size a stream to be drained has.
+    /// Returns the stream length for this body size.
     pub(crate) fn entries_of(&self, body: usize) -> u64 {
         let scale = if body > 512 { 3 } else { 1 };
         self.entries / scale
     }
 
-    /// Whether any row of a table may be wanted.
+    /// Returns whether `--only` could match a row of this table.
     pub(crate) fn wants_any_of(&self, title: &str) -> bool {
         let wanted = |text: &String| title.contains(&**text) || !text.contains(':');
         self.only.as_ref().is_none_or(wanted)

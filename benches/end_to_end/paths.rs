@@ -1,5 +1,4 @@
-//! One caller, and every way it can publish: message by message, each after the answer to the one before,
-//! and many at a time.
+//! Measures every publishing API from a single thread.
 
 use std::time::{Duration, SystemTime};
 
@@ -14,15 +13,14 @@ use crate::{
 
 pub(crate) const TOPIC: &str = "paths";
 
-/// How long a spinning publisher polls. An answer takes less where the server has a core of its own.
+/// The spin duration. It exceeds a round trip when the server has its own core.
 const SPIN: Duration = Duration::from_micros(100);
 
-/// How many messages wait at most: few, so that what waits at the end of a round does not count, and how
-/// many one call enqueues.
+/// A small buffer capacity, so that messages left over after a round do not distort the result.
 pub(crate) const QUEUE: u32 = 2000;
 const BURST: usize = 100;
 
-/// How long markers live here: long enough to be there, too short to fill the server.
+/// A short dedupe TTL that keeps markers from filling the server.
 const REMEMBERED: Duration = Duration::from_secs(1);
 
 pub(crate) fn measure(bench: &Bench) -> Outcome<()> {
@@ -50,7 +48,7 @@ pub(crate) fn measure(bench: &Bench) -> Outcome<()> {
             publisher.publish(KEY, TYPE, body)
         }));
 
-        // a JSON text of the same length as the other bodies
+        // With its quotes, this JSON string is as long as the other bodies.
         let text = "x".repeat(size - 2);
         ways.push(single(bench, "shared, JSON", move || {
             publisher.publish_json(KEY, &As("OrderPlaced", &text))
@@ -97,7 +95,7 @@ pub(crate) fn measure(bench: &Bench) -> Outcome<()> {
             store.append_always("events", &event).map(drop)
         }));
 
-        // As fast as the pump makes room: what it sends is what is measured.
+        // Enqueueing blocks when the buffer is full, so this measures the sender thread.
         let buffered = bench.streams.buffered(TOPIC)?;
         ways.push(many(bench, "buffered".into(), BURST, move || {
             let message = Outgoing::new(TYPE, body).key(KEY);
@@ -130,7 +128,7 @@ pub(crate) fn measure(bench: &Bench) -> Outcome<()> {
     Ok(())
 }
 
-/// A floor: so many messages in one write.
+/// A baseline that pipelines `n` messages per write.
 fn bare<'a>(bench: &'a Bench, label: String, body: &[u8], n: usize) -> Outcome<Way<'a>> {
     let (mut wire, bytes) = (bench.wire()?, xadd(TOPIC, body).repeat(n));
     Ok(Way::floor(label, move || {
@@ -141,7 +139,7 @@ fn bare<'a>(bench: &'a Bench, label: String, body: &[u8], n: usize) -> Outcome<W
     }))
 }
 
-/// A way that publishes one message a call.
+/// A case that publishes one message per call.
 fn single<'a>(
     bench: &'a Bench,
     label: &str,
@@ -150,7 +148,7 @@ fn single<'a>(
     many(bench, label.into(), 1, move || publish().map(drop))
 }
 
-/// A way that publishes `n` messages a call.
+/// A case that publishes `n` messages per call.
 fn many<'a>(
     bench: &'a Bench,
     label: String,

@@ -1,8 +1,7 @@
-//! One publisher in the hands of many threads, beside what they would do without it: take turns at one
-//! socket, or have one each.
+//! Compares a shared publisher with a mutex-guarded socket and with one socket per thread.
 //!
-//! A thread that lets go of a mutex mostly has it again before the others are awake. Its calls are the many
-//! quick ones, so the median flatters a mutex; the 99th percentile tells what the others wait.
+//! The mutex is unfair: the releasing thread usually reacquires it before waiters wake. This lowers
+//! its median latency, so compare the 99th percentile too.
 
 use parking_lot::Mutex;
 

@@ -1,4 +1,4 @@
-//! Topics that are there to be read, and who reads them.
+//! Fills streams and creates consumers for the read benchmarks.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
@@ -9,19 +9,19 @@ use crate::{
     floor::{command, fields},
 };
 
-/// A consumer of its own, from the beginning of a topic.
+/// Returns a builder for a new consumer that starts at the beginning of the topic.
 pub(crate) fn reader(bench: &Bench, topic: &str) -> ConsumerBuilder {
     let builder = bench.streams.consumer(topic).name(group());
     builder.start_from(StartFrom::Beginning)
 }
 
-/// A name that nobody has had.
+/// Returns a unique consumer name.
 pub(crate) fn group() -> String {
     static NTH: AtomicU32 = AtomicU32::new(0);
     format!("reader-{}", NTH.fetch_add(1, Relaxed))
 }
 
-/// Puts so many messages into a stream, a thousand at a time.
+/// Appends messages to a stream in pipelines of up to 1000.
 pub(crate) fn fill(bench: &Bench, key: &str, body: &[u8], messages: u64) -> Outcome<()> {
     let piece = (4 * 1024 * 1024 / body.len()).clamp(1, 1000);
     let head: [&[u8]; 3] = [b"XADD", key.as_bytes(), b"*"];

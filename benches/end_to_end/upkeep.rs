@@ -1,4 +1,4 @@
-//! What goes on beside the messages: positions that are stored, and lanes that have nothing to do.
+//! Measures the overhead of position commits and idle lanes.
 
 use std::{fs, thread, time::Duration};
 
@@ -15,29 +15,24 @@ use crate::{
 };
 
 pub(crate) const LANES: u32 = 64;
-/// A consumer stores positions so often.
+/// The commit interval.
 const INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) const TOPIC: &str = "upkeep";
 
 pub(crate) fn measure(bench: &Bench) -> Outcome<()> {
-    let title = format!("positions: {LANES} partitions that all move, stored each {INTERVAL:?}");
-    let columns = [
-        "calls a second",
-        "positions a call",
-        "mean us a call",
-        "slowest us",
-    ];
+    let title = format!("positions: {LANES} active partitions, committed every {INTERVAL:?}");
+    let columns = ["calls/s", "positions/call", "mean us/call", "slowest us"];
     let ways = vec![Way::new("flusher", || flushes(bench))];
     compare(&bench.options, &title, &columns, ways)?;
 
     let title = format!("idle: {LANES} lanes with nothing to read");
-    let columns = ["% of a core", "server % of a core", "KiB resident a lane"];
+    let columns = ["% of a core", "server % of a core", "resident KiB/lane"];
     let ways = vec![Way::new("consumer", || idle(bench))];
     compare(&bench.options, &title, &columns, ways)
 }
 
-/// Keeps every partition moving for a while, and asks the server what the storing cost it.
+/// Publishes to every partition and reads the server-side commit cost from `SLOWLOG`.
 fn flushes(bench: &Bench) -> Outcome<Vec<f64>> {
     let consumer = source::reader(bench, TOPIC)
         .persist_interval(INTERVAL)
@@ -85,7 +80,7 @@ fn flushes(bench: &Bench) -> Outcome<Vec<f64>> {
     ])
 }
 
-/// Microseconds and positions of each call that stored some.
+/// Returns the duration in microseconds and the position count of each commit.
 fn stores(server: &PrivateServer) -> Outcome<Vec<(f64, f64)>> {
     let log = server.command(&["SLOWLOG", "GET", "-1"])?;
     let calls = log.items().iter().filter_map(|entry| {
@@ -95,13 +90,13 @@ fn stores(server: &PrivateServer) -> Outcome<Vec<(f64, f64)>> {
         let words: Vec<_> = words.items().iter().map(Reply::text).collect();
         let stores = words[0].eq_ignore_ascii_case("EVALSHA")
             && words.iter().any(|w| w.starts_with("re:p:"));
-        // of a long command the log keeps 31 words, and says how many more there were
+        // SLOWLOG keeps 31 arguments and replaces the rest with their count.
         let (kept, more) = (words.len(), words.last()?);
         let more = more.strip_prefix("... (").and_then(|m| m.split(' ').next());
         let words = more
             .and_then(|m| m.parse::<usize>().ok())
             .map_or(kept, |m| kept - 1 + m);
-        // the script, its keys, and two words come before the positions of three words each
+        // Nine fixed arguments are followed by three per position.
         let positions = words.saturating_sub(9) / 3;
         stores.then(|| (took.int().unwrap_or_default() as f64, positions as f64))
     });
@@ -112,7 +107,7 @@ fn stores(server: &PrivateServer) -> Outcome<Vec<(f64, f64)>> {
     Ok(calls)
 }
 
-/// A consumer of empty partitions: what it uses once it has come up.
+/// Measures the CPU and memory use of an idle consumer after startup.
 fn idle(bench: &Bench) -> Outcome<Vec<f64>> {
     let before = resident()?;
     let consumer = source::reader(bench, TOPIC)
@@ -133,7 +128,7 @@ fn idle(bench: &Bench) -> Outcome<Vec<f64>> {
     ])
 }
 
-/// KiB of memory that this process has in use.
+/// Returns this process's resident set size in KiB.
 fn resident() -> Outcome<u64> {
     let status = fs::read_to_string("/proc/self/status")?;
     let line = status.lines().find_map(|l| l.strip_prefix("VmRSS:"));

@@ -1,6 +1,5 @@
-//! A server that has its answers in memory: reads are always answered with a full batch of the same
-//! messages, under ids that go on from those asked for, and appends with ids that count up. Everything
-//! else is passed on to a real server.
+//! A stub server. `XREAD` always returns a full batch of identical messages after the requested ID,
+//! and `XADD` returns increasing IDs. Other commands are forwarded to Redis.
 
 use std::{
     io::{Read, Write},
@@ -19,7 +18,7 @@ use crate::{
 pub(crate) fn serve(socket: &str, upstream: &str) -> Outcome<()> {
     for connection in UnixListener::bind(socket)?.incoming() {
         let (connection, upstream) = (connection?, upstream.to_owned());
-        // a client that hangs up ends its thread
+        // The thread exits when its client disconnects.
         thread::spawn(move || answer(connection, &upstream));
     }
     Ok(())
@@ -56,7 +55,7 @@ fn answer(mut connection: UnixStream, upstream: &str) -> Outcome<()> {
     }
 }
 
-/// The words of the command at `at` and where it ends, if it is there whole.
+/// Parses the command at `at`, returning its arguments and end offset if it is complete.
 fn command(bytes: &[u8], at: usize) -> Option<(Vec<&[u8]>, usize)> {
     let (n, mut at) = number(bytes, at)?;
     let mut words = Vec::with_capacity(n);
@@ -68,7 +67,7 @@ fn command(bytes: &[u8], at: usize) -> Option<(Vec<&[u8]>, usize)> {
     (at <= bytes.len()).then_some((words, at))
 }
 
-/// The number behind the mark at `at`, and where its line ends.
+/// Parses the RESP header at `at`. Returns its integer and the offset after it.
 fn number(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
     let rest = bytes.get(at + 1..)?;
     let len = rest.windows(2).position(|w| w == b"\r\n")?;
@@ -76,7 +75,7 @@ fn number(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
     Some((digits.parse().ok()?, at + 1 + len + 2))
 }
 
-/// As many entries as were asked for, after the id asked for.
+/// Writes an `XREAD` reply with `COUNT` entries.
 fn batch(words: &[&[u8]], out: &mut Vec<u8>) -> Outcome<()> {
     let after = |word: &[u8]| words.iter().position(|w| *w == word).map(|i| words[i + 1]);
     let count = after(b"COUNT").ok_or("no COUNT")?;
@@ -90,7 +89,7 @@ fn batch(words: &[&[u8]], out: &mut Vec<u8>) -> Outcome<()> {
     out.extend_from_slice(key);
     write!(out, "\r\n*{count}\r\n")?;
     for n in last + 1..=last + count {
-        // as long as the ids of today are
+        // Use IDs of realistic length.
         let id = format!("1700000000000-{n}");
         write!(out, "*2\r\n${}\r\n{id}\r\n*6\r\n", id.len())?;
         for word in [b"b", body, b"t", TYPE, b"k", KEY] {

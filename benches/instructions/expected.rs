@@ -1,10 +1,10 @@
-//! What each path is expected to cost: `expected.txt`, which is committed.
+//! Reads and writes the baseline instruction counts in `expected.txt`.
 
 use std::{collections::BTreeMap, fmt, fmt::Write as _, fs, path::PathBuf};
 
 use crate::Outcome;
 
-/// How much more than expected is too much.
+/// A count above this multiple of the baseline is a regression.
 const MARGIN: f64 = 1.05;
 
 /// Counts by machine and path.
@@ -13,24 +13,23 @@ pub(crate) struct Expected {
     machine: String,
 }
 
-/// What is to be said of a count.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Fine,
-    /// So much less than expected that the file should learn of it.
+    /// Low enough that the baseline should be updated.
     Fewer,
     TooMany,
-    /// Nothing is known of this machine, or of this path.
+    /// No baseline exists for this machine and path.
     Unknown,
 }
 
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Fine => "fine",
-            Self::Fewer => "fewer: worth accepting",
-            Self::TooMany => "TOO MANY",
-            Self::Unknown => "nothing to compare with",
+            Self::Fine => "ok",
+            Self::Fewer => "improved; update with --accept",
+            Self::TooMany => "regression",
+            Self::Unknown => "no baseline",
         })
     }
 }
@@ -45,7 +44,11 @@ impl Expected {
                 [machine, path, count] => {
                     counts.insert((machine.into(), path.into()), count.parse()?);
                 }
-                _ => return Err(format!("expected.txt: not machine, path, count: {line}").into()),
+                _ => {
+                    return Err(
+                        format!("expected.txt: expected `machine path count`, got: {line}").into(),
+                    );
+                }
             }
         }
         Ok(Self {
@@ -54,7 +57,7 @@ impl Expected {
         })
     }
 
-    /// What this machine is called in the file.
+    /// Returns this machine's key in the file.
     pub(crate) fn machine(&self) -> &str {
         &self.machine
     }
@@ -84,7 +87,7 @@ impl Expected {
     pub(crate) fn save(&self) -> Outcome<()> {
         let mut text = String::from(HEAD);
         for ((machine, path), count) in &self.counts {
-            // never fails: it is a String
+            // Writing to a `String` cannot fail.
             let _ = writeln!(text, "{machine} {path} {count}");
         }
         Ok(fs::write(file(), text)?)
@@ -92,7 +95,7 @@ impl Expected {
 }
 
 const HEAD: &str = "\
-# Instructions a message, by processor and path, as counted by `cargo bench --bench instructions`.
+# Instructions per message, by processor and path, as counted by `cargo bench --bench instructions`.
 # Written by `cargo bench --bench instructions -- --accept`.
 ";
 
@@ -100,8 +103,7 @@ fn file() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("benches/instructions/expected.txt")
 }
 
-/// What the choice of string functions depends on. Valgrind knows nothing beyond AVX2, so more does not
-/// matter.
+/// Lists the CPU features that select libc's string functions. Valgrind supports none beyond AVX2.
 fn machine() -> String {
     let flags = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let flags = flags

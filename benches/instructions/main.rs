@@ -1,14 +1,12 @@
-//! How many instructions a message costs, counted by valgrind's callgrind: `cargo bench --bench
-//! instructions`. Instructions are the same however busy the machine is, so this is what guards against
-//! slowing down: it fails when a path costs over 5 % more than `expected.txt` says.
+//! Counts instructions per message with callgrind: `cargo bench --bench instructions`. The counts
+//! do not depend on machine load, so the run fails if a code path exceeds `expected.txt` by more
+//! than 5%.
 //!
-//! `cargo bench --bench instructions -- --accept` writes what was counted into that file. Which string
-//! functions the C library chooses depends on the processor, so each line there names what it was counted
-//! on; on any other the counts are told and not judged.
+//! Pass `--accept` to update the file. Baselines are keyed by CPU features, which determine the
+//! string functions that libc selects. On other CPUs, the counts are only reported.
 //!
-//! The paths run in a child of this program under callgrind, against a server that only repeats what it
-//! has in memory, in a child beside it that is not counted. Each is run twice, for few messages and for
-//! many: what a message costs is the difference by the number of messages between.
+//! Each path runs in a child process against an unmeasured stub server. It runs twice with
+//! different message counts, and the difference removes the startup cost.
 #![allow(
     clippy::print_stdout,
     clippy::cast_precision_loss,
@@ -35,19 +33,18 @@ use self::{
     paths::PATHS,
 };
 
-/// What measuring gives.
 pub(crate) type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
 const FEW: u64 = 10_000;
 const MANY: u64 = 110_000;
 
 const HELP: &str = "\
-Counts the instructions that a message costs on each path, under valgrind, and fails when one costs over
-5 % more than benches/instructions/expected.txt says.
+Counts the instructions per message of each code path under valgrind. Fails if a count
+exceeds benches/instructions/expected.txt by more than 5%.
 
-  --accept     writes what was counted into that file
-  --only TEXT  only paths whose names contain TEXT
-  --list       names them";
+  --accept     write the counts to that file
+  --only TEXT  run only paths whose names contain TEXT
+  --list       list the paths";
 
 fn main() -> ExitCode {
     let args: Vec<String> = env::args().skip(1).collect();
@@ -65,7 +62,7 @@ fn main() -> ExitCode {
         }
         ["repeat", socket, upstream] => canned::serve(socket, upstream).map(|()| true),
         ["run", name, messages, url] => paths::run(name, messages, url).map(|()| true),
-        // `cargo test --benches` only wants to see that it builds
+        // Under `cargo test --benches`, only check that this builds.
         _ if !args.contains(&"--bench") => Ok(true),
         _ => count(&args),
     };
@@ -79,7 +76,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Counts, compares and tells. False when something costs too much.
+/// Prints the counts and returns `false` if any path regressed.
 fn count(args: &[&str]) -> Outcome<bool> {
     let only = args.iter().position(|a| *a == "--only");
     let only = only.and_then(|i| args.get(i + 1)).copied().unwrap_or("");
@@ -87,7 +84,7 @@ fn count(args: &[&str]) -> Outcome<bool> {
     paths::prepare(&server)?;
     let canned = Canned::start(&server)?;
     let mut expected = Expected::load()?;
-    println!("instructions a message, on {}", expected.machine());
+    println!("instructions per message on {}", expected.machine());
     println!("\n| path | expected | counted | |\n|---|---|---|---|");
     let mut fine = true;
     for path in PATHS.iter().filter(|p| p.name.contains(only)) {
@@ -108,13 +105,14 @@ fn count(args: &[&str]) -> Outcome<bool> {
     }
     if !fine {
         println!(
-            "\nWhere that is meant so: cargo bench --bench instructions -- --accept, and commit expected.txt"
+            "\nIf this is intended, run `cargo bench --bench instructions -- --accept` and \
+             commit expected.txt"
         );
     }
     Ok(fine)
 }
 
-/// The server that repeats itself.
+/// The stub server process.
 struct Canned {
     process: Child,
     url: String,
@@ -135,12 +133,12 @@ impl Canned {
             directory,
         };
         if !eventually(Duration::from_secs(20), || socket.exists()) {
-            return Err("the server that repeats itself does not start".into());
+            return Err("the stub server did not start".into());
         }
         Ok(canned)
     }
 
-    /// How many instructions one run takes.
+    /// Returns the total instruction count of one run.
     fn instructions(&self, path: &str, messages: u64) -> Outcome<u64> {
         let out = self.directory.join("callgrind.out");
         let run = Command::new("valgrind")
@@ -150,7 +148,7 @@ impl Canned {
             .args(["run", path, &messages.to_string(), &self.url])
             .stdin(Stdio::null())
             .output()
-            .map_err(|e| format!("valgrind (a package of that name) does not run: {e}"))?;
+            .map_err(|e| format!("failed to run valgrind: {e}; check that it is installed"))?;
         if !run.status.success() {
             let said = String::from_utf8_lossy(&run.stderr);
             return Err(format!("{path} failed under valgrind: {said}").into());
@@ -161,13 +159,13 @@ impl Canned {
 
 impl Drop for Canned {
     fn drop(&mut self) {
-        // it ends with this program in any case
+        // The process may already have exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
-/// The total in what callgrind wrote.
+/// Reads the total from a callgrind output file.
 fn total(out: &Path) -> Outcome<u64> {
     let text = fs::read_to_string(out)?;
     let line = text

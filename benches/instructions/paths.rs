@@ -1,4 +1,4 @@
-//! What is counted.
+//! The measured code paths.
 
 use std::{sync::mpsc, thread, time::Duration};
 
@@ -13,9 +13,8 @@ use crate::Outcome;
 pub(crate) const TYPE: &[u8] = b"OrderPlaced";
 pub(crate) const KEY: &[u8] = b"order-123456";
 
-/// 100 bytes that nobody looks at.
+/// An opaque body.
 const PLAIN: &[u8] = &[b'x'; 100];
-/// A document of 184 bytes.
 const JSON: &[u8; 184] = br#"{"id":1234567,"customer":"a customer of renown","symbol":"EURUSD","side":"buy","price":1.08425,"quantity":250000,"venue":"somewhere","comment":"at the best price there is","firm":true}"#;
 
 #[derive(Deserialize)]
@@ -35,12 +34,11 @@ impl Schema for Order<'static> {
     type Of<'a> = Order<'a>;
 }
 
-/// How many messages a batch has, read or published.
+/// Messages per read or publish batch.
 const BATCH: u32 = 100;
-/// After so long without an end something is broken. Valgrind takes its time.
+/// Generous because valgrind is slow.
 const PATIENCE: Duration = Duration::from_mins(5);
 
-/// One way of a message.
 pub(crate) struct Path {
     pub(crate) name: &'static str,
     run: fn(&Streams, u64) -> Outcome<()>,
@@ -77,7 +75,7 @@ pub(crate) const PATHS: [Path; 7] = [
     },
 ];
 
-/// What every message of a stream says.
+/// Returns the body that the stub server uses for a stream.
 pub(crate) fn body_of(stream: &[u8]) -> &'static [u8] {
     if stream.windows(4).any(|w| w == b"json") {
         JSON
@@ -86,8 +84,7 @@ pub(crate) fn body_of(stream: &[u8]) -> &'static [u8] {
     }
 }
 
-/// Makes streams whose last ids lie behind all that will be read of them, so that nobody takes the
-/// positions for ones that are ahead.
+/// Creates streams with a very high last ID, so that the stub's IDs never look ahead of the stream.
 pub(crate) fn prepare(server: &PrivateServer) -> Outcome<()> {
     for topic in ["plain", "json"] {
         let stream = format!("re:s:{{{topic}}}:0");
@@ -118,7 +115,7 @@ pub(crate) fn run(name: &str, messages: &str, url: &str) -> Outcome<()> {
     Ok(())
 }
 
-/// Reads so many messages. `handler` is given what ends the run.
+/// Consumes `n` messages. `handler` receives the countdown that ends the run.
 fn drain(
     streams: &Streams,
     topic: &str,
@@ -141,7 +138,7 @@ fn drain(
     Ok(())
 }
 
-/// Counts down, and holds the lane when all were seen.
+/// Counts down the messages, then blocks the lane until it is cancelled.
 #[derive(Clone)]
 struct Tally {
     left: u64,
@@ -238,7 +235,7 @@ fn buffered(streams: &Streams, n: u64) -> Outcome<()> {
     for i in 1..=n {
         publisher.enqueue(&message)?;
         if i % u64::from(BATCH) == 0 {
-            // so that the pump takes as many at a time whatever the machine does
+            // Flushing makes the batch size independent of thread scheduling.
             publisher.flush(PATIENCE).into_result()?;
         }
     }

@@ -1,4 +1,5 @@
-//! Links hiredis when it is wanted. What its replies look like in memory depends on its version.
+//! Links hiredis if the feature is enabled, and detects its version, which determines the layout of
+//! `redisReply`.
 
 use std::{env, fs};
 
@@ -19,7 +20,7 @@ fn main() {
         let text = lines.find_map(|l| l.strip_prefix(name)).unwrap_or_default();
         text.trim()
             .parse()
-            .unwrap_or_else(|_| panic!("{HEADER} does not tell its {name}"))
+            .unwrap_or_else(|_| panic!("{HEADER} does not define HIREDIS_{name}"))
     };
     let (major, minor, patch) = (number("MAJOR"), number("MINOR"), number("PATCH"));
     if major > 0 {

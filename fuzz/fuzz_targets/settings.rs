@@ -1,5 +1,4 @@
-//! Whatever a file or the environment holds, loading and checking answer without a panic, and what
-//! they print is one line.
+//! Loading and validating arbitrary settings must not panic, and the summary must be a single line.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,4 @@
-//! An allocator that counts what each thread asks of it.
+//! A global allocator that counts allocations per thread.
 
 use std::{
     alloc::{GlobalAlloc, Layout, System},
@@ -12,14 +12,14 @@ static COUNTING: Counting = Counting;
 
 struct Counting;
 
-/// One thread's allocations and reallocations since it began.
+/// Allocation and reallocation totals of one thread.
 struct Slot {
     thread: AtomicI32,
     calls: AtomicU64,
     bytes: AtomicU64,
 }
 
-/// More threads than all paths together start.
+/// Exceeds the number of threads that all test cases start.
 const SLOTS: usize = 1024;
 static TABLE: [Slot; SLOTS] = [const {
     Slot {
@@ -34,7 +34,7 @@ thread_local! {
     static MINE: Cell<Option<usize>> = const { Cell::new(None) };
 }
 
-/// Counts without allocating. A thread that is past its thread-locals counts nowhere.
+/// Records an allocation without allocating. Does nothing during thread-local teardown.
 fn count(bytes: usize) {
     let _ = MINE.try_with(|mine| {
         let at = mine.get().unwrap_or_else(|| {
@@ -53,35 +53,34 @@ fn count(bytes: usize) {
     });
 }
 
-// SAFETY: every call is handed to the system's allocator as it came, and its answer back; counting on
-// the way touches atomics and a thread-local that has neither initialiser nor destructor, so it
-// neither allocates nor unwinds.
+// SAFETY: every call is forwarded unchanged to the system allocator. Counting only touches atomics
+// and a const thread-local without a destructor, so it neither allocates nor unwinds.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size());
-        // SAFETY: the caller keeps the contract of `alloc`, which is the same there.
+        // SAFETY: the caller upholds the contract of `alloc`.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         count(layout.size());
-        // SAFETY: the caller keeps the contract of `alloc_zeroed`, which is the same there.
+        // SAFETY: the caller upholds the contract of `alloc_zeroed`.
         unsafe { System.alloc_zeroed(layout) }
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         count(size);
-        // SAFETY: `block` came from the system's allocator by one of the calls here, with this layout.
+        // SAFETY: `block` was allocated by the system allocator with this layout.
         unsafe { System.realloc(block, layout, size) }
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        // SAFETY: `block` came from the system's allocator by one of the calls here, with this layout.
+        // SAFETY: `block` was allocated by the system allocator with this layout.
         unsafe { System.dealloc(block, layout) }
     }
 }
 
-/// What one live thread has asked for so far.
+/// Allocation totals of a running thread.
 #[derive(Debug)]
 pub struct Count {
     pub name: String,
@@ -90,20 +89,20 @@ pub struct Count {
     pub bytes: u64,
 }
 
-/// The counts of all live threads whose name begins with one of these.
+/// Returns the totals of all running threads whose name starts with one of `names`.
 pub fn sample(names: &[&str]) -> Vec<Count> {
     assert!(USED.load(Relaxed) < SLOTS, "more threads than slots");
     let mut found = Vec::new();
     for task in fs::read_dir("/proc/self/task").unwrap() {
         let task = task.unwrap();
         let thread: i32 = task.file_name().to_str().unwrap().parse().unwrap();
-        // A thread may end while we look.
+        // The thread may have exited since the directory was listed.
         let Ok(name) = fs::read_to_string(task.path().join("comm")) else {
             continue;
         };
         let name = name.trim().to_owned();
         if names.iter().any(|n| name.starts_with(n)) {
-            // Numbers are used again: the newest slot is the live thread's.
+            // Thread IDs are reused; the newest slot belongs to the running thread.
             let slot = TABLE.iter().rfind(|s| s.thread.load(Relaxed) == thread);
             let of = |n: fn(&Slot) -> &AtomicU64| slot.map_or(0, |s| n(s).load(Relaxed));
             found.push(Count {
@@ -118,7 +117,7 @@ pub fn sample(names: &[&str]) -> Vec<Count> {
     found
 }
 
-/// What happened between two samples of the same threads.
+/// Returns the difference between two samples of the same threads.
 pub fn between(before: &[Count], after: Vec<Count>) -> Vec<Count> {
     let threads = |all: &[Count]| all.iter().map(|c| c.thread).collect::<Vec<_>>();
     assert_eq!(threads(before), threads(&after), "the threads changed");

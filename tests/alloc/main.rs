@@ -1,5 +1,5 @@
-//! In steady state nothing is allocated on the heap: an allocator that counts by thread looks over the
-//! shoulder of lanes, publishers and flushers while a hundred thousand messages go by.
+//! Checks that lanes, publishers and flushers do not allocate in steady state, by counting
+//! allocations per thread over 100,000 messages.
 #![allow(
     unsafe_code,
     unreachable_pub,
@@ -34,24 +34,22 @@ use streamlane::{
 use counting::Count;
 use window::{Pacer, Window};
 
-/// Messages of the window, over all threads.
+/// Number of measured messages, across all threads.
 const MESSAGES: usize = 100_000;
-/// Messages of each thread before it: buffers find their size, reads theirs.
+/// Unmeasured messages per thread, which let buffers and fetch sizes stabilize.
 const WARM_UP: usize = 5000;
 const PARTITIONS: usize = 2;
 const BATCH: usize = 100;
-/// A position flush every millisecond.
 const OFTEN: Duration = Duration::from_millis(1);
 
 const BODY: &[u8] =
     br#"{"id":4711,"customer":"a customer's name","items":[{"sku":"A-1","count":2}]}"#;
-/// Longer than what any message of these has.
+/// Larger than any measured message.
 const LARGE: [u8; 500] = [b'x'; 500];
-/// More than is kept in an entry where bodies are kept apart.
+/// A body above the claim check threshold.
 const APART: [u8; 1100] = [b'x'; 1100];
 const TRACE: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
-/// What stays the same from path to path.
 struct Scene {
     server: PrivateServer,
     streams: Streams,
@@ -63,7 +61,7 @@ const PATHS: [Path; 22] = [
     ("dedicated publish", dedicated_publish),
     ("dedicated batches", dedicated_batches),
     ("publish under a dedupe id", publish_once),
-    ("publish with the body kept apart", publish_apart),
+    ("publish with an external payload", publish_apart),
     ("shared publish", shared_publish),
     ("buffered publish", buffered_publish),
     ("buffered JSON publish", buffered_json_publish),
@@ -79,7 +77,7 @@ const PATHS: [Path; 22] = [
     ("filtered read", filtered_read),
     ("batches of a group, acknowledged", group_batches),
     ("messages of a group, acknowledged", group_messages),
-    ("read of bodies kept apart", apart_read),
+    ("read of external payloads", apart_read),
     ("positions stored with each batch", sync_positions),
     ("position flush, publishing to handling", position_flush),
 ];
@@ -132,7 +130,7 @@ fn main() -> ExitCode {
 }
 
 impl Scene {
-    /// A server, and a topic with enough in it for every path that reads.
+    /// Starts a server and fills the topic that the consumer cases read.
     fn new() -> Self {
         let server = PrivateServer::start().unwrap();
         let topic = || {
@@ -158,10 +156,10 @@ impl Scene {
         scene
     }
 
-    /// Publishes as many of these as any path reads.
+    /// Publishes enough copies of `message` for any consumer case.
     fn fill(&self, topic: &str, message: &Outgoing<'static>) {
         let mut publisher = self.streams.publisher(topic).unwrap().dedicated();
-        // A window of batches may begin and end up to a batch late.
+        // The measurement can start and end up to one batch late.
         let each = WARM_UP + MESSAGES / PARTITIONS + 2 * BATCH;
         for p in 0..PARTITIONS as u32 {
             let chunk = vec![message.clone().partition(p); 500];
@@ -171,7 +169,7 @@ impl Scene {
         }
     }
 
-    /// A consumer of the prepared topic, from its beginning.
+    /// Returns a builder for a consumer of the prefilled topic.
     fn reader(&self, name: &str) -> ConsumerBuilder {
         self.streams
             .consumer("orders")
@@ -189,7 +187,6 @@ fn order() -> Outgoing<'static> {
         .header("tenant", "north")
 }
 
-/// A value to publish.
 #[derive(Clone, Copy, Serialize)]
 struct Placed {
     id: u64,
@@ -209,12 +206,12 @@ const PLACED: Placed = Placed {
 
 // -- publishing
 
-/// Runs `calls` on threads of their own, each in turn for the warm-up and for its share of the messages.
+/// Runs each of `calls` on its own thread and counts its allocations after the warm-up.
 fn on_publisher_threads(calls: Vec<Box<dyn FnMut(usize) + Send>>, step: usize) -> Vec<Count> {
     on_publisher_threads_and(&[], calls, step)
 }
 
-/// The same, with an eye on threads of these names as well.
+/// Like `on_publisher_threads`, but also measures the threads named in `others`.
 fn on_publisher_threads_and(
     others: &[&str],
     calls: Vec<Box<dyn FnMut(usize) + Send>>,
@@ -325,11 +322,11 @@ fn buffered_json_publish(scene: &Scene) -> Vec<Count> {
     through_a_queue(scene, |publisher| publisher.enqueue_json("k", &PLACED))
 }
 
-/// So small that callers wait for room during the warm-up already.
+/// Small enough that callers already block on a full queue during the warm-up.
 const QUEUE: usize = 64;
 const TAKEN: usize = 32;
 
-/// The caller and the pump, with a queue that is full most of the time.
+/// Measures the caller and the sender thread while the queue is mostly full.
 fn through_a_queue(scene: &Scene, enqueue: fn(&BufferedPublisher) -> Result<()>) -> Vec<Count> {
     let producer = ProducerSettings::new("buffered")
         .max_queue(QUEUE as u32)
@@ -339,14 +336,14 @@ fn through_a_queue(scene: &Scene, enqueue: fn(&BufferedPublisher) -> Result<()>)
     let publisher = streams.buffered("buffered").unwrap();
     let large = order().header("text", &LARGE);
     publisher.enqueue(&large).unwrap();
-    // As many buffers as there can be at a time: a full queue, and behind it a full batch.
+    // Allocate the maximum number of buffers: a full queue plus a full batch in flight.
     let mut most = 0;
     while most < (QUEUE + TAKEN) as u64 {
         assert!(publisher.flush(Duration::from_secs(20)).is_clean());
         scene.server.pause().unwrap();
         for _ in 0..2 {
             while publisher.try_enqueue(&large).is_ok() {}
-            // the pump takes a batch
+            // Let the sender thread take a batch.
             let _ = publisher.flush(Duration::from_millis(50));
         }
         most = publisher.queued();
@@ -355,7 +352,7 @@ fn through_a_queue(scene: &Scene, enqueue: fn(&BufferedPublisher) -> Result<()>)
     assert!(publisher.flush(Duration::from_secs(20)).is_clean());
     let theirs = publisher.clone();
     let call = move |_| enqueue(&theirs).unwrap();
-    // The first wait for room makes what all later ones use; it comes while the server stands still.
+    // The first blocking enqueue allocates. Pause the server to force it during the warm-up.
     scene.server.pause().unwrap();
     let counts = thread::scope(|s| {
         s.spawn(|| {
@@ -412,7 +409,7 @@ fn json_with_options(scene: &Scene) -> Vec<Count> {
 
 // -- reading
 
-/// Measures the lanes, and the flusher if there is one, of a consumer made with a pacer for each lane.
+/// Measures a consumer's lanes and, if present, its flusher.
 fn on_lanes(
     flusher: bool,
     start: impl FnOnce(Box<dyn Fn() -> Pacer + Send + Sync>) -> ConsumerBuilder<HasHandler>,
@@ -433,7 +430,7 @@ fn on_lanes(
     counts
 }
 
-/// Looks at everything a message has.
+/// Accesses every field of the message.
 fn look(m: &Message<'_>) -> HandlerResult {
     assert!(m.body() == BODY && m.message_type() == "OrderPlaced" && m.key() == "order-4711");
     assert!(m.correlation_id() == "checkout-77" && m.traceparent().is_some_and(|t| t == TRACE));
@@ -502,7 +499,6 @@ fn json_handler(scene: &Scene) -> Vec<Count> {
     })
 }
 
-/// How a handler of batches of decoded orders keeps pace.
 fn orders(mut pacer: Pacer) -> impl for<'a> TypedBatchHandler<Value<'a> = Order<'a>> {
     typed_batch::<Order>(move |orders, batch| {
         assert_eq!(orders.len(), batch.len());
@@ -521,7 +517,7 @@ fn json_batch_handler(scene: &Scene) -> Vec<Count> {
     })
 }
 
-/// A user's format, for one type, which unpacks into the room before it reads.
+/// A custom codec that copies the body into the scratch buffer before parsing.
 #[derive(Clone)]
 struct Unpacked;
 
@@ -563,7 +559,7 @@ fn filtered_read(scene: &Scene) -> Vec<Count> {
     })
 }
 
-/// A member of a group, which acknowledges what it has handled along with the next read.
+/// Returns a builder for a work queue consumer.
 fn worker(scene: &Scene, name: &str) -> ConsumerBuilder {
     scene.reader(name).delivery(Delivery::WorkQueue)
 }
@@ -611,7 +607,7 @@ fn sync_positions(scene: &Scene) -> Vec<Count> {
     })
 }
 
-// -- from end to end, with hundreds of flushes
+// -- end to end, with hundreds of position flushes
 
 fn position_flush(scene: &Scene) -> Vec<Count> {
     let window = Arc::new(Window::new(PARTITIONS + 1));
@@ -645,7 +641,7 @@ fn position_flush(scene: &Scene) -> Vec<Count> {
     thread.join().unwrap();
     assert!(consumer.partitions().iter().all(|p| p.failures == 0));
     assert!(consumer.stop().unsaved.is_empty());
-    // Each flush writes positions, and ordinals beside them.
+    // Each flush issues two HSETs: positions and ordinals.
     let flushes = (after.1 - before.1) / 2;
     assert!(flushes >= 200, "only {flushes} flushes");
     assert_ne!(before.2, after.2, "no diagnostics were written meanwhile");
@@ -654,7 +650,7 @@ fn position_flush(scene: &Scene) -> Vec<Count> {
     counts
 }
 
-/// How many HSETs the server has run.
+/// Returns the number of `HSET` calls that the server has executed.
 fn writes(scene: &Scene) -> u64 {
     let stats = scene
         .server
@@ -665,7 +661,7 @@ fn writes(scene: &Scene) -> u64 {
     calls.split(',').next().unwrap().parse().unwrap()
 }
 
-/// When the live consumer's positions were last described.
+/// Returns the `updatedUtc` timestamp in the position metadata of topic `live`.
 fn diagnosed(scene: &Scene) -> String {
     let keys = scene.server.command(&["KEYS", "*{live}*"]).unwrap();
     let meta = keys.items().iter().map(Reply::text).find_map(|key| {

@@ -1,4 +1,4 @@
-//! The time between two moments at which all watched threads stand still.
+//! Measures allocations between two barriers at which all measured threads are paused.
 
 use std::{
     sync::{Arc, Condvar, Mutex},
@@ -7,10 +7,10 @@ use std::{
 
 use crate::counting::{Count, between, sample};
 
-/// How long a hundred thousand messages may take on a slow machine.
+/// Long enough for 100,000 messages on a slow machine.
 const PATIENCE: Duration = Duration::from_mins(2);
 
-/// Where so many threads wait until a sample is taken.
+/// A barrier that blocks the measured threads until a sample is taken.
 pub struct Window {
     threads: usize,
     state: Mutex<State>,
@@ -32,7 +32,7 @@ impl Window {
         }
     }
 
-    /// Called by a watched thread: stands still until the sample is taken.
+    /// Blocks the calling thread until the next sample is taken.
     pub fn hold(&self) {
         let mut state = self.state.lock().unwrap();
         state.arrived += 1;
@@ -41,7 +41,7 @@ impl Window {
         drop(self.changed.wait_while(state, |s| s.samples == seen));
     }
 
-    /// Counts the threads of these names once all watched ones stand still, and lets them go on.
+    /// Waits for all threads to reach the barrier, samples those in `names`, then releases them.
     pub fn sample(&self, names: &[&str]) -> Vec<Count> {
         let state = self.state.lock().unwrap();
         let missing = |s: &mut State| s.arrived < self.threads;
@@ -52,18 +52,22 @@ impl Window {
         state.samples += 1;
         self.changed.notify_all();
         drop(state);
-        assert!(!late.timed_out(), "only {arrived} of {} came", self.threads);
+        assert!(
+            !late.timed_out(),
+            "only {arrived} of {} threads reached the barrier",
+            self.threads
+        );
         counts
     }
 
-    /// What the threads of these names allocate between two holds.
+    /// Returns the allocations of the named threads between the next two barriers.
     pub fn measure(&self, names: &[&str]) -> Vec<Count> {
         let before = self.sample(names);
         between(&before, self.sample(names))
     }
 }
 
-/// Tells a lane when to stand still: after its warm-up, and so many messages later.
+/// Pauses a lane at the barrier after its warm-up and again `length` messages later.
 pub struct Pacer {
     window: Arc<Window>,
     seen: usize,

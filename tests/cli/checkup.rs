@@ -5,16 +5,16 @@ use streamlane::testing::{Aof, PrivateServer};
 
 use crate::support::*;
 
-/// What it says of one thing, the worst first.
+/// Returns the findings of one check, errors first.
 fn of<'a>(findings: &'a [Value], check: &str) -> Vec<&'a Value> {
     let mut found: Vec<_> = findings.iter().filter(|f| f["check"] == check).collect();
-    found.sort_by_key(|f| f["verdict"] != "fix");
+    found.sort_by_key(|f| f["status"] != "error");
     assert!(!found.is_empty(), "no {check} in {findings:?}");
     found
 }
 
 #[test]
-fn a_server_that_is_fit_is_well_and_what_is_said_is_so() {
+fn doctor_passes_a_well_configured_server() {
     let server = PrivateServer::builder()
         .aof(Aof::EverySecond)
         .start()
@@ -31,7 +31,7 @@ fn a_server_that_is_fit_is_well_and_what_is_said_is_so() {
         .or_else(|| version("redis_version"))
         .unwrap();
     assert!(
-        of(&findings, "version")[0]["what"]
+        of(&findings, "version")[0]["message"]
             .as_str()
             .unwrap()
             .ends_with(&version)
@@ -43,21 +43,21 @@ fn a_server_that_is_fit_is_well_and_what_is_said_is_so() {
         "memory",
         "eviction",
         "connections",
-        "rights",
+        "acl",
         "clock",
     ] {
         for found in of(&findings, check) {
             assert_eq!(
-                (&found["verdict"], &found["fix"]),
+                (&found["status"], &found["fix"]),
                 (&"ok".into(), &().into()),
                 "{found}"
             );
         }
     }
-    assert_eq!(of(&findings, "rights").len(), 4);
-    for check in ["latency", "waiting"] {
+    assert_eq!(of(&findings, "acl").len(), 4);
+    for check in ["latency", "blocking"] {
         assert!(
-            of(&findings, check)[0]["what"]
+            of(&findings, check)[0]["message"]
                 .as_str()
                 .unwrap()
                 .contains("(p99)")
@@ -65,15 +65,15 @@ fn a_server_that_is_fit_is_well_and_what_is_said_is_so() {
     }
     let text = run(&server, &["doctor"]).well(0);
     assert!(
-        text.contains("ok    version") && text.contains("Nothing must be fixed"),
+        text.contains("ok      version") && text.contains("No errors found"),
         "{text}"
     );
-    // it only looked
+    // The command must not create keys.
     assert_eq!(ask(&server, "INFO keyspace").text(), before);
 }
 
 #[test]
-fn what_would_lose_something_must_be_fixed() {
+fn doctor_reports_settings_that_lose_data() {
     let server = PrivateServer::builder()
         .config("save \"\"")
         .start()
@@ -89,7 +89,7 @@ fn what_would_lose_something_must_be_fixed() {
     ask(&server, "PEXPIRE re:s:{fading}:1 3600000");
     let findings = run(&server, &["doctor", "fading", "nowhere", "--json"]).objects(1);
     for (check, words, fix) in [
-        ("persistence", "nothing on disk", "appendonly yes"),
+        ("persistence", "disabled", "appendonly yes"),
         ("eviction", "allkeys-lru", "noeviction"),
         (
             "topic",
@@ -98,23 +98,26 @@ fn what_would_lose_something_must_be_fixed() {
         ),
     ] {
         let found = of(&findings, check)[0];
-        assert_eq!(found["verdict"], "fix", "{found}");
-        assert!(found["what"].as_str().unwrap().contains(words), "{found}");
+        assert_eq!(found["status"], "error", "{found}");
+        assert!(
+            found["message"].as_str().unwrap().contains(words),
+            "{found}"
+        );
         assert!(found["fix"].as_str().unwrap().contains(fix), "{found}");
     }
     assert!(
         of(&findings, "topic")
             .iter()
-            .any(|f| f["what"] == "there is no topic \"nowhere\"")
+            .any(|f| f["message"] == "topic \"nowhere\" does not exist")
     );
-    assert_eq!(of(&findings, "idle")[0]["verdict"], "note");
+    assert_eq!(of(&findings, "idle")[0]["status"], "warn");
     let text = run(&server, &["doctor", "fading"]).well(1);
     assert!(
-        text.contains("FIX   persistence") && text.contains("3 thing(s) must be fixed"),
+        text.contains("error   persistence") && text.contains("3 error(s)"),
         "{text}"
     );
 
-    // and what was fixed is well
+    // The checks pass after the suggested fixes are applied.
     ask(&server, "CONFIG SET appendonly yes");
     ask(&server, "CONFIG SET maxmemory-policy noeviction");
     ask(&server, "PERSIST re:s:{fading}:1");
@@ -122,7 +125,7 @@ fn what_would_lose_something_must_be_fixed() {
 }
 
 #[test]
-fn a_replica_is_told_and_not_waited_for() {
+fn doctor_fails_immediately_on_a_replica() {
     let server = server();
     ask(&server, "REPLICAOF 127.0.0.1 1");
     let said = run(&server, &["doctor"]);
@@ -133,7 +136,7 @@ fn a_replica_is_told_and_not_waited_for() {
 }
 
 #[test]
-fn rights_are_those_of_the_user_whether_it_may_ask_or_not() {
+fn doctor_checks_permissions_with_and_without_acl_dryrun() {
     let server = server();
     for rule in [
         "svc on >pw ~re:* +@all -xadd",
@@ -144,7 +147,7 @@ fn rights_are_those_of_the_user_whether_it_may_ask_or_not() {
     }
     let fixes = |findings: &[Value]| -> Vec<String> {
         let fix = |f: &&Value| f["fix"].as_str().unwrap_or_default().to_owned();
-        of(findings, "rights").iter().map(fix).collect()
+        of(findings, "acl").iter().map(fix).collect()
     };
     let findings = run(&server, &["doctor", "--json", "--user", "svc"]).objects(1);
     assert!(
@@ -152,25 +155,25 @@ fn rights_are_those_of_the_user_whether_it_may_ask_or_not() {
         "{findings:?}"
     );
     assert_eq!(
-        of(&findings, "rights")
+        of(&findings, "acl")
             .iter()
-            .filter(|f| f["verdict"] == "ok")
+            .filter(|f| f["status"] == "ok")
             .count(),
         3
     );
-    // keys of another prefix
+    // This user can access only a different key prefix.
     let findings = run(&server, &["doctor", "--json", "--user", "narrow"]).objects(1);
     assert!(
-        of(&findings, "rights")
+        of(&findings, "acl")
             .iter()
-            .filter(|f| f["verdict"] == "fix")
+            .filter(|f| f["status"] == "error")
             .count()
             == 2,
         "{findings:?}"
     );
     run(&server, &["doctor", "--user", "svc", "--prefix", "re:x:"]).well(1);
 
-    // one that may ask for nothing sees what it is refused
+    // Without ACL DRYRUN, permissions are probed with real commands.
     let path = server.socket_path();
     let url = format!("redis+unix://{}?user=poor&pass=pw", path.display());
     let out = program(&["doctor", "--json", "--url", &url])
@@ -181,17 +184,13 @@ fn rights_are_those_of_the_user_whether_it_may_ask_or_not() {
     assert!(fixes[0].contains("+xadd +hmget +eval"), "{fixes:?}");
     assert!(!fixes.iter().any(|f| f.contains("+xread ")), "{fixes:?}");
     for check in ["version", "persistence", "memory", "clock"] {
-        assert_eq!(
-            of(&findings, check)[0]["verdict"],
-            "unknown",
-            "{findings:?}"
-        );
+        assert_eq!(of(&findings, check)[0]["status"], "unknown", "{findings:?}");
     }
     assert_eq!(number(&server, "DBSIZE"), 0);
 }
 
 #[test]
-fn a_bench_measures_and_leaves_nothing_behind() {
+fn bench_reports_results_and_deletes_its_keys() {
     let server = server();
     let args = [
         "bench",
@@ -222,7 +221,7 @@ fn a_bench_measures_and_leaves_nothing_behind() {
     ] {
         assert!(figures[phase][figure].as_u64().unwrap() > 0, "{figures}");
     }
-    // the server saw as many
+    // The server's XADD count matches the report.
     let stats = ask(&server, "INFO commandstats").text();
     assert!(stats.contains("cmdstat_xadd:calls=3000,"), "{stats}");
     assert_eq!(number(&server, "DBSIZE"), 0);

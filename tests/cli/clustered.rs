@@ -1,4 +1,4 @@
-//! Every command where several servers share the keys.
+//! Runs the commands against a Redis Cluster.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use streamlane::{
 use crate::support::{Said, program};
 
 const PATIENCE: Duration = Duration::from_mins(1);
-/// Two that lie on different nodes, neither on that of the list of topics.
+/// These two topics and the topic registry are on three different nodes.
 const TOPICS: [&str; 2] = ["orders", "payments"];
 
 fn run(cluster: &PrivateCluster, line: &str) -> Said {
@@ -20,7 +20,7 @@ fn run(cluster: &PrivateCluster, line: &str) -> Said {
 }
 
 #[test]
-fn commands_find_each_topic_where_it_lies() {
+fn commands_are_routed_to_each_topics_node() {
     let cluster = PrivateCluster::start(3, 0).unwrap();
     let port = |key: &str| cluster.owner(key).unwrap().port();
     assert_ne!(port("{orders}"), port("{payments}"));
@@ -63,8 +63,8 @@ fn commands_find_each_topic_where_it_lies() {
         let letter = letters.object(0)["id"].as_str().unwrap().to_owned();
         for (line, status, told) in [
             (format!("topics describe {topic}"), 0, "3 entries"),
-            (format!("status {topic} billing"), 1, "NOBODY"),
-            (format!("ownership {topic} billing"), 1, "nobody"),
+            (format!("status {topic} billing"), 1, "unassigned"),
+            (format!("ownership {topic} billing"), 1, "unassigned"),
             (format!("consumers list {topic}"), 0, "billing"),
             (format!("entry {topic} {partition} {id}"), 0, "bad"),
             (

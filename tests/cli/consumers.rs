@@ -1,4 +1,4 @@
-//! Who owns what, and moving a consumer.
+//! `streamlane ownership` and `streamlane reset`.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use crate::support::*;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-#[expect(clippy::unnecessary_wraps, reason = "it is a handler")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 fn nothing(_: &Message<'_>) -> HandlerResult {
     Ok(())
 }
 
-/// A consumer that has handled so many.
+/// Starts a consumer and waits until it has handled `n` messages.
 fn handling(streams: &Streams, topic: &str, name: &str, n: u64) -> Consumer {
     let consumer = streams
         .consumer(topic)
@@ -27,13 +27,13 @@ fn handling(streams: &Streams, topic: &str, name: &str, n: u64) -> Consumer {
 }
 
 #[test]
-fn ownership_is_what_the_claims_say() {
+fn ownership_matches_stored_leases() {
     let server = server();
     let streams = filled(&server, "owned", 3, 10);
     let consumer = handling(&streams, "owned", "billing", 10);
     let said = run(&server, &["ownership", "owned", "billing", "--json"]).object(0);
     assert_eq!(
-        (&said["topic"], &said["whole"]),
+        (&said["topic"], &said["fully_assigned"]),
         (&"owned".into(), &true.into()),
         "{said}"
     );
@@ -58,24 +58,24 @@ fn ownership_is_what_the_claims_say() {
         "{text}"
     );
 
-    // one partition that is nobody's is wrong, and so is nobody at all
+    // An unassigned partition gives exit status 1, as does having no instances.
     ask(&server, "HDEL re:o:{owned}:billing 1");
     let said = run(&server, &["ownership", "owned", "billing", "--json"]).object(1);
     assert_eq!(
-        (&said["whole"], &said["partitions"][1]["owner"]),
+        (&said["fully_assigned"], &said["partitions"][1]["owner"]),
         (&false.into(), &().into())
     );
     drop(consumer);
     let text = run(&server, &["ownership", "owned", "billing"]).well(1);
     assert!(
-        text.contains("nobody") && text.contains("0 instance(s)"),
+        text.contains("unassigned") && text.contains("0 instance(s)"),
         "{text}"
     );
     run(&server, &["ownership", "nowhere", "billing"]).complaint(1);
 }
 
 #[test]
-fn members_of_a_work_queue_own_nothing_and_that_is_well() {
+fn ownership_succeeds_for_work_queue_without_owners() {
     let server = server();
     let streams = filled(&server, "work", 2, 0);
     let consumer = streams
@@ -88,7 +88,7 @@ fn members_of_a_work_queue_own_nothing_and_that_is_well() {
     drop(consumer);
 }
 
-/// The ids in the stored positions of a consumer of two partitions.
+/// Returns the stored positions of partitions 0 and 1.
 fn positions(server: &streamlane::testing::PrivateServer, topic: &str) -> Vec<String> {
     let stored = ask(server, &format!("HMGET re:p:{{{topic}}}:billing 0 1"));
     let id = |v: &streamlane::testing::Reply| v.text().split('|').next().unwrap().to_owned();
@@ -96,7 +96,7 @@ fn positions(server: &streamlane::testing::PrivateServer, topic: &str) -> Vec<St
 }
 
 #[test]
-fn a_reset_is_shown_and_done_only_when_it_is_wanted() {
+fn reset_requires_apply_and_confirmation() {
     let server = server();
     let streams = filled(&server, "moved", 2, 40);
     drop(handling(&streams, "moved", "billing", 40));
@@ -134,22 +134,22 @@ fn a_reset_is_shown_and_done_only_when_it_is_wanted() {
             (&ends[p][0].clone().into(), &before[p].clone().into())
         );
     }
-    // nobody can be asked here
+    // Stdin is not a terminal, so confirmation requires --yes.
     let refused = run(&server, &[&args[..], &["--apply"]].concat());
     assert_eq!(refused.status, 3, "{refused:?}");
     assert!(
-        refused.err.contains("40 entries will be handled again"),
+        refused.err.contains("40 entries will be reprocessed"),
         "{refused:?}"
     );
     assert!(refused.err.contains("--yes"), "{refused:?}");
     assert_eq!(positions(&server, "moved"), before);
 
     let text = run(&server, &[&args[..], &["--apply", "--yes"]].concat()).well(0);
-    assert!(text.contains("partition 1 goes on after 0-0"), "{text}");
+    assert!(text.contains("partition 1 resumes after 0-0"), "{text}");
     assert_eq!(positions(&server, "moved"), ["0-0", "0-0"]);
     assert_eq!(number(&server, "HEXISTS re:p:{moved}:billing __reset:0"), 1);
 
-    // each kind of place
+    // Try each kind of --to value.
     let middle = ends[1][ends[1].len() / 2].clone();
     let to = |place: &str| {
         let args = [
@@ -177,7 +177,7 @@ fn a_reset_is_shown_and_done_only_when_it_is_wanted() {
 }
 
 #[test]
-fn a_consumer_that_runs_is_not_reset_unless_forced() {
+fn reset_of_running_consumer_requires_force() {
     let server = server();
     let streams = filled(&server, "live", 2, 10);
     let consumer = handling(&streams, "live", "billing", 10);
@@ -186,11 +186,11 @@ fn a_consumer_that_runs_is_not_reset_unless_forced() {
     ];
     let refused = run(&server, &args);
     assert!(
-        refused.status == 2 && refused.err.contains("running and owned"),
+        refused.status == 2 && refused.err.contains("--force"),
         "{refused:?}"
     );
     assert!(refused.out.contains("has a live owner"), "{refused:?}");
-    // and nobody is asked about it
+    // The error is reported before the confirmation prompt.
     let unasked = run(&server, &args[..args.len() - 1]);
     assert_eq!((unasked.status, unasked.err), (2, refused.err));
     run(&server, &[&args[..], &["--force"]].concat()).well(0);
@@ -199,7 +199,7 @@ fn a_consumer_that_runs_is_not_reset_unless_forced() {
 }
 
 #[test]
-fn of_a_queue_it_is_said_what_becomes_of_what_is_in_hand() {
+fn reset_with_pending_messages_requires_pending_flag() {
     let server = server();
     let streams = filled(&server, "hands", 1, 5);
     let consumer = streams
@@ -217,7 +217,10 @@ fn of_a_queue_it_is_said_what_becomes_of_what_is_in_hand() {
     ];
     let refused = run(&server, &args);
     assert!(
-        refused.status == 2 && refused.err.contains("2 messages"),
+        refused.status == 2
+            && ["2 pending", "--pending keep", "--pending drop"]
+                .iter()
+                .all(|text| refused.err.contains(text)),
         "{refused:?}"
     );
     let line = run(

@@ -1,4 +1,4 @@
-//! The demo, run as a program.
+//! `streamlane demo`.
 
 use std::{
     process::{Command, Output, Stdio},
@@ -8,7 +8,7 @@ use std::{
 use serde_json::Value;
 use streamlane::testing::{PrivateServer, eventually};
 
-/// Enough for both ways of publishing, the last batch not full.
+/// Covers both publishing phases and ends with a partial batch.
 const FEW: [&str; 4] = ["--messages", "3333", "--blocking", "301"];
 
 fn demo(args: &[&str]) -> Output {
@@ -21,7 +21,7 @@ fn command(args: &[&str]) -> Command {
     command
 }
 
-/// Standard output, of a run that said nothing else and ended with this status.
+/// Asserts the exit status and an empty stderr, and returns stdout.
 #[track_caller]
 fn text(out: &Output, status: i32) -> &str {
     let (stdout, stderr) = (&out.stdout, String::from_utf8_lossy(&out.stderr));
@@ -32,7 +32,7 @@ fn text(out: &Output, status: i32) -> &str {
 }
 
 #[test]
-fn a_demo_handles_every_message_once_and_says_so_in_80_columns() {
+fn demo_verifies_all_messages_and_fits_80_columns() {
     let out = demo(&[]);
     let text = text(&out, 0);
     for words in [
@@ -41,7 +41,7 @@ fn a_demo_handles_every_message_once_and_says_so_in_80_columns() {
         "in batches",
         "p99.9",
         "published 3,333, handled 3,333, compared id by id:\n\
-         lost 0, doubled 0, reordered 0, strangers 0, not published 0\n\
+         lost 0, duplicated 0, reordered 0, unexpected 0, unpublished 0\n\
          OK: ",
     ] {
         assert!(text.contains(words), "{words:?} is missing:\n{text}");
@@ -52,7 +52,7 @@ fn a_demo_handles_every_message_once_and_says_so_in_80_columns() {
 }
 
 #[test]
-fn figures_for_programs_add_up() {
+fn demo_json_totals_are_consistent() {
     let out = demo(&["--json"]);
     let figures: Value = serde_json::from_str(text(&out, 0)).unwrap();
     assert_eq!(figures["ok"], true);
@@ -85,7 +85,7 @@ fn figures_for_programs_add_up() {
 }
 
 #[test]
-fn one_message_is_enough() {
+fn demo_runs_with_a_single_message() {
     let text = |args| {
         let out = Command::new(env!("CARGO_BIN_EXE_streamlane"))
             .args(["demo", "--messages", "1", "--blocking", args])
@@ -98,12 +98,12 @@ fn one_message_is_enough() {
 }
 
 #[test]
-fn a_fault_is_found_and_ends_the_demo_with_status_1() {
+fn injected_fault_exits_with_status_1() {
     for (how, words) in [
-        ("lose", "lost 1, doubled 0, reordered 0, strangers 0"),
-        ("double", "lost 0, doubled 1, reordered 0, strangers 0"),
-        ("reorder", "lost 0, doubled 0, reordered 1, strangers 0"),
-        ("forge", "lost 1, doubled 0, reordered 0, strangers 1"),
+        ("lose", "lost 1, duplicated 0, reordered 0, unexpected 0"),
+        ("double", "lost 0, duplicated 1, reordered 0, unexpected 0"),
+        ("reorder", "lost 0, duplicated 0, reordered 1, unexpected 0"),
+        ("forge", "lost 1, duplicated 0, reordered 0, unexpected 1"),
     ] {
         let out = demo(&["--break-it", how]);
         let text = text(&out, 1);
@@ -112,7 +112,7 @@ fn a_fault_is_found_and_ends_the_demo_with_status_1() {
 }
 
 #[test]
-fn a_given_server_is_left_as_it_was_unless_told_to_keep_the_topic() {
+fn demo_deletes_its_topic_unless_keep_is_passed() {
     let server = PrivateServer::builder()
         .tcp()
         .password("p@ss")
@@ -136,7 +136,7 @@ fn a_given_server_is_left_as_it_was_unless_told_to_keep_the_topic() {
 }
 
 #[test]
-fn a_server_that_dies_on_the_way_is_told_and_what_was_done_is_judged() {
+fn demo_reports_server_crash_and_verifies_partial_results() {
     let server = PrivateServer::builder()
         .config("save 3600 1")
         .start()
@@ -147,7 +147,8 @@ fn a_server_that_dies_on_the_way_is_told_and_what_was_done_is_judged() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    // At their first reads lanes are busy with other questions, which would be what fails.
+    // Wait until the lanes are past their startup commands, so that XREAD is the command that
+    // fails.
     let handling = || {
         let stats = server.command(&["INFO", "commandstats"]).unwrap().text();
         let reads = stats.split_once("cmdstat_xread:calls=");
@@ -158,14 +159,14 @@ fn a_server_that_dies_on_the_way_is_told_and_what_was_done_is_judged() {
     server.kill();
     let out = demo.wait_with_output().unwrap();
     let [stdout, stderr] = [&out.stdout, &out.stderr].map(|b| String::from_utf8_lossy(b));
-    // 2 and not 1: the topic could not be deleted either
+    // The status is 2 instead of 1 because deleting the topic also fails.
     assert_eq!(out.status.code(), Some(2), "{stdout}{stderr}");
     assert!(stdout.contains("compared id by id"), "{stdout}");
     assert!(stdout.contains("FAILED"), "{stdout}");
     for words in ["error: publish on re:s:", "could not be deleted"] {
         assert!(stderr.contains(words), "{words:?} is missing: {stderr}");
     }
-    // A publish may have gone through all the same; a read has no such question.
+    // Only writes can have an unknown outcome, so read errors must not mention one.
     let about_reads = |line: &&str| line.contains(": read on re:s:");
     assert!(stderr.lines().any(|l| about_reads(&l)), "{stderr}");
     for line in stderr.lines().filter(about_reads) {
@@ -174,7 +175,7 @@ fn a_server_that_dies_on_the_way_is_told_and_what_was_done_is_judged() {
 }
 
 #[test]
-fn what_keeps_it_from_running_is_said_and_no_secret() {
+fn startup_errors_do_not_reveal_passwords() {
     let failing = |status, mut command: Command, words: &str| {
         let out = command.output().unwrap();
         let stderr = String::from_utf8_lossy(&out.stderr);

@@ -1,10 +1,10 @@
-//! What the tool says of itself.
+//! Help output and shell completions.
 
 use std::{env, fmt::Write, fs, path::Path};
 
 use crate::support::*;
 
-/// Every command there is, as its help lists them.
+/// Discovers all subcommands from the help output.
 fn commands() -> Vec<Vec<String>> {
     let (mut found, mut open) = (Vec::new(), vec![Vec::new()]);
     while let Some(command) = open.pop() {
@@ -58,24 +58,26 @@ fn help_fits_into_80_columns_and_each_command_has_an_example() {
     assert!(help(&[]).contains("Exit status:"));
 }
 
-/// The page is the help of each command; what stands around it is written by hand.
+/// The page has a hand-written introduction followed by generated help.
 #[test]
-fn the_page_about_the_tool_has_the_help_of_every_command() {
+fn cli_reference_matches_help_output() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/docs/tool.md");
     let there = fs::read_to_string(&path).unwrap();
-    let head = there.split("\n<!-- from here on").next().unwrap();
-    let mut page =
-        format!("{head}\n<!-- from here on the help of each command, written by a test -->\n");
+    let head = there.split("\n<!-- generated").next().unwrap();
+    let mut page = format!(
+        "{head}\n<!-- generated from --help; run the CLI tests with STREAMLANE_WRITE=1 to \
+         update -->\n"
+    );
     for command in commands() {
         let help = help(&command);
-        // What every command takes is said once.
-        let (own, everywhere) = help.split_once("\nEverywhere:\n").unwrap();
+        // List the global options only once.
+        let (own, everywhere) = help.split_once("\nGlobal options:\n").unwrap();
         let name = format!("streamlane {}", command.join(" "));
         let (name, own) = (name.trim(), trimmed(own));
         let _ = write!(page, "\n## `{name}`\n\n```text\n{own}\n```\n");
         if command.is_empty() {
             let everywhere = trimmed(everywhere);
-            let _ = write!(page, "\nEverywhere:\n\n```text\n{everywhere}\n```\n");
+            let _ = write!(page, "\nGlobal options:\n\n```text\n{everywhere}\n```\n");
         }
     }
     if env::var_os("STREAMLANE_WRITE").is_some() {
@@ -83,7 +85,7 @@ fn the_page_about_the_tool_has_the_help_of_every_command() {
     }
     assert!(
         there == page,
-        "bring src/docs/tool.md up to date: STREAMLANE_WRITE=1 writes it"
+        "src/docs/tool.md is out of date; set STREAMLANE_WRITE=1 to update it"
     );
 }
 
@@ -93,7 +95,7 @@ fn trimmed(text: &str) -> String {
 }
 
 #[test]
-fn completions_name_the_commands() {
+fn completions_include_commands_and_flags() {
     for (shell, words) in [
         ("bash", "complete -F _streamlane"),
         ("zsh", "#compdef streamlane"),

@@ -1,4 +1,4 @@
-//! Calls that take long: how far they are, and what Ctrl-C does to them.
+//! Progress display and Ctrl-C handling.
 
 use std::{os::unix::process::ExitStatusExt, process::Stdio, time::Duration};
 
@@ -10,7 +10,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const REPLAY: [&str; 6] = ["dead-letters", "replay", "lost", "billing", "--all", "--to"];
 
 #[test]
-fn who_presses_ctrl_c_is_told_what_was_done() {
+fn ctrl_c_reports_partial_results() {
     const LETTERS: i64 = 400;
     let server = lost(LETTERS as u32);
     let slowly = ["everyone", "--yes", "--json", "--rate", "20"];
@@ -31,7 +31,7 @@ fn who_presses_ctrl_c_is_told_what_was_done() {
 }
 
 #[test]
-fn a_terminal_shows_how_far_a_call_is_and_ctrl_c_ends_it_where_nothing_was_done() {
+fn terminal_shows_progress_and_ctrl_c_aborts_prompt() {
     let server = lost(60);
     let terminal = Terminal::new();
     let replay = |more: &[&str]| {
@@ -50,7 +50,7 @@ fn a_terminal_shows_how_far_a_call_is_and_ctrl_c_ends_it_where_nothing_was_done(
     assert_eq!(number(&server, "XLEN re:s:{lost}:0"), 60);
 
     let child = replay(&["everyone", "--yes", "--rate", "5", "--json"]);
-    // written over what was there, again and again
+    // The progress line is redrawn in place.
     for n in 0..3 {
         let line = terminal.until(" of 60 dead letters");
         assert!(line.contains("\r\x1b[Kreplaying: "), "{n}: {line:?}");

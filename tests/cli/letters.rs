@@ -1,4 +1,4 @@
-//! `streamlane dead-letters`, compared with the stream of letters.
+//! `streamlane dead-letters`.
 
 use std::time::Duration;
 
@@ -12,14 +12,14 @@ use crate::support::*;
 const PATIENCE: Duration = Duration::from_secs(30);
 const LETTERS: &str = "re:d:{lost}:billing";
 
-/// A topic of one partition with so many messages, all dead letters of one consumer.
+/// Creates a single-partition topic and dead-letters its `n` messages.
 pub(crate) fn lost(n: u32) -> PrivateServer {
     let server = server();
     fails_at(&filled(&server, "lost", 1, n), &server, n);
     server
 }
 
-/// Has a consumer fail at all messages there are.
+/// Runs a consumer that dead-letters every message.
 fn fails_at(streams: &Streams, server: &PrivateServer, messages: u32) {
     let consumer = streams.consumer("lost").name("billing").park(0);
     let consumer = consumer.messages(|_| |_: &Message<'_>| Err("no such\taccount".into()));
@@ -37,7 +37,7 @@ fn of(server: &PrivateServer, what: &str, more: &[&str]) -> Said {
 }
 
 #[test]
-fn they_are_listed_counted_and_shown_as_they_are_stored() {
+fn list_count_and_show_match_stored_dead_letters() {
     let server = lost(12);
     let stored = ids(&server, LETTERS);
     let listed = of(&server, "list", &["--json"]).objects(0);
@@ -73,7 +73,7 @@ fn they_are_listed_counted_and_shown_as_they_are_stored() {
     let table = of(&server, "list", &["--limit", "5"]).well(0);
     assert_eq!(table.lines().count(), 7, "{table}");
     assert!(
-        table.contains("and more") && table.contains("no such\\taccount"),
+        table.contains("truncated") && table.contains("no such\\taccount"),
         "{table}"
     );
 
@@ -120,7 +120,39 @@ fn they_are_listed_counted_and_shown_as_they_are_stored() {
 }
 
 #[test]
-fn replaying_asks_and_then_publishes_each_once() {
+fn show_includes_headers() {
+    let server = server();
+    let streams = filled(&server, "lost", 1, 1);
+    ask(
+        &server,
+        "XADD re:s:{lost}:0 * b x t T h 6:source3:web1:a1:\t",
+    );
+    fails_at(&streams, &server, 2);
+    let stored = ids(&server, LETTERS);
+    for (id, expected) in stored.iter().zip(["(none)", "source=web; a=\\t"]) {
+        let text = of(&server, "show", &[id]).well(0);
+        assert!(
+            text.contains(&format!("headers        {expected}\n")),
+            "{text}"
+        );
+    }
+    assert_eq!(
+        of(&server, "show", &[&stored[1], "--json"]).object(0)["headers"],
+        serde_json::json!([{ "name": "source", "value": "web" }, { "name": "a", "value": "\t" }])
+    );
+}
+
+#[test]
+fn replay_to_ordered_consumer_suggests_the_flag() {
+    let error = of(&lost(1), "replay", &["--all", "--to", "consumer", "--yes"]).complaint(2);
+    assert!(
+        error.contains("--to everyone") && !error.contains("ReplayTo"),
+        "{error}"
+    );
+}
+
+#[test]
+fn replay_requires_confirmation_and_publishes_once() {
     let server = lost(4);
     let stored = ids(&server, LETTERS);
     let refused = of(&server, "replay", &["--all", "--to", "everyone"]).complaint(3);
@@ -135,16 +167,19 @@ fn replaying_asks_and_then_publishes_each_once() {
         "replay",
         &[&stored[0], "9-9", "--to", "everyone", "--yes", "--json"],
     )
-    .after("there is no dead letter 9-9")
+    .after("dead letter 9-9 not found")
     .object(1);
-    assert_eq!((&one["replayed"], &one["gone"]), (&1.into(), &1.into()));
+    assert_eq!(
+        (&one["replayed"], &one["not_found"]),
+        (&1.into(), &1.into())
+    );
     let text = of(
         &server,
         "replay",
         &["--all", "--to", "everyone", "--yes", "--rate", "1000"],
     )
     .well(0);
-    assert!(text.contains("replayed 3, replayed before 1,"), "{text}");
+    assert!(text.contains("replayed 3, already replayed 1,"), "{text}");
     let stream = ids(&server, "re:s:{lost}:0");
     assert_eq!(stream.len(), 8);
     let listed = of(&server, "list", &["--json"]).objects(0);
@@ -162,7 +197,7 @@ fn replaying_asks_and_then_publishes_each_once() {
 }
 
 #[test]
-fn deleting_asks_and_then_deletes_what_was_named() {
+fn delete_requires_confirmation_and_removes_selected_ids() {
     let server = lost(6);
     let stored = ids(&server, LETTERS);
     let refused = of(&server, "delete", &[&stored[0]]).complaint(3);
@@ -180,7 +215,7 @@ fn deleting_asks_and_then_deletes_what_was_named() {
     );
     assert_eq!(ids(&server, LETTERS), [&stored[..1], &stored[2..]].concat());
     let missed = of(&server, "delete", &[&stored[1], "--yes", "--json"])
-        .after(&format!("there is no dead letter {}", stored[1]));
+        .after(&format!("dead letter {} not found", stored[1]));
     assert_eq!(missed.object(1)["deleted"], 0);
     assert_eq!(
         of(
@@ -199,7 +234,7 @@ fn deleting_asks_and_then_deletes_what_was_named() {
 }
 
 #[test]
-fn a_name_that_was_written_wrong_is_no_consumer_without_letters() {
+fn list_fails_for_unknown_consumer() {
     let server = server();
     let streams = filled(&server, "lost", 1, 1);
     let consumer = streams.consumer("lost").name("billing");
@@ -211,7 +246,7 @@ fn a_name_that_was_written_wrong_is_no_consumer_without_letters() {
 }
 
 #[test]
-fn a_letter_has_the_body_that_was_kept_apart_or_says_that_it_is_gone() {
+fn show_prints_external_payload_or_reports_it_missing() {
     let server = server();
     let topic = TopicSettings::default().partitions(1).claim_check(true);
     let settings = Settings::default().connection_string(server.url());
@@ -226,11 +261,11 @@ fn a_letter_has_the_body_that_was_kept_apart_or_says_that_it_is_gone() {
     fails_at(&streams, &server, 2);
     let stored = ids(&server, LETTERS);
     let text = |id| of(&server, "show", &[id]).well(0);
-    let gone = "body           GONE: 70000 bytes, kept apart and expired or deleted\n";
+    let gone = "body           missing: 70000 bytes, stored externally, expired or deleted\n";
     assert!(text(&stored[0]).contains(gone), "{}", text(&stored[0]));
     assert!(text(&stored[1]).contains(&format!("body           {there}\n")));
     let listed = of(&server, "list", &["--json"]).objects(0);
     let told = |n: usize| (&listed[n]["payload"], &listed[n]["body"]);
-    assert_eq!(told(0), (&"gone".into(), &().into()));
-    assert_eq!(told(1), (&"here".into(), &there.into()));
+    assert_eq!(told(0), (&"missing".into(), &().into()));
+    assert_eq!(told(1), (&"fetched".into(), &there.into()));
 }

@@ -1,4 +1,5 @@
-//! The operator's tool, run as a program against servers of its own, and compared with what these say themselves.
+//! Runs the command-line tool against private servers and compares its output with the data in
+//! Redis.
 
 #![allow(clippy::unwrap_used)]
 

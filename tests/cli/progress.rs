@@ -1,4 +1,4 @@
-//! `streamlane status` and `streamlane watch`, compared with what the server says.
+//! `streamlane status` and `streamlane watch`.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::support::*;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-#[expect(clippy::unnecessary_wraps, reason = "it is a handler")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 fn nothing(_: &Message<'_>) -> HandlerResult {
     Ok(())
 }
@@ -26,7 +26,7 @@ fn states(lines: &[Value]) -> Vec<&str> {
 }
 
 #[test]
-fn an_ordered_consumer_is_as_far_as_its_positions_say() {
+fn status_matches_stored_positions() {
     let server = server();
     let streams = filled(&server, "far", 2, 30);
     let consumer = streams
@@ -63,7 +63,7 @@ fn an_ordered_consumer_is_as_far_as_its_positions_say() {
         run(&server, &["status", "far", "--json"]).objects(0).len(),
         2
     );
-    // one that does not get on
+    // A paused consumer falls behind.
     consumer.pause();
     let publisher = streams.publisher("far").unwrap();
     for n in 0..7 {
@@ -86,16 +86,16 @@ fn an_ordered_consumer_is_as_far_as_its_positions_say() {
         "{text}"
     );
 
-    // and one that is not there
+    // A stopped consumer leaves its partitions unassigned.
     drop(consumer);
     let lines = status(&server, "far", 1);
-    assert!(states(&lines).contains(&"NOBODY"), "{lines:?}");
+    assert!(states(&lines).contains(&"unassigned"), "{lines:?}");
     assert!(lines.iter().all(|l| l["owner"].is_null()));
     run(&server, &["status", "nowhere", "billing"]).well(1);
 }
 
 #[test]
-fn what_needs_somebody_is_in_capitals() {
+fn status_reports_gap_and_position_ahead() {
     let server = server();
     let streams = filled(&server, "odd", 2, 40);
     let consumer = streams
@@ -107,7 +107,7 @@ fn what_needs_somebody_is_in_capitals() {
     let handled = || consumer.partitions().iter().map(|p| p.handled).sum::<u64>() >= 40;
     assert!(eventually(PATIENCE, handled));
     drop(consumer);
-    // trimmed behind its back
+    // Trim unread entries.
     let publisher = streams.publisher("odd").unwrap();
     for _ in 0..10 {
         publisher.message("T", "x").partition(0).publish().unwrap();
@@ -115,14 +115,14 @@ fn what_needs_somebody_is_in_capitals() {
     ask(&server, "XTRIM re:s:{odd}:0 MAXLEN 3");
     ask(&server, "HSET re:p:{odd}:billing 1 9999999999999-0");
     let lines = status(&server, "odd", 1);
-    assert_eq!(states(&lines), ["GAP", "AHEAD"]);
+    assert_eq!(states(&lines), ["gap", "ahead"]);
     assert_eq!(lines[0]["lag"], 3);
     let text = run(&server, &["status", "odd", "billing"]).well(1);
-    assert!(text.contains("GAP") && text.contains("AHEAD"), "{text}");
+    assert!(text.contains("gap") && text.contains("ahead"), "{text}");
 }
 
 #[test]
-fn a_queue_is_as_far_as_its_groups_say() {
+fn status_matches_consumer_group_state() {
     let server = server();
     let streams = filled(&server, "work", 2, 20);
     let consumer = streams
@@ -160,12 +160,12 @@ fn a_queue_is_as_far_as_its_groups_say() {
     assert_eq!(lines[1]["position"], *group[delivered]);
     let text = run(&server, &["status", "work", "billing"]).well(0);
     assert!(
-        text.contains("to be retried 0") && text.contains("1 instance(s)"),
+        text.contains("awaiting retry 0") && text.contains("1 instance(s)"),
         "{text}"
     );
     drop(consumer);
-    assert!(states(&status(&server, "work", 1)).contains(&"NOBODY"));
-    // what it has yet to be given is told after a trim, too
+    assert!(states(&status(&server, "work", 1)).contains(&"unassigned"));
+    // The lag is still exact after a trim.
     let delivered = &group[delivered];
     ask(&server, &format!("XTRIM re:s:{{work}}:1 MINID {delivered}"));
     for n in 0..7 {
@@ -178,7 +178,7 @@ fn a_queue_is_as_far_as_its_groups_say() {
 }
 
 #[test]
-fn watching_without_a_terminal_writes_as_much_as_was_asked_for() {
+fn watch_without_terminal_prints_plain_samples() {
     let server = server();
     drop(filled(&server, "seen", 3, 5));
     let args = [
@@ -196,9 +196,9 @@ fn watching_without_a_terminal_writes_as_much_as_was_asked_for() {
     );
 }
 
-/// A name that was written wrong looks like a consumer that is down.
+/// Without the hint, a misspelled name would look like a stopped consumer.
 #[test]
-fn who_is_not_known_at_all_is_told_from_who_is_away() {
+fn status_distinguishes_unknown_from_stopped_consumer() {
     let server = server();
     let text = run(&server, &["status"]).well(0);
     assert!(text.contains("topics adopt"), "{text}");
@@ -206,7 +206,7 @@ fn who_is_not_known_at_all_is_told_from_who_is_away() {
     let streams = filled(&server, "names", 1, 3);
     let known = |name: &str| {
         let text = run(&server, &["status", "names", name]).well(1);
-        assert!(text.contains("NOBODY"), "{text}");
+        assert!(text.contains("unassigned"), "{text}");
         !text.contains("consumers list names")
     };
     let consumer = streams.consumer("names").name("billing");

@@ -1,11 +1,11 @@
-//! `streamlane publish`, compared with what is stored.
+//! `streamlane publish`.
 
 use crate::support::*;
 
 const STREAM: &str = "re:s:{said}:0";
 
 #[test]
-fn what_is_published_is_stored_with_all_it_has() {
+fn publish_stores_all_message_fields() {
     let server = server();
     topic(&server, "said", 1);
     let args = ["publish", "said", "--type", "Note"];
@@ -52,7 +52,7 @@ fn what_is_published_is_stored_with_all_it_has() {
 }
 
 #[test]
-fn lines_are_messages_in_their_order() {
+fn input_lines_are_published_in_order() {
     let server = server();
     topic(&server, "said", 1);
     let args = ["publish", "said", "--type", "Line"];
@@ -87,7 +87,7 @@ fn lines_are_messages_in_their_order() {
 }
 
 #[test]
-fn a_message_with_a_delay_waits_on_the_server() {
+fn delay_flag_schedules_the_message() {
     let server = server();
     drop(filled(&server, "later", 2, 1));
     let delayed = run(
@@ -110,7 +110,7 @@ fn a_message_with_a_delay_waits_on_the_server() {
 }
 
 #[test]
-fn a_topic_is_made_only_when_asked_for() {
+fn missing_topic_requires_create_flag() {
     let server = server();
     let complaint = run(&server, &["publish", "new", "--type", "T", "x"]).complaint(1);
     assert!(complaint.contains("--create"), "{complaint}");
@@ -122,7 +122,7 @@ fn a_topic_is_made_only_when_asked_for() {
 }
 
 #[test]
-fn what_cannot_be_published_is_said() {
+fn publish_reports_server_errors() {
     let server = server();
     drop(filled(&server, "full", 1, 1));
     ask(&server, "CONFIG SET maxmemory 1");

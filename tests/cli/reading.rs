@@ -1,4 +1,4 @@
-//! `streamlane tail` and `streamlane entry`, compared with the streams.
+//! `streamlane tail` and `streamlane entry`.
 
 use std::{
     io::{BufRead, BufReader},
@@ -22,7 +22,7 @@ fn bodies(lines: &[serde_json::Value]) -> Vec<&str> {
 }
 
 #[test]
-fn a_topic_is_read_from_where_it_was_asked_for_without_a_trace() {
+fn tail_applies_range_and_filters_without_writing() {
     let server = server();
     drop(filled(&server, "read", 2, 60));
     let before = ask(&server, "KEYS *").items().len();
@@ -65,7 +65,7 @@ fn a_topic_is_read_from_where_it_was_asked_for_without_a_trace() {
     let rest = tail(&["--from", &key, "--partition", "0"]);
     assert_eq!(of(&rest), ids(&server, "re:s:{read}:0")[4..]);
 
-    // by what messages are
+    // Filter by type, header and key.
     run(
         &server,
         &[
@@ -104,7 +104,7 @@ fn a_topic_is_read_from_where_it_was_asked_for_without_a_trace() {
 }
 
 #[test]
-fn what_is_published_later_is_followed() {
+fn tail_follow_prints_new_messages() {
     let server = server();
     let streams = filled(&server, "grow", 2, 3);
     let mut child = at(&server, &["tail", "grow", "--follow", "--json", "-n", "2"])
@@ -128,7 +128,7 @@ fn what_is_published_later_is_followed() {
             (&n.to_string().into(), &id.to_string().into())
         );
     }
-    // and in partitions that are added
+    // New partitions are followed too.
     run(&server, &["topics", "grow", "grow", "3"]).well(0);
     let id = ask(&server, "XADD re:s:{grow}:2 * b new t T").text();
     let line = next();
@@ -193,7 +193,7 @@ fn an_entry_is_shown_with_all_its_fields() {
 }
 
 #[test]
-fn bodies_that_are_kept_apart_are_shown_and_where_they_are_gone_it_is_said() {
+fn external_payloads_are_shown_or_reported_missing() {
     let server = server();
     let topic = TopicSettings::default().partitions(1).claim_check(true);
     let settings = Settings::default().connection_string(server.url());
@@ -211,26 +211,29 @@ fn bodies_that_are_kept_apart_are_shown_and_where_they_are_gone_it_is_said() {
 
     let lines = run(&server, &["tail", "apart", "--json"]).objects(0);
     let told: Vec<_> = lines.iter().map(|l| l["payload"].as_str()).collect();
-    assert_eq!(told, [None, Some("here"), Some("left"), Some("gone")]);
+    assert_eq!(
+        told,
+        [None, Some("fetched"), Some("not_fetched"), Some("missing")]
+    );
     let bodies: Vec<_> = lines.iter().map(|l| l["body"].as_str()).collect();
     let (small, large) = (body(0, 5), body(1, 70_000));
     assert_eq!(bodies, [Some(&*small), Some(&*large), None, None]);
     let text = run(&server, &["tail", "apart", "--from", "start"]).well(0);
     let lines: Vec<_> = text.lines().collect();
     assert!(lines[1].ends_with(&format!(" T k {large}")), "{}", lines[1]);
-    assert!(lines[2].ends_with("(2000000 bytes, kept apart and left there)"));
-    assert!(lines[3].ends_with("(GONE: 80000 bytes, kept apart and expired or deleted)"));
+    assert!(lines[2].ends_with("(2000000 bytes, stored externally, not fetched)"));
+    assert!(lines[3].ends_with("(missing: 80000 bytes, stored externally, expired or deleted)"));
     let raw = run(&server, &["tail", "apart", "--from", "start", "--raw"]);
     assert_eq!(
         (raw.status, raw.out),
         (0, format!("{small}\n{large}\n\n\n"))
     );
-    for (id, what) in [(ids[2], "left there"), (ids[3], "GONE")] {
+    for (id, what) in [(ids[2], "not fetched"), (ids[3], "missing")] {
         let line = raw.err.lines().find(|l| l.contains(&id.to_string()));
         assert!(line.unwrap().contains(what), "{}", raw.err);
     }
 
-    // one by itself, whole
+    // `entry` fetches payloads of any size.
     let one = |n: usize, how| run(&server, &["entry", "apart", "0", &ids[n].to_string(), how]);
     assert_eq!(one(2, "--raw").well(0), body(2, 2_000_000));
     assert_eq!(one(2, "--json").object(0)["body"], body(2, 2_000_000));
@@ -239,7 +242,11 @@ fn bodies_that_are_kept_apart_are_shown_and_where_they_are_gone_it_is_said() {
             .well(0)
             .contains("body      2000000 bytes\n")
     );
-    assert!(one(3, "--verbose").well(1).contains("GONE: 80000 bytes"));
-    assert!(one(3, "--raw").complaint(1).contains("GONE: 80000 bytes"));
-    assert_eq!(one(3, "--json").object(1)["payload"], "gone");
+    assert!(one(3, "--verbose").well(1).contains("missing: 80000 bytes"));
+    assert!(
+        one(3, "--raw")
+            .complaint(1)
+            .contains("missing: 80000 bytes")
+    );
+    assert_eq!(one(3, "--json").object(1)["payload"], "missing");
 }

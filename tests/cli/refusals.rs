@@ -1,4 +1,4 @@
-//! What is refused, and how it is said.
+//! Error messages and exit statuses.
 
 use std::process::Stdio;
 
@@ -6,7 +6,7 @@ use streamlane::testing::PrivateServer;
 
 use crate::support::*;
 
-/// A run of every command that asks a server.
+/// One invocation of each command that connects to a server.
 const ASKING: &[&[&str]] = &[
     &["publish", "t", "--type", "T", "body"],
     &["doctor"],
@@ -43,7 +43,7 @@ const ASKING: &[&[&str]] = &[
 ];
 
 #[test]
-fn a_dead_server_is_status_2_and_named() {
+fn unreachable_server_exits_2_with_its_address() {
     let server = server();
     let place = server.socket_path().display().to_string();
     server.kill();
@@ -57,7 +57,7 @@ fn a_dead_server_is_status_2_and_named() {
 }
 
 #[test]
-fn a_topic_that_is_not_there_is_status_1_and_named() {
+fn missing_topic_exits_1_with_its_name() {
     let server = server();
     for args in [
         "status nowhere",
@@ -94,7 +94,7 @@ fn a_topic_that_is_not_there_is_status_1_and_named() {
 }
 
 #[test]
-fn a_wrong_password_is_status_2_and_never_printed() {
+fn wrong_password_exits_2_and_is_not_printed() {
     let server = PrivateServer::builder()
         .tcp()
         .password("right-one")
@@ -112,7 +112,7 @@ fn a_wrong_password_is_status_2_and_never_printed() {
             assert!(!complaint.contains("hush"), "{args:?}: {complaint}");
         }
     }
-    // Not in what it refuses to understand, either.
+    // URL parse errors must not reveal the password either.
     let out = program(&["ownership", "t", "c", "--url", "nonsense://:hush-hush@h"])
         .output()
         .unwrap();
@@ -121,7 +121,7 @@ fn a_wrong_password_is_status_2_and_never_printed() {
 }
 
 #[test]
-fn no_server_is_status_64_and_says_how_to_name_one() {
+fn missing_server_option_exits_64_with_a_hint() {
     for args in ASKING {
         let mut command = program(args);
         for name in [
@@ -139,7 +139,7 @@ fn no_server_is_status_64_and_says_how_to_name_one() {
 }
 
 #[test]
-fn a_server_may_come_from_the_environment_or_a_file_and_the_prefix_from_either() {
+fn server_and_prefix_are_read_from_environment_or_file() {
     let server = server();
     drop(filled(&server, "places", 2, 1));
     let ownership = |extra: &[&str], env: &[(&str, &str)]| {
@@ -155,10 +155,10 @@ fn a_server_may_come_from_the_environment_or_a_file_and_the_prefix_from_either()
         format!(r#"{{ "Streams": {{ "ConnectionString": "{url}", "KeyPrefix": "other:" }} }}"#);
     std::fs::write(&file, text).unwrap();
     let file = file.to_str().unwrap();
-    // the topic of another prefix is another topic
+    // The topic does not exist under the file's prefix.
     assert_eq!(ownership(&["--settings", file], &[]), 0);
     assert_eq!(ownership(&["--settings", file, "--prefix", "re:"], &[]), 2);
-    // code over the environment over the file
+    // The environment overrides the file.
     assert_eq!(
         ownership(&["--settings", file], &[("STREAMS_KEY_PREFIX", "re:")]),
         2
@@ -176,7 +176,7 @@ fn a_server_may_come_from_the_environment_or_a_file_and_the_prefix_from_either()
 }
 
 #[test]
-fn words_that_mean_nothing_are_status_64() {
+fn invalid_arguments_exit_64() {
     let server = server();
     for args in [
         &["nonsense"][..],
@@ -206,7 +206,7 @@ fn words_that_mean_nothing_are_status_64() {
 }
 
 #[test]
-fn who_stops_reading_is_no_failure() {
+fn broken_pipe_exits_successfully() {
     let server = server();
     drop(filled(&server, "piped", 1, 1));
     let mut child = at(&server, &["publish", "piped", "--type", "T", "--lines"])

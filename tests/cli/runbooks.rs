@@ -1,4 +1,4 @@
-//! The runbooks of the README, line by line as they stand there, and whether what they promise is so.
+//! Runs every command in the documented runbooks and checks its effect.
 
 use std::{process::Command, sync::Arc, time::Duration};
 
@@ -15,7 +15,7 @@ const README: &str = include_str!("../../README.md");
 const VARIABLE: &str = "STREAMS__CONNECTIONSTRING";
 const URL: &str = "redis://127.0.0.1:6379";
 
-/// What proves a runbook: it runs each of its lines at the time and asks the server itself.
+/// Sets up a runbook's scenario, runs its commands and checks the data in Redis.
 type Proof = fn(&mut Runbook);
 
 const PROOFS: &[(&str, Proof)] = &[
@@ -27,19 +27,20 @@ const PROOFS: &[(&str, Proof)] = &[
     ("Moving to a cluster", cluster),
 ];
 
-/// The nodes of a cluster, as the README names them.
+/// The placeholder cluster URL in the runbooks.
 const NODES: &str = "redis://10.0.0.1:7000,10.0.0.2:7000,10.0.0.3:7000";
 
-/// The lines of one block, and which of them were run.
+/// The commands of one code block, each with a flag that records whether it ran.
 struct Runbook {
     title: String,
     lines: Vec<(String, bool)>,
-    /// What stands for names in it, besides that of the server.
+    /// Placeholders other than the server URL, with their replacements.
     names: Vec<(&'static str, String)>,
 }
 
 impl Runbook {
-    /// Runs a line as it stands there, against this server. Who is asked says yes: it comes back whether anybody was.
+    /// Runs command `n`, repeating it with `--yes` if necessary. Also returns whether it needed
+    /// confirmation.
     #[track_caller]
     fn run(&mut self, server: &PrivateServer, n: usize) -> (Said, bool) {
         let (line, ran) = &mut self.lines[n];
@@ -51,7 +52,7 @@ impl Runbook {
         }
         assert!(
             !line.contains(['"', '\'', '$', '#', '|', '\\']),
-            "only words: {line}"
+            "shell syntax is not supported: {line}"
         );
         let words: Vec<_> = line.split_whitespace().collect();
         let said = |more: &[&str]| {
@@ -76,19 +77,22 @@ impl Runbook {
         }
     }
 
-    /// What a line prints that ends with this status and asks nobody.
+    /// Runs a command that must not need confirmation, and returns its stdout.
     #[track_caller]
     fn looks(&mut self, server: &PrivateServer, n: usize, status: i32) -> String {
         let (said, asked) = self.run(server, n);
-        assert!(!asked, "line {n} asks: {said:?}");
+        assert!(
+            !asked,
+            "line {n} unexpectedly requires confirmation: {said:?}"
+        );
         said.well(status)
     }
 
-    /// What a line prints that does what it says once somebody said yes.
+    /// Runs a command that must need confirmation, and returns its stdout.
     #[track_caller]
     fn does(&mut self, server: &PrivateServer, n: usize) -> String {
         let (said, asked) = self.run(server, n);
-        assert!(asked, "line {n} asks nobody: {said:?}");
+        assert!(asked, "line {n} must require confirmation: {said:?}");
         said.well(0)
     }
 }
@@ -122,22 +126,22 @@ fn runbooks() -> Vec<Runbook> {
 }
 
 #[test]
-fn each_does_what_it_promises() {
+fn runbook_commands_work_as_documented() {
     assert!(section().contains(&format!("`export {VARIABLE}={URL}`")));
     let mut all = runbooks();
     let titles: Vec<_> = all.iter().map(|r| &*r.title).collect();
     let proven: Vec<_> = PROOFS.iter().map(|p| p.0).collect();
-    assert_eq!(titles, proven, "each block of the README has its proof");
+    assert_eq!(titles, proven, "every runbook needs a test scenario");
     for (runbook, (title, proof)) in all.iter_mut().zip(PROOFS) {
         println!("{title}");
         proof(runbook);
         for (line, ran) in &runbook.lines {
-            assert!(ran, "{title}: nothing proves {line:?}");
+            assert!(ran, "{title}: command was not run: {line:?}");
         }
     }
 }
 
-/// The topic `orders` with so many partitions, on a server of its own.
+/// Starts a server and creates the topic `orders`.
 fn orders(partitions: u32) -> (PrivateServer, Streams) {
     let server = server();
     topic(&server, "orders", partitions);
@@ -145,7 +149,7 @@ fn orders(partitions: u32) -> (PrivateServer, Streams) {
     (server, streams)
 }
 
-/// Adds an entry under this id, or one that the server chooses, and returns it.
+/// Runs `XADD` with this ID, which may be `*`, and returns the entry's ID.
 fn add(server: &PrivateServer, partition: u32, id: &str, body: &str) -> String {
     let entry = format!("t OrderPlaced k customer-7 b {body}");
     ask(
@@ -157,7 +161,7 @@ fn add(server: &PrivateServer, partition: u32, id: &str, body: &str) -> String {
 
 type Ids = Arc<Mutex<Vec<String>>>;
 
-/// A consumer of `orders`, and the ids of what it has handled. What has the body `bad` it must not step past.
+/// Starts a consumer of `orders` that records handled IDs and blocks on the body `bad`.
 fn reading(streams: &Streams, name: &str) -> (Consumer, Ids) {
     let handled = Ids::default();
     let ids = handled.clone();
@@ -175,7 +179,7 @@ fn reading(streams: &Streams, name: &str) -> (Consumer, Ids) {
     (consumer.start().unwrap(), handled)
 }
 
-/// Waits until somebody has handled these and nothing else, in whatever order of partitions.
+/// Waits until exactly these IDs are handled, in any order.
 #[track_caller]
 fn wait_for(handled: &Ids, expected: &[&str]) {
     let sorted = || {
@@ -187,7 +191,6 @@ fn wait_for(handled: &Ids, expected: &[&str]) {
     assert_eq!(sorted(), expected);
 }
 
-/// The id in a stored position.
 fn position(server: &PrivateServer, consumer: &str, partition: u32) -> String {
     let stored = ask(
         server,
@@ -198,7 +201,7 @@ fn position(server: &PrivateServer, consumer: &str, partition: u32) -> String {
 
 fn replay(book: &mut Runbook) {
     let (server, streams) = orders(2);
-    // 2026-01-31T08:00:00Z and what is around it
+    // IDs just before, at and after 2026-01-31T08:00:00Z.
     let all = [
         (0, "1769846399998-0"),
         (1, "1769846399999-7"),
@@ -264,7 +267,7 @@ fn owners(book: &mut Runbook) {
     assert_eq!(number(&server, "HLEN re:c:{orders}"), 1);
 
     drop(consumer);
-    assert!(book.looks(&server, 0, 1).contains("nobody"));
+    assert!(book.looks(&server, 0, 1).contains("unassigned"));
 }
 
 fn stuck(book: &mut Runbook) {
@@ -307,7 +310,7 @@ fn full(book: &mut Runbook) {
     let body = "x".repeat(20_000);
     let id = |n: u32| format!("1726000000{n:03}-0");
     add(&server, 0, &id(0), "x");
-    // one that ended long ago, and one that has nearly all
+    // One abandoned consumer, and one that is nearly caught up.
     let (old, handled) = reading(&streams, "old-billing");
     wait_for(&handled, &[&id(0)]);
     drop(old);
@@ -327,13 +330,13 @@ fn full(book: &mut Runbook) {
     let publish = ["publish", "orders", "--type", "T", "--key", "k", "x"];
     let refused = run(&server, &publish);
     assert_eq!(refused.status, 2, "{refused:?}");
-    // nothing can go yet
+    // The abandoned consumer prevents trimming.
     let trim = ["trim", "orders", "--older-than", "7d", "--yes"];
     run(&server, &trim).well(0);
     assert_eq!(number(&server, "XLEN re:s:{orders}:0"), 204);
 
     let doctor = book.looks(&server, 0, 1);
-    assert!(doctor.contains("FIX   memory"), "{doctor}");
+    assert!(doctor.contains("error   memory"), "{doctor}");
     assert_eq!(book.looks(&server, 1, 0), "orders\n");
     assert!(book.looks(&server, 2, 0).contains("204 entries"));
     assert!(book.looks(&server, 3, 0).contains("old-billing"));
@@ -342,7 +345,7 @@ fn full(book: &mut Runbook) {
     assert_eq!(number(&server, "HEXISTS re:c:{orders} old-billing"), 0);
     assert_eq!(number(&server, "EXISTS re:p:{orders}:billing"), 1);
     book.does(&server, 5);
-    // what a position names stays, too
+    // The entry at the committed position is kept too.
     unread.insert(0, id(199));
     assert_eq!(ids(&server, "re:s:{orders}:0"), unread);
     run(&server, &publish).well(0);
@@ -360,7 +363,7 @@ fn letters(book: &mut Runbook) {
     let there = || number(&server, &format!("XLEN {LETTERS}")) == 2;
     assert!(eventually(PATIENCE, there));
     drop(consumer);
-    // the same under the ids of the README
+    // Recreate the dead letters with the IDs that the runbook uses.
     let stored = ids(&server, LETTERS).into_iter();
     let stored: Vec<_> = stored.map(|id| fields(&server, LETTERS, &id)).collect();
     ask(&server, &format!("DEL {LETTERS}"));
@@ -420,17 +423,17 @@ fn cluster(book: &mut Runbook) {
         ("10.0.0.1:7000", format!("127.0.0.1:{}", port(0))),
         ("127.0.0.1:6379", format!("127.0.0.1:{}", server.port())),
     ];
-    assert!(book.looks(&server, 0, 1).contains("nobody"));
+    assert!(book.looks(&server, 0, 1).contains("unassigned"));
     let keys = ask(&server, "DBSIZE").int();
     book.looks(&server, 1, 0);
     assert_eq!(
         ask(&server, "DBSIZE").int(),
         keys,
-        "the old server is as it was"
+        "the import must not change the source server"
     );
     let there = |n: &PrivateServer| ask(n, "DBSIZE").int().unwrap();
     assert_eq!(Some(cluster.nodes().iter().map(there).sum()), keys);
-    // what the test's servers keep on disk is nothing, which the doctor says
+    // `doctor` exits with 1 because the test cluster has persistence disabled.
     assert!(book.looks(&server, 2, 1).contains("part of a cluster"));
     let status = book.looks(&server, 3, 1);
     assert!(

@@ -1,4 +1,4 @@
-//! A server, the tool beside it, and what both say.
+//! Helpers that run the tool and query Redis.
 
 use std::{
     fs::File,
@@ -18,7 +18,7 @@ use streamlane::{
     testing::{PrivateServer, Reply},
 };
 
-/// The tool, with an environment that says nothing.
+/// Builds a `streamlane` command with empty stdin.
 pub(crate) fn program(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_streamlane"));
     command.args(args).stdin(Stdio::null());
@@ -30,7 +30,7 @@ pub(crate) fn server() -> PrivateServer {
     builder.start().unwrap()
 }
 
-/// What a run of the tool said.
+/// The exit status and output of one run.
 #[derive(Debug)]
 pub(crate) struct Said {
     pub(crate) status: i32,
@@ -48,7 +48,7 @@ impl Said {
         }
     }
 
-    /// It complained of this, which is taken off.
+    /// Asserts that stderr is exactly this line, then clears it.
     #[track_caller]
     pub(crate) fn after(mut self, complaint: &str) -> Self {
         assert_eq!(self.err, format!("{complaint}\n"), "{self:?}");
@@ -56,14 +56,14 @@ impl Said {
         self
     }
 
-    /// Standard output of a run that ended with this status and had nothing to complain about.
+    /// Asserts the exit status and an empty stderr, and returns stdout.
     #[track_caller]
     pub(crate) fn well(self, status: i32) -> String {
         assert_eq!((self.status, &*self.err), (status, ""), "{self:?}");
         self.out
     }
 
-    /// The objects of its lines, likewise.
+    /// Like [`well`](Self::well), but parses each line as JSON.
     #[track_caller]
     pub(crate) fn objects(self, status: i32) -> Vec<Value> {
         let out = self.well(status);
@@ -71,7 +71,7 @@ impl Said {
         out.lines().map(object).collect()
     }
 
-    /// The one object it printed, likewise.
+    /// Like [`objects`](Self::objects), but expects exactly one line.
     #[track_caller]
     pub(crate) fn object(self, status: i32) -> Value {
         let mut objects = self.objects(status);
@@ -79,7 +79,7 @@ impl Said {
         objects.remove(0)
     }
 
-    /// What it complained about, of a run that ended with this status and printed nothing.
+    /// Asserts the exit status and an empty stdout, and returns stderr.
     #[track_caller]
     pub(crate) fn complaint(self, status: i32) -> String {
         assert_eq!((self.status, &*self.out), (status, ""), "{self:?}");
@@ -92,7 +92,7 @@ pub(crate) fn run(server: &PrivateServer, args: &[&str]) -> Said {
     Said::of(&at(server, args).output().unwrap())
 }
 
-/// Runs the tool against a server, with this on its standard input.
+/// Runs the tool against a server with `input` on stdin.
 pub(crate) fn run_with(server: &PrivateServer, args: &[&str], input: &[u8]) -> Said {
     let mut child = at(server, args)
         .stdin(Stdio::piped())
@@ -101,7 +101,7 @@ pub(crate) fn run_with(server: &PrivateServer, args: &[&str], input: &[u8]) -> S
         .spawn()
         .unwrap();
     let mut stdin = child.stdin.take().unwrap();
-    // Refused by who has seen enough, which is to be seen in what it says.
+    // The tool may exit before reading all input; callers check its output.
     let _ = stdin.write_all(input);
     drop(stdin);
     Said::of(&child.wait_with_output().unwrap())
@@ -113,7 +113,7 @@ pub(crate) fn at(server: &PrivateServer, args: &[&str]) -> Command {
     command
 }
 
-/// Asks the server itself. Words are separated by blanks.
+/// Runs a space-separated Redis command.
 pub(crate) fn ask(server: &PrivateServer, command: &str) -> Reply {
     let words: Vec<_> = command.split(' ').collect();
     server.command(&words).unwrap()
@@ -130,7 +130,7 @@ pub(crate) fn ids(server: &PrivateServer, stream: &str) -> Vec<String> {
     entries.items().iter().map(id).collect()
 }
 
-/// Names and values of one entry.
+/// Returns the fields of one entry.
 pub(crate) fn fields(server: &PrivateServer, stream: &str, id: &str) -> Vec<(String, String)> {
     let entries = ask(server, &format!("XRANGE {stream} {id} {id}"));
     let fields = entries.items()[0].items()[1].items();
@@ -138,7 +138,7 @@ pub(crate) fn fields(server: &PrivateServer, stream: &str, id: &str) -> Vec<(Str
     pairs.collect()
 }
 
-/// An empty topic, as another implementation makes it.
+/// Creates only the topic metadata, as another client would.
 pub(crate) fn topic(server: &PrivateServer, name: &str, partitions: u32) {
     ask(
         server,
@@ -146,8 +146,7 @@ pub(crate) fn topic(server: &PrivateServer, name: &str, partitions: u32) {
     );
 }
 
-/// A topic of so many partitions with so many messages, whose bodies are their numbers and whose keys are
-/// `k0` to `k9`.
+/// Creates a topic and publishes numbered messages with the keys `k0` to `k9`.
 pub(crate) fn filled(
     server: &PrivateServer,
     topic: &str,
@@ -171,12 +170,12 @@ pub(crate) fn filled(
     streams
 }
 
-/// Presses Ctrl-C.
+/// Sends `SIGINT`.
 pub(crate) fn interrupt(child: &Child) {
     kill_process(Pid::from_child(child), Signal::INT).unwrap();
 }
 
-/// A terminal, as a program sees one.
+/// A pseudoterminal.
 pub(crate) struct Terminal {
     ours: File,
     theirs: File,
@@ -189,7 +188,7 @@ impl Terminal {
         unlockpt(&ours).unwrap();
         let name = ptsname(&ours, Vec::new()).unwrap();
         let mut options = File::options();
-        // and not that of this process
+        // Do not make it the controlling terminal of the test process.
         let options = options.custom_flags(OFlags::NOCTTY.bits().cast_signed());
         let theirs = options.read(true).write(true);
         Self {
@@ -198,12 +197,12 @@ impl Terminal {
         }
     }
 
-    /// For the program.
+    /// Returns a handle for the child process.
     pub(crate) fn end(&self) -> Stdio {
         self.theirs.try_clone().unwrap().into()
     }
 
-    /// Everything that is written until this is there, or until nobody is left to write.
+    /// Reads output until it contains the given text or the terminal closes.
     pub(crate) fn until(&self, words: &str) -> String {
         let (mut seen, mut some) = (String::new(), [0; 4096]);
         while !seen.contains(words) {

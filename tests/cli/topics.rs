@@ -1,4 +1,4 @@
-//! `streamlane topics`, `trim`, `pending` and `consumers`, compared with the server.
+//! `streamlane topics`, `trim`, `pending` and `consumers`.
 
 use std::time::Duration;
 
@@ -8,13 +8,13 @@ use crate::support::*;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-#[expect(clippy::unnecessary_wraps, reason = "it is a handler")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 fn nothing(_: &Message<'_>) -> HandlerResult {
     Ok(())
 }
 
 #[test]
-fn topics_are_made_listed_described_enlarged_and_deleted() {
+fn topics_can_be_created_listed_described_grown_and_deleted() {
     let server = server();
     let topics = |args: &[&str]| run(&server, &[&["topics"], args].concat());
     assert_eq!(topics(&["list"]).well(0), "");
@@ -46,7 +46,7 @@ fn topics_are_made_listed_described_enlarged_and_deleted() {
     }
     let described = topics(&["describe", "orders", "--json"]).object(0);
     assert_eq!(
-        (&described["entries"], &described["recorded"]),
+        (&described["entries"], &described["has_metadata"]),
         (&20.into(), &true.into())
     );
     for (p, partition) in described["partitions"]
@@ -66,7 +66,7 @@ fn topics_are_made_listed_described_enlarged_and_deleted() {
     }
     let text = topics(&["describe", "orders"]).well(0);
     assert!(
-        text.contains("orders: 3 partitions, 20 entries") && text.contains("read by nobody"),
+        text.contains("orders: 3 partitions, 20 entries") && text.contains("consumers: none"),
         "{text}"
     );
     topics(&["describe", "nowhere"]).complaint(1);
@@ -80,12 +80,12 @@ fn topics_are_made_listed_described_enlarged_and_deleted() {
     assert!(
         topics(&["grow", "orders", "2"])
             .complaint(2)
-            .contains("never shrinks")
+            .contains("cannot shrink")
     );
 
     let refused = topics(&["delete", "orders"]);
     assert!(
-        refused.status == 3 && refused.err.contains("20 entries for good"),
+        refused.status == 3 && refused.err.contains("20 entries"),
         "{refused:?}"
     );
     assert_eq!(number(&server, "EXISTS re:m:{orders}"), 1);
@@ -96,7 +96,7 @@ fn topics_are_made_listed_described_enlarged_and_deleted() {
     assert_eq!(topics(&["list"]).well(0), "another\n");
     topics(&["delete", "orders", "--yes"]).complaint(1);
 
-    // one that nobody listed
+    // An unregistered topic is listed only after `adopt`.
     topic(&server, "foreign", 1);
     ask(&server, "XADD re:s:{foreign}:0 * b x t T k k");
     assert_eq!(topics(&["list"]).well(0), "another\n");
@@ -105,7 +105,7 @@ fn topics_are_made_listed_described_enlarged_and_deleted() {
 }
 
 #[test]
-fn a_topic_that_is_read_is_not_deleted() {
+fn topic_with_running_consumer_is_not_deleted() {
     let server = server();
     let streams = filled(&server, "used", 1, 5);
     let consumer = streams
@@ -125,7 +125,7 @@ fn a_topic_that_is_read_is_not_deleted() {
 }
 
 #[test]
-fn trimming_leaves_what_is_to_be_read() {
+fn trim_keeps_unread_messages() {
     let server = server();
     let streams = filled(&server, "long", 2, 100);
     let lengths = || [0, 1].map(|p| number(&server, &format!("XLEN re:s:{{long}}:{p}")));
@@ -133,11 +133,11 @@ fn trimming_leaves_what_is_to_be_read() {
     let args = ["trim", "long", "--max-len", "10"];
     let refused = run(&server, &args);
     assert!(
-        refused.status == 3 && refused.err.contains("for good"),
+        refused.status == 3 && refused.err.contains("permanently"),
         "{refused:?}"
     );
     assert_eq!(lengths(), [first, second]);
-    // somebody has all of it yet to read
+    // Rewind a consumer so that every message is unread.
     let consumer = streams
         .consumer("long")
         .name("billing")
@@ -189,7 +189,7 @@ fn trimming_leaves_what_is_to_be_read() {
 }
 
 #[test]
-fn what_members_have_in_hand_is_what_the_group_says() {
+fn pending_matches_xpending() {
     let server = server();
     let streams = filled(&server, "hands", 1, 6);
     let consumer = streams
@@ -216,7 +216,7 @@ fn what_members_have_in_hand_is_what_the_group_says() {
     )
     .well(0);
     assert!(
-        text.contains("and more") && text.contains("3 in all") || text.contains("6 in all"),
+        text.contains("truncated") && text.contains("3 pending") || text.contains("6 pending"),
         "{text}"
     );
     assert_eq!(
@@ -233,7 +233,7 @@ fn what_members_have_in_hand_is_what_the_group_says() {
 }
 
 #[test]
-fn consumers_are_listed_and_forgotten() {
+fn consumers_can_be_listed_and_deleted() {
     let server = server();
     let streams = filled(&server, "read", 2, 10);
     let consumer = streams
@@ -248,7 +248,7 @@ fn consumers_are_listed_and_forgotten() {
     let lines = run(&server, &["consumers", "list", "read", "--json"]).objects(0);
     let names: Vec<_> = lines
         .iter()
-        .map(|l| (l["name"].as_str().unwrap(), l["keeps"].as_str().unwrap()))
+        .map(|l| (l["consumer"].as_str().unwrap(), l["kind"].as_str().unwrap()))
         .collect();
     assert_eq!(names, [("billing", "positions"), ("foreign", "group")]);
     assert_eq!(
@@ -264,22 +264,22 @@ fn consumers_are_listed_and_forgotten() {
 
     let refused = run(
         &server,
-        &["consumers", "forget", "read", "billing", "--yes"],
+        &["consumers", "delete", "read", "billing", "--yes"],
     );
     assert!(
-        refused.status == 2 && refused.err.contains("lives"),
+        refused.status == 2 && refused.err.contains("--force"),
         "{refused:?}"
     );
     drop(consumer);
-    let refused = run(&server, &["consumers", "forget", "read", "billing"]);
+    let refused = run(&server, &["consumers", "delete", "read", "billing"]);
     assert!(
-        refused.status == 3 && refused.err.contains("forgets how far billing is"),
+        refused.status == 3 && refused.err.contains("deletes consumer billing"),
         "{refused:?}"
     );
     assert_eq!(number(&server, "EXISTS re:p:{read}:billing"), 1);
     let told = run(
         &server,
-        &["consumers", "forget", "read", "billing", "--yes", "--json"],
+        &["consumers", "delete", "read", "billing", "--yes", "--json"],
     )
     .object(0);
     assert!(
@@ -299,7 +299,7 @@ fn consumers_are_listed_and_forgotten() {
     assert_eq!(number(&server, "HEXISTS re:c:{read} billing"), 0);
     run(
         &server,
-        &["consumers", "forget", "read", "foreign", "--yes"],
+        &["consumers", "delete", "read", "foreign", "--yes"],
     )
     .well(0);
     assert_eq!(
@@ -312,7 +312,7 @@ fn consumers_are_listed_and_forgotten() {
     );
     run(
         &server,
-        &["consumers", "forget", "read", "billing", "--yes"],
+        &["consumers", "delete", "read", "billing", "--yes"],
     )
     .complaint(1);
 }

@@ -1,4 +1,4 @@
-//! Random steps of one to eight processes while messages pour in.
+//! Random membership changes among one to eight processes under load.
 
 use std::{
     collections::BTreeMap,
@@ -17,10 +17,9 @@ use crate::{
 };
 
 const MOST: usize = 8;
-/// For how long a process is frozen: longer than its claims last.
+/// Longer than the lease TTL.
 const FROST: Duration = TTL.saturating_mul(3);
-/// How soon after a process comes, goes, or comes back everything is owned evenly: a claim ends, somebody
-/// notices, and hands over.
+/// Time limit for a rebalance: lease expiry, detection and handover.
 const BOUND: Duration = TTL.saturating_add(Duration::from_secs(3));
 
 #[derive(Clone, Copy, Debug)]
@@ -32,7 +31,7 @@ enum Step {
 }
 
 #[test]
-fn instances_that_come_go_are_killed_and_are_frozen_own_each_partition_one_at_a_time() {
+fn ownership_stays_exclusive_under_random_joins_leaves_kills_and_freezes() {
     let _turn = turn();
     let steps = number_from_env("STREAMLANE_CLUSTER_STEPS").unwrap_or(30);
     let mut churn = Churn {
@@ -57,14 +56,14 @@ fn instances_that_come_go_are_killed_and_are_frozen_own_each_partition_one_at_a_
     fleet.server.stop().unwrap();
     reigns::one_at_a_time(&fleet);
     let stored = command_log::positions_only_rise(&fleet.server).len();
-    eprintln!("{stored} positions were stored, each behind the one before it");
+    eprintln!("{stored} positions committed in increasing order");
     assert!(stored as u64 > steps && report.counts.handled > 1000);
 }
 
 struct Churn {
     dice: Dice,
     fleet: Fleet,
-    /// By pod: when it is let go on.
+    /// Resume time of each frozen pod.
     frozen: BTreeMap<String, Instant>,
 }
 
@@ -74,10 +73,10 @@ impl Churn {
         let all: Vec<String> = self.fleet.up.keys().cloned().collect();
         let mut steps = Vec::new();
         if all.len() < MOST {
-            // twice, so that there are not always few
+            // Weight joins double so that the fleet does not stay small.
             steps.extend([Step::Join, Step::Join]);
         }
-        // somebody stays at work
+        // Keep at least one process running.
         if awake.len() > 1 {
             steps.extend([Step::Leave, Step::Kill, Step::Freeze]);
         }
@@ -119,7 +118,7 @@ impl Churn {
             .collect()
     }
 
-    /// Lets a random time pass, in which those go on that were frozen for long enough.
+    /// Sleeps for a random time, resuming frozen processes as they become due.
     fn wait(&mut self, ms: std::ops::Range<u64>) {
         let until = Instant::now() + self.dice.ms(ms);
         self.thaw(until);
@@ -130,7 +129,7 @@ impl Churn {
             && *at <= until
         {
             thread::sleep(at.saturating_duration_since(Instant::now()));
-            eprintln!("{pod} goes on");
+            eprintln!("resuming {pod}");
             self.fleet.up[pod].thaw();
             let pod = pod.clone();
             self.frozen.remove(&pod);
@@ -138,7 +137,7 @@ impl Churn {
         thread::sleep(until.saturating_duration_since(Instant::now()));
     }
 
-    /// Waits until all have what is due to them.
+    /// Resumes all processes and waits for a balanced assignment.
     #[track_caller]
     fn rest(&mut self) {
         let last = self.frozen.values().max().copied();
@@ -148,12 +147,11 @@ impl Churn {
         }
         let n = self.fleet.up.len();
         let took = self.fleet.await_even(n);
-        eprintln!("{n} members share evenly after {took:?}");
+        eprintln!("{n} members balanced after {took:?}");
         assert!(took < BOUND, "{took:?}");
-        // and it stays so
         let moved = eventually(Duration::from_millis(300), || {
             !crate::claims::Claims::read(&self.fleet.server).is_even(n)
         });
-        assert!(!moved, "what was even stays");
+        assert!(!moved, "a balanced assignment must be stable");
     }
 }

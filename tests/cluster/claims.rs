@@ -1,4 +1,4 @@
-//! The ownership hash, as anybody can read it.
+//! Reads the ownership hash directly from Redis.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use streamlane::testing::{PrivateServer, Reply};
 
 use crate::{PARTITIONS, common::ownership_key};
 
-/// Who lives and who owns what: whole values, which tell one start of a pod from another.
+/// Members and partition owners. The values include the epoch, so restarts of a pod are distinct.
 #[derive(Debug, Default)]
 pub struct Claims {
     pub members: BTreeSet<String>,
@@ -28,14 +28,15 @@ impl Claims {
         claims
     }
 
-    /// The partitions of whoever goes by this name.
+    /// Returns the partitions that `pod` owns.
     pub fn of(&self, pod: &str) -> Vec<u32> {
         let pod = format!("|{pod}#");
         let of = self.owners.iter().filter(|(_, value)| value.contains(&pod));
         of.map(|(p, _)| *p).collect()
     }
 
-    /// How many partitions each member owns, least first; `None` unless each has one owner, who lives.
+    /// Returns the sorted partition counts of the members, or `None` if a partition has no live
+    /// owner.
     pub fn shares(&self) -> Option<Vec<usize>> {
         let whole = self.owners.len() as u32 == PARTITIONS;
         let alive = self.owners.values().all(|o| self.members.contains(o));
@@ -45,7 +46,8 @@ impl Claims {
         (whole && alive).then_some(shares)
     }
 
-    /// Whether so many members, none of which has two more than another, own everything.
+    /// Returns whether all partitions are spread over `members` members, with counts differing by
+    /// at most one.
     pub fn is_even(&self, members: usize) -> bool {
         let even = |s: Vec<usize>| s.len() == members && s[members - 1] - s[0] <= 1;
         self.shares().is_some_and(even)

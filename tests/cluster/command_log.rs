@@ -1,4 +1,4 @@
-//! What a server was told to write, by its own command log.
+//! Reconstructs the history of writes from the server's append-only file (AOF).
 
 use std::{collections::BTreeMap, fs};
 
@@ -6,23 +6,23 @@ use streamlane::{StreamId, testing::PrivateServer};
 
 use crate::common::{ownership_key, positions_key};
 
-/// A position as it was stored.
+/// A committed position.
 #[derive(Clone, Debug)]
 pub struct Stored {
     pub partition: u32,
     pub id: StreamId,
-    /// The instance that stored it.
+    /// The instance that committed the position.
     pub writer: String,
 }
 
-/// All positions that were ever stored, oldest first. Fails unless each lies behind the one stored before
-/// it. For a server that has stopped and never rewrote its log.
+/// Returns all committed positions, oldest first, and asserts that they strictly increase per
+/// partition. The server must be stopped and must not have rewritten its AOF.
 #[track_caller]
 pub fn positions_only_rise(server: &PrivateServer) -> Vec<Stored> {
     in_order(server, |before, stored| before < stored)
 }
 
-/// The same, where one that is stored already may be stored again.
+/// Like `positions_only_rise`, but allows committing the same position again.
 #[track_caller]
 pub fn positions_never_fall(server: &PrivateServer) -> Vec<Stored> {
     in_order(server, |before, stored| before <= stored)
@@ -42,7 +42,7 @@ fn in_order(server: &PrivateServer, are: impl Fn(StreamId, StreamId) -> bool) ->
     all
 }
 
-/// Of each partition, the claims that were ever made on it, oldest first, however often they were renewed.
+/// Returns the successive lease holders of each partition, ignoring renewals.
 pub fn tenures(server: &PrivateServer) -> BTreeMap<u32, Vec<String>> {
     let mut all: BTreeMap<u32, Vec<String>> = BTreeMap::new();
     for command in commands(server) {
@@ -74,7 +74,7 @@ fn positions(server: &PrivateServer) -> Vec<Stored> {
         if *key != positions_key() {
             continue;
         }
-        // a start stores the beginning where nothing is stored yet
+        // At startup, HSETNX stores the initial position.
         let known = ["HSET", "HSETNX"]
             .iter()
             .any(|n| n.eq_ignore_ascii_case(name));
@@ -91,7 +91,7 @@ fn positions(server: &PrivateServer) -> Vec<Stored> {
     all
 }
 
-/// All of it, oldest first.
+/// Returns all commands in the AOF, oldest first.
 fn commands(server: &PrivateServer) -> Vec<Vec<String>> {
     let files = fs::read_dir(server.dir().join("appendonlydir")).unwrap();
     let logs = files.map(|f| f.unwrap().path());
@@ -99,7 +99,7 @@ fn commands(server: &PrivateServer) -> Vec<Vec<String>> {
         .filter(|f| f.to_str().unwrap().ends_with(".incr.aof"))
         .collect();
     let [log] = &logs[..] else {
-        panic!("not one log: {logs:?}")
+        panic!("expected exactly one AOF: {logs:?}")
     };
     let log = fs::read(log).unwrap();
     let mut rest = &log[..];
@@ -117,7 +117,7 @@ fn commands(server: &PrivateServer) -> Vec<Vec<String>> {
     commands
 }
 
-/// A line that is a mark and a number.
+/// Parses a RESP length line such as `*3` or `$5`.
 fn number(rest: &mut &[u8], mark: u8) -> usize {
     let end = rest.iter().position(|b| *b == b'\r').unwrap();
     let (line, after) = rest.split_at(end);

@@ -1,8 +1,8 @@
-//! What may be handled twice, and nothing else: what an instance had finished just before it was killed or
-//! frozen, and what it had in hand when it was frozen.
+//! Decides which duplicates and ownership overlaps a kill or freeze can legitimately cause.
 //!
-//! And what may seem to begin late: the one call of a lane that was frozen when it had been allowed, and
-//! before it had noted that it began.
+//! A duplicate is allowed if the message was processed just before a kill or freeze, or was in
+//! flight during a freeze. One late handler call is allowed if the lane was frozen between its
+//! lease check and recording the start of the call.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -10,17 +10,18 @@ use streamlane::testing::{Double, Kind, Overlap, Owner, Report, Rules};
 
 use crate::common::proof::Logs;
 
-/// A message in the hands of an owner.
+/// Instance, epoch, partition and entry ID.
 type Hand = (String, u64, u32, (u64, u64));
-/// An owner of a partition.
+/// Instance, epoch and partition.
 type Lane = (String, u64, u32);
 
 pub struct Excuses {
-    /// When instances were killed or frozen.
+    /// Kill and freeze timestamps by instance.
     ends: HashMap<String, Vec<u64>>,
-    /// Handler calls that were under way then, or were just about to begin, and came back; and when they began.
+    /// Start times of handler calls that were running or about to start at a freeze, and later
+    /// returned.
     in_hand: HashMap<Hand, u64>,
-    /// When calls began.
+    /// Start times of all handler calls.
     begun: HashMap<Lane, Vec<u64>>,
 }
 
@@ -42,7 +43,7 @@ impl Excuses {
             in_hand: HashMap::new(),
             begun: HashMap::new(),
         };
-        // by lane: when the call before had finished
+        // End time of each lane's previous call.
         let mut before: HashMap<Lane, u64> = HashMap::new();
         for (end, hand) in finished {
             let (begin, lane) = (begins[&hand], (hand.0.clone(), hand.1, hand.2));
@@ -60,8 +61,8 @@ impl Excuses {
         ends.any(|at| (from..=to).contains(at))
     }
 
-    /// Whether the older owner began a single call after the newer one had come, and was frozen between
-    /// that and the end of its call before.
+    /// Returns whether the old owner started exactly one call after the takeover, and was frozen
+    /// around that call.
     fn explains(&self, o: &Overlap) -> bool {
         let lane = |by: &Owner| (by.instance.to_string(), by.epoch, o.partition);
         let begun = |by: &Owner| self.begun.get(&lane(by)).map_or(&[][..], Vec::as_slice);
@@ -92,8 +93,8 @@ impl Excuses {
         (ended && d.exposure <= window) || in_hand(&d.first_by) || in_hand(&d.again_by)
     }
 
-    /// Fails unless the logs are clean, but for what is excused: positions are stored within `window`.
-    /// Whether there was one owner at a time is for others to say.
+    /// Asserts that the logs contain only allowed anomalies. `window` is the maximum commit delay.
+    /// Exclusive ownership is checked separately.
     #[track_caller]
     pub fn check(logs: &Logs, window: Duration) -> Report {
         let report = logs.check(Rules {
@@ -110,7 +111,7 @@ impl Excuses {
         let shown = strange.iter().take(10).map(ToString::to_string);
         assert!(
             strange.is_empty(),
-            "{} of {} doubles have no excuse: {:#?}",
+            "{} of {} duplicates are unexplained: {:#?}",
             strange.len(),
             report.doubles.len(),
             shown.collect::<Vec<_>>()

@@ -1,4 +1,4 @@
-//! A server, a stream of messages, and the processes that handle them.
+//! Fixture with a server, a load generator and worker processes.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -25,27 +25,27 @@ use crate::{
 
 pub const TTL: Duration = Duration::from_millis(2500);
 pub const RENEW: Duration = Duration::from_millis(400);
-/// How often positions are stored.
+/// Position commit interval.
 pub const INTERVAL: Duration = Duration::from_millis(200);
-/// How old a finished message may be that is handled again after a kill.
+/// Maximum age of a processed message that may be redelivered after a kill.
 pub const WINDOW: Duration = INTERVAL.saturating_add(SLACK);
 
 pub struct Fleet {
     pub server: PrivateServer,
     streams: Streams,
     pub logs: Logs,
-    /// By pod.
+    /// Running workers by pod name.
     pub up: BTreeMap<String, Worker>,
     pub keeps: Keeps,
-    /// How long a message takes those that are yet to come.
+    /// Processing time per message for workers started from now on.
     pub work: Duration,
     load: Option<Load>,
-    /// How many processes were ever started.
+    /// Total number of processes started.
     started: usize,
 }
 
 impl Fleet {
-    /// Nobody yet, and messages that pour in.
+    /// Creates a fleet with no workers and starts the load generator.
     pub fn under_load(keeps: Keeps) -> Self {
         let mut fleet = Self::new(keeps);
         let pause = Duration::from_millis(40);
@@ -53,7 +53,7 @@ impl Fleet {
         fleet
     }
 
-    /// Nobody yet, and nothing to do.
+    /// Creates a fleet with no workers and no load.
     pub fn new(keeps: Keeps) -> Self {
         let server = PrivateServer::builder()
             .aof(Aof::EverySecond)
@@ -73,12 +73,12 @@ impl Fleet {
         }
     }
 
-    /// Starts a process under this name.
+    /// Starts a worker with leased assignment.
     pub fn join(&mut self, pod: &str) {
         self.join_as(pod, None);
     }
 
-    /// Starts a process that is one of so many, with its number at the end of its name.
+    /// Starts a worker with static assignment, given as `(index, count)`.
     pub fn join_numbered(&mut self, pod: &str, place: (u32, u32)) {
         self.join_as(pod, Some(place));
     }
@@ -97,10 +97,10 @@ impl Fleet {
             ..Job::new(&self.server, &self.logs, instance)
         });
         let before = self.up.insert(pod.into(), worker);
-        assert!(before.is_none(), "{pod} is up");
+        assert!(before.is_none(), "{pod} is already running");
     }
 
-    /// Lets a process end as it should. Returns how long that took.
+    /// Stops a worker gracefully and returns the elapsed time.
     #[track_caller]
     pub fn leave(&mut self, pod: &str) -> Duration {
         let mut worker = self.up.remove(pod).unwrap();
@@ -111,10 +111,10 @@ impl Fleet {
         told.elapsed()
     }
 
-    /// Waits until so many members own everything evenly. Returns how long that took.
+    /// Waits until the partitions are balanced over `members` members and returns the elapsed time.
     #[track_caller]
     pub fn await_even(&self, members: usize) -> Duration {
-        self.await_claims(&format!("{members} members share evenly"), |claims| {
+        self.await_claims(&format!("{members} members are balanced"), |claims| {
             claims.is_even(members)
         })
     }
@@ -130,7 +130,7 @@ impl Fleet {
         begun.elapsed()
     }
 
-    /// Publishes so many messages of one key to a partition.
+    /// Publishes messages with the same key to a partition.
     pub fn publish(&self, partition: u32, messages: usize) {
         let publisher = self.streams.publisher(TOPIC).unwrap();
         let log = Logs::recorder(&self.logs.published);
@@ -140,7 +140,7 @@ impl Fleet {
         }
     }
 
-    /// What any process was told, at warning or worse.
+    /// Returns the warnings and errors that any worker logged.
     pub fn loud(&self) -> Vec<String> {
         let lines = self.lines();
         let lines = lines.iter().flat_map(|(_, text)| text.lines());
@@ -150,7 +150,7 @@ impl Fleet {
             .collect()
     }
 
-    /// By instance, what tells that process from others of its pod, as far as it came to say so.
+    /// Returns the epoch of each instance that has logged one.
     pub fn epochs(&self) -> HashMap<String, String> {
         let of = |(instance, text): (String, String)| {
             let line = text.lines().find(|l| l.contains(" owns partitions "))?;
@@ -161,7 +161,7 @@ impl Fleet {
         self.lines().into_iter().filter_map(of).collect()
     }
 
-    /// What all processes that ever were were told, by instance.
+    /// Returns the log of every worker, including those that have exited.
     fn lines(&self) -> Vec<(String, String)> {
         let files = fs::read_dir(self.server.dir()).unwrap().flatten();
         let lines = files.filter_map(|file| {
@@ -172,14 +172,13 @@ impl Fleet {
         lines.collect()
     }
 
-    /// Ends the stream of messages.
     pub fn finish_load(&mut self) {
         if let Some(load) = self.load.take() {
             eprintln!("{}", load.finish());
         }
     }
 
-    /// Waits until everything that was published is handled, and its position stored.
+    /// Stops the load and waits until all messages are processed and committed.
     #[track_caller]
     pub fn settle(&mut self) {
         self.finish_load();
@@ -201,7 +200,6 @@ impl Fleet {
         );
     }
 
-    /// The stored position of a partition.
     pub fn stored(&self, partition: u32) -> StreamId {
         let get = ["HGET", &positions_key(), &partition.to_string()];
         let value = self.server.command(&get).unwrap().text();
@@ -209,7 +207,7 @@ impl Fleet {
         id.parse().unwrap_or(StreamId::MIN)
     }
 
-    /// Lets all handle what there is, and end.
+    /// Drains all workers and waits for them to exit.
     #[track_caller]
     pub fn end(&mut self) {
         for worker in self.up.values_mut() {
@@ -222,7 +220,7 @@ impl Fleet {
 }
 
 impl Drop for Fleet {
-    /// What a failure may be understood by.
+    /// Prints the end of each worker's log if the test failed.
     fn drop(&mut self) {
         const SHOWN: usize = 25;
         if !thread::panicking() {

@@ -1,5 +1,4 @@
-//! A member of another make, which knows the wire format and nothing of us: partitions go to and fro
-//! between it and ours, whoever ends and however.
+//! Rebalancing with an independent Python member that implements only the RedisEvents format.
 
 use std::{
     process::{Command, Stdio},
@@ -18,30 +17,30 @@ use crate::{
     reigns,
 };
 
-/// In whole seconds, as the specification has it.
+/// RedisEvents lease TTLs are whole seconds.
 const FOREIGN_TTL: Duration = Duration::from_secs(2);
 const FOREIGN_RENEW: Duration = Duration::from_millis(500);
-/// How long others may take, beyond the end of claims, to own what was a dead one's.
+/// Time limit for a takeover after the lease has expired.
 const NOTICE: Duration = Duration::from_secs(2);
 
 #[test]
-fn a_foreign_member_shares_with_ours_hands_over_and_takes_over() {
+fn partitions_rebalance_between_rust_and_python_members() {
     let _turn = turn();
     let mut fleet = Fleet::under_load(Keeps::Within(INTERVAL));
     if !fields_expire(&fleet) {
-        eprintln!("SKIPPED: the fields of this server's hashes do not expire");
+        eprintln!("SKIPPED: this server does not support HEXPIRE");
         return;
     }
     fleet.join("a");
     fleet.await_even(1);
 
-    // it comes, and ours make room; then it makes room for another of ours
+    // Each implementation releases partitions when the other joins.
     let one = Foreign::join(&fleet, "one");
     shared(&fleet, "joined", 2, NOTICE);
     fleet.join("b");
-    shared(&fleet, "made room", 3, NOTICE);
+    shared(&fleet, "Rust member joined", 3, NOTICE);
 
-    // it goes, as it should and then not, and ours take over
+    // Rust members take over after a graceful stop and after a kill.
     one.leave();
     shared(&fleet, "left", 2, FOREIGN_RENEW);
     let two = Foreign::join(&fleet, "two");
@@ -49,15 +48,20 @@ fn a_foreign_member_shares_with_ours_hands_over_and_takes_over() {
     two.kill(&fleet);
     shared(&fleet, "killed", 2, FOREIGN_TTL + NOTICE);
 
-    // ours go, not as they should and then so, and it takes over
+    // The Python member takes over after a kill and after a graceful stop.
     let three = Foreign::join(&fleet, "three");
     shared(&fleet, "joined", 3, NOTICE);
     fleet.up.remove("a").unwrap().kill();
-    shared(&fleet, "killed ours", 2, TTL + FOREIGN_RENEW + NOTICE);
+    shared(
+        &fleet,
+        "Rust member killed",
+        2,
+        TTL + FOREIGN_RENEW + NOTICE,
+    );
     fleet.leave("b");
-    shared(&fleet, "ours left", 1, FOREIGN_RENEW + SLACK);
+    shared(&fleet, "Rust member left", 1, FOREIGN_RENEW + SLACK);
     fleet.join("c");
-    shared(&fleet, "ours joined", 2, NOTICE);
+    shared(&fleet, "Rust member joined", 2, NOTICE);
 
     fleet.settle();
     three.leave();
@@ -68,7 +72,7 @@ fn a_foreign_member_shares_with_ours_hands_over_and_takes_over() {
         handled[usize::from(e.instance.contains("foreign"))] += 1;
     });
     eprintln!(
-        "of ours {}, of the foreign {} lines",
+        "events: {} from Rust members, {} from Python members",
         handled[0], handled[1]
     );
     assert!(handled.iter().all(|n| *n > 1000), "{report}");
@@ -77,11 +81,11 @@ fn a_foreign_member_shares_with_ours_hands_over_and_takes_over() {
     command_log::positions_only_rise(&fleet.server);
 }
 
-/// Waits until so many members have their fair share.
+/// Asserts that the partitions are balanced over `members` members within `bound`.
 #[track_caller]
 fn shared(fleet: &Fleet, what: &str, members: usize, bound: Duration) {
     let took = fleet.await_even(members);
-    eprintln!("{what}: {members} share evenly after {took:?}");
+    eprintln!("{what}: {members} members balanced after {took:?}");
     assert!(took < bound, "{took:?}: {:#?}", Claims::read(&fleet.server));
 }
 
@@ -125,7 +129,7 @@ impl Foreign {
     #[track_caller]
     fn kill(self, fleet: &Fleet) {
         let log = Recorder::append(&fleet.logs.handled).unwrap();
-        // before and after, for what it handles in between
+        // Record the kill twice to cover messages processed while the signal is in transit.
         log.record(&Event::killed(&self.name)).unwrap();
         self.process.kill();
         log.record(&Event::killed(&self.name)).unwrap();

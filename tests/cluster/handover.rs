@@ -1,4 +1,4 @@
-//! Processes that end as they should, or join: nothing is handled twice, and nobody waits.
+//! Graceful joins and leaves rebalance quickly and cause no duplicates.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,18 +11,18 @@ use crate::{
     fleet::{Fleet, RENEW},
 };
 
-/// What is promised of a graceful end.
+/// Documented time limit for a takeover after a graceful stop.
 const BOUND: Duration = Duration::from_secs(1);
 
 #[test]
-fn a_graceful_leave_or_join_repeats_nothing_and_is_over_within_a_second() {
+fn graceful_rebalance_takes_under_a_second_without_duplicates() {
     let _turn = turn();
     come_and_go(Keeps::EachMessage);
 }
 
-/// Positions that are stored in time by nothing but the handover.
+/// The commit interval is so long that only the handover commits positions.
 #[test]
-fn what_moves_is_stored_before_it_is_anothers() {
+fn position_is_committed_before_partition_is_released() {
     let _turn = turn();
     come_and_go(Keeps::Within(Duration::from_mins(1)));
 }
@@ -45,7 +45,7 @@ fn come_and_go(keeps: Keeps) {
         let joined = fleet.await_even(3);
         eprintln!("{pod} ended in {stopped:?}; all owned after {owned:?}; back after {joined:?}");
         assert!(owned < BOUND + SLACK, "{owned:?}");
-        // a process starts, and others hear of it with their next renewal
+        // Other members detect a new process at their next lease renewal.
         assert!(joined < RENEW + BOUND + SLACK, "{joined:?}");
     }
     fleet.finish_load();
@@ -64,7 +64,10 @@ fn come_and_go(keeps: Keeps) {
             let others = starts[&p]
                 .iter()
                 .filter(|(ns, by)| *ns > told && *by != instance);
-            let first = others.map(|(ns, _)| *ns).min().expect("another reads on");
+            let first = others
+                .map(|(ns, _)| *ns)
+                .min()
+                .expect("another instance should take over");
             let took = Duration::from_nanos(first - told);
             assert!(took < BOUND + SLACK, "{p}, after {instance}: {took:?}");
         }

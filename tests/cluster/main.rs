@@ -1,14 +1,14 @@
-//! Processes that share a consumer while they come, go, are killed and are frozen: each partition has one
-//! owner at a time, nothing is lost, and whoever was away too long does no harm.
+//! Rebalancing between processes that join, leave, crash or freeze. Each partition must have one
+//! owner at a time, no message may be lost, and stale owners must be fenced.
 //!
-//! Each test starts a server of its own, of the engine that `STREAMLANE_TEST_SERVER` names, and prints the
-//! seed of its random moments. The tests run one after the other, since they judge times. What foreign
-//! members take part in needs python3, and a server whose hash fields expire.
+//! Each test starts its own server (`STREAMLANE_TEST_SERVER` selects the binary) and prints its
+//! random seed. Tests run serially because they assert on timing. The interoperability test needs
+//! python3 and a server with `HEXPIRE`.
 //!
 //! | variable | meaning | default |
 //! |---|---|---|
-//! | `STREAMLANE_CLUSTER_STEPS` | how often a process comes, goes, is killed or is frozen | 30 |
-//! | `STREAMLANE_SEED` | the seed, to have the same moments again | the clock |
+//! | `STREAMLANE_CLUSTER_STEPS` | number of random membership changes | 30 |
+//! | `STREAMLANE_SEED` | random seed, to reproduce a run | current time |
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, unreachable_pub)]
 

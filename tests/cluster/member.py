@@ -1,9 +1,9 @@
-"""A member of a consumer that is none of ours: plain commands on a plain socket, written from the
-specification of the wire format alone. It keeps to the fair share, has no fence, and counts whole seconds.
+"""An independent consumer that implements the RedisEvents format with plain Redis commands.
+It takes a fair share of the partitions, does not fence its commits, and uses TTLs in whole seconds.
 
     member.py SOCKET TOPIC CONSUMER PARTITIONS POD TTL_SECONDS RENEW_SECONDS LOG INSTANCE
 
-It writes what it handles to LOG as INSTANCE, until SIGTERM.
+Records processed messages in LOG under the name INSTANCE. Runs until SIGTERM.
 """
 
 import hashlib
@@ -16,7 +16,7 @@ from datetime import datetime, timezone
 
 PREFIX = "re:"
 
-# The lease cycle. KEYS: the ownership hash. ARGV: my value, TTL in seconds, partitions, my presence field.
+# The lease cycle. KEYS: the ownership hash. ARGV: lease value, TTL in seconds, partitions, presence field.
 CYCLE = """
 local hash, me, ttl, n, presence = KEYS[1], ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4]
 redis.call('HSET', hash, presence, me)
@@ -47,7 +47,7 @@ table.sort(held)
 return held
 """
 
-# ARGV: my value, then fields.
+# ARGV: lease value, then fields.
 RELEASE = """
 for i = 2, #ARGV do
   if redis.call('HGET', KEYS[1], ARGV[i]) == ARGV[1] then redis.call('HDEL', KEYS[1], ARGV[i]) end
@@ -98,7 +98,7 @@ class Redis:
 
 
 def instance_id(pod):
-    """The id that a pod's name stands for: version and variant set, three groups turned round."""
+    """Derives the instance ID from a pod name: a UUID with its first three groups byte-swapped."""
     b = bytearray(hashlib.sha256(pod.encode()).digest()[:16])
     b[6] = b[6] & 0x0F | 0x80
     b[8] = b[8] & 0x3F | 0x80
@@ -139,7 +139,7 @@ class Member:
         presence = f"i:{self.id}"
         held = self.redis("EVAL", CYCLE, 1, self.hash, self.value, self.ttl, self.partitions, presence)
         if held != self.held:
-            # everything is stored at this point, and all lanes begin anew
+            # All positions are committed here, so it is safe to reload them.
             stored = self.redis("HMGET", self.positions, *range(self.partitions))
             for p in held:
                 if p not in self.held:

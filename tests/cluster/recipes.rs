@@ -1,4 +1,4 @@
-//! What has failed others whose processes share work, by the numbers of the recipes.
+//! Races between processes: simultaneous startup and commits from a stale owner.
 
 use std::{
     thread,
@@ -16,7 +16,7 @@ use crate::{
 };
 
 #[test]
-fn recipe_35_twenty_processes_start_at_once_on_an_empty_server_and_none_complains() {
+fn twenty_processes_start_concurrently_without_warnings() {
     let _turn = turn();
     let mut fleet = Fleet::new(Keeps::Within(INTERVAL));
     for n in 0..20 {
@@ -34,7 +34,7 @@ fn recipe_35_twenty_processes_start_at_once_on_an_empty_server_and_none_complain
 }
 
 #[test]
-fn recipe_107_an_owner_that_was_frozen_in_a_batch_commits_nothing_over_its_successor() {
+fn owner_frozen_mid_batch_cannot_overwrite_new_owners_position() {
     const PARTITION: u32 = 3;
     let _turn = turn();
     let mut fleet = Fleet::new(Keeps::Within(INTERVAL));
@@ -49,19 +49,25 @@ fn recipe_107_an_owner_that_was_frozen_in_a_batch_commits_nothing_over_its_succe
             .each_handled(|e| n += u32::from(e.kind == Kind::Started));
         n >= 5
     };
-    assert!(eventually(PATIENCE, begun), "it is at work");
+    assert!(
+        eventually(PATIENCE, begun),
+        "the worker should have started processing"
+    );
     fleet.up["frozen"].freeze();
     let thaw = Instant::now() + 3 * TTL;
 
     fleet.work = Duration::from_millis(1);
     fleet.join("other");
-    fleet.await_claims("the other to own all", |claims| {
+    fleet.await_claims("the second worker owns all partitions", |claims| {
         let others = claims.owners.values().filter(|o| o.contains("|other#"));
         others.count() as u32 == PARTITIONS
     });
     fleet.publish(PARTITION, 100);
     fleet.settle();
-    assert!(Instant::now() < thaw, "in time");
+    assert!(
+        Instant::now() < thaw,
+        "the takeover should finish during the freeze"
+    );
     thread::sleep(thaw.saturating_duration_since(Instant::now()));
 
     let thawed = now_ns();
@@ -72,7 +78,7 @@ fn recipe_107_an_owner_that_was_frozen_in_a_batch_commits_nothing_over_its_succe
     for (pod, lines) in ["frozen", "other"].iter().zip(&lines) {
         assert!(lines.contains(", epoch "), "{pod}: {lines}");
     }
-    assert!(lines[0].contains("the claims ENDED"), "{}", lines[0]);
+    assert!(lines[0].contains("event=leases_expired"), "{}", lines[0]);
     fleet.end();
 
     let (mut begun, mut finished) = (0, 0);
@@ -81,13 +87,19 @@ fn recipe_107_an_owner_that_was_frozen_in_a_batch_commits_nothing_over_its_succe
         Kind::Handled if e.time_ns >= thawed => finished += 1,
         _ => {}
     });
-    assert_eq!(begun, 0, "nothing was begun after it woke");
-    assert!(finished <= 1, "but what was in hand may end: {finished}");
+    assert_eq!(begun, 0, "no handler call may start after the freeze");
+    assert!(
+        finished <= 1,
+        "only the in-flight call may finish: {finished}"
+    );
     Excuses::check(&fleet.logs, WINDOW);
     fleet.server.stop().unwrap();
     reigns::one_at_a_time(&fleet);
     let stored = command_log::positions_only_rise(&fleet.server);
     let stored: Vec<_> = stored.iter().filter(|s| s.partition == PARTITION).collect();
     let reigns = stored.chunk_by(|a, b| a.writer == b.writer).count();
-    assert_eq!(reigns, 2, "one after the other: {stored:#?}");
+    assert_eq!(
+        reigns, 2,
+        "commits of the two owners must not interleave: {stored:#?}"
+    );
 }

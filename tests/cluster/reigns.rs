@@ -1,5 +1,5 @@
-//! Whether each partition had one owner at a time, by the order of the claims in the server's own log of
-//! commands: no handler call of an older claim begins after the first of a newer one.
+//! Checks exclusive ownership against the lease history in the AOF. No handler call may start under
+//! an old lease after the first call under a newer lease.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -7,26 +7,26 @@ use streamlane::testing::Kind;
 
 use crate::{command_log, fleet::Fleet};
 
-/// A lane's life: an instance, and when the handler was made.
+/// Identifies a lane by its instance and the creation time of its handler.
 type Life = (String, u64);
 
-/// A handler call begins.
+/// The start of a handler call.
 #[derive(Debug)]
 struct Start {
     ns: u64,
     life: Life,
-    /// It was about to when the process was frozen, and nothing could hold it back.
+    /// The process was frozen just before the call, possibly after its lease check.
     was_under_way: bool,
 }
 
-/// Whose claims are whose.
+/// Matches lease values to instances.
 struct Names {
-    /// What tells the processes apart, by instance, as they said themselves.
+    /// The epoch that each instance logged.
     epochs: HashMap<String, String>,
 }
 
-/// Fails unless handler calls began in the order of the claims under which they did. For a server that
-/// has stopped and never rewrote its log.
+/// Asserts that handler calls started in lease order. The server must be stopped and must not have
+/// rewritten its AOF.
 #[track_caller]
 pub fn one_at_a_time(fleet: &Fleet) {
     let names = Names {
@@ -52,19 +52,18 @@ pub fn one_at_a_time(fleet: &Fleet) {
                 }
                 _ if start.was_under_way => under_way += 1,
                 _ => panic!(
-                    "a call of partition {p} began when another's had: {start:?} after {:?}, of {:?}",
+                    "stale owner of partition {p} started a call: {start:?} after {:?}, \
+                     leases {:?}",
                     &starts[n.saturating_sub(3)..n],
                     &tenures[at.saturating_sub(3)..(at + 3).min(tenures.len())]
                 ),
             }
         }
     }
-    eprintln!(
-        "{changes} times a partition changed hands; {under_way} calls were frozen as they began"
-    );
+    eprintln!("{changes} ownership changes; {under_way} calls were frozen as they started");
 }
 
-/// By partition, as time went on.
+/// Returns the handler calls of each partition in chronological order.
 fn starts(fleet: &Fleet) -> BTreeMap<u32, Vec<Start>> {
     let mut ends: HashMap<String, Vec<u64>> = HashMap::new();
     let mut all: BTreeMap<u32, Vec<Start>> = BTreeMap::new();
@@ -87,7 +86,7 @@ fn starts(fleet: &Fleet) -> BTreeMap<u32, Vec<Start>> {
             let before = latest.insert(start.life.clone(), start.ns);
             let before = before.unwrap_or(start.life.1);
             let ends = ends.get(&start.life.0).into_iter().flatten();
-            // of the notes before and after a freeze one may be older than the last call
+            // A freeze is recorded twice, and the first record can predate the previous call.
             start.was_under_way = ends.clone().any(|end| (before..start.ns).contains(end));
         }
     }
@@ -95,7 +94,7 @@ fn starts(fleet: &Fleet) -> BTreeMap<u32, Vec<Start>> {
 }
 
 impl Names {
-    /// Whether this claim, `<id>|<pod>`, is that of this instance, `<pod>.<number>`.
+    /// Returns whether the lease `<id>|<pod>` belongs to the instance `<pod>.<number>`.
     fn is_of(&self, claim: &str, instance: &str) -> bool {
         let (_, pod) = claim.split_once('|').unwrap();
         let Some((pod, epoch)) = pod.split_once('#') else {
@@ -104,7 +103,7 @@ impl Names {
         if let Some(said) = self.epochs.get(instance) {
             return said == epoch;
         }
-        // it was killed before it could say so
+        // The instance was killed before it logged its epoch.
         let of_pod = instance.split_once('.').is_some_and(|(of, _)| of == pod);
         of_pod && self.epochs.values().all(|said| said != epoch)
     }

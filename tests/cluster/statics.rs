@@ -1,5 +1,5 @@
-//! Processes that are numbered: claims decide nothing, so nobody takes over what is another's number's, and
-//! whoever comes back goes on where positions are stored.
+//! Static assignment across processes. Partitions are never taken over, and a restarted instance
+//! resumes from the committed positions.
 
 use std::{
     collections::BTreeSet,
@@ -19,19 +19,19 @@ use crate::{
 };
 
 const HALF: u32 = PARTITIONS / 2;
-/// How soon a process tells of what happened to a claim: when it has been so for an interval.
+/// Time limit for logging an ownership change, which must first persist for one renewal interval.
 const NOTICE: Duration = RENEW
     .saturating_mul(2)
     .saturating_add(Duration::from_secs(1));
 
-/// The first half is the first one's, the second the second one's.
+/// `svc-0` owns the first half of the partitions and `svc-1` the second.
 const PODS: [&str; 2] = ["svc-0", "svc-1"];
 
 fn join(fleet: &mut Fleet, n: u32) {
     fleet.join_numbered(PODS[n as usize], (n, 2));
 }
 
-/// Waits until exactly these claim what is theirs.
+/// Waits until exactly the instances in `present` are registered with their partitions.
 #[track_caller]
 fn divided(fleet: &Fleet, present: &[u32]) -> Duration {
     let due: BTreeSet<(u32, &str)> = present
@@ -44,10 +44,13 @@ fn divided(fleet: &Fleet, present: &[u32]) -> Duration {
         let owned: BTreeSet<_> = owned.filter_map(|(p, v)| Some((*p, pod(v)?))).collect();
         owned == due && claims.owners.len() == due.len() && claims.members.len() == present.len()
     };
-    fleet.await_claims(&format!("those of {present:?}"), is_so)
+    fleet.await_claims(
+        &format!("instances {present:?} own their partitions"),
+        is_so,
+    )
 }
 
-/// Waits until a process says so. Returns how long that took.
+/// Waits until `pod` logs a line containing all of `words` and returns the elapsed time.
 #[track_caller]
 fn says(fleet: &Fleet, pod: &str, words: &[&str]) -> Duration {
     let begun = Instant::now();
@@ -61,7 +64,7 @@ fn says(fleet: &Fleet, pod: &str, words: &[&str]) -> Duration {
 }
 
 #[test]
-fn what_is_a_killed_or_frozen_one_s_by_number_waits_for_it_and_all_tell_of_the_gap() {
+fn partitions_of_dead_static_instance_stay_unassigned_and_are_logged() {
     let _turn = turn();
     let mut fleet = Fleet::under_load(Keeps::Within(INTERVAL));
     join(&mut fleet, 0);
@@ -73,24 +76,32 @@ fn what_is_a_killed_or_frozen_one_s_by_number_waits_for_it_and_all_tell_of_the_g
     let killed = now_ns();
     fleet.up.remove("svc-0").unwrap().kill();
     let gap = "ownership gap: partitions 0,1,2,3 of 8";
-    let took = says(&fleet, "svc-1", &["ERROR", gap, "consumed by nobody"]);
-    eprintln!("of the killed one's partitions told after {took:?}");
+    let took = says(
+        &fleet,
+        "svc-1",
+        &["ERROR", gap, "event=partitions_unassigned"],
+    );
+    eprintln!("unassigned partitions logged after {took:?}");
     assert!(took < TTL + NOTICE, "{took:?}");
     divided(&fleet, &[1]);
     let back = now_ns();
     join(&mut fleet, 0);
-    eprintln!("taken up after {:?}", divided(&fleet, &[0, 1]));
+    eprintln!("reassigned after {:?}", divided(&fleet, &[0, 1]));
 
     fleet.up["svc-1"].freeze();
     let thaw = Instant::now() + 3 * TTL;
     let gap = "ownership gap: partitions 4,5,6,7 of 8";
-    let took = says(&fleet, "svc-0", &["ERROR", gap, "consumed by nobody"]);
+    let took = says(
+        &fleet,
+        "svc-0",
+        &["ERROR", gap, "event=partitions_unassigned"],
+    );
     assert!(took < TTL + NOTICE, "{took:?}");
     divided(&fleet, &[0]);
     thread::sleep(thaw.saturating_duration_since(Instant::now()));
     fleet.up["svc-1"].thaw();
     let took = divided(&fleet, &[0, 1]);
-    eprintln!("claimed again after {took:?}");
+    eprintln!("reacquired after {took:?}");
     assert!(took < NOTICE + SLACK, "{took:?}");
 
     fleet.settle();
@@ -106,14 +117,14 @@ fn what_is_a_killed_or_frozen_one_s_by_number_waits_for_it_and_all_tell_of_the_g
             early += u32::from(waits && e.instance != "svc-0.0");
         }
     });
-    assert_eq!(early, 0, "nobody took what is another's number's");
+    assert_eq!(early, 0, "static partitions must not be taken over");
     fleet.server.stop().unwrap();
     command_log::positions_never_fall(&fleet.server);
 }
 
-/// Numbers keep no process out that was taken for dead: nothing is lost by it, and both say so.
+/// Static assignment does not fence a replaced process, so duplicates are expected but loss is not.
 #[test]
-fn a_frozen_one_that_was_replaced_and_comes_back_is_told_of_by_both() {
+fn resumed_instance_and_its_replacement_both_log_the_conflict() {
     let _turn = turn();
     let mut fleet = Fleet::under_load(Keeps::Within(INTERVAL));
     join(&mut fleet, 0);
@@ -127,19 +138,22 @@ fn a_frozen_one_that_was_replaced_and_comes_back_is_told_of_by_both() {
     divided(&fleet, &[0, 1]);
     thread::sleep(2 * RENEW);
     let twice = "is processed twice";
-    assert!(!fleet.up["svc-1"].lines().contains(twice), "not yet");
+    assert!(
+        !fleet.up["svc-1"].lines().contains(twice),
+        "no conflict yet"
+    );
 
     frozen.thaw();
-    says(&fleet, "svc-1", &["ERROR", "partition 5 ", twice]);
+    says(&fleet, "svc-1", &["ERROR", "partition=5 ", twice]);
     let told = || frozen.lines().contains(twice);
     assert!(eventually(PATIENCE, told), "{}", frozen.lines());
     assert!(
         !fleet.up["svc-0"].lines().contains(twice),
-        "it is not concerned"
+        "svc-0 is not part of the conflict"
     );
     frozen.kill();
     divided(&fleet, &[0, 1]);
-    // What it stored last may be older than what stands there, until the other's position moves again.
+    // The killed process may have committed an older position. Let the replacement commit again.
     thread::sleep(5 * INTERVAL);
 
     fleet.settle();

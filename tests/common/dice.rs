@@ -1,4 +1,4 @@
-//! Random moments that can be had again.
+//! Seeded random numbers and delays.
 
 use std::{ops::Range, thread, time::Duration};
 
@@ -9,14 +9,14 @@ use super::number_from_env;
 pub struct Dice(u64);
 
 impl Dice {
-    /// Seeded by `STREAMLANE_SEED`, else by the clock; says with what.
+    /// Seeds the generator from `STREAMLANE_SEED` or the clock, and prints the seed.
     pub fn new(test: &str) -> Self {
         let seed = number_from_env("STREAMLANE_SEED").unwrap_or_else(now_ns);
         eprintln!("{test}: STREAMLANE_SEED={seed}");
         Self(seed)
     }
 
-    /// The generator called `SplitMix64`.
+    /// `SplitMix64`.
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -38,7 +38,7 @@ impl Dice {
         Duration::from_micros(range.start * 1000 + self.below(width))
     }
 
-    /// Lets a random time pass.
+    /// Sleeps for a random duration.
     pub fn wait_ms(&mut self, range: Range<u64>) {
         thread::sleep(self.ms(range));
     }

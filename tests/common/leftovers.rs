@@ -1,47 +1,45 @@
-//! What a consumer that is a group leaves on its server: every form of key is listed here, and no other is
-//! allowed.
+//! Checks that a consumer group leaves only documented keys on the server.
 
 use streamlane::testing::{PrivateServer, Reply};
 
-/// How a key ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Ends {
-    /// It stays, and what it holds is bounded by the number of partitions and members, or by a setting.
+    /// Persistent. The size is bounded by a setting or by the number of partitions and members.
     Never,
-    /// It has a time to live.
+    /// Has a TTL.
     ByItself,
-    /// With its last item: it is not there when nothing is to be done.
+    /// Deleted with its last item, so absent when the queue is idle.
     WithItsItems,
 }
 
-/// With `T` for the topic, `C` for the consumer and `N` for a number.
+/// Key patterns: `T` is the topic, `C` the consumer and `N` a number.
 const FORMS: [(&str, Ends); 14] = [
-    // the topics there are, and how many partitions each has
+    // Topic registry and metadata.
     ("re:topics", Ends::Never),
     ("re:m:{T}", Ends::Never),
-    // the consumers it has, and how each reads
+    // Consumer registry.
     ("re:c:{T}", Ends::Never),
-    // the messages, trimmed as the topic says
+    // Partition streams.
     ("re:s:{T}:N", Ends::Never),
-    // how far the group is; what ordered consumers call positions it has none
+    // Group checkpoints. Groups have no position hash.
     ("re:p:{T}:C:meta", Ends::Never),
-    // who lives and owns what, and until when where fields do not expire by themselves
+    // Leases, and their expiry times on servers without HEXPIRE.
     ("re:o:{T}:C", Ends::Never),
     ("re:e:{T}:C", Ends::Never),
-    // dead letters, as many as are to be kept, and what became of them
+    // Dead letters and their metadata.
     ("re:d:{T}:C", Ends::Never),
     ("re:d:{T}:C:meta", Ends::Never),
-    // what is to be handed over again: a stream that entries are deleted from, and the bucket before it
+    // Retry stream and scheduled retries.
     ("re:rt:{T}:C", Ends::Never),
     ("re:r:{T}:C", Ends::WithItsItems),
     ("re:ri:{T}:C", Ends::WithItsItems),
-    // who publishes what was delayed
+    // Lease of the delay scheduler.
     ("re:dl:{T}:mover", Ends::ByItself),
-    // bodies that are kept apart from their messages
+    // External payloads (claim check).
     ("re:x:{T}:ID", Ends::ByItself),
 ];
 
-/// Looks at every key of the server, when nothing is to be done any more.
+/// Checks the name and TTL of every key. The consumers must be idle.
 #[track_caller]
 pub fn only_what_is_documented(server: &PrivateServer, topic: &str, consumers: &[&str]) {
     let int = |args: &[&str]| server.command(args).unwrap().int().unwrap();

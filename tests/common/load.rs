@@ -1,4 +1,4 @@
-//! A thread that publishes without pause and writes down what became of it.
+//! A load generator that publishes continuously and records each outcome.
 
 use std::{
     fmt,
@@ -23,7 +23,7 @@ use crate::PARTITIONS;
 /// Keys per partition.
 const KEYS: u32 = 5;
 
-/// What became of what was published.
+/// Publish counts by outcome.
 #[derive(Default)]
 pub struct Tally {
     published: u64,
@@ -46,7 +46,7 @@ impl fmt::Display for Tally {
     }
 }
 
-/// Writes down an outcome: an id, a doubt, or nothing for what is known not to exist.
+/// Converts a publish result to an event, or to `None` if the message was definitely not stored.
 fn event<'a>(partition: u32, key: &'a str, result: &Result<StreamId>) -> Option<Event<'a>> {
     let (kind, id) = match result {
         Ok(id) => (Kind::Published, (id.ms(), id.seq())),
@@ -87,7 +87,7 @@ struct Shared {
 }
 
 impl Load {
-    /// Batches of two messages per key, `pause` apart. Keys stay in their partitions.
+    /// Publishes a batch of two messages per key every `pause`. Each key has a fixed partition.
     pub fn start(streams: &Streams, log: &PathBuf, pause: Duration) -> Self {
         let (stop, stopped) = mpsc::channel();
         let shared = Arc::new(Shared::default());
@@ -117,7 +117,7 @@ impl Load {
         self.shared.paused.store(true, Relaxed);
     }
 
-    /// Publishes again; returns once a whole batch got through.
+    /// Resumes publishing and waits for a fully successful batch.
     #[track_caller]
     pub fn resume(&self) {
         let before = self.shared.whole_batches.load(Relaxed);
@@ -126,7 +126,7 @@ impl Load {
         assert!(eventually(PATIENCE, through), "publishing works again");
     }
 
-    /// Ends it and says what it did.
+    /// Stops the thread and returns its statistics.
     pub fn finish(self) -> Tally {
         drop(self.stop);
         self.thread.join().unwrap()
@@ -134,7 +134,7 @@ impl Load {
 }
 
 impl Tally {
-    /// Whether every message got its id.
+    /// Returns whether every message in the batch was stored.
     fn publish_batch(&mut self, publisher: &Publisher, log: &Recorder) -> bool {
         let keys: Vec<(u32, String)> = (0..PARTITIONS)
             .flat_map(|p| (0..KEYS).map(move |k| (p, format!("key-{p}-{k}"))))

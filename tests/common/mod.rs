@@ -1,5 +1,4 @@
-//! What the programs have in common that prove something about processes and servers which come and go.
-//! Each says how many `PARTITIONS` its topic has, and takes the parts that it needs.
+//! Fixtures shared by the multi-process tests. Each test binary defines its own `PARTITIONS`.
 #![allow(dead_code)]
 
 pub mod dice;
@@ -19,24 +18,22 @@ use crate::PARTITIONS;
 pub const TOPIC: &str = "orders";
 pub const CONSUMER: &str = "billing";
 
-/// How long anything may take that should take no time: generous, since machines can be slow.
+/// Timeout for operations that are normally fast. Generous to allow for slow machines.
 pub const PATIENCE: Duration = Duration::from_mins(1);
 
-/// How much later than it should a thread may get to its work on a machine with too much to do.
+/// Allowance for scheduling delays on an overloaded machine.
 pub const SLACK: Duration = Duration::from_millis(400);
 
-/// Held by the test whose turn it is.
+/// Takes the lock that makes tests run serially.
 pub fn turn() -> MutexGuard<'static, ()> {
     static TURN: Mutex<()> = Mutex::new(());
     TURN.lock()
 }
 
-/// Where the stored positions lie.
 pub fn positions_key() -> String {
     format!("re:p:{{{TOPIC}}}:{CONSUMER}")
 }
 
-/// Where the claims lie.
 pub fn ownership_key() -> String {
     format!("re:o:{{{TOPIC}}}:{CONSUMER}")
 }
@@ -49,7 +46,7 @@ pub fn number_from_env(name: &str) -> Option<u64> {
     )
 }
 
-/// A topic that is never trimmed, so that whatever is missing was lost.
+/// Connects with trimming effectively disabled, so that a missing message is a real loss.
 pub fn open(url: &str) -> Streams {
     Streams::open(settings(url)).unwrap()
 }

@@ -1,4 +1,4 @@
-//! This test program run again, as something to kill.
+//! Re-executes the test binary as a child process that tests can kill.
 
 use std::{
     env,
@@ -7,12 +7,12 @@ use std::{
 
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
-/// A process of one's own, killed on drop.
+/// A child process that is killed on drop.
 pub struct Process(pub Child);
 
 impl Process {
-    /// Runs the test called `entry` alone, with variables that tell it to be no test. Standard output is
-    /// thrown away; standard input is a pipe that ends when this process does.
+    /// Runs only the test `entry`, with the environment variables `vars`. Stdout is discarded.
+    /// Stdin is a pipe that closes when the parent exits.
     pub fn start(entry: &str, vars: &[(&str, &str)]) -> Self {
         let child = Command::new(env::current_exe().unwrap())
             .args(["--exact", entry, "--nocapture"])
@@ -23,30 +23,32 @@ impl Process {
         Self(child.unwrap())
     }
 
-    /// How it ended, if it has.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         self.0.try_wait().unwrap()
     }
 
-    /// Kills it with SIGKILL, and fails the test if it was dead already.
+    /// Sends SIGKILL. Panics if the process has already exited.
     #[track_caller]
     pub fn kill(mut self) {
-        assert_eq!(self.ended(), None, "it lived until now");
+        assert_eq!(self.ended(), None, "the process exited early");
     }
 
-    /// Stops it (SIGSTOP); returns when it stands still.
+    /// Sends SIGSTOP and waits until the process has stopped.
     pub fn freeze(&self) {
         self.signal(Signal::STOP);
         let stopped = waitpid(Some(Pid::from_child(&self.0)), WaitOptions::UNTRACED);
-        assert!(stopped.unwrap().unwrap().1.stopped(), "it lived until now");
+        assert!(
+            stopped.unwrap().unwrap().1.stopped(),
+            "the process exited early"
+        );
     }
 
-    /// Lets it go on.
+    /// Sends SIGCONT.
     pub fn thaw(&self) {
         self.signal(Signal::CONT);
     }
 
-    /// Asks it to end (SIGTERM).
+    /// Sends SIGTERM.
     pub fn terminate(&self) {
         self.signal(Signal::TERM);
     }

@@ -1,4 +1,4 @@
-//! A strict reader of the text that Prometheus reads: anything that is not as the format has it is refused.
+//! A strict parser for the Prometheus text exposition format.
 #![allow(unreachable_pub, dead_code)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,25 +6,25 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Labels, and the value.
 pub type Series = (BTreeMap<String, String>, f64);
 
-/// Ranges by their ends, the sum and the count.
+/// Buckets as `(upper bound, count)`, then the sum and the total count.
 type Ranges = (Vec<(f64, f64)>, Option<f64>, Option<f64>);
 
-/// A metric with all that belongs to it.
+/// A metric family.
 #[derive(Debug, Default)]
 pub struct Family {
     pub help: String,
     pub kind: String,
-    /// By the name in the line: that of the family, or with `_bucket`, `_sum` or `_count` behind it.
+    /// Samples with their names, including any `_bucket`, `_sum` or `_count` suffix.
     pub series: Vec<(String, Series)>,
 }
 
-/// Reads a whole text, families by their names.
+/// Parses `text` into metric families by name.
 pub fn parse(text: &str) -> Result<BTreeMap<String, Family>, String> {
     let mut families: BTreeMap<String, Family> = BTreeMap::new();
     let mut current = String::new();
     let mut seen = BTreeSet::new();
     if !text.is_empty() && !text.ends_with('\n') {
-        return Err("the last line does not end".into());
+        return Err("missing final newline".into());
     }
     for line in text.lines() {
         let fail = |why: &str| Err(format!("{why}: {line}"));
@@ -39,7 +39,7 @@ pub fn parse(text: &str) -> Result<BTreeMap<String, Family>, String> {
                 ..Family::default()
             };
             if families.insert(current.clone(), family).is_some() {
-                return fail("a second head");
+                return fail("duplicate HELP line");
             }
         } else if let Some(kind) = line.strip_prefix("# TYPE ") {
             let Some((name, kind)) = kind.split_once(' ') else {
@@ -47,19 +47,19 @@ pub fn parse(text: &str) -> Result<BTreeMap<String, Family>, String> {
             };
             let family = families.get_mut(name).filter(|_| name == current);
             let Some(family) = family.filter(|f| f.kind.is_empty() && f.series.is_empty()) else {
-                return fail("a type out of place");
+                return fail("misplaced TYPE line");
             };
             if !["counter", "gauge", "histogram"].contains(&kind) {
                 return fail("an unknown type");
             }
             if (kind == "counter") != name.ends_with("_total") {
-                return fail("_total is of counters, and of all of them");
+                return fail("a name must end in _total if and only if it is a counter");
             }
             kind.clone_into(&mut family.kind);
         } else {
             let (name, labels, value) = sample(line).map_err(|e| format!("{e}: {line}"))?;
             let Some(family) = families.get_mut(&current) else {
-                return fail("a sample before any head");
+                return fail("sample before the first HELP line");
             };
             let rest = name.strip_prefix(&*current);
             let belongs = match &*family.kind {
@@ -67,13 +67,13 @@ pub fn parse(text: &str) -> Result<BTreeMap<String, Family>, String> {
                 _ => rest == Some(""),
             };
             if !belongs {
-                return fail("a sample out of place");
+                return fail("sample outside its family");
             }
             if !seen.insert((name.clone(), labels.clone())) {
-                return fail("a series twice");
+                return fail("duplicate series");
             }
             if family.kind != "gauge" && value < 0.0 {
-                return fail("less than nothing");
+                return fail("negative value");
             }
             family.series.push((name, (labels, value)));
         }
@@ -94,7 +94,7 @@ fn check_name(name: &str, also: char) -> Result<(), String> {
         c.is_ascii_alphabetic() || c == '_' || c == also || i > 0 && c.is_ascii_digit()
     };
     if name.is_empty() || !name.chars().enumerate().all(fine) {
-        return Err(format!("no name: {name:?}"));
+        return Err(format!("invalid name: {name:?}"));
     }
     Ok(())
 }
@@ -115,12 +115,12 @@ fn sample(line: &str) -> Result<(String, BTreeMap<String, String>, f64), String>
                 escaped = c == '\\' && !escaped;
                 ends
             });
-            let (value, after) = after.split_at(end.ok_or("a label without an end")?);
+            let (value, after) = after.split_at(end.ok_or("unterminated label value")?);
             if labels
                 .insert(label.into(), unescape(value, true)?)
                 .is_some()
             {
-                return Err("a label twice".into());
+                return Err("duplicate label".into());
             }
             match after.as_bytes().get(1) {
                 Some(b',') => rest = &after[2..],
@@ -128,14 +128,16 @@ fn sample(line: &str) -> Result<(String, BTreeMap<String, String>, f64), String>
                     rest = &after[2..];
                     break;
                 }
-                _ => return Err("labels that do not end".into()),
+                _ => return Err("unterminated label set".into()),
             }
         }
     }
-    let value = rest.strip_prefix(' ').ok_or("no blank before the value")?;
+    let value = rest
+        .strip_prefix(' ')
+        .ok_or("missing space before the value")?;
     let number: f64 = value.parse().map_err(|e| format!("{e}"))?;
     if !number.is_finite() || value.contains(char::is_whitespace) {
-        return Err("no number".into());
+        return Err("invalid number".into());
     }
     Ok((name.into(), labels, number))
 }
@@ -149,7 +151,7 @@ fn unescape(text: &str, quotes: bool) -> Result<String, String> {
                 (Some('\\'), _) => out.push('\\'),
                 (Some('n'), _) => out.push('\n'),
                 (Some('"'), true) => out.push('"'),
-                (other, _) => return Err(format!("{other:?} was escaped")),
+                (other, _) => return Err(format!("invalid escape {other:?}")),
             },
             ('"', true) => return Err("a quote was not escaped".into()),
             _ => out.push(c),
@@ -175,7 +177,7 @@ fn check_histogram(name: &str, family: &Family) -> Result<(), String> {
             }
             ("_sum", None) => of.1 = Some(*value),
             ("_count", None) => of.2 = Some(*value),
-            _ => return Err(format!("{line} has no place in a histogram")),
+            _ => return Err(format!("unexpected histogram sample {line}")),
         }
     }
     for (labels, (buckets, sum, count)) in by_labels {
@@ -183,7 +185,7 @@ fn check_histogram(name: &str, family: &Family) -> Result<(), String> {
         let last = buckets.last().copied();
         if !grows || last != count.map(|n| (f64::INFINITY, n)) || sum.is_none() {
             return Err(format!(
-                "{name}{labels:?} is no histogram: {buckets:?} {sum:?} {count:?}"
+                "invalid histogram {name}{labels:?}: {buckets:?} {sum:?} {count:?}"
             ));
         }
     }
@@ -191,7 +193,7 @@ fn check_histogram(name: &str, family: &Family) -> Result<(), String> {
 }
 
 #[test]
-fn what_is_wrong_is_refused() {
+fn parser_rejects_malformed_input() {
     let fine = "# HELP a_total A \\\\ b.\n# TYPE a_total counter\na_total{x=\"q\\\"\\\\\\n\",y=\"\"} 1\na_total{x=\"\",y=\"\"} 2.5\n";
     let families = parse(fine).unwrap();
     let family = &families["a_total"];

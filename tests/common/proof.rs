@@ -1,4 +1,4 @@
-//! The logs of a test and what they prove.
+//! Records published and processed messages and checks them against each other.
 
 use std::{
     fs,
@@ -10,7 +10,7 @@ use streamlane::{
     testing::{Checker, Event, Kind, Line, PrivateServer, Recorder, Reply, Report, Rules},
 };
 
-/// Log files beside a server's own; they go when it goes.
+/// Event logs in the server's directory, which is deleted with the server.
 pub struct Logs {
     pub published: PathBuf,
     pub handled: PathBuf,
@@ -21,7 +21,7 @@ impl Logs {
         Self::named(server.dir(), "")
     }
 
-    /// One of several pairs in a directory.
+    /// Uses a file name prefix so that several pairs of logs can share a directory.
     pub fn named(dir: &Path, prefix: &str) -> Self {
         let path = |name| dir.join(format!("{prefix}{name}.log"));
         Self {
@@ -34,12 +34,12 @@ impl Logs {
         Recorder::append(path).unwrap()
     }
 
-    /// Everything that workers have written down, or was written down about them.
+    /// Calls `f` for each worker event, including kills.
     pub fn each_handled(&self, f: impl FnMut(Event<'_>)) {
         Self::each(&self.handled, f);
     }
 
-    /// Everything that was published, or may have been.
+    /// Calls `f` for each publish that succeeded or has an unknown outcome.
     pub fn each_published(&self, f: impl FnMut(Event<'_>)) {
         Self::each(&self.published, f);
     }
@@ -53,7 +53,7 @@ impl Logs {
         }
     }
 
-    /// Compares what was published with what was handled.
+    /// Asserts that the processed messages match the published ones under `rules`.
     #[track_caller]
     pub fn check(&self, rules: Rules) -> Report {
         let mut checker = Checker::new(rules);
@@ -66,9 +66,9 @@ impl Logs {
     }
 }
 
-/// What happened to a message that says a number, by that number instead of its id: so a number that was
-/// stored twice is a double. It is also its own key, so that what is uncertain about one does not make up
-/// for another.
+/// Creates an event identified by `number` instead of the entry ID, so that storing a number twice
+/// counts as a duplicate. The number is also the key, so an unknown outcome applies only to that
+/// message.
 pub fn numbered(kind: Kind, topic: &str, number: u64) -> Event<'_> {
     Event {
         key: number.to_string().into_bytes().into(),
@@ -76,7 +76,7 @@ pub fn numbered(kind: Kind, topic: &str, number: u64) -> Event<'_> {
     }
 }
 
-/// The same by its id.
+/// Like `numbered`, but identified by the entry ID.
 pub fn by_id(kind: Kind, topic: &str, id: StreamId, number: u64) -> Event<'_> {
     Event {
         id: (id.ms(), id.seq()),
@@ -84,7 +84,7 @@ pub fn by_id(kind: Kind, topic: &str, id: StreamId, number: u64) -> Event<'_> {
     }
 }
 
-/// What a stream says: the ids of its entries, and the numbers in their bodies.
+/// Returns the ID and numeric body of each entry in `stream`.
 pub fn said(server: &PrivateServer, stream: &str) -> Vec<(StreamId, u64)> {
     let range = server.command(&["XRANGE", stream, "-", "+"]).unwrap();
     let entry = |e: &Reply| {

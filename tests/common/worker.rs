@@ -1,4 +1,4 @@
-//! The process that gets killed: this test program run again, told what to do by its environment.
+//! A consumer in a child process, configured through an environment variable.
 
 use std::{
     env,
@@ -20,69 +20,67 @@ use streamlane::{
 use super::{CONSUMER, PATIENCE, TOPIC, process::Process, proof::Logs, settings};
 use crate::PARTITIONS;
 
-/// Where a worker finds its [`Job`].
+/// Environment variable that holds the [`Job`] as JSON.
 const JOB: &str = "STREAMLANE_WORKER_JOB";
 
-/// How a worker consumes.
+/// Configuration of a worker.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Job {
     pub url: String,
     pub log: PathBuf,
-    /// Made when it owns as much as it waits for.
+    /// File that the worker creates once it owns enough partitions.
     pub ready: PathBuf,
-    /// What the library says to this worker.
+    /// File that receives the library's log output.
     pub lines: PathBuf,
-    /// What tells this process from its predecessors.
+    /// Unique name of this process.
     pub instance: String,
-    /// The name that its claims go by, which a successor may share.
+    /// Pod name, which a restarted process may reuse.
     pub pod: String,
-    /// How many partitions it is to own before it is ready.
+    /// Number of partitions to acquire before reporting ready.
     pub waits_for: u32,
-    /// How long its claims last, and how often they are renewed.
+    /// Lease TTL and renewal interval.
     pub lease: (Duration, Duration),
-    /// Which of how many it is, where partitions are divided by numbers.
+    /// `(index, count)` for static assignment.
     pub place: Option<(u32, u32)>,
     pub keeps: Keeps,
-    /// Whether it handles batches, or else messages.
+    /// Uses a batch handler instead of a message handler.
     pub batches: bool,
-    /// How long a message takes.
+    /// Processing time per message.
     pub work: Duration,
-    /// Whether messages that [fail](fails) there are, each of which becomes a dead letter.
+    /// Fails and dead-letters the messages selected by [`fails`].
     pub parks: bool,
-    /// The body of the message at which a handler call never returns.
+    /// Message body on which the handler hangs.
     pub hangs_at: Option<String>,
-    /// The body of the message that is not handled until a stop, and then given up.
+    /// Message body on which the handler waits for cancellation and then fails.
     pub gives_up_at: Option<String>,
-    /// The body of the message at which the process aborts, after so long.
+    /// Message body on which the process aborts, and the delay before it does.
     pub aborts_at: Option<(String, Duration)>,
-    /// The body of the message that takes so long.
+    /// Message body that is slow to process, and its processing time.
     pub slow_at: Option<(String, Duration)>,
-    /// How often a message may be handed over in vain, where that is not the default.
+    /// Overrides `MaxDeliveries`.
     pub max_deliveries: Option<u32>,
-    /// After how long a partition is given to another instance whose handler does not come back.
+    /// Releases a partition after its handler has stalled for this long.
     pub hands_over_after: Option<Duration>,
-    /// Whether a group keeps what is finished.
+    /// Uses a consumer group instead of positions.
     pub queue: Option<Queue>,
 }
 
-/// How the members of a group are given messages.
+/// Delivery mode of a consumer group.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Queue {
-    /// Each partition has one owner, and what fails is [parked](Job::parks).
+    /// One owner per partition. [`Job::parks`] controls failures.
     Leased,
-    /// Whoever is free is given them, and what fails is what its [`Lot`] says.
+    /// Any member can receive any message. [`Lot`] controls failures.
     Work,
 }
 
-/// What becomes of a message that is work.
+/// The handler's result for a work queue message, derived from its key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lot {
     Good,
-    /// It fails whenever it is handled.
     Bad,
-    /// It fails at its first attempt.
     GoodLater,
-    /// The handler asks for a dead letter.
+    /// The handler requests dead-lettering.
     Hopeless,
 }
 
@@ -97,20 +95,20 @@ impl Lot {
     }
 }
 
-/// How often a [bad](Lot::Bad) message is handed over again.
+/// Retry limit of the work queue.
 pub const RETRIES: u32 = 2;
 
-/// When positions are stored.
+/// When positions are committed.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub enum Keeps {
-    /// As it is when nothing is set.
+    /// The library default.
     Default,
     Within(Duration),
     EachMessage,
 }
 
 impl Job {
-    /// One who is alone, whose successor has to wait for no longer than a moment.
+    /// Configures a single worker, with a short lease so that its replacement takes over quickly.
     pub fn new(server: &PrivateServer, logs: &Logs, instance: impl Into<String>) -> Self {
         let instance = instance.into();
         Self {
@@ -137,7 +135,7 @@ impl Job {
         }
     }
 
-    /// The same for the next process, which gets stuck nowhere.
+    /// Copies the configuration for a replacement process that does not hang.
     pub fn again(&self, instance: &str) -> Self {
         Self {
             instance: instance.into(),
@@ -207,16 +205,16 @@ impl Job {
     }
 }
 
-/// Whether a message of this key fails whenever it is handled.
+/// Returns whether messages with this key always fail.
 pub fn fails(key: &[u8]) -> bool {
     key.ends_with(b"-0")
 }
 
-/// A worker on one partition, from the claim to its end.
+/// The handler for one partition during one lease.
 struct Tenure {
     shared: Arc<(Job, Recorder)>,
-    /// When it began: handlers are made after the claim, and claims follow one another. That they do is
-    /// for the server's own log to say.
+    /// Creation time. Handlers are created after the lease is acquired, so this orders the owners.
+    /// The lease order itself is checked against the AOF.
     epoch: u64,
 }
 
@@ -246,26 +244,26 @@ impl Tenure {
             thread::sleep(job.work);
         }
         if job.queue.is_some() && m.is_cancelled() {
-            return Err("it may be another's by now".into());
+            return Err("cancelled".into());
         }
         if job.queue == Some(Queue::Work) {
             match Lot::of(m.key().as_bytes()) {
-                Lot::Bad => return Err("for good".into()),
-                Lot::GoodLater if m.attempt() == 1 => return Err("not yet".into()),
-                Lot::Hopeless => return Err("for good").or_dead_letter(),
+                Lot::Bad => return Err("permanent failure".into()),
+                Lot::GoodLater if m.attempt() == 1 => return Err("transient failure".into()),
+                Lot::Hopeless => return Err("permanent failure").or_dead_letter(),
                 Lot::Good | Lot::GoodLater => {}
             }
         }
         if job.parks && fails(m.key().as_bytes()) {
-            // Some are dead letters because the handler says so, the others at their second failure.
+            // Cover both explicit dead-lettering and exhausted retries.
             let asks = m.id().ms().is_multiple_of(2);
             if asks || m.attempt() > 1 {
                 self.record(Kind::Parked, m);
             }
             return if asks {
-                Err("for good").or_dead_letter()
+                Err("permanent failure").or_dead_letter()
             } else {
-                Err("for good".into())
+                Err("permanent failure".into())
             };
         }
         self.record(Kind::Handled, m);
@@ -284,7 +282,7 @@ impl Tenure {
     }
 }
 
-/// Writes down what the library says.
+/// Writes the library's log to a file.
 struct Lines(File);
 
 impl log::Log for Lines {
@@ -301,7 +299,7 @@ impl log::Log for Lines {
     fn flush(&self) {}
 }
 
-/// No test: the worker's way in. Without a job there is nothing to do.
+/// Entry point of the child process. Does nothing in a normal test run.
 #[test]
 fn entry() {
     let Ok(job) = env::var(JOB) else { return };
@@ -312,18 +310,21 @@ fn entry() {
     let (ready, waits_for) = (job.ready.clone(), job.waits_for as usize);
     let consumer = job.start();
     let owns = || consumer.owned().len() >= waits_for;
-    assert!(eventually(PATIENCE, owns), "it owns its partitions");
+    assert!(
+        eventually(PATIENCE, owns),
+        "the worker should acquire its partitions"
+    );
     fs::write(ready, "").unwrap();
     let mut order = String::new();
     io::stdin().read_line(&mut order).unwrap();
     match order.trim_end() {
         "stop" => drop(consumer.stop()),
         "drain" => drop(consumer.drain(PATIENCE).unwrap()),
-        _ => process::exit(2), // the test is dead
+        _ => process::exit(2), // The parent has exited.
     }
 }
 
-/// A worker, seen by the test that started it.
+/// The parent's handle to a worker process.
 pub struct Worker {
     pub job: Job,
     process: Process,
@@ -336,15 +337,14 @@ impl Worker {
         Self { job, process }
     }
 
-    /// Waits until it owns what it waits for.
+    /// Waits until the worker has acquired its partitions.
     #[track_caller]
     pub fn await_ready(&self) {
         let ready = || self.job.ready.exists();
         assert!(eventually(PATIENCE, ready), "{} starts", self.job.instance);
     }
 
-    /// Kills it with SIGKILL. Notes the last moment at which it was surely alive, for what it handled
-    /// before, and the first at which it was not, for what it handled in between.
+    /// Sends SIGKILL. Records the kill before and after, to cover messages processed in between.
     #[track_caller]
     pub fn kill(self) {
         let Self { job, process } = self;
@@ -353,8 +353,7 @@ impl Worker {
         mark(&job);
     }
 
-    /// Waits until it has aborted, or owns everything and has handled all there is, as `done` tells. True when
-    /// it died.
+    /// Waits until the worker exits or `done` returns true. Returns whether it exited.
     #[track_caller]
     pub fn await_death(&mut self, mut done: impl FnMut() -> bool) -> bool {
         let mut died = false;
@@ -362,37 +361,36 @@ impl Worker {
             died = self.process.ended().is_some();
             died || done()
         });
-        assert!(either, "{} dies or gets through", self.job.instance);
+        assert!(either, "{} should abort or finish", self.job.instance);
         if died {
             mark(&self.job);
         }
         died
     }
 
-    /// Freezes it (SIGSTOP), with the same notes.
+    /// Sends SIGSTOP and records it like a kill.
     pub fn freeze(&self) {
         mark(&self.job);
         self.process.freeze();
         mark(&self.job);
     }
 
-    /// Lets it go on.
     pub fn thaw(&self) {
         self.process.thaw();
     }
 
-    /// What the library has said to it so far.
+    /// Returns the worker's log output so far.
     pub fn lines(&self) -> String {
         fs::read_to_string(&self.job.lines).unwrap_or_default()
     }
 
-    /// Tells it to `stop` or to `drain`.
+    /// Sends the command `stop` or `drain`.
     pub fn tell(&mut self, order: &str) {
         let stdin = self.process.0.stdin.as_mut().unwrap();
         writeln!(stdin, "{order}").unwrap();
     }
 
-    /// Waits until it has ended as it was told.
+    /// Waits for a successful exit.
     #[track_caller]
     pub fn await_end(&mut self) {
         let mut ended = None;
@@ -400,11 +398,11 @@ impl Worker {
             ended = self.process.ended();
             ended.is_some()
         });
-        assert!(in_time, "{} ends", self.job.instance);
+        assert!(in_time, "{} should exit", self.job.instance);
         assert!(ended.as_ref().is_some_and(ExitStatus::success), "{ended:?}");
     }
 
-    /// Lets it handle everything there is, and end.
+    /// Drains the worker and waits for it to exit.
     #[track_caller]
     pub fn drain(mut self) {
         self.await_ready();
@@ -413,7 +411,7 @@ impl Worker {
     }
 }
 
-/// Notes that whoever does this job has come to its end about now.
+/// Records a kill event for the worker.
 fn mark(job: &Job) {
     let log = Recorder::append(&job.log).unwrap();
     log.record(&Event::killed(&job.instance)).unwrap();

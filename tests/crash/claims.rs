@@ -1,5 +1,5 @@
-//! Claims on ids while those who hold them are lost: work that is begun at most once is never done twice,
-//! and work under a claim is done in the end, and twice only where its first worker was lost.
+//! Idempotency under crashes. Work guarded by `try_begin` runs at most once. Work guarded by
+//! `claim` runs at least once, and is repeated only after a crash.
 
 use std::{
     array,
@@ -26,21 +26,21 @@ use crate::{
     turn, untrimmed,
 };
 
-/// Where a worker finds its server, and the directory of its logs.
+/// Environment variables with the server URL and the log directory.
 const URL: &str = "STREAMLANE_CLAIM_URL";
 const DIR: &str = "STREAMLANE_CLAIM_DIR";
 
-/// How long a claim stands: longer than the work takes anywhere.
+/// Claim TTL, well above the processing time.
 const CLAIM: Duration = Duration::from_secs(3);
 const DONE: Duration = Duration::from_hours(1);
 
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// What the work is: a message to a topic for each of the two ways to claim.
+/// Output topics for `try_begin` and `claim`, respectively.
 const TOPICS: [&str; 2] = ["once-or-never", "until-done"];
 
 #[test]
-fn of_two_killed_workers_none_does_again_what_was_begun_and_all_that_was_claimed_gets_done() {
+fn idempotency_guarantees_hold_when_workers_are_killed() {
     let _turn = turn();
     let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(20);
     let mut dice = Dice::new("claims");
@@ -56,7 +56,7 @@ fn of_two_killed_workers_none_does_again_what_was_begun_and_all_that_was_claimed
     check(&server, kills + 2);
 }
 
-/// No test: a worker's way in.
+/// Entry point of the child process.
 #[test]
 fn entry() {
     let (Ok(url), Ok(dir)) = (env::var(URL), env::var(DIR)) else {
@@ -68,14 +68,14 @@ fn entry() {
         for done in [worker.begin(n), worker.claim(n)] {
             if let Err(e) = done {
                 eprintln!("{n}: {e}");
-                process::abort(); // found dead by the test
+                process::abort(); // The parent detects the early exit.
             }
         }
     }
 }
 
 #[test]
-fn claims_outlive_a_killed_server_and_lost_answers_make_nothing_happen_twice() {
+fn idempotency_guarantees_hold_when_server_is_killed() {
     let _turn = turn();
     let outages = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(4);
     let mut dice = Dice::new("claims through outages");
@@ -110,7 +110,7 @@ fn claims_outlive_a_killed_server_and_lost_answers_make_nothing_happen_twice() {
 }
 
 struct Worker {
-    /// For each of the two ways.
+    /// One element per entry of `TOPICS`.
     ids: [Idempotency; 2],
     publishers: [Publisher; 2],
     logs: [Recorder; 2],
@@ -130,7 +130,7 @@ impl Worker {
         }
     }
 
-    /// Once, or never when it is lost in between.
+    /// Runs the work at most once.
     fn begin(&self, n: u64) -> Result<()> {
         if self.ids[0].try_begin(n.to_string(), DONE)? {
             self.work(0, n)?;
@@ -139,7 +139,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Again, should it be lost in between.
+    /// Runs the work at least once.
     fn claim(&self, n: u64) -> Result<()> {
         if let Sight::Mine(claim) = self.ids[1].claim(n.to_string(), CLAIM)? {
             self.work(1, n)?;
@@ -149,7 +149,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Takes so long that workers are mostly lost in the middle of it.
+    /// Sleeps so that most kills interrupt the work.
     fn work(&self, way: usize, n: u64) -> Result<()> {
         thread::sleep(PAUSE);
         self.note(way, Kind::Unknown, n);
@@ -169,7 +169,7 @@ fn stream(topic: &str) -> String {
     format!("re:s:{{{topic}}}:0")
 }
 
-/// The largest number that anybody has begun with, in either way: a worker may be lost between the two.
+/// Returns the highest number started in either mode; a kill can fall between the two.
 fn begun(dir: &Path) -> u64 {
     let logs = TOPICS.map(|topic| Logs::named(dir, topic).published);
     let logs = logs.map(|log| std::fs::read(log).unwrap_or_default());
@@ -182,8 +182,8 @@ fn begun(dir: &Path) -> u64 {
     numbers.max().unwrap_or(0)
 }
 
-/// Does what the lost have left undone once their claims are over, and compares with what was told. So many
-/// were lost, workers or calls.
+/// Completes abandoned work once its claims expire, then checks the history. `lost` is the number
+/// of killed workers or failed calls.
 #[track_caller]
 fn check(server: &PrivateServer, lost: u64) {
     let all = 0..=begun(server.dir());
@@ -203,7 +203,10 @@ fn check(server: &PrivateServer, lost: u64) {
         }
         missing.is_empty()
     };
-    assert!(eventually(PATIENCE, whole), "claims of the lost run out");
+    assert!(
+        eventually(PATIENCE, whole),
+        "abandoned claims should expire"
+    );
     let reports = numbers().into_iter().zip(TOPICS).map(|(numbers, topic)| {
         let logs = Logs::named(server.dir(), topic);
         let handled = Logs::recorder(&logs.handled);
@@ -213,7 +216,7 @@ fn check(server: &PrivateServer, lost: u64) {
         }
         logs.check(Rules {
             ordered: false,
-            // judged below
+            // Checked below.
             doubles: Duration::MAX,
             ..Rules::default()
         })

@@ -1,5 +1,4 @@
-//! Processes that schedule messages and move them, killed again and again: each message once, none before
-//! it is due.
+//! Delayed messages are published exactly once and never early, even if schedulers are killed.
 
 use std::{
     collections::BTreeMap,
@@ -19,15 +18,15 @@ use crate::{
     PARTITIONS, PATIENCE, TOPIC, dice::Dice, number_from_env, open, process::Process, turn,
 };
 
-/// Where a process finds its server, and what it writes down.
+/// Environment variables with the server URL and the log path.
 const URL: &str = "STREAMLANE_DELAYS_URL";
 const LOG: &str = "STREAMLANE_DELAYS_LOG";
 
-/// The longest delay of a message: longer than a process lives, and than the lease of a mover.
+/// Maximum delay. Exceeds both a process's lifetime and the scheduler lease.
 const LONGEST_MS: u64 = 4000;
 
 #[test]
-fn each_delayed_message_comes_once_whoever_is_killed() {
+fn delayed_messages_are_published_once_despite_kills() {
     let _turn = turn();
     let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(20);
     let mut dice = Dice::new("delays");
@@ -43,14 +42,14 @@ fn each_delayed_message_comes_once_whoever_is_killed() {
     dice.wait_ms(200..600);
     let [one, other] = workers;
     one.kill();
-    // The one that is left has everything to do, and schedules on; so it goes, too, and a fresh one comes.
+    // Kill the second process too, since it keeps scheduling. This process publishes the backlog.
     other.kill();
     let streams = open(&url);
     let _publisher = streams.publisher(TOPIC).unwrap();
     let int = |args: &[&str]| server.command(args).unwrap().int().unwrap();
     let (bucket, items) = (format!("re:dl:{{{TOPIC}}}"), format!("re:di:{{{TOPIC}}}"));
     let empty = || int(&["EXISTS", &bucket, &items]) == 0;
-    assert!(eventually(PATIENCE, empty), "everything is moved");
+    assert!(eventually(PATIENCE, empty), "the delay queue should drain");
 
     let mut published: BTreeMap<String, StreamId> = BTreeMap::new();
     for p in 0..PARTITIONS {
@@ -59,12 +58,12 @@ fn each_delayed_message_comes_once_whoever_is_killed() {
             let id = entry.items()[0].text().parse().unwrap();
             let body = entry.items()[1].items()[1].text();
             let twice = published.insert(body.clone(), id);
-            assert_eq!(twice, None, "{body} came twice");
+            assert_eq!(twice, None, "{body} was published twice");
         }
     }
     let scheduled = fs::read_to_string(log).unwrap();
     let mut late = Vec::new();
-    // A process may die in the middle of its last line.
+    // Ignore lines truncated by a kill.
     let whole = scheduled
         .lines()
         .filter_map(|l| l.strip_suffix('.')?.split_once(' '));
@@ -73,28 +72,32 @@ fn each_delayed_message_comes_once_whoever_is_killed() {
         let id = published
             .get(body)
             .unwrap_or_else(|| panic!("{body} was lost"));
-        assert!(id.ms() >= due, "{body} came {} ms too soon", due - id.ms());
+        assert!(
+            id.ms() >= due,
+            "{body} was published {} ms early",
+            due - id.ms()
+        );
         late.push(id.ms() - due);
     }
     late.sort_unstable();
     let (n, all) = (late.len(), published.len());
     assert!(n > 100 && all >= n, "{n} of {all}");
     eprintln!(
-        "delays: {all} messages, {n} of them answered for, {kills} kills; late by {} ms in the middle, {} ms \
-         for one in ten, {} ms at most",
+        "delays: {all} messages, {n} acknowledged, {kills} kills; lateness p50 {} ms, p90 {} \
+         ms, max {} ms",
         late[n / 2],
         late[n * 9 / 10],
         late[n - 1]
     );
 }
 
-/// No test: the way in of a process that schedules and moves.
+/// Entry point of the child process.
 #[test]
 fn entry() {
     let (Ok(url), Ok(log)) = (env::var(URL), env::var(LOG)) else {
         return;
     };
-    // until the test is dead
+    // Exit when the parent closes stdin.
     thread::spawn(|| {
         io::stdin().lock().lines().for_each(drop);
         process::exit(0);

@@ -1,5 +1,5 @@
-//! Messages that kill their process, or never come back: they are given up after so many deliveries, and
-//! nothing else is, whatever dies around it.
+//! A message that crashes or hangs its handler is dead-lettered after `MaxDeliveries`. Other
+//! messages are unaffected.
 
 use std::{collections::BTreeMap, fs, ops::Range, time::Duration};
 
@@ -16,19 +16,19 @@ use crate::{
 };
 
 const INTERVAL: Duration = Duration::from_millis(50);
-/// Of deaths nobody can know at once how old the last handled message was.
+/// Extra allowance for duplicates, because an abort is recorded only once the parent detects it.
 const EXPOSED: Duration = Duration::from_secs(1);
 const KILLER: &str = "killer";
 
 #[test]
-fn a_message_that_kills_its_process_becomes_a_dead_letter_and_its_neighbours_are_handled() {
+fn only_the_crashing_message_is_dead_lettered() {
     let _turn = turn();
     for (batches, keeps, at, most) in [
         (false, Keeps::Within(INTERVAL), 20, 4),
         (true, Keeps::Within(INTERVAL), 20, 4),
         (false, Keeps::EachMessage, 20, 4),
         (true, Keeps::EachMessage, 0, 5),
-        (false, Keeps::Default, 0, 20), // as is default
+        (false, Keeps::Default, 0, 20), // 20 is the default.
         (true, Keeps::Default, 29, 1),
     ] {
         let scene = Scene::new();
@@ -45,22 +45,22 @@ fn a_message_that_kills_its_process_becomes_a_dead_letter_and_its_neighbours_are
         let [letter] = &scene.letters()[..] else {
             panic!("{:?}", scene.letters())
         };
-        let case = format!("batches: {batches}, at {at}, most {most}: {deaths} deaths");
+        let case =
+            format!("batches: {batches}, index {at}, max deliveries {most}: {deaths} crashes");
         eprintln!("{case}");
         assert_eq!(letter.last_id, ids[at], "{case}");
         assert_eq!(letter.reason, Some(DeadLetterReason::Deliveries), "{case}");
         assert_eq!((letter.deliveries, letter.attempts), (most, 0), "{case}");
-        let said = format!("given out {most} times and nobody came back");
+        let said = format!("delivered {most} times without a result");
         assert!(letter.error.contains(&said), "{}", letter.error);
-        // Until it is known to be the one it may die with others on record.
+        // Up to three crashes are needed to isolate the message.
         assert!((most..=most + 3).contains(&deaths), "{case}");
         scene.check(&[ids[at]]);
     }
 }
 
-/// Recipe 58: restarts in the middle of its work do no harm to a message that is merely slow.
 #[test]
-fn a_slow_message_survives_five_kills_with_what_is_default() {
+fn slow_message_survives_five_kills_with_default_settings() {
     let _turn = turn();
     for parks in [true, false] {
         let scene = Scene::new();
@@ -83,9 +83,8 @@ fn a_slow_message_survives_five_kills_with_what_is_default() {
     }
 }
 
-/// What kills is told apart from what is at work in other partitions at that moment.
 #[test]
-fn a_slow_message_survives_a_killer_in_another_partition() {
+fn slow_message_is_not_blamed_for_crash_in_another_partition() {
     let _turn = turn();
     let scene = Scene::new();
     let killer = scene.publish_around(0)[0];
@@ -104,9 +103,8 @@ fn a_slow_message_survives_a_killer_in_another_partition() {
     scene.check(&[killer]);
 }
 
-/// A restart at leisure is no death, however often it hits the same message.
 #[test]
-fn handlers_that_give_up_at_a_stop_are_not_counted() {
+fn graceful_stop_does_not_count_as_failed_delivery() {
     let _turn = turn();
     let scene = Scene::new();
     let ids = scene.publish(0, 0..3);
@@ -124,7 +122,7 @@ fn handlers_that_give_up_at_a_stop_are_not_counted() {
         worker.tell("stop");
         worker.await_end();
         let on_record = scene.on_record(0);
-        assert!(on_record.ends_with(" 0"), "life {n}: {on_record}");
+        assert!(on_record.ends_with(" 0"), "run {n}: {on_record}");
     }
     Worker::start(job.again("last")).drain();
     assert!(scene.letters().is_empty());
@@ -132,7 +130,7 @@ fn handlers_that_give_up_at_a_stop_are_not_counted() {
 }
 
 #[test]
-fn a_handler_that_never_comes_back_does_not_wedge_one_instance_after_the_other() {
+fn hanging_message_is_dead_lettered_after_max_deliveries() {
     let _turn = turn();
     let scene = Scene::new();
     let ids = scene.publish_around(0);
@@ -151,9 +149,9 @@ fn a_handler_that_never_comes_back_does_not_wedge_one_instance_after_the_other()
     let a = job("a");
     a.await_ready();
     scene.await_started(ids[0], 1);
-    let b = job("b"); // which is given the partition
+    let b = job("b"); // Takes over the stalled partition.
     scene.await_started(ids[0], 2);
-    a.kill(); // as who watches its health does
+    a.kill(); // Simulates a failed liveness probe.
     let c = job("c");
     scene.await_started(ids[0], 3);
     b.kill();
@@ -166,12 +164,15 @@ fn a_handler_that_never_comes_back_does_not_wedge_one_instance_after_the_other()
     };
     assert_eq!((letter.last_id, letter.deliveries), (ids[0], 3));
     assert_eq!(letter.reason, Some(DeadLetterReason::Deliveries));
-    // whoever is stuck still does what else is to be done
+    // A stalled instance still processes its other partitions.
     let others: Vec<_> = (1..PARTITIONS)
         .map(|p| scene.publish(p, 100 * p..100 * p + 3)[2])
         .collect();
     let done = || (1..PARTITIONS).all(|p| scene.stored(p) == Some(others[p as usize - 1]));
-    assert!(eventually(PATIENCE, done), "the others are handled");
+    assert!(
+        eventually(PATIENCE, done),
+        "the other partitions should be processed"
+    );
     c.kill();
     d.tell("stop");
     d.await_end();
@@ -197,14 +198,14 @@ impl Scene {
         }
     }
 
-    /// Publishes messages of one key with these numbers as bodies.
+    /// Publishes the numbers as message bodies, all with the same key.
     fn publish(&self, partition: u32, numbers: Range<u32>) -> Vec<StreamId> {
         let key = format!("key-{partition}-x");
         let one = |n| self.publish_one(partition, &key, n);
         numbers.map(one).collect()
     }
 
-    /// Publishes messages to partition 0, of which that in this place has a key of its own.
+    /// Publishes 30 messages to partition 0, with the poison message at the given index.
     fn publish_around(&self, place: usize) -> Vec<StreamId> {
         let at = place as u32;
         let mut ids = self.publish(0, 0..at);
@@ -218,7 +219,7 @@ impl Scene {
         load::publish(&self.publisher, &self.log, partition, key, &body).unwrap()
     }
 
-    /// Starts one process after the other until one handles everything there is. Returns how many died.
+    /// Restarts the worker until all messages are committed. Returns the number of crashes.
     #[track_caller]
     fn live_until_through(&self, job: impl Fn(u32) -> Job) -> u32 {
         let last: BTreeMap<u32, StreamId> = (0..PARTITIONS)
@@ -233,7 +234,7 @@ impl Scene {
                 return life;
             }
         }
-        panic!("it dies for ever");
+        panic!("still crashing after 50 restarts");
     }
 
     fn last(&self, partition: u32) -> Option<StreamId> {
@@ -249,7 +250,7 @@ impl Scene {
         page.unwrap().letters
     }
 
-    /// What is on record of a partition.
+    /// Returns the stored delivery count record of a partition.
     fn on_record(&self, partition: u32) -> String {
         let (key, field) = (
             format!("{}:meta", positions_key()),
@@ -258,7 +259,7 @@ impl Scene {
         self.server.command(&["HGET", &key, &field]).unwrap().text()
     }
 
-    /// Waits until a message of partition 0 has been given to a handler so often.
+    /// Waits until a message of partition 0 has been delivered `times` times.
     #[track_caller]
     fn await_started(&self, id: StreamId, times: usize) {
         let at = format!(" {TOPIC} 0 {id} ");
@@ -269,18 +270,17 @@ impl Scene {
         };
         assert!(
             eventually(PATIENCE, started),
-            "{id} is handed over {times} times"
+            "{id} should be delivered {times} times"
         );
     }
 
-    /// The stored position of a partition.
     fn stored(&self, partition: u32) -> Option<StreamId> {
         let field = partition.to_string();
         let value = self.server.command(&["HGET", &positions_key(), &field]);
         value.unwrap().text().split('|').next()?.parse().ok()
     }
 
-    /// Everything was handled but for these of partition 0, which are dead letters without a handler's doing.
+    /// Asserts that all messages were processed except these poison messages of partition 0.
     #[track_caller]
     fn check(&self, given_up: &[StreamId]) {
         let log = Logs::recorder(&self.logs.handled);

@@ -1,4 +1,4 @@
-//! Two processes that forward one source, killed again and again: one copy of each message, in order.
+//! Two competing forwarders produce one copy of each message, in order, despite repeated kills.
 
 use std::{
     env,
@@ -17,16 +17,16 @@ use crate::{
     proof::Logs, settings, turn, untrimmed,
 };
 
-/// What is forwarded to, and how far.
+/// The target topic and the key of its high-water marks.
 const TARGET: &str = "shipping";
 const MARKS: &str = "re:{shipping}:state:forward:high-water";
 
-/// Where a worker finds the address of its server, and the name it consumes under.
+/// Environment variables with the server URL and the consumer name.
 const URL: &str = "STREAMLANE_FORWARD_URL";
 const NAME: &str = "STREAMLANE_FORWARD_NAME";
 
 #[test]
-fn two_killed_forwarders_make_one_copy_of_each_message() {
+fn forwarders_produce_one_copy_despite_kills() {
     let _turn = turn();
     let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(30);
     let mut dice = Dice::new("forwarders");
@@ -38,7 +38,7 @@ fn two_killed_forwarders_make_one_copy_of_each_message() {
     let url = server.url();
     let start = |name| Process::start("forwards::entry", &[(URL, &*url), (NAME, name)]);
     let mut workers = names.map(start);
-    // How far each partition was forwarded, which the two race to move.
+    // Both processes race to advance these high-water marks.
     let marks = || {
         let source = |p| format!("{TOPIC}:{p}");
         let get = |p| server.command(&["HGET", MARKS, &source(p)]);
@@ -81,12 +81,12 @@ fn two_killed_forwarders_make_one_copy_of_each_message() {
     eprintln!("forwarders: {total} messages, {kills} kills, one copy of each");
 }
 
-/// Of both topics, laid out alike.
+/// Connects with identical settings for both topics.
 fn open(url: &str) -> Streams {
     Streams::open(settings(url).with_topic(TARGET, untrimmed())).unwrap()
 }
 
-/// No test: the worker's way in.
+/// Entry point of the child process.
 #[test]
 fn entry() {
     let (Ok(url), Ok(name)) = (env::var(URL), env::var(NAME)) else {
@@ -95,18 +95,18 @@ fn entry() {
     let streams = open(&url);
     let to = streams.forwarder(TARGET).unwrap();
     let consumer = streams.consumer(TOPIC).name(name);
-    // so that a successor, which waits for the end of the claims, has its share of its short life
+    // Use a short lease so that each process does some work before it is killed.
     let [ttl, renew] = [300, 75].map(Duration::from_millis);
     let _consumer = consumer
         .lease_ttl(ttl)
         .lease_renew(renew)
         .shared(move |m: &Message<'_>| -> HandlerResult {
             let out = [Outgoing::new("Ship", m.body()).partition(m.partition())];
-            // both are at one source, which their own names would keep apart
+            // Share one source name. The default would differ between the two consumers.
             let source = Source::in_order(format!("{TOPIC}:{}", m.partition()), m.id());
             match to.forward(&source, &out).or_block()? {
                 Forwarding::Forwarded(_) | Forwarding::AlreadyForwarded => Ok(()),
-                // would show as a message that is missing
+                // The parent detects this as a missing message.
                 other @ Forwarding::OutOfOrder { .. } => {
                     Err(format!("{}: {other:?}", m.id()).into())
                 }
@@ -114,6 +114,6 @@ fn entry() {
         })
         .start()
         .unwrap();
-    // until the test is dead
+    // Exit when the parent closes stdin.
     io::stdin().lock().lines().for_each(drop);
 }

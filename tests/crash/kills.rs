@@ -1,4 +1,4 @@
-//! A consuming process that is killed again and again while messages pour in.
+//! Repeatedly kills a consumer process under load.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -20,7 +20,7 @@ use crate::{
 const INTERVAL: Duration = Duration::from_millis(50);
 
 #[test]
-fn a_killed_consumer_loses_nothing_and_repeats_what_the_last_flush_missed() {
+fn kill_redelivers_only_messages_since_last_commit() {
     let _turn = turn();
     let report = kill_again_and_again(&Setting {
         name: "within an interval",
@@ -28,13 +28,16 @@ fn a_killed_consumer_loses_nothing_and_repeats_what_the_last_flush_missed() {
         pause: Duration::from_millis(8),
         work: Duration::ZERO,
     });
-    assert!(!report.doubles.is_empty(), "the kills hit lanes at work");
+    assert!(
+        !report.doubles.is_empty(),
+        "the kills should interrupt busy lanes"
+    );
 }
 
 #[test]
-fn a_killed_consumer_that_stores_each_message_repeats_at_most_the_one_in_hand() {
+fn kill_with_sync_message_redelivers_at_most_one_message() {
     let _turn = turn();
-    // So much work that lanes are about half of the time in the middle of what one read brought.
+    // Keep the lanes busy about half of the time.
     let report = kill_again_and_again(&Setting {
         name: "each message",
         keeps: Keeps::EachMessage,
@@ -47,7 +50,10 @@ fn a_killed_consumer_that_stores_each_message_repeats_at_most_the_one_in_hand() 
         *repeated.entry(lane).or_default() += 1;
     }
     repeated.retain(|_, n| *n > 1);
-    assert!(repeated.is_empty(), "more than one in hand: {repeated:?}");
+    assert!(
+        repeated.is_empty(),
+        "more than one redelivery per lane: {repeated:?}"
+    );
 }
 
 #[test]
@@ -62,7 +68,7 @@ fn each_consumer_has_one_connection_for_positions_and_resets() {
     let _careful = start("careful", Persist::SyncMessage);
     let lazy = start(CONSUMER, Persist::AsyncBatch);
     let publisher = streams.publisher(TOPIC).unwrap();
-    // The flusher of one stores positions twice; that of the other has had reason to as well.
+    // Wait for two flushes, which gives both flushers time to connect.
     for _ in 0..2 {
         publisher.publish("key", "T", "body").unwrap();
         let key = positions_key();
@@ -76,20 +82,20 @@ fn each_consumer_has_one_connection_for_positions_and_resets() {
         let name = format!("name=streams-positions:{TOPIC}:{name}:");
         clients.matches(&name).count()
     };
-    // that of the careful one looks for resets
+    // The SyncMessage consumer uses its connection to poll for resets.
     assert_eq!((flusher(CONSUMER), flusher("careful")), (1, 1), "{clients}");
 }
 
 struct Setting {
     name: &'static str,
     keeps: Keeps,
-    /// Between two batches that are published.
+    /// Interval between published batches.
     pause: Duration,
-    /// What a message takes.
+    /// Processing time per message.
     work: Duration,
 }
 
-/// One life after the other under one consumer name, alternately with message and batch handlers.
+/// Repeatedly starts and kills a worker, alternating between message and batch handlers.
 fn kill_again_and_again(setting: &Setting) -> Report {
     let what = setting.name;
     let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(30);
@@ -105,11 +111,11 @@ fn kill_again_and_again(setting: &Setting) -> Report {
     };
     for n in 0..kills {
         let worker = Worker::start(life(n));
-        // Some do not live to see their lanes run.
+        // Kill some workers during startup.
         if n == 0 || !dice.one_in(6) {
             worker.await_ready();
         }
-        // Some live so long that a position which is not stored shows.
+        // Let some workers run long enough to expose a missing commit.
         let life = if dice.one_in(10) {
             1200..1500
         } else {
@@ -124,6 +130,10 @@ fn kill_again_and_again(setting: &Setting) -> Report {
         doubles: INTERVAL + SLACK,
         ..Rules::default()
     });
-    assert_eq!(report.counts.killed, 2 * kills, "before and after each");
+    assert_eq!(
+        report.counts.killed,
+        2 * kills,
+        "each kill is recorded twice"
+    );
     report
 }

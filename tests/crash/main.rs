@@ -1,19 +1,21 @@
-//! What processes and servers that die at any moment leave behind: nothing lost, little handled twice,
-//! everything at work again soon.
+//! Crash tests: killing processes or servers must lose no messages, cause only bounded duplicates,
+//! and be followed by prompt recovery.
 //!
-//! Each test starts servers of its own, of the engine that `STREAMLANE_TEST_SERVER` names, and prints
-//! the seed of its random moments. The tests run one after the other, since they judge times.
+//! Each test starts its own servers (`STREAMLANE_TEST_SERVER` selects the binary) and prints its
+//! random seed. Tests run serially because they assert on timing.
 //!
 //! | variable | meaning | default |
 //! |---|---|---|
-//! | `STREAMLANE_CRASH_KILLS` | how often processes are killed, in each test that does it | 20 or 30 |
-//! | `STREAMLANE_CRASH_OUTAGES` | how often the server is killed, or its answers are lost | 4 to 40 |
-//! | `STREAMLANE_SOAK_SECONDS` | how long a topic is worked on, trimmed and reloaded | 8 |
-//! | `STREAMLANE_SEED` | the seed, to run the same moments again | the clock |
+//! | `STREAMLANE_CRASH_KILLS` | process kills per test | 12 to 30 |
+//! | `STREAMLANE_CRASH_OUTAGES` | server kills or network faults per test | 4 to 40 |
+//! | `STREAMLANE_SOAK_SECONDS` | duration of the soak test | 8 |
+//! | `STREAMLANE_SEED` | random seed, to reproduce a run | current time |
 //!
-//! For a long run, say
-//! `STREAMLANE_CRASH_KILLS=2000 STREAMLANE_CRASH_OUTAGES=500 cargo test --test crash -- --nocapture`:
-//! a kill takes about half a second, an outage about three.
+//! A kill takes about 0.5 s and an outage about 3 s. For a long run:
+//!
+//! ```sh
+//! STREAMLANE_CRASH_KILLS=2000 STREAMLANE_CRASH_OUTAGES=500 cargo test --test crash -- --nocapture
+//! ```
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, unreachable_pub)]
 

@@ -1,4 +1,4 @@
-//! A server that is killed again and again under a consumer that stays.
+//! Repeatedly kills the server while a consumer keeps running.
 
 use std::{
     collections::BTreeMap,
@@ -22,17 +22,17 @@ use crate::{
     settings, turn,
 };
 
-/// What is promised: every lane handles messages again so soon after the server answers.
+/// Documented time limit for lanes to resume once the server is reachable.
 const BOUND: Duration = Duration::from_secs(5);
 
-/// What the consumer is at when the server dies.
+/// The consumer's activity when the server is killed.
 #[derive(Clone, Copy, Debug)]
 enum Phase {
     Waiting,
     UnderLoad,
     InHandler,
     StoringPositions,
-    /// Coming back from the outage before.
+    /// Still recovering from the previous outage.
     Reconnecting,
 }
 
@@ -45,12 +45,12 @@ const PHASES: [Phase; 5] = [
 ];
 
 #[test]
-fn every_lane_resumes_after_each_kill_of_the_server_and_nothing_is_left_behind() {
+fn lanes_resume_after_server_kills_without_leaks() {
     let _turn = turn();
     let rounds = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(20);
     let mut scene = Scene::new();
     scene.resume();
-    // these take their time at the start, for a process that is soon gone has no use for them
+    // These threads connect lazily, so wait for them before taking the baseline.
     for late in ["streams-delays", "streams-sampler"] {
         let there = || {
             let clients = scene.server.command(&["CLIENT", "LIST"]).unwrap().text();
@@ -73,7 +73,7 @@ fn every_lane_resumes_after_each_kill_of_the_server_and_nothing_is_left_behind()
     eprintln!("slowest: {slowest:?}; {}", scene.load.finish());
     let stopped = scene.consumer.drain(PATIENCE).unwrap();
     assert!(stopped.unsaved.is_empty() && stopped.still_running.is_empty());
-    // This process was never killed, so it has no excuse for handling anything twice.
+    // The consumer was never killed, so no duplicates are allowed.
     scene.logs.check(Rules::default());
 }
 
@@ -93,7 +93,7 @@ impl Scene {
         let dice = Dice::new("outages");
         let server = PrivateServer::builder().aof(Aof::Always).start().unwrap();
         let logs = Logs::of(&server);
-        // so often that it is connected before anything is counted
+        // Refresh often so that this connection exists before the baseline is taken.
         let refresh = Duration::from_millis(20);
         let settings = settings(&server.url()).topic_refresh(refresh);
         let settings = settings.sample_interval(Duration::from_secs(1));
@@ -126,7 +126,7 @@ impl Scene {
         }
     }
 
-    /// Kills the server in this phase, and starts it again after a while.
+    /// Kills the server during `phase` and restarts it after a random delay.
     fn kill_in(&mut self, phase: Phase) {
         if !matches!(phase, Phase::Waiting) {
             self.load.resume();
@@ -151,7 +151,7 @@ impl Scene {
         self.server.restart().unwrap();
     }
 
-    /// Waits until positions have just been stored, with the next ones due soon.
+    /// Waits for the next position flush.
     #[track_caller]
     fn await_flush(&self) {
         let before = self.stored();
@@ -167,8 +167,8 @@ impl Scene {
         (0..PARTITIONS).map(|p| ask(p).unwrap().text()).collect()
     }
 
-    /// To be called when the server answers. Returns how long it took until a new message was handled
-    /// in every partition; afterwards all is quiet, with every connection in use again.
+    /// Returns the time until every partition processes a new message. Call this right after a
+    /// restart. On return, the load is paused and all connections are reestablished.
     #[track_caller]
     fn resume(&self) -> Duration {
         let answers = Instant::now();
@@ -186,7 +186,7 @@ impl Scene {
         took
     }
 
-    /// Publishes a message, again and again while that fails.
+    /// Publishes a message, retrying on failure.
     #[track_caller]
     fn publish_fresh(&self, partition: u32) -> StreamId {
         let mut id = Err(String::new());
@@ -214,7 +214,7 @@ impl Scene {
     }
 }
 
-/// Holds handlers up on demand.
+/// Blocks handlers on demand.
 #[derive(Default)]
 struct Hold {
     state: Mutex<(bool, bool)>,
@@ -232,7 +232,7 @@ impl Hold {
         }
     }
 
-    /// Returns when a handler is being held.
+    /// Starts blocking handlers and waits until one is blocked.
     #[track_caller]
     fn catch(&self) {
         let mut state = self.state.lock();
@@ -249,7 +249,7 @@ impl Hold {
     }
 }
 
-/// The threads of this process by name, without those of the test harness, and its sockets.
+/// Thread and socket counts of this process, excluding test harness threads.
 #[derive(PartialEq, Eq, Debug)]
 struct Footprint {
     threads: BTreeMap<String, u32>,
@@ -261,7 +261,7 @@ impl Footprint {
         let mut threads = BTreeMap::new();
         for task in fs::read_dir("/proc/self/task").unwrap().flatten() {
             let name = fs::read_to_string(task.path().join("comm")).unwrap_or_default();
-            // Tests run on threads that are named after them.
+            // Harness threads are named after their tests.
             if !name.is_empty() && !name.contains("::") {
                 *threads.entry(name.trim_end().to_owned()).or_default() += 1;
             }
@@ -275,7 +275,7 @@ impl Footprint {
         }
     }
 
-    /// What it is as soon as it is as wanted and has stayed the same for a moment.
+    /// Samples until the value satisfies `wanted` and is stable for 50 ms.
     fn settled(wanted: impl Fn(&Self) -> bool) -> Self {
         let mut last = Self::now();
         let mut since = Instant::now();

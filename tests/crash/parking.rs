@@ -1,5 +1,4 @@
-//! A consuming process that parks messages, killed again and again: at any moment a message that fails for
-//! good lies behind its position and is a dead letter, or neither.
+//! Writing a dead letter and committing its position is atomic, even if the consumer is killed.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -21,7 +20,7 @@ use crate::{
 const INTERVAL: Duration = Duration::from_millis(50);
 
 #[test]
-fn a_killed_consumer_leaves_a_dead_letter_and_a_position_behind_it_or_neither() {
+fn dead_letter_and_commit_are_atomic_under_kills() {
     let _turn = turn();
     let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(20);
     let mut dice = Dice::new("parking");
@@ -48,7 +47,7 @@ fn a_killed_consumer_leaves_a_dead_letter_and_a_position_behind_it_or_neither() 
         worker.await_ready();
         for _ in 0..3 {
             dice.wait_ms(20..150);
-            both_or_neither(&server); // while it lives, too
+            both_or_neither(&server); // Also check while the worker runs.
         }
         worker.kill();
         let letters = both_or_neither(&server);
@@ -56,18 +55,21 @@ fn a_killed_consumer_leaves_a_dead_letter_and_a_position_behind_it_or_neither() 
         before = letters;
     }
     eprintln!("parking: {}; {before} dead letters", load.finish());
-    assert!(before > kills as usize, "the kills hit lanes that park");
+    assert!(
+        before > kills as usize,
+        "the kills should interrupt dead-lettering"
+    );
     Worker::start(life(kills)).drain();
     let letters = both_or_neither(&server);
     let failing: usize = (0..PARTITIONS).map(|p| failing(&server, p).len()).sum();
-    assert_eq!(letters, failing, "in the end each is one, and one only");
+    assert_eq!(letters, failing, "one dead letter per failed message");
     logs.check(Rules {
         doubles: INTERVAL + SLACK,
         ..Rules::default()
     });
 }
 
-/// Looks at positions and dead letters as of one moment. Returns how many there are of the latter.
+/// Asserts that exactly the committed failing messages have dead letters. Returns their count.
 #[track_caller]
 fn both_or_neither(server: &PrivateServer) -> usize {
     const LOOK: &str =
@@ -88,7 +90,7 @@ fn both_or_neither(server: &PrivateServer) -> usize {
         );
         assert!(
             parked[partition].insert(id),
-            "{partition} {id} is a dead letter twice"
+            "{partition} {id} was dead-lettered twice"
         );
     }
     let positions = look.items()[0].items().chunks(2);

@@ -1,6 +1,7 @@
-//! What is left when publishers, their server or its answers are lost: what was told to be stored is
-//! there, what was told not to be is not, nothing is there twice, and whoever says again what is uncertain
-//! under a dedupe id, a condition, a version or a mark ends up with one of each in order.
+//! Publish outcomes stay accurate when publishers or servers crash or replies are lost.
+//!
+//! Acknowledged messages are stored once and `NotApplied` messages are absent. Retrying an unknown
+//! outcome through an idempotent API stores exactly one copy, in order.
 
 use std::{
     collections::HashMap,
@@ -32,25 +33,25 @@ use crate::{
     ways::{Stored, Voice, Way},
 };
 
-/// Where a process that is to be killed finds its server, and the directory of its logs.
+/// Environment variables with the server URL and the log directory.
 const URL: &str = "STREAMLANE_PUBLISH_URL";
 const DIR: &str = "STREAMLANE_PUBLISH_DIR";
 
-/// Between two calls of one voice, so that all get their turn.
+/// Interval between calls, so that no publisher thread starves.
 const PAUSE: Duration = Duration::from_millis(2);
 
 #[test]
-fn a_killed_publisher_leaves_all_it_was_told_of_and_nothing_twice() {
+fn killed_publisher_leaves_acknowledged_messages_stored_once() {
     let _turn = turn();
     let mut kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(20);
     let mut dice = Dice::new("publishers");
     while kills > 0 {
         let server = PrivateServer::start().unwrap();
         let (url, dir) = (server.url(), server.dir().to_str().unwrap());
-        // Each life reads what its predecessors have written down.
+        // Each process reads all earlier logs, so limit their size.
         for _ in 0..kills.min(20) {
             let publishers = Process::start("publishers::entry", &[(URL, &url), (DIR, dir)]);
-            // Some do not live to publish anything.
+            // Some processes are killed before their first publish.
             dice.wait_ms(100..500);
             publishers.kill();
         }
@@ -59,7 +60,7 @@ fn a_killed_publisher_leaves_all_it_was_told_of_and_nothing_twice() {
     }
 }
 
-/// No test: the way in of a process that publishes in all ways, until it is killed.
+/// Entry point of the child process, which publishes through every API until it is killed.
 #[test]
 fn entry() {
     let (Ok(url), Ok(dir)) = (env::var(URL), env::var(DIR)) else {
@@ -80,13 +81,13 @@ fn entry() {
             .speak(&forever);
         });
     }
-    // until the test is dead
+    // Exit when the parent closes stdin.
     io::stdin().lock().lines().for_each(drop);
     process::exit(0);
 }
 
 #[test]
-fn a_killed_server_has_kept_all_that_was_told_and_nothing_twice() {
+fn killed_server_keeps_acknowledged_messages_without_duplicates() {
     let _turn = turn();
     let outages = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(6);
     let mut dice = Dice::new("publishing through outages");
@@ -106,10 +107,10 @@ fn a_killed_server_has_kept_all_that_was_told_and_nothing_twice() {
 }
 
 #[test]
-fn lost_answers_are_told_as_unknown_and_nothing_is_there_twice() {
+fn lost_replies_report_unknown_without_duplicates() {
     let _turn = turn();
     let outages = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(40);
-    let mut dice = Dice::new("lost answers");
+    let mut dice = Dice::new("lost replies");
     let server = PrivateServer::start().unwrap();
     let relay = Relay::to(&server).unwrap();
     let tallies = publish_while(&server, &relay.url(), || {
@@ -120,7 +121,7 @@ fn lost_answers_are_told_as_unknown_and_nothing_is_there_twice() {
                 dice.wait_ms(1..15);
                 relay.close();
             } else {
-                // each in the middle of one call or another, or of its answer
+                // Cut each connection in the middle of a request or reply.
                 let way = if dice.one_in(2) { Requests } else { Replies };
                 relay.fault_existing(way, Fault::CutAfter(dice.below(400)));
             }
@@ -131,7 +132,7 @@ fn lost_answers_are_told_as_unknown_and_nothing_is_there_twice() {
     }
 }
 
-/// How much was published in each way.
+/// Returns the number of entries published through each API.
 fn lengths(server: &PrivateServer) -> Vec<i64> {
     let length = |way: &Way| {
         let of = |p| server.command(&["XLEN", &way.stream(p)]).unwrap().int();
@@ -140,7 +141,7 @@ fn lengths(server: &PrivateServer) -> Vec<i64> {
     Way::ALL.iter().map(length).collect()
 }
 
-/// Publishes in all ways, from this process, while that happens, and checks what is left.
+/// Publishes through every API while the closure injects faults, then checks the streams.
 fn publish_while(server: &PrivateServer, url: &str, happens: impl FnOnce()) -> Vec<(Way, Tally)> {
     let books = Books::of(server.dir());
     let over = AtomicBool::new(false);
@@ -166,14 +167,14 @@ fn publish_while(server: &PrivateServer, url: &str, happens: impl FnOnce()) -> V
     tallies
 }
 
-/// Of a topic for each way.
+/// Connects with one topic per API.
 fn open(url: &str) -> Streams {
     let settings = Settings::default().connection_string(url);
     let topic = |s: Settings, way: &Way| s.with_topic(way.topic(), untrimmed());
     Streams::open(Way::ALL.iter().fold(settings, topic)).unwrap()
 }
 
-/// All voices, with the number each has among those of its way.
+/// Returns all publish functions, each with its API and its index within that API.
 fn voices(streams: &Streams) -> impl Iterator<Item = (Way, usize, Voice)> {
     let of = |way: Way| way.voices(streams).into_iter().enumerate();
     Way::ALL
@@ -181,7 +182,7 @@ fn voices(streams: &Streams) -> impl Iterator<Item = (Way, usize, Voice)> {
         .flat_map(move |way| of(way).map(move |(i, voice)| (way, i, voice)))
 }
 
-/// How often a voice was told what.
+/// Publish counts by outcome.
 #[derive(Clone, Copy, Default, Debug)]
 struct Tally {
     stored: u64,
@@ -200,15 +201,15 @@ impl fmt::Display for Tally {
     }
 }
 
-/// A voice that says one number after the other and writes down what it is told.
+/// Publishes consecutive numbers and records the outcomes.
 struct Speaker {
     way: Way,
     voice: Voice,
     pen: Pen,
     next: u64,
-    /// Below this, numbers may be stored that were not told to be.
+    /// Numbers below this may have been stored without an acknowledgement.
     uncertain: u64,
-    /// Whether it may be killed: then each number is uncertain from the moment it is said.
+    /// If the process can be killed, each number is recorded as unknown before it is sent.
     mortal: bool,
 }
 
@@ -235,7 +236,7 @@ impl Speaker {
             let results = (self.voice)(&numbers);
             if self.mortal && results.iter().any(Result::is_err) {
                 eprintln!("{:?}: {results:?}", self.way);
-                process::abort(); // found dead by the test
+                process::abort(); // The parent detects the early exit.
             }
             let told = numbers.iter().zip(&results);
             let told: Vec<_> = told
@@ -253,13 +254,16 @@ impl Speaker {
         tally
     }
 
-    /// Nothing of a number that is not stored.
+    /// Counts and classifies a result. Returns `None` if the number was definitely not stored.
     fn hear(&mut self, n: u64, result: &Result<Stored>, tally: &mut Tally) -> Option<Told> {
         match result {
             Ok(stored) => {
                 let way = self.way;
                 let possible = !stored.before || n < self.uncertain;
-                assert!(possible, "{way:?}: {n} was said not to be");
+                assert!(
+                    possible,
+                    "{way:?}: {n} was stored but reported as not applied"
+                );
                 tally.stored += 1;
                 Some(Told::Stored(*stored))
             }
@@ -277,22 +281,20 @@ impl Speaker {
     }
 }
 
-/// What a voice was told of a number.
 #[derive(Clone, Copy)]
 enum Told {
     Stored(Stored),
     Perhaps,
 }
 
-/// What is known of the numbers, in two pairs of logs: by the number, as if it were the entry's id, which
-/// tells losses, doubles and what was never said; and by the entry's id, which tells whether it is the one
-/// that was returned.
+/// Two pairs of event logs. The pair keyed by number detects lost, duplicate and unexpected
+/// messages. The pair keyed by entry ID verifies the returned IDs.
 struct Books {
     numbers: Logs,
     ids: Logs,
 }
 
-/// Writes down what one voice says.
+/// Records the outcomes of one publisher thread.
 struct Pen {
     topic: String,
     numbers: Recorder,
@@ -317,8 +319,7 @@ impl Books {
         }
     }
 
-    /// By topic and voice: the number to begin with after those who died. Who insists says again what is
-    /// uncertain.
+    /// Returns the number at which each publisher resumes. Idempotent APIs resend unknown outcomes.
     fn begun(&self) -> HashMap<(String, usize), u64> {
         let log = fs::read(&self.numbers.published).unwrap_or_default();
         let insists = Way::ALL.map(|w| (w.topic(), w.insists()));
@@ -337,21 +338,24 @@ impl Books {
         begun
     }
 
-    /// Compares with what the server has.
+    /// Checks the recorded outcomes against the streams.
     #[track_caller]
     fn check(&self, server: &PrivateServer) {
         let gone = || {
             let clients = server.command(&["CLIENT", "LIST"]).unwrap().text();
             !clients.contains("name=streams-")
         };
-        assert!(eventually(PATIENCE, gone), "what was sent is carried out");
+        assert!(
+            eventually(PATIENCE, gone),
+            "the server should close all publisher connections"
+        );
         for way in Way::ALL {
             self.check_way(way, server);
         }
         let report = self.numbers.check(Rules::default());
         assert!(report.counts.published > 0);
         self.ids.check(Rules {
-            closed: false, // where ids are not told
+            closed: false, // Some APIs return no entry ID.
             ..Rules::default()
         });
     }
@@ -369,7 +373,10 @@ impl Books {
                 by_number.push(numbered(Kind::Handled, &topic, n));
             }
         }
-        assert!(numbers.len() > 10, "{way:?} was at work: {numbers:?}");
+        assert!(
+            numbers.len() > 10,
+            "{way:?} published too few messages: {numbers:?}"
+        );
         Logs::recorder(&self.ids.handled).record_all(&ids).unwrap();
         Logs::recorder(&self.numbers.handled)
             .record_all(&by_number)

@@ -1,5 +1,5 @@
-//! Members of groups that are killed, frozen or cut off, and servers that are killed under them: every message is
-//! handled or a dead letter, what is to be handed over again is somewhere at any moment, and nothing is left behind.
+//! Consumer groups under kills, freezes and outages. Every message is processed or dead-lettered,
+//! no retry is lost, and no stray keys remain.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,21 +28,21 @@ use crate::{
     worker::{Job, Keeps, Lot, Queue, RETRIES, Worker},
 };
 
-/// How long what is finished waits for its acknowledgement.
+/// Maximum delay before a processed entry is acknowledged.
 const INTERVAL: Duration = Duration::from_millis(50);
 const TTL: Duration = Duration::from_millis(2500);
 const RENEW: Duration = Duration::from_millis(250);
-/// Another group of the topic, whose handler never fails.
+/// A second group on the same topic, whose handler never fails.
 pub const OTHERS: &str = "audit";
 
 #[test]
-fn killed_workers_lose_nothing_and_what_fails_is_tried_as_often_as_it_may_be() {
+fn killed_workers_lose_nothing_and_respect_retry_limit() {
     let _turn = turn();
     let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(14);
     let mut dice = Dice::new("workers");
     let scene = Scene::new(&PrivateServer::start().unwrap().into());
     let members = 2 + dice.below(7) as usize;
-    // A successor goes by the name of its predecessor, or by another.
+    // Some replacements reuse the pod name.
     let life = |n: u64, at: usize| Job {
         pod: format!("pod-{at}-{}", n / 3),
         ..scene.job(format!("life-{n}"))
@@ -68,12 +68,12 @@ fn killed_workers_lose_nothing_and_what_fails_is_tried_as_often_as_it_may_be() {
     let needed = needed.sum::<u64>();
     assert!(
         report.counts.started > needed,
-        "the kills hit lanes at work"
+        "the kills should interrupt busy lanes"
     );
 }
 
 #[test]
-fn workers_that_were_given_up_for_dead_change_nothing_when_they_wake() {
+fn expired_workers_have_no_effect_after_resuming() {
     let _turn = turn();
     let freezes = number_from_env("STREAMLANE_CRASH_KILLS").map_or(2, |kills| kills.div_ceil(10));
     let mut dice = Dice::new("frozen workers");
@@ -96,9 +96,9 @@ fn workers_that_were_given_up_for_dead_change_nothing_when_they_wake() {
     scene.check("frozen workers");
 }
 
-/// The server is killed, its answers are lost, or all connections are cut.
+/// Cycles through server kills, lost replies and connection resets.
 #[test]
-fn outages_under_workers_lose_nothing_and_try_nothing_too_often() {
+fn outages_lose_nothing_and_respect_retry_limit() {
     let _turn = turn();
     let outages = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(9);
     let mut dice = Dice::new("workers through outages");
@@ -107,7 +107,7 @@ fn outages_under_workers_lose_nothing_and_try_nothing_too_often() {
     let scene = Scene::new(&Arc::new(server));
     let member = |n: u64| Job {
         url: relay.url(),
-        // Nobody is given up for dead meanwhile.
+        // Long enough that no lease expires during an outage.
         lease: (Duration::from_secs(20), RENEW),
         ..scene.job(format!("worker-{n}"))
     };
@@ -134,15 +134,15 @@ fn outages_under_workers_lose_nothing_and_try_nothing_too_often() {
     }
     scene.settle(all);
     let report = scene.check("workers through outages");
-    // Nobody died, so there is no excuse.
+    // No worker was killed, so no duplicates are allowed.
     assert!(report.doubles.is_empty(), "{report}");
 }
 
 #[test]
-fn killed_owners_of_queues_keep_the_order_of_each_key() {
+fn leased_queue_keeps_key_order_under_kills() {
     let _turn = turn();
     let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(12);
-    let mut dice = Dice::new("owners of queues");
+    let mut dice = Dice::new("leased queue");
     let server = PrivateServer::start().unwrap();
     let logs = Logs::of(&server);
     let streams = open(&server.url());
@@ -164,7 +164,7 @@ fn killed_owners_of_queues_keep_the_order_of_each_key() {
         let at = dice.below(2) as usize;
         let next = Worker::start(life(n));
         if dice.one_in(3) {
-            // it leaves in good order, and hands over
+            // Stop gracefully.
             let mut leaves = mem::replace(&mut all[at], next);
             leaves.await_ready();
             leaves.tell("stop");
@@ -173,12 +173,12 @@ fn killed_owners_of_queues_keep_the_order_of_each_key() {
             mem::replace(&mut all[at], next).kill();
         }
     }
-    eprintln!("owners of queues: {}", load.finish());
+    eprintln!("leased queue: {}", load.finish());
     let groups = Groups(&server);
     groups.wait_until_all_is_done(CONSUMER);
     let letters = groups.letters();
     let failing: usize = groups.messages(&|key: &[u8]| key.ends_with(b"-0")).len();
-    assert_eq!(letters.len(), failing, "each once");
+    assert_eq!(letters.len(), failing, "one dead letter per failed message");
     groups.wait_until_the_dead_are_forgotten(2, &[CONSUMER]);
     for mut worker in all {
         worker.await_ready();
@@ -192,7 +192,7 @@ fn killed_owners_of_queues_keep_the_order_of_each_key() {
     });
 }
 
-/// A topic under load, one group of workers that come and go and another that stays.
+/// A topic under load, with one group subject to faults and one control group.
 pub struct Scene {
     pub server: Arc<PrivateServer>,
     logs: Logs,
@@ -248,8 +248,7 @@ impl Scene {
         }
     }
 
-    /// At this moment every message that fails whenever it is handled is still to be read, in somebody's hands, about
-    /// to be handed over again, or a dead letter.
+    /// Asserts that every failing message is unread, pending, scheduled for retry or dead-lettered.
     #[track_caller]
     pub fn every_failure_has_a_successor(&self) {
         const LOOK: &str = r"
@@ -294,10 +293,14 @@ return {n, missing}";
         look.push(CONSUMER);
         let look = self.server.command(&look).unwrap();
         let missing: Vec<_> = look.items()[1].items().iter().map(Reply::text).collect();
-        assert!(missing.is_empty(), "acknowledged, and nowhere: {missing:?}");
+        assert!(
+            missing.is_empty(),
+            "acknowledged without a retry or dead letter: {missing:?}"
+        );
     }
 
-    /// Ends the load, and waits until everything is done and the dead are forgotten; then the members end.
+    /// Stops the load, waits for the groups to drain and remove dead members, then stops the
+    /// workers.
     #[track_caller]
     pub fn settle(&self, members: Vec<Worker>) {
         let load = self.load.lock().take().unwrap();
@@ -315,7 +318,7 @@ return {n, missing}";
         }
     }
 
-    /// Judges what was done, and replays what was not.
+    /// Checks the history and replays the dead letters.
     #[track_caller]
     pub fn check(&self, what: &str) -> Report {
         let groups = Groups(&self.server);
@@ -329,26 +332,26 @@ return {n, missing}";
         let expected = self.messages(|key| matches!(Lot::of(key), Lot::Bad | Lot::Hopeless));
         assert_eq!(
             letters, expected,
-            "{what}: one letter for each that fails for good"
+            "{what}: one dead letter per permanent failure"
         );
         self.tries(what);
         let report = self.logs.check(Rules {
             ordered: false,
             exclusive: false,
-            // judged below
+            // Checked below.
             doubles: Duration::MAX,
             ..Rules::default()
         });
         let ended: BTreeSet<String> = self.ended();
         for double in &report.doubles {
             let late = double.exposure > INTERVAL + SLACK;
-            // Whoever was frozen with a call at its end had no way to know.
+            // A worker frozen at the end of a call cannot detect the takeover.
             let woke = ended.contains(&*double.again_by.instance);
             assert!(!late || woke, "{what}: {double}");
         }
 
         self.replay(&groups, &letters);
-        // Nothing that was handed over again or replayed came to the others.
+        // Retries and replays must not reach the control group.
         self.others_logs.check(Rules {
             ordered: false,
             exclusive: false,
@@ -359,7 +362,7 @@ return {n, missing}";
         report
     }
 
-    /// The messages whose key is such, by partition and id: all that are there, and all that were.
+    /// Returns the messages with a matching key, including trimmed ones.
     fn messages(&self, wanted: impl Fn(&[u8]) -> bool) -> BTreeMap<(u32, StreamId), Vec<u8>> {
         let mut all = Groups(&self.server).messages(&wanted);
         self.logs.each_published(|e| {
@@ -381,8 +384,8 @@ return {n, missing}";
         all
     }
 
-    /// A message that fails whenever it is handled is tried so often, and once more at most for each member that
-    /// ended with it in its hands.
+    /// Asserts that each failing message was attempted `1 + RETRIES` times, plus at most once per
+    /// killed or frozen member that received it.
     #[track_caller]
     fn tries(&self, what: &str) {
         let ended = self.ended();
@@ -409,13 +412,13 @@ return {n, missing}";
             more += by.len() - fewest;
         }
         eprintln!(
-            "{what}: {} messages failed {} times each, {more} calls were in vain",
+            "{what}: {} messages failed {} times each, plus {more} interrupted calls",
             bad.len(),
             1 + RETRIES
         );
     }
 
-    /// Replays every letter to the consumer whose it is: it comes once, as what it was.
+    /// Replays all dead letters to this consumer and asserts that each arrives once, unchanged.
     #[track_caller]
     fn replay(&self, groups: &Groups<'_>, letters: &BTreeMap<(u32, StreamId), Vec<u8>>) {
         let before = groups.lengths();
@@ -435,15 +438,23 @@ return {n, missing}";
         let done = admin.replay_all(ReplayTo::ThisConsumer, 100_000).unwrap();
         assert_eq!(done.replayed, letters.len() as u64);
         let there = || seen.lock().len() >= letters.len();
-        assert!(eventually(PATIENCE, there), "{} came", seen.lock().len());
+        assert!(
+            eventually(PATIENCE, there),
+            "received {}",
+            seen.lock().len()
+        );
         groups.wait_until_all_is_done(CONSUMER);
         drop(consumer.stop());
         let seen = mem::take(&mut *seen.lock());
-        assert_eq!(seen.len(), letters.len(), "each once");
+        assert_eq!(seen.len(), letters.len(), "each replay is delivered once");
         assert!(seen.iter().all(|(_, body)| body == b"body"));
         let came: BTreeMap<_, _> = seen.into_iter().map(|(what, _)| what).collect();
         assert_eq!(came, *letters);
-        assert_eq!(groups.lengths(), before, "nothing was published for it");
+        assert_eq!(
+            groups.lengths(),
+            before,
+            "the replay must not append to the topic"
+        );
     }
 }
 
@@ -458,7 +469,7 @@ pub fn stream(partition: u32) -> String {
     format!("re:s:{{{TOPIC}}}:{partition}")
 }
 
-/// What a server knows of groups.
+/// Queries consumer group state.
 pub struct Groups<'a>(pub &'a PrivateServer);
 
 impl Groups<'_> {
@@ -466,7 +477,7 @@ impl Groups<'_> {
         self.0.command(args).unwrap()
     }
 
-    /// Of what `XINFO` lists of a stream, two fields each.
+    /// Runs an `XINFO` command and returns two fields of each item.
     pub fn listed(&self, ask: &[&str], fields: [&str; 2]) -> Vec<[String; 2]> {
         let all = self.ask(ask);
         let of = |item: &Reply| {
@@ -483,7 +494,7 @@ impl Groups<'_> {
         (0..PARTITIONS).map(length).collect()
     }
 
-    /// Everything was given out and acknowledged, and nothing is to be handed over again.
+    /// Waits until all entries are delivered and acknowledged and no retries remain.
     #[track_caller]
     fn wait_until_all_is_done(&self, group: &str) {
         let [retries, bucket, items] =
@@ -514,7 +525,7 @@ impl Groups<'_> {
                 self.ask(&["EXISTS", &bucket, &items]).int().unwrap(),
             ];
             if waits != [0; 3] {
-                open.push(format!("{retries} and its bucket: {waits:?}"));
+                open.push(format!("{retries} and its delay queue: {waits:?}"));
             }
             open
         };
@@ -525,7 +536,7 @@ impl Groups<'_> {
         assert!(done, "{group}: {:?}", open());
     }
 
-    /// So many members live, and no other is known.
+    /// Waits until each group has at most `live` consumers.
     #[track_caller]
     fn wait_until_the_dead_are_forgotten(&self, live: usize, groups: &[&str]) {
         for group in groups {
@@ -539,7 +550,7 @@ impl Groups<'_> {
         }
     }
 
-    /// The messages whose key is such, by partition and id.
+    /// Returns the messages with a matching key, by partition and ID.
     fn messages(&self, wanted: &impl Fn(&[u8]) -> bool) -> BTreeMap<(u32, StreamId), Vec<u8>> {
         let mut all = BTreeMap::new();
         for p in 0..PARTITIONS {
@@ -553,7 +564,7 @@ impl Groups<'_> {
         all
     }
 
-    /// The messages of the dead letters; none has two.
+    /// Returns the dead-lettered messages and asserts that none is duplicated.
     #[track_caller]
     fn letters(&self) -> BTreeMap<(u32, StreamId), Vec<u8>> {
         let mut all = BTreeMap::new();
@@ -564,13 +575,12 @@ impl Groups<'_> {
                 field(letter, "!first").parse().unwrap(),
             );
             let twice = all.insert(place, field(letter, "k").into_bytes());
-            assert_eq!(twice, None, "{place:?} is a dead letter twice");
+            assert_eq!(twice, None, "{place:?} was dead-lettered twice");
         }
         all
     }
 }
 
-/// The first field of an entry that is called so.
 fn field(entry: &Reply, name: &str) -> String {
     let mut pairs = entry.items()[1].items().chunks(2);
     pairs.find(|p| p[0].text() == name).unwrap()[1].text()

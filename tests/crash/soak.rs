@@ -1,5 +1,4 @@
-//! A topic that is worked on for long, while its streams are trimmed, entries are deleted, members are killed and
-//! the server reloads what it would find on its disk.
+//! Soak test that mixes trimming, entry deletion, worker kills and RDB reloads.
 
 use std::{
     mem,
@@ -18,7 +17,7 @@ use crate::{
 };
 
 #[test]
-fn what_is_trimmed_deleted_taken_over_and_reloaded_for_long_loses_nothing_and_leaves_nothing() {
+fn queue_loses_nothing_under_trims_deletes_kills_and_reloads() {
     let _turn = turn();
     let seconds = number_from_env("STREAMLANE_SOAK_SECONDS").unwrap_or(8);
     let mut dice = Dice::new("soak");
@@ -49,7 +48,10 @@ fn what_is_trimmed_deleted_taken_over_and_reloaded_for_long_loses_nothing_and_le
         scene.every_failure_has_a_successor();
     }
     eprintln!("soak: {lives} kills, {reloads} reloads, {removed} entries removed");
-    assert!(lives > 0 && reloads > 0 && removed > 50, "it did its worst");
+    assert!(
+        lives > 0 && reloads > 0 && removed > 50,
+        "every fault type should have occurred"
+    );
     scene.settle(all);
     scene.check("soak");
     let before = state(&scene.server);
@@ -58,13 +60,13 @@ fn what_is_trimmed_deleted_taken_over_and_reloaded_for_long_loses_nothing_and_le
     scene.server.check_dump().unwrap();
 }
 
-/// Writes everything down as for a restart, and reads it back.
+/// Saves and reloads the RDB file.
 fn reload(server: &PrivateServer) {
     assert_eq!(server.command(&["DEBUG", "RELOAD"]).unwrap().text(), "OK");
 }
 
-/// The ids of a stream that all groups are finished with, when there are as many groups as that; in one step, so
-/// that nothing is given out meanwhile.
+/// Atomically returns the IDs that all groups have acknowledged. Returns none if there are fewer
+/// than `ARGV[1]` groups.
 const FINISHED: &str = r"
 local open = {}
 for _, group in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do
@@ -81,8 +83,8 @@ for _, low in ipairs(open) do
 end
 return ids";
 
-/// Removes entries of a partition that both groups are finished with; says how many. A partition is either
-/// trimmed or deleted from: servers there are that cannot read what they write after both.
+/// Removes acknowledged entries and returns their count. Each partition gets either `XTRIM` or
+/// `XDEL`, because some server versions write an unreadable RDB file after both.
 fn make_room(server: &PrivateServer, dice: &mut Dice) -> i64 {
     let p = dice.below(u64::from(PARTITIONS)) as u32;
     let (key, int) = (stream(p), |args: &[&str]| {
@@ -103,7 +105,7 @@ fn make_room(server: &PrivateServer, dice: &mut Dice) -> i64 {
     int(&["XTRIM", &key, "MINID", how, last])
 }
 
-/// What has to be the same after a restart.
+/// Returns the state that must survive a reload.
 fn state(server: &PrivateServer) -> Vec<String> {
     let groups = Groups(server);
     let mut all = vec![groups.ask(&["DEBUG", "DIGEST"]).text()];

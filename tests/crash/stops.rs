@@ -1,4 +1,4 @@
-//! Processes that end in the middle of their work, told to or not.
+//! Stopping or killing a consumer in the middle of a batch.
 
 use std::{fs, time::Duration};
 
@@ -18,7 +18,7 @@ use crate::{
 const INTERVAL: Duration = Duration::from_millis(200);
 
 #[test]
-fn a_stop_that_is_cut_short_leaves_what_was_read_ahead_to_the_next_process() {
+fn kill_during_shutdown_does_not_skip_prefetched_messages() {
     let _turn = turn();
     for batches in [false, true] {
         let scene = Scene::new();
@@ -36,7 +36,7 @@ fn a_stop_that_is_cut_short_leaves_what_was_read_ahead_to_the_next_process() {
         });
         scene.await_started(ids[150]);
         worker.tell("stop");
-        // What was finished before and during the stop is stored although it does not come to its end.
+        // Processed messages are committed even though the shutdown never completes.
         let is_stored = || scene.stored(0) == ids[149];
         assert!(eventually(PATIENCE, is_stored), "batches: {batches}");
         worker.kill();
@@ -53,7 +53,7 @@ fn a_stop_that_is_cut_short_leaves_what_was_read_ahead_to_the_next_process() {
 }
 
 #[test]
-fn with_defaults_no_position_passes_a_message_whose_handler_is_slower_than_the_flush() {
+fn position_does_not_pass_message_still_in_handler() {
     let _turn = turn();
     for batches in [false, true] {
         let scene = Scene::new();
@@ -67,7 +67,7 @@ fn with_defaults_no_position_passes_a_message_whose_handler_is_slower_than_the_f
             ..job.clone()
         });
         scene.await_started(ids[3]);
-        // Positions are flushed twice meanwhile, as another partition shows.
+        // Use another partition to observe two flushes.
         for n in 100..102 {
             let other = scene.publish(1, n..n + 1)[0];
             let flushed = || scene.stored(1) == other;
@@ -78,12 +78,12 @@ fn with_defaults_no_position_passes_a_message_whose_handler_is_slower_than_the_f
         Worker::start(job.again("second")).drain();
         let report = scene.logs.check(Rules::default());
         assert_eq!(report.counts.handled, 12);
-        assert_eq!(report.counts.started, 13, "one of them twice");
+        assert_eq!(report.counts.started, 13, "one message is redelivered");
     }
 }
 
 #[test]
-fn a_batch_that_is_left_early_at_a_stop_goes_on_where_it_was_left() {
+fn batch_interrupted_by_stop_resumes_at_next_message() {
     let _turn = turn();
     let scene = Scene::new();
     let ids = scene.publish(0, 0..10);
@@ -115,7 +115,7 @@ fn a_batch_that_is_left_early_at_a_stop_goes_on_where_it_was_left() {
 }
 
 #[test]
-fn a_stopped_consumer_can_be_started_again_at_once() {
+fn stopped_consumer_can_restart_immediately() {
     let _turn = turn();
     let scene = Scene::new();
     let streams = open(&scene.server.url());
@@ -125,7 +125,7 @@ fn a_stopped_consumer_can_be_started_again_at_once() {
         let consumer = consumer.shared(|_: &Message<'_>| Ok(())).start();
         let consumer = consumer.unwrap_or_else(|e| panic!("round {round}: {e}"));
         consumer.stop();
-        stopped.push(consumer); // a handle to what has stopped is in nobody's way
+        stopped.push(consumer); // A stopped handle must not block the next start.
     }
 }
 
@@ -148,7 +148,7 @@ impl Scene {
         }
     }
 
-    /// Publishes messages of one key with these numbers as bodies.
+    /// Publishes the numbers as message bodies, all with the same key.
     fn publish(&self, partition: u32, numbers: std::ops::Range<u32>) -> Vec<StreamId> {
         let one = |n: u32| {
             let (key, body) = (format!("key-{partition}"), n.to_string());
@@ -157,7 +157,7 @@ impl Scene {
         numbers.map(one).collect()
     }
 
-    /// Waits until a message of partition 0 is given to a handler.
+    /// Waits until a message of partition 0 is delivered.
     #[track_caller]
     fn await_started(&self, id: StreamId) {
         let at = format!(" {TOPIC} 0 {id} ");
@@ -166,10 +166,9 @@ impl Scene {
             log.lines()
                 .any(|l| l.starts_with(">started") && l.contains(&at))
         };
-        assert!(eventually(PATIENCE, started), "{id} is handed over");
+        assert!(eventually(PATIENCE, started), "{id} should be delivered");
     }
 
-    /// The stored position of a partition.
     fn stored(&self, partition: u32) -> StreamId {
         let field = partition.to_string();
         let value = self

@@ -1,4 +1,4 @@
-//! The ways to publish, all of them saying numbers.
+//! A uniform interface for publishing numbers through each publish API.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use streamlane::{
 
 use crate::{PARTITIONS, PATIENCE};
 
-/// A way to publish, to a topic of its name.
+/// A publish API. Each uses a topic with its own name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Way {
     /// Many threads, one connection.
@@ -20,7 +20,7 @@ pub enum Way {
     Json,
     JsonBatch,
     Buffered,
-    /// Under a dedupe id.
+    /// Publishes with a dedupe ID.
     Once,
     OnceBatch,
     Outbox,
@@ -28,27 +28,27 @@ pub enum Way {
     Forwarder,
 }
 
-/// Says numbers, and answers for each what it was told.
+/// Publishes numbers and returns one result per number.
 pub type Voice = Box<dyn FnMut(&[u64]) -> Vec<Result<Stored>> + Send>;
 
-/// A number that is stored.
+/// A successful publish.
 #[derive(Clone, Copy, Debug)]
 pub struct Stored {
-    /// As which entry, where that is told.
+    /// The entry ID, if the API returns it.
     pub id: Option<StreamId>,
     /// Whether it was stored by an earlier call.
     pub before: bool,
 }
 
-/// The numbers of one voice begin this far from those of the one before.
+/// Size of each publisher's number range.
 const APART: u64 = 1_000_000;
-/// How many numbers are said at a time by the ways that take several.
+/// Batch size of the batch APIs.
 const BATCH: u64 = 8;
 /// How long dedupe ids are remembered.
 const TTL: Duration = Duration::from_hours(1);
-/// The key of all messages: the order of one voice is kept.
+/// All messages share one key, which preserves each publisher's order.
 const KEY: &str = "k";
-/// The source of what is forwarded, and the name of the state that is stored.
+/// Name of the forwarder source and of the state key.
 const NAME: &str = "numbers";
 
 impl Way {
@@ -75,14 +75,12 @@ impl Way {
         format!("re:s:{{{}}}:{partition}", self.topic())
     }
 
-    /// Whether it is made to say a number again until it is known to be stored. The others never do, for
-    /// they would say it twice.
+    /// Returns whether an unknown outcome can be retried without creating a duplicate.
     pub fn insists(self) -> bool {
         use Way::{Forwarder, Once, OnceBatch, Outbox, StateStore};
         matches!(self, Once | OnceBatch | Outbox | StateStore | Forwarder)
     }
 
-    /// How many numbers it says at a time.
     pub fn breath(self) -> u64 {
         use Way::{Batch, Buffered, JsonBatch, OnceBatch};
         match self {
@@ -91,17 +89,17 @@ impl Way {
         }
     }
 
-    /// Which voice says a number.
+    /// Returns the index of the publisher whose range contains `number`.
     pub fn voice_of(number: u64) -> usize {
         (number / APART) as usize
     }
 
-    /// The first number of a voice.
+    /// Returns the start of a publisher's number range.
     pub fn first_of(voice: usize) -> u64 {
         voice as u64 * APART
     }
 
-    /// What says the numbers, each in a thread of its own.
+    /// Returns one publish function per thread.
     pub fn voices(self, streams: &Streams) -> Vec<Voice> {
         let topic = self.topic();
         if self == Self::Shared {
@@ -161,7 +159,9 @@ impl Way {
                     let enqueue =
                         |body| publisher.enqueue_tracked(&Outgoing::new("T", body).key(KEY));
                     let receipts: Vec<_> = bodies.iter().map(enqueue).collect();
-                    let wait = |r: Result<Receipt>| r?.wait(PATIENCE).expect("settled").map(now);
+                    let wait = |r: Result<Receipt>| {
+                        r?.wait(PATIENCE).expect("receipt should resolve").map(now)
+                    };
                     receipts.into_iter().map(wait).collect()
                 })
             }
@@ -186,7 +186,7 @@ impl Way {
             }
             Self::StateStore => {
                 let store = streams.state_store(topic).unwrap();
-                // the ids it tells are those in the state
+                // The returned IDs belong to the state stream, not the topic.
                 one_by_one(move |n, body| {
                     match store.append(NAME, n, &[Outgoing::new("T", body)])? {
                         Append::Appended(_) => Ok(Stored {
@@ -212,7 +212,7 @@ impl Way {
         }
     }
 
-    /// That what is kept beside the messages agrees with them.
+    /// Asserts that the stored state matches the published numbers.
     #[track_caller]
     pub fn check_state(self, server: &PrivateServer, said: &[u64]) {
         let state = |what: &str| format!("re:{{{}}}:state:{what}", self.topic());
@@ -249,7 +249,7 @@ fn texts(numbers: &[u64]) -> Vec<String> {
     numbers.iter().map(u64::to_string).collect()
 }
 
-/// Stored by an earlier call, under an id that is not told.
+/// Stored by an earlier call, with an unknown ID.
 const BEFORE: Stored = Stored {
     id: None,
     before: true,

@@ -1,4 +1,4 @@
-//! What operators see and do from outside a consumer.
+//! Position resets and raw sessions through the admin API.
 #![allow(clippy::unwrap_used)]
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -7,7 +7,7 @@ use streamlane::{testing::PrivateServer, *};
 
 use crate::support::*;
 
-/// A millisecond long ago, and entries a minute apart from then on.
+/// Timestamp of the first entry. Entries are one minute apart.
 const MS: u64 = 1_700_000_000_000;
 const MINUTE: u64 = 60_000;
 const ADMIN: &str = "6f72616e-6765-4164-6d69-6e5265736574";
@@ -29,7 +29,7 @@ fn add(server: &PrivateServer, key: &str, range: std::ops::Range<u64>) {
     }
 }
 
-/// A topic of one partition with so many entries.
+/// Creates a single-partition topic with `n` entries.
 fn filled(server: &PrivateServer, topic: &str, n: u64) -> Streams {
     let streams = open(&server.url(), topic, 1);
     streams
@@ -64,14 +64,13 @@ fn fields(server: &PrivateServer, key: &str) -> Vec<String> {
     pairs
 }
 
-/// The one partition that a preview is about.
 #[track_caller]
 fn only(preview: &ResetPreview) -> &PartitionPreview {
     assert_eq!(preview.partitions.len(), 1);
     &preview.partitions[0]
 }
 
-/// Starts, handles what there is, stops, and tells what was handled.
+/// Drains the topic and returns the processed bodies.
 #[track_caller]
 fn run(streams: &Streams, topic: &str) -> Vec<String> {
     let seen = Seen::default();
@@ -88,7 +87,7 @@ fn numbers(range: std::ops::Range<u64>) -> Vec<String> {
 }
 
 #[test]
-fn a_date_in_the_past_is_previewed_entry_by_entry_and_replayed() {
+fn reset_to_date_previews_and_replays_entries() {
     let server = server();
     let streams = filled(&server, "dated", 60);
     assert_eq!(run(&streams, "dated"), numbers(0..60));
@@ -111,16 +110,27 @@ fn a_date_in_the_past_is_previewed_entry_by_entry_and_replayed() {
         text.starts_with("reset dated / c  from 2023-11-14T22:43:20.0000000+00:00\n"),
         "{text}"
     );
-    assert_eq!(fields(&server, &hash("dated")), before, "only looked at");
+    assert_eq!(
+        fields(&server, &hash("dated")),
+        before,
+        "a preview must not write"
+    );
 
     assert_eq!(reset.apply().unwrap(), [(0, id(30).before())]);
-    assert_eq!(warned("dated/c: reset of").len(), 1);
-    assert_eq!(run(&streams, "dated"), numbers(30..60), "at the next start");
-    assert_eq!(run(&streams, "dated"), numbers(0..0), "and once");
+    assert_eq!(
+        warned("event=reset_requested topic=dated consumer=c ").len(),
+        1
+    );
+    assert_eq!(
+        run(&streams, "dated"),
+        numbers(30..60),
+        "replayed at the next start"
+    );
+    assert_eq!(run(&streams, "dated"), numbers(0..0), "replayed only once");
 }
 
 #[test]
-fn what_a_reset_writes_is_what_peers_read() {
+fn reset_writes_redis_events_format() {
     let server = server();
     let streams = open(&server.url(), "written", 3);
     let ids: Vec<_> = (0..3)
@@ -131,7 +141,11 @@ fn what_a_reset_writes_is_what_peers_read() {
     let one = admin.reset("written", "c", ResetTo::End).partition(1);
     assert_eq!(one.apply().unwrap(), [(1, ids[1][1])]);
     let now = fields(&server, &hash("written"));
-    assert_eq!(now[0], format!("0 {}", ids[0][0]), "another partition");
+    assert_eq!(
+        now[0],
+        format!("0 {}", ids[0][0]),
+        "partition 0 is unchanged"
+    );
     assert_eq!(now[1], format!("1 {}|{ADMIN}", ids[1][1]));
     let marker = now[2]
         .strip_prefix(&format!("__reset:1 {}|", ids[1][1]))
@@ -158,7 +172,7 @@ fn what_a_reset_writes_is_what_peers_read() {
         .collect();
     assert!(
         times.len() == 3 && times.iter().all(|(_, t)| *t == times[0].1),
-        "one time for all"
+        "all markers share one timestamp"
     );
     let seen = Seen::default();
     let consumer = recording(streams.consumer("written").name("c"), &seen)
@@ -169,7 +183,7 @@ fn what_a_reset_writes_is_what_peers_read() {
 }
 
 #[test]
-fn entries_are_counted_by_hand_or_at_least_up_to_a_cap() {
+fn preview_counts_entries_up_to_limit() {
     let server = server();
     let streams = filled(&server, "counted", 3000);
     put(&server, "counted", id(2500));
@@ -189,18 +203,22 @@ fn entries_are_counted_by_hand_or_at_least_up_to_a_cap() {
         ResetDirection::Rewind,
         ResetDirection::Skip,
     ];
-    // every other one from the 100th to the 1098th is gone: 275 of those behind the 549th
+    // Every second entry in 100..1100 is deleted; 275 of those follow entry 549.
     assert_eq!(count(ResetTo::Id(id(549)), 0), (rewind, 1951 - 275, true));
     assert_eq!(count(ResetTo::Start, 0), (rewind, 2501 - 500, true));
     assert_eq!(count(ResetTo::End, 0), (skip, 499, true));
     assert_eq!(count(ResetTo::Id(id(2500)), 0), (none, 0, true));
     assert_eq!(count(ResetTo::Id(id(549)), 1200), (rewind, 1200, false));
-    assert_eq!(count(ResetTo::End, 499), (skip, 499, true), "all there are");
+    assert_eq!(
+        count(ResetTo::End, 499),
+        (skip, 499, true),
+        "exact when the count equals the limit"
+    );
     assert_eq!(count(ResetTo::End, 498), (skip, 498, false));
     let text = admin.reset("counted", "c", ResetTo::End).most_counted(498);
     let text = text.preview().unwrap().to_string();
     assert!(text.contains("skip ≥498 of 2500"), "{text}");
-    // beyond the end there is nothing to stand on
+    // A target past the end is clamped to the last entry.
     for to in [ResetTo::Id(StreamId::MAX), ResetTo::Date(moment(1_000_000))] {
         let preview = admin.reset("counted", "c", to).preview().unwrap();
         assert_eq!(only(&preview).target, id(2999), "{to:?}");
@@ -208,7 +226,7 @@ fn entries_are_counted_by_hand_or_at_least_up_to_a_cap() {
 }
 
 #[test]
-fn what_was_trimmed_away_is_said() {
+fn preview_reports_trimmed_entries() {
     let server = server();
     let streams = filled(&server, "trimmed", 40);
     put(&server, "trimmed", id(39));
@@ -216,7 +234,7 @@ fn what_was_trimmed_away_is_said() {
     let preview = |to| admin.reset("trimmed", "c", to).preview().unwrap();
     assert!(
         !preview(ResetTo::Start).any_trimmed_away(),
-        "all of it is there"
+        "nothing is trimmed yet"
     );
     server
         .command(&["XTRIM", "re:s:{trimmed}:0", "MAXLEN", "10"])
@@ -224,7 +242,7 @@ fn what_was_trimmed_away_is_said() {
     let older = preview(ResetTo::Date(moment(5)));
     let p = only(&older);
     assert!(p.trimmed_away && p.oldest == Some(id(30)) && p.entries == 10);
-    assert!(older.to_string().contains("that data is gone"), "{older}");
+    assert!(older.to_string().contains("were trimmed"), "{older}");
     assert!(preview(ResetTo::Start).any_trimmed_away());
     for inside in [ResetTo::Date(moment(30)), ResetTo::Id(id(35)), ResetTo::End] {
         assert!(!preview(inside).any_trimmed_away(), "{inside:?}");
@@ -232,7 +250,7 @@ fn what_was_trimmed_away_is_said() {
 }
 
 #[test]
-fn without_a_stored_position_the_preview_says_what_it_assumes() {
+fn preview_reports_assumed_position_when_none_is_stored() {
     let server = server();
     let streams = filled(&server, "unstored", 4);
     let reset = streams.admin().reset("unstored", "c", ResetTo::Id(id(0)));
@@ -258,15 +276,15 @@ fn without_a_stored_position_the_preview_says_what_it_assumes() {
 }
 
 #[test]
-fn topics_are_found_as_they_are_laid_out() {
+fn reset_discovers_topic_layout_from_server() {
     let server = server();
-    // a service that knows nothing of the topic
+    // This client has no settings for the topics.
     let streams = Streams::connect(server.url()).unwrap();
     let admin = streams.admin();
     let end = |topic: &str| admin.reset(topic, "c", ResetTo::End);
     let e = end("nowhere").apply().unwrap_err();
     assert!(
-        e.kind() == ErrorKind::NotFound && e.to_string().contains("never been created"),
+        e.kind() == ErrorKind::NotFound && e.to_string().contains("does not exist"),
         "{e}"
     );
     server
@@ -305,7 +323,7 @@ fn topics_are_found_as_they_are_laid_out() {
             .unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Config, "{e}");
     }
-    // the end of a stream whose entries are all gone is where it ended
+    // The end of an emptied stream is its last generated ID.
     server
         .command(&["XTRIM", "re:s:{tagged}:0", "MAXLEN", "0"])
         .unwrap();
@@ -313,7 +331,7 @@ fn topics_are_found_as_they_are_laid_out() {
 }
 
 #[test]
-fn a_live_owner_is_left_alone_unless_forced() {
+fn reset_of_owned_partition_requires_force() {
     let server = server();
     let streams = open(&server.url(), "owned", 2);
     for p in 0..2 {
@@ -329,7 +347,12 @@ fn a_live_owner_is_left_alone_unless_forced() {
         (e.kind(), e.outcome()),
         (ErrorKind::Argument, Outcome::NotApplied)
     );
-    for text in ["owned/c", "scale to zero", "partition 1 by", owner] {
+    for text in [
+        "topic=owned consumer=c",
+        "`force`",
+        "partition 1 is owned by",
+        owner,
+    ] {
         assert!(e.to_string().contains(text), "{e}");
     }
     assert_eq!(
@@ -349,10 +372,9 @@ fn a_live_owner_is_left_alone_unless_forced() {
     assert_eq!(stored(&server, "owned", "c", 1), Some(StreamId::MIN));
 }
 
-/// Positions are stored all the time while the reset is applied, again and again: it is never lost, and
-/// happens once each time.
+/// Each reset must take effect exactly once, although it races with frequent commits.
 #[test]
-fn a_forced_reset_wins_against_a_busy_consumer() {
+fn forced_reset_is_not_overwritten_by_concurrent_commits() {
     let server = server();
     for (topic, persist) in [
         ("hurried", Persist::AsyncBatch),
@@ -380,11 +402,11 @@ fn a_forced_reset_wins_against_a_busy_consumer() {
             .unwrap();
         let reset = streams.admin().reset(topic, "c", ResetTo::Start).force();
         for round in 0..10 {
-            // now and then in the middle, now and then at the end
+            // Some resets arrive mid-stream and some at the end.
             seen.wait_for((round + 1) * 20);
             let handled = seen.len();
             reset.apply().unwrap();
-            expect("the reset to be taken", || {
+            expect("the reset to take effect", || {
                 seen.all()[handled..].contains(&"0".into())
             });
         }
@@ -396,14 +418,17 @@ fn a_forced_reset_wins_against_a_busy_consumer() {
         assert_eq!(stored(&server, topic, "c", 0), Some(stopped.positions[0]));
         let all = seen.all();
         let replays = all.iter().filter(|b| *b == "0").count();
-        assert_eq!(replays, 11, "one for each reset, and the first");
-        assert!(all.ends_with(&numbers(0..50)), "the last is whole");
+        assert_eq!(replays, 11, "the initial pass plus one per reset");
+        assert!(
+            all.ends_with(&numbers(0..50)),
+            "the last replay is complete"
+        );
         assert_eq!(fields(&server, &hash(topic)).len(), 1, "no marker is left");
     }
 }
 
 #[test]
-fn a_session_asks_what_it_is_told_and_outlives_refusals() {
+fn session_runs_commands_and_recovers_from_errors() {
     let server = server();
     let mut session = open(&server.url(), "asked", 1).admin().session().unwrap();
     let set = Command::new("SET").key("some key").arg("a value");
@@ -433,7 +458,7 @@ fn a_session_asks_what_it_is_told_and_outlives_refusals() {
     let wait = Command::new("BLPOP").key("nothing").arg(30);
     let late = session.call(&wait, Duration::from_millis(50)).unwrap_err();
     assert!(late.is_retryable(), "{late}");
-    // What comes late is not taken for the next answer.
+    // A late reply must not be matched to the next command.
     let answer = session.call(&get, PATIENCE).unwrap();
     assert_eq!(answer.text(), Some(&b"a value"[..]));
 }

@@ -5,7 +5,7 @@ use streamlane::*;
 use crate::support::*;
 
 #[test]
-fn what_is_published_is_handled_in_order_and_its_position_is_stored() {
+fn messages_are_processed_in_key_order_and_committed() {
     let server = server();
     let streams = open(&server.url(), "orders", 4);
     let seen = Seen::default();
@@ -60,7 +60,7 @@ fn what_is_published_is_handled_in_order_and_its_position_is_stored() {
 }
 
 #[test]
-fn an_idle_consumer_stops_at_once_whatever_its_block_is() {
+fn stop_interrupts_blocking_read() {
     let server = server();
     let streams = open(&server.url(), "quiet", 2);
     let consumer = recording(

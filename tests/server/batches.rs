@@ -1,4 +1,4 @@
-//! What a failure does to a batch: how far it got, and what is handed over again.
+//! Partial progress and redelivery when a batch handler fails.
 #![allow(clippy::unwrap_used)]
 
 use std::{
@@ -21,7 +21,7 @@ fn texts(batch: &Batch<'_>) -> String {
         .join(" ")
 }
 
-/// How far a batch handler says that it got before it fails.
+/// The progress that the handler reports before failing.
 enum Progress {
     Unsaid,
     Done(usize),
@@ -29,8 +29,8 @@ enum Progress {
 }
 
 #[test]
-fn best_effort_skips_a_batch_whole_unless_the_handler_said_how_far_it_got() {
-    // batches of five; what fails is the message 2, once
+fn best_effort_skips_whole_batch_unless_progress_is_reported() {
+    // Batches of five; the first call fails.
     let table: [(&str, Progress, &[&str], u64, u64); 5] = [
         ("whole", Progress::Unsaid, &["0 1 2 3 4", "5 6 7 8 9"], 5, 5),
         (
@@ -111,7 +111,7 @@ fn best_effort_skips_a_batch_whole_unless_the_handler_said_how_far_it_got() {
 }
 
 #[test]
-fn a_blocked_batch_is_handed_over_from_its_first_message_not_done() {
+fn blocked_batch_resumes_at_first_unprocessed_message() {
     let (server, streams, ids) = topic_of("half", 5);
     let seen = Seen::default();
     let record = seen.clone();
@@ -132,7 +132,7 @@ fn a_blocked_batch_is_handed_over_from_its_first_message_not_done() {
         .start()
         .unwrap();
     seen.wait_for(1);
-    expect("what is done to be stored", || {
+    expect("the partial progress to be committed", || {
         stored(&server, "half", "c", 0) == Some(ids[1])
     });
     assert_eq!(seen.wait_for(3), ["0 1 2 3 4 (1)", "2 3 4 (2)", "3 4 (2)"]);
@@ -141,7 +141,7 @@ fn a_blocked_batch_is_handed_over_from_its_first_message_not_done() {
 }
 
 #[test]
-fn a_panic_in_a_batch_keeps_what_was_done() {
+fn panic_in_batch_preserves_progress() {
     let (_server, streams, _ids) = topic_of("batch-panics", 5);
     let seen = Seen::default();
     let record = seen.clone();
@@ -162,7 +162,7 @@ fn a_panic_in_a_batch_keeps_what_was_done() {
 }
 
 #[test]
-fn a_batch_that_is_called_off_keeps_only_what_it_finished() {
+fn cancelled_batch_commits_only_processed_messages() {
     let server = server();
     for (topic, by_each) in [("each-off", true), ("done-off", false)] {
         let streams = open(&server.url(), topic, 1);
@@ -173,12 +173,12 @@ fn a_batch_that_is_called_off_keeps_only_what_it_finished() {
             .consumer(topic)
             .name("c")
             .shared_batches(move |batch| {
-                // the message 1 takes until the consumer is stopped
+                // Message 1 blocks until the consumer is stopped.
                 let handle = |m: &Message<'_>| {
                     record.push(text(m));
                     if text(m) == "1" {
                         at.push(());
-                        expect("to be called off", || m.is_cancelled());
+                        expect("cancellation", || m.is_cancelled());
                     }
                 };
                 if by_each {
@@ -189,7 +189,7 @@ fn a_batch_that_is_called_off_keeps_only_what_it_finished() {
                 }
                 for (i, m) in batch.messages().enumerate() {
                     if batch.is_cancelled() {
-                        return Err("called off".into());
+                        return Err("cancelled".into());
                     }
                     handle(&m);
                     batch.done(i + 1);
@@ -204,7 +204,7 @@ fn a_batch_that_is_called_off_keeps_only_what_it_finished() {
         assert_eq!(
             stopped.positions,
             [ids[1]],
-            "{topic}: what was not handled is not finished"
+            "{topic}: unprocessed messages must not be committed"
         );
         assert_eq!(stored(&server, topic, "c", 0), Some(ids[1]));
         let status = &consumer.partitions()[0];
@@ -219,7 +219,7 @@ fn a_batch_that_is_called_off_keeps_only_what_it_finished() {
     }
 }
 
-/// A proper entry, one without a body, one without a type, one with broken headers, a proper one.
+/// Adds three malformed entries (no body, no type, invalid headers) between two valid ones.
 fn malformed(server: &PrivateServer, topic: &str) {
     let key = format!("re:s:{{{topic}}}:0");
     for fields in [
@@ -235,7 +235,7 @@ fn malformed(server: &PrivateServer, topic: &str) {
 }
 
 #[test]
-fn malformed_entries_go_to_the_policy_of_message_handlers_and_to_batch_handlers_in_place() {
+fn malformed_entries_fail_for_message_handlers_but_reach_batch_handlers() {
     let server = server();
     let streams = open(&server.url(), "malformed", 1);
     malformed(&server, "malformed");
@@ -246,7 +246,14 @@ fn malformed_entries_go_to_the_policy_of_message_handlers_and_to_batch_handlers_
     assert_eq!(seen.all(), ["first", "last"]);
     let status = &consumer.partitions()[0];
     assert_eq!((status.handled, status.skipped), (2, 3));
-    assert!(!logged(&["ERROR malformed[0]/messages", "the entry is malformed"]).is_empty());
+    assert!(
+        !logged(&[
+            "ERROR",
+            "topic=malformed partition=0 consumer=messages",
+            "the entry is malformed"
+        ])
+        .is_empty()
+    );
 
     let seen = Seen::default();
     let record = seen.clone();

@@ -1,4 +1,4 @@
-//! What has to end, or to get on, however others behave.
+//! Consumers make progress and stop in time despite misbehaving servers and handlers.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -22,8 +22,7 @@ use crate::{
     support::*,
 };
 
-/// A server of one topic with one partition, which holds two messages and whose other answers are
-/// those of a real one, unless `other` has one.
+/// Starts a stub server with one partition and two messages. `other` can override any reply.
 fn two_messages(
     topic: &str,
     mut other: impl FnMut(&[Vec<u8>]) -> Option<Answer> + Send + 'static,
@@ -55,7 +54,7 @@ fn two_messages(
 }
 
 #[test]
-fn a_server_that_hangs_up_on_each_position_is_not_stormed() {
+fn reconnect_backs_off_when_server_closes_on_every_commit() {
     listen_to_the_log();
     let mut reads = false;
     let stub = two_messages("hangs-up", move |args| {
@@ -68,7 +67,7 @@ fn a_server_that_hangs_up_on_each_position_is_not_stormed() {
         streams
             .consumer("hangs-up")
             .name("c")
-            .instances(Instances::Static) // whose writes need no script
+            .instances(Instances::Static) // Commits with plain HSET, without a script.
             .persist(Persist::SyncMessage),
         &seen,
     );
@@ -77,12 +76,16 @@ fn a_server_that_hangs_up_on_each_position_is_not_stormed() {
     thread::sleep(Duration::from_secs(3));
     let dials = stub.accepted();
     assert!(dials < 20, "{dials} connections in 3 s");
-    assert_eq!(seen.len(), 1, "the second waits for the first's position");
+    assert_eq!(
+        seen.len(),
+        1,
+        "the second message must wait for the first commit"
+    );
     drop(consumer);
 }
 
 #[test]
-fn a_drain_ends_in_time_when_the_server_says_nothing() {
+fn drain_times_out_when_server_is_unresponsive() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let settings = settings(&relay.url(), "mute", 4).connect_timeout(PATIENCE);
@@ -96,9 +99,9 @@ fn a_drain_ends_in_time_when_the_server_says_nothing() {
     assert!(start.elapsed() < PATIENCE / 2, "{:?}", start.elapsed());
 }
 
-/// However little of a reply arrives in the time it may take, what is there whole is progress.
+/// Complete entries in a partially received reply count as progress.
 #[test]
-fn a_link_too_slow_for_a_whole_reply_still_brings_messages() {
+fn slow_link_delivers_messages_from_partial_replies() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let streams = open(&relay.url(), "slow", 1);
@@ -112,7 +115,7 @@ fn a_link_too_slow_for_a_whole_reply_still_brings_messages() {
     consumer.pause();
     let body = "x".repeat(300);
     publish_to(&open(&server.url(), "slow", 1), "slow", 0, &[&*body; 40]);
-    expect("it to hold still", || {
+    expect("the lane to pause", || {
         consumer.partitions()[0].state == LaneState::Paused
     });
     relay.fault(Way::Replies, Fault::Trickle(Duration::from_millis(1)));
@@ -124,7 +127,7 @@ fn a_link_too_slow_for_a_whole_reply_still_brings_messages() {
 }
 
 #[test]
-fn stopping_many_takes_as_long_as_stopping_one() {
+fn consumers_stop_in_parallel() {
     let server = server();
     let streams = open(&server.url(), "many", 1);
     publish_to(&streams, "many", 0, &["x"]);
@@ -152,7 +155,7 @@ fn stopping_many_takes_as_long_as_stopping_one() {
     consumers.iter().for_each(ended);
 }
 
-/// Panics when it is dropped, unless that would be the end of the process.
+/// Panics on drop, unless the thread is already unwinding.
 struct Bomb;
 
 impl Drop for Bomb {
@@ -162,7 +165,7 @@ impl Drop for Bomb {
 }
 
 #[test]
-fn a_handler_that_panics_when_dropped_does_not_undo_the_end_of_its_lane() {
+fn panic_in_handler_drop_does_not_restart_failed_lane() {
     let server = server();
     let streams = open(&server.url(), "bomb", 1);
     publish_to(&streams, "bomb", 0, &["x"]);
@@ -184,7 +187,7 @@ fn a_handler_that_panics_when_dropped_does_not_undo_the_end_of_its_lane() {
 }
 
 #[test]
-fn positions_that_cannot_be_read_are_not_taken_for_none() {
+fn malformed_position_reply_fails_start() {
     for odd in [
         Reply::Status("OK".into()),
         Reply::Nil,
@@ -198,14 +201,14 @@ fn positions_that_cannot_be_read_are_not_taken_for_none() {
         let streams = open(&stub.url(), "odd", 1);
         let seen = Seen::default();
         let started = recording(streams.consumer("odd").name("c"), &seen).start();
-        let e = started.map(drop).expect_err("it is refused");
+        let e = started.map(drop).expect_err("the start should fail");
         assert_eq!(e.kind(), ErrorKind::Protocol, "{odd:?}: {e}");
         assert!(e.to_string().contains("re:p:{odd}:c"), "{e}");
         assert_eq!((stub.count("HSET"), seen.len()), (0, 0));
     }
 }
 
-/// Waits until a lane has read again, and so has been told what became of its position.
+/// Waits for further `XREAD` calls, which shows that the lane has received its commit reply.
 fn reads_on(server: &PrivateServer) {
     let reads = || {
         let stats = server.command(&["INFO", "commandstats"]).unwrap().text();
@@ -217,9 +220,9 @@ fn reads_on(server: &PrivateServer) {
     expect("some reads", || reads() > before + 2);
 }
 
-/// What is stored already is not stored again: somebody else may have moved on from there.
+/// Another instance may have advanced the position in the meantime.
 #[test]
-fn a_stop_leaves_positions_alone_that_were_stored_before() {
+fn stop_does_not_rewrite_committed_positions() {
     let server = server();
     for persist in [
         Persist::SyncBatch,
@@ -245,7 +248,7 @@ fn a_stop_leaves_positions_alone_that_were_stored_before() {
 }
 
 #[test]
-fn positions_stored_with_each_message_are_not_missed_when_the_server_is_gone() {
+fn stop_during_outage_reports_no_unsaved_sync_positions() {
     let server = server();
     let streams = open(&server.url(), "gone", 1);
     let ids = publish_to(&streams, "gone", 0, &["0", "1"]);
@@ -263,9 +266,8 @@ fn positions_stored_with_each_message_are_not_missed_when_the_server_is_gone() {
     assert!(consumer.stop().unsaved.is_empty());
 }
 
-/// Whoever asks for positions, or stores them, gives a connection up whose answer does not come in time.
 #[test]
-fn late_answers_about_positions_reach_nobody() {
+fn timed_out_position_connection_is_not_reused() {
     let late = |reply: Reply| {
         let after = Duration::from_millis(800);
         Some(Answer::Delay(after, reply.to_bytes()))
@@ -290,13 +292,16 @@ fn late_answers_about_positions_reach_nobody() {
     let seen = Seen::default();
     let consumer = || {
         let consumer = streams.consumer("tardy").name("c");
-        let consumer = consumer.instances(Instances::Static); // whose writes need no script
+        let consumer = consumer.instances(Instances::Static); // Commits with plain HSET, without a script.
         recording(consumer.persist_interval(Duration::from_millis(10)), &seen)
     };
-    let e = consumer().start().map(drop).expect_err("it is late");
+    let e = consumer()
+        .start()
+        .map(drop)
+        .expect_err("the start should time out");
     assert!(e.kind() == ErrorKind::Timeout && e.is_retryable(), "{e}");
     let place = stub.addr().to_string();
-    for word in ["re:p:{tardy}:c", &place, "no answer within 500 ms"] {
+    for word in ["re:p:{tardy}:c", &place, "no reply within 500 ms"] {
         assert!(e.to_string().contains(word), "{word}: {e}");
     }
     let _consumer = consumer().start().unwrap();
@@ -311,7 +316,7 @@ fn late_answers_about_positions_reach_nobody() {
 }
 
 #[test]
-fn stopping_ends_a_start_that_waits_for_the_server() {
+fn stop_interrupts_start_waiting_for_server() {
     let stub = Stub::start(|args, _| match &args[0][..] {
         b"HMGET" => Answer::Reply(Reply::Error("LOADING Redis is loading the dataset".into())),
         _ => Answer::Usual,
@@ -321,9 +326,9 @@ fn stopping_ends_a_start_that_waits_for_the_server() {
     thread::scope(|s| {
         let start = || recording(streams.consumer("loads").name("c"), &Seen::default()).start();
         let starting = s.spawn(start);
-        expect("it to be tried again", || stub.count("HMGET") > 1);
+        expect("a retry", || stub.count("HMGET") > 1);
         streams.stop();
-        let e = at_once("ending the start", || starting.join().unwrap()).unwrap_err();
+        let e = at_once("interrupting the start", || starting.join().unwrap()).unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Stopped);
         assert!(e.to_string().contains("LOADING"), "{e}");
     });

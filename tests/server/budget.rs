@@ -1,4 +1,4 @@
-//! Memory: what a process of many lanes takes up is bounded by bytes, whatever a batch may hold.
+//! Consumer memory is bounded by `BatchBytes`, regardless of `BatchSize`.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
@@ -17,17 +17,17 @@ use crate::support::*;
 const PARTITIONS: u32 = 16;
 const EACH: usize = 4;
 const BODY: usize = 5_000_000;
-/// `BatchBytes` unless it is set.
+/// Default of `BatchBytes`.
 const BUDGET: usize = 256 * 1024;
 
-/// What threads take, and what the allocator does not give back at once. A batch would be far above it.
+/// Allowance for thread stacks and allocator overhead. Far smaller than full batches.
 const SLACK: usize = 32 << 20;
 
-/// Where the process that is measured finds its server.
+/// Environment variable with the server URL.
 const URL: &str = "STREAMLANE_BUDGET_URL";
 
 #[test]
-fn lanes_with_large_messages_hold_one_each_and_no_batch() {
+fn lane_buffers_one_large_message_at_a_time() {
     let server = server();
     let publisher = open(&server.url(), "large", PARTITIONS)
         .publisher("large")
@@ -37,7 +37,7 @@ fn lanes_with_large_messages_hold_one_each_and_no_batch() {
         let message = publisher.message("T", &body).partition(n % PARTITIONS);
         message.publish().unwrap();
     }
-    // A process of its own, so that nothing else is in the figure.
+    // Measure in a child process to exclude other tests.
     let output = Command::new(env::current_exe().unwrap())
         .args(["--exact", "budget::entry", "--nocapture"])
         .env(URL, server.url())
@@ -47,17 +47,17 @@ fn lanes_with_large_messages_hold_one_each_and_no_batch() {
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{said}");
     let took: usize = said.trim().parse().unwrap_or_else(|_| panic!("{said}"));
-    // The message, and a quarter of it as room for what comes after it.
+    // Each lane holds one message plus 25% spare capacity.
     let bound = PARTITIONS as usize * (BODY + BODY / 4 + BUDGET);
-    assert!(took < bound + SLACK, "{took} bytes, of {bound}");
+    assert!(took < bound + SLACK, "used {took} bytes, limit {bound}");
     assert!(
         took > PARTITIONS as usize * BODY,
-        "{took} bytes: who held them?"
+        "{took} bytes is implausibly low"
     );
 }
 
-/// No test: the way in of the process that is measured. Says how many bytes it held at most while every
-/// lane had a message in hand.
+/// Entry point of the child process. Prints the peak memory growth while every lane holds a
+/// message.
 #[test]
 fn entry() {
     let Ok(url) = env::var(URL) else { return };
@@ -78,7 +78,7 @@ fn entry() {
     eprintln!("{}", most.load(Relaxed));
 }
 
-/// The memory of this process, in bytes, without what is mapped from files.
+/// Returns the anonymous resident memory in bytes.
 fn held() -> usize {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find_map(|l| l.strip_prefix("RssAnon:"));

@@ -1,5 +1,4 @@
-//! The buffered publisher: batches, order, what happens to what cannot be stored, and accounts that add
-//! up whatever breaks.
+//! Buffered publisher: batching, ordering, overflow, retries and accounting.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
@@ -20,7 +19,7 @@ use crate::{
     support::*,
 };
 
-/// More than a close may overrun its time, even here: half a second is what it promises.
+/// Allowed overrun of a timeout. The documented limit is 0.5 s; this allows for slow machines.
 const MARGIN: Duration = Duration::from_secs(3);
 
 fn with(url: &str, topic: &str, partitions: u32, producer: ProducerSettings) -> Streams {
@@ -49,7 +48,7 @@ fn rises(numbers: &[u64]) -> bool {
     numbers.windows(2).all(|w| w[0] < w[1])
 }
 
-/// The numbers of a report: stored, refused, unknown, dropped, returned, queued.
+/// Returns `[stored, refused, unknown, dropped, returned, queued]`.
 fn sums(f: &Flushed) -> [u64; 6] {
     [
         f.stored, f.refused, f.unknown, f.dropped, f.returned, f.queued,
@@ -61,13 +60,13 @@ fn status(streams: &Streams) -> PublishStatus {
 }
 
 #[test]
-fn what_is_enqueued_arrives_as_it_was_given() {
+fn enqueued_message_is_stored_unchanged() {
     let server = server();
     let streams = with(&server.url(), "orders", 4, producer("orders"));
     let orders = streams.buffered("orders").unwrap();
     let key = "order-\u{e9}";
     let mut receipt = {
-        // copied: what it was made of is gone when it is sent
+        // The body is dropped before sending, so enqueue must copy it.
         let body = b"a\0b\xff".to_vec();
         let m = Outgoing::new("OrderPlaced", &body)
             .key(key)
@@ -77,11 +76,17 @@ fn what_is_enqueued_arrives_as_it_was_given() {
             .header("", "x:y");
         orders.enqueue_tracked(&m).unwrap()
     };
-    let id = receipt.wait(PATIENCE).expect("settled").unwrap();
+    let id = receipt
+        .wait(PATIENCE)
+        .expect("receipt should resolve")
+        .unwrap();
     assert_eq!(
-        receipt.wait(Duration::ZERO).expect("settled").unwrap(),
+        receipt
+            .wait(Duration::ZERO)
+            .expect("receipt should resolve")
+            .unwrap(),
         id,
-        "once more"
+        "a receipt can be read twice"
     );
     orders
         .enqueue(&Outgoing::new("T", "p3").partition(3).key(key))
@@ -111,7 +116,7 @@ fn what_is_enqueued_arrives_as_it_was_given() {
     assert_eq!(
         fields(id),
         fields(direct_id),
-        "byte for byte, in the same partition"
+        "the entry should match a direct publish"
     );
     let (_, explicit) = all[3].iter().find(|(_, f)| f[1] == "p3").unwrap();
     assert_eq!(explicit[5], key, "the key is kept");
@@ -120,7 +125,7 @@ fn what_is_enqueued_arrives_as_it_was_given() {
 }
 
 #[test]
-fn a_full_batch_goes_and_a_smaller_one_waits() {
+fn full_batch_is_sent_and_partial_batch_waits() {
     let server = server();
     let settings = producer("orders")
         .max_batch(4)
@@ -131,7 +136,7 @@ fn a_full_batch_goes_and_a_smaller_one_waits() {
     for n in 0..3 {
         orders.enqueue(&message(&n.to_string())).unwrap();
     }
-    // the pump has taken them in hand, and still nothing is sent
+    // Give the sender thread time to dequeue the partial batch.
     thread::sleep(Duration::from_millis(100));
     assert_eq!((length(&server, "orders", 0), orders.queued()), (0, 3));
     orders.enqueue(&message("3")).unwrap();
@@ -140,7 +145,7 @@ fn a_full_batch_goes_and_a_smaller_one_waits() {
     assert_eq!(
         sums(&orders.flush(PATIENCE)),
         [5, 0, 0, 0, 0, 0],
-        "a flush waits for no others"
+        "flush sends a partial batch"
     );
     orders.enqueue(&message("5")).unwrap();
     let closed = orders.close(PATIENCE);
@@ -149,7 +154,7 @@ fn a_full_batch_goes_and_a_smaller_one_waits() {
 }
 
 #[test]
-fn the_oldest_message_says_when_a_batch_goes() {
+fn max_wait_is_measured_from_oldest_message() {
     let server = server();
     let settings = producer("orders").max_wait(Duration::from_millis(150));
     let orders = with(&server.url(), "orders", 1, settings)
@@ -160,19 +165,22 @@ fn the_oldest_message_says_when_a_batch_goes() {
     thread::scope(|s| {
         let over = Over(&over);
         s.spawn(|| {
-            // a trickle that would put a timer off for ever
+            // This trickle would starve a timer that restarts on each message.
             while !over.0.load(Relaxed) {
                 orders.enqueue(&message("1")).unwrap();
                 thread::sleep(Duration::from_millis(20));
             }
         });
         let _over = Over(over.0);
-        receipt.wait(PATIENCE).expect("settled").unwrap();
+        receipt
+            .wait(PATIENCE)
+            .expect("receipt should resolve")
+            .unwrap();
     });
 }
 
 #[test]
-fn a_hundred_thousand_arrive_once_and_in_order() {
+fn concurrent_enqueues_are_stored_once_in_key_order() {
     let server = server();
     let settings = producer("ticks").max_queue(5000);
     let streams = with(&server.url(), "ticks", 4, settings);
@@ -214,10 +222,10 @@ fn a_hundred_thousand_arrive_once_and_in_order() {
 }
 
 #[test]
-fn a_flush_reports_what_lies_before_it_with_its_own_error() {
+fn flush_reports_earlier_failures_once_per_handle() {
     let server = server();
     let settings = producer("orders").max_wait(Duration::from_mins(1));
-    // the partition count is not configured, so only the pump finds out
+    // Without a configured partition count, only the sender thread detects the invalid partition.
     let all = Settings::default()
         .connection_string(server.url())
         .with_producer(settings);
@@ -236,23 +244,30 @@ fn a_flush_reports_what_lies_before_it_with_its_own_error() {
     assert!(e.to_string().contains("partition 7 is out of range"), "{e}");
     assert_eq!(
         bad.wait(PATIENCE)
-            .expect("settled")
+            .expect("receipt should resolve")
             .unwrap_err()
             .to_string(),
         e.to_string()
     );
     orders.enqueue(&message("d")).unwrap();
-    assert!(orders.flush(PATIENCE).is_clean(), "told once");
+    assert!(
+        orders.flush(PATIENCE).is_clean(),
+        "the failure is reported once"
+    );
     let late = other.flush(PATIENCE);
-    assert_eq!(sums(&late), [3, 1, 0, 0, 0, 0], "and once to each handle");
+    assert_eq!(
+        sums(&late),
+        [3, 1, 0, 0, 0, 0],
+        "each handle gets its own report"
+    );
     assert!(late.error.is_some());
 }
 
 #[test]
-fn each_policy_of_a_full_queue_is_kept_while_the_server_is_away() {
+fn overflow_policies_apply_during_outage() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    // a batch goes when it is full, so that it is known how many it holds
+    // Send only full batches, so that the number in flight is predictable.
     let settings = |topic: &str| {
         let p = producer(topic).max_queue(200).max_batch(50);
         p.max_wait(Duration::from_hours(1))
@@ -273,7 +288,7 @@ fn each_policy_of_a_full_queue_is_kept_while_the_server_is_away() {
     relay.refuse_new(true).unwrap();
     relay.reset();
 
-    // ten times what there is room for
+    // Enqueue ten times the capacity.
     let mut taken = Vec::new();
     for n in 1..=2000u64 {
         if waits.try_enqueue(&message(&n.to_string())).is_ok() {
@@ -281,7 +296,7 @@ fn each_policy_of_a_full_queue_is_kept_while_the_server_is_away() {
         }
     }
     assert!((200..=250).contains(&taken.len()), "{}", taken.len());
-    expect("a full queue behind a full batch", || {
+    expect("a full queue and a full batch in flight", || {
         if waits.try_enqueue(&message("9999")).is_ok() {
             taken.push(9999);
         }
@@ -341,21 +356,21 @@ fn each_policy_of_a_full_queue_is_kept_while_the_server_is_away() {
     assert_eq!(
         sums(&rest),
         [taken.len() as u64, 0, 0, 0, 0, 0],
-        "recovers by itself"
+        "the publisher recovers automatically"
     );
     taken.insert(0, 0);
     assert_eq!(numbers(&server, "waits", 0), taken);
     assert_eq!(length(&server, "drops", 0).cast_unsigned(), 1 + part.queued);
-    let warned = warned("buffered publisher of drops: the queue is full");
+    let warned = warned("event=buffered_queue_overflow topic=drops");
     assert_eq!(warned.len(), 1, "{warned:?}");
     each_knows(&mut oldest);
 }
 
-/// Each of these was stored, or its caller knows that it was dropped.
+/// Asserts that each receipt reports success or a `DropOldest` error.
 fn each_knows(receipts: &mut [Receipt]) {
     for e in receipts
         .iter_mut()
-        .filter_map(|r| r.wait(PATIENCE).expect("settled").err())
+        .filter_map(|r| r.wait(PATIENCE).expect("receipt should resolve").err())
     {
         assert!(
             e.kind() == ErrorKind::Full && e.to_string().contains("DropOldest"),
@@ -369,14 +384,14 @@ fn support_two(url: &str) -> Settings {
     settings(url, "waits", 1).with_topic("drops", topic())
 }
 
-/// The memory of this process that is in use.
+/// Returns the resident memory in bytes.
 fn resident() -> u64 {
     let statm = fs::read_to_string("/proc/self/statm").unwrap();
     statm.split(' ').nth(1).unwrap().parse::<u64>().unwrap() * 4096
 }
 
 #[test]
-fn without_a_server_flush_close_and_drop_are_over_in_time() {
+fn flush_close_and_drop_time_out_during_outage() {
     let server = server();
     let url = server.url();
     let settings = producer("alone").shutdown_timeout(Duration::from_millis(300));
@@ -402,12 +417,12 @@ fn without_a_server_flush_close_and_drop_are_over_in_time() {
             "{e}"
         );
         let yet = receipt.wait(Duration::from_millis(1));
-        assert!(yet.is_none(), "nothing is known yet: {yet:?}");
+        assert!(yet.is_none(), "the receipt should be pending: {yet:?}");
         let start = Instant::now();
         if how == "close" {
             let closed = orders.close(Duration::from_millis(300));
             assert_eq!(sums(&closed.report), [0, 0, 0, 0, 10_001, 0]);
-            // a person is told why, and not only that there were some
+            // The report includes the cause.
             let why = closed.report.error.as_ref().expect("a reason");
             assert_eq!(why.kind(), ErrorKind::Connect, "{why}");
             let back: Vec<_> = closed
@@ -427,12 +442,16 @@ fn without_a_server_flush_close_and_drop_are_over_in_time() {
             assert!(orders.flush(PATIENCE).is_clean());
         } else {
             drop(orders);
-            let told = warned("abandoned 10001 message(s)");
+            let mut told = warned("event=buffered_abandoned");
+            told.retain(|line| line.contains("count=10001)"));
             assert!(told.len() == 1 && told[0].contains("connect"), "{told:?}");
         }
         let took = start.elapsed();
         assert!(took < Duration::from_millis(300) + MARGIN, "{took:?}");
-        let e = receipt.wait(PATIENCE).expect("settled").unwrap_err();
+        let e = receipt
+            .wait(PATIENCE)
+            .expect("receipt should resolve")
+            .unwrap_err();
         assert_eq!(
             (e.kind(), e.outcome()),
             (ErrorKind::Stopped, Outcome::NotApplied)
@@ -444,7 +463,7 @@ fn without_a_server_flush_close_and_drop_are_over_in_time() {
 }
 
 #[test]
-fn a_close_cuts_a_connection_that_says_nothing() {
+fn close_aborts_unresponsive_connection() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let orders = with(&relay.url(), "orders", 1, producer("orders").max_batch(10))
@@ -469,12 +488,12 @@ fn a_close_cuts_a_connection_that_says_nothing() {
     assert_eq!(
         first,
         (unknown + 1).to_string().as_bytes(),
-        "what was never sent"
+        "unsent messages are returned"
     );
 }
 
 #[test]
-fn lost_answers_are_unknown_and_nothing_is_sent_twice() {
+fn lost_replies_report_unknown_and_are_not_resent() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let orders = with(&relay.url(), "orders", 1, producer("orders"))
@@ -497,7 +516,7 @@ fn lost_answers_are_unknown_and_nothing_is_sent_twice() {
     assert_eq!(flushed.error.unwrap().outcome(), Outcome::Unknown);
     let unknown = receipts
         .iter_mut()
-        .filter_map(|r| r.wait(PATIENCE).expect("settled").err());
+        .filter_map(|r| r.wait(PATIENCE).expect("receipt should resolve").err());
     assert!(unknown.count() as u64 == flushed.unknown);
     let numbers = numbers(&server, "orders", 0);
     assert!(
@@ -507,7 +526,7 @@ fn lost_answers_are_unknown_and_nothing_is_sent_twice() {
 }
 
 #[test]
-fn what_is_refused_for_now_is_stored_later_in_its_order() {
+fn transient_rejections_are_retried_in_order() {
     let server = server();
     let streams = with(&server.url(), "later", 2, producer("later").max_batch(10));
     let orders = streams.buffered("later").unwrap();
@@ -537,14 +556,17 @@ fn what_is_refused_for_now_is_stored_later_in_its_order() {
         .collect();
     assert_eq!(all.len(), 101);
     assert_eq!(
-        warned("buffered publisher of later: publish on re:s:{later}").len(),
+        warned("event=buffered_publish_retry topic=later ")
+            .iter()
+            .filter(|line| line.contains("publish on re:s:{later}"))
+            .count(),
         1
     );
 }
 
 #[test]
-fn a_message_is_tried_again_before_its_successors_or_not_at_all() {
-    // refuses the first try of every third message
+fn retry_never_reorders_messages() {
+    // Reject most attempts for every third message.
     let mut n = 0u64;
     let stub = answering(move |args| {
         let body = args
@@ -570,23 +592,23 @@ fn a_message_is_tried_again_before_its_successors_or_not_at_all() {
     assert!(flushed.refused > 0 && flushed.stored >= 40);
     let ids: Vec<_> = receipts
         .iter_mut()
-        .filter_map(|r| r.wait(PATIENCE).expect("settled").ok())
+        .filter_map(|r| r.wait(PATIENCE).expect("receipt should resolve").ok())
         .collect();
     assert_eq!(ids.len() as u64, flushed.stored);
     assert!(
         ids.windows(2).all(|w| w[0] < w[1]),
-        "in the order of the queue: {ids:?}"
+        "IDs should follow enqueue order: {ids:?}"
     );
     let mut refused = receipts
         .iter_mut()
-        .filter_map(|r| r.wait(PATIENCE).expect("settled").err());
+        .filter_map(|r| r.wait(PATIENCE).expect("receipt should resolve").err());
     assert!(refused.all(|e| {
         e.outcome() == Outcome::NotApplied && e.to_string().contains("a later message")
     }));
 }
 
 #[test]
-fn retrying_ends_when_the_message_is_old_enough() {
+fn retries_stop_after_retry_for() {
     let server = server();
     let settings = producer("orders").retry_for(Duration::from_millis(100));
     let orders = with(&server.url(), "orders", 1, settings)
@@ -604,7 +626,7 @@ fn retrying_ends_when_the_message_is_old_enough() {
 }
 
 #[test]
-fn a_message_too_large_for_the_server_fails_alone() {
+fn oversized_message_does_not_fail_its_batch() {
     let server = server();
     let set = ["CONFIG", "SET", "proto-max-bulk-len", "1mb"];
     server.command(&set).unwrap();
@@ -619,7 +641,10 @@ fn a_message_too_large_for_the_server_fails_alone() {
     }
     let flushed = orders.flush(PATIENCE);
     assert_eq!(sums(&flushed), [29, 1, 0, 0, 0, 0], "{flushed:?}");
-    let e = all[15].wait(PATIENCE).expect("settled").unwrap_err();
+    let e = all[15]
+        .wait(PATIENCE)
+        .expect("receipt should resolve")
+        .unwrap_err();
     assert_eq!(e.outcome(), Outcome::NotApplied, "{e}");
     let numbers = numbers(&server, "orders", 0);
     assert!(numbers.len() == 29 && rises(&numbers));
@@ -631,9 +656,9 @@ fn a_message_too_large_for_the_server_fails_alone() {
 }
 
 #[test]
-fn a_server_killed_amid_the_stream_costs_only_what_is_reported() {
+fn receipts_stay_accurate_across_server_kills() {
     listen_to_the_log();
-    // It keeps what it has answered for.
+    // With `appendfsync always`, acknowledged writes survive a kill.
     let builder = PrivateServer::builder().tcp().aof(Aof::Always);
     let server = builder.start().unwrap();
     let settings = producer("ticks")
@@ -677,11 +702,14 @@ fn a_server_killed_amid_the_stream_costs_only_what_is_reported() {
         "{flushed:?}"
     );
     assert_eq!(stored + unknown, enqueued.load(Relaxed), "{flushed:?}");
-    assert!(unknown <= 3 * 100, "at most a batch each time: {flushed:?}");
+    assert!(
+        unknown <= 3 * 100,
+        "at most one unknown batch per kill: {flushed:?}"
+    );
 
     let told: Vec<_> = receipts
         .iter_mut()
-        .map(|r| r.wait(PATIENCE).expect("settled"))
+        .map(|r| r.wait(PATIENCE).expect("receipt should resolve"))
         .collect();
     assert_eq!(told.iter().filter(|r| r.is_ok()).count() as u64, stored);
     let mut kept = BTreeMap::new();
@@ -698,14 +726,14 @@ fn a_server_killed_amid_the_stream_costs_only_what_is_reported() {
     for (n, told) in told.iter().enumerate() {
         match (told, kept.get(&(n as u64))) {
             (Ok(id), Some(there)) => assert_eq!(&id.to_string(), there),
-            (Ok(id), None) => panic!("{n} was stored as {id}, and is not there"),
+            (Ok(id), None) => panic!("{n} was acknowledged as {id} but is missing"),
             (Err(e), _) => assert_eq!(e.outcome(), Outcome::Unknown),
         }
     }
 }
 
 #[test]
-fn one_topic_has_one_queue_and_closing_makes_way_for_the_next() {
+fn handles_share_one_queue_per_topic_until_closed() {
     let server = server();
     let streams = with(
         &server.url(),
@@ -731,15 +759,15 @@ fn one_topic_has_one_queue_and_closing_makes_way_for_the_next() {
     assert_eq!(
         numbers(&server, "solo", 0),
         [0, 1, 2, 3],
-        "a drop stores what waits"
+        "drop flushes the queue"
     );
-    expect("nothing to stay behind", || {
+    expect("the thread and connection to close", || {
         connections(&server, "streams-pump").is_empty() && lane_threads("solo").0 == 0
     });
 }
 
 #[test]
-fn what_waits_can_be_taken_back_and_enqueued_again() {
+fn queued_messages_can_be_reclaimed_and_enqueued_again() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let streams = with(&relay.url(), "orders", 4, producer("orders").max_batch(3));
@@ -754,11 +782,11 @@ fn what_waits_can_be_taken_back_and_enqueued_again() {
             .correlation_id("c");
         orders.enqueue(&m).unwrap();
     }
-    expect("a batch in hand", || {
+    expect("a batch in flight", || {
         orders.flush(Duration::from_millis(1)).queued == 10
     });
     let mut back = Vec::new();
-    // as much as the pump has not in hand
+    // The batch in flight cannot be reclaimed.
     back.extend(orders.reclaim());
     assert!((7..=10).contains(&back.len()), "{}", back.len());
     assert!(format!("{:?}", back[0]).contains("body_len: 1"));
@@ -778,7 +806,7 @@ fn what_waits_can_be_taken_back_and_enqueued_again() {
 }
 
 #[test]
-fn what_waits_says_why_and_what_was_given_back_is_no_success() {
+fn queued_and_returned_messages_are_reported_as_errors() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let all = settings(&relay.url(), "orders", 1).with_producer(producer("orders"));
@@ -802,7 +830,7 @@ fn what_waits_says_why_and_what_was_given_back_is_no_success() {
         said = e.to_string();
         said.contains(&relay.addr().to_string())
     });
-    assert!(said.contains("1 message(s) wait still"), "{said}");
+    assert!(said.contains("1 message(s) still queued"), "{said}");
     let closed = orders.close(Duration::ZERO);
     assert_eq!((closed.report.returned, closed.undelivered.len()), (1, 1));
     for report in [closed.report, other.flush(PATIENCE)] {
@@ -819,7 +847,7 @@ fn what_waits_says_why_and_what_was_given_back_is_no_success() {
 }
 
 #[test]
-fn a_login_that_is_refused_for_a_while_costs_no_message() {
+fn temporary_auth_failure_loses_no_messages() {
     let server = server();
     let user = |words: &[&str]| server.command(&[&["ACL", "SETUSER", "app"], words].concat());
     user(&["on", ">old", "~*", "&*", "+@all"]).unwrap();
@@ -835,7 +863,7 @@ fn a_login_that_is_refused_for_a_while_costs_no_message() {
         orders.enqueue(&message(&n.to_string())).unwrap();
     }
     let mut e = None;
-    expect("the refusal", || {
+    expect("the authentication error", || {
         let flushed = orders.flush(Duration::from_millis(10));
         assert_eq!(sums(&flushed), [0, 0, 0, 0, 0, 99], "{flushed:?}");
         e = flushed.error;
@@ -851,7 +879,7 @@ fn a_login_that_is_refused_for_a_while_costs_no_message() {
 }
 
 #[test]
-fn a_log_may_be_published_by_way_of_the_queue_it_tells_of() {
+fn logger_can_enqueue_to_the_publisher_that_is_logging() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let settings = producer("lines")
@@ -866,25 +894,28 @@ fn a_log_may_be_published_by_way_of_the_queue_it_tells_of() {
     let (log, told) = (lines.clone(), std::sync::Arc::new(AtomicU64::new(0)));
     let counter = told.clone();
     on_log(move |line| {
-        if line.contains("buffered publisher of lines") {
+        if line.contains("event=buffered_") && line.contains("topic=lines") {
             for _ in 0..10 {
-                // it makes room by dropping the oldest; a closed one takes none
+                // Fails only after the publisher is closed.
                 let _ = log.enqueue(&message(line));
             }
-            counter.fetch_add(u64::from(line.contains("trying again")), Relaxed);
+            counter.fetch_add(
+                u64::from(line.contains("event=buffered_publish_retry")),
+                Relaxed,
+            );
         }
     });
     for n in 0..20 {
         lines.enqueue(&message(&n.to_string())).unwrap();
     }
-    expect("the server to be missed", || told.load(Relaxed) > 0);
+    expect("the outage to be logged", || told.load(Relaxed) > 0);
     relay.refuse_new(false).unwrap();
     assert_eq!(lines.flush(PATIENCE).queued, 0);
     assert_eq!(lines.close(PATIENCE).report.queued, 0);
 }
 
 #[test]
-fn whoever_enqueues_while_it_closes_is_told_what_became_of_it() {
+fn enqueues_racing_with_close_are_all_accounted_for() {
     let server = server();
     for round in 0..8 {
         let settings = producer("orders").max_queue(20).max_batch(7);
@@ -920,12 +951,9 @@ fn whoever_enqueues_while_it_closes_is_told_what_became_of_it() {
             taken.load(Relaxed),
             "{report:?}"
         );
-        assert_eq!(
-            returned, undelivered,
-            "all of them were given to who closed it"
-        );
+        assert_eq!(returned, undelivered, "close returns all unsent messages");
         let again = orders.close(PATIENCE).undelivered;
-        assert!(again.is_empty(), "nothing was taken afterwards");
+        assert!(again.is_empty(), "nothing is accepted after close");
         let status = status(&streams);
         assert_eq!(
             (status.queued, status.returned, status.dropped),
@@ -935,7 +963,7 @@ fn whoever_enqueues_while_it_closes_is_told_what_became_of_it() {
 }
 
 #[test]
-fn settings_and_code_that_disagree_are_refused_by_both_names() {
+fn publisher_type_must_match_buffered_setting() {
     let server = server();
     let file = format!(
         r#"{{"Streams": {{"ConnectionString": "{}", "Producers": [

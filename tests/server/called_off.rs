@@ -1,4 +1,4 @@
-//! Calls that change much: they tell how far they are, and end where they are told to, with what was done until then.
+//! Progress reporting and cancellation of long-running admin operations.
 
 use std::sync::Arc;
 
@@ -10,12 +10,12 @@ use crate::{
     support::*,
 };
 
-/// What a call told, and what ends it.
+/// Records progress callbacks.
 #[derive(Clone, Default)]
 struct Told(Arc<Mutex<Vec<u64>>>);
 
 impl Told {
-    /// Calls of this end where so much is done.
+    /// Returns an `Admin` whose operations are cancelled once progress reaches `at`.
     fn ending(&self, admin: &Admin, at: u64) -> Admin {
         let told = self.clone();
         admin.on_progress(move |done| {
@@ -24,7 +24,7 @@ impl Told {
         })
     }
 
-    /// Everything that was told since this was last asked: from 0 on, and never less than before.
+    /// Takes the recorded values and asserts that they start at 0 and never decrease.
     #[track_caller]
     fn take(&self) -> Vec<u64> {
         let told = std::mem::take(&mut *self.0.lock());
@@ -40,7 +40,7 @@ fn int(server: &PrivateServer, command: &str) -> u64 {
     n.cast_unsigned()
 }
 
-/// A topic of one partition with dead letters of the consumer `c`, all alike but for their ids.
+/// Creates a single-partition topic with identical dead letters for consumer `c`.
 fn with_letters(server: &PrivateServer, topic: &str, letters: usize) -> Admin {
     let streams = open(&server.url(), topic, 1);
     publish(&streams, topic, 0..1);
@@ -59,7 +59,7 @@ fn with_letters(server: &PrivateServer, topic: &str, letters: usize) -> Admin {
 }
 
 #[test]
-fn dead_letters_are_replayed_and_deleted_until_it_is_enough() {
+fn dead_letter_replay_and_delete_stop_when_cancelled() {
     let server = server();
     let admin = with_letters(&server, "off-letters", 1200);
     let told = Told::default();
@@ -71,7 +71,11 @@ fn dead_letters_are_replayed_and_deleted_until_it_is_enough() {
         assert_eq!((done.replayed, done.before), (replayed, before), "{round}");
         assert_eq!(told.take().last(), Some(&(before + replayed)));
         let there = int(&server, "XLEN re:s:{off-letters}:0");
-        assert_eq!(there, 1 + before + replayed, "as the server has them");
+        assert_eq!(
+            there,
+            1 + before + replayed,
+            "the report should match the stream length"
+        );
     }
     let letters = told.ending(&admin, 500).dead_letters("off-letters", "c");
     assert_eq!(letters.delete_all().unwrap(), 500);
@@ -85,7 +89,7 @@ fn dead_letters_are_replayed_and_deleted_until_it_is_enough() {
 }
 
 #[test]
-fn a_topic_is_trimmed_and_deleted_until_it_is_enough() {
+fn trim_and_topic_delete_stop_when_cancelled() {
     let server = server();
     let admin = made(&server, "off-topic", 2);
     let lengths = || [0, 1].map(|p| int(&server, &format!("XLEN re:s:{{off-topic}}:{p}")));
@@ -122,7 +126,7 @@ fn a_topic_is_trimmed_and_deleted_until_it_is_enough() {
     assert_eq!(
         int(&server, "EXISTS re:m:{off-topic}"),
         1,
-        "the rest is found"
+        "the metadata remains so that deletion can resume"
     );
     delete(u64::MAX).unwrap();
     let left = server.command(&["KEYS", "*off-topic*"]).unwrap();
@@ -130,7 +134,7 @@ fn a_topic_is_trimmed_and_deleted_until_it_is_enough() {
 }
 
 #[test]
-fn a_consumer_is_moved_until_it_is_enough() {
+fn reset_stops_when_cancelled() {
     let server = server();
     let admin = made(&server, "off-reset", 3);
     for p in 0..3 {
@@ -143,7 +147,7 @@ fn a_consumer_is_moved_until_it_is_enough() {
         let moved = reset.pending(Pending::Drop).apply().unwrap();
         moved.iter().map(|(p, _)| *p).collect::<Vec<_>>()
     };
-    // what has positions is moved whole or not at all
+    // An ordered consumer is reset atomically across partitions.
     assert_eq!(reset(0, "ordered"), [0; 0]);
     assert_eq!(int(&server, "EXISTS re:p:{off-reset}:ordered"), 0);
     assert_eq!(reset(1, "ordered"), [0, 1, 2]);

@@ -1,4 +1,4 @@
-//! Topics on servers that share the keys.
+//! Publishing and consuming on Redis Cluster.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -18,7 +18,7 @@ use crate::{
 };
 
 const LONG: Duration = Duration::from_mins(1);
-/// Names whose slots lie all over the cluster.
+/// Topics that hash to different nodes.
 const TOPICS: [&str; 4] = ["orders", "payments", "audit", "clicks"];
 
 fn open_all(cluster: &PrivateCluster) -> Streams {
@@ -35,7 +35,7 @@ fn sorted(mut bodies: Vec<String>) -> Vec<String> {
 }
 
 #[test]
-fn each_topic_is_used_where_it_lies() {
+fn topics_are_routed_to_their_slot_owners() {
     let cluster = PrivateCluster::start(3, 0).unwrap();
     let streams = open_all(&cluster);
     let readers = TOPICS.map(|topic| {
@@ -63,8 +63,8 @@ fn each_topic_is_used_where_it_lies() {
     assert_eq!(streams.admin().topics(None, 10).unwrap().topics, topics);
 }
 
-/// Publishes to `orders` in every way at once while `disturb` runs, none of which may fail, and has two consumers
-/// read it: all must arrive, in the order of their keys where that is kept.
+/// Publishes through every API while `disturb` runs. Asserts that no publish fails, that a work
+/// queue receives every message, and that an ordered consumer receives them in key order.
 pub(crate) fn publish_through(cluster: &PrivateCluster, disturb: impl FnOnce()) {
     let streams = open_all(cluster);
     let [ordered, shared] = [Seen::default(), Seen::default()];
@@ -111,12 +111,12 @@ pub(crate) fn publish_through(cluster: &PrivateCluster, disturb: impl FnOnce()) 
         read.dedup();
         assert_eq!(read, sent.iter().collect::<Vec<_>>(), "{way}");
         let missing = sent.iter().find(|body| shared.binary_search(body).is_err());
-        assert_eq!(missing, None, "the queue has not had it");
+        assert_eq!(missing, None, "the work queue missed a message");
     }
 }
 
 #[test]
-fn slots_move_under_publishers_and_consumers() {
+fn slot_migration_loses_no_messages() {
     let cluster = PrivateCluster::start(3, 0).unwrap();
     publish_through(&cluster, || {
         for _ in 0..2 {
@@ -130,7 +130,7 @@ fn slots_move_under_publishers_and_consumers() {
 }
 
 #[test]
-fn a_replica_takes_over_under_publishers_and_consumers() {
+fn manual_failover_loses_no_messages() {
     let cluster = PrivateCluster::start(3, 1).unwrap();
     publish_through(&cluster, || {
         for _ in 0..2 {
@@ -139,7 +139,7 @@ fn a_replica_takes_over_under_publishers_and_consumers() {
             let follows =
                 |n: &&PrivateServer| n.command(&["CLUSTER", "MYID"]).is_ok() && replicates(n, &id);
             let new = cluster.nodes().iter().find(follows).unwrap();
-            // It gives up when it has not caught up within 5 s.
+            // Redis aborts a manual failover after 5 s, so retry.
             let has_taken_over = || {
                 new.command(&["CLUSTER", "FAILOVER"]).unwrap();
                 let owner = || cluster.owner("{orders}").unwrap().port() == new.port();
@@ -151,10 +151,10 @@ fn a_replica_takes_over_under_publishers_and_consumers() {
     });
 }
 
-/// Waits until a replica has all that was written.
+/// Waits until a replica has caught up.
 fn wait_for_replica(primary: &PrivateServer) {
     let mut client = primary.client().unwrap();
-    // it waits for what was written over the same connection, which comes last
+    // WAIT only covers writes from the same connection.
     client.command(&["SET", "{orders}:last", "1"]).unwrap();
     let replicas = client.command(&["WAIT", "1", "10000"]).unwrap();
     assert_eq!(replicas.int(), Some(1));
@@ -168,7 +168,7 @@ fn replicates(node: &PrivateServer, id: &str) -> bool {
 }
 
 #[test]
-fn everybody_goes_on_when_a_node_is_gone_for_good() {
+fn clients_recover_after_primary_is_killed() {
     let cluster = PrivateCluster::start(3, 1).unwrap();
     let streams = open_all(&cluster);
     let seen = Seen::default();
@@ -190,12 +190,12 @@ fn everybody_goes_on_when_a_node_is_gone_for_good() {
     consumer.drain(LONG).unwrap();
 }
 
-/// A server that has all slots, and is reached by its socket alone.
+/// Starts a single-node cluster that serves all slots.
 pub(crate) fn cluster_of_one() -> PrivateServer {
     cluster_of_one_with(&[])
 }
 
-/// The same with more lines in its configuration.
+/// Like `cluster_of_one`, with extra configuration lines.
 pub(crate) fn cluster_of_one_with(lines: &[&str]) -> PrivateServer {
     let builder = PrivateServer::builder().tcp().config("cluster-enabled yes");
     let builder = lines.iter().fold(builder, |b, line| b.config(*line));
@@ -203,7 +203,7 @@ pub(crate) fn cluster_of_one_with(lines: &[&str]) -> PrivateServer {
     server
         .command(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"])
         .unwrap();
-    expect("its slots to be served", || {
+    expect("the cluster state to be ok", || {
         let info = server.command(&["CLUSTER", "INFO"]).unwrap().text();
         info.contains("cluster_state:ok")
     });
@@ -211,7 +211,7 @@ pub(crate) fn cluster_of_one_with(lines: &[&str]) -> PrivateServer {
 }
 
 #[test]
-fn r120_a_cluster_that_is_down_is_waited_for() {
+fn clients_recover_from_clusterdown() {
     listen_to_the_log();
     let server = cluster_of_one();
     let streams = open(&server.url(), "r120", 1);
@@ -224,10 +224,10 @@ fn r120_a_cluster_that_is_down_is_waited_for() {
     publisher.publish("k", "T", "before").unwrap();
     seen.wait_for(1);
 
-    // any slot: without it the whole cluster refuses
+    // One unassigned slot takes the whole cluster down.
     server.command(&["CLUSTER", "DELSLOTS", "7"]).unwrap();
     let refused = || publisher.publish("k", "T", "meanwhile").unwrap_err();
-    expect("the cluster to refuse", || {
+    expect("CLUSTERDOWN", || {
         refused().to_string().contains("CLUSTERDOWN")
     });
     let e = refused();
@@ -237,22 +237,22 @@ fn r120_a_cluster_that_is_down_is_waited_for() {
         "{e}"
     );
     assert!(
-        e.to_string().contains("lost touch") || e.server_code() == Some("CLUSTERDOWN"),
+        e.to_string().contains("cluster_state:fail") || e.server_code() == Some("CLUSTERDOWN"),
         "{e}"
     );
 
     server.command(&["CLUSTER", "ADDSLOTS", "7"]).unwrap();
-    expect("the cluster to go on", || {
+    expect("publishing to resume", || {
         publisher.publish("k", "T", "after").is_ok()
     });
-    expect("the consumer to go on", || {
+    expect("the consumer to resume", || {
         seen.all().last().is_some_and(|b| b == "after")
     });
     consumer.drain(PATIENCE).unwrap();
 }
 
 #[test]
-fn r120_what_a_cluster_cannot_do_is_refused_by_name() {
+fn cross_slot_settings_and_transactions_are_rejected() {
     let server = cluster_of_one();
     let apart = TopicSettings::default().co_locate_partitions(false);
     let settings = Settings::default().connection_string(server.url());
@@ -283,7 +283,7 @@ fn r120_what_a_cluster_cannot_do_is_refused_by_name() {
 }
 
 #[test]
-fn of_several_servers_whichever_takes_writes_is_used() {
+fn client_follows_primary_among_listed_servers() {
     let [primary, replica] = [(); 2].map(|()| server());
     let port = primary.port().to_string();
     replica.command(&["REPLICAOF", "127.0.0.1", &port]).unwrap();
@@ -300,11 +300,11 @@ fn of_several_servers_whichever_takes_writes_is_used() {
     primary.kill();
     replica.command(&["REPLICAOF", "NO", "ONE"]).unwrap();
     let publisher = streams.publisher("orders").unwrap();
-    expect("the other to be written to", || {
+    expect("a publish to the new primary", || {
         publisher.publish("k", "T", "1").is_ok()
     });
-    expect("the consumer to go on", || seen.all() == ["0", "1"]);
-    expect("all to be well", || {
+    expect("the consumer to resume", || seen.all() == ["0", "1"]);
+    expect("a healthy status", || {
         streams.health().status == Status::Healthy
     });
     consumer.drain(PATIENCE).unwrap();

@@ -1,4 +1,4 @@
-//! What may befall servers that share the keys, and what those who use them notice.
+//! Redis Cluster faults: slow migrations, redirect loops, unassigned slots and unresponsive nodes.
 
 use std::{
     thread,
@@ -18,14 +18,14 @@ use crate::{
 
 const DAY: Duration = Duration::from_hours(24);
 
-/// Moves the slot of a key to another node, and does something when half of what is in it is there.
+/// Migrates the slot of `key`, calling `halfway` when half of its keys have moved.
 fn move_slowly(cluster: &PrivateCluster, key: &str, halfway: impl FnOnce()) {
     let from = cluster.owner(key).unwrap().port();
     let to = cluster.nodes().iter().find(|n| n.port() != from);
     cluster.move_slot_while(key, to.unwrap(), halfway).unwrap();
 }
 
-/// How many connections a server has had.
+/// Returns `total_connections_received`.
 fn accepted(server: &PrivateServer) -> u64 {
     let stats = server.command(&["INFO", "stats"]).unwrap().text();
     let count = stats
@@ -35,21 +35,21 @@ fn accepted(server: &PrivateServer) -> u64 {
 }
 
 #[test]
-fn a_slot_may_take_its_time_to_move() {
+fn slow_migration_causes_no_reconnect_storm() {
     let cluster = PrivateCluster::start(2, 0).unwrap();
     publish_through(&cluster, || {
         move_slowly(&cluster, "{orders}", || {
             let before: u64 = cluster.nodes().iter().map(accepted).sum();
             thread::sleep(Duration::from_secs(2));
             let after: u64 = cluster.nodes().iter().map(accepted).sum();
-            // It was some 1000 in a second when each try made one.
+            // Reconnecting on every retry would open about 1000 connections per second.
             assert!(after - before < 500, "{before} {after}");
         });
     });
 }
 
 #[test]
-fn a_batch_waits_for_its_slot_as_a_single_message_does() {
+fn batch_publish_waits_for_slot_migration() {
     let cluster = PrivateCluster::start(2, 0).unwrap();
     let streams = open(&cluster.url(), "orders", 1);
     let publisher = streams.publisher("orders").unwrap();
@@ -63,7 +63,7 @@ fn a_batch_waits_for_its_slot_as_a_single_message_does() {
     batch(&ids[..10]).unwrap();
     thread::scope(|s| {
         move_slowly(&cluster, "{orders}", || {
-            // scripts that need the stream and a marker, of which one has moved and the other has not
+            // The dedupe script needs the stream and a marker, which are now on different nodes.
             s.spawn(|| batch(&ids[10..]).unwrap());
             thread::sleep(Duration::from_millis(500));
         });
@@ -76,7 +76,7 @@ fn a_batch_waits_for_its_slot_as_a_single_message_does() {
 }
 
 #[test]
-fn who_waits_for_a_cluster_is_no_storm() {
+fn clusterdown_causes_no_reconnect_storm() {
     let server = cluster_of_one();
     let short = settings(&server.url(), "storm", 1).publish_timeout(Duration::from_secs(2));
     let publisher = Streams::open(short).unwrap().publisher("storm").unwrap();
@@ -85,13 +85,13 @@ fn who_waits_for_a_cluster_is_no_storm() {
     let before = accepted(&server);
     let e = publisher.publish("k", "T", "x").unwrap_err();
     assert_eq!(e.outcome(), Outcome::NotApplied, "{e}");
-    // It was one each 5 ms.
+    // Reconnecting on every retry would open a connection every 5 ms.
     let made = accepted(&server) - before;
     assert!(made < 100, "{made}");
 }
 
 #[test]
-fn who_is_sent_to_and_fro_is_no_storm() {
+fn redirect_loop_causes_no_reconnect_storm() {
     let cluster = PrivateCluster::start(2, 0).unwrap();
     let short = settings(&cluster.url(), "fro", 1).publish_timeout(Duration::from_secs(2));
     let streams = Streams::open(short).unwrap();
@@ -100,7 +100,7 @@ fn who_is_sent_to_and_fro_is_no_storm() {
     let id = other.unwrap().command(&["CLUSTER", "MYID"]).unwrap().text();
     let slot = owner.command(&["CLUSTER", "KEYSLOT", "{fro}"]).unwrap();
     let slot = slot.int().unwrap().to_string();
-    // Only the old node is told of the new one.
+    // Update only the old owner, so that the nodes redirect to each other.
     let given = owner.command(&["CLUSTER", "SETSLOT", &slot, "NODE", &id]);
     assert_eq!(given.unwrap().text(), "OK");
     let made = || cluster.nodes().iter().map(accepted).sum::<u64>();
@@ -113,7 +113,7 @@ fn who_is_sent_to_and_fro_is_no_storm() {
 }
 
 #[test]
-fn lanes_whose_slot_nobody_has_sleep() {
+fn lanes_back_off_while_slot_is_unassigned() {
     let cluster = PrivateCluster::start(2, 0).unwrap();
     let slot = cluster.nodes()[0].command(&["CLUSTER", "KEYSLOT", "{nobody}"]);
     let slot = slot.unwrap().int().unwrap().to_string();
@@ -130,9 +130,9 @@ fn lanes_whose_slot_nobody_has_sleep() {
         node.command(&partly).unwrap();
         node.command(&["CLUSTER", "DELSLOTS", &slot]).unwrap();
     }
-    expect("the lanes to notice", || {
-        !warned("no node of the cluster has slot").is_empty()
-            || !warned("nobody[0]/c: cannot go on").is_empty()
+    expect("the lanes to log the error", || {
+        !warned("no cluster node serves slot").is_empty()
+            || !warned("event=read_failed topic=nobody partition=0 consumer=c").is_empty()
     });
     let (_, before) = lane_threads("nobody");
     let at = Instant::now();
@@ -145,28 +145,28 @@ fn lanes_whose_slot_nobody_has_sleep() {
     expect("the slot to be served", || {
         publisher.publish("key", "T", "back").is_ok()
     });
-    expect("the lanes to go on", || {
+    expect("the lanes to resume", || {
         seen.all().last().is_some_and(|b| b == "back")
     });
     consumer.drain(PATIENCE).unwrap();
 }
 
 #[test]
-fn a_node_by_itself_is_where_it_was_reached() {
+fn single_node_cluster_uses_configured_address() {
     listen_to_the_log();
-    // One does not know its own name, the other is wrong about it.
+    // The node announces either no address or a wrong one.
     for elsewhere in [&[][..], &["cluster-announce-ip 127.0.0.9"]] {
         let server = cluster_of_one_with(elsewhere);
         let relay = Relay::to(&server).unwrap();
         let streams = open(&relay.url(), "orders", 1);
         let publisher = streams.publisher("orders").unwrap();
         publisher.publish("k", "T", "x").unwrap();
-        assert!(relay.open() > 0, "the publisher has gone round it");
+        assert!(relay.open() > 0, "the publisher bypassed the proxy");
     }
 }
 
 #[test]
-fn a_topic_does_not_wait_for_the_node_that_has_the_list() {
+fn publish_does_not_wait_for_topic_registry_node() {
     let cluster = PrivateCluster::start(3, 0).unwrap();
     let list = cluster.owner("re:topics").unwrap();
     let is_apart = |t: &&str| cluster.owner(&format!("{{{t}}}")).unwrap().port() != list.port();
@@ -185,13 +185,13 @@ fn a_topic_does_not_wait_for_the_node_that_has_the_list() {
         let publisher = streams.publisher(topic).unwrap();
         publisher.publish("k", "T", "x").unwrap();
     }
-    // Each had waited for a third of its time.
+    // Waiting for the registry would cost each call a third of its timeout.
     assert!(begun.elapsed() < patience, "{:?}", begun.elapsed());
     list.resume().unwrap();
 }
 
 #[test]
-fn operators_find_what_has_moved_since_they_looked() {
+fn admin_follows_migrated_slots() {
     let cluster = PrivateCluster::start(2, 0).unwrap();
     let streams = open(&cluster.url(), "orders", 1);
     publish(&streams, "orders", 0..3);
@@ -210,31 +210,31 @@ fn operators_find_what_has_moved_since_they_looked() {
 }
 
 #[test]
-fn a_lane_follows_its_slot_and_complains_of_nothing() {
+fn lane_follows_moved_redirect_without_warning() {
     let cluster = PrivateCluster::start(2, 0).unwrap();
     let streams = open(&cluster.url(), "follows", 1);
     let seen = Seen::default();
     let consumer = recording(streams.consumer("follows").name("c"), &seen);
     let consumer = consumer.start().unwrap();
     let mut n = 0;
-    // While the stream itself is on its way there is something to complain of.
+    // Retry, because a read during the migration can legitimately log a warning.
     expect("the lane to follow", || {
         publish(&streams, "follows", n..n + 1);
         n += 1;
         seen.wait_for(n as usize);
-        thread::sleep(Duration::from_millis(1100)); // what has only begun to work is not trusted
+        thread::sleep(Duration::from_millis(1100)); // Let the connection count as stable.
         move_slowly(&cluster, "{follows}", || {});
         publish(&streams, "follows", n..n + 1);
         n += 1;
         seen.wait_for(n as usize);
-        !logged(&["DEBUG follows[0]/c: ", "MOVED"]).is_empty()
+        !logged(&["DEBUG", "topic=follows partition=0 consumer=c", "", "MOVED"]).is_empty()
     });
     consumer.drain(PATIENCE).unwrap();
 }
 
-/// Two topics on different nodes, each of which goes on without the other.
+/// Starts a cluster that tolerates a node failure, with two topics on different nodes.
 fn two_apart() -> (PrivateCluster, [&'static str; 2]) {
-    // Two are a majority without the third.
+    // Three nodes keep a majority when one fails.
     let cluster = PrivateCluster::start(3, 0).unwrap();
     for node in cluster.nodes() {
         let partly = ["CONFIG", "SET", "cluster-require-full-coverage", "no"];
@@ -248,7 +248,7 @@ fn two_apart() -> (PrivateCluster, [&'static str; 2]) {
 }
 
 #[test]
-fn delayed_messages_are_on_their_way_while_another_node_hangs() {
+fn delayed_messages_are_published_while_another_node_hangs() {
     let (cluster, [hangs, well]) = two_apart();
     let streams = open(&cluster.url(), well, 1);
     let seen = Seen::default();
@@ -283,12 +283,12 @@ fn topics_are_trimmed_by_age_while_another_node_hangs() {
     hangs.pause().unwrap();
     old(well_at, well, 5);
     second.publish("k", "T", "x").unwrap();
-    expect("what is old to go", || len(well_at, well) == 1);
+    expect("old entries to be trimmed", || len(well_at, well) == 1);
     hangs.resume().unwrap();
 }
 
 #[test]
-fn what_may_have_been_stored_is_never_said_not_to_be() {
+fn lost_reply_on_cluster_reports_unknown() {
     let server = cluster_of_one();
     let relay = Relay::to(&server).unwrap();
     let settings = settings(&relay.url(), "unsure", 1).publish_timeout(Duration::from_millis(800));
@@ -301,12 +301,12 @@ fn what_may_have_been_stored_is_never_said_not_to_be() {
     relay.fault(Way::Replies, Fault::Swallow);
     let lost = thread::scope(|s| {
         let alone = s.spawn(|| publisher.publish("k", "T", "stored").unwrap_err());
-        // Whoever has the other connection has it for longer than that.
+        // The batch holds the other connection beyond the first publish's deadline.
         thread::sleep(Duration::from_millis(300));
         s.spawn(batch);
         alone.join().unwrap()
     });
     assert_eq!(lost.outcome(), Outcome::Unknown, "{lost}");
     let length = server.command(&["XLEN", "re:s:{unsure}:0"]).unwrap();
-    assert!(length.int() >= Some(3), "it was stored");
+    assert!(length.int() >= Some(3), "the message was stored");
 }

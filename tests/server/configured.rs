@@ -1,11 +1,11 @@
-//! What settings, topics and the server's own state make of a start.
+//! How settings, topic metadata and server configuration affect startup.
 #![allow(clippy::unwrap_used)]
 
 use streamlane::{testing::PrivateServer, *};
 
 use crate::support::*;
 
-/// The sizes of the batches that the messages `0..n` arrive in.
+/// Drains the topic and returns the consumer name and the batch sizes.
 fn batches(builder: ConsumerBuilder) -> (String, Vec<usize>) {
     let seen = Seen::default();
     let record = seen.clone();
@@ -21,7 +21,7 @@ fn batches(builder: ConsumerBuilder) -> (String, Vec<usize>) {
 }
 
 #[test]
-fn a_consumer_begins_with_its_entry_and_code_goes_before_it() {
+fn builder_overrides_configured_consumer_entry() {
     let server = server();
     let entry = |name: &str, size| ConsumerSettings::new("two").consumer(name).batch_size(size);
     let settings = settings(&server.url(), "one", 1)
@@ -69,10 +69,9 @@ fn a_consumer_begins_with_its_entry_and_code_goes_before_it() {
 }
 
 #[test]
-fn limits_of_health_are_those_that_code_says() {
+fn builder_overrides_configured_health_thresholds() {
     let server = server();
     let s = std::time::Duration::from_secs;
-    // code goes before it
     let entry = ConsumerSettings::new("limits").consumer("c");
     let entry = entry.unhealthy_lag(s(90)).unhealthy_block(s(91));
     let settings = settings(&server.url(), "limits", 1).with_consumer(entry);
@@ -109,14 +108,14 @@ fn limits_of_health_are_those_that_code_says() {
 }
 
 #[test]
-fn one_name_runs_once_at_a_time_in_a_process() {
+fn duplicate_consumer_name_in_one_process_is_rejected() {
     let (server, elsewhere) = (server(), server());
     let streams = open(&server.url(), "once", 1);
     let start = |streams: &Streams, topic: &str, name: &str| {
         recording(streams.consumer(topic).name(name), &Seen::default()).start()
     };
     let first = start(&streams, "once", "c").unwrap();
-    // the second `Streams` of a process is no way round it
+    // The check also spans `Streams` instances.
     for again in [&streams, &open(&server.url(), "once", 1)] {
         let e = start(again, "once", "c").unwrap_err();
         assert!(
@@ -136,14 +135,14 @@ fn one_name_runs_once_at_a_time_in_a_process() {
     first.stop();
     drop(first);
     for _ in 0..10 {
-        let next = start(&streams, "once", "c").expect("its predecessor is gone");
+        let next = start(&streams, "once", "c").expect("the previous consumer has stopped");
         next.stop();
     }
     drop(others);
 }
 
 #[test]
-fn bad_settings_are_refused_at_start_by_name_and_all_at_once() {
+fn start_reports_all_invalid_settings_by_name() {
     let server = server();
     let streams = open(&server.url(), "bad", 1);
     let builder = || streams.consumer("bad").name("c");
@@ -174,7 +173,10 @@ fn bad_settings_are_refused_at_start_by_name_and_all_at_once() {
         }
     }
     let keys = server.command(&["KEYS", "*"]).unwrap();
-    assert!(keys.items().is_empty(), "nothing was touched: {keys:?}");
+    assert!(
+        keys.items().is_empty(),
+        "no keys should be created: {keys:?}"
+    );
 }
 
 fn meta(server: &PrivateServer, topic: &str, field: &str) -> String {
@@ -182,14 +184,13 @@ fn meta(server: &PrivateServer, topic: &str, field: &str) -> String {
     server.command(&["HGET", &key, field]).unwrap().text()
 }
 
-/// How many partitions a consumer of the topic has.
 fn lanes(streams: &Streams, topic: &str) -> Result<usize> {
     let consumer = recording(streams.consumer(topic).name("c"), &Seen::default());
     Ok(consumer.start()?.partitions().len())
 }
 
 #[test]
-fn a_topic_is_made_by_whoever_needs_it_first() {
+fn topic_is_created_on_first_use() {
     let server = server();
     let streams = Streams::connect(server.url()).unwrap();
     streams
@@ -224,7 +225,7 @@ fn a_topic_is_made_by_whoever_needs_it_first() {
 }
 
 #[test]
-fn the_recorded_number_of_partitions_holds_and_only_grows() {
+fn partition_count_can_grow_but_not_shrink() {
     let server = server();
     server
         .command(&["HSET", "re:m:{count}", "partitions", "5", "v", "1"])
@@ -257,7 +258,12 @@ fn the_recorded_number_of_partitions_holds_and_only_grows() {
         .unwrap();
     assert_eq!(meta(&server, "count", "partitions"), "8");
     assert_eq!(
-        logged(&["WARN topic count:", "increased from 5 to 8", "ordering"]).len(),
+        logged(&[
+            "WARN",
+            "event=partitions_increased topic=count from=5 to=8",
+            "reordered"
+        ])
+        .len(),
         1
     );
     publish_to(&more, "count", 7, &["new"]);
@@ -269,7 +275,7 @@ fn the_recorded_number_of_partitions_holds_and_only_grows() {
 }
 
 #[test]
-fn another_version_of_the_format_is_refused() {
+fn unsupported_format_version_is_rejected() {
     let server = server();
     server
         .command(&["HSET", "re:m:{future}", "partitions", "1", "v", "2"])
@@ -289,11 +295,11 @@ fn another_version_of_the_format_is_refused() {
         );
     }
     let keys = server.command(&["KEYS", "*"]).unwrap();
-    assert_eq!(keys.items().len(), 1, "nothing was made: {keys:?}");
+    assert_eq!(keys.items().len(), 1, "no keys should be created: {keys:?}");
 }
 
 #[test]
-fn advice_about_the_server_is_given_once() {
+fn durability_warnings_are_logged_once() {
     listen_to_the_log();
     let server = PrivateServer::builder()
         .config("maxmemory 100mb")
@@ -303,7 +309,7 @@ fn advice_about_the_server_is_given_once() {
     lanes(&streams, "advice").unwrap();
     let socket = server.socket_path();
     let socket = socket.to_str().unwrap();
-    for text in ["nothing on disk", "maxmemory-policy is allkeys-lru"] {
+    for text in ["persistence is disabled", "maxmemory-policy is allkeys-lru"] {
         let lines = logged(&["WARN", socket, text]);
         assert_eq!(lines.len(), 1, "{text}: {lines:?}");
     }
@@ -315,7 +321,7 @@ fn advice_about_the_server_is_given_once() {
 }
 
 #[test]
-fn a_password_is_used_and_never_shown() {
+fn password_is_never_logged_or_displayed() {
     listen_to_the_log();
     let secret = "hunter2-of-this-test";
     let server = PrivateServer::builder().password(secret).start().unwrap();
@@ -338,7 +344,7 @@ fn a_password_is_used_and_never_shown() {
     assert_eq!(
         lines.len(),
         2,
-        "one line tells the settings in effect: {lines:?}"
+        "each open logs its settings once: {lines:?}"
     );
     let wrong = "wrong-guess-of-this-test";
     let e = Streams::open(settings(wrong)).unwrap_err();
@@ -348,7 +354,7 @@ fn a_password_is_used_and_never_shown() {
 }
 
 #[test]
-fn connections_say_who_they_are() {
+fn connections_set_client_names() {
     let server = server();
     let streams = open(&server.url(), "named", 2);
     let consumer = recording(streams.consumer("named").name("billing"), &Seen::default());

@@ -1,12 +1,11 @@
-//! What entries may hold: any bytes at all, come back as they were; and what is no message goes
-//! through the error policy while its neighbours are handled.
+//! Message fields are binary-safe, and malformed entries go through the error policy.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use streamlane::{testing::PrivateServer, *};
 
 use crate::support::*;
 
-/// What a handler can see of a message, in bytes.
+/// An owned copy of all message fields.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct Content {
     key: Vec<u8>,
@@ -78,7 +77,7 @@ fn odd_contents() -> Vec<Content> {
 }
 
 #[test]
-fn any_bytes_come_back_as_they_were_published() {
+fn arbitrary_bytes_round_trip() {
     let server = server();
     let streams = open(&server.url(), "odd", 1);
     let publisher = streams.publisher("odd").unwrap();
@@ -115,7 +114,7 @@ fn any_bytes_come_back_as_they_were_published() {
     let seen = seen.all();
     assert_eq!(seen.len(), 2 * contents.len());
     for (i, (got, want)) in seen.iter().zip(contents.iter().cycle()).enumerate() {
-        // not assert_eq: nobody reads 20 MB of a failure
+        // `assert_eq!` would print 20 MB on failure.
         assert!(
             got == want,
             "message {i}: {} bytes became {}",
@@ -126,7 +125,7 @@ fn any_bytes_come_back_as_they_were_published() {
 }
 
 #[test]
-fn repeated_and_unknown_fields_are_all_in_the_raw_view() {
+fn raw_fields_include_repeated_and_unknown_fields() {
     let server = server();
     let fields = ["b", "1", "t", "T", "b", "2", "x", "", "", "y", "x", "z"];
     let xadd: Vec<_> = ["XADD", "re:s:{raw}:0", "*"]
@@ -154,11 +153,11 @@ fn repeated_and_unknown_fields_are_all_in_the_raw_view() {
         .start()
         .unwrap();
     let (body, raw) = &seen.wait_for(1)[0];
-    assert_eq!(body, "2", "the last of a repeated field counts");
+    assert_eq!(body, "2", "the last occurrence of a field wins");
     assert_eq!(raw, &fields);
 }
 
-/// Entries that other tools may write, each between two good ones.
+/// Returns entries that are not valid messages.
 fn strangers() -> Vec<Vec<String>> {
     let words = |w: &[&str]| w.iter().map(|w| (*w).to_owned()).collect::<Vec<_>>();
     let many = (0..10_000)
@@ -175,7 +174,7 @@ fn strangers() -> Vec<Vec<String>> {
     ]
 }
 
-/// Fills partition 0 with strangers between good entries, and partition 1 with good ones.
+/// Alternates valid and malformed entries in partition 0. Partition 1 gets only valid ones.
 fn fill(server: &PrivateServer, topic: &str) -> Vec<StreamId> {
     let add = |p: u32, id: &str, fields: &[String]| {
         let head = [
@@ -205,7 +204,7 @@ fn bodies(seen: &Seen<String>, of: &str) -> Vec<String> {
 }
 
 #[test]
-fn what_is_no_message_is_stepped_over_and_its_neighbours_are_handled() {
+fn malformed_entries_are_skipped() {
     let server = server();
     let strange = fill(&server, "mixed").len();
     let streams = open(&server.url(), "mixed", 2);
@@ -230,14 +229,14 @@ fn what_is_no_message_is_stepped_over_and_its_neighbours_are_handled() {
         (strange as u64, strange as u64)
     );
     assert_eq!((status.state, status.connects), (LaneState::Running, 1));
-    let lines = warned("mixed[0]/c");
+    let lines = warned("topic=mixed partition=0 consumer=c");
     for word in ["1-1", "no body"] {
         assert!(lines[0].contains(word), "{word}: {lines:?}");
     }
 }
 
 #[test]
-fn a_batch_handler_sees_what_is_no_message_in_its_place() {
+fn batch_handler_receives_malformed_entries_in_order() {
     use Malformed::{Headers, NoBody, NoType};
     let server = server();
     let strange = fill(&server, "places");
@@ -273,7 +272,7 @@ fn a_batch_handler_sees_what_is_no_message_in_its_place() {
 }
 
 #[test]
-fn under_stop_partition_it_stops_its_own_partition_and_no_other() {
+fn malformed_entry_stops_only_its_partition() {
     let server = server();
     let strange = fill(&server, "strict").len();
     let streams = open(&server.url(), "strict", 2);
@@ -294,7 +293,7 @@ fn under_stop_partition_it_stops_its_own_partition_and_no_other() {
     assert_eq!(
         status.position.id,
         StreamId::new(1, 0),
-        "the position stays before it"
+        "the position stays before the malformed entry"
     );
     for word in ["1-1", "no body"] {
         assert!(status.reason.contains(word), "{word}: {}", status.reason);

@@ -1,4 +1,4 @@
-//! What a failure does: every policy and action of the error contract.
+//! Error policies and per-error actions of handlers.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -18,7 +18,7 @@ use streamlane::{testing::PrivateServer, *};
 
 use crate::support::*;
 
-/// An error type of a user's.
+/// A user-defined error type.
 #[derive(Debug)]
 pub(crate) struct LedgerDown;
 
@@ -34,7 +34,7 @@ pub(crate) fn text(m: &Message<'_>) -> String {
     String::from_utf8_lossy(m.body()).into_owned()
 }
 
-/// A server, and a topic of one partition with the bodies `0..n`.
+/// Starts a server with a single-partition topic that holds the bodies `0..n`.
 pub(crate) fn topic_of(topic: &str, n: u32) -> (PrivateServer, Streams, Vec<StreamId>) {
     let server = server();
     let streams = open(&server.url(), topic, 1);
@@ -53,7 +53,7 @@ pub(crate) fn becomes(consumer: &Consumer, partition: usize, state: LaneState) -
 }
 
 #[test]
-fn best_effort_steps_over_the_failing_message_alone() {
+fn best_effort_skips_only_the_failed_message() {
     let (_server, streams, ids) = topic_of("skips", 10);
     let seen = Seen::default();
     let calls = seen.clone();
@@ -79,7 +79,7 @@ fn best_effort_steps_over_the_failing_message_alone() {
 }
 
 #[test]
-fn a_stopped_partition_stays_before_its_message_while_the_others_go_on() {
+fn stop_partition_keeps_position_and_other_partitions_continue() {
     type Fails = fn() -> Failure;
     let asked: Fails = || Err::<(), _>(LedgerDown).or_stop().unwrap_err();
     let ordinary: Fails = || LedgerDown.into();
@@ -91,7 +91,7 @@ fn a_stopped_partition_stays_before_its_message_while_the_others_go_on() {
             ordinary,
             "OnError StopPartition",
         ),
-        ("asking", OnError::BestEffort, asked, "asked to stop"),
+        ("asking", OnError::BestEffort, asked, "stop requested"),
     ] {
         let streams = open(&server.url(), topic, 2);
         let ids = publish_to(&streams, topic, 0, &["a0", "a1", "poison", "a3"]);
@@ -117,7 +117,7 @@ fn a_stopped_partition_stays_before_its_message_while_the_others_go_on() {
             assert!(status.reason.contains(part), "{part}: {}", status.reason);
         }
         publish_to(&streams, topic, 1, &["b1"]);
-        expect("the other partition to go on", || {
+        expect("the other partition to continue", || {
             seen.all().contains(&"b1".into())
         });
         let health = streams.health();
@@ -134,19 +134,19 @@ fn a_stopped_partition_stays_before_its_message_while_the_others_go_on() {
         assert_eq!(stored(&server, topic, "c", 0), Some(ids[1]));
         assert!(
             !seen.all().contains(&"a3".into()),
-            "nothing is handled after it"
+            "no later message is processed"
         );
         assert_eq!(
             logged(&[
                 "WARN",
-                &format!("{topic}[0]/c"),
-                "the partition has stopped"
+                &format!("topic={topic} partition=0 consumer=c"),
+                "event=partition_stopped"
             ])
             .len(),
             1
         );
         drop(consumer);
-        // It begins with the message again, whose turn it still is.
+        // A restart redelivers the failed message.
         let before = seen.len();
         let consumer = builder().start().unwrap();
         assert_eq!(seen.wait_for(before + 1)[before], "poison");
@@ -155,7 +155,7 @@ fn a_stopped_partition_stays_before_its_message_while_the_others_go_on() {
 }
 
 #[test]
-fn fail_ends_every_consumer_and_wait_tells_the_error() {
+fn fail_policy_stops_all_consumers_and_wait_returns_error() {
     let (server, streams, ids) = topic_of("failing", 3);
     publish(&streams, "other", 0..5);
     let seen = Seen::default();
@@ -179,7 +179,11 @@ fn fail_ends_every_consumer_and_wait_tells_the_error() {
     let e = streams.wait().unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Handler);
     let told = e.to_string();
-    for part in ["failing[0]/c", &ids[1].to_string(), "the ledger is down"] {
+    for part in [
+        "topic=failing partition=0 consumer=c",
+        &ids[1].to_string(),
+        "the ledger is down",
+    ] {
         assert!(told.contains(part), "{part}: {told}");
     }
     for consumer in [&failing, &other] {
@@ -190,17 +194,17 @@ fn fail_ends_every_consumer_and_wait_tells_the_error() {
     assert_eq!(seen.all()[5..], ["0", "1"]);
     assert_eq!(stored(&server, "failing", "c", 0), Some(ids[0]));
     let again = streams.wait().unwrap_err();
-    assert_eq!(again.to_string(), told, "everyone who waits is told");
+    assert_eq!(again.to_string(), told, "every wait returns the same error");
 }
 
 #[test]
-fn a_fail_hook_is_called_once_and_only_its_own_consumer_ends() {
+fn on_fail_hook_runs_once_and_only_its_consumer_stops() {
     let server = server();
     let streams = open(&server.url(), "hooked", 2);
     let (seen, hooked) = (Seen::default(), Seen::default());
     let other = recording(streams.consumer("bystander").name("c"), &seen);
     let other = other.start().unwrap();
-    // both partitions fail, the first to do so ends the consumer
+    // Both partitions fail; the first failure stops the consumer.
     publish_to(&streams, "hooked", 0, &["0"]);
     publish_to(&streams, "hooked", 1, &["1"]);
     let told = hooked.clone();
@@ -222,7 +226,7 @@ fn a_fail_hook_is_called_once_and_only_its_own_consumer_ends() {
 }
 
 #[test]
-fn a_blocked_message_is_handed_over_again_until_it_succeeds_and_only_its_partition_waits() {
+fn block_retries_message_while_other_partitions_continue() {
     let server = server();
     for classified in [false, true] {
         let topic = if classified { "classified" } else { "blocked" };
@@ -265,7 +269,7 @@ fn a_blocked_message_is_handed_over_again_until_it_succeeds_and_only_its_partiti
         assert_eq!(streams.health().rule, Rule::Blocked);
         publish_to(&streams, topic, 1, &["b0", "b1"]);
         others.wait_for(2);
-        expect("what was before it to be stored", || {
+        expect("the preceding message to be committed", || {
             stored(&server, topic, "c", 0) == Some(ids[0])
         });
         assert_eq!(consumer.position(0).unwrap().id, ids[0]);
@@ -278,18 +282,21 @@ fn a_blocked_message_is_handed_over_again_until_it_succeeds_and_only_its_partiti
             "{waits:?}"
         );
         becomes(&consumer, 0, LaneState::Running);
-        expect("its position to be stored", || {
+        expect("the last message to be committed", || {
             stored(&server, topic, "c", 0) == Some(ids[2])
         });
         assert_eq!(streams.health().rule, Rule::Fine);
         assert_eq!(consumer.partitions()[0].failures, 2);
-        let line = logged(&[&format!("{topic}[0]/c"), "recovered after 3 attempts"]);
+        let line = logged(&[
+            &format!("topic={topic} partition=0 consumer=c"),
+            "recovered after 3 attempts",
+        ]);
         assert!(line.len() == 1 && line[0].starts_with("INFO"), "{line:?}");
     }
 }
 
 #[test]
-fn retry_after_waits_in_place_once_and_then_the_policy_decides() {
+fn retry_after_retries_once_then_applies_policy() {
     let pause = Duration::from_millis(50);
     let server = server();
     for (topic, policy, calls) in [
@@ -342,7 +349,7 @@ fn retry_after_waits_in_place_once_and_then_the_policy_decides() {
 }
 
 #[test]
-fn a_panic_is_an_ordinary_error_and_the_handler_is_made_anew() {
+fn handler_is_recreated_after_panic() {
     struct Fragile {
         calls: u32,
         seen: Seen<String>,
@@ -373,12 +380,15 @@ fn a_panic_is_an_ordinary_error_and_the_handler_is_made_anew() {
     assert_eq!(consumer.drain(PATIENCE).unwrap().positions, [ids[3]]);
     assert_eq!(seen.all(), ["0 1", "1 2", "2 1", "3 2"]);
     assert_eq!(made.load(SeqCst), 2);
-    let line = logged(&["panics[0]/c", "the handler panicked: handler of 1"]);
+    let line = logged(&[
+        "topic=panics partition=0 consumer=c",
+        "the handler panicked: handler of 1",
+    ]);
     assert!(line.len() == 1 && line[0].starts_with("ERROR"), "{line:?}");
 }
 
 #[test]
-fn a_line_about_a_failure_says_where_it_happened_to_what_and_what_follows() {
+fn failure_log_includes_context_and_action() {
     let (_server, streams, ids) = topic_of("told", 1);
     let consumer = streams
         .consumer("told")
@@ -387,24 +397,24 @@ fn a_line_about_a_failure_says_where_it_happened_to_what_and_what_follows() {
         .start()
         .unwrap();
     consumer.drain(PATIENCE).unwrap();
-    let lines = logged(&["told[0]/teller", "handler failed"]);
+    let lines = logged(&["topic=told partition=0 consumer=teller", "handler failed"]);
     assert_eq!(lines.len(), 1, "{lines:?}");
     let id = ids[0].to_string();
     for part in [
         "ERROR",
         &id,
-        "type T",
-        "attempt 1",
+        "type=T",
+        "attempt=1",
         "LedgerDown",
         "the ledger is down",
-        "stepped over",
+        "event=message_skipped",
     ] {
         assert!(lines[0].contains(part), "{part} in {}", lines[0]);
     }
 }
 
 #[test]
-fn many_failures_make_few_lines_that_count_the_others() {
+fn failure_logs_are_throttled() {
     let (_server, streams, _ids) = topic_of("noisy", 200);
     let consumer = streams
         .consumer("noisy")
@@ -415,12 +425,12 @@ fn many_failures_make_few_lines_that_count_the_others() {
     consumer.drain(PATIENCE).unwrap();
     assert_eq!(consumer.partitions()[0].skipped, 200);
     assert!(
-        logged(&["ERROR noisy[0]/c"]).len() <= 3,
-        "one line in half a minute"
+        logged(&["ERROR", "topic=noisy partition=0 consumer=c"]).len() <= 3,
+        "errors are throttled to one per 30 s"
     );
     assert_eq!(
-        logged(&["noisy[0]/c", "handler failed"]).len(),
+        logged(&["topic=noisy partition=0 consumer=c", "handler failed"]).len(),
         200,
-        "all of them for who looks closer"
+        "every failure is logged at debug level"
     );
 }

@@ -1,4 +1,4 @@
-//! Messages that are published later: not before their time, in order, each once, whoever lives then.
+//! Delayed messages are published exactly once, in order and never early, by any running process.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
@@ -32,7 +32,7 @@ fn int(server: &PrivateServer, command: &[&str]) -> i64 {
     server.command(command).unwrap().int().unwrap()
 }
 
-/// The server's clock.
+/// Returns the server time in milliseconds.
 fn server_ms(server: &PrivateServer) -> u64 {
     let time = server.command(&["TIME"]).unwrap();
     let part = |i: usize| time.items()[i].int().unwrap().cast_unsigned();
@@ -56,7 +56,7 @@ fn total(server: &PrivateServer, topic: &str, partitions: u32) -> i64 {
     (0..partitions).map(|p| length(server, topic, p)).sum()
 }
 
-/// The keys that delayed messages live under.
+/// Returns all delay queue keys.
 fn keys(server: &PrivateServer) -> Vec<String> {
     let keys = server.command(&["KEYS", "re:d[il]:*"]).unwrap();
     keys.items().iter().map(Reply::text).collect()
@@ -68,7 +68,7 @@ fn status(streams: &Streams, topic: &str) -> PublishStatus {
 }
 
 #[test]
-fn messages_come_when_they_are_due_in_that_order_and_leave_nothing_behind() {
+fn delayed_messages_are_published_in_due_order() {
     let server = server();
     let streams = open(&server.url(), "later", 1);
     let publisher = streams.publisher("later").unwrap();
@@ -81,11 +81,11 @@ fn messages_come_when_they_are_due_in_that_order_and_leave_nothing_behind() {
     let after = server_ms(&server);
     assert!(
         (before + 700..=after + 701).contains(&due_ms(&last)),
-        "{before} {last} {after}: on the server's clock"
+        "{before} {last} {after}: the due time should use the server clock"
     );
     let first = delay("first", 150);
     let moment = first.due() + ms(200);
-    // of one millisecond, in the order in which they were added
+    // Messages due in the same millisecond keep their scheduling order.
     let same = (0..50).map(|n| {
         let body = format!("same-{n}");
         let m = publisher.message("T", &body).key("k");
@@ -105,8 +105,10 @@ fn messages_come_when_they_are_due_in_that_order_and_leave_nothing_behind() {
     assert_eq!(bodies(&server, "later", 0), order);
     let id = |n: usize| all[n].0.parse::<StreamId>().unwrap();
     assert!(id(0) == now && id(1).ms() >= due_ms(&first) && id(2).ms() >= due_ms(&same[0]));
-    assert!(id(52).ms() >= due_ms(&last), "not before its time");
-    expect("nothing to be left", || keys(&server).is_empty());
+    assert!(id(52).ms() >= due_ms(&last), "must not be published early");
+    expect("the delay queue keys to be deleted", || {
+        keys(&server).is_empty()
+    });
     let status = status(&streams, "later");
     assert_eq!(
         (status.scheduled, status.moved, status.put_off),
@@ -115,7 +117,7 @@ fn messages_come_when_they_are_due_in_that_order_and_leave_nothing_behind() {
     assert_eq!((status.stored, status.refused), (vec![1], 0));
 }
 
-/// One of several messages that have much or little, as a draft of whatever publisher.
+/// Builds the nth edge-case message. A macro, because the publisher types differ.
 macro_rules! nth {
     ($publisher:expr, $n:expr, $all:expr, $large:expr) => {{
         let (message_type, body): (&[u8], &[u8]) = match $n {
@@ -136,9 +138,8 @@ macro_rules! nth {
     }};
 }
 
-/// Whatever a message has, it has it still, and what it has not it does not get.
 #[test]
-fn what_is_delayed_is_what_is_published_at_once() {
+fn delayed_entry_matches_directly_published_entry() {
     let server = server();
     let streams = open(&server.url(), "bytes", 1);
     let publisher = streams.publisher("bytes").unwrap();
@@ -152,13 +153,13 @@ fn what_is_delayed_is_what_is_published_at_once() {
     };
     for n in 0..6 {
         nth!(publisher, n, all, large).publish().unwrap();
-        published("the one of now");
+        published("the direct message");
         let later = nth!(publisher, n, all, large).deliver_after(SOON);
         later.publish().unwrap();
-        published("the one of later");
+        published("the delayed message");
         let past = nth!(dedicated, n, all, large).deliver_at(UNIX_EPOCH);
         past.publish().unwrap();
-        published("the one of before");
+        published("the overdue message");
     }
     let range = server.command(&["XRANGE", "re:s:{bytes}:0", "-", "+"]);
     let range = range.unwrap();
@@ -169,7 +170,7 @@ fn what_is_delayed_is_what_is_published_at_once() {
 }
 
 #[test]
-fn what_is_due_already_comes_at_once_and_what_is_no_time_is_refused() {
+fn past_due_time_publishes_immediately_and_out_of_range_is_rejected() {
     let server = server();
     let streams = open(&server.url(), "times", 1);
     let publisher = streams.publisher("times").unwrap();
@@ -179,7 +180,9 @@ fn what_is_due_already_comes_at_once_and_what_is_no_time_is_refused() {
         draft().deliver_at(moment).publish().unwrap();
     }
     draft().deliver_after(Duration::ZERO).publish().unwrap();
-    expect("all of them", || length(&server, "times", 0) == 4);
+    expect("all messages to be published", || {
+        length(&server, "times", 0) == 4
+    });
     let years = 366 * 24 * HOUR;
     for (refused, named) in [
         (draft().deliver_at(UNIX_EPOCH - SOON).publish(), "1970"),
@@ -223,7 +226,7 @@ fn what_is_due_already_comes_at_once_and_what_is_no_time_is_refused() {
 }
 
 #[test]
-fn who_scheduled_it_or_has_its_text_can_withdraw_it() {
+fn delayed_message_can_be_cancelled_by_handle_or_its_string_form() {
     let server = server();
     let streams = open(&server.url(), "withdrawn", 2);
     let publisher = streams.publisher("withdrawn").unwrap();
@@ -234,7 +237,7 @@ fn who_scheduled_it_or_has_its_text_can_withdraw_it() {
     let keys_of = ["a", "b", "c", "d"];
     let [first, second, third, fourth] = keys_of.map(delay);
     assert!(publisher.cancel(&first).unwrap());
-    assert!(!publisher.cancel(&first).unwrap(), "it is gone");
+    assert!(!publisher.cancel(&first).unwrap(), "already cancelled");
     let written = second.to_string();
     let other = open(&server.url(), "withdrawn", 2)
         .publisher("withdrawn")
@@ -242,14 +245,18 @@ fn who_scheduled_it_or_has_its_text_can_withdraw_it() {
     let read: Delayed = written.parse().unwrap();
     assert_eq!(read, second);
     assert!(other.dedicated().cancel(&read).unwrap());
-    expect("the others", || total(&server, "withdrawn", 2) == 2);
+    expect("the uncancelled messages", || {
+        total(&server, "withdrawn", 2) == 2
+    });
     let left: BTreeSet<_> = (0..2)
         .flat_map(|p| bodies(&server, "withdrawn", p))
         .collect();
     assert_eq!(left, ["c", "d"].map(String::from).into());
     assert!(!publisher.cancel(&third).unwrap() && !other.cancel(&fourth).unwrap());
-    expect("nothing to be left", || keys(&server).is_empty());
-    // of a partition that the topic has not
+    expect("the delay queue keys to be deleted", || {
+        keys(&server).is_empty()
+    });
+    // A handle with an out-of-range partition.
     let beyond: Delayed = format!("7 {}", &written[2..]).parse().unwrap();
     let e = publisher.cancel(&beyond).unwrap_err();
     assert_eq!(
@@ -260,7 +267,7 @@ fn who_scheduled_it_or_has_its_text_can_withdraw_it() {
 }
 
 #[test]
-fn an_answer_that_is_lost_is_said_to_be_that_of_a_withdrawal() {
+fn lost_cancel_reply_reports_unknown() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let streams = open(&relay.url(), "withdrawn-later", 1);
@@ -277,7 +284,7 @@ fn an_answer_that_is_lost_is_said_to_be_that_of_a_withdrawal() {
 }
 
 #[test]
-fn a_partition_is_chosen_now_and_growth_does_not_move_it() {
+fn partition_is_fixed_at_scheduling_time() {
     let server = server();
     let streams = open(&server.url(), "grown", 2);
     let publisher = streams.publisher("grown").unwrap();
@@ -295,12 +302,18 @@ fn a_partition_is_chosen_now_and_growth_does_not_move_it() {
             m.deliver_after(ms(1500)).publish().unwrap().partition()
         })
         .collect();
-    assert_eq!(keyless.len(), 2, "in turn");
+    assert_eq!(
+        keyless.len(),
+        2,
+        "keyless messages are assigned round-robin"
+    );
     let large = open(&server.url(), "grown", 6).publisher("grown").unwrap();
-    // where only the newcomer knows of partitions
+    // The first publisher does not know this partition yet.
     let m = large.message("T", "new").partition(5);
     m.deliver_after(Duration::ZERO).publish().unwrap();
-    expect("all of them", || total(&server, "grown", 6) == 45);
+    expect("all messages to be published", || {
+        total(&server, "grown", 6) == 45
+    });
     for (delayed, k) in delayed.iter().zip(&names) {
         let there = bodies(&server, "grown", delayed.partition());
         assert!(there.contains(k), "{delayed}");
@@ -309,7 +322,7 @@ fn a_partition_is_chosen_now_and_growth_does_not_move_it() {
 }
 
 #[test]
-fn partitions_that_are_kept_apart_have_buckets_of_their_own() {
+fn non_colocated_partitions_have_separate_delay_queues() {
     let server = server();
     let apart = TopicSettings::default()
         .partitions(4)
@@ -332,18 +345,20 @@ fn partitions_that_are_kept_apart_have_buckets_of_their_own() {
         }
     }
     let streams_of = |p: u32| format!("re:s:apart:{p}");
-    expect("all of them", || {
+    expect("all messages to be published", || {
         (0..4)
             .map(|p| int(&server, &["XLEN", &streams_of(p)]))
             .sum::<i64>()
             == 40
     });
     assert!((0..4).all(|p| int(&server, &["XLEN", &streams_of(p)]) > 0));
-    expect("nothing to be left", || keys(&server).is_empty());
+    expect("the delay queue keys to be deleted", || {
+        keys(&server).is_empty()
+    });
 }
 
 #[test]
-fn a_dedupe_id_keeps_one_and_tells_the_others_of_it() {
+fn dedupe_id_schedules_message_once() {
     let server = server();
     let streams = open(&server.url(), "once-later", 1);
     let publisher = streams.publisher("once-later").unwrap();
@@ -362,11 +377,13 @@ fn a_dedupe_id_keeps_one_and_tells_the_others_of_it() {
         "{e}"
     );
     assert!(int(&server, &["PTTL", "re:once:{once-later}:id"]) > 3_000_000);
-    expect("the first", || length(&server, "once-later", 0) == 1);
+    expect("the first message", || {
+        length(&server, "once-later", 0) == 1
+    });
     assert_eq!(bodies(&server, "once-later", 0), ["first"]);
     let late = draft("late").deliver_after(SOON).publish().unwrap();
     assert!(late.repeated() && !publisher.cancel(&late).unwrap());
-    // published at once first
+    // The dedupe ID was first used by a direct publish.
     let id = publisher
         .message("T", "B")
         .dedupe("other", HOUR)
@@ -378,7 +395,7 @@ fn a_dedupe_id_keeps_one_and_tells_the_others_of_it() {
     assert!(!publisher.cancel(&repeated).unwrap());
     let status = status(&streams, "once-later");
     assert_eq!((status.scheduled, status.repeated), (1, 3));
-    // what nobody of ours has written
+    // A malformed dedupe marker.
     text(&server, &["SET", "re:once:{once-later}:odd", "~1 x"]);
     let odd = || publisher.message("T", "B").dedupe("odd", HOUR);
     let e = odd().deliver_after(SOON).publish().unwrap_err();
@@ -391,7 +408,7 @@ fn a_dedupe_id_keeps_one_and_tells_the_others_of_it() {
 }
 
 #[test]
-fn each_is_published_once_by_whoever_is_there() {
+fn competing_schedulers_publish_each_message_once() {
     let server = server();
     let all = [(); 3].map(|()| open(&server.url(), "shared-delays", 4));
     let seen = Seen::default();
@@ -403,7 +420,7 @@ fn each_is_published_once_by_whoever_is_there() {
     for n in 0..600_u64 {
         let body = n.to_string();
         let m = publishers[n as usize % 3].message("T", &body).key(&body);
-        // ever sooner and ever later, so that the mover changes
+        // Vary the delays so that the scheduler lease changes owner.
         m.deliver_after(ms(n * 7919 % 1500)).publish().unwrap();
     }
     let handled = seen.wait_for(600);
@@ -412,22 +429,23 @@ fn each_is_published_once_by_whoever_is_there() {
         (different.len(), total(&server, "shared-delays", 4)),
         (600, 600)
     );
-    expect("nothing to be left", || keys(&server).is_empty());
+    expect("the delay queue keys to be deleted", || {
+        keys(&server).is_empty()
+    });
     let moved = all.iter().flat_map(Streams::published).map(|s| s.moved);
     assert_eq!(moved.sum::<u64>(), 600);
     consumer.stop();
 }
 
-/// A process may schedule something and be gone.
 #[test]
-fn one_that_only_consumes_moves_what_others_scheduled() {
+fn consumer_only_process_publishes_due_messages() {
     let server = server();
     let gone = open(&server.url(), "left", 1);
     let publisher = gone.publisher("left").unwrap();
     drop(gone);
     let m = publisher.message("T", "while it was there");
     m.deliver_after(SOON).publish().unwrap();
-    expect("a publisher alone to do", || {
+    expect("the publisher-only process to publish the message", || {
         length(&server, "left", 0) == 1
     });
     let m = publisher.message("T", "after it");
@@ -443,12 +461,12 @@ fn one_that_only_consumes_moves_what_others_scheduled() {
 }
 
 #[test]
-fn nobody_waits_for_a_mover_that_is_dead_and_its_lease_always_ends() {
+fn scheduler_lease_always_expires_or_is_released() {
     let server = server();
     let streams = open(&server.url(), "leased", 1);
     let publisher = streams.publisher("leased").unwrap();
     let lease = "re:dl:{leased}:mover";
-    // of a process that was killed just now
+    // Simulate the lease of a killed process.
     text(&server, &["SET", lease, "another", "PX", "3000"]);
     let head = server_ms(&server).to_string();
     text(&server, &["ZADD", "re:dl:{leased}", &head, "no-item"]);
@@ -457,9 +475,11 @@ fn nobody_waits_for_a_mover_that_is_dead_and_its_lease_always_ends() {
     assert_eq!(
         text(&server, &["GET", lease]),
         "another",
-        "it is not the next"
+        "the lease is unchanged because this message is not due first"
     );
-    expect("it to be published", || length(&server, "leased", 0) == 1);
+    expect("the message to be published", || {
+        length(&server, "leased", 0) == 1
+    });
     let late = entries(&server, "leased", 0)[0]
         .0
         .parse::<StreamId>()
@@ -467,8 +487,10 @@ fn nobody_waits_for_a_mover_that_is_dead_and_its_lease_always_ends() {
         .ms()
         - due_ms(&due);
     eprintln!("late by {late} ms");
-    expect("nothing to be left", || keys(&server).is_empty());
-    // while something waits
+    expect("the delay queue keys to be deleted", || {
+        keys(&server).is_empty()
+    });
+    // The lease always has a TTL.
     let m = publisher.message("T", "B");
     m.deliver_after(ms(1500)).publish().unwrap();
     while length(&server, "leased", 0) < 2 {
@@ -478,28 +500,28 @@ fn nobody_waits_for_a_mover_that_is_dead_and_its_lease_always_ends() {
         }
         std::thread::sleep(ms(5));
     }
-    expect("no lease where there is nothing", || {
+    expect("the lease to be released once the queue is empty", || {
         int(&server, &["EXISTS", lease]) == 0
     });
-    // what is far away is nobody's
+    // No lease is held for a message that is due much later.
     let m = publisher.message("T", "B");
     let far = m.deliver_after(HOUR).publish().unwrap();
     std::thread::sleep(ms(1200));
     assert_eq!(int(&server, &["EXISTS", lease]), 0);
     assert!(publisher.cancel(&far).unwrap());
-    // at the end the lease is handed back
+    // Shutdown releases the lease.
     let m = publisher.message("T", "B");
     m.deliver_after(ms(1900)).publish().unwrap();
-    expect("the mover to have the lease", || {
+    expect("the scheduler to acquire the lease", || {
         int(&server, &["PTTL", lease]) > 0
     });
-    std::thread::sleep(ms(300)); // it has looked
+    std::thread::sleep(ms(300)); // Let the scheduler poll once.
     drop((publisher, streams));
     assert_eq!(int(&server, &["EXISTS", lease]), 0);
 }
 
 #[test]
-fn a_bad_one_is_told_and_out_of_the_way_of_the_others() {
+fn corrupt_delayed_message_is_logged_and_does_not_block_others() {
     let server = server();
     let streams = open(&server.url(), "bad-delays", 2);
     let publisher = streams.publisher("bad-delays").unwrap();
@@ -518,22 +540,22 @@ fn a_bad_one_is_told_and_out_of_the_way_of_the_others() {
     for body in ["one", "two"] {
         draft(body, 0).deliver_after(ms(100)).publish().unwrap();
     }
-    expect("the good ones", || {
+    expect("the valid messages", || {
         bodies(&server, "bad-delays", 0).ends_with(&["two".into()])
     });
     assert!(bodies(&server, "bad-delays", 0).contains(&"one".to_owned()));
-    expect("the others to be counted", || {
+    expect("the failures to be counted", || {
         status(&streams, "bad-delays").put_off == 3
     });
     assert_eq!(
         int(&server, &["ZCARD", "re:dl:{bad-delays}"]),
         2,
-        "one was empty"
+        "the item without a payload is removed"
     );
-    let told = logged(&["ERROR", "topic bad-delays:", "NOT PUBLISHED"]);
-    assert_eq!(told.len(), 1, "one in half a minute: {told:?}");
-    assert!(told[0].contains("delayed message broken"), "{told:?}");
-    // brought back, it is published after its minute: here sooner
+    let told = logged(&["ERROR", "event=delayed_message_failed", "topic=bad-delays"]);
+    assert_eq!(told.len(), 1, "errors are throttled: {told:?}");
+    assert!(told[0].contains("id=broken"), "{told:?}");
+    // Fix the stream and skip the one-minute retry delay.
     text(&server, &["DEL", "re:s:{bad-delays}:1"]);
     let left = server
         .command(&["ZRANGE", "re:dl:{bad-delays}", "0", "-1"])
@@ -541,13 +563,13 @@ fn a_bad_one_is_told_and_out_of_the_way_of_the_others() {
     for id in left.items() {
         text(&server, &["ZADD", "re:dl:{bad-delays}", "5", &id.text()]);
     }
-    expect("the one that was stuck", || {
+    expect("the postponed message", || {
         bodies(&server, "bad-delays", 1) == ["stuck"]
     });
 }
 
 #[test]
-fn a_server_that_restarts_or_is_full_delivers_later() {
+fn delayed_messages_survive_restart_and_oom() {
     listen_to_the_log();
     let server = PrivateServer::builder()
         .tcp()
@@ -564,16 +586,15 @@ fn a_server_that_restarts_or_is_full_delivers_later() {
             .unwrap()
     };
     delay("first", 100);
-    expect("the first", || length(&server, "restarted", 0) == 1);
+    expect("the first message", || length(&server, "restarted", 0) == 1);
     for _ in 0..2 {
         delay("while it was down", 50);
     }
     server.kill();
     server.restart().unwrap();
-    expect("what was due meanwhile", || {
+    expect("the messages that fell due during the outage", || {
         length(&server, "restarted", 0) == 3
     });
-    // full
     delay("when it was full", 700);
     text(&server, &["CONFIG", "SET", "maxmemory", "1"]);
     let e = publisher
@@ -582,18 +603,22 @@ fn a_server_that_restarts_or_is_full_delivers_later() {
         .publish()
         .unwrap_err();
     assert_eq!(e.server_class(), Some(ServerClass::OutOfMemory), "{e}");
-    expect("the refusal to be told", || {
-        !logged(&["topic restarted", "NOT PUBLISHED", "OOM"]).is_empty()
-            || !logged(&["delayed messages", "OOM"]).is_empty()
+    expect("the OOM error to be logged", || {
+        !logged(&["event=delayed_publish_failed", "topic=restarted", "OOM"]).is_empty()
+            || !logged(&["event=delayed_", "OOM"]).is_empty()
     });
     assert_eq!(length(&server, "restarted", 0), 3);
     text(&server, &["CONFIG", "SET", "maxmemory", "0"]);
-    expect("it to come later", || length(&server, "restarted", 0) == 4);
-    expect("nothing to be left", || keys(&server).is_empty());
+    expect("the message to be published after the OOM", || {
+        length(&server, "restarted", 0) == 4
+    });
+    expect("the delay queue keys to be deleted", || {
+        keys(&server).is_empty()
+    });
 }
 
 #[test]
-fn an_answer_that_is_lost_publishes_nothing_twice() {
+fn lost_scheduler_reply_causes_no_duplicates() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let streams = open(&relay.url(), "never-heard", 1);
@@ -611,24 +636,28 @@ fn an_answer_that_is_lost_publishes_nothing_twice() {
                 .publish()
                 .unwrap();
         }
-        expect("the mover to have claimed them", || {
+        expect("the scheduler to acquire the lease", || {
             server_ms(&server) + 200 > due.duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
         });
-        // What moves them goes out yet, and nobody hears of it.
+        // The publish script still runs, but its reply is lost.
         relay.fault_existing(Way::Replies, Fault::Swallow);
-        expect("them to be published", || {
+        expect("the messages to be published", || {
             length(&server, "never-heard", 0) == 10 * n
         });
         relay.close();
     }
     delay(10);
-    expect("another one", || length(&server, "never-heard", 0) == 31);
-    expect("nothing to be left", || keys(&server).is_empty());
+    expect("the next message", || {
+        length(&server, "never-heard", 0) == 31
+    });
+    expect("the delay queue keys to be deleted", || {
+        keys(&server).is_empty()
+    });
     assert_eq!(length(&server, "never-heard", 0), 31);
 }
 
 #[test]
-fn a_topic_is_trimmed_when_a_delayed_message_comes() {
+fn delayed_publish_applies_max_len() {
     let server = server();
     let layout = TopicSettings::default()
         .partitions(1)
@@ -647,13 +676,13 @@ fn a_topic_is_trimmed_when_a_delayed_message_comes() {
             .publish()
             .unwrap();
     }
-    expect("the last", || {
+    expect("the last three messages", || {
         bodies(&server, "trimmed-later", 0) == ["7", "8", "9"]
     });
 }
 
 #[test]
-fn a_topic_that_nobody_uses_any_more_is_let_go() {
+fn scheduler_releases_topic_when_last_handle_is_dropped() {
     let server = server();
     let streams = open(&server.url(), "let-go", 1);
     let publisher = streams.publisher("let-go").unwrap();
@@ -669,7 +698,7 @@ fn a_topic_that_nobody_uses_any_more_is_let_go() {
     });
     let deleted = calls(&server, "del");
     drop(publisher);
-    expect("the lease to be handed back", || {
+    expect("the lease to be released", || {
         calls(&server, "del") > deleted
     });
     assert!(!lease());
@@ -679,7 +708,7 @@ fn a_topic_that_nobody_uses_any_more_is_let_go() {
     drop(streams);
 }
 
-/// Calls of a command, as the server counted them.
+/// Returns a command's call count from `INFO commandstats`.
 fn calls(server: &PrivateServer, name: &str) -> u64 {
     let stats = text(server, &["INFO", "commandstats"]);
     let line = stats
@@ -690,16 +719,16 @@ fn calls(server: &PrivateServer, name: &str) -> u64 {
 }
 
 #[test]
-fn where_nothing_is_delayed_it_costs_a_question_a_second() {
+fn idle_scheduler_only_polls_with_exists() {
     let server = server();
     let streams = open(&server.url(), "quiet-delays", 2);
     let publisher = streams.publisher("quiet-delays").unwrap();
     publisher.publish("k", "T", "B").unwrap();
-    expect("the mover", || {
+    expect("the scheduler to connect", || {
         !connections(&server, "streams-delays").is_empty()
     });
     let looks = calls(&server, "exists");
-    expect("it to look", || calls(&server, "exists") >= looks + 2);
+    expect("two polls", || calls(&server, "exists") >= looks + 2);
     assert_eq!(
         calls(&server, "zrange") + calls(&server, "evalsha") + calls(&server, "get"),
         0
@@ -713,13 +742,13 @@ fn where_nothing_is_delayed_it_costs_a_question_a_second() {
     assert!(delays() > 0);
     assert_eq!(connections(&server, "streams-delays").len(), 1);
     drop((publisher, streams));
-    expect("it to be gone", || {
+    expect("the scheduler to disconnect", || {
         connections(&server, "streams-delays").is_empty()
     });
 }
 
 #[test]
-fn what_is_wrong_with_one_topic_is_no_matter_of_the_others() {
+fn corrupt_delay_queue_does_not_affect_other_topics() {
     let server = server();
     let streams = open(&server.url(), "sane", 1);
     text(&server, &["SET", "re:dl:{insane}", "no set"]);
@@ -736,21 +765,22 @@ fn what_is_wrong_with_one_topic_is_no_matter_of_the_others() {
     for n in 1..=3 {
         let m = all[2].message("T", "B");
         m.deliver_after(ms(1000)).publish().unwrap();
-        expect("it to come", || length(&server, "sane", 0) == 1 + n);
+        expect("the message to be published", || {
+            length(&server, "sane", 0) == 1 + n
+        });
     }
-    expect("the others to be told of", || {
-        let told = warned("delayed messages");
+    expect("both errors to be logged", || {
+        let told = warned("event=delayed_");
         let of = |what| {
             told.iter()
                 .any(|l| l.contains("WRONGTYPE") && l.contains(what))
         };
-        of("{insane}") && of("topic another")
+        of("{insane}") && of("topic=another")
     });
 }
 
-/// A user who may not look is left in peace, and one who delays is told what to grant.
 #[test]
-fn a_user_without_the_rights_is_told_when_it_matters() {
+fn missing_acl_permission_is_reported_only_when_scheduling() {
     let server = server();
     let acl = "on >x ~re:topics ~re:s:* ~re:m:* ~re:p:* ~re:o:* ~re:e:* +@all";
     let mut setuser = vec!["ACL", "SETUSER", "poor"];
@@ -762,16 +792,15 @@ fn a_user_without_the_rights_is_told_when_it_matters() {
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.publisher("denied-delays").unwrap();
     publisher.publish("k", "T", "B").unwrap();
-    expect("a look that is refused", || {
-        !logged(&[
-            "whether delayed messages are due is not known",
-            "denied-delays",
-        ])
-        .is_empty()
+    expect("a poll to be denied", || {
+        !logged(&["failed to poll delayed messages", "denied-delays"]).is_empty()
     });
     let looks = calls(&server, "exists");
     std::thread::sleep(ms(2500));
-    assert!(calls(&server, "exists") <= looks + 1, "it rests");
+    assert!(
+        calls(&server, "exists") <= looks + 1,
+        "the scheduler backs off"
+    );
     assert!(
         warned("denied-delays").is_empty(),
         "{:?}",
@@ -789,9 +818,8 @@ fn a_user_without_the_rights_is_told_when_it_matters() {
     );
 }
 
-/// Who may delay but not publish what is due is told, for nobody else may be there.
 #[test]
-fn one_who_has_delayed_and_may_not_move_is_told_what_to_grant() {
+fn scheduler_logs_required_acl_permissions() {
     for (topic, denied) in [
         ("no-exists", "exists"),
         ("no-zrange", "zrange"),
@@ -814,7 +842,7 @@ fn one_who_has_delayed_and_may_not_move_is_told_what_to_grant() {
         m.deliver_after(HOUR).publish().unwrap();
         text(&server, &["ACL", "SETUSER", "part", &deny]);
         expect("a warning", || {
-            let told = warned("delayed messages");
+            let told = warned("event=delayed_");
             let grant = "+exists +get +set +pexpire +del ~re:dl:* ~re:di:*";
             told.iter()
                 .any(|l| l.contains(&format!("'{denied}'")) && l.contains(grant))
@@ -822,7 +850,10 @@ fn one_who_has_delayed_and_may_not_move_is_told_what_to_grant() {
         if denied == "zrange" {
             let looks = calls(&server, "exists");
             std::thread::sleep(ms(2500));
-            assert!(calls(&server, "exists") <= looks + 1, "it rests");
+            assert!(
+                calls(&server, "exists") <= looks + 1,
+                "the scheduler backs off"
+            );
         }
     }
 }

@@ -1,5 +1,4 @@
-//! Messages at which processes died before, by what is on record of them; and messages that say themselves how
-//! often they may be tried.
+//! Delivery counting (`MaxDeliveries`) and per-message attempt limits.
 
 use std::{
     sync::{
@@ -23,7 +22,7 @@ fn meta(topic: &str) -> String {
     format!("re:p:{{{topic}}}:c:meta")
 }
 
-/// Writes down that so many lanes have begun with this message.
+/// Stores a delivery count for the message.
 fn put(server: &PrivateServer, topic: &str, id: StreamId, times: u32) {
     let value = format!("{id} {times}");
     let put = ["HSET", &meta(topic), "0:deliveries", &value];
@@ -36,14 +35,14 @@ fn on_record(server: &PrivateServer, topic: &str) -> String {
 }
 
 #[test]
-fn each_policy_has_its_way_with_a_message_that_is_not_handed_over_any_more() {
+fn error_policy_applies_when_max_deliveries_is_reached() {
     type Make = fn(ConsumerBuilder) -> ConsumerBuilder;
     let is_ours = |e: &(dyn std::error::Error + 'static)| {
         let e = e.downcast_ref::<Error>()?;
         (e.kind() == ErrorKind::Handler).then_some(Action::DeadLetter)
     };
     let makes: [(&str, Make, bool, bool); 7] = [
-        // topic, policy; whether it is kept, and whether what comes behind it is handled
+        // Topic, policy, whether the message is dead-lettered, whether the lane continues.
         ("given-up", |b| b, false, true),
         ("given-up-batches", |b| b.batch_size(3), false, true),
         ("given-up-park", |b| b.park(3), true, true),
@@ -92,11 +91,7 @@ fn each_policy_has_its_way_with_a_message_that_is_not_handed_over_any_more() {
             } else {
                 status.reason.clone()
             };
-            for part in [
-                &*ids[0].to_string(),
-                "given out 20 times",
-                "ends its process",
-            ] {
+            for part in [&*ids[0].to_string(), "delivered 20 times", "MaxDeliveries"] {
                 assert!(said.contains(part), "{part}: {said}");
             }
             assert!(seen.all().is_empty() && status.failures == 1, "{topic}");
@@ -117,14 +112,22 @@ fn each_policy_has_its_way_with_a_message_that_is_not_handed_over_any_more() {
                 .all(|l| l.reason == Some(DeadLetterReason::Deliveries))
         );
         if on && !kept {
-            let lines = logged(&[&format!("ERROR {topic}[0]/c"), "given out 20 times"]);
+            let lines = logged(&[
+                "ERROR",
+                &format!("topic={topic} partition=0 consumer=c"),
+                "delivered 20 times",
+            ]);
             assert_eq!(lines.len(), 1, "{lines:?}");
-            for part in [&*ids[0].to_string(), "stepped over", "MaxDeliveries"] {
+            for part in [
+                &*ids[0].to_string(),
+                "event=message_skipped",
+                "MaxDeliveries",
+            ] {
                 assert!(lines[0].contains(part), "{part}: {}", lines[0]);
             }
         }
     }
-    // what a hook says of it goes before the policy
+    // The `classify` hook overrides the policy.
     let (server, streams, ids) = topic_of("given-up-hook", 2);
     put(&server, "given-up-hook", ids[0], 22);
     let seen = Seen::default();
@@ -140,7 +143,7 @@ fn each_policy_has_its_way_with_a_message_that_is_not_handed_over_any_more() {
     assert_eq!(letters[0].reason, Some(DeadLetterReason::Deliveries));
 }
 
-/// After a failure for good the streams are of no more use.
+/// `OnError::Fail` stops the whole `Streams`, so that case needs a new one.
 fn streams_again(server: &PrivateServer, topic: &str, streams: &Streams) -> Streams {
     if topic.ends_with("fail") {
         open(&server.url(), topic, 1)
@@ -150,7 +153,7 @@ fn streams_again(server: &PrivateServer, topic: &str, streams: &Streams) -> Stre
 }
 
 #[test]
-fn below_the_limit_after_a_reset_or_where_it_is_off_a_message_is_handed_over() {
+fn message_is_delivered_below_limit_after_reset_or_without_limit() {
     type Make = fn(ConsumerBuilder) -> ConsumerBuilder;
     let makes: [(&str, Make, u32); 5] = [
         ("below", |b| b, 19),
@@ -177,7 +180,7 @@ fn below_the_limit_after_a_reset_or_where_it_is_off_a_message_is_handed_over() {
         drop(consumer);
         assert_eq!(seen.all(), ["0", "1", "2"], "{topic}");
         let left = match topic {
-            "below" | "raised" => format!("{} 1", ids[2]), // each was on record, one by one
+            "below" | "raised" => format!("{} 1", ids[2]), // Each message was counted individually.
             "forgiven" => format!("{} 1", ids[0]),
             _ => format!("{} {times}", ids[0]),
         };
@@ -186,7 +189,7 @@ fn below_the_limit_after_a_reset_or_where_it_is_off_a_message_is_handed_over() {
 }
 
 #[test]
-fn all_that_is_written_in_good_times_is_the_first_message_of_each_lane() {
+fn healthy_lane_records_only_its_first_delivery() {
     let server = server();
     for (topic, persist) in [
         ("once", Persist::AsyncBatch),
@@ -217,9 +220,9 @@ fn all_that_is_written_in_good_times_is_the_first_message_of_each_lane() {
     }
 }
 
-/// However long it lasts and whatever dies meanwhile: a message that must not be stepped over is not.
+/// Otherwise crashes during a long block could get the message skipped.
 #[test]
-fn a_message_is_on_record_while_a_handler_has_it_and_not_while_it_blocks() {
+fn delivery_is_not_counted_while_message_is_blocked() {
     let (server, streams, ids) = topic_of("blocks-off-record", 2);
     let topic = "blocks-off-record";
     put(&server, topic, ids[0], 1);
@@ -239,7 +242,7 @@ fn a_message_is_on_record_while_a_handler_has_it_and_not_while_it_blocks() {
     let consumer = consumer.start().unwrap();
     for n in 2..4 {
         calls.wait_for(n);
-        expect("it to be taken off", || {
+        expect("the count to be decremented", || {
             on_record(&server, topic) == format!("{} 1", ids[0])
         });
     }
@@ -251,10 +254,10 @@ fn a_message_is_on_record_while_a_handler_has_it_and_not_while_it_blocks() {
         calls[..calls.len() - 1].iter().all(|c| *c == first),
         "{calls:?}"
     );
-    assert_eq!(calls.last(), Some(&second), "the lane has got past it");
+    assert_eq!(calls.last(), Some(&second), "the lane has advanced");
 }
 
-/// Fails each time, and writes down with which attempt.
+/// Returns a handler that records the body and attempt number, then fails.
 fn failing(seen: &Seen<String>) -> impl Fn(&Message<'_>) -> HandlerResult + use<> {
     let seen = seen.clone();
     move |m: &Message<'_>| {
@@ -264,7 +267,7 @@ fn failing(seen: &Seen<String>) -> impl Fn(&Message<'_>) -> HandlerResult + use<
 }
 
 #[test]
-fn a_message_may_be_tried_less_often_than_the_consumer_would() {
+fn max_attempts_header_lowers_retry_limit() {
     let server = server();
     let topic = "caps";
     let streams = open(&server.url(), topic, 1);
@@ -330,7 +333,7 @@ fn a_message_may_be_tried_less_often_than_the_consumer_would() {
 }
 
 #[test]
-fn a_cap_is_seen_by_handlers_and_counts_for_the_batch_it_is_in_and_for_no_other_policy() {
+fn max_attempts_limits_batch_retries_and_is_ignored_by_best_effort() {
     let server = server();
     let publish = |topic: &str| {
         let streams = open(&server.url(), topic, 1);

@@ -1,5 +1,4 @@
-//! Ids of entries: the server gives them out, whatever publishes, and streams whose last id lies far
-//! ahead, or is the last there is.
+//! Server-generated entry IDs, including streams whose last ID is in the future or at the maximum.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{collections::HashMap, time::SystemTime};
@@ -17,7 +16,7 @@ use crate::{
 
 const STREAM: &str = "re:s:{orders}:0";
 
-/// Publishes a message in each way there is.
+/// Publishes one message through each API.
 fn in_every_way(streams: &Streams) -> Vec<(&'static str, Result<StreamId>)> {
     let message = Plain {
         key: "k",
@@ -29,7 +28,7 @@ fn in_every_way(streams: &Streams) -> Vec<(&'static str, Result<StreamId>)> {
 }
 
 #[test]
-fn ids_are_left_to_the_server_whatever_publishes() {
+fn all_publish_apis_use_server_generated_ids() {
     let server = server();
     let target = server.socket_path();
     let mut clients = HashMap::new();
@@ -60,14 +59,14 @@ fn ids_are_left_to_the_server_whatever_publishes() {
     assert!(n > ways, "{n}");
 }
 
-/// What a peer whose clock was wrong has left behind.
+/// Adds an entry with an explicit ID, like a client with a wrong clock.
 fn left(server: &PrivateServer, id: &str) {
     let entry = ["XADD", STREAM, id, "b", "ahead", "t", "T", "k", "k"];
     server.command(&entry).unwrap();
 }
 
 #[test]
-fn a_stream_that_is_far_ahead_goes_on_from_there() {
+fn ids_continue_from_future_last_id() {
     let server = server();
     let streams = open(&server.url(), "orders", 1);
     let seen = Seen::default();
@@ -96,7 +95,7 @@ fn a_stream_that_is_far_ahead_goes_on_from_there() {
 }
 
 #[test]
-fn a_stream_whose_ids_are_used_up_is_a_clear_error_that_nobody_tries_again() {
+fn exhausted_ids_fail_with_non_retryable_error() {
     let server = server();
     let streams = open(&server.url(), "orders", 1);
     let first = streams.publisher("orders").unwrap().publish("k", "T", "1");
@@ -107,7 +106,7 @@ fn a_stream_whose_ids_are_used_up_is_a_clear_error_that_nobody_tries_again() {
         assert_eq!(e.kind(), ErrorKind::Server, "{way}: {e}");
         assert!(!e.is_retryable(), "{way}: {e}");
         assert!(e.to_string().contains("exhausted"), "{way}: {e}");
-        // the state was written before the stream had its say, as its error tells
+        // The state write precedes the failing XADD, and MULTI/EXEC does not roll back.
         let applied = e.partly_failed().is_some();
         assert_eq!(applied, way == "state store", "{way}: {e}");
         let outcome = if applied {

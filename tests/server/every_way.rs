@@ -1,5 +1,4 @@
-//! What all ways to publish have in common: what is refused before a server is asked, what is counted, where
-//! traces come from, and what becomes of a message that the server does not take.
+//! Behaviour common to all publish APIs: validation, statistics, trace propagation and rejections.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
@@ -24,7 +23,7 @@ use crate::{
 
 const DAY: Duration = Duration::from_hours(24);
 
-/// A message as each way can make it.
+/// The message fields that every API supports.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Plain<'a> {
     pub key: &'a str,
@@ -42,13 +41,13 @@ impl<'a> Plain<'a> {
     }
 }
 
-/// Publishes a message and returns its id; of an event, that in its state.
+/// Publishes a message and returns its ID. The state store returns the ID in the state stream.
 pub type Send = Box<dyn Fn(Plain<'_>) -> Result<StreamId>>;
 
-/// So that ids and positions are new each time.
+/// Source of unique dedupe IDs and positions.
 static NTH: AtomicU64 = AtomicU64::new(1);
 
-/// Every way to publish one message to a topic, by name.
+/// Returns a named publish function for each API.
 pub fn every_way(streams: &Streams, topic: &str) -> Vec<(&'static str, Send)> {
     let publisher = || streams.publisher(topic).unwrap();
     let (shared, dedicated, batch, once) = (publisher(), publisher(), publisher(), publisher());
@@ -90,7 +89,7 @@ pub fn every_way(streams: &Streams, topic: &str) -> Vec<(&'static str, Send)> {
             "buffered",
             Box::new(move |m| {
                 let mut receipt = buffered.enqueue_tracked(&m.outgoing())?;
-                receipt.wait(PATIENCE).expect("settled")
+                receipt.wait(PATIENCE).expect("receipt should resolve")
             }),
         ),
         (
@@ -122,14 +121,14 @@ fn status(streams: &Streams) -> PublishStatus {
     streams.published().pop().unwrap()
 }
 
-/// Stored, refused, unknown.
+/// Returns `[stored, refused, unknown]`.
 fn counted(streams: &Streams) -> [u64; 3] {
     let s = status(streams);
     [s.stored.iter().sum(), s.refused, s.unknown]
 }
 
 #[test]
-fn a_message_is_counted_carries_its_trace_and_has_a_largest_size() {
+fn all_apis_update_stats_add_traceparent_and_enforce_size_limit() {
     let server = server();
     let all = settings(&server.url(), "orders", 2).max_message_bytes(1000);
     let topic = TopicSettings::default().partitions(2).state_metadata(true);
@@ -169,7 +168,7 @@ fn a_message_is_counted_carries_its_trace_and_has_a_largest_size() {
 }
 
 #[test]
-fn a_key_is_routed_by_the_topics_own_partitioner_or_not_at_all() {
+fn keyed_publish_is_rejected_for_unknown_partitioner() {
     let server = server();
     let open = |topic: TopicSettings| {
         let all = Settings::default().connection_string(server.url());
@@ -194,7 +193,7 @@ fn a_key_is_routed_by_the_topics_own_partitioner_or_not_at_all() {
         send(Plain { partition: to, ..m }).unwrap();
     }
     assert_eq!(length(&server, "orders", 3), 8);
-    // somebody who knows nothing of it
+    // This client is configured with the default partitioner.
     let streams = open(TopicSettings::default());
     for (way, send) in every_way(&streams, "orders") {
         let m = Plain {
@@ -214,7 +213,7 @@ fn a_key_is_routed_by_the_topics_own_partitioner_or_not_at_all() {
 }
 
 #[test]
-fn messages_without_a_key_take_turns_whoever_publishes_them() {
+fn keyless_round_robin_is_shared_between_publishers() {
     let server = server();
     let streams = open(&server.url(), "orders", 4);
     let m = Plain::default();
@@ -229,7 +228,7 @@ fn messages_without_a_key_take_turns_whoever_publishes_them() {
 }
 
 #[test]
-fn no_payload_and_no_key_is_shown() {
+fn debug_output_omits_body_and_key() {
     let server = server();
     let streams = open(&server.url(), "orders", 1);
     let m = Outgoing::new("T", "payload").key("person");
@@ -252,7 +251,7 @@ fn no_payload_and_no_key_is_shown() {
 }
 
 #[test]
-fn a_message_too_large_for_the_server_fails_alone_in_a_batch() {
+fn oversized_message_does_not_fail_its_batch() {
     let server = server();
     let set = ["CONFIG", "SET", "proto-max-bulk-len", "1mb"];
     server.command(&set).unwrap();
@@ -282,7 +281,7 @@ fn a_message_too_large_for_the_server_fails_alone_in_a_batch() {
 }
 
 #[test]
-fn a_source_of_traces_that_panics_leaves_no_result_that_is_none() {
+fn panicking_trace_hook_leaves_no_placeholder_results() {
     let server = server();
     let streams = open(&server.url(), "orders", 1);
     let panics = Arc::new(AtomicBool::new(true));
@@ -312,7 +311,7 @@ fn a_source_of_traces_that_panics_leaves_no_result_that_is_none() {
 }
 
 #[test]
-fn what_waited_for_its_turn_in_vain_is_counted() {
+fn timeout_waiting_for_connection_is_counted() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let streams = open_with_timeout(&relay.url(), "orders", Duration::from_millis(300));
@@ -322,7 +321,7 @@ fn what_waited_for_its_turn_in_vain_is_counted() {
     relay.fault(Way::Replies, Fault::BlackHole);
     thread::scope(|s| {
         let first = s.spawn(once);
-        // late by the time it has its turn, or not even that
+        // Times out either before or after acquiring the connection.
         let batch = [Outgoing::new("T", "b"), Outgoing::new("T", "c")];
         let results = publisher.publish_batch(&batch);
         assert!(results.iter().all(Result::is_err));
@@ -333,7 +332,7 @@ fn what_waited_for_its_turn_in_vain_is_counted() {
 }
 
 #[test]
-fn events_that_make_no_append_are_counted_as_refused() {
+fn invalid_state_append_is_counted_as_refused() {
     let server = server();
     let streams = open(&server.url(), "orders", 1);
     let store = streams.state_store("orders").unwrap();

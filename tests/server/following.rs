@@ -1,4 +1,4 @@
-//! A topic as it grows, for who is no consumer of it.
+//! Tailing a topic through the admin API.
 #![allow(clippy::unwrap_used)]
 
 use std::time::{Duration, SystemTime};
@@ -16,7 +16,7 @@ fn bodies(entries: &[StoredEntry]) -> Vec<String> {
 }
 
 #[test]
-fn everything_comes_once_whatever_happens_to_the_connection() {
+fn tail_returns_each_entry_once_across_reconnects() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let streams = open(&server.url(), "followed-far", 3);
@@ -50,7 +50,7 @@ fn everything_comes_once_whatever_happens_to_the_connection() {
 }
 
 #[test]
-fn it_begins_where_it_is_told_to_and_knows_how_far_it_is() {
+fn tail_starts_at_requested_position() {
     let server = server();
     let streams = open(&server.url(), "followed-from", 1);
     publish(&streams, "followed-from", 0..3);
@@ -83,7 +83,7 @@ fn it_begins_where_it_is_told_to_and_knows_how_far_it_is() {
 }
 
 #[test]
-fn partitions_that_are_added_are_followed_from_their_beginning() {
+fn tail_reads_new_partitions_from_start() {
     let server = server();
     let streams = open(&server.url(), "followed-grown", 1);
     publish(&streams, "followed-grown", 0..1);
@@ -105,7 +105,7 @@ fn partitions_that_are_added_are_followed_from_their_beginning() {
     }
     rest.sort();
     assert_eq!(rest, ["c", "d"]);
-    // all of them again, by whoever begins now
+    // A new tail sees all partitions.
     let mut again = admin.follow("followed-grown", ResetTo::Start).unwrap();
     let mut all = bodies(&again.next(Duration::ZERO).unwrap());
     all.sort();
@@ -113,7 +113,7 @@ fn partitions_that_are_added_are_followed_from_their_beginning() {
 }
 
 #[test]
-fn large_entries_come_few_at_a_time() {
+fn tail_adapts_fetch_size_to_entry_size() {
     let server = server();
     let streams = open(&server.url(), "followed-large", 1);
     let publisher = streams.publisher("followed-large").unwrap();
@@ -130,7 +130,7 @@ fn large_entries_come_few_at_a_time() {
         sizes.push(follow.next(Duration::from_secs(5)).unwrap().len());
     }
     assert!(sizes[1..].iter().all(|n| *n <= 2), "{sizes:?}");
-    // and small ones many
+    // The fetch size grows again for small entries.
     publish(&streams, "followed-large", 0..3000);
     let mut most = 0;
     let mut left = 3000;

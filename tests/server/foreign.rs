@@ -1,4 +1,4 @@
-//! Code that is not ours, and panics wherever it is called: no thread ends of it, and no partition but its own waits.
+//! A panic in user code never kills a library thread or stalls another partition.
 
 use std::{
     env, fmt,
@@ -19,7 +19,7 @@ use streamlane::{
 
 use crate::{process::Process, queues::SHORT, support::*};
 
-/// Where the code of a user is called on the threads of a consumer; a codec is part of the handler.
+/// The points at which consumer threads call user code. Codecs count as part of the handler.
 const PLACES: [&str; 13] = [
     "on_lane_start",
     "the handler factory",
@@ -36,15 +36,15 @@ const PLACES: [&str; 13] = [
     "the drop of a hook",
 ];
 
-/// Panics at one place, the first time that it is come to.
+/// Panics the first time execution reaches one call site.
 struct Fault {
     place: &'static str,
-    /// With something that panics once more when it is dropped.
+    /// Whether the panic payload itself panics on drop.
     twice: bool,
     is_due: AtomicBool,
 }
 
-/// What goes off when it is dropped, unless that would be the end of the process.
+/// Panics on drop, unless the thread is already unwinding.
 struct Bomb;
 
 impl Drop for Bomb {
@@ -55,7 +55,7 @@ impl Drop for Bomb {
 
 impl Fault {
     fn at(&self, place: &str) {
-        // in the middle of another panic it would end the process
+        // A panic during unwinding would abort the process.
         if place != self.place || thread::panicking() || !self.is_due.swap(false, SeqCst) {
             return;
         }
@@ -127,7 +127,7 @@ impl Drop for Handler {
     }
 }
 
-/// What a hook holds.
+/// A value captured by a hook.
 struct Held(Arc<Fault>);
 
 impl Drop for Held {
@@ -136,8 +136,7 @@ impl Drop for Held {
     }
 }
 
-/// Runs a consumer whose code panics at a place, once, and expects that every message gets through and that all is
-/// over when it is told to stop.
+/// Injects one panic and asserts that the consumer still processes all messages and stops cleanly.
 fn panic_at(url: &str, topic: &str, delivery: Delivery, (place, twice): (&'static str, bool)) {
     let fault = Arc::new(Fault {
         place,
@@ -150,7 +149,7 @@ fn panic_at(url: &str, topic: &str, delivery: Delivery, (place, twice): (&'stati
         builder.block(SHORT).delivery(delivery)
     };
     if delivery == Delivery::Ordered {
-        // something is missing behind what was read
+        // Create a gap so that `on_gap` is called.
         publish_to(&streams, topic, 0, &["1"]);
         let first = recording(consumer(), &Seen::default()).start().unwrap();
         first.drain(PATIENCE).unwrap();
@@ -199,7 +198,7 @@ fn panic_at(url: &str, topic: &str, delivery: Delivery, (place, twice): (&'stati
     });
     let consumer = builder.start().unwrap();
     let what = format!("{topic}, {delivery:?}, {place}, twice: {twice}");
-    // from where it finds nothing that panics
+    // Publish through a client without the panicking hooks.
     let elsewhere = open(url, topic, 2);
     for partition in [0, 1] {
         publish_to(&elsewhere, topic, partition, &["fails", "fine"]);
@@ -216,7 +215,7 @@ fn panic_at(url: &str, topic: &str, delivery: Delivery, (place, twice): (&'stati
     expect(&what, || streams.health().is_ready());
     consumer.stop();
     assert!(!fault.is_due.load(SeqCst), "{what}");
-    // the system sees them a little longer than who has waited for them
+    // The kernel still lists a thread briefly after it is joined.
     expect(&what, || lane_threads(topic).0 == 0);
     let owners = streams.admin().ownership(topic, "c").unwrap();
     assert!(
@@ -231,7 +230,7 @@ fn panic_everywhere(url: &str) {
         for delivery in [Delivery::Ordered, Delivery::WorkQueue] {
             for place in PLACES {
                 if place == "on_gap" && delivery != Delivery::Ordered {
-                    continue; // of a queue there is none to be told of
+                    continue; // Only the ordered case sets up a gap.
                 }
                 for (twice, topic) in [false, true].into_iter().zip(topics.by_ref()) {
                     s.spawn(move || panic_at(url, &topic, delivery, (place, twice)));
@@ -242,13 +241,12 @@ fn panic_everywhere(url: &str) {
 }
 
 #[test]
-fn r80_no_thread_ends_of_code_that_panics() {
+fn consumer_survives_panic_in_any_user_code() {
     panic_everywhere(&server().url());
 }
 
-/// What ends by its policy has ended, whatever becomes of telling that.
 #[test]
-fn r80_a_consumer_that_fails_ends_although_its_hook_and_its_error_panic() {
+fn fail_policy_stops_consumer_even_if_hook_or_error_panics() {
     let server = server();
     for (n, place) in ["on_fail", "the text of an error"].into_iter().enumerate() {
         let topic = &format!("fail{n}");
@@ -274,20 +272,22 @@ fn r80_a_consumer_that_fails_ends_although_its_hook_and_its_error_panic() {
         publish_to(&streams, topic, 0, &["fails"]);
         told.wait_for(1);
         let ended = |p: &PartitionStatus| p.state == LaneState::Stopped;
-        expect("its end", || consumer.partitions().iter().all(ended));
-        expect("its threads to end", || lane_threads(topic).0 == 0);
+        expect("the consumer to stop", || {
+            consumer.partitions().iter().all(ended)
+        });
+        expect("the lane threads to exit", || lane_threads(topic).0 == 0);
         assert_eq!(streams.health().rule, Rule::AllPartitionsStopped);
-        expect("its claims to be given up", || {
+        expect("the leases to be released", || {
             let map = streams.admin().ownership(topic, "c").unwrap();
             map.owners.iter().all(Option::is_none)
         });
     }
 }
 
-/// Where a process of its own finds its server.
+/// Environment variable with the server URL.
 const SERVER: &str = "STREAMLANE_FOREIGN_SERVER";
 
-/// Runs a test that is for a process of its own, and says how that ended.
+/// Runs the test `entry` in a child process and returns its exit status.
 fn alone(entry: &str, server: &PrivateServer) -> ExitStatus {
     let mut child = Process::start(entry, &[(SERVER, &server.url())]);
     let mut ended = None;
@@ -295,23 +295,23 @@ fn alone(entry: &str, server: &PrivateServer) -> ExitStatus {
         ended = child.ended();
         ended.is_some()
     });
-    assert!(in_time, "it ends");
+    assert!(in_time, "the child should exit");
     let found = server.command(&["EXISTS", "re:s:{f0}:0"]).unwrap();
-    assert_eq!(found.int(), Some(1), "it came to its work");
+    assert_eq!(found.int(), Some(1), "the child should have published");
     ended.unwrap()
 }
 
-/// The logger is foreign code, too, and there is one for a whole process.
+/// Runs in a child process because the logger is global.
 #[test]
-fn r80_a_logger_that_panics_at_every_line_costs_its_lines_and_nothing_else() {
-    assert!(alone("foreign::without_a_log", &server()).success());
+fn consumer_survives_panicking_logger() {
+    assert!(alone("foreign::panicking_logger_entry", &server()).success());
 }
 
-/// Nobody can go on after that, so nobody may seem to.
+/// A stack overflow is unrecoverable, so the process must not keep running without the lane.
 #[test]
-fn r80_a_stack_that_overflows_ends_the_process_and_not_a_thread_alone() {
-    let ended = alone("foreign::without_an_end", &server());
-    assert_eq!(ended.code(), None, "it was killed by a signal");
+fn stack_overflow_in_handler_aborts_process() {
+    let ended = alone("foreign::stack_overflow_entry", &server());
+    assert_eq!(ended.code(), None, "the child should be killed by a signal");
 }
 
 struct NoLog;
@@ -328,13 +328,13 @@ impl log::Log for NoLog {
     fn flush(&self) {}
 }
 
-/// No test: the way in of the process whose logger panics.
+/// Entry point of the child process.
 #[test]
-fn without_a_log() {
+fn panicking_logger_entry() {
     let Ok(url) = env::var(SERVER) else { return };
     log::set_logger(&NoLog).unwrap();
     log::set_max_level(log::LevelFilter::Trace);
-    // what the logger panics with is nothing to read
+    // Keep the logger's panics out of the output.
     let tell = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
         if panic.payload().is::<String>() {
@@ -344,9 +344,9 @@ fn without_a_log() {
     panic_everywhere(&url);
 }
 
-/// No test: the way in of the process whose handler calls itself without an end.
+/// Entry point of the child process.
 #[test]
-fn without_an_end() {
+fn stack_overflow_entry() {
     let Ok(url) = env::var(SERVER) else { return };
     let streams = open(&url, "f0", 1);
     publish_to(&streams, "f0", 0, &["deep"]);

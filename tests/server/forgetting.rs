@@ -1,4 +1,4 @@
-//! Who reads a topic, and to forget who does not any more.
+//! Listing and deleting consumers.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
@@ -26,7 +26,7 @@ fn keys(server: &PrivateServer, topic: &str) -> Vec<String> {
 }
 
 #[test]
-fn consumers_of_every_kind_are_listed_with_how_far_they_are() {
+fn all_consumer_kinds_are_listed_with_progress() {
     let server = server();
     let streams = open(&server.url(), "listed", 2);
     let ids: Vec<_> = (0..2)
@@ -70,7 +70,7 @@ fn consumers_of_every_kind_are_listed_with_how_far_they_are() {
         .unwrap();
     let admin = streams.admin();
     let list = || admin.consumers("listed").unwrap();
-    expect("both to have finished", || {
+    expect("both consumers to catch up", || {
         ["through", "work"]
             .iter()
             .all(|n| find(list(), n).unread == Some(0))
@@ -109,12 +109,12 @@ fn consumers_of_every_kind_are_listed_with_how_far_they_are() {
     assert_eq!((c.kind, c.registered), (ConsumerKind::Positions, false));
     assert_eq!((c.finished, c.unread, c.last_seen), (None, None, None));
     let e = admin.consumers("unheard").unwrap_err();
-    assert!(e.to_string().contains("never been created"), "{e}");
+    assert!(e.to_string().contains("does not exist"), "{e}");
     drop((through, group, nothing));
 }
 
 #[test]
-fn who_lives_is_not_forgotten_and_then_all_that_is_kept_for_it_is_gone() {
+fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
     let server = server();
     let streams = open(&server.url(), "gone", 1);
     publish(&streams, "gone", 0..3);
@@ -140,16 +140,21 @@ fn who_lives_is_not_forgotten_and_then_all_that_is_kept_for_it_is_gone() {
     let consumer = queue("leaves", OnError::Retry).start().unwrap();
     let admin = streams.admin();
     let forget = || admin.forget("gone", "leaves");
-    expect("one letter, one that waits and one that is pending", || {
-        let found = forget().preview().unwrap();
-        (found.dead_letters, found.waiting, found.pending) == (1, 1, 1)
-    });
+    expect(
+        "one dead letter, one scheduled retry and one pending entry",
+        || {
+            let found = forget().preview().unwrap();
+            (found.dead_letters, found.waiting, found.pending) == (1, 1, 1)
+        },
+    );
     let e = forget().apply().unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Argument);
-    assert!(e.to_string().contains("gone/leaves lives: "), "{e}");
+    for part in ["active members: ", "topic=gone consumer=leaves"] {
+        assert!(e.to_string().contains(part), "{e}");
+    }
     drop(consumer);
-    // A process that does not say goodbye is there until its claims end.
-    expect("it to be no more", || {
+    // An instance that fails to deregister counts as live until its lease expires.
+    expect("no live instances", || {
         forget().preview().unwrap().alive.is_empty()
     });
     let found = forget().preview().unwrap();
@@ -173,7 +178,7 @@ fn who_lives_is_not_forgotten_and_then_all_that_is_kept_for_it_is_gone() {
     assert_eq!(
         int(&server, &["XLEN", &stream("gone")]),
         3,
-        "messages are nobody's"
+        "the topic's messages are not deleted"
     );
     drop(stays);
     let others = keys(&server, "gone");
@@ -188,7 +193,7 @@ fn who_lives_is_not_forgotten_and_then_all_that_is_kept_for_it_is_gone() {
 }
 
 #[test]
-fn nobody_is_least_far_in_a_partition_without_messages() {
+fn consumer_progress_ignores_empty_partitions() {
     let server = server();
     let streams = open(&server.url(), "sparse", 2);
     let ids = publish_to(&streams, "sparse", 1, &["a", "b"]);
@@ -199,7 +204,7 @@ fn nobody_is_least_far_in_a_partition_without_messages() {
 }
 
 #[test]
-fn a_consumer_in_another_language_lives_while_it_asks_for_messages() {
+fn recently_active_external_group_counts_as_live() {
     let server = server();
     old(&server, "tongue", 5);
     let key = stream("tongue");
@@ -210,22 +215,30 @@ fn a_consumer_in_another_language_lives_while_it_asks_for_messages() {
     server.command(&read).unwrap();
     let admin = Streams::connect(server.url()).unwrap().admin();
     let e = admin.forget("tongue", "theirs").apply().unwrap_err();
-    assert!(e.to_string().contains("tongue/theirs lives: m"), "{e}");
+    assert!(
+        e.to_string()
+            .contains("active members: m (topic=tongue consumer=theirs)"),
+        "{e}"
+    );
     let done = admin.forget("tongue", "theirs").force().apply().unwrap();
     assert_eq!((done.pending, done.registered), (5, false));
     assert!(admin.consumers("tongue").unwrap().is_empty());
 }
 
 #[test]
-fn r77_what_was_kept_for_a_consumer_goes_when_it_is_forgotten() {
+fn deleting_consumer_unblocks_retention() {
     let server = server();
     old(&server, "freed", 100);
     put(&server, "freed", "dead", 9);
     put(&server, "freed", "fast", 99);
     let (streams, _publisher) = process(&server.url(), "freed", kept_for(HOUR), "p");
-    becomes("what both have read to go", || len(&server, "freed") == 91);
+    becomes("the entries read by both consumers to be trimmed", || {
+        len(&server, "freed") == 91
+    });
     let done = streams.admin().forget("freed", "dead").apply().unwrap();
     assert_eq!(done.keys, ["re:p:{freed}:dead"]);
-    becomes("the rest to go", || len(&server, "freed") == 0);
+    becomes("the remaining entries to be trimmed", || {
+        len(&server, "freed") == 0
+    });
     assert!(streams.trimmed().iter().all(|t| t.unread == 0));
 }

@@ -1,4 +1,4 @@
-//! Forwarding: one copy of each, whoever dies between what steps, and marks that only move up.
+//! The forwarder publishes each message exactly once, and its high-water marks never decrease.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
@@ -54,12 +54,12 @@ fn mark(server: &PrivateServer, source: &str) -> String {
 }
 
 #[test]
-fn a_message_of_an_ordered_consumer_is_forwarded_once() {
+fn redelivered_message_is_forwarded_once() {
     let server = server();
     let streams = open(&server.url(), "orders", 1);
     let shipping = streams.forwarder("shipping").unwrap();
     let ids = publish_to(&streams, "orders", 0, &["a", "b", "c"]);
-    // A position that is lost stands for whatever makes a message come again.
+    // Delete the position to force redelivery.
     let outcomes = Seen::default();
     for _ in 0..2 {
         server.command(&["DEL", "re:p:{orders}:c"]).unwrap();
@@ -111,7 +111,7 @@ fn a_message_of_an_ordered_consumer_is_forwarded_once() {
 }
 
 #[test]
-fn what_lies_below_the_mark_is_known_by_its_marker_or_reported() {
+fn position_below_mark_is_duplicate_or_out_of_order() {
     let server = server();
     let shipping = forwarder(&server);
     for (position, body) in [("5-0", "five"), ("9-0", "nine"), ("10-0", "ten")] {
@@ -125,7 +125,7 @@ fn what_lies_below_the_mark_is_known_by_its_marker_or_reported() {
         shipping.forward(&at("5-0"), &ship("five")).unwrap(),
         Forwarding::AlreadyForwarded
     );
-    // No marker of it, whether it never was or has ended.
+    // These have no marker: it expired or never existed.
     let mark_now = "10-0".parse().unwrap();
     text(&server, &["DEL", "re:dedupe:{shipping}:orders:0:5-0"]);
     for position in ["5-0", "6-0", "9-18446744073709551615"] {
@@ -136,7 +136,7 @@ fn what_lies_below_the_mark_is_known_by_its_marker_or_reported() {
             "{position}"
         );
     }
-    // The very position of the mark was forwarded, marker or not.
+    // The position at the mark counts as forwarded even without a marker.
     text(&server, &["DEL", "re:dedupe:{shipping}:orders:0:10-0"]);
     assert_eq!(
         shipping.forward(&at("10-0"), &ship("ten")).unwrap(),
@@ -144,12 +144,12 @@ fn what_lies_below_the_mark_is_known_by_its_marker_or_reported() {
     );
     assert_eq!(bodies(&server, 0), ["five", "nine", "ten"]);
     assert_eq!(mark(&server, "orders:0"), "10-0");
-    let told = warned("topic shipping: orders:0 is at 5-0");
+    let told = warned("event=forward_out_of_order topic=shipping source=orders:0 id=5-0");
     assert!(told.iter().any(|l| l.contains("10-0")), "{told:?}");
 }
 
 #[test]
-fn positions_are_compared_as_ids_are() {
+fn positions_are_compared_numerically() {
     const MOST: &str = "18446744073709551615";
     let server = server();
     let shipping = forwarder(&server);
@@ -169,7 +169,7 @@ fn positions_are_compared_as_ids_are() {
         .collect();
     for marked in &ids {
         let below: StreamId = marked.parse().unwrap();
-        // Neighbours, and some further away.
+        // Sample nearby and distant IDs.
         for position in ids.iter().step_by(5).chain([marked]) {
             let id: StreamId = position.parse().unwrap();
             text(&server, &["HSET", MARKS, "orders:0", marked]);
@@ -191,7 +191,7 @@ fn positions_are_compared_as_ids_are() {
             }
         }
     }
-    // Zeros before a number mean nothing, and what is no id is below everything.
+    // Leading zeros are ignored, and an invalid mark sorts below every ID.
     for (marked, forwarded) in [
         ("007-00", false),
         ("007-0", false),
@@ -214,7 +214,7 @@ fn positions_are_compared_as_ids_are() {
 }
 
 #[test]
-fn what_was_forwarded_from_elsewhere_moves_the_mark() {
+fn duplicate_at_new_position_advances_mark() {
     let server = server();
     let shipping = forwarder(&server);
     let event = |position| at(position).dedupe_id(&b"event-1"[..]);
@@ -222,13 +222,13 @@ fn what_was_forwarded_from_elsewhere_moves_the_mark() {
         shipping.forward(&event("5-0"), &ship("event")).unwrap(),
         Forwarding::Forwarded(_)
     ));
-    // The source was made anew, and its events have other places.
+    // The source stream was recreated, so the same event has a new position.
     assert_eq!(
         shipping.forward(&event("8-0"), &ship("event")).unwrap(),
         Forwarding::AlreadyForwarded
     );
     assert_eq!(mark(&server, "orders:0"), "8-0");
-    // One that a peer of the same topic did, or a claim of the same id.
+    // A marker written by another implementation or by an idempotency claim.
     text(&server, &["SET", "re:dedupe:{shipping}:orders:0:9-0", "1"]);
     assert_eq!(
         shipping.forward(&at("9-0"), &ship("nine")).unwrap(),
@@ -241,7 +241,7 @@ fn what_was_forwarded_from_elsewhere_moves_the_mark() {
 }
 
 #[test]
-fn each_source_and_each_name_has_a_mark_of_its_own() {
+fn marks_are_separate_per_source_and_forwarder_name() {
     let server = server();
     let shipping = forwarder(&server);
     let audit = shipping.clone().name("audit").unwrap();
@@ -260,14 +260,14 @@ fn each_source_and_each_name_has_a_mark_of_its_own() {
     let audit_marks = "re:{shipping}:state:audit:high-water";
     assert_eq!(text(&server, &["HGET", audit_marks, "orders:0"]), "4-0");
     assert_eq!(int(&server, &["HLEN", MARKS]), 2);
-    // Markers live as long as they are told to.
+    // The marker TTL is configurable.
     let brief = shipping.marker_ttl(Duration::from_mins(1)).unwrap();
     assert!(forwarded(&brief, at("6-0")));
     assert!(int(&server, &["PTTL", "re:dedupe:{shipping}:orders:0:6-0"]) <= 60_000);
 }
 
 #[test]
-fn all_messages_of_a_call_go_together() {
+fn forward_publishes_multiple_messages_in_one_call() {
     let server = server();
     let shipping = forwarder(&server);
     let out = [
@@ -279,7 +279,7 @@ fn all_messages_of_a_call_go_together() {
         Outgoing::new("C", "c").partition(0),
     ];
     let Forwarding::Forwarded(ids) = shipping.forward(&at("1-0"), &out).unwrap() else {
-        panic!("it was not forwarded");
+        panic!("expected Forwarded");
     };
     let stored: Vec<_> = [0, 1].map(|p| entries(&server, "shipping", p)).concat();
     let texts = |order: [usize; 3]| order.map(|i| stored[i].0.clone());
@@ -294,7 +294,7 @@ fn all_messages_of_a_call_go_together() {
 }
 
 #[test]
-fn mistakes_are_refused_before_anything_is_sent() {
+fn invalid_arguments_are_rejected_before_sending() {
     let stub = Stub::start(|_, _| Answer::Usual).unwrap();
     let settings = settings(&stub.url(), "shipping", 2).with_topic(
         "spread",
@@ -308,7 +308,7 @@ fn mistakes_are_refused_before_anything_is_sent() {
     let hour = Duration::from_hours(1);
     let id = StreamId::new(1, 0);
     for (source, out, named) in [
-        (at("1-0"), vec![], "nothing to forward"),
+        (at("1-0"), vec![], "no messages"),
         (Source::in_order(" ", id), ship("x").to_vec(), "blank"),
         (at("1-0").dedupe_id(&b""[..]), ship("x").to_vec(), "empty"),
         (
@@ -336,7 +336,7 @@ fn mistakes_are_refused_before_anything_is_sent() {
 }
 
 #[test]
-fn what_cannot_be_published_leaves_neither_mark_nor_marker() {
+fn failed_forward_leaves_no_mark_or_marker() {
     let server = server();
     let shipping = forwarder(&server);
     let out = [
@@ -363,7 +363,7 @@ fn what_cannot_be_published_leaves_neither_mark_nor_marker() {
     );
     text(&server, &["CONFIG", "SET", "maxmemory", "0"]);
     untouched();
-    // Found only when the message before it is in its stream already.
+    // This fails after the first message has been added, so the script must undo that.
     let stream = "re:s:{shipping}:1";
     text(&server, &["SET", stream, "no stream"]);
     let e = forward().unwrap_err();
@@ -390,7 +390,7 @@ fn what_cannot_be_published_leaves_neither_mark_nor_marker() {
     for told in ["orders:0", "5-0", MARKS, "shipping"] {
         assert!(e.to_string().contains(told), "{told}: {e}");
     }
-    // A source without a mark has none afterwards.
+    // A failed first forward creates no mark.
     let new = Source::in_order("new", StreamId::new(1, 0));
     shipping.forward(&new, &out).unwrap_err();
     assert_eq!(int(&server, &["HEXISTS", MARKS, "new"]), 0);
@@ -404,10 +404,10 @@ fn what_cannot_be_published_leaves_neither_mark_nor_marker() {
 }
 
 #[test]
-fn where_a_command_is_forbidden_nothing_is_published_and_the_error_says_what_to_grant() {
+fn acl_denial_publishes_nothing_and_lists_required_permissions() {
     let server = server();
     publish(&open(&server.url(), "shipping", 2), "shipping", 0..1);
-    // the second message finds no stream: what the first left has to be taken back
+    // The second message fails, so the script has to undo the first.
     text(&server, &["SET", "re:s:{shipping}:1", "no stream"]);
     let before = length(&server, "shipping", 0);
     for denied in ["hset", "del", "hdel", "xdel"] {
@@ -432,9 +432,9 @@ fn where_a_command_is_forbidden_nothing_is_published_and_the_error_says_what_to_
     }
 }
 
-/// Two that race through the same source, and a third that lags behind.
+/// Two forwarders race while a third lags behind.
 #[test]
-fn forwarders_that_race_make_one_copy_in_order() {
+fn racing_forwarders_produce_one_copy_in_order() {
     const EVENTS: u64 = 300;
     let server = server();
     let (copies, known) = (AtomicUsize::new(0), AtomicUsize::new(0));
@@ -463,17 +463,16 @@ fn forwarders_that_race_make_one_copy_in_order() {
     assert_eq!(known.into_inner(), 2 * EVENTS as usize);
 }
 
-/// Where a connection through [`cut_after`] ends.
+/// When [`cut_after`] closes the connection.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Cut {
     /// The server never sees the command.
     Before,
-    /// The server runs it, and the client never hears.
+    /// The server runs the command, but the reply is lost.
     After,
 }
 
-/// Passes commands on to a server until the n-th, counted over all connections, where the first that
-/// sends it dies.
+/// Starts a proxy that closes the connection carrying the nth command, counted across connections.
 fn cut_after(server: &PrivateServer, n: usize, cut: Cut) -> (Stub, Arc<Mutex<usize>>) {
     let mut client = server.client().unwrap();
     let seen = Arc::new(Mutex::new(0));
@@ -501,10 +500,10 @@ fn cut_after(server: &PrivateServer, n: usize, cut: Cut) -> (Stub, Arc<Mutex<usi
 }
 
 #[test]
-fn one_that_dies_between_any_two_commands_leaves_one_copy() {
+fn disconnect_at_any_command_leaves_one_copy() {
     for cut in [Cut::Before, Cut::After] {
         let (mut n, mut died, mut forwarded) = (0, 0, 0);
-        // Until a forwarder lives to forward everything.
+        // Move the cut later until the forwarder finishes before it.
         loop {
             n += 1;
             let server = server();
@@ -521,7 +520,7 @@ fn one_that_dies_between_any_two_commands_leaves_one_copy() {
                 }
             }
             drop(doomed);
-            // The other takes over, from a position that was stored before all of it.
+            // A replacement restarts from the first message.
             let heir = forwarder(&server);
             let mut copies = 0;
             for n in 1..=3 {
@@ -543,15 +542,19 @@ fn one_that_dies_between_any_two_commands_leaves_one_copy() {
             forwarded += 3 - copies;
             match lost {
                 Some(_) => died += 1,
-                // The topic's making is tried again, so a cut there kills nobody.
+                // Topic creation is retried, so a cut there causes no failure.
                 None if *seen.lock().unwrap() >= n => {}
                 None => break,
             }
         }
         assert!(
             died >= 4,
-            "{cut:?}: {died} of {n} died: at each script, NOSCRIPT included"
+            "{cut:?}: {died} of {n} runs failed; expected one per script call, including \
+             NOSCRIPT"
         );
-        assert!(forwarded > 3, "{cut:?}: some died late: {forwarded}");
+        assert!(
+            forwarded > 3,
+            "{cut:?}: some runs should fail after forwarding: {forwarded}"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Messages that went missing before they were read, and positions that the stream does not reach.
+//! Detection of messages removed before they were read, and of positions past the end of the
+//! stream.
 #![allow(clippy::disallowed_types, clippy::unwrap_used)]
 
 use std::{
@@ -17,7 +18,7 @@ use streamlane::{
 use crate::{positions::Monitor, support::*};
 
 const SOON: Duration = Duration::from_millis(20);
-/// A far future that no clock of a test reaches.
+/// An ID far in the future.
 const FAR: &str = "9999999999999-0";
 
 fn stream(topic: &str) -> String {
@@ -32,7 +33,7 @@ fn numbers(range: std::ops::Range<u32>) -> Vec<String> {
     range.map(|n| n.to_string()).collect()
 }
 
-/// A consumer of one partition that writes down what it handles and what it is told of gaps.
+/// A single-partition consumer that records messages and gap reports.
 struct Watched {
     consumer: Consumer,
     seen: Seen<String>,
@@ -67,7 +68,7 @@ impl Watched {
     }
 }
 
-/// Handles so many of those published and stops.
+/// Publishes and consumes `bodies`, asserting that no gap is reported.
 #[track_caller]
 fn handle(streams: &Streams, topic: &str, bodies: &[&str]) -> Vec<StreamId> {
     let ids = publish_to(streams, topic, 0, bodies);
@@ -89,7 +90,7 @@ fn refs(all: &[String]) -> Vec<&str> {
 
 type Remove = fn(&PrivateServer, &str, &[StreamId]);
 
-/// Ways to take entries out of a stream, given those that nobody has read.
+/// Methods of removing entries. Each receives the IDs of the unread entries.
 const WAYS: [(&str, Remove); 6] = [
     ("maxlen", |s, key, _| {
         s.command(&["XTRIM", key, "MAXLEN", "5"]).unwrap();
@@ -119,7 +120,7 @@ const WAYS: [(&str, Remove); 6] = [
 ];
 
 #[test]
-fn what_was_removed_while_a_consumer_was_away_is_reported_exactly() {
+fn entries_removed_while_stopped_are_counted_exactly() {
     let server = server();
     let many = numbers(10..100);
     server
@@ -154,15 +155,21 @@ fn what_was_removed_while_a_consumer_was_away_is_reported_exactly() {
             assert_eq!(gap.first.map(|id| id.to_string()), first, "{topic}");
         }
         watched.seen.wait_for(kept);
-        expect("the status to say so", || {
+        expect("the gap in the partition status", || {
             let s = watched.status();
             (s.gaps, s.lost, s.untold_gaps) == (1, lost, 0) && s.since_gap.is_some()
         });
-        expect("health to say so", || streams.health().rule == Rule::Gap);
+        expect("the gap in the health report", || {
+            streams.health().rule == Rule::Gap
+        });
         assert_eq!(streams.health().status, Status::Degraded);
-        let lines = logged(&["ERROR", &format!("{topic}[0]/c: GAP"), &lost.to_string()]);
+        let lines = logged(&[
+            "ERROR",
+            &format!("event=gap_detected topic={topic} partition=0 consumer=c"),
+            &lost.to_string(),
+        ]);
         assert_eq!(lines.len(), 1, "{lines:?}");
-        // what comes next is counted from there, over a restart too
+        // The gap is not reported again, even after a restart.
         publish_to(&streams, topic, 0, &["later"]);
         watched.seen.wait_for(kept + 1);
         watched.consumer.stop();
@@ -173,7 +180,7 @@ fn what_was_removed_while_a_consumer_was_away_is_reported_exactly() {
 }
 
 #[test]
-fn what_was_read_before_it_was_trimmed_is_no_gap() {
+fn trimming_processed_entries_is_not_a_gap() {
     let server = server();
     let streams = open(&server.url(), "fine", 1);
     handle(&streams, "fine", &refs(&ten()));
@@ -183,7 +190,7 @@ fn what_was_read_before_it_was_trimmed_is_no_gap() {
             .unwrap();
         handle(&streams, "fine", &["more"]);
     }
-    // nor is what was trimmed before there was a consumer, nor what another deletes behind it
+    // Neither is trimming before the first start, nor deleting a processed entry.
     let ids = publish_to(&streams, "fine", 0, &["a", "b", "c"]);
     server
         .command(&["XTRIM", &stream("fine"), "MAXLEN", "2"])
@@ -202,11 +209,15 @@ fn what_was_read_before_it_was_trimmed_is_no_gap() {
         .unwrap();
     consumer.drain(PATIENCE).unwrap();
     assert!(gaps.all().is_empty(), "{:?}", gaps.all());
-    assert!(warned("fine[0]").is_empty(), "{:?}", warned("fine[0]"));
+    assert!(
+        warned("topic=fine partition=0 ").is_empty(),
+        "{:?}",
+        warned("topic=fine partition=0 ")
+    );
 }
 
 #[test]
-fn what_is_trimmed_under_a_slow_consumer_is_reported_while_it_runs() {
+fn trim_under_slow_consumer_reports_gap() {
     let server = server();
     for (topic, ahead) in [("slow", false), ("slow-ahead", true)] {
         let streams = open(&server.url(), topic, 1);
@@ -234,13 +245,16 @@ fn what_is_trimmed_under_a_slow_consumer_is_reported_while_it_runs() {
         server
             .command(&["XTRIM", &stream(topic), "MAXLEN", "10"])
             .unwrap();
-        // longer than a lane goes without a look
+        // Longer than the gap check interval.
         eventually(Duration::from_millis(2100), || false);
         hold.store(false, SeqCst);
         let had = 60 - 10 - 4 * (1 + u64::from(ahead));
         let told = gaps.wait_for(1);
         assert_eq!(told[0].lost, Some(had), "{told:?}");
-        assert!(told[0].first.is_some(), "before it was passed: {told:?}");
+        assert!(
+            told[0].first.is_some(),
+            "the gap should be reported before the lane passes it: {told:?}"
+        );
         let lost = had;
         seen.wait_for((60 - lost) as usize);
         assert_eq!(seen.all()[(50 - lost) as usize..], bodies[50..]);
@@ -250,7 +264,7 @@ fn what_is_trimmed_under_a_slow_consumer_is_reported_while_it_runs() {
 }
 
 #[test]
-fn an_emptied_or_deleted_stream_never_makes_an_idle_looking_lane() {
+fn stream_recreated_while_running_is_read_from_start() {
     let server = server();
     for (topic, flush) in [("deleted", false), ("flushed", true)] {
         let streams = open(&server.url(), topic, 1);
@@ -263,7 +277,7 @@ fn an_emptied_or_deleted_stream_never_makes_an_idle_looking_lane() {
             &["DEL", &stream(topic)]
         };
         server.command(remove).unwrap();
-        // smaller than every id it has handled
+        // These IDs are below the current position.
         for id in ["1-1", "1-2", "1-3"] {
             server
                 .command(&["XADD", &stream(topic), id, "b", id, "t", "T", "k", ""])
@@ -273,7 +287,7 @@ fn an_emptied_or_deleted_stream_never_makes_an_idle_looking_lane() {
         assert_eq!(all[10..], ["1-1", "1-2", "1-3"], "{topic}");
         let gap = watched.expect_gap();
         assert_eq!((gap.cause, gap.lost), (GapCause::Recreated, None));
-        expect("its position to be stored", || {
+        expect("the position to be committed", || {
             stored(&server, topic, "c", 0) == Some(StreamId::new(1, 3))
         });
         assert_eq!(watched.status().untold_gaps, 1);
@@ -282,7 +296,7 @@ fn an_emptied_or_deleted_stream_never_makes_an_idle_looking_lane() {
 }
 
 #[test]
-fn a_stream_that_was_created_anew_while_nobody_looked_is_read_from_its_beginning() {
+fn stream_recreated_while_stopped_is_read_from_start() {
     let server = server();
     for (topic, id) in [("anew-later", "*"), ("anew-earlier", "5-*")] {
         let streams = open(&server.url(), topic, 1);
@@ -308,7 +322,7 @@ fn a_stream_that_was_created_anew_while_nobody_looked_is_read_from_its_beginning
 }
 
 #[test]
-fn a_consumer_that_never_read_anything_misses_what_came_after_its_start() {
+fn gap_is_detected_before_first_processed_message() {
     let server = server();
     let streams = open(&server.url(), "never", 1);
     publish_to(&streams, "never", 0, &["of old"]);
@@ -328,7 +342,7 @@ fn a_consumer_that_never_read_anything_misses_what_came_after_its_start() {
 }
 
 #[test]
-fn a_stream_is_looked_at_before_the_first_read_of_every_connection() {
+fn xinfo_precedes_first_read_on_each_connection() {
     let server = server();
     let streams = open(&server.url(), "before", 1);
     let watched = Watched::start(streams.consumer("before"));
@@ -342,7 +356,7 @@ fn a_stream_is_looked_at_before_the_first_read_of_every_connection() {
         expect("another connection", || {
             watched.status().connects == connects
         });
-        // so that there is a read after it
+        // Ensure that a read follows the reconnect.
         publish_to(&streams, "before", 0, &["x"]);
         watched.seen.wait_for(connects as usize - 1);
         let commands = monitor.commands(&server, &[]);
@@ -353,7 +367,7 @@ fn a_stream_is_looked_at_before_the_first_read_of_every_connection() {
     }
 }
 
-/// The stream as it was at some moment, counters and all.
+/// A `DUMP` of the stream, including its counters.
 struct Backup(Vec<u8>);
 
 impl Backup {
@@ -372,9 +386,8 @@ impl Backup {
 }
 
 #[test]
-fn a_stream_that_lost_its_tail_delivers_nothing_twice() {
+fn lost_stream_tail_causes_no_duplicates() {
     let server = server();
-    // running, or stopped meanwhile
     for (topic, running) in [("tail-running", true), ("tail-stopped", false)] {
         let streams = open(&server.url(), topic, 1);
         let watched = Watched::start(streams.consumer(topic));
@@ -396,7 +409,7 @@ fn a_stream_that_lost_its_tail_delivers_nothing_twice() {
         };
         let before = watched.seen.len();
         let gap = watched.expect_gap();
-        expect("where it goes on to be stored", || {
+        expect("the resume position to be committed", || {
             stored(&server, topic, "c", 0) == Some(gap.resumes)
         });
         assert_eq!(
@@ -404,7 +417,8 @@ fn a_stream_that_lost_its_tail_delivers_nothing_twice() {
             (GapCause::TailLost, gone[2], kept[9]),
             "{gap}"
         );
-        // an id between what was kept and what was handled, as after the clocks of two servers
+        // An ID between the restored tail and the old position, as clock skew can cause after a
+        // failover.
         let next = StreamId::new(kept[9].ms(), kept[9].seq() + 1).to_string();
         server
             .command(&["XADD", &stream(topic), &next, "b", "new", "t", "T", "k", ""])
@@ -417,7 +431,7 @@ fn a_stream_that_lost_its_tail_delivers_nothing_twice() {
 }
 
 #[test]
-fn a_server_that_comes_back_with_older_data_delivers_nothing_twice() {
+fn restart_from_older_snapshot_causes_no_duplicates() {
     let server = PrivateServer::builder()
         .tcp()
         .config("save \"\"")
@@ -442,7 +456,7 @@ fn a_server_that_comes_back_with_older_data_delivers_nothing_twice() {
 }
 
 #[test]
-fn a_position_that_fits_no_stream_waits_for_a_person() {
+fn position_past_stream_end_waits_for_reset() {
     let server = server();
     let streams = open(&server.url(), "far", 1);
     handle(&streams, "far", &refs(&ten()));
@@ -450,7 +464,7 @@ fn a_position_that_fits_no_stream_waits_for_a_person() {
         .command(&["HSET", &positions("far"), "0", FAR])
         .unwrap();
     let watched = Watched::start(streams.consumer("far"));
-    expect("the lane to say so", || {
+    expect("the Ahead state", || {
         watched.status().state == LaneState::Ahead
     });
     let status = watched.status();
@@ -461,17 +475,20 @@ fn a_position_that_fits_no_stream_waits_for_a_person() {
         (Status::Unhealthy, Rule::PositionAhead)
     );
     publish_to(&streams, "far", 0, &["new"]);
-    // a few looks, over one connection
+    // Allow several checks, which should reuse the connection.
     eventually(Duration::from_millis(2500), || false);
     assert_eq!((watched.seen.len(), watched.gaps.len()), (0, 0));
     assert_eq!(watched.status().connects, 1);
-    assert_eq!(logged(&["ERROR", "far[0]/c"]).len(), 1);
+    assert_eq!(
+        logged(&["ERROR", "topic=far partition=0 consumer=c"]).len(),
+        1
+    );
     assert_eq!(
         stored(&server, "far", "c", 0),
         Some(FAR.parse().unwrap()),
-        "what a person has to decide on stays"
+        "the position is left for the operator"
     );
-    // a reset decides
+    // A reset resolves it.
     server
         .command(&["HSET", &positions("far"), "__reset:0", "0-0"])
         .unwrap();
@@ -482,7 +499,7 @@ fn a_position_that_fits_no_stream_waits_for_a_person() {
 }
 
 #[test]
-fn a_person_can_decide_beforehand_about_a_position_that_fits_no_stream() {
+fn position_ahead_policy_resumes_automatically() {
     let server = server();
     for (topic, ahead) in [
         ("far-begin", PositionAhead::Beginning),
@@ -510,11 +527,11 @@ fn a_person_can_decide_beforehand_about_a_position_that_fits_no_stream() {
 }
 
 #[test]
-fn a_position_that_nobody_counted_to_makes_no_alarm() {
+fn gap_without_ordinal_is_not_a_warning() {
     let server = server();
     let streams = open(&server.url(), "peer", 1);
     let ids = handle(&streams, "peer", &refs(&ten()));
-    // a peer moves it without counting
+    // Another implementation commits a position without an ordinal.
     server
         .command(&["HSET", &positions("peer"), "0", &ids[5].to_string()])
         .unwrap();
@@ -528,9 +545,17 @@ fn a_position_that_nobody_counted_to_makes_no_alarm() {
     let status = watched.status();
     assert_eq!((status.gaps, status.lost, status.untold_gaps), (0, 0, 1));
     assert_eq!(streams.health().status, Status::Healthy);
-    assert_eq!(logged(&["INFO peer[0]/c", "nobody counted"]).len(), 1);
-    assert!(warned("peer[0]/c").is_empty());
-    // from there on it is counted
+    assert_eq!(
+        logged(&[
+            "INFO",
+            "topic=peer partition=0 consumer=c",
+            "event=possible_gap"
+        ])
+        .len(),
+        1
+    );
+    assert!(warned("topic=peer partition=0 consumer=c").is_empty());
+    // Later gaps are counted again.
     watched.consumer.stop();
     publish_to(&streams, "peer", 0, &["lost", "kept"]);
     server
@@ -541,7 +566,7 @@ fn a_position_that_nobody_counted_to_makes_no_alarm() {
 }
 
 #[test]
-fn a_deleted_position_hash_is_written_again_from_memory() {
+fn deleted_positions_are_restored_from_memory() {
     let server = server();
     for (topic, persist) in [
         ("pos-async", Persist::AsyncBatch),
@@ -550,20 +575,23 @@ fn a_deleted_position_hash_is_written_again_from_memory() {
         let streams = open(&server.url(), topic, 1);
         let watched = Watched::start(streams.consumer(topic).persist(persist));
         let ids = publish_to(&streams, topic, 0, &refs(&ten()));
-        expect("its position to be stored", || {
+        expect("the position to be committed", || {
             stored(&server, topic, "c", 0) == Some(ids[9])
         });
         let meta = positions(topic) + ":meta";
-        // while nothing is published
         server.command(&["DEL", &positions(topic), &meta]).unwrap();
-        expect("it to be stored again", || {
+        expect("the position to be restored", || {
             stored(&server, topic, "c", 0) == Some(ids[9])
         });
-        expect("its ordinal, too", || {
+        expect("the ordinal to be restored", || {
             let ordinal = server.command(&["HGET", &meta, "0:ordinal"]).unwrap();
             ordinal.text() == format!("{} 10", ids[9])
         });
-        let lines = logged(&["ERROR", &format!("{topic}[0]/c"), "deleted on the server"]);
+        let lines = logged(&[
+            "ERROR",
+            &format!("topic={topic} partition=0 consumer=c"),
+            "event=position_deleted",
+        ]);
         assert_eq!(lines.len(), 1, "{lines:?}");
         watched.consumer.stop();
         assert_eq!(watched.gaps.len(), 0);
@@ -571,18 +599,23 @@ fn a_deleted_position_hash_is_written_again_from_memory() {
 }
 
 #[test]
-fn a_position_hash_that_is_gone_at_start_is_told_loudly() {
+fn missing_position_hash_at_start_logs_error() {
     let server = server();
     let streams = open(&server.url(), "pos-gone", 1);
     handle(&streams, "pos-gone", &refs(&ten()));
     server.command(&["DEL", &positions("pos-gone")]).unwrap();
     let watched = Watched::start(streams.consumer("pos-gone"));
     assert_eq!(watched.seen.wait_for(10), ten());
-    let lines = logged(&["ERROR", "re:p:{pos-gone}:c", "gone", "Beginning"]);
+    let lines = logged(&[
+        "ERROR",
+        "re:p:{pos-gone}:c",
+        "event=position_lost",
+        "Beginning",
+    ]);
     assert_eq!(lines.len(), 1, "{lines:?}");
     assert_eq!(watched.gaps.len(), 0);
     drop(watched);
-    // of a new consumer nothing is gone
+    // A new consumer has no positions to lose.
     recording(streams.consumer("pos-gone").name("other"), &Seen::default())
         .start()
         .unwrap()
@@ -592,7 +625,7 @@ fn a_position_hash_that_is_gone_at_start_is_told_loudly() {
 }
 
 #[test]
-fn a_stream_with_a_time_to_live_is_warned_about_and_its_end_reported() {
+fn stream_ttl_logs_warning_and_expiry_reports_gap() {
     let server = server();
     let streams = open(&server.url(), "mortal", 1);
     let ids = publish_to(&streams, "mortal", 0, &["0"]);
@@ -602,19 +635,32 @@ fn a_stream_with_a_time_to_live_is_warned_about_and_its_end_reported() {
     let watched = Watched::start(streams.consumer("mortal"));
     watched.seen.wait_for(1);
     expect("a warning", || {
-        !logged(&["WARN mortal[0]/c", "time to live", "PERSIST"]).is_empty()
+        !logged(&[
+            "WARN",
+            "topic=mortal partition=0 consumer=c",
+            "event=stream_has_ttl",
+            "PERSIST",
+        ])
+        .is_empty()
     });
     let gap = watched.expect_gap();
     assert_eq!((gap.cause, gap.position), (GapCause::Recreated, ids[0]));
     publish_to(&streams, "mortal", 0, &["1"]);
     assert_eq!(watched.seen.wait_for(2), ["0", "1"]);
-    assert_eq!(logged(&["WARN mortal[0]/c", "time to live"]).len(), 1);
+    assert_eq!(
+        logged(&[
+            "WARN",
+            "topic=mortal partition=0 consumer=c",
+            "event=stream_has_ttl"
+        ])
+        .len(),
+        1
+    );
 }
 
-/// What was read before is handled, and what comes later stays; how much was in between died with the
-/// stream.
+/// The number of lost messages is unknown, because the counters expire with the stream.
 #[test]
-fn recipe_38_a_stream_that_expires_under_a_slow_consumer_is_warned_of_and_missed() {
+fn stream_expiry_under_slow_consumer_reports_gap() {
     let server = server();
     let streams = open(&server.url(), "expires38", 1);
     let builder = streams
@@ -638,26 +684,35 @@ fn recipe_38_a_stream_that_expires_under_a_slow_consumer_is_warned_of_and_missed
     let key = stream("expires38");
     server.command(&["PEXPIRE", &key, "3000"]).unwrap();
     expect("a warning", || {
-        !logged(&["WARN expires38[0]/c", "time to live", "PERSIST"]).is_empty()
+        !logged(&[
+            "WARN",
+            "topic=expires38 partition=0 consumer=c",
+            "event=stream_has_ttl",
+            "PERSIST",
+        ])
+        .is_empty()
     });
     let gap = gaps.wait_for(1)[0].clone();
     assert_eq!(gap.cause, GapCause::Recreated);
     let handled = seen.len();
-    assert!((2..40).contains(&handled), "it was at work");
+    assert!(
+        (2..40).contains(&handled),
+        "the stream should expire mid-backlog"
+    );
     let reported = (gap.position, gap.lost);
     assert_eq!(reported, (ids[handled - 1], None), "{gap:?}");
     publish_to(&streams, "expires38", 0, &["later"]);
-    expect("what came later", || {
+    expect("the new message", || {
         seen.all().last().is_some_and(|b| b == "later")
     });
     assert_eq!(seen.len(), handled + 1);
     let left = server.command(&["PTTL", &key]).unwrap();
-    assert_eq!(left.int(), Some(-1), "it has no end any more");
+    assert_eq!(left.int(), Some(-1), "the new stream has no TTL");
     assert_eq!(gaps.len(), 1);
 }
 
 #[test]
-fn ids_from_the_far_future_are_read_on_from() {
+fn future_ids_are_consumed_normally() {
     let server = server();
     let streams = open(&server.url(), "future", 1);
     let add = |id: &str| {
@@ -674,7 +729,7 @@ fn ids_from_the_far_future_are_read_on_from() {
     watched.seen.wait_for(3);
     watched.consumer.stop();
     drop(watched);
-    // and it is no position ahead after a restart, emptied stream or not
+    // After a restart the position is still valid, even if the stream is empty.
     for _ in 0..2 {
         let watched = Watched::start(streams.consumer("future"));
         running(&watched.consumer);
@@ -687,7 +742,7 @@ fn ids_from_the_far_future_are_read_on_from() {
 }
 
 #[test]
-fn a_hook_that_panics_harms_nobody() {
+fn lane_survives_panic_in_on_gap() {
     let server = server();
     let streams = open(&server.url(), "hook", 1);
     handle(&streams, "hook", &refs(&ten()));
@@ -705,13 +760,18 @@ fn a_hook_that_panics_harms_nobody() {
     let status = consumer.partitions()[0].clone();
     assert_eq!((status.gaps, status.lost, status.connects), (1, 1, 1));
     assert_eq!(
-        logged(&["ERROR hook[0]/c", "on_gap hook panicked"]).len(),
+        logged(&[
+            "ERROR",
+            "topic=hook partition=0 consumer=c",
+            "event=on_gap_panicked"
+        ])
+        .len(),
         1
     );
 }
 
 #[test]
-fn a_user_who_may_not_look_is_told_once_and_reads_all_the_same() {
+fn denied_xinfo_warns_once_and_reading_continues() {
     let server = server();
     let streams = open(&server.url(), "blind", 1);
     publish_to(&streams, "blind", 0, &["0"]);
@@ -726,17 +786,17 @@ fn a_user_who_may_not_look_is_told_once_and_reads_all_the_same() {
     eventually(Duration::from_millis(2500), || false);
     publish_to(&streams, "blind", 0, &["1"]);
     assert_eq!(watched.seen.wait_for(2), ["0", "1"]);
-    let mut lines = warned("blind[0]/c");
-    // what else is not known without that right is told by who asks
-    lines.retain(|l| !l.contains("how far it is behind"));
+    let mut lines = warned("topic=blind partition=0 consumer=c");
+    // The lag sampler logs its own warning.
+    lines.retain(|l| !l.contains("event=lag_sample_"));
     assert_eq!(lines.len(), 1, "{lines:?}");
-    assert!(lines[0].contains("go unnoticed") && lines[0].contains("NOPERM"));
+    assert!(lines[0].contains("event=gap_detection_unavailable") && lines[0].contains("NOPERM"));
     assert_eq!(watched.status().connects, 1);
 }
 
-/// However long whoever is told of it takes: what was finished before and is not stored yet never is.
+/// The old, higher position must not be flushed while `on_gap` is still running.
 #[test]
-fn a_position_that_goes_back_with_its_stream_stays_there_while_the_gap_is_told() {
+fn rewound_position_is_kept_during_slow_on_gap_hook() {
     let server = server();
     let streams = open(&server.url(), "backwards", 1);
     let seen = Seen::default();
@@ -766,9 +826,11 @@ fn a_position_that_goes_back_with_its_stream_stays_there_while_the_gap_is_told()
     }
     told.wait_for(1);
     add("200-0", "more");
-    expect("the rest", || seen.all().contains(&"more".to_owned()));
+    expect("the remaining messages", || {
+        seen.all().contains(&"more".to_owned())
+    });
     let end = "200-0".parse().ok();
-    expect("its position", || {
+    expect("the position to be committed", || {
         stored(&server, "backwards", "c", 0) == end
     });
     consumer.stop();

@@ -1,4 +1,4 @@
-//! Topics that grow while everybody is at work, and topics whose metadata is lost.
+//! Adding partitions to a live topic, and recovering lost topic metadata.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
@@ -18,10 +18,10 @@ use crate::{
 const SOON: Duration = Duration::from_millis(20);
 const NEVER: Duration = Duration::from_hours(1);
 
-/// What handlers write down: partition, type, key and body.
+/// Partition, type, key and body of each processed message.
 type Handled = Seen<(u32, String, String, String)>;
 
-/// A process that leaves the number of partitions to the topic.
+/// Connects without a configured partition count.
 fn follower(server: &PrivateServer, refresh: Duration) -> Streams {
     let settings = Settings::default().connection_string(server.url());
     Streams::open(settings.topic_refresh(refresh)).unwrap()
@@ -55,7 +55,7 @@ fn recorded(server: &PrivateServer, topic: &str) -> String {
 }
 
 #[test]
-fn every_way_to_publish_and_every_consumer_take_up_what_others_add() {
+fn publishers_and_consumers_discover_new_partitions() {
     let server = server();
     topic_of(&server, "grows", 2);
     let streams = follower(&server, SOON);
@@ -85,7 +85,7 @@ fn every_way_to_publish_and_every_consumer_take_up_what_others_add() {
     };
     (0..20).for_each(&mut round);
     topic_of(&server, "grows", 6);
-    expect("the consumer to take the new partitions up", || {
+    expect("the consumer to discover the new partitions", || {
         consumer.partitions().len() == 6
     });
     running(&consumer);
@@ -107,22 +107,22 @@ fn every_way_to_publish_and_every_consumer_take_up_what_others_add() {
     }
     let partitions = consumer.partitions();
     assert!(partitions.iter().all(|p| p.connects == 1), "{partitions:?}");
-    // where it is now it goes on after a restart
+    // A restart resumes from the committed positions.
     consumer.drain(PATIENCE).unwrap();
     let again = handling(streams.consumer("grows").name("c"), &seen)
         .start()
         .unwrap();
     again.drain(PATIENCE).unwrap();
     assert_eq!(seen.len(), sent + 2);
-    // and a partition by its number
+    // Explicit partitions are validated against the new count.
     let draft = streams.publisher("grows").unwrap();
     draft.message("T", "").partition(5).publish().unwrap();
     draft.message("T", "").partition(6).publish().unwrap_err();
 }
 
-/// Before the change and after it, and never between the two.
+/// There is no ordering between a key's old and new partition.
 #[test]
-fn keys_are_in_order_within_the_partitions_they_have_before_and_after() {
+fn growth_keeps_key_order_within_each_partition() {
     let server = server();
     topic_of(&server, "order", 2);
     let streams = follower(&server, SOON);
@@ -174,7 +174,7 @@ fn keys_are_in_order_within_the_partitions_they_have_before_and_after() {
 }
 
 #[test]
-fn what_was_there_before_a_partition_was_noticed_is_handled_whatever_the_start_point_says() {
+fn new_partition_is_read_from_start_regardless_of_start_from() {
     let server = server();
     topic_of(&server, "early", 1);
     let seen = Handled::default();
@@ -199,7 +199,7 @@ fn what_was_there_before_a_partition_was_noticed_is_handled_whatever_the_start_p
     assert_eq!(
         stored(&server, "early", "runs", 1),
         Some(StreamId::MIN),
-        "kept at once"
+        "the initial position is committed immediately"
     );
     assert_eq!(stored(&server, "early", "stopped", 1), None);
     let stopped = start("stopped");
@@ -212,7 +212,7 @@ fn what_was_there_before_a_partition_was_noticed_is_handled_whatever_the_start_p
         3
     );
     drop((runs, stopped, unstored));
-    // and from then on it is a partition like any other
+    // Later restarts resume from the committed position.
     publish_to(&other, "early", 1, &["c"]);
     let back = start("runs");
     back.drain(PATIENCE).unwrap();
@@ -220,7 +220,7 @@ fn what_was_there_before_a_partition_was_noticed_is_handled_whatever_the_start_p
 }
 
 #[test]
-fn whoever_finds_that_a_topic_has_grown_tells_the_others_in_its_process() {
+fn discovered_growth_is_shared_within_process() {
     let server = server();
     topic_of(&server, "told", 2);
     let streams = follower(&server, NEVER);
@@ -237,16 +237,16 @@ fn whoever_finds_that_a_topic_has_grown_tells_the_others_in_its_process() {
         .publish("k", "T", "")
         .unwrap();
     old.message("T", "").partition(3).publish().unwrap();
-    expect("the consumer to be told", || {
+    expect("the consumer to discover the new partitions", || {
         consumer.partitions().len() == 4
     });
     consumer.drain(PATIENCE).unwrap();
 }
 
 #[test]
-fn two_that_let_a_topic_grow_at_once_end_with_the_larger_number() {
+fn concurrent_growth_keeps_largest_count() {
     let server = server();
-    // by script, and as peers do it where scripts are refused
+    // Cover both the script and the fallback for users without scripting permission.
     let rules = [
         "ACL",
         "SETUSER",
@@ -269,7 +269,7 @@ fn two_that_let_a_topic_grow_at_once_end_with_the_larger_number() {
                     None => settings,
                 };
                 let publisher = Streams::open(settings).unwrap().publisher(topic).unwrap();
-                // one that comes too late is refused
+                // Fails if the topic has already grown further.
                 let _ = publisher.publish("k", "T", "");
             };
             thread::scope(|s| {
@@ -286,7 +286,7 @@ fn two_that_let_a_topic_grow_at_once_end_with_the_larger_number() {
 }
 
 #[test]
-fn a_record_that_is_lost_or_lowered_while_the_topic_is_in_use_is_put_right_loudly() {
+fn corrupt_metadata_of_live_topic_is_restored_and_logged() {
     let server = server();
     topic_of(&server, "damaged", 3);
     let streams = follower(&server, SOON);
@@ -294,18 +294,26 @@ fn a_record_that_is_lost_or_lowered_while_the_topic_is_in_use_is_put_right_loudl
     publisher.publish("k", "T", "").unwrap();
     let meta = "re:m:{damaged}";
     let damages: [(&[&str], &str); 3] = [
-        (&["DEL", meta], "is gone"),
-        (&["HSET", meta, "partitions", "2"], "says 2 partitions"),
-        (&["HSET", meta, "partitions", "many"], "is gone"),
+        (&["DEL", meta], "was missing"),
+        (&["HSET", meta, "partitions", "2"], "only 2 partitions"),
+        (&["HSET", meta, "partitions", "many"], "was missing"),
     ];
     for (i, (damage, said)) in damages.iter().enumerate() {
-        let told = || logged(&["ERROR", "topic damaged:", "in use with 3", said]).len();
+        let told = || {
+            logged(&[
+                "ERROR",
+                "event=topic_metadata_restored",
+                "topic=damaged in_use=3",
+                said,
+            ])
+            .len()
+        };
         let before = told();
         server.command(damage).unwrap();
-        expect("the record to be right again", || {
+        expect("the metadata to be restored", || {
             recorded(&server, "damaged") == "3"
         });
-        expect("a word about it", || told() > before);
+        expect("an error log", || told() > before);
         let all = server.command(&["HGETALL", meta]).unwrap().items().len();
         assert_eq!(all, 10, "damage {i}");
         publisher.message("T", "").partition(2).publish().unwrap();
@@ -320,7 +328,7 @@ fn a_record_that_is_lost_or_lowered_while_the_topic_is_in_use_is_put_right_loudl
 }
 
 #[test]
-fn lost_metadata_is_made_anew_after_what_is_left_of_the_topic() {
+fn lost_metadata_is_rebuilt_from_remaining_keys() {
     let server = server();
     let lose = |topic: &str, partitions: u32| {
         topic_of(&server, topic, partitions);
@@ -331,10 +339,15 @@ fn lost_metadata_is_made_anew_after_what_is_left_of_the_topic() {
             .command(&["DEL", &format!("re:m:{{{topic}}}")])
             .unwrap();
     };
-    let loud =
-        |topic: &str| logged(&["ERROR", &format!("topic {topic}: its metadata was gone")]).len();
+    let loud = |topic: &str| {
+        logged(&[
+            "ERROR",
+            &format!("event=topic_metadata_recreated topic={topic} "),
+        ])
+        .len()
+    };
 
-    lose("streams", 70); // more than one look finds
+    lose("streams", 70); // More partitions than one probe covers.
     let publisher = follower(&server, NEVER).publisher("streams").unwrap();
     publisher.publish("k", "T", "").unwrap();
     assert_eq!(
@@ -342,7 +355,7 @@ fn lost_metadata_is_made_anew_after_what_is_left_of_the_topic() {
         ("70".into(), 1)
     );
 
-    // with the last streams gone as well the consumer's own positions tell
+    // If the last streams are also gone, the positions reveal the count.
     lose("positions", 5);
     for p in 3..5 {
         server
@@ -353,7 +366,7 @@ fn lost_metadata_is_made_anew_after_what_is_left_of_the_topic() {
     let consumer = handling(consumer, &Handled::default()).start().unwrap();
     assert_eq!((consumer.partitions().len(), loud("positions")), (5, 1));
 
-    // and a claim
+    // So does a lease.
     lose("claims", 2);
     server
         .command(&["HSET", "re:o:{claims}:c", "3", "somebody", "i:x", "y"])
@@ -363,7 +376,7 @@ fn lost_metadata_is_made_anew_after_what_is_left_of_the_topic() {
     let known = consumer.ownership().owners.len();
     assert_eq!((known, loud("claims")), (4, 1));
 
-    // what is configured may be more, and is refused when it is less
+    // The configured count may be higher, but not lower.
     lose("configured", 3);
     let fewer = open(&server.url(), "configured", 2)
         .publisher("configured")
@@ -380,13 +393,13 @@ fn lost_metadata_is_made_anew_after_what_is_left_of_the_topic() {
         ("4".into(), 2)
     );
 
-    // of a topic that never was nothing is said
+    // A new topic logs no error.
     topic_of(&server, "fresh", 2);
     assert_eq!(loud("fresh"), 0);
 }
 
 #[test]
-fn a_decrease_is_refused_with_the_partitions_it_would_leave_unread() {
+fn shrink_error_lists_partitions_with_unread_messages() {
     let server = server();
     let streams = open(&server.url(), "less*", 5);
     let start = |streams: &Streams, name: &str| {
@@ -400,7 +413,7 @@ fn a_decrease_is_refused_with_the_partitions_it_would_leave_unread() {
     };
     start(&streams, "first").unwrap().stop();
     assert!(
-        refused("first").ends_with("hold nothing unread now"),
+        refused("first").ends_with("have no unread entries"),
         "{}",
         refused("first")
     );
@@ -411,11 +424,11 @@ fn a_decrease_is_refused_with_the_partitions_it_would_leave_unread() {
     second.drain(PATIENCE).unwrap();
     let told = refused("second");
     assert!(
-        told.ends_with("not every consumer has read are in partitions 2, 4"),
+        told.ends_with("consumer has unread entries in partitions 2, 4"),
         "{told}"
     );
     start(&streams, "first").unwrap().drain(PATIENCE).unwrap();
-    assert!(refused("second").ends_with("hold nothing unread now"));
+    assert!(refused("second").ends_with("have no unread entries"));
 
     let publisher = open(&server.url(), "less*", 2).publisher("less*").unwrap();
     let e = publisher.publish("k", "T", "").unwrap_err();
@@ -426,14 +439,14 @@ fn a_decrease_is_refused_with_the_partitions_it_would_leave_unread() {
     let told = e.to_string();
     assert!(told.contains("has 5 partitions and is set to 2"), "{told}");
     assert!(
-        told.ends_with("may be unread are in partitions 2, 4"),
+        told.ends_with("may be unread entries in partitions 2, 4"),
         "{told}"
     );
     assert_eq!(recorded(&server, "less*"), "5");
 }
 
 #[test]
-fn a_watch_that_cannot_look_disturbs_nobody_and_says_so_once() {
+fn failing_metadata_refresh_warns_once_and_recovers() {
     let server = server();
     topic_of(&server, "blind", 2);
     let streams = follower(&server, Duration::from_millis(10));
@@ -446,8 +459,8 @@ fn a_watch_that_cannot_look_disturbs_nobody_and_says_so_once() {
     let meta = "re:m:{blind}";
     server.command(&["RENAME", meta, "aside"]).unwrap();
     server.command(&["SET", meta, "no hash"]).unwrap();
-    let told = || logged(&["WARN", "whether topics have grown is not known", meta]).len();
-    expect("a line about it", || told() > 0);
+    let told = || logged(&["WARN", "event=topic_refresh_failed", meta]).len();
+    expect("a warning", || told() > 0);
     for n in 1..50 {
         publisher.publish("k", "T", n.to_string()).unwrap();
         thread::sleep(Duration::from_millis(4));
@@ -463,7 +476,7 @@ fn a_watch_that_cannot_look_disturbs_nobody_and_says_so_once() {
 }
 
 #[test]
-fn growth_is_noticed_after_the_server_was_away() {
+fn growth_is_detected_after_server_restart() {
     let server = server();
     topic_of(&server, "away", 2);
     let streams = follower(&server, SOON);
@@ -481,6 +494,9 @@ fn growth_is_noticed_after_the_server_was_away() {
     running(&consumer);
     let begun = std::time::Instant::now();
     drop((consumer, streams));
-    assert!(begun.elapsed() < PATIENCE / 2, "the watch ends at once");
+    assert!(
+        begun.elapsed() < PATIENCE / 2,
+        "the refresh thread should stop promptly"
+    );
     assert!(connections(&server, "streams-topics").is_empty());
 }

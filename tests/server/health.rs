@@ -1,4 +1,4 @@
-//! The verdict while things go wrong, as somebody reads it who looks again and again.
+//! Health reports during failures, as seen by a polling probe.
 
 use std::{
     sync::{
@@ -25,7 +25,7 @@ const fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
-/// Streams that ask often, and what is said of their one consumer.
+/// Connects with a short sample interval and one configured consumer.
 fn streams(
     server: &PrivateServer,
     topic: &str,
@@ -37,7 +37,7 @@ fn streams(
     Streams::open(settings.with_consumer(consumer)).unwrap()
 }
 
-/// Reads the verdict often, until it is dropped.
+/// Polls the health report in the background until dropped.
 struct Reader {
     seen: Arc<Mutex<Vec<(Instant, Health)>>>,
     over: Arc<AtomicBool>,
@@ -64,7 +64,7 @@ impl Reader {
         }
     }
 
-    /// Waits for this verdict.
+    /// Waits for a new report with this rule.
     #[track_caller]
     fn wait_for(&self, rule: Rule) -> Health {
         let since = Instant::now();
@@ -79,7 +79,7 @@ impl Reader {
         found.unwrap()
     }
 
-    /// Every verdict since a moment, those alike once.
+    /// Returns the reports since the given time, collapsing consecutive ones with the same rule.
     fn since(&self, moment: Instant) -> Vec<Health> {
         let seen = self.seen.lock().unwrap();
         let mut all: Vec<Health> = seen
@@ -106,7 +106,7 @@ fn is_bad(h: &Health) -> bool {
 }
 
 #[test]
-fn a_wedged_handler_shows_as_soon_as_it_may_and_not_before() {
+fn stuck_handler_is_unhealthy_only_after_threshold() {
     let server = server();
     let limit = Duration::from_secs(3);
     let streams = streams(&server, "wedged", 1, |c| {
@@ -135,7 +135,7 @@ fn a_wedged_handler_shows_as_soon_as_it_may_and_not_before() {
     assert!(!h.is_live() && !h.is_ready());
     assert_eq!(h.data.behind.as_ref().unwrap().0, "wedged[0]/c");
     assert!(h.data.worst_lag_entries.is_some());
-    // it moves: one is done, and the next one stands
+    // Processing one message resets the timer.
     gate.let_go(1);
     let h = reader.wait_for(Rule::Lagging);
     assert!(h.is_live(), "{h}");
@@ -144,7 +144,7 @@ fn a_wedged_handler_shows_as_soon_as_it_may_and_not_before() {
 }
 
 #[test]
-fn r81_who_has_nothing_to_do_or_is_slow_is_never_unhealthy() {
+fn idle_paused_or_slow_consumer_is_never_unhealthy() {
     let server = server();
     let behind = |c: ConsumerSettings| c.unhealthy_behind(2 * SECOND);
     let streams = streams(&server, "r81", 2, behind);
@@ -155,7 +155,7 @@ fn r81_who_has_nothing_to_do_or_is_slow_is_never_unhealthy() {
     });
     let consumer = busy.start().unwrap();
     running(&consumer);
-    // more members than partitions, so that one has none
+    // A second member without partitions.
     let idle = settings(&server.url(), "r81", 2).pod_name("idle");
     let idle = Streams::open(idle.sample_interval(SECOND)).unwrap();
     let none = idle.consumer("r81").name("c").max_partitions(0);
@@ -163,18 +163,18 @@ fn r81_who_has_nothing_to_do_or_is_slow_is_never_unhealthy() {
     let readers = [Reader::of(&streams), Reader::of(&idle)];
     let began = Instant::now();
     readers[0].wait_for(Rule::Fine);
-    // idle for longer than the limit, then paused, then behind all the time and moving
+    // Exceed the limit while idle, then paused, then lagging but progressing.
     thread::sleep(5 * SECOND / 2);
     consumer.pause();
     publish_to(&streams, "r81", 0, &["slow"]);
     thread::sleep(5 * SECOND / 2);
-    expect("what waits to be seen", || {
+    expect("the lag to be sampled", || {
         let all = streams.partitions();
         all.iter().any(|p| p.lag_entries == Some(1))
     });
     consumer.resume();
     publish_to(&streams, "r81", 1, &["slow"; 50]);
-    expect("all to be finished", || {
+    expect("all messages to be processed", || {
         let all = streams.partitions();
         all.iter().map(|p| p.handled).sum::<u64>() == 51
     });
@@ -187,7 +187,7 @@ fn r81_who_has_nothing_to_do_or_is_slow_is_never_unhealthy() {
 }
 
 #[test]
-fn a_partition_that_stops_is_looked_after_and_all_of_them_are_the_end() {
+fn one_stopped_partition_is_degraded_and_all_stopped_is_not_ready() {
     let server = server();
     let streams = streams(&server, "all-stop", 2, |c| c);
     let builder = streams.consumer("all-stop");
@@ -208,14 +208,14 @@ fn a_partition_that_stops_is_looked_after_and_all_of_them_are_the_end() {
     let h = reader.wait_for(Rule::AllPartitionsStopped);
     assert_eq!((h.is_live(), h.is_ready()), (true, false));
     consumer.stop();
-    // it was not told to: its policy ended it before
+    // The rule stays, because the error policy stopped the lanes before `stop` did.
     reader.wait_for(Rule::AllPartitionsStopped);
     drop(consumer);
     reader.wait_for(Rule::Fine);
 }
 
 #[test]
-fn a_consumer_that_was_told_to_stop_is_missed_while_somebody_holds_it() {
+fn stopped_consumer_is_not_ready_until_dropped() {
     let server = server();
     let streams = streams(&server, "told", 1, |c| c);
     let consumer = recording(streams.consumer("told"), &Seen::default());
@@ -233,7 +233,7 @@ fn a_consumer_that_was_told_to_stop_is_missed_while_somebody_holds_it() {
 }
 
 #[test]
-fn a_partition_that_was_left_to_another_is_unhealthy_once_messages_have_waited_for_too_long() {
+fn partition_stopped_by_conflict_becomes_unhealthy_with_backlog() {
     let server = server();
     let join = |pod: &str| {
         let settings = settings(&server.url(), "left", 1).sample_interval(SECOND);
@@ -254,7 +254,7 @@ fn a_partition_that_was_left_to_another_is_unhealthy_once_messages_have_waited_f
     let publisher = open(&server.url(), "left", 1);
     let readers = both.each_ref().map(|(streams, _)| Reader::of(streams));
     let mut worse = None;
-    expect("one to stand down for too long", || {
+    expect("one instance to report StoppedTooLong", || {
         publish_to(&publisher, "left", 0, &["x"]);
         thread::sleep(ms(100));
         worse = both
@@ -264,13 +264,13 @@ fn a_partition_that_was_left_to_another_is_unhealthy_once_messages_have_waited_f
     });
     let h = readers[worse.unwrap()].wait_for(Rule::StoppedTooLong);
     for part in [
-        "stood down",
+        "ownership conflict",
         "entries behind",
         "UnhealthyStoppedSeconds of 1",
     ] {
         assert!(h.description.contains(part), "{part}: {h}");
     }
-    assert!(h.is_live(), "starting it again mends nothing: {h}");
+    assert!(h.is_live(), "a restart would not help: {h}");
     assert_ne!(
         both[1 - worse.unwrap()].0.health().status,
         Status::Unhealthy
@@ -278,7 +278,7 @@ fn a_partition_that_was_left_to_another_is_unhealthy_once_messages_have_waited_f
 }
 
 #[test]
-fn claims_that_cannot_be_renewed_are_told_and_so_is_their_return() {
+fn expired_leases_are_reported_until_reacquired() {
     let server = server();
     let streams = streams(&server, "lapses", 2, |c| {
         c.lease_ttl(2 * SECOND).lease_renew(ms(200))
@@ -304,7 +304,7 @@ fn claims_that_cannot_be_renewed_are_told_and_so_is_their_return() {
 }
 
 #[test]
-fn an_outage_is_told_in_time_whoever_looks_and_nobody_is_to_restart_for_it() {
+fn outage_is_reported_promptly_without_failing_liveness() {
     let server = PrivateServer::builder().tcp().aof(Aof::Always);
     listen_to_the_log();
     let server = server.start().unwrap();
@@ -315,7 +315,7 @@ fn an_outage_is_told_in_time_whoever_looks_and_nobody_is_to_restart_for_it() {
     let gate = Turnstile::default();
     let consumer = gate.on(streams.consumer("away")).start().unwrap();
     running(&consumer);
-    // one lane is in a handler all along, and its partition is behind
+    // One lane stays in its handler throughout.
     publish_to(&streams, "away", 0, &["stands"]);
     gate.wait_for(0);
     let reader = Reader::of(&streams);
@@ -339,7 +339,7 @@ fn an_outage_is_told_in_time_whoever_looks_and_nobody_is_to_restart_for_it() {
             _ => server.restart().unwrap(),
         }
         let up = Instant::now();
-        expect("it to be over", || {
+        expect("the connection to recover", || {
             streams.health().rule != Rule::ConnectionDown
         });
         assert!(up.elapsed() < 5 * SECOND, "{kind}: {:?}", up.elapsed());
@@ -349,7 +349,7 @@ fn an_outage_is_told_in_time_whoever_looks_and_nobody_is_to_restart_for_it() {
 }
 
 #[test]
-fn r38_a_stream_that_expires_under_a_handler_is_not_behind_and_shows_as_a_gap_once_it_is_missed() {
+fn expired_stream_is_reported_as_gap_not_lag() {
     let server = server();
     let streams = streams(&server, "r38", 1, |c| {
         c.batch_size(1).unhealthy_behind(9 * SECOND)
@@ -376,21 +376,21 @@ fn r38_a_stream_that_expires_under_a_handler_is_not_behind_and_shows_as_a_gap_on
         (Some(0), Some(0)),
         "{s:?}"
     );
-    assert_eq!(s.behind_for, None, "there is nothing to be behind of");
+    assert_eq!(s.behind_for, None, "a missing stream has no lag");
     gate.open();
     let gap = gaps.wait_for(1)[0].clone();
     assert_eq!((gap.cause, gap.position), (GapCause::Recreated, ids[2]));
     let h = reader.wait_for(Rule::Gap);
     assert_eq!(h.status, Status::Degraded);
     publish_to(&streams, "r38", 0, &["later"]);
-    expect("what came later", || consumer.partitions()[0].handled == 4);
+    expect("the new message", || consumer.partitions()[0].handled == 4);
     let left = server.command(&["PTTL", "re:s:{r38}:0"]).unwrap();
     assert_eq!(left.int(), Some(-1));
     assert!(reader.since(began).iter().all(|h| !is_bad(h)));
 }
 
 #[test]
-fn r76_messages_that_were_trimmed_before_they_were_read_are_counted_and_show() {
+fn trimmed_unread_messages_are_counted_in_health() {
     let server = server();
     let streams = streams(&server, "r76", 1, |c| {
         c.batch_size(1).persist_interval(ms(20))
@@ -403,7 +403,7 @@ fn r76_messages_that_were_trimmed_before_they_were_read_are_counted_and_show() {
     let consumer = consumer.start().unwrap();
     gate.let_go(10);
     gate.wait_for(10);
-    expect("ten to be stored", || {
+    expect("ten messages to be committed", || {
         stored(&server, "r76", "c", 0) == Some(ids[9])
     });
     consumer.stop();
@@ -419,7 +419,7 @@ fn r76_messages_that_were_trimmed_before_they_were_read_are_counted_and_show() {
     let builder = builder.on_gap(move |gap| told.push(gap.clone()));
     let consumer = gate.on(builder).start().unwrap();
     let gap = gaps.wait_for(1)[0].clone();
-    // after a restart: from where, from where on, and how many
+    // First gap: detected at startup.
     let first = Some(ids[95]);
     assert_eq!(
         (gap.position, gap.first, gap.lost),
@@ -429,19 +429,21 @@ fn r76_messages_that_were_trimmed_before_they_were_read_are_counted_and_show() {
     assert!(h.description.contains("85 messages"), "{h}");
     let s = sampled(&streams, "r76", 0);
     assert_eq!((s.lag_entries, s.lost, s.gaps), (Some(5), 85, 1), "{s:?}");
-    // and under a slow consumer that runs, which stands at the 96th
+    // Second gap: created while the handler is blocked on entry 95.
     gate.wait_for(0);
     publish_to(&streams, "r76", 0, &["a", "b", "c"]);
     trim("1");
     gate.open();
     let gap = gaps.wait_for(2)[1].clone();
     assert_eq!((gap.position, gap.lost), (ids[95], Some(6)), "{gap:?}");
-    expect("the rest", || consumer.partitions()[0].handled == 2);
+    expect("the remaining message", || {
+        consumer.partitions()[0].handled == 2
+    });
     assert_eq!(consumer.partitions()[0].lost, 91);
 }
 
 #[test]
-fn a_flushed_server_is_degraded_at_most_and_goes_on() {
+fn flushall_degrades_health_without_failing_liveness() {
     let server = server();
     let streams = streams(&server, "flushed", 2, |c| {
         let c = c.lease_ttl(2 * SECOND).lease_renew(ms(200));
@@ -481,7 +483,7 @@ fn a_flushed_server_is_degraded_at_most_and_goes_on() {
 }
 
 #[test]
-fn a_queue_tells_what_is_left_alone_what_comes_again_and_again_and_what_is_given_up() {
+fn queue_health_reports_idle_redelivered_and_dead_lettered_messages() {
     let server = server();
     let streams = streams(&server, "neglect", 1, |c| {
         let c = c.delivery(Delivery::WorkQueue).claim_idle(ms(500));
@@ -502,7 +504,7 @@ fn a_queue_tells_what_is_left_alone_what_comes_again_and_again_and_what_is_given
     reader.wait_for(Rule::Fine);
     let ids = publish_to(&streams, "neglect", 0, &["stands"]);
     gate.wait_for(0);
-    // a handler that runs keeps its message alive
+    // The idle time is reset while the handler runs.
     for _ in 0..2 {
         let s = sampled(&streams, "neglect", 0);
         assert!(
@@ -510,7 +512,7 @@ fn a_queue_tells_what_is_left_alone_what_comes_again_and_again_and_what_is_given
             "{s:?}"
         );
     }
-    // somebody else takes it, and leaves it
+    // Another consumer claims the entry and abandons it.
     let id = ids[0].to_string();
     let take = [
         "XCLAIM",
@@ -530,7 +532,7 @@ fn a_queue_tells_what_is_left_alone_what_comes_again_and_again_and_what_is_given
         [Rule::PendingTooLong, Rule::DeliveredTooOften],
         "{h}"
     );
-    assert!(h.description.contains("given out 12 times"), "{h}");
+    assert!(h.description.contains("delivered 12 times"), "{h}");
     assert_eq!(
         (h.status, h.is_live(), h.is_ready()),
         (Status::Degraded, true, true)
@@ -549,7 +551,7 @@ fn a_queue_tells_what_is_left_alone_what_comes_again_and_again_and_what_is_given
 }
 
 #[test]
-fn silence_is_told_where_it_is_asked_for_and_over_with_the_next_message() {
+fn silence_is_reported_until_next_message() {
     let server = server();
     let streams = streams(&server, "silence", 2, |c| c.degraded_silence(3 * SECOND));
     let seen = Seen::default();
@@ -560,7 +562,7 @@ fn silence_is_told_where_it_is_asked_for_and_over_with_the_next_message() {
     let reader = Reader::of(&streams);
     let h = reader.wait_for(Rule::Silent);
     assert_eq!(h.status, Status::Degraded);
-    assert!(h.description.contains("DegradedSilenceSeconds of 3"), "{h}");
+    assert!(h.description.contains("DegradedSilenceSeconds is 3"), "{h}");
     assert_eq!(h.data.silent.as_deref(), Some("silence/c"));
     publish_to(&streams, "silence", 1, &["x"]);
     seen.wait_for(1);
@@ -568,9 +570,9 @@ fn silence_is_told_where_it_is_asked_for_and_over_with_the_next_message() {
     reader.wait_for(Rule::Silent);
 }
 
-/// Who is held up loses messages as well, and finds out only when it goes on: the server is asked meanwhile.
+/// A blocked lane does not read, so the sampler has to detect the gap.
 #[test]
-fn what_a_partition_that_is_held_up_misses_is_told_and_counted_when_it_is_led_past() {
+fn gap_behind_blocked_message_is_reported_and_counted_after_reset() {
     listen_to_the_log();
     let server = server();
     let streams = streams(&server, "held-up", 1, |c| c);
@@ -591,21 +593,33 @@ fn what_a_partition_that_is_held_up_misses_is_told_and_counted_when_it_is_led_pa
     let trim = ["XTRIM", "re:s:{held-up}:0", "MAXLEN", "=", "100"];
     server.command(&trim).unwrap();
     let status = || consumer.partitions()[0].clone();
-    expect("what it misses to be seen", || status().missing > 0);
+    expect("the missing messages to be sampled", || {
+        status().missing > 0
+    });
     let told = streams.health().reasons;
     let gap = told.iter().find(|r| r.rule == Rule::Gap).unwrap();
     assert_eq!(status().missing, 400);
-    assert!(gap.what.contains("400 messages that are gone"), "{gap:?}");
-    assert_eq!(logged(&["ERROR held-up[0]/c", "GAP: "]).len(), 1);
+    assert!(gap.what.contains("400 unread messages"), "{gap:?}");
+    assert_eq!(
+        logged(&[
+            "ERROR",
+            "event=unread_trimmed topic=held-up partition=0 consumer=c"
+        ])
+        .len(),
+        1
+    );
     let at = status().position.id;
-    let blocks = logged(&["held-up[0]/c", "BLOCKED"]);
-    let (before, _) = blocks[0].split_once(" (type").unwrap();
-    let id: StreamId = before.rsplit(' ').next().unwrap().parse().unwrap();
+    let blocks = logged(&[
+        "topic=held-up partition=0 consumer=c",
+        "event=partition_blocked",
+    ]);
+    let (before, _) = blocks[0].split_once(" type=").unwrap();
+    let id: StreamId = before.rsplit('=').next().unwrap().parse().unwrap();
     assert!(at < id);
     let reset = streams.admin().reset("held-up", "c", ResetTo::Id(id));
     reset.force().apply().unwrap();
     seen.wait_for(100);
-    expect("it to be counted", || {
+    expect("the lost messages to be counted", || {
         (status().lost, status().missing) == (400, 0)
     });
     assert_eq!((seen.len(), status().untold_gaps), (100, 0));

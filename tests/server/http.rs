@@ -1,4 +1,4 @@
-//! Metrics and health over HTTP, and what a probe is told while things go wrong.
+//! The HTTP endpoints for metrics, probes and status.
 
 use std::{
     io::{Read, Write},
@@ -14,7 +14,7 @@ use streamlane::*;
 
 use crate::{leases::ms, metrics::prometheus, queues::SHORT, support::*};
 
-/// The status and the body.
+/// Returns the status code and body.
 fn get(addr: SocketAddr, path: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(addr).unwrap();
     stream
@@ -34,7 +34,7 @@ fn json(addr: SocketAddr) -> serde_json::Value {
 }
 
 #[test]
-fn metrics_health_and_status_are_served_until_the_server_is_dropped() {
+fn endpoints_are_served_until_dropped() {
     let server = server();
     let topic = "h-served";
     let streams = open(&server.url(), topic, 2);
@@ -51,7 +51,7 @@ fn metrics_health_and_status_are_served_until_the_server_is_dropped() {
     running(&consumer);
     let ids = publish_to(&streams, topic, 1, &["a", "b"]);
     seen.wait_for(2);
-    expect("it to be counted", || {
+    expect("the consumed counter", || {
         let families = prometheus::parse(&get(addr, "/metrics").1).unwrap();
         let consumed = &families["streams_consumed_total"].series;
         consumed.iter().map(|(_, (_, n))| n).sum::<f64>() > 1.0
@@ -71,14 +71,13 @@ fn metrics_health_and_status_are_served_until_the_server_is_dropped() {
     assert_eq!(status["ownership"][0]["owned"], serde_json::json!([0, 1]));
     assert_eq!(status["published"][0]["stored"], serde_json::json!([0, 2]));
     drop((consumer, streams));
-    expect("it to be over", || get(addr, "/healthz").0 == 503);
+    expect("503 after shutdown", || get(addr, "/healthz").0 == 503);
     drop(http);
     assert!(TcpStream::connect(addr).is_err());
 }
 
-/// A lane that does not get to its work says why, and a thread that is wedged shows.
 #[test]
-fn r80_no_process_is_green_whose_threads_are_dead_or_do_not_come_back() {
+fn probes_report_panicking_lanes_and_stalled_handlers() {
     let server = server();
     let topic = "h-wedged";
     let streams = open(&server.url(), topic, 2);
@@ -96,7 +95,7 @@ fn r80_no_process_is_green_whose_threads_are_dead_or_do_not_come_back() {
         let go = Arc::clone(&go);
         move |m: &Message<'_>| -> HandlerResult {
             if m.body() == b"wait" {
-                expect("the signal", || go.load(SeqCst));
+                expect("the test to release the handler", || go.load(SeqCst));
             }
             Ok(())
         }
@@ -108,36 +107,39 @@ fn r80_no_process_is_green_whose_threads_are_dead_or_do_not_come_back() {
     for partition in [0, 1] {
         publish_to(&streams, topic, partition, &["fine"]);
     }
-    expect("the reason", || {
+    expect("/readyz to report the panic", || {
         let (status, told) = get(addr, "/readyz");
         let why = ["h-wedged[0]/c", "the lane panicked: no such core"];
         status == 503 && why.iter().all(|part| told.contains(part))
     });
     let handled = |p: usize| consumer.partitions()[p].handled == 1;
-    expect("the other one to go on", || handled(1));
+    expect("the other partition to continue", || handled(1));
     let alive = (200, "alive\n".to_owned());
-    assert_eq!(get(addr, "/healthz"), alive, "it tries again by itself");
+    assert_eq!(
+        get(addr, "/healthz"),
+        alive,
+        "the lane restarts automatically"
+    );
     broken.store(false, SeqCst);
-    expect("the lane to come back", || handled(0));
-    expect("it to be ready", || get(addr, "/readyz").0 == 200);
+    expect("the lane to recover", || handled(0));
+    expect("readiness", || get(addr, "/readyz").0 == 200);
     publish_to(&streams, topic, 1, &["wait"]);
-    expect("it to show", || get(addr, "/healthz").0 == 503);
+    expect("liveness to fail", || get(addr, "/healthz").0 == 503);
     let why = get(addr, "/healthz").1;
     assert!(
-        why.contains("h-wedged[1]/c: the handler has not come back"),
+        why.contains("h-wedged[1]/c: the handler has not returned"),
         "{why}"
     );
     assert_eq!(get(addr, "/readyz").0, 200, "degraded");
-    expect("the log to say so", || {
-        warned("h-wedged[1]/c: the handler has not come back").len() == 1
+    expect("the stall warning", || {
+        warned("event=handler_stalled topic=h-wedged partition=1 consumer=c").len() == 1
     });
     drop(over);
-    expect("it to be well again", || get(addr, "/healthz").0 == 200);
+    expect("the probes to recover", || get(addr, "/healthz").0 == 200);
 }
 
-/// Thresholds are there for who has something to do, and does not do it.
 #[test]
-fn r81_no_probe_restarts_who_is_idle_paused_or_without_partitions_however_long() {
+fn probes_pass_when_idle_paused_or_without_partitions() {
     let server = server();
     let second = ms(1000);
     let instance = |topic: &str, pod: &str| {
@@ -159,14 +161,16 @@ fn r81_no_probe_restarts_who_is_idle_paused_or_without_partitions_however_long()
     let idle = instance("h-silent", "h-silent");
     let handle = move |m: &Message<'_>| -> HandlerResult {
         if m.body() == b"wait" {
-            expect("the signal", || opened.load(SeqCst));
+            expect("the test to release the handler", || opened.load(SeqCst));
         }
         Ok(())
     };
     let builder = idle.0.consumer("h-silent");
     let silent = builder.shared(handle).start().unwrap();
     publish_to(&idle.0, "h-silent", 0, &["done"]);
-    expect("it to be done", || silent.partitions()[0].handled == 1);
+    expect("the message to be processed", || {
+        silent.partitions()[0].handled == 1
+    });
     let held = instance("h-held", "h-held");
     let builder = held.0.consumer("h-held");
     let paused = recording(builder, &Seen::default()).start().unwrap();
@@ -176,7 +180,7 @@ fn r81_no_probe_restarts_who_is_idle_paused_or_without_partitions_however_long()
     let builder = without.0.consumer("h-held").max_partitions(0);
     let none = recording(builder, &Seen::default()).start().unwrap();
     publish_to(&held.0, "h-held", 0, &["waits"]);
-    expect("what waits to be seen", || {
+    expect("the lag to be sampled", || {
         held.0.partitions()[0].behind_for > Some(second)
     });
     let until = Instant::now() + 2 * second;
@@ -188,21 +192,21 @@ fn r81_no_probe_restarts_who_is_idle_paused_or_without_partitions_however_long()
     }
     assert!(silent.partitions()[0].in_state > second && none.owned().is_empty());
 
-    // one that is behind and does not move is told to both
+    // Lag without progress fails both probes.
     publish_to(&idle.0, "h-silent", 0, &["wait"]);
     let (mut status, mut told) = probes(&idle);
-    expect("both to tell", || {
+    expect("both probes to fail", || {
         (status, told) = probes(&idle);
         status == (503, 503)
     });
     assert_eq!(told.matches("behind the tail").count(), 2, "{told}");
     drop(over);
-    expect("it to be well again", || probes(&idle).0 == (200, 200));
+    expect("the probes to recover", || probes(&idle).0 == (200, 200));
 }
 
-/// What a new start would not mend is no reason for one.
+/// A restart would fix none of these.
 #[test]
-fn r81_no_probe_restarts_who_is_blocked_stopped_or_cut_off() {
+fn liveness_passes_when_blocked_stopped_or_disconnected() {
     let server = server();
     let topic = "h-stopped";
     let streams = open(&server.url(), topic, 2);
@@ -220,11 +224,11 @@ fn r81_no_probe_restarts_who_is_blocked_stopped_or_cut_off() {
     publish_to(&streams, topic, 0, &["block"]);
     publish_to(&streams, topic, 1, &["stop"]);
     let is = |p: usize, state| consumer.partitions()[p].state == state;
-    expect("both", || {
+    expect("one blocked and one stopped lane", || {
         is(0, LaneState::Blocked) && is(1, LaneState::Stopped)
     });
     assert_eq!(probes(), (200, 200), "blocked and stopped");
     server.kill();
-    expect("it to be noticed", || get(addr, "/readyz").0 == 503);
-    assert_eq!(get(addr, "/healthz").0, 200, "cut off");
+    expect("readiness to fail", || get(addr, "/readyz").0 == 503);
+    assert_eq!(get(addr, "/healthz").0, 200, "live while disconnected");
 }

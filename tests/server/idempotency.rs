@@ -1,4 +1,4 @@
-//! Claims on ids: one is the first, and what each way loses.
+//! Idempotency markers: `try_begin` and `claim`.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
@@ -25,10 +25,10 @@ fn marked(server: &PrivateServer) -> bool {
     server.command(&["EXISTS", MARKER]).unwrap().int() == Some(1)
 }
 
-/// Lets the time of the marker run out.
+/// Expires the marker.
 fn run_out(server: &PrivateServer) {
     text(server, &["PEXPIRE", MARKER, "1"]);
-    expect("the marker to go", || !marked(server));
+    expect("the marker to expire", || !marked(server));
 }
 
 fn bets(url: &str) -> Idempotency {
@@ -36,7 +36,7 @@ fn bets(url: &str) -> Idempotency {
 }
 
 #[test]
-fn one_of_many_is_the_first_and_peers_see_the_same_marker() {
+fn only_one_concurrent_caller_acquires_id() {
     let server = server();
     let bets = bets(&server.url());
     let firsts = AtomicUsize::new(0);
@@ -59,13 +59,13 @@ fn one_of_many_is_the_first_and_peers_see_the_same_marker() {
     assert_eq!(text(&server, &["GET", MARKER]), "1");
     let left = server.command(&["PTTL", MARKER]).unwrap().int().unwrap();
     assert!(left > 3_000_000 && left <= 3_600_000, "{left}");
-    // A peer's claim counts, whatever it holds; so does one of a forwarder, which holds nothing.
+    // Markers from other implementations count, as do the forwarder's empty ones.
     for value in ["1", ""] {
         text(&server, &["SET", MARKER, value]);
         assert!(!bets.try_begin("id", HOUR).unwrap());
         assert!(matches!(bets.claim("id", HOUR).unwrap(), Sight::Done));
     }
-    // Another scope is another thing.
+    // Scopes are independent.
     let other = open(&server.url(), "orders", 1)
         .idempotency("payments")
         .unwrap();
@@ -73,9 +73,9 @@ fn one_of_many_is_the_first_and_peers_see_the_same_marker() {
 }
 
 #[test]
-fn what_try_begin_marked_stays_marked_until_its_time_is_over() {
+fn try_begin_marker_persists_until_ttl() {
     let server = server();
-    // Whoever was first died before the work.
+    // The first caller exits without doing the work.
     assert!(bets(&server.url()).try_begin("id", HOUR).unwrap());
     let bets = bets(&server.url());
     assert!(!bets.try_begin("id", HOUR).unwrap());
@@ -84,7 +84,7 @@ fn what_try_begin_marked_stays_marked_until_its_time_is_over() {
 }
 
 #[test]
-fn a_claim_is_released_by_whatever_ends_the_work_early() {
+fn claim_is_released_on_drop_error_or_panic() {
     let server = server();
     let bets = bets(&server.url());
     let claim = || bets.claim("id", HOUR).unwrap().mine();
@@ -101,17 +101,17 @@ fn a_claim_is_released_by_whatever_ends_the_work_early() {
     let panics = thread::scope(|s| {
         let work = s.spawn(|| {
             let _claim = claim().unwrap();
-            panic!("as meant");
+            panic!("intentional panic");
         });
         work.join().is_err()
     });
     assert!(panics && !marked(&server));
     assert_eq!(claim().unwrap().complete(HOUR).unwrap(), Completion::InTime);
     assert!(matches!(bets.claim("id", HOUR).unwrap(), Sight::Done));
-    // As if it had died in between: nobody releases it.
+    // Simulate a crash by never releasing the claim.
     run_out(&server);
     let dead = claim().unwrap();
-    // not done: who took this for it would lose the work
+    // Reporting this as completed would lose the work.
     assert!(matches!(bets.claim("id", HOUR).unwrap(), Sight::Claimed));
     run_out(&server);
     assert!(claim().is_some());
@@ -119,7 +119,7 @@ fn a_claim_is_released_by_whatever_ends_the_work_early() {
 }
 
 #[test]
-fn a_claim_that_ran_out_is_told_so_and_frees_nothing_of_the_next() {
+fn expired_claim_does_not_affect_next_holder() {
     type End = fn(Claim) -> bool;
     let server = server();
     let bets = bets(&server.url());
@@ -135,26 +135,26 @@ fn a_claim_that_ran_out_is_told_so_and_frees_nothing_of_the_next() {
         run_out(&server);
         let next = claim();
         let held = text(&server, &["GET", MARKER]);
-        assert!(!end(late), "it was another's by then");
+        assert!(!end(late), "the claim has a new holder");
         assert_eq!(text(&server, &["GET", MARKER]), held);
         assert!(next.release().unwrap());
     }
-    // Taken by nobody meanwhile: what was done is marked as done, and still told to be late.
+    // Without a new holder, completion succeeds but is reported as late.
     let late = claim();
     run_out(&server);
     assert_eq!(late.complete(HOUR).unwrap(), Completion::Late);
     assert!(marked(&server));
-    // Without a server's word, the claim's own clock knows.
+    // `remaining` uses the local clock.
     let brief = bets
         .claim("other", Duration::from_millis(1))
         .unwrap()
         .mine()
         .unwrap();
-    expect("its time to be over", || brief.remaining().is_zero());
+    expect("the claim to expire", || brief.remaining().is_zero());
 }
 
 #[test]
-fn ids_and_scopes_are_checked_before_anything_is_sent() {
+fn invalid_ids_and_scopes_are_rejected_before_sending() {
     let stub = Stub::start(|_, _| Answer::Usual).unwrap();
     let streams = open(&stub.url(), "orders", 1);
     for scope in ["", " ", "{a}", "a}", "a\n"] {
@@ -191,12 +191,12 @@ fn ids_and_scopes_are_checked_before_anything_is_sent() {
 }
 
 #[test]
-fn lost_answers_are_unknown_and_a_claim_whose_end_is_unknown_ends_by_itself() {
+fn lost_reply_reports_unknown_and_keeps_marker() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let streams = open(&relay.url(), "orders", 1);
     let bets = streams.idempotency("bets").unwrap();
-    // From here on the server knows the script by its hash.
+    // Load the script into the server's cache.
     let warm = bets.claim("warm", HOUR).unwrap().mine().unwrap();
     assert_eq!(warm.complete(HOUR).unwrap(), Completion::InTime);
     relay.fault_existing(Way::Replies, Fault::Swallow);
@@ -213,7 +213,7 @@ fn lost_answers_are_unknown_and_a_claim_whose_end_is_unknown_ends_by_itself() {
     assert_eq!(e.key(), Some(MARKER));
     assert!(
         !bets.try_begin("id", HOUR).unwrap(),
-        "whose it is nobody knows"
+        "the marker was set despite the lost reply"
     );
 
     run_out(&server);
@@ -230,14 +230,11 @@ fn lost_answers_are_unknown_and_a_claim_whose_end_is_unknown_ends_by_itself() {
         ("complete", Outcome::Unknown),
         "{e}"
     );
-    assert!(
-        marked(&server),
-        "the work is done: its claim is not released"
-    );
+    assert!(marked(&server), "a completed claim must not be released");
 }
 
 #[test]
-fn a_full_server_takes_no_claims_and_lets_those_it_has_end() {
+fn oom_rejects_new_claims_but_allows_complete_and_release() {
     let server = server();
     let bets = bets(&server.url());
     let [done, given_up] =
@@ -254,7 +251,7 @@ fn a_full_server_takes_no_claims_and_lets_those_it_has_end() {
 }
 
 #[test]
-fn without_scripts_claims_can_be_made_but_the_error_says_how_to_end_them() {
+fn completing_without_script_permission_lists_required_acl() {
     let server = server();
     let rules = "ACL SETUSER u reset on >p ~* &* +@all -@scripting";
     text(&server, &rules.split(' ').collect::<Vec<_>>());
@@ -277,5 +274,9 @@ fn without_scripts_claims_can_be_made_but_the_error_says_how_to_end_them() {
     }
     drop(bets.claim("id", HOUR).unwrap());
     let told = warned("re:dedupe:{bets}:id");
-    assert!(told.iter().any(|l| l.contains("stays claimed")), "{told:?}");
+    assert!(
+        told.iter()
+            .any(|l| l.contains("event=claim_release_failed")),
+        "{told:?}"
+    );
 }

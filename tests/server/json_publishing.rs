@@ -1,4 +1,4 @@
-//! Publishing values as JSON: the bytes that go out, and values that refuse, panic or publish themselves.
+//! JSON publishing, including serializers that fail, panic or publish reentrantly.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
@@ -51,7 +51,7 @@ const ONE: &str = r#"{"id":1,"customer":"Ada \"L\""}"#;
 const TWO: &str = r#"{"id":2,"customer":"Ada \"L\""}"#;
 
 #[test]
-fn a_value_goes_out_as_json_under_its_type_or_the_one_it_is_given() {
+fn value_is_published_with_default_or_overridden_type() {
     let server = server();
     let streams = open(&server.url(), "values", 1);
     let publisher = streams.publisher("values").unwrap();
@@ -71,7 +71,7 @@ fn a_value_goes_out_as_json_under_its_type_or_the_one_it_is_given() {
     ];
     assert_eq!(messages(&server, "values"), pairs(&want));
 
-    // and it comes back as it was
+    // Round trip.
     let seen = Seen::default();
     let record = seen.clone();
     let builder = streams.consumer("values").name("c");
@@ -85,7 +85,7 @@ fn a_value_goes_out_as_json_under_its_type_or_the_one_it_is_given() {
 }
 
 #[test]
-fn a_body_of_json_can_have_options() {
+fn encoded_json_can_be_published_with_headers() {
     let server = server();
     let streams = open(&server.url(), "options", 1);
     let publisher = streams.publisher("options").unwrap();
@@ -102,7 +102,7 @@ fn a_body_of_json_can_have_options() {
     assert!(fields.iter().any(|f| f.contains("source")), "{fields:?}");
 }
 
-/// What serializing does, after it has written something.
+/// The action that the serializer takes partway through a value.
 #[derive(Clone, Copy)]
 enum Does<'a> {
     Nothing,
@@ -147,7 +147,7 @@ impl MessageType for Does<'_> {
 
 const DONE: (&str, &str) = ("Done", r#"["before","done","after"]"#);
 
-/// Publishes one value by itself and another in a batch, over both kinds of publisher.
+/// Publishes `value` singly and in a batch, through a shared and a dedicated publisher.
 fn in_every_way(publisher: &Publisher, value: Does<'_>) -> Vec<Result<StreamId>> {
     let mut dedicated = publisher.dedicated();
     let mut results = vec![publisher.publish_json("k", &value)];
@@ -158,7 +158,7 @@ fn in_every_way(publisher: &Publisher, value: Does<'_>) -> Vec<Result<StreamId>>
 }
 
 #[test]
-fn a_value_that_refuses_is_an_argument_error_and_nothing_is_sent() {
+fn serialization_error_sends_nothing() {
     let server = server();
     let streams = open(&server.url(), "refusing", 1);
     let publisher = streams.publisher("refusing").unwrap();
@@ -174,7 +174,7 @@ fn a_value_that_refuses_is_an_argument_error_and_nothing_is_sent() {
     }
     assert_eq!(streams.published()[0].refused, 4);
     let keys = server.command(&["KEYS", "*"]).unwrap();
-    assert!(keys.items().is_empty(), "not even the topic was made");
+    assert!(keys.items().is_empty(), "the topic must not be created");
     let mut scratch = Scratch::default();
     let e = scratch.encode_json(&Does::Refuse).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Argument);
@@ -182,7 +182,7 @@ fn a_value_that_refuses_is_an_argument_error_and_nothing_is_sent() {
 }
 
 #[test]
-fn a_value_that_refuses_in_a_batch_fails_alone() {
+fn serialization_error_does_not_fail_its_batch() {
     let server = server();
     let streams = open(&server.url(), "batches", 1);
     let publisher = streams.publisher("batches").unwrap();
@@ -208,7 +208,7 @@ fn a_value_that_refuses_in_a_batch_fails_alone() {
     assert!(results[2].as_ref().unwrap() < results[4].as_ref().unwrap());
     assert_eq!(messages(&server, "batches"), pairs(&[DONE; 4]));
 
-    // types and keys of their own
+    // Per-message types and keys.
     let values = [("a", As("A", &placed(1))), ("b", As("B", &placed(2)))];
     assert!(
         publisher
@@ -226,7 +226,7 @@ fn a_value_that_refuses_in_a_batch_fails_alone() {
 }
 
 #[test]
-fn a_value_that_panics_harms_nobody_else() {
+fn publisher_survives_serializer_panic() {
     let server = server();
     let streams = open(&server.url(), "panicking", 1);
     let publisher = streams.publisher("panicking").unwrap();
@@ -248,7 +248,7 @@ fn a_value_that_panics_harms_nobody_else() {
 }
 
 #[test]
-fn a_value_may_publish_while_it_is_serialized() {
+fn serializer_can_publish_reentrantly() {
     let server = server();
     let streams = open(&server.url(), "nested", 1);
     let publisher = streams.publisher("nested").unwrap();
@@ -262,7 +262,7 @@ fn a_value_may_publish_while_it_is_serialized() {
 }
 
 #[test]
-fn a_value_waits_in_a_queue_as_json_or_is_not_taken_at_all() {
+fn enqueue_json_rejects_unserializable_values() {
     let server = server();
     let streams = open(&server.url(), "queued", 1);
     let publisher = streams.buffered("queued").unwrap();

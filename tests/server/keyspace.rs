@@ -1,4 +1,4 @@
-//! The page about keys is compared with a server on which everything was used.
+//! Compares the documented key table with the keys that all features actually create.
 #![allow(clippy::unwrap_used)]
 
 use std::{
@@ -18,10 +18,10 @@ use crate::{
 const HOUR: Duration = Duration::from_hours(1);
 const PREFIX: &str = "keys:";
 
-/// The rows that were found, each with a key of it.
+/// Maps each matched table row to an example key.
 type Found = BTreeMap<String, String>;
 
-/// Looks at every key there is now, and at what is wrong with it.
+/// Scans all keys and records matches and mismatches with the table.
 fn look(server: &PrivateServer, found: &mut Found, wrong: &mut BTreeSet<String>) {
     let mut cursor = "0".to_owned();
     loop {
@@ -31,20 +31,20 @@ fn look(server: &PrivateServer, found: &mut Found, wrong: &mut BTreeSet<String>)
             let holds = server.command(&["TYPE", &key]).unwrap().text();
             let left = server.command(&["PTTL", &key]).unwrap().int().unwrap();
             if holds == "none" || left == -2 {
-                continue; // gone meanwhile
+                continue; // Deleted since the scan.
             }
             let rows = keys_of(PREFIX, key.as_bytes());
             let [(row, should, expires)] = &rows[..] else {
-                wrong.insert(format!("{key} is of the rows {rows:?}"));
+                wrong.insert(format!("{key} should match one row, found {rows:?}"));
                 continue;
             };
             if *should != "any" && *should != holds {
-                wrong.insert(format!("{key} is a {holds}, and the page says {should}"));
+                wrong.insert(format!("{key} is a {holds}, documented as {should}"));
             }
-            // what is the user's lives as long as its user says
+            // User-defined keys can have any TTL.
             if *should != "any" && *expires != (left >= 0) {
                 wrong.insert(format!(
-                    "{key} has {left} ms to live, and the page says {expires}"
+                    "{key} has PTTL {left}, documented as expires={expires}"
                 ));
             }
             found.insert(row.clone(), key);
@@ -63,7 +63,7 @@ fn open_with(server: &PrivateServer, topic: &str, of_topic: TopicSettings) -> St
     Streams::open(settings.with_topic(topic, of_topic.partitions(2))).unwrap()
 }
 
-/// A body that is kept apart, a dedupe id and a delay, and whatever else leaves keys beside a topic.
+/// Uses every publish feature that creates keys.
 fn publish_all_ways(streams: &Streams, topic: &str) {
     let publisher = streams.publisher(topic).unwrap();
     publisher.publish("k", "T", vec![b'x'; 4096]).unwrap();
@@ -71,7 +71,7 @@ fn publish_all_ways(streams: &Streams, topic: &str) {
     once.dedupe("id", HOUR).publish().unwrap();
     let later = publisher.message("T", "later").key("k");
     later.deliver_after(HOUR).publish().unwrap();
-    // Due soon, so that somebody takes the lease; and published, so that this is over.
+    // A short delay makes the scheduler create its lease key.
     let soon = publisher.message("T", "soon").key("k");
     soon.deliver_after(Duration::from_millis(1500))
         .publish()
@@ -88,7 +88,7 @@ fn publish_all_ways(streams: &Streams, topic: &str) {
         .unwrap();
 }
 
-/// Everything there is to use.
+/// Uses every feature that creates keys.
 fn use_everything(server: &PrivateServer) {
     let apart = TopicSettings::default()
         .claim_check(true)
@@ -100,7 +100,7 @@ fn use_everything(server: &PrivateServer) {
     let spread = open_with(server, "used:wide", apart.co_locate_partitions(false));
     publish_all_ways(&spread, "used:wide");
 
-    // an ordered consumer of each, which keeps positions, claims and dead letters
+    // Ordered consumers: positions, leases and dead letters.
     let fails = |m: &Message<'_>| -> HandlerResult {
         if m.body() == b"once" {
             Err("no").or_dead_letter()?;
@@ -114,7 +114,7 @@ fn use_everything(server: &PrivateServer) {
             consumer.messages(move |_| fails).start().unwrap()
         })
         .collect();
-    // and queues, one of which tries again: now, and in an hour
+    // Queues, with immediate and delayed retries.
     let retries = worker(&streams, "used").name("queue");
     let queue = retries
         .retry(3)
@@ -143,7 +143,7 @@ fn use_everything(server: &PrivateServer) {
     });
     let leased = leased.start().unwrap();
 
-    // state, marks and markers
+    // State keys, high-water marks and dedupe markers.
     let outbox = streams.outbox("used").unwrap();
     let state = format!("{PREFIX}{{used}}:state:mine");
     let set = Command::new("HSET").key(&state).arg("version").arg(1);
@@ -163,7 +163,7 @@ fn use_everything(server: &PrivateServer) {
     assert!(bets.try_begin("id", HOUR).unwrap());
     drop(bets.claim("other", HOUR).unwrap());
 
-    // dead letters, and one replayed
+    // Dead letter replay.
     for (name, n) in [("ordered", 1), ("queue", 2), ("leased", 1)] {
         let letters = streams.admin().dead_letters("used", name);
         expect("dead letters", || letters.count().unwrap() >= n);
@@ -172,7 +172,7 @@ fn use_everything(server: &PrivateServer) {
     let id = letters.page(None, 1).unwrap().letters[0].id;
     let replayed = letters.replay(id, ReplayTo::ThisConsumer).unwrap();
     assert!(matches!(replayed, Replay::Replayed(_)), "{replayed:?}");
-    expect("what was due to be published", || {
+    expect("the delayed messages to be published", || {
         let all = [streams.published(), spread.published()].concat();
         all.iter().map(|p| p.moved).sum::<u64>() >= 2
     });
@@ -187,12 +187,12 @@ fn use_everything(server: &PrivateServer) {
 }
 
 #[test]
-fn every_key_there_is_stands_on_the_page_and_every_key_on_the_page_is_there() {
+fn documented_keys_match_created_keys() {
     let server = server();
     let (mut found, mut wrong) = (Found::new(), BTreeSet::new());
     let over = AtomicBool::new(false);
     thread::scope(|s| {
-        // Some keys are there for a while only.
+        // Scan continuously, because some keys are short-lived.
         let looking = s.spawn(|| {
             let (mut found, mut wrong) = (Found::new(), BTreeSet::new());
             while !over.load(Relaxed) {

@@ -1,4 +1,4 @@
-//! How far consumers are behind, by what the server is asked, and not by what handlers get round to saying.
+//! Consumer lag, sampled from the server independently of the handlers.
 
 use std::{
     sync::{
@@ -13,17 +13,17 @@ use streamlane::{testing::PrivateServer, *};
 
 use crate::support::*;
 
-/// The shortest interval there is.
+/// The minimum sample interval.
 const OFTEN: Duration = Duration::from_secs(1);
 const SHORT: Duration = Duration::from_millis(100);
 
-/// Streams that ask often.
+/// Connects with the minimum sample interval.
 pub(crate) fn sampling(server: &PrivateServer, topic: &str, partitions: u32) -> Streams {
     let settings = settings(&server.url(), topic, partitions);
     Streams::open(settings.sample_interval(OFTEN)).unwrap()
 }
 
-/// Handlers that wait to be let go, one call at a time.
+/// Blocks handler calls until the test releases them.
 #[derive(Clone, Default)]
 pub(crate) struct Turnstile {
     allowed: Arc<AtomicUsize>,
@@ -31,17 +31,17 @@ pub(crate) struct Turnstile {
 }
 
 impl Turnstile {
-    /// Lets so many more through.
+    /// Releases `n` more calls.
     pub(crate) fn let_go(&self, n: usize) {
         self.allowed.fetch_add(n, SeqCst);
     }
 
-    /// Lets everybody through from now on.
+    /// Releases all current and future calls.
     pub(crate) fn open(&self) {
         self.allowed.store(usize::MAX / 2, SeqCst);
     }
 
-    /// Waits until a handler stands in it, after so many that went through.
+    /// Waits until more than `n` calls have entered.
     #[track_caller]
     pub(crate) fn wait_for(&self, n: usize) {
         expect("a handler to be called", || self.entered.load(SeqCst) > n);
@@ -52,14 +52,14 @@ impl Turnstile {
         builder.shared(move |m: &Message<'_>| gate.stand(m))
     }
 
-    /// Stands in it until it is let go, or told to stop.
+    /// Blocks until the call is released or cancelled.
     pub(crate) fn stand(&self, m: &Message<'_>) -> HandlerResult {
         let turn = self.entered.fetch_add(1, SeqCst);
         while self.allowed.load(SeqCst) <= turn && !m.is_cancelled() {
             thread::sleep(Duration::from_millis(1));
         }
         if m.is_cancelled() {
-            Err("told to stop")?;
+            Err("cancelled")?;
         }
         Ok(())
     }
@@ -78,13 +78,12 @@ fn either(streams: &Streams, topic: &str, is_queue: bool) -> ConsumerBuilder {
     }
 }
 
-/// One partition of a topic, as the process sees it.
 fn partition(streams: &Streams, topic: &str, partition: u32) -> Option<PartitionStatus> {
     let mut all = streams.partitions().into_iter();
     all.find(|p| &*p.topic == topic && p.partition == partition)
 }
 
-/// Waits for a sample that was asked for after this call, which the second new one is.
+/// Waits for the second new sample, which is certain to have been requested after this call.
 #[track_caller]
 pub(crate) fn sampled(streams: &Streams, topic: &str, p: u32) -> PartitionStatus {
     let (mut before, mut new, mut shown) = (None, 0, None);
@@ -101,7 +100,7 @@ pub(crate) fn sampled(streams: &Streams, topic: &str, p: u32) -> PartitionStatus
     shown.unwrap()
 }
 
-/// Waits until nobody waits in the server for anything to read.
+/// Waits until the server has no blocked clients.
 #[track_caller]
 fn nobody_reads(server: &PrivateServer) {
     expect("reads to end", || {
@@ -115,7 +114,7 @@ fn stream(topic: &str, p: u32) -> String {
 }
 
 #[test]
-fn r71_lag_that_the_server_cannot_tell_is_unknown_and_not_caught_up() {
+fn lag_is_unknown_when_server_cannot_compute_it() {
     let server = server();
     let streams = sampling(&server, "r71", 1);
     let gate = Turnstile::default();
@@ -132,11 +131,11 @@ fn r71_lag_that_the_server_cannot_tell_is_unknown_and_not_caught_up() {
     assert_eq!((s.stream_length, s.pending), (Some(4), Some(1)), "{s:?}");
     assert!(!s.caught_up && s.lag > Some(Duration::ZERO), "{s:?}");
     gate.open();
-    expect("all to be finished", || {
+    expect("the consumer to catch up", || {
         let s = partition(&streams, "r71", 0).unwrap();
         s.caught_up && s.unread == Some(0)
     });
-    // and from memory alone, when nobody reads any more
+    // The result also holds while the lane is not reading.
     consumer.pause();
     expect("the lane to pause", || {
         partition(&streams, "r71", 0).unwrap().state == LaneState::Paused
@@ -146,7 +145,7 @@ fn r71_lag_that_the_server_cannot_tell_is_unknown_and_not_caught_up() {
 }
 
 #[test]
-fn r72_what_has_caught_up_is_told_by_ids_and_not_by_the_lag_of_the_server() {
+fn caught_up_is_based_on_ids_not_server_lag() {
     let server = server();
     for (topic, is_queue) in [("r72-queue", true), ("r72-ordered", false)] {
         let streams = sampling(&server, topic, 1);
@@ -162,7 +161,7 @@ fn r72_what_has_caught_up_is_told_by_ids_and_not_by_the_lag_of_the_server() {
         let s = sampled(&streams, topic, 0);
         assert_eq!(s.lag_entries, Some(1), "{topic}: {s:?}");
         gate.open();
-        expect("all to be finished", || {
+        expect("the consumer to catch up", || {
             partition(&streams, topic, 0).unwrap().caught_up
         });
         consumer.pause();
@@ -178,7 +177,7 @@ fn r72_what_has_caught_up_is_told_by_ids_and_not_by_the_lag_of_the_server() {
 }
 
 #[test]
-fn r73_what_waits_and_what_is_pending_are_two_numbers_and_right_to_the_one() {
+fn unread_and_pending_counts_are_exact() {
     let server = server();
     for (topic, is_queue) in [("r73-queue", true), ("r73-ordered", false)] {
         let streams = sampling(&server, topic, 1);
@@ -207,7 +206,7 @@ fn r73_what_waits_and_what_is_pending_are_two_numbers_and_right_to_the_one() {
         );
         assert_eq!(s.pending, of_queue(1), "{s:?}");
         assert!(s.handler_for.is_some() && s.attempt == 1, "{s:?}");
-        // a thousand, one by one
+        // Step through 1000 messages.
         publish(&streams, topic, 1..1000);
         let mut done = 0;
         for more in [0, 1, 499, 498] {
@@ -222,7 +221,7 @@ fn r73_what_waits_and_what_is_pending_are_two_numbers_and_right_to_the_one() {
             assert!(!s.caught_up, "{done}: {s:?}");
         }
         gate.open();
-        expect("all to be finished", || {
+        expect("the consumer to catch up", || {
             let s = partition(&streams, topic, 0).unwrap();
             s.caught_up && s.lag_entries == Some(0) && s.handled == 1000
         });
@@ -233,7 +232,7 @@ fn r73_what_waits_and_what_is_pending_are_two_numbers_and_right_to_the_one() {
 }
 
 #[test]
-fn r74_a_stream_that_is_not_there_yet_has_no_lag_and_others_are_not_touched() {
+fn missing_stream_has_zero_lag() {
     let server = server();
     let streams = sampling(&server, "r74-there", 1);
     let none = recording(streams.consumer("r74-none").name("c"), &Seen::default());
@@ -260,7 +259,7 @@ fn r74_a_stream_that_is_not_there_yet_has_no_lag_and_others_are_not_touched() {
     let s = sampled(&streams, "r74-there", 0);
     assert_eq!((s.stream_exists, s.lag_entries), (Some(true), Some(3)));
     assert_eq!(warned("r74-none"), Vec::<String>::new());
-    // and as soon as there is one
+    // Sampling picks the stream up once it exists.
     publish(&streams, "r74-none", 0..1);
     expect("the stream to be seen", || {
         (0..2).any(|p| sampled(&streams, "r74-none", p).stream_exists == Some(true))
@@ -269,7 +268,7 @@ fn r74_a_stream_that_is_not_there_yet_has_no_lag_and_others_are_not_touched() {
 }
 
 #[test]
-fn what_is_no_stream_is_unknown_and_said_once_and_others_go_on() {
+fn wrong_type_key_warns_once_and_other_partitions_are_sampled() {
     let server = server();
     let streams = sampling(&server, "no-stream", 2);
     let consumer = recording(streams.consumer("no-stream").name("c"), &Seen::default());
@@ -279,7 +278,7 @@ fn what_is_no_stream_is_unknown_and_said_once_and_others_go_on() {
     server.command(&["DEL", &key]).unwrap();
     server.command(&["SET", &key, "text"]).unwrap();
     publish_to(&streams, "no-stream", 1, &["a", "b"]);
-    expect("it to be unknown", || {
+    expect("the lag to be unknown", || {
         let s = partition(&streams, "no-stream", 0).unwrap();
         s.stream_length.is_none() && s.sample_age.is_none() && s.lag_entries.is_none()
     });
@@ -287,17 +286,20 @@ fn what_is_no_stream_is_unknown_and_said_once_and_others_go_on() {
         let s = sampled(&streams, "no-stream", 1);
         assert_eq!((s.stream_length, s.lag_entries), (Some(2), Some(0)));
     }
-    let about = logged(&["WARN no-stream[0]/c: how far it is behind"]);
+    let about = logged(&[
+        "WARN",
+        "event=lag_sample_rejected topic=no-stream partition=0 consumer=c",
+    ]);
     assert_eq!(about.len(), 1, "{about:?}");
     server.command(&["DEL", &key]).unwrap();
-    expect("it to be known again", || {
+    expect("the lag to be known again", || {
         let s = partition(&streams, "no-stream", 0).unwrap();
         s.stream_length == Some(0)
     });
 }
 
 #[test]
-fn where_asking_is_not_permitted_nothing_is_known_and_messages_are_handled() {
+fn denied_sampling_warns_once_and_consuming_continues() {
     let server = server();
     let user = ["ACL", "SETUSER", "blind", "on", ">x", "~*", "+@all"];
     server.command(&user).unwrap();
@@ -312,19 +314,23 @@ fn where_asking_is_not_permitted_nothing_is_known_and_messages_are_handled() {
     running(&consumer);
     publish(&streams, "no-rights", 0..3);
     seen.wait_for(3);
-    expect("it to be said", || {
+    expect("the warning", || {
         !logged(&[
-            "WARN no-rights[0]/c: how far it is behind is not known",
+            "WARN",
+            "event=lag_sample_rejected topic=no-rights partition=0 consumer=c",
             "NOPERM",
         ])
         .is_empty()
     });
     thread::sleep(2 * OFTEN);
-    let lines = logged(&["WARN no-rights[0]/c: how far it is behind is not known"]);
+    let lines = logged(&[
+        "WARN",
+        "event=lag_sample_rejected topic=no-rights partition=0 consumer=c",
+    ]);
     assert_eq!(lines.len(), 1, "{lines:?}");
     let s = partition(&streams, "no-rights", 0).unwrap();
     assert_eq!((s.stream_length, s.tail), (None, None));
-    // what the lane has found out itself it still knows
+    // The lane can still determine on its own that it has caught up.
     expect("the lane to have caught up", || {
         let s = partition(&streams, "no-rights", 0).unwrap();
         (s.caught_up, s.lag_entries) == (true, Some(0))
@@ -333,7 +339,7 @@ fn where_asking_is_not_permitted_nothing_is_known_and_messages_are_handled() {
 }
 
 #[test]
-fn r79_what_is_shown_does_not_stand_still_when_a_handler_does_and_goes_away_with_its_partition() {
+fn lag_updates_while_handler_is_stuck_and_is_removed_with_partition() {
     let server = server();
     let pod = |name: &str| {
         let settings = settings(&server.url(), "r79", 2).pod_name(name);
@@ -351,7 +357,7 @@ fn r79_what_is_shown_does_not_stand_still_when_a_handler_does_and_goes_away_with
             partition(&streams, "r79", 0).is_some_and(|s| s.lag_entries == Some(n))
         });
     };
-    // wedged
+    // The handler is stuck.
     publish_to(&streams, "r79", 0, &["0", "1"]);
     gate.wait_for(0);
     lag(2);
@@ -360,17 +366,17 @@ fn r79_what_is_shown_does_not_stand_still_when_a_handler_does_and_goes_away_with
     let s = partition(&streams, "r79", 0).unwrap();
     assert!(s.sample_age.unwrap() < PATIENCE && !s.caught_up, "{s:?}");
     assert!(s.lag > Some(Duration::ZERO), "{s:?}");
-    // paused, in the middle of it
+    // The lane is paused with a backlog.
     consumer.pause();
     gate.open();
     publish_to(&streams, "r79", 0, &["5"]);
-    expect("it to stand still", || {
+    expect("the lane to pause", || {
         let s = partition(&streams, "r79", 0).unwrap();
         s.state == LaneState::Paused && s.lag_entries > Some(0)
     });
     consumer.resume();
     lag(0);
-    // its partitions are divided between two, and what went to the other is not shown here any more
+    // A reassigned partition is no longer reported here.
     let theirs = pod("b");
     let other = theirs.consumer("r79").name("c");
     let other = other.lease_ttl(Duration::from_secs(1)).lease_renew(SHORT);
@@ -381,7 +387,7 @@ fn r79_what_is_shown_does_not_stand_still_when_a_handler_does_and_goes_away_with
             .map(|p| p.partition)
             .collect::<Vec<_>>()
     };
-    expect("each to have one", || {
+    expect("each instance to own one partition", || {
         shown(&streams).len() == 1 && shown(&theirs).len() == 1
     });
     assert_ne!(shown(&streams), shown(&theirs));
@@ -393,7 +399,7 @@ fn r79_what_is_shown_does_not_stand_still_when_a_handler_does_and_goes_away_with
 }
 
 #[test]
-fn a_stopped_partition_is_still_looked_at() {
+fn stopped_partition_is_still_sampled() {
     let server = server();
     let streams = sampling(&server, "stopped-lag", 2);
     let consumer = streams
@@ -404,11 +410,11 @@ fn a_stopped_partition_is_still_looked_at() {
         .unwrap();
     running(&consumer);
     publish_to(&streams, "stopped-lag", 1, &["0"]);
-    expect("it to stop", || {
+    expect("the partition to stop", || {
         partition(&streams, "stopped-lag", 1).unwrap().state == LaneState::Stopped
     });
     publish_to(&streams, "stopped-lag", 1, &["1", "2"]);
-    expect("what waits to be seen", || {
+    expect("the lag to be sampled", || {
         partition(&streams, "stopped-lag", 1).unwrap().lag_entries == Some(3)
     });
     let s = partition(&streams, "stopped-lag", 1).unwrap();
@@ -418,7 +424,7 @@ fn a_stopped_partition_is_still_looked_at() {
 }
 
 #[test]
-fn large_messages_are_not_fetched_by_looking_at_them() {
+fn sampling_works_with_large_messages() {
     let server = server();
     let streams = sampling(&server, "large-lag", 4);
     let publisher = streams.publisher("large-lag").unwrap();
@@ -431,9 +437,9 @@ fn large_messages_are_not_fetched_by_looking_at_them() {
     let consumer = streams.consumer("large-lag").name("c");
     let consumer = gate.on(consumer).start().unwrap();
     gate.wait_for(3);
-    // The slower the answers, the rarer the questions: the first one has to do.
+    // Slow replies lower the sample rate, so rely on the first sample.
     for p in 0..4 {
-        expect("it to be known", || {
+        expect("the lag to be sampled", || {
             let s = partition(&streams, "large-lag", p).unwrap();
             (s.stream_length, s.lag_entries) == (Some(1), Some(1))
         });

@@ -1,4 +1,4 @@
-//! A server that becomes a replica while another takes its place, under owners that are at work.
+//! Primary failover while consumers hold leases.
 #![allow(clippy::print_stdout)]
 
 use std::{
@@ -13,7 +13,7 @@ use streamlane::{
 
 use crate::{lease_recipes::*, leases::*, support::*};
 
-/// Two servers that may follow one another.
+/// Two servers, either of which can replicate the other.
 struct Pair([PrivateServer; 2]);
 
 impl Pair {
@@ -22,13 +22,13 @@ impl Pair {
         let start = |_| {
             let server = PrivateServer::builder().tcp();
             let server = server.config("repl-diskless-sync-delay 0");
-            // so that who may not write any more can be told from who cannot
+            // Keep reads working on a demoted server, so that only writes fail.
             server.config("replica-serve-stale-data yes").start()
         };
         Self([0, 1].map(|n| start(n).unwrap()))
     }
 
-    /// Makes one follow the other, or nobody.
+    /// Makes one server a replica of the other, or promotes it if `other` is false.
     fn follow(&self, who: usize, other: bool) {
         let (host, port) = if other {
             ("127.0.0.1", self.0[1 - who].port().to_string())
@@ -41,16 +41,16 @@ impl Pair {
 
     #[track_caller]
     fn follows(&self, who: usize) {
-        expect("a replica", || {
+        expect("the replication link", || {
             let info = self.0[who].command(&["INFO", "replication"]).unwrap();
             info.text().contains("master_link_status:up")
         });
     }
 }
 
-/// A replica still serves what it has, and takes nothing: who cannot renew does not go on reading.
+/// A replica still serves reads, so only the failed renewals can stop the lanes.
 #[test]
-fn recipe_12_an_owner_on_a_demoted_server_stops_in_time_and_comes_back() {
+fn owner_on_demoted_server_stops_at_lease_expiry_and_recovers() {
     let pair = Pair::start();
     let [one, _] = &pair.0;
     fill_up(one, "demoted", 400);
@@ -62,23 +62,25 @@ fn recipe_12_an_owner_on_a_demoted_server_stops_in_time_and_comes_back() {
     pair.follow(0, true);
     let demoted = Instant::now();
     let publisher = a.streams.publisher("demoted").unwrap();
-    expect("a refusal", || match publisher.publish("k", "T", "late") {
-        Ok(_) => false,
-        Err(e) => {
-            assert!(
-                e.is_retryable() && e.outcome() == Outcome::NotApplied,
-                "{e}"
-            );
-            true
+    expect("a rejected publish", || {
+        match publisher.publish("k", "T", "late") {
+            Ok(_) => false,
+            Err(e) => {
+                assert!(
+                    e.is_retryable() && e.outcome() == Outcome::NotApplied,
+                    "{e}"
+                );
+                true
+            }
         }
     });
     pair.follows(0);
     thread::sleep((2 * TTL).saturating_sub(demoted.elapsed()));
     let late = a.between(demoted + TTL + LATE, Instant::now());
-    assert_eq!(late, 0, "calls began after the claims had ended");
+    assert_eq!(late, 0, "handler calls started after the leases expired");
     assert!(
         a.between(demoted.checked_sub(ms(500)).unwrap(), demoted) > 0,
-        "there was work"
+        "the lanes should have been busy"
     );
     assert_eq!(a.consumer.ownership().standing, Standing::Lapsed);
     pair.follow(0, false);
@@ -88,10 +90,9 @@ fn recipe_12_an_owner_on_a_demoted_server_stops_in_time_and_comes_back() {
     publisher.publish("k", "T", "late").unwrap();
 }
 
-/// The name stands for the new master by then, and the old one still answers whoever kept a connection, and
-/// learns nothing new: nobody keeps one.
+/// Connections to the old primary still work but see no new data, so clients must close them.
 #[test]
-fn recipe_12_whoever_finds_a_server_demoted_looks_for_its_successor_by_name() {
+fn clients_reconnect_to_new_primary_after_demotion() {
     thread::scope(|s| {
         s.spawn(|| moves("moved-idle", ms(0), |b| b));
         s.spawn(|| moves("moved-busy", ms(20), |b| b));
@@ -100,7 +101,7 @@ fn recipe_12_whoever_finds_a_server_demoted_looks_for_its_successor_by_name() {
     });
 }
 
-/// Handlers take so long that a lane has something to do all the time, or else wait.
+/// Runs a failover behind one address. The lanes are busy unless `work` is zero.
 fn moves(topic: &str, work: Duration, how: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder) {
     let pair = Pair::start();
     let [one, other] = &pair.0;
@@ -125,7 +126,7 @@ fn moves(topic: &str, work: Duration, how: impl FnOnce(ConsumerBuilder) -> Consu
     let last = publish_to(&open(&one.url(), topic, 8), topic, 0, &["last"])[0];
     let stream = format!("re:s:{{{topic}}}:0");
     let read = ["XRANGE", &stream, &last.to_string(), "+"];
-    expect("the replica to have everything", || {
+    expect("the replica to catch up", || {
         !other.command(&read).unwrap().items().is_empty()
     });
 
@@ -135,23 +136,25 @@ fn moves(topic: &str, work: Duration, how: impl FnOnce(ConsumerBuilder) -> Consu
     let moved = Instant::now();
     fill(other, topic, &["new"]);
     let ours = || connections(one, topic).len();
-    expect("the old one to be left", || ours() == 0);
+    expect("all connections to the old primary to close", || {
+        ours() == 0
+    });
     let took = moved.elapsed();
-    println!("{topic}: the old one was left after {took:?}");
+    println!("{topic}: disconnected from the old primary after {took:?}");
     assert!(took < RESUMES, "{topic}: {took:?}");
     if is_busy {
         assert!(
             calls.len() < 8 * 400,
-            "{topic}: it was at work all the time"
+            "{topic}: the lanes should still have a backlog"
         );
     }
-    expect("what the new master has", || {
+    expect("the messages from the new primary", || {
         let all = calls.all();
         (0..8).all(|p| all.contains(&(p, "new".to_owned())))
     });
     assert_eq!(a.owned().len(), 8);
     let memory = |p| a.position(p).map(|s| s.id);
-    expect("the positions", || {
+    expect("the positions to be committed", || {
         (0..8).all(|p| stored(other, topic, "c", p) == memory(p))
     });
     drop((a, streams));

@@ -1,5 +1,4 @@
-//! What members of a consumer live through together: a topic that grows, a reset of one partition, a
-//! partition for only one of them.
+//! Leased assignment combined with topic growth, resets, slow networks and standby members.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
@@ -19,7 +18,7 @@ use crate::{
 };
 
 #[test]
-fn partitions_that_are_added_are_shared_out_and_read_from_their_beginning() {
+fn new_partitions_are_balanced_and_read_from_start() {
     let server = server();
     let start = |pod: &str| {
         let settings = settings(&server.url(), "added", 4).topic_refresh(ms(100));
@@ -39,37 +38,42 @@ fn partitions_that_are_added_are_shared_out_and_read_from_their_beginning() {
         }
     };
     let (a, b) = (start("a"), start("b"));
-    expect("a share", || a.lanes().len() == 2 && b.lanes().len() == 2);
+    expect("the rebalance", || {
+        a.lanes().len() == 2 && b.lanes().len() == 2
+    });
     let before = [a.lanes(), b.lanes()];
-    // whoever adds them publishes at once, before anybody has noticed
+    // Publish to the new partitions before any member has discovered them.
     fill(&server, "added", &["0", "1"]);
     even(&[&a, &b]);
-    expect("everything", || a.seen.len() + b.seen.len() >= 16);
+    expect("all messages to be processed", || {
+        a.seen.len() + b.seen.len() >= 16
+    });
     for (m, before) in [&a, &b].iter().zip(before) {
         for p in before {
-            assert_eq!(m.connects(p), Some(1), "what one had stays as it was");
+            assert_eq!(m.connects(p), Some(1), "existing lanes must not restart");
         }
     }
     b.consumer.stop();
     even(&[&a]);
     fill(&server, "added", &["2"]);
-    expect("the rest", || a.seen.len() + b.seen.len() >= 24);
+    expect("all messages to be processed", || {
+        a.seen.len() + b.seen.len() >= 24
+    });
     let mut all = [a.seen.all(), b.seen.all()].concat();
     all.sort();
     let n = all.len();
     all.dedup();
-    assert_eq!((n, all.len()), (24, 24), "each once");
+    assert_eq!((n, all.len()), (24, 24), "each message is processed once");
 }
 
-/// Claims that are renewed so seldom that whatever happens sooner has another reason.
+/// Makes renewals too rare to trigger anything during the test.
 fn seldom(builder: ConsumerBuilder) -> ConsumerBuilder {
     let builder = builder.lease_ttl(Duration::from_mins(5));
     builder.lease_renew(Duration::from_mins(1))
 }
 
-/// However seldom claims are renewed, whoever waits looks more often.
 #[test]
-fn what_is_released_is_taken_and_what_is_due_is_given_long_before_the_next_renewal() {
+fn rebalance_does_not_wait_for_next_renewal() {
     let server = server();
     let a = join_as(&server.url(), "a", "seldom", seldom);
     running(&a.consumer);
@@ -86,9 +90,9 @@ fn what_is_released_is_taken_and_what_is_due_is_given_long_before_the_next_renew
     assert!(told.elapsed() < ms(1500), "{:?}", told.elapsed());
 }
 
-/// Who cannot be heard for a while has what it had: nobody takes it because its claims were deleted.
+/// The unreachable member still considers its leases valid, so a takeover would create two owners.
 #[test]
-fn what_looks_free_after_a_deletion_is_left_to_whoever_cannot_say_so_yet() {
+fn deleted_leases_of_unreachable_member_are_not_taken_early() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let long = |b: ConsumerBuilder| b.lease_ttl(ms(7000));
@@ -102,24 +106,23 @@ fn what_looks_free_after_a_deletion_is_left_to_whoever_cannot_say_so_yet() {
     server
         .command(&["DEL", "re:o:{unheard}:c", "re:e:{unheard}:c"])
         .unwrap();
-    // some renewals, and looks of all
+    // Allow several renewals and polls.
     thread::sleep(ms(2500));
     assert_eq!(
         claims(&server, "unheard").len(),
         5,
-        "its own, and that it lives"
+        "four leases and one heartbeat"
     );
     assert_eq!((a.lanes(), b.lanes()), before);
     relay.heal();
-    expect("all claims", || claims(&server, "unheard").len() == 10);
+    expect("all leases", || claims(&server, "unheard").len() == 10);
     assert_eq!((a.lanes(), b.lanes()), before);
-    assert_eq!(logged(&["unheard", "LOST"]), [""; 0]);
+    assert_eq!(logged(&["unheard", "event=partition_lost"]), [""; 0]);
 }
 
-/// Claims end on the server so long after it has run the renewal, and here so long after it was sent: an
-/// answer that took its time makes them no longer.
+/// The local lease deadline must count from sending the renewal, not from its reply.
 #[test]
-fn a_slow_answer_makes_no_claim_last_longer_here_than_there() {
+fn slow_renewal_reply_does_not_extend_local_lease() {
     const HASH: &str = "re:o:{slowly}:c";
     let server = server();
     let relay = Relay::to(&server).unwrap();
@@ -127,7 +130,7 @@ fn a_slow_answer_makes_no_claim_last_longer_here_than_there() {
     let a = slow(&relay.url(), "slowly", ms(40));
     running(&a.consumer);
     relay.fault(Way::Replies, Fault::Delay(ms(700)));
-    // at least one renewal was sent and answered since, and more was read than is handled in time
+    // Allow one delayed renewal, and let the lanes fetch a backlog.
     thread::sleep(ms(4000));
     assert_eq!(a.consumer.ownership().standing, Standing::Holding);
     relay.fault(Way::Requests, Fault::BlackHole);
@@ -140,23 +143,28 @@ fn a_slow_answer_makes_no_claim_last_longer_here_than_there() {
         let [seconds, micros] = [0, 1].map(|i| now.items()[i].text().parse::<f64>().unwrap());
         end <= seconds * 1e3 + micros / 1e3
     };
-    expect("the claims to end there", has_ended);
+    expect("the leases to expire on the server", has_ended);
     let ended = Instant::now();
     thread::sleep(ms(1000));
     let late = a.between(ended + LATE, Instant::now());
-    assert_eq!(late, 0, "calls began after the claims had ended");
+    assert_eq!(late, 0, "handler calls started after the leases expired");
     let before = ended.checked_sub(ms(500)).unwrap();
-    assert!(a.between(before, ended) > 0, "there was work");
+    assert!(
+        a.between(before, ended) > 0,
+        "the lanes should have been busy"
+    );
 }
 
 #[test]
-fn a_reset_is_taken_by_the_owner_and_by_nobody_else() {
+fn reset_is_applied_only_by_partition_owner() {
     let server = server();
     let url = server.url();
     let (a, b) = (join(&url, "a", "onereset"), join(&url, "b", "onereset"));
     even(&[&a, &b]);
     fill(&server, "onereset", &["0", "1"]);
-    expect("everything", || a.seen.len() == 8 && b.seen.len() == 8);
+    expect("all messages to be processed", || {
+        a.seen.len() == 8 && b.seen.len() == 8
+    });
     let p = b.lanes()[0];
     let reset = open(&url, "onereset", 8).admin();
     let reset = reset.reset("onereset", "c", ResetTo::Start);
@@ -164,13 +172,16 @@ fn a_reset_is_taken_by_the_owner_and_by_nobody_else() {
     b.seen.wait_for(10);
     thread::sleep(2 * RENEW);
     assert_eq!((a.seen.len(), b.seen.len()), (8, 10));
-    let found = format!("onereset/c: reset marker found for partition {p}");
+    let found = format!("event=reset_found topic=onereset consumer=c partition={p}");
     assert_eq!(warned(&found).len(), 1);
-    assert_eq!(warned("onereset/c: reset marker found").len(), 1);
+    assert_eq!(
+        warned("event=reset_found topic=onereset consumer=c").len(),
+        1
+    );
 }
 
 #[test]
-fn a_member_with_nothing_to_do_is_well_and_steps_in() {
+fn standby_member_is_healthy_and_takes_over() {
     let server = server();
     let start = |pod: &str| {
         let streams = Streams::open(settings(&server.url(), "spare", 1).pod_name(pod)).unwrap();
@@ -181,7 +192,7 @@ fn a_member_with_nothing_to_do_is_well_and_steps_in() {
         (consumer, seen, streams)
     };
     let (a, b) = (start("a"), start("b"));
-    expect("a map of both", || {
+    expect("both members in the ownership map", || {
         b.0.ownership().members.len() == 2 && b.0.ownership().is_whole()
     });
     assert!(b.0.owned().is_empty());
@@ -190,46 +201,66 @@ fn a_member_with_nothing_to_do_is_well_and_steps_in() {
         let health = m.2.health();
         assert_eq!(health.status, Status::Healthy, "{health}");
     }
-    assert_eq!(warned("spare/c"), [""; 0]);
+    assert_eq!(warned("topic=spare consumer=c"), [""; 0]);
     let line = [
-        "INFO spare/c: b(",
+        "INFO",
+        "topic=spare consumer=c",
+        "b(",
         "owns partitions [] of 1, epoch ",
         "full map: 0->a(",
     ];
-    assert_eq!(logged(&line).len(), 1, "one line where nothing changes");
+    assert_eq!(
+        logged(&line).len(),
+        1,
+        "an unchanged assignment is logged once"
+    );
     a.0.stop();
     publish(&b.2, "spare", 0..1);
     b.1.wait_for(1);
     assert_eq!(
-        logged(&["INFO spare/c: b(", "owns partitions [0] of 1"]).len(),
+        logged(&[
+            "INFO",
+            "topic=spare consumer=c",
+            "b(",
+            "owns partitions [0] of 1"
+        ])
+        .len(),
         1
     );
 }
 
-/// What a new consumer does not get, and what a drain leaves to others, is told.
 #[test]
-fn a_drain_and_a_first_start_say_what_they_are_not_about() {
+fn trimmed_history_and_partial_drain_are_logged() {
     let server = server();
     fill(&server, "about", &["0", "1", "2"]);
     let trim = ["XTRIM", "re:s:{about}:3", "MAXLEN", "1"];
     server.command(&trim).unwrap();
     let a = join(&server.url(), "a", "about");
-    expect("all that is there", || a.seen.len() == 22);
-    let begins = ["INFO about[3]/c", "begins with what there is; 2 messages"];
-    expect("it to be told", || logged(&begins).len() == 1);
-    let all = logged(&["about", "begins with what there is"]);
+    expect("all messages to be processed", || a.seen.len() == 22);
+    let begins = [
+        "INFO",
+        "topic=about partition=3 consumer=c",
+        "event=started_after_trim",
+        " 2 messages",
+    ];
+    expect("the log line", || logged(&begins).len() == 1);
+    let all = logged(&["about", "event=started_after_trim"]);
     assert_eq!(all.len(), 1, "{all:?}");
-    // with a limit, so that it is not left alone
+    // Limit this member so that it drains only part of the topic.
     let b = join_as(&server.url(), "b", "about", |b| b.max_partitions(1));
-    expect("a share", || b.owns() == 1 && a.owns() == 7);
+    expect("the rebalance", || b.owns() == 1 && a.owns() == 7);
     b.consumer.drain(PATIENCE).unwrap();
-    let drained = ["INFO about/c", "drained 1 of 8 partitions"];
+    let drained = [
+        "INFO",
+        "topic=about consumer=c",
+        "drained 1 of 8 partitions",
+    ];
     assert_eq!(logged(&drained).len(), 1);
-    expect("all", || a.owns() == 8);
+    expect("the takeover of all partitions", || a.owns() == 8);
     a.consumer.drain(PATIENCE).unwrap();
     assert_eq!(
-        logged(&["about/c", "drained"]).len(),
+        logged(&["topic=about consumer=c", "drained"]).len(),
         1,
-        "all of 8 is no news"
+        "a complete drain is not logged"
     );
 }

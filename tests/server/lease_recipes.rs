@@ -1,4 +1,4 @@
-//! What has failed others who share partitions between processes, by the numbers of the recipes.
+//! Leases under rejected writes, deleted keys, slow handlers and delayed requests.
 
 use std::{
     collections::BTreeSet,
@@ -14,12 +14,12 @@ use streamlane::{
 
 use crate::{leases::*, support::*};
 
-/// Soon after a server answers again everything works again.
+/// Documented time limit for recovery after an outage.
 pub(crate) const RESUMES: Duration = Duration::from_secs(5);
-/// How late a call may begin by this machine's scheduling rather than by ours.
+/// Allowance for OS scheduling delays.
 pub(crate) const LATE: Duration = ms(300);
 
-/// A member whose handler takes a while, and when its calls began.
+/// A member with a slow handler that records the start time of each call.
 pub(crate) struct Slow {
     pub(crate) streams: Streams,
     pub(crate) consumer: Consumer,
@@ -43,13 +43,13 @@ pub(crate) fn slow(url: &str, topic: &str, work: Duration) -> Slow {
 }
 
 impl Slow {
-    /// How many calls began between these moments.
+    /// Counts the handler calls that started in `from..to`.
     pub(crate) fn between(&self, from: Instant, to: Instant) -> usize {
         let all = self.calls.all();
         all.iter().filter(|at| (from..to).contains(at)).count()
     }
 
-    /// Waits until a call begins. Returns how long that took.
+    /// Waits for the next handler call and returns the elapsed time.
     #[track_caller]
     pub(crate) fn resumes(&self) -> Duration {
         let (begun, before) = (Instant::now(), self.calls.len());
@@ -58,16 +58,16 @@ impl Slow {
     }
 }
 
-/// Publishes so many messages to each of eight partitions.
+/// Publishes `each` messages to each of the eight partitions.
 pub(crate) fn fill_up(server: &PrivateServer, topic: &str, each: usize) {
     let bodies: Vec<_> = (0..each).map(|n| n.to_string()).collect();
     let bodies: Vec<_> = bodies.iter().map(String::as_str).collect();
     fill(server, topic, &bodies);
 }
 
-/// Each refuses in its own way for a while: claims end by the clock of the owner, positions wait.
+/// Covers `NOREPLICAS`, `BUSY` and `CLIENT PAUSE WRITE`.
 #[test]
-fn recipe_30_no_replicas_a_busy_script_and_a_pause_of_writes_pass_and_nothing_is_lost() {
+fn consumer_recovers_from_rejected_writes_without_loss() {
     let server = server();
     server
         .command(&["CONFIG", "SET", "busy-reply-threshold", "100"])
@@ -85,7 +85,7 @@ fn recipe_30_no_replicas_a_busy_script_and_a_pause_of_writes_pass_and_nothing_is
         assert!(e.is_retryable(), "{what}: {e}");
     };
 
-    // shorter than the claims last: nothing stops but positions
+    // An outage shorter than the lease TTL only delays commits.
     let before = a.calls.len();
     set("1");
     refused("no replicas");
@@ -94,10 +94,10 @@ fn recipe_30_no_replicas_a_busy_script_and_a_pause_of_writes_pass_and_nothing_is
     assert!(a.calls.len() > before);
     assert_eq!(a.consumer.ownership().standing, Standing::Holding);
 
-    // longer than they last
+    // An outage longer than the lease TTL stops the lanes.
     let (begun, url) = (Instant::now(), server.url());
     thread::scope(|s| {
-        // it answers that it was killed
+        // Returns an error once the script is killed.
         s.spawn(|| server.command(&["EVAL", "while true do end", "0"]));
         thread::sleep(ms(500));
         refused("busy");
@@ -105,12 +105,12 @@ fn recipe_30_no_replicas_a_busy_script_and_a_pause_of_writes_pass_and_nothing_is
         server.command(&["SCRIPT", "KILL"]).unwrap();
     });
     let late = a.between(begun + TTL + LATE, begun + ms(3400));
-    assert_eq!(late, 0, "calls began after the claims had ended");
+    assert_eq!(late, 0, "handler calls started after the leases expired");
     let took = a.resumes();
     println!("resumed after {took:?} from a busy script");
     assert!(took < RESUMES, "{took:?}");
 
-    // reads are answered meanwhile
+    // Reads still work during the pause.
     running(&a.consumer);
     let begun = Instant::now();
     server
@@ -118,7 +118,7 @@ fn recipe_30_no_replicas_a_busy_script_and_a_pause_of_writes_pass_and_nothing_is
         .unwrap();
     thread::sleep(ms(3500));
     let late = a.between(begun + TTL + LATE, begun + ms(3400));
-    assert_eq!(late, 0, "calls began after the claims had ended");
+    assert_eq!(late, 0, "handler calls started after the leases expired");
     let took = a.resumes();
     println!("resumed after {took:?} from a pause");
     assert!(took < RESUMES, "{took:?}");
@@ -136,19 +136,21 @@ fn recipe_30_no_replicas_a_busy_script_and_a_pause_of_writes_pass_and_nothing_is
     });
     drop(rest);
     let mut loud = warned("refused");
-    // of the consumer of that name, not whatever else was refused
-    loud.retain(|line| line.contains("refused/c") || line.contains("refused["));
+    // Exclude unrelated lines that contain the word "refused".
+    loud.retain(|line| {
+        line.contains("topic=refused consumer=c") || line.contains("topic=refused partition=")
+    });
     assert!(loud.len() < 60, "{} lines: {loud:#?}", loud.len());
 }
 
 #[test]
-fn recipe_37_keys_that_are_deleted_under_running_owners_come_back_from_memory() {
+fn deleted_positions_and_leases_are_restored_by_running_owners() {
     let server = server();
     let url = server.url();
     fill(&server, "deleted37", &["0", "1"]);
     let (a, b) = (join(&url, "a", "deleted37"), join(&url, "b", "deleted37"));
     even(&[&a, &b]);
-    // a lane that has not begun has nothing in memory
+    // Lanes must be running to have a position in memory.
     running(&a.consumer);
     running(&b.consumer);
     expect("everything to be handled", || {
@@ -158,7 +160,7 @@ fn recipe_37_keys_that_are_deleted_under_running_owners_come_back_from_memory() 
         let all = (0..8).map(|p| stored(&server, "deleted37", "c", p));
         all.collect::<Vec<_>>()
     };
-    expect("the positions", || {
+    expect("the positions to be committed", || {
         at().iter().all(|p| *p > Some(StreamId::MIN))
     });
     let (before, lanes) = (at(), (a.lanes(), b.lanes()));
@@ -168,24 +170,27 @@ fn recipe_37_keys_that_are_deleted_under_running_owners_come_back_from_memory() 
     let all = keys.iter().chain(&more).map(|key| format!("re:{key}"));
     let del: Vec<_> = std::iter::once("DEL".to_owned()).chain(all).collect();
     server.command(&del).unwrap();
-    expect("positions and claims", || {
+    expect("the positions and leases to be restored", || {
         at() == before && claims(&server, "deleted37").len() >= 10
     });
     thread::sleep(TTL);
     assert_eq!((a.lanes(), b.lanes()), lanes, "no second owner");
     for p in a.lanes() {
-        assert_eq!(a.connects(p), Some(1), "and no lane that began anew");
+        assert_eq!(a.connects(p), Some(1), "lanes must not restart");
     }
     fill(&server, "deleted37", &["2"]);
     expect("more to be handled", || a.seen.len() + b.seen.len() >= 24);
     assert_eq!((a.seen.len(), b.seen.len()), (handled_a + 4, handled_b + 4));
-    assert!(!warned("deleted37").is_empty(), "and somebody said so");
+    assert!(
+        !warned("deleted37").is_empty(),
+        "the deletion should be logged"
+    );
 }
 
-/// Whole streams may go unread, and claims and positions with them. What is lost is told of, what is kept is
-/// handled once, and nobody takes what is another's.
+/// Eviction can remove streams, leases and positions. Ownership must stay exclusive and surviving
+/// messages must be processed once.
 #[test]
-fn recipe_37_a_server_that_evicts_keys_is_warned_of_and_takes_nothing_in_silence() {
+fn key_eviction_is_warned_about_and_losses_are_reported() {
     const TOPIC: &str = "evicted37";
     listen_to_the_log();
     let server = PrivateServer::builder().config("maxmemory 20mb");
@@ -205,7 +210,7 @@ fn recipe_37_a_server_that_evicts_keys_is_warned_of_and_takes_nothing_in_silence
         (consumer.start().unwrap(), seen, streams)
     };
     let (a, b) = (start("a"), start("b"));
-    expect("a share", || {
+    expect("the rebalance", || {
         a.0.owned().len() == 4 && b.0.owned().len() == 4
     });
     running(&a.0);
@@ -220,8 +225,8 @@ fn recipe_37_a_server_that_evicts_keys_is_warned_of_and_takes_nothing_in_silence
     let mut published = Vec::new();
     for n in 0..2000 {
         let publish = || publisher.message("T", &*body).partition(n % 8).publish();
-        // some servers refuse now and then while they evict
-        expect("room", || match publish() {
+        // Some servers return OOM intermittently while evicting.
+        expect("the publish to succeed", || match publish() {
             Ok(id) => {
                 published.push((n % 8, id));
                 true
@@ -234,7 +239,7 @@ fn recipe_37_a_server_that_evicts_keys_is_warned_of_and_takes_nothing_in_silence
     }
     let stats = server.command(&["INFO", "stats"]).unwrap().text();
     assert!(!stats.contains("evicted_keys:0\r"), "{stats}");
-    // from now on it takes nothing more
+    // Stop evicting.
     server
         .command(&["CONFIG", "SET", "maxmemory", "0"])
         .unwrap();
@@ -252,10 +257,14 @@ fn recipe_37_a_server_that_evicts_keys_is_warned_of_and_takes_nothing_in_silence
         let missing = published.iter().filter(|m| !handled.contains(m));
         missing.filter(|(p, _)| !told.contains(p)).count()
     };
-    expect("each to be handled or told of", || untold() == 0);
+    expect("each message to be processed or reported as a gap", || {
+        untold() == 0
+    });
     let last = &published[2000..];
-    expect("the last", || last.iter().all(|m| handled().contains(m)));
-    expect("the positions", || {
+    expect("the last message of each partition", || {
+        last.iter().all(|m| handled().contains(m))
+    });
+    expect("the positions to be committed", || {
         (0..8).all(|p| last.contains(&(p, stored(&server, TOPIC, "c", p).unwrap_or_default())))
     });
     let mut once = handled();
@@ -268,8 +277,10 @@ fn recipe_37_a_server_that_evicts_keys_is_warned_of_and_takes_nothing_in_silence
     once.sort_unstable();
     let n = once.len();
     once.dedup();
-    assert_eq!(n, once.len(), "nothing twice");
-    expect("the claims", || claims(&server, TOPIC).len() >= 10);
+    assert_eq!(n, once.len(), "no duplicates");
+    expect("the leases to be restored", || {
+        claims(&server, TOPIC).len() >= 10
+    });
     assert_eq!([a.0.owned(), b.0.owned()], owned, "no second owner");
     for (consumer, seen, _) in [&a, &b] {
         let of_others = seen.all();
@@ -278,11 +289,11 @@ fn recipe_37_a_server_that_evicts_keys_is_warned_of_and_takes_nothing_in_silence
             .filter(|(p, _)| !consumer.owned().contains(p));
         assert_eq!(of_others.count(), 0);
     }
-    assert_eq!(logged(&[TOPIC, "LOST"]), [""; 0]);
+    assert_eq!(logged(&[TOPIC, "event=partition_lost"]), [""; 0]);
 }
 
 #[test]
-fn recipe_37_positions_that_were_deleted_while_nobody_ran_are_missed_loudly() {
+fn positions_deleted_while_stopped_are_logged_at_start() {
     let server = server();
     let url = server.url();
     fill(&server, "missed37", &["0", "1"]);
@@ -293,7 +304,7 @@ fn recipe_37_positions_that_were_deleted_while_nobody_ran_are_missed_loudly() {
     server.command(&keys).unwrap();
     fill(&server, "missed37", &["2"]);
     let second = join(&url, "a", "missed37");
-    // from the beginning, as is set for positions that are missing, and never from the end
+    // By default, a missing position means the start of the stream.
     let mut all = second.seen.wait_for(24);
     all.sort();
     assert_eq!(all.len(), 24);
@@ -302,10 +313,9 @@ fn recipe_37_positions_that_were_deleted_while_nobody_ran_are_missed_loudly() {
     assert!(told.count() > 0, "{:#?}", logged(&["missed37"]));
 }
 
-/// Reading goes on where positions are stored in the background; where each is stored before the next
-/// message, it waits.
+/// `AsyncBatch` keeps processing in the meantime, while `SyncMessage` waits for the commit.
 #[test]
-fn recipe_109_positions_that_cannot_be_stored_are_stored_when_they_can() {
+fn failed_commits_are_retried() {
     let server = server();
     let live_through = |topic: &str, persist: Persist| {
         let a = join_as(&server.url(), "a", topic, |b| b.persist(persist));
@@ -313,7 +323,7 @@ fn recipe_109_positions_that_cannot_be_stored_are_stored_when_they_can() {
         a.seen.wait_for(8);
         let memory = |p| a.consumer.position(p).map(|s| s.id);
         let all_stored = || (0..8).all(|p| stored(&server, topic, "c", p) == memory(p));
-        expect("the positions", all_stored);
+        expect("the positions to be committed", all_stored);
         let key = format!("re:p:{{{topic}}}:c");
         server.command(&["DEL", &key]).unwrap();
         server.command(&["SET", &key, "no hash"]).unwrap();
@@ -328,8 +338,8 @@ fn recipe_109_positions_that_cannot_be_stored_are_stored_when_they_can() {
         assert_eq!(a.consumer.ownership().standing, Standing::Holding);
         server.command(&["DEL", &key]).unwrap();
         let healed = Instant::now();
-        expect("the rest", || a.seen.len() == 24);
-        expect("the positions", all_stored);
+        expect("the remaining messages", || a.seen.len() == 24);
+        expect("the positions to be committed", all_stored);
         let took = healed.elapsed();
         println!("{persist:?}: all stored after {took:?}");
         assert!(took < RESUMES, "{took:?}");
@@ -342,7 +352,7 @@ fn recipe_109_positions_that_cannot_be_stored_are_stored_when_they_can() {
 }
 
 #[test]
-fn recipe_110_a_handler_of_five_ttls_keeps_its_partition_asleep_or_spinning() {
+fn handler_slower_than_lease_ttl_keeps_partition() {
     let server = server();
     let (_streams, builder) = describe(&server.url(), "a", "slow110");
     let (ttl, renew) = (ms(1200), ms(200));
@@ -365,20 +375,23 @@ fn recipe_110_a_handler_of_five_ttls_keeps_its_partition_asleep_or_spinning() {
         .start()
         .unwrap();
     let b = join_as(&server.url(), "b", "slow110", short);
-    expect("a share", || a.owned().len() == 4 && b.owns() == 4);
+    expect("the rebalance", || a.owned().len() == 4 && b.owns() == 4);
     let owned = a.owned();
     let streams = open(&server.url(), "slow110", 8);
     publish_to(&streams, "slow110", owned[0], &["sleep"]);
     publish_to(&streams, "slow110", owned[1], &["spin"]);
-    assert_eq!(calls.wait_for(2), [false, false], "never told to leave");
-    assert_eq!((a.owned(), b.seen.len()), (owned, 0), "nobody else began");
+    assert_eq!(
+        calls.wait_for(2),
+        [false, false],
+        "the calls must not be cancelled"
+    );
+    assert_eq!((a.owned(), b.seen.len()), (owned, 0), "no takeover");
     thread::sleep(2 * renew);
-    assert_eq!(calls.len(), 2, "and nothing is begun again");
+    assert_eq!(calls.len(), 2, "no redelivery");
 }
 
-/// What is to be handed over again after longer than claims last waits where it is.
 #[test]
-fn recipe_110_a_pause_before_the_next_attempt_outlasts_claims_and_keeps_the_partition() {
+fn retry_backoff_longer_than_lease_ttl_keeps_partition() {
     let server = server();
     let (_streams, builder) = describe(&server.url(), "a", "later110");
     let (ttl, renew) = (ms(1200), ms(200));
@@ -394,31 +407,32 @@ fn recipe_110_a_pause_before_the_next_attempt_outlasts_claims_and_keeps_the_part
             if m.body() == b"retried" {
                 result(m.attempt() > 1).or_retry_after(3 * ttl)
             } else {
-                // after 1, 2 and 4 s
+                // Retried after 1, 2 and 4 s.
                 result(begun.elapsed() > 4 * ttl).or_block()
             }
         })
         .start()
         .unwrap();
     let b = join_as(&server.url(), "b", "later110", short);
-    expect("a share", || a.owned().len() == 4 && b.owns() == 4);
+    expect("the rebalance", || a.owned().len() == 4 && b.owns() == 4);
     let owned = a.owned();
     let streams = open(&server.url(), "later110", 8);
     let ids = [(owned[0], "retried"), (owned[1], "blocked")]
         .map(|(p, body)| (p, publish_to(&streams, "later110", p, &[body])[0]));
     let is_stored = |(p, id): &(u32, StreamId)| stored(&server, "later110", "c", *p) == Some(*id);
-    expect("both to be finished", || ids.iter().all(is_stored));
+    expect("both messages to be committed", || {
+        ids.iter().all(is_stored)
+    });
     assert!(begun.elapsed() > 3 * ttl);
     let all = calls.all();
     let of = |body: &str| all.iter().filter(|(b, ..)| b == body).count();
     assert!(of("retried") == 2 && of("blocked") >= 3, "{all:?}");
     assert!(all.iter().all(|(.., cancelled)| !cancelled), "{all:?}");
-    assert_eq!((a.owned(), b.seen.len()), (owned, 0), "nobody else began");
+    assert_eq!((a.owned(), b.seen.len()), (owned, 0), "no takeover");
 }
 
-/// What an owner sent in time and the server got late takes nothing from who came after it.
 #[test]
-fn recipe_116_a_release_or_renewal_that_comes_late_takes_nothing_from_a_successor() {
+fn late_release_or_renewal_does_not_affect_new_owner() {
     for stops in [true, false] {
         let topic = format!("late-{}", if stops { "release" } else { "renewal" });
         let server = server();
@@ -433,7 +447,7 @@ fn recipe_116_a_release_or_renewal_that_comes_late_takes_nothing_from_a_successo
         expect("the successor to own all", || b.lanes().len() == 8);
         fill(&server, &topic, &["0"]);
         b.seen.wait_for(8);
-        // what was sent arrives
+        // Deliver the delayed requests.
         relay.heal();
         if stops {
             thread::sleep(TTL + RENEW);
@@ -445,11 +459,11 @@ fn recipe_116_a_release_or_renewal_that_comes_late_takes_nothing_from_a_successo
         expect("everything to be handled", || {
             a.seen.len() + b.seen.len() >= 16
         });
-        assert_eq!(logged(&[&topic, "LOST"]), [""; 0]);
+        assert_eq!(logged(&[&topic, "event=partition_lost"]), [""; 0]);
     }
 }
 
-/// How often a command was called.
+/// Returns a command's call count from `INFO commandstats`.
 fn called(server: &PrivateServer, command: &str) -> u32 {
     let all = server.command(&["INFO", "commandstats"]).unwrap().text();
     let calls = all.split(&format!("cmdstat_{command}:calls=")).nth(1);
@@ -459,9 +473,9 @@ fn called(server: &PrivateServer, command: &str) -> u32 {
     })
 }
 
-/// What it had finished before is not stored, for want of a claim; nothing else has to wait for that.
+/// The expired lane has a position that it cannot commit. That must not delay other lanes.
 #[test]
-fn a_handler_that_outlives_the_claim_keeps_no_neighbour_from_a_reset() {
+fn handler_outliving_lease_does_not_block_reset_of_other_partition() {
     static FIRST: AtomicBool = AtomicBool::new(false);
     static SECOND: AtomicBool = AtomicBool::new(false);
     let server = server();
@@ -491,10 +505,12 @@ fn a_handler_that_outlives_the_claim_keeps_no_neighbour_from_a_reset() {
     relay.fault(Way::Requests, Fault::BlackHole);
     FIRST.store(true, SeqCst);
     calls.wait_for(3);
-    expect("the claims to end", || a.owned().is_empty());
-    thread::sleep(TTL / 5); // at the server, too
+    expect("the leases to expire", || a.owned().is_empty());
+    thread::sleep(TTL / 5); // Let them expire on the server too.
     relay.heal();
-    expect("the others to be back", || a.owned().len() == 7);
+    expect("the other partitions to be reacquired", || {
+        a.owned().len() == 7
+    });
     running(&a);
     let mark = ["HSET", "re:p:{neighbour}:c", "__reset:1", "0-0"];
     server.command(&mark).unwrap();
@@ -504,14 +520,14 @@ fn a_handler_that_outlives_the_claim_keeps_no_neighbour_from_a_reset() {
     let asked = called(&server, "evalsha") - before;
     assert!(asked < 12, "{asked} calls, of which 5 are renewals");
     SECOND.store(true, SeqCst);
-    expect("the partition to be back", || a.owned().len() == 8);
-    // what was finished and not stored is handled again
+    expect("the partition to be reacquired", || a.owned().len() == 8);
+    // The uncommitted messages are redelivered.
     calls.wait_for(6);
 }
 
-/// Its claim is given up as soon as the handler has come back, however far away the server is.
+/// The release must work even over a new, slow connection.
 #[test]
-fn a_lane_that_ends_after_its_consumer_still_releases_its_claim() {
+fn lane_outliving_shutdown_still_releases_lease() {
     static GATE: AtomicBool = AtomicBool::new(false);
     let server = server();
     let relay = Relay::to(&server).unwrap();
@@ -532,19 +548,18 @@ fn a_lane_that_ends_after_its_consumer_still_releases_its_claim() {
     calls.wait_for(1);
     relay.fault(Way::Replies, Fault::Delay(ms(30)));
     assert_eq!(a.stop().still_running, [3]);
-    expect("the others to be released", || {
+    expect("the other leases to be released", || {
         claims(&server, "lingers") == ["3"]
     });
     relay.reset();
     GATE.store(true, SeqCst);
-    expect("the last to be released", || {
+    expect("the last lease to be released", || {
         claims(&server, "lingers").is_empty()
     });
 }
 
-/// Positions that are stored nowhere are those in memory, for as long as the process lives.
 #[test]
-fn without_stored_positions_a_lane_that_comes_back_goes_on_where_it_was() {
+fn persist_none_resumes_from_memory_after_lease_expiry() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let streams = open(&relay.url(), "memory", 8);
@@ -557,14 +572,16 @@ fn without_stored_positions_a_lane_that_comes_back_goes_on_where_it_was() {
     fill(&server, "memory", &["0", "1"]);
     seen.wait_for(16);
     relay.fault(Way::Replies, Fault::BlackHole);
-    expect("the claims to end", || a.partitions().is_empty());
+    expect("the leases to expire", || a.partitions().is_empty());
     relay.heal();
-    expect("all to be back", || a.partitions().len() == 8);
+    expect("all partitions to be reacquired", || {
+        a.partitions().len() == 8
+    });
     fill(&server, "memory", &["2"]);
-    expect("the last of each", || {
+    expect("the last message of each partition", || {
         let all = seen.all();
         all.iter().filter(|body| *body == "2").count() >= 8
     });
     running(&a);
-    assert_eq!(seen.len(), 24, "nothing twice");
+    assert_eq!(seen.len(), 24, "no duplicates");
 }

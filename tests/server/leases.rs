@@ -1,6 +1,4 @@
-//! Several instances of one consumer: who owns what, and what becomes of it when they come and go.
-//!
-//! Instances of one process differ by their `PodName`.
+//! Leased partition assignment. The instances run in one process and differ by `PodName`.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -28,11 +26,11 @@ pub(crate) const fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
-/// Long enough for a busy machine to renew in, and short enough to wait for.
+/// Long enough for renewals on a busy machine, short enough to wait for expiry.
 pub(crate) const TTL: Duration = ms(2500);
 pub(crate) const RENEW: Duration = ms(400);
 
-/// An instance, and what it has handled: partition and body.
+/// A consumer instance that records the partition and body of each message.
 pub(crate) struct Member {
     pub(crate) streams: Streams,
     pub(crate) consumer: Consumer,
@@ -78,7 +76,7 @@ impl Member {
         self.consumer.owned().len()
     }
 
-    /// The partitions that have a lane here.
+    /// Returns the partitions for which this instance runs a lane.
     pub(crate) fn lanes(&self) -> Vec<u32> {
         let lanes = self.consumer.partitions();
         lanes.iter().map(|p| p.partition).collect()
@@ -92,7 +90,7 @@ impl Member {
     }
 }
 
-/// Waits until each of eight partitions is owned once and nobody owns two more than another.
+/// Waits until all eight partitions have one owner and the members' counts differ by at most one.
 #[track_caller]
 pub(crate) fn even(members: &[&Member]) {
     let even = || {
@@ -129,11 +127,15 @@ pub(crate) fn claims(server: &PrivateServer, topic: &str) -> Vec<String> {
 }
 
 #[test]
-fn members_share_evenly_as_they_come_and_go_and_only_moved_lanes_notice() {
+fn rebalance_is_even_and_restarts_only_moved_lanes() {
     let server = server();
     let url = server.url();
     let a = join(&url, "a", "share");
-    assert_eq!(a.owns(), 8, "all before start returns");
+    assert_eq!(
+        a.owns(),
+        8,
+        "start acquires all partitions before returning"
+    );
     running(&a.consumer);
     let b = join(&url, "b", "share");
     even(&[&a, &b]);
@@ -142,7 +144,11 @@ fn members_share_evenly_as_they_come_and_go_and_only_moved_lanes_notice() {
     even(&[&a, &b, &c]);
     for p in a.lanes() {
         assert!(stayed.contains(&p));
-        assert_eq!(a.connects(p), Some(1), "a lane that stays keeps its socket");
+        assert_eq!(
+            a.connects(p),
+            Some(1),
+            "an unmoved lane keeps its connection"
+        );
     }
     fill(&server, "share", &["0", "1"]);
     expect("everything to be handled", || {
@@ -151,21 +157,21 @@ fn members_share_evenly_as_they_come_and_go_and_only_moved_lanes_notice() {
     let left = Instant::now();
     b.consumer.stop();
     even(&[&a, &c]);
-    println!("after {:?} all was owned again", left.elapsed());
+    println!("rebalanced after {:?}", left.elapsed());
     let mut all: Vec<_> = [&a, &b, &c].iter().flat_map(|m| m.seen.all()).collect();
     all.sort();
     all.dedup();
     assert_eq!(
         (all.len(), a.seen.len() + b.seen.len() + c.seen.len()),
         (16, 16),
-        "each once"
+        "each message is processed once"
     );
     drop((a, b, c));
-    assert_eq!(claims(&server, "share"), [""; 0], "all was released");
+    assert_eq!(claims(&server, "share"), [""; 0], "all leases are released");
 }
 
 #[test]
-fn a_stop_hands_over_at_once_and_nothing_is_handled_twice() {
+fn graceful_stop_transfers_partitions_without_duplicates() {
     let server = server();
     let url = server.url();
     fill(&server, "hand", &["0", "1", "2"]);
@@ -176,7 +182,7 @@ fn a_stop_hands_over_at_once_and_nothing_is_handled_twice() {
     a.seen.wait_for(1);
     a.consumer.stop();
     let began = Instant::now();
-    expect("the sibling to read all", || b.lanes().len() == 8);
+    expect("the takeover of all partitions", || b.lanes().len() == 8);
     println!("owned after {:?}", began.elapsed());
     expect("everything to be handled", || {
         a.seen.len() + b.seen.len() >= 24
@@ -189,19 +195,22 @@ fn a_stop_hands_over_at_once_and_nothing_is_handled_twice() {
     assert_eq!((n, all.len()), (24, 24));
 }
 
-/// What is cut off stops by itself before anybody else can begin.
 #[test]
-fn an_instance_that_is_cut_off_handles_nothing_once_its_claims_may_have_ended() {
+fn disconnected_instance_stops_before_takeover() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let a = join(&relay.url(), "a", "cutoff");
     let b = join(&server.url(), "b", "cutoff");
     even(&[&a, &b]);
     relay.fault(Way::Replies, Fault::BlackHole);
-    expect("the other to own all", || {
+    expect("the takeover of all partitions", || {
         b.owns() == 8 && b.lanes().len() == 8
     });
-    assert_eq!((a.owns(), a.lanes()), (0, vec![]), "it had ended before");
+    assert_eq!(
+        (a.owns(), a.lanes()),
+        (0, vec![]),
+        "the old owner stops first"
+    );
     assert_eq!(a.consumer.ownership().standing, Standing::Lapsed);
     let health = a.streams.health();
     assert_eq!(health.status, Status::Unhealthy, "{health}");
@@ -218,7 +227,7 @@ fn an_instance_that_is_cut_off_handles_nothing_once_its_claims_may_have_ended() 
 }
 
 #[test]
-fn a_handler_that_outlives_the_claim_is_told_and_its_result_does_not_count() {
+fn handler_outliving_lease_is_cancelled_and_not_committed() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let (streams, builder) = describe(&relay.url(), "a", "outlived");
@@ -245,10 +254,10 @@ fn a_handler_that_outlives_the_claim_is_told_and_its_result_does_not_count() {
     );
     expect("the call", || calls.load(SeqCst) == 1);
     relay.fault(Way::Replies, Fault::BlackHole);
-    expect("the handler to be told", || cancelled.load(SeqCst));
+    expect("the handler to be cancelled", || cancelled.load(SeqCst));
     let b = join(&server.url(), "b", "outlived");
     b.seen.wait_for(2);
-    expect("the other's position", || {
+    expect("the new owner's commit", || {
         stored(&server, "outlived", "c", 3).is_some_and(|id| id > StreamId::MIN)
     });
     let after = stored(&server, "outlived", "c", 3);
@@ -258,36 +267,50 @@ fn a_handler_that_outlives_the_claim_is_told_and_its_result_does_not_count() {
     assert_eq!(
         stored(&server, "outlived", "c", 3),
         after,
-        "nobody moved it back"
+        "the position must not move back"
     );
-    assert_eq!(calls.load(SeqCst), 1, "nothing else was begun");
+    assert_eq!(calls.load(SeqCst), 1, "no further handler call starts");
     assert_eq!(b.seen.len(), 2);
     drop((a, streams));
 }
 
 #[test]
-fn of_two_processes_of_one_name_the_later_stands() {
+fn newer_instance_supersedes_older_with_same_pod_name() {
     let server = server();
-    let relay = Relay::to(&server).unwrap(); // another address, so that one process may do it
+    let relay = Relay::to(&server).unwrap(); // A second address bypasses the in-process duplicate check.
     let first = join(&server.url(), "twin", "twins");
     assert_eq!(first.owns(), 8);
     let second = join(&relay.url(), "twin", "twins");
-    expect("the first to stand down", || {
+    expect("the first instance to be superseded", || {
         first.consumer.ownership().standing == Standing::Superseded
     });
-    expect("its lanes to end", || first.lanes().is_empty());
+    expect("the first instance's lanes to stop", || {
+        first.lanes().is_empty()
+    });
     assert_eq!(first.streams.health().rule, Rule::Superseded);
-    expect("the second to own all", || second.lanes().len() == 8);
+    expect("the takeover of all partitions", || {
+        second.lanes().len() == 8
+    });
     fill(&server, "twins", &["0"]);
     second.seen.wait_for(8);
     assert_eq!(first.seen.len(), 0);
     second.consumer.stop();
-    expect("the first to come back", || first.lanes().len() == 8);
-    assert_eq!(logged(&["ERROR twins/c: SUPERSEDED"]).len(), 1);
+    expect("the first instance to take over again", || {
+        first.lanes().len() == 8
+    });
+    assert_eq!(
+        logged(&[
+            "ERROR",
+            "topic=twins consumer=c",
+            "event=instance_superseded"
+        ])
+        .len(),
+        1
+    );
 }
 
 #[test]
-fn what_a_member_does_not_take_others_do() {
+fn assignment_respects_partition_limits_and_filters() {
     let server = server();
     let url = server.url();
     let few = join_as(&url, "few", "narrow", |b| b.max_partitions(1));
@@ -295,23 +318,25 @@ fn what_a_member_does_not_take_others_do() {
     let even_ones = join_as(&url, "even", "narrow", |b| b.partitions_where(2, 0));
     let all = join(&url, "all", "narrow");
     let owned = || [few.lanes(), even_ones.lanes(), all.lanes()].concat();
-    expect("all to be owned", || owned().len() == 8 && few.owns() == 1);
+    expect("all partitions to be assigned", || {
+        owned().len() == 8 && few.owns() == 1
+    });
     expect("the limits to hold", || {
         even_ones.lanes().iter().all(|p| p % 2 == 0)
     });
     all.consumer.stop();
-    expect("what nobody takes to be left", || {
+    expect("the limited members to take their share", || {
         owned().iter().collect::<BTreeSet<_>>().len() >= 4
             && few.owns() == 1
             && even_ones.owns() >= 3
     });
-    expect("health to say so", || {
+    expect("the Unowned health rule", || {
         even_ones.streams.health().rule == Rule::Unowned
     });
 }
 
 #[test]
-fn deleted_claims_are_made_again_and_nobody_else_profits() {
+fn deleted_leases_are_restored_without_rebalance() {
     let server = server();
     let url = server.url();
     let a = join(&url, "a", "deleted");
@@ -320,7 +345,7 @@ fn deleted_claims_are_made_again_and_nobody_else_profits() {
     let before = (a.lanes(), b.lanes());
     for _ in 0..3 {
         server.command(&["DEL", "re:o:{deleted}:c"]).unwrap();
-        expect("the claims to be back", || {
+        expect("the leases to be restored", || {
             claims(&server, "deleted").len() >= 10
         });
     }
@@ -328,7 +353,7 @@ fn deleted_claims_are_made_again_and_nobody_else_profits() {
     server
         .command(&["HDEL", "re:o:{deleted}:c", "0", "1", "5"])
         .unwrap();
-    expect("the claims to be back", || {
+    expect("the leases to be restored", || {
         claims(&server, "deleted").len() >= 10
     });
     thread::sleep(2 * RENEW);
@@ -336,36 +361,36 @@ fn deleted_claims_are_made_again_and_nobody_else_profits() {
         (a.lanes(), b.lanes()),
         before,
         "{:#?}",
-        logged(&["deleted/c"])
+        logged(&["topic=deleted consumer=c"])
     );
     for p in before.0 {
         assert_eq!(a.connects(p), Some(1));
     }
-    assert!(!logged(&["ERROR deleted/c: claims were deleted"]).is_empty());
+    assert!(!logged(&["ERROR", "topic=deleted consumer=c", "event=leases_deleted"]).is_empty());
 }
 
 #[test]
-fn a_deleted_position_hash_is_written_again_from_memory() {
+fn deleted_positions_are_restored_for_all_partitions() {
     let server = server();
     fill(&server, "wiped", &["0", "1"]);
     let a = join(&server.url(), "a", "wiped");
     a.seen.wait_for(16);
     let at = |p| stored(&server, "wiped", "c", p);
-    expect("the positions", || {
+    expect("the positions to be committed", || {
         (0..8).all(|p| at(p) > Some(StreamId::MIN))
     });
     let before: Vec<_> = (0..8).map(at).collect();
     server
         .command(&["DEL", "re:p:{wiped}:c", "re:p:{wiped}:c:meta"])
         .unwrap();
-    expect("the positions again", || {
+    expect("the positions to be restored", || {
         (0..8).map(at).collect::<Vec<_>>() == before
     });
     assert_eq!(a.seen.len(), 16);
 }
 
 #[test]
-fn a_full_server_ends_neither_claims_nor_positions() {
+fn renewals_and_commits_succeed_during_oom() {
     let server = server();
     fill(&server, "full", &["0"]);
     let a = join(&server.url(), "a", "full");
@@ -380,40 +405,52 @@ fn a_full_server_ends_neither_claims_nor_positions() {
     assert_eq!(a.consumer.ownership().standing, Standing::Holding);
     let at = |p| stored(&server, "full", "c", p);
     let memory = |p| a.consumer.position(p).map(|s| s.id);
-    expect("the positions", || (0..8).all(|p| at(p) == memory(p)));
+    expect("the positions to be committed", || {
+        (0..8).all(|p| at(p) == memory(p))
+    });
     a.consumer.stop();
     assert_eq!(claims(&server, "full"), [""; 0]);
 }
 
 #[test]
-fn refused_writes_end_the_claims_and_all_comes_back() {
+fn leases_expire_on_noreplicas_and_are_reacquired() {
     let server = server();
     let a = join(&server.url(), "a", "misconf");
     running(&a.consumer);
-    // what a server whose disk is full does
+    // Make the server reject all writes.
     server
         .command(&["CONFIG", "SET", "min-replicas-to-write", "1"])
         .unwrap();
-    expect("the claims to end", || a.lanes().is_empty());
-    expect("health to say so", || {
+    expect("the leases to expire", || a.lanes().is_empty());
+    expect("health to report the expired leases", || {
         a.streams.health().rule == Rule::ClaimsLapsed
     });
     server
         .command(&["CONFIG", "SET", "min-replicas-to-write", "0"])
         .unwrap();
     let healed = Instant::now();
-    expect("all to be back", || a.lanes().len() == 8);
+    expect("all partitions to be reacquired", || a.lanes().len() == 8);
     running(&a.consumer);
     println!("back after {:?}", healed.elapsed());
     assert!(healed.elapsed() < ms(5000), "{:?}", healed.elapsed());
     fill(&server, "misconf", &["0"]);
     a.seen.wait_for(8);
-    assert!(!logged(&["WARN misconf/c: the claims were NOT RENEWED"]).is_empty());
-    assert_eq!(logged(&["ERROR misconf/c: the claims ENDED"]).len(), 1);
+    assert!(
+        !logged(&[
+            "WARN",
+            "topic=misconf consumer=c",
+            "event=lease_renewal_failed"
+        ])
+        .is_empty()
+    );
+    assert_eq!(
+        logged(&["ERROR", "topic=misconf consumer=c", "event=leases_expired"]).len(),
+        1
+    );
 }
 
 #[test]
-fn a_stalled_partition_goes_to_another_until_its_handler_comes_back() {
+fn stalled_partition_is_released_to_another_instance() {
     let server = server();
     let (streams, builder) = describe(&server.url(), "a", "stalled");
     let (stuck, free) = (
@@ -439,27 +476,30 @@ fn a_stalled_partition_goes_to_another_until_its_handler_comes_back() {
         2,
         &["stuck", "next"],
     );
-    expect("it to be stuck", || stuck.load(SeqCst));
-    expect("health to say so", || {
+    expect("the handler to stall", || stuck.load(SeqCst));
+    expect("the Stalled health rule", || {
         streams.health().rule == Rule::Stalled
     });
-    assert!(a.owned().contains(&2), "alone, it keeps what it has");
+    assert!(
+        a.owned().contains(&2),
+        "a sole member keeps the stalled partition"
+    );
     let b = join(&server.url(), "b", "stalled");
     let has = b.seen.wait_for(2);
     assert_eq!(has, [(2, "stuck".into()), (2, "next".into())]);
     assert!(!a.owned().contains(&2) && b.lanes().contains(&2));
     free.store(true, SeqCst);
-    expect("the stuck lane to leave", || {
+    expect("the stalled lane to exit", || {
         a.partitions().iter().all(|p| p.partition != 2)
     });
     thread::sleep(2 * RENEW);
-    assert_eq!(b.seen.len(), 2, "nothing comes back");
+    assert_eq!(b.seen.len(), 2, "no redelivery");
     drop(b);
-    expect("it to take the partition again", || a.owned().len() == 8);
+    expect("the partition to be reacquired", || a.owned().len() == 8);
 }
 
 #[test]
-fn operators_see_who_owns_what_and_move_nothing_under_a_live_owner_unless_they_insist() {
+fn admin_reports_ownership_and_reset_respects_live_leases() {
     let server = server();
     let admin = open(&server.url(), "seen", 8).admin();
     fill(&server, "seen", &["0", "1"]);
@@ -468,7 +508,7 @@ fn operators_see_who_owns_what_and_move_nothing_under_a_live_owner_unless_they_i
     let b = join(&server.url(), "b", "seen");
     even(&[&a, &b]);
     let map = admin.ownership("seen", "c").unwrap();
-    expect("the members to see it the same way", || {
+    expect("the members to report the same owners", || {
         a.consumer.ownership().owners == map.owners
     });
     assert!(map.is_whole() && map.members.len() == 2 && map.me.is_none());
@@ -495,7 +535,7 @@ fn operators_see_who_owns_what_and_move_nothing_under_a_live_owner_unless_they_i
     });
     drop((a, b));
 
-    // of those that died nothing stands in the way when their time is over
+    // Expired leases do not block a reset.
     let dead = ["HSET", "re:o:{seen}:c", "0", "x|dead", "i:x", "x|dead"];
     server.command(&dead).unwrap();
     let reset = admin.reset("seen", "c", ResetTo::Start);
@@ -507,14 +547,14 @@ fn operators_see_who_owns_what_and_move_nothing_under_a_live_owner_unless_they_i
 }
 
 #[test]
-fn lanes_that_come_to_a_paused_consumer_are_paused() {
+fn partitions_acquired_while_paused_start_paused() {
     let server = server();
     let a = join(&server.url(), "a", "held");
     let b = join(&server.url(), "b", "held");
     even(&[&a, &b]);
     b.consumer.pause();
     a.consumer.stop();
-    expect("it to own all", || b.lanes().len() == 8);
+    expect("the takeover of all partitions", || b.lanes().len() == 8);
     fill(&server, "held", &["0"]);
     thread::sleep(ms(300));
     assert_eq!(b.seen.len(), 0);
@@ -522,9 +562,8 @@ fn lanes_that_come_to_a_paused_consumer_are_paused() {
     b.seen.wait_for(8);
 }
 
-/// From A to B to A: who comes back begins where the other left off.
 #[test]
-fn a_partition_that_was_elsewhere_goes_on_where_it_is_stored() {
+fn reacquired_partition_resumes_from_committed_position() {
     let server = server();
     let url = server.url();
     let a = join(&url, "a", "back");
@@ -534,7 +573,7 @@ fn a_partition_that_was_elsewhere_goes_on_where_it_is_stored() {
     even(&[&a, &b]);
     let moved = b.lanes();
     fill(&server, "back", &["1", "2"]);
-    expect("the others' share", || {
+    expect("each member to process its partitions", || {
         b.seen.len() == 8 && a.seen.len() == 16
     });
     b.consumer.stop();
@@ -552,7 +591,7 @@ fn a_partition_that_was_elsewhere_goes_on_where_it_is_stored() {
 }
 
 #[test]
-fn nothing_is_left_behind_by_lanes_that_come_and_go() {
+fn rebalancing_leaks_no_connections() {
     let server = server();
     let a = join(&server.tcp_url(), "a", "traffic");
     let count = || {
@@ -571,9 +610,9 @@ fn nothing_is_left_behind_by_lanes_that_come_and_go() {
     expect("ten connections", || count() == 10);
 }
 
-/// What a server does whose disk is full.
+/// Simulates a full disk.
 #[test]
-fn a_server_that_cannot_save_ends_the_claims_and_all_is_back_when_it_can() {
+fn leases_expire_on_misconf_and_are_reacquired() {
     let server = server();
     let a = join(&server.url(), "a", "nodisk");
     running(&a.consumer);
@@ -590,24 +629,31 @@ fn a_server_that_cannot_save_ends_the_claims_and_all_is_back_when_it_can() {
         write.is_err_and(|e| e.to_string().contains("MISCONF"))
     };
     expect("writes to be refused", refuses);
-    expect("the claims to end", || a.lanes().is_empty());
-    assert!(!logged(&["WARN nodisk/c: the claims were NOT RENEWED", "MISCONF"]).is_empty());
+    expect("the leases to expire", || a.lanes().is_empty());
+    assert!(
+        !logged(&[
+            "WARN",
+            "topic=nodisk consumer=c",
+            "event=lease_renewal_failed",
+            "MISCONF"
+        ])
+        .is_empty()
+    );
     std::fs::remove_dir_all(&file).unwrap();
-    expect("writes to be taken", || {
+    expect("writes to be accepted", || {
         let _ = server.command(&["BGSAVE"]);
         server.command(&["SET", "x", "y"]).is_ok()
     });
     let healed = Instant::now();
-    expect("all to be back", || a.lanes().len() == 8);
+    expect("all partitions to be reacquired", || a.lanes().len() == 8);
     running(&a.consumer);
     assert!(healed.elapsed() < ms(5000), "{:?}", healed.elapsed());
     fill(&server, "nodisk", &["0"]);
     a.seen.wait_for(8);
 }
 
-/// Whoever has a claim has the partition, however that came about.
 #[test]
-fn a_claim_that_is_another_s_all_of_a_sudden_ends_that_lane_alone() {
+fn stolen_lease_stops_only_that_lane() {
     let server = server();
     let a = join(&server.url(), "a", "robbed");
     running(&a.consumer);
@@ -617,20 +663,26 @@ fn a_claim_that_is_another_s_all_of_a_sudden_ends_that_lane_alone() {
     server.command(&ends).unwrap();
     fill(&server, "robbed", &["0"]);
     expect("the lane to end", || !a.lanes().contains(&5));
-    expect("the others' messages", || a.seen.len() >= 7);
+    expect("the messages of the other partitions", || a.seen.len() >= 7);
     assert_eq!(a.lanes().len(), 7, "{:#?}", logged(&["robbed"]));
     for p in a.lanes() {
         assert_eq!(a.connects(p), Some(1));
     }
-    // it may have been handed over before anybody knew, and does not count
+    // The message may have been delivered, but the fence rejects its commit.
     assert_eq!(stored(&server, "robbed", "c", 5), Some(StreamId::MIN));
-    let lost = logged(&["ERROR robbed/c: LOST partition 5", "0badcafe"]);
-    assert_eq!(lost.len(), 1, "and it is told from a renewal that failed");
-    assert!(logged(&["robbed/c", "NOT RENEWED"]).is_empty());
+    let lost = logged(&[
+        "ERROR",
+        "topic=robbed consumer=c",
+        "event=partition_lost",
+        "partition=5",
+        "0badcafe",
+    ]);
+    assert_eq!(lost.len(), 1, "a stolen lease has its own log event");
+    assert!(logged(&["topic=robbed consumer=c", "event=lease_renewal_failed"]).is_empty());
 }
 
 #[test]
-fn without_the_right_to_scripts_a_start_says_what_to_grant() {
+fn start_without_script_permission_lists_required_acl() {
     let server = server();
     open(&server.url(), "ungranted", 8)
         .publisher("ungranted")
@@ -645,7 +697,7 @@ fn without_the_right_to_scripts_a_start_says_what_to_grant() {
         .start()
         .unwrap_err();
     for word in [
-        "renew claims",
+        "renew leases",
         "re:o:{ungranted}:c",
         "ACL SETUSER",
         "+evalsha",

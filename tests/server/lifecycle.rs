@@ -1,4 +1,4 @@
-//! Stopping, pausing, draining, and what handlers may do meanwhile.
+//! Stopping, pausing and draining consumers, including from inside handlers.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -21,9 +21,9 @@ use streamlane::{testing::PrivateServer, *};
 
 use crate::support::*;
 
-/// So long does a read wait in the server here, and whatever waited for one would show.
+/// Long enough that waiting for a blocking read would fail a test.
 pub(crate) const BLOCK: Duration = Duration::from_secs(30);
-/// Far less than that, and time enough for a machine that is busy with other things.
+/// Far below `BLOCK`, but generous enough for a busy machine.
 const AT_ONCE: Duration = Duration::from_secs(5);
 
 #[track_caller]
@@ -57,11 +57,11 @@ pub(crate) fn ended(consumer: &Consumer) {
 }
 
 #[test]
-fn stopping_is_prompt_however_it_is_asked_for() {
+fn every_stop_path_returns_promptly() {
     let server = server();
     let (_streams, consumer, _) = idle(&server, "twice");
     let first = at_once("the first stop", || consumer.stop());
-    let second = at_once("the second", || consumer.stop());
+    let second = at_once("the second stop", || consumer.stop());
     assert_eq!(first, second);
     assert!(first.still_running.is_empty() && first.unsaved.is_empty());
 
@@ -92,7 +92,7 @@ fn stopping_is_prompt_however_it_is_asked_for() {
 }
 
 #[test]
-fn nothing_is_handled_after_stop_has_returned() {
+fn no_handler_runs_after_stop_returns() {
     let server = server();
     let streams = open(&server.url(), "after", 4);
     let over = AtomicBool::new(false);
@@ -113,7 +113,8 @@ fn nothing_is_handled_after_stop_has_returned() {
             seen.wait_for(50);
             let stopped = consumer.stop();
             let handled = seen.len();
-            // time for a stray call: what was published by now is handled by another consumer
+            // Give a stray call time to happen by waiting for another consumer to process new
+            // messages.
             let other = streams.consumer("after").name(format!("other{round}"));
             let others = Seen::default();
             let other = recording(other.start_from(StartFrom::Now), &others)
@@ -132,13 +133,15 @@ fn nothing_is_handled_after_stop_has_returned() {
         over.store(true, SeqCst);
     });
     assert_eq!(
-        ["after[", "after/c"].map(warned).concat(),
+        ["topic=after partition=", "topic=after consumer=c"]
+            .map(warned)
+            .concat(),
         [""; 0],
-        "a stop is nothing to complain about"
+        "a normal stop logs no warnings"
     );
 }
 
-/// A place for a consumer that its own handler can reach.
+/// Gives a handler access to its own consumer.
 type Own = Arc<OnceLock<Consumer>>;
 
 #[test]
@@ -150,7 +153,7 @@ fn a_handler_may_stop_its_own_consumer() {
         let (own, seen) = (Own::default(), Seen::default());
         let (me, record) = (Arc::clone(&own), seen.clone());
         let handle = move |m: &Message<'_>| {
-            expect("the consumer to be there", || me.get().is_some());
+            expect("the consumer handle", || me.get().is_some());
             record.push(String::from_utf8_lossy(m.body()).into_owned());
             if m.body() == b"1" {
                 me.get().unwrap().stop();
@@ -175,7 +178,7 @@ fn a_handler_may_stop_its_own_consumer() {
         let consumer = own.get().unwrap();
         ended(consumer);
         assert_eq!(
-            at_once("the stop outside", || consumer.stop()).positions,
+            at_once("the external stop", || consumer.stop()).positions,
             [ids[1]]
         );
         assert_eq!(seen.all(), ["0", "1"]);
@@ -195,7 +198,7 @@ fn a_handler_may_hold_the_last_handle_of_its_consumer() {
         .name("c")
         .block(BLOCK)
         .shared(move |_| {
-            expect("the consumer to be there", || me.get().is_some());
+            expect("the consumer handle", || me.get().is_some());
             record.push(());
             Ok(())
         });
@@ -211,7 +214,7 @@ fn a_handler_may_hold_the_last_handle_of_its_consumer() {
 }
 
 #[test]
-fn a_handler_may_publish_ask_and_stop_others() {
+fn handler_can_publish_query_health_and_control_other_consumers() {
     let server = server();
     let streams = open(&server.url(), "chatty", 1);
     let other = recording(streams.consumer("chatty").name("other"), &Seen::default());
@@ -246,7 +249,7 @@ fn a_handler_may_publish_ask_and_stop_others() {
 }
 
 #[test]
-fn stopping_waits_for_a_frozen_server_no_longer_than_it_is_told() {
+fn stop_respects_shutdown_timeout_when_server_hangs() {
     let server = server();
     let timeout = Duration::from_secs(2);
     for (topic, persist) in [
@@ -267,7 +270,7 @@ fn stopping_waits_for_a_frozen_server_no_longer_than_it_is_told() {
         let consumer = consumer.start().unwrap();
         publish(&streams, topic, 0..3);
         seen.wait_for(3);
-        expect("them to be finished", || {
+        expect("the messages to be processed", || {
             let status = consumer.partitions();
             status.iter().map(|p| p.handled).sum::<u64>() == 3
         });
@@ -285,16 +288,15 @@ fn stopping_waits_for_a_frozen_server_no_longer_than_it_is_told() {
             assert_eq!(
                 stopped.unsaved.len(),
                 1,
-                "the partition that moved is named"
+                "the uncommitted partition is reported"
             );
         }
     }
 }
 
-/// Lanes of a server that is gone wait for their next try, those of one that hangs for an answer to
-/// their greeting.
+/// The lanes are in backoff if the server is down, or in the handshake if it hangs.
 #[test]
-fn stopping_ends_the_wait_for_a_server_that_is_away() {
+fn stop_interrupts_reconnect() {
     let server = server();
     for (topic, hangs) in [("away-hangs", true), ("away-gone", false)] {
         let streams = open(&server.url(), topic, 3);
@@ -308,7 +310,7 @@ fn stopping_ends_the_wait_for_a_server_that_is_away() {
         } else {
             server.kill();
         }
-        expect("the lanes to notice", || {
+        expect("the lanes to disconnect", || {
             let all = consumer.partitions();
             all.iter().all(|p| p.state == LaneState::Disconnected)
         });
@@ -325,7 +327,7 @@ fn stopping_ends_the_wait_for_a_server_that_is_away() {
 }
 
 #[test]
-fn stopping_ends_the_wait_of_a_blocked_partition() {
+fn stop_interrupts_block_backoff() {
     let server = server();
     let streams = open(&server.url(), "blocked-stop", 1);
     publish_to(&streams, "blocked-stop", 0, &["x"]);
@@ -340,7 +342,7 @@ fn stopping_ends_the_wait_of_a_blocked_partition() {
         })
         .start()
         .unwrap();
-    attempts.wait_for(3); // the next comes after 4 s
+    attempts.wait_for(3); // The next attempt is due in 4 s.
     let start = Instant::now();
     let stopped = consumer.stop();
     assert!(
@@ -353,7 +355,7 @@ fn stopping_ends_the_wait_of_a_blocked_partition() {
 }
 
 #[test]
-fn a_stuck_handler_is_left_behind_and_named() {
+fn stop_detaches_and_reports_stuck_handler() {
     let server = server();
     let streams = open(&server.url(), "stuck", 2);
     publish_to(&streams, "stuck", 1, &["x"]);
@@ -374,21 +376,24 @@ fn a_stuck_handler_is_left_behind_and_named() {
     entered.wait_for(1);
     let stopped = at_once("stopping", || consumer.stop());
     assert_eq!(stopped.still_running, [1]);
-    // a service stops its streams, waits for them and drops the consumer: all in one shutdown timeout
-    at_once("stopping again and again", || {
+    // Repeated stops share one shutdown timeout.
+    at_once("repeated stops", || {
         for _ in 0..30 {
             assert_eq!(consumer.stop().still_running, [1]);
             streams.stop();
         }
     });
-    assert_eq!(logged(&["WARN stuck/c", "lane1-stuck"]).len(), 1);
+    assert_eq!(
+        logged(&["WARN", "topic=stuck consumer=c", "lane1-stuck"]).len(),
+        1
+    );
     drop(hold);
     ended(&consumer);
     assert!(consumer.stop().still_running.is_empty());
 }
 
 #[test]
-fn a_paused_consumer_holds_and_a_paused_partition_holds_alone() {
+fn pause_applies_to_consumer_or_single_partition() {
     let server = server();
     let (streams, consumer, seen) = idle(&server, "pauses");
     running(&consumer);
@@ -396,7 +401,7 @@ fn a_paused_consumer_holds_and_a_paused_partition_holds_alone() {
     publish_to(&streams, "pauses", 0, &["a"]);
     publish_to(&streams, "pauses", 1, &["b"]);
     seen.wait_for(1);
-    expect("it to be paused", || {
+    expect("partition 0 to pause", || {
         consumer.partitions()[0].state == LaneState::Paused
     });
     assert_eq!(seen.all(), ["b"]);
@@ -404,7 +409,7 @@ fn a_paused_consumer_holds_and_a_paused_partition_holds_alone() {
     assert_eq!(
         streams.health().status,
         Status::Healthy,
-        "somebody wanted it so"
+        "pausing is not a failure"
     );
     assert!(consumer.resume_partition(0) && !consumer.resume_partition(2));
     assert_eq!(seen.wait_for(2), ["b", "a"]);
@@ -413,7 +418,7 @@ fn a_paused_consumer_holds_and_a_paused_partition_holds_alone() {
     consumer.pause();
     publish_to(&streams, "pauses", 0, &["c"]);
     publish_to(&streams, "pauses", 1, &["c"]);
-    expect("both to be paused", || {
+    expect("both partitions to pause", || {
         consumer
             .partitions()
             .iter()
@@ -433,12 +438,12 @@ pub(crate) fn threads() -> Vec<String> {
         .collect()
 }
 
-/// In a process of its own, where all threads and descriptors are this test's.
+/// Runs in a child process to exclude the threads and descriptors of other tests.
 #[test]
-fn nothing_is_left_of_a_consumer_that_stopped() {
+fn stopped_consumer_leaks_no_threads_or_descriptors() {
     const CHILD: &str = "STREAMLANE_TEST_CHILD";
     if env::var_os(CHILD).is_none() {
-        let name = "lifecycle::nothing_is_left_of_a_consumer_that_stopped";
+        let name = "lifecycle::stopped_consumer_leaks_no_threads_or_descriptors";
         let mut child = Command::new(env::current_exe().unwrap());
         let output = child.args(["--exact", name, "--nocapture"]).env(CHILD, "1");
         let output = output.output().unwrap();
@@ -468,15 +473,12 @@ fn nothing_is_left_of_a_consumer_that_stopped() {
         all.sort();
         all
     };
-    cycle(); // threads that the process keeps, such as the one that resolves names, are there now
-    expect(
-        "what stays to be there: who watches topics, who moves delayed messages",
-        || {
-            ["streams-topics", "streams-delays"]
-                .iter()
-                .all(|name| !connections(&server, name).is_empty())
-        },
-    );
+    cycle(); // Starts long-lived threads such as the DNS resolver.
+    expect("the topic refresh and scheduler connections", || {
+        ["streams-topics", "streams-delays"]
+            .iter()
+            .all(|name| !connections(&server, name).is_empty())
+    });
     // The kernel lists a thread for a moment after it was joined.
     let ours = |t: &String| t.starts_with("lane") || t == "positions";
     expect("the consumer's threads to be gone", || {

@@ -1,4 +1,4 @@
-//! Looking at entries, at what is pending and at groups: page by page, and never at the server's expense.
+//! Paginated inspection of entries, pending entries and consumer groups.
 #![allow(clippy::unwrap_used)]
 
 use std::{
@@ -18,7 +18,7 @@ use crate::{queues::as_pod, support::*};
 
 const MS: u64 = 1_700_000_000_000;
 
-/// Adds entries with the ids `<MS + n>-0`, without waiting for each.
+/// Adds entries with the IDs `<MS + n>-0`, using pipelining.
 pub(crate) fn add_many(server: &PrivateServer, key: &str, range: std::ops::Range<u64>) {
     let mut client = server.client().unwrap();
     let mut at = range.start;
@@ -53,7 +53,7 @@ pub(crate) fn made(server: &PrivateServer, topic: &str, partitions: u32) -> Admi
     admin
 }
 
-/// Gives entries to members of a group of another implementation.
+/// Makes `n` entries pending for `member` with a plain `XREADGROUP`.
 fn give(server: &PrivateServer, key: &str, group: &str, member: &str, n: u64) {
     let (n, count) = (n.to_string(), "COUNT");
     server
@@ -72,7 +72,7 @@ fn give(server: &PrivateServer, key: &str, group: &str, member: &str, n: u64) {
 }
 
 #[test]
-fn a_partition_is_read_page_by_page_in_both_directions() {
+fn entries_are_paginated_in_both_directions() {
     let server = server();
     let admin = made(&server, "paged", 2);
     add_many(&server, "re:s:{paged}:1", 0..250);
@@ -118,11 +118,11 @@ fn a_partition_is_read_page_by_page_in_both_directions() {
     let e = admin.entries("paged", 2).page(None, 1).unwrap_err();
     assert!(e.to_string().contains("partition 2 does not exist"), "{e}");
     let e = admin.entries("paged-never", 0).page(None, 1).unwrap_err();
-    assert!(e.to_string().contains("never been created"), "{e}");
+    assert!(e.to_string().contains("does not exist"), "{e}");
 }
 
 #[test]
-fn one_entry_is_told_and_the_newest_of_all_partitions_are_merged() {
+fn entry_lookup_and_recent_entries_across_partitions() {
     let server = server();
     let streams = open(&server.url(), "told", 3);
     let publisher = streams.publisher("told").unwrap();
@@ -152,7 +152,7 @@ fn one_entry_is_told_and_the_newest_of_all_partitions_are_merged() {
     assert_eq!(admin.entry("told", 2, stored.next()).unwrap(), None);
     assert_eq!(admin.entry("told", 1, stored).unwrap(), None);
 
-    // ids that were never given yet, spread over partitions
+    // Spread future IDs over the partitions.
     let far = stored.ms() + 1_000_000;
     for n in 0..90 {
         let key = format!("re:s:{{told}}:{}", n % 3);
@@ -167,12 +167,12 @@ fn one_entry_is_told_and_the_newest_of_all_partitions_are_merged() {
             .iter()
             .all(|e| u64::from(e.partition) == (e.id.ms() - far) % 3)
     );
-    assert!(recent[0].to_string().contains("UNDECODABLE"));
+    assert!(recent[0].to_string().contains("malformed:"));
     assert_eq!(admin.recent("told", 1000).unwrap().len(), 91);
 }
 
 #[test]
-fn large_entries_come_in_small_pages() {
+fn page_size_is_limited_by_bytes() {
     let server = server();
     let streams = open(&server.url(), "bulky", 1);
     let publisher = streams.publisher("bulky").unwrap();
@@ -200,7 +200,7 @@ fn large_entries_come_in_small_pages() {
 }
 
 #[test]
-fn what_is_pending_is_found_by_partition_member_and_idle_time() {
+fn pending_entries_are_filtered_by_partition_member_and_idle_time() {
     let server = server();
     let admin = made(&server, "stuck", 2);
     let key = |p: u32| format!("re:s:{{stuck}}:{p}");
@@ -217,7 +217,7 @@ fn what_is_pending_is_found_by_partition_member_and_idle_time() {
     give(&server, &key(0), "g", "a", 700);
     give(&server, &key(0), "g", "b", 500);
     give(&server, &key(1), "g", "b", 100);
-    // long ago, and often
+    // Give one entry a high idle time and delivery count.
     let old = (MS + 3).to_string() + "-0";
     server
         .command(&[
@@ -282,7 +282,7 @@ fn what_is_pending_is_found_by_partition_member_and_idle_time() {
     let members = g.members.unwrap();
     let of: Vec<_> = members.iter().map(|m| (&*m.name, m.pending)).collect();
     assert_eq!(of, [("a", 700), ("b", 600)]);
-    // What the server says of what is unread is wrong where entries were deleted.
+    // The lag in XINFO GROUPS is unreliable after XDEL.
     let ids: Vec<_> = (1250..1300).map(|n| id(n).to_string()).collect();
     let key = key(0);
     let mut delete = vec!["XDEL", &key];
@@ -293,7 +293,7 @@ fn what_is_pending_is_found_by_partition_member_and_idle_time() {
 }
 
 #[test]
-fn the_retries_of_a_queue_are_among_what_it_has() {
+fn group_inspection_includes_retries() {
     let server = server();
     let streams = as_pod(&server, "retrying", 1, "svc-0");
     let (entered, seen) = (Seen::default(), Seen::default());
@@ -344,7 +344,7 @@ fn the_retries_of_a_queue_are_among_what_it_has() {
 }
 
 #[test]
-fn how_far_a_group_is_behind_is_counted_where_something_was_trimmed_or_deleted() {
+fn group_lag_is_counted_after_trim_or_delete() {
     let server = server();
     let admin = made(&server, "behind", 1);
     let key = "re:s:{behind}:0";
@@ -352,7 +352,7 @@ fn how_far_a_group_is_behind_is_counted_where_something_was_trimmed_or_deleted()
     server
         .command(&["XGROUP", "CREATE", key, "g", "0"])
         .unwrap();
-    // Counting ends with its time, too: then there are more than so many.
+    // Counting has a time limit, after which it returns a lower bound.
     let look = || {
         let p = admin.progress("behind", "g").unwrap().partitions.remove(0);
         assert!(p.lag.is_none() || p.lag_above.is_none());
@@ -377,10 +377,10 @@ fn how_far_a_group_is_behind_is_counted_where_something_was_trimmed_or_deleted()
     give(&server, key, "g", "m", 500);
     is_behind(19_500);
     trim(100);
-    expect("as many to be counted as ever are", || {
+    expect("the count to reach its limit", || {
         look() == (None, Some(10_000))
     });
-    // past what was given out, and with holes further on
+    // Trim past the last delivered ID, then delete some later entries.
     trim(15_000);
     is_behind(5_000);
     give(&server, key, "g", "m", 1000);
@@ -393,13 +393,13 @@ fn how_far_a_group_is_behind_is_counted_where_something_was_trimmed_or_deleted()
     is_behind(3_997);
     let from = format!("({}", id(15_999));
     let rest = server.command(&["XRANGE", key, &from, "+"]).unwrap();
-    assert_eq!(rest.items().len(), 3_997, "as the server has them");
+    assert_eq!(rest.items().len(), 3_997, "the lag should match XRANGE");
     give(&server, key, "g", "m", 10_000);
     is_behind(0);
 }
 
 #[test]
-fn how_far_a_consumer_is_is_told_without_the_right_to_read_what_waits() {
+fn progress_is_available_without_xrange_permission() {
     let server = server();
     let streams = open(&server.url(), "no-range", 1);
     publish(&streams, "no-range", 0..1);

@@ -1,5 +1,4 @@
-//! Looking at messages whose bodies are kept apart (`ClaimCheck`): one sees them like others, page by page, and is told
-//! where they are gone.
+//! Inspection of messages with external payloads (`ClaimCheck`).
 
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use crate::{
     support::*,
 };
 
-/// The bodies are kept apart that are longer than this.
+/// Bodies above this size are stored externally.
 const INLINE: usize = 64 * 1024;
 
 /// Publishes a document of each of these sizes to the first partition.
@@ -21,7 +20,7 @@ fn publish_docs(streams: &Streams, topic: &str, sizes: &[usize]) -> Vec<StreamId
         .collect()
 }
 
-/// Every way to see the entries of a partition, the oldest first.
+/// Reads partition 0 through each inspection API, oldest entry first.
 fn every_look(admin: &Admin, topic: &str) -> [Vec<StoredEntry>; 4] {
     let entries = admin.entries(topic, 0);
     let mut recent = admin.recent(topic, 100).unwrap();
@@ -49,7 +48,7 @@ fn key_of(server: &PrivateServer, entry: &StoredEntry) -> String {
 }
 
 #[test]
-fn a_body_is_seen_wherever_it_lies_and_told_to_be_gone_where_it_is() {
+fn external_payload_is_fetched_or_reported_missing() {
     let server = server();
     for together in [true, false] {
         let topic = if together { "apart" } else { "apart-spread" };
@@ -80,34 +79,33 @@ fn a_body_is_seen_wherever_it_lies_and_told_to_be_gone_where_it_is() {
                 let here = !matches!(state, Some(PayloadState::Left(_)));
                 assert_eq!(entry.body(), here.then_some(body.as_bytes()), "{n}");
                 if n > 0 {
-                    // it is what the server has there
                     let key = key_of(&server, entry);
                     assert_eq!(server.command(&["GET", &key]).unwrap().text(), body);
                 }
             }
         }
-        // one by one, however large
+        // A single-entry lookup has no size limit.
         let one = |n: usize| admin.entry(topic, 0, ids[n]).unwrap().unwrap();
         for (n, bytes) in sizes.into_iter().enumerate() {
             assert_eq!(one(n).body(), Some(doc(n, bytes).as_bytes()), "{n}");
         }
         assert!(one(4).to_string().contains("body      3145735 bytes\n"));
 
-        // deleted, expired, another, of another type
+        // Four failure modes: deleted, expired, wrong length and wrong type.
         let keys: Vec<_> = (4..8).map(|n| key_of(&server, &one(n))).collect();
         server.command(&["DEL", &keys[0]]).unwrap();
         server.command(&["PEXPIRE", &keys[1], "1"]).unwrap();
         server.command(&["APPEND", &keys[2], "more"]).unwrap();
         server.command(&["DEL", &keys[3]]).unwrap();
         server.command(&["LPUSH", &keys[3], "x"]).unwrap();
-        expect("it to expire", || {
+        expect("the payload to expire", || {
             server.command(&["EXISTS", &keys[1]]).unwrap().int() == Some(0)
         });
         for (n, bytes) in sizes.into_iter().enumerate().skip(4) {
             let entry = one(n);
             let gone = Some(PayloadState::Gone(bytes));
             assert_eq!((entry.payload(), entry.body()), (gone, None), "{n}");
-            let told = format!("body      GONE: {bytes} bytes");
+            let told = format!("body      missing: {bytes} bytes");
             assert!(entry.to_string().contains(&told), "{entry}");
         }
         for entries in every_look(&admin, topic) {
@@ -122,7 +120,7 @@ fn a_body_is_seen_wherever_it_lies_and_told_to_be_gone_where_it_is() {
 }
 
 #[test]
-fn bodies_come_no_more_than_a_page_at_a_time_and_only_where_they_are_wanted() {
+fn payload_fetches_are_paged_and_optional() {
     const N: usize = 40;
     const PAGE: usize = 17 * MB;
     let server = server();
@@ -154,7 +152,7 @@ fn bodies_come_no_more_than_a_page_at_a_time_and_only_where_they_are_wanted() {
     assert_eq!(newest, ids[N - newest.len()..]);
     assert!((16..=17).contains(&newest.len()), "{}", newest.len());
 
-    // only those of a few of them
+    // Fetch only selected payloads.
     let before = calls(&server, "getrange");
     let heads = admin.without_payloads();
     let mut all = heads.recent("apart-many", 1000).unwrap();
@@ -171,13 +169,13 @@ fn bodies_come_no_more_than_a_page_at_a_time_and_only_where_they_are_wanted() {
     let page = heads.fetch_payloads(&mut all).unwrap();
     assert!((16..=17).contains(&page), "{page}");
     assert!(all[page - 1].body().is_some() && all[page].body().is_none());
-    // which one entry is asked for to see
+    // A single-entry lookup always fetches the payload.
     let one = heads.entry("apart-many", 0, ids[0]).unwrap().unwrap();
     assert_eq!(one.payload(), Some(PayloadState::Here));
 }
 
 #[test]
-fn who_may_not_read_bodies_is_told_what_to_grant_and_sees_the_rest() {
+fn entries_are_listed_without_getrange_permission() {
     let server = server();
     let streams = open_with(&server.url(), "apart-rights", apart());
     publish_docs(&streams, "apart-rights", &[MB]);

@@ -1,5 +1,4 @@
-//! Everything that needs a real server. Each test starts its own; the engine is chosen by
-//! `STREAMLANE_TEST_SERVER`.
+//! Integration tests. Each starts its own server; `STREAMLANE_TEST_SERVER` selects the binary.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

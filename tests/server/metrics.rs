@@ -1,4 +1,4 @@
-//! Everything that is measured is measured: each series is seen above 0, for a reason of its own.
+//! Drives every metric above zero, and checks series lifetime and label cardinality.
 
 #![allow(clippy::float_cmp)]
 
@@ -28,7 +28,7 @@ pub(crate) mod prometheus;
 
 const HOUR: Duration = Duration::from_hours(1);
 
-/// The highest value that each instrument had, whatever it was about.
+/// The maximum observed value of each instrument, across all labels.
 #[derive(Default)]
 struct Peaks(BTreeMap<&'static str, f64>);
 
@@ -51,7 +51,7 @@ impl Peaks {
         self.0.get(name).is_some_and(|peak| *peak > 0.0)
     }
 
-    /// Looks until each of these has been above 0.
+    /// Polls until each named instrument has been above zero.
     #[track_caller]
     fn until(&mut self, streams: &Streams, names: &[&str]) {
         let metrics = streams.metrics();
@@ -155,16 +155,16 @@ impl std::fmt::Display for LedgerDown {
 
 impl std::error::Error for LedgerDown {}
 
-/// Does what the body says.
+/// A handler whose action is selected by the message body.
 fn obey(m: &Message<'_>, go: &AtomicBool) -> HandlerResult {
     match m.body() {
         b"skip" => Err(LedgerDown)?,
         b"park" => Err(LedgerDown).or_dead_letter(),
         b"stop" => Err(LedgerDown).or_stop(),
-        b"panic" => panic!("as it was told"),
+        b"panic" => panic!("intentional panic"),
         b"block" if !go.load(SeqCst) => Err(LedgerDown).or_block(),
         b"wait" => {
-            expect("the signal", || go.load(SeqCst));
+            expect("the test to release the handler", || go.load(SeqCst));
             Ok(())
         }
         _ => Ok(()),
@@ -244,7 +244,7 @@ fn consuming(peaks: &mut Peaks) {
     ];
     peaks.until(&streams, &behind);
     publish_to(&streams, topic, own[0], &["block"]);
-    // it waits for the other call to end
+    // The second call waits for the in-flight permit.
     thread::sleep(SHORT);
     go.store(true, SeqCst);
     peaks.until(&streams, &["streams.backpressure.wait"]);
@@ -306,7 +306,7 @@ fn letters(peaks: &mut Peaks) {
     let letters = streams.admin().dead_letters(topic, "c");
     let all = letters.page(None, 10).unwrap().letters;
     assert_eq!(all.len(), 2);
-    // whole nodes of a stream go, of 100 entries
+    // Approximate trimming removes whole nodes of 100 entries.
     publish_to(&streams, "m-many", 0, &["park"; 250]);
     let many = streams.consumer("m-many").name("c").dead_letters(1, HOUR);
     let many = many.shared(|_| Err(LedgerDown).or_dead_letter());
@@ -354,7 +354,7 @@ fn queueing(peaks: &mut Peaks) {
     peaks.until(&streams, &["streams.retried", "streams.acked"]);
     let id = publish_to(&streams, topic, 0, &["wait"])[0].to_string();
     begun.wait_for(3);
-    // behind the one that is held, which is all there is of a batch
+    // These stay unread while the handler is blocked.
     publish_to(&streams, topic, 0, &["fine", "fine"]);
     let sampled = [
         "streams.pending",
@@ -381,7 +381,7 @@ fn losing(peaks: &mut Peaks) {
         consumer.stop();
         publish_to(&streams, topic, 0, &["3", "4", "5"]);
         if !counted {
-            // a peer moves it without counting
+            // Another implementation commits a position without an ordinal.
             let key = format!("re:p:{{{topic}}}:c");
             server
                 .command(&["HSET", &key, "0", &ids[1].to_string()])
@@ -404,7 +404,7 @@ fn losing(peaks: &mut Peaks) {
     let builder = streams.consumer("m-missing").name("c").block(SHORT);
     let builder = builder.shared(|_: &Message<'_>| Err(LedgerDown).or_block());
     let consumer = builder.start().unwrap();
-    expect("it to block", || {
+    expect("the lane to block", || {
         consumer.partitions()[0].state == LaneState::Blocked
     });
     publish_to(&streams, "m-missing", 0, &["1", "2", "3"]);
@@ -458,7 +458,7 @@ fn trimming(peaks: &mut Peaks) {
 }
 
 #[test]
-fn every_series_is_seen_above_0() {
+fn every_metric_becomes_nonzero() {
     let mut peaks = Peaks::default();
     publishing(&mut peaks);
     buffered(&mut peaks);
@@ -473,9 +473,9 @@ fn every_series_is_seen_above_0() {
     assert!(unseen.is_empty(), "{unseen:?}");
 }
 
-/// A gauge that only the worker sets stays at its last value when the worker does not come back.
+/// The gauge must be computed at scrape time, because a stuck lane cannot update it.
 #[test]
-fn r79_a_gauge_is_not_frozen_by_a_handler_that_does_not_come_back() {
+fn busy_gauge_grows_while_handler_is_stuck() {
     let server = server();
     let topic = "m-frozen";
     let streams = open(&server.url(), topic, 2);
@@ -497,14 +497,15 @@ fn r79_a_gauge_is_not_frozen_by_a_handler_that_does_not_come_back() {
     let busy = |partition: &str| of("streams.handler.busy_ms", partition).unwrap();
     expect("the call", || busy("0") > 0.0);
     let first = busy("0");
-    expect("it to grow by itself", || busy("0") > first);
+    expect("the gauge to grow", || busy("0") > first);
     expect("the stop", || of("streams.stopped", "1") == Some(1.0));
     assert_eq!((busy("1"), of("streams.stopped", "0")), (0.0, Some(0.0)));
     drop(over);
     expect("the call to end", || busy("0") == 0.0);
     assert_eq!(of("streams.consumed", "0"), Some(1.0));
     consumer.stop();
-    // what has ended as it was told has nothing more to say; what its policy stopped goes with the handle
+    // A normal stop removes a lane's series. A lane stopped by an error keeps them until the handle
+    // is dropped.
     assert_eq!(
         (of("streams.consumed", "0"), of("streams.stopped", "0")),
         (None, None)
@@ -515,9 +516,8 @@ fn r79_a_gauge_is_not_frozen_by_a_handler_that_does_not_come_back() {
     assert!(values(&streams, "streams.in_flight").is_empty());
 }
 
-/// A partition that goes to another instance takes its series with it, and comes back with new ones.
 #[test]
-fn r79_the_series_of_a_released_partition_are_gone() {
+fn released_partition_has_no_series() {
     let server = server();
     let topic = "m-released";
     let join = |pod: &str| {
@@ -533,7 +533,9 @@ fn r79_the_series_of_a_released_partition_are_gone() {
         all.map(|labels| labels[1].clone()).collect()
     };
     let first = join("m-first");
-    expect("both", || partitions(&first.0) == ["0", "1"]);
+    expect("series for both partitions", || {
+        partitions(&first.0) == ["0", "1"]
+    });
     let batches = |streams: &Streams| {
         let text = streams.metrics().to_prometheus();
         let families = prometheus::parse(&text).unwrap();
@@ -548,17 +550,23 @@ fn r79_the_series_of_a_released_partition_are_gone() {
     publish_to(&first.0, topic, 1, &["a"]);
     expect("both messages", || batches(&first.0) == 2.0);
     let second = join("m-second");
-    expect("one each", || {
+    expect("one partition per instance", || {
         partitions(&first.0).len() == 1 && partitions(&second.0).len() == 1
     });
     assert_ne!(partitions(&first.0), partitions(&second.0));
-    assert_eq!(batches(&first.0), 2.0, "what is told of all goes on");
+    assert_eq!(
+        batches(&first.0),
+        2.0,
+        "consumer-level series survive a rebalance"
+    );
     drop(second);
-    expect("both again", || partitions(&first.0) == ["0", "1"]);
+    expect("series for both partitions", || {
+        partitions(&first.0) == ["0", "1"]
+    });
     assert_eq!(batches(&first.0), 2.0);
 }
 
-/// Gives each consumer members that it has never heard of: those of another language, and those of its group.
+/// Adds 1000 fake members to the ownership hash and to the consumer group.
 const MEMBERS: &str = "
 for n = 1, 1000 do
   local id = string.format('00000000-0000-0000-0000-%012d', n)
@@ -567,9 +575,8 @@ for n = 1, 1000 do
   for p = 3, 4 do redis.call('XGROUP', 'CREATECONSUMER', KEYS[p], 'q', 'member-' .. n) end
 end";
 
-/// However much goes on, there are as many series as there are topics, partitions and consumers for.
 #[test]
-fn r82_labels_are_bounded_whatever_keys_members_and_topics_there_are() {
+fn label_cardinality_is_bounded() {
     let server = server();
     let topic = "m-labels";
     let settings = settings(&server.url(), topic, 2).topic_refresh(ms(50));
@@ -586,7 +593,7 @@ fn r82_labels_are_bounded_whatever_keys_members_and_topics_there_are() {
     let ordered = ordered.shared(handle).start().unwrap();
     let queue = worker(&streams, topic).name("q").shared(handle);
     let queue = queue.start().unwrap();
-    // which of them each instrument has depends on what is known just now
+    // Compare label sets only, because some instruments appear only while their value is known.
     let labels = || {
         let text = streams.metrics().to_prometheus();
         let families = prometheus::parse(&text).unwrap_or_else(|e| panic!("{e}: {text}"));
@@ -630,7 +637,7 @@ fn r82_labels_are_bounded_whatever_keys_members_and_topics_there_are() {
     let known = || streams.ownership().iter().map(|o| o.members.len()).max();
     expect("the members to be seen", || known() > Some(1000));
     assert_eq!(labels(), before);
-    // consumers that come and go leave nothing behind
+    // Dropped consumers leave no series.
     for n in 0..20 {
         let name = format!("passing-{n}");
         let passing = streams.consumer(topic).name(&*name).max_partitions(1);
@@ -649,7 +656,9 @@ fn r82_labels_are_bounded_whatever_keys_members_and_topics_there_are() {
     assert_eq!(others.len(), 200 * 3, "two partitions each, and the topic");
     let drop_them = "for _, key in ipairs(redis.call('KEYS', '*{dropped-*}*')) do redis.call('UNLINK', key) end";
     server.command(&["EVAL", drop_them, "0"]).unwrap();
-    expect("them to be forgotten", || labels() == before);
+    expect("the series of deleted topics to be removed", || {
+        labels() == before
+    });
     drop((ordered, queue));
     let left = streams.metrics().to_prometheus();
     assert!(!left.contains("consumer="), "{left}");
@@ -660,7 +669,7 @@ fn text(m: &Message<'_>) -> String {
 }
 
 #[test]
-fn metrics_outlive_what_they_are_about_and_keep_nothing_alive() {
+fn metrics_handle_does_not_keep_streams_alive() {
     let server = server();
     let streams = open(&server.url(), "m-ends", 1);
     streams

@@ -1,4 +1,4 @@
-//! Looking at a topic that holds a lot: nobody is held up, at the server or here.
+//! Admin operations on a large topic use bounded memory and no slow commands.
 
 use std::{collections::BTreeSet, env, fs, time::Duration};
 
@@ -13,14 +13,13 @@ const MILLION: u64 = 1_000_000;
 const LETTERS: u64 = 100_000;
 const PENDING: u64 = 100_000;
 const STREAM: &str = "re:s:{million}:0";
-/// Where a process finds the server that it looks at.
+/// Environment variable with the server URL.
 const SERVER: &str = "STREAMLANE_MILLION_SERVER";
-/// More is slow, in microseconds.
+/// `SLOWLOG` threshold in microseconds.
 const SLOW: &str = "50000";
-/// What looking may cost in memory, in KiB: what there is of each kind takes several times as much.
+/// Memory limit in KiB. Loading any one data set completely would exceed it several times.
 const MOST: u64 = 16 * 1024;
 
-/// The ids that the entries have.
 fn id(n: u64) -> StreamId {
     StreamId::new(1_700_000_000_000 + n, 0)
 }
@@ -30,7 +29,7 @@ fn make(admin: &Admin, topic: &str) {
     admin.create(topic, settings).unwrap();
 }
 
-/// Runs a script so many times, which is told how often it ran before.
+/// Runs a script repeatedly, passing the iteration number as `ARGV[1]`.
 fn run(server: &PrivateServer, times: u64, script: &str, key: &str) {
     for n in 0..times {
         let script = ["EVAL", script, "1", key, &n.to_string()];
@@ -38,7 +37,7 @@ fn run(server: &PrivateServer, times: u64, script: &str, key: &str) {
     }
 }
 
-/// A million entries, a hundred thousand of them pending in a group, and as many dead letters of a consumer.
+/// Creates 1,000,000 entries, 100,000 pending entries and 100,000 dead letters.
 fn fill(server: &PrivateServer) {
     let streams = open(&server.url(), "million", 1);
     make(&streams.admin(), "million");
@@ -59,19 +58,19 @@ fn fill(server: &PrivateServer) {
     let consumer = consumer.start().unwrap();
     publish(&streams, "million", 0..1);
     consumer.drain(PATIENCE).unwrap();
-    // one a millisecond
+    // Copy the dead letter at 1 ms intervals.
     let copy = "local letter = redis.call('XRANGE', KEYS[1], '-', '+', 'COUNT', 1)[1]
     for n = 1, 10000 do
         local ms = string.match(letter[1], '^%d+') + ARGV[1] * 1e4 + n
         redis.call('XADD', KEYS[1], string.format('%.0f-0', ms), unpack(letter[2]))
     end";
     run(server, LETTERS / 10_000, copy, "re:d:{million}:o");
-    // and keys of others
+    // Unrelated keys for SCAN to skip.
     let others = ["DEBUG", "POPULATE", "20000", "re:x:{other}:"];
     server.command(&others).unwrap();
 }
 
-/// Looks at all there is about the topic, replays some of it, and deletes another one.
+/// Runs the inspection calls, replays some dead letters and deletes a second topic.
 fn look(admin: &Admin) {
     let d = admin.describe("million").unwrap().unwrap();
     assert!(d.entries() > MILLION && d.partitions[0].groups == 1);
@@ -104,7 +103,11 @@ fn look(admin: &Admin) {
     }
     let late = page.letters[0].id.timestamp() + Duration::from_secs(80);
     let others = letters.since(late).partition(1);
-    assert_eq!(others.count().unwrap(), 0, "each of 20 000 is looked at");
+    assert_eq!(
+        others.count().unwrap(),
+        0,
+        "none of the 20,000 scanned dead letters matches"
+    );
 
     assert_eq!(admin.recent("million", 1000).unwrap().len(), 1000);
     let middle = admin.entries("million", 0).since(id(MILLION / 2));
@@ -129,7 +132,7 @@ fn look(admin: &Admin) {
     delete.apply().unwrap();
 }
 
-/// The most memory that this process has had, in KiB.
+/// Returns the peak resident memory in KiB.
 fn peak() -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find_map(|l| l.strip_prefix("VmHWM:"));
@@ -137,7 +140,7 @@ fn peak() -> u64 {
     n.unwrap().parse().unwrap()
 }
 
-/// No test: the way in of a process that looks, and measures itself.
+/// Entry point of the child process.
 #[test]
 fn entry() {
     let Ok(url) = env::var(SERVER) else { return };
@@ -146,18 +149,17 @@ fn entry() {
     let before = peak();
     look(&admin);
     let took = peak() - before;
-    assert!(took < MOST, "{took} KiB, and {before} before");
+    assert!(took < MOST, "grew by {took} KiB from {before} KiB");
 }
 
-/// Whatever is looked at, the server is never held up, and nothing is read in one go.
 #[test]
-fn r83_a_million_entries_are_looked_at_without_holding_anybody_up() {
+fn million_entry_topic_is_inspected_without_slow_commands() {
     let server = server();
     fill(&server);
     let slow = ["CONFIG", "SET", "slowlog-log-slower-than", SLOW];
     server.command(&slow).unwrap();
     let admin = Streams::connect(server.url()).unwrap().admin();
-    // The server counts the time that the machine gave to others, too: what is slow is so every time.
+    // SLOWLOG measures wall time, so fail only on commands that are slow in every round.
     let mut always: Option<BTreeSet<String>> = None;
     for _ in 0..4 {
         make(&admin, "short-lived");

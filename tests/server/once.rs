@@ -1,4 +1,4 @@
-//! Publishing under a dedupe id: one entry however often it is sent, and the truth about which.
+//! Publishing with a dedupe ID stores one entry, however often the call is repeated.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
@@ -24,7 +24,7 @@ fn text(server: &PrivateServer, command: &[&str]) -> String {
     server.command(command).unwrap().text()
 }
 
-/// How many calls of a command the server counted, and how many of them it refused.
+/// Returns a command's total and failed call counts.
 fn calls(server: &PrivateServer, name: &str) -> (u64, u64) {
     let stats = text(server, &["INFO", "commandstats"]);
     let line = stats
@@ -46,7 +46,7 @@ fn bodies(server: &PrivateServer, topic: &str, partition: u32) -> Vec<String> {
 }
 
 #[test]
-fn the_second_call_stores_nothing_and_learns_the_first_id() {
+fn duplicate_publish_returns_first_id() {
     let server = server();
     let streams = open(&server.url(), "orders", 2);
     let publisher = streams.publisher("orders").unwrap();
@@ -85,7 +85,7 @@ fn the_second_call_stores_nothing_and_learns_the_first_id() {
         (&all[0].0, &all[1].0),
         (&first.id.to_string(), &plain.to_string())
     );
-    assert_eq!(all[0].1, all[1].1, "the entry is that of a plain publish");
+    assert_eq!(all[0].1, all[1].1, "the entry should match a plain publish");
     let marker = "re:once:{orders}:id";
     assert_eq!(text(&server, &["GET", marker]), first.id.to_string());
     let left = server.command(&["PTTL", marker]).unwrap().int().unwrap();
@@ -99,9 +99,9 @@ fn the_second_call_stores_nothing_and_learns_the_first_id() {
     assert_eq!(counted, (2, 3, 0));
 }
 
-/// The hash that names the script is that of the script: after one call in full none is needed.
+/// Also verifies the hard-coded script hash.
 #[test]
-fn the_script_is_sent_once_and_again_when_the_server_forgets_it() {
+fn script_is_sent_only_after_noscript() {
     let server = server();
     let publisher = open(&server.url(), "orders", 1)
         .publisher("orders")
@@ -122,7 +122,7 @@ fn the_script_is_sent_once_and_again_when_the_server_forgets_it() {
     assert_eq!(
         calls(&server, "evalsha").1,
         1,
-        "the first was not known yet"
+        "only the first call gets NOSCRIPT"
     );
     text(&server, &["SCRIPT", "FLUSH"]);
     (5..10).for_each(publish);
@@ -135,7 +135,7 @@ fn the_script_is_sent_once_and_again_when_the_server_forgets_it() {
 }
 
 #[test]
-fn without_a_key_the_dedupe_id_says_where() {
+fn keyless_message_is_routed_by_dedupe_id() {
     let server = server();
     for (topic, together) in [("together", true), ("spread", false)] {
         let layout = TopicSettings::default()
@@ -143,7 +143,7 @@ fn without_a_key_the_dedupe_id_says_where() {
             .co_locate_partitions(together);
         let settings = settings(&server.url(), topic, 4).with_topic(topic, layout);
         let streams = Streams::open(settings).unwrap();
-        // Each has a round robin of its own.
+        // Round-robin routing would send the repeats to different partitions.
         for _ in 0..3 {
             let publisher = streams.publisher(topic).unwrap();
             for n in 0..20 {
@@ -183,18 +183,22 @@ fn without_a_key_the_dedupe_id_says_where() {
                 assert_eq!(tag, topic);
             } else {
                 let range = server.command(&["XRANGE", &tag, &id, &id]).unwrap();
-                assert_eq!(range.items().len(), 1, "{marker:?} lies beside its stream");
+                assert_eq!(
+                    range.items().len(),
+                    1,
+                    "{marker:?} should share its stream's hash tag"
+                );
             }
         }
     }
 }
 
 #[test]
-fn a_resend_after_a_lost_answer_appends_once() {
+fn resend_after_lost_reply_appends_once() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let publisher = open(&relay.url(), "orders", 1).publisher("orders").unwrap();
-    // Over the connection that such messages take, too.
+    // Open the batch connection, which dedupe publishes also use.
     publisher
         .publish_batch(&[Outgoing::new("T", "first").key("k")])
         .remove(0)
@@ -203,7 +207,7 @@ fn a_resend_after_a_lost_answer_appends_once() {
     let once = |p: &Publisher| p.message("T", "lost").key("k").dedupe("id", HOUR).publish();
     let other = publisher.clone();
     let lost = thread::spawn(move || once(&other));
-    // Script and entry: the first try by hash alone stores nothing, and its answer is swallowed, too.
+    // The first EVALSHA fails with NOSCRIPT, and that reply is lost.
     expect("the script to be tried", || {
         calls(&server, "evalsha").0 == 1
     });
@@ -212,7 +216,7 @@ fn a_resend_after_a_lost_answer_appends_once() {
     assert_eq!(e.outcome(), Outcome::Unknown, "{e}");
     assert!(
         !once(&publisher).unwrap().repeated,
-        "the server did not know the script"
+        "the NOSCRIPT attempt stored nothing"
     );
 
     relay.fault_existing(Way::Replies, Fault::Swallow);
@@ -244,7 +248,7 @@ fn a_resend_after_a_lost_answer_appends_once() {
 }
 
 #[test]
-fn the_marker_does_not_look_at_the_entry_and_ends_with_its_time() {
+fn marker_outlives_deleted_entry_until_ttl() {
     let server = server();
     let publisher = open(&server.url(), "orders", 1)
         .publisher("orders")
@@ -263,11 +267,11 @@ fn the_marker_does_not_look_at_the_entry_and_ends_with_its_time() {
     assert_eq!(
         (again.id, again.repeated),
         (first.id, true),
-        "already published as"
+        "the deleted entry's ID is returned"
     );
     assert_eq!(length(&server, "orders", 0), 0);
     text(&server, &["PEXPIRE", "re:once:{orders}:id", "1"]);
-    expect("the marker to go", || {
+    expect("the marker to expire", || {
         server
             .command(&["EXISTS", "re:once:{orders}:id"])
             .unwrap()
@@ -280,7 +284,7 @@ fn the_marker_does_not_look_at_the_entry_and_ends_with_its_time() {
 }
 
 #[test]
-fn a_batch_tells_of_each_message_whether_it_was_stored_before() {
+fn batch_reports_duplicates_per_message() {
     let server = server();
     let publisher = open(&server.url(), "orders", 1)
         .publisher("orders")
@@ -313,7 +317,7 @@ fn a_batch_tells_of_each_message_whether_it_was_stored_before() {
     assert_eq!(results[1].id, before.id);
     assert_eq!(results[3].id, results[2].id);
     assert_eq!(bodies(&server, "orders", 0), ["a", "plain", "b", "c"]);
-    // More than one piece, and every message again.
+    // Publish a multi-chunk batch twice.
     let ids: Vec<_> = (0..1500).map(|n| n.to_string()).collect();
     let many: Vec<_> = ids
         .iter()
@@ -331,7 +335,7 @@ fn a_batch_tells_of_each_message_whether_it_was_stored_before() {
 }
 
 #[test]
-fn ids_are_any_bytes_within_bounds() {
+fn dedupe_id_is_binary_safe_and_validated() {
     let stub = Stub::start(|_, _| Answer::Usual).unwrap();
     let publisher = open(&stub.url(), "orders", 1).publisher("orders").unwrap();
     let once = |id: &[u8], ttl| {
@@ -348,7 +352,11 @@ fn ids_are_any_bytes_within_bounds() {
     for ttl in [Duration::ZERO, Duration::from_micros(999), Duration::MAX] {
         assert!(once(b"id", ttl).contains("1 ms"), "{ttl:?}");
     }
-    assert_eq!(stub.count("HMGET"), 0, "asked for what could never go");
+    assert_eq!(
+        stub.count("HMGET"),
+        0,
+        "invalid messages must not reach the server"
+    );
 
     let server = server();
     let publisher = open(&server.url(), "orders", 1)
@@ -368,9 +376,9 @@ fn ids_are_any_bytes_within_bounds() {
     assert_eq!(length(&server, "orders", 0), 5);
 }
 
-/// Rather than being stored twice without a word.
+/// Ignoring the dedupe ID would silently allow duplicates.
 #[test]
-fn queues_and_transactions_refuse_what_is_to_be_stored_once() {
+fn buffered_and_transactional_apis_reject_dedupe_id() {
     let server = server();
     let streams = open(&server.url(), "orders", 1);
     let outbox = streams.outbox("orders").unwrap();
@@ -394,7 +402,7 @@ fn queues_and_transactions_refuse_what_is_to_be_stored_once() {
 }
 
 #[test]
-fn a_publish_and_a_claim_of_one_id_are_two_things() {
+fn dedupe_ids_and_idempotency_ids_are_independent() {
     let server = server();
     let streams = open(&server.url(), "orders", 1);
     let publisher = streams.publisher("orders").unwrap();
@@ -411,7 +419,7 @@ fn a_publish_and_a_claim_of_one_id_are_two_things() {
     assert!(!claims.try_begin("id", HOUR).unwrap());
 }
 
-/// A user who may do everything but this, over a connection of their own.
+/// Connects as an ACL user with all permissions, modified by the rules in `commands`.
 fn user_without(server: &PrivateServer, commands: &str) -> Streams {
     let mut rules = vec![
         "ACL", "SETUSER", "u", "reset", "on", ">p", "~*", "&*", "+@all",
@@ -423,7 +431,7 @@ fn user_without(server: &PrivateServer, commands: &str) -> Streams {
 }
 
 #[test]
-fn where_scripts_are_forbidden_the_error_says_what_to_grant_and_nothing_is_stored() {
+fn acl_denial_stores_nothing_and_lists_required_permissions() {
     let server = server();
     publish(&open(&server.url(), "orders", 1), "orders", 0..1);
     for forbidden in ["-eval -evalsha", "-set", "-get", "-xadd"] {
@@ -466,7 +474,7 @@ fn where_scripts_are_forbidden_the_error_says_what_to_grant_and_nothing_is_store
         .unwrap_err();
     assert!(e.to_string().contains("~re:once:*"), "{e}");
     publisher.publish("", "T", "B").unwrap();
-    // None of it is remembered.
+    // The failed attempts left no marker.
     let publisher = open(&server.url(), "orders", 1)
         .publisher("orders")
         .unwrap();
@@ -481,14 +489,14 @@ fn where_scripts_are_forbidden_the_error_says_what_to_grant_and_nothing_is_store
 }
 
 #[test]
-fn what_the_server_refused_can_be_published_later_under_the_same_id() {
+fn rejected_publish_can_be_retried_with_same_dedupe_id() {
     let server = server();
     let publisher = open(&server.url(), "orders", 1)
         .publisher("orders")
         .unwrap();
     publisher.publish("", "T", "first").unwrap();
     let once = |id: &str| publisher.message("T", "B").dedupe(id, HOUR).publish();
-    // Known to the server, so that it is the script itself which is refused.
+    // Cache the script so that the next error is OOM, not NOSCRIPT.
     once("before").unwrap();
     text(&server, &["CONFIG", "SET", "maxmemory", "1"]);
     for _ in 0..2 {
@@ -531,7 +539,7 @@ fn what_the_server_refused_can_be_published_later_under_the_same_id() {
 }
 
 #[test]
-fn a_marker_of_somebody_else_is_told_and_left_alone() {
+fn invalid_marker_is_reported_and_not_overwritten() {
     let server = server();
     let publisher = open(&server.url(), "orders", 1)
         .publisher("orders")
@@ -553,7 +561,7 @@ fn a_marker_of_somebody_else_is_told_and_left_alone() {
 }
 
 #[test]
-fn ids_are_left_to_the_server() {
+fn entry_ids_are_server_generated() {
     let stub = answering(|_| Answer::Reply(Reply::bulk("1-0")));
     let publisher = open(&stub.url(), "orders", 1).publisher("orders").unwrap();
     publisher.publish("k", "T", "B").unwrap();
@@ -589,9 +597,8 @@ fn ids_are_left_to_the_server() {
     assert_eq!(n, 3);
 }
 
-/// Whatever dies, whoever publishes until told that it is stored has stored one message.
 #[test]
-fn a_server_killed_again_and_again_ends_up_with_one_of_each() {
+fn retries_across_server_kills_store_one_copy() {
     const EACH: u32 = 120;
     listen_to_the_log();
     let builder = PrivateServer::builder().aof(Aof::Always);

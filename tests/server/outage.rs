@@ -1,4 +1,4 @@
-//! Servers that crash, hang, load their data or change their role.
+//! Recovery from servers that crash, hang, load their data set or become replicas.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
@@ -15,7 +15,7 @@ use streamlane::{
 
 use crate::{sockets::ms, support::*};
 
-/// How soon after the server answers again everything has to work.
+/// Documented time limit for recovery once the server is reachable.
 const RESUME: Duration = Duration::from_secs(5);
 
 fn durable() -> PrivateServer {
@@ -24,8 +24,8 @@ fn durable() -> PrivateServer {
     server.start().unwrap()
 }
 
-/// Publishes one message to each partition, trying until it is stored, and waits until all are handled:
-/// within the time a lane has to come back, counted from `up`.
+/// Asserts that each partition processes a new message within the recovery limit, counted from
+/// `up`.
 #[track_caller]
 fn resumes(publisher: &Publisher, partitions: u32, seen: &Seen<String>, tag: &str, up: Instant) {
     for p in 0..partitions {
@@ -43,7 +43,7 @@ fn resumes(publisher: &Publisher, partitions: u32, seen: &Seen<String>, tag: &st
 }
 
 #[test]
-fn every_lane_reads_on_after_a_crash_whatever_it_was_doing_then() {
+fn lanes_resume_after_crash_in_any_state() {
     let server = durable();
     let streams = open(&server.url(), "crash", 4);
     let (seen, entered) = (Seen::default(), Seen::default());
@@ -69,7 +69,7 @@ fn every_lane_reads_on_after_a_crash_whatever_it_was_doing_then() {
     let mut stored = 0;
     for round in 0..5 {
         match round {
-            // lanes wait in a read
+            // Crash during a blocking read.
             0 => {}
             1 => {
                 publisher.publish("k", "T", "slow").unwrap();
@@ -77,20 +77,20 @@ fn every_lane_reads_on_after_a_crash_whatever_it_was_doing_then() {
                     entered.all().contains(&"slow".into())
                 });
             }
-            // positions are being stored
+            // Crash during position commits.
             2 => {
                 for _ in 0..200 {
                     publisher.publish("", "T", "many").unwrap();
                     stored += 1;
                 }
             }
-            // lanes back off, and the server that comes back goes away again
+            // Crash again during the reconnect backoff.
             3 => {
                 server.kill();
                 expect("the outage to be seen", || down(&streams));
                 server.restart().unwrap();
             }
-            // longer than a read waits
+            // Stay down for longer than the read timeout.
             _ => {
                 server.kill();
                 thread::sleep(ms(1500));
@@ -105,7 +105,7 @@ fn every_lane_reads_on_after_a_crash_whatever_it_was_doing_then() {
     assert_eq!(lane_threads("crash").0, 4);
     consumer.drain(PATIENCE).unwrap();
     let seen = seen.all();
-    // what was handled after the last flush may be handled again
+    // Messages processed since the last flush may be redelivered.
     assert!(seen.iter().filter(|b| *b == "many").count() >= stored);
     assert!(seen.contains(&"slow".into()));
     assert_eq!(
@@ -119,11 +119,11 @@ fn every_lane_reads_on_after_a_crash_whatever_it_was_doing_then() {
 }
 
 #[test]
-fn a_long_outage_is_quiet_cheap_and_over_at_once() {
+fn long_outage_limits_logs_cpu_and_reconnects() {
     let server = durable();
     let relay = Relay::to(&server).unwrap();
     let place = relay.addr().to_string();
-    // ports are used again
+    // An earlier test may have logged the same port.
     let of_others = logged(&[&place]).len();
     let settings = settings(&relay.url(), "long", 16).publish_timeout(ms(300));
     let streams = Streams::open(settings).unwrap();
@@ -156,7 +156,7 @@ fn a_long_outage_is_quiet_cheap_and_over_at_once() {
         let (dials, took) = (relay.accepted() - dials, began.elapsed());
         let (threads_now, used_now) = lane_threads("long");
         drop(end);
-        // one for the connections that were lost, then one a second
+        // One immediate reconnect, then one per second.
         assert!(
             (4..=took.as_secs() + 2).contains(&dials),
             "{dials} in {took:?}"
@@ -178,23 +178,23 @@ fn a_long_outage_is_quiet_cheap_and_over_at_once() {
     let mut lines = logged(&[&place]).split_off(of_others);
     lines.retain(|l| !l.starts_with("DEBUG"));
     for p in 0..16 {
-        let of = format!("long[{p}]/");
+        let of = format!("topic=long partition={p} ");
         let n = lines.iter().filter(|l| l.contains(&of)).count();
         assert!(n <= 1, "{n} lines of partition {p}");
     }
-    // besides: the address in use, the outage, the positions, the claims
+    // Four more lines: server address, outage, positions and leases.
     assert!(lines.len() <= 16 + 4, "{lines:#?}");
     assert!(streams.health().description.contains(&place));
 
     server.restart().unwrap();
     resumes(&publisher, 16, &seen, "after", Instant::now());
     let mut told = logged(&[&place]).split_off(of_others);
-    told.retain(|l| l.contains("answers again after"));
+    told.retain(|l| l.contains("event=server_reconnected"));
     assert_eq!(told.len(), 1, "{told:?}");
 }
 
 #[test]
-fn health_tells_an_outage_in_time_and_its_end_whether_one_reads_or_publishes() {
+fn health_reports_outage_for_consumers_and_publishers() {
     let server = durable();
     let (block, slack) = (ms(500), ms(500));
     let reads = open(&server.url(), "health", 2);
@@ -203,8 +203,8 @@ fn health_tells_an_outage_in_time_and_its_end_whether_one_reads_or_publishes() {
         .start()
         .unwrap();
     running(&consumer);
-    // another address of the same server, so that one does not see what the other finds out; what tells
-    // is the call without an answer, for the dial after it takes as long again
+    // Use a second address so that the two clients share no circuit breaker. The publish timeout
+    // itself must mark the outage, since a failed reconnect would take twice as long.
     let url = format!("redis://127.0.0.1:{}", server.port());
     let settings = settings(&url, "health", 2).publish_timeout(ms(1100));
     let writes = Streams::open(settings).unwrap();
@@ -238,7 +238,7 @@ fn health_tells_an_outage_in_time_and_its_end_whether_one_reads_or_publishes() {
                 assert!(!health.description.is_empty());
             }
             let all = |state| consumer.partitions().iter().all(|p| p.state == state);
-            expect("each lane to say so", || all(LaneState::Disconnected));
+            expect("all lanes to disconnect", || all(LaneState::Disconnected));
             match kind {
                 "hangs" => server.resume().unwrap(),
                 _ => server.restart().unwrap(),
@@ -253,7 +253,7 @@ fn health_tells_an_outage_in_time_and_its_end_whether_one_reads_or_publishes() {
 }
 
 #[test]
-fn a_publisher_waits_out_a_short_outage_within_its_deadline() {
+fn publish_survives_outage_shorter_than_timeout() {
     let server = durable();
     let streams = open(&server.url(), "short", 1);
     let publisher = streams.publisher("short").unwrap();
@@ -272,7 +272,7 @@ fn a_publisher_waits_out_a_short_outage_within_its_deadline() {
 }
 
 #[test]
-fn a_server_that_loads_its_data_is_waited_for_at_start_and_later() {
+fn clients_wait_for_loading_server() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let streams = open(&relay.url(), "loading", 2);
@@ -288,7 +288,7 @@ fn a_server_that_loads_its_data_is_waited_for_at_start_and_later() {
     server.restart_with(&[slowly, events].concat()).unwrap();
     let (began, dials) = (Instant::now(), relay.accepted());
 
-    expect("health to say what the server does", || {
+    expect("health to report LOADING", || {
         let health = streams.health();
         health.rule == Rule::ConnectionDown && health.description.contains("LOADING")
     });
@@ -305,16 +305,16 @@ fn a_server_that_loads_its_data_is_waited_for_at_start_and_later() {
         )
     );
     assert!(
-        e.is_retryable() && e.to_string().contains("reading its data"),
+        e.is_retryable() && e.to_string().contains("loading its data"),
         "{e}"
     );
     thread::scope(|s| {
         let loaded = s.spawn(|| {
             let loading = || server.command(&["PING"]).is_err();
-            assert!(loading(), "it was loaded too soon to prove anything");
+            assert!(loading(), "loading finished too early for this test");
             expect("the data to be loaded", || !loading());
             let (dials, took) = (relay.accepted() - dials, began.elapsed());
-            // one for each connection that was lost, all of them when it is over, else one a second
+            // One per lost connection, one per connection on recovery, and one per second between.
             assert!(dials <= 3 + 4 + took.as_secs(), "{dials} in {took:?}");
             Instant::now()
         });
@@ -333,13 +333,13 @@ fn a_server_that_loads_its_data_is_waited_for_at_start_and_later() {
         }
     });
     for p in 0..2 {
-        let lines = warned(&format!("loading[{p}]/early"));
+        let lines = warned(&format!("topic=loading partition={p} consumer=early"));
         assert!(lines.len() <= 1, "{lines:?}");
     }
 }
 
 #[test]
-fn a_change_of_role_and_back_is_lived_through_quietly() {
+fn temporary_demotion_causes_no_busy_loop_or_log_flood() {
     let server = server();
     let settings = settings(&server.url(), "role", 2).publish_timeout(ms(300));
     let streams = Streams::open(settings).unwrap();
@@ -373,19 +373,19 @@ fn a_change_of_role_and_back_is_lived_through_quietly() {
             "{e}"
         );
     }
-    expect("the lanes to have noticed", || {
+    expect("health to report the outage", || {
         streams.health().rule == Rule::ConnectionDown
     });
     server.command(&["REPLICAOF", "NO", "ONE"]).unwrap();
     resumes(&publisher, 2, &seen, "back", Instant::now());
     assert!(!seen.all().contains(&"refused".into()));
     for p in 0..2 {
-        let lines = warned(&format!("role[{p}]/"));
+        let lines = warned(&format!("topic=role partition={p} "));
         assert!(lines.len() <= 1, "{lines:?}");
     }
 }
 
-/// The sockets of this process to a local port that the other side has closed and we have not.
+/// Counts the sockets to `port` that are in `CLOSE_WAIT`.
 fn left_behind(port: u16) -> usize {
     let table = fs::read_to_string("/proc/self/net/tcp").unwrap();
     let (to, close_wait) = (format!(":{port:04X}"), "08");
@@ -398,7 +398,7 @@ fn left_behind(port: u16) -> usize {
 }
 
 #[test]
-fn many_cuts_leave_no_socket_and_no_thread_behind() {
+fn repeated_disconnects_leak_no_sockets_or_threads() {
     let server = server();
     let streams = open(&server.tcp_url(), "glitch", 4);
     let seen = Seen::default();
@@ -409,27 +409,27 @@ fn many_cuts_leave_no_socket_and_no_thread_behind() {
     let publisher = streams.publisher("glitch").unwrap();
     publisher.publish("", "T", "first").unwrap();
     let all = || connections(&server, "glitch").len();
-    // four lanes, the positions, the claims, the publisher
-    expect("everybody to be connected", || all() == 7);
-    running(&consumer); // a lane that is cut off before that says something else
+    // Four lanes, the flusher, the lease thread and the publisher.
+    expect("all seven connections", || all() == 7);
+    running(&consumer); // A disconnect during startup logs a different message.
     for _ in 0..60 {
         server
             .command(&["CLIENT", "KILL", "TYPE", "normal"])
             .unwrap();
-        expect("publishing to go on", || {
+        expect("publishing to resume", || {
             publisher.publish("", "T", "more").is_ok()
         });
     }
     resumes(&publisher, 4, &seen, "after", Instant::now());
-    expect("everybody to be connected again", || all() == 7);
+    expect("all seven connections", || all() == 7);
     assert_eq!(lane_threads("glitch").0, 4);
     let read = "read on re:s:{glitch}:0 at 127.0.0.1:";
-    for line in warned("glitch[0]/") {
+    for line in warned("topic=glitch partition=0 ") {
         assert!(line.contains(read) && !line.contains("applied"), "{line}");
     }
     expect("no dead socket", || left_behind(server.port()) == 0);
     for p in 0..4 {
-        let lines = warned(&format!("glitch[{p}]/"));
+        let lines = warned(&format!("topic=glitch partition={p} "));
         assert!(lines.len() <= 1, "{lines:?}");
     }
     consumer.stop();

@@ -1,4 +1,4 @@
-//! State and messages in one transaction: both or neither, and what a caller knows when it fails.
+//! Outbox transactions: conditions, isolation and the outcome reported after each failure.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
@@ -53,7 +53,7 @@ fn refused(commit: Result<Commit>, kind: ErrorKind, outcome: Outcome) -> Error {
     e
 }
 
-/// That nothing of [`set_version`] is on the server.
+/// Asserts that [`set_version`] had no effect.
 #[track_caller]
 fn nothing(server: &PrivateServer) {
     assert_eq!(text(server, &["EXISTS", STATE]), "0");
@@ -61,7 +61,7 @@ fn nothing(server: &PrivateServer) {
 }
 
 #[test]
-fn state_and_messages_are_changed_together_and_answered_in_order() {
+fn commit_applies_commands_and_messages_and_returns_replies() {
     let server = server();
     let streams = open(&server.url(), "orders", 4);
     let outbox = streams.outbox("orders").unwrap();
@@ -96,7 +96,7 @@ fn state_and_messages_are_changed_together_and_answered_in_order() {
         committed.replies,
         [Reply::Int(2), Reply::Int(-2), Reply::Array(all.into())]
     );
-    // byte for byte what a publisher stores
+    // The entry matches a direct publish.
     let published = streams
         .publisher("orders")
         .unwrap()
@@ -116,7 +116,7 @@ fn state_and_messages_are_changed_together_and_answered_in_order() {
 }
 
 #[test]
-fn a_transaction_happens_only_while_its_conditions_hold() {
+fn commit_requires_all_conditions() {
     let server = server();
     server
         .command(&["HSET", STATE, "version", "7", "gone", ""])
@@ -183,17 +183,17 @@ fn a_transaction_happens_only_while_its_conditions_hold() {
     assert_eq!(
         connections(&server, "streams-outbox").len(),
         1,
-        "none was lost"
+        "the connection is reused"
     );
     let counts = &streams.published()[0];
     assert_eq!(
         (counts.refused, counts.unknown),
         (0, 0),
-        "a condition is no failure"
+        "a failed condition is not counted as an error"
     );
 }
 
-/// A topic that exists already, on a server that answers the rest as told.
+/// Starts a stub server with an existing topic. The closure handles all other commands.
 fn answering(mut answer: impl FnMut(&[Vec<u8>]) -> Answer + Send + 'static) -> Stub {
     Stub::start(move |args, _| match &args[0][..] {
         b"HMGET" => Answer::Reply(one_partition()),
@@ -204,7 +204,7 @@ fn answering(mut answer: impl FnMut(&[Vec<u8>]) -> Answer + Send + 'static) -> S
 }
 
 #[test]
-fn what_cannot_be_one_transaction_is_refused_before_anything_is_sent() {
+fn invalid_transaction_is_rejected_before_sending() {
     let stub = answering(|_| Answer::Usual);
     let streams = open(&stub.url(), "orders", 1);
     let outbox = streams.outbox("orders").unwrap();
@@ -247,7 +247,7 @@ fn what_cannot_be_one_transaction_is_refused_before_anything_is_sent() {
             assert!(e.to_string().contains(text), "{text} in {e} for {shown}");
         }
     }
-    assert_eq!(stub.count("HMGET"), 0, "no server was asked");
+    assert_eq!(stub.count("HMGET"), 0, "nothing is sent");
     refused(
         outbox
             .transaction()
@@ -272,7 +272,7 @@ fn what_cannot_be_one_transaction_is_refused_before_anything_is_sent() {
 }
 
 #[test]
-fn a_spread_topic_has_transactions_within_one_partition() {
+fn non_colocated_transaction_is_limited_to_one_partition() {
     let server = server();
     let topic = TopicSettings::default()
         .partitions(4)
@@ -303,12 +303,12 @@ fn a_spread_topic_has_transactions_within_one_partition() {
 }
 
 #[test]
-fn a_writer_in_between_is_a_condition_that_failed() {
+fn concurrent_write_fails_condition() {
     let server = Arc::new(server());
     let outbox = outbox(&server.url());
     server.command(&["HSET", STATE, "version", "1"]).unwrap();
     let other = Arc::clone(&server);
-    // the value it is set to is the one it had: what counts is that somebody wrote
+    // WATCH fires on any write, even of the same value.
     let interfere = move |reply: &Reply| {
         other.command(&["HSET", STATE, "version", "1"]).unwrap();
         reply.int() == Some(1)
@@ -326,7 +326,7 @@ fn a_writer_in_between_is_a_condition_that_failed() {
 }
 
 #[test]
-fn threads_that_share_an_outbox_lose_no_update() {
+fn shared_outbox_loses_no_updates() {
     let server = server();
     let outbox = outbox(&server.url());
     let (threads, each) = (4, 25);
@@ -336,7 +336,7 @@ fn threads_that_share_an_outbox_lose_no_update() {
                 let own = outbox.clone();
                 let mut seen = 0;
                 for _ in 0..each {
-                    // reads by trying, as a compare-and-set does
+                    // Compare-and-set loop that tries successive versions.
                     loop {
                         let unchanged = if seen == 0 {
                             Condition::hash_not_exists(STATE, "version")
@@ -365,7 +365,7 @@ fn threads_that_share_an_outbox_lose_no_update() {
 }
 
 #[test]
-fn an_observer_never_sees_one_without_the_other() {
+fn reader_never_sees_partial_transaction() {
     let server = server();
     let outbox = outbox(&server.url());
     let over = AtomicBool::new(false);
@@ -406,7 +406,7 @@ fn an_observer_never_sees_one_without_the_other() {
 }
 
 #[test]
-fn a_transaction_that_may_not_begin_or_run_changes_nothing_and_says_why() {
+fn acl_denial_applies_nothing_and_names_command() {
     let server = server();
 
     for (denied, operation, said) in [
@@ -442,7 +442,7 @@ fn a_transaction_that_may_not_begin_or_run_changes_nothing_and_says_why() {
         assert!(e.to_string().contains(said), "{e}");
         assert!(
             e.to_string().contains(operation),
-            "{e} should say {operation}"
+            "{e} should contain {operation}"
         );
         nothing(&server);
         assert_eq!(streams.published()[0].refused, 1);
@@ -450,7 +450,7 @@ fn a_transaction_that_may_not_begin_or_run_changes_nothing_and_says_why() {
 }
 
 #[test]
-fn a_full_server_refuses_all_of_it_and_takes_it_later() {
+fn oom_rejects_whole_transaction() {
     let server = server();
     let outbox = outbox(&server.url());
     done(set_version(&outbox, 1).commit());
@@ -481,7 +481,7 @@ fn a_full_server_refuses_all_of_it_and_takes_it_later() {
 }
 
 #[test]
-fn a_command_that_fails_as_it_runs_is_named_with_what_was_published() {
+fn runtime_error_in_exec_reports_partial_failure() {
     let server = server();
     let streams = open(&server.url(), "orders", 1);
     let outbox = streams.outbox("orders").unwrap();
@@ -523,7 +523,7 @@ fn a_command_that_fails_as_it_runs_is_named_with_what_was_published() {
     }
     assert!(!format!("{e} {e:?}").contains("secret"));
 
-    // the same for a stream that is none
+    // The stream key has the wrong type.
     server
         .command(&["SET", "re:s:{orders}:0", "a string"])
         .unwrap();
@@ -546,7 +546,7 @@ fn a_command_that_fails_as_it_runs_is_named_with_what_was_published() {
         (counts.stored[0], counts.refused, counts.unknown),
         (3, 2, 0)
     );
-    // a condition about it is refused, and nothing is changed
+    // A condition on a key of the wrong type fails before any write.
     server.command(&["SET", STATE, "a string"]).unwrap();
     let t = set_version(&outbox, 1).when(Condition::hash_equal(STATE, "a", 1));
     let e = refused(t.commit(), ErrorKind::Server, Outcome::NotApplied);
@@ -557,7 +557,7 @@ fn a_command_that_fails_as_it_runs_is_named_with_what_was_published() {
     assert_eq!(connections(&server, "streams-outbox").len(), 1);
 }
 
-/// A condition that does something between the two round trips, and holds.
+/// Returns an always-true condition that runs `act` between the two round trips.
 fn between(act: impl Fn() + Send + Sync + 'static) -> Condition {
     Condition::check(Command::new("EXISTS").key(STATE), move |_| {
         act();
@@ -566,7 +566,7 @@ fn between(act: impl Fn() + Send + Sync + 'static) -> Condition {
 }
 
 #[test]
-fn a_connection_lost_before_the_commands_went_out_changes_nothing() {
+fn disconnect_before_exec_reports_not_applied() {
     let server = server();
     let relay = Arc::new(Relay::to(&server).unwrap());
     let outbox = outbox(&relay.url());
@@ -589,15 +589,15 @@ fn a_connection_lost_before_the_commands_went_out_changes_nothing() {
     assert!(e.is_retryable(), "{e}");
     assert_eq!(text(&server, &["EXISTS", STATE]), "0");
     assert_eq!(length(&server, "orders", 0), 1);
-    // and the next one has a connection again
+    // The next commit reconnects.
     done(set_version(&outbox, 1).commit());
-    // what was cut while nothing was asked costs nothing
+    // A disconnect while idle causes no error.
     relay.reset();
     done(set_version(&outbox, 2).commit());
 }
 
 #[test]
-fn an_answer_lost_after_the_commands_went_out_is_an_unknown_outcome() {
+fn lost_exec_reply_reports_unknown() {
     let server = server();
     let relay = Arc::new(Relay::to(&server).unwrap());
     let streams =
@@ -614,7 +614,7 @@ fn an_answer_lost_after_the_commands_went_out_is_an_unknown_outcome() {
     let mute = between(move || r.fault_existing(Way::Replies, Fault::Swallow));
     let lost = thread::scope(|s| {
         let call = s.spawn(|| set_version(&outbox, 1).when(mute).commit());
-        expect("the transaction to be carried out", || {
+        expect("the transaction to be applied", || {
             length(&server, "orders", 0) == 2
         });
         relay.close();
@@ -624,10 +624,10 @@ fn an_answer_lost_after_the_commands_went_out_is_an_unknown_outcome() {
     assert_eq!(
         text(&server, &["HGET", STATE, "version"]),
         "1",
-        "both or neither"
+        "the state was written with the message"
     );
 
-    // not lost, only late
+    // A delayed reply.
     let r = Arc::clone(&relay);
     let mute = between(move || r.fault_existing(Way::Replies, Fault::BlackHole));
     let start = Instant::now();
@@ -638,7 +638,7 @@ fn an_answer_lost_after_the_commands_went_out_is_an_unknown_outcome() {
     );
     assert!(start.elapsed() < Duration::from_secs(2) + PATIENCE, "{e}");
     relay.heal();
-    // the late answer meets no other question
+    // The late reply must not be matched to the next request.
     let after = done(
         outbox
             .transaction()
@@ -650,7 +650,7 @@ fn an_answer_lost_after_the_commands_went_out_is_an_unknown_outcome() {
     assert_eq!(streams.published()[0].unknown, 2);
 }
 
-/// Commits a transaction that leaves its number in the state and in a message.
+/// Commits a transaction that writes `n` to both the state and a message.
 fn number(outbox: &Outbox, n: u64) -> Result<Commit> {
     let body = n.to_string();
     let set = Command::new("HSET").key(STATE).arg(n).arg("");
@@ -673,7 +673,7 @@ fn numbers(server: &PrivateServer) -> [Vec<u64>; 2] {
     both
 }
 
-/// That both hold the same numbers, none twice: all that were committed, and none that were said not to be.
+/// Asserts that the state and the stream match each other and the reported outcomes.
 #[track_caller]
 fn as_told(server: &PrivateServer, told: &[(u64, Result<Commit>)]) {
     let [state, messages] = numbers(server);
@@ -689,7 +689,7 @@ fn as_told(server: &PrivateServer, told: &[(u64, Result<Commit>)]) {
 }
 
 #[test]
-fn wherever_the_connection_is_cut_both_or_neither_happened_and_the_caller_was_told_no_lie() {
+fn disconnect_at_any_byte_keeps_state_and_stream_consistent() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let outbox = outbox(&relay.url());
@@ -717,7 +717,7 @@ fn wherever_the_connection_is_cut_both_or_neither_happened_and_the_caller_was_to
 }
 
 #[test]
-fn a_server_that_is_killed_has_kept_both_or_neither() {
+fn server_kill_keeps_state_and_stream_consistent() {
     let server = PrivateServer::builder()
         .aof(testing::Aof::Always)
         .start()
@@ -748,7 +748,9 @@ fn a_server_that_is_killed_has_kept_both_or_neither() {
             server.restart().unwrap();
         }
         let before = length(&server, "orders", 0);
-        expect("writing to go on", || length(&server, "orders", 0) > before);
+        expect("commits to resume", || {
+            length(&server, "orders", 0) > before
+        });
         drop(end);
         writers
             .into_iter()
@@ -759,7 +761,7 @@ fn a_server_that_is_killed_has_kept_both_or_neither() {
 }
 
 #[test]
-fn a_server_that_became_a_replica_is_left_for_another_connection() {
+fn readonly_error_closes_connection() {
     let server = server();
     let outbox = outbox(&server.url());
     done(set_version(&outbox, 1).commit());
@@ -780,7 +782,7 @@ fn a_server_that_became_a_replica_is_left_for_another_connection() {
 }
 
 #[test]
-fn a_server_that_hangs_up_on_every_beginning_is_asked_twice() {
+fn disconnect_on_multi_is_retried_once() {
     let stub = answering(|args| match &args[0][..] {
         b"MULTI" => Answer::Close,
         _ => Answer::Usual,
@@ -798,11 +800,11 @@ fn a_server_that_hangs_up_on_every_beginning_is_asked_twice() {
 }
 
 #[test]
-fn a_queue_that_is_none_is_an_unknown_outcome() {
+fn missing_queued_reply_reports_unknown() {
     use testing::Reply::{Int, Status};
     let stub = answering(|args| match &args[0][..] {
         b"MULTI" => Answer::Reply(Status("OK".into())),
-        // as behind a proxy that has forgotten the MULTI
+        // Simulates a proxy that drops the MULTI state.
         b"HSET" => Answer::Reply(Int(1)),
         b"XADD" => Answer::Reply(testing::Reply::bulk("1-1")),
         _ => Answer::Usual,
@@ -817,7 +819,7 @@ fn a_queue_that_is_none_is_an_unknown_outcome() {
 }
 
 #[test]
-fn a_test_that_panics_leaves_nothing_behind() {
+fn panicking_condition_applies_nothing_and_closes_connection() {
     let server = server();
     let outbox = outbox(&server.url());
     let t = set_version(&outbox, 1).when(between(|| panic!("on purpose")));
@@ -830,7 +832,7 @@ fn a_test_that_panics_leaves_nothing_behind() {
 }
 
 #[test]
-fn waiting_for_other_callers_ends_at_the_deadline() {
+fn waiting_for_connection_respects_timeout() {
     let server = server();
     let streams = Streams::open(
         settings(&server.url(), "orders", 1).publish_timeout(Duration::from_millis(200)),
@@ -853,7 +855,7 @@ fn waiting_for_other_callers_ends_at_the_deadline() {
             Outcome::NotApplied,
         );
         assert!(e.to_string().contains("other callers"), "{e}");
-        // another outbox has a connection of its own
+        // Each outbox has its own connection.
         done(
             streams
                 .outbox("orders")
@@ -863,7 +865,7 @@ fn waiting_for_other_callers_ends_at_the_deadline() {
                 .commit(),
         );
         drop(leave);
-        // its own time has passed, too
+        // The first caller has also exceeded its deadline.
         refused(
             slow.join().unwrap(),
             ErrorKind::Timeout,

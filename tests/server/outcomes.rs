@@ -1,5 +1,4 @@
-//! What a caller of a publisher knows after a failure: whether the message was stored, within the
-//! deadline, and that the next message gets its own answer.
+//! Publish failures: outcome classification, deadlines and reply matching.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
@@ -17,10 +16,10 @@ use crate::{
     support::*,
 };
 
-/// Longer than any call may overrun its deadline, even here.
+/// Allowed overrun of a deadline on a slow machine.
 const MARGIN: Duration = Duration::from_secs(5);
 
-/// The connections whose last command was a message, by the server's own account.
+/// Returns the clients whose last command was `XADD`.
 fn writing(server: &PrivateServer) -> Vec<String> {
     let list = server.command(&["CLIENT", "LIST"]).unwrap().text();
     let ids = list.lines().filter(|l| l.contains("cmd=xadd"));
@@ -30,7 +29,7 @@ fn writing(server: &PrivateServer) -> Vec<String> {
 }
 
 #[test]
-fn a_batch_to_a_server_that_became_a_replica_looks_for_another_connection() {
+fn batch_reconnects_after_readonly() {
     let stub = answering(|_| Answer::Reply(Reply::Error("READONLY You can't write".into())));
     let publisher = open(&stub.url(), "orders", 1).publisher("orders").unwrap();
     for round in 1..=2 {
@@ -38,12 +37,12 @@ fn a_batch_to_a_server_that_became_a_replica_looks_for_another_connection() {
             let e = failed(result, ErrorKind::Server, Outcome::NotApplied);
             assert_eq!(e.server_class(), Some(ServerClass::ReadOnly));
         }
-        assert_eq!(writers(&stub).len(), round, "each batch dials anew");
+        assert_eq!(writers(&stub).len(), round, "each batch reconnects");
     }
 }
 
 #[test]
-fn a_lost_answer_is_an_unknown_outcome_and_nothing_is_sent_again() {
+fn lost_reply_reports_unknown_and_is_not_resent() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let publisher = open(&relay.url(), "orders", 1).publisher("orders").unwrap();
@@ -65,7 +64,7 @@ fn a_lost_answer_is_an_unknown_outcome_and_nothing_is_sent_again() {
 }
 
 #[test]
-fn a_connection_lost_before_the_write_costs_nothing() {
+fn disconnect_before_write_reports_not_applied() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let streams = open_with_timeout(&relay.url(), "orders", Duration::from_secs(1));
@@ -97,16 +96,16 @@ fn a_connection_lost_before_the_write_costs_nothing() {
     assert_eq!(bodies, ["first", "up"]);
 }
 
-/// Lets a connection count as one that was idle.
+/// Waits until connections count as idle.
 fn idle() {
     let start = Instant::now();
-    expect("a moment to pass", || {
+    expect("the idle threshold", || {
         start.elapsed() > Duration::from_millis(30)
     });
 }
 
 #[test]
-fn a_message_that_went_out_in_part_is_not_applied() {
+fn partial_write_reports_not_applied() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let publisher = open(&relay.url(), "orders", 1).publisher("orders").unwrap();
@@ -123,14 +122,14 @@ fn a_message_that_went_out_in_part_is_not_applied() {
 }
 
 #[test]
-fn a_late_answer_never_meets_the_next_message() {
+fn late_reply_is_not_matched_to_next_publish() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let timeout = Duration::from_millis(500);
     let publisher = open_with_timeout(&relay.url(), "orders", timeout)
         .publisher("orders")
         .unwrap();
-    // as often as it takes on a slow machine
+    // Retry, because the short timeout can expire on a slow machine.
     expect("the first message", || {
         publisher.publish("k", "T", "first").is_ok()
     });
@@ -156,7 +155,7 @@ fn a_late_answer_never_meets_the_next_message() {
 }
 
 #[test]
-fn an_answer_nobody_asked_for_is_not_taken_for_the_next() {
+fn unsolicited_reply_is_not_matched_to_next_publish() {
     let mut n = 0;
     let stub = answering(move |_| {
         n += 1;
@@ -173,11 +172,11 @@ fn an_answer_nobody_asked_for_is_not_taken_for_the_next() {
 }
 
 #[test]
-fn making_the_topic_is_part_of_the_deadline() {
+fn topic_creation_counts_toward_publish_timeout() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let streams = open_with_timeout(&relay.url(), "orders", Duration::from_secs(1));
-    // each answer is in time, all of them together are not
+    // Each reply is within the timeout, but their sum is not.
     relay.fault(Way::Replies, Fault::Delay(Duration::from_millis(300)));
     let publisher = streams.publisher("orders").unwrap();
     let e = publisher.publish("k", "T", "B").unwrap_err();
@@ -187,15 +186,19 @@ fn making_the_topic_is_part_of_the_deadline() {
         "{e}"
     );
     let made = server.command(&["EXISTS", "re:s:{orders}:0"]).unwrap();
-    assert_eq!(made.int(), Some(0), "five answers of 300 ms fit into 1 s");
+    assert_eq!(
+        made.int(),
+        Some(0),
+        "five 300 ms round trips cannot finish in 1 s"
+    );
     relay.heal();
-    expect("the topic to be made after all", || {
+    expect("topic creation to succeed", || {
         publisher.publish("k", "T", "B").is_ok()
     });
 }
 
 #[test]
-fn a_server_without_memory_refuses_and_the_connection_stays() {
+fn oom_rejection_keeps_connection_open() {
     let server = server();
     let streams = open(&server.url(), "orders", 1);
     let publisher = streams.publisher("orders").unwrap();
@@ -241,7 +244,7 @@ fn a_server_without_memory_refuses_and_the_connection_stays() {
 }
 
 #[test]
-fn the_deadline_holds_while_others_wait_for_the_same_server() {
+fn concurrent_publishes_each_respect_timeout() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let timeout = Duration::from_millis(700);
@@ -277,7 +280,7 @@ fn the_deadline_holds_while_others_wait_for_the_same_server() {
 }
 
 #[test]
-fn an_idle_connection_the_server_closed_is_noticed_before_the_write() {
+fn closed_idle_connection_is_detected_before_write() {
     let server = server();
     let publisher = open(&server.url(), "orders", 1)
         .publisher("orders")
@@ -294,7 +297,9 @@ fn an_idle_connection_the_server_closed_is_noticed_before_the_write() {
         } else {
             server.command(&["CONFIG", "SET", "timeout", "1"]).unwrap();
         }
-        expect("the server to hang up", || writing(&server).is_empty());
+        expect("the server to close the connections", || {
+            writing(&server).is_empty()
+        });
         server.command(&["CONFIG", "SET", "timeout", "0"]).unwrap();
         idle();
     }

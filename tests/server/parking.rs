@@ -1,4 +1,4 @@
-//! Messages that fail for good become dead letters: when, with what in them, and never but with the position.
+//! Dead-lettering by ordered consumers: triggers, contents and atomicity with the position.
 
 use std::{
     sync::{
@@ -20,7 +20,7 @@ use crate::{
 
 const NONE: Duration = Duration::ZERO;
 
-/// A consumer that hands a message over twice more at once before it parks it.
+/// Returns a builder that retries twice without backoff and then dead-letters.
 fn parking(streams: &Streams, topic: &str) -> ConsumerBuilder {
     let builder = streams.consumer(topic).name("c");
     builder.park(2).park_pauses(NONE, NONE)
@@ -38,7 +38,7 @@ fn last_ids(letters: &[DeadLetter]) -> Vec<StreamId> {
     letters.iter().map(|l| l.last_id).collect()
 }
 
-/// The fields of an entry as the server has them.
+/// Returns the raw fields of an entry.
 fn fields(server: &PrivateServer, topic: &str, id: StreamId) -> Vec<(String, String)> {
     let (key, id) = (format!("re:s:{{{topic}}}:0"), id.to_string());
     let range = server.command(&["XRANGE", &key, &id, &id]).unwrap();
@@ -53,7 +53,7 @@ fn of_letter(letter: &DeadLetter) -> Vec<(String, String)> {
     fields.map(|(n, v)| (text(n), text(v))).collect()
 }
 
-/// Fails at the message of this body.
+/// Returns a handler that fails on the message with this body.
 fn failing_at(
     body: &'static str,
     seen: &Seen<String>,
@@ -69,7 +69,7 @@ fn failing_at(
 }
 
 #[test]
-fn a_message_is_tried_in_its_place_so_often_and_then_it_is_a_dead_letter() {
+fn message_is_dead_lettered_after_retries() {
     let (server, streams, ids) = topic_of("tried-in-place", 5);
     let seen = Seen::default();
     let consumer = parking(&streams, "tried-in-place")
@@ -110,15 +110,18 @@ fn a_message_is_tried_in_its_place_so_often_and_then_it_is_a_dead_letter() {
     assert!(letter.first_failure <= letter.last_failure && letter.last_failure <= now);
     assert!(letter.first_failure + Duration::from_secs(1) >= ids[2].timestamp());
 
-    let lines = logged(&["tried-in-place[0]/c", "DEAD LETTER"]);
+    let lines = logged(&[
+        "topic=tried-in-place partition=0 consumer=c",
+        "event=message_dead_lettered",
+    ]);
     assert_eq!(lines.len(), 1, "{lines:?}");
     let (id, letter) = (ids[2].to_string(), letter.id.to_string());
     for part in [
         "ERROR",
         &id,
         &letter,
-        "type T",
-        "deliveries 3",
+        "type=T",
+        "deliveries=3",
         "retries",
         "the ledger is down",
         &format!("streamlane dead-letters show tried-in-place c {letter}"),
@@ -129,13 +132,13 @@ fn a_message_is_tried_in_its_place_so_often_and_then_it_is_a_dead_letter() {
 }
 
 #[test]
-fn a_message_that_succeeds_in_time_is_none() {
+fn successful_retry_creates_no_dead_letter() {
     let (_server, streams, _) = topic_of("mends", 3);
     let seen = Seen::default();
     let calls = seen.clone();
     let consumer = parking(&streams, "mends").shared(move |m| {
         calls.push(format!("{} {}", text(m), m.attempt()));
-        // once more as asked for, and then twice by policy
+        // One requested retry, then two from the policy.
         match m.attempt() {
             1 => Err(LedgerDown).or_retry_after(Duration::from_millis(1)),
             2 | 3 => Err(LedgerDown)?,
@@ -151,7 +154,7 @@ fn a_message_that_succeeds_in_time_is_none() {
 }
 
 #[test]
-fn a_handler_and_a_hook_may_ask_for_it_whatever_the_policy() {
+fn explicit_dead_letter_overrides_policy() {
     let server = server();
     for (i, policy) in [
         OnError::BestEffort,
@@ -191,7 +194,7 @@ fn a_handler_and_a_hook_may_ask_for_it_whatever_the_policy() {
     }
 }
 
-/// Entries that other services may have written, the last of them a message.
+/// Adds three malformed entries, then a valid one with unusual fields.
 fn odd_entries(server: &PrivateServer, topic: &str) -> Vec<StreamId> {
     let key = format!("re:s:{{{topic}}}:0");
     let add = |fields: &[&str]| -> StreamId {
@@ -211,7 +214,7 @@ fn odd_entries(server: &PrivateServer, topic: &str) -> Vec<StreamId> {
 }
 
 #[test]
-fn what_is_no_message_is_parked_at_once_with_every_field_it_has() {
+fn malformed_entry_is_dead_lettered_with_all_fields() {
     type Make = fn(ConsumerBuilder) -> ConsumerBuilder;
     let park: Make = |b| b.park(3);
     let hook: Make = |b| {
@@ -233,7 +236,7 @@ fn what_is_no_message_is_parked_at_once_with_every_field_it_has() {
             Err("no").or_dead_letter()
         });
         consumer.start().unwrap().drain(PATIENCE).unwrap();
-        assert_eq!(seen.all(), [ids[3]], "only a message is handed over");
+        assert_eq!(seen.all(), [ids[3]], "only the valid message is delivered");
         let letters = letters(&streams, topic);
         assert_eq!(last_ids(&letters), ids);
         for (letter, id) in letters.iter().zip(&ids) {
@@ -249,14 +252,18 @@ fn what_is_no_message_is_parked_at_once_with_every_field_it_has() {
             .iter()
             .map(|l| (l.body().is_some(), l.key().is_some()))
             .collect();
-        // absent and empty stay distinct
+        // Absent and empty fields stay distinct.
         assert_eq!(
             said,
             [(false, true), (true, false), (true, false), (true, false)]
         );
-        assert_eq!(letters[3].body(), Some(&b""[..]), "the last one counts");
+        assert_eq!(
+            letters[3].body(),
+            Some(&b""[..]),
+            "the last occurrence of a field wins"
+        );
     }
-    // Without the one or the other they are ordinary errors.
+    // Without the policy or the hook, malformed entries are skipped.
     let streams = open(&server.url(), "odd-skip", 1);
     drop(streams.publisher("odd-skip").unwrap());
     odd_entries(&server, "odd-skip");
@@ -272,7 +279,7 @@ fn what_is_no_message_is_parked_at_once_with_every_field_it_has() {
 }
 
 #[test]
-fn every_part_of_a_message_and_the_beginning_of_its_error_are_kept() {
+fn dead_letter_keeps_fields_and_truncates_error() {
     let server = server();
     let streams = open(&server.url(), "parts", 1);
     let publisher = streams.publisher("parts").unwrap();
@@ -317,7 +324,7 @@ fn every_part_of_a_message_and_the_beginning_of_its_error_are_kept() {
 }
 
 #[test]
-fn of_a_batch_the_message_that_failed_is_parked_or_where_nothing_was_marked_all_of_it() {
+fn whole_batch_is_dead_lettered_unless_progress_is_reported() {
     let server = server();
     for (topic, marks) in [("marked", true), ("unmarked", false)] {
         let streams = open(&server.url(), topic, 1);
@@ -352,7 +359,7 @@ fn of_a_batch_the_message_that_failed_is_parked_or_where_nothing_was_marked_all_
 }
 
 #[test]
-fn the_position_moves_with_the_letter_however_positions_are_kept() {
+fn dead_letter_commits_position_in_every_persist_mode() {
     type Make = fn(ConsumerBuilder) -> ConsumerBuilder;
     let hour = Duration::from_hours(1);
     let makes: [(&str, Make); 5] = [
@@ -378,13 +385,13 @@ fn the_position_moves_with_the_letter_however_positions_are_kept() {
             calls.push(text(m));
             match &*text(m) {
                 "1" => Err(LedgerDown)?,
-                // until the test has seen what is stored
+                // Block so that the position stays at the dead letter.
                 "2" => Err(LedgerDown).or_block(),
                 _ => Ok(()),
             }
         });
         let consumer = consumer.start().unwrap();
-        expect("the message behind to be handed over", || {
+        expect("the next message to be delivered", || {
             seen.all().last().is_some_and(|b| b == "2")
         });
         let position = (topic != "nowhere").then_some(ids[1]);
@@ -401,7 +408,7 @@ fn the_position_moves_with_the_letter_however_positions_are_kept() {
 }
 
 #[test]
-fn a_letter_whose_answer_was_lost_is_not_written_twice() {
+fn lost_reply_does_not_duplicate_dead_letter() {
     type Make = fn(ConsumerBuilder) -> ConsumerBuilder;
     let makes: [(&str, Make); 2] = [
         ("unheard-parks", |b| b),
@@ -414,14 +421,14 @@ fn a_letter_whose_answer_was_lost_is_not_written_twice() {
         let ids = publish_to(&direct, topic, 0, &["0", "1", "2"]);
         let streams = open(&relay.url(), topic, 1);
         let builder = parking(&streams, topic).block(Duration::from_millis(100));
-        // Without a read ahead the connection that is there is the one which is used.
+        // Without read-ahead, the write uses the existing, faulty connection.
         let builder = builder
             .read_slack(Duration::from_millis(500))
             .read_ahead(false);
         let fault = Arc::clone(&relay);
         let consumer = make(builder).shared(move |m| {
             if text(m) == "1" {
-                // the server knows the script by now
+                // Message 0 has already cached the script.
                 fault.fault_existing(Way::Replies, Fault::Swallow);
             }
             if text(m) == "2" {
@@ -431,14 +438,14 @@ fn a_letter_whose_answer_was_lost_is_not_written_twice() {
             }
         });
         let consumer = consumer.start().unwrap();
-        expect("the last one to be handled", || {
+        expect("the last message to be processed", || {
             consumer.partitions()[0].handled == 1
         });
         let status = &consumer.partitions()[0];
         assert!(status.connects > 1 && status.parked == 2, "{status:?}");
         assert_eq!(last_ids(&letters(&direct, topic)), ids[..2]);
         assert!(
-            warned(&format!("{topic}[0]/c"))
+            warned(&format!("topic={topic} partition=0 consumer=c"))
                 .iter()
                 .any(|l| l.contains("store a dead letter"))
         );
@@ -446,7 +453,7 @@ fn a_letter_whose_answer_was_lost_is_not_written_twice() {
 }
 
 #[test]
-fn pauses_grow_or_are_ones_own_and_a_stop_does_not_wait_for_them() {
+fn custom_backoff_is_used_and_interrupted_by_stop() {
     let (_server, streams, ids) = topic_of("pauses-parks", 1);
     let asked = Seen::default();
     let pauses = asked.clone();
@@ -473,7 +480,7 @@ fn pauses_grow_or_are_ones_own_and_a_stop_does_not_wait_for_them() {
         .start()
         .unwrap();
     asked.wait_for(1);
-    assert_eq!(calls.load(SeqCst), 1, "it waits");
+    assert_eq!(calls.load(SeqCst), 1, "no retry during the backoff");
     assert_eq!(asked.wait_for(4), [1, 2, 3, 4]);
     let begun = SystemTime::now();
     let stopped = consumer.stop();
@@ -484,13 +491,17 @@ fn pauses_grow_or_are_ones_own_and_a_stop_does_not_wait_for_them() {
     );
     assert!(letters(&streams, "pauses-parks").is_empty() && stopped.positions[0] < ids[0]);
     assert_eq!(
-        logged(&["pauses-parks[0]/c", "backoff function panicked"]).len(),
+        logged(&[
+            "topic=pauses-parks partition=0 consumer=c",
+            "event=backoff_panicked"
+        ])
+        .len(),
         1
     );
 }
 
 #[test]
-fn a_full_server_takes_dead_letters_too() {
+fn dead_letters_are_written_during_oom() {
     let (server, streams, _) = topic_of("full-parks", 0);
     let consumer = parking(&streams, "full-parks").shared(|_| Err(LedgerDown)?);
     let consumer = consumer.start().unwrap();
@@ -508,7 +519,7 @@ fn a_full_server_takes_dead_letters_too() {
 }
 
 #[test]
-fn a_letter_that_cannot_be_written_holds_the_partition_and_its_position() {
+fn failed_dead_letter_write_blocks_partition() {
     let (server, streams, ids) = topic_of("refused-parks", 2);
     server
         .command(&["SET", "re:d:{refused-parks}:c", "mine"])
@@ -521,7 +532,7 @@ fn a_letter_that_cannot_be_written_holds_the_partition_and_its_position() {
         let status = &consumer.partitions()[0];
         status.state == LaneState::Refused && status.reason.contains("WRONGTYPE")
     };
-    expect("the partition to say so", held);
+    expect("the Refused state", held);
     let status = &consumer.partitions()[0];
     for part in ["dead letter", "re:d:{refused-parks}:c"] {
         assert!(status.reason.contains(part), "{}", status.reason);
@@ -533,7 +544,7 @@ fn a_letter_that_cannot_be_written_holds_the_partition_and_its_position() {
 }
 
 #[test]
-fn no_more_letters_are_kept_than_wanted_and_none_for_longer() {
+fn dead_letters_are_trimmed_by_count_and_age() {
     listen_to_the_log();
     let server = server();
     for (topic, most, age) in [
@@ -547,24 +558,32 @@ fn no_more_letters_are_kept_than_wanted_and_none_for_longer() {
             .shared(|_| Err(LedgerDown).or_dead_letter())
             .start()
             .unwrap();
-        expect("letters", || consumer.partitions()[0].parked == 150);
+        expect("the dead letters", || {
+            consumer.partitions()[0].parked == 150
+        });
         std::thread::sleep(age + age / 2);
         publish(&streams, topic, 150..300);
-        expect("letters", || consumer.partitions()[0].parked == 300);
-        // a node of the stream holds 100, and only whole ones go
+        expect("the dead letters", || {
+            consumer.partitions()[0].parked == 300
+        });
+        // Approximate trimming removes whole nodes of 100 entries.
         let kept = letters(&streams, topic);
         assert!((100..=200).contains(&kept.len()), "{topic}: {}", kept.len());
-        assert_eq!(kept.last().unwrap().body(), Some(&b"299"[..]), "the newest");
-        // that there is no room for more is told, and that they grow old is what was asked for
+        assert_eq!(
+            kept.last().unwrap().body(),
+            Some(&b"299"[..]),
+            "the newest is kept"
+        );
+        // Only trimming by count is reported as a loss.
         let displaced = consumer.partitions()[0].displaced as usize;
         assert_eq!(displaced, if most == 100 { 300 - kept.len() } else { 0 });
-        let lines = logged(&["ERROR", topic, "GONE for good", "MaxLen"]);
+        let lines = logged(&["ERROR", topic, "event=dead_letters_evicted", "MaxLen"]);
         assert_eq!(lines.is_empty(), displaced == 0, "{lines:?}");
     }
 }
 
 #[test]
-fn many_letters_make_few_lines_and_no_keys_but_two() {
+fn dead_letter_logs_and_keys_are_bounded() {
     let (server, streams, _) = topic_of("litters", 100);
     let consumer = parking(&streams, "litters")
         .shared(|_| Err(LedgerDown)?)
@@ -572,12 +591,26 @@ fn many_letters_make_few_lines_and_no_keys_but_two() {
         .unwrap();
     consumer.drain(PATIENCE).unwrap();
     assert_eq!(consumer.partitions()[0].parked, 100);
-    assert_eq!(logged(&["ERROR litters[0]/c", "DEAD LETTER"]).len(), 1);
     assert_eq!(
-        logged(&["WARN litters[0]/c", "99 more messages became dead letters"]).len(),
+        logged(&[
+            "ERROR",
+            "topic=litters partition=0 consumer=c",
+            "event=message_dead_lettered"
+        ])
+        .len(),
         1
     );
-    assert!(logged(&["ERROR litters[0]/c"]).len() <= 2);
+    assert_eq!(
+        logged(&[
+            "WARN",
+            "topic=litters partition=0 consumer=c",
+            "event=dead_letters_suppressed",
+            "count=99)"
+        ])
+        .len(),
+        1
+    );
+    assert!(logged(&["ERROR", "topic=litters partition=0 consumer=c"]).len() <= 2);
     let keys = server.command(&["KEYS", "*d:{litters}*"]).unwrap();
     let mut keys: Vec<_> = keys.items().iter().map(Reply::text).collect();
     keys.sort();
@@ -587,7 +620,7 @@ fn many_letters_make_few_lines_and_no_keys_but_two() {
 }
 
 #[test]
-fn what_the_settings_say_is_done() {
+fn dead_letter_settings_are_applied_and_validated() {
     let (server, _streams, ids) = topic_of("configured-parking", 1);
     let entry = ConsumerSettings::new("configured-parking")
         .consumer("c")
@@ -617,7 +650,7 @@ fn what_the_settings_say_is_done() {
     );
 }
 
-/// A consumer whose handler returns, with a dead letter to be, when it is told to.
+/// Starts a consumer whose handler waits for `go` and then requests dead-lettering.
 fn held(streams: &Streams, topic: &str, go: &Arc<AtomicU32>, calls: &Seen<String>) -> Consumer {
     let (go, calls) = (Arc::clone(go), calls.clone());
     let builder = streams.consumer(topic).name("c");
@@ -633,7 +666,7 @@ fn held(streams: &Streams, topic: &str, go: &Arc<AtomicU32>, calls: &Seen<String
 }
 
 #[test]
-fn whoever_is_superseded_writes_no_letter_though_it_does_not_know_yet() {
+fn stale_owner_cannot_write_dead_letter() {
     let (server, streams, ids) = topic_of("superseded", 1);
     let (go, calls) = (Arc::default(), Seen::default());
     let consumer = held(&streams, "superseded", &go, &calls);
@@ -647,26 +680,28 @@ fn whoever_is_superseded_writes_no_letter_though_it_does_not_know_yet() {
         .unwrap();
     claim("somebody|else");
     go.store(1, SeqCst);
-    // or the lane was cut off before it came to that, where the claims happened to be looked at meanwhile
+    // A lease renewal may detect the takeover before the write does.
     let told = |text| !logged(&["superseded", text]).is_empty();
-    let refused = || told("another instance owns the partition") || told("LOST partition 0");
-    expect("the letter to be refused", refused);
+    let refused = || told("another instance owns the partition") || told("event=partition_lost");
+    expect("the write to be fenced", refused);
     assert!(letters(&streams, "superseded").is_empty());
     assert_eq!(stored(&server, "superseded", "c", 0), Some(StreamId::MIN));
     claim(&mine.text());
-    expect("the letter", || !letters(&streams, "superseded").is_empty());
+    expect("the dead letter", || {
+        !letters(&streams, "superseded").is_empty()
+    });
     consumer.stop();
     assert_eq!(last_ids(&letters(&streams, "superseded")), ids);
     assert_eq!(stored(&server, "superseded", "c", 0), Some(ids[0]));
 }
 
 #[test]
-fn a_reset_that_waits_goes_before_a_letter() {
+fn pending_reset_takes_precedence_over_dead_letter() {
     let (server, streams, ids) = topic_of("reset-first", 3);
     let (go, calls) = (Arc::default(), Seen::default());
     let consumer = held(&streams, "reset-first", &go, &calls);
     calls.wait_for(1);
-    // past the first, whose handler has not returned
+    // Reset past the message that is still in the handler.
     let marker = ids[1].to_string();
     let reset = ["HSET", "re:p:{reset-first}:c", "__reset:0", &marker];
     server.command(&reset).unwrap();

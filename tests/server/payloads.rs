@@ -1,5 +1,5 @@
-//! Large bodies that are kept apart from their messages (`ClaimCheck`): they go in by every way to publish and
-//! come out the same by every way to read, to park and to replay; and what refers to none leads nowhere.
+//! External payloads (`ClaimCheck`) across publishing, consuming, dead-lettering and replay,
+//! including missing payloads and forged references.
 
 use std::{
     collections::BTreeMap,
@@ -28,7 +28,7 @@ pub(crate) const MB: usize = 1 << 20;
 const SIZES: [usize; 5] = [100, INLINE - 1, INLINE, INLINE + 1, MB];
 const HOUR: Duration = Duration::from_hours(1);
 const TO_ALL: ReplayTo = ReplayTo::EveryConsumerOfTheTopic;
-/// A reference as a publisher writes it.
+/// A well-formed reference to a payload that does not exist.
 const NOBODYS: &str = "0123456789abcdef0123456789abcdef 70000";
 
 #[derive(Deserialize)]
@@ -41,7 +41,7 @@ impl Schema for Doc<'static> {
     type Of<'a> = Doc<'a>;
 }
 
-/// A document of so many bytes, another for each `n`.
+/// Returns a JSON document of the given size, distinct for each `n`.
 pub(crate) fn doc(n: usize, bytes: usize) -> String {
     let start = format!(r#"{{"n":{n},"text":""#);
     let text = bytes.saturating_sub(start.len() + 2);
@@ -54,7 +54,7 @@ pub(crate) fn apart() -> TopicSettings {
     topic.claim_check(true).payload_ttl(HOUR)
 }
 
-/// A topic of one partition whose large bodies are kept apart for an hour.
+/// Connects with a single-partition claim check topic and a payload TTL of one hour.
 fn open_apart(url: &str, topic: &str) -> Streams {
     open_with(url, topic, apart())
 }
@@ -69,7 +69,7 @@ fn scan(server: &PrivateServer, pattern: &str) -> Vec<String> {
     keys.items().iter().map(Reply::text).collect()
 }
 
-/// The keys of all payloads of a topic. Each has a time to live, of an hour at most.
+/// Returns a topic's payload keys and asserts that each expires within an hour.
 #[track_caller]
 fn payloads(server: &PrivateServer, topic: &str) -> Vec<String> {
     let keys = scan(server, &format!("*x:{{{topic}}}:*"));
@@ -80,7 +80,7 @@ fn payloads(server: &PrivateServer, topic: &str) -> Vec<String> {
     keys
 }
 
-/// The bodies by id, as each kind of handler sees them.
+/// Drains the topic with the given handler kind and returns the IDs and bodies.
 fn read_by(streams: &Streams, topic: &str, kind: &str) -> Vec<(StreamId, Vec<u8>)> {
     let seen = Seen::default();
     let builder = streams.consumer(topic).name(kind);
@@ -116,7 +116,7 @@ fn read_by(streams: &Streams, topic: &str, kind: &str) -> Vec<(StreamId, Vec<u8>
 }
 
 #[test]
-fn what_goes_in_by_every_way_comes_out_by_every_handler() {
+fn payloads_round_trip_through_all_apis_and_handlers() {
     let server = server();
     let streams = open_apart(&server.url(), "ways");
     let mut sent = BTreeMap::new();
@@ -149,12 +149,9 @@ fn what_goes_in_by_every_way_comes_out_by_every_handler() {
             .map(|(_, b)| String::from_utf8_lossy(b))
             .collect();
         let expected: Vec<_> = sent.values().map(String::as_str).collect();
-        assert!(
-            bodies == expected,
-            "{kind}: other bodies, or in another order"
-        );
+        assert!(bodies == expected, "{kind}: wrong bodies or order");
     }
-    // The state is kept as long as it is asked for, so its bodies are not apart.
+    // State events do not expire, so their bodies stay inline.
     let events = streams.state_store("ways").unwrap();
     let events = events.read("s", StreamId::MIN, 100).unwrap();
     let lengths: Vec<_> = events.iter().map(|e| e.body.len()).collect();
@@ -162,13 +159,13 @@ fn what_goes_in_by_every_way_comes_out_by_every_handler() {
 }
 
 #[test]
-fn bytes_of_any_kind_survive_and_each_reader_has_them() {
+fn binary_payload_is_readable_by_every_consumer() {
     let server = server();
     let streams = open_with(&server.url(), "bytes", apart().payload_inline_max(1024));
     let publisher = streams.publisher("bytes").unwrap();
     let body: Vec<u8> = (0..5000u32).map(|n| (n * 7 % 256) as u8).collect();
     let id = publisher.publish("k", "T", &body).unwrap();
-    // who says nothing of large bodies reads them all the same, and reading takes nothing away
+    // Reading needs no claim check settings and does not delete the payload.
     let plain = open(&server.url(), "bytes", 1);
     for (kind, streams) in [("messages", &plain), ("batches", &streams)] {
         assert!(
@@ -194,7 +191,11 @@ fn bytes_of_any_kind_survive_and_each_reader_has_them() {
     });
     consumer.start().unwrap().drain(PATIENCE).unwrap();
     let names: Vec<_> = seen.all()[0].iter().map(|(n, _)| n.clone()).collect();
-    assert_eq!(names, ["b", "t", "k", "x"], "as it is stored");
+    assert_eq!(
+        names,
+        ["b", "t", "k", "x"],
+        "raw fields are returned as stored"
+    );
     let (body, reference) = (&seen.all()[0][0].1, &seen.all()[0][3].1);
     assert!(body.is_empty() && reference.ends_with(" 5000") && reference.len() == 37);
     let key = format!("re:x:{{bytes}}:{}", &reference[..32]);
@@ -202,7 +203,7 @@ fn bytes_of_any_kind_survive_and_each_reader_has_them() {
 }
 
 #[test]
-fn spread_partitions_and_prefixes_have_payloads_of_their_own() {
+fn payload_keys_follow_prefix_and_partition_hash_tag() {
     let server = server();
     let topic = apart()
         .partitions(2)
@@ -231,7 +232,7 @@ fn spread_partitions_and_prefixes_have_payloads_of_their_own() {
 }
 
 #[test]
-fn whatever_is_not_published_leaves_nothing_behind() {
+fn failed_publish_leaves_no_payload() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let streams = open_with(&relay.url(), "none", apart());
@@ -246,7 +247,7 @@ fn whatever_is_not_published_leaves_nothing_behind() {
         body: "small",
         partition: None,
     };
-    // a stream that takes no message
+    // The stream key has the wrong type.
     for (way, send) in every_way(&streams, "none") {
         send(small).unwrap();
         let before = length(&server, "none", 0);
@@ -267,7 +268,7 @@ fn whatever_is_not_published_leaves_nothing_behind() {
             "{way}"
         );
     }
-    // a connection that breaks in the middle
+    // The connection closes mid-request.
     for (way, send) in every_way(&streams, "none") {
         send(small).unwrap();
         let before = length(&server, "none", 0);
@@ -282,7 +283,7 @@ fn whatever_is_not_published_leaves_nothing_behind() {
         );
         relay.heal();
     }
-    // a second message of a dedupe id, and a transaction whose condition does not hold
+    // Duplicates and failed conditions.
     let publisher = streams.publisher("none").unwrap();
     for repeated in [false, true] {
         let published = publisher
@@ -308,7 +309,7 @@ fn whatever_is_not_published_leaves_nothing_behind() {
             .unwrap();
     }
     assert_eq!(payloads(&server, "none").len(), 2);
-    // a server that is full
+    // Out of memory.
     server
         .command(&["CONFIG", "SET", "maxmemory", "1"])
         .unwrap();
@@ -325,7 +326,7 @@ fn whatever_is_not_published_leaves_nothing_behind() {
     assert_eq!(payloads(&server, "none").len(), 2);
 }
 
-/// Adds an entry as anybody could.
+/// Adds a raw entry with an arbitrary payload reference.
 fn forge(server: &PrivateServer, topic: &str, body: &str, reference: &str) {
     let stream = format!("re:s:{{{topic}}}:0");
     let entry = [
@@ -334,7 +335,7 @@ fn forge(server: &PrivateServer, topic: &str, body: &str, reference: &str) {
     server.command(&entry).unwrap();
 }
 
-/// A server without a payload, and a topic of one partition.
+/// Starts a server with one inline message and no payloads.
 fn forged(topic: &str) -> (PrivateServer, Streams) {
     let server = server();
     let streams = open_apart(&server.url(), topic);
@@ -359,7 +360,7 @@ fn reasons(streams: &Streams, topic: &str) -> Vec<DeadLetterReason> {
         .collect()
 }
 
-/// How often commands of this name were called.
+/// Returns a command's call count from `INFO commandstats`.
 pub(crate) fn calls(server: &PrivateServer, name: &str) -> u64 {
     let info = server.command(&["INFO", "commandstats"]).unwrap().text();
     let start = format!("cmdstat_{name}:calls=");
@@ -368,7 +369,7 @@ pub(crate) fn calls(server: &PrivateServer, name: &str) -> u64 {
 }
 
 #[test]
-fn a_forged_reference_leads_nowhere() {
+fn forged_reference_cannot_read_other_keys() {
     let (server, streams) = forged("forged");
     let id = &NOBODYS[..32];
     let secrets = [
@@ -416,7 +417,7 @@ fn a_forged_reference_leads_nowhere() {
         all.replay_all(TO_ALL, 1000).unwrap().malformed,
         tries.len() as u64
     );
-    // beside a body it is a field like any other
+    // The reference field is ignored if the body is not empty.
     forge(&server, "forged", "body", "secret");
     parking(&streams, "forged", &seen).drain(PATIENCE).unwrap();
     assert_eq!(seen.all(), ["first", "body"]);
@@ -424,7 +425,7 @@ fn a_forged_reference_leads_nowhere() {
 }
 
 #[test]
-fn what_is_not_what_was_written_is_missing() {
+fn payload_with_wrong_length_or_type_counts_as_missing() {
     let (server, streams) = forged("other");
     let of = |first: char, length: usize| format!("{first}{} {length}", &NOBODYS[1..32]);
     let key = |reference: &str| format!("re:x:{{other}}:{}", &reference[..32]);
@@ -450,7 +451,7 @@ fn what_is_not_what_was_written_is_missing() {
 }
 
 #[test]
-fn one_larger_than_may_be_read_holds_the_partition_until_somebody_decides() {
+fn payload_above_max_message_bytes_blocks_partition() {
     let (server, streams) = forged("oversized");
     let body = doc(1, MB);
     streams
@@ -462,10 +463,15 @@ fn one_larger_than_may_be_read_holds_the_partition_until_somebody_decides() {
     let narrow = Streams::open(narrow).unwrap();
     let seen = Seen::default();
     let consumer = parking(&narrow, "oversized", &seen);
-    expect("it to be said", || {
-        !logged(&["oversized[0]/c", "MaxMessageBytes", "1048576"]).is_empty()
+    expect("the error to be logged", || {
+        !logged(&[
+            "topic=oversized partition=0 consumer=c",
+            "MaxMessageBytes",
+            "1048576",
+        ])
+        .is_empty()
     });
-    assert_eq!(seen.all(), ["first"], "those before it are handled");
+    assert_eq!(seen.all(), ["first"], "earlier messages are processed");
     consumer.stop();
     parking(&streams, "oversized", &seen)
         .drain(PATIENCE)
@@ -473,7 +479,7 @@ fn one_larger_than_may_be_read_holds_the_partition_until_somebody_decides() {
     assert_eq!(seen.all(), ["first", &body]);
 }
 
-/// Publishes `n` bodies of 2000 bytes, which are kept apart, and deletes those of which that is asked.
+/// Publishes `n` external payloads of 2000 bytes and deletes those selected by `is_lost`.
 fn with_lost(topic: &str, n: usize, is_lost: impl Fn(usize) -> bool) -> (PrivateServer, Streams) {
     let server = server();
     let streams = open_with(&server.url(), topic, apart().payload_inline_max(1024));
@@ -495,12 +501,12 @@ fn docs(of: impl Iterator<Item = usize>) -> Vec<String> {
 }
 
 #[test]
-fn no_handler_is_called_without_the_body_and_the_others_are_in_order() {
+fn missing_payload_goes_to_error_policy() {
     let is_lost = |n: usize| n % 3 == 1 || n == 0 || n == 19;
     let (server, streams) = with_lost("lost", 20, is_lost);
     let kept = docs((0..20).filter(|n| !is_lost(*n)));
     let lost = 20 - kept.len();
-    // parked
+    // Dead-letter policy.
     let seen = Seen::default();
     parking(&streams, "lost", &seen).drain(PATIENCE).unwrap();
     assert_eq!(seen.all(), kept);
@@ -515,16 +521,21 @@ fn no_handler_is_called_without_the_body_and_the_others_are_in_order() {
         "{}",
         all[0]
     );
-    // stepped over
+    // Best-effort policy.
     for kind in ["messages", "batches", "json"] {
         let read = read_by(&streams, "lost", kind).into_iter();
         let read: Vec<_> = read.map(|(_, b)| String::from_utf8(b).unwrap()).collect();
         assert_eq!(read, kept, "{kind}");
         assert!(
-            !logged(&[&format!("ERROR lost[0]/{kind}"), "is not where it was kept"]).is_empty()
+            !logged(&[
+                "ERROR",
+                &format!("topic=lost partition=0 consumer={kind}"),
+                "PayloadTtlSeconds"
+            ])
+            .is_empty()
         );
     }
-    // the end of everything
+    // Fail policy.
     let consumer = recording(
         streams.consumer("lost").name("f").on_error(OnError::Fail),
         &Seen::default(),
@@ -536,7 +547,7 @@ fn no_handler_is_called_without_the_body_and_the_others_are_in_order() {
 }
 
 #[test]
-fn a_body_that_comes_back_is_found_by_who_waits_for_it() {
+fn blocked_lane_resumes_when_payload_is_restored() {
     let (server, streams) = with_lost("back", 3, |n| n == 1);
     let reference = entries(&server, "back", 0)[1].1.last().unwrap().clone();
     let key = format!("re:x:{{back}}:{}", &reference[..32]);
@@ -562,7 +573,7 @@ fn a_body_that_comes_back_is_found_by_who_waits_for_it() {
 }
 
 #[test]
-fn what_has_expired_is_missing() {
+fn expired_payload_counts_as_missing() {
     let server = server();
     let topic = apart().payload_ttl(Duration::from_millis(50));
     let streams = open_with(&server.url(), "expires", topic);
@@ -571,7 +582,9 @@ fn what_has_expired_is_missing() {
         .unwrap()
         .publish("k", "T", doc(0, MB))
         .unwrap();
-    expect("it to expire", || scan(&server, "re:x:*").is_empty());
+    expect("the payload to expire", || {
+        scan(&server, "re:x:*").is_empty()
+    });
     let seen = Seen::default();
     parking(&streams, "expires", &seen).drain(PATIENCE).unwrap();
     assert_eq!(
@@ -581,7 +594,7 @@ fn what_has_expired_is_missing() {
     assert_eq!(seen.len(), 0);
 }
 
-/// A dead letter of each size, in a topic whose payloads are gone by now.
+/// Dead-letters one message of each size, then deletes the payloads.
 fn dead(topic: &str) -> (PrivateServer, Streams, Vec<String>) {
     let server = server();
     let streams = open_apart(&server.url(), topic);
@@ -609,7 +622,7 @@ fn dead(topic: &str) -> (PrivateServer, Streams, Vec<String>) {
     assert_eq!(
         payloads(&server, topic).len(),
         2,
-        "parking takes nothing away"
+        "dead-lettering does not delete payloads"
     );
     for key in payloads(&server, topic) {
         server.command(&["DEL", &key]).unwrap();
@@ -618,7 +631,7 @@ fn dead(topic: &str) -> (PrivateServer, Streams, Vec<String>) {
 }
 
 #[test]
-fn a_dead_letter_has_the_body_for_as_long_as_it_lives_and_a_replay_keeps_it_apart_again() {
+fn dead_letter_inlines_payload_and_replay_externalizes_it() {
     let (server, streams, bodies) = dead("letters");
     let all = streams.admin().dead_letters("letters", "c");
     for letter in letters(&streams, "letters").iter().zip(&bodies) {
@@ -650,7 +663,7 @@ fn a_dead_letter_has_the_body_for_as_long_as_it_lives_and_a_replay_keeps_it_apar
             "the same bytes, in order"
         );
     }
-    // whoever replays need not know of large bodies
+    // Replaying needs no claim check settings.
     let plain = open(&server.url(), "letters", 1);
     let plain = plain.admin().dead_letters("letters", "c").unreplayed();
     assert_eq!(plain.replay_all(TO_ALL, 1000).unwrap().replayed, 5);
@@ -663,7 +676,7 @@ fn a_dead_letter_has_the_body_for_as_long_as_it_lives_and_a_replay_keeps_it_apar
         ttls.iter().all(|s| (1..=7 * 86_400).contains(s)),
         "{ttls:?}"
     );
-    // nobody would find it there
+    // A replay to a missing stream fails without leaving a payload.
     let lost = all.page(None, 1).unwrap().letters.remove(0);
     server
         .command(&["RENAME", "re:s:{letters}:0", "away"])
@@ -681,7 +694,7 @@ fn a_dead_letter_has_the_body_for_as_long_as_it_lives_and_a_replay_keeps_it_apar
 }
 
 #[test]
-fn what_is_lost_is_replayed_only_when_asked_and_says_so() {
+fn replay_without_payload_is_opt_in_and_sets_header() {
     let (server, streams) = with_lost("gone", 3, |n| n > 0);
     parking(&streams, "gone", &Seen::default())
         .drain(PATIENCE)
@@ -715,7 +728,7 @@ fn what_is_lost_is_replayed_only_when_asked_and_says_so() {
 }
 
 #[test]
-fn memory_is_bounded_by_the_batch_however_many_large_bodies_wait() {
+fn payload_fetches_respect_batch_bytes() {
     let server = server();
     let streams = open_apart(&server.url(), "many");
     let body = doc(0, MB);
@@ -745,7 +758,7 @@ fn memory_is_bounded_by_the_batch_however_many_large_bodies_wait() {
 }
 
 #[test]
-fn small_and_large_bodies_come_in_order_however_positions_are_kept_and_lines_break() {
+fn mixed_payloads_keep_order_across_disconnects() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let topic = apart().payload_inline_max(1024);
@@ -780,7 +793,7 @@ fn small_and_large_bodies_come_in_order_however_positions_are_kept_and_lines_bre
         for cut in [20_000, 50_000, 90_000] {
             relay.fault_existing(Way::Replies, Fault::CutAfter(cut));
             let before = seen.len();
-            expect("it to go on", || {
+            expect("the consumer to resume", || {
                 seen.len() > before + 50 || seen.len() == 600
             });
         }
@@ -793,7 +806,7 @@ fn small_and_large_bodies_come_in_order_however_positions_are_kept_and_lines_bre
 }
 
 #[test]
-fn who_may_not_read_payloads_is_told_what_to_grant() {
+fn payload_acl_errors_list_required_permissions() {
     let server = server();
     let streams = open_apart(&server.url(), "rights");
     streams
@@ -818,8 +831,12 @@ fn who_may_not_read_payloads_is_told_what_to_grant() {
     let consumer = recording(reader.consumer("rights").name("c"), &seen)
         .start()
         .unwrap();
-    expect("it to be said", || {
-        !logged(&["rights[0]/c", "+getrange +strlen ~re:x:{rights}:*"]).is_empty()
+    expect("the error to be logged", || {
+        !logged(&[
+            "topic=rights partition=0 consumer=c",
+            "+getrange +strlen ~re:x:{rights}:*",
+        ])
+        .is_empty()
     });
     server
         .command(&["ACL", "SETUSER", "r", "+getrange"])
@@ -838,7 +855,7 @@ fn who_may_not_read_payloads_is_told_what_to_grant() {
 }
 
 #[test]
-fn why_nothing_was_appended_is_told_to_who_may_not_delete_payloads_too() {
+fn denied_cleanup_does_not_hide_original_error() {
     let server = server();
     let rules = "ACL SETUSER k on >p ~* &* +@all -del";
     let rules: Vec<_> = rules.split(' ').collect();
@@ -860,7 +877,7 @@ fn why_nothing_was_appended_is_told_to_who_may_not_delete_payloads_too() {
 }
 
 #[test]
-fn members_of_a_group_have_the_bodies_through_retries_letters_and_replays() {
+fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
     for (topic, delivery) in [
         ("group", Delivery::WorkQueue),
         ("leased", Delivery::LeasedQueue),
@@ -887,7 +904,7 @@ fn members_of_a_group_have_the_bodies_through_retries_letters_and_replays() {
             consumer.start().unwrap()
         };
         let consumer = start();
-        // nine that have their bodies, and two of these once more
+        // Nine intact messages plus two retries.
         let mut all = seen.wait_for(11);
         all.sort_by_key(|(body, _)| body[5..7].trim_end_matches(',').parse::<u32>().unwrap());
         let mut expected: Vec<_> = docs((0..12).filter(|n| n % 4 != 1))
@@ -898,7 +915,7 @@ fn members_of_a_group_have_the_bodies_through_retries_letters_and_replays() {
         expected.insert(5, (doc(4, 2000), 2));
         assert!(all == expected, "{topic}");
         let all = streams.admin().dead_letters(topic, "c");
-        expect("four letters", || all.count().unwrap() == 4);
+        expect("four dead letters", || all.count().unwrap() == 4);
         let letters = letters(&streams, topic);
         let lost = letters
             .iter()
@@ -916,7 +933,7 @@ fn members_of_a_group_have_the_bodies_through_retries_letters_and_replays() {
         assert_eq!(
             failed.body(),
             Some(doc(2, 2000).as_bytes()),
-            "it is in the letter"
+            "the dead letter contains the body"
         );
         fails.store(false, Relaxed);
         for key in payloads(&server, topic) {
@@ -927,7 +944,11 @@ fn members_of_a_group_have_the_bodies_through_retries_letters_and_replays() {
             all.replay(failed.id, to).unwrap(),
             Replay::Replayed(_)
         ));
-        assert_eq!(payloads(&server, topic).len(), 1, "apart again");
+        assert_eq!(
+            payloads(&server, topic).len(),
+            1,
+            "the replay stores the payload externally"
+        );
         let replayed = seen.wait_for(12).pop().unwrap();
         assert_eq!(replayed.0, doc(2, 2000));
         let lost = lost.map(|l| all.replay(l.id, to).unwrap());
@@ -937,7 +958,7 @@ fn members_of_a_group_have_the_bodies_through_retries_letters_and_replays() {
 }
 
 #[test]
-fn a_delayed_message_has_its_body_with_it() {
+fn delayed_message_stays_inline() {
     let server = server();
     let streams = open_apart(&server.url(), "later");
     let body = doc(0, MB);
@@ -947,25 +968,27 @@ fn a_delayed_message_has_its_body_with_it() {
         .deliver_after(Duration::from_millis(50))
         .publish()
         .unwrap();
-    expect("it to be published", || length(&server, "later", 0) == 1);
+    expect("the message to be published", || {
+        length(&server, "later", 0) == 1
+    });
     let read = read_by(&streams, "later", "messages");
     assert!(read.len() == 1 && read[0].1 == body.as_bytes());
     assert_eq!(
         payloads(&server, "later").len(),
         0,
-        "it may wait for longer than a payload lives"
+        "a delay could outlast the payload TTL"
     );
 }
 
 #[test]
-fn a_server_that_is_killed_has_the_message_with_its_body_or_neither() {
+fn server_kill_keeps_entry_and_payload_together() {
     listen_to_the_log();
     let server = PrivateServer::builder()
         .tcp()
         .aof(testing::Aof::Always)
         .start()
         .unwrap();
-    // so that nobody waits for long for a server that is not there
+    // Fail fast while the server is down.
     let settings = settings(&server.url(), "killed", 1).publish_timeout(Duration::from_millis(300));
     let topic = apart().payload_inline_max(1024);
     let streams = Streams::open(settings.with_topic("killed", topic)).unwrap();
@@ -984,7 +1007,7 @@ fn a_server_that_is_killed_has_the_message_with_its_body_or_neither() {
                     }
                 });
             }
-            expect("the server to be at work", || works.load(Relaxed));
+            expect("a successful publish", || works.load(Relaxed));
             dice = dice.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             std::thread::sleep(Duration::from_millis(30 + (dice >> 33) % 60));
             server.kill();
@@ -1009,7 +1032,7 @@ fn a_server_that_is_killed_has_the_message_with_its_body_or_neither() {
         assert!(kept.len() >= stored);
         stored = kept.len();
     }
-    assert!(stored > 0, "the kills hit a server at work");
+    assert!(stored > 0, "some messages should survive the kills");
     let read = read_by(&streams, "killed", "messages");
     assert!(read.len() == stored && read.iter().all(|(_, b)| b.len() == 200_000));
 }

@@ -1,4 +1,4 @@
-//! What is stored of how far a consumer has come, and when.
+//! When and how positions are committed.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
@@ -10,7 +10,7 @@ use streamlane::{
 
 use crate::support::*;
 
-/// Longer than any test: what is stored meanwhile was not stored by the timer.
+/// Long enough that the flush timer never fires during a test.
 const NEVER: Duration = Duration::from_hours(1);
 const SOON: Duration = Duration::from_millis(20);
 
@@ -22,12 +22,12 @@ fn field(server: &PrivateServer, key: &str, field: &str) -> String {
     server.command(&["HGET", key, field]).unwrap().text()
 }
 
-/// Makes a key one that no hash command works on.
+/// Replaces a key with a string so that hash commands fail.
 fn spoil(server: &PrivateServer, key: &str) {
     server.command(&["SET", key, "no hash"]).unwrap();
 }
 
-/// Every command the server executes from now on, up to those that a last command marks.
+/// Records the server's commands with `MONITOR`.
 pub(crate) struct Monitor(Client);
 
 impl Monitor {
@@ -38,7 +38,7 @@ impl Monitor {
         Self(client)
     }
 
-    /// The words of the commands so far that begin with `start`.
+    /// Returns the arguments of the recorded commands that begin with `start`.
     pub(crate) fn commands(mut self, server: &PrivateServer, start: &[&str]) -> Vec<Vec<String>> {
         server.command(&["ECHO", "that-is-all"]).unwrap();
         let mut found = Vec::new();
@@ -83,13 +83,13 @@ fn async_positions_are_stored_by_the_timer_and_at_stop() {
                 stored(&server, topic, "c", 0) == Some(ids[2])
             });
         } else {
-            expect("it to be finished", || {
+            expect("the last message to be processed", || {
                 consumer.position(0).unwrap().id == ids[2]
             });
             assert_eq!(
                 stored(&server, topic, "c", 0),
                 Some(StreamId::MIN),
-                "as at start"
+                "still the initial position"
             );
         }
         assert!(consumer.stop().unsaved.is_empty());
@@ -102,7 +102,7 @@ fn sync_positions_are_stored_before_the_next_handler_call() {
     let server = server();
     let bodies: Vec<String> = (0..12).map(|n| n.to_string()).collect();
     let bodies: Vec<&str> = bodies.iter().map(String::as_str).collect();
-    // what is stored when a call begins: everything before its batch, or before its message
+    // At the start of each call, all earlier batches (or messages) must be committed.
     for (topic, persist, batches, calls) in [
         ("sync-batch-b", Persist::SyncBatch, true, 3),
         ("sync-batch-m", Persist::SyncBatch, false, 12),
@@ -153,7 +153,7 @@ fn sync_positions_are_stored_before_the_next_handler_call() {
 }
 
 #[test]
-fn sync_positions_count_what_the_filter_left_out() {
+fn sync_position_advances_past_filtered_messages() {
     let server = server();
     let streams = open(&server.url(), "sync-filter", 1);
     let publisher = streams.publisher("sync-filter").unwrap();
@@ -167,7 +167,7 @@ fn sync_positions_count_what_the_filter_left_out() {
         .start()
         .unwrap();
     seen.wait_for(2);
-    expect("all to be finished", || {
+    expect("the last position to be committed", || {
         stored(&server, "sync-filter", "c", 0) == Some(ids[4])
     });
     assert_eq!(
@@ -178,7 +178,7 @@ fn sync_positions_count_what_the_filter_left_out() {
 }
 
 #[test]
-fn without_persistence_nothing_is_written() {
+fn persist_none_writes_no_positions() {
     let server = server();
     let streams = open(&server.url(), "none", 2);
     publish(&streams, "none", 0..20);
@@ -192,8 +192,8 @@ fn without_persistence_nothing_is_written() {
             .unwrap()
             .drain(PATIENCE)
             .unwrap();
-        assert_eq!(seen.len(), handled, "each start begins anew");
-        // but that there is such a consumer
+        assert_eq!(seen.len(), handled, "each run starts from the beginning");
+        // Only the consumer registry is written.
         let reader = server.command(&["DEL", "re:c:{none}"]).unwrap();
         assert_eq!(reader.int(), Some(1));
         assert_eq!(server.command(&["DBSIZE"]).unwrap(), before);
@@ -201,7 +201,7 @@ fn without_persistence_nothing_is_written() {
 }
 
 #[test]
-fn a_stored_position_is_an_id_and_its_writer_with_diagnostics_beside_it() {
+fn position_and_metadata_have_expected_format() {
     let server = server();
     let streams = open(&server.url(), "format", 1);
     let ids = publish_to(&streams, "format", 0, &["0", "1"]);
@@ -229,13 +229,13 @@ fn a_stored_position_is_an_id_and_its_writer_with_diagnostics_beside_it() {
 }
 
 #[test]
-fn ordinals_count_every_entry_handled_or_not() {
+fn ordinals_include_filtered_entries() {
     let server = server();
     let streams = open(&server.url(), "ordinals", 2);
     let publisher = streams.publisher("ordinals").unwrap();
     let meta = key("ordinals") + ":meta";
     let mut n = 0;
-    // runs of entries that the filter takes or leaves, at the beginning, in the middle and at the end
+    // Put filtered runs at the start, middle and end.
     for (run, t) in [(3, "B"), (1, "A"), (40, "B"), (7, "A"), (1, "B")] {
         for _ in 0..run {
             n += 1;
@@ -265,7 +265,7 @@ fn ordinals_count_every_entry_handled_or_not() {
 }
 
 #[test]
-fn an_ordinal_that_was_not_known_is_learned_at_the_tail() {
+fn unknown_ordinal_is_recovered_at_tail() {
     let server = server();
     for (topic, persist) in [
         ("learns", Persist::AsyncBatch),
@@ -285,9 +285,9 @@ fn an_ordinal_that_was_not_known_is_learned_at_the_tail() {
             .start()
             .unwrap();
         let ordinal = || field(&server, &(key(topic) + ":meta"), "0:ordinal");
-        expect("it to be learned", || ordinal().ends_with(" 3"));
+        expect("the ordinal to be recovered", || ordinal().ends_with(" 3"));
         let ids = publish_to(&streams, topic, 0, &["3", "4"]);
-        expect("it to be counted on", || {
+        expect("the ordinal to advance", || {
             ordinal() == format!("{} 5", ids[1])
         });
         assert_eq!(seen.all(), ["3", "4"]);
@@ -296,7 +296,7 @@ fn an_ordinal_that_was_not_known_is_learned_at_the_tail() {
 }
 
 #[test]
-fn a_position_hash_of_another_type_delays_storing_and_nothing_else() {
+fn async_commit_failure_does_not_stop_processing() {
     let server = server();
     let streams = open(&server.url(), "wrong", 1);
     let seen = Seen::default();
@@ -307,7 +307,13 @@ fn a_position_hash_of_another_type_delays_storing_and_nothing_else() {
     publish_to(&streams, "wrong", 0, &["0", "1"]);
     seen.wait_for(2);
     expect("a warning", || {
-        !logged(&["WARN wrong/c", "not stored", "WRONGTYPE"]).is_empty()
+        !logged(&[
+            "WARN",
+            "topic=wrong consumer=c",
+            "event=commit_failed",
+            "WRONGTYPE",
+        ])
+        .is_empty()
     });
     let ids = publish_to(&streams, "wrong", 0, &["2", "3"]);
     seen.wait_for(4);
@@ -319,32 +325,28 @@ fn a_position_hash_of_another_type_delays_storing_and_nothing_else() {
         n.map_or(0, |n| n.trim().parse::<u64>().unwrap())
     };
     let before = refused();
-    expect("it to be tried again", || refused() >= before + 2);
+    expect("two retries", || refused() >= before + 2);
     server.command(&["DEL", &key("wrong")]).unwrap();
     expect("the newest position", || {
         stored(&server, "wrong", "c", 0) == Some(ids[1])
     });
-    expect("a line about it", || {
-        !logged(&["INFO wrong/c", "stored again"]).is_empty()
+    expect("the recovery to be logged", || {
+        !logged(&["INFO", "topic=wrong consumer=c", "event=commit_recovered"]).is_empty()
     });
-    // The look for resets fails, too, and says so where it was first.
-    let (stores, others): (Vec<_>, Vec<_>) = warned("wrong/c")
+    // The reset poll also fails and may log its own warning.
+    let (stores, others): (Vec<_>, Vec<_>) = warned("topic=wrong consumer=c")
         .into_iter()
-        .partition(|line| line.contains("not stored"));
-    assert_eq!(
-        stores.len(),
-        1,
-        "one line, however often it was tried: {stores:?}"
-    );
+        .partition(|line| line.contains("event=commit_failed"));
+    assert_eq!(stores.len(), 1, "retries are not logged again: {stores:?}");
     assert!(
-        others.len() <= 1 && others.iter().all(|l| l.contains("reset markers")),
+        others.len() <= 1 && others.iter().all(|l| l.contains("event=reset_poll_failed")),
         "{others:?}"
     );
     assert!(consumer.stop().unsaved.is_empty());
 }
 
 #[test]
-fn sync_modes_wait_in_sight_until_the_position_is_stored() {
+fn sync_commit_failure_blocks_lane() {
     let server = server();
     for (topic, persist) in [
         ("waits-b", Persist::SyncBatch),
@@ -360,14 +362,14 @@ fn sync_modes_wait_in_sight_until_the_position_is_stored() {
         let consumer = recording(consumer, &seen).start().unwrap();
         running(&consumer);
         spoil(&server, &key(topic));
-        // one write, so that a batch holds two of them
+        // Add the entries atomically so that the first batch is full.
         let xadd =
             |n: &str| format!("redis.call('XADD', KEYS[1], '*', 'b', '{n}', 't', 'T', 'k', '')");
         let script: String = ["0", "1", "2", "3"].map(xadd).join(" ");
         server
             .command(&["EVAL", &script, "1", &format!("re:s:{{{topic}}}:0")])
             .unwrap();
-        expect("it to be blocked", || {
+        expect("the lane to block", || {
             let status = &consumer.partitions()[0];
             status.state == LaneState::Blocked && status.reason.contains("WRONGTYPE")
         });
@@ -376,10 +378,10 @@ fn sync_modes_wait_in_sight_until_the_position_is_stored() {
         assert_eq!(streams.health().rule, Rule::Blocked);
         server.command(&["DEL", &key(topic)]).unwrap();
         assert_eq!(seen.wait_for(4), ["0", "1", "2", "3"]);
-        expect("it to be stored", || {
+        expect("the position to be committed", || {
             stored(&server, topic, "c", 0) == consumer.position(0).map(|p| p.id)
         });
-        expect("it to run", || {
+        expect("the lane to resume", || {
             consumer.partitions()[0].state == LaneState::Running
         });
         let clients = server.command(&["CLIENT", "LIST"]).unwrap().text();
@@ -387,7 +389,7 @@ fn sync_modes_wait_in_sight_until_the_position_is_stored() {
         let writes = |l: &str| l.contains(&timer) && !l.contains("cmd=hmget");
         assert!(
             !clients.lines().any(writes),
-            "the timer might write an older one over it: {clients}"
+            "the flusher must not write in sync mode: {clients}"
         );
         drop(consumer);
     }
@@ -439,7 +441,7 @@ fn stored_positions_never_move_backwards() {
 }
 
 #[test]
-fn many_partitions_are_stored_a_few_at_a_time() {
+fn flush_commits_partitions_in_chunks() {
     let server = server();
     let streams = open(&server.url(), "forty", 40);
     let seen = Seen::default();

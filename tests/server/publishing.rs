@@ -1,4 +1,4 @@
-//! Publishing: the bytes that go out, what comes back, and what a caller may know after a failure.
+//! Publishing: wire format, validation, routing and batch results.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
@@ -43,13 +43,13 @@ pub fn failed(result: Result<StreamId>, kind: ErrorKind, outcome: Outcome) -> Er
     e
 }
 
-/// The record of a topic of one partition, as asked for.
+/// Returns the `HMGET` reply for the metadata of a single-partition topic.
 pub fn one_partition() -> Reply {
     let one = || Reply::bulk("1");
     Reply::Array(vec![one(), one(), Reply::Nil])
 }
 
-/// A topic that exists already, and answers every XADD as told.
+/// Starts a stub server with an existing topic. The closure handles `XADD`.
 pub fn answering(mut answer: impl FnMut(&[Vec<u8>]) -> Answer + Send + 'static) -> Stub {
     Stub::start(move |args, _| match &args[0][..] {
         b"HMGET" => Answer::Reply(one_partition()),
@@ -60,14 +60,14 @@ pub fn answering(mut answer: impl FnMut(&[Vec<u8>]) -> Answer + Send + 'static) 
     .unwrap()
 }
 
-/// The connections that messages came over.
+/// Returns the connections that sent `XADD`.
 pub fn writers(stub: &Stub) -> BTreeSet<u64> {
     let seen = stub.seen();
     let adds = seen.iter().filter(|s| s.name() == "XADD");
     adds.map(|s| s.connection).collect()
 }
 
-/// What was sent to a server, handshakes and the look for advice aside.
+/// Returns the received commands, except the handshake and configuration checks.
 fn commands(stub: &Stub) -> Vec<String> {
     let seen = stub.seen();
     let own = |s: &&testing::Seen| !["HELLO", "CLIENT", "PING", "CONFIG"].contains(&&*s.name());
@@ -75,7 +75,7 @@ fn commands(stub: &Stub) -> Vec<String> {
 }
 
 #[test]
-fn every_part_of_a_message_arrives_and_its_id_is_the_one_returned() {
+fn all_message_fields_round_trip() {
     let server = server();
     let streams = open(&server.url(), "orders", 8);
     let publisher = streams.publisher("orders").unwrap();
@@ -117,7 +117,7 @@ fn every_part_of_a_message_arrives_and_its_id_is_the_one_returned() {
 }
 
 #[test]
-fn an_explicit_partition_wins_and_the_key_is_kept() {
+fn explicit_partition_overrides_key() {
     let server = server();
     let streams = open(&server.url(), "orders", 8);
     let publisher = streams.publisher("orders").unwrap();
@@ -152,7 +152,7 @@ fn an_explicit_partition_wins_and_the_key_is_kept() {
 }
 
 #[test]
-fn mistakes_are_refused_before_anything_is_sent() {
+fn invalid_message_is_rejected_before_sending() {
     let stub = Stub::start(|_, _| Answer::Usual).unwrap();
     let settings = settings(&stub.url(), "orders", 4).max_message_bytes(10_000);
     let publisher = Streams::open(settings)
@@ -190,12 +190,12 @@ fn mistakes_are_refused_before_anything_is_sent() {
     assert_eq!(
         commands(&stub),
         [""; 0],
-        "asked for a message that never could go"
+        "invalid messages must not reach the server"
     );
 }
 
 #[test]
-fn a_topic_is_made_and_written_to_as_every_peer_does_it() {
+fn topic_creation_and_publish_match_redis_events_commands() {
     let server = server();
     let mut client = server.client().unwrap();
     let stub = Stub::start(move |args, _| {
@@ -228,7 +228,7 @@ fn a_topic_is_made_and_written_to_as_every_peer_does_it() {
     assert!(group.starts_with("__streamlane-ensure-"), "{group}");
     let read = "HMGET re:m:{t1} partitions v partitioner".to_owned();
     let mut want = vec![read.clone()];
-    // whether anything is left of a topic whose metadata was lost
+    // Probe for streams that outlived their metadata.
     want.extend((0..64).map(|p| format!("EXISTS re:s:{{t1}}:{p}")));
     want.extend(
         [
@@ -248,7 +248,7 @@ fn a_topic_is_made_and_written_to_as_every_peer_does_it() {
             format!("XGROUP DESTROY re:s:{{t1}}:{p} {group}"),
         ]
     }));
-    want.push("ZADD re:topics 0 t1".into()); // which is ours alone
+    want.push("ZADD re:topics 0 t1".into()); // Not part of RedisEvents.
     want.extend([(0, 0), (1, 1), (2, 0)].map(|(n, p)| {
         format!("XADD re:s:{{t1}}:{p} * b body-{n} t T k key-{n} c c1 h 6:source3:web1:k1:v")
     }));
@@ -263,12 +263,8 @@ fn a_topic_is_made_and_written_to_as_every_peer_does_it() {
     let record = server.command(&["HGETALL", "re:m:{t1}"]).unwrap();
     assert_eq!(record.items().len(), 10);
     let groups = server.command(&["XINFO", "GROUPS", "re:s:{t1}:0"]).unwrap();
-    assert_eq!(
-        groups.items().len(),
-        0,
-        "the group that made the stream is gone"
-    );
-    // A second publisher finds the topic as it is.
+    assert_eq!(groups.items().len(), 0, "the temporary group is destroyed");
+    // A second publisher does not recreate the topic.
     open(&stub.url(), "t1", 4)
         .publisher("t1")
         .unwrap()
@@ -287,7 +283,7 @@ fn a_topic_is_made_and_written_to_as_every_peer_does_it() {
 }
 
 #[test]
-fn trimming_is_asked_for_as_it_is_set() {
+fn xadd_uses_configured_trim_mode() {
     for (trim, words) in [
         (Trim::Approx, "MAXLEN ~ 1234 "),
         (Trim::Exact, "MAXLEN 1234 "),
@@ -362,15 +358,15 @@ fn each_message_of_a_batch_has_its_own_result() {
     assert_eq!(
         writers(&stub).len(),
         1,
-        "a refusal leaves the connection in step"
+        "the connection is reused after an error reply"
     );
     let asked = commands(&stub);
     assert!(publisher.publish_batch(&[]).is_empty());
-    assert_eq!(commands(&stub), asked, "nothing to say, nothing said");
+    assert_eq!(commands(&stub), asked, "an empty batch sends nothing");
 }
 
 #[test]
-fn a_batch_without_keys_stays_together_and_takes_one_turn() {
+fn keyless_batch_goes_to_one_round_robin_partition() {
     let server = server();
     let streams = open(&server.url(), "turns", 4);
     let publisher = streams.publisher("turns").unwrap();
@@ -380,7 +376,7 @@ fn a_batch_without_keys_stays_together_and_takes_one_turn() {
         assert!(publisher.publish_batch(messages).iter().all(Result::is_ok));
     };
     all_ok(&three);
-    assert_eq!(lengths(), [0, 3, 0, 0], "the first turn is partition 1");
+    assert_eq!(lengths(), [0, 3, 0, 0], "round-robin starts at partition 1");
     all_ok(&three);
     publisher.publish("", "T", "B").unwrap();
     assert_eq!(lengths(), [0, 3, 3, 1]);
@@ -393,13 +389,16 @@ fn a_batch_without_keys_stays_together_and_takes_one_turn() {
     assert_eq!(
         last[0] + last[1] + last[3],
         6 - last[2] + 4,
-        "no turn was taken without need"
+        "routed messages do not advance the round-robin counter"
     );
-    assert!(last[0] >= 1, "and the next turn was partition 0: {last:?}");
+    assert!(
+        last[0] >= 1,
+        "the next round-robin partition is 0: {last:?}"
+    );
 }
 
 #[test]
-fn a_batch_goes_out_in_pieces_that_are_answered_before_the_next() {
+fn large_batch_has_one_chunk_in_flight() {
     let stub = answering(|_| Answer::Nothing);
     let streams = open_with_timeout(&stub.url(), "orders", Duration::from_secs(1));
     let publisher = streams.publisher("orders").unwrap();
@@ -411,7 +410,7 @@ fn a_batch_goes_out_in_pieces_that_are_answered_before_the_next() {
             .is_err_and(|e| e.outcome() == Outcome::Unknown && e.kind() == ErrorKind::Timeout)
     });
     let sent = unknown.count();
-    assert!((1..1000).contains(&sent), "{sent} on their way at once");
+    assert!((1..1000).contains(&sent), "{sent} in flight");
     for result in &results[sent..] {
         assert_eq!(result.as_ref().unwrap_err().outcome(), Outcome::NotApplied);
     }
@@ -421,7 +420,7 @@ fn a_batch_goes_out_in_pieces_that_are_answered_before_the_next() {
 }
 
 #[test]
-fn a_large_batch_arrives_whole_and_in_order() {
+fn large_batch_is_stored_in_order() {
     let server = server();
     let publisher = open(&server.url(), "many", 1).publisher("many").unwrap();
     let bodies: Vec<_> = (0..3000)
@@ -447,7 +446,7 @@ fn a_large_batch_arrives_whole_and_in_order() {
 }
 
 #[test]
-fn many_threads_share_a_publisher_and_each_key_keeps_its_order() {
+fn shared_publisher_keeps_key_order_across_threads() {
     let server = server();
     let publisher = open(&server.url(), "shared", 4)
         .publisher("shared")
@@ -478,8 +477,5 @@ fn many_threads_share_a_publisher_and_each_key_keeps_its_order() {
     let stored = (0..4).flat_map(|p| entries(&server, "shared", p));
     let stored: BTreeMap<_, _> = stored.map(|(id, f)| (f[1].clone(), id)).collect();
     assert_eq!(stored.len(), 8 * 150);
-    assert_eq!(
-        stored, returned,
-        "everybody got the id of their own message"
-    );
+    assert_eq!(stored, returned, "each caller gets its own message's ID");
 }

@@ -1,4 +1,4 @@
-//! What could go wrong in queues without anybody dying.
+//! Races and edge cases of consumer groups that do not involve a crash.
 
 use std::{
     sync::{
@@ -23,7 +23,7 @@ fn text(m: &Message<'_>) -> String {
     String::from_utf8_lossy(m.body()).into_owned()
 }
 
-/// Adds so many entries and has a member of that name read them before any other can.
+/// Atomically adds entries and delivers them to `member`.
 fn snatch(server: &PrivateServer, key: &str, member: &str, bodies: std::ops::Range<u32>) {
     let script =
         "for n = ARGV[2], ARGV[3] - 1 do redis.call('XADD', KEYS[1], '*', 'b', n, 't', 'T') end
@@ -33,7 +33,7 @@ fn snatch(server: &PrivateServer, key: &str, member: &str, bodies: std::ops::Ran
     server.command(&snatch).unwrap();
 }
 
-/// An entry of the retry stream.
+/// Adds an entry to the retry stream.
 fn add_retry(server: &PrivateServer, topic: &str, id: &str, partition: &str, body: &str) {
     let key = format!("re:rt:{{{topic}}}:c");
     let own = ["!", "6", "!partition", partition, "!first", "4-0", "!since"];
@@ -53,11 +53,11 @@ fn add_retry(server: &PrivateServer, topic: &str, id: &str, partition: &str, bod
 }
 
 #[test]
-fn messages_that_wait_under_one_id_in_two_streams_are_both_kept() {
+fn retries_with_same_id_from_different_streams_are_both_kept() {
     let server = server();
     let topic = "one-id";
     let streams = open(&server.url(), topic, 1);
-    streams.publisher(topic).unwrap(); // the topic is there
+    streams.publisher(topic).unwrap();
     server
         .command(&["XADD", &stream(topic, 0), "5-0", "b", "new", "t", "T"])
         .unwrap();
@@ -83,7 +83,7 @@ fn messages_that_wait_under_one_id_in_two_streams_are_both_kept() {
 }
 
 #[test]
-fn what_is_finished_is_acknowledged_before_a_pause_begins() {
+fn processed_entries_are_acknowledged_before_pausing() {
     let server = server();
     let topic = "acked-paused";
     let streams = open(&server.url(), topic, 1);
@@ -97,7 +97,7 @@ fn what_is_finished_is_acknowledged_before_a_pause_begins() {
         let (begun, seen, go) = (begun.clone(), seen.clone(), Arc::clone(&go));
         move |m: &Message<'_>| -> HandlerResult {
             begun.push(());
-            expect("the signal", || go.load(SeqCst));
+            expect("the test to release the handler", || go.load(SeqCst));
             seen.push(text(m));
             Ok(())
         }
@@ -107,7 +107,7 @@ fn what_is_finished_is_acknowledged_before_a_pause_begins() {
     consumer.pause();
     go.store(true, SeqCst);
     seen.wait_for(1);
-    expect("what is finished to be acknowledged", || {
+    expect("the processed entry to be acknowledged", || {
         pending(&server, &stream(topic, 0)) == 0
     });
     consumer.resume();
@@ -115,7 +115,7 @@ fn what_is_finished_is_acknowledged_before_a_pause_begins() {
 }
 
 #[test]
-fn a_factory_that_panics_for_one_partition_fails_what_is_tried_again_of_it_alone() {
+fn factory_panic_fails_only_retries_of_its_partition() {
     let server = server();
     let topic = "no-handler";
     let streams = open(&server.url(), topic, 2);
@@ -149,7 +149,7 @@ fn a_factory_that_panics_for_one_partition_fails_what_is_tried_again_of_it_alone
 }
 
 #[test]
-fn what_a_former_owner_was_given_after_the_handover_is_its_successors() {
+fn entries_read_by_former_owner_are_reclaimed() {
     let server = server();
     let topic = "late-read";
     let streams = open(&server.url(), topic, 1);
@@ -159,7 +159,7 @@ fn what_a_former_owner_was_given_after_the_handover_is_its_successors() {
     running(&consumer);
     publish(&streams, topic, 0..1);
     seen.wait_for(1);
-    // the question of one that was owner before is answered late
+    // Simulate a former owner's XREADGROUP that completes after the takeover.
     snatch(&server, &stream(topic, 0), "former#0a1b2c3d", 1..3);
     let all = seen.wait_for(3);
     assert_eq!(all, ["0", "1", "2"]);
@@ -169,7 +169,7 @@ fn what_a_former_owner_was_given_after_the_handover_is_its_successors() {
 }
 
 #[test]
-fn a_partition_that_was_added_while_nobody_was_there_is_read_from_its_beginning() {
+fn partition_added_while_stopped_is_read_from_start() {
     let server = server();
     let topic = "added-meanwhile";
     let seen = Seen::default();
@@ -192,13 +192,16 @@ fn a_partition_that_was_added_while_nobody_was_there_is_read_from_its_beginning(
             .unwrap();
     }
     let added = server.command(&["XLEN", &stream(topic, 1)]).unwrap();
-    assert!(added.int().unwrap() > 0, "some are in what was added");
+    assert!(
+        added.int().unwrap() > 0,
+        "the new partition should have messages"
+    );
     let _consumer = start(&streams);
     seen.wait_for(20);
 }
 
 #[test]
-fn who_is_paused_takes_nothing_over() {
+fn paused_member_does_not_reclaim() {
     let server = server();
     let topic = "paused-heir";
     let pods = ["paused", "works"].map(|pod| as_pod(&server, topic, 1, pod));
@@ -217,10 +220,10 @@ fn who_is_paused_takes_nothing_over() {
 }
 
 #[test]
-fn who_has_just_come_is_not_taken_for_dead() {
+fn new_member_is_not_treated_as_dead() {
     let server = server();
     let (topic, partitions) = ("just-come", 32);
-    // One that looks at every lane all the time, and takes long for that.
+    // Slow down this member's reclaim pass, so that its member list becomes stale.
     let relay = Relay::to(&server).unwrap();
     let settings = settings(&relay.url(), topic, partitions).pod_name("looks");
     let looks = Streams::open(settings).unwrap();
@@ -240,7 +243,7 @@ fn who_has_just_come_is_not_taken_for_dead() {
             Ok(())
         }
     };
-    thread::sleep(Duration::from_secs(1)); // it is in the middle of looking
+    thread::sleep(Duration::from_secs(1)); // Join in the middle of a pass.
     let second = worker(&comes).shared(handle).start().unwrap();
     let publisher = comes.publisher(topic).unwrap();
     for n in 0..100 {
@@ -261,7 +264,7 @@ fn who_has_just_come_is_not_taken_for_dead() {
     assert_eq!((all.len(), seen.len()), (100, 100), "each is handled once");
 }
 #[test]
-fn large_batches_do_not_hold_the_server_up() {
+fn large_batches_are_acknowledged_in_chunks() {
     let server = server();
     let (topic, many) = ("large-batch", 30_000);
     let streams = open(&server.url(), topic, 1);
@@ -312,12 +315,12 @@ fn large_batches_do_not_hold_the_server_up() {
     let counts: Vec<_> = counts.collect();
     assert!(
         counts.len() >= 8,
-        "three times kept alive at least, and acknowledged: {counts:?}"
+        "expected chunks for three idle resets and one acknowledgement: {counts:?}"
     );
     assert!(counts.iter().all(|n| *n <= 5000), "{counts:?}");
 }
 #[test]
-fn what_is_given_out_from_the_new_place_on_is_not_dropped_by_a_reset() {
+fn reset_does_not_drop_entries_delivered_after_it() {
     let server = server();
     let topic = "reset-drops";
     let streams = open(&server.url(), topic, 1);
@@ -326,7 +329,7 @@ fn what_is_given_out_from_the_new_place_on_is_not_dropped_by_a_reset() {
         let (seen, go) = (seen.clone(), Arc::clone(&go));
         move |m: &Message<'_>| -> HandlerResult {
             seen.push(text(m));
-            expect("the signal", || go.load(SeqCst));
+            expect("the test to release the handler", || go.load(SeqCst));
             Ok(())
         }
     };
@@ -336,20 +339,23 @@ fn what_is_given_out_from_the_new_place_on_is_not_dropped_by_a_reset() {
     let key = stream(topic, 0);
     expect("all to be acknowledged", || pending(&server, &key) == 0);
     go.store(false, SeqCst);
-    // Members read between any two commands of the reset.
+    // Delay the replies so that members read between the reset's commands.
     let relay = Relay::to(&server).unwrap();
     let far = open(&relay.url(), topic, 1);
     relay.fault(Way::Replies, Fault::Delay(5 * SHORT));
     let reset = far.admin().reset(topic, "c", ResetTo::Start);
     reset.pending(Pending::Drop).force().apply().unwrap();
     seen.wait_for(11);
-    assert!(pending(&server, &key) > 0, "it is in hand");
+    assert!(
+        pending(&server, &key) > 0,
+        "the in-flight entry stays pending"
+    );
     go.store(true, SeqCst);
     seen.wait_for(20);
     expect("all to be acknowledged", || pending(&server, &key) == 0);
 }
 #[test]
-fn who_may_not_list_connections_takes_over_from_strangers_at_once() {
+fn without_client_list_only_same_pod_entries_wait_for_reclaim() {
     let server = server();
     let topic = "no-list";
     let rules = ["ACL", "SETUSER", "default", "-client|list"];
@@ -359,16 +365,16 @@ fn who_may_not_list_connections_takes_over_from_strangers_at_once() {
     let worker = worker.lease_ttl(Duration::from_secs(4)).lease_renew(SHORT);
     let consumer = recording(worker, &seen).start().unwrap();
     running(&consumer);
-    // The first may be a predecessor that has not heard of it, and is waited for.
+    // The first member has the same pod name and could still be running, so its entry is reclaimed
+    // later.
     snatch(&server, &stream(topic, 0), "m#0a1b2c3d", 0..1);
     snatch(&server, &stream(topic, 0), "z#0a1b2c3d", 1..2);
     assert_eq!(seen.wait_for(2), ["1", "0"]);
 }
 
-/// What is left out of a message has to be said, which only a dead letter does.
+/// A retry would silently drop fields, whereas a dead letter records how many were omitted.
 #[test]
-fn a_message_of_more_fields_than_a_script_takes_is_a_dead_letter_at_once_and_no_field_is_cut_in_silence()
- {
+fn message_with_too_many_fields_is_dead_lettered_without_retry() {
     let server = server();
     let streams = open(&server.url(), "many-fields", 1);
     let calls = Seen::default();
@@ -396,7 +402,7 @@ fn a_message_of_more_fields_than_a_script_takes_is_a_dead_letter_at_once_and_no_
             .unwrap()
             .letters
     };
-    expect("the letter", || letters().len() == 1);
+    expect("the dead letter", || letters().len() == 1);
     assert_eq!(
         (letters()[0].fields.len(), letters()[0].omitted),
         (3000, 502)
@@ -405,10 +411,9 @@ fn a_message_of_more_fields_than_a_script_takes_is_a_dead_letter_at_once_and_no_
     consumer.stop();
 }
 
-/// What is finished is deleted when the last of its readers has finished it, whoever that is and however quiet the
-/// topic is by then.
+/// Deletion must not depend on new messages arriving.
 #[test]
-fn what_the_slowest_reader_finishes_last_is_deleted_though_nothing_new_comes() {
+fn ack_delete_runs_after_slowest_consumer_catches_up() {
     let server = server();
     let streams = open(&server.url(), "quiet-end", 1);
     let (fast, slow) = (Seen::default(), Seen::default());
@@ -422,7 +427,7 @@ fn what_the_slowest_reader_finishes_last_is_deleted_though_nothing_new_comes() {
     reader.pause();
     publish(&streams, "quiet-end", 0..20);
     fast.wait_for(20);
-    thread::sleep(Duration::from_secs(4)); // by then all has been looked at that moves
+    thread::sleep(Duration::from_secs(4)); // Let the deletion pass go idle.
     let length = || {
         server
             .command(&["XLEN", &stream("quiet-end", 0)])
@@ -435,9 +440,8 @@ fn what_the_slowest_reader_finishes_last_is_deleted_though_nothing_new_comes() {
     expect("all to be deleted", || length() == Some(0));
 }
 
-/// Whoever wonders why a topic grows is told who is in the way.
 #[test]
-fn a_consumer_that_keeps_nothing_is_named_as_what_keeps_all_from_being_deleted() {
+fn consumer_blocking_ack_delete_is_logged() {
     let server = server();
     let streams = open(&server.url(), "in-the-way", 1);
     let seen = Seen::default();
@@ -451,14 +455,14 @@ fn a_consumer_that_keeps_nothing_is_named_as_what_keeps_all_from_being_deleted()
     let _deleting = recording(deleting, &seen).start().unwrap();
     publish(&streams, "in-the-way", 0..1);
     seen.wait_for(1);
-    expect("a line about it", || {
-        let told = warned("in-the-way/c");
+    expect("the warning", || {
+        let told = warned("topic=in-the-way consumer=c");
         told.iter()
             .any(|l| l.contains("forgetful") && l.contains("AllGroups"))
     });
 }
 
-/// Panics when it is dropped, which is when its message is finished.
+/// An error that panics on drop, which happens after its message is processed.
 struct Spoilt;
 
 impl std::fmt::Display for Spoilt {
@@ -481,10 +485,9 @@ impl Drop for Spoilt {
     }
 }
 
-/// An error is foreign code, too: a panic of it ends the lane, which begins anew and is given again what it has
-/// finished and could not acknowledge.
+/// The restarted lane rereads its pending entries, including processed but unacknowledged ones.
 #[test]
-fn what_is_finished_is_not_handled_again_by_a_lane_that_begins_anew_after_a_panic() {
+fn lane_restart_does_not_redeliver_processed_entries() {
     let server = server();
     let streams = open(&server.url(), "lane-anew", 1);
     let seen = Seen::default();
@@ -502,10 +505,10 @@ fn what_is_finished_is_not_handled_again_by_a_lane_that_begins_anew_after_a_pani
         .shared(handle)
         .start()
         .unwrap();
-    // What is finished next waits for the next read now.
+    // After this, acknowledgements are deferred until the next read.
     publish_to(&streams, "lane-anew", 0, &["first"]);
     seen.wait_for(1);
-    expect("it to be acknowledged", || {
+    expect("the first message to be acknowledged", || {
         pending(&server, &stream("lane-anew", 0)) == 0
     });
     let both = "for n = 0, 1 do redis.call('XADD', KEYS[1], '*', 'b', n, 't', 'T') end";
@@ -513,19 +516,17 @@ fn what_is_finished_is_not_handled_again_by_a_lane_that_begins_anew_after_a_pani
         .command(&["EVAL", both, "1", &stream("lane-anew", 0)])
         .unwrap();
     expect("the lane to panic", || {
-        !warned("lane-anew[0]/c: the lane panicked: dropped").is_empty()
+        !warned("dropped (event=lane_panicked topic=lane-anew partition=0 consumer=c").is_empty()
     });
     consumer.drain(PATIENCE).unwrap();
     assert_eq!(seen.all(), ["first", "0", "1"]);
     assert_eq!(pending(&server, &stream("lane-anew", 0)), 0);
 }
 
-/// A way to begin with a consumer.
 type Kind = fn(&Streams, &str) -> ConsumerBuilder;
 
-/// As by somebody's hand.
 #[test]
-fn a_server_that_has_forgotten_scripts_is_told_them_again() {
+fn scripts_are_reloaded_after_script_flush() {
     listen_to_the_log();
     let server = server();
     for (topic, kind) in [
@@ -540,7 +541,7 @@ fn a_server_that_has_forgotten_scripts_is_told_them_again() {
         let seen = Seen::default();
         let handled = seen.clone();
         let handle = move |m: &Message<'_>| -> HandlerResult {
-            thread::sleep(Duration::from_millis(12)); // for long enough to look what is missing
+            thread::sleep(Duration::from_millis(12)); // Slow enough to trigger a gap check.
             handled.push(text(m));
             Ok(())
         };
@@ -548,7 +549,7 @@ fn a_server_that_has_forgotten_scripts_is_told_them_again() {
         let consumer = consumer.start().unwrap();
         running(&consumer);
         for round in 0..2 {
-            thread::sleep(Duration::from_millis(1100)); // what has only begun to work is not trusted
+            thread::sleep(Duration::from_millis(1100)); // Let the connection count as stable.
             publish(&streams, topic, 0..20);
             seen.wait_for(round * 20 + 10);
             server.command(&["SCRIPT", "FLUSH"]).unwrap();

@@ -1,4 +1,4 @@
-//! Messages of a queue that were trimmed before anybody was given them.
+//! Detection of queue messages that were trimmed before delivery.
 
 use std::{
     ops::Range,
@@ -16,10 +16,10 @@ use crate::{
     support::*,
 };
 
-/// How many messages a topic of these tests keeps.
+/// Stream length after `flood`.
 const KEPT: u32 = 100;
 
-/// Publishes more than a topic keeps.
+/// Publishes messages and trims the stream to `KEPT`.
 fn flood(server: &PrivateServer, topic: &str, bodies: Range<u32>) {
     publish(&open(&server.url(), topic, 1), topic, bodies);
     shorten(server, topic, KEPT);
@@ -35,7 +35,7 @@ fn lost(consumers: &[&Consumer]) -> u64 {
     all.map(|p| p.lost).sum()
 }
 
-/// A member that is told of gaps, and does something, which may take a while, when it is given the message `0`.
+/// A member that records gaps and runs a callback when it receives the message `0`.
 struct Member {
     consumer: Consumer,
     seen: Seen<String>,
@@ -71,7 +71,7 @@ impl Member {
     }
 }
 
-/// What holds a handler up until it is let go.
+/// Returns a sender and a closure that blocks until the sender is dropped.
 fn gate() -> (mpsc::Sender<()>, impl Fn() + Send + Sync) {
     let (go, wait) = mpsc::channel();
     let wait = Mutex::new(wait);
@@ -81,10 +81,10 @@ fn gate() -> (mpsc::Sender<()>, impl Fn() + Send + Sync) {
 }
 
 #[test]
-fn what_is_trimmed_under_a_queue_that_stands_still_is_told_at_once_and_counted_once() {
+fn trim_under_blocked_members_is_counted_once() {
     listen_to_the_log();
     let server = server();
-    // Where partitions have owners one member is held up, and the other has nothing to do.
+    // In a leased queue only the owner blocks; the other member is idle.
     for (topic, kind, held_up) in [
         ("stands-a", worker as fn(&_, &_) -> _, 2),
         ("stands-b", owner, 1),
@@ -99,25 +99,25 @@ fn what_is_trimmed_under_a_queue_that_stands_still_is_told_at_once_and_counted_o
         let [a, b] = members.each_ref().map(|m| &m.consumer);
         for n in 1..=held_up {
             publish(&pods[0], topic, 0..1);
-            expect("a member to be held up", || {
+            expect("a handler to block", || {
                 pending(&server, &stream(topic, 0)) == i64::from(n)
             });
         }
         for (bodies, gone) in [(1..501, 400), (501..601, 500)] {
             flood(&server, topic, bodies);
-            expect("the loss to be told", || lost(&[a, b]) == gone);
+            expect("the loss to be counted", || lost(&[a, b]) == gone);
         }
         let health = pods.each_ref().map(Streams::health);
         let mut reasons = health.iter().flat_map(|h| &h.reasons);
         assert!(reasons.any(|r| r.rule == Rule::Gap), "{health:?}");
-        assert!(!logged(&[topic, "GAP: 400 messages"]).is_empty());
+        assert!(!logged(&[topic, "event=gap_detected", " 400 messages"]).is_empty());
         drop(go);
         let sum = |of: fn(&Member) -> u64| members.iter().map(of).sum::<u64>();
         expect("the rest to be handled", || {
             sum(|m| m.seen.len() as u64) == u64::from(held_up + KEPT)
         });
         expect("the hooks to be called", || sum(Member::told) == 500);
-        // What was in hand was trimmed, too, and handled all the same.
+        // The in-flight messages were also trimmed, but do not count as lost.
         let parts = [a, b].map(|c| c.partitions()[0].clone());
         let sum = |of: fn(&PartitionStatus) -> u64| parts.iter().map(of).sum::<u64>();
         assert_eq!((sum(|p| p.lost), sum(|p| p.late)), (500, 0));
@@ -128,7 +128,7 @@ fn what_is_trimmed_under_a_queue_that_stands_still_is_told_at_once_and_counted_o
 }
 
 #[test]
-fn what_a_burst_takes_from_a_queue_within_one_call_is_counted() {
+fn trim_during_one_handler_call_is_counted() {
     let server = server();
     let (url, server) = (server.url(), Arc::new(server));
     let streams = open(&url, "burst", 1);
@@ -150,7 +150,7 @@ fn what_a_burst_takes_from_a_queue_within_one_call_is_counted() {
 }
 
 #[test]
-fn what_is_trimmed_while_no_member_is_there_is_told_when_one_comes() {
+fn trim_while_stopped_is_counted_at_start() {
     let server = server();
     for (topic, kind) in [("away-a", worker as fn(&_, &_) -> _), ("away-b", owner)] {
         let pods = ["a", "b"].map(|pod| as_pod(&server, topic, 1, pod));
@@ -168,7 +168,9 @@ fn what_is_trimmed_while_no_member_is_there_is_told_when_one_comes() {
             assert_eq!(progress.partitions[0].state, ProgressState::Gap);
             let members = pods.each_ref().map(start);
             let all = || members.iter().map(|m| m.seen.len()).sum::<usize>();
-            expect("what is left to be handled", || all() == KEPT as usize);
+            expect("the remaining messages to be processed", || {
+                all() == KEPT as usize
+            });
             let lost = lost(&members.each_ref().map(|m| &m.consumer));
             assert_eq!(lost, 400, "{topic}, round {round}");
             for member in members {
@@ -179,7 +181,7 @@ fn what_is_trimmed_while_no_member_is_there_is_told_when_one_comes() {
 }
 
 #[test]
-fn what_is_trimmed_behind_the_place_that_a_queue_was_moved_to_is_counted_from_there() {
+fn loss_is_counted_from_reset_position() {
     let server = server();
     let streams = open(&server.url(), "moved-back", 1);
     let ids = publish_to(&streams, "moved-back", 0, &["x"; 60]);
@@ -201,7 +203,7 @@ fn what_is_trimmed_behind_the_place_that_a_queue_was_moved_to_is_counted_from_th
     assert_eq!(lost_on(&start(), 4), 6);
 }
 
-/// How many a member counts as lost that handles so many and stops.
+/// Waits for `handled` messages, drains the member and returns its loss count.
 fn lost_on(member: &Member, handled: usize) -> u64 {
     member.seen.wait_for(handled);
     member.consumer.drain(PATIENCE).unwrap();
@@ -209,9 +211,9 @@ fn lost_on(member: &Member, handled: usize) -> u64 {
     lost(&[&member.consumer])
 }
 
-/// Nothing is lost that was handled, whoever did and whatever the server has counted.
+/// This must hold even if the server's `entries-read` counter is wrong.
 #[test]
-fn what_was_handled_and_trimmed_is_no_loss() {
+fn trimming_processed_entries_is_not_a_loss() {
     let server = server();
     let key = stream("no-loss", 0);
     let streams = open(&server.url(), "no-loss", 1);
@@ -229,7 +231,7 @@ fn what_was_handled_and_trimmed_is_no_loss() {
         facts[at + 1].text()
     };
     member.consumer.drain(PATIENCE).unwrap();
-    // Another program is a member, too.
+    // An external client reads from the same group.
     publish(&streams, "no-loss", 60..100);
     let read = [
         "XREADGROUP",
@@ -244,7 +246,7 @@ fn what_was_handled_and_trimmed_is_no_loss() {
         ">",
     ];
     server.command(&read).unwrap();
-    // As a replica of Redis 7.0 has it.
+    // Simulate the stale counter of a Redis 7.0 replica.
     let last = group("last-delivered-id");
     for known in ["-1", "3"] {
         let set = ["XGROUP", "SETID", &key, "c", &last, "ENTRIESREAD", known];
@@ -252,13 +254,13 @@ fn what_was_handled_and_trimmed_is_no_loss() {
         shorten(&server, "no-loss", 20);
         let member = Member::start(worker(&streams, "no-loss").batch_size(4), || ());
         expect("the rest to be handled", || group("lag") == "0");
-        std::thread::sleep(Duration::from_millis(1500)); // in which it is looked at once more
+        std::thread::sleep(Duration::from_millis(1500)); // Allow one more gap check.
         assert_eq!(lost(&[&member.consumer]), 0);
         member.consumer.drain(PATIENCE).unwrap();
     }
 }
 
-/// Gives so many messages to a member in another language, which acknowledges them.
+/// Reads and acknowledges entries as an external group member.
 fn handle_elsewhere(server: &PrivateServer, key: &str, many: u32) {
     let many = many.to_string();
     let read = [
@@ -279,16 +281,16 @@ fn handle_elsewhere(server: &PrivateServer, key: &str, many: u32) {
     }
 }
 
-/// Redis 7.0 does not write down how many a group was given.
+/// Redis 7.0 does not write `entries-read` to the AOF.
 #[test]
-fn what_was_handled_before_the_server_came_back_from_its_file_is_no_loss() {
+fn aof_restart_causes_no_false_loss() {
     listen_to_the_log();
     let server = PrivateServer::builder().aof(Aof::Always).start().unwrap();
     let come_back = || {
         server.kill();
         server.restart().unwrap();
     };
-    // while nobody is there
+    // Restart with no member running.
     let (topic, key) = ("came-back-a", stream("came-back-a", 0));
     let streams = open(&server.url(), topic, 1);
     let start = || Member::start(worker(&streams, topic), || ());
@@ -303,7 +305,7 @@ fn what_was_handled_before_the_server_came_back_from_its_file_is_no_loss() {
     let progress = streams.admin().progress(topic, "c").unwrap();
     assert_ne!(progress.partitions[0].state, ProgressState::Gap);
     assert_eq!(lost_on(&start(), 10), 0);
-    // while a member is held up in the midst of the stream
+    // Restart while a member is blocked mid-stream.
     let (topic, key) = ("came-back-b", stream("came-back-b", 0));
     let streams = open(&server.url(), topic, 1);
     let (go, held) = gate();
@@ -312,7 +314,7 @@ fn what_was_handled_before_the_server_came_back_from_its_file_is_no_loss() {
     }
     let member = Member::start(worker(&streams, topic).batch_size(7), held);
     member.seen.wait_for(20);
-    let looked = Duration::from_millis(2500); // in which it is looked at twice
+    let looked = Duration::from_millis(2500); // Long enough for two gap checks.
     std::thread::sleep(looked);
     come_back();
     std::thread::sleep(looked);
@@ -324,7 +326,7 @@ fn what_was_handled_before_the_server_came_back_from_its_file_is_no_loss() {
 }
 
 #[test]
-fn a_loss_is_told_when_the_answer_that_said_so_did_not_arrive() {
+fn loss_is_reported_even_if_check_reply_is_lost() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let (topic, key) = ("unheard", stream("unheard", 0));
@@ -338,13 +340,13 @@ fn a_loss_is_told_when_the_answer_that_said_so_did_not_arrive() {
         let count = ["HGET", "re:p:{unheard}:c:meta", "0:ordinal"];
         server.command(&count).unwrap().text().ends_with(many)
     };
-    expect("the member to be held up, and looked after", || {
+    expect("the handler to block and the ordinal to be stored", || {
         pending(&server, &key) == 1 && counts(" 1")
     });
     publish(&near, topic, 1..501);
     relay.fault(Way::Replies, Fault::BlackHole);
     shorten(&server, topic, KEPT);
-    // Unless another question was on its way: then it is found later.
+    // Times out if another request was in flight; the gap is then found later.
     eventually(Duration::from_secs(3), || counts(" 401"));
     relay.reset();
     relay.heal();
@@ -354,27 +356,29 @@ fn a_loss_is_told_when_the_answer_that_said_so_did_not_arrive() {
 }
 
 #[test]
-fn what_is_trimmed_while_a_message_is_on_its_way_is_counted() {
+fn trim_during_delayed_read_reply_is_counted() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let topic = "on-its-way";
     let far = open(&relay.url(), topic, 1);
     let member = Member::start(worker(&far, topic).block(PATIENCE), || ());
     running(&member.consumer);
-    std::thread::sleep(Duration::from_millis(1500)); // by then it waits for something new
+    std::thread::sleep(Duration::from_millis(1500)); // Let the lane enter its blocking read.
     for way in [Way::Requests, Way::Replies] {
         relay.fault(way, Fault::BlackHole);
     }
     let streams = open(&server.url(), topic, 1);
     publish(&streams, topic, 0..1);
-    expect("it to be sent", || pending(&server, &stream(topic, 0)) == 1);
+    expect("the entry to become pending", || {
+        pending(&server, &stream(topic, 0)) == 1
+    });
     flood(&server, topic, 1..501);
     relay.heal();
     assert_eq!(lost_on(&member, 101), 400);
 }
 
 #[test]
-fn what_is_trimmed_from_a_partition_that_was_added_while_no_member_was_there_is_counted() {
+fn trim_of_partition_added_while_stopped_is_counted() {
     let server = server();
     let topic = "added-away";
     let one = open(&server.url(), topic, 1);
@@ -391,7 +395,7 @@ fn what_is_trimmed_from_a_partition_that_was_added_while_no_member_was_there_is_
 }
 
 #[test]
-fn a_hook_is_told_of_a_loss_before_its_consumer_stops() {
+fn on_gap_runs_before_stop_completes() {
     let server = server();
     let topic = "told-at-last";
     let streams = open(&server.url(), topic, 1);
@@ -403,15 +407,16 @@ fn a_hook_is_told_of_a_loss_before_its_consumer_stops() {
     expect("the loss to be counted", || lost(&[&member.consumer]) > 0);
     std::thread::scope(|scope| {
         scope.spawn(|| member.consumer.stop());
-        std::thread::sleep(Duration::from_millis(200)); // in which it is asked to stop
+        std::thread::sleep(Duration::from_millis(200)); // Let the stop begin.
         drop(go);
     });
     assert_eq!(member.told(), lost(&[&member.consumer]));
 }
 
-/// A claim takes what was trimmed away from whoever is at it, and is not put off for that.
+/// Claiming also removes the trimmed in-flight entry from the pending list. That must not postpone
+/// it.
 #[test]
-fn what_another_program_left_is_claimed_while_a_member_is_at_something_that_was_trimmed() {
+fn idle_entries_are_claimed_while_trimmed_entry_is_in_flight() {
     let server = server();
     let (topic, key) = ("left-behind", stream("left-behind", 0));
     let pods = ["a", "b"].map(|pod| as_pod(&server, topic, 1, pod));
@@ -424,12 +429,12 @@ fn what_another_program_left_is_claimed_while_a_member_is_at_something_that_was_
         Member::start(builder.claim_interval(soon), move || held())
     });
     publish(&pods[0], topic, 0..1);
-    expect("a member to be held up", || pending(&server, &key) == 1);
+    expect("a handler to block", || pending(&server, &key) == 1);
     let all = members.each_ref();
     for member in all {
         member.consumer.pause();
     }
-    std::thread::sleep(soon); // by then the other reads nothing
+    std::thread::sleep(soon); // Let the other member's read finish.
     publish(&pods[0], topic, 1..11);
     let read = ["XREADGROUP", "GROUP", "c", "x", "STREAMS", &key, ">"];
     server.command(&read).unwrap();
@@ -439,7 +444,7 @@ fn what_another_program_left_is_claimed_while_a_member_is_at_something_that_was_
         member.consumer.resume();
     }
     let handled = || all.iter().map(|m| m.seen.len()).sum::<usize>();
-    expect("what was left to be handled", || handled() == 10);
+    expect("the remaining messages to be processed", || handled() == 10);
     drop(go);
     expect("the rest to be handled", || handled() == 11);
     for member in all {

@@ -1,5 +1,4 @@
-//! What becomes of a queue's messages that wait: because they ask for it, because they failed, or because their
-//! partition is paused; and of those that are finished too late.
+//! Retry delays, attempt limits, paused partitions and late acknowledgements in queues.
 
 use std::{
     sync::{
@@ -22,26 +21,26 @@ use crate::{
     support::*,
 };
 
-/// What a handler asks for with `RetryAfter`.
+/// The delay requested with `RetryAfter`.
 const AFTER: Duration = ms(300);
-/// The server counts in whole milliseconds.
+/// Allowance for the server's millisecond resolution.
 const TICK: Duration = ms(2);
 
-/// The calls that there were: body, attempt, and when.
+/// Body, attempt number and time of each handler call.
 type Calls = Seen<(String, u32, Instant)>;
 
-/// Who was called, in order.
+/// Returns the body and attempt number of each call, in order.
 fn order(calls: &Calls) -> Vec<(String, u32)> {
     let all = calls.all().into_iter();
     all.map(|(body, attempt, _)| (body, attempt)).collect()
 }
 
-/// How much of it there was in all lanes.
+/// Sums a status field over all lanes.
 fn sum(consumer: &Consumer, of: impl Fn(&PartitionStatus) -> u64) -> u64 {
     consumer.partitions().iter().map(of).sum()
 }
 
-/// A message asks to be handed over again after a while, twice, with another behind it.
+/// Publishes a message that always returns `RetryAfter`, followed by a normal one.
 fn asks_twice(server: &PrivateServer, delivery: Delivery, policy: OnError, topic: &str) {
     let streams = open(&server.url(), topic, 1);
     let aside = delivery == Delivery::WorkQueue || policy == OnError::Retry;
@@ -50,16 +49,16 @@ fn asks_twice(server: &PrivateServer, delivery: Delivery, policy: OnError, topic
         _ => owner(&streams, topic),
     };
     let builder = match policy {
-        // of its own it would wait for longer than this test does
+        // The configured backoff would time the test out, so `RetryAfter` must override it.
         OnError::Retry => builder.retry(1).retry_pauses(2 * PATIENCE, 2 * PATIENCE),
         _ => builder.on_error(policy),
     };
-    publish_to(&streams, topic, 0, &["asks", "next"]); // so that one read brings both
+    publish_to(&streams, topic, 0, &["asks", "next"]); // Publish first so that one read returns both.
     let calls = Calls::default();
     let all = calls.clone();
     let consumer = builder.shared(move |m: &Message<'_>| {
         if aside && m.attempt() > 1 {
-            // the other does not wait for it, however slow the machine is
+            // Wait for the second message, to make the order deterministic.
             let other = || all.len() > 1;
             eventually(PATIENCE / 4, other);
         }
@@ -91,7 +90,7 @@ fn asks_twice(server: &PrivateServer, delivery: Delivery, policy: OnError, topic
         assert_eq!(letter.reason, Some(DeadLetterReason::Retries), "{topic}");
         assert_eq!(letter.body(), Some(&b"asks"[..]));
     } else {
-        expect("it to be stepped over", || skipped() == 1);
+        expect("the message to be skipped", || skipped() == 1);
     }
     nothing_is_left(server, topic, 1);
     let retries = policy == OnError::Retry;
@@ -103,8 +102,7 @@ fn asks_twice(server: &PrivateServer, delivery: Delivery, policy: OnError, topic
 }
 
 #[test]
-fn what_asks_for_a_pause_has_it_once_or_as_often_as_retry_allows_and_holds_up_only_whose_order_is_kept()
- {
+fn retry_after_follows_delivery_mode_and_policy() {
     use Delivery::{LeasedQueue, WorkQueue};
     let server = server();
     thread::scope(|s| {
@@ -121,7 +119,7 @@ fn what_asks_for_a_pause_has_it_once_or_as_often_as_retry_allows_and_holds_up_on
 }
 
 #[test]
-fn an_acknowledgement_that_comes_too_late_is_refused_and_counted_and_told() {
+fn late_acknowledgement_is_rejected_counted_and_logged() {
     let server = server();
     let topic = "late-ack";
     let streams = open(&server.url(), topic, 1);
@@ -131,7 +129,7 @@ fn an_acknowledgement_that_comes_too_late_is_refused_and_counted_and_told() {
         let (begun, seen, go) = (begun.clone(), seen.clone(), Arc::clone(&go));
         move |m: &Message<'_>| -> HandlerResult {
             begun.push(());
-            expect("the signal", || go.load(SeqCst));
+            expect("the test to release the handler", || go.load(SeqCst));
             seen.push(text(m));
             Ok(())
         }
@@ -141,12 +139,12 @@ fn an_acknowledgement_that_comes_too_late_is_refused_and_counted_and_told() {
     let id = publish_to(&streams, topic, 0, &["held"])[0].to_string();
     begun.wait_for(1);
     let key = stream(topic, 0);
-    // somebody who is none of ours, and from whom nothing is taken that is not idle for long
+    // An external consumer claims the entry, and keeps it until the idle timeout.
     let claim = ["XCLAIM", &key, "c", "tool", "0", &id];
     assert_eq!(server.command(&claim).unwrap().items().len(), 1);
     go.store(true, SeqCst);
     let late = || consumer.partitions()[0].late;
-    expect("it to be counted as late", || late() == 1);
+    expect("the late counter", || late() == 1);
     let its = || {
         let all = pending_of(&server, &key).into_iter();
         all.map(|(id, name, _)| (id, name)).collect::<Vec<_>>()
@@ -154,21 +152,23 @@ fn an_acknowledgement_that_comes_too_late_is_refused_and_counted_and_told() {
     let of_the_other = [(id.clone(), "tool".to_owned())];
     assert_eq!(its(), of_the_other);
 
-    // It goes on, and what is its own it acknowledges.
+    // Later messages are acknowledged normally.
     publish_to(&streams, topic, 0, &["own"]);
     assert_eq!(seen.wait_for(2), ["held", "own"]);
-    expect("its own to be acknowledged", || its() == of_the_other);
+    expect("the second message to be acknowledged", || {
+        its() == of_the_other
+    });
     consumer.stop();
     assert_eq!((its().len(), late(), seen.len()), (1, 1, 2));
-    let told = warned("were finished here");
+    let told = warned("event=ack_too_late");
     let told: Vec<_> = told.iter().filter(|l| l.contains(topic)).collect();
     assert_eq!(told.len(), 1, "{told:?}");
-    let named = told[0].starts_with("WARN") && told[0].contains(": 1 messages");
+    let named = told[0].starts_with("WARN") && told[0].contains("count=1 ");
     assert!(named && told[0].contains(&id), "{told:?}");
 }
 
 #[test]
-fn pauses_of_ones_own_are_asked_for_by_the_number_of_the_attempt() {
+fn custom_backoff_receives_attempt_number() {
     let server = server();
     let topic = "own-pauses";
     let streams = open(&server.url(), topic, 1);
@@ -202,7 +202,7 @@ fn pauses_of_ones_own_are_asked_for_by_the_number_of_the_attempt() {
 }
 
 #[test]
-fn a_message_that_asks_for_fewer_attempts_than_retry_makes_has_those() {
+fn max_attempts_header_lowers_retry_limit() {
     let server = server();
     let topic = "capped-retry";
     let streams = open(&server.url(), topic, 1);
@@ -232,7 +232,11 @@ fn a_message_that_asks_for_fewer_attempts_than_retry_makes_has_those() {
         its.collect::<Vec<_>>()
     };
     assert_eq!(of("capped"), [1, 2]);
-    assert_eq!(of("other"), [1, 2, 3, 4], "the others have all of theirs");
+    assert_eq!(
+        of("other"),
+        [1, 2, 3, 4],
+        "other messages keep the configured limit"
+    );
     let all = letters(&streams, topic);
     assert_eq!((all.len(), all[0].first_id), (1, id));
     assert_eq!((all[0].attempts, all[0].deliveries), (1, 2));
@@ -240,7 +244,7 @@ fn a_message_that_asks_for_fewer_attempts_than_retry_makes_has_those() {
 }
 
 #[test]
-fn a_partition_of_a_queue_is_paused_for_itself_and_goes_on_where_it_was() {
+fn queue_partition_can_be_paused_and_resumed() {
     let server = server();
     let topic = "queue-paused";
     let streams = open(&server.url(), topic, 2);
@@ -252,16 +256,16 @@ fn a_partition_of_a_queue_is_paused_for_itself_and_goes_on_where_it_was() {
     publish_to(&streams, topic, 0, &["0", "1", "2", "3", "4"]);
     publish_to(&streams, topic, 1, &["passes"]);
     seen.wait_for(1);
-    thread::sleep(3 * SHORT); // several reads' time
+    thread::sleep(3 * SHORT); // Allow several reads.
     assert_eq!(seen.all(), ["passes"]);
     let state = |partition: usize| consumer.partitions()[partition].state;
     assert_eq!(
         (state(0), state(1)),
         (LaneState::Paused, LaneState::Running)
     );
-    // What it had asked for it is given, and what it asks for with that in its hands.
+    // The read in progress and one read-ahead may still complete.
     let given = pending(&server, &stream(topic, 0));
-    assert!(given <= 2, "it took {given}");
+    assert!(given <= 2, "{given} entries are pending");
     assert!(consumer.resume_partition(0) && !consumer.resume_partition(2));
     assert_eq!(seen.wait_for(6), ["passes", "0", "1", "2", "3", "4"]);
     running(&consumer);

@@ -1,4 +1,4 @@
-//! Partitions read through a consumer group: who is given what, and what becomes of it.
+//! Basic behaviour of the `WorkQueue` and `LeasedQueue` delivery modes.
 
 use std::{
     sync::{
@@ -18,13 +18,13 @@ use crate::support::*;
 
 pub(crate) const SHORT: Duration = Duration::from_millis(100);
 
-/// A member of the group `c` that shares the topic's messages with others.
+/// Returns a builder for a work queue member of group `c`.
 pub(crate) fn worker(streams: &Streams, topic: &str) -> ConsumerBuilder {
     let builder = streams.consumer(topic).name("c");
     builder.delivery(Delivery::WorkQueue).block(SHORT)
 }
 
-/// Streams of another process, as far as a group can tell: its pod has a name of its own.
+/// Connects under the given pod name, to simulate a separate process.
 pub(crate) fn as_pod(server: &PrivateServer, topic: &str, partitions: u32, pod: &str) -> Streams {
     let settings = settings(&server.url(), topic, partitions);
     Streams::open(settings.pod_name(pod)).unwrap()
@@ -41,7 +41,7 @@ pub(crate) fn pending(server: &PrivateServer, key: &str) -> i64 {
 }
 
 #[test]
-fn members_share_the_messages_and_each_is_handled_once() {
+fn members_share_messages_without_duplicates() {
     let server = server();
     let seen = Seen::default();
     let pods = ["a", "b", "c"].map(|pod| as_pod(&server, "shared-work", 2, pod));
@@ -65,7 +65,7 @@ fn members_share_the_messages_and_each_is_handled_once() {
 }
 
 #[test]
-fn what_fails_is_tried_again_later_and_then_it_is_a_dead_letter_while_others_go_on() {
+fn failed_message_is_retried_then_dead_lettered() {
     let server = server();
     let streams = open(&server.url(), "retried", 1);
     let seen = Seen::default();
@@ -95,7 +95,7 @@ fn what_fails_is_tried_again_later_and_then_it_is_a_dead_letter_while_others_go_
     );
     assert!(
         of_1.iter().all(|(.., id)| *id == of_1[0].2),
-        "it keeps its id"
+        "retries keep the original ID"
     );
     expect("a dead letter", || {
         streams
@@ -129,7 +129,7 @@ fn what_fails_is_tried_again_later_and_then_it_is_a_dead_letter_while_others_go_
     );
 }
 
-/// A member of the group `c` that owns partitions, and acknowledges each message.
+/// Returns a builder for a leased queue member of group `c`.
 pub(crate) fn owner(streams: &Streams, topic: &str) -> ConsumerBuilder {
     let builder = streams.consumer(topic).name("c");
     let builder = builder.delivery(Delivery::LeasedQueue).block(SHORT);
@@ -137,7 +137,7 @@ pub(crate) fn owner(streams: &Streams, topic: &str) -> ConsumerBuilder {
 }
 
 #[test]
-fn owners_keep_the_order_and_the_next_begins_with_what_the_last_left() {
+fn leased_queue_keeps_order_across_takeover() {
     let server = server();
     let pods = ["a", "b"].map(|pod| as_pod(&server, "leased-queue", 1, pod));
     let seen = Seen::<String>::default();
@@ -175,7 +175,7 @@ fn owners_keep_the_order_and_the_next_begins_with_what_the_last_left() {
 }
 
 #[test]
-fn a_name_keeps_what_is_finished_in_one_way_on_a_topic() {
+fn consumer_name_cannot_switch_between_positions_and_group() {
     let server = server();
     let streams = open(&server.url(), "two-modes", 1);
     let seen = Seen::default();
@@ -203,7 +203,7 @@ fn a_name_keeps_what_is_finished_in_one_way_on_a_topic() {
 }
 
 #[test]
-fn what_is_read_from_a_queue_is_not_forwarded() {
+fn forwarder_rejects_queue_messages() {
     let server = server();
     let streams = open(&server.url(), "not-forwarded", 1);
     let forwarder = streams.forwarder("elsewhere").unwrap();
@@ -227,12 +227,12 @@ fn what_is_read_from_a_queue_is_not_forwarded() {
         .unwrap();
     publish(&streams, "not-forwarded", 0..1);
     let told = told.wait_for(1);
-    assert!(told[0].contains("read from a queue"), "{told:?}");
+    assert!(told[0].contains("cannot forward from a queue"), "{told:?}");
     consumer.stop();
 }
 
 #[test]
-fn what_is_finished_is_deleted_where_nobody_else_reads_it() {
+fn ack_delete_immediate_requires_sole_consumer() {
     let server = server();
     let streams = open(&server.url(), "deleting", 1);
     let seen = Seen::default();
@@ -241,7 +241,7 @@ fn what_is_finished_is_deleted_where_nobody_else_reads_it() {
     publish(&streams, "deleting", 0..50);
     consumer.drain(PATIENCE).unwrap();
     assert_eq!(seen.len(), 50);
-    // nobody else may read what is deleted under him, and who reads keeps it from being deleted
+    // The conflict is rejected whichever consumer starts first.
     let other = streams.consumer("deleting").name("other");
     let e = recording(other, &seen).start().unwrap_err();
     assert!(e.to_string().contains("AckDelete Immediate"), "{e}");
@@ -259,7 +259,7 @@ fn what_is_finished_is_deleted_where_nobody_else_reads_it() {
 }
 
 #[test]
-fn no_more_calls_run_at_once_than_may_and_a_paused_consumer_makes_none() {
+fn max_in_flight_and_pause_limit_handler_calls() {
     let server = server();
     let streams = open(&server.url(), "in-flight", 4);
     let running_now = Arc::new(AtomicU32::new(0));
@@ -291,8 +291,10 @@ fn no_more_calls_run_at_once_than_may_and_a_paused_consumer_makes_none() {
     assert_eq!(most.load(SeqCst), 2);
     assert!(consumer.in_flight() <= 2);
     consumer.pause();
-    expect("no call", || running_now.load(SeqCst) == 0);
-    expect("none to be shown", || consumer.in_flight() == 0);
+    expect("all handler calls to return", || {
+        running_now.load(SeqCst) == 0
+    });
+    expect("in_flight to reach zero", || consumer.in_flight() == 0);
     thread::sleep(SHORT);
     let before = done.len();
     more(20);
@@ -304,7 +306,7 @@ fn no_more_calls_run_at_once_than_may_and_a_paused_consumer_makes_none() {
 }
 
 #[test]
-fn a_slow_handler_keeps_what_it_has_and_what_the_dead_had_is_taken_over() {
+fn abandoned_entries_are_claimed_but_in_flight_ones_are_not() {
     let server = server();
     let pods = ["slow", "other"].map(|pod| as_pod(&server, "kept-alive", 1, pod));
     let idle = 3 * SHORT;
@@ -317,19 +319,19 @@ fn a_slow_handler_keeps_what_it_has_and_what_the_dead_had_is_taken_over() {
         let (begun, go, seen) = (begun.clone(), go.clone(), seen.clone());
         move |m: &Message<'_>| -> HandlerResult {
             begun.push(());
-            expect("the signal", || go.load(SeqCst) > 0);
+            expect("the test to release the handler", || go.load(SeqCst) > 0);
             seen.push(String::from_utf8_lossy(m.body()).into_owned());
             Ok(())
         }
     };
     let claims = |b: ConsumerBuilder| b.claim_idle(idle).claim_interval(SHORT / 2);
-    publish(&pods[0], "kept-alive", 0..3); // so that one read brings all of them
+    publish(&pods[0], "kept-alive", 0..3); // Publish first so that one read returns all three.
     let slow = claims(worker(&pods[0], "kept-alive"))
         .shared(handle)
         .start()
         .unwrap();
     begun.wait_for(1);
-    // one of somebody who is no more, and never was one of ours
+    // Leave one entry pending for a dead external consumer.
     let key = stream("kept-alive", 0);
     publish(&pods[0], "kept-alive", 3..4);
     let read = [
@@ -347,14 +349,18 @@ fn a_slow_handler_keeps_what_it_has_and_what_the_dead_had_is_taken_over() {
     assert_eq!(
         ghost.items()[0].items()[1].items().len(),
         1,
-        "the slow one has the others"
+        "the slow member has the other entries"
     );
     let other = recording(claims(worker(&pods[1], "kept-alive")), &seen)
         .start()
         .unwrap();
     seen.wait_for(1);
     thread::sleep(3 * idle);
-    assert_eq!(seen.all(), ["3"], "of the slow one's nothing was claimed");
+    assert_eq!(
+        seen.all(),
+        ["3"],
+        "the slow member's entries must not be claimed"
+    );
     let counts = server
         .command(&["XPENDING", &key, "c", "-", "+", "10"])
         .unwrap();
@@ -371,7 +377,7 @@ fn a_slow_handler_keeps_what_it_has_and_what_the_dead_had_is_taken_over() {
 }
 
 #[test]
-fn a_group_that_is_lost_is_made_again_where_it_was() {
+fn destroyed_group_is_recreated_at_checkpoint() {
     let server = server();
     let streams = open(&server.url(), "lost-group", 1);
     let seen = Seen::default();
@@ -388,7 +394,7 @@ fn a_group_that_is_lost_is_made_again_where_it_was() {
             .text();
         mark.starts_with(' ') && !mark.ends_with(" 0-0")
     };
-    expect("all acknowledged, and that is written down", marked);
+    expect("a checkpoint with no pending entries", marked);
     server.command(&["XGROUP", "DESTROY", &key, "c"]).unwrap();
     publish(&streams, "lost-group", 20..25);
     seen.wait_for(25);
@@ -397,13 +403,16 @@ fn a_group_that_is_lost_is_made_again_where_it_was() {
         seen.all(),
         (0..25).map(|n| n.to_string()).collect::<Vec<_>>()
     );
-    let told = warned("lost-group[0]/c");
-    let lost: Vec<_> = told.iter().filter(|l| l.contains("LOST")).collect();
+    let told = warned("topic=lost-group partition=0 consumer=c");
+    let lost: Vec<_> = told
+        .iter()
+        .filter(|l| l.contains("event=group_lost"))
+        .collect();
     assert_eq!(lost.len(), 1, "{told:?}");
 }
 
 #[test]
-fn a_group_is_moved_once_it_is_said_what_becomes_of_what_is_pending() {
+fn group_reset_keeps_or_drops_pending_entries() {
     let server = server();
     let streams = open(&server.url(), "moved-group", 1);
     let seen = Seen::default();
@@ -439,7 +448,7 @@ fn a_group_is_moved_once_it_is_said_what_becomes_of_what_is_pending() {
     );
     assert!(preview.to_string().contains("pending 5"), "{preview}");
     let e = reset(ResetTo::Start).apply().unwrap_err();
-    assert!(e.to_string().contains("Pending::Keep"), "{e}");
+    assert!(e.to_string().contains("PendingPolicy::Keep"), "{e}");
     reset(ResetTo::End).pending(Pending::Keep).apply().unwrap();
     assert_eq!(pending(&server, &key), 5);
     reset(ResetTo::Start)
@@ -460,7 +469,7 @@ fn a_group_is_moved_once_it_is_said_what_becomes_of_what_is_pending() {
 }
 
 #[test]
-fn what_every_reader_has_finished_is_deleted_and_nothing_that_one_has_not() {
+fn ack_delete_all_groups_waits_for_every_consumer() {
     let server = server();
     let streams = open(&server.url(), "all-groups", 1);
     let (fast, slow) = (Seen::default(), Seen::default());

@@ -1,4 +1,4 @@
-//! How lanes read, what they leave out, and how they are drained.
+//! Read modes, type filters, draining and lane threads.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -19,13 +19,13 @@ use crate::{
 };
 
 #[test]
-fn draining_ends_where_the_topic_ended() {
+fn drain_finishes_with_empty_or_deleted_tail() {
     let server = server();
-    // nothing there at all
+    // An empty topic.
     let (_streams, consumer, _) = idle(&server, "empty");
-    at_once("draining nothing", || consumer.drain(PATIENCE)).unwrap();
+    at_once("draining an empty topic", || consumer.drain(PATIENCE)).unwrap();
 
-    // the last entries are deleted, before and while it drains
+    // The last entries are deleted before and during the drain.
     let streams = open(&server.url(), "deleted", 1);
     let ids = publish_to(&streams, "deleted", 0, &["0", "1", "2", "3"]);
     let delete = |id: StreamId| {
@@ -48,11 +48,11 @@ fn draining_ends_where_the_topic_ended() {
     entered.wait_for(1);
     thread::scope(|s| {
         let drain = s.spawn(|| at_once("draining", || consumer.drain(PATIENCE)));
-        expect("it to ask for the end", || {
+        expect("the drain to query the last ID", || {
             let stats = server.command(&["INFO", "commandstats"]).unwrap().text();
             stats.contains("cmdstat_xrevrange")
         });
-        expect("it to have been told", || !drain.is_finished());
+        expect("the drain to be waiting", || !drain.is_finished());
         delete(ids[2]);
         drop(hold);
         assert_eq!(drain.join().unwrap().unwrap().positions, [ids[1]]);
@@ -61,16 +61,12 @@ fn draining_ends_where_the_topic_ended() {
 }
 
 #[test]
-fn draining_says_why_it_did_not_get_there() {
+fn drain_error_names_partition_and_state() {
     let server = server();
     for (topic, kind, told) in [
         ("drain-blocked", ErrorKind::Timeout, "Blocked"),
         ("drain-stopped", ErrorKind::Stopped, "Stopped"),
-        (
-            "drain-paused",
-            ErrorKind::Timeout,
-            "did not reach their end",
-        ),
+        ("drain-paused", ErrorKind::Timeout, "not drained"),
     ] {
         let streams = open(&server.url(), topic, 2);
         publish_to(&streams, topic, 1, &["x"]);
@@ -92,7 +88,7 @@ fn draining_says_why_it_did_not_get_there() {
 }
 
 #[test]
-fn a_filter_takes_types_whole_and_moves_past_the_others() {
+fn filter_matches_exact_types_and_advances_position() {
     let server = server();
     let streams = open(&server.url(), "filtered", 1);
     let publisher = streams.publisher("filtered").unwrap();
@@ -137,7 +133,7 @@ fn reads(server: &PrivateServer) -> u64 {
 }
 
 #[test]
-fn one_batch_is_read_ahead_unless_that_is_off() {
+fn read_ahead_prefetches_one_batch() {
     for (topic, ahead, while_busy) in [("ahead", true, 2), ("behind", false, 1)] {
         let server = server();
         let streams = open(&server.url(), topic, 1);
@@ -161,7 +157,9 @@ fn one_batch_is_read_ahead_unless_that_is_off() {
         });
         let consumer = consumer.start().unwrap();
         entered.wait_for(1);
-        expect("the reads there should be", || reads(&server) >= while_busy);
+        expect("the expected number of reads", || {
+            reads(&server) >= while_busy
+        });
         assert_eq!(reads(&server), while_busy, "{topic}");
         drop(hold);
         consumer.drain(PATIENCE).unwrap();
@@ -170,7 +168,7 @@ fn one_batch_is_read_ahead_unless_that_is_off() {
 }
 
 #[test]
-fn polling_slows_down_while_there_is_nothing_and_delivers_all_the_same() {
+fn poll_mode_backs_off_when_idle() {
     let server = server();
     let streams = open(&server.url(), "polls", 1);
     let seen = Seen::default();
@@ -183,9 +181,9 @@ fn polling_slows_down_while_there_is_nothing_and_delivers_all_the_same() {
         .start()
         .unwrap();
     // 0, 1, 2, 4 ... 128 ms, then the cap
-    expect("it to poll", || reads(&server) >= 9);
+    expect("the backoff to reach its cap", || reads(&server) >= 9);
     let (start, before) = (Instant::now(), reads(&server));
-    expect("it to poll on", || reads(&server) >= before + 5);
+    expect("five more polls", || reads(&server) >= before + 5);
     assert!(
         start.elapsed() >= cap * 4,
         "five polls in {:?}",
@@ -200,13 +198,13 @@ fn polling_slows_down_while_there_is_nothing_and_delivers_all_the_same() {
         .unwrap();
     assert!(
         !lane.contains("flags=b"),
-        "no read waits in the server: {lane}"
+        "poll mode must not use BLOCK: {lane}"
     );
     consumer.drain(PATIENCE).unwrap();
 }
 
 #[test]
-fn a_spinning_lane_delivers_stops_and_drains_like_any_other() {
+fn spinning_lane_delivers_and_drains() {
     let server = server();
     let streams = open(&server.url(), "spins", 1);
     let seen = Seen::default();
@@ -221,7 +219,7 @@ fn a_spinning_lane_delivers_stops_and_drains_like_any_other() {
 }
 
 #[test]
-fn each_lane_is_a_thread_of_its_name_that_begins_with_the_users_hook() {
+fn lane_thread_is_named_and_runs_start_hook() {
     let server = server();
     let streams = open(&server.url(), "orders-of-ours", 3);
     let (begun, seen) = (Seen::default(), Seen::default());
@@ -249,13 +247,13 @@ fn each_lane_is_a_thread_of_its_name_that_begins_with_the_users_hook() {
     let names: Vec<(u32, String)> = (0..3)
         .map(|p| (p, format!("lane{p}-orders-of-ours")))
         .collect();
-    assert_eq!(begun, names, "once for each");
+    assert_eq!(begun, names, "the hook runs once per lane");
     assert!(
         seen.all().iter().all(|call| names.contains(call)),
         "{:?}",
         seen.all()
     );
-    // fifteen bytes are what the system keeps
+    // Linux truncates thread names to 15 bytes.
     let lanes = || threads().iter().filter(|t| t.contains("-orders-o")).count();
     assert!(
         threads().contains(&"lane2-orders-of".to_owned()),
@@ -264,6 +262,6 @@ fn each_lane_is_a_thread_of_its_name_that_begins_with_the_users_hook() {
     );
     assert_eq!(lanes(), 3);
     consumer.stop();
-    // the system lists one that was joined for a moment more
-    expect("none to be left", || lanes() == 0);
+    // The kernel still lists a thread briefly after it is joined.
+    expect("the lane threads to exit", || lanes() == 0);
 }

@@ -1,4 +1,4 @@
-//! Servers that answer, and say no.
+//! Servers that are reachable but reject connections or commands.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
@@ -16,7 +16,7 @@ use crate::{sockets::ms, support::*};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// How many connections the server has ever been asked for.
+/// Returns `total_connections_received`.
 fn dials(server: &PrivateServer) -> u64 {
     let info = server.command(&["INFO", "stats"]).unwrap().text();
     let found = info
@@ -25,7 +25,7 @@ fn dials(server: &PrivateServer) -> u64 {
     found.unwrap().trim().parse().unwrap()
 }
 
-/// How many reads the server has said no to.
+/// Returns the number of rejected or failed `XREAD` calls.
 fn refused_reads(server: &PrivateServer) -> u64 {
     let stats = server.command(&["INFO", "commandstats"]).unwrap().text();
     let line = stats.lines().find(|l| l.starts_with("cmdstat_xread:"));
@@ -43,19 +43,19 @@ fn refused(e: &Error, class: ServerClass, code: &str, retryable: bool) {
     assert_eq!(e.is_retryable(), retryable, "{e}");
 }
 
-/// Nothing but these lines of warning or worse about each partition.
+/// Asserts that each partition logged at most `at_most` warnings or errors.
 #[track_caller]
 fn quiet(topic: &str, partitions: u32, at_most: usize) {
     for p in 0..partitions {
-        let mut lines = warned(&format!("{topic}[{p}]/"));
-        // of what is lost each loss is told
-        lines.retain(|line| !line.contains(" GAP: "));
+        let mut lines = warned(&format!("topic={topic} partition={p} "));
+        // Gap reports are not throttled.
+        lines.retain(|l| !l.contains("event=gap_detected") && !l.contains("event=unread_trimmed"));
         assert!(lines.len() <= at_most, "{lines:#?}");
     }
 }
 
 #[test]
-fn a_chosen_database_is_kept_over_every_reconnect() {
+fn database_is_selected_after_every_reconnect() {
     let server = server();
     let url = format!("{}/5", server.tcp_url());
     let streams = open(&url, "base", 2);
@@ -76,7 +76,7 @@ fn a_chosen_database_is_kept_over_every_reconnect() {
             .command(&["CLIENT", "KILL", "TYPE", "normal"])
             .unwrap();
     }
-    expect("publishing to go on", || {
+    expect("publishing to resume", || {
         publisher.publish("", "T", "last").is_ok()
     });
     consumer.drain(PATIENCE).unwrap();
@@ -97,7 +97,7 @@ fn a_chosen_database_is_kept_over_every_reconnect() {
 }
 
 #[test]
-fn a_password_of_any_characters_logs_in_and_is_never_told() {
+fn password_with_special_characters_works_and_is_redacted() {
     const PASSWORD: &str = "p@s#s/%25+:=?&x";
     const ENCODED: &str = "p%40s%23s%2F%2525%2B%3A%3D%3F%26x";
     let server = PrivateServer::builder().tcp().password(PASSWORD);
@@ -137,7 +137,10 @@ fn a_password_of_any_characters_logs_in_and_is_never_told() {
         let wrong = settings(&place, "secret", 1).password(&*wrong);
         let started = Instant::now();
         let e = Streams::open(wrong).unwrap_err();
-        assert!(started.elapsed() < 5 * SECOND, "nobody can mend a password");
+        assert!(
+            started.elapsed() < 5 * SECOND,
+            "authentication errors are not retried"
+        );
         assert_eq!(e.server_class(), Some(ServerClass::Auth), "{e}");
         assert!(e.to_string().contains(&place) && !e.is_retryable(), "{e:?}");
         errors.push(e);
@@ -154,7 +157,7 @@ fn a_password_of_any_characters_logs_in_and_is_never_told() {
 }
 
 #[test]
-fn greetings_that_are_refused_do_no_harm_and_odd_names_are_made_fit() {
+fn client_name_is_sanitized_and_optional() {
     let server = server();
     let rules = [
         "ACL", "SETUSER", "plain", "on", ">pw", "~*", "&*", "+@all", "-client",
@@ -182,15 +185,15 @@ fn greetings_that_are_refused_do_no_harm_and_odd_names_are_made_fit() {
 }
 
 #[test]
-fn a_full_server_is_named_as_such_and_not_stormed() {
+fn maxclients_is_reported_without_reconnect_storm() {
     let server = server();
     let streams = open(&server.tcp_url(), "full", 16);
     let publisher = streams.publisher("full").unwrap();
     publisher.publish("k", "T", "first").unwrap();
     let mut admin = server.client().unwrap();
-    // this one, the publisher, and what looks for delayed messages
+    // This client, the publisher and the delay scheduler.
     let present = 3;
-    expect("the first look to be over", || {
+    expect("the startup connection to close", || {
         let clients = admin.command(&["CLIENT", "LIST"]).unwrap().text();
         clients.lines().count() == present
     });
@@ -207,7 +210,7 @@ fn a_full_server_is_named_as_such_and_not_stormed() {
         assert!(e.to_string().contains(word), "{word}: {e}");
     }
 
-    // room for the start and for some lanes
+    // Allow enough connections for startup and some of the lanes.
     limit(present + 6);
     let seen = Seen::default();
     let consumer = recording(streams.consumer("full").name("c"), &seen)
@@ -219,7 +222,7 @@ fn a_full_server_is_named_as_such_and_not_stormed() {
     };
     expect("some lanes to run", || running_lanes() >= 3);
     let told = || streams.health().description.contains("maxclients");
-    expect("health to say why", told);
+    expect("health to mention maxclients", told);
     let mut rejected = || {
         let info = admin.command(&["INFO", "stats"]).unwrap().text();
         let line = info
@@ -244,7 +247,7 @@ fn a_full_server_is_named_as_such_and_not_stormed() {
 }
 
 #[test]
-fn a_lane_that_is_refused_says_so_and_goes_on_when_it_may() {
+fn rejected_reads_back_off_and_resume() {
     let server = server();
     let user = |more: &str| {
         let rules = [
@@ -262,7 +265,7 @@ fn a_lane_that_is_refused_says_so_and_goes_on_when_it_may() {
     running(&consumer);
     let refuse = |by: &dyn Fn(), mend: &dyn Fn(), class: &str, tag: &str| {
         by();
-        expect("the refusal to be told", || {
+        expect("health to report the error", || {
             let health = streams.health();
             health.rule == Rule::Refused && health.description.contains(class)
         });
@@ -275,7 +278,7 @@ fn a_lane_that_is_refused_says_so_and_goes_on_when_it_may() {
         let (began, before) = (Instant::now(), dials(&server));
         let (reads, used) = (refused_reads(&server), lane_threads("refuse").1);
         thread::sleep(2 * SECOND);
-        let dials = dials(&server) - before - 2; // the looks themselves
+        let dials = dials(&server) - before - 2; // Exclude the two INFO connections.
         let (reads, used) = (
             refused_reads(&server) - reads,
             lane_threads("refuse").1.saturating_sub(used),
@@ -316,14 +319,14 @@ fn a_lane_that_is_refused_says_so_and_goes_on_when_it_may() {
     );
     quiet("refuse", 4, 1);
     for p in 0..4 {
-        let lane = format!("INFO refuse[{p}]/c: reads again after ");
-        let told = logged(&[&lane]);
+        let lane = format!("event=read_recovered topic=refuse partition={p} consumer=c");
+        let told = logged(&["INFO", &lane]);
         assert_eq!(told.len(), 1, "{told:?}");
     }
 }
 
 #[test]
-fn too_few_replicas_refuse_messages_and_keep_positions_in_memory() {
+fn noreplicas_rejects_publishes_and_defers_commits() {
     for persist in [Persist::AsyncBatch, Persist::SyncBatch] {
         let topic = format!("few{persist:?}");
         let server = PrivateServer::builder().tcp().aof(Aof::EverySecond);
@@ -354,7 +357,7 @@ fn too_few_replicas_refuse_messages_and_keep_positions_in_memory() {
         let (began, before) = (Instant::now(), dials(&server));
         thread::sleep(2 * SECOND);
         let dials = dials(&server) - before - 1;
-        // the lanes of a sync mode may have had to let go of their connection once
+        // In a sync mode, each lane may reconnect once.
         assert!(dials <= 4 + began.elapsed().as_secs(), "{dials}");
         need("0").unwrap();
         let stored = |id: &StreamId| {
@@ -369,13 +372,13 @@ fn too_few_replicas_refuse_messages_and_keep_positions_in_memory() {
         consumer.drain(PATIENCE).unwrap();
         assert_eq!(seen.all(), ["kept"; 4]);
         quiet(&topic, 4, 1);
-        let lines = warned(&format!("{topic}/c"));
+        let lines = warned(&format!("topic={topic} consumer=c"));
         assert!(lines.len() <= 1, "{lines:#?}");
     }
 }
 
 #[test]
-fn a_busy_or_paused_server_is_waited_for_without_a_loss() {
+fn busy_or_paused_server_loses_no_messages() {
     let server = server();
     server
         .command(&["CONFIG", "SET", "lua-time-limit", "100"])
@@ -390,7 +393,7 @@ fn a_busy_or_paused_server_is_waited_for_without_a_loss() {
         .persist_interval(ms(20))
         .shared(move |m| {
             handled.push(String::from_utf8_lossy(m.body()).into_owned());
-            // so that this lane asks for more while the server is busy
+            // Make the next read arrive while the script is running.
             if m.body() == b"0" {
                 thread::sleep(ms(500));
             }
@@ -429,7 +432,10 @@ fn a_busy_or_paused_server_is_waited_for_without_a_loss() {
         .unwrap();
     let began = Instant::now();
     publisher.publish("k", "T", "paused").unwrap();
-    assert!(began.elapsed() > SECOND, "it was not paused");
+    assert!(
+        began.elapsed() > SECOND,
+        "the publish should wait for the pause"
+    );
     stored.push("paused".to_owned());
     consumer.drain(PATIENCE).unwrap();
     assert_eq!(seen.all(), stored);
@@ -437,12 +443,15 @@ fn a_busy_or_paused_server_is_waited_for_without_a_loss() {
         assert_eq!((p.failures, p.skipped, p.connects), (0, 0, 1), "{p}");
     }
     quiet("busy", 4, 1);
-    let told = warned("busy[");
-    assert!(told.iter().any(|l| l.contains("BUSY")), "no lane noticed");
+    let told = warned("topic=busy partition=");
+    assert!(
+        told.iter().any(|l| l.contains("BUSY")),
+        "no lane logged BUSY"
+    );
 }
 
 #[test]
-fn a_server_that_cuts_large_answers_off_is_asked_for_less() {
+fn fetch_size_shrinks_to_fit_output_buffer_limit() {
     let server = server();
     let limit = "normal 1048576 0 0";
     let limit = ["CONFIG", "SET", "client-output-buffer-limit", limit];
@@ -461,8 +470,11 @@ fn a_server_that_cuts_large_answers_off_is_asked_for_less() {
         .unwrap();
     seen.wait_for(40);
     consumer.drain(PATIENCE).unwrap();
-    assert!(seen.all() == bodies, "lost, doubled or out of order");
+    assert!(
+        seen.all() == bodies,
+        "messages lost, duplicated or reordered"
+    );
     let p = &consumer.partitions()[0];
-    assert!(p.connects > 1, "nothing was cut off");
+    assert!(p.connects > 1, "the limit should have closed a connection");
     quiet("large", 1, 1);
 }

@@ -1,4 +1,4 @@
-//! Dead letters are looked at, deleted and replayed.
+//! Listing, deleting and replaying dead letters.
 
 use std::{
     collections::BTreeMap,
@@ -12,7 +12,7 @@ use crate::{contract::text, parking::letters, support::*};
 
 const TO_ALL: ReplayTo = ReplayTo::EveryConsumerOfTheTopic;
 
-/// A topic of two partitions, of which a consumer has parked the odd ones of `n` messages.
+/// Publishes `n` messages to two partitions and dead-letters the odd ones.
 fn parked(topic: &str, n: u32) -> (PrivateServer, Streams) {
     let server = server();
     let streams = open(&server.url(), topic, 2);
@@ -29,7 +29,7 @@ fn parked(topic: &str, n: u32) -> (PrivateServer, Streams) {
     (server, streams)
 }
 
-/// Handles what there is; whatever is odd fails for good.
+/// Drains the topic, dead-lettering odd numbers.
 fn consume(streams: &Streams, topic: &str) {
     let consumer = streams.consumer(topic).name("c").shared(|m| {
         let n: u32 = text(m).parse()?;
@@ -56,7 +56,7 @@ fn bodies(letters: &[DeadLetter]) -> Vec<u32> {
     bodies
 }
 
-/// All of them, a few at a time.
+/// Collects all pages.
 fn by_pages(letters: &DeadLetters, most: usize) -> Vec<DeadLetter> {
     let (mut all, mut from) = (Vec::new(), None);
     loop {
@@ -71,7 +71,7 @@ fn by_pages(letters: &DeadLetters, most: usize) -> Vec<DeadLetter> {
 }
 
 #[test]
-fn letters_are_listed_by_pages_and_by_what_is_asked_for() {
+fn dead_letters_are_paginated_and_filtered() {
     let (server, streams) = parked("lists", 400);
     let all = streams.admin().dead_letters("lists", "c");
     let odd: Vec<u32> = (0..400).filter(|n| n % 2 == 1).collect();
@@ -111,11 +111,7 @@ fn letters_are_listed_by_pages_and_by_what_is_asked_for() {
     assert!(since.iter().all(|l| l.id.ms() >= middle.id.ms()) && since.contains(middle));
     assert!(until.iter().all(|l| l.id.ms() <= middle.id.ms()) && until.contains(middle));
     let shown = all.clone().partition(9).show(middle.id).unwrap();
-    assert_eq!(
-        shown.as_ref(),
-        Some(middle),
-        "whatever is asked for otherwise"
-    );
+    assert_eq!(shown.as_ref(), Some(middle), "show ignores filters");
     assert_eq!(all.show(StreamId::new(1, 1)).unwrap(), None);
     let line = middle.to_string();
     for part in [
@@ -139,7 +135,7 @@ fn letters_are_listed_by_pages_and_by_what_is_asked_for() {
 }
 
 #[test]
-fn letters_are_deleted_one_by_one_or_as_asked_for() {
+fn dead_letters_are_deleted_by_id_or_filter() {
     let (server, streams) = parked("deletes", 100);
     let all = streams.admin().dead_letters("deletes", "c");
     let listed = letters(&streams, "deletes");
@@ -157,21 +153,21 @@ fn letters_are_deleted_one_by_one_or_as_asked_for() {
     all.clone().replay_all(TO_ALL, 1000).unwrap();
     assert_eq!(all.delete_all().unwrap(), 48 - n);
     assert_eq!((all.count().unwrap(), all.delete_all().unwrap()), (0, 0));
-    // nothing is left of them but the last of each partition
+    // One metadata field per partition remains.
     let notes = server.command(&["HLEN", "re:d:{deletes}:c:meta"]).unwrap();
     assert_eq!(notes.int(), Some(2));
     assert!(all.page(None, 10).unwrap().letters.is_empty());
 }
 
 #[test]
-fn a_replayed_message_comes_again_on_its_partition_and_keeps_its_first_id() {
+fn replay_keeps_partition_and_original_id() {
     let (_server, streams) = parked("again-comes", 4);
     let all = streams.admin().dead_letters("again-comes", "c");
     let before = letters(&streams, "again-comes");
     assert_eq!(bodies(&before), [1, 3]);
     let letter = &before[0];
     let Replay::Replayed(new) = all.replay(letter.id, TO_ALL).unwrap() else {
-        panic!("it is replayed");
+        panic!("expected Replayed");
     };
     let shown = all.show(letter.id).unwrap().unwrap();
     let replayed = shown.replayed.unwrap();
@@ -216,7 +212,7 @@ fn a_replayed_message_comes_again_on_its_partition_and_keeps_its_first_id() {
     assert_eq!(*headers[&b"n"[..]], *b"1");
     assert_eq!(headers.len(), 2);
 
-    // It fails again, and again, and is still known by its first id.
+    // The original ID survives repeated failures and replays.
     for n in 2..4 {
         consume(&streams, "again-comes");
         let now = letters(&streams, "again-comes");
@@ -233,7 +229,7 @@ fn a_replayed_message_comes_again_on_its_partition_and_keeps_its_first_id() {
 }
 
 #[test]
-fn what_several_replay_at_a_time_is_replayed_once() {
+fn concurrent_replays_publish_once() {
     let (server, streams) = parked("races", 200);
     let all = streams.admin().dead_letters("races", "c");
     let length = |p: u32| {
@@ -261,7 +257,7 @@ fn what_several_replay_at_a_time_is_replayed_once() {
 }
 
 #[test]
-fn a_replay_keeps_to_its_rate_and_to_what_was_asked_for() {
+fn replay_respects_rate_and_filter() {
     let (_server, streams) = parked("rates", 40);
     let all = streams.admin().dead_letters("rates", "c");
     let begun = Instant::now();
@@ -279,7 +275,7 @@ fn a_replay_keeps_to_its_rate_and_to_what_was_asked_for() {
 }
 
 #[test]
-fn what_cannot_be_replayed_is_not() {
+fn invalid_replays_are_rejected() {
     let server = server();
     let streams = open(&server.url(), "cannot", 1);
     drop(streams.publisher("cannot").unwrap());
@@ -292,7 +288,7 @@ fn what_cannot_be_replayed_is_not() {
     let listed = letters(&streams, "cannot");
     assert_eq!(listed[0].reason, Some(DeadLetterReason::Malformed));
     assert_eq!(all.replay(listed[0].id, TO_ALL).unwrap(), Replay::Malformed);
-    // nobody would find it there
+    // The target stream is missing.
     server
         .command(&["RENAME", "re:s:{cannot}:0", "away"])
         .unwrap();
@@ -304,7 +300,7 @@ fn what_cannot_be_replayed_is_not() {
         .unwrap();
     let done = all.replay_all(TO_ALL, 1000).unwrap();
     assert_eq!((done.replayed, done.malformed), (1, 1));
-    // its keys are not these
+    // Non-colocated partitions are in a different slot than the dead letters.
     let spread = TopicSettings::default()
         .partitions(1)
         .co_locate_partitions(false);
@@ -319,7 +315,7 @@ fn what_cannot_be_replayed_is_not() {
         e.kind() == ErrorKind::Config && e.to_string().contains("CoLocatePartitions"),
         "{e}"
     );
-    // and what is no letter is none
+    // An entry that is not a valid dead letter.
     server
         .command(&["XADD", "re:d:{cannot}:x", "*", "b", "body"])
         .unwrap();
@@ -332,7 +328,7 @@ fn what_cannot_be_replayed_is_not() {
 }
 
 #[test]
-fn prefixes_and_spread_partitions_have_letters_of_their_own() {
+fn dead_letter_keys_follow_prefix_and_topic_hash_tag() {
     let server = server();
     let spread = TopicSettings::default()
         .partitions(2)
@@ -346,7 +342,7 @@ fn prefixes_and_spread_partitions_have_letters_of_their_own() {
     assert_eq!((letters.len(), letters[0].partition), (1, 1));
     let length = |key: &str| server.command(&["XLEN", key]).unwrap().int();
     assert_eq!(length("x:d:{mine}:c"), Some(1));
-    // a replay goes by the prefix, too
+    // A replay also uses the prefix.
     let topic = TopicSettings::default().partitions(1);
     let settings = Settings::default().connection_string(server.url());
     let streams = Streams::open(settings.key_prefix("x:").with_topic("ours", topic)).unwrap();

@@ -1,5 +1,5 @@
-//! Reset markers: whoever owns a partition goes where one says, running or at its next start, and
-//! deletes that marker and no other.
+//! Reset markers: the partition owner applies a marker while running or at its next start, then
+//! deletes it.
 #![allow(clippy::disallowed_types, clippy::unwrap_used)]
 
 use std::{
@@ -15,9 +15,9 @@ use streamlane::{
 use crate::support::*;
 
 const SOON: Duration = Duration::from_millis(20);
-/// Enough looks at the server for anything that should not happen to have happened.
+/// Several poll intervals, for checking that something does not happen.
 const A_WHILE: Duration = Duration::from_millis(300);
-/// Some other tool.
+/// Instance ID of an external tool.
 const FOREIGN: &str = "11c7db43-78ec-ec85-be43-a32aea5fd96e";
 
 fn hash(topic: &str) -> String {
@@ -57,14 +57,14 @@ fn filled(server: &PrivateServer, topic: &str, n: u32) -> (Streams, Vec<StreamId
     (streams, ids)
 }
 
-/// A consumer that looks for markers often.
+/// Returns a builder that polls for markers frequently.
 fn quick(streams: &Streams, topic: &str) -> ConsumerBuilder {
     let builder = streams.consumer(topic).name("c");
     builder.persist_interval(SOON)
 }
 
 #[test]
-fn a_running_consumer_goes_where_a_marker_says() {
+fn running_consumer_applies_reset_marker() {
     let server = server();
     for (topic, persist) in [
         ("live-async", Persist::AsyncBatch),
@@ -74,14 +74,14 @@ fn a_running_consumer_goes_where_a_marker_says() {
         let (streams, ids) = filled(&server, topic, 20);
         let seen = Seen::default();
         let builder = quick(&streams, topic).persist(persist);
-        // a read that waits is called away
+        // The reset must interrupt a blocking read.
         let consumer = recording(builder.block(Duration::from_secs(15)), &seen);
         let consumer = consumer.start().unwrap();
         seen.wait_for(20);
         expect("the position to be stored", || {
             stored(&server, topic, "c", 0) == Some(ids[19])
         });
-        // as other tools do it: the marker, then the position under an id of their own
+        // Like other RedisEvents tools, write the marker and then the position.
         let marker = format!("{}|2026-11-29T20:21:00.1945215+00:00", ids[9]);
         mark(&server, topic, 0, &marker);
         let position = format!("{}|{FOREIGN}", ids[9]);
@@ -98,17 +98,20 @@ fn a_running_consumer_goes_where_a_marker_says() {
         assert_eq!(seen.wait_for(32)[30..], numbers(20..22));
         consumer.stop();
         assert_eq!(seen.len(), 32, "no second replay");
-        let name = format!("{topic}/c: reset marker found for partition 0: {marker}");
+        let name = format!("{marker} (event=reset_found topic={topic} consumer=c partition=0");
         assert_eq!(warned(&name).len(), 1);
-        let moved = format!("reset: the position was {} and is {}", ids[19], ids[9]);
+        let moved = format!(
+            "event=position_reset topic={topic} partition=0 consumer=c from={} to={}",
+            ids[19], ids[9]
+        );
         assert_eq!(warned(&moved).len(), 1);
-        let lane = format!("INFO {topic}[0]/c: reset marker cleared");
-        assert_eq!(logged(&[&lane]).len(), 1);
+        let lane = format!("event=reset_committed topic={topic} partition=0 consumer=c");
+        assert_eq!(logged(&["INFO", &lane]).len(), 1);
     }
 }
 
-/// A handler that holds the calls about these messages, each the first time it is given, and says when
-/// it has begun; the call ends with what it is sent.
+/// Adds a handler that blocks on the first delivery of each body in `hold`, last element first.
+/// Also returns a receiver that signals a blocked call and a sender for that call's result.
 fn holding(
     builder: ConsumerBuilder,
     seen: &Seen<String>,
@@ -149,10 +152,9 @@ fn holding(
     (builder, has_begun, end)
 }
 
-/// What a slow handler is at when a reset comes is finished, and what else was read is not handed over;
-/// neither moves the position.
+/// The call in progress completes and prefetched messages are discarded. Neither is committed.
 #[test]
-fn what_was_read_before_a_reset_does_not_move_the_position() {
+fn messages_read_before_reset_are_not_committed() {
     let server = server();
     for persist in [
         Persist::AsyncBatch,
@@ -176,16 +178,24 @@ fn what_was_read_before_a_reset_does_not_move_the_position() {
                 begun.recv_timeout(PATIENCE).unwrap();
                 let target = to.map_or(StreamId::MIN, |n: usize| ids[n]);
                 mark(&server, &topic, 0, &target.to_string());
-                let found = format!("{topic}/c: reset marker found");
+                let found = format!("event=reset_found topic={topic} consumer=c");
                 expect("the marker to be found", || !warned(&found).is_empty());
                 let before = get(&server, &topic, "0");
                 std::thread::sleep(A_WHILE / 3);
-                assert!(!get(&server, &topic, "__reset:0").is_empty(), "not yet");
-                assert_eq!(get(&server, &topic, "0"), before, "left alone");
+                assert!(
+                    !get(&server, &topic, "__reset:0").is_empty(),
+                    "the marker stays until the handler returns"
+                );
+                assert_eq!(
+                    get(&server, &topic, "0"),
+                    before,
+                    "the position is unchanged"
+                );
                 end.send(result).unwrap();
 
                 let replay = numbers(to.map_or(0, |n| n as u32 + 1)..10);
-                // A batch in the handler's hands is its own; messages are handed over one by one.
+                // A batch handler finishes its whole batch; a message handler stops after the
+                // current message.
                 let whole = batches && persist != Persist::SyncMessage && kind != "failed";
                 let handled = [numbers(0..if whole { 10 } else { 5 }), replay].concat();
                 assert_eq!(seen.wait_for(handled.len()), handled, "{topic}");
@@ -200,21 +210,20 @@ fn what_was_read_before_a_reset_does_not_move_the_position() {
     }
 }
 
-/// However long the batch goes on, and whatever it marks as done.
 #[test]
-fn what_a_batch_marks_as_done_is_not_stored_over_a_reset() {
+fn batch_progress_is_not_committed_over_reset() {
     let server = server();
     let (streams, ids) = filled(&server, "marks", 6);
     let seen = Seen::default();
     let (builder, begun, end) = holding(quick(&streams, "marks"), &seen, true, &["4", "1"]);
     let consumer = builder.start().unwrap();
     begun.recv_timeout(PATIENCE).unwrap();
-    expect("what was done to be stored", || {
+    expect("the partial progress to be committed", || {
         stored(&server, "marks", "c", 0) == Some(ids[0])
     });
     mark(&server, "marks", 0, "0-0");
     expect("the marker to be found", || {
-        !warned("marks/c: reset marker found").is_empty()
+        !warned("event=reset_found topic=marks consumer=c").is_empty()
     });
     end.send(Ok(())).unwrap();
     begun.recv_timeout(PATIENCE).unwrap();
@@ -227,7 +236,7 @@ fn what_a_batch_marks_as_done_is_not_stored_over_a_reset() {
 }
 
 #[test]
-fn a_reset_leads_a_blocked_lane_past_what_blocks_it() {
+fn reset_skips_blocking_message() {
     let server = server();
     let (streams, ids) = filled(&server, "poison", 5);
     let (seen, tries) = (Seen::default(), Seen::default());
@@ -244,7 +253,7 @@ fn a_reset_leads_a_blocked_lane_past_what_blocks_it() {
         }
     });
     let consumer = builder.start().unwrap();
-    tries.wait_for(2); // the wait for the third is 2 s, for the next 4
+    tries.wait_for(2); // The next attempts follow after 2 s and 4 s.
     mark(&server, "poison", 0, &ids[2].to_string());
     assert_eq!(seen.wait_for(4), ["0", "1", "3", "4"]);
     cleared(&server, "poison");
@@ -253,21 +262,21 @@ fn a_reset_leads_a_blocked_lane_past_what_blocks_it() {
 }
 
 #[test]
-fn resets_in_a_row_are_all_taken_even_if_they_look_the_same() {
+fn consecutive_identical_resets_are_all_applied() {
     let server = server();
     let (streams, ids) = filled(&server, "row", 6);
     let seen = Seen::default();
     let consumer = recording(quick(&streams, "row"), &seen).start().unwrap();
     seen.wait_for(6);
     let mut expected = 6;
-    // without a time, as other tools may write them
+    // Other tools may omit the timestamp.
     for to in [3, 3, 1] {
         mark(&server, "row", 0, &ids[to].to_string());
         expected += 5 - to;
         seen.wait_for(expected);
         cleared(&server, "row");
     }
-    // one right after the other: the last one wins, and what it asks for happens
+    // Of two markers written back to back, the last wins.
     for (to, time) in [(1, "2026-01-01T00:00:00Z"), (4, "2026-01-01T00:00:01Z")] {
         mark(&server, "row", 0, &format!("{}|{time}", ids[to]));
     }
@@ -281,7 +290,7 @@ fn resets_in_a_row_are_all_taken_even_if_they_look_the_same() {
 }
 
 #[test]
-fn a_marker_is_taken_before_anything_else_at_start() {
+fn marker_overrides_start_from() {
     let server = server();
     let streams = open(&server.url(), "cold", 3);
     for p in 0..3 {
@@ -299,31 +308,35 @@ fn a_marker_is_taken_before_anything_else_at_start() {
         .unwrap();
     mark(&server, "cold", 0, "0-0|2026-11-29T20:21:00.1945215+00:00");
     mark(&server, "cold", 1, "not-an-id");
-    mark(&server, "cold", 7, "0-0"); // nobody owns it
+    mark(&server, "cold", 7, "0-0"); // No such partition.
     let seen = Seen::default();
-    // the hour keeps the flusher out of it
+    // The long interval keeps the flusher from finding the marker.
     let builder = quick(&streams, "cold").persist_interval(Duration::from_hours(1));
     let builder = builder.start_from(StartFrom::Now);
     let consumer = recording(builder, &seen).start().unwrap();
-    expect("the marker to be taken", || {
+    expect("the marker to be applied", || {
         get(&server, "cold", "__reset:0").is_empty()
     });
     assert_eq!(stored(&server, "cold", "c", 0), Some(StreamId::MIN));
     consumer.drain(PATIENCE).unwrap();
-    assert_eq!(seen.all(), ["0", "1", "2"], "the others begin now");
+    assert_eq!(
+        seen.all(),
+        ["0", "1", "2"],
+        "the other partitions start at the tail"
+    );
     assert_eq!(get(&server, "cold", "__reset:1"), "not-an-id");
     assert_eq!(get(&server, "cold", "__reset:7"), "0-0");
-    let line = "cold[0]/c: reset marker found at the start: 0-0";
-    assert_eq!(warned(line).len(), 1);
+    let line = "event=reset_found_at_start topic=cold partition=0 consumer=c";
+    assert_eq!(logged(&["WARN", line, ": 0-0"]).len(), 1);
 
-    // and once: what came after it counts from here on
+    // The marker is applied only once.
     let again = recording(quick(&streams, "cold"), &seen).start().unwrap();
     again.drain(PATIENCE).unwrap();
     assert_eq!(seen.len(), 3);
 }
 
 #[test]
-fn without_persistence_markers_are_nobody_s_business() {
+fn persist_none_ignores_markers() {
     let server = server();
     let (streams, _) = filled(&server, "unkept", 3);
     mark(&server, "unkept", 0, "0-0");
@@ -340,7 +353,7 @@ fn without_persistence_markers_are_nobody_s_business() {
 }
 
 #[test]
-fn a_paused_lane_takes_a_reset_and_hands_over_nothing() {
+fn paused_lane_applies_reset_without_delivering() {
     let server = server();
     let (streams, ids) = filled(&server, "paused", 5);
     let seen = Seen::default();
@@ -358,9 +371,9 @@ fn a_paused_lane_takes_a_reset_and_hands_over_nothing() {
     cleared(&server, "paused");
 }
 
-/// Neither a stop nor a stopped partition undoes a reset: the marker is there at the next start.
+/// Covers both a stopped consumer and a stopped partition.
 #[test]
-fn a_reset_that_no_lane_could_take_waits_for_the_next_start() {
+fn unapplied_reset_waits_for_next_start() {
     let server = server();
     let (streams, ids) = filled(&server, "later", 6);
     let seen = Seen::default();
@@ -370,7 +383,7 @@ fn a_reset_that_no_lane_could_take_waits_for_the_next_start() {
     begun.recv_timeout(PATIENCE).unwrap();
     mark(&server, "later", 0, &ids[1].to_string());
     expect("the marker to be found", || {
-        !warned("later/c: reset marker found").is_empty()
+        !warned("event=reset_found topic=later consumer=c").is_empty()
     });
     let before = get(&server, "later", "0");
     let stopped = consumer.stop();
@@ -382,14 +395,18 @@ fn a_reset_that_no_lane_could_take_waits_for_the_next_start() {
     expect("the lane to end", || {
         consumer.partitions()[0].state == LaneState::Stopped
     });
-    assert_eq!(get(&server, "later", "0"), before, "left alone");
+    assert_eq!(
+        get(&server, "later", "0"),
+        before,
+        "the position is unchanged"
+    );
     drop(consumer);
     let next = recording(quick(&streams, "later"), &seen).start().unwrap();
     assert_eq!(seen.wait_for(9)[5..], numbers(2..6));
     cleared(&server, "later");
     next.stop();
 
-    // a partition that its policy has stopped
+    // A partition stopped by the error policy.
     let fails = |_: u32| |_: &Message<'_>| -> HandlerResult { Err("no".into()) };
     let builder = quick(&streams, "later").on_error(OnError::StopPartition);
     publish(&streams, "later", 6..7);
@@ -408,7 +425,7 @@ fn a_reset_that_no_lane_could_take_waits_for_the_next_start() {
 }
 
 #[test]
-fn a_reset_survives_a_server_that_goes_away_before_it_is_taken() {
+fn pending_reset_survives_server_restart() {
     listen_to_the_log();
     let server = PrivateServer::builder().aof(Aof::Always).start().unwrap();
     let (streams, ids) = filled(&server, "away", 6);
@@ -418,14 +435,14 @@ fn a_reset_survives_a_server_that_goes_away_before_it_is_taken() {
     begun.recv_timeout(PATIENCE).unwrap();
     mark(&server, "away", 0, &ids[1].to_string());
     expect("the marker to be found", || {
-        !warned("away/c: reset marker found").is_empty()
+        !warned("event=reset_found topic=away consumer=c").is_empty()
     });
     server.kill();
     end.send(Ok(())).unwrap();
-    expect("the lane to notice", || {
+    expect("the in-memory position to be reset", || {
         consumer.position(0).unwrap().id == ids[1]
     });
-    assert_eq!(seen.len(), 5, "nothing is handed over before it is stored");
+    assert_eq!(seen.len(), 5, "no delivery before the reset is committed");
     server.restart().unwrap();
     assert_eq!(seen.wait_for(9)[5..], numbers(2..6));
     cleared(&server, "away");
@@ -434,7 +451,7 @@ fn a_reset_survives_a_server_that_goes_away_before_it_is_taken() {
 }
 
 #[test]
-fn a_hash_that_is_none_keeps_markers_from_being_found_until_it_is_one_again() {
+fn marker_poll_recovers_from_wrongtype() {
     let server = server();
     let (streams, ids) = filled(&server, "spoilt", 3);
     let seen = Seen::default();
@@ -447,12 +464,13 @@ fn a_hash_that_is_none_keeps_markers_from_being_found_until_it_is_one_again() {
         .command(&["SET", &hash("spoilt"), "no hash"])
         .unwrap();
     let line = [
-        "spoilt/c: look for reset markers on re:p:{spoilt}:c",
+        "topic=spoilt consumer=c",
+        "look for reset markers on re:p:{spoilt}:c",
         "WRONGTYPE",
     ];
-    expect("a line about it", || !logged(&line).is_empty());
+    expect("the warning", || !logged(&line).is_empty());
     std::thread::sleep(A_WHILE);
-    assert_eq!(logged(&line).len(), 1, "one line a window");
+    assert_eq!(logged(&line).len(), 1, "the warning is throttled");
     server.command(&["DEL", &hash("spoilt")]).unwrap();
     mark(&server, "spoilt", 0, &ids[0].to_string());
     assert_eq!(seen.wait_for(5)[3..], numbers(1..3));
@@ -460,9 +478,9 @@ fn a_hash_that_is_none_keeps_markers_from_being_found_until_it_is_one_again() {
     drop(consumer);
 }
 
-/// Positions are stored in groups; one that may not be stored keeps none of another group from it.
+/// Positions are committed in chunks, and a rejected chunk must not prevent the others.
 #[test]
-fn a_reset_that_waits_keeps_no_other_position_from_being_stored_at_the_end() {
+fn pending_reset_does_not_block_final_commit_of_other_partitions() {
     let server = server();
     let streams = open(&server.url(), "groups", 20);
     let seen = Seen::default();
@@ -473,6 +491,10 @@ fn a_reset_that_waits_keeps_no_other_position_from_being_stored_at_the_end() {
     seen.wait_for(2);
     mark(&server, "groups", 0, "0-0");
     let stopped = consumer.stop();
-    assert_eq!(stopped.unsaved, [0], "a reset decides about that one");
+    assert_eq!(
+        stopped.unsaved,
+        [0],
+        "only the reset partition is uncommitted"
+    );
     assert_eq!(stored(&server, "groups", "c", 17), Some(ids[1]));
 }

@@ -1,4 +1,4 @@
-//! Messages are kept for a time, and what somebody has yet to read for longer; one process deletes them.
+//! Age-based retention, protection of unread messages, and the trimmer lease.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{thread, time::Duration};
@@ -10,11 +10,11 @@ use streamlane::{
 
 use crate::support::*;
 
-/// A millisecond long ago.
+/// A timestamp in the past.
 pub(crate) const MS: u64 = 1_700_000_000_000;
 pub(crate) const HOUR: Duration = Duration::from_hours(1);
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
-/// Leases and sweeps take their time.
+/// Timeout that allows for lease expiry and several trim passes.
 const LONG: Duration = Duration::from_secs(40);
 
 pub(crate) fn int(server: &PrivateServer, command: &[&str]) -> i64 {
@@ -38,7 +38,7 @@ pub(crate) fn id(n: u64) -> String {
     format!("{}-0", MS + n)
 }
 
-/// A topic of one partition with so many entries that are very old.
+/// Creates a single-partition topic with `n` old entries.
 pub(crate) fn old(server: &PrivateServer, topic: &str, n: u64) {
     let meta = format!("re:m:{{{topic}}}");
     server
@@ -70,7 +70,7 @@ pub(crate) fn kept_for(age: Duration) -> TopicSettings {
         .background_trim_interval(SECOND)
 }
 
-/// A process that uses the topic. As long as the publisher is there it does.
+/// Simulates a process that uses the topic until the returned publisher is dropped.
 pub(crate) fn process(
     url: &str,
     topic: &str,
@@ -86,10 +86,10 @@ pub(crate) fn process(
     (streams, publisher)
 }
 
-/// An answer may still be on its way when its effect is seen.
+/// Waits for the counter, which is updated only after the trim's reply arrives.
 #[track_caller]
 fn counted(streams: &Streams, reason: TrimReason, n: u64) {
-    becomes("it to be counted", || trimmed(streams, reason) >= n);
+    becomes("the trim counter", || trimmed(streams, reason) >= n);
     assert_eq!(trimmed(streams, reason), n);
 }
 
@@ -99,39 +99,39 @@ fn trimmed(streams: &Streams, reason: TrimReason) -> u64 {
 
 #[track_caller]
 pub(crate) fn becomes(what: &str, happened: impl FnMut() -> bool) {
-    assert!(eventually(LONG, happened), "waited in vain for: {what}");
+    assert!(eventually(LONG, happened), "timed out waiting for: {what}");
 }
 
-/// So long that a sweep would have come.
+/// Sleeps for several trim intervals.
 pub(crate) fn let_sweeps_pass() {
     thread::sleep(3 * SECOND);
 }
 
 #[test]
-fn what_is_old_goes_up_to_the_slowest_reader_whoever_that_is() {
+fn old_entries_are_trimmed_up_to_slowest_consumer() {
     let server = server();
     old(&server, "slowest", 200);
-    // Neither has written down that it reads the topic.
+    // Neither consumer is registered.
     put(&server, "slowest", "slow", 50);
     put(&server, "slowest", "fast", 120);
     let (streams, _publisher) = process(&server.url(), "slowest", kept_for(HOUR), "p");
-    becomes("what both have read to go", || {
+    becomes("the processed entries to be trimmed", || {
         len(&server, "slowest") == 150
     });
     let first = server.command(&["XRANGE", &stream("slowest"), "-", "+", "COUNT", "1"]);
     let first = first.unwrap().items()[0].items()[0].text();
-    assert_eq!(first, id(50), "the last that was read stays");
-    expect("a word about it", || {
-        warned("topic slowest ")
+    assert_eq!(first, id(50), "the entry at the position is kept");
+    expect("the warning", || {
+        warned("event=retention_blocked topic=slowest ")
             .iter()
-            .any(|l| l.contains("kept for slow,"))
+            .any(|l| l.contains("consumer=slow "))
     });
     server.command(&["DEL", "re:p:{slowest}:slow"]).unwrap();
-    becomes("the next to be waited for", || {
+    becomes("trimming up to the next consumer", || {
         len(&server, "slowest") == 80
     });
     server.command(&["DEL", "re:p:{slowest}:fast"]).unwrap();
-    becomes("nobody to be waited for", || len(&server, "slowest") == 0);
+    becomes("all entries to be trimmed", || len(&server, "slowest") == 0);
     counted(&streams, TrimReason::MinId, 120);
     counted(&streams, TrimReason::Age, 80);
     assert!(
@@ -144,14 +144,14 @@ fn what_is_old_goes_up_to_the_slowest_reader_whoever_that_is() {
 }
 
 #[test]
-fn what_is_young_stays_and_so_does_what_a_group_has_not_finished() {
+fn recent_and_unacknowledged_entries_are_kept() {
     let server = server();
     for topic in ["young", "group"] {
         old(&server, topic, 10);
     }
     let group = stream("group");
     for n in 0..2 {
-        // a group that no consumer of ours stands for
+        // Groups created by another client.
         let at = if n == 0 { "0" } else { "$" };
         let name = format!("g{n}");
         server
@@ -178,22 +178,29 @@ fn what_is_young_stays_and_so_does_what_a_group_has_not_finished() {
     for n in 0..5 {
         publisher.publish("k", "T", n.to_string()).unwrap();
     }
-    becomes("what is old to go", || len(&server, "young") == 5);
-    becomes("what the group has finished to go", || {
+    becomes("the old entries to be trimmed", || {
+        len(&server, "young") == 5
+    });
+    becomes("the processed entries to be trimmed", || {
         len(&server, "group") == 7
     });
     let_sweeps_pass();
     assert_eq!((len(&server, "young"), len(&server, "group")), (5, 7));
-    assert!(!warned("topic group ").is_empty(), "g0 is waited for");
+    assert!(
+        !warned("event=retention_blocked topic=group ").is_empty(),
+        "group g0 should block trimming"
+    );
     for n in [3, 4, 6, 7] {
         server.command(&["XACK", &group, "g0", &id(n)]).unwrap();
     }
-    becomes("the last but two to go", || len(&server, "group") == 3);
-    assert_eq!(warned("topic young "), [""; 0]);
+    becomes("the newly acknowledged entries to be trimmed", || {
+        len(&server, "group") == 3
+    });
+    assert_eq!(logged(&["event=retention_", "topic=young "]), [""; 0]);
 }
 
 #[test]
-fn who_has_read_everything_and_who_keeps_nothing_hold_nothing_back() {
+fn caught_up_and_stateless_consumers_do_not_block_trim() {
     let server = server();
     old(&server, "idle", 30);
     put(&server, "idle", "done", 29);
@@ -201,38 +208,38 @@ fn who_has_read_everything_and_who_keeps_nothing_hold_nothing_back() {
     server
         .command(&["HSET", register, "forgetful", "nothing"])
         .unwrap();
-    // So many that whoever held them back would not be waited for.
+    // The stream exceeds the release threshold, so a blocking consumer would show up in `released`.
     let settings = kept_for(HOUR).max_len(10);
     let (streams, _publisher) = process(&server.url(), "idle", settings, "p");
-    becomes("everything to go", || len(&server, "idle") == 0);
+    becomes("all entries to be trimmed", || len(&server, "idle") == 0);
     counted(&streams, TrimReason::Age, 30);
     assert_eq!(streams.trimmed()[0].released.len(), 0);
-    assert_eq!(warned("topic idle "), [""; 0]);
+    assert_eq!(logged(&["event=retention_", "topic=idle "]), [""; 0]);
     add(&server, "idle", 30..31);
     let_sweeps_pass();
-    assert_eq!(len(&server, "idle"), 1, "this one is unread");
+    assert_eq!(len(&server, "idle"), 1, "the unread entry is kept");
 }
 
 #[test]
-fn who_is_registered_and_has_no_position_yet_is_waited_for() {
+fn registered_consumer_without_position_blocks_trim() {
     let server = server();
     old(&server, "fresh", 30);
     server
         .command(&["HSET", "re:c:{fresh}", "new", "positions"])
         .unwrap();
     let (_streams, _publisher) = process(&server.url(), "fresh", kept_for(HOUR), "p");
-    expect("a word about it", || {
-        warned("topic fresh ")
+    expect("the warning", || {
+        warned("event=retention_blocked topic=fresh ")
             .iter()
-            .any(|l| l.contains("kept for new,"))
+            .any(|l| l.contains("consumer=new"))
     });
     assert_eq!(len(&server, "fresh"), 30);
     server.command(&["HDEL", "re:c:{fresh}", "new"]).unwrap();
-    becomes("everything to go", || len(&server, "fresh") == 0);
+    becomes("all entries to be trimmed", || len(&server, "fresh") == 0);
 }
 
 #[test]
-fn r77_a_reader_that_died_is_not_waited_for_for_ever() {
+fn dead_consumer_stops_blocking_trim_at_threshold() {
     let server = server();
     let settings = kept_for(SECOND).max_len(100).clamp_release_threshold(0.5);
     let (streams, publisher) = process(&server.url(), "dead", settings, "p");
@@ -247,100 +254,106 @@ fn r77_a_reader_that_died_is_not_waited_for_for_ever() {
     consumer.start().unwrap().drain(PATIENCE).unwrap();
     assert_eq!(seen.all(), ["0"]);
     send(49);
-    expect("a word about who holds it up", || {
-        let words = warned("topic dead ").into_iter();
-        words.filter(|l| l.contains("kept for dead-b,")).count() == 1
+    expect("the warning", || {
+        let words = warned("event=retention_blocked topic=dead ").into_iter();
+        words.filter(|l| l.contains("consumer=dead-b")).count() == 1
     });
-    assert!(len(&server, "dead") >= 49, "all that is unread stays");
-    let errors = || logged(&["ERROR topic dead ", "dead-b had yet to read"]);
-    assert_eq!(errors().len(), 0, "it is below the threshold");
-    // ten times what fits
+    assert!(len(&server, "dead") >= 49, "unread entries are kept");
+    let errors = || logged(&["ERROR", "event=retention_forced topic=dead ", "dead-b"]);
+    assert_eq!(errors().len(), 0, "the backlog is below the threshold");
+    // Ten times MaxLen.
     send(1000);
-    becomes("nobody to be waited for", || {
+    becomes("the unread entries to be trimmed", || {
         errors().len() == 1 && len(&server, "dead") == 0
     });
     let of = || {
         let mut all = streams.trimmed().into_iter();
         all.find(|t| t.topic == "dead").unwrap()
     };
-    becomes("all that to be counted", || {
+    becomes("the unread entries to be counted", || {
         let gone = of().messages(TrimReason::Age) + of().messages(TrimReason::MaxLen);
-        // the first was read, if it was not gone before
+        // Only the first entry was read, and XADD may already have trimmed it.
         of().unread >= 100 && (0..=1).contains(&(gone - of().unread))
     });
     assert_eq!(of().released.get("dead-b"), Some(&1));
-    assert!(errors()[0].contains(" messages were deleted that dead-b had yet to read"));
-    // What comes now is held again, until it is too much again.
+    assert!(errors()[0].contains("consumer=dead-b count="));
+    // New entries are protected until the threshold is reached again.
     send(20);
     let_sweeps_pass();
     assert_eq!((len(&server, "dead"), errors().len()), (20, 1));
     send(80);
-    becomes("that to be told anew", || {
+    becomes("the second loss to be logged", || {
         of().released.get("dead-b") == Some(&2) && errors().len() == 2
     });
-    becomes("it to go", || len(&server, "dead") == 0);
+    becomes("all entries to be trimmed", || len(&server, "dead") == 0);
 }
 
 #[test]
-fn a_release_leaves_what_is_young_but_no_more_than_there_is_room_for() {
+fn forced_trim_keeps_recent_entries_that_fit() {
     let server = server();
     old(&server, "room", 40);
     put(&server, "room", "slow", 9);
     let settings = kept_for(HOUR).max_len(100);
     let (streams, publisher) = process(&server.url(), "room", settings, "p");
-    becomes("what was read to go", || len(&server, "room") == 31);
+    becomes("the processed entries to be trimmed", || {
+        len(&server, "room") == 31
+    });
     for n in 0..55 {
         publisher.publish("k", "T", n.to_string()).unwrap();
     }
-    // 86 are there, 80 may be, 66 are to be left, and 55 are young.
-    becomes("the old ones to go", || len(&server, "room") == 55);
-    counted(&streams, TrimReason::Age, 30);
-    becomes("them to be told from the others", || {
-        streams.trimmed()[0].unread > 0
+    // Length 86 exceeds the threshold of 80. The target is 66, and 55 entries are recent.
+    becomes("the old entries to be trimmed", || {
+        len(&server, "room") == 55
     });
+    counted(&streams, TrimReason::Age, 30);
+    becomes("the unread counter", || streams.trimmed()[0].unread > 0);
     let done = &streams.trimmed()[0];
     assert_eq!((done.unread, done.messages(TrimReason::MinId)), (30, 10));
     assert_eq!(done.messages(TrimReason::MaxLen), 0);
 }
 
 #[test]
-fn of_two_processes_one_trims_and_the_other_goes_on_when_it_stops() {
+fn one_process_trims_and_another_takes_over_on_stop() {
     let server = server();
     old(&server, "two", 10);
     let one = process(&server.url(), "two", kept_for(HOUR), "one");
     becomes("a lease", || int(&server, &["EXISTS", &lease("two")]) == 1);
     let two = process(&server.url(), "two", kept_for(HOUR), "two");
-    becomes("a sweep", || len(&server, "two") == 0);
+    becomes("a trim pass", || len(&server, "two") == 0);
     let_sweeps_pass();
     add(&server, "two", 10..20);
-    becomes("another", || len(&server, "two") == 0);
+    becomes("another trim pass", || len(&server, "two") == 0);
     counted(&one.0, TrimReason::Age, 20);
     assert_eq!(trimmed(&two.0, TrimReason::Age), 0);
     let held = || server.command(&["GET", &lease("two")]).unwrap();
     let (before, ttl) = (held(), int(&server, &["PTTL", &lease("two")]));
     assert!((1..=6000).contains(&ttl), "{ttl}");
     drop(one);
-    assert_eq!(held(), Reply::Nil, "it was handed back");
+    assert_eq!(held(), Reply::Nil, "the lease is released");
     add(&server, "two", 20..30);
-    becomes("the other to go on", || len(&server, "two") == 0);
+    becomes("the second process to take over", || {
+        len(&server, "two") == 0
+    });
     counted(&two.0, TrimReason::Age, 10);
     assert!(held() != Reply::Nil && held() != before);
 }
 
 #[test]
-fn who_is_cut_off_loses_the_lease_and_another_trims() {
+fn disconnected_trimmer_loses_lease() {
     let server = server();
     old(&server, "cut", 10);
     let relay = Relay::to(&server).unwrap();
     let one = process(&relay.url(), "cut", kept_for(HOUR), "one");
-    becomes("a sweep", || len(&server, "cut") == 0);
+    becomes("a trim pass", || len(&server, "cut") == 0);
     let two = process(&server.url(), "cut", kept_for(HOUR), "two");
     let_sweeps_pass();
     for way in [Way::Requests, Way::Replies] {
         relay.fault(way, Fault::BlackHole);
     }
     add(&server, "cut", 10..20);
-    becomes("another to take over", || len(&server, "cut") == 0);
+    becomes("the second process to take over", || {
+        len(&server, "cut") == 0
+    });
     counted(&one.0, TrimReason::Age, 10);
     counted(&two.0, TrimReason::Age, 10);
     relay.heal();
@@ -348,12 +361,12 @@ fn who_is_cut_off_loses_the_lease_and_another_trims() {
     let held = server.command(&["GET", &lease("cut")]).unwrap();
     assert!(
         held != Reply::Nil,
-        "it does not hand back what is another's"
+        "the old holder must not release the new lease"
     );
 }
 
 #[test]
-fn dead_letters_grow_old_without_new_ones() {
+fn dead_letters_expire_without_new_writes() {
     let server = server();
     let streams = open(&server.url(), "letters", 1);
     publish(&streams, "letters", 0..3);
@@ -367,13 +380,15 @@ fn dead_letters_grow_old_without_new_ones() {
         .start()
         .unwrap();
     let key = "re:d:{letters}:c";
-    becomes("letters", || int(&server, &["EXISTS", key]) == 1);
-    becomes("them to be deleted", || int(&server, &["XLEN", key]) == 0);
+    becomes("the dead letters", || int(&server, &["EXISTS", key]) == 1);
+    becomes("the dead letters to be trimmed", || {
+        int(&server, &["XLEN", key]) == 0
+    });
     assert_eq!(consumer.partitions()[0].parked, 3);
 }
 
 #[test]
-fn without_the_right_to_look_for_others_what_is_unread_is_kept() {
+fn nothing_is_trimmed_without_scan_permission() {
     let server = server();
     old(&server, "rights", 10);
     let user = [
@@ -382,17 +397,17 @@ fn without_the_right_to_look_for_others_what_is_unread_is_kept() {
     server.command(&user).unwrap();
     let url = server.tcp_url().replace("redis://", "redis://u:p@");
     let (_streams, _publisher) = process(&url, "rights", kept_for(HOUR), "p");
-    expect("a word about it", || {
-        warned("trimming topics by age")
+    expect("the warning", || {
+        warned("event=retention_failed")
             .iter()
             .any(|l| l.contains("+scan"))
-            && !warned("topic rights partition 0: messages older").is_empty()
+            && !warned("event=retention_blocked topic=rights partition=0").is_empty()
     });
     assert_eq!(len(&server, "rights"), 10);
 }
 
 #[test]
-fn r95_an_approximate_trim_keeps_no_more_than_a_node_and_an_exact_one_nothing() {
+fn approximate_trim_exceeds_max_len_by_at_most_one_node() {
     for (nodes, more) in [("4096", 100), ("0", 100)] {
         let server = PrivateServer::builder()
             .config(format!("stream-node-max-bytes {nodes}"))
@@ -418,7 +433,7 @@ fn r95_an_approximate_trim_keeps_no_more_than_a_node_and_an_exact_one_nothing() 
                 assert!((max..=most).contains(&len), "{nodes} {topic}: {len}");
             }
         }
-        // What grew without a bound is cut as soon as there is one, and no limit leaves it long.
+        // The first publish trims a stream that is already far above the limit.
         old(&server, "r95", 3000);
         let settings = TopicSettings::default().partitions(1).max_len(100);
         let (_streams, publisher) = process(&server.url(), "r95", settings, "p");
@@ -428,7 +443,7 @@ fn r95_an_approximate_trim_keeps_no_more_than_a_node_and_an_exact_one_nothing() 
 }
 
 #[test]
-fn r96_what_a_queue_has_finished_is_bounded_and_what_is_pending_is_not_lost_in_silence() {
+fn queue_stays_bounded_and_finishes_trimmed_in_flight_entry() {
     let server = server();
     let settings = TopicSettings::default().partitions(1).max_len(1000);
     let (streams, publisher) = process(&server.url(), "r96", settings, "p");
@@ -455,7 +470,7 @@ fn r96_what_a_queue_has_finished_is_bounded_and_what_is_pending_is_not_lost_in_s
         .unwrap();
     publisher.publish("k", "T", "first").unwrap();
     seen.wait_for(1);
-    // The first is trimmed away while it is in the hands of a member that lives.
+    // Trim the first entry while its handler is still running.
     let all: Vec<_> = (0..500).map(|_| Outgoing::new("T", "x").key("k")).collect();
     for _ in 0..40 {
         for stored in publisher.publish_batch(&all) {
@@ -468,7 +483,7 @@ fn r96_what_a_queue_has_finished_is_bounded_and_what_is_pending_is_not_lost_in_s
         .unwrap();
     assert!(gone.items()[0].items()[0].text() > seen.all()[0].to_string());
     hold.store(false, std::sync::atomic::Ordering::SeqCst);
-    expect("the newest to be handled", || {
+    expect("the remaining messages to be processed", || {
         let pending = server.command(&["XPENDING", &stream("r96"), "c"]).unwrap();
         seen.len() > 900 && pending.items()[0].int() == Some(0)
     });
@@ -476,15 +491,15 @@ fn r96_what_a_queue_has_finished_is_bounded_and_what_is_pending_is_not_lost_in_s
     assert_eq!(
         status.handled,
         seen.len() as u64,
-        "what was in hand was finished"
+        "every delivered message is counted as processed"
     );
 }
 
 #[test]
-fn what_acknowledgements_delete_at_once_is_counted_once_and_only_of_the_topic() {
+fn ack_delete_counts_only_topic_entries_once() {
     let server = server();
     let (streams, publisher) = process(&server.url(), "ack-counts", kept_for(HOUR), "p");
-    // before anything is handled, so that some travel with a read and some are on their own
+    // Publish first, so that some acknowledgements are pipelined with a read and some are not.
     for body in [["x"; 50].as_slice(), &["again", "bad"], &["x"; 30]].concat() {
         publisher.publish("k", "T", body).unwrap();
     }
@@ -498,7 +513,7 @@ fn what_acknowledgements_delete_at_once_is_counted_once_and_only_of_the_topic() 
             |m: &Message<'_>| -> HandlerResult {
                 match m.body() {
                     b"again" if m.attempt() == 1 => Err("later").or_retry_after(SECOND)?,
-                    b"bad" => Err("for good").or_dead_letter()?,
+                    b"bad" => Err("permanent failure").or_dead_letter()?,
                     _ => {}
                 }
                 Ok(())
@@ -507,7 +522,7 @@ fn what_acknowledgements_delete_at_once_is_counted_once_and_only_of_the_topic() 
         .start()
         .unwrap();
     let retries = "re:rt:{ack-counts}:c";
-    becomes("all to be finished", || {
+    becomes("all messages to be processed", || {
         let handled: u64 = consumer.partitions().iter().map(|p| p.handled).sum();
         handled == 81 && len(&server, "ack-counts") == 0 && int(&server, &["XLEN", retries]) == 0
     });
@@ -517,7 +532,7 @@ fn what_acknowledgements_delete_at_once_is_counted_once_and_only_of_the_topic() 
 }
 
 #[test]
-fn r97_what_is_deleted_one_by_one_and_trimmed_leaves_a_stream_that_loads() {
+fn xdel_and_trim_leave_loadable_rdb() {
     let server = server();
     let settings = kept_for(SECOND);
     let (streams, publisher) = process(&server.url(), "r97", settings, "p");
@@ -528,7 +543,7 @@ fn r97_what_is_deleted_one_by_one_and_trimmed_leaves_a_stream_that_loads() {
         .ack_delete(AckDelete::Immediate)
         .messages(|_| {
             |m: &Message<'_>| -> HandlerResult {
-                // those in the middle stay for a while, and holes lie behind them
+                // Retry some messages so that entries are deleted out of order.
                 if m.body() == b"waits" && m.attempt() == 1 {
                     Err("later").or_retry_after(SECOND)?;
                 }
@@ -537,7 +552,7 @@ fn r97_what_is_deleted_one_by_one_and_trimmed_leaves_a_stream_that_loads() {
         })
         .start()
         .unwrap();
-    // A node that ends in a hole which is young, behind entries that are not.
+    // Build a node of old entries that ends in a recent tombstone.
     old(&server, "r97-hole", 120);
     let kept = kept_for(HOUR).background_trim_interval(Duration::ZERO);
     let (others, young) = process(&server.url(), "r97-hole", kept, "q");
@@ -566,12 +581,12 @@ fn r97_what_is_deleted_one_by_one_and_trimmed_leaves_a_stream_that_loads() {
             let body = if n % 3 == 1 { "waits" } else { "x" };
             publisher.publish("k", "T", body).unwrap();
         }
-        // by somebody else, behind what the trimmer cuts at
+        // An external XDEL past the trim point.
         let last = publisher.publish("k", "T", "by hand").unwrap();
         server
             .command(&["XDEL", &stream("r97"), &last.to_string()])
             .unwrap();
-        becomes("all to be finished and deleted", || {
+        becomes("all messages to be processed and deleted", || {
             len(&server, "r97") == 0
         });
         assert_eq!(facts("radix-tree-keys"), 0, "no empty node is left");
@@ -580,5 +595,5 @@ fn r97_what_is_deleted_one_by_one_and_trimmed_leaves_a_stream_that_loads() {
         server.check_dump().unwrap();
     }
     drop(consumer);
-    assert_eq!(logged(&["ERROR topic r97"]), [""; 0]);
+    assert_eq!(logged(&["ERROR", "event=retention_", "topic=r97"]), [""; 0]);
 }

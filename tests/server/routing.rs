@@ -1,4 +1,4 @@
-//! Which partition a message goes to, and who may say so.
+//! Partitioner selection and compatibility between publishers.
 
 use streamlane::*;
 
@@ -7,7 +7,7 @@ use crate::{
     support::*,
 };
 
-/// Streams whose topic finds the partition of a key by `partitioner`.
+/// Connects with the given partitioner configured for the topic.
 fn by(url: &str, topic: &str, partitioner: &str) -> Streams {
     let topic_settings = TopicSettings::default()
         .partitions(4)
@@ -16,7 +16,7 @@ fn by(url: &str, topic: &str, partitioner: &str) -> Streams {
 }
 
 #[test]
-fn a_topic_remembers_its_partitioner_and_publishers_by_another_are_refused() {
+fn mismatched_partitioner_is_rejected() {
     let server = server();
     let record = |topic: &str| {
         let meta = format!("re:m:{{{topic}}}");
@@ -54,7 +54,7 @@ fn a_topic_remembers_its_partitioner_and_publishers_by_another_are_refused() {
                 assert!(text.contains(named), "{named} in {text}");
             }
         }
-        // A consumer takes what it finds.
+        // Consumers accept any partitioner.
         let seen = Seen::default();
         let streams = by(&url, topic, ours);
         let _consumer = recording(streams.consumer(topic).name("c"), &seen)
@@ -65,7 +65,7 @@ fn a_topic_remembers_its_partitioner_and_publishers_by_another_are_refused() {
 }
 
 #[test]
-fn a_topic_that_a_peer_made_finds_partitions_as_peers_do() {
+fn topic_without_recorded_partitioner_defaults_to_xxh3() {
     let server = server();
     for (field, value) in [("partitions", "4"), ("v", "1")] {
         server
@@ -84,7 +84,7 @@ fn a_topic_that_a_peer_made_finds_partitions_as_peers_do() {
 }
 
 #[test]
-fn where_keys_are_routed_by_others_they_need_a_partition_here() {
+fn unknown_partitioner_requires_explicit_partition() {
     let server = server();
     let streams = by(&server.url(), "orders", "murmur2");
     let publisher = streams.publisher("orders").unwrap();
@@ -108,7 +108,7 @@ fn where_keys_are_routed_by_others_they_need_a_partition_here() {
             .collect::<Vec<_>>()
     };
     assert_eq!(lengths(), [0, 0, 1, 0]);
-    // Without a key there is nothing to agree about.
+    // Keyless messages do not use the partitioner.
     for _ in 0..8 {
         publisher.publish("", "T", "B").unwrap();
     }
@@ -121,7 +121,7 @@ fn where_keys_are_routed_by_others_they_need_a_partition_here() {
 }
 
 #[test]
-fn a_blank_partitioner_is_refused_at_the_start() {
+fn blank_partitioner_is_rejected() {
     let e = Settings::default()
         .connection_string("redis://localhost")
         .with_topic("orders", TopicSettings::default().partitioner(" "))

@@ -1,5 +1,4 @@
-//! Replies as servers, proxies and mistakes shape them: what is nothing, what is an error, and what is
-//! cut off for its size.
+//! Empty, malformed, RESP3 and oversized replies.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
@@ -19,8 +18,8 @@ use streamlane::{
 
 use crate::support::*;
 
-/// A stand-in for a server: what `script` does not answer, the server does, given the command and its
-/// reply to it. Reads never wait there.
+/// Starts a proxy. `script` receives each command and a function that forwards it, and returns
+/// `None` to pass it through. `BLOCK` is removed from reads.
 fn standing_in(
     server: &PrivateServer,
     mut script: impl FnMut(&[Vec<u8>], &mut dyn FnMut() -> Reply) -> Option<Answer> + Send + 'static,
@@ -49,7 +48,7 @@ fn is_read(args: &[Vec<u8>]) -> bool {
     args[0] == b"XREAD"
 }
 
-/// The partition a read is of.
+/// Returns the partition that an `XREAD` targets.
 fn partition(args: &[Vec<u8>]) -> usize {
     let key = String::from_utf8_lossy(&args[args.len() - 2]);
     key.rsplit(':').next().unwrap().parse().unwrap()
@@ -66,7 +65,7 @@ fn fill(server: &PrivateServer, topic: &str, partitions: usize) {
     }
 }
 
-/// What [`fill`] makes, sorted.
+/// Returns the bodies that [`fill`] adds, sorted.
 fn filled(partitions: usize) -> Vec<String> {
     let both = |p| [format!("{p} 5-0"), format!("{p} 5-1")];
     (0..partitions).flat_map(both).collect()
@@ -78,7 +77,7 @@ fn sorted(mut all: Vec<String>) -> Vec<String> {
 }
 
 #[test]
-fn a_server_that_says_nothing_at_once_is_asked_seldom_and_is_no_error() {
+fn immediate_empty_replies_cause_backoff_not_errors() {
     let spellings = [
         "*-1\r\n",
         "$-1\r\n",
@@ -147,27 +146,27 @@ fn a_server_that_says_nothing_at_once_is_asked_seldom_and_is_no_error() {
 }
 
 #[test]
-fn a_reply_of_another_shape_is_an_error_and_the_lane_recovers_when_it_is_good() {
+fn lane_recovers_from_malformed_replies() {
     let wrong: [(&[u8], &str); 7] = [
         (
             b"*1\r\n*1\r\n*2\r\n$1\r\ns\r\n*0\r\n",
-            "no pair of key and entries",
+            "not a pair of key and entries",
         ),
         (
             b"*1\r\n*2\r\n$1\r\ns\r\n*1\r\n*1\r\n$3\r\n1-0\r\n",
-            "no pair of id and fields",
+            "not a pair of id and fields",
         ),
         (
             b"*1\r\n*2\r\n$1\r\ns\r\n*1\r\n*2\r\n$5\r\nabc-1\r\n*0\r\n",
-            "an id that is none",
+            "invalid entry id",
         ),
         (b"*1\r\n*2\r\n$1\r\ns\r\n*1\r\n*-1\r\n", "only nil entries"),
         (
             b"*1\r\n*2\r\n$1\r\ns\r\n*1\r\n*2\r\n$3\r\n0-0\r\n*0\r\n",
             "at or before one already read",
         ),
-        (b"+OK\r\n", "a scalar where streams belong"),
-        (b"HTTP/1.1 400 Bad Request\r\n", "unknown type mark"),
+        (b"+OK\r\n", "a scalar instead of"),
+        (b"HTTP/1.1 400 Bad Request\r\n", "unknown type byte"),
     ];
     let n = wrong.len();
     let server = server();
@@ -208,7 +207,7 @@ fn a_reply_of_another_shape_is_an_error_and_the_lane_recovers_when_it_is_good() 
     assert_eq!(streams.health().status, Status::Healthy);
 }
 
-/// A reply as RESP3 has it: lists of pairs become maps, and nil is spelled anew.
+/// Encodes a reply with RESP3 maps and nulls.
 fn as_resp3(command: &str, reply: &Reply) -> Vec<u8> {
     match (command, reply) {
         (_, Reply::Nil) => b"_\r\n".to_vec(),
@@ -236,7 +235,7 @@ fn as_resp3(command: &str, reply: &Reply) -> Vec<u8> {
     }
 }
 
-/// Publishes and consumes over a stand-in, and again after a restart of the consumer.
+/// Publishes and consumes through the proxy twice, restarting the consumer in between.
 fn everything_works_over(stub: &Stub) {
     let streams = open(&stub.url(), "orders", 2);
     let mut published = 0..0;
@@ -254,7 +253,7 @@ fn everything_works_over(stub: &Stub) {
 }
 
 #[test]
-fn a_peer_that_answers_in_resp3_is_understood() {
+fn resp3_replies_are_parsed() {
     let server = server();
     let stub = standing_in(&server, |args, ask| {
         let name = String::from_utf8_lossy(&args[0]).into_owned();
@@ -266,7 +265,7 @@ fn a_peer_that_answers_in_resp3_is_understood() {
 }
 
 #[test]
-fn a_server_that_does_not_know_hello_is_greeted_the_old_way() {
+fn handshake_falls_back_without_hello() {
     for refusal in [
         "ERR unknown command 'HELLO'",
         "NOPROTO unsupported protocol version",
@@ -280,7 +279,7 @@ fn a_server_that_does_not_know_hello_is_greeted_the_old_way() {
     }
 }
 
-/// A consumer whose handler reports each id and then holds on until it is told to stop.
+/// Starts a consumer whose handler sends each ID and then blocks until cancelled.
 fn one_at_a_time(streams: &Streams, tell: Sender<StreamId>) -> Consumer {
     let builder = streams.consumer("ids").name("c").batch_size(1);
     let one = move |_| {
@@ -289,7 +288,7 @@ fn one_at_a_time(streams: &Streams, tell: Sender<StreamId>) -> Consumer {
             tell.send(m.id()).unwrap();
             assert!(
                 eventually(PATIENCE, || m.is_cancelled()),
-                "never told to stop"
+                "the handler should be cancelled"
             );
             Ok(())
         }
@@ -298,7 +297,7 @@ fn one_at_a_time(streams: &Streams, tell: Sender<StreamId>) -> Consumer {
 }
 
 #[test]
-fn ids_of_one_millisecond_are_told_apart_over_restarts() {
+fn restart_resumes_within_same_millisecond() {
     let server = server();
     let all = ["1-0", "1-1", "1-2", "2-0", "2-18446744073709551615", "3-0"];
     for id in all {
@@ -313,7 +312,7 @@ fn ids_of_one_millisecond_are_told_apart_over_restarts() {
         let consumer = one_at_a_time(&streams, tell);
         let id = told.recv_timeout(PATIENCE).unwrap();
         let stopped = consumer.stop();
-        // the handle lives on: what stopped has left its name to the next
+        // A stopped handle must not block the next start.
         stopped_ones.push(consumer);
         assert!(stopped.unsaved.is_empty() && stopped.still_running.is_empty());
         handled.push(id);
@@ -325,15 +324,11 @@ fn ids_of_one_millisecond_are_told_apart_over_restarts() {
     let (tell, told) = channel();
     let consumer = one_at_a_time(&streams, tell);
     consumer.drain(PATIENCE).unwrap();
-    assert_eq!(
-        told.try_iter().count(),
-        0,
-        "nothing is left, and nothing comes twice"
-    );
+    assert_eq!(told.try_iter().count(), 0, "no message is redelivered");
 }
 
 #[test]
-fn a_server_that_cuts_replies_for_their_size_is_asked_for_less_until_they_fit() {
+fn fetch_size_shrinks_after_truncated_replies() {
     let limited = PrivateServer::builder()
         .tcp()
         .config("client-output-buffer-limit normal 300kb 0 0")
@@ -361,11 +356,11 @@ fn a_server_that_cuts_replies_for_their_size_is_asked_for_less_until_they_fit() 
     let want: Vec<_> = (0..20).map(|n: u32| n.to_string()).collect();
     assert_eq!(seen.wait_for(20), want);
     let connects = consumer.partitions()[0].connects;
-    assert!(connects > 1, "no reply was ever cut, so nothing was shown");
+    assert!(connects > 1, "the limit should have closed a connection");
 }
 
 #[test]
-fn an_entry_no_reply_may_hold_is_reported_as_that_until_the_server_allows_it() {
+fn entry_above_output_buffer_limit_is_reported_until_limit_is_raised() {
     let limited = PrivateServer::builder()
         .tcp()
         .config("client-output-buffer-limit normal 300kb 0 0")

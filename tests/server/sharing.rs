@@ -1,5 +1,5 @@
-//! One publisher in the hands of many threads while things go wrong: everybody is told in time, and told
-//! the truth.
+//! One publisher shared by many threads under faults. Every call must return in time with an
+//! accurate outcome.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -32,26 +32,26 @@ use crate::{
 
 const CALLERS: usize = 16;
 
-/// How long a call may take in these tests, ...
+/// Publish timeout.
 const TIMEOUT: Duration = Duration::from_millis(500);
-/// ... and how much longer it may be until its thread runs again, even here.
+/// Allowed overrun of the timeout on a slow machine.
 const MARGIN: Duration = Duration::from_secs(5);
 
 const TOPIC: &str = "shared";
 
-/// What one call said.
+/// The result and duration of one publish.
 struct Call {
     body: String,
     told: Result<StreamId>,
     took: Duration,
 }
 
-/// How often each caller was told that its message is stored.
+/// Successful publishes per caller.
 #[derive(Default)]
 struct Stored([AtomicU32; CALLERS]);
 
 impl Stored {
-    /// Waits until each caller has stored so many more.
+    /// Waits until each caller has published `n` more messages.
     #[track_caller]
     fn wait_for_more(&self, n: u32) {
         let before = self.0.each_ref().map(|n| n.load(Relaxed));
@@ -62,7 +62,7 @@ impl Stored {
     }
 }
 
-/// Publishes from many threads at once, as fast as they can, until `meanwhile` has done its worst.
+/// Publishes from `CALLERS` threads until the closure returns.
 fn crowd(publisher: &Publisher, meanwhile: impl FnOnce(&Stored)) -> Vec<Vec<Call>> {
     let (stored, over) = (Stored::default(), AtomicBool::new(false));
     let caller = |c: usize| {
@@ -90,7 +90,7 @@ fn crowd(publisher: &Publisher, meanwhile: impl FnOnce(&Stored)) -> Vec<Vec<Call
     })
 }
 
-/// Holds what callers were told against what the server has, and returns how many were told of an error.
+/// Checks each result against the stream and returns the number of failed calls.
 fn check(server: &PrivateServer, calls: &[Vec<Call>]) -> usize {
     let mut kept = HashMap::new();
     for (id, fields) in entries(server, TOPIC, 0) {
@@ -106,7 +106,7 @@ fn check(server: &PrivateServer, calls: &[Vec<Call>]) -> usize {
             match told {
                 Ok(id) => {
                     assert_eq!(kept, Some(id), "{body}");
-                    assert!(*id > last, "{body} was stored before the one before it");
+                    assert!(*id > last, "{body} was stored out of order");
                     last = *id;
                 }
                 Err(e) => {
@@ -122,8 +122,8 @@ fn check(server: &PrivateServer, calls: &[Vec<Call>]) -> usize {
     failures
 }
 
-/// Has a crowd publish through a relay while `fault` does what it wants and undoes it; then publishing goes
-/// on, over one connection, beside that of who looks for delayed messages. Returns how many calls failed.
+/// Publishes concurrently through a proxy while `fault` runs. Asserts that publishing recovers
+/// without leaking connections, and returns the number of failed calls.
 fn survive(server: &PrivateServer, fault: impl FnOnce(&Relay)) -> usize {
     let relay = Relay::to(server).unwrap();
     let streams = open_with_timeout(&relay.url(), TOPIC, TIMEOUT);
@@ -133,9 +133,10 @@ fn survive(server: &PrivateServer, fault: impl FnOnce(&Relay)) -> usize {
         fault(&relay);
         stored.wait_for_more(3);
     });
-    expect("one connection to be left, and one for delays", || {
-        relay.open() == 2
-    });
+    expect(
+        "only the publisher and scheduler connections to remain",
+        || relay.open() == 2,
+    );
     publisher.publish("", "T", "last").unwrap();
     let (told, stored) = (streams.published(), calls.iter().flatten());
     let stored = stored.filter(|c| c.told.is_ok()).count() as u64;
@@ -146,13 +147,13 @@ fn survive(server: &PrivateServer, fault: impl FnOnce(&Relay)) -> usize {
     failures
 }
 
-/// Lets time pass in which callers are left to what was done to them.
+/// Keeps the current fault active for `time`.
 fn let_pass(time: Duration) {
     thread::sleep(time);
 }
 
 #[test]
-fn replies_that_are_lost_cost_those_who_wait_for_them() {
+fn lost_replies_fail_waiting_callers() {
     let server = server();
     let failures = survive(&server, |relay| {
         relay.fault_existing(Way::Replies, Fault::Swallow);
@@ -162,7 +163,7 @@ fn replies_that_are_lost_cost_those_who_wait_for_them() {
 }
 
 #[test]
-fn replies_that_are_late_cost_time() {
+fn delayed_replies_fail_only_after_timeout() {
     let late = Fault::Delay(Duration::from_millis(20));
     let failures = survive(&server(), |relay| {
         relay.fault_existing(Way::Replies, late);
@@ -170,7 +171,7 @@ fn replies_that_are_late_cost_time() {
         relay.fault_existing(Way::Replies, Fault::Pass);
     });
     assert_eq!(failures, 0);
-    // some in time, some not
+    // A delay just above the timeout.
     let late = Fault::Delay(TIMEOUT + TIMEOUT / 5);
     survive(&server(), |relay| {
         relay.fault_existing(Way::Replies, late);
@@ -180,7 +181,7 @@ fn replies_that_are_late_cost_time() {
 }
 
 #[test]
-fn replies_that_trickle_in_are_nobody_elses() {
+fn trickled_replies_reach_correct_callers() {
     for way in [Way::Replies, Way::Requests] {
         survive(&server(), |relay| {
             relay.fault_existing(way, Fault::Trickle(Duration::from_millis(2)));
@@ -191,7 +192,7 @@ fn replies_that_trickle_in_are_nobody_elses() {
 }
 
 #[test]
-fn connections_that_are_reset_or_cut_in_mid_word_cost_what_was_on_its_way() {
+fn outcomes_stay_accurate_across_connection_resets() {
     let server = server();
     survive(&server, |relay| {
         for n in 0..10 {
@@ -206,7 +207,7 @@ fn connections_that_are_reset_or_cut_in_mid_word_cost_what_was_on_its_way() {
 }
 
 #[test]
-fn a_dead_link_costs_each_caller_no_more_than_its_deadline() {
+fn callers_time_out_on_dead_link() {
     let server = server();
     let failures = survive(&server, |relay| {
         relay.fault(Way::Requests, Fault::BlackHole);
@@ -218,7 +219,7 @@ fn a_dead_link_costs_each_caller_no_more_than_its_deadline() {
 }
 
 #[test]
-fn a_server_that_stands_still_longer_than_a_deadline_is_found_again() {
+fn publishing_resumes_after_server_pause() {
     let server = server();
     let failures = survive(&server, |_| {
         server.pause().unwrap();
@@ -229,7 +230,7 @@ fn a_server_that_stands_still_longer_than_a_deadline_is_found_again() {
 }
 
 #[test]
-fn a_server_that_is_killed_has_all_that_was_stored_when_it_is_back() {
+fn acknowledged_messages_survive_server_kill() {
     let server = PrivateServer::builder().tcp().aof(Aof::Always);
     let server = server.start().unwrap();
     survive(&server, |_| {
@@ -242,7 +243,7 @@ fn a_server_that_is_killed_has_all_that_was_stored_when_it_is_back() {
 }
 
 #[test]
-fn a_server_that_becomes_a_replica_stores_nothing_and_says_so() {
+fn publishes_fail_while_server_is_replica() {
     let server = server();
     let failures = survive(&server, |_| {
         server.command(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
@@ -252,7 +253,7 @@ fn a_server_that_becomes_a_replica_stores_nothing_and_says_so() {
     assert!(failures >= CALLERS);
 }
 
-/// A value whose serializing is a bug when it says so.
+/// A value that can panic during serialization.
 struct Value {
     is_bug: bool,
     text: String,
@@ -270,7 +271,7 @@ impl MessageType for Value {
 }
 
 #[test]
-fn a_caller_that_panics_harms_nobody_else() {
+fn panicking_caller_does_not_affect_others() {
     let server = server();
     let streams = open_with_timeout(&server.url(), TOPIC, TIMEOUT);
     let publisher = streams.publisher(TOPIC).unwrap();
@@ -316,7 +317,7 @@ fn a_caller_that_panics_harms_nobody_else() {
     assert_eq!(connections(&server, "streams-pub").len(), 1);
 }
 
-/// What a thread that ends still has to say.
+/// Publishes a message on drop.
 struct LastWords {
     publisher: Publisher,
     told: mpsc::Sender<Result<StreamId>>,
@@ -334,7 +335,7 @@ thread_local! {
 }
 
 #[test]
-fn a_thread_publishes_to_its_very_end() {
+fn publish_works_in_thread_local_destructor() {
     let server = server();
     let streams = open(&server.url(), TOPIC, 1);
     let publisher = streams.publisher(TOPIC).unwrap();
@@ -343,7 +344,7 @@ fn a_thread_publishes_to_its_very_end() {
         publisher: publisher.clone(),
         told: told.clone(),
     };
-    // Whatever the order in which a thread's variables end, one of these ends after the publisher's own.
+    // In either destruction order, one of these is dropped after the publisher's thread-locals.
     let (early, late) = (words(), words());
     let thread = thread::spawn(move || {
         EARLY.set(Some(early));
@@ -358,7 +359,7 @@ fn a_thread_publishes_to_its_very_end() {
 }
 
 #[test]
-fn a_trace_hook_may_publish_and_one_that_dawdles_holds_up_only_who_wants_the_same_connection() {
+fn slow_reentrant_trace_hook_blocks_only_its_connection() {
     let server = server();
     let streams = open_with_timeout(&server.url(), TOPIC, TIMEOUT);
     let publisher = streams.publisher(TOPIC).unwrap();
@@ -368,7 +369,7 @@ fn a_trace_hook_may_publish_and_one_that_dawdles_holds_up_only_who_wants_the_sam
         let message = within.message("T", "from the hook");
         message.traceparent("").publish().unwrap();
         if thread::current().name() == Some("dawdler") {
-            dawdle.wait(); // the link is taken now
+            dawdle.wait(); // The exclusive connection is now held.
             dawdle.wait();
         }
         None

@@ -1,4 +1,4 @@
-//! Sockets that are slow, dead, cut or idle.
+//! Slow, unresponsive, closed and idle connections.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::{
@@ -20,7 +20,7 @@ pub(crate) fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
-/// The only body that partition 0 holds under this id.
+/// Returns the body of an entry in partition 0.
 fn body_of(server: &PrivateServer, topic: &str, id: StreamId) -> String {
     let (key, id) = (format!("re:s:{{{topic}}}:0"), id.to_string());
     let found = server.command(&["XRANGE", &key, &id, &id]).unwrap();
@@ -43,7 +43,7 @@ fn assert_says_what_timed_out(e: &Error, words: &[&str]) {
 }
 
 #[test]
-fn an_answer_that_comes_late_never_answers_the_next_question() {
+fn late_reply_is_not_matched_to_next_request() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let settings = settings(&relay.url(), "late", 1).publish_timeout(ms(500));
@@ -66,7 +66,7 @@ fn an_answer_that_comes_late_never_answers_the_next_question() {
 }
 
 #[test]
-fn a_server_that_hangs_for_a_moment_costs_timeouts_and_mixes_nothing_up() {
+fn brief_server_hang_causes_only_timeouts() {
     let server = server();
     let settings = settings(&server.url(), "hang", 1).publish_timeout(ms(500));
     let streams = Streams::open(settings).unwrap();
@@ -94,7 +94,7 @@ fn a_server_that_hangs_for_a_moment_costs_timeouts_and_mixes_nothing_up() {
             Err(_) => timeouts += 1,
         }
     }
-    assert!(timeouts > 0, "nothing was slow");
+    assert!(timeouts > 0, "some publishes should time out");
     for (body, id) in [ids.first(), ids.last()].into_iter().flatten() {
         assert_eq!(&body_of(&server, "hang", *id), body);
     }
@@ -111,7 +111,7 @@ fn a_server_that_hangs_for_a_moment_costs_timeouts_and_mixes_nothing_up() {
 }
 
 #[test]
-fn a_silent_topic_costs_no_connection_whatever_the_timeouts_of_calls_are() {
+fn idle_reads_outlast_command_timeout() {
     let server = server();
     let url = format!(
         "127.0.0.1:{},syncTimeout=200,connectTimeout=5000",
@@ -124,12 +124,11 @@ fn a_silent_topic_costs_no_connection_whatever_the_timeouts_of_calls_are() {
             .start()
             .unwrap();
         running(&consumer);
-        expect(
-            "two lanes and what keeps their positions and claims to be connected",
-            || connections(&server, topic).len() == 4,
-        );
+        expect("the lane, position and lease connections", || {
+            connections(&server, topic).len() == 4
+        });
         let before = connections(&server, topic);
-        // what passes here is time in which nothing may happen
+        // No connection may be replaced during this time.
         thread::sleep(ms(3500));
         assert_eq!(connections(&server, topic), before);
         assert!(consumer.partitions().iter().all(|p| p.connects == 1));
@@ -145,7 +144,7 @@ fn a_silent_topic_costs_no_connection_whatever_the_timeouts_of_calls_are() {
 }
 
 #[test]
-fn an_answer_well_after_its_block_is_waited_for() {
+fn reply_within_read_slack_is_accepted() {
     let server = server();
     let streams = open(&server.url(), "slack", 1);
     let seen = Seen::default();
@@ -153,7 +152,7 @@ fn an_answer_well_after_its_block_is_waited_for() {
         .start()
         .unwrap();
     running(&consumer);
-    // longer than a read waits, so that one ends meanwhile wherever it was
+    // Longer than BLOCK, so that one read is certain to be late.
     let (mut sleeper, mut adder) = (server.client().unwrap(), server.client().unwrap());
     sleeper.send(&["DEBUG", "SLEEP", "1.8"]).unwrap();
     adder
@@ -163,10 +162,11 @@ fn an_answer_well_after_its_block_is_waited_for() {
     consumer.drain(PATIENCE).unwrap();
     assert_eq!(seen.all(), ["kept"]);
     assert_eq!(consumer.partitions()[0].connects, 1);
-    assert_eq!(warned("slack["), [""; 0]);
+    assert_eq!(warned("topic=slack partition="), [""; 0]);
 }
 
-/// A server with one topic of one partition, whose reads are answered as `read` says; the first is 1.
+/// Starts a stub server with one partition. `read` supplies the reply to the nth `XREAD`, counting
+/// from 1.
 fn scripted(read: impl Fn(usize) -> Answer + Send + 'static) -> Stub {
     let mut reads = 0;
     Stub::start(move |args, _| match &args[0][..] {
@@ -186,7 +186,7 @@ fn scripted(read: impl Fn(usize) -> Answer + Send + 'static) -> Stub {
     .unwrap()
 }
 
-/// The answer to a read of topic `stub` that brings one message.
+/// Returns an `XREAD` reply with one message.
 fn one_message() -> Vec<u8> {
     let fields = ["t", "T", "b", "kept"].map(Reply::bulk).to_vec();
     let entry = Reply::Array(vec![Reply::bulk("5-1"), Reply::Array(fields)]);
@@ -195,10 +195,10 @@ fn one_message() -> Vec<u8> {
 }
 
 #[test]
-fn a_read_that_outlives_its_block_is_survived_with_and_without_enough_slack() {
+fn late_read_reconnects_only_beyond_read_slack() {
     const NIL: &[u8] = b"*-1\r\n";
     for (slack, connects) in [(3000, 1), (100, 2)] {
-        // the first answer comes after 1.9 times the block, the second brings something
+        // The second reply takes 1.9 times BLOCK, and the third has a message.
         let stub = scripted(|n| match n {
             1 => Answer::Bytes(NIL.to_vec()),
             2 => Answer::Delay(ms(950), NIL.to_vec()),
@@ -221,7 +221,7 @@ fn a_read_that_outlives_its_block_is_survived_with_and_without_enough_slack() {
 }
 
 #[test]
-fn a_dead_link_is_noticed_by_readers_and_publishers_within_their_deadlines() {
+fn dead_link_is_detected_within_timeouts() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let settings = settings(&relay.url(), "dead", 1)
@@ -260,10 +260,10 @@ fn a_dead_link_is_noticed_by_readers_and_publishers_within_their_deadlines() {
     assert_eq!(seen.wait_for(2), ["before", "direct"]);
     let took = cut.elapsed();
     assert!(took <= block + slack + 2 * SECOND, "{took:?}");
-    let lines = warned("dead[0]/");
+    let lines = warned("topic=dead partition=0 ");
     assert_eq!(lines.len(), 1, "{lines:?}");
     let place = relay.addr().to_string();
-    for word in ["read on re:s:{dead}:0", &place, "no answer within 1500 ms"] {
+    for word in ["read on re:s:{dead}:0", &place, "no reply within 1500 ms"] {
         assert!(lines[0].contains(word), "{word}: {}", lines[0]);
     }
     let id = publisher.publish("k", "T", "after").unwrap();
@@ -274,7 +274,7 @@ fn a_dead_link_is_noticed_by_readers_and_publishers_within_their_deadlines() {
 }
 
 #[test]
-fn the_server_is_told_the_exact_milliseconds_and_never_to_block_for_ever() {
+fn xread_uses_exact_nonzero_block_time() {
     let server = server();
     let streams = open(&server.url(), "millis", 1);
     let mut monitor = server.client().unwrap();
@@ -294,14 +294,14 @@ fn the_server_is_told_the_exact_milliseconds_and_never_to_block_for_ever() {
             let line = monitor.receive().unwrap().text();
             if let Some((_, rest)) = line.split_once("\"XREAD\" \"BLOCK\" \"") {
                 let told: u128 = rest.split('"').next().unwrap().parse().unwrap();
-                // while it is not known whether it may read, a lane asks for a second at most
+                // BLOCK is capped at one second until the first read succeeds.
                 assert!(told == wanted || told == wanted.min(1000), "{line}");
                 break told;
             }
         };
         assert!(std::iter::repeat_with(told).take(5).any(|t| t == wanted));
         consumer.stop();
-        // what the stopped lane said is not taken for the next one's
+        // Discard the remaining MONITOR output of this consumer.
         let mark = wanted.to_string();
         server.command(&["ECHO", &mark]).unwrap();
         while !monitor.receive().unwrap().text().contains("\"ECHO\"") {}
@@ -309,7 +309,7 @@ fn the_server_is_told_the_exact_milliseconds_and_never_to_block_for_ever() {
 }
 
 #[test]
-fn a_server_that_accepts_and_says_nothing_is_given_up_in_time_and_by_name() {
+fn handshake_timeout_names_server() {
     let mute = Stub::start(|_, _| Answer::Nothing).unwrap();
     let server = server();
     let (live, block) = (open(&server.tcp_url(), "mute", 2), Duration::from_secs(30));
@@ -340,7 +340,7 @@ fn a_server_that_accepts_and_says_nothing_is_given_up_in_time_and_by_name() {
 }
 
 #[test]
-fn a_cut_connection_is_replaced_at_once_and_no_answer_lies() {
+fn killed_connection_is_replaced_with_accurate_outcomes() {
     let server = server();
     let streams = open(&server.url(), "cut", 1);
     let seen = Seen::default();
@@ -385,7 +385,7 @@ fn a_cut_connection_is_replaced_at_once_and_no_answer_lies() {
         });
         for _ in 0..100 {
             let before = calls.load(Relaxed);
-            expect("publishing to go on", || calls.load(Relaxed) > before + 2);
+            expect("publishing to resume", || calls.load(Relaxed) > before + 2);
             kill();
         }
         drop(end);
@@ -399,16 +399,16 @@ fn a_cut_connection_is_replaced_at_once_and_no_answer_lies() {
             "{body} was stored and never handled"
         );
     }
-    assert!(!errors.is_empty(), "no call was under way at any kill");
+    assert!(!errors.is_empty(), "some kills should interrupt a call");
     for (body, e) in &errors {
-        // what did not go out is sent over the next connection
+        // Unsent requests are retried on the new connection, so only unknown outcomes remain.
         assert_eq!(e.outcome(), Outcome::Unknown, "{body}: {e}");
         assert!(e.is_retryable());
     }
 }
 
 #[test]
-fn lanes_that_wait_keep_nobody_else_waiting() {
+fn blocking_reads_do_not_delay_other_commands() {
     let server = server();
     let streams = open(&server.url(), "wait16", 16);
     let seen = Seen::default();
@@ -442,10 +442,10 @@ fn lanes_that_wait_keep_nobody_else_waiting() {
     seen.wait_for(200);
     assert!(
         slowest < SECOND,
-        "behind a read one waits 5 s, not {slowest:?}"
+        "a publish seems to have waited for a blocking read: {slowest:?}"
     );
     let mut published = 200;
-    // a machine with other things to do may take longer now and then
+    // Retry, because a busy machine causes occasional outliers.
     expect("99 of 100 messages to take less than 50 ms each", || {
         let quick = (0..100).filter(|_| {
             let started = Instant::now();
@@ -461,20 +461,20 @@ fn lanes_that_wait_keep_nobody_else_waiting() {
     let other = streams.consumer("wait16").name("other");
     drop(recording(other.start_from(StartFrom::Now), &Seen::default()).start());
     assert!(started.elapsed() < 2 * SECOND, "{:?}", started.elapsed());
-    // 16 lanes, the positions, the publisher
+    // 16 lanes, the flusher, the lease thread and the publisher.
     expect("the same connections as before", || {
         connections(&server, "wait16") == before
     });
 }
 
 #[test]
-fn a_server_that_hangs_up_on_the_idle_costs_nothing() {
+fn server_idle_timeout_causes_no_errors() {
     let server = server();
     server.command(&["CONFIG", "SET", "timeout", "1"]).unwrap();
     let streams = open(&server.url(), "hangup", 1);
     let seen = Seen::default();
     let reads = streams.consumer("hangup").name("c");
-    // longer than the server's patience, or the timer's connection would not be idle
+    // Longer than the server's timeout, so that the flusher's connection goes idle.
     let consumer = recording(reads.persist_interval(ms(3000)), &seen)
         .start()
         .unwrap();
@@ -482,8 +482,8 @@ fn a_server_that_hangs_up_on_the_idle_costs_nothing() {
     for n in 0..2 {
         publisher.publish("k", "T", n.to_string()).unwrap();
         seen.wait_for(n + 1);
-        // all but the lane, which is not idle, are hung up on
-        expect("the idle to be cut", || {
+        // The lane is blocked in XREAD and therefore exempt.
+        expect("the idle connections to close", || {
             connections(&server, "streams-pub:hangup").is_empty()
                 && connections(&server, "streams-positions:hangup").is_empty()
         });

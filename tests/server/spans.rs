@@ -1,4 +1,4 @@
-//! Spans: what hooks are told of everything that is published and handled.
+//! Span hooks for publishing and message processing.
 
 use std::{
     sync::{
@@ -14,14 +14,14 @@ use crate::{publishing::entries, support::*};
 
 type Attributes = Vec<(&'static str, String)>;
 
-/// What was told of a span.
+/// A recorded span.
 #[derive(Clone, PartialEq, Debug, Default)]
 struct Told {
     name: String,
     attributes: Attributes,
     parent: Option<String>,
     links: Vec<String>,
-    /// What was told at the end, and why it failed.
+    /// The final attributes and the error, if any.
     end: Option<(Attributes, Option<String>)>,
 }
 
@@ -44,7 +44,7 @@ impl Told {
     }
 }
 
-/// Writes every span down.
+/// Records all spans.
 #[derive(Clone, Default)]
 struct Recorder(Arc<Mutex<Vec<Told>>>);
 
@@ -61,7 +61,7 @@ impl Recorder {
         found.into_iter().next().unwrap()
     }
 
-    /// The only span of this name since they were last taken.
+    /// Returns the only span with this name and clears the recorder.
     #[track_caller]
     fn take(&self, name: &str) -> Told {
         let found = self.only(name);
@@ -94,7 +94,7 @@ impl SpanHooks for Recorder {
 }
 
 fn traced(server: &PrivateServer, topic: &str) -> (Streams, Recorder) {
-    // a buffered publisher sends when it is told to
+    // Make the buffered publisher send only on flush.
     let buffered = ProducerSettings::new(topic).max_wait(Duration::from_mins(1));
     let settings = settings(&server.url(), topic, 2).with_producer(buffered);
     let streams = Streams::open(settings).unwrap();
@@ -110,7 +110,7 @@ fn traceparent(trace: u8, span: u8) -> Traceparent {
 }
 
 #[test]
-fn everything_that_publishes_has_one_span_that_knows_what_was_stored() {
+fn each_publish_has_one_span_with_result() {
     const NAME: &str = "streams.publish spans-out";
     let server = server();
     let (streams, spans) = traced(&server, "spans-out");
@@ -141,7 +141,7 @@ fn everything_that_publishes_has_one_span_that_knows_what_was_stored() {
         "{stored:?}"
     );
 
-    // over the other connection, with a partition that was said
+    // A dedupe publish with an explicit partition.
     let once = publisher.message("Placed", "body").partition(1);
     let once = once
         .dedupe("id", Duration::from_hours(1))
@@ -173,7 +173,7 @@ fn everything_that_publishes_has_one_span_that_knows_what_was_stored() {
         .unwrap();
     assert_eq!(spans.take(NAME).error(), None);
 
-    // what fails says why, and has no id
+    // A failed publish has an error and no message ID.
     server
         .command(&["CONFIG", "SET", "maxmemory", "1"])
         .unwrap();
@@ -187,7 +187,7 @@ fn everything_that_publishes_has_one_span_that_knows_what_was_stored() {
 }
 
 #[test]
-fn each_handler_call_has_a_span_under_what_its_messages_brought() {
+fn handler_span_is_child_of_message_trace() {
     const NAME: &str = "streams.process spans-in";
     let server = server();
     let (streams, spans) = traced(&server, "spans-in");
@@ -234,11 +234,11 @@ fn each_handler_call_has_a_span_under_what_its_messages_brought() {
     assert_eq!(ok.parent, Some(traceparent(1, 1).to_string()));
     assert_eq!((ok.error(), &ok.links[..]), (None, &[][..]));
     assert_eq!((failed.error(), &failed.parent), (Some("no luck"), &None));
-    assert_eq!(panicked.error(), Some("it panicked"));
+    assert_eq!(panicked.error(), Some("panicked"));
 }
 
 #[test]
-fn a_batch_is_under_the_one_trace_of_its_messages_or_linked_to_all() {
+fn batch_span_has_parent_for_one_trace_and_links_for_several() {
     let server = server();
     let a_batch_of = |topic: &str, traces: &[Option<Traceparent>]| {
         let (streams, spans) = traced(&server, topic);
@@ -267,7 +267,7 @@ fn a_batch_is_under_the_one_trace_of_its_messages_or_linked_to_all() {
 }
 
 #[test]
-fn each_batch_of_a_buffered_publisher_has_a_span_under_what_its_messages_were_given_in() {
+fn buffered_batch_span_uses_message_traces() {
     const NAME: &str = "streams.publish spans-buffered";
     let server = server();
     let (streams, spans) = traced(&server, "spans-buffered");
@@ -296,7 +296,7 @@ fn each_batch_of_a_buffered_publisher_has_a_span_under_what_its_messages_were_gi
         ]
     );
     assert_eq!((alone.parent, alone.links), (Some(a.to_string()), vec![]));
-    // what it takes along is the trace that it was given in, and not this span
+    // The entry carries the caller's trace context, not the batch span's.
     assert!(last().1.contains(&a.to_string()), "{:?}", last());
 
     assert!(send(&[None, Some(a), Some(b)]).is_clean());
@@ -312,7 +312,7 @@ fn each_batch_of_a_buffered_publisher_has_a_span_under_what_its_messages_were_gi
     let linked = vec![a.to_string(), c.to_string()];
     assert_eq!((several.parent, several.links), (None, linked));
 
-    // refused, it says why, and has no id
+    // A failed publish has an error and no message ID.
     let key = "re:s:{spans-buffered}:1";
     server.command(&["SET", key, "no stream"]).unwrap();
     let refused = send(&[None, None]);

@@ -1,4 +1,4 @@
-//! Where a consumer begins: what is stored, what is missing, and what a start point resets.
+//! The initial position: `StartFrom` and `StartFromWhenMissing`.
 #![allow(clippy::disallowed_types, clippy::unwrap_used)]
 
 use std::{
@@ -10,7 +10,7 @@ use streamlane::{testing::PrivateServer, *};
 
 use crate::support::*;
 
-/// A millisecond long ago, for entries with ids of a test's own.
+/// A timestamp in the past, for explicit entry IDs.
 const MS: u64 = 1_700_000_000_000;
 
 fn moment(ms: u64) -> SystemTime {
@@ -25,7 +25,7 @@ fn add(server: &PrivateServer, topic: &str, partition: u32, id: &str) {
         .unwrap();
 }
 
-/// Two entries before the moment [`MS`], two in that very millisecond and one after it.
+/// Two entries before [`MS`], two at it and one after it.
 const IDS: [&str; 5] = [
     "1699999999998-0",
     "1699999999999-7",
@@ -42,7 +42,7 @@ fn filled(server: &PrivateServer, topic: &str) -> Streams {
     streams
 }
 
-/// Starts, handles what there is, stops, and tells what was handled.
+/// Drains the topic and returns the processed bodies.
 #[track_caller]
 fn run(builder: ConsumerBuilder) -> Vec<String> {
     let seen = Seen::default();
@@ -55,7 +55,7 @@ fn run(builder: ConsumerBuilder) -> Vec<String> {
 }
 
 #[test]
-fn a_consumer_with_nothing_stored_begins_where_it_is_told() {
+fn new_consumer_uses_start_from_when_missing() {
     let server = server();
     let streams = filled(&server, "missing");
     let builder = |name: &str| streams.consumer("missing").name(name);
@@ -65,14 +65,14 @@ fn a_consumer_with_nothing_stored_begins_where_it_is_told() {
     assert!(run(builder("now").start_from_when_missing(StartFrom::Now)).is_empty());
     let date = streams_with_date(&server, "missing", "date");
     assert_eq!(run(date.consumer("missing").name("date")), IDS[2..]);
-    // and goes on from there when it comes back
+    // A restart resumes from the committed position.
     add(&server, "missing", 0, "1700000000002-0");
     for name in ["default", "beginning", "now"] {
         assert_eq!(run(builder(name)), ["1700000000002-0"], "{name}");
     }
 }
 
-/// The date of `WhenMissing` comes from the settings.
+/// Configures `StartFromWhenMissing` with a date.
 fn streams_with_date(server: &PrivateServer, topic: &str, name: &str) -> Streams {
     let entry = ConsumerSettings::new(topic)
         .consumer(name)
@@ -82,7 +82,7 @@ fn streams_with_date(server: &PrivateServer, topic: &str, name: &str) -> Streams
 }
 
 #[test]
-fn what_is_missing_is_settled_partition_by_partition() {
+fn missing_positions_are_resolved_per_partition() {
     let server = server();
     let streams = open(&server.url(), "grown", 2);
     add(&server, "grown", 0, "5-0");
@@ -93,11 +93,15 @@ fn what_is_missing_is_settled_partition_by_partition() {
         .unwrap();
     let mut seen = run(streams.consumer("grown").name("c"));
     seen.sort();
-    assert_eq!(seen, ["6-0", "7-0"], "a bare id is a position too");
+    assert_eq!(
+        seen,
+        ["6-0", "7-0"],
+        "a position without a writer ID is valid"
+    );
 }
 
 #[test]
-fn a_start_point_is_applied_once_and_again_when_it_changes() {
+fn start_from_is_applied_once_per_value() {
     let server = server();
     let streams = filled(&server, "points");
     let builder = || streams.consumer("points").name("c");
@@ -110,16 +114,16 @@ fn a_start_point_is_applied_once_and_again_when_it_changes() {
     assert_eq!(run(beginning()), none, "once");
     assert_eq!(run(date(MS)), IDS[2..]);
     assert_eq!(run(date(MS)), none);
-    assert_eq!(run(date(MS + 1)), IDS[4..], "another date is another point");
+    assert_eq!(run(date(MS + 1)), IDS[4..], "a new date is applied again");
     add(&server, "points", 0, "1700000000002-0");
-    assert_eq!(run(now()), none, "what came meanwhile is passed over");
+    assert_eq!(run(now()), none, "existing entries are skipped");
     add(&server, "points", 0, "1700000000003-0");
-    assert_eq!(run(now()), ["1700000000003-0"], "and only once");
+    assert_eq!(run(now()), ["1700000000003-0"], "Now is applied only once");
     assert_eq!(run(beginning()).len(), 7);
 }
 
 #[test]
-fn a_start_point_waits_until_no_other_instance_is_present() {
+fn start_from_is_deferred_while_other_instances_run() {
     let server = server();
     let streams = filled(&server, "shared");
     let beginning = || {
@@ -134,12 +138,10 @@ fn a_start_point_waits_until_no_other_instance_is_present() {
     server
         .command(&["HSET", "re:o:{shared}:c", other, value])
         .unwrap();
-    assert!(
-        run(beginning()).is_empty(),
-        "the position of another is left alone"
-    );
+    assert!(run(beginning()).is_empty(), "the position is unchanged");
     let line = logged(&[
-        "WARN re:o:{shared}:c",
+        "WARN",
+        "event=start_from_ignored key=re:o:{shared}:c",
         "StartFrom Beginning is not applied",
         &other[2..],
     ]);
@@ -159,7 +161,7 @@ fn held(builder: ConsumerBuilder, seen: &Seen<String>) -> (Consumer, mpsc::Sende
 }
 
 #[test]
-fn now_is_settled_and_stored_before_start_returns() {
+fn start_from_now_is_resolved_before_start_returns() {
     let server = server();
     for (topic, persist) in [("now", Persist::AsyncBatch), ("now-none", Persist::None)] {
         let streams = open(&server.url(), topic, 2);
@@ -189,7 +191,7 @@ fn now_is_settled_and_stored_before_start_returns() {
 }
 
 #[test]
-fn a_date_includes_its_own_millisecond() {
+fn start_date_is_inclusive() {
     let server = server();
     let streams = filled(&server, "dated");
     let seen = Seen::default();
@@ -199,7 +201,7 @@ fn a_date_includes_its_own_millisecond() {
         .command(&["HGET", "re:p:{dated}:c", "0"])
         .unwrap()
         .text();
-    // the largest sequence number that all peers can read
+    // i64::MAX is the largest sequence number that all RedisEvents clients can parse.
     assert!(
         value.starts_with("1699999999999-9223372036854775807|"),
         "{value}"
@@ -210,7 +212,7 @@ fn a_date_includes_its_own_millisecond() {
 }
 
 #[test]
-fn without_persistence_a_start_point_counts_at_every_start() {
+fn persist_none_applies_start_from_every_time() {
     let server = server();
     let streams = filled(&server, "none");
     let builder = || streams.consumer("none").name("c").persist(Persist::None);
@@ -226,7 +228,7 @@ fn without_persistence_a_start_point_counts_at_every_start() {
 }
 
 #[test]
-fn start_points_that_say_nothing_are_refused() {
+fn incomplete_start_settings_are_rejected() {
     let server = server();
     let streams = filled(&server, "refused");
     let builder = || streams.consumer("refused").name("c");

@@ -1,4 +1,4 @@
-//! Events kept by the thing they happened to and published as well: both or neither.
+//! The state store appends events to a per-entity stream and publishes them in one transaction.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use std::thread;
@@ -31,7 +31,7 @@ fn ids(appended: Result<Append>) -> Vec<StreamId> {
     }
 }
 
-/// The fields of each entry of the state.
+/// Returns the fields of each entry in the state stream.
 fn state(server: &PrivateServer) -> Vec<Vec<String>> {
     let all = server.command(&["XRANGE", STATE, "-", "+"]).unwrap();
     let fields = |e: &testing::Reply| {
@@ -45,7 +45,7 @@ fn state(server: &PrivateServer) -> Vec<Vec<String>> {
 }
 
 #[test]
-fn what_is_appended_is_read_back_and_published_under_the_name() {
+fn appended_events_are_readable_and_published() {
     let server = server();
     let store = store(&server.url());
     let events = [
@@ -70,7 +70,7 @@ fn what_is_appended_is_read_back_and_published_under_the_name() {
 }
 
 #[test]
-fn pages_begin_after_an_id_and_end_at_their_size() {
+fn read_paginates_after_id() {
     let server = server();
     let store = store(&server.url());
     assert_eq!(store.read("a1", StreamId::MIN, 10).unwrap(), []);
@@ -91,7 +91,7 @@ fn pages_begin_after_an_id_and_end_at_their_size() {
 }
 
 #[test]
-fn another_version_than_expected_changes_nothing() {
+fn version_conflict_changes_nothing() {
     let server = server();
     let store = store(&server.url());
     ids(store.append("a1", 0, &[event("1")]));
@@ -108,12 +108,12 @@ fn another_version_than_expected_changes_nothing() {
         .unwrap();
     assert_eq!(always.len(), 2);
     assert_eq!(store.version("a1").unwrap(), 3);
-    // states do not know one another
+    // Each state has its own version.
     ids(store.append("a2", 0, &[event("1")]));
 }
 
 #[test]
-fn of_those_who_append_to_one_version_one_wins() {
+fn one_concurrent_append_wins_per_version() {
     let server = server();
     let streams = open(&server.url(), "accounts", 1);
     for version in 0..20 {
@@ -136,7 +136,7 @@ fn of_those_who_append_to_one_version_one_wins() {
 }
 
 #[test]
-fn metadata_is_kept_in_the_state_only_when_asked_for() {
+fn state_metadata_is_opt_in() {
     let server = server();
     let full = || {
         event("1")
@@ -175,7 +175,7 @@ fn metadata_is_kept_in_the_state_only_when_asked_for() {
 }
 
 #[test]
-fn a_state_is_never_trimmed_and_its_topic_is() {
+fn max_len_trims_topic_but_not_state() {
     let server = server();
     let topic = TopicSettings::default()
         .partitions(1)
@@ -194,7 +194,7 @@ fn a_state_is_never_trimmed_and_its_topic_is() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_by_name() {
+fn invalid_arguments_and_corrupt_state_return_errors() {
     let server = server();
     let spread = TopicSettings::default().co_locate_partitions(false);
     let settings = settings(&server.url(), "accounts", 1).with_topic("spread", spread);
@@ -237,7 +237,7 @@ fn what_makes_no_sense_is_refused_by_name() {
     assert_eq!(
         length(&server, "accounts", 0),
         1,
-        "which is what the error says"
+        "the message was published, as the outcome reports"
     );
     assert!(e.partly_failed().unwrap().published[0].is_some());
 
@@ -251,12 +251,12 @@ fn what_makes_no_sense_is_refused_by_name() {
 }
 
 #[test]
-fn an_append_whose_answer_was_lost_can_be_made_again() {
+fn retry_after_lost_reply_returns_conflict() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let store = store(&relay.url());
     ids(store.append("a1", 0, &[event("1")]));
-    // what goes back for a first round trip passes, and the first byte of the second
+    // Cut after the first byte of the second round trip's reply.
     let first = "+OK\r\n:1\r\n+OK\r\n".len() as u64;
     relay.fault_existing(Way::Replies, Fault::CutAfter(first + 1));
     let e = store.append("a1", 1, &[event("2")]).unwrap_err();
@@ -265,9 +265,9 @@ fn an_append_whose_answer_was_lost_can_be_made_again() {
         (ErrorKind::Io, Outcome::Unknown),
         "{e}"
     );
-    expect("it to be carried out", || state(&server).len() == 2);
+    expect("the append to be applied", || state(&server).len() == 2);
     let again = store.append("a1", 1, &[event("2")]).unwrap();
-    assert_eq!(again, Append::Conflict, "the first one landed");
+    assert_eq!(again, Append::Conflict, "the first append was applied");
     let read = store.read("a1", StreamId::MIN, 10).unwrap();
     assert_eq!((read.len(), length(&server, "accounts", 0)), (2, 2));
 }

@@ -1,6 +1,5 @@
-//! Instances that are numbered: who owns what, and what is said and done where numbers go wrong.
-//!
-//! Instances of one process differ by their `PodName`.
+//! Static assignment, including missing and duplicate indexes. The instances run in one process and
+//! differ by `PodName`.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -25,7 +24,7 @@ const fn ms(n: u64) -> Duration {
 const TTL: Duration = ms(2500);
 const RENEW: Duration = ms(300);
 
-/// An instance, and what it has handled: partition and body.
+/// A consumer instance that records the partition and body of each message.
 struct Member {
     streams: Streams,
     consumer: Consumer,
@@ -84,23 +83,34 @@ fn claims(server: &PrivateServer, topic: &str) -> BTreeSet<String> {
 }
 
 fn errors(topic: &str) -> Vec<String> {
-    let all = warned(&format!("{topic}/c"));
+    let all = warned(&format!("topic={topic} consumer=c"));
     all.into_iter().filter(|l| l.starts_with("ERROR")).collect()
 }
 
 #[test]
-fn numbers_divide_the_partitions_and_each_message_is_handled_once() {
+fn partitions_are_divided_by_index() {
     let server = server();
     let a = join(&server, "svc-0", "numbers", [0, 2]);
     let b = join(&server, "svc-1", "numbers", [1, 2]);
     assert_eq!(a.consumer.owned(), [0, 1, 2, 3], "before start returns");
     assert_eq!(b.consumer.owned(), [4, 5, 6, 7]);
-    expect("a whole map", || a.map().is_whole() && b.map().is_whole());
+    expect("all partitions to be assigned", || {
+        a.map().is_whole() && b.map().is_whole()
+    });
     let line = "instance 0/2 (pod svc-0) owns partitions [0,1,2,3] of 8 | full map: 0->svc-0";
-    assert_eq!(logged(&["INFO numbers/c", line]).len(), 1);
+    assert_eq!(logged(&["INFO", "topic=numbers consumer=c", line]).len(), 1);
     for (pod, own) in [("svc-0", "0,1,2,3"), ("svc-1", "4,5,6,7")] {
-        let claims = format!("claims partitions {own}; {pod}(");
-        assert!(!logged(&["INFO numbers/c", &claims, "full map:"]).is_empty());
+        let claims = format!("INFO {pod}(");
+        assert!(
+            !logged(&[
+                "INFO",
+                "topic=numbers consumer=c",
+                &claims,
+                &format!("partitions={own})"),
+                "full map:"
+            ])
+            .is_empty()
+        );
     }
     let fields = claims(&server, "numbers");
     let numbers = fields.iter().filter(|f| f.parse::<u32>().is_ok());
@@ -120,30 +130,31 @@ fn numbers_divide_the_partitions_and_each_message_is_handled_once() {
 }
 
 #[test]
-fn a_missing_instance_leaves_a_gap_that_all_tell_of() {
+fn missing_instance_is_reported_by_all_members() {
     let server = server();
     let a = join(&server, "svc-0", "missing", [0, 3]);
     let b = join(&server, "svc-1", "missing", [1, 3]);
     for m in [&a, &b] {
-        expect("the gap", || m.map().unowned() == [6, 7]);
+        expect("the unassigned partitions", || m.map().unowned() == [6, 7]);
         assert!(m.map().to_string().contains("6->(none)"));
-        expect("the verdict", || {
+        expect("a degraded status", || {
             let health = m.streams.health();
             health.status == Status::Degraded && health.to_string().contains("[6, 7]")
         });
     }
-    expect("both to say so", || {
+    expect("both instances to log the error", || {
         let gaps = errors("missing");
         let told = |l: &&String| {
             l.contains("ownership gap: partitions 6,7 of 8")
-                && l.contains("consumed by nobody")
+                && l.contains("event=partitions_unassigned")
                 && l.contains("STREAMS_INSTANCE_COUNT")
         };
         gaps.iter().filter(told).count() >= 2
     });
 }
 
-/// The one with the greater id stands down, and comes back when the other is gone.
+/// Starts two instances with the same index. The one with the higher ID must stop, and resume once
+/// the other exits.
 fn two_of_one_number(topic: &str, how: impl Fn(ConsumerBuilder) -> ConsumerBuilder) {
     let server = server();
     let how = |b: ConsumerBuilder| {
@@ -156,7 +167,7 @@ fn two_of_one_number(topic: &str, how: impl Fn(ConsumerBuilder) -> ConsumerBuild
     both.sort_by_key(Member::id);
     let [lesser, greater] = both;
     for m in [&lesser, &greater] {
-        expect("the contest", || m.map().contested.len() == 2);
+        expect("the conflict", || m.map().contested.len() == 2);
         let other = if m.id() == lesser.id() {
             &greater
         } else {
@@ -168,75 +179,86 @@ fn two_of_one_number(topic: &str, how: impl Fn(ConsumerBuilder) -> ConsumerBuild
         assert_eq!(health.status, Status::Degraded, "{health}");
     }
     for p in [0, 1] {
-        let what = format!("partition {p} is processed twice");
-        // the map is drawn before the line is written
-        expect("both to say so", || {
+        let what = format!("partition={p} ");
+        // The ownership map is updated before the log is written.
+        expect("both instances to log the error", || {
             let twice = errors(topic);
             let told = twice.iter().filter(|l| l.contains(&what));
-            let told = told.filter(|l| l.contains("StatefulSet, not a Deployment"));
+            let told = told.filter(|l| l.contains("processed twice") && l.contains("StatefulSet"));
             told.count() >= 2
         });
     }
 
-    // Both store positions of both partitions.
+    // Make both instances commit to both partitions.
     let publisher = open(&server.url(), topic, 2);
     let stood_down = |p| {
         let status = greater.status(p);
-        let why = format!("contested position: instance {}", lesser.id());
+        let why = format!("yielded the partition to instance {}", lesser.id());
         status.state == LaneState::Stopped && status.reason.contains(&why)
     };
-    expect("the greater to stand down", || {
+    expect("the higher ID to stop its lanes", || {
         for p in [0, 1] {
             publish_to(&publisher, topic, p, &["x"]);
         }
         stood_down(0) && stood_down(1)
     });
-    expect("nothing to be its own", || {
+    expect("the higher ID to own no partitions", || {
         greater.consumer.owned().is_empty()
     });
-    let stands = "STANDS DOWN, for its id is the greater";
+    let stands = "event=conflict_yielded";
     assert_eq!(logged(&["ERROR", topic, stands]).len(), 2);
-    expect("the map to say so", || {
+    expect("the ownership map to update", || {
         let owners = lesser.map().owners;
         let ids = owners
             .iter()
             .map(|o| o.as_ref().map(|m| m.instance.clone()));
         ids.eq([Some(lesser.id()), Some(lesser.id())])
     });
-    expect("a look at the other", || {
-        !logged(&["WARN", topic, "which is still there"]).is_empty()
+    expect("the conflict recheck", || {
+        !logged(&["WARN", topic, "event=conflict_persists"]).is_empty()
     });
     let seen = greater.seen.len();
     publish_to(&publisher, topic, 0, &["for the lesser"]);
     let last = (0, "for the lesser".to_owned());
-    expect("the lesser to go on", || lesser.seen.all().contains(&last));
-    assert_eq!(greater.seen.len(), seen, "it handles nothing");
+    expect("the lower ID to continue", || {
+        lesser.seen.all().contains(&last)
+    });
+    assert_eq!(
+        greater.seen.len(),
+        seen,
+        "the stopped instance processes nothing"
+    );
 
     lesser.consumer.stop();
-    expect("the greater to come back", || {
+    expect("the higher ID to resume", || {
         greater.consumer.owned() == [0, 1]
             && (0..2).all(|p| greater.status(p).state == LaneState::Running)
     });
-    assert_eq!(logged(&["WARN", topic, "is taken up again"]).len(), 2);
+    assert_eq!(logged(&["WARN", topic, "event=conflict_resolved"]).len(), 2);
     publish_to(&publisher, topic, 0, &["after"]);
     let after = (0, "after".to_owned());
-    expect("the rest", || greater.seen.all().contains(&after));
-    assert!(!greater.seen.all().contains(&last), "from what was stored");
-    expect("peace", || greater.map().contested.is_empty());
+    expect("the new message", || greater.seen.all().contains(&after));
+    assert!(
+        !greater.seen.all().contains(&last),
+        "the lane resumes from the committed position"
+    );
+    expect("the conflict to clear", || {
+        greater.map().contested.is_empty()
+    });
 }
 
 #[test]
-fn of_two_that_store_in_the_background_one_stands_down() {
+fn duplicate_index_stops_one_instance_with_async_commits() {
     two_of_one_number("twobatch", |b| b);
 }
 
 #[test]
-fn of_two_that_store_with_each_message_one_stands_down() {
+fn duplicate_index_stops_one_instance_with_sync_commits() {
     two_of_one_number("twosync", |b| b.persist(Persist::SyncMessage));
 }
 
 #[test]
-fn a_rival_is_only_warned_of_at_first() {
+fn conflict_only_warns_during_grace_period() {
     let server = server();
     let a = join_as(&server, "grace-0", ("grace", 1), [0, 1], |b| b);
     let rival = "00000000-0000-0000-0000-000000000001";
@@ -252,19 +274,23 @@ fn a_rival_is_only_warned_of_at_first() {
             .unwrap();
         publish_to(&publisher, "grace", 0, &["x"]);
         thread::sleep(ms(60));
-        !warned("stored a position of partition 0, too").is_empty()
+        !warned("event=position_conflict topic=grace consumer=c partition=0").is_empty()
     });
-    let all = warned("stored a position of partition 0, too");
+    let all = warned("event=position_conflict topic=grace consumer=c partition=0");
     assert!(
         all.len() == 1 && all[0].contains("other(00000000)"),
         "{all:?}"
     );
-    assert_eq!(a.consumer.owned(), [0], "it keeps it for now");
+    assert_eq!(
+        a.consumer.owned(),
+        [0],
+        "the partition is kept during the grace period"
+    );
     assert_eq!(errors("grace"), [""; 0]);
 }
 
 #[test]
-fn a_process_of_the_same_name_is_a_predecessor_at_first_and_a_double_later() {
+fn same_pod_name_is_conflict_only_after_startup() {
     let server = server();
     let hash = "re:o:{double}:c";
     let of_before = |id: &str| format!("{id}|double-0#deadbeef");
@@ -279,18 +305,20 @@ fn a_process_of_the_same_name_is_a_predecessor_at_first_and_a_double_later() {
     thread::sleep(2 * RENEW);
     assert_eq!(errors("double"), [""; 0]);
     claim("5");
-    expect("the double to be told of", || {
+    expect("the conflict to be logged", || {
         let errors = errors("double");
-        let told =
-            |l: &String| l.contains("partition 5 is processed twice") && l.contains("deadbeef");
+        let told = |l: &String| {
+            l.contains("event=duplicate_owner topic=double consumer=c partition=5")
+                && l.contains("deadbeef")
+        };
         errors.iter().any(told)
     });
-    expect("it to be over", || a.map().is_whole());
+    expect("the conflict to clear", || a.map().is_whole());
 }
 
-/// Of four partitions the third is the second instance's, and of six it is the first one's.
+/// Growing from four to six partitions moves partition 2 from instance 1 to instance 0.
 #[test]
-fn what_moves_as_a_topic_grows_is_finished_before_it_is_taken() {
+fn growth_reassigns_partition_without_duplicates() {
     let server = server();
     let a = join_as(&server, "grow-0", ("grow", 4), [0, 2], |b| b);
     let b = join_as(&server, "grow-1", ("grow", 4), [1, 2], |b| b);
@@ -303,7 +331,7 @@ fn what_moves_as_a_topic_grows_is_finished_before_it_is_taken() {
         .unwrap()
         .publish("k", "T", "x")
         .unwrap();
-    expect("the new division", || {
+    expect("the new assignment", || {
         a.consumer.owned() == [0, 1, 2] && b.consumer.owned() == [3, 4, 5]
     });
     for p in 0..6 {
@@ -315,35 +343,38 @@ fn what_moves_as_a_topic_grows_is_finished_before_it_is_taken() {
     all.sort();
     assert_eq!(all.len(), 8, "{all:?}");
     assert!(a.seen.all().contains(&(2, "after".to_owned())));
-    expect("a whole map", || a.map().is_whole() && b.map().is_whole());
+    expect("all partitions to be assigned", || {
+        a.map().is_whole() && b.map().is_whole()
+    });
     assert_eq!(
-        warned("is processed twice: it is this instance's, grow"),
+        warned("event=duplicate_owner topic=grow consumer=c"),
         [""; 0]
     );
 }
 
-/// The logger is foreign code, and panics on every line about the claims.
+/// The logger panics on every ownership log line.
 #[test]
-fn a_panic_of_the_logger_ends_neither_the_claims_nor_the_reading() {
+fn static_assignment_survives_panicking_logger() {
     let server = server();
-    on_log(|line| assert!(!line.contains("panics/c: ") || !line.contains("partition")));
+    on_log(|line| {
+        assert!(!line.contains("topic=panics consumer=c") || !line.contains("partition"))
+    });
     let a = join_as(&server, "panics-0", ("panics", 2), [0, 1], |b| b);
-    expect("its claims", || a.map().owners.len() == 2);
+    expect("the ownership map", || a.map().owners.len() == 2);
     assert_eq!(a.consumer.owned(), [0, 1]);
     let hash = ["HSET", "re:o:{panics}:c", "0", "somebody"];
     server.command(&hash).unwrap();
-    expect("the contest", || !a.map().contested.is_empty());
+    expect("the conflict", || !a.map().contested.is_empty());
     let publisher = open(&server.url(), "panics", 2);
     publish_to(&publisher, "panics", 0, &["x"]);
     a.seen.wait_for(1);
-    expect("its claim", || a.map().is_whole());
+    expect("the conflict to clear", || a.map().is_whole());
     drop(a);
     assert_eq!(claims(&server, "panics"), BTreeSet::new());
 }
 
-/// Whoever may not claim is told at start; whoever is no instance at all owns nothing.
 #[test]
-fn what_is_wrong_at_start_is_said_at_start() {
+fn start_rejects_missing_permission_and_invalid_index() {
     let server = server();
     server
         .command(&[
@@ -373,9 +404,9 @@ fn what_is_wrong_at_start_is_said_at_start() {
     );
 }
 
-/// In sync modes positions travel with the next read, and so does the look at what stood there before.
+/// Sync modes pipeline the commit and its conflict check with the next read.
 #[test]
-fn a_lane_that_stores_on_its_way_meets_a_rival_too() {
+fn pipelined_commit_detects_conflicting_writer() {
     const RIVAL: &str = "00000000-0000-0000-0000-000000000001";
     let server = server();
     let how = |b: ConsumerBuilder| {
@@ -393,7 +424,7 @@ fn a_lane_that_stores_on_its_way_meets_a_rival_too() {
             id
         })
         .collect();
-    expect("its first positions", || {
+    expect("the first commits", || {
         stored(&server, "ontheway", "c", 0) == Some(ids[1])
     });
     let (presence, value) = (format!("i:{RIVAL}"), format!("{RIVAL}|rival"));
@@ -401,7 +432,7 @@ fn a_lane_that_stores_on_its_way_meets_a_rival_too() {
     server.command(&lives).unwrap();
     let ends = ["ZADD", "re:e:{ontheway}:c", "1e15", &presence];
     server.command(&ends).unwrap();
-    expect("it to stand down", || {
+    expect("the lane to stop", || {
         let theirs = format!("{}|{RIVAL}", ids[1]);
         let write = ["HSET", "re:p:{ontheway}:c", "0", &theirs];
         server.command(&write).unwrap();
@@ -411,9 +442,8 @@ fn a_lane_that_stores_on_its_way_meets_a_rival_too() {
     });
 }
 
-/// A call that goes on does so for nobody: what it marks as done is another's to say.
 #[test]
-fn a_batch_that_goes_on_after_its_lane_stood_down_moves_no_position() {
+fn batch_progress_is_not_committed_after_conflict_stop() {
     const RIVAL: &str = "00000000-0000-0000-0000-000000000001";
     let server = server();
     let settings = settings(&server.url(), "goeson", 1).pod_name("goeson-0");
@@ -447,8 +477,8 @@ fn a_batch_that_goes_on_after_its_lane_stood_down_moves_no_position() {
     server.command(&ends).unwrap();
     write(ids[0]);
     go.send(1).unwrap();
-    expect("it to stand down", || {
-        !logged(&["ERROR goeson/c", "STANDS DOWN"]).is_empty()
+    expect("the lane to stop", || {
+        !logged(&["ERROR", "topic=goeson consumer=c", "event=conflict_yielded"]).is_empty()
     });
     write(ids[3]);
     go.send(2).unwrap();

@@ -1,4 +1,4 @@
-//! What the tests have in common.
+//! Helpers shared by the integration tests.
 #![allow(clippy::disallowed_types, clippy::unwrap_used, unreachable_pub)]
 
 use std::{
@@ -16,7 +16,7 @@ use streamlane::{
     testing::{PrivateServer, eventually},
 };
 
-/// How long anything may take that should take no time: generous, since machines can be slow.
+/// Timeout for operations that are normally fast. Generous to allow for slow machines.
 pub const PATIENCE: Duration = Duration::from_secs(20);
 
 pub fn server() -> PrivateServer {
@@ -24,7 +24,7 @@ pub fn server() -> PrivateServer {
     PrivateServer::builder().tcp().start().unwrap()
 }
 
-/// Settings for a private server and a topic of so many partitions that is never trimmed.
+/// Returns settings for one topic with trimming effectively disabled.
 pub fn settings(url: &str, topic: &str, partitions: u32) -> Settings {
     Settings::default().connection_string(url).with_topic(
         topic,
@@ -38,7 +38,7 @@ pub fn open(url: &str, topic: &str, partitions: u32) -> Streams {
     Streams::open(settings(url, topic, partitions)).unwrap()
 }
 
-/// A list that handlers add to and tests look at.
+/// A shared list that handlers append to and tests inspect.
 #[derive(Clone, Debug)]
 pub struct Seen<T>(Arc<Mutex<Vec<T>>>);
 
@@ -61,7 +61,7 @@ impl<T: Clone> Seen<T> {
         self.0.lock().unwrap().len()
     }
 
-    /// Waits until there are so many, and says what there was if there never are.
+    /// Waits for at least `n` items and returns them all. Panics on timeout.
     #[track_caller]
     pub fn wait_for(&self, n: usize) -> Vec<T>
     where
@@ -78,7 +78,7 @@ impl<T: Clone> Seen<T> {
     }
 }
 
-/// A consumer that writes the bodies it is given down as text.
+/// Adds a handler that records each message body as a string.
 pub fn recording(builder: ConsumerBuilder, seen: &Seen<String>) -> ConsumerBuilder<HasHandler> {
     let seen = seen.clone();
     builder.messages(move |_| {
@@ -90,7 +90,7 @@ pub fn recording(builder: ConsumerBuilder, seen: &Seen<String>) -> ConsumerBuild
     })
 }
 
-/// Publishes bodies `from..to` as text, all with one key.
+/// Publishes the numbers as message bodies, all with the same key.
 pub fn publish(streams: &Streams, topic: &str, range: std::ops::Range<u32>) {
     let publisher = streams.publisher(topic).unwrap();
     for n in range {
@@ -100,10 +100,13 @@ pub fn publish(streams: &Streams, topic: &str, range: std::ops::Range<u32>) {
 
 #[track_caller]
 pub fn expect(what: &str, happened: impl FnMut() -> bool) {
-    assert!(eventually(PATIENCE, happened), "waited in vain for: {what}");
+    assert!(
+        eventually(PATIENCE, happened),
+        "timed out waiting for: {what}"
+    );
 }
 
-/// Waits until every lane of a consumer reads.
+/// Waits until all lanes of `consumer` are running.
 #[track_caller]
 pub fn running(consumer: &Consumer) {
     expect("all lanes to run", || {
@@ -131,7 +134,7 @@ pub(crate) fn publish_to(
         .collect()
 }
 
-/// The id that a consumer's position is stored as; `None` when there is none.
+/// Returns the committed position of a partition, if any.
 pub(crate) fn stored(
     server: &PrivateServer,
     topic: &str,
@@ -145,15 +148,15 @@ pub(crate) fn stored(
     value.text().split('|').next()?.parse().ok()
 }
 
-/// The tests of one process share its log: ask for lines by a topic or server of your own.
+/// Shared by all tests in the process, so filter by a unique topic or server.
 static LOG: Capture = Capture(Mutex::new(Vec::new()));
 
-/// Hears every line, on the thread that logs it.
+/// Called for every log line, on the logging thread.
 type Listener = Box<dyn Fn(&str) + Send + Sync>;
 
 static LISTENERS: Mutex<Vec<Arc<Listener>>> = Mutex::new(Vec::new());
 
-/// Has every line told from now on.
+/// Registers a listener for all future log lines.
 pub(crate) fn on_log(listener: impl Fn(&str) + Send + Sync + 'static) {
     LISTENERS.lock().unwrap().push(Arc::new(Box::new(listener)));
 }
@@ -168,7 +171,7 @@ impl log::Log for Capture {
     fn log(&self, record: &log::Record<'_>) {
         let line = format!("{} {}", record.level(), record.args());
         self.0.lock().unwrap().push(line.clone());
-        // with the arguments of the record still borrowed, and no lock of ours held
+        // Release the locks first, because listeners may log.
         let listeners = LISTENERS.lock().unwrap().clone();
         for listen in &listeners {
             listen(&line);
@@ -184,21 +187,21 @@ pub(crate) fn listen_to_the_log() {
     }
 }
 
-/// The lines logged so far, level first, in which all of these texts occur.
+/// Returns the log lines that contain all of `texts`. Each line starts with its level.
 pub(crate) fn logged(texts: &[&str]) -> Vec<String> {
     let lines = LOG.0.lock().unwrap();
     let wanted = |line: &&String| texts.iter().all(|t| line.contains(t));
     lines.iter().filter(wanted).cloned().collect()
 }
 
-/// The lines at warning or worse in which this text occurs.
+/// Returns the warnings and errors that contain `text`.
 pub(crate) fn warned(text: &str) -> Vec<String> {
     let lines = logged(&[text]).into_iter();
     let loud = |l: &String| l.starts_with("WARN") || l.starts_with("ERROR");
     lines.filter(loud).collect()
 }
 
-/// The connections whose name holds `name`: their ids, sorted.
+/// Returns the sorted IDs of the clients whose name contains `name`.
 pub(crate) fn connections(server: &PrivateServer, name: &str) -> Vec<u64> {
     let list = server.command(&["CLIENT", "LIST"]).unwrap().text();
     let field = |line: &str, name: &str| -> Option<String> {
@@ -214,12 +217,12 @@ pub(crate) fn connections(server: &PrivateServer, name: &str) -> Vec<u64> {
     ids
 }
 
-/// The threads of this process whose name ends in `-topic` (15 bytes of it survive), and the processor
-/// time they have used.
+/// Returns the count and total CPU time of threads whose name ends in `-{topic}`. Linux truncates
+/// thread names to 15 bytes.
 pub(crate) fn lane_threads(topic: &str) -> (usize, Duration) {
     let (mut n, mut used) = (0, Duration::ZERO);
     for task in fs::read_dir("/proc/self/task").unwrap().flatten() {
-        // a thread may end between two looks
+        // The thread may have exited since the directory was listed.
         let Ok(name) = fs::read_to_string(task.path().join("comm")) else {
             continue;
         };
@@ -233,8 +236,7 @@ pub(crate) fn lane_threads(topic: &str) -> (usize, Duration) {
     (n, used)
 }
 
-/// Says that it is over when it is dropped, so that a thread which waits for that ends with a test that
-/// fails, too.
+/// Sets a stop flag on drop, so that helper threads also exit when a test panics.
 pub(crate) struct Over<'a>(pub(crate) &'a AtomicBool);
 
 impl Drop for Over<'_> {

@@ -1,4 +1,4 @@
-//! Topics as operators see them: found without a search, described, made, enlarged and deleted.
+//! Listing, describing, creating, growing and deleting topics.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
@@ -26,7 +26,7 @@ fn names(server: &PrivateServer) -> Vec<String> {
     all.items().iter().map(testing::Reply::text).collect()
 }
 
-/// Every key there is, sorted.
+/// Returns all keys, sorted.
 fn keys(server: &PrivateServer) -> Vec<String> {
     let all = server.command(&["KEYS", "*"]).unwrap();
     let mut all: Vec<_> = all.items().iter().map(testing::Reply::text).collect();
@@ -34,7 +34,7 @@ fn keys(server: &PrivateServer) -> Vec<String> {
     all
 }
 
-/// How often a command was called, by anybody.
+/// Returns a command's call count from `INFO commandstats`.
 fn calls(server: &PrivateServer, command: &str) -> u64 {
     let stats = text(server, &["INFO", "commandstats"]);
     let of = format!("cmdstat_{command}:calls=");
@@ -52,14 +52,14 @@ fn topic_of(streams: &Streams, topic: &str, partitions: u32) {
 }
 
 #[test]
-fn whoever_uses_a_topic_lists_it_once_and_pages_are_in_order() {
+fn topics_are_registered_once_and_listed_in_order() {
     let server = server();
     let streams = Streams::connect(server.url()).unwrap();
     for n in (0..25).rev() {
         publish(&streams, &format!("listed-{n:02}"), 0..3);
     }
     let once = calls(&server, "zadd");
-    assert_eq!(once, 25, "once for a process and topic");
+    assert_eq!(once, 25, "one ZADD per process and topic");
     let seen = Seen::default();
     let read = recording(streams.consumer("listed-read").name("c"), &seen);
     let consumer = read.start().unwrap();
@@ -84,12 +84,12 @@ fn whoever_uses_a_topic_lists_it_once_and_pages_are_in_order() {
     let exact = admin.topics(Some("listed-15"), 10).unwrap();
     assert_eq!((exact.topics.len(), exact.next), (10, None));
     assert_eq!(admin.topics(Some("m"), 10).unwrap().topics.len(), 0);
-    assert_eq!(calls(&server, "scan"), 0, "nothing was searched");
+    assert_eq!(calls(&server, "scan"), 0, "listing must not use SCAN");
     drop(consumer);
 }
 
 #[test]
-fn who_may_not_write_the_list_is_told_once_what_to_grant_and_works_all_the_same() {
+fn denied_registry_write_warns_once_and_topic_works() {
     let server = server();
     server
         .command(&[
@@ -111,7 +111,7 @@ fn who_may_not_write_the_list_is_told_once_what_to_grant_and_works_all_the_same(
     let read = recording(streams.consumer("unlisted-a").name("c"), &seen);
     let consumer = read.start().unwrap();
     seen.wait_for(3);
-    let told = warned("topic unlisted-");
+    let told = warned("event=topic_register_failed topic=unlisted-");
     let about: Vec<_> = told.iter().filter(|l| l.contains("re:topics")).collect();
     assert_eq!(about.len(), 1, "{told:?}");
     assert!(about[0].contains("ACL SETUSER <user> ~re:topics +zadd"));
@@ -120,11 +120,14 @@ fn who_may_not_write_the_list_is_told_once_what_to_grant_and_works_all_the_same(
     let adopted = admin(&server).adopt().unwrap();
     assert_eq!(adopted, ["unlisted-a", "unlisted-b"]);
     assert_eq!(names(&server), adopted);
-    assert!(admin(&server).adopt().unwrap().is_empty(), "all are");
+    assert!(
+        admin(&server).adopt().unwrap().is_empty(),
+        "all topics are already registered"
+    );
 }
 
 #[test]
-fn a_list_that_is_lost_with_all_else_is_written_again() {
+fn registry_is_restored_after_flushall() {
     let server = server();
     let settings = settings(&server.url(), "listed-again", 2);
     let streams = Streams::open(settings.topic_refresh(Duration::from_millis(20))).unwrap();
@@ -140,7 +143,7 @@ fn a_list_that_is_lost_with_all_else_is_written_again() {
 }
 
 #[test]
-fn a_description_says_what_the_server_says() {
+fn describe_matches_server_state() {
     let server = server();
     let settings = settings(&server.url(), "described", 3);
     let streams = Streams::open(settings.pod_name("svc-0")).unwrap();
@@ -204,7 +207,7 @@ fn a_description_says_what_the_server_says() {
             ("works", true, true)
         ]
     );
-    // Without its metadata its streams are counted.
+    // Without metadata, the partition count comes from the streams.
     server.command(&["DEL", "re:m:{described}"]).unwrap();
     let d = admin.describe("described").unwrap().unwrap();
     assert_eq!(
@@ -214,7 +217,7 @@ fn a_description_says_what_the_server_says() {
 }
 
 #[test]
-fn a_topic_is_made_as_it_is_told_and_one_that_exists_is_left_alone() {
+fn create_applies_settings_and_keeps_existing_topic() {
     let server = server();
     let admin = admin(&server);
     let spread = TopicSettings::default()
@@ -230,7 +233,7 @@ fn a_topic_is_made_as_it_is_told_and_one_that_exists_is_left_alone() {
     let before = keys(&server);
     let more = TopicSettings::default().partitions(9);
     assert!(!admin.create("made-apart", more).unwrap());
-    assert_eq!(keys(&server), before, "as it was");
+    assert_eq!(keys(&server), before, "the topic is unchanged");
     let d = admin.describe("made-apart").unwrap().unwrap();
     assert_eq!((d.partitions.len(), d.co_located), (5, false));
     let wrong = TopicSettings::default().trim(Trim::None);
@@ -243,14 +246,14 @@ fn a_topic_is_made_as_it_is_told_and_one_that_exists_is_left_alone() {
 }
 
 #[test]
-fn a_topic_grows_while_it_is_read_and_never_shrinks() {
+fn grow_adds_partitions_and_rejects_shrinking() {
     let server = server();
     let settings = Settings::default().connection_string(server.url());
     let streams = Streams::open(settings.topic_refresh(Duration::from_millis(20))).unwrap();
     let admin = streams.admin();
     topic_of(&streams, "grown-up", 2);
     let e = admin.grow("grown-never", 3).unwrap_err();
-    assert!(e.to_string().contains("never been created"), "{e}");
+    assert!(e.to_string().contains("does not exist"), "{e}");
     let seen = Seen::default();
     let read = recording(streams.consumer("grown-up").name("c"), &seen);
     let consumer = read.start().unwrap();
@@ -259,7 +262,7 @@ fn a_topic_grows_while_it_is_read_and_never_shrinks() {
     expect("the new partitions to be read", || {
         consumer.partitions().len() == 4
     });
-    expect("publishers to know them", || {
+    expect("publishers to discover the new partitions", || {
         let to = streams.publisher("grown-up").unwrap();
         let draft = to.message("T", "x").key("k").partition(3);
         draft.publish().is_ok()
@@ -269,14 +272,14 @@ fn a_topic_grows_while_it_is_read_and_never_shrinks() {
 
     let e = admin.grow("grown-up", 1).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Argument);
-    assert!(e.to_string().contains("hold nothing unread now"), "{e}");
+    assert!(e.to_string().contains("no unprocessed entries"), "{e}");
     publish_to(&streams, "grown-up", 1, &["y"]);
     publish_to(&streams, "grown-up", 3, &["z"]);
     let e = admin.grow("grown-up", 1).unwrap_err().to_string();
-    assert!(e.contains("are in partitions 1, 3."), "{e}");
+    assert!(e.contains("are in partitions 1, 3)"), "{e}");
     let e = admin.grow("grown-up", 2).unwrap_err().to_string();
-    assert!(e.contains("are in partition 3."), "{e}");
-    // A group that has not acknowledged what it was given holds it, too.
+    assert!(e.contains("are in partition 3)"), "{e}");
+    // Pending entries also count as unread.
     let again = recording(streams.consumer("grown-up").name("c"), &seen);
     again.start().unwrap().drain(PATIENCE).unwrap();
     let key = "re:s:{grown-up}:2";
@@ -284,7 +287,7 @@ fn a_topic_grows_while_it_is_read_and_never_shrinks() {
     let again = recording(streams.consumer("grown-up").name("c"), &seen);
     again.start().unwrap().drain(PATIENCE).unwrap();
     let e = admin.grow("grown-up", 1).unwrap_err().to_string();
-    assert!(e.contains("hold nothing unread now"), "{e}");
+    assert!(e.contains("no unprocessed entries"), "{e}");
     server
         .command(&["XGROUP", "CREATE", key, "g", "0"])
         .unwrap();
@@ -292,7 +295,7 @@ fn a_topic_grows_while_it_is_read_and_never_shrinks() {
         .command(&["XREADGROUP", "GROUP", "g", "m", "STREAMS", key, ">"])
         .unwrap();
     let e = admin.grow("grown-up", 1).unwrap_err().to_string();
-    assert!(e.contains("are in partition 2."), "{e}");
+    assert!(e.contains("are in partition 2)"), "{e}");
     assert_eq!(
         text(&server, &["HGET", "re:m:{grown-up}", "partitions"]),
         "4"
@@ -300,7 +303,7 @@ fn a_topic_grows_while_it_is_read_and_never_shrinks() {
 }
 
 #[test]
-fn topics_that_nobody_listed_are_adopted_and_nothing_else_is() {
+fn adopt_registers_only_valid_topics() {
     let server = server();
     server.command(&["DEBUG", "POPULATE", "5000"]).unwrap();
     for (key, what) in [
@@ -325,7 +328,7 @@ fn topics_that_nobody_listed_are_adopted_and_nothing_else_is() {
     assert!(admin(&server).describe("apart:with:colons").is_ok());
 }
 
-/// A topic with something of everything that a deletion concerns.
+/// Creates a topic with every kind of key that deletion handles.
 fn furnished(server: &PrivateServer, topic: &str) -> Streams {
     let of_topic = TopicSettings::default()
         .partitions(2)
@@ -370,7 +373,7 @@ fn furnished(server: &PrivateServer, topic: &str) -> Streams {
 }
 
 #[test]
-fn a_topic_is_deleted_with_exactly_what_belongs_to_it() {
+fn delete_removes_only_keys_of_topic() {
     let server = server();
     let other = furnished(&server, "gone2");
     let bystander = ["re:s:my:gone:0", "re:m:gone", "re:x:{a}:{gone}"];
@@ -383,7 +386,7 @@ fn a_topic_is_deleted_with_exactly_what_belongs_to_it() {
     let all = keys(&server);
     let delete = admin.delete("gone");
     let preview = delete.preview().unwrap();
-    assert_eq!(keys(&server), all, "only looked at");
+    assert_eq!(keys(&server), all, "a preview must not write");
     assert_eq!((preview.partitions, preview.pending), (2, 0));
     assert_eq!(preview.entries, 3);
     assert!(preview.alive.is_empty(), "{preview}");
@@ -424,9 +427,9 @@ fn a_topic_is_deleted_with_exactly_what_belongs_to_it() {
     assert_eq!(keys(&server), stays);
     assert!(admin.describe("gone").unwrap().is_none());
     assert_eq!(names(&server), ["gone2"]);
-    assert_eq!(warned("topic gone: deleted").len(), 1);
+    assert_eq!(warned("event=topic_deleted topic=gone ").len(), 1);
 
-    assert_eq!(delete.apply().unwrap(), 0, "it may be done again");
+    assert_eq!(delete.apply().unwrap(), 0, "deletion is idempotent");
     assert!(admin.delete("gone").dead_letters().apply().unwrap() >= 2);
     stays.retain(|key| !key.starts_with("re:d:{gone}:"));
     assert_eq!(keys(&server), stays);
@@ -434,7 +437,7 @@ fn a_topic_is_deleted_with_exactly_what_belongs_to_it() {
 }
 
 #[test]
-fn a_topic_that_is_read_is_not_deleted_unless_forced() {
+fn deleting_topic_with_live_consumers_requires_force() {
     let server = server();
     let streams = as_pod(&server, "in-use", 2, "svc-7");
     publish_to(&streams, "in-use", 0, &["a", "b"]);
@@ -457,7 +460,7 @@ fn a_topic_that_is_read_is_not_deleted_unless_forced() {
         assert_eq!(keys(&server), before);
         consumer.drain(PATIENCE).unwrap();
     }
-    // members of other implementations are seen by their groups
+    // External consumers are detected through their groups.
     let key = "re:s:{in-use}:0";
     server
         .command(&["XGROUP", "CREATE", key, "foreign", "0"])
@@ -485,7 +488,7 @@ fn a_topic_that_is_read_is_not_deleted_unless_forced() {
 }
 
 #[test]
-fn a_topic_whose_partitions_lie_apart_is_deleted_with_what_lies_beside_each() {
+fn delete_removes_keys_of_non_colocated_partitions() {
     let server = server();
     let of_topic = TopicSettings::default()
         .partitions(3)
@@ -512,7 +515,7 @@ fn a_topic_whose_partitions_lie_apart_is_deleted_with_what_lies_beside_each() {
     let d = admin.describe("a:part").unwrap().unwrap();
     assert_eq!((d.delayed, d.co_located, d.entries()), (3, false, 3));
     let preview = admin.delete("a:part").preview().unwrap();
-    // streams, payloads, buckets and their items; and the metadata
+    // Per partition: a stream, a payload and two delay keys. Plus the metadata.
     assert_eq!(preview.keys(), 4 * 3 + 1, "{preview}");
     drop(streams);
     assert_eq!(admin.delete("a:part").apply().unwrap(), 13);

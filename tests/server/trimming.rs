@@ -1,4 +1,4 @@
-//! Trimming by hand.
+//! Manual trimming through the admin API.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
@@ -25,17 +25,17 @@ fn only(mut all: Vec<PartitionTrim>) -> PartitionTrim {
 }
 
 #[test]
-fn a_length_is_cut_to_the_message_and_what_is_unread_stays_unless_forced() {
+fn trim_to_length_keeps_unread_unless_forced() {
     let server = server();
     old(&server, "cutlen", 350);
     let admin = admin(&server);
     let to = |n| admin.trim("cutlen", TrimTo::Length(n));
     let told = only(to(345).preview().unwrap());
     assert_eq!((told.length, told.trimmed, told.exact), (350, 5, true));
-    assert_eq!(len(&server, "cutlen"), 350, "only looked at");
+    assert_eq!(len(&server, "cutlen"), 350, "a preview must not write");
     assert_eq!(only(to(345).apply().unwrap()), told);
     assert_eq!(first(&server, "cutlen"), id(5));
-    // A service in another language has come as far as this.
+    // The position of an unregistered consumer.
     put(&server, "cutlen", "slow", 210);
     let told = only(to(100).preview().unwrap());
     assert_eq!(
@@ -52,7 +52,7 @@ fn a_length_is_cut_to_the_message_and_what_is_unread_stays_unless_forced() {
         (len(&server, "cutlen"), &*first(&server, "cutlen")),
         (140, &*id(210))
     );
-    // Of less than may go nobody is in the way.
+    // A consumer past the trim point does not block it.
     put(&server, "cutlen", "slow", 300);
     let done = only(to(100).apply().unwrap());
     assert_eq!((done.trimmed, done.held_by.len()), (40, 0));
@@ -64,13 +64,13 @@ fn a_length_is_cut_to_the_message_and_what_is_unread_stays_unless_forced() {
     );
     assert_eq!(only(to(3).force().apply().unwrap()).trimmed, 0);
     assert_eq!(
-        warned("topic cutlen: 97 messages were deleted by hand").len(),
+        warned("event=topic_trimmed topic=cutlen count=97 ").len(),
         1
     );
 }
 
 #[test]
-fn an_age_is_cut_on_the_clock_of_the_server() {
+fn trim_to_age_keeps_unread_unless_forced() {
     let server = server();
     old(&server, "cutage", 20);
     let streams = open(&server.url(), "cutage", 1);
@@ -88,14 +88,14 @@ fn an_age_is_cut_on_the_clock_of_the_server() {
 }
 
 #[test]
-fn what_cannot_be_trimmed_is_refused() {
+fn invalid_trim_requests_are_rejected() {
     let server = server();
     let admin = admin(&server);
     let e = admin
         .trim("nothing", TrimTo::Length(1))
         .apply()
         .unwrap_err();
-    assert!(e.to_string().contains("never been created"), "{e}");
+    assert!(e.to_string().contains("does not exist"), "{e}");
     old(&server, "something", 1);
     let e = admin.trim("something", TrimTo::Length(1)).partition(1);
     let e = e.preview().unwrap_err();
@@ -106,7 +106,7 @@ fn what_cannot_be_trimmed_is_refused() {
 }
 
 #[test]
-fn a_sweep_by_hand_is_that_of_the_background() {
+fn trim_now_applies_retention_settings() {
     let server = server();
     old(&server, "byhand", 30);
     put(&server, "byhand", "slow", 9);
@@ -126,17 +126,16 @@ fn a_sweep_by_hand_is_that_of_the_background() {
     assert_eq!(
         int(&server, &["EXISTS", "re:tr:{byhand}"]),
         0,
-        "it takes no lease"
+        "a manual trim takes no lease"
     );
 }
 
 #[test]
-fn a_million_messages_are_trimmed_without_a_long_step() {
+fn million_entries_are_trimmed_in_small_steps() {
     let server = server();
     old(&server, "million", 0);
     let mut client = server.client().unwrap();
     client.set_patience(PATIENCE * 3).unwrap();
-    // What makes them takes long itself.
     let make =
         "for i = 1, 100000 do redis.call('XADD', KEYS[1], ARGV[1] + i .. '-0', 'b', 'x') end";
     for n in 0..10u64 {
@@ -182,7 +181,7 @@ fn a_million_messages_are_trimmed_without_a_long_step() {
         .trim("million", TrimTo::Age(HOUR))
         .timeout(PATIENCE * 3);
     assert_eq!(only(to.apply().unwrap()).trimmed, 500_000);
-    // However slow the machine is: so many steps that none had much to do.
+    // Count commands instead of timing them, to be independent of machine speed.
     let stats = client.command(&["INFO", "commandstats"]).unwrap().text();
     let calls = |name: &str| -> u64 {
         let line = stats.lines().find_map(|l| l.strip_prefix(name));
@@ -193,6 +192,6 @@ fn a_million_messages_are_trimmed_without_a_long_step() {
     assert!(trims >= 1000, "a million entries in {trims} steps");
     let acks = calls("cmdstat_xack:calls=");
     assert!(acks >= 400, "200 000 pending entries in {acks} steps");
-    // What is left works as before.
+    // The stream is still usable.
     add(&server, "million", 2_000_000..2_000_001);
 }

@@ -1,4 +1,4 @@
-//! Typed handlers: what becomes of a body that does not decode, and formats of a user's own.
+//! Typed handlers: decode errors and custom codecs.
 #![allow(clippy::unwrap_used)]
 
 use std::{
@@ -27,7 +27,8 @@ impl Schema for Order<'static> {
     type Of<'a> = Order<'a>;
 }
 
-/// Publishes a word as it is, or an order with an escape in it for a number.
+/// Publishes one message per word. Numbers become JSON orders with escapes; other words are sent
+/// unchanged.
 fn topic_of(server: &PrivateServer, topic: &str, words: &str) -> (Streams, Vec<StreamId>) {
     let streams = open(&server.url(), topic, 1);
     let bodies: Vec<String> = words
@@ -42,7 +43,7 @@ fn topic_of(server: &PrivateServer, topic: &str, words: &str) -> (Streams, Vec<S
     (streams, ids)
 }
 
-/// The orders of a batch as words, which are made sure to be those of its messages.
+/// Asserts that the orders match the batch's messages, and returns their IDs joined by spaces.
 fn words(orders: &[Order<'_>], batch: &Batch<'_>) -> String {
     assert_eq!(orders.len(), batch.len());
     let pairs = orders.iter().zip(batch).map(|(order, message)| {
@@ -58,7 +59,7 @@ fn words(orders: &[Order<'_>], batch: &Batch<'_>) -> String {
 }
 
 #[test]
-fn a_document_that_does_not_decode_costs_its_neighbours_nothing() {
+fn decode_error_skips_only_that_message() {
     let table: [(&str, &str, &[&str], u64); 7] = [
         ("none", "0 1 2 3 4 5", &["0 1 2 3 4 5"], 0),
         ("first", "x 1 2 3 4 5", &["1 2 3 4 5"], 1),
@@ -66,7 +67,7 @@ fn a_document_that_does_not_decode_costs_its_neighbours_nothing() {
         ("last", "0 1 2 3 4 x", &["0 1 2 3 4"], 1),
         ("several", "0 x y 3 x 5", &["0", "3", "5"], 3),
         ("all", "x x x x x x", &[], 6),
-        // well-formed, but no order
+        // Valid JSON that does not match the schema.
         ("other", r#"0 {"id":1} [] {"id":"3"} 4 5"#, &["0", "4 5"], 3),
     ];
     let server = server();
@@ -92,7 +93,7 @@ fn a_document_that_does_not_decode_costs_its_neighbours_nothing() {
         };
         assert_eq!(fared(&consumer), (6 - skipped, skipped, skipped), "{topic}");
 
-        // one by one it is the same
+        // A message handler behaves the same.
         let seen = Seen::default();
         let record = seen.clone();
         let consumer = streams.consumer(topic).name("messages").json(move |_| {
@@ -108,19 +109,23 @@ fn a_document_that_does_not_decode_costs_its_neighbours_nothing() {
         assert_eq!(seen.all().join(" "), calls.join(" "), "{topic}");
         assert_eq!(fared(&consumer), (6 - skipped, skipped, skipped), "{topic}");
     }
-    let said = logged(&["ERROR middle[0]/batches", "does not decode"]);
+    let said = logged(&[
+        "ERROR",
+        "topic=middle partition=0 consumer=batches",
+        "cannot decode",
+    ]);
     let id = |line: &str| line.matches("message ").count();
     assert!(said.len() == 1 && id(&said[0]) == 1, "{said:?}");
 }
 
-/// What a batch handler says of the first batch it is given, `0 1` of `0 1 x 3 4 5`.
+/// The handler's result for its first batch, which is `0 1` of `0 1 x 3 4 5`.
 type Says = fn(&Batch<'_>) -> HandlerResult;
 
 #[test]
-fn what_a_handler_says_is_about_the_messages_it_was_given() {
+fn handler_result_applies_only_to_delivered_messages() {
     const MOMENT: Duration = Duration::from_millis(1);
     let table: [(&str, Says, &[&str], u64, u64); 7] = [
-        // a bare `?` skips what was given, and nothing else
+        // A plain error skips only the delivered messages.
         ("unsaid", |_| Err(LedgerDown)?, &["0 1", "3 4 5"], 3, 3),
         (
             "done-0",
@@ -142,7 +147,7 @@ fn what_a_handler_says_is_about_the_messages_it_was_given() {
             4,
             2,
         ),
-        // what it was not given it cannot finish
+        // Progress is clamped to the delivered messages.
         (
             "done-6",
             |b| {
@@ -202,7 +207,7 @@ fn what_a_handler_says_is_about_the_messages_it_was_given() {
 }
 
 #[test]
-fn a_strict_policy_stops_before_it_with_all_before_it_handled() {
+fn strict_policy_stops_at_undecodable_message() {
     let server = server();
     for (topic, policy) in [("stop", OnError::StopPartition), ("fail", OnError::Fail)] {
         let (streams, ids) = topic_of(&server, topic, "0 1 x 3");
@@ -220,14 +225,14 @@ fn a_strict_policy_stops_before_it_with_all_before_it_handled() {
         let status = becomes(&consumer, 0, LaneState::Stopped);
         assert_eq!(seen.all(), ["0 1"], "{topic}");
         assert_eq!(status.position.id, ids[1], "{topic}");
-        for part in ["does not decode", &ids[2].to_string()] {
+        for part in ["cannot decode", &ids[2].to_string()] {
             assert!(status.reason.contains(part), "{part}: {}", status.reason);
         }
     }
 }
 
 #[test]
-fn an_entry_that_is_no_message_is_as_one_that_does_not_decode() {
+fn malformed_entry_is_treated_as_decode_error() {
     let server = server();
     let (streams, _) = topic_of(&server, "no-message", "0");
     let key = "re:s:{no-message}:0";
@@ -257,9 +262,9 @@ fn an_entry_that_is_no_message_is_as_one_that_does_not_decode() {
     assert_eq!(consumer.partitions()[0].skipped, 1);
 }
 
-// -- formats of a user's own, made of nothing but what is public
+// -- custom codecs, using only the public API
 
-/// A format of serde's, which borrows from the body as it was received.
+/// A serde codec that borrows directly from the body.
 #[derive(Clone)]
 struct Straight;
 
@@ -281,7 +286,7 @@ fn lies_in(part: &str, whole: &[u8]) -> bool {
 }
 
 #[test]
-fn a_format_of_serdes_borrows_from_the_body() {
+fn serde_codec_borrows_from_body() {
     let server = server();
     let (streams, _) = topic_of(&server, "straight", r#""a" "b" nonsense "c""#);
     let seen = Seen::default();
@@ -301,9 +306,8 @@ fn a_format_of_serdes_borrows_from_the_body() {
     assert_eq!(consumer.partitions()[0].skipped, 1);
 }
 
-/// A format that is not serde's, with values of its own kind, which is unpacked before it is read: every
-/// byte is one too high. It breaks at `!`, is beyond repair after a panic at `?`, and needs a registry to
-/// read `@`.
+/// A non-serde codec that subtracts one from each byte. `!` is a decode error, `?` panics and
+/// corrupts the codec, and `@` fails once with `Block`.
 struct Shifted {
     broken: bool,
     registry: Arc<AtomicU32>,
@@ -311,7 +315,7 @@ struct Shifted {
 
 impl Clone for Shifted {
     fn clone(&self) -> Self {
-        assert!(!self.broken, "the one that broke was cloned");
+        assert!(!self.broken, "the corrupted codec was cloned");
         Self {
             broken: false,
             registry: Arc::clone(&self.registry),
@@ -323,7 +327,7 @@ trait FromText<'a> {
     fn from_text(text: &'a str) -> Self;
 }
 
-/// A value that knows nothing of serde.
+/// A value without serde support.
 struct Letters<'a>(Vec<&'a str>);
 
 impl<'a> FromText<'a> for Letters<'a> {
@@ -345,7 +349,7 @@ impl std::error::Error for Unshiftable {}
 
 impl<'a, V: FromText<'a>> Codec<'a, V> for Shifted {
     fn decode(&mut self, body: &'a [u8], room: &'a mut Vec<u8>) -> HandlerResult<V> {
-        assert!(!self.broken, "it was not made anew");
+        assert!(!self.broken, "the codec should be recreated after a panic");
         assert!(room.is_empty());
         match body {
             b"!" => return Err(Unshiftable)?,
@@ -361,7 +365,7 @@ impl<'a, V: FromText<'a>> Codec<'a, V> for Shifted {
     }
 }
 
-/// Handlers can be types, too.
+/// A handler implemented as a struct.
 struct Collect(Seen<String>);
 
 impl TypedHandler for Collect {
@@ -389,9 +393,9 @@ impl TypedBatchHandler for Collect {
 }
 
 #[test]
-fn a_format_that_serde_knows_nothing_of_unpacks_into_a_room() {
+fn custom_codec_decodes_into_scratch_buffer() {
     let server = server();
-    // b.c is a-b, each a byte higher
+    // "b.c" decodes to "a-b".
     let table: [(&str, &str, &[&str], u64); 5] = [
         ("fine", "b.c d e.f", &["ab c de"], 0),
         ("refused", "b.c d ! ! e.f", &["ab c", "de"], 2),
@@ -424,17 +428,23 @@ fn a_format_that_serde_knows_nothing_of_unpacks_into_a_room() {
         assert_eq!(fared(messages), skipped, "{topic}");
         assert_eq!(seen.all().join(" "), calls.join(" "), "{topic}");
     }
-    let said = logged(&["ERROR refused[0]/batches", "Unshiftable", "not shifted"]);
+    let said = logged(&[
+        "ERROR",
+        "topic=refused partition=0 consumer=batches",
+        "Unshiftable",
+        "not shifted",
+    ]);
     assert_eq!(said.len(), 1, "{said:?}");
     let said = logged(&[
-        "ERROR panicking[0]/batches",
+        "ERROR",
+        "topic=panicking partition=0 consumer=batches",
         "the codec panicked: a bug in a codec",
     ]);
     assert_eq!(said.len(), 1, "{said:?}");
 }
 
 #[test]
-fn a_hook_that_knows_a_codecs_error_can_say_what_it_means() {
+fn classify_hook_can_inspect_codec_error() {
     let server = server();
     let (streams, ids) = topic_of(&server, "classified", "b ! c");
     let classify = |e: &(dyn std::error::Error + 'static)| {
@@ -458,14 +468,14 @@ fn a_hook_that_knows_a_codecs_error_can_say_what_it_means() {
 }
 
 #[test]
-fn a_handler_that_stays_after_a_panic_is_given_what_there_is() {
+fn handler_is_reused_if_factory_panics() {
     let server = server();
     let (streams, _) = topic_of(&server, "stays", "0 1 2 x 4");
     let (seen, made) = (Seen::default(), AtomicU32::new(0));
     let record = seen.clone();
     let builder = streams.consumer("stays").name("c").batch_size(2);
     let consumer = builder.json_batches(move |_| {
-        // it cannot be made anew
+        // The factory panics on its second call.
         assert_eq!(made.fetch_add(1, SeqCst), 0);
         let record = record.clone();
         typed_batch::<Order>(move |orders, batch| {

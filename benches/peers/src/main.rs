@@ -1,22 +1,22 @@
-//! Streamlane beside other clients, each doing the same work on the same private servers in one run:
+//! Compares streamlane with other Redis clients on identical workloads:
 //! `cargo run --release --manifest-path benches/peers/Cargo.toml --features hiredis -- --help`.
 //!
-//! Figures, not assertions. Ratios are medians over rounds of a row's figure by that of the floor, or of
-//! the redis crate, in the same round. That all clients read the same is asserted, by a checksum.
+//! Each ratio is the median of the per-round ratios to the bare socket (`floor`) or the `redis`
+//! crate. A checksum verifies that all clients read the same data.
 
-#[allow(dead_code, reason = "end_to_end has tables of its own")]
+#[allow(dead_code, reason = "shared with the end_to_end benchmark")]
 #[path = "../../end_to_end/figures.rs"]
 mod figures;
-#[allow(dead_code, reason = "nobody publishes at a pace here")]
+#[allow(dead_code, reason = "shared with the end_to_end benchmark")]
 #[path = "../../end_to_end/floor.rs"]
 mod floor;
-#[allow(dead_code, reason = "there are other columns here")]
+#[allow(dead_code, reason = "shared with the end_to_end benchmark")]
 #[path = "../../end_to_end/load.rs"]
 mod load;
-#[allow(dead_code, reason = "nobody publishes at a pace here")]
+#[allow(dead_code, reason = "shared with the end_to_end benchmark")]
 #[path = "../../end_to_end/machine.rs"]
 mod machine;
-#[allow(dead_code, reason = "sums are others here")]
+#[allow(dead_code, reason = "shared with the end_to_end benchmark")]
 #[path = "../../end_to_end/meter.rs"]
 mod meter;
 mod options;
@@ -40,26 +40,25 @@ use self::{
     table::{Columns, compare, counts},
 };
 
-/// What measuring gives.
 pub(crate) type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// The message type and the key of everything that is published here.
+/// The type and key of every benchmark message.
 pub(crate) const TYPE: &[u8] = b"OrderPlaced";
 pub(crate) const KEY: &[u8] = b"order-123456";
-/// What streams that are published to are trimmed to, about.
+/// The approximate `MAXLEN` of the publishing benchmarks.
 pub(crate) const KEPT: u64 = 10_000;
 
-/// What this was started with.
+/// Printed with the results so that the run can be reproduced.
 const COMMAND: &str = if cfg!(feature = "hiredis") {
     "cargo run --release --manifest-path benches/peers/Cargo.toml --features hiredis"
 } else {
     "cargo run --release --manifest-path benches/peers/Cargo.toml"
 };
 
-/// A way to call a publisher, over and over.
+/// A publishing workload.
 struct Publishing {
     title: &'static str,
-    /// How many messages a call publishes.
+    /// Messages per call.
     messages: u32,
     call: fn(&mut dyn Peer) -> Outcome<()>,
     columns: Columns<'static>,
@@ -67,20 +66,19 @@ struct Publishing {
 
 const PUBLISHING: [Publishing; 2] = [
     Publishing {
-        title: "one after the answer to the other",
+        title: "one message per round trip",
         messages: 1,
         call: |client| client.publish(),
         columns: &[("p50 us", 1), ("p99 us", 2), ("client CPU ns/msg", 3)],
     },
     Publishing {
-        title: "100 at once",
+        title: "batches of 100",
         messages: 100,
         call: |client| client.publish_batch(),
         columns: &[("k msg/s", 0), ("client CPU ns/msg", 3)],
     },
 ];
 
-/// What measurements on one server need.
 pub(crate) struct Bench {
     pub(crate) options: Options,
     server: PrivateServer,
@@ -99,12 +97,11 @@ impl Bench {
         })
     }
 
-    /// The server's process.
     pub(crate) fn server_pid(&self) -> Outcome<u32> {
         self.server.pid().ok_or_else(|| "the server is down".into())
     }
 
-    /// Prints all tables, and returns how many do not count.
+    /// Prints all tables and returns the number of unreliable ones.
     fn measure(&self) -> Outcome<usize> {
         let mut void = 0;
         for &size in &self.options.bodies {
@@ -125,7 +122,7 @@ impl Bench {
         Ok(void)
     }
 
-    /// Reading a stream that is there already, to its end. Tells whether the figures count.
+    /// Measures draining a prefilled stream. Returns whether the results are reliable.
     fn drain(&self, site: &Site, filled: &Filled) -> Outcome<bool> {
         let ways = peers::on(site).map(|peer| {
             Way::new(peer.reads, move || {
@@ -168,15 +165,16 @@ fn run() -> Outcome<()> {
     println!("$ {COMMAND} -- {}", args.join(" "));
     println!("{}", versions::clients());
     println!("{}", machine::conditions(options.rounds, &placement));
-    println!("floors and streamlane read 256 KiB at a time at most, however large a batch may be");
+    println!(
+        "the bare socket (floor) and streamlane read at most 256 KiB per request, regardless of \
+     batch size"
+    );
     let mut void = 0;
     for engine in &options.engines {
         void += Bench::start(engine, &placement, &options)?.measure()?;
     }
     if void > 0 {
-        println!(
-            "\n{void} table(s) do not count: measure again on a machine with nothing else to do."
-        );
+        println!("\n{void} table(s) are unreliable; rerun on an idle machine.");
     }
     Ok(())
 }

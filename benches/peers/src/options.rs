@@ -1,4 +1,4 @@
-//! What to measure, and how.
+//! Command-line options.
 
 use std::{
     env,
@@ -10,9 +10,9 @@ use std::{
 use crate::{Outcome, machine::Cores};
 
 pub(crate) const HELP: &str = "\
-Measures streamlane beside other clients on private servers.
+Compares streamlane with other clients on private servers.
 
-  --engine PATH     a server program; may be given again (default: what STREAMLANE_TEST_SERVER names, else redis-server)
+  --engine PATH     server executable, repeatable (default: $STREAMLANE_TEST_SERVER or redis-server)
   --transports A,B  tcp, unix (default: both)
   --cores 1|1+1|2   server and client together on one core (default), on one each, or together on two
   --rounds N        interleaved rounds (default 5)
@@ -20,9 +20,8 @@ Measures streamlane beside other clients on private servers.
   --counts A,B      batch sizes (default 100,1000)
   --entries N       messages in a drained stream of 100 B bodies (default 300000)
   --only TEXT       only rows whose title and label contain TEXT, such as 'drain', ' 100 B' or 'hiredis'
-  --smoke           next to nothing of everything, to see that it works";
+  --smoke           run every benchmark briefly";
 
-/// How a server is reached.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Transport {
     Tcp,
@@ -36,7 +35,7 @@ impl FromStr for Transport {
         match text {
             "tcp" => Ok(Self::Tcp),
             "unix" => Ok(Self::Unix),
-            _ => Err("the transports are tcp and unix"),
+            _ => Err("--transports must be tcp or unix"),
         }
     }
 }
@@ -50,9 +49,9 @@ pub(crate) struct Options {
     pub(crate) bodies: Vec<usize>,
     pub(crate) counts: Vec<u32>,
     only: Option<String>,
-    /// Messages in a drained stream of small bodies; of large ones there are fewer.
+    /// The length of a drained stream. Bodies over 512 bytes use a third of it.
     entries: u64,
-    /// How long publishing lasts in a round.
+    /// The duration of one publishing round.
     pub(crate) window: Duration,
 }
 
@@ -71,7 +70,7 @@ impl Options {
         }
     }
 
-    /// Reads the command line; nothing when help is asked for.
+    /// Parses the arguments. Returns `None` for `--help`.
     pub(crate) fn parse(args: &[String]) -> Outcome<Option<Self>> {
         let mut o = Self::new(args.iter().any(|a| a == "--smoke"));
         let mut args = args.iter();
@@ -92,7 +91,7 @@ impl Options {
             }
         }
         if o.rounds == 0 {
-            return Err("at least one round".into());
+            return Err("--rounds must be at least 1".into());
         }
         if o.engines.is_empty() {
             let named = env::var_os("STREAMLANE_TEST_SERVER");
@@ -102,7 +101,7 @@ impl Options {
         Ok(Some(o))
     }
 
-    /// How many messages of this body size a stream to be drained has.
+    /// Returns the stream length for this body size.
     pub(crate) fn entries_of(&self, body: usize) -> u64 {
         let scale = if body > 512 { 3 } else { 1 };
         self.entries / scale
@@ -114,8 +113,8 @@ impl Options {
     }
 }
 
-/// A path is made absolute, for servers are started in directories of their own. It may be a link, whose
-/// name tells the program what to be. A mere name is looked up when it is started.
+/// Makes a path absolute, because servers run in their own directories. Symlinks are kept, since
+/// Redis selects its mode by executable name. A bare name is left for `PATH` lookup.
 fn program(text: &str) -> Outcome<PathBuf> {
     if !text.contains('/') {
         return Ok(text.into());

@@ -1,4 +1,4 @@
-//! Where clients work, and on what.
+//! The benchmark's addresses, streams and message bodies.
 
 use std::{
     fmt::{self, Display, Formatter},
@@ -15,18 +15,18 @@ use crate::{
     options::Transport,
 };
 
-/// The topic that is published to.
+/// The topic of the publishing benchmarks.
 pub(crate) const TARGET: &str = "peers";
 
-/// What one client needs to know.
+/// The parameters of one client run.
 #[derive(Clone)]
 pub(crate) struct Site {
     pub(crate) address: Address,
     pub(crate) topic: String,
-    /// What is published, or of the size of what is read. It lives for ever, like a constant of the caller's: no client need copy it
-    /// for its own sake.
+    /// The body to publish; drains use only its length. It is `'static` so that no client has to
+    /// copy it.
     pub(crate) body: &'static [u8],
-    /// How many messages are read or published at a time.
+    /// Messages per read or publish batch.
     pub(crate) batch: u32,
 }
 
@@ -55,7 +55,7 @@ impl Site {
         }
     }
 
-    /// In the form that all clients with URLs read.
+    /// Returns a URL that all compared clients accept.
     pub(crate) fn url(&self) -> String {
         match &self.address {
             Address::Tcp(port) => format!("redis://127.0.0.1:{port}"),
@@ -70,12 +70,11 @@ impl Site {
         }
     }
 
-    /// The stream that is read or published to.
     pub(crate) fn stream(&self) -> String {
         floor::stream(&self.topic)
     }
 
-    /// Deletes it, under both its names.
+    /// Deletes the stream and its copy for sea-streamer.
     pub(crate) fn clear(&self, server: &PrivateServer) -> io::Result<()> {
         clear(server, &self.topic)
     }
@@ -91,7 +90,7 @@ impl Display for Site {
     }
 }
 
-/// A stream to be drained, and what must come out.
+/// A prefilled stream and its expected checksum.
 pub(crate) struct Filled {
     pub(crate) topic: String,
     pub(crate) entries: u64,
@@ -99,7 +98,7 @@ pub(crate) struct Filled {
 }
 
 impl Filled {
-    /// Puts so many messages with random bodies there, a thousand at a time.
+    /// Appends messages with random bodies in pipelines of 1000.
     pub(crate) fn new(server: &PrivateServer, size: usize, entries: u64) -> Outcome<Self> {
         const PIECE: u64 = 1000;
         let topic = format!("drain-{size}");
@@ -120,7 +119,7 @@ impl Filled {
             wire.ids(n as usize)?;
             left -= n;
         }
-        // under a name that sea-streamer can read, which has no colons
+        // sea-streamer does not accept colons in keys, so it reads a copy.
         server.command(&["COPY", &key, &topic])?;
         Ok(Self {
             topic,
@@ -139,7 +138,7 @@ fn clear(server: &PrivateServer, topic: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Random bytes, the same in every run.
+/// A deterministic xorshift generator of message bodies.
 pub(crate) struct Bodies {
     random: u64,
     body: Vec<u8>,
@@ -164,7 +163,7 @@ impl Bodies {
     }
 }
 
-/// Touches every byte of a body, for next to nothing.
+/// A cheap checksum that reads every byte.
 #[inline]
 fn checksum(body: &[u8]) -> u64 {
     let (words, rest) = body.as_chunks();
@@ -177,7 +176,7 @@ fn checksum(body: &[u8]) -> u64 {
 }
 
 impl Lap {
-    /// The handler of all clients.
+    /// The message handler used by all clients.
     #[inline]
     pub(crate) fn see(&mut self, body: &[u8]) {
         self.add(1, checksum(body) as usize);

@@ -1,4 +1,4 @@
-//! The tables, and whether they count.
+//! Prints result tables and flags unreliable ones.
 
 use crate::{
     Outcome,
@@ -7,14 +7,15 @@ use crate::{
     peers::{FLOOR, TYPED},
 };
 
-/// Where the floor is not so much faster than the redis crate, the machine was busy with something else.
+/// If the bare socket's speedup over the `redis` crate is below this, the machine was probably
+/// busy.
 const COUNTS_FROM: f64 = 3.5;
 
-/// What is shown of the figures of a row: the name, and which of them it is. Ratios are of the first.
+/// The name and result index of each column. Ratios use the first column.
 pub(crate) type Columns<'a> = &'a [(&'a str, usize)];
 
-/// Measures the ways and prints their table. Returns how many times as good as the redis crate the floor
-/// is, if both were measured.
+/// Runs the cases and prints their table. Returns the ratio of the bare socket to the `redis`
+/// crate, if both ran.
 pub(crate) fn compare(
     options: &Options,
     title: &str,
@@ -48,12 +49,12 @@ pub(crate) fn compare(
     Ok(floor.zip(typed).map(|(floor, typed)| ratio(&floor, &typed)))
 }
 
-/// Whether a table of what can only be fast on a machine with nothing else to do counts.
+/// Returns whether a drain result is reliable, and prints a warning if not.
 pub(crate) fn counts(times: Option<f64>) -> bool {
     let Some(times) = times.filter(|times| *times < COUNTS_FROM) else {
         return true;
     };
-    println!("\nThis does not count: {FLOOR} is {times:.2} x {TYPED}, less than {COUNTS_FROM}.");
+    println!("\nUnreliable result: {FLOOR} is {times:.2} x {TYPED}, less than {COUNTS_FROM}.");
     false
 }
 

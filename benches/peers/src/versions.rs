@@ -1,9 +1,7 @@
-//! What is compared with what.
+//! The versions of the compared clients.
 
-/// What cargo linked.
 const LOCK: &str = include_str!("../Cargo.lock");
 
-/// The clients with their versions.
 pub(crate) fn clients() -> String {
     let names = ["redis", "fred", "sea-streamer-redis", "tokio"];
     let mut all = vec![format!("streamlane {}", of("streamlane"))];
@@ -15,7 +13,7 @@ pub(crate) fn clients() -> String {
     all.join(", ")
 }
 
-/// The version of a crate of which there is only one.
+/// Returns the version of a crate that appears once in the lock file.
 fn of(name: &str) -> &'static str {
     let head = format!("name = \"{name}\"\nversion = \"");
     let version = LOCK.split_once(&head).map_or("", |(_, rest)| rest);

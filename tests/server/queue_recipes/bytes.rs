@@ -1,4 +1,4 @@
-//! What comes back is what went in, and what is broken holds up nothing else.
+//! Retries preserve message content, and corrupt retry items do not block other messages.
 
 use std::{collections::BTreeMap, time::Instant};
 
@@ -11,7 +11,7 @@ use super::*;
 
 type Fields = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// What a handler was given: whether it may fail, the attempt, and all that the message consists of.
+/// An owned copy of a delivered message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Given {
     fields: Fields,
@@ -56,8 +56,7 @@ fn add(server: &PrivateServer, key: &str, fields: &[&[u8]]) {
     server.command(&add).unwrap();
 }
 
-/// Handed over again, as a dead letter, and replayed: nothing is taken for something else, nothing that is not there
-/// for something empty.
+/// Includes reserved field names and the difference between absent and empty fields.
 #[test]
 fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
     let server = server();
@@ -72,7 +71,7 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
     draft.publish().unwrap();
     add(&server, &key, &[b"b", b"", b"t", b"T", b"k", b""]);
     add(&server, &key, &[b"b", b"", b"t", b"T"]);
-    // a body that is not there, which an empty one is not: no message
+    // A missing body is malformed, unlike an empty one.
     add(&server, &key, &[b"t", b"T", b"k", b"no body"]);
     add(
         &server,
@@ -104,7 +103,9 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
     let admin = streams.admin().dead_letters(topic, "c");
     let done = admin.replay_all(ReplayTo::ThisConsumer, 1000).unwrap();
     assert_eq!((done.replayed, done.malformed), (4, 1));
-    expect("more of them", || letters(&streams, topic).len() == 5 + 4);
+    expect("the dead letters of the replayed messages", || {
+        letters(&streams, topic).len() == 5 + 4
+    });
     nothing_is_left(&server, topic, 2);
 
     for letter in letters(&streams, topic) {
@@ -116,7 +117,11 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
         .keys()
         .map(|id| absent(id).key().map(<[u8]>::to_vec))
         .collect();
-    assert_eq!(keys[1..3], [Some(vec![]), None], "an empty key, and none");
+    assert_eq!(
+        keys[1..3],
+        [Some(vec![]), None],
+        "an empty key differs from a missing one"
+    );
     let malformed = |l: &&DeadLetter| l.reason == Some(DeadLetterReason::Malformed);
     let malformed: Vec<_> = first.iter().filter(malformed).collect();
     assert_eq!(malformed.len(), 1);
@@ -135,16 +140,20 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
         there.keys().collect::<Vec<_>>()
     );
     for (id, times) in by_id {
-        assert_eq!(times.len(), 6, "{id}: twice three times");
+        assert_eq!(
+            times.len(),
+            6,
+            "{id}: three attempts before the replay and three after"
+        );
         assert!(times.iter().all(|t| *t == times[0]), "{id}: {times:#?}");
         assert_eq!(times[0].fields, there[&id]);
         assert_eq!(times[0].partition, 1);
     }
 }
 
-/// Items that nobody can read, in the bucket and in the retry stream.
+/// Covers both the delay queue and the retry stream.
 #[test]
-fn broken_retry_items_hold_up_neither_partitions_nor_other_retries() {
+fn corrupt_retry_items_do_not_block_other_messages() {
     let server = server();
     let topic = "broken-items";
     let (streams, seen) = (open(&server.url(), topic, 2), Seen::default());
@@ -165,7 +174,7 @@ fn broken_retry_items_hold_up_neither_partitions_nor_other_retries() {
         server.command(&["HSET", &items, &item, "garbage"]).unwrap();
         server.command(&["ZADD", &bucket, "1", &item]).unwrap();
     }
-    // due, and nowhere
+    // A due item without a payload.
     server.command(&["ZADD", &bucket, "2", "0-0-2-0"]).unwrap();
     add(&server, &retries, &[b"!", b"4000000000"]);
     add(&server, &retries, &[b"!", b"6", b"!partition", b"x"]);
@@ -179,7 +188,7 @@ fn broken_retry_items_hold_up_neither_partitions_nor_other_retries() {
         );
     }
     let came = |body: &str, times: usize| seen.all().iter().filter(|b| *b == body).count() == times;
-    expect("all of them", || {
+    expect("all valid messages", || {
         (0..2).all(|p| came(&format!("new {p}"), 1) && came(&format!("later {p}"), 2))
     });
     assert!(begun.elapsed() < RESUMES, "{:?}", begun.elapsed());
@@ -188,6 +197,10 @@ fn broken_retry_items_hold_up_neither_partitions_nor_other_retries() {
     let malformed = broken
         .iter()
         .filter(|l| l.reason == Some(DeadLetterReason::Malformed));
-    assert!(malformed.count() >= 50, "they are kept: {}", broken.len());
+    assert!(
+        malformed.count() >= 50,
+        "corrupt items should be dead-lettered: {}",
+        broken.len()
+    );
     running(&consumer);
 }

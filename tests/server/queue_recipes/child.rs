@@ -1,4 +1,4 @@
-//! A member that is another process, to be killed.
+//! A group member in a child process that tests can kill.
 
 use std::{
     env,
@@ -19,10 +19,10 @@ use crate::process::Process;
 
 use super::{PATIENCE, SHORT, Streams, listen_to_the_log, on_log, settings, text};
 
-/// Where a member finds its [`Job`].
+/// Environment variable that holds the [`Job`] as JSON.
 const JOB: &str = "STREAMLANE_MEMBER_JOB";
 
-/// How a member works.
+/// Configuration of a child member.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Job {
     pub(super) url: String,
@@ -30,18 +30,18 @@ pub(super) struct Job {
     pub(super) partitions: u32,
     pub(super) pod: String,
     pub(super) leased: bool,
-    /// How long it is thought to live without a sign of life, where that is not the default.
+    /// Overrides the heartbeat TTL.
     pub(super) ttl: Option<Duration>,
-    /// From when on it claims what is idle, and how often it looks, where these are not the defaults.
+    /// Overrides the claim idle time and the claim interval.
     pub(super) claims: Option<(Duration, Duration)>,
     pub(super) retries: Option<u32>,
-    /// How long a message takes. Without end: [`None`].
+    /// Processing time per message. With [`None`], the handler hangs.
     pub(super) work: Option<Duration>,
     pub(super) log: PathBuf,
 }
 
 impl Job {
-    /// One that never finishes a message, and whose settings are the defaults.
+    /// Configures a member with default settings and a handler that hangs.
     pub(super) fn new(server: &PrivateServer, topic: &str, pod: &str) -> Self {
         Self {
             url: server.url(),
@@ -62,7 +62,7 @@ impl Job {
         Process::start("queue_recipes::child::entry", &[(JOB, &job)])
     }
 
-    /// Calls that were begun, of whichever member: the body, and the number of the attempt.
+    /// Returns the body and attempt number of each call that any member started.
     pub(super) fn begun(&self) -> Vec<(String, u32)> {
         let begun = notes(&self.log, "begun ");
         let split = |line: String| {
@@ -72,12 +72,12 @@ impl Job {
         begun.into_iter().map(split).collect()
     }
 
-    /// The bodies that were finished.
+    /// Returns the processed bodies.
     pub(super) fn finished(&self) -> Vec<String> {
         notes(&self.log, "finished ")
     }
 
-    /// What the library said to members last.
+    /// Returns the last 50 log lines of all members.
     fn lines(&self) -> Vec<String> {
         let lines = notes(&self.log.with_extension("lines"), "");
         lines[lines.len().saturating_sub(50)..].to_vec()
@@ -88,14 +88,14 @@ impl Job {
         let begun = eventually(PATIENCE, || self.begun().len() >= calls);
         assert!(
             begun,
-            "{calls} calls begin: {:?}; the last lines: {:#?}",
+            "expected {calls} calls, got {:?}; log: {:#?}",
             self.begun(),
             self.lines()
         );
     }
 }
 
-/// The whole lines of a log that begin so, the beginning taken off.
+/// Returns the complete lines that start with the prefix, without it.
 fn notes(log: &Path, beginning: &str) -> Vec<String> {
     let all = fs::read_to_string(log).unwrap_or_default();
     let whole = all
@@ -111,7 +111,7 @@ fn append(path: &Path) -> File {
     file.unwrap()
 }
 
-/// No test: the way in of a member.
+/// Entry point of the child process.
 #[test]
 fn entry() {
     let Ok(job) = env::var(JOB) else { return };
@@ -155,5 +155,5 @@ fn entry() {
     };
     let _consumer = builder.shared(handle).start().unwrap();
     io::stdin().lock().lines().for_each(drop);
-    process::exit(2); // the test is dead
+    process::exit(2); // The parent has exited.
 }

@@ -1,11 +1,11 @@
-//! A real server, seen through one that bends what it says.
+//! A proxy that can replace the replies of a real server.
 
 use std::time::Duration;
 
 use streamlane::testing::{Answer, Client, PrivateServer, Reply, Stub};
 
-/// Says what `server` says, but for those commands of which `bend` makes something else. Reads that would wait
-/// wait here.
+/// Forwards commands to `server` unless the closure returns a reply. `BLOCK` is emulated in the
+/// proxy.
 pub(super) fn front(
     server: &PrivateServer,
     mut bend: impl FnMut(&[Vec<u8>], &mut Client) -> Option<Answer> + Send + 'static,
@@ -23,7 +23,7 @@ pub(super) fn front(
     Stub::start(script).unwrap()
 }
 
-/// What the server says to a command, after its wait when there was nothing to read.
+/// Forwards a command, delaying an empty read reply by its `BLOCK` time.
 fn say(client: &mut Client, args: &[Vec<u8>]) -> Answer {
     let (wait, asked) = without_wait(args);
     match (forward(client, &asked), wait) {
@@ -33,13 +33,13 @@ fn say(client: &mut Client, args: &[Vec<u8>]) -> Answer {
     }
 }
 
-/// What the server says to a command, errors included.
+/// Forwards a command and returns the reply, including error replies.
 pub(super) fn forward(client: &mut Client, args: &[Vec<u8>]) -> Reply {
     client.send(args).unwrap();
     client.receive().unwrap()
 }
 
-/// A read without its `BLOCK`, and how long that was.
+/// Removes `BLOCK` from a read and returns its duration and the remaining arguments.
 pub(super) fn without_wait(args: &[Vec<u8>]) -> (Option<Duration>, Vec<Vec<u8>>) {
     let mut args = args.to_vec();
     let is_read = args[0].to_ascii_uppercase().starts_with(b"XREAD");
@@ -54,12 +54,10 @@ pub(super) fn without_wait(args: &[Vec<u8>]) -> (Option<Duration>, Vec<Vec<u8>>)
     (wait, args)
 }
 
-/// Whether a command is this one.
 pub(super) fn is(args: &[Vec<u8>], name: &str) -> bool {
     args[0].eq_ignore_ascii_case(name.as_bytes())
 }
 
-/// Whether a word occurs among the arguments.
 pub(super) fn has(args: &[Vec<u8>], word: &str) -> bool {
     args.iter().any(|a| a == word.as_bytes())
 }

@@ -1,4 +1,4 @@
-//! Groups that are lost, made again, and made by many at once; reads that are answered oddly.
+//! Recovery from deleted groups, concurrent group creation, and late or lost read replies.
 
 use std::{
     sync::{
@@ -19,12 +19,11 @@ use super::{
     *,
 };
 
-/// A server may answer a read that waits long after the wait should be over, when others were quicker.
-/// Commands that do something to a stream.
+/// A command and its arguments, without the key.
 type Done = &'static [&'static str];
 
 #[test]
-fn r4_a_read_that_outlives_its_wait_is_no_trouble() {
+fn read_reply_later_than_block_time_is_tolerated() {
     let server = server();
     let topic = "r4-late";
     let front = front(&server, |args, client| {
@@ -50,12 +49,12 @@ fn r4_a_read_that_outlives_its_wait_is_no_trouble() {
 }
 
 #[test]
-fn r29_a_batch_whose_answer_was_lost_is_handled_when_the_connection_is_back() {
+fn entries_of_lost_read_reply_are_processed_after_reconnect() {
     let server = server();
     let topic = "r29-silent";
     let relay = Relay::to(&server).unwrap();
     let (seen, streams) = (Seen::default(), open(&relay.url(), topic, 1));
-    // that what is pending grows idle has no part in it: nobody claims it for five minutes
+    // The claim idle time is five minutes, so reclaiming plays no part here.
     let builder = worker(&streams, topic).block(ms(5000));
     let consumer = recording(builder, &seen).start().unwrap();
     let direct = open(&server.url(), topic, 1);
@@ -65,8 +64,8 @@ fn r29_a_batch_whose_answer_was_lost_is_handled_when_the_connection_is_back() {
 
     relay.fault_existing(Way::Replies, Fault::Swallow);
     publish(&direct, topic, 1..4);
-    // it was given what came first, and does not know
-    expect("an entry to be given out", || {
+    // The entry is pending, but the member never received it.
+    expect("an entry to become pending", || {
         pending(&server, &stream(topic, 0)) >= 1
     });
     thread::sleep(ms(200));
@@ -76,18 +75,14 @@ fn r29_a_batch_whose_answer_was_lost_is_handled_when_the_connection_is_back() {
     let begun = Instant::now();
     let all = seen.wait_for(4);
     assert!(begun.elapsed() < RESUMES, "{:?}", begun.elapsed());
-    assert_eq!(
-        all,
-        numbers(0, 4),
-        "what was given out before goes before what is new"
-    );
+    assert_eq!(all, numbers(0, 4), "pending entries precede new ones");
     nothing_is_left(&server, topic, 1);
     assert!(consumer.partitions()[0].connects > 1);
 }
 
-/// Everything is deleted at once: while the lane waits for messages, and while a handler is at one.
+/// Flushes once during a blocking read and once during a handler call.
 #[test]
-fn r31_a_flushed_server_gets_its_group_again_and_the_loss_is_told_once() {
+fn group_is_recreated_after_flushall_and_logged_once() {
     let server = server();
     let topic = "r31-flushed";
     let (seen, streams) = (Seen::default(), open(&server.url(), topic, 1));
@@ -105,20 +100,18 @@ fn r31_a_flushed_server_gets_its_group_again_and_the_loss_is_told_once() {
     let consumer = consumer.start().unwrap();
     let told = || {
         let mut lines = warned(&stream(topic, 0));
-        lines.retain(|l| l.contains("LOST"));
+        lines.retain(|l| l.contains("event=group_lost"));
         lines
     };
     let marked = |id: StreamId| {
         let mark = ["HGET", &format!("re:p:{{{topic}}}:c:meta"), "0:group"];
         let mark = server.command(&mark).unwrap().text();
-        // nothing is pending, and the member itself knows it
+        // Both the checkpoint and the member's status show no pending entries.
         mark == format!(" {id}") && consumer.partitions()[0].pending == Some(0)
     };
     let ids = publish_to(&streams, topic, 0, &["0", "1"]);
     seen.wait_for(2);
-    expect("it to be written down how far the group is", || {
-        marked(ids[1])
-    });
+    expect("the group checkpoint", || marked(ids[1]));
 
     server.command(&["FLUSHALL"]).unwrap();
     let ids = publish_to(&streams, topic, 0, &["2"]);
@@ -127,11 +120,9 @@ fn r31_a_flushed_server_gets_its_group_again_and_the_loss_is_told_once() {
     assert!(begun.elapsed() < RESUMES, "{:?}", begun.elapsed());
     let lines = told();
     assert_eq!(lines.len(), 1, "{lines:#?}");
-    // what is known of the one that is lost
-    assert!(lines[0].contains("nothing was pending"), "{}", lines[0]);
-    expect("it to be written down how far the group is", || {
-        marked(ids[0])
-    });
+    // The log describes the last checkpoint.
+    assert!(lines[0].contains("first_pending=none"), "{}", lines[0]);
+    expect("the group checkpoint", || marked(ids[0]));
 
     held.store(true, SeqCst);
     publish_to(&streams, topic, 0, &["3"]);
@@ -144,13 +135,13 @@ fn r31_a_flushed_server_gets_its_group_again_and_the_loss_is_told_once() {
     assert!(begun.elapsed() < RESUMES, "{:?}", begun.elapsed());
     assert_eq!(told().len(), 2, "{:#?}", told());
     nothing_is_left(&server, topic, 1);
-    assert_eq!(seen.all(), numbers(0, 5), "each once");
+    assert_eq!(seen.all(), numbers(0, 5), "each message is processed once");
     assert_eq!(consumer.partitions()[0].gaps, 2);
 }
 
-/// A stream that is made anew may give ids that were given before.
+/// A recreated stream can reuse entry IDs.
 #[test]
-fn r31_a_message_of_a_new_stream_is_not_taken_for_one_that_was_finished_in_the_old() {
+fn reused_id_in_recreated_stream_is_delivered() {
     let server = server();
     let topic = "r31-same-id";
     let key = stream(topic, 0);
@@ -179,9 +170,9 @@ fn r31_a_message_of_a_new_stream_is_not_taken_for_one_that_was_finished_in_the_o
     drop(consumer);
 }
 
-/// What a reader that waits is told differs by version, and by what was done to the key.
+/// The error that a blocked reader gets depends on the command and the server version.
 #[test]
-fn r32_a_stream_that_goes_under_a_waiting_reader_heals_whatever_the_server_says() {
+fn blocked_reader_recovers_from_stream_removal() {
     let server = server();
     let ways: [(&str, Done); 5] = [
         ("r32-del", &["DEL"]),
@@ -199,19 +190,19 @@ fn r32_a_stream_that_goes_under_a_waiting_reader_heals_whatever_the_server_says(
             let consumer = recording(builder, &seen).start().unwrap();
             publish(&streams, topic, 0..1);
             seen.wait_for(1);
-            thread::sleep(ms(20)); // it waits again
+            thread::sleep(ms(20)); // Let the lane block again.
             let mut does: Vec<&str> = does.to_vec();
             if does[0] != "FLUSHDB" {
                 does.insert(1, &key);
             }
             server.command(&does).unwrap();
             if does[0] == "SET" {
-                expect("the lane to say so", || {
+                expect("the Refused state", || {
                     consumer.partitions()[0].state == LaneState::Refused
                 });
                 server.command(&["DEL", &key]).unwrap();
             } else if does[0] == "PEXPIRE" {
-                expect("it to expire", || {
+                expect("the stream to expire", || {
                     server.command(&["EXISTS", &key]).unwrap() == Reply::Int(0)
                         || !warned(&key).is_empty()
                 });
@@ -226,9 +217,9 @@ fn r32_a_stream_that_goes_under_a_waiting_reader_heals_whatever_the_server_says(
     }
 }
 
-/// The same from servers that there are, and that say it otherwise.
+/// Injects the error texts of different server versions.
 #[test]
-fn r32_whatever_code_a_lost_group_has_it_is_made_again() {
+fn group_is_recreated_for_every_missing_group_error() {
     for (n, says) in (0..).zip([
         "NOGROUP No such key 's' or consumer group 'c' in XREADGROUP with GROUP option",
         "UNBLOCKED the stream key no longer exists",
@@ -255,7 +246,7 @@ fn r32_whatever_code_a_lost_group_has_it_is_made_again() {
         gone.store(2, SeqCst);
         publish(&direct, topic, 1..3);
         let begun = Instant::now();
-        expect("what is new", || seen.all().contains(&"2".into()));
+        expect("the new messages", || seen.all().contains(&"2".into()));
         assert!(begun.elapsed() < RESUMES, "{says}: {:?}", begun.elapsed());
         assert!(seen.all().contains(&"1".into()), "{says}");
         assert_eq!(gone.load(SeqCst), 0, "{says}");
@@ -264,9 +255,9 @@ fn r32_whatever_code_a_lost_group_has_it_is_made_again() {
     }
 }
 
-/// Of 20 messages 8 are finished when the group is destroyed, before 5 more come.
+/// The group is destroyed after 8 of 20 messages, and 5 more follow.
 #[test]
-fn r34_a_group_that_was_destroyed_goes_on_where_it_was() {
+fn destroyed_group_resumes_from_checkpoint() {
     for stopped in [false, true] {
         let server = server();
         let topic = &format!("r34-destroyed-{stopped}");
@@ -295,7 +286,7 @@ fn r34_a_group_that_was_destroyed_goes_on_where_it_was() {
                     }
                 }
                 all.push(text(m));
-                // what is finished is acknowledged before the next, sooner or later
+                // Slow enough for acknowledgements to be flushed between messages.
                 thread::sleep(ms(60));
                 Ok(())
             });
@@ -305,7 +296,7 @@ fn r34_a_group_that_was_destroyed_goes_on_where_it_was() {
         seen.wait_for(8);
         let mark = ["HGET", &format!("re:p:{{{topic}}}:c:meta"), "0:group"];
         let first = format!("{} ", ids[8]);
-        expect("it to be written down how far the group is", || {
+        expect("the group checkpoint", || {
             server.command(&mark).unwrap().text().starts_with(&first)
         });
         if stopped {
@@ -318,18 +309,21 @@ fn r34_a_group_that_was_destroyed_goes_on_where_it_was() {
         let _again = stopped.then(start);
         assert_eq!(seen.wait_for(25), numbers(1, 26), "stopped: {stopped}");
         nothing_is_left(&server, topic, 1);
-        assert_eq!(seen.len(), 25, "none twice");
+        assert_eq!(seen.len(), 25, "no duplicates");
         let lines = warned(&key);
-        let lost: Vec<_> = lines.iter().filter(|l| l.contains("LOST")).collect();
+        let lost: Vec<_> = lines
+            .iter()
+            .filter(|l| l.contains("event=group_lost"))
+            .collect();
         assert_eq!(lost.len(), 1, "{lines:#?}");
-        for told in [&*ids[8].to_string(), "as far as it was finished"] {
+        for told in [&*ids[8].to_string(), "last checkpoint"] {
             assert!(lost[0].contains(told), "{told}: {}", lost[0]);
         }
     }
 }
 
 #[test]
-fn r35_twenty_members_that_start_at_once_make_one_group_and_none_complains() {
+fn concurrent_starts_create_one_group_without_warnings() {
     let server = server();
     let topic = "r35-at-once";
     let (seen, barrier) = (Seen::default(), Barrier::new(20));
@@ -359,9 +353,9 @@ fn r35_twenty_members_that_start_at_once_make_one_group_and_none_complains() {
     drop(members);
 }
 
-/// Another makes the topic between the look at what is recorded of it and the look at what there is.
+/// Another process creates the topic between the metadata read and the stream probe.
 #[test]
-fn r35_a_topic_that_another_makes_meanwhile_is_not_taken_for_one_that_was_lost() {
+fn concurrent_topic_creation_is_not_reported_as_lost_metadata() {
     let server = server();
     let topic = "r35-meanwhile";
     publish(&open(&server.url(), topic, 1), topic, 0..1);
@@ -378,16 +372,16 @@ fn r35_a_topic_that_another_makes_meanwhile_is_not_taken_for_one_that_was_lost()
     assert_eq!(warned(topic), [""; 0]);
 }
 
-/// A read of what one was given before never waits: whoever goes on with that asks without end.
+/// Reading pending entries never blocks, so the member must switch to `>` to avoid a busy loop.
 #[test]
-fn r41_a_restarted_member_finishes_what_it_had_and_then_asks_in_peace() {
+fn restarted_member_processes_pending_entries_then_blocks() {
     let server = server();
     let topic = "r41-restarted";
     let streams = as_pod(&server, topic, 1, "fixed");
     let refuses = worker(&streams, topic).shared(|_: &Message<'_>| Err("not now").or_block());
     publish(&streams, topic, 0..3);
     let refuses = refuses.start().unwrap();
-    expect("three to be given out", || {
+    expect("three pending entries", || {
         pending(&server, &stream(topic, 0)) == 3
     });
     refuses.stop();
@@ -414,7 +408,7 @@ fn r41_a_restarted_member_finishes_what_it_had_and_then_asks_in_peace() {
         let found = all.lines().find_map(|l| l.strip_prefix(&*begins));
         found.map_or(0.0, |rest| rest.split(',').next().unwrap().parse().unwrap())
     };
-    // of each of two lanes: the partition's, and that of retries
+    // Two lanes read: the partition lane and the retry lane.
     let reads = calls("xreadgroup") / 2.0 / passed;
     assert!((0.1..2.0).contains(&reads), "{reads} reads a second: {all}");
     assert_eq!(seen.all(), numbers(0, 5));

@@ -1,4 +1,4 @@
-//! Members that come and go, and those that share a name.
+//! Group membership: removal of dead members, duplicate pod names, restarts and resets.
 
 use std::{
     thread,
@@ -10,7 +10,7 @@ use streamlane::{testing::PrivateServer, *};
 use super::{child::Job, *};
 
 #[test]
-fn r65_members_that_are_no_more_are_forgotten() {
+fn stopped_members_are_removed_from_group() {
     let server = server();
     let topic = "r65-ghosts";
     let keys = [stream(topic, 0), format!("re:rt:{{{topic}}}:c")];
@@ -29,9 +29,9 @@ fn r65_members_that_are_no_more_are_forgotten() {
         most = most.max(known(&server, &keys[0]).len());
         consumer.stop();
     }
-    assert!(most > 2, "they were known while they lived");
+    assert!(most > 2, "running members should be in the group");
     for key in &keys {
-        expect("the dead to be forgotten", || {
+        expect("the stopped members to be removed", || {
             known(&server, key).len() == 1
         });
         assert!(known(&server, key)[0].starts_with("here#"));
@@ -41,9 +41,9 @@ fn r65_members_that_are_no_more_are_forgotten() {
     nothing_is_left(&server, topic, 1);
 }
 
-/// An empty read makes no sign of life on old servers: a member that waits looks dead.
+/// On older servers an empty read does not reset a consumer's idle time, so idle members look dead.
 #[test]
-fn r66_members_that_have_nothing_to_do_are_not_taken_for_dead() {
+fn idle_members_are_not_removed() {
     let server = server();
     let topic = "r66-quiet";
     let key = stream(topic, 0);
@@ -70,7 +70,7 @@ fn r66_members_that_have_nothing_to_do_are_not_taken_for_dead() {
 }
 
 #[test]
-fn r67_of_two_processes_of_one_name_neither_has_what_the_other_has() {
+fn processes_with_same_pod_name_cause_no_duplicates() {
     let server = server();
     let topic = "r67-twins";
     let job = Job {
@@ -91,20 +91,25 @@ fn r67_of_two_processes_of_one_name_neither_has_what_the_other_has() {
         all.extend(seen.all());
         all
     };
-    expect("all of them to be finished", || everything().len() >= 500);
+    expect("all messages to be processed", || everything().len() >= 500);
     nothing_is_left(&server, topic, 1);
-    assert_eq!(by_number(everything()), numbers(0, 500), "each once");
-    // the later one wins, which the other says
+    assert_eq!(
+        by_number(everything()),
+        numbers(0, 500),
+        "each message is processed once"
+    );
+    // The newer process supersedes the older one.
     publish(&publisher, topic, 500..510);
-    expect("the second to be at work", || seen.len() >= 10);
+    expect("the second process to receive messages", || {
+        seen.len() >= 10
+    });
     nothing_is_left(&server, topic, 1);
     second.stop();
     first.kill();
 }
 
-/// The same of two within one process.
 #[test]
-fn r67_a_second_consumer_of_the_name_in_one_process_is_refused() {
+fn duplicate_member_in_one_process_is_rejected() {
     let server = server();
     let topic = "r67-here";
     let [one, other] = ["twin", "twin"].map(|pod| as_pod(&server, topic, 1, pod));
@@ -115,9 +120,9 @@ fn r67_a_second_consumer_of_the_name_in_one_process_is_refused() {
     assert!(e.to_string().contains("PodName"), "{e}");
 }
 
-/// With settings as they are by default, by which the dead count as alive for half a minute.
+/// Uses the default heartbeat TTL of 30 s, which the takeover must not wait for.
 #[test]
-fn r67_a_restarted_process_takes_over_what_its_predecessor_had_at_once() {
+fn restarted_pod_reclaims_pending_entries_immediately() {
     let server = server();
     let topic = "r67-again";
     let streams = as_pod(&server, topic, 1, "fixed");
@@ -134,12 +139,15 @@ fn r67_a_restarted_process_takes_over_what_its_predecessor_had_at_once() {
     let took = begun.elapsed();
     assert!(took < RESUMES, "{took:?}");
     nothing_is_left(&server, topic, 1);
-    assert_eq!(by_number(seen.all()), numbers(0, 40), "each once");
+    assert_eq!(
+        by_number(seen.all()),
+        numbers(0, 40),
+        "each message is processed once"
+    );
 }
 
-/// What a server has forgotten with its last moments is handled again; nothing that it has is passed over.
 #[test]
-fn r70_a_group_that_went_back_with_its_server_repeats_and_skips_nothing() {
+fn group_rollback_skips_no_messages() {
     let server = PrivateServer::builder().tcp().start().unwrap();
     listen_to_the_log();
     let topic = "r70-back";
@@ -162,18 +170,26 @@ fn r70_a_group_that_went_back_with_its_server_repeats_and_skips_nothing() {
     server.kill();
     server.restart().unwrap();
     let there = server.command(&["XLEN", &stream(topic, 0)]).unwrap();
-    assert_eq!(there.int(), Some(500), "it forgot the rest");
+    assert_eq!(
+        there.int(),
+        Some(500),
+        "entries after the snapshot are lost"
+    );
     let begun = Instant::now();
     running(&consumer);
-    // Of the entries that come now none may be taken for one of those that were finished.
+    // New entries must not be mistaken for processed ones.
     let again = publish_to(&streams, topic, 0, &["1000", "1001"]);
     assert!(again[0] > lost[499]);
     seen.wait_for(1002);
     assert!(begun.elapsed() < RESUMES, "{:?}", begun.elapsed());
     nothing_is_left(&server, topic, 1);
-    assert_eq!(by_number(seen.all()), numbers(0, 1002), "each once");
+    assert_eq!(
+        by_number(seen.all()),
+        numbers(0, 1002),
+        "each message is processed once"
+    );
 
-    // The same where the group went back and the stream did not: all of that comes again.
+    // Rewinding only the group redelivers the whole stream.
     let key = stream(topic, 0);
     let back = ["XGROUP", "SETID", &key, "c", "0"];
     server.command(&back).unwrap();
@@ -185,9 +201,8 @@ fn r70_a_group_that_went_back_with_its_server_repeats_and_skips_nothing() {
     assert_eq!(seen.len(), 1505);
 }
 
-/// What was pending before a reset is not handled on top of what comes after it, unless that is wanted.
 #[test]
-fn r69_a_reset_tells_what_is_pending_and_asks_what_becomes_of_it() {
+fn reset_with_pending_entries_requires_policy() {
     let server = server();
     let topic = "r69-reset";
     let key = stream(topic, 0);
@@ -195,15 +210,15 @@ fn r69_a_reset_tells_what_is_pending_and_asks_what_becomes_of_it() {
     let refuses = member(&streams, topic).shared(|_: &Message<'_>| Err("not now").or_block());
     publish(&streams, topic, 0..5);
     let refuses = refuses.start().unwrap();
-    expect("five to be given out", || pending(&server, &key) == 5);
+    expect("five pending entries", || pending(&server, &key) == 5);
     let admin = streams.admin();
     let reset = || admin.reset(topic, "c", ResetTo::End);
     let e = reset().pending(Pending::Drop).apply().unwrap_err();
-    assert_eq!(e.kind(), ErrorKind::Argument, "a member lives: {e}");
+    assert_eq!(e.kind(), ErrorKind::Argument, "a member is running: {e}");
     refuses.stop();
     assert_eq!(reset().preview().unwrap().partitions[0].pending, Some(5));
     let e = reset().apply().unwrap_err();
-    assert!(e.to_string().contains("Pending::"), "{e}");
+    assert!(e.to_string().contains("PendingPolicy::"), "{e}");
     assert_eq!(pending(&server, &key), 5, "nothing was changed");
     reset().pending(Pending::Drop).apply().unwrap();
     let seen = Seen::default();
@@ -212,7 +227,7 @@ fn r69_a_reset_tells_what_is_pending_and_asks_what_becomes_of_it() {
     assert_eq!(seen.wait_for(2), numbers(5, 7));
     nothing_is_left(&server, topic, 1);
 
-    // while a member lives, if it must be
+    // A forced reset works while a member is running.
     let again = admin.reset(topic, "c", ResetTo::Start).force();
     again.pending(Pending::Keep).apply().unwrap();
     seen.wait_for(9);

@@ -1,4 +1,4 @@
-//! What has failed others who work through consumer groups, by the numbers of the recipes.
+//! Helpers for the consumer group failure tests.
 
 mod bytes;
 mod child;
@@ -24,13 +24,13 @@ pub(crate) use crate::{
     support::*,
 };
 
-/// How long a member is thought to live that gives no sign of it: long enough for a busy machine.
+/// Heartbeat TTL, long enough for a busy machine.
 const TTL: Duration = ms(2000);
 const RENEW: Duration = ms(300);
-/// Soon, on a busy machine: what does not work by itself would take minutes, or for ever.
+/// Recovery time limit. Generous, but far below the default claim idle time.
 const RESUMES: Duration = Duration::from_secs(15);
 
-/// A member whose death is noticed soon, and whose acknowledgements follow soon.
+/// Returns a builder with a short heartbeat TTL and acknowledgement interval.
 fn member(streams: &Streams, topic: &str) -> ConsumerBuilder {
     let builder = worker(streams, topic).lease_ttl(TTL).lease_renew(RENEW);
     builder.persist_interval(ms(50))
@@ -40,25 +40,24 @@ pub(crate) fn text(m: &Message<'_>) -> String {
     String::from_utf8_lossy(m.body()).into_owned()
 }
 
-/// The numbers from `from` up to `to`, as bodies say them.
+/// Returns `from..to` as strings.
 fn numbers(from: u32, to: u32) -> Vec<String> {
     (from..to).map(|n| n.to_string()).collect()
 }
 
-/// In the order of the numbers that they are.
+/// Sorts bodies numerically.
 fn by_number(mut bodies: Vec<String>) -> Vec<String> {
     bodies.sort_by_key(|n| n.parse::<u32>().unwrap());
     bodies
 }
 
-/// Has a client that knows nothing of this library read so many messages, and leave them pending under the name
-/// `tool`.
+/// Leaves entries pending for an external consumer named `tool`, and returns their IDs.
 fn orphan(server: &PrivateServer, key: &str, many: usize) -> Vec<String> {
     read_as(server, "tool", key, many)
 }
 
 fn read_as(server: &PrivateServer, name: &str, key: &str, many: usize) -> Vec<String> {
-    // there already where a member was
+    // The group may already exist.
     let _ = server.command(&["XGROUP", "CREATE", key, "c", "0", "MKSTREAM"]);
     let many = many.to_string();
     let read = [
@@ -77,7 +76,7 @@ fn read_as(server: &PrivateServer, name: &str, key: &str, many: usize) -> Vec<St
     entries.iter().map(|e| e.items()[0].text()).collect()
 }
 
-/// The members that a stream's group knows.
+/// Returns the consumer names in group `c`.
 fn known(server: &PrivateServer, key: &str) -> Vec<String> {
     let all = server.command(&["XINFO", "CONSUMERS", key, "c"]).unwrap();
     all.items()
@@ -86,13 +85,13 @@ fn known(server: &PrivateServer, key: &str) -> Vec<String> {
         .collect()
 }
 
-/// A field of what `XINFO` tells.
+/// Returns a field of an `XINFO` reply.
 fn field(fields: &Reply, name: &str) -> Reply {
     let mut pairs = fields.items().chunks(2);
     pairs.find(|p| p[0].text() == name).unwrap()[1].clone()
 }
 
-/// What is pending of a stream: id, member, and how often it was delivered.
+/// Returns the ID, consumer and delivery count of each pending entry.
 pub(crate) fn pending_of(server: &PrivateServer, key: &str) -> Vec<(String, String, i64)> {
     let all = server
         .command(&["XPENDING", key, "c", "-", "+", "10000"])
@@ -110,7 +109,7 @@ pub(crate) fn letters(streams: &Streams, topic: &str) -> Vec<DeadLetter> {
     all.page(None, 10_000).unwrap().letters
 }
 
-/// What was finished is acknowledged, and nothing waits to be tried again.
+/// Waits until no entries are pending, then asserts that no retries remain.
 #[track_caller]
 pub(crate) fn nothing_is_left(server: &PrivateServer, topic: &str, partitions: u32) {
     let retries = format!("re:rt:{{{topic}}}:c");

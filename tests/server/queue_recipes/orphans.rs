@@ -1,4 +1,4 @@
-//! What members leave behind that are killed.
+//! Reclaiming the pending entries of killed members.
 
 use std::{
     sync::{
@@ -14,7 +14,7 @@ use streamlane::*;
 use super::{child::Job, *};
 
 #[test]
-fn r50_a_killed_members_slow_message_is_a_siblings_in_time() {
+fn entry_of_killed_member_is_claimed_after_idle_time() {
     let server = server();
     let topic = "r50-killed";
     let (idle, interval) = (ms(1000), ms(100));
@@ -27,7 +27,7 @@ fn r50_a_killed_members_slow_message_is_a_siblings_in_time() {
     let streams = as_pod(&server, topic, 1, "sibling");
     publish_once_known(&server, &streams, topic, 1);
     job.wait_until_begun(1);
-    // the victim lives, and is known to: nobody takes what it is at
+    // The entry must not be claimed while its owner is alive.
     let seen = Seen::default();
     let builder = worker(&streams, topic).lease_ttl(Duration::from_mins(1));
     let builder = builder.claim_idle(idle).claim_interval(interval);
@@ -38,23 +38,23 @@ fn r50_a_killed_members_slow_message_is_a_siblings_in_time() {
     let begun = Instant::now();
     seen.wait_for(1);
     let took = begun.elapsed();
-    // it looks once a second
+    // The reclaimer polls once per second.
     assert!(took < idle + interval + ms(2000), "{took:?}");
     nothing_is_left(&server, topic, 1);
 }
 
-/// Publishes when the group is there, so that a member that starts meanwhile is the one that is given them.
+/// Waits for the starting member to create the group, then publishes.
 fn publish_once_known(server: &PrivateServer, streams: &Streams, topic: &str, many: u32) {
     let key = stream(topic, 0);
-    expect("the group to be made", || {
+    expect("the group to be created", || {
         server.command(&["XPENDING", &key, "c"]).is_ok()
     });
     publish(streams, topic, 0..many);
 }
 
-/// Whoever is killed in the middle of claiming leaves no lock behind.
+/// A member killed while claiming must leave no lock behind.
 #[test]
-fn r52_recovery_goes_on_though_those_who_recover_are_killed_at_it() {
+fn reclaim_completes_although_reclaimers_are_killed() {
     let server = server();
     let topic = "r52-killed";
     let key = stream(topic, 0);
@@ -70,7 +70,7 @@ fn r52_recovery_goes_on_though_those_who_recover_are_killed_at_it() {
     for n in 0..10_u64 {
         let life = job(n);
         let (process, before) = (life.start(), life.begun().len());
-        // each at another point of its work, some before they have any
+        // Vary the kill point, including before the first delivery.
         if n % 3 != 0 {
             life.wait_until_begun(before + 1);
         }
@@ -90,18 +90,18 @@ fn r52_recovery_goes_on_though_those_who_recover_are_killed_at_it() {
         all.dedup();
         all.len()
     };
-    expect("all of them to be finished", || everything() == 300);
+    expect("all messages to be processed", || everything() == 300);
     nothing_is_left(&server, topic, 1);
-    expect("the dead to be forgotten", || {
+    expect("the dead members to be removed", || {
         known(&server, &key).len() == 2
     });
     leftovers::only_what_is_documented(&server, topic, &["c"]);
 }
 
-/// As things are when nothing is set, but for how long the dead count as alive.
+/// Uses default settings except for the heartbeat TTL.
 #[test]
-fn r54_what_a_killed_member_had_in_its_hands_is_done_by_a_sibling_or_a_stranger() {
-    // the first read of a lane brings sixteen
+fn entries_of_killed_member_go_to_running_or_new_member() {
+    // A lane's first read fetches 16 entries.
     const PARTITIONS: u32 = 7;
     const ALL: u32 = 16 * PARTITIONS;
     for sibling in [true, false] {
@@ -143,14 +143,17 @@ fn r54_what_a_killed_member_had_in_its_hands_is_done_by_a_sibling_or_a_stranger(
         let took = begun.elapsed();
         assert!(took < TTL + ms(3000), "sibling {sibling}: {took:?}");
         nothing_is_left(&server, topic, PARTITIONS);
-        assert_eq!(by_number(seen.all()), numbers(0, ALL), "each once");
+        assert_eq!(
+            by_number(seen.all()),
+            numbers(0, ALL),
+            "each message is processed once"
+        );
         drop(there);
     }
 }
 
-/// The only one who could take over has no time for it when the other dies.
 #[test]
-fn r54_a_sibling_that_was_busy_takes_over_when_it_is_not() {
+fn busy_member_reclaims_once_its_handler_returns() {
     let server = server();
     let topic = "r54-slow";
     let streams = as_pod(&server, topic, 1, "busy");
@@ -178,20 +181,19 @@ fn r54_a_sibling_that_was_busy_takes_over_when_it_is_not() {
     let _sibling = sibling.start().unwrap();
     publish(&streams, topic, 1..2);
     seen.wait_for(1);
-    thread::sleep(ms(2200)); // so long that it is not given more
+    thread::sleep(ms(2200)); // Long enough for the reclaimer to stop claiming for this lane.
     victim.kill();
     thread::sleep(quick + ms(1500));
     held.store(false, SeqCst);
     let begun = Instant::now();
     assert_eq!(seen.wait_for(2), ["1", "0"]);
-    // not when idle messages are looked for, which is twice a minute
+    // Must not wait for the idle scan, which runs every 30 s.
     assert!(begun.elapsed() < RESUMES, "{:?}", begun.elapsed());
     nothing_is_left(&server, topic, 1);
 }
 
-/// The same however one is connected, and in both of the modes.
 #[test]
-fn r55_what_is_recovered_is_recovered_over_every_transport_and_in_every_queue_mode() {
+fn reclaim_works_for_every_transport_and_queue_mode() {
     let server = server();
     let ways = [
         ("r55-tcp-work", server.tcp_url(), false),
@@ -230,7 +232,7 @@ fn r55_what_is_recovered_is_recovered_over_every_transport_and_in_every_queue_mo
     for (topic, seen, consumer) in rest {
         let mut all = seen.wait_for(50);
         if topic.ends_with("work") {
-            all = by_number(all); // where there is no order
+            all = by_number(all); // Work queues are unordered.
         }
         assert_eq!(all, numbers(0, 50), "{topic}");
         assert!(
@@ -243,9 +245,9 @@ fn r55_what_is_recovered_is_recovered_over_every_transport_and_in_every_queue_mo
     }
 }
 
-/// Deaths are counted apart from failures, and use up none of the attempts.
+/// Crashes count as deliveries, not as failed attempts.
 #[test]
-fn r58_deaths_of_the_process_use_up_no_attempts_of_a_good_message() {
+fn crashes_do_not_consume_retries() {
     let server = server();
     let topic = "r58-innocent";
     let streams = as_pod(&server, topic, 1, "fixed");
@@ -269,11 +271,11 @@ fn r58_deaths_of_the_process_use_up_no_attempts_of_a_good_message() {
     assert_eq!(
         pending_of(&server, &key)[0].2,
         5,
-        "deliveries are the server's to count"
+        "the server counts deliveries"
     );
     assert_eq!(letters(&streams, topic).len(), 0);
 
-    // Now it fails, as often as it may.
+    // All three retries are still available.
     let seen = Seen::default();
     let all = seen.clone();
     let builder = member(&streams, topic).retry(3).retry_pauses(SHORT, SHORT);

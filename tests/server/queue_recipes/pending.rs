@@ -1,4 +1,4 @@
-//! What is pending: entries that are gone, claims of what is idle, and handlers that take their time.
+//! Pending entries: deleted entries, claiming idle ones, and slow handlers.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +20,7 @@ use super::{
     *,
 };
 
-/// When the calls for each message began and ended.
+/// Body, attempt number, start time and end time of each handler call.
 #[derive(Clone, Default)]
 struct Calls(Seen<(String, u32, Instant, Instant)>);
 
@@ -40,9 +40,9 @@ impl Calls {
     }
 }
 
-/// Redis 6.2 answers a claim with two elements, and nils for what was deleted.
+/// Redis 6.2 replies to `XAUTOCLAIM` with two elements and uses nil for deleted entries.
 #[test]
-fn r45_an_old_servers_claim_with_nils_in_it_is_understood() {
+fn xautoclaim_reply_with_nil_entries_is_parsed() {
     let server = server();
     let topic = "r45-nils";
     let key = stream(topic, 0);
@@ -80,11 +80,11 @@ fn r45_an_old_servers_claim_with_nils_in_it_is_understood() {
         .claim_interval(ms(50));
     let consumer = recording(builder, &seen).start().unwrap();
     assert_eq!(seen.wait_for(1), numbers(0, 1));
-    expect("the others to be counted as lost", || {
+    expect("the deleted entries to be counted as lost", || {
         consumer.partitions()[0].lost == 2
     });
     nothing_is_left(&server, topic, 1);
-    // it goes on where the server says, past the nils
+    // The scan follows the cursor past the nil entries.
     expect("more claims", || cursors.len() > 2);
     let all = cursors.all();
     assert_eq!((&*all[0], &*all[1], &*all[2]), ("0-0", "7-0", "0-0"));
@@ -93,15 +93,18 @@ fn r45_an_old_servers_claim_with_nils_in_it_is_understood() {
     assert!(
         lines
             .iter()
-            .any(|l| l.contains("LOST") && l.contains(&ids[1])),
+            .any(|l| l.contains("event=pending_deleted") && l.contains(&ids[1])),
         "{lines:#?}"
     );
-    assert!(lines.iter().all(|l| l.contains("LOST")), "{lines:#?}");
+    assert!(
+        lines.iter().all(|l| l.contains("event=pending_deleted")),
+        "{lines:#?}"
+    );
 }
 
-/// However entries that were deleted come to light: as a claim is answered, or when a dead member's are taken.
+/// Covers both claiming idle entries and taking over from a dead member.
 #[test]
-fn r47_pending_entries_that_were_deleted_are_counted_and_named_and_not_handled() {
+fn deleted_pending_entries_are_reported_as_lost() {
     for (name, topic) in [("tool", "r47-claimed"), ("svc#0a1b2c3d", "r47-taken-over")] {
         let server = server();
         let key = stream(topic, 0);
@@ -117,14 +120,17 @@ fn r47_pending_entries_that_were_deleted_are_counted_and_named_and_not_handled()
         };
         let consumer = recording(builder, &seen).start().unwrap();
         assert_eq!(seen.wait_for(1), numbers(1, 2), "{topic}");
-        expect("the others to be counted as lost", || {
+        expect("the deleted entries to be counted as lost", || {
             consumer.partitions()[0].lost == 2
         });
         nothing_is_left(&server, topic, 1);
         assert_eq!(seen.len(), 1, "{topic}");
-        let told = logged(&["ERROR", topic, "LOST"]);
+        let told = logged(&["ERROR", topic, "event=pending_deleted"]);
         assert_eq!(told.len(), 1, "{told:?}");
-        assert!(told[0].contains(": 2 "), "how many: {told:?}");
+        assert!(
+            told[0].contains("count=2 "),
+            "the log should include the count: {told:?}"
+        );
         let named = |id: &String| told[0].contains(id.as_str());
         let all: Vec<_> = ids.iter().map(named).collect();
         assert_eq!(all, [true, false, true], "{told:?}");
@@ -132,9 +138,9 @@ fn r47_pending_entries_that_were_deleted_are_counted_and_named_and_not_handled()
     }
 }
 
-/// A hundred that somebody keeps fresh lie in front of fifty that nobody does.
+/// 250 entries whose idle time keeps being reset precede 100 idle ones.
 #[test]
-fn r49_what_is_idle_is_found_behind_what_is_not_and_the_rest_when_it_is() {
+fn idle_entries_are_claimed_behind_active_ones() {
     let server = server();
     let topic = "r49-behind";
     let key = stream(topic, 0);
@@ -164,19 +170,23 @@ fn r49_what_is_idle_is_found_behind_what_is_not_and_the_rest_when_it_is() {
         assert_eq!(
             by_number(calls.bodies()),
             numbers(250, 350),
-            "none that is alive"
+            "active entries must not be claimed"
         );
         over.store(true, SeqCst);
         calls.0.wait_for(350);
         nothing_is_left(&server, topic, 1);
         drop(members);
     });
-    assert_eq!(by_number(calls.bodies()), numbers(0, 350), "each once");
+    assert_eq!(
+        by_number(calls.bodies()),
+        numbers(0, 350),
+        "each message is processed once"
+    );
 }
 
-/// A handler takes three and a half times as long as it takes a message to be thought of as abandoned.
+/// The handler takes 3.5 times the claim idle time.
 #[test]
-fn r50_a_handler_slower_than_the_idle_limit_keeps_its_message_alone_or_beside_others() {
+fn entry_in_slow_handler_is_not_claimed() {
     thread::scope(|s| {
         s.spawn(|| keeps_its_message(1));
         keeps_its_message(2);
@@ -200,7 +210,9 @@ fn keeps_its_message(members: usize) {
     all.iter().for_each(running);
     publish(&open(&server.url(), topic, 1), topic, 0..1);
     let key = stream(topic, 0);
-    expect("it to be handed over", || pending(&server, &key) == 1);
+    expect("the entry to become pending", || {
+        pending(&server, &key) == 1
+    });
     let mut oldest = 0;
     let begun = Instant::now();
     while begun.elapsed() < ms(3900) {
@@ -211,7 +223,7 @@ fn keeps_its_message(members: usize) {
         assert_eq!(
             *times,
             Reply::Int(1),
-            "given out once, whatever keeps it alive"
+            "resetting the idle time must not count as a delivery"
         );
         oldest = oldest.max(entry[2].int().unwrap());
         thread::sleep(ms(20));
@@ -223,9 +235,9 @@ fn keeps_its_message(members: usize) {
     assert_eq!(calls[0].1, 1);
 }
 
-/// A batch that takes eight times as long as it takes a message to be thought of as abandoned.
+/// The batch takes eight times the claim idle time.
 #[test]
-fn r51_what_waits_behind_others_in_a_batch_is_not_taken_for_abandoned() {
+fn entries_waiting_in_slow_batch_are_not_claimed() {
     const ONE_READ: u32 = 16;
     let server = server();
     let topic = "r51-waiting";
@@ -238,21 +250,25 @@ fn r51_what_waits_behind_others_in_a_batch_is_not_taken_for_abandoned() {
         builder.shared(calls.handler(ms(150))).start().unwrap()
     };
     let busy = start("busy");
-    expect("it to have all of them", || {
+    expect("the whole batch to become pending", || {
         pending(&server, &stream(topic, 0)) == i64::from(ONE_READ)
     });
-    // what is idle is looked for at other moments than the busy one looks
+    // Offset the two members' reclaim timers.
     thread::sleep(ms(500));
     let idle = start("idle");
     calls.0.wait_for(ONE_READ as usize);
     nothing_is_left(&server, topic, 1);
-    assert_eq!(by_number(calls.bodies()), numbers(0, ONE_READ), "each once");
+    assert_eq!(
+        by_number(calls.bodies()),
+        numbers(0, ONE_READ),
+        "each message is processed once"
+    );
     let handled = |c: &Consumer| c.partitions()[0].handled;
     assert_eq!((handled(&busy), handled(&idle)), (ONE_READ.into(), 0));
 }
 
 #[test]
-fn r53_of_eight_members_that_start_at_once_one_claims_each_orphan() {
+fn concurrent_members_claim_each_entry_once() {
     let server = server();
     let topic = "r53-at-once";
     let key = stream(topic, 0);
@@ -276,13 +292,20 @@ fn r53_of_eight_members_that_start_at_once_one_claims_each_orphan() {
     });
     calls.0.wait_for(500);
     nothing_is_left(&server, topic, 1);
-    assert_eq!(by_number(calls.bodies()), numbers(0, 500), "each once");
+    assert_eq!(
+        by_number(calls.bodies()),
+        numbers(0, 500),
+        "each message is processed once"
+    );
     let shares = members.iter().filter(|m| m.partitions()[0].handled > 0);
-    assert!(shares.count() > 1, "several had a part in it");
+    assert!(
+        shares.count() > 1,
+        "several members should share the entries"
+    );
 }
 
 #[test]
-fn r56_that_nothing_is_idle_long_enough_or_at_once_cannot_be_said() {
+fn zero_claim_idle_or_interval_is_rejected() {
     let server = server();
     let streams = open(&server.url(), "r56-zero", 1);
     let refused = |b: ConsumerBuilder| {
@@ -297,9 +320,8 @@ fn r56_that_nothing_is_idle_long_enough_or_at_once_cannot_be_said() {
     assert!(e.contains("Claim:IntervalMs") && e.contains("50"), "{e}");
 }
 
-/// No attempts is what it says: the first failure is the last, and what failed is kept.
 #[test]
-fn r56_no_attempts_make_a_dead_letter_of_the_first_failure() {
+fn zero_retries_dead_letters_on_first_failure() {
     let server = server();
     let topic = "r56-none";
     let streams = open(&server.url(), topic, 1);

@@ -1,4 +1,4 @@
-//! Messages that fail: what comes in their place, when they come again, and how often that was.
+//! Queue retries and dead letters: atomicity with the acknowledgement, timing and attempt counts.
 
 use std::{
     sync::{
@@ -16,9 +16,9 @@ use streamlane::{
 
 use super::*;
 
-/// What cannot be kept as a dead letter is not acknowledged, and holds no other partition up.
+/// Other partitions must keep running in the meantime.
 #[test]
-fn r59_nothing_is_acknowledged_whose_dead_letter_cannot_be_written() {
+fn entry_stays_pending_until_dead_letter_is_written() {
     let server = server();
     let topic = "r59-wrongtype";
     let (streams, seen) = (open(&server.url(), topic, 2), Seen::default());
@@ -55,21 +55,16 @@ fn r59_nothing_is_acknowledged_whose_dead_letter_cannot_be_written() {
     );
 
     server.command(&["DEL", key]).unwrap();
-    expect("the one behind it", || seen.all().contains(&"good".into()));
+    expect("the next message", || seen.all().contains(&"good".into()));
     nothing_is_left(&server, topic, 2);
     let all = letters(&streams, topic);
     assert_eq!((all.len(), all[0].first_id), (1, ids[0]));
-    assert_eq!(
-        seen.len(),
-        3,
-        "none is handled twice for it: {:?}",
-        seen.all()
-    );
+    assert_eq!(seen.len(), 3, "no redelivery: {:?}", seen.all());
 }
 
-/// What was begun is brought to an end on a full server, too; what is due waits until there is room.
+/// Only moving a due retry into the retry stream has to wait for free memory.
 #[test]
-fn r59_a_full_server_takes_dead_letters_and_retries_and_acknowledgements() {
+fn dead_letters_retries_and_acks_are_written_during_oom() {
     let server = server();
     let topic = "r59-oom";
     let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
@@ -89,14 +84,17 @@ fn r59_a_full_server_takes_dead_letters_and_retries_and_acknowledgements() {
     });
     let ids = publish_to(&streams, topic, 0, &["hopeless", "bad", "good"]);
     let consumer = builder.start().unwrap();
-    expect("all to be in its hands", || {
+    expect("all entries to become pending", || {
         pending(&server, &stream(topic, 0)) == 3
     });
     server
         .command(&["CONFIG", "SET", "maxmemory", "1"])
         .unwrap();
     let publisher = streams.publisher(topic).unwrap();
-    assert!(publisher.publish("k", "T", "x").is_err(), "it is full");
+    assert!(
+        publisher.publish("k", "T", "x").is_err(),
+        "the server should be out of memory"
+    );
     held.store(false, SeqCst);
     expect("nothing to be pending", || {
         pending(&server, &stream(topic, 0)) == 0
@@ -120,9 +118,9 @@ fn r59_a_full_server_takes_dead_letters_and_retries_and_acknowledgements() {
     drop(consumer);
 }
 
-/// Whether the script ran nobody knows whose answer is lost: what it wrote is not written twice.
+/// The client cannot know whether the script ran, so resending it must be idempotent.
 #[test]
-fn r59_a_successor_whose_answer_was_lost_is_there_once() {
+fn lost_reply_does_not_duplicate_retry_or_dead_letter() {
     for (attempts, topic) in [(0, "r59-unheard-letter"), (1, "r59-unheard-retry")] {
         let server = server();
         let relay = Arc::new(Relay::to(&server).unwrap());
@@ -144,13 +142,13 @@ fn r59_a_successor_whose_answer_was_lost_is_there_once() {
             }
         });
         let consumer = consumer.start().unwrap();
-        // the server knows the scripts when the answer of one is lost
+        // Cache the scripts first, so that the lost reply is not NOSCRIPT.
         let mut ids = publish_to(&direct, topic, 0, &["0"]);
         expect("the first dead letter", || {
             letters(&direct, topic).len() == 1
         });
         ids.extend(publish_to(&direct, topic, 0, &["1", "2"]));
-        expect("the last one to be handled", || {
+        expect("the last message to be processed", || {
             consumer.partitions()[0].handled == 1
         });
         expect("both dead letters", || letters(&direct, topic).len() == 2);
@@ -162,9 +160,9 @@ fn r59_a_successor_whose_answer_was_lost_is_there_once() {
     }
 }
 
-/// Two hundred messages that always fail are due all the time.
+/// 200 always-failing messages keep the retry lane busy.
 #[test]
-fn r60_retries_that_fail_delay_neither_a_good_one_nor_what_is_new() {
+fn failing_retries_do_not_delay_other_messages() {
     const PAUSE: Duration = ms(400);
     let server = server();
     let topic = "r60-many";
@@ -197,19 +195,19 @@ fn r60_retries_that_fail_delay_neither_a_good_one_nor_what_is_new() {
     for n in 0..100 {
         publish(format!("new {n}"));
     }
-    expect("what is new", || calls("new").len() == 100);
+    expect("the new messages", || calls("new").len() == 100);
     let took = begun.elapsed();
-    assert!(took < RESUMES, "what is new waited: {took:?}");
-    expect("the good one", || calls("good").len() == 2);
+    assert!(took < RESUMES, "new messages were delayed: {took:?}");
+    expect("the successful retry", || calls("good").len() == 2);
     let good = calls("good");
     let late = good[1].2.duration_since(good[0].2).saturating_sub(PAUSE);
     assert!(late < RESUMES, "{late:?} late");
     expect("dead letters", || letters(&streams, topic).len() == 200);
     nothing_is_left(&server, topic, 1);
 
-    // The pauses show in the times of the calls.
+    // Check the backoff between attempts.
     let bad = calls("bad");
-    assert_eq!(bad.len(), 800, "each four times");
+    assert_eq!(bad.len(), 800, "four attempts each");
     for n in 0..200 {
         let body = format!("bad {n}");
         let mut of: Vec<_> = bad.iter().filter(|(b, ..)| *b == body).collect();
@@ -217,7 +215,7 @@ fn r60_retries_that_fail_delay_neither_a_good_one_nor_what_is_new() {
         for (pair, pause) in of.windows(2).zip([PAUSE, PAUSE * 2, PAUSE * 2]) {
             assert_eq!(pair[1].1, pair[0].1 + 1, "{body}");
             let apart = pair[1].2.duration_since(pair[0].2);
-            // The server counts in whole milliseconds.
+            // Allow for the server's millisecond resolution.
             assert!(
                 apart + ms(2) >= pause,
                 "{body}: {apart:?} after {}",
@@ -227,9 +225,8 @@ fn r60_retries_that_fail_delay_neither_a_good_one_nor_what_is_new() {
     }
 }
 
-/// Given to somebody who died, claimed, failed and handed over again, a dead letter, replayed.
 #[test]
-fn r63_the_number_of_the_attempt_grows_whatever_becomes_of_a_message() {
+fn attempt_number_spans_claims_and_retries_until_replay() {
     let server = server();
     let topic = "r63-attempts";
     let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
@@ -240,7 +237,7 @@ fn r63_the_number_of_the_attempt_grows_whatever_becomes_of_a_message() {
     let builder = builder.claim_idle(ms(300)).claim_interval(ms(50));
     let consumer = builder.shared(move |m: &Message<'_>| {
         all.push((m.attempt(), m.id(), m.partition()));
-        // it is kept alive meanwhile, which counts as nothing
+        // Long enough for an idle time reset, which must not count as a delivery.
         thread::sleep(ms(400));
         Err("no such account".into())
     });
@@ -252,7 +249,7 @@ fn r63_the_number_of_the_attempt_grows_whatever_becomes_of_a_message() {
     assert_eq!((letter.attempts, letter.deliveries), (2, 4));
     assert_eq!((letter.first_id, letter.partition), (ids[0], 0));
 
-    // What is replayed begins anew.
+    // A replay restarts the count.
     let all = streams.admin().dead_letters(topic, "c");
     let replay = all.replay(letter.id, ReplayTo::ThisConsumer).unwrap();
     assert!(matches!(replay, Replay::Replayed(_)), "{replay:?}");
@@ -263,7 +260,7 @@ fn r63_the_number_of_the_attempt_grows_whatever_becomes_of_a_message() {
     assert_eq!(seen.all()[3..], [of(1), of(2), of(3)]);
     let again = &letters(&streams, topic)[1];
     assert_eq!((again.attempts, again.deliveries), (2, 3));
-    assert_eq!(again.first_id, ids[0], "it keeps its first id");
+    assert_eq!(again.first_id, ids[0], "the original ID is kept");
     let length = server.command(&["XLEN", &stream(topic, 0)]).unwrap();
-    assert_eq!(length, Reply::Int(1), "nobody else sees any of it");
+    assert_eq!(length, Reply::Int(1), "the topic stream is unchanged");
 }

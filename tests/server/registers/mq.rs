@@ -1,4 +1,4 @@
-//! MQ-01 to MQ-15. MQ-07 and MQ-08 are beside what they are about: pauses, and permits.
+//! Data integrity across retries, replays, lease releases and admin operations.
 
 use std::{collections::BTreeSet, thread, time::Duration};
 
@@ -11,7 +11,7 @@ use crate::{
 };
 
 #[test]
-fn mq_01_a_dead_letter_whose_replay_fails_is_never_silently_dropped() {
+fn failed_replay_keeps_dead_letter() {
     let server = server();
     let streams = open(&server.url(), "mq01", 1);
     let (seen, mended) = (Seen::default(), Switch::default());
@@ -29,7 +29,7 @@ fn mq_01_a_dead_letter_whose_replay_fails_is_never_silently_dropped() {
     assert_eq!(e.server_class(), Some(ServerClass::OutOfMemory), "{e}");
     ask(&server, &["CONFIG", "SET", "maxmemory", "0"]);
     assert_eq!(letters(&streams, "mq01", 1)[0].replayed, None);
-    // it fails again, and is a letter again
+    // The replayed message fails again and creates a second dead letter.
     let replayed = all.replay(first, ReplayTo::ThisConsumer).unwrap();
     assert!(matches!(replayed, Replay::Replayed(_)), "{replayed:?}");
     let both = letters(&streams, "mq01", 2);
@@ -43,7 +43,7 @@ fn mq_01_a_dead_letter_whose_replay_fails_is_never_silently_dropped() {
 }
 
 #[test]
-fn mq_02_a_retry_or_replay_makes_one_copy() {
+fn retry_or_replay_creates_one_copy() {
     let server = server();
     let streams = open(&server.url(), "mq02", 1);
     let seen = Seen::default();
@@ -64,7 +64,7 @@ fn mq_02_a_retry_or_replay_makes_one_copy() {
     assert_eq!(
         info.items()[at.unwrap() + 1].int(),
         Some(3),
-        "a copy for each"
+        "one entry per retry"
     );
     assert_eq!(length(&server, "mq02", 0), 2);
     let all = letters_of(&streams, "mq02");
@@ -80,7 +80,7 @@ fn mq_02_a_retry_or_replay_makes_one_copy() {
     assert_eq!(length(&server, "mq02", 0), 3);
 }
 
-/// The fields of an ownership hash that do not end by themselves.
+/// Returns the fields of an ownership hash that have no expiry.
 const ENDLESS: &str = "
 local endless = {}
 for _, f in ipairs(redis.call('HKEYS', KEYS[1])) do
@@ -92,7 +92,7 @@ end
 return endless";
 
 #[test]
-fn mq_03_a_claim_always_has_an_end_and_a_late_release_takes_no_other() {
+fn leases_always_expire_and_release_removes_only_own() {
     let server = server();
     let streams = open(&server.url(), "mq03", 4);
     let (hash, set) = ("re:o:{mq03}:c", "re:e:{mq03}:c");
@@ -103,7 +103,7 @@ fn mq_03_a_claim_always_has_an_end_and_a_late_release_takes_no_other() {
             let (mut looks, mut held) = (0, 0);
             while !over.load(SeqCst) {
                 let endless = ask(&server, &["EVAL", ENDLESS, "2", hash, set]);
-                assert_eq!(endless.items(), [], "while claims come and go");
+                assert_eq!(endless.items(), [], "every lease must have an expiry");
                 held += int(&server, &["HLEN", hash]);
                 looks += 1;
             }
@@ -128,14 +128,14 @@ fn mq_03_a_claim_always_has_an_end_and_a_late_release_takes_no_other() {
     ask(&server, &["HSET", hash, "1", successor]);
     consumer.stop();
     assert_eq!(ask(&server, &["HGET", hash, "1"]).text(), successor);
-    // long before they would end by themselves
-    expect("its own to be released", || {
+    // The wait is shorter than the lease TTL, so expiry cannot satisfy it.
+    expect("the consumer's own leases to be released", || {
         ["0", "2", "3"].map(|p| int(&server, &["HEXISTS", hash, p])) == [0; 3]
     });
 }
 
 #[test]
-fn mq_04_nothing_is_deleted_that_a_stopped_group_has_yet_to_finish() {
+fn ack_delete_waits_for_stopped_group() {
     let server = server();
     let streams = open(&server.url(), "mq04", 1);
     let (seen, late) = (Seen::default(), Seen::default());
@@ -151,7 +151,7 @@ fn mq_04_nothing_is_deleted_that_a_stopped_group_has_yet_to_finish() {
     publish(&streams, "mq04", 0..5);
     seen.wait_for(5);
     settled(&server, "mq04", 1);
-    thread::sleep(ms(2500)); // as two looks take
+    thread::sleep(ms(2500)); // Allow two deletion passes.
     assert_eq!(length(&server, "mq04", 0), 5);
     let other = other();
     assert_eq!(late.wait_for(5), seen.all());
@@ -162,7 +162,7 @@ fn mq_04_nothing_is_deleted_that_a_stopped_group_has_yet_to_finish() {
 }
 
 #[test]
-fn mq_05_whatever_is_written_lies_under_the_prefix_that_was_set() {
+fn all_keys_use_configured_prefix() {
     let server = server();
     let settings = settings(&server.url(), "mq05", 1).key_prefix("own:");
     let streams = Streams::open(settings).unwrap();
@@ -191,7 +191,7 @@ fn mq_05_whatever_is_written_lies_under_the_prefix_that_was_set() {
 }
 
 #[test]
-fn mq_06_what_is_no_message_is_one_dead_letter_whoever_held_it() {
+fn claimed_malformed_entry_is_dead_lettered_once() {
     let server = server();
     let streams = open(&server.url(), "mq06", 1);
     publish(&streams, "mq06", 0..1);
@@ -207,13 +207,13 @@ fn mq_06_what_is_no_message_is_one_dead_letter_whoever_held_it() {
     assert_eq!(letter.reason, Some(DeadLetterReason::Malformed));
     assert_eq!(letter.last_id.to_string(), junk);
     settled(&server, "mq06", 1);
-    thread::sleep(ms(400)); // as several searches take
+    thread::sleep(ms(400)); // Allow several claim scans.
     assert_eq!(letters(&streams, "mq06", 1).len(), 1);
     assert_eq!(bodies(&seen.all()), ["0"]);
 }
 
 #[test]
-fn mq_09_what_is_being_handled_is_nobody_elses_however_short_the_idle_time_is() {
+fn in_flight_entry_is_protected_without_claim_scan() {
     let server = server();
     let streams = open(&server.url(), "mq09", 1);
     for idle in [0, 1, 99] {
@@ -233,7 +233,7 @@ fn mq_09_what_is_being_handled_is_nobody_elses_however_short_the_idle_time_is() 
         let builder = builder.claim_interval(searches).shared(slow);
         (builder.start().unwrap(), streams)
     };
-    // who has it does not search, which would be a sign of life as well
+    // Disable the owner's claim scan, which would also reset the idle time.
     let first = join("a", Duration::from_hours(1));
     publish(&streams, "mq09", 0..1);
     seen.wait_for(1);
@@ -241,14 +241,18 @@ fn mq_09_what_is_being_handled_is_nobody_elses_however_short_the_idle_time_is() 
     settled(&server, "mq09", 1);
     second.0.drain(PATIENCE).unwrap();
     drop((first, second));
-    assert_eq!(seen.len(), 1, "though it took three times as long");
+    assert_eq!(
+        seen.len(),
+        1,
+        "no redelivery after three times the idle limit"
+    );
 }
 
-/// Whatever could break a text that is put together by hand.
+/// Characters that would break naive escaping.
 const CONTROL: &str = "\n\t\r\0\x01\x1f\"'\\{}[]:,\u{7f}\u{2028}";
 
 #[test]
-fn mq_10_headers_come_back_byte_for_byte_from_wherever_they_were_kept() {
+fn headers_survive_retry_dead_letter_and_replay() {
     let server = server();
     let streams = open(&server.url(), "mq10", 1);
     let (seen, mended) = (Seen::default(), Switch::default());
@@ -272,13 +276,13 @@ fn mq_10_headers_come_back_byte_for_byte_from_wherever_they_were_kept() {
     assert_eq!(letter.fields, calls[0].fields);
     assert!(
         letter.error.contains("no such account"),
-        "no panic: {letter}"
+        "the handler should not have panicked: {letter}"
     );
     assert_eq!(calls[0].fields, calls[1].fields);
     assert_eq!(letter.key(), Some(CONTROL.as_bytes()));
 }
 
-/// Up to where everything is finished, as it is written down of a group.
+/// Returns the group checkpoint's ID and raw value.
 fn mark(server: &PrivateServer, topic: &str) -> Option<(StreamId, String)> {
     let meta = format!("re:p:{{{topic}}}:c:meta");
     let text = ask(server, &["HGET", &meta, "0:group"]).text();
@@ -291,7 +295,7 @@ fn mark(server: &PrivateServer, topic: &str) -> Option<(StreamId, String)> {
 }
 
 #[test]
-fn mq_11_how_far_a_group_is_never_goes_back_whoever_writes_it_down() {
+fn group_checkpoint_never_moves_backwards() {
     let server = server();
     let seen = Seen::default();
     let pods = ["a", "b", "c", "d"].map(|pod| as_pod(&server, "mq11", 1, pod));
@@ -329,17 +333,20 @@ fn mq_11_how_far_a_group_is_never_goes_back_whoever_writes_it_down() {
             &["XREVRANGE", &stream("mq11", 0), "+", "-", "COUNT", "1"],
         );
         let newest = newest.items()[0].items()[0].text();
-        expect("the mark to be at the end", || {
+        expect("the checkpoint to reach the last entry", || {
             mark(&server, "mq11").is_some_and(|(_, text)| text == format!(" {newest}"))
         });
         over.store(true, SeqCst);
-        assert!(watching.join().unwrap() > 1, "it moved");
+        assert!(
+            watching.join().unwrap() > 1,
+            "the checkpoint should advance"
+        );
     });
     assert_eq!(seen.len(), 800);
 }
 
 #[test]
-fn mq_12_whoever_administers_looks_at_no_key_but_his_own() {
+fn admin_operations_do_not_scan_keyspace() {
     let server = server();
     let streams = open(&server.url(), "mq12", 2);
     for n in 0..50 {
@@ -373,11 +380,14 @@ fn mq_12_whoever_administers_looks_at_no_key_but_his_own() {
     for command in ["keys", "scan"] {
         assert_eq!(calls_of(&server, command), 0, "{command}");
     }
-    assert!(calls_of(&server, "xrange") > 0, "what is called is counted");
+    assert!(
+        calls_of(&server, "xrange") > 0,
+        "command statistics should be recorded"
+    );
 }
 
 #[test]
-fn mq_13_no_trim_and_no_deletion_reads_more_than_a_page() {
+fn trim_and_delete_use_bounded_reads() {
     let server = server();
     let layout = TopicSettings::default()
         .partitions(1)
@@ -422,7 +432,7 @@ fn mq_13_no_trim_and_no_deletion_reads_more_than_a_page() {
 }
 
 #[test]
-fn mq_14_what_is_absent_stays_absent_and_what_is_empty_empty() {
+fn empty_and_absent_body_stay_distinct() {
     let server = server();
     let streams = open(&server.url(), "mq14", 1);
     let seen = Seen::default();
@@ -449,7 +459,7 @@ fn mq_14_what_is_absent_stays_absent_and_what_is_empty_empty() {
         assert_eq!(body, [&(b"b".to_vec(), Vec::new())], "{call:?}");
         assert!(call.body.is_empty());
     }
-    // without a body it is no message, and becomes no message with an empty one
+    // A missing body is malformed and must not turn into an empty one.
     ask(&server, &["XADD", &stream("mq14", 0), "*", "t", "T"]);
     let letter = letters(&streams, "mq14", 1).remove(0);
     assert_eq!(
@@ -460,7 +470,7 @@ fn mq_14_what_is_absent_stays_absent_and_what_is_empty_empty() {
 }
 
 #[test]
-fn mq_15_whoever_ends_late_takes_no_claim_from_his_successor() {
+fn late_shutdown_does_not_release_new_owners_lease() {
     let server = server();
     let start = |pod: &str, seen: &Seen<Call>, slow: &Switch| {
         let streams = as_pod(&server, "mq15", 1, pod);
@@ -498,5 +508,5 @@ fn mq_15_whoever_ends_late_takes_no_claim_from_his_successor() {
     assert_eq!(bodies(&second.wait_for(2)), ["slow", "next"]);
     assert_eq!(first.len(), 1);
     successor.stop();
-    expect("the claim to be released", || claim() == Reply::Nil);
+    expect("the lease to be released", || claim() == Reply::Nil);
 }

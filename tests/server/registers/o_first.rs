@@ -1,4 +1,4 @@
-//! O-01 to O-10.
+//! Isolation between groups, dead letter replay, trimming and resets.
 
 use std::{collections::BTreeMap, thread};
 
@@ -7,14 +7,14 @@ use streamlane::*;
 use super::*;
 use crate::{publishing::length, queues::SHORT};
 
-/// A member of another group of the same topic.
+/// Returns a builder for a second group, `d`.
 fn other(streams: &Streams, topic: &str) -> ConsumerBuilder {
     let builder = streams.consumer(topic).name("d").block(SHORT);
     builder.delivery(Delivery::WorkQueue)
 }
 
 #[test]
-fn o_01_a_retry_is_the_matter_of_the_group_that_failed() {
+fn retries_are_not_visible_to_other_groups() {
     let server = server();
     let streams = open(&server.url(), "o01", 1);
     let (seen, others) = (Seen::default(), Seen::default());
@@ -31,13 +31,13 @@ fn o_01_a_retry_is_the_matter_of_the_group_that_failed() {
     assert!(others.all().iter().all(|call| call.attempt == 1));
 }
 
-/// Larger than what belongs into a stream.
+/// Returns a body of 100 kB.
 fn large(n: u32) -> String {
     format!("{n} ").repeat(50_000)
 }
 
 #[test]
-fn o_02_a_large_body_is_there_for_every_group_every_reset_and_every_replay() {
+fn large_body_reaches_every_group_and_replay() {
     let server = server();
     let streams = open(&server.url(), "o02", 1);
     other(&streams, "o02")
@@ -63,7 +63,7 @@ fn o_02_a_large_body_is_there_for_every_group_every_reset_and_every_replay() {
     let calls = late.wait_for(3);
     assert_eq!(bodies(&calls), [large(0), large(1), large(1)]);
     d.stop();
-    // and for one that begins at the beginning
+    // A new ordered consumer also receives all three.
     let again = Seen::default();
     let ordered = recording(streams.consumer("o02").name("e"), &again);
     ordered.start().unwrap().drain(PATIENCE).unwrap();
@@ -71,7 +71,7 @@ fn o_02_a_large_body_is_there_for_every_group_every_reset_and_every_replay() {
 }
 
 #[test]
-fn o_03_no_deletion_goes_past_what_is_pending_and_what_others_trim_is_told() {
+fn ack_delete_keeps_pending_entries_and_external_trim_is_reported() {
     let server = server();
     let streams = open(&server.url(), "o03", 1);
     publish(&streams, "o03", 0..3);
@@ -80,15 +80,15 @@ fn o_03_no_deletion_goes_past_what_is_pending_and_what_others_trim_is_told() {
     let ids = ask(&server, &["XRANGE", &key, "-", "+"]);
     let first = ids.items()[0].items()[0].text();
     ask(&server, &["XACK", &key, "c", &first]);
-    // another group deletes, with the second message in the hands of nobody who lives
+    // Group d deletes entries while the second one is pending for a dead member of group c.
     let seen = Seen::default();
     let deleting = other(&streams, "o03").ack_delete(AckDelete::AllGroups);
     let deleting = recording(deleting, &seen).start().unwrap();
     seen.wait_for(3);
-    expect("what all have finished to be deleted", || {
+    expect("the acknowledged entry to be deleted", || {
         length(&server, "o03", 0) == 2
     });
-    thread::sleep(ms(1500)); // as another look takes
+    thread::sleep(ms(1500)); // Allow another deletion pass.
     assert_eq!((length(&server, "o03", 0), pending(&server, &key)), (2, 2));
     deleting.stop();
     ask(&server, &["XTRIM", &key, "MAXLEN", "1"]);
@@ -97,15 +97,15 @@ fn o_03_no_deletion_goes_past_what_is_pending_and_what_others_trim_is_told() {
     let builder = builder.claim_interval(ms(50));
     let consumer = recording(builder, &seen).start().unwrap();
     assert_eq!(seen.wait_for(1), ["2"]);
-    expect("the loss to be told", || {
+    expect("the loss to be counted", || {
         consumer.partitions().iter().any(|p| p.lost == 1)
     });
-    assert!(!logged(&["ERROR", "o03", "LOST"]).is_empty());
+    assert!(!logged(&["ERROR", "o03", "event=pending_deleted"]).is_empty());
     settled(&server, "o03", 1);
 }
 
 #[test]
-fn o_04_the_bound_of_a_stream_is_exact_and_kept_by_the_append_itself() {
+fn exact_max_len_is_enforced_by_xadd() {
     let server = server();
     let layout = TopicSettings::default()
         .partitions(1)
@@ -120,17 +120,20 @@ fn o_04_the_bound_of_a_stream_is_exact_and_kept_by_the_append_itself() {
     }
     let calls = ["xadd", "xtrim", "xdel", "eval", "evalsha"].map(|c| calls_of(&server, c));
     assert_eq!((calls[0], calls[1], calls[2]), (200, 0, 0));
-    assert!(calls[3] + calls[4] < 10, "none for each message: {calls:?}");
+    assert!(
+        calls[3] + calls[4] < 10,
+        "no script call per message: {calls:?}"
+    );
 }
 
 #[test]
-fn o_05_what_is_written_of_progress_is_what_is_read_of_it() {
+fn position_and_group_checkpoint_round_trip() {
     let server = server();
     let streams = open(&server.url(), "o05", 1);
     let ids = publish_to(&streams, "o05", 0, &["0", "1", "2"]);
     let consumer = streams.consumer("o05").name("c").shared(|_| Ok(()));
     let consumer = consumer.start().unwrap();
-    expect("the end", || {
+    expect("the last message", || {
         consumer.position(0).is_some_and(|p| p.id == ids[2])
     });
     consumer.stop();
@@ -141,7 +144,7 @@ fn o_05_what_is_written_of_progress_is_what_is_read_of_it() {
         .preview()
         .unwrap();
     assert_eq!(preview.partitions[0].current, Some(ids[2]));
-    // and what a group is made again from is what was written of it
+    // A destroyed group is recreated from its checkpoint.
     let work = || {
         let seen = Seen::default();
         let builder = streams
@@ -153,7 +156,7 @@ fn o_05_what_is_written_of_progress_is_what_is_read_of_it() {
     let (consumer, seen) = work();
     seen.wait_for(3);
     let mark = || ask(&server, &["HGET", "re:p:{o05}:g:meta", "0:group"]).text();
-    expect("a mark", || mark() == format!(" {}", ids[2]));
+    expect("the checkpoint", || mark() == format!(" {}", ids[2]));
     consumer.stop();
     ask(&server, &["XGROUP", "DESTROY", &stream("o05", 0), "g"]);
     let (consumer, seen) = work();
@@ -163,7 +166,7 @@ fn o_05_what_is_written_of_progress_is_what_is_read_of_it() {
 }
 
 #[test]
-fn o_06_what_is_no_message_never_reaches_a_handler_wherever_it_lies() {
+fn malformed_entries_in_topic_or_retry_stream_skip_handler() {
     let server = server();
     let streams = open(&server.url(), "o06", 1);
     publish(&streams, "o06", 0..1);
@@ -175,7 +178,7 @@ fn o_06_what_is_no_message_never_reaches_a_handler_wherever_it_lies() {
     let all = letters_of(&streams, "o06");
     all.replay(letter.id, ReplayTo::ThisConsumer).unwrap();
     letters(&streams, "o06", 2);
-    // what a replay writes has every field in its place
+    // A replay preserves all fields.
     for call in seen.all() {
         assert_eq!((&*call.body, &call.fields), ("0", &letter.fields));
     }
@@ -199,7 +202,7 @@ fn o_06_what_is_no_message_never_reaches_a_handler_wherever_it_lies() {
 }
 
 #[test]
-fn o_07_a_replay_keeps_the_key_and_the_headers() {
+fn replay_keeps_key_and_headers() {
     let server = server();
     let streams = open(&server.url(), "o07", 1);
     let (seen, mended) = (Seen::default(), Switch::default());
@@ -256,7 +259,7 @@ fn o_07_a_replay_keeps_the_key_and_the_headers() {
 }
 
 #[test]
-fn o_08_a_replay_that_fails_leaves_nothing_behind() {
+fn failed_replay_writes_nothing() {
     let server = server();
     let streams = open(&server.url(), "o08", 1);
     let consumer = worker(&streams, "o08").retry(0);
@@ -294,13 +297,13 @@ fn o_08_a_replay_that_fails_leaves_nothing_behind() {
 }
 
 #[test]
-fn o_09_a_reset_says_what_it_did_to_each_partition_and_destroys_no_group() {
+fn reset_returns_targets_and_keeps_group() {
     let server = server();
     let streams = open(&server.url(), "o09", 2);
     let last = [0, 1].map(|p| *publish_to(&streams, "o09", p, &["a", "b"]).last().unwrap());
     let start = [(0, StreamId::MIN), (1, StreamId::MIN)];
     let end = [(0, last[0]), (1, last[1])];
-    // what tells a group from another of its name: its members
+    // This member would disappear if the group were recreated.
     ask(&server, &["XGROUP", "CREATE", &stream("o09", 1), "c", "0"]);
     ask(
         &server,
@@ -326,7 +329,7 @@ fn o_09_a_reset_says_what_it_did_to_each_partition_and_destroys_no_group() {
         };
         assert_eq!(handled(), 4);
         assert_eq!(reset(ResetTo::Start), start);
-        assert_eq!(handled(), 4, "all of them again");
+        assert_eq!(handled(), 4, "all messages are redelivered");
         assert_eq!(reset(ResetTo::Start), start);
         assert_eq!(reset(ResetTo::End), end);
         assert_eq!(handled(), 0);
@@ -337,7 +340,7 @@ fn o_09_a_reset_says_what_it_did_to_each_partition_and_destroys_no_group() {
 }
 
 #[test]
-fn o_10_ids_are_compared_as_numbers_and_ends_are_the_true_ones() {
+fn ids_are_compared_numerically() {
     let server = server();
     let key = stream("o10", 0);
     for id in ["9-9", "9-10", "10-9", "10-10", "100-0"] {

@@ -1,4 +1,4 @@
-//! O-11 to O-20.
+//! Queues with large pending lists, restarts, corrupt data and forged fields.
 
 use std::{thread, time::Duration};
 
@@ -11,7 +11,7 @@ use crate::{
 };
 
 #[test]
-fn o_11_what_is_abandoned_is_found_behind_any_number_that_is_not() {
+fn idle_entries_are_claimed_behind_1500_active_ones() {
     const BUSY: u16 = 1500;
     let server = server();
     let streams = open(&server.url(), "o11", 1);
@@ -53,17 +53,17 @@ fn o_11_what_is_abandoned_is_found_behind_any_number_that_is_not() {
     assert_eq!(
         pending(&server, &key),
         i64::from(BUSY),
-        "of whoever is at it"
+        "the active entries stay pending"
     );
     assert_eq!(seen.len(), 2);
 }
 
 #[test]
-fn o_12_what_was_stopped_and_started_again_has_one_set_of_threads() {
+fn restart_leaks_no_threads_or_connections() {
     let server = server();
     let streams = open(&server.url(), "o12", 2);
     let seen = Seen::default();
-    // the consumer's own: what serves the whole process comes when it likes, once
+    // Exclude process-wide connections, which open lazily.
     let connected = || {
         let all = ask(&server, &["CLIENT", "LIST"]).text();
         let of_consumer = |line: &&str| line.contains(":o12:") && !line.contains("streams-pub");
@@ -75,18 +75,15 @@ fn o_12_what_was_stopped_and_started_again_has_one_set_of_threads() {
         let consumer = recording(builder, &seen).start().unwrap();
         publish(&streams, "o12", 0..1);
         seen.wait_for(round + 1);
-        thread::sleep(ms(700)); // some connect only once there is something to do
+        thread::sleep(ms(700)); // Let lazy connections open.
         let (threads, connections) = (lane_threads("o12").0, connected());
         if round == 0 {
             first = (threads, connections);
         }
         assert!(threads >= 3, "two partitions and retries: {threads}");
         assert_eq!(threads, first.0, "round {round}");
-        assert!(
-            connections >= 3,
-            "one for each thread that reads: {connections}"
-        );
-        // one may come late
+        assert!(connections >= 3, "one per lane: {connections}");
+        // One connection may open late.
         assert!(connections <= first.1 + 1, "{connections}, first {first:?}");
         consumer.stop();
         expect("no thread to be left", || lane_threads("o12").0 == 0);
@@ -96,7 +93,7 @@ fn o_12_what_was_stopped_and_started_again_has_one_set_of_threads() {
 }
 
 #[test]
-fn o_13_a_late_instance_gets_its_share() {
+fn leased_queue_rebalances_on_join() {
     let server = server();
     let (first, second) = (Seen::default(), Seen::default());
     let join = |pod: &str, seen: &Seen<Call>| {
@@ -115,9 +112,11 @@ fn o_13_a_late_instance_gets_its_share() {
         )
     };
     let (a, streams) = join("a", &first);
-    expect("all for the first", || a.owned().len() == 4);
+    expect("the first member to own all partitions", || {
+        a.owned().len() == 4
+    });
     let (b, _streams) = join("b", &second);
-    expect("half for each", || {
+    expect("the rebalance", || {
         a.owned().len() == 2 && b.owned().len() == 2
     });
     for p in 0..4 {
@@ -131,7 +130,7 @@ fn o_13_a_late_instance_gets_its_share() {
 }
 
 #[test]
-fn o_14_no_read_waits_for_ever() {
+fn zero_block_time_is_rejected() {
     let server = server();
     let streams = open(&server.url(), "o14", 1);
     for delivery in [
@@ -150,7 +149,7 @@ fn o_14_no_read_waits_for_ever() {
 }
 
 #[test]
-fn o_15_a_bad_item_of_the_bucket_holds_no_other_up() {
+fn corrupt_retry_item_is_dead_lettered() {
     let server = server();
     let streams = open(&server.url(), "o15", 1);
     publish(&streams, "o15", 0..3);
@@ -182,7 +181,7 @@ fn o_15_a_bad_item_of_the_bucket_holds_no_other_up() {
 }
 
 #[test]
-fn o_16_what_was_given_out_too_often_is_a_dead_letter_without_another_call() {
+fn entry_over_max_deliveries_is_dead_lettered_without_delivery() {
     let server = server();
     let streams = open(&server.url(), "o16", 1);
     publish(&streams, "o16", 0..2);
@@ -203,7 +202,7 @@ fn o_16_what_was_given_out_too_often_is_a_dead_letter_without_another_call() {
 }
 
 #[test]
-fn o_17_no_header_keeps_a_message_from_being_finished() {
+fn reserved_looking_headers_do_not_affect_retries() {
     let server = server();
     let streams = open(&server.url(), "o17", 1);
     let publisher = streams.publisher("o17").unwrap();
@@ -256,7 +255,7 @@ fn o_17_no_header_keeps_a_message_from_being_finished() {
 }
 
 #[test]
-fn o_18_a_forged_reference_reads_and_deletes_nothing() {
+fn forged_reference_reads_and_deletes_nothing() {
     let server = server();
     let streams = open(&server.url(), "o18", 1);
     let length = "secret".len();
@@ -312,7 +311,7 @@ fn o_18_a_forged_reference_reads_and_deletes_nothing() {
 }
 
 #[test]
-fn o_19_what_is_deleted_is_ones_own_and_nothing_of_a_similar_name() {
+fn deletion_spares_similarly_named_keys() {
     let server = server();
     let streams = open(&server.url(), "o19", 1);
     let decoys = [
@@ -352,7 +351,7 @@ fn o_19_what_is_deleted_is_ones_own_and_nothing_of_a_similar_name() {
 }
 
 #[test]
-fn o_20_a_topic_that_many_make_and_enlarge_at_once_never_shrinks() {
+fn concurrent_creation_never_lowers_partition_count() {
     let server = server();
     let over = AtomicBool::new(false);
     let recorded = || {
@@ -383,8 +382,11 @@ fn o_20_a_topic_that_many_make_and_enlarge_at_once_never_shrinks() {
             .into_iter()
             .map(|m| m.join().unwrap())
             .collect();
-        assert!(results[7].is_ok(), "the largest: {results:?}");
-        // who comes later with fewer is refused
+        assert!(
+            results[7].is_ok(),
+            "the largest count should succeed: {results:?}"
+        );
+        // A later request for fewer partitions is rejected.
         assert!(results.iter().all(|r| {
             r.as_ref()
                 .err()

@@ -1,4 +1,4 @@
-//! O-21 to O-36.
+//! Delivery guarantees of queues: ordering, message identity, lost replies and resource bounds.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +18,7 @@ use crate::{
 };
 
 #[test]
-fn o_21_a_group_that_is_gone_or_yet_to_come_is_not_taken_for_one_that_has_finished() {
+fn ack_delete_waits_for_registered_group_that_is_missing() {
     let server = server();
     let late = Seen::default();
     let other = |streams: &Streams| {
@@ -29,7 +29,7 @@ fn o_21_a_group_that_is_gone_or_yet_to_come_is_not_taken_for_one_that_has_finish
     let before = open(&server.url(), "o21", 1);
     publish(&before, "o21", 0..3);
     other(&before).drain(PATIENCE).unwrap();
-    // it is stopped, what the server knew of it is lost, and the topic grows
+    // Destroy the stopped group and add a partition.
     ask(&server, &["XGROUP", "DESTROY", &stream("o21", 0), "d"]);
     let streams = open(&server.url(), "o21", 2);
     publish_to(&streams, "o21", 0, &["3", "4"]);
@@ -39,7 +39,7 @@ fn o_21_a_group_that_is_gone_or_yet_to_come_is_not_taken_for_one_that_has_finish
     let deleting = recording(builder, &seen).start().unwrap();
     seen.wait_for(6);
     settled(&server, "o21", 2);
-    thread::sleep(ms(2500)); // as two looks take
+    thread::sleep(ms(2500)); // Allow two deletion passes.
     let lengths = || [0, 1].map(|p| length(&server, "o21", p));
     assert_eq!(lengths(), [5, 1]);
     other(&streams).drain(PATIENCE).unwrap();
@@ -55,7 +55,7 @@ fn o_21_a_group_that_is_gone_or_yet_to_come_is_not_taken_for_one_that_has_finish
 }
 
 #[test]
-fn o_22_a_message_costs_the_server_one_command() {
+fn publish_uses_one_command_per_message() {
     const N: u32 = 1000;
     let server = server();
     let streams = open(&server.url(), "o22", 4);
@@ -76,7 +76,7 @@ fn o_22_a_message_costs_the_server_one_command() {
 }
 
 #[test]
-fn o_23_names_of_whatever_kind_never_meet_in_one_key() {
+fn topic_and_consumer_names_never_collide_in_keys() {
     let topics = [
         "t", "lock:t", "item:t", "t:0", "r:t", "t:c", "c", "t:meta", "state:t", "once:t",
     ];
@@ -100,7 +100,7 @@ fn o_23_names_of_whatever_kind_never_meet_in_one_key() {
         let e = recording(builder, &Seen::default()).start().unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Config, "{topic} {consumer}: {e}");
     }
-    // Each message fails until it is a dead letter, and another is put off.
+    // Create retry, dead letter and delay keys for every topic.
     let names = ["c", "c:c", "t"];
     let all: Vec<(&str, &str)> = topics
         .iter()
@@ -131,14 +131,14 @@ fn o_23_names_of_whatever_kind_never_meet_in_one_key() {
     }
     for ((topic, name), (consumer, seen)) in all.iter().zip(consumers) {
         let of = streams.admin().dead_letters(*topic, *name);
-        expect("its dead letter", || of.count().unwrap() == 1);
+        expect("the dead letter", || of.count().unwrap() == 1);
         let letter = of.page(None, 2).unwrap().letters.remove(0);
         assert_eq!(letter.body(), Some(topic.as_bytes()), "{topic} {name}");
         assert!(letter.error.contains("no such account"), "{letter}");
         consumer.stop();
         assert_eq!(bodies(&seen.all()), [*topic, *topic], "{name}");
     }
-    // and by the braces every key is one topic's, but for the list of all of them
+    // Every key except the topic registry has a topic's hash tag.
     let keys = ask(&server, &["KEYS", "*"]);
     let mut of: BTreeMap<&str, u32> = BTreeMap::new();
     let all = keys.items().iter().map(streamlane::testing::Reply::text);
@@ -154,7 +154,7 @@ fn o_23_names_of_whatever_kind_never_meet_in_one_key() {
 }
 
 #[test]
-fn o_24_a_message_keeps_its_id_and_its_time_through_retry_and_replay() {
+fn retry_and_replay_keep_id_and_timestamp() {
     let server = server();
     let streams = open(&server.url(), "o24", 1);
     let times = Seen::default();
@@ -180,7 +180,7 @@ fn o_24_a_message_keeps_its_id_and_its_time_through_retry_and_replay() {
 }
 
 #[test]
-fn o_25_processes_of_one_name_are_told_apart() {
+fn restarts_of_one_pod_get_distinct_member_names() {
     let server = server();
     let key = stream("o25", 0);
     let mut known = BTreeSet::new();
@@ -196,7 +196,7 @@ fn o_25_processes_of_one_name_are_told_apart() {
         known.extend(members.items().iter().map(|m| m.items()[1].text()));
         let claim = ask(&server, &["HGET", "re:o:{o25}:e", "0"]).text();
         known.insert(claim.split('|').nth(1).unwrap().to_owned());
-        // what they are called differs from one start to the next, and each says who it is
+        // Each name is the pod name plus a new epoch.
         assert!(
             known.iter().all(|name| name.starts_with("pod#")),
             "{known:?}"
@@ -208,7 +208,7 @@ fn o_25_processes_of_one_name_are_told_apart() {
 }
 
 #[test]
-fn o_26_a_member_that_is_cut_off_begins_nothing_and_its_results_do_not_count() {
+fn disconnected_member_is_cancelled_and_fenced() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let join = |url: &str, pod: &str, seen: &Seen<String>| {
@@ -222,7 +222,7 @@ fn o_26_a_member_that_is_cut_off_begins_nothing_and_its_results_do_not_count() {
             calls.push(body.clone());
             if body == "slow" && calls.len() == 1 {
                 let told = testing::eventually(PATIENCE, || m.is_cancelled());
-                calls.push(format!("told: {told}"));
+                calls.push(format!("cancelled: {told}"));
             }
             Ok(())
         });
@@ -238,7 +238,7 @@ fn o_26_a_member_that_is_cut_off_begins_nothing_and_its_results_do_not_count() {
     relay.fault(Way::Replies, Fault::BlackHole);
     second.push("not the first".into());
     let (b, _others) = join(&server.url(), "b", &second);
-    assert_eq!(first.wait_for(2), ["slow", "told: true"]);
+    assert_eq!(first.wait_for(2), ["slow", "cancelled: true"]);
     publish_to(&publisher, "o26", 0, &["1", "2", "3"]);
     let mut its = second.wait_for(5);
     its.sort();
@@ -248,12 +248,12 @@ fn o_26_a_member_that_is_cut_off_begins_nothing_and_its_results_do_not_count() {
     settled(&server, "o26", 1);
     b.stop();
     publish_to(&publisher, "o26", 0, &["4"]);
-    assert_eq!(first.wait_for(3), ["slow", "told: true", "4"]);
+    assert_eq!(first.wait_for(3), ["slow", "cancelled: true", "4"]);
     settled(&server, "o26", 1);
 }
 
 #[test]
-fn o_27_what_may_have_been_stored_is_not_sent_again() {
+fn publish_with_unknown_outcome_is_not_resent() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let streams = open_with_timeout(&relay.url(), "o27", ms(500));
@@ -265,7 +265,7 @@ fn o_27_what_may_have_been_stored_is_not_sent_again() {
     relay.heal();
     publisher.publish("k", "T", "2").unwrap();
     assert_eq!(length(&server, "o27", 0), 3);
-    // and with an id of its own it may be
+    // Resending is safe with a dedupe ID.
     let again = || {
         publisher
             .message("T", "3")
@@ -282,7 +282,7 @@ fn o_27_what_may_have_been_stored_is_not_sent_again() {
 }
 
 #[test]
-fn o_28_every_partition_that_is_owned_is_read_however_few_calls_may_run() {
+fn low_max_in_flight_starves_no_partition() {
     let server = server();
     let streams = open(&server.url(), "o28", 24);
     for delivery in [Delivery::WorkQueue, Delivery::LeasedQueue] {
@@ -325,7 +325,7 @@ fn o_28_every_partition_that_is_owned_is_read_however_few_calls_may_run() {
 }
 
 #[test]
-fn o_29_looking_at_dead_letters_changes_nothing_about_them() {
+fn reading_dead_letters_does_not_modify_them() {
     let server = server();
     let streams = open(&server.url(), "o29", 1);
     publish(&streams, "o29", 0..3);
@@ -340,7 +340,7 @@ fn o_29_looking_at_dead_letters_changes_nothing_about_them() {
         assert_eq!(all.page(Some(first[1].id), 1).unwrap().letters, first[1..2]);
         assert_eq!(all.show(first[2].id).unwrap().as_ref(), Some(&first[2]));
     }
-    // not even when one of them cannot be read
+    // This also holds if one of them is corrupt.
     ask(&server, &["XADD", "re:d:{o29}:c", "*", "no", "letter"]);
     let before_junk = stored();
     all.page(None, 100).unwrap_err();
@@ -350,7 +350,7 @@ fn o_29_looking_at_dead_letters_changes_nothing_about_them() {
 }
 
 #[test]
-fn o_30_what_was_given_out_and_never_arrived_comes_before_what_is_new() {
+fn entries_of_lost_reply_precede_new_ones() {
     let server = server();
     for delivery in [Delivery::WorkQueue, Delivery::LeasedQueue] {
         let topic = format!("o30-{delivery:?}");
@@ -364,11 +364,11 @@ fn o_30_what_was_given_out_and_never_arrived_comes_before_what_is_new() {
         let publisher = open(&server.url(), &topic, 1);
         relay.fault_existing(Way::Replies, Fault::Swallow);
         publish_to(&publisher, &topic, 0, &["0", "1", "2"]);
-        expect("it to be given out", || {
+        expect("an entry to become pending", || {
             pending(&server, &stream(&topic, 0)) > 0
         });
         publish_to(&publisher, &topic, 0, &["3", "4", "5", "6", "7", "8", "9"]);
-        // long before anything is claimed for being idle
+        // The wait is far shorter than the claim idle time.
         let all: Vec<String> = (0..10).map(|n| n.to_string()).collect();
         assert_eq!(seen.wait_for(10), all, "{topic}");
         settled(&server, &topic, 1);
@@ -377,7 +377,7 @@ fn o_30_what_was_given_out_and_never_arrived_comes_before_what_is_new() {
 }
 
 #[test]
-fn o_31_a_new_group_is_given_the_backlog_in_its_order() {
+fn new_group_receives_backlog_in_order() {
     let server = server();
     let streams = open(&server.url(), "o31", 1);
     publish(&streams, "o31", 0..12);
@@ -397,7 +397,7 @@ fn o_31_a_new_group_is_given_the_backlog_in_its_order() {
 }
 
 #[test]
-fn o_32_a_retry_makes_no_entry_larger_than_the_message_was() {
+fn retry_adds_bounded_size_overhead() {
     let server = server();
     let streams = open(&server.url(), "o32", 1);
     let body = "x".repeat(200_000);
@@ -428,7 +428,7 @@ fn o_32_a_retry_makes_no_entry_larger_than_the_message_was() {
 }
 
 #[test]
-fn o_33_no_key_and_an_empty_key_stay_two_things() {
+fn empty_and_absent_key_stay_distinct() {
     let server = server();
     let streams = open(&server.url(), "o33", 1);
     let (seen, mended) = (Seen::default(), Switch::default());
@@ -437,7 +437,7 @@ fn o_33_no_key_and_an_empty_key_stay_two_things() {
     let handle = noting(&seen, move |_| !broken.is_on());
     let _consumer = builder.shared(handle).start().unwrap();
     let publisher = streams.publisher("o33").unwrap();
-    // ours always have a key, if only an empty one; those of others need not
+    // This library always writes the key field; other publishers may omit it.
     publisher.message("T", "empty").publish().unwrap();
     let later = publisher.message("T", "empty").key("");
     later.deliver_after(TICK).publish().unwrap();
@@ -466,7 +466,7 @@ fn o_33_no_key_and_an_empty_key_stay_two_things() {
 }
 
 #[test]
-fn o_34_no_retry_and_no_delay_makes_a_stream_longer_than_it_may_be() {
+fn retries_and_delays_respect_max_len() {
     let server = server();
     let layout = TopicSettings::default()
         .partitions(1)
@@ -491,15 +491,19 @@ fn o_34_no_retry_and_no_delay_makes_a_stream_longer_than_it_may_be() {
             .unwrap();
     }
     let all = letters_of(&streams, "o34");
-    expect("all that were delayed", || all.count().unwrap() == 20);
+    expect("the delayed messages to be dead-lettered", || {
+        all.count().unwrap() == 20
+    });
     all.replay_all(ReplayTo::ThisConsumer, 1000).unwrap();
-    expect("all that were replayed", || all.count().unwrap() == 40);
+    expect("the replayed messages to be dead-lettered", || {
+        all.count().unwrap() == 40
+    });
     settled(&server, "o34", 1);
     assert_eq!(length(&server, "o34", 0), 10);
 }
 
 #[test]
-fn o_35_when_a_message_is_due_is_decided_by_the_servers_clock() {
+fn retry_due_time_uses_server_clock() {
     let server = server();
     let streams = open(&server.url(), "o35", 1);
     let clock = || {
@@ -523,7 +527,7 @@ fn o_35_when_a_message_is_due_is_decided_by_the_servers_clock() {
             &["ZRANGE", "re:r:{o35}:c", "0", "-1", "WITHSCORES"],
         )
     };
-    expect("it to be put aside", || due().items().len() == 2);
+    expect("the retry to be scheduled", || due().items().len() == 2);
     let after = clock();
     let (item, at) = (due().items()[0].text(), due().items()[1].text());
     let at: i64 = at.parse().unwrap();
@@ -531,7 +535,7 @@ fn o_35_when_a_message_is_due_is_decided_by_the_servers_clock() {
         (before + 3_600_000..=after + 3_600_000).contains(&at),
         "{before} {at} {after}"
     );
-    // It is not ours to say that it is due: a little later by the server's clock it is.
+    // The stored score alone determines when the retry is due.
     thread::sleep(ms(300));
     assert_eq!(seen.len(), 1);
     let soon = (clock() + 200).to_string();
@@ -542,7 +546,7 @@ fn o_35_when_a_message_is_due_is_decided_by_the_servers_clock() {
 }
 
 #[test]
-fn o_36_a_failed_message_has_one_successor_whatever_answer_is_lost() {
+fn lost_reply_creates_one_retry_or_dead_letter() {
     let server = server();
     for (topic, attempts, expected) in [("o36-once", 0, 1), ("o36-again", 1, 2)] {
         let relay = Arc::new(Relay::to(&server).unwrap());
@@ -553,7 +557,7 @@ fn o_36_a_failed_message_has_one_successor_whatever_answer_is_lost() {
         let builder = worker(&streams, topic).read_slack(ms(300)).retry(attempts);
         let handle = noting(&seen, move |m| {
             if m.body() == b"1" && m.attempt() == 1 {
-                // the server knows the script by now
+                // Message 0 has already cached the script.
                 fault.fault_existing(Way::Replies, Fault::Swallow);
             }
             true
@@ -564,7 +568,10 @@ fn o_36_a_failed_message_has_one_successor_whatever_answer_is_lost() {
         let dead = letters(&direct, topic, 3);
         settled(&server, topic, 1);
         let connects = consumer.partitions().iter().map(|p| p.connects).max();
-        assert!(connects > Some(1), "{topic}: an answer was lost");
+        assert!(
+            connects > Some(1),
+            "{topic}: the lost reply should force a reconnect"
+        );
         for body in ["0", "1", "2"] {
             let of = dead
                 .iter()

@@ -1,4 +1,4 @@
-//! X-14 has nothing here that it could be about.
+//! Acknowledgement ordering, retry counts and group creation.
 
 use std::thread;
 
@@ -8,7 +8,7 @@ use super::*;
 use crate::publishing::length;
 
 #[test]
-fn x_01_a_field_that_a_message_has_not_is_missing_wherever_it_is_kept() {
+fn absent_fields_stay_absent_in_retries_and_dead_letters() {
     let server = server();
     let streams = open(&server.url(), "x01", 1);
     let seen = Seen::default();
@@ -29,13 +29,13 @@ fn x_01_a_field_that_a_message_has_not_is_missing_wherever_it_is_kept() {
     }
 }
 
-/// What stands where a key of ours should be keeps what is to be written there from being written.
+/// Stores a string at `key` so that writes fail with `WRONGTYPE`.
 fn in_the_way(server: &PrivateServer, key: &str) {
     ask(server, &["SET", key, "in the way"]);
 }
 
 #[test]
-fn x_02_nothing_is_acknowledged_before_its_next_attempt_is_stored() {
+fn entry_stays_pending_until_retry_is_stored() {
     let server = server();
     let streams = open(&server.url(), "x02", 1);
     in_the_way(&server, "re:r:{x02}:c");
@@ -45,7 +45,7 @@ fn x_02_nothing_is_acknowledged_before_its_next_attempt_is_stored() {
     let _consumer = builder.shared(handle).start().unwrap();
     publish(&streams, "x02", 0..1);
     seen.wait_for(1);
-    // the first thing that a refused attempt to store it does
+    // The script writes this key before it fails.
     expect("an attempt", || exists(&server, "re:ri:{x02}:c"));
     assert_eq!((seen.len(), pending(&server, &stream("x02", 0))), (1, 1));
     ask(&server, &["DEL", "re:r:{x02}:c"]);
@@ -56,7 +56,7 @@ fn x_02_nothing_is_acknowledged_before_its_next_attempt_is_stored() {
 }
 
 #[test]
-fn x_03_nothing_is_acknowledged_before_its_dead_letter_is_stored() {
+fn entry_stays_pending_until_dead_letter_is_stored() {
     let server = server();
     let streams = open(&server.url(), "x03", 1);
     in_the_way(&server, "re:d:{x03}:c");
@@ -64,7 +64,7 @@ fn x_03_nothing_is_acknowledged_before_its_dead_letter_is_stored() {
     let builder = worker(&streams, "x03").retry(0);
     let _consumer = builder.shared(noting(&seen, |_| true)).start().unwrap();
     publish(&streams, "x03", 0..1);
-    expect("the refusal to be told", || {
+    expect("the error to be logged", || {
         !warned("re:d:{x03}:c").is_empty()
     });
     assert_eq!(pending(&server, &stream("x03", 0)), 1);
@@ -75,7 +75,7 @@ fn x_03_nothing_is_acknowledged_before_its_dead_letter_is_stored() {
 }
 
 #[test]
-fn x_04_a_dead_letter_knows_its_partition_and_is_replayed_there() {
+fn dead_letter_is_replayed_to_original_partition() {
     let server = server();
     let streams = open(&server.url(), "x04", 3);
     let seen = Seen::default();
@@ -94,7 +94,7 @@ fn x_04_a_dead_letter_knows_its_partition_and_is_replayed_there() {
 }
 
 #[test]
-fn x_05_a_body_is_the_same_at_every_attempt() {
+fn body_is_unchanged_across_retries() {
     let server = server();
     let streams = open(&server.url(), "x05", 1);
     let texts = [
@@ -125,7 +125,7 @@ fn x_05_a_body_is_the_same_at_every_attempt() {
 }
 
 #[test]
-fn x_06_a_message_is_tried_as_often_as_was_set_and_no_more() {
+fn retry_count_matches_setting() {
     let server = server();
     for attempts in [0, 1, 4] {
         let topic = format!("x06-{attempts}");
@@ -146,7 +146,7 @@ fn x_06_a_message_is_tried_as_often_as_was_set_and_no_more() {
     }
 }
 
-/// What `XINFO GROUPS` says of group `c`.
+/// Returns the `last-delivered-id` of group `c`.
 fn last_delivered(server: &PrivateServer, key: &str) -> Option<String> {
     let groups = server.command(&["XINFO", "GROUPS", key]).ok()?;
     groups.items().iter().find_map(|group| {
@@ -162,7 +162,7 @@ fn last_delivered(server: &PrivateServer, key: &str) -> Option<String> {
 }
 
 #[test]
-fn x_07_groups_are_there_before_the_first_message_and_begin_at_the_beginning() {
+fn start_creates_groups_at_beginning_of_stream() {
     let server = server();
     let streams = open(&server.url(), "x07", 2);
     let seen = Seen::default();
@@ -180,7 +180,7 @@ fn x_07_groups_are_there_before_the_first_message_and_begin_at_the_beginning() {
 }
 
 #[test]
-fn x_08_how_often_a_message_was_given_out_is_what_the_server_counted() {
+fn delivery_count_comes_from_server() {
     let server = server();
     let streams = open(&server.url(), "x08", 1);
     publish(&streams, "x08", 0..1);
@@ -198,13 +198,13 @@ fn x_08_how_often_a_message_was_given_out_is_what_the_server_counted() {
 }
 
 #[test]
-fn x_09_lost_metadata_leaves_a_topic_its_partitions() {
+fn partition_count_survives_lost_metadata() {
     let server = server();
     let streams = open(&server.url(), "x09", 3);
     publish_to(&streams, "x09", 0, &["0"]);
     publish_to(&streams, "x09", 2, &["2"]);
     ask(&server, &["DEL", "re:m:{x09}"]);
-    // one that has no opinion of its own
+    // This client has no configured partition count.
     let settings = Settings::default().connection_string(server.url());
     let follower = Streams::open(settings).unwrap();
     let seen = Seen::default();
@@ -219,7 +219,7 @@ fn x_09_lost_metadata_leaves_a_topic_its_partitions() {
 }
 
 #[test]
-fn x_10_a_drain_waits_for_what_a_read_is_about_to_bring() {
+fn drain_waits_for_read_in_progress() {
     let server = server();
     let streams = open(&server.url(), "x10", 2);
     for round in 0..20 {
@@ -227,7 +227,7 @@ fn x_10_a_drain_waits_for_what_a_read_is_about_to_bring() {
         let builder = worker(&streams, "x10").block(ms(300));
         let consumer = recording(builder, &seen).start().unwrap();
         if round % 2 == 0 {
-            running(&consumer); // else while it is yet to begin
+            running(&consumer); // Odd rounds drain during startup.
         }
         publish_to(&streams, "x10", 0, &["0", "1"]);
         publish_to(&streams, "x10", 1, &["2"]);
@@ -238,7 +238,7 @@ fn x_10_a_drain_waits_for_what_a_read_is_about_to_bring() {
 }
 
 #[test]
-fn x_11_an_acknowledgement_that_is_refused_is_told_and_made_later() {
+fn rejected_xack_is_logged_and_retried() {
     let server = server();
     let streams = open(&server.url(), "x11", 1);
     let seen = Seen::default();
@@ -249,18 +249,24 @@ fn x_11_an_acknowledgement_that_is_refused_is_told_and_made_later() {
     ask(&server, &["ACL", "SETUSER", "default", "-xack"]);
     publish_to(&streams, "x11", 0, &["1"]);
     seen.wait_for(2);
-    expect("the refusal to be told", || {
-        warned("x11[0]/c").iter().any(|line| line.contains("xack"))
+    expect("the error to be logged", || {
+        warned("topic=x11 partition=0 consumer=c")
+            .iter()
+            .any(|line| line.contains("xack"))
     });
     assert_eq!(pending(&server, &stream("x11", 0)), 1);
     ask(&server, &["ACL", "SETUSER", "default", "+xack"]);
     settled(&server, "x11", 1);
     publish_to(&streams, "x11", 0, &["2"]);
-    assert_eq!(seen.wait_for(3), ["0", "1", "2"], "each once");
+    assert_eq!(
+        seen.wait_for(3),
+        ["0", "1", "2"],
+        "each message is processed once"
+    );
 }
 
 #[test]
-fn x_12_a_stream_that_is_not_there_is_made_with_its_group() {
+fn deleted_stream_is_recreated_with_group() {
     let server = server();
     let streams = open(&server.url(), "x12", 1);
     let seen = Seen::default();
@@ -269,17 +275,17 @@ fn x_12_a_stream_that_is_not_there_is_made_with_its_group() {
     publish_to(&streams, "x12", 0, &["0"]);
     seen.wait_for(1);
     ask(&server, &["DEL", &stream("x12", 0)]);
-    expect("the group to be back", || {
+    expect("the group to be recreated", || {
         last_delivered(&server, &stream("x12", 0)).is_some()
     });
     publish_to(&streams, "x12", 0, &["1", "2"]);
     assert_eq!(seen.wait_for(3), ["0", "1", "2"]);
-    assert!(!logged(&["ERROR", "x12", "was LOST"]).is_empty());
+    assert!(!logged(&["ERROR", "x12", "event=group_lost"]).is_empty());
     settled(&server, "x12", 1);
 }
 
 #[test]
-fn x_13_any_bytes_go_through_the_buckets() {
+fn binary_fields_survive_delay_and_retry_queues() {
     let server = server();
     let streams = open(&server.url(), "x13", 1);
     let all: Vec<u8> = (0..=255).collect();

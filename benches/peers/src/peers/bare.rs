@@ -1,4 +1,4 @@
-//! The bare socket: what the server and the kernel cost, and next to nothing else.
+//! The bare-socket baseline, which measures almost only server and kernel time.
 
 use super::Peer;
 use crate::{
@@ -8,15 +8,15 @@ use crate::{
     site::Site,
 };
 
-/// The most that one read asks for, as streamlane does it: more is slower.
+/// The same read size limit as streamlane. Larger reads are slower.
 const BATCH_BYTES: usize = 256 * 1024;
-/// In front of each body and behind the last.
+/// Approximate protocol overhead per entry, in bytes.
 const FRAMING: usize = 100;
 
 struct Bare {
     wire: Wire,
     site: Site,
-    /// To run the handler while the next batch is under way, when all of this one is there.
+    /// Whether to request the next batch before handling the current one.
     ahead: bool,
     one: Vec<u8>,
     many: Vec<u8>,

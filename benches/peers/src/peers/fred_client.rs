@@ -1,4 +1,4 @@
-//! fred, on a tokio runtime of its own: of one thread, which is the fastest for one caller.
+//! The `fred` client on a current-thread Tokio runtime, which is fastest for a single caller.
 
 use fred::{
     clients::Client,
@@ -33,7 +33,7 @@ pub(super) fn open(site: &Site) -> Outcome<Box<dyn Peer>> {
     }))
 }
 
-/// Adds an entry, over the connection or to a pipeline.
+/// Sends `XADD` through a client or a pipeline.
 async fn xadd<R: FromValue>(
     to: &impl StreamsInterface,
     key: &str,

@@ -1,4 +1,4 @@
-//! hiredis, through its C functions: commands without format strings, which is its fastest way.
+//! The hiredis C client, using its argv API because that is faster than format strings.
 
 use std::{
     ffi::{CString, c_char, c_int, c_longlong, c_void},
@@ -13,7 +13,7 @@ use crate::{
     site::{Address, Site},
 };
 
-/// `redisReply`, of hiredis.h.
+/// Mirrors `redisReply` in hiredis.h.
 #[repr(C)]
 struct Reply {
     kind: c_int,
@@ -47,38 +47,39 @@ unsafe extern "C" {
     fn redisFree(context: *mut c_void);
 }
 
-/// A connection: a valid `redisContext` that belongs to this value alone.
+/// A valid, uniquely owned `redisContext`.
 struct Context(NonNull<c_void>);
 
-// SAFETY: hiredis keeps all it knows of a connection in its context and ties none of it to a thread.
+// SAFETY: hiredis keeps all connection state in the context, which has no thread affinity.
 unsafe impl Send for Context {}
 
 impl Context {
     fn open(address: &Address) -> Outcome<Self> {
         let context = match address {
             Address::Tcp(port) => {
-                // SAFETY: the text ends in a zero.
+                // SAFETY: the string is NUL-terminated.
                 unsafe { redisConnect(c"127.0.0.1".as_ptr(), (*port).into()) }
             }
             Address::Unix(path) => {
                 let path = CString::new(path.as_os_str().as_encoded_bytes())?;
-                // SAFETY: the text ends in a zero and is copied by the call.
+                // SAFETY: the string is NUL-terminated, and hiredis copies it.
                 unsafe { redisConnectUnix(path.as_ptr()) }
             }
         };
-        let mut context = Self(NonNull::new(context).ok_or("hiredis has no memory")?);
-        // tells whether it is connected
+        let mut context =
+            Self(NonNull::new(context).ok_or("hiredis failed to allocate a context")?);
+        // Verify that the connection succeeded.
         context.append([b"PING"])?;
         context.reply()?;
         Ok(context)
     }
 
-    /// Makes a command part of what is sent before the next reply is awaited.
+    /// Queues a command. It is sent by the next call to `reply`.
     fn append<const N: usize>(&mut self, args: [&[u8]; N]) -> Outcome<()> {
         let (pointers, lengths) = (args.map(<[u8]>::as_ptr), args.map(<[u8]>::len));
         let count = c_int::try_from(N)?;
-        // SAFETY: the context is valid; both arrays have N elements, each pointer as many bytes as the
-        // length says, and all of it is copied by the call.
+        // SAFETY: the context is valid, both arrays have N elements, and each pointer is valid for
+        // its length. hiredis copies the data.
         let done = unsafe {
             redisAppendCommandArgv(self.0.as_ptr(), count, pointers.as_ptr(), lengths.as_ptr())
         };
@@ -89,10 +90,10 @@ impl Context {
         }
     }
 
-    /// Sends what was queued, and waits for the reply to the oldest command without one.
+    /// Flushes the queued commands and waits for the next reply.
     fn reply(&mut self) -> Outcome<Owned> {
         let mut reply = ptr::null_mut();
-        // SAFETY: the context is valid, and there is room for the one pointer that is written.
+        // SAFETY: the context is valid, and `reply` is a valid out-pointer.
         let done = unsafe { redisGetReply(self.0.as_ptr(), &raw mut reply) };
         match NonNull::new(reply).map(Owned) {
             Some(reply) if done == OK => {
@@ -109,45 +110,45 @@ impl Context {
 
 impl Drop for Context {
     fn drop(&mut self) {
-        // SAFETY: it is valid, and used no more.
+        // SAFETY: the context is valid and is not used again.
         unsafe { redisFree(self.0.as_ptr()) }
     }
 }
 
-/// A reply with all that is in it, made by hiredis and complete.
+/// A complete reply allocated by hiredis and freed on drop.
 struct Owned(NonNull<Reply>);
 
 impl Owned {
     fn get(&self) -> &Reply {
-        // SAFETY: hiredis made it, nothing changes it, and it is freed only when this is dropped.
+        // SAFETY: the reply is valid and unmodified until `self` is dropped.
         unsafe { self.0.as_ref() }
     }
 }
 
 impl Drop for Owned {
     fn drop(&mut self) {
-        // SAFETY: hiredis made it, and it is used no more.
+        // SAFETY: hiredis allocated the reply, and it is not used again.
         unsafe { freeReplyObject(self.0.as_ptr()) }
     }
 }
 
 impl Reply {
-    /// What a string, a status or an error says; of others nothing.
+    /// Returns the bytes of a string, status or error reply. Empty for other types.
     fn text(&self) -> &[u8] {
         if self.text.is_null() {
             return &[];
         }
-        // SAFETY: where there is a text it has so many bytes, and lives as long as the reply.
+        // SAFETY: a non-null `text` points to `len` bytes that live as long as the reply.
         unsafe { slice::from_raw_parts(self.text.cast(), self.len) }
     }
 
-    /// What is in an array; in others nothing.
+    /// Returns the elements of an array reply. Empty for other types.
     fn elements(&self) -> &[&Reply] {
         if self.elements == 0 {
             return &[];
         }
-        // SAFETY: of a complete reply all elements are there, none is null, and they live as long as it
-        // does. References look like pointers.
+        // SAFETY: the elements of a complete reply are non-null and live as long as the reply.
+        // `&Reply` has the same layout as `NonNull<Reply>`.
         unsafe { slice::from_raw_parts(self.element.cast(), self.elements) }
     }
 }
@@ -208,11 +209,11 @@ impl Peer for Hiredis {
                 return Err("the stream ended early".into());
             };
             let [_key, entries] = stream.elements() else {
-                return Err("this is no stream".into());
+                return Err("malformed stream in XREAD reply".into());
             };
             for entry in entries.elements() {
                 let [id, fields] = entry.elements() else {
-                    return Err("this is no entry".into());
+                    return Err("malformed entry in XREAD reply".into());
                 };
                 for field in fields.elements().chunks_exact(2) {
                     if field[0].text() == b"b" {

@@ -1,4 +1,4 @@
-//! The clients. Each is used as its documentation shows, and as well as it can be.
+//! The compared clients, each in its fastest documented configuration.
 
 mod bare;
 mod fred_client;
@@ -14,10 +14,10 @@ use crate::{
     site::{Address, Site},
 };
 
-/// A client at work on a [`Site`].
+/// A client connected to a [`Site`].
 pub(crate) trait Peer: Send {
-    /// Reads the stream from its beginning to its end, a batch at a time, and shows the meter every
-    /// body. May return before that is done: it goes on until the client is dropped.
+    /// Reads the whole stream in batches and passes every body to the meter. May return early and
+    /// continue in the background until the client is dropped.
     fn drain(&mut self, meter: &Meter) -> Outcome<()>;
 
     /// Publishes a message, and waits until it is stored.
@@ -27,11 +27,11 @@ pub(crate) trait Peer: Send {
     fn publish_batch(&mut self) -> Outcome<()>;
 }
 
-/// What a row is about.
+/// A client configuration, which is one row of a table.
 pub(crate) struct Kind {
-    /// What it is called when it reads.
+    /// The label in drain tables.
     pub(crate) reads: &'static str,
-    /// What it is called when it publishes; nothing when another does so in the same way.
+    /// The label in publish tables, or `None` if it would duplicate another row.
     pub(crate) publishes: Option<&'static str>,
     pub(crate) open: fn(&Site) -> Outcome<Box<dyn Peer>>,
     tcp_only: bool,
@@ -46,7 +46,7 @@ const fn kind(name: &'static str, open: fn(&Site) -> Outcome<Box<dyn Peer>>) -> 
     }
 }
 
-/// The two that all are compared with.
+/// The labels of the two baselines.
 pub(crate) const FLOOR: &str = "floor";
 pub(crate) const TYPED: &str = "redis typed";
 
@@ -75,13 +75,13 @@ const PEERS: &[Kind] = &[
     },
 ];
 
-/// Those that can work there.
+/// Returns the clients that support the transport.
 pub(crate) fn on(site: &Site) -> impl Iterator<Item = &'static Kind> + use<> {
     let is_tcp = matches!(site.address, Address::Tcp(_));
     PEERS.iter().filter(move |p| is_tcp || !p.tcp_only)
 }
 
-/// Names and values of an entry, as streamlane writes them.
+/// Returns the entry fields in streamlane's format.
 fn items(body: &'static [u8]) -> [(&'static str, &'static [u8]); 3] {
     [("b", body), ("t", TYPE), ("k", KEY)]
 }

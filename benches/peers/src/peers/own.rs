@@ -1,4 +1,4 @@
-//! Streamlane.
+//! The streamlane client.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
@@ -19,7 +19,7 @@ struct Own {
     streams: Streams,
 }
 
-/// How messages are handled, and published.
+/// Selects the handler type and the publisher type.
 enum Style {
     Batches(Box<DedicatedPublisher>),
     Messages(Publisher),

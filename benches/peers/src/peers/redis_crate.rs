@@ -1,4 +1,5 @@
-//! The `redis` crate, as it blocks: down to its `Value`, and down to the types it has for streams.
+//! The blocking API of the `redis` crate, with raw `Value` replies and with its typed stream
+//! replies.
 
 use redis::{
     Client, Cmd, Commands, Connection, IntoConnectionInfo, Value, cmd,
@@ -50,7 +51,7 @@ impl Link {
     }
 }
 
-/// Nothing came, or something else than entries.
+/// The error for an empty or malformed reply.
 const NO_ENTRIES: &str = "the stream ended early";
 
 impl Peer for Raw {
@@ -88,7 +89,7 @@ impl Peer for Raw {
     }
 }
 
-/// Shows the bodies of a reply to the meter, and returns the last id.
+/// Passes the bodies of a reply to the meter and returns the last ID.
 fn see_all(reply: Value, lap: &mut Lap) -> Option<Vec<u8>> {
     let [stream] = array(reply)?.try_into().ok()?;
     let [_key, entries] = array(stream)?.try_into().ok()?;

@@ -1,5 +1,5 @@
-//! sea-streamer, on a tokio runtime of its own: of one thread, which is the fastest for one caller. It
-//! reads and writes one field of an entry, cannot trim, and speaks TCP only.
+//! sea-streamer on a current-thread Tokio runtime, which is fastest for a single caller. It uses
+//! one field per entry, cannot trim, and supports only TCP.
 
 use sea_streamer_redis::{
     AutoStreamReset, RedisConnectOptions, RedisConsumerOptions, RedisProducer,
