@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use super::{
+    known,
     replies::{Replies, error_text},
     resp::{self, Cursor, Head},
     socket::Socket,
@@ -90,6 +91,14 @@ impl Handshake<'_> {
             }
             None => self.without_hello(&common)?,
         };
+        if let Some(version) = server.version.as_deref()
+            && known::is_unsupported(version)
+        {
+            let message = format!(
+                "Redis {version} is not supported: Redis 7.0 or later, or Valkey, is required"
+            );
+            return Err(Error::new(ErrorKind::Config, "connect", message));
+        }
         let will_do = self.whom == Whom::Node && server.is_in_cluster();
         if let Some("replica" | "slave") = server.role.as_deref().filter(|_| !will_do) {
             return Err(

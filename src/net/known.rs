@@ -59,6 +59,11 @@ impl ServerTrouble {
     }
 }
 
+/// Returns `true` if `version` is older than Redis 7.0. A version that cannot be parsed is accepted.
+pub(super) fn is_unsupported(version: &str) -> bool {
+    parse(version).is_some_and(|[major, ..]| major < 7)
+}
+
 /// `7.0.15`, and whatever may follow.
 fn parse(text: &str) -> Option<[u32; 3]> {
     let mut parts = text.split(['.', '-', '+']).map(|part| part.parse().ok());

@@ -8,7 +8,7 @@ use std::{
 };
 
 use streamlane::{
-    testing::{Aof, PrivateServer},
+    testing::{Answer, Aof, PrivateServer, Reply, Stub},
     *,
 };
 
@@ -465,4 +465,30 @@ fn a_server_that_cuts_large_answers_off_is_asked_for_less() {
     let p = &consumer.partitions()[0];
     assert!(p.connects > 1, "nothing was cut off");
     quiet("large", 1, 1);
+}
+
+#[test]
+fn redis_6_is_refused_with_the_found_and_required_versions() {
+    let stub = Stub::start(|args, _| match &args[0][..] {
+        b"HELLO" => Answer::Reply(Reply::Array(["version", "6.2.14"].map(Reply::bulk).into())),
+        _ => Answer::Usual,
+    })
+    .unwrap();
+    let streams = open(&stub.url(), "old", 1);
+    let consumer = recording(streams.consumer("old").name("c"), &Seen::default());
+    for error in [
+        consumer.start().unwrap_err(),
+        streams
+            .publisher("old")
+            .and_then(|p| p.publish("k", "T", "x"))
+            .unwrap_err(),
+        streams.admin().describe("old").unwrap_err(),
+    ] {
+        assert_eq!(error.kind(), ErrorKind::Config, "{error}");
+        let message = error.to_string();
+        assert!(
+            message.contains("Redis 6.2.14") && message.contains("Redis 7.0"),
+            "{message}"
+        );
+    }
 }
