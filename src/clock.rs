@@ -10,7 +10,7 @@ use std::{
 
 use jiff::{Timestamp, tz::Offset};
 #[cfg(not(loom))]
-use rustix::time::{ClockId, clock_gettime};
+use rustix::time::clock_gettime;
 
 /// Now, on the monotonic clock.
 #[cfg(not(loom))]
@@ -30,14 +30,14 @@ pub(crate) fn now() -> Instant {
 /// Milliseconds since some fixed moment, on the coarse monotonic clock.
 #[cfg(not(loom))]
 pub(crate) fn coarse_ms() -> u64 {
-    let t = clock_gettime(ClockId::MonotonicCoarse);
+    let t = clock_gettime(crate::os::COARSE_CLOCK);
     t.tv_sec.cast_unsigned() * 1000 + t.tv_nsec.cast_unsigned() / 1_000_000
 }
 
 /// Milliseconds since the machine was started, the time it was suspended included.
 #[cfg(not(loom))]
 pub(crate) fn boot_ms() -> u64 {
-    let t = clock_gettime(ClockId::Boottime);
+    let t = clock_gettime(crate::os::BOOT_CLOCK);
     t.tv_sec.cast_unsigned() * 1000 + t.tv_nsec.cast_unsigned() / 1_000_000
 }
 

@@ -377,6 +377,7 @@ mod log;
 mod monitor;
 mod net;
 mod observe;
+mod os;
 mod ownership;
 mod policy;
 mod position;

@@ -13,7 +13,8 @@ use std::{
 ///
 /// Two lines are finer than a coarse reading of the layers would have it: a rate limit is measured on
 /// the clock, and a policy decides about the actions that a handler can ask for.
-const LAYERS: [&[&str]; 13] = [
+const LAYERS: [&[&str]; 14] = [
+    &["os"],
     &["error", "clock", "backoff", "sync", "foreign"],
     &["quiet", "fence", "log"],
     &["settings", "net", "wire"],

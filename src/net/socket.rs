@@ -11,12 +11,12 @@ use std::{
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     io::Errno,
-    net::{RecvFlags, SendFlags},
+    net::RecvFlags,
 };
 use socket2::{Domain, SockAddr, TcpKeepalive, Type};
 
 use super::interrupt::Interrupt;
-use crate::clock;
+use crate::{clock, os};
 
 /// How soon a dial notices that it is to end.
 const SLICE: Duration = Duration::from_millis(50);
@@ -26,8 +26,6 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// ... this many times.
 const KEEPALIVE_COUNT: u32 = 3;
-/// How long sent bytes may stay unacknowledged before the kernel gives the connection up.
-const USER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A connected stream socket. Reading and writing take `&self`: one thread may read while another
 /// writes, and any thread may shut it down.
@@ -115,8 +113,8 @@ impl Socket {
                 .with_interval(KEEPALIVE_INTERVAL)
                 .with_retries(KEEPALIVE_COUNT);
             inner.set_tcp_keepalive(&keepalive)?;
-            inner.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
         }
+        os::configure_socket(&inner, address.domain())?;
         Ok(Self::of(inner))
     }
 
@@ -204,8 +202,7 @@ impl Socket {
         let mut written = 0;
         let mut deadline = None;
         while written < bytes.len() {
-            let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
-            let source = match rustix::net::send(&self.inner, &bytes[written..], flags) {
+            let source = match rustix::net::send(&self.inner, &bytes[written..], os::SEND_FLAGS) {
                 Ok(n) => {
                     written += n;
                     continue;
@@ -355,7 +352,11 @@ mod tests {
             KEEPALIVE_INTERVAL
         );
         assert_eq!(s.inner.tcp_keepalive_retries().unwrap(), KEEPALIVE_COUNT);
-        assert_eq!(s.inner.tcp_user_timeout().unwrap(), Some(USER_TIMEOUT));
+        #[cfg(target_os = "linux")]
+        assert_eq!(
+            s.inner.tcp_user_timeout().unwrap(),
+            Some(Duration::from_secs(20))
+        );
         assert!(!s.inner.nonblocking().unwrap());
     }
 

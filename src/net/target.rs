@@ -15,11 +15,10 @@ use super::topology::Topology;
 use crate::{
     error::{Error, Result},
     log,
+    os::MAX_SOCKET_PATH,
 };
 
 const DEFAULT_PORT: u16 = 6379;
-/// The longest path a Unix socket address has room for.
-const MAX_PATH: usize = 107;
 /// Options of shared connection strings that say nothing about where to connect or as whom.
 const NO_MEANING_HERE: [&str; 19] = [
     "allowadmin",
@@ -454,10 +453,10 @@ fn socket_path(path: &[u8]) -> Result<Place> {
     if !path.starts_with(b"/") || path.len() < 2 {
         return Err(refused("path", "is missing"));
     }
-    if path.len() > MAX_PATH {
+    if path.len() > MAX_SOCKET_PATH {
         return Err(refused(
             "path",
-            "is longer than 107 bytes, the most a socket can have",
+            &format!("exceeds the Unix socket limit of {MAX_SOCKET_PATH} bytes"),
         ));
     }
     match std::str::from_utf8(path) {
@@ -654,8 +653,13 @@ mod tests {
             assert!(!text.contains("s3cret"), "{given}: {text}");
             assert_eq!(e.kind(), ErrorKind::Config);
         }
-        let long = format!("unix:///{}", "x".repeat(107));
-        assert!(Target::parse(&long).unwrap_err().message().contains("107"));
+        let long = format!("unix:///{}", "x".repeat(MAX_SOCKET_PATH));
+        assert!(
+            Target::parse(&long)
+                .unwrap_err()
+                .message()
+                .contains(&MAX_SOCKET_PATH.to_string())
+        );
         let e = Target::parse("redis://:a#b@h").unwrap_err();
         assert!(e.message().contains("# as %23"), "{e}");
     }

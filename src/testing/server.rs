@@ -22,7 +22,7 @@ use super::{
     resp::{Client, Reply},
     rest,
 };
-use crate::clock;
+use crate::{clock, os::MAX_SOCKET_PATH};
 
 /// How long a start or a stop may take before it is given up. A busy machine needs seconds.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -104,7 +104,7 @@ impl ServerBuilder {
             port: None,
             running: Mutex::new(None),
         };
-        if server.socket_path().as_os_str().len() > 107 {
+        if server.socket_path().as_os_str().len() > MAX_SOCKET_PATH {
             return Err(failed(format!(
                 "{} is too long for a socket: set TMPDIR to something shorter",
                 server.socket_path().display()
@@ -250,10 +250,9 @@ impl PrivateServer {
         if let Reply::Error(e) = self.command(&["SAVE"])? {
             return Err(failed(e));
         }
-        let pid = self.pid().ok_or_else(|| failed("the server is down"))?;
         let name = self.command(&["CONFIG", "GET", "dbfilename"])?;
         let name = name.items().get(1).map(Reply::text).unwrap_or_default();
-        let checked = Command::new(fs::read_link(format!("/proc/{pid}/exe"))?)
+        let checked = Command::new(&self.binary)
             .arg0("redis-check-rdb")
             .arg(self.dir.join(name))
             .output()?;
