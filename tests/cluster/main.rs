@@ -2,7 +2,7 @@
 //! owner at a time, nothing is lost, and whoever was away too long does no harm.
 //!
 //! Each test starts a server of its own, of the engine that `STREAMLANE_TEST_SERVER` names, and prints the
-//! seed of its random moments. The tests run one after the other, since they judge times. What foreign
+//! seed of its random moments. What foreign
 //! members take part in needs python3, and a server whose hash fields expire.
 //!
 //! | variable | meaning | default |
@@ -26,3 +26,4 @@ mod reigns;
 mod statics;
 
 const PARTITIONS: u32 = 8;
+const MAX_PARALLEL_TESTS: usize = 2;

@@ -14,7 +14,7 @@ use std::{env, time::Duration};
 use parking_lot::{Mutex, MutexGuard};
 use streamlane::{Settings, Streams, TopicSettings};
 
-use crate::PARTITIONS;
+use crate::{MAX_PARALLEL_TESTS, PARTITIONS};
 
 pub const TOPIC: &str = "orders";
 pub const CONSUMER: &str = "billing";
@@ -25,10 +25,14 @@ pub const PATIENCE: Duration = Duration::from_mins(1);
 /// How much later than it should a thread may get to its work on a machine with too much to do.
 pub const SLACK: Duration = Duration::from_millis(400);
 
-/// Held by the test whose turn it is.
+/// Blocks until fewer than `MAX_PARALLEL_TESTS` tests are running. These tests generate load and
+/// check deadlines, so they must not saturate the CPU.
 pub fn turn() -> MutexGuard<'static, ()> {
-    static TURN: Mutex<()> = Mutex::new(());
-    TURN.lock()
+    static SLOTS: [Mutex<()>; MAX_PARALLEL_TESTS] = [const { Mutex::new(()) }; _];
+    let mut slots = SLOTS.iter().cycle();
+    slots
+        .find_map(|slot| slot.try_lock_for(Duration::from_millis(50)))
+        .unwrap()
 }
 
 /// Where the stored positions lie.

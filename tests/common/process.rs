@@ -3,9 +3,28 @@
 use std::{
     env,
     process::{Child, Command, ExitStatus, Stdio},
+    thread,
 };
 
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
+
+/// Runs the body of the current test in a separate process, so that it can count threads, file
+/// descriptors or memory without interference from other tests.
+pub fn run_isolated(test: impl FnOnce()) {
+    const MARKER: &str = "STREAMLANE_TEST_ISOLATED";
+    if env::var_os(MARKER).is_some() {
+        return test();
+    }
+    // The test harness names each thread after its test.
+    let output = Command::new(env::current_exe().unwrap())
+        .args(["--exact", thread::current().name().unwrap()])
+        .env(MARKER, "1")
+        .output()
+        .unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stdout.contains("ok. 1 passed"), "{stdout}{stderr}");
+}
 
 /// A process of one's own, killed on drop.
 pub struct Process(pub Child);

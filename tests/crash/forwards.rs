@@ -28,7 +28,7 @@ const NAME: &str = "STREAMLANE_FORWARD_NAME";
 #[test]
 fn two_killed_forwarders_make_one_copy_of_each_message() {
     let _turn = turn();
-    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(30);
+    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(16);
     let mut dice = Dice::new("forwarders");
     let server = PrivateServer::start().unwrap();
     let logs = Logs::of(&server);

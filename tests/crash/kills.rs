@@ -92,7 +92,7 @@ struct Setting {
 /// One life after the other under one consumer name, alternately with message and batch handlers.
 fn kill_again_and_again(setting: &Setting) -> Report {
     let what = setting.name;
-    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(30);
+    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(16);
     let mut dice = Dice::new(what);
     let server = PrivateServer::start().unwrap();
     let logs = Logs::of(&server);

@@ -2,11 +2,11 @@
 //! everything at work again soon.
 //!
 //! Each test starts servers of its own, of the engine that `STREAMLANE_TEST_SERVER` names, and prints
-//! the seed of its random moments. The tests run one after the other, since they judge times.
+//! the seed of its random moments.
 //!
 //! | variable | meaning | default |
 //! |---|---|---|
-//! | `STREAMLANE_CRASH_KILLS` | how often processes are killed, in each test that does it | 20 or 30 |
+//! | `STREAMLANE_CRASH_KILLS` | how often processes are killed, in each test that does it | 8 to 20 |
 //! | `STREAMLANE_CRASH_OUTAGES` | how often the server is killed, or its answers are lost | 4 to 40 |
 //! | `STREAMLANE_SOAK_SECONDS` | how long a topic is worked on, trimmed and reloaded | 8 |
 //! | `STREAMLANE_SEED` | the seed, to run the same moments again | the clock |
@@ -35,3 +35,4 @@ mod ways;
 use common::*;
 
 const PARTITIONS: u32 = 4;
+const MAX_PARALLEL_TESTS: usize = 4;

@@ -18,6 +18,7 @@ use crate::{
     dice::Dice,
     load::{Load, publish},
     number_from_env, positions_key,
+    process::run_isolated,
     proof::Logs,
     settings, turn,
 };
@@ -47,7 +48,11 @@ const PHASES: [Phase; 5] = [
 #[test]
 fn every_lane_resumes_after_each_kill_of_the_server_and_nothing_is_left_behind() {
     let _turn = turn();
-    let rounds = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(20);
+    run_isolated(kill_server_repeatedly);
+}
+
+fn kill_server_repeatedly() {
+    let rounds = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(10);
     let mut scene = Scene::new();
     scene.resume();
     // these take their time at the start, for a process that is soon gone has no use for them

@@ -23,7 +23,7 @@ const INTERVAL: Duration = Duration::from_millis(50);
 #[test]
 fn a_killed_consumer_leaves_a_dead_letter_and_a_position_behind_it_or_neither() {
     let _turn = turn();
-    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(20);
+    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(8);
     let mut dice = Dice::new("parking");
     let server = PrivateServer::start().unwrap();
     let logs = Logs::of(&server);

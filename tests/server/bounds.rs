@@ -278,7 +278,8 @@ fn late_answers_about_positions_reach_nobody() {
                 asked += 1;
                 (asked == 1).then(|| late(Reply::Array(vec![Reply::bulk("9-9")])))?
             }
-            b"HSET" if started && args[1] == b"re:p:{tardy}:c" => {
+            // Only the final position is delayed: an earlier one may or may not be flushed.
+            b"HSET" if started && args[1] == b"re:p:{tardy}:c" && args[3].starts_with(b"2-0|") => {
                 stores += 1;
                 (stores == 1).then(|| late(Reply::Int(1)))?
             }

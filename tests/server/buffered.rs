@@ -250,6 +250,10 @@ fn a_flush_reports_what_lies_before_it_with_its_own_error() {
 
 #[test]
 fn each_policy_of_a_full_queue_is_kept_while_the_server_is_away() {
+    crate::process::run_isolated(overflow_the_queue);
+}
+
+fn overflow_the_queue() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     // a batch goes when it is full, so that it is known how many it holds

@@ -6,8 +6,7 @@
 )]
 
 use std::{
-    env, fs,
-    process::Command,
+    fs,
     sync::{
         Arc, Mutex, OnceLock,
         atomic::{AtomicBool, Ordering::SeqCst},
@@ -19,7 +18,7 @@ use std::{
 
 use streamlane::{testing::PrivateServer, *};
 
-use crate::support::*;
+use crate::{process::run_isolated, support::*};
 
 /// So long does a read wait in the server here, and whatever waited for one would show.
 pub(crate) const BLOCK: Duration = Duration::from_secs(30);
@@ -436,19 +435,10 @@ pub(crate) fn threads() -> Vec<String> {
 /// In a process of its own, where all threads and descriptors are this test's.
 #[test]
 fn nothing_is_left_of_a_consumer_that_stopped() {
-    const CHILD: &str = "STREAMLANE_TEST_CHILD";
-    if env::var_os(CHILD).is_none() {
-        let name = "lifecycle::nothing_is_left_of_a_consumer_that_stopped";
-        let mut child = Command::new(env::current_exe().unwrap());
-        let output = child.args(["--exact", name, "--nocapture"]).env(CHILD, "1");
-        let output = output.output().unwrap();
-        let told = String::from_utf8_lossy(&output.stdout);
-        assert!(
-            output.status.success() && told.contains("1 passed"),
-            "{output:?}"
-        );
-        return;
-    }
+    run_isolated(start_and_stop_consumers);
+}
+
+fn start_and_stop_consumers() {
     let server = server();
     let settings = settings(&server.url(), "leftovers", 4);
     let streams = Streams::open(settings.topic_refresh(Duration::from_millis(10))).unwrap();

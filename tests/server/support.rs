@@ -26,6 +26,7 @@ pub fn server() -> PrivateServer {
 
 /// Settings for a private server and a topic of so many partitions that is never trimmed.
 pub fn settings(url: &str, topic: &str, partitions: u32) -> Settings {
+    listen_to_the_log();
     Settings::default().connection_string(url).with_topic(
         topic,
         TopicSettings::default()
