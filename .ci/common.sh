@@ -1,0 +1,82 @@
+# Shared by the scripts in this directory. Must work with bash 3.2, which macOS ships.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+
+target=${CARGO_TARGET_DIR:-$PWD/target}
+tools=${STREAMLANE_TOOLS:-$target/tools}
+
+# Parallel tests need more file descriptors than the usual soft limit.
+[ "$(ulimit -n)" = unlimited ] || [ "$(ulimit -n)" -ge 8192 ] ||
+    ulimit -Sn 8192 2>/dev/null || ulimit -Sn hard
+
+has() { command -v "$1" >/dev/null; }
+
+# phase NAME COMMAND...: runs the command and prints its duration.
+phase() {
+    local name=$1 start=$SECONDS
+    shift
+    echo "=== $name"
+    "$@"
+    echo "=== $name: $((SECONDS - start)) s"
+}
+
+# skip REASON: reports a check that cannot run here. In CI, that is a failure.
+skip() {
+    if [ "${CI:-}" = true ]; then
+        echo "error: $1" >&2
+        exit 1
+    fi
+    echo "skipped: $1" >&2
+}
+
+# apt_install PACKAGE...: installs Debian packages without starting their services. Requires root.
+apt_install() (
+    [ "$(id -u)" = 0 ] && has apt-get || exit 1
+    policy=/usr/sbin/policy-rc.d
+    if [ ! -e $policy ]; then
+        trap 'rm -f $policy' EXIT
+        printf '#!/bin/sh\nexit 101\n' >$policy
+        chmod +x $policy
+    fi
+    apt-get update -qq
+    DEBIAN_FRONTEND=noninteractive apt-get install -qq --no-install-recommends "$@"
+)
+
+# conda_install NAME PACKAGE...: installs conda-forge packages into $tools/NAME.
+conda_install() {
+    local prefix=$tools/$1
+    shift
+    [ -e "$prefix/.installed" ] || {
+        has micromamba &&
+            micromamba create --quiet --yes --prefix "$prefix" --override-channels -c conda-forge "$@" &&
+            touch "$prefix/.installed"
+    }
+}
+
+# Selects the server for tests and the demo, and installs Redis if there is none.
+require_server() {
+    if [ -n "${STREAMLANE_TEST_SERVER:-}" ] || has redis-server; then
+        return
+    elif has valkey-server; then
+        export STREAMLANE_TEST_SERVER=valkey-server
+    elif ! apt_install redis-server; then
+        echo "redis-server was not found. Install it and run this command again:" >&2
+        echo "  Debian, Ubuntu:  sudo apt-get install redis-server" >&2
+        echo "  macOS:           brew install redis" >&2
+        exit 1
+    fi
+}
+
+# with_server PRODUCT VERSION COMMAND...: runs the command against a server from conda-forge.
+with_server() {
+    local product=$1 version=$2
+    shift 2
+    if conda_install "$product-$version" "$product-server=$version"; then
+        STREAMLANE_TEST_SERVER=$tools/$product-$version/bin/$product-server phase "$product $version" "$@"
+    else
+        skip "cannot install $product $version (requires micromamba)"
+    fi
+}
+
+# Some tests panic on purpose, and symbolizing their backtraces takes seconds.
+cargo_test() { RUST_BACKTRACE=0 cargo test --quiet --locked --all-features --no-fail-fast "$@"; }
