@@ -13,7 +13,7 @@ use std::{
 
 use jiff::{Timestamp, tz::Offset};
 #[cfg(not(loom))]
-use rustix::time::{ClockId, clock_gettime};
+use rustix::time::clock_gettime;
 
 /// Reads the monotonic clock.
 #[cfg(not(loom))]
@@ -33,14 +33,14 @@ pub(crate) fn now() -> Instant {
 /// Reads the coarse monotonic clock, in milliseconds from an arbitrary origin.
 #[cfg(not(loom))]
 pub(crate) fn coarse_ms() -> u64 {
-    let t = clock_gettime(ClockId::MonotonicCoarse);
+    let t = clock_gettime(crate::os::COARSE_CLOCK);
     t.tv_sec.cast_unsigned() * 1000 + t.tv_nsec.cast_unsigned() / 1_000_000
 }
 
 /// Returns the milliseconds since boot, including time spent suspended.
 #[cfg(not(loom))]
 pub(crate) fn boot_ms() -> u64 {
-    let t = clock_gettime(ClockId::Boottime);
+    let t = clock_gettime(crate::os::BOOT_CLOCK);
     t.tv_sec.cast_unsigned() * 1000 + t.tv_nsec.cast_unsigned() / 1_000_000
 }
 

@@ -21,7 +21,7 @@ use super::{
     resp::{Client, Reply},
     rest,
 };
-use crate::clock;
+use crate::{clock, os::MAX_SOCKET_PATH};
 
 /// The timeout for starting or stopping, which can take seconds on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -105,7 +105,7 @@ impl ServerBuilder {
             port: None,
             running: Mutex::new(None),
         };
-        if server.socket_path().as_os_str().len() > 107 {
+        if server.socket_path().as_os_str().len() > MAX_SOCKET_PATH {
             return Err(failed(format!(
                 "{} is too long for a socket: set TMPDIR to something shorter",
                 server.socket_path().display()
@@ -267,10 +267,9 @@ impl PrivateServer {
         if let Reply::Error(e) = self.command(&["SAVE"])? {
             return Err(failed(e));
         }
-        let pid = self.pid().ok_or_else(|| failed("the server is down"))?;
         let name = self.command(&["CONFIG", "GET", "dbfilename"])?;
         let name = name.items().get(1).map(Reply::text).unwrap_or_default();
-        let checked = Command::new(fs::read_link(format!("/proc/{pid}/exe"))?)
+        let checked = Command::new(&self.binary)
             .arg0("redis-check-rdb")
             .arg(self.dir.join(name))
             .output()?;

@@ -2,7 +2,7 @@
 //! owner at a time, no message may be lost, and stale owners must be fenced.
 //!
 //! Each test starts its own server (`STREAMLANE_TEST_SERVER` selects the binary) and prints its
-//! random seed. Tests run serially because they assert on timing. The interoperability test needs
+//! random seed. The interoperability test needs
 //! python3 and a server with `HEXPIRE`.
 //!
 //! | variable | meaning | default |
@@ -26,3 +26,4 @@ mod reigns;
 mod statics;
 
 const PARTITIONS: u32 = 8;
+const MAX_PARALLEL_TESTS: usize = 2;

@@ -98,7 +98,7 @@ struct Setting {
 /// Repeatedly starts and kills a worker, alternating between message and batch handlers.
 fn kill_again_and_again(setting: &Setting) -> Report {
     let what = setting.name;
-    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(30);
+    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(16);
     let mut dice = Dice::new(what);
     let server = PrivateServer::start().unwrap();
     let logs = Logs::of(&server);

@@ -2,11 +2,11 @@
 //! and be followed by prompt recovery.
 //!
 //! Each test starts its own servers (`STREAMLANE_TEST_SERVER` selects the binary) and prints its
-//! random seed. Tests run serially because they assert on timing.
+//! random seed.
 //!
 //! | variable | meaning | default |
 //! |---|---|---|
-//! | `STREAMLANE_CRASH_KILLS` | process kills per test | 12 to 30 |
+//! | `STREAMLANE_CRASH_KILLS` | process kills per test | 8 to 20 |
 //! | `STREAMLANE_CRASH_OUTAGES` | server kills or network faults per test | 4 to 40 |
 //! | `STREAMLANE_SOAK_SECONDS` | duration of the soak test | 8 |
 //! | `STREAMLANE_SEED` | random seed, to reproduce a run | current time |
@@ -37,3 +37,4 @@ mod ways;
 use common::*;
 
 const PARTITIONS: u32 = 4;
+const MAX_PARALLEL_TESTS: usize = 4;

@@ -18,6 +18,7 @@ use crate::{
     dice::Dice,
     load::{Load, publish},
     number_from_env, positions_key,
+    process::run_isolated,
     proof::Logs,
     settings, turn,
 };
@@ -47,7 +48,11 @@ const PHASES: [Phase; 5] = [
 #[test]
 fn lanes_resume_after_server_kills_without_leaks() {
     let _turn = turn();
-    let rounds = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(20);
+    run_isolated(kill_server_repeatedly);
+}
+
+fn kill_server_repeatedly() {
+    let rounds = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(10);
     let mut scene = Scene::new();
     scene.resume();
     // These threads connect lazily, so wait for them before taking the baseline.

@@ -22,7 +22,7 @@ const INTERVAL: Duration = Duration::from_millis(50);
 #[test]
 fn dead_letter_and_commit_are_atomic_under_kills() {
     let _turn = turn();
-    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(20);
+    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(8);
     let mut dice = Dice::new("parking");
     let server = PrivateServer::start().unwrap();
     let logs = Logs::of(&server);

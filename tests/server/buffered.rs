@@ -265,6 +265,10 @@ fn flush_reports_earlier_failures_once_per_handle() {
 
 #[test]
 fn overflow_policies_apply_during_outage() {
+    crate::process::run_isolated(overflow_the_queue);
+}
+
+fn overflow_the_queue() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     // Send only full batches, so that the number in flight is predictable.

@@ -6,8 +6,7 @@
 )]
 
 use std::{
-    env, fs,
-    process::Command,
+    fs,
     sync::{
         Arc, Mutex, OnceLock,
         atomic::{AtomicBool, Ordering::SeqCst},
@@ -19,7 +18,7 @@ use std::{
 
 use streamlane::{testing::PrivateServer, *};
 
-use crate::support::*;
+use crate::{process::run_isolated, support::*};
 
 /// Long enough that waiting for a blocking read would fail a test.
 pub(crate) const BLOCK: Duration = Duration::from_secs(30);
@@ -441,19 +440,10 @@ pub(crate) fn threads() -> Vec<String> {
 /// Runs in a child process to exclude the threads and descriptors of other tests.
 #[test]
 fn stopped_consumer_leaks_no_threads_or_descriptors() {
-    const CHILD: &str = "STREAMLANE_TEST_CHILD";
-    if env::var_os(CHILD).is_none() {
-        let name = "lifecycle::stopped_consumer_leaks_no_threads_or_descriptors";
-        let mut child = Command::new(env::current_exe().unwrap());
-        let output = child.args(["--exact", name, "--nocapture"]).env(CHILD, "1");
-        let output = output.output().unwrap();
-        let told = String::from_utf8_lossy(&output.stdout);
-        assert!(
-            output.status.success() && told.contains("1 passed"),
-            "{output:?}"
-        );
-        return;
-    }
+    run_isolated(start_and_stop_consumers);
+}
+
+fn start_and_stop_consumers() {
     let server = server();
     let settings = settings(&server.url(), "leftovers", 4);
     let streams = Streams::open(settings.topic_refresh(Duration::from_millis(10))).unwrap();

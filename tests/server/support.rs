@@ -26,6 +26,7 @@ pub fn server() -> PrivateServer {
 
 /// Returns settings for one topic with trimming effectively disabled.
 pub fn settings(url: &str, topic: &str, partitions: u32) -> Settings {
+    listen_to_the_log();
     Settings::default().connection_string(url).with_topic(
         topic,
         TopicSettings::default()
