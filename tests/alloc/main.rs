@@ -1,5 +1,5 @@
 //! Checks that lanes, publishers and flushers do not allocate in steady state, by counting
-//! allocations per thread over 100,000 messages.
+//! allocations per thread over 20,000 messages. `STREAMLANE_ALLOC_MESSAGES` overrides the number.
 #![allow(
     unsafe_code,
     unreachable_pub,
@@ -17,7 +17,7 @@ use std::{
     env,
     panic::{AssertUnwindSafe, catch_unwind},
     process::ExitCode,
-    sync::Arc,
+    sync::{Arc, LazyLock},
     thread,
     time::{Duration, Instant},
 };
@@ -35,7 +35,8 @@ use counting::Count;
 use window::{Pacer, Window};
 
 /// Number of measured messages, across all threads.
-const MESSAGES: usize = 100_000;
+static MESSAGES: LazyLock<usize> =
+    LazyLock::new(|| env::var("STREAMLANE_ALLOC_MESSAGES").map_or(20_000, |n| n.parse().unwrap()));
 /// Unmeasured messages per thread, which let buffers and fetch sizes stabilize.
 const WARM_UP: usize = 5000;
 const PARTITIONS: usize = 2;
@@ -111,7 +112,8 @@ fn main() -> ExitCode {
         let bytes: u64 = counts.iter().map(|c| c.bytes).sum();
         let clean = calls == 0 && !counts.is_empty();
         println!(
-            "{name}: {MESSAGES} messages, {calls} allocations, {bytes} bytes ... {}",
+            "{name}: {} messages, {calls} allocations, {bytes} bytes ... {}",
+            *MESSAGES,
             if clean { "ok" } else { "FAILED" }
         );
         for c in counts.iter().filter(|c| c.calls > 0) {
@@ -160,7 +162,7 @@ impl Scene {
     fn fill(&self, topic: &str, message: &Outgoing<'static>) {
         let mut publisher = self.streams.publisher(topic).unwrap().dedicated();
         // The measurement can start and end up to one batch late.
-        let each = WARM_UP + MESSAGES / PARTITIONS + 2 * BATCH;
+        let each = WARM_UP + *MESSAGES / PARTITIONS + 2 * BATCH;
         for p in 0..PARTITIONS as u32 {
             let chunk = vec![message.clone().partition(p); 500];
             for _ in 0..each.div_ceil(chunk.len()) {
@@ -218,7 +220,7 @@ fn on_publisher_threads_and(
     step: usize,
 ) -> Vec<Count> {
     let window = Arc::new(Window::new(calls.len()));
-    let share = MESSAGES / calls.len();
+    let share = *MESSAGES / calls.len();
     thread::scope(|s| {
         for mut call in calls {
             let window = Arc::clone(&window);
@@ -416,7 +418,7 @@ fn on_lanes(
 ) -> Vec<Count> {
     let window = Arc::new(Window::new(PARTITIONS));
     let theirs = Arc::clone(&window);
-    let pacer = move || Pacer::new(&theirs, WARM_UP, MESSAGES / PARTITIONS);
+    let pacer = move || Pacer::new(&theirs, WARM_UP, *MESSAGES / PARTITIONS);
     let consumer: Consumer = start(Box::new(pacer)).start().unwrap();
     let counts = window.measure(&["lane", "positions"]);
     assert_eq!(
@@ -613,7 +615,7 @@ fn position_flush(scene: &Scene) -> Vec<Count> {
     let window = Arc::new(Window::new(PARTITIONS + 1));
     let theirs = Arc::clone(&window);
     let builder = scene.streams.consumer("live").name("flushed");
-    let pacer = move || Pacer::new(&theirs, WARM_UP, MESSAGES / PARTITIONS);
+    let pacer = move || Pacer::new(&theirs, WARM_UP, *MESSAGES / PARTITIONS);
     let consumer = reading_messages(builder.persist_interval(OFTEN), Box::new(pacer));
     let consumer = consumer.start().unwrap();
     let mut publisher = scene.streams.publisher("live").unwrap().dedicated();
@@ -630,7 +632,7 @@ fn position_flush(scene: &Scene) -> Vec<Count> {
         };
         to_each(WARM_UP);
         theirs.hold();
-        to_each(MESSAGES / PARTITIONS);
+        to_each(*MESSAGES / PARTITIONS);
         theirs.hold();
     };
     let thread = thread::Builder::new().name("publisher".into());

@@ -59,8 +59,12 @@ fn ownership_matches_stored_leases() {
     );
 
     // An unassigned partition gives exit status 1, as does having no instances.
-    ask(&server, "HDEL re:o:{owned}:billing 1");
-    let said = run(&server, &["ownership", "owned", "billing", "--json"]).object(1);
+    // The consumer restores deleted leases, so use a copy that has no running instance.
+    ask(&server, "COPY re:o:{owned}:billing re:o:{owned}:copy");
+    ask(&server, "COPY re:e:{owned}:billing re:e:{owned}:copy");
+    run(&server, &["ownership", "owned", "copy"]).well(0);
+    ask(&server, "HDEL re:o:{owned}:copy 1");
+    let said = run(&server, &["ownership", "owned", "copy", "--json"]).object(1);
     assert_eq!(
         (&said["fully_assigned"], &said["partitions"][1]["owner"]),
         (&false.into(), &().into())

@@ -134,6 +134,18 @@ fn runbook_commands_work_as_documented() {
     assert_eq!(titles, proven, "every runbook needs a test scenario");
     for (runbook, (title, proof)) in all.iter_mut().zip(PROOFS) {
         println!("{title}");
+        let needs_cli = runbook
+            .lines
+            .iter()
+            .any(|(l, _)| l.starts_with("redis-cli"));
+        if needs_cli && Command::new("redis-cli").arg("--version").output().is_err() {
+            assert!(
+                std::env::var("CI").as_deref() != Ok("true"),
+                "CI requires redis-cli"
+            );
+            eprintln!("SKIPPED: {title}: redis-cli is not installed");
+            continue;
+        }
         proof(runbook);
         for (line, ran) in &runbook.lines {
             assert!(ran, "{title}: command was not run: {line:?}");

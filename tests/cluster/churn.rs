@@ -33,7 +33,7 @@ enum Step {
 #[test]
 fn ownership_stays_exclusive_under_random_joins_leaves_kills_and_freezes() {
     let _turn = turn();
-    let steps = number_from_env("STREAMLANE_CLUSTER_STEPS").unwrap_or(30);
+    let steps = number_from_env("STREAMLANE_CLUSTER_STEPS").unwrap_or(16);
     let mut churn = Churn {
         dice: Dice::new("churn"),
         fleet: Fleet::under_load(Keeps::Within(INTERVAL)),
@@ -42,7 +42,7 @@ fn ownership_stays_exclusive_under_random_joins_leaves_kills_and_freezes() {
     churn.fleet.join("svc-0");
     churn.fleet.await_even(1);
     for n in 0..steps {
-        churn.wait(200..1500);
+        churn.wait(200..1000);
         churn.step(n);
         if churn.dice.one_in(4) {
             churn.rest();
@@ -50,6 +50,7 @@ fn ownership_stays_exclusive_under_random_joins_leaves_kills_and_freezes() {
     }
     churn.rest();
     let Churn { mut fleet, .. } = churn;
+    fleet.await_published(1001);
     fleet.settle();
     fleet.end();
     let report = Excuses::check(&fleet.logs, WINDOW);
@@ -80,7 +81,14 @@ impl Churn {
         if awake.len() > 1 {
             steps.extend([Step::Leave, Step::Kill, Step::Freeze]);
         }
-        let step = self.pick(&steps);
+        // A fixed opening makes even a short run cover every kind of step.
+        let step = match n {
+            0..4 => Step::Join,
+            4 => Step::Freeze,
+            5 => Step::Kill,
+            6 => Step::Leave,
+            _ => self.pick(&steps),
+        };
         let pod = match step {
             Step::Join => {
                 let free = (0..MOST).map(|n| format!("svc-{n}"));

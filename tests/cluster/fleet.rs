@@ -48,7 +48,7 @@ impl Fleet {
     /// Creates a fleet with no workers and starts the load generator.
     pub fn under_load(keeps: Keeps) -> Self {
         let mut fleet = Self::new(keeps);
-        let pause = Duration::from_millis(40);
+        let pause = Duration::from_millis(100);
         fleet.load = Some(Load::start(&fleet.streams, &fleet.logs.published, pause));
         fleet
     }
@@ -170,6 +170,20 @@ impl Fleet {
             Some((instance, fs::read_to_string(file.path()).ok()?))
         });
         lines.collect()
+    }
+
+    /// Waits until at least `count` messages are published.
+    #[track_caller]
+    pub fn await_published(&self, count: usize) {
+        let enough = || {
+            let mut published = 0;
+            self.logs.each_published(|_| published += 1);
+            published >= count
+        };
+        assert!(
+            eventually(PATIENCE, enough),
+            "the load should make progress"
+        );
     }
 
     pub fn finish_load(&mut self) {

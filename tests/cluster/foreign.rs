@@ -1,6 +1,7 @@
 //! Rebalancing with an independent Python member that implements only the RedisEvents format.
 
 use std::{
+    env,
     process::{Command, Stdio},
     time::Duration,
 };
@@ -29,6 +30,14 @@ fn partitions_rebalance_between_rust_and_python_members() {
     let mut fleet = Fleet::under_load(Keeps::Within(INTERVAL));
     if !fields_expire(&fleet) {
         eprintln!("SKIPPED: this server does not support HEXPIRE");
+        return;
+    }
+    if Command::new("python3").arg("--version").output().is_err() {
+        assert!(
+            env::var("CI").as_deref() != Ok("true"),
+            "CI requires python3"
+        );
+        eprintln!("SKIPPED: python3 is not installed");
         return;
     }
     fleet.join("a");

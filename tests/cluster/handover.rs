@@ -35,19 +35,21 @@ fn come_and_go(keeps: Keeps) {
     }
     fleet.await_even(3);
     let mut leaves = Vec::new();
-    for pod in pods.repeat(4) {
+    for pod in pods.repeat(2) {
         let owned = Claims::read(&fleet.server).of(pod);
         let instance = fleet.up[pod].job.instance.clone();
         leaves.push((now_ns(), instance, owned));
         let stopped = fleet.leave(pod);
         let owned = stopped + fleet.await_even(2);
         fleet.join(pod);
+        fleet.up[pod].await_ready(); // Process startup is not part of the rebalance.
         let joined = fleet.await_even(3);
         eprintln!("{pod} ended in {stopped:?}; all owned after {owned:?}; back after {joined:?}");
         assert!(owned < BOUND + SLACK, "{owned:?}");
         // Other members detect a new process at their next lease renewal.
         assert!(joined < RENEW + BOUND + SLACK, "{joined:?}");
     }
+    fleet.await_published(1001);
     fleet.finish_load();
     fleet.end();
     let report = fleet.logs.check(Rules::default());

@@ -7,7 +7,7 @@
 //!
 //! | variable | meaning | default |
 //! |---|---|---|
-//! | `STREAMLANE_CLUSTER_STEPS` | number of random membership changes | 30 |
+//! | `STREAMLANE_CLUSTER_STEPS` | number of random membership changes | 16 |
 //! | `STREAMLANE_SEED` | random seed, to reproduce a run | current time |
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, unreachable_pub)]

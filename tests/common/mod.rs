@@ -11,7 +11,7 @@ pub mod worker;
 use std::{env, time::Duration};
 
 use parking_lot::{Mutex, MutexGuard};
-use streamlane::{Settings, Streams, TopicSettings};
+use streamlane::{Settings, Streams, TopicSettings, testing::PrivateServer};
 
 use crate::{MAX_PARALLEL_TESTS, PARTITIONS};
 
@@ -40,6 +40,13 @@ pub fn positions_key() -> String {
 
 pub fn ownership_key() -> String {
     format!("re:o:{{{TOPIC}}}:{CONSUMER}")
+}
+
+/// Removes the leases of a consumer whose only process has died, as their expiry would. This lets
+/// tests use a TTL that survives CPU contention without waiting for it after each kill.
+pub fn expire_leases(server: &PrivateServer, consumer: &str) {
+    let [owners, expiries] = ["o", "e"].map(|kind| format!("re:{kind}:{{{TOPIC}}}:{consumer}"));
+    server.command(&["DEL", &owners, &expiries]).unwrap();
 }
 
 pub fn number_from_env(name: &str) -> Option<u64> {

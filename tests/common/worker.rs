@@ -108,7 +108,7 @@ pub enum Keeps {
 }
 
 impl Job {
-    /// Configures a single worker, with a short lease so that its replacement takes over quickly.
+    /// Configures a single worker that owns all partitions.
     pub fn new(server: &PrivateServer, logs: &Logs, instance: impl Into<String>) -> Self {
         let instance = instance.into();
         Self {
@@ -119,7 +119,7 @@ impl Job {
             pod: instance.clone(),
             instance,
             waits_for: PARTITIONS,
-            lease: (Duration::from_millis(600), Duration::from_millis(150)),
+            lease: (Duration::from_millis(2500), Duration::from_millis(150)),
             place: None,
             keeps: Keeps::Default,
             batches: false,

@@ -49,7 +49,20 @@ fn idempotency_guarantees_hold_when_workers_are_killed() {
     let start = || Process::start("claims::entry", &[(URL, &url), (DIR, dir)]);
     let mut workers = [start(), start()];
     for n in 0..kills as usize {
-        dice.wait_ms(100..400);
+        let length = || {
+            server
+                .command(&["XLEN", &stream(TOPICS[0])])
+                .unwrap()
+                .int()
+                .unwrap()
+        };
+        let target = (length() + 1).max(31);
+        let progressed = || length() >= target;
+        assert!(
+            eventually(PATIENCE, progressed),
+            "the workers should make progress"
+        );
+        dice.wait_ms(50..200);
         mem::replace(&mut workers[n % 2], start()).kill();
     }
     workers.into_iter().for_each(Process::kill);

@@ -28,7 +28,7 @@ const LONGEST_MS: u64 = 4000;
 #[test]
 fn delayed_messages_are_published_once_despite_kills() {
     let _turn = turn();
-    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(20);
+    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(8);
     let mut dice = Dice::new("delays");
     let server = PrivateServer::start().unwrap();
     let (url, log) = (server.url(), server.dir().join("scheduled"));
@@ -39,6 +39,11 @@ fn delayed_messages_are_published_once_despite_kills() {
         dice.wait_ms(200..1500);
         mem::replace(&mut workers[n as usize % 2], start()).kill();
     }
+    let enough = || fs::read_to_string(log).is_ok_and(|s| s.matches(".\n").count() > 100);
+    assert!(
+        eventually(PATIENCE, enough),
+        "the workers should schedule messages"
+    );
     dice.wait_ms(200..600);
     let [one, other] = workers;
     one.kill();

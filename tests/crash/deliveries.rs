@@ -9,7 +9,7 @@ use streamlane::{
 };
 
 use crate::{
-    CONSUMER, PARTITIONS, PATIENCE, SLACK, TOPIC, load, open, positions_key,
+    CONSUMER, PARTITIONS, PATIENCE, SLACK, TOPIC, expire_leases, load, open, positions_key,
     proof::Logs,
     turn,
     worker::{Job, Keeps, Worker},
@@ -76,6 +76,7 @@ fn slow_message_survives_five_kills_with_default_settings() {
             });
             scene.await_started(ids[0], n + 1);
             worker.kill();
+            expire_leases(&scene.server, CONSUMER);
         }
         Worker::start(job.again("last")).drain();
         assert!(scene.letters().is_empty());
@@ -226,6 +227,7 @@ impl Scene {
             .filter_map(|p| Some((p, self.last(p)?)))
             .collect();
         for life in 0..50 {
+            expire_leases(&self.server, CONSUMER);
             let mut worker = Worker::start(job(life));
             let through = || last.iter().all(|(p, id)| self.stored(*p) == Some(*id));
             if !worker.await_death(through) {

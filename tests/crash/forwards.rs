@@ -3,7 +3,6 @@
 use std::{
     env,
     io::{self, BufRead},
-    mem,
     time::Duration,
 };
 
@@ -13,8 +12,8 @@ use streamlane::{
 };
 
 use crate::{
-    PARTITIONS, PATIENCE, TOPIC, dice::Dice, load::Load, number_from_env, process::Process,
-    proof::Logs, settings, turn, untrimmed,
+    PARTITIONS, PATIENCE, TOPIC, dice::Dice, expire_leases, load::Load, number_from_env,
+    process::Process, proof::Logs, settings, turn, untrimmed,
 };
 
 /// The target topic and the key of its high-water marks.
@@ -33,11 +32,11 @@ fn forwarders_produce_one_copy_despite_kills() {
     let server = PrivateServer::start().unwrap();
     let logs = Logs::of(&server);
     let streams = open(&server.url());
-    let load = Load::start(&streams, &logs.published, Duration::from_millis(25));
+    let load = Load::start(&streams, &logs.published, Duration::from_millis(80));
     let names = ["one", "other"];
     let url = server.url();
     let start = |name| Process::start("forwards::entry", &[(URL, &*url), (NAME, name)]);
-    let mut workers = names.map(start);
+    let mut workers = names.map(|name| Some(start(name)));
     // Both processes race to advance these high-water marks.
     let marks = || {
         let source = |p| format!("{TOPIC}:{p}");
@@ -47,9 +46,18 @@ fn forwarders_produce_one_copy_despite_kills() {
     };
     let mut before = marks();
     for n in 0..kills {
-        dice.wait_ms(200..600);
+        dice.wait_ms(100..300);
+        // Kill as soon as a batch is being forwarded.
+        let idle = marks();
+        let busy = || {
+            let now = marks();
+            now != idle && !now.contains(&StreamId::MIN)
+        };
+        assert!(eventually(PATIENCE, busy), "stuck at {idle:?}");
         let i = n as usize % 2;
-        mem::replace(&mut workers[i], start(names[i])).kill();
+        workers[i].take().unwrap().kill();
+        expire_leases(&server, names[i]);
+        workers[i] = Some(start(names[i]));
         let now = marks();
         let behind = before.iter().zip(&now).any(|(before, now)| now < before);
         assert!(!behind, "{before:?} went back to {now:?}");
@@ -95,8 +103,7 @@ fn entry() {
     let streams = open(&url);
     let to = streams.forwarder(TARGET).unwrap();
     let consumer = streams.consumer(TOPIC).name(name);
-    // Use a short lease so that each process does some work before it is killed.
-    let [ttl, renew] = [300, 75].map(Duration::from_millis);
+    let [ttl, renew] = [5000, 150].map(Duration::from_millis);
     let _consumer = consumer
         .lease_ttl(ttl)
         .lease_renew(renew)

@@ -10,6 +10,7 @@ use streamlane::{
 use crate::{
     CONSUMER, PATIENCE, SLACK, TOPIC,
     dice::Dice,
+    expire_leases,
     load::Load,
     number_from_env, open, positions_key,
     proof::Logs,
@@ -25,7 +26,7 @@ fn kill_redelivers_only_messages_since_last_commit() {
     let report = kill_again_and_again(&Setting {
         name: "within an interval",
         keeps: Keeps::Within(INTERVAL),
-        pause: Duration::from_millis(8),
+        pause: Duration::from_millis(20),
         work: Duration::ZERO,
     });
     assert!(
@@ -114,15 +115,21 @@ fn kill_again_and_again(setting: &Setting) -> Report {
         // Kill some workers during startup.
         if n == 0 || !dice.one_in(6) {
             worker.await_ready();
+            load.resume();
+            // Let some workers run long enough to expose a missing commit.
+            dice.wait_ms(if n % 7 == 0 { 1200..1500 } else { 50..300 });
+            let log_size = || logs.handled.metadata().unwrap().len();
+            let before = log_size();
+            let busy = || log_size() > before;
+            assert!(
+                eventually(PATIENCE, busy),
+                "the worker should make progress"
+            );
         }
-        // Let some workers run long enough to expose a missing commit.
-        let life = if dice.one_in(10) {
-            1200..1500
-        } else {
-            100..600
-        };
-        dice.wait_ms(life);
+        dice.wait_ms(0..20);
         worker.kill();
+        load.pause();
+        expire_leases(&server, CONSUMER);
     }
     eprintln!("{what}: {}", load.finish());
     Worker::start(life(kills)).drain();

@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | `STREAMLANE_CRASH_KILLS` | process kills per test | 8 to 20 |
 //! | `STREAMLANE_CRASH_OUTAGES` | server kills or network faults per test | 4 to 40 |
-//! | `STREAMLANE_SOAK_SECONDS` | duration of the soak test | 8 |
+//! | `STREAMLANE_SOAK_SECONDS` | minimum duration of the soak test | 4 |
 //! | `STREAMLANE_SEED` | random seed, to reproduce a run | current time |
 //!
 //! A kill takes about 0.5 s and an outage about 3 s. For a long run:

@@ -52,7 +52,7 @@ fn lanes_resume_after_server_kills_without_leaks() {
 }
 
 fn kill_server_repeatedly() {
-    let rounds = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(10);
+    let rounds = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(PHASES.len() as u64);
     let mut scene = Scene::new();
     scene.resume();
     // These threads connect lazily, so wait for them before taking the baseline.
@@ -121,7 +121,7 @@ impl Scene {
             .unwrap();
         Self {
             log: Logs::recorder(&logs.published),
-            load: Load::start(&streams, &logs.published, Duration::from_millis(5)),
+            load: Load::start(&streams, &logs.published, Duration::from_millis(10)),
             publisher: streams.publisher(TOPIC).unwrap(),
             server,
             logs,

@@ -10,6 +10,7 @@ use streamlane::{
 use crate::{
     CONSUMER, PARTITIONS, SLACK, TOPIC,
     dice::Dice,
+    expire_leases,
     load::Load,
     number_from_env, open, positions_key,
     proof::Logs,
@@ -42,24 +43,31 @@ fn dead_letter_and_commit_are_atomic_under_kills() {
         ..Job::new(&server, &logs, format!("life-{n}"))
     };
     let mut before = 0;
-    for n in 0..kills {
+    let mut n = 0;
+    while n < kills || before <= kills as usize {
+        assert!(n < kills + 50, "the kills should interrupt dead-lettering");
         let worker = Worker::start(life(n));
         worker.await_ready();
+        // Each check reads all entries, so the load must not run during the checks.
+        let mut publish = || {
+            load.resume();
+            load.pause();
+            dice.wait_ms(0..8);
+        };
         for _ in 0..3 {
-            dice.wait_ms(20..150);
+            publish();
             both_or_neither(&server); // Also check while the worker runs.
         }
+        publish();
         worker.kill();
+        expire_leases(&server, CONSUMER);
         let letters = both_or_neither(&server);
         assert!(letters >= before);
         before = letters;
+        n += 1;
     }
     eprintln!("parking: {}; {before} dead letters", load.finish());
-    assert!(
-        before > kills as usize,
-        "the kills should interrupt dead-lettering"
-    );
-    Worker::start(life(kills)).drain();
+    Worker::start(life(n)).drain();
     let letters = both_or_neither(&server);
     let failing: usize = (0..PARTITIONS).map(|p| failing(&server, p).len()).sum();
     assert_eq!(letters, failing, "one dead letter per failed message");

@@ -7,6 +7,7 @@ use std::{
     collections::HashMap,
     env, fmt, fs,
     io::{self, BufRead},
+    panic::{self, AssertUnwindSafe},
     path::{Path, PathBuf},
     process,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
@@ -49,10 +50,14 @@ fn killed_publisher_leaves_acknowledged_messages_stored_once() {
         let server = PrivateServer::start().unwrap();
         let (url, dir) = (server.url(), server.dir().to_str().unwrap());
         // Each process reads all earlier logs, so limit their size.
-        for _ in 0..kills.min(20) {
+        for n in 0..kills.min(20) {
+            let before = lengths(&server);
             let publishers = Process::start("publishers::entry", &[(URL, &url), (DIR, dir)]);
             // Some processes are killed before their first publish.
-            dice.wait_ms(100..500);
+            if n % 4 != 3 {
+                await_growth(&server, &before, if n == 0 { 11 } else { 1 });
+            }
+            dice.wait_ms(0..100);
             publishers.kill();
         }
         Books::of(server.dir()).check(&server);
@@ -98,9 +103,7 @@ fn killed_server_keeps_acknowledged_messages_without_duplicates() {
             server.kill();
             dice.wait_ms(0..200);
             server.restart().unwrap();
-            let before = lengths(&server);
-            let all = || lengths(&server).iter().zip(&before).all(|(now, b)| now > b);
-            assert!(eventually(PATIENCE, all), "{:?}", lengths(&server));
+            await_growth(&server, &lengths(&server), 1);
         }
     });
     assert!(tallies.iter().any(|(_, t)| t.unknown > 0), "{tallies:?}");
@@ -114,7 +117,11 @@ fn lost_replies_report_unknown_without_duplicates() {
     let server = PrivateServer::start().unwrap();
     let relay = Relay::to(&server).unwrap();
     let tallies = publish_while(&server, &relay.url(), || {
-        for _ in 0..outages {
+        for n in 0..outages {
+            // Let every publisher reconnect regularly, so that faults hit publishes.
+            if n % 4 == 0 {
+                await_growth(&server, &lengths(&server), 1);
+            }
             dice.wait_ms(30..120);
             if dice.one_in(2) {
                 relay.fault_existing(Replies, Fault::Swallow);
@@ -141,6 +148,19 @@ fn lengths(server: &PrivateServer) -> Vec<i64> {
     Way::ALL.iter().map(length).collect()
 }
 
+/// Waits until each API has published `count` entries more than `before`.
+#[track_caller]
+fn await_growth(server: &PrivateServer, before: &[i64], count: i64) {
+    let grown = || {
+        thread::sleep(5 * PAUSE);
+        lengths(server)
+            .iter()
+            .zip(before)
+            .all(|(now, b)| *now >= b + count)
+    };
+    assert!(eventually(PATIENCE, grown), "{:?}", lengths(server));
+}
+
 /// Publishes through every API while the closure injects faults, then checks the streams.
 fn publish_while(server: &PrivateServer, url: &str, happens: impl FnOnce()) -> Vec<(Way, Tally)> {
     let books = Books::of(server.dir());
@@ -152,10 +172,14 @@ fn publish_while(server: &PrivateServer, url: &str, happens: impl FnOnce()) -> V
             (way, s.spawn(|| speaker.speak(&over)))
         };
         let speakers: Vec<_> = voices(&streams).map(speak).collect();
-        thread::sleep(Duration::from_millis(100));
-        happens();
-        thread::sleep(Duration::from_millis(100));
+        // Stop the publishers even after a panic, or the scope would never end.
+        let result = panic::catch_unwind(AssertUnwindSafe(|| {
+            await_growth(server, &lengths(server), 11);
+            happens();
+            await_growth(server, &lengths(server), 1);
+        }));
         over.store(true, Relaxed);
+        result.unwrap();
         let join = |(way, s): (Way, thread::ScopedJoinHandle<'_, Tally>)| (way, s.join().unwrap());
         speakers.into_iter().map(join).collect::<Vec<_>>()
     });

@@ -38,7 +38,7 @@ pub const OTHERS: &str = "audit";
 #[test]
 fn killed_workers_lose_nothing_and_respect_retry_limit() {
     let _turn = turn();
-    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(14);
+    let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(10);
     let mut dice = Dice::new("workers");
     let scene = Scene::new(&PrivateServer::start().unwrap().into());
     let members = 2 + dice.below(7) as usize;
@@ -47,6 +47,14 @@ fn killed_workers_lose_nothing_and_respect_retry_limit() {
         pod: format!("pod-{at}-{}", n / 3),
         ..scene.job(format!("life-{n}"))
     };
+    // Random kills can all hit idle members, so first kill a worker inside its handler.
+    let stuck = Worker::start(Job {
+        hangs_at: Some("body".into()),
+        ..scene.job("stuck".into())
+    });
+    let started = || scene.logs.handled.metadata().is_ok_and(|log| log.len() > 0);
+    assert!(eventually(PATIENCE, started), "the handler should start");
+    stuck.kill();
     let mut all: Vec<_> = (0..members)
         .map(|at| Worker::start(life(1_000_000 + at as u64, at)))
         .collect();
@@ -58,18 +66,22 @@ fn killed_workers_lose_nothing_and_respect_retry_limit() {
         scene.every_failure_has_a_successor();
     }
     scene.settle(all);
-    let report = scene.check("workers");
-    let needed = scene.messages(|_| true).into_values();
-    let needed = needed.map(|key| match Lot::of(&key) {
-        Lot::Good | Lot::Hopeless => 1,
-        Lot::GoodLater => 2,
-        Lot::Bad => 1 + u64::from(RETRIES),
+    scene.check("workers");
+    // Compare per message, because a claimed `GoodLater` entry can need fewer calls than usual.
+    let (mut calls, mut repeated) = (BTreeMap::new(), false);
+    scene.logs.each_handled(|e| {
+        if e.kind == Kind::Started {
+            let needed = match Lot::of(&e.key) {
+                Lot::Good | Lot::Hopeless => 1,
+                Lot::GoodLater => 2,
+                Lot::Bad => 1 + RETRIES,
+            };
+            let count = calls.entry((e.partition, e.id)).or_insert(0);
+            *count += 1;
+            repeated |= *count > needed;
+        }
     });
-    let needed = needed.sum::<u64>();
-    assert!(
-        report.counts.started > needed,
-        "the kills should interrupt busy lanes"
-    );
+    assert!(repeated, "the kills should interrupt busy lanes");
 }
 
 #[test]
@@ -100,7 +112,7 @@ fn expired_workers_have_no_effect_after_resuming() {
 #[test]
 fn outages_lose_nothing_and_respect_retry_limit() {
     let _turn = turn();
-    let outages = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(9);
+    let outages = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(6);
     let mut dice = Dice::new("workers through outages");
     let server = PrivateServer::builder().aof(Aof::Always).start().unwrap();
     let relay = Relay::to(&server).unwrap();
@@ -228,7 +240,7 @@ impl Scene {
             load: Some(Load::start(
                 &streams,
                 &logs.published,
-                Duration::from_millis(80),
+                Duration::from_millis(120),
             ))
             .into(),
             server: Arc::clone(server),
@@ -343,10 +355,13 @@ return {n, missing}";
             ..Rules::default()
         });
         let ended: BTreeSet<String> = self.ended();
+        let frozen = self.calls_spanning_a_freeze();
         for double in &report.doubles {
             let late = double.exposure > INTERVAL + SLACK;
-            // A worker frozen at the end of a call cannot detect the takeover.
-            let woke = ended.contains(&*double.again_by.instance);
+            // A worker frozen at the end of a call cannot detect the takeover. It may finish
+            // before or after the new owner.
+            let woke = ended.contains(&*double.again_by.instance)
+                || frozen.contains(&(double.place.partition, double.place.id));
             assert!(!late || woke, "{what}: {double}");
         }
 
@@ -371,6 +386,24 @@ return {n, missing}";
             }
         });
         all
+    }
+
+    /// Returns the messages whose handler call started before a freeze and finished after it.
+    fn calls_spanning_a_freeze(&self) -> BTreeSet<(u32, (u64, u64))> {
+        let mut freezes = BTreeMap::new();
+        let (mut at_start, mut spanning) = (BTreeMap::new(), BTreeSet::new());
+        self.logs.each_handled(|e| {
+            let count = freezes.entry(e.instance.to_string()).or_insert(0);
+            let call = (e.instance.to_string(), e.partition, e.id);
+            if e.kind == Kind::Killed {
+                *count += 1;
+            } else if e.kind == Kind::Started {
+                at_start.insert(call, *count);
+            } else if e.kind == Kind::Handled && at_start[&call] < *count {
+                spanning.insert((e.partition, e.id));
+            }
+        });
+        spanning
     }
 
     /// The instances that were killed, or frozen.

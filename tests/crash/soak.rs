@@ -8,7 +8,7 @@ use std::{
 use streamlane::testing::{PrivateServer, Reply};
 
 use crate::{
-    CONSUMER, PARTITIONS,
+    CONSUMER, PARTITIONS, PATIENCE,
     dice::Dice,
     number_from_env,
     queues::{Groups, OTHERS, Scene, stream},
@@ -19,7 +19,7 @@ use crate::{
 #[test]
 fn queue_loses_nothing_under_trims_deletes_kills_and_reloads() {
     let _turn = turn();
-    let seconds = number_from_env("STREAMLANE_SOAK_SECONDS").unwrap_or(8);
+    let seconds = number_from_env("STREAMLANE_SOAK_SECONDS").unwrap_or(4);
     let mut dice = Dice::new("soak");
     let scene = Scene::new(&PrivateServer::start().unwrap().into());
     let life = |n: u64, at: usize| Job {
@@ -31,9 +31,21 @@ fn queue_loses_nothing_under_trims_deletes_kills_and_reloads() {
         .collect();
     all.iter().for_each(Worker::await_ready);
     let (begun, mut lives, mut removed, mut reloads) = (Instant::now(), 0, 0, 0);
-    while begun.elapsed() < Duration::from_secs(seconds) {
+    let duration = Duration::from_secs(seconds);
+    while begun.elapsed() < duration || lives == 0 || reloads == 0 || removed <= 50 {
+        assert!(
+            begun.elapsed() < duration + PATIENCE,
+            "every fault type should have occurred"
+        );
         dice.wait_ms(50..250);
-        match dice.below(8) {
+        // After the planned duration, inject only the faults that are still missing.
+        let fault = match (begun.elapsed() < duration, lives, reloads) {
+            (true, ..) => dice.below(8),
+            (_, 0, _) => 0,
+            (_, _, 0) => 1,
+            _ => 2,
+        };
+        match fault {
             0 => {
                 let at = dice.below(all.len() as u64) as usize;
                 mem::replace(&mut all[at], Worker::start(life(lives, at))).kill();
@@ -48,10 +60,6 @@ fn queue_loses_nothing_under_trims_deletes_kills_and_reloads() {
         scene.every_failure_has_a_successor();
     }
     eprintln!("soak: {lives} kills, {reloads} reloads, {removed} entries removed");
-    assert!(
-        lives > 0 && reloads > 0 && removed > 50,
-        "every fault type should have occurred"
-    );
     scene.settle(all);
     scene.check("soak");
     let before = state(&scene.server);

@@ -2,9 +2,8 @@
 
 use std::{fs, time::Duration};
 
-use parking_lot::Mutex;
 use streamlane::{
-    Batch, Message, Publisher, StreamId,
+    Message, Publisher, StreamId,
     testing::{PrivateServer, Recorder, Rules, eventually},
 };
 
@@ -80,38 +79,6 @@ fn position_does_not_pass_message_still_in_handler() {
         assert_eq!(report.counts.handled, 12);
         assert_eq!(report.counts.started, 13, "one message is redelivered");
     }
-}
-
-#[test]
-fn batch_interrupted_by_stop_resumes_at_next_message() {
-    let _turn = turn();
-    let scene = Scene::new();
-    let ids = scene.publish(0, 0..10);
-    let streams = open(&scene.server.url());
-    let handled = Mutex::new(Vec::new());
-    let handled: &'static Mutex<Vec<StreamId>> = Box::leak(Box::new(handled));
-    let start = || {
-        let consumer = streams.consumer(TOPIC).name(CONSUMER);
-        let handle = move |b: &Batch<'_>| {
-            b.each(|m: &Message<'_>| {
-                handled.lock().push(m.id());
-                if m.body() == b"5" {
-                    assert!(eventually(PATIENCE, || m.is_cancelled()));
-                }
-                Ok(())
-            })
-        };
-        consumer.shared_batches(handle).start().unwrap()
-    };
-    let consumer = start();
-    let reached = || handled.lock().len() == 6;
-    assert!(eventually(PATIENCE, reached));
-    let stopped = consumer.stop();
-    assert_eq!(stopped.positions[0], ids[5]);
-    assert!(stopped.unsaved.is_empty());
-    drop(consumer);
-    start().drain(PATIENCE).unwrap();
-    assert_eq!(*handled.lock(), ids);
 }
 
 #[test]

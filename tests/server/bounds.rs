@@ -120,7 +120,10 @@ fn slow_link_delivers_messages_from_partial_replies() {
     });
     relay.fault(Way::Replies, Fault::Trickle(Duration::from_millis(1)));
     consumer.resume();
-    seen.wait_for(10);
+    // The relay slows down on a busy machine, so each message gets its own timeout.
+    for n in 1..=10 {
+        seen.wait_for(n);
+    }
     relay.heal();
     seen.wait_for(40);
     assert_eq!(seen.len(), 40);

@@ -225,17 +225,25 @@ fn panic_at(url: &str, topic: &str, delivery: Delivery, (place, twice): (&'stati
 }
 
 fn panic_everywhere(url: &str) {
-    let mut topics = (0..).map(|n| format!("f{n}"));
-    thread::scope(|s| {
-        for delivery in [Delivery::Ordered, Delivery::WorkQueue] {
-            for place in PLACES {
-                if place == "on_gap" && delivery != Delivery::Ordered {
-                    continue; // Only the ordered case sets up a gap.
-                }
-                for (twice, topic) in [false, true].into_iter().zip(topics.by_ref()) {
-                    s.spawn(move || panic_at(url, &topic, delivery, (place, twice)));
-                }
+    // Each case polls the server. Too many at once starve it on a busy machine.
+    const THREADS: usize = 5;
+    let mut cases = Vec::new();
+    for delivery in [Delivery::Ordered, Delivery::WorkQueue] {
+        for place in PLACES {
+            // Only the ordered case sets up a gap.
+            if place != "on_gap" || delivery == Delivery::Ordered {
+                cases.extend([false, true].map(|twice| (delivery, (place, twice))));
             }
+        }
+    }
+    thread::scope(|s| {
+        for first in 0..THREADS {
+            let share = cases.iter().enumerate().skip(first).step_by(THREADS);
+            s.spawn(move || {
+                for (n, &(delivery, fault)) in share {
+                    panic_at(url, &format!("f{n}"), delivery, fault);
+                }
+            });
         }
     });
 }

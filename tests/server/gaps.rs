@@ -227,6 +227,7 @@ fn trim_under_slow_consumer_reports_gap() {
         let held = Arc::clone(&hold);
         let bodies = numbers(0..60);
         publish_to(&streams, topic, 0, &refs(&bodies));
+        server.command(&["CONFIG", "RESETSTAT"]).unwrap();
         let consumer = streams
             .consumer(topic)
             .name("c")
@@ -242,6 +243,10 @@ fn trim_under_slow_consumer_reports_gap() {
             .start()
             .unwrap();
         seen.wait_for(1);
+        expect("the server to execute the read-ahead", || {
+            let stats = server.command(&["INFO", "commandstats"]).unwrap().text();
+            !ahead || !stats.contains("cmdstat_xread:calls=1,")
+        });
         server
             .command(&["XTRIM", &stream(topic), "MAXLEN", "10"])
             .unwrap();

@@ -448,15 +448,15 @@ fn shrink_error_lists_partitions_with_unread_messages() {
 #[test]
 fn failing_metadata_refresh_warns_once_and_recovers() {
     let server = server();
-    topic_of(&server, "blind", 2);
+    topic_of(&server, "no-meta", 2);
     let streams = follower(&server, Duration::from_millis(10));
     let seen = Handled::default();
-    let consumer = handling(streams.consumer("blind").name("c"), &seen)
+    let consumer = handling(streams.consumer("no-meta").name("c"), &seen)
         .start()
         .unwrap();
-    let publisher = streams.publisher("blind").unwrap();
+    let publisher = streams.publisher("no-meta").unwrap();
     publisher.publish("k", "T", "0").unwrap();
-    let meta = "re:m:{blind}";
+    let meta = "re:m:{no-meta}";
     server.command(&["RENAME", meta, "aside"]).unwrap();
     server.command(&["SET", meta, "no hash"]).unwrap();
     let told = || logged(&["WARN", "event=topic_refresh_failed", meta]).len();
@@ -469,7 +469,7 @@ fn failing_metadata_refresh_warns_once_and_recovers() {
     assert_eq!(told(), 1);
     server.command(&["DEL", meta]).unwrap();
     server.command(&["RENAME", "aside", meta]).unwrap();
-    topic_of(&server, "blind", 4);
+    topic_of(&server, "no-meta", 4);
     expect("growth to be noticed again", || {
         consumer.partitions().len() == 4
     });

@@ -197,7 +197,7 @@ fn documented_keys_match_created_keys() {
             let (mut found, mut wrong) = (Found::new(), BTreeSet::new());
             while !over.load(Relaxed) {
                 look(&server, &mut found, &mut wrong);
-                thread::sleep(Duration::from_millis(5));
+                thread::sleep(Duration::from_millis(20));
             }
             (found, wrong)
         });

@@ -96,28 +96,28 @@ fn deleted_leases_of_unreachable_member_are_not_taken_early() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let long = |b: ConsumerBuilder| b.lease_ttl(ms(7000));
-    let a = join_as(&server.url(), "a", "unheard", long);
-    let b = join_as(&relay.url(), "b", "unheard", long);
+    let a = join_as(&server.url(), "a", "late-loss", long);
+    let b = join_as(&relay.url(), "b", "late-loss", long);
     even(&[&a, &b]);
     running(&a.consumer);
     running(&b.consumer);
     let before = (a.lanes(), b.lanes());
     relay.fault(Way::Requests, Fault::BlackHole);
     server
-        .command(&["DEL", "re:o:{unheard}:c", "re:e:{unheard}:c"])
+        .command(&["DEL", "re:o:{late-loss}:c", "re:e:{late-loss}:c"])
         .unwrap();
     // Allow several renewals and polls.
     thread::sleep(ms(2500));
     assert_eq!(
-        claims(&server, "unheard").len(),
+        claims(&server, "late-loss").len(),
         5,
         "four leases and one heartbeat"
     );
     assert_eq!((a.lanes(), b.lanes()), before);
     relay.heal();
-    expect("all leases", || claims(&server, "unheard").len() == 10);
+    expect("all leases", || claims(&server, "late-loss").len() == 10);
     assert_eq!((a.lanes(), b.lanes()), before);
-    assert_eq!(logged(&["unheard", "event=partition_lost"]), [""; 0]);
+    assert_eq!(logged(&["late-loss", "event=partition_lost"]), [""; 0]);
 }
 
 /// The local lease deadline must count from sending the renewal, not from its reply.
@@ -143,7 +143,10 @@ fn slow_renewal_reply_does_not_extend_local_lease() {
         let [seconds, micros] = [0, 1].map(|i| now.items()[i].text().parse::<f64>().unwrap());
         end <= seconds * 1e3 + micros / 1e3
     };
-    expect("the leases to expire on the server", has_ended);
+    assert!(
+        testing::eventually(PATIENCE, has_ended),
+        "the leases should expire on the server"
+    );
     let ended = Instant::now();
     thread::sleep(ms(1000));
     let late = a.between(ended + LATE, Instant::now());
@@ -244,7 +247,7 @@ fn trimmed_history_and_partial_drain_are_logged() {
         " 2 messages",
     ];
     expect("the log line", || logged(&begins).len() == 1);
-    let all = logged(&["about", "event=started_after_trim"]);
+    let all = logged(&["topic=about ", "event=started_after_trim"]);
     assert_eq!(all.len(), 1, "{all:?}");
     // Limit this member so that it drains only part of the topic.
     let b = join_as(&server.url(), "b", "about", |b| b.max_partitions(1));

@@ -91,7 +91,7 @@ fn consumer_recovers_from_rejected_writes_without_loss() {
     refused("no replicas");
     thread::sleep(ms(1000));
     set("0");
-    assert!(a.calls.len() > before);
+    expect("more handler calls", || a.calls.len() > before);
     assert_eq!(a.consumer.ownership().standing, Standing::Holding);
 
     // An outage longer than the lease TTL stops the lanes.

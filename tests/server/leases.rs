@@ -339,34 +339,41 @@ fn assignment_respects_partition_limits_and_filters() {
 fn deleted_leases_are_restored_without_rebalance() {
     let server = server();
     let url = server.url();
-    let a = join(&url, "a", "deleted");
-    let b = join(&url, "b", "deleted");
+    let a = join(&url, "a", "lost-leases");
+    let b = join(&url, "b", "lost-leases");
     even(&[&a, &b]);
     let before = (a.lanes(), b.lanes());
     for _ in 0..3 {
-        server.command(&["DEL", "re:o:{deleted}:c"]).unwrap();
+        server.command(&["DEL", "re:o:{lost-leases}:c"]).unwrap();
         expect("the leases to be restored", || {
-            claims(&server, "deleted").len() >= 10
+            claims(&server, "lost-leases").len() >= 10
         });
     }
-    server.command(&["DEL", "re:e:{deleted}:c"]).unwrap();
+    server.command(&["DEL", "re:e:{lost-leases}:c"]).unwrap();
     server
-        .command(&["HDEL", "re:o:{deleted}:c", "0", "1", "5"])
+        .command(&["HDEL", "re:o:{lost-leases}:c", "0", "1", "5"])
         .unwrap();
     expect("the leases to be restored", || {
-        claims(&server, "deleted").len() >= 10
+        claims(&server, "lost-leases").len() >= 10
     });
     thread::sleep(2 * RENEW);
     assert_eq!(
         (a.lanes(), b.lanes()),
         before,
         "{:#?}",
-        logged(&["topic=deleted consumer=c"])
+        logged(&["topic=lost-leases consumer=c"])
     );
     for p in before.0 {
         assert_eq!(a.connects(p), Some(1));
     }
-    assert!(!logged(&["ERROR", "topic=deleted consumer=c", "event=leases_deleted"]).is_empty());
+    assert!(
+        !logged(&[
+            "ERROR",
+            "topic=lost-leases consumer=c",
+            "event=leases_deleted"
+        ])
+        .is_empty()
+    );
 }
 
 #[test]
@@ -392,10 +399,10 @@ fn deleted_positions_are_restored_for_all_partitions() {
 #[test]
 fn renewals_and_commits_succeed_during_oom() {
     let server = server();
-    fill(&server, "full", &["0"]);
-    let a = join(&server.url(), "a", "full");
+    fill(&server, "oom-leases", &["0"]);
+    let a = join(&server.url(), "a", "oom-leases");
     a.seen.wait_for(8);
-    fill(&server, "full", &["1", "2"]);
+    fill(&server, "oom-leases", &["1", "2"]);
     server
         .command(&["CONFIG", "SET", "maxmemory", "1"])
         .unwrap();
@@ -403,13 +410,13 @@ fn renewals_and_commits_succeed_during_oom() {
     thread::sleep(TTL + RENEW);
     assert_eq!(a.lanes().len(), 8);
     assert_eq!(a.consumer.ownership().standing, Standing::Holding);
-    let at = |p| stored(&server, "full", "c", p);
+    let at = |p| stored(&server, "oom-leases", "c", p);
     let memory = |p| a.consumer.position(p).map(|s| s.id);
     expect("the positions to be committed", || {
         (0..8).all(|p| at(p) == memory(p))
     });
     a.consumer.stop();
-    assert_eq!(claims(&server, "full"), [""; 0]);
+    assert_eq!(claims(&server, "oom-leases"), [""; 0]);
 }
 
 #[test]

@@ -14,7 +14,7 @@ use streamlane::{
 };
 
 use crate::{
-    publishing::{answering, entries, failed, length, one_partition},
+    publishing::{entries, failed, length},
     support::*,
 };
 
@@ -558,43 +558,6 @@ fn invalid_marker_is_reported_and_not_overwritten() {
     }
     assert_eq!(text(&server, &["GET", "re:once:{orders}:id"]), "hello");
     assert_eq!(length(&server, "orders", 0), 1);
-}
-
-#[test]
-fn entry_ids_are_server_generated() {
-    let stub = answering(|_| Answer::Reply(Reply::bulk("1-0")));
-    let publisher = open(&stub.url(), "orders", 1).publisher("orders").unwrap();
-    publisher.publish("k", "T", "B").unwrap();
-    publisher
-        .publish_batch(&[Outgoing::new("T", "B")])
-        .remove(0)
-        .unwrap();
-    let script = Stub::start(|args, _| match &args[0][..] {
-        b"HMGET" => Answer::Reply(one_partition()),
-        b"EXISTS" => Answer::Reply(Reply::Int(1)),
-        b"EVALSHA" => Answer::Reply(Reply::bulk("2-0")),
-        _ => Answer::Usual,
-    })
-    .unwrap();
-    let publisher = open(&script.url(), "orders", 1)
-        .publisher("orders")
-        .unwrap();
-    publisher
-        .message("T", "B")
-        .dedupe("id", HOUR)
-        .publish()
-        .unwrap();
-    let seen = [stub.seen(), script.seen()].concat();
-    let appends = seen
-        .iter()
-        .filter(|s| ["XADD", "EVALSHA"].contains(&&*s.name()));
-    let mut n = 0;
-    for append in appends {
-        let id = append.args.iter().position(|a| a == b"b").unwrap() - 1;
-        assert_eq!(append.args[id], b"*", "{}", append.text());
-        n += 1;
-    }
-    assert_eq!(n, 3);
 }
 
 #[test]

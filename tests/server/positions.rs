@@ -298,24 +298,27 @@ fn unknown_ordinal_is_recovered_at_tail() {
 #[test]
 fn async_commit_failure_does_not_stop_processing() {
     let server = server();
-    let streams = open(&server.url(), "wrong", 1);
+    let streams = open(&server.url(), "wrong-type", 1);
     let seen = Seen::default();
-    let consumer = streams.consumer("wrong").name("c").persist_interval(SOON);
+    let consumer = streams
+        .consumer("wrong-type")
+        .name("c")
+        .persist_interval(SOON);
     let consumer = recording(consumer, &seen).start().unwrap();
     running(&consumer);
-    spoil(&server, &key("wrong"));
-    publish_to(&streams, "wrong", 0, &["0", "1"]);
+    spoil(&server, &key("wrong-type"));
+    publish_to(&streams, "wrong-type", 0, &["0", "1"]);
     seen.wait_for(2);
     expect("a warning", || {
         !logged(&[
             "WARN",
-            "topic=wrong consumer=c",
+            "topic=wrong-type consumer=c",
             "event=commit_failed",
             "WRONGTYPE",
         ])
         .is_empty()
     });
-    let ids = publish_to(&streams, "wrong", 0, &["2", "3"]);
+    let ids = publish_to(&streams, "wrong-type", 0, &["2", "3"]);
     seen.wait_for(4);
     assert_eq!(consumer.partitions()[0].state, LaneState::Running);
     let refused = || {
@@ -326,15 +329,20 @@ fn async_commit_failure_does_not_stop_processing() {
     };
     let before = refused();
     expect("two retries", || refused() >= before + 2);
-    server.command(&["DEL", &key("wrong")]).unwrap();
+    server.command(&["DEL", &key("wrong-type")]).unwrap();
     expect("the newest position", || {
-        stored(&server, "wrong", "c", 0) == Some(ids[1])
+        stored(&server, "wrong-type", "c", 0) == Some(ids[1])
     });
     expect("the recovery to be logged", || {
-        !logged(&["INFO", "topic=wrong consumer=c", "event=commit_recovered"]).is_empty()
+        !logged(&[
+            "INFO",
+            "topic=wrong-type consumer=c",
+            "event=commit_recovered",
+        ])
+        .is_empty()
     });
     // The reset poll also fails and may log its own warning.
-    let (stores, others): (Vec<_>, Vec<_>) = warned("topic=wrong consumer=c")
+    let (stores, others): (Vec<_>, Vec<_>) = warned("topic=wrong-type consumer=c")
         .into_iter()
         .partition(|line| line.contains("event=commit_failed"));
     assert_eq!(stores.len(), 1, "retries are not logged again: {stores:?}");

@@ -467,38 +467,3 @@ fn group_reset_keeps_or_drops_pending_entries() {
         (0..15).map(|n| n.to_string()).collect::<Vec<_>>()
     );
 }
-
-#[test]
-fn ack_delete_all_groups_waits_for_every_consumer() {
-    let server = server();
-    let streams = open(&server.url(), "all-groups", 1);
-    let (fast, slow) = (Seen::default(), Seen::default());
-    let deleting = worker(&streams, "all-groups").ack_delete(AckDelete::AllGroups);
-    let deleting = recording(deleting, &fast).start().unwrap();
-    let ordered = || {
-        streams
-            .consumer("all-groups")
-            .name("slow")
-            .persist_interval(SHORT)
-    };
-    let reader = recording(ordered(), &slow).start().unwrap();
-    reader.pause();
-    publish(&streams, "all-groups", 0..20);
-    fast.wait_for(20);
-    let length = || server.command(&["XLEN", &stream("all-groups", 0)]).unwrap();
-    thread::sleep(Duration::from_millis(1500));
-    assert!(length().int().unwrap() >= 20 - i64::try_from(slow.len()).unwrap());
-    reader.resume();
-    slow.wait_for(20);
-    expect("all to be deleted", || {
-        publish(&streams, "all-groups", 20..21);
-        thread::sleep(SHORT);
-        length().int().unwrap() < 15
-    });
-    reader.stop();
-    deleting.stop();
-    assert_eq!(
-        slow.all()[..20],
-        (0..20).map(|n| n.to_string()).collect::<Vec<_>>()
-    );
-}

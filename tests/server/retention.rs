@@ -140,7 +140,7 @@ fn old_entries_are_trimmed_up_to_slowest_consumer() {
             .iter()
             .all(|t| t.unread == 0 && t.released.is_empty())
     );
-    assert_eq!(logged(&["ERROR", "slowest"]), [""; 0]);
+    assert_eq!(logged(&["ERROR", "topic=slowest"]), [""; 0]);
 }
 
 #[test]

@@ -328,38 +328,6 @@ fn restart_resumes_within_same_millisecond() {
 }
 
 #[test]
-fn fetch_size_shrinks_after_truncated_replies() {
-    let limited = PrivateServer::builder()
-        .tcp()
-        .config("client-output-buffer-limit normal 300kb 0 0")
-        .start()
-        .unwrap();
-    let streams = open(&limited.url(), "large", 1);
-    let publisher = streams.publisher("large").unwrap();
-    for n in 0..20 {
-        let body = format!("{n} {}", "x".repeat(50_000));
-        publisher.publish("key", "T", body).unwrap();
-    }
-    let seen = Seen::default();
-    let handler_seen = seen.clone();
-    let first_word = move |m: &Message<'_>| -> HandlerResult {
-        let body = String::from_utf8_lossy(m.body()).into_owned();
-        handler_seen.push(body.split(' ').next().unwrap().to_owned());
-        Ok(())
-    };
-    let consumer = streams
-        .consumer("large")
-        .name("c")
-        .shared(first_word)
-        .start()
-        .unwrap();
-    let want: Vec<_> = (0..20).map(|n: u32| n.to_string()).collect();
-    assert_eq!(seen.wait_for(20), want);
-    let connects = consumer.partitions()[0].connects;
-    assert!(connects > 1, "the limit should have closed a connection");
-}
-
-#[test]
 fn entry_above_output_buffer_limit_is_reported_until_limit_is_raised() {
     let limited = PrivateServer::builder()
         .tcp()

@@ -224,17 +224,17 @@ fn late_read_reconnects_only_beyond_read_slack() {
 fn dead_link_is_detected_within_timeouts() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let settings = settings(&relay.url(), "dead", 1)
+    let settings = settings(&relay.url(), "dead-link", 1)
         .connect_timeout(2 * SECOND)
         .publish_timeout(ms(700));
     let streams = Streams::open(settings).unwrap();
     let (block, slack) = (ms(1000), ms(500));
-    let publisher = streams.publisher("dead").unwrap();
+    let publisher = streams.publisher("dead-link").unwrap();
     publisher.publish("k", "T", "before").unwrap();
     let seen = Seen::default();
     let consumer = recording(
         streams
-            .consumer("dead")
+            .consumer("dead-link")
             .name("c")
             .block(block)
             .read_slack(slack),
@@ -249,7 +249,7 @@ fn dead_link_is_detected_within_timeouts() {
     relay.fault_existing(Way::Replies, Fault::BlackHole);
     let cut = Instant::now();
     server
-        .command(&["XADD", "re:s:{dead}:0", "*", "t", "T", "b", "direct"])
+        .command(&["XADD", "re:s:{dead-link}:0", "*", "t", "T", "b", "direct"])
         .unwrap();
     let e = publisher.publish("k", "T", "swallowed").unwrap_err();
     assert!(cut.elapsed() < ms(700) + SECOND, "{:?}", cut.elapsed());
@@ -260,16 +260,20 @@ fn dead_link_is_detected_within_timeouts() {
     assert_eq!(seen.wait_for(2), ["before", "direct"]);
     let took = cut.elapsed();
     assert!(took <= block + slack + 2 * SECOND, "{took:?}");
-    let lines = warned("topic=dead partition=0 ");
+    let lines = warned("topic=dead-link partition=0 ");
     assert_eq!(lines.len(), 1, "{lines:?}");
     let place = relay.addr().to_string();
-    for word in ["read on re:s:{dead}:0", &place, "no reply within 1500 ms"] {
+    for word in [
+        "read on re:s:{dead-link}:0",
+        &place,
+        "no reply within 1500 ms",
+    ] {
         assert!(lines[0].contains(word), "{word}: {}", lines[0]);
     }
     let id = publisher.publish("k", "T", "after").unwrap();
     assert_eq!(seen.wait_for(3)[2], "after");
     expect("the position to be stored over another connection", || {
-        stored(&server, "dead", "c", 0) == Some(id)
+        stored(&server, "dead-link", "c", 0) == Some(id)
     });
 }
 

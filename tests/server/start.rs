@@ -230,8 +230,8 @@ fn persist_none_applies_start_from_every_time() {
 #[test]
 fn incomplete_start_settings_are_rejected() {
     let server = server();
-    let streams = filled(&server, "refused");
-    let builder = || streams.consumer("refused").name("c");
+    let streams = filled(&server, "bad-start");
+    let builder = || streams.consumer("bad-start").name("c");
     for (builder, key) in [
         (builder().start_from(StartFrom::Date), "StartFromDate"),
         (

@@ -1,13 +1,21 @@
 //! Helpers shared by the integration tests.
-#![allow(clippy::disallowed_types, clippy::unwrap_used, unreachable_pub)]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    clippy::unwrap_used,
+    unreachable_pub
+)]
 
 use std::{
+    cell::RefCell,
+    collections::HashMap,
     fs,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::Duration,
+    thread,
+    time::{Duration, Instant},
 };
 
 use streamlane::{
@@ -100,11 +108,14 @@ pub fn publish(streams: &Streams, topic: &str, range: std::ops::Range<u32>) {
 }
 
 #[track_caller]
-pub fn expect(what: &str, happened: impl FnMut() -> bool) {
-    assert!(
-        eventually(PATIENCE, happened),
-        "timed out waiting for: {what}"
-    );
+pub fn expect(what: &str, mut happened: impl FnMut() -> bool) {
+    let start = Instant::now();
+    // Back off during long waits, so that polling does not starve the server.
+    let poll = || {
+        thread::sleep((start.elapsed() / 50).min(Duration::from_millis(20)));
+        happened()
+    };
+    assert!(eventually(PATIENCE, poll), "timed out waiting for: {what}");
 }
 
 /// Waits until all lanes of `consumer` are running.
@@ -162,7 +173,7 @@ pub(crate) fn on_log(listener: impl Fn(&str) + Send + Sync + 'static) {
     LISTENERS.lock().unwrap().push(Arc::new(Box::new(listener)));
 }
 
-struct Capture(Mutex<Vec<String>>);
+struct Capture(Mutex<Vec<Arc<str>>>);
 
 impl log::Log for Capture {
     fn enabled(&self, _: &log::Metadata<'_>) -> bool {
@@ -171,7 +182,7 @@ impl log::Log for Capture {
 
     fn log(&self, record: &log::Record<'_>) {
         let line = format!("{} {}", record.level(), record.args());
-        self.0.lock().unwrap().push(line.clone());
+        self.0.lock().unwrap().push(line.as_str().into());
         // Release the locks first, because listeners may log.
         let listeners = LISTENERS.lock().unwrap().clone();
         for listen in &listeners {
@@ -190,9 +201,22 @@ pub(crate) fn listen_to_the_log() {
 
 /// Returns the log lines that contain all of `texts`. Each line starts with its level.
 pub(crate) fn logged(texts: &[&str]) -> Vec<String> {
-    let lines = LOG.0.lock().unwrap();
-    let wanted = |line: &&String| texts.iter().all(|t| line.contains(t));
-    lines.iter().filter(wanted).cloned().collect()
+    thread_local! {
+        /// The number of lines searched and the matches so far, by query.
+        static SEARCHES: RefCell<HashMap<String, (usize, Vec<String>)>> = RefCell::default();
+    }
+    // Tests poll this function. Searching the whole log under the lock would stall every thread
+    // that logs.
+    SEARCHES.with_borrow_mut(|searches| {
+        let (searched, matches) = searches.entry(texts.join("\0")).or_default();
+        let new = LOG.0.lock().unwrap()[*searched..].to_vec();
+        *searched += new.len();
+        let wanted = new
+            .iter()
+            .filter(|line| texts.iter().all(|t| line.contains(t)));
+        matches.extend(wanted.map(ToString::to_string));
+        matches.clone()
+    })
 }
 
 /// Returns the warnings and errors that contain `text`.

@@ -50,7 +50,7 @@ fn idle_members_are_not_removed() {
     let seen = Seen::default();
     let consumers = ["a", "b"].map(|pod| {
         let streams = as_pod(&server, topic, 1, pod);
-        let builder = worker(&streams, topic).lease_ttl(ms(900));
+        let builder = worker(&streams, topic).lease_ttl(ms(1800));
         let builder = builder.lease_renew(ms(150)).claim_idle(ms(300));
         let builder = builder.claim_interval(ms(100));
         recording(builder, &seen).start().unwrap()
@@ -59,7 +59,7 @@ fn idle_members_are_not_removed() {
     let before = known(&server, &key);
     assert_eq!(before.len(), 2, "{before:?}");
     let begun = Instant::now();
-    while begun.elapsed() < ms(4000) {
+    while begun.elapsed() < ms(8000) {
         assert_eq!(known(&server, &key), before);
         thread::sleep(ms(50));
     }

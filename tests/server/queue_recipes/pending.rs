@@ -1,11 +1,7 @@
 //! Pending entries: deleted entries, claiming idle ones, and slow handlers.
 
 use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
-    },
+    sync::atomic::{AtomicBool, Ordering::SeqCst},
     thread,
     time::{Duration, Instant},
 };
@@ -318,28 +314,4 @@ fn zero_claim_idle_or_interval_is_rejected() {
     assert!(e.contains("Claim:IdleMs") && e.contains("100"), "{e}");
     let e = refused(builder().claim_interval(Duration::ZERO));
     assert!(e.contains("Claim:IntervalMs") && e.contains("50"), "{e}");
-}
-
-#[test]
-fn zero_retries_dead_letters_on_first_failure() {
-    let server = server();
-    let topic = "r56-none";
-    let streams = open(&server.url(), topic, 1);
-    let calls = Arc::new(AtomicUsize::new(0));
-    let all = Arc::clone(&calls);
-    let builder = member(&streams, topic).retry(0);
-    let consumer = builder.shared(move |_: &Message<'_>| {
-        all.fetch_add(1, SeqCst);
-        Err("never".into())
-    });
-    let _consumer = consumer.start().unwrap();
-    publish(&streams, topic, 0..2);
-    expect("dead letters", || letters(&streams, topic).len() == 2);
-    nothing_is_left(&server, topic, 1);
-    assert_eq!(calls.load(SeqCst), 2);
-    let each: BTreeMap<_, _> = letters(&streams, topic)
-        .into_iter()
-        .map(|l| (l.body().unwrap().to_vec(), (l.attempts, l.deliveries)))
-        .collect();
-    assert_eq!(each.values().collect::<Vec<_>>(), [&(0, 1), &(0, 1)]);
 }

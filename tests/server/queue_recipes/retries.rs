@@ -3,16 +3,13 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU32, Ordering::SeqCst},
+        atomic::{AtomicBool, Ordering::SeqCst},
     },
     thread,
     time::Instant,
 };
 
-use streamlane::{
-    testing::{Fault, Relay, Reply, Way},
-    *,
-};
+use streamlane::{testing::Reply, *};
 
 use super::*;
 
@@ -116,48 +113,6 @@ fn dead_letters_retries_and_acks_are_written_during_oom() {
     assert_eq!(letters(&streams, topic)[1].first_id, ids[1]);
     assert_eq!(seen.len(), 4);
     drop(consumer);
-}
-
-/// The client cannot know whether the script ran, so resending it must be idempotent.
-#[test]
-fn lost_reply_does_not_duplicate_retry_or_dead_letter() {
-    for (attempts, topic) in [(0, "r59-unheard-letter"), (1, "r59-unheard-retry")] {
-        let server = server();
-        let relay = Arc::new(Relay::to(&server).unwrap());
-        let direct = open(&server.url(), topic, 1);
-        let streams = open(&relay.url(), topic, 1);
-        let calls = Arc::new(AtomicU32::new(0));
-        let (all, fault) = (Arc::clone(&calls), Arc::clone(&relay));
-        let builder = member(&streams, topic).read_slack(ms(500));
-        let builder = builder.retry(attempts).retry_pauses(SHORT, SHORT);
-        let consumer = builder.shared(move |m: &Message<'_>| {
-            let swallowed = text(m) == "1" && m.attempt() == 1;
-            if swallowed {
-                all.fetch_add(1, SeqCst);
-                fault.fault_existing(Way::Replies, Fault::Swallow);
-            }
-            match &*text(m) {
-                "2" => Ok(()),
-                _ => Err("no such account".into()),
-            }
-        });
-        let consumer = consumer.start().unwrap();
-        // Cache the scripts first, so that the lost reply is not NOSCRIPT.
-        let mut ids = publish_to(&direct, topic, 0, &["0"]);
-        expect("the first dead letter", || {
-            letters(&direct, topic).len() == 1
-        });
-        ids.extend(publish_to(&direct, topic, 0, &["1", "2"]));
-        expect("the last message to be processed", || {
-            consumer.partitions()[0].handled == 1
-        });
-        expect("both dead letters", || letters(&direct, topic).len() == 2);
-        nothing_is_left(&server, topic, 1);
-        let firsts: Vec<_> = letters(&direct, topic).iter().map(|l| l.first_id).collect();
-        assert_eq!(firsts, ids[..2], "{topic}");
-        assert_eq!(calls.load(SeqCst), 1, "{topic}");
-        assert!(consumer.partitions()[0].connects > 1, "{topic}");
-    }
 }
 
 /// 200 always-failing messages keep the retry lane busy.

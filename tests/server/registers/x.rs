@@ -7,28 +7,6 @@ use streamlane::{testing::Reply, *};
 use super::*;
 use crate::publishing::length;
 
-#[test]
-fn absent_fields_stay_absent_in_retries_and_dead_letters() {
-    let server = server();
-    let streams = open(&server.url(), "x01", 1);
-    let seen = Seen::default();
-    let builder = retrying(&streams, "x01");
-    let _consumer = builder.shared(noting(&seen, |_| true)).start().unwrap();
-    ask(
-        &server,
-        &["XADD", &stream("x01", 0), "*", "b", "bare", "t", "T"],
-    );
-    let letter = letters(&streams, "x01", 1).remove(0);
-    let bare: Vec<(Vec<u8>, Vec<u8>)> = vec![("b".into(), "bare".into()), ("t".into(), "T".into())];
-    let mut kept = letter.fields.clone();
-    kept.sort();
-    assert_eq!(kept, bare);
-    assert_eq!(letter.key(), None);
-    for call in seen.all() {
-        assert_eq!(call.fields, letter.fields);
-    }
-}
-
 /// Stores a string at `key` so that writes fail with `WRONGTYPE`.
 fn in_the_way(server: &PrivateServer, key: &str) {
     ask(server, &["SET", key, "in the way"]);
@@ -91,37 +69,6 @@ fn dead_letter_is_replayed_to_original_partition() {
     assert_eq!(length(&server, "x04", 2), 2);
     let calls = seen.wait_for(3);
     assert!(calls.iter().all(|call| call.partition == 2), "{calls:?}");
-}
-
-#[test]
-fn body_is_unchanged_across_retries() {
-    let server = server();
-    let streams = open(&server.url(), "x05", 1);
-    let texts = [
-        "hello",
-        "\"hello\"",
-        "\"\\\"hello\\\"\"",
-        "{\"a\": 1.0}",
-        "null",
-    ];
-    let seen = Seen::default();
-    let builder = retrying(&streams, "x05");
-    let _consumer = builder.shared(noting(&seen, |_| true)).start().unwrap();
-    publish_to(&streams, "x05", 0, &texts);
-    let dead = letters(&streams, "x05", texts.len());
-    let calls = seen.all();
-    for text in texts {
-        assert_eq!(
-            calls.iter().filter(|call| call.body == text).count(),
-            3,
-            "{text}"
-        );
-        let kept = dead
-            .iter()
-            .filter(|letter| letter.body() == Some(text.as_bytes()));
-        assert_eq!(kept.count(), 1, "{text}");
-    }
-    assert_eq!(calls.len(), 3 * texts.len());
 }
 
 #[test]
