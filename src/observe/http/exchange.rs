@@ -116,9 +116,9 @@ pub(super) fn answer(head: &[u8], page: &impl Fn(&str) -> Option<Page>) -> Optio
         )
     } else if !matches!(method, Some("GET" | "HEAD")) {
         (
-            "only GET and HEAD are allowed\n",
+            "405 Method Not Allowed",
             TEXT,
-            "only GET and HEAD\n".into(),
+            "only GET and HEAD are allowed\n".into(),
         )
     } else {
         let path = target.unwrap_or_default();
