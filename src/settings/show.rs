@@ -133,10 +133,14 @@ mod tests {
 
     #[test]
     fn documented_settings_table_is_up_to_date() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/settings/keys.md");
+        if std::env::var_os("STREAMLANE_WRITE").is_some() {
+            std::fs::write(path, settings_table()).unwrap();
+        }
         assert_eq!(
-            include_str!("keys.md"),
+            std::fs::read_to_string(path).unwrap(),
             settings_table(),
-            "src/settings/keys.md must be regenerated"
+            "{path} is out of date; set STREAMLANE_WRITE=1 to update it"
         );
     }
 

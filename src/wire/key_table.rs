@@ -566,10 +566,16 @@ mod tests {
 
     #[test]
     fn documented_key_table_is_up_to_date() {
-        let (page, table) = (include_str!("../docs/keys.md"), keys_table());
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/docs/keys.md");
+        let (mut page, table) = (std::fs::read_to_string(path).unwrap(), keys_table());
+        if std::env::var_os("STREAMLANE_WRITE").is_some() {
+            let rows = page.find('|').unwrap()..=page.rfind('|').unwrap();
+            page.replace_range(rows, table.trim_end());
+            std::fs::write(path, &page).unwrap();
+        }
         assert!(
             page.contains(&table),
-            "src/docs/keys.md must be regenerated:\n{table}"
+            "{path} is out of date; set STREAMLANE_WRITE=1 to update it"
         );
     }
 }

@@ -84,7 +84,7 @@ fn cli_reference_matches_help_output() {
         fs::write(&path, &page).unwrap();
     }
     assert!(
-        there == page,
+        fs::read_to_string(&path).unwrap() == page,
         "src/docs/tool.md is out of date; set STREAMLANE_WRITE=1 to update it"
     );
 }
