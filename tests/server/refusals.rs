@@ -486,21 +486,11 @@ fn redis_6_is_refused_with_the_found_and_required_versions() {
         _ => Answer::Usual,
     })
     .unwrap();
-    let streams = open(&stub.url(), "old", 1);
-    let consumer = recording(streams.consumer("old").name("c"), &Seen::default());
-    for error in [
-        consumer.start().unwrap_err(),
-        streams
-            .publisher("old")
-            .and_then(|p| p.publish("k", "T", "x"))
-            .unwrap_err(),
-        streams.admin().describe("old").unwrap_err(),
-    ] {
-        assert_eq!(error.kind(), ErrorKind::Config, "{error}");
-        let message = error.to_string();
-        assert!(
-            message.contains("Redis 6.2.14") && message.contains("Redis 7.0"),
-            "{message}"
-        );
-    }
+    let error = Streams::open(settings(&stub.url(), "old", 1)).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Config, "{error}");
+    let message = error.to_string();
+    assert!(
+        message.contains("Redis 6.2.14") && message.contains("Redis 7.0"),
+        "{message}"
+    );
 }
