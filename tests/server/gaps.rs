@@ -7,7 +7,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering::SeqCst},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use streamlane::{
@@ -228,6 +228,8 @@ fn trim_under_slow_consumer_reports_gap() {
         let bodies = numbers(0..60);
         publish_to(&streams, topic, 0, &refs(&bodies));
         server.command(&["CONFIG", "RESETSTAT"]).unwrap();
+        let times = Seen::default();
+        let (started, called) = (times.clone(), times.clone());
         let consumer = streams
             .consumer(topic)
             .name("c")
@@ -235,9 +237,11 @@ fn trim_under_slow_consumer_reports_gap() {
             .read_ahead(ahead)
             .block(SOON)
             .on_gap(move |gap| told.push(gap.clone()))
+            .on_lane_start(move |_| started.push(Instant::now()))
             .shared(move |m| {
+                called.push(Instant::now());
                 record.push(String::from_utf8_lossy(m.body()).into_owned());
-                eventually(PATIENCE, || !held.load(SeqCst));
+                eventually(6 * PATIENCE, || !held.load(SeqCst));
                 Ok(())
             })
             .start()
@@ -250,8 +254,10 @@ fn trim_under_slow_consumer_reports_gap() {
         server
             .command(&["XTRIM", &stream(topic), "MAXLEN", "10"])
             .unwrap();
-        // Longer than the gap check interval.
-        eventually(Duration::from_millis(2100), || false);
+        // Outlast the gap check interval: 2 s, or 100 times the duration of the first check.
+        let times = times.all();
+        let first_check = times[1] - times[0] + Duration::from_millis(10);
+        eventually(Duration::from_millis(2100).max(100 * first_check), || false);
         hold.store(false, SeqCst);
         let had = 60 - 10 - 4 * (1 + u64::from(ahead));
         let told = gaps.wait_for(1);
