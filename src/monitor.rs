@@ -62,6 +62,8 @@ pub(crate) struct Meters {
     pub(crate) errors: Errors,
     /// Attempts at storing positions that failed.
     pub(crate) flush_failures: AtomicU64,
+    /// The error of the last background commit of positions, if it failed.
+    pub(crate) commit_error: Mutex<Option<String>>,
     /// How long handler calls had to wait for one another (`MaxInFlight`), in ns; those that had not to are not
     /// in it.
     pub(crate) held_up: Histogram,
@@ -94,6 +96,8 @@ pub(crate) struct Monitor {
     /// Reads that found nothing: proof that the lane had caught up.
     pub(crate) empty_reads: AtomicU64,
     pub(crate) connects: AtomicU64,
+    /// Set from the first connection attempt until an attempt succeeds.
+    pub(crate) is_connecting: AtomicBool,
     /// One more than the number of entries that were ever added up to where an ordered lane has read; 0 where nobody has
     /// counted.
     read_upto: AtomicU64,
@@ -132,6 +136,12 @@ impl Monitor {
         let mut r = self.reason.lock();
         r.clear();
         r.push_str(reason);
+    }
+
+    /// Whether the lane has no connection or its last read failed.
+    pub(crate) fn cannot_read(&self) -> bool {
+        self.is_connecting.load(Relaxed)
+            || matches!(self.state(), LaneState::Disconnected | LaneState::Refused)
     }
 
     pub(crate) fn state(&self) -> LaneState {

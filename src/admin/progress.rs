@@ -114,6 +114,9 @@ pub enum ProgressState {
     Unowned,
     /// Something is to be read, or not acknowledged yet.
     Behind,
+    /// The partition is fully read, but the consumer has [retries](ConsumerProgress::retries) waiting. Retries are
+    /// counted per consumer, so they may come from another partition.
+    Retrying,
     /// Everything is finished.
     CaughtUp,
 }
@@ -240,11 +243,14 @@ impl Look<'_> {
         let mut partitions = Vec::with_capacity(found.len());
         for ((p, (stored, extent)), stream) in found.into_iter().zip(&streams) {
             let owner = owners.get(&p).cloned();
-            let around = around(owner.is_some());
+            let around = around(owner.as_ref().is_some_and(|o| !o.is_gone(&members)));
             let mut progress = progress_of(p, owner, stored, extent.as_ref(), around);
             if let (None, Some(after), Some(extent)) = (progress.lag, stored.position, extent) {
                 (progress.lag, progress.lag_above) =
                     self.count(c, stream, after, &extent, until)?;
+            }
+            if retries > 0 && progress.state == ProgressState::CaughtUp {
+                progress.state = ProgressState::Retrying;
             }
             partitions.push(progress);
         }

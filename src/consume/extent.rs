@@ -155,6 +155,33 @@ impl Extent {
         Ok(extents.pop().flatten().unwrap_or_default())
     }
 
+    /// Like [`ask`](Self::ask), but a script strips the bodies of the first and last entry from the reply. They can
+    /// exceed `client-output-buffer-limit`, in which case Redis closes the connection.
+    pub(crate) fn ask_without_bodies(out: &mut Vec<u8>, key: &[u8]) {
+        const SCRIPT: &[u8] = b"#!lua flags=no-writes
+local info = redis.pcall('XINFO', 'STREAM', KEYS[1])
+for i = 2, #info, 2 do
+  if type(info[i]) == 'table' then info[i] = {info[i][1]} end
+end
+return info";
+        resp::whole(out, &[b"EVAL", SCRIPT, b"1", key]);
+    }
+
+    /// Like [`of`](Self::of), with a small reply. Falls back to plain `XINFO` if the server rejects the script.
+    pub(crate) fn without_bodies(
+        connection: &mut Connection,
+        key: &[u8],
+        timeout: Duration,
+    ) -> Result<Self> {
+        let (mut request, mut extent) = (Vec::new(), Ok(None));
+        Self::ask_without_bodies(&mut request, key);
+        let parse = |_, reply: &[u8]| extent = Self::read(reply);
+        Skim::default().exchange(connection, &request, 1, timeout, parse)?;
+        extent
+            .map(Option::unwrap_or_default)
+            .or_else(|_| Self::of(connection, key, timeout))
+    }
+
     /// Reads what was written down; nothing where that is anything else.
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
         let mut words = std::str::from_utf8(text).ok()?.split(' ');

@@ -335,6 +335,7 @@ impl Flusher {
 
     /// The newest positions stay in the table and are written with the next flush that succeeds.
     fn failed(&mut self, e: &Error) {
+        *self.meters.commit_error.lock() = Some(e.to_string());
         self.meters.flush_failures.fetch_add(1, Ordering::Relaxed);
         if let Some(more) = self.quiet.permit() {
             self.announced.get_or_insert_with(clock::now);
@@ -347,6 +348,7 @@ impl Flusher {
     }
 
     fn succeeded(&mut self) {
+        *self.meters.commit_error.lock() = None;
         if let Some(since) = self.announced.take() {
             // The window outlasts the trouble, or a server that comes and goes would fill the log.
             let seconds = since.elapsed().as_secs_f64();

@@ -2,7 +2,10 @@
 
 use std::{
     fmt,
-    sync::{Arc, atomic::AtomicU32},
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 
@@ -327,7 +330,9 @@ impl<P: Progress> Lane<P> {
     pub(crate) fn connect(&mut self) -> Result<()> {
         self.reader.leave_replica();
         if !self.reader.is_connected() {
+            self.monitor.is_connecting.store(true, Relaxed);
             self.reader.connect()?;
+            self.monitor.is_connecting.store(false, Relaxed);
             count(&self.monitor.connects, 1);
             self.monitor.falls_behind();
             self.connected_ms = clock::coarse_ms();

@@ -279,6 +279,11 @@ impl Reader {
         self.most = entries;
     }
 
+    /// The `COUNT` of the next read.
+    pub(crate) fn next_count(&self) -> u32 {
+        self.sizing.count().min(self.most)
+    }
+
     /// Waits for so long at most for something new, until it is said otherwise.
     pub(crate) fn wait_at_most(&mut self, longest: Duration) {
         self.longest = longest;
@@ -289,7 +294,7 @@ impl Reader {
     /// when it is not known yet whether the server lets itself be read.
     pub(crate) fn request(&mut self, before: &[u8], brief: bool) -> Result<()> {
         debug_assert!(self.asked.is_none());
-        let count = self.sizing.count().min(self.most);
+        let count = self.next_count();
         let block = self.plan.block.filter(|_| !self.given_before);
         let block = block.map(|block| {
             // 0 would wait for ever

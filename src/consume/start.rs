@@ -9,7 +9,7 @@ use crate::{
     Error, Result, StartFrom, StreamId, log,
     net::{
         Connection,
-        script::{Script, by_hash_first},
+        script::{Script, by_hash_first, write_despite_oom},
     },
     wire::{InstanceId, ORDINAL_MAX, Ordinal, PRESENCE},
 };
@@ -171,8 +171,9 @@ fn begin(
     };
     let begin: Vec<_> = missing.iter().map(|(p, s)| set("HSETNX", *p, s)).collect();
     let (mut then, mut others) = (Vec::new(), Vec::new());
-    for ((p, start), new) in missing.iter().zip(connection.pipeline(&begin, timeout)?) {
-        let mut is_new = matches!(new?, redis::Value::Int(1));
+    let replies = write_despite_oom(connection, store.key(), &begin, timeout)?;
+    for ((p, start), new) in missing.iter().zip(replies) {
+        let mut is_new = matches!(new, redis::Value::Int(1));
         if !is_new {
             let there = store.load(connection, *p..*p + 1, timeout)?.positions[0];
             if let Loaded::At(stored) = there {
@@ -192,9 +193,7 @@ fn begin(
         }
     }
     if !then.is_empty() {
-        for done in connection.pipeline(&then, timeout)? {
-            done?;
-        }
+        write_despite_oom(connection, store.meta_key(), &then, timeout)?;
     }
     Ok(others)
 }
@@ -311,7 +310,7 @@ fn fresh(
             ordinal: gone_before(connection, key, places.timeout)?,
         },
         StartFrom::Now => {
-            let now = Extent::of(connection, key, places.timeout)?;
+            let now = Extent::without_bodies(connection, key, places.timeout)?;
             Stored {
                 id: now.last,
                 ordinal: Some(now.added),

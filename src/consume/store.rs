@@ -13,7 +13,7 @@ use std::{
 
 use crate::{
     Result, StreamId,
-    net::{Connection, resp},
+    net::{Connection, resp, script::write_despite_oom},
     ownership::{Claims, Lease, Rivals},
     wire::{InstanceId, Keys, Ordinal, POSITION_MAX, PositionValue, ResetMarker},
 };
@@ -165,7 +165,7 @@ impl PositionStore {
     ) -> Result<()> {
         let mut cmd = redis::cmd("HSET");
         cmd.arg(&*self.meta_key).arg(KNOWN).arg(partitions);
-        connection.call(&cmd, timeout).map(drop)
+        write_despite_oom(connection, &self.meta_key, &[cmd], timeout).map(drop)
     }
 
     /// Renders the command that reads the reset markers of these partitions: a value for each.

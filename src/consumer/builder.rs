@@ -527,7 +527,11 @@ impl ConsumerBuilder<HasHandler> {
             on_error: settings.on_error,
             classify,
             parking: parking::of(&settings, park_backoff),
-            max_deliveries: settings.max_deliveries,
+            max_deliveries: match settings.max_deliveries {
+                // Redis counts the first read even if the handler never saw the entry.
+                1 if group.is_some() => 2,
+                max => max,
+            },
             suspicion: Suspicion::of(&settings),
             out_of_place: settings.delivery == Delivery::WorkQueue,
             permits: settings

@@ -6,13 +6,15 @@ mod running;
 mod seen;
 
 use std::{
+    collections::BTreeSet,
     fmt,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
 use crate::{
-    Error, ErrorKind, LaneState, Ownership, PartitionStatus, Result, Snapshot, StreamId, Streams,
+    Error, ErrorKind, LaneState, Ownership, PartitionStatus, Result, Snapshot, Standing, StreamId,
+    Streams,
     consume::{PAUSE, last_entry},
     log,
     net::{Deadline, Interrupt, STOP},
@@ -27,6 +29,8 @@ type FailHook = Arc<dyn Fn(&Error) + Send + Sync>;
 
 /// How often a draining consumer is looked at.
 const DRAIN_TICK: Duration = Duration::from_millis(2);
+/// The longest polling interval while draining, for checks that query the server.
+const MAX_DRAIN_TICK: Duration = Duration::from_millis(100);
 
 /// A running consumer. Dropping it stops it, which blocks for up to its shutdown timeout.
 #[must_use = "dropping it stops the consumer"]
@@ -70,8 +74,12 @@ impl Consumer {
     }
 
     /// Handles everything that is at this moment in the partitions that this instance owns, then
-    /// [`stop`](Self::stop)s. What others own is theirs, and what one that died had is nobody's until its
-    /// claims end: see [`owned`](Self::owned). The log says how many these are.
+    /// [`stop`](Self::stop)s. Partitions of live instances are left to them.
+    ///
+    /// It also waits for work that no other instance is doing: unassigned or [orphaned](Ownership::orphaned)
+    /// partitions that this instance may take, pending entries of members that are gone and, if this is the only
+    /// instance of a queue, scheduled retries. A crashed instance with another pod name counts as live until its
+    /// lease expires.
     ///
     /// Blocks for up to `timeout`, asking the server included, and then for as long as the stop takes.
     ///
@@ -82,7 +90,7 @@ impl Consumer {
     /// server how far there is to go.
     pub fn drain(&self, timeout: Duration) -> Result<Stopped> {
         let outcome = self
-            .await_tail(Deadline::after(timeout))
+            .await_drained(Deadline::after(timeout))
             .map_err(|e| e.during(format!("drain {}", self.running)));
         if outcome.is_ok() {
             self.tell_of_others();
@@ -154,13 +162,84 @@ impl Consumer {
         self.running.statuses().collect()
     }
 
-    /// Waits until every partition that is here now is where its stream ends now, or has left.
-    fn await_tail(&self, by: Deadline) -> Result<()> {
+    /// Drains the current lanes, then those that start while other work is outstanding.
+    fn await_drained(&self, by: Deadline) -> Result<()> {
+        let mut drained = BTreeSet::new();
+        let mut left = None;
+        loop {
+            let checked = self
+                .await_tail(&mut drained, by)
+                .and_then(|()| self.outstanding_work(&drained, by));
+            let what = match (checked, left) {
+                (Ok(None), _) => return Ok(()),
+                (Ok(Some(what)), _) => what,
+                // The deadline passed during a query; report what was left before it.
+                (Err(_), Some(what)) if by.left().is_zero() => what,
+                (Err(e), _) => return Err(e),
+            };
+            if self.running.lanes.outfit().is_none() {
+                return Err(Error::new(ErrorKind::Stopped, "drain", what));
+            }
+            Interrupt::default().sleep(MAX_DRAIN_TICK.min(by.left()), STOP);
+            if by.left().is_zero() {
+                return Err(Error::new(ErrorKind::Timeout, "drain", what));
+            }
+            left = Some(what);
+        }
+    }
+
+    /// Describes the work outside the `drained` partitions that no other instance is doing, if there is any.
+    fn outstanding_work(&self, drained: &BTreeSet<u32>, by: Deadline) -> Result<Option<String>> {
         let running = &*self.running;
+        if running.claims.lease().is_none() {
+            return Ok(None);
+        }
+        let seen = self.ownership();
+        if seen.standing != Standing::Holding
+            && drained.range(..running.table.len()).count() < running.table.len() as usize
+        {
+            let standing = seen.standing;
+            return Ok(Some(format!(
+                "this instance holds no leases (standing={standing:?})"
+            )));
+        }
+        let mut left = seen.owned.clone();
+        if running
+            .max_partitions
+            .is_none_or(|max| left.len() < max as usize)
+        {
+            let (modulo, remainder) = running.share;
+            let unread = seen.orphaned().into_iter().chain(seen.unowned());
+            left.extend(unread.filter(|p| p % modulo.max(1) == remainder));
+        }
+        left.retain(|p| !drained.contains(p));
+        if !left.is_empty() {
+            return Ok(Some(format!(
+                "still waiting for leases (partitions={left:?}): {seen}"
+            )));
+        }
+        let Some(group) = running.group.as_ref().filter(|_| seen.members.len() <= 1) else {
+            return Ok(None);
+        };
+        let retries = self
+            .streams
+            .on_control(running.home(), by, |c| group.count_retries(c, by.left()))?;
+        Ok((retries > 0).then(|| format!("retries are still waiting (retries={retries})")))
+    }
+
+    /// Waits until every partition that is here now is where its stream ends now, or has left.
+    /// Skips the partitions in `drained`, and adds those that reach their end.
+    fn await_tail(&self, drained: &mut BTreeSet<u32>, by: Deadline) -> Result<()> {
+        let running = &*self.running;
+        let mut lanes = running.lanes.all();
+        lanes.retain(|lane| !drained.contains(&lane.seat.partition));
+        if lanes.is_empty() {
+            return Ok(());
+        }
         let empty_reads = |lane: &Lane| lane.seat.monitor.empty_reads.load(Ordering::Relaxed);
         let mut left = self.streams.on_control(running.home(), by, |connection| {
-            let lanes = running.lanes.all().into_iter();
             lanes
+                .into_iter()
                 .map(|lane| {
                     let tail = last_entry(connection, &lane.seat.key, by.left())?;
                     // The last entry may be deleted before it is reached: then two reads that find
@@ -171,13 +250,23 @@ impl Consumer {
                 .collect::<Result<Vec<_>>>()
         })?;
         let pause = Interrupt::default();
+        let mut tick = DRAIN_TICK;
         loop {
             if let Some(group) = &running.group {
+                tick = (tick + DRAIN_TICK).min(MAX_DRAIN_TICK);
+                let members = self.ownership().members;
                 left = self.streams.on_control(running.home(), by, |connection| {
                     let mut not_yet = Vec::new();
                     for (lane, tail, proof) in &left {
                         let key = &lane.seat.key;
-                        if !group.is_through(connection, key, *tail, by.left())? {
+                        let end = if empty_reads(lane) < *proof {
+                            *tail
+                        } else {
+                            StreamId::MIN
+                        };
+                        if group.is_through(connection, key, end, &members, by.left())? {
+                            drained.insert(lane.seat.partition);
+                        } else {
                             not_yet.push((Arc::clone(lane), *tail, *proof));
                         }
                     }
@@ -185,8 +274,13 @@ impl Consumer {
                 })?;
             }
             left.retain(|(lane, tail, proof)| {
-                let reached = running.position(lane.seat.partition).id >= *tail;
-                !reached && empty_reads(lane) < *proof && running.lanes.keeps(lane)
+                let p = lane.seat.partition;
+                let reached = running.group.is_none()
+                    && (running.position(p).id >= *tail || empty_reads(lane) >= *proof);
+                if reached {
+                    drained.insert(p);
+                }
+                !reached && running.lanes.keeps(lane)
             });
             let hopeless = left
                 .iter()
@@ -199,6 +293,7 @@ impl Consumer {
             if hopeless.is_some() {
                 return Err(Error::new(ErrorKind::Stopped, "drain", told));
             }
+            pause.sleep(tick.min(by.left()), STOP);
             if by.left().is_zero() {
                 let what = format!(
                     "{} partitions did not reach their end in time: {told}",
@@ -206,7 +301,6 @@ impl Consumer {
                 );
                 return Err(Error::new(ErrorKind::Timeout, "drain", what));
             }
-            pause.sleep(DRAIN_TICK, STOP);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! What the threads of a running consumer and its handles have in common, and how it all ends.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     sync::{
         Arc, OnceLock,
@@ -27,7 +27,7 @@ use crate::{
     monitor::Meters,
     net::{Connection, Interrupt, STOP, Target, keep_at},
     observe::Subject,
-    ownership::{self, Claims, Ownership},
+    ownership::{self, Claims, Ownership, ReadFault},
     position::{Snapshot, Table},
     publish::Partitions,
     queue::{Group, GroupPlan, Keeper},
@@ -611,6 +611,11 @@ impl Running {
         if seat.partition == RETRIES {
             status.unhealthy_behind = Duration::ZERO; // every instance reads it
         }
+        if self.group.is_none() && self.table.unstored(seat.partition).is_some() {
+            status
+                .commit_error
+                .clone_from(&self.meters.commit_error.lock());
+        }
         lane.sight.tell(m, &mut status);
         if status.state == LaneState::Running {
             // before that it could not move, as while it was paused
@@ -652,6 +657,27 @@ impl ownership::Lanes for Arc<Running> {
     fn stalled(&self) -> BTreeSet<u32> {
         let on = self.hand_over_when_stalled;
         self.lanes.those(|lane| on && self.stalls(lane))
+    }
+
+    fn faults(&self) -> BTreeMap<u32, ReadFault> {
+        let failing = self.lanes.those(|lane| {
+            let seat = &lane.seat;
+            let is_leased = !self.shares && seat.partition != RETRIES;
+            // A paused or ended lane does not retry, so its state may be outdated.
+            is_leased
+                && seat.monitor.cannot_read()
+                && seat.interrupt.bits() & PAUSE == 0
+                && !lane.has_ended()
+        });
+        let fault = |p| {
+            let lane = self.lanes.get(p)?;
+            if lane.seat.monitor.is_connecting.load(Ordering::Relaxed) {
+                Some((p, ReadFault::Connect))
+            } else {
+                Some((p, ReadFault::Other))
+            }
+        };
+        failing.into_iter().filter_map(fault).collect()
     }
 
     fn running(&self) -> BTreeSet<u32> {

@@ -1,8 +1,10 @@
 //! Scripts of this crate, and how they are named to a server.
 
-use redis::Cmd;
+use std::time::Duration;
 
-use super::resp;
+use redis::{Arg, Cmd, Value};
+
+use super::{Connection, resp};
 use crate::{
     Result,
     error::{Error, ServerClass},
@@ -33,6 +35,36 @@ pub(crate) fn by_hash_first<T>(mut run: impl FnMut(Form) -> Result<T>) -> Result
         Err(e) if e.server_code() == Some("NOSCRIPT") => run(Form::Whole),
         done => done,
     }
+}
+
+/// Pipelines small bookkeeping writes that must succeed even at `maxmemory`, because a full server needs its
+/// consumers. A command rejected with `OOM` is repeated inside an `allow-oom` script. All keys must be in the
+/// hash slot of `key`.
+pub(crate) fn write_despite_oom(
+    connection: &mut Connection,
+    key: &[u8],
+    commands: &[Cmd],
+    timeout: Duration,
+) -> Result<Vec<Value>> {
+    const SCRIPT: &str = "#!lua flags=allow-oom\nreturn redis.pcall(unpack(ARGV))";
+    let replies = connection.pipeline(commands, timeout)?;
+    let retry = |(command, reply): (&Cmd, Result<Value>)| match reply {
+        Err(oom) if oom.server_class() == Some(ServerClass::OutOfMemory) => {
+            let mut eval = redis::cmd("EVAL");
+            eval.arg(SCRIPT).arg(1).arg(key);
+            for arg in command.args_iter() {
+                if let Arg::Simple(arg) = arg {
+                    eval.arg(arg);
+                }
+            }
+            match connection.call(&eval, timeout) {
+                Err(e) if e.server_class() == Some(ServerClass::NoPermission) => Err(oom),
+                reply => reply,
+            }
+        }
+        reply => reply,
+    };
+    commands.iter().zip(replies).map(retry).collect()
 }
 
 impl Script {

@@ -73,6 +73,8 @@ rules! {
         /// Every partition was stopped, by the error policy or for another instance.
         AllPartitionsStopped: Unhealthy,
         /// No partition is read yet, and some are about to be, as for a moment after start.
+        /// Also applies until a consumer's first lease renewal, and while a restarted consumer owns nothing because
+        /// its previous process still holds the leases.
         NotReadingYet: Degraded,
         /// A partition is blocked.
         Blocked: Degraded,
@@ -83,6 +85,7 @@ rules! {
         /// Messages of a partition have been waiting for longer than `UnhealthyLagMs`, as far as is known.
         Lagging: Degraded,
         /// Partitions have been nobody's for longer than an interval of renewal.
+        /// Also applies while partitions are [orphaned](Ownership::orphaned).
         Unowned: Degraded,
         /// Two instances take a partition for their own.
         Contested: Degraded,
@@ -94,6 +97,8 @@ rules! {
         PendingTooLong: Degraded,
         /// In the queue modes: a pending message was given out `DegradedDeliveries` times.
         DeliveredTooOften: Degraded,
+        /// The position of a partition cannot be committed, so a restart would redeliver processed messages.
+        CommitFailing: Degraded,
         /// `DegradedDeadLetters` messages of a partition became dead letters here within 10 minutes.
         DeadLetters: Degraded,
         /// A consumer has finished everything, and nothing has been published to it for longer than

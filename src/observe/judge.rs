@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{LaneState, Ownership, Standing};
+use crate::{Instances, LaneState, Ownership, Standing};
 
 use super::{Grade, Health, HealthContext, HealthData, PartitionStatus, Reason, Rule, Silence};
 
@@ -13,7 +13,7 @@ const GAP_SHOWS: Duration = Duration::from_mins(10);
 type Applies = fn(&PartitionStatus) -> bool;
 
 /// The rules about one partition, in their order.
-const OF_PARTITIONS: [(Rule, Applies); 15] = [
+const OF_PARTITIONS: [(Rule, Applies); 16] = [
     (Rule::ConnectionDown, |p| p.state == LaneState::Disconnected),
     (Rule::Refused, |p| p.state == LaneState::Refused),
     (Rule::PositionAhead, |p| p.state == LaneState::Ahead),
@@ -46,6 +46,7 @@ const OF_PARTITIONS: [(Rule, Applies); 15] = [
         let limit = Some(p.degraded_deliveries).filter(|n| *n > 0);
         p.sample_is_fresh && limit.is_some() && p.most_deliveries >= limit
     }),
+    (Rule::CommitFailing, |p| p.commit_error.is_some()),
     (Rule::DeadLetters, |p| {
         p.degraded_dead_letters > 0 && p.parked_lately >= p.degraded_dead_letters
     }),
@@ -268,6 +269,10 @@ fn told(rule: Rule, p: &PartitionStatus) -> String {
             p.most_deliveries.unwrap_or_default(),
             p.degraded_deliveries
         ),
+        Rule::CommitFailing => format!(
+            "{p}: cannot commit the position: {}",
+            p.commit_error.as_deref().unwrap_or_default()
+        ),
         Rule::DeadLetters => format!(
             "{p}: {} messages became dead letters within 10 minutes; DegradedDeadLetters is {}",
             p.parked_lately, p.degraded_dead_letters
@@ -327,7 +332,14 @@ fn divided(o: &Ownership) -> Vec<(Rule, String)> {
             let what = format!("{of}: the claims were not renewed in time");
             found.push((Rule::ClaimsLapsed, what));
         }
-        Standing::Holding | Standing::Joining => {}
+        Standing::Joining
+            if o.me.is_some() && o.members.is_empty() && o.mode == Instances::Lease =>
+        {
+            let what = format!("{of}: waiting for the first lease renewal");
+            found.push((Rule::NotReadingYet, what));
+        }
+        Standing::Holding => found.extend(orphan_reason(o)),
+        Standing::Joining => {}
     }
     if o.unowned_for > Some(o.unowned_alarm) {
         let what = format!("{of}: partitions {:?} are consumed by nobody", o.unowned());
@@ -338,6 +350,30 @@ fn divided(o: &Ownership) -> Vec<(Rule, String)> {
         found.push((Rule::Contested, what));
     }
     found
+}
+
+/// Reports partitions that are leased to a process that is gone. Only that process's successor becomes unready.
+fn orphan_reason(o: &Ownership) -> Option<(Rule, String)> {
+    let orphaned = o.orphaned();
+    let owners = || {
+        orphaned
+            .iter()
+            .filter_map(|p| o.owners[*p as usize].as_ref())
+    };
+    let predecessor =
+        o.me.as_ref()
+            .and_then(|me| owners().find(|owner| owner.instance == me.instance));
+    let owner = predecessor.or_else(|| owners().next())?;
+    let rule = if predecessor.is_some() && o.owned.is_empty() {
+        Rule::NotReadingYet
+    } else {
+        Rule::Unowned
+    };
+    let what = format!(
+        "{}/{}: partitions {orphaned:?} are not read until the leases of a previous process of {owner} expire",
+        o.topic, o.consumer
+    );
+    Some((rule, what))
 }
 
 fn data(judged: &[&PartitionStatus], context: &HealthContext, reasons: &[Reason]) -> HealthData {

@@ -565,6 +565,12 @@ pub(super) fn about_progress() -> Vec<Row> {
             Healthy,
             Rule::Fine,
         ),
+        (
+            vec![with(Running, |p| p.commit_error = Some("why".into()))],
+            one(),
+            Degraded,
+            Rule::CommitFailing,
+        ),
         // a hundred dead letters, or more
         (
             vec![with(Running, |p| p.parked_lately = 99)],

@@ -126,6 +126,8 @@ struct Turns {
     skim: Skim,
     /// How many streams the next round trip is about.
     many: usize,
+    /// Set when even the reply for a single stream is cut off; see [`Extent::ask_without_bodies`].
+    strip_bodies: bool,
     quiet: Quiet,
 }
 
@@ -136,6 +138,7 @@ impl Turns {
             questions: Vec::new(),
             skim: Skim::default(),
             many: FEW,
+            strip_bodies: false,
             quiet: Quiet::default(),
         }
     }
@@ -170,6 +173,7 @@ impl Turns {
             let (some, more) = rest.split_at(self.many.min(rest.len()));
             if let Err(e) = self.ask(connection, some) {
                 if !e.keeps_connection() {
+                    self.strip_bodies |= self.many == 1 && e.kind() == ErrorKind::Io;
                     self.many = 1;
                     return Err(e);
                 }
@@ -194,7 +198,7 @@ impl Turns {
                 resp::whole(&mut self.questions, &[b"XLEN", letters]);
                 asked.push((i, Question::Letters));
             }
-            let questions = render(&mut self.questions, subject);
+            let questions = render(&mut self.questions, subject, self.strip_bodies);
             asked.extend(questions.iter().map(|q| (i, *q)));
         }
         let mut answers: Vec<Told> = some.iter().map(|_| Told::default()).collect();
@@ -221,6 +225,8 @@ impl Turns {
             let about = |e: Error| e.on_key(&*subject.key).at(connection.endpoint());
             match told.stream {
                 Err(e) if e.is_retryable() || !e.keeps_connection() => later = Some(about(e)),
+                // Scripts may be forbidden; use plain XINFO on the next tick.
+                Err(_) if self.strip_bodies => self.strip_bodies = false,
                 Err(e) => {
                     if subject.sight.refused(due_ms) {
                         self.tell(subject, "how far it is behind", &about(e));
@@ -288,7 +294,7 @@ enum Question {
 
 /// Renders the questions about a partition. The stream comes last, so that it holds at least what its group was
 /// given.
-fn render(out: &mut Vec<u8>, subject: &Subject) -> &'static [Question] {
+fn render(out: &mut Vec<u8>, subject: &Subject, strip_bodies: bool) -> &'static [Question] {
     let (key, mut all) = (&*subject.key, &[Question::Stream][..]);
     if let Some(plan) = &subject.group {
         let group = plan.member.group.as_bytes();
@@ -296,7 +302,11 @@ fn render(out: &mut Vec<u8>, subject: &Subject) -> &'static [Question] {
         resp::whole(out, &[b"XINFO", b"GROUPS", key]);
         all = &[Question::Pending, Question::Groups, Question::Stream];
     }
-    Extent::ask(out, key);
+    if strip_bodies {
+        Extent::ask_without_bodies(out, key);
+    } else {
+        Extent::ask(out, key);
+    }
     all
 }
 

@@ -35,6 +35,8 @@ pub struct PartitionStatus {
     pub escalates: bool,
     /// Up to where it is finished. A [queue](crate::Delivery) has no position: there it is the default.
     pub position: Snapshot,
+    /// Why the position is not stored in Redis, while background commits fail.
+    pub commit_error: Option<String>,
     /// For how long the position has been where it is, as is looked once a second; in the queue modes, since when
     /// the group was given nothing new.
     pub position_unchanged: Option<Duration>,
@@ -170,6 +172,7 @@ impl PartitionStatus {
             in_state: Duration::ZERO,
             escalates: false,
             position: Snapshot::default(),
+            commit_error: None,
             position_unchanged: None,
             caught_up: false,
             lag_entries: None,

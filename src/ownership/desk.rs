@@ -2,13 +2,19 @@
 //! the [`Lanes`], and what they and others find out, such as a claim that is gone or a lane that has ended,
 //! they leave at its [`Desk`].
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use parking_lot::Mutex;
 
 use crate::net::{Interrupt, STOP};
 
-use super::map::{Map, Ownership};
+use super::{
+    faults::ReadFault,
+    map::{Map, Ownership},
+};
 
 /// What the lanes of a consumer are told, and asked. No call may wait for a server or a handler.
 pub(crate) trait Lanes {
@@ -23,6 +29,9 @@ pub(crate) trait Lanes {
     fn cut(&self, partition: u32);
     /// Partitions whose handler has not come back for so long that another instance should have a try.
     fn stalled(&self) -> BTreeSet<u32>;
+
+    /// Partitions whose lane cannot read, and why.
+    fn faults(&self) -> BTreeMap<u32, ReadFault>;
     /// Partitions whose lane has not ended.
     fn running(&self) -> BTreeSet<u32>;
     /// Those of them whose lane was cut.

@@ -64,6 +64,15 @@ pub struct Member {
     pub epoch: String,
 }
 
+impl Member {
+    /// Whether this lease owner has left or was replaced by a restart. Other implementations may hold leases
+    /// without a heartbeat, so they only count as gone once replaced.
+    pub(crate) fn is_gone(&self, members: &[Self]) -> bool {
+        let replaces = |m: &Self| m.instance == self.instance && m.epoch != self.epoch;
+        !members.contains(self) && (!self.epoch.is_empty() || members.iter().any(replaces))
+    }
+}
+
 impl From<&Claimant> for Member {
     fn from(c: &Claimant) -> Self {
         Self {
@@ -113,9 +122,21 @@ impl Ownership {
         all.filter_map(|(p, o)| o.is_none().then_some(p)).collect()
     }
 
-    /// Whether every partition has one owner.
+    /// The partitions leased to a process that is no longer a member, ascending. They are not read until the leases
+    /// expire. This happens after a crash and a restart under the same pod name.
+    pub fn orphaned(&self) -> Vec<u32> {
+        let is_gone =
+            |owner: &Member| self.mode == Instances::Lease && owner.is_gone(&self.members);
+        let all = (0..).zip(&self.owners);
+        all.filter_map(|(p, o)| is_gone(o.as_ref()?).then_some(p))
+            .collect()
+    }
+
+    /// Whether every partition has one owner, and none is [orphaned](Self::orphaned).
     pub fn is_whole(&self) -> bool {
-        self.owners.iter().all(Option::is_some) && self.contested.is_empty()
+        self.owners.iter().all(Option::is_some)
+            && self.contested.is_empty()
+            && self.orphaned().is_empty()
     }
 }
 

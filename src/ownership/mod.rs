@@ -3,6 +3,7 @@
 mod claims;
 mod contest;
 mod desk;
+mod faults;
 mod fixed;
 mod holding;
 mod lease;
@@ -18,6 +19,7 @@ mod terms;
 pub(crate) use claims::Claims;
 pub(crate) use contest::Rivals;
 pub(crate) use desk::{Desk, Lanes};
+pub(crate) use faults::ReadFault;
 pub(crate) use fixed::Place;
 pub(crate) use lease::Lease;
 pub use map::{Member, Ownership, Standing};

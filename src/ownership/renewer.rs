@@ -26,6 +26,7 @@ use crate::{
 
 use super::{
     desk::{CLOSE, HEAR, LOOK, Lanes},
+    faults::FaultTracker,
     lease::Lease,
     map::{Member, Ranges, Standing},
     renewal::{Renewal, read},
@@ -73,6 +74,9 @@ pub(super) struct Renewer<'a> {
     /// Since when renewals fail, where a line was written about it.
     trouble: Option<Instant>,
     quiet: Quiet,
+    quiet_orphans: Quiet,
+    quiet_faults: Quiet,
+    faults: FaultTracker,
 }
 
 impl<'a> Renewer<'a> {
@@ -92,6 +96,9 @@ impl<'a> Renewer<'a> {
             is_over: false,
             trouble: None,
             quiet: Quiet::default(),
+            quiet_orphans: Quiet::default(),
+            quiet_faults: Quiet::default(),
+            faults: FaultTracker::default(),
         }
     }
 
@@ -225,7 +232,91 @@ impl<'a> Renewer<'a> {
             let seen = lease.desk.map.lock().seen.clone();
             log::info!("{lease}: {seen}");
         }
+        self.record_fault_handover(&step.give_up);
+        self.warn_of_orphans(view);
         step.next
+    }
+
+    /// The partitions to leave to other instances because of read faults: all but those that are read here.
+    fn declined(&self, unclaimed: &BTreeSet<u32>) -> Vec<u32> {
+        let seen = self.lease.desk.ownership();
+        // Partitions that no other instance takes are still worth a try.
+        let is_needed =
+            seen.unowned_for > Some(2 * self.lease.terms.renew.max(Duration::from_secs(1)));
+        let accepts = |p: &u32| {
+            let keeps = self.share.held().contains(p) && !self.share.is_leaving(*p);
+            let reads = keeps && !self.faults.unreadable().contains(p);
+            reads || seen.members.len() <= 1 || is_needed && unclaimed.contains(p)
+        };
+        (0..self.lanes.partitions())
+            .filter(|p| !accepts(p))
+            .collect()
+    }
+
+    /// Starts the cooldown and logs a warning if unreadable partitions are among those being released.
+    fn record_fault_handover(&mut self, releasing: &BTreeSet<u32>) {
+        let (unreadable, terms) = (releasing & self.faults.unreadable(), &self.lease.terms);
+        if unreadable.is_empty() {
+            return;
+        }
+        self.faults.start_cooldown(clock::now(), terms.ttl);
+        if self.quiet_faults.permit().is_some() {
+            log::warn!(
+                "releasing partitions that this instance cannot read (event=unreadable_partitions_released \
+                 topic={} partitions={} consumer={}); see the preceding read errors, and check the open file \
+                 limit, maxclients and ACL permissions",
+                terms.topic,
+                ranges(&unreadable),
+                terms.consumer
+            );
+        }
+    }
+
+    /// Logs a warning while partitions are leased to a process that is gone.
+    fn warn_of_orphans(&mut self, view: &View) {
+        let orphaned = self.lease.desk.map.lock().seen.orphaned();
+        let Some((p, owner)) = orphaned.first().and_then(|p| view.owners.get_key_value(p)) else {
+            return;
+        };
+        if self.quiet_orphans.permit().is_none() {
+            return;
+        }
+        let terms = &self.lease.terms;
+        let remaining = self.remaining_lease(*p, view.now_ms).unwrap_or(terms.ttl);
+        log::warn!(
+            "partitions are not read until the leases of a previous process expire (event=waiting_for_leases \
+             topic={} partitions={} consumer={} owner={} epoch={} remaining_ms={}); stop consumers before \
+             exiting, or lower the lease TTL",
+            terms.topic,
+            Ranges(&orphaned),
+            terms.consumer,
+            owner.pod(),
+            owner.incarnation(),
+            remaining.as_millis()
+        );
+    }
+
+    /// Queries the remaining lifetime of a partition's lease. `now_ms` is the server's time.
+    fn remaining_lease(&mut self, partition: u32, now_ms: u64) -> Option<Duration> {
+        let (terms, timeout) = (&self.lease.terms, self.timeout());
+        let connection = self.connection.as_mut()?;
+        let ms = if self.lease.by_field() {
+            let mut cmd = redis::cmd("HPTTL");
+            cmd.arg(&terms.hash).arg("FIELDS").arg(1).arg(partition);
+            connection
+                .ask(&cmd, timeout)
+                .map(|(ms,): (i64,)| u64::try_from(ms).unwrap_or(0))
+        } else {
+            let mut cmd = redis::cmd("ZSCORE");
+            cmd.arg(&terms.set).arg(partition);
+            connection
+                .ask(&cmd, timeout)
+                .map(|end: Option<u64>| end.unwrap_or(0).saturating_sub(now_ms))
+        };
+        if ms.as_ref().is_err_and(|e| !e.keeps_connection()) {
+            self.connection = None;
+        }
+        ms.ok().map(Duration::from_millis)
     }
 
     /// Brings the map up to date; true when it says something new.
@@ -241,6 +332,7 @@ impl<'a> Renewer<'a> {
     }
 
     fn failed(&mut self, e: &Error) -> Duration {
+        self.faults.reset();
         self.connection.take_if(|_| !e.keeps_connection());
         if self.lease.desk.interrupt.bits() & STOP == 0
             && let Some(more) = self.quiet.permit()
@@ -302,6 +394,10 @@ impl<'a> Renewer<'a> {
                 }
             }
             self.hand_over();
+            let (faults, ttl) = (self.lanes.faults(), self.lease.terms.ttl);
+            if self.faults.update(&faults, clock::now(), ttl) {
+                return;
+            }
             if clock::now() >= look && self.has_changed() {
                 return;
             }
@@ -473,6 +569,7 @@ impl<'a> Renewer<'a> {
         })?;
         self.server = ServerClock { ms, asked_ms };
         self.lease.by_field.store(by_field, Relaxed);
+        self.faults.reset();
         self.connection = Some(connection);
         Ok(())
     }
@@ -489,6 +586,10 @@ impl<'a> Renewer<'a> {
             .collect();
         refused.extend(lanes.occupied());
         refused.extend(self.unable.keys());
+        let beyond = &self.share.beyond(now, rhythm) - self.faults.unreadable();
+        if self.faults.declines_more(now) {
+            refused.extend(self.declined(&beyond));
+        }
         let may_claim = self.closing.is_none() && self.share.may_claim(now, rhythm);
         let held = if holds {
             self.share.held().clone()
@@ -511,7 +612,7 @@ impl<'a> Renewer<'a> {
             terms.most.unwrap_or(n).to_string(),
             u8::from(may_claim).to_string(),
             blanks(&held),
-            blanks(&self.share.beyond(now, rhythm)),
+            blanks(&beyond),
             blanks(&refused),
         ];
         let (sent, asked_ms) = (Sent::now(), clock::boot_ms());

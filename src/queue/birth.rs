@@ -7,7 +7,7 @@ use crate::{
     consume::{Extent, KNOWN, Lane, RETRIES, Stored},
     error::{Error, ErrorKind, Outcome},
     log,
-    net::Connection,
+    net::{Connection, script::write_despite_oom},
 };
 
 use super::{group::Group, low_water::groups, plan::GroupPlan};
@@ -137,7 +137,7 @@ pub(crate) fn found(
         .arg(group)
         .arg(birth.text())
         .arg("MKSTREAM");
-    match connection.call(&cmd, timeout) {
+    match write_despite_oom(connection, stream, &[cmd], timeout) {
         Ok(_) => Ok(true),
         Err(e) if e.server_code() == Some("BUSYGROUP") => Ok(false),
         Err(e) => Err(e.during("make the consumer group").on_key(stream)),
@@ -166,7 +166,7 @@ impl GroupPlan {
         connection.call(&forget, self.timeout)?;
         let all = (0..).zip(streams.iter().map(|s| &**s));
         for (lane, stream) in all.chain([(RETRIES, self.keys.retries.as_bytes())]) {
-            let there = Extent::of(connection, stream, self.timeout)?;
+            let there = Extent::without_bodies(connection, stream, self.timeout)?;
             if let Some(Reborn {
                 after,
                 why,
@@ -185,7 +185,7 @@ impl GroupPlan {
         if known.is_none_or(|known| known < partitions) {
             let mut know = redis::cmd("HSET");
             know.arg(&self.keys.meta).arg(KNOWN).arg(partitions);
-            connection.call(&know, self.timeout)?;
+            write_despite_oom(connection, self.keys.meta.as_bytes(), &[know], self.timeout)?;
         }
         Ok(vec![Stored::default(); streams.len()])
     }
@@ -243,7 +243,7 @@ impl GroupPlan {
             let mut mark = redis::cmd("HSET");
             mark.arg(&self.keys.meta).arg(count);
             mark.arg(format!("{} 0", StreamId::MIN));
-            connection.call(&mark, self.timeout)?;
+            write_despite_oom(connection, self.keys.meta.as_bytes(), &[mark], self.timeout)?;
         }
         Ok(made)
     }
@@ -332,7 +332,7 @@ impl Group {
                 "not connected",
             ));
         };
-        let there = Extent::of(connection, &key, plan.timeout)?;
+        let there = Extent::without_bodies(connection, &key, plan.timeout)?;
         let known = plan.known(connection)?;
         let reborn = again(connection, &plan, (n, &key, &there), known);
         let progress = &mut lane.progress;

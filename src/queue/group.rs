@@ -29,6 +29,7 @@ use crate::{
 use super::{
     acks::Debts,
     birth,
+    delivery_count::Redelivery,
     hand::{Hand, Whose},
     look::Looks,
     origin::Origin,
@@ -38,7 +39,16 @@ use super::{
 
 /// From how many deliveries on an entry is handed over alone: it may be what ends the process, and those beside
 /// it are not to be taken for it.
-pub(super) const SUSPECT: u32 = 3;
+const SUSPECT: u32 = 3;
+
+/// The delivery count from which an entry is dispatched alone. It is below `MaxDeliveries`, so an entry is never
+/// failed only because another entry of its batch crashed the process.
+pub(super) fn isolation_threshold(plan: &Plan) -> u32 {
+    match plan.max_deliveries {
+        0 => SUSPECT,
+        max => SUSPECT.min(max - 1),
+    }
+}
 /// How often a lane whose claim may have ended looks whether it holds again.
 const LOOK: Duration = Duration::from_millis(20);
 /// How soon a paused lane tries again to acknowledge what is finished.
@@ -70,7 +80,9 @@ pub(crate) struct Group {
     /// Whether acknowledgements were sent over this connection, so that the server knows how.
     pub(super) has_acked: bool,
     /// Of each record that is in hand, where there is something to know.
-    known: Vec<Known>,
+    pub(super) known: Vec<Known>,
+    /// `None` unless the current batch was reread from the pending list.
+    pub(super) redelivery: Option<Redelivery>,
     /// What was pending under our name before it was read, and how often it had been given to somebody.
     pub(super) given: Vec<(StreamId, u32)>,
     /// The records before this one have their acknowledgement, or owe it.
@@ -143,6 +155,7 @@ impl Group {
                 looks: Looks::default(),
                 has_acked: false,
                 known: Vec::new(),
+                redelivery: None,
                 settled: 0,
                 handlers: Handlers {
                     idle: BTreeMap::new(),
@@ -243,6 +256,7 @@ impl Progress for Group {
             }
         }
         let given_before = reader.is_given_before();
+        progress.redelivery = given_before.then_some(Redelivery::Uncounted);
         let (bytes, records) = reader.records_mut();
         if !progress.finished.is_empty() && clock::coarse_ms() > progress.finished_until_ms {
             progress.finished = Vec::new();
@@ -289,17 +303,31 @@ impl Progress for Group {
         lane.progress.known.clear();
     }
 
-    fn together(&self, _: &Plan, start: usize, records: usize) -> usize {
+    fn is_calm(&self) -> bool {
+        self.redelivery.is_none()
+    }
+
+    fn admit(lane: &mut Lane<Self>, _: usize) -> Flow {
+        Self::set_redelivery(lane, Redelivery::Counted);
+        lane.heed_signals()
+    }
+
+    fn came_back(lane: &mut Lane<Self>) {
+        Self::set_redelivery(lane, Redelivery::Uncounted);
+    }
+
+    fn together(&self, plan: &Plan, start: usize, records: usize) -> usize {
         let Some(first) = self.known.get(start) else {
             return records;
         };
-        if first.before >= SUSPECT {
+        let threshold = isolation_threshold(plan);
+        if first.before >= threshold {
             return 1;
         }
         let like = |k: &&Known| {
             k.origin.partition == first.origin.partition
                 && k.origin.attempts == first.origin.attempts
-                && k.before < SUSPECT
+                && k.before < threshold
         };
         self.known[start..]
             .iter()
@@ -437,6 +465,7 @@ impl Progress for Group {
     /// comes next.
     fn ended(lane: &mut Lane<Self>) {
         Self::tell_of_missed(lane);
+        Self::uncount_on_stop(lane);
         let owed = lane.progress.debts.len();
         if owed == 0 {
             return;

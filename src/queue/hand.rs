@@ -97,6 +97,11 @@ impl Hand {
         self.whose.interrupt.bits() & PAUSE != 0
     }
 
+    /// See [`Monitor::cannot_read`].
+    pub(super) fn cannot_read(&self) -> bool {
+        self.whose.monitor.cannot_read()
+    }
+
     /// The lane begins with these, which it has just been given.
     pub(super) fn take(&self, ids: impl Iterator<Item = StreamId>) {
         let mut held = self.held.lock();

@@ -81,7 +81,9 @@ pub(crate) struct Keeper {
     /// The lanes that have looked for what the dead had since anything changed. Others were not there, or busy.
     looked: BTreeSet<u32>,
     /// Where the search for idle entries goes on, by lane.
-    cursors: BTreeMap<u32, String>,
+    cursors: BTreeMap<u32, StreamId>,
+    /// When the next scan for idle entries starts, by lane.
+    next_scans: BTreeMap<u32, Instant>,
     /// Whether the server may know how to trim what its groups have acknowledged, and nothing else.
     looks_at_groups: bool,
     /// Lanes in whose streams there is something left to be deleted when others have finished it.
@@ -122,6 +124,7 @@ impl Keeper {
             saw_dead: false,
             looked: BTreeSet::new(),
             cursors: BTreeMap::new(),
+            next_scans: BTreeMap::new(),
             looks_at_groups: true,
             undeleted: BTreeSet::new(),
             in_the_way: 0,
@@ -140,7 +143,7 @@ impl Keeper {
         while !over() && self.interrupt.bits() & STOP == 0 {
             // Who may be taken for dead has no say in what is whose.
             if self.fence.holds_for_certain()
-                && let Err(e) = self.turn()
+                && let Err(e) = self.turn().and_then(|()| self.scan_pending())
             {
                 self.connection = None;
                 if self.interrupt.bits() & STOP == 0
@@ -153,7 +156,7 @@ impl Keeper {
                     );
                 }
             }
-            self.interrupt.pause(pause);
+            self.interrupt.pause(pause.min(self.terms.interval));
         }
     }
 
@@ -193,16 +196,12 @@ impl Keeper {
         let (mut connected, was_dead) = (None, !self.dead.is_empty());
         self.saw_dead = false;
         for (n, stream, hand) in &lanes {
-            if hand.is_busy_for(BUSY_MS) || hand.is_paused() {
+            if !can_take_more(hand) {
                 continue;
             }
-            let shared = self.shares(*n);
             if was_dead || !self.looked.contains(n) {
                 self.take_from_the_dead(*n, stream, hand, &mut connected)?;
                 self.looked.insert(*n);
-            }
-            if shared && due {
-                self.claim_idle(*n, stream, hand)?;
             }
         }
         if !self.saw_dead {
@@ -395,6 +394,11 @@ impl Keeper {
         let none = || Error::new(ErrorKind::Io, "look after what is pending", "not connected");
         self.connection.as_mut().ok_or_else(none)
     }
+}
+
+/// Whether a lane could process claimed entries now. Otherwise they are left for other members.
+fn can_take_more(hand: &Hand) -> bool {
+    !(hand.is_busy_for(BUSY_MS) || hand.is_paused() || hand.cannot_read())
 }
 
 /// What a process calls itself in groups: its pod, and what tells one start of it from another.

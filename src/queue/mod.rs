@@ -9,6 +9,7 @@
 
 mod acks;
 mod birth;
+mod delivery_count;
 mod group;
 mod hand;
 mod keeper;

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 
-use redis::Cmd;
+use redis::{Cmd, Value};
 
 use crate::{
     AckDelete, Result, StreamId,
@@ -21,6 +21,7 @@ use crate::{
 use super::{
     birth::{Birth, Mark},
     hand::{Hand, Whose},
+    keeper::is_ours,
     low_water::groups,
 };
 
@@ -142,29 +143,58 @@ impl GroupPlan {
     }
 
     /// Whether the group was given everything up to `tail` of a stream, and this member has nothing of it in its
-    /// hands. Blocks for two round trips.
+    /// hands. Pending entries that it is about to take over count too; `members` are the live instances.
+    /// Blocks for two round trips.
     pub(crate) fn is_through(
         &self,
         connection: &mut Connection,
         stream: &[u8],
         tail: StreamId,
+        members: &[crate::Member],
         timeout: Duration,
     ) -> Result<bool> {
-        let mut ours = redis::cmd("XPENDING");
-        ours.arg(stream)
-            .arg(&*self.member.group)
-            .arg("-")
-            .arg("+")
-            .arg(1)
-            .arg(&*self.member.name);
+        let mut summary = redis::cmd("XPENDING");
+        summary.arg(stream).arg(&*self.member.group);
         // In this order: what is given out between the two is seen by the other.
         let groups = groups(connection, stream, timeout)?;
-        let pending: Vec<redis::Value> = connection.ask(&ours, timeout)?;
+        let (.., holders): (Value, Value, Value, Vec<Vec<String>>) =
+            connection.ask(&summary, timeout)?;
+        let is_exclusive = self.lease.is_some() && stream != self.keys.retries.as_bytes();
+        let is_live = |name: &str| {
+            members
+                .iter()
+                .any(|m| name.rsplit_once('#') == Some((&m.pod, &m.epoch)))
+        };
+        let has_pending = holders
+            .iter()
+            .filter_map(|holder| holder.first())
+            .any(|name| {
+                is_exclusive || **name == *self.member.name || is_ours(name) && !is_live(name)
+            });
         let of_ours = groups
             .iter()
             .find(|g| *g.name == *self.member.group.as_bytes());
         let last = of_ours.map_or(StreamId::MIN, |g| g.delivered);
-        Ok(pending.is_empty() && last >= tail)
+        Ok(!has_pending && last >= tail)
+    }
+
+    /// Counts the retries that are scheduled, due or in flight. A script reads both keys atomically, because
+    /// retries move between them in both directions. Without the `ZCARD` permission it counts up to 1000.
+    pub(crate) fn count_retries(
+        &self,
+        connection: &mut Connection,
+        timeout: Duration,
+    ) -> Result<u64> {
+        const SCRIPT: &str = "#!lua flags=no-writes
+local scheduled = redis.pcall('ZCARD', KEYS[1])
+if type(scheduled) ~= 'number' then scheduled = #redis.call('ZRANGE', KEYS[1], 0, 999) end
+return scheduled + redis.call('XLEN', KEYS[2])";
+        let mut cmd = redis::cmd("EVAL");
+        cmd.arg(SCRIPT)
+            .arg(2)
+            .arg(&self.keys.bucket)
+            .arg(&self.keys.retries);
+        connection.ask(&cmd, timeout)
     }
 
     pub(super) fn ack_ms(&self) -> u64 {

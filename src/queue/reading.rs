@@ -15,7 +15,7 @@ use crate::{
 
 use super::{
     acks::Settled,
-    group::{Group, SUSPECT},
+    group::{Group, isolation_threshold},
     look::Depth,
     plan::Source,
     scripts::ACK,
@@ -123,6 +123,7 @@ impl Group {
         }
         if lane.reader.is_given_before() {
             Self::look_at_given(lane)?;
+            Self::discount_next_read(lane)?;
         } else {
             lane.reader.at_most(u32::MAX);
         }
@@ -172,12 +173,15 @@ impl Group {
             .iter()
             .filter_map(|(id, _, _, times)| Some((StreamId::parse(id.as_bytes())?, *times)));
         lane.progress.given.clear();
-        lane.progress.given.extend(given);
+        // The count is 0 if it was decremented for a read that Redis never ran.
+        lane.progress
+            .given
+            .extend(given.map(|(id, n)| (id, n.max(1))));
         let suspect = lane
             .progress
             .given
             .iter()
-            .position(|(_, times)| *times >= SUSPECT);
+            .position(|(_, times)| *times >= isolation_threshold(&lane.plan));
         lane.reader.at_most(match suspect {
             Some(0) => 1,
             Some(innocent) => innocent as u32,
@@ -246,6 +250,7 @@ impl Group {
             items: keys.items.as_bytes(),
             letters: Some((keys.letters.as_bytes(), &letter)),
             targets: &[&keys.retries],
+            allow_oom: true,
         };
         let Some(connection) = lane.reader.connection() else {
             return Err(Error::new(

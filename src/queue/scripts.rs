@@ -293,6 +293,27 @@ return table.concat({pending[1], pending[2] or '-', last, string.format('%.0f', 
     commands: "+eval +evalsha +xpending +xinfo +xlen +xgroup +hget +hset",
 };
 
+/// Sets the delivery counts of this member's pending entries. `KEYS`: the stream. `ARGV`: the group, the member,
+/// then pairs of ID and count. Skips trimmed entries, as [`KEEP`] does. Returns the IDs that `XCLAIM` removed from
+/// the pending list because they were deleted with `XDEL`.
+pub(super) const SET_COUNTS: Script = Script {
+    text: of_a_stream!(
+        r"local key, group, me, deleted = KEYS[1], ARGV[1], ARGV[2], {}
+local first = facts(redis.call('XINFO', 'STREAM', key))['first-entry']
+for i = 3, #ARGV, 2 do
+  local id = ARGV[i]
+  if first and not is_before(id, first[1]) and #redis.call('XPENDING', key, group, id, id, 1, me) == 1 then
+    if #redis.call('XCLAIM', key, group, me, 0, id, 'RETRYCOUNT', ARGV[i + 1], 'JUSTID') == 0 then
+      deleted[#deleted + 1] = id
+    end
+  end
+end
+return deleted"
+    ),
+    sha1: "903587eab0dbc485b617bddce5af9556cb794d86",
+    commands: "+eval +evalsha +xpending +xinfo +xclaim",
+};
+
 #[cfg(all(test, not(loom)))]
 mod tests {
     use super::*;
@@ -301,7 +322,7 @@ mod tests {
     #[test]
     fn the_server_knows_each_script_by_its_hash() {
         let server = PrivateServer::start().unwrap();
-        for script in [ACK, PARK, RETRY, KEEP, TAKE, PRUNE, LIVE, MARK] {
+        for script in [ACK, PARK, RETRY, KEEP, TAKE, PRUNE, LIVE, MARK, SET_COUNTS] {
             let known = server.command(&["SCRIPT", "LOAD", script.text]).unwrap();
             assert_eq!(known.text(), script.sha1, "{}", script.text);
         }

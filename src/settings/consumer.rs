@@ -93,6 +93,7 @@ section! {
         /// How often a message may be handed over at which the process dies, or whose handler never comes
         /// back: after that it fails without being handed over, and `OnError` decides. Stops and restarts
         /// in which its handler is cut off count, so leave room for some. 0: it is handed over for ever.
+        /// Failed reads do not count. The queue modes treat 1 as 2.
         max_deliveries: u32 = 20, "MaxDeliveries", Whole("deliveries", 0, 1_000_000);
         /// How often a message that failed is handed over again, under `Park`, before it becomes a dead
         /// letter. 0: at its first failure. A message may ask for less in its header

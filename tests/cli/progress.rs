@@ -214,3 +214,28 @@ fn who_is_not_known_at_all_is_told_from_who_is_away() {
     consumer.drain(PATIENCE).unwrap();
     assert!(known("billing") && !known("biling"));
 }
+
+#[test]
+fn waiting_retries_and_orphaned_leases_are_reported() {
+    let server = server();
+    topic(&server, "t", 1);
+    ask(&server, "XGROUP CREATE re:s:{t}:0 billing $ MKSTREAM");
+    ask(&server, "XADD re:rt:{t}:billing * b x t T");
+    let id = "11111111-1111-1111-1111-111111111111";
+    ask(
+        &server,
+        &format!("HSET re:o:{{t}}:billing i:{id} {id}|pod#00000002"),
+    );
+    let lines = status(&server, "t", 0);
+    assert_eq!(states(&lines), ["retrying"]);
+    assert_eq!(lines[0]["retries"], 1);
+    assert_eq!(lines[0]["dead_letters"], 0);
+
+    ask(
+        &server,
+        &format!("HSET re:o:{{t}}:billing 0 {id}|pod#00000001"),
+    );
+    assert_eq!(states(&status(&server, "t", 1)), ["NOBODY"]);
+    let ownership = run(&server, &["ownership", "t", "billing", "--json"]);
+    assert_eq!(ownership.object(1)["whole"], false);
+}

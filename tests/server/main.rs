@@ -22,6 +22,7 @@ mod contract;
 mod delayed;
 mod deliveries;
 mod entry_ids;
+mod every_mode;
 mod every_way;
 mod following;
 mod foreign;

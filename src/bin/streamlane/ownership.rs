@@ -15,6 +15,7 @@ use crate::{
 ///
 /// Status 1 when no instance is there, or when a partition is nobody's while
 /// others have owners. Members of a work queue own nothing, which is right.
+/// The status is also 1 while a partition is leased to a process that is gone.
 ///
 /// With --json an object with "topic", "consumer", "whole" (whether each
 /// partition has an owner), "partitions" (each with "partition" and "owner", an
@@ -65,7 +66,8 @@ impl Ownership {
     pub(crate) fn run(&self, global: &Global) -> Result {
         let map = global.admin()?.ownership(&self.topic, &self.consumer)?;
         let owned = map.owners.iter().flatten().count();
-        let well = judge(owned, map.owners.len(), map.members.len());
+        let orphaned = map.orphaned();
+        let well = judge(owned, map.owners.len(), map.members.len()) && orphaned.is_empty();
         let shown = Shown {
             topic: self.topic.clone(),
             consumer: self.consumer.clone(),
@@ -101,6 +103,11 @@ impl Ownership {
                 names.len(),
                 names.join(", ")
             ))?;
+            if !orphaned.is_empty() {
+                out.line(format_args!(
+                    "partitions {orphaned:?} are leased to a process that is gone"
+                ))?;
+            }
         }
         out.flush()?;
         Ok(End::well(well))

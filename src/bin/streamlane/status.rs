@@ -34,6 +34,9 @@ use crate::{
 /// these are too many to be counted: more than so many; else null), "pending" (of
 /// a queue), "oldest" (the first entry that is not finished), "position", "tail",
 /// "length", "owner", "at" (the server's clock).
+///
+/// The state is `retrying` instead of `caught up` while retries are waiting. The
+/// JSON fields "retries" and "dead_letters" are totals for the whole consumer.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Status {
@@ -53,6 +56,8 @@ pub(crate) struct Line<'a> {
     lag: Option<u64>,
     lag_above: Option<u64>,
     pending: Option<u64>,
+    retries: u64,
+    dead_letters: u64,
     oldest: Option<String>,
     position: Option<String>,
     tail: Option<String>,
@@ -71,6 +76,8 @@ impl<'a> Line<'a> {
             lag: p.lag,
             lag_above: p.lag_above,
             pending: p.pending,
+            retries: all.retries,
+            dead_letters: all.dead_letters,
             oldest: p.oldest.map(|id| id.to_string()),
             position: p.position.map(|id| id.to_string()),
             tail: p.tail.map(|id| id.to_string()),
@@ -177,6 +184,7 @@ pub(crate) fn word(state: ProgressState) -> &'static str {
         ProgressState::NoPosition => "new",
         ProgressState::Unowned => "NOBODY",
         ProgressState::Behind => "behind",
+        ProgressState::Retrying => "retrying",
         ProgressState::CaughtUp => "caught up",
         _ => "?",
     }

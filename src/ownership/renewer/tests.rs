@@ -14,7 +14,7 @@ use std::{
 use super::*;
 use crate::{
     net::Target,
-    ownership::Terms,
+    ownership::{ReadFault, Terms},
     testing::{Fault, PrivateServer, Relay, Way, eventually},
     wire::{InstanceId, Keys},
 };
@@ -57,6 +57,10 @@ impl Lanes for Obedient {
 
     fn stalled(&self) -> BTreeSet<u32> {
         (1..2).filter(|_| self.stalls.load(Relaxed)).collect()
+    }
+
+    fn faults(&self) -> BTreeMap<u32, ReadFault> {
+        BTreeMap::new()
     }
 
     fn running(&self) -> BTreeSet<u32> {

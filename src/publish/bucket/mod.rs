@@ -14,7 +14,7 @@ use redis::Value;
 
 use crate::{
     Result,
-    error::{Error, ErrorKind, Outcome},
+    error::{Error, ErrorKind, Outcome, ServerClass},
     net::{
         Connection,
         script::{Script, by_hash_first},
@@ -212,6 +212,8 @@ pub(crate) struct Due<'a, K> {
     pub(crate) letters: Option<(&'a [u8], &'a [&'a [u8]])>,
     /// The streams, in the order in which items count them.
     pub(crate) targets: &'a [K],
+    /// Whether to move items even at `maxmemory`. Retries need this: only processing them frees their memory.
+    pub(crate) allow_oom: bool,
 }
 
 /// What became of what was due.
@@ -240,8 +242,7 @@ impl<K: AsRef<[u8]>> Due<'_, K> {
     /// again does what is left.
     pub(crate) fn publish(&self, connection: &mut Connection, timeout: Duration) -> Result<Moved> {
         let (letters, letter) = self.letters.unwrap_or((self.bucket, &[]));
-        let answer = by_hash_first(|form| {
-            let (name, script) = MOVE.named(form);
+        let mut run = |(name, script): (&str, &str)| {
             let mut cmd = redis::cmd(name);
             cmd.arg(script).arg(3 + self.targets.len());
             cmd.arg(self.bucket).arg(self.items).arg(letters);
@@ -250,7 +251,14 @@ impl<K: AsRef<[u8]>> Due<'_, K> {
             }
             cmd.arg(AT_A_TIME).arg(letter);
             connection.call(&cmd, timeout)
-        });
+        };
+        let answer = match by_hash_first(|form| run(MOVE.named(form))) {
+            Err(e) if self.allow_oom && e.server_class() == Some(ServerClass::OutOfMemory) => {
+                let script = MOVE.text.replacen("#!lua", "#!lua flags=allow-oom", 1);
+                run(("EVAL", &script))
+            }
+            answer => answer,
+        };
         let answer = answer.map_err(|e| {
             let keys = [self.bucket, self.items].map(String::from_utf8_lossy);
             MOVE.saying_what_to_grant(e, &[&keys[0], &keys[1]])

@@ -448,6 +448,7 @@ impl Mover {
                     continue;
                 }
                 let due = Due {
+                    allow_oom: false,
                     bucket: b.keys.bucket.as_bytes(),
                     items: b.keys.items.as_bytes(),
                     letters: None,

@@ -97,6 +97,7 @@ impl World {
             b"malformed",
         ];
         let due = Due {
+            allow_oom: false,
             bucket: BUCKET.as_bytes(),
             items: ITEMS.as_bytes(),
             letters: letters.map(|key| (key.as_bytes(), &letter[..])),

@@ -15,13 +15,15 @@ use super::{
         scripts::PRUNE,
         take::{Taken, shown, take_over},
     },
-    KEPT, Keeper, is_ours,
+    KEPT, Keeper, can_take_more, is_ours,
 };
 
 /// How often something is taken over from one member before it is looked for the next.
 const ROUNDS: usize = 10;
 /// How many idle entries are claimed from one stream at once.
 const CLAIMED: usize = 100;
+/// `XAUTOCLAIM` calls per stream and turn. Each call inspects up to ten times [`CLAIMED`] pending entries.
+const MAX_SCAN_CALLS: usize = 20;
 /// Members that were not seen for so long are not remembered.
 const MOST_DEAD: usize = 10_000;
 
@@ -125,9 +127,26 @@ impl Keeper {
         Ok(())
     }
 
+    /// Scans each shared stream's whole pending list once per claim interval. A lane has a cursor while its scan is
+    /// incomplete, so a long scan continues on the next turn.
+    pub(super) fn scan_pending(&mut self) -> Result<()> {
+        let now = clock::now();
+        for (n, stream, hand) in self.plan.lanes.all() {
+            if !self.shares(n) || !can_take_more(&hand) {
+                continue;
+            }
+            if let Some(cursor) = self.cursors.remove(&n) {
+                self.claim_idle(n, &stream, &hand, cursor)?;
+            } else if self.next_scans.get(&n).is_none_or(|next| now >= *next) {
+                self.next_scans.insert(n, now + self.terms.interval);
+                self.claim_idle(n, &stream, &hand, StreamId::MIN)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Claims what nobody has given a sign of for too long.
-    pub(super) fn claim_idle(&mut self, n: u32, stream: &[u8], hand: &Hand) -> Result<()> {
-        let plan = Arc::clone(&self.plan);
+    fn claim_idle(&mut self, n: u32, stream: &[u8], hand: &Hand, from: StreamId) -> Result<()> {
         // Told at the start.
         let trouble = self
             .connection()?
@@ -136,29 +155,43 @@ impl Keeper {
         if trouble.is_some_and(|t| t.no_autoclaim) {
             return Ok(());
         }
-        let cursor = self.cursors.remove(&n);
-        let cursor = match (self.first_to_claim(stream)?, cursor) {
-            (Some(first), cursor) => {
-                let cursor = cursor.and_then(|id| StreamId::parse(id.as_bytes()));
-                cursor.map_or(first, |id| id.max(first)).to_string()
+        let mut cursor = from.max(self.first_to_claim(stream)?.unwrap_or_default());
+        let mut total = 0;
+        for _ in 0..MAX_SCAN_CALLS {
+            let Some((next, claimed)) = self.claim_page(n, stream, hand, cursor)? else {
+                return Ok(());
+            };
+            cursor = next;
+            total += claimed;
+            if total >= CLAIMED {
+                break; // Give other members a chance to claim a share.
             }
-            (None, cursor) => cursor.unwrap_or_else(|| "0-0".into()),
-        };
+        }
+        self.cursors.insert(n, cursor);
+        Ok(())
+    }
+
+    /// Runs one `XAUTOCLAIM`. Returns the next cursor and the number of claimed entries, or `None` at the end.
+    fn claim_page(
+        &mut self,
+        n: u32,
+        stream: &[u8],
+        hand: &Hand,
+        cursor: StreamId,
+    ) -> Result<Option<(StreamId, usize)>> {
+        let plan = Arc::clone(&self.plan);
         let mut cmd = redis::cmd("XAUTOCLAIM");
         cmd.arg(stream)
             .arg(&*plan.member.group)
             .arg(&*plan.member.name);
-        cmd.arg(self.terms.idle.as_millis() as u64).arg(&cursor);
+        cmd.arg(self.terms.idle.as_millis() as u64)
+            .arg(cursor.to_string());
         cmd.arg("COUNT").arg(CLAIMED).arg("JUSTID");
         // Where the answer is lost something may be ours all the same.
         let answer = self.ask(&cmd).inspect_err(|_| hand.add())?;
         let Some(Value::Array(answer)) = answer else {
-            return Ok(());
+            return Ok(None);
         };
-        if let Some(Value::BulkString(next)) = answer.first() {
-            self.cursors
-                .insert(n, String::from_utf8_lossy(next).into_owned());
-        }
         if let Some(Value::Array(claimed)) =
             answer.get(1).filter(|c| **c != Value::Array(Vec::new()))
         {
@@ -185,14 +218,22 @@ impl Keeper {
             );
             hand.lose(gone.len() as u64);
         }
-        Ok(())
+        let next = answer.first().and_then(text);
+        let next = next.and_then(|id| StreamId::parse(id.as_bytes()));
+        let claimed = answer
+            .get(1)
+            .and_then(Value::as_sequence)
+            .map_or(0, <[Value]>::len);
+        Ok(next
+            .filter(|id| *id != StreamId::MIN)
+            .map(|id| (id, claimed)))
     }
 
     /// Where one that lives is at something that was trimmed meanwhile: the first that is still there. A claim, whatever
     /// it is after, would take what is gone off the list, where whoever has it looks when it is finished.
     fn first_to_claim(&mut self, stream: &[u8]) -> Result<Option<StreamId>> {
         let timeout = self.plan.timeout;
-        let there = Extent::of(self.connection()?, stream, timeout)?;
+        let there = Extent::without_bodies(self.connection()?, stream, timeout)?;
         let upto = there.first.map_or(StreamId::MAX, StreamId::before);
         let mut cmd = redis::cmd("XPENDING");
         cmd.arg(stream).arg(&*self.plan.member.group);

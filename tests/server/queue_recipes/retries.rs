@@ -67,7 +67,7 @@ fn r59_nothing_is_acknowledged_whose_dead_letter_cannot_be_written() {
     );
 }
 
-/// What was begun is brought to an end on a full server, too; what is due waits until there is room.
+/// What was begun is brought to an end on a full server, too, including retries.
 #[test]
 fn r59_a_full_server_takes_dead_letters_and_retries_and_acknowledgements() {
     let server = server();
@@ -98,23 +98,13 @@ fn r59_a_full_server_takes_dead_letters_and_retries_and_acknowledgements() {
     let publisher = streams.publisher(topic).unwrap();
     assert!(publisher.publish("k", "T", "x").is_err(), "it is full");
     held.store(false, SeqCst);
-    expect("nothing to be pending", || {
-        pending(&server, &stream(topic, 0)) == 0
-    });
-    assert_eq!(seen.all(), ["hopeless", "bad", "good"]);
-    assert_eq!(letters(&streams, topic)[0].first_id, ids[0]);
-    let waits = server.command(&["HLEN", "re:ri:{r59-oom}:c"]).unwrap();
-    assert_eq!(waits, Reply::Int(1));
-
-    server
-        .command(&["CONFIG", "SET", "maxmemory", "0"])
-        .unwrap();
     let begun = Instant::now();
     expect("the other dead letter", || {
         letters(&streams, topic).len() == 2
     });
     assert!(begun.elapsed() < RESUMES, "{:?}", begun.elapsed());
     nothing_is_left(&server, topic, 1);
+    assert_eq!(letters(&streams, topic)[0].first_id, ids[0]);
     assert_eq!(letters(&streams, topic)[1].first_id, ids[1]);
     assert_eq!(seen.len(), 4);
     drop(consumer);
