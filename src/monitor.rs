@@ -62,6 +62,8 @@ pub(crate) struct Meters {
     pub(crate) errors: Errors,
     /// Failed position commits.
     pub(crate) flush_failures: AtomicU64,
+    /// The error of the last background commit of positions, if it failed.
+    pub(crate) commit_error: Mutex<Option<String>>,
     /// Time spent waiting for a `MaxInFlight` permit, in ns. Excludes calls that did not wait.
     pub(crate) held_up: Histogram,
 }
@@ -93,6 +95,8 @@ pub(crate) struct Monitor {
     /// Reads that returned no entries, which proves that the lane had caught up.
     pub(crate) empty_reads: AtomicU64,
     pub(crate) connects: AtomicU64,
+    /// Set from the first connection attempt until an attempt succeeds.
+    pub(crate) is_connecting: AtomicBool,
     /// For ordered lanes: the number of entries ever added up to the cursor, plus one. 0 if
     /// unknown.
     read_upto: AtomicU64,
@@ -130,6 +134,12 @@ impl Monitor {
         let mut r = self.reason.lock();
         r.clear();
         r.push_str(reason);
+    }
+
+    /// Whether the lane has no connection or its last read failed.
+    pub(crate) fn cannot_read(&self) -> bool {
+        self.is_connecting.load(Relaxed)
+            || matches!(self.state(), LaneState::Disconnected | LaneState::Refused)
     }
 
     pub(crate) fn state(&self) -> LaneState {

@@ -342,6 +342,7 @@ impl Flusher {
 
     /// Logs a failed commit. The positions stay in the table for the next flush.
     fn failed(&mut self, e: &Error) {
+        *self.meters.commit_error.lock() = Some(e.to_string());
         self.meters.flush_failures.fetch_add(1, Ordering::Relaxed);
         if let Some(more) = self.quiet.permit() {
             self.announced.get_or_insert_with(clock::now);
@@ -355,6 +356,7 @@ impl Flusher {
     }
 
     fn succeeded(&mut self) {
+        *self.meters.commit_error.lock() = None;
         if let Some(since) = self.announced.take() {
             // Do not reset the throttle, or a flapping server would flood the log.
             let seconds = since.elapsed().as_secs_f64();

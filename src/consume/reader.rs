@@ -273,6 +273,11 @@ impl Reader {
         self.most = entries;
     }
 
+    /// The `COUNT` of the next read.
+    pub(crate) fn next_count(&self) -> u32 {
+        self.sizing.count().min(self.most)
+    }
+
     /// Limits `BLOCK` for all following reads.
     pub(crate) fn wait_at_most(&mut self, longest: Duration) {
         self.longest = longest;
@@ -284,7 +289,7 @@ impl Reader {
     /// accepts reads.
     pub(crate) fn request(&mut self, before: &[u8], brief: bool) -> Result<()> {
         debug_assert!(self.asked.is_none());
-        let count = self.sizing.count().min(self.most);
+        let count = self.next_count();
         let block = self.plan.block.filter(|_| !self.given_before);
         let block = block.map(|block| {
             // BLOCK 0 would wait forever.

@@ -72,6 +72,8 @@ rules! {
         /// Every partition was stopped by the error policy or an ownership conflict.
         AllPartitionsStopped: Unhealthy,
         /// Partitions are starting, and none is being read yet.
+        /// Also applies until a consumer's first lease renewal, and while a restarted consumer owns nothing because
+        /// its previous process still holds the leases.
         NotReadingYet: Degraded,
         /// A partition is blocked by a failing message that must not be skipped.
         Blocked: Degraded,
@@ -82,6 +84,7 @@ rules! {
         /// A partition's estimated lag exceeds `UnhealthyLagMs`.
         Lagging: Degraded,
         /// Partitions have been unassigned for longer than one lease renewal interval.
+        /// Also applies while partitions are [orphaned](Ownership::orphaned).
         Unowned: Degraded,
         /// Two instances both act as the owner of a partition.
         Contested: Degraded,
@@ -91,6 +94,8 @@ rules! {
         PendingTooLong: Degraded,
         /// Queue modes: a pending message was delivered at least `DegradedDeliveries` times.
         DeliveredTooOften: Degraded,
+        /// The position of a partition cannot be committed, so a restart would redeliver processed messages.
+        CommitFailing: Degraded,
         /// This instance dead-lettered at least `DegradedDeadLetters` messages of a partition
         /// within 10 minutes.
         DeadLetters: Degraded,

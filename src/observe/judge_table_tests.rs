@@ -562,6 +562,12 @@ pub(super) fn about_progress() -> Vec<Row> {
             Healthy,
             Rule::Fine,
         ),
+        (
+            vec![with(Running, |p| p.commit_error = Some("why".into()))],
+            one(),
+            Degraded,
+            Rule::CommitFailing,
+        ),
         // Dead letters: 100 or more.
         (
             vec![with(Running, |p| p.parked_lately = 99)],

@@ -34,6 +34,8 @@ pub struct PartitionStatus {
     /// The position up to which messages are processed. Always the default value for a
     /// [queue](crate::Delivery).
     pub position: Snapshot,
+    /// Why the position is not stored in Redis, while background commits fail.
+    pub commit_error: Option<String>,
     /// The time since the position changed, checked once per second. Queue modes use the group's
     /// last delivered ID.
     pub position_unchanged: Option<Duration>,
@@ -169,6 +171,7 @@ impl PartitionStatus {
             in_state: Duration::ZERO,
             escalates: false,
             position: Snapshot::default(),
+            commit_error: None,
             position_unchanged: None,
             caught_up: false,
             lag_entries: None,

@@ -1,13 +1,19 @@
 //! Communication between a consumer's lanes and its assignment thread. The thread calls [`Lanes`],
 //! and other threads post events to its [`Desk`].
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use parking_lot::Mutex;
 
 use crate::net::{Interrupt, STOP};
 
-use super::map::{Map, Ownership};
+use super::{
+    faults::ReadFault,
+    map::{Map, Ownership},
+};
 
 /// Callbacks from the assignment thread to the consumer. They must not wait for Redis or a handler.
 pub(crate) trait Lanes {
@@ -22,6 +28,9 @@ pub(crate) trait Lanes {
     fn cut(&self, partition: u32);
     /// Returns the partitions to release because their handler is stalled.
     fn stalled(&self) -> BTreeSet<u32>;
+
+    /// Partitions whose lane cannot read, and why.
+    fn faults(&self) -> BTreeMap<u32, ReadFault>;
     /// Returns the partitions whose lane has not exited.
     fn running(&self) -> BTreeSet<u32>;
     /// Returns the lost partitions whose lane has not exited.

@@ -29,6 +29,7 @@ use crate::{
 use super::{
     acks::Debts,
     birth,
+    delivery_count::Redelivery,
     hand::{Hand, Whose},
     look::Looks,
     origin::Origin,
@@ -38,7 +39,16 @@ use super::{
 
 /// An entry with this many deliveries is delivered alone, so that a crash is not attributed to
 /// other entries.
-pub(super) const SUSPECT: u32 = 3;
+const SUSPECT: u32 = 3;
+
+/// The delivery count from which an entry is dispatched alone. It is below `MaxDeliveries`, so an entry is never
+/// failed only because another entry of its batch crashed the process.
+pub(super) fn isolation_threshold(plan: &Plan) -> u32 {
+    match plan.max_deliveries {
+        0 => SUSPECT,
+        max => SUSPECT.min(max - 1),
+    }
+}
 /// How often a lane checks whether an expired lease was reacquired.
 const LOOK: Duration = Duration::from_millis(20);
 /// Delay between acknowledgement retries while paused.
@@ -70,7 +80,9 @@ pub(crate) struct Group {
     /// cached.
     pub(super) has_acked: bool,
     /// Delivery info for each in-flight record. Empty for first deliveries.
-    known: Vec<Known>,
+    pub(super) known: Vec<Known>,
+    /// `None` unless the current batch was reread from the pending list.
+    pub(super) redelivery: Option<Redelivery>,
     /// This member's pending IDs and their delivery counts, from `XPENDING` before the read.
     pub(super) given: Vec<(StreamId, u32)>,
     /// Records before this index are acknowledged or buffered for it.
@@ -143,6 +155,7 @@ impl Group {
                 looks: Looks::default(),
                 has_acked: false,
                 known: Vec::new(),
+                redelivery: None,
                 settled: 0,
                 handlers: Handlers {
                     idle: BTreeMap::new(),
@@ -242,6 +255,7 @@ impl Progress for Group {
             }
         }
         let given_before = reader.is_given_before();
+        progress.redelivery = given_before.then_some(Redelivery::Uncounted);
         let (bytes, records) = reader.records_mut();
         if !progress.finished.is_empty() && clock::coarse_ms() > progress.finished_until_ms {
             progress.finished = Vec::new();
@@ -288,17 +302,31 @@ impl Progress for Group {
         lane.progress.known.clear();
     }
 
-    fn together(&self, _: &Plan, start: usize, records: usize) -> usize {
+    fn is_calm(&self) -> bool {
+        self.redelivery.is_none()
+    }
+
+    fn admit(lane: &mut Lane<Self>, _: usize) -> Flow {
+        Self::set_redelivery(lane, Redelivery::Counted);
+        lane.heed_signals()
+    }
+
+    fn came_back(lane: &mut Lane<Self>) {
+        Self::set_redelivery(lane, Redelivery::Uncounted);
+    }
+
+    fn together(&self, plan: &Plan, start: usize, records: usize) -> usize {
         let Some(first) = self.known.get(start) else {
             return records;
         };
-        if first.before >= SUSPECT {
+        let threshold = isolation_threshold(plan);
+        if first.before >= threshold {
             return 1;
         }
         let like = |k: &&Known| {
             k.origin.partition == first.origin.partition
                 && k.origin.attempts == first.origin.attempts
-                && k.before < SUSPECT
+                && k.before < threshold
         };
         self.known[start..]
             .iter()
@@ -435,6 +463,7 @@ impl Progress for Group {
     /// Acknowledges processed entries. Unprocessed ones stay pending for another member.
     fn ended(lane: &mut Lane<Self>) {
         Self::tell_of_missed(lane);
+        Self::uncount_on_stop(lane);
         let owed = lane.progress.debts.len();
         if owed == 0 {
             return;

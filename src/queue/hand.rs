@@ -97,6 +97,11 @@ impl Hand {
         self.whose.interrupt.bits() & PAUSE != 0
     }
 
+    /// See [`Monitor::cannot_read`].
+    pub(super) fn cannot_read(&self) -> bool {
+        self.whose.monitor.cannot_read()
+    }
+
     /// Replaces the in-flight set with newly fetched entries.
     pub(super) fn take(&self, ids: impl Iterator<Item = StreamId>) {
         let mut held = self.held.lock();

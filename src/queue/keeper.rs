@@ -82,7 +82,9 @@ pub(crate) struct Keeper {
     /// Lanes scanned for dead members' entries since the last membership change.
     looked: BTreeSet<u32>,
     /// The `XAUTOCLAIM` cursor of each lane.
-    cursors: BTreeMap<u32, String>,
+    cursors: BTreeMap<u32, StreamId>,
+    /// When the next scan for idle entries starts, by lane.
+    next_scans: BTreeMap<u32, Instant>,
     /// Cleared once the server rejects `XTRIM ... ACKED`.
     looks_at_groups: bool,
     /// Lanes with entries to delete once the other readers have processed them.
@@ -123,6 +125,7 @@ impl Keeper {
             saw_dead: false,
             looked: BTreeSet::new(),
             cursors: BTreeMap::new(),
+            next_scans: BTreeMap::new(),
             looks_at_groups: true,
             undeleted: BTreeSet::new(),
             in_the_way: 0,
@@ -141,7 +144,7 @@ impl Keeper {
         while !over() && self.interrupt.bits() & STOP == 0 {
             // A member whose own lease may have expired must not claim entries.
             if self.fence.holds_for_certain()
-                && let Err(e) = self.turn()
+                && let Err(e) = self.turn().and_then(|()| self.scan_pending())
             {
                 self.connection = None;
                 if self.interrupt.bits() & STOP == 0
@@ -155,7 +158,7 @@ impl Keeper {
                     );
                 }
             }
-            self.interrupt.pause(pause);
+            self.interrupt.pause(pause.min(self.terms.interval));
         }
     }
 
@@ -195,16 +198,12 @@ impl Keeper {
         let (mut connected, was_dead) = (None, !self.dead.is_empty());
         self.saw_dead = false;
         for (n, stream, hand) in &lanes {
-            if hand.is_busy_for(BUSY_MS) || hand.is_paused() {
+            if !can_take_more(hand) {
                 continue;
             }
-            let shared = self.shares(*n);
             if was_dead || !self.looked.contains(n) {
                 self.take_from_the_dead(*n, stream, hand, &mut connected)?;
                 self.looked.insert(*n);
-            }
-            if shared && due {
-                self.claim_idle(*n, stream, hand)?;
             }
         }
         if !self.saw_dead {
@@ -399,6 +398,11 @@ impl Keeper {
         let none = || Error::new(ErrorKind::Io, "manage pending entries", "not connected");
         self.connection.as_mut().ok_or_else(none)
     }
+}
+
+/// Whether a lane could process claimed entries now. Otherwise they are left for other members.
+fn can_take_more(hand: &Hand) -> bool {
+    !(hand.is_busy_for(BUSY_MS) || hand.is_paused() || hand.cannot_read())
 }
 
 /// Returns this process's member name: `<pod>#<incarnation>`.

@@ -96,6 +96,7 @@ section! {
         /// Maximum deliveries of a message that crashes the process or hangs its handler. After
         /// that, the message fails without calling the handler and `OnError` applies. Shutdowns
         /// that interrupt the handler also count, so allow a margin. 0 means no limit.
+        /// Failed reads do not count. The queue modes treat 1 as 2.
         max_deliveries: u32 = 20, "MaxDeliveries", Whole("deliveries", 0, 1_000_000);
         /// Number of retries under `Park` before a message is dead-lettered. With 0, the first
         /// failure dead-letters it. The `streamlane-max-attempts` header can lower the limit.

@@ -40,6 +40,9 @@ use crate::{
 /// "state", "lag" (entries, or null if unknown), "lag_above" (a lower bound if
 /// counting stopped early), "pending" (groups only), "oldest" (the oldest
 /// unprocessed ID), "position", "tail", "length", "owner", "at" (server time).
+///
+/// The state is `retrying` instead of `caught up` while retries are waiting. The
+/// JSON fields "retries" and "dead_letters" are totals for the whole consumer.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Status {
@@ -58,6 +61,8 @@ pub(crate) struct Line<'a> {
     lag: Option<u64>,
     lag_above: Option<u64>,
     pending: Option<u64>,
+    retries: u64,
+    dead_letters: u64,
     oldest: Option<String>,
     position: Option<String>,
     tail: Option<String>,
@@ -76,6 +81,8 @@ impl<'a> Line<'a> {
             lag: p.lag,
             lag_above: p.lag_above,
             pending: p.pending,
+            retries: all.retries,
+            dead_letters: all.dead_letters,
             oldest: p.oldest.map(|id| id.to_string()),
             position: p.position.map(|id| id.to_string()),
             tail: p.tail.map(|id| id.to_string()),
@@ -182,6 +189,7 @@ pub(crate) fn word(state: ProgressState) -> &'static str {
         ProgressState::NoPosition => "new",
         ProgressState::Unowned => "unassigned",
         ProgressState::Behind => "behind",
+        ProgressState::Retrying => "retrying",
         ProgressState::CaughtUp => "caught up",
         _ => "?",
     }

@@ -59,7 +59,6 @@ fn entry_stays_pending_until_dead_letter_is_written() {
     assert_eq!(seen.len(), 3, "no redelivery: {:?}", seen.all());
 }
 
-/// Only moving a due retry into the retry stream has to wait for free memory.
 #[test]
 fn dead_letters_retries_and_acks_are_written_during_oom() {
     let server = server();
@@ -93,23 +92,13 @@ fn dead_letters_retries_and_acks_are_written_during_oom() {
         "the server should be out of memory"
     );
     held.store(false, SeqCst);
-    expect("nothing to be pending", || {
-        pending(&server, &stream(topic, 0)) == 0
-    });
-    assert_eq!(seen.all(), ["hopeless", "bad", "good"]);
-    assert_eq!(letters(&streams, topic)[0].first_id, ids[0]);
-    let waits = server.command(&["HLEN", "re:ri:{r59-oom}:c"]).unwrap();
-    assert_eq!(waits, Reply::Int(1));
-
-    server
-        .command(&["CONFIG", "SET", "maxmemory", "0"])
-        .unwrap();
     let begun = Instant::now();
     expect("the other dead letter", || {
         letters(&streams, topic).len() == 2
     });
     assert!(begun.elapsed() < RESUMES, "{:?}", begun.elapsed());
     nothing_is_left(&server, topic, 1);
+    assert_eq!(letters(&streams, topic)[0].first_id, ids[0]);
     assert_eq!(letters(&streams, topic)[1].first_id, ids[1]);
     assert_eq!(seen.len(), 4);
     drop(consumer);
