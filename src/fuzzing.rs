@@ -169,3 +169,8 @@ fn index(bytes: &[u8], step: usize, filter: &Filter) -> (Vec<String>, String) {
     });
     (told.collect(), end)
 }
+
+/// Checks that JSON which `serde_json` decodes is decoded to the same value.
+pub fn json(data: &[u8]) {
+    crate::batch::json_differential::check(data);
+}

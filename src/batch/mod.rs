@@ -3,7 +3,10 @@
 
 mod arena;
 mod index;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod json_differential;
 mod scratch;
+mod tape;
 mod view;
 
 pub(crate) use arena::{Arena, ArenaPool};

@@ -2,16 +2,20 @@
 //! over again would then be another one; so the arena is never written to, and the copy costs about 1 %
 //! of the parse.
 
-use std::{fmt, mem};
+use std::{any::type_name, cell::Cell, fmt, mem};
 
 use serde::{Deserialize, Serialize};
-use simd_json::{Buffers, Deserializer, Tape, fill_tape_padded};
+use simd_json::{Buffers, Tape, fill_tape_padded};
 
+use super::tape::Value;
 use crate::{Error, ErrorKind, Result};
 
 /// JSON, as a [`Codec`](crate::Codec) for every value that implements [`Deserialize`]: strings are
 /// borrowed, those with escapes included. It keeps its working memory from one document to the next; a
 /// clone has its own.
+///
+/// Every document that `serde_json` decodes is decoded to the same value. simd-json is the fast path. If it fails or
+/// may be inexact, the document is decoded again with `serde_json`, so `Deserialize` can run twice.
 pub struct Json {
     buffers: Buffers,
     tape: Tape<'static>,
@@ -50,29 +54,39 @@ fn is_overgrown(capacity: usize, used: usize) -> bool {
 impl Json {
     /// Decodes a copy of `json`, made in `text`. Allocates nothing once both have seen a document of that
     /// size.
+    ///
+    /// `original` returns the bytes of `json` for the `serde_json` fallback to borrow from.
     pub(crate) fn parse<'t, T: Deserialize<'t>>(
         &mut self,
         json: &[u8],
         text: &'t mut Vec<u8>,
-    ) -> Result<T, simd_json::Error> {
+        original: impl FnOnce() -> &'t [u8],
+    ) -> serde_json::Result<T> {
         text.clear();
         text.extend_from_slice(json);
         // The parser may look past the end, at bytes it does not care about.
         text.resize(json.len() + simd_json::INPUT_PADDING, 0);
         let mut tape = mem::replace(&mut self.tape, Tape(Vec::new())).reset();
         let filled = fill_tape_padded(text, json.len(), &mut self.buffers, &mut tape);
-        if let Err(e) = filled {
-            self.tape = tape.reset();
-            return Err(e);
-        }
+        let inexact = &Cell::new(false);
+        let value = match (filled, &tape.0[..]) {
+            (Ok(()), [node, rest @ ..]) => T::deserialize(Value {
+                node,
+                rest,
+                inexact,
+            })
+            .ok(),
+            _ => None,
+        };
         let nodes = tape.0.len();
-        let mut de = Deserializer::from_tape(tape);
-        let value = T::deserialize(&mut de);
-        self.tape = de.into_tape().reset();
+        self.tape = tape.reset();
         if is_overgrown(self.tape.0.capacity(), nodes) {
             *self = Self::default();
         }
-        value
+        match value {
+            Some(value) if !inexact.get() => Ok(value),
+            value => fall_back(original(), value),
+        }
     }
 
     /// Appends a value as JSON to `out`. What was written of one that refuses is taken back.
@@ -95,6 +109,8 @@ impl Json {
 pub struct Scratch {
     json: Json,
     text: Vec<u8>,
+    /// An unmodified copy of the document, made only for the `serde_json` fallback.
+    original: Vec<u8>,
 }
 
 impl fmt::Debug for Scratch {
@@ -110,11 +126,16 @@ impl Scratch {
     pub(crate) fn decode<'s, T: Deserialize<'s>>(
         &'s mut self,
         json: &[u8],
-    ) -> Result<T, simd_json::Error> {
+    ) -> serde_json::Result<T> {
         if is_overgrown(self.text.capacity(), json.len()) {
             self.text = Vec::new();
+            self.original = Vec::new();
         }
-        self.json.parse(json, &mut self.text)
+        let original = &mut self.original;
+        self.json.parse(json, &mut self.text, move || {
+            json.clone_into(original);
+            original
+        })
     }
 
     /// Makes a body of JSON, for messages that are published with options:
@@ -146,6 +167,23 @@ pub(crate) fn emptied<A, B>(mut values: Vec<A>) -> Vec<B> {
     values.clear();
     let none = |_| unreachable!("it was emptied");
     values.into_iter().map(none).collect()
+}
+
+/// Decodes with `serde_json`. `inexact` is the result of the fast path, which alone can borrow escaped strings.
+#[cold]
+fn fall_back<'t, T: Deserialize<'t>>(json: &'t [u8], inexact: Option<T>) -> serde_json::Result<T> {
+    serde_json::from_slice(json).or_else(|e| inexact.ok_or_else(|| describe(&e, type_name::<T>())))
+}
+
+/// Adds the target type to an error and removes the quoted string value, which may be large or confidential.
+fn describe(error: &serde_json::Error, target: &str) -> serde_json::Error {
+    let mut text = error.to_string();
+    if let (Some(start), Some(end)) = (text.find(" \""), text.rfind("\", expected "))
+        && start < end
+    {
+        text.replace_range(start..=end, "");
+    }
+    serde::de::Error::custom(format_args!("decoding {target}: {text}"))
 }
 
 #[cfg(test)]

@@ -52,7 +52,7 @@ pub trait Codec<'a, V> {
 
 impl<'a, V: Deserialize<'a>> Codec<'a, V> for Json {
     fn decode(&mut self, body: &'a [u8], room: &'a mut Vec<u8>) -> HandlerResult<V> {
-        Ok(self.parse(body, room)?)
+        Ok(self.parse(body, room, || body)?)
     }
 }
 
