@@ -2,7 +2,6 @@
 
 use std::{
     cell::RefCell,
-    error::Error as StdError,
     fmt,
     sync::Arc,
     time::{Duration, Instant},
@@ -54,7 +53,7 @@ impl Handler {
 pub(crate) type HandlerFactory = Arc<dyn Fn(u32) -> Handler + Send + Sync>;
 
 /// The user's say on what an error type means.
-pub(crate) type Classify = Arc<dyn Fn(&(dyn StdError + 'static)) -> Option<Action> + Send + Sync>;
+pub(crate) type Classify = Arc<dyn Fn(&Failure) -> Option<Action> + Send + Sync>;
 
 /// How the messages in hand fared so far.
 #[derive(Default)]
@@ -467,7 +466,7 @@ impl<P: Progress> Lane<P> {
 
     fn classify(&self, failure: &Failure) -> Option<Action> {
         let classify = self.plan.classify.as_ref()?;
-        foreign::call(|| classify(failure.error())).unwrap_or_else(|why| {
+        foreign::call(|| classify(failure)).unwrap_or_else(|why| {
             log::error!(
                 "{self}: the classify hook panicked; the error counts as an ordinary one: {why}"
             );

@@ -5,7 +5,6 @@ mod parking;
 mod queue;
 
 use std::{
-    error::Error as StdError,
     fmt,
     sync::{Arc, OnceLock, atomic::AtomicBool},
     time::{Duration, SystemTime},
@@ -20,9 +19,9 @@ use super::{
     running::Running,
 };
 use crate::{
-    Action, Batch, BatchHandler, ConsumerSettings, Delivery, Error, HandlerResult, Instances, Json,
-    Message, MessageHandler, OnError, PartitionStatus, Persist, PositionAhead, ReadMode, Result,
-    StartFrom, Streams, TypedBatchHandler, TypedHandler,
+    Action, Batch, BatchHandler, ConsumerSettings, Delivery, Error, Failure, HandlerResult,
+    Instances, Json, Message, MessageHandler, OnError, PartitionStatus, Persist, PositionAhead,
+    ReadMode, Result, StartFrom, Streams, TypedBatchHandler, TypedHandler,
     consume::{
         Backoff, Classify, Flusher, Gap, GapHook, Handler, HandlerFactory, Kept, Permits, Plan,
         Resets, Rhythm, Suspicion, traced,
@@ -380,6 +379,9 @@ impl<H> ConsumerBuilder<H> {
     /// Says what an error type means, for errors thrown with a bare `?`: `None` leaves it an ordinary
     /// error, and so does a panic of it. Called on the lane, after a failure.
     ///
+    /// [`Failure::is`] and [`Failure::downcast_ref`] search the whole chain of causes, including errors inside
+    /// `anyhow::Error` and `eyre::Report`.
+    ///
     /// ```no_run
     /// # use streamlane::{Action, Message, Streams};
     /// # #[derive(Debug)] struct LedgerError;
@@ -399,7 +401,7 @@ impl<H> ConsumerBuilder<H> {
     /// ```
     pub fn classify<F>(mut self, classify: F) -> Self
     where
-        F: Fn(&(dyn StdError + 'static)) -> Option<Action> + Send + Sync + 'static,
+        F: Fn(&Failure) -> Option<Action> + Send + Sync + 'static,
     {
         self.classify = Some(Arc::new(classify));
         self

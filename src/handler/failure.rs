@@ -1,7 +1,10 @@
 //! A handler's error, and what it asks the lane to do.
 
-use std::{any::type_name, error::Error as StdError, fmt, time::Duration};
+use std::{
+    any::type_name, error::Error as StdError, fmt, io, iter, ops::Deref, sync::Arc, time::Duration,
+};
 
+use super::report::{BoxError, Report, boxed};
 use crate::{Error, ErrorKind, Malformed, Message};
 
 /// What a handler returns.
@@ -41,10 +44,13 @@ pub struct Failure {
 
 impl Failure {
     /// A failure that asks for `action`, whatever the consumer's `classify` hook says.
-    pub fn new(action: Action, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
+    pub fn new(
+        action: Action,
+        source: impl Into<Box<dyn StdError + Send + Sync>> + 'static,
+    ) -> Self {
         Self {
             action: Some(action),
-            source: source.into(),
+            source: boxed(source),
             type_name: "error",
         }
     }
@@ -56,7 +62,25 @@ impl Failure {
 
     /// The error behind it.
     pub fn error(&self) -> &(dyn StdError + Send + Sync + 'static) {
-        &*self.source
+        self.source
+            .downcast_ref()
+            .map_or(&*self.source, Report::error)
+    }
+
+    /// Returns true if the error or one of its causes is a `T`. See [`downcast_ref`](Self::downcast_ref).
+    pub fn is<T: StdError + Send + Sync + 'static>(&self) -> bool {
+        self.downcast_ref::<T>().is_some()
+    }
+
+    /// Finds a `T` in the error and its causes.
+    ///
+    /// Follows [`source`](StdError::source), and looks inside `anyhow::Error`, `eyre::Report`, [`io::Error`],
+    /// [`Box`] and [`Arc`].
+    ///
+    /// Other wrappers hide the error if they do not return it from `source`. For an `#[error(transparent)]`
+    /// variant, search for the enum instead. Do not convert an `anyhow::Error` into `Box<dyn Error>` first.
+    pub fn downcast_ref<T: StdError + Send + Sync + 'static>(&self) -> Option<&T> {
+        find(&*self.source)
     }
 
     /// The name of the error's type, for logs and counters; `error` when it was a plain text.
@@ -93,10 +117,13 @@ impl Failure {
         self.source
     }
 
-    fn of<E: Into<Box<dyn StdError + Send + Sync>>>(action: Option<Action>, error: E) -> Self {
+    fn of<E: Into<Box<dyn StdError + Send + Sync>> + 'static>(
+        action: Option<Action>,
+        error: E,
+    ) -> Self {
         Self {
             action,
-            source: error.into(),
+            source: boxed(error),
             type_name: short_name::<E>(),
         }
     }
@@ -112,11 +139,54 @@ fn short_name<E>() -> &'static str {
     }
 }
 
-impl<E: Into<Box<dyn StdError + Send + Sync>>> From<E> for Failure {
+impl<E: Into<Box<dyn StdError + Send + Sync>> + 'static> From<E> for Failure {
     #[cold]
     fn from(error: E) -> Self {
         Self::of(None, error)
     }
+}
+
+impl Deref for Failure {
+    type Target = dyn StdError + Send + Sync;
+
+    fn deref(&self) -> &Self::Target {
+        self.error()
+    }
+}
+
+/// Limits the search in case a chain of sources is cyclic.
+const MAX_CAUSES: usize = 256;
+
+fn find<'a, T: StdError + Send + Sync + 'static>(
+    error: &'a (dyn StdError + 'static),
+) -> Option<&'a T> {
+    let causes = iter::successors(Some(error), |e| cause_of(*e));
+    causes.take(MAX_CAUSES).find_map(|e| {
+        let Some(report) = e.downcast_ref::<Report>() else {
+            return downcast(e);
+        };
+        report
+            .downcast_ref()
+            .or_else(|| find(&**report.downcast_ref::<BoxError>()?))
+    })
+}
+
+/// Like `source`, which skips the wrapped error of an `io::Error` or `Arc`.
+fn cause_of<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a (dyn StdError + 'static)> {
+    if let Some(inner) = downcast(error).and_then(io::Error::get_ref) {
+        return Some(inner);
+    }
+    match error.downcast_ref::<Arc<dyn StdError + Send + Sync>>() {
+        Some(inner) => Some(&**inner),
+        None => error.source(),
+    }
+}
+
+fn downcast<'a, T: StdError + 'static>(error: &'a (dyn StdError + 'static)) -> Option<&'a T> {
+    error
+        .downcast_ref()
+        .or_else(|| error.downcast_ref::<Box<T>>().map(Box::as_ref))
+        .or_else(|| error.downcast_ref::<Arc<T>>().map(Arc::as_ref))
 }
 
 impl fmt::Display for Failure {
@@ -194,7 +264,7 @@ pub trait OrAction<T> {
     fn or_stop(self) -> HandlerResult<T>;
 }
 
-impl<T, E: Into<Box<dyn StdError + Send + Sync>>> OrAction<T> for Result<T, E> {
+impl<T, E: Into<Box<dyn StdError + Send + Sync>> + 'static> OrAction<T> for Result<T, E> {
     fn or_block(self) -> HandlerResult<T> {
         self.map_err(|e| Failure::of(Some(Action::Block), e))
     }
@@ -227,6 +297,41 @@ mod tests {
 
     fn post(ok: bool) -> Result<u8, LedgerDown> {
         ok.then_some(7).ok_or(LedgerDown)
+    }
+
+    #[test]
+    fn wrapped_errors_are_found() {
+        let any = || anyhow::Error::new(LedgerDown);
+        let failures: [Failure; _] = [
+            LedgerDown.into(),
+            any().into(),
+            any().context("a").context("b").into(),
+            anyhow::anyhow!("a").context(LedgerDown).into(),
+            anyhow::anyhow!(BoxError::from(LedgerDown))
+                .context("a")
+                .into(),
+            anyhow::Error::new(io::Error::other(LedgerDown)).into(),
+            eyre::Report::new(LedgerDown).into(),
+            eyre::Report::new(LedgerDown).wrap_err("a").into(),
+            BoxError::from(LedgerDown).into(),
+            Box::new(LedgerDown).into(),
+            Arc::new(LedgerDown).into(),
+            Arc::<dyn StdError + Send + Sync>::from(BoxError::from(LedgerDown)).into(),
+            Arc::new(io::Error::other(LedgerDown)).into(),
+            Error::config("a").caused_by(boxed(any())).into(),
+            Failure::new(Action::Stop, any()),
+        ];
+        for failure in failures {
+            assert!(
+                failure.is::<LedgerDown>() && !failure.is::<fmt::Error>(),
+                "{failure:?}"
+            );
+            assert_eq!(
+                failure.to_string().matches("ledger").count(),
+                1,
+                "{failure}"
+            );
+        }
     }
 
     #[test]

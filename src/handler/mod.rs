@@ -2,6 +2,7 @@
 
 mod codec;
 mod failure;
+mod report;
 mod rooms;
 mod traits;
 mod typed;

@@ -38,7 +38,7 @@ fn on_record(server: &PrivateServer, topic: &str) -> String {
 #[test]
 fn each_policy_has_its_way_with_a_message_that_is_not_handed_over_any_more() {
     type Make = fn(ConsumerBuilder) -> ConsumerBuilder;
-    let is_ours = |e: &(dyn std::error::Error + 'static)| {
+    let is_ours = |e: &Failure| {
         let e = e.downcast_ref::<Error>()?;
         (e.kind() == ErrorKind::Handler).then_some(Action::DeadLetter)
     };

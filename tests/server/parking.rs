@@ -215,7 +215,7 @@ fn what_is_no_message_is_parked_at_once_with_every_field_it_has() {
     type Make = fn(ConsumerBuilder) -> ConsumerBuilder;
     let park: Make = |b| b.park(3);
     let hook: Make = |b| {
-        let malformed = |e: &(dyn std::error::Error + 'static)| {
+        let malformed = |e: &Failure| {
             let e = e.downcast_ref::<Error>()?;
             (e.kind() == ErrorKind::Malformed).then_some(Action::DeadLetter)
         };
@@ -291,7 +291,7 @@ fn every_part_of_a_message_and_the_beginning_of_its_error_are_kept() {
     let mut entry = vec!["XADD", "re:s:{parts}:0", "*", "b", "x", "t", "T"];
     entry.extend(many.iter().map(String::as_str));
     server.command(&entry).unwrap();
-    let consumer = parking(&streams, "parts").shared(|_| Err("ä".repeat(2000).as_str().into()));
+    let consumer = parking(&streams, "parts").shared(|_| Err("ä".repeat(2000).into()));
     consumer.start().unwrap().drain(PATIENCE).unwrap();
     let letters = letters(&streams, "parts");
     assert_eq!(letters.len(), 3);

@@ -437,10 +437,7 @@ fn a_format_that_serde_knows_nothing_of_unpacks_into_a_room() {
 fn a_hook_that_knows_a_codecs_error_can_say_what_it_means() {
     let server = server();
     let (streams, ids) = topic_of(&server, "classified", "b ! c");
-    let classify = |e: &(dyn std::error::Error + 'static)| {
-        let cause = e.source()?;
-        cause.is::<Unshiftable>().then_some(Action::Stop)
-    };
+    let classify = |e: &Failure| e.is::<Unshiftable>().then_some(Action::Stop);
     let codec = Shifted {
         broken: false,
         registry: Arc::default(),
