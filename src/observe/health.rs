@@ -96,6 +96,9 @@ rules! {
         DeliveredTooOften: Degraded,
         /// `DegradedDeadLetters` messages of a partition became dead letters here within 10 minutes.
         DeadLetters: Degraded,
+        /// The latest publish to a topic failed within the last 10 minutes, or publishes keep failing between
+        /// successes. Invalid messages and a full buffer do not count.
+        PublishFailing: Degraded,
         /// A consumer has finished everything, and nothing has been published to it for longer than
         /// `DegradedSilenceSeconds`.
         Silent: Degraded,
@@ -129,6 +132,8 @@ pub struct HealthContext {
     pub ownership: Vec<Ownership>,
     /// Why the server cannot be reached; `None` while it can.
     pub down: Option<String>,
+    /// The topics to which publishing fails, each with its latest error.
+    pub publish_failures: Vec<(String, String)>,
     /// How many consumers there are.
     pub consumers: usize,
     /// How many of them were not told to stop.
@@ -137,7 +142,7 @@ pub struct HealthContext {
     pub deaths: Vec<String>,
 }
 
-/// A verdict over everything a process consumes.
+/// A verdict over everything a process consumes and publishes.
 ///
 /// Displayed as one line.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -164,7 +169,7 @@ pub struct Health {
 pub struct Reason {
     /// The rule that applies.
     pub rule: Rule,
-    /// To what: a partition as `topic[partition]/consumer`, a consumer as `topic/consumer`, or the process, which has
+    /// To what: a partition as `topic[partition]/consumer`, a consumer as `topic/consumer`, a topic, or the process, which has
     /// no name.
     pub subject: String,
     /// What is the matter, for people.

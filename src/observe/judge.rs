@@ -159,6 +159,13 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
     for (rule, what) in together(&judged, context) {
         add(rule, String::new(), what);
     }
+    for (topic, error) in &context.publish_failures {
+        add(
+            Rule::PublishFailing,
+            topic.clone(),
+            format!("publishing to {topic} is failing: {error}"),
+        );
+    }
     for s in &silent {
         let of = format!("{}/{}", s.topic, s.consumer);
         let (lasts, limit) = (s.lasts.as_secs_f64(), s.limit.as_secs());

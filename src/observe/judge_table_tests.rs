@@ -592,6 +592,15 @@ pub(super) fn about_progress() -> Vec<Row> {
         (vec![still(0, 60_000)], one(), Healthy, Rule::Fine),
         (vec![still(0, 60_001)], one(), Degraded, Rule::Silent),
         (
+            vec![still(0, 60_001)],
+            HealthContext {
+                publish_failures: vec![("t".into(), "OOM".into())],
+                ..one()
+            },
+            Degraded,
+            Rule::PublishFailing,
+        ),
+        (
             vec![still(0, 60_001), still(1, 60_000)],
             one(),
             Healthy,

@@ -3,6 +3,7 @@
 use std::{
     array,
     collections::BTreeMap,
+    fmt::{Display, Write},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -11,7 +12,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use crate::{Error, Outcome, wire::RoundRobin};
+use crate::{Error, ErrorKind, Outcome, clock, wire::RoundRobin};
 
 /// The counters of one topic, shared by all its publishers in this process.
 #[derive(Debug, Default)]
@@ -21,6 +22,45 @@ pub(crate) struct PublishCounts {
     /// By partition. The lock is for growth; publishers hold on to the counters themselves.
     stored: Mutex<Vec<Arc<AtomicU64>>>,
     others: [AtomicU64; OTHERS],
+    last_failure: Mutex<Option<LastFailure>>,
+}
+
+/// How long a failure is reported if no publish succeeds after it.
+const FAILURE_TTL_MS: u64 = 600_000;
+/// Failures less than this far apart belong to one incident.
+const INCIDENT_GAP_MS: u64 = 10_000;
+/// After this many relapses in one incident, a success no longer counts as recovery.
+const MAX_RELAPSES: u64 = 3;
+
+/// The latest failure to publish. Recovery is derived from the counters, so a success costs nothing extra.
+#[derive(Debug, Default)]
+struct LastFailure {
+    at_ms: u64,
+    /// The number of successes before the failure.
+    successes: u64,
+    /// How often publishing failed again after a success, as when only one partition rejects writes.
+    relapses: u64,
+    reason: String,
+}
+
+impl LastFailure {
+    fn update(&mut self, now_ms: u64, successes: u64) {
+        if now_ms.saturating_sub(self.at_ms) >= INCIDENT_GAP_MS {
+            self.relapses = 0;
+        } else if successes != self.successes {
+            self.relapses += 1;
+        }
+        (self.at_ms, self.successes) = (now_ms, successes);
+    }
+
+    fn is_ongoing(&self, now_ms: u64, successes: u64) -> bool {
+        let age = now_ms.saturating_sub(self.at_ms);
+        if successes == self.successes {
+            age < FAILURE_TTL_MS
+        } else {
+            self.relapses >= MAX_RELAPSES && age < INCIDENT_GAP_MS
+        }
+    }
 }
 
 const OTHERS: usize = 9;
@@ -79,6 +119,39 @@ impl PublishCounts {
             Outcome::Applied | Outcome::Unknown => Count::Unknown,
         };
         self.add(count, 1);
+        self.record_error(e);
+    }
+
+    /// Records an error for the health check. Ignores invalid messages, backpressure and shutdown.
+    #[cold]
+    pub(super) fn record_error(&self, e: &Error) {
+        use ErrorKind::{Argument, Full, Stopped, TooLarge};
+        if !matches!(e.kind(), Argument | TooLarge | Full | Stopped) {
+            self.record_failure(e);
+        }
+    }
+
+    /// Records a failure for the health check.
+    pub(super) fn record_failure(&self, reason: impl Display) {
+        let mut last = self.last_failure.lock();
+        let last = last.get_or_insert_default();
+        last.update(clock::coarse_ms(), self.successes());
+        last.reason.clear();
+        let _ = write!(last.reason, "{reason}");
+    }
+
+    /// Returns the latest error while publishing is failing.
+    pub(crate) fn failure(&self) -> Option<String> {
+        let last = self.last_failure.lock();
+        let last = last.as_ref()?;
+        last.is_ongoing(clock::coarse_ms(), self.successes())
+            .then(|| last.reason.clone())
+    }
+
+    fn successes(&self) -> u64 {
+        let stored = self.stored.lock();
+        let stored: u64 = stored.iter().map(|n| n.load(Ordering::Relaxed)).sum();
+        stored + self.get(Count::Repeated) + self.get(Count::Scheduled) + self.get(Count::Moved)
     }
 
     pub(crate) fn status(&self, topic: &str) -> PublishStatus {
@@ -138,4 +211,26 @@ pub struct PublishStatus {
     /// How often one could not be published when it was due, and was put off by a second or a minute, or
     /// is gone; the log says which and why.
     pub put_off: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_success_clears_a_failure_unless_failures_keep_recurring() {
+        let (mut last, now) = (LastFailure::default(), 1 << 30);
+        for successes in 0..=MAX_RELAPSES {
+            last.update(now, successes);
+            assert!(last.is_ongoing(now + FAILURE_TTL_MS - 1, successes));
+            assert!(!last.is_ongoing(now + FAILURE_TTL_MS, successes));
+            assert_eq!(
+                last.is_ongoing(now, successes + 1),
+                successes == MAX_RELAPSES
+            );
+            assert!(!last.is_ongoing(now + INCIDENT_GAP_MS, successes + 1));
+        }
+        last.update(now + INCIDENT_GAP_MS, 9);
+        assert!(!last.is_ongoing(now + INCIDENT_GAP_MS, 10));
+    }
 }

@@ -202,6 +202,9 @@ fn count_failed(counts: &PublishCounts, e: &Error, messages: usize) {
         Some(partly) => {
             let not = partly.published.iter().filter(|id| id.is_none()).count();
             counts.add(Count::Refused, not as u64);
+            if not > 0 {
+                counts.record_error(e);
+            }
         }
     }
 }

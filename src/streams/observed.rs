@@ -77,7 +77,7 @@ impl Streams {
         Metrics::new(Arc::new(self.downgrade()))
     }
 
-    /// A verdict over everything consumed here, from memory: it asks no server, and takes one lock that
+    /// A verdict over everything consumed and published here, from memory: it asks no server, and takes one lock that
     /// is held for no longer than it takes to look.
     pub fn health(&self) -> Health {
         let consumers = self.running();
@@ -97,11 +97,20 @@ impl Streams {
         let context = HealthContext {
             ownership: consumers.iter().map(|c| c.ownership()).collect(),
             down: homes.iter().find_map(|home| home.down()),
+            publish_failures: self.publish_failures(),
             consumers: consumers.len(),
             consumers_started: consumers.iter().filter(|c| c.is_started()).count(),
             deaths: deaths(consumers.iter().flat_map(|c| c.lives())),
         };
         evaluate(&self.partitions(), &context)
+    }
+
+    fn publish_failures(&self) -> Vec<(String, String)> {
+        let published = self.inner.counted.published.lock();
+        published
+            .iter()
+            .filter_map(|(topic, counts)| Some((topic.clone(), counts.failure()?)))
+            .collect()
     }
 }
 

@@ -5,7 +5,7 @@
 //! is delayed all this is one short question for each topic about once a second.
 
 use std::{
-    mem,
+    iter, mem,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -336,7 +336,11 @@ impl Mover {
             }
             if let Some(e) = without_rights {
                 // Who may not look has nothing delayed, but for one whose rights end there.
-                refused.add(e, w.is_delayed_here(counts));
+                let matters = w.is_delayed_here(counts);
+                if matters {
+                    record_error(counts, &w.topic, &e);
+                }
+                refused.add(e, matters);
             }
         }
         Ok(())
@@ -372,6 +376,7 @@ impl Mover {
                     Some(Ok(value)) => value,
                     Some(Err(e)) => {
                         if is_needed {
+                            record_error(&terms.counts, &w.topic, &e);
                             b.rest_after(&e);
                         }
                         refused.add(e, true);
@@ -417,12 +422,15 @@ impl Mover {
             }
         }
         let answers = c.pipeline(&claims, terms.timeout)?;
-        let waiting = here.iter_mut().flat_map(|w| &mut w.buckets);
-        for (b, answer) in waiting.filter(|b| b.next.is_some()).zip(answers) {
+        let waiting = here
+            .iter_mut()
+            .flat_map(|w| iter::repeat(&w.topic).zip(&mut w.buckets));
+        for ((topic, b), answer) in waiting.filter(|(_, b)| b.next.is_some()).zip(answers) {
             match answer {
                 Ok(Value::Okay | Value::Int(1)) => b.held = true,
                 Ok(_) => b.let_go(),
                 Err(e) => {
+                    record_error(&terms.counts, topic, &e);
                     b.let_go();
                     b.rest_after(&e);
                     refused.add(e, true);
@@ -467,6 +475,7 @@ impl Mover {
                     }
                     Err(e) if e.keeps_connection() => {
                         c.heed(&e);
+                        record_error(&terms.counts, topic, &e);
                         if let Some(more) = quiet.permit() {
                             let more = HeldBack(more);
                             log::error!(
@@ -540,6 +549,9 @@ fn tell(topic: &Topic, quiet: &mut Quiet, counts: &AllCounts, moved: &Moved) {
         let counts = Arc::clone(counts.lock().entry(topic.name.clone()).or_default());
         counts.add(Count::Moved, moved.published);
         counts.add(Count::PutOff, n);
+        if let Some((id, why)) = moved.put_off.last() {
+            counts.record_failure(format_args!("delayed message {id}: {why}"));
+        }
     }
     for (id, why) in &moved.put_off {
         if let Some(more) = quiet.permit() {
@@ -564,6 +576,15 @@ fn give_back(c: &mut Connection, keys: &BucketKeys, token: &str, timeout: Durati
         Ok(_) => {}
     }
     Ok(())
+}
+
+/// Records for the health check that delayed messages cannot be published.
+fn record_error(counts: &AllCounts, topic: &Topic, e: &Error) {
+    counts
+        .lock()
+        .entry(topic.name.clone())
+        .or_default()
+        .record_error(e);
 }
 
 fn bytes(value: &Value) -> Option<&[u8]> {
