@@ -369,6 +369,7 @@ mod consumer;
 mod error;
 mod fence;
 mod foreign;
+mod fork;
 #[cfg(fuzzing)]
 #[doc(hidden)]
 pub mod fuzzing;

@@ -21,13 +21,19 @@ mod imp {
     pub(crate) const SEND_FLAGS: SendFlags = SendFlags::DONTWAIT.union(SendFlags::NOSIGNAL);
     /// Maximum length of a Unix socket path, in bytes.
     pub(crate) const MAX_SOCKET_PATH: usize = 107;
+    const USER_TIMEOUT: Duration = Duration::from_secs(20);
 
     /// Makes the kernel close a TCP connection whose sent data stays unacknowledged.
     pub(crate) fn configure_socket(socket: &Socket, domain: Domain) -> io::Result<()> {
         if domain == Domain::UNIX {
             return Ok(());
         }
-        socket.set_tcp_user_timeout(Some(Duration::from_secs(20)))
+        socket.set_tcp_user_timeout(Some(USER_TIMEOUT))
+    }
+
+    /// Turns the timeout set by [`configure_socket`] on or off. Has no effect on Unix sockets.
+    pub(crate) fn enable_user_timeout(socket: &Socket, enable: bool) {
+        let _ = socket.set_tcp_user_timeout(enable.then_some(USER_TIMEOUT));
     }
 }
 
@@ -52,4 +58,6 @@ mod imp {
     pub(crate) fn configure_socket(socket: &Socket, _domain: Domain) -> io::Result<()> {
         socket.set_write_timeout(Some(Duration::from_millis(1)))
     }
+
+    pub(crate) fn enable_user_timeout(_socket: &Socket, _enable: bool) {}
 }

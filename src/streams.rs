@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 
 use crate::{
     Admin, ConsumerBuilder, Error, ErrorKind, Forwarder, Idempotency, Outbox, Publisher, Result,
@@ -24,6 +24,7 @@ use crate::{
     backoff::jittered,
     clock,
     consumer::Running,
+    fork::Condvar,
     log,
     net::{self, Connection, Deadline, Target},
     observe::Sampler,
@@ -60,6 +61,11 @@ use topics::{Topics, Watch};
 ///     Ok(())
 /// }
 /// ```
+///
+/// # Fork
+///
+/// After `fork`, open a new `Streams` in the child. Inherited handles fail with [`ErrorKind::Stopped`], and
+/// dropping them does not affect the parent.
 #[derive(Clone)]
 pub struct Streams {
     inner: Arc<Inner>,
@@ -266,6 +272,7 @@ impl Streams {
 
     /// What is told to whoever publishes to a topic; `role` begins the name of its connections.
     fn publish_plan(&self, role: &str, topic: String) -> Result<PublishPlan> {
+        self.inner.target.process().check()?;
         check_topic(&topic)?;
         let Inner {
             settings,
@@ -379,6 +386,7 @@ impl Streams {
     /// The error that a consumer failed with, for everyone who waits; by then every consumer has been
     /// stopped.
     pub fn wait(&self) -> Result<()> {
+        self.inner.target.process().check()?;
         let mut end = self.inner.end.lock();
         while !end.stopped {
             self.inner.ended.wait(&mut end);

@@ -3,7 +3,8 @@
 
 #[cfg(not(loom))]
 pub(crate) use {
-    parking_lot::{Condvar, Mutex, MutexGuard},
+    crate::fork::Condvar,
+    parking_lot::{Mutex, MutexGuard},
     std::sync::{
         OnceLock,
         atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence},

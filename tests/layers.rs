@@ -13,9 +13,11 @@ use std::{
 ///
 /// Two lines are finer than a coarse reading of the layers would have it: a rate limit is measured on
 /// the clock, and a policy decides about the actions that a handler can ask for.
-const LAYERS: [&[&str]; 14] = [
+const LAYERS: [&[&str]; 16] = [
     &["os"],
-    &["error", "clock", "backoff", "sync", "foreign"],
+    &["error", "clock", "backoff", "foreign"],
+    &["fork"],
+    &["sync"],
     &["quiet", "fence", "log"],
     &["settings", "net", "wire"],
     &["batch", "position", "monitor", "trims"],

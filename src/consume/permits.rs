@@ -2,9 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 
-use crate::net::Interrupt;
+use crate::{fork::Condvar, net::Interrupt};
 
 /// So many calls may run.
 #[derive(Debug)]

@@ -14,7 +14,7 @@ use std::{
 use crate::{
     Error, ErrorKind, LaneState, Ownership, PartitionStatus, Result, Snapshot, StreamId, Streams,
     consume::{PAUSE, last_entry},
-    log,
+    fork, log,
     net::{Deadline, Interrupt, STOP},
 };
 
@@ -213,6 +213,9 @@ impl Consumer {
 
 impl Drop for Consumer {
     fn drop(&mut self) {
+        if self.running.home().process().is_forked() {
+            return fork::leak(Arc::clone(&self.running));
+        }
         self.running.stop();
     }
 }

@@ -418,6 +418,9 @@ impl Running {
 
     /// Tells every thread to end. Waits for nothing.
     pub(crate) fn signal_stop(&self) {
+        if self.home().process().is_forked() {
+            return;
+        }
         self.told_to_end.get_or_init(clock::now);
         self.lanes.end_all();
         self.flush_interrupt.set(CLOSING);
@@ -435,7 +438,7 @@ impl Running {
     pub(crate) fn stopped(&self) -> Stopped {
         let me = thread::current().id();
         let ours = self.threads.lock().iter().any(|t| t.thread().id() == me);
-        if !ours {
+        if !ours && !self.home().process().is_forked() {
             let told = *self.told_to_end.get_or_init(clock::now);
             self.join(told + self.shutdown_timeout);
         }

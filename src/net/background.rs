@@ -13,7 +13,9 @@ use parking_lot::Mutex;
 
 use super::{Interrupt, STOP};
 use crate::{
-    foreign, log,
+    foreign,
+    fork::{self, Process},
+    log,
     quiet::{HeldBack, Quiet},
 };
 
@@ -41,6 +43,7 @@ pub(crate) fn keep_at(who: impl fmt::Display, interrupt: &Interrupt, mut work: i
 pub(crate) struct Background {
     interrupt: Arc<Interrupt>,
     grace: Duration,
+    process: Process,
     thread: Mutex<Option<Thread>>,
 }
 
@@ -57,6 +60,7 @@ impl Background {
         Self {
             interrupt,
             grace,
+            process: Process::default(),
             thread: Mutex::default(),
         }
     }
@@ -89,6 +93,9 @@ impl Background {
 
 impl Drop for Background {
     fn drop(&mut self) {
+        if self.process.is_forked() {
+            return fork::leak(self.thread.get_mut().take());
+        }
         self.interrupt.set(STOP);
         let Some(Thread { handle, ended }) = self.thread.lock().take() else {
             return;

@@ -1,6 +1,8 @@
 //! One connection to one server: dialled through the endpoint's gate, used by one thread at a time,
 //! given up for good at the first sign that questions and answers might no longer match.
 
+mod stall;
+
 use std::{
     fmt, io,
     ops::Range,
@@ -15,6 +17,7 @@ use redis::{Arg, Cmd, RedisError, RedisResult, Value};
 use socket2::SockAddr;
 
 use super::{
+    Deadline,
     gate::{self, Gate},
     handshake::{Handshake, Whom},
     replies::{Replies, error_text},
@@ -50,6 +53,7 @@ pub(crate) struct Connection {
     broken: AtomicBool,
     /// Of the gate, when this was made.
     demotions: u64,
+    stall_hook: Option<stall::StallHook>,
 }
 
 impl Connection {
@@ -146,6 +150,7 @@ impl Connection {
             replies,
             broken: AtomicBool::new(false),
             demotions,
+            stall_hook: None,
         })
     }
 
@@ -199,7 +204,11 @@ impl Connection {
     /// A failure breaks the connection. It is `Unknown` unless not one byte was taken.
     pub(crate) fn send(&mut self, bytes: &[u8], timeout: Duration) -> Result<(), Error> {
         self.refuse_if_broken()?;
-        let sent = self.socket.send_all(bytes, timeout);
+        self.topology.process.check()?;
+        let sent = match &self.stall_hook {
+            None => self.socket.send_all(bytes, timeout),
+            Some(hook) => hook.send(self, bytes, timeout),
+        };
         sent.map_err(|e| self.unsent(e, timeout))
     }
 
@@ -213,13 +222,46 @@ impl Connection {
         spin: Duration,
         timeout: Duration,
     ) -> Result<usize, Error> {
+        self.recv_by(buf, spin, timeout, Deadline::after(timeout))
+    }
+
+    /// Like [`Self::recv`], but does not read the clock. `timeout` is the time left until `by`.
+    #[inline]
+    pub(super) fn recv_by(
+        &mut self,
+        buf: &mut [u8],
+        spin: Duration,
+        timeout: Duration,
+        by: Deadline,
+    ) -> Result<usize, Error> {
         self.refuse_if_broken()?;
+        let got = match &self.stall_hook {
+            None => self.read(buf, spin, timeout, by),
+            Some(hook) => hook.recv(self, buf, by),
+        };
+        got.map_err(|e| self.lost(e, timeout).with_outcome(Outcome::Unknown))
+    }
+
+    /// Reads once. After a signal, waits only for the time left until `by`.
+    #[inline]
+    fn read(
+        &self,
+        buf: &mut [u8],
+        spin: Duration,
+        timeout: Duration,
+        by: Deadline,
+    ) -> io::Result<usize> {
         let got = if spin.is_zero() {
             self.socket.recv(buf, timeout)
         } else {
             self.socket.recv_spin(buf, spin, timeout)
         };
-        got.map_err(|e| self.lost(e, timeout).with_outcome(Outcome::Unknown))
+        match got {
+            Err(e) if e.kind() == io::ErrorKind::Interrupted => {
+                self.socket.recv_by(buf, super::after(by.left()))
+            }
+            got => got,
+        }
     }
 
     /// Looks, without waiting, whether the connection still stands and nothing lies in it. To be
@@ -227,6 +269,7 @@ impl Connection {
     /// up on idle clients, and here that is still `NotApplied`.
     pub(crate) fn check_idle(&mut self) -> Result<(), Error> {
         self.refuse_if_broken()?;
+        self.topology.process.check()?;
         if self.is_outdated() {
             let what = "the server is a replica now, as another connection has found";
             return Err(Error::new(ErrorKind::Io, "call", what).at(&*self.endpoint));
@@ -557,11 +600,19 @@ impl Duplex {
     }
 
     /// As [`Connection::recv`], but nothing within `timeout` is no failure: it gives `None`.
+    /// A signal also returns `None`.
     pub(crate) fn recv(&self, buf: &mut [u8], timeout: Duration) -> Result<Option<usize>, Error> {
         self.refuse_if_ended()?;
         match self.connection.socket.recv(buf, timeout) {
             Ok(n) => Ok(Some(n)),
-            Err(e) if e.kind() == io::ErrorKind::TimedOut => Ok(None),
+            Err(e)
+                if matches!(
+                    e.kind(),
+                    io::ErrorKind::TimedOut | io::ErrorKind::Interrupted
+                ) =>
+            {
+                Ok(None)
+            }
             Err(e) => Err(self.lost(e, timeout)),
         }
     }

@@ -5,7 +5,7 @@
 use std::{
     collections::HashMap,
     sync::{
-        Arc, LazyLock,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant, SystemTime},
@@ -16,6 +16,7 @@ use crate::{
     backoff::jittered,
     clock,
     error::{Error, ErrorKind, ServerClass},
+    fork::PerProcess,
     log,
     quiet::{HeldBack, Quiet},
     sync::Mutex,
@@ -152,9 +153,9 @@ impl Gate {
     /// Gates outlive the connections and targets that use them, for what they know matters most
     /// when there are none. One that nobody holds is forgotten a minute after its last dial.
     pub(crate) fn of(target: &Target) -> Arc<Self> {
-        static GATES: LazyLock<Mutex<Gates>> = LazyLock::new(Mutex::default);
+        static GATES: PerProcess<Mutex<Gates>> = PerProcess::new();
         let name = (target.endpoint().to_owned(), target.login_hash());
-        let mut gates = GATES.lock();
+        let mut gates = GATES.get_or_init(Mutex::default).lock();
         if let Some(gate) = gates.get(&name) {
             return Arc::clone(gate);
         }
@@ -219,6 +220,11 @@ impl Gate {
         let mut state = self.state.lock();
         state.pace.suspect();
         state.unanswered = Some((clock::now(), why));
+    }
+
+    /// Records that a call reported as [`unanswered`](Self::unanswered) got a late reply.
+    pub(super) fn answered(&self) {
+        self.state.lock().unanswered = None;
     }
 
     /// Whether the last dial succeeded and no connection was lost since.

@@ -77,7 +77,7 @@ impl Inbox {
             }
             let spin = self.spin;
             let room = self.room()?;
-            let n = connection.recv(room, spin, by.wait_for_answer()?)?;
+            let n = connection.recv_by(room, spin, by.wait_for_answer()?, by)?;
             self.filled(n);
         }
     }

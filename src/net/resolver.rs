@@ -5,7 +5,7 @@ use std::{
     collections::VecDeque,
     io,
     net::{IpAddr, SocketAddr, ToSocketAddrs},
-    sync::{Arc, LazyLock, OnceLock},
+    sync::{Arc, OnceLock},
     thread,
     time::Instant,
 };
@@ -13,13 +13,13 @@ use std::{
 use super::interrupt::Interrupt;
 use crate::{
     clock,
+    fork::PerProcess,
     sync::{Condvar, Mutex},
 };
 
 type Lookup = fn(&str, u16) -> io::Result<Vec<SocketAddr>>;
 
-static RESOLVER: LazyLock<io::Result<Arc<Resolver>>> =
-    LazyLock::new(|| Resolver::start(|host, port| Ok((host, port).to_socket_addrs()?.collect())));
+static RESOLVER: PerProcess<io::Result<Arc<Resolver>>> = PerProcess::new();
 
 /// The addresses of `host`, at least one; an IP literal is its own, and needs no lookup.
 ///
@@ -33,7 +33,8 @@ pub(crate) fn resolve(
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(vec![(ip, port).into()]);
     }
-    match &*RESOLVER {
+    let start = || Resolver::start(|host, port| Ok((host, port).to_socket_addrs()?.collect()));
+    match RESOLVER.get_or_init(start) {
         Ok(resolver) => resolver.ask(host, port, deadline, interrupt),
         Err(e) => Err(io::Error::new(
             e.kind(),

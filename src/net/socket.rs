@@ -16,10 +16,12 @@ use rustix::{
 use socket2::{Domain, SockAddr, TcpKeepalive, Type};
 
 use super::interrupt::Interrupt;
-use crate::{clock, os};
+use crate::{clock, fork::Process, os};
 
 /// How soon a dial notices that it is to end.
 const SLICE: Duration = Duration::from_millis(50);
+/// Timeout for checking that the host of a stalled connection is alive.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// An idle peer is asked for a sign of life after this time, ...
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 /// ... again at this interval, ...
@@ -35,6 +37,7 @@ pub(crate) struct Socket {
     /// What the kernel's read timeout is set to, in microseconds; 0 for none.
     read_timeout: AtomicU64,
     shut: AtomicBool,
+    process: Process,
 }
 
 /// A write that failed, and how many bytes the kernel had taken by then.
@@ -123,6 +126,7 @@ impl Socket {
             inner,
             read_timeout: AtomicU64::new(0),
             shut: AtomicBool::new(false),
+            process: Process::default(),
         }
     }
 
@@ -137,14 +141,10 @@ impl Socket {
     /// agree on the timeout. `buf` must not be empty.
     ///
     /// Fails with `UnexpectedEof` when the peer, or [`Self::shutdown`], has closed the connection,
-    /// and with `TimedOut`.
+    /// and with `TimedOut`. Fails with `Interrupted` after a signal, because only the caller knows the deadline.
     pub(crate) fn recv(&self, buf: &mut [u8], timeout: Duration) -> io::Result<usize> {
         self.set_read_timeout(timeout)?;
-        match self.recv_with(buf, RecvFlags::empty()) {
-            // A signal starts the kernel's timeout afresh; from here on the clock is watched.
-            Err(Errno::INTR) => self.recv_by(buf, super::after(timeout)),
-            r => finished(r),
-        }
+        finished(self.recv_with(buf, RecvFlags::empty()))
     }
 
     /// As [`Self::recv`], but first asks over and over for up to `spin`, which saves the wake-up
@@ -155,11 +155,13 @@ impl Socket {
         spin: Duration,
         timeout: Duration,
     ) -> io::Result<usize> {
-        let until = super::after(spin);
+        let until = super::after(spin.min(timeout));
         loop {
             match self.recv_with(buf, RecvFlags::DONTWAIT) {
                 Err(Errno::AGAIN | Errno::INTR) if clock::now() < until => std::hint::spin_loop(),
-                Err(Errno::AGAIN | Errno::INTR) => return self.recv(buf, timeout),
+                Err(Errno::AGAIN | Errno::INTR) => {
+                    return self.recv(buf, timeout.saturating_sub(spin));
+                }
                 r => return finished(r),
             }
         }
@@ -225,6 +227,9 @@ impl Socket {
     /// Ends the connection for both sides: whoever waits on it returns at once. The descriptor is
     /// freed when the last owner drops it.
     pub(crate) fn shutdown(&self) {
+        if self.process.is_forked() {
+            return; // The parent still uses the connection.
+        }
         self.shut.store(true, Ordering::Release);
         // fails only when the peer was faster
         let _ = self.inner.shutdown(std::net::Shutdown::Both);
@@ -252,6 +257,23 @@ impl Socket {
             self.read_timeout.store(micros, Ordering::Relaxed);
         }
         Ok(())
+    }
+
+    /// Disables the TCP user timeout if the peer's host still accepts connections. Returns whether it does.
+    ///
+    /// Linux also applies that timeout to a live peer whose receive buffer is full, such as a stopped server.
+    pub(super) fn suspend_user_timeout(&self) -> bool {
+        let probe =
+            |peer| Self::connect_one(&peer, super::after(PROBE_TIMEOUT), &Interrupt::default());
+        let is_alive = self.inner.peer_addr().and_then(probe).is_ok();
+        if is_alive {
+            os::enable_user_timeout(&self.inner, false);
+        }
+        is_alive
+    }
+
+    pub(super) fn restore_user_timeout(&self) {
+        os::enable_user_timeout(&self.inner, true);
     }
 
     fn poll_until(&self, flags: PollFlags, deadline: Instant) -> io::Result<()> {

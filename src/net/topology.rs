@@ -25,6 +25,7 @@ use crate::{
     backoff::exponential,
     clock,
     error::{Error, ErrorKind, Outcome},
+    fork::Process,
 };
 
 const LAST_SLOT: u16 = 16_383;
@@ -43,6 +44,7 @@ const HOPS: u32 = 4;
 /// it is part of a cluster. Shared by all [targets](Target) that were made of it.
 #[derive(Debug, Default)]
 pub(crate) struct Topology {
+    pub(super) process: Process,
     map: Mutex<Map>,
     /// Whether there is a cluster. Never taken back.
     is_cluster: AtomicBool,
@@ -246,6 +248,9 @@ impl Target {
 
     /// Why the server that has what this is about cannot be reached, while it cannot.
     pub(crate) fn down(&self) -> Option<String> {
+        if let Err(e) = self.process().check() {
+            return Some(e.to_string());
+        }
         if let Some(node) = self.topology().owner(self.slot()) {
             return Gate::of(&self.at(node)).down();
         }
@@ -255,6 +260,12 @@ impl Target {
             .map(|place| Gate::of(&self.at(place.clone())).down());
         let first = all.next()?;
         first.filter(|_| all.all(|down| down.is_some()))
+    }
+
+    /// Returns the process that created this target. No other process may use it.
+    #[inline]
+    pub(crate) fn process(&self) -> &Process {
+        &self.topology().process
     }
 }
 
@@ -453,6 +464,7 @@ impl Connection {
         interrupt: Option<&Arc<Interrupt>>,
         timeout: Duration,
     ) -> Result<Self> {
+        target.process().check()?;
         let idle = Arc::default();
         let caller = Caller {
             name: client_name,

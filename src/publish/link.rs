@@ -51,6 +51,7 @@ pub(super) struct Link {
     /// Of each message of a piece, unless it was refused before it was sent. Reused.
     routes: Vec<Result<Route>>,
     inbox: Inbox,
+    setup: fn(&mut Connection, &Arc<PublishPlan>),
     /// Calls whoever waits here away, where there is somebody to do so.
     interrupt: Option<Arc<Interrupt>>,
 }
@@ -75,6 +76,7 @@ impl Link {
             item: Vec::new(),
             routes: Vec::new(),
             inbox: Inbox::default(),
+            setup: |_, _| {},
             interrupt: None,
         }
     }
@@ -85,6 +87,12 @@ impl Link {
             interrupt: Some(interrupt),
             ..Self::new(plan)
         }
+    }
+
+    /// Calls `setup` on every new connection.
+    pub(super) fn on_connect(mut self, setup: fn(&mut Connection, &Arc<PublishPlan>)) -> Self {
+        self.setup = setup;
+        self
     }
 
     pub(super) fn set_spin(&mut self, spin: Duration) {
@@ -392,7 +400,8 @@ impl Link {
         let c = if let Some(c) = &mut self.connection {
             c
         } else {
-            let c = self.plan.dial_unless(self.interrupt.as_ref(), by)?;
+            let mut c = self.plan.dial_unless(self.interrupt.as_ref(), by)?;
+            (self.setup)(&mut c, &self.plan);
             self.inbox.clear();
             self.connection.insert(c)
         };

@@ -101,6 +101,7 @@ impl PublishPlan {
     /// Everything that can be refused before a server is asked is refused here.
     #[inline]
     fn entry_of<'a>(&self, m: &'a Outgoing<'_>, packing: &'a mut Packing) -> Result<Entry<'a>> {
+        self.target.process().check()?;
         packing.headers.clear();
         match m.max_attempts {
             None => wire::pack(&mut packing.headers, m.headers.iter().copied()),

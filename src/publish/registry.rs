@@ -60,7 +60,7 @@ impl Registry {
         } else {
             // Publishing is not to suffer for long from a node that it does not need, nor again and again.
             let patience = match self.home.down() {
-                Some(_) => BRIEF,
+                Some(_) => BRIEF.min(by.left()),
                 None => by.left() / SHARE,
             };
             let there = Connection::dial(&self.home, &self.client_name, None, patience);

@@ -27,6 +27,7 @@ section! {
         drop_oldest: bool = false, "DropOldest", Flag;
         /// How long after it was enqueued a message that is certainly not stored is tried again; then
         /// it is given up. It is tried once in any case.
+        /// If the server does not reply, the publisher waits this long on the open connection.
         retry_for: Duration = Duration::from_mins(2), "RetryForMs", millis(0, DAY * 1000);
         /// How long dropping the last handle waits for what is queued to be stored. What is left then
         /// is discarded.

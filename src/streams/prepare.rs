@@ -13,6 +13,7 @@ use crate::{
         Keeps, Member, Places, PositionStore, ReadPlan, Seats, StartPoint, Stored, register,
         resolve,
     },
+    fork::PerProcess,
     log,
     net::{Connection, Deadline, Target},
     ownership::{Claims, Contention, Lease, Place, Roll, Terms},
@@ -256,7 +257,7 @@ impl Streams {
 pub(crate) struct NameGuard(String);
 
 /// Two of one name in a process would be one member twice, and fight over its positions.
-static NAMES: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+static NAMES: PerProcess<Mutex<BTreeSet<String>>> = PerProcess::new();
 
 impl NameGuard {
     fn take(inner: &Inner, topic: &str, consumer: &str) -> Result<Self> {
@@ -268,7 +269,11 @@ impl NameGuard {
         } = inner;
         let (endpoint, db, prefix) = (target.endpoint(), target.db(), keys.prefix());
         let name = format!("{endpoint}/{db} {prefix} {{{topic}}} {consumer} {instance}");
-        if NAMES.lock().insert(name.clone()) {
+        if NAMES
+            .get_or_init(Mutex::default)
+            .lock()
+            .insert(name.clone())
+        {
             return Ok(Self(name));
         }
         let what = format!(
@@ -282,7 +287,7 @@ impl NameGuard {
 
 impl Drop for NameGuard {
     fn drop(&mut self) {
-        NAMES.lock().remove(&self.0);
+        NAMES.get_or_init(Mutex::default).lock().remove(&self.0);
     }
 }
 

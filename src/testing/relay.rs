@@ -10,14 +10,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 use socket2::{Domain, SockAddr, Socket, Type};
 
 use super::{
     PrivateServer,
     listener::{Listener, Port},
 };
-use crate::clock;
+use crate::{clock, fork::Condvar};
 
 /// One of the two directions through a [`Relay`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

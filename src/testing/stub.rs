@@ -10,14 +10,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 use socket2::Socket;
 
 use super::{
     listener::{Listener, Port},
     resp::Reply,
 };
-use crate::clock;
+use crate::{clock, fork::Condvar};
 
 /// What a [`Stub`] does about a command.
 #[derive(Clone, PartialEq, Eq, Debug)]

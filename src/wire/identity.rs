@@ -4,12 +4,11 @@
 use std::{
     fmt,
     hash::{BuildHasher, RandomState},
-    sync::OnceLock,
 };
 
 use sha2::{Digest, Sha256};
 
-use crate::clock;
+use crate::{clock, fork::PerProcess};
 
 /// Bytes of an id in its text form.
 pub(crate) const GUID_LEN: usize = 36;
@@ -59,7 +58,7 @@ impl InstanceId {
     /// The id of this process: of its `POD_NAME`, else of its host and `STREAMS_INSTANCE_INDEX`,
     /// else random, but then the same at every call. Set but empty counts as not set.
     pub(crate) fn from_env(lookup: impl Fn(&str) -> Option<String>) -> Self {
-        static OF_PROCESS: OnceLock<InstanceId> = OnceLock::new();
+        static OF_PROCESS: PerProcess<InstanceId> = PerProcess::new();
         let set = |name| lookup(name).filter(|value| !value.is_empty());
         if let Some(pod) = set("POD_NAME") {
             Self::derive(&pod)

@@ -19,6 +19,7 @@ mod clustered_troubles;
 mod configured;
 mod content;
 mod contract;
+mod conversions;
 mod delayed;
 mod deliveries;
 mod entry_ids;
@@ -55,6 +56,7 @@ mod positions;
 #[allow(dead_code)]
 #[path = "../common/process.rs"]
 mod process;
+mod publish_faults;
 mod publishing;
 mod queue_faults;
 mod queue_gaps;

@@ -5,7 +5,7 @@ mod exchange;
 
 use std::{
     fmt, io,
-    net::{SocketAddr, TcpListener, ToSocketAddrs},
+    net::{Shutdown, SocketAddr, TcpListener, ToSocketAddrs},
     os::unix::net::UnixStream,
     sync::Arc,
     thread::{self, JoinHandle},
@@ -14,7 +14,11 @@ use std::{
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use crate::{Error, Result, clock, foreign, log};
+use crate::{
+    Error, Result, clock, foreign,
+    fork::{self, Process},
+    log,
+};
 
 use exchange::{Exchange, Wants};
 
@@ -49,6 +53,7 @@ pub struct HttpServer {
     /// Closed to end the thread.
     stop: Option<UnixStream>,
     thread: Option<JoinHandle<()>>,
+    process: Process,
 }
 
 impl HttpServer {
@@ -71,6 +76,7 @@ impl HttpServer {
             addr,
             stop: Some(stop),
             thread: Some(thread),
+            process: Process::default(),
         })
     }
 
@@ -82,7 +88,13 @@ impl HttpServer {
 
 impl Drop for HttpServer {
     fn drop(&mut self) {
-        drop(self.stop.take());
+        if self.process.is_forked() {
+            return fork::leak(self.thread.take());
+        }
+        if let Some(stop) = self.stop.take() {
+            // Closing is not enough while a forked child has a copy of the descriptor.
+            let _ = stop.shutdown(Shutdown::Both);
+        }
         if let Some(thread) = self.thread.take() {
             let _ = thread.join(); // it catches what pages throw
         }

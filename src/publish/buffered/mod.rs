@@ -19,11 +19,11 @@ use parking_lot::Mutex;
 use crate::{
     ProducerSettings, Result,
     error::{Error, ErrorKind},
-    log,
+    fork, log,
     net::{STOP, after},
 };
 
-use super::{Outgoing, PublishPlan};
+use super::{Count, Outgoing, PublishPlan};
 use {
     books::{Told, Totals},
     pump::Pump,
@@ -64,6 +64,9 @@ const GRACE: Duration = Duration::from_millis(400);
 /// refuses for good fails alone; one whose answer was lost is never sent again and counts as unknown. After an unknown outcome the old append may yet land behind
 /// later messages. A message that was refused for now is given up when a later one of its partition was
 /// stored.
+///
+/// If the server is paused or slow, the publisher keeps the connection open and waits for replies up to
+/// `RetryForMs`. It logs `event=publish_stalled` and reports the stall in [`health`](crate::Streams::health).
 ///
 /// Every message leaves the queue in exactly one way, and [`flush`](Self::flush) and
 /// [`close`](Self::close) tell the numbers.
@@ -258,6 +261,9 @@ impl BufferedPublisher {
     /// Reports everything since the last report to this handle; give each thread that flushes a
     /// [clone](Clone) of its own, or two of them share one report.
     pub fn flush(&self, timeout: Duration) -> Flushed {
+        if let Some(report) = self.report_after_fork() {
+            return report;
+        }
         let shared = self.shared();
         let until = after(timeout);
         let number = shared.books.lock().flush();
@@ -278,6 +284,9 @@ impl BufferedPublisher {
     /// messages learn that they were not stored. Does not wait.
     #[must_use = "these messages are not stored, and nobody else has them"]
     pub fn reclaim(&self) -> Vec<Undelivered> {
+        if self.plan().target.process().is_forked() {
+            return Vec::new();
+        }
         self.shared().take_back()
     }
 
@@ -288,11 +297,31 @@ impl BufferedPublisher {
     ///
     /// Closing again reports what the first one left.
     pub fn close(&self, timeout: Duration) -> Closed {
+        if let Some(report) = self.report_after_fork() {
+            return Closed {
+                report,
+                undelivered: Vec::new(),
+            };
+        }
         let (told, undelivered) = self.handle.close(timeout);
         Closed {
             report: self.report(told),
             undelivered,
         }
+    }
+
+    /// Returns the report for a forked child. The queued messages belong to the parent, which sends them.
+    fn report_after_fork(&self) -> Option<Flushed> {
+        let error = self.plan().target.process().check().err()?;
+        Some(Flushed {
+            stored: 0,
+            refused: 0,
+            unknown: 0,
+            dropped: 0,
+            returned: 0,
+            queued: self.plan().counts.get(Count::Queued),
+            error: Some(error),
+        })
     }
 
     fn shared(&self) -> &Shared {
@@ -380,6 +409,9 @@ impl Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
+        if self.shared.plan.target.process().is_forked() {
+            return fork::leak(self.thread.get_mut().take());
+        }
         let (told, left) = self.close(self.shared.settings.shutdown_timeout);
         if !left.is_empty() {
             let reason = self.shared.reason(told.trouble).map(|e| format!(": {e}"));

@@ -2,19 +2,21 @@
 
 use std::{sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
+
 use crate::{
     SpanError, StreamId,
     backoff::{IdleLadder, jittered},
     clock,
     error::{Error, ErrorKind, Outcome, ServerClass::Auth},
     foreign, log,
-    net::{Deadline, STOP},
+    net::{Connection, Deadline, STOP},
     quiet::{HeldBack, Quiet},
 };
 
 use super::{
     super::{
-        Encoder,
+        Encoder, PublishPlan,
         counts::Count,
         link::{Link, PIECE_BYTES, is_full, is_over},
     },
@@ -78,7 +80,7 @@ impl Pump {
     pub(super) fn new(shared: Arc<Shared>) -> Self {
         let (plan, interrupt) = (Arc::clone(&shared.plan), Arc::clone(&shared.interrupt));
         Self {
-            link: Link::interruptible(plan, interrupt),
+            link: Link::interruptible(plan, interrupt).on_connect(report_stalls),
             hand: Vec::with_capacity(shared.settings.max_batch as usize),
             fates: Vec::new(),
             routes: Vec::new(),
@@ -164,6 +166,7 @@ impl Pump {
         match self.link.make_ready(by) {
             Ok(encoder) => {
                 self.write(&encoder);
+                let by = self.reply_deadline();
                 if self.shared.plan.trace.has_spans() {
                     self.under_span(|pump| pump.exchange(&encoder, by));
                 } else {
@@ -184,8 +187,18 @@ impl Pump {
         if let Some(e) = self.settle()
             && !self.is_stopped()
         {
+            self.shared.plan.counts.record_error(&e);
             self.pause(&e);
         }
+    }
+
+    /// Returns the deadline for the encoded messages: when the newest is `RetryForMs` old, but at least
+    /// `PublishTimeoutMs` from now. Disconnecting earlier would lose commands that a paused server has yet to run.
+    fn reply_deadline(&self) -> Deadline {
+        let newest = self.hand[..self.fates.len()].last();
+        let age = Duration::from_millis(newest.map_or(0, |parcel| parcel.age_ms()));
+        let left = self.shared.settings.retry_for.saturating_sub(age);
+        Deadline::after(left.max(self.shared.plan.timeout))
     }
 
     /// Writes the commands of a piece.
@@ -390,6 +403,30 @@ fn keep_order(fates: &mut [Fate], routes: &[u32], taken: &mut Vec<bool>) {
             Fate::Again(_) | Fate::Sent => {}
         }
     }
+}
+
+/// Logs and records overdue replies. Stops waiting for them after a failover.
+fn report_stalls(connection: &mut Connection, plan: &Arc<PublishPlan>) {
+    let (interval, plan) = (plan.timeout, Arc::clone(plan));
+    let quiet = Mutex::new(Quiet::default());
+    let report = move |c: &Connection| {
+        if !c.serves(&plan.target) {
+            return false;
+        }
+        let endpoint = c.endpoint();
+        plan.counts
+            .record_failure(format_args!("no reply from {endpoint}"));
+        if let Some(n) = quiet.lock().permit() {
+            log::warn!(
+                "buffered publish has no reply yet, waiting up to RetryForMs (event=publish_stalled topic={} \
+                 endpoint={endpoint}); check whether Redis is paused or overloaded{}",
+                plan.topic,
+                HeldBack(n)
+            );
+        }
+        true
+    };
+    connection.on_stall(interval, Box::new(report));
 }
 
 #[cfg(all(test, not(loom)))]

@@ -9,11 +9,12 @@ use std::{
 };
 
 use crossbeam_channel::{SendTimeoutError, Sender, TrySendError, bounded};
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 
 use crate::{
     ProducerSettings, Result, StreamId,
     error::{Error, ErrorKind},
+    fork::Condvar,
     log,
     net::{Gate, Interrupt, after},
     quiet::{HeldBack, Quiet},
