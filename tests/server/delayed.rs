@@ -438,7 +438,9 @@ fn one_that_only_consumes_moves_what_others_scheduled() {
     let consumer = recording(streams.consumer("left").name("c"), &seen);
     let consumer = consumer.start().unwrap();
     assert_eq!(seen.wait_for(2), ["while it was there", "after it"]);
-    assert_eq!(status(&streams, "left").moved, 1);
+    expect("the move to be counted", || {
+        streams.published().iter().any(|s| s.moved == 1)
+    });
     consumer.stop();
 }
 

@@ -1,6 +1,6 @@
 //! Long waits on a connection whose server is paused or slow.
 
-use std::{io, time::Duration};
+use std::{io, mem, time::Duration};
 
 use super::Connection;
 use crate::net::{Deadline, socket::SendError};
@@ -23,6 +23,16 @@ impl Connection {
         let interval = interval.min(MAX_INTERVAL);
         self.stall_hook = Some(StallHook { interval, callback });
     }
+
+    /// Works around Valkey 9, which after `CLIENT PAUSE` runs only the first 16 KiB of a pipeline until more input
+    /// arrives. An empty line has no reply. Other servers do not get one, because a proxy might reject it.
+    fn resume_pipeline(&self) {
+        let major = |version: &str| version.split('.').next()?.parse::<u32>().ok();
+        if self.server_version().and_then(major) >= Some(9) {
+            // The next read reports a broken connection.
+            let _ = self.socket.send_all(b"\n", Duration::ZERO);
+        }
+    }
 }
 
 impl StallHook {
@@ -43,7 +53,11 @@ impl StallHook {
     }
 
     pub(super) fn recv(&self, c: &Connection, buf: &mut [u8], by: Deadline) -> io::Result<usize> {
+        let mut is_retry = false;
         self.retry(c, by, |wait| {
+            if mem::replace(&mut is_retry, true) {
+                c.resume_pipeline();
+            }
             c.read(buf, Duration::ZERO, wait, Deadline::after(wait))
         })
     }
