@@ -1,5 +1,6 @@
 //! Counts what lanes have seen. The clock runs from when the first of them has seen a tenth of its share,
 //! and everything is warm, to when the last has seen all.
+#![allow(clippy::disallowed_types, reason = "this process does not fork")]
 
 use std::{
     sync::{

@@ -1,4 +1,5 @@
 //! A server that is killed again and again under a consumer that stays.
+#![allow(clippy::disallowed_types, reason = "this process does not fork")]
 
 use std::{
     collections::BTreeMap,
