@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 
 use crate::{
     Admin, ConsumerBuilder, Error, ErrorKind, Forwarder, Idempotency, Outbox, Publisher, Result,
@@ -24,6 +24,7 @@ use crate::{
     backoff::jittered,
     clock,
     consumer::Running,
+    fork::Condvar,
     log,
     net::{self, Connection, Deadline, Target},
     observe::Sampler,
@@ -62,6 +63,11 @@ use topics::{Topics, Watch};
 ///     Ok(())
 /// }
 /// ```
+///
+/// # Fork
+///
+/// After `fork`, open a new `Streams` in the child. Inherited handles fail with [`ErrorKind::Stopped`], and
+/// dropping them does not affect the parent.
 #[derive(Clone)]
 pub struct Streams {
     inner: Arc<Inner>,
@@ -278,6 +284,7 @@ impl Streams {
 
     /// Builds a publisher's configuration. `role` is the prefix of its Redis client name.
     fn publish_plan(&self, role: &str, topic: String) -> Result<PublishPlan> {
+        self.inner.target.process().check()?;
         check_topic(&topic)?;
         let Inner {
             settings,
@@ -399,6 +406,7 @@ impl Streams {
     /// Returns the failed consumer's error to every waiting thread, after all consumers have been
     /// stopped.
     pub fn wait(&self) -> Result<()> {
+        self.inner.target.process().check()?;
         let mut end = self.inner.end.lock();
         while !end.stopped {
             self.inner.ended.wait(&mut end);

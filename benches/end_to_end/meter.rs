@@ -1,5 +1,6 @@
 //! Measures consumer throughput. To exclude warm-up, timing starts when the first lane has handled
 //! 10% of its messages. It ends when all lanes are done.
+#![allow(clippy::disallowed_types, reason = "this process does not fork")]
 
 use std::{
     sync::{

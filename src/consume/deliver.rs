@@ -2,7 +2,6 @@
 
 use std::{
     cell::RefCell,
-    error::Error as StdError,
     fmt,
     sync::Arc,
     time::{Duration, Instant},
@@ -55,7 +54,7 @@ impl Handler {
 pub(crate) type HandlerFactory = Arc<dyn Fn(u32) -> Handler + Send + Sync>;
 
 /// The user hook that maps an error to an action.
-pub(crate) type Classify = Arc<dyn Fn(&(dyn StdError + 'static)) -> Option<Action> + Send + Sync>;
+pub(crate) type Classify = Arc<dyn Fn(&Failure) -> Option<Action> + Send + Sync>;
 
 /// Retry state of the first unprocessed message.
 #[derive(Default)]
@@ -470,7 +469,7 @@ impl<P: Progress> Lane<P> {
 
     fn classify(&self, failure: &Failure) -> Option<Action> {
         let classify = self.plan.classify.as_ref()?;
-        foreign::call(|| classify(failure.error())).unwrap_or_else(|why| {
+        foreign::call(|| classify(failure)).unwrap_or_else(|why| {
             log::error!(
                 "classify hook panicked, applying the error policy: {why} \
                  (event=classify_panicked {self})"

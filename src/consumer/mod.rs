@@ -16,7 +16,7 @@ use crate::{
     Error, ErrorKind, LaneState, Ownership, PartitionStatus, Result, Snapshot, Standing, StreamId,
     Streams,
     consume::{PAUSE, last_entry},
-    log,
+    fork, log,
     net::{Deadline, Interrupt, STOP},
 };
 
@@ -326,6 +326,9 @@ impl Consumer {
 
 impl Drop for Consumer {
     fn drop(&mut self) {
+        if self.running.home().process().is_forked() {
+            return fork::leak(Arc::clone(&self.running));
+        }
         self.running.stop();
     }
 }

@@ -1,6 +1,8 @@
 //! A single-threaded connection to one server. It is closed permanently as soon as requests and
 //! replies may be out of sync.
 
+mod stall;
+
 use std::{
     fmt, io,
     ops::Range,
@@ -15,6 +17,7 @@ use redis::{Arg, Cmd, RedisError, RedisResult, Value};
 use socket2::SockAddr;
 
 use super::{
+    Deadline,
     gate::{self, Gate},
     handshake::{Handshake, Whom},
     replies::{Replies, error_text},
@@ -50,6 +53,7 @@ pub(crate) struct Connection {
     broken: AtomicBool,
     /// The endpoint's demotion count when this connection was opened.
     demotions: u64,
+    stall_hook: Option<stall::StallHook>,
 }
 
 impl Connection {
@@ -148,6 +152,7 @@ impl Connection {
             replies,
             broken: AtomicBool::new(false),
             demotions,
+            stall_hook: None,
         })
     }
 
@@ -201,7 +206,11 @@ impl Connection {
     /// A failure closes the connection. Its outcome is `Unknown` if any byte was written.
     pub(crate) fn send(&mut self, bytes: &[u8], timeout: Duration) -> Result<(), Error> {
         self.refuse_if_broken()?;
-        let sent = self.socket.send_all(bytes, timeout);
+        self.topology.process.check()?;
+        let sent = match &self.stall_hook {
+            None => self.socket.send_all(bytes, timeout),
+            Some(hook) => hook.send(self, bytes, timeout),
+        };
         sent.map_err(|e| self.unsent(e, timeout))
     }
 
@@ -214,13 +223,46 @@ impl Connection {
         spin: Duration,
         timeout: Duration,
     ) -> Result<usize, Error> {
+        self.recv_by(buf, spin, timeout, Deadline::after(timeout))
+    }
+
+    /// Like [`Self::recv`], but does not read the clock. `timeout` is the time left until `by`.
+    #[inline]
+    pub(super) fn recv_by(
+        &mut self,
+        buf: &mut [u8],
+        spin: Duration,
+        timeout: Duration,
+        by: Deadline,
+    ) -> Result<usize, Error> {
         self.refuse_if_broken()?;
+        let got = match &self.stall_hook {
+            None => self.read(buf, spin, timeout, by),
+            Some(hook) => hook.recv(self, buf, by),
+        };
+        got.map_err(|e| self.lost(e, timeout).with_outcome(Outcome::Unknown))
+    }
+
+    /// Reads once. After a signal, waits only for the time left until `by`.
+    #[inline]
+    fn read(
+        &self,
+        buf: &mut [u8],
+        spin: Duration,
+        timeout: Duration,
+        by: Deadline,
+    ) -> io::Result<usize> {
         let got = if spin.is_zero() {
             self.socket.recv(buf, timeout)
         } else {
             self.socket.recv_spin(buf, spin, timeout)
         };
-        got.map_err(|e| self.lost(e, timeout).with_outcome(Outcome::Unknown))
+        match got {
+            Err(e) if e.kind() == io::ErrorKind::Interrupted => {
+                self.socket.recv_by(buf, super::after(by.left()))
+            }
+            got => got,
+        }
     }
 
     /// Checks without blocking that the connection is open and has no unread data.
@@ -229,6 +271,7 @@ impl Connection {
     /// connection fails as `NotApplied`.
     pub(crate) fn check_idle(&mut self) -> Result<(), Error> {
         self.refuse_if_broken()?;
+        self.topology.process.check()?;
         if self.is_outdated() {
             let what = "the server has become a replica";
             return Err(Error::new(ErrorKind::Io, "call", what).at(&*self.endpoint));
@@ -557,11 +600,19 @@ impl Duplex {
     }
 
     /// Like [`Connection::recv`], but returns `None` on timeout.
+    /// A signal also returns `None`.
     pub(crate) fn recv(&self, buf: &mut [u8], timeout: Duration) -> Result<Option<usize>, Error> {
         self.refuse_if_ended()?;
         match self.connection.socket.recv(buf, timeout) {
             Ok(n) => Ok(Some(n)),
-            Err(e) if e.kind() == io::ErrorKind::TimedOut => Ok(None),
+            Err(e)
+                if matches!(
+                    e.kind(),
+                    io::ErrorKind::TimedOut | io::ErrorKind::Interrupted
+                ) =>
+            {
+                Ok(None)
+            }
             Err(e) => Err(self.lost(e, timeout)),
         }
     }

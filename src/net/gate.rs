@@ -7,7 +7,7 @@
 use std::{
     collections::HashMap,
     sync::{
-        Arc, LazyLock,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant, SystemTime},
@@ -18,6 +18,7 @@ use crate::{
     backoff::jittered,
     clock,
     error::{Error, ErrorKind, ServerClass},
+    fork::PerProcess,
     log,
     quiet::{HeldBack, Quiet},
     sync::Mutex,
@@ -153,9 +154,9 @@ impl Gate {
     /// Breakers outlive connections because their state matters most during an outage. An unused
     /// one can be evicted a minute after its last attempt.
     pub(crate) fn of(target: &Target) -> Arc<Self> {
-        static GATES: LazyLock<Mutex<Gates>> = LazyLock::new(Mutex::default);
+        static GATES: PerProcess<Mutex<Gates>> = PerProcess::new();
         let name = (target.endpoint().to_owned(), target.login_hash());
-        let mut gates = GATES.lock();
+        let mut gates = GATES.get_or_init(Mutex::default).lock();
         if let Some(gate) = gates.get(&name) {
             return Arc::clone(gate);
         }
@@ -218,6 +219,11 @@ impl Gate {
         let mut state = self.state.lock();
         state.pace.suspect();
         state.unanswered = Some((clock::now(), why));
+    }
+
+    /// Records that a call reported as [`unanswered`](Self::unanswered) got a late reply.
+    pub(super) fn answered(&self) {
+        self.state.lock().unanswered = None;
     }
 
     /// Whether the last dial succeeded and no connection was lost since.

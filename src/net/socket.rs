@@ -16,10 +16,12 @@ use rustix::{
 use socket2::{Domain, SockAddr, TcpKeepalive, Type};
 
 use super::interrupt::Interrupt;
-use crate::{clock, os};
+use crate::{clock, fork::Process, os};
 
 /// How often a pending connect checks for interruption.
 const SLICE: Duration = Duration::from_millis(50);
+/// Timeout for checking that the host of a stalled connection is alive.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_COUNT: u32 = 3;
@@ -32,6 +34,7 @@ pub(crate) struct Socket {
     /// Cached `SO_RCVTIMEO` in microseconds, or 0 if unset.
     read_timeout: AtomicU64,
     shut: AtomicBool,
+    process: Process,
 }
 
 /// A write error and the number of bytes written before it.
@@ -119,6 +122,7 @@ impl Socket {
             inner,
             read_timeout: AtomicU64::new(0),
             shut: AtomicBool::new(false),
+            process: Process::default(),
         }
     }
 
@@ -131,14 +135,11 @@ impl Socket {
     /// Reads into the non-empty `buf`, blocking for up to `timeout`. Takes one system call if the
     /// timeout is unchanged.
     ///
-    /// Fails with `TimedOut`, or with `UnexpectedEof` if either side closed the connection.
+    /// Fails with `UnexpectedEof` when the peer, or [`Self::shutdown`], has closed the connection,
+    /// and with `TimedOut`. Fails with `Interrupted` after a signal, because only the caller knows the deadline.
     pub(crate) fn recv(&self, buf: &mut [u8], timeout: Duration) -> io::Result<usize> {
         self.set_read_timeout(timeout)?;
-        match self.recv_with(buf, RecvFlags::empty()) {
-            // Retrying after each signal would restart the kernel timeout, so switch to a deadline.
-            Err(Errno::INTR) => self.recv_by(buf, super::after(timeout)),
-            r => finished(r),
-        }
+        finished(self.recv_with(buf, RecvFlags::empty()))
     }
 
     /// Like [`Self::recv`], but busy-polls for up to `spin` first, trading CPU time for latency.
@@ -148,11 +149,13 @@ impl Socket {
         spin: Duration,
         timeout: Duration,
     ) -> io::Result<usize> {
-        let until = super::after(spin);
+        let until = super::after(spin.min(timeout));
         loop {
             match self.recv_with(buf, RecvFlags::DONTWAIT) {
                 Err(Errno::AGAIN | Errno::INTR) if clock::now() < until => std::hint::spin_loop(),
-                Err(Errno::AGAIN | Errno::INTR) => return self.recv(buf, timeout),
+                Err(Errno::AGAIN | Errno::INTR) => {
+                    return self.recv(buf, timeout.saturating_sub(spin));
+                }
                 r => return finished(r),
             }
         }
@@ -220,6 +223,9 @@ impl Socket {
 
     /// Shuts down both directions and unblocks all I/O. The descriptor is closed on drop.
     pub(crate) fn shutdown(&self) {
+        if self.process.is_forked() {
+            return; // The parent still uses the connection.
+        }
         self.shut.store(true, Ordering::Release);
         // Fails only if the peer has already disconnected.
         let _ = self.inner.shutdown(std::net::Shutdown::Both);
@@ -247,6 +253,23 @@ impl Socket {
             self.read_timeout.store(micros, Ordering::Relaxed);
         }
         Ok(())
+    }
+
+    /// Disables the TCP user timeout if the peer's host still accepts connections. Returns whether it does.
+    ///
+    /// Linux also applies that timeout to a live peer whose receive buffer is full, such as a stopped server.
+    pub(super) fn suspend_user_timeout(&self) -> bool {
+        let probe =
+            |peer| Self::connect_one(&peer, super::after(PROBE_TIMEOUT), &Interrupt::default());
+        let is_alive = self.inner.peer_addr().and_then(probe).is_ok();
+        if is_alive {
+            os::enable_user_timeout(&self.inner, false);
+        }
+        is_alive
+    }
+
+    pub(super) fn restore_user_timeout(&self) {
+        os::enable_user_timeout(&self.inner, true);
     }
 
     fn poll_until(&self, flags: PollFlags, deadline: Instant) -> io::Result<()> {

@@ -25,6 +25,7 @@ use crate::{
     backoff::exponential,
     clock,
     error::{Error, ErrorKind, Outcome},
+    fork::Process,
 };
 
 const LAST_SLOT: u16 = 16_383;
@@ -42,6 +43,7 @@ const HOPS: u32 = 4;
 /// The known servers behind a configured address, shared by all [targets](Target) derived from it.
 #[derive(Debug, Default)]
 pub(crate) struct Topology {
+    pub(super) process: Process,
     map: Mutex<Map>,
     /// Never reset once set.
     is_cluster: AtomicBool,
@@ -241,6 +243,9 @@ impl Target {
 
     /// Describes the current outage of the target's server, if any.
     pub(crate) fn down(&self) -> Option<String> {
+        if let Err(e) = self.process().check() {
+            return Some(e.to_string());
+        }
         if let Some(node) = self.topology().owner(self.slot()) {
             return Gate::of(&self.at(node)).down();
         }
@@ -250,6 +255,12 @@ impl Target {
             .map(|place| Gate::of(&self.at(place.clone())).down());
         let first = all.next()?;
         first.filter(|_| all.all(|down| down.is_some()))
+    }
+
+    /// Returns the process that created this target. No other process may use it.
+    #[inline]
+    pub(crate) fn process(&self) -> &Process {
+        &self.topology().process
     }
 }
 
@@ -443,6 +454,7 @@ impl Connection {
         interrupt: Option<&Arc<Interrupt>>,
         timeout: Duration,
     ) -> Result<Self> {
+        target.process().check()?;
         let idle = Arc::default();
         let caller = Caller {
             name: client_name,

@@ -99,6 +99,9 @@ rules! {
         /// This instance dead-lettered at least `DegradedDeadLetters` messages of a partition
         /// within 10 minutes.
         DeadLetters: Degraded,
+        /// The latest publish to a topic failed within the last 10 minutes, or publishes keep failing between
+        /// successes. Invalid messages and a full buffer do not count.
+        PublishFailing: Degraded,
         /// A caught-up consumer has received no messages for longer than `DegradedSilenceSeconds`.
         Silent: Degraded,
         /// No other rule matches.
@@ -131,6 +134,8 @@ pub struct HealthContext {
     pub ownership: Vec<Ownership>,
     /// The connection error, if Redis is unreachable.
     pub down: Option<String>,
+    /// The topics to which publishing fails, each with its latest error.
+    pub publish_failures: Vec<(String, String)>,
     /// The number of consumers.
     pub consumers: usize,
     /// The number of consumers that were not stopped on request.
@@ -139,7 +144,7 @@ pub struct HealthContext {
     pub deaths: Vec<String>,
 }
 
-/// The health of all consumers in a process. Displays as one line.
+/// The health of all consumers and publishers in a process. Displays as one line.
 ///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
@@ -174,7 +179,7 @@ pub struct Health {
 pub struct Reason {
     /// The rule that matched.
     pub rule: Rule,
-    /// The affected partition (`topic[partition]/consumer`) or consumer (`topic/consumer`). Empty
+    /// The affected partition (`topic[partition]/consumer`), consumer (`topic/consumer`) or topic. Empty
     /// if the whole process is affected.
     pub subject: String,
     /// A human-readable description.

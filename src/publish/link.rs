@@ -51,6 +51,7 @@ pub(super) struct Link {
     /// The route or validation error of each message in the current chunk.
     routes: Vec<Result<Route>>,
     inbox: Inbox,
+    setup: fn(&mut Connection, &Arc<PublishPlan>),
     interrupt: Option<Arc<Interrupt>>,
 }
 
@@ -74,6 +75,7 @@ impl Link {
             item: Vec::new(),
             routes: Vec::new(),
             inbox: Inbox::default(),
+            setup: |_, _| {},
             interrupt: None,
         }
     }
@@ -84,6 +86,12 @@ impl Link {
             interrupt: Some(interrupt),
             ..Self::new(plan)
         }
+    }
+
+    /// Calls `setup` on every new connection.
+    pub(super) fn on_connect(mut self, setup: fn(&mut Connection, &Arc<PublishPlan>)) -> Self {
+        self.setup = setup;
+        self
     }
 
     pub(super) fn set_spin(&mut self, spin: Duration) {
@@ -388,7 +396,8 @@ impl Link {
         let c = if let Some(c) = &mut self.connection {
             c
         } else {
-            let c = self.plan.dial_unless(self.interrupt.as_ref(), by)?;
+            let mut c = self.plan.dial_unless(self.interrupt.as_ref(), by)?;
+            (self.setup)(&mut c, &self.plan);
             self.inbox.clear();
             self.connection.insert(c)
         };

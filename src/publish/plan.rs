@@ -100,6 +100,7 @@ impl PublishPlan {
     /// Builds the entry and runs every check that needs no server.
     #[inline]
     fn entry_of<'a>(&self, m: &'a Outgoing<'_>, packing: &'a mut Packing) -> Result<Entry<'a>> {
+        self.target.process().check()?;
         packing.headers.clear();
         match m.max_attempts {
             None => wire::pack(&mut packing.headers, m.headers.iter().copied()),

@@ -58,7 +58,7 @@ impl Registry {
         } else {
             // An outage of an unrelated node must not stall publishing.
             let patience = match self.home.down() {
-                Some(_) => BRIEF,
+                Some(_) => BRIEF.min(by.left()),
                 None => by.left() / SHARE,
             };
             let there = Connection::dial(&self.home, &self.client_name, None, patience);

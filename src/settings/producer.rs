@@ -28,6 +28,7 @@ section! {
         drop_oldest: bool = false, "DropOldest", Flag;
         /// How long, from enqueueing, to retry a message that was definitely not stored. Every
         /// message is attempted at least once.
+        /// If the server does not reply, the publisher waits this long on the open connection.
         retry_for: Duration = Duration::from_mins(2), "RetryForMs", millis(0, DAY * 1000);
         /// How long dropping the last handle waits for queued messages to be stored. Any that
         /// remain are discarded.

@@ -80,7 +80,7 @@ impl Streams {
         Metrics::new(Arc::new(self.downgrade()))
     }
 
-    /// Evaluates the health of this client's consumers.
+    /// Evaluates the health of this client's consumers and publishers.
     ///
     /// Uses in-memory state only: it does not contact Redis and holds locks only briefly.
     pub fn health(&self) -> Health {
@@ -101,11 +101,20 @@ impl Streams {
         let context = HealthContext {
             ownership: consumers.iter().map(|c| c.ownership()).collect(),
             down: homes.iter().find_map(|home| home.down()),
+            publish_failures: self.publish_failures(),
             consumers: consumers.len(),
             consumers_started: consumers.iter().filter(|c| c.is_started()).count(),
             deaths: deaths(consumers.iter().flat_map(|c| c.lives())),
         };
         evaluate(&self.partitions(), &context)
+    }
+
+    fn publish_failures(&self) -> Vec<(String, String)> {
+        let published = self.inner.counted.published.lock();
+        published
+            .iter()
+            .filter_map(|(topic, counts)| Some((topic.clone(), counts.failure()?)))
+            .collect()
     }
 }
 

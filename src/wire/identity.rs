@@ -3,12 +3,11 @@
 use std::{
     fmt,
     hash::{BuildHasher, RandomState},
-    sync::OnceLock,
 };
 
 use sha2::{Digest, Sha256};
 
-use crate::clock;
+use crate::{clock, fork::PerProcess};
 
 pub(crate) const GUID_LEN: usize = 36;
 
@@ -55,7 +54,7 @@ impl InstanceId {
     /// Derives the ID from `POD_NAME`, or else from the host name and `STREAMS_INSTANCE_INDEX`.
     /// Falls back to one random ID per process. Empty variables count as unset.
     pub(crate) fn from_env(lookup: impl Fn(&str) -> Option<String>) -> Self {
-        static OF_PROCESS: OnceLock<InstanceId> = OnceLock::new();
+        static OF_PROCESS: PerProcess<InstanceId> = PerProcess::new();
         let set = |name| lookup(name).filter(|value| !value.is_empty());
         if let Some(pod) = set("POD_NAME") {
             Self::derive(&pod)

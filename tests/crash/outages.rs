@@ -1,4 +1,5 @@
 //! Repeatedly kills the server while a consumer keeps running.
+#![allow(clippy::disallowed_types, reason = "this process does not fork")]
 
 use std::{
     collections::BTreeMap,

@@ -37,7 +37,7 @@ fn on_record(server: &PrivateServer, topic: &str) -> String {
 #[test]
 fn error_policy_applies_when_max_deliveries_is_reached() {
     type Make = fn(ConsumerBuilder) -> ConsumerBuilder;
-    let is_ours = |e: &(dyn std::error::Error + 'static)| {
+    let is_ours = |e: &Failure| {
         let e = e.downcast_ref::<Error>()?;
         (e.kind() == ErrorKind::Handler).then_some(Action::DeadLetter)
     };

@@ -218,7 +218,7 @@ fn malformed_entry_is_dead_lettered_with_all_fields() {
     type Make = fn(ConsumerBuilder) -> ConsumerBuilder;
     let park: Make = |b| b.park(3);
     let hook: Make = |b| {
-        let malformed = |e: &(dyn std::error::Error + 'static)| {
+        let malformed = |e: &Failure| {
             let e = e.downcast_ref::<Error>()?;
             (e.kind() == ErrorKind::Malformed).then_some(Action::DeadLetter)
         };
@@ -298,7 +298,7 @@ fn dead_letter_keeps_fields_and_truncates_error() {
     let mut entry = vec!["XADD", "re:s:{parts}:0", "*", "b", "x", "t", "T"];
     entry.extend(many.iter().map(String::as_str));
     server.command(&entry).unwrap();
-    let consumer = parking(&streams, "parts").shared(|_| Err("ä".repeat(2000).as_str().into()));
+    let consumer = parking(&streams, "parts").shared(|_| Err("ä".repeat(2000).into()));
     consumer.start().unwrap().drain(PATIENCE).unwrap();
     let letters = letters(&streams, "parts");
     assert_eq!(letters.len(), 3);

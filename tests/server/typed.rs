@@ -447,10 +447,7 @@ fn custom_codec_decodes_into_scratch_buffer() {
 fn classify_hook_can_inspect_codec_error() {
     let server = server();
     let (streams, ids) = topic_of(&server, "classified", "b ! c");
-    let classify = |e: &(dyn std::error::Error + 'static)| {
-        let cause = e.source()?;
-        cause.is::<Unshiftable>().then_some(Action::Stop)
-    };
+    let classify = |e: &Failure| e.is::<Unshiftable>().then_some(Action::Stop);
     let codec = Shifted {
         broken: false,
         registry: Arc::default(),

@@ -4,7 +4,7 @@
 //! overlapping lease holders are harmless. An empty queue costs about one `EXISTS` per second.
 
 use std::{
-    mem,
+    iter, mem,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -332,7 +332,11 @@ impl Mover {
             }
             if let Some(e) = without_rights {
                 // Missing permissions only merit a warning if this process schedules messages.
-                refused.add(e, w.is_delayed_here(counts));
+                let matters = w.is_delayed_here(counts);
+                if matters {
+                    record_error(counts, &w.topic, &e);
+                }
+                refused.add(e, matters);
             }
         }
         Ok(())
@@ -369,6 +373,7 @@ impl Mover {
                     Some(Ok(value)) => value,
                     Some(Err(e)) => {
                         if is_needed {
+                            record_error(&terms.counts, &w.topic, &e);
                             b.rest_after(&e);
                         }
                         refused.add(e, true);
@@ -414,12 +419,15 @@ impl Mover {
             }
         }
         let answers = c.pipeline(&claims, terms.timeout)?;
-        let waiting = here.iter_mut().flat_map(|w| &mut w.buckets);
-        for (b, answer) in waiting.filter(|b| b.next.is_some()).zip(answers) {
+        let waiting = here
+            .iter_mut()
+            .flat_map(|w| iter::repeat(&w.topic).zip(&mut w.buckets));
+        for ((topic, b), answer) in waiting.filter(|(_, b)| b.next.is_some()).zip(answers) {
             match answer {
                 Ok(Value::Okay | Value::Int(1)) => b.held = true,
                 Ok(_) => b.let_go(),
                 Err(e) => {
+                    record_error(&terms.counts, topic, &e);
                     b.let_go();
                     b.rest_after(&e);
                     refused.add(e, true);
@@ -465,6 +473,7 @@ impl Mover {
                     }
                     Err(e) if e.keeps_connection() => {
                         c.heed(&e);
+                        record_error(&terms.counts, topic, &e);
                         if let Some(more) = quiet.permit() {
                             let more = HeldBack(more);
                             log::error!(
@@ -539,6 +548,9 @@ fn tell(topic: &Topic, quiet: &mut Quiet, counts: &AllCounts, moved: &Moved) {
         let counts = Arc::clone(counts.lock().entry(topic.name.clone()).or_default());
         counts.add(Count::Moved, moved.published);
         counts.add(Count::PutOff, n);
+        if let Some((id, why)) = moved.put_off.last() {
+            counts.record_failure(format_args!("delayed message {id}: {why}"));
+        }
     }
     for (id, why) in &moved.put_off {
         if let Some(more) = quiet.permit() {
@@ -564,6 +576,15 @@ fn give_back(c: &mut Connection, keys: &BucketKeys, token: &str, timeout: Durati
         Ok(_) => {}
     }
     Ok(())
+}
+
+/// Records for the health check that delayed messages cannot be published.
+fn record_error(counts: &AllCounts, topic: &Topic, e: &Error) {
+    counts
+        .lock()
+        .entry(topic.name.clone())
+        .or_default()
+        .record_error(e);
 }
 
 fn bytes(value: &Value) -> Option<&[u8]> {

@@ -19,11 +19,11 @@ use parking_lot::Mutex;
 use crate::{
     ProducerSettings, Result,
     error::{Error, ErrorKind},
-    log,
+    fork, log,
     net::{STOP, after},
 };
 
-use super::{Outgoing, PublishPlan};
+use super::{Count, Outgoing, PublishPlan};
 use {
     books::{Told, Totals},
     pump::Pump,
@@ -60,6 +60,9 @@ const GRACE: Duration = Duration::from_millis(400);
 ///
 /// Queued messages are lost if the process crashes. Messages with the same key go to the same
 /// partition, and are stored there in the order they were enqueued.
+///
+/// If the server is paused or slow, the publisher keeps the connection open and waits for replies up to
+/// `RetryForMs`. It logs `event=publish_stalled` and reports the stall in [`health`](crate::Streams::health).
 ///
 /// - After a connection, authentication or temporary server error, a message that was definitely
 ///   not stored is retried until it is `RetryForMs` old, ahead of later messages for its partition.
@@ -267,6 +270,9 @@ impl BufferedPublisher {
     /// Messages that do not complete in time stay queued. The report covers everything since this
     /// handle's last report, so give each flushing thread its own [clone](Clone).
     pub fn flush(&self, timeout: Duration) -> Flushed {
+        if let Some(report) = self.report_after_fork() {
+            return report;
+        }
         let shared = self.shared();
         let until = after(timeout);
         let number = shared.books.lock().flush();
@@ -288,6 +294,9 @@ impl BufferedPublisher {
     /// included. The receipts of the returned messages report that they were not stored.
     #[must_use = "the returned messages were not stored and are lost if dropped"]
     pub fn reclaim(&self) -> Vec<Undelivered> {
+        if self.plan().target.process().is_forked() {
+            return Vec::new();
+        }
         self.shared().take_back()
     }
 
@@ -299,11 +308,31 @@ impl BufferedPublisher {
     ///
     /// A second call reports only what the first did not.
     pub fn close(&self, timeout: Duration) -> Closed {
+        if let Some(report) = self.report_after_fork() {
+            return Closed {
+                report,
+                undelivered: Vec::new(),
+            };
+        }
         let (told, undelivered) = self.handle.close(timeout);
         Closed {
             report: self.report(told),
             undelivered,
         }
+    }
+
+    /// Returns the report for a forked child. The queued messages belong to the parent, which sends them.
+    fn report_after_fork(&self) -> Option<Flushed> {
+        let error = self.plan().target.process().check().err()?;
+        Some(Flushed {
+            stored: 0,
+            refused: 0,
+            unknown: 0,
+            dropped: 0,
+            returned: 0,
+            queued: self.plan().counts.get(Count::Queued),
+            error: Some(error),
+        })
     }
 
     fn shared(&self) -> &Shared {
@@ -393,6 +422,9 @@ impl Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
+        if self.shared.plan.target.process().is_forked() {
+            return fork::leak(self.thread.get_mut().take());
+        }
         let (told, left) = self.close(self.shared.settings.shutdown_timeout);
         if !left.is_empty() {
             let reason = self.shared.reason(told.trouble).map(|e| format!(": {e}"));
