@@ -4,6 +4,7 @@ mod claims;
 mod contest;
 mod desk;
 mod fixed;
+mod grace;
 mod holding;
 mod lease;
 mod map;

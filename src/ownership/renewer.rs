@@ -26,6 +26,7 @@ use crate::{
 
 use super::{
     desk::{CLOSE, HEAR, LOOK, Lanes},
+    grace::Grace,
     lease::Lease,
     map::{Member, Ranges, Standing},
     renewal::{Renewal, read},
@@ -57,6 +58,7 @@ pub(super) struct Renewer<'a> {
     lease: &'a Lease,
     lanes: &'a dyn Lanes,
     share: Share,
+    grace: Grace,
     connection: Option<Connection>,
     server: ServerClock,
     /// No renewal has succeeded yet.
@@ -81,6 +83,7 @@ impl<'a> Renewer<'a> {
             lease,
             lanes,
             share: Share::default(),
+            grace: Grace::default(),
             connection: None,
             server: ServerClock::default(),
             first: true,
@@ -182,6 +185,7 @@ impl<'a> Renewer<'a> {
     fn apply(&mut self, view: &View) -> Duration {
         let (lease, lanes) = (self.lease, self.lanes);
         self.length = Some(view.length);
+        self.grace.update(view, lanes.partitions(), clock::now());
         self.looked = clock::now();
         let rhythm = self.rhythm();
         let step = self
@@ -363,6 +367,7 @@ impl<'a> Renewer<'a> {
     fn end(&mut self) {
         self.lease.fence.end();
         self.lease.standing(Standing::Lapsed);
+        self.grace = Grace::default();
         self.lease.desk.left.lock().clear();
         for p in self.share.ended() {
             self.lanes.cut(p);
@@ -513,6 +518,7 @@ impl<'a> Renewer<'a> {
             blanks(&held),
             blanks(&self.share.beyond(now, rhythm)),
             blanks(&refused),
+            blanks(&self.grace.deferred(n, now, terms.shutdown_timeout)),
         ];
         let (sent, asked_ms) = (Sent::now(), clock::boot_ms());
         let answer = self.call(&CYCLE, &args, "renew claims")?;

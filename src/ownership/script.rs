@@ -37,8 +37,9 @@ pub(crate) use owner_of;
 /// expiry of hash fields. `ARGV`: our value; TTL in ms; partitions; our presence field; `f` where fields
 /// expire by themselves, else `s`; `first` for the first renewal of this process, `again` while the last
 /// one certainly holds, else `back`; the most we take; `1` if we may claim what is free and give up what is not meant for us, else `0`; then
-/// three lists of partitions, each as numbers between blanks: what we certainly hold, what we claim and
-/// keep whoever it is meant for, and what we refuse; and until when it counts, in ms by the server's clock:
+/// four lists of partitions, each as numbers between blanks: what we certainly hold, what we claim and
+/// keep whoever it is meant for, what we refuse, and the partitions not to claim while a foreign member is
+/// live; and until when it counts, in ms by the server's clock:
 /// what reaches the server later does nothing, for whoever sent it has given it up, and may be no more.
 ///
 /// It answers `superseded` and the value of a later process that has our presence, and has done no more than
@@ -50,7 +51,7 @@ pub(super) const CYCLE: Script = Script {
     text: r"#!lua flags=allow-oom
 local t = redis.call('TIME')
 local now = t[1] * 1000 + math.floor(t[2] / 1000)
-if now > tonumber(ARGV[12]) then return redis.error_reply('LATE it does not count any more') end
+if now > tonumber(ARGV[#ARGV]) then return redis.error_reply('LATE it does not count any more') end
 local hash, set = KEYS[1], KEYS[2]
 local me, ttl, n, presence = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3]), ARGV[4]
 local by_field, standing, most = ARGV[5] == 'f', ARGV[6], math.min(tonumber(ARGV[7]), n)
@@ -187,9 +188,10 @@ while true do
 end
 
 local held, surplus = {}, {}
+local deferred = numbers(foreign and ARGV[12] or '')
 for p = 0, n - 1 do
   local name = tostring(p)
-  if may_claim and not field[name] and plan[p] == mine then
+  if may_claim and not field[name] and plan[p] == mine and not deferred[p] then
     redis.call('HSET', hash, name, me)
     field[name] = me
     all[#all + 1], all[#all + 2] = name, me
@@ -201,7 +203,7 @@ for p = 0, n - 1 do
   end
 end
 return {table.concat(held, ' '), table.concat(surplus, ' '), table.concat(restored, ' '), string.format('%.0f %.0f %.0f', soonest, redis.call('HLEN', hash), now), all}",
-    sha1: "a8e2d9e8e139e1ecce70932dc2bc8bfc8333963d",
+    sha1: "fc1ec68145854034bff7af6bef1832165b0aa0cb",
     commands: "+eval +evalsha +time +hget +hset +hsetnx +hdel +hkeys +hlen +hgetall +hpexpire +hpttl +del +zadd +zrem +zscore +zrangebyscore",
 };
 

@@ -69,6 +69,11 @@ const LOOKS: u32 = 4;
 const KEPT: u32 = 10;
 const DOUBLINGS: u32 = 10;
 
+/// How long an unassigned partition is left for a foreign member. `RedisEvents` claims partitions only
+/// when it renews, by default every 10 s. The time doubles after each unaccepted offer, up to a limit.
+const FOREIGN_OFFER: Duration = Duration::from_secs(15);
+const MAX_OFFER_DOUBLINGS: u32 = 2;
+
 /// How often one renews while anything is unowned.
 const UNOWNED: Duration = Duration::from_secs(1);
 
@@ -102,8 +107,8 @@ struct Kept {
 
 impl Kept {
     /// Whether it is kept yet: ever longer, so that it is nobody's ever more seldom.
-    fn lasts(&self, now: Instant, rhythm: Rhythm) -> bool {
-        let time = KEPT * rhythm.renew * (1 << self.vain.min(DOUBLINGS));
+    fn lasts(&self, now: Instant, offer: Duration) -> bool {
+        let time = KEPT * offer * (1 << self.vain.min(DOUBLINGS));
         self.since
             .is_some_and(|then| now.duration_since(then) < time)
     }
@@ -123,14 +128,14 @@ impl Share {
         &self.held
     }
 
-    /// What may be claimed and kept whoever it is meant for: what was free for a whole renewal interval,
+    /// What may be claimed and kept whoever it is meant for: what was free for the whole offer time,
     /// unless others may be holding off.
     pub(super) fn beyond(&self, now: Instant, rhythm: Rhythm) -> BTreeSet<u32> {
         let since = |then: &Instant| now.duration_since(*then);
         let kept = self
             .beyond
             .iter()
-            .filter(|(_, kept)| kept.lasts(now, rhythm))
+            .filter(|(_, kept)| kept.lasts(now, self.offer_time(0, rhythm)))
             .map(|(p, _)| *p);
         let others_hold_off = self
             .deleted
@@ -139,9 +144,22 @@ impl Share {
         let overdue = self
             .free_since
             .iter()
-            .filter(|(_, then)| !others_hold_off && since(then) >= rhythm.renew)
+            .filter(|(p, then)| {
+                let unaccepted = self.beyond.get(p).map_or(0, |kept| kept.vain + 1);
+                !others_hold_off && since(then) >= self.offer_time(unaccepted, rhythm)
+            })
             .map(|(p, _)| *p);
         kept.chain(overdue).collect()
+    }
+
+    /// How long other members get to claim an unassigned partition, after `unaccepted` earlier offers.
+    fn offer_time(&self, unaccepted: u32, rhythm: Rhythm) -> Duration {
+        if !self.members.iter().any(Claimant::is_foreign) {
+            return rhythm.renew;
+        }
+        rhythm
+            .renew
+            .max(FOREIGN_OFFER * (1 << unaccepted.min(MAX_OFFER_DOUBLINGS)))
     }
 
     /// Whether what is free may be claimed. After claims were deleted, what looks free may be another's who
@@ -270,7 +288,7 @@ mod tests {
     }
 
     fn member(name: &str) -> Claimant {
-        Claimant::read(name.as_bytes())
+        Claimant::read(format!("{name}#0badcafe").as_bytes())
     }
 
     /// What a renewal finds where we hold these, another holds those, and these live.
@@ -358,6 +376,31 @@ mod tests {
         assert_eq!(
             (step.taken, step.lost, step.give_up),
             (set(&[1]), set(&[]), set(&[1]))
+        );
+    }
+
+    #[test]
+    fn offers_outlast_the_renewal_interval_of_a_foreign_member() {
+        let second = Duration::from_secs(1);
+        let rhythm = Rhythm {
+            renew: second,
+            ttl: 3 * second,
+        };
+        let (start, mut share) = (clock::now(), Share::default());
+        let is_offered: Vec<bool> = (0..1300)
+            .map(|n| {
+                let now = start + n * second;
+                let held: Vec<u32> = share.beyond(now, rhythm).into_iter().chain([0]).collect();
+                let mut view = view(&held, &[], &["me"]);
+                view.members.insert(Claimant::read(b"foreign"));
+                share.renewed(&view, 2, now, rhythm);
+                held.len() == 1
+            })
+            .collect();
+        let offers = is_offered.chunk_by(PartialEq::eq).filter(|run| run[0]);
+        assert_eq!(
+            offers.map(<[bool]>::len).collect::<Vec<_>>(),
+            [15, 30, 60, 60]
         );
     }
 

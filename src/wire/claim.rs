@@ -48,6 +48,12 @@ impl Claimant {
         self.0.rsplit_once(INCARNATION).map_or("", |(_, i)| i)
     }
 
+    /// Whether another library, such as `RedisEvents`, wrote this value.
+    pub(crate) fn is_foreign(&self) -> bool {
+        let incarnation = self.incarnation();
+        incarnation.len() != 8 || !incarnation.bytes().all(|b| b.is_ascii_hexdigit())
+    }
+
     /// The field that shows that an instance lives.
     pub(crate) fn presence(&self) -> String {
         presence_of(self.instance())

@@ -39,6 +39,7 @@ pub struct Fleet {
     pub keeps: Keeps,
     /// How long a message takes those that are yet to come.
     pub work: Duration,
+    pub shutdown_timeout: Duration,
     load: Option<Load>,
     /// How many processes were ever started.
     started: usize,
@@ -67,6 +68,7 @@ impl Fleet {
             logs,
             keeps,
             work: Duration::from_millis(1),
+            shutdown_timeout: Duration::from_secs(10),
             load: None,
             up: BTreeMap::new(),
             started: 0,
@@ -94,6 +96,7 @@ impl Fleet {
             keeps: self.keeps,
             batches: self.started.is_multiple_of(2),
             work: self.work,
+            shutdown_timeout: self.shutdown_timeout,
             ..Job::new(&self.server, &self.logs, instance)
         });
         let before = self.up.insert(pod.into(), worker);

@@ -23,6 +23,8 @@ const FOREIGN_TTL: Duration = Duration::from_secs(2);
 const FOREIGN_RENEW: Duration = Duration::from_millis(500);
 /// How long others may take, beyond the end of claims, to own what was a dead one's.
 const NOTICE: Duration = Duration::from_secs(2);
+/// The wait before taking a partition that a live foreign member released.
+const GRACE: Duration = Duration::from_secs(2);
 
 #[test]
 fn a_foreign_member_shares_with_ours_hands_over_and_takes_over() {
@@ -32,6 +34,7 @@ fn a_foreign_member_shares_with_ours_hands_over_and_takes_over() {
         eprintln!("SKIPPED: the fields of this server's hashes do not expire");
         return;
     }
+    fleet.shutdown_timeout = GRACE;
     fleet.join("a");
     fleet.await_even(1);
 
@@ -39,7 +42,7 @@ fn a_foreign_member_shares_with_ours_hands_over_and_takes_over() {
     let one = Foreign::join(&fleet, "one");
     shared(&fleet, "joined", 2, NOTICE);
     fleet.join("b");
-    shared(&fleet, "made room", 3, NOTICE);
+    shared(&fleet, "made room", 3, NOTICE + GRACE);
 
     // it goes, as it should and then not, and ours take over
     one.leave();
@@ -57,7 +60,7 @@ fn a_foreign_member_shares_with_ours_hands_over_and_takes_over() {
     fleet.leave("b");
     shared(&fleet, "ours left", 1, FOREIGN_RENEW + SLACK);
     fleet.join("c");
-    shared(&fleet, "ours joined", 2, NOTICE);
+    shared(&fleet, "ours joined", 2, NOTICE + GRACE);
 
     fleet.settle();
     three.leave();

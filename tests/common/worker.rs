@@ -61,6 +61,7 @@ pub struct Job {
     pub max_deliveries: Option<u32>,
     /// After how long a partition is given to another instance whose handler does not come back.
     pub hands_over_after: Option<Duration>,
+    pub shutdown_timeout: Duration,
     /// Whether a group keeps what is finished.
     pub queue: Option<Queue>,
 }
@@ -133,6 +134,7 @@ impl Job {
             slow_at: None,
             max_deliveries: None,
             hands_over_after: None,
+            shutdown_timeout: Duration::from_secs(10),
             queue: None,
         }
     }
@@ -154,6 +156,7 @@ impl Job {
         let (ttl, renew) = self.lease;
         let consumer = streams.consumer(TOPIC).name(CONSUMER);
         let consumer = consumer.lease_ttl(ttl).lease_renew(renew);
+        let consumer = consumer.shutdown_timeout(self.shutdown_timeout);
         let consumer = match self.place {
             None => consumer,
             Some((index, count)) => consumer.instance_of(index, count),

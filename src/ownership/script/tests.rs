@@ -81,6 +81,7 @@ fn what_comes_late_does_nothing() {
         "",
         "",
         "",
+        "",
     ];
     let release = ["x|a#0badcafe", "0", "1", "i:x"];
     for (script, args, before, after) in

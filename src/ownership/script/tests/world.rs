@@ -292,6 +292,7 @@ impl World {
             numbers(&certain),
             numbers(&beyond),
             numbers(&self.members[i].taste.refused),
+            String::new(),
         ];
         let answer = self.script(&CYCLE, &args);
         let renewal = read(value_of(&answer)).expect("an answer of the script's");
