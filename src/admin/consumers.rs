@@ -22,9 +22,9 @@ use crate::{
 
 use super::{
     Shared, TIMEOUT,
-    groups::members_of,
+    groups::{MOST_MEMBERS, members_of},
     ownership::claims,
-    trim::{places, strangers},
+    trim::{discover_or_log, places, strangers},
 };
 
 /// A member of a group that was seen within so long may live.
@@ -109,8 +109,10 @@ struct Topic<'a> {
 }
 
 impl Admin {
-    /// Everybody on the topic's register and every group of its streams, by name. Changes nothing, and looks at no
-    /// keys but the topic's. Blocks for up to 30 s, usually for some round trips for each.
+    /// Lists the consumers of a topic by name: registered consumers, consumer groups, and `RedisEvents` consumers.
+    ///
+    /// `RedisEvents` consumers are found by a paced `SCAN`. If it is denied or takes more than 15 s, they are
+    /// omitted and an error is logged. Changes nothing. Blocks for up to 30 s.
     ///
     /// # Errors
     ///
@@ -119,8 +121,7 @@ impl Admin {
         self.list(topic.as_ref(), false)
     }
 
-    /// As [`consumers`](Self::consumers), and whoever else keeps positions on the topic, as services in other languages do:
-    /// for that all keys of the server are looked through, step by step and with pauses.
+    /// Like [`consumers`](Self::consumers), but fails if the scan for `RedisEvents` consumers is incomplete.
     ///
     /// # Errors
     ///
@@ -129,7 +130,43 @@ impl Admin {
         self.list(topic.as_ref(), true)
     }
 
-    fn list(&self, topic: &str, everywhere: bool) -> Result<Vec<ConsumerInfo>> {
+    /// Lists the live consumer instances of other libraries, such as `RedisEvents`, as `consumer/pod`.
+    ///
+    /// They read the partition count only at start, so restart them after [`grow`](Self::grow). An instance is
+    /// live if it has a heartbeat or used its consumer group in the last minute. Blocks for up to 30 s.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`consumers`](Self::consumers).
+    pub fn foreign_members(&self, topic: impl AsRef<str>) -> Result<Vec<String>> {
+        let (shared, topic) = (&*self.shared, topic.as_ref());
+        check_topic(topic)?;
+        let by = Deadline::after(TIMEOUT);
+        let c = &mut shared.connect(topic, by)?;
+        let found = Topic::look(shared, c, topic, by)?;
+        let mut names = discover_or_log(shared, topic, by)?;
+        names.extend(found.register.into_keys());
+        let mut members = BTreeSet::new();
+        for name in names {
+            for (field, value) in claims(c, &shared.keys, topic, &name, by)? {
+                let member = Claimant::read(value.as_bytes());
+                if field.starts_with(PRESENCE) && member.is_foreign() {
+                    members.insert(format!("{name}/{}", member.pod()));
+                }
+            }
+        }
+        for (stream, groups) in found.streams.iter().zip(&found.groups) {
+            for group in groups.iter().filter(|g| g.members <= MOST_MEMBERS) {
+                let name = String::from_utf8_lossy(&group.name);
+                let all = members_of(c, stream, &name, by)?.into_iter();
+                let live = all.filter(|m| m.idle < ALIVE && !is_ours(&m.name));
+                members.extend(live.map(|m| format!("{name}/{}", m.name)));
+            }
+        }
+        Ok(members.into_iter().collect())
+    }
+
+    fn list(&self, topic: &str, strict: bool) -> Result<Vec<ConsumerInfo>> {
         check_topic(topic)?;
         let by = Deadline::after(TIMEOUT);
         let shared = &*self.shared;
@@ -139,8 +176,10 @@ impl Admin {
             let mut names: BTreeSet<_> = topic.register.keys().cloned().collect();
             let of_streams = topic.groups.iter().flatten();
             names.extend(of_streams.map(|g| String::from_utf8_lossy(&g.name).into_owned()));
-            if everywhere {
+            if strict {
                 names.extend(strangers(shared, &mut c, topic.name, by)?);
+            } else {
+                names.extend(discover_or_log(shared, topic.name, by)?);
             }
             let each = names.into_iter();
             each.map(|name| topic.consumer(shared, &mut c, name))

@@ -6,7 +6,7 @@ use crate::{
     Result, TopicSettings,
     clock::parse_moment,
     net::{Connection, Deadline},
-    publish::{Role, Subject, survey},
+    publish::{Role, Subject, count_streams, survey},
     wire::topic::{TopicRecord, field},
 };
 
@@ -42,7 +42,7 @@ impl Shared {
         let record = TopicRecord::parse([get(0), get(1), get(2)]);
         let co_located = self.is_co_located(c, topic, by)?;
         let partitions = if let Some(n) = record.partitions {
-            n
+            count_streams(c, |p| self.keys.stream(topic, p, co_located), n, by)?
         } else {
             let settings = TopicSettings::default().co_locate_partitions(co_located);
             let subject = Subject {

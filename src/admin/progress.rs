@@ -15,9 +15,7 @@ use crate::{
     error::ErrorKind,
     net::{Connection, Deadline},
     queue::GroupInfo,
-    wire::{
-        Claimant, Ordinal, PRESENCE, PositionValue, check_consumer, check_topic, topic::TopicRecord,
-    },
+    wire::{Claimant, Ordinal, PRESENCE, PositionValue, check_consumer, check_topic},
 };
 
 use super::{Shared, TIMEOUT, groups::groups_of, ownership::claims, stream};
@@ -206,7 +204,7 @@ impl Look<'_> {
                 owners.insert(p, member);
             }
         }
-        let streams = self.streams(c)?;
+        let streams = self.shared.streams_of(c, topic, self.by)?;
         let registered = registered(c, keys, topic, self.by.left())?;
         let keeps = registered.get(consumer);
         let mut is_group = keeps.is_some_and(|keeps| keeps.is_group());
@@ -310,19 +308,6 @@ impl Look<'_> {
             (n, true) => (Some(n), None),
             (n, false) => (None, Some(n).filter(|n| *n > 0)),
         })
-    }
-
-    /// The keys of all streams.
-    fn streams(&self, c: &mut Connection) -> Result<Vec<String>> {
-        let (topic, keys) = (self.topic, &self.shared.keys);
-        let mut cmd = redis::cmd("HMGET");
-        cmd.arg(keys.topic_meta(topic)).arg(&TopicRecord::FIELDS);
-        let values = c.ask_fields(&cmd, TopicRecord::FIELDS.len(), self.by.left())?;
-        let field = |i: usize| values[i].as_deref();
-        let record = TopicRecord::parse([field(0), field(1), field(2)]);
-        let n = record.partitions.unwrap_or(0);
-        let co_located = self.shared.is_co_located(c, topic, self.by)?;
-        Ok((0..n).map(|p| keys.stream(topic, p, co_located)).collect())
     }
 
     fn positions(&self, c: &mut Connection, first: u32, n: usize) -> Result<Vec<Stored>> {

@@ -14,8 +14,7 @@ use crate::{
     log,
     net::{Connection, Deadline},
     wire::{
-        InstanceId, POSITION_MAX, PRESENCE, PositionValue, ResetMarker, check_consumer,
-        check_topic, topic::TopicRecord,
+        InstanceId, POSITION_MAX, PRESENCE, PositionValue, ResetMarker, check_consumer, check_topic,
     },
 };
 
@@ -302,14 +301,9 @@ impl Reset {
 
     /// The partitions that are concerned.
     fn partitions(&self, c: &mut Connection, by: Deadline) -> Result<Vec<u32>> {
-        let Shared { keys, settings, .. } = &*self.shared;
         let topic = &self.topic;
-        let mut cmd = redis::cmd("HMGET");
-        cmd.arg(keys.topic_meta(topic)).arg(&TopicRecord::FIELDS);
-        let values = c.ask_fields(&cmd, TopicRecord::FIELDS.len(), by.left())?;
-        let field = |i: usize| values[i].as_deref();
-        let record = TopicRecord::parse([field(0), field(1), field(2)]);
-        let Some(n) = record.partitions.or(settings.topic(topic).partitions) else {
+        let found = Some(self.shared.layout(c, topic, by)?.partitions).filter(|n| *n > 0);
+        let Some(n) = found.or(self.shared.settings.topic(topic).partitions) else {
             return Err(never_created(topic));
         };
         match self.partition {

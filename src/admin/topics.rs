@@ -11,12 +11,15 @@ use crate::{
     Admin, Error, Result, StreamId, TopicSettings,
     consume::{Extent, Keeps, registered},
     error::ErrorKind,
+    log,
     net::{Connection, Deadline},
     publish::{Listed, Role, Subject, ensure},
     wire::{KeyUse, Keys, PositionValue, check_topic, escaped},
 };
 
-use super::{Shared, TIMEOUT, groups::groups_of, layout::Layout, sweep::sweep};
+use super::{
+    Shared, TIMEOUT, groups::groups_of, layout::Layout, sweep::sweep, trim::discover_or_log,
+};
 
 /// How many partitions are asked about by one round trip.
 pub(super) const WINDOW: usize = 64;
@@ -55,7 +58,7 @@ pub struct TopicDescription {
     pub max_len: Option<u64>,
     /// How many messages wait for their time ([`Draft::deliver_after`](crate::Draft::deliver_after)).
     pub delayed: u64,
-    /// Its consumers, by name: those of this library, and all groups.
+    /// Its consumers, by name: the same as [`Admin::consumers`] lists.
     pub consumers: Vec<TopicConsumer>,
 }
 
@@ -67,7 +70,7 @@ pub struct TopicConsumer {
     pub name: String,
     /// Whether it keeps what is finished in a consumer group; otherwise in positions, or not at all.
     pub is_group: bool,
-    /// Whether it is of this library: others are found by their groups only.
+    /// Whether it is of this library: others are found by their groups, positions or leases.
     pub registered: bool,
 }
 
@@ -142,7 +145,8 @@ impl Admin {
     }
 
     /// What a topic is made of and holds; `None` where there is neither metadata nor a stream. Changes nothing.
-    /// Blocks for up to 30 s, usually for a few round trips for every 64 partitions.
+    /// Blocks for up to 30 s, usually for a few round trips for every 64 partitions and a `SCAN` for
+    /// [consumers](Self::consumers).
     ///
     /// # Errors
     ///
@@ -188,6 +192,8 @@ impl Admin {
     /// the new ones up within their `TopicRefreshMs`; keys that move to another partition are not kept in order
     /// across the change. Services whose `Partitions` says less are refused from then on. Blocks for up to 30 s.
     ///
+    /// Then logs a warning if [foreign members](Self::foreign_members) are live, which can take another 30 s.
+    ///
     /// # Errors
     ///
     /// A topic that was never created; fewer partitions than it has, for they would not be read any more: the error
@@ -227,7 +233,18 @@ impl Admin {
             Ok(had)
         };
         let grown = grow(&mut self.shared.connect(topic, by)?);
-        grown.map_err(|e| e.during("grow a topic"))
+        let before = grown.map_err(|e| e.during("grow a topic"))?;
+        let members = self.foreign_members(topic);
+        let members = members.map_or_else(|_| "unknown".into(), |all| all.join(","));
+        if !members.is_empty() {
+            log::warn!(
+                "RedisEvents services do not read new partitions until they restart \
+                 (event=grow_with_foreign_members topic={topic} members={}); restart them with Partitions \
+                 set to {partitions}",
+                members.escape_debug()
+            );
+        }
+        Ok(before)
     }
 
     /// Looks through all keys of the server for topics that are on no list, such as those of services in other
@@ -383,6 +400,13 @@ impl Shared {
                     memory,
                 });
             }
+        }
+        for name in discover_or_log(self, topic, by)? {
+            consumers.entry(name.clone()).or_insert(TopicConsumer {
+                name,
+                is_group: false,
+                registered: false,
+            });
         }
         let mut score = redis::cmd("ZSCORE");
         score.arg(self.keys.topics()).arg(topic);

@@ -4,14 +4,12 @@ use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
 
 use crate::{
     Admin, Error, PartitionSweep, Result, StreamId, TrimReason, clock,
-    consume::Extent,
+    consume::{Extent, Search},
     error::ErrorKind,
     log,
     net::{Connection, Deadline, Interrupt},
     queue::{How, Leave, lowest, trim, trim_oldest},
-    retention::{
-        Cut, Place, Policy, Search, Strangers, everybody, is_any_between, server_ms, sweep,
-    },
+    retention::{Cut, Place, Policy, Strangers, everybody, is_any_between, server_ms, sweep},
     wire::check_topic,
 };
 
@@ -425,7 +423,7 @@ pub(super) fn places(
     }
 }
 
-/// Everybody who keeps positions on a topic, by their keys. Goes through all keys of the server, with pauses.
+/// Everybody who has positions or leases on a topic, by their keys. Goes through all keys of the server, with pauses.
 pub(super) fn strangers(
     shared: &Shared,
     c: &mut Connection,
@@ -446,4 +444,22 @@ pub(super) fn strangers(
         names.extend(found.filter_map(|(t, consumer)| (t == topic).then_some(consumer)));
     }
     Ok(names)
+}
+
+/// Like [`strangers`], for listings: if `SCAN` is denied or too slow, logs an error and returns no names.
+pub(super) fn discover_or_log(
+    shared: &Shared,
+    topic: &str,
+    by: Deadline,
+) -> Result<BTreeSet<String>> {
+    // A timeout makes a connection unusable, so the scan has its own.
+    let mut c = shared.connect(topic, by)?;
+    let found = strangers(shared, &mut c, topic, Deadline::after(by.left() / 2));
+    Ok(found.unwrap_or_else(|e| {
+        log::error!(
+            "RedisEvents consumers may be missing from the result: {e} (event=consumer_scan_failed \
+             topic={topic}); grant +scan, or query the consumer by name"
+        );
+        BTreeSet::new()
+    }))
 }

@@ -224,7 +224,7 @@ impl Running {
 
     /// Whether the topic has partitions that are to be taken up.
     pub(crate) fn is_outgrown(&self) -> bool {
-        self.table.len() < self.partitions.seen()
+        self.table.len() < self.partitions.readable()
     }
 
     /// Takes up the partitions that were added to the topic, if any were since it was last asked: they
@@ -238,7 +238,7 @@ impl Running {
         connection: &mut Connection,
         timeout: Duration,
     ) -> Result<()> {
-        let added = self.table.len()..self.partitions.seen();
+        let added = self.table.len()..self.partitions.readable();
         let Some(outfit) = self.lanes.outfit().filter(|_| !added.is_empty()) else {
             return Ok(());
         };

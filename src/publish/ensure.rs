@@ -139,7 +139,8 @@ pub(crate) fn ensure(
         log::warn!(
             "topic {name}: partition count increased from {from} to {to}; the ordering of keys \
              that move to another partition is not kept across the change. Publishers and consumers that \
-             run take up the new partitions within their TopicRefreshMs"
+             run take up the new partitions within their TopicRefreshMs; RedisEvents services do not, so \
+             restart them with the new count"
         );
         raise(connection, topic, to, by)?;
     }

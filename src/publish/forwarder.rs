@@ -108,6 +108,10 @@ impl<'a> Source<'a> {
 
     /// A source of your own, which you know to be in order, by a name that nothing else forwarded to the
     /// target has. The dedupe id is `<name>:<position>`.
+    ///
+    /// When you replace a `RedisEvents` forwarder, pass the `source` string it used, and keep its forwarder name and
+    /// [dedupe IDs](Self::dedupe_id). [`Source::of`] uses a different name, which has no high-water mark yet, so a
+    /// replay would forward every message again.
     pub fn in_order(name: impl Into<Cow<'a, str>>, position: StreamId) -> Self {
         let name = name.into();
         Self {

@@ -25,6 +25,7 @@ mod registry;
 mod state_store;
 mod transaction;
 mod unread;
+mod unrecorded;
 mod verdict;
 
 pub(crate) use bucket::{Delays, Terms};
@@ -51,6 +52,7 @@ pub use publisher::Publisher;
 pub(crate) use registry::Registry;
 pub use state_store::{Append, StateEvent, StateStore};
 pub(crate) use unread::Listed;
+pub(crate) use unrecorded::{StreamProbe, count_streams};
 use {counts::Count, encoder::Encoder, plan::Packing};
 
 #[cfg(all(test, not(loom)))]

@@ -21,6 +21,8 @@ pub(crate) const GROWN: u32 = 1 << 1;
 pub(crate) struct Partitions {
     /// 0 before anybody has looked.
     seen: AtomicU32,
+    /// One more than the highest partition found to have a stream.
+    streams: AtomicU32,
     watcher: Arc<Interrupt>,
     registry: Arc<Registry>,
     /// Whether the topic was written down in the registry, or never can be.
@@ -31,6 +33,7 @@ impl Partitions {
     pub(crate) fn new(watcher: Arc<Interrupt>, registry: Arc<Registry>) -> Self {
         Self {
             seen: AtomicU32::new(0),
+            streams: AtomicU32::new(0),
             watcher,
             registry,
             listed: AtomicBool::new(false),
@@ -60,6 +63,16 @@ impl Partitions {
     pub(crate) fn seen(&self) -> u32 {
         // the number is all there is to know, nothing else is published by it
         self.seen.load(Ordering::Relaxed)
+    }
+
+    /// The number of partitions to consume, including streams beyond the recorded count.
+    pub(crate) fn readable(&self) -> u32 {
+        self.seen().max(self.streams.load(Ordering::Relaxed))
+    }
+
+    /// Stores a result of [`count_streams`](super::count_streams).
+    pub(crate) fn note_streams(&self, n: u32) {
+        self.streams.fetch_max(n, Ordering::Relaxed);
     }
 
     /// Takes note of what was found on record, and returns what was known before.

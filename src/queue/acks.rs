@@ -1,6 +1,6 @@
 //! What is finished and not acknowledged yet.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use crate::{
     Result, StreamId, TrimReason, clock,
@@ -217,6 +217,7 @@ impl Group {
     pub(super) fn count_deleted(&self, acked: u64) {
         if let Some(deleted) = &self.deleted
             && acked > 0
+            && self.plan.deletes_on_ack.load(Relaxed)
         {
             deleted.add(TrimReason::Ack, acked);
         }

@@ -1,6 +1,6 @@
 //! Where a group begins, and where it begins again when it was lost.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use crate::{
     AckDelete, Result, StreamId, clock,
@@ -10,7 +10,7 @@ use crate::{
     net::Connection,
 };
 
-use super::{group::Group, low_water::groups, plan::GroupPlan};
+use super::{discovery::Discovery, group::Group, low_water::groups, plan::GroupPlan};
 
 /// So many finished messages are remembered when their group was lost, the newest, and for how long: they are
 /// given out again at once, or never.
@@ -154,6 +154,13 @@ impl GroupPlan {
     ) -> Result<Vec<Stored>> {
         if self.ack_delete == AckDelete::Immediate {
             self.refuse_others(connection, streams)?;
+            // If one step is not enough or SCAN is denied, the keeper continues and reports it.
+            let mut discovery = Discovery::new(self);
+            let is_alone = match discovery.step(connection, self) {
+                Err(e) if e.keeps_connection() => false,
+                complete => complete? && discovery.consumers.is_empty(),
+            };
+            self.deletes_on_ack.store(is_alone, Relaxed);
         }
         let known = self.known(connection)?;
         // What this process has found missing as this consumer before, it has told.

@@ -4,7 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
@@ -28,6 +28,7 @@ mod orphans;
 
 use super::{
     birth::is_gone,
+    discovery::Discovery,
     hand::Hand,
     look::Depth,
     low_water::{Low, low_water, readers},
@@ -44,6 +45,9 @@ const BUSY_MS: u64 = 2000;
 const KEPT: usize = 2000;
 /// Whoever begins is in the way of deleting for a moment, which is not worth a word.
 const ENOUGH: u32 = 5;
+/// In-flight entries are refreshed at least this often, because `RedisEvents` members claim any entry
+/// that has been idle for 30 s.
+const MAX_REFRESH_MS: u64 = 8000;
 
 /// The terms on which entries of others are claimed.
 #[derive(Clone, Copy, Debug)]
@@ -88,6 +92,10 @@ pub(crate) struct Keeper {
     undeleted: BTreeSet<u32>,
     /// How often in a row it could not be told up to where that is.
     in_the_way: u32,
+    /// The scan for other consumers that is in progress.
+    discovery: Option<Discovery>,
+    next_discovery: Instant,
+    quiet_discovery: Quiet,
     next_look: Instant,
     next_search: Instant,
     quiet: Quiet,
@@ -125,6 +133,9 @@ impl Keeper {
             looks_at_groups: true,
             undeleted: BTreeSet::new(),
             in_the_way: 0,
+            discovery: None,
+            next_discovery: clock::now(),
+            quiet_discovery: Quiet::default(),
             next_look: clock::now(),
             next_search: clock::now(),
             quiet: Quiet::default(),
@@ -143,6 +154,8 @@ impl Keeper {
                 && let Err(e) = self.turn()
             {
                 self.connection = None;
+                // Other consumers can appear unnoticed until the next scan succeeds.
+                self.plan.deletes_on_ack.store(false, Relaxed);
                 if self.interrupt.bits() & STOP == 0
                     && let Some(more) = self.quiet.permit()
                 {
@@ -164,7 +177,7 @@ impl Keeper {
         }
         let now = clock::now();
         if now < self.next_look {
-            return Ok(());
+            return self.continue_discovery();
         }
         self.next_look = now + LOOK;
         for (n, stream, hand) in &lanes {
@@ -174,14 +187,20 @@ impl Keeper {
             } else if !hand.waits() {
                 self.look(*n, stream, hand, Depth::Gaps)?;
             }
-            let deletes = self.plan.ack_delete == AckDelete::AllGroups && *n != RETRIES;
-            if deletes && (moved || self.undeleted.contains(n)) {
-                self.delete_finished(*n, stream)?;
+            let deletes = self.plan.ack_delete != AckDelete::None && *n != RETRIES;
+            if deletes && moved && !self.plan.deletes_on_ack.load(Relaxed) {
+                self.undeleted.insert(*n);
             }
             if moved {
                 hand.marked();
             }
         }
+        let may_delete = self.plan.ack_delete == AckDelete::Immediate
+            || lanes.iter().any(|(n, ..)| self.undeleted.contains(n));
+        if may_delete && self.discovery.is_none() && now >= self.next_discovery {
+            self.discovery = Some(Discovery::new(&self.plan));
+        }
+        self.continue_discovery()?;
         let changed = self.look_who_lives()? | mem::take(&mut self.has_changed);
         let due = now >= self.next_search;
         if due {
@@ -212,7 +231,7 @@ impl Keeper {
     }
 
     fn keep_alive(&mut self, stream: &[u8], hand: &Hand) -> Result<()> {
-        let age = self.terms.idle.as_millis() as u64 / 3;
+        let age = (self.terms.idle.as_millis() as u64 / 3).min(MAX_REFRESH_MS);
         let ids = hand.older_than(age);
         if ids.is_empty() {
             return Ok(());
@@ -249,17 +268,76 @@ impl Keeper {
         Ok(())
     }
 
-    /// Deletes what every reader has finished.
-    fn delete_finished(&mut self, n: u32, stream: &[u8]) -> Result<()> {
+    /// Continues the scan for other consumers. Once it is complete, deletes the entries that all have processed.
+    fn continue_discovery(&mut self) -> Result<()> {
+        let Some(mut discovery) = self.discovery.take_if(|d| clock::now() >= d.search.next) else {
+            return Ok(());
+        };
         let plan = Arc::clone(&self.plan);
-        self.undeleted.insert(n); // until nothing is left to be deleted
+        let complete = match discovery.step(self.connection()?, &plan) {
+            Err(e) if e.keeps_connection() => {
+                plan.deletes_on_ack.store(false, Relaxed);
+                if let Some(more) = self.quiet_discovery.permit() {
+                    log::warn!(
+                        "AckDelete deletes nothing because the scan for other consumers failed: {e} \
+                         (event=ack_delete_suspended topic={} consumer={}); grant +scan, or set AckDelete to None{}",
+                        plan.topic,
+                        plan.member.group,
+                        HeldBack(more)
+                    );
+                }
+                return Ok(());
+            }
+            complete => complete?,
+        };
+        if !complete {
+            self.discovery = Some(discovery);
+            return Ok(());
+        }
+        self.next_discovery = clock::now() + discovery.search.cooldown();
+        let mut lanes = plan.lanes.all();
+        lanes.retain(|(n, ..)| *n != RETRIES);
+        for (n, stream, _) in &lanes {
+            if self.undeleted.contains(n) {
+                self.delete_finished(*n, stream, &discovery)?;
+            }
+        }
+        if plan.ack_delete != AckDelete::Immediate {
+            return Ok(());
+        }
+        let streams = lanes.iter().map(|(_, stream, _)| &**stream);
+        let other = discovery.other_consumer(self.connection()?, &plan, streams);
+        let Some(other) = Self::unless_gone(other)? else {
+            return Ok(());
+        };
+        if !plan.deletes_on_ack.swap(other.is_none(), Relaxed) {
+            // Entries acknowledged up to now were not deleted.
+            self.undeleted.extend(lanes.iter().map(|(n, ..)| n));
+        }
+        if let Some(other) = other
+            && self.quiet_discovery.permit().is_some()
+        {
+            log::warn!(
+                "AckDelete Immediate acts as AllGroups because the topic has another consumer \
+                 (event=ack_delete_deferred topic={} consumer={} other={}); set AckDelete to AllGroups, or \
+                 remove an unused consumer with `streamlane consumers forget`",
+                plan.topic,
+                plan.member.group,
+                other.escape_debug()
+            );
+        }
+        Ok(())
+    }
+
+    /// Deletes what every reader has finished.
+    fn delete_finished(&mut self, n: u32, stream: &[u8], discovery: &Discovery) -> Result<()> {
+        let plan = Arc::clone(&self.plan);
         let of = (&*plan.topic, n, stream);
-        let strangers = BTreeSet::new();
         let all = readers(
             self.connection()?,
             &plan.names,
             of,
-            &strangers,
+            &discovery.consumers,
             plan.timeout,
         );
         let low = match all {
@@ -267,7 +345,7 @@ impl Keeper {
             all => low_water(&all?),
         };
         let low = match low {
-            Low::At(low) => low,
+            Low::At(low) => discovery.delivered.get(&n).map_or(low, |id| low.min(*id)),
             Low::Unknown(why) => {
                 self.in_the_way += 1;
                 if self.in_the_way > ENOUGH

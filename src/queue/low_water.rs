@@ -65,7 +65,7 @@ pub(crate) struct Reader {
 }
 
 /// Everybody who reads a partition: every group of the stream, every consumer on the topic's register, and of the
-/// `strangers`, who are on none, those that keep positions. Blocks for two round trips.
+/// `strangers`, who are on none, those with positions or leases. Blocks for two round trips.
 pub(crate) fn readers(
     connection: &mut Connection,
     keys: &Keys,
@@ -100,6 +100,10 @@ pub(crate) fn readers(
             let key = keys.positions(topic, name);
             let (mut there, mut position) = (redis::cmd("EXISTS"), redis::cmd("HGET"));
             there.arg(&key);
+            if !groups.iter().any(|g| g.name == name.as_bytes()) {
+                // A consumer holds leases before it stores its first position.
+                there.arg(keys.ownership(topic, name));
+            }
             position.arg(&key).arg(partition);
             [there, position]
         })
@@ -114,7 +118,9 @@ pub(crate) fn readers(
         };
         match position {
             Some(position) => add(name, Standing::At(position.id)),
-            None if is_registered || there == Value::Int(1) => add(name, Standing::NoPosition),
+            None if is_registered || matches!(there, Value::Int(1..)) => {
+                add(name, Standing::NoPosition);
+            }
             // it is no more
             None => {}
         }

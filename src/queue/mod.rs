@@ -9,6 +9,7 @@
 
 mod acks;
 mod birth;
+mod discovery;
 mod group;
 mod hand;
 mod keeper;

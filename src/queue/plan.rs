@@ -1,6 +1,13 @@
 //! What all lanes of one consumer in its group have in common.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 
@@ -52,6 +59,8 @@ pub(crate) struct GroupPlan {
     /// Where groups begin.
     pub(crate) birth: Birth,
     pub(crate) ack_delete: AckDelete,
+    /// Set under [`AckDelete::Immediate`] while the topic is known to have no other consumer.
+    pub(crate) deletes_on_ack: AtomicBool,
     /// How long a finished message waits for its acknowledgement at most, while others are handled.
     pub(crate) ack_interval: Duration,
     pub(crate) keys: GroupKeys,
@@ -231,7 +240,7 @@ impl GroupPlan {
 
     /// Whether what is acknowledged is deleted from the stream.
     fn deletes(&self, source: Source) -> &'static str {
-        let deletes = source == Source::Retries || self.ack_delete == AckDelete::Immediate;
+        let deletes = source == Source::Retries || self.deletes_on_ack.load(Relaxed);
         if deletes { "x" } else { "k" }
     }
 

@@ -5,7 +5,6 @@
 //! server. One thread serves all topics of a process, and dead letters that have an age.
 
 mod clamp;
-mod search;
 mod sweep;
 mod trimmer;
 
@@ -26,7 +25,6 @@ use crate::{
     wire::Keys,
 };
 
-pub(crate) use search::Search;
 pub use sweep::PartitionSweep;
 pub(crate) use sweep::{Cut, Place, Policy, Strangers, everybody, is_any_between, sweep};
 use trimmer::Trimmer;

@@ -12,6 +12,7 @@ use crate::{
     Result, StreamId,
     backoff::jittered,
     clock,
+    consume::Search,
     error::{Error, ErrorKind, ServerClass},
     log,
     net::{
@@ -26,7 +27,6 @@ use crate::{
 
 use super::{
     ADDED, GRACE, Shared, Topic,
-    search::Search,
     sweep::{Cut, PartitionSweep, Place, Strangers, sweep},
 };
 
@@ -76,6 +76,8 @@ pub(super) struct Trimmer {
     search: Option<(Arc<Target>, Search)>,
     /// When the next search begins.
     next_search: Instant,
+    /// From this time on, a due sweep starts the next search early.
+    search_cooldown: Instant,
     /// By key.
     letters: BTreeMap<String, Instant>,
     quiet: Quiet,
@@ -109,6 +111,7 @@ impl Trimmer {
             rest: now,
             search: None,
             next_search: now,
+            search_cooldown: now,
             letters: BTreeMap::new(),
             quiet: Quiet::default(),
         }
@@ -190,6 +193,7 @@ impl Trimmer {
         if clock::now() >= self.look {
             done = self.hold();
         }
+        done = done.and(self.search_before_sweep());
         done = done.and(self.for_each_topic(|trimmer, i| {
             if trimmer.watched[i].held && clock::now() >= trimmer.watched[i].due {
                 trimmer.sweep(i)?;
@@ -201,6 +205,18 @@ impl Trimmer {
             done = Ok(());
         }
         done.and(self.trim_letters().and_then(|()| self.find_strangers()))
+    }
+
+    /// Scans for new unregistered consumers when a sweep is due, so that it keeps their unread entries.
+    fn search_before_sweep(&mut self) -> Result<()> {
+        let now = clock::now();
+        let held = || self.watched.iter().filter(|w| w.held);
+        let is_idle = self.search.is_none() && held().all(|w| w.searched[0]);
+        if is_idle && now >= self.search_cooldown && held().any(|w| now >= w.due) {
+            self.next_search = now;
+            self.find_strangers()?;
+        }
+        Ok(())
     }
 
     /// Does something for each topic. Where a server fails its others are left out, and all their leases count as lost;
@@ -275,6 +291,7 @@ impl Trimmer {
             }
             found => found?,
         };
+        let partitions = partitions.max(topic.partitions.upgrade().map_or(0, |p| p.readable()));
         let cutoff = topic.policy.cutoff(server_ms);
         let mut partition = 0;
         while partition < partitions {
@@ -391,7 +408,7 @@ impl Trimmer {
     }
 
     /// Looks for positions of services that write no register, a step at a time: when a lease is taken, and
-    /// then rarely.
+    /// before sweeps.
     fn find_strangers(&mut self) -> Result<()> {
         let shared = Arc::clone(&self.shared);
         let now = clock::now();
@@ -434,6 +451,7 @@ impl Trimmer {
             }
         }
         if search.done {
+            self.search_cooldown = now + search.cooldown();
             self.beside(&home)
                 .for_each(|w| w.searched[1] |= w.searched[0]);
         } else {

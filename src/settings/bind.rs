@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, mem};
 
 use super::{
-    Settings, TopicSettings,
-    foreign::{self, Verdict},
+    Delivery, Settings, TopicSettings,
+    foreign::{self, USE_CONSUMER_GROUP, Verdict},
     key::{Key, Origin, Place, Section},
     problem::{Problems, distance, not_allowed, printable},
     source::{Leaf, Pair, index},
@@ -29,6 +29,9 @@ pub(super) fn bind(
     };
     for pair in pairs {
         binder.bind(settings, pair);
+    }
+    for pair in pairs {
+        binder.bind_use_consumer_group(settings, pair);
     }
     settings.warnings = binder.warnings;
 }
@@ -75,6 +78,52 @@ impl Binder<'_> {
                     self.entry(entry, &path, pair, rest);
                 }
             }
+        }
+    }
+
+    /// Translates `UseConsumerGroup` into `Delivery`. Ignores any other pair.
+    fn bind_use_consumer_group(&mut self, s: &mut Settings, pair: &Pair) {
+        let Some([number, rest @ ..]) = strip("Consumers", &pair.path) else {
+            return;
+        };
+        let consumer = index(number).and_then(|i| s.consumers.get_mut(i));
+        let (Some(consumer), Some(below)) = (consumer, strip(USE_CONSUMER_GROUP, rest)) else {
+            return;
+        };
+        let path = format!("Streams:Consumers[{number}]:{USE_CONSUMER_GROUP}");
+        let delivery = match (&pair.leaf, below) {
+            (Leaf::Null, []) => return,
+            (Leaf::Text(text), []) if text.trim().eq_ignore_ascii_case("true") => {
+                Delivery::WorkQueue
+            }
+            (Leaf::Text(text), []) if text.trim().eq_ignore_ascii_case("false") => {
+                Delivery::Ordered
+            }
+            _ => {
+                return self
+                    .problems
+                    .refuse(path, &with_variable(pair, "must be true or false"));
+            }
+        };
+        if consumer.delivery.is_queue() != delivery.is_queue() {
+            match consumer.marks().of("Delivery") {
+                Some(origin) if origin > self.origin => {}
+                Some(origin) if origin == self.origin => {
+                    let text = with_variable(pair, "contradicts Delivery; remove one of them");
+                    return self.problems.refuse(path, &text);
+                }
+                _ => {
+                    consumer.delivery = delivery;
+                    consumer.marks_mut().set("Delivery", self.origin);
+                }
+            }
+        }
+        let warning = format!(
+            "an obsolete setting is in use (event=setting_obsolete key={USE_CONSUMER_GROUP}); \
+             replace it with Delivery {delivery:?}"
+        );
+        if !self.warnings.contains(&warning) {
+            self.warnings.push(warning);
         }
     }
 
@@ -414,11 +463,38 @@ mod tests {
         assert_eq!(s.check().unwrap(), s.warnings);
         let lines = refused(
             r#"{"Consumers": [{"Topic": "a", "ResetOnStart": true,
-                "UseConsumerGroup": true}]}"#,
+                "UseConsumerGroup": true, "Delivery": "Ordered"}]}"#,
         );
         assert_eq!(lines.len(), 2, "{lines:#?}");
         assert!(lines[0].contains("ResetOnStart") && lines[0].contains("StartFrom"));
         assert!(lines[1].contains("UseConsumerGroup") && lines[1].contains("Delivery"));
+    }
+
+    #[test]
+    fn use_consumer_group_selects_the_delivery_mode() {
+        use Delivery::{LeasedQueue, Ordered, WorkQueue};
+        for (file, variable, expected) in [
+            ("true", None, Some(WorkQueue)),
+            (r#""True", "Delivery": "WorkQueue""#, None, Some(WorkQueue)),
+            (
+                r#"true, "Delivery": "LeasedQueue""#,
+                None,
+                Some(LeasedQueue),
+            ),
+            (r#"false, "Delivery": "WorkQueue""#, None, None),
+            ("7", None, None),
+            ("null", None, Some(Ordered)),
+            ("true", Some(("USECONSUMERGROUP", "false")), Some(Ordered)),
+            ("false", Some(("UseConsumerGroup", "true")), Some(WorkQueue)),
+            ("true", Some(("Delivery", "Ordered")), Some(Ordered)),
+        ] {
+            let json =
+                format!(r#"{{"Consumers": [{{"Topic": "t", "UseConsumerGroup": {file}}}]}}"#);
+            let env = variable.map(|(key, value)| (format!("Streams__Consumers__0__{key}"), value));
+            let settings = Settings::from_json(&json).and_then(|s| s.overlay_env_with(env));
+            let delivery = settings.ok().map(|s| s.consumers[0].delivery);
+            assert_eq!(delivery, expected, "{file} {variable:?}");
+        }
     }
 
     #[test]

@@ -180,6 +180,8 @@ fn trims_in_vain(name: &str, topic: &TopicSettings) -> Option<String> {
 
 fn check_consumer(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
     ranges(c, at, problems);
+    let c = &mut c.clone();
+    c.clear_ignored();
     need_topic(&c.topic, at, problems);
     check_start(at, c, problems);
     check_persist(at, c, problems);
@@ -373,14 +375,11 @@ fn check_delivery(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         "DegradedPendingSeconds",
         "DegradedDeliveries",
     ];
-    const SHARED_OUT: [&str; 7] = [
+    const SHARED_OUT: [&str; 4] = [
         "Instances:MaxPartitions",
         "Instances:PartitionModulo",
         "Instances:PartitionRemainder",
-        "Instances:Count",
-        "Instances:Index",
         "HandOverWhenStalled",
-        "UnhealthyBehindSeconds",
     ];
     let (others, needs): (&[&str], _) = if c.delivery.is_queue() {
         (&ORDERED, "Ordered")
@@ -513,6 +512,7 @@ fn duplicates(s: &Settings, problems: &mut Problems) {
 fn oddities(s: &Settings) -> Vec<String> {
     let mut found = Vec::new();
     for (i, c) in s.consumers.iter().enumerate() {
+        found.extend(c.clone().clear_ignored());
         if !c.backpressure_enabled
             && c.backpressure_capacity >= 2
             && c.is_set("Backpressure:Capacity")

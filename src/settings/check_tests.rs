@@ -337,16 +337,16 @@ fn what_keeps_positions_is_refused_for_queues_and_what_acknowledges_without_one(
     ];
     let text = "has no effect unless Delivery is Ordered; remove it or change Delivery";
     for (consumer, keys) in [
-        (of_positions(work()), positions),
+        (of_positions(work()), &positions[1..2]),
         (of_positions(leased()), positions),
-        (work().persist(Persist::SyncBatch), &positions[..1]),
+        (leased().persist(Persist::SyncBatch), &positions[..1]),
         (
             leased().position_ahead(PositionAhead::Stop),
             &positions[1..2],
         ),
-        (work().backpressure_enabled(false), &positions[2..3]),
+        (leased().backpressure_enabled(false), &positions[2..3]),
         (leased().backpressure_capacity(4), &positions[3..4]),
-        (work().instances(Instances::Static), &positions[4..]),
+        (leased().instances(Instances::Static), &positions[4..]),
     ] {
         refused_in_words(consumer, keys, text);
     }
@@ -389,10 +389,7 @@ fn what_divides_partitions_is_refused_where_every_instance_has_all() {
         "Instances:MaxPartitions",
         "Instances:PartitionModulo",
         "Instances:PartitionRemainder",
-        "Instances:Count",
-        "Instances:Index",
         "HandOverWhenStalled",
-        "UnhealthyBehindSeconds",
     ];
     let text = "has no effect under Delivery WorkQueue, where every instance reads every partition; \
                 remove it, or use LeasedQueue";
@@ -401,10 +398,7 @@ fn what_divides_partitions_is_refused_where_every_instance_has_all() {
         (work().max_partitions(1), &owners[..1]),
         (work().partition_modulo(2), &owners[1..2]),
         (work().partition_remainder(0), &owners[2..3]),
-        (work().instances_count(2), &owners[3..4]),
-        (work().instances_index(0), &owners[4..5]),
-        (work().hand_over_when_stalled(true), &owners[5..6]),
-        (work().unhealthy_behind(Duration::ZERO), &owners[6..]),
+        (work().hand_over_when_stalled(true), &owners[3..]),
         (of_owners(leased()), &[]),
         (of_owners(under(Delivery::Ordered)), &[]),
     ] {

@@ -242,6 +242,43 @@ impl ConsumerSettings {
         }
     }
 
+    /// Resets the settings that `RedisEvents` accepts on a work queue but that have no effect here, so that
+    /// both can share a settings file. Returns a warning for each.
+    pub(crate) fn clear_ignored(&mut self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if self.delivery != Delivery::WorkQueue {
+            return warnings;
+        }
+        macro_rules! clear {
+            ($($key:literal => $field:ident),+) => {$(
+                if self.is_set($key) {
+                    self.$field = Self::default().$field;
+                    self.marks.clear($key);
+                    warnings.push(format!(
+                        "the setting has no effect with Delivery WorkQueue (event=setting_ignored topic={} \
+                         key={}); remove it unless a RedisEvents service shares these settings",
+                        self.topic.escape_debug(),
+                        $key
+                    ));
+                }
+            )+};
+        }
+        if self.instances != Instances::Lease {
+            clear!("Instances:Mode" => instances);
+        }
+        clear!(
+            "Persist" => persist,
+            "Backpressure:Enabled" => backpressure_enabled,
+            "Backpressure:Capacity" => backpressure_capacity,
+            "Instances:Count" => instances_count,
+            "Instances:Index" => instances_index,
+            "ContestedGraceSeconds" => contested_grace,
+            "ContestedRecheckSeconds" => contested_recheck,
+            "UnhealthyBehindSeconds" => unhealthy_behind
+        );
+        warnings
+    }
+
     /// Whether one batch is read while the one before it is handled.
     pub(crate) fn reads_ahead(&self) -> bool {
         self.backpressure_enabled && self.backpressure_capacity >= 2 && !self.persist.is_sync()
@@ -284,9 +321,12 @@ choices! {
         /// They stay until the topic is trimmed.
         None,
         /// Each is deleted when it is acknowledged: for topics that nobody else reads.
+        ///
+        /// Acts as `AllGroups`, with a warning, once a periodic `SCAN` finds a `RedisEvents` consumer on the topic.
         Immediate,
         /// They are deleted within a second or two of having been finished by every consumer of the topic that is
-        /// known here: those of this library, and all groups.
+        /// known here: those of this library, `RedisEvents` consumers, and all groups. Each deletion follows a `SCAN` for
+        /// consumers, so it is less frequent on a server with many keys (about once a minute for a million).
         AllGroups,
     }
 }

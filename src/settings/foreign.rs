@@ -3,6 +3,9 @@
 
 use super::key::Place;
 
+/// The obsolete spelling of `Delivery`. It is bound after all other keys of its source.
+pub(super) const USE_CONSUMER_GROUP: &str = "UseConsumerGroup";
+
 /// A key that is refused, unless its value asks for nothing.
 struct Refused {
     place: Place,
@@ -13,35 +16,20 @@ struct Refused {
     why: &'static str,
 }
 
-const REFUSED: &[Refused] = &[
-    Refused {
-        place: Place::Consumers,
-        key: "UseConsumerGroup",
-        harmless: &["false"],
-        why: "an older spelling; set Delivery to WorkQueue",
-    },
-    Refused {
-        place: Place::Consumers,
-        key: "ResetOnStart",
-        harmless: &["false"],
-        why: "refused, since every restart would handle everything again; \
+const REFUSED: &[Refused] = &[Refused {
+    place: Place::Consumers,
+    key: "ResetOnStart",
+    harmless: &["false"],
+    why: "refused, since every restart would handle everything again; \
               set StartFrom to Beginning, which is applied once, or reset the position by hand",
-    },
-];
+}];
 
 /// Keys that bind and do nothing, with the reason.
-const WITHOUT_EFFECT: &[(Place, &str, &str)] = &[
-    (
-        Place::Consumers,
-        "ReaderThreads",
-        "each partition has a thread of its own",
-    ),
-    (
-        Place::Consumers,
-        "UseConsumerGroup",
-        "false is what Delivery says anyway",
-    ),
-];
+const WITHOUT_EFFECT: &[(Place, &str, &str)] = &[(
+    Place::Consumers,
+    "ReaderThreads",
+    "each partition has a thread of its own",
+)];
 
 /// What becomes of a key that is none of ours.
 #[derive(PartialEq, Eq, Debug)]
@@ -57,6 +45,9 @@ pub(super) enum Verdict {
 }
 
 pub(super) fn judge(place: Place, key: &str, value: Option<&str>) -> Verdict {
+    if is(Place::Consumers, USE_CONSUMER_GROUP, place, key) {
+        return Verdict::Fine;
+    }
     let refused = REFUSED.iter().find(|r| is(r.place, r.key, place, key));
     let idle = WITHOUT_EFFECT
         .iter()
@@ -83,7 +74,8 @@ pub(super) fn names(place: Place) -> impl Iterator<Item = &'static str> {
         .filter(move |r| r.place == place)
         .map(|r| r.key);
     let idle = WITHOUT_EFFECT.iter().filter(move |(p, _, _)| *p == place);
-    refused.chain(idle.map(|(_, key, _)| *key))
+    let obsolete = (place == Place::Consumers).then_some(USE_CONSUMER_GROUP);
+    refused.chain(idle.map(|(_, key, _)| *key)).chain(obsolete)
 }
 
 #[cfg(test)]
@@ -95,16 +87,10 @@ mod tests {
         use Place::{Consumers, Root};
         let idle = |v: &Verdict| matches!(v, Verdict::Idle(..));
         let refused = |v: &Verdict| matches!(v, Verdict::Refused(_));
-        for (place, key, value) in [
-            (Consumers, "UseConsumerGroup", "true"),
-            (Consumers, "ResetOnStart", "True"),
-        ] {
-            assert!(refused(&judge(place, key, Some(value))), "{key}");
-        }
+        assert!(refused(&judge(Consumers, "ResetOnStart", Some("True"))));
         let harmless = judge(Consumers, "resetOnStart", Some(" False"));
         assert_eq!(harmless, Verdict::Fine);
         assert!(idle(&judge(Consumers, "ReaderThreads", Some("4"))));
-        assert!(idle(&judge(Consumers, "useconsumergroup", Some("false"))));
         assert_eq!(judge(Root, "Delivery", Some("Ordered")), Verdict::Unknown);
     }
 }

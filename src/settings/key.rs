@@ -21,6 +21,10 @@ impl Marks {
         self.0.iter().find(|(k, _)| *k == key).map(|(_, o)| *o)
     }
 
+    pub(crate) fn clear(&mut self, key: &str) {
+        self.0.retain(|(k, _)| *k != key);
+    }
+
     pub(crate) fn set(&mut self, key: &'static str, origin: Origin) {
         match self.0.iter_mut().find(|(k, _)| *k == key) {
             Some((_, o)) => *o = origin,

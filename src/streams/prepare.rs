@@ -16,7 +16,7 @@ use crate::{
     log,
     net::{Connection, Deadline, Target},
     ownership::{Claims, Contention, Lease, Place, Roll, Terms},
-    publish::{Partitions, Role, Subject, ensure},
+    publish::{Partitions, Role, Subject, count_streams, ensure},
     queue::{Birth, GroupKeys, GroupPlan, Lanes, member_of},
     wire::{Claimant, check_consumer, check_topic, client_name},
 };
@@ -69,9 +69,14 @@ impl Streams {
             .then(|| self.group(&settings, &consumer, &claims));
         let group = group.transpose()?.map(Arc::new);
         let home = self.home(&topic);
+        let mut recorded = 0;
         let starts = self.when_ready(&home, |c| {
-            let streams = self.ensure(c, &settings, &consumer)?;
+            let mut streams = self.ensure(c, &settings, &consumer)?;
             let timeout = self.connect_timeout();
+            recorded = streams.len() as u32;
+            let key = |p| inner.keys.stream(&topic, p, of_topic.co_locate_partitions);
+            let readable = count_streams(c, key, recorded, Deadline::after(timeout))?;
+            streams.extend((recorded..readable).map(|p| key(p).into_bytes().into()));
             partitions.list(c, &topic, Deadline::after(timeout))?;
             let keeps = Keeps::of(settings.delivery, settings.persist, settings.ack_delete);
             register(c, &inner.keys, (&topic, &consumer), keeps, timeout)?;
@@ -80,7 +85,8 @@ impl Streams {
                 Some(group) => group.found_all(c, &streams),
             }
         })?;
-        partitions.learn(starts.len() as u32);
+        partitions.learn(recorded);
+        partitions.note_streams(starts.len() as u32);
         let store = store.under(&claims);
         let read_plan = ReadPlan {
             batch_size: settings.batch_size,
@@ -191,6 +197,7 @@ impl Streams {
             lease: (c.delivery == Delivery::LeasedQueue).then(|| Arc::clone(lease)),
             birth,
             ack_delete: c.ack_delete,
+            deletes_on_ack: false.into(),
             ack_interval: c.persist_interval,
             keys: GroupKeys::new(&inner.keys, &c.topic, consumer),
             lanes: Lanes::default(),
@@ -295,5 +302,11 @@ fn checked(all: &Settings, entry: &ConsumerSettings) -> Result<ConsumerSettings>
         let message = e.message().replace("Streams:Consumers[0]", &name);
         e.saying(message)
     })?;
-    Ok(entry.clone())
+    let mut entry = entry.clone();
+    // Warnings about configured consumers were logged when the settings were opened.
+    let logged = all.check().unwrap_or_default();
+    for warning in entry.clear_ignored().iter().filter(|w| !logged.contains(w)) {
+        log::warn!("{warning}");
+    }
+    Ok(entry)
 }

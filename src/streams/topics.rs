@@ -18,7 +18,7 @@ use crate::{
     error::{Error, ErrorKind},
     log,
     net::{Background, Connection, Deadline, Inbox, Interrupt, Lines, STOP, Target, resp},
-    publish::{GROWN, Partitions, Registry, Subject, restore},
+    publish::{GROWN, Partitions, Registry, StreamProbe, Subject, count_streams, restore},
     quiet::{HeldBack, Quiet},
     wire::{
         Keys,
@@ -59,6 +59,8 @@ struct Topic {
     settings: TopicSettings,
     /// Gone when nobody uses the topic any more.
     partitions: Weak<Partitions>,
+    probe: Mutex<StreamProbe>,
+    quiet_unrecorded: Mutex<Quiet>,
 }
 
 impl Topics {
@@ -96,6 +98,8 @@ impl Topics {
                 meta: shared.watch.keys.topic_meta(name),
                 settings: settings.clone(),
                 partitions: Arc::downgrade(&partitions),
+                probe: Mutex::default(),
+                quiet_unrecorded: Mutex::default(),
             };
             topics.insert(name.to_owned(), Arc::new(topic));
             partitions
@@ -234,6 +238,7 @@ impl Watcher {
                     note(topic, partitions, n);
                     partitions.list_again(connection, &topic.name, by)?;
                 }
+                find_unrecorded(connection, watch, topics, commands, inbox)?;
                 refused.map_or(Ok(()), Err)
             },
         )
@@ -301,6 +306,58 @@ impl Watcher {
             }
         }
     }
+}
+
+/// Checks each topic for streams beyond its recorded partition count, and warns while there are any.
+fn find_unrecorded(
+    connection: &mut Connection,
+    watch: &Watch,
+    topics: &[(Arc<Topic>, Arc<Partitions>)],
+    commands: &mut Vec<u8>,
+    inbox: &mut Inbox,
+) -> Result<()> {
+    let key = |topic: &Topic, p| {
+        watch
+            .keys
+            .stream(&topic.name, p, topic.settings.co_locate_partitions)
+    };
+    commands.clear();
+    for (topic, partitions) in topics {
+        let mut probe = topic.probe.lock();
+        commands.extend(probe.command(|p| key(topic, p), partitions.readable()));
+    }
+    let mut found = Vec::new();
+    let probed = inbox.exchange(
+        connection,
+        commands,
+        topics.len(),
+        watch.timeout,
+        |i, count| {
+            if count != b"0" {
+                found.push(&topics[i]);
+            }
+        },
+    );
+    if probed.as_ref().is_err_and(|e| !e.keeps_connection()) {
+        return probed;
+    }
+    let by = Deadline::after(watch.timeout);
+    for (topic, partitions) in found {
+        let known = partitions.readable();
+        partitions.note_streams(count_streams(connection, |p| key(topic, p), known, by)?);
+    }
+    for (topic, partitions) in topics {
+        let (streams, recorded) = (partitions.readable(), partitions.seen());
+        if streams > recorded && topic.quiet_unrecorded.lock().permit().is_some() {
+            log::warn!(
+                "found streams beyond the recorded partition count; consumers read them, but publishers disagree \
+                 on the partition of a key (event=unrecorded_partitions topic={} recorded={recorded} \
+                 streams={streams}); set the same Partitions in every service, or run `streamlane topics grow`",
+                topic.name
+            );
+        }
+    }
+    probed.map_err(|e| e.during("look up partitions"))
 }
 
 fn note(topic: &Topic, partitions: &Partitions, n: u32) {

@@ -57,10 +57,10 @@ impl Keys {
         format!("{}p:{{{topic}}}:{consumer}", self.prefix)
     }
 
-    /// What [`positions`](Self::positions) of a topic, or of all of them, match, as `SCAN` takes it.
-    pub(crate) fn positions_pattern(&self, topic: Option<&str>) -> String {
+    /// The `SCAN` pattern for the position and ownership hashes of one topic, or of all topics.
+    pub(crate) fn consumers_pattern(&self, topic: Option<&str>) -> String {
         let topic = topic.map_or_else(|| "*".into(), escaped);
-        format!("{}p:{{{topic}}}:*", escaped(&self.prefix))
+        format!("{}[po]:{{{topic}}}:*", escaped(&self.prefix))
     }
 
     /// The hash of diagnostics and ordinals beside the positions.
@@ -169,9 +169,12 @@ impl Keys {
     }
 }
 
-/// The topic and the consumer whose positions are under a key; `None` for any other key.
+/// The topic and consumer of a position or ownership hash; `None` for any other key.
 pub(crate) fn position_owner<'k>(keys: &Keys, key: &'k str) -> Option<(&'k str, &'k str)> {
-    let rest = key.strip_prefix(&*keys.prefix)?.strip_prefix("p:{")?;
+    let rest = key
+        .strip_prefix(&*keys.prefix)?
+        .strip_prefix(['p', 'o'])?
+        .strip_prefix(":{")?;
     let (topic, consumer) = rest.split_once("}:")?;
     (!consumer.is_empty() && !consumer.ends_with(META)).then_some((topic, consumer))
 }
@@ -320,10 +323,10 @@ mod tests {
     #[test]
     fn positions_are_found_and_told_from_other_keys() {
         let keys = Keys::with_prefix("a*:").unwrap();
-        assert_eq!(keys.positions_pattern(None), "a\\*:p:{*}:*");
+        assert_eq!(keys.consumers_pattern(None), "a\\*:[po]:{*}:*");
         assert_eq!(
-            keys.positions_pattern(Some("o?[x]")),
-            "a\\*:p:{o\\?\\[x\\]}:*"
+            keys.consumers_pattern(Some("o?[x]")),
+            "a\\*:[po]:{o\\?\\[x\\]}:*"
         );
         for (key, owner) in [
             ("a*:p:{orders}:billing", Some(("orders", "billing"))),
@@ -331,7 +334,8 @@ mod tests {
             ("a*:p:{orders}:billing:meta", None),
             ("a*:p:{orders}:", None),
             ("a*:p:orders:billing", None),
-            ("a*:o:{orders}:billing", None),
+            ("a*:o:{orders}:billing", Some(("orders", "billing"))),
+            ("a*:d:{orders}:billing", None),
             ("p:{orders}:billing", None),
         ] {
             assert_eq!(position_owner(&keys, key), owner, "{key}");

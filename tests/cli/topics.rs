@@ -316,3 +316,27 @@ fn consumers_are_listed_and_forgotten() {
     )
     .complaint(1);
 }
+
+#[test]
+fn redisevents_consumers_are_listed_and_grow_warns_about_them() {
+    let server = server();
+    ask(&server, "XADD re:s:{shared}:0 1-1 b x t T");
+    ask(&server, "HSET re:p:{shared}:dotnet 0 1-1");
+    ask(&server, "HSET re:o:{shared}:dotnet i:1 pod 0 pod");
+    for command in [
+        &["status"][..],
+        &["topics", "describe"],
+        &["consumers", "list"],
+    ] {
+        let out = run(&server, &[command, &["shared"]].concat()).well(0);
+        assert!(out.contains("dotnet"), "{command:?}: {out}");
+    }
+    let grown = run(&server, &["topics", "grow", "shared", "2"]);
+    let warning = "event=grow_with_foreign_members topic=shared members=dotnet/pod";
+    assert!(
+        grown.status == 0 && grown.err.contains(warning),
+        "{grown:?}"
+    );
+    ask(&server, "DEL re:o:{shared}:dotnet");
+    run(&server, &["topics", "grow", "shared", "3"]).well(0);
+}

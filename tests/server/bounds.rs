@@ -41,6 +41,8 @@ fn two_messages(
         Answer::Reply(match &args[0][..] {
             b"HMGET" if args[1] == meta.as_bytes() => one_partition(),
             b"HMGET" => Reply::Array(vec![Reply::Nil; args.len() - 2]),
+            // Only partition 0 has a stream.
+            b"EXISTS" if args.len() > 2 => Reply::Int(0),
             b"EXISTS" | b"HSET" | b"HSETNX" | b"ZADD" | b"WATCH" | b"UNWATCH" => Reply::Int(1),
             b"TIME" => Reply::Array(vec![Reply::bulk("1"), Reply::bulk("1")]),
             b"HGETALL" | b"ZRANGE" | b"ZRANGEBYSCORE" => Reply::Array(Vec::new()),

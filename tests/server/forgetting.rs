@@ -77,7 +77,7 @@ fn consumers_of_every_kind_are_listed_with_how_far_they_are() {
     });
     let all = list();
     let names: Vec<_> = all.iter().map(|c| &*c.name).collect();
-    assert_eq!(names, ["foreign", "nothing", "through", "work"]);
+    assert_eq!(names, ["foreign", "nothing", "stranger", "through", "work"]);
     let of = |name| find(all.clone(), name);
     for (name, kind) in [
         ("through", ConsumerKind::Positions),

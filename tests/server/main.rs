@@ -62,6 +62,7 @@ mod queue_outcomes;
 mod queue_recipes;
 mod queues;
 mod reading;
+mod redisevents;
 mod refusals;
 mod registers;
 mod replaying;

@@ -563,7 +563,7 @@ fn ids_are_left_to_the_server() {
         .unwrap();
     let script = Stub::start(|args, _| match &args[0][..] {
         b"HMGET" => Answer::Reply(one_partition()),
-        b"EXISTS" => Answer::Reply(Reply::Int(1)),
+        b"EXISTS" => Answer::Reply(Reply::Int((args.len() == 2).into())),
         b"EVALSHA" => Answer::Reply(Reply::bulk("2-0")),
         _ => Answer::Usual,
     })

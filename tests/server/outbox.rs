@@ -197,7 +197,7 @@ fn a_transaction_happens_only_while_its_conditions_hold() {
 fn answering(mut answer: impl FnMut(&[Vec<u8>]) -> Answer + Send + 'static) -> Stub {
     Stub::start(move |args, _| match &args[0][..] {
         b"HMGET" => Answer::Reply(one_partition()),
-        b"EXISTS" => Answer::Reply(testing::Reply::Int(1)),
+        b"EXISTS" => Answer::Reply(testing::Reply::Int((args.len() == 2).into())),
         _ => answer(args),
     })
     .unwrap()

@@ -53,7 +53,7 @@ pub fn one_partition() -> Reply {
 pub fn answering(mut answer: impl FnMut(&[Vec<u8>]) -> Answer + Send + 'static) -> Stub {
     Stub::start(move |args, _| match &args[0][..] {
         b"HMGET" => Answer::Reply(one_partition()),
-        b"EXISTS" => Answer::Reply(Reply::Int(1)),
+        b"EXISTS" => Answer::Reply(Reply::Int((args.len() == 2).into())),
         b"XADD" => answer(args),
         _ => Answer::Usual,
     })

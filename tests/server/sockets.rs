@@ -172,6 +172,8 @@ fn scripted(read: impl Fn(usize) -> Answer + Send + 'static) -> Stub {
     Stub::start(move |args, _| match &args[0][..] {
         b"HMGET" if args[1].starts_with(b"re:m:") => Answer::Reply(one_partition()),
         b"HMGET" => Answer::Reply(Reply::Array(vec![Reply::Nil; args.len() - 2])),
+        // Only partition 0 has a stream.
+        b"EXISTS" if args.len() > 2 => Answer::Reply(Reply::Int(0)),
         b"EXISTS" | b"HSET" | b"HSETNX" | b"ZADD" | b"WATCH" | b"UNWATCH" => {
             Answer::Reply(Reply::Int(1))
         }

@@ -45,7 +45,7 @@ struct List {
     /// The topic
     topic: String,
 
-    /// Look through all keys for those of services in other languages, too
+    /// Fail if the scan for consumers of other libraries is incomplete
     #[arg(long)]
     all: bool,
 }

@@ -228,6 +228,20 @@ impl Grow {
     fn run(&self, admin: &Admin, out: &mut Out) -> Result {
         let before = admin.grow(&self.topic, self.partitions)?;
         let now = self.partitions;
+        // With --verbose, the library has already logged this warning.
+        if log::max_level() < log::Level::Warn {
+            // The topic has grown, so a failed lookup must not fail the command.
+            let members = admin.foreign_members(&self.topic);
+            let members = members.map_or_else(|_| "unknown".into(), |all| all.join(","));
+            if !members.is_empty() {
+                say(format_args!(
+                    "warning: RedisEvents services do not read new partitions until they restart \
+                     (event=grow_with_foreign_members topic={} members={}); restart them with Partitions set to {now}",
+                    self.topic,
+                    shown(members.as_bytes())
+                ));
+            }
+        }
         out.object(&json!({ "topic": self.topic, "before": before, "partitions": now }))?;
         out.line(format_args!("{before} partitions before, {now} now"))?;
         Ok(End::Done)

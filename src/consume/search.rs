@@ -8,8 +8,13 @@ use crate::{
     wire::{Keys, position_owner},
 };
 
-/// How many keys one step looks at.
+/// The `COUNT` of one `SCAN` call.
 const STEP: u32 = 500;
+/// A step ends after this many `SCAN` calls or after [`MAX_STEP_TIME`].
+const MAX_CALLS_PER_STEP: u32 = 20;
+const MAX_STEP_TIME: Duration = Duration::from_millis(100);
+/// Keeps repeated scans at roughly 1 % of the server's time, however many keys it has.
+const COOLDOWN_PER_CALL: Duration = Duration::from_millis(25);
 /// How much longer than a step the pause after it is, so that the server has time for others.
 const SHARE: u32 = 4;
 /// The shortest pause.
@@ -20,6 +25,7 @@ const PAUSE: Duration = Duration::from_millis(2);
 pub(crate) struct Search {
     cursor: Vec<u8>,
     pattern: String,
+    calls: u32,
     /// When the next step may be.
     pub(crate) next: Instant,
     pub(crate) done: bool,
@@ -30,14 +36,20 @@ impl Search {
     pub(crate) fn new(keys: &Keys, topic: Option<&str>) -> Self {
         Self {
             cursor: b"0".to_vec(),
-            pattern: keys.positions_pattern(topic),
+            pattern: keys.consumers_pattern(topic),
             next: clock::now(),
             done: false,
+            calls: 0,
         }
     }
 
-    /// Takes one step: topics and consumers that were found, some of them again. Blocks for a round trip, and
-    /// says in `next` when there may be another.
+    /// How long to wait after this scan before starting another.
+    pub(crate) fn cooldown(&self) -> Duration {
+        COOLDOWN_PER_CALL * self.calls
+    }
+
+    /// Continues the scan and returns the (topic, consumer) pairs found, possibly with duplicates.
+    /// Blocks for a few round trips and sets `next` to the earliest time for another step.
     pub(crate) fn step(
         &mut self,
         connection: &mut Connection,
@@ -45,12 +57,20 @@ impl Search {
         timeout: Duration,
     ) -> Result<Vec<(String, String)>> {
         let began = clock::now();
-        let mut cmd = redis::cmd("SCAN");
-        cmd.arg(&self.cursor).arg("MATCH").arg(&self.pattern);
-        cmd.arg("COUNT").arg(STEP);
-        let (cursor, found): (Vec<u8>, Vec<Vec<u8>>) = connection.ask(&cmd, timeout)?;
-        self.done = cursor == b"0";
-        self.cursor = cursor;
+        let mut found = Vec::new();
+        for _ in 0..MAX_CALLS_PER_STEP {
+            let mut cmd = redis::cmd("SCAN");
+            cmd.arg(&self.cursor).arg("MATCH").arg(&self.pattern);
+            cmd.arg("COUNT").arg(STEP);
+            let (cursor, page): (Vec<u8>, Vec<Vec<u8>>) = connection.ask(&cmd, timeout)?;
+            self.done = cursor == b"0";
+            self.cursor = cursor;
+            self.calls += 1;
+            found.extend(page);
+            if self.done || began.elapsed() >= MAX_STEP_TIME {
+                break;
+            }
+        }
         let now = clock::now();
         self.next = now + (now.duration_since(began) * SHARE).max(PAUSE);
         let named = found.iter().filter_map(|key| {
