@@ -77,7 +77,8 @@ fn a_foreign_member_shares_with_ours_hands_over_and_takes_over() {
     assert!(handled.iter().all(|n| *n > 1000), "{report}");
     fleet.server.stop().unwrap();
     reigns::one_at_a_time(&fleet);
-    command_log::positions_only_rise(&fleet.server);
+    // A new owner stores the position of a foreign member again to add its ordinal.
+    command_log::positions_never_fall(&fleet.server);
 }
 
 /// Waits until so many members have their fair share.
