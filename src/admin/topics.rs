@@ -11,12 +11,15 @@ use crate::{
     Admin, Error, Result, StreamId, TopicSettings,
     consume::{Extent, Keeps, registered},
     error::ErrorKind,
+    log,
     net::{Connection, Deadline},
     publish::{Listed, Role, Subject, ensure},
     wire::{KeyUse, Keys, PositionValue, check_topic, escaped},
 };
 
-use super::{Shared, TIMEOUT, groups::groups_of, layout::Layout, sweep::sweep};
+use super::{
+    Shared, TIMEOUT, groups::groups_of, layout::Layout, sweep::sweep, trim::discover_or_log,
+};
 
 /// Partitions queried per round trip.
 pub(super) const WINDOW: usize = 64;
@@ -56,7 +59,7 @@ pub struct TopicDescription {
     pub max_len: Option<u64>,
     /// The number of delayed messages ([`Draft::deliver_after`](crate::Draft::deliver_after)).
     pub delayed: u64,
-    /// The registered consumers and all consumer groups, sorted by name.
+    /// Its consumers, by name: the same as [`Admin::consumers`] lists.
     pub consumers: Vec<TopicConsumer>,
 }
 
@@ -68,7 +71,7 @@ pub struct TopicConsumer {
     pub name: String,
     /// Whether the consumer stores its progress in a consumer group.
     pub is_group: bool,
-    /// Whether this is a streamlane consumer. Other consumers are found only through their groups.
+    /// Whether it is of this library: others are found by their groups, positions or leases.
     pub registered: bool,
 }
 
@@ -143,9 +146,9 @@ impl Admin {
         Ok(TopicPage { topics, next })
     }
 
-    /// Describes a topic, or returns `None` if it has neither metadata nor streams.
-    ///
-    /// Blocks for a few round trips per 64 partitions, at most 30 s.
+    /// What a topic is made of and holds; `None` where there is neither metadata nor a stream. Changes nothing.
+    /// Blocks for up to 30 s, usually for a few round trips for every 64 partitions and a `SCAN` for
+    /// [consumers](Self::consumers).
     ///
     /// # Errors
     ///
@@ -194,6 +197,8 @@ impl Admin {
     /// to another partition lose their ordering across the change. Services configured with fewer
     /// `Partitions` are rejected afterwards. Blocks for at most 30 s.
     ///
+    /// Then logs a warning if [foreign members](Self::foreign_members) are live, which can take another 30 s.
+    ///
     /// # Errors
     ///
     /// Fails if `partitions` is less than the current count; the error lists the excess partitions
@@ -233,7 +238,18 @@ impl Admin {
             Ok(had)
         };
         let grown = grow(&mut self.shared.connect(topic, by)?);
-        grown.map_err(|e| e.during("grow a topic"))
+        let before = grown.map_err(|e| e.during("grow a topic"))?;
+        let members = self.foreign_members(topic);
+        let members = members.map_or_else(|_| "unknown".into(), |all| all.join(","));
+        if !members.is_empty() {
+            log::warn!(
+                "RedisEvents services do not read new partitions until they restart \
+                 (event=grow_with_foreign_members topic={topic} members={}); restart them with Partitions \
+                 set to {partitions}",
+                members.escape_debug()
+            );
+        }
+        Ok(before)
     }
 
     /// Finds unregistered topics, such as those of RedisEvents services, registers them and returns
@@ -392,6 +408,13 @@ impl Shared {
                     memory,
                 });
             }
+        }
+        for name in discover_or_log(self, topic, by)? {
+            consumers.entry(name.clone()).or_insert(TopicConsumer {
+                name,
+                is_group: false,
+                registered: false,
+            });
         }
         let mut score = redis::cmd("ZSCORE");
         score.arg(self.keys.topics()).arg(topic);

@@ -223,7 +223,7 @@ impl Running {
     }
 
     pub(crate) fn is_outgrown(&self) -> bool {
-        self.table.len() < self.partitions.seen()
+        self.table.len() < self.partitions.readable()
     }
 
     /// Adds the topic's new partitions, which are read from the beginning. Blocks for a few round
@@ -237,7 +237,7 @@ impl Running {
         connection: &mut Connection,
         timeout: Duration,
     ) -> Result<()> {
-        let added = self.table.len()..self.partitions.seen();
+        let added = self.table.len()..self.partitions.readable();
         let Some(outfit) = self.lanes.outfit().filter(|_| !added.is_empty()) else {
             return Ok(());
         };

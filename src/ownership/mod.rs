@@ -5,6 +5,7 @@ mod contest;
 mod desk;
 mod faults;
 mod fixed;
+mod grace;
 mod holding;
 mod lease;
 mod map;

@@ -26,6 +26,7 @@ use crate::{
 use super::{
     desk::{CLOSE, HEAR, LOOK, Lanes},
     faults::FaultTracker,
+    grace::Grace,
     lease::Lease,
     map::{Member, Ranges, Standing},
     renewal::{Renewal, read},
@@ -56,6 +57,7 @@ pub(super) struct Renewer<'a> {
     lease: &'a Lease,
     lanes: &'a dyn Lanes,
     share: Share,
+    grace: Grace,
     connection: Option<Connection>,
     server: ServerClock,
     /// No renewal has succeeded yet.
@@ -84,6 +86,7 @@ impl<'a> Renewer<'a> {
             lease,
             lanes,
             share: Share::default(),
+            grace: Grace::default(),
             connection: None,
             server: ServerClock::default(),
             first: true,
@@ -190,6 +193,7 @@ impl<'a> Renewer<'a> {
     fn apply(&mut self, view: &View) -> Duration {
         let (lease, lanes) = (self.lease, self.lanes);
         self.length = Some(view.length);
+        self.grace.update(view, lanes.partitions(), clock::now());
         self.looked = clock::now();
         let rhythm = self.rhythm();
         let step = self
@@ -468,6 +472,7 @@ impl<'a> Renewer<'a> {
     fn end(&mut self) {
         self.lease.fence.end();
         self.lease.standing(Standing::Lapsed);
+        self.grace = Grace::default();
         self.lease.desk.left.lock().clear();
         for p in self.share.ended() {
             self.lanes.cut(p);
@@ -631,6 +636,7 @@ impl<'a> Renewer<'a> {
             blanks(&held),
             blanks(&beyond),
             blanks(&refused),
+            blanks(&self.grace.deferred(n, now, terms.shutdown_timeout)),
         ];
         let (sent, asked_ms) = (Sent::now(), clock::boot_ms());
         let answer = self.call(&CYCLE, &args, "renew leases")?;

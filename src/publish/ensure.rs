@@ -137,9 +137,10 @@ pub(crate) fn ensure(
     create_streams(connection, &streams, by)?;
     if let Decision::Grow { from, to } = decision {
         log::warn!(
-            "partition count increased; keys that change partition may be reordered, and \
-             running clients pick up the change within TopicRefreshMs \
-             (event=partitions_increased topic={name} from={from} to={to})"
+            "topic {name}: partition count increased from {from} to {to}; the ordering of keys \
+             that move to another partition is not kept across the change. Publishers and consumers that \
+             run take up the new partitions within their TopicRefreshMs; RedisEvents services do not, so \
+             restart them with the new count"
         );
         raise(connection, topic, to, by)?;
     }

@@ -112,6 +112,10 @@ impl<'a> Source<'a> {
     ///
     /// `name` must be unique among the target topic's sources. The dedupe ID is
     /// `<name>:<position>`.
+    ///
+    /// When you replace a `RedisEvents` forwarder, pass the `source` string it used, and keep its forwarder name and
+    /// [dedupe IDs](Self::dedupe_id). [`Source::of`] uses a different name, which has no high-water mark yet, so a
+    /// replay would forward every message again.
     pub fn in_order(name: impl Into<Cow<'a, str>>, position: StreamId) -> Self {
         let name = name.into();
         Self {

@@ -1,6 +1,6 @@
 //! Creates consumer groups and recreates them after they were lost.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use crate::{
     AckDelete, Result, StreamId, clock,
@@ -10,7 +10,7 @@ use crate::{
     net::{Connection, script::write_despite_oom},
 };
 
-use super::{group::Group, low_water::groups, plan::GroupPlan};
+use super::{discovery::Discovery, group::Group, low_water::groups, plan::GroupPlan};
 
 /// Limits on the number and age of processed IDs remembered after a group is lost. Any redelivery
 /// happens soon.
@@ -148,6 +148,13 @@ impl GroupPlan {
     ) -> Result<Vec<Stored>> {
         if self.ack_delete == AckDelete::Immediate {
             self.refuse_others(connection, streams)?;
+            // If one step is not enough or SCAN is denied, the keeper continues and reports it.
+            let mut discovery = Discovery::new(self);
+            let is_alone = match discovery.step(connection, self) {
+                Err(e) if e.keeps_connection() => false,
+                complete => complete? && discovery.consumers.is_empty(),
+            };
+            self.deletes_on_ack.store(is_alone, Relaxed);
         }
         let known = self.known(connection)?;
         // An earlier run of this consumer in this process already reported its losses.

@@ -65,8 +65,8 @@ pub(crate) struct Reader {
     pub(crate) standing: Standing,
 }
 
-/// Returns all readers of a partition: its groups, the registered consumers, and the given
-/// unregistered consumers that have positions. Blocks for a few round trips.
+/// Everybody who reads a partition: every group of the stream, every consumer on the topic's register, and of the
+/// `strangers`, who are on none, those with positions or leases. Blocks for two round trips.
 pub(crate) fn readers(
     connection: &mut Connection,
     keys: &Keys,
@@ -101,6 +101,10 @@ pub(crate) fn readers(
             let key = keys.positions(topic, name);
             let (mut there, mut position) = (redis::cmd("EXISTS"), redis::cmd("HGET"));
             there.arg(&key);
+            if !groups.iter().any(|g| g.name == name.as_bytes()) {
+                // A consumer holds leases before it stores its first position.
+                there.arg(keys.ownership(topic, name));
+            }
             position.arg(&key).arg(partition);
             [there, position]
         })
@@ -115,7 +119,9 @@ pub(crate) fn readers(
         };
         match position {
             Some(position) => add(name, Standing::At(position.id)),
-            None if is_registered || there == Value::Int(1) => add(name, Standing::NoPosition),
+            None if is_registered || matches!(there, Value::Int(1..)) => {
+                add(name, Standing::NoPosition);
+            }
             // The unregistered consumer was deleted.
             None => {}
         }

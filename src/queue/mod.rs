@@ -10,6 +10,7 @@
 mod acks;
 mod birth;
 mod delivery_count;
+mod discovery;
 mod group;
 mod hand;
 mod keeper;

@@ -1,6 +1,13 @@
 //! State shared by the lanes of a queue consumer.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 
@@ -52,6 +59,8 @@ pub(crate) struct GroupPlan {
     /// Where new groups start.
     pub(crate) birth: Birth,
     pub(crate) ack_delete: AckDelete,
+    /// Set under [`AckDelete::Immediate`] while the topic is known to have no other consumer.
+    pub(crate) deletes_on_ack: AtomicBool,
     /// How often to flush acknowledgements in the middle of a batch.
     pub(crate) ack_interval: Duration,
     pub(crate) keys: GroupKeys,
@@ -257,7 +266,7 @@ return scheduled + redis.call('XLEN', KEYS[2])";
 
     /// Returns the script flag that selects whether acknowledged entries are deleted.
     fn deletes(&self, source: Source) -> &'static str {
-        let deletes = source == Source::Retries || self.ack_delete == AckDelete::Immediate;
+        let deletes = source == Source::Retries || self.deletes_on_ack.load(Relaxed);
         if deletes { "x" } else { "k" }
     }
 

@@ -23,6 +23,8 @@ const FOREIGN_TTL: Duration = Duration::from_secs(2);
 const FOREIGN_RENEW: Duration = Duration::from_millis(500);
 /// Time limit for a takeover after the lease has expired.
 const NOTICE: Duration = Duration::from_secs(2);
+/// The wait before taking a partition that a live foreign member released.
+const GRACE: Duration = Duration::from_secs(2);
 
 #[test]
 fn partitions_rebalance_between_rust_and_python_members() {
@@ -40,6 +42,7 @@ fn partitions_rebalance_between_rust_and_python_members() {
         eprintln!("SKIPPED: python3 is not installed");
         return;
     }
+    fleet.shutdown_timeout = GRACE;
     fleet.join("a");
     fleet.await_even(1);
 
@@ -47,7 +50,7 @@ fn partitions_rebalance_between_rust_and_python_members() {
     let one = Foreign::join(&fleet, "one");
     shared(&fleet, "joined", 2, NOTICE);
     fleet.join("b");
-    shared(&fleet, "Rust member joined", 3, NOTICE);
+    shared(&fleet, "made room", 3, NOTICE + GRACE);
 
     // Rust members take over after a graceful stop and after a kill.
     one.leave();
@@ -70,7 +73,7 @@ fn partitions_rebalance_between_rust_and_python_members() {
     fleet.leave("b");
     shared(&fleet, "Rust member left", 1, FOREIGN_RENEW + SLACK);
     fleet.join("c");
-    shared(&fleet, "Rust member joined", 2, NOTICE);
+    shared(&fleet, "ours joined", 2, NOTICE + GRACE);
 
     fleet.settle();
     three.leave();
@@ -87,7 +90,8 @@ fn partitions_rebalance_between_rust_and_python_members() {
     assert!(handled.iter().all(|n| *n > 1000), "{report}");
     fleet.server.stop().unwrap();
     reigns::one_at_a_time(&fleet);
-    command_log::positions_only_rise(&fleet.server);
+    // A new owner stores the position of a foreign member again to add its ordinal.
+    command_log::positions_never_fall(&fleet.server);
 }
 
 /// Asserts that the partitions are balanced over `members` members within `bound`.

@@ -48,7 +48,7 @@ struct List {
     /// Topic name
     topic: String,
 
-    /// Also scan the keyspace for unregistered consumers
+    /// Fail if the scan for consumers of other libraries is incomplete
     #[arg(long)]
     all: bool,
 }
