@@ -402,7 +402,10 @@ pub use admin::{
     Replayed, ReplayedAll, Reset, ResetDirection, ResetPreview, ResetTo, Session, StoredEntry,
     TopicConsumer, TopicDescription, TopicPage,
 };
-pub use admin::{ConsumerInfo, ConsumerKind, Forget, Forgotten, PartitionTrim, TrimTo, TrimTopic};
+pub use admin::{
+    AlterPreview, AlterTopic, ConsumerInfo, ConsumerKind, Forget, Forgotten, PartitionTrim, TrimTo,
+    TrimTopic,
+};
 pub use batch::{Batch, Fields, Json, Message, Messages, OwnedBatch, OwnedMessage, Scratch, Text};
 pub use consume::{Gap, GapCause};
 pub use consumer::{Consumer, ConsumerBuilder, HasHandler, NoHandler, Stopped};
@@ -425,7 +428,8 @@ pub use publish::{
     Append, Argument, As, BufferedPublisher, Claim, Closed, Command, Commit, Committed, Completion,
     Condition, DedicatedPublisher, Delayed, Draft, DraftDelayed, DraftOnce, Flushed, Forwarder,
     Forwarding, Idempotency, MessageType, Outbox, Outgoing, PartlyFailed, PublishStatus, Published,
-    Publisher, Receipt, Reply, Sight, Source, StateEvent, StateStore, Transaction, Undelivered,
+    Publisher, Receipt, Reply, RetentionLimits, Sight, Source, StateEvent, StateStore, Transaction,
+    Undelivered,
 };
 pub use retention::PartitionSweep;
 #[doc(hidden)]

@@ -297,6 +297,7 @@ impl Streams {
             counts,
             trace: trace.clone(),
             delays: Arc::clone(delays),
+            _refresh: Arc::clone(&topics.thread),
         })
     }
 

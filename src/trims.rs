@@ -10,6 +10,8 @@ use std::{
 
 use parking_lot::Mutex;
 
+use crate::log;
+
 /// Why messages were deleted from a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
@@ -53,6 +55,8 @@ pub struct Trimmed {
     pub unread: u64,
     /// How often a consumer came to hold back so much that it was not waited for any more.
     pub released: BTreeMap<String, u64>,
+    /// For each consumer, the number of messages that any process had removed before its first start here.
+    pub before_start: BTreeMap<String, u64>,
     messages: [u64; 4],
     attempts: [u64; 4],
 }
@@ -76,6 +80,7 @@ pub(crate) struct PartitionTrims {
     attempts: [AtomicU64; 4],
     unread: AtomicU64,
     released: Mutex<BTreeMap<String, u64>>,
+    before_start: Mutex<BTreeMap<String, u64>>,
 }
 
 impl PartitionTrims {
@@ -106,6 +111,23 @@ impl AllTrims {
         Arc::clone(all.entry((topic.to_owned(), partition)).or_default())
     }
 
+    /// Counts and logs the messages that a new consumer starting from the beginning will never receive.
+    pub(crate) fn report_trimmed_before_start(
+        &self,
+        (topic, partition, consumer): (&str, u32, &str),
+        count: u64,
+    ) {
+        let trims = self.of(topic, partition);
+        let reported = trims.before_start.lock().insert(consumer.to_owned(), count);
+        if reported != Some(count) {
+            log::warn!(
+                "messages were trimmed or deleted before the consumer first started (event=trimmed_before_start \
+                 topic={topic} partition={partition} consumer={consumer} count={count}); raise \
+                 Streams:Topics:{topic}:MaxLen, or start consumers before publishing"
+            );
+        }
+    }
+
     pub(crate) fn topics(&self) -> Vec<String> {
         let all = self.0.lock();
         all.keys().map(|(topic, _)| topic.clone()).collect()
@@ -125,6 +147,7 @@ impl AllTrims {
             partition: *partition,
             unread: trims.unread.load(Relaxed),
             released: trims.released.lock().clone(),
+            before_start: trims.before_start.lock().clone(),
             messages: TrimReason::ALL.map(|r| trims.messages[r as usize].load(Relaxed)),
             attempts: TrimReason::ALL.map(|r| trims.attempts[r as usize].load(Relaxed)),
         });

@@ -22,6 +22,7 @@ use crate::{
 
 use super::{
     Shared, TIMEOUT,
+    delete::refuse_unprocessed,
     groups::members_of,
     ownership::claims,
     trim::{places, strangers},
@@ -345,6 +346,9 @@ pub struct Forgotten {
     pub waiting: u64,
     /// How many dead letters it has, which stay unless asked for.
     pub dead_letters: u64,
+    /// Describes the unprocessed messages that are discarded: pending messages, retries, and dead letters that were
+    /// never replayed. Any of them requires [`force`](Forget::force). Unread messages stay in the topic.
+    pub unprocessed: Vec<String>,
     /// Whether it is on the topic's register.
     pub registered: bool,
 }
@@ -389,7 +393,8 @@ impl Forget {
         self
     }
 
-    /// Does it even while it lives. Who runs on keeps what it finishes anew.
+    /// Proceeds even if the consumer is running or [unprocessed](Forgotten::unprocessed) messages are discarded.
+    /// Who runs on keeps what it finishes anew.
     pub fn force(mut self) -> Self {
         self.force = true;
         self
@@ -418,7 +423,8 @@ impl Forget {
     ///
     /// # Errors
     ///
-    /// As [`preview`](Self::preview); [`ErrorKind::Argument`] while it lives. After any other error some may be deleted:
+    /// As [`preview`](Self::preview); [`ErrorKind::Argument`] while it lives or has
+    /// [unprocessed](Forgotten::unprocessed) messages, unless forced. After any other error some may be deleted:
     /// it may be done again.
     pub fn apply(&self) -> Result<Forgotten> {
         self.run("forget", |c, by| {
@@ -430,6 +436,7 @@ impl Forget {
                 );
                 return Err(Error::new(ErrorKind::Argument, "forget", what));
             }
+if !self.force { refuse_unprocessed("forget", &self.topic, &found.unprocessed)?; }
             for stream in &streams {
                 disband(c, stream, &self.consumer, by)?;
             }
@@ -469,6 +476,7 @@ impl Forget {
             groups: Vec::new(),
             pending: 0,
             waiting: 0,
+            unprocessed: Vec::new(),
             dead_letters: 0,
             registered: all.register.contains_key(name),
         };
@@ -504,6 +512,17 @@ impl Forget {
             _ => 0,
         };
         (found.dead_letters, found.waiting) = (count(), count());
+        if found.pending > 0 {
+            found
+                .unprocessed
+                .push(format!("{} pending messages", found.pending));
+        }
+        found.unprocessed.extend(self.shared.failed_messages(
+            c,
+            (topic, name),
+            self.dead_letters,
+            by,
+        )?);
         let mut own = vec![
             keys.positions(topic, name),
             keys.positions_meta(topic, name),

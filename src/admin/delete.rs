@@ -15,6 +15,7 @@ use crate::{
     error::ErrorKind,
     log,
     net::{Connection, Deadline},
+    publish::Listed,
     queue::{GroupInfo, is_ours},
     wire::{KeyName, KeyRow, KeyUse, Keys, Owner, PRESENCE, check_topic, escaped},
 };
@@ -97,6 +98,9 @@ pub struct DeletePreview {
     /// Who reads the topic right now, as `consumer: member`: without [`force`](DeleteTopic::force) nothing is
     /// deleted.
     pub alive: Vec<String>,
+    /// Describes the unprocessed messages that would be deleted. Any of them requires [`force`](DeleteTopic::force).
+    /// In a topic without consumers, every message is unprocessed.
+    pub unprocessed: Vec<String>,
 }
 
 impl DeletePreview {
@@ -126,6 +130,9 @@ impl fmt::Display for DeletePreview {
         for (kind, n) in &self.kept {
             write!(f, "\n  kept: {kind}  {n}")?;
         }
+        for what in &self.unprocessed {
+            write!(f, "\nWarning: discards {what}")?;
+        }
         for who in &self.alive {
             write!(f, "\nWarning: in use by {who}")?;
         }
@@ -141,6 +148,7 @@ struct Found {
     entries: u64,
     pending: u64,
     alive: Vec<String>,
+    unprocessed: Vec<String>,
 }
 
 impl DeleteTopic {
@@ -150,7 +158,8 @@ impl DeleteTopic {
         self
     }
 
-    /// Deletes it even while it is read. Who reads it makes it anew, or fails.
+    /// Deletes the topic even if it is in use or has [unprocessed](DeletePreview::unprocessed) messages.
+    /// Who reads it makes it anew, or fails.
     pub fn force(mut self) -> Self {
         self.force = true;
         self
@@ -185,6 +194,7 @@ impl DeleteTopic {
             deleted,
             kept,
             alive: found.alive,
+            unprocessed: found.unprocessed,
         })
     }
 
@@ -192,7 +202,8 @@ impl DeleteTopic {
     ///
     /// # Errors
     ///
-    /// As [`preview`](Self::preview); [`ErrorKind::Argument`] while somebody reads the topic, unless
+    /// As [`preview`](Self::preview); [`ErrorKind::Argument`] while somebody reads the topic or it has
+    /// unprocessed messages, unless
     /// [forced](Self::force). After an error some may be deleted. It may be done again.
     pub fn apply(&self) -> Result<u64> {
         let mut c = self.connect()?;
@@ -204,6 +215,9 @@ impl DeleteTopic {
                  force it"
             );
             return Err(Error::new(ErrorKind::Argument, "delete a topic", what));
+        }
+        if !self.force {
+            refuse_unprocessed("delete a topic", &self.topic, &found.unprocessed)?;
         }
         let deleted = self.sweep_away(&mut c, &found.layout);
         let n = deleted.map_err(failed)?;
@@ -265,12 +279,20 @@ impl DeleteTopic {
             entries: 0,
             pending: 0,
             alive: Vec::new(),
+            unprocessed: Vec::new(),
             layout,
         };
         let mut claiming = BTreeSet::new();
+        let mut with_failures = BTreeSet::new();
         self.sweep(c, &found.layout, |_, ours| {
             for (name, _) in ours {
                 *found.keys.entry(name.of).or_default() += 1;
+                if matches!(
+                    name.of,
+                    KeyUse::Retries | KeyUse::RetryBucket | KeyUse::DeadLetters
+                ) {
+                    with_failures.insert(name.consumer.to_owned());
+                }
                 if name.of == KeyUse::Claims {
                     claiming.insert(name.consumer.to_owned());
                 }
@@ -299,6 +321,30 @@ impl DeleteTopic {
                     }
                 }
             }
+        }
+        if found.entries > 0 {
+            let unread = self.shared.unread(c, topic, &found.layout, 0, by())?;
+            if !unread.is_empty() {
+                found
+                    .unprocessed
+                    .push(format!("unprocessed messages in {}", Listed(&unread)));
+            }
+        }
+        let delayed = self
+            .shared
+            .delayed(c, topic, &streams, found.layout.co_located, by())?;
+        if delayed > 0 {
+            found
+                .unprocessed
+                .push(format!("{delayed} delayed messages"));
+        }
+        for consumer in &with_failures {
+            found.unprocessed.extend(self.shared.failed_messages(
+                c,
+                (topic, consumer),
+                self.dead_letters,
+                by(),
+            )?);
         }
         found.alive.sort_unstable();
         found.alive.dedup();
@@ -332,6 +378,49 @@ impl DeleteTopic {
             .ask_list(c, &cmd, Deadline::after(self.timeout))?;
         Ok(n)
     }
+}
+
+impl Shared {
+    /// Describes a consumer's outstanding retries and, if requested, its dead letters that were never replayed.
+    pub(super) fn failed_messages(
+        self: &Arc<Self>,
+        c: &mut Connection,
+        (topic, consumer): (&str, &str),
+        dead_letters: bool,
+        by: Deadline,
+    ) -> Result<Vec<String>> {
+        let mut found = Vec::new();
+        let mut size = |command, key| c.ask::<u64>(redis::cmd(command).arg(key), by.left());
+        let retries = size("ZCARD", self.keys.retry_bucket(topic, consumer))?
+            + size("XLEN", self.keys.retries(topic, consumer))?;
+        if retries > 0 {
+            found.push(format!("{retries} retries of {consumer:?}"));
+        }
+        if dead_letters {
+            let shared = Arc::clone(self);
+            let letters = Admin { shared }.dead_letters(topic, consumer);
+            let count = letters.unreplayed().timeout(by.left()).count()?;
+            if count > 0 {
+                found.push(format!("{count} unreplayed dead letters of {consumer:?}"));
+            }
+        }
+        Ok(found)
+    }
+}
+
+pub(super) fn refuse_unprocessed(
+    operation: &'static str,
+    topic: &str,
+    unprocessed: &[String],
+) -> Result<()> {
+    if unprocessed.is_empty() {
+        return Ok(());
+    }
+    let what = format!(
+        "this would discard {} (topic={topic}); process them first, or force it",
+        unprocessed.join(", ")
+    );
+    Err(Error::new(ErrorKind::Argument, operation, what))
 }
 
 fn failed(e: Error) -> Error {
@@ -426,6 +515,7 @@ mod tests {
             deleted: vec![("m:{T}".into(), 1), ("s:{T}:p".into(), 2)],
             kept: vec![("d:{T}:C".into(), 1)],
             alive: vec!["billing: 1b3a|svc-0".into()],
+            unprocessed: Vec::new(),
         };
         assert_eq!(
             preview.to_string(),

@@ -1,5 +1,6 @@
 //! What an operator does from outside: to look at a consumer that may run anywhere, and to move it.
 
+mod alter;
 mod consumers;
 mod dead_letters;
 mod delete;
@@ -32,6 +33,7 @@ use crate::{
     wire::{Keys, slot_of},
 };
 
+pub use alter::{AlterPreview, AlterTopic};
 pub use consumers::{ConsumerInfo, ConsumerKind, Forget, Forgotten};
 pub use dead_letters::{DeadLetter, DeadLetterPage, DeadLetters, ReplayedAll};
 pub use delete::{DeletePreview, DeleteTopic};

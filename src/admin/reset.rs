@@ -9,10 +9,12 @@ use std::{
 use crate::{
     Error, Result, StartFrom, StreamId,
     clock::{self, RoundTrip},
-    consume::{Extent, registered},
+    consume::{Extent, Keeps, register, registered},
     error::ErrorKind,
     log,
     net::{Connection, Deadline},
+    queue::first_pending,
+    retention::is_any_between,
     wire::{
         InstanceId, POSITION_MAX, PRESENCE, PositionValue, ResetMarker, check_consumer,
         check_topic, topic::TopicRecord,
@@ -21,6 +23,7 @@ use crate::{
 
 use super::{
     Shared, TIMEOUT,
+    groups::groups_of,
     ownership::claims,
     preview::{PartitionPreview, ResetDirection, ResetPreview},
     regroup::{self, Pending},
@@ -95,6 +98,7 @@ pub struct Reset {
     when_missing: StartFrom,
     most_counted: u64,
     force: bool,
+    create: bool,
     pending: Option<Pending>,
     timeout: Duration,
 }
@@ -122,6 +126,7 @@ impl Reset {
             when_missing: StartFrom::Beginning,
             most_counted: MOST_COUNTED,
             force: false,
+            create: false,
             pending: None,
             timeout: TIMEOUT,
         }
@@ -134,7 +139,7 @@ impl Reset {
     }
 
     /// Where the consumer begins in a partition that has no position stored: `Beginning` (the default) or
-    /// `Now`. Only the preview depends on it, which tells from there how many entries are concerned.
+    /// `Now`. The preview and the check for skipped messages count from there.
     pub fn when_missing(mut self, from: StartFrom) -> Self {
         self.when_missing = from;
         self
@@ -147,7 +152,15 @@ impl Reset {
         self
     }
 
-    /// Applies it even if an instance owns a partition. The owner takes the reset while it runs.
+    /// Creates the consumer if it does not exist, as an ordered consumer. By default an unknown name fails with
+    /// [`ErrorKind::NotFound`].
+    pub fn create(mut self) -> Self {
+        self.create = true;
+        self
+    }
+
+    /// Applies the reset even if it skips or drops unprocessed messages, or if an instance owns a partition.
+    /// The owner takes the reset while it runs.
     pub fn force(mut self) -> Self {
         self.force = true;
         self
@@ -172,12 +185,13 @@ impl Reset {
     ///
     /// # Errors
     ///
+    /// An unknown consumer without [`create`](Self::create), or one with `Persist: None`.
     /// A topic that was never created, a partition that it does not have, or a `when_missing` other than
     /// `Beginning` and `Now`; or a server that cannot be reached or refuses.
     pub fn preview(&self) -> Result<ResetPreview> {
         self.run("preview a reset", |connection, by| {
             let half = Deadline::after(self.timeout / 2);
-            let places = self.look(connection, by)?;
+            let (places, _) = self.look(connection, by)?;
             let partitions = places
                 .into_iter()
                 .map(|place| self.preview_of(connection, place, [half, by]));
@@ -200,19 +214,33 @@ impl Reset {
     ///
     /// # Errors
     ///
-    /// As [`preview`](Self::preview); [`ErrorKind::Argument`] under a live owner. After
+    /// As [`preview`](Self::preview); [`ErrorKind::Argument`] under a live owner, or if unprocessed
+    /// messages would be skipped or dropped, unless forced. After
     /// [`Outcome::Unknown`](crate::Outcome::Unknown) it may be applied again, to the same effect.
     pub fn apply(&self) -> Result<Vec<(u32, StreamId)>> {
         self.run("reset", |connection, by| {
-            let mut places = self.look(connection, by)?;
+            let (mut places, is_new) = self.look(connection, by)?;
             if !self.force {
                 self.refuse_owners(&places)?;
+                if !is_new {
+                    self.refuse_discarding(connection, &places, by)?;
+                }
             }
             if places.iter().any(|p| p.pending.is_some()) {
                 self.refuse_silence(&places)?;
                 let moved = self.regroup(connection, &places, by)?;
                 places.truncate(moved);
             } else if self.shared.goes_on(0) {
+                if is_new {
+                    let names = (&*self.topic, &*self.consumer);
+                    register(
+                        connection,
+                        &self.shared.keys,
+                        names,
+                        Keeps::Positions,
+                        by.left(),
+                    )?;
+                }
                 self.write(connection, &places, by)?;
             } else {
                 places.clear();
@@ -240,7 +268,8 @@ impl Reset {
     }
 
     /// Finds out which partitions there are and how they stand.
-    fn look(&self, c: &mut Connection, by: Deadline) -> Result<Vec<Place>> {
+    /// Also returns whether the consumer has to be created.
+    fn look(&self, c: &mut Connection, by: Deadline) -> Result<(Vec<Place>, bool)> {
         let Shared { keys, settings, .. } = &*self.shared;
         let partitions = self.partitions(c, by)?;
         let co_located = match settings.topics.get(&self.topic) {
@@ -257,10 +286,8 @@ impl Reset {
         positions.arg(positions_key).arg(&partitions);
         let positions = c.ask_fields(&positions, partitions.len(), by.left())?;
         let mut owners = claims(c, keys, &self.topic, &self.consumer, by)?;
-        let all = registered(c, keys, &self.topic, by.left())?;
-        let is_group = all
-            .get(&self.consumer)
-            .is_some_and(|keeps| keeps.is_group());
+        let kind = self.consumer_kind(c, &stream_keys, !owners.is_empty(), by)?;
+        let is_group = kind.is_some_and(Keeps::is_group);
         let streams = Extent::of_all(c, &stream_keys, by.left())?;
 
         let mut places = Vec::with_capacity(partitions.len());
@@ -297,7 +324,76 @@ impl Reset {
                 stream,
             });
         }
-        Ok(places)
+        Ok((places, kind.is_none()))
+    }
+
+    /// Returns how the consumer stores its progress, or `None` if it is to be created. Consumers of other
+    /// implementations are not registered; they are recognized by their group, positions or leases.
+    fn consumer_kind(
+        &self,
+        c: &mut Connection,
+        streams: &[String],
+        has_leases: bool,
+        by: Deadline,
+    ) -> Result<Option<Keeps>> {
+        let (keys, topic, consumer) = (&self.shared.keys, &self.topic, &self.consumer);
+        match registered(c, keys, topic, by.left())?.remove(consumer) {
+            Some(Keeps::Nothing) => {
+                let what = format!(
+                    "the consumer has Persist: None and would ignore a reset (topic={topic} consumer={consumer}); \
+                     restart it with another StartFrom"
+                );
+                return Err(Error::new(ErrorKind::Argument, "reset", what));
+            }
+            Some(kind) => return Ok(Some(kind)),
+            None => {}
+        }
+        let groups = groups_of(c, streams, by)?;
+        if groups
+            .iter()
+            .flatten()
+            .any(|g| g.name == consumer.as_bytes())
+        {
+            return Ok(Some(Keeps::Group));
+        }
+        let positions = keys.positions(topic, consumer);
+        if has_leases || c.ask(redis::cmd("EXISTS").arg(positions), by.left())? {
+            return Ok(Some(Keeps::Positions));
+        }
+        if self.create {
+            return Ok(None);
+        }
+        let what = format!(
+            "unknown consumer (topic={topic} consumer={consumer}); check the name, or create it with --create \
+             (Reset::create)"
+        );
+        Err(Error::new(ErrorKind::NotFound, "reset", what))
+    }
+
+    /// Fails if the reset skips undelivered messages, or drops pending ones that it does not redeliver.
+    fn refuse_discarding(&self, c: &mut Connection, places: &[Place], by: Deadline) -> Result<()> {
+        for place in places {
+            let (key, target) = (place.key.as_bytes(), place.target);
+            let current = place.current.unwrap_or(match self.when_missing {
+                StartFrom::Now => place.stream.last,
+                _ => StreamId::MIN,
+            });
+            let skips =
+                current < target && is_any_between(c, key, (current, target.next()), by.left())?;
+            let drops = self.pending == Some(Pending::Drop)
+                && place.pending > Some(0)
+                && first_pending(c, key, self.consumer.as_bytes(), by.left())?
+                    .is_some_and(|id| id <= target);
+            if skips || drops {
+                let what = format!(
+                    "the reset would discard unprocessed messages (topic={} partition={} consumer={}); nothing was \
+                     changed, use --force (Reset::force) to proceed",
+                    self.topic, place.partition, self.consumer
+                );
+                return Err(Error::new(ErrorKind::Argument, "reset", what));
+            }
+        }
+        Ok(())
     }
 
     /// The partitions that are concerned.

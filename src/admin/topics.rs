@@ -51,7 +51,7 @@ pub struct TopicDescription {
     pub created: Option<SystemTime>,
     /// What finds the partition of a key; `None` where another implementation made the topic, which means `xxh3`.
     pub partitioner: Option<String>,
-    /// `MaxLen` of whoever made it. Others may publish with another.
+    /// The recorded `MaxLen`. [`Admin::alter`] previews and changes all retention limits.
     pub max_len: Option<u64>,
     /// How many messages wait for their time ([`Draft::deliver_after`](crate::Draft::deliver_after)).
     pub delayed: u64,
@@ -406,7 +406,7 @@ impl Shared {
     }
 
     /// How many messages wait for their time.
-    fn delayed(
+    pub(super) fn delayed(
         &self,
         c: &mut Connection,
         topic: &str,
@@ -438,7 +438,7 @@ impl Shared {
 
     /// Which partitions from `first` on hold entries that some consumer has not finished: all that hold any if
     /// there is no consumer.
-    fn unread(
+    pub(super) fn unread(
         &self,
         c: &mut Connection,
         topic: &str,

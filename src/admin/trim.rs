@@ -8,6 +8,7 @@ use crate::{
     error::ErrorKind,
     log,
     net::{Connection, Deadline, Interrupt},
+    publish::LimitsCache,
     queue::{How, Leave, lowest, trim, trim_oldest},
     retention::{
         Cut, Place, Policy, Search, Strangers, everybody, is_any_between, server_ms, sweep,
@@ -43,24 +44,26 @@ impl Admin {
     ///
     /// # Errors
     ///
-    /// A topic whose settings have no `RetentionSeconds`, or `Trim` `None`; a server that cannot be reached or refuses,
+    /// A topic with no recorded or configured `RetentionSeconds`, or `Trim` `None`; a server that cannot be reached or refuses,
     /// or that has more keys than can be looked through: some partitions may have been trimmed.
     pub fn trim_now(&self, topic: impl AsRef<str>) -> Result<Vec<PartitionSweep>> {
         let topic = topic.as_ref();
         check_topic(topic)?;
         let shared = &*self.shared;
         let settings = shared.settings.topic(topic);
-        let policy = Policy::of(&settings).filter(|_| settings.trim != crate::Trim::None);
-        let policy = policy.ok_or_else(|| {
+        let limits = LimitsCache::new(&shared.keys, topic, &settings).read_only();
+        let no_age_limit = || {
             Error::config(format!(
                 "Streams:Topics:{topic}:RetentionSeconds: topic {topic:?} is kept for any time, so there is nothing to \
                  trim by age; set it, or trim to an age or a length that you say"
             ))
-        })?;
+        };
         let by = Deadline::after(TIMEOUT);
         let work = || -> Result<Vec<PartitionSweep>> {
             let mut c = shared.connect(topic, by)?;
             let (partitions, co_located) = places(shared, &mut c, topic, None, by)?;
+            let limits = limits.load(&mut c, partitions.len() as u32, by)?;
+            let policy = Policy::of(limits).ok_or_else(no_age_limit)?;
             let names = strangers(shared, &mut c, topic, by)?;
             let strangers = Strangers {
                 names: &names,
@@ -178,12 +181,12 @@ impl fmt::Display for PartitionTrim {
 }
 
 /// What was found of a partition, and what is to be done to it.
-struct Plan {
+pub(super) struct Plan {
     partition: u32,
-    stream: String,
-    extent: Extent,
+    pub(super) stream: String,
+    pub(super) extent: Extent,
     /// Up to where everybody is finished.
-    low: Option<StreamId>,
+    pub(super) low: Option<StreamId>,
     held_by: Vec<String>,
     /// What lies before goes.
     from: StreamId,
@@ -322,7 +325,7 @@ impl TrimTopic {
     }
 
     /// Finds out which partitions there are, how they stand, and what is to be done.
-    fn look(&self, c: &mut Connection, by: Deadline) -> Result<Vec<Plan>> {
+    pub(super) fn look(&self, c: &mut Connection, by: Deadline) -> Result<Vec<Plan>> {
         let (shared, topic) = (&*self.shared, &*self.topic);
         let (partitions, co_located) = places(shared, c, topic, self.partition, by)?;
         let names = if self.force {

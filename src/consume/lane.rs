@@ -17,6 +17,7 @@ use crate::{
     monitor::{Meters, Monitor, Remedy, count},
     net::{Inbox, Interrupt, STOP, Target},
     quiet::{HeldBack, Quiet},
+    trims::AllTrims,
 };
 
 use super::{
@@ -70,6 +71,7 @@ pub(crate) struct Plan {
     pub(crate) factory: HandlerFactory,
     pub(crate) on_start: Option<Arc<dyn Fn(u32) + Send + Sync>>,
     pub(crate) on_gap: Option<GapHook>,
+    pub(crate) trims: Arc<AllTrims>,
     pub(crate) position_ahead: PositionAhead,
     pub(crate) pool: ArenaPool,
     pub(crate) target: Arc<Target>,

@@ -37,6 +37,8 @@ pub(crate) struct Places<'a> {
     pub(crate) ownership: &'a str,
     pub(crate) expiries: &'a str,
     pub(crate) instance: InstanceId,
+    /// Receives a partition and the number of messages removed from it before the consumer first started.
+    pub(crate) on_trimmed: &'a dyn Fn(u32, u64),
     pub(crate) timeout: Duration,
 }
 
@@ -306,10 +308,18 @@ fn fresh(
     point: StartPoint,
 ) -> Result<Stored> {
     Ok(match from {
-        StartFrom::Beginning => Stored {
-            id: StreamId::MIN,
-            ordinal: gone_before(connection, key, places.timeout)?,
-        },
+        StartFrom::Beginning => {
+            let ordinal = gone_before(connection, key, places.timeout)?;
+            if let Some(count @ 1..) = ordinal
+                && let Some(p) = places.streams.iter().position(|s| **s == *key)
+            {
+                (places.on_trimmed)(p as u32, count);
+            }
+            Stored {
+                id: StreamId::MIN,
+                ordinal,
+            }
+        }
         StartFrom::Now => {
             let now = Extent::of(connection, key, places.timeout)?;
             Stored {

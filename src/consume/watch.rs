@@ -246,7 +246,15 @@ impl Lane<Positions> {
         match judge(place, now, &past) {
             Verdict::Fine(ordinal) => {
                 let learned = self.progress.base.is_none() && ordinal.is_some();
-                if learned && place.id == StreamId::MIN && now.removed > 0 {
+                let starts_late = learned && place.id == StreamId::MIN && now.removed > 0;
+                // A consumer that was reset to the start has seen the stream before.
+                if starts_late && past.seen.is_none() {
+                    let context = &self.context;
+                    let lane = (&*context.topic, context.partition, &*context.consumer);
+                    self.plan
+                        .trims
+                        .report_trimmed_before_start(lane, now.removed);
+                } else if starts_late {
                     log::info!(
                         "{self}: begins with what there is; {} messages before it were trimmed or deleted",
                         now.removed

@@ -537,6 +537,7 @@ impl ConsumerBuilder<HasHandler> {
             factory: traced(handler.0, streams.tracing()),
             on_start: on_lane_start,
             on_gap,
+            trims: Arc::clone(streams.trims()),
             position_ahead: settings.position_ahead,
             pool,
             target: Arc::clone(&target),

@@ -229,10 +229,10 @@ impl Encoder {
             partition,
             when: (how, ms),
         } = kept;
-        let settings = &self.plan().settings;
+        // Only older releases read this; the mover applies the limits in effect on delivery.
         let trimmed = item::Trimmed {
-            how: settings.trim,
-            max_len: settings.max_len,
+            how: self.limits.trim,
+            max_len: self.limits.max_len,
         };
         room.clear();
         item::begin(room, self.target(partition), trimmed, entry.pair_count());

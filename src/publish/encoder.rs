@@ -15,13 +15,15 @@ use crate::{
     wire::{Entry, Keys, partition_of, partition_of_hash},
 };
 
-use super::{Count, Outgoing, PublishPlan, StreamKeys, payload::Payloads};
+use super::{Count, Outgoing, PublishPlan, RetentionLimits, StreamKeys, payload::Payloads};
 
 /// Turns messages into commands. It never changes: it is made anew when the topic has grown.
 #[derive(Debug)]
 pub(super) struct Encoder {
     plan: Arc<PublishPlan>,
     streams: StreamKeys,
+    pub(super) limits: RetentionLimits,
+    pub(super) limits_generation: u32,
     /// The arguments after an XADD's key, up to the `*` that asks for an id.
     trim: Vec<u8>,
     trim_args: usize,
@@ -36,15 +38,18 @@ pub(super) struct Encoder {
 
 impl Encoder {
     pub(super) fn new(plan: &Arc<PublishPlan>, streams: StreamKeys) -> Self {
+        // Read first, so that a concurrent change causes another rebuild.
+        let limits_generation = plan.partitions.limits.generation();
+        let limits = plan.partitions.limits.current();
         let mut trim = Vec::new();
         let mut trim_args = 1;
-        if plan.settings.trim != Trim::None {
+        if limits.trim != Trim::None {
             resp::arg(&mut trim, b"MAXLEN");
-            if plan.settings.trim == Trim::Approx {
+            if limits.trim == Trim::Approx {
                 resp::arg(&mut trim, b"~");
                 trim_args += 1;
             }
-            resp::arg_number(&mut trim, plan.settings.max_len);
+            resp::arg_number(&mut trim, limits.max_len);
             trim_args += 2;
         }
         resp::arg(&mut trim, b"*");
@@ -60,6 +65,8 @@ impl Encoder {
             streams.iter().map(|key| of(key)).collect()
         };
         let (most_inline, ttl) = (plan.settings.most_inline(), plan.settings.payload_ttl);
+        // An external body must not expire before its message does.
+        let ttl = ttl.max(limits.retention.unwrap_or_default());
         Self {
             markers: beside(Keys::once),
             payloads: Payloads::new(most_inline, ttl, || beside(Keys::payload)),
@@ -67,6 +74,8 @@ impl Encoder {
             stored: plan.counts.stored(streams.len()),
             plan: Arc::clone(plan),
             streams,
+            limits,
+            limits_generation,
             trim,
             trim_args,
         }

@@ -19,7 +19,7 @@ use crate::{
     },
 };
 
-use super::unread;
+use super::{RetentionRecord, unread};
 
 /// The stream key of each partition of a topic.
 pub(crate) type StreamKeys = Vec<Box<[u8]>>;
@@ -196,10 +196,14 @@ fn make(
         (field::PARTITIONS, partitions.to_string()),
         (field::VERSION, topic::VERSION.to_string()),
         (field::CREATED, RoundTrip(clock::wall()).to_string()),
-        (field::MAX_LEN, settings.max_len.to_string()),
     ];
+    let limits = RetentionRecord {
+        max_len: Some(settings.max_len),
+        ..RetentionRecord::configured(settings)
+    };
     let cmds: Vec<_> = fields
         .iter()
+        .chain(&limits.fields())
         .map(|(field, value)| {
             let mut cmd = redis::cmd("HSETNX");
             cmd.arg(&meta).arg(field).arg(value);

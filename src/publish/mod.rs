@@ -12,6 +12,7 @@ mod ensure;
 mod forwarder;
 mod idempotency;
 mod json;
+mod limits;
 mod line;
 mod link;
 mod message;
@@ -42,6 +43,8 @@ pub use forwarder::{Forwarder, Forwarding, Source};
 pub(crate) use idempotency::RELEASE;
 pub use idempotency::{Claim, Completion, Idempotency, Sight};
 pub use json::{As, MessageType};
+pub use limits::RetentionLimits;
+pub(crate) use limits::{LimitsCache, RetentionRecord};
 pub use message::{Draft, DraftOnce, Outgoing};
 pub use once::Published;
 pub use outbox::{Commit, Committed, Outbox, PartlyFailed, Transaction};
@@ -56,7 +59,8 @@ use {counts::Count, encoder::Encoder, plan::Packing};
 #[cfg(all(test, not(loom)))]
 mod tests {
     use super::{
-        bucket, ensure::RAISE, forwarder::FORWARD, idempotency, once::ONCE, payload::APART,
+        bucket, ensure::RAISE, forwarder::FORWARD, idempotency, limits::RAISE_LIMITS, once::ONCE,
+        payload::APART,
     };
     use crate::testing::PrivateServer;
 
@@ -66,7 +70,16 @@ mod tests {
         let [complete, release] = idempotency::SCRIPTS;
         let [due, schedule, cancel] = [&bucket::MOVE, &bucket::SCHEDULE, &bucket::CANCEL];
         for script in [
-            &APART, &ONCE, &FORWARD, &RAISE, complete, release, due, schedule, cancel,
+            &APART,
+            &ONCE,
+            &FORWARD,
+            &RAISE,
+            &RAISE_LIMITS,
+            complete,
+            release,
+            due,
+            schedule,
+            cancel,
         ] {
             let known = server.command(&["SCRIPT", "LOAD", script.text]).unwrap();
             assert_eq!(known.text(), script.sha1, "{}", script.text);

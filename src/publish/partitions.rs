@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU32, Ordering},
 };
 
-use super::registry::Registry;
+use super::{LimitsCache, registry::Registry};
 use crate::{
     Result,
     net::{Connection, Deadline, Interrupt},
@@ -25,15 +25,21 @@ pub(crate) struct Partitions {
     registry: Arc<Registry>,
     /// Whether the topic was written down in the registry, or never can be.
     listed: AtomicBool,
+    pub(crate) limits: Arc<LimitsCache>,
 }
 
 impl Partitions {
-    pub(crate) fn new(watcher: Arc<Interrupt>, registry: Arc<Registry>) -> Self {
+    pub(crate) fn new(
+        watcher: Arc<Interrupt>,
+        registry: Arc<Registry>,
+        limits: Arc<LimitsCache>,
+    ) -> Self {
         Self {
             seen: AtomicU32::new(0),
             watcher,
             registry,
             listed: AtomicBool::new(false),
+            limits,
         }
     }
 
@@ -83,7 +89,7 @@ mod tests {
     #[test]
     fn a_count_only_grows_and_growth_calls_the_watcher() {
         let watcher = Arc::<Interrupt>::default();
-        let p = Partitions::new(Arc::clone(&watcher), Arc::default());
+        let p = Partitions::new(Arc::clone(&watcher), Arc::default(), Arc::default());
         p.learn(4);
         assert_eq!((p.seen(), watcher.bits()), (4, 0), "no news to anybody");
         p.learn(4);

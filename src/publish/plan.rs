@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     Result, TopicSettings, Traceparent,
     error::{Error, ErrorKind, Outcome},
-    net::{Connection, Deadline, Interrupt, Target},
+    net::{Background, Connection, Deadline, Interrupt, Target},
     trace::Tracing,
     wire::{self, ATTEMPTS_MAX, Entry, Keys, XXH3},
 };
@@ -33,6 +33,8 @@ pub(crate) struct PublishPlan {
     pub(crate) trace: Tracing,
     /// What publishes delayed messages when they are due, for as long as somebody has a plan.
     pub(crate) delays: Arc<Delays>,
+    /// Keeps the topic refresh running for a publisher that outlives its `Streams`.
+    pub(crate) _refresh: Arc<Background>,
 }
 
 /// Where the parts of an entry are put that a message does not bring along ready made. Reused.
@@ -179,6 +181,7 @@ impl PublishPlan {
         by: Deadline,
     ) -> Result<Arc<Encoder>> {
         let streams = ensure(c, self.subject(), Role::Publisher, by).and_then(|streams| {
+            self.partitions.limits.load(c, streams.len() as u32, by)?;
             self.partitions.list(c, &self.topic, by)?;
             Ok(streams)
         });
@@ -187,10 +190,11 @@ impl PublishPlan {
         Ok(Arc::new(Encoder::new(self, streams)))
     }
 
-    /// Whether the topic has more partitions by now than this knows.
+    /// Whether the topic's partition count or retention limits have changed since the encoder was built.
     #[inline]
     pub(super) fn has_outgrown(&self, encoder: &Encoder) -> bool {
         encoder.partitions() < self.partitions.seen()
+            || encoder.limits_generation != self.partitions.limits.generation()
     }
 
     /// Replaces an encoder that the topic has outgrown.

@@ -297,6 +297,11 @@ fn again(
         why = "at the beginning, since the stream is another one";
     }
     let made = plan.found(connection, (lane, stream), birth)?;
+    let is_first_start = made && mark.is_none() && lane != RETRIES;
+    if is_first_start && birth == Birth::After(StreamId::MIN) && there.removed > 0 {
+        plan.trims
+            .report_trimmed_before_start((&plan.topic, lane, &plan.member.group), there.removed);
+    }
     Ok(made.then(|| Reborn {
         after: birth.text(),
         why,

@@ -246,6 +246,7 @@ impl Group {
             items: keys.items.as_bytes(),
             letters: Some((keys.letters.as_bytes(), &letter)),
             targets: &[&keys.retries],
+            limit: None,
         };
         let Some(connection) = lane.reader.connection() else {
             return Err(Error::new(

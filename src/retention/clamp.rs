@@ -37,6 +37,15 @@ pub(crate) enum Verdict {
 }
 
 impl Terms {
+    /// Predicts how many of `length` messages a sweep deletes, given how many of the oldest are processed and expired.
+    pub(crate) fn deletable(&self, length: u64, processed: u64, expired: u64) -> u64 {
+        let backlog = length.saturating_sub(processed);
+        if expired <= processed || backlog < self.release_at() {
+            return expired.min(processed);
+        }
+        expired.max(self.target(backlog).map_or(0, |kept| length - kept))
+    }
+
     /// From how many entries on nobody is waited for.
     fn release_at(&self) -> u64 {
         if self.threshold.is_nan() || self.threshold <= 0.0 {

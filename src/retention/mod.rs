@@ -19,7 +19,7 @@ use std::{
 use parking_lot::Mutex;
 
 use crate::{
-    TopicSettings, monitor,
+    TopicSettings, Trim, monitor,
     net::{Background, Interrupt, Target},
     publish::Partitions,
     trims::AllTrims,
@@ -75,7 +75,6 @@ struct Shared {
 struct Topic {
     name: String,
     home: Arc<Target>,
-    policy: Policy,
     interval: Duration,
     co_located: bool,
     /// Gone when nobody uses the topic any more.
@@ -109,9 +108,9 @@ impl Retention {
 
     /// Trims this topic, if its settings ask for it, for as long as somebody holds `partitions`.
     pub(crate) fn watch(&self, name: &str, settings: &TopicSettings, partitions: &Arc<Partitions>) {
-        let Some(policy) = Policy::of(settings).filter(|_| settings.is_trimmed_by_age()) else {
+        if settings.background_trim_interval.is_zero() || settings.trim == Trim::None {
             return;
-        };
+        }
         {
             let mut topics = self.shared.topics.lock();
             let partitions = Arc::downgrade(partitions);
@@ -124,7 +123,6 @@ impl Retention {
             let topic = Topic {
                 name: name.to_owned(),
                 home: self.shared.terms.home(name),
-                policy,
                 interval: settings.background_trim_interval,
                 co_located: settings.co_locate_partitions,
                 partitions,

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use redis::Value;
 
 use crate::{
-    Result, StreamId, TopicSettings, Trim, TrimReason,
+    Result, RetentionLimits, StreamId, Trim, TrimReason,
     net::Connection,
     queue::{How, Leave, Reader, Standing, lowest, readers, trim},
     trims::PartitionTrims,
@@ -27,14 +27,14 @@ pub(crate) struct Policy {
 
 impl Policy {
     /// `None` where messages of any age are kept.
-    pub(crate) fn of(settings: &TopicSettings) -> Option<Self> {
+    pub(crate) fn of(limits: RetentionLimits) -> Option<Self> {
         Some(Self {
-            age: settings.retention?,
+            age: limits.retention.filter(|_| limits.trim != Trim::None)?,
             terms: Terms {
-                max_len: settings.max_len,
-                threshold: settings.clamp_release_threshold,
+                max_len: limits.max_len,
+                threshold: limits.clamp_release_threshold,
             },
-            exact: settings.trim == Trim::Exact,
+            exact: limits.trim == Trim::Exact,
         })
     }
 

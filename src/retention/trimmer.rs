@@ -15,7 +15,7 @@ use crate::{
     error::{Error, ErrorKind, ServerClass},
     log,
     net::{
-        Connection, Lines, STOP, Target,
+        Connection, Deadline, Lines, STOP, Target,
         script::{Script, by_hash_first},
     },
     publish::RELEASE,
@@ -27,7 +27,7 @@ use crate::{
 use super::{
     ADDED, GRACE, Shared, Topic,
     search::Search,
-    sweep::{Cut, PartitionSweep, Place, Strangers, sweep},
+    sweep::{Cut, PartitionSweep, Place, Policy, Strangers, sweep},
 };
 
 /// How long a lease lasts unless it is renewed.
@@ -268,14 +268,17 @@ impl Trimmer {
             w.due = now + topic.interval;
         }
         let found = facts(self.lines.to(&topic.home)?, &shared, &topic);
-        let (server_ms, partitions) = match found {
+        let (server_ms, partitions, policy) = match found {
             Err(e) if e.keeps_connection() => {
                 self.sweep_failed(i, None, &e);
                 return Ok(());
             }
             found => found?,
         };
-        let cutoff = topic.policy.cutoff(server_ms);
+        let Some(policy) = policy else {
+            return Ok(());
+        };
+        let cutoff = policy.cutoff(server_ms);
         let mut partition = 0;
         while partition < partitions {
             let renewed = if clock::now() >= self.look {
@@ -311,7 +314,7 @@ impl Trimmer {
                 },
                 trimmed: 0,
             };
-            let done = sweep(cut, &place, (&topic.policy, cutoff), strangers);
+            let done = sweep(cut, &place, (&policy, cutoff), strangers);
             match done {
                 Ok(done) => {
                     if self.watched[i].tell(&done) {
@@ -560,14 +563,24 @@ impl Watched {
     }
 }
 
-/// The server's clock, and how many partitions a topic has.
-fn facts(connection: &mut Connection, shared: &Shared, topic: &Topic) -> Result<(u64, u32)> {
+/// Returns the server's time, the topic's partition count and its current age limit.
+fn facts(
+    connection: &mut Connection,
+    shared: &Shared,
+    topic: &Topic,
+) -> Result<(u64, u32, Option<Policy>)> {
     let (keys, timeout) = (&shared.terms.keys, shared.terms.timeout);
     let ms = server_ms(connection, timeout)?;
     let mut cmd = redis::cmd("HGET");
     cmd.arg(keys.topic_meta(&topic.name)).arg(field::PARTITIONS);
     let partitions: Option<u32> = connection.ask(&cmd, timeout)?;
-    Ok((ms, partitions.unwrap_or(0).min(MOST_PARTITIONS)))
+    let partitions = partitions.unwrap_or(0).min(MOST_PARTITIONS);
+    let in_use = topic.partitions.upgrade().filter(|_| partitions > 0);
+    let limits = in_use.map(|p| {
+        p.limits
+            .load(connection, partitions, Deadline::after(timeout))
+    });
+    Ok((ms, partitions, limits.transpose()?.and_then(Policy::of)))
 }
 
 /// The milliseconds of the server's clock.
@@ -595,7 +608,7 @@ mod tests {
     use std::sync::Weak;
 
     use super::*;
-    use crate::{TopicSettings, retention::Policy, testing::PrivateServer};
+    use crate::testing::PrivateServer;
 
     #[test]
     fn the_server_knows_the_script_by_its_hash_and_one_holds_a_lease() {
@@ -614,11 +627,9 @@ mod tests {
 
     #[test]
     fn r77_that_nobody_is_waited_for_is_told_once_until_somebody_is_again() {
-        let settings = TopicSettings::default().retention(Duration::from_hours(1));
         let topic = Topic {
             name: "orders".into(),
             home: Target::parse("redis://127.0.0.1:1").unwrap().into(),
-            policy: Policy::of(&settings).unwrap(),
             interval: Duration::ZERO,
             co_located: true,
             partitions: Weak::new(),

@@ -169,7 +169,9 @@ fn trims_in_vain(name: &str, topic: &TopicSettings) -> Option<String> {
         (false, _) if topic.trim == Trim::None => {
             "BackgroundTrimIntervalSeconds has no effect while Trim is None"
         }
-        (false, None) => "BackgroundTrimIntervalSeconds has no effect without RetentionSeconds",
+        (false, None) => {
+            "BackgroundTrimIntervalSeconds has no effect without RetentionSeconds, set here or recorded with the topic"
+        }
         (true, Some(_)) => {
             "RetentionSeconds has no effect while BackgroundTrimIntervalSeconds is 0, but for a trim by hand"
         }

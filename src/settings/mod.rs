@@ -21,6 +21,7 @@ pub use consumer::{
     AckDelete, ConsumerSettings, Delivery, Instances, OnError, Persist, PositionAhead, ReadMode,
     StartFrom,
 };
+pub(crate) use key::Section;
 pub use producer::ProducerSettings;
 pub use root::Settings;
 pub use secret::{ConnectionString, Secret};

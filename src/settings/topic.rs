@@ -19,13 +19,17 @@ section! {
             set(n: u32) Some(n);
         /// How many messages a partition keeps. Publishing trims what is above, read or not: choose
         /// it well above what arrives during the longest outage of a consumer.
-        max_len: u64 = 10_000, "MaxLen", Whole("messages", 1, i64::MAX as u64);
+        /// Unset: the topic's recorded limit; the default applies to a new topic. A larger value raises the record; a
+        /// smaller one is ignored with a warning. `topics alter` lowers it.
+        max_len: u64 = TopicSettings::DEFAULT_MAX_LEN, "MaxLen", Whole("messages", 1, i64::MAX as u64);
         /// How publishing trims: `Approx` to `MaxLen` or somewhat more (cheap), `Exact` to the
         /// message, `None` never (memory grows without end; refused unless `AllowUntrimmed` is set
         /// or the environment is Development).
+        /// Recorded with the topic, like `MaxLen`.
         trim: Trim = Trim::Approx, "Trim", choice::<Trim>();
         /// How long messages are kept, at least: older ones are deleted by the background trimmer, but for what a
-        /// consumer has yet to read. Needs `MaxLen`, which goes on to apply. Unset: as long as there is room.
+        /// consumer has yet to read. Needs `MaxLen`, which goes on to apply. Unset: the topic's recorded age, if any.
+        /// Recorded with the topic, like `MaxLen`.
         retention: Option<Duration> = None, "RetentionSeconds", Opt(seconds(1, 3650 * DAY)),
             set(age: Duration) Some(age);
         /// How often one of the processes that use the topic looks for messages older than
@@ -34,7 +38,8 @@ section! {
         /// From which share of `MaxLen` on the background trimmer deletes what is older than `RetentionSeconds`
         /// although a consumer has not read it, and shortens the partition; which is an error in the log and
         /// counted. Below it, what is unread stays. 0: age alone decides.
-        clamp_release_threshold: f64 = 0.8, "ClampReleaseThreshold", Share;
+        /// Recorded with the topic, like `MaxLen`.
+        clamp_release_threshold: f64 = TopicSettings::DEFAULT_RELEASE_THRESHOLD, "ClampReleaseThreshold", Share;
         /// Whether all partitions live in one cluster slot. False spreads them over a cluster,
         /// without transactions across partitions.
         co_locate_partitions: bool = true, "CoLocatePartitions", Flag;
@@ -59,12 +64,8 @@ section! {
 }
 
 impl TopicSettings {
-    /// Whether there is anything for a background trimmer to do.
-    pub(crate) fn is_trimmed_by_age(&self) -> bool {
-        self.retention.is_some()
-            && !self.background_trim_interval.is_zero()
-            && self.trim != Trim::None
-    }
+    pub(crate) const DEFAULT_MAX_LEN: u64 = 10_000;
+    pub(crate) const DEFAULT_RELEASE_THRESHOLD: f64 = 0.8;
 
     /// Publishing keeps bodies of more bytes apart.
     pub(crate) fn most_inline(&self) -> usize {

@@ -14,10 +14,11 @@ use crate::{
         resolve,
     },
     log,
-    net::{Connection, Deadline, Target},
+    net::{Connection, Deadline, Inbox, Target},
     ownership::{Claims, Contention, Lease, Place, Roll, Terms},
     publish::{Partitions, Role, Subject, ensure},
     queue::{Birth, GroupKeys, GroupPlan, Lanes, member_of},
+    trims::AllTrims,
     wire::{Claimant, check_consumer, check_topic, client_name},
 };
 
@@ -72,6 +73,13 @@ impl Streams {
         let starts = self.when_ready(&home, |c| {
             let streams = self.ensure(c, &settings, &consumer)?;
             let timeout = self.connect_timeout();
+            let buffers = (&mut Vec::new(), &mut Inbox::default());
+            partitions.limits.refresh(
+                c,
+                streams.len() as u32,
+                buffers,
+                Deadline::after(timeout),
+            )?;
             partitions.list(c, &topic, Deadline::after(timeout))?;
             let keeps = Keeps::of(settings.delivery, settings.persist, settings.ack_delete);
             register(c, &inner.keys, (&topic, &consumer), keeps, timeout)?;
@@ -119,6 +127,10 @@ impl Streams {
             name_guard,
             settings,
         })
+    }
+
+    pub(crate) fn trims(&self) -> &Arc<AllTrims> {
+        &self.inner.counted.trims
     }
 
     /// The claims that a consumer makes.
@@ -239,6 +251,10 @@ impl Streams {
             ownership: &keys.ownership(name, consumer),
             expiries: &keys.expiries(name, consumer),
             instance: *instance,
+            on_trimmed: &|p, count| {
+                self.trims()
+                    .report_trimmed_before_start((name, p, consumer), count);
+            },
             timeout,
         };
         let point = StartPoint {

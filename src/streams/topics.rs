@@ -18,7 +18,7 @@ use crate::{
     error::{Error, ErrorKind},
     log,
     net::{Background, Connection, Deadline, Inbox, Interrupt, Lines, STOP, Target, resp},
-    publish::{GROWN, Partitions, Registry, Subject, restore},
+    publish::{GROWN, LimitsCache, Partitions, Registry, Subject, restore},
     quiet::{HeldBack, Quiet},
     wire::{
         Keys,
@@ -29,7 +29,7 @@ use crate::{
 /// The topics in use, and the thread that watches them.
 pub(super) struct Topics {
     shared: Arc<Shared>,
-    thread: Background,
+    pub(super) thread: Arc<Background>,
 }
 
 /// What the watcher is told once.
@@ -50,6 +50,8 @@ struct Shared {
     interrupt: Arc<Interrupt>,
     registry: Arc<Registry>,
     topics: Mutex<BTreeMap<String, Arc<Topic>>>,
+    /// Configured limits outlive a topic's handles, so that a new handle does not undo `Admin::alter`.
+    limits: Mutex<BTreeMap<String, Arc<LimitsCache>>>,
 }
 
 struct Topic {
@@ -65,7 +67,7 @@ impl Topics {
     pub(super) fn new(watch: Watch) -> Self {
         let interrupt = Arc::<Interrupt>::default();
         Self {
-            thread: Background::new(Arc::clone(&interrupt), Duration::ZERO),
+            thread: Arc::new(Background::new(Arc::clone(&interrupt), Duration::ZERO)),
             shared: Arc::new(Shared {
                 registry: Arc::new(Registry::new(
                     &watch.keys,
@@ -75,6 +77,7 @@ impl Topics {
                 watch,
                 interrupt,
                 topics: Mutex::default(),
+                limits: Mutex::default(),
             }),
         }
     }
@@ -88,7 +91,15 @@ impl Topics {
                 return p;
             }
             let (watcher, registry) = (&shared.interrupt, &shared.registry);
-            let partitions = Partitions::new(Arc::clone(watcher), Arc::clone(registry));
+            let create = || Arc::new(LimitsCache::new(&shared.watch.keys, name, settings));
+            let limits = Arc::clone(
+                shared
+                    .limits
+                    .lock()
+                    .entry(name.to_owned())
+                    .or_insert_with(create),
+            );
+            let partitions = Partitions::new(Arc::clone(watcher), Arc::clone(registry), limits);
             let partitions = Arc::new(partitions);
             let topic = Topic {
                 name: name.to_owned(),
@@ -153,11 +164,13 @@ impl Watcher {
             }
             interrupt.clear(GROWN); // first: what grows from now on is looked at again
             self.collect();
+            // Limits come first: restoring lost metadata would otherwise record the defaults.
+            let refreshed = self.refresh_limits();
             let looked = self.look();
             let told = self.tell().and(self.forget_gone());
             self.topics.clear();
             self.consumers.clear();
-            if let Err(e) = looked.and(told) {
+            if let Err(e) = looked.and(told).and(refreshed) {
                 self.failed(&e);
             }
         }
@@ -235,6 +248,32 @@ impl Watcher {
                     partitions.list_again(connection, &topic.name, by)?;
                 }
                 refused.map_or(Ok(()), Err)
+            },
+        )
+    }
+
+    /// Reloads the retention limits of every topic in use.
+    fn refresh_limits(&mut self) -> Result<()> {
+        let mut limits = self.shared.limits.lock();
+        limits.retain(|_, cache| cache.is_configured() || Arc::strong_count(cache) > 1);
+        drop(limits);
+        self.lines.each(
+            &mut self.topics,
+            |(topic, _)| &topic.home,
+            |connection, topics| {
+                let mut result = Ok(());
+                for (_, partitions) in topics {
+                    let by = Deadline::after(self.shared.watch.timeout);
+                    let buffers = (&mut self.commands, &mut self.inbox);
+                    match partitions
+                        .limits
+                        .refresh(connection, partitions.seen(), buffers, by)
+                    {
+                        Err(e) if !e.keeps_connection() => return Err(e),
+                        refreshed => result = result.and(refreshed),
+                    }
+                }
+                result
             },
         )
     }

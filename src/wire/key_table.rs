@@ -133,7 +133,7 @@ pub(crate) const KEY_TABLE: &[KeyRow] = {
             ("m:", Tag::Topic, Tail::Text("")),
             "hash",
             (Stays, Owner::Topic),
-            "How many partitions a topic has, the version of its entries, its partitioner, and when it was made. \
+            "How many partitions a topic has, the version of its entries, its partitioner, its retention limits, and when it was made. \
              Written by whoever uses it first or enlarges it.",
         ),
         row(

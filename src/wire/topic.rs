@@ -18,7 +18,7 @@ pub(crate) mod field {
     pub(crate) const VERSION: &str = "v";
     /// When the topic was made; see [`RoundTrip`](crate::clock::RoundTrip). For people.
     pub(crate) const CREATED: &str = "createdUtc";
-    /// The cap on its streams when it was made. For people.
+    /// The number of messages each partition keeps. Other implementations write it only at creation.
     pub(crate) const MAX_LEN: &str = "maxLen";
     /// The name of what finds the partition of a key. Peers do not write it.
     pub(crate) const PARTITIONER: &str = "partitioner";

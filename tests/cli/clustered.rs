@@ -99,7 +99,7 @@ fn commands_find_each_topic_where_it_lies() {
     let nodes = found.iter().filter(|f| f["check"] == "version");
     assert_eq!(nodes.count(), 3);
     run(&cluster, "bench --messages 1000").well(0);
-    run(&cluster, "topics delete orders --yes").well(0);
+    run(&cluster, "topics delete orders --yes --force").well(0);
     assert_eq!(run(&cluster, "topics list").well(0), "payments\n");
     assert_eq!(entries("{orders}"), 0);
     for node in cluster.nodes() {

@@ -161,6 +161,7 @@ fn a_reset_is_shown_and_done_only_when_it_is_wanted() {
             "--partition",
             "1",
             "--apply",
+            "--force",
             "--yes",
             "--json",
         ];
@@ -213,7 +214,7 @@ fn of_a_queue_it_is_said_what_becomes_of_what_is_in_hand() {
         "XREADGROUP GROUP sender other COUNT 2 STREAMS re:s:{hands}:0 >",
     );
     let args = [
-        "reset", "hands", "sender", "--to", "end", "--apply", "--yes",
+        "reset", "hands", "sender", "--to", "end", "--apply", "--yes", "--force",
     ];
     let refused = run(&server, &args);
     assert!(

@@ -165,17 +165,17 @@ fn replaying_asks_and_then_publishes_each_once() {
 fn deleting_asks_and_then_deletes_what_was_named() {
     let server = lost(6);
     let stored = ids(&server, LETTERS);
-    let refused = of(&server, "delete", &[&stored[0]]).complaint(3);
+    let refused = of(&server, "delete", &[&stored[0], "--force"]).complaint(3);
     assert!(
         refused.contains("deletes 1 dead letter(s)") && refused.contains("--yes"),
         "{refused}"
     );
-    let refused = of(&server, "delete", &["--all"]).complaint(3);
+    let refused = of(&server, "delete", &["--all", "--force"]).complaint(3);
     assert!(refused.contains("deletes 6 dead letter(s)"), "{refused}");
     assert_eq!(ids(&server, LETTERS), stored);
 
     assert_eq!(
-        of(&server, "delete", &[&stored[1], "--yes"]).well(0),
+        of(&server, "delete", &[&stored[1], "--yes", "--force"]).well(0),
         "deleted 1\n"
     );
     assert_eq!(ids(&server, LETTERS), [&stored[..1], &stored[2..]].concat());
@@ -192,7 +192,7 @@ fn deleting_asks_and_then_deletes_what_was_named() {
         0
     );
     assert_eq!(
-        of(&server, "delete", &["--all", "--yes"]).well(0),
+        of(&server, "delete", &["--all", "--yes", "--force"]).well(0),
         "deleted 5\n"
     );
     assert_eq!(number(&server, &format!("XLEN {LETTERS}")), 0);

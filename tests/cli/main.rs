@@ -14,5 +14,6 @@ mod publishing;
 mod reading;
 mod refusals;
 mod runbooks;
+mod safeguards;
 mod support;
 mod topics;

@@ -83,14 +83,14 @@ fn topics_are_made_listed_described_enlarged_and_deleted() {
             .contains("never shrinks")
     );
 
-    let refused = topics(&["delete", "orders"]);
+    let refused = topics(&["delete", "orders", "--force"]);
     assert!(
         refused.status == 3 && refused.err.contains("20 entries for good"),
         "{refused:?}"
     );
     assert_eq!(number(&server, "EXISTS re:m:{orders}"), 1);
     let before = number(&server, "DBSIZE");
-    let deleted = topics(&["delete", "orders", "--yes", "--json"]).object(0);
+    let deleted = topics(&["delete", "orders", "--yes", "--json", "--force"]).object(0);
     assert_eq!(deleted["keys"], before - number(&server, "DBSIZE"));
     assert_eq!(ask(&server, "KEYS *orders*").items().len(), 0);
     assert_eq!(topics(&["list"]).well(0), "another\n");
@@ -168,7 +168,7 @@ fn trimming_leaves_what_is_to_be_read() {
     run(
         &server,
         &[
-            "reset", "long", "billing", "--to", "end", "--apply", "--yes",
+            "reset", "long", "billing", "--to", "end", "--apply", "--yes", "--force",
         ],
     )
     .well(0);

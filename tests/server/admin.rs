@@ -128,7 +128,10 @@ fn what_a_reset_writes_is_what_peers_read() {
         .collect();
     put(&server, "written", ids[0][0]);
     let admin = streams.admin();
-    let one = admin.reset("written", "c", ResetTo::End).partition(1);
+    let one = admin
+        .reset("written", "c", ResetTo::End)
+        .force()
+        .partition(1);
     assert_eq!(one.apply().unwrap(), [(1, ids[1][1])]);
     let now = fields(&server, &hash("written"));
     assert_eq!(now[0], format!("0 {}", ids[0][0]), "another partition");
@@ -235,7 +238,10 @@ fn what_was_trimmed_away_is_said() {
 fn without_a_stored_position_the_preview_says_what_it_assumes() {
     let server = server();
     let streams = filled(&server, "unstored", 4);
-    let reset = streams.admin().reset("unstored", "c", ResetTo::Id(id(0)));
+    let reset = streams
+        .admin()
+        .reset("unstored", "c", ResetTo::Id(id(0)))
+        .create();
     let preview = reset.preview().unwrap();
     let p = only(&preview);
     assert_eq!((p.direction, p.entries), (ResetDirection::Skip, 1));
@@ -258,12 +264,29 @@ fn without_a_stored_position_the_preview_says_what_it_assumes() {
 }
 
 #[test]
+fn a_reset_that_the_consumer_would_ignore_is_refused() {
+    let server = server();
+    let streams = filled(&server, "stateless", 1);
+    let builder = streams
+        .consumer("stateless")
+        .name("c")
+        .persist(Persist::None)
+        .start_from(StartFrom::Now);
+    drop(recording(builder, &Seen::default()).start().unwrap());
+    let reset = streams.admin().reset("stateless", "c", ResetTo::Start);
+    assert_eq!(
+        reset.force().apply().unwrap_err().kind(),
+        ErrorKind::Argument
+    );
+}
+
+#[test]
 fn topics_are_found_as_they_are_laid_out() {
     let server = server();
     // a service that knows nothing of the topic
     let streams = Streams::connect(server.url()).unwrap();
     let admin = streams.admin();
-    let end = |topic: &str| admin.reset(topic, "c", ResetTo::End);
+    let end = |topic: &str| admin.reset(topic, "c", ResetTo::End).create();
     let e = end("nowhere").apply().unwrap_err();
     assert!(
         e.kind() == ErrorKind::NotFound && e.to_string().contains("never been created"),

@@ -39,7 +39,7 @@ fn two_messages(
             Reply::Array(vec![Reply::bulk(id), Reply::Array(fields)])
         };
         Answer::Reply(match &args[0][..] {
-            b"HMGET" if args[1] == meta.as_bytes() => one_partition(),
+            b"HMGET" if args[1] == meta.as_bytes() => one_partition(args),
             b"HMGET" => Reply::Array(vec![Reply::Nil; args.len() - 2]),
             b"EXISTS" | b"HSET" | b"HSETNX" | b"ZADD" | b"WATCH" | b"UNWATCH" => Reply::Int(1),
             b"TIME" => Reply::Array(vec![Reply::bulk("1"), Reply::bulk("1")]),

@@ -114,7 +114,7 @@ fn a_topic_is_trimmed_and_deleted_until_it_is_enough() {
         int(&server, &format!("APPEND re:x:{{off-topic}}:{n:032x} x"));
     }
     let all = int(&server, "DBSIZE");
-    let delete = |at| told.ending(&admin, at).delete("off-topic").apply();
+    let delete = |at| told.ending(&admin, at).delete("off-topic").force().apply();
     let deleted = delete(100).unwrap();
     assert!((100..all).contains(&deleted), "{deleted} of {all}");
     assert_eq!(told.take().last(), Some(&deleted));
@@ -139,7 +139,10 @@ fn a_consumer_is_moved_until_it_is_enough() {
     let told = Told::default();
     let reset = |at, consumer| {
         let admin = told.ending(&admin, at);
-        let reset = admin.reset("off-reset", consumer, ResetTo::End);
+        let reset = admin
+            .reset("off-reset", consumer, ResetTo::End)
+            .create()
+            .force();
         let moved = reset.pending(Pending::Drop).apply().unwrap();
         moved.iter().map(|(p, _)| *p).collect::<Vec<_>>()
     };

@@ -154,7 +154,8 @@ fn who_lives_is_not_forgotten_and_then_all_that_is_kept_for_it_is_gone() {
     });
     let found = forget().preview().unwrap();
     assert!(found.registered && found.groups == [0], "{found}");
-    let done = forget().apply().unwrap();
+    assert_eq!(forget().apply().unwrap_err().kind(), ErrorKind::Argument);
+    let done = forget().force().apply().unwrap();
     assert_eq!(done, found);
     let left: Vec<_> = keys(&server, "gone")
         .into_iter()
@@ -167,7 +168,7 @@ fn who_lives_is_not_forgotten_and_then_all_that_is_kept_for_it_is_gone() {
         .unwrap();
     assert_eq!(groups.items().len(), 0);
     assert_eq!(int(&server, &["HEXISTS", "re:c:{gone}", "leaves"]), 0);
-    let letters = forget().with_dead_letters().apply().unwrap();
+    let letters = forget().with_dead_letters().force().apply().unwrap();
     assert_eq!((letters.dead_letters, letters.registered), (1, false));
     assert!(forget().preview().unwrap().is_nothing());
     assert_eq!(

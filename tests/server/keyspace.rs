@@ -179,6 +179,7 @@ fn use_everything(server: &PrivateServer) {
     streams
         .admin()
         .reset("used", "stopped", ResetTo::End)
+        .create()
         .apply()
         .unwrap();
     for consumer in consumers.into_iter().chain([queue, leased]) {

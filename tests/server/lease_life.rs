@@ -215,9 +215,9 @@ fn a_drain_and_a_first_start_say_what_they_are_not_about() {
     server.command(&trim).unwrap();
     let a = join(&server.url(), "a", "about");
     expect("all that is there", || a.seen.len() == 22);
-    let begins = ["INFO about[3]/c", "begins with what there is; 2 messages"];
+    let begins = ["WARN", "topic=about partition=3 consumer=c count=2"];
     expect("it to be told", || logged(&begins).len() == 1);
-    let all = logged(&["about", "begins with what there is"]);
+    let all = logged(&["event=trimmed_before_start topic=about "]);
     assert_eq!(all.len(), 1, "{all:?}");
     // with a limit, so that it is not left alone
     let b = join_as(&server.url(), "b", "about", |b| b.max_partitions(1));

@@ -76,6 +76,7 @@ mod start;
 mod state_store;
 mod statics;
 mod support;
+mod topic_limits;
 mod topics;
 mod trimming;
 mod typed;

@@ -443,8 +443,11 @@ fn trimming(peaks: &mut Peaks) {
     consumer.start().unwrap().drain(PATIENCE).unwrap();
     publish(&streams, topic, 0..200);
     let _publisher = streams.publisher(topic).unwrap();
+    let late = recording(streams.consumer(topic).name("late"), &seen);
+    late.start().unwrap().drain(PATIENCE).unwrap();
     let known = [
         "streams.trimmed",
+        "streams.trimmed.before.start",
         "streams.trim.attempts",
         "streams.trimmed.unread",
         "streams.clamp.released",

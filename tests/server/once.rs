@@ -562,7 +562,7 @@ fn ids_are_left_to_the_server() {
         .remove(0)
         .unwrap();
     let script = Stub::start(|args, _| match &args[0][..] {
-        b"HMGET" => Answer::Reply(one_partition()),
+        b"HMGET" => Answer::Reply(one_partition(args)),
         b"EXISTS" => Answer::Reply(Reply::Int(1)),
         b"EVALSHA" => Answer::Reply(Reply::bulk("2-0")),
         _ => Answer::Usual,

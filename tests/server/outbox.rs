@@ -196,7 +196,7 @@ fn a_transaction_happens_only_while_its_conditions_hold() {
 /// A topic that exists already, on a server that answers the rest as told.
 fn answering(mut answer: impl FnMut(&[Vec<u8>]) -> Answer + Send + 'static) -> Stub {
     Stub::start(move |args, _| match &args[0][..] {
-        b"HMGET" => Answer::Reply(one_partition()),
+        b"HMGET" => Answer::Reply(one_partition(args)),
         b"EXISTS" => Answer::Reply(testing::Reply::Int(1)),
         _ => answer(args),
     })

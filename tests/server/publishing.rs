@@ -44,15 +44,19 @@ pub fn failed(result: Result<StreamId>, kind: ErrorKind, outcome: Outcome) -> Er
 }
 
 /// The record of a topic of one partition, as asked for.
-pub fn one_partition() -> Reply {
-    let one = || Reply::bulk("1");
-    Reply::Array(vec![one(), one(), Reply::Nil])
+pub fn one_partition(args: &[Vec<u8>]) -> Reply {
+    let value = |field: &Vec<u8>| match &field[..] {
+        b"partitions" | b"v" => Reply::bulk("1"),
+        b"maxLen" => Reply::bulk("1000000"),
+        _ => Reply::Nil,
+    };
+    Reply::Array(args[2..].iter().map(value).collect())
 }
 
 /// A topic that exists already, and answers every XADD as told.
 pub fn answering(mut answer: impl FnMut(&[Vec<u8>]) -> Answer + Send + 'static) -> Stub {
     Stub::start(move |args, _| match &args[0][..] {
-        b"HMGET" => Answer::Reply(one_partition()),
+        b"HMGET" => Answer::Reply(one_partition(args)),
         b"EXISTS" => Answer::Reply(Reply::Int(1)),
         b"XADD" => answer(args),
         _ => Answer::Usual,
@@ -240,6 +244,7 @@ fn a_topic_is_made_and_written_to_as_every_peer_does_it() {
     );
     want.push(format!("HSETNX re:m:{{t1}} createdUtc {created}"));
     want.push("HSETNX re:m:{t1} maxLen 10000".into());
+    want.push("HSETNX re:m:{t1} trim None".into());
     want.push(read);
     want.extend((0..4).map(|p| format!("EXISTS re:s:{{t1}}:{p}")));
     want.extend((0..4).flat_map(|p| {
@@ -248,6 +253,11 @@ fn a_topic_is_made_and_written_to_as_every_peer_does_it() {
             format!("XGROUP DESTROY re:s:{{t1}}:{p} {group}"),
         ]
     }));
+    want.push(
+        "HMGET re:m:{t1} maxLen trim clampReleaseThreshold retentionSeconds retentionVersion"
+            .into(),
+    );
+    want.extend((0..4).map(|p| format!("XLEN re:s:{{t1}}:{p}")));
     want.push("ZADD re:topics 0 t1".into()); // which is ours alone
     want.extend([(0, 0), (1, 1), (2, 0)].map(|(n, p)| {
         format!("XADD re:s:{{t1}}:{p} * b body-{n} t T k key-{n} c c1 h 6:source3:web1:k1:v")
@@ -261,7 +271,7 @@ fn a_topic_is_made_and_written_to_as_every_peer_does_it() {
         "{created}"
     );
     let record = server.command(&["HGETALL", "re:m:{t1}"]).unwrap();
-    assert_eq!(record.items().len(), 10);
+    assert_eq!(record.items().len(), 12);
     let groups = server.command(&["XINFO", "GROUPS", "re:s:{t1}:0"]).unwrap();
     assert_eq!(
         groups.items().len(),
@@ -269,34 +279,35 @@ fn a_topic_is_made_and_written_to_as_every_peer_does_it() {
         "the group that made the stream is gone"
     );
     // A second publisher finds the topic as it is.
-    open(&stub.url(), "t1", 4)
+    Streams::connect(stub.url())
+        .unwrap()
         .publisher("t1")
         .unwrap()
         .publish("key-0", "T", "")
         .unwrap();
     let repeated = commands(&stub).split_off(want.len());
     let reads = repeated.iter().filter(|c| !c.starts_with("XADD"));
-    let harmless = ["HMGET", "EXISTS", "ZADD re:topics "];
+    let harmless = ["HMGET", "EXISTS", "XLEN", "ZADD re:topics "];
     assert!(
         reads
             .clone()
             .all(|c| harmless.iter().any(|h| c.starts_with(h))),
         "{repeated:?}"
     );
-    assert!(reads.count() == 6, "{repeated:?}");
+    assert!(reads.count() == 11, "{repeated:?}");
 }
 
 #[test]
 fn trimming_is_asked_for_as_it_is_set() {
     for (trim, words) in [
-        (Trim::Approx, "MAXLEN ~ 1234 "),
-        (Trim::Exact, "MAXLEN 1234 "),
+        (Trim::Approx, "MAXLEN ~ 1234567 "),
+        (Trim::Exact, "MAXLEN 1234567 "),
         (Trim::None, ""),
     ] {
         let stub = answering(|_| Answer::Reply(Reply::bulk("1-0")));
         let mut topic = TopicSettings::default().partitions(1).trim(trim);
         if trim != Trim::None {
-            topic = topic.max_len(1_234);
+            topic = topic.max_len(1_234_567);
         }
         let settings = Settings::default()
             .connection_string(stub.url())

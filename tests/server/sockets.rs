@@ -170,7 +170,7 @@ fn an_answer_well_after_its_block_is_waited_for() {
 fn scripted(read: impl Fn(usize) -> Answer + Send + 'static) -> Stub {
     let mut reads = 0;
     Stub::start(move |args, _| match &args[0][..] {
-        b"HMGET" if args[1].starts_with(b"re:m:") => Answer::Reply(one_partition()),
+        b"HMGET" if args[1].starts_with(b"re:m:") => Answer::Reply(one_partition(args)),
         b"HMGET" => Answer::Reply(Reply::Array(vec![Reply::Nil; args.len() - 2])),
         b"EXISTS" | b"HSET" | b"HSETNX" | b"ZADD" | b"WATCH" | b"UNWATCH" => {
             Answer::Reply(Reply::Int(1))

@@ -381,7 +381,7 @@ fn a_topic_is_deleted_with_exactly_what_belongs_to_it() {
     let streams = furnished(&server, "gone");
     let admin = streams.admin();
     let all = keys(&server);
-    let delete = admin.delete("gone");
+    let delete = admin.delete("gone").force();
     let preview = delete.preview().unwrap();
     assert_eq!(keys(&server), all, "only looked at");
     assert_eq!((preview.partitions, preview.pending), (2, 0));
@@ -427,7 +427,7 @@ fn a_topic_is_deleted_with_exactly_what_belongs_to_it() {
     assert_eq!(warned("topic gone: deleted").len(), 1);
 
     assert_eq!(delete.apply().unwrap(), 0, "it may be done again");
-    assert!(admin.delete("gone").dead_letters().apply().unwrap() >= 2);
+    assert!(admin.delete("gone").dead_letters().force().apply().unwrap() >= 2);
     stays.retain(|key| !key.starts_with("re:d:{gone}:"));
     assert_eq!(keys(&server), stays);
     drop(other);
@@ -515,7 +515,11 @@ fn a_topic_whose_partitions_lie_apart_is_deleted_with_what_lies_beside_each() {
     // streams, payloads, buckets and their items; and the metadata
     assert_eq!(preview.keys(), 4 * 3 + 1, "{preview}");
     drop(streams);
-    assert_eq!(admin.delete("a:part").apply().unwrap(), 13);
+    assert_eq!(
+        admin.delete("a:part").apply().unwrap_err().kind(),
+        ErrorKind::Argument
+    );
+    assert_eq!(admin.delete("a:part").force().apply().unwrap(), 13);
     let left = [
         "re:m:{art}",
         "re:s:{art}:0",

@@ -71,7 +71,7 @@ struct Forget {
     /// Delete its dead letters, too
     #[arg(long)]
     dead_letters: bool,
-    /// Do it even while it lives
+    /// Proceed even if it is running, or if pending messages, retries or unreplayed dead letters are discarded
     #[arg(long)]
     force: bool,
 }
@@ -187,6 +187,9 @@ impl Forget {
             return Err(Failure::failed(format!(
                 "{consumer} lives: stop it first, or say --force"
             )));
+        }
+        if !self.force && !preview.unprocessed.is_empty() {
+            return Err(Failure::needs_force(preview.unprocessed.join(", ")));
         }
         ask::before(
             global,

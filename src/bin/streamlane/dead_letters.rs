@@ -27,7 +27,7 @@ const PAGE: usize = 500;
 ///   streamlane dead-letters list orders billing --reason retries
 ///   streamlane dead-letters show orders billing 1726000000000-0
 ///   streamlane dead-letters replay orders billing --all --to everyone
-///   streamlane dead-letters delete orders billing --all --until 30d
+///   streamlane dead-letters delete orders billing --all --until 30d --force
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct DeadLetters {
@@ -229,7 +229,7 @@ enum Recipient {
 
 /// Delete them for good
 ///
-///   streamlane dead-letters delete orders billing --all --until 30d
+///   streamlane dead-letters delete orders billing --all --until 30d --force
 ///
 /// With --json an object: "deleted".
 #[derive(Debug, clap::Args)]
@@ -249,6 +249,9 @@ struct Delete {
     all: bool,
     #[command(flatten)]
     which: Which,
+    /// Also delete dead letters that were never replayed
+    #[arg(long)]
+    force: bool,
 }
 
 #[derive(Serialize, Default)]
@@ -280,6 +283,9 @@ impl List {
         let letters = self.which.of(self.of.letters(admin, global));
         if self.count {
             let count = letters.count()?;
+            if count == 0 {
+                self.of.check(admin)?;
+            }
             out.object(&serde_json::json!({ "count": count }))?;
             out.line(count)?;
             return Ok(End::Done);
@@ -359,6 +365,9 @@ impl ReplayThem {
         } else {
             self.ids.len() as u64
         };
+        if n == 0 {
+            self.of.check(admin)?;
+        }
         let Of { topic, consumer } = &self.of;
         ask::before(
             global,
@@ -433,6 +442,12 @@ impl Delete {
         } else {
             self.ids.len() as u64
         };
+        if n == 0 {
+            self.of.check(admin)?;
+        }
+        if !self.force {
+            self.refuse_unreplayed(&letters)?;
+        }
         let Of { topic, consumer } = &self.of;
         ask::before(
             global,
@@ -450,6 +465,23 @@ impl Delete {
 }
 
 impl Delete {
+    fn refuse_unreplayed(&self, letters: &Letters) -> Result<()> {
+        let mut count = if self.all {
+            letters.clone().unreplayed().count()?
+        } else {
+            0
+        };
+        for id in &self.ids {
+            count += u64::from(letters.show(*id)?.is_some_and(|l| l.replayed.is_none()));
+        }
+        if count == 0 {
+            return Ok(());
+        }
+        Err(Failure::needs_force(format_args!(
+            "{count} unreplayed dead letters"
+        )))
+    }
+
     /// One by one, to name those that are not there.
     fn delete_each(&self, letters: &Letters) -> streamlane::Result<u64> {
         let mut deleted = 0;

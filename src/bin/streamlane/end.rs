@@ -64,6 +64,13 @@ impl Failure {
         Self::Failed(what.into().into())
     }
 
+    /// The command would discard unprocessed messages.
+    pub(crate) fn needs_force(what: impl fmt::Display) -> Self {
+        Self::failed(format!(
+            "this would discard {what}; nothing was changed, pass --force to proceed"
+        ))
+    }
+
     pub(crate) fn no_topic(topic: &str) -> Self {
         Self::NotThere(format!("there is no topic {topic:?}"))
     }

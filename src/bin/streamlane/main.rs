@@ -4,6 +4,7 @@
     reason = "what is said of commands is read in a terminal"
 )]
 
+mod alter;
 mod ask;
 mod bench;
 mod completions;

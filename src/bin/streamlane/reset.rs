@@ -21,7 +21,7 @@ use crate::{
 ///
 ///   streamlane reset orders billing --to 2h
 ///   streamlane reset orders billing --to 2026-01-31T08:00:00Z --apply
-///   streamlane reset orders billing --to end --partition 3 --apply
+///   streamlane reset orders billing --to end --partition 3 --apply --force
 ///
 /// A consumer that runs is not moved unless --force is said; then it takes the
 /// reset while it runs. Of a queue it has to be said what becomes of what its
@@ -50,7 +50,11 @@ pub(crate) struct Reset {
     #[arg(long)]
     apply: bool,
 
-    /// Do it even while an instance owns a partition
+    /// Create the consumer if it does not exist, as an ordered consumer
+    #[arg(long)]
+    create: bool,
+
+    /// Allow skipping unprocessed messages, and resetting a running consumer
     #[arg(long)]
     force: bool,
 
@@ -131,6 +135,13 @@ impl Reset {
         let mut moved = Vec::new();
         if self.apply {
             self.refuse_owners(&preview)?;
+            if !self.force && !self.create && preview.total_to_skip() > 0 {
+                out.flush()?;
+                return Err(Failure::needs_force(format_args!(
+                    "{} unprocessed messages",
+                    preview.total_to_skip()
+                )));
+            }
             ask::before(global, &question(&preview))?;
             let all = preview.partitions.len() as u64;
             moved = job.run("moving", (all, "partitions"), || reset.apply())?;
@@ -174,6 +185,9 @@ impl Reset {
         }
         if self.force {
             reset = reset.force();
+        }
+        if self.create {
+            reset = reset.create();
         }
         match self.pending {
             Some(InHand::Keep) => reset = reset.pending(Pending::Keep),

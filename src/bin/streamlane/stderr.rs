@@ -9,21 +9,28 @@ use std::{
 };
 
 use crossbeam_channel::{RecvTimeoutError, bounded};
-use log::{LevelFilter, Log, Metadata, Record};
+use log::{Level, LevelFilter, Log, Metadata, Record};
 
 /// Back to the beginning of the line, and nothing left on it.
 const CLEAR: &str = "\r\x1b[K";
 /// How often the line of progress is written anew.
 const TICK: Duration = Duration::from_millis(100);
 
-struct Logger;
+struct Logger {
+    verbose: bool,
+}
+
+/// Warnings about retention limits are shown even without `--verbose`.
+const LIMITS: &str = "streamlane::publish::limits";
 
 /// What connections log: whoever needs one says himself that there is none.
 const CONNECTIONS: &str = "streamlane::net::";
 
 impl Log for Logger {
     fn enabled(&self, about: &Metadata<'_>) -> bool {
-        log::max_level() > LevelFilter::Error || !about.target().starts_with(CONNECTIONS)
+        self.verbose
+            || about.target() == LIMITS
+            || about.level() == Level::Error && !about.target().starts_with(CONNECTIONS)
     }
 
     fn log(&self, record: &Record<'_>) {
@@ -37,12 +44,13 @@ impl Log for Logger {
 /// Shows what the library logs: errors but those that the command tells, and warnings if they are wanted, with all
 /// errors.
 pub(crate) fn install(warnings: bool) {
-    if log::set_logger(&Logger).is_ok() {
-        log::set_max_level(if warnings {
-            LevelFilter::Warn
-        } else {
-            LevelFilter::Error
-        });
+    let logger = if warnings {
+        &Logger { verbose: true }
+    } else {
+        &Logger { verbose: false }
+    };
+    if log::set_logger(logger).is_ok() {
+        log::set_max_level(LevelFilter::Warn);
     }
 }
 

@@ -6,6 +6,7 @@ use serde_json::json;
 use streamlane::{Admin, TopicDescription, TopicSettings};
 
 use crate::{
+    alter::Alter,
     ask,
     demo::grouped,
     end::{End, Failure, Result},
@@ -25,6 +26,7 @@ const PAGE: usize = 1000;
 ///   streamlane topics list
 ///   streamlane topics describe orders
 ///   streamlane topics create orders --partitions 8 --max-len 1000000
+///   streamlane topics alter orders --max-len 50000
 ///   streamlane topics grow orders 16
 ///   streamlane topics delete orders
 #[derive(Debug, clap::Args)]
@@ -39,6 +41,7 @@ enum What {
     List(List),
     Describe(Describe),
     Create(Create),
+    Alter(Alter),
     Grow(Grow),
     Delete(Delete),
     Adopt(Adopt),
@@ -87,7 +90,7 @@ struct Create {
     /// How many partitions
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65536))]
     partitions: Option<u32>,
-    /// How many messages a partition keeps, by what is on record; publishers have their own settings
+    /// Messages to keep per partition
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max_len: Option<u64>,
 }
@@ -127,7 +130,7 @@ struct Delete {
     /// Delete the dead letters of its consumers, too
     #[arg(long)]
     dead_letters: bool,
-    /// Delete it even while it is read
+    /// Delete it even if it is in use or has unprocessed messages
     #[arg(long)]
     force: bool,
 }
@@ -156,6 +159,7 @@ impl Topics {
             }
             What::Describe(describe) => describe.run(&admin, &mut out),
             What::Create(create) => create.run(&admin, &mut out),
+            What::Alter(alter) => alter.run(&admin, global, &mut out),
             What::Grow(grow) => grow.run(&admin, &mut out),
             What::Delete(delete) => delete.run(&admin, global, &mut out),
             What::Adopt(_) => {
@@ -260,6 +264,9 @@ impl Delete {
             )));
         }
         out.flush()?;
+        if !self.force && !preview.unprocessed.is_empty() {
+            return Err(Failure::needs_force(preview.unprocessed.join(", ")));
+        }
         ask::before(
             global,
             &format!(

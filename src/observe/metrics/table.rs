@@ -385,6 +385,18 @@ pub(super) static INSTRUMENTS: &[Row] = &[
         },
     ),
     row(
+        (Counter, "streams.trimmed.before.start", MESSAGES, TPC),
+        "Messages removed before a new consumer started from the beginning. Raise MaxLen to keep them.",
+        |seen, to| {
+            for t in &seen.trimmed {
+                for (consumer, n) in &t.before_start {
+                    let labels = [&*t.topic, &*t.partition.to_string(), &**consumer];
+                    to.send(&labels, Value::Counter(*n));
+                }
+            }
+        },
+    ),
+    row(
         (Counter, "streams.trim.attempts", "attempts", TRIM),
         "How often this process tried to delete some, whether there was anything to delete or not.",
         |seen, to| of_trims(seen, to, Trimmed::attempts),

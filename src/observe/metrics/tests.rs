@@ -90,6 +90,7 @@ fn trims() -> Vec<crate::Trimmed> {
     }
     trims.add_unread(1);
     trims.released(ODD);
+    all.report_trimmed_before_start((ODD, 0, ODD), 3);
     all.snapshot()
 }
 

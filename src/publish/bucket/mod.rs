@@ -13,7 +13,7 @@ use std::time::Duration;
 use redis::Value;
 
 use crate::{
-    Result,
+    Result, Trim,
     error::{Error, ErrorKind, Outcome},
     net::{
         Connection,
@@ -28,7 +28,8 @@ pub(crate) use delays::{Delays, Terms};
 /// that is the same.
 ///
 /// Keys: the bucket, its items, where letters about broken items go (or the bucket again, where there is no
-/// such place), then the streams, all in one slot. Arguments: how many are published at most; where letters
+/// such place), then the streams, all in one slot. Arguments: how many are published at most; the `MAXLEN`
+/// operator (empty for no trimming) and length; where letters
 /// go, what follows the key in the XADD of one as far as it is the same for all, from `!` on.
 ///
 /// Answers how many were published; in how many milliseconds the next is due, or -1 where there is none;
@@ -81,7 +82,7 @@ end
 local function broken(id, item, why)
     local e = 'there is no place for letters'
     if KEYS[3] ~= KEYS[1] then
-        local letter = {unpack(ARGV, 2)}
+        local letter = {unpack(ARGV, 4)}
         for _, text in ipairs({'!since', now, '!until', now, '!error', why, 'item', item}) do
             letter[#letter + 1] = text
         end
@@ -106,10 +107,10 @@ for _, id in ipairs(redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', now, 'LIMIT', 0
             put_off(id, 1000, 'its partition is not known here')
         else
             local e = try(function()
-                if parts[2] == '' then
+                if ARGV[2] == '' then
                     redis.call('XADD', KEYS[3 + target], '*', unpack(parts, 4))
                 else
-                    redis.call('XADD', KEYS[3 + target], 'MAXLEN', parts[3], parts[2], '*', unpack(parts, 4))
+                    redis.call('XADD', KEYS[3 + target], 'MAXLEN', ARGV[2], ARGV[3], '*', unpack(parts, 4))
                 end
             end)
             if not e then
@@ -128,7 +129,7 @@ answer[1] = moved
 local head = redis.call('ZRANGE', KEYS[1], 0, 0, 'WITHSCORES')
 if head[2] then answer[2] = math.max(0, math.ceil(tonumber(head[2]) - now)) end
 return answer",
-    sha1: "9bfcae407909ad77c97ebf122fee6af3b6376e5b",
+    sha1: "37f5300f416435148c7305239d283ba8286244d6",
     commands: "+eval +evalsha +time +zrange +zrangebyscore +zadd +zrem +hget +hdel +xadd",
 };
 
@@ -212,6 +213,8 @@ pub(crate) struct Due<'a, K> {
     pub(crate) letters: Option<(&'a [u8], &'a [&'a [u8]])>,
     /// The streams, in the order in which items count them.
     pub(crate) targets: &'a [K],
+    /// The trim mode and length limit of the streams.
+    pub(crate) limit: Option<(Trim, u64)>,
 }
 
 /// What became of what was due.
@@ -248,7 +251,12 @@ impl<K: AsRef<[u8]>> Due<'_, K> {
             for key in self.targets {
                 cmd.arg(key.as_ref());
             }
-            cmd.arg(AT_A_TIME).arg(letter);
+            let limit = match self.limit {
+                Some((Trim::Approx, n)) => ("~", n),
+                Some((Trim::Exact, n)) => ("=", n),
+                Some((Trim::None, _)) | None => ("", 0),
+            };
+            cmd.arg(AT_A_TIME).arg(limit).arg(letter);
             connection.call(&cmd, timeout)
         });
         let answer = answer.map_err(|e| {

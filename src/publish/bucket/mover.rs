@@ -447,10 +447,19 @@ impl Mover {
                 if !b.is_due(clock::now()) {
                     continue;
                 }
+                let by = Deadline::after(terms.timeout);
+                let partitions = topic.partitions.upgrade();
+                let limit = match partitions.map(|p| p.limits.load(c, streams.len() as u32, by)) {
+                    Some(Ok(limits)) => Some((limits.trim, limits.max_len)),
+                    Some(Err(e)) if !e.keeps_connection() => return Err(e),
+                    // The limits are unknown, so deliver without trimming.
+                    _ => None,
+                };
                 let due = Due {
                     bucket: b.keys.bucket.as_bytes(),
                     items: b.keys.items.as_bytes(),
                     letters: None,
+                    limit,
                     targets: if topic.settings.co_locate_partitions {
                         &streams[..]
                     } else {

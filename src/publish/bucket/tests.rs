@@ -101,6 +101,7 @@ impl World {
             items: ITEMS.as_bytes(),
             letters: letters.map(|key| (key.as_bytes(), &letter[..])),
             targets: &streams(targets),
+            limit: None,
         };
         due.publish(&mut self.connection, LONG)
     }
@@ -207,7 +208,7 @@ fn bytes_go_through_as_they_are_many_and_large() {
 }
 
 #[test]
-fn a_move_trims_as_a_publish_does() {
+fn a_move_ignores_the_limit_stored_in_an_item() {
     let mut w = world();
     for n in 0..10 {
         w.add(&format!("0{n}"), -5, &trimmed(0, Trim::Exact, 3, b"x"));
@@ -216,11 +217,7 @@ fn a_move_trims_as_a_publish_does() {
     }
     w.run(3, None).unwrap();
     let lengths: Vec<_> = streams(3).iter().map(|key| w.count("XLEN", key)).collect();
-    assert_eq!(
-        lengths,
-        [3, 10, 10],
-        "whole blocks only, where it is roughly"
-    );
+    assert_eq!(lengths, [10, 10, 10]);
 }
 
 #[test]
@@ -249,7 +246,7 @@ fn a_bad_item_is_out_of_the_way_of_the_others() {
     w.add("10", -9, &item(1, b"wrong type"));
     w.add("11", -9, &item(7, b"unknown"));
     w.add("12", -9, b"\x95\xa21x\xa0\xa1~\xa1b\xa0");
-    w.add("13", -9, &trimmed(0, Trim::Exact, 1 << 63, b"no length"));
+    w.add("13", -9, &item(1, b"wrong type"));
     w.command(&["ZADD", BUCKET, "5", "20"]); // without an item
     w.add("30", -1, &good);
     let moved = w.run(2, None).unwrap();

@@ -407,7 +407,7 @@ mod tests {
     use super::*;
     use crate::{
         Outcome, TopicSettings,
-        net::Target,
+        net::{Background, Target},
         publish::{Delays, PublishCounts, Terms},
         trace::Tracing,
         wire::Keys,
@@ -436,6 +436,7 @@ mod tests {
             max_message_bytes: 1000,
             counts: Arc::<PublishCounts>::default(),
             partitions: Arc::default(),
+            _refresh: Arc::new(Background::new(Arc::default(), Duration::ZERO)),
             trace: Tracing::default(),
         };
         Arc::new(Shared::new(plan, settings))

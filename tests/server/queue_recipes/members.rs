@@ -205,7 +205,7 @@ fn r69_a_reset_tells_what_is_pending_and_asks_what_becomes_of_it() {
     let e = reset().apply().unwrap_err();
     assert!(e.to_string().contains("Pending::"), "{e}");
     assert_eq!(pending(&server, &key), 5, "nothing was changed");
-    reset().pending(Pending::Drop).apply().unwrap();
+    reset().force().pending(Pending::Drop).apply().unwrap();
     let seen = Seen::default();
     let consumer = recording(member(&streams, topic), &seen).start().unwrap();
     publish(&streams, topic, 5..7);

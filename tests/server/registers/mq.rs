@@ -369,7 +369,11 @@ fn mq_12_whoever_administers_looks_at_no_key_but_his_own() {
     assert_eq!((replayed.replayed, replayed.before), (2, 1));
     assert_eq!(all.delete_all().unwrap(), 3);
     admin.ownership("mq12", "c").unwrap();
-    admin.reset("mq12", "d", ResetTo::Start).preview().unwrap();
+    admin
+        .reset("mq12", "d", ResetTo::Start)
+        .create()
+        .preview()
+        .unwrap();
     for command in ["keys", "scan"] {
         assert_eq!(calls_of(&server, command), 0, "{command}");
     }

@@ -321,7 +321,7 @@ fn o_09_a_reset_says_what_it_did_to_each_partition_and_destroys_no_group() {
             seen.len()
         };
         let reset = |to| {
-            let reset = streams.admin().reset("o09", name, to);
+            let reset = streams.admin().reset("o09", name, to).force();
             reset.apply().unwrap()
         };
         assert_eq!(handled(), 4);

@@ -1,0 +1,144 @@
+//! `streamlane topics alter`: changes a topic's retention limits.
+
+use std::time::Duration;
+
+use serde_json::json;
+use streamlane::{Admin, AlterTopic, RetentionLimits, Trim};
+
+use crate::{
+    ask,
+    end::{End, Failure, Result},
+    open::Global,
+    out::Out,
+    place::duration,
+    stderr::with_progress,
+};
+
+/// Change how many messages a topic keeps, and for how long
+///
+///   streamlane topics alter orders --max-len 50000
+///   streamlane topics alter orders --retention 7d --dry-run
+///
+/// Shows what the new limits would delete and asks for confirmation. Without a
+/// limit, shows the current ones. Running services follow within TopicRefreshMs.
+/// A service that starts with a larger explicit setting raises the limit again.
+///
+/// With --json an object: "topic", "before" and "after" (each with "max_len",
+/// "trim", "retention_seconds", "clamp_release_threshold"), "deleted",
+/// "unprocessed", "exact", "applied".
+#[derive(Debug, clap::Args)]
+#[command(verbatim_doc_comment)]
+pub(crate) struct Alter {
+    /// The topic
+    topic: String,
+    /// Messages to keep per partition
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    max_len: Option<u64>,
+    /// How publishers trim
+    #[arg(long, value_enum, value_name = "MODE", ignore_case = true)]
+    trim: Option<Mode>,
+    /// Age limit, such as 7d, or `none`; enforced by services that set BackgroundTrimIntervalSeconds
+    #[arg(long, value_name = "TIME", value_parser = age_limit)]
+    retention: Option<AgeLimit>,
+    /// Fraction of --max-len at which the age limit also deletes unprocessed messages
+    #[arg(long, value_name = "FRACTION")]
+    clamp_release_threshold: Option<f64>,
+    /// Only show the preview
+    #[arg(long)]
+    dry_run: bool,
+    /// Allow deleting messages that a consumer has not processed
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum Mode {
+    Approx,
+    Exact,
+    None,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct AgeLimit(Option<Duration>);
+
+fn age_limit(text: &str) -> std::result::Result<AgeLimit, String> {
+    (text != "none")
+        .then(|| duration(text))
+        .transpose()
+        .map(AgeLimit)
+}
+
+impl Alter {
+    pub(crate) fn run(&self, admin: &Admin, global: &Global, out: &mut Out) -> Result {
+        let alter = self.build(admin).timeout(global.timeout);
+        let preview = with_progress(|| "counting".to_owned(), || alter.preview())??;
+        out.line(&preview)?;
+        out.flush()?;
+        let has_changes = self.max_len.is_some()
+            || self.trim.is_some()
+            || self.retention.is_some()
+            || self.clamp_release_threshold.is_some();
+        let applied = has_changes && !self.dry_run;
+        if applied {
+            if preview.unprocessed > 0 && !self.force {
+                return Err(Failure::needs_force(format_args!(
+                    "{} unprocessed messages",
+                    preview.unprocessed
+                )));
+            }
+            ask::before(
+                global,
+                &format!(
+                    "This changes the retention of topic {} and deletes {} messages.",
+                    self.topic, preview.deleted
+                ),
+            )?;
+            with_progress(|| "trimming".to_owned(), || alter.apply())??;
+        }
+        out.object(&json!({
+            "topic": self.topic,
+            "before": to_json(preview.before),
+            "after": to_json(preview.after),
+            "deleted": preview.deleted,
+            "unprocessed": preview.unprocessed,
+            "exact": preview.exact,
+            "applied": applied,
+        }))?;
+        out.line(if applied {
+            "altered"
+        } else {
+            "nothing was changed"
+        })?;
+        Ok(End::Done)
+    }
+
+    fn build(&self, admin: &Admin) -> AlterTopic {
+        let mut alter = admin.alter(&self.topic);
+        if let Some(n) = self.max_len {
+            alter = alter.max_len(n);
+        }
+        if let Some(mode) = self.trim {
+            alter = alter.trim(match mode {
+                Mode::Approx => Trim::Approx,
+                Mode::Exact => Trim::Exact,
+                Mode::None => Trim::None,
+            });
+        }
+        if let Some(AgeLimit(age)) = self.retention {
+            alter = alter.retention(age);
+        }
+        if let Some(fraction) = self.clamp_release_threshold {
+            alter = alter.clamp_release_threshold(fraction);
+        }
+        if self.force { alter.force() } else { alter }
+    }
+}
+
+fn to_json(limits: RetentionLimits) -> serde_json::Value {
+    json!({
+        "max_len": limits.max_len,
+        "trim": format!("{:?}", limits.trim),
+        "retention_seconds": limits.retention.map(|age| age.as_secs()),
+        "clamp_release_threshold": limits.clamp_release_threshold,
+    })
+}

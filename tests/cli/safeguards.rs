@@ -1,0 +1,161 @@
+//! Commands refuse unknown names, and discard unprocessed messages only with `--force`.
+
+use streamlane::testing::PrivateServer;
+
+use crate::{letters::lost, support::*};
+
+fn cli(server: &PrivateServer, line: &str) -> Said {
+    run(server, &line.split(' ').collect::<Vec<_>>())
+}
+
+/// Asserts that a command exits with `status` and writes nothing.
+#[track_caller]
+fn refused(server: &PrivateServer, line: &str, status: i32) -> Said {
+    let writes = || {
+        let info = ask(server, "INFO persistence").text();
+        info.lines()
+            .find(|l| l.starts_with("rdb_changes"))
+            .unwrap()
+            .to_owned()
+    };
+    let before = writes();
+    let said = cli(server, line);
+    assert_eq!(
+        (said.status, writes()),
+        (status, before),
+        "{line}: {said:?}"
+    );
+    said
+}
+
+#[test]
+fn publish_respects_the_topics_limit_and_alter_lowers_it() {
+    let server = server();
+    cli(&server, "topics create t --partitions 1 --max-len 1000000").well(0);
+    let fill = "for i = 1, 50000 do redis.call('XADD', KEYS[1], '*', 'b', 'x') end";
+    server.command(&["EVAL", fill, "1", "re:s:{t}:0"]).unwrap();
+    cli(&server, "publish t --type T x").well(0);
+    assert_eq!(number(&server, "XLEN re:s:{t}:0"), 50_001);
+
+    ask(&server, "HSET re:m:{t} maxLen 10000");
+    assert!(
+        cli(&server, "publish t --type T x")
+            .err
+            .contains("event=trimming_suspended")
+    );
+    refused(&server, "topics alter t --max-len 2", 3);
+    let preview = refused(&server, "topics alter t --max-len 2 --dry-run --json -y", 0);
+    assert_eq!(preview.object(0)["deleted"], 50_000);
+    cli(
+        &server,
+        "topics alter t --max-len 2 --trim exact --retention 1h -y",
+    )
+    .well(0);
+    cli(&server, "publish t --type T x").well(0);
+    assert_eq!(number(&server, "XLEN re:s:{t}:0"), 2);
+    assert_eq!(
+        refused(&server, "topics alter t --json", 0).object(0)["before"]["retention_seconds"],
+        3600
+    );
+}
+
+#[test]
+fn unknown_names_are_refused_unless_creation_is_requested() {
+    let server = server();
+    drop(filled(&server, "t", 1, 3));
+    for line in [
+        "reset t typo --to start",
+        "reset t typo --to start --apply -y",
+        "reset t typo --to start --apply -y --force",
+        "reset typo c --to start --apply -y --create",
+        "topics alter typo --max-len 5 -y",
+        "consumers forget t typo -y",
+        "status t typo",
+        "ownership t typo",
+        "pending t typo",
+        "dead-letters list t typo --count",
+        "dead-letters replay t typo --all --to everyone -y",
+        "dead-letters delete t typo --all -y",
+        "dead-letters delete typo c --all -y",
+    ] {
+        refused(&server, line, 1);
+    }
+    cli(&server, "reset t new --to end --apply -y --create").well(0);
+    assert_eq!(
+        cli(&server, "consumers list t --json").object(0)["registered"],
+        true
+    );
+
+    // A group of another implementation is moved as a group.
+    ask(&server, "XGROUP CREATE re:s:{t}:0 foreign $");
+    cli(&server, "reset t foreign --to start --apply -y").well(0);
+    assert_eq!(number(&server, "EXISTS re:p:{t}:foreign"), 0);
+    assert_eq!(
+        ask(&server, "XREADGROUP GROUP foreign m STREAMS re:s:{t}:0 >")
+            .items()
+            .len(),
+        1
+    );
+}
+
+#[test]
+fn discarding_unprocessed_messages_needs_force() {
+    const BEHIND: &str = "HSET re:p:{t}:c 0 1-0";
+    const DONE: &str = "XGROUP CREATE re:s:{t}:0 c $";
+    const GROUP: &str = "XGROUP CREATE re:s:{t}:0 c 0";
+    const PENDING: &str = "XREADGROUP GROUP c gone#0a1b2c3d STREAMS re:s:{t}:0 >";
+    const RETRY: &str = "ZADD re:r:{t}:c 1 item";
+    const DUE_RETRY: &str = "XADD re:rt:{t}:c * b x";
+    let server = server();
+    for (setup, line) in [
+        (&[BEHIND][..], "reset t c --to end --apply"),
+        (&[BEHIND], "reset t c --to 2-0 --apply --create"),
+        (&[GROUP], "reset t c --to end --apply"),
+        (
+            &[GROUP, PENDING],
+            "reset t c --to end --pending drop --apply",
+        ),
+        (&[GROUP, PENDING], "consumers forget t c"),
+        (&[DONE, RETRY], "consumers forget t c"),
+        (&[DONE, DUE_RETRY], "consumers forget t c"),
+        (&[BEHIND], "topics alter t --max-len 1"),
+        (&[GROUP, PENDING], "topics alter t --max-len 1"),
+        (&[], "topics delete t"),
+        (&[BEHIND], "topics delete t"),
+        (&[GROUP, PENDING], "topics delete t"),
+        (&[DONE, RETRY], "topics delete t"),
+        (&[DONE, "ZADD re:dl:{t} 1 item"], "topics delete t"),
+    ] {
+        ask(&server, "FLUSHDB");
+        topic(&server, "t", 1);
+        for n in 1..=3 {
+            ask(&server, &format!("XADD re:s:{{t}}:0 {n}-0 b x"));
+        }
+        for command in setup {
+            ask(&server, command);
+        }
+        let said = refused(&server, &format!("{line} -y"), 2);
+        assert!(said.err.contains("--force"), "{line}: {said:?}");
+        cli(&server, &format!("{line} -y --force")).well(0);
+    }
+}
+
+#[test]
+fn deleting_unreplayed_dead_letters_needs_force() {
+    let server = lost(2);
+    let first = &ids(&server, "re:d:{lost}:billing")[0];
+    for line in [
+        &format!("dead-letters delete lost billing {first} -y"),
+        "dead-letters delete lost billing --all -y",
+        "consumers forget lost billing --dead-letters -y",
+        "topics delete lost --dead-letters -y",
+    ] {
+        refused(&server, line, 2);
+    }
+    cli(
+        &server,
+        "dead-letters replay lost billing --all --to everyone -y",
+    )
+    .well(0);
+    cli(&server, "dead-letters delete lost billing --all -y").well(0);
+}
