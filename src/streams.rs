@@ -316,6 +316,7 @@ impl Streams {
             counts,
             trace: trace.clone(),
             delays: Arc::clone(delays),
+            _refresh: Arc::clone(&topics.thread),
         })
     }
 

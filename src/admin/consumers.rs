@@ -22,6 +22,7 @@ use crate::{
 
 use super::{
     Shared, TIMEOUT,
+    delete::refuse_unprocessed,
     groups::{MOST_MEMBERS, members_of},
     ownership::claims,
     trim::{discover_or_log, places, strangers},
@@ -387,6 +388,9 @@ pub struct Forgotten {
     pub waiting: u64,
     /// The number of dead letters. They are kept by default.
     pub dead_letters: u64,
+    /// Describes the unprocessed messages that are discarded: pending messages, retries, and dead letters that were
+    /// never replayed. Any of them requires [`force`](Forget::force). Unread messages stay in the topic.
+    pub unprocessed: Vec<String>,
     /// Whether the consumer is in the topic's consumer registry.
     pub registered: bool,
 }
@@ -432,7 +436,8 @@ impl Forget {
         self
     }
 
-    /// Deletes the consumer even if it is running. Running instances recreate their state.
+    /// Proceeds even if the consumer is running or [unprocessed](Forgotten::unprocessed) messages are discarded.
+    /// Who runs on keeps what it finishes anew.
     pub fn force(mut self) -> Self {
         self.force = true;
         self
@@ -458,13 +463,9 @@ impl Forget {
     ///
     /// # Errors
     ///
-    /// Unless [forced](Self::force), returns [`ErrorKind::Argument`] if an instance is alive or a
-    /// group member of another client was active in the last minute. Consumers that use neither
-    /// leases nor groups, as with [`Instances::Static`](crate::Instances::Static), are not
-    /// detected.
-    ///
-    /// Also fails like [`preview`](Self::preview). The deletion may then be incomplete, and is safe
-    /// to retry.
+    /// As [`preview`](Self::preview); [`ErrorKind::Argument`] while it lives or has
+    /// [unprocessed](Forgotten::unprocessed) messages, unless forced. After any other error some may be deleted:
+    /// it may be done again.
     pub fn apply(&self) -> Result<Forgotten> {
         self.run("delete consumer", |c, by| {
             let (found, streams) = self.look(c, by)?;
@@ -476,6 +477,7 @@ impl Forget {
                 );
                 return Err(Error::new(ErrorKind::Argument, "delete consumer", what));
             }
+if !self.force { refuse_unprocessed("forget", &self.topic, &found.unprocessed)?; }
             for stream in &streams {
                 disband(c, stream, &self.consumer, by)?;
             }
@@ -515,6 +517,7 @@ impl Forget {
             groups: Vec::new(),
             pending: 0,
             waiting: 0,
+            unprocessed: Vec::new(),
             dead_letters: 0,
             registered: all.register.contains_key(name),
         };
@@ -550,6 +553,17 @@ impl Forget {
             _ => 0,
         };
         (found.dead_letters, found.waiting) = (count(), count());
+        if found.pending > 0 {
+            found
+                .unprocessed
+                .push(format!("{} pending messages", found.pending));
+        }
+        found.unprocessed.extend(self.shared.failed_messages(
+            c,
+            (topic, name),
+            self.dead_letters,
+            by,
+        )?);
         let mut own = vec![
             keys.positions(topic, name),
             keys.positions_meta(topic, name),

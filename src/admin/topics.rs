@@ -55,7 +55,7 @@ pub struct TopicDescription {
     /// The partitioner name. `None` if another implementation created the topic, which implies
     /// `xxh3`.
     pub partitioner: Option<String>,
-    /// The `MaxLen` of the creating client. Other publishers may use a different value.
+    /// The recorded `MaxLen`. [`Admin::alter`] previews and changes all retention limits.
     pub max_len: Option<u64>,
     /// The number of delayed messages ([`Draft::deliver_after`](crate::Draft::deliver_after)).
     pub delayed: u64,
@@ -438,7 +438,7 @@ impl Shared {
     }
 
     /// Counts the topic's delayed messages.
-    fn delayed(
+    pub(super) fn delayed(
         &self,
         c: &mut Connection,
         topic: &str,
@@ -470,7 +470,7 @@ impl Shared {
 
     /// Returns the partitions, starting at `first`, that have unprocessed entries. Without
     /// consumers, every entry counts as unprocessed.
-    fn unread(
+    pub(super) fn unread(
         &self,
         c: &mut Connection,
         topic: &str,

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU32, Ordering},
 };
 
-use super::registry::Registry;
+use super::{LimitsCache, registry::Registry};
 use crate::{
     Result,
     net::{Connection, Deadline, Interrupt},
@@ -27,16 +27,22 @@ pub(crate) struct Partitions {
     registry: Arc<Registry>,
     /// Whether registering the topic has succeeded or failed permanently.
     listed: AtomicBool,
+    pub(crate) limits: Arc<LimitsCache>,
 }
 
 impl Partitions {
-    pub(crate) fn new(watcher: Arc<Interrupt>, registry: Arc<Registry>) -> Self {
+    pub(crate) fn new(
+        watcher: Arc<Interrupt>,
+        registry: Arc<Registry>,
+        limits: Arc<LimitsCache>,
+    ) -> Self {
         Self {
             seen: AtomicU32::new(0),
             streams: AtomicU32::new(0),
             watcher,
             registry,
             listed: AtomicBool::new(false),
+            limits,
         }
     }
 
@@ -96,7 +102,7 @@ mod tests {
     #[test]
     fn count_never_decreases_and_growth_wakes_watcher() {
         let watcher = Arc::<Interrupt>::default();
-        let p = Partitions::new(Arc::clone(&watcher), Arc::default());
+        let p = Partitions::new(Arc::clone(&watcher), Arc::default(), Arc::default());
         p.learn(4);
         assert_eq!(
             (p.seen(), watcher.bits()),

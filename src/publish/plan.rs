@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     Result, TopicSettings, Traceparent,
     error::{Error, ErrorKind, Outcome},
-    net::{Connection, Deadline, Interrupt, Target},
+    net::{Background, Connection, Deadline, Interrupt, Target},
     trace::Tracing,
     wire::{self, ATTEMPTS_MAX, Entry, Keys, XXH3},
 };
@@ -33,6 +33,8 @@ pub(crate) struct PublishPlan {
     pub(crate) trace: Tracing,
     /// Keeps the scheduler thread alive while a publisher exists.
     pub(crate) delays: Arc<Delays>,
+    /// Keeps the topic refresh running for a publisher that outlives its `Streams`.
+    pub(crate) _refresh: Arc<Background>,
 }
 
 /// Reusable storage for an entry's encoded headers and captured trace context.
@@ -177,6 +179,7 @@ impl PublishPlan {
         by: Deadline,
     ) -> Result<Arc<Encoder>> {
         let streams = ensure(c, self.subject(), Role::Publisher, by).and_then(|streams| {
+            self.partitions.limits.load(c, streams.len() as u32, by)?;
             self.partitions.list(c, &self.topic, by)?;
             Ok(streams)
         });
@@ -185,10 +188,11 @@ impl PublishPlan {
         Ok(Arc::new(Encoder::new(self, streams)))
     }
 
-    /// Returns whether the topic has gained partitions since `encoder` was built.
+    /// Whether the topic's partition count or retention limits have changed since the encoder was built.
     #[inline]
     pub(super) fn has_outgrown(&self, encoder: &Encoder) -> bool {
         encoder.partitions() < self.partitions.seen()
+            || encoder.limits_generation != self.partitions.limits.generation()
     }
 
     pub(super) fn keep_up(self: &Arc<Self>, encoder: &mut Arc<Encoder>) {

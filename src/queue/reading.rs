@@ -260,6 +260,7 @@ impl Group {
             letters: Some((keys.letters.as_bytes(), &letter)),
             targets: &[&keys.retries],
             allow_oom: true,
+            limit: None,
         };
         let Some(connection) = lane.reader.connection() else {
             return Err(Error::new(

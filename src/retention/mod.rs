@@ -18,7 +18,7 @@ use std::{
 use parking_lot::Mutex;
 
 use crate::{
-    TopicSettings, monitor,
+    TopicSettings, Trim, monitor,
     net::{Background, Interrupt, Target},
     publish::Partitions,
     trims::AllTrims,
@@ -71,7 +71,6 @@ struct Shared {
 struct Topic {
     name: String,
     home: Arc<Target>,
-    policy: Policy,
     interval: Duration,
     co_located: bool,
     /// Dropped when the topic is no longer in use.
@@ -105,9 +104,9 @@ impl Retention {
 
     /// Trims the topic by age, if configured, for as long as `partitions` is alive.
     pub(crate) fn watch(&self, name: &str, settings: &TopicSettings, partitions: &Arc<Partitions>) {
-        let Some(policy) = Policy::of(settings).filter(|_| settings.is_trimmed_by_age()) else {
+        if settings.background_trim_interval.is_zero() || settings.trim == Trim::None {
             return;
-        };
+        }
         {
             let mut topics = self.shared.topics.lock();
             let partitions = Arc::downgrade(partitions);
@@ -120,7 +119,6 @@ impl Retention {
             let topic = Topic {
                 name: name.to_owned(),
                 home: self.shared.terms.home(name),
-                policy,
                 interval: settings.background_trim_interval,
                 co_located: settings.co_locate_partitions,
                 partitions,

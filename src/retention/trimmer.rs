@@ -16,7 +16,7 @@ use crate::{
     error::{Error, ErrorKind, ServerClass},
     log,
     net::{
-        Connection, Lines, STOP, Target,
+        Connection, Deadline, Lines, STOP, Target,
         script::{Script, by_hash_first},
     },
     publish::RELEASE,
@@ -27,7 +27,7 @@ use crate::{
 
 use super::{
     ADDED, GRACE, Shared, Topic,
-    sweep::{Cut, PartitionSweep, Place, Strangers, sweep},
+    sweep::{Cut, PartitionSweep, Place, Policy, Strangers, sweep},
 };
 
 /// The TTL of a trim lock.
@@ -285,7 +285,7 @@ impl Trimmer {
             w.due = now + topic.interval;
         }
         let found = facts(self.lines.to(&topic.home)?, &shared, &topic);
-        let (server_ms, partitions) = match found {
+        let (server_ms, partitions, policy) = match found {
             Err(e) if e.keeps_connection() => {
                 self.sweep_failed(i, None, &e);
                 return Ok(());
@@ -293,7 +293,10 @@ impl Trimmer {
             found => found?,
         };
         let partitions = partitions.max(topic.partitions.upgrade().map_or(0, |p| p.readable()));
-        let cutoff = topic.policy.cutoff(server_ms);
+        let Some(policy) = policy else {
+            return Ok(());
+        };
+        let cutoff = policy.cutoff(server_ms);
         let mut partition = 0;
         while partition < partitions {
             let renewed = if clock::now() >= self.look {
@@ -329,7 +332,7 @@ impl Trimmer {
                 },
                 trimmed: 0,
             };
-            let done = sweep(cut, &place, (&topic.policy, cutoff), strangers);
+            let done = sweep(cut, &place, (&policy, cutoff), strangers);
             match done {
                 Ok(done) => {
                     if self.watched[i].tell(&done) {
@@ -590,14 +593,24 @@ impl Watched {
     }
 }
 
-/// Returns the server time in ms and the topic's partition count.
-fn facts(connection: &mut Connection, shared: &Shared, topic: &Topic) -> Result<(u64, u32)> {
+/// Returns the server's time, the topic's partition count and its current age limit.
+fn facts(
+    connection: &mut Connection,
+    shared: &Shared,
+    topic: &Topic,
+) -> Result<(u64, u32, Option<Policy>)> {
     let (keys, timeout) = (&shared.terms.keys, shared.terms.timeout);
     let ms = server_ms(connection, timeout)?;
     let mut cmd = redis::cmd("HGET");
     cmd.arg(keys.topic_meta(&topic.name)).arg(field::PARTITIONS);
     let partitions: Option<u32> = connection.ask(&cmd, timeout)?;
-    Ok((ms, partitions.unwrap_or(0).min(MOST_PARTITIONS)))
+    let partitions = partitions.unwrap_or(0).min(MOST_PARTITIONS);
+    let in_use = topic.partitions.upgrade().filter(|_| partitions > 0);
+    let limits = in_use.map(|p| {
+        p.limits
+            .load(connection, partitions, Deadline::after(timeout))
+    });
+    Ok((ms, partitions, limits.transpose()?.and_then(Policy::of)))
 }
 
 /// Returns the server time in Unix milliseconds.
@@ -625,7 +638,7 @@ mod tests {
     use std::sync::Weak;
 
     use super::*;
-    use crate::{TopicSettings, retention::Policy, testing::PrivateServer};
+    use crate::testing::PrivateServer;
 
     #[test]
     fn lock_script_matches_hash_and_is_exclusive() {
@@ -644,11 +657,9 @@ mod tests {
 
     #[test]
     fn release_threshold_is_reported_once_until_recovery() {
-        let settings = TopicSettings::default().retention(Duration::from_hours(1));
         let topic = Topic {
             name: "orders".into(),
             home: Target::parse("redis://127.0.0.1:1").unwrap().into(),
-            policy: Policy::of(&settings).unwrap(),
             interval: Duration::ZERO,
             co_located: true,
             partitions: Weak::new(),

@@ -18,14 +18,17 @@ section! {
             set(n: u32) Some(n);
         /// Maximum number of messages per partition. Publishing trims older messages even if they
         /// are unread, so set this well above the backlog of the longest consumer outage.
-        max_len: u64 = 10_000, "MaxLen", Whole("messages", 1, i64::MAX as u64);
+        /// Unset: the topic's recorded limit; the default applies to a new topic. A larger value raises the record; a
+        /// smaller one is ignored with a warning. `topics alter` lowers it.
+        max_len: u64 = TopicSettings::DEFAULT_MAX_LEN, "MaxLen", Whole("messages", 1, i64::MAX as u64);
         /// How publishing trims to `MaxLen`. `Approx` is cheap and may keep slightly more. `Exact`
         /// keeps exactly `MaxLen`. `None` never trims, so memory use is unbounded; it requires
         /// `AllowUntrimmed` or the Development environment.
+        /// Recorded with the topic, like `MaxLen`.
         trim: Trim = Trim::Approx, "Trim", choice::<Trim>();
-        /// The age at which the background trimmer deletes messages that all consumers have read.
-        /// Requires `MaxLen`, which can still trim messages earlier. If unset, there is no age
-        /// limit.
+        /// How long messages are kept, at least: older ones are deleted by the background trimmer, but for what a
+        /// consumer has yet to read. Needs `MaxLen`, which goes on to apply. Unset: the topic's recorded age, if any.
+        /// Recorded with the topic, like `MaxLen`.
         retention: Option<Duration> = None, "RetentionSeconds", Opt(seconds(1, 3650 * DAY)),
             set(age: Duration) Some(age);
         /// How often one of the topic's processes trims messages older than `RetentionSeconds`, by
@@ -34,7 +37,8 @@ section! {
         /// Once a partition reaches this fraction of `MaxLen`, the background trimmer shortens it
         /// and deletes messages older than `RetentionSeconds` even if they are unread. The loss is
         /// counted and logged as an error. With 0, only age is considered.
-        clamp_release_threshold: f64 = 0.8, "ClampReleaseThreshold", Share;
+        /// Recorded with the topic, like `MaxLen`.
+        clamp_release_threshold: f64 = TopicSettings::DEFAULT_RELEASE_THRESHOLD, "ClampReleaseThreshold", Share;
         /// Whether all partitions share one hash slot. If false, transactions cannot span
         /// partitions. Must be true on Redis Cluster.
         co_locate_partitions: bool = true, "CoLocatePartitions", Flag;
@@ -59,12 +63,8 @@ section! {
 }
 
 impl TopicSettings {
-    /// Returns whether background trimming is enabled.
-    pub(crate) fn is_trimmed_by_age(&self) -> bool {
-        self.retention.is_some()
-            && !self.background_trim_interval.is_zero()
-            && self.trim != Trim::None
-    }
+    pub(crate) const DEFAULT_MAX_LEN: u64 = 10_000;
+    pub(crate) const DEFAULT_RELEASE_THRESHOLD: f64 = 0.8;
 
     /// Returns the size of the largest body that is stored inline.
     pub(crate) fn most_inline(&self) -> usize {

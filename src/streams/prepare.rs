@@ -15,10 +15,11 @@ use crate::{
     },
     fork::PerProcess,
     log,
-    net::{Connection, Deadline, Target},
+    net::{Connection, Deadline, Inbox, Target},
     ownership::{Claims, Contention, Lease, Place, Roll, Terms},
     publish::{Partitions, Role, Subject, count_streams, ensure},
     queue::{Birth, GroupKeys, GroupPlan, Lanes, member_of},
+    trims::AllTrims,
     wire::{Claimant, check_consumer, check_topic, client_name},
 };
 
@@ -77,6 +78,13 @@ impl Streams {
             let key = |p| inner.keys.stream(&topic, p, of_topic.co_locate_partitions);
             let readable = count_streams(c, key, recorded, Deadline::after(timeout))?;
             streams.extend((recorded..readable).map(|p| key(p).into_bytes().into()));
+            let buffers = (&mut Vec::new(), &mut Inbox::default());
+            partitions.limits.refresh(
+                c,
+                streams.len() as u32,
+                buffers,
+                Deadline::after(timeout),
+            )?;
             partitions.list(c, &topic, Deadline::after(timeout))?;
             let keeps = Keeps::of(settings.delivery, settings.persist, settings.ack_delete);
             register(c, &inner.keys, (&topic, &consumer), keeps, timeout)?;
@@ -125,6 +133,10 @@ impl Streams {
             name_guard,
             settings,
         })
+    }
+
+    pub(crate) fn trims(&self) -> &Arc<AllTrims> {
+        &self.inner.counted.trims
     }
 
     /// Creates the consumer's partition assignment strategy.
@@ -249,6 +261,10 @@ impl Streams {
             ownership: &keys.ownership(name, consumer),
             expiries: &keys.expiries(name, consumer),
             instance: *instance,
+            on_trimmed: &|p, count| {
+                self.trims()
+                    .report_trimmed_before_start((name, p, consumer), count);
+            },
             timeout,
         };
         let point = StartPoint {

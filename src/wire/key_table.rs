@@ -128,8 +128,8 @@ pub(crate) const KEY_TABLE: &[KeyRow] = {
             ("m:", Tag::Topic, Tail::Text("")),
             "hash",
             (Stays, Owner::Topic),
-            "Topic metadata: partition count, entry format version, partitioner and creation \
-             time. Written when the topic is created or gains partitions.",
+            "How many partitions a topic has, the version of its entries, its partitioner, its retention limits, and when it was made. \
+             Written by whoever uses it first or enlarges it.",
         ),
         row(
             KeyUse::Stream,

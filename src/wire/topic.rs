@@ -16,7 +16,7 @@ pub(crate) mod field {
     pub(crate) const VERSION: &str = "v";
     /// Creation time in [`RoundTrip`](crate::clock::RoundTrip) format. Informational only.
     pub(crate) const CREATED: &str = "createdUtc";
-    /// `MaxLen` at creation. Informational only.
+    /// The number of messages each partition keeps. Other implementations write it only at creation.
     pub(crate) const MAX_LEN: &str = "maxLen";
     /// The partitioner name. Other RedisEvents clients do not write it.
     pub(crate) const PARTITIONER: &str = "partitioner";

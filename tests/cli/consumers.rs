@@ -165,6 +165,7 @@ fn reset_requires_apply_and_confirmation() {
             "--partition",
             "1",
             "--apply",
+            "--force",
             "--yes",
             "--json",
         ];
@@ -217,7 +218,7 @@ fn reset_with_pending_messages_requires_pending_flag() {
         "XREADGROUP GROUP sender other COUNT 2 STREAMS re:s:{hands}:0 >",
     );
     let args = [
-        "reset", "hands", "sender", "--to", "end", "--apply", "--yes",
+        "reset", "hands", "sender", "--to", "end", "--apply", "--yes", "--force",
     ];
     let refused = run(&server, &args);
     assert!(

@@ -15,5 +15,6 @@ mod publishing;
 mod reading;
 mod refusals;
 mod runbooks;
+mod safeguards;
 mod support;
 mod topics;

@@ -138,7 +138,10 @@ fn reset_writes_redis_events_format() {
         .collect();
     put(&server, "written", ids[0][0]);
     let admin = streams.admin();
-    let one = admin.reset("written", "c", ResetTo::End).partition(1);
+    let one = admin
+        .reset("written", "c", ResetTo::End)
+        .force()
+        .partition(1);
     assert_eq!(one.apply().unwrap(), [(1, ids[1][1])]);
     let now = fields(&server, &hash("written"));
     assert_eq!(
@@ -253,7 +256,10 @@ fn preview_reports_trimmed_entries() {
 fn preview_reports_assumed_position_when_none_is_stored() {
     let server = server();
     let streams = filled(&server, "unstored", 4);
-    let reset = streams.admin().reset("unstored", "c", ResetTo::Id(id(0)));
+    let reset = streams
+        .admin()
+        .reset("unstored", "c", ResetTo::Id(id(0)))
+        .create();
     let preview = reset.preview().unwrap();
     let p = only(&preview);
     assert_eq!((p.direction, p.entries), (ResetDirection::Skip, 1));
@@ -276,12 +282,29 @@ fn preview_reports_assumed_position_when_none_is_stored() {
 }
 
 #[test]
+fn a_reset_that_the_consumer_would_ignore_is_refused() {
+    let server = server();
+    let streams = filled(&server, "stateless", 1);
+    let builder = streams
+        .consumer("stateless")
+        .name("c")
+        .persist(Persist::None)
+        .start_from(StartFrom::Now);
+    drop(recording(builder, &Seen::default()).start().unwrap());
+    let reset = streams.admin().reset("stateless", "c", ResetTo::Start);
+    assert_eq!(
+        reset.force().apply().unwrap_err().kind(),
+        ErrorKind::Argument
+    );
+}
+
+#[test]
 fn reset_discovers_topic_layout_from_server() {
     let server = server();
     // This client has no settings for the topics.
     let streams = Streams::connect(server.url()).unwrap();
     let admin = streams.admin();
-    let end = |topic: &str| admin.reset(topic, "c", ResetTo::End);
+    let end = |topic: &str| admin.reset(topic, "c", ResetTo::End).create();
     let e = end("nowhere").apply().unwrap_err();
     assert!(
         e.kind() == ErrorKind::NotFound && e.to_string().contains("does not exist"),

@@ -38,7 +38,7 @@ fn two_messages(
             Reply::Array(vec![Reply::bulk(id), Reply::Array(fields)])
         };
         Answer::Reply(match &args[0][..] {
-            b"HMGET" if args[1] == meta.as_bytes() => one_partition(),
+            b"HMGET" if args[1] == meta.as_bytes() => one_partition(args),
             b"HMGET" => Reply::Array(vec![Reply::Nil; args.len() - 2]),
             // Only partition 0 has a stream.
             b"EXISTS" if args.len() > 2 => Reply::Int(0),

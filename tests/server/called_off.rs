@@ -118,7 +118,7 @@ fn trim_and_topic_delete_stop_when_cancelled() {
         int(&server, &format!("APPEND re:x:{{off-topic}}:{n:032x} x"));
     }
     let all = int(&server, "DBSIZE");
-    let delete = |at| told.ending(&admin, at).delete("off-topic").apply();
+    let delete = |at| told.ending(&admin, at).delete("off-topic").force().apply();
     let deleted = delete(100).unwrap();
     assert!((100..all).contains(&deleted), "{deleted} of {all}");
     assert_eq!(told.take().last(), Some(&deleted));
@@ -143,7 +143,10 @@ fn reset_stops_when_cancelled() {
     let told = Told::default();
     let reset = |at, consumer| {
         let admin = told.ending(&admin, at);
-        let reset = admin.reset("off-reset", consumer, ResetTo::End);
+        let reset = admin
+            .reset("off-reset", consumer, ResetTo::End)
+            .create()
+            .force();
         let moved = reset.pending(Pending::Drop).apply().unwrap();
         moved.iter().map(|(p, _)| *p).collect::<Vec<_>>()
     };

@@ -159,7 +159,8 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
     });
     let found = forget().preview().unwrap();
     assert!(found.registered && found.groups == [0], "{found}");
-    let done = forget().apply().unwrap();
+    assert_eq!(forget().apply().unwrap_err().kind(), ErrorKind::Argument);
+    let done = forget().force().apply().unwrap();
     assert_eq!(done, found);
     let left: Vec<_> = keys(&server, "gone")
         .into_iter()
@@ -172,7 +173,7 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
         .unwrap();
     assert_eq!(groups.items().len(), 0);
     assert_eq!(int(&server, &["HEXISTS", "re:c:{gone}", "leaves"]), 0);
-    let letters = forget().with_dead_letters().apply().unwrap();
+    let letters = forget().with_dead_letters().force().apply().unwrap();
     assert_eq!((letters.dead_letters, letters.registered), (1, false));
     assert!(forget().preview().unwrap().is_nothing());
     assert_eq!(

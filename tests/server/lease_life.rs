@@ -239,15 +239,10 @@ fn trimmed_history_and_partial_drain_are_logged() {
     let trim = ["XTRIM", "re:s:{about}:3", "MAXLEN", "1"];
     server.command(&trim).unwrap();
     let a = join(&server.url(), "a", "about");
-    expect("all messages to be processed", || a.seen.len() == 22);
-    let begins = [
-        "INFO",
-        "topic=about partition=3 consumer=c",
-        "event=started_after_trim",
-        " 2 messages",
-    ];
-    expect("the log line", || logged(&begins).len() == 1);
-    let all = logged(&["topic=about ", "event=started_after_trim"]);
+    expect("all that is there", || a.seen.len() == 22);
+    let begins = ["WARN", "topic=about partition=3 consumer=c count=2"];
+    expect("it to be told", || logged(&begins).len() == 1);
+    let all = logged(&["event=trimmed_before_start topic=about "]);
     assert_eq!(all.len(), 1, "{all:?}");
     // Limit this member so that it drains only part of the topic.
     let b = join_as(&server.url(), "b", "about", |b| b.max_partitions(1));

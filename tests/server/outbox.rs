@@ -196,7 +196,7 @@ fn commit_requires_all_conditions() {
 /// Starts a stub server with an existing topic. The closure handles all other commands.
 fn answering(mut answer: impl FnMut(&[Vec<u8>]) -> Answer + Send + 'static) -> Stub {
     Stub::start(move |args, _| match &args[0][..] {
-        b"HMGET" => Answer::Reply(one_partition()),
+        b"HMGET" => Answer::Reply(one_partition(args)),
         b"EXISTS" => Answer::Reply(testing::Reply::Int((args.len() == 2).into())),
         _ => answer(args),
     })

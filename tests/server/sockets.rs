@@ -170,7 +170,7 @@ fn reply_within_read_slack_is_accepted() {
 fn scripted(read: impl Fn(usize) -> Answer + Send + 'static) -> Stub {
     let mut reads = 0;
     Stub::start(move |args, _| match &args[0][..] {
-        b"HMGET" if args[1].starts_with(b"re:m:") => Answer::Reply(one_partition()),
+        b"HMGET" if args[1].starts_with(b"re:m:") => Answer::Reply(one_partition(args)),
         b"HMGET" => Answer::Reply(Reply::Array(vec![Reply::Nil; args.len() - 2])),
         // Only partition 0 has a stream.
         b"EXISTS" if args.len() > 2 => Answer::Reply(Reply::Int(0)),

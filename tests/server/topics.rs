@@ -384,7 +384,7 @@ fn delete_removes_only_keys_of_topic() {
     let streams = furnished(&server, "gone");
     let admin = streams.admin();
     let all = keys(&server);
-    let delete = admin.delete("gone");
+    let delete = admin.delete("gone").force();
     let preview = delete.preview().unwrap();
     assert_eq!(keys(&server), all, "a preview must not write");
     assert_eq!((preview.partitions, preview.pending), (2, 0));
@@ -430,7 +430,7 @@ fn delete_removes_only_keys_of_topic() {
     assert_eq!(warned("event=topic_deleted topic=gone ").len(), 1);
 
     assert_eq!(delete.apply().unwrap(), 0, "deletion is idempotent");
-    assert!(admin.delete("gone").dead_letters().apply().unwrap() >= 2);
+    assert!(admin.delete("gone").dead_letters().force().apply().unwrap() >= 2);
     stays.retain(|key| !key.starts_with("re:d:{gone}:"));
     assert_eq!(keys(&server), stays);
     drop(other);
@@ -518,7 +518,11 @@ fn delete_removes_keys_of_non_colocated_partitions() {
     // Per partition: a stream, a payload and two delay keys. Plus the metadata.
     assert_eq!(preview.keys(), 4 * 3 + 1, "{preview}");
     drop(streams);
-    assert_eq!(admin.delete("a:part").apply().unwrap(), 13);
+    assert_eq!(
+        admin.delete("a:part").apply().unwrap_err().kind(),
+        ErrorKind::Argument
+    );
+    assert_eq!(admin.delete("a:part").force().apply().unwrap(), 13);
     let left = [
         "re:m:{art}",
         "re:s:{art}:0",

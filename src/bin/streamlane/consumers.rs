@@ -74,7 +74,7 @@ struct Forget {
     /// Also delete the consumer's dead letters
     #[arg(long)]
     dead_letters: bool,
-    /// Delete the consumer even if it is running
+    /// Proceed even if it is running, or if pending messages, retries or unreplayed dead letters are discarded
     #[arg(long)]
     force: bool,
 }
@@ -190,6 +190,9 @@ impl Forget {
             return Err(Failure::failed(format!(
                 "consumer {consumer} is running; stop it first, or pass --force"
             )));
+        }
+        if !self.force && !preview.unprocessed.is_empty() {
+            return Err(Failure::needs_force(preview.unprocessed.join(", ")));
         }
         ask::before(
             global,

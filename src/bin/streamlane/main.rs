@@ -4,6 +4,7 @@
     reason = "doc comments are rendered as terminal help"
 )]
 
+mod alter;
 mod ask;
 mod bench;
 mod completions;

@@ -20,7 +20,7 @@ use crate::{
 ///
 ///   streamlane reset orders billing --to 2h
 ///   streamlane reset orders billing --to 2026-01-31T08:00:00Z --apply
-///   streamlane reset orders billing --to end --partition 3 --apply
+///   streamlane reset orders billing --to end --partition 3 --apply --force
 ///
 /// Resetting a running consumer requires --force. A consumer group with
 /// unacknowledged messages requires --pending.
@@ -48,7 +48,11 @@ pub(crate) struct Reset {
     #[arg(long)]
     apply: bool,
 
-    /// Reset even if the consumer is running
+    /// Create the consumer if it does not exist, as an ordered consumer
+    #[arg(long)]
+    create: bool,
+
+    /// Allow skipping unprocessed messages, and resetting a running consumer
     #[arg(long)]
     force: bool,
 
@@ -129,6 +133,13 @@ impl Reset {
         let mut moved = Vec::new();
         if self.apply {
             self.refuse_owners(&preview)?;
+            if !self.force && !self.create && preview.total_to_skip() > 0 {
+                out.flush()?;
+                return Err(Failure::needs_force(format_args!(
+                    "{} unprocessed messages",
+                    preview.total_to_skip()
+                )));
+            }
             ask::before(global, &question(&preview))?;
             let all = preview.partitions.len() as u64;
             moved = job.run("resetting", (all, "partitions"), || reset.apply())?;
@@ -172,6 +183,9 @@ impl Reset {
         }
         if self.force {
             reset = reset.force();
+        }
+        if self.create {
+            reset = reset.create();
         }
         match self.pending {
             Some(InHand::Keep) => reset = reset.pending(Pending::Keep),

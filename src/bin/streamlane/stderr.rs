@@ -8,21 +8,28 @@ use std::{
 };
 
 use crossbeam_channel::{RecvTimeoutError, bounded};
-use log::{LevelFilter, Log, Metadata, Record};
+use log::{Level, LevelFilter, Log, Metadata, Record};
 
 /// Moves the cursor to column 0 and erases the line.
 const CLEAR: &str = "\r\x1b[K";
 /// Redraw interval of the progress line.
 const TICK: Duration = Duration::from_millis(100);
 
-struct Logger;
+struct Logger {
+    verbose: bool,
+}
+
+/// Warnings about retention limits are shown even without `--verbose`.
+const LIMITS: &str = "streamlane::publish::limits";
 
 /// Connection logs are hidden by default, because commands report connection errors themselves.
 const CONNECTIONS: &str = "streamlane::net::";
 
 impl Log for Logger {
     fn enabled(&self, about: &Metadata<'_>) -> bool {
-        log::max_level() > LevelFilter::Error || !about.target().starts_with(CONNECTIONS)
+        self.verbose
+            || about.target() == LIMITS
+            || about.level() == Level::Error && !about.target().starts_with(CONNECTIONS)
     }
 
     fn log(&self, record: &Record<'_>) {
@@ -35,12 +42,13 @@ impl Log for Logger {
 
 /// Installs the logger. With `warnings`, it also prints warnings and connection errors.
 pub(crate) fn install(warnings: bool) {
-    if log::set_logger(&Logger).is_ok() {
-        log::set_max_level(if warnings {
-            LevelFilter::Warn
-        } else {
-            LevelFilter::Error
-        });
+    let logger = if warnings {
+        &Logger { verbose: true }
+    } else {
+        &Logger { verbose: false }
+    };
+    if log::set_logger(logger).is_ok() {
+        log::set_max_level(LevelFilter::Warn);
     }
 }
 

@@ -101,6 +101,7 @@ impl World {
             items: ITEMS.as_bytes(),
             letters: letters.map(|key| (key.as_bytes(), &letter[..])),
             targets: &streams(targets),
+            limit: None,
         };
         due.publish(&mut self.connection, LONG)
     }
@@ -215,7 +216,7 @@ fn binary_and_large_items_are_preserved() {
 }
 
 #[test]
-fn publishing_due_items_trims_the_stream() {
+fn a_move_ignores_the_limit_stored_in_an_item() {
     let mut w = world();
     for n in 0..10 {
         w.add(&format!("0{n}"), -5, &trimmed(0, Trim::Exact, 3, b"x"));
@@ -224,11 +225,7 @@ fn publishing_due_items_trims_the_stream() {
     }
     w.run(3, None).unwrap();
     let lengths: Vec<_> = streams(3).iter().map(|key| w.count("XLEN", key)).collect();
-    assert_eq!(
-        lengths,
-        [3, 10, 10],
-        "approximate trimming removes only whole nodes"
-    );
+    assert_eq!(lengths, [10, 10, 10]);
 }
 
 #[test]
@@ -257,7 +254,7 @@ fn corrupt_item_does_not_block_others() {
     w.add("10", -9, &item(1, b"wrong type"));
     w.add("11", -9, &item(7, b"unknown"));
     w.add("12", -9, b"\x95\xa21x\xa0\xa1~\xa1b\xa0");
-    w.add("13", -9, &trimmed(0, Trim::Exact, 1 << 63, b"no length"));
+    w.add("13", -9, &item(1, b"wrong type"));
     w.command(&["ZADD", BUCKET, "5", "20"]); // without an item
     w.add("30", -1, &good);
     let moved = w.run(2, None).unwrap();

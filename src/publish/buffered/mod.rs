@@ -453,7 +453,7 @@ mod tests {
     use super::*;
     use crate::{
         Outcome, TopicSettings,
-        net::Target,
+        net::{Background, Target},
         publish::{Delays, PublishCounts, Terms},
         trace::Tracing,
         wire::Keys,
@@ -482,6 +482,7 @@ mod tests {
             max_message_bytes: 1000,
             counts: Arc::<PublishCounts>::default(),
             partitions: Arc::default(),
+            _refresh: Arc::new(Background::new(Arc::default(), Duration::ZERO)),
             trace: Tracing::default(),
         };
         Arc::new(Shared::new(plan, settings))

@@ -220,7 +220,7 @@ fn reset_with_pending_entries_requires_policy() {
     let e = reset().apply().unwrap_err();
     assert!(e.to_string().contains("PendingPolicy::"), "{e}");
     assert_eq!(pending(&server, &key), 5, "nothing was changed");
-    reset().pending(Pending::Drop).apply().unwrap();
+    reset().force().pending(Pending::Drop).apply().unwrap();
     let seen = Seen::default();
     let consumer = recording(member(&streams, topic), &seen).start().unwrap();
     publish(&streams, topic, 5..7);

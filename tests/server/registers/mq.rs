@@ -376,7 +376,11 @@ fn admin_operations_do_not_scan_keyspace() {
     assert_eq!((replayed.replayed, replayed.before), (2, 1));
     assert_eq!(all.delete_all().unwrap(), 3);
     admin.ownership("mq12", "c").unwrap();
-    admin.reset("mq12", "d", ResetTo::Start).preview().unwrap();
+    admin
+        .reset("mq12", "d", ResetTo::Start)
+        .create()
+        .preview()
+        .unwrap();
     for command in ["keys", "scan"] {
         assert_eq!(calls_of(&server, command), 0, "{command}");
     }

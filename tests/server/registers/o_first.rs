@@ -324,7 +324,7 @@ fn reset_returns_targets_and_keeps_group() {
             seen.len()
         };
         let reset = |to| {
-            let reset = streams.admin().reset("o09", name, to);
+            let reset = streams.admin().reset("o09", name, to).force();
             reset.apply().unwrap()
         };
         assert_eq!(handled(), 4);
