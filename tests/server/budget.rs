@@ -64,7 +64,13 @@ fn entry() {
     let before = held();
     let lanes: &Barrier = Box::leak(Box::new(Barrier::new(PARTITIONS as usize)));
     let most: &AtomicUsize = Box::leak(Box::default());
-    let consumer = open(&url, "large", PARTITIONS).consumer("large").name("c");
+    // Large replies are slow on a busy machine.
+    let settings = settings(&url, "large", PARTITIONS).connect_timeout(2 * PATIENCE);
+    let consumer = Streams::open(settings)
+        .unwrap()
+        .consumer("large")
+        .name("c")
+        .read_slack(PATIENCE);
     let consumer = consumer.batch_size(100).shared(move |m: &Message<'_>| {
         assert_eq!(m.body().len(), BODY);
         if lanes.wait().is_leader() {

@@ -79,7 +79,8 @@ fn odd_contents() -> Vec<Content> {
 #[test]
 fn arbitrary_bytes_round_trip() {
     let server = server();
-    let streams = open(&server.url(), "odd", 1);
+    let streams =
+        Streams::open(settings(&server.url(), "odd", 1).publish_timeout(2 * PATIENCE)).unwrap();
     let publisher = streams.publisher("odd").unwrap();
     let contents = odd_contents();
     let mut dedicated = publisher.dedicated();

@@ -77,13 +77,13 @@ fn delayed_messages_are_published_in_due_order() {
         m.deliver_after(ms(d)).publish().unwrap()
     };
     let before = server_ms(&server);
-    let last = delay("last", 700);
+    let last = delay("last", 5000);
     let after = server_ms(&server);
     assert!(
-        (before + 700..=after + 701).contains(&due_ms(&last)),
+        (before + 5000..=after + 5001).contains(&due_ms(&last)),
         "{before} {last} {after}: the due time should use the server clock"
     );
-    let first = delay("first", 150);
+    let first = delay("first", 3000);
     let moment = first.due() + ms(200);
     // Messages due in the same millisecond keep their scheduling order.
     let same = (0..50).map(|n| {

@@ -181,6 +181,12 @@ fn use_everything(server: &PrivateServer) {
         .reset("used", "stopped", ResetTo::End)
         .apply()
         .unwrap();
+    expect("the background trimmer to take its lease", || {
+        let key = format!("{PREFIX}tr:{{used}}");
+        // Long enough for the final scan to find the key.
+        server.command(&["PTTL", &key]).unwrap().int() > Some(0)
+            && server.command(&["PEXPIRE", &key, "60000"]).unwrap().int() == Some(1)
+    });
     for consumer in consumers.into_iter().chain([queue, leased]) {
         consumer.stop();
     }

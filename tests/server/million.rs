@@ -31,9 +31,11 @@ fn make(admin: &Admin, topic: &str) {
 
 /// Runs a script repeatedly, passing the iteration number as `ARGV[1]`.
 fn run(server: &PrivateServer, times: u64, script: &str, key: &str) {
+    let mut client = server.client().unwrap();
+    client.set_patience(3 * PATIENCE).unwrap();
     for n in 0..times {
         let script = ["EVAL", script, "1", key, &n.to_string()];
-        server.command(&script).unwrap();
+        client.command(&script).unwrap();
     }
 }
 

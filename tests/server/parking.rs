@@ -549,7 +549,7 @@ fn dead_letters_are_trimmed_by_count_and_age() {
     let server = server();
     for (topic, most, age) in [
         ("few-parks", 100, NONE),
-        ("brief", 100_000, Duration::from_secs(1)),
+        ("brief", 100_000, Duration::from_secs(4)),
     ] {
         let streams = open(&server.url(), topic, 1);
         publish(&streams, topic, 0..150);
@@ -561,7 +561,7 @@ fn dead_letters_are_trimmed_by_count_and_age() {
         expect("the dead letters", || {
             consumer.partitions()[0].parked == 150
         });
-        std::thread::sleep(age + age / 2);
+        std::thread::sleep(age + age / 8);
         publish(&streams, topic, 150..300);
         expect("the dead letters", || {
             consumer.partitions()[0].parked == 300

@@ -218,7 +218,13 @@ fn topic_creation_and_publish_match_redis_events_commands() {
             .publish()
             .unwrap();
     }
-    let sent = commands(&stub);
+    // The delay scheduler polls in the background.
+    let foreground = || {
+        let mut all = commands(&stub);
+        all.retain(|c| c != "EXISTS re:dl:{t1}");
+        all
+    };
+    let sent = foreground();
     let created = server
         .command(&["HGET", "re:m:{t1}", "createdUtc"])
         .unwrap()
@@ -270,7 +276,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
         .unwrap()
         .publish("key-0", "T", "")
         .unwrap();
-    let repeated = commands(&stub).split_off(want.len());
+    let repeated = foreground().split_off(want.len());
     let reads = repeated.iter().filter(|c| !c.starts_with("XADD"));
     let harmless = ["HMGET", "EXISTS", "ZADD re:topics "];
     assert!(

@@ -244,8 +244,12 @@ fn dead_consumer_stops_blocking_trim_at_threshold() {
     let settings = kept_for(SECOND).max_len(100).clamp_release_threshold(0.5);
     let (streams, publisher) = process(&server.url(), "dead", settings, "p");
     let send = |n: u32| {
-        for n in 0..n {
-            publisher.publish("k", "T", n.to_string()).unwrap();
+        // One batch, so that the entries reach the age limit together.
+        let batch: Vec<_> = (0..n)
+            .map(|_| streamlane::Outgoing::new("T", "0").key("k"))
+            .collect();
+        for result in publisher.publish_batch(&batch) {
+            result.unwrap();
         }
     };
     send(1);

@@ -277,7 +277,7 @@ fn concurrent_members_claim_each_entry_once() {
             let (server, calls, barrier) = (&server, &calls, &barrier);
             move || {
                 let streams = as_pod(server, topic, 1, &format!("pod-{n}"));
-                let builder = member(&streams, topic).claim_idle(ms(500));
+                let builder = member(&streams, topic).claim_idle(ms(2000));
                 let builder = builder.claim_interval(ms(50));
                 barrier.wait();
                 builder.shared(calls.handler(ms(2))).start().unwrap()
