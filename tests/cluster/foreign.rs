@@ -113,10 +113,12 @@ impl Foreign {
             .arg(&name)
             .stdin(Stdio::null())
             .spawn();
-        Self {
-            process: Process(child.unwrap()),
-            name,
-        }
+        let process = Process(child.unwrap());
+        // Python can take seconds to start, which is not part of the handover time.
+        fleet.await_claims("the foreign member's heartbeat", |claims| {
+            claims.members.iter().any(|m| m.ends_with(pod))
+        });
+        Self { process, name }
     }
 
     #[track_caller]
