@@ -45,9 +45,10 @@ impl Expected {
                     counts.insert((machine.into(), path.into()), count.parse()?);
                 }
                 _ => {
-                    return Err(
-                        format!("expected.txt: expected `machine path count`, got: {line}").into(),
-                    );
+                    return Err(format!(
+                        "expected.txt: expected `machine path count`, got: {line}"
+                    )
+                    .into());
                 }
             }
         }

@@ -477,7 +477,9 @@ impl Forget {
                 );
                 return Err(Error::new(ErrorKind::Argument, "delete consumer", what));
             }
-if !self.force { refuse_unprocessed("forget", &self.topic, &found.unprocessed)?; }
+            if !self.force {
+                refuse_unprocessed("forget", &self.topic, &found.unprocessed)?;
+            }
             for stream in &streams {
                 disband(c, stream, &self.consumer, by)?;
             }

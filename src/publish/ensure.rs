@@ -137,10 +137,9 @@ pub(crate) fn ensure(
     create_streams(connection, &streams, by)?;
     if let Decision::Grow { from, to } = decision {
         log::warn!(
-            "topic {name}: partition count increased from {from} to {to}; the ordering of keys \
-             that move to another partition is not kept across the change. Publishers and consumers that \
-             run take up the new partitions within their TopicRefreshMs; RedisEvents services do not, so \
-             restart them with the new count"
+            "partition count increased, so keys that change partition may be reordered \
+             (event=partitions_increased topic={name} from={from} to={to}); streamlane clients \
+             follow within TopicRefreshMs, but RedisEvents services must be restarted"
         );
         raise(connection, topic, to, by)?;
     }

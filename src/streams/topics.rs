@@ -17,7 +17,9 @@ use crate::{
     error::{Error, ErrorKind},
     log,
     net::{Background, Connection, Deadline, Inbox, Interrupt, Lines, STOP, Target, resp},
-    publish::{GROWN, LimitsCache, Partitions, Registry, StreamProbe, Subject, count_streams, restore},
+    publish::{
+        GROWN, LimitsCache, Partitions, Registry, StreamProbe, Subject, count_streams, restore,
+    },
     quiet::{HeldBack, Quiet},
     wire::{
         Keys,

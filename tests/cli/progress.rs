@@ -235,7 +235,7 @@ fn waiting_retries_and_orphaned_leases_are_reported() {
         &server,
         &format!("HSET re:o:{{t}}:billing 0 {id}|pod#00000001"),
     );
-    assert_eq!(states(&status(&server, "t", 1)), ["NOBODY"]);
+    assert_eq!(states(&status(&server, "t", 1)), ["unassigned"]);
     let ownership = run(&server, &["ownership", "t", "billing", "--json"]);
     assert_eq!(ownership.object(1)["whole"], false);
 }

@@ -196,7 +196,7 @@ fn recent_and_unacknowledged_entries_are_kept() {
     becomes("the newly acknowledged entries to be trimmed", || {
         len(&server, "group") == 3
     });
-    assert_eq!(logged(&["event=retention_", "topic=young "]), [""; 0]);
+    assert_eq!(warned("topic=young "), [""; 0]);
 }
 
 #[test]
@@ -214,7 +214,7 @@ fn caught_up_and_stateless_consumers_do_not_block_trim() {
     becomes("all entries to be trimmed", || len(&server, "idle") == 0);
     counted(&streams, TrimReason::Age, 30);
     assert_eq!(streams.trimmed()[0].released.len(), 0);
-    assert_eq!(logged(&["event=retention_", "topic=idle "]), [""; 0]);
+    assert_eq!(warned("topic=idle "), [""; 0]);
     add(&server, "idle", 30..31);
     let_sweeps_pass();
     assert_eq!(len(&server, "idle"), 1, "the unread entry is kept");
