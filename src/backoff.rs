@@ -7,10 +7,10 @@ use std::{
 
 /// Retry delays for a blocked message: 1, 2, 4, 8, 16, then 30 s indefinitely.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct BlockLadder(u32);
+pub(crate) struct BlockBackoff(u32);
 
-impl BlockLadder {
-    pub(crate) fn next_wait(&mut self) -> Duration {
+impl BlockBackoff {
+    pub(crate) fn next_delay(&mut self) -> Duration {
         let wait = 1u64.checked_shl(self.0).map_or(30, |s| s.min(30));
         self.0 = self.0.saturating_add(1);
         Duration::from_secs(wait)
@@ -19,12 +19,12 @@ impl BlockLadder {
 
 /// Polling delays for an idle stream: 0, 1, 2, 4, ... ms, up to a cap.
 #[derive(Clone, Debug)]
-pub(crate) struct IdleLadder {
+pub(crate) struct IdleBackoff {
     next_ms: u64,
     cap_ms: u64,
 }
 
-impl IdleLadder {
+impl IdleBackoff {
     pub(crate) fn new(cap: Duration) -> Self {
         Self {
             next_ms: 0,
@@ -38,7 +38,7 @@ impl IdleLadder {
     }
 
     /// Returns the delay to apply after an empty read.
-    pub(crate) fn next_wait(&mut self) -> Duration {
+    pub(crate) fn next_delay(&mut self) -> Duration {
         let wait = self.next_ms;
         self.next_ms = (wait * 2).max(1).min(self.cap_ms);
         Duration::from_millis(wait)
@@ -47,24 +47,24 @@ impl IdleLadder {
 
 /// Returns the delay before retry number `nth` (from 1): `base`, doubled per retry up to the
 /// maximum, plus up to `jitter` percent.
-pub(crate) fn exponential(nth: u32, base: Duration, most: Duration, jitter: u32) -> Duration {
+pub(crate) fn exponential(nth: u32, base: Duration, max: Duration, jitter: u32) -> Duration {
     let doubled = 1u32.checked_shl(nth.saturating_sub(1));
-    let pause = doubled.and_then(|factor| base.checked_mul(factor));
-    let pause = if base.is_zero() {
+    let delay = doubled.and_then(|factor| base.checked_mul(factor));
+    let delay = if base.is_zero() {
         base
     } else {
-        pause.map_or(most, |pause| pause.min(most))
+        delay.map_or(max, |delay| delay.min(max))
     };
-    pause + pause.mul_f64(f64::from(jitter) / 100.0 * dice())
+    delay + delay.mul_f64(f64::from(jitter) / 100.0 * random_fraction())
 }
 
 /// Adds up to 25% to `base` so that clients do not all retry at once.
 pub(crate) fn jittered(base: Duration) -> Duration {
-    base + base.mul_f64(dice() / 4.0)
+    base + base.mul_f64(random_fraction() / 4.0)
 }
 
 /// Returns a random number in `0.0..=1.0`.
-fn dice() -> f64 {
+fn random_fraction() -> f64 {
     // Every RandomState has different keys, which is random enough for jitter.
     let r = RandomState::new().hash_one(()) as u32;
     f64::from(r) / f64::from(u32::MAX)
@@ -76,31 +76,31 @@ mod tests {
 
     #[test]
     fn block_backoff_doubles_up_to_30_seconds() {
-        let mut l = BlockLadder::default();
-        let s: Vec<_> = (0..8).map(|_| l.next_wait().as_secs()).collect();
+        let mut l = BlockBackoff::default();
+        let s: Vec<_> = (0..8).map(|_| l.next_delay().as_secs()).collect();
         assert_eq!(s, [1, 2, 4, 8, 16, 30, 30, 30]);
-        let mut old = BlockLadder(u32::MAX);
-        assert_eq!(old.next_wait().as_secs(), 30);
-        assert_eq!(old.next_wait().as_secs(), 30);
+        let mut old = BlockBackoff(u32::MAX);
+        assert_eq!(old.next_delay().as_secs(), 30);
+        assert_eq!(old.next_delay().as_secs(), 30);
     }
 
     #[test]
     fn idle_backoff_doubles_up_to_cap() {
-        let ladder = |cap| {
-            let mut l = IdleLadder::new(Duration::from_millis(cap));
+        let delays = |cap| {
+            let mut l = IdleBackoff::new(Duration::from_millis(cap));
             (0..9)
-                .map(|_| l.next_wait().as_millis())
+                .map(|_| l.next_delay().as_millis())
                 .collect::<Vec<_>>()
         };
-        assert_eq!(ladder(50), [0, 1, 2, 4, 8, 16, 32, 50, 50]);
-        assert_eq!(ladder(64), [0, 1, 2, 4, 8, 16, 32, 64, 64]);
-        assert_eq!(ladder(0), [0; 9]);
-        let mut l = IdleLadder::new(Duration::from_millis(50));
-        l.next_wait();
-        l.next_wait();
+        assert_eq!(delays(50), [0, 1, 2, 4, 8, 16, 32, 50, 50]);
+        assert_eq!(delays(64), [0, 1, 2, 4, 8, 16, 32, 64, 64]);
+        assert_eq!(delays(0), [0; 9]);
+        let mut l = IdleBackoff::new(Duration::from_millis(50));
+        l.next_delay();
+        l.next_delay();
         l.reset();
         assert_eq!(
-            [l.next_wait(), l.next_wait()].map(|d| d.as_millis()),
+            [l.next_delay(), l.next_delay()].map(|d| d.as_millis()),
             [0, 1]
         );
     }
@@ -108,15 +108,15 @@ mod tests {
     #[test]
     fn exponential_backoff_is_capped_and_never_overflows() {
         let ms = Duration::from_millis;
-        let pause = |nth, jitter| exponential(nth, ms(100), ms(1000), jitter);
-        let exact: Vec<_> = (1..8).map(|n| pause(n, 0).as_millis()).collect();
+        let delay = |nth, jitter| exponential(nth, ms(100), ms(1000), jitter);
+        let exact: Vec<_> = (1..8).map(|n| delay(n, 0).as_millis()).collect();
         assert_eq!(exact, [100, 200, 400, 800, 1000, 1000, 1000]);
         for late in (8..=200).chain([1000, u32::MAX]) {
-            assert_eq!(pause(late, 0), ms(1000));
+            assert_eq!(delay(late, 0), ms(1000));
             assert_eq!(exponential(late, Duration::MAX, ms(1000), 0), ms(1000));
             assert!(exponential(late, Duration::ZERO, ms(1000), 25).is_zero());
         }
-        let waits: Vec<_> = (0..100).map(|_| pause(2, 50)).collect();
+        let waits: Vec<_> = (0..100).map(|_| delay(2, 50)).collect();
         assert!(waits.iter().all(|w| *w >= ms(200) && *w <= ms(300)));
         assert!(waits.iter().any(|w| *w != waits[0]));
     }

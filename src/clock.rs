@@ -76,9 +76,9 @@ pub(crate) fn ceil_ms(d: Duration) -> u64 {
 
 /// Displays a UTC timestamp in the RedisEvents format, with seven fractional digits:
 /// `2026-11-29T20:21:00.1945215+00:00`. Does not allocate.
-pub(crate) struct RoundTrip(pub(crate) SystemTime);
+pub(crate) struct IsoTimestamp(pub(crate) SystemTime);
 
-impl fmt::Display for RoundTrip {
+impl fmt::Display for IsoTimestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let t = Timestamp::try_from(self.0).unwrap_or(Timestamp::UNIX_EPOCH);
         write!(f, "{:.7}+00:00", Offset::UTC.to_datetime(t))
@@ -86,7 +86,7 @@ impl fmt::Display for RoundTrip {
 }
 
 /// Parses a timestamp with a UTC offset, such as `2026-01-31T08:00:00Z`.
-pub(crate) fn parse_moment(text: &str) -> Result<SystemTime, String> {
+pub(crate) fn parse_timestamp(text: &str) -> Result<SystemTime, String> {
     text.parse::<Timestamp>()
         .and_then(SystemTime::try_from)
         .map_err(|e| e.to_string())
@@ -103,14 +103,14 @@ mod tests {
             "1970-01-01T00:00:00.0000000+00:00",
             "2024-02-29T23:59:59.9999999+00:00",
         ] {
-            let t = parse_moment(text).unwrap();
-            assert_eq!(RoundTrip(t).to_string(), text);
+            let t = parse_timestamp(text).unwrap();
+            assert_eq!(IsoTimestamp(t).to_string(), text);
         }
         assert_eq!(
-            parse_moment("2026-01-31T10:00:00+02:00").unwrap(),
-            parse_moment("2026-01-31T08:00:00Z").unwrap()
+            parse_timestamp("2026-01-31T10:00:00+02:00").unwrap(),
+            parse_timestamp("2026-01-31T08:00:00Z").unwrap()
         );
-        assert!(parse_moment("2026-01-31").is_err());
+        assert!(parse_timestamp("2026-01-31").is_err());
     }
 
     #[test]

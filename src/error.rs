@@ -22,7 +22,7 @@ pub enum ErrorKind {
     Io,
     /// No complete reply arrived before the deadline.
     Timeout,
-    /// The server returned an error; see [`Error::server_class`].
+    /// The server returned an error; see [`Error::server_error_kind`].
     Server,
     /// The server sent an invalid or unexpected reply. The connection is closed.
     Protocol,
@@ -79,7 +79,7 @@ pub enum Outcome {
 /// The category of a Redis error reply.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
-pub enum ServerClass {
+pub enum ServerErrorKind {
     /// A temporary condition: `MASTERDOWN`, `CLUSTERDOWN`, `TRYAGAIN`, `BUSY`, `NOTBUSY`,
     /// `UNBLOCKED`, `MISCONF`, `NOREPLICAS`, `NOSCRIPT` or `max number of clients`.
     Transient,
@@ -103,9 +103,9 @@ pub enum ServerClass {
     Other,
 }
 
-impl ServerClass {
+impl ServerErrorKind {
     /// Classifies an error reply, passed without the leading `-` and trailing CRLF.
-    pub fn of(reply: &[u8]) -> Self {
+    pub fn classify(reply: &[u8]) -> Self {
         let code = reply.split(|b| *b == b' ').next().unwrap_or(reply);
         match code {
             b"LOADING" => Self::Loading,
@@ -117,13 +117,13 @@ impl ServerClass {
             b"OOM" => Self::OutOfMemory,
             b"WRONGTYPE" => Self::WrongType,
             b"MOVED" | b"ASK" => Self::Moved,
-            b"ERR" => Self::of_plain(&reply[3..]),
+            b"ERR" => Self::classify_generic(&reply[3..]),
             _ => Self::Other,
         }
     }
 
     /// Classifies a generic `ERR` reply by its text.
-    fn of_plain(text: &[u8]) -> Self {
+    fn classify_generic(text: &[u8]) -> Self {
         let text = text.trim_ascii_start().to_ascii_lowercase();
         let starts = |p: &str| text.starts_with(p.as_bytes());
         if starts("unknown command") || starts("unknown subcommand") {
@@ -177,7 +177,7 @@ struct Repr {
     key: Option<Box<str>>,
     endpoint: Option<Box<str>>,
     message: Cow<'static, str>,
-    server: Option<(ServerClass, Box<str>)>,
+    server: Option<(ServerErrorKind, Box<str>)>,
     source: Option<Box<dyn error::Error + Send + Sync>>,
 }
 
@@ -199,9 +199,9 @@ impl Error {
     pub fn is_retryable(&self) -> bool {
         match self.0.kind {
             _ if self.0.outcome == Outcome::Applied => false,
-            ErrorKind::Connect | ErrorKind::Server => {
-                self.server_class().is_none_or(ServerClass::is_retryable)
-            }
+            ErrorKind::Connect | ErrorKind::Server => self
+                .server_error_kind()
+                .is_none_or(ServerErrorKind::is_retryable),
             ErrorKind::Io | ErrorKind::Timeout | ErrorKind::Protocol | ErrorKind::Full => true,
             ErrorKind::Config
             | ErrorKind::Argument
@@ -215,7 +215,7 @@ impl Error {
     }
 
     /// Returns the category of the server's error reply, if there was one.
-    pub fn server_class(&self) -> Option<ServerClass> {
+    pub fn server_error_kind(&self) -> Option<ServerErrorKind> {
         self.0.server.as_ref().map(|(class, _)| *class)
     }
 
@@ -268,7 +268,7 @@ impl Error {
         let text = String::from_utf8_lossy(reply);
         let text = text.trim_end();
         let code = text.split(' ').next().unwrap_or_default();
-        let class = ServerClass::of(text.as_bytes());
+        let class = ServerErrorKind::classify(text.as_bytes());
         let code = if code.bytes().all(|b| b.is_ascii_uppercase()) {
             code
         } else {
@@ -302,10 +302,10 @@ impl Error {
     ///
     /// Role, cluster and authentication errors need a new connection. After a protocol error, such
     /// as an oversized argument, the server closes it.
-    pub(crate) fn keeps_connection(&self) -> bool {
-        use ServerClass::{Auth, ReadOnly};
+    pub(crate) fn is_connection_reusable(&self) -> bool {
+        use ServerErrorKind::{Auth, ReadOnly};
         self.0.kind == ErrorKind::Server
-            && !matches!(self.server_class(), Some(Auth | ReadOnly))
+            && !matches!(self.server_error_kind(), Some(Auth | ReadOnly))
             && !self.0.message.starts_with("ERR Protocol error")
             && !matches!(
                 self.server_code(),
@@ -314,19 +314,19 @@ impl Error {
     }
 
     #[must_use]
-    pub(crate) fn of_kind(mut self, kind: ErrorKind) -> Self {
+    pub(crate) fn with_kind(mut self, kind: ErrorKind) -> Self {
         self.0.kind = kind;
         self
     }
 
     /// Attaches the category and code of the error reply that caused this error.
     #[must_use]
-    pub(crate) fn with_server(mut self, said: Option<(ServerClass, Box<str>)>) -> Self {
-        self.0.server = said;
+    pub(crate) fn with_server(mut self, details: Option<(ServerErrorKind, Box<str>)>) -> Self {
+        self.0.server = details;
         self
     }
 
-    pub(crate) fn server_said(&self) -> Option<(ServerClass, Box<str>)> {
+    pub(crate) fn server_details(&self) -> Option<(ServerErrorKind, Box<str>)> {
         self.0.server.clone()
     }
 
@@ -337,31 +337,31 @@ impl Error {
     }
 
     #[must_use]
-    pub(crate) fn on_key(mut self, key: impl AsRef<[u8]>) -> Self {
+    pub(crate) fn with_key(mut self, key: impl AsRef<[u8]>) -> Self {
         self.0.key = Some(String::from_utf8_lossy(key.as_ref()).into());
         self
     }
 
     #[must_use]
-    pub(crate) fn at(mut self, endpoint: impl Into<Box<str>>) -> Self {
+    pub(crate) fn with_endpoint(mut self, endpoint: impl Into<Box<str>>) -> Self {
         self.0.endpoint = Some(endpoint.into());
         self
     }
 
     #[must_use]
-    pub(crate) fn during(mut self, operation: impl Into<Cow<'static, str>>) -> Self {
+    pub(crate) fn with_operation(mut self, operation: impl Into<Cow<'static, str>>) -> Self {
         self.0.operation = operation.into();
         self
     }
 
     #[must_use]
-    pub(crate) fn saying(mut self, message: impl Into<Cow<'static, str>>) -> Self {
+    pub(crate) fn with_message(mut self, message: impl Into<Cow<'static, str>>) -> Self {
         self.0.message = message.into();
         self
     }
 
     #[must_use]
-    pub(crate) fn caused_by(
+    pub(crate) fn with_source(
         mut self,
         source: impl Into<Box<dyn error::Error + Send + Sync>>,
     ) -> Self {
@@ -372,7 +372,7 @@ impl Error {
     /// Copies the error for another caller. The source cannot be cloned, so it is appended to the
     /// message.
     #[cold]
-    pub(crate) fn again(&self) -> Self {
+    pub(crate) fn duplicate(&self) -> Self {
         let e = &*self.0;
         let message = match &e.source {
             Some(source) => Cow::Owned(format!("{}: {source}", e.message)),
@@ -446,7 +446,7 @@ mod tests {
 
     #[test]
     fn error_replies_are_classified_and_keep_their_code() {
-        use ServerClass::*;
+        use ServerErrorKind::*;
         for (reply, class, code) in [
             (
                 "LOADING Redis is loading the dataset in memory",
@@ -517,7 +517,7 @@ mod tests {
             ("", Other, ""),
         ] {
             let e = Error::server("read", reply.as_bytes());
-            assert_eq!(e.server_class(), Some(class), "{reply}");
+            assert_eq!(e.server_error_kind(), Some(class), "{reply}");
             assert_eq!(e.server_code(), Some(code), "{reply}");
         }
     }
@@ -526,9 +526,9 @@ mod tests {
     fn display_includes_operation_key_endpoint_and_outcome() {
         let timeout = std::io::Error::from(std::io::ErrorKind::WouldBlock);
         let e = Error::io("publish", timeout)
-            .on_key(b"re:s:{orders}:0")
-            .at("127.0.0.1:6379")
-            .saying("no reply within 500 ms")
+            .with_key(b"re:s:{orders}:0")
+            .with_endpoint("127.0.0.1:6379")
+            .with_message("no reply within 500 ms")
             .with_outcome(Outcome::Unknown);
         assert_eq!(
             e.to_string(),

@@ -22,12 +22,12 @@ pub(crate) struct Fence {
 
 /// The time a renewal was sent, on both clocks.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Sent {
+pub(crate) struct RenewalTime {
     coarse_ms: u64,
     boot_ms: u64,
 }
 
-impl Sent {
+impl RenewalTime {
     /// Call immediately before sending a renewal.
     pub(crate) fn now() -> Self {
         Self {
@@ -38,21 +38,21 @@ impl Sent {
 }
 
 /// Covers the resolution of the coarse clock and drift between client and server.
-const LEAST_MARGIN_MS: u64 = 25;
+const MIN_MARGIN_MS: u64 = 25;
 
 /// Returns the safety margin to subtract from a TTL.
 fn margin_ms(ttl_ms: u64) -> u64 {
-    (ttl_ms / 50).max(LEAST_MARGIN_MS)
+    (ttl_ms / 50).max(MIN_MARGIN_MS)
 }
 
 impl Fence {
     /// Creates a fence that never expires, for consumers without leases.
-    pub(crate) fn open() -> Self {
+    pub(crate) fn never_expiring() -> Self {
         Self::until(u64::MAX)
     }
 
     /// Creates an expired fence, for use before the first renewal.
-    pub(crate) fn closed() -> Self {
+    pub(crate) fn expired() -> Self {
         Self::until(0)
     }
 
@@ -65,24 +65,24 @@ impl Fence {
 
     /// Returns `true` if the leases are valid at `coarse_ms`. Check before each message.
     #[inline]
-    pub(crate) fn holds_at(&self, coarse_ms: u64) -> bool {
+    pub(crate) fn is_valid_at(&self, coarse_ms: u64) -> bool {
         coarse_ms < self.coarse_ms.load(Relaxed)
     }
 
-    /// Calls [`holds_at`](Self::holds_at) with the current time. Takes a few nanoseconds.
+    /// Calls [`is_valid_at`](Self::is_valid_at) with the current time. Takes a few nanoseconds.
     #[inline]
-    pub(crate) fn holds(&self) -> bool {
-        self.holds_at(clock::coarse_ms())
+    pub(crate) fn is_valid(&self) -> bool {
+        self.is_valid_at(clock::coarse_ms())
     }
 
-    /// Like [`holds`](Self::holds), but also correct after a system suspend. Check before each
+    /// Like [`is_valid`](Self::is_valid), but also correct after a system suspend. Check before each
     /// batch.
-    pub(crate) fn holds_for_certain(&self) -> bool {
-        self.holds() && clock::boot_ms() < self.boot_ms.load(Relaxed)
+    pub(crate) fn is_valid_strict(&self) -> bool {
+        self.is_valid() && clock::boot_ms() < self.boot_ms.load(Relaxed)
     }
 
     /// Moves the deadline after a successful renewal.
-    pub(crate) fn extend(&self, sent: Sent, ttl: Duration) {
+    pub(crate) fn extend(&self, sent: RenewalTime, ttl: Duration) {
         let ttl_ms = ttl.as_millis() as u64;
         let valid = ttl_ms.saturating_sub(margin_ms(ttl_ms));
         self.boot_ms.store(sent.boot_ms + valid, Relaxed);
@@ -90,13 +90,13 @@ impl Fence {
     }
 
     /// Expires the fence immediately.
-    pub(crate) fn end(&self) {
+    pub(crate) fn expire(&self) {
         self.coarse_ms.store(0, Relaxed);
         self.boot_ms.store(0, Relaxed);
     }
 
     /// Returns the time until the fence expires.
-    pub(crate) fn left(&self) -> Duration {
+    pub(crate) fn remaining(&self) -> Duration {
         let coarse = self
             .coarse_ms
             .load(Relaxed)
@@ -112,40 +112,40 @@ mod tests {
 
     #[test]
     fn fence_is_valid_only_between_renewal_and_expiry() {
-        let f = Fence::closed();
-        assert!(!f.holds() && !f.holds_for_certain() && f.left().is_zero());
-        f.extend(Sent::now(), Duration::from_secs(30));
-        assert!(f.holds() && f.holds_for_certain());
+        let f = Fence::expired();
+        assert!(!f.is_valid() && !f.is_valid_strict() && f.remaining().is_zero());
+        f.extend(RenewalTime::now(), Duration::from_secs(30));
+        assert!(f.is_valid() && f.is_valid_strict());
         assert!(
-            f.left() < Duration::from_secs(30),
+            f.remaining() < Duration::from_secs(30),
             "the fence must expire before the lease"
         );
-        f.end();
-        assert!(!f.holds() && f.left().is_zero());
-        assert!(Fence::open().holds_for_certain());
+        f.expire();
+        assert!(!f.is_valid() && f.remaining().is_zero());
+        assert!(Fence::never_expiring().is_valid_strict());
     }
 
     #[test]
     fn ttl_counts_from_when_renewal_was_sent() {
-        let f = Fence::closed();
-        let long_ago = Sent {
+        let f = Fence::expired();
+        let long_ago = RenewalTime {
             coarse_ms: clock::coarse_ms().saturating_sub(29_500),
             boot_ms: clock::boot_ms().saturating_sub(29_500),
         };
         f.extend(long_ago, Duration::from_secs(30));
-        assert!(!f.holds(), "must be expired within the safety margin");
+        assert!(!f.is_valid(), "must be expired within the safety margin");
         f.extend(long_ago, Duration::from_mins(1));
-        assert!(f.holds());
+        assert!(f.is_valid());
     }
 
     #[test]
     fn fence_expires_during_system_suspend() {
-        let f = Fence::closed();
-        let now = Sent::now();
+        let f = Fence::expired();
+        let now = RenewalTime::now();
         f.extend(now, Duration::from_secs(30));
         f.boot_ms.store(now.boot_ms, Relaxed); // Simulates a suspend: only the boot clock advances.
-        assert!(f.holds() && !f.holds_for_certain());
-        assert!(f.left().is_zero());
+        assert!(f.is_valid() && !f.is_valid_strict());
+        assert!(f.remaining().is_zero());
     }
 
     #[test]

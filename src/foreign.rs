@@ -8,23 +8,23 @@ use std::{
 
 /// Runs `code`. If it panics, returns the panic message as the error.
 #[allow(clippy::disallowed_methods)]
-pub(crate) fn call<T>(code: impl FnOnce() -> T) -> Result<T, String> {
+pub(crate) fn catch<T>(code: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(code)).map_err(|payload| {
-        let said = text_of(&*payload);
+        let message = panic_message(&*payload);
         // The payload is a user type, so dropping it may panic again.
         if let Err(another) = catch_unwind(AssertUnwindSafe(|| drop(payload))) {
             Box::leak(another); // Dropping this one could panic too.
         }
-        said
+        message
     })
 }
 
 /// Formats a value whose `Display` implementation may panic.
-pub(crate) fn text(of: &impl Display) -> String {
-    call(|| of.to_string()).unwrap_or_else(|_| "(panicked while formatting the error)".into())
+pub(crate) fn safe_to_string(value: &impl Display) -> String {
+    catch(|| value.to_string()).unwrap_or_else(|_| "(panicked while formatting the error)".into())
 }
 
-fn text_of(payload: &(dyn Any + Send)) -> String {
+fn panic_message(payload: &(dyn Any + Send)) -> String {
     payload
         .downcast_ref::<&str>()
         .map(|s| (*s).to_owned())
@@ -51,11 +51,11 @@ mod tests {
 
     #[test]
     fn catches_any_panic_payload() {
-        assert_eq!(call(|| 7), Ok(7));
-        let said = |code: fn()| call(code).unwrap_err();
-        assert_eq!(said(|| panic!("a text")), "a text");
-        assert_eq!(said(|| panic!("{} texts", 2)), "2 texts");
-        assert_eq!(said(|| panic_any(7)), "(non-string panic payload)");
-        assert_eq!(said(|| panic_any(Bomb)), "(non-string panic payload)");
+        assert_eq!(catch(|| 7), Ok(7));
+        let message = |code: fn()| catch(code).unwrap_err();
+        assert_eq!(message(|| panic!("a text")), "a text");
+        assert_eq!(message(|| panic!("{} texts", 2)), "2 texts");
+        assert_eq!(message(|| panic_any(7)), "(non-string panic payload)");
+        assert_eq!(message(|| panic_any(Bomb)), "(non-string panic payload)");
     }
 }

@@ -1,15 +1,15 @@
 //! Entry points for the fuzz targets, one function per target.
 
 use crate::{
-    batch::{Body, Filter, Index, Progress},
+    batch::{BodyLocation, Filter, Index, ParseProgress},
     net::resp::value_end,
-    wire::{Entry, Headers, ID_MAX, Malformed, Reference, StreamId, pack},
+    wire::{DecodeError, Entry, Headers, MAX_ID_BYTES, PayloadRef, StreamId, pack},
 };
 
 /// Checks that every parsed stream ID round-trips.
 pub fn stream_id(data: &[u8]) {
     if let Some(id) = StreamId::parse(data) {
-        let mut buf = [0; ID_MAX];
+        let mut buf = [0; MAX_ID_BYTES];
         assert_eq!(StreamId::parse(id.encode(&mut buf)), Some(id));
         assert!(id.before() <= id && id <= id.next());
     }
@@ -18,8 +18,8 @@ pub fn stream_id(data: &[u8]) {
 /// Checks that parsed headers are no larger than the input and round-trip.
 pub fn header_block(data: &[u8]) {
     let headers = Headers::new(data);
-    let held = |(name, value): (&[u8], &[u8])| name.len() + value.len();
-    assert!(headers.iter().flatten().map(held).sum::<usize>() <= data.len());
+    let size = |(name, value): (&[u8], &[u8])| name.len() + value.len();
+    assert!(headers.iter().flatten().map(size).sum::<usize>() <= data.len());
     assert_eq!(headers.check().is_ok(), headers.iter().all(|h| h.is_ok()));
     let mut packed = Vec::new();
     if headers.check().is_ok() && pack(&mut packed, headers.iter().flatten()).is_ok() {
@@ -42,13 +42,13 @@ pub fn entry(data: &[u8]) {
             assert_eq!(entry.pairs().count(), entry.pair_count());
             drop(format!("{:?}", Headers::new(entry.headers)));
         }
-        Err(Malformed::NoBody) => assert!(!has(b"b")),
-        Err(why) => assert!(why == Malformed::NoType && !has(b"t")),
+        Err(DecodeError::NoBody) => assert!(!has(b"b")),
+        Err(reason) => assert!(reason == DecodeError::NoType && !has(b"t")),
     }
 }
 
 /// RESP fragments, so that short inputs produce plausible replies.
-const PIECES: [&[u8]; 32] = [
+const FRAGMENTS: [&[u8]; 32] = [
     b"*0\r\n",
     b"*1\r\n",
     b"*2\r\n",
@@ -83,8 +83,8 @@ const PIECES: [&[u8]; 32] = [
     b"$34\r\n0123456789abcdef0123456789abcdef 5\r\n",
 ];
 
-fn pieces(data: &[u8]) -> Vec<u8> {
-    let piece = |b: &u8| PIECES[usize::from(*b) % PIECES.len()];
+fn from_fragments(data: &[u8]) -> Vec<u8> {
+    let piece = |b: &u8| FRAGMENTS[usize::from(*b) % FRAGMENTS.len()];
     data.iter().flat_map(piece).copied().collect()
 }
 
@@ -98,13 +98,13 @@ fn pieces(data: &[u8]) -> Vec<u8> {
 /// - validates numbers and UTF-8;
 /// - rejects nesting deeper than 100 levels.
 pub fn resp_value(data: &[u8]) {
-    ends_by_itself(data);
+    checked_value_end(data);
     let (cut, data) = data
         .split_last()
         .map_or((0, data), |(c, d)| (usize::from(*c % 8), d));
-    let mut bytes = pieces(&data[..data.len().min(90)]);
+    let mut bytes = from_fragments(&data[..data.len().min(90)]);
     bytes.truncate(bytes.len().saturating_sub(cut));
-    match ends_by_itself(&bytes) {
+    match checked_value_end(&bytes) {
         Some(end) => {
             assert!(redis::parse_redis_value(&bytes[..end]).is_ok());
             assert!(redis::parse_redis_value(&bytes[..end - 1]).is_err());
@@ -113,7 +113,7 @@ pub fn resp_value(data: &[u8]) {
     }
 }
 
-fn ends_by_itself(bytes: &[u8]) -> Option<usize> {
+fn checked_value_end(bytes: &[u8]) -> Option<usize> {
     let end = value_end(bytes).ok().flatten()?;
     assert_eq!(value_end(&bytes[..end]), Ok(Some(end)));
     assert_eq!(value_end(&bytes[..end - 1]), Ok(None));
@@ -131,11 +131,11 @@ pub fn xread_index(data: &[u8]) {
     let bytes = if kind % 2 == 0 {
         rest.to_vec()
     } else {
-        pieces(rest)
+        from_fragments(rest)
     };
     let filter = Filter::new((kind & 2 != 0).then_some("t"));
-    let whole = index(&bytes, bytes.len().max(1), &filter);
-    assert_eq!(index(&bytes, usize::from(*step).max(1), &filter), whole);
+    let unchunked = index(&bytes, bytes.len().max(1), &filter);
+    assert_eq!(index(&bytes, usize::from(*step).max(1), &filter), unchunked);
 }
 
 /// Indexes `bytes` in chunks of `step` and describes the result.
@@ -145,7 +145,7 @@ fn index(bytes: &[u8], step: usize, filter: &Filter) -> (Vec<String>, String) {
     let end = loop {
         let progress = index.advance(&bytes[..until], b"s", StreamId::MIN, filter);
         assert!(index.at() <= until);
-        if let Ok(Progress::Partial(need)) = progress {
+        if let Ok(ParseProgress::Partial(need)) = progress {
             assert!(need > until);
         } else {
             break format!("{progress:?}");
@@ -160,17 +160,18 @@ fn index(bytes: &[u8], step: usize, filter: &Filter) -> (Vec<String>, String) {
             .records()
             .is_sorted_by(|a, b| a.id < b.id && a.nth < b.nth)
     );
-    let told = index.records().iter().map(|r| {
+    let described = index.records().iter().map(|r| {
         let parts = [r.body, r.message_type, r.key].map(|p| p.of(bytes));
         // An external payload must have a valid reference.
-        let apart = (r.kept != Body::Here).then(|| Reference::parse(parts[0]).map(Reference::len));
-        assert_ne!(apart, Some(None));
+        let external_len = (r.location != BodyLocation::InArena)
+            .then(|| PayloadRef::parse(parts[0]).map(PayloadRef::len));
+        assert_ne!(external_len, Some(None));
         format!(
-            "{} {} {} {parts:?} {:?} {apart:?}",
+            "{} {} {} {parts:?} {:?} {external_len:?}",
             r.id, r.nth, r.pairs, r.malformed
         )
     });
-    (told.collect(), end)
+    (described.collect(), end)
 }
 
 /// Checks that JSON which `serde_json` decodes is decoded to the same value.

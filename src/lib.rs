@@ -70,7 +70,7 @@
 //! handler asks for it: only it knows whether a second attempt can help and does no harm. Or the consumer
 //! asks for it with [`Park`](OnError::Park): then a message that failed is handed over again so often, in
 //! its place and with growing pauses ([`ConsumerBuilder::park`]), and becomes a dead letter after that. A message
-//! may ask for fewer attempts than that ([`Draft::max_attempts`]).
+//! may ask for fewer attempts than that ([`PublishBuilder::max_attempts`]).
 //!
 //! Which message is concerned:
 //!
@@ -180,7 +180,7 @@
 //!     .delivery(Delivery::WorkQueue)
 //!     .batch_size(10)                // what one member takes at a time: few, where each takes long
 //!     .retry(5)                      // again after 1, 2, 4, 8, 16 s; then it is a dead letter
-//!     .retry_pauses(Duration::from_secs(1), Duration::from_secs(60))
+//!     .retry_delays(Duration::from_secs(1), Duration::from_secs(60))
 //!     .messages(|_partition| |m: &Message<'_>| Ok(send(m)?))
 //!     .start()?;
 //! # drop(consumer); Ok(()) }
@@ -276,14 +276,14 @@
 //! | publish with the least latency | [`DedicatedPublisher`] | one round trip, over a connection of its own | unknown |
 //! | publish many at once | [`publish_batch`](Publisher::publish_batch) | one round trip per 512 | unknown, message by message |
 //! | never wait for a server | [`BufferedPublisher`] | a copy in memory, lost with the process | counted as unknown, never sent again |
-//! | publish again without fear | [`Draft::dedupe`] | one round trip and a marker | publish it again |
-//! | publish later | [`Draft::deliver_after`], [`Draft::deliver_at`] | one round trip, and memory of the server until then | unknown; with a dedupe id publish it again |
+//! | publish again without fear | [`PublishBuilder::dedupe`] | one round trip and a marker | publish it again |
+//! | publish later | [`PublishBuilder::deliver_after`], [`PublishBuilder::deliver_at`] | one round trip, and memory of the server until then | unknown; with a dedupe id publish it again |
 //! | change state and tell of it, both or neither | [`Outbox`] | two round trips | unknown as a whole: look at the state |
 //! | keep what happened as the state | [`StateStore`] | two round trips | append again with the same version |
 //! | pass messages on into another topic, each once | [`Forwarder`] | one round trip and a marker | forward it again |
 //!
 //! [`publish_json`](Publisher::publish_json) writes a serde value, under a type that is its own
-//! ([`MessageType`]) or given ([`As`]). A handler that must not do its work twice
+//! ([`MessageType`]) or given ([`WithType`]). A handler that must not do its work twice
 //! [claims](Idempotency::claim) it first. [`Streams::published`] counts what became of every message.
 //!
 //! A delayed message waits on the server and is published when it is due on the *server's* clock, never
@@ -291,7 +291,7 @@
 //! thread called `delays`. While its sender runs that is within milliseconds; where it died, within some 4 s.
 //! [`Publisher::cancel`] withdraws it until then. Its place in its partition is the one it gets when it is
 //! published. Where nothing is delayed, this is one short question for each topic about once a second. An
-//! ACL user who is to publish what is due needs [a few rights more](DraftDelayed::publish) than one who publishes.
+//! ACL user who is to publish what is due needs [a few rights more](DelayBuilder::publish) than one who publishes.
 //!
 //! # Large bodies
 //!
@@ -310,13 +310,13 @@
 //!   [`Park`](OnError::Park) a dead letter at once, with the reason `payload-missing`.
 //! - A [dead letter](#dead-letters) has the body itself, in its place among the fields: it lasts as long as the
 //!   letter does, and is deleted and trimmed with it. A replay keeps it apart again, with all its time before
-//!   it. A letter whose body was lost is replayed only when [asked for](DeadLetters::even_without_body).
+//!   it. A letter whose body was lost is replayed only when [asked for](DeadLetters::allow_missing_payload).
 //! - What retries out of its place ([`Delivery`]) still refers to its payload. What waits for its time
-//!   ([`deliver_after`](Draft::deliver_after)) and the events of a [`StateStore`] have their bodies with
+//!   ([`deliver_after`](PublishBuilder::deliver_after)) and the events of a [`StateStore`] have their bodies with
 //!   them, for they may be kept for longer than payloads live.
 //! - A reference is an id and a length, and names no key: the key is made of the prefix and the topic of
 //!   who reads. So a forged one can lead to a payload of the same topic, and to nothing else; one in any other form
-//!   makes the entry [malformed](Malformed::Reference), and nothing is looked up.
+//!   makes the entry [malformed](DecodeError::Reference), and nothing is looked up.
 //! - Consumers need the rights to `GETRANGE` and `STRLEN` on `re:x:{topic}:*`, publishers those to run scripts, with
 //!   `SET` and `DEL` there.
 //!
@@ -397,42 +397,44 @@ mod wire;
 
 pub use admin::{
     Admin, ConsumerProgress, DeadLetter, DeadLetterPage, DeadLetters, DeletePreview, DeleteTopic,
-    Entries, EntryPage, Follow, GroupDescription, GroupMember, GroupPartition,
-    PartitionDescription, PartitionPreview, PartitionProgress, PayloadState, Pending,
-    PendingMessage, PendingMessages, PendingOrder, PendingPage, ProgressState, Replay, ReplayTo,
-    Replayed, ReplayedAll, Reset, ResetDirection, ResetPreview, ResetTo, Session, StoredEntry,
-    TopicConsumer, TopicDescription, TopicPage,
+    Entries, EntryPage, GroupDescription, GroupMember, GroupPartition, PartitionDescription,
+    PartitionPreview, PartitionProgress, PayloadState, PendingMessage, PendingMessages,
+    PendingOrder, PendingPage, PendingPolicy, ProgressState, ReplayRecord, ReplayResult,
+    ReplaySummary, ReplayTo, Reset, ResetDirection, ResetPreview, ResetTo, Session, StoredEntry,
+    Tail, TopicConsumer, TopicDescription, TopicPage,
 };
 pub use admin::{
-    AlterPreview, AlterTopic, ConsumerInfo, ConsumerKind, Forget, Forgotten, PartitionTrim, TrimTo,
-    TrimTopic,
+    AlterPreview, AlterTopic, ConsumerInfo, ConsumerKind, DeleteConsumer, DeleteConsumerReport,
+    PartitionTrim, TrimTo, TrimTopic,
 };
 pub use batch::{Batch, Fields, Json, Message, Messages, OwnedBatch, OwnedMessage, Scratch, Text};
 pub use consume::{Gap, GapCause};
-pub use consumer::{Consumer, ConsumerBuilder, HasHandler, NoHandler, Stopped};
-pub use error::{Error, ErrorKind, Outcome, Result, ServerClass};
+pub use consumer::{Consumer, ConsumerBuilder, HasHandler, NoHandler, ShutdownReport};
+pub use error::{Error, ErrorKind, Outcome, Result, ServerErrorKind};
 pub use handler::{
     Action, BatchHandler, Codec, Failure, HandlerResult, MessageHandler, OrAction, Schema,
     TypedBatchHandler, TypedHandler, typed, typed_batch,
 };
 pub use monitor::LaneState;
-pub use net::ServerTrouble;
+pub use net::KnownServerBug;
 #[cfg(feature = "http")]
 pub use observe::HttpServer;
 pub use observe::{
-    Grade, Health, HealthContext, HealthData, Instrument, InstrumentKind, Metrics, PartitionStatus,
-    Reason, Rule, Sample, Silence, Status, Value, evaluate, find_silent, grade,
+    Health, HealthContext, HealthData, IdleConsumer, Instrument, InstrumentKind, Metrics,
+    PartitionHealth, PartitionStatus, Reason, Rule, Sample, Status, Value, evaluate,
+    evaluate_partition, find_idle,
 };
-pub use ownership::{Member, Ownership, Standing};
-pub use position::Snapshot;
+pub use ownership::{LeaseState, Member, Ownership};
+pub use position::Position;
 pub use publish::{
-    Append, Argument, As, BufferedPublisher, Claim, Closed, Command, Commit, Committed, Completion,
-    Condition, DedicatedPublisher, Delayed, Draft, DraftDelayed, DraftOnce, Flushed, Forwarder,
-    Forwarding, Idempotency, MessageType, Outbox, Outgoing, PartlyFailed, PublishStatus, Published,
-    Publisher, Receipt, Reply, RetentionLimits, Sight, Source, StateEvent, StateStore, Transaction,
-    Undelivered,
+    AppendResult, BufferedPublisher, Claim, ClaimResult, CloseReport, Command, CommitResult,
+    Committed, Completion, Condition, DedicatedPublisher, DedupeBuilder, DelayBuilder, FlushReport,
+    ForwardResult, Forwarder, Idempotency, MessageType, Outbox, PartialFailure, PublishAck,
+    PublishBuilder, PublishStats, Publisher, Receipt, Record, Reply, RetentionLimits,
+    ScheduledMessage, SourcePosition, StateEvent, StateStore, ToArg, Transaction, Undelivered,
+    WithType,
 };
-pub use retention::PartitionSweep;
+pub use retention::RetentionReport;
 #[doc(hidden)]
 pub use settings::settings_table;
 pub use settings::{
@@ -441,8 +443,8 @@ pub use settings::{
 };
 pub use streams::Streams;
 pub use trace::{Span, SpanEnd, SpanError, SpanHooks, SpanKind, SpanValue};
-pub use trims::{TrimReason, Trimmed};
-pub use wire::{DeadLetterReason, HeaderIter, Headers, Malformed, StreamId, Traceparent};
+pub use trims::{TrimReason, TrimStats};
+pub use wire::{DeadLetterReason, DecodeError, HeaderIter, Headers, StreamId, Traceparent};
 #[doc(hidden)]
 pub use wire::{keys_of, keys_table};
 

@@ -11,7 +11,7 @@ use crate::foreign;
 macro_rules! log {
     ($level:expr, $($text:tt)+) => {{
         let (level, module) = ($level, module_path!());
-        if $crate::log::is_wanted(level, module) {
+        if $crate::log::is_enabled(level, module) {
             $crate::log::write(level, module, format_args!($($text)+));
         }
     }};
@@ -37,25 +37,25 @@ macro_rules! debug {
 pub(crate) use {debug, error, info, log, warning as warn};
 
 #[inline]
-pub(crate) fn is_wanted(level: Level, module: &str) -> bool {
-    let asks = || {
+pub(crate) fn is_enabled(level: Level, module: &str) -> bool {
+    let logger_enabled = || {
         let metadata = Metadata::builder().level(level).target(module).build();
-        foreign::call(|| logger().enabled(&metadata)).unwrap_or(false)
+        foreign::catch(|| logger().enabled(&metadata)).unwrap_or(false)
     };
-    level <= STATIC_MAX_LEVEL && level <= max_level() && asks()
+    level <= STATIC_MAX_LEVEL && level <= max_level() && logger_enabled()
 }
 
 #[cold]
 #[track_caller]
 pub(crate) fn write(level: Level, module: &'static str, text: std::fmt::Arguments<'_>) {
-    let place = Location::caller();
-    let _ = foreign::call(|| {
+    let location = Location::caller();
+    let _ = foreign::catch(|| {
         let line = Record::builder()
             .level(level)
             .target(module)
             .module_path_static(Some(module))
-            .file_static(Some(place.file()))
-            .line(Some(place.line()))
+            .file_static(Some(location.file()))
+            .line(Some(location.line()))
             .args(text)
             .build();
         logger().log(&line);

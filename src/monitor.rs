@@ -11,9 +11,11 @@ use parking_lot::Mutex;
 
 use crate::clock;
 
-pub(crate) use errors::{Counts, Errors, Remedy};
-pub(crate) use histogram::{BOUNDS, Bounds, Counted, Histogram, SIZES, TIMES};
-pub(crate) use letters::{LetterCounts, Letters};
+pub(crate) use errors::{ErrorAction, ErrorCount, ErrorCounters};
+pub(crate) use histogram::{
+    BOUNDS, Bounds, DURATION_BOUNDS, Histogram, HistogramSnapshot, SIZE_BOUNDS,
+};
+pub(crate) use letters::{DeadLetterCounts, DeadLetterStats};
 
 /// The state of a lane, the thread that reads one partition.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -35,7 +37,7 @@ pub enum LaneState {
     /// operator to reset it; see the `PositionAhead` setting.
     Ahead,
     /// The partition's lease may have expired. The lane waits until it is reacquired.
-    Lapsed,
+    LeaseExpired,
     /// The lane was paused with [`pause`](crate::Consumer::pause).
     Paused,
     /// The lane has exited.
@@ -50,7 +52,7 @@ impl LaneState {
         Self::Disconnected,
         Self::Refused,
         Self::Ahead,
-        Self::Lapsed,
+        Self::LeaseExpired,
         Self::Paused,
         Self::Stopped,
     ];
@@ -58,19 +60,19 @@ impl LaneState {
 
 /// Counters shared by all threads of a consumer. Not updated on the hot path.
 #[derive(Debug, Default)]
-pub(crate) struct Meters {
-    pub(crate) errors: Errors,
+pub(crate) struct ConsumerCounters {
+    pub(crate) errors: ErrorCounters,
     /// Failed position commits.
     pub(crate) flush_failures: AtomicU64,
     /// The error of the last background commit of positions, if it failed.
     pub(crate) commit_error: Mutex<Option<String>>,
     /// Time spent waiting for a `MaxInFlight` permit, in ns. Excludes calls that did not wait.
-    pub(crate) held_up: Histogram,
+    pub(crate) permit_wait: Histogram,
 }
 
 /// One lane's state and counters.
 #[derive(Debug, Default)]
-pub(crate) struct Monitor {
+pub(crate) struct LaneStats {
     state: AtomicU8,
     /// When the state was entered, on the coarse clock.
     since_ms: AtomicU64,
@@ -79,9 +81,9 @@ pub(crate) struct Monitor {
     pub(crate) handled: AtomicU64,
     pub(crate) skipped: AtomicU64,
     /// Dead-lettered messages.
-    pub(crate) parked: AtomicU64,
+    pub(crate) dead_lettered: AtomicU64,
     /// Dead letters trimmed to make room for newer ones.
-    pub(crate) displaced: AtomicU64,
+    pub(crate) dead_letters_evicted: AtomicU64,
     /// Messages scheduled for an out-of-order retry.
     pub(crate) retried: AtomicU64,
     /// Acknowledged messages (queue modes).
@@ -89,7 +91,7 @@ pub(crate) struct Monitor {
     /// Delivery attempts that failed because the external payload was missing.
     pub(crate) payload_missing: AtomicU64,
     /// Acknowledgements rejected because another member had taken over.
-    pub(crate) late: AtomicU64,
+    pub(crate) late_acks: AtomicU64,
     pub(crate) failures: AtomicU64,
     pub(crate) filtered: AtomicU64,
     /// Reads that returned no entries, which proves that the lane had caught up.
@@ -99,13 +101,13 @@ pub(crate) struct Monitor {
     pub(crate) is_connecting: AtomicBool,
     /// For ordered lanes: the number of entries ever added up to the cursor, plus one. 0 if
     /// unknown.
-    read_upto: AtomicU64,
+    read_ordinal: AtomicU64,
     /// Detected gaps, of known or unknown size.
     pub(crate) gaps: AtomicU64,
     /// Messages known to be lost in gaps.
     pub(crate) lost: AtomicU64,
     /// Gaps of unknown size.
-    pub(crate) untold_gaps: AtomicU64,
+    pub(crate) unsized_gaps: AtomicU64,
     /// Start of the current handler call on the coarse clock; 0 if none is running.
     call_since_ms: AtomicU64,
     /// Time of the last gap on the coarse clock; 0 if none.
@@ -122,9 +124,9 @@ pub(crate) struct Monitor {
     pub(crate) sizes: Histogram,
 }
 
-impl Monitor {
+impl LaneStats {
     /// Sets the state. Re-entering the current state does not restart its timer.
-    pub(crate) fn enter(&self, state: LaneState, reason: &str) {
+    pub(crate) fn set_state(&self, state: LaneState, reason: &str) {
         if self.state() != state {
             self.since_ms.store(clock::coarse_ms(), Relaxed);
             self.state.store(state as u8, Relaxed);
@@ -156,12 +158,12 @@ impl Monitor {
 
     /// Records the start of a handler call. `now_ms` is on the coarse clock.
     #[inline]
-    pub(crate) fn call_begins(&self, now_ms: u64) {
+    pub(crate) fn start_call(&self, now_ms: u64) {
         self.call_since_ms.store(now_ms, Relaxed);
     }
 
     #[inline]
-    pub(crate) fn call_ends(&self) {
+    pub(crate) fn end_call(&self) {
         self.call_since_ms.store(0, Relaxed);
     }
 
@@ -174,21 +176,21 @@ impl Monitor {
     }
 
     /// Records an empty read.
-    pub(crate) fn caught_up(&self) {
+    pub(crate) fn mark_caught_up(&self) {
         self.caught_up_ms.store(clock::coarse_ms().max(1), Relaxed);
         self.is_caught_up.store(true, Relaxed);
     }
 
     /// Clears the caught-up flag, after a non-empty read or a restart.
     #[inline]
-    pub(crate) fn falls_behind(&self) {
+    pub(crate) fn mark_behind(&self) {
         self.is_caught_up.store(false, Relaxed);
     }
 
     /// Records that the in-flight messages were discarded and will be fetched again.
-    pub(crate) fn begins_anew(&self) {
-        self.falls_behind();
-        self.calls_failed(0);
+    pub(crate) fn reset_in_flight(&self) {
+        self.mark_behind();
+        self.set_failed_calls(0);
     }
 
     pub(crate) fn is_caught_up(&self) -> bool {
@@ -203,7 +205,7 @@ impl Monitor {
         }
     }
 
-    pub(crate) fn calls_failed(&self, n: u32) {
+    pub(crate) fn set_failed_calls(&self, n: u32) {
         self.failed_calls.store(n, Relaxed);
     }
 
@@ -215,20 +217,21 @@ impl Monitor {
     }
 
     /// Records the number of entries ever added up to the cursor.
-    pub(crate) fn came_to(&self, ordinal: Option<u64>) {
-        self.read_upto.store(ordinal.map_or(0, |n| n + 1), Relaxed);
+    pub(crate) fn set_read_ordinal(&self, ordinal: Option<u64>) {
+        self.read_ordinal
+            .store(ordinal.map_or(0, |n| n + 1), Relaxed);
     }
 
     /// Returns how many of the `removed` entries the lane has not read, or 0 if unknown.
     pub(crate) fn missing(&self, removed: u64) -> u64 {
-        match self.read_upto.load(Relaxed) {
+        match self.read_ordinal.load(Relaxed) {
             0 => 0,
             n => removed.saturating_sub(n - 1),
         }
     }
 
     /// Records a gap. `alarming` is false if possibly nothing was lost.
-    pub(crate) fn note_gap(&self, lost: Option<u64>, alarming: bool) {
+    pub(crate) fn record_gap(&self, lost: Option<u64>, alarming: bool) {
         // Other threads also record gaps, so the addition must be atomic.
         let count = |counter: &AtomicU64, n| counter.fetch_add(n, Relaxed);
         if alarming {
@@ -237,7 +240,7 @@ impl Monitor {
         }
         match lost {
             Some(n) => count(&self.lost, n),
-            None => count(&self.untold_gaps, 1),
+            None => count(&self.unsized_gaps, 1),
         };
     }
 
@@ -266,43 +269,43 @@ mod tests {
 
     #[test]
     fn reentering_state_updates_reason_but_not_timer() {
-        let m = Monitor::default();
+        let m = LaneStats::default();
         assert_eq!((m.state(), m.in_state_ms()), (LaneState::Starting, 0));
         for state in LaneState::ALL {
-            m.enter(state, "why");
+            m.set_state(state, "why");
             assert_eq!(m.state(), state);
         }
         let since = m.since_ms.load(Relaxed);
-        m.enter(LaneState::Stopped, "another reason");
+        m.set_state(LaneState::Stopped, "another reason");
         assert_eq!(
             (m.reason().as_str(), m.since_ms.load(Relaxed)),
             ("another reason", since)
         );
-        m.enter(LaneState::Stopped, "");
+        m.set_state(LaneState::Stopped, "");
         assert_eq!(m.reason(), "another reason");
-        m.enter(LaneState::Running, "");
+        m.set_state(LaneState::Running, "");
         assert_eq!(m.reason(), "");
     }
 
     #[test]
     fn attempt_counts_failed_and_running_calls() {
-        let m = Monitor::default();
+        let m = LaneStats::default();
         assert_eq!(m.attempt(), 0);
-        m.call_begins(7);
+        m.start_call(7);
         assert_eq!(m.attempt(), 1);
-        m.call_ends();
-        m.calls_failed(1);
+        m.end_call();
+        m.set_failed_calls(1);
         assert_eq!(m.attempt(), 1, "should report the failed attempt");
-        m.call_begins(8);
+        m.start_call(8);
         assert_eq!(m.attempt(), 2);
-        m.call_ends();
-        m.calls_failed(0);
+        m.end_call();
+        m.set_failed_calls(0);
         assert_eq!(m.attempt(), 0);
     }
 
     #[test]
     fn counters_add_up() {
-        let m = Monitor::default();
+        let m = LaneStats::default();
         count(&m.handled, 2);
         count(&m.handled, 3);
         assert_eq!(m.handled.load(Relaxed), 5);

@@ -11,36 +11,36 @@ const WINDOW: Duration = Duration::from_secs(30);
 
 /// Throttles one recurring log message.
 #[derive(Debug, Default)]
-pub(crate) struct Quiet {
+pub(crate) struct LogThrottle {
     last: Option<Instant>,
-    held_back: u64,
+    suppressed: u64,
 }
 
-impl Quiet {
+impl LogThrottle {
     /// Returns `Some(n)` if the message may be logged now, where `n` records were suppressed since
     /// the last one.
     pub(crate) fn permit(&mut self) -> Option<u64> {
-        self.permit_of(1)
+        self.permit_weighted(1)
     }
 
     /// Like [`permit`](Self::permit), but sums `number` over the suppressed records instead of
     /// counting them.
-    pub(crate) fn permit_of(&mut self, number: u64) -> Option<u64> {
+    pub(crate) fn permit_weighted(&mut self, number: u64) -> Option<u64> {
         self.permit_at(clock::now(), number)
     }
 
     fn permit_at(&mut self, now: Instant, number: u64) -> Option<u64> {
         if self.last.is_some_and(|t| now.duration_since(t) < WINDOW) {
-            self.held_back += number;
+            self.suppressed += number;
             return None;
         }
         self.last = Some(now);
-        Some(std::mem::take(&mut self.held_back))
+        Some(std::mem::take(&mut self.suppressed))
     }
 
     /// Returns the number of records suppressed since the last one logged.
-    pub(crate) fn held_back(&self) -> u64 {
-        self.held_back
+    pub(crate) fn suppressed(&self) -> u64 {
+        self.suppressed
     }
 
     /// Allows the next record immediately. Call after recovery.
@@ -50,9 +50,9 @@ impl Quiet {
 }
 
 /// Log suffix with the number of suppressed records. Empty for 0.
-pub(crate) struct HeldBack(pub(crate) u64);
+pub(crate) struct Suppressed(pub(crate) u64);
 
-impl fmt::Display for HeldBack {
+impl fmt::Display for Suppressed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.0 == 0 {
             return Ok(());
@@ -61,11 +61,11 @@ impl fmt::Display for HeldBack {
     }
 }
 
-/// Like [`HeldBack`], for the number of lost messages in suppressed records. A loss of unknown size
+/// Like [`Suppressed`], for the number of lost messages in suppressed records. A loss of unknown size
 /// counts as 1.
-pub(crate) struct MoreLost(pub(crate) u64);
+pub(crate) struct SuppressedLosses(pub(crate) u64);
 
-impl fmt::Display for MoreLost {
+impl fmt::Display for SuppressedLosses {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.0 == 0 {
             return Ok(());
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn allows_one_record_per_window_and_counts_the_rest() {
-        let (mut q, t) = (Quiet::default(), clock::now());
+        let (mut q, t) = (LogThrottle::default(), clock::now());
         assert_eq!(q.permit_at(t, 1), Some(0));
         for ms in 1..=200 {
             assert_eq!(q.permit_at(t + Duration::from_millis(ms), 1), None);

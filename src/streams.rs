@@ -23,20 +23,20 @@ use crate::{
     Settings, StateStore,
     backoff::jittered,
     clock,
-    consumer::Running,
+    consumer::Supervisor,
     fork::Condvar,
     log,
     net::{self, Connection, Deadline, Target},
     observe::Sampler,
-    publish::{self, BufferedPublisher, Delays, PublishPlan},
+    publish::{self, BufferedPublisher, PublishConfig, SchedulerHandle},
     retention::{self, Retention},
     trace::Tracing,
     wire::{InstanceId, Keys, check_scope, check_topic, client_name, pod_name, slot_of},
 };
 
-use counted::Counted;
-pub(crate) use prepare::{NameGuard, Prepared};
-use topics::{Topics, Watch};
+use counted::TopicCounters;
+pub(crate) use prepare::{NameGuard, PreparedConsumer};
+use topics::{TopicWatchConfig, Topics};
 
 /// A client for one Redis deployment. Creates publishers and consumers.
 ///
@@ -82,21 +82,21 @@ struct Inner {
     consumers: Arc<Consumers>,
     topics: Topics,
     sampler: Sampler,
-    delays: Arc<Delays>,
+    delays: Arc<SchedulerHandle>,
     retention: Retention,
-    counted: Counted,
+    counters: TopicCounters,
     /// At most one buffered publisher per topic.
-    buffered: Mutex<BTreeMap<String, Weak<publish::Handle>>>,
+    buffered: Mutex<BTreeMap<String, Weak<publish::SenderHandle>>>,
     trace: Tracing,
-    end: Mutex<End>,
-    ended: Condvar,
+    shutdown: Mutex<ShutdownState>,
+    shutdown_changed: Condvar,
 }
 
 /// All started consumers that may still be running.
-type Consumers = Mutex<Vec<Weak<Running>>>;
+type Consumers = Mutex<Vec<Weak<Supervisor>>>;
 
 #[derive(Default)]
-struct End {
+struct ShutdownState {
     stopped: bool,
     error: Option<Error>,
 }
@@ -135,43 +135,43 @@ impl Streams {
             (Err(e), Ok(_)) | (Ok(_), Err(e)) => return Err(e),
             (Err(e), Err(address)) => {
                 let both = format!("{}\n{}", e.message(), address.message());
-                return Err(e.saying(both));
+                return Err(e.with_message(both));
             }
         };
-        settings.heed_connect_timeout(target.connect_timeout());
-        let lookup = |name: &str| ambient(&settings, name);
+        settings.apply_connect_timeout(target.connect_timeout());
+        let lookup = |name: &str| env_var(&settings, name);
         let (keys, pod) = (Keys::with_prefix(&settings.key_prefix)?, pod_name(lookup));
         let target = target.for_slot(slot_of(keys.topics().as_bytes()));
         let consumers = Arc::<Consumers>::default();
-        let counted = Counted::default();
-        let delays = Delays::new(publish::Terms {
+        let counters = TopicCounters::default();
+        let delays = SchedulerHandle::new(publish::SchedulerConfig {
             target: Arc::clone(&target),
             keys: keys.clone(),
             client_name: client_name(&["streams-delays", &pod]),
             timeout: settings.connect_timeout,
-            counts: Arc::clone(&counted.published),
+            counts: Arc::clone(&counters.published),
         });
         let inner = Inner {
-            retention: Retention::new(retention::Terms {
+            retention: Retention::new(retention::RetentionConfig {
                 target: Arc::clone(&target),
                 keys: keys.clone(),
                 client_name: client_name(&["streams-retention", &pod]),
                 token: delays.token().to_owned(),
                 timeout: settings.connect_timeout,
-                counts: Arc::clone(&counted.trims),
-                letters: Arc::clone(&counted.letters),
+                counts: Arc::clone(&counters.trims),
+                dead_letters: Arc::clone(&counters.dead_letters),
             }),
             delays: Arc::new(delays),
-            topics: Topics::new(Watch {
+            topics: Topics::new(TopicWatchConfig {
                 target: Arc::clone(&target),
                 keys: keys.clone(),
                 client_name: client_name(&["streams-topics", &pod]),
                 interval: settings.topic_refresh,
                 timeout: settings.connect_timeout,
                 consumers: Arc::clone(&consumers),
-                counted: counted.clone(),
+                counters: counters.clone(),
             }),
-            counted,
+            counters,
             sampler: observed::sampler(&settings, &pod, &consumers),
             keys,
             instance: InstanceId::from_env(lookup),
@@ -180,8 +180,8 @@ impl Streams {
             consumers,
             buffered: Mutex::default(),
             trace: Tracing::default(),
-            end: Mutex::default(),
-            ended: Condvar::new(),
+            shutdown: Mutex::default(),
+            shutdown_changed: Condvar::new(),
             settings,
         };
         for w in warnings {
@@ -197,7 +197,7 @@ impl Streams {
         };
         if streams.inner.target.wait_for_server() {
             match streams.dial(&streams.inner.target, "streams", Duration::MAX) {
-                Ok(mut c) => advice::advise(&mut c),
+                Ok(mut c) => advice::check_server(&mut c),
                 Err(e) if e.is_retryable() => {
                     log::warn!(
                         "cannot connect, starting anyway because abortConnect=false: {e} \
@@ -207,8 +207,8 @@ impl Streams {
                 Err(e) => return Err(e),
             }
         } else {
-            streams.when_ready(&streams.inner.target, |c| {
-                advice::advise(c);
+            streams.retry_until_ready(&streams.inner.target, |c| {
+                advice::check_server(c);
                 Ok(())
             })?;
         }
@@ -231,7 +231,7 @@ impl Streams {
         let topic = topic.into();
         let settings = &self.inner.settings;
         settings.producer_for(&topic, false, "streams.publisher")?;
-        Ok(Publisher::new(self.publish_plan("streams-pub", topic)?))
+        Ok(Publisher::new(self.publish_config("streams-pub", topic)?))
     }
 
     /// Returns the buffered publisher for a topic, creating it unless one is open.
@@ -252,7 +252,7 @@ impl Streams {
         if let Some(publisher) = open.get(&topic).and_then(BufferedPublisher::upgrade) {
             return Ok(publisher);
         }
-        let plan = self.publish_plan("streams-pump", topic.clone())?;
+        let plan = self.publish_config("streams-pump", topic.clone())?;
         let publisher = BufferedPublisher::start(plan, producer)?;
         open.insert(topic, publisher.downgrade());
         Ok(publisher)
@@ -267,7 +267,7 @@ impl Streams {
     /// Fails if the topic name is invalid.
     pub fn outbox(&self, topic: impl Into<String>) -> Result<Outbox> {
         Ok(Outbox::new(
-            self.publish_plan("streams-outbox", topic.into())?,
+            self.publish_config("streams-outbox", topic.into())?,
         ))
     }
 
@@ -279,11 +279,11 @@ impl Streams {
     ///
     /// Fails if the topic name is invalid or the topic has `CoLocatePartitions: false`.
     pub fn state_store(&self, topic: impl Into<String>) -> Result<StateStore> {
-        StateStore::new(self.publish_plan("streams-outbox", topic.into())?)
+        StateStore::new(self.publish_config("streams-outbox", topic.into())?)
     }
 
     /// Builds a publisher's configuration. `role` is the prefix of its Redis client name.
-    fn publish_plan(&self, role: &str, topic: String) -> Result<PublishPlan> {
+    fn publish_config(&self, role: &str, topic: String) -> Result<PublishConfig> {
         self.inner.target.process().check()?;
         check_topic(&topic)?;
         let Inner {
@@ -291,23 +291,23 @@ impl Streams {
             target,
             keys,
             pod,
-            counted,
+            counters: counted,
             topics,
             trace,
             delays,
             retention,
             ..
         } = &*self.inner;
-        let of_topic = settings.topic(&topic);
+        let topic_settings = settings.topic(&topic);
         let counts = Arc::clone(counted.published.lock().entry(topic.clone()).or_default());
-        let partitions = topics.partitions(&topic, &of_topic);
-        delays.watch(&topic, &of_topic, &partitions);
-        retention.watch(&topic, &of_topic, &partitions);
-        Ok(PublishPlan {
+        let partitions = topics.partitions(&topic, &topic_settings);
+        delays.watch(&topic, &topic_settings, &partitions);
+        retention.watch(&topic, &topic_settings, &partitions);
+        Ok(PublishConfig {
             target: target.for_slot(keys.slot(&topic)),
             keys: keys.clone(),
             partitions,
-            settings: of_topic,
+            settings: topic_settings,
             client_name: client_name(&[role, &topic, pod]),
             topic,
             connect_timeout: self.connect_timeout(),
@@ -315,7 +315,7 @@ impl Streams {
             max_message_bytes: settings.max_message_bytes as usize,
             counts,
             trace: trace.clone(),
-            delays: Arc::clone(delays),
+            scheduler: Arc::clone(delays),
             _refresh: Arc::clone(&topics.thread),
         })
     }
@@ -329,7 +329,7 @@ impl Streams {
     ///
     /// Fails if the topic name is invalid or the topic has `CoLocatePartitions: false`.
     pub fn forwarder(&self, target: impl Into<String>) -> Result<Forwarder> {
-        Forwarder::new(self.publish_plan("streams-forward", target.into())?)
+        Forwarder::new(self.publish_config("streams-forward", target.into())?)
     }
 
     /// Creates an [`Idempotency`] store, which detects IDs that were already processed.
@@ -344,7 +344,7 @@ impl Streams {
         let scope = scope.as_ref();
         check_scope(scope)?;
         let inner = &*self.inner;
-        let markers = inner.keys.dedupe(scope);
+        let markers = inner.keys.idempotency_prefix(scope);
         Ok(Idempotency::new(
             inner.target.for_slot(slot_of(markers.as_bytes())),
             client_name(&["streams-dedupe", scope, &inner.pod]),
@@ -362,15 +362,15 @@ impl Streams {
             inner.keys.clone(),
             inner.settings.clone(),
             client_name(&["streams-admin", &inner.pod]),
-            Arc::clone(&inner.counted.trims),
-            Arc::clone(&inner.counted.letters),
+            Arc::clone(&inner.counters.trims),
+            Arc::clone(&inner.counters.dead_letters),
         )
     }
 
     /// Returns a builder for a consumer of `topic`, based on its entry in `Consumers` or on
     /// defaults.
     pub fn consumer(&self, topic: impl Into<String>) -> ConsumerBuilder {
-        ConsumerBuilder::of_topic(self.clone(), topic.into())
+        ConsumerBuilder::for_topic(self.clone(), topic.into())
     }
 
     /// Returns a builder for the consumer at `index` in the `Consumers` setting.
@@ -379,7 +379,7 @@ impl Streams {
     ///
     /// Fails if `index` is out of range.
     pub fn consumer_at(&self, index: usize) -> Result<ConsumerBuilder> {
-        Ok(ConsumerBuilder::of_entry(
+        Ok(ConsumerBuilder::from_settings(
             self.clone(),
             self.inner.settings.consumer_at(index)?,
         ))
@@ -394,8 +394,8 @@ impl Streams {
     /// Blocks for up to the longest shutdown timeout of the consumers.
     pub fn stop(&self) {
         self.stop_all();
-        self.inner.end.lock().stopped = true;
-        self.inner.ended.notify_all();
+        self.inner.shutdown.lock().stopped = true;
+        self.inner.shutdown_changed.notify_all();
     }
 
     /// Blocks until [`stop`](Self::stop) is called or a consumer fails under `OnError: Fail`.
@@ -408,12 +408,12 @@ impl Streams {
     /// stopped.
     pub fn wait(&self) -> Result<()> {
         self.inner.target.process().check()?;
-        let mut end = self.inner.end.lock();
-        while !end.stopped {
-            self.inner.ended.wait(&mut end);
+        let mut shutdown = self.inner.shutdown.lock();
+        while !shutdown.stopped {
+            self.inner.shutdown_changed.wait(&mut shutdown);
         }
-        let error = end.error.as_ref().map(Error::again);
-        drop(end);
+        let error = shutdown.error.as_ref().map(Error::duplicate);
+        drop(shutdown);
         self.stop_all();
         error.map_or(Ok(()), Err)
     }
@@ -425,16 +425,16 @@ impl Streams {
             consumer.signal_stop();
         }
         for consumer in &running {
-            consumer.stopped();
+            consumer.wait_stopped();
         }
     }
 
-    fn running(&self) -> Vec<Arc<Running>> {
+    fn running(&self) -> Vec<Arc<Supervisor>> {
         let consumers = self.inner.consumers.lock();
         consumers.iter().filter_map(Weak::upgrade).collect()
     }
 
-    pub(crate) fn register(&self, consumer: &Arc<Running>) {
+    pub(crate) fn register(&self, consumer: &Arc<Supervisor>) {
         let mut consumers = self.inner.consumers.lock();
         consumers.retain(|c| c.strong_count() > 0);
         consumers.push(Arc::downgrade(consumer));
@@ -451,7 +451,7 @@ impl Streams {
     }
 
     /// Returns the server that stores `topic`.
-    fn home(&self, topic: &str) -> Arc<Target> {
+    fn topic_target(&self, topic: &str) -> Arc<Target> {
         self.inner.target.for_slot(self.inner.keys.slot(topic))
     }
 
@@ -462,45 +462,46 @@ impl Streams {
     }
 
     /// Runs `f` on a new connection. Connecting counts against the deadline.
-    pub(crate) fn on_control<T>(
+    pub(crate) fn with_connection<T>(
         &self,
-        home: &Target,
-        by: Deadline,
+        topic_target: &Target,
+        deadline: Deadline,
         f: impl FnOnce(&mut Connection) -> Result<T>,
     ) -> Result<T> {
-        f(&mut self.dial(home, "streams-admin", by.left())?)
+        f(&mut self.dial(topic_target, "streams-admin", deadline.remaining())?)
     }
 
     /// Runs `f`, retrying for up to `StartTimeoutMs` while the server is not ready.
-    fn when_ready<T>(
+    fn retry_until_ready<T>(
         &self,
-        home: &Target,
+        topic_target: &Target,
         mut f: impl FnMut(&mut Connection) -> Result<T>,
     ) -> Result<T> {
         let settings = &self.inner.settings;
         let until = clock::now() + settings.start_timeout;
-        let mut told = false;
+        let mut logged = false;
         loop {
             let e = match self
-                .dial(home, "streams-admin", Duration::MAX)
+                .dial(topic_target, "streams-admin", Duration::MAX)
                 .and_then(|mut c| f(&mut c))
             {
                 Ok(done) => return Ok(done),
                 Err(e) => e,
             };
-            let patient = self.inner.target.wait_for_server() || e.server_class().is_some();
-            if !(e.is_retryable() && patient) || clock::now() >= until {
+            let should_wait =
+                self.inner.target.wait_for_server() || e.server_error_kind().is_some();
+            if !(e.is_retryable() && should_wait) || clock::now() >= until {
                 return Err(e);
             }
-            if !std::mem::replace(&mut told, true) {
+            if !std::mem::replace(&mut logged, true) {
                 log::warn!(
                     "server is not ready, waiting: {e} (event=server_not_ready timeout={:?})",
                     settings.start_timeout
                 );
             }
             if self.stopped_within(jittered(START_RETRY)) {
-                let what = format!("stopped while waiting for the server: {e}");
-                return Err(Error::new(ErrorKind::Stopped, "start", what));
+                let message = format!("stopped while waiting for the server: {e}");
+                return Err(Error::new(ErrorKind::Stopped, "start", message));
             }
         }
     }
@@ -508,9 +509,15 @@ impl Streams {
     /// Sleeps for `time`. Returns `true` early if the client is stopped.
     fn stopped_within(&self, time: Duration) -> bool {
         let until = clock::now() + time;
-        let mut end = self.inner.end.lock();
-        while !end.stopped && !self.inner.ended.wait_until(&mut end, until).timed_out() {}
-        end.stopped
+        let mut shutdown = self.inner.shutdown.lock();
+        while !shutdown.stopped
+            && !self
+                .inner
+                .shutdown_changed
+                .wait_until(&mut shutdown, until)
+                .timed_out()
+        {}
+        shutdown.stopped
     }
 }
 
@@ -540,10 +547,10 @@ impl WeakStreams {
             return;
         };
         streams.running().iter().for_each(|c| c.signal_stop());
-        let mut end = streams.inner.end.lock();
-        end.stopped = true;
-        end.error.get_or_insert(error);
-        streams.inner.ended.notify_all();
+        let mut shutdown = streams.inner.shutdown.lock();
+        shutdown.stopped = true;
+        shutdown.error.get_or_insert(error);
+        streams.inner.shutdown_changed.notify_all();
     }
 }
 
@@ -559,7 +566,7 @@ fn target_of(settings: &Settings) -> Result<Target> {
         target = target.with_username(name);
     }
     if let Some(password) = &settings.password {
-        target = target.with_password(net::Secret::new(password.reveal().as_bytes()));
+        target = target.with_password(net::SecretBytes::new(password.reveal().as_bytes()));
     }
     if let Some(db) = settings.database {
         target = target.with_db(db);
@@ -568,7 +575,7 @@ fn target_of(settings: &Settings) -> Result<Target> {
 }
 
 /// Reads an environment variable. The `PodName` setting overrides `POD_NAME`.
-fn ambient(settings: &Settings, name: &str) -> Option<String> {
+fn env_var(settings: &Settings, name: &str) -> Option<String> {
     let named = settings.pod_name.clone().filter(|_| name == "POD_NAME");
     named.or_else(|| env::var(name).ok())
 }

@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 use crate::{
     batch::{Message, Text},
     clock, foreign, log,
-    quiet::{HeldBack, Quiet},
+    quiet::{LogThrottle, Suppressed},
     wire::{StreamId, Traceparent},
 };
 
@@ -125,7 +125,7 @@ impl fmt::Display for SpanValue<'_> {
 const SYSTEM: &str = "redis_streams";
 
 /// Links are collected from at most this many messages of a batch.
-const MOST_LINKS: usize = 16;
+const MAX_LINKS: usize = 16;
 
 impl<'a> Span<'a> {
     /// Creates a publish span without a parent.
@@ -147,11 +147,11 @@ impl<'a> Span<'a> {
     /// Returns the span name, such as `streams.publish orders` or `streams.process orders`.
     pub fn name(&self) -> impl fmt::Display + '_ {
         fmt::from_fn(|f| {
-            let what = match self.kind {
+            let operation = match self.kind {
                 SpanKind::Publish => "publish",
                 SpanKind::Process => "process",
             };
-            write!(f, "streams.{what} {}", self.topic)
+            write!(f, "streams.{operation} {}", self.topic)
         })
     }
 
@@ -207,19 +207,19 @@ pub(crate) struct Tracing(Arc<Hooks>);
 struct Hooks {
     current: OnceLock<Box<CurrentTrace>>,
     spans: OnceLock<Box<dyn SpanHooks>>,
-    quiet: Mutex<Quiet>,
+    log_throttle: Mutex<LogThrottle>,
 }
 
 type CurrentTrace = dyn Fn() -> Option<Traceparent> + Send + Sync;
 
 thread_local! {
     /// The publish span that is open on this thread, if any.
-    static PUBLISHING: Cell<Option<Publishing>> = const { Cell::new(None) };
+    static PUBLISHING: Cell<Option<PublishSpanState>> = const { Cell::new(None) };
 }
 
 /// State of an open publish span.
 #[derive(Clone, Copy)]
-struct Publishing {
+struct PublishSpanState {
     /// The thread's trace context before the span started.
     trace: Option<Traceparent>,
     /// Partition and ID of the last stored message.
@@ -240,11 +240,14 @@ impl Tracing {
     /// Returns the trace context to attach to an outgoing message.
     #[inline]
     pub(crate) fn current(&self) -> Option<Traceparent> {
-        self.0.current.get().and_then(|hook| Self::ask(&**hook))
+        self.0
+            .current
+            .get()
+            .and_then(|hook| Self::resolve_context(&**hook))
     }
 
     #[cold]
-    fn ask(hook: &CurrentTrace) -> Option<Traceparent> {
+    fn resolve_context(hook: &CurrentTrace) -> Option<Traceparent> {
         match PUBLISHING.get() {
             Some(publishing) => publishing.trace,
             None => hook(),
@@ -253,16 +256,16 @@ impl Tracing {
 
     /// Records a stored message in the open span. Without hooks, costs one load.
     #[inline]
-    pub(crate) fn stored(&self, partition: u32, id: StreamId) {
+    pub(crate) fn record_stored(&self, partition: u32, id: StreamId) {
         if self.has_spans() {
-            Self::note(partition, id);
+            Self::set_last_stored(partition, id);
         }
     }
 
     #[cold]
-    fn note(partition: u32, id: StreamId) {
+    fn set_last_stored(partition: u32, id: StreamId) {
         if let Some(publishing) = PUBLISHING.get() {
-            PUBLISHING.set(Some(Publishing {
+            PUBLISHING.set(Some(PublishSpanState {
                 stored: Some((partition, id)),
                 ..publishing
             }));
@@ -276,7 +279,7 @@ impl Tracing {
 
     /// Starts a publish span on this thread, if hooks are installed.
     #[cold]
-    pub(crate) fn publishing(
+    pub(crate) fn start_publish(
         &self,
         topic: &str,
         messages: usize,
@@ -295,7 +298,7 @@ impl Tracing {
     /// Starts a span for a buffered batch, if hooks are installed. `traces` yields each message's
     /// `traceparent`.
     #[cold]
-    pub(crate) fn sending<'a, I>(
+    pub(crate) fn start_send<'a, I>(
         &self,
         topic: &str,
         message_type: &[u8],
@@ -305,7 +308,7 @@ impl Tracing {
         I: ExactSizeIterator<Item = &'a [u8]> + Clone,
     {
         let hooks = &**self.0.spans.get()?;
-        let (parent, links) = lineage(traces.clone());
+        let (parent, links) = parent_and_links(traces.clone());
         let span = Span {
             parent,
             links: &links,
@@ -323,7 +326,7 @@ impl Tracing {
     ) -> OpenSpan {
         let open = self.open(hooks, span);
         // Set after calling the hook, because the hook may itself publish.
-        PUBLISHING.set(Some(Publishing {
+        PUBLISHING.set(Some(PublishSpanState {
             trace,
             stored: None,
         }));
@@ -331,7 +334,7 @@ impl Tracing {
     }
 
     /// Starts a span for a handler call, if hooks are installed.
-    pub(crate) fn handling<'a, I>(&self, messages: &I) -> Option<OpenSpan>
+    pub(crate) fn start_process<'a, I>(&self, messages: &I) -> Option<OpenSpan>
     where
         I: ExactSizeIterator<Item = Message<'a>> + Clone,
     {
@@ -341,7 +344,7 @@ impl Tracing {
         let traces = messages
             .clone()
             .map(|m| m.traceparent().unwrap_or_default());
-        let (parent, links) = lineage(traces.map(|t| t.as_bytes()));
+        let (parent, links) = parent_and_links(traces.map(|t| t.as_bytes()));
         let lag = clock::wall().duration_since(last.timestamp());
         let span = Span {
             kind: SpanKind::Process,
@@ -361,21 +364,21 @@ impl Tracing {
     fn open(&self, hooks: &dyn SpanHooks, span: &Span<'_>) -> OpenSpan {
         OpenSpan {
             tracing: self.clone(),
-            token: self.guarded(|| hooks.start(span)),
+            token: self.call_hook(|| hooks.start(span)),
             outer: PUBLISHING.get(),
         }
     }
 
     /// Runs a hook. Logs and returns `None` if it panics.
-    fn guarded<R>(&self, hook: impl FnOnce() -> R) -> Option<R> {
-        let result = foreign::call(hook);
+    fn call_hook<R>(&self, hook: impl FnOnce() -> R) -> Option<R> {
+        let result = foreign::catch(hook);
         if result.is_err()
-            && let Some(held) = self.0.quiet.lock().permit()
+            && let Some(suppressed) = self.0.log_throttle.lock().permit()
         {
-            let held = HeldBack(held);
+            let suppressed = Suppressed(suppressed);
             log::error!(
                 "span hook panicked, continuing without the span \
-                 (event=span_hook_panicked){held}"
+                 (event=span_hook_panicked){suppressed}"
             );
         }
         result.ok()
@@ -389,7 +392,7 @@ pub(crate) struct OpenSpan {
     /// `None` if the start hook panicked.
     token: Option<u64>,
     /// The enclosing publish span, restored when this one ends.
-    outer: Option<Publishing>,
+    outer: Option<PublishSpanState>,
 }
 
 impl OpenSpan {
@@ -406,7 +409,7 @@ impl OpenSpan {
                 error,
             };
             if let Some(hooks) = self.tracing.0.spans.get() {
-                self.tracing.guarded(|| hooks.end(token, &end));
+                self.tracing.call_hook(|| hooks.end(token, &end));
             }
         }
     }
@@ -432,20 +435,20 @@ impl fmt::Debug for Tracing {
 
 #[allow(single_use_lifetimes)] // Anonymous lifetimes in `impl Trait` are unstable.
 /// Derives the parent and links of a batch from its `traceparent` values. Empty values are ignored.
-fn lineage<'a>(
+fn parent_and_links<'a>(
     traces: impl Iterator<Item = &'a [u8]> + Clone,
-) -> (Option<Traceparent>, SmallVec<[Traceparent; MOST_LINKS]>) {
-    let mut said = traces.clone().filter(|t| !t.is_empty());
+) -> (Option<Traceparent>, SmallVec<[Traceparent; MAX_LINKS]>) {
+    let mut present = traces.clone().filter(|t| !t.is_empty());
     let parse = |t: &[u8]| Traceparent::parse(std::str::from_utf8(t).ok()?);
-    let parent = said.next().and_then(|first| {
+    let parent = present.next().and_then(|first| {
         let same = |t: &[u8]| {
             trace_id(t)
                 .is_some_and(|id| trace_id(first).is_some_and(|f| id.eq_ignore_ascii_case(f)))
         };
-        parse(first).filter(|_| said.all(same))
+        parse(first).filter(|_| present.all(same))
     });
     let alone = traces.clone().nth(1).is_none();
-    let linked = traces.take(if alone { 0 } else { MOST_LINKS });
+    let linked = traces.take(if alone { 0 } else { MAX_LINKS });
     let others = linked.filter_map(parse);
     let links = others.filter(|t| parent.is_none_or(|p| p.span_id() != t.span_id()));
     (parent, links.collect())
@@ -460,54 +463,54 @@ fn trace_id(text: &[u8]) -> Option<&[u8]> {
 mod tests {
     use super::*;
 
-    fn text(trace: u8, span: u8) -> String {
+    fn traceparent(trace: u8, span: u8) -> String {
         Traceparent::new([trace; 16], [span; 8], 1).to_string()
     }
 
-    fn of(texts: &[&str]) -> (Option<String>, Vec<String>) {
-        let (parent, links) = lineage(texts.iter().map(|t| t.as_bytes()));
+    fn resolve(texts: &[&str]) -> (Option<String>, Vec<String>) {
+        let (parent, links) = parent_and_links(texts.iter().map(|t| t.as_bytes()));
         let links = links.iter().map(ToString::to_string);
         (parent.map(|p| p.to_string()), links.collect())
     }
 
     #[test]
     fn single_message_uses_its_traceparent_as_parent() {
-        let a = text(1, 1);
-        assert_eq!(of(&[&a]), (Some(a.clone()), vec![]));
+        let a = traceparent(1, 1);
+        assert_eq!(resolve(&[&a]), (Some(a.clone()), vec![]));
         for none in ["", "nonsense", &a.replace("00-", "01-")] {
-            assert_eq!(of(&[none]), (None, vec![]), "{none}");
+            assert_eq!(resolve(&[none]), (None, vec![]), "{none}");
         }
     }
 
     #[test]
     fn single_trace_batch_uses_first_as_parent_and_links_others() {
-        let [a, b, c] = [0xa, 0xb, 0xc].map(|span| text(0xd, span));
+        let [a, b, c] = [0xa, 0xb, 0xc].map(|span| traceparent(0xd, span));
         // Untraced messages are ignored, and the parent is not linked.
-        let found = of(&["", &a, &b, "", &a, &c]);
+        let found = resolve(&["", &a, &b, "", &a, &c]);
         assert_eq!(found, (Some(a.clone()), vec![b.clone(), c]));
         // Trace IDs compare case-insensitively, but an uppercase value is not a valid link.
-        let loud = b.to_uppercase();
-        assert_eq!(of(&[&a, &loud]), (Some(a), vec![]));
+        let uppercase = b.to_uppercase();
+        assert_eq!(resolve(&[&a, &uppercase]), (Some(a), vec![]));
     }
 
     #[test]
     fn multi_trace_batch_has_links_but_no_parent() {
-        let (a, b) = (text(1, 1), text(2, 2));
-        assert_eq!(of(&[&a, &b]), (None, vec![a.clone(), b.clone()]));
+        let (a, b) = (traceparent(1, 1), traceparent(2, 2));
+        assert_eq!(resolve(&[&a, &b]), (None, vec![a.clone(), b.clone()]));
         // A truncated value counts as a different trace.
-        assert_eq!(of(&[&a, "00-short"]), (None, vec![a.clone()]));
+        assert_eq!(resolve(&[&a, "00-short"]), (None, vec![a.clone()]));
         // If the first value is invalid, there is no parent.
         assert_eq!(
-            of(&["nonsense", &a, &a]),
+            resolve(&["nonsense", &a, &a]),
             (None, vec![a.clone(), a.clone()])
         );
-        assert_eq!(of(&["", "", ""]), (None, vec![]));
+        assert_eq!(resolve(&["", "", ""]), (None, vec![]));
         // All messages affect the parent, but only 16 are linked.
-        let mut many = vec![&*a; 100];
-        many[99] = &b;
-        assert_eq!(of(&many), (None, vec![a.clone(); 16]));
-        many[99] = &a;
-        assert_eq!(of(&many), (Some(a.clone()), vec![]));
+        let mut count = vec![&*a; 100];
+        count[99] = &b;
+        assert_eq!(resolve(&count), (None, vec![a.clone(); 16]));
+        count[99] = &a;
+        assert_eq!(resolve(&count), (Some(a.clone()), vec![]));
     }
 
     #[test]
@@ -522,13 +525,13 @@ mod tests {
             }
         }
         let tracing = Tracing::default();
-        assert!(tracing.publishing("t", 1, (b"", None)).is_none());
+        assert!(tracing.start_publish("t", 1, (b"", None)).is_none());
         assert!(tracing.set_spans(Box::new(Panics)));
         assert!(
             !tracing.set_spans(Box::new(Panics)),
             "hooks must not be replaced"
         );
-        let span = tracing.publishing("t", 1, (b"", None)).unwrap();
+        let span = tracing.start_publish("t", 1, (b"", None)).unwrap();
         assert!(PUBLISHING.get().is_some());
         span.end(None);
         assert!(PUBLISHING.get().is_none());
@@ -558,19 +561,19 @@ mod tests {
         let tracing = Tracing::default();
         assert!(tracing.set_current(Box::new(now)) && tracing.set_spans(Box::new(Current)));
         let before = now();
-        let outer = tracing.publishing("t", 1, (b"", None)).unwrap();
+        let outer = tracing.start_publish("t", 1, (b"", None)).unwrap();
         assert_eq!(tracing.current(), before);
         let within = now();
-        let inner = tracing.publishing("t", 1, (b"", None)).unwrap();
+        let inner = tracing.start_publish("t", 1, (b"", None)).unwrap();
         assert_eq!(
             tracing.current(),
             before,
             "a nested publish must use the same context"
         );
-        tracing.stored(7, StreamId::MIN);
+        tracing.record_stored(7, StreamId::MIN);
         inner.end(None);
         assert_eq!(tracing.current(), before);
-        tracing.stored(8, StreamId::MIN);
+        tracing.record_stored(8, StreamId::MIN);
         drop(outer);
         assert_ne!(tracing.current(), within);
         assert_eq!(tracing.current(), now());

@@ -48,7 +48,7 @@ impl TrimReason {
 /// [`Streams::trimmed`](crate::Streams::trimmed).
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub struct Trimmed {
+pub struct TrimStats {
     /// The topic.
     pub topic: String,
     /// The partition.
@@ -64,7 +64,7 @@ pub struct Trimmed {
     attempts: [u64; 4],
 }
 
-impl Trimmed {
+impl TrimStats {
     /// Returns the number of messages deleted for `reason`.
     pub fn messages(&self, reason: TrimReason) -> u64 {
         self.messages[reason as usize]
@@ -98,17 +98,17 @@ impl PartitionTrims {
     }
 
     /// Records that trimming stopped protecting this consumer's unread messages.
-    pub(crate) fn released(&self, consumer: &str) {
+    pub(crate) fn record_release(&self, consumer: &str) {
         *self.released.lock().entry(consumer.to_owned()).or_default() += 1;
     }
 }
 
 /// Trim counters by partition. The lock only guards the lookup; frequent callers cache the result.
 #[derive(Debug, Default)]
-pub(crate) struct AllTrims(Mutex<BTreeMap<(String, u32), Arc<PartitionTrims>>>);
+pub(crate) struct TrimCounters(Mutex<BTreeMap<(String, u32), Arc<PartitionTrims>>>);
 
-impl AllTrims {
-    pub(crate) fn of(&self, topic: &str, partition: u32) -> Arc<PartitionTrims> {
+impl TrimCounters {
+    pub(crate) fn for_partition(&self, topic: &str, partition: u32) -> Arc<PartitionTrims> {
         let mut all = self.0.lock();
         Arc::clone(all.entry((topic.to_owned(), partition)).or_default())
     }
@@ -119,7 +119,7 @@ impl AllTrims {
         (topic, partition, consumer): (&str, u32, &str),
         count: u64,
     ) {
-        let trims = self.of(topic, partition);
+        let trims = self.for_partition(topic, partition);
         let reported = trims.before_start.lock().insert(consumer.to_owned(), count);
         if reported != Some(count) {
             log::warn!(
@@ -136,15 +136,15 @@ impl AllTrims {
     }
 
     /// Removes a topic's counters, except those still referenced elsewhere.
-    pub(crate) fn forget(&self, topic: &str) {
+    pub(crate) fn remove_topic(&self, topic: &str) {
         let mut all = self.0.lock();
         all.retain(|(name, _), trims| name != topic || Arc::strong_count(trims) > 1);
     }
 
     /// Returns all counters, sorted by topic and partition.
-    pub(crate) fn snapshot(&self) -> Vec<Trimmed> {
+    pub(crate) fn snapshot(&self) -> Vec<TrimStats> {
         let all = self.0.lock();
-        let each = all.iter().map(|((topic, partition), trims)| Trimmed {
+        let each = all.iter().map(|((topic, partition), trims)| TrimStats {
             topic: topic.clone(),
             partition: *partition,
             unread: trims.unread.load(Relaxed),
@@ -163,15 +163,15 @@ mod tests {
 
     #[test]
     fn trims_are_counted_by_partition_and_reason() {
-        let all = AllTrims::default();
-        all.of("b", 0).add(TrimReason::Ack, 1);
+        let all = TrimCounters::default();
+        all.for_partition("b", 0).add(TrimReason::Ack, 1);
         for (i, reason) in (1..).zip(TrimReason::ALL) {
-            all.of("a", 1).add(reason, i);
+            all.for_partition("a", 1).add(reason, i);
         }
-        all.of("a", 1).add(TrimReason::Age, 10);
-        all.of("a", 1).add_unread(7);
-        all.of("a", 1).released("slow");
-        all.of("a", 1).released("slow");
+        all.for_partition("a", 1).add(TrimReason::Age, 10);
+        all.for_partition("a", 1).add_unread(7);
+        all.for_partition("a", 1).record_release("slow");
+        all.for_partition("a", 1).record_release("slow");
         let [a, b] = &all.snapshot()[..] else {
             panic!("expected two partitions");
         };
@@ -190,15 +190,15 @@ mod tests {
 
     #[test]
     fn removing_topic_keeps_referenced_counters() {
-        let all = AllTrims::default();
-        let held = all.of("a", 0);
-        all.of("a", 1);
-        all.of("b", 0);
-        all.forget("a");
-        all.forget("c");
+        let all = TrimCounters::default();
+        let held = all.for_partition("a", 0);
+        all.for_partition("a", 1);
+        all.for_partition("b", 0);
+        all.remove_topic("a");
+        all.remove_topic("c");
         assert_eq!(all.topics(), ["a", "b"]);
         drop(held);
-        all.forget("a");
+        all.remove_topic("a");
         assert_eq!(all.topics(), ["b"]);
     }
 }

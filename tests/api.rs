@@ -17,7 +17,7 @@ fn send_and_sync<T: Send + Sync>() {}
 fn send<T: Send>() {}
 fn sendable(_: impl Send) {}
 fn is_error<T: StdError + Send + Sync + 'static>() {}
-fn shown<T: Display + Debug>() {}
+fn is_display<T: Display + Debug>() {}
 fn owned<T: Send + Sync + Clone + Debug + 'static>() {}
 fn small<T: Copy + Eq + Hash + Debug + Send + Sync + 'static>() {}
 
@@ -29,12 +29,12 @@ fn public_types_implement_expected_traits() {
     owned::<BufferedPublisher>();
     owned::<Outbox>();
     owned::<StateStore>();
-    owned::<Append>();
+    owned::<AppendResult>();
     owned::<StateEvent>();
     owned::<Command>();
-    owned::<Commit>();
+    owned::<CommitResult>();
     owned::<Reply>();
-    owned::<PartlyFailed>();
+    owned::<PartialFailure>();
     owned::<Settings>();
     owned::<ConsumerSettings>();
     owned::<TopicSettings>();
@@ -43,17 +43,17 @@ fn public_types_implement_expected_traits() {
     owned::<Secret>();
     owned::<OwnedMessage>();
     owned::<OwnedBatch>();
-    owned::<Outgoing<'static>>();
-    owned::<Published>();
-    owned::<Delayed>();
+    owned::<Record<'static>>();
+    owned::<PublishAck>();
+    owned::<ScheduledMessage>();
     owned::<Idempotency>();
     owned::<Forwarder>();
-    owned::<Forwarding>();
-    owned::<Source<'static>>();
-    owned::<Stopped>();
+    owned::<ForwardResult>();
+    owned::<SourcePosition<'static>>();
+    owned::<ShutdownReport>();
     owned::<PartitionStatus>();
     owned::<Health>();
-    owned::<Snapshot>();
+    owned::<Position>();
     owned::<Gap>();
     owned::<Admin>();
     owned::<Reset>();
@@ -64,19 +64,19 @@ fn public_types_implement_expected_traits() {
     owned::<HeaderIter<'static>>();
     owned::<Fields<'static>>();
     owned::<Text<'static>>();
-    owned::<Malformed>();
+    owned::<DecodeError>();
 
     send_and_sync::<Consumer>();
     send_and_sync::<DedicatedPublisher>();
     send_and_sync::<Receipt>();
-    send_and_sync::<Flushed>();
-    send_and_sync::<Closed>();
+    send_and_sync::<FlushReport>();
+    send_and_sync::<CloseReport>();
     send_and_sync::<Undelivered>();
     send_and_sync::<Error>();
     send_and_sync::<Failure>();
     send_and_sync::<Scratch>();
     owned::<Json>();
-    owned::<As<'static, str>>();
+    owned::<WithType<'static, str>>();
     send_and_sync::<HasHandler>();
     send_and_sync::<NoHandler>();
     send_and_sync::<Message<'static>>();
@@ -84,17 +84,17 @@ fn public_types_implement_expected_traits() {
     send::<ConsumerBuilder<HasHandler>>();
     send_and_sync::<Condition>();
     send_and_sync::<Transaction<'static>>();
-    send::<Draft<'static, &Publisher>>();
-    send::<Draft<'static, &mut DedicatedPublisher>>();
-    send::<DraftOnce<'static, &Publisher>>();
-    send::<DraftDelayed<'static, &Publisher>>();
+    send::<PublishBuilder<'static, &Publisher>>();
+    send::<PublishBuilder<'static, &mut DedicatedPublisher>>();
+    send::<DedupeBuilder<'static, &Publisher>>();
+    send::<DelayBuilder<'static, &Publisher>>();
     send_and_sync::<Claim>();
 
     small::<StreamId>();
-    small::<Published>();
+    small::<PublishAck>();
     small::<ErrorKind>();
     small::<Outcome>();
-    small::<ServerClass>();
+    small::<ServerErrorKind>();
     small::<LaneState>();
     small::<GapCause>();
 }
@@ -114,15 +114,15 @@ fn batch_is_not_sync() {
     assert!(<Batch<'static> as Ambiguous<_>>::holds());
 }
 
-struct Handles;
+struct NoopHandler;
 
-impl BatchHandler for Handles {
+impl BatchHandler for NoopHandler {
     fn handle(&mut self, _: &Batch<'_>) -> HandlerResult {
         Ok(())
     }
 }
 
-impl MessageHandler for Handles {
+impl MessageHandler for NoopHandler {
     fn handle(&mut self, _: &Message<'_>) -> HandlerResult {
         Ok(())
     }
@@ -130,9 +130,10 @@ impl MessageHandler for Handles {
 
 #[test]
 fn handlers_can_be_boxed() {
-    let batches: [Box<dyn BatchHandler>; 2] = [Box::new(Handles), Box::new(|_: &Batch<'_>| Ok(()))];
+    let batches: [Box<dyn BatchHandler>; 2] =
+        [Box::new(NoopHandler), Box::new(|_: &Batch<'_>| Ok(()))];
     let messages: [Box<dyn MessageHandler>; 2] =
-        [Box::new(Handles), Box::new(|_: &Message<'_>| Ok(()))];
+        [Box::new(NoopHandler), Box::new(|_: &Message<'_>| Ok(()))];
     sendable(batches);
     sendable(messages);
     let typed = typed::<u64Of>(|n: u64, _: &Message<'_>| {
@@ -167,18 +168,18 @@ fn results_are_small() {
 #[test]
 fn error_types_implement_std_traits() {
     is_error::<Error>();
-    is_error::<Malformed>();
-    shown::<Error>();
-    shown::<Failure>();
-    shown::<StreamId>();
-    shown::<ResetPreview>();
-    shown::<Text<'static>>();
+    is_error::<DecodeError>();
+    is_display::<Error>();
+    is_display::<Failure>();
+    is_display::<StreamId>();
+    is_display::<ResetPreview>();
+    is_display::<Text<'static>>();
     let no_id = "no id".parse::<StreamId>().or_block();
     assert_eq!(no_id.unwrap_err().action(), Some(Action::Block));
 }
 
 /// Enums that are intentionally exhaustive.
-const CLOSED: [&str; 7] = [
+const EXHAUSTIVE: [&str; 7] = [
     "Append",
     "Commit",
     "Completion",
@@ -221,11 +222,11 @@ fn public_enums_are_non_exhaustive() {
                     continue;
                 }
                 let mut above = text[..at].lines().rev().take(5);
-                let grows = above
+                let non_exhaustive = above
                     .any(|l| ["#[non_exhaustive]", "choices! {", "rules! {"].contains(&l.trim()));
                 assert_ne!(
-                    grows,
-                    CLOSED.contains(&name),
+                    non_exhaustive,
+                    EXHAUSTIVE.contains(&name),
                     "{name} in {}",
                     path.display()
                 );

@@ -68,7 +68,7 @@ impl Service {
     }
 
     fn call_everything(&mut self) -> [Result<()>; 6] {
-        let message = || Outgoing::new("T", "x");
+        let message = || Record::new("T", "x");
         [
             self.shared.publish("k", "T", "x").map(drop),
             self.shared.publish_batch(&[message()]).remove(0).map(drop),

@@ -8,8 +8,8 @@ use streamlane::{
 };
 
 use crate::{
-    Bench, Outcome,
-    figures::{Way, compare},
+    Bench, BenchResult,
+    figures::{Case, compare},
     floor::{Request, command, stream},
     meter::Meter,
     source,
@@ -52,12 +52,12 @@ impl Trade<'_> {
             self.venue,
             self.comment,
         ];
-        let right = self.firm
+        let valid = self.firm
             && self.id == 1_234_567
             && self.quantity == 250_000
             && self.price > 1.0
             && texts.iter().all(|t| !t.is_empty());
-        if right { DOCUMENT.len() } else { 0 }
+        if valid { DOCUMENT.len() } else { 0 }
     }
 }
 
@@ -76,36 +76,36 @@ pub(crate) const DOCUMENTS: &str = "documents";
 
 const COLUMNS: [&str; 3] = ["k msg/s", "client CPU ns/msg", "server CPU ns/msg"];
 
-pub(crate) fn measure(bench: &Bench) -> Outcome<()> {
+pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     for &body in &bench.options.bodies {
         let filled = Cell::new(false);
         for &count in &bench.options.counts {
             let title = format!("drain: {body} B, batches of {count}");
             let text = self::body(body);
-            let lane = Lane {
+            let lane = DrainBench {
                 bench,
                 topic: &topic(body),
                 body: &text,
                 count,
                 filled: &filled,
             };
-            let ways = vec![
-                Way::floor("bare socket", || lane.floor()),
-                Way::floor("bare socket, indexing and reading ahead", || {
-                    lane.floor_ahead(|b| sum(b))
+            let cases = vec![
+                Case::baseline("bare socket", || lane.baseline()),
+                Case::baseline("bare socket, indexing and reading ahead", || {
+                    lane.baseline_read_ahead(|b| sum(b))
                 }),
-                Way::new("batch handler", || lane.batches()),
-                Way::new("message handler", || lane.messages(true, sum)),
+                Case::new("batch handler", || lane.batches()),
+                Case::new("message handler", || lane.messages(true, sum)),
             ];
-            compare(&bench.options, &title, &COLUMNS, ways)?;
+            compare(&bench.options, &title, &COLUMNS, cases)?;
             let title = format!("group: {body} B, batches of {count}, read and acknowledged");
-            let ways = vec![
-                Way::floor("bare socket", || lane.floor_of_a_group()),
-                Way::floor("an ordered consumer", || lane.batches()),
-                Way::new("batch handler", || lane.group_batches()),
-                Way::new("message handler", || lane.group_messages()),
+            let cases = vec![
+                Case::baseline("bare socket", || lane.baseline_group()),
+                Case::baseline("an ordered consumer", || lane.batches()),
+                Case::new("batch handler", || lane.group_batches()),
+                Case::new("message handler", || lane.group_messages()),
             ];
-            compare(&bench.options, &title, &COLUMNS, ways)?;
+            compare(&bench.options, &title, &COLUMNS, cases)?;
             if body == bench.options.bodies[0] {
                 lane.work()?;
             }
@@ -116,10 +116,10 @@ pub(crate) fn measure(bench: &Bench) -> Outcome<()> {
 }
 
 /// Measures handlers that deserialize JSON.
-fn documents(bench: &Bench) -> Outcome<()> {
+fn documents(bench: &Bench) -> BenchResult<()> {
     let filled = Cell::new(false);
     for &count in &bench.options.counts {
-        let lane = Lane {
+        let lane = DrainBench {
             bench,
             topic: DOCUMENTS,
             body: DOCUMENT,
@@ -127,10 +127,10 @@ fn documents(bench: &Bench) -> Outcome<()> {
             filled: &filled,
         };
         let title = format!("JSON: {} B, batches of {count}", DOCUMENT.len());
-        let ways = vec![
-            Way::floor("bare socket and simd-json", || {
+        let cases = vec![
+            Case::baseline("bare socket and simd-json", || {
                 let (mut buffers, mut failed) = (simd_json::Buffers::new(DOCUMENT.len()), false);
-                let figures = lane.floor_ahead(|body| {
+                let figures = lane.baseline_read_ahead(|body| {
                     let trade = simd_json::serde::from_slice_with_buffers(body, &mut buffers);
                     failed |= trade.is_err();
                     trade.map_or(0, |t: Trade<'_>| t.size())
@@ -141,10 +141,10 @@ fn documents(bench: &Bench) -> Outcome<()> {
                     figures
                 }
             }),
-            Way::new("JSON handler", || lane.json()),
-            Way::new("JSON batch handler", || lane.json_batches()),
+            Case::new("JSON handler", || lane.json()),
+            Case::new("JSON batch handler", || lane.json_batches()),
         ];
-        compare(&bench.options, &title, &COLUMNS, ways)?;
+        compare(&bench.options, &title, &COLUMNS, cases)?;
     }
     bench.server.command(&["DEL", &stream(DOCUMENTS)])?;
     Ok(())
@@ -169,7 +169,7 @@ fn sum_slowly(body: &[u8]) -> usize {
     sum(body)
 }
 
-struct Lane<'a> {
+struct DrainBench<'a> {
     bench: &'a Bench,
     topic: &'a str,
     body: &'a [u8],
@@ -177,19 +177,19 @@ struct Lane<'a> {
     filled: &'a Cell<bool>,
 }
 
-impl Lane<'_> {
+impl DrainBench<'_> {
     /// Compares a slow handler with and without read-ahead.
-    fn work(&self) -> Outcome<()> {
+    fn work(&self) -> BenchResult<()> {
         let title = format!(
             "read-ahead: {} ns of work a message, batches of {}",
             WORK.as_nanos(),
             self.count
         );
-        let ways = vec![
-            Way::floor("without", || self.messages(false, sum_slowly)),
-            Way::new("with", || self.messages(true, sum_slowly)),
+        let cases = vec![
+            Case::baseline("without", || self.messages(false, sum_slowly)),
+            Case::new("with", || self.messages(true, sum_slowly)),
         ];
-        compare(&self.bench.options, &title, &COLUMNS, ways)
+        compare(&self.bench.options, &title, &COLUMNS, cases)
     }
 
     fn request(&self) -> Request {
@@ -198,7 +198,7 @@ impl Lane<'_> {
     }
 
     /// Baseline that handles each body while scanning, then sends the next read.
-    fn floor(&self) -> Outcome<Vec<f64>> {
+    fn baseline(&self) -> BenchResult<Vec<f64>> {
         let meter = self.meter()?;
         let (mut lap, mut request) = (meter.lap(0), self.request());
         let (mut wire, mut cursor) = (self.bench.wire()?, b"0-0".to_vec());
@@ -215,30 +215,33 @@ impl Lane<'_> {
     }
 
     /// Baseline that indexes the reply and sends the next read before handling the bodies.
-    fn floor_ahead(&self, mut look: impl FnMut(&mut [u8]) -> usize) -> Outcome<Vec<f64>> {
+    fn baseline_read_ahead(
+        &self,
+        mut handler: impl FnMut(&mut [u8]) -> usize,
+    ) -> BenchResult<Vec<f64>> {
         let meter = self.meter()?;
         let (mut lap, mut request) = (meter.lap(0), self.request());
         let (mut wire, mut cursor) = (self.bench.wire()?, b"0-0".to_vec());
-        let mut places = Vec::with_capacity(self.count as usize);
+        let mut spans = Vec::with_capacity(self.count as usize);
         wire.send(request.after(&cursor))?;
         while lap.is_running() {
-            let n = wire.index(&mut cursor, &mut places)?;
+            let n = wire.index(&mut cursor, &mut spans)?;
             if n == 0 {
                 return Err("the stream ended early".into());
             }
             wire.send(request.after(&cursor))?;
-            let bytes = places.iter().map(|place| look(wire.body(*place))).sum();
+            let bytes = spans.iter().map(|span| handler(wire.body(*span))).sum();
             lap.add(n, bytes);
         }
         self.figures(&meter)
     }
 
     /// Consumer group baseline that pipelines `XACK` for the previous batch with each read.
-    fn floor_of_a_group(&self) -> Outcome<Vec<f64>> {
+    fn baseline_group(&self) -> BenchResult<Vec<f64>> {
         let (key, group) = (stream(self.topic), source::group());
         let meter = self.meter()?;
-        let made = ["XGROUP", "CREATE", &key, &group, "0"];
-        self.bench.server.command(&made)?;
+        let create = ["XGROUP", "CREATE", &key, &group, "0"];
+        self.bench.server.command(&create)?;
         let fits = (BATCH_BYTES / (self.body.len() + FRAMING)) as u32;
         let count = self.count.min(fits).to_string();
         let read = [
@@ -254,29 +257,29 @@ impl Lane<'_> {
         let read: Vec<&[u8]> = read.iter().map(|w| w.as_bytes()).collect();
         let read = command(&[&read[..], &[b"STREAMS", key.as_bytes(), b">"]].concat());
         let (mut lap, mut wire) = (meter.lap(0), self.bench.wire()?);
-        let (mut out, mut ids, mut given) = (Vec::new(), Vec::new(), 0);
+        let (mut out, mut ids, mut delivered) = (Vec::new(), Vec::new(), 0);
         while lap.is_running() {
             out.clear();
-            if given > 0 {
+            if delivered > 0 {
                 let head = command(&[b"XACK", key.as_bytes(), group.as_bytes()]);
                 let names = head.iter().position(|b| *b == b'\n').map_or(0, |at| at + 1);
-                out.extend_from_slice(format!("*{}\r\n", 3 + given).as_bytes());
+                out.extend_from_slice(format!("*{}\r\n", 3 + delivered).as_bytes());
                 out.extend_from_slice(&head[names..]);
                 out.extend_from_slice(&ids);
             }
             out.extend_from_slice(&read);
             wire.send(&out)?;
             let mut bytes = 0;
-            given = wire.given(given > 0, &mut ids, |body| bytes += sum(body))?;
-            if given == 0 {
+            delivered = wire.group_entries(delivered > 0, &mut ids, |body| bytes += sum(body))?;
+            if delivered == 0 {
                 return Err("the stream ended early".into());
             }
-            lap.add(given, bytes);
+            lap.add(delivered, bytes);
         }
         self.figures(&meter)
     }
 
-    fn group_batches(&self) -> Outcome<Vec<f64>> {
+    fn group_batches(&self) -> BenchResult<Vec<f64>> {
         self.run(|builder, meter| {
             builder.delivery(Delivery::WorkQueue).batches(move |_| {
                 let mut lap = meter.lap(0);
@@ -289,7 +292,7 @@ impl Lane<'_> {
         })
     }
 
-    fn group_messages(&self) -> Outcome<Vec<f64>> {
+    fn group_messages(&self) -> BenchResult<Vec<f64>> {
         self.run(|builder, meter| {
             builder.delivery(Delivery::WorkQueue).messages(move |_| {
                 let mut lap = meter.lap(0);
@@ -301,7 +304,7 @@ impl Lane<'_> {
         })
     }
 
-    fn batches(&self) -> Outcome<Vec<f64>> {
+    fn batches(&self) -> BenchResult<Vec<f64>> {
         self.run(|builder, meter| {
             builder.batches(move |_| {
                 let mut lap = meter.lap(0);
@@ -314,19 +317,19 @@ impl Lane<'_> {
         })
     }
 
-    fn messages(&self, read_ahead: bool, look: fn(&[u8]) -> usize) -> Outcome<Vec<f64>> {
+    fn messages(&self, read_ahead: bool, handler: fn(&[u8]) -> usize) -> BenchResult<Vec<f64>> {
         self.run(|builder, meter| {
             builder.read_ahead(read_ahead).messages(move |_| {
                 let mut lap = meter.lap(0);
                 move |m: &Message<'_>| {
-                    lap.add(1, look(m.body()));
+                    lap.add(1, handler(m.body()));
                     Ok(())
                 }
             })
         })
     }
 
-    fn json(&self) -> Outcome<Vec<f64>> {
+    fn json(&self) -> BenchResult<Vec<f64>> {
         self.run(|builder, meter| {
             builder.json(move |_| {
                 let mut lap = meter.lap(0);
@@ -338,7 +341,7 @@ impl Lane<'_> {
         })
     }
 
-    fn json_batches(&self) -> Outcome<Vec<f64>> {
+    fn json_batches(&self) -> BenchResult<Vec<f64>> {
         self.run(|builder, meter| {
             builder.json_batches(move |_| {
                 let mut lap = meter.lap(0);
@@ -354,7 +357,7 @@ impl Lane<'_> {
     fn run(
         &self,
         handle: impl FnOnce(ConsumerBuilder, Meter) -> ConsumerBuilder<HasHandler>,
-    ) -> Outcome<Vec<f64>> {
+    ) -> BenchResult<Vec<f64>> {
         let meter = self.meter()?;
         let builder = source::reader(self.bench, self.topic).batch_size(self.count);
         let consumer = handle(builder, meter.clone()).start()?;
@@ -363,7 +366,7 @@ impl Lane<'_> {
         self.figures(&meter)
     }
 
-    fn meter(&self) -> Outcome<Meter> {
+    fn meter(&self) -> BenchResult<Meter> {
         let n = self.bench.options.entries_of(self.body.len());
         if !self.filled.replace(true) {
             source::fill(self.bench, &stream(self.topic), self.body, n)?;
@@ -371,7 +374,7 @@ impl Lane<'_> {
         Meter::new(self.bench, 1, n)
     }
 
-    fn figures(&self, meter: &Meter) -> Outcome<Vec<f64>> {
+    fn figures(&self, meter: &Meter) -> BenchResult<Vec<f64>> {
         meter.figures(self.body.len())
     }
 }

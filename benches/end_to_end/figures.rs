@@ -1,33 +1,33 @@
 //! Runs interleaved rounds and prints the result tables.
 
-use crate::{Outcome, options::Options};
+use crate::{BenchResult, options::Options};
 
 /// A labelled benchmark case. Each run returns one value per column.
-pub(crate) struct Way<'a> {
+pub(crate) struct Case<'a> {
     pub(crate) label: String,
-    is_floor: bool,
-    run: Box<dyn FnMut() -> Outcome<Vec<f64>> + 'a>,
+    is_baseline: bool,
+    run: Box<dyn FnMut() -> BenchResult<Vec<f64>> + 'a>,
 }
 
-impl<'a> Way<'a> {
+impl<'a> Case<'a> {
     pub(crate) fn new(
         label: impl Into<String>,
-        run: impl FnMut() -> Outcome<Vec<f64>> + 'a,
+        run: impl FnMut() -> BenchResult<Vec<f64>> + 'a,
     ) -> Self {
         Self {
             label: label.into(),
-            is_floor: false,
+            is_baseline: false,
             run: Box::new(run),
         }
     }
 
     /// Creates a baseline that all cases are compared with.
-    pub(crate) fn floor(
+    pub(crate) fn baseline(
         label: impl Into<String>,
-        run: impl FnMut() -> Outcome<Vec<f64>> + 'a,
+        run: impl FnMut() -> BenchResult<Vec<f64>> + 'a,
     ) -> Self {
         Self {
-            is_floor: true,
+            is_baseline: true,
             ..Self::new(label, run)
         }
     }
@@ -37,12 +37,12 @@ impl<'a> Way<'a> {
 pub(crate) type Samples = Vec<Vec<f64>>;
 
 /// Runs every case once per round, rotating their order to reduce bias.
-pub(crate) fn measure(rounds: usize, ways: &mut [Way<'_>]) -> Outcome<Vec<Samples>> {
-    let mut samples = vec![Samples::new(); ways.len()];
+pub(crate) fn measure(rounds: usize, cases: &mut [Case<'_>]) -> BenchResult<Vec<Samples>> {
+    let mut samples = vec![Samples::new(); cases.len()];
     for round in 0..rounds {
-        for turn in 0..ways.len() {
-            let i = (round + turn) % ways.len();
-            samples[i].push((ways[i].run)()?);
+        for turn in 0..cases.len() {
+            let i = (round + turn) % cases.len();
+            samples[i].push((cases[i].run)()?);
         }
     }
     Ok(samples)
@@ -62,15 +62,15 @@ pub(crate) fn compare(
     options: &Options,
     title: &str,
     columns: &[&str],
-    mut ways: Vec<Way<'_>>,
-) -> Outcome<()> {
-    ways.retain(|w| options.wants(title, &w.label));
-    if ways.is_empty() {
+    mut cases: Vec<Case<'_>>,
+) -> BenchResult<()> {
+    cases.retain(|w| options.wants(title, &w.label));
+    if cases.is_empty() {
         return Ok(());
     }
-    let samples = measure(options.rounds, &mut ways)?;
-    let floors: Vec<_> = (0..ways.len()).filter(|i| ways[*i].is_floor).collect();
-    let names: Vec<_> = floors.iter().map(|f| &*ways[*f].label).collect();
+    let samples = measure(options.rounds, &mut cases)?;
+    let floors: Vec<_> = (0..cases.len()).filter(|i| cases[*i].is_baseline).collect();
+    let names: Vec<_> = floors.iter().map(|f| &*cases[*f].label).collect();
     println!("\n**{title}**\n");
     if !names.is_empty() {
         println!("x: ratio to {}\n", names.join(" / "));
@@ -78,7 +78,7 @@ pub(crate) fn compare(
     let heads = columns.iter().map(|c| format!(" {c} | x |"));
     println!("| |{}", heads.collect::<String>());
     println!("|---|{}", "---|---|".repeat(columns.len()));
-    for (way, sample) in ways.iter().zip(&samples) {
+    for (case, sample) in cases.iter().zip(&samples) {
         let cells = (0..columns.len()).map(|c| {
             let own = column(sample, c);
             let by = floors
@@ -87,18 +87,18 @@ pub(crate) fn compare(
             let by = by.collect::<Vec<_>>().join(" / ");
             format!(" {} | {by} |", spread(&own))
         });
-        println!("| {} |{}", way.label, cells.collect::<String>());
+        println!("| {} |{}", case.label, cells.collect::<String>());
     }
     Ok(())
 }
 
 /// Formats `median [min-max]`.
 pub(crate) fn spread(figures: &[f64]) -> String {
-    let least = figures.iter().copied().fold(f64::INFINITY, f64::min);
-    let most = figures.iter().copied().fold(0.0, f64::max);
+    let min = figures.iter().copied().fold(f64::INFINITY, f64::min);
+    let max = figures.iter().copied().fold(0.0, f64::max);
     let middle = median(figures.to_vec());
     let digits = usize::from(middle < 100.0);
-    format!("{middle:.digits$} [{least:.digits$}-{most:.digits$}]")
+    format!("{middle:.digits$} [{min:.digits$}-{max:.digits$}]")
 }
 
 fn median(mut figures: Vec<f64>) -> f64 {

@@ -13,19 +13,19 @@ use rustix::{
     net::{RecvFlags, recv},
 };
 
-use crate::{KEPT, KEY, TYPE};
+use crate::{KEY, MAX_LEN, TYPE};
 
 trait Duplex: Read + Write + AsFd + Send {}
 impl<T: Read + Write + AsFd + Send> Duplex for T {}
 
 /// A connection and its receive buffer.
-pub(crate) struct Wire {
+pub(crate) struct RawConnection {
     socket: Box<dyn Duplex>,
     buffer: Vec<u8>,
     filled: usize,
 }
 
-impl Wire {
+impl RawConnection {
     pub(crate) fn tcp(port: u16) -> io::Result<Self> {
         let socket = TcpStream::connect(("127.0.0.1", port))?;
         socket.set_nodelay(true)?;
@@ -83,7 +83,7 @@ impl Wire {
                 && let Some(end) = string(&self.buffer[..self.filled], at)
             {
                 if self.buffer[at] != b'$' {
-                    return Err(refusal(&self.buffer[..self.filled]));
+                    return Err(server_error(&self.buffer[..self.filled]));
                 }
                 (at, left) = (end, left - 1);
             }
@@ -106,7 +106,7 @@ impl Wire {
 
     /// Like [`entries`](Self::entries), for an `XREADGROUP` reply that may follow an `XACK` reply.
     /// Writes the IDs to `ids` as RESP arguments.
-    pub(crate) fn given(
+    pub(crate) fn group_entries(
         &mut self,
         acknowledged: bool,
         ids: &mut Vec<u8>,
@@ -131,10 +131,10 @@ impl Wire {
     pub(crate) fn index(
         &mut self,
         cursor: &mut Vec<u8>,
-        places: &mut Vec<(usize, usize)>,
+        spans: &mut Vec<(usize, usize)>,
     ) -> io::Result<usize> {
-        places.clear();
-        self.scan(cursor, |_, place| places.push(place))
+        spans.clear();
+        self.scan(cursor, |_, span| spans.push(span))
     }
 
     /// Returns an indexed body. Spans are valid until the next reply is received.
@@ -165,7 +165,7 @@ impl Wire {
             if left.is_none() {
                 match bytes {
                     [b'*', b'-', ..] => return Ok(0),
-                    [b'-', ..] => return Err(refusal(bytes)),
+                    [b'-', ..] => return Err(server_error(bytes)),
                     _ => {}
                 }
                 if let Some((end, count)) = first_entry(bytes) {
@@ -191,7 +191,7 @@ impl Wire {
     }
 }
 
-fn refusal(bytes: &[u8]) -> io::Error {
+fn server_error(bytes: &[u8]) -> io::Error {
     io::Error::other(format!("server error: {}", bytes.escape_ascii()))
 }
 
@@ -272,7 +272,7 @@ pub(crate) fn partition(topic: &str, n: u32) -> String {
 
 /// Encodes the same `XADD` as a publisher, including `MAXLEN`.
 pub(crate) fn xadd(topic: &str, body: &[u8]) -> Vec<u8> {
-    let (key, kept) = (stream(topic), KEPT.to_string());
+    let (key, kept) = (stream(topic), MAX_LEN.to_string());
     let head: [&[u8]; 6] = [
         b"XADD",
         key.as_bytes(),

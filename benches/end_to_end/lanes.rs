@@ -5,8 +5,8 @@ use std::thread;
 use streamlane::Message;
 
 use crate::{
-    Bench, Outcome, drain,
-    figures::{Way, compare},
+    Bench, BenchResult, drain,
+    figures::{Case, compare},
     floor::{Request, partition},
     meter::Meter,
     source,
@@ -19,22 +19,24 @@ pub(crate) fn topic(lanes: u32) -> String {
     format!("lanes-{lanes}")
 }
 
-pub(crate) fn measure(bench: &Bench) -> Outcome<()> {
+pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     for &lanes in &bench.options.lanes {
         let title = format!("lanes: {lanes}, {BODY} B, batches of {COUNT}");
         if !bench.options.wants_any_of(&title) {
             continue;
         }
-        let (topic, share) = (topic(lanes), bench.options.entries / u64::from(lanes));
+        let (topic, per_lane) = (topic(lanes), bench.options.entries / u64::from(lanes));
         for p in 0..lanes {
-            source::fill(bench, &partition(&topic, p), &drain::body(BODY), share)?;
+            source::fill(bench, &partition(&topic, p), &drain::body(BODY), per_lane)?;
         }
         let columns = ["k msg/s", "client CPU ns/msg", "server CPU ns/msg"];
-        let ways = vec![
-            Way::floor("bare sockets, a thread each", || floor(bench, lanes, share)),
-            Way::new("message handler", || messages(bench, lanes, share)),
+        let cases = vec![
+            Case::baseline("bare sockets, a thread each", || {
+                baseline(bench, lanes, per_lane)
+            }),
+            Case::new("message handler", || messages(bench, lanes, per_lane)),
         ];
-        compare(&bench.options, &title, &columns, ways)?;
+        compare(&bench.options, &title, &columns, cases)?;
         for p in 0..lanes {
             bench.server.command(&["DEL", &partition(&topic, p)])?;
         }
@@ -42,13 +44,13 @@ pub(crate) fn measure(bench: &Bench) -> Outcome<()> {
     Ok(())
 }
 
-fn floor(bench: &Bench, lanes: u32, share: u64) -> Outcome<Vec<f64>> {
-    let (meter, topic) = (Meter::new(bench, lanes, share)?, topic(lanes));
+fn baseline(bench: &Bench, lanes: u32, per_lane: u64) -> BenchResult<Vec<f64>> {
+    let (meter, topic) = (Meter::new(bench, lanes, per_lane)?, topic(lanes));
     thread::scope(|s| {
         let lane = |p| {
             let (mut lap, mut request) = (meter.lap(p), Request::new(&partition(&topic, p), COUNT));
             let mut cursor = b"0-0".to_vec();
-            move || -> Outcome<()> {
+            move || -> BenchResult<()> {
                 let mut wire = bench.wire()?;
                 while lap.is_running() {
                     wire.send(request.after(&cursor))?;
@@ -70,8 +72,8 @@ fn floor(bench: &Bench, lanes: u32, share: u64) -> Outcome<Vec<f64>> {
     })
 }
 
-fn messages(bench: &Bench, lanes: u32, share: u64) -> Outcome<Vec<f64>> {
-    let meter = Meter::new(bench, lanes, share)?;
+fn messages(bench: &Bench, lanes: u32, per_lane: u64) -> BenchResult<Vec<f64>> {
+    let meter = Meter::new(bench, lanes, per_lane)?;
     let laps = meter.clone();
     let consumer = source::reader(bench, &topic(lanes))
         .batch_size(COUNT)

@@ -3,8 +3,8 @@
 use streamlane::Batch;
 
 use crate::{
-    Bench, Outcome, drain,
-    figures::{Way, compare},
+    Bench, BenchResult, drain,
+    figures::{Case, compare},
     floor::{Request, stream},
     meter::Meter,
     source,
@@ -15,23 +15,23 @@ pub(crate) const TOPIC: &str = "large";
 const BODY: usize = 20 * 1024 * 1024;
 const MESSAGES: u64 = 20;
 
-pub(crate) fn measure(bench: &Bench) -> Outcome<()> {
+pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     let title = format!("large: {} MiB", BODY >> 20);
     if !bench.options.wants_any_of(&title) {
         return Ok(());
     }
     source::fill(bench, &stream(TOPIC), &drain::body(BODY), MESSAGES)?;
     let columns = ["k msg/s", "client CPU ns/msg", "server CPU ns/msg"];
-    let ways = vec![
-        Way::floor("bare socket", || floor(bench)),
-        Way::new("batch handler", || batches(bench)),
+    let cases = vec![
+        Case::baseline("bare socket", || baseline(bench)),
+        Case::new("batch handler", || batches(bench)),
     ];
-    compare(&bench.options, &title, &columns, ways)?;
+    compare(&bench.options, &title, &columns, cases)?;
     bench.server.command(&["DEL", &stream(TOPIC)])?;
     Ok(())
 }
 
-fn floor(bench: &Bench) -> Outcome<Vec<f64>> {
+fn baseline(bench: &Bench) -> BenchResult<Vec<f64>> {
     let meter = Meter::new(bench, 1, MESSAGES)?;
     let (mut lap, mut request) = (meter.lap(0), Request::new(&stream(TOPIC), 1));
     let (mut wire, mut cursor) = (bench.wire()?, b"0-0".to_vec());
@@ -47,7 +47,7 @@ fn floor(bench: &Bench) -> Outcome<Vec<f64>> {
     meter.figures(BODY)
 }
 
-fn batches(bench: &Bench) -> Outcome<Vec<f64>> {
+fn batches(bench: &Bench) -> BenchResult<Vec<f64>> {
     let meter = Meter::new(bench, 1, MESSAGES)?;
     let laps = meter.clone();
     let consumer = source::reader(bench, TOPIC)

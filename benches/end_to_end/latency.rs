@@ -15,10 +15,10 @@ use rustix::net::RecvFlags;
 use streamlane::{LaneState, Message, StartFrom, testing::eventually};
 
 use crate::{
-    Bench, Outcome, drain,
-    figures::{Way, compare},
+    Bench, BenchResult, drain,
+    figures::{Case, compare},
     floor::{Request, fields, stream, xadd},
-    machine::{Mark, now_ns, sleep_until, wake_on_time},
+    machine::{ClockSample, minimize_timer_slack, now_ns, sleep_until},
 };
 
 pub(crate) const TOPIC: &str = "latency";
@@ -29,32 +29,32 @@ const RATE: u64 = 10_000;
 const SPIN: Duration = Duration::from_micros(100);
 /// Lines per `XADD` reply.
 const LINES: u64 = 2;
-const PATIENCE: Duration = Duration::from_mins(1);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
-pub(crate) fn measure(bench: &Bench) -> Outcome<()> {
+pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     for &size in &bench.options.bodies {
         let title = format!("publish to handler: {size} B, {RATE} messages/s");
         let columns = ["p50 us", "p99 us", "publisher and reader CPU us/msg"];
-        let ways = vec![
-            Way::floor("bare socket", || floor(bench, size)),
-            Way::new("message handler", || lane(bench, size, Duration::ZERO)),
-            Way::new("message handler, spinning", || lane(bench, size, SPIN)),
+        let cases = vec![
+            Case::baseline("bare socket", || baseline(bench, size)),
+            Case::new("message handler", || lane(bench, size, Duration::ZERO)),
+            Case::new("message handler, spinning", || lane(bench, size, SPIN)),
         ];
-        compare(&bench.options, &title, &columns, ways)?;
+        compare(&bench.options, &title, &columns, cases)?;
     }
     Ok(())
 }
 
-fn floor(bench: &Bench, size: usize) -> Outcome<Vec<f64>> {
+fn baseline(bench: &Bench, size: usize) -> BenchResult<Vec<f64>> {
     let mut cursor = newest(bench, size)?.into_bytes();
     let (mut wire, mut request) = (bench.wire()?, Request::new(&stream(TOPIC), 100));
-    let mut times = Times::new(bench.options.paced)?;
-    let give_up = now_ns() + PATIENCE.as_nanos() as u64;
+    let mut times = Latencies::new(bench.options.paced)?;
+    let deadline = now_ns() + TIMEOUT.as_nanos() as u64;
     thread::scope(|s| {
-        let reader = s.spawn(move || -> Outcome<Times> {
+        let reader = s.spawn(move || -> BenchResult<Latencies> {
             while times.left > 0 {
                 wire.send(request.after(&cursor))?;
-                if wire.entries(&mut cursor, |body| times.add(body))? == 0 && now_ns() > give_up {
+                if wire.entries(&mut cursor, |body| times.add(body))? == 0 && now_ns() > deadline {
                     return Err("timed out waiting for messages".into());
                 }
             }
@@ -66,11 +66,11 @@ fn floor(bench: &Bench, size: usize) -> Outcome<Vec<f64>> {
     })
 }
 
-fn lane(bench: &Bench, size: usize, spin: Duration) -> Outcome<Vec<f64>> {
+fn lane(bench: &Bench, size: usize, spin: Duration) -> BenchResult<Vec<f64>> {
     static NTH: AtomicU32 = AtomicU32::new(0);
     newest(bench, size)?;
     let (done, all) = mpsc::sync_channel(1);
-    let lent = Mutex::new(Some(Times::new(bench.options.paced)?));
+    let lent = Mutex::new(Some(Latencies::new(bench.options.paced)?));
     let consumer = bench
         .streams
         .consumer(TOPIC)
@@ -90,19 +90,19 @@ fn lane(bench: &Bench, size: usize, spin: Duration) -> Outcome<Vec<f64>> {
             }
         })
         .start()?;
-    if !eventually(PATIENCE, || {
+    if !eventually(TIMEOUT, || {
         consumer.partitions()[0].state == LaneState::Running
     }) {
         return Err("the lane did not start".into());
     }
     let used = publish(bench, size)?;
-    let figures = all.recv_timeout(PATIENCE)?.figures(used);
+    let figures = all.recv_timeout(TIMEOUT)?.figures(used);
     consumer.stop();
     Ok(figures)
 }
 
 /// Adds a message, and returns its id.
-fn newest(bench: &Bench, size: usize) -> Outcome<String> {
+fn newest(bench: &Bench, size: usize) -> BenchResult<String> {
     let (key, body) = (stream(TOPIC), drain::body(size));
     let head: [&[u8]; 3] = [b"XADD", key.as_bytes(), b"*"];
     let id = bench
@@ -112,48 +112,48 @@ fn newest(bench: &Bench, size: usize) -> Outcome<String> {
 }
 
 /// Publishes timestamped messages at `RATE`. Returns the process CPU time used, in microseconds.
-fn publish(bench: &Bench, size: usize) -> Outcome<f64> {
+fn publish(bench: &Bench, size: usize) -> BenchResult<f64> {
     thread::scope(|s| {
-        let publisher = s.spawn(|| -> Outcome<f64> {
-            wake_on_time();
+        let publisher = s.spawn(|| -> BenchResult<f64> {
+            minimize_timer_slack();
             let mut wire = bench.wire()?;
             let body = drain::body(size);
             let mut bytes = xadd(TOPIC, &body);
-            let stamp = place_of(&body, &bytes).ok_or("no body in the command")?;
-            let before = Mark::now(bench.server_pid()?);
+            let stamp = offset_of(&body, &bytes).ok_or("no body in the command")?;
+            let before = ClockSample::now(bench.server_pid()?);
             let start = now_ns();
-            let mut answered = 0;
+            let mut reply_lines = 0;
             for i in 0..bench.options.paced {
                 sleep_until(start + i * 1_000_000_000 / RATE);
                 bytes[stamp..stamp + 8].copy_from_slice(&now_ns().to_le_bytes());
                 wire.send(&bytes)?;
-                answered += wire.line_ends(RecvFlags::DONTWAIT)?;
+                reply_lines += wire.line_ends(RecvFlags::DONTWAIT)?;
             }
             // Wait for all replies: closing early could discard commands that the server has not
             // read.
-            while answered < bench.options.paced * LINES {
-                answered += wire.line_ends(RecvFlags::empty())?;
+            while reply_lines < bench.options.paced * LINES {
+                reply_lines += wire.line_ends(RecvFlags::empty())?;
             }
-            let after = Mark::now(bench.server_pid()?);
+            let after = ClockSample::now(bench.server_pid()?);
             Ok((after.client - before.client) as f64 / 1e3)
         });
         publisher.join().map_err(|_| "the publisher panicked")?
     })
 }
 
-fn place_of(part: &[u8], whole: &[u8]) -> Option<usize> {
+fn offset_of(part: &[u8], whole: &[u8]) -> Option<usize> {
     whole.windows(part.len()).position(|w| w == part)
 }
 
 /// The latency histogram and the number of messages still expected.
 #[derive(Clone)]
-struct Times {
+struct Latencies {
     took: Histogram<u64>,
     left: u64,
 }
 
-impl Times {
-    fn new(messages: u64) -> Outcome<Self> {
+impl Latencies {
+    fn new(messages: u64) -> BenchResult<Self> {
         Ok(Self {
             took: Histogram::new(3)?,
             left: messages,

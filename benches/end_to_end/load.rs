@@ -5,8 +5,8 @@ use std::thread;
 use hdrhistogram::Histogram;
 
 use crate::{
-    Bench, Outcome,
-    machine::{Mark, now_ns, sleep_until},
+    Bench, BenchResult,
+    machine::{ClockSample, now_ns, sleep_until},
 };
 
 pub(crate) const COLUMNS: [&str; 5] = [
@@ -24,22 +24,26 @@ const HEAD_START_NS: u64 = 2_000_000;
 pub(crate) fn alone(
     bench: &Bench,
     messages: usize,
-    call: impl FnMut() -> Outcome<()> + Send,
-) -> Outcome<Vec<f64>> {
+    call: impl FnMut() -> BenchResult<()> + Send,
+) -> BenchResult<Vec<f64>> {
     together(bench, messages, vec![call])
 }
 
 /// Runs each caller on its own thread.
-pub(crate) fn together<C>(bench: &Bench, messages: usize, mut callers: Vec<C>) -> Outcome<Vec<f64>>
+pub(crate) fn together<C>(
+    bench: &Bench,
+    messages: usize,
+    mut callers: Vec<C>,
+) -> BenchResult<Vec<f64>>
 where
-    C: FnMut() -> Outcome<()> + Send,
+    C: FnMut() -> BenchResult<()> + Send,
 {
     let (pid, window) = (bench.server_pid()?, bench.options.window.as_nanos() as u64);
     let warm_up = window / 10 / callers.len() as u64;
     for call in &mut callers {
         time(call, now_ns() + warm_up)?;
     }
-    let before = Mark::now(pid);
+    let before = ClockSample::now(pid);
     let start = now_ns() + HEAD_START_NS;
     let times = thread::scope(|s| {
         let threads: Vec<_> = callers
@@ -55,9 +59,9 @@ where
         for thread in threads {
             all += thread.join().map_err(|_| "a caller panicked")??;
         }
-        Outcome::Ok(all)
+        BenchResult::Ok(all)
     })?;
-    let after = Mark::now(pid);
+    let after = ClockSample::now(pid);
     let n = (times.len() * messages as u64) as f64;
     Ok(vec![
         n * 1e6 / (after.at - start) as f64,
@@ -69,7 +73,7 @@ where
 }
 
 /// Calls at least once and repeats until the [`now_ns`] deadline. Returns the call latencies.
-fn time(call: &mut impl FnMut() -> Outcome<()>, until: u64) -> Outcome<Histogram<u64>> {
+fn time(call: &mut impl FnMut() -> BenchResult<()>, until: u64) -> BenchResult<Histogram<u64>> {
     let mut times = Histogram::new(3)?;
     let mut last = now_ns();
     loop {

@@ -7,7 +7,7 @@ use rustix::{
     time::{ClockId, Timespec, clock_gettime},
 };
 
-use crate::Outcome;
+use crate::BenchResult;
 
 /// How the server and client are assigned to cores.
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +42,7 @@ pub(crate) struct Placement {
 }
 
 impl Placement {
-    pub(crate) fn new(cores: Cores) -> Outcome<Self> {
+    pub(crate) fn new(cores: Cores) -> BenchResult<Self> {
         let allowed = sched_getaffinity(None)?;
         let mut usable = (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu));
         let first = usable.next().ok_or("no core to run on")?;
@@ -62,16 +62,16 @@ impl Placement {
         })
     }
 
-    pub(crate) fn for_server(&self) -> Outcome<()> {
+    pub(crate) fn for_server(&self) -> BenchResult<()> {
         pin(&self.server)
     }
 
-    pub(crate) fn for_client(&self) -> Outcome<()> {
+    pub(crate) fn for_client(&self) -> BenchResult<()> {
         pin(&self.client)
     }
 }
 
-fn pin(cpus: &[usize]) -> Outcome<()> {
+fn pin(cpus: &[usize]) -> BenchResult<()> {
     let mut set = CpuSet::new();
     for cpu in cpus {
         set.set(*cpu);
@@ -81,13 +81,13 @@ fn pin(cpus: &[usize]) -> Outcome<()> {
 
 /// A timestamp and the cumulative CPU times of this process and the server, in nanoseconds.
 #[derive(Clone, Copy)]
-pub(crate) struct Mark {
+pub(crate) struct ClockSample {
     pub(crate) at: u64,
     pub(crate) client: u64,
     pub(crate) server: u64,
 }
 
-impl Mark {
+impl ClockSample {
     pub(crate) fn now(server_pid: u32) -> Self {
         Self {
             server: used_by(server_pid),
@@ -113,7 +113,7 @@ pub(crate) fn sleep_until(at_ns: u64) {
 }
 
 /// Minimizes this thread's timer slack, which defaults to 50 µs.
-pub(crate) fn wake_on_time() {
+pub(crate) fn minimize_timer_slack() {
     let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1));
 }
 

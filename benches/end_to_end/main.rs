@@ -31,13 +31,13 @@ use streamlane::{ProducerSettings, Settings, Streams, TopicSettings, testing::Pr
 
 use self::{machine::Placement, options::Options};
 
-pub(crate) type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
+pub(crate) type BenchResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
 /// The type and key of every benchmark message.
 pub(crate) const TYPE: &[u8] = b"OrderPlaced";
 pub(crate) const KEY: &[u8] = b"order-123456";
 /// The approximate `MAXLEN` of the publishing benchmarks.
-pub(crate) const KEPT: u64 = 10_000;
+pub(crate) const MAX_LEN: u64 = 10_000;
 
 pub(crate) struct Bench {
     pub(crate) options: Options,
@@ -46,7 +46,7 @@ pub(crate) struct Bench {
 }
 
 impl Bench {
-    fn open(options: Options) -> Outcome<Self> {
+    fn open(options: Options) -> BenchResult<Self> {
         let placement = Placement::new(options.cores)?;
         placement.for_server()?;
         let server = PrivateServer::builder().tcp().start()?;
@@ -64,7 +64,7 @@ impl Bench {
         let settings = [latency::TOPIC, paths::TOPIC, sharing::TOPIC]
             .into_iter()
             .fold(Settings::default(), |s, name| {
-                s.with_topic(name, topic().max_len(KEPT))
+                s.with_topic(name, topic().max_len(MAX_LEN))
             });
         let settings = options.bodies.iter().fold(settings, |s, body| {
             s.with_topic(drain::topic(*body), topic().max_len(100_000_000))
@@ -93,20 +93,20 @@ impl Bench {
     }
 
     /// A bare connection to the server.
-    pub(crate) fn wire(&self) -> io::Result<floor::Wire> {
+    pub(crate) fn wire(&self) -> io::Result<floor::RawConnection> {
         if self.options.unix {
-            floor::Wire::unix(&self.server.socket_path())
+            floor::RawConnection::unix(&self.server.socket_path())
         } else {
-            floor::Wire::tcp(self.server.port())
+            floor::RawConnection::tcp(self.server.port())
         }
     }
 
-    pub(crate) fn server_pid(&self) -> Outcome<u32> {
+    pub(crate) fn server_pid(&self) -> BenchResult<u32> {
         self.server.pid().ok_or_else(|| "the server is down".into())
     }
 }
 
-fn run() -> Outcome<()> {
+fn run() -> BenchResult<()> {
     let Some(options) = Options::parse(std::env::args().skip(1))? else {
         println!("{}", options::HELP);
         return Ok(());

@@ -13,9 +13,9 @@ use std::{
 use crossbeam_utils::CachePadded;
 use parking_lot::{Condvar, Mutex};
 
-use crate::{Bench, Outcome, machine::Mark};
+use crate::{Bench, BenchResult, machine::ClockSample};
 
-const PATIENCE: Duration = Duration::from_mins(5);
+const TIMEOUT: Duration = Duration::from_mins(5);
 
 #[derive(Clone)]
 pub(crate) struct Meter(Arc<Shared>);
@@ -24,7 +24,7 @@ struct Shared {
     lanes: Vec<CachePadded<AtomicU64>>,
     sum: AtomicU64,
     /// The number of messages per lane.
-    share: u64,
+    per_lane: u64,
     running: AtomicUsize,
     server_pid: u32,
     marks: Mutex<Marks>,
@@ -34,16 +34,16 @@ struct Shared {
 /// The message counts and clock readings at the start and end of the measurement.
 #[derive(Default)]
 struct Marks {
-    first: Option<(u64, Mark)>,
-    last: Option<(u64, Mark)>,
+    first: Option<(u64, ClockSample)>,
+    last: Option<(u64, ClockSample)>,
 }
 
 impl Meter {
-    pub(crate) fn new(bench: &Bench, lanes: u32, share: u64) -> Outcome<Self> {
+    pub(crate) fn new(bench: &Bench, lanes: u32, per_lane: u64) -> BenchResult<Self> {
         Ok(Self(Arc::new(Shared {
             lanes: (0..lanes).map(|_| CachePadded::default()).collect(),
             sum: AtomicU64::new(0),
-            share,
+            per_lane,
             running: AtomicUsize::new(lanes as usize),
             server_pid: bench.server_pid()?,
             marks: Mutex::default(),
@@ -52,22 +52,22 @@ impl Meter {
     }
 
     /// Returns the counter for one lane.
-    pub(crate) fn lap(&self, lane: u32) -> Lap {
-        Lap {
-            of: self.clone(),
+    pub(crate) fn lap(&self, lane: u32) -> LaneMeter {
+        LaneMeter {
+            meter: self.clone(),
             lane: lane as usize,
             seen: 0,
             sum: 0,
-            next: self.0.share / 10,
+            next: self.0.per_lane / 10,
         }
     }
 
     /// Waits until all lanes are done.
-    pub(crate) fn wait(&self) -> Outcome<()> {
+    pub(crate) fn wait(&self) -> BenchResult<()> {
         let mut marks = self.0.marks.lock();
         let ended = || "timed out waiting for messages".into();
         while marks.last.is_none() {
-            if self.0.ended.wait_for(&mut marks, PATIENCE).timed_out() {
+            if self.0.ended.wait_for(&mut marks, TIMEOUT).timed_out() {
                 return Err(ended());
             }
         }
@@ -76,13 +76,13 @@ impl Meter {
 
     /// Verifies the total body size. Returns thousands of messages per second, and the client and
     /// server CPU nanoseconds per message.
-    pub(crate) fn figures(&self, body: usize) -> Outcome<Vec<f64>> {
-        let all = self.0.share * self.0.lanes.len() as u64;
+    pub(crate) fn figures(&self, body: usize) -> BenchResult<Vec<f64>> {
+        let all = self.0.per_lane * self.0.lanes.len() as u64;
         self.figures_of(all * body as u64)
     }
 
     /// Like [`figures`](Self::figures), but verifies an arbitrary checksum.
-    pub(crate) fn figures_of(&self, sum: u64) -> Outcome<Vec<f64>> {
+    pub(crate) fn figures_of(&self, sum: u64) -> BenchResult<Vec<f64>> {
         if self.0.sum.load(Relaxed) != sum {
             return Err("checksum mismatch: messages were lost or duplicated".into());
         }
@@ -99,23 +99,23 @@ impl Meter {
     }
 
     /// Returns the total message count and the current clock readings.
-    fn here(&self) -> (u64, Mark) {
+    fn snapshot(&self) -> (u64, ClockSample) {
         let seen = self.0.lanes.iter().map(|n| n.load(Relaxed)).sum();
-        (seen, Mark::now(self.0.server_pid))
+        (seen, ClockSample::now(self.0.server_pid))
     }
 }
 
-pub(crate) struct Lap {
-    of: Meter,
+pub(crate) struct LaneMeter {
+    meter: Meter,
     lane: usize,
     seen: u64,
     sum: u64,
     next: u64,
 }
 
-impl Lap {
+impl LaneMeter {
     pub(crate) fn is_running(&self) -> bool {
-        self.seen < self.of.0.share
+        self.seen < self.meter.0.per_lane
     }
 
     /// Counts messages and adds their size or checksum to the total.
@@ -123,7 +123,7 @@ impl Lap {
     pub(crate) fn add(&mut self, messages: usize, sum: usize) {
         self.seen += messages as u64;
         self.sum = self.sum.wrapping_add(sum as u64);
-        self.of.0.lanes[self.lane].store(self.seen, Relaxed);
+        self.meter.0.lanes[self.lane].store(self.seen, Relaxed);
         if self.seen >= self.next {
             self.mark();
         }
@@ -131,20 +131,20 @@ impl Lap {
 
     #[cold]
     fn mark(&mut self) {
-        let shared = &self.of.0;
+        let shared = &self.meter.0;
         self.next = if self.is_running() {
-            shared.share
+            shared.per_lane
         } else {
             u64::MAX
         };
         let mut marks = shared.marks.lock();
         if marks.first.is_none() {
-            marks.first = Some(self.of.here());
+            marks.first = Some(self.meter.snapshot());
         }
-        if self.seen >= shared.share {
+        if self.seen >= shared.per_lane {
             shared.sum.fetch_add(self.sum, Relaxed);
             if shared.running.fetch_sub(1, Relaxed) == 1 {
-                marks.last = Some(self.of.here());
+                marks.last = Some(self.meter.snapshot());
                 shared.ended.notify_all();
             }
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{Outcome, machine::Cores};
+use crate::{BenchResult, machine::Cores};
 
 pub(crate) const HELP: &str = "\
 Compares streamlane with a bare socket on one private server.
@@ -68,7 +68,7 @@ impl Options {
     }
 
     /// Parses the arguments. Returns `None` for `--help`.
-    pub(crate) fn parse(args: impl Iterator<Item = String>) -> Outcome<Option<Self>> {
+    pub(crate) fn parse(args: impl Iterator<Item = String>) -> BenchResult<Option<Self>> {
         let args: Vec<String> = args.collect();
         let given = |flag: &str| args.iter().any(|a| a == flag);
         // Only `cargo bench` passes `--bench`, so `cargo test --benches` runs in smoke mode.

@@ -6,9 +6,9 @@
 use parking_lot::Mutex;
 
 use crate::{
-    Bench, KEY, Outcome, TYPE, drain,
-    figures::{Way, compare},
-    floor::{Wire, xadd},
+    Bench, BenchResult, KEY, TYPE, drain,
+    figures::{Case, compare},
+    floor::{RawConnection, xadd},
     load::{self, together},
 };
 
@@ -16,15 +16,15 @@ pub(crate) const TOPIC: &str = "sharing";
 
 const BODY: usize = 100;
 
-pub(crate) fn measure(bench: &Bench) -> Outcome<()> {
+pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     let body = drain::body(BODY);
     let bytes = xadd(TOPIC, &body);
-    let ask = |wire: &mut Wire| -> Outcome<()> {
+    let round_trip = |wire: &mut RawConnection| -> BenchResult<()> {
         wire.send(&bytes)?;
         Ok(wire.ids(1)?)
     };
     let publisher = bench.streams.publisher(TOPIC)?;
-    let publish = || -> Outcome<()> {
+    let publish = || -> BenchResult<()> {
         publisher.publish(KEY, TYPE, &body)?;
         Ok(())
     };
@@ -35,19 +35,19 @@ pub(crate) fn measure(bench: &Bench) -> Outcome<()> {
         for _ in 0..threads {
             each.push(bench.wire()?);
         }
-        let ways = vec![
-            Way::floor("a mutex around a socket", || {
-                together(bench, 1, vec![|| ask(&mut one.lock()); threads])
+        let cases = vec![
+            Case::baseline("a mutex around a socket", || {
+                together(bench, 1, vec![|| round_trip(&mut one.lock()); threads])
             }),
-            Way::floor("a socket per thread", || {
-                let callers = each.iter_mut().map(|wire| || ask(wire));
+            Case::baseline("a socket per thread", || {
+                let callers = each.iter_mut().map(|wire| || round_trip(wire));
                 together(bench, 1, callers.collect())
             }),
-            Way::new("shared publisher", || {
+            Case::new("shared publisher", || {
                 together(bench, 1, vec![publish; threads])
             }),
         ];
-        compare(&bench.options, &title, &load::COLUMNS, ways)?;
+        compare(&bench.options, &title, &load::COLUMNS, cases)?;
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use streamlane::{ConsumerBuilder, StartFrom};
 
 use crate::{
-    Bench, Outcome,
+    Bench, BenchResult,
     floor::{command, fields},
 };
 
@@ -22,7 +22,7 @@ pub(crate) fn group() -> String {
 }
 
 /// Appends messages to a stream in pipelines of up to 1000.
-pub(crate) fn fill(bench: &Bench, key: &str, body: &[u8], messages: u64) -> Outcome<()> {
+pub(crate) fn fill(bench: &Bench, key: &str, body: &[u8], messages: u64) -> BenchResult<()> {
     let piece = (4 * 1024 * 1024 / body.len()).clamp(1, 1000);
     let head: [&[u8]; 3] = [b"XADD", key.as_bytes(), b"*"];
     let one = command(&[&head[..], &fields(body)].concat());

@@ -3,14 +3,14 @@
 use std::{fs, thread, time::Duration};
 
 use streamlane::{
-    Message, Outgoing,
+    Message, Record,
     testing::{PrivateServer, Reply},
 };
 
 use crate::{
-    Bench, KEY, Outcome, TYPE, drain,
-    figures::{Way, compare},
-    machine::Mark,
+    Bench, BenchResult, KEY, TYPE, drain,
+    figures::{Case, compare},
+    machine::ClockSample,
     source,
 };
 
@@ -20,20 +20,20 @@ const INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) const TOPIC: &str = "upkeep";
 
-pub(crate) fn measure(bench: &Bench) -> Outcome<()> {
+pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     let title = format!("positions: {LANES} active partitions, committed every {INTERVAL:?}");
     let columns = ["calls/s", "positions/call", "mean us/call", "slowest us"];
-    let ways = vec![Way::new("flusher", || flushes(bench))];
-    compare(&bench.options, &title, &columns, ways)?;
+    let cases = vec![Case::new("flusher", || flushes(bench))];
+    compare(&bench.options, &title, &columns, cases)?;
 
     let title = format!("idle: {LANES} lanes with nothing to read");
     let columns = ["% of a core", "server % of a core", "resident KiB/lane"];
-    let ways = vec![Way::new("consumer", || idle(bench))];
-    compare(&bench.options, &title, &columns, ways)
+    let cases = vec![Case::new("consumer", || idle(bench))];
+    compare(&bench.options, &title, &columns, cases)
 }
 
 /// Publishes to every partition and reads the server-side commit cost from `SLOWLOG`.
-fn flushes(bench: &Bench) -> Outcome<Vec<f64>> {
+fn flushes(bench: &Bench) -> BenchResult<Vec<f64>> {
     let consumer = source::reader(bench, TOPIC)
         .persist_interval(INTERVAL)
         .messages(|_| |_: &Message<'_>| Ok(()))
@@ -41,9 +41,9 @@ fn flushes(bench: &Bench) -> Outcome<Vec<f64>> {
     let publisher = bench.streams.publisher(TOPIC)?;
     let body = drain::body(100);
     let each: Vec<_> = (0..LANES)
-        .map(|p| Outgoing::new(TYPE, &body).key(KEY).partition(p))
+        .map(|p| Record::new(TYPE, &body).key(KEY).partition(p))
         .collect();
-    let publish = || -> Outcome<()> {
+    let publish = || -> BenchResult<()> {
         let ids = publisher.publish_batch(&each);
         Ok(ids.into_iter().try_for_each(|id| id.map(drop))?)
     };
@@ -81,7 +81,7 @@ fn flushes(bench: &Bench) -> Outcome<Vec<f64>> {
 }
 
 /// Returns the duration in microseconds and the position count of each commit.
-fn stores(server: &PrivateServer) -> Outcome<Vec<(f64, f64)>> {
+fn stores(server: &PrivateServer) -> BenchResult<Vec<(f64, f64)>> {
     let log = server.command(&["SLOWLOG", "GET", "-1"])?;
     let calls = log.items().iter().filter_map(|entry| {
         let [_, _, took, words, ..] = entry.items() else {
@@ -108,16 +108,16 @@ fn stores(server: &PrivateServer) -> Outcome<Vec<(f64, f64)>> {
 }
 
 /// Measures the CPU and memory use of an idle consumer after startup.
-fn idle(bench: &Bench) -> Outcome<Vec<f64>> {
+fn idle(bench: &Bench) -> BenchResult<Vec<f64>> {
     let before = resident()?;
     let consumer = source::reader(bench, TOPIC)
         .messages(|_| |_: &Message<'_>| Ok(()))
         .start()?;
     thread::sleep(bench.options.window);
     let pid = bench.server_pid()?;
-    let from = Mark::now(pid);
+    let from = ClockSample::now(pid);
     thread::sleep(10 * bench.options.window);
-    let to = Mark::now(pid);
+    let to = ClockSample::now(pid);
     let kept = resident()?.saturating_sub(before);
     consumer.stop();
     let percent = |used: u64| used as f64 * 100.0 / (to.at - from.at) as f64;
@@ -129,7 +129,7 @@ fn idle(bench: &Bench) -> Outcome<Vec<f64>> {
 }
 
 /// Returns this process's resident set size in KiB.
-fn resident() -> Outcome<u64> {
+fn resident() -> BenchResult<u64> {
     let status = fs::read_to_string("/proc/self/status")?;
     let line = status.lines().find_map(|l| l.strip_prefix("VmRSS:"));
     let kib = line

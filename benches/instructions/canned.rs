@@ -10,45 +10,45 @@ use std::{
 use streamlane::testing::{Client, Reply};
 
 use crate::{
-    Outcome,
+    BenchResult,
     paths::{KEY, TYPE, body_of},
 };
 
 /// Serves until this process is killed.
-pub(crate) fn serve(socket: &str, upstream: &str) -> Outcome<()> {
+pub(crate) fn serve(socket: &str, upstream: &str) -> BenchResult<()> {
     for connection in UnixListener::bind(socket)?.incoming() {
         let (connection, upstream) = (connection?, upstream.to_owned());
         // The thread exits when its client disconnects.
-        thread::spawn(move || answer(connection, &upstream));
+        thread::spawn(move || serve_connection(connection, &upstream));
     }
     Ok(())
 }
 
-fn answer(mut connection: UnixStream, upstream: &str) -> Outcome<()> {
+fn serve_connection(mut connection: UnixStream, upstream: &str) -> BenchResult<()> {
     let mut upstream = Client::connect_unix(upstream)?;
-    let (mut asked, mut filled, mut out) = (vec![0; 1 << 20], 0, Vec::new());
+    let (mut input, mut filled, mut out) = (vec![0; 1 << 20], 0, Vec::new());
     let mut appended = 0;
     loop {
-        match connection.read(&mut asked[filled..])? {
+        match connection.read(&mut input[filled..])? {
             0 => return Ok(()),
             n => filled += n,
         }
         let mut at = 0;
-        while let Some((words, end)) = command(&asked[..filled], at) {
-            match words[0] {
-                b"XREAD" => batch(&words, &mut out)?,
+        while let Some((args, end)) = command(&input[..filled], at) {
+            match args[0] {
+                b"XREAD" => batch(&args, &mut out)?,
                 b"XADD" => {
                     appended += 1;
                     write!(out, "$20\r\n1700000000000-{appended:06}\r\n")?;
                 }
-                _ => match upstream.command(&words) {
+                _ => match upstream.command(&args) {
                     Ok(reply) => out.extend(reply.to_bytes()),
-                    Err(refusal) => out.extend(Reply::Error(refusal.to_string()).to_bytes()),
+                    Err(error) => out.extend(Reply::Error(error.to_string()).to_bytes()),
                 },
             }
             at = end;
         }
-        asked.copy_within(at..filled, 0);
+        input.copy_within(at..filled, 0);
         filled -= at;
         connection.write_all(&out)?;
         out.clear();
@@ -58,13 +58,13 @@ fn answer(mut connection: UnixStream, upstream: &str) -> Outcome<()> {
 /// Parses the command at `at`, returning its arguments and end offset if it is complete.
 fn command(bytes: &[u8], at: usize) -> Option<(Vec<&[u8]>, usize)> {
     let (n, mut at) = number(bytes, at)?;
-    let mut words = Vec::with_capacity(n);
+    let mut args = Vec::with_capacity(n);
     for _ in 0..n {
         let (len, text) = number(bytes, at)?;
-        words.push(bytes.get(text..text + len)?);
+        args.push(bytes.get(text..text + len)?);
         at = text + len + 2;
     }
-    (at <= bytes.len()).then_some((words, at))
+    (at <= bytes.len()).then_some((args, at))
 }
 
 /// Parses the RESP header at `at`. Returns its integer and the offset after it.
@@ -76,11 +76,11 @@ fn number(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
 }
 
 /// Writes an `XREAD` reply with `COUNT` entries.
-fn batch(words: &[&[u8]], out: &mut Vec<u8>) -> Outcome<()> {
-    let after = |word: &[u8]| words.iter().position(|w| *w == word).map(|i| words[i + 1]);
+fn batch(args: &[&[u8]], out: &mut Vec<u8>) -> BenchResult<()> {
+    let after = |word: &[u8]| args.iter().position(|w| *w == word).map(|i| args[i + 1]);
     let count = after(b"COUNT").ok_or("no COUNT")?;
     let count: u64 = std::str::from_utf8(count)?.parse()?;
-    let (key, cursor) = (words[words.len() - 2], words[words.len() - 1]);
+    let (key, cursor) = (args[args.len() - 2], args[args.len() - 1]);
     let cursor = std::str::from_utf8(cursor)?;
     let (_, last) = cursor.split_once('-').ok_or("no id")?;
     let last: u64 = last.parse()?;

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt, fmt::Write as _, fs, path::PathBuf};
 
-use crate::Outcome;
+use crate::BenchResult;
 
 /// A count above this multiple of the baseline is a regression.
 const MARGIN: f64 = 1.05;
@@ -14,28 +14,28 @@ pub(crate) struct Expected {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    Fine,
+pub(crate) enum Comparison {
+    Unchanged,
     /// Low enough that the baseline should be updated.
-    Fewer,
-    TooMany,
+    Improved,
+    Regressed,
     /// No baseline exists for this machine and path.
     Unknown,
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for Comparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Fine => "ok",
-            Self::Fewer => "improved; update with --accept",
-            Self::TooMany => "regression",
+            Self::Unchanged => "ok",
+            Self::Improved => "improved; update with --accept",
+            Self::Regressed => "regression",
             Self::Unknown => "no baseline",
         })
     }
 }
 
 impl Expected {
-    pub(crate) fn load() -> Outcome<Self> {
+    pub(crate) fn load() -> BenchResult<Self> {
         let mut counts = BTreeMap::new();
         for line in fs::read_to_string(file())?.lines() {
             let line = line.split('#').next().unwrap_or_default();
@@ -70,22 +70,22 @@ impl Expected {
     }
 
     #[allow(clippy::cast_precision_loss)]
-    pub(crate) fn judge(&self, path: &str, counted: f64) -> Verdict {
+    pub(crate) fn compare(&self, path: &str, counted: f64) -> Comparison {
         match self.of(path).map(|n| counted / n as f64) {
-            None => Verdict::Unknown,
-            Some(by) if by > MARGIN => Verdict::TooMany,
-            Some(by) if by < 1.0 / MARGIN => Verdict::Fewer,
-            Some(_) => Verdict::Fine,
+            None => Comparison::Unknown,
+            Some(ratio) if ratio > MARGIN => Comparison::Regressed,
+            Some(ratio) if ratio < 1.0 / MARGIN => Comparison::Improved,
+            Some(_) => Comparison::Unchanged,
         }
     }
 
     #[allow(clippy::cast_sign_loss)]
-    pub(crate) fn learn(&mut self, path: &str, counted: f64) {
-        let place = (self.machine.clone(), path.to_owned());
-        self.counts.insert(place, counted.round() as u64);
+    pub(crate) fn update(&mut self, path: &str, counted: f64) {
+        let key = (self.machine.clone(), path.to_owned());
+        self.counts.insert(key, counted.round() as u64);
     }
 
-    pub(crate) fn save(&self) -> Outcome<()> {
+    pub(crate) fn save(&self) -> BenchResult<()> {
         let mut text = String::from(HEAD);
         for ((machine, path), count) in &self.counts {
             // Writing to a `String` cannot fail.

@@ -29,11 +29,11 @@ use std::{
 use streamlane::testing::{PrivateServer, eventually};
 
 use self::{
-    expected::{Expected, Verdict},
+    expected::{Comparison, Expected},
     paths::PATHS,
 };
 
-pub(crate) type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
+pub(crate) type BenchResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
 const FEW: u64 = 10_000;
 const MANY: u64 = 110_000;
@@ -77,57 +77,57 @@ fn main() -> ExitCode {
 }
 
 /// Prints the counts and returns `false` if any path regressed.
-fn count(args: &[&str]) -> Outcome<bool> {
+fn count(args: &[&str]) -> BenchResult<bool> {
     let only = args.iter().position(|a| *a == "--only");
     let only = only.and_then(|i| args.get(i + 1)).copied().unwrap_or("");
     let server = PrivateServer::start()?;
     paths::prepare(&server)?;
-    let canned = Canned::start(&server)?;
+    let stub = StubServer::start(&server)?;
     let mut expected = Expected::load()?;
     println!("instructions per message on {}", expected.machine());
     println!("\n| path | expected | counted | |\n|---|---|---|---|");
-    let mut fine = true;
+    let mut passed = true;
     for path in PATHS.iter().filter(|p| p.name.contains(only)) {
-        let few = canned.instructions(path.name, FEW)?;
-        let many = canned.instructions(path.name, MANY)?;
+        let few = stub.instructions(path.name, FEW)?;
+        let many = stub.instructions(path.name, MANY)?;
         let each = many.saturating_sub(few) as f64 / (MANY - FEW) as f64;
-        let verdict = expected.judge(path.name, each);
-        fine &= verdict != Verdict::TooMany;
-        let was = expected.of(path.name);
-        let was = was.map_or("-".into(), |n| n.to_string());
-        println!("| {} | {was} | {each:.0} | {verdict} |", path.name);
-        expected.learn(path.name, each);
+        let comparison = expected.compare(path.name, each);
+        passed &= comparison != Comparison::Regressed;
+        let baseline = expected.of(path.name);
+        let baseline = baseline.map_or("-".into(), |n| n.to_string());
+        println!("| {} | {baseline} | {each:.0} | {comparison} |", path.name);
+        expected.update(path.name, each);
     }
     if args.contains(&"--accept") {
         expected.save()?;
         println!("\naccepted");
         return Ok(true);
     }
-    if !fine {
+    if !passed {
         println!(
             "\nIf this is intended, run `cargo bench --bench instructions -- --accept` and \
              commit expected.txt"
         );
     }
-    Ok(fine)
+    Ok(passed)
 }
 
 /// The stub server process.
-struct Canned {
+struct StubServer {
     process: Child,
     url: String,
     directory: PathBuf,
 }
 
-impl Canned {
-    fn start(behind: &PrivateServer) -> Outcome<Self> {
-        let directory = behind.dir().to_owned();
+impl StubServer {
+    fn start(upstream: &PrivateServer) -> BenchResult<Self> {
+        let directory = upstream.dir().to_owned();
         let socket = directory.join("canned.sock");
         let process = Command::new(env::current_exe()?)
             .arg("repeat")
-            .args([&socket, &behind.socket_path()])
+            .args([&socket, &upstream.socket_path()])
             .spawn()?;
-        let canned = Self {
+        let stub = Self {
             process,
             url: format!("unix://{}", socket.display()),
             directory,
@@ -135,11 +135,11 @@ impl Canned {
         if !eventually(Duration::from_secs(20), || socket.exists()) {
             return Err("the stub server did not start".into());
         }
-        Ok(canned)
+        Ok(stub)
     }
 
     /// Returns the total instruction count of one run.
-    fn instructions(&self, path: &str, messages: u64) -> Outcome<u64> {
+    fn instructions(&self, path: &str, messages: u64) -> BenchResult<u64> {
         let out = self.directory.join("callgrind.out");
         let run = Command::new("valgrind")
             .args(["--tool=callgrind", "--quiet", "--fair-sched=yes"])
@@ -150,14 +150,14 @@ impl Canned {
             .output()
             .map_err(|e| format!("failed to run valgrind: {e}; check that it is installed"))?;
         if !run.status.success() {
-            let said = String::from_utf8_lossy(&run.stderr);
-            return Err(format!("{path} failed under valgrind: {said}").into());
+            let stderr = String::from_utf8_lossy(&run.stderr);
+            return Err(format!("{path} failed under valgrind: {stderr}").into());
         }
         total(&out)
     }
 }
 
-impl Drop for Canned {
+impl Drop for StubServer {
     fn drop(&mut self) {
         // The process may already have exited.
         let _ = self.process.kill();
@@ -166,7 +166,7 @@ impl Drop for Canned {
 }
 
 /// Reads the total from a callgrind output file.
-fn total(out: &Path) -> Outcome<u64> {
+fn total(out: &Path) -> BenchResult<u64> {
     let text = fs::read_to_string(out)?;
     let line = text
         .lines()

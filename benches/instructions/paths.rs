@@ -4,11 +4,11 @@ use std::{sync::mpsc, thread, time::Duration};
 
 use serde::Deserialize;
 use streamlane::{
-    Batch, ConsumerBuilder, HasHandler, Message, Outgoing, Schema, StreamId, Streams,
+    Batch, ConsumerBuilder, HasHandler, Message, Record, Schema, StreamId, Streams,
     testing::PrivateServer, typed,
 };
 
-use crate::Outcome;
+use crate::BenchResult;
 
 pub(crate) const TYPE: &[u8] = b"OrderPlaced";
 pub(crate) const KEY: &[u8] = b"order-123456";
@@ -37,11 +37,11 @@ impl Schema for Order<'static> {
 /// Messages per read or publish batch.
 const BATCH: u32 = 100;
 /// Generous because valgrind is slow.
-const PATIENCE: Duration = Duration::from_mins(5);
+const TIMEOUT: Duration = Duration::from_mins(5);
 
 pub(crate) struct Path {
     pub(crate) name: &'static str,
-    run: fn(&Streams, u64) -> Outcome<()>,
+    run: fn(&Streams, u64) -> BenchResult<()>,
 }
 
 pub(crate) const PATHS: [Path; 7] = [
@@ -85,7 +85,7 @@ pub(crate) fn body_of(stream: &[u8]) -> &'static [u8] {
 }
 
 /// Creates streams with a very high last ID, so that the stub's IDs never look ahead of the stream.
-pub(crate) fn prepare(server: &PrivateServer) -> Outcome<()> {
+pub(crate) fn prepare(server: &PrivateServer) -> BenchResult<()> {
     for topic in ["plain", "json"] {
         let stream = format!("re:s:{{{topic}}}:0");
         server.command(&["HSET", &format!("re:m:{{{topic}}}"), "partitions", "1"])?;
@@ -104,7 +104,7 @@ pub(crate) fn prepare(server: &PrivateServer) -> Outcome<()> {
 }
 
 /// Runs one path once.
-pub(crate) fn run(name: &str, messages: &str, url: &str) -> Outcome<()> {
+pub(crate) fn run(name: &str, messages: &str, url: &str) -> BenchResult<()> {
     let path = PATHS
         .iter()
         .find(|p| p.name == name)
@@ -120,33 +120,33 @@ fn drain(
     streams: &Streams,
     topic: &str,
     n: u64,
-    handler: impl FnOnce(ConsumerBuilder, Tally) -> ConsumerBuilder<HasHandler>,
-) -> Outcome<()> {
+    handler: impl FnOnce(ConsumerBuilder, Countdown) -> ConsumerBuilder<HasHandler>,
+) -> BenchResult<()> {
     let (all, done) = mpsc::sync_channel(1);
     let builder = streams.consumer(topic).name("counted").batch_size(BATCH);
     let consumer = handler(
         builder,
-        Tally {
+        Countdown {
             left: n,
             bytes: 0,
             all,
         },
     )
     .start()?;
-    done.recv_timeout(PATIENCE)?;
+    done.recv_timeout(TIMEOUT)?;
     consumer.stop();
     Ok(())
 }
 
 /// Counts down the messages, then blocks the lane until it is cancelled.
 #[derive(Clone)]
-struct Tally {
+struct Countdown {
     left: u64,
     bytes: usize,
     all: mpsc::SyncSender<()>,
 }
 
-impl Tally {
+impl Countdown {
     fn add(&mut self, messages: u64, bytes: usize, cancelled: impl Fn() -> bool) {
         self.left = self.left.saturating_sub(messages);
         self.bytes += bytes;
@@ -160,47 +160,47 @@ impl Tally {
     }
 }
 
-fn batches(streams: &Streams, n: u64) -> Outcome<()> {
-    drain(streams, "plain", n, |builder, tally| {
+fn batches(streams: &Streams, n: u64) -> BenchResult<()> {
+    drain(streams, "plain", n, |builder, countdown| {
         builder.batches(move |_| {
-            let mut tally = tally.clone();
+            let mut countdown = countdown.clone();
             move |batch: &Batch<'_>| {
                 let bytes = batch.messages().map(|m| m.body().len()).sum();
-                tally.add(batch.len() as u64, bytes, || batch.is_cancelled());
+                countdown.add(batch.len() as u64, bytes, || batch.is_cancelled());
                 Ok(())
             }
         })
     })
 }
 
-fn messages(streams: &Streams, n: u64) -> Outcome<()> {
-    drain(streams, "plain", n, |builder, tally| {
+fn messages(streams: &Streams, n: u64) -> BenchResult<()> {
+    drain(streams, "plain", n, |builder, countdown| {
         builder.messages(move |_| {
-            let mut tally = tally.clone();
+            let mut countdown = countdown.clone();
             move |m: &Message<'_>| {
-                tally.add(1, m.body().len(), || m.is_cancelled());
+                countdown.add(1, m.body().len(), || m.is_cancelled());
                 Ok(())
             }
         })
     })
 }
 
-fn json(streams: &Streams, n: u64) -> Outcome<()> {
-    drain(streams, "json", n, |builder, tally| {
+fn json(streams: &Streams, n: u64) -> BenchResult<()> {
+    drain(streams, "json", n, |builder, countdown| {
         builder.json(move |_| {
-            let mut tally = tally.clone();
+            let mut countdown = countdown.clone();
             typed::<Order<'_>>(move |o, m| {
                 let texts = [o.customer, o.symbol, o.side, o.venue, o.comment];
                 let bytes = texts.iter().map(|t| t.len()).sum::<usize>();
-                let right = o.firm && o.id == 1_234_567 && o.quantity == 250_000 && o.price > 1.0;
-                tally.add(1, if right { bytes } else { 0 }, || m.is_cancelled());
+                let valid = o.firm && o.id == 1_234_567 && o.quantity == 250_000 && o.price > 1.0;
+                countdown.add(1, if valid { bytes } else { 0 }, || m.is_cancelled());
                 Ok(())
             })
         })
     })
 }
 
-fn dedicated(streams: &Streams, n: u64) -> Outcome<()> {
+fn dedicated(streams: &Streams, n: u64) -> BenchResult<()> {
     let mut publisher = streams.publisher("plain")?.dedicated();
     for _ in 0..n {
         publisher.publish(KEY, TYPE, PLAIN)?;
@@ -208,7 +208,7 @@ fn dedicated(streams: &Streams, n: u64) -> Outcome<()> {
     Ok(())
 }
 
-fn shared(streams: &Streams, n: u64) -> Outcome<()> {
+fn shared(streams: &Streams, n: u64) -> BenchResult<()> {
     let publisher = streams.publisher("plain")?;
     for _ in 0..n {
         publisher.publish(KEY, TYPE, PLAIN)?;
@@ -216,9 +216,9 @@ fn shared(streams: &Streams, n: u64) -> Outcome<()> {
     Ok(())
 }
 
-fn publish_batches(streams: &Streams, n: u64) -> Outcome<()> {
+fn publish_batches(streams: &Streams, n: u64) -> BenchResult<()> {
     let mut publisher = streams.publisher("plain")?.dedicated();
-    let messages = vec![Outgoing::new(TYPE, PLAIN).key(KEY); BATCH as usize];
+    let messages = vec![Record::new(TYPE, PLAIN).key(KEY); BATCH as usize];
     let mut ids = Vec::<streamlane::Result<StreamId>>::with_capacity(messages.len());
     for _ in 0..n / u64::from(BATCH) {
         publisher.publish_batch_into(&messages, &mut ids);
@@ -229,14 +229,14 @@ fn publish_batches(streams: &Streams, n: u64) -> Outcome<()> {
     Ok(())
 }
 
-fn buffered(streams: &Streams, n: u64) -> Outcome<()> {
+fn buffered(streams: &Streams, n: u64) -> BenchResult<()> {
     let publisher = streams.buffered("plain")?;
-    let message = Outgoing::new(TYPE, PLAIN).key(KEY);
+    let message = Record::new(TYPE, PLAIN).key(KEY);
     for i in 1..=n {
         publisher.enqueue(&message)?;
         if i % u64::from(BATCH) == 0 {
             // Flushing makes the batch size independent of thread scheduling.
-            publisher.flush(PATIENCE).into_result()?;
+            publisher.flush(TIMEOUT).into_result()?;
         }
     }
     Ok(())

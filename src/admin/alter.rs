@@ -5,13 +5,13 @@ use std::{fmt, time::Duration};
 use crate::{
     Admin, Error, ErrorKind, Result, RetentionLimits, Settings, StreamId, TopicSettings, Trim,
     TrimTo, log,
-    net::{Connection, Deadline, Inbox},
+    net::{Connection, Deadline, ShortReplyReader},
     publish::RetentionRecord,
-    retention::{Policy, server_ms},
+    retention::{RetentionPolicy, server_ms},
     wire::check_topic,
 };
 
-use super::{TIMEOUT, stream, trim::places};
+use super::{DEFAULT_TIMEOUT, stream, trim::select_partitions};
 
 const OPERATION: &str = "alter a topic";
 
@@ -35,7 +35,7 @@ impl Admin {
             topic: topic.into(),
             changes: RetentionRecord::default(),
             force: false,
-            timeout: TIMEOUT,
+            timeout: DEFAULT_TIMEOUT,
         }
     }
 }
@@ -147,10 +147,10 @@ impl AlterTopic {
                 return Err(Error::new(ErrorKind::Argument, OPERATION, what));
             }
             // A timestamp keeps increasing even if the metadata was lost in between.
-            let version = Some(server_ms(c, by.left())?).max(stored.version.map(|v| v + 1));
+            let version = Some(server_ms(c, by.remaining())?).max(stored.version.map(|v| v + 1));
             let fields = RetentionRecord { version, ..changes }.fields();
             let meta = self.admin.shared.keys.topic_meta(topic);
-            c.call(redis::cmd("HSET").arg(meta).arg(fields), by.left())?;
+            c.call(redis::cmd("HSET").arg(meta).arg(fields), by.remaining())?;
             let after = preview.after;
             log::warn!("changed the topic's retention (event=retention_altered topic={topic} {after})");
             if preview.deleted == 0 || !self.trims_by_length(after) {
@@ -159,7 +159,7 @@ impl AlterTopic {
             let trim = self.admin.trim(topic, TrimTo::Length(after.max_len));
             // The check above has passed, but consumers may have fallen behind since.
             let trim = if self.force { trim.force() } else { trim };
-            Ok(trim.timeout(by.left()).apply()?.iter().map(|p| p.trimmed).sum())
+            Ok(trim.timeout(by.remaining()).apply()?.iter().map(|p| p.trimmed).sum())
         })
     }
 
@@ -182,8 +182,8 @@ impl AlterTopic {
         Settings::default().with_topic(topic, ranges).check()?;
         let by = Deadline::after(self.timeout);
         let c = &mut shared.connect(topic, by)?;
-        places(shared, c, topic, None, by)?;
-        let buffers = (&mut Vec::new(), &mut Inbox::default());
+        select_partitions(shared, c, topic, None, by)?;
+        let buffers = (&mut Vec::new(), &mut ShortReplyReader::default());
         let stored = RetentionRecord::read(c, &shared.keys.topic_meta(topic), buffers, by)?;
         if changes.max_len.is_some() && stored.trim == Some(Trim::None) {
             changes.trim.get_or_insert(Trim::Approx);
@@ -194,7 +194,7 @@ impl AlterTopic {
                 "limits have no effect on an untrimmed topic (topic={topic} trim=None); choose another trim mode"
             )));
         }
-        f(c, [stored, changes], by).map_err(|e| e.during(OPERATION))
+        f(c, [stored, changes], by).map_err(|e| e.with_operation(OPERATION))
     }
 
     fn count(
@@ -208,9 +208,9 @@ impl AlterTopic {
         let plans = self
             .admin
             .trim(&self.topic, TrimTo::Length(after.max_len))
-            .look(c, by)?;
-        let now = server_ms(c, by.left())?;
-        let deadlines = [Deadline::after(by.left() / 2), by];
+            .plan(c, by)?;
+        let now = server_ms(c, by.remaining())?;
+        let deadlines = [Deadline::after(by.remaining() / 2), by];
         for plan in plans {
             let length = plan.extent.length();
             if changes.max_len.is_none() && after.is_far_exceeded_by(length) {
@@ -238,12 +238,14 @@ impl AlterTopic {
             } else {
                 0
             };
-            let policy = Policy::of(after);
+            let policy = RetentionPolicy::from_settings(after);
             let cap = if policy.is_some() { length } else { excess };
-            let processed = plan.low.map_or(Ok(length), |low| count_up_to(low, cap))?;
+            let processed = plan
+                .low_watermark
+                .map_or(Ok(length), |low| count_up_to(low, cap))?;
             if let Some(policy) = policy {
                 let expired = count_up_to(policy.cutoff(now).before(), length)?;
-                excess = excess.max(policy.terms.deletable(length, processed, expired));
+                excess = excess.max(policy.limits.deletable(length, processed, expired));
             }
             deleted += excess;
             unprocessed += excess.saturating_sub(processed);

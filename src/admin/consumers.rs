@@ -11,27 +11,27 @@ use redis::{Cmd, Value};
 
 use crate::{
     Admin, Error, Member, Result, StreamId, clock,
-    clock::parse_moment,
-    consume::{Extent, Keeps, registered},
+    clock::parse_timestamp,
+    consume::{CommitMode, StreamInfo, registered},
     error::ErrorKind,
     log,
     net::{Connection, Deadline},
-    queue::{GroupInfo, groups, is_gone, is_ours},
-    wire::{Claimant, Ordinal, PRESENCE, PositionValue, check_consumer, check_topic},
+    queue::{GroupInfo, groups, is_group_missing, is_streamlane_member},
+    wire::{LeaseHolder, Ordinal, PRESENCE, PositionValue, check_consumer, check_topic},
 };
 
 use super::{
-    Shared, TIMEOUT,
+    AdminContext, DEFAULT_TIMEOUT,
     delete::refuse_unprocessed,
-    groups::{MOST_MEMBERS, members_of},
-    ownership::claims,
-    trim::{discover_or_log, places, strangers},
+    groups::{MAX_LISTED_MEMBERS, members_of},
+    ownership::live_leases,
+    trim::{discover_or_log, scan_consumers, select_partitions},
 };
 
 /// A group member that was active within this time is considered alive.
-const ALIVE: Duration = Duration::from_mins(1);
+const MAX_MEMBER_IDLE: Duration = Duration::from_mins(1);
 /// Pending entries per `XACK`.
-const AT_ONCE: usize = 500;
+const ACK_CHUNK: usize = 500;
 
 /// How a consumer stores its progress.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -43,7 +43,7 @@ pub enum ConsumerKind {
     /// In a Redis consumer group.
     Group,
     /// Progress is not stored ([`Persist::None`](crate::Persist::None)).
-    Nothing,
+    Ephemeral,
 }
 
 /// A current or former consumer of a topic, returned by [`Admin::consumers`].
@@ -61,12 +61,12 @@ pub struct ConsumerInfo {
     pub members: Vec<Member>,
     /// The lowest committed ID among the non-empty partitions. `None` if one of them has no stored
     /// progress or all partitions are empty.
-    pub finished: Option<StreamId>,
+    pub committed: Option<StreamId>,
     /// The time between the committed ID and the newest message, maximized over partitions. Zero if
     /// caught up, `None` if a non-empty partition has no stored progress.
-    pub behind: Option<Duration>,
+    pub time_lag: Option<Duration>,
     /// The number of unprocessed messages, if known.
-    pub unread: Option<u64>,
+    pub lag: Option<u64>,
     /// The number of delivered but unacknowledged messages. Consumer groups only.
     pub pending: u64,
     /// The time of the last position commit or group read.
@@ -80,34 +80,34 @@ impl fmt::Display for ConsumerInfo {
         let kind = match self.kind {
             ConsumerKind::Positions => "positions",
             ConsumerKind::Group => "group",
-            ConsumerKind::Nothing => "no stored progress",
+            ConsumerKind::Ephemeral => "no stored progress",
         };
         write!(f, "{}: {kind}, {} members", self.name, self.members.len())?;
-        match self.behind {
+        match self.time_lag {
             None => write!(f, ", lag unknown")?,
             Some(Duration::ZERO) => write!(f, ", caught up")?,
-            Some(behind) => write!(f, ", {behind:?} behind")?,
+            Some(time_lag) => write!(f, ", {time_lag:?} behind")?,
         }
-        if let Some(unread) = self.unread {
-            write!(f, ", lag {unread}")?;
+        if let Some(lag) = self.lag {
+            write!(f, ", lag {lag}")?;
         }
         if let Some(seen) = self.last_seen {
-            write!(f, ", last seen {}", clock::RoundTrip(seen))?;
+            write!(f, ", last seen {}", clock::IsoTimestamp(seen))?;
         }
         Ok(())
     }
 }
 
 /// The topic state needed to describe its consumers.
-struct Topic<'a> {
+struct TopicConsumerState<'a> {
     name: &'a str,
     partitions: Vec<u32>,
     streams: Vec<String>,
-    extents: Vec<Extent>,
+    extents: Vec<StreamInfo>,
     /// Indexed like `streams`.
     groups: Vec<Vec<GroupInfo>>,
-    register: BTreeMap<String, Keeps>,
-    by: Deadline,
+    registry: BTreeMap<String, CommitMode>,
+    deadline: Deadline,
 }
 
 impl Admin {
@@ -143,25 +143,26 @@ impl Admin {
     pub fn foreign_members(&self, topic: impl AsRef<str>) -> Result<Vec<String>> {
         let (shared, topic) = (&*self.shared, topic.as_ref());
         check_topic(topic)?;
-        let by = Deadline::after(TIMEOUT);
-        let c = &mut shared.connect(topic, by)?;
-        let found = Topic::look(shared, c, topic, by)?;
-        let mut names = discover_or_log(shared, topic, by)?;
-        names.extend(found.register.into_keys());
+        let deadline = Deadline::after(DEFAULT_TIMEOUT);
+        let c = &mut shared.connect(topic, deadline)?;
+        let found = TopicConsumerState::inspect(shared, c, topic, deadline)?;
+        let mut names = discover_or_log(shared, topic, deadline)?;
+        names.extend(found.registry.into_keys());
         let mut members = BTreeSet::new();
         for name in names {
-            for (field, value) in claims(c, &shared.keys, topic, &name, by)? {
-                let member = Claimant::read(value.as_bytes());
+            for (field, value) in live_leases(c, &shared.keys, topic, &name, deadline)? {
+                let member = LeaseHolder::read(value.as_bytes());
                 if field.starts_with(PRESENCE) && member.is_foreign() {
                     members.insert(format!("{name}/{}", member.pod()));
                 }
             }
         }
         for (stream, groups) in found.streams.iter().zip(&found.groups) {
-            for group in groups.iter().filter(|g| g.members <= MOST_MEMBERS) {
+            for group in groups.iter().filter(|g| g.members <= MAX_LISTED_MEMBERS) {
                 let name = String::from_utf8_lossy(&group.name);
-                let all = members_of(c, stream, &name, by)?.into_iter();
-                let live = all.filter(|m| m.idle < ALIVE && !is_ours(&m.name));
+                let all = members_of(c, stream, &name, deadline)?.into_iter();
+                let live =
+                    all.filter(|m| m.idle < MAX_MEMBER_IDLE && !is_streamlane_member(&m.name));
                 members.extend(live.map(|m| format!("{name}/{}", m.name)));
             }
         }
@@ -170,59 +171,68 @@ impl Admin {
 
     fn list(&self, topic: &str, strict: bool) -> Result<Vec<ConsumerInfo>> {
         check_topic(topic)?;
-        let by = Deadline::after(TIMEOUT);
+        let deadline = Deadline::after(DEFAULT_TIMEOUT);
         let shared = &*self.shared;
         let work = || {
-            let mut c = shared.connect(topic, by)?;
-            let topic = Topic::look(shared, &mut c, topic, by)?;
-            let mut names: BTreeSet<_> = topic.register.keys().cloned().collect();
+            let mut c = shared.connect(topic, deadline)?;
+            let topic = TopicConsumerState::inspect(shared, &mut c, topic, deadline)?;
+            let mut names: BTreeSet<_> = topic.registry.keys().cloned().collect();
             let of_streams = topic.groups.iter().flatten();
             names.extend(of_streams.map(|g| String::from_utf8_lossy(&g.name).into_owned()));
             if strict {
-                names.extend(strangers(shared, &mut c, topic.name, by)?);
+                names.extend(scan_consumers(shared, &mut c, topic.name, deadline)?);
             } else {
-                names.extend(discover_or_log(shared, topic.name, by)?);
+                names.extend(discover_or_log(shared, topic.name, deadline)?);
             }
             let each = names.into_iter();
             each.map(|name| topic.consumer(shared, &mut c, name))
                 .collect::<Result<Vec<_>>>()
         };
-        work().map_err(|e: Error| e.during("list consumers"))
+        work().map_err(|e: Error| e.with_operation("list consumers"))
     }
 
     /// Returns a builder that deletes the stored state of an unused consumer.
     ///
-    /// Call [`preview`](Forget::preview) or [`apply`](Forget::apply) to run it.
+    /// Call [`preview`](DeleteConsumer::preview) or [`apply`](DeleteConsumer::apply) to run it.
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
     /// # let streams = streamlane::Streams::connect("redis://127.0.0.1:6379")?;
-    /// let forget = streams.admin().forget("orders", "old-billing");
-    /// println!("{}", forget.preview()?);
-    /// forget.apply()?; // the consumer no longer holds back retention
+    /// let delete_consumer = streams.admin().delete_consumer("orders", "old-billing");
+    /// println!("{}", delete_consumer.preview()?);
+    /// delete_consumer.apply()?; // the consumer no longer holds back retention
     /// # Ok(()) }
     /// ```
-    pub fn forget(&self, topic: impl Into<String>, consumer: impl Into<String>) -> Forget {
-        Forget {
+    pub fn delete_consumer(
+        &self,
+        topic: impl Into<String>,
+        consumer: impl Into<String>,
+    ) -> DeleteConsumer {
+        DeleteConsumer {
             shared: Arc::clone(&self.shared),
             topic: topic.into(),
             consumer: consumer.into(),
             dead_letters: false,
             force: false,
-            timeout: TIMEOUT,
+            timeout: DEFAULT_TIMEOUT,
         }
     }
 }
 
-impl<'a> Topic<'a> {
-    fn look(shared: &Shared, c: &mut Connection, name: &'a str, by: Deadline) -> Result<Self> {
-        let (partitions, co_located) = places(shared, c, name, None, by)?;
+impl<'a> TopicConsumerState<'a> {
+    fn inspect(
+        shared: &AdminContext,
+        c: &mut Connection,
+        name: &'a str,
+        deadline: Deadline,
+    ) -> Result<Self> {
+        let (partitions, co_located) = select_partitions(shared, c, name, None, deadline)?;
         let key = |p: &u32| shared.keys.stream(name, *p, co_located);
         let streams: Vec<_> = partitions.iter().map(key).collect();
-        let extents = Extent::of_all(c, &streams, by.left())?;
+        let extents = StreamInfo::fetch_all(c, &streams, deadline.remaining())?;
         let mut all = Vec::with_capacity(streams.len());
         for stream in &streams {
-            all.push(groups(c, stream.as_bytes(), by.left())?);
+            all.push(groups(c, stream.as_bytes(), deadline.remaining())?);
         }
         Ok(Self {
             name,
@@ -230,8 +240,8 @@ impl<'a> Topic<'a> {
             extents: extents.into_iter().map(Option::unwrap_or_default).collect(),
             groups: all,
             streams,
-            register: registered(c, &shared.keys, name, by.left())?,
-            by,
+            registry: registered(c, &shared.keys, name, deadline.remaining())?,
+            deadline,
         })
     }
 
@@ -240,53 +250,58 @@ impl<'a> Topic<'a> {
         all.any(|g| g.name == name.as_bytes())
     }
 
-    fn consumer(&self, shared: &Shared, c: &mut Connection, name: String) -> Result<ConsumerInfo> {
-        let (keys, by) = (&shared.keys, self.by);
-        let kept = self.register.get(&name);
-        let kind = match kept {
-            Some(Keeps::Nothing) => ConsumerKind::Nothing,
-            Some(Keeps::Group | Keeps::DeletingGroup) => ConsumerKind::Group,
+    fn consumer(
+        &self,
+        shared: &AdminContext,
+        c: &mut Connection,
+        name: String,
+    ) -> Result<ConsumerInfo> {
+        let (keys, deadline) = (&shared.keys, self.deadline);
+        let commit_mode = self.registry.get(&name);
+        let kind = match commit_mode {
+            Some(CommitMode::Untracked) => ConsumerKind::Ephemeral,
+            Some(CommitMode::Group | CommitMode::DeletingGroup) => ConsumerKind::Group,
             None if self.has_group(&name) => ConsumerKind::Group,
-            Some(Keeps::Positions) | None => ConsumerKind::Positions,
+            Some(CommitMode::Positions) | None => ConsumerKind::Positions,
         };
-        let all = claims(c, keys, self.name, &name, by)?;
+        let all = live_leases(c, keys, self.name, &name, deadline)?;
         let members = all.iter().filter(|(field, _)| field.starts_with(PRESENCE));
-        let members = members.map(|(_, value)| Member::from(&Claimant::read(value.as_bytes())));
+        let members = members.map(|(_, value)| Member::from(&LeaseHolder::read(value.as_bytes())));
         let mut letters = redis::cmd("XLEN");
         letters.arg(keys.dead_letters(self.name, &name));
         let mut info = ConsumerInfo {
             kind,
-            registered: kept.is_some(),
+            registered: commit_mode.is_some(),
             members: members.collect(),
-            finished: None,
-            behind: None,
-            unread: None,
+            committed: None,
+            time_lag: None,
+            lag: None,
             pending: 0,
             last_seen: None,
-            dead_letters: c.ask(&letters, by.left())?,
+            dead_letters: c.query(&letters, deadline.remaining())?,
             name,
         };
-        let marks = match kind {
-            ConsumerKind::Nothing => return Ok(info),
+        let progress = match kind {
+            ConsumerKind::Ephemeral => return Ok(info),
             ConsumerKind::Positions => self.positions(shared, c, &mut info)?,
             ConsumerKind::Group => self.group(c, &mut info)?,
         };
-        let all = marks.iter().zip(&self.extents);
+        let all = progress.iter().zip(&self.extents);
         let with_messages = all.filter(|(_, stream)| stream.newest.is_some());
-        info.finished = with_messages.map(|((at, _), _)| *at).min().flatten();
-        info.behind = Some(Duration::ZERO);
-        info.unread = Some(0);
-        for ((at, unread), extent) in marks.into_iter().zip(&self.extents) {
+        info.committed = with_messages.map(|((at, _), _)| *at).min().flatten();
+        info.time_lag = Some(Duration::ZERO);
+        info.lag = Some(0);
+        for ((at, lag), extent) in progress.into_iter().zip(&self.extents) {
             let Some(newest) = extent.newest else {
                 continue; // empty partition
             };
-            let is_through = at.is_some_and(|at| at >= newest);
-            let behind = at.map(|at| newest.ms().saturating_sub(at.ms()));
-            let behind = if is_through { Some(0) } else { behind };
-            let behind = behind.map(Duration::from_millis);
-            info.behind = info.behind.zip(behind).map(|(a, b)| a.max(b));
-            let unread = if is_through { Some(0) } else { unread };
-            info.unread = info.unread.zip(unread).map(|(a, b)| a + b);
+            let is_caught_up = at.is_some_and(|at| at >= newest);
+            let time_lag = at.map(|at| newest.ms().saturating_sub(at.ms()));
+            let time_lag = if is_caught_up { Some(0) } else { time_lag };
+            let time_lag = time_lag.map(Duration::from_millis);
+            info.time_lag = info.time_lag.zip(time_lag).map(|(a, b)| a.max(b));
+            let lag = if is_caught_up { Some(0) } else { lag };
+            info.lag = info.lag.zip(lag).map(|(a, b)| a + b);
         }
         Ok(info)
     }
@@ -294,7 +309,7 @@ impl<'a> Topic<'a> {
     /// Returns the position and lag of each partition, if known.
     fn positions(
         &self,
-        shared: &Shared,
+        shared: &AdminContext,
         c: &mut Connection,
         info: &mut ConsumerInfo,
     ) -> Result<Vec<(Option<StreamId>, Option<u64>)>> {
@@ -302,28 +317,28 @@ impl<'a> Topic<'a> {
         let mut positions = redis::cmd("HMGET");
         positions.arg(shared.keys.positions(self.name, &info.name));
         positions.arg(&self.partitions);
-        let positions = c.ask_fields(&positions, n, self.by.left())?;
+        let positions = c.query_fields(&positions, n, self.deadline.remaining())?;
         let mut meta = redis::cmd("HMGET");
         meta.arg(shared.keys.positions_meta(self.name, &info.name));
         for p in &self.partitions {
             meta.arg(format!("{p}:ordinal"))
                 .arg(format!("{p}:updatedUtc"));
         }
-        let meta = c.ask_fields(&meta, 2 * n, self.by.left())?;
-        let mut marks = Vec::with_capacity(n);
+        let meta = c.query_fields(&meta, 2 * n, self.deadline.remaining())?;
+        let mut progress = Vec::with_capacity(n);
         for ((position, meta), extent) in positions.iter().zip(meta.chunks(2)).zip(&self.extents) {
             let updated = meta[1].as_deref().and_then(|t| str::from_utf8(t).ok());
-            let updated = updated.and_then(|text| parse_moment(text).ok());
+            let updated = updated.and_then(|text| parse_timestamp(text).ok());
             info.last_seen = info.last_seen.max(updated);
             let at = position.as_deref().and_then(PositionValue::parse);
             let at = at.map(|position| position.id);
             let ordinal = meta[0].as_deref().and_then(Ordinal::parse);
             let counted = ordinal.filter(|ordinal| at == Some(ordinal.id));
-            let unread = counted.map(|ordinal| extent.added.saturating_sub(ordinal.entries));
+            let lag = counted.map(|ordinal| extent.added.saturating_sub(ordinal.entries));
             // Trimmed entries do not count as lag.
-            marks.push((at, unread.map(|unread| unread.min(extent.length()))));
+            progress.push((at, lag.map(|lag| lag.min(extent.length()))));
         }
-        Ok(marks)
+        Ok(progress)
     }
 
     /// Like [`positions`](Self::positions), for a consumer group.
@@ -333,28 +348,28 @@ impl<'a> Topic<'a> {
         info: &mut ConsumerInfo,
     ) -> Result<Vec<(Option<StreamId>, Option<u64>)>> {
         let now = clock::wall();
-        let mut marks = Vec::with_capacity(self.streams.len());
+        let mut progress = Vec::with_capacity(self.streams.len());
         for (stream, groups) in self.streams.iter().zip(&self.groups) {
             let Some(group) = groups.iter().find(|g| g.name == info.name.as_bytes()) else {
-                marks.push((None, None));
+                progress.push((None, None));
                 continue;
             };
             info.pending += group.pending;
-            for member in members_of(c, stream, &info.name, self.by)? {
+            for member in members_of(c, stream, &info.name, self.deadline)? {
                 info.last_seen = info.last_seen.max(now.checked_sub(member.idle));
             }
             let mut at = group.delivered;
             if group.pending > 0 {
-                let first = first_pending(c, stream, &info.name, self.by)?;
+                let first = first_pending(c, stream, &info.name, self.deadline)?;
                 at = at.min(first.map_or(at, StreamId::before));
             }
-            marks.push((Some(at), None));
+            progress.push((Some(at), None));
         }
-        Ok(marks)
+        Ok(progress)
     }
 }
 
-/// A builder that deletes a consumer, created by [`Admin::forget`].
+/// A builder that deletes a consumer, created by [`Admin::delete_consumer`].
 ///
 /// Deletes the consumer's positions and their metadata, leases, consumer groups with their pending
 /// entries, scheduled retries and registry entry. Dead letters are kept unless
@@ -362,8 +377,8 @@ impl<'a> Topic<'a> {
 /// starts as a new consumer.
 #[derive(Clone)]
 #[must_use = "this builder does nothing until `preview` or `apply` is called"]
-pub struct Forget {
-    shared: Arc<Shared>,
+pub struct DeleteConsumer {
+    shared: Arc<AdminContext>,
     topic: String,
     consumer: String,
     dead_letters: bool,
@@ -374,7 +389,7 @@ pub struct Forget {
 /// The state that deleting a consumer removes, or would remove.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub struct Forgotten {
+pub struct DeleteConsumerReport {
     /// Live instances, and group members that were active in the last minute. These prevent
     /// deletion unless it is forced.
     pub alive: Vec<String>,
@@ -385,31 +400,31 @@ pub struct Forgotten {
     /// The number of pending messages in those groups.
     pub pending: u64,
     /// The number of messages scheduled for retry.
-    pub waiting: u64,
+    pub scheduled_retries: u64,
     /// The number of dead letters. They are kept by default.
     pub dead_letters: u64,
     /// Describes the unprocessed messages that are discarded: pending messages, retries, and dead letters that were
-    /// never replayed. Any of them requires [`force`](Forget::force). Unread messages stay in the topic.
+    /// never replayed. Any of them requires [`force`](DeleteConsumer::force). Unread messages stay in the topic.
     pub unprocessed: Vec<String>,
     /// Whether the consumer is in the topic's consumer registry.
     pub registered: bool,
 }
 
-impl Forgotten {
+impl DeleteConsumerReport {
     /// Returns `true` if there is nothing to delete.
-    pub fn is_nothing(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.keys.is_empty() && self.groups.is_empty() && !self.registered
     }
 }
 
-impl fmt::Display for Forgotten {
+impl fmt::Display for DeleteConsumerReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_nothing() {
+        if self.is_empty() {
             return f.write_str("no stored state");
         }
         let Self {
             pending,
-            waiting,
+            scheduled_retries: waiting,
             dead_letters,
             ..
         } = self;
@@ -429,14 +444,14 @@ impl fmt::Display for Forgotten {
     }
 }
 
-impl Forget {
+impl DeleteConsumer {
     /// Also deletes the consumer's dead letters.
     pub fn with_dead_letters(mut self) -> Self {
         self.dead_letters = true;
         self
     }
 
-    /// Proceeds even if the consumer is running or [unprocessed](Forgotten::unprocessed) messages are discarded.
+    /// Proceeds even if the consumer is running or [unprocessed](DeleteConsumerReport::unprocessed) messages are discarded.
     /// Who runs on keeps what it finishes anew.
     pub fn force(mut self) -> Self {
         self.force = true;
@@ -455,8 +470,10 @@ impl Forget {
     /// # Errors
     ///
     /// Fails if the topic does not exist, or if Redis is unreachable or returns an error.
-    pub fn preview(&self) -> Result<Forgotten> {
-        self.run("preview consumer deletion", |c, by| Ok(self.look(c, by)?.0))
+    pub fn preview(&self) -> Result<DeleteConsumerReport> {
+        self.run("preview consumer deletion", |c, deadline| {
+            Ok(self.inspect(c, deadline)?.0)
+        })
     }
 
     /// Deletes the consumer and reports the deleted state. Blocks for at most the timeout.
@@ -464,34 +481,34 @@ impl Forget {
     /// # Errors
     ///
     /// As [`preview`](Self::preview); [`ErrorKind::Argument`] while it lives or has
-    /// [unprocessed](Forgotten::unprocessed) messages, unless forced. After any other error some may be deleted:
+    /// [unprocessed](DeleteConsumerReport::unprocessed) messages, unless forced. After any other error some may be deleted:
     /// it may be done again.
-    pub fn apply(&self) -> Result<Forgotten> {
-        self.run("delete consumer", |c, by| {
-            let (found, streams) = self.look(c, by)?;
+    pub fn apply(&self) -> Result<DeleteConsumerReport> {
+        self.run("delete consumer", |c, deadline| {
+            let (found, streams) = self.inspect(c, deadline)?;
             if !self.force && !found.alive.is_empty() {
-                let what = format!(
+                let message = format!(
                     "consumer has active members: {} ({self}); stop them and retry after \
                      their leases expire, or use `force`",
                     found.alive.join(", ")
                 );
-                return Err(Error::new(ErrorKind::Argument, "delete consumer", what));
+                return Err(Error::new(ErrorKind::Argument, "delete consumer", message));
             }
             if !self.force {
                 refuse_unprocessed("forget", &self.topic, &found.unprocessed)?;
             }
             for stream in &streams {
-                disband(c, stream, &self.consumer, by)?;
+                destroy_group(c, stream, &self.consumer, deadline)?;
             }
             if !found.keys.is_empty() {
                 let mut unlink = redis::cmd("UNLINK");
                 unlink.arg(&found.keys);
-                c.call(&unlink, by.left())?;
+                c.call(&unlink, deadline.remaining())?;
             }
             // Unregister last, so that a partly deleted consumer is still listed.
-            let mut register = redis::cmd("HDEL");
-            register.arg(self.shared.keys.consumers(&self.topic));
-            c.call(register.arg(&self.consumer), by.left())?;
+            let mut registry = redis::cmd("HDEL");
+            registry.arg(self.shared.keys.consumers(&self.topic));
+            c.call(registry.arg(&self.consumer), deadline.remaining())?;
             log::warn!("consumer deleted on request (event=consumer_deleted {self})");
             Ok(found)
         })
@@ -504,26 +521,30 @@ impl Forget {
     ) -> Result<T> {
         check_topic(&self.topic)?;
         check_consumer(&self.consumer)?;
-        let by = Deadline::after(self.timeout);
-        let mut connection = self.shared.connect(&self.topic, by)?;
-        f(&mut connection, by).map_err(|e| e.during(operation))
+        let deadline = Deadline::after(self.timeout);
+        let mut connection = self.shared.connect(&self.topic, deadline)?;
+        f(&mut connection, deadline).map_err(|e| e.with_operation(operation))
     }
 
     /// Returns the consumer's stored state and the streams in which it has a group.
-    fn look(&self, c: &mut Connection, by: Deadline) -> Result<(Forgotten, Vec<String>)> {
+    fn inspect(
+        &self,
+        c: &mut Connection,
+        deadline: Deadline,
+    ) -> Result<(DeleteConsumerReport, Vec<String>)> {
         let (keys, topic, name) = (&self.shared.keys, &*self.topic, &*self.consumer);
-        let all = Topic::look(&self.shared, c, topic, by)?;
-        let mut found = Forgotten {
+        let all = TopicConsumerState::inspect(&self.shared, c, topic, deadline)?;
+        let mut found = DeleteConsumerReport {
             alive: Vec::new(),
             keys: Vec::new(),
             groups: Vec::new(),
             pending: 0,
-            waiting: 0,
+            scheduled_retries: 0,
             unprocessed: Vec::new(),
             dead_letters: 0,
-            registered: all.register.contains_key(name),
+            registered: all.registry.contains_key(name),
         };
-        for (field, value) in claims(c, keys, topic, name, by)? {
+        for (field, value) in live_leases(c, keys, topic, name, deadline)? {
             if field.starts_with(PRESENCE) {
                 found.alive.push(value);
             }
@@ -533,28 +554,29 @@ impl Forget {
             if let Some(group) = groups.iter().find(|g| g.name == name.as_bytes()) {
                 found.groups.push(*p);
                 found.pending += group.pending;
-                for member in members_of(c, &stream, name, by)? {
+                for member in members_of(c, &stream, name, deadline)? {
                     // streamlane members were already detected by their heartbeats.
-                    let lives = member.idle < ALIVE && !is_ours(&member.name);
-                    if lives && !found.alive.contains(&member.name) {
+                    let is_alive =
+                        member.idle < MAX_MEMBER_IDLE && !is_streamlane_member(&member.name);
+                    if is_alive && !found.alive.contains(&member.name) {
                         found.alive.push(member.name);
                     }
                 }
                 streams.push(stream);
             }
         }
-        let letters = [
+        let dead_letters = [
             keys.dead_letters(topic, name),
             keys.dead_letters_meta(topic, name),
         ];
-        let bucket = keys.retry_bucket(topic, name);
-        let counted = [cmd("XLEN", &letters[0]), cmd("ZCARD", &bucket)];
-        let mut counts = c.pipeline(&counted, by.left())?.into_iter();
+        let bucket = keys.retry_queue(topic, name);
+        let counted = [cmd("XLEN", &dead_letters[0]), cmd("ZCARD", &bucket)];
+        let mut counts = c.pipeline(&counted, deadline.remaining())?.into_iter();
         let mut count = || match counts.next() {
             Some(Ok(Value::Int(n))) => n.unsigned_abs(),
             _ => 0,
         };
-        (found.dead_letters, found.waiting) = (count(), count());
+        (found.dead_letters, found.scheduled_retries) = (count(), count());
         if found.pending > 0 {
             found
                 .unprocessed
@@ -564,7 +586,7 @@ impl Forget {
             c,
             (topic, name),
             self.dead_letters,
-            by,
+            deadline,
         )?);
         let mut own = vec![
             keys.positions(topic, name),
@@ -576,11 +598,14 @@ impl Forget {
             keys.retry_items(topic, name),
         ];
         if self.dead_letters {
-            own.extend(letters);
+            own.extend(dead_letters);
         }
-        let there: Vec<Cmd> = own.iter().map(|key| cmd("EXISTS", key)).collect();
-        for (key, there) in own.into_iter().zip(c.pipeline(&there, by.left())?) {
-            if there? == Value::Int(1) {
+        let exists: Vec<Cmd> = own.iter().map(|key| cmd("EXISTS", key)).collect();
+        for (key, exists) in own
+            .into_iter()
+            .zip(c.pipeline(&exists, deadline.remaining())?)
+        {
+            if exists? == Value::Int(1) {
                 found.keys.push(key);
             }
         }
@@ -588,13 +613,13 @@ impl Forget {
     }
 }
 
-impl fmt::Display for Forget {
+impl fmt::Display for DeleteConsumer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "topic={} consumer={}", self.topic, self.consumer)
     }
 }
 
-impl fmt::Debug for Forget {
+impl fmt::Debug for DeleteConsumer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("DeleteConsumer")
             .field("topic", &self.topic)
@@ -613,12 +638,12 @@ fn cmd(name: &str, key: &str) -> Cmd {
 
 /// Destroys a group. Acknowledges its pending entries in chunks first, because freeing them all at
 /// once could block the server.
-fn disband(c: &mut Connection, stream: &str, group: &str, by: Deadline) -> Result<()> {
+fn destroy_group(c: &mut Connection, stream: &str, group: &str, deadline: Deadline) -> Result<()> {
     loop {
         let mut cmd = redis::cmd("XPENDING");
-        cmd.arg(stream).arg(group).arg("-").arg("+").arg(AT_ONCE);
-        let pending: Vec<Vec<Value>> = match c.ask(&cmd, by.left()) {
-            Err(e) if is_gone(&e) => return Ok(()),
+        cmd.arg(stream).arg(group).arg("-").arg("+").arg(ACK_CHUNK);
+        let pending: Vec<Vec<Value>> = match c.query(&cmd, deadline.remaining()) {
+            Err(e) if is_group_missing(&e) => return Ok(()),
             pending => pending?,
         };
         let mut ack = redis::cmd("XACK");
@@ -629,16 +654,16 @@ fn disband(c: &mut Connection, stream: &str, group: &str, by: Deadline) -> Resul
             }
         }
         if !pending.is_empty() {
-            c.call(&ack, by.left())?;
+            c.call(&ack, deadline.remaining())?;
         }
-        if pending.len() < AT_ONCE {
+        if pending.len() < ACK_CHUNK {
             break;
         }
     }
     let mut destroy = redis::cmd("XGROUP");
     destroy.arg("DESTROY").arg(stream).arg(group);
-    match c.call(&destroy, by.left()) {
-        Err(e) if is_gone(&e) => Ok(()),
+    match c.call(&destroy, deadline.remaining()) {
+        Err(e) if is_group_missing(&e) => Ok(()),
         done => done.map(drop),
     }
 }
@@ -647,10 +672,11 @@ fn first_pending(
     c: &mut Connection,
     stream: &str,
     group: &str,
-    by: Deadline,
+    deadline: Deadline,
 ) -> Result<Option<StreamId>> {
-    match crate::queue::first_pending(c, stream.as_bytes(), group.as_bytes(), by.left()) {
-        Err(e) if is_gone(&e) => Ok(None),
+    match crate::queue::first_pending(c, stream.as_bytes(), group.as_bytes(), deadline.remaining())
+    {
+        Err(e) if is_group_missing(&e) => Ok(None),
         found => found,
     }
 }

@@ -8,23 +8,23 @@ use std::{
 
 use crate::{
     Admin, DeadLetterReason, Error, PayloadState, Result, StreamId,
-    clock::{self, RoundTrip},
+    clock::{self, IsoTimestamp},
     error::ErrorKind,
     net::{Connection, Deadline, Interrupt},
-    wire::{ReadLetter, check_consumer, check_topic},
+    wire::{ParsedDeadLetter, check_consumer, check_topic},
 };
 
 use super::{
-    Shared, TIMEOUT,
-    payloads::MOST_BYTES,
-    replay::{Replay, ReplayTo, Replayed},
+    AdminContext, DEFAULT_TIMEOUT,
+    payloads::MAX_PAGE_BYTES,
+    replay::{ReplayRecord, ReplayResult, ReplayTo},
     stored::size,
 };
 
 /// Target size of one `XRANGE` reply.
 const PAGE_BYTES: usize = 1 << 20;
-const FIRST_PAGE: usize = 4;
-const LARGEST_PAGE: usize = 500;
+const INITIAL_COUNT: usize = 4;
+const MAX_COUNT: usize = 500;
 
 impl Admin {
     /// Returns a handle to the dead letters of a consumer, initially unfiltered.
@@ -44,7 +44,7 @@ impl Admin {
     /// for letter in &page.letters {
     ///     println!("{letter}");
     /// }
-    /// // After fixing the cause, republish the messages to every consumer of the topic.
+    /// // After fixing the cause, republish the messages to every consumer from_entry the topic.
     /// let fixed = letters.reason(DeadLetterReason::Retries).message_type("OrderPlaced");
     /// let replayed = fixed.replay_all(ReplayTo::EveryConsumerOfTheTopic, 50)?; // 50 per second
     /// println!("{replayed:?}");
@@ -59,9 +59,9 @@ impl Admin {
             shared: Arc::clone(&self.shared),
             topic: topic.into(),
             consumer: consumer.into(),
-            filter: Filter::default(),
-            even_without_body: false,
-            timeout: TIMEOUT,
+            filter: DeadLetterFilter::default(),
+            allow_missing_payload: false,
+            timeout: DEFAULT_TIMEOUT,
         }
     }
 }
@@ -73,16 +73,16 @@ impl Admin {
 #[derive(Clone)]
 #[must_use = "this handle does nothing until one of its methods is called"]
 pub struct DeadLetters {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<AdminContext>,
     pub(super) topic: String,
     pub(super) consumer: String,
-    filter: Filter,
-    pub(super) even_without_body: bool,
+    filter: DeadLetterFilter,
+    pub(super) allow_missing_payload: bool,
     pub(super) timeout: Duration,
 }
 
 #[derive(Clone, Default)]
-struct Filter {
+struct DeadLetterFilter {
     message_type: Option<Vec<u8>>,
     reason: Option<DeadLetterReason>,
     partition: Option<u32>,
@@ -91,7 +91,7 @@ struct Filter {
     unreplayed: bool,
 }
 
-impl Filter {
+impl DeadLetterFilter {
     /// Returns the inclusive ID range that corresponds to `since` and `until`.
     fn range(&self) -> (StreamId, StreamId) {
         let from = self.since.map_or(StreamId::MIN, StreamId::starting_at);
@@ -99,7 +99,7 @@ impl Filter {
         (from, self.until.map_or(StreamId::MAX, last))
     }
 
-    fn is_everything(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.message_type.is_none()
             && self.reason.is_none()
             && self.partition.is_none()
@@ -108,7 +108,7 @@ impl Filter {
             && !self.unreplayed
     }
 
-    fn wants(&self, letter: &DeadLetter) -> bool {
+    fn matches(&self, letter: &DeadLetter) -> bool {
         let of_type = self.message_type.as_deref();
         of_type.is_none_or(|t| letter.message_type() == Some(t))
             && self.reason.is_none_or(|r| letter.reason == Some(r))
@@ -152,9 +152,9 @@ pub struct DeadLetter {
     /// The number of fields dropped because the message had more than 3000.
     pub omitted: usize,
     /// The replay record, if the dead letter was replayed.
-    pub replayed: Option<Replayed>,
+    pub replayed: Option<ReplayRecord>,
     /// Whether the body was stored externally.
-    pub(super) was_apart: bool,
+    pub(super) had_external_payload: bool,
 }
 
 impl DeadLetter {
@@ -172,8 +172,10 @@ impl DeadLetter {
     /// Returns whether the external payload (`ClaimCheck`) was preserved or lost. `None` if the
     /// body was stored inline.
     pub fn payload(&self) -> Option<PayloadState> {
-        let lost = self.lost_body().map(|lost| PayloadState::Gone(lost.len()));
-        lost.or(self.was_apart.then_some(PayloadState::Here))
+        let lost = self
+            .lost_body()
+            .map(|lost| PayloadState::Missing(lost.len()));
+        lost.or(self.had_external_payload.then_some(PayloadState::Fetched))
     }
 
     /// Returns the message headers.
@@ -192,8 +194,8 @@ impl DeadLetter {
         found.map(|(_, value)| &value[..])
     }
 
-    fn of(id: StreamId, letter: ReadLetter, mark: Option<&[u8]>) -> Self {
-        let moment = |ms| StreamId::new(ms, 0).timestamp();
+    fn from_entry(id: StreamId, letter: ParsedDeadLetter, replay_record: Option<&[u8]>) -> Self {
+        let time = |ms| StreamId::new(ms, 0).timestamp();
         Self {
             id,
             topic: letter.topic,
@@ -201,16 +203,16 @@ impl DeadLetter {
             partition: letter.partition,
             first_id: letter.first,
             last_id: letter.last,
-            first_failure: moment(letter.since_ms),
-            last_failure: moment(letter.until_ms),
+            first_failure: time(letter.since_ms),
+            last_failure: time(letter.until_ms),
             attempts: letter.attempts,
             deliveries: letter.deliveries,
             error: letter.error,
             reason: letter.reason,
             fields: letter.fields,
             omitted: letter.omitted,
-            was_apart: letter.was_apart,
-            replayed: mark.and_then(Replayed::parse),
+            had_external_payload: letter.had_external_payload,
+            replayed: replay_record.and_then(ReplayRecord::parse),
         }
     }
 }
@@ -227,7 +229,7 @@ impl fmt::Display for DeadLetter {
             self.last_id,
             self.message_type().unwrap_or(b"(none)").escape_ascii(),
             self.deliveries,
-            RoundTrip(self.last_failure),
+            IsoTimestamp(self.last_failure),
             self.error,
         )?;
         match &self.replayed {
@@ -250,21 +252,21 @@ pub struct DeadLetterPage {
 /// The counts returned by [`DeadLetters::replay_all`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
-pub struct ReplayedAll {
+pub struct ReplaySummary {
     /// Dead letters replayed by this call.
     pub replayed: u64,
     /// Dead letters skipped because they were already replayed, or were deleted concurrently.
-    pub before: u64,
+    pub already_replayed: u64,
     /// Dead letters skipped because the message is malformed.
     pub malformed: u64,
     /// Dead letters skipped because the external payload was lost. See
-    /// [`DeadLetters::even_without_body`].
+    /// [`DeadLetters::allow_missing_payload`].
     pub payload_missing: u64,
 }
 
-impl ReplayedAll {
-    fn letters(&self) -> u64 {
-        self.replayed + self.before + self.malformed + self.payload_missing
+impl ReplaySummary {
+    fn total(&self) -> u64 {
+        self.replayed + self.already_replayed + self.malformed + self.payload_missing
     }
 }
 
@@ -288,14 +290,14 @@ impl DeadLetters {
     }
 
     /// Selects dead letters written at or after this server time.
-    pub fn since(mut self, moment: SystemTime) -> Self {
-        self.filter.since = Some(moment);
+    pub fn since(mut self, time: SystemTime) -> Self {
+        self.filter.since = Some(time);
         self
     }
 
     /// Selects dead letters written at or before this server time.
-    pub fn until(mut self, moment: SystemTime) -> Self {
-        self.filter.until = Some(moment);
+    pub fn until(mut self, time: SystemTime) -> Self {
+        self.filter.until = Some(time);
         self
     }
 
@@ -320,11 +322,11 @@ impl DeadLetters {
     ///
     /// Fails if Redis is unreachable or returns an error, or if an entry is not a valid dead
     /// letter.
-    pub fn page(&self, from: Option<StreamId>, most: usize) -> Result<DeadLetterPage> {
+    pub fn page(&self, from: Option<StreamId>, limit: usize) -> Result<DeadLetterPage> {
         let (mut letters, mut bytes) = (Vec::new(), 0);
-        let mut walk = self.walk("list dead letters", from)?;
-        while letters.len() < most && bytes < MOST_BYTES {
-            match walk.next()? {
+        let mut cursor = self.cursor("list dead letters", from)?;
+        while letters.len() < limit && bytes < MAX_PAGE_BYTES {
+            match cursor.next()? {
                 Some(letter) => {
                     bytes += size(&letter.fields);
                     letters.push(letter);
@@ -337,7 +339,7 @@ impl DeadLetters {
                 }
             }
         }
-        let next = walk.next()?.map(|letter| letter.id);
+        let next = cursor.next()?.map(|letter| letter.id);
         Ok(DeadLetterPage { letters, next })
     }
 
@@ -348,12 +350,12 @@ impl DeadLetters {
     /// Same as [`page`](Self::page).
     pub fn show(&self, id: StreamId) -> Result<Option<DeadLetter>> {
         let all = Self {
-            filter: Filter::default(),
+            filter: DeadLetterFilter::default(),
             ..self.clone()
         };
-        let mut walk = all.walk("show a dead letter", Some(id))?;
-        (walk.end, walk.page) = (id, 1);
-        walk.next()
+        let mut cursor = all.cursor("show a dead letter", Some(id))?;
+        (cursor.end, cursor.page) = (id, 1);
+        cursor.next()
     }
 
     /// Counts the matching dead letters.
@@ -365,14 +367,14 @@ impl DeadLetters {
     ///
     /// Same as [`page`](Self::page).
     pub fn count(&self) -> Result<u64> {
-        let mut walk = self.walk("count dead letters", None)?;
-        if self.filter.is_everything() {
+        let mut cursor = self.cursor("count dead letters", None)?;
+        if self.filter.is_empty() {
             let mut cmd = redis::cmd("XLEN");
-            cmd.arg(&*walk.key);
-            return walk.connection.ask(&cmd, self.timeout);
+            cmd.arg(&*cursor.key);
+            return cursor.connection.query(&cmd, self.timeout);
         }
         let mut n = 0;
-        while walk.next()?.is_some() {
+        while cursor.next()?.is_some() {
             n += 1;
         }
         Ok(n)
@@ -386,10 +388,10 @@ impl DeadLetters {
     ///
     /// Fails if Redis is unreachable or returns an error. Safe to retry.
     pub fn delete(&self, ids: &[StreamId]) -> Result<u64> {
-        let mut walk = self.walk("delete dead letters", None)?;
+        let mut cursor = self.cursor("delete dead letters", None)?;
         let mut n = 0;
-        for ids in ids.chunks(LARGEST_PAGE) {
-            n += walk.delete(ids)?;
+        for ids in ids.chunks(MAX_COUNT) {
+            n += cursor.delete(ids)?;
         }
         Ok(n)
     }
@@ -402,20 +404,20 @@ impl DeadLetters {
     ///
     /// Same as [`page`](Self::page). The deletion may be incomplete, and is safe to retry.
     pub fn delete_all(&self) -> Result<u64> {
-        let mut walk = self.walk_to_the_end_of_now("delete dead letters")?;
-        let (mut n, mut ids) = (0, Vec::with_capacity(LARGEST_PAGE));
+        let mut cursor = self.bounded_cursor("delete dead letters")?;
+        let (mut n, mut ids) = (0, Vec::with_capacity(MAX_COUNT));
         loop {
-            let letter = walk.next()?;
-            if !self.shared.goes_on(n) {
+            let letter = cursor.next()?;
+            if !self.shared.report_progress(n) {
                 return Ok(n);
             }
-            let over = letter.is_none();
+            let at_end = letter.is_none();
             ids.extend(letter.map(|letter| letter.id));
-            if ids.len() == LARGEST_PAGE || over && !ids.is_empty() {
-                n += walk.delete(&ids)?;
+            if ids.len() == MAX_COUNT || at_end && !ids.is_empty() {
+                n += cursor.delete(&ids)?;
                 ids.clear();
             }
-            if over {
+            if at_end {
                 return Ok(n);
             }
         }
@@ -435,13 +437,13 @@ impl DeadLetters {
     ///
     /// Fails if the topic's partitions are not co-located in one hash slot, or if Redis is
     /// unreachable or returns an error. Safe to retry.
-    pub fn replay(&self, id: StreamId, to: ReplayTo) -> Result<Replay> {
+    pub fn replay(&self, id: StreamId, to: ReplayTo) -> Result<ReplayResult> {
         let Some(letter) = self.show(id)? else {
-            return Ok(Replay::Gone);
+            return Ok(ReplayResult::NotFound);
         };
-        self.refuse_spread()?;
-        let mut walk = self.walk("replay a dead letter", Some(id))?;
-        self.replay_counted(&mut walk.connection, &letter, to)
+        self.require_co_located()?;
+        let mut cursor = self.cursor("replay a dead letter", Some(id))?;
+        self.replay_counted(&mut cursor.connection, &letter, to)
     }
 
     /// Calls [`replay`](Self::replay) for each matching dead letter, at most `per_second` times per
@@ -453,43 +455,53 @@ impl DeadLetters {
     ///
     /// Fails if `per_second` is 0, and otherwise like [`replay`](Self::replay). A retry skips the
     /// dead letters that were already replayed.
-    pub fn replay_all(&self, to: ReplayTo, per_second: u32) -> Result<ReplayedAll> {
+    pub fn replay_all(&self, to: ReplayTo, per_second: u32) -> Result<ReplaySummary> {
         if per_second == 0 {
-            let what = "the replay rate must be at least 1 per second";
-            return Err(Error::new(ErrorKind::Argument, "replay dead letters", what));
+            let message = "the replay rate must be at least 1 per second";
+            return Err(Error::new(
+                ErrorKind::Argument,
+                "replay dead letters",
+                message,
+            ));
         }
-        self.refuse_spread()?;
-        let mut walk = self.walk_to_the_end_of_now("replay dead letters")?;
-        let apart = Duration::from_secs(1) / per_second;
+        self.require_co_located()?;
+        let mut cursor = self.bounded_cursor("replay dead letters")?;
+        let interval = Duration::from_secs(1) / per_second;
         let (pause, mut due) = (Interrupt::default(), clock::now());
-        let mut done = ReplayedAll::default();
-        while let Some(letter) = walk.next()? {
+        let mut done = ReplaySummary::default();
+        while let Some(letter) = cursor.next()? {
             let was_replayed = letter.replayed.is_some();
             if !was_replayed {
                 pause.sleep(due.saturating_duration_since(clock::now()), 0);
             }
-            if !self.shared.goes_on(done.letters()) {
+            if !self.shared.report_progress(done.total()) {
                 break;
             }
             if was_replayed {
-                done.before += 1;
+                done.already_replayed += 1;
                 continue;
             }
-            match self.replay_counted(&mut walk.connection, &letter, to)? {
-                Replay::Replayed(_) => {
+            match self.replay_counted(&mut cursor.connection, &letter, to)? {
+                ReplayResult::Replayed(_) => {
                     done.replayed += 1;
-                    due = clock::now().max(due) + apart;
+                    due = clock::now().max(due) + interval;
                 }
-                Replay::Before(_) | Replay::Gone => done.before += 1,
-                Replay::Malformed => done.malformed += 1,
-                Replay::PayloadMissing => done.payload_missing += 1,
+                ReplayResult::AlreadyReplayed(_) | ReplayResult::NotFound => {
+                    done.already_replayed += 1
+                }
+                ReplayResult::Malformed => done.malformed += 1,
+                ReplayResult::PayloadMissing => done.payload_missing += 1,
             }
         }
         Ok(done)
     }
 
     /// Opens a cursor over the matching dead letters.
-    fn walk(&self, operation: &'static str, from: Option<StreamId>) -> Result<Walk<'_>> {
+    fn cursor(
+        &self,
+        operation: &'static str,
+        from: Option<StreamId>,
+    ) -> Result<DeadLetterCursor<'_>> {
         check_topic(&self.topic)?;
         check_consumer(&self.consumer)?;
         let keys = &self.shared.keys;
@@ -497,30 +509,30 @@ impl DeadLetters {
         let connection = self
             .shared
             .connect(&self.topic, Deadline::after(self.timeout));
-        Ok(Walk {
-            connection: connection.map_err(|e| e.during(operation))?,
+        Ok(DeadLetterCursor {
+            connection: connection.map_err(|e| e.with_operation(operation))?,
             key: keys.dead_letters(&self.topic, &self.consumer),
-            marks: keys.dead_letters_meta(&self.topic, &self.consumer),
+            replay_records: keys.dead_letters_meta(&self.topic, &self.consumer),
             letters: self,
             operation,
             from: Some(from.map_or(first, |from| from.max(first))),
             end,
-            page: FIRST_PAGE,
+            page: INITIAL_COUNT,
             read: Vec::new().into_iter(),
         })
     }
 
-    /// Like [`walk`](Self::walk), but stops at the current end of the stream.
-    fn walk_to_the_end_of_now(&self, operation: &'static str) -> Result<Walk<'_>> {
-        let mut walk = self.walk(operation, None)?;
+    /// Like [`cursor`](Self::cursor), but stops at the current end of the stream.
+    fn bounded_cursor(&self, operation: &'static str) -> Result<DeadLetterCursor<'_>> {
+        let mut cursor = self.cursor(operation, None)?;
         let mut cmd = redis::cmd("XREVRANGE");
-        cmd.arg(&*walk.key).arg("+").arg("-").arg("COUNT").arg(1);
-        let last: Vec<Entry> = walk.ask(&cmd)?;
+        cmd.arg(&*cursor.key).arg("+").arg("-").arg("COUNT").arg(1);
+        let last: Vec<DeadLetterEntry> = cursor.query(&cmd)?;
         match last.first().map(|(id, _)| StreamId::parse(id)) {
-            Some(Some(last)) => walk.end = walk.end.min(last),
-            _ => walk.from = None,
+            Some(Some(last)) => cursor.end = cursor.end.min(last),
+            _ => cursor.from = None,
         }
-        Ok(walk)
+        Ok(cursor)
     }
 }
 
@@ -534,13 +546,13 @@ impl fmt::Debug for DeadLetters {
 }
 
 /// The ID and fields of an entry in an `XRANGE` reply.
-type Entry = (Vec<u8>, Vec<(Vec<u8>, Vec<u8>)>);
+type DeadLetterEntry = (Vec<u8>, Vec<(Vec<u8>, Vec<u8>)>);
 
 /// A paging cursor over the matching dead letters, oldest first.
-struct Walk<'a> {
+struct DeadLetterCursor<'a> {
     connection: Connection,
     key: String,
-    marks: String,
+    replay_records: String,
     letters: &'a DeadLetters,
     operation: &'static str,
     /// The start of the next page, or `None` at the end.
@@ -551,11 +563,11 @@ struct Walk<'a> {
     read: std::vec::IntoIter<DeadLetter>,
 }
 
-impl Walk<'_> {
+impl DeadLetterCursor<'_> {
     fn next(&mut self) -> Result<Option<DeadLetter>> {
         loop {
             if let Some(letter) = self.read.next() {
-                if self.letters.filter.wants(&letter) {
+                if self.letters.filter.matches(&letter) {
                     return Ok(Some(letter));
                 }
                 continue;
@@ -571,32 +583,36 @@ impl Walk<'_> {
         let mut cmd = redis::cmd("XRANGE");
         cmd.arg(&*self.key).arg(from.to_string());
         cmd.arg(self.end.to_string()).arg("COUNT").arg(self.page);
-        let entries: Vec<Entry> = self.ask(&cmd)?;
+        let entries: Vec<DeadLetterEntry> = self.query(&cmd)?;
         self.from = None;
         if entries.is_empty() {
             return Ok(());
         }
-        let mut marks = redis::cmd("HMGET");
-        marks.arg(&*self.marks);
+        let mut replay_records = redis::cmd("HMGET");
+        replay_records.arg(&*self.replay_records);
         let mut ids = Vec::with_capacity(entries.len());
         for (id, _) in &entries {
-            marks.arg(id);
-            ids.push(StreamId::parse(id).ok_or_else(|| self.odd("an invalid entry ID"))?);
+            replay_records.arg(id);
+            ids.push(
+                StreamId::parse(id).ok_or_else(|| self.protocol_error("an invalid entry ID"))?,
+            );
         }
         let timeout = self.letters.timeout;
-        let marks = self.connection.ask_fields(&marks, ids.len(), timeout);
-        let marks = marks.map_err(|e| e.during(self.operation))?;
+        let replay_records = self
+            .connection
+            .query_fields(&replay_records, ids.len(), timeout);
+        let replay_records = replay_records.map_err(|e| e.with_operation(self.operation))?;
         if entries.len() == self.page {
             self.from = ids.last().map(|last| last.next());
         }
         let bytes: usize = entries.iter().map(|(_, fields)| size(fields)).sum();
-        self.page = (PAGE_BYTES / (bytes / entries.len()).max(1)).clamp(1, LARGEST_PAGE);
+        self.page = (PAGE_BYTES / (bytes / entries.len()).max(1)).clamp(1, MAX_COUNT);
         let mut letters = Vec::with_capacity(entries.len());
-        for ((id, (_, fields)), mark) in ids.into_iter().zip(entries).zip(marks) {
-            let Some(letter) = ReadLetter::parse(fields) else {
-                return Err(self.odd("an entry that is not a dead letter"));
+        for ((id, (_, fields)), replay_record) in ids.into_iter().zip(entries).zip(replay_records) {
+            let Some(letter) = ParsedDeadLetter::parse(fields) else {
+                return Err(self.protocol_error("an entry that is not a dead letter"));
             };
-            letters.push(DeadLetter::of(id, letter, mark.as_deref()));
+            letters.push(DeadLetter::from_entry(id, letter, replay_record.as_deref()));
         }
         self.read = letters.into_iter();
         Ok(())
@@ -610,24 +626,24 @@ impl Walk<'_> {
         }
         let mut letters = redis::cmd("XDEL");
         letters.arg(&*self.key).arg(&ids);
-        let n: u64 = self.ask(&letters)?;
+        let n: u64 = self.query(&letters)?;
         if n > 0 {
-            self.letters.count_done(|counts| counts.deleted += n);
+            self.letters.update_metrics(|counts| counts.deleted += n);
         }
-        let mut marks = redis::cmd("HDEL");
-        marks.arg(&*self.marks).arg(&ids);
-        let _: u64 = self.ask(&marks)?;
+        let mut replay_records = redis::cmd("HDEL");
+        replay_records.arg(&*self.replay_records).arg(&ids);
+        let _: u64 = self.query(&replay_records)?;
         Ok(n)
     }
 
-    fn ask<T: redis::FromRedisValue>(&mut self, cmd: &redis::Cmd) -> Result<T> {
-        let answer = self.connection.ask(cmd, self.letters.timeout);
-        answer.map_err(|e| e.during(self.operation).on_key(&*self.key))
+    fn query<T: redis::FromRedisValue>(&mut self, cmd: &redis::Cmd) -> Result<T> {
+        let reply = self.connection.query(cmd, self.letters.timeout);
+        reply.map_err(|e| e.with_operation(self.operation).with_key(&*self.key))
     }
 
     #[cold]
-    fn odd(&self, what: &str) -> Error {
-        let what = format!("the reply contains {what}");
-        Error::new(ErrorKind::Protocol, self.operation, what).on_key(&*self.key)
+    fn protocol_error(&self, message: &str) -> Error {
+        let message = format!("the reply contains {message}");
+        Error::new(ErrorKind::Protocol, self.operation, message).with_key(&*self.key)
     }
 }

@@ -11,29 +11,29 @@ use redis::Value;
 
 use crate::{
     Admin, Error, Result,
-    consume::Extent,
+    consume::StreamInfo,
     error::ErrorKind,
     log,
     net::{Connection, Deadline},
-    publish::Listed,
-    queue::{GroupInfo, is_ours},
-    wire::{KeyName, KeyRow, KeyUse, Keys, Owner, PRESENCE, check_topic, escaped},
+    publish::PartitionList,
+    queue::{GroupInfo, is_streamlane_member},
+    wire::{KeyKind, KeyName, KeyOwner, KeyRow, Keys, PRESENCE, check_topic, escape_glob},
 };
 
 use super::{
-    Shared, TIMEOUT,
-    groups::{MOST_MEMBERS, groups_of, members_of},
-    layout::Layout,
-    ownership::claims,
-    sweep::sweep,
-    topics::WINDOW,
+    AdminContext, DEFAULT_TIMEOUT,
+    groups::{MAX_LISTED_MEMBERS, groups_of, members_of},
+    layout::StoredLayout,
+    ownership::live_leases,
+    sweep::scan,
+    topics::PIPELINE_SIZE,
 };
 
 /// A group member of another client is considered dead after this idle time. streamlane members are
 /// detected by their leases.
-const ALIVE: Duration = Duration::from_mins(1);
+const MAX_MEMBER_IDLE: Duration = Duration::from_mins(1);
 /// Keys deleted per round trip.
-const AT_ONCE: usize = 100;
+const UNLINK_CHUNK: usize = 100;
 
 impl Admin {
     /// Returns a builder that deletes a topic's streams, metadata and consumer state.
@@ -57,7 +57,7 @@ impl Admin {
             topic: topic.into(),
             dead_letters: false,
             force: false,
-            timeout: TIMEOUT,
+            timeout: DEFAULT_TIMEOUT,
         }
     }
 }
@@ -72,7 +72,7 @@ impl Admin {
 #[derive(Clone)]
 #[must_use = "this builder does nothing until `preview` or `apply` is called"]
 pub struct DeleteTopic {
-    shared: Arc<Shared>,
+    shared: Arc<AdminContext>,
     topic: String,
     dead_letters: bool,
     force: bool,
@@ -130,20 +130,20 @@ impl fmt::Display for DeletePreview {
         for (kind, n) in &self.kept {
             write!(f, "\n  kept: {kind}  {n}")?;
         }
-        for what in &self.unprocessed {
-            write!(f, "\nWarning: discards {what}")?;
+        for message in &self.unprocessed {
+            write!(f, "\nWarning: discards {message}")?;
         }
-        for who in &self.alive {
-            write!(f, "\nWarning: in use by {who}")?;
+        for member in &self.alive {
+            write!(f, "\nWarning: in use by {member}")?;
         }
         Ok(())
     }
 }
 
-struct Found {
-    layout: Layout,
+struct TopicInventory {
+    layout: StoredLayout,
     /// Key counts by kind.
-    keys: BTreeMap<KeyUse, u64>,
+    keys: BTreeMap<KeyKind, u64>,
     entries: u64,
     pending: u64,
     alive: Vec<String>,
@@ -179,12 +179,17 @@ impl DeleteTopic {
     /// Fails if the topic name is invalid, or if Redis is unreachable or returns an error.
     pub fn preview(&self) -> Result<DeletePreview> {
         let mut c = self.connect()?;
-        let found = self.look(&mut c).map_err(failed)?;
+        let found = self.inspect(&mut c).map_err(with_operation)?;
         let (mut deleted, mut kept) = (Vec::new(), Vec::new());
         for (of, n) in found.keys {
-            let kind = KeyRow::about(of).pattern();
-            let goes = self.deletes(of);
-            if goes { &mut deleted } else { &mut kept }.push((kind, n));
+            let kind = KeyRow::for_kind(of).pattern();
+            let should_delete = self.deletes(of);
+            if should_delete {
+                &mut deleted
+            } else {
+                &mut kept
+            }
+            .push((kind, n));
         }
         Ok(DeletePreview {
             topic: self.topic.clone(),
@@ -209,20 +214,20 @@ impl DeleteTopic {
     /// [forced](Self::force). After an error some may be deleted. It may be done again.
     pub fn apply(&self) -> Result<u64> {
         let mut c = self.connect()?;
-        let found = self.look(&mut c).map_err(failed)?;
+        let found = self.inspect(&mut c).map_err(with_operation)?;
         if !self.force && !found.alive.is_empty() {
             let (topic, alive) = (&self.topic, found.alive.join(", "));
-            let what = format!(
+            let message = format!(
                 "topic {topic:?} is in use by {alive}; stop them and retry after their \
                  leases expire, or use `force`"
             );
-            return Err(Error::new(ErrorKind::Argument, "delete a topic", what));
+            return Err(Error::new(ErrorKind::Argument, "delete a topic", message));
         }
         if !self.force {
             refuse_unprocessed("delete a topic", &self.topic, &found.unprocessed)?;
         }
-        let deleted = self.sweep_away(&mut c, &found.layout);
-        let n = deleted.map_err(failed)?;
+        let deleted = self.delete_keys(&mut c, &found.layout);
+        let n = deleted.map_err(with_operation)?;
         let topic = &self.topic;
         log::warn!(
             "topic deleted on request (event=topic_deleted topic={topic} keys={n} entries={})",
@@ -233,50 +238,54 @@ impl DeleteTopic {
 
     fn connect(&self) -> Result<Connection> {
         check_topic(&self.topic)?;
-        let by = Deadline::after(self.timeout);
-        self.shared.connect(&self.topic, by).map_err(failed)
+        let deadline = Deadline::after(self.timeout);
+        self.shared
+            .connect(&self.topic, deadline)
+            .map_err(with_operation)
     }
 
     /// Returns whether keys of this kind are deleted with the topic.
-    fn deletes(&self, of: KeyUse) -> bool {
-        let is_letters = matches!(of, KeyUse::DeadLetters | KeyUse::DeadLettersMeta);
-        match KeyRow::about(of).owner {
-            Owner::Topic | Owner::Place | Owner::Consumer => self.dead_letters || !is_letters,
-            Owner::Prefix | Owner::User => false,
+    fn deletes(&self, of: KeyKind) -> bool {
+        let is_letters = matches!(of, KeyKind::DeadLetters | KeyKind::DeadLettersMeta);
+        match KeyRow::for_kind(of).owner {
+            KeyOwner::Topic | KeyOwner::TopicOrPartition | KeyOwner::Consumer => {
+                self.dead_letters || !is_letters
+            }
+            KeyOwner::Prefix | KeyOwner::User => false,
         }
     }
 
     /// Passes the topic's keys to the callback until it returns `false`. Returns whether the scan
     /// completed.
-    fn sweep(
+    fn scan_keys(
         &self,
         c: &mut Connection,
-        layout: &Layout,
-        mut take: impl FnMut(&mut Connection, Vec<(KeyName<'_>, &[u8])>) -> Result<bool>,
+        layout: &StoredLayout,
+        mut visit: impl FnMut(&mut Connection, Vec<(KeyName<'_>, &[u8])>) -> Result<bool>,
     ) -> Result<bool> {
-        let Shared { keys, .. } = &*self.shared;
-        let (prefix, topic) = (escaped(keys.prefix()), escaped(&self.topic));
+        let AdminContext { keys, .. } = &*self.shared;
+        let (prefix, topic) = (escape_glob(keys.prefix()), escape_glob(&self.topic));
         let together = format!("{prefix}*{{{topic}}}*");
         let spread = format!("{prefix}*s:{topic}:*");
         let patterns = [Some(together), (!layout.co_located).then_some(spread)];
         for pattern in patterns.into_iter().flatten() {
-            let is_through = sweep(c, &pattern, self.timeout, |c, found| {
-                let ours = |key| of_topic(keys, &self.topic, key).map(|name| (name, key));
-                take(c, found.iter().filter_map(|key| ours(&**key)).collect())
+            let completed = scan(c, &pattern, self.timeout, |c, found| {
+                let ours = |key| parse_topic_key(keys, &self.topic, key).map(|name| (name, key));
+                visit(c, found.iter().filter_map(|key| ours(&**key)).collect())
             })?;
-            if !is_through {
+            if !completed {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    fn look(&self, c: &mut Connection) -> Result<Found> {
-        let Shared { keys, .. } = &*self.shared;
+    fn inspect(&self, c: &mut Connection) -> Result<TopicInventory> {
+        let AdminContext { keys, .. } = &*self.shared;
         let topic = &self.topic;
-        let by = || Deadline::after(self.timeout);
-        let layout = self.shared.layout(c, topic, by())?;
-        let mut found = Found {
+        let deadline = || Deadline::after(self.timeout);
+        let layout = self.shared.layout(c, topic, deadline())?;
+        let mut found = TopicInventory {
             keys: BTreeMap::new(),
             entries: 0,
             pending: 0,
@@ -284,57 +293,60 @@ impl DeleteTopic {
             unprocessed: Vec::new(),
             layout,
         };
-        let mut claiming = BTreeSet::new();
+        let mut lease_holders = BTreeSet::new();
         let mut with_failures = BTreeSet::new();
-        self.sweep(c, &found.layout, |_, ours| {
+        self.scan_keys(c, &found.layout, |_, ours| {
             for (name, _) in ours {
-                *found.keys.entry(name.of).or_default() += 1;
+                *found.keys.entry(name.kind).or_default() += 1;
                 if matches!(
-                    name.of,
-                    KeyUse::Retries | KeyUse::RetryBucket | KeyUse::DeadLetters
+                    name.kind,
+                    KeyKind::Retries | KeyKind::RetryQueue | KeyKind::DeadLetters
                 ) {
                     with_failures.insert(name.consumer.to_owned());
                 }
-                if name.of == KeyUse::Claims {
-                    claiming.insert(name.consumer.to_owned());
+                if name.kind == KeyKind::Leases {
+                    lease_holders.insert(name.consumer.to_owned());
                 }
             }
             Ok(true)
         })?;
-        for consumer in &claiming {
-            let claims = claims(c, keys, topic, consumer, by())?;
-            let signs = claims.iter().filter(|(field, _)| {
+        for consumer in &lease_holders {
+            let leases = live_leases(c, keys, topic, consumer, deadline())?;
+            let live_fields = leases.iter().filter(|(field, _)| {
                 field.starts_with(PRESENCE) || field.bytes().all(|b| b.is_ascii_digit())
             });
-            let members: BTreeSet<&String> = signs.map(|(_, value)| value).collect();
-            let told = members.iter().map(|member| format!("{consumer}: {member}"));
-            found.alive.extend(told);
+            let members: BTreeSet<&String> = live_fields.map(|(_, value)| value).collect();
+            let labels = members.iter().map(|member| format!("{consumer}: {member}"));
+            found.alive.extend(labels);
         }
         let streams = self.shared.streams(topic, &found.layout);
-        for window in streams.chunks(WINDOW) {
-            for stream in Extent::of_all(c, window, by().left())? {
+        for window in streams.chunks(PIPELINE_SIZE) {
+            for stream in StreamInfo::fetch_all(c, window, deadline().remaining())? {
                 found.entries += stream.unwrap_or_default().length();
             }
-            for (stream, groups) in window.iter().zip(groups_of(c, window, by())?) {
+            for (stream, groups) in window.iter().zip(groups_of(c, window, deadline())?) {
                 for group in groups {
                     found.pending += group.pending;
                     if group.members > 0 {
-                        found.alive.extend(alive(c, stream, &group, by())?);
+                        found
+                            .alive
+                            .extend(active_members(c, stream, &group, deadline())?);
                     }
                 }
             }
         }
         if found.entries > 0 {
-            let unread = self.shared.unread(c, topic, &found.layout, 0, by())?;
+            let unread = self.shared.unread(c, topic, &found.layout, 0, deadline())?;
             if !unread.is_empty() {
-                found
-                    .unprocessed
-                    .push(format!("unprocessed messages in {}", Listed(&unread)));
+                found.unprocessed.push(format!(
+                    "unprocessed messages in {}",
+                    PartitionList(&unread)
+                ));
             }
         }
-        let delayed = self
-            .shared
-            .delayed(c, topic, &streams, found.layout.co_located, by())?;
+        let delayed =
+            self.shared
+                .delayed(c, topic, &streams, found.layout.co_located, deadline())?;
         if delayed > 0 {
             found
                 .unprocessed
@@ -345,7 +357,7 @@ impl DeleteTopic {
                 c,
                 (topic, consumer),
                 self.dead_letters,
-                by(),
+                deadline(),
             )?);
         }
         found.alive.sort_unstable();
@@ -354,22 +366,22 @@ impl DeleteTopic {
     }
 
     /// Deletes the metadata last, so that an interrupted deletion can be retried.
-    fn sweep_away(&self, c: &mut Connection, layout: &Layout) -> Result<u64> {
-        let Shared { keys, .. } = &*self.shared;
+    fn delete_keys(&self, c: &mut Connection, layout: &StoredLayout) -> Result<u64> {
+        let AdminContext { keys, .. } = &*self.shared;
         let mut n = 0;
-        let is_through = self.sweep(c, layout, |c, ours| {
-            let goes = |of| self.deletes(of) && !matches!(of, KeyUse::TopicMeta);
-            let ours = ours.iter().filter(|(name, _)| goes(name.of));
+        let completed = self.scan_keys(c, layout, |c, ours| {
+            let should_delete = |of| self.deletes(of) && !matches!(of, KeyKind::TopicMeta);
+            let ours = ours.iter().filter(|(name, _)| should_delete(name.kind));
             let ours: Vec<_> = ours.map(|(_, key)| *key).collect();
-            for some in ours.chunks(AT_ONCE) {
-                if !self.shared.goes_on(n) {
+            for chunk in ours.chunks(UNLINK_CHUNK) {
+                if !self.shared.report_progress(n) {
                     return Ok(false);
                 }
-                n += unlink(c, some, self.timeout)?;
+                n += unlink(c, chunk, self.timeout)?;
             }
-            Ok(self.shared.goes_on(n))
+            Ok(self.shared.report_progress(n))
         })?;
-        if !is_through {
+        if !completed {
             return Ok(n);
         }
         let meta = keys.topic_meta(&self.topic);
@@ -377,23 +389,24 @@ impl DeleteTopic {
         let mut cmd = redis::cmd("ZREM");
         cmd.arg(keys.topics()).arg(&self.topic);
         self.shared
-            .ask_list(c, &cmd, Deadline::after(self.timeout))?;
+            .call_registry(c, &cmd, Deadline::after(self.timeout))?;
         Ok(n)
     }
 }
 
-impl Shared {
+impl AdminContext {
     /// Describes a consumer's outstanding retries and, if requested, its dead letters that were never replayed.
     pub(super) fn failed_messages(
         self: &Arc<Self>,
         c: &mut Connection,
         (topic, consumer): (&str, &str),
         dead_letters: bool,
-        by: Deadline,
+        deadline: Deadline,
     ) -> Result<Vec<String>> {
         let mut found = Vec::new();
-        let mut size = |command, key| c.ask::<u64>(redis::cmd(command).arg(key), by.left());
-        let retries = size("ZCARD", self.keys.retry_bucket(topic, consumer))?
+        let mut size =
+            |command, key| c.query::<u64>(redis::cmd(command).arg(key), deadline.remaining());
+        let retries = size("ZCARD", self.keys.retry_queue(topic, consumer))?
             + size("XLEN", self.keys.retries(topic, consumer))?;
         if retries > 0 {
             found.push(format!("{retries} retries of {consumer:?}"));
@@ -401,7 +414,7 @@ impl Shared {
         if dead_letters {
             let shared = Arc::clone(self);
             let letters = Admin { shared }.dead_letters(topic, consumer);
-            let count = letters.unreplayed().timeout(by.left()).count()?;
+            let count = letters.unreplayed().timeout(deadline.remaining()).count()?;
             if count > 0 {
                 found.push(format!("{count} unreplayed dead letters of {consumer:?}"));
             }
@@ -418,34 +431,39 @@ pub(super) fn refuse_unprocessed(
     if unprocessed.is_empty() {
         return Ok(());
     }
-    let what = format!(
+    let message = format!(
         "this would discard {} (topic={topic}); process them first, or force it",
         unprocessed.join(", ")
     );
-    Err(Error::new(ErrorKind::Argument, operation, what))
+    Err(Error::new(ErrorKind::Argument, operation, message))
 }
 
-fn failed(e: Error) -> Error {
-    e.during("delete a topic")
+fn with_operation(e: Error) -> Error {
+    e.with_operation("delete a topic")
 }
 
 /// Parses a key name. Returns `None` if the key does not belong to the topic.
-fn of_topic<'a>(keys: &Keys, topic: &str, key: &'a [u8]) -> Option<KeyName<'a>> {
+fn parse_topic_key<'a>(keys: &Keys, topic: &str, key: &'a [u8]) -> Option<KeyName<'a>> {
     let name = keys.read(key)?;
-    let is_of_topics = !matches!(name.of, KeyUse::Dedupe | KeyUse::Topics);
-    (is_of_topics && name.topic == topic).then_some(name)
+    let is_topic_key = !matches!(name.kind, KeyKind::Dedupe | KeyKind::Topics);
+    (is_topic_key && name.topic == topic).then_some(name)
 }
 
 /// Lists the active group members of other clients. streamlane members are detected by their
 /// leases.
-fn alive(c: &mut Connection, stream: &str, group: &GroupInfo, by: Deadline) -> Result<Vec<String>> {
+fn active_members(
+    c: &mut Connection,
+    stream: &str,
+    group: &GroupInfo,
+    deadline: Deadline,
+) -> Result<Vec<String>> {
     let (name, members) = (String::from_utf8_lossy(&group.name), group.members);
-    if members > MOST_MEMBERS {
+    if members > MAX_LISTED_MEMBERS {
         return Ok(vec![format!("{name}: {members} members, too many to list")]);
     }
-    let members = members_of(c, stream, &name, by)?.into_iter();
-    let lives = members.filter(|m| m.idle < ALIVE && !is_ours(&m.name));
-    Ok(lives.map(|m| format!("{name}: {}", m.name)).collect())
+    let members = members_of(c, stream, &name, deadline)?.into_iter();
+    let active = members.filter(|m| m.idle < MAX_MEMBER_IDLE && !is_streamlane_member(&m.name));
+    Ok(active.map(|m| format!("{name}: {}", m.name)).collect())
 }
 
 /// Pipelines one `UNLINK` per key and returns the number of deleted keys.
@@ -457,8 +475,8 @@ fn unlink(c: &mut Connection, keys: &[&[u8]], timeout: Duration) -> Result<u64> 
     };
     let cmds: Vec<_> = keys.iter().map(unlink).collect();
     let mut n = 0;
-    for answer in c.pipeline(&cmds, timeout)? {
-        n += u64::from(answer? == Value::Int(1));
+    for reply in c.pipeline(&cmds, timeout)? {
+        n += u64::from(reply? == Value::Int(1));
     }
     Ok(n)
 }
@@ -480,7 +498,7 @@ mod tests {
     #[test]
     fn keys_of_other_topics_are_not_matched() {
         let keys = Keys::default();
-        let ours = |key: &str| of_topic(&keys, "orders", key.as_bytes()).is_some();
+        let ours = |key: &str| parse_topic_key(&keys, "orders", key.as_bytes()).is_some();
         for key in [
             "re:s:{orders}:0",
             "re:s:orders:0",

@@ -4,24 +4,24 @@ use std::{cmp::Reverse, fmt, sync::Arc, time::Duration};
 
 use crate::{
     Admin, Error, Result, StreamId,
-    consume::Extent,
+    consume::StreamInfo,
     net::{Connection, Deadline},
     wire::check_topic,
 };
 
 use super::{
-    Shared, StoredEntry, TIMEOUT,
-    payloads::{MOST_BYTES, fetch_page, page_of},
-    stored::{Told, stored},
-    topics::{WINDOW, never_created, no_such_partition},
+    AdminContext, DEFAULT_TIMEOUT, StoredEntry,
+    payloads::{MAX_PAGE_BYTES, fetch_page, page_len},
+    stored::{EntryReply, parse_entry},
+    topics::{PIPELINE_SIZE, no_such_partition, topic_not_found},
 };
 
 /// Target size of one `XRANGE` reply.
 const PAGE_BYTES: usize = 1 << 20;
-const FIRST_STEP: usize = 16;
-const LARGEST_STEP: usize = 1000;
-const LARGEST_PAGE: usize = 10_000;
-const MOST_RECENT: usize = 1000;
+const INITIAL_COUNT: usize = 16;
+const MAX_COUNT: usize = 1000;
+const MAX_PAGE_LEN: usize = 10_000;
+const MAX_RECENT: usize = 1000;
 
 /// A page of stream entries.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -53,11 +53,11 @@ impl Admin {
             let only = self.entries(topic, partition).since(id).until(id);
             let mut found = only.page(None, 1)?.entries.pop();
             if let Some(entry) = &mut found {
-                self.shared.fetch_whole(entry)?;
+                self.shared.fetch_full_payload(entry)?;
             }
             Ok(found)
         };
-        entry().map_err(|e: Error| e.during("read an entry"))
+        entry().map_err(|e: Error| e.with_operation("read an entry"))
     }
 
     /// Returns a query for the entries of a partition. By default it selects all entries, oldest
@@ -83,7 +83,7 @@ impl Admin {
             since: StreamId::MIN,
             until: StreamId::MAX,
             newest_first: false,
-            timeout: TIMEOUT,
+            timeout: DEFAULT_TIMEOUT,
         }
     }
 
@@ -96,14 +96,14 @@ impl Admin {
     ///
     /// Fails if the topic name is invalid, the topic does not exist, or Redis is unreachable or
     /// returns an error.
-    pub fn recent(&self, topic: impl AsRef<str>, most: usize) -> Result<Vec<StoredEntry>> {
+    pub fn recent(&self, topic: impl AsRef<str>, limit: usize) -> Result<Vec<StoredEntry>> {
         let topic = topic.as_ref();
-        let most = most.clamp(1, MOST_RECENT);
+        let limit = limit.clamp(1, MAX_RECENT);
         check_topic(topic)?;
-        let by = Deadline::after(TIMEOUT);
-        let mut c = self.shared.connect(topic, by)?;
-        let recent = self.shared.recent(&mut c, topic, most, by);
-        recent.map_err(|e| e.during("read recent entries"))
+        let deadline = Deadline::after(DEFAULT_TIMEOUT);
+        let mut c = self.shared.connect(topic, deadline)?;
+        let recent = self.shared.recent(&mut c, topic, limit, deadline);
+        recent.map_err(|e| e.with_operation("read recent entries"))
     }
 }
 
@@ -111,11 +111,11 @@ impl Admin {
 ///
 /// Each call opens its own connection. Each round trip requests about 1 MiB to avoid blocking the
 /// server, and has its own timeout (default 30 s). External payloads (`ClaimCheck`) are included
-/// unless they [exceed 1 MiB](crate::PayloadState::Left).
+/// unless they [exceed 1 MiB](crate::PayloadState::NotFetched).
 #[derive(Clone)]
 #[must_use = "this query does nothing until `page` is called"]
 pub struct Entries {
-    shared: Arc<Shared>,
+    shared: Arc<AdminContext>,
     topic: String,
     partition: u32,
     since: StreamId,
@@ -158,15 +158,15 @@ impl Entries {
     ///
     /// Fails if the topic name is invalid, the topic or partition does not exist, or Redis is
     /// unreachable or returns an error.
-    pub fn page(&self, from: Option<StreamId>, most: usize) -> Result<EntryPage> {
+    pub fn page(&self, from: Option<StreamId>, limit: usize) -> Result<EntryPage> {
         let operation = "read entries";
         check_topic(&self.topic)?;
-        let by = || Deadline::after(self.timeout);
+        let deadline = || Deadline::after(self.timeout);
         let read = || {
-            let mut c = self.shared.connect(&self.topic, by())?;
-            let layout = self.shared.layout(&mut c, &self.topic, by())?;
+            let mut c = self.shared.connect(&self.topic, deadline())?;
+            let layout = self.shared.layout(&mut c, &self.topic, deadline())?;
             if layout.partitions == 0 {
-                return Err(never_created(&self.topic));
+                return Err(topic_not_found(&self.topic));
             }
             if self.partition >= layout.partitions {
                 let (topic, n) = (&self.topic, layout.partitions);
@@ -174,7 +174,7 @@ impl Entries {
             }
             let keys = &self.shared.keys;
             let key = keys.stream(&self.topic, self.partition, layout.co_located);
-            let of = (self.topic.as_str(), self.partition, key.as_str());
+            let source = (self.topic.as_str(), self.partition, key.as_str());
             let mut range = (self.since, self.until);
             if let Some(from) = from {
                 if self.newest_first {
@@ -183,17 +183,19 @@ impl Entries {
                     range.0 = range.0.max(from);
                 }
             }
-            let most = most.clamp(1, LARGEST_PAGE);
+            let limit = limit.clamp(1, MAX_PAGE_LEN);
             let (order, timeout) = (self.newest_first, self.timeout);
-            let mut page = self.shared.read(&mut c, of, range, order, most, timeout)?;
-            if self.shared.fetches {
+            let mut page = self
+                .shared
+                .read(&mut c, source, range, order, limit, timeout)?;
+            if self.shared.fetch_payloads {
                 let n = fetch_page(&mut c, &mut page.entries, timeout)?;
                 page.next = page.entries.get(n).map(|e| e.id).or(page.next);
                 page.entries.truncate(n);
             }
             Ok(page)
         };
-        read().map_err(|e| e.during(operation))
+        read().map_err(|e| e.with_operation(operation))
     }
 }
 
@@ -207,7 +209,7 @@ impl fmt::Debug for Entries {
 }
 
 /// Returns the ID that follows `last` in the read direction, or `None` on overflow.
-fn follow(last: StreamId, newest_first: bool) -> Option<StreamId> {
+fn next_cursor(last: StreamId, newest_first: bool) -> Option<StreamId> {
     if !newest_first {
         return (last < StreamId::MAX).then(|| last.next());
     }
@@ -218,38 +220,40 @@ fn follow(last: StreamId, newest_first: bool) -> Option<StreamId> {
     }
 }
 
-impl Shared {
+impl AdminContext {
     /// Reads a page, adapting `COUNT` to keep each reply near `PAGE_BYTES`.
     fn read(
         &self,
         c: &mut Connection,
-        of: (&str, u32, &str),
+        source: (&str, u32, &str),
         (mut since, mut until): (StreamId, StreamId),
         newest_first: bool,
-        most: usize,
+        limit: usize,
         timeout: Duration,
     ) -> Result<EntryPage> {
-        let (mut entries, mut bytes, mut step) = (Vec::new(), 0, FIRST_STEP);
+        let (mut entries, mut bytes, mut step) = (Vec::new(), 0, INITIAL_COUNT);
         loop {
-            let asked = step.min(most - entries.len());
+            let count = step.min(limit - entries.len());
             let mut cmd = redis::cmd(if newest_first { "XREVRANGE" } else { "XRANGE" });
             let (first, second) = if newest_first {
                 (until, since)
             } else {
                 (since, until)
             };
-            cmd.arg(of.2).arg(first.to_string()).arg(second.to_string());
-            cmd.arg("COUNT").arg(asked);
-            let told: Vec<Told> = c.ask(&cmd, timeout)?;
-            let got = told.len();
-            let mut here = 0;
-            for told in told {
-                let entry = stored(&self.keys, of, told)?;
-                here += entry.size();
+            cmd.arg(source.2)
+                .arg(first.to_string())
+                .arg(second.to_string());
+            cmd.arg("COUNT").arg(count);
+            let raw: Vec<EntryReply> = c.query(&cmd, timeout)?;
+            let got = raw.len();
+            let mut reply_bytes = 0;
+            for raw in raw {
+                let entry = parse_entry(&self.keys, source, raw)?;
+                reply_bytes += entry.size();
                 entries.push(entry);
             }
             let next = match entries.last().map(|e| e.id) {
-                Some(last) if got == asked => follow(last, newest_first),
+                Some(last) if got == count => next_cursor(last, newest_first),
                 _ => None,
             };
             let Some(next) = next.filter(|next| since <= *next && *next <= until) else {
@@ -258,13 +262,13 @@ impl Shared {
                     next: None,
                 });
             };
-            bytes += here;
-            if entries.len() == most || bytes >= MOST_BYTES {
+            bytes += reply_bytes;
+            if entries.len() == limit || bytes >= MAX_PAGE_BYTES {
                 let next = Some(next);
                 return Ok(EntryPage { entries, next });
             }
             *if newest_first { &mut until } else { &mut since } = next;
-            step = (PAGE_BYTES / (here / got).max(1)).clamp(1, LARGEST_STEP);
+            step = (PAGE_BYTES / (reply_bytes / got).max(1)).clamp(1, MAX_COUNT);
         }
     }
 
@@ -272,40 +276,50 @@ impl Shared {
         &self,
         c: &mut Connection,
         topic: &str,
-        most: usize,
-        by: Deadline,
+        limit: usize,
+        deadline: Deadline,
     ) -> Result<Vec<StoredEntry>> {
-        let layout = self.layout(c, topic, by)?;
+        let layout = self.layout(c, topic, deadline)?;
         if layout.partitions == 0 {
-            return Err(never_created(topic));
+            return Err(topic_not_found(topic));
         }
         let streams = self.streams(topic, &layout);
         // Get each partition's last ID first, to skip partitions that have only older entries.
         let mut ends = Vec::with_capacity(streams.len());
-        for (i, window) in streams.chunks(WINDOW).enumerate() {
-            for (j, end) in Extent::of_all(c, window, by.left())?.iter().enumerate() {
+        for (i, window) in streams.chunks(PIPELINE_SIZE).enumerate() {
+            for (j, end) in StreamInfo::fetch_all(c, window, deadline.remaining())?
+                .iter()
+                .enumerate()
+            {
                 let newest = end.and_then(|end| end.newest);
-                ends.extend(newest.map(|newest| (newest, i * WINDOW + j)));
+                ends.extend(newest.map(|newest| (newest, i * PIPELINE_SIZE + j)));
             }
         }
         ends.sort_unstable_by_key(|end| Reverse(*end));
-        let (mut newest, mut least) = (Vec::new(), StreamId::MIN);
+        let (mut newest, mut min_id) = (Vec::new(), StreamId::MIN);
         for (end, p) in ends {
-            if end <= least {
+            if end <= min_id {
                 break;
             }
-            let of = (topic, p as u32, streams[p].as_str());
-            let page = self.read(c, of, (least, StreamId::MAX), true, most, by.left())?;
+            let source = (topic, p as u32, streams[p].as_str());
+            let page = self.read(
+                c,
+                source,
+                (min_id, StreamId::MAX),
+                true,
+                limit,
+                deadline.remaining(),
+            )?;
             newest.extend(page.entries);
             newest.sort_by_key(|e| Reverse((e.id, e.partition)));
-            let n = page_of(&newest, self.fetches).min(most);
-            if n == most || n < newest.len() {
+            let n = page_len(&newest, self.fetch_payloads).min(limit);
+            if n == limit || n < newest.len() {
                 newest.truncate(n);
-                least = newest[n - 1].id;
+                min_id = newest[n - 1].id;
             }
         }
-        if self.fetches {
-            fetch_page(c, &mut newest, by.left())?;
+        if self.fetch_payloads {
+            fetch_page(c, &mut newest, deadline.remaining())?;
         }
         Ok(newest)
     }
@@ -326,7 +340,11 @@ mod tests {
             (id(5, 0), true, Some(id(4, u64::MAX))),
             (StreamId::MIN, true, None),
         ] {
-            assert_eq!(follow(last, newest_first), next, "{last} {newest_first}");
+            assert_eq!(
+                next_cursor(last, newest_first),
+                next,
+                "{last} {newest_first}"
+            );
         }
     }
 }

@@ -5,27 +5,27 @@ use std::{fmt, sync::Arc, time::Duration};
 use crate::{
     Admin, Result, StreamId,
     clock::ceil_ms,
-    consume::Extent,
+    consume::StreamInfo,
     net::{Connection, Deadline},
     wire::check_topic,
 };
 
 use super::{
-    ResetTo, Shared, StoredEntry, TIMEOUT,
+    AdminContext, DEFAULT_TIMEOUT, ResetTo, StoredEntry,
     payloads::fetch_page,
-    stored::{Told, stored},
-    topics::{WINDOW, never_created},
+    stored::{EntryReply, parse_entry},
+    topics::{PIPELINE_SIZE, topic_not_found},
 };
 
 /// Target size of one `XREAD` reply.
 const PAGE_BYTES: usize = 1 << 20;
-const FIRST_STEP: usize = 4;
-const LARGEST_STEP: usize = 1000;
+const INITIAL_COUNT: usize = 4;
+const MAX_COUNT: usize = 1000;
 /// How often to check for new partitions.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The key and entries of each stream that has new entries.
-type Answer = Option<Vec<(Vec<u8>, Vec<Told>)>>;
+type TailReply = Option<Vec<(Vec<u8>, Vec<EntryReply>)>>;
 
 impl Admin {
     /// Starts tailing all partitions of a topic at `from`.
@@ -38,9 +38,9 @@ impl Admin {
     ///
     /// # fn main() -> Result<(), streamlane::Error> {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
-    /// let mut follow = streams.admin().follow("orders", ResetTo::End)?;
+    /// let mut tail = streams.admin().tail("orders", ResetTo::End)?;
     /// loop {
-    ///     for entry in follow.next(Duration::from_secs(1))? {
+    ///     for entry in tail.next(Duration::from_secs(1))? {
     ///         println!("{entry}");
     ///     }
     /// }
@@ -51,80 +51,80 @@ impl Admin {
     ///
     /// Fails if the topic name is invalid, the topic does not exist, or Redis is unreachable or
     /// returns an error.
-    pub fn follow(&self, topic: impl Into<String>, from: ResetTo) -> Result<Follow> {
+    pub fn tail(&self, topic: impl Into<String>, from: ResetTo) -> Result<Tail> {
         let topic = topic.into();
         check_topic(&topic)?;
-        let begin = || -> Result<Follow> {
-            let by = Deadline::after(TIMEOUT);
-            let mut c = self.shared.connect(&topic, by)?;
-            let keys = self.shared.streams_of(&mut c, &topic, by)?;
+        let begin = || -> Result<Tail> {
+            let deadline = Deadline::after(DEFAULT_TIMEOUT);
+            let mut c = self.shared.connect(&topic, deadline)?;
+            let keys = self.shared.streams_of(&mut c, &topic, deadline)?;
             if keys.is_empty() {
-                return Err(never_created(&topic));
+                return Err(topic_not_found(&topic));
             }
             let mut partitions = Vec::with_capacity(keys.len());
-            for window in keys.chunks(WINDOW) {
-                let ends = Extent::of_all(&mut c, window, by.left())?.into_iter();
-                let places = window.iter().zip(ends).map(|(key, end)| Place {
+            for window in keys.chunks(PIPELINE_SIZE) {
+                let ends = StreamInfo::fetch_all(&mut c, window, deadline.remaining())?.into_iter();
+                let cursors = window.iter().zip(ends).map(|(key, end)| TailCursor {
                     key: key.clone(),
                     after: from.in_stream(end.map_or(StreamId::MIN, |end| end.last)),
                 });
-                partitions.extend(places);
+                partitions.extend(cursors);
             }
-            Ok(Follow {
+            Ok(Tail {
                 shared: Arc::clone(&self.shared),
                 topic: topic.clone(),
                 from,
                 partitions,
-                look: Deadline::after(LOOK_EVERY),
+                next_refresh: Deadline::after(REFRESH_INTERVAL),
                 connection: Some(c),
-                step: FIRST_STEP,
+                step: INITIAL_COUNT,
             })
         };
-        begin().map_err(|e| e.during("tail a topic"))
+        begin().map_err(|e| e.with_operation("tail a topic"))
     }
 }
 
-/// A reader that tails a topic, created by [`Admin::follow`].
+/// A reader that tails a topic, created by [`Admin::tail`].
 ///
 /// Partitions added later are detected within a few seconds and read from their beginning.
-pub struct Follow {
-    shared: Arc<Shared>,
+pub struct Tail {
+    shared: Arc<AdminContext>,
     topic: String,
     from: ResetTo,
     /// Indexed by partition.
-    partitions: Vec<Place>,
+    partitions: Vec<TailCursor>,
     /// When to check for new partitions.
-    look: Deadline,
+    next_refresh: Deadline,
     connection: Option<Connection>,
     /// The `COUNT` of the next `XREAD`.
     step: usize,
 }
 
-struct Place {
+struct TailCursor {
     key: String,
     after: StreamId,
 }
 
-impl Follow {
+impl Tail {
     /// Returns the next entries of all partitions, sorted by ID.
     ///
     /// Returns an empty vector if none arrive within `wait`; a zero `wait` polls. Blocks for at
     /// most `wait` plus 30 s for the reply. External payloads (`ClaimCheck`) are included unless
-    /// they [exceed 1 MiB](crate::PayloadState::Left).
+    /// they [exceed 1 MiB](crate::PayloadState::NotFetched).
     ///
     /// # Errors
     ///
     /// Fails if Redis is unreachable or returns an error. The next call reconnects and resumes at
     /// the same position.
     pub fn next(&mut self, wait: Duration) -> Result<Vec<StoredEntry>> {
-        let by = Deadline::after(wait);
+        let deadline = Deadline::after(wait);
         loop {
-            let entries = self.read(by.left().min(LOOK_EVERY));
+            let entries = self.read(deadline.remaining().min(REFRESH_INTERVAL));
             if entries.is_err() {
                 self.connection = None;
             }
-            let entries = entries.map_err(|e| e.during("tail a topic"))?;
-            if !entries.is_empty() || by.left().is_zero() {
+            let entries = entries.map_err(|e| e.with_operation("tail a topic"))?;
+            if !entries.is_empty() || deadline.remaining().is_zero() {
                 return Ok(entries);
             }
         }
@@ -138,33 +138,36 @@ impl Follow {
     fn read(&mut self, wait: Duration) -> Result<Vec<StoredEntry>> {
         let connection = match &mut self.connection {
             Some(connection) => connection,
-            none => none.insert(self.shared.connect(&self.topic, Deadline::after(TIMEOUT))?),
+            none => none.insert(
+                self.shared
+                    .connect(&self.topic, Deadline::after(DEFAULT_TIMEOUT))?,
+            ),
         };
-        if self.look.left().is_zero() {
-            let by = Deadline::after(TIMEOUT);
-            let keys = self.shared.streams_of(connection, &self.topic, by)?;
+        if self.next_refresh.remaining().is_zero() {
+            let deadline = Deadline::after(DEFAULT_TIMEOUT);
+            let keys = self.shared.streams_of(connection, &self.topic, deadline)?;
             let added = keys.into_iter().skip(self.partitions.len());
-            self.partitions.extend(added.map(|key| Place {
+            self.partitions.extend(added.map(|key| TailCursor {
                 key,
                 after: self.from.in_stream(StreamId::MIN),
             }));
-            self.look = Deadline::after(LOOK_EVERY);
+            self.next_refresh = Deadline::after(REFRESH_INTERVAL);
         }
-        let answer = ask(connection, &self.partitions, self.step, wait)?;
+        let reply = xread(connection, &self.partitions, self.step, wait)?;
         let mut entries = Vec::new();
-        for (key, told) in answer.into_iter().flatten() {
-            let mut places = (0..).zip(&self.partitions);
-            let Some((partition, place)) = places.find(|(_, p)| p.key.as_bytes() == key) else {
+        for (key, raw) in reply.into_iter().flatten() {
+            let mut cursors = (0..).zip(&self.partitions);
+            let Some((partition, cursor)) = cursors.find(|(_, p)| p.key.as_bytes() == key) else {
                 continue;
             };
-            let of = (self.topic.as_str(), partition, place.key.as_str());
-            for told in told {
-                entries.push(stored(&self.shared.keys, of, told)?);
+            let source = (self.topic.as_str(), partition, cursor.key.as_str());
+            for raw in raw {
+                entries.push(parse_entry(&self.shared.keys, source, raw)?);
             }
         }
         entries.sort_by_key(|e| (e.id, e.partition));
-        if self.shared.fetches {
-            let n = fetch_page(connection, &mut entries, TIMEOUT)?;
+        if self.shared.fetch_payloads {
+            let n = fetch_page(connection, &mut entries, DEFAULT_TIMEOUT)?;
             entries.truncate(n); // the next call rereads the rest
         }
         for entry in &entries {
@@ -173,34 +176,34 @@ impl Follow {
         if !entries.is_empty() {
             let bytes: usize = entries.iter().map(StoredEntry::size).sum();
             let each = (bytes / entries.len()).max(1) * self.partitions.len();
-            self.step = (PAGE_BYTES / each).clamp(1, LARGEST_STEP);
+            self.step = (PAGE_BYTES / each).clamp(1, MAX_COUNT);
         }
         Ok(entries)
     }
 }
 
-fn ask(
+fn xread(
     connection: &mut Connection,
-    partitions: &[Place],
-    most: usize,
+    partitions: &[TailCursor],
+    count: usize,
     wait: Duration,
-) -> Result<Answer> {
+) -> Result<TailReply> {
     let mut cmd = redis::cmd("XREAD");
-    cmd.arg("COUNT").arg(most);
+    cmd.arg("COUNT").arg(count);
     if !wait.is_zero() {
         cmd.arg("BLOCK").arg(ceil_ms(wait));
     }
     cmd.arg("STREAMS");
-    for place in partitions {
-        cmd.arg(&*place.key);
+    for cursor in partitions {
+        cmd.arg(&*cursor.key);
     }
-    for place in partitions {
-        cmd.arg(place.after.to_string());
+    for cursor in partitions {
+        cmd.arg(cursor.after.to_string());
     }
-    connection.ask(&cmd, wait.saturating_add(TIMEOUT))
+    connection.query(&cmd, wait.saturating_add(DEFAULT_TIMEOUT))
 }
 
-impl fmt::Debug for Follow {
+impl fmt::Debug for Tail {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Tail")
             .field("topic", &self.topic)

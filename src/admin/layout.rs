@@ -4,29 +4,34 @@ use std::time::SystemTime;
 
 use crate::{
     Result, TopicSettings,
-    clock::parse_moment,
+    clock::parse_timestamp,
     net::{Connection, Deadline},
-    publish::{Role, Subject, count_streams, survey},
+    publish::{ClientRole, TopicRef, count_streams, infer_partition_count},
     wire::topic::{TopicRecord, field},
 };
 
-use super::Shared;
+use super::AdminContext;
 
 /// The layout of a topic as stored in Redis.
-pub(super) struct Layout {
+pub(super) struct StoredLayout {
     /// 0 if neither metadata nor streams exist.
     pub(super) partitions: u32,
     /// Whether the partition count comes from metadata rather than from counting streams.
-    pub(super) recorded: bool,
+    pub(super) has_metadata: bool,
     pub(super) co_located: bool,
     pub(super) created: Option<SystemTime>,
     pub(super) partitioner: Option<String>,
     pub(super) max_len: Option<u64>,
 }
 
-impl Shared {
+impl AdminContext {
     /// Loads the layout of a topic in a few round trips.
-    pub(super) fn layout(&self, c: &mut Connection, topic: &str, by: Deadline) -> Result<Layout> {
+    pub(super) fn layout(
+        &self,
+        c: &mut Connection,
+        topic: &str,
+        deadline: Deadline,
+    ) -> Result<StoredLayout> {
         const FIELDS: [&str; 5] = [
             field::PARTITIONS,
             field::VERSION,
@@ -36,27 +41,27 @@ impl Shared {
         ];
         let mut cmd = redis::cmd("HMGET");
         cmd.arg(self.keys.topic_meta(topic)).arg(&FIELDS);
-        let values = c.ask_fields(&cmd, FIELDS.len(), by.left())?;
+        let values = c.query_fields(&cmd, FIELDS.len(), deadline.remaining())?;
         let get = |i: usize| values[i].as_deref();
         let text = |i| str::from_utf8(get(i)?).ok();
         let record = TopicRecord::parse([get(0), get(1), get(2)]);
-        let co_located = self.is_co_located(c, topic, by)?;
+        let co_located = self.is_co_located(c, topic, deadline)?;
         let partitions = if let Some(n) = record.partitions {
-            count_streams(c, |p| self.keys.stream(topic, p, co_located), n, by)?
+            count_streams(c, |p| self.keys.stream(topic, p, co_located), n, deadline)?
         } else {
             let settings = TopicSettings::default().co_locate_partitions(co_located);
-            let subject = Subject {
+            let subject = TopicRef {
                 keys: &self.keys,
                 name: topic,
                 settings: &settings,
             };
-            survey(c, subject, Role::Operator, by)?.unwrap_or(0)
+            infer_partition_count(c, subject, ClientRole::Operator, deadline)?.unwrap_or(0)
         };
-        Ok(Layout {
+        Ok(StoredLayout {
             partitions,
-            recorded: record.partitions.is_some(),
+            has_metadata: record.partitions.is_some(),
             co_located,
-            created: text(3).and_then(|t| parse_moment(t).ok()),
+            created: text(3).and_then(|t| parse_timestamp(t).ok()),
             partitioner: record.partitioner.map(String::from),
             max_len: text(4).and_then(|n| n.parse().ok()),
         })
@@ -67,7 +72,7 @@ impl Shared {
         &self,
         c: &mut Connection,
         topic: &str,
-        by: Deadline,
+        deadline: Deadline,
     ) -> Result<bool> {
         if c.is_in_cluster() {
             return Ok(true); // a cluster supports only co-located partitions
@@ -77,11 +82,11 @@ impl Shared {
             cmd.arg(self.keys.stream(topic, 0, co_located));
             cmd
         });
-        let mut there = Vec::with_capacity(2);
-        for answer in c.pipeline(&exists, by.left())? {
-            there.push(matches!(answer?, redis::Value::Int(1)));
+        let mut found = Vec::with_capacity(2);
+        for reply in c.pipeline(&exists, deadline.remaining())? {
+            found.push(matches!(reply?, redis::Value::Int(1)));
         }
-        Ok(match there[..] {
+        Ok(match found[..] {
             [false, true] => false,
             [false, false] => self.settings.topic(topic).co_locate_partitions,
             _ => true,
@@ -93,13 +98,13 @@ impl Shared {
         &self,
         c: &mut Connection,
         topic: &str,
-        by: Deadline,
+        deadline: Deadline,
     ) -> Result<Vec<String>> {
-        let layout = self.layout(c, topic, by)?;
+        let layout = self.layout(c, topic, deadline)?;
         Ok(self.streams(topic, &layout))
     }
 
-    pub(super) fn streams(&self, topic: &str, layout: &Layout) -> Vec<String> {
+    pub(super) fn streams(&self, topic: &str, layout: &StoredLayout) -> Vec<String> {
         let key = |p| self.keys.stream(topic, p, layout.co_located);
         (0..layout.partitions).map(key).collect()
     }

@@ -27,18 +27,18 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use crate::{
     Result, Settings,
-    monitor::Letters,
+    monitor::DeadLetterStats,
     net::{Connection, Deadline, Target},
-    trims::AllTrims,
+    trims::TrimCounters,
     wire::{Keys, slot_of},
 };
 
 pub use alter::{AlterPreview, AlterTopic};
-pub use consumers::{ConsumerInfo, ConsumerKind, Forget, Forgotten};
-pub use dead_letters::{DeadLetter, DeadLetterPage, DeadLetters, ReplayedAll};
+pub use consumers::{ConsumerInfo, ConsumerKind, DeleteConsumer, DeleteConsumerReport};
+pub use dead_letters::{DeadLetter, DeadLetterPage, DeadLetters, ReplaySummary};
 pub use delete::{DeletePreview, DeleteTopic};
 pub use entries::{Entries, EntryPage};
-pub use follow::Follow;
+pub use follow::Tail;
 pub use payloads::PayloadState;
 pub use pending::{
     GroupDescription, GroupMember, GroupPartition, PendingMessage, PendingMessages, PendingOrder,
@@ -46,8 +46,8 @@ pub use pending::{
 };
 pub use preview::{PartitionPreview, ResetDirection, ResetPreview};
 pub use progress::{ConsumerProgress, PartitionProgress, ProgressState};
-pub use regroup::Pending;
-pub use replay::{Replay, ReplayTo, Replayed};
+pub use regroup::PendingPolicy;
+pub use replay::{ReplayRecord, ReplayResult, ReplayTo};
 pub use reset::{Reset, ResetTo};
 pub use session::Session;
 pub use stored::StoredEntry;
@@ -69,28 +69,28 @@ pub use trim::{PartitionTrim, TrimTo, TrimTopic};
 /// ```
 #[derive(Clone)]
 pub struct Admin {
-    shared: Arc<Shared>,
+    shared: Arc<AdminContext>,
 }
 
 #[derive(Clone)]
-struct Shared {
+struct AdminContext {
     /// The server that holds the topic registry.
     target: Arc<Target>,
     keys: Keys,
     settings: Settings,
     client_name: String,
-    trims: Arc<AllTrims>,
+    trims: Arc<TrimCounters>,
     /// Counters of replayed and deleted dead letters.
-    counts: Arc<Letters>,
+    counts: Arc<DeadLetterStats>,
     /// Whether external payloads are fetched with their entries.
-    fetches: bool,
+    fetch_payloads: bool,
     /// The callback set by `on_progress`.
-    watcher: Option<Arc<Watcher>>,
+    on_progress: Option<Arc<ProgressCallback>>,
 }
 
-type Watcher = dyn Fn(u64) -> bool + Send + Sync;
+type ProgressCallback = dyn Fn(u64) -> bool + Send + Sync;
 
-const TIMEOUT: Duration = Duration::from_secs(30);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Admin {
     pub(crate) fn new(
@@ -98,19 +98,19 @@ impl Admin {
         keys: Keys,
         settings: Settings,
         client_name: String,
-        trims: Arc<AllTrims>,
-        counts: Arc<Letters>,
+        trims: Arc<TrimCounters>,
+        counts: Arc<DeadLetterStats>,
     ) -> Self {
         Self {
-            shared: Arc::new(Shared {
+            shared: Arc::new(AdminContext {
                 target,
                 keys,
                 settings,
                 client_name,
                 trims,
                 counts,
-                fetches: true,
-                watcher: None,
+                fetch_payloads: true,
+                on_progress: None,
             }),
         }
     }
@@ -137,13 +137,13 @@ impl Admin {
     /// # Ok(()) }
     /// ```
     #[must_use]
-    pub fn on_progress(&self, told: impl Fn(u64) -> bool + Send + Sync + 'static) -> Self {
-        self.with(|shared| shared.watcher = Some(Arc::new(told)))
+    pub fn on_progress(&self, callback: impl Fn(u64) -> bool + Send + Sync + 'static) -> Self {
+        self.with(|shared| shared.on_progress = Some(Arc::new(callback)))
     }
 
     /// Returns a modified copy.
-    fn with(&self, change: impl FnOnce(&mut Shared)) -> Self {
-        let mut shared = Shared::clone(&self.shared);
+    fn with(&self, change: impl FnOnce(&mut AdminContext)) -> Self {
+        let mut shared = AdminContext::clone(&self.shared);
         change(&mut shared);
         Self {
             shared: Arc::new(shared),
@@ -172,25 +172,30 @@ impl fmt::Debug for Admin {
     }
 }
 
-impl Shared {
+impl AdminContext {
     /// Reports progress. Returns `false` if the operation is cancelled.
-    fn goes_on(&self, done: u64) -> bool {
-        self.watcher.as_ref().is_none_or(|told| told(done))
+    fn report_progress(&self, done: u64) -> bool {
+        self.on_progress
+            .as_ref()
+            .is_none_or(|callback| callback(done))
     }
 
     /// Connects to the server that holds a topic.
-    fn connect(&self, topic: &str, by: Deadline) -> Result<Connection> {
-        self.connect_beside(self.keys.topic_meta(topic).as_bytes(), by)
+    fn connect(&self, topic: &str, deadline: Deadline) -> Result<Connection> {
+        self.connect_for_key(self.keys.topic_meta(topic).as_bytes(), deadline)
     }
 
     /// Connects to the server that holds a key. In a cluster, probes with `EXISTS` because the slot
     /// may have moved.
-    fn connect_beside(&self, key: &[u8], by: Deadline) -> Result<Connection> {
+    fn connect_for_key(&self, key: &[u8], deadline: Deadline) -> Result<Connection> {
         let target = self.target.for_slot(slot_of(key));
-        target.follow(by, || {
-            let mut c = self.connect_to(&target, by)?;
-            let is_there = redis::cmd("EXISTS").arg(key).take();
-            match c.is_in_cluster().then(|| c.call(&is_there, by.left())) {
+        target.follow_redirects(deadline, || {
+            let mut c = self.connect_to(&target, deadline)?;
+            let probe = redis::cmd("EXISTS").arg(key).take();
+            match c
+                .is_in_cluster()
+                .then(|| c.call(&probe, deadline.remaining()))
+            {
                 Some(Err(e)) if e.server_code() == Some("MOVED") => Err(e),
                 _ => Ok(c),
             }
@@ -198,12 +203,12 @@ impl Shared {
     }
 
     /// Connects to the server that holds the topic registry.
-    fn connect_to_list(&self, by: Deadline) -> Result<Connection> {
-        self.connect_beside(self.keys.topics().as_bytes(), by)
+    fn connect_to_registry(&self, deadline: Deadline) -> Result<Connection> {
+        self.connect_for_key(self.keys.topics().as_bytes(), deadline)
     }
 
-    fn connect_to(&self, target: &Target, by: Deadline) -> Result<Connection> {
-        let timeout = by.left().min(self.settings.connect_timeout);
+    fn connect_to(&self, target: &Target, deadline: Deadline) -> Result<Connection> {
+        let timeout = deadline.remaining().min(self.settings.connect_timeout);
         Connection::dial(target, &self.client_name, None, timeout)
     }
 }

@@ -5,13 +5,13 @@ use std::{collections::BTreeMap, time::Duration};
 use redis::Value;
 
 use crate::{
-    Admin, Error, Instances, Member, Ownership, Result, Standing,
+    Admin, Error, Instances, LeaseState, Member, Ownership, Result,
     error::ErrorKind,
     net::{Connection, Deadline},
-    wire::{Claimant, Keys, PRESENCE, check_consumer, check_topic, topic::TopicRecord},
+    wire::{Keys, LeaseHolder, PRESENCE, check_consumer, check_topic, topic::TopicRecord},
 };
 
-use super::{Shared, TIMEOUT};
+use super::{AdminContext, DEFAULT_TIMEOUT};
 
 impl Admin {
     /// Returns the current owner of each partition, according to the consumer's leases.
@@ -29,13 +29,13 @@ impl Admin {
         let (topic, consumer) = (topic.as_ref(), consumer.as_ref());
         check_topic(topic)?;
         check_consumer(consumer)?;
-        let by = Deadline::after(TIMEOUT);
-        let Shared { keys, .. } = &*self.shared;
-        let mut c = self.shared.connect(topic, by)?;
-        let claims = claims(&mut c, keys, topic, consumer, by)?;
+        let deadline = Deadline::after(DEFAULT_TIMEOUT);
+        let AdminContext { keys, .. } = &*self.shared;
+        let mut c = self.shared.connect(topic, deadline)?;
+        let leases = live_leases(&mut c, keys, topic, consumer, deadline)?;
         let mut cmd = redis::cmd("HMGET");
         cmd.arg(keys.topic_meta(topic)).arg(&TopicRecord::FIELDS);
-        let record = c.ask_fields(&cmd, TopicRecord::FIELDS.len(), by.left())?;
+        let record = c.query_fields(&cmd, TopicRecord::FIELDS.len(), deadline.remaining())?;
         let record = TopicRecord::parse([
             record[0].as_deref(),
             record[1].as_deref(),
@@ -43,64 +43,68 @@ impl Admin {
         ]);
 
         let (topic, consumer) = (topic.into(), consumer.into());
-        let mut seen = Ownership::unseen(&topic, &consumer, Instances::Lease, None, Duration::ZERO);
-        seen.standing = Standing::Holding;
+        let mut ownership =
+            Ownership::initial(&topic, &consumer, Instances::Lease, None, Duration::ZERO);
+        ownership.lease_state = LeaseState::Held;
         let mut owners = BTreeMap::new();
-        for (field, value) in &claims {
-            let member = Member::from(&Claimant::read(value.as_bytes()));
+        for (field, value) in &leases {
+            let member = Member::from(&LeaseHolder::read(value.as_bytes()));
             if field.starts_with(PRESENCE) {
-                seen.members.push(member);
+                ownership.members.push(member);
             } else if let Ok(p) = field.parse::<u32>() {
                 owners.insert(p, member);
             }
         }
-        let claimed = owners.keys().last().map_or(0, |p| p + 1);
-        let n = record.partitions.unwrap_or(claimed).max(claimed);
-        seen.owners = (0..n).map(|p| owners.remove(&p)).collect();
-        Ok(seen)
+        let leased = owners.keys().last().map_or(0, |p| p + 1);
+        let n = record.partitions.unwrap_or(leased).max(leased);
+        ownership.owners = (0..n).map(|p| owners.remove(&p)).collect();
+        Ok(ownership)
     }
 }
 
 /// Returns the unexpired lease and heartbeat fields of a consumer.
-pub(super) fn claims(
+pub(super) fn live_leases(
     c: &mut Connection,
     keys: &Keys,
     topic: &str,
     consumer: &str,
-    by: Deadline,
+    deadline: Deadline,
 ) -> Result<BTreeMap<String, String>> {
     let mut fields = redis::cmd("HGETALL");
     fields.arg(keys.ownership(topic, consumer));
     // On servers without hash field expiry, a sorted set holds the expiry times.
-    let mut ends = redis::cmd("ZRANGE");
-    ends.arg(keys.expiries(topic, consumer));
-    ends.arg(0).arg(-1).arg("WITHSCORES");
-    let mut answers = Vec::with_capacity(3);
-    for answer in c.pipeline(&[fields, ends, redis::cmd("TIME")], by.left())? {
-        answers.push(texts(answer?)?);
+    let mut expiries = redis::cmd("ZRANGE");
+    expiries.arg(keys.expiries(topic, consumer));
+    expiries.arg(0).arg(-1).arg("WITHSCORES");
+    let mut replies = Vec::with_capacity(3);
+    for reply in c.pipeline(
+        &[fields, expiries, redis::cmd("TIME")],
+        deadline.remaining(),
+    )? {
+        replies.push(parse_strings(reply?)?);
     }
-    let now: f64 = match &answers[2][..] {
+    let now: f64 = match &replies[2][..] {
         [seconds, micros] => {
             let number = |text: &str| text.parse::<f64>().unwrap_or(0.0);
             number(seconds) * 1000.0 + number(micros) / 1000.0
         }
         _ => 0.0,
     };
-    let over = |field: &str| {
-        let mut ends = answers[1].chunks_exact(2);
-        let end = ends.find(|pair| pair[0] == field);
+    let is_expired = |field: &str| {
+        let mut expiries = replies[1].chunks_exact(2);
+        let end = expiries.find(|pair| pair[0] == field);
         end.and_then(|pair| pair[1].parse::<f64>().ok())
             .is_some_and(|end| end <= now)
     };
-    let all = answers[0].chunks_exact(2);
-    let live = all.filter(|pair| !over(&pair[0]));
+    let all = replies[0].chunks_exact(2);
+    let live = all.filter(|pair| !is_expired(&pair[0]));
     Ok(live
         .map(|pair| (pair[0].clone(), pair[1].clone()))
         .collect())
 }
 
-fn texts(answer: Value) -> Result<Vec<String>> {
-    match answer {
+fn parse_strings(reply: Value) -> Result<Vec<String>> {
+    match reply {
         Value::Array(items) => items
             .into_iter()
             .map(|item| match item {
@@ -108,14 +112,14 @@ fn texts(answer: Value) -> Result<Vec<String>> {
                 Value::SimpleString(text) => Ok(text),
                 Value::Double(n) => Ok(n.to_string()),
                 Value::Int(n) => Ok(n.to_string()),
-                _ => Err(not_texts()),
+                _ => Err(unexpected_reply()),
             })
             .collect(),
-        _ => Err(not_texts()),
+        _ => Err(unexpected_reply()),
     }
 }
 
-fn not_texts() -> Error {
-    let what = "the reply is not an array of strings";
-    Error::new(ErrorKind::Protocol, "read leases", what)
+fn unexpected_reply() -> Error {
+    let message = "the reply is not an array of strings";
+    Error::new(ErrorKind::Protocol, "read leases", message)
 }

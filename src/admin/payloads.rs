@@ -5,42 +5,42 @@ use std::{fmt, time::Duration};
 use redis::{Cmd, Value};
 
 use crate::{
-    Admin, Error, Result, ServerClass,
+    Admin, Error, Result, ServerErrorKind,
     net::{Connection, Deadline},
-    wire::Reference,
+    wire::PayloadRef,
 };
 
-use super::{Shared, StoredEntry, TIMEOUT};
+use super::{AdminContext, DEFAULT_TIMEOUT, StoredEntry};
 
 /// A page ends early once it reaches this size.
-pub(super) const MOST_BYTES: usize = 16 << 20;
+pub(super) const MAX_PAGE_BYTES: usize = 16 << 20;
 /// Pages omit payloads larger than this.
-const LARGEST: usize = 1 << 20;
+const MAX_PAGED_PAYLOAD: usize = 1 << 20;
 /// Bytes requested per round trip.
-const PIECE: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// The state of an externally stored message body (`ClaimCheck`).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum PayloadState {
     /// The payload was fetched.
-    Here,
+    Fetched,
     /// The payload was not fetched. Contains its size in bytes.
     ///
     /// Either it exceeds 1 MiB and must be read with [`Admin::entry`], or
     /// [`Admin::without_payloads`] was used. In the second case its existence was not checked.
-    Left(usize),
+    NotFetched(usize),
     /// The payload expired (`PayloadTtlSeconds`), was deleted or was overwritten. Contains its
     /// original size in bytes.
-    Gone(usize),
+    Missing(usize),
 }
 
 impl fmt::Display for PayloadState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Here => f.write_str("stored externally"),
-            Self::Left(n) => write!(f, "{n} bytes, stored externally, not fetched"),
-            Self::Gone(n) => {
+            Self::Fetched => f.write_str("stored externally"),
+            Self::NotFetched(n) => write!(f, "{n} bytes, stored externally, not fetched"),
+            Self::Missing(n) => {
                 write!(
                     f,
                     "missing: {n} bytes, stored externally, expired or deleted"
@@ -52,7 +52,7 @@ impl fmt::Display for PayloadState {
 
 /// An external payload, possibly only partly fetched.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Payload {
+pub(super) struct PayloadFetch {
     key: Vec<u8>,
     /// The expected size in bytes. Never zero.
     len: usize,
@@ -60,9 +60,9 @@ pub(super) struct Payload {
     fetched: Option<Vec<u8>>,
 }
 
-impl Payload {
+impl PayloadFetch {
     /// `prefix` is the key prefix of the topic's payloads.
-    pub(super) fn new(prefix: &str, reference: Reference) -> Self {
+    pub(super) fn new(prefix: &str, reference: PayloadRef) -> Self {
         Self {
             key: [prefix.as_bytes(), reference.id()].concat(),
             len: reference.len(),
@@ -72,29 +72,29 @@ impl Payload {
 
     pub(super) fn state(&self) -> PayloadState {
         match &self.fetched {
-            None => PayloadState::Gone(self.len),
-            Some(bytes) if bytes.len() == self.len => PayloadState::Here,
-            Some(_) => PayloadState::Left(self.len),
+            None => PayloadState::Missing(self.len),
+            Some(bytes) if bytes.len() == self.len => PayloadState::Fetched,
+            Some(_) => PayloadState::NotFetched(self.len),
         }
     }
 
     pub(super) fn body(&self) -> Option<&[u8]> {
         let fetched = self.fetched.as_deref();
-        fetched.filter(|_| self.state() == PayloadState::Here)
+        fetched.filter(|_| self.state() == PayloadState::Fetched)
     }
 
-    fn is_left(&self) -> bool {
-        matches!(self.state(), PayloadState::Left(_))
+    fn is_unfetched(&self) -> bool {
+        matches!(self.state(), PayloadState::NotFetched(_))
     }
 
     /// Returns the offset and length of the next chunk.
-    fn piece(&self) -> (usize, usize) {
+    fn next_chunk(&self) -> (usize, usize) {
         let from = self.fetched.as_ref().map_or(0, Vec::len);
-        (from, (self.len - from).min(PIECE))
+        (from, (self.len - from).min(CHUNK_BYTES))
     }
 
-    fn ask(&self) -> Cmd {
-        let (from, n) = self.piece();
+    fn next_command(&self) -> Cmd {
+        let (from, n) = self.next_chunk();
         self.range(from, n)
     }
 
@@ -107,22 +107,22 @@ impl Payload {
         cmd
     }
 
-    fn take(&mut self, answer: Result<Value>) -> Result<()> {
-        let (_, n) = self.piece();
-        let piece = self.bytes_of(answer, n)?;
-        match (piece, &mut self.fetched) {
-            (Some(piece), Some(fetched)) => fetched.extend_from_slice(&piece),
+    fn append_reply(&mut self, reply: Result<Value>) -> Result<()> {
+        let (_, n) = self.next_chunk();
+        let next_chunk = self.bytes_of(reply, n)?;
+        match (next_chunk, &mut self.fetched) {
+            (Some(next_chunk), Some(fetched)) => fetched.extend_from_slice(&next_chunk),
             _ => self.fetched = None,
         }
         Ok(())
     }
 
     /// Returns the bytes of the reply if it has the expected length.
-    fn bytes_of(&self, answer: Result<Value>, n: usize) -> Result<Option<Vec<u8>>> {
-        match answer {
+    fn bytes_of(&self, reply: Result<Value>, n: usize) -> Result<Option<Vec<u8>>> {
+        match reply {
             Ok(Value::BulkString(bytes)) if bytes.len() == n => Ok(Some(bytes)),
             Err(e) if e.server_code() != Some("WRONGTYPE") => {
-                Err(saying_what_to_grant(e).on_key(&self.key))
+                Err(with_acl_hint(e).with_key(&self.key))
             }
             _ => Ok(None),
         }
@@ -130,42 +130,46 @@ impl Payload {
 }
 
 #[cold]
-fn saying_what_to_grant(e: Error) -> Error {
-    if e.server_class() != Some(ServerClass::NoPermission) {
+fn with_acl_hint(e: Error) -> Error {
+    if e.server_error_kind() != Some(ServerErrorKind::NoPermission) {
         return e;
     }
-    let what = format!(
+    let message = format!(
         "{}; reading external payloads requires ACL SETUSER <user> +getrange",
         e.message()
     );
-    e.saying(what)
+    e.with_message(message)
 }
 
 /// Fetches the payloads, about 1 MiB per round trip.
-fn fetch(c: &mut Connection, mut left: Vec<&mut Payload>, timeout: Duration) -> Result<()> {
+fn fetch(c: &mut Connection, mut left: Vec<&mut PayloadFetch>, timeout: Duration) -> Result<()> {
     while !left.is_empty() {
         let (mut cmds, mut bytes) = (Vec::new(), 0);
         for payload in &left {
-            bytes += payload.piece().1;
-            if bytes > PIECE && !cmds.is_empty() {
+            bytes += payload.next_chunk().1;
+            if bytes > CHUNK_BYTES && !cmds.is_empty() {
                 break;
             }
-            cmds.push(payload.ask());
+            cmds.push(payload.next_command());
         }
-        let answers = c.pipeline(&cmds, timeout)?;
-        for (payload, answer) in left.iter_mut().zip(answers) {
-            payload.take(answer)?;
+        let replies = c.pipeline(&cmds, timeout)?;
+        for (payload, reply) in left.iter_mut().zip(replies) {
+            payload.append_reply(reply)?;
         }
-        left.retain(|payload| payload.is_left());
+        left.retain(|payload| payload.is_unfetched());
     }
     Ok(())
 }
 
 /// Checks that each payload exists by reading its last byte.
-fn look_for(c: &mut Connection, payloads: Vec<&mut Payload>, timeout: Duration) -> Result<()> {
+fn check_exist(
+    c: &mut Connection,
+    payloads: Vec<&mut PayloadFetch>,
+    timeout: Duration,
+) -> Result<()> {
     let cmds: Vec<_> = payloads.iter().map(|p| p.range(p.len - 1, 1)).collect();
-    for (payload, answer) in payloads.into_iter().zip(c.pipeline(&cmds, timeout)?) {
-        if payload.bytes_of(answer, 1)?.is_none() {
+    for (payload, reply) in payloads.into_iter().zip(c.pipeline(&cmds, timeout)?) {
+        if payload.bytes_of(reply, 1)?.is_none() {
             payload.fetched = None;
         }
     }
@@ -173,10 +177,10 @@ fn look_for(c: &mut Connection, payloads: Vec<&mut Payload>, timeout: Duration) 
 }
 
 /// Returns how many leading entries fit in a page, optionally counting unfetched payloads.
-pub(super) fn page_of(entries: &[StoredEntry], with_payloads: bool) -> usize {
+pub(super) fn page_len(entries: &[StoredEntry], with_payloads: bool) -> usize {
     let mut bytes = 0;
     let fits = |entry: &&StoredEntry| {
-        let has_room = bytes < MOST_BYTES;
+        let has_room = bytes < MAX_PAGE_BYTES;
         let payload = entry
             .payload
             .as_ref()
@@ -188,8 +192,8 @@ pub(super) fn page_of(entries: &[StoredEntry], with_payloads: bool) -> usize {
 }
 
 /// Returns whether the payload is unfetched and small enough to include in a page.
-fn is_small(payload: &Payload) -> bool {
-    payload.is_left() && payload.len <= LARGEST
+fn is_small(payload: &PayloadFetch) -> bool {
+    payload.is_unfetched() && payload.len <= MAX_PAGED_PAYLOAD
 }
 
 /// Fetches the payloads of the leading entries that fit in a page, and returns the number of those
@@ -199,23 +203,29 @@ pub(super) fn fetch_page(
     entries: &mut [StoredEntry],
     timeout: Duration,
 ) -> Result<usize> {
-    let n = page_of(entries, true);
+    let n = page_len(entries, true);
     let page = entries[..n].iter_mut();
     let payloads = page.filter_map(|entry| entry.payload.as_mut());
-    let (small, large) = payloads.filter(|p| p.is_left()).partition(|p| is_small(p));
+    let (small, large) = payloads
+        .filter(|p| p.is_unfetched())
+        .partition(|p| is_small(p));
     fetch(c, small, timeout)?;
-    look_for(c, large, timeout)?;
+    check_exist(c, large, timeout)?;
     Ok(n)
 }
 
-impl Shared {
+impl AdminContext {
     /// Fetches the external payload of an entry, regardless of its size.
-    pub(super) fn fetch_whole(&self, entry: &mut StoredEntry) -> Result<()> {
-        match entry.payload.as_mut().filter(|payload| payload.is_left()) {
+    pub(super) fn fetch_full_payload(&self, entry: &mut StoredEntry) -> Result<()> {
+        match entry
+            .payload
+            .as_mut()
+            .filter(|payload| payload.is_unfetched())
+        {
             None => Ok(()),
             Some(payload) => {
-                let mut c = self.connect_beside(&payload.key, Deadline::after(TIMEOUT))?;
-                fetch(&mut c, vec![payload], TIMEOUT)
+                let mut c = self.connect_for_key(&payload.key, Deadline::after(DEFAULT_TIMEOUT))?;
+                fetch(&mut c, vec![payload], DEFAULT_TIMEOUT)
             }
         }
     }
@@ -245,10 +255,10 @@ impl Admin {
     /// ```
     #[must_use]
     pub fn without_payloads(&self) -> Self {
-        self.with(|shared| shared.fetches = false)
+        self.with(|shared| shared.fetch_payloads = false)
     }
 
-    /// Fetches the [unfetched](PayloadState::Left) payloads of the leading entries, up to 16 MiB in
+    /// Fetches the [unfetched](PayloadState::NotFetched) payloads of the leading entries, up to 16 MiB in
     /// total.
     ///
     /// All entries must belong to one topic. Returns the number of entries covered, which is at
@@ -260,15 +270,15 @@ impl Admin {
     /// Fails if Redis is unreachable or returns an error.
     pub fn fetch_payloads(&self, entries: &mut [StoredEntry]) -> Result<usize> {
         let mut payloads = entries.iter().filter_map(|entry| entry.payload.as_ref());
-        let Some(first) = payloads.find(|p| p.is_left()) else {
+        let Some(first) = payloads.find(|p| p.is_unfetched()) else {
             return Ok(entries.len());
         };
         let key = first.key.clone();
         let mut fetch = || {
-            let by = Deadline::after(TIMEOUT);
-            let mut c = self.shared.connect_beside(&key, by)?;
-            fetch_page(&mut c, entries, TIMEOUT)
+            let deadline = Deadline::after(DEFAULT_TIMEOUT);
+            let mut c = self.shared.connect_for_key(&key, deadline)?;
+            fetch_page(&mut c, entries, DEFAULT_TIMEOUT)
         };
-        fetch().map_err(|e| e.during("fetch external payloads"))
+        fetch().map_err(|e| e.with_operation("fetch external payloads"))
     }
 }

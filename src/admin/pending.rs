@@ -6,27 +6,27 @@ use redis::Value;
 
 use crate::{
     Admin, Error, Result, StreamId,
-    consume::{Extent, RETRIES},
+    consume::{RETRIES, StreamInfo},
     error::ErrorKind,
     net::{Connection, Deadline},
-    queue::is_gone,
+    queue::is_group_missing,
     wire::{check_consumer, check_topic},
 };
 
 use super::{
-    Shared, TIMEOUT,
-    groups::{MOST_MEMBERS, groups_of, members_of},
+    AdminContext, DEFAULT_TIMEOUT,
+    groups::{MAX_LISTED_MEMBERS, groups_of, members_of},
     stream,
-    topics::{WINDOW, never_created, no_such_partition},
+    topics::{PIPELINE_SIZE, no_such_partition, topic_not_found},
 };
 
 /// Entries per `XPENDING`.
-const STEP: usize = 500;
+const XPENDING_COUNT: usize = 500;
 /// Maximum `XPENDING` calls per page.
-const MOST_STEPS: usize = 200;
-const LARGEST_PAGE: usize = 10_000;
+const MAX_REQUESTS_PER_PAGE: usize = 200;
+const MAX_PAGE_LEN: usize = 10_000;
 /// Maximum entries to count per partition when computing lag.
-const MOST_COUNTED: u64 = 10_000;
+const COUNT_LIMIT: u64 = 10_000;
 
 impl Admin {
     /// Returns a query for the delivered but unacknowledged messages of a consumer group.
@@ -59,7 +59,7 @@ impl Admin {
             partition: None,
             member: None,
             min_idle: Duration::ZERO,
-            timeout: TIMEOUT,
+            timeout: DEFAULT_TIMEOUT,
         }
     }
 
@@ -80,10 +80,10 @@ impl Admin {
         let (topic, consumer) = (topic.as_ref(), consumer.as_ref());
         check_topic(topic)?;
         check_consumer(consumer)?;
-        let by = Deadline::after(TIMEOUT);
-        let mut c = self.shared.connect(topic, by)?;
-        let described = self.shared.group(&mut c, topic, consumer, by);
-        described.map_err(|e| e.during("describe a group"))
+        let deadline = Deadline::after(DEFAULT_TIMEOUT);
+        let mut c = self.shared.connect(topic, deadline)?;
+        let described = self.shared.group(&mut c, topic, consumer, deadline);
+        described.map_err(|e| e.with_operation("describe a group"))
     }
 }
 
@@ -94,7 +94,7 @@ impl Admin {
 #[derive(Clone)]
 #[must_use = "this query does nothing until `page` or `count` is called"]
 pub struct PendingMessages {
-    shared: Arc<Shared>,
+    shared: Arc<AdminContext>,
     topic: String,
     consumer: String,
     partition: Option<u32>,
@@ -200,12 +200,12 @@ impl PendingMessages {
     ///
     /// Fails if a name is invalid, the topic or partition does not exist, or Redis is unreachable
     /// or returns an error.
-    pub fn page(&self, from: Option<(u32, StreamId)>, most: usize) -> Result<PendingPage> {
+    pub fn page(&self, from: Option<(u32, StreamId)>, limit: usize) -> Result<PendingPage> {
         let page = self.connect().and_then(|mut c| {
             let streams = self.streams(&mut c)?;
-            self.read(&mut c, &streams, from, most.clamp(1, LARGEST_PAGE))
+            self.read(&mut c, &streams, from, limit.clamp(1, MAX_PAGE_LEN))
         });
-        page.map_err(|e| e.during("list pending messages"))
+        page.map_err(|e| e.with_operation("list pending messages"))
     }
 
     /// Counts the pending messages, ignoring [`member`](Self::member) and
@@ -216,17 +216,17 @@ impl PendingMessages {
     /// Same as [`page`](Self::page).
     pub fn count(&self) -> Result<u64> {
         let count = self.connect().and_then(|mut c| {
-            let by = || Deadline::after(self.timeout);
+            let deadline = || Deadline::after(self.timeout);
             let streams: Vec<_> = self.streams(&mut c)?.into_iter().map(|(_, s)| s).collect();
             let mut n = 0;
-            for window in streams.chunks(WINDOW) {
-                let groups = groups_of(&mut c, window, by())?.into_iter().flatten();
+            for window in streams.chunks(PIPELINE_SIZE) {
+                let groups = groups_of(&mut c, window, deadline())?.into_iter().flatten();
                 let ours = groups.filter(|g| g.name == self.consumer.as_bytes());
                 n += ours.map(|g| g.pending).sum::<u64>();
             }
             Ok(n)
         });
-        count.map_err(|e| e.during("count pending messages"))
+        count.map_err(|e| e.with_operation("count pending messages"))
     }
 
     fn connect(&self) -> Result<Connection> {
@@ -238,8 +238,8 @@ impl PendingMessages {
 
     /// Returns the selected streams in paging order.
     fn streams(&self, c: &mut Connection) -> Result<Vec<(u32, String)>> {
-        let by = Deadline::after(self.timeout);
-        let mut all = lanes(&self.shared, c, &self.topic, &self.consumer, by)?;
+        let deadline = Deadline::after(self.timeout);
+        let mut all = group_streams(&self.shared, c, &self.topic, &self.consumer, deadline)?;
         if let Some(p) = self.partition {
             let partitions = all.len() as u32 - 1; // exclude the retry stream
             all.retain(|(partition, _)| *partition == p);
@@ -255,7 +255,7 @@ impl PendingMessages {
         c: &mut Connection,
         streams: &[(u32, String)],
         from: Option<(u32, StreamId)>,
-        most: usize,
+        limit: usize,
     ) -> Result<PendingPage> {
         let (partition, mut at) = from.unwrap_or((0, StreamId::MIN));
         let mut messages = Vec::new();
@@ -265,25 +265,25 @@ impl PendingMessages {
                 at = StreamId::MIN;
             }
             loop {
-                if messages.len() == most || steps == MOST_STEPS {
+                if messages.len() == limit || steps == MAX_REQUESTS_PER_PAGE {
                     let next = Some((*p, at));
                     return Ok(PendingPage { messages, next });
                 }
                 steps += 1;
-                let of = (
+                let source = (
                     stream.as_str(),
                     self.consumer.as_str(),
                     self.member.as_deref(),
                 );
-                let found = pending_from(c, of, *p, at, STEP, self.timeout)?;
-                let is_last = found.len() < STEP;
+                let found = pending_from(c, source, *p, at, XPENDING_COUNT, self.timeout)?;
+                let is_last = found.len() < XPENDING_COUNT;
                 let Some(last) = found.last().map(|m| m.id) else {
                     break;
                 };
                 at = last.next();
                 let mut is_full = false;
                 for m in found.into_iter().filter(|m| m.idle >= self.min_idle) {
-                    if messages.len() == most {
+                    if messages.len() == limit {
                         (at, is_full) = (m.id, true);
                         break;
                     }
@@ -311,16 +311,16 @@ impl fmt::Debug for PendingMessages {
 }
 
 /// Returns the partition streams followed by the retry stream.
-fn lanes(
-    shared: &Shared,
+fn group_streams(
+    shared: &AdminContext,
     c: &mut Connection,
     topic: &str,
     consumer: &str,
-    by: Deadline,
+    deadline: Deadline,
 ) -> Result<Vec<(u32, String)>> {
-    let layout = shared.layout(c, topic, by)?;
+    let layout = shared.layout(c, topic, deadline)?;
     if layout.partitions == 0 {
-        return Err(never_created(topic));
+        return Err(topic_not_found(topic));
     }
     let mut all: Vec<_> = (0..).zip(shared.streams(topic, &layout)).collect();
     all.push((RETRIES, shared.keys.retries(topic, consumer)));
@@ -333,19 +333,19 @@ fn pending_from(
     (stream, group, member): (&str, &str, Option<&str>),
     partition: u32,
     from: StreamId,
-    most: usize,
+    limit: usize,
     timeout: Duration,
 ) -> Result<Vec<PendingMessage>> {
     // Avoid the IDLE option: it can scan the whole pending entries list in one call.
     let mut cmd = redis::cmd("XPENDING");
     cmd.arg(stream).arg(group);
-    cmd.arg(from.to_string()).arg("+").arg(most);
+    cmd.arg(from.to_string()).arg("+").arg(limit);
     if let Some(member) = member {
         cmd.arg(member);
     }
-    let found: Vec<(Vec<u8>, Vec<u8>, u64, u64)> = match c.ask(&cmd, timeout) {
+    let found: Vec<(Vec<u8>, Vec<u8>, u64, u64)> = match c.query(&cmd, timeout) {
         Ok(found) => found,
-        Err(e) if is_gone(&e) => return Ok(Vec::new()),
+        Err(e) if is_group_missing(&e) => return Ok(Vec::new()),
         Err(e) => return Err(e),
     };
     let read = |(id, member, idle, deliveries): (Vec<u8>, Vec<u8>, u64, u64)| {
@@ -360,8 +360,8 @@ fn pending_from(
     let n = found.len();
     let read: Vec<_> = found.into_iter().map_while(read).collect();
     if read.len() < n {
-        let what = "the reply contains an invalid entry ID";
-        return Err(Error::new(ErrorKind::Protocol, "XPENDING", what).on_key(stream));
+        let message = "the reply contains an invalid entry ID";
+        return Err(Error::new(ErrorKind::Protocol, "XPENDING", message).with_key(stream));
     }
     Ok(read)
 }
@@ -381,7 +381,7 @@ pub struct GroupDescription {
     /// than 10,000 members.
     pub members: Option<Vec<GroupMember>>,
     /// The number of scheduled retries that are not yet due.
-    pub waiting: u64,
+    pub scheduled_retries: u64,
     /// The number of dead letters.
     pub dead_letters: u64,
 }
@@ -394,11 +394,11 @@ pub struct GroupPartition {
     pub partition: u32,
     /// The last delivered ID, or `None` if the group does not exist.
     pub delivered: Option<StreamId>,
-    /// The number of entries after the last delivered ID. See [`unread_exact`](Self::unread_exact).
-    pub unread: u64,
+    /// The number of entries after the last delivered ID. See [`lag_exact`](Self::lag_exact).
+    pub lag: u64,
     /// Whether the lag is exact rather than a lower bound. Up to 10,000 entries are counted with
     /// `XRANGE`, because the lag that Redis reports is unreliable after deletions.
-    pub unread_exact: bool,
+    pub lag_exact: bool,
     /// The number of delivered but unacknowledged entries.
     pub pending: u64,
     /// The oldest pending entry.
@@ -427,21 +427,23 @@ impl GroupDescription {
     }
 }
 
-impl Shared {
+impl AdminContext {
     fn group(
         &self,
         c: &mut Connection,
         topic: &str,
         consumer: &str,
-        by: Deadline,
+        deadline: Deadline,
     ) -> Result<Option<GroupDescription>> {
-        let lanes = lanes(self, c, topic, consumer, by)?;
-        let mut partitions = Vec::with_capacity(lanes.len());
+        let group_streams = group_streams(self, c, topic, consumer, deadline)?;
+        let mut partitions = Vec::with_capacity(group_streams.len());
         let mut members: Option<BTreeMap<String, GroupMember>> = Some(BTreeMap::new());
-        let (numbers, keys): (Vec<u32>, Vec<String>) = lanes.into_iter().unzip();
-        let streams = numbers.chunks(WINDOW).zip(keys.chunks(WINDOW));
+        let (numbers, keys): (Vec<u32>, Vec<String>) = group_streams.into_iter().unzip();
+        let streams = numbers
+            .chunks(PIPELINE_SIZE)
+            .zip(keys.chunks(PIPELINE_SIZE));
         for (numbers, keys) in streams {
-            let groups = groups_of(c, keys, by)?;
+            let groups = groups_of(c, keys, deadline)?;
             for ((partition, key), groups) in numbers.iter().zip(keys).zip(groups) {
                 let group = groups.into_iter().find(|g| g.name == consumer.as_bytes());
                 let Some(group) = group else {
@@ -450,16 +452,23 @@ impl Shared {
                     }
                     continue;
                 };
-                let (unread, unread_exact) = unread(c, key, group.delivered, by)?;
+                let (lag, lag_exact) = count_lag(c, key, group.delivered, deadline)?;
                 let mut oldest = Vec::new();
                 if group.pending > 0 {
-                    let of = (key.as_str(), consumer, None);
-                    oldest = pending_from(c, of, *partition, StreamId::MIN, 1, by.left())?;
+                    let source = (key.as_str(), consumer, None);
+                    oldest = pending_from(
+                        c,
+                        source,
+                        *partition,
+                        StreamId::MIN,
+                        1,
+                        deadline.remaining(),
+                    )?;
                 }
-                if group.members > MOST_MEMBERS {
+                if group.members > MAX_LISTED_MEMBERS {
                     members = None;
                 } else if let Some(members) = &mut members {
-                    for m in members_of(c, key, consumer, by)? {
+                    for m in members_of(c, key, consumer, deadline)? {
                         let all = members.entry(m.name.clone()).or_insert(GroupMember {
                             name: m.name,
                             pending: 0,
@@ -472,8 +481,8 @@ impl Shared {
                 partitions.push(GroupPartition {
                     partition: *partition,
                     delivered: Some(group.delivered),
-                    unread,
-                    unread_exact,
+                    lag,
+                    lag_exact,
                     pending: group.pending,
                     oldest: oldest.pop(),
                     members: group.members,
@@ -484,31 +493,46 @@ impl Shared {
             return Ok(None);
         }
         let mut sizes = [redis::cmd("ZCARD"), redis::cmd("XLEN")];
-        sizes[0].arg(self.keys.retry_bucket(topic, consumer));
+        sizes[0].arg(self.keys.retry_queue(topic, consumer));
         sizes[1].arg(self.keys.dead_letters(topic, consumer));
         let mut counted = [0; 2];
-        for (n, answer) in counted.iter_mut().zip(c.pipeline(&sizes, by.left())?) {
-            if let Value::Int(found) = answer? {
+        for (n, reply) in counted
+            .iter_mut()
+            .zip(c.pipeline(&sizes, deadline.remaining())?)
+        {
+            if let Value::Int(found) = reply? {
                 *n = u64::try_from(found).unwrap_or(0);
             }
         }
-        let [waiting, dead_letters] = counted;
+        let [scheduled_retries, dead_letters] = counted;
         Ok(Some(GroupDescription {
             topic: topic.into(),
             consumer: consumer.into(),
             partitions,
             members: members.map(|members| members.into_values().collect()),
-            waiting,
+            scheduled_retries,
             dead_letters,
         }))
     }
 }
 
 /// Returns the number of entries after an ID, and whether that count is exact.
-fn unread(c: &mut Connection, stream: &str, after: StreamId, by: Deadline) -> Result<(u64, bool)> {
-    let extent = Extent::of(c, stream.as_bytes(), by.left())?;
+fn count_lag(
+    c: &mut Connection,
+    stream: &str,
+    after: StreamId,
+    deadline: Deadline,
+) -> Result<(u64, bool)> {
+    let extent = StreamInfo::fetch(c, stream.as_bytes(), deadline.remaining())?;
     let between = (after, extent.last);
-    stream::count(c, stream, between, &extent, MOST_COUNTED, [by, by])
+    stream::count(
+        c,
+        stream,
+        between,
+        &extent,
+        COUNT_LIMIT,
+        [deadline, deadline],
+    )
 }
 
 impl GroupPartition {
@@ -516,8 +540,8 @@ impl GroupPartition {
         Self {
             partition,
             delivered: None,
-            unread: 0,
-            unread_exact: false,
+            lag: 0,
+            lag_exact: false,
             pending: 0,
             oldest: None,
             members: 0,

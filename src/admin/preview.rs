@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::{StreamId, clock::RoundTrip};
+use crate::{StreamId, clock::IsoTimestamp};
 
 use super::reset::ResetTo;
 
@@ -95,16 +95,16 @@ impl ResetPreview {
     }
 
     fn total(&self, direction: ResetDirection) -> u64 {
-        let those = self.partitions.iter().filter(|p| p.direction == direction);
-        those.map(|p| p.entries).sum()
+        let matching = self.partitions.iter().filter(|p| p.direction == direction);
+        matching.map(|p| p.entries).sum()
     }
 }
 
 impl fmt::Display for ResetPreview {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "reset {} / {}", self.topic, self.consumer)?;
-        if let ResetTo::Date(moment) = self.to {
-            write!(f, "  from {}", RoundTrip(moment))?;
+        if let ResetTo::Date(time) = self.to {
+            write!(f, "  from {}", IsoTimestamp(time))?;
         }
         for p in &self.partitions {
             write!(f, "\n{p}")?;
@@ -155,7 +155,7 @@ impl fmt::Display for PartitionPreview {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::parse_moment;
+    use crate::clock::parse_timestamp;
 
     #[test]
     fn preview_displays_one_line_per_partition() {
@@ -200,7 +200,7 @@ mod tests {
         let preview = ResetPreview {
             topic: "orders".into(),
             consumer: "billing".into(),
-            to: ResetTo::Date(parse_moment("2026-01-31T08:00:00Z").unwrap()),
+            to: ResetTo::Date(parse_timestamp("2026-01-31T08:00:00Z").unwrap()),
             partitions: vec![first, second, third],
         };
         assert_eq!(

@@ -10,20 +10,20 @@ use redis::Value;
 
 use crate::{
     Admin, Error, Member, Result, StreamId,
-    consume::{Extent, registered},
+    consume::{StreamInfo, registered},
     error::ErrorKind,
     net::{Connection, Deadline},
     queue::GroupInfo,
-    wire::{Claimant, Ordinal, PRESENCE, PositionValue, check_consumer, check_topic},
+    wire::{LeaseHolder, Ordinal, PRESENCE, PositionValue, check_consumer, check_topic},
 };
 
-use super::{Shared, TIMEOUT, groups::groups_of, ownership::claims, stream};
+use super::{AdminContext, DEFAULT_TIMEOUT, groups::groups_of, ownership::live_leases, stream};
 
 /// Partitions per round trip. Small because each `XINFO STREAM` reply includes two full entries.
-const WINDOW: usize = 32;
+const PIPELINE_SIZE: usize = 32;
 /// Limits for counting lag: entries per partition, and total time.
-const MOST_COUNTED: u64 = 10_000;
-const COUNTING: Duration = Duration::from_millis(500);
+const COUNT_LIMIT: u64 = 10_000;
+const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The progress of a consumer, returned by [`Admin::progress`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -109,7 +109,7 @@ pub enum ProgressState {
     /// No position is stored: the consumer has not committed yet or does not persist progress.
     NoPosition,
     /// No instance owns the partition, or the consumer group has no live members.
-    Unowned,
+    Unassigned,
     /// The partition has unread or unacknowledged entries.
     Behind,
     /// The partition is fully read, but the consumer has [retries](ConsumerProgress::retries) waiting. Retries are
@@ -121,13 +121,13 @@ pub enum ProgressState {
 
 impl ProgressState {
     /// Returns `true` if the state needs an operator's attention.
-    pub fn is_wrong(self) -> bool {
-        matches!(self, Self::Ahead | Self::Gap | Self::Unowned)
+    pub fn needs_attention(self) -> bool {
+        matches!(self, Self::Ahead | Self::Gap | Self::Unassigned)
     }
 }
 
 #[derive(Clone, Copy, Default, Debug)]
-struct Stored {
+struct StoredProgress {
     position: Option<StreamId>,
     /// The number of entries added up to the position.
     ordinal: Option<u64>,
@@ -137,7 +137,7 @@ struct Stored {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Around {
+struct AssignmentFacts {
     /// Whether each partition is assigned to a single instance.
     exclusive: bool,
     owned: bool,
@@ -171,78 +171,79 @@ impl Admin {
         let (topic, consumer) = (topic.as_ref(), consumer.as_ref());
         check_topic(topic)?;
         check_consumer(consumer)?;
-        let by = Deadline::after(TIMEOUT);
-        let mut c = self.shared.connect(topic, by)?;
-        let look = Look {
+        let deadline = Deadline::after(DEFAULT_TIMEOUT);
+        let mut c = self.shared.connect(topic, deadline)?;
+        let query = ProgressQuery {
             shared: &self.shared,
             topic,
             consumer,
-            by,
+            deadline,
         };
-        look.at_all(&mut c)
-            .map_err(|e| e.during("read consumer progress"))
+        query
+            .run(&mut c)
+            .map_err(|e| e.with_operation("read consumer progress"))
     }
 }
 
-struct Look<'a> {
-    shared: &'a Shared,
+struct ProgressQuery<'a> {
+    shared: &'a AdminContext,
     topic: &'a str,
     consumer: &'a str,
-    by: Deadline,
+    deadline: Deadline,
 }
 
-impl Look<'_> {
-    fn at_all(&self, c: &mut Connection) -> Result<ConsumerProgress> {
+impl ProgressQuery<'_> {
+    fn run(&self, c: &mut Connection) -> Result<ConsumerProgress> {
         let Self {
             topic, consumer, ..
         } = *self;
         let keys = &self.shared.keys;
         let mut owners = BTreeMap::new();
         let mut members = Vec::new();
-        for (field, value) in claims(c, keys, topic, consumer, self.by)? {
-            let member = Member::from(&Claimant::read(value.as_bytes()));
+        for (field, value) in live_leases(c, keys, topic, consumer, self.deadline)? {
+            let member = Member::from(&LeaseHolder::read(value.as_bytes()));
             if field.starts_with(PRESENCE) {
                 members.push(member);
             } else if let Ok(p) = field.parse::<u32>() {
                 owners.insert(p, member);
             }
         }
-        let streams = self.shared.streams_of(c, topic, self.by)?;
-        let registered = registered(c, keys, topic, self.by.left())?;
-        let keeps = registered.get(consumer);
-        let mut is_group = keeps.is_some_and(|keeps| keeps.is_group());
-        let (retries, dead_letters, at) = self.beside(c)?;
+        let streams = self.shared.streams_of(c, topic, self.deadline)?;
+        let registered = registered(c, keys, topic, self.deadline.remaining())?;
+        let commit_mode = registered.get(consumer);
+        let mut is_group = commit_mode.is_some_and(|commit_mode| commit_mode.is_group());
+        let (retries, dead_letters, at) = self.counts_and_time(c)?;
 
         let mut found = Vec::with_capacity(streams.len());
-        for (n, window) in streams.chunks(WINDOW).enumerate() {
-            let first = (n * WINDOW) as u32;
+        for (n, window) in streams.chunks(PIPELINE_SIZE).enumerate() {
+            let first = (n * PIPELINE_SIZE) as u32;
             let mut stored = if is_group {
                 self.groups(c, first, window)?
             } else {
                 self.positions(c, first, window.len())?
             };
             // An unregistered consumer may use either positions or a group.
-            if keeps.is_none() && stored.iter().all(|s| s.position.is_none()) && n == 0 {
+            if commit_mode.is_none() && stored.iter().all(|s| s.position.is_none()) && n == 0 {
                 let groups = self.groups(c, first, window)?;
                 if groups.iter().any(|g| g.position.is_some()) {
                     (is_group, stored) = (true, groups);
                 }
             }
-            let extents = Extent::of_all(c, window, self.by.left())?;
+            let extents = StreamInfo::fetch_all(c, window, self.deadline.remaining())?;
             found.extend((first..).zip(stored.into_iter().zip(extents)));
         }
-        let around = |owned| Around {
+        let assignment = |owned| AssignmentFacts {
             // Work queues have no partition owners.
             exclusive: !is_group || !owners.is_empty(),
             owned,
             members: !members.is_empty(),
         };
-        let until = Deadline::after(COUNTING);
+        let until = Deadline::after(COUNT_TIMEOUT);
         let mut partitions = Vec::with_capacity(found.len());
         for ((p, (stored, extent)), stream) in found.into_iter().zip(&streams) {
             let owner = owners.get(&p).cloned();
-            let around = around(owner.as_ref().is_some_and(|o| !o.is_gone(&members)));
-            let mut progress = progress_of(p, owner, stored, extent.as_ref(), around);
+            let assignment = assignment(owner.as_ref().is_some_and(|o| !o.is_gone(&members)));
+            let mut progress = progress_of(p, owner, stored, extent.as_ref(), assignment);
             if let (None, Some(after), Some(extent)) = (progress.lag, stored.position, extent) {
                 (progress.lag, progress.lag_above) =
                     self.count(c, stream, after, &extent, until)?;
@@ -273,7 +274,7 @@ impl Look<'_> {
         partitions: &mut [PartitionProgress],
         streams: &[String],
     ) -> Result<()> {
-        let question = |(p, stream): (&PartitionProgress, &String)| {
+        let command = |(p, stream): (&PartitionProgress, &String)| {
             let after = p.position?;
             let mut cmd = redis::cmd("XPENDING");
             if p.pending.unwrap_or(0) > 0 {
@@ -287,12 +288,15 @@ impl Look<'_> {
             }
             Some((p.partition as usize, cmd))
         };
-        let asked = partitions.iter().zip(streams).filter_map(question);
-        let (asked, cmds): (Vec<_>, Vec<_>) = asked.unzip();
-        for (asked, cmds) in asked.chunks(WINDOW).zip(cmds.chunks(WINDOW)) {
-            let answers = c.pipeline(cmds, self.by.left())?;
-            for (p, answer) in asked.iter().zip(answers) {
-                partitions[*p].oldest = answer.ok().and_then(|answer| first_id(&answer));
+        let queried = partitions.iter().zip(streams).filter_map(command);
+        let (queried, cmds): (Vec<_>, Vec<_>) = queried.unzip();
+        for (queried, cmds) in queried
+            .chunks(PIPELINE_SIZE)
+            .zip(cmds.chunks(PIPELINE_SIZE))
+        {
+            let replies = c.pipeline(cmds, self.deadline.remaining())?;
+            for (p, reply) in queried.iter().zip(replies) {
+                partitions[*p].oldest = reply.ok().and_then(|reply| first_id(&reply));
             }
         }
         Ok(())
@@ -304,43 +308,48 @@ impl Look<'_> {
         c: &mut Connection,
         stream: &str,
         after: StreamId,
-        extent: &Extent,
+        extent: &StreamInfo,
         until: Deadline,
     ) -> Result<(Option<u64>, Option<u64>)> {
         let between = (after, extent.newest.unwrap_or(after));
-        let deadlines = [until, self.by];
-        let counted = stream::count(c, stream, between, extent, MOST_COUNTED, deadlines)?;
+        let deadlines = [until, self.deadline];
+        let counted = stream::count(c, stream, between, extent, COUNT_LIMIT, deadlines)?;
         Ok(match counted {
             (n, true) => (Some(n), None),
             (n, false) => (None, Some(n).filter(|n| *n > 0)),
         })
     }
 
-    fn positions(&self, c: &mut Connection, first: u32, n: usize) -> Result<Vec<Stored>> {
+    fn positions(&self, c: &mut Connection, first: u32, n: usize) -> Result<Vec<StoredProgress>> {
         let (topic, keys) = (self.topic, &self.shared.keys);
         let mut positions = redis::cmd("HMGET");
         positions.arg(keys.positions(topic, self.consumer));
         for p in (first..).take(n) {
             positions.arg(p);
         }
-        let positions = c.ask_fields(&positions, n, self.by.left())?;
+        let positions = c.query_fields(&positions, n, self.deadline.remaining())?;
         let both = positions.into_iter().zip(self.ordinals(c, first, n)?);
         Ok(both
             .map(|(position, ordinal)| {
                 let position = position.and_then(|v| Some(PositionValue::parse(&v)?.id));
-                Stored {
+                StoredProgress {
                     position,
                     ordinal: ordinal
                         .filter(|o| Some(o.id) == position)
                         .map(|o| o.entries),
-                    ..Stored::default()
+                    ..StoredProgress::default()
                 }
             })
             .collect())
     }
 
-    fn groups(&self, c: &mut Connection, first: u32, streams: &[String]) -> Result<Vec<Stored>> {
-        let all = groups_of(c, streams, self.by)?;
+    fn groups(
+        &self,
+        c: &mut Connection,
+        first: u32,
+        streams: &[String],
+    ) -> Result<Vec<StoredProgress>> {
+        let all = groups_of(c, streams, self.deadline)?;
         let both = all.iter().zip(self.ordinals(c, first, streams.len())?);
         Ok(both
             .map(|(groups, ordinal)| group_of(groups, self.consumer, ordinal))
@@ -355,31 +364,31 @@ impl Look<'_> {
         for p in (first..).take(n) {
             cmd.arg(format!("{p}:ordinal"));
         }
-        let ordinals = c.ask_fields(&cmd, n, self.by.left())?;
+        let ordinals = c.query_fields(&cmd, n, self.deadline.remaining())?;
         let read = |text: Option<Vec<u8>>| Ordinal::parse(&text?);
         Ok(ordinals.into_iter().map(read).collect())
     }
 
     /// Returns the retry count, the dead-letter count and the server time.
-    fn beside(&self, c: &mut Connection) -> Result<(u64, u64, SystemTime)> {
+    fn counts_and_time(&self, c: &mut Connection) -> Result<(u64, u64, SystemTime)> {
         let Self {
             topic, consumer, ..
         } = *self;
         let keys = &self.shared.keys;
-        let ask = |name: &str, key: Option<String>| {
+        let command = |name: &str, key: Option<String>| {
             let mut cmd = redis::cmd(name);
             cmd.arg(key);
             cmd
         };
         let cmds = [
-            ask("ZCARD", Some(keys.retry_bucket(topic, consumer))),
-            ask("XLEN", Some(keys.retries(topic, consumer))),
-            ask("XLEN", Some(keys.dead_letters(topic, consumer))),
-            ask("TIME", None),
+            command("ZCARD", Some(keys.retry_queue(topic, consumer))),
+            command("XLEN", Some(keys.retries(topic, consumer))),
+            command("XLEN", Some(keys.dead_letters(topic, consumer))),
+            command("TIME", None),
         ];
-        let mut answers = c.pipeline(&cmds, self.by.left())?.into_iter();
+        let mut replies = c.pipeline(&cmds, self.deadline.remaining())?.into_iter();
         let mut number = || -> Result<u64> {
-            match answers.next() {
+            match replies.next() {
                 Some(Ok(Value::Int(n))) => Ok(n.unsigned_abs()),
                 Some(Err(e)) => Err(e),
                 _ => Err(Error::new(
@@ -390,7 +399,7 @@ impl Look<'_> {
             }
         };
         let (waiting, due, letters) = (number()?, number()?, number()?);
-        let time = answers.next().transpose()?.unwrap_or(Value::Nil);
+        let time = replies.next().transpose()?.unwrap_or(Value::Nil);
         let (s, us): (u64, u64) = redis::from_redis_value(time)
             .map_err(|e| Error::new(ErrorKind::Protocol, "TIME", e.to_string()))?;
         let at = StreamId::new(s * 1000 + us / 1000, 0).timestamp();
@@ -399,21 +408,21 @@ impl Look<'_> {
 }
 
 /// Returns the first ID of an `XPENDING` or `XRANGE` reply.
-fn first_id(answer: &Value) -> Option<StreamId> {
+fn first_id(reply: &Value) -> Option<StreamId> {
     let first = |value: &Value| match value {
         Value::Array(values) => values.first().cloned(),
         _ => None,
     };
-    match first(&first(answer)?)? {
+    match first(&first(reply)?)? {
         Value::BulkString(id) => StreamId::parse(&id),
         _ => None,
     }
 }
 
 /// Returns the progress of the named group, or the default if it does not exist.
-fn group_of(groups: &[GroupInfo], name: &str, ordinal: Option<Ordinal>) -> Stored {
+fn group_of(groups: &[GroupInfo], name: &str, ordinal: Option<Ordinal>) -> StoredProgress {
     let group = groups.iter().find(|g| g.name == name.as_bytes());
-    group.map_or_else(Stored::default, |g| Stored {
+    group.map_or_else(StoredProgress::default, |g| StoredProgress {
         position: Some(g.delivered),
         // Trust `entries-read` only if it is consistent with the stored checkpoint.
         ordinal: ordinal.and_then(|o| match o.id.cmp(&g.delivered) {
@@ -429,9 +438,9 @@ fn group_of(groups: &[GroupInfo], name: &str, ordinal: Option<Ordinal>) -> Store
 fn progress_of(
     partition: u32,
     owner: Option<Member>,
-    stored: Stored,
-    stream: Option<&Extent>,
-    around: Around,
+    stored: StoredProgress,
+    stream: Option<&StreamInfo>,
+    assignment: AssignmentFacts,
 ) -> PartitionProgress {
     let extent = stream.copied().unwrap_or_default();
     PartitionProgress {
@@ -445,35 +454,39 @@ fn progress_of(
         lag_above: None,
         pending: stored.pending,
         oldest: None,
-        state: state_of(stored, stream, around),
+        state: state_of(stored, stream, assignment),
     }
 }
 
 /// Returns the number of entries after `id`. `entries-read` is reliable only if no entries were
 /// removed.
-fn lag(stream: &Extent, id: StreamId, stored: &Stored) -> Option<u64> {
+fn lag(stream: &StreamInfo, id: StreamId, stored: &StoredProgress) -> Option<u64> {
     let read = stored.read.filter(|_| stream.removed == 0);
-    stream.behind(id, stored.ordinal.or(read))
+    stream.entries_after(id, stored.ordinal.or(read))
 }
 
-fn state_of(stored: Stored, stream: Option<&Extent>, around: Around) -> ProgressState {
+fn state_of(
+    stored: StoredProgress,
+    stream: Option<&StreamInfo>,
+    assignment: AssignmentFacts,
+) -> ProgressState {
     let Some(stream) = stream else {
         return ProgressState::NoStream;
     };
-    let nobody = !(if around.exclusive {
-        around.owned
+    let unassigned = !(if assignment.exclusive {
+        assignment.owned
     } else {
-        around.members
+        assignment.members
     });
     let Some(id) = stored.position else {
-        return if nobody {
-            ProgressState::Unowned
+        return if unassigned {
+            ProgressState::Unassigned
         } else {
             ProgressState::NoPosition
         };
     };
     // A position derived from a timestamp may be beyond the end of the stream.
-    if id > stream.last && !id.is_moment() {
+    if id > stream.last && !id.is_time_boundary() {
         return ProgressState::Ahead;
     }
     let unread = stream.first.is_some_and(|first| id < first);
@@ -481,8 +494,8 @@ fn state_of(stored: Stored, stream: Option<&Extent>, around: Around) -> Progress
     if unread && lost {
         return ProgressState::Gap;
     }
-    if nobody {
-        return ProgressState::Unowned;
+    if unassigned {
+        return ProgressState::Unassigned;
     }
     let finished = id >= stream.newest.unwrap_or(stream.last) && stored.pending.unwrap_or(0) == 0;
     if finished {
@@ -501,9 +514,9 @@ mod tests {
     }
 
     /// A stream with the IDs `from..=to` whose earlier entries were trimmed.
-    fn stream(from: u64, to: u64) -> Extent {
+    fn stream(from: u64, to: u64) -> StreamInfo {
         let is_empty = to < from;
-        Extent {
+        StreamInfo {
             first: (!is_empty).then_some(id(from)),
             newest: (!is_empty).then_some(id(to)),
             last: id(to.max(from - 1)),
@@ -513,8 +526,8 @@ mod tests {
         }
     }
 
-    fn at(n: u64, ordinal: impl Into<Option<u64>>) -> Stored {
-        Stored {
+    fn at(n: u64, ordinal: impl Into<Option<u64>>) -> StoredProgress {
+        StoredProgress {
             position: Some(id(n)),
             ordinal: ordinal.into(),
             read: None,
@@ -522,7 +535,7 @@ mod tests {
         }
     }
 
-    const OWNED: Around = Around {
+    const OWNED: AssignmentFacts = AssignmentFacts {
         exclusive: true,
         owned: true,
         members: true,
@@ -531,74 +544,86 @@ mod tests {
     #[test]
     fn most_severe_state_is_reported() {
         use ProgressState::*;
-        let nobody = Around {
+        let unassigned = AssignmentFacts {
             owned: false,
             ..OWNED
         };
-        let shared = Around {
+        let shared = AssignmentFacts {
             exclusive: false,
             owned: false,
             members: true,
         };
-        let deserted = Around {
+        let no_members = AssignmentFacts {
             members: false,
             ..shared
         };
-        let pending = |n, pending| Stored {
+        let pending = |n, pending| StoredProgress {
             pending: Some(pending),
             ..at(n, n)
         };
-        let read = |n| Stored {
+        let read = |n| StoredProgress {
             read: Some(n),
             pending: Some(0),
             ..at(n, None)
         };
-        for (stored, stream, around, state, lag) in [
+        for (stored, stream, assignment, state, lag) in [
             (at(5, 5), Some(stream(1, 5)), OWNED, CaughtUp, Some(0)),
             (at(4, 4), Some(stream(1, 5)), OWNED, Behind, Some(1)),
             (at(3, None), Some(stream(1, 5)), OWNED, Behind, None),
             (at(0, 0), Some(stream(1, 5)), OWNED, Behind, Some(5)),
             (at(2, 2), Some(stream(3, 5)), OWNED, Behind, Some(3)),
             (at(1, 1), Some(stream(3, 5)), OWNED, Gap, Some(3)),
-            (at(1, 1), Some(stream(3, 5)), nobody, Gap, Some(3)),
+            (at(1, 1), Some(stream(3, 5)), unassigned, Gap, Some(3)),
             (at(1, None), Some(stream(3, 5)), OWNED, Behind, Some(3)),
             (at(6, 6), Some(stream(1, 5)), OWNED, Ahead, Some(0)),
             (at(5, 5), Some(stream(6, 5)), OWNED, CaughtUp, Some(0)),
-            (at(5, 5), Some(stream(1, 5)), nobody, Unowned, Some(0)),
             (
-                Stored::default(),
+                at(5, 5),
+                Some(stream(1, 5)),
+                unassigned,
+                Unassigned,
+                Some(0),
+            ),
+            (
+                StoredProgress::default(),
                 Some(stream(1, 5)),
                 OWNED,
                 NoPosition,
                 None,
             ),
-            (Stored::default(), Some(stream(1, 5)), nobody, Unowned, None),
-            (Stored::default(), None, OWNED, NoStream, None),
+            (
+                StoredProgress::default(),
+                Some(stream(1, 5)),
+                unassigned,
+                Unassigned,
+                None,
+            ),
+            (StoredProgress::default(), None, OWNED, NoStream, None),
             (pending(5, 0), Some(stream(1, 5)), shared, CaughtUp, Some(0)),
             (pending(5, 2), Some(stream(1, 5)), shared, Behind, Some(0)),
             (
                 pending(5, 0),
                 Some(stream(1, 5)),
-                deserted,
-                Unowned,
+                no_members,
+                Unassigned,
                 Some(0),
             ),
             (pending(4, 0), Some(stream(1, 5)), shared, Behind, Some(1)),
             (pending(2, 0), Some(stream(3, 5)), shared, Behind, Some(3)),
-            (pending(1, 0), Some(stream(3, 5)), deserted, Gap, Some(3)),
+            (pending(1, 0), Some(stream(3, 5)), no_members, Gap, Some(3)),
             (read(4), Some(stream(1, 5)), shared, Behind, Some(1)),
             (read(4), Some(stream(3, 5)), shared, Behind, None),
         ] {
-            let p = progress_of(0, None, stored, stream.as_ref(), around);
+            let p = progress_of(0, None, stored, stream.as_ref(), assignment);
             assert_eq!(
                 (p.state, p.lag),
                 (state, lag),
-                "{stored:?} {stream:?} {around:?}"
+                "{stored:?} {stream:?} {assignment:?}"
             );
         }
-        let moment = Stored {
+        let moment = StoredProgress {
             position: Some(id(9).before()),
-            ..Stored::default()
+            ..StoredProgress::default()
         };
         let p = progress_of(0, None, moment, Some(&stream(1, 5)), OWNED);
         assert_eq!(p.state, CaughtUp);
@@ -607,9 +632,11 @@ mod tests {
     #[test]
     fn ahead_gap_and_unassigned_need_attention() {
         use ProgressState::*;
-        let wrong = [Ahead, Gap, Unowned];
-        for state in [NoStream, Ahead, Gap, NoPosition, Unowned, Behind, CaughtUp] {
-            assert_eq!(state.is_wrong(), wrong.contains(&state), "{state:?}");
+        let wrong = [Ahead, Gap, Unassigned];
+        for state in [
+            NoStream, Ahead, Gap, NoPosition, Unassigned, Behind, CaughtUp,
+        ] {
+            assert_eq!(state.needs_attention(), wrong.contains(&state), "{state:?}");
         }
     }
 }

@@ -5,15 +5,17 @@ use crate::{
     error::Error,
     net::{
         Connection, Deadline,
-        script::{Script, by_hash_first},
+        script::{Script, with_eval_fallback},
     },
-    queue::{Birth, Mark, found, groups, is_gone, mark_fields},
+    queue::{
+        GroupCheckpoint, GroupStart, checkpoint_fields, create_group, groups, is_group_missing,
+    },
 };
 
 /// How a reset treats the delivered but unacknowledged messages of a consumer group.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
-pub enum Pending {
+pub enum PendingPolicy {
     /// Keep them pending. They are processed in addition to the messages after the new position.
     Keep,
     /// Acknowledge them without processing them.
@@ -32,34 +34,34 @@ if #ids > 0 then redis.call('XACK', KEYS[1], ARGV[1], unpack(ids)) end
 if #ids < tonumber(ARGV[2]) then redis.call('XGROUP', 'SETID', KEYS[1], ARGV[1], ARGV[3], 'ENTRIESREAD', ARGV[4]) end
 return #ids",
     sha1: "5bdbe719bb7385543e44b39ee9541ade04076b70",
-    commands: "+eval +evalsha +xpending +xack +xgroup",
+    acl_rules: "+eval +evalsha +xpending +xack +xgroup",
 };
 
 /// Entries acknowledged per script call.
-const AT_ONCE: u64 = 500;
+const ACK_CHUNK: u64 = 500;
 
-pub(super) struct Standing {
+pub(super) struct GroupPosition {
     /// The last delivered ID, or `None` if the group does not exist.
     pub(super) delivered: Option<StreamId>,
     pub(super) pending: u64,
 }
 
-pub(super) fn standing(
+pub(super) fn group_position(
     c: &mut Connection,
     stream: &str,
     group: &str,
-    by: Deadline,
-) -> Result<Standing> {
-    let all = groups(c, stream.as_bytes(), by.left())?;
+    deadline: Deadline,
+) -> Result<GroupPosition> {
+    let all = groups(c, stream.as_bytes(), deadline.remaining())?;
     let ours = all.iter().find(|g| *g.name == *group.as_bytes());
-    Ok(Standing {
+    Ok(GroupPosition {
         delivered: ours.map(|g| g.delivered),
         pending: ours.map_or(0, |g| g.pending),
     })
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Target {
+pub(super) struct GroupResetTarget {
     /// The group resumes after this ID.
     pub(super) id: StreamId,
     /// The number of entries added up to `id`. Without it, trimming of the next unread entries
@@ -67,7 +69,7 @@ pub(super) struct Target {
     pub(super) ordinal: Option<u64>,
 }
 
-impl Target {
+impl GroupResetTarget {
     /// Formats the `ENTRIESREAD` argument.
     fn entries_read(self) -> String {
         self.ordinal.map_or("-1".into(), |n| n.to_string())
@@ -79,42 +81,43 @@ pub(super) fn set(
     c: &mut Connection,
     (stream, meta, partition): (&str, &str, u32),
     group: &str,
-    to: Target,
-    pending: Option<Pending>,
-    by: Deadline,
+    to: GroupResetTarget,
+    pending: Option<PendingPolicy>,
+    deadline: Deadline,
 ) -> Result<()> {
-    let moved = if pending == Some(Pending::Drop) {
-        drop_and_move(c, (stream, group), to, by)
+    let moved = if pending == Some(PendingPolicy::Drop) {
+        drop_and_move(c, (stream, group), to, deadline)
     } else {
-        set_id(c, (stream, group), to, by)
+        set_id(c, (stream, group), to, deadline)
     };
     match moved {
-        Err(e) if is_gone(&e) => {
-            let birth = Birth::After(to.id);
-            if !found(c, stream.as_bytes(), group, birth, by.left())? {
+        Err(e) if is_group_missing(&e) => {
+            let start = GroupStart::After(to.id);
+            if !create_group(c, stream.as_bytes(), group, start, deadline.remaining())? {
                 // A member created the group concurrently, at a different position.
-                set_id(c, (stream, group), to, by)?;
+                set_id(c, (stream, group), to, deadline)?;
             }
         }
         moved => moved?,
     }
     // Store the checkpoint now, in case the group is lost before a member stores one.
-    let [group, count] = mark_fields(partition);
+    let [group, count] = checkpoint_fields(partition);
     let ordinal = to.ordinal.map_or("?".into(), |n| n.to_string());
-    let mut mark = redis::cmd("HSET");
-    mark.arg(meta)
+    let mut checkpoint = redis::cmd("HSET");
+    checkpoint
+        .arg(meta)
         .arg(group)
-        .arg(Mark::at(to.id).stored())
+        .arg(GroupCheckpoint::at(to.id).encode())
         .arg(count)
         .arg(format!("{} {ordinal}", to.id));
-    c.call(&mark, by.left()).map(drop)
+    c.call(&checkpoint, deadline.remaining()).map(drop)
 }
 
 fn set_id(
     c: &mut Connection,
     (stream, group): (&str, &str),
-    to: Target,
-    by: Deadline,
+    to: GroupResetTarget,
+    deadline: Deadline,
 ) -> Result<()> {
     let mut set = redis::cmd("XGROUP");
     set.arg("SETID")
@@ -122,32 +125,30 @@ fn set_id(
         .arg(group)
         .arg(to.id.to_string());
     set.arg("ENTRIESREAD").arg(to.entries_read());
-    c.call(&set, by.left()).map(drop)
+    c.call(&set, deadline.remaining()).map(drop)
 }
 
 fn drop_and_move(
     c: &mut Connection,
     (stream, group): (&str, &str),
-    to: Target,
-    by: Deadline,
+    to: GroupResetTarget,
+    deadline: Deadline,
 ) -> Result<()> {
     let args = [
         group.to_owned(),
-        AT_ONCE.to_string(),
+        ACK_CHUNK.to_string(),
         to.id.to_string(),
         to.entries_read(),
     ];
     let args = args.each_ref().map(String::as_bytes);
     loop {
-        let dropped = by_hash_first(|form| {
+        let dropped = with_eval_fallback(|form| {
             let cmd = DROP.on_key(form, stream.as_bytes(), &args);
-            c.ask::<u64>(&cmd, by.left())
+            c.query::<u64>(&cmd, deadline.remaining())
         });
-        let dropped = dropped.map_err(|e: Error| {
-            DROP.saying_what_to_grant(e, &[stream])
-                .on_key(stream.as_bytes())
-        })?;
-        if dropped < AT_ONCE {
+        let dropped = dropped
+            .map_err(|e: Error| DROP.with_acl_hint(e, &[stream]).with_key(stream.as_bytes()))?;
+        if dropped < ACK_CHUNK {
             return Ok(());
         }
     }
@@ -161,7 +162,7 @@ mod tests {
     #[test]
     fn script_sha1_matches_source() {
         let server = PrivateServer::start().unwrap();
-        let known = server.command(&["SCRIPT", "LOAD", DROP.text]).unwrap();
-        assert_eq!(known.text(), DROP.sha1);
+        let sha1 = server.command(&["SCRIPT", "LOAD", DROP.text]).unwrap();
+        assert_eq!(sha1.text(), DROP.sha1);
     }
 }

@@ -5,13 +5,15 @@ use std::{borrow::Cow, time::SystemTime};
 use crate::{
     Result, StreamId, clock,
     error::{Error, ErrorKind},
-    monitor::{LetterCounts, TIMES},
+    monitor::{DURATION_BOUNDS, DeadLetterCounts},
     net::{
         Connection,
-        script::{Script, by_hash_first},
+        script::{Script, with_eval_fallback},
     },
-    queue::Origin,
-    wire::{FIRST_ID, Headers, PAYLOAD_MISSING, REFERENCE, REFERENCE_MAX, Reference, pack_one},
+    queue::RetryMetadata,
+    wire::{
+        FIRST_ID, Headers, MAX_REFERENCE_BYTES, PAYLOAD_MISSING, PayloadRef, REFERENCE, pack_one,
+    },
 };
 
 use super::dead_letters::{DeadLetter, DeadLetters};
@@ -31,33 +33,33 @@ pub enum ReplayTo {
 /// The result of replaying one dead letter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub enum Replay {
+pub enum ReplayResult {
     /// The message was republished with this ID.
     Replayed(StreamId),
     /// The dead letter was skipped because it was already replayed.
-    Before(Replayed),
+    AlreadyReplayed(ReplayRecord),
     /// The dead letter does not exist.
-    Gone,
+    NotFound,
     /// The message is malformed and would fail again. Publish a corrected message instead.
     Malformed,
-    /// The external payload was lost and [`DeadLetters::even_without_body`] is not set.
+    /// The external payload was lost and [`DeadLetters::allow_missing_payload`] is not set.
     PayloadMissing,
 }
 
 /// The record of a dead letter's replay.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub struct Replayed {
+pub struct ReplayRecord {
     /// The ID of the new message.
     pub id: StreamId,
     /// The server time of the replay.
     pub at: SystemTime,
 }
 
-impl Replayed {
+impl ReplayRecord {
     /// Parses `<unix ms> <id>`.
-    pub(super) fn parse(mark: &[u8]) -> Option<Self> {
-        let mut parts = mark.split(|b| *b == b' ');
+    pub(super) fn parse(record: &[u8]) -> Option<Self> {
+        let mut parts = record.split(|b| *b == b' ');
         let ms = std::str::from_utf8(parts.next()?).ok()?.parse().ok()?;
         Some(Self {
             id: StreamId::parse(parts.next()?)?,
@@ -102,7 +104,7 @@ if redis.call('HLEN', marks) > 2 * redis.call('XLEN', letters) + 1000 then
 end
 return 'd' .. new",
     sha1: "99ee8915d8f03c87fd1297c48c36df200e1eaf4f",
-    commands: "+eval +evalsha +time +hget +hset +hdel +hlen +hrandfield +xadd +xlen +xrange +set +del",
+    acl_rules: "+eval +evalsha +time +hget +hset +hdel +hlen +hrandfield +xadd +xlen +xrange +set +del",
 };
 
 impl DeadLetters {
@@ -110,13 +112,13 @@ impl DeadLetters {
     ///
     /// They are published with an empty body, and the `streamlane-payload-missing` header holds the
     /// original size in bytes.
-    pub fn even_without_body(mut self) -> Self {
-        self.even_without_body = true;
+    pub fn allow_missing_payload(mut self) -> Self {
+        self.allow_missing_payload = true;
         self
     }
 
     /// Returns a configuration error if the topic's partitions are not co-located.
-    pub(super) fn refuse_spread(&self) -> Result<()> {
+    pub(super) fn require_co_located(&self) -> Result<()> {
         match self.shared.settings.topics.get(&self.topic) {
             Some(topic) if !topic.co_locate_partitions => Err(Error::config(format!(
                 "cannot replay atomically: topic {:?} has CoLocatePartitions false, so its \
@@ -129,7 +131,7 @@ impl DeadLetters {
     }
 
     /// Updates this process's dead-letter metrics.
-    pub(super) fn count_done(&self, change: impl FnOnce(&mut LetterCounts)) {
+    pub(super) fn update_metrics(&self, change: impl FnOnce(&mut DeadLetterCounts)) {
         let counts = &self.shared.counts;
         counts.count(&self.topic, &self.consumer, change);
     }
@@ -139,17 +141,17 @@ impl DeadLetters {
         connection: &mut Connection,
         letter: &DeadLetter,
         to: ReplayTo,
-    ) -> Result<Replay> {
+    ) -> Result<ReplayResult> {
         let since = clock::now();
         let done = self.replay_one(connection, letter, to);
         match done {
-            Ok(Replay::Replayed(_)) => {
+            Ok(ReplayResult::Replayed(_)) => {
                 let took = since.elapsed().as_nanos() as u64;
-                self.count_done(|counts| counts.replayed.add(&TIMES, took));
+                self.update_metrics(|counts| counts.replayed.add(&DURATION_BOUNDS, took));
             }
-            Ok(Replay::Before(_) | Replay::Gone) => {}
-            Ok(Replay::Malformed | Replay::PayloadMissing) | Err(_) => {
-                self.count_done(|counts| counts.not_replayed += 1);
+            Ok(ReplayResult::AlreadyReplayed(_) | ReplayResult::NotFound) => {}
+            Ok(ReplayResult::Malformed | ReplayResult::PayloadMissing) | Err(_) => {
+                self.update_metrics(|counts| counts.replay_failures += 1);
             }
         }
         done
@@ -160,9 +162,9 @@ impl DeadLetters {
         connection: &mut Connection,
         letter: &DeadLetter,
         to: ReplayTo,
-    ) -> Result<Replay> {
-        if letter.lost_body().is_some() && !self.even_without_body {
-            return Ok(Replay::PayloadMissing);
+    ) -> Result<ReplayResult> {
+        if letter.lost_body().is_some() && !self.allow_missing_payload {
+            return Ok(ReplayResult::PayloadMissing);
         }
         let keys = &self.shared.keys;
         let (fields, stream) = match to {
@@ -172,15 +174,15 @@ impl DeadLetters {
             }
             ReplayTo::ThisConsumer => {
                 let stream = keys.retries(&self.topic, &self.consumer);
-                (fields_of_its_own(letter), stream)
+                (retry_fields(letter), stream)
             }
         };
         let Some(mut fields) = fields else {
-            return Ok(Replay::Malformed);
+            return Ok(ReplayResult::Malformed);
         };
-        let payload = self.take_apart(letter, &mut fields);
-        let answer = by_hash_first(|form| {
-            let (name, script) = REPLAY.named(form);
+        let payload = self.externalize_body(letter, &mut fields);
+        let reply = with_eval_fallback(|form| {
+            let (name, script) = REPLAY.command_and_script(form);
             let mut cmd = redis::cmd(name);
             cmd.arg(script).arg(3 + usize::from(payload.is_some()));
             cmd.arg(keys.dead_letters(&self.topic, &self.consumer));
@@ -195,26 +197,30 @@ impl DeadLetters {
             for (name, value) in &fields {
                 cmd.arg(&name[..]).arg(&value[..]);
             }
-            connection.ask::<Vec<u8>>(&cmd, self.timeout)
+            connection.query::<Vec<u8>>(&cmd, self.timeout)
         });
-        let answer = answer.map_err(|e| {
+        let reply = reply.map_err(|e| {
             let letters = keys.dead_letters(&self.topic, &self.consumer);
             REPLAY
-                .saying_what_to_grant(e, &[&letters, &keys.payload(&self.topic)])
-                .during("replay a dead letter")
-                .on_key(&*stream)
+                .with_acl_hint(e, &[&letters, &keys.payload(&self.topic)])
+                .with_operation("replay a dead letter")
+                .with_key(&*stream)
         })?;
-        let odd = || {
-            let what = "unexpected script reply";
-            Error::new(ErrorKind::Protocol, "replay a dead letter", what)
+        let protocol_error = || {
+            let message = "unexpected script reply";
+            Error::new(ErrorKind::Protocol, "replay a dead letter", message)
         };
-        let (first, rest) = answer.split_first().ok_or_else(odd)?;
+        let (first, rest) = reply.split_first().ok_or_else(protocol_error)?;
         match first {
-            b'd' => Ok(Replay::Replayed(StreamId::parse(rest).ok_or_else(odd)?)),
-            b'a' => Ok(Replay::Before(Replayed::parse(rest).ok_or_else(odd)?)),
-            b'g' => Ok(Replay::Gone),
+            b'd' => Ok(ReplayResult::Replayed(
+                StreamId::parse(rest).ok_or_else(protocol_error)?,
+            )),
+            b'a' => Ok(ReplayResult::AlreadyReplayed(
+                ReplayRecord::parse(rest).ok_or_else(protocol_error)?,
+            )),
+            b'g' => Ok(ReplayResult::NotFound),
             b'n' => {
-                let what = match to {
+                let message = match to {
                     ReplayTo::EveryConsumerOfTheTopic => {
                         "the partition has no stream under this key"
                     }
@@ -223,11 +229,11 @@ impl DeadLetters {
                          `ReplayTo::EveryConsumerOfTheTopic` to replay to all consumers"
                     }
                 };
-                Err(Error::config(what)
-                    .during("replay a dead letter")
-                    .on_key(&*stream))
+                Err(Error::config(message)
+                    .with_operation("replay a dead letter")
+                    .with_key(&*stream))
             }
-            _ => Err(odd()),
+            _ => Err(protocol_error()),
         }
     }
 }
@@ -240,13 +246,13 @@ impl DeadLetter {
     }
 
     /// Parses the reference of a lost payload.
-    pub(super) fn lost_body(&self) -> Option<Reference> {
-        Reference::parse(self.reference()?)
+    pub(super) fn lost_body(&self) -> Option<PayloadRef> {
+        PayloadRef::parse(self.reference()?)
     }
 }
 
 /// A body to store externally.
-struct Payload<'a> {
+struct ReplayPayload<'a> {
     key: Vec<u8>,
     ttl_ms: u64,
     body: Cow<'a, [u8]>,
@@ -254,18 +260,18 @@ struct Payload<'a> {
 
 impl DeadLetters {
     /// Replaces the body with a reference if it was external before or exceeds the inline limit.
-    fn take_apart<'a>(
+    fn externalize_body<'a>(
         &self,
         letter: &DeadLetter,
         fields: &mut Vec<Field<'a>>,
-    ) -> Option<Payload<'a>> {
+    ) -> Option<ReplayPayload<'a>> {
         let topic = self.shared.settings.topic(&self.topic);
         let (_, body) = fields.iter_mut().rfind(|(name, _)| *name == b"b")?;
-        if body.is_empty() || !letter.was_apart && body.len() <= topic.most_inline() {
+        if body.is_empty() || !letter.had_external_payload && body.len() <= topic.max_inline() {
             return None;
         }
-        let reference = Reference::mint(body.len());
-        let payload = Payload {
+        let reference = PayloadRef::generate(body.len());
+        let payload = ReplayPayload {
             key: [
                 self.shared.keys.payload(&self.topic).as_bytes(),
                 reference.id(),
@@ -274,7 +280,7 @@ impl DeadLetters {
             ttl_ms: clock::ceil_ms(topic.payload_ttl),
             body: std::mem::take(body),
         };
-        let reference = reference.encode(&mut [0; REFERENCE_MAX]).to_vec();
+        let reference = reference.encode(&mut [0; MAX_REFERENCE_BYTES]).to_vec();
         fields.push((REFERENCE, reference.into()));
         Some(payload)
     }
@@ -284,8 +290,8 @@ impl DeadLetters {
 type Field<'a> = (&'a [u8], Cow<'a, [u8]>);
 
 /// Builds the fields of a retry stream entry. Returns `None` if the message is malformed.
-fn fields_of_its_own(letter: &DeadLetter) -> Option<Vec<Field<'_>>> {
-    let own = Origin::anew(letter.partition, letter.first_id).pairs();
+fn retry_fields(letter: &DeadLetter) -> Option<Vec<Field<'_>>> {
+    let own = RetryMetadata::new(letter.partition, letter.first_id).pairs();
     let own = own
         .into_iter()
         .map(|(name, value)| (name.as_bytes(), value.into_bytes().into()));
@@ -350,8 +356,8 @@ mod tests {
     #[test]
     fn script_sha1_matches_source() {
         let server = PrivateServer::start().unwrap();
-        let known = server.command(&["SCRIPT", "LOAD", REPLAY.text]).unwrap();
-        assert_eq!(known.text(), REPLAY.sha1);
+        let sha1 = server.command(&["SCRIPT", "LOAD", REPLAY.text]).unwrap();
+        assert_eq!(sha1.text(), REPLAY.sha1);
     }
 
     #[test]
@@ -363,14 +369,14 @@ mod tests {
         let stale: Vec<String> = stale.flatten().collect();
         let head = ["HSET", "marks", "p0", "8-0 9-0"].map(str::to_owned);
         server.command(&[&head[..], &stale].concat()).unwrap();
-        let notes = || server.command(&["HLEN", "marks"]).unwrap().int().unwrap();
+        let records = || server.command(&["HLEN", "marks"]).unwrap().int().unwrap();
         for n in 1..=5 {
-            let (id, before) = (format!("9-{n}"), notes());
+            let (id, before) = (format!("9-{n}"), records());
             server.command(&["XADD", "letters", &id, "!", "1"]).unwrap();
             let replay = ["EVAL", REPLAY.text, "3", "letters", "marks", "s", &id];
             let replay = [&replay[..], &["b", "body"]].concat();
             assert!(server.command(&replay).unwrap().text().starts_with('d'));
-            assert!((before - 99..before).contains(&notes()), "{}", notes());
+            assert!((before - 99..before).contains(&records()), "{}", records());
             // The second replay is detected as a duplicate.
             assert!(server.command(&replay).unwrap().text().starts_with('a'));
         }

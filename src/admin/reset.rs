@@ -8,32 +8,33 @@ use std::{
 
 use crate::{
     Error, Result, StartFrom, StreamId,
-    clock::{self, RoundTrip},
-    consume::{Extent, Keeps, register, registered},
+    clock::{self, IsoTimestamp},
+    consume::{CommitMode, StreamInfo, register, registered},
     error::ErrorKind,
     log,
     net::{Connection, Deadline},
     queue::first_pending,
     retention::is_any_between,
     wire::{
-        InstanceId, POSITION_MAX, PRESENCE, PositionValue, ResetMarker, check_consumer, check_topic,
+        InstanceId, MAX_POSITION_BYTES, PRESENCE, PositionValue, ResetMarker, check_consumer,
+        check_topic,
     },
 };
 
 use super::{
-    Shared, TIMEOUT,
+    AdminContext, DEFAULT_TIMEOUT,
     groups::groups_of,
-    ownership::claims,
+    ownership::live_leases,
     preview::{PartitionPreview, ResetDirection, ResetPreview},
-    regroup::{self, Pending},
+    regroup::{self, PendingPolicy},
     stream,
-    topics::{never_created, no_such_partition},
+    topics::{no_such_partition, topic_not_found},
 };
 
 /// Maximum entries to count per partition when computing a group's `ENTRIESREAD`.
-const MOST_RANKED: u64 = 10_000;
+const ORDINAL_COUNT_LIMIT: u64 = 10_000;
 /// Default limit on the entries that a preview counts per partition.
-const MOST_COUNTED: u64 = 250_000;
+const DEFAULT_COUNT_LIMIT: u64 = 250_000;
 
 /// The target of a reset. A reset clamps it to each stream's last generated ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -56,7 +57,7 @@ impl ResetTo {
             Self::Start => StreamId::MIN,
             Self::End => last,
             Self::Id(id) => id,
-            Self::Date(moment) => StreamId::starting_at(moment).before(),
+            Self::Date(time) => StreamId::starting_at(time).before(),
         }
     }
 }
@@ -89,32 +90,37 @@ impl ResetTo {
 #[derive(Clone)]
 #[must_use = "this builder does nothing until `preview` or `apply` is called"]
 pub struct Reset {
-    shared: Arc<Shared>,
+    shared: Arc<AdminContext>,
     topic: String,
     consumer: String,
     to: ResetTo,
     partition: Option<u32>,
     when_missing: StartFrom,
-    most_counted: u64,
+    count_limit: u64,
     force: bool,
     create: bool,
-    pending: Option<Pending>,
+    pending: Option<PendingPolicy>,
     timeout: Duration,
 }
 
-struct Place {
+struct PartitionReset {
     partition: u32,
     key: String,
     current: Option<StreamId>,
     owner: Option<String>,
     /// The number of pending entries, for a consumer group.
     pending: Option<u64>,
-    stream: Extent,
+    stream: StreamInfo,
     target: StreamId,
 }
 
 impl Reset {
-    pub(super) fn new(shared: Arc<Shared>, topic: String, consumer: String, to: ResetTo) -> Self {
+    pub(super) fn new(
+        shared: Arc<AdminContext>,
+        topic: String,
+        consumer: String,
+        to: ResetTo,
+    ) -> Self {
         Self {
             shared,
             topic,
@@ -122,11 +128,11 @@ impl Reset {
             to,
             partition: None,
             when_missing: StartFrom::Beginning,
-            most_counted: MOST_COUNTED,
+            count_limit: DEFAULT_COUNT_LIMIT,
             force: false,
             create: false,
             pending: None,
-            timeout: TIMEOUT,
+            timeout: DEFAULT_TIMEOUT,
         }
     }
 
@@ -146,8 +152,12 @@ impl Reset {
     /// Limits how many entries the preview counts per partition before it reports a lower bound.
     ///
     /// Counting transfers the entries from Redis. The default is 250,000; 0 selects the default.
-    pub fn most_counted(mut self, entries: u64) -> Self {
-        self.most_counted = if entries == 0 { MOST_COUNTED } else { entries };
+    pub fn count_limit(mut self, entries: u64) -> Self {
+        self.count_limit = if entries == 0 {
+            DEFAULT_COUNT_LIMIT
+        } else {
+            entries
+        };
         self
     }
 
@@ -170,8 +180,8 @@ impl Reset {
     ///
     /// Required if any messages are pending; the preview reports how many. Scheduled retries are
     /// not affected.
-    pub fn pending(mut self, what: Pending) -> Self {
-        self.pending = Some(what);
+    pub fn pending(mut self, policy: PendingPolicy) -> Self {
+        self.pending = Some(policy);
         self
     }
 
@@ -190,12 +200,12 @@ impl Reset {
     /// Fails if the topic or partition does not exist, `when_missing` is neither `Beginning` nor
     /// `Now`, or Redis is unreachable or returns an error.
     pub fn preview(&self) -> Result<ResetPreview> {
-        self.run("preview a reset", |connection, by| {
+        self.run("preview a reset", |connection, deadline| {
             let half = Deadline::after(self.timeout / 2);
-            let (places, _) = self.look(connection, by)?;
-            let partitions = places
+            let (resets, _) = self.plan(connection, deadline)?;
+            let partitions = resets
                 .into_iter()
-                .map(|place| self.preview_of(connection, place, [half, by]));
+                .map(|reset| self.preview_of(connection, reset, [half, deadline]));
             Ok(ResetPreview {
                 topic: self.topic.clone(),
                 consumer: self.consumer.clone(),
@@ -216,34 +226,34 @@ impl Reset {
     /// messages would be skipped or dropped, unless forced. After
     /// [`Outcome::Unknown`](crate::Outcome::Unknown) it may be applied again, to the same effect.
     pub fn apply(&self) -> Result<Vec<(u32, StreamId)>> {
-        self.run("reset", |connection, by| {
-            let (mut places, is_new) = self.look(connection, by)?;
+        self.run("reset", |connection, deadline| {
+            let (mut resets, is_new) = self.plan(connection, deadline)?;
             if !self.force {
-                self.refuse_owners(&places)?;
+                self.require_no_owners(&resets)?;
                 if !is_new {
-                    self.refuse_discarding(connection, &places, by)?;
+                    self.refuse_discarding(connection, &resets, deadline)?;
                 }
             }
-            if places.iter().any(|p| p.pending.is_some()) {
-                self.refuse_silence(&places)?;
-                let moved = self.regroup(connection, &places, by)?;
-                places.truncate(moved);
-            } else if self.shared.goes_on(0) {
+            if resets.iter().any(|p| p.pending.is_some()) {
+                self.require_pending_policy(&resets)?;
+                let moved = self.reset_groups(connection, &resets, deadline)?;
+                resets.truncate(moved);
+            } else if self.shared.report_progress(0) {
                 if is_new {
                     let names = (&*self.topic, &*self.consumer);
                     register(
                         connection,
                         &self.shared.keys,
                         names,
-                        Keeps::Positions,
-                        by.left(),
+                        CommitMode::Positions,
+                        deadline.remaining(),
                     )?;
                 }
-                self.write(connection, &places, by)?;
+                self.write(connection, &resets, deadline)?;
             } else {
-                places.clear();
+                resets.clear();
             }
-            let moved: Vec<_> = places.iter().map(|p| (p.partition, p.target)).collect();
+            let moved: Vec<_> = resets.iter().map(|p| (p.partition, p.target)).collect();
             log::warn!(
                 "consumer reset requested (event=reset_requested {self} positions={moved:?})"
             );
@@ -259,22 +269,22 @@ impl Reset {
         check_topic(&self.topic)?;
         check_consumer(&self.consumer)?;
         if !matches!(self.when_missing, StartFrom::Beginning | StartFrom::Now) {
-            let what = "when_missing must be Beginning or Now";
-            return Err(Error::new(ErrorKind::Argument, operation, what));
+            let message = "when_missing must be Beginning or Now";
+            return Err(Error::new(ErrorKind::Argument, operation, message));
         }
-        let by = Deadline::after(self.timeout);
-        let mut connection = self.shared.connect(&self.topic, by)?;
-        f(&mut connection, by).map_err(|e| e.during(operation))
+        let deadline = Deadline::after(self.timeout);
+        let mut connection = self.shared.connect(&self.topic, deadline)?;
+        f(&mut connection, deadline).map_err(|e| e.with_operation(operation))
     }
 
     /// Reads the current state and computes the target of each selected partition.
     /// Also returns whether the consumer has to be created.
-    fn look(&self, c: &mut Connection, by: Deadline) -> Result<(Vec<Place>, bool)> {
-        let Shared { keys, settings, .. } = &*self.shared;
-        let partitions = self.partitions(c, by)?;
+    fn plan(&self, c: &mut Connection, deadline: Deadline) -> Result<(Vec<PartitionReset>, bool)> {
+        let AdminContext { keys, settings, .. } = &*self.shared;
+        let partitions = self.partitions(c, deadline)?;
         let co_located = match settings.topics.get(&self.topic) {
             Some(topic) => topic.co_locate_partitions,
-            None => self.shared.is_co_located(c, &self.topic, by)?,
+            None => self.shared.is_co_located(c, &self.topic, deadline)?,
         };
         let stream_keys: Vec<_> = partitions
             .iter()
@@ -284,13 +294,13 @@ impl Reset {
         let mut positions = redis::cmd("HMGET");
         let positions_key = keys.positions(&self.topic, &self.consumer);
         positions.arg(positions_key).arg(&partitions);
-        let positions = c.ask_fields(&positions, partitions.len(), by.left())?;
-        let mut owners = claims(c, keys, &self.topic, &self.consumer, by)?;
-        let kind = self.consumer_kind(c, &stream_keys, !owners.is_empty(), by)?;
-        let is_group = kind.is_some_and(Keeps::is_group);
-        let streams = Extent::of_all(c, &stream_keys, by.left())?;
+        let positions = c.query_fields(&positions, partitions.len(), deadline.remaining())?;
+        let mut owners = live_leases(c, keys, &self.topic, &self.consumer, deadline)?;
+        let kind = self.consumer_kind(c, &stream_keys, !owners.is_empty(), deadline)?;
+        let is_group = kind.is_some_and(CommitMode::is_group);
+        let streams = StreamInfo::fetch_all(c, &stream_keys, deadline.remaining())?;
 
-        let mut places = Vec::with_capacity(partitions.len());
+        let mut resets = Vec::with_capacity(partitions.len());
         for (((partition, key), position), stream) in partitions
             .into_iter()
             .zip(stream_keys)
@@ -298,23 +308,23 @@ impl Reset {
             .zip(streams)
         {
             if stream.is_none() && self.to == ResetTo::End {
-                let what = format!(
+                let message = format!(
                     "cannot reset to the end: partition {partition} has no stream {key}; \
                      start a publisher or consumer to create it, or reset to the start"
                 );
-                return Err(Error::config(what));
+                return Err(Error::config(message));
             }
             let stream = stream.unwrap_or_default();
             let mut owner = owners.remove(&partition.to_string());
             let mut current = position.and_then(|v| Some(PositionValue::parse(&v)?.id));
             let mut pending = None;
             if is_group {
-                let standing = regroup::standing(c, &key, &self.consumer, by)?;
-                (current, pending) = (standing.delivered, Some(standing.pending));
+                let group = regroup::group_position(c, &key, &self.consumer, deadline)?;
+                (current, pending) = (group.delivered, Some(group.pending));
                 let member = || owners.iter().find(|(field, _)| field.starts_with(PRESENCE));
                 owner = owner.or_else(|| Some(member()?.1.clone()));
             }
-            places.push(Place {
+            resets.push(PartitionReset {
                 partition,
                 key,
                 current,
@@ -324,7 +334,7 @@ impl Reset {
                 stream,
             });
         }
-        Ok((places, kind.is_none()))
+        Ok((resets, kind.is_none()))
     }
 
     /// Returns how the consumer stores its progress, or `None` if it is to be created. Consumers of other
@@ -334,73 +344,78 @@ impl Reset {
         c: &mut Connection,
         streams: &[String],
         has_leases: bool,
-        by: Deadline,
-    ) -> Result<Option<Keeps>> {
+        deadline: Deadline,
+    ) -> Result<Option<CommitMode>> {
         let (keys, topic, consumer) = (&self.shared.keys, &self.topic, &self.consumer);
-        match registered(c, keys, topic, by.left())?.remove(consumer) {
-            Some(Keeps::Nothing) => {
-                let what = format!(
+        match registered(c, keys, topic, deadline.remaining())?.remove(consumer) {
+            Some(CommitMode::Untracked) => {
+                let message = format!(
                     "the consumer has Persist: None and would ignore a reset (topic={topic} consumer={consumer}); \
                      restart it with another StartFrom"
                 );
-                return Err(Error::new(ErrorKind::Argument, "reset", what));
+                return Err(Error::new(ErrorKind::Argument, "reset", message));
             }
             Some(kind) => return Ok(Some(kind)),
             None => {}
         }
-        let groups = groups_of(c, streams, by)?;
+        let groups = groups_of(c, streams, deadline)?;
         if groups
             .iter()
             .flatten()
             .any(|g| g.name == consumer.as_bytes())
         {
-            return Ok(Some(Keeps::Group));
+            return Ok(Some(CommitMode::Group));
         }
         let positions = keys.positions(topic, consumer);
-        if has_leases || c.ask(redis::cmd("EXISTS").arg(positions), by.left())? {
-            return Ok(Some(Keeps::Positions));
+        if has_leases || c.query(redis::cmd("EXISTS").arg(positions), deadline.remaining())? {
+            return Ok(Some(CommitMode::Positions));
         }
         if self.create {
             return Ok(None);
         }
-        let what = format!(
+        let message = format!(
             "unknown consumer (topic={topic} consumer={consumer}); check the name, or create it with --create \
              (Reset::create)"
         );
-        Err(Error::new(ErrorKind::NotFound, "reset", what))
+        Err(Error::new(ErrorKind::NotFound, "reset", message))
     }
 
     /// Fails if the reset skips undelivered messages, or drops pending ones that it does not redeliver.
-    fn refuse_discarding(&self, c: &mut Connection, places: &[Place], by: Deadline) -> Result<()> {
-        for place in places {
-            let (key, target) = (place.key.as_bytes(), place.target);
-            let current = place.current.unwrap_or(match self.when_missing {
-                StartFrom::Now => place.stream.last,
+    fn refuse_discarding(
+        &self,
+        c: &mut Connection,
+        resets: &[PartitionReset],
+        deadline: Deadline,
+    ) -> Result<()> {
+        for reset in resets {
+            let (key, target) = (reset.key.as_bytes(), reset.target);
+            let current = reset.current.unwrap_or(match self.when_missing {
+                StartFrom::Now => reset.stream.last,
                 _ => StreamId::MIN,
             });
-            let skips =
-                current < target && is_any_between(c, key, (current, target.next()), by.left())?;
-            let drops = self.pending == Some(Pending::Drop)
-                && place.pending > Some(0)
-                && first_pending(c, key, self.consumer.as_bytes(), by.left())?
+            let skips = current < target
+                && is_any_between(c, key, (current, target.next()), deadline.remaining())?;
+            let drops = self.pending == Some(PendingPolicy::Drop)
+                && reset.pending > Some(0)
+                && first_pending(c, key, self.consumer.as_bytes(), deadline.remaining())?
                     .is_some_and(|id| id <= target);
             if skips || drops {
-                let what = format!(
+                let message = format!(
                     "the reset would discard unprocessed messages (topic={} partition={} consumer={}); nothing was \
                      changed, use --force (Reset::force) to proceed",
-                    self.topic, place.partition, self.consumer
+                    self.topic, reset.partition, self.consumer
                 );
-                return Err(Error::new(ErrorKind::Argument, "reset", what));
+                return Err(Error::new(ErrorKind::Argument, "reset", message));
             }
         }
         Ok(())
     }
 
-    fn partitions(&self, c: &mut Connection, by: Deadline) -> Result<Vec<u32>> {
+    fn partitions(&self, c: &mut Connection, deadline: Deadline) -> Result<Vec<u32>> {
         let topic = &self.topic;
-        let found = Some(self.shared.layout(c, topic, by)?.partitions).filter(|n| *n > 0);
+        let found = Some(self.shared.layout(c, topic, deadline)?.partitions).filter(|n| *n > 0);
         let Some(n) = found.or(self.shared.settings.topic(topic).partitions) else {
-            return Err(never_created(topic));
+            return Err(topic_not_found(topic));
         };
         match self.partition {
             None => Ok((0..n).collect()),
@@ -412,10 +427,10 @@ impl Reset {
     fn preview_of(
         &self,
         c: &mut Connection,
-        place: Place,
+        reset: PartitionReset,
         deadlines: [Deadline; 2],
     ) -> Result<PartitionPreview> {
-        let Place {
+        let PartitionReset {
             partition,
             key,
             current,
@@ -423,7 +438,7 @@ impl Reset {
             pending,
             stream,
             target,
-        } = place;
+        } = reset;
         let assumed = match self.when_missing {
             StartFrom::Now => stream.last,
             _ => StreamId::MIN,
@@ -431,7 +446,7 @@ impl Reset {
         let baseline = current.unwrap_or(assumed);
         let between = (baseline.min(target), baseline.max(target));
         let (entries, exact) =
-            stream::count(c, &key, between, &stream, self.most_counted, deadlines)?;
+            stream::count(c, &key, between, &stream, self.count_limit, deadlines)?;
         Ok(PartitionPreview {
             partition,
             current,
@@ -449,8 +464,8 @@ impl Reset {
         })
     }
 
-    fn refuse_owners(&self, places: &[Place]) -> Result<()> {
-        let owned: Vec<_> = places
+    fn require_no_owners(&self, resets: &[PartitionReset]) -> Result<()> {
+        let owned: Vec<_> = resets
             .iter()
             .filter_map(|p| {
                 Some(format!(
@@ -463,54 +478,64 @@ impl Reset {
         if owned.is_empty() {
             return Ok(());
         }
-        let what = format!(
+        let message = format!(
             "consumer is running: {} ({self}); stop it and retry after its leases expire, or \
              use `force` to reset it while it runs",
             owned.join(", ")
         );
-        Err(Error::new(ErrorKind::Argument, "reset", what))
+        Err(Error::new(ErrorKind::Argument, "reset", message))
     }
 
-    fn refuse_silence(&self, places: &[Place]) -> Result<()> {
-        let pending: u64 = places.iter().filter_map(|p| p.pending).sum();
+    fn require_pending_policy(&self, resets: &[PartitionReset]) -> Result<()> {
+        let pending: u64 = resets.iter().filter_map(|p| p.pending).sum();
         if pending == 0 || self.pending.is_some() {
             return Ok(());
         }
-        let what = format!(
+        let message = format!(
             "the consumer group has {pending} pending messages ({self}); use \
              `PendingPolicy::Keep` to process them or `PendingPolicy::Drop` to discard them"
         );
-        Err(Error::new(ErrorKind::Argument, "reset", what))
+        Err(Error::new(ErrorKind::Argument, "reset", message))
     }
 
     /// Resets the group in each partition in turn and returns the number of partitions moved.
-    fn regroup(&self, c: &mut Connection, places: &[Place], by: Deadline) -> Result<usize> {
+    fn reset_groups(
+        &self,
+        c: &mut Connection,
+        resets: &[PartitionReset],
+        deadline: Deadline,
+    ) -> Result<usize> {
         let meta = self.shared.keys.positions_meta(&self.topic, &self.consumer);
-        for (i, place) in places.iter().enumerate() {
-            if !self.shared.goes_on(i as u64) {
+        for (i, reset) in resets.iter().enumerate() {
+            if !self.shared.report_progress(i as u64) {
                 return Ok(i);
             }
-            let at = (&*place.key, &*meta, place.partition);
-            let set = ordinal(c, place, by).and_then(|ordinal| {
-                let id = place.target;
-                let to = regroup::Target { id, ordinal };
-                regroup::set(c, at, &self.consumer, to, self.pending, by)
+            let at = (&*reset.key, &*meta, reset.partition);
+            let set = ordinal(c, reset, deadline).and_then(|ordinal| {
+                let id = reset.target;
+                let to = regroup::GroupResetTarget { id, ordinal };
+                regroup::set(c, at, &self.consumer, to, self.pending, deadline)
             });
             set.map_err(|e| {
-                let moved: Vec<_> = places[..i].iter().map(|p| p.partition).collect();
+                let moved: Vec<_> = resets[..i].iter().map(|p| p.partition).collect();
                 let text = format!(
                     "failed to reset partition {} after resetting partitions {moved:?}: {}",
-                    place.partition,
+                    reset.partition,
                     e.message()
                 );
-                e.saying(text)
+                e.with_message(text)
             })?;
         }
-        Ok(places.len())
+        Ok(resets.len())
     }
 
     /// Writes markers and positions with one `HSET`, so that they become visible together.
-    fn write(&self, c: &mut Connection, places: &[Place], by: Deadline) -> Result<()> {
+    fn write(
+        &self,
+        c: &mut Connection,
+        resets: &[PartitionReset],
+        deadline: Deadline,
+    ) -> Result<()> {
         let keys = &self.shared.keys;
         let now = clock::wall();
         let mut positions = redis::cmd("HSET");
@@ -518,9 +543,9 @@ impl Reset {
         let mut meta = redis::cmd("HSET");
         let meta_key = keys.positions_meta(&self.topic, &self.consumer);
         meta.arg(&meta_key);
-        for Place {
+        for PartitionReset {
             partition, target, ..
-        } in places
+        } in resets
         {
             let marker = ResetMarker {
                 target: *target,
@@ -534,15 +559,15 @@ impl Reset {
                 .arg(format!("{}{partition}", ResetMarker::FIELD))
                 .arg(marker.to_string())
                 .arg(*partition)
-                .arg(position.encode(&mut [0; POSITION_MAX]));
+                .arg(position.encode(&mut [0; MAX_POSITION_BYTES]));
             meta.arg(format!("{partition}:updatedUtc"))
-                .arg(RoundTrip(now).to_string())
+                .arg(IsoTimestamp(now).to_string())
                 .arg(format!("{partition}:instanceId"))
                 .arg(InstanceId::ADMIN.to_string());
         }
-        c.call(&positions, by.left())?;
+        c.call(&positions, deadline.remaining())?;
         // The metadata is only diagnostic, so a failure here does not fail the reset.
-        if let Err(e) = c.call(&meta, by.left()) {
+        if let Err(e) = c.call(&meta, deadline.remaining()) {
             log::warn!(
                 "reset applied, but writing its metadata failed: {e} \
              (event=reset_metadata_failed {self})"
@@ -554,7 +579,7 @@ impl Reset {
 
 /// Clamps the target to the last generated ID. A higher position could skip future entries and
 /// would look like it came from a different stream.
-fn target(to: ResetTo, stream: &Extent) -> StreamId {
+fn target(to: ResetTo, stream: &StreamInfo) -> StreamId {
     to.in_stream(stream.last).min(stream.last)
 }
 
@@ -577,10 +602,17 @@ impl fmt::Debug for Reset {
 }
 
 /// Returns the number of entries added up to the target, or `None` if there are too many to count.
-fn ordinal(c: &mut Connection, place: &Place, by: Deadline) -> Result<Option<u64>> {
-    let (stream, behind) = (&place.stream, (place.target, place.stream.last));
-    let half = Deadline::after(by.left() / 2);
-    let (left, exact) = stream::count(c, &place.key, behind, stream, MOST_RANKED, [half, by])?;
+fn ordinal(c: &mut Connection, reset: &PartitionReset, deadline: Deadline) -> Result<Option<u64>> {
+    let (stream, behind) = (&reset.stream, (reset.target, reset.stream.last));
+    let half = Deadline::after(deadline.remaining() / 2);
+    let (left, exact) = stream::count(
+        c,
+        &reset.key,
+        behind,
+        stream,
+        ORDINAL_COUNT_LIMIT,
+        [half, deadline],
+    )?;
     Ok(exact.then(|| stream.added - left))
 }
 
@@ -592,9 +624,9 @@ mod tests {
 
     #[test]
     fn target_is_clamped_to_last_generated_id() {
-        let stream = Extent {
+        let stream = StreamInfo {
             last: StreamId::new(50, 3),
-            ..Extent::default()
+            ..StreamInfo::default()
         };
         let date = |ms| ResetTo::Date(UNIX_EPOCH + Duration::from_millis(ms));
         for (to, expected) in [
@@ -607,7 +639,7 @@ mod tests {
             (date(60), stream.last),
         ] {
             assert_eq!(target(to, &stream), expected, "{to:?}");
-            assert_eq!(target(to, &Extent::default()), StreamId::MIN, "empty");
+            assert_eq!(target(to, &StreamInfo::default()), StreamId::MIN, "empty");
         }
     }
 }

@@ -5,11 +5,11 @@ use std::{fmt, sync::Arc, time::Duration};
 use crate::{
     Admin, Command, Error, Reply, Result,
     error::{ErrorKind, Outcome},
-    net::{Deadline, Detour, Lines, Target, is_sent_on},
+    net::{ConnectionPool, Deadline, RedirectState, Target, is_redirect},
     wire::slot_of,
 };
 
-use super::Shared;
+use super::AdminContext;
 
 impl Admin {
     /// Opens a dedicated connection for arbitrary Redis [commands](Command).
@@ -33,7 +33,7 @@ impl Admin {
     ///
     /// Fails if Redis is unreachable or authentication fails.
     pub fn session(&self) -> Result<Session> {
-        Session::begin(&self.shared, &self.shared.target)
+        Session::open(&self.shared, &self.shared.target)
     }
 
     /// Opens one session per primary node, or a single session outside a cluster.
@@ -50,7 +50,7 @@ impl Admin {
         if nodes.len() == 1 {
             return Ok(vec![first]);
         }
-        let each = nodes.iter().map(|node| Session::begin(&self.shared, node));
+        let each = nodes.iter().map(|node| Session::open(&self.shared, node));
         each.collect()
     }
 }
@@ -60,28 +60,28 @@ impl Admin {
 /// It closes when dropped. If the connection is lost, the next call reconnects.
 pub struct Session {
     /// The node for keyless commands.
-    home: Arc<Target>,
+    node: Arc<Target>,
     endpoint: String,
-    lines: Lines,
+    pool: ConnectionPool,
     out: Vec<u8>,
 }
 
 impl Session {
-    fn begin(shared: &Shared, home: &Arc<Target>) -> Result<Self> {
+    fn open(shared: &AdminContext, node: &Arc<Target>) -> Result<Self> {
         let timeout = shared.settings.connect_timeout;
-        let mut lines = Lines::new(&shared.client_name, &Arc::default(), timeout);
+        let mut pool = ConnectionPool::new(&shared.client_name, &Arc::default(), timeout);
         Ok(Self {
-            endpoint: lines.to(home)?.endpoint().to_owned(),
-            home: Arc::clone(home),
-            lines,
+            endpoint: pool.get(node)?.endpoint().to_owned(),
+            node: Arc::clone(node),
+            pool,
             out: Vec::new(),
         })
     }
 
-    fn home_of(&self, command: &Command) -> Arc<Target> {
+    fn route(&self, command: &Command) -> Arc<Target> {
         match command.keys().next() {
-            Some(key) => self.home.for_slot(slot_of(key)),
-            None => Arc::clone(&self.home),
+            Some(key) => self.node.for_slot(slot_of(key)),
+            None => Arc::clone(&self.node),
         }
     }
 
@@ -92,7 +92,7 @@ impl Session {
     /// # Errors
     ///
     /// Returns [`ErrorKind::Server`] for an error reply; the session remains usable. Returns
-    /// [`ErrorKind::Argument`] for commands that stream replies, change the connection state or
+    /// [`ErrorKind::ToArg`] for commands that stream replies, change the connection state or
     /// close the connection. Also fails on timeout or connection loss.
     pub fn call(&mut self, command: &Command, timeout: Duration) -> Result<Reply> {
         let mut replies = self.call_all(std::slice::from_ref(command), timeout)?;
@@ -116,45 +116,45 @@ impl Session {
         commands: &[Command],
         timeout: Duration,
     ) -> Result<Vec<Result<Reply>>> {
-        commands.iter().try_for_each(Command::check_alone)?;
-        let by = Deadline::after(timeout);
-        let mut answers = Vec::with_capacity(commands.len());
-        let mut detour = Detour::default();
-        while let Some(next) = commands.get(answers.len()) {
-            let home = self.home_of(next);
-            let rest = commands[answers.len()..].iter();
-            let here = rest.take_while(|c| self.home_of(c).is_beside(&home));
-            let here: Vec<_> = here.collect();
+        commands.iter().try_for_each(Command::check_standalone)?;
+        let deadline = Deadline::after(timeout);
+        let mut results = Vec::with_capacity(commands.len());
+        let mut redirects = RedirectState::default();
+        while let Some(next) = commands.get(results.len()) {
+            let node = self.route(next);
+            let rest = commands[results.len()..].iter();
+            let batch = rest.take_while(|c| self.route(c).same_node(&node));
+            let batch: Vec<_> = batch.collect();
             self.out.clear();
-            for command in &here {
+            for command in &batch {
                 command.encode(&mut self.out);
             }
-            let asked = self.lines.to(&home).and_then(|connection| {
-                connection.send(&self.out, by.left())?;
-                connection.answers(here.len(), by.left())
+            let sent = self.pool.get(&node).and_then(|connection| {
+                connection.send(&self.out, deadline.remaining())?;
+                connection.read_replies(batch.len(), deadline.remaining())
             });
-            let all = asked.map_err(|e| match answers.len() {
+            let all = sent.map_err(|e| match results.len() {
                 0 => e,
                 _ => e.with_outcome(Outcome::Unknown), // earlier commands already ran
             })?;
-            let replies = all.into_iter().zip(here).map(|(answer, command)| {
-                let about = |e: Error| home.about(e.during(command.name()));
-                answer.map(Reply::of).map_err(about)
+            let replies = all.into_iter().zip(batch).map(|(reply, command)| {
+                let add_context = |e: Error| node.add_context(e.with_operation(command.name()));
+                reply.map(Reply::from_value).map_err(add_context)
             });
-            answers.extend(replies);
+            results.extend(replies);
             // Retry only trailing redirected commands, which preserves the execution order.
-            let done = answers
+            let done = results
                 .iter()
-                .rposition(|r| !r.as_ref().is_err_and(is_sent_on));
+                .rposition(|r| !r.as_ref().is_err_and(is_redirect));
             let first = done.map_or(0, |last| last + 1);
-            if let Some(Err(e)) = answers.get(first)
-                && detour.end(e.again(), &home, by).is_none()
+            if let Some(Err(e)) = results.get(first)
+                && redirects.on_error(e.duplicate(), &node, deadline).is_none()
             {
-                self.lines.clear();
-                answers.truncate(first);
+                self.pool.clear();
+                results.truncate(first);
             }
         }
-        Ok(answers)
+        Ok(results)
     }
 
     /// Returns the server's `host:port` or socket path. In a cluster, this is the node for keyless

@@ -3,15 +3,15 @@
 use std::fmt;
 
 use crate::{
-    Error, ErrorKind, Headers, Malformed, PayloadState, Result, StreamId,
-    clock::RoundTrip,
-    wire::{Entry, Keys, REFERENCE, Reference, hash_tag},
+    DecodeError, Error, ErrorKind, Headers, PayloadState, Result, StreamId,
+    clock::IsoTimestamp,
+    wire::{Entry, Keys, PayloadRef, REFERENCE, hash_tag},
 };
 
-use super::payloads::Payload;
+use super::payloads::PayloadFetch;
 
 /// The number of body bytes that `Display` prints.
-const SHOWN: usize = 48;
+const PREVIEW_BYTES: usize = 48;
 
 /// A raw stream entry. Displays as a multi-line summary.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -26,20 +26,20 @@ pub struct StoredEntry {
     /// All field names and values, in stored order.
     pub fields: Vec<(Vec<u8>, Vec<u8>)>,
     /// The external payload, if any.
-    pub(super) payload: Option<Payload>,
+    pub(super) payload: Option<PayloadFetch>,
 }
 
 /// The ID and fields of an entry in an `XRANGE` or `XREAD` reply.
-pub(super) type Told = (Vec<u8>, Vec<(Vec<u8>, Vec<u8>)>);
+pub(super) type EntryReply = (Vec<u8>, Vec<(Vec<u8>, Vec<u8>)>);
 
-pub(super) fn stored(
+pub(super) fn parse_entry(
     keys: &Keys,
     (topic, partition, key): (&str, u32, &str),
-    (id, fields): Told,
+    (id, fields): EntryReply,
 ) -> Result<StoredEntry> {
     let Some(id) = StreamId::parse(&id) else {
-        let what = "the reply contains an invalid entry ID";
-        return Err(Error::new(ErrorKind::Protocol, "XRANGE", what).on_key(key));
+        let message = "the reply contains an invalid entry ID";
+        return Err(Error::new(ErrorKind::Protocol, "XRANGE", message).with_key(key));
     };
     let mut entry = StoredEntry {
         topic: topic.into(),
@@ -48,11 +48,11 @@ pub(super) fn stored(
         fields,
         payload: None,
     };
-    if let Some(reference) = entry.reference().and_then(Reference::parse) {
+    if let Some(reference) = entry.reference().and_then(PayloadRef::parse) {
         // A payload key uses the same hash slot as its stream.
-        let is_together = hash_tag(key.as_bytes()) == topic.as_bytes();
-        let prefix = keys.payload(if is_together { topic } else { key });
-        entry.payload = Some(Payload::new(&prefix, reference));
+        let is_co_located = hash_tag(key.as_bytes()) == topic.as_bytes();
+        let prefix = keys.payload(if is_co_located { topic } else { key });
+        entry.payload = Some(PayloadFetch::new(&prefix, reference));
     }
     Ok(entry)
 }
@@ -78,18 +78,18 @@ impl StoredEntry {
     pub fn body(&self) -> Option<&[u8]> {
         match &self.payload {
             Some(payload) => payload.body(),
-            None => self.field(b"b").filter(|_| !self.is_apart()),
+            None => self.field(b"b").filter(|_| !self.has_external_payload()),
         }
     }
 
     /// Returns `true` if the body is stored externally (`ClaimCheck`).
-    pub fn is_apart(&self) -> bool {
+    pub fn has_external_payload(&self) -> bool {
         self.reference().is_some()
     }
 
     /// Returns the state of the external payload, or `None` if the body is inline.
     pub fn payload(&self) -> Option<PayloadState> {
-        self.payload.as_ref().map(Payload::state)
+        self.payload.as_ref().map(PayloadFetch::state)
     }
 
     /// Returns the message headers.
@@ -105,7 +105,7 @@ impl StoredEntry {
 
     /// Returns the size of the fields and the fetched payload in bytes.
     pub(super) fn size(&self) -> usize {
-        let payload = self.payload.as_ref().and_then(Payload::body);
+        let payload = self.payload.as_ref().and_then(PayloadFetch::body);
         size(&self.fields) + payload.map_or(0, <[u8]>::len)
     }
 
@@ -116,14 +116,14 @@ impl StoredEntry {
     }
 
     /// Decodes the message and counts its headers.
-    fn message(&self) -> Result<(Entry<'_>, usize), Malformed> {
+    fn message(&self) -> Result<(Entry<'_>, usize), DecodeError> {
         let pairs = self.fields.iter().map(|(n, v)| (&n[..], &v[..]));
         let message = Entry::from_pairs(pairs)?;
         if self
             .reference()
-            .is_some_and(|r| Reference::parse(r).is_none())
+            .is_some_and(|r| PayloadRef::parse(r).is_none())
         {
-            return Err(Malformed::Reference);
+            return Err(DecodeError::Reference);
         }
         let mut headers = 0;
         for header in Headers::new(message.headers) {
@@ -137,20 +137,21 @@ impl StoredEntry {
 impl fmt::Display for StoredEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (id, partition) = (self.id, self.partition);
-        let at = RoundTrip(id.timestamp());
+        let at = IsoTimestamp(id.timestamp());
         write!(f, "entry {id}  partition {partition}  {at}")?;
         let (message, headers) = match self.message() {
             Ok(message) => message,
-            Err(why) => {
-                write!(f, "  malformed: {why}")?;
+            Err(reason) => {
+                write!(f, "  malformed: {reason}")?;
                 for (name, value) in &self.fields {
-                    let (name, value) = (legible(name), Shown(value));
+                    let (name, value) = (escape_control(name), HexPreview(value));
                     write!(f, "\n{name:<9} {value}")?;
                 }
                 return Ok(());
             }
         };
-        let mut line = |label: &str, value: &[u8]| write!(f, "\n{label:<9} {}", legible(value));
+        let mut line =
+            |label: &str, value: &[u8]| write!(f, "\n{label:<9} {}", escape_control(value));
         line("type", message.message_type)?;
         line("key", message.key)?;
         if !message.correlation_id.is_empty() {
@@ -166,11 +167,11 @@ impl fmt::Display for StoredEntry {
         match (self.payload(), self.body()) {
             (Some(payload), None) => write!(f, "\n{:<9} {payload}", "body")?,
             (_, body) => {
-                let body = Shown(body.unwrap_or(message.body));
+                let body = HexPreview(body.unwrap_or(message.body));
                 write!(f, "\n{:<9} {body}", "body")?;
             }
         }
-        match self.reference().and_then(Reference::parse) {
+        match self.reference().and_then(PayloadRef::parse) {
             Some(reference) => {
                 let id = reference.id().escape_ascii();
                 write!(f, "\n{:<9} {id}", "payload")
@@ -181,7 +182,7 @@ impl fmt::Display for StoredEntry {
 }
 
 /// Escapes control characters for terminal output.
-fn legible(bytes: &[u8]) -> String {
+fn escape_control(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     for c in String::from_utf8_lossy(bytes).chars() {
         if c.is_control() {
@@ -194,12 +195,16 @@ fn legible(bytes: &[u8]) -> String {
 }
 
 /// Displays the length of a byte string, and its prefix as hex and ASCII.
-struct Shown<'a>(&'a [u8]);
+struct HexPreview<'a>(&'a [u8]);
 
-impl fmt::Display for Shown<'_> {
+impl fmt::Display for HexPreview<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let shown = &self.0[..self.0.len().min(SHOWN)];
-        let more = if self.0.len() > SHOWN { "…" } else { "" };
+        let shown = &self.0[..self.0.len().min(PREVIEW_BYTES)];
+        let more = if self.0.len() > PREVIEW_BYTES {
+            "…"
+        } else {
+            ""
+        };
         write!(f, "{} bytes", self.0.len())?;
         if shown.is_empty() {
             return Ok(());
@@ -227,12 +232,12 @@ mod tests {
 
     fn entry(fields: &[(&str, &[u8])]) -> StoredEntry {
         let owned = |(n, v): &(&str, &[u8])| (n.as_bytes().to_vec(), v.to_vec());
-        let told = (
+        let raw = (
             b"1700000000000-7".to_vec(),
             fields.iter().map(owned).collect(),
         );
         let of = ("orders", 3, "re:s:{orders}:3");
-        stored(&Keys::default(), of, told).unwrap()
+        parse_entry(&Keys::default(), of, raw).unwrap()
     }
 
     #[test]
@@ -271,22 +276,22 @@ mod tests {
         );
         let exact = entry(&[("b", &[b'x'; 48]), ("t", b"T")]).to_string();
         assert!(exact.ends_with(&x), "{exact}");
-        let apart = b"0123456789abcdef0123456789abcdef 65537";
-        let apart = entry(&[("b", b""), ("t", b"T"), ("x", apart)]);
-        assert!(apart.is_apart() && apart.body().is_none());
-        let told = apart.to_string();
+        let external = b"0123456789abcdef0123456789abcdef 65537";
+        let external = entry(&[("b", b""), ("t", b"T"), ("x", external)]);
+        assert!(external.has_external_payload() && external.body().is_none());
+        let text = external.to_string();
         assert!(
-            told.ends_with(
+            text.ends_with(
                 "\nbody      65537 bytes, stored externally, not fetched\
                  \npayload   0123456789abcdef0123456789abcdef"
             ),
-            "{told}"
+            "{text}"
         );
     }
 
     #[test]
     fn display_shows_raw_fields_of_malformed_entry() {
-        for (fields, why) in [
+        for (fields, reason) in [
             (&[("t", &b"T"[..])][..], "field `b`"),
             (
                 &[("b", &b"x"[..]), ("t", b"T"), ("h", b"9:x")][..],
@@ -297,13 +302,13 @@ mod tests {
                 "field `x`",
             ),
         ] {
-            let told = entry(fields).to_string();
-            let head = told.lines().next().unwrap();
+            let text = entry(fields).to_string();
+            let head = text.lines().next().unwrap();
             assert!(
-                head.contains("  malformed: ") && head.contains(why),
-                "{told}"
+                head.contains("  malformed: ") && head.contains(reason),
+                "{text}"
             );
-            assert!(told.contains("\nt         1 bytes"), "{told}");
+            assert!(text.contains("\nt         1 bytes"), "{text}");
         }
     }
 }

@@ -8,27 +8,27 @@ use crate::{
     net::{Connection, Interrupt},
 };
 
-const STEP: u32 = 1000;
-const LONGEST_PAUSE: Duration = Duration::from_millis(50);
+const SCAN_COUNT: u32 = 1000;
+const MAX_PAUSE: Duration = Duration::from_millis(50);
 
 /// Passes matching keys to the callback until it returns `false`, and returns whether the scan
 /// completed. A key may be passed more than once. `timeout` applies to each round trip.
-pub(super) fn sweep(
+pub(super) fn scan(
     c: &mut Connection,
     pattern: &str,
     timeout: Duration,
-    mut take: impl FnMut(&mut Connection, Vec<Vec<u8>>) -> Result<bool>,
+    mut visit: impl FnMut(&mut Connection, Vec<Vec<u8>>) -> Result<bool>,
 ) -> Result<bool> {
     let pause = Interrupt::default();
     let mut cursor = String::from("0");
     loop {
-        let began = clock::now();
+        let started = clock::now();
         let mut cmd = redis::cmd("SCAN");
         cmd.arg(&cursor).arg("MATCH").arg(pattern);
-        cmd.arg("COUNT").arg(STEP);
-        let (next, keys): (String, Vec<Vec<u8>>) = c.ask(&cmd, timeout)?;
-        let took = began.elapsed().min(LONGEST_PAUSE);
-        if !take(c, keys)? {
+        cmd.arg("COUNT").arg(SCAN_COUNT);
+        let (next, keys): (String, Vec<Vec<u8>>) = c.query(&cmd, timeout)?;
+        let took = started.elapsed().min(MAX_PAUSE);
+        if !visit(c, keys)? {
             return Ok(false);
         }
         if next == "0" {

@@ -9,21 +9,22 @@ use redis::Value;
 
 use crate::{
     Admin, Error, Result, StreamId, TopicSettings,
-    consume::{Extent, Keeps, registered},
+    consume::{CommitMode, StreamInfo, registered},
     error::ErrorKind,
     log,
     net::{Connection, Deadline},
-    publish::{Listed, Role, Subject, ensure},
-    wire::{KeyUse, Keys, PositionValue, check_topic, escaped},
+    publish::{ClientRole, PartitionList, TopicRef, ensure_topic},
+    wire::{KeyKind, Keys, PositionValue, check_topic, escape_glob},
 };
 
 use super::{
-    Shared, TIMEOUT, groups::groups_of, layout::Layout, sweep::sweep, trim::discover_or_log,
+    AdminContext, DEFAULT_TIMEOUT, groups::groups_of, layout::StoredLayout, sweep::scan,
+    trim::discover_or_log,
 };
 
 /// Partitions queried per round trip.
-pub(super) const WINDOW: usize = 64;
-const LARGEST_PAGE: usize = 1000;
+pub(super) const PIPELINE_SIZE: usize = 64;
+const MAX_PAGE_LEN: usize = 1000;
 
 /// A page of topic names.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -45,7 +46,7 @@ pub struct TopicDescription {
     pub partitions: Vec<PartitionDescription>,
     /// Whether the topic's metadata exists. If it was deleted, the partition count is inferred from
     /// the streams.
-    pub recorded: bool,
+    pub has_metadata: bool,
     /// Whether the topic is in the registry that [`Admin::topics`] lists.
     pub listed: bool,
     /// Whether all partitions share a hash slot.
@@ -57,7 +58,7 @@ pub struct TopicDescription {
     pub partitioner: Option<String>,
     /// The recorded `MaxLen`. [`Admin::alter`] previews and changes all retention limits.
     pub max_len: Option<u64>,
-    /// The number of delayed messages ([`Draft::deliver_after`](crate::Draft::deliver_after)).
+    /// The number of delayed messages ([`PublishBuilder::deliver_after`](crate::PublishBuilder::deliver_after)).
     pub delayed: u64,
     /// Its consumers, by name: the same as [`Admin::consumers`] lists.
     pub consumers: Vec<TopicConsumer>,
@@ -123,10 +124,10 @@ impl Admin {
     /// # Errors
     ///
     /// Fails if Redis is unreachable or returns an error.
-    pub fn topics(&self, after: Option<&str>, most: usize) -> Result<TopicPage> {
-        let by = Deadline::after(TIMEOUT);
-        let most = most.clamp(1, LARGEST_PAGE);
-        let mut c = self.shared.connect_to_list(by)?;
+    pub fn topics(&self, after: Option<&str>, limit: usize) -> Result<TopicPage> {
+        let deadline = Deadline::after(DEFAULT_TIMEOUT);
+        let limit = limit.clamp(1, MAX_PAGE_LEN);
+        let mut c = self.shared.connect_to_registry(deadline)?;
         let mut cmd = redis::cmd("ZRANGE");
         cmd.arg(self.shared.keys.topics());
         match after {
@@ -134,14 +135,14 @@ impl Admin {
             None => cmd.arg("-"),
         };
         cmd.arg("+").arg("BYLEX");
-        cmd.arg("LIMIT").arg(0).arg(most + 1);
+        cmd.arg("LIMIT").arg(0).arg(limit + 1);
         let found: Vec<Vec<u8>> = c
-            .ask(&cmd, by.left())
-            .map_err(|e| e.during("list topics"))?;
+            .query(&cmd, deadline.remaining())
+            .map_err(|e| e.with_operation("list topics"))?;
         let names = found.iter().map(|n| String::from_utf8_lossy(n).into());
         let mut topics: Vec<String> = names.collect();
-        let is_more = topics.len() > most;
-        topics.truncate(most);
+        let is_more = topics.len() > limit;
+        topics.truncate(limit);
         let next = topics.last().filter(|_| is_more).cloned();
         Ok(TopicPage { topics, next })
     }
@@ -156,10 +157,10 @@ impl Admin {
     pub fn describe(&self, topic: impl AsRef<str>) -> Result<Option<TopicDescription>> {
         let topic = topic.as_ref();
         check_topic(topic)?;
-        let by = Deadline::after(TIMEOUT);
-        let mut c = self.shared.connect(topic, by)?;
-        let described = self.shared.describe(&mut c, topic, by);
-        described.map_err(|e| e.during("describe a topic"))
+        let deadline = Deadline::after(DEFAULT_TIMEOUT);
+        let mut c = self.shared.connect(topic, deadline)?;
+        let described = self.shared.describe(&mut c, topic, deadline);
+        described.map_err(|e| e.with_operation("describe a topic"))
     }
 
     /// Creates a topic, with [2 partitions](TopicSettings::partitions) by default.
@@ -178,24 +179,24 @@ impl Admin {
         (all.consumers, all.producers) = (Vec::new(), Vec::new());
         all = all.with_topic(topic, settings);
         all.check()?;
-        let by = Deadline::after(TIMEOUT);
+        let deadline = Deadline::after(DEFAULT_TIMEOUT);
         let create = |c: &mut Connection| {
-            let there = self.shared.layout(c, topic, by)?;
-            if there.partitions == 0 {
-                self.shared.ensure(c, topic, &all.topic(topic), by)?;
+            let existing = self.shared.layout(c, topic, deadline)?;
+            if existing.partitions == 0 {
+                self.shared.ensure(c, topic, &all.topic(topic), deadline)?;
             }
-            self.shared.list(c, topic, by)?;
-            Ok(there.partitions == 0)
+            self.shared.register_topic(c, topic, deadline)?;
+            Ok(existing.partitions == 0)
         };
-        let made = create(&mut self.shared.connect(topic, by)?);
-        made.map_err(|e: Error| e.during("create a topic"))
+        let created = create(&mut self.shared.connect(topic, deadline)?);
+        created.map_err(|e: Error| e.with_operation("create a topic"))
     }
 
     /// Increases the partition count of a topic and returns the previous count.
     ///
     /// Running publishers and consumers detect the change within `TopicRefreshMs`. Keys that move
     /// to another partition lose their ordering across the change. Services configured with fewer
-    /// `Partitions` are rejected afterwards. Blocks for at most 30 s.
+    /// `PartitionCount` are rejected afterwards. Blocks for at most 30 s.
     ///
     /// Then logs a warning if [foreign members](Self::foreign_members) are live, which can take another 30 s.
     ///
@@ -207,38 +208,40 @@ impl Admin {
     pub fn grow(&self, topic: impl AsRef<str>, partitions: u32) -> Result<u32> {
         let topic = topic.as_ref();
         check_topic(topic)?;
-        let by = Deadline::after(TIMEOUT);
+        let deadline = Deadline::after(DEFAULT_TIMEOUT);
         let grow = |c: &mut Connection| {
-            let there = self.shared.layout(c, topic, by)?;
-            let had = there.partitions;
-            if had == 0 {
-                return Err(never_created(topic));
+            let existing = self.shared.layout(c, topic, deadline)?;
+            let previous = existing.partitions;
+            if previous == 0 {
+                return Err(topic_not_found(topic));
             }
-            if partitions < had {
-                let unread = self.shared.unread(c, topic, &there, partitions, by)?;
-                let told = match &unread[..] {
+            if partitions < previous {
+                let unread = self
+                    .shared
+                    .unread(c, topic, &existing, partitions, deadline)?;
+                let detail = match &unread[..] {
                     [] => "the excess partitions currently have no unprocessed entries".to_owned(),
                     unread => {
-                        let held = Listed(unread);
+                        let held = PartitionList(unread);
                         format!("unprocessed entries are in {held}")
                     }
                 };
-                let what = format!(
-                    "cannot shrink topic {topic:?} from {had} to {partitions} partitions \
-                     ({told}); drain it and publish to a new topic instead"
+                let message = format!(
+                    "cannot shrink topic {topic:?} from {previous} to {partitions} partitions \
+                     ({detail}); drain it and publish to a new topic instead"
                 );
-                return Err(Error::new(ErrorKind::Argument, "grow a topic", what));
+                return Err(Error::new(ErrorKind::Argument, "grow a topic", message));
             }
             let settings = self.shared.settings.topic(topic);
             let settings = settings
                 .partitions(partitions)
-                .co_locate_partitions(there.co_located);
-            self.shared.ensure(c, topic, &settings, by)?;
-            self.shared.list(c, topic, by)?;
-            Ok(had)
+                .co_locate_partitions(existing.co_located);
+            self.shared.ensure(c, topic, &settings, deadline)?;
+            self.shared.register_topic(c, topic, deadline)?;
+            Ok(previous)
         };
-        let grown = grow(&mut self.shared.connect(topic, by)?);
-        let before = grown.map_err(|e| e.during("grow a topic"))?;
+        let grown = grow(&mut self.shared.connect(topic, deadline)?);
+        let before = grown.map_err(|e| e.with_operation("grow a topic"))?;
         let members = self.foreign_members(topic);
         let members = members.map_or_else(|_| "unknown".into(), |all| all.join(","));
         if !members.is_empty() {
@@ -262,17 +265,17 @@ impl Admin {
     ///
     /// Fails if Redis is unreachable or returns an error. Safe to retry.
     pub fn adopt(&self) -> Result<Vec<String>> {
-        let Shared { keys, .. } = &*self.shared;
-        let by = || Deadline::after(TIMEOUT);
-        let mut list = self.shared.connect_to_list(by())?;
+        let AdminContext { keys, .. } = &*self.shared;
+        let deadline = || Deadline::after(DEFAULT_TIMEOUT);
+        let mut list = self.shared.connect_to_registry(deadline())?;
         let mut adopted = BTreeSet::new();
-        let pattern = format!("{}[ms]:*", escaped(keys.prefix()));
+        let pattern = format!("{}[ms]:*", escape_glob(keys.prefix()));
         let mut adopt = |_: &mut Connection, found: Vec<Vec<u8>>| {
             let mut topics: Vec<&str> = found.iter().filter_map(|k| topic_of(keys, k)).collect();
             topics.sort_unstable();
             topics.dedup();
-            let adds: Vec<_> = topics.iter().map(|t| listing(keys, t)).collect();
-            for (topic, added) in topics.iter().zip(list.pipeline(&adds, TIMEOUT)?) {
+            let adds: Vec<_> = topics.iter().map(|t| register_command(keys, t)).collect();
+            for (topic, added) in topics.iter().zip(list.pipeline(&adds, DEFAULT_TIMEOUT)?) {
                 if matches!(added?, Value::Int(1)) {
                     adopted.insert((*topic).to_owned());
                 }
@@ -281,62 +284,64 @@ impl Admin {
         };
         let mut sweep_all = || -> Result<()> {
             for node in self.shared.target.nodes() {
-                let mut c = self.shared.connect_to(&node, by())?;
-                sweep(&mut c, &pattern, TIMEOUT, &mut adopt)?;
+                let mut c = self.shared.connect_to(&node, deadline())?;
+                scan(&mut c, &pattern, DEFAULT_TIMEOUT, &mut adopt)?;
             }
             Ok(())
         };
-        sweep_all().map_err(|e| e.during("adopt topics"))?;
+        sweep_all().map_err(|e| e.with_operation("adopt topics"))?;
         Ok(adopted.into_iter().collect())
     }
 }
 
-pub(super) fn never_created(topic: &str) -> Error {
-    let what = format!("topic {topic:?} does not exist");
-    Error::new(ErrorKind::NotFound, "look up a topic", what)
+pub(super) fn topic_not_found(topic: &str) -> Error {
+    let message = format!("topic {topic:?} does not exist");
+    Error::new(ErrorKind::NotFound, "look up a topic", message)
 }
 
 pub(super) fn no_such_partition(topic: &str, partition: u32, partitions: u32) -> Error {
-    let what = format!(
+    let message = format!(
         "partition {partition} does not exist: topic {topic:?} has {partitions}, numbered from 0"
     );
-    Error::new(ErrorKind::NotFound, "look up a partition", what)
+    Error::new(ErrorKind::NotFound, "look up a partition", message)
 }
 
 /// Returns the topic name of a metadata key or stream key.
 fn topic_of<'a>(keys: &Keys, key: &'a [u8]) -> Option<&'a str> {
     let name = keys.read(key)?;
-    let shows = matches!(
-        name.of,
-        KeyUse::TopicMeta | KeyUse::Stream | KeyUse::SpreadStream
+    let is_topic_key = matches!(
+        name.kind,
+        KeyKind::TopicMeta | KeyKind::Stream | KeyKind::SpreadStream
     );
-    (shows && check_topic(name.topic).is_ok()).then_some(name.topic)
+    (is_topic_key && check_topic(name.topic).is_ok()).then_some(name.topic)
 }
 
-fn listing(keys: &Keys, topic: &str) -> redis::Cmd {
+fn register_command(keys: &Keys, topic: &str) -> redis::Cmd {
     let mut cmd = redis::cmd("ZADD");
     cmd.arg(keys.topics()).arg(0).arg(topic);
     cmd
 }
 
-impl Shared {
+impl AdminContext {
     /// Adds a topic to the registry.
-    fn list(&self, c: &mut Connection, topic: &str, by: Deadline) -> Result<()> {
-        self.ask_list(c, &listing(&self.keys, topic), by).map(drop)
+    fn register_topic(&self, c: &mut Connection, topic: &str, deadline: Deadline) -> Result<()> {
+        self.call_registry(c, &register_command(&self.keys, topic), deadline)
+            .map(drop)
     }
 
     /// Runs a command on the topic registry. Uses `c` unless the registry is on another cluster
     /// node.
-    pub(super) fn ask_list(
+    pub(super) fn call_registry(
         &self,
         c: &mut Connection,
         cmd: &redis::Cmd,
-        by: Deadline,
+        deadline: Deadline,
     ) -> Result<Value> {
         if c.serves(&self.target) {
-            c.call(cmd, by.left())
+            c.call(cmd, deadline.remaining())
         } else {
-            self.connect_to_list(by)?.call(cmd, by.left())
+            self.connect_to_registry(deadline)?
+                .call(cmd, deadline.remaining())
         }
     }
 
@@ -345,31 +350,31 @@ impl Shared {
         c: &mut Connection,
         topic: &str,
         settings: &TopicSettings,
-        by: Deadline,
+        deadline: Deadline,
     ) -> Result<()> {
-        let subject = Subject {
+        let subject = TopicRef {
             keys: &self.keys,
             name: topic,
             settings,
         };
-        ensure(c, subject, Role::Operator, by).map(drop)
+        ensure_topic(c, subject, ClientRole::Operator, deadline).map(drop)
     }
 
     fn describe(
         &self,
         c: &mut Connection,
         topic: &str,
-        by: Deadline,
+        deadline: Deadline,
     ) -> Result<Option<TopicDescription>> {
-        let layout = self.layout(c, topic, by)?;
+        let layout = self.layout(c, topic, deadline)?;
         if layout.partitions == 0 {
             return Ok(None);
         }
         let keys = self.streams(topic, &layout);
         let mut partitions = Vec::with_capacity(keys.len());
         let mut consumers: BTreeMap<String, TopicConsumer> = BTreeMap::new();
-        for (name, keeps) in registered(c, &self.keys, topic, by.left())? {
-            let is_group = keeps.is_group();
+        for (name, mode) in registered(c, &self.keys, topic, deadline.remaining())? {
+            let is_group = mode.is_group();
             let consumer = TopicConsumer {
                 name: name.clone(),
                 is_group,
@@ -377,10 +382,10 @@ impl Shared {
             };
             consumers.insert(name, consumer);
         }
-        for window in keys.chunks(WINDOW) {
-            let streams = Extent::of_all(c, window, by.left())?;
-            let groups = groups_of(c, window, by)?;
-            let memory = memory(c, window, by)?;
+        for window in keys.chunks(PIPELINE_SIZE) {
+            let streams = StreamInfo::fetch_all(c, window, deadline.remaining())?;
+            let groups = groups_of(c, window, deadline)?;
+            let memory = memory(c, window, deadline)?;
             for (((key, stream), groups), memory) in
                 window.iter().zip(streams).zip(groups).zip(memory)
             {
@@ -409,7 +414,7 @@ impl Shared {
                 });
             }
         }
-        for name in discover_or_log(self, topic, by)? {
+        for name in discover_or_log(self, topic, deadline)? {
             consumers.entry(name.clone()).or_insert(TopicConsumer {
                 name,
                 is_group: false,
@@ -418,21 +423,21 @@ impl Shared {
         }
         let mut score = redis::cmd("ZSCORE");
         score.arg(self.keys.topics()).arg(topic);
-        let listed = match self.ask_list(c, &score, by) {
+        let listed = match self.call_registry(c, &score, deadline) {
             Ok(score) => score != Value::Nil,
-            Err(e) if e.keeps_connection() => false, // this field is only informational
+            Err(e) if e.is_connection_reusable() => false, // this field is only informational
             Err(e) => return Err(e),
         };
         Ok(Some(TopicDescription {
             topic: topic.into(),
             partitions,
-            recorded: layout.recorded,
+            has_metadata: layout.has_metadata,
             listed,
             co_located: layout.co_located,
             created: layout.created,
             partitioner: layout.partitioner,
             max_len: layout.max_len,
-            delayed: self.delayed(c, topic, &keys, layout.co_located, by)?,
+            delayed: self.delayed(c, topic, &keys, layout.co_located, deadline)?,
             consumers: consumers.into_values().collect(),
         }))
     }
@@ -444,7 +449,7 @@ impl Shared {
         topic: &str,
         streams: &[String],
         co_located: bool,
-        by: Deadline,
+        deadline: Deadline,
     ) -> Result<u64> {
         let buckets: Vec<_> = if co_located {
             vec![self.keys.delays(topic)]
@@ -452,15 +457,15 @@ impl Shared {
             streams.iter().map(|key| self.keys.delays(key)).collect()
         };
         let mut n = 0;
-        for window in buckets.chunks(WINDOW) {
-            let ask = |key: &String| {
+        for window in buckets.chunks(PIPELINE_SIZE) {
+            let command = |key: &String| {
                 let mut cmd = redis::cmd("ZCARD");
                 cmd.arg(key);
                 cmd
             };
-            let cmds: Vec<_> = window.iter().map(ask).collect();
-            for answer in c.pipeline(&cmds, by.left())? {
-                if let Value::Int(more) = answer? {
+            let cmds: Vec<_> = window.iter().map(command).collect();
+            for reply in c.pipeline(&cmds, deadline.remaining())? {
+                if let Value::Int(more) = reply? {
                     n += u64::try_from(more).unwrap_or(0);
                 }
             }
@@ -474,26 +479,28 @@ impl Shared {
         &self,
         c: &mut Connection,
         topic: &str,
-        layout: &Layout,
+        layout: &StoredLayout,
         first: u32,
-        by: Deadline,
+        deadline: Deadline,
     ) -> Result<Vec<u32>> {
         let keys = self.streams(topic, layout);
         let keys = &keys[first as usize..];
         let mut readers: BTreeSet<String> = BTreeSet::new();
-        let registered = registered(c, &self.keys, topic, by.left())?;
-        let by_position = registered.iter().filter(|(_, k)| **k == Keeps::Positions);
+        let registered = registered(c, &self.keys, topic, deadline.remaining())?;
+        let by_position = registered
+            .iter()
+            .filter(|(_, k)| **k == CommitMode::Positions);
         readers.extend(by_position.map(|(name, _)| name.clone()));
         // Include unregistered consumers.
-        let pattern = format!("{}*", escaped(&self.keys.positions(topic, "")));
-        sweep(c, &pattern, by.left(), |_, found| {
+        let pattern = format!("{}*", escape_glob(&self.keys.positions(topic, "")));
+        scan(c, &pattern, deadline.remaining(), |_, found| {
             let names = found.iter().filter_map(|key| self.keys.read(key));
-            let names = names.filter(|name| name.of == KeyUse::Positions);
+            let names = names.filter(|name| name.kind == KeyKind::Positions);
             readers.extend(names.map(|name| name.consumer.to_owned()));
             Ok(true)
         })?;
         let partitions: Vec<u32> = (first..layout.partitions).collect();
-        let mut finished: Vec<Option<StreamId>> = vec![None; keys.len()];
+        let mut committed: Vec<Option<StreamId>> = vec![None; keys.len()];
         let lower = |at: &mut Option<StreamId>, id: StreamId| {
             *at = Some(at.map_or(id, |at| at.min(id)));
         };
@@ -501,23 +508,23 @@ impl Shared {
             let mut cmd = redis::cmd("HMGET");
             cmd.arg(self.keys.positions(topic, &reader))
                 .arg(&partitions);
-            let values = c.ask_fields(&cmd, partitions.len(), by.left())?;
-            for (at, value) in finished.iter_mut().zip(values) {
+            let values = c.query_fields(&cmd, partitions.len(), deadline.remaining())?;
+            for (at, value) in committed.iter_mut().zip(values) {
                 let id = value.and_then(|v| Some(PositionValue::parse(&v)?.id));
                 lower(at, id.unwrap_or_default());
             }
         }
         let mut unread = Vec::new();
-        for (i, window) in keys.chunks(WINDOW).enumerate() {
-            let streams = Extent::of_all(c, window, by.left())?;
-            let groups = groups_of(c, window, by)?;
+        for (i, window) in keys.chunks(PIPELINE_SIZE).enumerate() {
+            let streams = StreamInfo::fetch_all(c, window, deadline.remaining())?;
+            let groups = groups_of(c, window, deadline)?;
             for (j, (stream, groups)) in streams.into_iter().zip(groups).enumerate() {
-                let n = i * WINDOW + j;
+                let n = i * PIPELINE_SIZE + j;
                 let newest = stream.and_then(|s| s.newest);
                 for group in groups {
                     let pending = group.pending > 0;
                     lower(
-                        &mut finished[n],
+                        &mut committed[n],
                         if pending {
                             StreamId::MIN
                         } else {
@@ -525,7 +532,7 @@ impl Shared {
                         },
                     );
                 }
-                if newest.is_some_and(|newest| finished[n].is_none_or(|at| at < newest)) {
+                if newest.is_some_and(|newest| committed[n].is_none_or(|at| at < newest)) {
                     unread.push(partitions[n]);
                 }
             }
@@ -535,17 +542,17 @@ impl Shared {
 }
 
 /// Returns the `MEMORY USAGE` of each key, if available.
-fn memory(c: &mut Connection, keys: &[String], by: Deadline) -> Result<Vec<Option<u64>>> {
-    let ask = |key: &String| {
+fn memory(c: &mut Connection, keys: &[String], deadline: Deadline) -> Result<Vec<Option<u64>>> {
+    let command = |key: &String| {
         let mut cmd = redis::cmd("MEMORY");
         cmd.arg("USAGE").arg(key);
         cmd
     };
-    let cmds: Vec<_> = keys.iter().map(ask).collect();
-    let answers = c.pipeline(&cmds, by.left())?.into_iter();
-    let bytes = |answer| match answer {
+    let cmds: Vec<_> = keys.iter().map(command).collect();
+    let replies = c.pipeline(&cmds, deadline.remaining())?.into_iter();
+    let bytes = |reply| match reply {
         Ok(Value::Int(n)) => u64::try_from(n).ok(),
         _ => None,
     };
-    Ok(answers.map(bytes).collect())
+    Ok(replies.map(bytes).collect())
 }

@@ -3,24 +3,27 @@
 use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
 
 use crate::{
-    Admin, Error, PartitionSweep, Result, StreamId, TrimReason, clock,
-    consume::{Extent, Search},
+    Admin, Error, Result, RetentionReport, StreamId, TrimReason, clock,
+    consume::{ConsumerScan, StreamInfo},
     error::ErrorKind,
     log,
     net::{Connection, Deadline, Interrupt},
     publish::LimitsCache,
-    queue::{How, Leave, lowest, trim, trim_oldest},
-    retention::{Cut, Place, Policy, Strangers, everybody, is_any_between, server_ms, sweep},
+    queue::{TrimOptions, TrimStrategy, slowest, trim, trim_oldest},
+    retention::{
+        PartitionRef, RetentionPolicy, TrimJob, UnregisteredConsumers, all_readers, is_any_between,
+        server_ms, sweep,
+    },
     wire::check_topic,
 };
 
 use super::{
-    Shared, TIMEOUT, stream,
-    topics::{never_created, no_such_partition},
+    AdminContext, DEFAULT_TIMEOUT, stream,
+    topics::{no_such_partition, topic_not_found},
 };
 
 /// Maximum entries that a preview counts per partition.
-const MOST_COUNTED: u64 = 250_000;
+const COUNT_LIMIT: u64 = 250_000;
 
 /// The messages that a trim keeps in each partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,7 +46,7 @@ impl Admin {
     ///
     /// A topic with no recorded or configured `RetentionSeconds`, or `Trim` `None`; a server that cannot be reached or refuses,
     /// or that has more keys than can be looked through: some partitions may have been trimmed.
-    pub fn trim_now(&self, topic: impl AsRef<str>) -> Result<Vec<PartitionSweep>> {
+    pub fn trim_now(&self, topic: impl AsRef<str>) -> Result<Vec<RetentionReport>> {
         let topic = topic.as_ref();
         check_topic(topic)?;
         let shared = &*self.shared;
@@ -55,41 +58,42 @@ impl Admin {
                  period; set one, or trim to an explicit age or length"
             ))
         };
-        let by = Deadline::after(TIMEOUT);
-        let work = || -> Result<Vec<PartitionSweep>> {
-            let mut c = shared.connect(topic, by)?;
-            let (partitions, co_located) = places(shared, &mut c, topic, None, by)?;
-            let limits = limits.load(&mut c, partitions.len() as u32, by)?;
-            let policy = Policy::of(limits).ok_or_else(no_age_limit)?;
-            let names = strangers(shared, &mut c, topic, by)?;
-            let strangers = Strangers {
+        let deadline = Deadline::after(DEFAULT_TIMEOUT);
+        let work = || -> Result<Vec<RetentionReport>> {
+            let mut c = shared.connect(topic, deadline)?;
+            let (partitions, co_located) =
+                select_partitions(shared, &mut c, topic, None, deadline)?;
+            let limits = limits.load(&mut c, partitions.len() as u32, deadline)?;
+            let policy = RetentionPolicy::from_settings(limits).ok_or_else(no_age_limit)?;
+            let names = scan_consumers(shared, &mut c, topic, deadline)?;
+            let unregistered = UnregisteredConsumers {
                 names: &names,
                 complete: true,
             };
-            let cutoff = policy.cutoff(server_ms(&mut c, by.left())?);
+            let cutoff = policy.cutoff(server_ms(&mut c, deadline.remaining())?);
             let mut done = Vec::new();
             for partition in partitions {
                 let stream = shared.keys.stream(topic, partition, co_located);
-                let place = Place {
+                let place = PartitionRef {
                     keys: &shared.keys,
                     topic,
                     partition,
                     stream: stream.as_bytes(),
                 };
-                let cut = Cut {
+                let cut = TrimJob {
                     connection: &mut c,
                     stream: stream.as_bytes(),
-                    counts: &shared.trims.of(topic, partition),
-                    timeout: by.left(),
-                    goes_on: &mut |_| !by.left().is_zero(),
+                    counts: &shared.trims.for_partition(topic, partition),
+                    timeout: deadline.remaining(),
+                    should_continue: &mut |_| !deadline.remaining().is_zero(),
                     trimmed: 0,
                 };
-                let swept = sweep(cut, &place, (&policy, cutoff), strangers);
-                done.push(swept.map_err(|e| e.on_key(stream.as_bytes()))?);
+                let swept = sweep(cut, &place, (&policy, cutoff), unregistered);
+                done.push(swept.map_err(|e| e.with_key(stream.as_bytes()))?);
             }
             Ok(done)
         };
-        work().map_err(|e| e.during("trim"))
+        work().map_err(|e| e.with_operation("trim"))
     }
 
     /// Returns a builder that trims a topic to a length or age.
@@ -115,7 +119,7 @@ impl Admin {
             to,
             partition: None,
             force: false,
-            timeout: TIMEOUT,
+            timeout: DEFAULT_TIMEOUT,
         }
     }
 }
@@ -128,7 +132,7 @@ impl Admin {
 #[derive(Clone)]
 #[must_use = "this builder does nothing until `preview` or `apply` is called"]
 pub struct TrimTopic {
-    shared: Arc<Shared>,
+    shared: Arc<AdminContext>,
     topic: String,
     to: TrimTo,
     partition: Option<u32>,
@@ -150,7 +154,7 @@ pub struct PartitionTrim {
     pub exact: bool,
     /// The lowest committed position of all consumers. `None` if no consumer stores progress or the
     /// trim is forced.
-    pub finished: Option<StreamId>,
+    pub committed: Option<StreamId>,
     /// The slowest consumers, if they limit the trim.
     pub held_by: Vec<String>,
 }
@@ -166,29 +170,29 @@ impl fmt::Display for PartitionTrim {
         } = self;
         write!(f, "partition {partition}: {least}{trimmed} of {length}")?;
         if let [first, ..] = &self.held_by[..] {
-            let finished = self.finished.unwrap_or_default();
+            let committed = self.committed.unwrap_or_default();
             let others = self.held_by.len() - 1;
             write!(f, ", held back by {first}")?;
             if others > 0 {
                 write!(f, " and {others} more")?;
             }
-            write!(f, " at {finished}")?;
+            write!(f, " at {committed}")?;
         }
         Ok(())
     }
 }
 
-pub(super) struct Plan {
+pub(super) struct TrimBounds {
     partition: u32,
     pub(super) stream: String,
-    pub(super) extent: Extent,
+    pub(super) extent: StreamInfo,
     /// The lowest committed position of all consumers.
-    pub(super) low: Option<StreamId>,
+    pub(super) low_watermark: Option<StreamId>,
     held_by: Vec<String>,
     /// Entries below this ID are deleted.
     from: StreamId,
     /// The maximum number of entries to delete.
-    most: u64,
+    limit: u64,
 }
 
 impl TrimTopic {
@@ -220,18 +224,24 @@ impl TrimTopic {
     /// Fails if the topic or partition does not exist, the keyspace scan times out, or Redis is
     /// unreachable or returns an error.
     pub fn preview(&self) -> Result<Vec<PartitionTrim>> {
-        self.run("preview a trim", |c, by| {
+        self.run("preview a trim", |c, deadline| {
             let until = Deadline::after(self.timeout / 2);
             let mut all = Vec::new();
-            for plan in self.look(c, by)? {
+            for plan in self.plan(c, deadline)? {
                 let upto = plan.from.before();
-                let most = plan.most.min(MOST_COUNTED);
+                let limit = plan.limit.min(COUNT_LIMIT);
                 let between = (StreamId::MIN, upto);
-                let (trimmed, counted) =
-                    stream::count(c, &plan.stream, between, &plan.extent, most, [until, by])?;
-                let exact = counted || trimmed >= plan.most;
-                let trimmed = trimmed.min(plan.most);
-                all.push(plan.told(trimmed, exact));
+                let (trimmed, counted) = stream::count(
+                    c,
+                    &plan.stream,
+                    between,
+                    &plan.extent,
+                    limit,
+                    [until, deadline],
+                )?;
+                let exact = counted || trimmed >= plan.limit;
+                let trimmed = trimmed.min(plan.limit);
+                all.push(plan.into_report(trimmed, exact));
             }
             Ok(all)
         })
@@ -243,9 +253,9 @@ impl TrimTopic {
     ///
     /// Same as [`preview`](Self::preview). Some entries may already be deleted. Safe to retry.
     pub fn apply(&self) -> Result<Vec<PartitionTrim>> {
-        self.run("trim", |c, by| {
+        self.run("trim", |c, deadline| {
             let mut all = Vec::new();
-            let done = self.trim_each(c, by, &mut all);
+            let done = self.trim_each(c, deadline, &mut all);
             // Log even after an error, so that operators can trace the deleted messages.
             let deleted: u64 = all.iter().map(|p| p.trimmed).sum();
             log::warn!(
@@ -268,46 +278,60 @@ impl TrimTopic {
     fn trim_each(
         &self,
         c: &mut Connection,
-        by: Deadline,
+        deadline: Deadline,
         all: &mut Vec<PartitionTrim>,
     ) -> Result<()> {
         let reason = match self.to {
             TrimTo::Length(_) => TrimReason::MaxLen,
             TrimTo::Age(_) => TrimReason::Age,
         };
-        let (mut before, mut is_called_off) = (0, false);
-        for plan in self.look(c, by)? {
-            if !self.shared.goes_on(before) {
+        let (mut before, mut is_cancelled) = (0, false);
+        for plan in self.plan(c, deadline)? {
+            if !self.shared.report_progress(before) {
                 break;
             }
-            let mut goes_on = |deleted| {
-                is_called_off = !self.shared.goes_on(before + deleted);
-                !is_called_off && !by.left().is_zero()
+            let mut should_continue = |deleted| {
+                is_cancelled = !self.shared.report_progress(before + deleted);
+                !is_cancelled && !deadline.remaining().is_zero()
             };
-            let (stream, timeout) = (plan.stream.as_bytes(), by.left());
+            let (stream, timeout) = (plan.stream.as_bytes(), deadline.remaining());
             let exact = true;
-            let how = How { exact, timeout };
+            let options = TrimOptions { exact, timeout };
             let trimmed = match self.to {
-                TrimTo::Length(n) if self.force || plan.low.is_none() => {
-                    trim(c, stream, Leave::Newest(n), how, &mut goes_on)
-                }
-                TrimTo::Length(_) => {
-                    trim_oldest(c, stream, (plan.from, plan.most), timeout, &mut goes_on)
-                }
-                TrimTo::Age(_) => trim(c, stream, Leave::From(plan.from), how, &mut goes_on),
+                TrimTo::Length(n) if self.force || plan.low_watermark.is_none() => trim(
+                    c,
+                    stream,
+                    TrimStrategy::MaxLen(n),
+                    options,
+                    &mut should_continue,
+                ),
+                TrimTo::Length(_) => trim_oldest(
+                    c,
+                    stream,
+                    (plan.from, plan.limit),
+                    timeout,
+                    &mut should_continue,
+                ),
+                TrimTo::Age(_) => trim(
+                    c,
+                    stream,
+                    TrimStrategy::MinId(plan.from),
+                    options,
+                    &mut should_continue,
+                ),
             };
-            let trimmed = trimmed.map_err(|e| e.on_key(stream))?;
-            let counts = self.shared.trims.of(&self.topic, plan.partition);
+            let trimmed = trimmed.map_err(|e| e.with_key(stream))?;
+            let counts = self.shared.trims.for_partition(&self.topic, plan.partition);
             counts.add(reason, trimmed);
             let partition = plan.partition;
             before += trimmed;
-            all.push(plan.told(trimmed, true));
-            if is_called_off {
+            all.push(plan.into_report(trimmed, true));
+            if is_cancelled {
                 break;
             }
-            if by.left().is_zero() {
-                let what = format!("timed out while trimming partition {partition}");
-                return Err(Error::new(ErrorKind::Timeout, "trim", what));
+            if deadline.remaining().is_zero() {
+                let message = format!("timed out while trimming partition {partition}");
+                return Err(Error::new(ErrorKind::Timeout, "trim", message));
             }
         }
         Ok(())
@@ -319,61 +343,64 @@ impl TrimTopic {
         f: impl FnOnce(&mut Connection, Deadline) -> Result<T>,
     ) -> Result<T> {
         check_topic(&self.topic)?;
-        let by = Deadline::after(self.timeout);
-        let mut connection = self.shared.connect(&self.topic, by)?;
-        f(&mut connection, by).map_err(|e| e.during(operation))
+        let deadline = Deadline::after(self.timeout);
+        let mut connection = self.shared.connect(&self.topic, deadline)?;
+        f(&mut connection, deadline).map_err(|e| e.with_operation(operation))
     }
 
     /// Computes the trim bounds of each selected partition.
-    pub(super) fn look(&self, c: &mut Connection, by: Deadline) -> Result<Vec<Plan>> {
+    pub(super) fn plan(&self, c: &mut Connection, deadline: Deadline) -> Result<Vec<TrimBounds>> {
         let (shared, topic) = (&*self.shared, &*self.topic);
-        let (partitions, co_located) = places(shared, c, topic, self.partition, by)?;
+        let (partitions, co_located) =
+            select_partitions(shared, c, topic, self.partition, deadline)?;
         let names = if self.force {
             BTreeSet::new()
         } else {
-            strangers(shared, c, topic, by)?
+            scan_consumers(shared, c, topic, deadline)?
         };
-        let now = server_ms(c, by.left())?;
+        let now = server_ms(c, deadline.remaining())?;
         let mut plans = Vec::new();
         for partition in partitions {
             let stream = shared.keys.stream(topic, partition, co_located);
-            let extent = Extent::of(c, stream.as_bytes(), by.left())?;
+            let extent = StreamInfo::fetch(c, stream.as_bytes(), deadline.remaining())?;
             let end = extent.newest.map_or(StreamId::MIN, StreamId::next);
-            let (wanted, most) = match self.to {
+            let (wanted, limit) = match self.to {
                 TrimTo::Length(n) => (end, extent.length().saturating_sub(n)),
                 TrimTo::Age(age) => {
                     let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
                     (StreamId::new(now.saturating_sub(age), 0), extent.length())
                 }
             };
-            let mut plan = Plan {
+            let mut plan = TrimBounds {
                 partition,
                 stream,
                 extent,
-                low: None,
+                low_watermark: None,
                 held_by: Vec::new(),
                 from: wanted,
-                most,
+                limit,
             };
             if !self.force {
-                let place = Place {
+                let place = PartitionRef {
                     keys: &shared.keys,
                     topic,
                     partition,
                     stream: plan.stream.as_bytes(),
                 };
-                let strangers = Strangers {
+                let unregistered = UnregisteredConsumers {
                     names: &names,
                     complete: true,
                 };
-                let readers = everybody(c, &place, strangers, by.left())?;
-                if let Some((low, names)) = lowest(&readers) {
-                    plan.low = Some(low);
+                let readers = all_readers(c, &place, unregistered, deadline.remaining())?;
+                if let Some((low_watermark, names)) = slowest(&readers) {
+                    plan.low_watermark = Some(low_watermark);
                     let stream = plan.stream.as_bytes();
                     // A consumer limits the trim only if it has unread entries in the trimmed
                     // range.
-                    if low < wanted && is_any_between(c, stream, (low, wanted), by.left())? {
-                        plan.from = low;
+                    if low_watermark < wanted
+                        && is_any_between(c, stream, (low_watermark, wanted), deadline.remaining())?
+                    {
+                        plan.from = low_watermark;
                         plan.held_by = names.into_iter().map(String::from).collect();
                     }
                 }
@@ -384,15 +411,15 @@ impl TrimTopic {
     }
 }
 
-impl Plan {
-    fn told(self, trimmed: u64, exact: bool) -> PartitionTrim {
-        let is_held = trimmed < self.most;
+impl TrimBounds {
+    fn into_report(self, trimmed: u64, exact: bool) -> PartitionTrim {
+        let is_held = trimmed < self.limit;
         PartitionTrim {
             partition: self.partition,
             length: self.extent.length(),
             trimmed,
             exact,
-            finished: self.low,
+            committed: self.low_watermark,
             held_by: if is_held { self.held_by } else { Vec::new() },
         }
     }
@@ -410,17 +437,17 @@ impl fmt::Debug for TrimTopic {
 }
 
 /// Returns the selected partitions and whether they are co-located.
-pub(super) fn places(
-    shared: &Shared,
+pub(super) fn select_partitions(
+    shared: &AdminContext,
     c: &mut Connection,
     topic: &str,
     only: Option<u32>,
-    by: Deadline,
+    deadline: Deadline,
 ) -> Result<(Vec<u32>, bool)> {
-    let layout = shared.layout(c, topic, by)?;
+    let layout = shared.layout(c, topic, deadline)?;
     let (n, co_located) = (layout.partitions, layout.co_located);
     if n == 0 {
-        return Err(never_created(topic));
+        return Err(topic_not_found(topic));
     }
     match only {
         None => Ok(((0..n).collect(), co_located)),
@@ -430,23 +457,32 @@ pub(super) fn places(
 }
 
 /// Everybody who has positions or leases on a topic, by their keys. Goes through all keys of the server, with pauses.
-pub(super) fn strangers(
-    shared: &Shared,
+pub(super) fn scan_consumers(
+    shared: &AdminContext,
     c: &mut Connection,
     topic: &str,
-    by: Deadline,
+    deadline: Deadline,
 ) -> Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();
-    let (mut search, idle) = (Search::new(&shared.keys, Some(topic)), Interrupt::default());
+    let (mut search, idle) = (
+        ConsumerScan::new(&shared.keys, Some(topic)),
+        Interrupt::default(),
+    );
     while !search.done {
         let pause = search.next.saturating_duration_since(clock::now());
-        if by.left() <= pause {
-            let what = "timed out scanning the keyspace for unregistered consumers; increase the \
+        if deadline.remaining() <= pause {
+            let message = "timed out scanning the keyspace for unregistered consumers; increase the \
              timeout, or use `force` to trim without this check";
-            return Err(Error::new(ErrorKind::Timeout, "scan for consumers", what));
+            return Err(Error::new(
+                ErrorKind::Timeout,
+                "scan for consumers",
+                message,
+            ));
         }
         idle.pause(pause);
-        let found = search.step(c, &shared.keys, by.left())?.into_iter();
+        let found = search
+            .step(c, &shared.keys, deadline.remaining())?
+            .into_iter();
         names.extend(found.filter_map(|(t, consumer)| (t == topic).then_some(consumer)));
     }
     Ok(names)
@@ -454,13 +490,18 @@ pub(super) fn strangers(
 
 /// Like [`strangers`], for listings: if `SCAN` is denied or too slow, logs an error and returns no names.
 pub(super) fn discover_or_log(
-    shared: &Shared,
+    shared: &AdminContext,
     topic: &str,
-    by: Deadline,
+    deadline: Deadline,
 ) -> Result<BTreeSet<String>> {
     // A timeout makes a connection unusable, so the scan has its own.
-    let mut c = shared.connect(topic, by)?;
-    let found = strangers(shared, &mut c, topic, Deadline::after(by.left() / 2));
+    let mut c = shared.connect(topic, deadline)?;
+    let found = scan_consumers(
+        shared,
+        &mut c,
+        topic,
+        Deadline::after(deadline.remaining() / 2),
+    );
     Ok(found.unwrap_or_else(|e| {
         log::error!(
             "RedisEvents consumers may be missing from the result: {e} (event=consumer_scan_failed \

@@ -28,12 +28,12 @@ impl Arena {
     }
 
     /// Returns the unfilled part of the buffer.
-    pub(crate) fn room(&mut self) -> &mut [u8] {
+    pub(crate) fn unfilled(&mut self) -> &mut [u8] {
         &mut self.bytes[self.filled..]
     }
 
     /// Marks `n` more bytes as received.
-    pub(crate) fn filled(&mut self, n: usize) {
+    pub(crate) fn advance(&mut self, n: usize) {
         self.filled += n;
         debug_assert!(self.filled <= self.bytes.len());
     }
@@ -57,11 +57,11 @@ impl Arena {
     }
 
     /// Like [`clear`](Self::clear), but keeps a prefix.
-    pub(crate) fn truncate(&mut self, kept: usize) {
+    pub(crate) fn truncate(&mut self, len: usize) {
         if cfg!(debug_assertions) {
-            self.bytes[kept..self.filled].fill(POISON);
+            self.bytes[len..self.filled].fill(POISON);
         }
-        self.filled = kept;
+        self.filled = len;
     }
 
     /// Discards the contents. Debug builds overwrite them to expose stale offsets.
@@ -100,7 +100,7 @@ impl ArenaPool {
         spare.unwrap_or_else(|| Arena::with_capacity(self.bytes))
     }
 
-    pub(crate) fn give_back(&self, mut arena: Arena) {
+    pub(crate) fn put(&self, mut arena: Arena) {
         arena.clear();
         arena.shrink_to(self.bytes);
         self.spare.lock().push(arena);
@@ -112,15 +112,15 @@ mod tests {
     use super::*;
 
     fn receive(a: &mut Arena, bytes: &[u8]) {
-        a.room()[..bytes.len()].copy_from_slice(bytes);
-        a.filled(bytes.len());
+        a.unfilled()[..bytes.len()].copy_from_slice(bytes);
+        a.advance(bytes.len());
     }
 
     #[test]
     fn growing_preserves_contents() {
         let mut a = Arena::with_capacity(4);
         receive(&mut a, b"abcd");
-        assert!(a.room().is_empty());
+        assert!(a.unfilled().is_empty());
         assert!(a.grow_to(8));
         receive(&mut a, b"efgh");
         assert_eq!(a.received(), b"abcdefgh");
@@ -134,7 +134,7 @@ mod tests {
         a.clear();
         assert!(a.received().is_empty());
         assert_eq!(
-            a.room(),
+            a.unfilled(),
             if cfg!(debug_assertions) {
                 [POISON; 4]
             } else {
@@ -149,7 +149,7 @@ mod tests {
         let mut a = pool.take();
         a.grow_to(1000);
         receive(&mut a, b"x");
-        pool.give_back(a);
+        pool.put(a);
         let a = pool.take();
         assert_eq!((a.capacity(), a.received().len()), (16, 0));
         assert!(pool.spare.lock().is_empty());

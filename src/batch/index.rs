@@ -2,15 +2,15 @@
 //! messages.
 
 use crate::{
-    net::resp::{Cursor, Head, Scan, Span, Stop},
-    wire::{Field, Headers, Malformed, REFERENCE, Reference, StreamId},
+    net::resp::{Cursor, Head, ParseError, ParseResult, Span},
+    wire::{DecodeError, Field, Headers, PayloadRef, REFERENCE, StreamId},
 };
 
 /// A message's ID and the offsets of its fields in the arena.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Record {
+pub(crate) struct IndexEntry {
     pub(crate) id: StreamId,
-    /// For an external payload, this is the reference until the body is [fetched](Body::Here).
+    /// For an external payload, this is the reference until the body is [fetched](Body::InArena).
     pub(crate) body: Span,
     pub(crate) message_type: Span,
     pub(crate) key: Span,
@@ -19,16 +19,16 @@ pub(crate) struct Record {
     pub(crate) pairs: u32,
     /// The entry's 1-based position in the reply, counting filtered entries.
     pub(crate) nth: u32,
-    pub(crate) malformed: Option<Malformed>,
-    pub(crate) kept: Body,
+    pub(crate) malformed: Option<DecodeError>,
+    pub(crate) location: BodyLocation,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Body {
+pub(crate) enum BodyLocation {
     /// In the arena.
-    Here,
+    InArena,
     /// Stored externally and not fetched yet.
-    Apart,
+    External,
     /// Stored externally, but not found.
     Missing,
 }
@@ -49,28 +49,28 @@ impl Filter {
         Self(types.into())
     }
 
-    fn wants(&self, first_type: Option<&[u8]>) -> bool {
+    fn matches(&self, first_type: Option<&[u8]>) -> bool {
         self.0.is_empty() || first_type.is_some_and(|t| self.0.iter().any(|w| **w == *t))
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Progress {
+pub(crate) enum ParseProgress {
     /// The reply is complete and ends at this offset.
-    Whole(usize),
+    Complete(usize),
     /// More bytes are needed, at least up to this offset.
     Partial(usize),
     /// The reply is an error with this message.
-    Refused(Span),
+    ErrorReply(Span),
 }
 
 /// The messages of one read.
 #[derive(Debug)]
 pub(crate) struct Index {
-    records: Vec<Record>,
+    records: Vec<IndexEntry>,
     at: usize,
-    part: Part,
-    streams: Streams,
+    part: ParseState,
+    streams: ReplyLayout,
     /// Whether the reply has several streams, so that keys must be compared.
     several: bool,
     found: bool,
@@ -78,24 +78,24 @@ pub(crate) struct Index {
     read: u32,
     nils: u32,
     /// Number of messages with external payloads.
-    apart: u32,
+    external: u32,
     filtered: u32,
     /// Skipped entries, if tracked. Consumer groups must still acknowledge them.
-    aside: Option<Vec<(StreamId, Aside)>>,
+    skipped: Option<Vec<(StreamId, SkipReason)>>,
 }
 
 /// Why an entry is not delivered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Aside {
+pub(crate) enum SkipReason {
     /// Its type does not match the filter.
-    Unwanted,
+    Filtered,
     /// It was deleted from the stream while pending.
-    Gone,
+    Deleted,
 }
 
 /// The next element that the parser expects.
 #[derive(Clone, Copy, Debug)]
-enum Part {
+enum ParseState {
     Top,
     Stream { left: usize },
     Entries { left: usize, streams_left: usize },
@@ -104,7 +104,7 @@ enum Part {
 
 /// How the streams of the reply are laid out.
 #[derive(Clone, Copy, Debug)]
-enum Streams {
+enum ReplyLayout {
     /// An array of pairs, each an array of its own.
     Nested,
     /// A map, or the same flattened: key, entries, key, entries.
@@ -116,23 +116,23 @@ impl Index {
         Self {
             records: Vec::with_capacity(messages),
             at: 0,
-            part: Part::Top,
-            streams: Streams::Nested,
+            part: ParseState::Top,
+            streams: ReplyLayout::Nested,
             several: false,
             found: false,
             last: None,
             read: 0,
             nils: 0,
             filtered: 0,
-            apart: 0,
-            aside: None,
+            external: 0,
+            skipped: None,
         }
     }
 
     /// Enables tracking of skipped entries.
-    pub(crate) fn keeping_aside(self) -> Self {
+    pub(crate) fn tracking_skipped(self) -> Self {
         Self {
-            aside: Some(Vec::new()),
+            skipped: Some(Vec::new()),
             ..self
         }
     }
@@ -141,46 +141,49 @@ impl Index {
     pub(crate) fn clear(&mut self, at: usize) {
         self.records.clear();
         self.at = at;
-        self.part = Part::Top;
+        self.part = ParseState::Top;
         self.found = false;
         self.last = None;
         self.read = 0;
         self.nils = 0;
         self.filtered = 0;
-        self.aside.iter_mut().for_each(Vec::clear);
-        self.apart = 0;
+        self.skipped.iter_mut().for_each(Vec::clear);
+        self.external = 0;
     }
 
-    pub(crate) fn records(&self) -> &[Record] {
+    pub(crate) fn records(&self) -> &[IndexEntry] {
         &self.records
     }
 
-    pub(crate) fn records_mut(&mut self) -> &mut Vec<Record> {
+    pub(crate) fn records_mut(&mut self) -> &mut Vec<IndexEntry> {
         &mut self.records
     }
 
     /// Returns the skipped entries, or an empty slice if they are not tracked.
-    pub(crate) fn aside(&self) -> &[(StreamId, Aside)] {
-        self.aside.as_deref().unwrap_or_default()
+    pub(crate) fn skipped(&self) -> &[(StreamId, SkipReason)] {
+        self.skipped.as_deref().unwrap_or_default()
     }
 
     /// Returns whether any message in the reply references an external payload.
-    pub(crate) fn has_apart(&self) -> bool {
-        self.apart > 0
+    pub(crate) fn has_external_payloads(&self) -> bool {
+        self.external > 0
     }
 
     /// Returns the payload reference of message `nth` if its body is not in the arena, `bytes`.
-    pub(crate) fn reference(&self, nth: usize, bytes: &[u8]) -> Option<Reference> {
-        let record = self.records.get(nth).filter(|r| r.kept != Body::Here)?;
-        Reference::parse(record.body.of(bytes))
+    pub(crate) fn reference(&self, nth: usize, bytes: &[u8]) -> Option<PayloadRef> {
+        let record = self
+            .records
+            .get(nth)
+            .filter(|r| r.location != BodyLocation::InArena)?;
+        PayloadRef::parse(record.body.of(bytes))
     }
 
     /// Records the fetched body of message `nth`, or marks it as missing.
-    pub(crate) fn found(&mut self, nth: usize, body: Option<Span>) {
+    pub(crate) fn set_payload(&mut self, nth: usize, body: Option<Span>) {
         let record = &mut self.records[nth];
         match body {
-            Some(body) => (record.body, record.kept) = (body, Body::Here),
-            None => record.kept = Body::Missing,
+            Some(body) => (record.body, record.location) = (body, BodyLocation::InArena),
+            None => record.location = BodyLocation::Missing,
         }
     }
 
@@ -216,11 +219,11 @@ impl Index {
         key: &[u8],
         cursor: StreamId,
         filter: &Filter,
-    ) -> Result<Progress, &'static str> {
+    ) -> Result<ParseProgress, &'static str> {
         match self.run(bytes, key, cursor, filter) {
             Ok(progress) => Ok(progress),
-            Err(Stop::Short(need)) => Ok(Progress::Partial(need)),
-            Err(Stop::Bad(why)) => Err(why),
+            Err(ParseError::Incomplete(need)) => Ok(ParseProgress::Partial(need)),
+            Err(ParseError::Invalid(reason)) => Err(reason),
         }
     }
 
@@ -230,65 +233,69 @@ impl Index {
         key: &[u8],
         cursor: StreamId,
         filter: &Filter,
-    ) -> Scan<Progress> {
+    ) -> ParseResult<ParseProgress> {
         loop {
             let mut c = Cursor::new(bytes, self.at);
             self.part = match self.part {
-                Part::Top => match self.top(&mut c, bytes)? {
+                ParseState::Top => match self.top(&mut c, bytes)? {
                     Ok(part) => part,
-                    Err(refusal) => return Ok(Progress::Refused(refusal)),
+                    Err(rejection) => return Ok(ParseProgress::ErrorReply(rejection)),
                 },
-                Part::Stream { left: 0 } => {
+                ParseState::Stream { left: 0 } => {
                     if self.several && !self.found {
-                        return Err(Stop::Bad("several streams, but not the requested one"));
+                        return Err(ParseError::Invalid(
+                            "several streams, but not the requested one",
+                        ));
                     }
                     if self.nils > 0 && self.read == 0 {
-                        return Err(Stop::Bad("only nil entries, so the cursor cannot advance"));
+                        return Err(ParseError::Invalid(
+                            "only nil entries, so the cursor cannot advance",
+                        ));
                     }
-                    Part::End
+                    ParseState::End
                 }
-                Part::Stream { left } => self.stream(&mut c, bytes, key, left)?,
-                Part::Entries {
+                ParseState::Stream { left } => self.stream(&mut c, bytes, key, left)?,
+                ParseState::Entries {
                     left: 0,
                     streams_left,
-                } => Part::Stream { left: streams_left },
-                Part::Entries { left, streams_left } => {
+                } => ParseState::Stream { left: streams_left },
+                ParseState::Entries { left, streams_left } => {
                     for left in (0..left).rev() {
                         self.entry(&mut c, bytes, cursor, filter).inspect_err(|_| {
-                            self.part = Part::Entries {
+                            self.part = ParseState::Entries {
                                 left: left + 1,
                                 streams_left,
                             };
                         })?;
                         self.at = c.at();
                     }
-                    Part::Stream { left: streams_left }
+                    ParseState::Stream { left: streams_left }
                 }
-                Part::End => return Ok(Progress::Whole(self.at)),
+                ParseState::End => return Ok(ParseProgress::Complete(self.at)),
             };
             self.at = c.at();
         }
     }
 
-    fn top(&mut self, c: &mut Cursor<'_>, bytes: &[u8]) -> Scan<Result<Part, Span>> {
+    fn top(&mut self, c: &mut Cursor<'_>, bytes: &[u8]) -> ParseResult<Result<ParseState, Span>> {
         let streams = loop {
             match c.head()? {
-                Head::Nil => return Ok(Ok(Part::End)),
+                Head::Nil => return Ok(Ok(ParseState::End)),
                 Head::Error(text) => return Ok(Err(text)),
                 Head::Array(n) => {
-                    self.streams = Streams::Nested;
+                    self.streams = ReplyLayout::Nested;
                     // A flattened map starts with a key instead of a pair.
                     if n > 0 && !matches!(Cursor::new(bytes, c.at()).head()?, Head::Array(_)) {
                         if n % 2 != 0 {
-                            return Err(Stop::Bad("a stream key without its entries"));
+                            return Err(ParseError::Invalid("a stream key without its entries"));
                         }
-                        self.streams = Streams::Flat;
+                        self.streams = ReplyLayout::Flat;
                         break n / 2;
                     }
                     break n;
                 }
                 Head::Map(n) => {
-                    self.streams = Streams::Flat;
+                    self.streams = ReplyLayout::Flat;
                     break n;
                 }
                 Head::Push(n) => {
@@ -302,32 +309,42 @@ impl Index {
                     }
                 }
                 Head::Text(_) | Head::Scalar(_) => {
-                    return Err(Stop::Bad("a scalar instead of a list of streams"));
+                    return Err(ParseError::Invalid("a scalar instead of a list of streams"));
                 }
             }
         };
         self.several = streams > 1;
-        Ok(Ok(Part::Stream { left: streams }))
+        Ok(Ok(ParseState::Stream { left: streams }))
     }
 
-    fn stream(&mut self, c: &mut Cursor<'_>, bytes: &[u8], key: &[u8], left: usize) -> Scan<Part> {
-        if matches!(self.streams, Streams::Nested) && c.head()? != Head::Array(2) {
-            return Err(Stop::Bad("a stream that is not a pair of key and entries"));
+    fn stream(
+        &mut self,
+        c: &mut Cursor<'_>,
+        bytes: &[u8],
+        key: &[u8],
+        left: usize,
+    ) -> ParseResult<ParseState> {
+        if matches!(self.streams, ReplyLayout::Nested) && c.head()? != Head::Array(2) {
+            return Err(ParseError::Invalid(
+                "a stream that is not a pair of key and entries",
+            ));
         }
-        let name = c.text()?.ok_or(Stop::Bad("a stream without a key"))?;
+        let name = c
+            .text()?
+            .ok_or(ParseError::Invalid("a stream without a key"))?;
         // Accept a single stream under any name, because a proxy may rewrite keys.
         if self.several && name.of(bytes) != key {
             c.skip()?;
-            return Ok(Part::Stream { left: left - 1 });
+            return Ok(ParseState::Stream { left: left - 1 });
         }
         self.found = true;
         match c.head()? {
-            Head::Array(n) => Ok(Part::Entries {
+            Head::Array(n) => Ok(ParseState::Entries {
                 left: n,
                 streams_left: left - 1,
             }),
-            Head::Nil => Ok(Part::Stream { left: left - 1 }),
-            _ => Err(Stop::Bad("something other than entries")),
+            Head::Nil => Ok(ParseState::Stream { left: left - 1 }),
+            _ => Err(ParseError::Invalid("something other than entries")),
         }
     }
 
@@ -338,35 +355,41 @@ impl Index {
         bytes: &[u8],
         cursor: StreamId,
         filter: &Filter,
-    ) -> Scan<()> {
+    ) -> ParseResult<()> {
         match c.aggregate()? {
             Head::Array(2) => {}
             Head::Nil => {
                 self.nils += 1;
                 return Ok(());
             }
-            _ => return Err(Stop::Bad("an entry that is not a pair of id and fields")),
+            _ => {
+                return Err(ParseError::Invalid(
+                    "an entry that is not a pair of id and fields",
+                ));
+            }
         }
-        let id = c.text()?.ok_or(Stop::Bad("an entry without an id"))?;
-        let id = StreamId::parse(id.of(bytes)).ok_or(Stop::Bad("an invalid entry id"))?;
+        let id = c
+            .text()?
+            .ok_or(ParseError::Invalid("an entry without an id"))?;
+        let id = StreamId::parse(id.of(bytes)).ok_or(ParseError::Invalid("an invalid entry id"))?;
         if id <= self.last.unwrap_or(cursor) {
-            return Err(Stop::Bad("an id at or before one already read"));
+            return Err(ParseError::Invalid("an id at or before one already read"));
         }
         let (fields, odd) = match c.aggregate()? {
             Head::Array(n) => (n / 2, n % 2 != 0),
             Head::Map(n) => (n, false),
             Head::Nil => {
-                if let Some(aside) = &mut self.aside {
-                    aside.push((id, Aside::Gone));
+                if let Some(skipped) = &mut self.skipped {
+                    skipped.push((id, SkipReason::Deleted));
                     self.read += 1;
                     self.last = Some(id);
                     return Ok(());
                 }
                 (0, false)
             }
-            _ => return Err(Stop::Bad("something other than fields")),
+            _ => return Err(ParseError::Invalid("something other than fields")),
         };
-        let mut r = Record {
+        let mut r = IndexEntry {
             id,
             body: Span::default(),
             message_type: Span::default(),
@@ -375,9 +398,9 @@ impl Index {
             pairs: fields as u32,
             nth: self.read + 1,
             malformed: None,
-            kept: Body::Here,
+            location: BodyLocation::InArena,
         };
-        let mut seen = Seen::default();
+        let mut seen = SeenFields::default();
         for _ in 0..fields {
             let name = match c.one_byte() {
                 Some(byte) => Field::of(&[byte]),
@@ -404,30 +427,30 @@ impl Index {
         }
         self.read += 1;
         self.last = Some(id);
-        if !filter.wants(seen.first_type.map(|t| t.of(bytes))) {
+        if !filter.matches(seen.first_type.map(|t| t.of(bytes))) {
             self.filtered += 1;
-            if let Some(aside) = &mut self.aside {
-                aside.push((id, Aside::Unwanted));
+            if let Some(skipped) = &mut self.skipped {
+                skipped.push((id, SkipReason::Filtered));
             }
             return Ok(());
         }
         r.malformed = if odd {
-            Some(Malformed::OddFields)
+            Some(DecodeError::OddFields)
         } else if !seen.body {
-            Some(Malformed::NoBody)
+            Some(DecodeError::NoBody)
         } else if seen.first_type.is_none() {
-            Some(Malformed::NoType)
+            Some(DecodeError::NoType)
         } else if seen
             .headers
             .is_some_and(|h| Headers::new(h.of(bytes)).check().is_err())
         {
-            Some(Malformed::Headers)
+            Some(DecodeError::Headers)
         } else {
             None
         };
         self.records.push(r);
         if r.body.len == 0 {
-            self.refer(bytes);
+            self.detect_reference(bytes);
         }
         Ok(())
     }
@@ -435,7 +458,7 @@ impl Index {
     /// Checks the last entry, whose body is empty, for a payload reference.
     #[cold]
     #[inline(never)]
-    fn refer(&mut self, bytes: &[u8]) {
+    fn detect_reference(&mut self, bytes: &[u8]) {
         let Some(r) = self.records.last_mut() else {
             return;
         };
@@ -453,17 +476,17 @@ impl Index {
         let Some(reference) = reference.filter(|_| r.malformed.is_none()) else {
             return;
         };
-        if Reference::parse(reference.of(bytes)).is_none() {
-            r.malformed = Some(Malformed::Reference);
+        if PayloadRef::parse(reference.of(bytes)).is_none() {
+            r.malformed = Some(DecodeError::Reference);
             return;
         }
-        (r.body, r.kept) = (reference, Body::Apart);
-        self.apart += 1;
+        (r.body, r.location) = (reference, BodyLocation::External);
+        self.external += 1;
     }
 }
 
 #[derive(Default)]
-struct Seen {
+struct SeenFields {
     body: bool,
     first_type: Option<Span>,
     headers: Option<Span>,

@@ -3,7 +3,7 @@
 use proptest::{collection::vec, option, prelude::*, sample::select};
 
 use super::{
-    tests::{AFTER, KEY, array, bulk, scan, sized, told},
+    tests::{AFTER, KEY, array, bulk, describe, scan, sized},
     *,
 };
 
@@ -11,7 +11,10 @@ use super::{
 const REFERENCE: &[u8] = b"0123456789abcdef0123456789abcdef 70000";
 
 /// Parses a reply in fragments, cycling through `sizes`.
-fn in_pieces(bytes: &[u8], sizes: &[usize]) -> Result<Option<(Vec<String>, u32)>, &'static str> {
+fn parse_fragmented(
+    bytes: &[u8],
+    sizes: &[usize],
+) -> Result<Option<(Vec<String>, u32)>, &'static str> {
     let mut index = Index::with_capacity(1);
     let mut sizes = sizes.iter().cycle();
     let mut until = 0;
@@ -20,12 +23,12 @@ fn in_pieces(bytes: &[u8], sizes: &[usize]) -> Result<Option<(Vec<String>, u32)>
         let progress = index.advance(&bytes[..until], KEY, AFTER, &Filter::default())?;
         assert!(before <= index.at() && index.at() <= until);
         match progress {
-            Progress::Whole(end) => {
+            ParseProgress::Complete(end) => {
                 assert_eq!(end, index.at());
-                return Ok(Some((told(bytes, &index), index.read())));
+                return Ok(Some((describe(bytes, &index), index.read())));
             }
-            Progress::Refused(text) => return Ok(Some((vec![format!("{text:?}")], 0))),
-            Progress::Partial(need) => assert!(need > until, "{need} of {until}"),
+            ParseProgress::ErrorReply(text) => return Ok(Some((vec![format!("{text:?}")], 0))),
+            ParseProgress::Partial(need) => assert!(need > until, "{need} of {until}"),
         }
         if until == bytes.len() {
             return Ok(None);
@@ -121,10 +124,10 @@ mod oracle {
     }
 }
 
-/// Returns the expected description of an entry, in the format of [`told`].
-fn by_the_rules(fields: &[(Vec<u8>, Vec<u8>)], odd: bool) -> String {
+/// Returns the expected description of an entry, in the format of [`describe`].
+fn expected_description(fields: &[(Vec<u8>, Vec<u8>)], odd: bool) -> String {
     let last = |name: &[u8]| fields.iter().rfind(|(n, _)| n == name).map(|(_, v)| &v[..]);
-    let why = if odd {
+    let reason = if odd {
         " OddFields"
     } else if last(b"b").is_none() {
         " NoBody"
@@ -143,8 +146,8 @@ fn by_the_rules(fields: &[(Vec<u8>, Vec<u8>)], odd: bool) -> String {
         }
     };
     let text = |name| last(name).unwrap_or_default().escape_ascii().to_string();
-    let body = text(if why == " apart" { b"x" } else { b"b" });
-    format!("{}{why}", [body, text(b"t"), text(b"k")].join(","))
+    let body = text(if reason == " apart" { b"x" } else { b"b" });
+    format!("{}{reason}", [body, text(b"t"), text(b"k")].join(","))
 }
 
 fn some_text() -> impl Strategy<Value = Vec<u8>> {
@@ -235,11 +238,11 @@ proptest! {
             let entries = entries.into_iter().enumerate().map(|(i, (id, fields, odd))| {
                 let parsed = StreamId::parse(id.as_bytes()).filter(|id| *id > last)?;
                 last = parsed;
-                Some(format!("{id} #{} {}", i + 1, by_the_rules(&fields, odd)))
+                Some(format!("{id} #{} {}", i + 1, expected_description(&fields, odd)))
             });
             entries.collect::<Option<Vec<_>>>()
         });
-        let ours = scan(&reply).ok().map(|index| told(&reply, &index));
+        let ours = scan(&reply).ok().map(|index| describe(&reply, &index));
         prop_assert_eq!(ours, theirs, "{}", reply.escape_ascii());
     }
 
@@ -248,9 +251,9 @@ proptest! {
         reply in some_reply(),
         sizes in vec(1..40usize, 1..5),
     ) {
-        let whole = in_pieces(&reply, &[reply.len()]);
-        prop_assert_eq!(in_pieces(&reply, &sizes), whole.clone());
-        prop_assert_eq!(in_pieces(&reply, &[1]), whole);
+        let whole = parse_fragmented(&reply, &[reply.len()]);
+        prop_assert_eq!(parse_fragmented(&reply, &sizes), whole.clone());
+        prop_assert_eq!(parse_fragmented(&reply, &[1]), whole);
     }
 
     #[test]
@@ -264,6 +267,6 @@ proptest! {
             reply[at] = byte;
         }
         reply.truncate(cut.index(reply.len()) + 1);
-        prop_assert_eq!(in_pieces(&reply, &[1]), in_pieces(&reply, &[reply.len()]));
+        prop_assert_eq!(parse_fragmented(&reply, &[1]), parse_fragmented(&reply, &[reply.len()]));
     }
 }

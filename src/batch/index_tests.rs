@@ -37,7 +37,7 @@ fn nested(entries: &[Vec<u8>]) -> Vec<u8> {
 fn scan_with(bytes: &[u8], cursor: StreamId, filter: &Filter) -> Result<Index, &'static str> {
     let mut index = Index::with_capacity(4);
     match index.advance(bytes, KEY, cursor, filter)? {
-        Progress::Whole(end) => assert_eq!(end, bytes.len()),
+        ParseProgress::Complete(end) => assert_eq!(end, bytes.len()),
         other => panic!("{other:?} of {}", bytes.escape_ascii()),
     }
     Ok(index)
@@ -48,31 +48,36 @@ pub(super) fn scan(bytes: &[u8]) -> Result<Index, &'static str> {
 }
 
 /// Formats each message for comparison.
-pub(super) fn told(bytes: &[u8], index: &Index) -> Vec<String> {
+pub(super) fn describe(bytes: &[u8], index: &Index) -> Vec<String> {
     let text = |span: Span| span.of(bytes).escape_ascii().to_string();
     index
         .records()
         .iter()
         .map(|r| {
             let parts = [r.body, r.message_type, r.key].map(text);
-            let why = r.malformed.map_or(String::new(), |m| format!(" {m:?}"));
-            let why = why + if r.kept == Body::Here { "" } else { " apart" };
-            format!("{} #{} {}{why}", r.id, r.nth, parts.join(","))
+            let reason = r.malformed.map_or(String::new(), |m| format!(" {m:?}"));
+            let reason = reason
+                + if r.location == BodyLocation::InArena {
+                    ""
+                } else {
+                    " apart"
+                };
+            format!("{} #{} {}{reason}", r.id, r.nth, parts.join(","))
         })
         .collect()
 }
 
 #[track_caller]
-fn reads(bytes: &[u8], want: &[&str]) {
+fn assert_parses(bytes: &[u8], want: &[&str]) {
     let index = scan(bytes).unwrap_or_else(|e| panic!("{e}: {}", bytes.escape_ascii()));
-    assert_eq!(told(bytes, &index), want, "{}", bytes.escape_ascii());
+    assert_eq!(describe(bytes, &index), want, "{}", bytes.escape_ascii());
 }
 
 #[track_caller]
-fn refuses(bytes: &[u8], because: &str) {
+fn assert_rejected(bytes: &[u8], expected: &str) {
     match scan(bytes) {
-        Err(why) => assert!(why.contains(because), "{why}"),
-        Ok(index) => panic!("{:?} of {}", told(bytes, &index), bytes.escape_ascii()),
+        Err(reason) => assert!(reason.contains(expected), "{reason}"),
+        Ok(index) => panic!("{:?} of {}", describe(bytes, &index), bytes.escape_ascii()),
     }
 }
 
@@ -81,14 +86,14 @@ fn resp2_and_resp3_layouts_are_equivalent() {
     let entries = array(&[good("1-0"), good("1-1")]);
     let want = ["1-0 #1 B,T,K", "1-1 #2 B,T,K"];
     let (key, pair) = (bulk(KEY), [bulk(KEY), entries.clone()]);
-    reads(&array(&[array(&pair)]), &want);
-    reads(&array(&pair), &want);
-    reads(&sized('%', 1, &pair), &want);
-    reads(&sized('~', 1, &[sized('~', 2, &pair)]), &want);
+    assert_parses(&array(&[array(&pair)]), &want);
+    assert_parses(&array(&pair), &want);
+    assert_parses(&sized('%', 1, &pair), &want);
+    assert_parses(&sized('~', 1, &[sized('~', 2, &pair)]), &want);
     let verbatim = sized('%', 1, &[b"=14\r\ntxt:re:s:{t}:0\r\n".to_vec(), entries]);
-    reads(&verbatim, &want);
+    assert_parses(&verbatim, &want);
     let as_map = array(&[bulk("7-7"), sized('%', 2, &["b", "B", "t", "T"].map(bulk))]);
-    reads(&array(&[array(&[key, array(&[as_map])])]), &["7-7 #1 B,T,"]);
+    assert_parses(&array(&[array(&[key, array(&[as_map])])]), &["7-7 #1 B,T,"]);
 }
 
 #[test]
@@ -96,11 +101,11 @@ fn all_empty_reply_forms_yield_no_messages() {
     let key = bulk(KEY);
     for none in ["*-1\r\n", "$-1\r\n", "_\r\n", "*0\r\n", "%0\r\n", "~0\r\n"] {
         let none = none.as_bytes().to_vec();
-        reads(&none, &[]);
+        assert_parses(&none, &[]);
         if none != b"%0\r\n" {
-            reads(&array(&[array(&[key.clone(), none.clone()])]), &[]);
-            reads(&array(&[key.clone(), none.clone()]), &[]);
-            reads(&sized('%', 1, &[key.clone(), none]), &[]);
+            assert_parses(&array(&[array(&[key.clone(), none.clone()])]), &[]);
+            assert_parses(&array(&[key.clone(), none.clone()]), &[]);
+            assert_parses(&sized('%', 1, &[key.clone(), none]), &[]);
         }
     }
     let index = scan(b"*-1\r\n").unwrap();
@@ -113,12 +118,12 @@ fn requested_stream_is_selected_among_several() {
     let (ours, other) = (stream("re:s:{t}:0", "2-0"), stream("other", "1-0"));
     let want = ["2-0 #1 B,T,K"];
     for pair in [[&ours, &other], [&other, &ours]] {
-        reads(&array(&pair.map(|s| array(s))), &want);
-        reads(&array(&pair.map(|s| s.concat())).replace_count(4), &want);
-        reads(&sized('%', 2, &pair.map(|s| s.concat())), &want);
+        assert_parses(&array(&pair.map(|s| array(s))), &want);
+        assert_parses(&array(&pair.map(|s| s.concat())).replace_count(4), &want);
+        assert_parses(&sized('%', 2, &pair.map(|s| s.concat())), &want);
     }
-    let strangers = [array(&other), array(&stream("third", "1-0"))];
-    refuses(&array(&strangers), "not the requested one");
+    let unrelated = [array(&other), array(&stream("third", "1-0"))];
+    assert_rejected(&array(&unrelated), "not the requested one");
     let name = "a single stream should be accepted under any name";
     assert_eq!(scan(&array(&[array(&other)])).unwrap().read(), 1, "{name}");
 }
@@ -139,9 +144,9 @@ fn nil_entries_are_skipped_but_all_nil_is_an_error() {
     for nil in ["*-1\r\n", "$-1\r\n", "_\r\n"] {
         let nil = nil.as_bytes().to_vec();
         let some = [nil.clone(), good("1-0"), nil.clone(), good("1-1")];
-        reads(&nested(&some), &["1-0 #1 B,T,K", "1-1 #2 B,T,K"]);
+        assert_parses(&nested(&some), &["1-0 #1 B,T,K", "1-1 #2 B,T,K"]);
         for n in 1..3 {
-            refuses(&nested(&vec![nil.clone(); n]), "only nil entries");
+            assert_rejected(&nested(&vec![nil.clone(); n]), "only nil entries");
         }
     }
 }
@@ -149,7 +154,7 @@ fn nil_entries_are_skipped_but_all_nil_is_an_error() {
 #[test]
 fn unexpected_reply_shape_is_an_error() {
     let fields = array(&["b", "B", "t", "T"].map(bulk));
-    for (entries, because) in [
+    for (entries, expected) in [
         (array(&[bulk("1-0")]), "not a pair of id and fields"),
         (
             array(&[bulk("1-0"), fields.clone(), bulk("x")]),
@@ -176,24 +181,24 @@ fn unexpected_reply_shape_is_an_error() {
             "other than a string",
         ),
     ] {
-        refuses(&nested(&[good("0-9"), entries]), because);
+        assert_rejected(&nested(&[good("0-9"), entries]), expected);
     }
     let entries = array(&[good("1-0")]);
     let stream = array(&[bulk(KEY), entries.clone()]);
-    refuses(&array(&[array(&[stream])]), "not a pair of key and entries");
+    assert_rejected(&array(&[array(&[stream])]), "not a pair of key and entries");
     let three = array(&[bulk(KEY), entries.clone(), bulk("x")]);
-    refuses(&array(&[three]), "not a pair of key and entries");
-    refuses(&array(&[bulk(KEY)]), "a stream key without its entries");
-    refuses(
+    assert_rejected(&array(&[three]), "not a pair of key and entries");
+    assert_rejected(&array(&[bulk(KEY)]), "a stream key without its entries");
+    assert_rejected(
         &array(&[bulk(KEY), bulk("x")]),
         "something other than entries",
     );
-    refuses(
+    assert_rejected(
         &array(&[array(&[array(&[]), entries])]),
         "other than a string",
     );
     for scalar in ["+OK\r\n", ":7\r\n", "$1\r\nx\r\n", "#t\r\n", ",1.5\r\n"] {
-        refuses(scalar.as_bytes(), "a scalar instead of");
+        assert_rejected(scalar.as_bytes(), "a scalar instead of");
     }
 }
 
@@ -245,28 +250,28 @@ fn malformed_entries_are_flagged_in_order() {
         (&["b", "B", "t", "T", "h", "1:", "h", "1:a1:b"], "B,T,"),
     ] {
         let reply = nested(&[good("1-0"), entry("2-0", fields), good("3-0")]);
-        reads(
+        assert_parses(
             &reply,
             &["1-0 #1 B,T,K", &format!("2-0 #2 {want}"), "3-0 #3 B,T,K"],
         );
     }
     let bare = array(&[bulk("2-0"), b"*-1\r\n".to_vec()]);
-    reads(&nested(&[bare]), &["2-0 #1 ,, NoBody"]);
+    assert_parses(&nested(&[bare]), &["2-0 #1 ,, NoBody"]);
     let nil = || b"$-1\r\n".to_vec();
     let nils = array(&[nil(), nil(), bulk("b"), nil(), bulk("t"), bulk("T")]);
-    reads(&nested(&[array(&[bulk("2-0"), nils])]), &["2-0 #1 ,T,"]);
+    assert_parses(&nested(&[array(&[bulk("2-0"), nils])]), &["2-0 #1 ,T,"]);
 }
 
 #[test]
 fn valid_payload_reference_is_detected_and_invalid_one_flagged() {
     let good = &format!("{:032} 70000", 7);
-    let apart = format!("1-0 #1 {good},T,K apart");
+    let external = format!("1-0 #1 {good},T,K apart");
     let of = |body, reference| entry("1-0", &["b", body, "t", "T", "k", "K", "x", reference]);
     for (entry, want) in [
-        (of("", good), &*apart),
+        (of("", good), &*external),
         (
             entry("1-0", &["x", "?", "x", good, "t", "T", "b", "", "k", "K"]),
-            &apart,
+            &external,
         ),
         (of("", ""), "1-0 #1 ,T,K Reference"),
         (of("", "re:x:{other}:1 70000"), "1-0 #1 ,T,K Reference"),
@@ -280,26 +285,26 @@ fn valid_payload_reference_is_detected_and_invalid_one_flagged() {
         (entry("1-0", &["b", "", "x", good]), "1-0 #1 ,, NoType"),
     ] {
         let reply = nested(&[entry]);
-        reads(&reply, &[want]);
+        assert_parses(&reply, &[want]);
         let mut index = scan(&reply).unwrap();
-        assert_eq!(index.has_apart(), want == apart);
+        assert_eq!(index.has_external_payloads(), want == external);
         let reference = index.reference(0, &reply);
         assert_eq!(
-            reference.map(Reference::len),
-            (want == apart).then_some(70_000)
+            reference.map(PayloadRef::len),
+            (want == external).then_some(70_000)
         );
         assert!(index.reference(1, &reply).is_none());
         index.clear(0);
-        assert!(!index.has_apart());
+        assert!(!index.has_external_payloads());
     }
     let mut index = scan(&nested(&[of("", good)])).unwrap();
-    index.found(0, None);
-    assert_eq!(index.records()[0].kept, Body::Missing);
+    index.set_payload(0, None);
+    assert_eq!(index.records()[0].location, BodyLocation::Missing);
     let body = Span { at: 9, len: 70_000 };
-    index.found(0, Some(body));
+    index.set_payload(0, Some(body));
     assert_eq!(
-        (index.records()[0].kept, index.records()[0].body),
-        (Body::Here, body)
+        (index.records()[0].location, index.records()[0].body),
+        (BodyLocation::InArena, body)
     );
 }
 
@@ -363,16 +368,16 @@ fn filter_keeps_listed_types_and_counts_others() {
 #[test]
 fn error_replies_are_detected_and_pushes_skipped() {
     let mut index = Index::with_capacity(1);
-    for refusal in [&b"-LOADING wait\r\n"[..], b"!12\r\nLOADING wait\r\n"] {
+    for rejection in [&b"-LOADING wait\r\n"[..], b"!12\r\nLOADING wait\r\n"] {
         index.clear(0);
-        match index.advance(refusal, KEY, AFTER, &Filter::default()) {
-            Ok(Progress::Refused(text)) => assert_eq!(text.of(refusal), b"LOADING wait"),
+        match index.advance(rejection, KEY, AFTER, &Filter::default()) {
+            Ok(ParseProgress::ErrorReply(text)) => assert_eq!(text.of(rejection), b"LOADING wait"),
             other => panic!("{other:?}"),
         }
     }
     let mut reply = b">2\r\n+invalidate\r\n*1\r\n+k\r\n|2\r\n+a\r\n:1\r\n+b\r\n:2\r\n".to_vec();
     reply.extend(nested(&[good("1-0")]));
-    reads(&reply, &["1-0 #1 B,T,K"]);
+    assert_parses(&reply, &["1-0 #1 B,T,K"]);
 }
 
 #[test]
@@ -382,8 +387,8 @@ fn cleared_index_restarts_at_given_offset() {
     let mut index = scan(&nested(&[good("9-0"), entry("9-1", &[])])).unwrap();
     index.clear(4);
     let progress = index.advance(&reply, KEY, AFTER, &Filter::default());
-    assert_eq!(progress, Ok(Progress::Whole(reply.len())));
-    assert_eq!(told(&reply, &index), ["1-0 #1 B,T,K"]);
+    assert_eq!(progress, Ok(ParseProgress::Complete(reply.len())));
+    assert_eq!(describe(&reply, &index), ["1-0 #1 B,T,K"]);
 }
 
 #[test]
@@ -401,11 +406,11 @@ fn parsing_resumes_after_split_at_any_byte() {
             let mut index = Index::with_capacity(4);
             let mut go = |bytes| index.advance(bytes, KEY, AFTER, &Filter::default());
             match go(&reply[..cut]) {
-                Ok(Progress::Partial(need)) => assert!(cut < need && need <= reply.len()),
+                Ok(ParseProgress::Partial(need)) => assert!(cut < need && need <= reply.len()),
                 other => panic!("cut at {cut}: {other:?}"),
             }
-            assert_eq!(go(&reply), Ok(Progress::Whole(reply.len())));
-            assert_eq!(told(&reply, &index), told(&reply, &whole));
+            assert_eq!(go(&reply), Ok(ParseProgress::Complete(reply.len())));
+            assert_eq!(describe(&reply, &index), describe(&reply, &whole));
         }
     }
 }

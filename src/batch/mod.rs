@@ -10,8 +10,8 @@ mod tape;
 mod view;
 
 pub(crate) use arena::{Arena, ArenaPool};
-pub(crate) use index::{Aside, Body, Filter, Index, Progress, Record};
-pub(crate) use scratch::emptied;
+pub(crate) use index::{BodyLocation, Filter, Index, IndexEntry, ParseProgress, SkipReason};
+pub(crate) use scratch::recycle_vec;
 pub use scratch::{Json, Scratch};
-pub(crate) use view::Context;
+pub(crate) use view::MessageContext;
 pub use view::{Batch, Fields, Message, Messages, OwnedBatch, OwnedMessage, Text};

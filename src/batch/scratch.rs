@@ -45,11 +45,11 @@ impl fmt::Debug for Json {
 }
 
 /// Buffers up to this capacity are always kept.
-const KEPT: usize = 1 << 18;
+const MAX_RETAINED_CAPACITY: usize = 1 << 18;
 
 /// Returns whether a buffer should be freed, so that one large document does not pin memory.
-fn is_overgrown(capacity: usize, used: usize) -> bool {
-    capacity > KEPT && capacity / 8 > used
+fn is_oversized(capacity: usize, used: usize) -> bool {
+    capacity > MAX_RETAINED_CAPACITY && capacity / 8 > used
 }
 
 impl Json {
@@ -81,7 +81,7 @@ impl Json {
         };
         let nodes = tape.0.len();
         self.tape = tape.reset();
-        if is_overgrown(self.tape.0.capacity(), nodes) {
+        if is_oversized(self.tape.0.capacity(), nodes) {
             *self = Self::default();
         }
         match value {
@@ -98,8 +98,8 @@ impl Json {
         let start = out.len();
         serde_json::to_writer(&mut *out, value).map_err(|e| {
             out.truncate(start);
-            let what = "cannot serialize the value as JSON";
-            Error::new(ErrorKind::Argument, "encode", what).caused_by(e)
+            let description = "cannot serialize the value as JSON";
+            Error::new(ErrorKind::Argument, "encode", description).with_source(e)
         })
     }
 }
@@ -128,7 +128,7 @@ impl Scratch {
         &'s mut self,
         json: &[u8],
     ) -> serde_json::Result<T> {
-        if is_overgrown(self.text.capacity(), json.len()) {
+        if is_oversized(self.text.capacity(), json.len()) {
             self.text = Vec::new();
             self.original = Vec::new();
         }
@@ -164,7 +164,7 @@ impl Scratch {
 
 /// Clears a vector and changes its element lifetime. In-place `collect` reuses the allocation
 /// because the layouts match.
-pub(crate) fn emptied<A, B>(mut values: Vec<A>) -> Vec<B> {
+pub(crate) fn recycle_vec<A, B>(mut values: Vec<A>) -> Vec<B> {
     values.clear();
     let none = |_| unreachable!("the vector is empty");
     values.into_iter().map(none).collect()
@@ -202,23 +202,31 @@ mod tests {
     #[test]
     fn oversized_buffers_are_released() {
         let mut scratch = Scratch::default();
-        let large = format!("[{}0]", "0,".repeat(4 * KEPT));
-        let held = |s: &Scratch| [s.text.capacity(), s.json.tape.0.capacity()];
+        let large = format!("[{}0]", "0,".repeat(4 * MAX_RETAINED_CAPACITY));
+        let capacities = |s: &Scratch| [s.text.capacity(), s.json.tape.0.capacity()];
         for _ in 0..2 {
             let _: Vec<u8> = scratch.decode(large.as_bytes()).unwrap();
             assert!(
-                held(&scratch).iter().all(|n| *n > 4 * KEPT),
+                capacities(&scratch)
+                    .iter()
+                    .all(|n| *n > 4 * MAX_RETAINED_CAPACITY),
                 "buffers in use should be kept"
             );
         }
-        let half = format!("[{}0]", "0,".repeat(2 * KEPT));
+        let half = format!("[{}0]", "0,".repeat(2 * MAX_RETAINED_CAPACITY));
         let _: Vec<u8> = scratch.decode(half.as_bytes()).unwrap();
         assert!(
-            held(&scratch).iter().all(|n| *n > 4 * KEPT),
+            capacities(&scratch)
+                .iter()
+                .all(|n| *n > 4 * MAX_RETAINED_CAPACITY),
             "buffers should be kept for a similar size"
         );
         let _: Vec<u8> = scratch.decode(b"[1]").unwrap();
-        assert!(held(&scratch).iter().all(|n| *n <= KEPT));
+        assert!(
+            capacities(&scratch)
+                .iter()
+                .all(|n| *n <= MAX_RETAINED_CAPACITY)
+        );
     }
 
     #[test]
@@ -255,9 +263,9 @@ mod tests {
         let text = "x".to_owned();
         let mut values: Vec<&str> = Vec::with_capacity(100);
         values.push(&text);
-        let (at, room) = (values.as_ptr(), values.capacity());
-        let values: Vec<&'static str> = emptied(values);
-        assert_eq!((values.as_ptr(), values.capacity()), (at, room));
+        let (at, capacity) = (values.as_ptr(), values.capacity());
+        let values: Vec<&'static str> = recycle_vec(values);
+        assert_eq!((values.as_ptr(), values.capacity()), (at, capacity));
         assert!(values.is_empty());
     }
 }

@@ -14,19 +14,19 @@ use std::{
 use serde::Deserialize;
 
 use crate::{
-    batch::{Record, Scratch},
+    batch::{IndexEntry, Scratch},
     error::{Error, ErrorKind, Result},
     fence::Fence,
     net::{
         Interrupt, STOP,
         resp::{Cursor, Span},
     },
-    wire::{Field, Headers, Malformed, StreamId},
+    wire::{DecodeError, Field, Headers, StreamId},
 };
 
 /// State shared by all messages of a lane.
 #[derive(Debug)]
-pub(crate) struct Context {
+pub(crate) struct MessageContext {
     pub(crate) topic: Arc<str>,
     pub(crate) consumer: Arc<str>,
     pub(crate) partition: u32,
@@ -38,9 +38,9 @@ pub(crate) struct Context {
     pub(crate) in_order: bool,
 }
 
-impl Context {
+impl MessageContext {
     fn is_cancelled(&self) -> bool {
-        self.interrupt.bits() & STOP != 0 || !self.fence.holds()
+        self.interrupt.bits() & STOP != 0 || !self.fence.is_valid()
     }
 }
 
@@ -75,33 +75,33 @@ impl Context {
 /// To keep data, copy it with [`to_owned`](Self::to_owned) or [`Message::to_owned`].
 pub struct Batch<'a> {
     arena: &'a [u8],
-    records: &'a [Record],
+    records: &'a [IndexEntry],
     /// The number of `records` visible to the handler.
     len: Cell<usize>,
-    context: &'a Context,
+    context: &'a MessageContext,
     /// Called with the last message marked as done.
-    finish: &'a dyn Fn(&Record),
+    on_done: &'a dyn Fn(&IndexEntry),
     /// The number of messages marked as done plus one, or 0 if `done` was never called.
     done: Cell<usize>,
     /// Whether `each` ended before the last message.
-    cut_short: Cell<bool>,
+    stopped_early: Cell<bool>,
 }
 
 impl<'a> Batch<'a> {
     pub(crate) fn new(
         arena: &'a [u8],
-        records: &'a [Record],
-        context: &'a Context,
-        finish: &'a dyn Fn(&Record),
+        records: &'a [IndexEntry],
+        context: &'a MessageContext,
+        on_done: &'a dyn Fn(&IndexEntry),
     ) -> Self {
         Self {
             arena,
             records,
             len: Cell::new(records.len()),
             context,
-            finish,
+            on_done,
             done: Cell::new(0),
-            cut_short: Cell::new(false),
+            stopped_early: Cell::new(false),
         }
     }
 
@@ -162,7 +162,7 @@ impl<'a> Batch<'a> {
         }
         self.done.set(n + 1);
         if let Some(last) = n.checked_sub(1) {
-            (self.finish)(&self.records[last]);
+            (self.on_done)(&self.records[last]);
         }
     }
 
@@ -179,7 +179,7 @@ impl<'a> Batch<'a> {
         self.done(0);
         for (i, m) in self.messages().enumerate() {
             if self.is_cancelled() {
-                self.cut_short.set(true);
+                self.stopped_early.set(true);
                 break;
             }
             f(&m)?;
@@ -206,18 +206,18 @@ impl<'a> Batch<'a> {
     }
 
     /// Limits the batch to its first `len` messages. The next call delivers the rest.
-    pub(crate) fn shorten(&self, len: usize) {
+    pub(crate) fn truncate(&self, len: usize) {
         self.len.set(len.min(self.len()));
     }
 
-    fn records(&self) -> &'a [Record] {
+    fn records(&self) -> &'a [IndexEntry] {
         &self.records[..self.len()]
     }
 
     /// Returns whether `each` stopped early, in which case `Ok` does not cover the remaining
     /// messages.
-    pub(crate) fn is_cut_short(&self) -> bool {
-        self.cut_short.get()
+    pub(crate) fn has_stopped_early(&self) -> bool {
+        self.stopped_early.get()
     }
 
     /// Returns the number of messages marked as done, or `None` if `done` was never called.
@@ -250,12 +250,12 @@ impl fmt::Debug for Batch<'_> {
 #[derive(Clone, Debug)]
 pub struct Messages<'a> {
     arena: &'a [u8],
-    records: std::slice::Iter<'a, Record>,
-    context: &'a Context,
+    records: std::slice::Iter<'a, IndexEntry>,
+    context: &'a MessageContext,
 }
 
 impl<'a> Messages<'a> {
-    fn view(&self, record: &'a Record) -> Message<'a> {
+    fn view(&self, record: &'a IndexEntry) -> Message<'a> {
         Message::new(self.arena, record, self.context)
     }
 }
@@ -297,12 +297,16 @@ impl ExactSizeIterator for Messages<'_> {}
 #[derive(Clone, Copy)]
 pub struct Message<'a> {
     arena: &'a [u8],
-    record: &'a Record,
-    context: &'a Context,
+    record: &'a IndexEntry,
+    context: &'a MessageContext,
 }
 
 impl<'a> Message<'a> {
-    pub(crate) fn new(arena: &'a [u8], record: &'a Record, context: &'a Context) -> Self {
+    pub(crate) fn new(
+        arena: &'a [u8],
+        record: &'a IndexEntry,
+        context: &'a MessageContext,
+    ) -> Self {
         Self {
             arena,
             record,
@@ -348,7 +352,7 @@ impl<'a> Message<'a> {
     }
 
     /// Returns the retry limit set by the publisher. See
-    /// [`Outgoing::max_attempts`](crate::Outgoing::max_attempts).
+    /// [`Record::max_attempts`](crate::Record::max_attempts).
     pub fn max_attempts(&self) -> Option<u32> {
         self.headers().max_attempts()
     }
@@ -369,7 +373,7 @@ impl<'a> Message<'a> {
     ///
     /// Only batch handlers see malformed entries, in stream order. With message handlers, such
     /// entries go directly to the error policy.
-    pub fn malformed(&self) -> Option<Malformed> {
+    pub fn malformed(&self) -> Option<DecodeError> {
         self.record.malformed
     }
 
@@ -420,8 +424,8 @@ impl<'a> Message<'a> {
     pub fn decode_json<'s, T: Deserialize<'s>>(&self, scratch: &'s mut Scratch) -> Result<T> {
         scratch.decode(self.body()).map_err(|e| {
             let (id, bytes) = (self.id(), self.body().len());
-            let what = format!("message {id}: cannot decode JSON of {bytes} bytes");
-            Error::new(ErrorKind::Malformed, "decode", what).caused_by(e)
+            let description = format!("message {id}: cannot decode JSON of {bytes} bytes");
+            Error::new(ErrorKind::Malformed, "decode", description).with_source(e)
         })
     }
 

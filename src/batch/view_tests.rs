@@ -13,25 +13,29 @@ fn reply(entries: &[(&str, &[&[u8]])]) -> Vec<u8> {
     for (id, fields) in entries {
         resp::command(&mut out, 2);
         resp::arg(&mut out, id.as_bytes());
-        resp::whole(&mut out, fields);
+        resp::encode_command(&mut out, fields);
     }
     out
 }
 
-fn context() -> Context {
-    Context {
+fn context() -> MessageContext {
+    MessageContext {
         topic: "orders".into(),
         consumer: "billing".into(),
         partition: 3,
         interrupt: Arc::default(),
-        fence: Arc::new(Fence::open()),
+        fence: Arc::new(Fence::never_expiring()),
         in_order: true,
         attempt: AtomicU32::new(1),
     }
 }
 
 /// Calls `f` with a batch built from `entries`.
-fn lent<R>(entries: &[(&str, &[&[u8]])], context: &Context, f: impl FnOnce(&Batch<'_>) -> R) -> R {
+fn with_batch<R>(
+    entries: &[(&str, &[&[u8]])],
+    context: &MessageContext,
+    f: impl FnOnce(&Batch<'_>) -> R,
+) -> R {
     let bytes = reply(entries);
     let mut index = Index::with_capacity(4);
     index
@@ -49,7 +53,7 @@ const BARE: &[&[u8]] = &[b"t", b"T", b"b", b""];
 fn accessors_return_all_message_fields() {
     let context = context();
     context.attempt.store(4, Ordering::Relaxed);
-    lent(&[("1500-2", FULL), ("1501-0", BARE)], &context, |batch| {
+    with_batch(&[("1500-2", FULL), ("1501-0", BARE)], &context, |batch| {
         assert_eq!((batch.len(), batch.is_empty()), (2, false));
         assert_eq!((batch.topic(), batch.partition()), ("orders", 3));
         let m = batch.get(0).unwrap();
@@ -83,7 +87,7 @@ fn last_duplicate_field_wins_and_raw_fields_show_all() {
         b"b", b"1", b"c", b"one", b"t", b"T", b"b", b"2", b"c", b"two", b"", b"", b"h", b"1:a1:x",
         b"h", b"1:a1:y", b"p", b"", b"\0\xff", b"\r\n",
     ];
-    lent(&[("1-0", fields)], &context(), |batch| {
+    with_batch(&[("1-0", fields)], &context(), |batch| {
         let m = batch.get(0).unwrap();
         assert_eq!(m.body(), b"2");
         assert_eq!(
@@ -102,12 +106,12 @@ fn last_duplicate_field_wins_and_raw_fields_show_all() {
 
 #[test]
 fn raw_fields_omit_name_without_value() {
-    lent(
+    with_batch(
         &[("1-0", &[b"b", b"1", b"t"]), ("2-0", &[])],
         &context(),
         |batch| {
             let m = batch.get(0).unwrap();
-            assert_eq!(m.malformed(), Some(Malformed::OddFields));
+            assert_eq!(m.malformed(), Some(DecodeError::OddFields));
             assert_eq!(m.fields().collect::<Vec<_>>(), [(&b"b"[..], &b"1"[..])]);
             assert_eq!(batch.get(1).unwrap().fields().count(), 0);
         },
@@ -116,14 +120,14 @@ fn raw_fields_omit_name_without_value() {
 
 #[test]
 fn progress_starts_unset_and_never_decreases() {
-    lent(
+    with_batch(
         &[("1-0", BARE), ("2-0", BARE), ("3-0", BARE)],
         &context(),
         |batch| {
             assert_eq!(batch.progress(), None);
-            for (said, then) in [(0, 0), (2, 2), (1, 2), (99, 3), (0, 3)] {
-                batch.done(said);
-                assert_eq!(batch.progress(), Some(then), "done({said})");
+            for (marked, expected) in [(0, 0), (2, 2), (1, 2), (99, 3), (0, 3)] {
+                batch.done(marked);
+                assert_eq!(batch.progress(), Some(expected), "done({marked})");
             }
         },
     );
@@ -133,11 +137,11 @@ fn progress_starts_unset_and_never_decreases() {
 fn each_marks_progress_and_stops_on_error_or_cancellation() {
     let three = [("1-0", BARE), ("2-0", BARE), ("3-0", BARE)];
     let context = context();
-    lent(&three, &context, |batch| {
+    with_batch(&three, &context, |batch| {
         let failed = batch.each(|m| if m.id().ms() == 2 { Err("no") } else { Ok(()) });
         assert_eq!((failed, batch.progress()), (Err("no"), Some(1)));
     });
-    lent(&three, &context, |batch| {
+    with_batch(&three, &context, |batch| {
         let stop = |m: &Message<'_>| -> Result<(), ()> {
             if m.id().ms() == 2 {
                 context.interrupt.set(STOP);
@@ -147,7 +151,7 @@ fn each_marks_progress_and_stops_on_error_or_cancellation() {
         assert_eq!((batch.each(stop), batch.progress()), (Ok(()), Some(2)));
         assert!(batch.is_cancelled() && batch.get(0).unwrap().is_cancelled());
     });
-    lent(&[("1-0", BARE)], &context, |batch| {
+    with_batch(&[("1-0", BARE)], &context, |batch| {
         let never =
             |_: &Message<'_>| -> Result<(), ()> { unreachable!("the batch is already cancelled") };
         assert_eq!((batch.each(never), batch.progress()), (Ok(()), Some(0)));
@@ -157,7 +161,7 @@ fn each_marks_progress_and_stops_on_error_or_cancellation() {
 #[test]
 fn owned_copies_match_and_outlive_arena() {
     let broken: &[&[u8]] = &[b"b", b"B", b"t", b"T", b"h", b"1:a1:b9:x"];
-    let copy = lent(
+    let copy = with_batch(
         &[("1-0", FULL), ("2-0", BARE), ("3-0", broken)],
         &context(),
         |batch| {
@@ -204,20 +208,20 @@ fn text_accepts_invalid_utf8() {
 #[test]
 fn debug_output_omits_bodies_and_keys() {
     let secret: &[&[u8]] = &[b"b", b"SECRET", b"t", b"T", b"k", b"SECRET"];
-    lent(&[("1-0", secret)], &context(), |batch| {
-        let told = format!("{batch:?} {:?}", batch.get(0).unwrap());
+    with_batch(&[("1-0", secret)], &context(), |batch| {
+        let output = format!("{batch:?} {:?}", batch.get(0).unwrap());
         assert!(
-            !told.contains("SECRET") && told.contains("orders") && told.contains("1-0"),
-            "{told}"
+            !output.contains("SECRET") && output.contains("orders") && output.contains("1-0"),
+            "{output}"
         );
-        assert!(told.contains("body_len: 6"), "{told}");
+        assert!(output.contains("body_len: 6"), "{output}");
     });
 }
 
 #[test]
 fn decode_json_leaves_body_unchanged() {
     let json: &[&[u8]] = &[b"b", br#"{"a":"x"}"#, b"t", b"T"];
-    lent(&[("1-0", json), ("2-0", BARE)], &context(), |batch| {
+    with_batch(&[("1-0", json), ("2-0", BARE)], &context(), |batch| {
         let mut scratch = Scratch::default();
         let m = batch.get(0).unwrap();
         for _ in 0..2 {

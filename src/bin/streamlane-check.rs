@@ -52,7 +52,7 @@ fn read(mut args: impl Iterator<Item = String>) -> Result<Option<Checker>, Strin
             "--doubles-within" => {
                 let ms = args.next().and_then(|ms| ms.parse().ok());
                 let ms = ms.ok_or("--doubles-within needs a number of milliseconds")?;
-                rules.doubles = Duration::from_millis(ms);
+                rules.duplicate_window = Duration::from_millis(ms);
             }
             option if option.starts_with('-') => {
                 return Err(format!("unknown option {option}\n\n{USAGE}"));

@@ -12,84 +12,87 @@ use crate::{
 
 use super::{
     lane::Lane,
-    positions::Positions,
-    progress::Progress,
-    store::{Loaded, Stored},
+    positions::PositionTracker,
+    progress::Tracker,
+    store::{CommittedPosition, LoadedPosition},
 };
 
 /// How often a lane checks whether an expired lease was reacquired.
-const LOOK: Duration = Duration::from_millis(20);
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-impl Lane<Positions> {
+impl Lane<PositionTracker> {
     /// Loads the stored position, once per assignment. A reset marker takes precedence.
     ///
     /// No read may be outstanding. Blocks for a few round trips.
-    pub(super) fn acquire(&mut self) -> Result<()> {
-        if self.progress.acquired.get() || self.plan.persist == Persist::None {
+    pub(super) fn load_position(&mut self) -> Result<()> {
+        if self.tracker.loaded.get() || self.config.persist == Persist::None {
             return Ok(());
         }
-        let (p, slack) = (self.context.partition, self.plan.read.slack);
+        let (p, slack) = (self.context.partition, self.config.read.slack);
         let Some(connection) = self.reader.connection() else {
             return Err(Error::new(ErrorKind::Io, "load position", "not connected"));
         };
         let loaded = self
-            .progress
+            .tracker
             .store
             .load(connection, p..p + 1, slack)?
             .positions[0];
         let marker = self
-            .progress
+            .tracker
             .store
             .markers(connection, p..p + 1, slack)?
             .remove(0);
-        let known = self.progress.writer.load();
-        let known = Stored {
+        let known = self.tracker.writer.load();
+        let known = CommittedPosition {
             id: known.id,
             ordinal: known.ordinal,
         };
-        self.progress.unsettled = marker;
-        self.progress.deliveries.begin_anew();
-        self.progress
+        self.tracker.pending_reset = marker;
+        self.tracker.poison.invalidate();
+        self.tracker
             .resets
-            .begin_with(self.progress.unsettled.as_ref());
-        match (&self.progress.unsettled, loaded) {
+            .init(self.tracker.pending_reset.as_ref());
+        match (&self.tracker.pending_reset, loaded) {
             (Some(marker), _) => {
                 let (reset, start) = (marker.reset, marker.start());
                 log::warn!(
                     "reset marker found at lane start: {reset} (event=reset_found_at_start \
                  {self})"
                 );
-                self.begin_at(start);
-                self.progress.deliveries.forgive();
+                self.overwrite_position(start);
+                self.tracker.poison.reset();
             }
-            (None, Loaded::At(stored)) => {
-                self.progress.writer.begin(stored.id, stored.ordinal);
-                self.begin_with(stored);
+            (None, LoadedPosition::At(stored)) => {
+                self.tracker
+                    .writer
+                    .store_committed(stored.id, stored.ordinal);
+                self.resume_from(stored);
             }
-            (None, Loaded::Gone | Loaded::Never) => {
+            (None, LoadedPosition::Lost | LoadedPosition::Never) => {
                 log::error!(
                     "stored position has disappeared, messages may be redelivered or missed \
                      (event=position_lost {self} start={})",
                     known.id
                 );
-                self.begin_at(known);
+                self.overwrite_position(known);
             }
         }
-        self.reader.move_to(self.progress.writer.load().id);
-        self.progress.acquired.set(true);
+        self.reader.move_to(self.tracker.writer.load().id);
+        self.tracker.loaded.set(true);
         Ok(())
     }
 
     /// Waits until the lease is valid again. Discards fetched messages, which another instance may
     /// have processed in the meantime.
-    pub(super) fn wait_for_claim(&mut self) {
-        let why = "the lease may have expired and has not been renewed yet";
-        self.monitor.enter(LaneState::Lapsed, why);
-        self.reader.seek(self.progress.writer.load().id);
-        self.progress.forget();
-        self.progress.acquired.set(false);
-        let fence = &self.plan.fence;
+    pub(super) fn wait_for_lease(&mut self) {
+        let reason = "the lease may have expired and has not been renewed yet";
+        self.stats.set_state(LaneState::LeaseExpired, reason);
+        self.reader.seek(self.tracker.writer.load().id);
+        self.tracker.discard_uncommitted();
+        self.tracker.loaded.set(false);
+        let fence = &self.config.fence;
         // Resets also wait for the lease.
-        while !fence.holds_for_certain() && !self.context.interrupt.sleep(LOOK, STOP) {}
+        while !fence.is_valid_strict() && !self.context.interrupt.sleep(LEASE_POLL_INTERVAL, STOP) {
+        }
     }
 }

@@ -10,31 +10,31 @@ use std::{
 use crate::{
     Action, Batch, BatchHandler, Failure, HandlerResult, LaneState, Message, MessageHandler,
     OnError,
-    backoff::BlockLadder,
-    batch::{Body, Record},
+    backoff::BlockBackoff,
+    batch::{BodyLocation, IndexEntry},
     clock,
     error::{Error, ErrorKind},
     foreign, log,
-    monitor::{Remedy, TIMES, count},
+    monitor::{DURATION_BOUNDS, ErrorAction, count},
     net::STOP,
-    policy::{Failed, Step, Then, decide},
-    quiet::HeldBack,
+    policy::{FailedCall, FailureDecision, NextAction, decide},
+    quiet::Suppressed,
     wire::DeadLetterReason,
 };
 
 use super::{
-    lane::{CALLED, Flow, LOST, Lane, LaneEnd, PAUSE},
-    park::Failures,
-    payloads::missing,
+    lane::{Flow, INTERRUPTS, LOST, Lane, LaneExit, PAUSE},
+    park::FailureHistory,
+    payloads::missing_payload,
     permits::Permit,
-    progress::{Before, Progress},
+    progress::{DeliveryHistory, Tracker},
     resets::RESET,
-    stretch::Stretch,
+    stretch::HandlerTimer,
 };
 
 /// Before a retry delay of at least this length, the delivery is removed from the stored crash
 /// count.
-const LONG: Duration = Duration::from_secs(1);
+const LONG_DELAY: Duration = Duration::from_secs(1);
 
 /// A lane's handler.
 pub(crate) enum Handler {
@@ -44,8 +44,8 @@ pub(crate) enum Handler {
 
 impl Handler {
     /// A placeholder handler that fails every message with the given reason.
-    pub(crate) fn missing(why: String) -> Self {
-        let fail = move |_: &Message<'_>| -> HandlerResult { Err(why.clone().into()) };
+    pub(crate) fn missing(cause: String) -> Self {
+        let fail = move |_: &Message<'_>| -> HandlerResult { Err(cause.clone().into()) };
         Self::Messages(Box::new(fail))
     }
 }
@@ -58,154 +58,156 @@ pub(crate) type Classify = Arc<dyn Fn(&Failure) -> Option<Action> + Send + Sync>
 
 /// Retry state of the first unprocessed message.
 #[derive(Default)]
-struct Attempts {
+struct RetryState {
     /// Handler calls that included the message.
-    made: u32,
+    calls: u32,
     retried: bool,
     /// In-place retries under the dead-letter policy.
-    parkings: u32,
+    policy_retries: u32,
     /// The time of the first failure.
     failed_since: Option<Instant>,
-    ladder: BlockLadder,
+    backoff: BlockBackoff,
     blocked_since: Option<Instant>,
 }
 
 /// The messages covered by one handler call.
-struct Called {
+struct CallRange {
     /// Index of the first message within the fetched batch.
     start: usize,
     /// Number of messages passed to the handler.
-    handed: usize,
+    delivered: usize,
     /// Number of messages the handler marked as done, if it marked any.
     done: Option<usize>,
 }
 
-impl<P: Progress> Lane<P> {
+impl<P: Tracker> Lane<P> {
     /// Delivers the fetched messages until all are processed or the lane is interrupted.
     pub(super) fn deliver(&mut self) -> Flow {
         let total = self.reader.records().len();
         let mut start = 0;
-        let mut attempts = Attempts::default();
-        self.stretch = Stretch::default();
-        let each_call = self.stretches_no_further();
+        let mut attempts = RetryState::default();
+        self.timer = HandlerTimer::default();
+        let each_call = self.times_each_call();
         while start < total {
-            let mut now_ms = match self.make_ready(start, attempts.made) {
+            let mut now_ms = match self.prepare_delivery(start, attempts.calls) {
                 Ok(now_ms) => now_ms,
-                Err(away) => return away,
+                Err(other) => return other,
             };
-            if !self.progress.is_calm() {
-                self.stretch_ends(start);
+            if !self.tracker.is_fast_path() {
+                self.stop_timer(start);
                 match P::admit(self, start) {
-                    Flow::On => {}
-                    away => return away,
+                    Flow::Continue => {}
+                    other => return other,
                 }
                 now_ms = clock::coarse_ms(); // The call above may have blocked.
             }
-            let Some((permit, now_ms)) = self.permitted(start, now_ms) else {
+            let Some((permit, now_ms)) = self.acquire_permit(start, now_ms) else {
                 continue; // Interrupted, or the lease expired while waiting.
             };
-            attempts.made += 1;
-            let before = self.progress.before(start);
-            P::about(self, start, attempts.made);
-            self.monitor.call_begins(now_ms);
-            self.stretches_from(start);
-            let (result, called) = if self.is_hopeless(before) {
-                refused(start, before)
+            attempts.calls += 1;
+            let history = self.tracker.history(start);
+            P::set_context(self, start, attempts.calls);
+            self.stats.start_call(now_ms);
+            self.start_timer(start);
+            let (result, call) = if self.exceeds_max_deliveries(history) {
+                fail_poison_message(start, history)
             } else {
                 self.call(start)
             };
-            self.monitor.call_ends();
-            let handed = start + called.handed;
-            if result.is_err() || handed >= total || each_call {
-                self.stretch_ends(handed);
+            self.stats.end_call();
+            let delivered = start + call.delivered;
+            if result.is_err() || delivered >= total || each_call {
+                self.stop_timer(delivered);
             }
             drop(permit);
             let bits = self.context.interrupt.bits();
-            if bits & (RESET | LOST) != 0 || result.is_err() && !self.plan.fence.holds() {
-                self.count_out(result, &called);
-                return self.heed_signals();
+            if bits & (RESET | LOST) != 0 || result.is_err() && !self.config.fence.is_valid() {
+                self.discard_result(result, &call);
+                return self.poll_signals();
             }
             let flow = match result {
                 Ok(()) => {
-                    start = handed;
-                    count(&self.monitor.handled, called.handed as u64);
-                    if attempts.made > 1 {
+                    start = delivered;
+                    count(&self.stats.handled, call.delivered as u64);
+                    if attempts.calls > 1 {
                         self.recovered(&attempts);
-                        attempts = Attempts::default();
+                        attempts = RetryState::default();
                     }
-                    attempts.made = 0;
-                    P::finished(self, start, total)
+                    attempts.calls = 0;
+                    P::mark_processed(self, start, total)
                 }
                 Err(failure) if self.context.interrupt.bits() & STOP != 0 => {
                     // An error during shutdown is not a failure. Unprocessed messages will be
                     // redelivered.
-                    let done = called.done.unwrap_or(0);
-                    count(&self.monitor.handled, done as u64);
-                    P::finished_at_the_end(self, start + done);
-                    let why = foreign::text(&failure);
-                    log::debug!("handler returned an error during shutdown: {why} ({self})");
-                    Flow::End(LaneEnd::Stopped)
+                    let done = call.done.unwrap_or(0);
+                    count(&self.stats.handled, done as u64);
+                    P::mark_processed_on_exit(self, start + done);
+                    let cause = foreign::safe_to_string(&failure);
+                    log::debug!("handler returned an error during shutdown: {cause} ({self})");
+                    Flow::Exit(LaneExit::Stopped)
                 }
                 Err(failure) => {
-                    let done = called.done.unwrap_or(0);
+                    let done = call.done.unwrap_or(0);
                     if done > 0 {
                         // A different message is now first, and this call counts as its first
                         // attempt.
-                        attempts = Attempts {
-                            made: 1,
-                            ..Attempts::default()
+                        attempts = RetryState {
+                            calls: 1,
+                            ..RetryState::default()
                         };
                     }
                     attempts.failed_since.get_or_insert_with(clock::now);
                     let action = failure.action().or_else(|| self.classify(&failure));
-                    let step = decide(&Failed {
-                        policy: self.plan.on_error,
+                    let decision = decide(&FailedCall {
+                        policy: self.config.on_error,
                         action,
-                        handed: called.handed,
-                        done: called.done,
-                        retried: attempts.retried || before.attempts > 0,
-                        attempts: before.attempts.saturating_add(attempts.parkings),
-                        most: self.most_attempts(&called),
-                        hopeless: self.is_hopeless(before) || self.is_about_no_message(&called),
-                        out_of_place: self.plan.out_of_place,
+                        delivered: call.delivered,
+                        done: call.done,
+                        retried: attempts.retried || history.attempts > 0,
+                        attempts: history.attempts.saturating_add(attempts.policy_retries),
+                        max_attempts: self.max_attempts(&call),
+                        is_permanent: self.exceeds_max_deliveries(history)
+                            || self.is_invalid_entry(&call),
+                        out_of_order: self.config.out_of_order,
                     });
-                    self.count_failure(step.then.remedy(), &failure);
-                    self.monitor.calls_failed(attempts.made);
-                    count(&self.monitor.handled, done as u64);
-                    count(&self.monitor.skipped, (step.finished - done) as u64);
-                    self.report(&failure, &called, step, attempts.made);
-                    start += step.finished;
-                    let failed = (failure, action, before);
-                    let flow = self.carry_out(step, failed, &mut start, total, &mut attempts);
-                    self.monitor.calls_failed(attempts.made);
+                    self.count_failure(decision.next.error_action(), &failure);
+                    self.stats.set_failed_calls(attempts.calls);
+                    count(&self.stats.handled, done as u64);
+                    count(&self.stats.skipped, (decision.finished - done) as u64);
+                    self.log_failure(&failure, &call, decision, attempts.calls);
+                    start += decision.finished;
+                    let failed = (failure, action, history);
+                    let flow =
+                        self.apply_decision(decision, failed, &mut start, total, &mut attempts);
+                    self.stats.set_failed_calls(attempts.calls);
                     flow
                 }
             };
-            if !matches!(flow, Flow::On) {
+            if !matches!(flow, Flow::Continue) {
                 return flow;
             }
         }
-        Flow::On
+        Flow::Continue
     }
 
     /// Fetches the external payload of the message at `start` if needed, and handles pending
     /// signals. Returns the coarse time.
     #[inline]
-    fn make_ready(&mut self, start: usize, made: u32) -> Result<u64, Flow> {
-        if self.reader.waits_for_body(start) || made > 0 && self.lacks_body(start) {
-            self.stretch_ends(start);
-            match self.fetch(start) {
-                Flow::On => {}
-                away => return Err(away),
+    fn prepare_delivery(&mut self, start: usize, calls: u32) -> Result<u64, Flow> {
+        if self.reader.needs_payload(start) || calls > 0 && self.is_payload_missing(start) {
+            self.stop_timer(start);
+            match self.fetch_payloads(start) {
+                Flow::Continue => {}
+                other => return Err(other),
             }
         }
         let now_ms = clock::coarse_ms();
-        let called = self.context.interrupt.bits() & (CALLED | PAUSE) != 0;
-        if called || !self.plan.fence.holds_at(now_ms) {
-            self.stretch_ends(start);
-            match self.heed_signals() {
-                Flow::On => {}
-                away => return Err(away),
+        let signalled = self.context.interrupt.bits() & (INTERRUPTS | PAUSE) != 0;
+        if signalled || !self.config.fence.is_valid_at(now_ms) {
+            self.stop_timer(start);
+            match self.poll_signals() {
+                Flow::Continue => {}
+                other => return Err(other),
             }
         }
         Ok(now_ms)
@@ -214,84 +216,87 @@ impl<P: Progress> Lane<P> {
     /// Waits for a `MaxInFlight` permit if one is needed, and returns it with the coarse time.
     /// Returns `None` if interrupted or if the lease expired.
     #[inline]
-    fn permitted(&mut self, start: usize, now_ms: u64) -> Option<(Option<Permit>, u64)> {
-        let Some(permits) = &self.plan.permits else {
+    fn acquire_permit(&mut self, start: usize, now_ms: u64) -> Option<(Option<Permit>, u64)> {
+        let Some(permits) = &self.config.permits else {
             return Some((None, now_ms));
         };
-        let permit = match permits.try_take() {
+        let permit = match permits.try_acquire() {
             Some(permit) => permit,
             None => self.wait_for_permit(start)?,
         };
         let now_ms = clock::coarse_ms();
-        let holds = self.plan.fence.holds_at(now_ms);
+        let holds = self.config.fence.is_valid_at(now_ms);
         holds.then_some((Some(permit), now_ms))
     }
 
     #[cold]
     fn wait_for_permit(&mut self, start: usize) -> Option<Permit> {
-        self.stretch_ends(start);
-        let permits = self.plan.permits.as_ref()?;
+        self.stop_timer(start);
+        let permits = self.config.permits.as_ref()?;
         let since = clock::now();
-        let permit = permits.take(&self.context.interrupt, CALLED | PAUSE);
+        let permit = permits.acquire(&self.context.interrupt, INTERRUPTS | PAUSE);
         let waited = since.elapsed().as_nanos() as u64;
-        self.plan.meters.held_up.record_shared(&TIMES, waited);
+        self.config
+            .counters
+            .permit_wait
+            .record_shared(&DURATION_BOUNDS, waited);
         permit
     }
 
     #[cold]
-    fn count_failure(&self, remedy: Remedy, failure: &Failure) {
-        count(&self.monitor.failures, 1);
-        let errors = &self.plan.meters.errors;
-        errors.count(remedy, failure.type_name());
+    fn count_failure(&self, error_action: ErrorAction, failure: &Failure) {
+        count(&self.stats.failures, 1);
+        let errors = &self.config.counters.errors;
+        errors.count(error_action, failure.type_name());
     }
 
     /// Counts a call that returned after a reset or reassignment. Its result neither moves the
     /// position nor triggers the error policy.
-    fn count_out(&mut self, result: HandlerResult, called: &Called) {
+    fn discard_result(&mut self, result: HandlerResult, call: &CallRange) {
         let Err(failure) = result else {
-            count(&self.monitor.handled, called.handed as u64);
+            count(&self.stats.handled, call.delivered as u64);
             return;
         };
-        self.count_failure(Remedy::Void, &failure);
-        count(&self.monitor.handled, called.done.unwrap_or(0) as u64);
-        let ids = Ids(&self.reader.records()[called.start..][..called.handed]);
-        let why = foreign::text(&failure);
+        self.count_failure(ErrorAction::Ignored, &failure);
+        count(&self.stats.handled, call.done.unwrap_or(0) as u64);
+        let ids = Ids(&self.reader.records()[call.start..][..call.delivered]);
+        let cause = foreign::safe_to_string(&failure);
         log::warn!(
             "handler failed, result discarded because the partition was reset or reassigned: \
-             {why} (event=result_discarded {self} id={ids})"
+             {cause} (event=result_discarded {self} id={ids})"
         );
     }
 
     /// Calls the handler once, starting with the message at `start`.
-    fn call(&mut self, start: usize) -> (HandlerResult, Called) {
+    fn call(&mut self, start: usize) -> (HandlerResult, CallRange) {
         let Self {
             reader,
             handler,
             context,
-            plan,
-            progress,
+            config: plan,
+            tracker: progress,
             ..
         } = self;
         let (bytes, records) = (reader.bytes(), reader.ready_from(start));
-        let records = &records[..progress.together(plan, start, records.len())];
-        let (result, handed, done) = match handler {
-            _ if records[0].kept == Body::Missing => {
-                count(&self.monitor.payload_missing, 1);
+        let records = &records[..progress.max_per_call(plan, start, records.len())];
+        let (result, delivered, done) = match handler {
+            _ if records[0].location == BodyLocation::Missing => {
+                count(&self.stats.payload_missing, 1);
                 let message = Message::new(bytes, &records[0], context);
-                (Ok(Err(missing(&message))), 1, None)
+                (Ok(Err(missing_payload(&message))), 1, None)
             }
             Handler::Batches(h) => {
                 let progress = RefCell::new(progress);
-                let finish = |r: &Record| {
+                let finish = |r: &IndexEntry| {
                     if context.interrupt.bits() & LOST != 0 {
                         return; // Another instance owns the position now.
                     }
-                    progress.borrow_mut().done(r);
+                    progress.borrow_mut().mark_done(r);
                 };
                 let batch = Batch::new(bytes, records, context, &finish);
-                let result = foreign::call(|| h.handle(&batch));
+                let result = foreign::catch(|| h.handle(&batch));
                 let result = match result {
-                    Ok(Ok(())) if batch.is_cut_short() => {
+                    Ok(Ok(())) if batch.has_stopped_early() => {
                         Ok(Err("stopping before the end of the batch".into()))
                     }
                     result => result,
@@ -301,177 +306,177 @@ impl<P: Progress> Lane<P> {
             Handler::Messages(h) => {
                 let message = Message::new(bytes, &records[0], context);
                 let result = match message.malformed() {
-                    Some(why) => Ok(Err(Failure::malformed(why))),
-                    None => foreign::call(|| h.handle(&message)),
+                    Some(cause) => Ok(Err(Failure::malformed(cause))),
+                    None => foreign::catch(|| h.handle(&message)),
                 };
                 (result, 1, None)
             }
         };
-        let result = result.unwrap_or_else(|said| {
-            self.make_handler_anew();
-            Err(Failure::panicked("handler", said))
+        let result = result.unwrap_or_else(|panic_message| {
+            self.recreate_handler();
+            Err(Failure::panicked("handler", panic_message))
         });
         (
             result,
-            Called {
+            CallRange {
                 start,
-                handed,
+                delivered,
                 done,
             },
         )
     }
 
-    fn carry_out(
+    fn apply_decision(
         &mut self,
-        step: Step,
-        (failure, action, before): (Failure, Option<Action>, Before),
+        decision: FailureDecision,
+        (failure, action, history): (Failure, Option<Action>, DeliveryHistory),
         start: &mut usize,
         total: usize,
-        attempts: &mut Attempts,
+        attempts: &mut RetryState,
     ) -> Flow {
-        if step.finished > 0 {
-            match P::finished(self, *start, total) {
-                Flow::On => {}
-                away => return away,
+        if decision.finished > 0 {
+            match P::mark_processed(self, *start, total) {
+                Flow::Continue => {}
+                other => return other,
             }
         }
         // The failed message, or the last one if all were marked done.
         let id = self.reader.records()[(*start).min(total - 1)].id;
-        match step.then {
-            Then::GoOn => {
-                self.monitor.enter(LaneState::Running, "");
-                *attempts = Attempts::default();
-                Flow::On
+        match decision.next {
+            NextAction::Continue => {
+                self.stats.set_state(LaneState::Running, "");
+                *attempts = RetryState::default();
+                Flow::Continue
             }
-            Then::Retry(pause) => {
+            NextAction::Retry(delay) => {
                 attempts.retried = true;
-                self.rest(pause);
-                Flow::On
+                self.sleep_before_retry(delay);
+                Flow::Continue
             }
-            Then::TryAgain => {
-                attempts.parkings += 1;
-                let pause = self.pause_before(attempts.parkings);
-                self.rest(pause);
-                Flow::On
+            NextAction::RetryWithBackoff => {
+                attempts.policy_retries += 1;
+                let delay = self.retry_delay(attempts.policy_retries);
+                self.sleep_before_retry(delay);
+                Flow::Continue
             }
-            Then::Park(messages) | Then::Later(messages, _) => {
+            NextAction::DeadLetter(messages) | NextAction::ScheduleRetry(messages, _) => {
                 let until = clock::now();
-                let failures = Failures {
-                    attempts: attempts.parkings,
-                    deliveries: attempts.made - u32::from(self.is_hopeless(before)),
+                let failures = FailureHistory {
+                    attempts: attempts.policy_retries,
+                    deliveries: attempts.calls - u32::from(self.exceeds_max_deliveries(history)),
                     since: attempts.failed_since.unwrap_or(until),
                     until,
-                    error: &foreign::text(&failure),
+                    error: &foreign::safe_to_string(&failure),
                     reason: match action {
-                        _ if self.is_hopeless(before) => DeadLetterReason::Deliveries,
+                        _ if self.exceeds_max_deliveries(history) => DeadLetterReason::Deliveries,
                         Some(Action::DeadLetter) => DeadLetterReason::Handler,
                         _ => DeadLetterReason::Retries,
                     },
                 };
-                let pause =
-                    match step.then {
-                        Then::Later(_, pause) => Some(pause.unwrap_or_else(|| {
-                            self.pause_before(before.attempts.saturating_add(1))
+                let delay =
+                    match decision.next {
+                        NextAction::ScheduleRetry(_, delay) => Some(delay.unwrap_or_else(|| {
+                            self.retry_delay(history.attempts.saturating_add(1))
                         })),
                         _ => None,
                     };
                 for _ in 0..messages {
-                    let gone = match pause {
-                        Some(pause) => P::retry_later(self, *start, pause, &failures),
-                        None => P::park(self, *start, &failures),
+                    let flow = match delay {
+                        Some(delay) => P::retry_later(self, *start, delay, &failures),
+                        None => P::dead_letter(self, *start, &failures),
                     };
-                    match gone {
-                        Flow::On => *start += 1,
-                        away => return away,
+                    match flow {
+                        Flow::Continue => *start += 1,
+                        other => return other,
                     }
                 }
-                *attempts = Attempts::default();
-                P::finished(self, *start, total)
+                *attempts = RetryState::default();
+                P::mark_processed(self, *start, total)
             }
-            Then::Block => {
+            NextAction::Block => {
                 attempts.blocked_since.get_or_insert_with(clock::now);
-                let reason = format!("message {id}: {}", foreign::text(&failure));
-                self.monitor.enter(LaneState::Blocked, &reason);
-                let wait = attempts.ladder.next_wait();
-                self.rest(wait);
-                Flow::On
+                let reason = format!("message {id}: {}", foreign::safe_to_string(&failure));
+                self.stats.set_state(LaneState::Blocked, &reason);
+                let wait = attempts.backoff.next_delay();
+                self.sleep_before_retry(wait);
+                Flow::Continue
             }
-            Then::StopPartition => Flow::End(LaneEnd::ByPolicy(format!(
+            NextAction::StopPartition => Flow::Exit(LaneExit::ByPolicy(format!(
                 "{} at message {id} after {}: {}",
                 // Under any other policy, only an explicit Stop action gets here.
-                if self.plan.on_error == OnError::StopPartition && failure.action().is_none() {
+                if self.config.on_error == OnError::StopPartition && failure.action().is_none() {
                     "OnError StopPartition"
                 } else {
                     "stop requested by the handler or classify hook"
                 },
                 failure.type_name(),
-                foreign::text(&failure)
+                foreign::safe_to_string(&failure)
             ))),
-            Then::Fail => {
+            NextAction::Fail => {
                 let after = failure.type_name();
-                let what = format!("OnError Fail at message {id} after {after} ({self})");
-                let error =
-                    Error::new(ErrorKind::Handler, "handle", what).caused_by(failure.into_error());
-                Flow::End(LaneEnd::Failed(error))
+                let description = format!("OnError Fail at message {id} after {after} ({self})");
+                let error = Error::new(ErrorKind::Handler, "handle", description)
+                    .with_source(failure.into_error());
+                Flow::Exit(LaneExit::Failed(error))
             }
         }
     }
 
     /// Sleeps before redelivering the in-flight messages.
     #[cold]
-    fn rest(&mut self, pause: Duration) {
-        if pause >= LONG && !self.progress.is_calm() {
-            P::came_back(self);
+    fn sleep_before_retry(&mut self, delay: Duration) {
+        if delay >= LONG_DELAY && !self.tracker.is_fast_path() {
+            P::on_long_delay(self);
         }
-        self.context.interrupt.sleep(pause, CALLED);
+        self.context.interrupt.sleep(delay, INTERRUPTS);
     }
 
     #[inline]
-    fn is_hopeless(&self, before: Before) -> bool {
-        let most = self.plan.max_deliveries;
+    fn exceeds_max_deliveries(&self, history: DeliveryHistory) -> bool {
+        let max = self.config.max_deliveries;
         // Test the common case first to avoid loading the configuration.
-        before.deliveries > 0 && most > 0 && before.deliveries >= most
+        history.deliveries > 0 && max > 0 && history.deliveries >= max
     }
 
     /// Returns `true` if the failure concerns a single entry that is malformed or lacks its
     /// payload.
-    fn is_about_no_message(&self, called: &Called) -> bool {
-        let nth = match called.done {
-            None if called.handed > 1 => return false,
+    fn is_invalid_entry(&self, call: &CallRange) -> bool {
+        let nth = match call.done {
+            None if call.delivered > 1 => return false,
             None => 0,
             Some(done) => done,
         };
-        let record = self.reader.records()[called.start..][..called.handed].get(nth);
-        record.is_some_and(|r| r.malformed.is_some() || r.kept == Body::Missing)
+        let record = self.reader.records()[call.start..][..call.delivered].get(nth);
+        record.is_some_and(|r| r.malformed.is_some() || r.location == BodyLocation::Missing)
     }
 
-    fn lacks_body(&self, nth: usize) -> bool {
-        self.reader.records()[nth].kept == Body::Missing
+    fn is_payload_missing(&self, nth: usize) -> bool {
+        self.reader.records()[nth].location == BodyLocation::Missing
     }
 
     /// Returns the retry limit: the lowest of the consumer's and the failed messages' own limits.
     #[cold]
-    fn most_attempts(&self, called: &Called) -> u32 {
+    fn max_attempts(&self, call: &CallRange) -> u32 {
         let bytes = self.reader.bytes();
-        let caps = self.concerned(called).iter();
+        let caps = self.failed_records(call).iter();
         let caps = caps.filter_map(|r| Message::new(bytes, r, &self.context).max_attempts());
-        caps.fold(self.plan.parking.attempts, u32::min)
+        caps.fold(self.config.retry.attempts, u32::min)
     }
 
     /// Returns the failed messages: the first unfinished one if progress was marked, otherwise all.
-    fn concerned(&self, called: &Called) -> &[Record] {
-        let records = &self.reader.records()[called.start..][..called.handed];
-        match called.done {
+    fn failed_records(&self, call: &CallRange) -> &[IndexEntry] {
+        let records = &self.reader.records()[call.start..][..call.delivered];
+        match call.done {
             None => records,
             Some(done) => &records[done.min(records.len() - 1)..][..1],
         }
     }
 
     fn classify(&self, failure: &Failure) -> Option<Action> {
-        let classify = self.plan.classify.as_ref()?;
-        foreign::call(|| classify(failure)).unwrap_or_else(|why| {
+        let classify = self.config.classify.as_ref()?;
+        foreign::catch(|| classify(failure)).unwrap_or_else(|cause| {
             log::error!(
-                "classify hook panicked, applying the error policy: {why} \
+                "classify hook panicked, applying the error policy: {cause} \
                  (event=classify_panicked {self})"
             );
             None
@@ -479,98 +484,107 @@ impl<P: Progress> Lane<P> {
     }
 
     /// Logs a handler failure and the action taken. Throttled records are logged at debug level.
-    fn report(&mut self, failure: &Failure, called: &Called, step: Step, attempt: u32) {
-        let (verdict, event) = match step.then {
-            Then::GoOn => (
+    fn log_failure(
+        &mut self,
+        failure: &Failure,
+        call: &CallRange,
+        decision: FailureDecision,
+        attempt: u32,
+    ) {
+        let (action_text, event) = match decision.next {
+            NextAction::Continue => (
                 "skipped (OnError BestEffort does not retry)",
                 "event=message_skipped",
             ),
-            Then::Retry(_) => ("retrying once", "event=message_retrying"),
-            Then::TryAgain => ("retrying with backoff", "event=message_retrying"),
-            Then::Later(..) => ("retrying later", "event=retry_scheduled"),
-            Then::Park(_) => ("dead-lettering", "event=message_rejected"),
-            Then::Block => (
+            NextAction::Retry(_) => ("retrying once", "event=message_retrying"),
+            NextAction::RetryWithBackoff => ("retrying with backoff", "event=message_retrying"),
+            NextAction::ScheduleRetry(..) => ("retrying later", "event=retry_scheduled"),
+            NextAction::DeadLetter(_) => ("dead-lettering", "event=message_rejected"),
+            NextAction::Block => (
                 "blocking the partition until a retry succeeds",
                 "event=partition_blocked",
             ),
-            Then::StopPartition => (
+            NextAction::StopPartition => (
                 "stopping the partition without advancing the position",
                 "event=handler_stops_partition",
             ),
-            Then::Fail => (
+            NextAction::Fail => (
                 "stopping the consumer (OnError Fail) without advancing the position",
                 "event=handler_stops_consumer",
             ),
         };
         // Throttle skips separately so that a retry cannot hide a skipped message.
-        let quiet = match step.then {
-            Then::GoOn => &mut self.quiet_skips,
-            _ => &mut self.quiet_failures,
+        let log_throttle = match decision.next {
+            NextAction::Continue => &mut self.skip_throttle,
+            _ => &mut self.failure_throttle,
         };
-        let held_back = match step.then {
-            Then::Park(_) => None, // Logged once the dead letter is stored.
-            _ => quiet.permit(),
+        let suppressed = match decision.next {
+            NextAction::DeadLetter(_) => None, // Logged once the dead letter is stored.
+            _ => log_throttle.permit(),
         };
-        let level = match (step.then, held_back) {
+        let level = match (decision.next, suppressed) {
             (
-                Then::GoOn
-                | Then::Block
-                | Then::Retry(_)
-                | Then::TryAgain
-                | Then::Later(..)
-                | Then::Park(_),
+                NextAction::Continue
+                | NextAction::Block
+                | NextAction::Retry(_)
+                | NextAction::RetryWithBackoff
+                | NextAction::ScheduleRetry(..)
+                | NextAction::DeadLetter(_),
                 None,
             ) => log::Level::Debug,
-            (Then::Retry(_) | Then::TryAgain | Then::Later(..), Some(_)) => log::Level::Warn,
+            (
+                NextAction::Retry(_) | NextAction::RetryWithBackoff | NextAction::ScheduleRetry(..),
+                Some(_),
+            ) => log::Level::Warn,
             _ => log::Level::Error,
         };
-        let concerned = self.concerned(called);
-        let of_type = concerned[0]
+        let failed_records = self.failed_records(call);
+        let message_type = failed_records[0]
             .message_type
             .of(self.reader.bytes())
             .escape_ascii();
         log::log!(
             level,
-            "handler failed, {verdict}: {}: {} \
-             ({event} {self} id={} type={of_type} attempt={attempt}){}",
+            "handler failed, {action_text}: {}: {} \
+             ({event} {self} id={} type={message_type} attempt={attempt}){}",
             failure.type_name(),
-            foreign::text(failure),
-            Ids(concerned),
-            HeldBack(held_back.unwrap_or(0)),
+            foreign::safe_to_string(failure),
+            Ids(failed_records),
+            Suppressed(suppressed.unwrap_or(0)),
         );
     }
 
-    fn recovered(&mut self, attempts: &Attempts) {
-        self.monitor.calls_failed(0);
-        self.monitor.enter(LaneState::Running, "");
+    fn recovered(&mut self, attempts: &RetryState) {
+        self.stats.set_failed_calls(0);
+        self.stats.set_state(LaneState::Running, "");
         if let Some(since) = attempts.blocked_since {
-            self.quiet_failures.reset();
+            self.failure_throttle.reset();
             log::info!(
                 "partition recovered after {} attempts and {:.1} s \
                  (event=partition_unblocked {self})",
-                attempts.made,
+                attempts.calls,
                 since.elapsed().as_secs_f64()
             );
         }
     }
 
-    fn make_handler_anew(&mut self) {
+    fn recreate_handler(&mut self) {
         let partition = self.context.partition;
-        let factory = &self.plan.factory;
-        match foreign::call(|| factory(partition)) {
+        let factory = &self.config.factory;
+        match foreign::catch(|| factory(partition)) {
             Ok(handler) => {
                 let old = std::mem::replace(&mut self.handler, handler);
                 // Dropping the handler runs user code on state left behind by a panic.
-                if let Err(why) = foreign::call(|| drop(old)) {
+                if let Err(cause) = foreign::catch(|| drop(old)) {
                     log::warn!(
-                        "handler panicked again while being dropped: {why} \
+                        "handler panicked again while being dropped: {cause} \
                          (event=handler_drop_panicked {self})"
                     );
                 }
             }
-            Err(why) => {
+            Err(cause) => {
                 log::error!(
-                    "handler factory panicked, keeping the old handler: {why} \
+                    "handler factory panicked, keeping the old handler: {cause} \
                  (event=handler_factory_panicked {self})"
                 );
             }
@@ -580,23 +594,23 @@ impl<P: Progress> Lane<P> {
 
 /// Fails a message that reached `MaxDeliveries`, without calling the handler.
 #[cold]
-fn refused(start: usize, before: Before) -> (HandlerResult, Called) {
-    let what = format!(
+fn fail_poison_message(start: usize, history: DeliveryHistory) -> (HandlerResult, CallRange) {
+    let description = format!(
         "the message was delivered {} times without a result and may be crashing the \
          process; it is not delivered again (MaxDeliveries)",
-        before.deliveries
+        history.deliveries
     );
-    let called = Called {
+    let call = CallRange {
         start,
-        handed: 1,
+        delivered: 1,
         done: None,
     };
-    let e = Error::new(ErrorKind::Handler, "deliver", what);
-    (Err(e.into()), called)
+    let e = Error::new(ErrorKind::Handler, "deliver", description);
+    (Err(e.into()), call)
 }
 
 /// Displays a message ID, or `first..last` for several.
-struct Ids<'a>(&'a [Record]);
+struct Ids<'a>(&'a [IndexEntry]);
 
 impl fmt::Display for Ids<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

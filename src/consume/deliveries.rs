@@ -24,295 +24,301 @@ use std::{
 use crate::{ConsumerSettings, Persist, StreamId};
 
 /// A lane isolates messages on this many consecutive starts at the same message.
-const SUSPECT: u32 = 3;
+const ISOLATION_THRESHOLD: u32 = 3;
 /// After isolation, commit every batch for this many flush intervals. A crashed lane was at most
 /// one interval ahead of its committed position.
-const CAREFUL_INTERVALS: u32 = 10;
+const SYNC_COMMIT_INTERVALS: u32 = 10;
 
 /// The stored delivery count of a partition: a message ID and how many lanes started with it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Tally {
+pub(crate) struct DeliveryCount {
     pub(crate) message: StreamId,
-    pub(crate) times: u32,
+    pub(crate) count: u32,
 }
 
-impl Tally {
+impl DeliveryCount {
     /// Returns `None` for an invalid value, which is treated as no deliveries.
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
-        let (message, times) = std::str::from_utf8(text).ok()?.split_once(' ')?;
+        let (message, count) = std::str::from_utf8(text).ok()?.split_once(' ')?;
         Some(Self {
             message: StreamId::parse(message.as_bytes())?,
-            times: times.parse().ok()?,
+            count: count.parse().ok()?,
         })
     }
 
-    fn without_one(self) -> Self {
-        let times = self.times.saturating_sub(1);
-        Self { times, ..self }
+    fn decremented(self) -> Self {
+        let count = self.count.saturating_sub(1);
+        Self { count, ..self }
     }
 }
 
-impl fmt::Display for Tally {
+impl fmt::Display for DeliveryCount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.message, self.times)
+        write!(f, "{} {}", self.message, self.count)
     }
 }
 
 /// Poison detection settings, shared by a consumer's lanes.
 #[derive(Clone)]
-pub(crate) struct Suspicion {
+pub(crate) struct PoisonConfig {
     /// `MaxDeliveries`; 0 disables detection.
-    most: u32,
+    max_deliveries: u32,
     /// The number of messages to isolate.
     batch: u32,
-    careful: Duration,
+    sync_commit_period: Duration,
     /// Allows one isolated message in flight at a time. Otherwise a crash would be attributed to
     /// all of them.
-    turn: Arc<AtomicBool>,
+    isolation_lock: Arc<AtomicBool>,
 }
 
-impl Suspicion {
-    pub(crate) fn of(settings: &ConsumerSettings) -> Self {
-        let keeps = settings.persist != Persist::None;
+impl PoisonConfig {
+    pub(crate) fn from_settings(settings: &ConsumerSettings) -> Self {
+        let persists = settings.persist != Persist::None;
         Self {
-            most: if keeps { settings.max_deliveries } else { 0 },
+            max_deliveries: if persists { settings.max_deliveries } else { 0 },
             batch: settings.batch_size,
-            careful: settings.persist_interval * CAREFUL_INTERVALS,
-            turn: Arc::default(),
+            sync_commit_period: settings.persist_interval * SYNC_COMMIT_INTERVALS,
+            isolation_lock: Arc::default(),
         }
     }
 
-    fn is_suspect(&self, times: u32) -> bool {
-        times >= SUSPECT.min(self.most)
+    fn is_suspect(&self, count: u32) -> bool {
+        count >= ISOLATION_THRESHOLD.min(self.max_deliveries)
     }
 }
 
 /// The detector's current phase.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Pace {
+enum PoisonPhase {
     /// The stored count has not been loaded.
     Unknown,
     /// Only the first message is counted.
     First,
     /// Messages are fetched one at a time; holds the number remaining.
-    Wary(u32),
+    Isolating(u32),
     /// Every batch is committed until this time.
-    Careful(Instant),
+    SyncCommit(Instant),
     /// Normal operation, with no counting.
-    Calm,
+    Normal,
 }
 
 /// The decision for the next message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Next {
-    Hand,
+enum Admission {
+    Deliver,
     /// Store this count, then deliver.
-    HandUnder(Tally),
+    CountAndDeliver(DeliveryCount),
     /// Do not deliver: the message already had this many deliveries without a result.
-    Refuse(u32),
+    Reject(u32),
 }
 
 /// The poison detection state of one lane.
-pub(super) struct Deliveries {
-    suspicion: Suspicion,
-    pace: Pace,
+pub(super) struct PoisonDetector {
+    config: PoisonConfig,
+    phase: PoisonPhase,
     /// The count stored by earlier lanes.
-    found: Option<Tally>,
+    loaded: Option<DeliveryCount>,
     /// The count this lane stored and has not undone. Its message is in flight or processed.
-    charged: Option<Tally>,
+    written: Option<DeliveryCount>,
     /// A count that may have been stored, because the reply to the write was lost.
-    doubtful: Option<Tally>,
+    maybe_written: Option<DeliveryCount>,
     /// Deliveries of the next message by earlier lanes.
-    before: u32,
-    turn: Option<Turn>,
+    prior_deliveries: u32,
+    isolation_lock: Option<IsolationGuard>,
     /// Whether the lane still waits for the isolation lock. Cleared after one timeout.
-    patient: bool,
+    waits_for_lock: bool,
 }
 
-impl Deliveries {
-    pub(super) fn new(suspicion: Suspicion) -> Self {
-        let pace = match suspicion.most {
-            0 => Pace::Calm,
-            _ => Pace::Unknown,
+impl PoisonDetector {
+    pub(super) fn new(config: PoisonConfig) -> Self {
+        let phase = match config.max_deliveries {
+            0 => PoisonPhase::Normal,
+            _ => PoisonPhase::Unknown,
         };
         Self {
-            suspicion,
-            pace,
-            found: None,
-            charged: None,
-            doubtful: None,
-            before: 0,
-            turn: None,
-            patient: true,
+            config,
+            phase,
+            loaded: None,
+            written: None,
+            maybe_written: None,
+            prior_deliveries: 0,
+            isolation_lock: None,
+            waits_for_lock: true,
         }
     }
 
     /// Returns `true` if deliveries need no counting.
     #[inline]
-    pub(super) fn is_calm(&self) -> bool {
-        self.pace == Pace::Calm
+    pub(super) fn is_normal(&self) -> bool {
+        self.phase == PoisonPhase::Normal
     }
 
     /// Returns how often earlier lanes delivered the next message without a result.
     #[cold]
-    pub(super) fn before(&self) -> u32 {
-        self.before
+    pub(super) fn prior_deliveries(&self) -> u32 {
+        self.prior_deliveries
     }
 
     /// Returns how often earlier lanes delivered `message` without a result.
-    pub(super) fn of(&self, message: StreamId) -> u32 {
-        let on_record = self.charged.map(Tally::without_one).or(self.found);
-        let its = on_record.filter(|t| t.message == message);
-        its.map_or(0, |t| t.times)
+    pub(super) fn deliveries_of(&self, message: StreamId) -> u32 {
+        let stored = self.written.map(DeliveryCount::decremented).or(self.loaded);
+        let matching = stored.filter(|t| t.message == message);
+        matching.map_or(0, |t| t.count)
     }
 
     /// Returns `true` if the position must be committed before the next delivery.
     #[inline]
-    pub(super) fn is_careful(&self) -> bool {
-        matches!(self.pace, Pace::Wary(_) | Pace::Careful(_))
+    pub(super) fn needs_sync_commit(&self) -> bool {
+        matches!(
+            self.phase,
+            PoisonPhase::Isolating(_) | PoisonPhase::SyncCommit(_)
+        )
     }
 
     /// Forces a reload of the stored count. Call when the partition is acquired.
-    pub(super) fn begin_anew(&mut self) {
-        self.turn = None;
-        if self.suspicion.most > 0 {
-            self.pace = Pace::Unknown;
+    pub(super) fn invalidate(&mut self) {
+        self.isolation_lock = None;
+        if self.config.max_deliveries > 0 {
+            self.phase = PoisonPhase::Unknown;
         }
     }
 
     /// Ignores the stored count. Call after an operator's reset.
-    pub(super) fn forgive(&mut self) {
-        self.begin_anew();
-        (self.found, self.charged, self.doubtful) = (None, None, None);
-        if self.suspicion.most > 0 {
-            self.pace = self.first();
+    pub(super) fn reset(&mut self) {
+        self.invalidate();
+        (self.loaded, self.written, self.maybe_written) = (None, None, None);
+        if self.config.max_deliveries > 0 {
+            self.phase = self.initial_phase();
         }
     }
 
     /// Applies the count loaded from Redis.
-    fn looked_up(&mut self, mut on_record: Option<Tally>) {
-        let ours = self.charged.or(self.doubtful);
-        if ours.is_some() && ours == on_record {
+    fn on_loaded(&mut self, mut stored: Option<DeliveryCount>) {
+        let own = self.written.or(self.maybe_written);
+        if own.is_some() && own == stored {
             // This lane wrote the count and did not crash, so that delivery does not count.
-            on_record = on_record.map(Tally::without_one);
+            stored = stored.map(DeliveryCount::decremented);
         }
-        (self.found, self.charged, self.doubtful) = (on_record, None, None);
-        self.pace = self.first();
+        (self.loaded, self.written, self.maybe_written) = (stored, None, None);
+        self.phase = self.initial_phase();
     }
 
-    fn first(&self) -> Pace {
-        let times = self.found.map_or(0, |t| t.times);
-        if self.suspicion.is_suspect(times.saturating_add(1)) {
-            Pace::Wary(self.suspicion.batch)
+    fn initial_phase(&self) -> PoisonPhase {
+        let count = self.loaded.map_or(0, |t| t.count);
+        if self.config.is_suspect(count.saturating_add(1)) {
+            PoisonPhase::Isolating(self.config.batch)
         } else {
-            Pace::First
+            PoisonPhase::First
         }
     }
 
     /// Advances the phase before a read.
     fn before_read(&mut self, now: Instant) {
-        self.pace = match self.pace {
-            Pace::Wary(0) => Pace::Careful(now + self.suspicion.careful),
-            Pace::Careful(until) if now >= until => Pace::Calm,
-            pace => pace,
+        self.phase = match self.phase {
+            PoisonPhase::Isolating(0) => {
+                PoisonPhase::SyncCommit(now + self.config.sync_commit_period)
+            }
+            PoisonPhase::SyncCommit(until) if now >= until => PoisonPhase::Normal,
+            phase => phase,
         };
-        if self.is_calm() {
-            self.calm_down();
+        if self.is_normal() {
+            self.enter_normal();
         }
     }
 
-    fn calm_down(&mut self) {
-        self.pace = Pace::Calm;
-        (self.found, self.charged, self.before) = (None, None, 0);
-        self.doubtful = None;
+    fn enter_normal(&mut self) {
+        self.phase = PoisonPhase::Normal;
+        (self.loaded, self.written, self.prior_deliveries) = (None, None, 0);
+        self.maybe_written = None;
     }
 
-    pub(super) fn arrived(&mut self) {
-        if let Pace::Wary(more) = &mut self.pace {
+    pub(super) fn on_fetched(&mut self) {
+        if let PoisonPhase::Isolating(more) = &mut self.phase {
             *more = more.saturating_sub(1);
         }
     }
 
-    pub(super) fn passed(&mut self) {
-        if self.is_on_record() {
-            self.calm_down();
+    pub(super) fn on_batch_done(&mut self) {
+        if self.is_first_counted() {
+            self.enter_normal();
         }
     }
 
     /// Returns to normal operation after an empty read, unless the first message is still to be
     /// counted.
-    pub(super) fn caught_up(&mut self) {
-        let began = self.charged.is_some() || self.pace != Pace::First;
-        if began && self.pace != Pace::Unknown {
-            self.calm_down();
+    pub(super) fn on_caught_up(&mut self) {
+        let began = self.written.is_some() || self.phase != PoisonPhase::First;
+        if began && self.phase != PoisonPhase::Unknown {
+            self.enter_normal();
         }
     }
 
-    fn next(&mut self, message: StreamId) -> Next {
-        if self.charged.is_some_and(|t| t.message == message) {
-            return Next::Hand;
+    fn admit(&mut self, message: StreamId) -> Admission {
+        if self.written.is_some_and(|t| t.message == message) {
+            return Admission::Deliver;
         }
-        self.before = 0;
-        if self.charged.take().is_some() {
-            self.found = None; // The counted message was processed.
-            if self.pace == Pace::First {
-                self.calm_down();
+        self.prior_deliveries = 0;
+        if self.written.take().is_some() {
+            self.loaded = None; // The counted message was processed.
+            if self.phase == PoisonPhase::First {
+                self.enter_normal();
             }
         }
-        if !matches!(self.pace, Pace::First | Pace::Wary(_)) {
-            return Next::Hand;
+        if !matches!(self.phase, PoisonPhase::First | PoisonPhase::Isolating(_)) {
+            return Admission::Deliver;
         }
-        self.before = self.of(message);
-        if self.before >= self.suspicion.most {
-            return Next::Refuse(self.before);
+        self.prior_deliveries = self.deliveries_of(message);
+        if self.prior_deliveries >= self.config.max_deliveries {
+            return Admission::Reject(self.prior_deliveries);
         }
-        Next::HandUnder(Tally {
+        Admission::CountAndDeliver(DeliveryCount {
             message,
-            times: self.before + 1,
+            count: self.prior_deliveries + 1,
         })
     }
 
     /// Skips counting the first message, after the server rejected the write.
-    fn give_up(&mut self) {
-        if self.pace == Pace::First {
-            self.calm_down();
+    fn skip_count(&mut self) {
+        if self.phase == PoisonPhase::First {
+            self.enter_normal();
         }
     }
 
     /// Call when no message is in flight. If the counted message is after `position`, returns the
     /// decremented count to store.
-    fn came_back(&mut self, position: StreamId) -> Option<Tally> {
-        self.turn = None;
-        let ours = self.charged.or(self.doubtful);
-        let unfinished = ours.filter(|t| t.message > position)?;
-        (self.found, self.charged, self.doubtful) = (Some(unfinished.without_one()), None, None);
-        self.found
+    fn undo_count(&mut self, position: StreamId) -> Option<DeliveryCount> {
+        self.isolation_lock = None;
+        let own = self.written.or(self.maybe_written);
+        let unfinished = own.filter(|t| t.message > position)?;
+        (self.loaded, self.written, self.maybe_written) =
+            (Some(unfinished.decremented()), None, None);
+        self.loaded
     }
 
     /// Returns `true` if the lane's first message has been counted.
-    pub(super) fn is_on_record(&self) -> bool {
-        self.pace == Pace::First && self.charged.is_some()
+    pub(super) fn is_first_counted(&self) -> bool {
+        self.phase == PoisonPhase::First && self.written.is_some()
     }
 
     /// Releases the isolation lock.
     #[cold]
-    pub(super) fn over(&mut self) {
-        self.turn = None;
+    pub(super) fn release_lock(&mut self) {
+        self.isolation_lock = None;
     }
 }
 
 /// Holds the isolation lock until dropped.
-struct Turn(Arc<AtomicBool>);
+struct IsolationGuard(Arc<AtomicBool>);
 
-impl Turn {
-    fn take(turn: &Arc<AtomicBool>) -> Option<Self> {
+impl IsolationGuard {
+    fn take(isolation_lock: &Arc<AtomicBool>) -> Option<Self> {
         // Relaxed is enough because the lock protects no data.
-        let taken = turn.swap(true, Ordering::Relaxed);
-        (!taken).then(|| Self(Arc::clone(turn)))
+        let taken = isolation_lock.swap(true, Ordering::Relaxed);
+        (!taken).then(|| Self(Arc::clone(isolation_lock)))
     }
 }
 
-impl Drop for Turn {
+impl Drop for IsolationGuard {
     fn drop(&mut self) {
         self.0.store(false, Ordering::Relaxed);
     }

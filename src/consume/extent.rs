@@ -6,15 +6,15 @@ use crate::{
     Error, Result, StreamId,
     error::ErrorKind,
     net::{
-        Connection, Skim,
-        resp::{self, Cursor, Head, Span, Stop},
+        Connection, ElidingReader,
+        resp::{self, Cursor, Head, ParseError, Span},
     },
 };
 
 /// A snapshot of a stream's bounds and counters. The default describes a stream that never had
 /// entries.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(crate) struct Extent {
+pub(crate) struct StreamInfo {
     /// The ID of the oldest entry; `None` if the stream is empty.
     pub(crate) first: Option<StreamId>,
     /// The ID of the newest entry. Not persisted.
@@ -30,10 +30,10 @@ pub(crate) struct Extent {
     pub(crate) removed: u64,
 }
 
-impl Extent {
+impl StreamInfo {
     /// Appends the `XINFO STREAM` command to `out`.
-    pub(crate) fn ask(out: &mut Vec<u8>, key: &[u8]) {
-        resp::whole(out, &[b"XINFO", b"STREAM", key]);
+    pub(crate) fn encode_request(out: &mut Vec<u8>, key: &[u8]) {
+        resp::encode_command(out, &[b"XINFO", b"STREAM", key]);
     }
 
     pub(crate) fn length(&self) -> u64 {
@@ -45,7 +45,7 @@ impl Extent {
     ///
     /// Trimming only removes from the front, so it keeps the result exact. An `XDEL` after `id`
     /// makes it unknown.
-    pub(crate) fn behind(&self, id: StreamId, ordinal: Option<u64>) -> Option<u64> {
+    pub(crate) fn entries_after(&self, id: StreamId, ordinal: Option<u64>) -> Option<u64> {
         let at_the_end = id >= self.newest.unwrap_or(self.last);
         let Some(first) = self.first.filter(|_| !at_the_end) else {
             return Some(0);
@@ -58,8 +58,10 @@ impl Extent {
         }
         // `id` is between the first and last entry. A result outside that range means the ordinal
         // is from a different stream.
-        let behind = self.added.checked_sub(ordinal?)?;
-        (1..self.length()).contains(&behind).then_some(behind)
+        let entries_after = self.added.checked_sub(ordinal?)?;
+        (1..self.length())
+            .contains(&entries_after)
+            .then_some(entries_after)
     }
 
     /// Parses a complete reply, ignoring unknown fields. Returns `None` if the stream does not
@@ -69,27 +71,27 @@ impl Extent {
     ///
     /// Returns an error reply without key context, or [`ErrorKind::Protocol`] if required fields
     /// are missing, as before Redis 7.
-    pub(crate) fn read(answer: &[u8]) -> Result<Option<Self>> {
-        let mut c = Cursor::new(answer, 0);
+    pub(crate) fn from_reply(reply: &[u8]) -> Result<Option<Self>> {
+        let mut c = Cursor::new(reply, 0);
         match c.head() {
             Ok(Head::Error(text)) => {
-                let text = text.of(answer);
+                let text = text.of(reply);
                 if text.ends_with(b"no such key") {
                     return Ok(None);
                 }
                 Err(Error::server("XINFO", text))
             }
-            Ok(Head::Array(n)) => Self::of_pairs(c, answer, n / 2).map(Some),
-            Ok(Head::Map(n)) => Self::of_pairs(c, answer, n).map(Some),
-            _ => Err(odd("a type other than array or map")),
+            Ok(Head::Array(n)) => Self::from_pairs(c, reply, n / 2).map(Some),
+            Ok(Head::Map(n)) => Self::from_pairs(c, reply, n).map(Some),
+            _ => Err(invalid_reply("a type other than array or map")),
         }
     }
 
-    fn of_pairs(mut c: Cursor<'_>, bytes: &[u8], pairs: usize) -> Result<Self> {
+    fn from_pairs(mut c: Cursor<'_>, bytes: &[u8], pairs: usize) -> Result<Self> {
         let (mut first, mut newest) = (None, None);
         let (mut last, mut added, mut length, mut deleted) = (None, None, None, None);
         for _ in 0..pairs {
-            let mut value = |c: &mut Cursor<'_>| -> Result<(), Stop> {
+            let mut value = |c: &mut Cursor<'_>| -> Result<(), ParseError> {
                 let name = c.text()?.map_or(&b""[..], |name| name.of(bytes));
                 let mut at_value = *c;
                 c.skip()?;
@@ -114,13 +116,17 @@ impl Extent {
                 }
                 Ok(())
             };
-            value(&mut c).map_err(|_| odd("invalid field-value pairs"))?;
+            value(&mut c).map_err(|_| invalid_reply("invalid field-value pairs"))?;
         }
         let (Some(last), Some(added), Some(length)) = (last, added, length) else {
-            return Err(odd("no entries-added, length or last-generated-id"));
+            return Err(invalid_reply(
+                "no entries-added, length or last-generated-id",
+            ));
         };
         if (length > 0) != first.is_some() || length > added {
-            return Err(odd("a length that is inconsistent with its other fields"));
+            return Err(invalid_reply(
+                "a length that is inconsistent with its other fields",
+            ));
         }
         Ok(Self {
             first,
@@ -132,28 +138,32 @@ impl Extent {
         })
     }
 
-    /// Queries several streams in one round trip; see [`read`](Self::read).
-    pub(crate) fn of_all<K: AsRef<[u8]>>(
+    /// Queries several streams in one round trip; see [`from_reply`](Self::from_reply).
+    pub(crate) fn fetch_all<K: AsRef<[u8]>>(
         connection: &mut Connection,
         keys: &[K],
         timeout: Duration,
     ) -> Result<Vec<Option<Self>>> {
-        let (mut questions, mut answers) = (Vec::new(), Vec::with_capacity(keys.len()));
+        let (mut requests, mut replies) = (Vec::new(), Vec::with_capacity(keys.len()));
         for key in keys {
-            Self::ask(&mut questions, key.as_ref());
+            Self::encode_request(&mut requests, key.as_ref());
         }
-        let take = |_, answer: &[u8]| answers.push(Self::read(answer));
-        Skim::default().exchange(connection, &questions, keys.len(), timeout, take)?;
-        let about = |(answer, key): (Result<_>, &K)| {
-            answer.map_err(|e| e.on_key(key).at(connection.endpoint()))
+        let take = |_, reply: &[u8]| replies.push(Self::from_reply(reply));
+        ElidingReader::default().exchange(connection, &requests, keys.len(), timeout, take)?;
+        let add_context = |(reply, key): (Result<_>, &K)| {
+            reply.map_err(|e| e.with_key(key).with_endpoint(connection.endpoint()))
         };
-        answers.into_iter().zip(keys).map(about).collect()
+        replies.into_iter().zip(keys).map(add_context).collect()
     }
 
     /// Queries one stream. Returns the default if it does not exist.
-    pub(crate) fn of(connection: &mut Connection, key: &[u8], timeout: Duration) -> Result<Self> {
-        let mut extents = Self::of_all(connection, &[key], timeout)?;
-        Ok(extents.pop().flatten().unwrap_or_default())
+    pub(crate) fn fetch(
+        connection: &mut Connection,
+        key: &[u8],
+        timeout: Duration,
+    ) -> Result<Self> {
+        let mut infos = Self::fetch_all(connection, &[key], timeout)?;
+        Ok(infos.pop().flatten().unwrap_or_default())
     }
 
     /// Like [`ask`](Self::ask), but a script strips the bodies of the first and last entry from the reply. They can
@@ -165,7 +175,7 @@ for i = 2, #info, 2 do
   if type(info[i]) == 'table' then info[i] = {info[i][1]} end
 end
 return info";
-        resp::whole(out, &[b"EVAL", SCRIPT, b"1", key]);
+        resp::encode_command(out, &[b"EVAL", SCRIPT, b"1", key]);
     }
 
     /// Like [`of`](Self::of), with a small reply. Falls back to plain `XINFO` if the server rejects the script.
@@ -174,13 +184,12 @@ return info";
         key: &[u8],
         timeout: Duration,
     ) -> Result<Self> {
-        let (mut request, mut extent) = (Vec::new(), Ok(None));
+        let (mut request, mut info) = (Vec::new(), Ok(None));
         Self::ask_without_bodies(&mut request, key);
-        let parse = |_, reply: &[u8]| extent = Self::read(reply);
-        Skim::default().exchange(connection, &request, 1, timeout, parse)?;
-        extent
-            .map(Option::unwrap_or_default)
-            .or_else(|_| Self::of(connection, key, timeout))
+        let parse = |_, reply: &[u8]| info = Self::from_reply(reply);
+        ElidingReader::default().exchange(connection, &request, 1, timeout, parse)?;
+        info.map(Option::unwrap_or_default)
+            .or_else(|_| Self::fetch(connection, key, timeout))
     }
 
     /// Parses the stored form.
@@ -210,14 +219,14 @@ return info";
 
     /// Returns `true` if this can be a later state of the same stream, possibly after losing its
     /// tail. Returns `false` if the stream must have been recreated.
-    pub(super) fn may_come_of(&self, then: &Self) -> bool {
+    pub(super) fn is_same_stream(&self, earlier: &Self) -> bool {
         // A lower last ID requires fewer added entries.
-        let end = self.last >= then.last || self.added < then.added;
+        let end = self.last >= earlier.last || self.added < earlier.added;
         // The first ID only increases when entries are removed.
-        let by = |older: &Self, younger: &Self| older.removed > younger.removed;
-        let beginning = match (self.first, then.first) {
-            (Some(now), Some(before)) if now > before => by(self, then),
-            (Some(now), Some(before)) if now < before => by(then, self),
+        let removed_more = |older: &Self, younger: &Self| older.removed > younger.removed;
+        let beginning = match (self.first, earlier.first) {
+            (Some(now), Some(before)) if now > before => removed_more(self, earlier),
+            (Some(now), Some(before)) if now < before => removed_more(earlier, self),
             _ => true,
         };
         end && beginning
@@ -225,7 +234,7 @@ return info";
 }
 
 /// The stored form: `<first> <last> <added> <removed>`, where `first` is 0-0 for an empty stream.
-impl fmt::Display for Extent {
+impl fmt::Display for StreamInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let first = self.first.unwrap_or(StreamId::MIN);
         let Self {
@@ -246,7 +255,7 @@ pub(crate) fn last_entry(
 ) -> Result<StreamId> {
     let mut cmd = redis::cmd("XREVRANGE");
     cmd.arg(key).arg("+").arg("-").arg("COUNT").arg(1);
-    let entries: Vec<(Vec<u8>, redis::Value)> = connection.ask(&cmd, timeout)?;
+    let entries: Vec<(Vec<u8>, redis::Value)> = connection.query(&cmd, timeout)?;
     Ok(entries
         .first()
         .and_then(|(id, _)| StreamId::parse(id))
@@ -258,17 +267,17 @@ fn number(span: Span, bytes: &[u8]) -> Option<u64> {
 }
 
 #[cold]
-fn odd(what: &str) -> Error {
-    let what = format!("the reply has {what}");
-    Error::new(ErrorKind::Protocol, "XINFO", what)
+fn invalid_reply(description: &str) -> Error {
+    let description = format!("the reply has {description}");
+    Error::new(ErrorKind::Protocol, "XINFO", description)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn extent(first: u64, last: u64, added: u64, length: u64) -> Extent {
-        Extent {
+    fn info(first: u64, last: u64, added: u64, length: u64) -> StreamInfo {
+        StreamInfo {
             first: (length > 0).then(|| StreamId::new(first, 0)),
             newest: None,
             deleted: None,
@@ -280,13 +289,13 @@ mod tests {
 
     #[test]
     fn parses_fields_in_any_order_in_resp2_and_resp3() {
-        let want = Some(Extent {
+        let want = Some(StreamInfo {
             newest: Some(StreamId::new(8, 0)),
             deleted: Some(StreamId::new(6, 0)),
-            ..extent(5, 9, 12, 3)
+            ..info(5, 9, 12, 3)
         });
         let entry = "*2\r\n$3\r\n5-0\r\n*2\r\n$1\r\nb\r\n$7\r\nentries\r\n";
-        let facts = [
+        let fields = [
             "$13\r\nentries-added\r\n:12\r\n".to_owned(),
             "$6\r\nfuture\r\n*2\r\n:1\r\n*1\r\n$-1\r\n".to_owned(),
             format!("$11\r\nfirst-entry\r\n{entry}"),
@@ -296,40 +305,47 @@ mod tests {
             "+max-deleted-entry-id\r\n$3\r\n6-0\r\n".to_owned(),
             "$17\r\nlast-generated-id\r\n$3\r\n9-0\r\n".to_owned(),
         ];
-        for turn in 0..facts.len() {
-            let mut facts = facts.clone();
-            facts.rotate_left(turn);
-            let body = facts.concat();
+        for turn in 0..fields.len() {
+            let mut fields = fields.clone();
+            fields.rotate_left(turn);
+            let body = fields.concat();
             for head in ["*16", "%8"] {
-                let answer = format!("{head}\r\n{body}");
-                assert_eq!(Extent::read(answer.as_bytes()).unwrap(), want, "{answer}");
+                let reply = format!("{head}\r\n{body}");
+                assert_eq!(
+                    StreamInfo::from_reply(reply.as_bytes()).unwrap(),
+                    want,
+                    "{reply}"
+                );
             }
         }
     }
 
     #[test]
     fn distinguishes_missing_from_emptied_stream() {
-        assert_eq!(Extent::read(b"-ERR no such key\r\n").unwrap(), None);
+        assert_eq!(
+            StreamInfo::from_reply(b"-ERR no such key\r\n").unwrap(),
+            None
+        );
         let emptied = "*8\r\n+length\r\n:0\r\n+entries-added\r\n:4\r\n+last-generated-id\r\n+4-0\r\n\
                        +first-entry\r\n$-1\r\n";
-        let emptied = Extent::read(emptied.as_bytes()).unwrap().unwrap();
-        assert_eq!(emptied, extent(0, 4, 4, 0));
+        let emptied = StreamInfo::from_reply(emptied.as_bytes()).unwrap().unwrap();
+        assert_eq!(emptied, info(0, 4, 4, 0));
         assert_eq!(emptied.removed, 4);
     }
 
     #[test]
     fn stored_form_round_trips() {
-        for extent in [Extent::default(), extent(3, 9, 12, 3), extent(0, 4, 4, 0)] {
-            assert_eq!(Extent::parse(extent.to_string().as_bytes()), Some(extent));
+        for info in [StreamInfo::default(), info(3, 9, 12, 3), info(0, 4, 4, 0)] {
+            assert_eq!(StreamInfo::parse(info.to_string().as_bytes()), Some(info));
         }
         for text in ["", "1-0 2-0", "1-0 2-0 3", "x 2-0 3 4", "1-0 2-0 3 -4"] {
-            assert_eq!(Extent::parse(text.as_bytes()), None, "{text}");
+            assert_eq!(StreamInfo::parse(text.as_bytes()), None, "{text}");
         }
     }
 
     #[test]
     fn rejects_incomplete_or_inconsistent_reply() {
-        for (answer, kind) in [
+        for (reply, kind) in [
             ("-NOPERM no\r\n", ErrorKind::Server),
             ("+OK\r\n", ErrorKind::Protocol),
             ("*0\r\n", ErrorKind::Protocol),
@@ -348,8 +364,8 @@ mod tests {
                 ErrorKind::Protocol,
             ),
         ] {
-            let e = Extent::read(answer.as_bytes()).unwrap_err();
-            assert_eq!(e.kind(), kind, "{answer}: {e}");
+            let e = StreamInfo::from_reply(reply.as_bytes()).unwrap_err();
+            assert_eq!(e.kind(), kind, "{reply}: {e}");
         }
     }
 
@@ -357,29 +373,29 @@ mod tests {
     fn detects_recreated_stream() {
         let rows = [
             // Appends, trims and deletions.
-            (extent(1, 5, 5, 5), extent(1, 9, 9, 9), true),
-            (extent(1, 5, 5, 5), extent(4, 9, 9, 6), true),
-            (extent(1, 5, 5, 5), extent(0, 9, 9, 0), true),
-            (extent(1, 5, 5, 5), extent(1, 5, 5, 4), true),
-            (extent(1, 5, 5, 5), extent(1, 5, 5, 5), true),
-            (Extent::default(), extent(1, 5, 5, 5), true),
-            (extent(0, 5, 5, 0), extent(6, 9, 9, 4), true),
+            (info(1, 5, 5, 5), info(1, 9, 9, 9), true),
+            (info(1, 5, 5, 5), info(4, 9, 9, 6), true),
+            (info(1, 5, 5, 5), info(0, 9, 9, 0), true),
+            (info(1, 5, 5, 5), info(1, 5, 5, 4), true),
+            (info(1, 5, 5, 5), info(1, 5, 5, 5), true),
+            (StreamInfo::default(), info(1, 5, 5, 5), true),
+            (info(0, 5, 5, 0), info(6, 9, 9, 4), true),
             // Rolled back, possibly with later appends.
-            (extent(4, 9, 9, 6), extent(1, 5, 5, 5), true),
-            (extent(0, 9, 9, 0), extent(1, 5, 5, 5), true),
-            (extent(1, 9, 9, 9), extent(1, 12, 7, 7), true),
-            (extent(1, 9, 9, 9), extent(1, 12, 9, 9), true),
+            (info(4, 9, 9, 6), info(1, 5, 5, 5), true),
+            (info(0, 9, 9, 0), info(1, 5, 5, 5), true),
+            (info(1, 9, 9, 9), info(1, 12, 7, 7), true),
+            (info(1, 9, 9, 9), info(1, 12, 9, 9), true),
             // A lower last ID without fewer entries.
-            (extent(1, 9, 5, 5), extent(1, 5, 9, 9), false),
-            (extent(1, 6, 5, 5), extent(1, 5, 5, 5), false),
+            (info(1, 9, 5, 5), info(1, 5, 9, 9), false),
+            (info(1, 6, 5, 5), info(1, 5, 5, 5), false),
             // A different first ID although nothing was removed.
-            (extent(7, 9, 9, 9), extent(2, 3, 2, 2), false),
-            (extent(1, 9, 9, 9), extent(20, 29, 9, 9), false),
+            (info(7, 9, 9, 9), info(2, 3, 2, 2), false),
+            (info(1, 9, 9, 9), info(20, 29, 9, 9), false),
             // A higher first ID with fewer entries removed.
-            (extent(7, 9, 9, 3), extent(8, 20, 20, 18), false),
+            (info(7, 9, 9, 3), info(8, 20, 20, 18), false),
         ];
-        for (then, now, one) in rows {
-            assert_eq!(now.may_come_of(&then), one, "{then:?} {now:?}");
+        for (earlier, now, same) in rows {
+            assert_eq!(now.is_same_stream(&earlier), same, "{earlier:?} {now:?}");
         }
     }
 }

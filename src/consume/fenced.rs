@@ -28,7 +28,7 @@ end
 /// - `ARGV`: lease token; `f` if the server expires hash fields, else `s`; then for each partition
 ///   its number, position value and ordinal (or empty).
 ///
-/// Returns one character per partition; see [`Fate::of`]. An unchanged position is not rewritten,
+/// Returns one character per partition; see [`PositionCommit::from_code`]. An unchanged position is not rewritten,
 /// so positions strictly increase in the server's command log.
 pub(super) const STORE: Script = Script {
     text: concat!(
@@ -93,7 +93,7 @@ if #counted > 0 then redis.call('HSET', meta, unpack(counted)) end
 return table.concat(fates)"
     ),
     sha1: "e6dcc5a10608fd24c4dea3fafcb28ceb7cd69504",
-    commands: "+eval +evalsha +time +hmget +hset +zmscore",
+    acl_rules: "+eval +evalsha +time +hmget +hset +zmscore",
 };
 
 /// Sets one position, even backwards, and deletes its reset marker. Used for resets and recreated
@@ -122,7 +122,7 @@ redis.call('HDEL', positions, '__reset:' .. p)
 return 'd'"
     ),
     sha1: "cdb0db89d4a05b6a9b30f8888551230162c4e243",
-    commands: "+eval +evalsha +time +hget +hset +hdel +zscore",
+    acl_rules: "+eval +evalsha +time +hget +hset +hdel +zscore",
 };
 
 /// Stores a partition's delivery count for poison detection.
@@ -144,7 +144,7 @@ redis.call('HSET', meta, field, value)
 return 'd'"
     ),
     sha1: "63b1d537728ec68ecccb9fd23e89ca271f3f5aa9",
-    commands: "+eval +evalsha +time +hget +hset +zscore",
+    acl_rules: "+eval +evalsha +time +hget +hset +zscore",
 };
 
 /// Writes a dead letter and commits the position of its message in one step.
@@ -154,14 +154,14 @@ return 'd'"
 /// - `ARGV`: lease token (or empty); `f` or `s`; partition; position value (empty if not
 ///   persisted); ordinal (or empty); message ID; maximum dead letters; their maximum age in ms (or
 ///   0); ms since the first and since the last failure; number of metadata fields; the fields of
-///   the [`Letter`](crate::wire::Letter); the fields of the message.
+///   the [`DeadLetterMetadata`](crate::wire::DeadLetterMetadata); the fields of the message.
 ///
 /// Returns a character like [`STORE`]. A `d` is followed by the dead letter's ID and, if nonzero,
 /// the number of trimmed dead letters.
 ///
 /// Retrying is safe because each partition's last dead letter is recorded. This also holds after
 /// the position was moved back, unless that dead letter was deleted or replayed.
-pub(super) const PARK: Script = Script {
+pub(super) const DEAD_LETTER: Script = Script {
     text: concat!(
         "#!lua flags=allow-oom\n",
         owner_of!(),
@@ -208,43 +208,43 @@ end
 return 'd' .. letter .. (trimmed > 0 and ' ' .. trimmed or '')"
     ),
     sha1: "3ce166c67b34da406f8c6c8243bba45a5aa77172",
-    commands: "+eval +evalsha +time +hget +hmget +hset +hexists +zscore +xadd +xlen +xrange +xtrim",
+    acl_rules: "+eval +evalsha +time +hget +hmget +hset +hexists +zscore +xadd +xlen +xrange +xtrim",
 };
 
 /// The result of committing one position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Fate {
+pub(super) enum PositionCommit {
     Stored,
     /// No instance holds the lease. It must be reacquired.
-    Unclaimed,
+    NoLease,
     /// Another instance holds the lease.
-    Anothers,
+    NotOwner,
     /// A reset is pending.
-    Reset,
+    ResetPending,
     /// The stored position is already further ahead.
-    Behind,
+    Stale,
 }
 
-impl Fate {
-    pub(super) fn of(letter: u8) -> Option<Self> {
-        Some(match letter {
+impl PositionCommit {
+    pub(super) fn from_code(code: u8) -> Option<Self> {
+        Some(match code {
             b'd' => Self::Stored,
-            b'm' => Self::Unclaimed,
-            b'o' => Self::Anothers,
-            b'r' => Self::Reset,
-            b'b' => Self::Behind,
+            b'm' => Self::NoLease,
+            b'o' => Self::NotOwner,
+            b'r' => Self::ResetPending,
+            b'b' => Self::Stale,
             _ => return None,
         })
     }
 
     /// Returns a description for logs and errors.
-    pub(super) fn why(self) -> &'static str {
+    pub(super) fn description(self) -> &'static str {
         match self {
             Self::Stored => "committed",
-            Self::Unclaimed => "the lease is missing on the server and will be reacquired",
-            Self::Anothers => "another instance owns the partition",
-            Self::Reset => "a reset is pending",
-            Self::Behind => "the stored position is further ahead",
+            Self::NoLease => "the lease is missing on the server and will be reacquired",
+            Self::NotOwner => "another instance owns the partition",
+            Self::ResetPending => "a reset is pending",
+            Self::Stale => "the stored position is further ahead",
         }
     }
 }

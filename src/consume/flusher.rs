@@ -12,17 +12,17 @@ use crate::{
     ConsumerSettings, Result, clock,
     error::{Error, ErrorKind},
     log,
-    monitor::Meters,
-    net::{Connection, Inbox, Interrupt, Target},
+    monitor::ConsumerCounters,
+    net::{Connection, Interrupt, ShortReplyReader, Target},
     ownership::Lease,
-    position::{Snapshot, Table},
-    quiet::{HeldBack, Quiet},
+    position::{Position, PositionTable},
+    quiet::{LogThrottle, Suppressed},
 };
 
 use super::{
-    fenced::Fate,
+    fenced::PositionCommit,
     resets::Resets,
-    store::{GROUP, PositionStore},
+    store::{MAX_PARTITIONS_PER_COMMIT, PositionStore},
 };
 
 /// Requests an immediate commit of all positions.
@@ -31,7 +31,7 @@ pub(crate) const FLUSH: u32 = 1 << 1;
 /// Periodically commits the in-memory positions to Redis.
 pub(crate) struct Flusher {
     name: String,
-    table: Arc<Table>,
+    table: Arc<PositionTable>,
     resets: Arc<Resets>,
     store: PositionStore,
     target: Arc<Target>,
@@ -40,44 +40,44 @@ pub(crate) struct Flusher {
     /// Notified after each full flush, successful or not.
     flushed: Arc<Interrupt>,
     connection: Option<Connection>,
-    dirty: Vec<(u32, Snapshot)>,
+    dirty: Vec<(u32, Position)>,
     /// The commit result for each element of `dirty`.
-    fates: Vec<Fate>,
+    results: Vec<PositionCommit>,
     /// The partitions of the current group to poll for reset markers.
     owned: Vec<u32>,
     commands: Vec<u8>,
-    inbox: Inbox,
+    replies: ShortReplyReader,
     /// The start of the current commit outage, if it was logged.
-    announced: Option<Instant>,
-    quiet: Quiet,
-    quiet_polls: Quiet,
-    quiet_fates: Quiet,
-    meters: Arc<Meters>,
+    failing_since: Option<Instant>,
+    log_throttle: LogThrottle,
+    poll_throttle: LogThrottle,
+    stale_throttle: LogThrottle,
+    counters: Arc<ConsumerCounters>,
     timeout: Duration,
 }
 
 /// The consumer state that the flusher works on.
-pub(crate) struct Kept {
-    pub(crate) table: Arc<Table>,
+pub(crate) struct FlushState {
+    pub(crate) table: Arc<PositionTable>,
     pub(crate) resets: Arc<Resets>,
     pub(crate) store: PositionStore,
-    pub(crate) meters: Arc<Meters>,
+    pub(crate) counters: Arc<ConsumerCounters>,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Rhythm {
+pub(crate) struct FlushSchedule {
     /// How often each partition is committed and polled.
     pub(crate) interval: Duration,
     /// Whether to commit periodically. In the sync modes the lanes commit, and the flusher only
     /// does the final commit.
-    pub(crate) stores: bool,
+    pub(crate) commits: bool,
 }
 
-impl Rhythm {
-    pub(crate) fn of(settings: &ConsumerSettings) -> Self {
+impl FlushSchedule {
+    pub(crate) fn from_settings(settings: &ConsumerSettings) -> Self {
         Self {
             interval: settings.persist_interval,
-            stores: !settings.persist.is_sync(),
+            commits: !settings.persist.is_sync(),
         }
     }
 }
@@ -85,18 +85,18 @@ impl Rhythm {
 impl Flusher {
     pub(crate) fn new(
         name: String,
-        kept: Kept,
+        state: FlushState,
         target: Arc<Target>,
         client_name: String,
         [interrupt, flushed]: [Arc<Interrupt>; 2],
         timeout: Duration,
     ) -> Self {
-        let Kept {
+        let FlushState {
             table,
             resets,
             store,
-            meters,
-        } = kept;
+            counters: meters,
+        } = state;
         Self {
             name,
             store,
@@ -105,16 +105,16 @@ impl Flusher {
             interrupt,
             flushed,
             connection: None,
-            dirty: Vec::with_capacity(GROUP),
-            fates: Vec::with_capacity(GROUP),
-            owned: Vec::with_capacity(GROUP),
-            commands: Vec::with_capacity(GROUP * 256),
-            inbox: Inbox::default(),
-            announced: None,
-            quiet: Quiet::default(),
-            quiet_polls: Quiet::default(),
-            quiet_fates: Quiet::default(),
-            meters,
+            dirty: Vec::with_capacity(MAX_PARTITIONS_PER_COMMIT),
+            results: Vec::with_capacity(MAX_PARTITIONS_PER_COMMIT),
+            owned: Vec::with_capacity(MAX_PARTITIONS_PER_COMMIT),
+            commands: Vec::with_capacity(MAX_PARTITIONS_PER_COMMIT * 256),
+            replies: ShortReplyReader::default(),
+            failing_since: None,
+            log_throttle: LogThrottle::default(),
+            poll_throttle: LogThrottle::default(),
+            stale_throttle: LogThrottle::default(),
+            counters: meters,
             timeout,
             resets,
             table,
@@ -123,19 +123,19 @@ impl Flusher {
 
     /// Commits and polls each partition once per interval, until a bit of `until` is set. Requests
     /// are spread over the interval to avoid load spikes. [`FLUSH`] triggers an immediate commit.
-    pub(crate) fn run(&mut self, rhythm: Rhythm, until: u32) {
+    pub(crate) fn run(&mut self, schedule: FlushSchedule, until: u32) {
         // Connect early so that the first commit is fast. A failure is reported when a commit
         // fails.
         self.connection = self.dial().ok();
         let mut group = 0;
         loop {
             let groups = self.groups().max(1);
-            let pause = (rhythm.interval / groups as u32).max(Duration::from_millis(1));
+            let pause = (schedule.interval / groups as u32).max(Duration::from_millis(1));
             if !self.interrupt.sleep(pause, until | FLUSH) {
                 group %= groups;
                 // Skip the poll after a failed commit, so that one outage is logged once.
-                if !rhythm.stores || self.flush_group(group) {
-                    self.look_for_resets(group);
+                if !schedule.commits || self.flush_group(group) {
+                    self.poll_resets(group);
                 }
                 group += 1;
             } else if self.interrupt.bits() & until != 0 {
@@ -148,7 +148,7 @@ impl Flusher {
 
     /// Returns the number of partition groups, which grows with the topic.
     fn groups(&self) -> usize {
-        (self.table.len() as usize).div_ceil(GROUP)
+        (self.table.len() as usize).div_ceil(MAX_PARTITIONS_PER_COMMIT)
     }
 
     /// Commits all changed positions. Returns the partitions that remain uncommitted.
@@ -161,19 +161,19 @@ impl Flusher {
         }
         self.flushed.wake();
         (0..self.table.len())
-            .filter(|p| self.unstored(*p).is_some())
+            .filter(|p| self.uncommitted(*p).is_some())
             .collect()
     }
 
     fn partitions_of(&self, group: usize) -> Range<u32> {
-        let first = (group * GROUP) as u32;
-        first..(first + GROUP as u32).min(self.table.len())
+        let first = (group * MAX_PARTITIONS_PER_COMMIT) as u32;
+        first..(first + MAX_PARTITIONS_PER_COMMIT as u32).min(self.table.len())
     }
 
     /// Returns the uncommitted position, unless a reset is in progress.
-    fn unstored(&self, p: u32) -> Option<Snapshot> {
-        let now = self.table.unstored(p)?;
-        (!self.resets.is_under_way(p)).then_some(now)
+    fn uncommitted(&self, p: u32) -> Option<Position> {
+        let now = self.table.uncommitted(p)?;
+        (!self.resets.is_in_progress(p)).then_some(now)
     }
 
     /// Returns `false` if the request failed or was not sent. Individual positions may be rejected
@@ -181,7 +181,7 @@ impl Flusher {
     fn flush_group(&mut self, group: usize) -> bool {
         self.dirty.clear();
         for p in self.partitions_of(group) {
-            let now = self.unstored(p);
+            let now = self.uncommitted(p);
             self.dirty.extend(now.map(|now| (p, now)));
         }
         if self.dirty.is_empty() {
@@ -189,80 +189,80 @@ impl Flusher {
         }
         if self
             .lease()
-            .is_some_and(|lease| !lease.fence().holds_for_certain())
+            .is_some_and(|lease| !lease.fence().is_valid_strict())
         {
             return false; // The leases may have expired.
         }
-        self.fates.clear();
-        let written = self.ask("store positions", |f, connection| {
+        self.results.clear();
+        let written = self.with_connection("store positions", |f, connection| {
             let Self {
                 store,
                 commands,
-                inbox,
+                replies: inbox,
                 dirty,
-                fates,
+                results: fates,
                 timeout,
                 ..
             } = f;
-            let each = |_, fate| fates.push(fate);
+            let each = |_, commit_result| fates.push(commit_result);
             store.store(connection, (commands, inbox), dirty, *timeout, each)
         });
         match written {
             Ok(()) => {
-                self.succeeded();
-                self.heed_fates(group);
+                self.log_recovery();
+                self.apply_results(group);
                 true
             }
             Err(e) => {
-                self.failed(&e);
+                self.log_failure(&e);
                 false
             }
         }
     }
 
-    fn heed_fates(&mut self, group: usize) {
-        let (mut reset, mut disowned) = (false, false);
-        for ((p, written), fate) in self.dirty.iter().zip(&self.fates) {
-            match fate {
-                Fate::Stored => self.table.stored(*p, written.version),
-                Fate::Behind => {
+    fn apply_results(&mut self, group: usize) {
+        let (mut reset, mut lease_lost) = (false, false);
+        for ((p, written), commit_result) in self.dirty.iter().zip(&self.results) {
+            match commit_result {
+                PositionCommit::Stored => self.table.mark_committed(*p, written.version),
+                PositionCommit::Stale => {
                     // The stored position already covers these messages.
-                    self.table.stored(*p, written.version);
-                    if self.resets.stored(*p) > written.id {
+                    self.table.mark_committed(*p, written.version);
+                    if self.resets.lane_commit(*p) > written.id {
                         continue; // Our own lane committed it, for example with a dead letter.
                     }
-                    if let Some(more) = self.quiet_fates.permit() {
+                    if let Some(more) = self.stale_throttle.permit() {
                         log::warn!(
                             "commit skipped: another writer stored a later position \
                              (event=commit_stale {} partition={p} id={}){}",
                             self.name,
                             written.id,
-                            HeldBack(more)
+                            Suppressed(more)
                         );
                     }
                     continue;
                 }
-                Fate::Reset => reset = true,
-                Fate::Unclaimed => disowned = true,
-                Fate::Anothers => {
+                PositionCommit::ResetPending => reset = true,
+                PositionCommit::NoLease => lease_lost = true,
+                PositionCommit::NotOwner => {
                     // Discard it: the new owner resumes from the stored position.
-                    self.table.stored(*p, written.version);
-                    disowned = true;
+                    self.table.mark_committed(*p, written.version);
+                    lease_lost = true;
                 }
             }
-            if *fate != Fate::Stored {
+            if *commit_result != PositionCommit::Stored {
                 log::debug!(
                     "commit rejected: {1} ({0} partition={p})",
                     self.name,
-                    fate.why()
+                    commit_result.description()
                 );
             }
         }
-        if let Some(lease) = self.lease().filter(|_| disowned) {
-            lease.desk().look_again();
+        if let Some(lease) = self.lease().filter(|_| lease_lost) {
+            lease.mailbox().request_renewal();
         }
         if reset {
-            self.look_for_resets(group);
+            self.poll_resets(group);
         }
     }
 
@@ -271,10 +271,10 @@ impl Flusher {
     }
 
     /// Polls a group's reset markers and signals the affected lanes.
-    fn look_for_resets(&mut self, group: usize) {
+    fn poll_resets(&mut self, group: usize) {
         self.owned.clear();
         for p in self.partitions_of(group) {
-            if self.resets.is_owned(p) {
+            if self.resets.begin_poll(p) {
                 self.owned.push(p);
             }
         }
@@ -284,26 +284,26 @@ impl Flusher {
         self.commands.clear();
         self.store
             .render_marker_poll(&mut self.commands, &self.owned);
-        let looked = self.ask("look for reset markers", |f, connection| {
+        let polled = self.with_connection("look for reset markers", |f, connection| {
             let (name, owned, resets) = (&f.name, &f.owned, &f.resets);
             let found = |i: usize, value: &[u8]| {
                 let p = owned[i];
-                if let Some(reset) = resets.found(p, value) {
+                if let Some(reset) = resets.offer(p, value) {
                     log::warn!(
                         "reset marker found: {reset} (event=reset_found {name} partition={p})"
                     );
                 }
             };
-            f.inbox
-                .ask_fields(connection, &f.commands, owned.len(), f.timeout, found)
+            f.replies
+                .query_fields(connection, &f.commands, owned.len(), f.timeout, found)
         });
-        match looked {
+        match polled {
             // Only this thread sees this rejection. The lanes report an unreachable server.
             Err(e) if e.kind() == ErrorKind::Server => {
-                if let Some(more) = self.quiet_polls.permit() {
+                if let Some(more) = self.poll_throttle.permit() {
                     log::warn!(
                         "reset poll failed, retrying: {e} (event=reset_poll_failed {self}){}",
-                        HeldBack(more)
+                        Suppressed(more)
                     );
                 }
             }
@@ -313,25 +313,29 @@ impl Flusher {
     }
 
     /// Runs commands on the cached connection, reconnecting if needed.
-    fn ask(
+    fn with_connection(
         &mut self,
         operation: &'static str,
         run: impl FnOnce(&mut Self, &mut Connection) -> Result<()>,
     ) -> Result<()> {
         // Servers close idle connections. Reconnecting is safe because nothing was sent yet.
-        let kept = self.connection.take();
-        let kept = kept.and_then(|mut c| c.check_idle().is_ok().then_some(c));
-        let mut connection = match kept {
+        let cached = self.connection.take();
+        let cached = cached.and_then(|mut c| c.check_idle().is_ok().then_some(c));
+        let mut connection = match cached {
             Some(connection) => connection,
             None => self.dial()?,
         };
         let done = run(self, &mut connection);
-        if done.as_ref().err().is_none_or(Error::keeps_connection) {
+        if done
+            .as_ref()
+            .err()
+            .is_none_or(Error::is_connection_reusable)
+        {
             self.connection = Some(connection);
         }
         done.map_err(|e| {
-            let e = e.during(operation).on_key(self.store.key());
-            self.target.about(e)
+            let e = e.with_operation(operation).with_key(self.store.key());
+            self.target.add_context(e)
         })
     }
 
@@ -341,23 +345,23 @@ impl Flusher {
     }
 
     /// Logs a failed commit. The positions stay in the table for the next flush.
-    fn failed(&mut self, e: &Error) {
-        *self.meters.commit_error.lock() = Some(e.to_string());
-        self.meters.flush_failures.fetch_add(1, Ordering::Relaxed);
-        if let Some(more) = self.quiet.permit() {
-            self.announced.get_or_insert_with(clock::now);
+    fn log_failure(&mut self, e: &Error) {
+        *self.counters.commit_error.lock() = Some(e.to_string());
+        self.counters.flush_failures.fetch_add(1, Ordering::Relaxed);
+        if let Some(more) = self.log_throttle.permit() {
+            self.failing_since.get_or_insert_with(clock::now);
             log::warn!(
                 "position commit failed, retrying: {e} (event=commit_failed {self} \
                  count={}){}",
                 self.dirty.len(),
-                HeldBack(more)
+                Suppressed(more)
             );
         }
     }
 
-    fn succeeded(&mut self) {
-        *self.meters.commit_error.lock() = None;
-        if let Some(since) = self.announced.take() {
+    fn log_recovery(&mut self) {
+        *self.counters.commit_error.lock() = None;
+        if let Some(since) = self.failing_since.take() {
             // Do not reset the throttle, or a flapping server would flood the log.
             let seconds = since.elapsed().as_secs_f64();
             log::info!(

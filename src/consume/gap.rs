@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc};
 
 use crate::StreamId;
 
-use super::extent::Extent;
+use super::extent::StreamInfo;
 
 /// Messages that disappeared from a stream before the consumer read them.
 ///
@@ -28,7 +28,7 @@ pub struct Gap {
     /// Why the messages are missing.
     pub cause: GapCause,
     /// Reading resumes after this ID.
-    pub resumes: StreamId,
+    pub resumes_after: StreamId,
 }
 
 /// The cause of a [`Gap`].
@@ -53,7 +53,7 @@ pub enum GapCause {
 
 impl Gap {
     /// Merges this gap with one that was detected later.
-    pub(crate) fn and(self, other: Self) -> Self {
+    pub(crate) fn merge(self, other: Self) -> Self {
         let sum = self.lost.zip(other.lost);
         Self {
             lost: sum.map(|(one, more)| one + more),
@@ -65,7 +65,7 @@ impl Gap {
 
 impl GapCause {
     /// Returns the remedy to append to the log message.
-    pub(crate) fn advice(self) -> &'static str {
+    pub(crate) fn remedy(self) -> &'static str {
         match self {
             Self::Removed => "; raise MaxLen or consume faster",
             _ => "",
@@ -107,14 +107,14 @@ impl fmt::Display for Gap {
         }
         match self.first {
             Some(first) => write!(f, "; the first message after the gap is {first}"),
-            None => write!(f, "; reading resumes after {}", self.resumes),
+            None => write!(f, "; reading resumes after {}", self.resumes_after),
         }
     }
 }
 
 /// A read position and its ordinal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Place {
+pub(super) struct ReadPosition {
     /// The last ID read.
     pub(super) id: StreamId,
     /// The number of entries ever added up to and including `id`, if known.
@@ -123,26 +123,26 @@ pub(super) struct Place {
 
 /// Earlier observations of a stream.
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) struct Past {
+pub(super) struct StreamHistory {
     /// The stream's state at the previous check.
-    pub(super) seen: Option<Extent>,
+    pub(super) previous: Option<StreamInfo>,
     /// Whether this lane reached the position by reading, as opposed to loading it.
     pub(super) read_here: bool,
     /// Whether the stored position has also disappeared from the server.
-    pub(super) forgotten: bool,
+    pub(super) position_lost: bool,
 }
 
 /// The result of a gap check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Verdict {
+pub(super) enum GapCheck {
     /// No gap. Holds the position's ordinal, if known.
-    Fine(Option<u64>),
+    NoGap(Option<u64>),
     /// Messages are missing. Reading resumes at `at`.
     Gap {
         cause: GapCause,
         lost: Option<u64>,
         first: Option<StreamId>,
-        at: Place,
+        at: ReadPosition,
     },
     /// The position is ahead of the stream and does not belong to it.
     Ahead,
@@ -153,43 +153,47 @@ pub(super) enum Verdict {
 /// Compares the server's count of added entries with the lane's count of read entries. The
 /// difference is exact if the position is before the first remaining entry or at the end of the
 /// stream. Otherwise a gap is only detected by a later check.
-pub(super) fn judge(place: Place, now: &Extent, past: &Past) -> Verdict {
-    let Place { id, ordinal } = place;
-    let gap = |cause, lost, first, id, ordinal| Verdict::Gap {
+pub(super) fn check_gap(
+    position: ReadPosition,
+    now: &StreamInfo,
+    history: &StreamHistory,
+) -> GapCheck {
+    let ReadPosition { id, ordinal } = position;
+    let gap = |cause, lost, first, id, ordinal| GapCheck::Gap {
         cause,
         lost,
         first,
-        at: Place {
+        at: ReadPosition {
             id,
             ordinal: Some(ordinal),
         },
     };
     // The stream extended at least to the read position.
-    let then = past
-        .seen
-        .map(|seen| seen.grown_to(id, ordinal.unwrap_or_default()));
+    let earlier = history
+        .previous
+        .map(|previous| previous.grown_to(id, ordinal.unwrap_or_default()));
     // If nothing was ever removed, the entries already read must still exist.
-    let ours_is_there = now.removed > 0 || ordinal.is_none_or(|n| n == 0);
-    let one_life = match now.first {
-        Some(first) if id < first && !ours_is_there => false,
-        _ => !past.forgotten && then.is_none_or(|then| now.may_come_of(&then)),
+    let may_be_trimmed = now.removed > 0 || ordinal.is_none_or(|n| n == 0);
+    let same_stream = match now.first {
+        Some(first) if id < first && !may_be_trimmed => false,
+        _ => !history.position_lost && earlier.is_none_or(|earlier| now.is_same_stream(&earlier)),
     };
     // Counters only decrease if the tail was lost or the stream was recreated.
-    let went_back = if now.added > 0 && one_life {
+    let rollback_cause = if now.added > 0 && same_stream {
         GapCause::TailLost
     } else {
         GapCause::Recreated
     };
     // All `upto` entries up to `end` were either read or removed.
-    let settle = |upto: u64, first: Option<StreamId>, end: StreamId| match ordinal {
-        Some(n) if n == upto => Verdict::Fine(ordinal),
+    let compare = |upto: u64, first: Option<StreamId>, end: StreamId| match ordinal {
+        Some(n) if n == upto => GapCheck::NoGap(ordinal),
         Some(n) if n < upto => gap(GapCause::Removed, Some(upto - n), first, end, upto),
-        Some(_) => gap(went_back, None, first, end, upto),
+        Some(_) => gap(rollback_cause, None, first, end, upto),
         None => gap(GapCause::Uncounted, None, first, end, upto),
     };
     if id == StreamId::MIN && ordinal.is_none() {
         // A new consumer starts with the remaining entries.
-        return Verdict::Fine(Some(now.removed));
+        return GapCheck::NoGap(Some(now.removed));
     }
     if id > now.last {
         let beginning = || {
@@ -204,34 +208,34 @@ pub(super) fn judge(place: Place, now: &Extent, past: &Past) -> Verdict {
         let tail = || gap(GapCause::TailLost, None, None, now.last, now.added);
         return match ordinal {
             // The position is a start time later than all messages.
-            _ if id.is_moment() => Verdict::Fine(Some(now.added)),
+            _ if id.is_time_boundary() => GapCheck::NoGap(Some(now.added)),
             _ if now.added == 0 => beginning(),
-            None if !past.read_here => Verdict::Ahead,
-            Some(n) if n < now.added && !past.read_here => Verdict::Ahead,
+            None if !history.read_here => GapCheck::Ahead,
+            Some(n) if n < now.added && !history.read_here => GapCheck::Ahead,
             Some(n) if n < now.added => beginning(),
-            _ if one_life => tail(),
+            _ if same_stream => tail(),
             _ => beginning(),
         };
     }
     if id == now.last {
         return match ordinal {
-            None => Verdict::Fine(Some(now.added)),
-            Some(_) => settle(now.added, None, id),
+            None => GapCheck::NoGap(Some(now.added)),
+            Some(_) => compare(now.added, None, id),
         };
     }
     match now.first {
         // The stream is empty.
-        None => settle(now.added, None, now.last),
-        Some(first) if id < first => settle(now.removed, now.first, id),
+        None => compare(now.added, None, now.last),
+        Some(first) if id < first => compare(now.removed, now.first, id),
         // The position is in the middle of the stream.
         Some(_) => match ordinal {
-            Some(n) if n > now.added => Verdict::Gap {
-                cause: went_back,
+            Some(n) if n > now.added => GapCheck::Gap {
+                cause: rollback_cause,
                 lost: None,
                 first: None,
-                at: Place { id, ordinal: None },
+                at: ReadPosition { id, ordinal: None },
             },
-            _ => Verdict::Fine(ordinal),
+            _ => GapCheck::NoGap(ordinal),
         },
     }
 }
@@ -248,16 +252,16 @@ mod tests {
         StreamId::new(n, 0)
     }
 
-    fn place(n: u64, ordinal: impl Into<Option<u64>>) -> Place {
-        Place {
+    fn position(n: u64, ordinal: impl Into<Option<u64>>) -> ReadPosition {
+        ReadPosition {
             id: id(n),
             ordinal: ordinal.into(),
         }
     }
 
     /// `first` is ignored if `length` is 0.
-    fn extent(first: u64, last: u64, added: u64, length: u64) -> Extent {
-        Extent {
+    fn info(first: u64, last: u64, added: u64, length: u64) -> StreamInfo {
+        StreamInfo {
             newest: None,
             deleted: None,
             first: (length > 0).then(|| id(first)),
@@ -267,17 +271,17 @@ mod tests {
         }
     }
 
-    const STORED: Past = Past {
-        seen: None,
+    const STORED: StreamHistory = StreamHistory {
+        previous: None,
         read_here: false,
-        forgotten: false,
+        position_lost: false,
     };
 
-    fn read(seen: Extent) -> Past {
-        Past {
-            seen: Some(seen),
+    fn read(previous: StreamInfo) -> StreamHistory {
+        StreamHistory {
+            previous: Some(previous),
             read_here: true,
-            forgotten: false,
+            position_lost: false,
         }
     }
 
@@ -285,9 +289,9 @@ mod tests {
         cause: GapCause,
         lost: impl Into<Option<u64>>,
         first: impl Into<Option<u64>>,
-        at: Place,
-    ) -> Verdict {
-        Verdict::Gap {
+        at: ReadPosition,
+    ) -> GapCheck {
+        GapCheck::Gap {
             cause,
             lost: lost.into(),
             first: first.into().map(id),
@@ -296,96 +300,111 @@ mod tests {
     }
 
     #[track_caller]
-    fn judged(rows: &[(Place, Extent, Past, Verdict)]) {
-        for (place, now, past, want) in rows {
-            let got = judge(*place, now, past);
-            assert_eq!(got, *want, "{place:?} in {now:?}, {past:?}");
+    fn assert_checks(rows: &[(ReadPosition, StreamInfo, StreamHistory, GapCheck)]) {
+        for (position, now, history, want) in rows {
+            let got = check_gap(*position, now, history);
+            assert_eq!(got, *want, "{position:?} in {now:?}, {history:?}");
         }
     }
 
     #[test]
     fn counts_removed_unread_entries() {
         use GapCause::{Removed, Uncounted};
-        use Verdict::Fine;
-        let hundred = extent(1, 100, 100, 100);
-        judged(&[
+        use GapCheck::NoGap;
+        let hundred = info(1, 100, 100, 100);
+        assert_checks(&[
             // No gap.
-            (place(0, 0), extent(1, 100, 100, 100), STORED, Fine(Some(0))),
-            (place(40, 40), hundred, STORED, Fine(Some(40))),
-            (place(100, 100), hundred, STORED, Fine(Some(100))),
-            (place(0, 0), Extent::default(), STORED, Fine(Some(0))),
-            (place(0, None), Extent::default(), STORED, Fine(Some(0))),
             (
-                place(0, None),
-                extent(96, 100, 100, 5),
+                position(0, 0),
+                info(1, 100, 100, 100),
                 STORED,
-                Fine(Some(95)),
+                NoGap(Some(0)),
+            ),
+            (position(40, 40), hundred, STORED, NoGap(Some(40))),
+            (position(100, 100), hundred, STORED, NoGap(Some(100))),
+            (
+                position(0, 0),
+                StreamInfo::default(),
+                STORED,
+                NoGap(Some(0)),
             ),
             (
-                place(0, None),
-                extent(0, 100, 100, 0),
+                position(0, None),
+                StreamInfo::default(),
                 STORED,
-                Fine(Some(100)),
+                NoGap(Some(0)),
+            ),
+            (
+                position(0, None),
+                info(96, 100, 100, 5),
+                STORED,
+                NoGap(Some(95)),
+            ),
+            (
+                position(0, None),
+                info(0, 100, 100, 0),
+                STORED,
+                NoGap(Some(100)),
             ),
             // Only entries that were read are removed.
             (
-                place(40, 40),
-                extent(41, 100, 100, 60),
+                position(40, 40),
+                info(41, 100, 100, 60),
                 STORED,
-                Fine(Some(40)),
+                NoGap(Some(40)),
             ),
             (
-                place(100, 100),
-                extent(0, 100, 100, 0),
+                position(100, 100),
+                info(0, 100, 100, 0),
                 STORED,
-                Fine(Some(100)),
+                NoGap(Some(100)),
             ),
             // Unread entries are removed.
             (
-                place(10, 10),
-                extent(96, 100, 100, 5),
+                position(10, 10),
+                info(96, 100, 100, 5),
                 STORED,
-                gap(Removed, 85, 96, place(10, 95)),
+                gap(Removed, 85, 96, position(10, 95)),
             ),
             (
-                place(0, 0),
-                extent(96, 100, 100, 5),
+                position(0, 0),
+                info(96, 100, 100, 5),
                 STORED,
-                gap(Removed, 95, 96, place(0, 95)),
+                gap(Removed, 95, 96, position(0, 95)),
             ),
             (
-                place(10, 10),
-                extent(0, 100, 100, 0),
+                position(10, 10),
+                info(0, 100, 100, 0),
                 STORED,
-                gap(Removed, 90, None, place(100, 100)),
+                gap(Removed, 90, None, position(100, 100)),
             ),
             // A deletion in the middle is detected at the end.
             (
-                place(50, 50),
-                extent(1, 100, 100, 99),
+                position(50, 50),
+                info(1, 100, 100, 99),
                 STORED,
-                Fine(Some(50)),
+                NoGap(Some(50)),
             ),
             (
-                place(100, 99),
-                extent(1, 100, 100, 99),
+                position(100, 99),
+                info(1, 100, 100, 99),
                 STORED,
-                gap(Removed, 1, None, place(100, 100)),
+                gap(Removed, 1, None, position(100, 100)),
             ),
             // The ordinal is unknown.
-            (place(40, None), hundred, STORED, Fine(None)),
-            (place(100, None), hundred, STORED, Fine(Some(100))),
+            (position(40, None), hundred, STORED, NoGap(None)),
+            (position(100, None), hundred, STORED, NoGap(Some(100))),
             (
-                place(10, None),
-                extent(96, 100, 100, 5),
+                position(10, None),
+                info(96, 100, 100, 5),
                 STORED,
-                gap(Uncounted, None, 96, place(10, 95)),
+                gap(Uncounted, None, 96, position(10, 95)),
             ),
             (
-                place(10, None),
-                extent(0, 100, 100, 0),
+                position(10, None),
+                info(0, 100, 100, 0),
                 STORED,
-                gap(Uncounted, None, None, place(100, 100)),
+                gap(Uncounted, None, None, position(100, 100)),
             ),
         ]);
     }
@@ -393,46 +412,46 @@ mod tests {
     #[test]
     fn lost_tail_resumes_at_remaining_end() {
         use GapCause::TailLost;
-        let hundred = extent(1, 100, 100, 100);
-        judged(&[
+        let hundred = info(1, 100, 100, 100);
+        assert_checks(&[
             (
-                place(100, 100),
-                extent(1, 90, 90, 90),
+                position(100, 100),
+                info(1, 90, 90, 90),
                 STORED,
-                gap(TailLost, None, None, place(90, 90)),
+                gap(TailLost, None, None, position(90, 90)),
             ),
             (
-                place(100, None),
-                extent(1, 90, 90, 90),
+                position(100, None),
+                info(1, 90, 90, 90),
                 read(hundred),
-                gap(TailLost, None, None, place(90, 90)),
+                gap(TailLost, None, None, position(90, 90)),
             ),
             (
-                place(100, 100),
-                extent(81, 90, 90, 10),
-                read(extent(91, 100, 100, 10)),
-                gap(TailLost, None, None, place(90, 90)),
+                position(100, 100),
+                info(81, 90, 90, 10),
+                read(info(91, 100, 100, 10)),
+                gap(TailLost, None, None, position(90, 90)),
             ),
             // Later appends hide the lost tail.
             (
-                place(100, 100),
-                extent(1, 101, 91, 91),
+                position(100, 100),
+                info(1, 101, 91, 91),
                 read(hundred),
                 gap(
                     TailLost,
                     None,
                     None,
-                    Place {
+                    ReadPosition {
                         id: id(100),
                         ordinal: None,
                     },
                 ),
             ),
             (
-                place(101, 101),
-                extent(1, 101, 91, 91),
+                position(101, 101),
+                info(1, 101, 91, 91),
                 read(hundred),
-                gap(TailLost, None, None, place(101, 91)),
+                gap(TailLost, None, None, position(101, 91)),
             ),
         ]);
     }
@@ -440,98 +459,98 @@ mod tests {
     #[test]
     fn recreated_stream_is_read_from_beginning() {
         use GapCause::Recreated;
-        let hundred = extent(1, 100, 100, 100);
-        judged(&[
+        let hundred = info(1, 100, 100, 100);
+        assert_checks(&[
             (
-                place(100, 100),
-                Extent::default(),
+                position(100, 100),
+                StreamInfo::default(),
                 read(hundred),
-                gap(Recreated, None, None, place(0, 0)),
+                gap(Recreated, None, None, position(0, 0)),
             ),
             (
-                place(100, None),
-                Extent::default(),
+                position(100, None),
+                StreamInfo::default(),
                 STORED,
-                gap(Recreated, None, None, place(0, 0)),
+                gap(Recreated, None, None, position(0, 0)),
             ),
             (
-                place(100, 100),
-                extent(5, 7, 3, 3),
-                Past {
-                    seen: Some(hundred),
+                position(100, 100),
+                info(5, 7, 3, 3),
+                StreamHistory {
+                    previous: Some(hundred),
                     ..STORED
                 },
-                gap(Recreated, None, 5, place(0, 0)),
+                gap(Recreated, None, 5, position(0, 0)),
             ),
             (
-                place(100, 100),
-                extent(81, 90, 90, 10),
-                Past {
-                    forgotten: true,
-                    ..read(extent(91, 100, 100, 10))
+                position(100, 100),
+                info(81, 90, 90, 10),
+                StreamHistory {
+                    position_lost: true,
+                    ..read(info(91, 100, 100, 10))
                 },
-                gap(Recreated, None, 81, place(0, 80)),
+                gap(Recreated, None, 81, position(0, 80)),
             ),
             (
-                place(100, 100),
-                extent(1, 90, 100, 100),
-                read(extent(1, 50, 50, 50)),
-                gap(Recreated, None, 1, place(0, 0)),
+                position(100, 100),
+                info(1, 90, 100, 100),
+                read(info(1, 50, 50, 50)),
+                gap(Recreated, None, 1, position(0, 0)),
             ),
             (
-                place(100, 100),
-                extent(200, 209, 10, 10),
+                position(100, 100),
+                info(200, 209, 10, 10),
                 STORED,
-                gap(Recreated, None, 200, place(100, 0)),
+                gap(Recreated, None, 200, position(100, 0)),
             ),
             (
-                place(100, 100),
-                extent(7, 9, 500, 3),
+                position(100, 100),
+                info(7, 9, 500, 3),
                 read(hundred),
-                gap(Recreated, None, 7, place(0, 497)),
+                gap(Recreated, None, 7, position(0, 497)),
             ),
             (
-                place(100, 100),
-                extent(200, 209, 10, 10),
+                position(100, 100),
+                info(200, 209, 10, 10),
                 read(hundred),
-                gap(Recreated, None, 200, place(100, 0)),
+                gap(Recreated, None, 200, position(100, 0)),
             ),
             (
-                place(209, 110),
-                extent(200, 209, 10, 10),
+                position(209, 110),
+                info(200, 209, 10, 10),
                 read(hundred),
-                gap(Recreated, None, None, place(209, 10)),
+                gap(Recreated, None, None, position(209, 10)),
             ),
             // Without evidence of recreation, an operator must decide.
             (
-                place(100, None),
-                extent(1, 90, 90, 90),
+                position(100, None),
+                info(1, 90, 90, 90),
                 STORED,
-                Verdict::Ahead,
+                GapCheck::Ahead,
             ),
             (
-                place(100, 80),
-                extent(1, 90, 90, 90),
+                position(100, 80),
+                info(1, 90, 90, 90),
                 STORED,
-                Verdict::Ahead,
+                GapCheck::Ahead,
             ),
-            (place(u64::MAX, None), hundred, STORED, Verdict::Ahead),
+            (position(u64::MAX, None), hundred, STORED, GapCheck::Ahead),
         ]);
     }
     #[test]
     fn future_start_time_is_not_a_gap() {
-        let moment = Place {
+        let moment = ReadPosition {
             id: StreamId::new(200, 0).before(),
             ordinal: None,
         };
-        for now in [Extent::default(), extent(1, 100, 100, 100)] {
-            let fine = Verdict::Fine(Some(now.added));
-            assert_eq!(judge(moment, &now, &STORED), fine);
-            let counted = Place {
+        for now in [StreamInfo::default(), info(1, 100, 100, 100)] {
+            let fine = GapCheck::NoGap(Some(now.added));
+            assert_eq!(check_gap(moment, &now, &STORED), fine);
+            let counted = ReadPosition {
                 ordinal: Some(now.added),
                 ..moment
             };
-            assert_eq!(judge(counted, &now, &read(now)), fine);
+            assert_eq!(check_gap(counted, &now, &read(now)), fine);
         }
     }
 
@@ -545,7 +564,7 @@ mod tests {
             first,
             lost,
             cause,
-            resumes: id(95),
+            resumes_after: id(95),
         };
         let text = gap(Some(85), Some(id(96)), GapCause::Removed).to_string();
         assert_eq!(
@@ -560,45 +579,45 @@ mod tests {
 
     /// A model of a stream and a reader that tracks the true number of lost entries.
     #[derive(Default)]
-    struct World {
+    struct Model {
         entries: BTreeSet<u64>,
         last: u64,
         added: u64,
         reader: u64,
         counted: Option<u64>,
         unread_lost: u64,
-        told: u64,
-        seen: Option<Extent>,
+        reported: u64,
+        previous: Option<StreamInfo>,
     }
 
     #[derive(Clone, Copy, Debug)]
-    enum Act {
+    enum Op {
         Add(u64),
         Trim(usize),
         Delete(usize),
         Read(usize),
-        Look,
+        Check,
     }
 
-    fn act() -> impl Strategy<Value = Act> {
+    fn act() -> impl Strategy<Value = Op> {
         prop_oneof![
-            3 => (1..4u64).prop_map(Act::Add),
-            1 => (0..8usize).prop_map(Act::Trim),
-            1 => (0..8usize).prop_map(Act::Delete),
-            2 => (1..6usize).prop_map(Act::Read),
-            2 => Just(Act::Look),
+            3 => (1..4u64).prop_map(Op::Add),
+            1 => (0..8usize).prop_map(Op::Trim),
+            1 => (0..8usize).prop_map(Op::Delete),
+            2 => (1..6usize).prop_map(Op::Read),
+            2 => Just(Op::Check),
         ]
     }
 
-    impl World {
+    impl Model {
         fn remove(&mut self, n: u64) {
             if self.entries.remove(&n) && n > self.reader {
                 self.unread_lost += 1;
             }
         }
 
-        fn extent(&self) -> Extent {
-            Extent {
+        fn info(&self) -> StreamInfo {
+            StreamInfo {
                 newest: None,
                 deleted: None,
                 first: self.entries.first().map(|n| id(*n)),
@@ -609,37 +628,40 @@ mod tests {
         }
 
         /// Runs a gap check. Returns `true` if all losses so far must have been reported.
-        fn look(&mut self) -> bool {
-            let now = self.extent();
-            let place = Place {
+        fn check(&mut self) -> bool {
+            let now = self.info();
+            let position = ReadPosition {
                 id: id(self.reader),
                 ordinal: self.counted,
             };
-            let past = Past {
-                seen: self.seen,
+            let history = StreamHistory {
+                previous: self.previous,
                 read_here: true,
-                forgotten: false,
+                position_lost: false,
             };
-            if let Some(seen) = self.seen {
-                assert!(now.may_come_of(&seen), "{now:?} {seen:?}");
+            if let Some(previous) = self.previous {
+                assert!(now.is_same_stream(&previous), "{now:?} {previous:?}");
             }
-            self.seen = Some(now);
-            let at = match judge(place, &now, &past) {
-                Verdict::Fine(ordinal) => Place { ordinal, ..place },
-                Verdict::Gap {
+            self.previous = Some(now);
+            let at = match check_gap(position, &now, &history) {
+                GapCheck::NoGap(ordinal) => ReadPosition {
+                    ordinal,
+                    ..position
+                },
+                GapCheck::Gap {
                     cause, lost, at, ..
                 } => {
                     assert_eq!(cause, GapCause::Removed);
-                    self.told += lost.unwrap();
+                    self.reported += lost.unwrap();
                     at
                 }
-                Verdict::Ahead => panic!("the position cannot be ahead in this model"),
+                GapCheck::Ahead => panic!("the position cannot be ahead in this model"),
             };
             self.reader = at.id.ms();
             self.counted = at.ordinal;
             assert_eq!(
-                judge(at, &now, &past),
-                Verdict::Fine(at.ordinal),
+                check_gap(at, &now, &history),
+                GapCheck::NoGap(at.ordinal),
                 "a gap must be reported only once"
             );
             self.reader >= self.last || self.entries.first().is_none_or(|f| self.reader < *f)
@@ -651,36 +673,36 @@ mod tests {
         /// possible.
         #[test]
         fn reported_losses_match_actual_losses(acts in prop::collection::vec(act(), 0..60)) {
-            let mut w = World { counted: Some(0), ..World::default() };
+            let mut w = Model { counted: Some(0), ..Model::default() };
             for act in acts {
                 match act {
-                    Act::Add(step) => {
+                    Op::Add(step) => {
                         w.last += step;
                         w.added += 1;
                         w.entries.insert(w.last);
                     }
-                    Act::Trim(n) => {
+                    Op::Trim(n) => {
                         let gone: Vec<u64> = w.entries.iter().take(n).copied().collect();
                         for n in gone {
                             w.remove(n);
                         }
                     }
-                    Act::Delete(n) => {
+                    Op::Delete(n) => {
                         if let Some(n) = w.entries.iter().nth(n).copied() {
                             w.remove(n);
                         }
                     }
-                    Act::Read(n) => {
+                    Op::Read(n) => {
                         let next = w.entries.range(w.reader + 1..).take(n);
                         let next: Vec<u64> = next.copied().collect();
                         w.reader = next.last().copied().unwrap_or(w.reader);
                         w.counted = w.counted.map(|c| c + next.len() as u64);
                     }
-                    Act::Look => {
-                        let certain = w.look();
-                        prop_assert!(w.told <= w.unread_lost);
-                        prop_assert!(!certain || w.told == w.unread_lost,
-                            "reported {} of {}", w.told, w.unread_lost);
+                    Op::Check => {
+                        let certain = w.check();
+                        prop_assert!(w.reported <= w.unread_lost);
+                        prop_assert!(!certain || w.reported == w.unread_lost,
+                            "reported {} of {}", w.reported, w.unread_lost);
                     }
                 }
             }

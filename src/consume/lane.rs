@@ -11,28 +11,28 @@ use std::{
 
 use crate::{
     LaneState, OnError, Persist, PositionAhead, Result,
-    backoff::{IdleLadder, jittered},
-    batch::{ArenaPool, Context},
+    backoff::{IdleBackoff, jittered},
+    batch::{ArenaPool, MessageContext},
     clock,
     error::{Error, ErrorKind},
     fence::Fence,
     foreign, log,
-    monitor::{Meters, Monitor, Remedy, count},
-    net::{Inbox, Interrupt, STOP, Target},
-    quiet::{HeldBack, Quiet},
-    trims::AllTrims,
+    monitor::{ConsumerCounters, ErrorAction, LaneStats, count},
+    net::{Interrupt, STOP, ShortReplyReader, Target},
+    quiet::{LogThrottle, Suppressed},
+    trims::TrimCounters,
 };
 
 use super::{
     deliver::{Classify, Handler, HandlerFactory},
-    deliveries::Suspicion,
-    park::Parking,
-    permits::Permits,
-    progress::Progress,
-    reader::{Brought, ReadPlan, Reader},
+    deliveries::PoisonConfig,
+    park::RetryConfig,
+    permits::Semaphore,
+    progress::Tracker,
+    reader::{FetchResult, ReadConfig, Reader},
     resets::{RESET, Resets},
     store::PositionStore,
-    stretch::Stretch,
+    stretch::HandlerTimer,
     watch::GapHook,
 };
 
@@ -44,36 +44,36 @@ pub(crate) const LOST: u32 = 1 << 4;
 pub(crate) const RETRIES: u32 = u32::MAX;
 
 /// The signals that interrupt a lane's waits.
-pub(crate) const CALLED: u32 = STOP | RESET;
+pub(crate) const INTERRUPTS: u32 = STOP | RESET;
 
 /// Delay before retrying a failed request.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// If connections keep failing within this time, the lane backs off before reconnecting.
 const SHORT_LIVED_MS: u64 = 1000;
 /// The maximum polling delay if the server ignores `BLOCK`.
 const POLL_CAP: Duration = Duration::from_millis(100);
 
 /// Immutable configuration shared by a consumer's lanes.
-pub(crate) struct Plan {
-    pub(crate) read: Arc<ReadPlan>,
+pub(crate) struct LaneConfig {
+    pub(crate) read: Arc<ReadConfig>,
     pub(crate) read_ahead: bool,
     pub(crate) idle_cap: Duration,
     pub(crate) persist: Persist,
     pub(crate) on_error: OnError,
     pub(crate) classify: Option<Classify>,
-    pub(crate) parking: Parking,
+    pub(crate) retry: RetryConfig,
     /// Deliveries without a result after which a message fails; 0 means no limit.
     pub(crate) max_deliveries: u32,
-    pub(crate) suspicion: Suspicion,
+    pub(crate) poison: PoisonConfig,
     /// Whether messages may be retried out of order.
-    pub(crate) out_of_place: bool,
+    pub(crate) out_of_order: bool,
     /// Limits concurrent handler calls. `None` allows one per lane.
-    pub(crate) permits: Option<Arc<Permits>>,
-    pub(crate) meters: Arc<Meters>,
+    pub(crate) permits: Option<Arc<Semaphore>>,
+    pub(crate) counters: Arc<ConsumerCounters>,
     pub(crate) factory: HandlerFactory,
     pub(crate) on_start: Option<Arc<dyn Fn(u32) + Send + Sync>>,
     pub(crate) on_gap: Option<GapHook>,
-    pub(crate) trims: Arc<AllTrims>,
+    pub(crate) trims: Arc<TrimCounters>,
     pub(crate) position_ahead: PositionAhead,
     pub(crate) pool: ArenaPool,
     pub(crate) target: Arc<Target>,
@@ -85,7 +85,7 @@ pub(crate) struct Plan {
 
 /// Why a lane exited.
 #[derive(Debug)]
-pub(crate) enum LaneEnd {
+pub(crate) enum LaneExit {
     /// A stop was requested.
     Stopped,
     /// The error policy or the handler stopped this partition.
@@ -96,57 +96,57 @@ pub(crate) enum LaneEnd {
 
 /// How the lane loop proceeds after a step.
 pub(crate) enum Flow {
-    On,
+    Continue,
     /// Discard the fetched messages and read again, for example after a reset.
-    Anew,
-    End(LaneEnd),
+    Refetch,
+    Exit(LaneExit),
 }
 
 /// Reads one partition. `P` tracks and commits its progress.
 pub(crate) struct Lane<P> {
-    pub(crate) plan: Arc<Plan>,
+    pub(crate) config: Arc<LaneConfig>,
     /// The `key=value` context for logs.
     name: Box<str>,
     pub(crate) reader: Reader,
     pub(crate) handler: Handler,
-    pub(crate) context: Context,
-    pub(crate) monitor: Arc<Monitor>,
-    pub(super) stretch: Stretch,
-    pub(crate) quiet_failures: Quiet,
-    pub(crate) quiet_skips: Quiet,
-    pub(crate) quiet_parked: Quiet,
-    pub(crate) quiet_trimmed: Quiet,
-    pub(crate) progress: P,
+    pub(crate) context: MessageContext,
+    pub(crate) stats: Arc<LaneStats>,
+    pub(super) timer: HandlerTimer,
+    pub(crate) failure_throttle: LogThrottle,
+    pub(crate) skip_throttle: LogThrottle,
+    pub(crate) dead_letter_throttle: LogThrottle,
+    pub(crate) eviction_throttle: LogThrottle,
+    pub(crate) tracker: P,
     pub(crate) commands: Vec<u8>,
-    pub(crate) inbox: Inbox,
-    pub(super) trouble: Option<Trouble>,
-    quiet_trouble: Quiet,
-    idle: IdleLadder,
+    pub(crate) replies: ShortReplyReader,
+    pub(super) outage: Option<Outage>,
+    outage_throttle: LogThrottle,
+    idle: IdleBackoff,
     connected_ms: u64,
     short_lived: bool,
 }
 
 /// An ongoing failure that prevents the lane from reading.
-pub(super) struct Trouble {
+pub(super) struct Outage {
     since: Instant,
     /// Whether the failure was logged, in which case the recovery is logged too.
-    announced: bool,
+    logged: bool,
 }
 
 /// The identity and shared handles of one lane.
-pub(crate) struct Seat {
+pub(crate) struct LaneSpec {
     pub(crate) topic: Arc<str>,
     pub(crate) consumer: Arc<str>,
     pub(crate) partition: u32,
     pub(crate) key: Box<[u8]>,
     /// The key prefix of external payloads.
-    pub(crate) payloads: Box<[u8]>,
+    pub(crate) payload_prefix: Box<[u8]>,
     pub(crate) client_name: String,
     pub(crate) interrupt: Arc<Interrupt>,
-    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) stats: Arc<LaneStats>,
 }
 
-impl fmt::Display for Seat {
+impl fmt::Display for LaneSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (topic, consumer) = (&self.topic, &self.consumer);
         match self.partition {
@@ -156,157 +156,163 @@ impl fmt::Display for Seat {
     }
 }
 
-impl<P: Progress> Lane<P> {
+impl<P: Tracker> Lane<P> {
     /// Runs a lane on this thread until it is stopped by a signal or its error policy.
     ///
     /// After a panic outside the handler, the lane restarts with a new tracker. It exits if none is
     /// available because another lane has taken over.
     pub(crate) fn run(
-        plan: &Arc<Plan>,
-        seat: &Seat,
-        mut keep: impl FnMut() -> Option<P>,
-    ) -> LaneEnd {
-        let mut quiet = Quiet::default();
+        config: &Arc<LaneConfig>,
+        spec: &LaneSpec,
+        mut make_tracker: impl FnMut() -> Option<P>,
+    ) -> LaneExit {
+        let mut log_throttle = LogThrottle::default();
         let mut run = || {
-            let new = |progress| Self::new(Arc::clone(plan), seat, progress);
-            let Some(mut lane) = foreign::call(|| keep().map(new))? else {
-                return Ok(LaneEnd::Stopped);
+            let new = |tracker| Self::new(Arc::clone(config), spec, tracker);
+            let Some(mut lane) = foreign::catch(|| make_tracker().map(new))? else {
+                return Ok(LaneExit::Stopped);
             };
-            let end = foreign::call(|| lane.turns());
+            let end = foreign::catch(|| lane.run_loop());
             // Dropping the handler runs user code. A panic there must not restart the lane.
-            let _ = foreign::call(|| drop(lane));
+            let _ = foreign::catch(|| drop(lane));
             end
         };
         loop {
-            let what = match run() {
+            let description = match run() {
                 Ok(end) => return end,
-                Err(why) => format!("the lane panicked: {why}"),
+                Err(reason) => format!("the lane panicked: {reason}"),
             };
-            seat.monitor.enter(LaneState::Refused, &what);
-            if let Some(more) = quiet.permit() {
-                let more = HeldBack(more);
-                log::error!("{what} (event=lane_panicked {seat}){more}; the lane restarts");
+            spec.stats.set_state(LaneState::Refused, &description);
+            if let Some(suppressed) = log_throttle.permit() {
+                let suppressed = Suppressed(suppressed);
+                log::error!(
+                    "{description} (event=lane_panicked {spec}){suppressed}; the lane restarts"
+                );
             }
-            if seat.interrupt.sleep(RETRY, STOP) {
-                return LaneEnd::Stopped;
+            if spec.interrupt.sleep(RETRY_DELAY, STOP) {
+                return LaneExit::Stopped;
             }
         }
     }
 
-    fn new(plan: Arc<Plan>, seat: &Seat, progress: P) -> Self {
-        if let Some(f) = plan.on_start.as_ref().filter(|_| seat.partition != RETRIES) {
-            f(seat.partition);
+    fn new(config: Arc<LaneConfig>, spec: &LaneSpec, tracker: P) -> Self {
+        if let Some(f) = config
+            .on_start
+            .as_ref()
+            .filter(|_| spec.partition != RETRIES)
+        {
+            f(spec.partition);
         }
         // The retry lane serves all partitions and starts with partition 0.
-        let partition = if seat.partition == RETRIES {
+        let partition = if spec.partition == RETRIES {
             0
         } else {
-            seat.partition
+            spec.partition
         };
         let reader = Reader::new(
-            Arc::clone(&plan.read),
-            Arc::clone(&plan.target),
-            seat.client_name.clone(),
-            Arc::clone(&seat.interrupt),
-            plan.pool.clone(),
-            seat.key.clone(),
-            progress.start(),
+            Arc::clone(&config.read),
+            Arc::clone(&config.target),
+            spec.client_name.clone(),
+            Arc::clone(&spec.interrupt),
+            config.pool.clone(),
+            spec.key.clone(),
+            tracker.start(),
         )
-        .with_payloads(seat.payloads.clone());
+        .with_payload_prefix(spec.payload_prefix.clone());
         Self {
-            name: seat.to_string().into(),
-            handler: match seat.partition {
+            name: spec.to_string().into(),
+            handler: match spec.partition {
                 RETRIES => Handler::missing("the handler has not been created yet".into()), // Created on first use.
-                partition => (plan.factory)(partition),
+                partition => (config.factory)(partition),
             },
             reader,
-            context: Context {
-                topic: Arc::clone(&seat.topic),
-                consumer: Arc::clone(&seat.consumer),
+            context: MessageContext {
+                topic: Arc::clone(&spec.topic),
+                consumer: Arc::clone(&spec.consumer),
                 partition,
-                interrupt: Arc::clone(&seat.interrupt),
-                fence: Arc::clone(&plan.fence),
+                interrupt: Arc::clone(&spec.interrupt),
+                fence: Arc::clone(&config.fence),
                 attempt: AtomicU32::new(1),
-                in_order: plan.read.group.is_none(),
+                in_order: config.read.group.is_none(),
             },
-            monitor: Arc::clone(&seat.monitor),
-            stretch: Stretch::default(),
-            quiet_failures: Quiet::default(),
-            quiet_skips: Quiet::default(),
-            quiet_parked: Quiet::default(),
-            quiet_trimmed: Quiet::default(),
-            progress,
+            stats: Arc::clone(&spec.stats),
+            timer: HandlerTimer::default(),
+            failure_throttle: LogThrottle::default(),
+            skip_throttle: LogThrottle::default(),
+            dead_letter_throttle: LogThrottle::default(),
+            eviction_throttle: LogThrottle::default(),
+            tracker,
             commands: Vec::with_capacity(256),
-            inbox: Inbox::default(),
-            trouble: None,
-            quiet_trouble: Quiet::default(),
-            idle: IdleLadder::new(if plan.read.block.is_some() {
+            replies: ShortReplyReader::default(),
+            outage: None,
+            outage_throttle: LogThrottle::default(),
+            idle: IdleBackoff::new(if config.read.block.is_some() {
                 POLL_CAP
             } else {
-                plan.idle_cap
+                config.idle_cap
             }),
             connected_ms: 0,
             short_lived: false,
-            plan,
+            config,
         }
     }
 
     /// Runs the lane loop, then cleans up.
-    fn turns(&mut self) -> LaneEnd {
-        let end = self.until_it_ends();
+    fn run_loop(&mut self) -> LaneExit {
+        let end = self.fetch_and_deliver();
         if self.context.interrupt.bits() & LOST != 0 {
-            self.progress.forget(); // Only the new owner may commit.
+            self.tracker.discard_uncommitted(); // Only the new owner may commit.
         } else {
-            P::ended(self);
+            P::on_exit(self);
         }
-        let untold = self.quiet_skips.held_back();
-        if untold > 0 {
+        let suppressed = self.skip_throttle.suppressed();
+        if suppressed > 0 {
             log::warn!(
                 "more failed handler calls were skipped since the last report \
-             (event=skips_suppressed {self} count={untold})"
+             (event=skips_suppressed {self} count={suppressed})"
             );
         }
-        let untold = self.quiet_parked.held_back();
-        if untold > 0 {
+        let suppressed = self.dead_letter_throttle.suppressed();
+        if suppressed > 0 {
             log::warn!(
                 "more messages were dead-lettered since the last report \
-             (event=dead_letters_suppressed {self} count={untold})"
+             (event=dead_letters_suppressed {self} count={suppressed})"
             );
         }
         end
     }
 
-    fn until_it_ends(&mut self) -> LaneEnd {
+    fn fetch_and_deliver(&mut self) -> LaneExit {
         loop {
-            if let Flow::End(end) = self.heed_signals() {
+            if let Flow::Exit(end) = self.poll_signals() {
                 return end;
             }
-            let asked_ms = clock::coarse_ms();
-            match P::read(self) {
-                Ok(Brought::Entries { full }) => {
-                    self.monitor.falls_behind();
-                    self.reads_again();
+            let requested_ms = clock::coarse_ms();
+            match P::fetch(self) {
+                Ok(FetchResult::Entries { full }) => {
+                    self.stats.mark_behind();
+                    self.mark_recovered();
                     self.idle.reset();
-                    if let Flow::End(end) = self.take(full) {
+                    if let Flow::Exit(end) = self.process_batch(full) {
                         return end;
                     }
                 }
-                Ok(Brought::Nothing) => {
-                    self.reads_again();
-                    self.caught_up(asked_ms);
+                Ok(FetchResult::Empty) => {
+                    self.mark_recovered();
+                    self.on_empty_read(requested_ms);
                 }
-                Err(e) => self.wait_out(&e),
+                Err(e) => self.back_off(&e),
             }
         }
     }
 
     /// Delivers the fetched messages, prefetching the next batch if this one was full.
-    fn take(&mut self, full: bool) -> Flow {
-        let mut ahead = self.plan.read_ahead && full && self.progress.may_read_ahead();
+    fn process_batch(&mut self, full: bool) -> Flow {
+        let mut ahead = self.config.read_ahead && full && self.tracker.may_read_ahead();
         if ahead && !self.reader.is_ready() {
-            match self.fetch(0) {
-                Flow::On => {}
-                away => return away,
+            match self.fetch_payloads(0) {
+                Flow::Continue => {}
+                other => return other,
             }
             ahead = self.reader.is_ready(); // Payload requests must not queue behind the prefetch.
         }
@@ -314,105 +320,105 @@ impl<P: Progress> Lane<P> {
             // The next receive reports any failure.
             let _ = self.reader.request(&[], false);
         }
-        match self.heed_signals() {
-            Flow::On => {}
-            away => return away,
+        match self.poll_signals() {
+            Flow::Continue => {}
+            other => return other,
         }
         let filtered = self.reader.index().filtered();
-        count(&self.monitor.filtered, u64::from(filtered));
-        P::arrived(self);
+        count(&self.stats.filtered, u64::from(filtered));
+        P::on_fetched(self);
         let flow = if self.reader.records().is_empty() {
-            P::pass_over(self);
-            Flow::On
+            P::mark_all_processed(self);
+            Flow::Continue
         } else {
             self.deliver()
         };
-        if matches!(flow, Flow::On) {
-            P::passed(self);
+        if matches!(flow, Flow::Continue) {
+            P::on_batch_done(self);
         }
         flow
     }
 
     pub(crate) fn connect(&mut self) -> Result<()> {
-        self.reader.leave_replica();
+        self.reader.disconnect_if_replica();
         if !self.reader.is_connected() {
-            self.monitor.is_connecting.store(true, Relaxed);
+            self.stats.is_connecting.store(true, Relaxed);
             self.reader.connect()?;
-            self.monitor.is_connecting.store(false, Relaxed);
-            count(&self.monitor.connects, 1);
-            self.monitor.falls_behind();
+            self.stats.is_connecting.store(false, Relaxed);
+            count(&self.stats.connects, 1);
+            self.stats.mark_behind();
             self.connected_ms = clock::coarse_ms();
-            self.progress.reconnected();
+            self.tracker.on_reconnect();
         }
         Ok(())
     }
 
     /// Handles stop, lease expiry, reset and pause. Blocks while paused or without a lease.
-    pub(crate) fn heed_signals(&mut self) -> Flow {
-        let mut flow = Flow::On;
+    pub(crate) fn poll_signals(&mut self) -> Flow {
+        let mut flow = Flow::Continue;
         loop {
             let bits = self.context.interrupt.bits();
             if bits & STOP != 0 {
-                return Flow::End(LaneEnd::Stopped);
+                return Flow::Exit(LaneExit::Stopped);
             }
-            if !self.plan.fence.holds_for_certain() {
-                self.monitor.begins_anew();
-                P::wait_for_claim(self);
-                flow = Flow::Anew;
+            if !self.config.fence.is_valid_strict() {
+                self.stats.reset_in_flight();
+                P::wait_for_lease(self);
+                flow = Flow::Refetch;
                 continue;
             }
             if bits & RESET != 0 {
-                self.monitor.begins_anew();
-                P::take_reset(self);
-                flow = Flow::Anew;
+                self.stats.reset_in_flight();
+                P::apply_reset(self);
+                flow = Flow::Refetch;
             }
             if bits & PAUSE == 0 {
                 return flow;
             }
             // An error state takes precedence over Paused.
-            let runs = self.monitor.state() == LaneState::Running;
+            let runs = self.stats.state() == LaneState::Running;
             if runs {
-                self.monitor.enter(LaneState::Paused, "");
+                self.stats.set_state(LaneState::Paused, "");
             }
-            P::holds_still(self);
-            self.context.interrupt.wait_clear(PAUSE, CALLED);
+            P::on_pause(self);
+            self.context.interrupt.wait_clear(PAUSE, INTERRUPTS);
             if runs {
-                self.monitor.enter(LaneState::Running, "");
+                self.stats.set_state(LaneState::Running, "");
             }
         }
     }
 
     /// Handles an empty read.
-    fn caught_up(&mut self, asked_ms: u64) {
-        count(&self.monitor.empty_reads, 1);
-        if self.progress.knows_the_end() {
-            self.monitor.caught_up();
+    fn on_empty_read(&mut self, requested_ms: u64) {
+        count(&self.stats.empty_reads, 1);
+        if self.tracker.empty_read_is_conclusive() {
+            self.stats.mark_caught_up();
         }
         // Some servers ignore BLOCK and reply immediately; back off to avoid a busy loop.
-        let held = self.plan.read.block.is_some_and(|block| {
-            clock::coarse_ms().saturating_sub(asked_ms) >= block.as_millis() as u64 / 2
+        let blocked = self.config.read.block.is_some_and(|block| {
+            clock::coarse_ms().saturating_sub(requested_ms) >= block.as_millis() as u64 / 2
         });
-        if held {
+        if blocked {
             self.idle.reset();
         } else {
-            let wait = self.idle.next_wait();
+            let wait = self.idle.next_delay();
             if !wait.is_zero() {
-                self.context.interrupt.sleep(wait, CALLED);
+                self.context.interrupt.sleep(wait, INTERRUPTS);
             }
         }
     }
 
-    pub(crate) fn reads_again(&mut self) {
-        self.monitor.enter(LaneState::Running, "");
+    pub(crate) fn mark_recovered(&mut self) {
+        self.stats.set_state(LaneState::Running, "");
         self.short_lived = false;
-        if let Some(trouble) = self.trouble.take() {
+        if let Some(outage) = self.outage.take() {
             // Do not reset the throttle, or a flapping server would flood the log.
-            let level = if trouble.announced {
+            let level = if outage.logged {
                 log::Level::Info
             } else {
                 log::Level::Debug
             };
-            let seconds = trouble.since.elapsed().as_secs_f64();
+            let seconds = outage.since.elapsed().as_secs_f64();
             log::log!(
                 level,
                 "reading resumed after {seconds:.1} s (event=read_recovered {self})"
@@ -420,47 +426,47 @@ impl<P: Progress> Lane<P> {
         }
     }
 
-    pub(super) fn is_in_trouble(&self) -> bool {
-        self.trouble.is_some()
+    pub(super) fn has_outage(&self) -> bool {
+        self.outage.is_some()
     }
 
     /// Reports a failed request and sleeps before the retry, if appropriate.
-    pub(crate) fn wait_out(&mut self, e: &Error) {
-        if self.context.interrupt.bits() & CALLED != 0 {
+    pub(crate) fn back_off(&mut self, e: &Error) {
+        if self.context.interrupt.bits() & INTERRUPTS != 0 {
             return;
         }
         let lived = clock::coarse_ms().saturating_sub(self.connected_ms);
         let short = lived < SHORT_LIVED_MS;
-        let is_news = matches!(e.server_code(), Some("MOVED" | "NOSCRIPT"));
-        if is_news && !short && !self.is_in_trouble() {
+        let is_routine = matches!(e.server_code(), Some("MOVED" | "NOSCRIPT"));
+        if is_routine && !short && !self.has_outage() {
             // Not an outage: the slot moved or the script cache was flushed. Reconnecting fixes
             // both.
             log::debug!("reconnecting: {e} ({self})");
             self.reader.disconnect();
             return;
         }
-        let trouble = self.trouble.get_or_insert_with(|| Trouble {
+        let outage = self.outage.get_or_insert_with(|| Outage {
             since: clock::now(),
-            announced: false,
+            logged: false,
         });
         let state = match e.kind() {
-            _ if self.progress.waits_for_a_person() => LaneState::Ahead,
-            _ if self.progress.owes() => LaneState::Blocked,
+            _ if self.tracker.needs_operator() => LaneState::Ahead,
+            _ if self.tracker.has_pending_commit() => LaneState::Blocked,
             ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout => LaneState::Disconnected,
             _ => LaneState::Refused,
         };
-        self.monitor.enter(state, &e.to_string());
-        let errors = &self.plan.meters.errors;
-        errors.count(Remedy::Transport, e.kind().name());
-        if let Some(more) = self.quiet_trouble.permit() {
-            trouble.announced = true;
+        self.stats.set_state(state, &e.to_string());
+        let errors = &self.config.counters.errors;
+        errors.count(ErrorAction::Transport, e.kind().name());
+        if let Some(suppressed) = self.outage_throttle.permit() {
+            outage.logged = true;
             log::error!(
                 "request failed, retrying: {e} (event=read_failed {self}){}",
-                HeldBack(more)
+                Suppressed(suppressed)
             );
         }
-        let keeps = e.keeps_connection() || self.progress.waits_for_a_person();
-        if !keeps || self.reader.is_outstanding() {
+        let reusable = e.is_connection_reusable() || self.tracker.needs_operator();
+        if !reusable || self.reader.is_outstanding() {
             self.reader.disconnect();
         }
         // The circuit breaker already delays failed connects. A long-lived connection is replaced
@@ -473,7 +479,9 @@ impl<P: Progress> Lane<P> {
             _ => false,
         };
         if !at_once {
-            self.context.interrupt.sleep(jittered(RETRY), CALLED);
+            self.context
+                .interrupt
+                .sleep(jittered(RETRY_DELAY), INTERRUPTS);
         }
     }
 }

@@ -8,60 +8,60 @@ use std::{
 use crate::{
     Message, Persist, Result, StreamId,
     backoff::exponential,
-    batch::{Body, Record},
+    batch::{BodyLocation, IndexEntry},
     clock,
     error::{Error, ErrorKind},
     foreign, log,
     monitor::count,
-    position::Snapshot,
-    quiet::HeldBack,
-    wire::{DeadLetterReason, FIRST_ID, Letter, MOST_FIELDS},
+    position::Position,
+    quiet::Suppressed,
+    wire::{DeadLetterMetadata, DeadLetterReason, FIRST_ID, MAX_FIELDS},
 };
 
 use super::{
-    fenced::Fate,
+    fenced::PositionCommit,
     lane::{Flow, Lane},
-    payloads::letter_fields,
-    positions::Positions,
-    progress::Progress,
-    store::Parked,
+    payloads::dead_letter_fields,
+    positions::PositionTracker,
+    progress::Tracker,
+    store::DeadLetterRequest,
 };
 
 /// A user function that maps the retry number (from 1) to a delay.
-pub(crate) type Backoff = Arc<dyn Fn(u32) -> Duration + Send + Sync>;
+pub(crate) type BackoffFn = Arc<dyn Fn(u32) -> Duration + Send + Sync>;
 
 /// Retry and dead-letter settings.
-pub(crate) struct Parking {
+pub(crate) struct RetryConfig {
     /// The maximum number of retries.
     pub(crate) attempts: u32,
     pub(crate) base: Duration,
-    pub(crate) most: Duration,
+    pub(crate) max: Duration,
     /// In percent.
     pub(crate) jitter: u32,
     /// Replaces the built-in exponential backoff.
-    pub(crate) backoff: Option<Backoff>,
+    pub(crate) backoff: Option<BackoffFn>,
     /// Maximum number and age of dead letters. A zero age means no age limit.
-    pub(crate) keep: (u64, Duration),
+    pub(crate) retention: (u64, Duration),
 }
 
-impl Parking {
-    fn pause(&self, nth: u32) -> Duration {
-        exponential(nth, self.base, self.most, self.jitter)
+impl RetryConfig {
+    fn delay(&self, nth: u32) -> Duration {
+        exponential(nth, self.base, self.max, self.jitter)
     }
 }
 
 /// The result of writing a dead letter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Written {
+pub(crate) struct StoredDeadLetter {
     pub(crate) id: StreamId,
     /// The number of older dead letters trimmed to make room.
     pub(crate) trimmed: u64,
 }
 
-impl Written {
+impl StoredDeadLetter {
     /// Parses a script reply: `<id>` or `<id> <trimmed>`.
-    pub(crate) fn parse(answer: &[u8]) -> Option<Self> {
-        let text = str::from_utf8(answer).ok()?;
+    pub(crate) fn parse(reply: &[u8]) -> Option<Self> {
+        let text = str::from_utf8(reply).ok()?;
         let (id, trimmed) = text.split_once(' ').unwrap_or((text, "0"));
         Some(Self {
             id: StreamId::parse(id.as_bytes())?,
@@ -71,7 +71,7 @@ impl Written {
 }
 
 /// A message's failure history, stored in its dead letter.
-pub(crate) struct Failures<'a> {
+pub(crate) struct FailureHistory<'a> {
     /// Retries made by the error policy.
     pub(crate) attempts: u32,
     /// Total deliveries.
@@ -83,147 +83,147 @@ pub(crate) struct Failures<'a> {
     pub(crate) reason: DeadLetterReason,
 }
 
-impl Failures<'_> {
-    pub(crate) fn reason_for(&self, record: &Record) -> DeadLetterReason {
+impl FailureHistory<'_> {
+    pub(crate) fn reason_for(&self, record: &IndexEntry) -> DeadLetterReason {
         match record.malformed {
             Some(_) => DeadLetterReason::Malformed,
-            None if record.kept == Body::Missing => DeadLetterReason::PayloadMissing,
+            None if record.location == BodyLocation::Missing => DeadLetterReason::PayloadMissing,
             None => self.reason,
         }
     }
 }
 
-impl<P: Progress> Lane<P> {
+impl<P: Tracker> Lane<P> {
     /// Returns the delay before retry number `nth`, counted from 1.
-    pub(super) fn pause_before(&self, nth: u32) -> Duration {
-        let parking = &self.plan.parking;
-        let Some(backoff) = &parking.backoff else {
-            return parking.pause(nth);
+    pub(super) fn retry_delay(&self, nth: u32) -> Duration {
+        let retry = &self.config.retry;
+        let Some(backoff) = &retry.backoff else {
+            return retry.delay(nth);
         };
-        foreign::call(|| backoff(nth)).unwrap_or_else(|why| {
+        foreign::catch(|| backoff(nth)).unwrap_or_else(|cause| {
             log::error!(
-                "backoff function panicked, using the built-in backoff: {why} \
+                "backoff function panicked, using the built-in backoff: {cause} \
              (event=backoff_panicked {self})"
             );
-            parking.pause(nth)
+            retry.delay(nth)
         })
     }
 
     /// Counts and logs a stored dead letter. Throttled records are logged at debug level.
-    pub(crate) fn parked(
+    pub(crate) fn report_dead_letter(
         &mut self,
-        record: &Record,
+        record: &IndexEntry,
         reason: DeadLetterReason,
-        failures: &Failures<'_>,
-        letter: Option<Written>,
+        failures: &FailureHistory<'_>,
+        letter: Option<StoredDeadLetter>,
     ) {
-        let Some(Written {
+        let Some(StoredDeadLetter {
             id: letter,
             trimmed,
         }) = letter
         else {
             return; // Another instance already handled the message.
         };
-        count(&self.monitor.parked, 1);
-        count(&self.monitor.displaced, trimmed);
+        count(&self.stats.dead_lettered, 1);
+        count(&self.stats.dead_letters_evicted, trimmed);
         if trimmed > 0
-            && let Some(more) = self.quiet_trimmed.permit_of(trimmed)
+            && let Some(suppressed) = self.eviction_throttle.permit_weighted(trimmed)
         {
             log::error!(
                 "oldest dead letters were permanently deleted to make room \
                  (event=dead_letters_evicted {self} count={}); replay or delete the \
                  remaining ones, or raise DeadLetters:MaxLen",
-                trimmed + more
+                trimmed + suppressed
             );
         }
-        let held_back = self.quiet_parked.permit();
-        let level = match held_back {
+        let permit = self.dead_letter_throttle.permit();
+        let level = match permit {
             Some(_) => log::Level::Error,
             None => log::Level::Debug,
         };
-        let of_type = record.message_type.of(self.reader.bytes()).escape_ascii();
+        let message_type = record.message_type.of(self.reader.bytes()).escape_ascii();
         let (topic, consumer) = (&self.context.topic, &self.context.consumer);
         log::log!(
             level,
-            "message dead-lettered: {} (event=message_dead_lettered {self} id={} type={of_type} \
+            "message dead-lettered: {} (event=message_dead_lettered {self} id={} type={message_type} \
              dead_letter={letter} reason={reason} deliveries={}){}; inspect it with streamlane \
              dead-letters show {topic} {consumer} {letter}, then replay or delete it",
             failures.error,
             record.id,
             failures.deliveries,
-            HeldBack(held_back.unwrap_or(0)),
+            Suppressed(permit.unwrap_or(0)),
         );
     }
 }
 
-impl Lane<Positions> {
+impl Lane<PositionTracker> {
     /// Dead-letters a fetched message and commits its position. Retries until it succeeds or is
     /// interrupted.
-    pub(super) fn park(&mut self, index: usize, failures: &Failures<'_>) -> Flow {
+    pub(super) fn dead_letter(&mut self, index: usize, failures: &FailureHistory<'_>) -> Flow {
         let record = self.reader.records()[index];
         let reason = failures.reason_for(&record);
         loop {
-            match self.heed_signals() {
-                Flow::On => {}
-                away => return away,
+            match self.poll_signals() {
+                Flow::Continue => {}
+                other => return other,
             }
-            match self.try_park(&record, reason, failures) {
+            match self.try_dead_letter(&record, reason, failures) {
                 Ok(letter) => {
-                    self.reads_again();
-                    self.parked(&record, reason, failures, letter);
-                    return Flow::On;
+                    self.mark_recovered();
+                    self.report_dead_letter(&record, reason, failures, letter);
+                    return Flow::Continue;
                 }
-                Err(e) => self.wait_out(&e),
+                Err(e) => self.back_off(&e),
             }
         }
     }
 
     /// Makes one attempt. Returns `None` if another writer already committed past the message.
-    fn try_park(
+    fn try_dead_letter(
         &mut self,
-        record: &Record,
+        record: &IndexEntry,
         reason: DeadLetterReason,
-        failures: &Failures<'_>,
-    ) -> Result<Option<Written>> {
+        failures: &FailureHistory<'_>,
+    ) -> Result<Option<StoredDeadLetter>> {
         if self.reader.is_outstanding() {
             // The prefetch reply would arrive first and overwrite the current messages.
             self.reader.disconnect();
         }
         self.connect()?;
-        let keeps_positions = self.plan.persist != Persist::None;
-        let position = Snapshot {
+        let persists = self.config.persist != Persist::None;
+        let position = Position {
             id: record.id,
-            ordinal: self.progress.base.map(|n| n + u64::from(record.nth)),
+            ordinal: self.tracker.base.map(|n| n + u64::from(record.nth)),
             version: 0,
         };
         // Copy the fields so that the connection can be borrowed mutably.
         let (fields, payload, first) = {
             let message = Message::new(self.reader.bytes(), record, &self.context);
-            let (fields, payload) = letter_fields(&message, record);
+            let (fields, payload) = dead_letter_fields(&message, record);
             let header = message.headers().get(FIRST_ID).ok().flatten();
             (fields, payload, header.and_then(StreamId::parse))
         };
         let fields: Vec<_> = fields.iter().map(|(n, v)| (&n[..], &v[..])).collect();
-        let parked = Parked {
-            letter: Letter {
+        let request = DeadLetterRequest {
+            letter: DeadLetterMetadata {
                 topic: &self.context.topic,
                 partition: self.context.partition,
                 first: first.unwrap_or(record.id),
                 last: record.id,
                 attempts: failures.attempts,
-                deliveries: self.progress.deliveries.of(record.id) + failures.deliveries,
+                deliveries: self.tracker.poison.deliveries_of(record.id) + failures.deliveries,
                 error: failures.error,
                 consumer: &self.context.consumer,
                 reason,
-                omitted: (record.pairs as usize).saturating_sub(MOST_FIELDS),
+                omitted: (record.pairs as usize).saturating_sub(MAX_FIELDS),
                 payload: payload.as_deref(),
             },
             fields: &fields,
-            position: keeps_positions.then_some(position),
+            position: persists.then_some(position),
             ago: [failures.since, failures.until].map(|t| clock::now().duration_since(t)),
-            keep: self.plan.parking.keep,
+            retention: self.config.retry.retention,
         };
-        let patience = self.plan.read.patience();
+        let timeout = self.config.read.reply_timeout();
         let Some(connection) = self.reader.connection() else {
             return Err(Error::new(
                 ErrorKind::Io,
@@ -231,24 +231,24 @@ impl Lane<Positions> {
                 "not connected",
             ));
         };
-        self.progress.resets.stores(record.id);
+        self.tracker.resets.record_commit(record.id);
         let done = self
-            .progress
+            .tracker
             .store
-            .park(connection, &mut self.inbox, &parked, patience);
-        let (fate, letter) = done.map_err(|e| {
-            let e = e.during("store a dead letter");
-            let e = e.on_key(self.progress.store.letters_key());
-            self.plan.target.about(e)
+            .dead_letter(connection, &mut self.replies, &request, timeout);
+        let (commit_result, letter) = done.map_err(|e| {
+            let e = e.with_operation("store a dead letter");
+            let e = e.with_key(self.tracker.store.dead_letters_key());
+            self.config.target.add_context(e)
         })?;
-        match fate {
-            Fate::Stored | Fate::Behind => {
-                self.heed_fate(fate);
-                self.store_position(record.id, record.nth);
-                self.saved(); // The script committed the position.
+        match commit_result {
+            PositionCommit::Stored | PositionCommit::Stale => {
+                self.on_commit_result(commit_result);
+                self.advance_to(record.id, record.nth);
+                self.mark_committed(); // The script committed the position.
                 Ok(letter)
             }
-            fate => Err(self.unstored(fate)),
+            commit_result => Err(self.commit_rejected(commit_result)),
         }
     }
 }

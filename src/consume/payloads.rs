@@ -3,38 +3,38 @@
 
 use crate::{
     Failure, Message, Result,
-    batch::{Body, Record},
+    batch::{BodyLocation, IndexEntry},
     error::{Error, ErrorKind},
-    wire::{MOST_FIELDS, REFERENCE},
+    wire::{MAX_FIELDS, REFERENCE},
 };
 
 use super::{
     lane::{Flow, Lane},
-    progress::Progress,
+    progress::Tracker,
 };
 
-impl<P: Progress> Lane<P> {
+impl<P: Tracker> Lane<P> {
     /// Fetches payloads starting at message `start`. Retries until it succeeds or is interrupted.
     #[cold]
-    pub(super) fn fetch(&mut self, start: usize) -> Flow {
+    pub(super) fn fetch_payloads(&mut self, start: usize) -> Flow {
         loop {
-            match self.heed_signals() {
-                Flow::On => {}
-                away => return away,
+            match self.poll_signals() {
+                Flow::Continue => {}
+                other => return other,
             }
-            match self.try_fetch(start) {
+            match self.try_fetch_payloads(start) {
                 Ok(()) => {
-                    if self.is_in_trouble() {
-                        self.reads_again();
+                    if self.has_outage() {
+                        self.mark_recovered();
                     }
-                    return Flow::On;
+                    return Flow::Continue;
                 }
-                Err(e) => self.wait_out(&e),
+                Err(e) => self.back_off(&e),
             }
         }
     }
 
-    fn try_fetch(&mut self, start: usize) -> Result<()> {
+    fn try_fetch_payloads(&mut self, start: usize) -> Result<()> {
         if self.reader.is_outstanding() {
             // The prefetch reply would arrive first.
             self.reader.disconnect();
@@ -46,16 +46,16 @@ impl<P: Progress> Lane<P> {
 
 /// Builds the failure for a message whose external payload is missing.
 #[cold]
-pub(super) fn missing(message: &Message<'_>) -> Failure {
+pub(super) fn missing_payload(message: &Message<'_>) -> Failure {
     let reference = reference(message).unwrap_or_default();
     let mut words = reference.split(|b| *b == b' ').map(<[u8]>::escape_ascii);
     let mut word = || words.next().map(|w| w.to_string()).unwrap_or_default();
     let (id, bytes) = (word(), word());
-    let what = format!(
+    let description = format!(
         "external payload {id} ({bytes} bytes) is missing: it expired (PayloadTtlSeconds), \
          or was deleted or overwritten"
     );
-    Error::new(ErrorKind::PayloadMissing, "fetch", what).into()
+    Error::new(ErrorKind::PayloadMissing, "fetch", description).into()
 }
 
 /// Returns the message's last payload reference field, without validating it.
@@ -69,13 +69,13 @@ type Field = (Vec<u8>, Vec<u8>);
 
 /// Returns the fields to copy into a dead letter. A fetched external payload is inlined, and its
 /// reference is returned separately.
-pub(crate) fn letter_fields(
+pub(crate) fn dead_letter_fields(
     message: &Message<'_>,
-    record: &Record,
+    record: &IndexEntry,
 ) -> (Vec<Field>, Option<Vec<u8>>) {
     let own = |(name, value): (&[u8], &[u8])| (name.to_vec(), value.to_vec());
-    let mut fields: Vec<_> = message.fields().take(MOST_FIELDS).map(own).collect();
-    if record.kept != Body::Here || message.body().is_empty() {
+    let mut fields: Vec<_> = message.fields().take(MAX_FIELDS).map(own).collect();
+    if record.location != BodyLocation::InArena || message.body().is_empty() {
         return (fields, None);
     }
     let body = fields.iter_mut().rfind(|(name, _)| name == b"b");

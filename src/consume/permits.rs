@@ -7,31 +7,31 @@ use parking_lot::Mutex;
 use crate::{fork::Condvar, net::Interrupt};
 
 #[derive(Debug)]
-pub(crate) struct Permits {
-    most: u32,
+pub(crate) struct Semaphore {
+    max: u32,
     used: Mutex<u32>,
     returned: Condvar,
 }
 
 /// Allows one handler call. Released on drop.
 #[derive(Debug)]
-pub(crate) struct Permit(Arc<Permits>);
+pub(crate) struct Permit(Arc<Semaphore>);
 
 /// How often a waiting lane checks for interrupts.
-const TICK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-impl Permits {
-    pub(crate) fn new(most: u32) -> Self {
+impl Semaphore {
+    pub(crate) fn new(max: u32) -> Self {
         Self {
-            most,
+            max,
             used: Mutex::new(0),
             returned: Condvar::new(),
         }
     }
 
-    pub(crate) fn try_take(self: &Arc<Self>) -> Option<Permit> {
+    pub(crate) fn try_acquire(self: &Arc<Self>) -> Option<Permit> {
         let mut used = self.used.lock();
-        if *used >= self.most {
+        if *used >= self.max {
             return None;
         }
         *used += 1;
@@ -39,13 +39,13 @@ impl Permits {
     }
 
     /// Waits for a permit. Returns `None` if a bit of `wake_on` is set while waiting.
-    pub(crate) fn take(self: &Arc<Self>, interrupt: &Interrupt, wake_on: u32) -> Option<Permit> {
+    pub(crate) fn acquire(self: &Arc<Self>, interrupt: &Interrupt, wake_on: u32) -> Option<Permit> {
         let mut used = self.used.lock();
-        while *used >= self.most {
+        while *used >= self.max {
             if interrupt.bits() & wake_on != 0 {
                 return None;
             }
-            self.returned.wait_for(&mut used, TICK);
+            self.returned.wait_for(&mut used, POLL_INTERVAL);
         }
         *used += 1;
         Some(Permit(Arc::clone(self)))
@@ -76,28 +76,30 @@ mod tests {
 
     #[test]
     fn permit_count_is_exact_under_contention_and_interrupts() {
-        let permits = Arc::new(Permits::new(3));
-        let (now, most) = (AtomicU32::new(0), AtomicU32::new(0));
+        let permits = Arc::new(Semaphore::new(3));
+        let (now, max) = (AtomicU32::new(0), AtomicU32::new(0));
         let stop = Interrupt::default();
         thread::scope(|s| {
             for _ in 0..8 {
                 s.spawn(|| {
                     for _ in 0..200 {
-                        let Some(_permit) = permits.take(&stop, STOP) else {
+                        let Some(_permit) = permits.acquire(&stop, STOP) else {
                             return;
                         };
-                        most.fetch_max(now.fetch_add(1, SeqCst) + 1, SeqCst);
+                        max.fetch_max(now.fetch_add(1, SeqCst) + 1, SeqCst);
                         thread::yield_now();
                         now.fetch_sub(1, SeqCst);
                     }
                 });
             }
         });
-        assert!(most.load(SeqCst) <= 3);
+        assert!(max.load(SeqCst) <= 3);
         assert_eq!(permits.used(), 0);
-        let all: Vec<_> = (0..3).map(|_| permits.take(&stop, STOP).unwrap()).collect();
+        let all: Vec<_> = (0..3)
+            .map(|_| permits.acquire(&stop, STOP).unwrap())
+            .collect();
         thread::scope(|s| {
-            let waits = s.spawn(|| permits.take(&stop, STOP).is_none());
+            let waits = s.spawn(|| permits.acquire(&stop, STOP).is_none());
             stop.set(STOP);
             assert!(
                 waits.join().unwrap(),

@@ -9,156 +9,161 @@ use std::{
 
 use crate::{
     LaneState, Persist, Result, StreamId,
-    batch::Record,
+    batch::IndexEntry,
     error::{Error, ErrorKind, Outcome},
     log,
-    position::{Snapshot, Writer},
+    position::{Position, PositionWriter},
 };
 
 use super::{
-    deliveries::Deliveries,
-    fenced::Fate,
-    lane::{Flow, Lane, Plan, Seat},
-    park::Failures,
-    progress::{Before, Progress},
-    reader::Brought,
-    resets::{LaneResets, Marker},
-    store::{PositionStore, Stored},
-    watch::Watch,
+    deliveries::PoisonDetector,
+    fenced::PositionCommit,
+    lane::{Flow, Lane, LaneConfig, LaneSpec},
+    park::FailureHistory,
+    progress::{DeliveryHistory, Tracker},
+    reader::FetchResult,
+    resets::{LaneResets, StoredMarker},
+    store::{CommittedPosition, PositionStore},
+    watch::GapDetector,
 };
 
 /// Tracks and commits the position of one partition.
-pub(crate) struct Positions {
-    pub(super) writer: Writer,
+pub(crate) struct PositionTracker {
+    pub(super) writer: PositionWriter,
     /// The ordinal of the reader's position before the last read.
     pub(super) base: Option<u64>,
     /// Whether the last fetched batch is in flight and not yet included in `base`.
-    is_in_hand: bool,
-    pub(super) watch: Watch,
+    in_flight: bool,
+    pub(super) gaps: GapDetector,
     pub(super) store: PositionStore,
     pub(super) resets: Arc<LaneResets>,
     /// Whether the stored position has been loaded since the partition was assigned.
-    pub(super) acquired: Rc<Cell<bool>>,
+    pub(super) loaded: Rc<Cell<bool>>,
     /// A reset whose position is not committed yet.
-    pub(super) unsettled: Option<Marker>,
+    pub(super) pending_reset: Option<StoredMarker>,
     /// In the sync modes, a position that is not committed yet.
-    unsaved: Option<Snapshot>,
+    pending_commit: Option<Position>,
     /// Whether a commit succeeded on this connection, which implies that the script is cached.
-    has_stored: bool,
-    pub(super) deliveries: Deliveries,
+    has_committed: bool,
+    pub(super) poison: PoisonDetector,
 }
 
-impl Positions {
+impl PositionTracker {
     /// Returns a factory that creates the tracker at lane start and after each panic.
-    pub(crate) fn keep(plan: &Plan, seat: &Seat, writer: Writer) -> impl FnMut() -> Option<Self> {
+    pub(crate) fn factory(
+        plan: &LaneConfig,
+        spec: &LaneSpec,
+        writer: PositionWriter,
+    ) -> impl FnMut() -> Option<Self> {
         // Survives restarts, because the in-memory position is newer than the stored one.
-        let acquired = Rc::<Cell<bool>>::default();
-        let resets = Arc::new(plan.resets.join(seat.partition, &seat.interrupt));
+        let loaded = Rc::<Cell<bool>>::default();
+        let resets = Arc::new(plan.resets.join(spec.partition, &spec.interrupt));
         let store = plan.store.clone();
-        let suspicion = plan.suspicion.clone();
-        let table = writer.again();
+        let poison_config = plan.poison.clone();
+        let table = writer.reacquirer();
         let mut first = Some(writer);
         move || {
             let writer = first.take().or_else(&table)?;
             Some(Self {
                 base: writer.load().ordinal,
-                is_in_hand: false,
+                in_flight: false,
                 writer,
-                watch: Watch::default(),
+                gaps: GapDetector::default(),
                 store: store.clone(),
-                unsettled: resets.taken(),
+                pending_reset: resets.applied(),
                 resets: Arc::clone(&resets),
-                acquired: Rc::clone(&acquired),
-                unsaved: None,
-                has_stored: false,
-                deliveries: Deliveries::new(suspicion.clone()),
+                loaded: Rc::clone(&loaded),
+                pending_commit: None,
+                has_committed: false,
+                poison: PoisonDetector::new(poison_config.clone()),
             })
         }
     }
 }
 
-impl Progress for Positions {
+impl Tracker for PositionTracker {
     fn start(&self) -> StreamId {
         self.writer.load().id
     }
 
-    fn reconnected(&mut self) {
-        self.has_stored = false;
-        self.watch.reconnected();
+    fn on_reconnect(&mut self) {
+        self.has_committed = false;
+        self.gaps.reconnected();
     }
 
-    fn read(lane: &mut Lane<Self>) -> Result<Brought> {
+    fn fetch(lane: &mut Lane<Self>) -> Result<FetchResult> {
         lane.connect()?;
-        lane.acquire()?;
-        lane.settle_reset()?;
-        if !lane.progress.is_calm() && !lane.reader.is_outstanding() {
-            lane.attend_to_deliveries()?;
+        lane.load_position()?;
+        lane.commit_reset()?;
+        if !lane.tracker.is_fast_path() && !lane.reader.is_outstanding() {
+            lane.prepare_poison_check()?;
         }
-        let alone = lane.trouble.is_some() || !lane.progress.has_stored;
-        if let Some(position) = lane.progress.unsaved.filter(|_| alone) {
+        let separately = lane.outage.is_some() || !lane.tracker.has_committed;
+        if let Some(position) = lane.tracker.pending_commit.filter(|_| separately) {
             // Commit separately, so that a rejection leaves no read outstanding and the connection
             // stays usable.
-            lane.try_save(position)?;
+            lane.try_commit(position)?;
         }
         let mut before = 0;
         if !lane.reader.is_outstanding() {
-            lane.look_when_due()?;
+            lane.check_stream_if_due()?;
             lane.commands.clear();
-            if let Some(position) = lane.progress.unsaved {
+            if let Some(position) = lane.tracker.pending_commit {
                 let position = [(lane.context.partition, position)];
-                before = lane.progress.store.render(&mut lane.commands, &position);
+                before = lane.tracker.store.render(&mut lane.commands, &position);
             }
-            let brief = lane.monitor.state() != LaneState::Running;
+            let brief = lane.stats.state() != LaneState::Running;
             lane.reader.request(&lane.commands, brief)?;
         }
-        let (store, partition) = (&lane.progress.store, lane.context.partition);
-        let mut fate = Fate::Stored;
-        let brought = lane
+        let (store, partition) = (&lane.tracker.store, lane.context.partition);
+        let mut commit_result = PositionCommit::Stored;
+        let fetched = lane
             .reader
-            .receive(before, Some(store.key()), |nth, answer| {
+            .receive(before, Some(store.key()), |nth, reply| {
                 if nth > 0 {
                     return Ok(()); // The reply to the diagnostics write.
                 }
-                store.fates(answer, 1, |_, f| fate = f)?;
-                store.heed(partition, answer);
-                match fate {
-                    Fate::Stored | Fate::Behind => Ok(()),
-                    fate => Err(refused(fate)),
+                store.parse_results(reply, 1, |_, f| commit_result = f)?;
+                store.check_conflict(partition, reply);
+                match commit_result {
+                    PositionCommit::Stored | PositionCommit::Stale => Ok(()),
+                    commit_result => Err(commit_error(commit_result)),
                 }
             });
-        lane.heed_fate(fate);
+        lane.on_commit_result(commit_result);
         if before > 0 && lane.reader.is_confirmed() {
-            lane.saved(); // The commit succeeded even if the read failed.
+            lane.mark_committed(); // The commit succeeded even if the read failed.
         }
-        if !lane.progress.is_calm() {
-            lane.count_early(&brought);
+        if !lane.tracker.is_fast_path() {
+            lane.count_early(&fetched);
         }
-        brought
+        fetched
     }
 
     fn may_read_ahead(&self) -> bool {
         // A gap check needs a connection with no outstanding read.
-        (self.is_calm() || self.deliveries.is_on_record()) && !self.watch.is_due()
+        (self.is_fast_path() || self.poison.is_first_counted()) && !self.gaps.is_due()
     }
 
-    fn arrived(lane: &mut Lane<Self>) {
+    fn on_fetched(lane: &mut Lane<Self>) {
         if let Some(first) = lane.reader.records().first().filter(|r| r.nth == 1) {
-            lane.progress.watch.read_first(first.id);
+            lane.tracker.gaps.record_first_id(first.id);
         }
         let read = u64::from(lane.reader.index().read());
-        lane.monitor.came_to(lane.progress.base.map(|n| n + read));
-        lane.progress.is_in_hand = true;
-        lane.progress.deliveries.arrived();
+        lane.stats
+            .set_read_ordinal(lane.tracker.base.map(|n| n + read));
+        lane.tracker.in_flight = true;
+        lane.tracker.poison.on_fetched();
     }
 
-    fn passed(lane: &mut Lane<Self>) {
+    fn on_batch_done(lane: &mut Lane<Self>) {
         let read = u64::from(lane.reader.index().read());
-        lane.progress.base = lane.progress.base.map(|n| n + read);
-        lane.progress.is_in_hand = false;
-        lane.progress.deliveries.passed();
+        lane.tracker.base = lane.tracker.base.map(|n| n + read);
+        lane.tracker.in_flight = false;
+        lane.tracker.poison.on_batch_done();
     }
 
-    fn together(&self, plan: &Plan, _: usize, records: usize) -> usize {
+    fn max_per_call(&self, plan: &LaneConfig, _: usize, records: usize) -> usize {
         if plan.persist == Persist::SyncMessage {
             return 1; // Each message is committed before the next is delivered.
         }
@@ -166,65 +171,65 @@ impl Progress for Positions {
     }
 
     #[inline]
-    fn before(&self, _: usize) -> Before {
-        if self.is_calm() {
-            return Before::default(); // Fast path.
+    fn history(&self, _: usize) -> DeliveryHistory {
+        if self.is_fast_path() {
+            return DeliveryHistory::default(); // Fast path.
         }
-        Before {
-            deliveries: self.deliveries.before(),
+        DeliveryHistory {
+            deliveries: self.poison.prior_deliveries(),
             attempts: 0,
         }
     }
 
     #[inline]
-    fn about(lane: &mut Lane<Self>, _: usize, made: u32) {
-        lane.context.attempt.store(made, Relaxed);
+    fn set_context(lane: &mut Lane<Self>, _: usize, attempt: u32) {
+        lane.context.attempt.store(attempt, Relaxed);
     }
 
     #[inline]
-    fn is_calm(&self) -> bool {
-        self.deliveries.is_calm()
+    fn is_fast_path(&self) -> bool {
+        self.poison.is_normal()
     }
 
     fn admit(lane: &mut Lane<Self>, start: usize) -> Flow {
         lane.admit_message(start)
     }
 
-    fn came_back(lane: &mut Lane<Self>) {
-        lane.take_off_record();
+    fn on_long_delay(lane: &mut Lane<Self>) {
+        lane.undo_delivery_count();
     }
 
     #[inline]
-    fn done(&mut self, record: &Record) {
+    fn mark_done(&mut self, record: &IndexEntry) {
         let ordinal = self.base.map(|n| n + u64::from(record.nth));
         self.writer.store(record.id, ordinal);
     }
 
     #[inline]
-    fn finished(lane: &mut Lane<Self>, end: usize, total: usize) -> Flow {
+    fn mark_processed(lane: &mut Lane<Self>, end: usize, total: usize) -> Flow {
         lane.move_position(end);
-        if !lane.progress.is_calm() {
-            lane.progress.deliveries.over();
+        if !lane.tracker.is_fast_path() {
+            lane.tracker.poison.release_lock();
         }
-        if end < total && lane.plan.persist == Persist::SyncMessage {
-            return lane.save_position();
+        if end < total && lane.config.persist == Persist::SyncMessage {
+            return lane.commit();
         }
-        Flow::On
+        Flow::Continue
     }
 
-    fn finished_at_the_end(lane: &mut Lane<Self>, end: usize) {
+    fn mark_processed_on_exit(lane: &mut Lane<Self>, end: usize) {
         lane.move_position(end);
     }
 
-    fn pass_over(lane: &mut Lane<Self>) {
+    fn mark_all_processed(lane: &mut Lane<Self>) {
         if let Some(last) = lane.reader.index().last() {
             let read = lane.reader.index().read();
-            lane.store_position(last, read);
+            lane.advance_to(last, read);
         }
     }
 
-    fn park(lane: &mut Lane<Self>, index: usize, failures: &Failures<'_>) -> Flow {
-        lane.park(index, failures)
+    fn dead_letter(lane: &mut Lane<Self>, index: usize, failures: &FailureHistory<'_>) -> Flow {
+        lane.dead_letter(index, failures)
     }
 
     /// Ordered consumers never retry out of order. If this is called anyway, dead-letter the
@@ -233,39 +238,39 @@ impl Progress for Positions {
         lane: &mut Lane<Self>,
         index: usize,
         _: Duration,
-        failures: &Failures<'_>,
+        failures: &FailureHistory<'_>,
     ) -> Flow {
-        lane.park(index, failures)
+        lane.dead_letter(index, failures)
     }
 
-    fn take_reset(lane: &mut Lane<Self>) {
-        lane.take_reset();
+    fn apply_reset(lane: &mut Lane<Self>) {
+        lane.apply_reset();
     }
 
-    fn wait_for_claim(lane: &mut Lane<Self>) {
-        lane.wait_for_claim();
+    fn wait_for_lease(lane: &mut Lane<Self>) {
+        lane.wait_for_lease();
     }
 
-    fn owes(&self) -> bool {
-        self.unsaved.is_some()
+    fn has_pending_commit(&self) -> bool {
+        self.pending_commit.is_some()
     }
 
-    fn waits_for_a_person(&self) -> bool {
-        self.watch.is_ahead()
+    fn needs_operator(&self) -> bool {
+        self.gaps.is_ahead()
     }
 
-    fn forget(&mut self) {
-        (self.unsaved, self.unsettled) = (None, None);
-        self.writer.stored(self.writer.load().version);
+    fn discard_uncommitted(&mut self) {
+        (self.pending_commit, self.pending_reset) = (None, None);
+        self.writer.mark_committed(self.writer.load().version);
     }
 
     /// The flusher commits the final position.
-    fn ended(lane: &mut Lane<Self>) {
-        lane.take_off_record();
+    fn on_exit(lane: &mut Lane<Self>) {
+        lane.undo_delivery_count();
     }
 }
 
-impl Lane<Positions> {
+impl Lane<PositionTracker> {
     /// Moves the position past the messages before `end`.
     fn move_position(&mut self, end: usize) {
         let Some(last) = end.checked_sub(1) else {
@@ -274,134 +279,146 @@ impl Lane<Positions> {
         let records = self.reader.records();
         if end == records.len() {
             // Also advance past filtered entries that follow the last message.
-            return Positions::pass_over(self);
+            return PositionTracker::mark_all_processed(self);
         }
         let last = records[last];
-        self.store_position(last.id, last.nth);
+        self.advance_to(last.id, last.nth);
     }
 
     /// Moves the position to `id`, the `nth` entry of the last read.
-    pub(super) fn store_position(&mut self, id: StreamId, nth: u32) {
-        let ordinal = self.progress.base.map(|n| n + u64::from(nth));
-        self.progress.writer.store(id, ordinal);
-        if self.plan.persist.is_sync() {
-            self.owe(self.progress.writer.load());
-        } else if !self.progress.is_calm() {
-            self.store_with_care(id);
+    pub(super) fn advance_to(&mut self, id: StreamId, nth: u32) {
+        let ordinal = self.tracker.base.map(|n| n + u64::from(nth));
+        self.tracker.writer.store(id, ordinal);
+        if self.config.persist.is_sync() {
+            self.require_commit(self.tracker.writer.load());
+        } else if !self.tracker.is_fast_path() {
+            self.commit_if_suspect(id);
         }
     }
 
     /// Requests a synchronous commit if poison detection needs one.
     #[cold]
-    fn store_with_care(&mut self, id: StreamId) {
-        if self.progress.deliveries.is_careful() {
-            self.progress.resets.stores(id);
-            self.owe(self.progress.writer.load());
+    fn commit_if_suspect(&mut self, id: StreamId) {
+        if self.tracker.poison.needs_sync_commit() {
+            self.tracker.resets.record_commit(id);
+            self.require_commit(self.tracker.writer.load());
         }
     }
 
     /// Requires `position` to be committed before the next delivery.
-    pub(super) fn owe(&mut self, position: Snapshot) {
-        self.progress.unsaved = Some(position);
+    pub(super) fn require_commit(&mut self, position: Position) {
+        self.tracker.pending_commit = Some(position);
     }
 
     /// Overwrites the in-memory position without committing it.
-    pub(super) fn begin_at(&mut self, start: Stored) {
-        self.progress.writer.store(start.id, start.ordinal);
-        self.begin_with(start);
+    pub(super) fn overwrite_position(&mut self, start: CommittedPosition) {
+        self.tracker.writer.store(start.id, start.ordinal);
+        self.resume_from(start);
     }
 
     /// Resets the tracking state to continue from `start`.
-    pub(super) fn begin_with(&mut self, start: Stored) {
+    pub(super) fn resume_from(&mut self, start: CommittedPosition) {
         self.set_base(start.ordinal);
-        self.progress.watch.begin_anew();
-        self.progress.unsaved = None;
+        self.tracker.gaps.invalidate();
+        self.tracker.pending_commit = None;
     }
 
     /// Sets the number of entries ever added up to the cursor.
     pub(super) fn set_base(&mut self, ordinal: Option<u64>) {
-        self.progress.base = ordinal;
-        self.progress.is_in_hand = false;
-        self.monitor.came_to(ordinal);
+        self.tracker.base = ordinal;
+        self.tracker.in_flight = false;
+        self.stats.set_read_ordinal(ordinal);
     }
 
     /// Returns the ordinal of an in-flight message.
     pub(super) fn ordinal_of(&self, id: StreamId) -> Option<u64> {
-        let records = Some(self.reader.records()).filter(|_| self.progress.is_in_hand)?;
+        let records = Some(self.reader.records()).filter(|_| self.tracker.in_flight)?;
         let record = records.iter().find(|record| record.id == id)?;
-        self.progress.base.map(|n| n + u64::from(record.nth))
+        self.tracker.base.map(|n| n + u64::from(record.nth))
     }
 
     /// Commits the pending position. Retries until it succeeds or is interrupted.
-    pub(super) fn save_position(&mut self) -> Flow {
-        while let Some(position) = self.progress.unsaved {
-            match self.heed_signals() {
-                Flow::On => {}
-                away => return away,
+    pub(super) fn commit(&mut self) -> Flow {
+        while let Some(position) = self.tracker.pending_commit {
+            match self.poll_signals() {
+                Flow::Continue => {}
+                other => return other,
             }
-            match self.try_save(position) {
-                Ok(()) => self.reads_again(),
-                Err(e) => self.wait_out(&e),
+            match self.try_commit(position) {
+                Ok(()) => self.mark_recovered(),
+                Err(e) => self.back_off(&e),
             }
         }
-        Flow::On
+        Flow::Continue
     }
 
-    fn try_save(&mut self, position: Snapshot) -> Result<()> {
+    fn try_commit(&mut self, position: Position) -> Result<()> {
         self.connect()?;
         let Some(connection) = self.reader.connection() else {
             return Err(Error::new(ErrorKind::Io, "store position", "not connected"));
         };
-        let patience = self.plan.read.patience();
-        let (room, mut fate) = ((&mut self.commands, &mut self.inbox), Fate::Stored);
+        let timeout = self.config.read.reply_timeout();
+        let (buffers, mut commit_result) = (
+            (&mut self.commands, &mut self.replies),
+            PositionCommit::Stored,
+        );
         let position = [(self.context.partition, position)];
         let saved = self
-            .progress
+            .tracker
             .store
-            .store(connection, room, &position, patience, |_, f| fate = f);
+            .store(connection, buffers, &position, timeout, |_, f| {
+                commit_result = f
+            });
         saved.map_err(|e| {
-            let e = e.during("store position");
-            let e = e.on_key(self.progress.store.key());
-            self.plan.target.about(e)
+            let e = e.with_operation("store position");
+            let e = e.with_key(self.tracker.store.key());
+            self.config.target.add_context(e)
         })?;
-        self.progress.has_stored = true;
-        match fate {
-            Fate::Stored | Fate::Behind => {
-                self.heed_fate(fate);
-                self.saved();
+        self.tracker.has_committed = true;
+        match commit_result {
+            PositionCommit::Stored | PositionCommit::Stale => {
+                self.on_commit_result(commit_result);
+                self.mark_committed();
                 Ok(())
             }
-            fate => Err(self.unstored(fate)),
+            commit_result => Err(self.commit_rejected(commit_result)),
         }
     }
 
     /// Triggers a lease renewal or logs a warning, if the commit result calls for it.
-    pub(super) fn heed_fate(&self, fate: Fate) {
-        match (fate, self.progress.store.lease()) {
-            (Fate::Unclaimed | Fate::Anothers, Some(lease)) => lease.desk().look_again(),
-            (Fate::Behind, _) => log::warn!(
+    pub(super) fn on_commit_result(&self, commit_result: PositionCommit) {
+        match (commit_result, self.tracker.store.lease()) {
+            (PositionCommit::NoLease | PositionCommit::NotOwner, Some(lease)) => {
+                lease.mailbox().request_renewal()
+            }
+            (PositionCommit::Stale, _) => log::warn!(
                 "commit skipped: {}, moved by another writer (event=commit_stale {self})",
-                fate.why()
+                commit_result.description()
             ),
             _ => {}
         }
     }
 
     /// Handles a rejected commit and converts it to an error.
-    pub(super) fn unstored(&self, fate: Fate) -> Error {
-        self.heed_fate(fate);
-        let e = refused(fate).on_key(self.progress.store.key());
-        self.plan.target.about(e)
+    pub(super) fn commit_rejected(&self, commit_result: PositionCommit) -> Error {
+        self.on_commit_result(commit_result);
+        let e = commit_error(commit_result).with_key(self.tracker.store.key());
+        self.config.target.add_context(e)
     }
 
     /// Marks the pending position as committed.
-    pub(super) fn saved(&mut self) {
-        if let Some(position) = self.progress.unsaved.take() {
-            self.progress.writer.stored(position.version);
+    pub(super) fn mark_committed(&mut self) {
+        if let Some(position) = self.tracker.pending_commit.take() {
+            self.tracker.writer.mark_committed(position.version);
         }
     }
 }
 
-fn refused(fate: Fate) -> Error {
-    Error::new(ErrorKind::Server, "store position", fate.why()).with_outcome(Outcome::NotApplied)
+fn commit_error(commit_result: PositionCommit) -> Error {
+    Error::new(
+        ErrorKind::Server,
+        "store position",
+        commit_result.description(),
+    )
+    .with_outcome(Outcome::NotApplied)
 }

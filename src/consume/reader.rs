@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 
 use crate::{
     Result, StreamId,
-    batch::{Arena, ArenaPool, Filter, Index, Progress, Record},
+    batch::{Arena, ArenaPool, Filter, Index, IndexEntry, ParseProgress},
     clock,
     error::{Error, ErrorKind, Outcome},
     log,
@@ -17,17 +17,17 @@ use crate::{
         Connection, Interrupt, Target,
         resp::{self, Span},
     },
-    wire::ID_MAX,
+    wire::MAX_ID_BYTES,
 };
 
-use super::sizing::Sizing;
+use super::sizing::FetchSize;
 use payloads::Payloads;
 
 mod payloads;
 
 /// Immutable read settings of a lane.
 #[derive(Clone, Debug)]
-pub(crate) struct ReadPlan {
+pub(crate) struct ReadConfig {
     pub(crate) batch_size: u32,
     pub(crate) batch_bytes: usize,
     /// The `BLOCK` timeout; `None` to poll.
@@ -40,44 +40,44 @@ pub(crate) struct ReadPlan {
     pub(crate) max_entry_bytes: usize,
     pub(crate) filter: Filter,
     /// The group member for `XREADGROUP`; `None` to use `XREAD`.
-    pub(crate) group: Option<Member>,
+    pub(crate) group: Option<GroupIdentity>,
 }
 
 /// Replies to the commands pipelined before a read.
-type Said = SmallVec<[Span; 2]>;
+type PipelinedReplies = SmallVec<[Span; 2]>;
 
 /// A member of a consumer group.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Member {
+pub(crate) struct GroupIdentity {
     pub(crate) group: Box<str>,
     pub(crate) name: Box<str>,
 }
 
-impl ReadPlan {
+impl ReadConfig {
     /// Returns the normal arena size: the target reply size plus headroom for the last entry.
     pub(crate) fn arena_bytes(&self) -> usize {
         self.batch_bytes + self.batch_bytes / 4
     }
 
-    pub(crate) fn patience(&self) -> Duration {
+    pub(crate) fn reply_timeout(&self) -> Duration {
         self.block.unwrap_or_default() + self.slack
     }
 
     /// Returns `true` if a reply that started arriving at `began` is overdue.
     fn is_late(&self, began: Option<Instant>) -> bool {
-        began.is_some_and(|since| since.elapsed() > self.slack * TAIL_SLACKS)
+        began.is_some_and(|since| since.elapsed() > self.slack * PARTIAL_REPLY_SLACKS)
     }
 
     /// Replies larger than this are truncated after their last complete entry.
-    fn budget(&self) -> usize {
+    fn max_reply_bytes(&self) -> usize {
         (4 * self.batch_bytes).max(1024 * 1024)
     }
 }
 
 /// The result of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Brought {
-    Nothing,
+pub(crate) enum FetchResult {
+    Empty,
     /// At least one entry was read, although all may have been filtered out.
     Entries {
         /// The reply had `COUNT` entries, so more are probably available.
@@ -89,15 +89,15 @@ pub(crate) enum Brought {
 const FRAMING: usize = 64 * 1024;
 /// A partial reply must complete within this multiple of `slack`. Otherwise the rest is requested
 /// again.
-const TAIL_SLACKS: u32 = 10;
+const PARTIAL_REPLY_SLACKS: u32 = 10;
 /// The maximum `BLOCK` timeout of a brief request.
 const BRIEF_MS: u64 = 1000;
 /// An enlarged arena shrinks after this many consecutive small replies.
-const SMALL_IN_A_ROW: u32 = 64;
+const SHRINK_AFTER_REPLIES: u32 = 64;
 
 #[derive(Debug)]
 pub(crate) struct Reader {
-    plan: Arc<ReadPlan>,
+    config: Arc<ReadConfig>,
     target: Arc<Target>,
     client_name: String,
     interrupt: Arc<Interrupt>,
@@ -112,17 +112,17 @@ pub(crate) struct Reader {
     head: Vec<u8>,
     rendered: (u32, Option<u64>),
     /// Read this member's pending entries after the cursor instead of new entries (`>`).
-    given_before: bool,
+    reading_pending: bool,
     /// A temporary upper bound on `COUNT`.
-    most: u32,
+    max_count: u32,
     /// A temporary upper bound on `BLOCK`.
-    longest: Duration,
+    max_block: Duration,
     out: Vec<u8>,
-    sizing: Sizing,
+    fetch_size: FetchSize,
     /// The last id read.
     cursor: StreamId,
     /// The `COUNT` of the outstanding request, if any.
-    asked: Option<u32>,
+    requested: Option<u32>,
     small_in_a_row: u32,
     /// Whether the commands pipelined before the last read succeeded.
     confirmed: bool,
@@ -132,7 +132,7 @@ pub(crate) struct Reader {
 
 impl Reader {
     pub(crate) fn new(
-        plan: Arc<ReadPlan>,
+        config: Arc<ReadConfig>,
         target: Arc<Target>,
         client_name: String,
         interrupt: Arc<Interrupt>,
@@ -140,20 +140,20 @@ impl Reader {
         key: Box<[u8]>,
         cursor: StreamId,
     ) -> Self {
-        let sizing = Sizing::new(plan.batch_size, plan.batch_bytes);
+        let fetch_size = FetchSize::new(config.batch_size, config.batch_bytes);
         Self {
             index: {
-                let index = Index::with_capacity(plan.batch_size.min(4096) as usize);
-                if plan.group.is_some() {
-                    index.keeping_aside()
+                let index = Index::with_capacity(config.batch_size.min(4096) as usize);
+                if config.group.is_some() {
+                    index.tracking_skipped()
                 } else {
                     index
                 }
             },
             arena: pool.take(),
             payloads: Payloads::default(),
-            sizing,
-            plan,
+            fetch_size,
+            config,
             target,
             client_name,
             interrupt,
@@ -162,12 +162,12 @@ impl Reader {
             key,
             head: Vec::new(),
             rendered: (0, None),
-            given_before: false,
-            most: u32::MAX,
-            longest: Duration::MAX,
+            reading_pending: false,
+            max_count: u32::MAX,
+            max_block: Duration::MAX,
             out: Vec::with_capacity(512),
             cursor,
-            asked: None,
+            requested: None,
             small_in_a_row: 0,
             confirmed: false,
             broke: false,
@@ -184,7 +184,7 @@ impl Reader {
 
     /// Disconnects if the server has become a replica, because it would keep serving reads without
     /// an error.
-    pub(crate) fn leave_replica(&mut self) {
+    pub(crate) fn disconnect_if_replica(&mut self) {
         if self
             .connection
             .as_ref()
@@ -204,7 +204,7 @@ impl Reader {
 
     /// Returns `true` if a read was sent and its reply has not been received.
     pub(crate) fn is_outstanding(&self) -> bool {
-        self.asked.is_some()
+        self.requested.is_some()
     }
 
     /// Returns `true` if the commands pipelined before the last read succeeded.
@@ -216,12 +216,12 @@ impl Reader {
         self.connection.as_mut()
     }
 
-    pub(crate) fn connection_to(&mut self) -> (Option<&mut Connection>, &[u8]) {
+    pub(crate) fn connection_and_key(&mut self) -> (Option<&mut Connection>, &[u8]) {
         (self.connection.as_mut(), &self.key)
     }
 
     pub(crate) fn connect(&mut self) -> Result<()> {
-        let timeout = self.plan.connect_timeout;
+        let timeout = self.config.connect_timeout;
         let c = Connection::dial(
             &self.target,
             &self.client_name,
@@ -235,12 +235,12 @@ impl Reader {
     /// Closes the connection, so that a late reply cannot be matched to a later request.
     pub(crate) fn disconnect(&mut self) {
         self.connection = None;
-        self.asked = None;
+        self.requested = None;
     }
 
     /// Sets the cursor. No read may be outstanding.
     pub(crate) fn move_to(&mut self, id: StreamId) {
-        debug_assert!(self.asked.is_none());
+        debug_assert!(self.requested.is_none());
         self.cursor = id;
     }
 
@@ -253,34 +253,34 @@ impl Reader {
     }
 
     /// Rereads this member's pending entries from the start, then continues with new entries.
-    pub(crate) fn begin_with_given(&mut self) {
-        debug_assert!(self.asked.is_none());
-        self.given_before = true;
+    pub(crate) fn reread_pending(&mut self) {
+        debug_assert!(self.requested.is_none());
+        self.reading_pending = true;
         self.cursor = StreamId::MIN;
     }
 
-    pub(crate) fn is_given_before(&self) -> bool {
-        self.given_before
+    pub(crate) fn is_reading_pending(&self) -> bool {
+        self.reading_pending
     }
 
     /// Opens a separate connection that the lane's signals do not interrupt.
-    pub(crate) fn dial_anew(&self, timeout: Duration) -> Result<Connection> {
+    pub(crate) fn dial_separate(&self, timeout: Duration) -> Result<Connection> {
         Connection::dial(&self.target, &self.client_name, None, timeout)
     }
 
     /// Limits `COUNT` for all following reads.
-    pub(crate) fn at_most(&mut self, entries: u32) {
-        self.most = entries;
+    pub(crate) fn set_max_count(&mut self, entries: u32) {
+        self.max_count = entries;
     }
 
     /// The `COUNT` of the next read.
     pub(crate) fn next_count(&self) -> u32 {
-        self.sizing.count().min(self.most)
+        self.fetch_size.count().min(self.max_count)
     }
 
     /// Limits `BLOCK` for all following reads.
-    pub(crate) fn wait_at_most(&mut self, longest: Duration) {
-        self.longest = longest;
+    pub(crate) fn set_max_block(&mut self, max_block: Duration) {
+        self.max_block = max_block;
     }
 
     /// Sends a read, preceded in the same write by the commands in `before`.
@@ -288,12 +288,12 @@ impl Reader {
     /// A `brief` read blocks for at most one second. Use it to confirm quickly that the server
     /// accepts reads.
     pub(crate) fn request(&mut self, before: &[u8], brief: bool) -> Result<()> {
-        debug_assert!(self.asked.is_none());
+        debug_assert!(self.requested.is_none());
         let count = self.next_count();
-        let block = self.plan.block.filter(|_| !self.given_before);
+        let block = self.config.block.filter(|_| !self.reading_pending);
         let block = block.map(|block| {
             // BLOCK 0 would wait forever.
-            let block = clock::ceil_ms(block.min(self.longest)).max(1);
+            let block = clock::ceil_ms(block.min(self.max_block)).max(1);
             if brief { block.min(BRIEF_MS) } else { block }
         });
         if self.rendered != (count, block) {
@@ -302,32 +302,32 @@ impl Reader {
         self.out.clear();
         self.out.extend_from_slice(before);
         self.out.extend_from_slice(&self.head);
-        if self.plan.group.is_some() && !self.given_before {
+        if self.config.group.is_some() && !self.reading_pending {
             resp::arg(&mut self.out, b">");
         } else {
-            resp::arg(&mut self.out, self.cursor.encode(&mut [0; ID_MAX]));
+            resp::arg(&mut self.out, self.cursor.encode(&mut [0; MAX_ID_BYTES]));
         }
         let Some(connection) = &mut self.connection else {
             return Err(Error::new(ErrorKind::Io, "read", "not connected"));
         };
-        let sent = connection.send(&self.out, self.plan.slack);
-        sent.map_err(|e| self.about(e))?;
-        self.asked = Some(count);
+        let sent = connection.send(&self.out, self.config.slack);
+        sent.map_err(|e| self.with_context(e))?;
+        self.requested = Some(count);
         Ok(())
     }
 
     fn render_head(&mut self, count: u32, block: Option<u64>) {
         self.rendered = (count, block);
         self.head.clear();
-        let mut words = 6;
+        let mut args = 6;
         if block.is_some() {
-            words += 2;
+            args += 2;
         }
-        if self.plan.group.is_some() {
-            words += 3;
+        if self.config.group.is_some() {
+            args += 3;
         }
-        resp::command(&mut self.head, words);
-        match &self.plan.group {
+        resp::command(&mut self.head, args);
+        match &self.config.group {
             None => resp::arg(&mut self.head, b"XREAD"),
             Some(member) => {
                 for word in ["XREADGROUP", "GROUP", &member.group, &member.name] {
@@ -357,19 +357,19 @@ impl Reader {
     pub(crate) fn receive(
         &mut self,
         before: usize,
-        about_key: Option<&[u8]>,
+        error_key: Option<&[u8]>,
         mut accept: impl FnMut(usize, &[u8]) -> Result<()>,
-    ) -> Result<Brought> {
+    ) -> Result<FetchResult> {
         self.clear();
         self.confirmed = false;
-        let (at, said) = self.skip_replies(before, about_key)?;
-        for (nth, text) in said.iter().enumerate() {
+        let (at, replies) = self.skip_replies(before, error_key)?;
+        for (nth, text) in replies.iter().enumerate() {
             accept(nth, text.of(self.arena.received()))?;
         }
         self.confirmed = true;
         self.index.clear(at);
         // New group entries can have lower IDs than earlier deliveries.
-        let after = if self.plan.group.is_some() && !self.given_before {
+        let after = if self.config.group.is_some() && !self.reading_pending {
             StreamId::MIN
         } else {
             self.cursor
@@ -378,54 +378,56 @@ impl Reader {
         loop {
             let progress = self
                 .index
-                .advance(self.arena.received(), &self.key, after, &self.plan.filter)
-                .map_err(|why| self.not_a_reply(why))?;
+                .advance(self.arena.received(), &self.key, after, &self.config.filter)
+                .map_err(|reason| self.protocol_error(reason))?;
             match progress {
-                Progress::Whole(end) if end == self.arena.received().len() => break,
-                Progress::Whole(_) => return Err(self.not_a_reply("more than one reply")),
-                Progress::Refused(text) => {
+                ParseProgress::Complete(end) if end == self.arena.received().len() => break,
+                ParseProgress::Complete(_) => {
+                    return Err(self.protocol_error("more than one reply"));
+                }
+                ParseProgress::ErrorReply(text) => {
                     let received = self.arena.received();
                     if text.at as usize + text.len as usize + 2 < received.len() {
-                        return Err(self.not_a_reply("more than one reply"));
+                        return Err(self.protocol_error("more than one reply"));
                     }
-                    self.asked = None;
-                    return Err(self.about(Error::server("read", text.of(received))));
+                    self.requested = None;
+                    return Err(self.with_context(Error::server("read", text.of(received))));
                 }
-                Progress::Partial(need) => {
-                    if self.outgrown(need)? {
-                        return Ok(self.cut_short("is too large"));
+                ParseProgress::Partial(need) => {
+                    if self.reserve_or_truncate(need)? {
+                        return Ok(self.truncate_reply("is too large"));
                     }
-                    if self.index.read() > 0 && self.plan.is_late(began) {
-                        self.sizing.halve();
-                        return Ok(self.cut_short("is too slow"));
+                    if self.index.read() > 0 && self.config.is_late(began) {
+                        self.fetch_size.halve();
+                        return Ok(self.truncate_reply("is too slow"));
                     }
                     self.fill(at, &mut began)?;
                 }
             }
         }
         self.broke = false;
-        let asked = self.asked.take().unwrap_or_default();
+        let requested = self.requested.take().unwrap_or_default();
         let (read, bytes) = (self.index.read(), self.arena.received().len());
-        self.sizing.learn(read, bytes);
-        self.watch_size(bytes);
-        self.heed_payloads();
+        self.fetch_size.update(read, bytes);
+        self.track_reply_size(bytes);
+        self.reset_payloads();
         let Some(last) = self.index.last() else {
-            self.given_before = false;
-            return Ok(Brought::Nothing);
+            self.reading_pending = false;
+            return Ok(FetchResult::Empty);
         };
         self.cursor = last;
-        Ok(Brought::Entries {
-            full: read >= asked,
+        Ok(FetchResult::Entries {
+            full: read >= requested,
         })
     }
 
     /// The messages of the last read.
-    pub(crate) fn records(&self) -> &[Record] {
+    pub(crate) fn records(&self) -> &[IndexEntry] {
         self.index.records()
     }
 
     /// Returns the reply bytes and the records, for filtering in place.
-    pub(crate) fn records_mut(&mut self) -> (&[u8], &mut Vec<Record>) {
+    pub(crate) fn records_mut(&mut self) -> (&[u8], &mut Vec<IndexEntry>) {
         (self.arena.received(), self.index.records_mut())
     }
 
@@ -440,7 +442,7 @@ impl Reader {
     /// Receives more bytes of the reply that starts at offset `at`.
     fn fill(&mut self, at: usize, began: &mut Option<Instant>) -> Result<()> {
         let partial = self.arena.received().len() > at;
-        match self.receive_more(partial, began, self.plan.patience()) {
+        match self.receive_more(partial, began, self.config.reply_timeout()) {
             Ok(()) => Ok(()),
             Err(e) => {
                 // Servers close connections that exceed the output buffer limit, usually before
@@ -448,48 +450,52 @@ impl Reader {
                 // smaller reads.
                 if e.kind() == ErrorKind::Io {
                     let again = std::mem::replace(&mut self.broke, true);
-                    if !self.sizing.halve() && (partial || again) {
-                        let why = "the connection breaks whenever the next entry is read, \
+                    if !self.fetch_size.halve() && (partial || again) {
+                        let reason = "the connection breaks whenever the next entry is read, \
                                    which may exceed the server's client-output-buffer-limit";
-                        return Err(self.about(e.saying(why)));
+                        return Err(self.with_context(e.with_message(reason)));
                     }
                 }
-                Err(self.about(e))
+                Err(self.with_context(e))
             }
         }
     }
 
     /// Grows the arena to hold `need` bytes. Returns `true` if the reply is too large and must be
     /// truncated instead.
-    fn outgrown(&mut self, need: usize) -> Result<bool> {
+    fn reserve_or_truncate(&mut self, need: usize) -> Result<bool> {
         let capacity = self.arena.capacity();
-        if need <= capacity && !self.arena.room().is_empty() {
+        if need <= capacity && !self.arena.unfilled().is_empty() {
             return Ok(false);
         }
         let want = need.max(self.arena.received().len() + 1);
-        if want > self.plan.budget() {
+        if want > self.config.max_reply_bytes() {
             if self.index.read() > 0 {
                 return Ok(true);
             }
             // A single entry exceeds the reply limit, but must still be read.
             let size = want - self.index.at();
-            if size > self.plan.max_entry_bytes + FRAMING {
-                let what = format!(
+            if size > self.config.max_entry_bytes + FRAMING {
+                let description = format!(
                     "the entry after {} is {size} bytes or more, over the limit of {} \
                      (raise MaxMessageBytes, or delete the entry)",
-                    self.cursor, self.plan.max_entry_bytes
+                    self.cursor, self.config.max_entry_bytes
                 );
-                return Err(self.about(Error::new(ErrorKind::TooLarge, "read", what)));
+                return Err(self.with_context(Error::new(
+                    ErrorKind::TooLarge,
+                    "read",
+                    description,
+                )));
             }
         }
         // Double for many entries. For one large entry, add 25% so that its remaining fields fit.
-        let grown = if want > self.plan.budget() {
+        let grown = if want > self.config.max_reply_bytes() {
             want + want / 4
         } else {
-            want.max(2 * capacity).min(self.plan.budget())
+            want.max(2 * capacity).min(self.config.max_reply_bytes())
         };
         if !self.arena.grow_to(grown) {
-            return Err(self.about(Error::new(
+            return Err(self.with_context(Error::new(
                 ErrorKind::TooLarge,
                 "read",
                 "the reply exceeds 4 GiB",
@@ -499,59 +505,61 @@ impl Reader {
     }
 
     /// Keeps the complete entries and closes the connection to discard the rest.
-    fn cut_short(&mut self, why: &str) -> Brought {
+    fn truncate_reply(&mut self, reason: &str) -> FetchResult {
         let (read, bytes) = (self.index.read(), self.index.at());
         log::debug!(
-            "reply {why}, keeping its first {read} entries and requesting the rest again \
+            "reply {reason}, keeping its first {read} entries and requesting the rest again \
              (key={} bytes={bytes})",
             String::from_utf8_lossy(&self.key),
         );
-        self.sizing.learn(read, bytes);
+        self.fetch_size.update(read, bytes);
         self.cursor = self.index.last().unwrap_or(self.cursor);
-        self.heed_payloads();
+        self.reset_payloads();
         self.disconnect();
-        Brought::Entries { full: false }
+        FetchResult::Entries { full: false }
     }
 
     /// Receives `n` scalar replies. Returns their end offset and contents.
-    fn skip_replies(&mut self, n: usize, key: Option<&[u8]>) -> Result<(usize, Said)> {
+    fn skip_replies(&mut self, n: usize, key: Option<&[u8]>) -> Result<(usize, PipelinedReplies)> {
         let (mut at, mut began) = (0, None);
-        let (mut refused, mut said) = (None, Said::new());
+        let (mut rejected, mut replies) = (None, PipelinedReplies::new());
         for _ in 0..n {
             loop {
                 let mut c = resp::Cursor::new(self.arena.received(), at);
                 match c.head() {
                     Ok(resp::Head::Error(text)) => {
-                        refused.get_or_insert(text);
+                        rejected.get_or_insert(text);
                         at = c.at();
                         break;
                     }
                     Ok(resp::Head::Scalar(text) | resp::Head::Text(text)) => {
-                        said.push(text);
+                        replies.push(text);
                         at = c.at();
                         break;
                     }
                     Ok(_) => {
-                        return Err(self.not_a_reply("an aggregate where a number was expected"));
+                        return Err(self.protocol_error("an aggregate where a number was expected"));
                     }
-                    Err(resp::Stop::Bad(why)) => return Err(self.not_a_reply(why)),
-                    Err(resp::Stop::Short(_)) => self.fill(at, &mut began)?,
+                    Err(resp::ParseError::Invalid(reason)) => {
+                        return Err(self.protocol_error(reason));
+                    }
+                    Err(resp::ParseError::Incomplete(_)) => self.fill(at, &mut began)?,
                 }
             }
         }
-        match refused {
-            None => Ok((at, said)),
+        match rejected {
+            None => Ok((at, replies)),
             // The pipelined read is still outstanding, so the caller must disconnect.
             Some(text) => {
                 let text = text.of(self.arena.received());
-                let operation = match self.plan.group {
+                let operation = match self.config.group {
                     Some(_) => "acknowledge",
                     None => "store position",
                 };
                 let e = Error::server(operation, text);
-                self.connection.iter().for_each(|c| c.heed(&e));
-                let e = e.on_key(key.unwrap_or(&self.key));
-                Err(self.target.about(e))
+                self.connection.iter().for_each(|c| c.on_error_reply(&e));
+                let e = e.with_key(key.unwrap_or(&self.key));
+                Err(self.target.add_context(e))
             }
         }
     }
@@ -560,14 +568,14 @@ impl Reader {
     fn clear(&mut self) {
         self.index.clear(0);
         self.arena.clear();
-        if self.small_in_a_row >= SMALL_IN_A_ROW {
+        if self.small_in_a_row >= SHRINK_AFTER_REPLIES {
             self.small_in_a_row = 0;
-            self.arena.shrink_to(self.plan.arena_bytes());
+            self.arena.shrink_to(self.config.arena_bytes());
         }
     }
 
-    fn watch_size(&mut self, bytes: usize) {
-        let normal = self.plan.arena_bytes();
+    fn track_reply_size(&mut self, bytes: usize) {
+        let normal = self.config.arena_bytes();
         if self.arena.capacity() > normal {
             self.small_in_a_row = if bytes > normal {
                 0
@@ -577,25 +585,25 @@ impl Reader {
         }
     }
 
-    fn not_a_reply(&self, why: &'static str) -> Error {
-        self.about(Error::new(
+    fn protocol_error(&self, reason: &'static str) -> Error {
+        self.with_context(Error::new(
             ErrorKind::Protocol,
             "read",
-            format!("the reply has {why}"),
+            format!("the reply has {reason}"),
         ))
     }
 
     /// Adds operation, key and endpoint. Reads are always reported as `NotApplied`.
-    fn about(&self, e: Error) -> Error {
-        let e = e.during("read").with_outcome(Outcome::NotApplied);
-        self.target.about(e.on_key(&self.key))
+    fn with_context(&self, e: Error) -> Error {
+        let e = e.with_operation("read").with_outcome(Outcome::NotApplied);
+        self.target.add_context(e.with_key(&self.key))
     }
 }
 
 impl Drop for Reader {
     fn drop(&mut self) {
         let arena = std::mem::replace(&mut self.arena, Arena::with_capacity(0));
-        self.pool.give_back(arena);
+        self.pool.put(arena);
     }
 }
 

@@ -2,8 +2,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::*;
 use crate::{
-    batch::Body,
-    testing::{Answer, Reply, Stub},
+    batch::BodyLocation,
+    testing::{Reply, Stub, StubResponse},
 };
 
 const LONG: Duration = Duration::from_secs(20);
@@ -18,7 +18,7 @@ fn entry(n: u64, bytes: usize) -> (StreamId, Reply) {
     (id, Reply::Array(vec![Reply::bulk(id.to_string()), fields]))
 }
 
-fn word(args: &[Vec<u8>], after: &str) -> String {
+fn arg_after(args: &[Vec<u8>], after: &str) -> String {
     let at = args.iter().position(|a| a == after.as_bytes()).unwrap();
     String::from_utf8(args[at + 1].clone()).unwrap()
 }
@@ -26,15 +26,15 @@ fn word(args: &[Vec<u8>], after: &str) -> String {
 /// Starts a stub that serves these entries through `XREAD`.
 fn serving(entries: Vec<(StreamId, Reply)>) -> Stub {
     Stub::start(move |args, _| match &args[0][..] {
-        b"XREAD" => Answer::Reply(read(&entries, args)),
-        _ => Answer::Usual,
+        b"XREAD" => StubResponse::Reply(read(&entries, args)),
+        _ => StubResponse::Default,
     })
     .unwrap()
 }
 
 fn read(entries: &[(StreamId, Reply)], args: &[Vec<u8>]) -> Reply {
     let after = StreamId::parse(args.last().unwrap()).unwrap();
-    let count = word(args, "COUNT").parse().unwrap();
+    let count = arg_after(args, "COUNT").parse().unwrap();
     let found: Vec<_> = entries
         .iter()
         .filter(|(id, _)| *id > after)
@@ -50,8 +50,8 @@ fn read(entries: &[(StreamId, Reply)], args: &[Vec<u8>]) -> Reply {
     ])])
 }
 
-fn plan() -> ReadPlan {
-    ReadPlan {
+fn plan() -> ReadConfig {
+    ReadConfig {
         batch_size: 100,
         batch_bytes: 64 * 1024,
         block: Some(Duration::from_millis(10)),
@@ -64,7 +64,7 @@ fn plan() -> ReadPlan {
     }
 }
 
-fn reader(stub: &Stub, plan: ReadPlan) -> Reader {
+fn reader(stub: &Stub, plan: ReadConfig) -> Reader {
     let pool = ArenaPool::new(plan.arena_bytes());
     Reader::new(
         Arc::new(plan),
@@ -78,17 +78,17 @@ fn reader(stub: &Stub, plan: ReadPlan) -> Reader {
 }
 
 /// Reads once and, like a lane, disconnects on error.
-fn once(reader: &mut Reader) -> Result<Brought> {
+fn read_once(reader: &mut Reader) -> Result<FetchResult> {
     if !reader.is_connected() {
         reader.connect()?;
     }
-    let brought = reader
+    let fetched = reader
         .request(&[], false)
         .and_then(|()| reader.receive(0, Some(b""), |_, _| Ok(())));
-    if brought.is_err() {
+    if fetched.is_err() {
         reader.disconnect();
     }
-    brought
+    fetched
 }
 
 fn ids(reader: &Reader) -> Vec<u64> {
@@ -96,10 +96,10 @@ fn ids(reader: &Reader) -> Vec<u64> {
 }
 
 fn counts(stub: &Stub) -> Vec<u32> {
-    let seen = stub.seen();
+    let seen = stub.received();
     let reads = seen.iter().filter(|s| s.name() == "XREAD");
     reads
-        .map(|s| word(&s.args, "COUNT").parse().unwrap())
+        .map(|s| arg_after(&s.args, "COUNT").parse().unwrap())
         .collect()
 }
 
@@ -107,7 +107,10 @@ fn counts(stub: &Stub) -> Vec<u32> {
 fn oversized_reply_is_truncated_after_last_complete_entry() {
     let stub = serving((1..=40).map(|n| entry(n, 100_000)).collect());
     let mut r = reader(&stub, plan());
-    assert_eq!(once(&mut r).unwrap(), Brought::Entries { full: false });
+    assert_eq!(
+        read_once(&mut r).unwrap(),
+        FetchResult::Entries { full: false }
+    );
     let first = ids(&r);
     assert!((2..16).contains(&first.len()), "{first:?}");
     assert_eq!(r.cursor().ms(), first.len() as u64);
@@ -117,9 +120,9 @@ fn oversized_reply_is_truncated_after_last_complete_entry() {
         "the rest of the reply must be discarded"
     );
     let mut all = first;
-    while let Brought::Entries { .. } = once(&mut r).unwrap() {
+    while let FetchResult::Entries { .. } = read_once(&mut r).unwrap() {
         all.extend(ids(&r));
-        assert!(r.arena.capacity() <= r.plan.budget());
+        assert!(r.arena.capacity() <= r.config.max_reply_bytes());
     }
     assert_eq!(
         all,
@@ -136,28 +139,28 @@ fn arena_grows_for_large_entry_and_shrinks_later() {
     let big = 20 * MB;
     let stub = serving(vec![entry(1, 10), entry(2, big)]);
     let mut r = reader(&stub, plan());
-    once(&mut r).unwrap();
+    read_once(&mut r).unwrap();
     assert_eq!(
         (ids(&r), r.is_connected()),
         (vec![1], false),
         "complete entries must be returned first"
     );
     let before = r.arena.capacity();
-    once(&mut r).unwrap();
+    read_once(&mut r).unwrap();
     assert_eq!((ids(&r), r.records()[0].body.len as usize), (vec![2], big));
     let grown = r.arena.capacity();
     assert!(
-        before <= r.plan.budget() && grown > big && grown < big + big / 3,
+        before <= r.config.max_reply_bytes() && grown > big && grown < big + big / 3,
         "{grown}"
     );
     let mut idle = 0;
-    while r.arena.capacity() > r.plan.arena_bytes() {
+    while r.arena.capacity() > r.config.arena_bytes() {
         assert_eq!(
             r.arena.capacity(),
             grown,
             "the arena must shrink in one step"
         );
-        once(&mut r).unwrap();
+        read_once(&mut r).unwrap();
         idle += 1;
         assert!(idle < 200, "the arena never shrank");
     }
@@ -173,11 +176,11 @@ fn arena_grows_geometrically_for_entry_with_many_fields() {
     let mut r = reader(&stub, plan());
     let mut grown = 0;
     while r.arena.capacity() < 40 * MB {
-        let room = r.arena.room().len();
-        r.arena.filled(room);
+        let room = r.arena.unfilled().len();
+        r.arena.advance(room);
         // An unterminated line only asks for one more byte.
         let need = r.arena.received().len() + 1;
-        assert!(!r.outgrown(need).unwrap());
+        assert!(!r.reserve_or_truncate(need).unwrap());
         grown += 1;
     }
     assert!(grown < 30, "grown {grown} times");
@@ -189,15 +192,15 @@ fn oversized_entry_error_names_previous_id() {
     let limit = 2 * MB;
     let mut r = reader(
         &stub,
-        ReadPlan {
+        ReadConfig {
             max_entry_bytes: limit,
             ..plan()
         },
     );
-    once(&mut r).unwrap();
+    read_once(&mut r).unwrap();
     assert_eq!(ids(&r), [5]);
     for _ in 0..2 {
-        let e = once(&mut r).unwrap_err();
+        let e = read_once(&mut r).unwrap_err();
         assert_eq!((e.kind(), e.key()), (ErrorKind::TooLarge, Some("s")));
         let text = e.to_string();
         for part in [
@@ -218,12 +221,12 @@ fn reads_message_of_maximum_size() {
     let stub = serving(vec![entry(1, limit)]);
     let mut r = reader(
         &stub,
-        ReadPlan {
+        ReadConfig {
             max_entry_bytes: limit,
             ..plan()
         },
     );
-    once(&mut r).unwrap();
+    read_once(&mut r).unwrap();
     assert_eq!(r.records()[0].body.len as usize, limit);
 }
 
@@ -231,45 +234,45 @@ fn reads_message_of_maximum_size() {
 fn count_is_halved_when_server_closes_connection() {
     let entries: Vec<_> = (1..=9).map(|n| entry(n, 10)).collect();
     let stub = Stub::start(move |args, _| match &args[0][..] {
-        b"XREAD" if word(args, "COUNT").parse::<u32>().unwrap() > 3 => Answer::Close,
-        b"XREAD" => Answer::Reply(read(&entries, args)),
-        _ => Answer::Usual,
+        b"XREAD" if arg_after(args, "COUNT").parse::<u32>().unwrap() > 3 => StubResponse::Close,
+        b"XREAD" => StubResponse::Reply(read(&entries, args)),
+        _ => StubResponse::Default,
     })
     .unwrap();
     let mut r = reader(
         &stub,
-        ReadPlan {
+        ReadConfig {
             batch_size: 3 * 16,
             ..plan()
         },
     );
     for _ in 0..3 {
-        assert_eq!(once(&mut r).unwrap_err().kind(), ErrorKind::Io);
+        assert_eq!(read_once(&mut r).unwrap_err().kind(), ErrorKind::Io);
     }
-    once(&mut r).unwrap();
+    read_once(&mut r).unwrap();
     assert_eq!((ids(&r), counts(&stub)), (vec![1, 2], vec![16, 8, 4, 2]));
 }
 
 #[test]
 fn repeated_close_on_single_entry_suggests_output_buffer_limit() {
     let stub = Stub::start(|args, _| match &args[0][..] {
-        b"XREAD" => Answer::Close,
-        _ => Answer::Usual,
+        b"XREAD" => StubResponse::Close,
+        _ => StubResponse::Default,
     })
     .unwrap();
     let mut r = reader(
         &stub,
-        ReadPlan {
+        ReadConfig {
             batch_size: 1,
             ..plan()
         },
     );
-    let first = once(&mut r).unwrap_err().to_string();
+    let first = read_once(&mut r).unwrap_err().to_string();
     assert!(
         !first.contains("output-buffer"),
         "one failure must not blame the buffer limit: {first}"
     );
-    let e = once(&mut r).unwrap_err();
+    let e = read_once(&mut r).unwrap_err();
     assert!(e.to_string().contains("client-output-buffer-limit"), "{e}");
     assert_eq!((e.kind(), e.key()), (ErrorKind::Io, Some("s")));
 }
@@ -278,30 +281,30 @@ fn repeated_close_on_single_entry_suggests_output_buffer_limit() {
 fn error_reply_keeps_connection_unless_extra_data_follows() {
     let turn = AtomicUsize::new(0);
     let stub = Stub::start(move |args, _| match &args[0][..] {
-        b"XREAD" => Answer::Bytes(match turn.fetch_add(1, Ordering::Relaxed) {
+        b"XREAD" => StubResponse::Bytes(match turn.fetch_add(1, Ordering::Relaxed) {
             0 => b"-LOADING wait\r\n".to_vec(),
             1 => b"*-1\r\n".to_vec(),
             2 => b"-LOADING wait\r\n*1\r\n".to_vec(),
             _ => b"*-1\r\n*-1\r\n".to_vec(),
         }),
-        _ => Answer::Usual,
+        _ => StubResponse::Default,
     })
     .unwrap();
     let mut r = reader(&stub, plan());
     r.connect().unwrap();
-    let ask = |r: &mut Reader| {
+    let request = |r: &mut Reader| {
         r.request(&[], false)
             .and_then(|()| r.receive(0, Some(b""), |_, _| Ok(())))
     };
-    let e = ask(&mut r).unwrap_err();
+    let e = request(&mut r).unwrap_err();
     assert_eq!(
         (e.kind(), e.server_code(), e.key()),
         (ErrorKind::Server, Some("LOADING"), Some("s"))
     );
     assert!(!r.is_outstanding());
-    assert_eq!(ask(&mut r).unwrap(), Brought::Nothing);
+    assert_eq!(request(&mut r).unwrap(), FetchResult::Empty);
     for _ in 0..2 {
-        let e = once(&mut r).unwrap_err();
+        let e = read_once(&mut r).unwrap_err();
         assert!(
             e.kind() == ErrorKind::Protocol && e.to_string().contains("more than one"),
             "{e}"
@@ -315,12 +318,12 @@ fn pipelined_replies_are_received_before_read_reply() {
     let mut r = reader(&stub, plan());
     r.connect().unwrap();
     let mut before = Vec::new();
-    resp::whole(&mut before, &[b"PING"]);
-    resp::whole(&mut before, &[b"CLIENT", b"ID"]);
+    resp::encode_command(&mut before, &[b"PING"]);
+    resp::encode_command(&mut before, &[b"CLIENT", b"ID"]);
     r.request(&before, false).unwrap();
     r.receive(2, Some(b"p"), |_, _| Ok(())).unwrap();
     assert_eq!(ids(&r), [1]);
-    resp::whole(&mut before, &[b"UNHEARD-OF"]);
+    resp::encode_command(&mut before, &[b"UNHEARD-OF"]);
     r.request(&before, false).unwrap();
     let e = r.receive(3, Some(b"p"), |_, _| Ok(())).unwrap_err();
     assert!(
@@ -336,11 +339,11 @@ fn pipelined_replies_are_received_before_read_reply() {
 fn pipelined_read_gets_full_block_timeout() {
     let entries = vec![entry(1, MB), entry(2, MB)];
     let stub = Stub::start(move |args, _| match &args[0][..] {
-        b"XREAD" => Answer::Delay(Duration::from_secs(3), read(&entries, args).to_bytes()),
-        _ => Answer::Usual,
+        b"XREAD" => StubResponse::Delay(Duration::from_secs(3), read(&entries, args).to_bytes()),
+        _ => StubResponse::Default,
     })
     .unwrap();
-    let plan = ReadPlan {
+    let plan = ReadConfig {
         batch_bytes: 4 * MB,
         block: Some(LONG),
         slack: Duration::from_millis(200),
@@ -350,7 +353,7 @@ fn pipelined_read_gets_full_block_timeout() {
     r.arena = Arena::with_capacity(64 * 1024); // Forces several receives.
     r.connect().unwrap();
     let mut before = Vec::new();
-    resp::whole(&mut before, &[b"PING"]);
+    resp::encode_command(&mut before, &[b"PING"]);
     r.request(&before, false).unwrap();
     r.receive(1, Some(b"p"), |_, _| Ok(())).unwrap();
     assert_eq!(ids(&r), [1, 2]);
@@ -364,20 +367,20 @@ fn missing_or_truncated_reply_error_names_key() {
     ])]);
     let turn = AtomicUsize::new(0);
     let stub = Stub::start(move |args, _| match &args[0][..] {
-        b"XREAD" if turn.fetch_add(1, Ordering::Relaxed) == 0 => Answer::Nothing,
-        b"XREAD" => Answer::Half(half.to_bytes()),
-        _ => Answer::Usual,
+        b"XREAD" if turn.fetch_add(1, Ordering::Relaxed) == 0 => StubResponse::Nothing,
+        b"XREAD" => StubResponse::Half(half.to_bytes()),
+        _ => StubResponse::Default,
     })
     .unwrap();
     let mut r = reader(
         &stub,
-        ReadPlan {
+        ReadConfig {
             slack: Duration::from_millis(200),
             ..plan()
         },
     );
     for kind in [ErrorKind::Timeout, ErrorKind::Io] {
-        let e = once(&mut r).unwrap_err();
+        let e = read_once(&mut r).unwrap_err();
         assert_eq!((e.kind(), e.key()), (kind, Some("s")), "{e}");
         assert_eq!(r.cursor(), StreamId::MIN);
     }
@@ -389,7 +392,7 @@ fn reference(n: u64, bytes: usize) -> String {
 }
 
 /// Builds entry `n-0` with an external payload of `bytes` bytes.
-fn apart(n: u64, bytes: usize) -> (StreamId, Reply) {
+fn external_entry(n: u64, bytes: usize) -> (StreamId, Reply) {
     let id = StreamId::new(n, 0);
     let reference = reference(n, bytes);
     let fields = ["b", "", "t", "T", "k", "K", "x", &reference];
@@ -401,42 +404,42 @@ fn apart(n: u64, bytes: usize) -> (StreamId, Reply) {
 /// last digit of its message number.
 fn with_payloads(entries: Vec<(StreamId, Reply)>, without: &'static [u64]) -> Stub {
     Stub::start(move |args, _| match &args[0][..] {
-        b"XREAD" => Answer::Reply(read(&entries, args)),
+        b"XREAD" => StubResponse::Reply(read(&entries, args)),
         b"GETRANGE" => {
             let id = args[1].strip_prefix(b"re:x:{t}:").unwrap();
             let n = u64::from_str_radix(std::str::from_utf8(id).unwrap(), 16).unwrap();
             let bytes: usize = std::str::from_utf8(&args[3]).unwrap().parse().unwrap();
             let body = vec![b'0' + (n % 10) as u8; bytes];
-            Answer::Reply(Reply::bulk(if without.contains(&n) {
+            StubResponse::Reply(Reply::bulk(if without.contains(&n) {
                 &[][..]
             } else {
                 &body
             }))
         }
-        _ => Answer::Usual,
+        _ => StubResponse::Default,
     })
     .unwrap()
 }
 
 /// Walks the last read like a lane. Returns one string per delivery, with the first byte of each
 /// body.
-fn handed(r: &mut Reader) -> Vec<String> {
+fn deliveries(r: &mut Reader) -> Vec<String> {
     let (mut start, mut all) = (0, Vec::new());
     while start < r.records().len() {
-        if r.waits_for_body(start) {
+        if r.needs_payload(start) {
             r.fetch(start).unwrap();
         }
         let records = r.ready_from(start);
-        let told = records.iter().map(|record| match record.kept {
-            Body::Here => {
+        let first_bytes = records.iter().map(|record| match record.location {
+            BodyLocation::InArena => {
                 let body = record.body.of(r.bytes());
                 assert!(body.iter().all(|b| *b == body[0]));
                 char::from(body[0])
             }
-            Body::Apart => '?',
-            Body::Missing => '-',
+            BodyLocation::External => '?',
+            BodyLocation::Missing => '-',
         });
-        all.push(told.collect());
+        all.push(first_bytes.collect());
         start += records.len();
     }
     all
@@ -446,76 +449,79 @@ fn handed(r: &mut Reader) -> Vec<String> {
 fn payload_fetches_are_limited_by_batch_bytes() {
     const KB: usize = 1024;
     let all = vec![
-        apart(1, 20 * KB),
-        apart(2, 20 * KB),
+        external_entry(1, 20 * KB),
+        external_entry(2, 20 * KB),
         entry(3, 10),
-        apart(4, 24 * KB),
-        apart(5, KB),
-        apart(6, MB),
+        external_entry(4, 24 * KB),
+        external_entry(5, KB),
+        external_entry(6, MB),
         entry(7, 10),
-        apart(8, 40 * KB),
-        apart(9, 40 * KB),
+        external_entry(8, 40 * KB),
+        external_entry(9, 40 * KB),
         entry(10, 10),
     ];
     let stub = with_payloads(all, &[]);
-    let mut r = reader(&stub, plan()).with_payloads(b"re:x:{t}:"[..].into());
-    assert!(matches!(once(&mut r).unwrap(), Brought::Entries { .. }));
-    assert!(!r.is_ready() && r.waits_for_body(0));
-    assert_eq!(handed(&mut r), ["12x4", "5", "6x", "8", "9x"]);
+    let mut r = reader(&stub, plan()).with_payload_prefix(b"re:x:{t}:"[..].into());
+    assert!(matches!(
+        read_once(&mut r).unwrap(),
+        FetchResult::Entries { .. }
+    ));
+    assert!(!r.is_ready() && r.needs_payload(0));
+    assert_eq!(deliveries(&mut r), ["12x4", "5", "6x", "8", "9x"]);
     assert!(r.is_ready());
     assert!(
         r.arena.capacity() < MB + 128 * KB,
         "the arena must hold only one fetch"
     );
-    let asked = stub
-        .seen()
+    let requests = stub
+        .received()
         .iter()
         .filter(|s| s.name() == "GETRANGE")
         .count();
-    assert_eq!(asked, 7, "each payload must be fetched once");
-    assert_eq!(once(&mut r).unwrap(), Brought::Nothing);
+    assert_eq!(requests, 7, "each payload must be fetched once");
+    assert_eq!(read_once(&mut r).unwrap(), FetchResult::Empty);
     assert!(r.is_ready());
-    for _ in 0..=SMALL_IN_A_ROW {
-        once(&mut r).unwrap();
+    for _ in 0..=SHRINK_AFTER_REPLIES {
+        read_once(&mut r).unwrap();
     }
     assert_eq!(
         r.arena.capacity(),
-        r.plan.arena_bytes(),
+        r.config.arena_bytes(),
         "the arena must shrink"
     );
 }
 
 #[test]
 fn missing_payload_does_not_affect_other_messages() {
-    let all = (1..=6).map(|n| apart(n, 2000)).collect();
+    let all = (1..=6).map(|n| external_entry(n, 2000)).collect();
     let stub = with_payloads(all, &[1, 4, 6]);
-    let mut r = reader(&stub, plan()).with_payloads(b"re:x:{t}:"[..].into());
-    once(&mut r).unwrap();
-    assert_eq!(handed(&mut r), ["-", "23", "-", "5", "-"]);
+    let mut r = reader(&stub, plan()).with_payload_prefix(b"re:x:{t}:"[..].into());
+    read_once(&mut r).unwrap();
+    assert_eq!(deliveries(&mut r), ["-", "23", "-", "5", "-"]);
 }
 
 #[test]
 fn invalid_payload_reply_fails_and_can_be_retried() {
-    let entries = vec![apart(1, 2000)];
-    let odd = AtomicUsize::new(0);
+    let entries = vec![external_entry(1, 2000)];
+    let calls = AtomicUsize::new(0);
     let stub = Stub::start(move |args, _| match &args[0][..] {
-        b"XREAD" => Answer::Reply(read(&entries, args)),
-        b"GETRANGE" => match odd.fetch_add(1, Ordering::Relaxed) {
-            0 => Answer::Bytes(b"$99999999\r\nx".to_vec()),
-            1 => Answer::Reply(Reply::Array(vec![Reply::bulk("x")])),
-            2 => Answer::Bytes(b"-LOADING wait\r\n".to_vec()),
-            3 => Answer::Half([&b"$2000\r\n"[..], &[b'x'; 2000]].concat()),
-            _ => Answer::Reply(Reply::bulk([b'1'; 2000])),
+        b"XREAD" => StubResponse::Reply(read(&entries, args)),
+        b"GETRANGE" => match calls.fetch_add(1, Ordering::Relaxed) {
+            0 => StubResponse::Bytes(b"$99999999\r\nx".to_vec()),
+            1 => StubResponse::Reply(Reply::Array(vec![Reply::bulk("x")])),
+            2 => StubResponse::Bytes(b"-LOADING wait\r\n".to_vec()),
+            3 => StubResponse::Half([&b"$2000\r\n"[..], &[b'x'; 2000]].concat()),
+            _ => StubResponse::Reply(Reply::bulk([b'1'; 2000])),
         },
-        _ => Answer::Usual,
+        _ => StubResponse::Default,
     })
     .unwrap();
-    let mut r = reader(&stub, plan()).with_payloads(b"re:x:{t}:"[..].into());
-    once(&mut r).unwrap();
+    let mut r = reader(&stub, plan()).with_payload_prefix(b"re:x:{t}:"[..].into());
+    read_once(&mut r).unwrap();
     let mut failed = Vec::new();
     while let Err(e) = r.fetch(0) {
         assert!(e.to_string().contains("external payload"), "{e}");
-        if !e.keeps_connection() {
+        if !e.is_connection_reusable() {
             r.disconnect();
             r.connect().unwrap();
         }
@@ -528,5 +534,5 @@ fn invalid_payload_reply_fails_and_can_be_retried() {
         ErrorKind::Io,
     ];
     assert_eq!(failed, expected);
-    assert_eq!(handed(&mut r), ["1"]);
+    assert_eq!(deliveries(&mut r), ["1"]);
 }

@@ -11,16 +11,16 @@ use crate::{
     log,
     net::{
         Connection,
-        script::{Script, by_hash_first},
+        script::{Script, with_eval_fallback},
     },
     wire::Keys,
 };
 
 /// How a consumer commits its progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Keeps {
+pub(crate) enum CommitMode {
     /// Progress is not stored.
-    Nothing,
+    Untracked,
     Positions,
     /// Messages are acknowledged in a consumer group.
     Group,
@@ -28,10 +28,10 @@ pub(crate) enum Keeps {
     DeletingGroup,
 }
 
-impl Keeps {
+impl CommitMode {
     const ALL: [(Self, &'static str, &'static str); 4] = [
         (
-            Self::Nothing,
+            Self::Untracked,
             "nothing",
             "no stored progress (Persist None)",
         ),
@@ -48,11 +48,11 @@ impl Keeps {
         ),
     ];
 
-    pub(crate) fn of(delivery: Delivery, persist: Persist, delete: AckDelete) -> Self {
+    pub(crate) fn from_settings(delivery: Delivery, persist: Persist, delete: AckDelete) -> Self {
         match (delivery.is_queue(), persist, delete) {
             (true, _, AckDelete::Immediate) => Self::DeletingGroup,
             (true, ..) => Self::Group,
-            (false, Persist::None, _) => Self::Nothing,
+            (false, Persist::None, _) => Self::Untracked,
             (false, ..) => Self::Positions,
         }
     }
@@ -63,13 +63,13 @@ impl Keeps {
 
     fn parse(text: &str) -> Option<Self> {
         let found = Self::ALL.iter().find(|(_, t, _)| *t == text);
-        found.map(|(keeps, ..)| *keeps)
+        found.map(|(mode, ..)| *mode)
     }
 
     /// Returns the stored value and a description for errors.
     fn texts(self) -> (&'static str, &'static str) {
-        let found = Self::ALL.iter().find(|(keeps, ..)| *keeps == self);
-        found.map_or(("", ""), |(_, stored, told)| (stored, told))
+        let found = Self::ALL.iter().find(|(mode, ..)| *mode == self);
+        found.map_or(("", ""), |(_, stored, label)| (stored, label))
     }
 }
 
@@ -94,7 +94,7 @@ end
 redis.call('HSET', KEYS[1], name, keeps)
 return ''",
     sha1: "0258dfc7f80b3852bc45f9ececb9c61871aae993",
-    commands: "+eval +evalsha +hget +hset +hgetall +exists",
+    acl_rules: "+eval +evalsha +hget +hset +hgetall +exists",
 };
 
 /// Registers a consumer of the topic. Blocks for one or two round trips.
@@ -108,37 +108,39 @@ pub(crate) fn register(
     connection: &mut Connection,
     keys: &Keys,
     (topic, consumer): (&str, &str),
-    keeps: Keeps,
+    mode: CommitMode,
     timeout: Duration,
 ) -> Result<()> {
     let (key, positions) = (keys.consumers(topic), keys.positions(topic, consumer));
-    let answer = by_hash_first(|form| {
-        let (name, script) = REGISTER.named(form);
+    let reply = with_eval_fallback(|form| {
+        let (name, script) = REGISTER.command_and_script(form);
         let mut cmd = redis::cmd(name);
         cmd.arg(script).arg(2).arg(&key).arg(&positions);
-        cmd.arg(consumer).arg(keeps.texts().0);
-        connection.ask::<String>(&cmd, timeout)
+        cmd.arg(consumer).arg(mode.texts().0);
+        connection.query::<String>(&cmd, timeout)
     });
-    let answer = match answer {
+    let reply = match reply {
         // Ordered consumers delete nothing, so they may run unregistered.
-        Err(e) if e.keeps_connection() && !e.is_retryable() && !keeps.is_group() => {
+        Err(e) if e.is_connection_reusable() && !e.is_retryable() && !mode.is_group() => {
             log::debug!("cannot register the consumer: {e} (topic={topic} consumer={consumer})");
             return Ok(());
         }
         Err(e) => {
-            let e = REGISTER.saying_what_to_grant(e, &[&key, &positions]);
-            return Err(e.during("register consumer").on_key(key.as_bytes()));
+            let e = REGISTER.with_acl_hint(e, &[&key, &positions]);
+            return Err(e
+                .with_operation("register consumer")
+                .with_key(key.as_bytes()));
         }
-        Ok(answer) => answer,
+        Ok(reply) => reply,
     };
-    let what = match answer.split_at_checked(1) {
+    let description = match reply.split_at_checked(1) {
         None => return Ok(()),
-        Some(("m", there)) => format!(
+        Some(("m", existing)) => format!(
             "consumer {consumer:?} is registered on topic {topic:?} with {} but is \
              configured with {}, and progress does not carry over; use another Consumer name \
              or, if this one is no longer in use, run HDEL {key} {consumer:?}",
-            Keeps::parse(there).map_or(there, |k| k.texts().1),
-            keeps.texts().1,
+            CommitMode::parse(existing).map_or(existing, |k| k.texts().1),
+            mode.texts().1,
         ),
         Some((_, other)) => format!(
             "AckDelete Immediate deletes messages before other consumers read them, so this \
@@ -147,7 +149,7 @@ pub(crate) fn register(
              {other:?}"
         ),
     };
-    Err(Error::new(ErrorKind::Config, "start", what))
+    Err(Error::new(ErrorKind::Config, "start", description))
 }
 
 /// Returns the topic's registered consumers. Other RedisEvents implementations do not register.
@@ -156,20 +158,20 @@ pub(crate) fn registered(
     keys: &Keys,
     topic: &str,
     timeout: Duration,
-) -> Result<BTreeMap<String, Keeps>> {
+) -> Result<BTreeMap<String, CommitMode>> {
     let mut cmd = redis::cmd("HGETALL");
     cmd.arg(keys.consumers(topic));
-    let all: BTreeMap<String, String> = connection.ask(&cmd, timeout)?;
+    let all: BTreeMap<String, String> = connection.query(&cmd, timeout)?;
     let all = all.into_iter();
     Ok(all
-        .filter_map(|(name, keeps)| Some((name, Keeps::parse(&keeps)?)))
+        .filter_map(|(name, mode)| Some((name, CommitMode::parse(&mode)?)))
         .collect())
 }
 
 #[cfg(all(test, not(loom)))]
 mod tests {
     use super::{
-        Keeps::{DeletingGroup, Group, Nothing, Positions},
+        CommitMode::{DeletingGroup, Group, Positions, Untracked},
         *,
     };
     use crate::testing::PrivateServer;
@@ -184,20 +186,20 @@ mod tests {
     #[test]
     fn rejects_mode_change_and_sharing_with_deleting_consumer() {
         let server = PrivateServer::start().unwrap();
-        let register = |topic: &str, name: &str, keeps: Keeps, there: &[&str]| {
+        let register = |topic: &str, name: &str, mode: CommitMode, existing: &[&str]| {
             let mut args = vec![
                 "EVAL",
                 REGISTER.text,
                 "2",
                 topic,
-                there.first().unwrap_or(&"-"),
+                existing.first().unwrap_or(&"-"),
             ];
-            args.extend([name, keeps.texts().0]);
+            args.extend([name, mode.texts().0]);
             server.command(&args).unwrap().text()
         };
         assert_eq!(register("t", "a", Positions, &[]), "");
         assert_eq!(
-            register("t", "a", Nothing, &[]),
+            register("t", "a", Untracked, &[]),
             "",
             "both modes are ordered"
         );
@@ -217,8 +219,8 @@ mod tests {
         // Positions of an unregistered consumer.
         server.command(&["HSET", "p", "0", "1-0|x"]).unwrap();
         assert_eq!(register("v", "a", Group, &["p"]), "mpositions");
-        for (keeps, stored, _) in Keeps::ALL {
-            assert_eq!(Keeps::parse(stored), Some(keeps));
+        for (mode, stored, _) in CommitMode::ALL {
+            assert_eq!(CommitMode::parse(stored), Some(mode));
         }
     }
 }

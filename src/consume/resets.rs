@@ -21,7 +21,9 @@ use crate::{
     wire::ResetMarker,
 };
 
-use super::{fenced::Fate, lane::Lane, positions::Positions, store::Stored};
+use super::{
+    fenced::PositionCommit, lane::Lane, positions::PositionTracker, store::CommittedPosition,
+};
 
 /// Set while a reset is pending for the lane.
 pub(crate) const RESET: u32 = 1 << 3;
@@ -29,12 +31,12 @@ pub(crate) const RESET: u32 = 1 << 3;
 /// A reset marker with its raw value, which is compared on deletion so that a newer marker
 /// survives.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Marker {
+pub(crate) struct StoredMarker {
     pub(crate) reset: ResetMarker,
     pub(crate) value: Box<[u8]>,
 }
 
-impl Marker {
+impl StoredMarker {
     pub(crate) fn parse(value: &[u8]) -> Option<Self> {
         Some(Self {
             reset: ResetMarker::parse(value)?,
@@ -43,8 +45,8 @@ impl Marker {
     }
 
     /// Returns the target position.
-    pub(crate) fn start(&self) -> Stored {
-        Stored {
+    pub(crate) fn start(&self) -> CommittedPosition {
+        CommittedPosition {
             id: self.reset.target,
             // The ordinal is unknown. This also keeps a reset to the start from reporting trimmed
             // entries as a gap.
@@ -63,17 +65,17 @@ struct Slot {
     lane: Option<Arc<Interrupt>>,
     stage: Stage,
     /// The last position that the lane may have committed itself, for example with a dead letter.
-    stored: StreamId,
+    lane_commit: StreamId,
 }
 
 #[derive(Debug, Default)]
 enum Stage {
     #[default]
     None,
-    Found(Marker),
-    Taken(Marker),
+    Found(StoredMarker),
+    Applied(StoredMarker),
     /// Kept until the next poll starts, because a reply in flight may still contain the marker.
-    Settled(Marker),
+    Committed(StoredMarker),
 }
 
 impl Resets {
@@ -83,7 +85,7 @@ impl Resets {
         *self.slot(partition) = Slot {
             lane: Some(Arc::clone(interrupt)),
             stage: Stage::None,
-            stored: StreamId::MIN,
+            lane_commit: StreamId::MIN,
         };
         LaneResets {
             resets: Arc::clone(self),
@@ -93,38 +95,38 @@ impl Resets {
     }
 
     /// Returns `true` if the partition should be polled. Call before sending each poll.
-    pub(super) fn is_owned(&self, partition: u32) -> bool {
+    pub(super) fn begin_poll(&self, partition: u32) -> bool {
         let mut slot = self.slot(partition);
-        if matches!(slot.stage, Stage::Settled(_)) {
+        if matches!(slot.stage, Stage::Committed(_)) {
             slot.stage = Stage::None;
         }
         slot.lane.is_some()
     }
 
     /// Passes a new marker to the lane and returns it. Ignores a marker that is already known.
-    pub(super) fn found(&self, partition: u32, value: &[u8]) -> Option<ResetMarker> {
+    pub(super) fn offer(&self, partition: u32, value: &[u8]) -> Option<ResetMarker> {
         let mut slot = self.slot(partition);
         let slot = &mut *slot;
         let lane = slot.lane.as_ref()?;
         if slot.stage.marker().is_some_and(|m| *m.value == *value) {
             return None;
         }
-        let marker = Marker::parse(value)?;
+        let marker = StoredMarker::parse(value)?;
         let reset = marker.reset;
         slot.stage = Stage::Found(marker);
-        lane.cut(RESET);
+        lane.abort(RESET);
         Some(reset)
     }
 
     /// Returns `true` if a reset is in progress, during which the flusher must not commit.
-    pub(crate) fn is_under_way(&self, partition: u32) -> bool {
+    pub(crate) fn is_in_progress(&self, partition: u32) -> bool {
         let stage = &self.slot(partition).stage;
-        matches!(stage, Stage::Found(_) | Stage::Taken(_))
+        matches!(stage, Stage::Found(_) | Stage::Applied(_))
     }
 
     /// Returns the last position that the lane may have committed itself.
-    pub(super) fn stored(&self, partition: u32) -> StreamId {
-        self.slot(partition).stored
+    pub(super) fn lane_commit(&self, partition: u32) -> StreamId {
+        self.slot(partition).lane_commit
     }
 
     fn slot(&self, partition: u32) -> MappedMutexGuard<'_, Slot> {
@@ -133,10 +135,10 @@ impl Resets {
 }
 
 impl Stage {
-    fn marker(&self) -> Option<&Marker> {
+    fn marker(&self) -> Option<&StoredMarker> {
         match self {
             Self::None => None,
-            Self::Found(m) | Self::Taken(m) | Self::Settled(m) => Some(m),
+            Self::Found(m) | Self::Applied(m) | Self::Committed(m) => Some(m),
         }
     }
 }
@@ -151,14 +153,14 @@ pub(super) struct LaneResets {
 
 impl LaneResets {
     /// Takes the pending reset and clears the signal, so that the lane can reconnect.
-    pub(super) fn take(&self) -> Option<Marker> {
+    pub(super) fn take(&self) -> Option<StoredMarker> {
         let mut slot = self.resets.slot(self.partition);
         if let Some(lane) = &slot.lane {
             lane.clear(RESET);
         }
         match mem::take(&mut slot.stage) {
             Stage::Found(marker) => {
-                slot.stage = Stage::Taken(marker.clone());
+                slot.stage = Stage::Applied(marker.clone());
                 Some(marker)
             }
             other => {
@@ -169,30 +171,30 @@ impl LaneResets {
     }
 
     /// Sets the initial state from the marker that the lane loaded, if any.
-    pub(super) fn begin_with(&self, marker: Option<&Marker>) {
-        let stage = marker.map_or(Stage::None, |m| Stage::Taken(m.clone()));
+    pub(super) fn init(&self, marker: Option<&StoredMarker>) {
+        let stage = marker.map_or(Stage::None, |m| Stage::Applied(m.clone()));
         self.resets.slot(self.partition).stage = stage;
     }
 
     /// Returns the reset that is applied but not committed.
-    pub(super) fn taken(&self) -> Option<Marker> {
+    pub(super) fn applied(&self) -> Option<StoredMarker> {
         match &self.resets.slot(self.partition).stage {
-            Stage::Taken(marker) => Some(marker.clone()),
+            Stage::Applied(marker) => Some(marker.clone()),
             _ => None,
         }
     }
 
     /// Records that the lane is about to commit `position` itself.
-    pub(super) fn stores(&self, position: StreamId) {
-        self.resets.slot(self.partition).stored = position;
+    pub(super) fn record_commit(&self, position: StreamId) {
+        self.resets.slot(self.partition).lane_commit = position;
     }
 
     /// Marks the applied reset as committed, unless a newer one was found.
-    pub(super) fn settled(&self) {
+    pub(super) fn mark_committed(&self) {
         let mut slot = self.resets.slot(self.partition);
-        slot.stored = StreamId::MIN;
+        slot.lane_commit = StreamId::MIN;
         slot.stage = match mem::take(&mut slot.stage) {
-            Stage::Taken(marker) => Stage::Settled(marker),
+            Stage::Applied(marker) => Stage::Committed(marker),
             other => other,
         };
     }
@@ -207,35 +209,35 @@ impl Drop for LaneResets {
     }
 }
 
-impl Lane<Positions> {
+impl Lane<PositionTracker> {
     /// Applies the pending reset and discards fetched messages. The new position is committed
     /// before the next read.
-    pub(super) fn take_reset(&mut self) {
-        let Some(marker) = self.progress.resets.take() else {
+    pub(super) fn apply_reset(&mut self) {
+        let Some(marker) = self.tracker.resets.take() else {
             return;
         };
-        let from = self.progress.writer.load().id;
+        let from = self.tracker.writer.load().id;
         let to = marker.start().id;
-        let start = Stored {
+        let start = CommittedPosition {
             // If the target is in flight, its ordinal is known and later gaps can be sized.
             ordinal: self.ordinal_of(to),
             ..marker.start()
         };
         self.reader.seek(to);
-        self.progress.deliveries.forgive();
-        self.begin_at(start);
-        self.progress.unsettled = Some(marker);
+        self.tracker.poison.reset();
+        self.overwrite_position(start);
+        self.tracker.pending_reset = Some(marker);
         log::warn!("position reset (event=position_reset {self} from={from} to={to})");
     }
 
     /// Commits the applied reset, if any, and deletes its marker.
-    pub(super) fn settle_reset(&mut self) -> Result<()> {
-        let Some(marker) = &self.progress.unsettled else {
+    pub(super) fn commit_reset(&mut self) -> Result<()> {
+        let Some(marker) = &self.tracker.pending_reset else {
             return Ok(());
         };
-        let (marker, position) = (marker.clone(), self.progress.writer.load());
-        if self.relocate(Some(&marker), position.id)? {
-            self.progress.writer.stored(position.version);
+        let (marker, position) = (marker.clone(), self.tracker.writer.load());
+        if self.force_commit(Some(&marker), position.id)? {
+            self.tracker.writer.mark_committed(position.version);
             log::info!(
                 "reset committed and marker cleared (event=reset_committed {self} \
                  position={})",
@@ -247,18 +249,22 @@ impl Lane<Positions> {
              {self})"
             );
         }
-        self.progress.unsettled = None;
-        self.progress.resets.settled();
+        self.tracker.pending_reset = None;
+        self.tracker.resets.mark_committed();
         Ok(())
     }
 
     /// Overwrites the stored position and deletes `marker`. Returns `false` if a different marker
     /// is present.
-    pub(super) fn relocate(&mut self, marker: Option<&Marker>, to: StreamId) -> Result<bool> {
-        if self.plan.persist == Persist::None {
+    pub(super) fn force_commit(
+        &mut self,
+        marker: Option<&StoredMarker>,
+        to: StreamId,
+    ) -> Result<bool> {
+        if self.config.persist == Persist::None {
             return Ok(true);
         }
-        let (partition, slack) = (self.context.partition, self.plan.read.slack);
+        let (partition, slack) = (self.context.partition, self.config.read.slack);
         let Some(connection) = self.reader.connection() else {
             return Err(Error::new(
                 ErrorKind::Io,
@@ -266,14 +272,14 @@ impl Lane<Positions> {
                 "not connected",
             ));
         };
-        let fate = self
-            .progress
+        let commit_result = self
+            .tracker
             .store
-            .relocate(connection, partition, marker, to, slack)?;
-        match fate {
-            Fate::Stored => Ok(true),
-            Fate::Reset => Ok(false),
-            fate => Err(self.unstored(fate)),
+            .force_commit(connection, partition, marker, to, slack)?;
+        match commit_result {
+            PositionCommit::Stored => Ok(true),
+            PositionCommit::ResetPending => Ok(false),
+            commit_result => Err(self.commit_rejected(commit_result)),
         }
     }
 }
@@ -289,53 +295,53 @@ mod tests {
         (resets, interrupt, lane)
     }
 
-    fn target(marker: Option<Marker>) -> Option<StreamId> {
+    fn target(marker: Option<StoredMarker>) -> Option<StreamId> {
         marker.map(|m| m.reset.target)
     }
 
     #[test]
     fn marker_is_applied_once_and_cleared_on_commit() {
         let (resets, interrupt, lane) = slot();
-        assert!(resets.is_owned(1) && !resets.is_under_way(1));
-        assert!(resets.found(1, b"5-0|when").is_some());
-        assert!(interrupt.is_cut() && resets.is_under_way(1));
+        assert!(resets.begin_poll(1) && !resets.is_in_progress(1));
+        assert!(resets.offer(1, b"5-0|when").is_some());
+        assert!(interrupt.is_aborted() && resets.is_in_progress(1));
         assert!(
-            resets.found(1, b"the marker is already known").is_none(),
+            resets.offer(1, b"the marker is already known").is_none(),
             "no news"
         );
         assert_eq!(target(lane.take()), Some(StreamId::new(5, 0)));
-        assert!(!interrupt.is_cut() && resets.is_under_way(1));
-        assert!(lane.take().is_none() && resets.found(1, b"5-0|when").is_none());
-        assert_eq!(target(lane.taken()), Some(StreamId::new(5, 0)));
-        lane.settled();
-        assert!(!resets.is_under_way(1) && lane.taken().is_none());
+        assert!(!interrupt.is_aborted() && resets.is_in_progress(1));
+        assert!(lane.take().is_none() && resets.offer(1, b"5-0|when").is_none());
+        assert_eq!(target(lane.applied()), Some(StreamId::new(5, 0)));
+        lane.mark_committed();
+        assert!(!resets.is_in_progress(1) && lane.applied().is_none());
     }
 
     #[test]
     fn committed_marker_is_ignored_until_next_poll() {
         let (resets, _, lane) = slot();
-        resets.found(1, b"5-0");
+        resets.offer(1, b"5-0");
         lane.take();
-        lane.settled();
+        lane.mark_committed();
         assert!(
-            resets.found(1, b"5-0").is_none(),
+            resets.offer(1, b"5-0").is_none(),
             "the poll started before the commit"
         );
-        assert!(resets.is_owned(1));
+        assert!(resets.begin_poll(1));
         // In a new poll, an identical marker without a timestamp is a new reset.
-        assert!(resets.found(1, b"5-0").is_some());
+        assert!(resets.offer(1, b"5-0").is_some());
     }
 
     #[test]
     fn newer_marker_replaces_reset_in_progress() {
         let (resets, interrupt, lane) = slot();
-        resets.found(1, b"5-0|a");
-        resets.found(1, b"5-0|b");
+        resets.offer(1, b"5-0|a");
+        resets.offer(1, b"5-0|b");
         assert_eq!(*lane.take().unwrap().value, *b"5-0|b");
-        assert!(resets.found(1, b"3-0").is_some() && interrupt.is_cut());
-        lane.settled();
+        assert!(resets.offer(1, b"3-0").is_some() && interrupt.is_aborted());
+        lane.mark_committed();
         assert!(
-            resets.is_under_way(1),
+            resets.is_in_progress(1),
             "the newer reset must still be pending"
         );
         assert_eq!(target(lane.take()), Some(StreamId::new(3, 0)));
@@ -344,24 +350,24 @@ mod tests {
     #[test]
     fn only_partitions_with_a_lane_are_polled() {
         let (resets, interrupt, lane) = slot();
-        assert!(!resets.is_owned(0) && resets.found(0, b"5-0").is_none());
+        assert!(!resets.begin_poll(0) && resets.offer(0, b"5-0").is_none());
         for unreadable in [&b""[..], b"5", b"not-an-id"] {
-            assert!(resets.found(1, unreadable).is_none());
+            assert!(resets.offer(1, unreadable).is_none());
         }
-        resets.found(1, b"5-0");
+        resets.offer(1, b"5-0");
         lane.take();
         drop(lane);
-        assert!(!resets.is_owned(1) && resets.found(1, b"7-0").is_none());
+        assert!(!resets.begin_poll(1) && resets.offer(1, b"7-0").is_none());
         assert!(
-            resets.is_under_way(1),
+            resets.is_in_progress(1),
             "the final flush must not undo the reset"
         );
         let last = resets.join(1, &interrupt);
-        assert!(!resets.is_under_way(1));
+        assert!(!resets.is_in_progress(1));
         let _next = resets.join(1, &Arc::default());
         drop(last);
         assert!(
-            resets.is_owned(1),
+            resets.begin_poll(1),
             "dropping the old handle must not unregister the new lane"
         );
     }

@@ -10,20 +10,20 @@ use crate::{
 };
 
 /// The `COUNT` of one `SCAN` call.
-const STEP: u32 = 500;
+const SCAN_COUNT: u32 = 500;
 /// A step ends after this many `SCAN` calls or after [`MAX_STEP_TIME`].
 const MAX_CALLS_PER_STEP: u32 = 20;
 const MAX_STEP_TIME: Duration = Duration::from_millis(100);
 /// Keeps repeated scans at roughly 1 % of the server's time, however many keys it has.
 const COOLDOWN_PER_CALL: Duration = Duration::from_millis(25);
 /// The delay after a step is this multiple of its duration, to limit server load.
-const SHARE: u32 = 4;
+const DELAY_FACTOR: u32 = 4;
 /// The minimum delay between steps.
-const PAUSE: Duration = Duration::from_millis(2);
+const MIN_DELAY: Duration = Duration::from_millis(2);
 
 /// An incremental `SCAN` for position keys.
 #[derive(Debug)]
-pub(crate) struct Search {
+pub(crate) struct ConsumerScan {
     cursor: Vec<u8>,
     pattern: String,
     calls: u32,
@@ -32,7 +32,7 @@ pub(crate) struct Search {
     pub(crate) done: bool,
 }
 
-impl Search {
+impl ConsumerScan {
     /// Scans for the consumers of one topic, or of all topics.
     pub(crate) fn new(keys: &Keys, topic: Option<&str>) -> Self {
         Self {
@@ -62,8 +62,8 @@ impl Search {
         for _ in 0..MAX_CALLS_PER_STEP {
             let mut cmd = redis::cmd("SCAN");
             cmd.arg(&self.cursor).arg("MATCH").arg(&self.pattern);
-            cmd.arg("COUNT").arg(STEP);
-            let (cursor, page): (Vec<u8>, Vec<Vec<u8>>) = connection.ask(&cmd, timeout)?;
+            cmd.arg("COUNT").arg(SCAN_COUNT);
+            let (cursor, page): (Vec<u8>, Vec<Vec<u8>>) = connection.query(&cmd, timeout)?;
             self.done = cursor == b"0";
             self.cursor = cursor;
             self.calls += 1;
@@ -73,7 +73,7 @@ impl Search {
             }
         }
         let now = clock::now();
-        self.next = now + (now.duration_since(began) * SHARE).max(PAUSE);
+        self.next = now + (now.duration_since(began) * DELAY_FACTOR).max(MIN_DELAY);
         let named = found.iter().filter_map(|key| {
             let (topic, consumer) = position_owner(keys, str::from_utf8(key).ok()?)?;
             Some((topic.to_owned(), consumer.to_owned()))

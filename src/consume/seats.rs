@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use crate::wire::{Keys, client_name};
 
-use super::lane::Seat;
+use super::lane::LaneSpec;
 
-pub(crate) struct Seats {
+pub(crate) struct LaneSpecFactory {
     pub(crate) topic: Arc<str>,
     pub(crate) consumer: Arc<str>,
     pub(crate) keys: Keys,
@@ -15,25 +15,25 @@ pub(crate) struct Seats {
     pub(crate) pod: String,
 }
 
-impl Seats {
+impl LaneSpecFactory {
     /// Builds the spec of a lane that reads `key`. `name` becomes part of its client name.
-    pub(crate) fn seat_at(&self, lane: u32, key: &str, name: &str) -> Seat {
+    pub(crate) fn for_stream(&self, lane: u32, key: &str, name: &str) -> LaneSpec {
         let (topic, consumer) = (&self.topic, &self.consumer);
         let tag = if self.co_located { topic } else { key };
-        Seat {
+        LaneSpec {
             topic: Arc::clone(topic),
             consumer: Arc::clone(consumer),
             partition: lane,
             key: key.as_bytes().into(),
-            payloads: self.keys.payload(tag).into_bytes().into(),
+            payload_prefix: self.keys.payload(tag).into_bytes().into(),
             client_name: client_name(&["streams-rd", topic, consumer, name, &self.pod]),
             interrupt: Arc::default(),
-            monitor: Arc::default(),
+            stats: Arc::default(),
         }
     }
 
-    pub(crate) fn seat(&self, partition: u32) -> Seat {
+    pub(crate) fn for_partition(&self, partition: u32) -> LaneSpec {
         let key = self.keys.stream(&self.topic, partition, self.co_located);
-        self.seat_at(partition, &key, &format!("p{partition}"))
+        self.for_stream(partition, &key, &format!("p{partition}"))
     }
 }

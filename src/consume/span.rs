@@ -31,14 +31,14 @@ struct Traced<H> {
 
 impl BatchHandler for Traced<Box<dyn BatchHandler>> {
     fn handle(&mut self, batch: &Batch<'_>) -> HandlerResult {
-        let span = self.trace.handling(&batch.messages());
+        let span = self.trace.start_process(&batch.messages());
         end(span, self.handler.handle(batch))
     }
 }
 
 impl MessageHandler for Traced<Box<dyn MessageHandler>> {
     fn handle(&mut self, message: &Message<'_>) -> HandlerResult {
-        let span = self.trace.handling(&iter::once(*message));
+        let span = self.trace.start_process(&iter::once(*message));
         end(span, self.handler.handle(message))
     }
 }
@@ -48,7 +48,7 @@ fn end(span: Option<OpenSpan>, result: HandlerResult) -> HandlerResult {
     match (span, &result) {
         (None, _) => {}
         (Some(span), Ok(())) => span.end(None),
-        (Some(span), Err(failure)) => span.end(Some(&foreign::text(failure))),
+        (Some(span), Err(failure)) => span.end(Some(&foreign::safe_to_string(failure))),
     }
     result
 }

@@ -9,14 +9,14 @@ use crate::{
     Error, Result, StartFrom, StreamId, log,
     net::{
         Connection,
-        script::{Script, by_hash_first, write_despite_oom},
+        script::{Script, with_eval_fallback, write_despite_oom},
     },
-    wire::{InstanceId, ORDINAL_MAX, Ordinal, PRESENCE},
+    wire::{InstanceId, MAX_ORDINAL_BYTES, Ordinal, PRESENCE},
 };
 
 use super::{
-    extent::Extent,
-    store::{Loaded, OnRecord, PositionStore, Stored},
+    extent::StreamInfo,
+    store::{CommittedPosition, LoadedPosition, LoadedPositions, PositionStore},
 };
 
 /// The metadata field that records the applied `StartFrom`, so that a restart does not apply it
@@ -32,7 +32,7 @@ pub(crate) struct StartPoint {
 }
 
 /// The keys, instance ID and timeout needed to resolve start positions.
-pub(crate) struct Places<'a> {
+pub(crate) struct StartContext<'a> {
     pub(crate) streams: &'a [Box<[u8]>],
     pub(crate) ownership: &'a str,
     pub(crate) expiries: &'a str,
@@ -51,12 +51,12 @@ impl StartPoint {
             StartFrom::Now => Some("Now".into()),
             StartFrom::Date => Some(format!(
                 "Date {}",
-                StreamId::starting_at(self.moment()?).ms()
+                StreamId::starting_at(self.require_date()?).ms()
             )),
         })
     }
 
-    fn moment(&self) -> Result<SystemTime> {
+    fn require_date(&self) -> Result<SystemTime> {
         self.date
             .ok_or_else(|| Error::config("StartFrom: Date requires StartFromDate"))
     }
@@ -64,7 +64,7 @@ impl StartPoint {
 
 /// Partitions added after a consumer's first start are read from the beginning, so that no message
 /// is missed.
-const ADDED: Stored = Stored {
+const ADDED: CommittedPosition = CommittedPosition {
     id: StreamId::MIN,
     ordinal: Some(0),
 };
@@ -76,27 +76,30 @@ const ADDED: Stored = Stored {
 /// returns, which pins `Now`. Reset markers are left for the lanes.
 pub(crate) fn resolve(
     connection: &mut Connection,
-    places: &Places<'_>,
+    context: &StartContext<'_>,
     point: StartPoint,
     store: Option<&mut PositionStore>,
-) -> Result<Vec<Stored>> {
-    let streams = places.streams;
+) -> Result<Vec<CommittedPosition>> {
+    let streams = context.streams;
     let Some(store) = store else {
-        return all_fresh(connection, places, point);
+        return initial_positions(connection, context, point);
     };
     let partitions = streams.len() as u32;
     let label = point.label()?;
     if let Some(label) = &label {
-        let applied = applied(connection, places, store)?;
+        let applied = applied(connection, context, store)?;
         if applied.as_deref() != Some(label.as_bytes()) {
-            let starts = all_fresh(connection, places, point)?;
-            if apply(connection, places, store, label, &starts)? {
-                store.know(connection, partitions, places.timeout)?;
+            let starts = initial_positions(connection, context, point)?;
+            if apply(connection, context, store, label, &starts)? {
+                store.store_partition_count(connection, partitions, context.timeout)?;
                 return Ok(starts);
             }
         }
     }
-    let OnRecord { positions, known } = store.load(connection, 0..partitions, places.timeout)?;
+    let LoadedPositions {
+        positions,
+        known_partitions: known,
+    } = store.load(connection, 0..partitions, context.timeout)?;
     let (mut missing, mut gone) = (Vec::new(), Vec::new());
     let mut starts = Vec::with_capacity(positions.len());
     let from = if label.is_some() {
@@ -106,15 +109,15 @@ pub(crate) fn resolve(
     };
     for ((p, stored), key) in (0..).zip(positions).zip(streams) {
         starts.push(match stored {
-            Loaded::At(s) => s,
+            LoadedPosition::At(s) => s,
             stored => {
-                if stored == Loaded::Gone {
+                if stored == LoadedPosition::Lost {
                     gone.push(p);
                 }
                 let start = if known.is_some_and(|n| p >= n) {
                     ADDED
                 } else {
-                    fresh(connection, places, key, from, point)?
+                    initial_position(connection, context, key, from, point)?
                 };
                 missing.push((p, start));
                 start
@@ -128,11 +131,11 @@ pub(crate) fn resolve(
             String::from_utf8_lossy(store.key()),
         );
     }
-    for (p, begun) in begin(connection, store, &missing, places.timeout)? {
-        starts[p as usize] = begun;
+    for (p, existing) in store_initial(connection, store, &missing, context.timeout)? {
+        starts[p as usize] = existing;
     }
     if known != Some(partitions) {
-        store.know(connection, partitions, places.timeout)?;
+        store.store_partition_count(connection, partitions, context.timeout)?;
     }
     Ok(starts)
 }
@@ -144,13 +147,13 @@ pub(crate) fn extend(
     store: &PositionStore,
     added: Range<u32>,
     timeout: Duration,
-) -> Result<Vec<Stored>> {
+) -> Result<Vec<CommittedPosition>> {
     let end = added.end;
     let missing: Vec<_> = added.map(|p| (p, ADDED)).collect();
-    let begun = begin(connection, store, &missing, timeout)?;
-    store.know(connection, end, timeout)?;
+    let existing = store_initial(connection, store, &missing, timeout)?;
+    store.store_partition_count(connection, end, timeout)?;
     let mut starts = vec![ADDED; missing.len()];
-    for (p, start) in begun {
+    for (p, start) in existing {
         let first = missing.first().map_or(0, |(p, _)| *p);
         starts[(p - first) as usize] = start;
     }
@@ -158,43 +161,43 @@ pub(crate) fn extend(
 }
 
 /// Stores initial positions. If another instance stored one first, keeps and returns that position.
-fn begin(
+fn store_initial(
     connection: &mut Connection,
     store: &PositionStore,
-    missing: &[(u32, Stored)],
+    missing: &[(u32, CommittedPosition)],
     timeout: Duration,
-) -> Result<Vec<(u32, Stored)>> {
-    let set = |name, p: u32, start: &Stored| {
+) -> Result<Vec<(u32, CommittedPosition)>> {
+    let set = |name, p: u32, start: &CommittedPosition| {
         let mut cmd = redis::cmd(name);
         let value = store.value_of(start.id);
         cmd.arg(store.key()).arg(p).arg(value);
         cmd
     };
-    let begin: Vec<_> = missing.iter().map(|(p, s)| set("HSETNX", *p, s)).collect();
-    let (mut then, mut others) = (Vec::new(), Vec::new());
-    let replies = write_despite_oom(connection, store.key(), &begin, timeout)?;
+    let commands: Vec<_> = missing.iter().map(|(p, s)| set("HSETNX", *p, s)).collect();
+    let (mut follow_up, mut others) = (Vec::new(), Vec::new());
+    let replies = write_despite_oom(connection, store.key(), &commands, timeout)?;
     for ((p, start), new) in missing.iter().zip(replies) {
         let mut is_new = matches!(new, redis::Value::Int(1));
         if !is_new {
-            let there = store.load(connection, *p..*p + 1, timeout)?.positions[0];
-            if let Loaded::At(stored) = there {
+            let loaded = store.load(connection, *p..*p + 1, timeout)?.positions[0];
+            if let LoadedPosition::At(stored) = loaded {
                 others.push((*p, stored));
             } else {
                 // Overwrite the corrupt value.
-                then.push(set("HSET", *p, start));
+                follow_up.push(set("HSET", *p, start));
                 is_new = true;
             }
         }
         if let Some(entries) = start.ordinal.filter(|_| is_new) {
-            let (id, mut buf) = (start.id, [0; ORDINAL_MAX]);
+            let (id, mut buf) = (start.id, [0; MAX_ORDINAL_BYTES]);
             let mut cmd = redis::cmd("HSET");
             cmd.arg(store.meta_key()).arg(format!("{p}:ordinal"));
             cmd.arg(Ordinal { id, entries }.encode(&mut buf));
-            then.push(cmd);
+            follow_up.push(cmd);
         }
     }
-    if !then.is_empty() {
-        write_despite_oom(connection, store.meta_key(), &then, timeout)?;
+    if !follow_up.is_empty() {
+        write_despite_oom(connection, store.meta_key(), &follow_up, timeout)?;
     }
     Ok(others)
 }
@@ -202,58 +205,58 @@ fn begin(
 /// Loads the start point that was last applied.
 fn applied(
     connection: &mut Connection,
-    places: &Places<'_>,
+    context: &StartContext<'_>,
     store: &PositionStore,
 ) -> Result<Option<Vec<u8>>> {
     let mut cmd = redis::cmd("HGET");
     cmd.arg(store.meta_key()).arg(APPLIED);
-    connection.ask(&cmd, places.timeout)
+    connection.query(&cmd, context.timeout)
 }
 
 /// Resets all positions to `starts`, unless `label` was already applied or another instance is
 /// alive. Uses a script because instances may start concurrently. Returns `true` if applied.
 fn apply(
     connection: &mut Connection,
-    places: &Places<'_>,
+    context: &StartContext<'_>,
     store: &PositionStore,
     label: &str,
-    starts: &[Stored],
+    starts: &[CommittedPosition],
 ) -> Result<bool> {
-    let ours = format!("{PRESENCE}{}", places.instance);
-    let mut args: Vec<Vec<u8>> = vec![label.into(), ours.into()];
+    let presence = format!("{PRESENCE}{}", context.instance);
+    let mut args: Vec<Vec<u8>> = vec![label.into(), presence.into()];
     for (p, start) in starts.iter().enumerate() {
         args.push(p.to_string().into());
         args.push(store.value_of(start.id));
         let ordinal = start.ordinal.map(|entries| {
             let id = start.id;
             Ordinal { id, entries }
-                .encode(&mut [0; ORDINAL_MAX])
+                .encode(&mut [0; MAX_ORDINAL_BYTES])
                 .to_vec()
         });
         args.push(ordinal.unwrap_or_default());
     }
-    let refused = by_hash_first(|form| {
-        let (name, script) = RESET_TO.named(form);
+    let reply = with_eval_fallback(|form| {
+        let (name, script) = RESET_TO.command_and_script(form);
         let mut cmd = redis::cmd(name);
         cmd.arg(script)
             .arg(4)
             .arg(store.key())
             .arg(store.meta_key());
-        cmd.arg(places.ownership).arg(places.expiries).arg(&args);
-        connection.ask::<String>(&cmd, places.timeout)
+        cmd.arg(context.ownership).arg(context.expiries).arg(&args);
+        connection.query::<String>(&cmd, context.timeout)
     });
-    let refused = refused.map_err(|e| {
+    let reply = reply.map_err(|e| {
         let key = String::from_utf8_lossy(store.key());
-        let keys = [&*key, places.ownership, places.expiries];
-        RESET_TO.saying_what_to_grant(e.during("apply StartFrom"), &keys)
+        let keys = [&*key, context.ownership, context.expiries];
+        RESET_TO.with_acl_hint(e.with_operation("apply StartFrom"), &keys)
     })?;
-    match refused.strip_prefix(PRESENCE) {
+    match reply.strip_prefix(PRESENCE) {
         Some(other) => log::warn!(
             "StartFrom {label} is not applied while another instance is running \
              (event=start_from_ignored key={} instance={other})",
-            places.ownership
+            context.ownership
         ),
-        None if refused.is_empty() => return Ok(true),
+        None if reply.is_empty() => return Ok(true),
         None => {} // Another instance applied it first.
     }
     Ok(false)
@@ -286,52 +289,52 @@ end
 redis.call('HSET', meta, 'startFrom', ARGV[1])
 return ''",
     sha1: "f0ffea3d194f3752ea50ce358ae25f915ab627d5",
-    commands: "+eval +evalsha +time +hget +hset +hkeys +zscore",
+    acl_rules: "+eval +evalsha +time +hget +hset +hkeys +zscore",
 };
 
 /// Computes the start position of every partition, ignoring stored positions.
-fn all_fresh(
+fn initial_positions(
     connection: &mut Connection,
-    places: &Places<'_>,
+    context: &StartContext<'_>,
     point: StartPoint,
-) -> Result<Vec<Stored>> {
-    places
+) -> Result<Vec<CommittedPosition>> {
+    context
         .streams
         .iter()
-        .map(|key| fresh(connection, places, key, point.from, point))
+        .map(|key| initial_position(connection, context, key, point.from, point))
         .collect()
 }
 
 /// Computes one start position, ignoring the stored position.
-fn fresh(
+fn initial_position(
     connection: &mut Connection,
-    places: &Places<'_>,
+    context: &StartContext<'_>,
     key: &[u8],
     from: StartFrom,
     point: StartPoint,
-) -> Result<Stored> {
+) -> Result<CommittedPosition> {
     Ok(match from {
         StartFrom::Beginning => {
-            let ordinal = gone_before(connection, key, places.timeout)?;
+            let ordinal = removed_baseline(connection, key, context.timeout)?;
             if let Some(count @ 1..) = ordinal
-                && let Some(p) = places.streams.iter().position(|s| **s == *key)
+                && let Some(p) = context.streams.iter().position(|s| **s == *key)
             {
-                (places.on_trimmed)(p as u32, count);
+                (context.on_trimmed)(p as u32, count);
             }
-            Stored {
+            CommittedPosition {
                 id: StreamId::MIN,
                 ordinal,
             }
         }
         StartFrom::Now => {
-            let now = Extent::without_bodies(connection, key, places.timeout)?;
-            Stored {
+            let now = StreamInfo::without_bodies(connection, key, context.timeout)?;
+            CommittedPosition {
                 id: now.last,
                 ordinal: Some(now.added),
             }
         }
-        StartFrom::Date => Stored {
-            id: StreamId::starting_at(point.moment()?).before(),
+        StartFrom::Date => CommittedPosition {
+            id: StreamId::starting_at(point.require_date()?).before(),
             ordinal: None,
         },
         StartFrom::Stored => {
@@ -347,16 +350,20 @@ fn fresh(
 ///
 /// For a non-empty stream, the lane finds the baseline later. `XINFO STREAM` includes entries and
 /// could exceed the server's output limit, which must not prevent startup.
-fn gone_before(connection: &mut Connection, key: &[u8], timeout: Duration) -> Result<Option<u64>> {
+fn removed_baseline(
+    connection: &mut Connection,
+    key: &[u8],
+    timeout: Duration,
+) -> Result<Option<u64>> {
     let mut cmd = redis::cmd("XLEN");
     cmd.arg(key);
-    let gone = connection.ask(&cmd, timeout).and_then(|length: u64| {
-        let empty = (length == 0).then(|| Extent::of(connection, key, timeout));
+    let gone = connection.query(&cmd, timeout).and_then(|length: u64| {
+        let empty = (length == 0).then(|| StreamInfo::fetch(connection, key, timeout));
         Ok(empty.transpose()?.map(|now| now.removed))
     });
     match gone {
         // Reading still works if these commands are denied.
-        Err(e) if e.keeps_connection() && !e.is_retryable() => Ok(None),
+        Err(e) if e.is_connection_reusable() && !e.is_retryable() => Ok(None),
         gone => gone,
     }
 }

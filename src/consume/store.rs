@@ -14,18 +14,18 @@ use std::{
 use crate::{
     Result, StreamId,
     net::{Connection, resp, script::write_despite_oom},
-    ownership::{Claims, Lease, Rivals},
-    wire::{InstanceId, Keys, Ordinal, POSITION_MAX, PositionValue, ResetMarker},
+    ownership::{Assignor, ConflictingWriters, Lease},
+    wire::{InstanceId, Keys, MAX_POSITION_BYTES, Ordinal, PositionValue, ResetMarker},
 };
 
-use super::{extent::Extent, resets::Marker};
+use super::{extent::StreamInfo, resets::StoredMarker};
 
 /// The maximum number of partitions per commit, to avoid blocking the server.
-pub(crate) const GROUP: usize = 8;
+pub(crate) const MAX_PARTITIONS_PER_COMMIT: usize = 8;
 
 /// The metadata field with the number of partitions the consumer has seen. Partitions added later
 /// are read from the beginning, regardless of `StartFrom`.
-pub(crate) const KNOWN: &str = "partitions";
+pub(crate) const KNOWN_PARTITIONS_FIELD: &str = "partitions";
 
 /// The position hashes of one consumer.
 #[derive(Clone, Debug)]
@@ -34,39 +34,39 @@ pub(crate) struct PositionStore {
     meta_key: Box<[u8]>,
     ownership_key: Box<[u8]>,
     expiries_key: Box<[u8]>,
-    letters_key: Box<[u8]>,
-    letters_meta_key: Box<[u8]>,
+    dead_letters_key: Box<[u8]>,
+    dead_letters_meta_key: Box<[u8]>,
     instance: InstanceId,
     /// The lease that fences writes; `None` under static assignment.
     lease: Option<Arc<Lease>>,
     /// Collects conflicting writers under static assignment; `None` with leases.
-    rivals: Option<Arc<Rivals>>,
+    conflicts: Option<Arc<ConflictingWriters>>,
     flushes: u32,
     text: String,
 }
 
 /// A stored position. The default is the start of the stream with an unknown ordinal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Stored {
+pub(crate) struct CommittedPosition {
     pub(crate) id: StreamId,
     pub(crate) ordinal: Option<u64>,
 }
 
 /// The result of loading one partition's position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Loaded {
-    At(Stored),
+pub(crate) enum LoadedPosition {
+    At(CommittedPosition),
     /// A position was stored before, but is now missing or corrupt.
-    Gone,
+    Lost,
     /// No position was ever stored.
     Never,
 }
 
-pub(crate) struct OnRecord {
+pub(crate) struct LoadedPositions {
     /// One element per requested partition.
-    pub(crate) positions: Vec<Loaded>,
+    pub(crate) positions: Vec<LoadedPosition>,
     /// The number of partitions the consumer has seen; `None` before its first start.
-    pub(crate) known: Option<u32>,
+    pub(crate) known_partitions: Option<u32>,
 }
 
 impl PositionStore {
@@ -76,20 +76,20 @@ impl PositionStore {
             meta_key: keys.positions_meta(topic, consumer).into_bytes().into(),
             ownership_key: keys.ownership(topic, consumer).into_bytes().into(),
             expiries_key: keys.expiries(topic, consumer).into_bytes().into(),
-            letters_key: keys.dead_letters(topic, consumer).into_bytes().into(),
-            letters_meta_key: keys.dead_letters_meta(topic, consumer).into_bytes().into(),
+            dead_letters_key: keys.dead_letters(topic, consumer).into_bytes().into(),
+            dead_letters_meta_key: keys.dead_letters_meta(topic, consumer).into_bytes().into(),
             instance,
             lease: None,
-            rivals: None,
+            conflicts: None,
             flushes: 0,
             text: String::with_capacity(128),
         }
     }
 
     /// Enables lease fencing or conflict detection, depending on the assignment strategy.
-    pub(crate) fn under(mut self, claims: &Claims) -> Self {
-        self.lease = claims.lease().cloned();
-        self.rivals = claims.rivals().cloned();
+    pub(crate) fn with_assignor(mut self, assignor: &Assignor) -> Self {
+        self.lease = assignor.lease().cloned();
+        self.conflicts = assignor.conflicts().cloned();
         self
     }
 
@@ -102,8 +102,8 @@ impl PositionStore {
         &self.positions_key
     }
 
-    pub(crate) fn letters_key(&self) -> &[u8] {
-        &self.letters_key
+    pub(crate) fn dead_letters_key(&self) -> &[u8] {
+        &self.dead_letters_key
     }
 
     pub(crate) fn meta_key(&self) -> &[u8] {
@@ -116,7 +116,7 @@ impl PositionStore {
         connection: &mut Connection,
         partitions: Range<u32>,
         timeout: Duration,
-    ) -> Result<OnRecord> {
+    ) -> Result<LoadedPositions> {
         let mut positions = redis::cmd("HMGET");
         positions.arg(&*self.positions_key);
         let mut ordinals = redis::cmd("HMGET");
@@ -126,12 +126,12 @@ impl PositionStore {
             positions.arg(p);
             ordinals.arg(format!("{p}:ordinal"));
         }
-        ordinals.arg(KNOWN);
+        ordinals.arg(KNOWN_PARTITIONS_FIELD);
         // Read in the reverse of the write order. Otherwise a concurrently starting instance would
         // make positions appear deleted.
-        let mut ordinals = connection.ask_fields(&ordinals, n + 1, timeout)?;
-        let positions = connection.ask_fields(&positions, n, timeout)?;
-        let known = ordinals.pop().flatten();
+        let mut ordinals = connection.query_fields(&ordinals, n + 1, timeout)?;
+        let positions = connection.query_fields(&positions, n, timeout)?;
+        let known_partitions = ordinals.pop().flatten();
         let positions = positions
             .into_iter()
             .zip(ordinals)
@@ -142,28 +142,30 @@ impl PositionStore {
                         // An ordinal is valid for one ID only. Other implementations move the
                         // position without updating it.
                         let ordinal = counted.filter(|o| o.id == id).map(|o| o.entries);
-                        Loaded::At(Stored { id, ordinal })
+                        LoadedPosition::At(CommittedPosition { id, ordinal })
                     }
-                    None if counted.is_some() => Loaded::Gone,
-                    None => Loaded::Never,
+                    None if counted.is_some() => LoadedPosition::Lost,
+                    None => LoadedPosition::Never,
                 }
             })
             .collect();
-        Ok(OnRecord {
+        Ok(LoadedPositions {
             positions,
-            known: known.and_then(|n| str::from_utf8(&n).ok()?.parse().ok()),
+            known_partitions: known_partitions.and_then(|n| str::from_utf8(&n).ok()?.parse().ok()),
         })
     }
 
     /// Stores the number of partitions that have positions.
-    pub(crate) fn know(
+    pub(crate) fn store_partition_count(
         &self,
         connection: &mut Connection,
         partitions: u32,
         timeout: Duration,
     ) -> Result<()> {
         let mut cmd = redis::cmd("HSET");
-        cmd.arg(&*self.meta_key).arg(KNOWN).arg(partitions);
+        cmd.arg(&*self.meta_key)
+            .arg(KNOWN_PARTITIONS_FIELD)
+            .arg(partitions);
         write_despite_oom(connection, &self.meta_key, &[cmd], timeout).map(drop)
     }
 
@@ -183,20 +185,20 @@ impl PositionStore {
         connection: &mut Connection,
         partitions: Range<u32>,
         timeout: Duration,
-    ) -> Result<Vec<Option<Marker>>> {
+    ) -> Result<Vec<Option<StoredMarker>>> {
         let n = partitions.len();
         let mut cmd = redis::cmd("HMGET");
         cmd.arg(&*self.positions_key);
         for p in partitions {
             cmd.arg(format!("{}{p}", ResetMarker::FIELD));
         }
-        let values = connection.ask_fields(&cmd, n, timeout)?;
-        let parse = |value: Option<Vec<u8>>| Marker::parse(&value?);
+        let values = connection.query_fields(&cmd, n, timeout)?;
+        let parse = |value: Option<Vec<u8>>| StoredMarker::parse(&value?);
         Ok(values.into_iter().map(parse).collect())
     }
 
     /// Encodes an `HEXISTS` of the partition's position.
-    pub(crate) fn ask_whether_stored(&self, out: &mut Vec<u8>, partition: u32) {
+    pub(crate) fn encode_position_exists(&self, out: &mut Vec<u8>, partition: u32) {
         resp::command(out, 3);
         resp::arg(out, b"HEXISTS");
         resp::arg(out, &self.positions_key);
@@ -204,14 +206,19 @@ impl PositionStore {
     }
 
     /// Encodes an `HGET` of the partition's saved stream info.
-    pub(crate) fn ask_for_stream(&mut self, out: &mut Vec<u8>, partition: u32) {
+    pub(crate) fn encode_load_stream_info(&mut self, out: &mut Vec<u8>, partition: u32) {
         resp::command(out, 3);
         resp::arg(out, b"HGET");
         self.stream_field(out, partition);
     }
 
     /// Encodes an `HSET` of the partition's stream info.
-    pub(crate) fn note_stream(&mut self, out: &mut Vec<u8>, partition: u32, now: &Extent) {
+    pub(crate) fn encode_save_stream_info(
+        &mut self,
+        out: &mut Vec<u8>,
+        partition: u32,
+        now: &StreamInfo,
+    ) {
         resp::command(out, 4);
         resp::arg(out, b"HSET");
         self.stream_field(out, partition);
@@ -229,7 +236,7 @@ impl PositionStore {
             id,
             writer: self.instance,
         };
-        value.encode(&mut [0; POSITION_MAX]).to_vec()
+        value.encode(&mut [0; MAX_POSITION_BYTES]).to_vec()
     }
 
     /// Appends a formatted argument, using a reusable buffer.
@@ -240,7 +247,7 @@ impl PositionStore {
     }
 }
 
-pub(super) use park::Parked;
+pub(super) use park::DeadLetterRequest;
 
 #[cfg(test)]
 mod tests;

@@ -7,26 +7,26 @@ use std::time::Instant;
 
 use crate::{
     Persist, clock,
-    monitor::{SIZES, TIMES},
+    monitor::{DURATION_BOUNDS, SIZE_BOUNDS},
 };
 
-use super::{deliver::Handler, lane::Lane, progress::Progress};
+use super::{deliver::Handler, lane::Lane, progress::Tracker};
 
 /// The delivery run being timed.
 #[derive(Default)]
-pub(super) struct Stretch {
+pub(super) struct HandlerTimer {
     /// `None` if no run is in progress.
     since: Option<Instant>,
     /// The index of the run's first message.
     first: usize,
 }
 
-impl<P: Progress> Lane<P> {
+impl<P: Tracker> Lane<P> {
     /// Starts a run at message `start`, unless one is in progress.
     #[inline]
-    pub(super) fn stretches_from(&mut self, start: usize) {
-        if self.stretch.since.is_none() {
-            self.stretch = Stretch {
+    pub(super) fn start_timer(&mut self, start: usize) {
+        if self.timer.since.is_none() {
+            self.timer = HandlerTimer {
                 since: Some(clock::now()),
                 first: start,
             };
@@ -34,19 +34,19 @@ impl<P: Progress> Lane<P> {
     }
 
     /// Returns `true` if every handler call is timed separately.
-    pub(super) fn stretches_no_further(&self) -> bool {
+    pub(super) fn times_each_call(&self) -> bool {
         // The commit round trip after each message must not count as handler time.
-        matches!(self.handler, Handler::Batches(_)) || self.plan.persist == Persist::SyncMessage
+        matches!(self.handler, Handler::Batches(_)) || self.config.persist == Persist::SyncMessage
     }
 
     /// Records the current run, which ends before message `end`.
-    pub(super) fn stretch_ends(&mut self, end: usize) {
-        let Some(since) = self.stretch.since.take() else {
+    pub(super) fn stop_timer(&mut self, end: usize) {
+        let Some(since) = self.timer.since.take() else {
             return;
         };
         let took = clock::now().duration_since(since).as_nanos() as u64;
-        self.monitor.durations.record(&TIMES, took);
-        let many = end.saturating_sub(self.stretch.first);
-        self.monitor.sizes.record(&SIZES, many as u64);
+        self.stats.durations.record(&DURATION_BOUNDS, took);
+        let count = end.saturating_sub(self.timer.first);
+        self.stats.sizes.record(&SIZE_BOUNDS, count as u64);
     }
 }

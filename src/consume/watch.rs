@@ -5,106 +5,106 @@ use std::{sync::Arc, time::Duration};
 
 use crate::{
     Persist, PositionAhead, Result, StreamId, clock,
-    error::{Error, ErrorKind, Outcome, ServerClass},
+    error::{Error, ErrorKind, Outcome, ServerErrorKind},
     foreign, log,
     net::{
-        Skim,
+        ElidingReader,
         resp::{self, Cursor, Head},
     },
-    quiet::{HeldBack, MoreLost, Quiet},
+    quiet::{LogThrottle, Suppressed, SuppressedLosses},
 };
 
 use super::{
-    extent::Extent,
-    gap::{Gap, GapCause, Past, Place, Verdict, judge},
+    extent::StreamInfo,
+    gap::{Gap, GapCause, GapCheck, ReadPosition, StreamHistory, check_gap},
     lane::Lane,
-    positions::Positions,
-    progress::Progress,
+    positions::PositionTracker,
+    progress::Tracker,
 };
 
 /// The interval between checks. A check also runs after connecting.
-const LOOK_EVERY_MS: u64 = 2000;
+const CHECK_INTERVAL_MS: u64 = 2000;
 /// The interval is at least this multiple of a check's duration, which can be long if entries are
 /// large.
-const SHARE: u64 = 100;
+const COST_FACTOR: u64 = 100;
 /// The number of checks to skip between saves of the stream info.
-const NOTE_EVERY: u32 = 16;
+const SAVE_EVERY: u32 = 16;
 /// After this many consecutive checks that broke the connection, reconnecting no longer triggers a
 /// check.
-const ENOUGH: u32 = 2;
+const MAX_FAILED_CHECKS: u32 = 2;
 /// The maximum number of times the interval doubles while checks break the connection.
-const DOUBLINGS: u32 = 7;
+const MAX_DOUBLINGS: u32 = 7;
 
 pub(crate) type GapHook = Arc<dyn Fn(&Gap) + Send + Sync>;
 
 /// Whether the position has been validated against the stream.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
-enum Footing {
+enum PositionValidity {
     /// Loaded but not checked yet.
     #[default]
-    Stored,
+    Unchecked,
     /// Checked and consistent with the stream.
-    Firm,
+    Valid,
     /// Ahead of the stream; an operator must intervene.
     Ahead,
 }
 
 /// The gap detection state of one lane.
 #[derive(Default)]
-pub(super) struct Watch {
+pub(super) struct GapDetector {
     /// The cached commands. `rendered` holds the state they were encoded for and their number.
-    question: Vec<u8>,
-    rendered: Option<(Footing, usize)>,
+    request: Vec<u8>,
+    rendered: Option<(PositionValidity, usize)>,
     /// Truncates replies, because `XINFO STREAM` includes entries that can be large.
-    skim: Skim,
+    replies: ElidingReader,
     /// The time of the next check, on the coarse clock.
     due_ms: u64,
     /// The stream info from the last check, or saved by an earlier lane.
-    seen: Option<Extent>,
+    last_info: Option<StreamInfo>,
     /// Checks remaining until the stream info is saved again.
-    unnoted: u32,
-    footing: Footing,
+    checks_until_save: u32,
+    validity: PositionValidity,
     /// Consecutive checks that broke the connection.
-    broke: u32,
+    failed_checks: u32,
     /// `XINFO STREAM` is unavailable. Prevents repeated warnings.
-    blind: bool,
+    unavailable: bool,
     /// The stream has a TTL. Prevents repeated warnings.
     expires: bool,
-    quiet_gaps: Quiet,
-    quiet_gone: Quiet,
+    gap_throttle: LogThrottle,
+    deleted_throttle: LogThrottle,
 }
 
-struct Answers {
-    extent: Result<Extent>,
+struct CheckReplies {
+    info: Result<StreamInfo>,
     /// The stream's TTL in milliseconds, if it has one.
     ttl: Option<u64>,
     /// Whether the stored position exists; `None` if not queried or unknown.
     is_stored: Option<bool>,
     /// The last saved stream info.
-    noted: Option<Extent>,
+    saved_info: Option<StreamInfo>,
 }
 
-impl Watch {
+impl GapDetector {
     /// Schedules an immediate check, because the new connection may be to a different server.
     pub(super) fn reconnected(&mut self) {
-        if self.broke < ENOUGH {
+        if self.failed_checks < MAX_FAILED_CHECKS {
             self.due_ms = 0;
-            self.unnoted = 0;
+            self.checks_until_save = 0;
         }
     }
 
     /// Schedules validation of a newly loaded or reset position.
-    pub(super) fn begin_anew(&mut self) {
-        self.footing = Footing::Stored;
+    pub(super) fn invalidate(&mut self) {
+        self.validity = PositionValidity::Unchecked;
         self.due_ms = 0;
     }
 
     /// Records the first entry of a previously empty stream, which helps to detect recreation.
-    pub(super) fn read_first(&mut self, id: StreamId) {
-        if let Some(seen) = self.seen.as_mut().filter(|s| s.first.is_none()) {
-            seen.first = Some(id);
+    pub(super) fn record_first_id(&mut self, id: StreamId) {
+        if let Some(last_info) = self.last_info.as_mut().filter(|s| s.first.is_none()) {
+            last_info.first = Some(id);
             self.due_ms = 0;
-            self.unnoted = 0;
+            self.checks_until_save = 0;
         }
     }
 
@@ -114,28 +114,28 @@ impl Watch {
 
     /// Returns `true` if the position is ahead of the stream and needs an operator.
     pub(super) fn is_ahead(&self) -> bool {
-        self.footing == Footing::Ahead
+        self.validity == PositionValidity::Ahead
     }
 
-    fn next_after(&mut self, began_ms: u64) {
+    fn schedule_next(&mut self, began_ms: u64) {
         let now = clock::coarse_ms();
         let took = now.saturating_sub(began_ms);
-        self.due_ms = now + LOOK_EVERY_MS.max(took * SHARE);
+        self.due_ms = now + CHECK_INTERVAL_MS.max(took * COST_FACTOR);
     }
 }
 
-impl<P: Progress> Lane<P> {
+impl<P: Tracker> Lane<P> {
     /// Calls the `on_gap` hook, if there is one.
-    pub(crate) fn tell(&self, gap: &Gap) {
-        if let Some(hook) = &self.plan.on_gap
-            && let Err(why) = foreign::call(|| hook(gap))
+    pub(crate) fn call_gap_hook(&self, gap: &Gap) {
+        if let Some(hook) = &self.config.on_gap
+            && let Err(reason) = foreign::catch(|| hook(gap))
         {
-            log::error!("on_gap hook panicked: {why} (event=on_gap_panicked {self})");
+            log::error!("on_gap hook panicked: {reason} (event=on_gap_panicked {self})");
         }
     }
 }
 
-impl Lane<Positions> {
+impl Lane<PositionTracker> {
     /// Checks the stream if a check is due. No read may be outstanding. Usually blocks for one
     /// round trip.
     ///
@@ -143,80 +143,85 @@ impl Lane<Positions> {
     ///
     /// Fails on connection errors and retryable server errors, and while the position is ahead of
     /// the stream under `PositionAhead: Stop`.
-    pub(super) fn look_when_due(&mut self) -> Result<()> {
-        if !self.progress.watch.is_due() {
+    pub(super) fn check_stream_if_due(&mut self) -> Result<()> {
+        if !self.tracker.gaps.is_due() {
             return Ok(());
         }
         let began_ms = clock::coarse_ms();
-        let answers = match self.ask() {
-            Ok(answers) => answers,
+        let results = match self.query_stream() {
+            Ok(results) => results,
             Err(e) => {
                 // Back off, so that a check that always breaks the connection cannot prevent
                 // reading.
-                let wait = LOOK_EVERY_MS << self.progress.watch.broke.min(DOUBLINGS);
-                self.progress.watch.broke += 1;
-                self.progress.watch.due_ms = clock::coarse_ms() + wait;
+                let wait = CHECK_INTERVAL_MS << self.tracker.gaps.failed_checks.min(MAX_DOUBLINGS);
+                self.tracker.gaps.failed_checks += 1;
+                self.tracker.gaps.due_ms = clock::coarse_ms() + wait;
                 return Err(e
-                    .during("check the stream")
+                    .with_operation("check the stream")
                     .with_outcome(Outcome::NotApplied)
-                    .on_key(self.reader.key()));
+                    .with_key(self.reader.key()));
             }
         };
-        self.progress.watch.broke = 0;
-        self.progress.watch.next_after(began_ms);
-        self.heed_ttl(answers.ttl);
-        match answers.extent {
+        self.tracker.gaps.failed_checks = 0;
+        self.tracker.gaps.schedule_next(began_ms);
+        self.check_ttl(results.ttl);
+        match results.info {
             Ok(now) => {
-                self.progress.watch.blind = false;
-                self.progress.watch.seen = self.progress.watch.seen.or(answers.noted);
-                self.heed(&now, answers.is_stored)?;
-                self.note(&now);
+                self.tracker.gaps.unavailable = false;
+                self.tracker.gaps.last_info = self.tracker.gaps.last_info.or(results.saved_info);
+                self.apply_gap_check(&now, results.is_stored)?;
+                self.save_stream_info(&now);
             }
             Err(e) if e.is_retryable() && e.kind() == ErrorKind::Server => {
-                self.progress.watch.due_ms = 0;
-                return Err(self.plan.target.about(e.on_key(self.reader.key())));
+                self.tracker.gaps.due_ms = 0;
+                return Err(self
+                    .config
+                    .target
+                    .add_context(e.with_key(self.reader.key())));
             }
-            Err(e) => self.go_blind(&e),
+            Err(e) => self.disable_gap_detection(&e),
         }
-        if answers.is_stored == Some(false) {
-            self.store_again();
+        if results.is_stored == Some(false) {
+            self.restore_position();
         }
         Ok(())
     }
 
     /// Sends all queries in one round trip.
-    fn ask(&mut self) -> Result<Answers> {
+    fn query_stream(&mut self) -> Result<CheckReplies> {
         let Self {
-            progress: Positions { watch, store, .. },
+            tracker: PositionTracker {
+                gaps: watch, store, ..
+            },
             reader,
-            plan,
+            config: plan,
             context,
             ..
         } = self;
         let n = match watch.rendered {
-            Some((footing, n)) if footing == watch.footing => n,
+            Some((validity, n)) if validity == watch.validity => n,
             _ => {
-                watch.question.clear();
-                Extent::ask(&mut watch.question, reader.key());
-                resp::whole(&mut watch.question, &[b"PTTL", reader.key()]);
+                watch.request.clear();
+                StreamInfo::encode_request(&mut watch.request, reader.key());
+                resp::encode_command(&mut watch.request, &[b"PTTL", reader.key()]);
                 let mut n = 2;
                 if plan.persist != Persist::None {
-                    store.ask_whether_stored(&mut watch.question, context.partition);
+                    store.encode_position_exists(&mut watch.request, context.partition);
                     n += 1;
-                    if watch.footing != Footing::Firm {
-                        store.ask_for_stream(&mut watch.question, context.partition);
+                    if watch.validity != PositionValidity::Valid {
+                        store.encode_load_stream_info(&mut watch.request, context.partition);
                         n += 1;
                     }
                 }
-                watch.rendered = Some((watch.footing, n));
+                watch.rendered = Some((watch.validity, n));
                 n
             }
         };
-        let mut answers = Answers {
-            extent: Ok(Extent::default()),
+        let mut results = CheckReplies {
+            info: Ok(StreamInfo::default()),
             ttl: None,
             is_stored: None,
-            noted: None,
+            saved_info: None,
         };
         let Some(connection) = reader.connection() else {
             return Err(Error::new(
@@ -225,36 +230,36 @@ impl Lane<Positions> {
                 "not connected",
             ));
         };
-        let (skim, question, slack) = (&mut watch.skim, &watch.question, plan.read.slack);
-        skim.exchange(connection, question, n, slack, |i, answer| match i {
-            0 => answers.extent = Extent::read(answer).map(Option::unwrap_or_default),
-            1 => answers.ttl = number(answer), // PTTL is negative without a TTL.
-            2 => answers.is_stored = number(answer).map(|n| n != 0),
-            _ => answers.noted = text(answer).and_then(Extent::parse),
+        let (replies, request, slack) = (&mut watch.replies, &watch.request, plan.read.slack);
+        replies.exchange(connection, request, n, slack, |i, reply| match i {
+            0 => results.info = StreamInfo::from_reply(reply).map(Option::unwrap_or_default),
+            1 => results.ttl = number(reply), // PTTL is negative without a TTL.
+            2 => results.is_stored = number(reply).map(|n| n != 0),
+            _ => results.saved_info = text(reply).and_then(StreamInfo::parse),
         })?;
-        Ok(answers)
+        Ok(results)
     }
 
     /// Runs the gap check and acts on its result.
-    fn heed(&mut self, now: &Extent, is_stored: Option<bool>) -> Result<()> {
-        let place = Place {
+    fn apply_gap_check(&mut self, now: &StreamInfo, is_stored: Option<bool>) -> Result<()> {
+        let position = ReadPosition {
             id: self.reader.cursor(),
-            ordinal: self.progress.base,
+            ordinal: self.tracker.base,
         };
-        let past = Past {
-            seen: self.progress.watch.seen,
-            read_here: self.progress.watch.footing == Footing::Firm,
-            forgotten: is_stored == Some(false),
+        let history = StreamHistory {
+            previous: self.tracker.gaps.last_info,
+            read_here: self.tracker.gaps.validity == PositionValidity::Valid,
+            position_lost: is_stored == Some(false),
         };
-        match judge(place, now, &past) {
-            Verdict::Fine(ordinal) => {
-                let learned = self.progress.base.is_none() && ordinal.is_some();
-                let starts_late = learned && place.id == StreamId::MIN && now.removed > 0;
+        match check_gap(position, now, &history) {
+            GapCheck::NoGap(ordinal) => {
+                let learned = self.tracker.base.is_none() && ordinal.is_some();
+                let starts_late = learned && position.id == StreamId::MIN && now.removed > 0;
                 // A consumer that was reset to the start has seen the stream before.
-                if starts_late && past.seen.is_none() {
+                if starts_late && history.previous.is_none() {
                     let context = &self.context;
                     let lane = (&*context.topic, context.partition, &*context.consumer);
-                    self.plan
+                    self.config
                         .trims
                         .report_trimmed_before_start(lane, now.removed);
                 } else if starts_late {
@@ -267,75 +272,81 @@ impl Lane<Positions> {
                 self.set_base(ordinal);
                 if learned {
                     // The flusher commits the ordinal later; delivery need not wait.
-                    self.progress.writer.store(place.id, ordinal);
+                    self.tracker.writer.store(position.id, ordinal);
                 }
             }
-            Verdict::Gap {
+            GapCheck::Gap {
                 cause,
                 lost,
                 first,
                 at,
             } => {
-                self.go_on_at(at, |lane| lane.report_gap(cause, lost, first, at.id))?;
+                self.resume_at(at, |lane| lane.report_gap(cause, lost, first, at.id))?;
             }
-            Verdict::Ahead => {
-                let at = match self.plan.position_ahead {
-                    PositionAhead::Stop => return Err(self.wait_for_a_person(now)),
-                    PositionAhead::Beginning => Place {
+            GapCheck::Ahead => {
+                let at = match self.config.position_ahead {
+                    PositionAhead::Stop => return Err(self.position_ahead_error(now)),
+                    PositionAhead::Beginning => ReadPosition {
                         id: StreamId::MIN,
                         ordinal: Some(now.removed),
                     },
-                    PositionAhead::Tail => Place {
+                    PositionAhead::Tail => ReadPosition {
                         id: now.last,
                         ordinal: Some(now.added),
                     },
                 };
-                self.go_on_at(at, |lane| {
+                self.resume_at(at, |lane| {
                     lane.report_gap(GapCause::Ahead, None, None, at.id);
                 })?;
             }
         }
-        self.progress.watch.footing = Footing::Firm;
-        self.progress.watch.seen = Some(*now);
+        self.tracker.gaps.validity = PositionValidity::Valid;
+        self.tracker.gaps.last_info = Some(*now);
         Ok(())
     }
 
     /// Periodically saves the stream info, which helps later lanes to detect recreation. Errors are
     /// ignored.
-    fn note(&mut self, now: &Extent) {
-        if self.plan.persist == Persist::None {
+    fn save_stream_info(&mut self, now: &StreamInfo) {
+        if self.config.persist == Persist::None {
             return;
         }
-        if let Some(left) = self.progress.watch.unnoted.checked_sub(1) {
-            self.progress.watch.unnoted = left;
+        if let Some(left) = self.tracker.gaps.checks_until_save.checked_sub(1) {
+            self.tracker.gaps.checks_until_save = left;
             return;
         }
-        self.progress.watch.unnoted = NOTE_EVERY;
+        self.tracker.gaps.checks_until_save = SAVE_EVERY;
         self.commands.clear();
         let partition = self.context.partition;
-        self.progress
+        self.tracker
             .store
-            .note_stream(&mut self.commands, partition, now);
+            .encode_save_stream_info(&mut self.commands, partition, now);
         if let Some(connection) = self.reader.connection() {
-            let patience = self.plan.read.slack;
+            let timeout = self.config.read.slack;
             // The next read reports a broken connection.
-            let (inbox, commands) = (&mut self.inbox, &self.commands);
-            let _ = inbox.exchange(connection, commands, 1, patience, |_, _| {});
+            let (reply_reader, commands) = (&mut self.replies, &self.commands);
+            let _ = reply_reader.exchange(connection, commands, 1, timeout, |_, _| {});
         }
     }
 
-    fn wait_for_a_person(&mut self, now: &Extent) -> Error {
-        self.progress.watch.footing = Footing::Ahead;
-        self.progress.watch.due_ms = 0;
-        let what = format!(
+    fn position_ahead_error(&mut self, now: &StreamInfo) -> Error {
+        self.tracker.gaps.validity = PositionValidity::Ahead;
+        self.tracker.gaps.due_ms = 0;
+        let description = format!(
             "the stored position {} is ahead of the stream (last ID {}) and does not belong \
              to it, so nothing would be read; reset the position, or set PositionAhead: \
              Beginning to read existing messages or PositionAhead: Tail to read only new ones",
             self.reader.cursor(),
             now.last,
         );
-        let e = Error::new(ErrorKind::Config, "resume from the stored position", what);
-        self.plan.target.about(e.on_key(self.reader.key()))
+        let e = Error::new(
+            ErrorKind::Config,
+            "resume from the stored position",
+            description,
+        );
+        self.config
+            .target
+            .add_context(e.with_key(self.reader.key()))
     }
 
     fn report_gap(
@@ -353,57 +364,62 @@ impl Lane<Positions> {
             first,
             lost,
             cause,
-            resumes,
+            resumes_after: resumes,
         };
         let alarming = cause != GapCause::Uncounted;
-        self.monitor.note_gap(lost, alarming);
+        self.stats.record_gap(lost, alarming);
         if !alarming {
             log::info!("{gap} (event=possible_gap {self})");
-        } else if let Some(more) = self.progress.watch.quiet_gaps.permit_of(lost.unwrap_or(1)) {
-            let (more, remedy) = (MoreLost(more), cause.advice());
+        } else if let Some(more) = self
+            .tracker
+            .gaps
+            .gap_throttle
+            .permit_weighted(lost.unwrap_or(1))
+        {
+            let (more, remedy) = (SuppressedLosses(more), cause.remedy());
             log::error!("{gap} (event=gap_detected {self}){more}{remedy}");
         }
-        self.tell(&gap);
+        self.call_gap_hook(&gap);
     }
 
     /// Moves the lane to `at` and runs the callback. This is the only backward move other than a
     /// reset, and it is committed first.
-    fn go_on_at(&mut self, at: Place, told: impl FnOnce(&mut Self)) -> Result<()> {
+    fn resume_at(&mut self, at: ReadPosition, report: impl FnOnce(&mut Self)) -> Result<()> {
         let moves = at.id != self.reader.cursor();
         if at.id < self.reader.cursor() {
             // Update memory first, or the flusher could overwrite the move with the old position.
-            self.progress.writer.begin(at.id, at.ordinal);
-            self.relocate(None, at.id)?;
+            self.tracker.writer.store_committed(at.id, at.ordinal);
+            self.force_commit(None, at.id)?;
         }
-        told(self);
+        report(self);
         self.set_base(at.ordinal);
         if moves {
             self.reader.move_to(at.id);
-            self.store_position(at.id, 0);
+            self.advance_to(at.id, 0);
         }
         Ok(())
     }
 
     /// Recommits the in-memory position after it was deleted from the server.
-    fn store_again(&mut self) {
-        let position = self.progress.writer.load();
-        if let Some(more) = self.progress.watch.quiet_gone.permit() {
+    fn restore_position(&mut self) {
+        let position = self.tracker.writer.load();
+        if let Some(more) = self.tracker.gaps.deleted_throttle.permit() {
             log::error!(
                 "stored position was deleted on the server, restoring it from memory \
                  (event=position_deleted {self} id={}){}",
                 position.id,
-                HeldBack(more)
+                Suppressed(more)
             );
         }
-        self.progress.writer.store(position.id, position.ordinal);
-        if self.plan.persist.is_sync() {
-            self.owe(self.progress.writer.load());
+        self.tracker.writer.store(position.id, position.ordinal);
+        if self.config.persist.is_sync() {
+            self.require_commit(self.tracker.writer.load());
         }
     }
 
-    fn heed_ttl(&mut self, ttl: Option<u64>) {
-        let told = std::mem::replace(&mut self.progress.watch.expires, ttl.is_some());
-        if let Some(ms) = ttl.filter(|_| !told) {
+    fn check_ttl(&mut self, ttl: Option<u64>) {
+        let logged = std::mem::replace(&mut self.tracker.gaps.expires, ttl.is_some());
+        if let Some(ms) = ttl.filter(|_| !logged) {
             let left = Duration::from_millis(ms);
             log::warn!(
                 "stream has a TTL and will be deleted with any unread messages \
@@ -414,14 +430,14 @@ impl Lane<Positions> {
         }
     }
 
-    fn go_blind(&mut self, e: &Error) {
-        let told = std::mem::replace(&mut self.progress.watch.blind, true);
+    fn disable_gap_detection(&mut self, e: &Error) {
+        let logged = std::mem::replace(&mut self.tracker.gaps.unavailable, true);
         // The next read reports any other error.
         let by_design = matches!(
-            e.server_class(),
-            None | Some(ServerClass::NoPermission | ServerClass::UnknownCommand)
+            e.server_error_kind(),
+            None | Some(ServerErrorKind::NoPermission | ServerErrorKind::UnknownCommand)
         );
-        if by_design && !told {
+        if by_design && !logged {
             log::warn!(
                 "gap detection is unavailable, trimmed unread messages will go unnoticed: \
                  {e} (event=gap_detection_unavailable {self})"
@@ -430,17 +446,17 @@ impl Lane<Positions> {
     }
 }
 
-fn text(answer: &[u8]) -> Option<&[u8]> {
-    match Cursor::new(answer, 0).head() {
-        Ok(Head::Text(text)) => Some(text.of(answer)),
+fn text(reply: &[u8]) -> Option<&[u8]> {
+    match Cursor::new(reply, 0).head() {
+        Ok(Head::Text(text)) => Some(text.of(reply)),
         _ => None,
     }
 }
 
 /// Parses a non-negative integer reply.
-fn number(answer: &[u8]) -> Option<u64> {
-    match Cursor::new(answer, 0).head() {
-        Ok(Head::Scalar(n)) => std::str::from_utf8(n.of(answer)).ok()?.parse().ok(),
+fn number(reply: &[u8]) -> Option<u64> {
+    match Cursor::new(reply, 0).head() {
+        Ok(Head::Scalar(n)) => std::str::from_utf8(n.of(reply)).ok()?.parse().ok(),
         _ => None,
     }
 }

@@ -15,21 +15,21 @@ use serde::Deserialize;
 
 use super::{
     Consumer, FailHook,
-    lanes::{Lanes, Outfit},
-    running::Running,
+    lanes::{LaneResources, LaneSet},
+    running::Supervisor,
 };
 use crate::{
     Action, Batch, BatchHandler, ConsumerSettings, Delivery, Error, Failure, HandlerResult,
     Instances, Json, Message, MessageHandler, OnError, PartitionStatus, Persist, PositionAhead,
     ReadMode, Result, StartFrom, Streams, TypedBatchHandler, TypedHandler,
     consume::{
-        Backoff, Classify, Flusher, Gap, GapHook, Handler, HandlerFactory, Kept, Permits, Plan,
-        Resets, Rhythm, Suspicion, traced,
+        BackoffFn, Classify, FlushSchedule, FlushState, Flusher, Gap, GapHook, Handler,
+        HandlerFactory, LaneConfig, PoisonConfig, Resets, Semaphore, traced,
     },
     handler::DecodedBy,
-    monitor::Meters,
-    position::Table,
-    streams::Prepared,
+    monitor::ConsumerCounters,
+    position::PositionTable,
+    streams::PreparedConsumer,
 };
 
 /// Configures and starts a consumer.
@@ -56,11 +56,11 @@ use crate::{
 #[must_use = "a consumer does nothing before `start`"]
 pub struct ConsumerBuilder<H = NoHandler> {
     streams: Streams,
-    seed: Seed,
+    source: SettingsSource,
     name: Option<String>,
-    changes: Vec<Change>,
+    overrides: Vec<SettingsOverride>,
     classify: Option<Classify>,
-    park_backoff: Option<Backoff>,
+    dead_letter_backoff: Option<BackoffFn>,
     on_lane_start: Option<Arc<dyn Fn(u32) + Send + Sync>>,
     on_gap: Option<GapHook>,
     on_fail: Option<FailHook>,
@@ -82,19 +82,19 @@ impl fmt::Debug for HasHandler {
 
 /// The source of a consumer's base settings.
 #[derive(Clone, Debug)]
-enum Seed {
+enum SettingsSource {
     /// The `Consumers` entry for this topic, selected once the consumer name is known.
     Topic(String),
     Entry(Box<ConsumerSettings>),
 }
 
 /// A builder option that overrides the loaded settings.
-type Change = Box<dyn FnOnce(ConsumerSettings) -> ConsumerSettings + Send>;
+type SettingsOverride = Box<dyn FnOnce(ConsumerSettings) -> ConsumerSettings + Send>;
 
 impl<H: fmt::Debug> fmt::Debug for ConsumerBuilder<H> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ConsumerBuilder")
-            .field("seed", &self.seed)
+            .field("seed", &self.source)
             .field("name", &self.name)
             .field("handler", &self.handler)
             .finish_non_exhaustive()
@@ -102,22 +102,22 @@ impl<H: fmt::Debug> fmt::Debug for ConsumerBuilder<H> {
 }
 
 impl ConsumerBuilder {
-    pub(crate) fn of_topic(streams: Streams, topic: String) -> Self {
-        Self::new(streams, Seed::Topic(topic))
+    pub(crate) fn for_topic(streams: Streams, topic: String) -> Self {
+        Self::new(streams, SettingsSource::Topic(topic))
     }
 
-    pub(crate) fn of_entry(streams: Streams, entry: ConsumerSettings) -> Self {
-        Self::new(streams, Seed::Entry(Box::new(entry)))
+    pub(crate) fn from_settings(streams: Streams, entry: ConsumerSettings) -> Self {
+        Self::new(streams, SettingsSource::Entry(Box::new(entry)))
     }
 
-    fn new(streams: Streams, seed: Seed) -> Self {
+    fn new(streams: Streams, source: SettingsSource) -> Self {
         Self {
             streams,
-            seed,
+            source,
             name: None,
-            changes: Vec::new(),
+            overrides: Vec::new(),
             classify: None,
-            park_backoff: None,
+            dead_letter_backoff: None,
             on_lane_start: None,
             on_gap: None,
             on_fail: None,
@@ -135,7 +135,7 @@ impl ConsumerBuilder {
         F: Fn(u32) -> B + Send + Sync + 'static,
         B: BatchHandler + 'static,
     {
-        self.handled_by(Arc::new(move |p| Handler::Batches(Box::new(make(p)))))
+        self.with_handler(Arc::new(move |p| Handler::Batches(Box::new(make(p)))))
     }
 
     /// Sets a handler that receives one message at a time.
@@ -147,7 +147,7 @@ impl ConsumerBuilder {
         F: Fn(u32) -> M + Send + Sync + 'static,
         M: MessageHandler + 'static,
     {
-        self.handled_by(Arc::new(move |p| Handler::Messages(Box::new(make(p)))))
+        self.with_handler(Arc::new(move |p| Handler::Messages(Box::new(make(p)))))
     }
 
     /// Sets a handler that receives one decoded JSON message at a time.
@@ -187,7 +187,7 @@ impl ConsumerBuilder {
         F: Fn(u32) -> T + Send + Sync + 'static,
         T: TypedHandler + DecodedBy<C, dyn MessageHandler> + 'static,
     {
-        self.handled_by(Arc::new(move |p| {
+        self.with_handler(Arc::new(move |p| {
             Handler::Messages(make(p).decoded_by(codec.clone()))
         }))
     }
@@ -204,7 +204,7 @@ impl ConsumerBuilder {
         F: Fn(u32) -> T + Send + Sync + 'static,
         T: TypedBatchHandler + DecodedBy<C, dyn BatchHandler> + 'static,
     {
-        self.handled_by(Arc::new(move |p| {
+        self.with_handler(Arc::new(move |p| {
             Handler::Batches(make(p).decoded_by(codec.clone()))
         }))
     }
@@ -233,14 +233,14 @@ impl ConsumerBuilder {
         })
     }
 
-    fn handled_by(self, factory: HandlerFactory) -> ConsumerBuilder<HasHandler> {
+    fn with_handler(self, factory: HandlerFactory) -> ConsumerBuilder<HasHandler> {
         ConsumerBuilder {
             streams: self.streams,
-            seed: self.seed,
+            source: self.source,
             name: self.name,
-            changes: self.changes,
+            overrides: self.overrides,
             classify: self.classify,
-            park_backoff: self.park_backoff,
+            dead_letter_backoff: self.dead_letter_backoff,
             on_lane_start: self.on_lane_start,
             on_gap: self.on_gap,
             on_fail: self.on_fail,
@@ -269,8 +269,8 @@ impl<H> ConsumerBuilder<H> {
     }
 
     /// Sets the `BLOCK` timeout of a read. It does not delay shutdown. Default: 1 s.
-    pub fn block(self, at_most: Duration) -> Self {
-        self.with(move |s| s.block(at_most))
+    pub fn block(self, timeout: Duration) -> Self {
+        self.with(move |s| s.block(timeout))
     }
 
     /// Sets how long to wait for a reply beyond the `block` timeout before reconnecting. Default: 3
@@ -317,8 +317,8 @@ impl<H> ConsumerBuilder<H> {
     }
 
     /// Starts reading at the first message published at or after the given time.
-    pub fn start_from_date(self, moment: SystemTime) -> Self {
-        self.with(move |s| s.start_from(StartFrom::Date).start_from_date(moment))
+    pub fn start_from_date(self, time: SystemTime) -> Self {
+        self.with(move |s| s.start_from(StartFrom::Date).start_from_date(time))
     }
 
     /// Sets where to start if no position is stored. Default: [`StartFrom::Beginning`].
@@ -328,8 +328,8 @@ impl<H> ConsumerBuilder<H> {
 
     /// Sets the policy for a stored position that is ahead of the stream and does not belong to it.
     /// Default: [`PositionAhead::Stop`].
-    pub fn position_ahead(self, go_on: PositionAhead) -> Self {
-        self.with(move |s| s.position_ahead(go_on))
+    pub fn position_ahead(self, policy: PositionAhead) -> Self {
+        self.with(move |s| s.position_ahead(policy))
     }
 
     /// Delivers only messages of these types and skips the rest. Default: all types.
@@ -494,27 +494,27 @@ impl<H> ConsumerBuilder<H> {
         mut self,
         change: impl FnOnce(ConsumerSettings) -> ConsumerSettings + Send + 'static,
     ) -> Self {
-        self.changes.push(Box::new(change));
+        self.overrides.push(Box::new(change));
         self
     }
 
     /// Applies the builder's overrides to the loaded settings.
-    fn settle(
+    fn resolve_settings(
         streams: &Streams,
-        seed: Seed,
+        source: SettingsSource,
         name: Option<String>,
-        changes: Vec<Change>,
+        overrides: Vec<SettingsOverride>,
     ) -> Result<ConsumerSettings> {
         let all = streams.settings();
-        let seed = match (seed, name) {
-            (Seed::Topic(topic), Some(name)) => all.consumer_named(&topic, &name),
-            (Seed::Topic(topic), None) => all.consumer_for(&topic)?,
-            (Seed::Entry(entry), Some(name)) => entry.consumer(name),
-            (Seed::Entry(entry), None) => *entry,
+        let source = match (source, name) {
+            (SettingsSource::Topic(topic), Some(name)) => all.consumer_named(&topic, &name),
+            (SettingsSource::Topic(topic), None) => all.consumer_for(&topic)?,
+            (SettingsSource::Entry(entry), Some(name)) => entry.consumer(name),
+            (SettingsSource::Entry(entry), None) => *entry,
         };
-        Ok(changes
+        Ok(overrides
             .into_iter()
-            .fold(seed, |settings, change| change(settings)))
+            .fold(source, |settings, change| change(settings)))
     }
 }
 
@@ -531,33 +531,33 @@ impl ConsumerBuilder<HasHandler> {
     ///
     /// Fails if the settings are invalid or do not match the existing topic, a consumer with this
     /// topic and name is already running in this process, or the server is unreachable. Returns
-    /// [`ErrorKind::Stopped`](crate::ErrorKind::Stopped) if [`Streams::stop`] is called while
+    /// [`ErrorKind::ShutdownReport`](crate::ErrorKind::ShutdownReport) if [`Streams::stop`] is called while
     /// waiting for the server.
     #[expect(clippy::too_many_lines, reason = "only wires components together")]
     pub fn start(self) -> Result<Consumer> {
         let ConsumerBuilder {
             streams,
-            seed,
+            source: seed,
             name,
-            changes,
+            overrides: changes,
             classify,
-            park_backoff,
+            dead_letter_backoff: park_backoff,
             on_lane_start,
             on_gap,
             on_fail,
             handler,
         } = self;
-        let settings = Self::settle(&streams, seed, name, changes)?;
-        let Prepared {
+        let settings = Self::resolve_settings(&streams, seed, name, changes)?;
+        let PreparedConsumer {
             settings,
-            seats,
+            lane_specs: seats,
             partitions,
             starts,
             store,
             group,
-            claims,
-            patience,
-            read_plan,
+            assignor: claims,
+            assignment_timeout: patience,
+            read_config: read_plan,
             pool,
             target,
             flusher_name,
@@ -565,8 +565,8 @@ impl ConsumerBuilder<HasHandler> {
             name_guard,
         } = streams.prepare(&settings)?;
         let resets = Arc::new(Resets::default());
-        let meters = Arc::<Meters>::default();
-        let plan = Plan {
+        let counters = Arc::<ConsumerCounters>::default();
+        let config = LaneConfig {
             fence: claims.fence(),
             read: read_plan,
             read_ahead: settings.reads_ahead(),
@@ -574,18 +574,18 @@ impl ConsumerBuilder<HasHandler> {
             persist: settings.persist,
             on_error: settings.on_error,
             classify,
-            parking: parking::of(&settings, park_backoff),
+            retry: parking::retry_config(&settings, park_backoff),
             max_deliveries: match settings.max_deliveries {
                 // Redis counts the first read even if the handler never saw the entry.
                 1 if group.is_some() => 2,
                 max => max,
             },
-            suspicion: Suspicion::of(&settings),
-            out_of_place: settings.delivery == Delivery::WorkQueue,
+            poison: PoisonConfig::from_settings(&settings),
+            out_of_order: settings.delivery == Delivery::WorkQueue,
             permits: settings
                 .max_in_flight
-                .map(|calls| Arc::new(Permits::new(calls))),
-            meters: Arc::clone(&meters),
+                .map(|calls| Arc::new(Semaphore::new(calls))),
+            counters: Arc::clone(&counters),
             factory: traced(handler.0, streams.tracing()),
             on_start: on_lane_start,
             on_gap,
@@ -597,31 +597,31 @@ impl ConsumerBuilder<HasHandler> {
             resets: Arc::clone(&resets),
         };
         let (topic, consumer) = (&seats.topic, &seats.consumer);
-        let status = PartitionStatus::of(topic, consumer, claims.epoch(), &settings);
-        let running = Arc::new(Running {
+        let status = PartitionStatus::for_consumer(topic, consumer, claims.epoch(), &settings);
+        let running = Arc::new(Supervisor {
             topic: Arc::clone(topic),
             name: Arc::clone(&seats.consumer),
-            home: Arc::clone(&target),
+            target: Arc::clone(&target),
             partitions,
-            table: Arc::new(Table::new(starts.len() as u32)),
-            begins: Mutex::new(starts),
-            claims,
-            claiming: OnceLock::new(),
-            awaited: Mutex::default(),
-            meters: Arc::clone(&meters),
+            table: Arc::new(PositionTable::new(starts.len() as u32)),
+            start_positions: Mutex::new(starts),
+            assignor: claims,
+            assignor_exit: OnceLock::new(),
+            deferred: Mutex::default(),
+            counters: Arc::clone(&counters),
             max_in_flight: settings.max_in_flight,
             max_partitions: settings.max_partitions,
-            share: (settings.partition_modulo, settings.partition_remainder),
+            partition_filter: (settings.partition_modulo, settings.partition_remainder),
             stalled: settings.stalled,
             hand_over_when_stalled: settings.hand_over_when_stalled,
             resets: Arc::clone(&resets),
             group: group.clone(),
-            shares: settings.delivery == Delivery::WorkQueue,
-            lanes: Lanes::new(Outfit {
-                plan: Arc::new(plan),
+            is_work_queue: settings.delivery == Delivery::WorkQueue,
+            lanes: LaneSet::new(LaneResources {
+                config: Arc::new(config),
                 retries: group.as_ref().map(|group| group.keys.retries.clone()),
                 sample_interval: streams.settings().sample_interval,
-                seats,
+                specs: seats,
                 on_fail,
                 streams: streams.downgrade(),
             }),
@@ -631,10 +631,10 @@ impl ConsumerBuilder<HasHandler> {
             flushed: Arc::default(),
             flusher: OnceLock::new(),
             threads: Mutex::default(),
-            told_to_end: OnceLock::new(),
-            outlived: AtomicBool::new(false),
+            stop_requested_at: OnceLock::new(),
+            timeout_logged: AtomicBool::new(false),
             failed: AtomicBool::new(false),
-            unsaved: Mutex::default(),
+            uncommitted: Mutex::default(),
             guard: Mutex::new(Some(name_guard)),
         });
         let consumer = Consumer {
@@ -642,26 +642,26 @@ impl ConsumerBuilder<HasHandler> {
             streams: streams.clone(),
         };
         if let Some(group) = &group {
-            let reached_by = (target, flusher_name);
-            running.spawn_keeper(queue::keeper(&running, group, &settings, reached_by))?;
+            let endpoint = (target, flusher_name);
+            running.spawn_reclaimer(queue::reclaimer(&running, group, &settings, endpoint))?;
         } else if settings.persist != Persist::None {
             let flusher = Flusher::new(
                 running.to_string(),
-                Kept {
+                FlushState {
                     table: Arc::clone(&running.table),
                     resets,
                     store,
-                    meters,
+                    counters,
                 },
                 target,
                 flusher_name,
                 [&running.flush_interrupt, &running.flushed].map(Arc::clone),
                 flush_timeout,
             );
-            running.spawn_flusher(flusher, Rhythm::of(&settings))?;
+            running.spawn_flusher(flusher, FlushSchedule::from_settings(&settings))?;
         }
         streams.register(&running);
-        running.spawn_claiming(patience)?;
+        running.spawn_assignor(patience)?;
         if group.is_some() {
             queue::start(&running)?;
         }

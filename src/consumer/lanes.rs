@@ -16,99 +16,99 @@ use parking_lot::Mutex;
 use super::FailHook;
 use crate::{
     Error, ErrorKind, LaneState, Result, clock,
-    consume::{LOST, PAUSE, Plan, RETRIES, Seat, Seats},
+    consume::{LOST, LaneConfig, LaneSpec, LaneSpecFactory, PAUSE, RETRIES},
     foreign,
-    monitor::{Counted, Monitor},
+    monitor::{HistogramSnapshot, LaneStats},
     net::STOP,
-    observe::Sight,
+    observe::LagTracker,
     streams::WeakStreams,
 };
 
 /// Resources shared by all lanes.
-pub(super) struct Outfit {
-    pub(super) plan: Arc<Plan>,
+pub(super) struct LaneResources {
+    pub(super) config: Arc<LaneConfig>,
     pub(super) on_fail: Option<FailHook>,
     /// Weak, so that a lane does not keep the client alive.
     pub(super) streams: WeakStreams,
-    pub(super) seats: Seats,
+    pub(super) specs: LaneSpecFactory,
     /// The key of the retry stream (queue modes only).
     pub(super) retries: Option<String>,
     /// The lag sampling interval.
     pub(super) sample_interval: Duration,
 }
 
-impl Outfit {
+impl LaneResources {
     /// Returns the spec for a partition's lane or the retry lane.
-    fn seat(&self, lane: u32) -> Seat {
+    fn spec(&self, lane: u32) -> LaneSpec {
         match &self.retries {
-            Some(key) if lane == RETRIES => self.seats.seat_at(lane, key, "retries"),
-            _ => self.seats.seat(lane),
+            Some(key) if lane == RETRIES => self.specs.for_stream(lane, key, "retries"),
+            _ => self.specs.for_partition(lane),
         }
     }
 }
 
 /// A handle to a running or exited lane thread.
-pub(super) struct Lane {
-    pub(super) seat: Seat,
+pub(super) struct LaneHandle {
+    pub(super) spec: LaneSpec,
     /// Lag measurements from the sampler.
-    pub(super) sight: Arc<Sight>,
-    pub(super) ended: Ended,
+    pub(super) lag: Arc<LagTracker>,
+    pub(super) exit: ExitSignal,
     /// Whether the handler was stalled at the last check.
-    pub(super) stalls: AtomicBool,
+    pub(super) stalled: AtomicBool,
     /// Whether to remove the lane from the set when it exits.
-    leaves: AtomicBool,
+    dismissed: AtomicBool,
     /// Why the lane yielded its partition. Such a lane remains visible in status reports.
-    stood_down: OnceLock<String>,
+    yield_reason: OnceLock<String>,
     /// The thread has made its final check for dismissal, so a later dismissal must remove the lane
     /// itself.
-    through: AtomicBool,
+    exited: AtomicBool,
 }
 
 /// The current lanes by partition. The lock is never held across a blocking call.
-pub(super) struct Lanes(Mutex<State>);
+pub(super) struct LaneSet(Mutex<State>);
 
 struct State {
     /// `None` once shutdown has started, which prevents new lanes.
-    outfit: Option<Arc<Outfit>>,
+    resources: Option<Arc<LaneResources>>,
     /// Whether the whole consumer is paused. New lanes inherit this.
     paused: bool,
-    here: BTreeMap<u32, Arc<Lane>>,
+    lanes: BTreeMap<u32, Arc<LaneHandle>>,
     /// The counters of removed lanes.
-    before: Totals,
+    removed_totals: LaneTotals,
 }
 
 /// Counters summed over all lanes since the consumer started.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Totals {
+pub(super) struct LaneTotals {
     pub(super) handled: u64,
     pub(super) skipped: u64,
-    pub(super) parked: u64,
+    pub(super) dead_lettered: u64,
     pub(super) filtered: u64,
-    pub(super) durations: Counted,
-    pub(super) sizes: Counted,
+    pub(super) durations: HistogramSnapshot,
+    pub(super) sizes: HistogramSnapshot,
 }
 
-impl Totals {
-    fn add(self, m: &Monitor) -> Self {
-        let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+impl LaneTotals {
+    fn add(self, m: &LaneStats) -> Self {
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         Self {
-            handled: self.handled + of(&m.handled),
-            skipped: self.skipped + of(&m.skipped),
-            parked: self.parked + of(&m.parked),
-            filtered: self.filtered + of(&m.filtered),
-            durations: self.durations.plus(m.durations.look()),
-            sizes: self.sizes.plus(m.sizes.look()),
+            handled: self.handled + load(&m.handled),
+            skipped: self.skipped + load(&m.skipped),
+            dead_lettered: self.dead_lettered + load(&m.dead_lettered),
+            filtered: self.filtered + load(&m.filtered),
+            durations: self.durations.plus(m.durations.snapshot()),
+            sizes: self.sizes.plus(m.sizes.snapshot()),
         }
     }
 }
 
-impl Lanes {
-    pub(super) fn new(outfit: Outfit) -> Self {
+impl LaneSet {
+    pub(super) fn new(resources: LaneResources) -> Self {
         Self(Mutex::new(State {
-            outfit: Some(Arc::new(outfit)),
+            resources: Some(Arc::new(resources)),
             paused: false,
-            here: BTreeMap::new(),
-            before: Totals::default(),
+            lanes: BTreeMap::new(),
+            removed_totals: LaneTotals::default(),
         }))
     }
 
@@ -118,198 +118,208 @@ impl Lanes {
     /// # Errors
     ///
     /// Fails if the consumer is stopping.
-    pub(super) fn add(&self, partition: u32, ended: Ended) -> Result<(Arc<Lane>, Arc<Outfit>)> {
+    pub(super) fn add(
+        &self,
+        partition: u32,
+        exit: ExitSignal,
+    ) -> Result<(Arc<LaneHandle>, Arc<LaneResources>)> {
         let mut state = self.0.lock();
-        let Some(outfit) = state.outfit.clone() else {
+        let Some(resources) = state.resources.clone() else {
             return Err(Error::new(
                 ErrorKind::Stopped,
                 "start",
                 "the consumer is stopping",
             ));
         };
-        let lane = Arc::new(Lane {
-            seat: outfit.seat(partition),
-            sight: Arc::new(Sight::new(outfit.retries.is_some(), outfit.sample_interval)),
-            ended,
-            stalls: AtomicBool::new(false),
-            leaves: AtomicBool::new(false),
-            stood_down: OnceLock::new(),
-            through: AtomicBool::new(false),
+        let lane = Arc::new(LaneHandle {
+            spec: resources.spec(partition),
+            lag: Arc::new(LagTracker::new(
+                resources.retries.is_some(),
+                resources.sample_interval,
+            )),
+            exit,
+            stalled: AtomicBool::new(false),
+            dismissed: AtomicBool::new(false),
+            yield_reason: OnceLock::new(),
+            exited: AtomicBool::new(false),
         });
         if state.paused {
-            lane.seat.interrupt.set(PAUSE);
+            lane.spec.interrupt.set(PAUSE);
         }
-        if let Some(gone) = state.here.insert(partition, Arc::clone(&lane)) {
-            state.before = state.before.add(&gone.seat.monitor);
+        if let Some(replaced) = state.lanes.insert(partition, Arc::clone(&lane)) {
+            state.removed_totals = state.removed_totals.add(&replaced.spec.stats);
         }
-        Ok((lane, outfit))
+        Ok((lane, resources))
     }
 
     /// Removes a lane whose thread could not be spawned.
-    pub(super) fn withdraw(&self, lane: &Arc<Lane>) {
+    pub(super) fn remove(&self, lane: &Arc<LaneHandle>) {
         self.0.lock().remove(lane);
     }
 
     /// Returns `None` if the consumer is stopping.
-    pub(super) fn outfit(&self) -> Option<Arc<Outfit>> {
-        self.0.lock().outfit.clone()
+    pub(super) fn resources(&self) -> Option<Arc<LaneResources>> {
+        self.0.lock().resources.clone()
     }
 
     /// Signals a lane with `bits` and marks it for removal. Returns `false` if there is no lane, or
-    /// if it had already [exited](Self::is_through) and was removed by this call.
+    /// if it had already [exited](Self::mark_exited) and was removed by this call.
     pub(super) fn dismiss(&self, partition: u32, bits: u32) -> bool {
         let mut state = self.0.lock();
-        let Some(lane) = state.here.get(&partition).cloned() else {
+        let Some(lane) = state.lanes.get(&partition).cloned() else {
             return false;
         };
-        lane.leaves.store(true, Ordering::Relaxed);
-        lane.seat.interrupt.cut(bits);
-        let through = lane.through.load(Ordering::Relaxed);
-        if through {
+        lane.dismissed.store(true, Ordering::Relaxed);
+        lane.spec.interrupt.abort(bits);
+        let exited = lane.exited.load(Ordering::Relaxed);
+        if exited {
             state.remove(&lane);
         }
-        !through
+        !exited
     }
 
     /// Stops a lane whose partition is yielded to another instance, and records the reason.
-    pub(super) fn stand_down(&self, partition: u32, why: String) {
+    pub(super) fn yield_partition(&self, partition: u32, cause: String) {
         if let Some(lane) = self.get(partition) {
-            let _ = lane.stood_down.set(why); // Keep the first reason.
-            lane.seat.interrupt.cut(STOP | LOST);
+            let _ = lane.yield_reason.set(cause); // Keep the first reason.
+            lane.spec.interrupt.abort(STOP | LOST);
         }
     }
 
     pub(super) fn is_running(&self, partition: u32) -> bool {
-        self.get(partition).is_some_and(|lane| !lane.has_ended())
+        self.get(partition).is_some_and(|lane| !lane.has_exited())
     }
 
     /// Returns the partitions whose lanes match the predicate.
-    pub(super) fn those(&self, like: impl Fn(&Arc<Lane>) -> bool) -> BTreeSet<u32> {
+    pub(super) fn partitions_where(
+        &self,
+        predicate: impl Fn(&Arc<LaneHandle>) -> bool,
+    ) -> BTreeSet<u32> {
         let state = self.0.lock();
-        let those = state.here.values().filter(|lane| like(lane));
-        those.map(|lane| lane.seat.partition).collect()
+        let matching = state.lanes.values().filter(|lane| predicate(lane));
+        matching.map(|lane| lane.spec.partition).collect()
     }
 
     /// Called once by an exiting lane. If it was dismissed, removes it and returns `true`.
-    pub(super) fn is_through(&self, lane: &Arc<Lane>) -> bool {
+    pub(super) fn mark_exited(&self, lane: &Arc<LaneHandle>) -> bool {
         let mut state = self.0.lock();
-        lane.through.store(true, Ordering::Relaxed);
-        let leaves = lane.leaves();
-        if leaves {
+        lane.exited.store(true, Ordering::Relaxed);
+        let dismissed = lane.is_dismissed();
+        if dismissed {
             state.remove(lane);
         }
-        leaves
+        dismissed
     }
 
     /// Returns `true` if the lane has not been dismissed, removed or replaced.
-    pub(super) fn keeps(&self, lane: &Arc<Lane>) -> bool {
-        !lane.leaves() && self.0.lock().has(lane)
+    pub(super) fn is_active(&self, lane: &Arc<LaneHandle>) -> bool {
+        !lane.is_dismissed() && self.0.lock().has(lane)
     }
 
     /// Signals all lanes to stop and prevents new ones.
-    pub(super) fn end_all(&self) {
-        let outfit = {
+    pub(super) fn stop_all(&self) {
+        let resources = {
             let mut state = self.0.lock();
-            for lane in state.here.values() {
-                lane.seat.interrupt.cut(STOP);
+            for lane in state.lanes.values() {
+                lane.spec.interrupt.abort(STOP);
             }
-            state.outfit.take()
+            state.resources.take()
         };
-        let _ = foreign::call(|| drop(outfit)); // Drops user closures, which may hold a consumer handle.
+        let _ = foreign::catch(|| drop(resources)); // Drops user closures, which may hold a consumer handle.
     }
 
     /// Waits for all lanes to exit. Returns `false` on timeout.
-    pub(super) fn all_ended(&self, until: Instant) -> bool {
-        self.all().iter().all(|lane| lane.ended.by(until))
+    pub(super) fn wait_all_exited(&self, until: Instant) -> bool {
+        self.all().iter().all(|lane| lane.exit.wait_until(until))
     }
 
     pub(super) fn pause(&self) {
         let mut state = self.0.lock();
         state.paused = true;
-        state.each(|seat| seat.interrupt.set(PAUSE));
+        state.each(|spec| spec.interrupt.set(PAUSE));
     }
 
     pub(super) fn resume(&self) {
         let mut state = self.0.lock();
         state.paused = false;
-        state.each(|seat| seat.interrupt.clear(PAUSE));
+        state.each(|spec| spec.interrupt.clear(PAUSE));
     }
 
-    pub(super) fn get(&self, partition: u32) -> Option<Arc<Lane>> {
-        self.0.lock().here.get(&partition).cloned()
+    pub(super) fn get(&self, partition: u32) -> Option<Arc<LaneHandle>> {
+        self.0.lock().lanes.get(&partition).cloned()
     }
 
     /// Returns all lanes in partition order.
-    pub(super) fn all(&self) -> Vec<Arc<Lane>> {
-        self.0.lock().here.values().cloned().collect()
+    pub(super) fn all(&self) -> Vec<Arc<LaneHandle>> {
+        self.0.lock().lanes.values().cloned().collect()
     }
 
     pub(super) fn len(&self) -> usize {
-        self.0.lock().here.len()
+        self.0.lock().lanes.len()
     }
 
-    pub(super) fn totals(&self) -> Totals {
+    pub(super) fn totals(&self) -> LaneTotals {
         let state = self.0.lock();
-        let each = state.here.values();
-        each.fold(state.before, |sum, lane| sum.add(&lane.seat.monitor))
+        let each = state.lanes.values();
+        each.fold(state.removed_totals, |sum, lane| sum.add(&lane.spec.stats))
     }
 }
 
 impl State {
-    fn has(&self, lane: &Arc<Lane>) -> bool {
-        let here = self.here.get(&lane.seat.partition);
-        here.is_some_and(|l| Arc::ptr_eq(l, lane))
+    fn has(&self, lane: &Arc<LaneHandle>) -> bool {
+        let lanes = self.lanes.get(&lane.spec.partition);
+        lanes.is_some_and(|l| Arc::ptr_eq(l, lane))
     }
 
-    fn remove(&mut self, lane: &Arc<Lane>) {
+    fn remove(&mut self, lane: &Arc<LaneHandle>) {
         if self.has(lane) {
-            self.here.remove(&lane.seat.partition);
-            self.before = self.before.add(&lane.seat.monitor);
+            self.lanes.remove(&lane.spec.partition);
+            self.removed_totals = self.removed_totals.add(&lane.spec.stats);
         }
     }
 
-    fn each(&self, f: impl Fn(&Seat)) {
-        self.here.values().for_each(|lane| f(&lane.seat));
+    fn each(&self, f: impl Fn(&LaneSpec)) {
+        self.lanes.values().for_each(|lane| f(&lane.spec));
     }
 }
 
-impl Lane {
+impl LaneHandle {
     pub(super) fn state(&self) -> LaneState {
-        self.seat.monitor.state()
+        self.spec.stats.state()
     }
 
     /// Returns why the partition was yielded to another instance, if it was.
-    pub(super) fn stood_down(&self) -> Option<&str> {
-        self.stood_down.get().map(String::as_str)
+    pub(super) fn yield_reason(&self) -> Option<&str> {
+        self.yield_reason.get().map(String::as_str)
     }
 
-    fn leaves(&self) -> bool {
-        self.leaves.load(Ordering::Relaxed)
+    fn is_dismissed(&self) -> bool {
+        self.dismissed.load(Ordering::Relaxed)
     }
 
-    pub(super) fn has_ended(&self) -> bool {
-        self.ended.by(clock::now())
+    pub(super) fn has_exited(&self) -> bool {
+        self.exit.wait_until(clock::now())
     }
 }
 
 /// Owned by a thread; dropping it signals that the thread has exited.
-pub(super) struct Alive(
+pub(super) struct ExitGuard(
     #[expect(dead_code, reason = "only dropped, to disconnect the channel")] Sender<Infallible>,
 );
 
 /// Detects a thread's exit, even by panic: the channel disconnects when the thread drops its
-/// [`Alive`].
+/// [`ExitGuard`].
 #[derive(Clone)]
-pub(super) struct Ended(Receiver<Infallible>);
+pub(super) struct ExitSignal(Receiver<Infallible>);
 
-pub(super) fn alive() -> (Alive, Ended) {
+pub(super) fn exit_signal() -> (ExitGuard, ExitSignal) {
     let (sender, receiver) = bounded(0);
-    (Alive(sender), Ended(receiver))
+    (ExitGuard(sender), ExitSignal(receiver))
 }
 
-impl Ended {
+impl ExitSignal {
     /// Waits for the thread to exit. Returns `false` on timeout.
-    pub(super) fn by(&self, until: Instant) -> bool {
+    pub(super) fn wait_until(&self, until: Instant) -> bool {
         matches!(
             self.0.recv_deadline(until),
             Err(RecvTimeoutError::Disconnected)

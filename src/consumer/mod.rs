@@ -13,22 +13,22 @@ use std::{
 };
 
 use crate::{
-    Error, ErrorKind, LaneState, Ownership, PartitionStatus, Result, Snapshot, Standing, StreamId,
-    Streams,
+    Error, ErrorKind, LaneState, LeaseState, Ownership, PartitionStatus, Position, Result,
+    StreamId, Streams,
     consume::{PAUSE, last_entry},
     fork, log,
     net::{Deadline, Interrupt, STOP},
 };
 
 pub use builder::{ConsumerBuilder, HasHandler, NoHandler};
-use lanes::Lane;
-pub(crate) use running::Running;
+use lanes::LaneHandle;
+pub(crate) use running::Supervisor;
 
 /// Called when a consumer fails under `OnError: Fail`.
 type FailHook = Arc<dyn Fn(&Error) + Send + Sync>;
 
 /// The polling interval of `drain`.
-const DRAIN_TICK: Duration = Duration::from_millis(2);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The longest polling interval while draining, for checks that query the server.
 const MAX_DRAIN_TICK: Duration = Duration::from_millis(100);
 
@@ -50,18 +50,18 @@ const MAX_DRAIN_TICK: Duration = Duration::from_millis(100);
 /// ```
 #[must_use = "dropping it stops the consumer"]
 pub struct Consumer {
-    running: Arc<Running>,
+    running: Arc<Supervisor>,
     streams: Streams,
 }
 
 /// The final state of a stopped consumer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub struct Stopped {
+pub struct ShutdownReport {
     /// The ID of the last processed message, indexed by partition.
     pub positions: Vec<StreamId>,
     /// Partitions whose position could not be committed. Their latest messages will be redelivered.
-    pub unsaved: Vec<u32>,
+    pub uncommitted: Vec<u32>,
     /// Partitions whose handler did not return in time.
     pub still_running: Vec<u32>,
 }
@@ -85,7 +85,7 @@ impl Consumer {
     /// reads are interrupted. It may be called repeatedly and from several threads; the timeout
     /// counts from the first call. Inside a handler it returns immediately, and the consumer stops
     /// when the handler returns.
-    pub fn stop(&self) -> Stopped {
+    pub fn stop(&self) -> ShutdownReport {
         self.running.stop()
     }
 
@@ -107,19 +107,19 @@ impl Consumer {
     /// Returns [`ErrorKind::Timeout`] if `timeout` elapses, [`ErrorKind::Stopped`] if the error
     /// policy stopped a partition, or the error from querying the streams. The consumer is stopped
     /// in every case.
-    pub fn drain(&self, timeout: Duration) -> Result<Stopped> {
+    pub fn drain(&self, timeout: Duration) -> Result<ShutdownReport> {
         let outcome = self
             .await_drained(Deadline::after(timeout))
-            .map_err(|e| e.during(format!("drain {}/{}", self.topic(), self.name())));
+            .map_err(|e| e.with_operation(format!("drain {}/{}", self.topic(), self.name())));
         if outcome.is_ok() {
-            self.tell_of_others();
+            self.log_undrained();
         }
         let stopped = self.stop();
         outcome.map(|()| stopped)
     }
 
     /// Logs if the drain did not cover all partitions.
-    fn tell_of_others(&self) {
+    fn log_undrained(&self) {
         let (owned, all) = (self.owned().len(), self.running.table.len());
         if owned < all as usize {
             log::info!(
@@ -145,27 +145,27 @@ impl Consumer {
     /// Pauses one partition. Returns `false` if this instance has no lane for it.
     pub fn pause_partition(&self, partition: u32) -> bool {
         let lane = self.running.lanes.get(partition);
-        lane.map(|l| l.seat.interrupt.set(PAUSE)).is_some()
+        lane.map(|l| l.spec.interrupt.set(PAUSE)).is_some()
     }
 
     /// Resumes one partition. Returns `false` if this instance has no lane for it.
     pub fn resume_partition(&self, partition: u32) -> bool {
         let lane = self.running.lanes.get(partition);
-        lane.map(|l| l.seat.interrupt.clear(PAUSE)).is_some()
+        lane.map(|l| l.spec.interrupt.clear(PAUSE)).is_some()
     }
 
     /// Returns the number of handler calls currently running. `MaxInFlight` limits it.
     pub fn in_flight(&self) -> usize {
-        let in_call = |lane: &Arc<Lane>| lane.seat.monitor.in_call_ms().is_some();
-        self.running.lanes.those(in_call).len()
+        let in_call = |lane: &Arc<LaneHandle>| lane.spec.stats.in_call_ms().is_some();
+        self.running.lanes.partitions_where(in_call).len()
     }
 
     /// Returns a partition's in-memory position, or `None` if this instance has no lane for it.
     ///
     /// The committed position normally follows within `PersistIntervalMs`.
-    pub fn position(&self, partition: u32) -> Option<Snapshot> {
+    pub fn position(&self, partition: u32) -> Option<Position> {
         let lane = self.running.lanes.get(partition)?;
-        Some(self.running.position(lane.seat.partition))
+        Some(self.running.position(lane.spec.partition))
     }
 
     /// Returns the partitions this instance currently owns, in ascending order. They change as
@@ -187,65 +187,65 @@ impl Consumer {
     /// Drains the current lanes, then those that start while other work is outstanding.
     fn await_drained(&self, by: Deadline) -> Result<()> {
         let mut drained = BTreeSet::new();
-        let mut left = None;
+        let mut remaining = None;
         loop {
             let checked = self
                 .await_tail(&mut drained, by)
                 .and_then(|()| self.outstanding_work(&drained, by));
-            let what = match (checked, left) {
+            let description = match (checked, remaining) {
                 (Ok(None), _) => return Ok(()),
-                (Ok(Some(what)), _) => what,
+                (Ok(Some(description)), _) => description,
                 // The deadline passed during a query; report what was left before it.
-                (Err(_), Some(what)) if by.left().is_zero() => what,
+                (Err(_), Some(description)) if by.remaining().is_zero() => description,
                 (Err(e), _) => return Err(e),
             };
-            if self.running.lanes.outfit().is_none() {
-                return Err(Error::new(ErrorKind::Stopped, "drain", what));
+            if self.running.lanes.resources().is_none() {
+                return Err(Error::new(ErrorKind::Stopped, "drain", description));
             }
-            Interrupt::default().sleep(MAX_DRAIN_TICK.min(by.left()), STOP);
-            if by.left().is_zero() {
-                return Err(Error::new(ErrorKind::Timeout, "drain", what));
+            Interrupt::default().sleep(MAX_DRAIN_TICK.min(by.remaining()), STOP);
+            if by.remaining().is_zero() {
+                return Err(Error::new(ErrorKind::Timeout, "drain", description));
             }
-            left = Some(what);
+            remaining = Some(description);
         }
     }
 
     /// Describes the work outside the `drained` partitions that no other instance is doing, if there is any.
     fn outstanding_work(&self, drained: &BTreeSet<u32>, by: Deadline) -> Result<Option<String>> {
         let running = &*self.running;
-        if running.claims.lease().is_none() {
+        if running.assignor.lease().is_none() {
             return Ok(None);
         }
         let seen = self.ownership();
-        if seen.standing != Standing::Holding
+        if seen.lease_state != LeaseState::Held
             && drained.range(..running.table.len()).count() < running.table.len() as usize
         {
-            let standing = seen.standing;
+            let standing = seen.lease_state;
             return Ok(Some(format!(
                 "this instance holds no leases (standing={standing:?})"
             )));
         }
-        let mut left = seen.owned.clone();
+        let mut remaining = seen.owned.clone();
         if running
             .max_partitions
-            .is_none_or(|max| left.len() < max as usize)
+            .is_none_or(|max| remaining.len() < max as usize)
         {
-            let (modulo, remainder) = running.share;
+            let (modulo, remainder) = running.partition_filter;
             let unread = seen.orphaned().into_iter().chain(seen.unowned());
-            left.extend(unread.filter(|p| p % modulo.max(1) == remainder));
+            remaining.extend(unread.filter(|p| p % modulo.max(1) == remainder));
         }
-        left.retain(|p| !drained.contains(p));
-        if !left.is_empty() {
+        remaining.retain(|p| !drained.contains(p));
+        if !remaining.is_empty() {
             return Ok(Some(format!(
-                "still waiting for leases (partitions={left:?}): {seen}"
+                "still waiting for leases (partitions={remaining:?}): {seen}"
             )));
         }
         let Some(group) = running.group.as_ref().filter(|_| seen.members.len() <= 1) else {
             return Ok(None);
         };
-        let retries = self
-            .streams
-            .on_control(running.home(), by, |c| group.count_retries(c, by.left()))?;
+        let retries = self.streams.with_connection(running.target(), by, |c| {
+            group.count_retries(c, by.remaining())
+        })?;
         Ok((retries > 0).then(|| format!("retries are still waiting (retries={retries})")))
     }
 
@@ -254,71 +254,79 @@ impl Consumer {
     fn await_tail(&self, drained: &mut BTreeSet<u32>, by: Deadline) -> Result<()> {
         let running = &*self.running;
         let mut lanes = running.lanes.all();
-        lanes.retain(|lane| !drained.contains(&lane.seat.partition));
+        lanes.retain(|lane| !drained.contains(&lane.spec.partition));
         if lanes.is_empty() {
             return Ok(());
         }
-        let empty_reads = |lane: &Lane| lane.seat.monitor.empty_reads.load(Ordering::Relaxed);
-        let mut left = self.streams.on_control(running.home(), by, |connection| {
-            lanes
-                .into_iter()
-                .map(|lane| {
-                    let tail = last_entry(connection, &lane.seat.key, by.left())?;
-                    // The last entry may be deleted before the lane reaches it. Two empty reads
-                    // also prove completion, because the second one started after this call.
-                    let proof = empty_reads(&lane) + 2;
-                    Ok((lane, tail, proof))
-                })
-                .collect::<Result<Vec<_>>>()
-        })?;
+        let empty_reads = |lane: &LaneHandle| lane.spec.stats.empty_reads.load(Ordering::Relaxed);
+        let mut remaining = self
+            .streams
+            .with_connection(running.target(), by, |connection| {
+                lanes
+                    .into_iter()
+                    .map(|lane| {
+                        let tail = last_entry(connection, &lane.spec.key, by.remaining())?;
+                        // The last entry may be deleted before the lane reaches it. Two empty reads
+                        // also prove completion, because the second one started after this call.
+                        let required_empty_reads = empty_reads(&lane) + 2;
+                        Ok((lane, tail, required_empty_reads))
+                    })
+                    .collect::<Result<Vec<_>>>()
+            })?;
         let pause = Interrupt::default();
-        let mut tick = DRAIN_TICK;
+        let mut tick = DRAIN_POLL_INTERVAL;
         loop {
             if let Some(group) = &running.group {
-                tick = (tick + DRAIN_TICK).min(MAX_DRAIN_TICK);
+                tick = (tick + DRAIN_POLL_INTERVAL).min(MAX_DRAIN_TICK);
                 let members = self.ownership().members;
-                left = self.streams.on_control(running.home(), by, |connection| {
-                    let mut not_yet = Vec::new();
-                    for (lane, tail, proof) in &left {
-                        let key = &lane.seat.key;
-                        let end = if empty_reads(lane) < *proof {
-                            *tail
-                        } else {
-                            StreamId::MIN
-                        };
-                        if group.is_through(connection, key, end, &members, by.left())? {
-                            drained.insert(lane.seat.partition);
-                        } else {
-                            not_yet.push((Arc::clone(lane), *tail, *proof));
+                remaining = self
+                    .streams
+                    .with_connection(running.target(), by, |connection| {
+                        let mut not_yet = Vec::new();
+                        for (lane, tail, required_empty_reads) in &remaining {
+                            let key = &lane.spec.key;
+                            let end = if empty_reads(lane) < *required_empty_reads {
+                                *tail
+                            } else {
+                                StreamId::MIN
+                            };
+                            if group.is_drained(connection, key, end, &members, by.remaining())? {
+                                drained.insert(lane.spec.partition);
+                            } else {
+                                not_yet.push((Arc::clone(lane), *tail, *required_empty_reads));
+                            }
                         }
-                    }
-                    Ok(not_yet)
-                })?;
+                        Ok(not_yet)
+                    })?;
             }
-            left.retain(|(lane, tail, proof)| {
-                let p = lane.seat.partition;
+            remaining.retain(|(lane, tail, required_empty_reads)| {
+                let p = lane.spec.partition;
                 let reached = running.group.is_none()
-                    && (running.position(p).id >= *tail || empty_reads(lane) >= *proof);
+                    && (running.position(p).id >= *tail
+                        || empty_reads(lane) >= *required_empty_reads);
                 if reached {
                     drained.insert(p);
                 }
-                !reached && running.lanes.keeps(lane)
+                !reached && running.lanes.is_active(lane)
             });
-            let hopeless = left
+            let stopped = remaining
                 .iter()
                 .find(|(lane, ..)| lane.state() == LaneState::Stopped);
-            let Some((lane, ..)) = hopeless.or(left.first()) else {
+            let Some((lane, ..)) = stopped.or(remaining.first()) else {
                 return Ok(());
             };
             let status = running.status(lane);
-            let told = format!("{status} is {:?}: {}", status.state, status.reason);
-            if hopeless.is_some() {
-                return Err(Error::new(ErrorKind::Stopped, "drain", told));
+            let summary = format!("{status} is {:?}: {}", status.state, status.reason);
+            if stopped.is_some() {
+                return Err(Error::new(ErrorKind::Stopped, "drain", summary));
             }
-            pause.sleep(tick.min(by.left()), STOP);
-            if by.left().is_zero() {
-                let what = format!("{} partitions were not drained in time: {told}", left.len());
-                return Err(Error::new(ErrorKind::Timeout, "drain", what));
+            pause.sleep(tick.min(by.remaining()), STOP);
+            if by.remaining().is_zero() {
+                let description = format!(
+                    "{} partitions were not drained in time: {summary}",
+                    remaining.len()
+                );
+                return Err(Error::new(ErrorKind::Timeout, "drain", description));
             }
         }
     }
@@ -326,7 +334,7 @@ impl Consumer {
 
 impl Drop for Consumer {
     fn drop(&mut self) {
-        if self.running.home().process().is_forked() {
+        if self.running.target().process().is_forked() {
             return fork::leak(Arc::clone(&self.running));
         }
         self.running.stop();

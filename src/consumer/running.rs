@@ -14,23 +14,23 @@ use std::{
 use parking_lot::Mutex;
 
 use super::{
-    Stopped,
-    lanes::{Alive, Ended, Lane, Lanes, Outfit, Totals, alive},
+    ShutdownReport,
+    lanes::{ExitGuard, ExitSignal, LaneHandle, LaneResources, LaneSet, LaneTotals, exit_signal},
 };
 use crate::{
     Error, ErrorKind, LaneState, PartitionStatus, Result, clock,
     consume::{
-        self, FLUSH, Flusher, LOST, LaneEnd, PAUSE, Plan, Positions, RETRIES, Resets, Rhythm, Seat,
-        Stored,
+        self, CommittedPosition, FLUSH, FlushSchedule, Flusher, LOST, LaneConfig, LaneExit,
+        LaneSpec, PAUSE, PositionTracker, RETRIES, Resets,
     },
     foreign, log,
-    monitor::Meters,
-    net::{Connection, Interrupt, STOP, Target, keep_at},
-    observe::Subject,
-    ownership::{self, Claims, Ownership, ReadFault},
-    position::{Snapshot, Table},
-    publish::Partitions,
-    queue::{Group, GroupPlan, Keeper},
+    monitor::ConsumerCounters,
+    net::{Connection, Interrupt, STOP, Target, supervise},
+    observe::SampleTarget,
+    ownership::{self, Assignor, Ownership, ReadFault},
+    position::{Position, PositionTable},
+    publish::PartitionCount,
+    queue::{AckTracker, GroupContext, Reclaimer},
     streams::NameGuard,
 };
 
@@ -48,46 +48,46 @@ const PROMPT_EXIT: Duration = Duration::from_millis(10);
 const GRACE: Duration = Duration::from_millis(500);
 
 /// State shared by a consumer's threads and handles.
-pub(crate) struct Running {
+pub(crate) struct Supervisor {
     pub(super) topic: Arc<str>,
     pub(super) name: Arc<str>,
     /// The server that stores the topic.
-    pub(super) home: Arc<Target>,
+    pub(super) target: Arc<Target>,
     /// The topic's current partition count.
-    pub(super) partitions: Arc<Partitions>,
+    pub(super) partitions: Arc<PartitionCount>,
     /// Positions of the partitions known to this consumer.
-    pub(super) table: Arc<Table>,
+    pub(super) table: Arc<PositionTable>,
     pub(super) resets: Arc<Resets>,
-    pub(super) lanes: Lanes,
+    pub(super) lanes: LaneSet,
     pub(super) shutdown_timeout: Duration,
     /// The time of the first stop request, from which the shutdown timeout counts.
-    pub(super) told_to_end: OnceLock<Instant>,
+    pub(super) stop_requested_at: OnceLock<Instant>,
     /// Whether the shutdown timeout warning was logged.
-    pub(super) outlived: AtomicBool,
+    pub(super) timeout_logged: AtomicBool,
     /// The constant fields of every [status](Self::status).
     pub(super) status: PartitionStatus,
     pub(super) flush_interrupt: Arc<Interrupt>,
     /// Notified when a requested flush completes.
     pub(super) flushed: Arc<Interrupt>,
     /// Start positions for partitions without a stored position.
-    pub(super) begins: Mutex<Vec<Stored>>,
+    pub(super) start_positions: Mutex<Vec<CommittedPosition>>,
     /// Consumer group state (queue modes only).
-    pub(super) group: Option<Arc<GroupPlan>>,
+    pub(super) group: Option<Arc<GroupContext>>,
     /// Every instance reads every partition, and the lease only records membership.
-    pub(super) shares: bool,
+    pub(super) is_work_queue: bool,
     /// Unset if positions are not persisted.
-    pub(super) flusher: OnceLock<Ended>,
+    pub(super) flusher: OnceLock<ExitSignal>,
     /// The partition assignment strategy.
-    pub(super) claims: Claims,
+    pub(super) assignor: Assignor,
     /// Signals the exit of the assignment thread.
-    pub(super) claiming: OnceLock<Ended>,
+    pub(super) assignor_exit: OnceLock<ExitSignal>,
     /// Newly assigned partitions whose previous lane has not exited yet.
-    pub(super) awaited: Mutex<BTreeSet<u32>>,
-    pub(super) meters: Arc<Meters>,
+    pub(super) deferred: Mutex<BTreeSet<u32>>,
+    pub(super) counters: Arc<ConsumerCounters>,
     pub(super) max_in_flight: Option<u32>,
     pub(super) max_partitions: Option<u32>,
     /// `(modulo, remainder)`: this instance only takes partitions where `p % modulo == remainder`.
-    pub(super) share: (u32, u32),
+    pub(super) partition_filter: (u32, u32),
     /// How long a handler call may run before it counts as stalled. Zero disables the check.
     pub(super) stalled: Duration,
     pub(super) hand_over_when_stalled: bool,
@@ -96,46 +96,49 @@ pub(crate) struct Running {
     /// Whether the consumer failed under `OnError: Fail`.
     pub(super) failed: AtomicBool,
     /// Partitions whose final position could not be committed.
-    pub(super) unsaved: Mutex<Vec<u32>>,
+    pub(super) uncommitted: Mutex<Vec<u32>>,
     /// Released only after all threads have exited, so that two consumers with one name never
     /// overlap.
     pub(super) guard: Mutex<Option<NameGuard>>,
 }
 
-impl Running {
+impl Supervisor {
     pub(super) fn spawn_flusher(
         self: &Arc<Self>,
         mut flusher: Flusher,
-        rhythm: Rhythm,
+        schedule: FlushSchedule,
     ) -> Result<()> {
         let running = Arc::clone(self);
-        let (alive, ended) = alive();
-        let _ = self.flusher.set(ended);
+        let (exit_guard, exit) = exit_signal();
+        let _ = self.flusher.set(exit);
         self.spawn("positions".into(), move || {
-            let who = format_args!("{running} thread=positions");
-            keep_at(who, &running.flush_interrupt, || {
-                flusher.run(rhythm, CLOSING)
+            let label = format_args!("{running} thread=positions");
+            supervise(label, &running.flush_interrupt, || {
+                flusher.run(schedule, CLOSING)
             });
             // Keep committing at the normal interval while slow handlers finish, because the
             // process may be killed first. Reserve a tenth of the timeout for the final flush.
             let until = clock::now() + running.shutdown_timeout.mul_f64(0.9);
-            let interval = rhythm.stores.then_some(rhythm.interval);
+            let interval = schedule.commits.then_some(schedule.interval);
             let mut pause = interval.map_or(running.shutdown_timeout, |i| i.min(PROMPT_EXIT));
-            while !running.lanes.all_ended(until.min(clock::now() + pause)) && clock::now() < until
+            while !running
+                .lanes
+                .wait_all_exited(until.min(clock::now() + pause))
+                && clock::now() < until
             {
                 flusher.flush_all();
                 pause = interval.unwrap_or(running.shutdown_timeout);
             }
-            let unsaved = flusher.flush_all();
-            if !unsaved.is_empty() {
+            let uncommitted = flusher.flush_all();
+            if !uncommitted.is_empty() {
                 log::warn!(
                     "stopped without committing all positions, some messages will be \
-                     redelivered (event=final_commit_failed {running} partitions={unsaved:?})"
+                     redelivered (event=final_commit_failed {running} partitions={uncommitted:?})"
                 );
             }
-            *running.unsaved.lock() = unsaved;
-            drop(alive);
-            running.claims.desk().hear();
+            *running.uncommitted.lock() = uncommitted;
+            drop(exit_guard);
+            running.assignor.mailbox().notify();
         })
     }
 
@@ -150,79 +153,82 @@ impl Running {
             return self.start_group_lane(partition, group);
         }
         let Some(mut writer) = self.table.writer(partition) else {
-            let what = format!("partition {partition} already has a lane ({self})");
-            return Err(Error::new(ErrorKind::Stopped, "start", what));
+            let description = format!("partition {partition} already has a lane ({self})");
+            return Err(Error::new(ErrorKind::Stopped, "start", description));
         };
         let start = match self.table.load(partition) {
-            Snapshot { version: 0, .. } => self.begins.lock().get(partition as usize).copied(),
+            Position { version: 0, .. } => {
+                self.start_positions.lock().get(partition as usize).copied()
+            }
             // Resume where the previous lane stopped.
-            Snapshot { id, ordinal, .. } => Some(Stored { id, ordinal }),
+            Position { id, ordinal, .. } => Some(CommittedPosition { id, ordinal }),
         };
-        let (alive, ended) = alive();
-        let (lane, outfit) = self.lanes.add(partition, ended)?;
+        let (exit_guard, exit) = exit_signal();
+        let (lane, resources) = self.lanes.add(partition, exit)?;
         // If positions are persisted, the lane replaces this with the stored position.
         let start = start.unwrap_or_default();
-        writer.begin(start.id, start.ordinal);
+        writer.store_committed(start.id, start.ordinal);
         let name = format!("lane{partition}-{}", self.topic);
-        self.spawn_lane(name, lane, outfit, alive, |plan, seat| {
-            consume::Lane::run(plan, seat, Positions::keep(plan, seat, writer))
+        self.spawn_lane(name, lane, resources, exit_guard, |plan, spec| {
+            consume::Lane::run(plan, spec, PositionTracker::factory(plan, spec, writer))
         })
     }
 
     /// [`start_lane`](Self::start_lane) for the queue modes, including the retry lane.
-    fn start_group_lane(self: &Arc<Self>, number: u32, group: &Arc<GroupPlan>) -> Result<()> {
+    fn start_group_lane(self: &Arc<Self>, number: u32, group: &Arc<GroupContext>) -> Result<()> {
         if self.lanes.is_running(number) {
-            let what = format!("partition {number} already has a lane ({self})");
-            return Err(Error::new(ErrorKind::Stopped, "start", what));
+            let description = format!("partition {number} already has a lane ({self})");
+            return Err(Error::new(ErrorKind::Stopped, "start", description));
         }
-        let (alive, ended) = alive();
-        let (lane, outfit) = self.lanes.add(number, ended)?;
+        let (exit_guard, exit) = exit_signal();
+        let (lane, resources) = self.lanes.add(number, exit)?;
         let name = match number {
             RETRIES => format!("retries-{}", self.topic),
             partition => format!("lane{partition}-{}", self.topic),
         };
         let group = Arc::clone(group);
-        self.spawn_lane(name, lane, outfit, alive, move |plan, seat| {
-            consume::Lane::run(plan, seat, Group::keep(&group, seat))
+        self.spawn_lane(name, lane, resources, exit_guard, move |plan, spec| {
+            consume::Lane::run(plan, spec, AckTracker::factory(&group, spec))
         })
     }
 
     fn spawn_lane(
         self: &Arc<Self>,
         name: String,
-        lane: Arc<Lane>,
-        outfit: Arc<Outfit>,
-        alive: Alive,
-        run: impl FnOnce(&Arc<Plan>, &Seat) -> LaneEnd + Send + 'static,
+        lane: Arc<LaneHandle>,
+        resources: Arc<LaneResources>,
+        exit_guard: ExitGuard,
+        run: impl FnOnce(&Arc<LaneConfig>, &LaneSpec) -> LaneExit + Send + 'static,
     ) -> Result<()> {
-        let (running, ours) = (Arc::clone(self), Arc::clone(&lane));
+        let (running, handle) = (Arc::clone(self), Arc::clone(&lane));
         let started = self.spawn(name, move || {
-            let end = run(&outfit.plan, &lane.seat);
-            running.lane_ended(&lane, end, &outfit);
-            drop(alive);
-            running.let_go(&lane);
+            let end = run(&resources.config, &lane.spec);
+            running.on_lane_exit(&lane, end, &resources);
+            drop(exit_guard);
+            running.release_or_restart(&lane);
         });
-        started.inspect_err(|_| self.lanes.withdraw(&ours))
+        started.inspect_err(|_| self.lanes.remove(&handle))
     }
 
     /// Spawns the thread that manages pending entries.
-    pub(super) fn spawn_keeper(self: &Arc<Self>, mut keeper: Keeper) -> Result<()> {
+    pub(super) fn spawn_reclaimer(self: &Arc<Self>, mut reclaimer: Reclaimer) -> Result<()> {
         let running = Arc::clone(self);
         self.spawn("claims".into(), move || {
-            let told = &running.flush_interrupt;
-            let over = || told.bits() & CLOSING != 0 && running.lanes.all_ended(clock::now());
-            keep_at(format_args!("{running} thread=claims"), told, || {
-                keeper.run(over)
+            let interrupt = &running.flush_interrupt;
+            let is_done =
+                || interrupt.bits() & CLOSING != 0 && running.lanes.wait_all_exited(clock::now());
+            supervise(format_args!("{running} thread=claims"), interrupt, || {
+                reclaimer.run(is_done)
             });
         })
     }
 
     /// Returns the server that stores the topic.
-    pub(crate) fn home(&self) -> &Arc<Target> {
-        &self.home
+    pub(crate) fn target(&self) -> &Arc<Target> {
+        &self.target
     }
 
-    pub(crate) fn is_outgrown(&self) -> bool {
+    pub(crate) fn has_new_partitions(&self) -> bool {
         self.table.len() < self.partitions.readable()
     }
 
@@ -232,25 +238,27 @@ impl Running {
     /// # Errors
     ///
     /// Fails on a Redis error or if a thread cannot be spawned. The caller should retry.
-    pub(crate) fn keep_up(
+    pub(crate) fn add_partitions(
         self: &Arc<Self>,
         connection: &mut Connection,
         timeout: Duration,
     ) -> Result<()> {
         let added = self.table.len()..self.partitions.readable();
-        let Some(outfit) = self.lanes.outfit().filter(|_| !added.is_empty()) else {
+        let Some(resources) = self.lanes.resources().filter(|_| !added.is_empty()) else {
             return Ok(());
         };
         let starts = if let Some(group) = &self.group {
-            let seats = added.clone().map(|p| (p, outfit.seats.seat(p).key));
-            group.found_added(connection, seats)?;
-            vec![Stored::default(); added.len()]
+            let seats = added
+                .clone()
+                .map(|p| (p, resources.specs.for_partition(p).key));
+            group.create_groups_for_added(connection, seats)?;
+            vec![CommittedPosition::default(); added.len()]
         } else if self.flusher.get().is_some() {
-            consume::extend(connection, &outfit.plan.store, added.clone(), timeout)?
+            consume::extend(connection, &resources.config.store, added.clone(), timeout)?
         } else {
-            vec![Stored::default(); added.len()]
+            vec![CommittedPosition::default(); added.len()]
         };
-        if self.shares {
+        if self.is_work_queue {
             // Start the lanes before growing the table, so that a failed start is retried.
             let missing = added.clone().filter(|p| !self.lanes.is_running(*p));
             missing.into_iter().try_for_each(|p| self.start_lane(p))?;
@@ -259,28 +267,29 @@ impl Running {
             "the topic has grown, reading new partitions from the beginning \
              (event=partitions_added {self} partitions={added:?})"
         );
-        self.begins.lock().extend(starts);
+        self.start_positions.lock().extend(starts);
         self.table.grow(added.end);
-        self.claims.desk().look_again();
+        self.assignor.mailbox().request_renewal();
         Ok(())
     }
 
     /// Records why a lane exited and propagates a failure.
-    fn lane_ended(&self, lane: &Arc<Lane>, end: LaneEnd, outfit: &Outfit) {
-        let seat = &lane.seat;
+    fn on_lane_exit(&self, lane: &Arc<LaneHandle>, end: LaneExit, resources: &LaneResources) {
+        let spec = &lane.spec;
         match end {
-            LaneEnd::Stopped => {
-                let why = lane.stood_down().unwrap_or_default();
-                seat.monitor.enter(LaneState::Stopped, why);
+            LaneExit::Stopped => {
+                let cause = lane.yield_reason().unwrap_or_default();
+                spec.stats.set_state(LaneState::Stopped, cause);
             }
-            LaneEnd::ByPolicy(why) => {
-                seat.monitor.enter(LaneState::Stopped, &why);
-                log::warn!("partition stopped: {why} (event=partition_stopped {seat})");
+            LaneExit::ByPolicy(cause) => {
+                spec.stats.set_state(LaneState::Stopped, &cause);
+                log::warn!("partition stopped: {cause} (event=partition_stopped {spec})");
             }
-            LaneEnd::Failed(e) => {
-                seat.monitor.enter(LaneState::Stopped, &foreign::text(&e));
-                match &outfit.on_fail {
-                    None => outfit.streams.fail(e),
+            LaneExit::Failed(e) => {
+                spec.stats
+                    .set_state(LaneState::Stopped, &foreign::safe_to_string(&e));
+                match &resources.on_fail {
+                    None => resources.streams.fail(e),
                     // Several lanes can fail before they see the stop signal. Call the hook only
                     // once.
                     Some(hook) if !self.failed.swap(true, Ordering::Relaxed) => {
@@ -288,9 +297,9 @@ impl Running {
                             "consumer failed, stopping: {e} (event=consumer_failed {self})"
                         );
                         self.signal_stop();
-                        if let Err(why) = foreign::call(|| hook(&e)) {
+                        if let Err(cause) = foreign::catch(|| hook(&e)) {
                             log::error!(
-                                "on_fail hook panicked: {why} (event=on_fail_panicked {self})"
+                                "on_fail hook panicked: {cause} (event=on_fail_panicked {self})"
                             );
                         }
                     }
@@ -302,44 +311,50 @@ impl Running {
 
     /// Discards the uncommitted position of a partition that this instance no longer owns, even if
     /// its handler is still running.
-    fn forget(&self, partition: u32) {
+    fn discard_uncommitted(&self, partition: u32) {
         let position = self.table.load(partition);
-        self.table.stored(partition, position.version);
+        self.table.mark_committed(partition, position.version);
     }
 
     /// After a lane exits, releases its partition or starts the next lane for it.
-    fn let_go(self: &Arc<Self>, lane: &Arc<Lane>) {
-        let leaves = self.lanes.is_through(lane);
-        let (desk, p) = (self.claims.desk(), lane.seat.partition);
+    fn release_or_restart(self: &Arc<Self>, lane: &Arc<LaneHandle>) {
+        let dismissed = self.lanes.mark_exited(lane);
+        let (mailbox, p) = (self.assignor.mailbox(), lane.spec.partition);
         // Hold the lock so that a concurrent revocation either sees the new lane or cancels it.
-        let mut awaited = self.awaited.lock();
-        let next = awaited.remove(&p).then(|| self.begin(p, &mut awaited));
-        drop(awaited);
-        if let Some(begun) = next {
-            if !self.told_of(p, &begun) {
-                desk.unread(p);
+        let mut deferred = self.deferred.lock();
+        let next = deferred
+            .remove(&p)
+            .then(|| self.start_or_defer(p, &mut deferred));
+        drop(deferred);
+        if let Some(result) = next {
+            if !self.check_started(p, &result) {
+                mailbox.mark_start_failed(p);
             }
-        } else if leaves && lane.seat.interrupt.bits() & LOST == 0 {
+        } else if dismissed && lane.spec.interrupt.bits() & LOST == 0 {
             let until = clock::now() + self.shutdown_timeout;
-            let stored = self.is_stored(p, until);
+            let stored = self.flush_partition(p, until);
             // Do not release during shutdown, which releases everything after the final flush. Do
             // not release if the lease was reacquired and a new lane exists.
             if (stored || clock::now() >= until) && self.lanes.get(p).is_none() {
                 // The next owner redelivers anything that was not committed in time.
-                self.forget(p);
-                desk.left(p);
+                self.discard_uncommitted(p);
+                mailbox.mark_releasable(p);
             }
         }
-        desk.hear();
+        mailbox.notify();
     }
 
     /// Starts a lane for an assigned partition, or defers it until the previous lane exits.
-    fn begin(self: &Arc<Self>, partition: u32, awaited: &mut BTreeSet<u32>) -> Result<()> {
+    fn start_or_defer(
+        self: &Arc<Self>,
+        partition: u32,
+        deferred: &mut BTreeSet<u32>,
+    ) -> Result<()> {
         if self.start_lane(partition).is_ok() {
             return Ok(());
         }
         if self.lanes.is_running(partition) {
-            awaited.insert(partition);
+            deferred.insert(partition);
             return Ok(());
         }
         // The previous lane may have exited between the two checks.
@@ -347,32 +362,33 @@ impl Running {
     }
 
     /// Logs a failed lane start, unless the consumer is stopping. Returns `true` on success.
-    fn told_of(&self, partition: u32, begun: &Result<()>) -> bool {
-        if let Err(e) = begun
-            && self.lanes.outfit().is_some()
+    fn check_started(&self, partition: u32, result: &Result<()>) -> bool {
+        if let Err(e) = result
+            && self.lanes.resources().is_some()
         {
             log::error!(
                 "cannot start lane: {e} (event=lane_start_failed {self} partition={partition})"
             );
         }
-        begun.is_ok()
+        result.is_ok()
     }
 
     /// Flushes until the partition's position is committed. Returns `false` on timeout or shutdown.
-    fn is_stored(&self, partition: u32, until: Instant) -> bool {
-        let keeps = self.flusher.get().is_some() && partition < self.table.len();
+    fn flush_partition(&self, partition: u32, until: Instant) -> bool {
+        let persists = self.flusher.get().is_some() && partition < self.table.len();
         // A reset in progress needs no commit, because its marker is stored in Redis.
-        let unstored =
-            || self.table.unstored(partition).is_some() && !self.resets.is_under_way(partition);
+        let unstored = || {
+            self.table.uncommitted(partition).is_some() && !self.resets.is_in_progress(partition)
+        };
         let closing = || self.flush_interrupt.bits() & CLOSING != 0;
-        while keeps && unstored() {
+        while persists && unstored() {
             if clock::now() >= until || closing() {
                 return false;
             }
-            let seen = self.flushed.wakes();
+            let ownership = self.flushed.wakes();
             self.flush_interrupt.set(FLUSH);
             self.flushed
-                .wait(seen, until.min(clock::now() + FLUSH_RETRY));
+                .wait(ownership, until.min(clock::now() + FLUSH_RETRY));
             if unstored() {
                 self.flushed.pause(FLUSH_PAUSE);
             }
@@ -385,35 +401,35 @@ impl Running {
     /// # Errors
     ///
     /// Returns permanent errors only. The thread retries transient ones.
-    pub(super) fn spawn_claiming(self: &Arc<Self>, patience: Duration) -> Result<()> {
+    pub(super) fn spawn_assignor(self: &Arc<Self>, timeout: Duration) -> Result<()> {
         let running = Arc::clone(self);
-        let (alive, ended) = alive();
-        let (tell, told) = crossbeam_channel::bounded(1);
-        let _ = self.claiming.set(ended);
+        let (exit_guard, exit) = exit_signal();
+        let (sender, first_result) = crossbeam_channel::bounded(1);
+        let _ = self.assignor_exit.set(exit);
         self.spawn("leases".into(), move || {
-            let lanes: &dyn ownership::Lanes = &running;
-            let mut alive = Some(alive);
+            let lanes: &dyn ownership::RebalanceListener = &running;
+            let mut exit_guard = Some(exit_guard);
             // Only the first result is received.
-            running.claims.run(
+            running.assignor.run(
                 lanes,
-                |begun| drop(tell.try_send(begun)),
-                || drop(alive.take()),
+                |result| drop(sender.try_send(result)),
+                || drop(exit_guard.take()),
             );
         })?;
-        match told.recv_timeout(patience) {
+        match first_result.recv_timeout(timeout) {
             Ok(Err(e)) if !e.is_retryable() => Err(e),
             _ => Ok(()),
         }
     }
 
     fn spawn(&self, name: String, f: impl FnOnce() + Send + 'static) -> Result<()> {
-        let who = format!("{self} thread={name}");
+        let label = format!("{self} thread={name}");
         let builder = thread::Builder::new().name(name).stack_size(STACK_BYTES);
         let thread = builder.spawn(move || {
             // Also catches panics from dropping the user closures that `f` owns.
-            if let Err(why) = foreign::call(f) {
+            if let Err(cause) = foreign::catch(f) {
                 log::error!(
-                    "consumer thread panicked: {why} (event=consumer_thread_panicked {who})"
+                    "consumer thread panicked: {cause} (event=consumer_thread_panicked {label})"
                 );
             }
         });
@@ -427,70 +443,70 @@ impl Running {
 
     /// Signals all threads to stop. Does not block.
     pub(crate) fn signal_stop(&self) {
-        if self.home().process().is_forked() {
+        if self.target().process().is_forked() {
             return;
         }
-        self.told_to_end.get_or_init(clock::now);
-        self.lanes.end_all();
+        self.stop_requested_at.get_or_init(clock::now);
+        self.lanes.stop_all();
         self.flush_interrupt.set(CLOSING);
-        self.claims.desk().close();
+        self.assignor.mailbox().close();
     }
 
     /// Stops all threads and waits for up to the shutdown timeout. Does not wait if called from one
     /// of those threads.
-    pub(crate) fn stop(&self) -> Stopped {
+    pub(crate) fn stop(&self) -> ShutdownReport {
         self.signal_stop();
-        self.stopped()
+        self.wait_stopped()
     }
 
     /// Waits for the signalled threads for the rest of the shutdown timeout.
-    pub(crate) fn stopped(&self) -> Stopped {
+    pub(crate) fn wait_stopped(&self) -> ShutdownReport {
         let me = thread::current().id();
-        let ours = self.threads.lock().iter().any(|t| t.thread().id() == me);
-        if !ours && !self.home().process().is_forked() {
-            let told = *self.told_to_end.get_or_init(clock::now);
-            self.join(told + self.shutdown_timeout);
+        let is_own_thread = self.threads.lock().iter().any(|t| t.thread().id() == me);
+        if !is_own_thread && !self.target().process().is_forked() {
+            let requested_at = *self.stop_requested_at.get_or_init(clock::now);
+            self.join(requested_at + self.shutdown_timeout);
         }
-        Stopped {
+        ShutdownReport {
             positions: (0..self.table.len())
                 .map(|p| self.table.load(p).id)
                 .collect(),
-            unsaved: self.unsaved.lock().clone(),
+            uncommitted: self.uncommitted.lock().clone(),
             still_running: self
                 .lanes
                 .all()
                 .iter()
                 .filter(|lane| lane.state() != LaneState::Stopped)
-                .map(|lane| lane.seat.partition)
+                .map(|lane| lane.spec.partition)
                 .collect(),
         }
     }
 
     fn join(&self, until: Instant) {
-        let lanes_ended = self.lanes.all_ended(until);
-        if let Some(flusher) = self.flusher.get().filter(|f| !f.by(until)) {
+        let lanes_ended = self.lanes.wait_all_exited(until);
+        if let Some(flusher) = self.flusher.get().filter(|f| !f.wait_until(until)) {
             // The flusher may be blocked on an unresponsive server.
-            self.flush_interrupt.cut(STOP);
-            flusher.by(clock::now() + GRACE);
+            self.flush_interrupt.abort(STOP);
+            flusher.wait_until(clock::now() + GRACE);
         }
         if self.group.is_some() {
             // Stops the reclaimer; no in-flight entries need refreshing any more.
-            self.flush_interrupt.cut(STOP);
+            self.flush_interrupt.abort(STOP);
         }
         let release = clock::now() + GRACE;
-        if let Some(claiming) = self.claiming.get().filter(|c| !c.by(release)) {
+        if let Some(assignor_exit) = self.assignor_exit.get().filter(|c| !c.wait_until(release)) {
             // The server is unresponsive. Let the leases expire instead.
-            self.claims.desk().abandon();
-            claiming.by(clock::now() + GRACE);
+            self.assignor.mailbox().abort();
+            assignor_exit.wait_until(clock::now() + GRACE);
         }
         if lanes_ended {
             // Join outside the lock: an exiting lane may drop a consumer handle, which takes it.
             let threads = std::mem::take(&mut *self.threads.lock());
             if !threads.is_empty() {
-                let Totals {
+                let LaneTotals {
                     handled,
                     skipped,
-                    parked,
+                    dead_lettered: parked,
                     ..
                 } = self.lanes.totals();
                 log::info!(
@@ -504,7 +520,7 @@ impl Running {
             drop(self.guard.lock().take());
             return;
         }
-        if self.outlived.swap(true, Ordering::Relaxed) {
+        if self.timeout_logged.swap(true, Ordering::Relaxed) {
             return;
         }
         let threads = self.threads.lock();
@@ -522,115 +538,116 @@ impl Running {
 
     /// Returns the partition owners as of the last renewal.
     pub(crate) fn ownership(&self) -> Ownership {
-        let mut seen = self.claims.desk().ownership();
-        if self.shares {
-            seen.owned = (0..self.table.len()).collect(); // Every member reads every partition.
+        let mut ownership = self.assignor.mailbox().ownership();
+        if self.is_work_queue {
+            ownership.owned = (0..self.table.len()).collect(); // Every member reads every partition.
         }
-        seen
+        ownership
     }
 
     pub(crate) fn statuses(&self) -> impl Iterator<Item = PartitionStatus> {
         self.lanes.all().into_iter().map(|lane| self.status(&lane))
     }
 
-    fn stalls(&self, lane: &Lane) -> bool {
+    fn is_stalled(&self, lane: &LaneHandle) -> bool {
         let limit = self.stalled.as_millis() as u64;
-        limit > 0 && lane.seat.monitor.in_call_ms().is_some_and(|ms| ms > limit)
+        limit > 0 && lane.spec.stats.in_call_ms().is_some_and(|ms| ms > limit)
     }
 
     /// Returns the in-memory position, or the default in the queue modes.
-    pub(super) fn position(&self, partition: u32) -> Snapshot {
+    pub(super) fn position(&self, partition: u32) -> Position {
         match &self.group {
             None => self.table.load(partition),
-            Some(_) => Snapshot::default(),
+            Some(_) => Position::default(),
         }
     }
 
     /// Samples each lane's progress and logs stalled handlers, once per stall.
-    pub(crate) fn note(&self) {
+    pub(crate) fn sample_progress(&self) {
         for lane in self.lanes.all() {
-            let seat = &lane.seat;
-            let stalls = self.stalls(&lane);
-            if !lane.stalls.swap(stalls, Ordering::Relaxed) && stalls {
+            let spec = &lane.spec;
+            let is_stalled = self.is_stalled(&lane);
+            if !lane.stalled.swap(is_stalled, Ordering::Relaxed) && is_stalled {
                 log::error!(
                     "handler has not returned for {} s (StalledSeconds) and blocks its \
-                     partition (event=handler_stalled {seat})",
+                     partition (event=handler_stalled {spec})",
                     self.stalled.as_secs()
                 );
             }
-            let parked = seat.monitor.parked.load(Ordering::Relaxed);
-            lane.sight.note(self.position(seat.partition), parked);
+            let parked = spec.stats.dead_lettered.load(Ordering::Relaxed);
+            lane.lag
+                .record_progress(self.position(spec.partition), parked);
         }
     }
 
     /// Returns the streams that the lag sampler should query.
-    pub(crate) fn subjects(&self) -> Vec<Subject> {
-        let outfit = self.lanes.outfit();
-        let mut letters = outfit.map(|o| o.plan.store.letters_key().into());
-        let of = |lane: &Arc<Lane>| {
-            let seat = &lane.seat;
-            Subject {
-                letters: letters.take(),
+    pub(crate) fn sample_targets(&self) -> Vec<SampleTarget> {
+        let resources = self.lanes.resources();
+        let mut dead_letter_key = resources.map(|o| o.config.store.dead_letters_key().into());
+        let to_target = |lane: &Arc<LaneHandle>| {
+            let spec = &lane.spec;
+            SampleTarget {
+                dead_letters: dead_letter_key.take(),
                 topic: Arc::clone(&self.topic),
                 consumer: Arc::clone(&self.name),
-                partition: seat.partition,
-                key: seat.key.clone(),
-                home: Arc::clone(&self.home),
+                partition: spec.partition,
+                key: spec.key.clone(),
+                node: Arc::clone(&self.target),
                 group: self.group.clone(),
-                position: self.position(seat.partition),
-                monitor: Arc::clone(&seat.monitor),
-                sight: Arc::clone(&lane.sight),
+                position: self.position(spec.partition),
+                monitor: Arc::clone(&spec.stats),
+                lag_tracker: Arc::clone(&lane.lag),
             }
         };
-        self.lanes.all().iter().map(of).collect()
+        self.lanes.all().iter().map(to_target).collect()
     }
 
     /// Returns `false` after a requested stop. A consumer stopped by its error policy still counts
     /// as started.
     pub(crate) fn is_started(&self) -> bool {
-        let failed = |lane: &Arc<Lane>| !lane.seat.monitor.reason().is_empty();
-        self.lanes.outfit().is_some() || self.lanes.all().iter().any(failed)
+        let failed = |lane: &Arc<LaneHandle>| !lane.spec.stats.reason().is_empty();
+        self.lanes.resources().is_some() || self.lanes.all().iter().any(failed)
     }
 
-    pub(super) fn status(&self, lane: &Lane) -> PartitionStatus {
-        let seat = &lane.seat;
-        let m = &seat.monitor;
+    pub(super) fn status(&self, lane: &LaneHandle) -> PartitionStatus {
+        let spec = &lane.spec;
+        let m = &spec.stats;
         // A lane in a blocking read only sees the pause when the read returns.
-        let paused = seat.interrupt.bits() & PAUSE != 0 && m.state() == LaneState::Running;
+        let paused = spec.interrupt.bits() & PAUSE != 0 && m.state() == LaneState::Running;
         let mut status = PartitionStatus {
-            partition: seat.partition,
+            partition: spec.partition,
             state: if paused { LaneState::Paused } else { m.state() },
             reason: m.reason(),
             in_state: Duration::from_millis(m.in_state_ms()),
-            escalates: m.state() == LaneState::Stopped && lane.stood_down().is_some(),
-            position: self.position(seat.partition),
+            stopped_by_conflict: m.state() == LaneState::Stopped && lane.yield_reason().is_some(),
+            position: self.position(spec.partition),
             handled: m.handled.load(Ordering::Relaxed),
             skipped: m.skipped.load(Ordering::Relaxed),
-            parked: m.parked.load(Ordering::Relaxed),
-            displaced: m.displaced.load(Ordering::Relaxed),
+            dead_lettered: m.dead_lettered.load(Ordering::Relaxed),
+            dead_letters_trimmed: m.dead_letters_evicted.load(Ordering::Relaxed),
             retried: m.retried.load(Ordering::Relaxed),
-            late: m.late.load(Ordering::Relaxed),
-            pending: self.group.as_ref().and_then(|g| g.pending(seat.partition)),
+            late: m.late_acks.load(Ordering::Relaxed),
+            pending: self.group.as_ref().and_then(|g| g.pending(spec.partition)),
             failures: m.failures.load(Ordering::Relaxed),
             filtered: m.filtered.load(Ordering::Relaxed),
             connects: m.connects.load(Ordering::Relaxed),
             gaps: m.gaps.load(Ordering::Relaxed),
             lost: m.lost.load(Ordering::Relaxed),
-            untold_gaps: m.untold_gaps.load(Ordering::Relaxed),
+            unknown_gaps: m.unsized_gaps.load(Ordering::Relaxed),
             since_gap: m.since_gap_ms().map(Duration::from_millis),
-            handler_for: m.in_call_ms().map(Duration::from_millis),
+            handler_elapsed: m.in_call_ms().map(Duration::from_millis),
             attempt: m.attempt(),
             ..self.status.clone()
         };
-        if seat.partition == RETRIES {
+        if spec.partition == RETRIES {
             status.unhealthy_behind = Duration::ZERO; // All instances share the retry stream.
         }
-        if self.group.is_none() && self.table.unstored(seat.partition).is_some() {
+        if self.group.is_none() && self.table.uncommitted(spec.partition).is_some() {
             status
                 .commit_error
-                .clone_from(&self.meters.commit_error.lock());
+                .clone_from(&self.counters.commit_error.lock());
         }
-        lane.sight.tell(m, &mut status);
+        lane.lag.fill_status(m, &mut status);
         if status.state == LaneState::Running {
             // Exclude time in which the lane could not advance, such as a pause.
             status.behind_for = status.behind_for.map(|t| t.min(status.in_state));
@@ -639,53 +656,58 @@ impl Running {
     }
 }
 
-impl ownership::Lanes for Arc<Running> {
+impl ownership::RebalanceListener for Arc<Supervisor> {
     fn partitions(&self) -> u32 {
-        if self.shares { 0 } else { self.table.len() }
+        if self.is_work_queue {
+            0
+        } else {
+            self.table.len()
+        }
     }
 
-    fn take(&self, partition: u32) -> bool {
+    fn on_assigned(&self, partition: u32) -> bool {
         // Holds the lock so that a lane exiting concurrently is not missed.
-        let begun = self.begin(partition, &mut self.awaited.lock());
-        self.told_of(partition, &begun)
+        let result = self.start_or_defer(partition, &mut self.deferred.lock());
+        self.check_started(partition, &result)
     }
 
-    fn give_up(&self, partition: u32) -> bool {
-        let awaited = self.awaited.lock().remove(&partition);
+    fn on_revoked(&self, partition: u32) -> bool {
+        let deferred = self.deferred.lock().remove(&partition);
         let runs = self.lanes.dismiss(partition, STOP);
-        runs && !awaited
+        runs && !deferred
     }
 
-    fn cut(&self, partition: u32) {
-        self.awaited.lock().remove(&partition);
+    fn on_lost(&self, partition: u32) {
+        self.deferred.lock().remove(&partition);
         self.lanes.dismiss(partition, STOP | LOST);
-        self.forget(partition);
+        self.discard_uncommitted(partition);
     }
 
-    fn stand_down(&self, partition: u32, why: String) {
-        self.awaited.lock().remove(&partition);
-        self.lanes.stand_down(partition, why);
-        self.forget(partition);
+    fn on_yielded(&self, partition: u32, cause: String) {
+        self.deferred.lock().remove(&partition);
+        self.lanes.yield_partition(partition, cause);
+        self.discard_uncommitted(partition);
     }
 
     fn stalled(&self) -> BTreeSet<u32> {
         let on = self.hand_over_when_stalled;
-        self.lanes.those(|lane| on && self.stalls(lane))
+        self.lanes
+            .partitions_where(|lane| on && self.is_stalled(lane))
     }
 
     fn faults(&self) -> BTreeMap<u32, ReadFault> {
-        let failing = self.lanes.those(|lane| {
-            let seat = &lane.seat;
-            let is_leased = !self.shares && seat.partition != RETRIES;
+        let failing = self.lanes.partitions_where(|lane| {
+            let spec = &lane.spec;
+            let is_leased = !self.is_work_queue && spec.partition != RETRIES;
             // A paused or ended lane does not retry, so its state may be outdated.
             is_leased
-                && seat.monitor.cannot_read()
-                && seat.interrupt.bits() & PAUSE == 0
-                && !lane.has_ended()
+                && spec.stats.cannot_read()
+                && spec.interrupt.bits() & PAUSE == 0
+                && !lane.has_exited()
         });
         let fault = |p| {
             let lane = self.lanes.get(p)?;
-            if lane.seat.monitor.is_connecting.load(Ordering::Relaxed) {
+            if lane.spec.stats.is_connecting.load(Ordering::Relaxed) {
                 Some((p, ReadFault::Connect))
             } else {
                 Some((p, ReadFault::Other))
@@ -695,23 +717,24 @@ impl ownership::Lanes for Arc<Running> {
     }
 
     fn running(&self) -> BTreeSet<u32> {
-        let is_claimed = |lane: &Arc<Lane>| !self.shares && lane.seat.partition != RETRIES;
+        let is_leased =
+            |lane: &Arc<LaneHandle>| !self.is_work_queue && lane.spec.partition != RETRIES;
         self.lanes
-            .those(|lane| is_claimed(lane) && !lane.has_ended())
+            .partitions_where(|lane| is_leased(lane) && !lane.has_exited())
     }
 
-    fn occupied(&self) -> BTreeSet<u32> {
+    fn lost_but_running(&self) -> BTreeSet<u32> {
         self.lanes
-            .those(|lane| lane.seat.interrupt.bits() & LOST != 0 && !lane.has_ended())
+            .partitions_where(|lane| lane.spec.interrupt.bits() & LOST != 0 && !lane.has_exited())
     }
 
     fn all_done(&self) -> bool {
         let now = clock::now();
-        self.lanes.all_ended(now) && self.flusher.get().is_none_or(|f| f.by(now))
+        self.lanes.wait_all_exited(now) && self.flusher.get().is_none_or(|f| f.wait_until(now))
     }
 }
 
-impl fmt::Display for Running {
+impl fmt::Display for Supervisor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "topic={} consumer={}", self.topic, self.name)
     }

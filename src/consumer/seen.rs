@@ -2,23 +2,23 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::running::Running;
-use crate::observe::{ConsumerSeen, LaneSeen, Life};
+use super::running::Supervisor;
+use crate::observe::{ConsumerSnapshot, LaneSnapshot, ThreadStatus};
 
-impl Running {
-    pub(crate) fn seen(&self) -> ConsumerSeen {
+impl Supervisor {
+    pub(crate) fn snapshot(&self) -> ConsumerSnapshot {
         let lanes = self.lanes.all();
         let totals = self.lanes.totals();
-        let (modulo, remainder) = self.share;
+        let (modulo, remainder) = self.partition_filter;
         let may_take = |p: &u32| p % modulo.max(1) == remainder;
-        ConsumerSeen {
+        ConsumerSnapshot {
             is_queue: self.group.is_some(),
             lanes: lanes
                 .iter()
-                .map(|lane| LaneSeen {
+                .map(|lane| LaneSnapshot {
                     status: self.status(lane),
-                    acked: lane.seat.monitor.acked.load(Relaxed),
-                    payload_missing: lane.seat.monitor.payload_missing.load(Relaxed),
+                    acked: lane.spec.stats.acked.load(Relaxed),
+                    payload_missing: lane.spec.stats.payload_missing.load(Relaxed),
                 })
                 .collect(),
             ownership: self.ownership(),
@@ -28,43 +28,48 @@ impl Running {
             filtered: totals.filtered,
             durations: totals.durations,
             sizes: totals.sizes,
-            errors: self.meters.errors.look(),
-            flush_failures: self.meters.flush_failures.load(Relaxed),
-            held_up: self.meters.held_up.look(),
-            dead_letters: lanes.iter().find_map(|lane| lane.sight.dead_letters()),
+            errors: self.counters.errors.snapshot(),
+            flush_failures: self.counters.flush_failures.load(Relaxed),
+            permit_waits: self.counters.permit_wait.snapshot(),
+            dead_letters: lanes.iter().find_map(|lane| lane.lag.dead_letters()),
             topic: self.topic.clone(),
             name: self.name.clone(),
         }
     }
 
     /// Returns the liveness of each thread. Background threads may exit during shutdown.
-    pub(crate) fn lives(&self) -> Vec<Life> {
+    pub(crate) fn liveness(&self) -> Vec<ThreadStatus> {
         let lanes = self.lanes.all();
-        let mut lives: Vec<Life> = lanes
+        let mut liveness: Vec<ThreadStatus> = lanes
             .iter()
             .map(|lane| {
                 // Check this first: a lane sets its final state before it exits.
-                let has_ended = lane.has_ended();
+                let has_ended = lane.has_exited();
                 let status = self.status(lane);
-                Life {
+                ThreadStatus {
                     name: status.to_string(),
-                    has_ended,
+                    has_exited: has_ended,
                     state: Some(status.state),
-                    handler_for: status.handler_for,
+                    handler_for: status.handler_elapsed,
                     stalled_after: status.stalled_after,
                 }
             })
             .collect();
-        for (thread, ended) in [("positions", &self.flusher), ("leases", &self.claiming)] {
-            let ended = ended.get().is_some_and(|e| e.by(crate::clock::now()));
-            lives.push(Life {
+        for (thread, ended) in [
+            ("positions", &self.flusher),
+            ("leases", &self.assignor_exit),
+        ] {
+            let ended = ended
+                .get()
+                .is_some_and(|e| e.wait_until(crate::clock::now()));
+            liveness.push(ThreadStatus {
                 name: format!("{}/{}: {thread}", self.topic, self.name),
-                has_ended: ended && self.lanes.outfit().is_some(),
+                has_exited: ended && self.lanes.resources().is_some(),
                 state: None,
                 handler_for: None,
                 stalled_after: std::time::Duration::ZERO,
             });
         }
-        lives
+        liveness
     }
 }

@@ -42,7 +42,7 @@ pub trait Codec<'a, V> {
     /// # Errors
     ///
     /// An error returned with `?` is an ordinary failure of this message, wrapped in
-    /// [`ErrorKind::Malformed`](crate::ErrorKind::Malformed). Like a handler, a codec can request
+    /// [`ErrorKind::DecodeError`](crate::ErrorKind::DecodeError). Like a handler, a codec can request
     /// another action, such as [`or_block`](crate::OrAction::or_block) when a schema registry is
     /// unreachable.
     ///
@@ -50,12 +50,12 @@ pub trait Codec<'a, V> {
     ///
     /// A panic is caught and treated as an ordinary failure of this message. The codec is then
     /// replaced with a new clone.
-    fn decode(&mut self, body: &'a [u8], room: &'a mut Vec<u8>) -> HandlerResult<V>;
+    fn decode(&mut self, body: &'a [u8], scratch: &'a mut Vec<u8>) -> HandlerResult<V>;
 }
 
 impl<'a, V: Deserialize<'a>> Codec<'a, V> for Json {
-    fn decode(&mut self, body: &'a [u8], room: &'a mut Vec<u8>) -> HandlerResult<V> {
-        Ok(self.parse(body, room, || body)?)
+    fn decode(&mut self, body: &'a [u8], scratch: &'a mut Vec<u8>) -> HandlerResult<V> {
+        Ok(self.parse(body, scratch, || body)?)
     }
 }
 

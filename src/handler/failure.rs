@@ -5,7 +5,7 @@ use std::{
 };
 
 use super::report::{BoxError, Report, boxed};
-use crate::{Error, ErrorKind, Malformed, Message};
+use crate::{DecodeError, Error, ErrorKind, Message};
 
 /// The result type of handlers.
 pub type HandlerResult<T = ()> = std::result::Result<T, Failure>;
@@ -94,23 +94,24 @@ impl Failure {
     }
 
     #[cold]
-    pub(crate) fn malformed(why: Malformed) -> Self {
-        let what = format!("the entry is malformed: {why}");
-        Error::new(ErrorKind::Malformed, "decode", what).into()
+    pub(crate) fn malformed(reason: DecodeError) -> Self {
+        let description = format!("the entry is malformed: {reason}");
+        Error::new(ErrorKind::Malformed, "decode", description).into()
     }
 
     /// Converts a panic in user code to an ordinary failure.
     #[cold]
-    pub(crate) fn panicked(who: &'static str, said: String) -> Self {
-        HandlerPanic { who, said }.into()
+    pub(crate) fn panicked(component: &'static str, payload: String) -> Self {
+        HandlerPanic { component, payload }.into()
     }
 
     /// Adds the message ID and size to a codec failure, keeping its action and type name.
     #[cold]
-    pub(crate) fn decoding(self, message: &Message<'_>) -> Self {
+    pub(crate) fn with_decode_context(self, message: &Message<'_>) -> Self {
         let (id, bytes) = (message.id(), message.body().len());
-        let what = format!("message {id}: cannot decode a body of {bytes} bytes");
-        let error = Error::new(ErrorKind::Malformed, "decode", what).caused_by(self.source);
+        let description = format!("message {id}: cannot decode a body of {bytes} bytes");
+        let error =
+            Error::new(ErrorKind::Malformed, "decode", description).with_source(self.source);
         Self {
             source: error.into(),
             ..self
@@ -121,7 +122,7 @@ impl Failure {
         self.source
     }
 
-    fn of<E: Into<Box<dyn StdError + Send + Sync>> + 'static>(
+    fn from_error<E: Into<Box<dyn StdError + Send + Sync>> + 'static>(
         action: Option<Action>,
         error: E,
     ) -> Self {
@@ -146,7 +147,7 @@ fn short_name<E>() -> &'static str {
 impl<E: Into<Box<dyn StdError + Send + Sync>> + 'static> From<E> for Failure {
     #[cold]
     fn from(error: E) -> Self {
-        Self::of(None, error)
+        Self::from_error(None, error)
     }
 }
 
@@ -195,16 +196,16 @@ fn downcast<'a, T: StdError + 'static>(error: &'a (dyn StdError + 'static)) -> O
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut told = self.source.to_string();
-        f.write_str(&told)?;
+        let mut previous = self.source.to_string();
+        f.write_str(&previous)?;
         let mut cause = self.source.source();
         while let Some(e) = cause {
             let text = e.to_string();
             // Some errors already include their source in their message.
-            if !told.ends_with(&text) {
+            if !previous.ends_with(&text) {
                 write!(f, ": {text}")?;
             }
-            told = text;
+            previous = text;
             cause = e.source();
         }
         Ok(())
@@ -224,13 +225,13 @@ impl fmt::Debug for Failure {
 /// A panic in user code.
 #[derive(Debug)]
 struct HandlerPanic {
-    who: &'static str,
-    said: String,
+    component: &'static str,
+    payload: String,
 }
 
 impl fmt::Display for HandlerPanic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the {} panicked: {}", self.who, self.said)
+        write!(f, "the {} panicked: {}", self.component, self.payload)
     }
 }
 
@@ -261,7 +262,7 @@ pub trait OrAction<T> {
     /// # Errors
     ///
     /// Returns the original error with [`Action::RetryAfter`].
-    fn or_retry_after(self, pause: Duration) -> HandlerResult<T>;
+    fn or_retry_after(self, delay: Duration) -> HandlerResult<T>;
 
     /// Dead-letters the message on error.
     ///
@@ -280,19 +281,19 @@ pub trait OrAction<T> {
 
 impl<T, E: Into<Box<dyn StdError + Send + Sync>> + 'static> OrAction<T> for Result<T, E> {
     fn or_block(self) -> HandlerResult<T> {
-        self.map_err(|e| Failure::of(Some(Action::Block), e))
+        self.map_err(|e| Failure::from_error(Some(Action::Block), e))
     }
 
-    fn or_retry_after(self, pause: Duration) -> HandlerResult<T> {
-        self.map_err(|e| Failure::of(Some(Action::RetryAfter(pause)), e))
+    fn or_retry_after(self, delay: Duration) -> HandlerResult<T> {
+        self.map_err(|e| Failure::from_error(Some(Action::RetryAfter(delay)), e))
     }
 
     fn or_dead_letter(self) -> HandlerResult<T> {
-        self.map_err(|e| Failure::of(Some(Action::DeadLetter), e))
+        self.map_err(|e| Failure::from_error(Some(Action::DeadLetter), e))
     }
 
     fn or_stop(self) -> HandlerResult<T> {
-        self.map_err(|e| Failure::of(Some(Action::Stop), e))
+        self.map_err(|e| Failure::from_error(Some(Action::Stop), e))
     }
 }
 
@@ -332,7 +333,7 @@ mod tests {
             Arc::new(LedgerDown).into(),
             Arc::<dyn StdError + Send + Sync>::from(BoxError::from(LedgerDown)).into(),
             Arc::new(io::Error::other(LedgerDown)).into(),
-            Error::config("a").caused_by(boxed(any())).into(),
+            Error::config("a").with_source(boxed(any())).into(),
             Failure::new(Action::Stop, any()),
         ];
         for failure in failures {

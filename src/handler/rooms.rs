@@ -2,39 +2,39 @@
 
 /// One scratch buffer per message, from which its decoded value can borrow.
 #[derive(Debug, Default)]
-pub(super) struct Rooms {
+pub(super) struct DecodeBuffers {
     all: Vec<Vec<u8>>,
     /// Total capacity in bytes.
-    held: usize,
+    capacity: usize,
     /// A decaying maximum of the bytes used per batch.
-    needed: usize,
+    recent_peak: usize,
 }
 
-impl Rooms {
+impl DecodeBuffers {
     /// Capacity above this is kept only while recent batches need it.
-    const KEPT: usize = 4 << 20;
+    const MAX_RETAINED_BYTES: usize = 4 << 20;
 
-    /// Returns one empty buffer per message. Call [`take_back`](Self::take_back) afterwards.
-    pub(super) fn lend(&mut self, messages: usize) -> &mut [Vec<u8>] {
+    /// Returns one empty buffer per message. Call [`release`](Self::release) afterwards.
+    pub(super) fn acquire(&mut self, messages: usize) -> &mut [Vec<u8>] {
         if self.all.len() < messages {
             self.all.resize_with(messages, Vec::new);
         }
-        let rooms = &mut self.all[..messages];
-        self.held -= rooms.iter().map(Vec::capacity).sum::<usize>();
-        rooms
+        let buffers = &mut self.all[..messages];
+        self.capacity -= buffers.iter().map(Vec::capacity).sum::<usize>();
+        buffers
     }
 
     /// Clears the buffers, and frees them some time after a burst. Otherwise each would grow to the
     /// largest body ever seen.
-    pub(super) fn take_back(&mut self, messages: usize) {
+    pub(super) fn release(&mut self, messages: usize) {
         let mut used = 0;
-        for room in &mut self.all[..messages] {
-            self.held += room.capacity();
-            used += room.len();
-            room.clear();
+        for buffer in &mut self.all[..messages] {
+            self.capacity += buffer.capacity();
+            used += buffer.len();
+            buffer.clear();
         }
-        self.needed = used.max(self.needed - self.needed / 64);
-        if self.held > Self::KEPT.max(4 * self.needed) {
+        self.recent_peak = used.max(self.recent_peak - self.recent_peak / 64);
+        if self.capacity > Self::MAX_RETAINED_BYTES.max(4 * self.recent_peak) {
             *self = Self::default();
         }
     }
@@ -46,16 +46,16 @@ mod tests {
 
     #[test]
     fn buffers_are_reused_and_freed_after_burst() {
-        let mut rooms = Rooms::default();
+        let mut buffers = DecodeBuffers::default();
         let mut batch = |messages: usize, bytes: usize| {
-            for room in rooms.lend(messages) {
-                assert!(room.is_empty());
-                room.resize(bytes, 0);
+            for buffer in buffers.acquire(messages) {
+                assert!(buffer.is_empty());
+                buffer.resize(bytes, 0);
             }
-            rooms.take_back(messages);
-            let held = rooms.all.iter().map(Vec::capacity).sum::<usize>();
-            assert_eq!(rooms.held, held);
-            held
+            buffers.release(messages);
+            let capacity = buffers.all.iter().map(Vec::capacity).sum::<usize>();
+            assert_eq!(buffers.capacity, capacity);
+            capacity
         };
         for _ in 0..2 {
             assert!(
@@ -77,9 +77,9 @@ mod tests {
                 "one small batch should not free buffers"
             );
         }
-        let held = (0..200).map(|_| batch(20, 100)).last();
+        let capacity = (0..200).map(|_| batch(20, 100)).last();
         assert!(
-            held.is_some_and(|held| held <= Rooms::KEPT),
+            capacity.is_some_and(|capacity| capacity <= DecodeBuffers::MAX_RETAINED_BYTES),
             "buffers should be freed after the burst"
         );
     }

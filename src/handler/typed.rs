@@ -4,7 +4,7 @@ use std::marker::PhantomData;
 
 use crate::{Codec, HandlerResult, Message, MessageHandler};
 
-use super::{codec::DecodedBy, rooms::Rooms};
+use super::{codec::DecodedBy, rooms::DecodeBuffers};
 
 /// Handles the decoded messages of one partition, one at a time and in order.
 ///
@@ -65,7 +65,7 @@ pub trait TypedHandler: Send {
     /// # Errors
     ///
     /// See [`MessageHandler::handle`]. If decoding fails, this method is not called. The message
-    /// then fails with an ordinary [`ErrorKind::Malformed`](crate::ErrorKind::Malformed) error,
+    /// then fails with an ordinary [`ErrorKind::DecodeError`](crate::ErrorKind::DecodeError) error,
     /// unless the codec requests another action.
     fn handle(&mut self, value: Self::Value<'_>, message: &Message<'_>) -> HandlerResult;
 }
@@ -124,7 +124,7 @@ where
 struct Decoded<C, H> {
     codec: C,
     handler: H,
-    rooms: Rooms,
+    buffers: DecodeBuffers,
 }
 
 impl<C, H> MessageHandler for Decoded<C, H>
@@ -133,12 +133,12 @@ where
     C: for<'a> Codec<'a, H::Value<'a>> + Send,
 {
     fn handle(&mut self, message: &Message<'_>) -> HandlerResult {
-        let room = &mut self.rooms.lend(1)[0];
-        let value = self.codec.decode(message.body(), room);
-        let value = value.map_err(|e| e.decoding(message));
+        let scratch = &mut self.buffers.acquire(1)[0];
+        let value = self.codec.decode(message.body(), scratch);
+        let value = value.map_err(|e| e.with_decode_context(message));
         let result = value.and_then(|value| self.handler.handle(value, message));
         // Skipped on panic, when the buffers are dropped with the handler.
-        self.rooms.take_back(1);
+        self.buffers.release(1);
         result
     }
 }
@@ -152,7 +152,7 @@ where
         Box::new(Decoded {
             codec,
             handler: self,
-            rooms: Rooms::default(),
+            buffers: DecodeBuffers::default(),
         })
     }
 }

@@ -2,9 +2,11 @@
 
 use std::{marker::PhantomData, mem};
 
-use crate::{Batch, BatchHandler, Codec, Failure, HandlerResult, Schema, batch::emptied, foreign};
+use crate::{
+    Batch, BatchHandler, Codec, Failure, HandlerResult, Schema, batch::recycle_vec, foreign,
+};
 
-use super::{codec::DecodedBy, rooms::Rooms};
+use super::{codec::DecodedBy, rooms::DecodeBuffers};
 
 /// Handles the decoded messages of one partition, one batch at a time.
 ///
@@ -44,7 +46,7 @@ use super::{codec::DecodedBy, rooms::Rooms};
 /// impl TypedBatchHandler for Postman {
 ///     type Value<'a> = Order<'a>;
 ///     fn handle(&mut self, orders: &[Order<'_>], _: &Batch<'_>) -> HandlerResult {
-///         self.0.extend(orders.iter().map(|o| o.customer)); // escapes the call
+///         self.0.extend(orders.iter().map(|o| o.customer)); // escapes the catch
 ///         Ok(())
 ///     }
 /// }
@@ -121,7 +123,7 @@ struct DecodedBatches<C, H: TypedBatchHandler> {
     /// An unused copy, cloned to replace `codec` after a panic.
     pristine: C,
     handler: H,
-    rooms: Rooms,
+    buffers: DecodeBuffers,
     /// Empty between calls; only the allocation is reused.
     values: Vec<H::Value<'static>>,
 }
@@ -133,29 +135,29 @@ where
 {
     fn handle(&mut self, batch: &Batch<'_>) -> HandlerResult {
         // Both are dropped if the handler panics.
-        let mut rooms = mem::take(&mut self.rooms);
-        let mut values = emptied(mem::take(&mut self.values));
-        let lent = batch.len();
-        let decoded = decode_all(&mut self.codec, batch, rooms.lend(lent), &mut values);
-        let decoded = decoded.unwrap_or_else(|said| {
+        let mut buffers = mem::take(&mut self.buffers);
+        let mut values = recycle_vec(mem::take(&mut self.values));
+        let count = batch.len();
+        let decoded = decode_all(&mut self.codec, batch, buffers.acquire(count), &mut values);
+        let decoded = decoded.unwrap_or_else(|payload| {
             self.codec = self.pristine.clone();
-            Err(Failure::panicked("codec", said))
+            Err(Failure::panicked("codec", payload))
         });
         let result = match decoded {
             // The first message failed to decode, so fail only that message.
             Err(failure) if values.is_empty() => {
-                batch.shorten(1);
+                batch.truncate(1);
                 Err(failure)
             }
             // A later failure recurs at the start of the next batch.
             _ => {
-                batch.shorten(values.len());
+                batch.truncate(values.len());
                 self.handler.handle(&values, batch)
             }
         };
-        self.values = emptied(values);
-        rooms.take_back(lent);
-        self.rooms = rooms;
+        self.values = recycle_vec(values);
+        buffers.release(count);
+        self.buffers = buffers;
         result
     }
 }
@@ -170,7 +172,7 @@ where
             codec: codec.clone(),
             pristine: codec,
             handler: self,
-            rooms: Rooms::default(),
+            buffers: DecodeBuffers::default(),
             values: Vec::new(),
         })
     }
@@ -180,16 +182,16 @@ where
 fn decode_all<'a, C: Codec<'a, V>, V>(
     codec: &mut C,
     batch: &Batch<'a>,
-    rooms: &'a mut [Vec<u8>],
+    buffers: &'a mut [Vec<u8>],
     values: &mut Vec<V>,
 ) -> Result<HandlerResult, String> {
-    foreign::call(|| {
-        for (message, room) in batch.messages().zip(rooms) {
-            if let Some(why) = message.malformed() {
-                return Err(Failure::malformed(why));
+    foreign::catch(|| {
+        for (message, scratch) in batch.messages().zip(buffers) {
+            if let Some(reason) = message.malformed() {
+                return Err(Failure::malformed(reason));
             }
-            let value = codec.decode(message.body(), room);
-            values.push(value.map_err(|e| e.decoding(&message))?);
+            let value = codec.decode(message.body(), scratch);
+            values.push(value.map_err(|e| e.with_decode_context(&message))?);
         }
         Ok(())
     })

@@ -10,7 +10,7 @@ use std::{
 
 /// The action taken after a failure. Exported as the `policy` label.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Remedy {
+pub(crate) enum ErrorAction {
     /// The message was skipped.
     BestEffort,
     /// The partition stopped.
@@ -26,13 +26,13 @@ pub(crate) enum Remedy {
     /// A read failed and is retried.
     Transport,
     /// The failure was ignored because the partition had been reset or reassigned.
-    Void,
+    Ignored,
 }
 
-const REMEDIES: usize = 8;
+const ACTIONS: usize = 8;
 
-impl Remedy {
-    const ALL: [Self; REMEDIES] = [
+impl ErrorAction {
+    const ALL: [Self; ACTIONS] = [
         Self::BestEffort,
         Self::StopPartition,
         Self::Fail,
@@ -40,7 +40,7 @@ impl Remedy {
         Self::Park,
         Self::Retry,
         Self::Transport,
-        Self::Void,
+        Self::Ignored,
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -52,25 +52,25 @@ impl Remedy {
             Self::Park => "park",
             Self::Retry => "retry",
             Self::Transport => "transport",
-            Self::Void => "none",
+            Self::Ignored => "none",
         }
     }
 }
 
 /// The number of error types that get their own counters.
-const TYPES: usize = 32;
+const MAX_TYPES: usize = 32;
 /// The label for all further error types.
 const OTHER: &str = "other";
 
 /// A consumer's failure counters. Thread-safe, with a fixed size that bounds label cardinality.
 #[derive(Debug)]
-pub(crate) struct Errors {
-    types: [OnceLock<&'static str>; TYPES],
+pub(crate) struct ErrorCounters {
+    types: [OnceLock<&'static str>; MAX_TYPES],
     /// Indexed by error type and then by action. The last row is `other`.
-    counts: [[AtomicU64; REMEDIES]; TYPES + 1],
+    counts: [[AtomicU64; ACTIONS]; MAX_TYPES + 1],
 }
 
-impl Default for Errors {
+impl Default for ErrorCounters {
     fn default() -> Self {
         Self {
             types: array::from_fn(|_| OnceLock::new()),
@@ -80,35 +80,35 @@ impl Default for Errors {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Counts {
-    pub(crate) remedy: &'static str,
+pub(crate) struct ErrorCount {
+    pub(crate) action: &'static str,
     pub(crate) type_name: &'static str,
-    pub(crate) many: u64,
+    pub(crate) count: u64,
 }
 
-impl Errors {
+impl ErrorCounters {
     /// Counts a failure without allocating.
     #[cold]
-    pub(crate) fn count(&self, remedy: Remedy, type_name: &'static str) {
-        let is_it = |t: &OnceLock<&'static str>| *t.get_or_init(|| type_name) == type_name;
-        let at = self.types.iter().position(is_it).unwrap_or(TYPES);
-        self.counts[at][remedy as usize].fetch_add(1, Relaxed);
+    pub(crate) fn count(&self, action: ErrorAction, type_name: &'static str) {
+        let matches = |t: &OnceLock<&'static str>| *t.get_or_init(|| type_name) == type_name;
+        let at = self.types.iter().position(matches).unwrap_or(MAX_TYPES);
+        self.counts[at][action as usize].fetch_add(1, Relaxed);
     }
 
     /// Returns the nonzero counters, ordered by the first occurrence of their error type.
-    pub(crate) fn look(&self) -> Vec<Counts> {
+    pub(crate) fn snapshot(&self) -> Vec<ErrorCount> {
         let mut found = Vec::new();
         for (at, counts) in self.counts.iter().enumerate() {
             let seen = self.types.get(at).map_or(Some(&OTHER), OnceLock::get);
             let Some(type_name) = seen else { continue };
-            for (remedy, many) in Remedy::ALL.iter().zip(counts) {
-                let many = many.load(Relaxed);
-                if many > 0 {
-                    let remedy = remedy.name();
-                    found.push(Counts {
-                        remedy,
+            for (action, count) in ErrorAction::ALL.iter().zip(counts) {
+                let count = count.load(Relaxed);
+                if count > 0 {
+                    let action = action.name();
+                    found.push(ErrorCount {
+                        action,
                         type_name,
-                        many,
+                        count,
                     });
                 }
             }
@@ -123,19 +123,19 @@ mod tests {
 
     #[test]
     fn types_beyond_the_limit_are_counted_together() {
-        let errors = Errors::default();
-        assert_eq!(errors.look(), []);
+        let errors = ErrorCounters::default();
+        assert_eq!(errors.snapshot(), []);
         let name = |n: usize| &*format!("E{n}").leak();
-        let last = name(TYPES - 1);
+        let last = name(MAX_TYPES - 1);
         for n in 0..100 {
-            errors.count(Remedy::Block, name(n));
+            errors.count(ErrorAction::Block, name(n));
         }
-        errors.count(Remedy::Transport, last);
-        let found = errors.look();
-        assert_eq!(found.len(), TYPES + 2);
-        let of = |type_name, remedy| {
+        errors.count(ErrorAction::Transport, last);
+        let found = errors.snapshot();
+        assert_eq!(found.len(), MAX_TYPES + 2);
+        let of = |type_name, action| {
             let mut of = found.iter().filter(|c| c.type_name == type_name);
-            of.find(|c| c.remedy == remedy).map(|c| c.many)
+            of.find(|c| c.action == action).map(|c| c.count)
         };
         assert_eq!(
             (of("E0", "block"), of(last, "transport")),
@@ -146,11 +146,11 @@ mod tests {
 
     #[test]
     fn every_action_has_its_own_counter() {
-        for (at, remedy) in Remedy::ALL.into_iter().enumerate() {
-            assert_eq!(remedy as usize, at);
-            let errors = Errors::default();
-            errors.count(remedy, "E");
-            assert_eq!(errors.look()[0].remedy, remedy.name());
+        for (at, action) in ErrorAction::ALL.into_iter().enumerate() {
+            assert_eq!(action as usize, at);
+            let errors = ErrorCounters::default();
+            errors.count(action, "E");
+            assert_eq!(errors.snapshot()[0].action, action.name());
         }
     }
 }

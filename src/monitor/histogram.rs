@@ -17,7 +17,7 @@ const MICROSECOND: u64 = 1000;
 const MILLISECOND: u64 = 1000 * MICROSECOND;
 
 /// Bucket bounds for durations in nanoseconds, from 10 µs to 30 s.
-pub(crate) const TIMES: Bounds = [
+pub(crate) const DURATION_BOUNDS: Bounds = [
     10 * MICROSECOND,
     50 * MICROSECOND,
     100 * MICROSECOND,
@@ -37,7 +37,7 @@ pub(crate) const TIMES: Bounds = [
 ];
 
 /// Bucket bounds for batch sizes.
-pub(crate) const SIZES: Bounds = [
+pub(crate) const SIZE_BOUNDS: Bounds = [
     1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 10_000, 20_000, 50_000, 100_000,
 ];
 
@@ -53,18 +53,18 @@ impl Histogram {
     /// Records a value. Requires a single writer thread.
     #[inline]
     pub(crate) fn record(&self, bounds: &Bounds, value: u64) {
-        count(&self.counts[range_of(bounds, value)], 1);
+        count(&self.counts[bucket_index(bounds, value)], 1);
         count(&self.sum, value);
     }
 
     /// Like [`record`](Self::record), but allows concurrent writers.
     pub(crate) fn record_shared(&self, bounds: &Bounds, value: u64) {
-        self.counts[range_of(bounds, value)].fetch_add(1, Relaxed);
+        self.counts[bucket_index(bounds, value)].fetch_add(1, Relaxed);
         self.sum.fetch_add(value, Relaxed);
     }
 
-    pub(crate) fn look(&self) -> Counted {
-        Counted {
+    pub(crate) fn snapshot(&self) -> HistogramSnapshot {
+        HistogramSnapshot {
             counts: array::from_fn(|i| self.counts[i].load(Relaxed)),
             sum: self.sum.load(Relaxed),
         }
@@ -72,20 +72,20 @@ impl Histogram {
 }
 
 #[inline]
-fn range_of(bounds: &Bounds, value: u64) -> usize {
+fn bucket_index(bounds: &Bounds, value: u64) -> usize {
     bounds.partition_point(|bound| *bound < value)
 }
 
 /// A non-atomic copy of a histogram. Copies with the same bounds can be added.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(crate) struct Counted {
+pub(crate) struct HistogramSnapshot {
     pub(crate) counts: [u64; BOUNDS + 1],
     pub(crate) sum: u64,
 }
 
-impl Counted {
+impl HistogramSnapshot {
     pub(crate) fn add(&mut self, bounds: &Bounds, value: u64) {
-        self.counts[range_of(bounds, value)] += 1;
+        self.counts[bucket_index(bounds, value)] += 1;
         self.sum = self.sum.wrapping_add(value);
     }
 
@@ -108,31 +108,31 @@ mod tests {
 
     #[test]
     fn bounds_are_inclusive_and_overflow_is_counted() {
-        for bounds in [&TIMES, &SIZES] {
+        for bounds in [&DURATION_BOUNDS, &SIZE_BOUNDS] {
             assert!(bounds.is_sorted_by(|a, b| a < b));
             let h = Histogram::default();
-            let (mut kept, mut sum) = (Counted::default(), 0);
+            let (mut expected, mut sum) = (HistogramSnapshot::default(), 0);
             for (i, bound) in bounds.iter().enumerate() {
                 h.record(bounds, *bound);
                 h.record_shared(bounds, bound + 1);
-                kept.add(bounds, *bound);
-                kept.add(bounds, bound + 1);
+                expected.add(bounds, *bound);
+                expected.add(bounds, bound + 1);
                 sum += 2 * bound + 1;
-                let seen = h.look();
-                assert_eq!(seen, kept);
+                let snapshot = h.snapshot();
+                assert_eq!(snapshot, expected);
                 assert_eq!(
-                    (seen.counts[i], seen.counts[i + 1]),
+                    (snapshot.counts[i], snapshot.counts[i + 1]),
                     (1 + u64::from(i > 0), 1)
                 );
-                assert_eq!((seen.sum, seen.total()), (sum, 2 * i as u64 + 2));
+                assert_eq!((snapshot.sum, snapshot.total()), (sum, 2 * i as u64 + 2));
             }
         }
         let h = Histogram::default();
-        h.record(&SIZES, 0);
-        h.record(&SIZES, u64::MAX);
-        let seen = h.look();
-        assert_eq!((seen.counts[0], seen.counts[BOUNDS]), (1, 1));
-        let twice = seen.plus(seen);
+        h.record(&SIZE_BOUNDS, 0);
+        h.record(&SIZE_BOUNDS, u64::MAX);
+        let snapshot = h.snapshot();
+        assert_eq!((snapshot.counts[0], snapshot.counts[BOUNDS]), (1, 1));
+        let twice = snapshot.plus(snapshot);
         assert_eq!((twice.counts[0], twice.total()), (2, 4));
     }
 }

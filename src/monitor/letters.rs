@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-use super::Counted;
+use super::HistogramSnapshot;
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(crate) struct LetterCounts {
+pub(crate) struct DeadLetterCounts {
     /// Replay durations in nanoseconds.
-    pub(crate) replayed: Counted,
-    pub(crate) not_replayed: u64,
+    pub(crate) replayed: HistogramSnapshot,
+    pub(crate) replay_failures: u64,
     pub(crate) deleted: u64,
     /// Dead letters deleted because they exceeded the maximum age.
     pub(crate) trimmed: u64,
@@ -18,18 +18,18 @@ pub(crate) struct LetterCounts {
 
 /// Counters by topic and consumer, created on first use.
 #[derive(Debug, Default)]
-pub(crate) struct Letters(Mutex<BTreeMap<(String, String), LetterCounts>>);
+pub(crate) struct DeadLetterStats(Mutex<BTreeMap<(String, String), DeadLetterCounts>>);
 
-impl Letters {
+impl DeadLetterStats {
     pub(crate) fn count(
         &self,
         topic: &str,
         consumer: &str,
-        change: impl FnOnce(&mut LetterCounts),
+        change: impl FnOnce(&mut DeadLetterCounts),
     ) {
         let mut all = self.0.lock();
-        let of = (topic.to_owned(), consumer.to_owned());
-        change(all.entry(of).or_default());
+        let key = (topic.to_owned(), consumer.to_owned());
+        change(all.entry(key).or_default());
     }
 
     pub(crate) fn topics(&self) -> Vec<String> {
@@ -37,14 +37,14 @@ impl Letters {
         all.keys().map(|(topic, _)| topic.clone()).collect()
     }
 
-    pub(crate) fn forget(&self, topic: &str) {
+    pub(crate) fn remove_topic(&self, topic: &str) {
         self.0.lock().retain(|(name, _), _| name != topic);
     }
 
-    pub(crate) fn look(&self) -> Vec<((String, String), LetterCounts)> {
+    pub(crate) fn snapshot(&self) -> Vec<((String, String), DeadLetterCounts)> {
         let all = self.0.lock();
         all.iter()
-            .map(|(of, counts)| (of.clone(), *counts))
+            .map(|(key, counts)| (key.clone(), *counts))
             .collect()
     }
 }

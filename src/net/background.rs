@@ -16,46 +16,46 @@ use crate::{
     foreign,
     fork::{self, Process},
     log,
-    quiet::{HeldBack, Quiet},
+    quiet::{LogThrottle, Suppressed},
 };
 
 /// Prevents a repeating panic from becoming a busy loop.
-const REST: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs `work` until it returns. After a panic, logs it and restarts `work` unless [`STOP`] is set.
 ///
 /// The first argument identifies the thread in the log.
-pub(crate) fn keep_at(who: impl fmt::Display, interrupt: &Interrupt, mut work: impl FnMut()) {
-    let mut quiet = Quiet::default();
-    while let Err(why) = foreign::call(&mut work) {
-        if let Some(more) = quiet.permit() {
+pub(crate) fn supervise(context: impl fmt::Display, interrupt: &Interrupt, mut work: impl FnMut()) {
+    let mut log_throttle = LogThrottle::default();
+    while let Err(reason) = foreign::catch(&mut work) {
+        if let Some(suppressed) = log_throttle.permit() {
             log::error!(
-                "background thread panicked, restarting: {why} (event=worker_panicked \
-                 {who}){}",
-                HeldBack(more)
+                "background thread panicked, restarting: {reason} (event=worker_panicked \
+                 {context}){}",
+                Suppressed(suppressed)
             );
         }
-        if interrupt.sleep(REST, STOP) {
+        if interrupt.sleep(RESTART_DELAY, STOP) {
             return;
         }
     }
 }
 
 /// A lazily started thread. Dropping this stops and joins it.
-pub(crate) struct Background {
+pub(crate) struct Worker {
     interrupt: Arc<Interrupt>,
     grace: Duration,
     process: Process,
-    thread: Mutex<Option<Thread>>,
+    thread: Mutex<Option<WorkerThread>>,
 }
 
-struct Thread {
+struct WorkerThread {
     handle: JoinHandle<()>,
     /// Disconnects when the thread exits.
     ended: Receiver<Infallible>,
 }
 
-impl Background {
+impl Worker {
     /// On drop, the thread has `grace` to react to [`STOP`] and clean up before its I/O is aborted.
     pub(crate) fn new(interrupt: Arc<Interrupt>, grace: Duration) -> Self {
         Self {
@@ -70,7 +70,12 @@ impl Background {
     ///
     /// The work must return on [`STOP`]. The second argument describes, for the log, the
     /// consequence of failing to spawn.
-    pub(crate) fn start<W>(&self, name: &str, without: &str, does: impl FnOnce() -> W) -> bool
+    pub(crate) fn start<W>(
+        &self,
+        name: &str,
+        consequence: &str,
+        make_work: impl FnOnce() -> W,
+    ) -> bool
     where
         W: FnMut() + Send + 'static,
     {
@@ -79,16 +84,16 @@ impl Background {
             return true;
         }
         let (alive, ended) = bounded(0);
-        let (work, interrupt) = (does(), Arc::clone(&self.interrupt));
-        let who = format!("thread={name}");
+        let (work, interrupt) = (make_work(), Arc::clone(&self.interrupt));
+        let context = format!("thread={name}");
         let run = move || {
-            keep_at(who, &interrupt, work);
+            supervise(context, &interrupt, work);
             drop(alive);
         };
         match thread::Builder::new().name(name.into()).spawn(run) {
-            Ok(handle) => *thread = Some(Thread { handle, ended }),
+            Ok(handle) => *thread = Some(WorkerThread { handle, ended }),
             Err(e) => log::warn!(
-                "failed to start a background thread, {without}: {e} (event=worker_spawn_failed \
+                "failed to start a background thread, {consequence}: {e} (event=worker_spawn_failed \
              thread={name})"
             ),
         }
@@ -96,26 +101,26 @@ impl Background {
     }
 }
 
-impl Drop for Background {
+impl Drop for Worker {
     fn drop(&mut self) {
         if self.process.is_forked() {
             return fork::leak(self.thread.get_mut().take());
         }
         self.interrupt.set(STOP);
-        let Some(Thread { handle, ended }) = self.thread.lock().take() else {
+        let Some(WorkerThread { handle, ended }) = self.thread.lock().take() else {
             return;
         };
         if handle.thread().id() == thread::current().id() {
             return; // The worker dropped the last reference and cannot join itself.
         }
         if ended.recv_timeout(self.grace) == Err(RecvTimeoutError::Timeout) {
-            self.interrupt.cut(STOP);
+            self.interrupt.abort(STOP);
         }
         let _ = handle.join(); // Panics were already caught and logged.
     }
 }
 
-impl fmt::Debug for Background {
+impl fmt::Debug for Worker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let runs = self.thread.lock().is_some();
         f.debug_struct("Background")
@@ -134,7 +139,7 @@ mod tests {
     #[test]
     fn worker_restarts_after_panic_with_delay() {
         let interrupt = Arc::<Interrupt>::default();
-        let background = Background::new(Arc::clone(&interrupt), Duration::from_secs(30));
+        let worker = Worker::new(Arc::clone(&interrupt), Duration::from_secs(30));
         let (tx, calls) = unbounded();
         let work = || {
             move || {
@@ -142,19 +147,19 @@ mod tests {
                 assert!(interrupt.bits() & STOP != 0, "injected panic");
             }
         };
-        assert!(!background.start("panics", "in a test", work));
+        assert!(!worker.start("panics", "in a test", work));
         let next = || {
             calls
                 .recv_timeout(Duration::from_secs(30))
                 .expect("worker should run")
         };
         let (first, second) = (next(), next());
-        assert!(second - first >= REST, "{:?}", second - first);
+        assert!(second - first >= RESTART_DELAY, "{:?}", second - first);
         assert!(
-            background.start("panics", "in a test", || || ()),
+            worker.start("panics", "in a test", || || ()),
             "should be running"
         );
-        drop(background);
+        drop(worker);
         assert!(
             calls.is_empty() || calls.len() == 1,
             "drop should interrupt the restart delay"
@@ -165,7 +170,7 @@ mod tests {
     fn io_is_aborted_only_after_grace_period() {
         for (grace, cut) in [(Duration::ZERO, true), (Duration::from_secs(30), false)] {
             let interrupt = Arc::<Interrupt>::default();
-            let background = Background::new(Arc::clone(&interrupt), grace);
+            let worker = Worker::new(Arc::clone(&interrupt), grace);
             let (ours, _theirs) = Socket::pair();
             let socket = Arc::new(ours);
             interrupt.attach(&socket);
@@ -174,17 +179,17 @@ mod tests {
                 let (socket, interrupt) = (Arc::clone(&socket), Arc::clone(&interrupt));
                 move || {
                     begun_tx.send(()).expect("receiver should be alive");
-                    while interrupt.bits() & STOP == 0 || cut && !socket.is_shut() {
+                    while interrupt.bits() & STOP == 0 || cut && !socket.is_shut_down() {
                         thread::yield_now();
                     }
                 }
             };
-            background.start("waits", "in a test", work);
+            worker.start("waits", "in a test", work);
             begun
                 .recv_timeout(Duration::from_secs(30))
                 .expect("worker should start");
-            drop(background);
-            assert_eq!(socket.is_shut(), cut);
+            drop(worker);
+            assert_eq!(socket.is_shut_down(), cut);
         }
     }
 }

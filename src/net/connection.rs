@@ -18,21 +18,21 @@ use socket2::SockAddr;
 
 use super::{
     Deadline,
-    gate::{self, Gate},
-    handshake::{Handshake, Whom},
-    replies::{Replies, error_text},
+    gate::{self, CircuitBreaker},
+    handshake::{Handshake, RequiredRole},
+    replies::{ReplyReader, error_text},
     resolver,
     socket::{SendError, Socket},
-    target::{Place, Target},
-    topology::{Caller, Topology},
+    target::{Address, Target},
+    topology::{DialContext, Topology},
 };
 use crate::{
     clock,
-    error::{Error, ErrorKind, Outcome, ServerClass},
+    error::{Error, ErrorKind, Outcome, ServerErrorKind},
 };
 
 /// The timeout divided by this is reserved for connecting after waiting at the circuit breaker.
-const DIAL_SHARE: u32 = 4;
+const DIAL_RESERVE_DIVISOR: u32 = 4;
 
 /// An authenticated connection with its database selected.
 ///
@@ -40,7 +40,7 @@ const DIAL_SHARE: u32 = 4;
 /// them while a reply is outstanding.
 pub(crate) struct Connection {
     socket: Arc<Socket>,
-    gate: Arc<Gate>,
+    breaker: Arc<CircuitBreaker>,
     endpoint: Arc<str>,
     db: u32,
     in_cluster: bool,
@@ -49,7 +49,7 @@ pub(crate) struct Connection {
     /// Timeout for calls through the `redis` crate's traits, which have no timeout parameter.
     timeout: Duration,
     out: Vec<u8>,
-    replies: Replies,
+    replies: ReplyReader,
     broken: AtomicBool,
     /// The endpoint's demotion count when this connection was opened.
     demotions: u64,
@@ -61,35 +61,35 @@ impl Connection {
     /// the handshake. See [`dial`](Self::dial) for errors.
     pub(super) fn dial_one(
         target: &Target,
-        caller: Caller<'_>,
-        whom: Whom,
+        caller: DialContext<'_>,
+        required_role: RequiredRole,
         timeout: Duration,
     ) -> Result<Self, Error> {
-        let gate = Gate::of(target);
+        let breaker = CircuitBreaker::of(target);
         let deadline = super::after(timeout);
-        let share = (timeout / DIAL_SHARE).min(Duration::from_secs(1));
+        let reserve = (timeout / DIAL_RESERVE_DIVISOR).min(Duration::from_secs(1));
         let interrupt = caller.interrupt;
-        let pass = gate.enter(interrupt, super::after(timeout.saturating_sub(share)))?;
+        let permit = breaker.acquire(interrupt, super::after(timeout.saturating_sub(reserve)))?;
         if clock::now() >= deadline {
             // No attempt was made, so do not count a failure.
-            pass.abandoned();
-            let what = "timed out before the connection attempt started";
-            let e = Error::new(ErrorKind::Connect, "connect", what);
-            return Err(e.at(target.endpoint()));
+            permit.abandoned();
+            let description = "timed out before the connection attempt started";
+            let e = Error::new(ErrorKind::Connect, "connect", description);
+            return Err(e.with_endpoint(target.endpoint()));
         }
-        let shared = Arc::clone(&gate);
-        match Self::establish(target, caller, whom, shared, deadline, timeout) {
+        let shared = Arc::clone(&breaker);
+        match Self::establish(target, caller, required_role, shared, deadline, timeout) {
             Ok(connection) => {
-                pass.succeeded();
+                permit.succeeded();
                 Ok(connection)
             }
-            Err(_) if interrupt.is_cut() => {
-                pass.abandoned();
+            Err(_) if interrupt.is_aborted() => {
+                permit.abandoned();
                 Err(gate::stopped(target.endpoint()))
             }
             Err(e) => {
-                let e = e.at(target.endpoint());
-                pass.failed(&e);
+                let e = e.with_endpoint(target.endpoint());
+                permit.failed(&e);
                 Err(e)
             }
         }
@@ -97,9 +97,9 @@ impl Connection {
 
     fn establish(
         target: &Target,
-        caller: Caller<'_>,
-        whom: Whom,
-        gate: Arc<Gate>,
+        caller: DialContext<'_>,
+        required_role: RequiredRole,
+        breaker: Arc<CircuitBreaker>,
         deadline: Instant,
         timeout: Duration,
     ) -> Result<Self, Error> {
@@ -109,39 +109,39 @@ impl Connection {
             if e.kind() == io::ErrorKind::TimedOut {
                 error(format!("{step}: no reply within {ms} ms"))
             } else {
-                error(format!("{step} failed")).caused_by(e)
+                error(format!("{step} failed")).with_source(e)
             }
         };
         let interrupt = caller.interrupt;
-        let addresses = match target.place() {
-            Place::Unix(path) => {
+        let addresses = match target.address() {
+            Address::Unix(path) => {
                 vec![SockAddr::unix(path).map_err(|e| failed("parsing the socket path", e))?]
             }
-            Place::Tcp { host, port } => resolver::resolve(host, *port, deadline, interrupt)
+            Address::Tcp { host, port } => resolver::resolve(host, *port, deadline, interrupt)
                 .map_err(|e| failed("DNS lookup", e))?
                 .into_iter()
                 .map(SockAddr::from)
                 .collect(),
         };
-        let demotions = gate.demotions.load(Ordering::Relaxed);
+        let demotions = breaker.demotions.load(Ordering::Relaxed);
         let socket = Socket::connect(&addresses, deadline, interrupt)
             .map_err(|e| failed("connecting", e))?;
         let socket = Arc::new(socket);
         // Attach before the handshake, so that a silent server cannot delay shutdown.
         interrupt.attach(&socket);
-        let mut replies = Replies::default();
+        let mut replies = ReplyReader::default();
         let handshake = Handshake {
             socket: &socket,
             replies: &mut replies,
             target,
-            whom,
+            required_role,
             deadline,
             timeout,
         };
         let server = handshake.run(caller.name)?;
         Ok(Self {
             socket,
-            gate,
+            breaker,
             endpoint: target.endpoint().into(),
             db: target.db(),
             in_cluster: server.is_in_cluster(),
@@ -161,10 +161,10 @@ impl Connection {
     /// `READONLY` invalidates all connections to the server, because read-only users would
     /// otherwise never notice a failover.
     #[cold]
-    pub(crate) fn heed(&self, refusal: &Error) {
-        self.topology.heed(refusal);
-        if refusal.server_class() == Some(ServerClass::ReadOnly) {
-            let (seen, count) = (self.demotions, &self.gate.demotions);
+    pub(crate) fn on_error_reply(&self, error_reply: &Error) {
+        self.topology.on_error_reply(error_reply);
+        if error_reply.server_error_kind() == Some(ServerErrorKind::ReadOnly) {
+            let (seen, count) = (self.demotions, &self.breaker.demotions);
             // Count one demotion, however many older connections report it.
             let _ = count.compare_exchange(seen, seen + 1, Ordering::Relaxed, Ordering::Relaxed);
         }
@@ -174,7 +174,7 @@ impl Connection {
     /// opened.
     #[inline]
     pub(crate) fn is_outdated(&self) -> bool {
-        self.demotions != self.gate.demotions.load(Ordering::Relaxed)
+        self.demotions != self.breaker.demotions.load(Ordering::Relaxed)
     }
 
     /// `host:port` or socket path.
@@ -205,13 +205,13 @@ impl Connection {
     ///
     /// A failure closes the connection. Its outcome is `Unknown` if any byte was written.
     pub(crate) fn send(&mut self, bytes: &[u8], timeout: Duration) -> Result<(), Error> {
-        self.refuse_if_broken()?;
+        self.check_open()?;
         self.topology.process.check()?;
         let sent = match &self.stall_hook {
             None => self.socket.send_all(bytes, timeout),
             Some(hook) => hook.send(self, bytes, timeout),
         };
-        sent.map_err(|e| self.unsent(e, timeout))
+        sent.map_err(|e| self.fail_send(e, timeout))
     }
 
     /// Reads available bytes, busy-polling for up to `spin` and then blocking for up to `timeout`.
@@ -235,12 +235,12 @@ impl Connection {
         timeout: Duration,
         by: Deadline,
     ) -> Result<usize, Error> {
-        self.refuse_if_broken()?;
+        self.check_open()?;
         let got = match &self.stall_hook {
             None => self.read(buf, spin, timeout, by),
             Some(hook) => hook.recv(self, buf, by),
         };
-        got.map_err(|e| self.lost(e, timeout).with_outcome(Outcome::Unknown))
+        got.map_err(|e| self.fail(e, timeout).with_outcome(Outcome::Unknown))
     }
 
     /// Reads once. After a signal, waits only for the time left until `by`.
@@ -259,7 +259,7 @@ impl Connection {
         };
         match got {
             Err(e) if e.kind() == io::ErrorKind::Interrupted => {
-                self.socket.recv_by(buf, super::after(by.left()))
+                self.socket.recv_until(buf, super::after(by.remaining()))
             }
             got => got,
         }
@@ -270,14 +270,16 @@ impl Connection {
     /// Call this after an idle period, before a non-idempotent command, so that a dropped
     /// connection fails as `NotApplied`.
     pub(crate) fn check_idle(&mut self) -> Result<(), Error> {
-        self.refuse_if_broken()?;
+        self.check_open()?;
         self.topology.process.check()?;
         if self.is_outdated() {
-            let what = "the server has become a replica";
-            return Err(Error::new(ErrorKind::Io, "call", what).at(&*self.endpoint));
+            let description = "the server has become a replica";
+            return Err(
+                Error::new(ErrorKind::Io, "call", description).with_endpoint(&*self.endpoint)
+            );
         }
-        let idle = self.socket.expect_silence();
-        idle.map_err(|e| self.lost(e, Duration::ZERO))
+        let idle = self.socket.check_idle();
+        idle.map_err(|e| self.fail(e, Duration::ZERO))
     }
 
     /// Runs one command and waits for its reply, all within `timeout`.
@@ -290,44 +292,44 @@ impl Connection {
         self.out.clear();
         cmd.write_packed_command(&mut self.out);
         let deadline = super::after(timeout);
-        let answer = match self.send_out(timeout) {
-            Ok(()) => self.answer(deadline, timeout),
+        let result = match self.send_out(timeout) {
+            Ok(()) => self.read_reply(deadline, timeout),
             // Redis never executes a partially written command.
             Err(e) => Err(e.with_outcome(Outcome::NotApplied)),
         };
-        let answer = answer.and_then(|a| self.nothing_left().and(a));
-        answer.map_err(|e| about(e, cmd))
+        let result = result.and_then(|a| self.check_drained().and(a));
+        result.map_err(|e| add_context(e, cmd))
     }
 
     /// Like [`Self::call`], but converts the reply to `T` or fails with [`ErrorKind::Protocol`].
-    pub(crate) fn ask<T: redis::FromRedisValue>(
+    pub(crate) fn query<T: redis::FromRedisValue>(
         &mut self,
         cmd: &Cmd,
         timeout: Duration,
     ) -> Result<T, Error> {
-        let answer = self.call(cmd, timeout)?;
-        redis::from_redis_value(answer).map_err(|e| self.odd(cmd, e.to_string()))
+        let result = self.call(cmd, timeout)?;
+        redis::from_redis_value(result).map_err(|e| self.protocol_error(cmd, e.to_string()))
     }
 
-    /// Like [`Self::ask`], for a reply of exactly `n` optional values.
-    pub(crate) fn ask_fields(
+    /// Like [`Self::query`], for a reply of exactly `n` optional values.
+    pub(crate) fn query_fields(
         &mut self,
         cmd: &Cmd,
         n: usize,
         timeout: Duration,
     ) -> Result<Vec<Option<Vec<u8>>>, Error> {
-        let values: Vec<_> = self.ask(cmd, timeout)?;
+        let values: Vec<_> = self.query(cmd, timeout)?;
         if values.len() == n {
             return Ok(values);
         }
-        let what = format!("{} values for {n} fields", values.len());
-        Err(self.odd(cmd, what))
+        let description = format!("{} values for {n} fields", values.len());
+        Err(self.protocol_error(cmd, description))
     }
 
     #[cold]
-    fn odd(&self, cmd: &Cmd, what: String) -> Error {
-        let e = Error::new(ErrorKind::Protocol, "call", what);
-        about(e.at(&*self.endpoint), cmd)
+    fn protocol_error(&self, cmd: &Cmd, description: String) -> Error {
+        let e = Error::new(ErrorKind::Protocol, "call", description);
+        add_context(e.with_endpoint(&*self.endpoint), cmd)
     }
 
     /// Runs commands in one round trip within `timeout` and returns their replies.
@@ -349,120 +351,124 @@ impl Connection {
             cmd.write_packed_command(&mut self.out);
         }
         let deadline = super::after(timeout);
-        self.send_out(timeout).map_err(|e| about(e, first))?;
-        let mut answers = Vec::with_capacity(cmds.len());
+        self.send_out(timeout).map_err(|e| add_context(e, first))?;
+        let mut results = Vec::with_capacity(cmds.len());
         for cmd in cmds {
-            let answer = self.answer(deadline, timeout).map_err(|e| about(e, cmd))?;
-            answers.push(answer.map_err(|e| about(e, cmd)));
+            let result = self
+                .read_reply(deadline, timeout)
+                .map_err(|e| add_context(e, cmd))?;
+            results.push(result.map_err(|e| add_context(e, cmd)));
         }
-        self.nothing_left().map_err(|e| about(e, first))?;
-        Ok(answers)
+        self.check_drained().map_err(|e| add_context(e, first))?;
+        Ok(results)
     }
 
     /// Reads exactly `n` replies to commands written with [`Self::send`], all within `timeout`.
     ///
     /// A failure closes the connection and has outcome `Unknown`.
-    pub(crate) fn answers(
+    pub(crate) fn read_replies(
         &mut self,
         n: usize,
         timeout: Duration,
     ) -> Result<Vec<Result<Value, Error>>, Error> {
-        self.refuse_if_broken()?;
+        self.check_open()?;
         let deadline = super::after(timeout);
-        let answers = (0..n).map(|_| self.answer(deadline, timeout));
-        let answers = answers.collect::<Result<Vec<_>, _>>()?;
-        self.nothing_left()?;
-        Ok(answers)
+        let results = (0..n).map(|_| self.read_reply(deadline, timeout));
+        let results = results.collect::<Result<Vec<_>, _>>()?;
+        self.check_drained()?;
+        Ok(results)
     }
 
     fn send_out(&mut self, timeout: Duration) -> Result<(), Error> {
         self.check_idle()?;
         let sent = self.socket.send_all(&self.out, timeout);
-        sent.map_err(|e| self.unsent(e, timeout))
+        sent.map_err(|e| self.fail_send(e, timeout))
     }
 
     /// Reads the next reply. The outer error is a connection failure, the inner one an error reply.
-    fn answer(
+    fn read_reply(
         &mut self,
         deadline: Instant,
         timeout: Duration,
     ) -> Result<Result<Value, Error>, Error> {
-        let place = self.receive(deadline, timeout)?;
-        let reply = &self.replies[place];
+        let range = self.receive(deadline, timeout)?;
+        let reply = &self.replies[range];
         if let Some(text) = error_text(reply) {
-            let e = Error::server("call", text).at(&*self.endpoint);
-            self.heed(&e);
+            let e = Error::server("call", text).with_endpoint(&*self.endpoint);
+            self.on_error_reply(&e);
             return Ok(Err(e));
         }
         redis::parse_redis_value(reply).map(Ok).map_err(|e| {
             let e = io::Error::new(io::ErrorKind::InvalidData, e.to_string());
-            self.lost(e, timeout).with_outcome(Outcome::Unknown)
+            self.fail(e, timeout).with_outcome(Outcome::Unknown)
         })
     }
 
     fn receive(&mut self, deadline: Instant, timeout: Duration) -> Result<Range<usize>, Error> {
-        let place = self.replies.next(&self.socket, deadline);
-        place.map_err(|e| self.lost(e, timeout).with_outcome(Outcome::Unknown))
+        let range = self.replies.next(&self.socket, deadline);
+        range.map_err(|e| self.fail(e, timeout).with_outcome(Outcome::Unknown))
     }
 
     /// Fails on surplus data, because replies could no longer be matched to requests.
-    fn nothing_left(&mut self) -> Result<(), Error> {
+    fn check_drained(&mut self) -> Result<(), Error> {
         if self.replies.unread().is_empty() {
             return Ok(());
         }
         let e = io::Error::new(io::ErrorKind::InvalidData, "more replies than requests");
-        Err(self.lost(e, Duration::ZERO).with_outcome(Outcome::Unknown))
+        Err(self.fail(e, Duration::ZERO).with_outcome(Outcome::Unknown))
     }
 
     #[inline]
-    fn refuse_if_broken(&self) -> Result<(), Error> {
+    fn check_open(&self) -> Result<(), Error> {
         if self.broken.load(Ordering::Relaxed) {
             return Err(Error::new(
                 ErrorKind::Io,
                 "call",
                 "the connection was closed after an earlier failure",
             )
-            .at(&*self.endpoint));
+            .with_endpoint(&*self.endpoint));
         }
         Ok(())
     }
 
     #[cold]
-    fn unsent(&self, e: SendError, timeout: Duration) -> Error {
+    fn fail_send(&self, e: SendError, timeout: Duration) -> Error {
         let outcome = if e.written == 0 {
             Outcome::NotApplied
         } else {
             Outcome::Unknown
         };
-        self.lost(e.source, timeout).with_outcome(outcome)
+        self.fail(e.source, timeout).with_outcome(outcome)
     }
 
     /// Closes the connection, so that a late reply cannot be matched to the next request.
     #[cold]
-    fn lost(&self, source: io::Error, timeout: Duration) -> Error {
+    fn fail(&self, source: io::Error, timeout: Duration) -> Error {
         self.broken.store(true, Ordering::Relaxed);
-        let cut_here = self.socket.is_shut();
+        let closed_locally = self.socket.is_shut_down();
         if source.kind() == io::ErrorKind::TimedOut {
             self.socket.abort();
         } else {
             self.socket.shutdown();
         }
         let e = match source.kind() {
-            _ if cut_here => Error::new(ErrorKind::Io, "call", "connection closed by this process"),
+            _ if closed_locally => {
+                Error::new(ErrorKind::Io, "call", "connection closed by this process")
+            }
             io::ErrorKind::InvalidData => {
                 Error::new(ErrorKind::Protocol, "call", source.to_string())
             }
             io::ErrorKind::TimedOut => {
                 let ms = clock::ceil_ms(timeout);
-                Error::io("call", source).saying(format!("no reply within {ms} ms"))
+                Error::io("call", source).with_message(format!("no reply within {ms} ms"))
             }
             _ => Error::io("call", source),
         };
-        let e = e.at(&*self.endpoint);
+        let e = e.with_endpoint(&*self.endpoint);
         match e.kind() {
-            _ if cut_here => {}
-            ErrorKind::Timeout => self.gate.unanswered(e.to_string()),
-            _ => self.gate.suspect(),
+            _ if closed_locally => {}
+            ErrorKind::Timeout => self.breaker.on_timeout(e.to_string()),
+            _ => self.breaker.on_connection_lost(),
         }
         e
     }
@@ -471,13 +477,15 @@ impl Connection {
         self.out.clear();
         self.out.extend_from_slice(packed);
         let deadline = super::after(self.timeout);
-        self.send_out(self.timeout).map_err(foreign)?;
+        self.send_out(self.timeout).map_err(to_redis_error)?;
         let mut values = Vec::with_capacity(count);
         for _ in 0..count {
-            let place = self.receive(deadline, self.timeout).map_err(foreign)?;
-            values.push(redis::parse_redis_value(&self.replies[place])?);
+            let range = self
+                .receive(deadline, self.timeout)
+                .map_err(to_redis_error)?;
+            values.push(redis::parse_redis_value(&self.replies[range])?);
         }
-        self.nothing_left().map_err(foreign)?;
+        self.check_drained().map_err(to_redis_error)?;
         Ok(values)
     }
 }
@@ -527,7 +535,7 @@ impl redis::ConnectionLike for Connection {
     }
 }
 
-fn foreign(e: Error) -> RedisError {
+fn to_redis_error(e: Error) -> RedisError {
     let kind = match e.kind() {
         ErrorKind::Timeout => io::ErrorKind::TimedOut,
         ErrorKind::Protocol => io::ErrorKind::InvalidData,
@@ -538,7 +546,7 @@ fn foreign(e: Error) -> RedisError {
 
 /// Adds the command name and key to an error.
 #[cold]
-fn about(e: Error, cmd: &Cmd) -> Error {
+fn add_context(e: Error, cmd: &Cmd) -> Error {
     let args: Vec<_> = cmd
         .args_iter()
         .map(|a| match a {
@@ -548,10 +556,10 @@ fn about(e: Error, cmd: &Cmd) -> Error {
         .collect();
     let name = String::from_utf8_lossy(args.first().unwrap_or(&&b""[..])).to_uppercase();
     let e = match key_of(&name, &args) {
-        Some(key) => e.on_key(key),
+        Some(key) => e.with_key(key),
         None => e,
     };
-    e.during(name)
+    e.with_operation(name)
 }
 
 /// Returns a command's first key. Covers only the commands this crate uses.
@@ -585,7 +593,7 @@ pub(crate) struct Duplex {
 }
 
 impl Duplex {
-    pub(crate) fn of(connection: Connection) -> Self {
+    pub(crate) fn new(connection: Connection) -> Self {
         Self {
             connection,
             failure: OnceLock::new(),
@@ -594,15 +602,15 @@ impl Duplex {
 
     /// Like [`Connection::send`], but an error includes the number of bytes written.
     pub(crate) fn send(&self, bytes: &[u8], timeout: Duration) -> Result<(), (usize, Error)> {
-        self.refuse_if_ended().map_err(|e| (0, e))?;
+        self.check_open().map_err(|e| (0, e))?;
         let sent = self.connection.socket.send_all(bytes, timeout);
-        sent.map_err(|e| (e.written, self.lost(e.source, timeout)))
+        sent.map_err(|e| (e.written, self.fail(e.source, timeout)))
     }
 
     /// Like [`Connection::recv`], but returns `None` on timeout.
     /// A signal also returns `None`.
     pub(crate) fn recv(&self, buf: &mut [u8], timeout: Duration) -> Result<Option<usize>, Error> {
-        self.refuse_if_ended()?;
+        self.check_open()?;
         match self.connection.socket.recv(buf, timeout) {
             Ok(n) => Ok(Some(n)),
             Err(e)
@@ -613,20 +621,20 @@ impl Duplex {
             {
                 Ok(None)
             }
-            Err(e) => Err(self.lost(e, timeout)),
+            Err(e) => Err(self.fail(e, timeout)),
         }
     }
 
     /// See [`Connection::check_idle`].
     pub(crate) fn check_idle(&self) -> Result<(), Error> {
-        self.refuse_if_ended()?;
-        let idle = self.connection.socket.expect_silence();
-        idle.map_err(|e| self.lost(e, Duration::ZERO))
+        self.check_open()?;
+        let idle = self.connection.socket.check_idle();
+        idle.map_err(|e| self.fail(e, Duration::ZERO))
     }
 
     /// Closes the connection after `timeout` without a reply, unblocking all I/O.
-    pub(crate) fn give_up(&self, timeout: Duration) -> Error {
-        self.lost(io::ErrorKind::TimedOut.into(), timeout)
+    pub(crate) fn close_on_timeout(&self, timeout: Duration) -> Error {
+        self.fail(io::ErrorKind::TimedOut.into(), timeout)
     }
 
     pub(crate) fn shutdown(&self) {
@@ -635,15 +643,15 @@ impl Duplex {
     }
 
     #[inline]
-    fn refuse_if_ended(&self) -> Result<(), Error> {
-        let refused = self.connection.refuse_if_broken();
-        refused.map_err(|e| self.failure.get_or_init(|| e).again())
+    fn check_open(&self) -> Result<(), Error> {
+        let refused = self.connection.check_open();
+        refused.map_err(|e| self.failure.get_or_init(|| e).duplicate())
     }
 
     #[cold]
-    fn lost(&self, source: io::Error, timeout: Duration) -> Error {
-        let lost = || self.connection.lost(source, timeout);
-        self.failure.get_or_init(lost).again()
+    fn fail(&self, source: io::Error, timeout: Duration) -> Error {
+        let fail = || self.connection.fail(source, timeout);
+        self.failure.get_or_init(fail).duplicate()
     }
 }
 

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use super::{
     known,
-    replies::{Replies, error_text},
+    replies::{ReplyReader, error_text},
     resp::{self, Cursor, Head},
     socket::Socket,
     target::Target,
 };
 use crate::{
     clock,
-    error::{Error, ErrorKind, ServerClass},
+    error::{Error, ErrorKind, ServerErrorKind},
     log,
 };
 
@@ -21,14 +21,14 @@ const MAX_NAME: usize = 256;
 
 /// Server properties from the `HELLO` reply.
 #[derive(Debug, Default)]
-pub(super) struct Server {
+pub(super) struct HelloReply {
     /// Such as `7.0.15`; `None` where `HELLO` is unknown or refused.
     pub(super) version: Option<Box<str>>,
     role: Option<Box<str>>,
     mode: Option<Box<str>>,
 }
 
-impl Server {
+impl HelloReply {
     pub(super) fn is_in_cluster(&self) -> bool {
         self.mode.as_deref() == Some("cluster")
     }
@@ -36,17 +36,17 @@ impl Server {
 
 /// The server roles that a connection accepts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Whom {
+pub(super) enum RequiredRole {
     Primary,
     /// A primary or any cluster node, for topology discovery.
-    Node,
+    AnyNode,
 }
 
 pub(super) struct Handshake<'a> {
     pub(super) socket: &'a Socket,
-    pub(super) replies: &'a mut Replies,
+    pub(super) replies: &'a mut ReplyReader,
     pub(super) target: &'a Target,
-    pub(super) whom: Whom,
+    pub(super) required_role: RequiredRole,
     pub(super) deadline: Instant,
     /// The original timeout, for error messages.
     pub(super) timeout: Duration,
@@ -57,27 +57,27 @@ impl Handshake<'_> {
     ///
     /// Fails with [`ErrorKind::Config`] if the database does not exist, [`ErrorKind::Protocol`] if
     /// the peer is not a Redis server, and otherwise [`ErrorKind::Connect`].
-    pub(super) fn run(mut self, client_name: &str) -> Result<Server, Error> {
+    pub(super) fn run(mut self, client_name: &str) -> Result<HelloReply, Error> {
         let mut common = Vec::new();
         if self.target.db() != 0 {
             resp::command(&mut common, 2);
             resp::arg(&mut common, b"SELECT");
             resp::arg_number(&mut common, self.target.db().into());
         }
-        resp::whole(
+        resp::encode_command(
             &mut common,
             &[b"CLIENT", b"SETNAME", sanitized(client_name).as_bytes()],
         );
         // Of these commands, only `PING` reports `LOADING`.
-        resp::whole(&mut common, &[b"PING"]);
+        resp::encode_command(&mut common, &[b"PING"]);
 
         let mut hello = Vec::new();
         match self.target.credentials() {
-            Some((user, password)) => resp::whole(
+            Some((user, password)) => resp::encode_command(
                 &mut hello,
                 &[b"HELLO", b"2", b"AUTH", user.as_bytes(), password],
             ),
-            None => resp::whole(&mut hello, &[b"HELLO", b"2"]),
+            None => resp::encode_command(&mut hello, &[b"HELLO", b"2"]),
         }
         hello.extend_from_slice(&common);
         self.send(&hello);
@@ -96,21 +96,21 @@ impl Handshake<'_> {
             );
             return Err(Error::new(ErrorKind::Config, "connect", message));
         }
-        let will_do = self.whom == Whom::Node && server.is_in_cluster();
-        if let Some("replica" | "slave") = server.role.as_deref().filter(|_| !will_do) {
+        let replica_allowed = self.required_role == RequiredRole::AnyNode && server.is_in_cluster();
+        if let Some("replica" | "slave") = server.role.as_deref().filter(|_| !replica_allowed) {
             return Err(
                 Error::server("connect", b"READONLY the server is a replica")
-                    .of_kind(ErrorKind::Connect)
-                    .saying("the server is a replica and does not accept writes"),
+                    .with_kind(ErrorKind::Connect)
+                    .with_message("the server is a replica and does not accept writes"),
             );
         }
-        self.named()?;
-        self.pinged()?;
+        self.check_setname()?;
+        self.check_ping()?;
         Ok(server)
     }
 
     /// Falls back to `AUTH` for servers without `HELLO`.
-    fn without_hello(&mut self, common: &[u8]) -> Result<Server, Error> {
+    fn without_hello(&mut self, common: &[u8]) -> Result<HelloReply, Error> {
         let commands_sent = if self.target.db() == 0 { 2 } else { 3 };
         for _ in 0..commands_sent {
             self.reply("HELLO")?;
@@ -118,9 +118,9 @@ impl Handshake<'_> {
         let mut auth = Vec::new();
         if let Some((user, password)) = self.target.credentials() {
             if self.target.username().is_some() {
-                resp::whole(&mut auth, &[b"AUTH", user.as_bytes(), password]);
+                resp::encode_command(&mut auth, &[b"AUTH", user.as_bytes(), password]);
             } else {
-                resp::whole(&mut auth, &[b"AUTH", password]);
+                resp::encode_command(&mut auth, &[b"AUTH", password]);
             }
         }
         let logs_in = !auth.is_empty();
@@ -129,34 +129,36 @@ impl Handshake<'_> {
         if logs_in {
             let reply = self.reply("AUTH")?;
             if let Some(text) = error_text(&reply) {
-                return Err(self.refused("AUTH", text));
+                return Err(self.rejection_error("AUTH", text));
             }
         }
         self.select()?;
-        Ok(Server::default())
+        Ok(HelloReply::default())
     }
 
     /// Returns `None` if the `AUTH` fallback is needed.
-    fn hello(&mut self) -> Result<Option<Server>, Error> {
+    fn hello(&mut self) -> Result<Option<HelloReply>, Error> {
         let reply = self.reply("HELLO")?;
         if let Some(text) = error_text(&reply) {
-            return match ServerClass::of(text) {
-                ServerClass::UnknownCommand | ServerClass::NoPermission => Ok(None),
+            return match ServerErrorKind::classify(text) {
+                ServerErrorKind::UnknownCommand | ServerErrorKind::NoPermission => Ok(None),
                 // An old server or a proxy that requires `AUTH` first.
-                ServerClass::Auth
+                ServerErrorKind::Auth
                     if text.starts_with(b"NOAUTH") && self.target.credentials().is_some() =>
                 {
                     Ok(None)
                 }
-                ServerClass::Other if text.starts_with(b"ERR") || text.starts_with(b"NOPROTO") => {
+                ServerErrorKind::Other
+                    if text.starts_with(b"ERR") || text.starts_with(b"NOPROTO") =>
+                {
                     Ok(None)
                 }
-                _ => Err(self.refused("HELLO", text)),
+                _ => Err(self.rejection_error("HELLO", text)),
             };
         }
-        match introduction(&reply) {
+        match parse_hello(&reply) {
             Ok(server) => Ok(Some(server)),
-            Err(_) => Err(self.no_server(&reply)),
+            Err(_) => Err(self.not_redis_error(&reply)),
         }
     }
 
@@ -170,19 +172,19 @@ impl Handshake<'_> {
         let Some(text) = error_text(&reply) else {
             return Ok(());
         };
-        let e = self.refused(&step, text);
-        if e.server_class() != Some(ServerClass::Other) {
+        let e = self.rejection_error(&step, text);
+        if e.server_error_kind() != Some(ServerErrorKind::Other) {
             return Err(e);
         }
-        let why = format!(
+        let reason = format!(
             "the server has no database {db} ({}): choose another, or raise its `databases`",
             String::from_utf8_lossy(text)
         );
-        Err(e.of_kind(ErrorKind::Config).saying(why))
+        Err(e.with_kind(ErrorKind::Config).with_message(reason))
     }
 
     /// The client name is only a diagnostic, so a rejection is not an error.
-    fn named(&mut self) -> Result<(), Error> {
+    fn check_setname(&mut self) -> Result<(), Error> {
         let reply = self.reply("CLIENT SETNAME")?;
         if let Some(text) = error_text(&reply) {
             log::debug!(
@@ -194,17 +196,17 @@ impl Handshake<'_> {
         Ok(())
     }
 
-    fn pinged(&mut self) -> Result<(), Error> {
-        let telling: [&[u8]; 3] = [b"LOADING", b"MASTERDOWN", b"NOAUTH"];
+    fn check_ping(&mut self) -> Result<(), Error> {
+        let fatal_codes: [&[u8]; 3] = [b"LOADING", b"MASTERDOWN", b"NOAUTH"];
         let reply = self.reply("PING")?;
         match error_text(&reply) {
             // Other `PING` errors, such as `NOPERM` or a full disk, do not prevent reads.
-            Some(text) if telling.iter().any(|code| text.starts_with(code)) => {
-                Err(self.refused("PING", text))
+            Some(text) if fatal_codes.iter().any(|code| text.starts_with(code)) => {
+                Err(self.rejection_error("PING", text))
             }
             Some(_) => Ok(()),
             None if reply.ends_with(b"PONG\r\n") => Ok(()),
-            None => Err(self.no_server(&reply)),
+            None => Err(self.not_redis_error(&reply)),
         }
     }
 
@@ -217,16 +219,16 @@ impl Handshake<'_> {
 
     fn reply(&mut self, step: &str) -> Result<Vec<u8>, Error> {
         match self.replies.next(self.socket, self.deadline) {
-            Ok(place) => Ok(self.replies[place].to_vec()),
-            Err(e) => Err(self.broken(step, e)),
+            Ok(range) => Ok(self.replies[range].to_vec()),
+            Err(e) => Err(self.io_error(step, e)),
         }
     }
 
     #[cold]
-    fn broken(&self, step: &str, source: std::io::Error) -> Error {
-        let said = self.replies.unread();
-        if source.kind() == std::io::ErrorKind::InvalidData || is_tls(said) {
-            return self.no_server(said);
+    fn io_error(&self, step: &str, source: std::io::Error) -> Error {
+        let received = self.replies.unread();
+        if source.kind() == std::io::ErrorKind::InvalidData || is_tls(received) {
+            return self.not_redis_error(received);
         }
         let message = match source.kind() {
             std::io::ErrorKind::TimedOut => {
@@ -243,24 +245,24 @@ impl Handshake<'_> {
             _ => format!("the connection was lost before the reply to {step}"),
         };
         Error::io("connect", source)
-            .of_kind(ErrorKind::Connect)
-            .saying(message)
+            .with_kind(ErrorKind::Connect)
+            .with_message(message)
     }
 
     #[cold]
-    fn refused(&self, step: &str, text: &[u8]) -> Error {
+    fn rejection_error(&self, step: &str, text: &[u8]) -> Error {
         let text = self.without_secrets(text);
-        let e = Error::server("connect", text.as_bytes()).of_kind(ErrorKind::Connect);
-        let meaning = match e.server_class() {
+        let e = Error::server("connect", text.as_bytes()).with_kind(ErrorKind::Connect);
+        let hint = match e.server_error_kind() {
             _ if text.contains("max number of clients") => ": the `maxclients` limit is reached",
-            Some(ServerClass::Auth) if self.target.credentials().is_none() => {
+            Some(ServerErrorKind::Auth) if self.target.credentials().is_none() => {
                 ": a password is required but none is configured"
             }
-            Some(ServerClass::Auth) => ": wrong user name or password",
-            Some(ServerClass::Loading) => ": the server is loading its data from disk",
+            Some(ServerErrorKind::Auth) => ": wrong user name or password",
+            Some(ServerErrorKind::Loading) => ": the server is loading its data from disk",
             _ => "",
         };
-        e.saying(format!("{step} was refused{meaning}: {text}"))
+        e.with_message(format!("{step} was refused{hint}: {text}"))
     }
 
     /// Redacts the password, because servers echo the arguments of unknown commands.
@@ -276,15 +278,15 @@ impl Handshake<'_> {
     }
 
     #[cold]
-    fn no_server(&self, said: &[u8]) -> Error {
-        let message = if is_tls(said) {
+    fn not_redis_error(&self, received: &[u8]) -> Error {
+        let message = if is_tls(received) {
             "the peer uses TLS, but this connection does not".to_owned()
         } else {
-            let said = self.without_secrets(&said[..said.len().min(200)]);
-            let said: String = said.chars().take(40).collect();
+            let received = self.without_secrets(&received[..received.len().min(200)]);
+            let received: String = received.chars().take(40).collect();
             format!(
                 "the peer is not a Redis server: it sent \"{}\"",
-                said.escape_debug()
+                received.escape_debug()
             )
         };
         Error::new(ErrorKind::Protocol, "connect", message)
@@ -292,21 +294,23 @@ impl Handshake<'_> {
 }
 
 /// Detects the start of a TLS alert or handshake record.
-fn is_tls(said: &[u8]) -> bool {
-    matches!(said, [0x15 | 0x16, 0x03, ..])
+fn is_tls(received: &[u8]) -> bool {
+    matches!(received, [0x15 | 0x16, 0x03, ..])
 }
 
 /// Parses a `HELLO` reply in array or map form.
-fn introduction(reply: &[u8]) -> Result<Server, resp::Stop> {
+fn parse_hello(reply: &[u8]) -> Result<HelloReply, resp::ParseError> {
     let mut cursor = Cursor::new(reply, 0);
     let pairs = match cursor.head()? {
         Head::Array(n) => n / 2,
         Head::Map(n) => n,
-        _ => return Err(resp::Stop::Bad("not an array or map")),
+        _ => return Err(resp::ParseError::Invalid("not an array or map")),
     };
-    let mut server = Server::default();
+    let mut server = HelloReply::default();
     for _ in 0..pairs {
-        let name = cursor.text()?.ok_or(resp::Stop::Bad("a nil field name"))?;
+        let name = cursor
+            .text()?
+            .ok_or(resp::ParseError::Invalid("a nil field name"))?;
         let value = match name.of(reply) {
             b"version" => &mut server.version,
             b"role" => &mut server.role,
@@ -320,7 +324,7 @@ fn introduction(reply: &[u8]) -> Result<Server, resp::Stop> {
         *value = text.map(|t| String::from_utf8_lossy(t.of(reply)).into());
     }
     if server.version.is_none() {
-        return Err(resp::Stop::Bad("no version"));
+        return Err(resp::ParseError::Invalid("no version"));
     }
     Ok(server)
 }
@@ -345,31 +349,31 @@ mod tests {
 
     /// Runs a handshake against a peer that replies with `first` and `second`, then disconnects.
     /// Returns the result and the bytes the client sent.
-    fn greet(url: &str, first: &str, second: &str) -> (Result<Server, Error>, String) {
+    fn run_handshake(url: &str, first: &str, second: &str) -> (Result<HelloReply, Error>, String) {
         let (ours, theirs) = Socket::pair();
         let target = Target::parse(url).unwrap();
         thread::scope(|s| {
             let peer = s.spawn(|| {
-                let mut heard = Vec::new();
-                for answer in [first, second] {
+                let mut sent = Vec::new();
+                for response in [first, second] {
                     // The writes are small enough to arrive in one read.
                     let mut buf = [0; 4096];
                     let Ok(n) = theirs.recv(&mut buf, LONG) else {
                         break;
                     };
-                    heard.extend_from_slice(&buf[..n]);
-                    let _ = theirs.send_all(answer.as_bytes(), LONG);
+                    sent.extend_from_slice(&buf[..n]);
+                    let _ = theirs.send_all(response.as_bytes(), LONG);
                     if second.is_empty() {
                         break;
                     }
                 }
                 theirs.shutdown();
-                String::from_utf8(heard).unwrap()
+                String::from_utf8(sent).unwrap()
             });
             let shake = Handshake {
-                whom: Whom::Primary,
+                required_role: RequiredRole::Primary,
                 socket: &ours,
-                replies: &mut Replies::default(),
+                replies: &mut ReplyReader::default(),
                 target: &target,
                 deadline: clock::now() + LONG,
                 timeout: LONG,
@@ -382,10 +386,10 @@ mod tests {
 
     #[test]
     fn handshake_takes_one_round_trip() {
-        let answers = format!("{MASTER}+OK\r\n+OK\r\n+PONG\r\n");
-        let (server, heard) = greet("redis://bob:pw@h/5", &answers, "");
+        let responses = format!("{MASTER}+OK\r\n+OK\r\n+PONG\r\n");
+        let (server, sent) = run_handshake("redis://bob:pw@h/5", &responses, "");
         assert_eq!(server.unwrap().version.as_deref(), Some("7.0.15"));
-        let words: Vec<_> = heard
+        let words: Vec<_> = sent
             .split("\r\n")
             .filter(|w| !w.starts_with(['*', '$']))
             .collect();
@@ -397,23 +401,25 @@ mod tests {
 
     #[test]
     fn falls_back_to_auth_without_hello() {
-        for refusal in [
+        for rejection in [
             "-ERR unknown command `HELLO`, with args beginning with: `2`, `AUTH`, `pw`",
             "-NOAUTH Authentication required.",
             "-NOPERM this user has no permissions to run the 'hello' command",
             "-NOPROTO unsupported protocol version",
         ] {
-            let first = format!("{refusal}\r\n-NOAUTH x\r\n-NOAUTH x\r\n-NOAUTH x\r\n");
+            let first = format!("{rejection}\r\n-NOAUTH x\r\n-NOAUTH x\r\n-NOAUTH x\r\n");
             let second = "+OK\r\n+OK\r\n-ERR unknown subcommand\r\n+PONG\r\n";
-            let (server, heard) = greet("redis://:pw@h/5", &first, second);
+            let (server, sent) = run_handshake("redis://:pw@h/5", &first, second);
             assert!(server.unwrap().version.is_none());
             assert!(
-                heard.contains("AUTH\r\n$2\r\npw\r\n*2\r\n$6\r\nSELECT"),
-                "{heard}"
+                sent.contains("AUTH\r\n$2\r\npw\r\n*2\r\n$6\r\nSELECT"),
+                "{sent}"
             );
         }
         let first = "-ERR unknown command\r\n+OK\r\n+PONG\r\n";
-        greet("redis://h", first, "+OK\r\n+PONG\r\n").0.unwrap();
+        run_handshake("redis://h", first, "+OK\r\n+PONG\r\n")
+            .0
+            .unwrap();
     }
 
     #[test]
@@ -423,13 +429,13 @@ mod tests {
         let select = format!("{MASTER}-ERR DB index is out of range\r\n+OK\r\n+PONG\r\n");
         let loading = format!("{MASTER}+OK\r\n+OK\r\n-LOADING Redis is loading\r\n");
         let replica = format!("{REPLICA}+OK\r\n+OK\r\n+PONG\r\n");
-        for (first, second, told, kind, class, retry) in [
+        for (first, second, expected, kind, class, retry) in [
             (
                 "-ERR max number of clients reached\r\n",
                 "",
                 "`maxclients` limit",
                 Connect,
-                ServerClass::Transient,
+                ServerErrorKind::Transient,
                 true,
             ),
             (
@@ -437,7 +443,7 @@ mod tests {
                 "",
                 "HELLO was refused: wrong user name or password: WRONGPASS *** is",
                 Connect,
-                ServerClass::Auth,
+                ServerErrorKind::Auth,
                 false,
             ),
             (
@@ -445,7 +451,7 @@ mod tests {
                 "",
                 "HELLO was refused: DENIED",
                 Connect,
-                ServerClass::Other,
+                ServerErrorKind::Other,
                 false,
             ),
             (
@@ -453,7 +459,7 @@ mod tests {
                 "",
                 "HELLO was refused: the server is loading",
                 Connect,
-                ServerClass::Loading,
+                ServerErrorKind::Loading,
                 true,
             ),
             (
@@ -461,7 +467,7 @@ mod tests {
                 unknown,
                 "AUTH was refused: ERR unknown command 'AUTH'",
                 Connect,
-                ServerClass::UnknownCommand,
+                ServerErrorKind::UnknownCommand,
                 false,
             ),
             (
@@ -469,7 +475,7 @@ mod tests {
                 "",
                 "no database 5",
                 Config,
-                ServerClass::Other,
+                ServerErrorKind::Other,
                 false,
             ),
             (
@@ -477,7 +483,7 @@ mod tests {
                 "",
                 "PING was refused",
                 Connect,
-                ServerClass::Loading,
+                ServerErrorKind::Loading,
                 true,
             ),
             (
@@ -485,15 +491,21 @@ mod tests {
                 "",
                 "is a replica",
                 Connect,
-                ServerClass::ReadOnly,
+                ServerErrorKind::ReadOnly,
                 true,
             ),
         ] {
-            let e = greet("redis://:s3cret@h/5", first, second).0.unwrap_err();
+            let e = run_handshake("redis://:s3cret@h/5", first, second)
+                .0
+                .unwrap_err();
             let text = format!("{e} {e:?}");
-            assert!(text.contains(told), "{first}: {text}");
+            assert!(text.contains(expected), "{first}: {text}");
             assert!(!text.contains("s3cret"), "{text}");
-            assert_eq!((e.kind(), e.server_class()), (kind, Some(class)), "{text}");
+            assert_eq!(
+                (e.kind(), e.server_error_kind()),
+                (kind, Some(class)),
+                "{text}"
+            );
             assert_eq!(
                 (e.is_retryable(), e.outcome()),
                 (retry, Outcome::NotApplied),
@@ -501,14 +513,14 @@ mod tests {
             );
         }
         let first = "-NOAUTH HELLO must be called with the client already authenticated\r\n";
-        let e = greet("redis://h", first, "").0.unwrap_err();
+        let e = run_handshake("redis://h", first, "").0.unwrap_err();
         assert!(e.message().contains("password is required"), "{e}");
     }
 
     #[test]
     fn non_redis_peer_is_detected() {
         let echo = "*2\r\n$5\r\nHELLO\r\n$1\r\n2\r\n";
-        for (said, told) in [
+        for (received, expected) in [
             (
                 "HTTP/1.1 400 Bad Request\r\n\r\n",
                 "not a Redis server: it sent \"HTTP/1.1 400 Bad",
@@ -517,17 +529,17 @@ mod tests {
             (echo, "not a Redis server"),
             ("+OK\r\n", "not a Redis server"),
         ] {
-            let e = greet("redis://h", said, "").0.unwrap_err();
+            let e = run_handshake("redis://h", received, "").0.unwrap_err();
             assert_eq!(e.kind(), ErrorKind::Protocol, "{e}");
-            assert!(e.message().contains(told), "{e}");
+            assert!(e.message().contains(expected), "{e}");
         }
-        let e = greet("redis://h", "", "").0.unwrap_err();
+        let e = run_handshake("redis://h", "", "").0.unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Connect);
         assert!(
             e.message().contains("closed the connection after HELLO"),
             "{e}"
         );
-        let e = greet("redis://h", &format!("{MASTER}+O"), "")
+        let e = run_handshake("redis://h", &format!("{MASTER}+O"), "")
             .0
             .unwrap_err();
         assert!(

@@ -9,11 +9,11 @@ use crate::{
 
 use super::{
     Connection, Deadline,
-    resp::{Cursor, Head, Span, Stop},
+    resp::{Cursor, Head, ParseError, Span},
 };
 
 #[derive(Debug)]
-pub(crate) struct Inbox {
+pub(crate) struct ShortReplyReader {
     bytes: Vec<u8>,
     filled: usize,
     at: usize,
@@ -22,12 +22,12 @@ pub(crate) struct Inbox {
 }
 
 /// Enough for a few hundred ids.
-const INBOX: usize = 16 * 1024;
+const BUFFER_BYTES: usize = 16 * 1024;
 
-impl Default for Inbox {
+impl Default for ShortReplyReader {
     fn default() -> Self {
         Self {
-            bytes: vec![0; INBOX],
+            bytes: vec![0; BUFFER_BYTES],
             filled: 0,
             at: 0,
             spin: Duration::ZERO,
@@ -35,7 +35,7 @@ impl Default for Inbox {
     }
 }
 
-impl Inbox {
+impl ShortReplyReader {
     pub(crate) fn set_spin(&mut self, spin: Duration) {
         self.spin = spin;
     }
@@ -58,8 +58,8 @@ impl Inbox {
     ///
     /// After any error the connection must be closed.
     #[inline]
-    pub(crate) fn next(&mut self, connection: &mut Connection, by: Deadline) -> Result<Head> {
-        self.next_by(Self::take, connection, by)
+    pub(crate) fn next(&mut self, connection: &mut Connection, deadline: Deadline) -> Result<Head> {
+        self.next_by(Self::take, connection, deadline)
     }
 
     #[inline]
@@ -67,7 +67,7 @@ impl Inbox {
         &mut self,
         take: impl Fn(&mut Self) -> Result<Option<Head>>,
         connection: &mut Connection,
-        by: Deadline,
+        deadline: Deadline,
     ) -> Result<Head> {
         loop {
             if !self.is_drained()
@@ -76,9 +76,9 @@ impl Inbox {
                 return Ok(head);
             }
             let spin = self.spin;
-            let room = self.room()?;
-            let n = connection.recv_by(room, spin, by.wait_for_answer()?, by)?;
-            self.filled(n);
+            let spare = self.spare()?;
+            let n = connection.recv_by(spare, spin, deadline.reply_timeout()?, deadline)?;
+            self.advance(n);
         }
     }
 
@@ -87,7 +87,7 @@ impl Inbox {
     pub(crate) fn take(&mut self) -> Result<Option<Head>> {
         match self.take_head()? {
             Some(Head::Array(_) | Head::Map(_) | Head::Push(_) | Head::Attribute(_)) => {
-                Err(not_a_reply("an aggregate instead of a simple value"))
+                Err(protocol_error("an aggregate instead of a simple value"))
             }
             short => Ok(short),
         }
@@ -102,15 +102,15 @@ impl Inbox {
                 self.at = c.at();
                 Ok(Some(head))
             }
-            Err(Stop::Bad(why)) => Err(not_a_reply(why)),
-            Err(Stop::Short(_)) => Ok(None),
+            Err(ParseError::Invalid(reason)) => Err(protocol_error(reason)),
+            Err(ParseError::Incomplete(_)) => Ok(None),
         }
     }
 
     /// Returns the free space to read into. Call [`filled`](Self::filled) with the number of bytes
     /// read.
     #[inline]
-    pub(crate) fn room(&mut self) -> Result<&mut [u8]> {
+    pub(crate) fn spare(&mut self) -> Result<&mut [u8]> {
         if self.is_drained() {
             self.clear();
         } else if self.at > 0 {
@@ -119,12 +119,12 @@ impl Inbox {
             self.at = 0;
         }
         if self.filled == self.bytes.len() {
-            return Err(not_a_reply("a value too long for the receive buffer"));
+            return Err(protocol_error("a value too long for the receive buffer"));
         }
         Ok(&mut self.bytes[self.filled..])
     }
 
-    pub(crate) fn filled(&mut self, n: usize) {
+    pub(crate) fn advance(&mut self, n: usize) {
         self.filled += n;
     }
 
@@ -155,15 +155,15 @@ impl Inbox {
         timeout: Duration,
         mut each: impl FnMut(usize, &[u8]),
     ) -> Result<()> {
-        let by = Deadline::after(timeout);
+        let deadline = Deadline::after(timeout);
         self.clear();
         connection.send(commands, timeout)?;
         let mut refused = None;
         for i in 0..n {
-            match self.next(connection, by)? {
+            match self.next(connection, deadline)? {
                 Head::Error(text) => {
                     let e = Error::server("store", self.text(text));
-                    connection.heed(&e);
+                    connection.on_error_reply(&e);
                     refused.get_or_insert(e);
                 }
                 head => each(i, self.bytes_of(head)),
@@ -177,7 +177,7 @@ impl Inbox {
     /// # Errors
     ///
     /// After any error except an error reply, the connection must be closed.
-    pub(crate) fn ask_fields(
+    pub(crate) fn query_fields(
         &mut self,
         connection: &mut Connection,
         command: &[u8],
@@ -185,16 +185,16 @@ impl Inbox {
         timeout: Duration,
         mut each: impl FnMut(usize, &[u8]),
     ) -> Result<()> {
-        let by = Deadline::after(timeout);
+        let deadline = Deadline::after(timeout);
         self.clear();
         connection.send(command, timeout)?;
-        match self.next_by(Self::take_head, connection, by)? {
+        match self.next_by(Self::take_head, connection, deadline)? {
             Head::Array(size) if size == n => {}
             Head::Error(text) => return Err(Error::server("read", self.text(text))),
-            _ => return Err(not_a_reply("the wrong number of values")),
+            _ => return Err(protocol_error("the wrong number of values")),
         }
         for i in 0..n {
-            match self.next(connection, by)? {
+            match self.next(connection, deadline)? {
                 Head::Nil => {}
                 head => each(i, self.bytes_of(head)),
             }
@@ -203,11 +203,11 @@ impl Inbox {
     }
 }
 
-fn not_a_reply(why: &'static str) -> Error {
+fn protocol_error(reason: &'static str) -> Error {
     Error::new(
         ErrorKind::Protocol,
         "receive",
-        format!("the reply has {why}"),
+        format!("the reply has {reason}"),
     )
 }
 
@@ -216,18 +216,18 @@ mod tests {
     use super::*;
     use crate::{
         net::{Target, resp},
-        testing::{Answer, Stub},
+        testing::{Stub, StubResponse},
     };
 
     const LONG: Duration = Duration::from_secs(20);
 
     /// Connects to a stub that replies to `SAY` with its raw argument.
-    fn parrot() -> (Stub, Connection) {
+    fn echo_stub() -> (Stub, Connection) {
         let stub = Stub::start(|args, _| match &args[0][..] {
-            b"SAY" => Answer::Bytes(args[1].clone()),
-            b"HALF" => Answer::Half(args[1].clone()),
-            b"MUTE" => Answer::Nothing,
-            _ => Answer::Usual,
+            b"SAY" => StubResponse::Bytes(args[1].clone()),
+            b"HALF" => StubResponse::Half(args[1].clone()),
+            b"MUTE" => StubResponse::Nothing,
+            _ => StubResponse::Default,
         })
         .unwrap();
         let target = Target::parse(&stub.url()).unwrap();
@@ -235,69 +235,69 @@ mod tests {
         (stub, connection)
     }
 
-    fn ask(connection: &mut Connection, words: &[&[u8]]) {
+    fn send_command(connection: &mut Connection, words: &[&[u8]]) {
         let mut out = Vec::new();
-        resp::whole(&mut out, words);
+        resp::encode_command(&mut out, words);
         connection.send(&out, LONG).unwrap();
     }
 
     #[test]
     fn pipelined_replies_are_returned_one_at_a_time() {
-        let (_stub, mut c) = parrot();
-        let mut inbox = Inbox::default();
+        let (_stub, mut c) = echo_stub();
+        let mut reader = ShortReplyReader::default();
         let long = "x".repeat(300);
         let each = |n| format!("$303\r\n{n:03}{long}\r\n");
         let all = (0..500).map(each).collect::<Vec<_>>().concat();
         assert!(
-            all.len() > 4 * INBOX,
+            all.len() > 4 * BUFFER_BYTES,
             "the replies should exceed the buffer"
         );
-        ask(&mut c, &[b"SAY", all.as_bytes()]);
+        send_command(&mut c, &[b"SAY", all.as_bytes()]);
         for n in 0..500 {
-            let Head::Text(span) = inbox.next(&mut c, Deadline::after(LONG)).unwrap() else {
+            let Head::Text(span) = reader.next(&mut c, Deadline::after(LONG)).unwrap() else {
                 panic!("expected a string reply");
             };
-            assert_eq!(inbox.text(span), format!("{n:03}{long}").as_bytes());
+            assert_eq!(reader.text(span), format!("{n:03}{long}").as_bytes());
         }
-        assert!(inbox.is_drained());
-        ask(&mut c, &[b"SAY", b":1\r\n+more\r\n"]);
-        inbox.next(&mut c, Deadline::after(LONG)).unwrap();
-        assert!(!inbox.is_drained());
-        inbox.clear();
-        assert!(inbox.is_drained());
+        assert!(reader.is_drained());
+        send_command(&mut c, &[b"SAY", b":1\r\n+more\r\n"]);
+        reader.next(&mut c, Deadline::after(LONG)).unwrap();
+        assert!(!reader.is_drained());
+        reader.clear();
+        assert!(reader.is_drained());
     }
 
     #[test]
     fn aggregate_invalid_and_oversized_replies_are_rejected() {
-        let endless = format!("+{}", "x".repeat(2 * INBOX));
-        for (bytes, because) in [
+        let endless = format!("+{}", "x".repeat(2 * BUFFER_BYTES));
+        for (bytes, expected) in [
             ("*1\r\n:1\r\n", "an aggregate"),
             ("%0\r\n", "an aggregate"),
             ("hello\r\n", "unknown type byte"),
             (&*endless, "too long"),
         ] {
-            let (_stub, mut c) = parrot();
-            ask(&mut c, &[b"SAY", bytes.as_bytes()]);
-            let e = Inbox::default()
+            let (_stub, mut c) = echo_stub();
+            send_command(&mut c, &[b"SAY", bytes.as_bytes()]);
+            let e = ShortReplyReader::default()
                 .next(&mut c, Deadline::after(LONG))
                 .unwrap_err();
             assert_eq!(e.kind(), ErrorKind::Protocol);
-            assert!(e.to_string().contains(because), "{e}");
+            assert!(e.to_string().contains(expected), "{e}");
         }
     }
 
     #[test]
     fn incomplete_reply_is_an_error() {
-        let (_stub, mut c) = parrot();
-        ask(&mut c, &[b"HALF", b"$10\r\n0123456789\r\n"]);
-        let e = Inbox::default()
+        let (_stub, mut c) = echo_stub();
+        send_command(&mut c, &[b"HALF", b"$10\r\n0123456789\r\n"]);
+        let e = ShortReplyReader::default()
             .next(&mut c, Deadline::after(LONG))
             .unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Io);
-        let (_stub, mut c) = parrot();
-        ask(&mut c, &[b"MUTE"]);
+        let (_stub, mut c) = echo_stub();
+        send_command(&mut c, &[b"MUTE"]);
         let soon = Deadline::after(Duration::from_millis(100));
-        let e = Inbox::default().next(&mut c, soon).unwrap_err();
+        let e = ShortReplyReader::default().next(&mut c, soon).unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Timeout);
     }
 
@@ -305,12 +305,12 @@ mod tests {
     fn fields_are_reported_by_index_skipping_nils() {
         let fields = |c: &mut Connection, reply: &[u8], n| {
             let (mut out, mut seen) = (Vec::new(), Vec::new());
-            resp::whole(&mut out, &[b"SAY", reply]);
+            resp::encode_command(&mut out, &[b"SAY", reply]);
             let each = |i, value: &[u8]| seen.push((i, value.to_vec()));
-            let asked = Inbox::default().ask_fields(c, &out, n, LONG, each);
-            asked.map(|()| seen)
+            let result = ShortReplyReader::default().query_fields(c, &out, n, LONG, each);
+            result.map(|()| seen)
         };
-        let (_stub, mut c) = parrot();
+        let (_stub, mut c) = echo_stub();
         let seen = fields(&mut c, b"*3\r\n$-1\r\n$3\r\n0-0\r\n_\r\n", 3);
         assert_eq!(seen.unwrap(), [(1, b"0-0".to_vec())]);
         let e = fields(&mut c, b"-WRONGTYPE no hash\r\n", 3).unwrap_err();
@@ -320,35 +320,35 @@ mod tests {
             [],
             "should stay in sync"
         );
-        for odd in [
+        for invalid in [
             &b"*2\r\n$-1\r\n$-1\r\n"[..],
             b":3\r\n",
             b"*3\r\n*1\r\n:1\r\n",
         ] {
-            let (_stub, mut c) = parrot();
-            let e = fields(&mut c, odd, 3).unwrap_err();
+            let (_stub, mut c) = echo_stub();
+            let e = fields(&mut c, invalid, 3).unwrap_err();
             assert_eq!(e.kind(), ErrorKind::Protocol, "{e}");
         }
     }
 
     #[test]
     fn exchange_reads_all_replies_before_returning_error() {
-        let (_stub, mut c) = parrot();
-        let mut inbox = Inbox::default();
+        let (_stub, mut c) = echo_stub();
+        let mut reader = ShortReplyReader::default();
         let mut three = Vec::new();
         for reply in [&b":1\r\n"[..], b"-OOM full\r\n", b"-ERR second\r\n"] {
-            resp::whole(&mut three, &[b"SAY", reply]);
+            resp::encode_command(&mut three, &[b"SAY", reply]);
         }
-        let e = inbox
+        let e = reader
             .exchange(&mut c, &three, 3, LONG, |_, _| {})
             .unwrap_err();
         assert_eq!(e.server_code(), Some("OOM"));
         assert!(
-            inbox.is_drained() && c.check_idle().is_ok(),
+            reader.is_drained() && c.check_idle().is_ok(),
             "the connection should stay in sync"
         );
         let mut one = Vec::new();
-        resp::whole(&mut one, &[b"PING"]);
-        inbox.exchange(&mut c, &one, 1, LONG, |_, _| {}).unwrap();
+        resp::encode_command(&mut one, &[b"PING"]);
+        reader.exchange(&mut c, &one, 1, LONG, |_, _| {}).unwrap();
     }
 }

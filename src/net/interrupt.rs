@@ -18,14 +18,14 @@ pub(crate) const STOP: u32 = 1;
 #[derive(Debug, Default)]
 pub(crate) struct Interrupt {
     bits: AtomicU32,
-    state: Mutex<State>,
+    state: Mutex<InterruptState>,
     woken: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct InterruptState {
     /// The set bits that also abort socket I/O.
-    cut: u32,
+    abort_bits: u32,
     /// Counts calls of `wake`, so that one which comes before the wait is not missed.
     wakes: u64,
     /// Weak, so that an idle interrupt keeps no descriptor open.
@@ -49,10 +49,10 @@ impl Interrupt {
 
     /// Sets bits and shuts the attached socket down, so that a blocked read or write returns at
     /// once. Until the bits are cleared, sockets attached later are shut as well.
-    pub(crate) fn cut(&self, bits: u32) {
+    pub(crate) fn abort(&self, bits: u32) {
         let socket = {
             let mut state = self.state.lock();
-            state.cut |= bits;
+            state.abort_bits |= bits;
             self.bits.fetch_or(bits, Ordering::Release);
             self.woken.notify_all();
             state.socket.upgrade()
@@ -65,7 +65,7 @@ impl Interrupt {
     /// Clears bits. A socket that was shut down stays closed.
     pub(crate) fn clear(&self, bits: u32) {
         let mut state = self.state.lock();
-        state.cut &= !bits;
+        state.abort_bits &= !bits;
         self.bits.fetch_and(!bits, Ordering::Release);
         self.woken.notify_all();
     }
@@ -75,7 +75,7 @@ impl Interrupt {
     pub(crate) fn attach(&self, socket: &Arc<Socket>) {
         let mut state = self.state.lock();
         state.socket = Arc::downgrade(socket);
-        if state.cut != 0 {
+        if state.abort_bits != 0 {
             socket.shutdown();
         }
     }
@@ -104,13 +104,13 @@ impl Interrupt {
 
     /// Returns whether blocking operations must abort, because of [`STOP`] or an uncleared
     /// [`Self::cut`].
-    pub(crate) fn is_cut(&self) -> bool {
+    pub(crate) fn is_aborted(&self) -> bool {
         let state = self.state.lock();
-        self.is_cut_under(&state)
+        self.is_aborted_locked(&state)
     }
 
-    fn is_cut_under(&self, state: &State) -> bool {
-        state.cut != 0 || self.bits() & STOP != 0
+    fn is_aborted_locked(&self, state: &InterruptState) -> bool {
+        state.abort_bits != 0 || self.bits() & STOP != 0
     }
 
     /// Returns the wakeup count. Read it before checking the awaited condition.
@@ -127,7 +127,7 @@ impl Interrupt {
     /// Waits until the wakeup count differs from `seen`, an abort, or `until`.
     pub(crate) fn wait(&self, seen: u64, until: Instant) {
         let mut state = self.state.lock();
-        while state.wakes == seen && !self.is_cut_under(&state) {
+        while state.wakes == seen && !self.is_aborted_locked(&state) {
             if self.woken.wait_until(&mut state, until).timed_out() {
                 return;
             }
@@ -180,7 +180,7 @@ mod tests {
         interrupt.set(STOP);
         interrupt.wait(interrupt.wakes(), started + LONG);
         assert!(started.elapsed() < LONG);
-        assert!(interrupt.is_cut());
+        assert!(interrupt.is_aborted());
     }
 
     #[test]
@@ -191,23 +191,23 @@ mod tests {
         interrupt.attach(&ours);
         thread::scope(|s| {
             let reader = s.spawn(|| ours.recv(&mut [0; 8], LONG));
-            interrupt.cut(RESET);
+            interrupt.abort(RESET);
             let e = reader.join().unwrap().unwrap_err();
             assert_eq!(e.kind(), std::io::ErrorKind::UnexpectedEof);
         });
-        assert!(ours.is_shut() && interrupt.is_cut());
+        assert!(ours.is_shut_down() && interrupt.is_aborted());
 
         let (later, _theirs) = Socket::pair();
         let later = Arc::new(later);
         interrupt.attach(&later);
-        assert!(later.is_shut());
+        assert!(later.is_shut_down());
 
         interrupt.clear(RESET);
-        assert!(!interrupt.is_cut());
+        assert!(!interrupt.is_aborted());
         let (fresh, _theirs) = Socket::pair();
         let fresh = Arc::new(fresh);
         interrupt.attach(&fresh);
-        assert!(!fresh.is_shut());
+        assert!(!fresh.is_shut_down());
     }
 
     #[test]
@@ -219,7 +219,7 @@ mod tests {
         drop(ours);
         let e = theirs.recv(&mut [0; 8], LONG).unwrap_err();
         assert_eq!(e.kind(), std::io::ErrorKind::UnexpectedEof);
-        interrupt.cut(STOP);
+        interrupt.abort(STOP);
     }
 }
 
@@ -258,7 +258,7 @@ mod model {
         let sleep =
             |i: &Interrupt| assert!(i.sleep(LONG, STOP), "sleep returned without the bit set");
         together(sleep, |i| i.set(STOP), nothing, nothing);
-        together(sleep, |i| i.cut(STOP), nothing, nothing);
+        together(sleep, |i| i.abort(STOP), nothing, nothing);
         let other_first = |i: &Interrupt| {
             i.set(PAUSE);
             i.set(STOP);
@@ -271,7 +271,7 @@ mod model {
         let held = |i: &Interrupt| i.wait_clear(PAUSE, STOP);
         let pause = |i: &Interrupt| i.set(PAUSE);
         together(held, |i| i.clear(PAUSE), pause, |i| assert_eq!(i.bits(), 0));
-        together(held, |i| i.cut(STOP), pause, |i| assert!(i.is_cut()));
+        together(held, |i| i.abort(STOP), pause, |i| assert!(i.is_aborted()));
         let both = |i: &Interrupt| {
             i.clear(PAUSE);
             i.set(STOP);
@@ -288,12 +288,12 @@ mod model {
                 i.wait(seen, clock::now() + LONG);
             }
         };
-        let tell_then_wake = |i: &Interrupt| {
+        let set_then_wake = |i: &Interrupt| {
             i.bits.fetch_or(STOP, Ordering::Release);
             i.wake();
         };
-        together(wait, tell_then_wake, nothing, nothing);
-        together(wait, |i| i.cut(PAUSE), nothing, nothing);
+        together(wait, set_then_wake, nothing, nothing);
+        together(wait, |i| i.abort(PAUSE), nothing, nothing);
     }
 
     #[test]
@@ -301,18 +301,18 @@ mod model {
         loom::model(|| {
             let interrupt = Arc::new(Interrupt::default());
             let other = Arc::clone(&interrupt);
-            let t = thread::spawn(move || other.cut(PAUSE));
+            let t = thread::spawn(move || other.abort(PAUSE));
             let [first, second] = [Socket::pair().0, Socket::pair().0].map(Arc::new);
             interrupt.attach(&first);
-            let seen = interrupt.is_cut();
+            let seen = interrupt.is_aborted();
             interrupt.attach(&second);
             assert!(
-                !seen || second.is_shut(),
+                !seen || second.is_shut_down(),
                 "a socket attached after the abort should be closed"
             );
             t.join().unwrap();
             assert!(
-                second.is_shut(),
+                second.is_shut_down(),
                 "the last attached socket should be closed"
             );
         });
@@ -324,7 +324,7 @@ mod model {
             let interrupt = Arc::new(Interrupt::default());
             let other = Arc::clone(&interrupt);
             let t = thread::spawn(move || {
-                other.cut(PAUSE);
+                other.abort(PAUSE);
                 other.clear(PAUSE);
                 let socket = Arc::new(Socket::pair().0);
                 other.attach(&socket);
@@ -332,7 +332,7 @@ mod model {
             });
             assert!(interrupt.bits() & !PAUSE == 0);
             let socket = t.join().unwrap();
-            assert!(!socket.is_shut() && !interrupt.is_cut());
+            assert!(!socket.is_shut() && !interrupt.is_aborted());
         });
     }
 }

@@ -6,58 +6,58 @@
 /// advance.
 #[derive(Debug)]
 #[non_exhaustive]
-pub struct ServerTrouble {
+pub struct KnownServerBug {
     /// First affected version.
     first: [u32; 3],
     /// Last affected version.
     last: [u32; 3],
     /// A description of the bug.
-    pub what: &'static str,
+    pub description: &'static str,
     /// How this crate avoids the bug.
-    pub avoided: &'static str,
+    pub workaround: &'static str,
     /// The first version with the fix.
-    pub mended: &'static str,
+    pub fixed_in: &'static str,
     /// Whether `XAUTOCLAIM` must be avoided.
     pub(crate) no_autoclaim: bool,
 }
 
 /// Version-specific bugs only. Workarounds that apply to all versions are not reported.
-const TROUBLES: &[ServerTrouble] = &[
-    ServerTrouble {
+const KNOWN_BUGS: &[KnownServerBug] = &[
+    KnownServerBug {
         first: [7, 0, 0],
         last: [7, 0, 4],
-        what: "XAUTOCLAIM over trimmed entries can overflow the heap and crash the server \
+        description: "XAUTOCLAIM over trimmed entries can overflow the heap and crash the server \
          (CVE-2022-31144, CVE-2022-35951)",
-        avoided: "XAUTOCLAIM is not sent, so pending entries of other clients that send no heartbeat \
+        workaround: "XAUTOCLAIM is not sent, so pending entries of other clients that send no heartbeat \
          are not reclaimed",
-        mended: "7.0.5",
+        fixed_in: "7.0.5",
         no_autoclaim: true,
     },
-    ServerTrouble {
+    KnownServerBug {
         first: [8, 2, 0],
         last: [8, 2, 2],
-        what: "XACKDEL with several ids can overflow the stack and crash the server \
+        description: "XACKDEL with several ids can overflow the stack and crash the server \
          (CVE-2025-62507)",
-        avoided: "XACKDEL is not sent",
-        mended: "8.2.3",
+        workaround: "XACKDEL is not sent",
+        fixed_in: "8.2.3",
         no_autoclaim: false,
     },
 ];
 
-impl ServerTrouble {
+impl KnownServerBug {
     /// Returns the known bug for a Redis version, without contacting a server.
     ///
     /// `version` has the format of `redis_version` in `INFO`, such as `8.2.1`. Other formats return
     /// `None`.
     ///
     /// ```
-    /// let bug = streamlane::ServerTrouble::of("8.2.1").unwrap();
-    /// assert_eq!(bug.mended, "8.2.3");
-    /// assert!(streamlane::ServerTrouble::of("8.2.3").is_none());
+    /// let bug = streamlane::KnownServerBug::of("8.2.1").unwrap();
+    /// assert_eq!(bug.fixed_in, "8.2.3");
+    /// assert!(streamlane::KnownServerBug::of("8.2.3").is_none());
     /// ```
     pub fn of(version: &str) -> Option<&'static Self> {
         let version = parse(version)?;
-        TROUBLES
+        KNOWN_BUGS
             .iter()
             .find(|t| (t.first..=t.last).contains(&version))
     }
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn only_affected_versions_match() {
-        for (version, mended) in [
+        for (version, fixed_in) in [
             ("6.2.7", None),
             ("7.0.0", Some("7.0.5")),
             ("7.0.3", Some("7.0.5")),
@@ -101,10 +101,10 @@ mod tests {
             ("new", None),
             ("", None),
         ] {
-            let found = ServerTrouble::of(version);
-            assert_eq!(found.map(|t| t.mended), mended, "{version}");
+            let found = KnownServerBug::of(version);
+            assert_eq!(found.map(|t| t.fixed_in), fixed_in, "{version}");
         }
-        let [old, new] = TROUBLES else {
+        let [old, new] = KNOWN_BUGS else {
             panic!("update this test for the new table entry");
         };
         assert!(old.no_autoclaim && !new.no_autoclaim);

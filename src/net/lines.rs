@@ -6,22 +6,22 @@ use super::{Connection, Interrupt, Target};
 use crate::Result;
 
 /// Connect timeout for a server known to be down, so that it does not delay work on other servers.
-const BRIEF: Duration = Duration::from_secs(1);
+const OUTAGE_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(crate) struct Lines {
+pub(crate) struct ConnectionPool {
     client_name: Box<str>,
     interrupt: Arc<Interrupt>,
-    timeout: Duration,
+    connect_timeout: Duration,
     open: Vec<Connection>,
 }
 
-impl Lines {
+impl ConnectionPool {
     /// Creates a pool whose blocking calls can be aborted by `interrupt`.
     pub(crate) fn new(client_name: &str, interrupt: &Arc<Interrupt>, timeout: Duration) -> Self {
         Self {
             client_name: client_name.into(),
             interrupt: Arc::clone(interrupt),
-            timeout,
+            connect_timeout: timeout,
             open: Vec::new(),
         }
     }
@@ -38,13 +38,13 @@ impl Lines {
     /// Returns a connection to the target's server, opening one if needed.
     ///
     /// Call [`clear`](Self::clear) after an error that does not [keep the
-    /// connection](crate::Error::keeps_connection).
-    pub(crate) fn to(&mut self, target: &Target) -> Result<&mut Connection> {
-        let at = self.reach(target, self.timeout)?;
+    /// connection](crate::Error::is_connection_reusable).
+    pub(crate) fn get(&mut self, target: &Target) -> Result<&mut Connection> {
+        let at = self.find_or_connect(target, self.connect_timeout)?;
         Ok(&mut self.open[at])
     }
 
-    fn reach(&mut self, target: &Target, timeout: Duration) -> Result<usize> {
+    fn find_or_connect(&mut self, target: &Target, timeout: Duration) -> Result<usize> {
         self.open.retain_mut(|c| c.check_idle().is_ok());
         if let Some(at) = self.open.iter().position(|c| c.serves(target)) {
             return Ok(at);
@@ -60,43 +60,43 @@ impl Lines {
     /// # Errors
     ///
     /// Continues with the other servers after a failure and returns the last error.
-    pub(crate) fn each<T>(
+    pub(crate) fn for_each_server<T>(
         &mut self,
-        mut those: &mut [T],
-        home: impl Fn(&T) -> &Arc<Target>,
+        mut items: &mut [T],
+        target_of: impl Fn(&T) -> &Arc<Target>,
         mut f: impl FnMut(&mut Connection, &mut [T]) -> Result<()>,
     ) -> Result<()> {
-        let (mut all, count) = (Ok(()), those.len());
-        while let Some(first) = those.first() {
-            let target = Arc::clone(home(first));
-            let mut here = 0;
-            for i in 0..those.len() {
-                if home(&those[i]).is_beside(&target) {
-                    those.swap(here, i);
-                    here += 1;
+        let (mut result, count) = (Ok(()), items.len());
+        while let Some(first) = items.first() {
+            let target = Arc::clone(target_of(first));
+            let mut group_len = 0;
+            for i in 0..items.len() {
+                if target_of(&items[i]).same_node(&target) {
+                    items.swap(group_len, i);
+                    group_len += 1;
                 }
             }
-            let (some, rest) = those.split_at_mut(here);
-            let timeout = if here < count && target.down().is_some() {
-                self.timeout.min(BRIEF)
+            let (group, rest) = items.split_at_mut(group_len);
+            let timeout = if group_len < count && target.outage().is_some() {
+                self.connect_timeout.min(OUTAGE_CONNECT_TIMEOUT)
             } else {
-                self.timeout
+                self.connect_timeout
             };
-            let done = self.reach(&target, timeout).and_then(|at| {
-                let done = f(&mut self.open[at], some);
-                if done.as_ref().is_err_and(|e| !e.keeps_connection()) {
+            let done = self.find_or_connect(&target, timeout).and_then(|at| {
+                let done = f(&mut self.open[at], group);
+                if done.as_ref().is_err_and(|e| !e.is_connection_reusable()) {
                     self.open.swap_remove(at);
                 }
                 done
             });
-            all = done.and(all);
-            those = rest;
+            result = done.and(result);
+            items = rest;
         }
-        all
+        result
     }
 }
 
-impl fmt::Debug for Lines {
+impl fmt::Debug for ConnectionPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(&self.open).finish()
     }

@@ -24,17 +24,17 @@ mod topology;
 
 use std::time::{Duration, Instant};
 
-pub(crate) use background::{Background, keep_at};
+pub(crate) use background::{Worker, supervise};
 pub(crate) use connection::{Connection, Duplex};
 pub(crate) use deadline::Deadline;
-pub(crate) use gate::Gate;
-pub(crate) use inbox::Inbox;
+pub(crate) use gate::CircuitBreaker;
+pub(crate) use inbox::ShortReplyReader;
 pub(crate) use interrupt::{Interrupt, STOP};
-pub use known::ServerTrouble;
-pub(crate) use lines::Lines;
-pub(crate) use skim::Skim;
-pub(crate) use target::{Secret, Target};
-pub(crate) use topology::{Detour, is_sent_on};
+pub use known::KnownServerBug;
+pub(crate) use lines::ConnectionPool;
+pub(crate) use skim::ElidingReader;
+pub(crate) use target::{SecretBytes, Target};
+pub(crate) use topology::{RedirectState, is_redirect};
 
 use crate::clock;
 

@@ -7,27 +7,27 @@ use std::{
 };
 
 use super::{
-    resp::{Cursor, Stop},
+    resp::{Cursor, ParseError},
     socket::Socket,
 };
 
-const ROOM: usize = 8 * 1024;
+const MIN_BUFFER_BYTES: usize = 8 * 1024;
 /// Larger buffers are freed once empty.
-const KEEP: usize = 1 << 20;
+const MAX_RETAINED_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Default)]
-pub(super) struct Replies {
+pub(super) struct ReplyReader {
     buf: Vec<u8>,
     unread: Range<usize>,
 }
 
-impl Replies {
+impl ReplyReader {
     /// Reads the next reply and returns its range in the buffer, valid until the next call.
     ///
-    /// Fails like [`Socket::recv_by`], or with `InvalidData` for invalid RESP. The connection is
+    /// Fails like [`Socket::recv_until`], or with `InvalidData` for invalid RESP. The connection is
     /// unusable after an error.
     pub(super) fn next(&mut self, socket: &Socket, deadline: Instant) -> io::Result<Range<usize>> {
-        self.tidy();
+        self.reset_if_empty();
         let mut needed = 1;
         loop {
             if self.unread.len() >= needed {
@@ -39,17 +39,18 @@ impl Replies {
                         self.unread.start = end;
                         return Ok(reply);
                     }
-                    Err(Stop::Short(upto)) => needed = upto,
-                    Err(Stop::Bad(why)) => {
-                        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+                    Err(ParseError::Incomplete(upto)) => needed = upto,
+                    Err(ParseError::Invalid(reason)) => {
+                        return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
                     }
                 }
             }
             if self.unread.end == self.buf.len() {
                 // Grow by doubling, because the length announced by the peer is untrusted.
-                self.buf.resize((self.buf.len() * 2).max(ROOM), 0);
+                self.buf
+                    .resize((self.buf.len() * 2).max(MIN_BUFFER_BYTES), 0);
             }
-            self.unread.end += socket.recv_by(&mut self.buf[self.unread.end..], deadline)?;
+            self.unread.end += socket.recv_until(&mut self.buf[self.unread.end..], deadline)?;
         }
     }
 
@@ -58,21 +59,21 @@ impl Replies {
         &self.buf[self.unread.clone()]
     }
 
-    fn tidy(&mut self) {
+    fn reset_if_empty(&mut self) {
         if self.unread.is_empty() {
             self.unread = 0..0;
-            if self.buf.len() > KEEP {
+            if self.buf.len() > MAX_RETAINED_BYTES {
                 self.buf = Vec::new();
             }
         }
     }
 }
 
-impl Index<Range<usize>> for Replies {
+impl Index<Range<usize>> for ReplyReader {
     type Output = [u8];
 
-    fn index(&self, place: Range<usize>) -> &[u8] {
-        &self.buf[place]
+    fn index(&self, range: Range<usize>) -> &[u8] {
+        &self.buf[range]
     }
 }
 
@@ -105,14 +106,14 @@ mod tests {
         for step in [1 << 20, 4093, 7] {
             thread::scope(|s| {
                 s.spawn(|| {
-                    for piece in wire.as_bytes().chunks(step) {
-                        theirs.send_all(piece, LONG).unwrap();
+                    for chunk in wire.as_bytes().chunks(step) {
+                        theirs.send_all(chunk, LONG).unwrap();
                     }
                 });
-                let mut replies = Replies::default();
+                let mut replies = ReplyReader::default();
                 for want in ["+OK\r\n", "*2\r\n:1\r\n$2\r\nab\r\n", &big, "-ERR no\r\n"] {
-                    let place = replies.next(&ours, deadline()).unwrap();
-                    assert_eq!(&replies[place], want.as_bytes());
+                    let range = replies.next(&ours, deadline()).unwrap();
+                    assert_eq!(&replies[range], want.as_bytes());
                 }
                 assert!(replies.unread().is_empty());
             });
@@ -125,7 +126,7 @@ mod tests {
         let time = Duration::from_millis(100);
         thread::scope(|s| {
             let reader = s.spawn(|| {
-                let r = Replies::default().next(&ours, clock::now() + time);
+                let r = ReplyReader::default().next(&ours, clock::now() + time);
                 ours.shutdown();
                 r.unwrap_err().kind()
             });
@@ -142,7 +143,7 @@ mod tests {
     fn invalid_resp_is_rejected_and_error_text_is_extracted() {
         let (ours, theirs) = Socket::pair();
         theirs.send_all(b"HTTP/1.1 400\r\n", LONG).unwrap();
-        let mut replies = Replies::default();
+        let mut replies = ReplyReader::default();
         let e = replies.next(&ours, deadline()).unwrap_err();
         assert_eq!(e.kind(), io::ErrorKind::InvalidData);
         assert!(replies.unread().starts_with(b"HTTP"));

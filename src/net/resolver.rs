@@ -35,7 +35,7 @@ pub(crate) fn resolve(
     }
     let start = || Resolver::start(|host, port| Ok((host, port).to_socket_addrs()?.collect()));
     match RESOLVER.get_or_init(start) {
-        Ok(resolver) => resolver.ask(host, port, deadline, interrupt),
+        Ok(resolver) => resolver.request(host, port, deadline, interrupt),
         Err(e) => Err(io::Error::new(
             e.kind(),
             format!("the resolver thread could not be started: {e}"),
@@ -46,15 +46,15 @@ pub(crate) fn resolve(
 struct Resolver {
     lookup: Lookup,
     /// The front job is in progress.
-    queue: Mutex<VecDeque<Arc<Job>>>,
-    filled: Condvar,
+    queue: Mutex<VecDeque<Arc<LookupJob>>>,
+    job_added: Condvar,
 }
 
 /// One lookup, shared by concurrent callers for the same host and port.
-struct Job {
+struct LookupJob {
     host: Box<str>,
     port: u16,
-    answer: OnceLock<io::Result<Vec<SocketAddr>>>,
+    result: OnceLock<io::Result<Vec<SocketAddr>>>,
     waiting: Mutex<Vec<Arc<Interrupt>>>,
 }
 
@@ -63,42 +63,42 @@ impl Resolver {
         let resolver = Arc::new(Self {
             lookup,
             queue: Mutex::default(),
-            filled: Condvar::new(),
+            job_added: Condvar::new(),
         });
         let worker = Arc::clone(&resolver);
         thread::Builder::new()
             .name("resolver".into())
             .spawn(move || {
                 loop {
-                    worker.answer_next();
+                    worker.process_next();
                 }
             })?;
         Ok(resolver)
     }
 
-    fn answer_next(&self) {
-        let job = self.next_wanted();
-        let mut answer = (self.lookup)(&job.host, job.port);
-        if answer.as_ref().is_ok_and(Vec::is_empty) {
-            answer = Err(io::Error::new(
+    fn process_next(&self) {
+        let job = self.next_job();
+        let mut result = (self.lookup)(&job.host, job.port);
+        if result.as_ref().is_ok_and(Vec::is_empty) {
+            result = Err(io::Error::new(
                 io::ErrorKind::NotFound,
                 "the name has no address",
             ));
         }
         // Later callers start a new lookup.
         self.queue.lock().pop_front();
-        let _ = job.answer.set(answer);
+        let _ = job.result.set(result);
         for waiter in job.waiting.lock().drain(..) {
             waiter.wake();
         }
     }
 
     /// Waits for a job that still has a waiter, leaving it at the front of the queue.
-    fn next_wanted(&self) -> Arc<Job> {
+    fn next_job(&self) -> Arc<LookupJob> {
         let mut queue = self.queue.lock();
         loop {
             match queue.front() {
-                None => self.filled.wait(&mut queue),
+                None => self.job_added.wait(&mut queue),
                 // All of this job's callers have timed out or been interrupted.
                 Some(job) if Arc::strong_count(job) == 1 => _ = queue.pop_front(),
                 Some(job) => return Arc::clone(job),
@@ -106,7 +106,7 @@ impl Resolver {
         }
     }
 
-    fn ask(
+    fn request(
         &self,
         host: &str,
         port: u16,
@@ -117,29 +117,29 @@ impl Resolver {
         job.waiting.lock().push(Arc::clone(interrupt));
         loop {
             let seen = interrupt.wakes();
-            match job.answer.get() {
+            match job.result.get() {
                 Some(Ok(found)) => return Ok(found.clone()),
                 Some(Err(e)) => return Err(io::Error::new(e.kind(), e.to_string())),
-                None if interrupt.is_cut() => return Err(io::Error::other("interrupted")),
+                None if interrupt.is_aborted() => return Err(io::Error::other("interrupted")),
                 None if clock::now() >= deadline => return Err(io::ErrorKind::TimedOut.into()),
                 None => interrupt.wait(seen, deadline),
             }
         }
     }
 
-    fn join(&self, host: &str, port: u16) -> Arc<Job> {
+    fn join(&self, host: &str, port: u16) -> Arc<LookupJob> {
         let mut queue = self.queue.lock();
         if let Some(job) = queue.iter().find(|j| &*j.host == host && j.port == port) {
             return Arc::clone(job);
         }
-        let job = Arc::new(Job {
+        let job = Arc::new(LookupJob {
             host: host.into(),
             port,
-            answer: OnceLock::new(),
+            result: OnceLock::new(),
             waiting: Mutex::default(),
         });
         queue.push_back(Arc::clone(&job));
-        self.filled.notify_one();
+        self.job_added.notify_one();
         job
     }
 }
@@ -186,24 +186,25 @@ mod tests {
             Ok(vec![([127, 0, 0, 1], port).into()])
         })
         .unwrap();
-        let ask = |host, time, i: &Arc<Interrupt>| resolver.ask(host, 1, clock::now() + time, i);
+        let request =
+            |host, time, i: &Arc<Interrupt>| resolver.request(host, 1, clock::now() + time, i);
         let idle = Arc::default();
 
         thread::scope(|s| {
-            let patient = || s.spawn(|| ask("stuck", LONG, &Arc::default()));
-            let mut patients = vec![patient()];
+            let spawn_caller = || s.spawn(|| request("stuck", LONG, &Arc::default()));
+            let mut callers = vec![spawn_caller()];
             while STARTED.load(Ordering::SeqCst) == 0 {
                 thread::yield_now();
             }
             for host in ["stuck", "other"] {
-                let e = ask(host, SHORT, &idle).unwrap_err();
+                let e = request(host, SHORT, &idle).unwrap_err();
                 assert_eq!(e.kind(), io::ErrorKind::TimedOut);
             }
             let stopped = Arc::new(Interrupt::default());
             stopped.set(STOP);
-            ask("stuck", LONG, &stopped).unwrap_err();
+            request("stuck", LONG, &stopped).unwrap_err();
 
-            patients.extend((0..4).map(|_| patient()));
+            callers.extend((0..4).map(|_| spawn_caller()));
             let job = resolver.join("stuck", 1);
             // The two callers that already returned are still listed.
             while job.waiting.lock().len() < 5 + 2 {
@@ -211,7 +212,7 @@ mod tests {
             }
             *GATE.0.lock() = true;
             GATE.1.notify_all();
-            for p in patients {
+            for p in callers {
                 assert_eq!(p.join().unwrap().unwrap().len(), 1);
             }
         });
@@ -220,7 +221,7 @@ mod tests {
             1,
             "the abandoned lookup should be skipped"
         );
-        ask("other", LONG, &idle).unwrap();
+        request("other", LONG, &idle).unwrap();
     }
 }
 
@@ -239,12 +240,14 @@ mod model {
             let resolver = Arc::new(Resolver {
                 lookup: |_, port| Ok(vec![([127, 0, 0, 1], port).into()]),
                 queue: Mutex::default(),
-                filled: Condvar::new(),
+                job_added: Condvar::new(),
             });
             let worker = Arc::clone(&resolver);
-            let worker = thread::spawn(move || worker.answer_next());
+            let worker = thread::spawn(move || worker.process_next());
             let deadline = clock::now() + Duration::from_secs(20);
-            let found = resolver.ask("host", 7, deadline, &Arc::default()).unwrap();
+            let found = resolver
+                .request("host", 7, deadline, &Arc::default())
+                .unwrap();
             assert_eq!(found[0].port(), 7);
             worker.join().unwrap();
             assert!(resolver.queue.lock().is_empty());

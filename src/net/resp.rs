@@ -3,14 +3,14 @@
 
 /// Why scanning stopped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Stop {
+pub(crate) enum ParseError {
     /// The input is incomplete. Contains the minimum total length needed.
-    Short(usize),
+    Incomplete(usize),
     /// The input is not valid RESP.
-    Bad(&'static str),
+    Invalid(&'static str),
 }
 
-pub(crate) type Scan<T> = Result<T, Stop>;
+pub(crate) type ParseResult<T> = Result<T, ParseError>;
 
 /// Maximum accepted bulk string length. `proto-max-bulk-len` defaults to 512 MiB.
 const MAX_BULK: usize = 1 << 30;
@@ -75,7 +75,7 @@ impl<'a> Cursor<'a> {
     }
 
     #[inline]
-    pub(crate) fn head(&mut self) -> Scan<Head> {
+    pub(crate) fn head(&mut self) -> ParseResult<Head> {
         match self.bulk() {
             Some(text) => Ok(Head::Text(text)),
             None => self.any_head(),
@@ -84,8 +84,8 @@ impl<'a> Cursor<'a> {
 
     /// Like [`head`](Self::head), with a fast path for arrays.
     #[inline]
-    pub(crate) fn aggregate(&mut self) -> Scan<Head> {
-        let Some((n, after)) = self.short(b'*') else {
+    pub(crate) fn aggregate(&mut self) -> ParseResult<Head> {
+        let Some((n, after)) = self.short_header(b'*') else {
             return self.any_head();
         };
         self.at = after;
@@ -95,7 +95,7 @@ impl<'a> Cursor<'a> {
     /// Fast path for a complete bulk string. Returns `None` for anything else.
     #[inline]
     fn bulk(&mut self) -> Option<Span> {
-        let (n, at) = self.short(b'$')?;
+        let (n, at) = self.short_header(b'$')?;
         let end = at + n;
         if self.bytes.get(end..end + 2)? != b"\r\n" {
             return None;
@@ -110,7 +110,7 @@ impl<'a> Cursor<'a> {
     /// Fast path for `tag` followed by up to five digits, which covers nearly every header in a
     /// stream reply. Returns the number and the offset after the CRLF.
     #[inline]
-    fn short(&self, tag: u8) -> Option<(usize, usize)> {
+    fn short_header(&self, tag: u8) -> Option<(usize, usize)> {
         let line: &[u8; 8] = self.rest().first_chunk()?;
         if line[0] != tag {
             return None;
@@ -140,12 +140,12 @@ impl<'a> Cursor<'a> {
 
     #[cold]
     #[inline(never)]
-    fn any_head(&mut self) -> Scan<Head> {
+    fn any_head(&mut self) -> ParseResult<Head> {
         let line = self.line()?;
         let (&tag, text) = line
             .of(self.bytes)
             .split_first()
-            .ok_or(Stop::Bad("an empty line"))?;
+            .ok_or(ParseError::Invalid("an empty line"))?;
         let span = Span {
             at: line.at + 1,
             len: line.len - 1,
@@ -177,16 +177,16 @@ impl<'a> Cursor<'a> {
                 Some(n) if tag == b'|' => Head::Attribute(n),
                 Some(n) => Head::Array(n),
             },
-            _ => return Err(Stop::Bad("an unknown type byte")),
+            _ => return Err(ParseError::Invalid("an unknown type byte")),
         };
         Ok(head)
     }
 
     /// Consumes `len` bytes and a CRLF.
     #[inline]
-    fn payload(&mut self, len: usize) -> Scan<Span> {
+    fn payload(&mut self, len: usize) -> ParseResult<Span> {
         if len > MAX_BULK {
-            return Err(Stop::Bad("a length out of range"));
+            return Err(ParseError::Invalid("a length out of range"));
         }
         let at = self.at;
         let end = at + len;
@@ -198,22 +198,22 @@ impl<'a> Cursor<'a> {
                     len: len as u32,
                 })
             }
-            Some(_) => Err(Stop::Bad("a string not terminated by CRLF")),
-            None => Err(Stop::Short(end + 2)),
+            Some(_) => Err(ParseError::Invalid("a string not terminated by CRLF")),
+            None => Err(ParseError::Incomplete(end + 2)),
         }
     }
 
-    fn line(&mut self) -> Scan<Span> {
+    fn line(&mut self) -> ParseResult<Span> {
         let rest = self.rest();
         let window = &rest[..rest.len().min(MAX_LINE)];
         let Some(n) = window.iter().position(|b| *b == b'\n') else {
             if window.len() == MAX_LINE {
-                return Err(Stop::Bad("a line that is too long"));
+                return Err(ParseError::Invalid("a line that is too long"));
             }
-            return Err(Stop::Short(self.bytes.len() + 1));
+            return Err(ParseError::Incomplete(self.bytes.len() + 1));
         };
         if n == 0 || rest[n - 1] != b'\r' {
-            return Err(Stop::Bad("a line not terminated by CRLF"));
+            return Err(ParseError::Invalid("a line not terminated by CRLF"));
         }
         let span = Span {
             at: self.at as u32,
@@ -224,7 +224,7 @@ impl<'a> Cursor<'a> {
     }
 
     /// Skips one value, including nested values.
-    pub(crate) fn skip(&mut self) -> Scan<()> {
+    pub(crate) fn skip(&mut self) -> ParseResult<()> {
         let mut left = 1usize;
         while left > 0 {
             let more = match self.head()? {
@@ -242,7 +242,7 @@ impl<'a> Cursor<'a> {
 
     /// Parses a string or nil. Fails on other types.
     #[inline]
-    pub(crate) fn text(&mut self) -> Scan<Option<Span>> {
+    pub(crate) fn text(&mut self) -> ParseResult<Option<Span>> {
         match self.bulk() {
             Some(text) => Ok(Some(text)),
             None => self.any_text(),
@@ -251,11 +251,11 @@ impl<'a> Cursor<'a> {
 
     #[cold]
     #[inline(never)]
-    fn any_text(&mut self) -> Scan<Option<Span>> {
+    fn any_text(&mut self) -> ParseResult<Option<Span>> {
         match self.any_head()? {
             Head::Text(s) => Ok(Some(s)),
             Head::Nil => Ok(None),
-            _ => Err(Stop::Bad("something other than a string")),
+            _ => Err(ParseError::Invalid("something other than a string")),
         }
     }
 }
@@ -266,19 +266,19 @@ fn digit(b: u8) -> usize {
 }
 
 /// Parses a length. Returns `None` for the RESP2 nil length, -1.
-fn size(text: &[u8]) -> Scan<Option<usize>> {
+fn size(text: &[u8]) -> ParseResult<Option<usize>> {
     if text == b"-1" {
         return Ok(None);
     }
     if text.is_empty() || text.len() > 10 {
-        return Err(Stop::Bad("an invalid length"));
+        return Err(ParseError::Invalid("an invalid length"));
     }
     text.iter()
         .try_fold(0usize, |n, b| {
             b.is_ascii_digit().then(|| n * 10 + digit(*b))
         })
         .map(Some)
-        .ok_or(Stop::Bad("an invalid length"))
+        .ok_or(ParseError::Invalid("an invalid length"))
 }
 
 /// Returns the end offset of the first value, or `None` if it is incomplete.
@@ -287,21 +287,21 @@ pub(crate) fn value_end(bytes: &[u8]) -> Result<Option<usize>, &'static str> {
     let mut c = Cursor::new(bytes, 0);
     match c.skip() {
         Ok(()) => Ok(Some(c.at())),
-        Err(Stop::Short(_)) => Ok(None),
-        Err(Stop::Bad(why)) => Err(why),
+        Err(ParseError::Incomplete(_)) => Ok(None),
+        Err(ParseError::Invalid(reason)) => Err(reason),
     }
 }
 
 /// Begins a command of `args` arguments, its name included.
 #[inline]
 pub(crate) fn command(out: &mut Vec<u8>, args: usize) {
-    mark(out, b'*', args);
+    write_header(out, b'*', args);
 }
 
 /// Adds one argument.
 #[inline]
 pub(crate) fn arg(out: &mut Vec<u8>, bytes: &[u8]) {
-    mark(out, b'$', bytes.len());
+    write_header(out, b'$', bytes.len());
     out.extend_from_slice(bytes);
     out.extend_from_slice(b"\r\n");
 }
@@ -315,7 +315,7 @@ pub(crate) fn pair(out: &mut Vec<u8>, [name]: [u8; 1], value: &[u8]) {
 
 /// Adds the concatenation of two slices as one argument.
 pub(crate) fn arg_joined(out: &mut Vec<u8>, first: &[u8], then: &[u8]) {
-    mark(out, b'$', first.len() + then.len());
+    write_header(out, b'$', first.len() + then.len());
     out.extend_from_slice(first);
     out.extend_from_slice(then);
     out.extend_from_slice(b"\r\n");
@@ -326,7 +326,7 @@ pub(crate) fn arg_number(out: &mut Vec<u8>, n: u64) {
     arg(out, decimal(&mut [0; 20], n));
 }
 
-pub(crate) fn whole(out: &mut Vec<u8>, args: &[&[u8]]) {
+pub(crate) fn encode_command(out: &mut Vec<u8>, args: &[&[u8]]) {
     command(out, args.len());
     for a in args {
         arg(out, a);
@@ -334,7 +334,7 @@ pub(crate) fn whole(out: &mut Vec<u8>, args: &[&[u8]]) {
 }
 
 #[inline]
-fn mark(out: &mut Vec<u8>, tag: u8, n: usize) {
+fn write_header(out: &mut Vec<u8>, tag: u8, n: usize) {
     let digit = |unit: usize| b'0' + (n / unit % 10) as u8;
     match n {
         0..10 => out.extend_from_slice(&[tag, digit(1), b'\r', b'\n']),
@@ -417,7 +417,9 @@ mod tests {
             "*1:\r\n1\r\n",
             "$1\r\nbb\r\n",
         ] {
-            let bad = |scan: Scan<Head>| assert!(matches!(scan, Err(Stop::Bad(_))), "{other:?}");
+            let bad = |scan: ParseResult<Head>| {
+                assert!(matches!(scan, Err(ParseError::Invalid(_))), "{other:?}")
+            };
             bad(Cursor::new(other.as_bytes(), 0).head());
             bad(Cursor::new(other.as_bytes(), 0).aggregate());
         }
@@ -425,12 +427,12 @@ mod tests {
 
     #[test]
     fn joined_argument_equals_concatenation() {
-        let [mut joined, mut whole] = [Vec::new(), Vec::new()];
+        let [mut joined, mut single] = [Vec::new(), Vec::new()];
         for (first, then) in [("re:once:{t}:", "id"), ("", "x"), ("x", ""), ("", "")] {
             arg_joined(&mut joined, first.as_bytes(), then.as_bytes());
-            arg(&mut whole, format!("{first}{then}").as_bytes());
+            arg(&mut single, format!("{first}{then}").as_bytes());
         }
-        assert_eq!(joined, whole);
+        assert_eq!(joined, single);
     }
 
     #[test]
@@ -449,7 +451,7 @@ mod tests {
         ] {
             let r = Cursor::new(bytes, 0).head();
             assert!(
-                matches!(r, Err(Stop::Bad(_))),
+                matches!(r, Err(ParseError::Invalid(_))),
                 "{} {r:?}",
                 bytes.escape_ascii()
             );
@@ -459,15 +461,18 @@ mod tests {
     #[test]
     fn incomplete_input_reports_required_length() {
         let r = Cursor::new(b"$1000\r\nab", 0).head();
-        assert_eq!(r, Err(Stop::Short(7 + 1000 + 2)));
-        assert_eq!(Cursor::new(b"$10", 0).head(), Err(Stop::Short(4)));
-        assert_eq!(Cursor::new(b"", 0).head(), Err(Stop::Short(1)));
+        assert_eq!(r, Err(ParseError::Incomplete(7 + 1000 + 2)));
+        assert_eq!(
+            Cursor::new(b"$10", 0).head(),
+            Err(ParseError::Incomplete(4))
+        );
+        assert_eq!(Cursor::new(b"", 0).head(), Err(ParseError::Incomplete(1)));
     }
 
     #[test]
     fn commands_are_written_as_arrays_of_strings() {
         let mut out = Vec::new();
-        whole(&mut out, &[b"SET", b"k", b"0123456789"]);
+        encode_command(&mut out, &[b"SET", b"k", b"0123456789"]);
         arg_number(&mut out, u64::MAX);
         assert_eq!(
             out,

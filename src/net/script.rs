@@ -7,7 +7,7 @@ use redis::{Arg, Cmd, Value};
 use super::{Connection, resp};
 use crate::{
     Result,
-    error::{Error, ServerClass},
+    error::{Error, ServerErrorKind},
 };
 
 /// A Lua script. Redis runs it without interleaving other commands, but does not roll it back on
@@ -17,22 +17,22 @@ pub(crate) struct Script {
     pub(crate) text: &'static str,
     pub(crate) sha1: &'static str,
     /// The ACL rules that the script requires.
-    pub(crate) commands: &'static str,
+    pub(crate) acl_rules: &'static str,
 }
 
 /// The command used to run a script.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Form {
+pub(crate) enum EvalMode {
     /// Sends the source, which the server then caches.
-    Whole,
+    Eval,
     /// Sends the hash. Fails with `NOSCRIPT` and has no effect if the script is not cached.
-    Known,
+    EvalSha,
 }
 
 /// Runs a script with `EVALSHA`, falling back to `EVAL` on `NOSCRIPT`.
-pub(crate) fn by_hash_first<T>(mut run: impl FnMut(Form) -> Result<T>) -> Result<T> {
-    match run(Form::Known) {
-        Err(e) if e.server_code() == Some("NOSCRIPT") => run(Form::Whole),
+pub(crate) fn with_eval_fallback<T>(mut run: impl FnMut(EvalMode) -> Result<T>) -> Result<T> {
+    match run(EvalMode::EvalSha) {
+        Err(e) if e.server_code() == Some("NOSCRIPT") => run(EvalMode::Eval),
         done => done,
     }
 }
@@ -43,13 +43,13 @@ pub(crate) fn by_hash_first<T>(mut run: impl FnMut(Form) -> Result<T>) -> Result
 pub(crate) fn write_despite_oom(
     connection: &mut Connection,
     key: &[u8],
-    commands: &[Cmd],
+    acl_rules: &[Cmd],
     timeout: Duration,
 ) -> Result<Vec<Value>> {
     const SCRIPT: &str = "#!lua flags=allow-oom\nreturn redis.pcall(unpack(ARGV))";
-    let replies = connection.pipeline(commands, timeout)?;
+    let replies = connection.pipeline(acl_rules, timeout)?;
     let retry = |(command, reply): (&Cmd, Result<Value>)| match reply {
-        Err(oom) if oom.server_class() == Some(ServerClass::OutOfMemory) => {
+        Err(oom) if oom.server_error_kind() == Some(ServerErrorKind::OutOfMemory) => {
             let mut eval = redis::cmd("EVAL");
             eval.arg(SCRIPT).arg(1).arg(key);
             for arg in command.args_iter() {
@@ -58,19 +58,19 @@ pub(crate) fn write_despite_oom(
                 }
             }
             match connection.call(&eval, timeout) {
-                Err(e) if e.server_class() == Some(ServerClass::NoPermission) => Err(oom),
+                Err(e) if e.server_error_kind() == Some(ServerErrorKind::NoPermission) => Err(oom),
                 reply => reply,
             }
         }
         reply => reply,
     };
-    commands.iter().zip(replies).map(retry).collect()
+    acl_rules.iter().zip(replies).map(retry).collect()
 }
 
 impl Script {
     /// Encodes the start of a script call. The caller must append `keys` keys and `args` arguments.
-    pub(crate) fn begin(&self, out: &mut Vec<u8>, form: Form, keys: usize, args: usize) {
-        let (name, script) = self.named(form);
+    pub(crate) fn begin(&self, out: &mut Vec<u8>, mode: EvalMode, keys: usize, args: usize) {
+        let (name, script) = self.command_and_script(mode);
         resp::command(out, 3 + keys + args);
         resp::arg(out, name.as_bytes());
         resp::arg(out, script.as_bytes());
@@ -78,35 +78,35 @@ impl Script {
     }
 
     /// Builds a single-key script call. Allocates, so avoid it on hot paths.
-    pub(crate) fn on_key(&self, form: Form, key: &[u8], args: &[&[u8]]) -> Cmd {
-        let (name, script) = self.named(form);
+    pub(crate) fn on_key(&self, mode: EvalMode, key: &[u8], args: &[&[u8]]) -> Cmd {
+        let (name, script) = self.command_and_script(mode);
         let mut cmd = redis::cmd(name);
         cmd.arg(script).arg(1).arg(key).arg(args);
         cmd
     }
 
-    pub(crate) fn named(&self, form: Form) -> (&'static str, &'static str) {
-        match form {
-            Form::Whole => ("EVAL", self.text),
-            Form::Known => ("EVALSHA", self.sha1),
+    pub(crate) fn command_and_script(&self, mode: EvalMode) -> (&'static str, &'static str) {
+        match mode {
+            EvalMode::Eval => ("EVAL", self.text),
+            EvalMode::EvalSha => ("EVALSHA", self.sha1),
         }
     }
 
     /// Adds the required ACL rules to a permission error. `keys` are the prefixes of the script's
     /// non-stream keys.
     #[cold]
-    pub(crate) fn saying_what_to_grant(&self, e: Error, keys: &[&str]) -> Error {
-        if e.server_class() != Some(ServerClass::NoPermission) {
+    pub(crate) fn with_acl_hint(&self, e: Error, keys: &[&str]) -> Error {
+        if e.server_error_kind() != Some(ServerErrorKind::NoPermission) {
             return e;
         }
         let keys: Vec<_> = keys.iter().map(|prefix| format!("~{prefix}*")).collect();
-        let what = format!(
+        let description = format!(
             "{}; the script needs ACL SETUSER <user> {} {}",
             e.message(),
-            self.commands,
+            self.acl_rules,
             keys.join(" ")
         );
-        e.saying(what)
+        e.with_message(description)
     }
 }
 
@@ -119,27 +119,27 @@ mod tests {
     fn noscript_falls_back_to_eval_once() {
         let noscript = || Error::server("call", b"NOSCRIPT No matching script.");
         let mut forms = Vec::new();
-        let done = by_hash_first(|form| {
-            forms.push(form);
-            match form {
-                Form::Known => Err(noscript()),
-                Form::Whole => Ok(7),
+        let done = with_eval_fallback(|mode| {
+            forms.push(mode);
+            match mode {
+                EvalMode::EvalSha => Err(noscript()),
+                EvalMode::Eval => Ok(7),
             }
         });
         assert_eq!(
             (done.unwrap(), &*forms),
-            (7, &[Form::Known, Form::Whole][..])
+            (7, &[EvalMode::EvalSha, EvalMode::Eval][..])
         );
         for other in ["OOM no memory", "ERR NOSCRIPT"] {
             let mut calls = 0;
-            let refused: Result<()> = by_hash_first(|_| {
+            let refused: Result<()> = with_eval_fallback(|_| {
                 calls += 1;
                 Err(Error::server("call", other.as_bytes()))
             });
             assert_eq!((refused.unwrap_err().kind(), calls), (ErrorKind::Server, 1));
         }
-        let stubborn: Result<()> = by_hash_first(|_| Err(noscript()));
-        assert!(stubborn.unwrap_err().is_retryable());
+        let always_missing: Result<()> = with_eval_fallback(|_| Err(noscript()));
+        assert!(always_missing.unwrap_err().is_retryable());
     }
 
     #[test]
@@ -147,20 +147,20 @@ mod tests {
         let script = Script {
             text: "return 1",
             sha1: "e0e1f9",
-            commands: "+eval",
+            acl_rules: "+eval",
         };
-        for (form, wire) in [
+        for (mode, wire) in [
             (
-                Form::Known,
+                EvalMode::EvalSha,
                 "*6\r\n$7\r\nEVALSHA\r\n$6\r\ne0e1f9\r\n$1\r\n2\r\n",
             ),
             (
-                Form::Whole,
+                EvalMode::Eval,
                 "*6\r\n$4\r\nEVAL\r\n$8\r\nreturn 1\r\n$1\r\n2\r\n",
             ),
         ] {
             let mut out = Vec::new();
-            script.begin(&mut out, form, 2, 1);
+            script.begin(&mut out, mode, 2, 1);
             assert_eq!(
                 out.escape_ascii().to_string(),
                 wire.as_bytes().escape_ascii().to_string()

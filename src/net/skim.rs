@@ -9,17 +9,17 @@ use crate::{
 
 use super::{
     Connection, Deadline,
-    resp::{Cursor, Head, Stop},
+    resp::{Cursor, Head, ParseError},
 };
 
 /// Longer strings are replaced with empty strings.
-const LONGEST: usize = 256;
+const MAX_STRING_BYTES: usize = 256;
 /// Also limits the length of a line.
-const ROOM: usize = 8 * 1024;
+const BUFFER_BYTES: usize = 8 * 1024;
 
 /// A reusable reply reader that discards long strings.
 #[derive(Debug, Default)]
-pub(crate) struct Skim {
+pub(crate) struct ElidingReader {
     bytes: Vec<u8>,
     at: usize,
     filled: usize,
@@ -28,14 +28,14 @@ pub(crate) struct Skim {
 }
 
 /// The data that follows a RESP header line.
-enum Begun {
+enum LineHeader {
     /// This number of further values.
     Values(usize),
     /// A string of this length.
     Text(usize),
 }
 
-impl Skim {
+impl ElidingReader {
     /// Sends `commands` and passes all `n` replies, including error replies, to `take` within
     /// `timeout`. Does not allocate in steady state.
     ///
@@ -50,16 +50,16 @@ impl Skim {
         timeout: Duration,
         mut take: impl FnMut(usize, &[u8]),
     ) -> Result<()> {
-        let by = Deadline::after(timeout);
-        self.bytes.resize(ROOM, 0);
+        let deadline = Deadline::after(timeout);
+        self.bytes.resize(BUFFER_BYTES, 0);
         (self.at, self.filled) = (0, 0);
         connection.send(commands, timeout)?;
         for i in 0..n {
-            self.next(|room| connection.recv(room, Duration::ZERO, by.wait_for_answer()?))?;
+            self.next(|buf| connection.recv(buf, Duration::ZERO, deadline.reply_timeout()?))?;
             take(i, &self.kept);
         }
         if self.at < self.filled {
-            return Err(not_a_reply("unexpected trailing data"));
+            return Err(protocol_error("unexpected trailing data"));
         }
         Ok(())
     }
@@ -71,20 +71,20 @@ impl Skim {
         while left > 0 {
             left -= 1;
             let line = loop {
-                let here = &self.bytes[self.at..self.filled];
-                match here.windows(2).position(|w| w == b"\r\n") {
+                let buffered = &self.bytes[self.at..self.filled];
+                match buffered.windows(2).position(|w| w == b"\r\n") {
                     Some(end) => break self.at..self.at + end + 2,
                     None => self.receive(&mut recv)?,
                 }
             };
             self.at = line.end;
             let line = &self.bytes[line];
-            match begun(line)? {
-                Begun::Values(n) => {
+            match parse_header(line)? {
+                LineHeader::Values(n) => {
                     left = left.saturating_add(n);
                     self.kept.extend_from_slice(line);
                 }
-                Begun::Text(n) if n <= LONGEST => {
+                LineHeader::Text(n) if n <= MAX_STRING_BYTES => {
                     self.kept.extend_from_slice(line);
                     while self.filled - self.at < n + 2 {
                         self.receive(&mut recv)?;
@@ -93,7 +93,7 @@ impl Skim {
                     self.at = text.end;
                     self.kept.extend_from_slice(&self.bytes[text]);
                 }
-                Begun::Text(n) => {
+                LineHeader::Text(n) => {
                     self.kept.extend_from_slice(b"$0\r\n\r\n");
                     let mut n = n.saturating_add(2);
                     while n > self.filled - self.at {
@@ -113,23 +113,23 @@ impl Skim {
         self.bytes.copy_within(self.at..self.filled, 0);
         (self.at, self.filled) = (0, self.filled - self.at);
         if self.filled == self.bytes.len() {
-            return Err(not_a_reply("a line that is too long"));
+            return Err(protocol_error("a line that is too long"));
         }
         self.filled += recv(&mut self.bytes[self.filled..])?;
         Ok(())
     }
 }
 
-fn begun(line: &[u8]) -> Result<Begun> {
+fn parse_header(line: &[u8]) -> Result<LineHeader> {
     if matches!(line[0], b'$' | b'=' | b'!') {
         let digits = &line[1..line.len() - 2];
         let n = std::str::from_utf8(digits)
             .ok()
             .and_then(|n| n.parse().ok());
         return match n {
-            Some(n) => Ok(Begun::Text(n)),
-            None if digits == b"-1" => Ok(Begun::Values(0)),
-            None => Err(not_a_reply("an invalid length")),
+            Some(n) => Ok(LineHeader::Text(n)),
+            None if digits == b"-1" => Ok(LineHeader::Values(0)),
+            None => Err(protocol_error("an invalid length")),
         };
     }
     let more = match Cursor::new(line, 0).head() {
@@ -139,16 +139,16 @@ fn begun(line: &[u8]) -> Result<Begun> {
         Ok(Head::Push(n)) => n.saturating_add(1),
         Ok(Head::Attribute(n)) => n.saturating_mul(2).saturating_add(1),
         Ok(Head::Text(_) | Head::Error(_) | Head::Nil | Head::Scalar(_)) => 0,
-        Err(Stop::Bad(why)) => return Err(not_a_reply(why)),
-        Err(Stop::Short(_)) => return Err(not_a_reply("an unfinished line")),
+        Err(ParseError::Invalid(reason)) => return Err(protocol_error(reason)),
+        Err(ParseError::Incomplete(_)) => return Err(protocol_error("an unfinished line")),
     };
-    Ok(Begun::Values(more))
+    Ok(LineHeader::Values(more))
 }
 
 #[cold]
-fn not_a_reply(why: &'static str) -> Error {
-    let what = format!("the reply has {why}");
-    Error::new(ErrorKind::Protocol, "receive", what)
+fn protocol_error(reason: &'static str) -> Error {
+    let description = format!("the reply has {reason}");
+    Error::new(ErrorKind::Protocol, "receive", description)
 }
 
 #[cfg(test)]
@@ -158,29 +158,29 @@ mod tests {
     use super::*;
 
     /// Parses `n` replies from fragmented input. Returns them and the buffer memory used.
-    fn skimmed(bytes: &[u8], piece: usize, n: usize) -> Result<(Vec<String>, usize)> {
-        let mut skim = Skim {
-            bytes: vec![0; ROOM],
-            ..Skim::default()
+    fn read_all(bytes: &[u8], chunk: usize, n: usize) -> Result<(Vec<String>, usize)> {
+        let mut reader = ElidingReader {
+            bytes: vec![0; BUFFER_BYTES],
+            ..ElidingReader::default()
         };
         let (mut rest, mut replies) = (bytes, Vec::new());
         for _ in 0..n {
-            skim.next(|room| {
-                let n = piece.min(room.len()).min(rest.len());
+            reader.next(|buf| {
+                let n = chunk.min(buf.len()).min(rest.len());
                 if n == 0 {
                     return Err(Error::new(ErrorKind::Io, "receive", "the end"));
                 }
-                room[..n].copy_from_slice(&rest[..n]);
+                buf[..n].copy_from_slice(&rest[..n]);
                 rest = &rest[n..];
                 Ok(n)
             })?;
-            replies.push(String::from_utf8_lossy(&skim.kept).into_owned());
+            replies.push(String::from_utf8_lossy(&reader.kept).into_owned());
         }
         assert!(
-            rest.is_empty() && skim.at == skim.filled,
+            rest.is_empty() && reader.at == reader.filled,
             "all input should be consumed"
         );
-        Ok((replies, skim.bytes.len() + skim.kept.capacity()))
+        Ok((replies, reader.bytes.len() + reader.kept.capacity()))
     }
 
     #[test]
@@ -196,35 +196,35 @@ mod tests {
             format!("*3\r\n$4\r\nname\r\n${}\r\n{long}\r\n:7\r\n", long.len()),
         ];
         let bytes = replies.concat();
-        for piece in [1, 7, 1000, usize::MAX] {
-            let (got, room) = skimmed(bytes.as_bytes(), piece, replies.len()).unwrap();
+        for chunk in [1, 7, 1000, usize::MAX] {
+            let (got, buf) = read_all(bytes.as_bytes(), chunk, replies.len()).unwrap();
             assert_eq!(got[..6], replies[..6]);
             assert_eq!(got[6], "*3\r\n$4\r\nname\r\n$0\r\n\r\n:7\r\n");
-            assert!(room < 2 * ROOM, "{room}");
+            assert!(buf < 2 * BUFFER_BYTES, "{buf}");
         }
     }
 
     #[test]
     fn invalid_resp_is_rejected() {
         for bytes in ["$x\r\n", "$-2\r\n", "*x\r\n", "?\r\n"] {
-            let e = skimmed(bytes.as_bytes(), 3, 1).unwrap_err();
+            let e = read_all(bytes.as_bytes(), 3, 1).unwrap_err();
             assert_eq!(e.kind(), ErrorKind::Protocol, "{bytes:?}: {e}");
         }
-        let endless = format!("+{}", "x".repeat(2 * ROOM));
-        let e = skimmed(endless.as_bytes(), 100, 1).unwrap_err();
+        let endless = format!("+{}", "x".repeat(2 * BUFFER_BYTES));
+        let e = read_all(endless.as_bytes(), 100, 1).unwrap_err();
         assert!(e.to_string().contains("too long"), "{e}");
     }
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), piece in 1..9usize) {
-            let mut skim = Skim { bytes: vec![0; ROOM], ..Skim::default() };
+        fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), chunk in 1..9usize) {
+            let mut reader = ElidingReader { bytes: vec![0; BUFFER_BYTES], ..ElidingReader::default() };
             let mut rest = &bytes[..];
-            let _ = skim.next(|room| {
-                let n = piece.min(rest.len()).min(room.len());
-                room[..n].copy_from_slice(&rest[..n]);
+            let _ = reader.next(|buf| {
+                let n = chunk.min(rest.len()).min(buf.len());
+                buf[..n].copy_from_slice(&rest[..n]);
                 rest = &rest[n..];
-                if n == 0 { Err(not_a_reply("an end")) } else { Ok(n) }
+                if n == 0 { Err(protocol_error("an end")) } else { Ok(n) }
             });
         }
     }

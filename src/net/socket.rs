@@ -19,7 +19,7 @@ use super::interrupt::Interrupt;
 use crate::{clock, fork::Process, os};
 
 /// How often a pending connect checks for interruption.
-const SLICE: Duration = Duration::from_millis(50);
+const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout for checking that the host of a stalled connection is alive.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
@@ -53,22 +53,22 @@ impl Socket {
         interrupt: &Interrupt,
     ) -> io::Result<Self> {
         let mut last = io::Error::new(io::ErrorKind::NotFound, "there is no address to connect to");
-        let mut told = String::new();
+        let mut failures = String::new();
         for (tried, address) in addresses.iter().enumerate() {
             let now = clock::now();
             let share = deadline.saturating_duration_since(now) / (addresses.len() - tried) as u32;
             match Self::connect_one(address, now + share, interrupt) {
                 Ok(socket) => return Ok(socket),
-                Err(e) if interrupt.is_cut() => return Err(e),
+                Err(e) if interrupt.is_aborted() => return Err(e),
                 Err(e) => {
-                    let comma = if told.is_empty() { "" } else { ", " };
-                    let _ = write!(told, "{comma}{}: {e}", shown(address));
+                    let comma = if failures.is_empty() { "" } else { ", " };
+                    let _ = write!(failures, "{comma}{}: {e}", format_address(address));
                     last = e;
                 }
             }
         }
         if addresses.len() > 1 {
-            return Err(io::Error::new(last.kind(), told));
+            return Err(io::Error::new(last.kind(), failures));
         }
         Err(last)
     }
@@ -91,7 +91,7 @@ impl Socket {
                 }
                 // The Unix listener's backlog is full, so the connect must be retried.
                 Err(e) if is(&e, Errno::AGAIN) => {
-                    if clock::now() >= deadline || interrupt.is_cut() {
+                    if clock::now() >= deadline || interrupt.is_aborted() {
                         return Err(e);
                     }
                     interrupt.pause(Duration::from_millis(10));
@@ -114,10 +114,10 @@ impl Socket {
             inner.set_tcp_keepalive(&keepalive)?;
         }
         os::configure_socket(&inner, address.domain())?;
-        Ok(Self::of(inner))
+        Ok(Self::new(inner))
     }
 
-    fn of(inner: socket2::Socket) -> Self {
+    fn new(inner: socket2::Socket) -> Self {
         Self {
             inner,
             read_timeout: AtomicU64::new(0),
@@ -129,7 +129,7 @@ impl Socket {
     #[cfg(test)]
     pub(crate) fn pair() -> (Self, Self) {
         let (a, b) = socket2::Socket::pair(Domain::UNIX, Type::STREAM, None).unwrap();
-        (Self::of(a), Self::of(b))
+        (Self::new(a), Self::new(b))
     }
 
     /// Reads into the non-empty `buf`, blocking for up to `timeout`. Takes one system call if the
@@ -139,7 +139,7 @@ impl Socket {
     /// and with `TimedOut`. Fails with `Interrupted` after a signal, because only the caller knows the deadline.
     pub(crate) fn recv(&self, buf: &mut [u8], timeout: Duration) -> io::Result<usize> {
         self.set_read_timeout(timeout)?;
-        finished(self.recv_with(buf, RecvFlags::empty()))
+        map_read_result(self.recv_with(buf, RecvFlags::empty()))
     }
 
     /// Like [`Self::recv`], but busy-polls for up to `spin` first, trading CPU time for latency.
@@ -156,26 +156,26 @@ impl Socket {
                 Err(Errno::AGAIN | Errno::INTR) => {
                     return self.recv(buf, timeout.saturating_sub(spin));
                 }
-                r => return finished(r),
+                r => return map_read_result(r),
             }
         }
     }
 
     /// Like [`Self::recv`], but with a deadline that several reads can share. Takes two system
     /// calls.
-    pub(crate) fn recv_by(&self, buf: &mut [u8], deadline: Instant) -> io::Result<usize> {
+    pub(crate) fn recv_until(&self, buf: &mut [u8], deadline: Instant) -> io::Result<usize> {
         loop {
             self.poll_until(PollFlags::IN, deadline)?;
             match self.recv_with(buf, RecvFlags::DONTWAIT) {
                 Err(Errno::AGAIN | Errno::INTR) => {}
-                r => return finished(r),
+                r => return map_read_result(r),
             }
         }
     }
 
     /// Checks an idle connection without blocking. Fails with `UnexpectedEof` if it is closed, or
     /// `InvalidData` if it has unread data.
-    pub(crate) fn expect_silence(&self) -> io::Result<()> {
+    pub(crate) fn check_idle(&self) -> io::Result<()> {
         let flags = RecvFlags::DONTWAIT | RecvFlags::PEEK;
         match self.recv_with(&mut [0], flags) {
             Err(Errno::AGAIN | Errno::INTR) => Ok(()),
@@ -183,7 +183,7 @@ impl Socket {
                 io::ErrorKind::InvalidData,
                 "the server sent unsolicited data",
             )),
-            r => finished(r).map(|_| ()),
+            r => map_read_result(r).map(|_| ()),
         }
     }
 
@@ -239,7 +239,7 @@ impl Socket {
     }
 
     /// Returns whether this process shut the socket down.
-    pub(crate) fn is_shut(&self) -> bool {
+    pub(crate) fn is_shut_down(&self) -> bool {
         self.shut.load(Ordering::Acquire)
     }
 
@@ -285,7 +285,7 @@ impl Socket {
     }
 }
 
-fn finished(read: Result<usize, Errno>) -> io::Result<usize> {
+fn map_read_result(read: Result<usize, Errno>) -> io::Result<usize> {
     match read {
         Ok(0) => Err(io::ErrorKind::UnexpectedEof.into()),
         Ok(n) => Ok(n),
@@ -310,11 +310,11 @@ fn await_connected(
     interrupt: &Interrupt,
 ) -> io::Result<()> {
     loop {
-        if interrupt.is_cut() {
+        if interrupt.is_aborted() {
             return Err(io::Error::other("interrupted"));
         }
         let left = deadline.saturating_duration_since(clock::now());
-        if poll_for(socket, PollFlags::OUT, left.min(SLICE))? {
+        if poll_for(socket, PollFlags::OUT, left.min(INTERRUPT_POLL_INTERVAL))? {
             return socket.take_error()?.map_or(Ok(()), Err);
         }
         if left.is_zero() {
@@ -323,7 +323,7 @@ fn await_connected(
     }
 }
 
-fn shown(address: &SockAddr) -> String {
+fn format_address(address: &SockAddr) -> String {
     match (address.as_socket(), address.as_pathname()) {
         (Some(ip), _) => ip.to_string(),
         (_, Some(path)) => path.display().to_string(),
@@ -387,7 +387,7 @@ mod tests {
         go(&[bad.clone(), worse.clone(), good]).unwrap();
         let e = go(&[bad.clone(), worse]).unwrap_err().to_string();
         assert!(
-            e.contains(&shown(&bad)) && e.contains("/nonexistent/sock: "),
+            e.contains(&format_address(&bad)) && e.contains("/nonexistent/sock: "),
             "{e}"
         );
         assert_eq!(
@@ -440,23 +440,23 @@ mod tests {
             assert_eq!(e.kind(), io::ErrorKind::TimedOut);
             assert!(started.elapsed() >= timeout / 2);
         }
-        let e = s.recv_by(&mut buf, clock::now() + SHORT).unwrap_err();
+        let e = s.recv_until(&mut buf, clock::now() + SHORT).unwrap_err();
         assert_eq!(e.kind(), io::ErrorKind::TimedOut);
         let e = s.recv_spin(&mut buf, SHORT, SHORT).unwrap_err();
         assert_eq!(e.kind(), io::ErrorKind::TimedOut);
-        s.expect_silence().unwrap();
+        s.check_idle().unwrap();
 
         peer.write_all(b"abc").unwrap();
         assert_eq!(s.recv_spin(&mut buf[..1], LONG, LONG).unwrap(), 1);
-        let e = s.expect_silence().unwrap_err();
+        let e = s.check_idle().unwrap_err();
         assert_eq!(e.kind(), io::ErrorKind::InvalidData);
         assert_eq!(s.recv(&mut buf[..1], LONG).unwrap(), 1);
-        assert_eq!(s.recv_by(&mut buf, clock::now() + LONG).unwrap(), 1);
+        assert_eq!(s.recv_until(&mut buf, clock::now() + LONG).unwrap(), 1);
 
         drop(peer);
         let e = s.recv(&mut buf, LONG).unwrap_err();
         assert_eq!(e.kind(), io::ErrorKind::UnexpectedEof);
-        let e = s.expect_silence().unwrap_err();
+        let e = s.check_idle().unwrap_err();
         assert_eq!(e.kind(), io::ErrorKind::UnexpectedEof);
     }
 

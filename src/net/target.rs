@@ -20,7 +20,7 @@ use crate::{
 
 const DEFAULT_PORT: u16 = 6379;
 /// Options used by other clients, ignored so that connection strings can be shared.
-const NO_MEANING_HERE: [&str; 19] = [
+const IGNORED_OPTIONS: [&str; 19] = [
     "allowadmin",
     "asynctimeout",
     "channelprefix",
@@ -41,14 +41,14 @@ const NO_MEANING_HERE: [&str; 19] = [
     "version",
     "tunnel",
 ];
-const ENCODING: &str = "percent-encode these characters in a URL's user name or password: % as %25, @ as %40, : as \
+const ENCODING_HINT: &str = "percent-encode these characters in a URL's user name or password: % as %25, @ as %40, : as \
  %3A, / as %2F, ? as %3F, # as %23";
 
 /// Bytes that are redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Secret(Box<[u8]>);
+pub(crate) struct SecretBytes(Box<[u8]>);
 
-impl Secret {
+impl SecretBytes {
     pub(crate) fn new(bytes: impl Into<Box<[u8]>>) -> Self {
         Self(bytes.into())
     }
@@ -59,19 +59,19 @@ impl Secret {
     }
 }
 
-impl fmt::Debug for Secret {
+impl fmt::Debug for SecretBytes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("***")
     }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Place {
+pub(crate) enum Address {
     Tcp { host: Box<str>, port: u16 },
     Unix(PathBuf),
 }
 
-impl Place {
+impl Address {
     pub(super) fn endpoint(&self) -> String {
         match self {
             Self::Tcp { host, port } if host.contains(':') => format!("[{host}]:{port}"),
@@ -84,15 +84,15 @@ impl Place {
 /// A server address with credentials and a database number.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
-    place: Place,
+    address: Address,
     endpoint: Box<str>,
     /// Fallback addresses: other cluster nodes or replicas.
-    others: Arc<[Place]>,
+    fallbacks: Arc<[Address]>,
     topology: Arc<Topology>,
     /// The hash slot that selects the node in a cluster.
     slot: u16,
     username: Option<Box<str>>,
-    password: Option<Secret>,
+    password: Option<SecretBytes>,
     db: u32,
     wait_for_server: bool,
     connect_timeout: Option<Duration>,
@@ -116,11 +116,11 @@ impl Target {
         }
     }
 
-    fn of(place: Place, others: Vec<Place>) -> Self {
+    fn new(address: Address, fallbacks: Vec<Address>) -> Self {
         Self {
-            endpoint: place.endpoint().into(),
-            place,
-            others: others.into(),
+            endpoint: address.endpoint().into(),
+            address,
+            fallbacks: fallbacks.into(),
             topology: Arc::default(),
             slot: 0,
             username: None,
@@ -131,10 +131,10 @@ impl Target {
         }
     }
 
-    fn of_hosts(hosts: &[&str]) -> Result<Self> {
-        let (first, others) = hosts.split_first().unwrap_or((&"", &[]));
-        let others: Result<_> = others.iter().copied().map(host_and_port).collect();
-        Ok(Self::of(host_and_port(first)?, others?))
+    fn from_hosts(hosts: &[&str]) -> Result<Self> {
+        let (first, fallbacks) = hosts.split_first().unwrap_or((&"", &[]));
+        let fallbacks: Result<_> = fallbacks.iter().copied().map(host_and_port).collect();
+        Ok(Self::new(host_and_port(first)?, fallbacks?))
     }
 
     fn parse_url(scheme: &str, rest: &str) -> Result<Self> {
@@ -143,18 +143,21 @@ impl Target {
             "unix" | "redis+unix" | "valkey+unix" => true,
             "rediss" | "valkeys" => return Err(no_tls("the URL's scheme")),
             _ => {
-                return Err(refused(
+                return Err(invalid(
                     "scheme",
                     "must be redis, unix or redis+unix (TLS is not supported)",
                 ));
             }
         };
-        let (rest, fragment) = cut(rest, '#');
-        let (rest, query) = cut(rest, '?');
+        let (rest, fragment) = split_optional(rest, '#');
+        let (rest, query) = split_optional(rest, '?');
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let stray = [Some(path), query, fragment];
         if fragment.is_some() || stray.iter().flatten().any(|part| part.contains('@')) {
-            return Err(unencoded("user name or password", "is not encoded"));
+            return Err(invalid_with_encoding_hint(
+                "user name or password",
+                "is not encoded",
+            ));
         }
         let (login, host) = match authority.rsplit_once('@') {
             Some((login, host)) => (Some(login), host),
@@ -162,17 +165,17 @@ impl Target {
         };
         let mut target = if unix {
             if !host.is_empty() {
-                return Err(refused(
+                return Err(invalid(
                     "host",
                     "must be empty for a socket path: three slashes, as in unix:///run/redis.sock",
                 ));
             }
-            Self::of(socket_path(&decoded("path", path)?)?, Vec::new())
+            Self::new(socket_path(&decoded("path", path)?)?, Vec::new())
         } else {
-            Self::of_hosts(&host.split(',').collect::<Vec<_>>())?
+            Self::from_hosts(&host.split(',').collect::<Vec<_>>())?
         };
         if let Some(login) = login {
-            target.log_in(login)?;
+            target.parse_userinfo(login)?;
         }
         if !unix {
             target.db = match path.trim_matches('/') {
@@ -181,15 +184,15 @@ impl Target {
             };
         }
         for (name, value) in pairs(query.unwrap_or_default(), '&') {
-            target.take_parameter(name, value)?;
+            target.apply_parameter(name, value)?;
         }
         Ok(target)
     }
 
     /// Parses `user:password`, `:password` or `user:`.
-    fn log_in(&mut self, login: &str) -> Result<()> {
+    fn parse_userinfo(&mut self, login: &str) -> Result<()> {
         let Some((user, password)) = login.split_once(':') else {
-            return Err(refused(
+            return Err(invalid(
                 "part before the @",
                 "has no colon: write user:password@, or :password@ without a user name",
             ));
@@ -198,17 +201,17 @@ impl Target {
             self.username = Some(text("user name", user)?);
         }
         if !password.is_empty() || self.username.is_some() {
-            self.password = Some(Secret::new(decoded("password", password)?));
+            self.password = Some(SecretBytes::new(decoded("password", password)?));
         }
         Ok(())
     }
 
-    fn take_parameter(&mut self, name: &str, value: &str) -> Result<()> {
+    fn apply_parameter(&mut self, name: &str, value: &str) -> Result<()> {
         match name {
             "db" => {
                 let db = database("parameter db", value)?;
                 if self.db != 0 && self.db != db {
-                    return Err(refused(
+                    return Err(invalid(
                         "parameter db",
                         "conflicts with the database in the path",
                     ));
@@ -217,12 +220,12 @@ impl Target {
             }
             "user" => self.username = Some(text("parameter user", value)?),
             "pass" | "password" => {
-                self.password = Some(Secret::new(decoded("parameter pass", value)?));
+                self.password = Some(SecretBytes::new(decoded("parameter pass", value)?));
             }
             // The client chooses the protocol version itself.
             "protocol" => {}
             _ => {
-                return Err(refused(
+                return Err(invalid(
                     "query",
                     "has an unknown parameter; expected db, user or pass",
                 ));
@@ -232,13 +235,13 @@ impl Target {
     }
 
     fn parse_options(text: &str) -> Result<Self> {
-        let mut places = Vec::new();
+        let mut addresses = Vec::new();
         let mut options = Vec::new();
         for part in text.split(',').map(str::trim).filter(|p| !p.is_empty()) {
             match part.split_once('=') {
-                None if options.is_empty() => places.push(part),
+                None if options.is_empty() => addresses.push(part),
                 None => {
-                    return Err(refused(
+                    return Err(invalid(
                         "list of servers",
                         "continues after an option (if the password contains a comma, use \
                          the Password setting or a URL)",
@@ -247,20 +250,20 @@ impl Target {
                 Some((name, value)) => options.push((name.trim(), value.trim())),
             }
         }
-        let mut target = match *places {
-            [one] if one.starts_with('/') => Self::of(socket_path(one.as_bytes())?, Vec::new()),
-            _ => Self::of_hosts(&places)?,
+        let mut target = match *addresses {
+            [one] if one.starts_with('/') => Self::new(socket_path(one.as_bytes())?, Vec::new()),
+            _ => Self::from_hosts(&addresses)?,
         };
         for (name, value) in options {
-            target.take_option(name, value)?;
+            target.apply_option(name, value)?;
         }
         Ok(target)
     }
 
-    fn take_option(&mut self, name: &str, value: &str) -> Result<()> {
+    fn apply_option(&mut self, name: &str, value: &str) -> Result<()> {
         match name.to_ascii_lowercase().as_str() {
             "password" if value.is_empty() => self.password = None,
-            "password" => self.password = Some(Secret::new(value.as_bytes())),
+            "password" => self.password = Some(SecretBytes::new(value.as_bytes())),
             "user" => self.username = (!value.is_empty()).then(|| value.into()),
             "defaultdatabase" => self.db = database("option defaultDatabase", value)?,
             "ssl" if boolean("option ssl", value)? => return Err(no_tls("the option ssl")),
@@ -269,7 +272,7 @@ impl Target {
             "connecttimeout" => {
                 self.connect_timeout = Some(millis("option connectTimeout", value)?);
             }
-            known if NO_MEANING_HERE.contains(&known) => {}
+            known if IGNORED_OPTIONS.contains(&known) => {}
             // Do not log the name: it could be the tail of a password that contains a comma.
             _ => log::warn!(
                 "ignoring an unknown connection string option \
@@ -285,17 +288,17 @@ impl Target {
         &self.endpoint
     }
 
-    pub(super) fn place(&self) -> &Place {
-        &self.place
+    pub(super) fn address(&self) -> &Address {
+        &self.address
     }
 
-    pub(super) fn others(&self) -> &[Place] {
-        &self.others
+    pub(super) fn fallbacks(&self) -> &[Address] {
+        &self.fallbacks
     }
 
     /// Returns all configured addresses.
-    pub(super) fn places(&self) -> impl Iterator<Item = &Place> {
-        iter::once(&self.place).chain(&*self.others)
+    pub(super) fn addresses(&self) -> impl Iterator<Item = &Address> {
+        iter::once(&self.address).chain(&*self.fallbacks)
     }
 
     pub(super) fn topology(&self) -> &Arc<Topology> {
@@ -315,11 +318,11 @@ impl Target {
     }
 
     /// Returns a copy for one specific address, with the same credentials.
-    pub(super) fn at(&self, place: Place) -> Self {
+    pub(super) fn with_address(&self, address: Address) -> Self {
         Self {
-            endpoint: place.endpoint().into(),
-            place,
-            others: Arc::new([]),
+            endpoint: address.endpoint().into(),
+            address,
+            fallbacks: Arc::new([]),
             ..self.clone()
         }
     }
@@ -342,7 +345,7 @@ impl Target {
         if self.username.is_none() && self.password.is_none() {
             return None;
         }
-        let password = self.password.as_ref().map_or(&b""[..], Secret::reveal);
+        let password = self.password.as_ref().map_or(&b""[..], SecretBytes::reveal);
         Some((self.username().unwrap_or("default"), password))
     }
 
@@ -364,7 +367,7 @@ impl Target {
 
     /// Replaces the password, without percent-decoding it.
     #[must_use]
-    pub(crate) fn with_password(mut self, password: Secret) -> Self {
+    pub(crate) fn with_password(mut self, password: SecretBytes) -> Self {
         self.password = Some(password);
         self
     }
@@ -382,23 +385,23 @@ impl fmt::Display for Target {
     }
 }
 
-fn refused(part: &str, why: &str) -> Error {
-    Error::config(format!("invalid server address: the {part} {why}"))
+fn invalid(part: &str, reason: &str) -> Error {
+    Error::config(format!("invalid server address: the {part} {reason}"))
 }
 
-fn no_tls(what: &str) -> Error {
+fn no_tls(description: &str) -> Error {
     Error::config(format!(
-        "invalid server address: {what} requires TLS, which is not supported; use a plain \
+        "invalid server address: {description} requires TLS, which is not supported; use a plain \
          connection, or a tunnel such as stunnel"
     ))
 }
 
-/// Like [`refused`], with a hint about percent-encoding.
-fn unencoded(part: &str, why: &str) -> Error {
-    refused(part, &format!("{why}; {ENCODING}"))
+/// Like [`invalid`], with a hint about percent-encoding.
+fn invalid_with_encoding_hint(part: &str, reason: &str) -> Error {
+    invalid(part, &format!("{reason}; {ENCODING_HINT}"))
 }
 
-fn cut(text: &str, at: char) -> (&str, Option<&str>) {
+fn split_optional(text: &str, at: char) -> (&str, Option<&str>) {
     match text.split_once(at) {
         Some((before, after)) => (before, Some(after)),
         None => (text, None),
@@ -410,84 +413,92 @@ fn pairs(text: &str, between: char) -> impl Iterator<Item = (&str, &str)> {
     parts.map(|p| p.split_once('=').unwrap_or((p, "")))
 }
 
-fn host_and_port(text: &str) -> Result<Place> {
+fn host_and_port(text: &str) -> Result<Address> {
     let (host, port) = if let Some(rest) = text.strip_prefix('[') {
         let Some((host, rest)) = rest.split_once(']') else {
-            return Err(refused("host", "has a [ without its ]"));
+            return Err(invalid("host", "has a [ without its ]"));
         };
         if host.parse::<Ipv6Addr>().is_err() {
-            return Err(refused("host", "is in brackets but is not an IPv6 address"));
+            return Err(invalid("host", "is in brackets but is not an IPv6 address"));
         }
         match rest.strip_prefix(':') {
             Some(port) => (host, Some(port)),
             None if rest.is_empty() => (host, None),
-            None => return Err(refused("host", "has extra characters after the ]")),
+            None => return Err(invalid("host", "has extra characters after the ]")),
         }
     } else if text.parse::<Ipv6Addr>().is_ok() {
         (text, None)
     } else {
-        cut(text, ':')
+        split_optional(text, ':')
     };
     if host.is_empty() {
-        return Err(refused("host", "is missing"));
+        return Err(invalid("host", "is missing"));
     }
     let known = |c: char| c.is_alphanumeric() || "-._:".contains(c);
     if !host.chars().all(known) {
-        return Err(unencoded("host", "contains an invalid character"));
+        return Err(invalid_with_encoding_hint(
+            "host",
+            "contains an invalid character",
+        ));
     }
     let port = match port {
         None => DEFAULT_PORT,
         Some(port) => match port.parse() {
             Ok(port) if port != 0 => port,
-            _ => return Err(unencoded("port", "must be a number from 1 to 65535")),
+            _ => {
+                return Err(invalid_with_encoding_hint(
+                    "port",
+                    "must be a number from 1 to 65535",
+                ));
+            }
         },
     };
-    Ok(Place::Tcp {
+    Ok(Address::Tcp {
         host: host.into(),
         port,
     })
 }
 
-fn socket_path(path: &[u8]) -> Result<Place> {
+fn socket_path(path: &[u8]) -> Result<Address> {
     if !path.starts_with(b"/") || path.len() < 2 {
-        return Err(refused("path", "is missing"));
+        return Err(invalid("path", "is missing"));
     }
     if path.len() > MAX_SOCKET_PATH {
-        return Err(refused(
+        return Err(invalid(
             "path",
             &format!("exceeds the Unix socket limit of {MAX_SOCKET_PATH} bytes"),
         ));
     }
     match std::str::from_utf8(path) {
-        Ok(path) if !path.contains('\0') => Ok(Place::Unix(Path::new(path).to_owned())),
-        _ => Err(refused("path", "must be UTF-8 without NUL bytes")),
+        Ok(path) if !path.contains('\0') => Ok(Address::Unix(Path::new(path).to_owned())),
+        _ => Err(invalid("path", "must be UTF-8 without NUL bytes")),
     }
 }
 
 fn database(part: &str, text: &str) -> Result<u32> {
     text.parse()
-        .map_err(|_| refused(part, "must be a database number (0 or greater)"))
+        .map_err(|_| invalid(part, "must be a database number (0 or greater)"))
 }
 
 fn boolean(part: &str, text: &str) -> Result<bool> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "1" | "yes" => Ok(true),
         "false" | "0" | "no" => Ok(false),
-        _ => Err(refused(part, "must be true or false")),
+        _ => Err(invalid(part, "must be true or false")),
     }
 }
 
 fn millis(part: &str, text: &str) -> Result<Duration> {
     match text.parse::<u32>() {
         Ok(ms) if ms > 0 => Ok(Duration::from_millis(ms.into())),
-        _ => Err(refused(part, "must be a number of milliseconds above 0")),
+        _ => Err(invalid(part, "must be a number of milliseconds above 0")),
     }
 }
 
 fn text(part: &str, encoded: &str) -> Result<Box<str>> {
     String::from_utf8(decoded(part, encoded)?)
         .map(Into::into)
-        .map_err(|_| refused(part, "is not UTF-8"))
+        .map_err(|_| invalid(part, "is not UTF-8"))
 }
 
 /// Percent-decodes a URL component. Unlike in form data, `+` is not a space.
@@ -501,7 +512,7 @@ fn decoded(part: &str, encoded: &str) -> Result<Vec<u8>> {
         }
         let mut digit = || char::from(bytes.next()?).to_digit(16);
         let (Some(high), Some(low)) = (digit(), digit()) else {
-            return Err(unencoded(
+            return Err(invalid_with_encoding_hint(
                 part,
                 "has a % that is not followed by two hex digits",
             ));
@@ -586,9 +597,9 @@ mod tests {
             "a:1, b,[::1]:3,user=bob,password=x",
         ] {
             let t = parsed(text);
-            let others: Vec<_> = t.others().iter().map(Place::endpoint).collect();
+            let fallbacks: Vec<_> = t.fallbacks().iter().map(Address::endpoint).collect();
             assert_eq!(
-                (t.endpoint(), &*others.join(" ")),
+                (t.endpoint(), &*fallbacks.join(" ")),
                 ("a:1", "b:6379 [::1]:3")
             );
             assert_eq!(t.credentials(), Some(("bob", &b"x"[..])));
@@ -599,7 +610,7 @@ mod tests {
     fn explicit_settings_override_url() {
         let t = parsed("redis://a:b@h/1")
             .with_username("bob")
-            .with_password(Secret::new(*b"p@s#s/%25+:=?&x"))
+            .with_password(SecretBytes::new(*b"p@s#s/%25+:=?&x"))
             .with_db(7);
         assert_eq!(t.credentials(), Some(("bob", &b"p@s#s/%25+:=?&x"[..])));
         assert_eq!(t.db(), 7);
@@ -608,7 +619,7 @@ mod tests {
     #[test]
     fn errors_name_invalid_part_without_quoting_it() {
         // `s3cret` appears wherever a password might end up.
-        for (given, told) in [
+        for (input, expected) in [
             ("", "host is missing"),
             ("redis://", "host is missing"),
             ("redis://:s3cret@:6379", "host is missing"),
@@ -649,10 +660,10 @@ mod tests {
             ("h,abortConnect=s3cret", "abortConnect must be"),
             ("h,connectTimeout=0", "connectTimeout must be"),
         ] {
-            let e = Target::parse(given).unwrap_err();
+            let e = Target::parse(input).unwrap_err();
             let text = format!("{e} {e:?}");
-            assert!(text.contains(told), "{given}: {text}");
-            assert!(!text.contains("s3cret"), "{given}: {text}");
+            assert!(text.contains(expected), "{input}: {text}");
+            assert!(!text.contains("s3cret"), "{input}: {text}");
             assert_eq!(e.kind(), ErrorKind::Config);
         }
         let long = format!("unix:///{}", "x".repeat(MAX_SOCKET_PATH));

@@ -16,9 +16,9 @@ use redis::Value;
 
 use super::{
     Connection, Deadline, Interrupt,
-    gate::{self, Gate},
-    handshake::Whom,
-    target::{Place, Target},
+    gate::{self, CircuitBreaker},
+    handshake::RequiredRole,
+    target::{Address, Target},
 };
 use crate::{
     Result,
@@ -30,35 +30,35 @@ use crate::{
 
 const LAST_SLOT: u16 = 16_383;
 /// Minimum interval between slot map refreshes, and maximum backoff after a redirect.
-const PAUSE: Duration = Duration::from_millis(250);
+const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for fetching the slot map from one node.
-const TELLING: Duration = Duration::from_secs(1);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Connecting to one node may use the timeout divided by this, leaving time to try its successor.
-const SHARE: u32 = 3;
+const DIAL_TIMEOUT_DIVISOR: u32 = 3;
 /// Initial backoff while a slot is migrating.
-const MOMENT: Duration = Duration::from_millis(5);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 /// Maximum number of redirects followed without backing off.
-const HOPS: u32 = 4;
+const MAX_REDIRECTS: u32 = 4;
 
 /// The known servers behind a configured address, shared by all [targets](Target) derived from it.
 #[derive(Debug, Default)]
 pub(crate) struct Topology {
     pub(super) process: Process,
-    map: Mutex<Map>,
+    map: Mutex<SlotMap>,
     /// Never reset once set.
     is_cluster: AtomicBool,
     /// Whether the slot map may be stale.
-    in_doubt: AtomicBool,
+    stale: AtomicBool,
     /// Serializes refreshes and holds the time of the last one.
-    asking: Mutex<Option<Instant>>,
+    last_refresh: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
-struct Map {
+struct SlotMap {
     /// Slot ranges and their primaries.
-    shares: Vec<(RangeInclusive<u16>, Place)>,
+    ranges: Vec<(RangeInclusive<u16>, Address)>,
     /// All nodes, including replicas.
-    nodes: Vec<Place>,
+    nodes: Vec<Address>,
 }
 
 impl Topology {
@@ -66,65 +66,75 @@ impl Topology {
         self.is_cluster.load(Relaxed)
     }
 
-    fn owner(&self, slot: u16) -> Option<Place> {
+    fn owner(&self, slot: u16) -> Option<Address> {
         let map = self.map.lock();
-        let share = map.shares.iter().find(|(slots, _)| slots.contains(&slot));
-        share.map(|(_, place)| place.clone())
+        let range = map.ranges.iter().find(|(slots, _)| slots.contains(&slot));
+        range.map(|(_, address)| address.clone())
     }
 
     /// Updates the topology from an error reply. Returns whether a slot's owner changed.
     #[cold]
-    pub(super) fn heed(&self, refusal: &Error) -> bool {
-        match refusal.server_code() {
+    pub(super) fn on_error_reply(&self, error_reply: &Error) -> bool {
+        match error_reply.server_code() {
             Some("MOVED") => {
                 self.is_cluster.store(true, Relaxed);
-                if let Some((slot, place)) = moved(refusal.message(), refusal.endpoint()) {
-                    let is_news = self.owner(slot).as_ref() != Some(&place);
-                    if is_news {
-                        self.map.lock().give(slot, place);
+                if let Some((slot, address)) =
+                    parse_moved(error_reply.message(), error_reply.endpoint())
+                {
+                    let changed = self.owner(slot).as_ref() != Some(&address);
+                    if changed {
+                        self.map.lock().assign(slot, address);
                     }
-                    return is_news;
+                    return changed;
                 }
-                self.doubt();
+                self.mark_stale();
             }
-            Some("READONLY" | "CLUSTERDOWN") => self.doubt(),
+            Some("READONLY" | "CLUSTERDOWN") => self.mark_stale(),
             // `ASK` concerns one key during a migration. The slot's owner has not changed yet.
             _ => {}
         }
         false
     }
 
-    fn doubt(&self) {
-        self.in_doubt.store(true, Relaxed);
+    fn mark_stale(&self) {
+        self.stale.store(true, Relaxed);
     }
 
     /// Refreshes a stale slot map from the first node that replies. Concurrent callers wait for the
     /// result.
-    fn settle(&self, target: &Target, caller: Caller<'_>, by: Deadline) {
-        if !self.in_doubt.load(Relaxed) {
+    fn refresh_if_stale(&self, target: &Target, context: DialContext<'_>, deadline: Deadline) {
+        if !self.stale.load(Relaxed) {
             return;
         }
-        let Some(mut asked) = self.asking.try_lock_for(by.left()) else {
+        let Some(mut refreshed_at) = self.last_refresh.try_lock_for(deadline.remaining()) else {
             return;
         };
-        let fresh = asked.is_some_and(|at| clock::now().saturating_duration_since(at) < PAUSE);
-        if fresh || !self.in_doubt.swap(false, Relaxed) {
+        let fresh = refreshed_at
+            .is_some_and(|at| clock::now().saturating_duration_since(at) < REFRESH_INTERVAL);
+        if fresh || !self.stale.swap(false, Relaxed) {
             return;
         }
         let mut nodes = self.map.lock().nodes.clone();
         // All known nodes may be gone while the configured names resolve to new ones.
-        let given = target.places().filter(|place| !nodes.contains(place));
-        nodes.extend(given.cloned().collect::<Vec<_>>());
-        let nodes = in_turn(nodes.into_iter().map(|place| target.at(place)), |_| true);
-        let told = nodes.iter().any(|node| {
-            let timeout = by.left().min(TELLING);
-            let there = Connection::dial_one(node, caller, Whom::Node, timeout);
-            there.is_ok_and(|mut c| self.learn(&mut c, timeout).is_ok())
+        let configured = target
+            .addresses()
+            .filter(|address| !nodes.contains(address));
+        nodes.extend(configured.cloned().collect::<Vec<_>>());
+        let nodes = by_preference(
+            nodes
+                .into_iter()
+                .map(|address| target.with_address(address)),
+            |_| true,
+        );
+        let refreshed = nodes.iter().any(|node| {
+            let timeout = deadline.remaining().min(DISCOVERY_TIMEOUT);
+            let connection = Connection::dial_one(node, context, RequiredRole::AnyNode, timeout);
+            connection.is_ok_and(|mut c| self.load_slots(&mut c, timeout).is_ok())
         });
-        if !told {
-            self.doubt();
+        if !refreshed {
+            self.mark_stale();
         }
-        *asked = Some(clock::now());
+        *refreshed_at = Some(clock::now());
     }
 
     /// Loads the slot map from a node.
@@ -132,55 +142,61 @@ impl Topology {
     /// # Errors
     ///
     /// Fails if the request fails or the node reports `cluster_state:fail`.
-    fn learn(&self, c: &mut Connection, timeout: Duration) -> Result<()> {
+    fn load_slots(&self, c: &mut Connection, timeout: Duration) -> Result<()> {
         let info = redis::cmd("CLUSTER").arg("INFO").take();
         let slots = redis::cmd("CLUSTER").arg("SLOTS").take();
-        let mut answers = c.pipeline(&[info, slots], timeout)?.into_iter();
-        let (info, slots) = (answers.next(), answers.next());
+        let mut replies = c.pipeline(&[info, slots], timeout)?.into_iter();
+        let (info, slots) = (replies.next(), replies.next());
         // `CLUSTER INFO` is optional, because the ACL may deny it.
         let info = info.and_then(|info| redis::from_redis_value::<String>(info.ok()?).ok());
-        let says = |what| info.as_ref().is_some_and(|info| info.contains(what));
-        if says("cluster_state:fail") {
+        let info_contains =
+            |description| info.as_ref().is_some_and(|info| info.contains(description));
+        if info_contains("cluster_state:fail") {
             let e = Error::server(
                 "connect",
                 b"CLUSTERDOWN the node reports cluster_state:fail",
             );
-            return Err(e.of_kind(ErrorKind::Connect).at(c.endpoint()));
+            return Err(e.with_kind(ErrorKind::Connect).with_endpoint(c.endpoint()));
         }
-        let odd = || {
+        let invalid = || {
             Error::new(
                 ErrorKind::Protocol,
                 "connect",
                 "unexpected reply to CLUSTER SLOTS",
             )
         };
-        let map = if says("cluster_known_nodes:1\r") {
-            Map::of_one(c.endpoint())
+        let map = if info_contains("cluster_known_nodes:1\r") {
+            SlotMap::single_node(c.endpoint())
         } else {
-            let slots = slots.ok_or_else(odd)?.map_err(|e| {
+            let slots = slots.ok_or_else(invalid)?.map_err(|e| {
                 let grant = "cluster discovery requires the ACL permission +cluster|slots";
-                let what = format!("{}: {grant}", e.message());
-                e.saying(what)
+                let description = format!("{}: {grant}", e.message());
+                e.with_message(description)
             })?;
-            Map::read(&slots, c.endpoint())
+            SlotMap::read(&slots, c.endpoint())
         };
-        *self.map.lock() = map.ok_or_else(odd)?;
+        *self.map.lock() = map.ok_or_else(invalid)?;
         self.is_cluster.store(true, Relaxed);
         Ok(())
     }
 
     /// Returns the owner of the target's slot, refreshing the slot map if necessary.
-    fn node(&self, target: &Target, caller: Caller<'_>, by: Deadline) -> Result<Target> {
+    fn node(
+        &self,
+        target: &Target,
+        context: DialContext<'_>,
+        deadline: Deadline,
+    ) -> Result<Target> {
         let slot = target.slot();
         if self.owner(slot).is_none() {
-            self.doubt();
+            self.mark_stale();
         }
-        self.settle(target, caller, by);
-        let owner = self.owner(slot).map(|place| target.at(place));
+        self.refresh_if_stale(target, context, deadline);
+        let owner = self.owner(slot).map(|address| target.with_address(address));
         owner.ok_or_else(|| {
-            let what = format!("no cluster node serves slot {slot}");
-            let e = Error::new(ErrorKind::Connect, "connect", what);
-            caller.held_up(e.at(target.endpoint()), by)
+            let description = format!("no cluster node serves slot {slot}");
+            let e = Error::new(ErrorKind::Connect, "connect", description);
+            context.delay_error(e.with_endpoint(target.endpoint()), deadline)
         })
     }
 }
@@ -188,25 +204,29 @@ impl Topology {
 impl Target {
     /// Adds the endpoint to an error if it has none, and updates the topology from the error.
     #[cold]
-    pub(crate) fn about(&self, e: Error) -> Error {
+    pub(crate) fn add_context(&self, e: Error) -> Error {
         let e = match (e.endpoint(), self.topology().owner(self.slot())) {
             (Some(_), _) => e,
-            (None, Some(node)) => e.at(node.endpoint()),
-            (None, None) => e.at(self.endpoint()),
+            (None, Some(node)) => e.with_endpoint(node.endpoint()),
+            (None, None) => e.with_endpoint(self.endpoint()),
         };
-        self.topology().heed(&e);
+        self.topology().on_error_reply(&e);
         e
     }
 
     /// Runs `f`, retrying on cluster redirects until the deadline.
-    pub(crate) fn follow<T>(&self, by: Deadline, mut f: impl FnMut() -> Result<T>) -> Result<T> {
-        let mut detour = Detour::default();
+    pub(crate) fn follow_redirects<T>(
+        &self,
+        deadline: Deadline,
+        mut f: impl FnMut() -> Result<T>,
+    ) -> Result<T> {
+        let mut redirects = RedirectState::default();
         loop {
             let e = match f() {
                 Err(e) => e,
                 done => return done,
             };
-            if let Some(e) = detour.end(e, self, by) {
+            if let Some(e) = redirects.on_error(e, self, deadline) {
                 return Err(e);
             }
         }
@@ -217,7 +237,7 @@ impl Target {
     }
 
     /// Returns whether both targets map to the same server.
-    pub(crate) fn is_beside(&self, other: &Self) -> bool {
+    pub(crate) fn same_node(&self, other: &Self) -> bool {
         let topology = self.topology();
         self.slot() == other.slot() || topology.owner(self.slot()) == topology.owner(other.slot())
     }
@@ -225,10 +245,10 @@ impl Target {
     /// Returns one target per primary, or just this target outside a cluster.
     pub(crate) fn nodes(&self) -> Vec<Arc<Self>> {
         let map = self.topology().map.lock();
-        let mut firsts: Vec<&(RangeInclusive<u16>, Place)> = Vec::new();
-        for share in &map.shares {
-            if !firsts.iter().any(|(_, place)| *place == share.1) {
-                firsts.push(share);
+        let mut firsts: Vec<&(RangeInclusive<u16>, Address)> = Vec::new();
+        for range in &map.ranges {
+            if !firsts.iter().any(|(_, address)| *address == range.1) {
+                firsts.push(range);
             }
         }
         let mut nodes: Vec<_> = firsts
@@ -242,17 +262,17 @@ impl Target {
     }
 
     /// Describes the current outage of the target's server, if any.
-    pub(crate) fn down(&self) -> Option<String> {
+    pub(crate) fn outage(&self) -> Option<String> {
         if let Err(e) = self.process().check() {
             return Some(e.to_string());
         }
         if let Some(node) = self.topology().owner(self.slot()) {
-            return Gate::of(&self.at(node)).down();
+            return CircuitBreaker::of(&self.with_address(node)).outage();
         }
         // With several addresses, report an outage only if all are down.
         let mut all = self
-            .places()
-            .map(|place| Gate::of(&self.at(place.clone())).down());
+            .addresses()
+            .map(|address| CircuitBreaker::of(&self.with_address(address.clone())).outage());
         let first = all.next()?;
         first.filter(|_| all.all(|down| down.is_some()))
     }
@@ -266,29 +286,37 @@ impl Target {
 
 /// Sorts reachable servers first, preferring the last one that worked because outage records
 /// expire.
-fn in_turn(servers: impl Iterator<Item = Target>, did: impl Fn(&Place) -> bool) -> Vec<Target> {
+fn by_preference(
+    servers: impl Iterator<Item = Target>,
+    last_worked: impl Fn(&Address) -> bool,
+) -> Vec<Target> {
     let mut servers: Vec<_> = servers.collect();
-    servers.sort_by_cached_key(|server| (Gate::of(server).down().is_some(), !did(server.place())));
+    servers.sort_by_cached_key(|server| {
+        (
+            CircuitBreaker::of(server).outage().is_some(),
+            !last_worked(server.address()),
+        )
+    });
     servers
 }
 
-impl Map {
+impl SlotMap {
     /// Builds the map of a single-node cluster. Uses the dialled endpoint, because port forwarding
     /// can make the advertised one wrong.
-    fn of_one(endpoint: &str) -> Option<Self> {
+    fn single_node(endpoint: &str) -> Option<Self> {
         let port = endpoint.rsplit_once(':').and_then(|(_, p)| p.parse().ok());
-        let here = place("", port.unwrap_or_default(), endpoint)?;
+        let local = parse_address("", port.unwrap_or_default(), endpoint)?;
         Some(Self {
-            shares: vec![(0..=LAST_SLOT, here.clone())],
-            nodes: vec![here],
+            ranges: vec![(0..=LAST_SLOT, local.clone())],
+            nodes: vec![local],
         })
     }
 
     /// Parses a `CLUSTER SLOTS` reply from the node at `endpoint`.
     fn read(slots: &Value, endpoint: &str) -> Option<Self> {
         let mut map = Self::default();
-        for share in list(slots)? {
-            let [first, last, nodes @ ..] = list(share)? else {
+        for range in list(slots)? {
+            let [first, last, nodes @ ..] = list(range)? else {
                 return None;
             };
             let (first, last) = (slot(first)?, slot(last)?);
@@ -298,43 +326,44 @@ impl Map {
                 };
                 let port: u16 = redis::from_redis_value_ref(port).ok()?;
                 let host: Option<String> = redis::from_redis_value_ref(host).ok()?;
-                let Some(place) = place(host.as_deref().unwrap_or(""), port, endpoint) else {
+                let Some(address) = parse_address(host.as_deref().unwrap_or(""), port, endpoint)
+                else {
                     continue;
                 };
                 if i == 0 {
-                    map.shares.push((first..=last, place.clone()));
+                    map.ranges.push((first..=last, address.clone()));
                 }
-                if !map.nodes.contains(&place) {
-                    map.nodes.push(place);
+                if !map.nodes.contains(&address) {
+                    map.nodes.push(address);
                 }
             }
         }
         Some(map)
     }
 
-    fn give(&mut self, slot: u16, to: Place) {
+    fn assign(&mut self, slot: u16, to: Address) {
         let old = self
-            .shares
+            .ranges
             .iter()
             .position(|(slots, _)| slots.contains(&slot));
-        if let Some((slots, from)) = old.map(|i| self.shares.swap_remove(i)) {
+        if let Some((slots, from)) = old.map(|i| self.ranges.swap_remove(i)) {
             let (first, last) = slots.into_inner();
             let before = (first < slot).then(|| first..=slot - 1);
             let after = (slot < last).then(|| slot + 1..=last);
             let rest = before.into_iter().chain(after);
-            self.shares.extend(rest.map(|slots| (slots, from.clone())));
+            self.ranges.extend(rest.map(|slots| (slots, from.clone())));
         }
         if !self.nodes.contains(&to) {
             self.nodes.push(to.clone());
         }
-        self.shares.push((slot..=slot, to));
+        self.ranges.push((slot..=slot, to));
     }
 }
 
-impl fmt::Debug for Map {
+impl fmt::Debug for SlotMap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map()
-            .entries(self.shares.iter().map(|(s, p)| (s, p)))
+            .entries(self.ranges.iter().map(|(s, p)| (s, p)))
             .finish()
     }
 }
@@ -351,86 +380,92 @@ fn slot(value: &Value) -> Option<u16> {
 }
 
 /// Resolves an advertised address. An empty host means the queried node's host; `?` means unknown.
-fn place(host: &str, port: u16, asked: &str) -> Option<Place> {
+fn parse_address(host: &str, port: u16, queried: &str) -> Option<Address> {
     let host = match host {
-        "" if asked.starts_with('/') => return Some(Place::Unix(asked.into())),
-        "" => asked.rsplit_once(':')?.0.trim_matches(['[', ']']),
+        "" if queried.starts_with('/') => return Some(Address::Unix(queried.into())),
+        "" => queried.rsplit_once(':')?.0.trim_matches(['[', ']']),
         "?" => return None,
         host => host,
     };
-    (port != 0).then(|| Place::Tcp {
+    (port != 0).then(|| Address::Tcp {
         host: host.into(),
         port,
     })
 }
 
 /// Parses an error such as `MOVED 3999 127.0.0.1:6381`.
-fn moved(text: &str, asked: Option<&str>) -> Option<(u16, Place)> {
+fn parse_moved(text: &str, queried: Option<&str>) -> Option<(u16, Address)> {
     let mut words = text.strip_prefix("MOVED ")?.split(' ');
     let slot = words.next()?.parse().ok()?;
     let (host, port) = words.next()?.rsplit_once(':')?;
     // This crate may have appended context to the message.
     let port = port.trim_end_matches(|c: char| !c.is_ascii_digit()).parse();
     let host = host.trim_matches(['[', ']']);
-    let place = place(host, port.ok()?, asked.unwrap_or_default())?;
-    Some((slot, place))
+    let address = parse_address(host, port.ok()?, queried.unwrap_or_default())?;
+    Some((slot, address))
 }
 
 /// Returns whether the error is a redirect or temporary cluster error, and the command was not
 /// executed.
-pub(crate) fn is_sent_on(e: &Error) -> bool {
+pub(crate) fn is_redirect(e: &Error) -> bool {
     const CODES: [&str; 5] = ["MOVED", "ASK", "TRYAGAIN", "READONLY", "CLUSTERDOWN"];
     e.outcome() == Outcome::NotApplied && e.server_code().is_some_and(|code| CODES.contains(&code))
 }
 
 /// Tracks the redirects of one call.
 #[derive(Debug, Default)]
-pub(crate) struct Detour {
-    refusal: Option<Error>,
+pub(crate) struct RedirectState {
+    last_redirect: Option<Error>,
     times: u32,
 }
 
-impl Detour {
+impl RedirectState {
     /// Returns `None` if the call should be retried, or the final error. May sleep with exponential
     /// backoff before a retry.
     #[cold]
-    pub(crate) fn end(&mut self, e: Error, target: &Target, by: Deadline) -> Option<Error> {
+    pub(crate) fn on_error(
+        &mut self,
+        e: Error,
+        target: &Target,
+        deadline: Deadline,
+    ) -> Option<Error> {
         let topology = target.topology();
-        let is_news = topology.heed(&e);
+        let changed = topology.on_error_reply(&e);
         if e.outcome() != Outcome::NotApplied || !topology.is_cluster() {
             return Some(e);
         }
-        if by.left().is_zero() {
+        if deadline.remaining().is_zero() {
             // Prefer the redirect error, which is more informative than a timeout.
-            return Some(self.refusal.take().unwrap_or(e));
+            return Some(self.last_redirect.take().unwrap_or(e));
         }
-        if !is_sent_on(&e) {
+        if !is_redirect(&e) {
             return Some(e);
         }
         self.times += 1;
         // Back off in case two nodes redirect to each other.
-        if !is_news || self.times > HOPS {
-            let pause = exponential(self.times, MOMENT, PAUSE, 25);
-            Interrupt::default().pause(pause.min(by.left()));
+        if !changed || self.times > MAX_REDIRECTS {
+            let pause = exponential(self.times, INITIAL_BACKOFF, REFRESH_INTERVAL, 25);
+            Interrupt::default().pause(pause.min(deadline.remaining()));
         }
-        self.refusal = Some(e);
+        self.last_redirect = Some(e);
         None
     }
 }
 
 /// The client name and interrupt for a connection attempt.
 #[derive(Clone, Copy)]
-pub(super) struct Caller<'a> {
+pub(super) struct DialContext<'a> {
     pub(super) name: &'a str,
     pub(super) interrupt: &'a Arc<Interrupt>,
 }
 
-impl Caller<'_> {
+impl DialContext<'_> {
     /// Delays an error that bypassed the circuit breaker, so that retrying callers do not spin.
     #[cold]
-    fn held_up(&self, e: Error, by: Deadline) -> Error {
-        self.interrupt.pause(PAUSE.min(by.left()));
-        if self.interrupt.is_cut() {
+    fn delay_error(&self, e: Error, deadline: Deadline) -> Error {
+        self.interrupt
+            .pause(REFRESH_INTERVAL.min(deadline.remaining()));
+        if self.interrupt.is_aborted() {
             return gate::stopped(e.endpoint().unwrap_or_default());
         }
         e
@@ -445,7 +480,7 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::Stopped`] if interrupted, [`ErrorKind::Config`] if the database does
+    /// Returns [`ErrorKind::ShutdownReport`] if interrupted, [`ErrorKind::Config`] if the database does
     /// not exist, [`ErrorKind::Protocol`] if the peer is not a Redis server, and otherwise
     /// [`ErrorKind::Connect`].
     pub(crate) fn dial(
@@ -456,42 +491,43 @@ impl Connection {
     ) -> Result<Self> {
         target.process().check()?;
         let idle = Arc::default();
-        let caller = Caller {
+        let context = DialContext {
             name: client_name,
             interrupt: interrupt.unwrap_or(&idle),
         };
         let topology = target.topology();
-        let by = Deadline::after(timeout);
+        let deadline = Deadline::after(timeout);
         if !topology.is_cluster() {
-            let mut c = Self::dial_any(target, caller, timeout)?;
+            let mut c = Self::dial_any(target, context, timeout)?;
             if !c.is_in_cluster() {
                 return Ok(c);
             }
-            let learnt = topology.learn(&mut c, by.left());
-            learnt.map_err(|e| caller.held_up(e, by))?;
+            let loaded = topology.load_slots(&mut c, deadline.remaining());
+            loaded.map_err(|e| context.delay_error(e, deadline))?;
             let owner = topology.owner(target.slot());
             if owner.is_some_and(|node| node.endpoint() == c.endpoint()) {
                 return Ok(c);
             }
         }
-        let mut node = topology.node(target, caller, by)?;
-        for _ in 0..HOPS {
-            let share = (timeout / SHARE).min(by.left());
-            let e = match Self::dial_one(&node, caller, Whom::Primary, share) {
+        let mut node = topology.node(target, context, deadline)?;
+        for _ in 0..MAX_REDIRECTS {
+            let dial_timeout = (timeout / DIAL_TIMEOUT_DIVISOR).min(deadline.remaining());
+            let e = match Self::dial_one(&node, context, RequiredRole::Primary, dial_timeout) {
                 Err(e) if e.kind() == ErrorKind::Connect => e,
                 done => return done,
             };
-            topology.doubt();
-            let next = topology.node(target, caller, by)?;
-            if next.endpoint() == node.endpoint() || by.left().is_zero() {
+            topology.mark_stale();
+            let next = topology.node(target, context, deadline)?;
+            if next.endpoint() == node.endpoint() || deadline.remaining().is_zero() {
                 return Err(e);
             }
             node = next;
         }
         let slot = target.slot();
-        let what = format!("cannot connect to the owner of slot {slot} after {HOPS} attempts");
-        let e = Error::new(ErrorKind::Connect, "connect", what);
-        Err(caller.held_up(e.at(node.endpoint()), by))
+        let description =
+            format!("cannot connect to the owner of slot {slot} after {MAX_REDIRECTS} attempts");
+        let e = Error::new(ErrorKind::Connect, "connect", description);
+        Err(context.delay_error(e.with_endpoint(node.endpoint()), deadline))
     }
 
     /// Returns whether this connection's server owns the target's slot, or the owner is unknown.
@@ -501,27 +537,34 @@ impl Connection {
     }
 
     /// Connects to the first usable configured address.
-    fn dial_any(target: &Target, caller: Caller<'_>, timeout: Duration) -> Result<Self> {
-        if target.others().is_empty() {
-            return Self::dial_one(target, caller, Whom::Node, timeout);
+    fn dial_any(target: &Target, context: DialContext<'_>, timeout: Duration) -> Result<Self> {
+        if target.fallbacks().is_empty() {
+            return Self::dial_one(target, context, RequiredRole::AnyNode, timeout);
         }
-        let by = Deadline::after(timeout);
+        let deadline = Deadline::after(timeout);
         let known = target.topology().map.lock().nodes.clone();
-        let servers = target.places().map(|place| target.at(place.clone()));
-        let servers = in_turn(servers, |place| known.contains(place));
+        let servers = target
+            .addresses()
+            .map(|address| target.with_address(address.clone()));
+        let servers = by_preference(servers, |address| known.contains(address));
         let mut left = servers.len() as u32;
-        let mut done = Self::dial_one(&servers[0], caller, Whom::Node, timeout / left);
+        let mut done = Self::dial_one(&servers[0], context, RequiredRole::AnyNode, timeout / left);
         for server in &servers[1..] {
             if !matches!(&done, Err(e) if e.kind() == ErrorKind::Connect) {
                 break;
             }
             left -= 1;
-            done = Self::dial_one(server, caller, Whom::Node, by.left() / left);
+            done = Self::dial_one(
+                server,
+                context,
+                RequiredRole::AnyNode,
+                deadline.remaining() / left,
+            );
         }
         if let Ok(c) = &done
             && let Some(server) = servers.iter().find(|s| s.endpoint() == c.endpoint())
         {
-            target.topology().map.lock().nodes = vec![server.place().clone()];
+            target.topology().map.lock().nodes = vec![server.address().clone()];
         }
         done
     }
@@ -531,56 +574,56 @@ impl Connection {
 mod tests {
     use super::*;
 
-    fn at(host: &str, port: u16) -> Place {
+    fn at(host: &str, port: u16) -> Address {
         let host = host.into();
-        Place::Tcp { host, port }
+        Address::Tcp { host, port }
     }
 
-    fn refusal(text: &str) -> Error {
-        Error::server("read", text.as_bytes()).at("10.0.0.1:7000")
+    fn error_reply(text: &str) -> Error {
+        Error::server("read", text.as_bytes()).with_endpoint("10.0.0.1:7000")
     }
 
     #[test]
     fn parses_cluster_slots_reply() {
         let node = |host: Value, port| Value::Array(vec![host, Value::Int(port), Value::Nil]);
         let text = |t: &str| Value::BulkString(t.into());
-        let share = |first, last, nodes: Vec<Value>| {
+        let range = |first, last, nodes: Vec<Value>| {
             let slots = [Value::Int(first), Value::Int(last)];
             Value::Array(slots.into_iter().chain(nodes).collect())
         };
-        let answer = Value::Array(vec![
+        let reply = Value::Array(vec![
             // Includes empty, nil and unknown (`?`) hosts.
-            share(
+            range(
                 0,
                 9,
                 vec![node(text(""), 7000), node(text("10.0.0.2"), 7001)],
             ),
-            share(10, 12, vec![node(Value::Nil, 7000)]),
-            share(13, 13, vec![node(text("?"), 7002)]),
-            share(20, 16_383, vec![node(text("redis-2"), 7001)]),
+            range(10, 12, vec![node(Value::Nil, 7000)]),
+            range(13, 13, vec![node(text("?"), 7002)]),
+            range(20, 16_383, vec![node(text("redis-2"), 7001)]),
         ]);
-        let map = Map::read(&answer, "[::1]:7000").unwrap();
-        let owner = |slot: u16| map.shares.iter().find(|(s, _)| s.contains(&slot));
-        let owner = |slot| owner(slot).map(|(_, place)| place.clone());
-        let here = Some(at("::1", 7000));
+        let map = SlotMap::read(&reply, "[::1]:7000").unwrap();
+        let owner = |slot: u16| map.ranges.iter().find(|(s, _)| s.contains(&slot));
+        let owner = |slot| owner(slot).map(|(_, address)| address.clone());
+        let local = Some(at("::1", 7000));
         assert_eq!(
             [owner(0), owner(9), owner(12)],
-            [here.clone(), here.clone(), here]
+            [local.clone(), local.clone(), local]
         );
         assert_eq!([owner(13), owner(15)], [None, None]);
         assert_eq!(owner(16_383), Some(at("redis-2", 7001)));
         let nodes = [at("::1", 7000), at("10.0.0.2", 7001), at("redis-2", 7001)];
         assert_eq!(map.nodes, nodes);
 
-        for odd in [Value::Okay, Value::Array(vec![Value::Int(1)]), Value::Nil] {
-            assert!(Map::read(&odd, "a:1").is_none(), "{odd:?}");
+        for invalid in [Value::Okay, Value::Array(vec![Value::Int(1)]), Value::Nil] {
+            assert!(SlotMap::read(&invalid, "a:1").is_none(), "{invalid:?}");
         }
     }
 
     #[test]
     fn redirect_updates_slot_owner() {
         let topology = Topology::default();
-        topology.map.lock().shares = vec![(0..=99, at("a", 1)), (100..=199, at("b", 1))];
+        topology.map.lock().ranges = vec![(0..=99, at("a", 1)), (100..=199, at("b", 1))];
         for (text, slot, owner) in [
             ("MOVED 50 10.0.0.9:7009", 50, Some(at("10.0.0.9", 7009))),
             ("MOVED 0 [::1]:7, extra context", 0, Some(at("::1", 7))),
@@ -589,9 +632,9 @@ mod tests {
             // `ASK` must not change the owner.
             ("ASK 100 10.0.0.9:7009", 100, Some(at("b", 1))),
         ] {
-            topology.heed(&refusal(text));
+            topology.on_error_reply(&error_reply(text));
             assert_eq!(topology.owner(slot), owner, "{text}");
-            assert!(!topology.in_doubt.load(Relaxed), "{text}");
+            assert!(!topology.stale.load(Relaxed), "{text}");
         }
         for slot in [1, 49, 51, 98] {
             assert_eq!(topology.owner(slot), Some(at("a", 1)), "{slot}");
@@ -602,9 +645,9 @@ mod tests {
             "CLUSTERDOWN it is",
             "READONLY you",
         ] {
-            topology.in_doubt.store(false, Relaxed);
-            topology.heed(&refusal(text));
-            assert!(topology.in_doubt.load(Relaxed), "{text}");
+            topology.stale.store(false, Relaxed);
+            topology.on_error_reply(&error_reply(text));
+            assert!(topology.stale.load(Relaxed), "{text}");
         }
     }
 }

@@ -112,15 +112,15 @@ rules! {
 /// The health of one partition.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
-pub struct Grade {
+pub struct PartitionHealth {
     /// The resulting status.
     pub status: Status,
     /// The highest-priority rule that matches.
     pub rule: Rule,
 }
 
-impl Grade {
-    pub(super) fn by(rule: Rule) -> Self {
+impl PartitionHealth {
+    pub(super) fn from_rule(rule: Rule) -> Self {
         let status = rule.status();
         Self { status, rule }
     }
@@ -133,7 +133,7 @@ pub struct HealthContext {
     /// The partition assignment of each consumer.
     pub ownership: Vec<Ownership>,
     /// The connection error, if Redis is unreachable.
-    pub down: Option<String>,
+    pub connection_error: Option<String>,
     /// The topics to which publishing fails, each with its latest error.
     pub publish_failures: Vec<(String, String)>,
     /// The number of consumers.
@@ -141,7 +141,7 @@ pub struct HealthContext {
     /// The number of consumers that were not stopped on request.
     pub consumers_started: usize,
     /// Descriptions of thread failures that require a process restart.
-    pub deaths: Vec<String>,
+    pub liveness_failures: Vec<String>,
 }
 
 /// The health of all consumers and publishers in a process. Displays as one line.
@@ -168,7 +168,7 @@ pub struct Health {
     /// All detected problems, in priority order.
     pub reasons: Vec<Reason>,
     /// Descriptions of failures that require a process restart. See [`is_live`](Self::is_live).
-    pub deaths: Vec<String>,
+    pub liveness_failures: Vec<String>,
     /// Machine-readable details.
     pub data: HealthData,
 }
@@ -183,7 +183,7 @@ pub struct Reason {
     /// if the whole process is affected.
     pub subject: String,
     /// A human-readable description.
-    pub what: String,
+    pub message: String,
 }
 
 /// Machine-readable health details. Only [`consumers`](Self::consumers) includes consumers that
@@ -265,7 +265,7 @@ impl Health {
     /// pause, an idle topic or a partition stopped by its error policy, since a restart would not
     /// help.
     pub fn is_live(&self) -> bool {
-        self.deaths.is_empty()
+        self.liveness_failures.is_empty()
     }
 
     /// Returns `true` if the process has finished starting and is not
@@ -279,7 +279,7 @@ impl fmt::Display for Health {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.description.as_str() {
             "" => write!(f, "{:?}", self.status),
-            why => write!(f, "{:?} ({:?}): {why}", self.status, self.rule),
+            description => write!(f, "{:?} ({:?}): {description}", self.status, self.rule),
         }
     }
 }
@@ -287,13 +287,13 @@ impl fmt::Display for Health {
 /// A caught-up consumer that has received no messages for longer than its threshold.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub struct Silence {
+pub struct IdleConsumer {
     /// The topic.
     pub topic: Arc<str>,
     /// The consumer's name.
     pub consumer: Arc<str>,
     /// The time since any of its partitions made progress.
-    pub lasts: Duration,
+    pub idle_for: Duration,
     /// The threshold (`DegradedSilenceSeconds`).
     pub limit: Duration,
 }

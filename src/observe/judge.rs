@@ -2,27 +2,29 @@
 
 use std::time::Duration;
 
-use crate::{Instances, LaneState, Ownership, Standing};
+use crate::{Instances, LaneState, LeaseState, Ownership};
 
-use super::{Grade, Health, HealthContext, HealthData, PartitionStatus, Reason, Rule, Silence};
+use super::{
+    Health, HealthContext, HealthData, IdleConsumer, PartitionHealth, PartitionStatus, Reason, Rule,
+};
 
 /// How long a gap keeps a partition degraded.
-const GAP_SHOWS: Duration = Duration::from_mins(10);
+const GAP_WINDOW: Duration = Duration::from_mins(10);
 
 /// Whether a rule applies to a partition.
 type Applies = fn(&PartitionStatus) -> bool;
 
 /// The per-partition rules, in priority order.
-const OF_PARTITIONS: [(Rule, Applies); 16] = [
+const PARTITION_RULES: [(Rule, Applies); 16] = [
     (Rule::ConnectionDown, |p| p.state == LaneState::Disconnected),
     (Rule::Refused, |p| p.state == LaneState::Refused),
     (Rule::PositionAhead, |p| p.state == LaneState::Ahead),
-    (Rule::ClaimsLapsed, |p| p.state == LaneState::Lapsed),
+    (Rule::ClaimsLapsed, |p| p.state == LaneState::LeaseExpired),
     (Rule::BlockedTooLong, blocked_too_long),
     (Rule::StoppedTooLong, stopped_too_long),
     (Rule::BehindTail, |p| {
         let limit = p.unhealthy_behind;
-        is_read(p) && !limit.is_zero() && p.behind_for >= Some(limit)
+        is_reading(p) && !limit.is_zero() && p.behind_for >= Some(limit)
     }),
     (Rule::Blocked, |p| {
         p.state == LaneState::Blocked && !blocked_too_long(p)
@@ -30,34 +32,36 @@ const OF_PARTITIONS: [(Rule, Applies); 16] = [
     (Rule::Stopped, |p| {
         p.state == LaneState::Stopped && !stopped_too_long(p)
     }),
-    (Rule::Stalled, |p| past(p.handler_for, p.stalled_after)),
+    (Rule::Stalled, |p| {
+        exceeds(p.handler_elapsed, p.stalled_after)
+    }),
     (Rule::Lagging, |p| {
-        let may_wait = is_read(p) || p.state == LaneState::Paused;
+        let may_wait = is_reading(p) || p.state == LaneState::Paused;
         may_wait && p.lag > Some(p.unhealthy_lag) && p.lag_entries != Some(0)
     }),
     (Rule::Gap, |p| {
-        p.missing > 0 || p.since_gap.is_some_and(|t| t <= GAP_SHOWS)
+        p.missing > 0 || p.since_gap.is_some_and(|t| t <= GAP_WINDOW)
     }),
     (Rule::PendingTooLong, |p| {
-        let is_meant = p.state != LaneState::Paused;
-        p.sample_is_fresh && is_meant && past(p.oldest_idle, p.degraded_pending)
+        let is_active = p.state != LaneState::Paused;
+        p.sample_is_fresh && is_active && exceeds(p.oldest_idle, p.degraded_pending)
     }),
     (Rule::DeliveredTooOften, |p| {
         let limit = Some(p.degraded_deliveries).filter(|n| *n > 0);
-        p.sample_is_fresh && limit.is_some() && p.most_deliveries >= limit
+        p.sample_is_fresh && limit.is_some() && p.max_deliveries >= limit
     }),
     (Rule::CommitFailing, |p| p.commit_error.is_some()),
     (Rule::DeadLetters, |p| {
-        p.degraded_dead_letters > 0 && p.parked_lately >= p.degraded_dead_letters
+        p.degraded_dead_letters > 0 && p.recent_dead_letters >= p.degraded_dead_letters
     }),
 ];
 
 /// Returns whether `time` exceeds `limit`. A zero limit is disabled.
-fn past(time: Option<Duration>, limit: Duration) -> bool {
+fn exceeds(time: Option<Duration>, limit: Duration) -> bool {
     !limit.is_zero() && time > Some(limit)
 }
 
-fn is_read(p: &PartitionStatus) -> bool {
+fn is_reading(p: &PartitionStatus) -> bool {
     matches!(p.state, LaneState::Running | LaneState::Starting)
 }
 
@@ -66,14 +70,19 @@ fn blocked_too_long(p: &PartitionStatus) -> bool {
 }
 
 fn stopped_too_long(p: &PartitionStatus) -> bool {
-    let waits = p.lag_entries.is_some_and(|n| n > 0);
-    p.state == LaneState::Stopped && p.escalates && waits && p.in_state > p.unhealthy_stopped
+    let has_backlog = p.lag_entries.is_some_and(|n| n > 0);
+    p.state == LaneState::Stopped
+        && p.stopped_by_conflict
+        && has_backlog
+        && p.in_state > p.unhealthy_stopped
 }
 
 /// Returns the rules that match a partition. None match if it was stopped on request.
 fn rules_of(p: &PartitionStatus) -> impl Iterator<Item = Rule> {
-    let judged = OF_PARTITIONS.iter().filter(|_| !p.was_dismissed());
-    judged
+    let active = PARTITION_RULES
+        .iter()
+        .filter(|_| !p.was_stopped_on_request());
+    active
         .filter(|(_, applies)| applies(p))
         .map(|(rule, _)| *rule)
 }
@@ -82,45 +91,45 @@ fn rules_of(p: &PartitionStatus) -> impl Iterator<Item = Rule> {
 ///
 /// ```
 /// use std::time::Duration;
-/// use streamlane::{LaneState, PartitionStatus, Rule, Status, grade};
+/// use streamlane::{LaneState, PartitionStatus, Rule, Status, evaluate_partition};
 ///
 /// let mut partition = PartitionStatus::default();
 /// partition.state = LaneState::Blocked;
 /// partition.in_state = Duration::from_secs(301); // UnhealthyBlockSeconds is 300
-/// let grade = grade(&partition);
-/// assert_eq!((grade.status, grade.rule), (Status::Unhealthy, Rule::BlockedTooLong));
+/// let evaluate_partition = evaluate_partition(&partition);
+/// assert_eq!((evaluate_partition.status, evaluate_partition.rule), (Status::Unhealthy, Rule::BlockedTooLong));
 /// ```
-pub fn grade(partition: &PartitionStatus) -> Grade {
-    Grade::by(rules_of(partition).next().unwrap_or(Rule::Fine))
+pub fn evaluate_partition(partition: &PartitionStatus) -> PartitionHealth {
+    PartitionHealth::from_rule(rules_of(partition).next().unwrap_or(Rule::Fine))
 }
 
 /// Returns the consumers that have been idle for longer than `DegradedSilenceSeconds`.
 ///
 /// A consumer is idle if each of its partitions in the slice is running, is caught up according to
 /// a fresh sample, and has not advanced for that long. Performs no I/O.
-pub fn find_silent(partitions: &[PartitionStatus]) -> Vec<Silence> {
-    let mut found: Vec<(Silence, bool)> = Vec::new();
+pub fn find_idle(partitions: &[PartitionStatus]) -> Vec<IdleConsumer> {
+    let mut found: Vec<(IdleConsumer, bool)> = Vec::new();
     for p in partitions {
-        if p.was_dismissed() || p.partition == PartitionStatus::RETRIES {
+        if p.was_stopped_on_request() || p.partition == PartitionStatus::RETRIES {
             continue;
         }
         let limit = p.degraded_silence;
-        let still = p.position_unchanged.unwrap_or_default();
-        let at_its_end = p.sample_is_fresh && p.tail.is_some() && p.behind_for.is_none();
-        let here = p.state == LaneState::Running && at_its_end;
-        let is_silent = here && past(Some(still), limit);
+        let unchanged = p.position_unchanged.unwrap_or_default();
+        let at_tail = p.sample_is_fresh && p.tail.is_some() && p.behind_for.is_none();
+        let caught_up = p.state == LaneState::Running && at_tail;
+        let is_silent = caught_up && exceeds(Some(unchanged), limit);
         let known = found
             .iter_mut()
             .find(|(s, _)| s.topic == p.topic && s.consumer == p.consumer);
         if let Some((silence, all)) = known {
-            silence.lasts = silence.lasts.min(still);
+            silence.idle_for = silence.idle_for.min(unchanged);
             *all &= is_silent;
             continue;
         }
-        let silence = Silence {
+        let silence = IdleConsumer {
             topic: p.topic.clone(),
             consumer: p.consumer.clone(),
-            lasts: still,
+            idle_for: unchanged,
             limit,
         };
         found.push((silence, is_silent));
@@ -132,34 +141,34 @@ pub fn find_silent(partitions: &[PartitionStatus]) -> Vec<Silence> {
 /// Evaluates the health of a process, without I/O.
 ///
 /// The highest-priority matching [rule](Rule) determines the status, which is never better than the
-/// worst [`grade`] of a partition. Partitions that were stopped on request are ignored.
+/// worst [`evaluate_partition`] of a partition. Partitions that were stopped on request are ignored.
 pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Health {
-    let judged = partitions.iter().filter(|p| !p.was_dismissed());
-    let judged: Vec<&PartitionStatus> = judged.collect();
-    let silent = find_silent(partitions);
+    let active = partitions.iter().filter(|p| !p.was_stopped_on_request());
+    let active: Vec<&PartitionStatus> = active.collect();
+    let silent = find_idle(partitions);
     let mut reasons = Vec::new();
-    let mut add = |rule, subject: String, what: String| {
+    let mut add = |rule, subject: String, message: String| {
         reasons.push(Reason {
             rule,
             subject,
-            what,
+            message,
         });
     };
-    if let Some(why) = &context.down {
-        add(Rule::ConnectionDown, String::new(), why.clone());
+    if let Some(reason) = &context.connection_error {
+        add(Rule::ConnectionDown, String::new(), reason.clone());
     }
-    for p in &judged {
+    for p in &active {
         for rule in rules_of(p) {
-            add(rule, p.to_string(), told(rule, p));
+            add(rule, p.to_string(), describe_match(rule, p));
         }
     }
     for o in &context.ownership {
-        for (rule, what) in divided(o) {
-            add(rule, format!("{}/{}", o.topic, o.consumer), what);
+        for (rule, message) in assignment_problems(o) {
+            add(rule, format!("{}/{}", o.topic, o.consumer), message);
         }
     }
-    for (rule, what) in together(&judged, context) {
-        add(rule, String::new(), what);
+    for (rule, message) in process_problems(&active, context) {
+        add(rule, String::new(), message);
     }
     for (topic, error) in &context.publish_failures {
         add(
@@ -169,27 +178,27 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
         );
     }
     for s in &silent {
-        let of = format!("{}/{}", s.topic, s.consumer);
-        let (lasts, limit) = (s.lasts.as_secs_f64(), s.limit.as_secs());
-        let what = format!(
-            "{of} has received no messages for {lasts:.1} s; DegradedSilenceSeconds is \
+        let subject = format!("{}/{}", s.topic, s.consumer);
+        let (idle_for, limit) = (s.idle_for.as_secs_f64(), s.limit.as_secs());
+        let message = format!(
+            "{subject} has received no messages for {idle_for:.1} s; DegradedSilenceSeconds is \
              {limit}"
         );
-        add(Rule::Silent, of, what);
+        add(Rule::Silent, subject, message);
     }
     reasons.sort_by_key(|r| r.rule);
     let rule = reasons.first().map_or(Rule::Fine, |r| r.rule);
-    let mut deaths = context.deaths.clone();
-    if context.down.is_none() {
+    let mut liveness_failures = context.liveness_failures.clone();
+    if context.connection_error.is_none() {
         let frozen = reasons.iter().filter(|r| r.rule == Rule::BehindTail);
-        deaths.extend(frozen.map(|r| r.what.clone()));
+        liveness_failures.extend(frozen.map(|r| r.message.clone()));
     }
     Health {
         status: rule.status(),
         rule,
         description: describe(&reasons),
-        deaths,
-        data: data(&judged, context, &reasons),
+        liveness_failures,
+        data: data(&active, context, &reasons),
         reasons,
     }
 }
@@ -198,9 +207,9 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
 fn describe(reasons: &[Reason]) -> String {
     let by_rule = reasons.chunk_by(|a, b| a.rule == b.rule);
     let sentences: Vec<String> = by_rule
-        .map(|those| match those {
-            [first] => first.what.clone(),
-            [first, others @ ..] => format!("{} (and {} more)", first.what, others.len()),
+        .map(|group| match group {
+            [first] => first.message.clone(),
+            [first, others @ ..] => format!("{} (and {} more)", first.message, others.len()),
             [] => String::new(),
         })
         .collect();
@@ -208,12 +217,12 @@ fn describe(reasons: &[Reason]) -> String {
 }
 
 /// Describes why a rule matches a partition.
-fn told(rule: Rule, p: &PartitionStatus) -> String {
+fn describe_match(rule: Rule, p: &PartitionStatus) -> String {
     let seconds = |time: Duration| format!("{:.1} s", time.as_secs_f64());
-    let in_state = |what: &str| {
-        let why = Some(&p.reason).filter(|why| !why.is_empty());
-        let why = why.map_or(String::new(), |why| format!(": {why}"));
-        format!("{p} {what} for {}{why}", seconds(p.in_state))
+    let in_state = |message: &str| {
+        let reason = Some(&p.reason).filter(|reason| !reason.is_empty());
+        let reason = reason.map_or(String::new(), |reason| format!(": {reason}"));
+        format!("{p} {message} for {}{reason}", seconds(p.in_state))
     };
     match rule {
         Rule::ConnectionDown => in_state("has been disconnected"),
@@ -245,16 +254,16 @@ fn told(rule: Rule, p: &PartitionStatus) -> String {
         Rule::Stopped => in_state("has been stopped"),
         Rule::Stalled => format!(
             "{p}: the handler has not returned for {}; StalledSeconds is {}",
-            seconds(p.handler_for.unwrap_or_default()),
+            seconds(p.handler_elapsed.unwrap_or_default()),
             p.stalled_after.as_secs()
         ),
         Rule::Lagging => {
-            let many = p.lag_entries.map_or_else(
+            let count = p.lag_entries.map_or_else(
                 || "an unknown number of messages".into(),
                 |n| format!("{n} messages"),
             );
             format!(
-                "{p}: {many} waiting, the oldest for up to {}; UnhealthyLagMs is {}",
+                "{p}: {count} waiting, the oldest for up to {}; UnhealthyLagMs is {}",
                 seconds(p.lag.unwrap_or_default()),
                 p.unhealthy_lag.as_millis()
             )
@@ -276,7 +285,7 @@ fn told(rule: Rule, p: &PartitionStatus) -> String {
         ),
         Rule::DeliveredTooOften => format!(
             "{p}: a pending message was delivered {} times; DegradedDeliveries is {}",
-            p.most_deliveries.unwrap_or_default(),
+            p.max_deliveries.unwrap_or_default(),
             p.degraded_deliveries
         ),
         Rule::CommitFailing => format!(
@@ -285,14 +294,14 @@ fn told(rule: Rule, p: &PartitionStatus) -> String {
         ),
         Rule::DeadLetters => format!(
             "{p}: {} messages became dead letters within 10 minutes; DegradedDeadLetters is {}",
-            p.parked_lately, p.degraded_dead_letters
+            p.recent_dead_letters, p.degraded_dead_letters
         ),
         _ => p.to_string(), // not a per-partition rule
     }
 }
 
 /// Evaluates the process-wide rules.
-fn together(judged: &[&PartitionStatus], context: &HealthContext) -> Vec<(Rule, String)> {
+fn process_problems(active: &[&PartitionStatus], context: &HealthContext) -> Vec<(Rule, String)> {
     let mut found = Vec::new();
     let HealthContext {
         consumers,
@@ -300,18 +309,21 @@ fn together(judged: &[&PartitionStatus], context: &HealthContext) -> Vec<(Rule, 
         ..
     } = *context;
     if consumers > 0 && consumers_started == 0 {
-        let what = format!("all {consumers} consumers were stopped");
-        found.push((Rule::NoConsumerStarted, what));
+        let message = format!("all {consumers} consumers were stopped");
+        found.push((Rule::NoConsumerStarted, message));
     }
     // Every instance has a retry lane, so it does not count as a running partition.
-    let mut partitions = judged.iter();
+    let mut partitions = active.iter();
     let first = partitions.find(|p| p.partition != PartitionStatus::RETRIES);
     let is_stopped = |p: &&&PartitionStatus| p.state == LaneState::Stopped;
     if let Some(first) = first.filter(is_stopped)
         && partitions.all(|p| is_stopped(&p) || p.partition == PartitionStatus::RETRIES)
     {
-        let what = format!("all partitions are stopped; {}", told(Rule::Stopped, first));
-        found.push((Rule::AllPartitionsStopped, what));
+        let message = format!(
+            "all partitions are stopped; {}",
+            describe_match(Rule::Stopped, first)
+        );
+        found.push((Rule::AllPartitionsStopped, message));
     }
     let reads = |p: &&PartitionStatus| {
         matches!(
@@ -320,43 +332,43 @@ fn together(judged: &[&PartitionStatus], context: &HealthContext) -> Vec<(Rule, 
         )
     };
     let starts = |p: &&PartitionStatus| p.state == LaneState::Starting;
-    if judged.iter().any(starts) && !judged.iter().any(reads) {
-        let what = "no partition has completed its first read".to_owned();
-        found.push((Rule::NotReadingYet, what));
+    if active.iter().any(starts) && !active.iter().any(reads) {
+        let message = "no partition has completed its first read".to_owned();
+        found.push((Rule::NotReadingYet, message));
     }
     found
 }
 
 /// Evaluates the partition assignment rules.
-fn divided(o: &Ownership) -> Vec<(Rule, String)> {
-    let of = format!("{}/{}", o.topic, o.consumer);
+fn assignment_problems(o: &Ownership) -> Vec<(Rule, String)> {
+    let subject = format!("{}/{}", o.topic, o.consumer);
     let mut found = Vec::new();
-    match o.standing {
-        Standing::Superseded => {
+    match o.lease_state {
+        LeaseState::Superseded => {
             let me = o.me.as_ref().map_or("(unknown)", |me| &*me.pod);
-            let what = format!("{of}: superseded by a newer process with pod name {me}");
-            found.push((Rule::Superseded, what));
+            let message = format!("{subject}: superseded by a newer process with pod name {me}");
+            found.push((Rule::Superseded, message));
         }
-        Standing::Lapsed => {
-            let what = format!("{of}: the leases were not renewed in time");
-            found.push((Rule::ClaimsLapsed, what));
+        LeaseState::LeaseExpired => {
+            let message = format!("{subject}: the leases were not renewed in time");
+            found.push((Rule::ClaimsLapsed, message));
         }
-        Standing::Joining
+        LeaseState::Joining
             if o.me.is_some() && o.members.is_empty() && o.mode == Instances::Lease =>
         {
-            let what = format!("{of}: waiting for the first lease renewal");
-            found.push((Rule::NotReadingYet, what));
+            let message = format!("{subject}: waiting for the first lease renewal");
+            found.push((Rule::NotReadingYet, message));
         }
-        Standing::Holding => found.extend(orphan_reason(o)),
-        Standing::Joining => {}
+        LeaseState::Held => found.extend(orphan_reason(o)),
+        LeaseState::Joining => {}
     }
-    if o.unowned_for > Some(o.unowned_alarm) {
-        let what = format!("{of}: partitions {:?} are unassigned", o.unowned());
-        found.push((Rule::Unowned, what));
+    if o.unowned_for > Some(o.unowned_threshold) {
+        let message = format!("{subject}: partitions {:?} are unassigned", o.unowned());
+        found.push((Rule::Unowned, message));
     }
     if let Some((p, by)) = o.contested.first() {
-        let what = format!("{of}: ownership conflict with {by} on partition {p}");
-        found.push((Rule::Contested, what));
+        let message = format!("{subject}: ownership conflict with {by} on partition {p}");
+        found.push((Rule::Contested, message));
     }
     found
 }
@@ -378,34 +390,36 @@ fn orphan_reason(o: &Ownership) -> Option<(Rule, String)> {
     } else {
         Rule::Unowned
     };
-    let what = format!(
+    let message = format!(
         "{}/{}: partitions {orphaned:?} are not read until the leases of a previous process of {owner} expire",
         o.topic, o.consumer
     );
-    Some((rule, what))
+    Some((rule, message))
 }
 
-fn data(judged: &[&PartitionStatus], context: &HealthContext, reasons: &[Reason]) -> HealthData {
-    let many = |state| judged.iter().filter(|p| p.state == state).count();
-    let of = |rule| reasons.iter().find(move |r: &&Reason| r.rule == rule);
-    let known = judged.iter().filter(|p| p.lag.is_some());
+fn data(active: &[&PartitionStatus], context: &HealthContext, reasons: &[Reason]) -> HealthData {
+    let count = |state| active.iter().filter(|p| p.state == state).count();
+    let first_match = |rule| reasons.iter().find(move |r: &&Reason| r.rule == rule);
+    let known = active.iter().filter(|p| p.lag.is_some());
     let worst = known.max_by_key(|p| p.lag);
-    let behind = of(Rule::BehindTail);
-    let behind = behind.and_then(|r| judged.iter().find(|p| p.to_string() == r.subject));
+    let behind = first_match(Rule::BehindTail);
+    let behind = behind.and_then(|r| active.iter().find(|p| p.to_string() == r.subject));
     HealthData {
         consumers: context.consumers,
         consumers_started: context.consumers_started,
-        partitions: judged.len(),
-        partitions_blocked: many(LaneState::Blocked),
-        partitions_stopped: many(LaneState::Stopped),
-        partitions_starting: many(LaneState::Starting),
-        partitions_behind: judged.iter().filter(|p| p.behind_for.is_some()).count(),
+        partitions: active.len(),
+        partitions_blocked: count(LaneState::Blocked),
+        partitions_stopped: count(LaneState::Stopped),
+        partitions_starting: count(LaneState::Starting),
+        partitions_behind: active.iter().filter(|p| p.behind_for.is_some()).count(),
         worst_lag: worst.and_then(|p| Some((p.to_string(), p.lag?))),
         worst_lag_entries: worst.and_then(|p| p.lag_entries),
-        connection: of(Rule::ConnectionDown).map(|r| r.what.clone()),
+        connection: first_match(Rule::ConnectionDown).map(|r| r.message.clone()),
         behind: behind.and_then(|p| Some((p.to_string(), p.behind_for?))),
-        ownership_degraded: of(Rule::Unowned).or(of(Rule::Contested)).is_some(),
-        silent: of(Rule::Silent).map(|r| r.subject.clone()),
+        ownership_degraded: first_match(Rule::Unowned)
+            .or(first_match(Rule::Contested))
+            .is_some(),
+        silent: first_match(Rule::Silent).map(|r| r.subject.clone()),
     }
 }
 

@@ -12,7 +12,7 @@ pub(super) fn ms(ms: u64) -> Duration {
 
 /// A partition that has been in `state` for `seconds`, with default thresholds.
 pub(super) fn in_state(state: LaneState, seconds: u64) -> PartitionStatus {
-    let why = if matches!(state, Running | Starting | Paused) {
+    let reason = if matches!(state, Running | Starting | Paused) {
         ""
     } else {
         "why"
@@ -22,7 +22,7 @@ pub(super) fn in_state(state: LaneState, seconds: u64) -> PartitionStatus {
         consumer: "billing".into(),
         partition: 3,
         state,
-        reason: why.into(),
+        reason: reason.into(),
         in_state: s(seconds),
         connects: 1,
         ..PartitionStatus::default()
@@ -36,9 +36,9 @@ pub(super) fn with(state: LaneState, change: impl FnOnce(&mut PartitionStatus)) 
 }
 
 /// A partition stopped by an ownership conflict, with the given backlog.
-pub(super) fn left_to_another(seconds: u64, waiting: Option<u64>) -> PartitionStatus {
+pub(super) fn in_conflict(seconds: u64, waiting: Option<u64>) -> PartitionStatus {
     PartitionStatus {
-        escalates: true,
+        stopped_by_conflict: true,
         lag_entries: waiting,
         ..in_state(Stopped, seconds)
     }
@@ -61,11 +61,11 @@ pub(super) fn lags(state: LaneState, lag_ms: u64, entries: Option<u64>) -> Parti
 }
 
 /// A caught-up, idle partition with a fresh sample and a 60 s threshold.
-pub(super) fn still(partition: u32, still_ms: u64) -> PartitionStatus {
+pub(super) fn idle_partition(partition: u32, idle_ms: u64) -> PartitionStatus {
     with(Running, |p| {
         p.partition = partition;
         p.degraded_silence = s(60);
-        p.position_unchanged = Some(ms(still_ms));
+        p.position_unchanged = Some(ms(idle_ms));
         p.sample_is_fresh = true;
         p.tail = Some(StreamId::new(5, 0));
         p.caught_up = true;
@@ -83,7 +83,7 @@ pub(super) fn queue(
     })
 }
 
-pub(super) fn dismissed() -> PartitionStatus {
+pub(super) fn stopped_on_request() -> PartitionStatus {
     PartitionStatus {
         reason: String::new(),
         ..in_state(Stopped, 99_999)
@@ -100,24 +100,24 @@ pub(super) fn consumers(all: usize, started: usize) -> HealthContext {
 
 pub(super) fn down() -> HealthContext {
     HealthContext {
-        down: Some("refused".into()),
+        connection_error: Some("refused".into()),
         ..consumers(1, 1)
     }
 }
 
-pub(super) fn shared_out(change: impl FnOnce(&mut Ownership)) -> HealthContext {
+pub(super) fn with_ownership(change: impl FnOnce(&mut Ownership)) -> HealthContext {
     let mut o = Ownership {
         topic: "orders".into(),
         consumer: "billing".into(),
         mode: Instances::Lease,
         me: None,
-        standing: Standing::Holding,
+        lease_state: LeaseState::Held,
         owned: vec![0],
         owners: vec![None],
         members: Vec::new(),
         contested: Vec::new(),
         unowned_for: None,
-        unowned_alarm: s(10),
+        unowned_threshold: s(10),
     };
     change(&mut o);
     HealthContext {
@@ -132,14 +132,14 @@ pub(super) fn contested() -> HealthContext {
         pod: "other".into(),
         epoch: String::new(),
     };
-    shared_out(|o| o.contested.push((3, by)))
+    with_ownership(|o| o.contested.push((3, by)))
 }
 
 /// The inputs, followed by the expected status and rule.
 pub(super) type Row = (Vec<PartitionStatus>, HealthContext, Status, Rule);
 
 #[allow(clippy::too_many_lines)]
-pub(super) fn about_lanes() -> Vec<Row> {
+pub(super) fn lane_cases() -> Vec<Row> {
     let one = || consumers(1, 1);
     let p = in_state;
     let long = 99_999;
@@ -196,7 +196,7 @@ pub(super) fn about_lanes() -> Vec<Row> {
             Rule::PositionAhead,
         ),
         (
-            vec![p(Running, 9), p(Lapsed, 0)],
+            vec![p(Running, 9), p(LeaseExpired, 0)],
             one(),
             Unhealthy,
             Rule::ClaimsLapsed,
@@ -268,31 +268,31 @@ pub(super) fn about_lanes() -> Vec<Row> {
         ),
         // Stopped by an ownership conflict: unhealthy with a backlog after more than 300 s.
         (
-            vec![left_to_another(301, Some(42)), p(Running, 1)],
+            vec![in_conflict(301, Some(42)), p(Running, 1)],
             one(),
             Unhealthy,
             Rule::StoppedTooLong,
         ),
         (
-            vec![left_to_another(301, Some(1))],
+            vec![in_conflict(301, Some(1))],
             one(),
             Unhealthy,
             Rule::StoppedTooLong,
         ),
         (
-            vec![left_to_another(300, Some(42)), p(Running, 1)],
+            vec![in_conflict(300, Some(42)), p(Running, 1)],
             one(),
             Degraded,
             Rule::Stopped,
         ),
         (
-            vec![left_to_another(long, Some(0)), p(Running, 1)],
+            vec![in_conflict(long, Some(0)), p(Running, 1)],
             one(),
             Degraded,
             Rule::Stopped,
         ),
         (
-            vec![left_to_another(long, None), p(Running, 1)],
+            vec![in_conflict(long, None), p(Running, 1)],
             one(),
             Degraded,
             Rule::Stopped,
@@ -305,7 +305,7 @@ pub(super) fn about_lanes() -> Vec<Row> {
             Rule::AllPartitionsStopped,
         ),
         (
-            vec![left_to_another(1, Some(1))],
+            vec![in_conflict(1, Some(1))],
             one(),
             Unhealthy,
             Rule::AllPartitionsStopped,
@@ -338,16 +338,21 @@ pub(super) fn about_lanes() -> Vec<Row> {
             Rule::Stopped,
         ),
         // Stopped on request.
-        (vec![dismissed()], one(), Healthy, Rule::Fine),
-        (vec![dismissed(), p(Running, 9)], one(), Healthy, Rule::Fine),
+        (vec![stopped_on_request()], one(), Healthy, Rule::Fine),
         (
-            vec![dismissed(), p(Stopped, 9)],
+            vec![stopped_on_request(), p(Running, 9)],
+            one(),
+            Healthy,
+            Rule::Fine,
+        ),
+        (
+            vec![stopped_on_request(), p(Stopped, 9)],
             one(),
             Unhealthy,
             Rule::AllPartitionsStopped,
         ),
         (
-            vec![dismissed()],
+            vec![stopped_on_request()],
             consumers(1, 0),
             Unhealthy,
             Rule::NoConsumerStarted,
@@ -395,11 +400,11 @@ pub(super) fn about_lanes() -> Vec<Row> {
 }
 
 #[allow(clippy::too_many_lines)]
-pub(super) fn about_progress() -> Vec<Row> {
+pub(super) fn progress_cases() -> Vec<Row> {
     let one = || consumers(1, 1);
     let p = in_state;
     let day = 24 * 3600;
-    let stalls = |for_ms: u64| vec![with(Running, |p| p.handler_for = Some(ms(for_ms)))];
+    let stalls = |for_ms: u64| vec![with(Running, |p| p.handler_elapsed = Some(ms(for_ms)))];
     let gap = |ago_ms: u64| {
         vec![
             with(Running, |p| p.since_gap = Some(ms(ago_ms))),
@@ -447,7 +452,7 @@ pub(super) fn about_progress() -> Vec<Row> {
         (
             vec![with(Running, |p| {
                 p.stalled_after = Duration::ZERO;
-                p.handler_for = Some(s(day));
+                p.handler_elapsed = Some(s(day));
             })],
             one(),
             Healthy,
@@ -536,19 +541,19 @@ pub(super) fn about_progress() -> Vec<Row> {
         ),
         // Deliveries: 10 or more.
         (
-            vec![queue(Running, |p| p.most_deliveries = Some(9))],
+            vec![queue(Running, |p| p.max_deliveries = Some(9))],
             one(),
             Healthy,
             Rule::Fine,
         ),
         (
-            vec![queue(Running, |p| p.most_deliveries = Some(10))],
+            vec![queue(Running, |p| p.max_deliveries = Some(10))],
             one(),
             Degraded,
             Rule::DeliveredTooOften,
         ),
         (
-            vec![with(Running, |p| p.most_deliveries = Some(99))],
+            vec![with(Running, |p| p.max_deliveries = Some(99))],
             one(),
             Healthy,
             Rule::Fine,
@@ -556,7 +561,7 @@ pub(super) fn about_progress() -> Vec<Row> {
         (
             vec![queue(Running, |p| {
                 p.degraded_deliveries = 0;
-                p.most_deliveries = Some(99);
+                p.max_deliveries = Some(99);
             })],
             one(),
             Healthy,
@@ -570,13 +575,13 @@ pub(super) fn about_progress() -> Vec<Row> {
         ),
         // Dead letters: 100 or more.
         (
-            vec![with(Running, |p| p.parked_lately = 99)],
+            vec![with(Running, |p| p.recent_dead_letters = 99)],
             one(),
             Healthy,
             Rule::Fine,
         ),
         (
-            vec![with(Running, |p| p.parked_lately = 100)],
+            vec![with(Running, |p| p.recent_dead_letters = 100)],
             one(),
             Degraded,
             Rule::DeadLetters,
@@ -584,18 +589,23 @@ pub(super) fn about_progress() -> Vec<Row> {
         (
             vec![with(Running, |p| {
                 p.degraded_dead_letters = 0;
-                p.parked_lately = 100;
-                p.parked = 1_000_000;
+                p.recent_dead_letters = 100;
+                p.dead_lettered = 1_000_000;
             })],
             one(),
             Healthy,
             Rule::Fine,
         ),
         // Idle consumer: more than 60 s in all partitions.
-        (vec![still(0, 60_000)], one(), Healthy, Rule::Fine),
-        (vec![still(0, 60_001)], one(), Degraded, Rule::Silent),
+        (vec![idle_partition(0, 60_000)], one(), Healthy, Rule::Fine),
         (
-            vec![still(0, 60_001)],
+            vec![idle_partition(0, 60_001)],
+            one(),
+            Degraded,
+            Rule::Silent,
+        ),
+        (
+            vec![idle_partition(0, 60_001)],
             HealthContext {
                 publish_failures: vec![("t".into(), "OOM".into())],
                 ..one()
@@ -604,13 +614,13 @@ pub(super) fn about_progress() -> Vec<Row> {
             Rule::PublishFailing,
         ),
         (
-            vec![still(0, 60_001), still(1, 60_000)],
+            vec![idle_partition(0, 60_001), idle_partition(1, 60_000)],
             one(),
             Healthy,
             Rule::Fine,
         ),
         (
-            vec![still(0, 60_001), dismissed()],
+            vec![idle_partition(0, 60_001), stopped_on_request()],
             one(),
             Degraded,
             Rule::Silent,

@@ -3,27 +3,27 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::*;
-use crate::{Instances, Snapshot, Status, StreamId, ownership::Member, settings_table};
+use crate::{Instances, Position, Status, StreamId, ownership::Member, settings_table};
 
 #[path = "judge_table_tests.rs"]
 mod table;
 
 use LaneState::{
-    Ahead, Blocked, Disconnected, Lapsed, Paused, Refused, Running, Starting, Stopped,
+    Ahead, Blocked, Disconnected, LeaseExpired, Paused, Refused, Running, Starting, Stopped,
 };
 use Status::{Degraded, Healthy, Unhealthy};
 use table::*;
 
 /// Cases in which several rules match.
 #[allow(clippy::too_many_lines)]
-fn about_order() -> Vec<Row> {
+fn priority_cases() -> Vec<Row> {
     let one = || consumers(1, 1);
     let p = in_state;
     let many = [
         behind(Running, 3000),
         lags(Running, 120_001, None),
         p(Blocked, 301),
-        left_to_another(301, Some(1)),
+        in_conflict(301, Some(1)),
     ];
     let without_the_first = |n: usize| {
         let mut order = [2, 3, 0, 1].map(|i| many[i].clone()).to_vec();
@@ -31,7 +31,7 @@ fn about_order() -> Vec<Row> {
         order
     };
     let lagging = || vec![lags(Running, 120_001, None)];
-    let superseded = || shared_out(|o| o.standing = Standing::Superseded);
+    let superseded = || with_ownership(|o| o.lease_state = LeaseState::Superseded);
     vec![
         (without_the_first(0), one(), Unhealthy, Rule::BlockedTooLong),
         (without_the_first(1), one(), Unhealthy, Rule::StoppedTooLong),
@@ -58,31 +58,31 @@ fn about_order() -> Vec<Row> {
         ),
         (
             vec![p(Running, 1)],
-            shared_out(|o| o.standing = Standing::Lapsed),
+            with_ownership(|o| o.lease_state = LeaseState::LeaseExpired),
             Unhealthy,
             Rule::ClaimsLapsed,
         ),
         (
             vec![],
-            shared_out(|o| o.standing = Standing::Joining),
+            with_ownership(|o| o.lease_state = LeaseState::Joining),
             Healthy,
             Rule::Fine,
         ),
         (
             vec![p(Running, 1)],
-            shared_out(|o| o.unowned_for = Some(s(10))),
+            with_ownership(|o| o.unowned_for = Some(s(10))),
             Healthy,
             Rule::Fine,
         ),
         (
             vec![p(Running, 1)],
-            shared_out(|o| o.unowned_for = Some(ms(10_001))),
+            with_ownership(|o| o.unowned_for = Some(ms(10_001))),
             Degraded,
             Rule::Unowned,
         ),
         (
             lagging(),
-            shared_out(|o| o.unowned_for = Some(s(11))),
+            with_ownership(|o| o.unowned_for = Some(s(11))),
             Degraded,
             Rule::Lagging,
         ),
@@ -95,7 +95,7 @@ fn about_order() -> Vec<Row> {
         ),
         (vec![p(Blocked, 1)], contested(), Degraded, Rule::Blocked),
         (
-            vec![still(0, 60_001)],
+            vec![idle_partition(0, 60_001)],
             contested(),
             Degraded,
             Rule::Contested,
@@ -110,14 +110,14 @@ fn about_order() -> Vec<Row> {
         (
             vec![
                 lags(Running, 120_001, None),
-                with(Running, |p| p.handler_for = Some(s(301))),
+                with(Running, |p| p.handler_elapsed = Some(s(301))),
             ],
             one(),
             Degraded,
             Rule::Stalled,
         ),
         (
-            vec![still(0, 60_001), p(Running, 1)],
+            vec![idle_partition(0, 60_001), p(Running, 1)],
             one(),
             Healthy,
             Rule::Fine,
@@ -127,9 +127,9 @@ fn about_order() -> Vec<Row> {
 
 #[test]
 fn highest_priority_rule_determines_status() {
-    let rows: Vec<Row> = [about_lanes(), about_progress(), about_order()].concat();
+    let rows: Vec<Row> = [lane_cases(), progress_cases(), priority_cases()].concat();
     assert!(rows.len() >= 100, "{}", rows.len());
-    let mut met = BTreeSet::new();
+    let mut covered = BTreeSet::new();
     for (partitions, context, status, rule) in rows {
         let h = evaluate(&partitions, &context);
         let states: Vec<_> = partitions.iter().map(|p| (p.state, p.in_state)).collect();
@@ -137,10 +137,10 @@ fn highest_priority_rule_determines_status() {
         assert_eq!((h.status, h.rule), (status, rule), "{shown}");
         assert_eq!(h.description.is_empty(), rule == Rule::Fine, "{shown}");
         assert_eq!(h.reasons.is_empty(), rule == Rule::Fine, "{shown}");
-        met.insert(rule);
+        covered.insert(rule);
     }
     let all: BTreeSet<_> = Rule::ALL.iter().copied().collect();
-    assert_eq!(met, all, "every rule needs a test case");
+    assert_eq!(covered, all, "every rule needs a test case");
 }
 
 #[test]
@@ -149,26 +149,22 @@ fn single_partition_uses_per_partition_rules() {
         (in_state(Running, 9), Healthy, Rule::Fine),
         (in_state(Starting, 9), Healthy, Rule::Fine),
         (in_state(Paused, 99_999), Healthy, Rule::Fine),
-        (dismissed(), Healthy, Rule::Fine),
+        (stopped_on_request(), Healthy, Rule::Fine),
         (in_state(Disconnected, 0), Unhealthy, Rule::ConnectionDown),
         (in_state(Refused, 0), Unhealthy, Rule::Refused),
         (in_state(Ahead, 0), Unhealthy, Rule::PositionAhead),
-        (in_state(Lapsed, 0), Unhealthy, Rule::ClaimsLapsed),
+        (in_state(LeaseExpired, 0), Unhealthy, Rule::ClaimsLapsed),
         (in_state(Blocked, 300), Degraded, Rule::Blocked),
         (in_state(Blocked, 301), Unhealthy, Rule::BlockedTooLong),
         // `AllPartitionsStopped` is not a per-partition rule.
         (in_state(Stopped, 99_999), Degraded, Rule::Stopped),
-        (
-            left_to_another(301, Some(1)),
-            Unhealthy,
-            Rule::StoppedTooLong,
-        ),
+        (in_conflict(301, Some(1)), Unhealthy, Rule::StoppedTooLong),
         (behind(Running, 3000), Unhealthy, Rule::BehindTail),
         (lags(Running, 120_001, Some(1)), Degraded, Rule::Lagging),
-        (still(0, 99_999_999), Healthy, Rule::Fine),
+        (idle_partition(0, 99_999_999), Healthy, Rule::Fine),
     ];
     for (partition, status, rule) in rows {
-        let g = grade(&partition);
+        let g = evaluate_partition(&partition);
         assert_eq!((g.status, g.rule), (status, rule), "{partition:?}");
     }
 }
@@ -176,30 +172,30 @@ fn single_partition_uses_per_partition_rules() {
 #[test]
 fn consumer_is_idle_only_if_all_partitions_are_caught_up() {
     let silent = |partitions: &[PartitionStatus]| {
-        let found = find_silent(partitions);
+        let found = find_idle(partitions);
         found
             .iter()
-            .map(|s| (format!("{}/{}", s.topic, s.consumer), s.lasts))
+            .map(|s| (format!("{}/{}", s.topic, s.consumer), s.idle_for))
             .collect::<Vec<_>>()
     };
     let of = |consumer: &str, p: PartitionStatus| PartitionStatus {
         consumer: consumer.into(),
         ..p
     };
-    let quiet = || still(0, 61_000);
+    let quiet = || idle_partition(0, 61_000);
     assert_eq!(silent(&[]), []);
-    let lasts = [("orders/billing".to_owned(), s(61))];
-    assert_eq!(silent(&[quiet()]), lasts);
+    let expected = [("orders/billing".to_owned(), s(61))];
+    assert_eq!(silent(&[quiet()]), expected);
     assert_eq!(
-        silent(&[still(1, 99_000), quiet()]),
-        lasts,
+        silent(&[idle_partition(1, 99_000), quiet()]),
+        expected,
         "the shortest idle time is reported"
     );
     // Consumers are evaluated independently.
-    let other = of("other", still(0, 5));
-    assert_eq!(silent(&[other.clone(), quiet()]), lasts);
-    let loud = of("other", still(1, 70_000));
-    assert_eq!(silent(&[other, quiet(), loud]), lasts);
+    let other = of("other", idle_partition(0, 5));
+    assert_eq!(silent(&[other.clone(), quiet()]), expected);
+    let loud = of("other", idle_partition(1, 70_000));
+    assert_eq!(silent(&[other, quiet(), loud]), expected);
     for (name, change) in [
         (
             "off",
@@ -220,15 +216,15 @@ fn consumer_is_idle_only_if_all_partitions_are_caught_up() {
     // The retry lane is ignored.
     let retries = PartitionStatus {
         partition: PartitionStatus::RETRIES,
-        ..still(0, 1)
+        ..idle_partition(0, 1)
     };
-    assert_eq!(silent(&[retries, quiet()]), lasts);
+    assert_eq!(silent(&[retries, quiet()]), expected);
 }
 
 #[test]
 fn description_includes_partition_duration_and_reason() {
     let one = consumers(1, 1);
-    let told = |p: &[PartitionStatus]| evaluate(p, &one).description;
+    let description = |p: &[PartitionStatus]| evaluate(p, &one).description;
     assert_eq!(evaluate(&[], &one).to_string(), "Healthy");
     let h = evaluate(&[in_state(Blocked, 301)], &one);
     assert!(
@@ -239,7 +235,7 @@ fn description_includes_partition_duration_and_reason() {
         h.description,
         "orders[3]/billing has been blocked for 301.0 s: why; UnhealthyBlockSeconds is 300"
     );
-    let text = told(&[left_to_another(301, Some(42)), in_state(Running, 1)]);
+    let text = description(&[in_conflict(301, Some(42)), in_state(Running, 1)]);
     for part in [
         "ownership conflict",
         "42 entries behind",
@@ -249,12 +245,12 @@ fn description_includes_partition_duration_and_reason() {
         assert!(text.contains(part), "{part}: {text}");
     }
     let mut frozen = behind(Running, 3040);
-    frozen.position = Snapshot {
+    frozen.position = Position {
         id: StreamId::new(7, 1),
-        ..Snapshot::default()
+        ..Position::default()
     };
     frozen.tail = Some(StreamId::new(9, 0));
-    let text = told(&[frozen]);
+    let text = description(&[frozen]);
     for part in [
         "behind the tail for 3.0 s",
         "UnhealthyBehindSeconds of 3",
@@ -275,7 +271,7 @@ fn description_includes_partition_duration_and_reason() {
         lags(Running, 121_000, None),
     ];
     assert_eq!(
-        told(&all),
+        description(&all),
         "orders[3]/billing has been blocked for 1.0 s: why (and 1 more); orders[3]/billing: an unknown number \
          of messages waiting, the oldest for up to 121.0 s; UnhealthyLagMs is 120000; orders[3]/billing found a \
          gap 1.0 s ago: 85 messages are known to be lost since start, in 2 gaps"
@@ -317,12 +313,12 @@ fn health_data_uses_redis_events_key_names() {
         in_state(Blocked, 1),
         in_state(Stopped, 1),
         in_state(Starting, 1),
-        dismissed(),
+        stopped_on_request(),
     ];
     let context = HealthContext {
         consumers: 3,
         consumers_started: 2,
-        down: Some("away".into()),
+        connection_error: Some("away".into()),
         ..contested()
     };
     let h = evaluate(&partitions, &context);
@@ -350,7 +346,7 @@ fn health_data_uses_redis_events_key_names() {
         assert_eq!(of(name).as_deref(), Some(value), "{name}");
     }
     assert_eq!(of("silentConsumer"), None);
-    let h = evaluate(&[still(0, 60_001)], &consumers(1, 1));
+    let h = evaluate(&[idle_partition(0, 60_001)], &consumers(1, 1));
     assert_eq!(h.data.silent.as_deref(), Some("orders/billing"));
 }
 
@@ -366,17 +362,20 @@ fn outage_and_idleness_do_not_fail_liveness() {
     assert_eq!(live(&worst, &one), (false, false));
     assert_eq!(live(&[in_state(Stopped, 9)], &one), (true, false));
     let dead = HealthContext {
-        deaths: vec!["its thread has ended".into()],
+        liveness_failures: vec!["its thread has ended".into()],
         ..consumers(1, 1)
     };
     assert_eq!(live(&[], &dead), (false, true));
     assert_eq!(live(&[in_state(Paused, 99_999)], &one), (true, true));
-    assert_eq!(live(&[still(0, 99_999_999)], &one), (true, true));
+    assert_eq!(live(&[idle_partition(0, 99_999_999)], &one), (true, true));
     assert_eq!(live(&[], &one), (true, true));
     assert_eq!(live(&[in_state(Starting, 0)], &one), (true, false));
     assert_eq!(live(&[in_state(Blocked, 999)], &one), (true, false));
     assert_eq!(live(&[in_state(Blocked, 9)], &one), (true, true));
-    assert_eq!(live(&[dismissed()], &consumers(1, 0)), (true, false));
+    assert_eq!(
+        live(&[stopped_on_request()], &consumers(1, 0)),
+        (true, false)
+    );
 }
 
 /// Compares the names, order, statuses and default thresholds.
@@ -388,13 +387,13 @@ fn documented_rule_table_matches_code() {
         .filter(|l| l.starts_with("| `"))
         .map(|l| l.trim_matches('|').split('|').map(str::trim).collect())
         .collect();
-    let told: Vec<_> = rows.iter().map(|r| (r[0], r[1])).collect();
+    let documented: Vec<_> = rows.iter().map(|r| (r[0], r[1])).collect();
     let want: Vec<_> = Rule::ALL
         .iter()
         .map(|r| (format!("`{}`", r.name()), format!("{:?}", r.status())))
         .collect();
     let want: Vec<_> = want.iter().map(|(n, s)| (&**n, &**s)).collect();
-    assert_eq!(told, want);
+    assert_eq!(documented, want);
     let keys = settings_table();
     let mut thresholds = 0;
     for row in &rows {
@@ -415,7 +414,7 @@ fn documented_rule_table_matches_code() {
     }
     assert_eq!(thresholds, 9);
     // Per-partition rules use the same priority order.
-    assert!(OF_PARTITIONS.windows(2).all(|w| w[0].0 < w[1].0));
+    assert!(PARTITION_RULES.windows(2).all(|w| w[0].0 < w[1].0));
     assert!(Rule::ALL.windows(2).all(|w| w[0] < w[1]));
     let worse = Rule::ALL.windows(2);
     assert!(worse.into_iter().all(|w| w[0].status() >= w[1].status()));
@@ -429,7 +428,7 @@ fn any_state() -> impl Strategy<Value = LaneState> {
         Disconnected,
         Refused,
         Ahead,
-        Lapsed,
+        LeaseExpired,
         Paused,
         Stopped,
     ])
@@ -450,9 +449,9 @@ fn maybe_time() -> impl Strategy<Value = Option<Duration>> {
 
 prop_compose! {
     fn any_partition()(
-        (state, reason, partition, in_state, escalates) in
+        (state, reason, partition, in_state, stopped_by_conflict) in
             (any_state(), any::<bool>(), prop::sample::select(vec![0, 1, PartitionStatus::RETRIES]), any_time(), any::<bool>()),
-        (entries, lag, behind_for, handler_for) in
+        (entries, lag, behind_for, handler_elapsed) in
             (prop::option::of(0..3u64), maybe_time(), maybe_time(), maybe_time()),
         (unchanged, since_gap, fresh, tail, caught_up) in
             (maybe_time(), maybe_time(), any::<bool>(), prop::option::of(0..3u64), any::<bool>()),
@@ -465,19 +464,19 @@ prop_compose! {
             state,
             partition,
             in_state,
-            escalates,
+            stopped_by_conflict,
             lag_entries: entries,
             lag,
             behind_for,
-            handler_for,
+            handler_elapsed,
             position_unchanged: unchanged,
             since_gap,
             sample_is_fresh: fresh,
             tail: tail.map(|n| StreamId::new(n, 0)),
             caught_up,
             oldest_idle: idle,
-            most_deliveries: deliveries,
-            parked_lately: letters,
+            max_deliveries: deliveries,
+            recent_dead_letters: letters,
             reason: if reason { "why".into() } else { String::new() },
             consumer: if consumer == 0 { "a".into() } else { "b".into() },
             ..PartitionStatus::default()
@@ -499,10 +498,10 @@ fn worsen(p: &PartitionStatus, how: usize, by: Duration) -> PartitionStatus {
         0 => p.in_state = p.in_state.saturating_add(by),
         1 => p.lag = later(p.lag),
         2 => p.behind_for = p.behind_for.map(|t| t.saturating_add(by)),
-        3 => p.handler_for = later(p.handler_for),
+        3 => p.handler_elapsed = later(p.handler_elapsed),
         4 => p.oldest_idle = later(p.oldest_idle),
-        5 => p.most_deliveries = Some(p.most_deliveries.unwrap_or_default() + 1),
-        6 => p.parked_lately += 1,
+        5 => p.max_deliveries = Some(p.max_deliveries.unwrap_or_default() + 1),
+        6 => p.recent_dead_letters += 1,
         7 => p.position_unchanged = later(p.position_unchanged),
         8 => p.since_gap = p.since_gap.map(|t| t.saturating_sub(by)),
         9 => p.lag_entries = p.lag_entries.map(|n| n + 1),
@@ -511,39 +510,39 @@ fn worsen(p: &PartitionStatus, how: usize, by: Duration) -> PartitionStatus {
     p
 }
 
-const WAYS: usize = 11;
+const MUTATIONS: usize = 11;
 
 proptest! {
     /// The overall status is also never better than that of any partition.
     #[test]
     fn evaluation_is_deterministic_and_monotonic(
         partitions in prop::collection::vec(any_partition(), 0..5),
-        (all, started, down) in (0..3usize, 0..3usize, prop::option::of(Just("away".to_owned()))),
-        (which, how, by) in (any::<prop::sample::Index>(), 0..WAYS, any_time()),
+        (all, started, connection_error) in (0..3usize, 0..3usize, prop::option::of(Just("away".to_owned()))),
+        (which, how, by) in (any::<prop::sample::Index>(), 0..MUTATIONS, any_time()),
     ) {
-        let context = HealthContext { down, ..consumers(all, started.min(all)) };
+        let context = HealthContext { connection_error, ..consumers(all, started.min(all)) };
         let h = evaluate(&partitions, &context);
         prop_assert_eq!(&h, &evaluate(&partitions, &context));
         prop_assert_eq!(h.status, h.rule.status());
         prop_assert_eq!(h.status == Healthy, h.description.is_empty());
         prop_assert!(h.reasons.windows(2).all(|w| w[0].rule <= w[1].rule));
         for p in &partitions {
-            prop_assert!(h.status >= grade(p).status, "{:?}", p);
+            prop_assert!(h.status >= evaluate_partition(p).status, "{:?}", p);
         }
         prop_assert!(h.is_live() || h.status == Unhealthy);
-        prop_assert!(context.down.is_none() || h.is_live());
+        prop_assert!(context.connection_error.is_none() || h.is_live());
         if partitions.is_empty() {
             return Ok(());
         }
         let at = which.index(partitions.len());
         let worse = worsen(&partitions[at], how, by);
-        prop_assert!(grade(&worse).status >= grade(&partitions[at]).status, "{:?}", worse);
+        prop_assert!(evaluate_partition(&worse).status >= evaluate_partition(&partitions[at]).status, "{:?}", worse);
         let mut after = partitions.clone();
         after[at] = worse;
         let then = evaluate(&after, &context);
         prop_assert!(then.status >= h.status, "{h}\n{then}\n{:?}", after[at]);
         // An outage is always unhealthy.
-        let away = HealthContext { down: Some("away".into()), ..context };
+        let away = HealthContext { connection_error: Some("away".into()), ..context };
         prop_assert!(evaluate(&partitions, &away).status == Unhealthy);
     }
 }

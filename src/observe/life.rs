@@ -6,10 +6,10 @@ use crate::LaneState;
 
 /// The state of a thread that should be running.
 #[derive(Clone, Debug)]
-pub(crate) struct Life {
+pub(crate) struct ThreadStatus {
     /// The display name.
     pub(crate) name: String,
-    pub(crate) has_ended: bool,
+    pub(crate) has_exited: bool,
     /// Set only for lane threads.
     pub(crate) state: Option<LaneState>,
     /// The duration of the current handler call.
@@ -20,19 +20,21 @@ pub(crate) struct Life {
 
 /// Describes the threads that exited unexpectedly or are stuck in a handler. Outages, lag and
 /// blocked or stopped partitions are excluded, because a restart does not fix them.
-pub(crate) fn deaths(lives: impl Iterator<Item = Life>) -> Vec<String> {
-    lives.filter_map(|life| death(&life)).collect()
+pub(crate) fn liveness_failures(threads: impl Iterator<Item = ThreadStatus>) -> Vec<String> {
+    threads
+        .filter_map(|thread| liveness_failure(&thread))
+        .collect()
 }
 
-fn death(life: &Life) -> Option<String> {
-    let name = &life.name;
-    if life.has_ended {
+fn liveness_failure(thread: &ThreadStatus) -> Option<String> {
+    let name = &thread.name;
+    if thread.has_exited {
         // A lane sets `Stopped` before any intentional exit.
-        let said_so = life.state == Some(LaneState::Stopped);
-        return (!said_so).then(|| format!("{name}: thread exited unexpectedly"));
+        let stopped_cleanly = thread.state == Some(LaneState::Stopped);
+        return (!stopped_cleanly).then(|| format!("{name}: thread exited unexpectedly"));
     }
-    let limit = Some(life.stalled_after).filter(|limit| !limit.is_zero())?;
-    let since = life.handler_for.filter(|since| *since > limit)?;
+    let limit = Some(thread.stalled_after).filter(|limit| !limit.is_zero())?;
+    let since = thread.handler_for.filter(|since| *since > limit)?;
     Some(format!(
         "{name}: the handler has not returned for {:.1} s; StalledSeconds is {}",
         since.as_secs_f64(),
@@ -47,7 +49,7 @@ mod tests {
     #[test]
     fn only_exited_or_stalled_threads_fail_liveness() {
         use LaneState::{
-            Ahead, Blocked, Disconnected, Lapsed, Paused, Refused, Running, Starting, Stopped,
+            Ahead, Blocked, Disconnected, LeaseExpired, Paused, Refused, Running, Starting, Stopped,
         };
         let limit = Duration::from_mins(5);
         let all = [
@@ -57,15 +59,15 @@ mod tests {
             Disconnected,
             Refused,
             Ahead,
-            Lapsed,
+            LeaseExpired,
             Paused,
             Stopped,
         ];
-        let lives = |has_ended, state, handler_for, stalled_after| {
+        let is_live = |has_exited, state, handler_for, stalled_after| {
             let name = "orders[3]/billing".into();
-            death(&Life {
+            liveness_failure(&ThreadStatus {
                 name,
-                has_ended,
+                has_exited,
                 state,
                 handler_for,
                 stalled_after,
@@ -74,19 +76,19 @@ mod tests {
         };
         let second = Duration::from_secs(1);
         for state in all.map(Some).into_iter().chain([None]) {
-            assert!(lives(false, state, None, limit), "{state:?}");
+            assert!(is_live(false, state, None, limit), "{state:?}");
             assert_eq!(
-                lives(true, state, None, limit),
+                is_live(true, state, None, limit),
                 state == Some(Stopped),
                 "{state:?}"
             );
-            assert!(lives(false, state, Some(limit), limit), "{state:?}");
+            assert!(is_live(false, state, Some(limit), limit), "{state:?}");
             assert!(
-                !lives(false, state, Some(limit + second), limit),
+                !is_live(false, state, Some(limit + second), limit),
                 "{state:?}"
             );
             assert!(
-                lives(false, state, Some(limit * 9), Duration::ZERO),
+                is_live(false, state, Some(limit * 9), Duration::ZERO),
                 "a zero threshold disables the check"
             );
         }

@@ -11,15 +11,19 @@ mod sampler;
 mod sight;
 mod status;
 
-pub use health::{Grade, Health, HealthContext, HealthData, Reason, Rule, Silence, Status};
+pub use health::{
+    Health, HealthContext, HealthData, IdleConsumer, PartitionHealth, Reason, Rule, Status,
+};
 #[cfg(feature = "http")]
 pub use http::HttpServer;
 #[cfg(feature = "http")]
-pub(crate) use http::{Page, Pages};
-pub use judge::{evaluate, find_silent, grade};
-pub(crate) use life::{Life, deaths};
-pub(crate) use metrics::{ConsumerSeen, LaneSeen, Seen, Source, TopicSeen};
+pub(crate) use http::{HttpResponse, Routes};
+pub use judge::{evaluate, evaluate_partition, find_idle};
+pub(crate) use life::{ThreadStatus, liveness_failures};
+pub(crate) use metrics::{
+    ConsumerSnapshot, LaneSnapshot, MetricsSnapshot, MetricsSource, TopicSnapshot,
+};
 pub use metrics::{Instrument, InstrumentKind, Metrics, Sample, Value};
-pub(crate) use sampler::{Sampled, Sampler, SamplerTerms, Subject};
-pub(crate) use sight::Sight;
+pub(crate) use sampler::{SampleSource, SampleTarget, Sampler, SamplerConfig};
+pub(crate) use sight::LagTracker;
 pub use status::PartitionStatus;

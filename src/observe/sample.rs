@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use crate::{
     StreamId,
-    consume::Extent,
-    net::resp::{Cursor, Head, Stop},
+    consume::StreamInfo,
+    net::resp::{Cursor, Head, ParseError},
 };
 
 /// The `XINFO GROUPS` fields of one group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Group {
+pub(super) struct GroupSample {
     /// `last-delivered-id`.
     pub(super) delivered: StreamId,
     /// The number of delivered but unacknowledged entries.
@@ -21,11 +21,11 @@ pub(super) struct Group {
 
 /// A summary of the first pending entries.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(super) struct First {
+pub(super) struct PendingSample {
     /// The longest idle time.
     pub(super) oldest_idle: Option<Duration>,
     /// The highest delivery count.
-    pub(super) most_deliveries: Option<u64>,
+    pub(super) max_deliveries: Option<u64>,
 }
 
 /// A stream ID for which the number of entries added up to it is known exactly.
@@ -36,35 +36,43 @@ pub(super) struct Anchor {
     read: Option<u64>,
 }
 
-fn is_at_the_end(stream: &Extent, id: StreamId) -> bool {
+fn is_at_the_end(stream: &StreamInfo, id: StreamId) -> bool {
     id >= stream.newest.unwrap_or(stream.last)
 }
 
 /// Computes the group's ordinal. Redis reports wrong `lag` and `entries-read` values after unread
 /// entries are trimmed, but the increase of `entries-read` since the `last` anchor is reliable.
-pub(super) fn anchor(stream: &Extent, group: &Group, last: Option<&Anchor>) -> Option<Anchor> {
-    let Group {
+pub(super) fn anchor(
+    stream: &StreamInfo,
+    group: &GroupSample,
+    last: Option<&Anchor>,
+) -> Option<Anchor> {
+    let GroupSample {
         delivered: id,
         read,
         ..
     } = *group;
     let ordinal = match stream.first {
         Some(first) if id < first => Some(stream.removed),
-        Some(_) if !is_at_the_end(stream, id) => grown(stream, group, last),
+        Some(_) if !is_at_the_end(stream, id) => mid_stream_ordinal(stream, group, last),
         _ => Some(stream.added),
     };
     ordinal.map(|ordinal| Anchor { id, ordinal, read })
 }
 
 /// Computes the ordinal of a group that is between the first and last entry.
-fn grown(stream: &Extent, group: &Group, last: Option<&Anchor>) -> Option<u64> {
+fn mid_stream_ordinal(
+    stream: &StreamInfo,
+    group: &GroupSample,
+    last: Option<&Anchor>,
+) -> Option<u64> {
     if let Some(last) = last {
         if last.id == group.delivered {
             return Some(last.ordinal);
         }
         // The increase is valid only if no entry after the previous anchor was trimmed.
-        let whole = stream.removed <= last.ordinal || stream.first <= Some(last.id);
-        if last.id < group.delivered && whole {
+        let intact = stream.removed <= last.ordinal || stream.first <= Some(last.id);
+        if last.id < group.delivered && intact {
             return Some(last.ordinal + group.read?.checked_sub(last.read?)?);
         }
     }
@@ -73,20 +81,20 @@ fn grown(stream: &Extent, group: &Group, last: Option<&Anchor>) -> Option<u64> {
 
 impl Anchor {
     /// Returns the number of entries after the anchor.
-    pub(super) fn unread(&self, stream: &Extent) -> Option<u64> {
-        stream.behind(self.id, Some(self.ordinal))
+    pub(super) fn unread(&self, stream: &StreamInfo) -> Option<u64> {
+        stream.entries_after(self.id, Some(self.ordinal))
     }
 }
 
 /// Finds a group in an `XINFO GROUPS` reply. Returns `None` if it is absent or the reply is
 /// malformed.
-pub(super) fn group_of(answer: &[u8], name: &[u8]) -> Option<Group> {
-    let mut c = Cursor::new(answer, 0);
+pub(super) fn parse_group(reply: &[u8], name: &[u8]) -> Option<GroupSample> {
+    let mut c = Cursor::new(reply, 0);
     let Ok(Head::Array(groups)) = c.head() else {
         return None;
     };
     for _ in 0..groups {
-        let (found, group) = next_group(&mut c, answer).ok()?;
+        let (found, group) = next_group(&mut c, reply).ok()?;
         if found == Some(name) {
             return group;
         }
@@ -98,11 +106,11 @@ pub(super) fn group_of(answer: &[u8], name: &[u8]) -> Option<Group> {
 fn next_group<'a>(
     c: &mut Cursor<'_>,
     bytes: &'a [u8],
-) -> Result<(Option<&'a [u8]>, Option<Group>), Stop> {
+) -> Result<(Option<&'a [u8]>, Option<GroupSample>), ParseError> {
     let pairs = match c.head()? {
         Head::Array(n) => n / 2,
         Head::Map(n) => n,
-        _ => return Err(Stop::Bad("expected a group description")),
+        _ => return Err(ParseError::Invalid("expected a group description")),
     };
     let (mut name, mut delivered, mut pending, mut read) = (None, None, None, None);
     for _ in 0..pairs {
@@ -117,27 +125,29 @@ fn next_group<'a>(
             _ => {}
         }
     }
-    let group = delivered.zip(pending).map(|(delivered, pending)| Group {
-        delivered,
-        pending,
-        read,
-    });
+    let group = delivered
+        .zip(pending)
+        .map(|(delivered, pending)| GroupSample {
+            delivered,
+            pending,
+            read,
+        });
     Ok((name, group))
 }
 
 /// Summarizes an extended `XPENDING` reply. Returns the default if the reply is malformed.
-pub(super) fn first_of(answer: &[u8]) -> First {
-    let mut first = First::default();
-    let mut c = Cursor::new(answer, 0);
+pub(super) fn parse_pending(reply: &[u8]) -> PendingSample {
+    let mut first = PendingSample::default();
+    let mut c = Cursor::new(reply, 0);
     let Ok(Head::Array(n)) = c.head() else {
         return first;
     };
     for _ in 0..n {
-        let Some((idle, deliveries)) = next_pending(&mut c, answer) else {
-            return First::default();
+        let Some((idle, deliveries)) = next_pending(&mut c, reply) else {
+            return PendingSample::default();
         };
         first.oldest_idle = first.oldest_idle.max(Some(idle));
-        first.most_deliveries = first.most_deliveries.max(Some(deliveries));
+        first.max_deliveries = first.max_deliveries.max(Some(deliveries));
     }
     first
 }
@@ -156,9 +166,9 @@ fn next_pending(c: &mut Cursor<'_>, bytes: &[u8]) -> Option<(Duration, u64)> {
 }
 
 /// Parses an integer reply.
-pub(super) fn count_of(answer: &[u8]) -> Option<u64> {
-    match Cursor::new(answer, 0).head() {
-        Ok(Head::Scalar(n)) => number(n.of(answer)),
+pub(super) fn parse_count(reply: &[u8]) -> Option<u64> {
+    match Cursor::new(reply, 0).head() {
+        Ok(Head::Scalar(n)) => number(n.of(reply)),
         _ => None,
     }
 }

@@ -4,8 +4,8 @@ fn id(n: u64) -> StreamId {
     StreamId::new(n, 0)
 }
 
-fn stream(first: u64, last: u64, added: u64, length: u64) -> Extent {
-    Extent {
+fn stream(first: u64, last: u64, added: u64, length: u64) -> StreamInfo {
+    StreamInfo {
         first: (length > 0).then(|| id(first)),
         newest: (length > 0).then(|| id(last)),
         deleted: None,
@@ -15,8 +15,8 @@ fn stream(first: u64, last: u64, added: u64, length: u64) -> Extent {
     }
 }
 
-fn group(delivered: u64, read: impl Into<Option<u64>>) -> Group {
-    Group {
+fn group(delivered: u64, read: impl Into<Option<u64>>) -> GroupSample {
+    GroupSample {
         delivered: id(delivered),
         pending: 0,
         read: read.into(),
@@ -24,24 +24,24 @@ fn group(delivered: u64, read: impl Into<Option<u64>>) -> Group {
 }
 
 /// The stream, the position, its ordinal and the expected lag.
-type Row = (Extent, u64, Option<u64>, Option<u64>);
+type Row = (StreamInfo, u64, Option<u64>, Option<u64>);
 
 #[test]
 fn lag_is_exact_or_unknown() {
     let ten = stream(1, 10, 10, 10);
-    let without_the_last = Extent {
+    let without_the_last = StreamInfo {
         newest: Some(id(8)),
         deleted: Some(id(10)),
         ..stream(1, 10, 10, 8)
     };
-    let without = |n| Extent {
+    let without = |n| StreamInfo {
         deleted: Some(id(n)),
         ..stream(1, 10, 10, 9)
     };
     let rows: [Row; 22] = [
         // Empty stream.
-        (Extent::default(), 0, Some(0), Some(0)),
-        (Extent::default(), 0, None, Some(0)),
+        (StreamInfo::default(), 0, Some(0), Some(0)),
+        (StreamInfo::default(), 0, None, Some(0)),
         (stream(0, 10, 10, 0), 3, None, Some(0)),
         // No ordinal is needed before the first entry, or at or after the last.
         (ten, 0, None, Some(10)),
@@ -70,7 +70,7 @@ fn lag_is_exact_or_unknown() {
     ];
     for (stream, at, ordinal, want) in rows {
         assert_eq!(
-            stream.behind(id(at), ordinal),
+            stream.entries_after(id(at), ordinal),
             want,
             "{at} {ordinal:?} {stream:?}"
         );
@@ -79,7 +79,7 @@ fn lag_is_exact_or_unknown() {
 
 #[test]
 fn group_lag_is_tracked_from_last_anchor() {
-    let unread = |s: &Extent, g: &Group, last: Option<&Anchor>| {
+    let unread = |s: &StreamInfo, g: &GroupSample, last: Option<&Anchor>| {
         let anchor = anchor(s, g, last);
         (anchor.and_then(|a| a.unread(s)), anchor)
     };
@@ -150,43 +150,47 @@ fn parses_group_from_resp2_and_resp3() {
     };
     let (a, b) = (facts("other", ":1"), facts("mine", ":6"));
     for (all, each) in [("*2", "*12"), ("~2", "%6")] {
-        let answer = format!("{all}\r\n{each}\r\n{a}{each}\r\n{b}");
-        let group = group_of(answer.as_bytes(), b"mine").unwrap();
-        let want = Group {
+        let reply = format!("{all}\r\n{each}\r\n{a}{each}\r\n{b}");
+        let group = parse_group(reply.as_bytes(), b"mine").unwrap();
+        let want = GroupSample {
             delivered: StreamId::new(7, 1),
             pending: 3,
             read: Some(6),
         };
         assert_eq!(group, want);
-        assert_eq!(group_of(answer.as_bytes(), b"nobody"), None);
+        assert_eq!(parse_group(reply.as_bytes(), b"nobody"), None);
     }
     let nil = format!("*1\r\n*12\r\n{}", facts("mine", "$-1"));
-    assert_eq!(group_of(nil.as_bytes(), b"mine").unwrap().read, None);
-    for odd in [
+    assert_eq!(parse_group(nil.as_bytes(), b"mine").unwrap().read, None);
+    for invalid in [
         "*0\r\n",
         "-ERR no\r\n",
         ":1\r\n",
         "*1\r\n:1\r\n",
         "*1\r\n*2\r\n",
     ] {
-        assert_eq!(group_of(odd.as_bytes(), b"mine"), None, "{odd}");
+        assert_eq!(parse_group(invalid.as_bytes(), b"mine"), None, "{invalid}");
     }
 }
 
 #[test]
 fn pending_summary_reports_maxima() {
-    let answer = "*2\r\n*4\r\n$3\r\n1-0\r\n+a\r\n:1500\r\n:1\r\n*4\r\n+2-0\r\n+b\r\n:20\r\n:7\r\n";
-    let want = First {
+    let reply = "*2\r\n*4\r\n$3\r\n1-0\r\n+a\r\n:1500\r\n:1\r\n*4\r\n+2-0\r\n+b\r\n:20\r\n:7\r\n";
+    let want = PendingSample {
         oldest_idle: Some(Duration::from_millis(1500)),
-        most_deliveries: Some(7),
+        max_deliveries: Some(7),
     };
-    assert_eq!(first_of(answer.as_bytes()), want);
+    assert_eq!(parse_pending(reply.as_bytes()), want);
     for none in [
         "*0\r\n",
         "-ERR no\r\n",
         "*1\r\n*3\r\n:1\r\n:2\r\n:3\r\n",
         "*1\r\n",
     ] {
-        assert_eq!(first_of(none.as_bytes()), First::default(), "{none}");
+        assert_eq!(
+            parse_pending(none.as_bytes()),
+            PendingSample::default(),
+            "{none}"
+        );
     }
 }

@@ -4,66 +4,66 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use crate::{
-    Result, Snapshot, clock,
-    consume::Extent,
+    Position, Result, clock,
+    consume::StreamInfo,
     error::{Error, ErrorKind},
     log,
-    monitor::Monitor,
+    monitor::LaneStats,
     net::{
-        Background, Connection, Interrupt, Lines, STOP, Skim, Target,
+        Connection, ConnectionPool, ElidingReader, Interrupt, STOP, Target, Worker,
         resp::{self, Cursor, Head},
     },
-    queue::{GroupPlan, is_gone},
-    quiet::{HeldBack, Quiet},
+    queue::{GroupContext, is_group_missing},
+    quiet::{LogThrottle, Suppressed},
 };
 
 use super::{
     PartitionStatus,
-    sample::{count_of, first_of, group_of},
-    sight::{Answer, Sight},
+    sample::{parse_count, parse_group, parse_pending},
+    sight::{LagTracker, ServerSample},
 };
 
 /// How often to record local progress and check for due samples.
 const TICK: Duration = Duration::from_secs(1);
 /// The maximum and initial number of streams per round trip. Each `XINFO STREAM` reply includes two
 /// full entries, which can be large.
-const MOST: usize = 64;
-const FEW: usize = 4;
+const MAX_PIPELINE: usize = 64;
+const INITIAL_PIPELINE: usize = 4;
 /// Round-trip times that halve or double the number of streams per round trip.
 const SLOW_MS: u64 = 250;
-const QUICK_MS: u64 = 25;
+const FAST_MS: u64 = 25;
 /// The sampling interval is at least this multiple of the round-trip time, which limits server
 /// load.
-const SHARE: u64 = 100;
+const MIN_INTERVAL_FACTOR: u64 = 100;
 /// The `XPENDING` count.
-const PENDING: &[u8] = b"100";
+const PENDING_COUNT: &[u8] = b"100";
 
 /// Provides the partitions to sample.
-pub(crate) trait Sampled: Send + Sync {
+pub(crate) trait SampleSource: Send + Sync {
     /// Records the current position of every lane, without I/O.
-    fn note(&self);
+    fn record_progress(&self);
     /// Returns the partitions currently assigned to this process.
-    fn subjects(&self) -> Vec<Subject>;
+    fn targets(&self) -> Vec<SampleTarget>;
 }
 
 /// A partition to sample.
-pub(crate) struct Subject {
+pub(crate) struct SampleTarget {
     pub(crate) topic: Arc<str>,
     pub(crate) consumer: Arc<str>,
     pub(crate) partition: u32,
     pub(crate) key: Box<[u8]>,
     /// The server that holds the stream.
-    pub(crate) home: Arc<Target>,
+    pub(crate) node: Arc<Target>,
     /// The consumer group, in the queue modes.
-    pub(crate) group: Option<Arc<GroupPlan>>,
+    pub(crate) group: Option<Arc<GroupContext>>,
     /// The dead-letter key. Set on only one partition per consumer, because all share it.
-    pub(crate) letters: Option<Box<[u8]>>,
-    pub(crate) position: Snapshot,
-    pub(crate) monitor: Arc<Monitor>,
-    pub(crate) sight: Arc<Sight>,
+    pub(crate) dead_letters: Option<Box<[u8]>>,
+    pub(crate) position: Position,
+    pub(crate) monitor: Arc<LaneStats>,
+    pub(crate) lag_tracker: Arc<LagTracker>,
 }
 
-impl fmt::Display for Subject {
+impl fmt::Display for SampleTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.partition {
             PartitionStatus::RETRIES => write!(
@@ -80,7 +80,7 @@ impl fmt::Display for Subject {
     }
 }
 
-pub(crate) struct SamplerTerms {
+pub(crate) struct SamplerConfig {
     pub(crate) client_name: String,
     /// The time between samples of a partition.
     pub(crate) interval: Duration,
@@ -90,25 +90,25 @@ pub(crate) struct SamplerTerms {
 
 /// The lag sampler. Its thread starts on first use.
 pub(crate) struct Sampler {
-    shared: Arc<Shared>,
-    thread: Background,
+    shared: Arc<SamplerShared>,
+    thread: Worker,
 }
 
-struct Shared {
-    terms: SamplerTerms,
+struct SamplerShared {
+    config: SamplerConfig,
     interrupt: Arc<Interrupt>,
-    sampled: Box<dyn Sampled>,
+    source: Box<dyn SampleSource>,
 }
 
 impl Sampler {
-    pub(crate) fn new(terms: SamplerTerms, sampled: impl Sampled + 'static) -> Self {
+    pub(crate) fn new(config: SamplerConfig, source: impl SampleSource + 'static) -> Self {
         let interrupt = Arc::<Interrupt>::default();
         Self {
-            thread: Background::new(Arc::clone(&interrupt), Duration::ZERO),
-            shared: Arc::new(Shared {
-                terms,
+            thread: Worker::new(Arc::clone(&interrupt), Duration::ZERO),
+            shared: Arc::new(SamplerShared {
+                config,
                 interrupt,
-                sampled: Box::new(sampled),
+                source: Box::new(source),
             }),
         }
     }
@@ -117,171 +117,178 @@ impl Sampler {
     /// lag is unknown.
     pub(crate) fn start(&self) {
         let sample = || {
-            let mut turns = Turns::new(Arc::clone(&self.shared));
-            move || turns.run()
+            let mut sampler = SamplerLoop::new(Arc::clone(&self.shared));
+            move || sampler.run()
         };
-        let without = "consumer lag is unknown";
-        self.thread.start("sampler", without, sample);
+        let consequence = "consumer lag is unknown";
+        self.thread.start("sampler", consequence, sample);
     }
 }
 
-struct Turns {
-    shared: Arc<Shared>,
-    questions: Vec<u8>,
-    skim: Skim,
+struct SamplerLoop {
+    shared: Arc<SamplerShared>,
+    requests: Vec<u8>,
+    reader: ElidingReader,
     /// The number of streams in the next round trip.
-    many: usize,
-    /// Set when even the reply for a single stream is cut off; see [`Extent::ask_without_bodies`].
+    pipeline_size: usize,
+    /// Set when even the reply for a single stream is cut off; see [`StreamInfo::ask_without_bodies`].
     strip_bodies: bool,
-    quiet: Quiet,
+    throttle: LogThrottle,
 }
 
-impl Turns {
-    fn new(shared: Arc<Shared>) -> Self {
+impl SamplerLoop {
+    fn new(shared: Arc<SamplerShared>) -> Self {
         Self {
             shared,
-            questions: Vec::new(),
-            skim: Skim::default(),
-            many: FEW,
+            requests: Vec::new(),
+            reader: ElidingReader::default(),
+            pipeline_size: INITIAL_PIPELINE,
             strip_bodies: false,
-            quiet: Quiet::default(),
+            throttle: LogThrottle::default(),
         }
     }
 
     fn run(&mut self) {
         let shared = Arc::clone(&self.shared);
-        let (name, interrupt) = (&shared.terms.client_name, &shared.interrupt);
-        let mut lines = Lines::new(name, interrupt, shared.terms.timeout);
+        let (name, interrupt) = (&shared.config.client_name, &shared.interrupt);
+        let mut pool = ConnectionPool::new(name, interrupt, shared.config.timeout);
         while !shared.interrupt.sleep(TICK, STOP) {
-            shared.sampled.note();
+            shared.source.record_progress();
             let now_ms = clock::coarse_ms();
-            let mut due = shared.sampled.subjects();
+            let mut due = shared.source.targets();
             // Round to the nearest tick, so that a sample is not a whole tick late.
-            due.retain(|s| s.sight.is_due(now_ms + TICK.as_millis() as u64 / 2));
+            due.retain(|s| s.lag_tracker.is_due(now_ms + TICK.as_millis() as u64 / 2));
             if due.is_empty() {
                 continue;
             }
-            let sampled = lines.each(&mut due, |s| &s.home, |c, due| self.sample(c, due));
-            if let Err(e) = sampled
+            let result = pool.for_each_server(&mut due, |s| &s.node, |c, due| self.sample(c, due));
+            if let Err(e) = result
                 && shared.interrupt.bits() & STOP == 0
             {
-                self.failed(&e);
+                self.log_failure(&e);
             }
         }
     }
 
     /// Samples the due partitions of one server.
-    fn sample(&mut self, connection: &mut Connection, due: &[Subject]) -> Result<()> {
+    fn sample(&mut self, connection: &mut Connection, due: &[SampleTarget]) -> Result<()> {
         let mut rest = due;
-        let mut later = None;
+        let mut retryable = None;
         while !rest.is_empty() && self.shared.interrupt.bits() & STOP == 0 {
-            let (some, more) = rest.split_at(self.many.min(rest.len()));
-            if let Err(e) = self.ask(connection, some) {
-                if !e.keeps_connection() {
-                    self.strip_bodies |= self.many == 1 && e.kind() == ErrorKind::Io;
-                    self.many = 1;
+            let (chunk, more) = rest.split_at(self.pipeline_size.min(rest.len()));
+            if let Err(e) = self.sample_chunk(connection, chunk) {
+                if !e.is_connection_reusable() {
+                    self.strip_bodies |= self.pipeline_size == 1 && e.kind() == ErrorKind::Io;
+                    self.pipeline_size = 1;
                     return Err(e);
                 }
-                later = Some(e);
+                retryable = Some(e);
             }
             rest = more;
         }
-        later.map_or(Ok(()), Err)
+        retryable.map_or(Ok(()), Err)
     }
 
     /// Samples partitions in one round trip. Returns connection errors and retryable server errors,
     /// and logs the others.
-    fn ask(&mut self, connection: &mut Connection, some: &[Subject]) -> Result<()> {
-        let terms = &self.shared.terms;
-        self.questions.clear();
-        let mut asked = Vec::new();
-        for (i, subject) in some.iter().enumerate() {
-            if let Some(letters) = &subject.letters {
-                resp::whole(&mut self.questions, &[b"XLEN", letters]);
-                asked.push((i, Question::Letters));
+    fn sample_chunk(&mut self, connection: &mut Connection, chunk: &[SampleTarget]) -> Result<()> {
+        let config = &self.shared.config;
+        self.requests.clear();
+        let mut sent = Vec::new();
+        for (i, target) in chunk.iter().enumerate() {
+            if let Some(dead_letters) = &target.dead_letters {
+                resp::encode_command(&mut self.requests, &[b"XLEN", dead_letters]);
+                sent.push((i, SampleRequest::DeadLetters));
             }
-            let questions = render(&mut self.questions, subject, self.strip_bodies);
-            asked.extend(questions.iter().map(|q| (i, *q)));
+            let requests = encode_requests(&mut self.requests, target, self.strip_bodies);
+            sent.extend(requests.iter().map(|q| (i, *q)));
         }
-        let mut answers: Vec<Told> = some.iter().map(|_| Told::default()).collect();
-        let began_ms = clock::coarse_ms();
-        let take = |n: usize, answer: &[u8]| {
-            let (i, question) = asked[n];
-            answers[i].take(question, answer, &some[i]);
+        let mut replies: Vec<SampleReply> = chunk.iter().map(|_| SampleReply::default()).collect();
+        let started_ms = clock::coarse_ms();
+        let on_reply = |n: usize, reply: &[u8]| {
+            let (i, request) = sent[n];
+            replies[i].on_reply(request, reply, &chunk[i]);
         };
-        let (questions, n) = (&self.questions, asked.len());
-        let asking = self
-            .skim
-            .exchange(connection, questions, n, terms.timeout, take);
-        asking.map_err(|e| e.during("sample consumer lag"))?;
+        let (requests, n) = (&self.requests, sent.len());
+        let result = self
+            .reader
+            .exchange(connection, requests, n, config.timeout, on_reply);
+        result.map_err(|e| e.with_operation("sample consumer lag"))?;
         let now_ms = clock::coarse_ms();
-        let took = now_ms.saturating_sub(began_ms);
+        let took = now_ms.saturating_sub(started_ms);
         if took > SLOW_MS {
-            self.many = (self.many / 2).max(1);
-        } else if took < QUICK_MS {
-            self.many = (self.many * 2).min(MOST);
+            self.pipeline_size = (self.pipeline_size / 2).max(1);
+        } else if took < FAST_MS {
+            self.pipeline_size = (self.pipeline_size * 2).min(MAX_PIPELINE);
         }
-        let due_ms = now_ms + (terms.interval.as_millis() as u64).max(took * SHARE);
-        let mut later = None;
-        for (subject, told) in some.iter().zip(answers) {
-            let about = |e: Error| e.on_key(&*subject.key).at(connection.endpoint());
-            match told.stream {
-                Err(e) if e.is_retryable() || !e.keeps_connection() => later = Some(about(e)),
+        let due_ms = now_ms + (config.interval.as_millis() as u64).max(took * MIN_INTERVAL_FACTOR);
+        let mut retryable = None;
+        for (target, parsed) in chunk.iter().zip(replies) {
+            let add_context = |e: Error| {
+                e.with_key(&*target.key)
+                    .with_endpoint(connection.endpoint())
+            };
+            match parsed.stream {
+                Err(e) if e.is_retryable() || !e.is_connection_reusable() => {
+                    retryable = Some(add_context(e))
+                }
                 // Scripts may be forbidden; use plain XINFO on the next tick.
                 Err(_) if self.strip_bodies => self.strip_bodies = false,
                 Err(e) => {
-                    if subject.sight.refused(due_ms) {
-                        self.tell(subject, "lag", &about(e));
+                    if target.lag_tracker.record_rejection(due_ms) {
+                        self.log_rejection(target, "lag", &add_context(e));
                     }
                 }
                 Ok(stream) => {
-                    let answer = Answer {
+                    let reply = ServerSample {
                         stream,
-                        group: told.group,
-                        first: told.first,
-                        dead_letters: told.letters,
+                        group: parsed.group,
+                        pending_sample: parsed.pending,
+                        dead_letters: parsed.dead_letters,
                     };
-                    if let (Some(plan), Some(group)) = (&subject.group, told.group) {
-                        plan.saw_pending(subject.partition, group.pending);
+                    if let (Some(plan), Some(group)) = (&target.group, parsed.group) {
+                        plan.set_pending(target.partition, group.pending);
                     }
-                    subject.sight.sampled(subject.position, &answer, due_ms);
-                    if let Some(missing) = subject.sight.missing(&subject.monitor) {
+                    target
+                        .lag_tracker
+                        .record_sample(target.position, &reply, due_ms);
+                    if let Some(missing) = target.lag_tracker.missing(&target.monitor) {
                         log::error!(
                             "unread messages were trimmed while the consumer is behind \
-                             (event=unread_trimmed {subject} count={missing}); find out why \
+                             (event=unread_trimmed {target} count={missing}); find out why \
                              it is slow or blocked, or raise MaxLen"
                         );
                     }
-                    if let Some(e) = told.refusal
-                        && subject.sight.half_refused()
+                    if let Some(e) = parsed.rejection
+                        && target.lag_tracker.record_group_rejection()
                     {
-                        self.tell(subject, "pending entries", &about(e));
+                        self.log_rejection(target, "pending entries", &add_context(e));
                     }
                 }
             }
         }
-        later.map_or(Ok(()), Err)
+        retryable.map_or(Ok(()), Err)
     }
 
-    fn tell(&mut self, subject: &Subject, what: &str, e: &Error) {
-        if let Some(more) = self.quiet.permit() {
-            let more = HeldBack(more);
+    fn log_rejection(&mut self, target: &SampleTarget, quantity: &str, e: &Error) {
+        if let Some(more) = self.throttle.permit() {
+            let more = Suppressed(more);
             log::warn!(
-                "cannot sample {what} for health checks: {e} (event=lag_sample_rejected \
-             {subject}){more}; check the XINFO and XPENDING permissions"
+                "cannot sample {quantity} for health checks: {e} (event=lag_sample_rejected \
+             {target}){more}; check the XINFO and XPENDING permissions"
             );
         }
     }
 
-    fn failed(&mut self, e: &Error) {
+    fn log_failure(&mut self, e: &Error) {
         // Lanes already log outages.
         match e.kind() {
             ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout | ErrorKind::Server => {
                 log::debug!("lag sampling failed: {e}");
             }
             _ => {
-                if let Some(more) = self.quiet.permit() {
-                    let more = HeldBack(more);
+                if let Some(more) = self.throttle.permit() {
+                    let more = Suppressed(more);
                     log::warn!(
                         "lag sampling failed, retrying: {e} (event=lag_sample_failed){more}"
                     );
@@ -292,8 +299,8 @@ impl Turns {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Question {
-    Letters,
+enum SampleRequest {
+    DeadLetters,
     Pending,
     Groups,
     Stream,
@@ -301,69 +308,77 @@ enum Question {
 
 /// Encodes the requests for a partition. `XINFO STREAM` comes last, so that it includes every entry
 /// delivered to the group.
-fn render(out: &mut Vec<u8>, subject: &Subject, strip_bodies: bool) -> &'static [Question] {
-    let (key, mut all) = (&*subject.key, &[Question::Stream][..]);
-    if let Some(plan) = &subject.group {
+fn encode_requests(
+    out: &mut Vec<u8>,
+    target: &SampleTarget,
+    strip_bodies: bool,
+) -> &'static [SampleRequest] {
+    let (key, mut all) = (&*target.key, &[SampleRequest::Stream][..]);
+    if let Some(plan) = &target.group {
         let group = plan.member.group.as_bytes();
-        resp::whole(out, &[b"XPENDING", key, group, b"-", b"+", PENDING]);
-        resp::whole(out, &[b"XINFO", b"GROUPS", key]);
-        all = &[Question::Pending, Question::Groups, Question::Stream];
+        resp::encode_command(out, &[b"XPENDING", key, group, b"-", b"+", PENDING_COUNT]);
+        resp::encode_command(out, &[b"XINFO", b"GROUPS", key]);
+        all = &[
+            SampleRequest::Pending,
+            SampleRequest::Groups,
+            SampleRequest::Stream,
+        ];
     }
     if strip_bodies {
-        Extent::ask_without_bodies(out, key);
+        StreamInfo::ask_without_bodies(out, key);
     } else {
-        Extent::ask(out, key);
+        StreamInfo::encode_request(out, key);
     }
     all
 }
 
 /// The parsed replies for one partition.
-struct Told {
-    stream: Result<Option<Extent>>,
-    group: Option<super::sample::Group>,
-    first: super::sample::First,
-    letters: Option<u64>,
+struct SampleReply {
+    stream: Result<Option<StreamInfo>>,
+    group: Option<super::sample::GroupSample>,
+    pending: super::sample::PendingSample,
+    dead_letters: Option<u64>,
     /// A permanent error from `XPENDING` or `XINFO GROUPS`.
-    refusal: Option<Error>,
+    rejection: Option<Error>,
 }
 
-impl Default for Told {
+impl Default for SampleReply {
     fn default() -> Self {
         Self {
             stream: Ok(None),
             group: None,
-            first: super::sample::First::default(),
-            letters: None,
-            refusal: None,
+            pending: super::sample::PendingSample::default(),
+            dead_letters: None,
+            rejection: None,
         }
     }
 }
 
-impl Told {
-    fn take(&mut self, question: Question, answer: &[u8], subject: &Subject) {
-        let name = subject.group.as_ref().map_or("", |g| &*g.member.group);
-        match question {
-            Question::Stream => self.stream = Extent::read(answer),
-            Question::Letters => self.letters = count_of(answer),
-            _ if self.is_refused(question, answer) => {}
-            Question::Groups => self.group = group_of(answer, name.as_bytes()),
-            Question::Pending => self.first = first_of(answer),
+impl SampleReply {
+    fn on_reply(&mut self, request: SampleRequest, reply: &[u8], target: &SampleTarget) {
+        let name = target.group.as_ref().map_or("", |g| &*g.member.group);
+        match request {
+            SampleRequest::Stream => self.stream = StreamInfo::from_reply(reply),
+            SampleRequest::DeadLetters => self.dead_letters = parse_count(reply),
+            _ if self.check_error(request, reply) => {}
+            SampleRequest::Groups => self.group = parse_group(reply, name.as_bytes()),
+            SampleRequest::Pending => self.pending = parse_pending(reply),
         }
     }
 
     /// Returns whether the reply is an error, and records it if it is permanent. A missing group or
     /// stream is left for the lane to report.
-    fn is_refused(&mut self, question: Question, answer: &[u8]) -> bool {
-        let Ok(Head::Error(text)) = Cursor::new(answer, 0).head() else {
+    fn check_error(&mut self, request: SampleRequest, reply: &[u8]) -> bool {
+        let Ok(Head::Error(text)) = Cursor::new(reply, 0).head() else {
             return false;
         };
-        let about = match question {
-            Question::Groups => "XINFO",
+        let command = match request {
+            SampleRequest::Groups => "XINFO",
             _ => "XPENDING",
         };
-        let e = Error::server(about, text.of(answer));
-        if !is_gone(&e) && !e.is_retryable() {
-            self.refusal = Some(e);
+        let e = Error::server(command, text.of(reply));
+        if !is_group_missing(&e) && !e.is_retryable() {
+            self.rejection = Some(e);
         }
         true
     }
@@ -375,17 +390,17 @@ mod tests {
 
     #[test]
     fn missing_keys_and_transient_errors_are_not_recorded() {
-        for (answer, refused) in [
+        for (reply, refused) in [
             ("-ERR no such key\r\n", false),
             ("-NOGROUP no such key or group\r\n", false),
             ("-LOADING the data\r\n", false),
             ("-NOPERM no permission\r\n", true),
             ("-WRONGTYPE of something else\r\n", true),
         ] {
-            let mut told = Told::default();
-            assert!(told.is_refused(Question::Groups, answer.as_bytes()));
-            assert_eq!(told.refusal.is_some(), refused, "{answer}");
+            let mut parsed = SampleReply::default();
+            assert!(parsed.check_error(SampleRequest::Groups, reply.as_bytes()));
+            assert_eq!(parsed.rejection.is_some(), refused, "{reply}");
         }
-        assert!(!Told::default().is_refused(Question::Groups, b"*0\r\n"));
+        assert!(!SampleReply::default().check_error(SampleRequest::Groups, b"*0\r\n"));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use crate::{ConsumerSettings, Delivery, LaneState, Snapshot, StreamId, consume};
+use crate::{ConsumerSettings, Delivery, LaneState, Position, StreamId, consume};
 
 /// A snapshot of one partition of a consumer.
 ///
@@ -30,10 +30,10 @@ pub struct PartitionStatus {
     /// The time spent in the current state.
     pub in_state: Duration,
     /// Whether the lane was stopped by an ownership conflict rather than by the error policy.
-    pub escalates: bool,
+    pub stopped_by_conflict: bool,
     /// The position up to which messages are processed. Always the default value for a
     /// [queue](crate::Delivery).
-    pub position: Snapshot,
+    pub position: Position,
     /// Why the position is not stored in Redis, while background commits fail.
     pub commit_error: Option<String>,
     /// The time since the position changed, checked once per second. Queue modes use the group's
@@ -70,11 +70,11 @@ pub struct PartitionStatus {
     /// Messages skipped after a failure under `OnError: BestEffort`.
     pub skipped: u64,
     /// Messages dead-lettered since start. See [`Admin::dead_letters`](crate::Admin::dead_letters).
-    pub parked: u64,
+    pub dead_lettered: u64,
     /// Messages dead-lettered in about the last 10 minutes.
-    pub parked_lately: u64,
+    pub recent_dead_letters: u64,
     /// Old dead letters that were permanently trimmed to stay within `DeadLetters:MaxLen`.
-    pub displaced: u64,
+    pub dead_letters_trimmed: u64,
     /// Queue modes: messages scheduled for retry since start.
     pub retried: u64,
     /// Queue modes: messages completed after another member claimed them, and therefore handled
@@ -89,7 +89,7 @@ pub struct PartitionStatus {
     /// reset periodically while a handler runs.
     pub oldest_idle: Option<Duration>,
     /// Queue modes: the highest delivery count among the first 100 pending messages.
-    pub most_deliveries: Option<u64>,
+    pub max_deliveries: Option<u64>,
     /// Failed handler calls since start, including each retry of a blocked message.
     pub failures: u64,
     /// Entries rejected by the consumer's filter since start.
@@ -104,11 +104,11 @@ pub struct PartitionStatus {
     /// `lost` when the lane reaches the gap, or immediately in the queue modes.
     pub missing: u64,
     /// Possible gaps for which the number of lost messages is unknown. Not included in `lost`.
-    pub untold_gaps: u64,
+    pub unknown_gaps: u64,
     /// The time since the last gap was detected.
     pub since_gap: Option<Duration>,
     /// The duration of the current handler call, if any.
-    pub handler_for: Option<Duration>,
+    pub handler_elapsed: Option<Duration>,
     /// The current or latest local attempt at the in-flight message, starting at 1. It is 0 if no
     /// message is in flight.
     pub attempt: u32,
@@ -145,7 +145,7 @@ impl PartitionStatus {
     pub const RETRIES: u32 = consume::RETRIES;
 
     /// Creates a status with only the consumer's identity and thresholds set.
-    pub(crate) fn of(
+    pub(crate) fn for_consumer(
         topic: &Arc<str>,
         consumer: &Arc<str>,
         epoch: &str,
@@ -169,8 +169,8 @@ impl PartitionStatus {
             state: LaneState::Starting,
             reason: String::new(),
             in_state: Duration::ZERO,
-            escalates: false,
-            position: Snapshot::default(),
+            stopped_by_conflict: false,
+            position: Position::default(),
             commit_error: None,
             position_unchanged: None,
             caught_up: false,
@@ -185,24 +185,24 @@ impl PartitionStatus {
             behind_for: None,
             handled: 0,
             skipped: 0,
-            parked: 0,
-            parked_lately: 0,
-            displaced: 0,
+            dead_lettered: 0,
+            recent_dead_letters: 0,
+            dead_letters_trimmed: 0,
             retried: 0,
             late: 0,
             unread: None,
             pending: None,
             oldest_idle: None,
-            most_deliveries: None,
+            max_deliveries: None,
             failures: 0,
             filtered: 0,
             connects: 0,
             gaps: 0,
             lost: 0,
             missing: 0,
-            untold_gaps: 0,
+            unknown_gaps: 0,
             since_gap: None,
-            handler_for: None,
+            handler_elapsed: None,
             attempt: 0,
             stalled_after: settings.stalled,
             unhealthy_block: settings.unhealthy_block,
@@ -217,7 +217,7 @@ impl PartitionStatus {
     }
 
     /// Returns whether the lane was stopped on request rather than by a failure.
-    pub(super) fn was_dismissed(&self) -> bool {
+    pub(super) fn was_stopped_on_request(&self) -> bool {
         self.state == LaneState::Stopped && self.reason.is_empty()
     }
 }
@@ -225,7 +225,7 @@ impl PartitionStatus {
 impl Default for PartitionStatus {
     fn default() -> Self {
         let nameless = Arc::from("");
-        Self::of(&nameless, &nameless, "", &ConsumerSettings::default())
+        Self::for_consumer(&nameless, &nameless, "", &ConsumerSettings::default())
     }
 }
 

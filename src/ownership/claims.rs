@@ -4,23 +4,23 @@ use std::sync::Arc;
 
 use crate::{Result, fence::Fence};
 
-use super::{Desk, Lanes, Lease, Rivals, Roll};
+use super::{ConflictingWriters, Lease, Mailbox, RebalanceListener, StaticAssignor};
 
 /// The partition assignment strategy of one consumer instance.
 #[derive(Clone, Debug)]
-pub(crate) enum Claims {
+pub(crate) enum Assignor {
     /// Leases determine ownership.
     Lease(Arc<Lease>),
     /// The instance index determines ownership. The entries in Redis are informational.
-    Static(Arc<Roll>),
+    Static(Arc<StaticAssignor>),
 }
 
-impl Claims {
+impl Assignor {
     /// Returns the fence to check before each delivery.
     pub(crate) fn fence(&self) -> Arc<Fence> {
         match self {
             Self::Lease(lease) => Arc::clone(lease.fence()),
-            Self::Static(_) => Arc::new(Fence::open()),
+            Self::Static(_) => Arc::new(Fence::never_expiring()),
         }
     }
 
@@ -33,18 +33,18 @@ impl Claims {
     }
 
     /// Returns the collector of conflicting writers; `None` with leases.
-    pub(crate) fn rivals(&self) -> Option<&Arc<Rivals>> {
+    pub(crate) fn conflicts(&self) -> Option<&Arc<ConflictingWriters>> {
         match self {
             Self::Lease(_) => None,
-            Self::Static(roll) => Some(roll.rivals()),
+            Self::Static(assignor) => Some(assignor.conflicts()),
         }
     }
 
     /// Returns the mailbox of the assignment thread.
-    pub(crate) fn desk(&self) -> &Desk {
+    pub(crate) fn mailbox(&self) -> &Mailbox {
         match self {
-            Self::Lease(lease) => lease.desk(),
-            Self::Static(roll) => roll.desk(),
+            Self::Lease(lease) => lease.mailbox(),
+            Self::Static(assignor) => assignor.mailbox(),
         }
     }
 
@@ -52,16 +52,21 @@ impl Claims {
     pub(crate) fn epoch(&self) -> &str {
         let claimant = match self {
             Self::Lease(lease) => lease.claimant(),
-            Self::Static(roll) => roll.claimant(),
+            Self::Static(assignor) => assignor.claimant(),
         };
         claimant.incarnation()
     }
 
     /// Runs the assignment loop; see [`Lease::run`].
-    pub(crate) fn run(&self, lanes: &dyn Lanes, begun: impl FnMut(Result<()>), over: impl FnMut()) {
+    pub(crate) fn run(
+        &self,
+        lanes: &dyn RebalanceListener,
+        on_started: impl FnMut(Result<()>),
+        on_released: impl FnMut(),
+    ) {
         match self {
-            Self::Lease(lease) => lease.run(lanes, begun, over),
-            Self::Static(roll) => roll.run(lanes, begun, over),
+            Self::Lease(lease) => lease.run(lanes, on_started, on_released),
+            Self::Static(assignor) => assignor.run(lanes, on_started, on_released),
         }
     }
 }

@@ -14,63 +14,63 @@ use crate::wire::{InstanceId, PositionValue};
 
 /// How often yielded partitions are resumed. After that they stay stopped until a restart, to
 /// prevent flapping.
-const RECOVERIES: u32 = 5;
+const MAX_RECOVERIES: u32 = 5;
 
 /// Other instances that were seen committing to this instance's partitions.
 #[derive(Debug)]
-pub(crate) struct Rivals {
+pub(crate) struct ConflictingWriters {
     me: InstanceId,
-    met: Mutex<BTreeMap<u32, InstanceId>>,
+    writers: Mutex<BTreeMap<u32, InstanceId>>,
 }
 
-impl Rivals {
+impl ConflictingWriters {
     pub(super) fn new(me: InstanceId) -> Self {
         Self {
             me,
-            met: Mutex::default(),
+            writers: Mutex::default(),
         }
     }
 
     /// Inspects the value that a commit overwrote (empty if none). Locks only if another instance
     /// wrote it.
-    pub(crate) fn saw(&self, partition: u32, value: &[u8]) {
+    pub(crate) fn observe(&self, partition: u32, value: &[u8]) {
         let Some(PositionValue { writer, .. }) = PositionValue::parse(value) else {
             return;
         };
         // Anonymous writers and admin resets are not conflicts.
         if ![self.me, InstanceId::default(), InstanceId::ADMIN].contains(&writer) {
-            self.met.lock().insert(partition, writer);
+            self.writers.lock().insert(partition, writer);
         }
     }
 
     /// Returns `true` if a writer was recorded since the last `take`.
     pub(super) fn any(&self) -> bool {
-        !self.met.lock().is_empty()
+        !self.writers.lock().is_empty()
     }
 
     /// Removes and returns the latest conflicting writer of each partition.
     pub(super) fn take(&self) -> BTreeMap<u32, InstanceId> {
-        std::mem::take(&mut *self.met.lock())
+        std::mem::take(&mut *self.writers.lock())
     }
 }
 
 /// The conflict state of one instance.
 #[derive(Debug)]
-pub(super) struct Contest {
+pub(super) struct ConflictResolver {
     me: InstanceId,
     /// How long a conflict is only logged.
     grace: Duration,
-    disputes: BTreeMap<u32, Dispute>,
+    conflicts: BTreeMap<u32, Conflict>,
     /// Partitions yielded to another instance.
-    left: BTreeMap<u32, InstanceId>,
+    yielded: BTreeMap<u32, InstanceId>,
     /// Partitions for which a write by a dead instance was already reported.
     stale: BTreeSet<u32>,
     recoveries: u32,
 }
 
 #[derive(Debug)]
-struct Dispute {
-    rival: InstanceId,
+struct Conflict {
+    other: InstanceId,
     since: Instant,
     last: Instant,
     /// Whether the decision to keep the partition was reported.
@@ -79,7 +79,7 @@ struct Dispute {
 
 /// The response to a conflicting write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Verdict {
+pub(super) enum ConflictAction {
     /// Nothing new to report.
     Keep,
     /// The writer is no longer alive. Returned once per partition.
@@ -89,27 +89,27 @@ pub(super) enum Verdict {
     /// The grace period is over and the other instance must yield. Returned once.
     Hold,
     /// The grace period is over and this instance must yield.
-    StandDown,
+    Yield,
 }
 
 /// The result of rechecking a yielded partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Return {
+pub(super) enum RecheckResult {
     /// The other instance is gone, so resume the partition.
-    Back,
+    Resume,
     /// The other instance is still alive.
     Wait,
     /// The other instance is gone, but the recovery limit was reached.
     Never,
 }
 
-impl Contest {
+impl ConflictResolver {
     pub(super) fn new(me: InstanceId, grace: Duration) -> Self {
         Self {
             me,
             grace,
-            disputes: BTreeMap::new(),
-            left: BTreeMap::new(),
+            conflicts: BTreeMap::new(),
+            yielded: BTreeMap::new(),
             stale: BTreeSet::new(),
             recoveries: 0,
         }
@@ -119,104 +119,117 @@ impl Contest {
     ///
     /// The grace period starts at the first write. It restarts if two writes are more than one
     /// grace period apart.
-    pub(super) fn met(
+    pub(super) fn on_conflict(
         &mut self,
         partition: u32,
-        rival: InstanceId,
+        other: InstanceId,
         present: bool,
         now: Instant,
-    ) -> Verdict {
-        if self.left.contains_key(&partition) {
-            return Verdict::Keep;
+    ) -> ConflictAction {
+        if self.yielded.contains_key(&partition) {
+            return ConflictAction::Keep;
         }
         if !present {
-            self.disputes.remove(&partition);
+            self.conflicts.remove(&partition);
             let is_new = self.stale.insert(partition);
             return if is_new {
-                Verdict::Stale
+                ConflictAction::Stale
             } else {
-                Verdict::Keep
+                ConflictAction::Keep
             };
         }
-        let fresh = Dispute {
-            rival,
+        let fresh = Conflict {
+            other,
             since: now,
             last: now,
             kept: false,
         };
-        let (dispute, is_new) = match self.disputes.entry(partition) {
+        let (conflict, is_new) = match self.conflicts.entry(partition) {
             Entry::Vacant(none) => (none.insert(fresh), true),
             Entry::Occupied(old) => {
                 let old = old.into_mut();
-                let over = old.rival != rival || now - old.last > self.grace;
-                let kept = old.kept && old.rival == rival;
+                let over = old.other != other || now - old.last > self.grace;
+                let kept = old.kept && old.other == other;
                 if over {
-                    *old = Dispute { kept, ..fresh };
+                    *old = Conflict { kept, ..fresh };
                 }
                 old.last = now;
                 (old, over && !kept)
             }
         };
-        if now - dispute.since < self.grace {
-            return if is_new { Verdict::Warn } else { Verdict::Keep };
+        if now - conflict.since < self.grace {
+            return if is_new {
+                ConflictAction::Warn
+            } else {
+                ConflictAction::Keep
+            };
         }
-        if self.me > rival {
-            self.disputes.remove(&partition);
-            self.left.insert(partition, rival);
-            return Verdict::StandDown;
+        if self.me > other {
+            self.conflicts.remove(&partition);
+            self.yielded.insert(partition, other);
+            return ConflictAction::Yield;
         }
-        let told = std::mem::replace(&mut dispute.kept, true);
-        if told { Verdict::Keep } else { Verdict::Hold }
+        let reported = std::mem::replace(&mut conflict.kept, true);
+        if reported {
+            ConflictAction::Keep
+        } else {
+            ConflictAction::Hold
+        }
     }
 
     /// Checks whether yielded partitions can be resumed.
     pub(super) fn recheck(
         &mut self,
         present: impl Fn(InstanceId) -> bool,
-    ) -> Vec<(u32, InstanceId, Return)> {
-        let spent = self.recoveries >= RECOVERIES;
-        let of = |(p, rival): (&u32, &InstanceId)| {
-            let what = match (present(*rival), spent) {
-                (true, _) => Return::Wait,
-                (false, false) => Return::Back,
-                (false, true) => Return::Never,
+    ) -> Vec<(u32, InstanceId, RecheckResult)> {
+        let exhausted = self.recoveries >= MAX_RECOVERIES;
+        let check = |(p, other): (&u32, &InstanceId)| {
+            let result = match (present(*other), exhausted) {
+                (true, _) => RecheckResult::Wait,
+                (false, false) => RecheckResult::Resume,
+                (false, true) => RecheckResult::Never,
             };
-            (*p, *rival, what)
+            (*p, *other, result)
         };
-        let all: Vec<_> = self.left.iter().map(of).collect();
-        for (p, ..) in all.iter().filter(|(.., what)| *what == Return::Back) {
-            self.left.remove(p);
+        let all: Vec<_> = self.yielded.iter().map(check).collect();
+        for (p, ..) in all
+            .iter()
+            .filter(|(.., result)| *result == RecheckResult::Resume)
+        {
+            self.yielded.remove(p);
         }
-        let some = all.iter().any(|(.., what)| *what == Return::Back);
+        let some = all
+            .iter()
+            .any(|(.., result)| *result == RecheckResult::Resume);
         self.recoveries += u32::from(some);
         all
     }
 
     /// Drops the state of partitions that are no longer assigned to this instance.
     pub(super) fn retain(&mut self, keeps: impl Fn(u32) -> bool) {
-        self.disputes.retain(|p, _| keeps(*p));
-        self.left.retain(|p, _| keeps(*p));
+        self.conflicts.retain(|p, _| keeps(*p));
+        self.yielded.retain(|p, _| keeps(*p));
     }
 
-    pub(super) fn is_left(&self, partition: u32) -> bool {
-        self.left.contains_key(&partition)
+    pub(super) fn is_yielded(&self, partition: u32) -> bool {
+        self.yielded.contains_key(&partition)
     }
 
-    pub(super) fn leaves_any(&self) -> bool {
-        !self.left.is_empty()
+    pub(super) fn has_yielded(&self) -> bool {
+        !self.yielded.is_empty()
     }
 
     /// Returns the partitions whose conflict outlasted the grace period, with the other instance.
-    pub(super) fn open(&self) -> impl Iterator<Item = (u32, InstanceId)> {
-        let kept = self.disputes.iter().filter(|(_, d)| d.kept);
-        let kept = kept.map(|(p, d)| (*p, d.rival));
-        kept.chain(self.left.iter().map(|(p, rival)| (*p, *rival)))
+    pub(super) fn unresolved(&self) -> impl Iterator<Item = (u32, InstanceId)> {
+        let kept = self.conflicts.iter().filter(|(_, d)| d.kept);
+        let kept = kept.map(|(p, d)| (*p, d.other));
+        kept.chain(self.yielded.iter().map(|(p, other)| (*p, *other)))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Verdict::*, *};
+    use super::{ConflictAction::*, *};
     use crate::clock;
 
     const GRACE: Duration = Duration::from_mins(1);
@@ -231,7 +244,7 @@ mod tests {
     #[test]
     fn greater_id_yields_after_grace_period() {
         // Each step: time in seconds, whether the writer is alive, expected action.
-        type Case<'a> = (&'a str, InstanceId, &'a [(u64, bool, Verdict)]);
+        type Case<'a> = (&'a str, InstanceId, &'a [(u64, bool, ConflictAction)]);
         let [low, me, high] = ids();
         let cases: &[Case<'_>] = &[
             (
@@ -241,7 +254,7 @@ mod tests {
                     (0, true, Warn),
                     (30, true, Keep),
                     (59, true, Keep),
-                    (60, true, StandDown),
+                    (60, true, Yield),
                     (61, true, Keep),
                     (999, true, Keep),
                 ],
@@ -277,16 +290,16 @@ mod tests {
                     (0, true, Warn),
                     (61, true, Warn),
                     (120, true, Keep),
-                    (121, true, StandDown),
+                    (121, true, Yield),
                 ],
             ),
         ];
-        for (what, rival, seen) in cases {
-            let (mut contest, start) = (Contest::new(me, GRACE), clock::now());
-            for (at, present, verdict) in *seen {
+        for (case, other, seen) in cases {
+            let (mut resolver, start) = (ConflictResolver::new(me, GRACE), clock::now());
+            for (at, present, expected) in *seen {
                 let now = start + Duration::from_secs(*at);
-                let said = contest.met(3, *rival, *present, now);
-                assert_eq!(said, *verdict, "{what}, at {at}");
+                let actual = resolver.on_conflict(3, *other, *present, now);
+                assert_eq!(actual, *expected, "{case}, at {at}");
             }
         }
     }
@@ -294,48 +307,54 @@ mod tests {
     #[test]
     fn zero_grace_resolves_each_partition_immediately() {
         let [low, me, high] = ids();
-        let (mut contest, now) = (Contest::new(me, Duration::ZERO), clock::now());
-        assert_eq!(contest.met(0, low, true, now), StandDown);
-        assert_eq!(contest.met(1, high, true, now), Hold);
-        assert_eq!(contest.met(1, low, false, now), Stale);
-        assert_eq!(contest.met(1, low, true, now), StandDown);
-        assert_eq!(contest.met(2, high, true, now), Hold);
+        let (mut resolver, now) = (ConflictResolver::new(me, Duration::ZERO), clock::now());
+        assert_eq!(resolver.on_conflict(0, low, true, now), Yield);
+        assert_eq!(resolver.on_conflict(1, high, true, now), Hold);
+        assert_eq!(resolver.on_conflict(1, low, false, now), Stale);
+        assert_eq!(resolver.on_conflict(1, low, true, now), Yield);
+        assert_eq!(resolver.on_conflict(2, high, true, now), Hold);
         assert_eq!(
-            contest.met(2, low, true, now),
-            StandDown,
+            resolver.on_conflict(2, low, true, now),
+            Yield,
             "a second writer appears"
         );
-        assert!(contest.is_left(0) && contest.is_left(1) && !contest.is_left(3));
-        let open: Vec<_> = contest.open().collect();
-        assert_eq!(open, [(0, low), (1, low), (2, low)]);
-        contest.retain(|p| p == 1);
-        assert_eq!(contest.open().collect::<Vec<_>>(), [(1, low)]);
+        assert!(resolver.is_yielded(0) && resolver.is_yielded(1) && !resolver.is_yielded(3));
+        let unresolved: Vec<_> = resolver.unresolved().collect();
+        assert_eq!(unresolved, [(0, low), (1, low), (2, low)]);
+        resolver.retain(|p| p == 1);
+        assert_eq!(resolver.unresolved().collect::<Vec<_>>(), [(1, low)]);
     }
 
     #[test]
     fn yielded_partition_resumes_up_to_recovery_limit() {
         let [low, me, _] = ids();
-        let (mut contest, now) = (Contest::new(me, Duration::ZERO), clock::now());
-        for _ in 0..RECOVERIES {
+        let (mut resolver, now) = (ConflictResolver::new(me, Duration::ZERO), clock::now());
+        for _ in 0..MAX_RECOVERIES {
             for p in [4, 5] {
-                assert_eq!(contest.met(p, low, true, now), StandDown);
+                assert_eq!(resolver.on_conflict(p, low, true, now), Yield);
             }
-            let waits = [(4, low, Return::Wait), (5, low, Return::Wait)];
-            assert_eq!(contest.recheck(|_| true), waits);
-            let back = [(4, low, Return::Back), (5, low, Return::Back)];
-            assert_eq!(contest.recheck(|id| id != low), back);
-            assert!(!contest.leaves_any() && contest.recheck(|_| false).is_empty());
+            let waits = [(4, low, RecheckResult::Wait), (5, low, RecheckResult::Wait)];
+            assert_eq!(resolver.recheck(|_| true), waits);
+            let back = [
+                (4, low, RecheckResult::Resume),
+                (5, low, RecheckResult::Resume),
+            ];
+            assert_eq!(resolver.recheck(|id| id != low), back);
+            assert!(!resolver.has_yielded() && resolver.recheck(|_| false).is_empty());
         }
-        assert_eq!(contest.met(4, low, true, now), StandDown);
-        assert_eq!(contest.recheck(|_| true), [(4, low, Return::Wait)]);
-        assert_eq!(contest.recheck(|_| false), [(4, low, Return::Never)]);
-        assert!(contest.is_left(4), "the partition must stay yielded");
+        assert_eq!(resolver.on_conflict(4, low, true, now), Yield);
+        assert_eq!(resolver.recheck(|_| true), [(4, low, RecheckResult::Wait)]);
+        assert_eq!(
+            resolver.recheck(|_| false),
+            [(4, low, RecheckResult::Never)]
+        );
+        assert!(resolver.is_yielded(4), "the partition must stay yielded");
     }
 
     #[test]
     fn only_other_instances_count_as_conflicts() {
         let [low, me, _] = ids();
-        let rivals = Rivals::new(me);
+        let writers = ConflictingWriters::new(me);
         for harmless in [
             String::new(),
             "5-0".into(),
@@ -345,12 +364,12 @@ mod tests {
             format!("no id|{low}"),
             format!("5-0|{}", InstanceId::ADMIN),
         ] {
-            rivals.saw(1, harmless.as_bytes());
-            assert!(!rivals.any(), "{harmless}");
+            writers.observe(1, harmless.as_bytes());
+            assert!(!writers.any(), "{harmless}");
         }
-        rivals.saw(2, format!("5-0|{low}").as_bytes());
-        rivals.saw(2, format!("7-0|{me}").as_bytes());
-        assert_eq!(rivals.take(), BTreeMap::from([(2, low)]));
-        assert!(!rivals.any());
+        writers.observe(2, format!("5-0|{low}").as_bytes());
+        writers.observe(2, format!("7-0|{me}").as_bytes());
+        assert_eq!(writers.take(), BTreeMap::from([(2, low)]));
+        assert!(!writers.any());
     }
 }

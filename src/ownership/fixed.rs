@@ -8,59 +8,59 @@ use std::{
 use crate::log::Level;
 
 /// The environment variable for the instance count.
-pub(super) const COUNT: &str = "STREAMS_INSTANCE_COUNT";
+pub(super) const COUNT_VAR: &str = "STREAMS_INSTANCE_COUNT";
 /// The environment variable for this instance's index.
-const INDEX: &str = "STREAMS_INSTANCE_INDEX";
+const INDEX_VAR: &str = "STREAMS_INSTANCE_INDEX";
 
 /// This instance's index and the total instance count.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Place {
+pub(crate) struct InstanceSlot {
     index: u32,
     count: u32,
     pod: Option<String>,
 }
 
 /// A log level and message.
-pub(crate) type Remark = (Level, String);
+pub(crate) type Notice = (Level, String);
 
-impl Place {
+impl InstanceSlot {
     /// Resolves the index and count from the settings, then the environment, then the pod name's
     /// numeric suffix. Invalid environment values produce warnings.
-    pub(crate) fn find(
+    pub(crate) fn resolve(
         count: Option<u32>,
         index: Option<u32>,
         lookup: impl Fn(&str) -> Option<String>,
-    ) -> (Self, Vec<Remark>) {
-        let mut remarks = Vec::new();
+    ) -> (Self, Vec<Notice>) {
+        let mut notices = Vec::new();
         let set = |name: &str| {
             let text = lookup(name)?.trim().to_owned();
             (!text.is_empty()).then_some(text)
         };
-        let mut from_env = |name: &str, least: u32| {
+        let mut from_env = |name: &str, min: u32| {
             let text = set(name)?;
-            let value = digits(&text).filter(|n| *n >= least);
+            let value = digits(&text).filter(|n| *n >= min);
             if value.is_none() {
-                let what =
-                    format!("ignoring {name}={text:?}: expected an integer of at least {least}");
-                remarks.push((Level::Warn, what));
+                let description =
+                    format!("ignoring {name}={text:?}: expected an integer of at least {min}");
+                notices.push((Level::Warn, description));
             }
             value
         };
-        let count = count.or_else(|| from_env(COUNT, 1)).unwrap_or(1);
-        let index = index.or_else(|| from_env(INDEX, 0));
+        let count = count.or_else(|| from_env(COUNT_VAR, 1)).unwrap_or(1);
+        let index = index.or_else(|| from_env(INDEX_VAR, 0));
         let pod = set("POD_NAME");
         let index = index.unwrap_or_else(|| match pod.as_deref() {
             Some(pod) => ordinal(pod).unwrap_or_else(|| {
-                let what = format!(
+                let description = format!(
                     "assuming instance 0: pod name {pod:?} has no numeric suffix, and \
-                     neither Instances:Index nor {INDEX} is set"
+                     neither Instances:Index nor {INDEX_VAR} is set"
                 );
-                remarks.push((Level::Info, what));
+                notices.push((Level::Info, description));
                 0
             }),
             None => 0,
         });
-        (Self { index, count, pod }, remarks)
+        (Self { index, count, pod }, notices)
     }
 
     /// Returns the partitions assigned to this instance.
@@ -68,19 +68,19 @@ impl Place {
         if self.index >= self.count {
             return partitions..partitions;
         }
-        let (each, over) = (partitions / self.count, partitions % self.count);
-        let start = self.index * each + self.index.min(over);
-        start..start + each + u32::from(self.index < over)
+        let (each, remainder) = (partitions / self.count, partitions % self.count);
+        let start = self.index * each + self.index.min(remainder);
+        start..start + each + u32::from(self.index < remainder)
     }
 
     /// Returns the index of the instance that owns `partition`.
     fn owner(&self, partition: u32, partitions: u32) -> u32 {
-        let (each, over) = (partitions / self.count, partitions % self.count);
-        let by_the_greater = (each + 1) * over;
-        if partition < by_the_greater {
+        let (each, remainder) = (partitions / self.count, partitions % self.count);
+        let in_larger_ranges = (each + 1) * remainder;
+        if partition < in_larger_ranges {
             partition / (each + 1)
         } else {
-            over + (partition - by_the_greater) / each
+            remainder + (partition - in_larger_ranges) / each
         }
     }
 
@@ -89,36 +89,36 @@ impl Place {
     }
 
     /// Returns warnings about instances that get no partitions.
-    pub(super) fn oddities(&self, partitions: u32) -> Vec<Remark> {
+    pub(super) fn warnings(&self, partitions: u32) -> Vec<Notice> {
         let (index, count) = (self.index, self.count);
-        let mut remarks = Vec::new();
+        let mut notices = Vec::new();
         if index >= count {
-            let what = format!(
+            let description = format!(
                 "instance {index} owns no partitions, because its index is not below the \
-                 instance count {count}; set Instances:Count or {COUNT} to the number of \
+                 instance count {count}; set Instances:Count or {COUNT_VAR} to the number of \
                  running instances"
             );
-            remarks.push((Level::Error, what));
+            notices.push((Level::Error, description));
         }
         if partitions < count {
-            let what = format!(
+            let description = format!(
                 "there are {partitions} partitions for {count} instances, so instances \
                  {partitions} and above are idle"
             );
-            remarks.push((Level::Warn, what));
+            notices.push((Level::Warn, description));
         }
-        remarks
+        notices
     }
 
     /// Formats the intended assignment as one line.
-    pub(crate) fn line(&self, partitions: u32) -> String {
+    pub(crate) fn summary(&self, partitions: u32) -> String {
         let own: Vec<u32> = self.range(partitions).collect();
         let mut line = format!(
             "instance {}/{} (pod {}) owns partitions [{}] of {partitions} | full map:",
             self.index,
             self.count,
             self.pod.as_deref().unwrap_or("unknown"),
-            Each(&own)
+            CommaList(&own)
         );
         for p in 0..partitions {
             let _ = write!(line, " {p}->{}", self.name(self.owner(p, partitions)));
@@ -153,9 +153,9 @@ fn digits(text: &str) -> Option<u32> {
 }
 
 /// Displays a comma-separated list: `0,1,2,3`.
-pub(super) struct Each<'a>(pub(super) &'a [u32]);
+pub(super) struct CommaList<'a>(pub(super) &'a [u32]);
 
-impl fmt::Display for Each<'_> {
+impl fmt::Display for CommaList<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (i, p) in self.0.iter().enumerate() {
             let comma = if i > 0 { "," } else { "" };
@@ -169,8 +169,8 @@ impl fmt::Display for Each<'_> {
 mod tests {
     use super::*;
 
-    fn place(index: u32, count: u32, pod: Option<&str>) -> Place {
-        Place {
+    fn slot(index: u32, count: u32, pod: Option<&str>) -> InstanceSlot {
+        InstanceSlot {
             index,
             count,
             pod: pod.map(str::to_owned),
@@ -193,7 +193,7 @@ mod tests {
             let mut next = 0;
             let mut sizes = Vec::new();
             for i in 0..count.min(partitions + 2) {
-                let me = place(i, count, None);
+                let me = slot(i, count, None);
                 let range = me.range(partitions);
                 assert_eq!(range.start, next, "{i}/{count} of {partitions}");
                 next = range.end;
@@ -203,46 +203,46 @@ mod tests {
                 }
             }
             assert_eq!(next, partitions);
-            let (least, most) = (sizes.iter().min().unwrap(), sizes.iter().max().unwrap());
-            assert!(most - least <= 1, "{sizes:?}");
+            let (min, max) = (sizes.iter().min().unwrap(), sizes.iter().max().unwrap());
+            assert!(max - min <= 1, "{sizes:?}");
         }
-        let of = |i, count, n| place(i, count, None).range(n).collect::<Vec<_>>();
+        let of = |i, count, n| slot(i, count, None).range(n).collect::<Vec<_>>();
         assert_eq!([of(0, 2, 4), of(1, 2, 4)], [[0, 1], [2, 3]]);
         assert_eq!((of(0, 2, 5), of(1, 2, 5)), (vec![0, 1, 2], vec![3, 4]));
     }
 
     #[test]
     fn summary_derives_instance_names_from_pod_name() {
-        for (place, partitions, line) in [
+        for (slot, partitions, line) in [
             (
-                place(0, 2, Some("svc-0")),
+                slot(0, 2, Some("svc-0")),
                 4,
                 "instance 0/2 (pod svc-0) owns partitions [0,1] of 4 | full map: 0->svc-0 1->svc-0 \
                  2->svc-1 3->svc-1",
             ),
             (
-                place(1, 2, Some("a-7d4f8b-x2k9p")),
+                slot(1, 2, Some("a-7d4f8b-x2k9p")),
                 2,
                 "instance 1/2 (pod a-7d4f8b-x2k9p) owns partitions [1] of 2 | full map: 0->i0 \
                  1->a-7d4f8b-x2k9p",
             ),
             (
-                place(0, 3, Some("svc-5")),
+                slot(0, 3, Some("svc-5")),
                 3,
                 "instance 0/3 (pod svc-5) owns partitions [0] of 3 | full map: 0->svc-5 1->i1 2->i2",
             ),
             (
-                place(2, 2, None),
+                slot(2, 2, None),
                 2,
                 "instance 2/2 (pod unknown) owns partitions [] of 2 | full map: 0->i0 1->i1",
             ),
             (
-                place(3, 4, Some("svc--3")),
+                slot(3, 4, Some("svc--3")),
                 2,
                 "instance 3/4 (pod svc--3) owns partitions [] of 2 | full map: 0->svc--0 1->svc--1",
             ),
         ] {
-            assert_eq!(place.line(partitions), line);
+            assert_eq!(slot.summary(partitions), line);
         }
     }
 
@@ -271,8 +271,12 @@ mod tests {
     #[test]
     fn settings_override_environment_which_overrides_pod_name() {
         type Env<'a> = &'a [(&'a str, &'a str)];
-        let all: Env<'_> = &[(COUNT, " 5 "), (INDEX, "\t3\n"), ("POD_NAME", " svc-4 ")];
-        let malformed: Env<'_> = &[(COUNT, "-2"), (INDEX, "+1"), ("POD_NAME", "svc-2")];
+        let all: Env<'_> = &[
+            (COUNT_VAR, " 5 "),
+            (INDEX_VAR, "\t3\n"),
+            ("POD_NAME", " svc-4 "),
+        ];
+        let malformed: Env<'_> = &[(COUNT_VAR, "-2"), (INDEX_VAR, "+1"), ("POD_NAME", "svc-2")];
         for (count, index, env, found, levels) in [
             (Some(9), Some(8), all, (8, 9), vec![]),
             (None, Some(1), all, (1, 5), vec![]),
@@ -280,20 +284,26 @@ mod tests {
             (None, None, all, (3, 5), vec![]),
             (None, None, &all[2..], (4, 1), vec![]),
             (None, None, &[], (0, 1), vec![]),
-            (None, None, &[(COUNT, " "), (INDEX, "")], (0, 1), vec![]),
-            (None, None, malformed, (2, 1), vec![Level::Warn; 2]),
-            (None, None, &[(COUNT, "0")], (0, 1), vec![Level::Warn]),
             (
                 None,
                 None,
-                &[(COUNT, "nonsense"), ("POD_NAME", "svc-x")],
+                &[(COUNT_VAR, " "), (INDEX_VAR, "")],
+                (0, 1),
+                vec![],
+            ),
+            (None, None, malformed, (2, 1), vec![Level::Warn; 2]),
+            (None, None, &[(COUNT_VAR, "0")], (0, 1), vec![Level::Warn]),
+            (
+                None,
+                None,
+                &[(COUNT_VAR, "nonsense"), ("POD_NAME", "svc-x")],
                 (0, 1),
                 vec![Level::Warn, Level::Info],
             ),
             (
                 None,
                 None,
-                &[(COUNT, "2"), ("POD_NAME", "svc-5")],
+                &[(COUNT_VAR, "2"), ("POD_NAME", "svc-5")],
                 (5, 2),
                 vec![],
             ),
@@ -302,21 +312,22 @@ mod tests {
                 let value = env.iter().find(|(n, _)| *n == name);
                 value.map(|(_, v)| (*v).to_owned())
             };
-            let (place, remarks) = Place::find(count, index, lookup);
-            assert_eq!((place.index, place.count), found, "{env:?}");
-            let told: Vec<_> = remarks.iter().map(|(level, _)| *level).collect();
-            assert_eq!(told, levels, "{remarks:?}");
+            let (slot, notices) = InstanceSlot::resolve(count, index, lookup);
+            assert_eq!((slot.index, slot.count), found, "{env:?}");
+            let actual: Vec<_> = notices.iter().map(|(level, _)| *level).collect();
+            assert_eq!(actual, levels, "{notices:?}");
         }
     }
 
     #[test]
     fn warns_about_instances_without_partitions() {
-        let levels = |p: &Place, n| -> Vec<_> { p.oddities(n).iter().map(|r| r.0).collect() };
-        assert!(levels(&place(1, 2, None), 2).is_empty());
-        assert_eq!(levels(&place(0, 3, None), 2), [Level::Warn]);
-        let stray = place(5, 2, Some("svc-5"));
+        let levels =
+            |p: &InstanceSlot, n| -> Vec<_> { p.warnings(n).iter().map(|r| r.0).collect() };
+        assert!(levels(&slot(1, 2, None), 2).is_empty());
+        assert_eq!(levels(&slot(0, 3, None), 2), [Level::Warn]);
+        let stray = slot(5, 2, Some("svc-5"));
         assert!(stray.range(8).is_empty());
         assert_eq!(levels(&stray, 8), [Level::Error]);
-        assert!(stray.oddities(8)[0].1.contains(COUNT));
+        assert!(stray.warnings(8)[0].1.contains(COUNT_VAR));
     }
 }

@@ -7,8 +7,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::share::View;
-use crate::wire::Claimant;
+use super::share::RenewalView;
+use crate::wire::LeaseHolder;
 
 /// Tracks the partitions that a foreign member may still be processing.
 #[derive(Debug, Default)]
@@ -20,7 +20,7 @@ pub(super) struct Grace {
 #[derive(Debug, Default)]
 struct ForeignLease {
     /// `None` if the partition was already unassigned at the first renewal.
-    owner: Option<Claimant>,
+    owner: Option<LeaseHolder>,
     released: Option<Instant>,
 }
 
@@ -38,7 +38,7 @@ impl Grace {
     }
 
     /// Records the result of a renewal.
-    pub(super) fn update(&mut self, view: &View, count: u32, now: Instant) {
+    pub(super) fn update(&mut self, view: &RenewalView, count: u32, now: Instant) {
         let unknown = || (0..count).map(|p| (p, ForeignLease::default())).collect();
         let partitions = self.partitions.get_or_insert_with(unknown);
         partitions.retain(|p, lease| {

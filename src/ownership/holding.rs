@@ -5,47 +5,47 @@ use std::{
     ops::Range,
 };
 
-use crate::wire::Claimant;
+use crate::wire::LeaseHolder;
 
 /// The contents of the ownership hash.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Entries {
-    pub(super) owners: BTreeMap<u32, Claimant>,
+pub(super) struct OwnerEntries {
+    pub(super) owners: BTreeMap<u32, LeaseHolder>,
     /// The instances with a heartbeat.
-    pub(super) members: BTreeSet<Claimant>,
+    pub(super) members: BTreeSet<LeaseHolder>,
 }
 
 /// The partitions an instance holds between heartbeats.
 #[derive(Debug, Default)]
-pub(super) struct Holding {
+pub(super) struct StaticState {
     /// The partition count at the last step.
     known: u32,
     held: BTreeSet<u32>,
     /// Held partitions to release once their lane has exited.
-    leaving: BTreeSet<u32>,
+    releasing: BTreeSet<u32>,
     /// The partitions written by the last successful heartbeat.
     written: BTreeSet<u32>,
 }
 
 /// The assignment changes to apply before a heartbeat.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) struct Step {
+pub(super) struct StaticChanges {
     /// Partitions to start a lane for.
-    pub(super) take: Vec<u32>,
+    pub(super) assigned: Vec<u32>,
     /// Partitions to commit and release, because they now belong to another instance.
-    pub(super) give_up: Vec<u32>,
+    pub(super) revoked: Vec<u32>,
 }
 
 /// Problems detected by a heartbeat.
 #[derive(PartialEq, Eq, Debug, Default)]
-pub(super) struct Findings {
+pub(super) struct HeartbeatFindings {
     /// Partitions without an owner.
     pub(super) unowned: Vec<u32>,
     /// Held partitions that another instance also holds.
-    pub(super) contested: Vec<(u32, Claimant)>,
+    pub(super) contested: Vec<(u32, LeaseHolder)>,
 }
 
-impl Holding {
+impl StaticState {
     /// Updates the held partitions to match `range`, except for the `waived` ones.
     ///
     /// New partitions are taken immediately. A partition that moves here because the topic grew is
@@ -54,43 +54,43 @@ impl Holding {
         &mut self,
         range: Range<u32>,
         partitions: u32,
-        owners: &BTreeMap<u32, Claimant>,
-        me: &Claimant,
+        owners: &BTreeMap<u32, LeaseHolder>,
+        me: &LeaseHolder,
         waived: impl Fn(u32) -> bool,
-    ) -> Step {
-        let gone = self.held.difference(&self.leaving);
-        let give_up: Vec<u32> = gone.copied().filter(|p| !range.contains(p)).collect();
-        self.leaving.extend(&give_up);
+    ) -> StaticChanges {
+        let gone = self.held.difference(&self.releasing);
+        let revoked: Vec<u32> = gone.copied().filter(|p| !range.contains(p)).collect();
+        self.releasing.extend(&revoked);
         let known = std::mem::replace(&mut self.known, partitions);
         let is_free = |p: u32| known == partitions && owners.get(&p).is_none_or(|o| o == me);
-        let take: Vec<u32> = range
+        let assigned: Vec<u32> = range
             .filter(|p| !self.held.contains(p) && !waived(*p) && (*p >= known || is_free(*p)))
             .collect();
-        self.held.extend(&take);
-        Step { take, give_up }
+        self.held.extend(&assigned);
+        StaticChanges { assigned, revoked }
     }
 
     /// Compares the ownership hash from before and after a heartbeat.
     ///
     /// An entry with our instance ID from another run is expected on the first write: a previous
     /// process left it. If it replaces our own entry, that process is still running.
-    pub(super) fn called(
+    pub(super) fn on_heartbeat(
         &mut self,
-        before: &Entries,
-        after: &Entries,
-        me: &Claimant,
+        before: &OwnerEntries,
+        after: &OwnerEntries,
+        me: &LeaseHolder,
         partitions: u32,
-    ) -> Findings {
-        let rival = |p: u32, entries: &Entries| {
+    ) -> HeartbeatFindings {
+        let conflicting = |p: u32, entries: &OwnerEntries| {
             let owner = entries.owners.get(&p).filter(|owner| *owner != me)?;
             let predecessor = owner.instance() == me.instance() && !self.written.contains(&p);
             (!predecessor).then(|| owner.clone())
         };
         let contested = self.held.iter().filter_map(|p| {
-            let rival = rival(*p, before).or_else(|| rival(*p, after))?;
-            Some((*p, rival))
+            let conflicting = conflicting(*p, before).or_else(|| conflicting(*p, after))?;
+            Some((*p, conflicting))
         });
-        let findings = Findings {
+        let findings = HeartbeatFindings {
             contested: contested.collect(),
             unowned: (0..partitions)
                 .filter(|p| !after.owners.contains_key(p))
@@ -106,23 +106,23 @@ impl Holding {
 
     /// Returns `true` if the partition is held and not being released.
     pub(super) fn keeps(&self, partition: u32) -> bool {
-        self.held.contains(&partition) && !self.leaving.contains(&partition)
+        self.held.contains(&partition) && !self.releasing.contains(&partition)
     }
 
-    pub(super) fn is_leaving(&self, partition: u32) -> bool {
-        self.leaving.contains(&partition)
+    pub(super) fn is_releasing(&self, partition: u32) -> bool {
+        self.releasing.contains(&partition)
     }
 
     /// Marks a held partition for release.
-    pub(super) fn leave(&mut self, partition: u32) {
+    pub(super) fn begin_release(&mut self, partition: u32) {
         if self.held.contains(&partition) {
-            self.leaving.insert(partition);
+            self.releasing.insert(partition);
         }
     }
 
-    pub(super) fn released(&mut self, partition: u32) {
+    pub(super) fn mark_released(&mut self, partition: u32) {
         self.held.remove(&partition);
-        self.leaving.remove(&partition);
+        self.releasing.remove(&partition);
         self.written.remove(&partition);
     }
 }
@@ -132,37 +132,43 @@ mod tests {
     use super::*;
     use crate::wire::InstanceId;
 
-    fn claimant(pod: &str) -> Claimant {
-        Claimant::new(InstanceId::derive(pod), pod)
+    fn claimant(pod: &str) -> LeaseHolder {
+        LeaseHolder::new(InstanceId::derive(pod), pod)
     }
 
-    fn entries(owners: &[(u32, &Claimant)]) -> Entries {
-        Entries {
+    fn entries(owners: &[(u32, &LeaseHolder)]) -> OwnerEntries {
+        OwnerEntries {
             owners: owners.iter().map(|(p, c)| (*p, (*c).clone())).collect(),
             members: owners.iter().map(|(_, c)| (*c).clone()).collect(),
         }
     }
 
-    fn step(h: &mut Holding, range: Range<u32>, n: u32, owners: &Entries, me: &Claimant) -> Step {
+    fn step(
+        h: &mut StaticState,
+        range: Range<u32>,
+        n: u32,
+        owners: &OwnerEntries,
+        me: &LeaseHolder,
+    ) -> StaticChanges {
         h.step(range, n, &owners.owners, me, |_| false)
     }
 
     #[test]
     fn initial_assignment_ignores_existing_owners() {
         let (me, other) = (claimant("svc-0"), claimant("svc-1"));
-        let mut h = Holding::default();
+        let mut h = StaticState::default();
         let theirs = entries(&[(0, &other), (1, &other)]);
         let first = step(&mut h, 0..2, 4, &theirs, &me);
-        assert_eq!((first.take, first.give_up), (vec![0, 1], vec![]));
+        assert_eq!((first.assigned, first.revoked), (vec![0, 1], vec![]));
         let next = step(&mut h, 0..2, 4, &theirs, &me);
-        assert_eq!((next.take, next.give_up), (vec![], vec![]));
+        assert_eq!((next.assigned, next.revoked), (vec![], vec![]));
     }
 
     #[test]
     fn moved_partition_is_taken_only_after_release() {
         let (a, b) = (claimant("svc-0"), claimant("svc-1"));
-        let (mut of_a, mut of_b) = (Holding::default(), Holding::default());
-        let none = Entries::default();
+        let (mut of_a, mut of_b) = (StaticState::default(), StaticState::default());
+        let none = OwnerEntries::default();
         step(&mut of_a, 0..2, 4, &none, &a);
         step(&mut of_b, 2..4, 4, &none, &b);
         let seen = entries(&[(0, &a), (1, &a), (2, &b), (3, &b)]);
@@ -170,53 +176,53 @@ mod tests {
         // With six partitions, partition 2 moves to the first instance.
         let step_of_a = step(&mut of_a, 0..3, 6, &seen, &a);
         assert_eq!(
-            step_of_a.take,
+            step_of_a.assigned,
             Vec::<u32>::new(),
             "the previous owner still holds it"
         );
-        let mut early = Holding::default();
+        let mut early = StaticState::default();
         step(&mut early, 0..2, 4, &none, &a);
         let unseen = step(&mut early, 0..3, 6, &none, &a);
         assert!(
-            unseen.take.is_empty(),
+            unseen.assigned.is_empty(),
             "owners seen before the growth are stale"
         );
         let step_of_b = step(&mut of_b, 3..6, 6, &seen, &b);
         assert_eq!(
-            (step_of_b.take, step_of_b.give_up),
+            (step_of_b.assigned, step_of_b.revoked),
             (vec![4, 5], vec![2]),
             "new partitions are taken immediately"
         );
-        assert!(of_b.is_leaving(2) && of_b.held().contains(&2));
+        assert!(of_b.is_releasing(2) && of_b.held().contains(&2));
         assert_eq!(
-            step(&mut of_b, 3..6, 6, &seen, &b).give_up,
+            step(&mut of_b, 3..6, 6, &seen, &b).revoked,
             Vec::<u32>::new(),
             "revoked only once"
         );
-        of_b.released(2);
+        of_b.mark_released(2);
         assert!(!of_b.held().contains(&2));
         let seen = entries(&[(0, &a), (1, &a), (3, &b)]);
-        assert_eq!(step(&mut of_a, 0..3, 6, &seen, &a).take, [2]);
+        assert_eq!(step(&mut of_a, 0..3, 6, &seen, &a).assigned, [2]);
     }
 
     #[test]
     fn yielded_partition_is_retaken_when_other_owner_is_gone() {
         let (me, other) = (claimant("svc-0"), claimant("svc-1"));
-        let mut h = Holding::default();
-        step(&mut h, 0..2, 2, &Entries::default(), &me);
-        h.leave(1);
-        h.leave(7);
+        let mut h = StaticState::default();
+        step(&mut h, 0..2, 2, &OwnerEntries::default(), &me);
+        h.begin_release(1);
+        h.begin_release(7);
         assert!(
-            h.is_leaving(1) && !h.is_leaving(7),
+            h.is_releasing(1) && !h.is_releasing(7),
             "only held partitions can be released"
         );
-        h.released(1);
+        h.mark_released(1);
         let theirs = entries(&[(0, &me), (1, &other)]);
         let waived = h.step(0..2, 2, &theirs.owners, &me, |p| p == 1);
-        assert!(waived.take.is_empty());
-        assert!(step(&mut h, 0..2, 2, &theirs, &me).take.is_empty());
+        assert!(waived.assigned.is_empty());
+        assert!(step(&mut h, 0..2, 2, &theirs, &me).assigned.is_empty());
         let gone = entries(&[(0, &me)]);
-        assert_eq!(step(&mut h, 0..2, 2, &gone, &me).take, [1]);
+        assert_eq!(step(&mut h, 0..2, 2, &gone, &me).assigned, [1]);
     }
 
     #[test]
@@ -224,13 +230,13 @@ mod tests {
         // Name, owner before, owner after, whether we had written the entry, expected conflict.
         type Case<'a> = (
             &'a str,
-            Option<&'a Claimant>,
-            Option<&'a Claimant>,
+            Option<&'a LeaseHolder>,
+            Option<&'a LeaseHolder>,
             bool,
-            Option<&'a Claimant>,
+            Option<&'a LeaseHolder>,
         );
         let (me, other, old) = (claimant("svc-0"), claimant("svc-1"), claimant("svc-0"));
-        let foreign = Claimant::read(format!("{}|svc-0", me.instance()).as_bytes());
+        let foreign = LeaseHolder::read(format!("{}|svc-0", me.instance()).as_bytes());
         let cases: &[Case<'_>] = &[
             ("first write", None, Some(&me), false, None),
             ("renewal", Some(&me), Some(&me), true, None),
@@ -271,20 +277,21 @@ mod tests {
                 Some(&foreign),
             ),
         ];
-        for (what, before, after, written, rival) in cases {
-            let mut h = Holding::default();
-            let at =
-                |c: Option<&Claimant>| entries(&c.map(|c| (0, c)).into_iter().collect::<Vec<_>>());
-            step(&mut h, 0..1, 2, &Entries::default(), &me);
+        for (description, before, after, written, conflicting) in cases {
+            let mut h = StaticState::default();
+            let at = |c: Option<&LeaseHolder>| {
+                entries(&c.map(|c| (0, c)).into_iter().collect::<Vec<_>>())
+            };
+            step(&mut h, 0..1, 2, &OwnerEntries::default(), &me);
             if *written {
-                h.called(&Entries::default(), &at(Some(&me)), &me, 2);
+                h.on_heartbeat(&OwnerEntries::default(), &at(Some(&me)), &me, 2);
             }
-            let found = h.called(&at(*before), &at(*after), &me, 2);
+            let found = h.on_heartbeat(&at(*before), &at(*after), &me, 2);
             let contested: Vec<_> = found.contested.iter().map(|(_, c)| c).collect();
             assert_eq!(
                 contested,
-                rival.iter().copied().collect::<Vec<_>>(),
-                "{what}"
+                conflicting.iter().copied().collect::<Vec<_>>(),
+                "{description}"
             );
             assert_eq!(found.unowned, [1]);
         }

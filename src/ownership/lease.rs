@@ -8,35 +8,35 @@ use std::{
     },
 };
 
-use crate::{Instances, Result, fence::Fence, net::keep_at, wire::Claimant};
+use crate::{Instances, Result, fence::Fence, net::supervise, wire::LeaseHolder};
 
 use super::{
-    desk::{Desk, Lanes},
-    map::Standing,
+    desk::{Mailbox, RebalanceListener},
+    map::LeaseState,
     renewer::Renewer,
-    terms::Terms,
+    terms::AssignmentConfig,
 };
 
 /// The partition leases of one consumer instance.
 #[derive(Debug)]
 pub(crate) struct Lease {
-    pub(super) terms: Terms,
-    pub(super) claimant: Claimant,
+    pub(super) config: AssignmentConfig,
+    pub(super) claimant: LeaseHolder,
     pub(super) fence: Arc<Fence>,
     /// Whether the server supports hash field expiry.
-    pub(super) by_field: AtomicBool,
-    pub(super) desk: Desk,
+    pub(super) has_field_ttl: AtomicBool,
+    pub(super) mailbox: Mailbox,
 }
 
 impl Lease {
-    pub(crate) fn new(terms: Terms, claimant: Claimant) -> Self {
-        let map = terms.unseen(Instances::Lease, &claimant);
+    pub(crate) fn new(config: AssignmentConfig, claimant: LeaseHolder) -> Self {
+        let map = config.initial_map(Instances::Lease, &claimant);
         Self {
-            fence: Arc::new(Fence::closed()),
-            terms,
+            fence: Arc::new(Fence::expired()),
+            config,
             claimant,
-            by_field: AtomicBool::new(false),
-            desk: Desk::new(map),
+            has_field_ttl: AtomicBool::new(false),
+            mailbox: Mailbox::new(map),
         }
     }
 
@@ -45,42 +45,42 @@ impl Lease {
     }
 
     /// Returns the lease token, which fenced writes compare with the stored owner.
-    pub(crate) fn claimant(&self) -> &Claimant {
+    pub(crate) fn claimant(&self) -> &LeaseHolder {
         &self.claimant
     }
 
     /// Returns `true` if the server supports hash field expiry.
-    pub(crate) fn by_field(&self) -> bool {
-        self.by_field.load(Relaxed)
+    pub(crate) fn has_field_ttl(&self) -> bool {
+        self.has_field_ttl.load(Relaxed)
     }
 
-    pub(crate) fn desk(&self) -> &Desk {
-        &self.desk
+    pub(crate) fn mailbox(&self) -> &Mailbox {
+        &self.mailbox
     }
 
     /// Renews the leases until the consumer stops. The first callback receives the result of the
     /// first renewal; the second runs after the final release.
     pub(crate) fn run(
         &self,
-        lanes: &dyn Lanes,
-        mut begun: impl FnMut(Result<()>),
-        mut over: impl FnMut(),
+        lanes: &dyn RebalanceListener,
+        mut on_started: impl FnMut(Result<()>),
+        mut on_released: impl FnMut(),
     ) {
         let mut renewer = Renewer::new(self, lanes);
-        keep_at(
+        supervise(
             format_args!("{self} thread=leases"),
-            &self.desk.interrupt,
+            &self.mailbox.interrupt,
             || {
-                renewer.run(&mut begun, &mut over);
+                renewer.run(&mut on_started, &mut on_released);
             },
         );
     }
 
-    pub(super) fn standing(&self, standing: Standing) {
-        let mut map = self.desk.map.lock();
-        map.seen.standing = standing;
-        if standing != Standing::Holding {
-            map.seen.owned.clear();
+    pub(super) fn set_state(&self, set_state: LeaseState) {
+        let mut map = self.mailbox.map.lock();
+        map.latest.lease_state = set_state;
+        if set_state != LeaseState::Held {
+            map.latest.owned.clear();
         }
     }
 }
@@ -90,7 +90,7 @@ impl fmt::Display for Lease {
         write!(
             f,
             "topic={} consumer={}",
-            self.terms.topic, self.terms.consumer
+            self.config.topic, self.config.consumer
         )
     }
 }

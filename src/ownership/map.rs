@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{Instances, clock, wire::Claimant};
+use crate::{Instances, clock, wire::LeaseHolder};
 
 /// The assignment of a consumer's partitions to its instances, as last seen by this process.
 ///
@@ -24,7 +24,7 @@ pub struct Ownership {
     /// This instance, or `None` if the process is not a member, as in admin queries.
     pub me: Option<Member>,
     /// The state of this instance's leases.
-    pub standing: Standing,
+    pub lease_state: LeaseState,
     /// The partitions that this process owns, ascending.
     pub owned: Vec<u32>,
     /// The owner of each partition, indexed by partition number.
@@ -36,19 +36,19 @@ pub struct Ownership {
     /// How long there have been unassigned partitions; `None` if there are none.
     pub unowned_for: Option<Duration>,
     /// How long partitions may be unassigned before health is affected: one renewal interval.
-    pub unowned_alarm: Duration,
+    pub unowned_threshold: Duration,
 }
 
 /// The state of an instance's leases.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
-pub enum Standing {
+pub enum LeaseState {
     /// The leases are valid.
-    Holding,
+    Held,
     /// The instance has no leases, because it has not joined yet or has stopped.
     Joining,
     /// The leases were not renewed in time. No messages are delivered until they are reacquired.
-    Lapsed,
+    LeaseExpired,
     /// A newer process has the same instance ID, so this one has stopped consuming.
     Superseded,
 }
@@ -74,8 +74,8 @@ impl Member {
     }
 }
 
-impl From<&Claimant> for Member {
-    fn from(c: &Claimant) -> Self {
+impl From<&LeaseHolder> for Member {
+    fn from(c: &LeaseHolder) -> Self {
         Self {
             instance: c.instance().to_string(),
             pod: c.pod().to_owned(),
@@ -95,25 +95,25 @@ impl fmt::Display for Member {
 
 impl Ownership {
     /// Returns the state before the first renewal.
-    pub(crate) fn unseen(
+    pub(crate) fn initial(
         topic: &Arc<str>,
         consumer: &Arc<str>,
         mode: Instances,
-        me: Option<&Claimant>,
-        unowned_alarm: Duration,
+        me: Option<&LeaseHolder>,
+        unowned_threshold: Duration,
     ) -> Self {
         Self {
             topic: Arc::clone(topic),
             consumer: Arc::clone(consumer),
             mode,
             me: me.map(Member::from),
-            standing: Standing::Joining,
+            lease_state: LeaseState::Joining,
             owned: Vec::new(),
             owners: Vec::new(),
             members: Vec::new(),
             contested: Vec::new(),
             unowned_for: None,
-            unowned_alarm,
+            unowned_threshold,
         }
     }
 
@@ -134,7 +134,7 @@ impl Ownership {
     }
 
     /// Whether every partition has one owner, and none is [orphaned](Self::orphaned).
-    pub fn is_whole(&self) -> bool {
+    pub fn is_fully_assigned(&self) -> bool {
         self.owners.iter().all(Option::is_some)
             && self.contested.is_empty()
             && self.orphaned().is_empty()
@@ -143,45 +143,45 @@ impl Ownership {
 
 /// The latest ownership, and since when partitions have been unassigned.
 #[derive(Debug)]
-pub(super) struct Map {
-    pub(super) seen: Ownership,
+pub(super) struct OwnershipCache {
+    pub(super) latest: Ownership,
     unowned_since: Option<Instant>,
 }
 
-impl Map {
-    pub(super) fn of(seen: Ownership) -> Self {
+impl OwnershipCache {
+    pub(super) fn new(latest: Ownership) -> Self {
         Self {
-            seen,
+            latest,
             unowned_since: None,
         }
     }
 
-    pub(super) fn now(&self) -> Ownership {
+    pub(super) fn snapshot(&self) -> Ownership {
         Ownership {
             unowned_for: self.unowned_since.map(|since| since.elapsed()),
-            ..self.seen.clone()
+            ..self.latest.clone()
         }
     }
 
     /// Replaces the ownership. Returns `true` if it changed.
-    pub(super) fn draw(&mut self, seen: Ownership) -> bool {
-        if seen.owners.contains(&None) {
+    pub(super) fn update(&mut self, latest: Ownership) -> bool {
+        if latest.owners.contains(&None) {
             self.unowned_since.get_or_insert_with(clock::now);
         } else {
             self.unowned_since = None;
         }
-        let changed = self.seen != seen;
-        self.seen = seen;
+        let changed = self.latest != latest;
+        self.latest = latest;
         changed
     }
 }
 
 impl fmt::Display for Ownership {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let nobodys = self.owners.is_empty();
+        let is_work_queue = self.owners.is_empty();
         if let Some(me) = &self.me {
             write!(f, "{me}")?;
-            if !nobodys {
+            if !is_work_queue {
                 let (owned, n) = (Ranges(&self.owned), self.owners.len());
                 write!(f, " owns partitions {owned} of {n}")?;
             }
@@ -190,7 +190,7 @@ impl fmt::Display for Ownership {
             }
             f.write_str(" | ")?;
         }
-        if nobodys {
+        if is_work_queue {
             f.write_str("members:")?;
             return self.members.iter().try_for_each(|m| write!(f, " {m}"));
         }
@@ -230,18 +230,21 @@ mod tests {
 
     #[test]
     fn display_lists_owners_or_members() {
-        let me = Claimant::new(InstanceId::derive("svc-0"), "svc-0");
-        let foreign = Claimant::read(b"11c7db43-78ec-ec85-be43-a32aea5fd96e|svc-1");
-        let odd = Claimant::read(b"who knows");
+        let me = LeaseHolder::new(InstanceId::derive("svc-0"), "svc-0");
+        let foreign = LeaseHolder::read(b"11c7db43-78ec-ec85-be43-a32aea5fd96e|svc-1");
+        let odd = LeaseHolder::read(b"who knows");
         let names = ["orders".into(), "billing".into()];
-        let mut map = Ownership::unseen(
+        let mut map = Ownership::initial(
             &names[0],
             &names[1],
             Instances::Lease,
             Some(&me),
             Duration::ZERO,
         );
-        assert!(map.is_whole(), "an empty map has no unassigned partitions");
+        assert!(
+            map.is_fully_assigned(),
+            "an empty map has no unassigned partitions"
+        );
         map.owned = vec![0, 1, 2, 5];
         map.owners = [&me, &me, &me, &foreign, &odd, &me]
             .map(|c| Some(Member::from(c)))
@@ -256,7 +259,7 @@ mod tests {
                 me.incarnation()
             )
         );
-        assert_eq!((map.unowned(), map.is_whole()), (vec![6], false));
+        assert_eq!((map.unowned(), map.is_fully_assigned()), (vec![6], false));
         map.me = None;
         map.owners.truncate(1);
         assert_eq!(map.to_string(), "full map: 0->svc-0(1b3a45ca)");

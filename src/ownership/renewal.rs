@@ -4,28 +4,28 @@ use std::{collections::BTreeSet, time::Duration};
 
 use redis::Value;
 
-use crate::wire::{Claimant, PRESENCE};
+use crate::wire::{LeaseHolder, PRESENCE};
 
-use super::share::View;
+use super::share::RenewalView;
 
 /// The result of a renewal.
 #[derive(Debug)]
 pub(super) enum Renewal {
-    Renewed(View),
+    Renewed(RenewalView),
     /// A newer process has taken over this instance ID.
-    Superseded(Claimant),
+    Superseded(LeaseHolder),
 }
 
-/// Parses the reply of [`CYCLE`].
-pub(super) fn read(answer: Value) -> Option<Renewal> {
-    let Value::Array(parts) = answer else {
+/// Parses the reply of [`RENEW`].
+pub(super) fn parse_renewal(reply: Value) -> Option<Renewal> {
+    let Value::Array(parts) = reply else {
         return None;
     };
     let mut parts = parts.into_iter();
     let held = text(&parts.next()?)?;
     if held == "superseded" {
-        let by = text(&parts.next()?)?;
-        return Some(Renewal::Superseded(Claimant::read(by.as_bytes())));
+        let successor = text(&parts.next()?)?;
+        return Some(Renewal::Superseded(LeaseHolder::read(successor.as_bytes())));
     }
     let surplus = text(&parts.next()?)?;
     let restored = text(&parts.next()?)?;
@@ -35,24 +35,27 @@ pub(super) fn read(answer: Value) -> Option<Renewal> {
     };
     let times = text(&parts.next()?)?;
     let mut times = times.split(' ');
-    let [first_end, length, now_ms] = std::array::from_fn(|_| times.next().unwrap_or_default());
-    let first_end: f64 = first_end.parse().ok()?;
+    let [next_expiry, length, now_ms] = std::array::from_fn(|_| times.next().unwrap_or_default());
+    let next_expiry: f64 = next_expiry.parse().ok()?;
     let Value::Array(fields) = parts.next()? else {
         return None;
     };
-    let mut view = View {
+    let mut view = RenewalView {
         held: numbers(&held)?,
         surplus: numbers(&surplus)?,
         restored: numbers(restored)?,
         presence_gone,
         // Also None if the expiry is too large to represent.
-        first_end: Duration::try_from_secs_f64(first_end / 1000.0).ok(),
+        next_expiry: Duration::try_from_secs_f64(next_expiry / 1000.0).ok(),
         length: length.parse().ok()?,
         now_ms: now_ms.parse().ok()?,
-        ..View::default()
+        ..RenewalView::default()
     };
     for pair in fields.chunks_exact(2) {
-        let (field, claimant) = (text(&pair[0])?, Claimant::read(text(&pair[1])?.as_bytes()));
+        let (field, claimant) = (
+            text(&pair[0])?,
+            LeaseHolder::read(text(&pair[1])?.as_bytes()),
+        );
         if field.starts_with(PRESENCE) {
             view.members.insert(claimant);
         } else if let Ok(p) = field.parse() {
@@ -90,15 +93,15 @@ mod tests {
             ("inf", None),
             (&*format!("1{:0300}", 0), None),
         ];
-        for (end, first_end) in ends {
+        for (end, next_expiry) in ends {
             let times = format!("{end} 7 1796031745267");
             let parts = ["0 2", "2", "p", &times].map(text);
-            let answer = [&parts[..], &[Value::Array(Vec::new())]].concat();
-            let Some(Renewal::Renewed(view)) = read(Value::Array(answer)) else {
+            let reply = [&parts[..], &[Value::Array(Vec::new())]].concat();
+            let Some(Renewal::Renewed(view)) = parse_renewal(Value::Array(reply)) else {
                 panic!("{end}");
             };
-            let view = (view.first_end, view.length, view.presence_gone);
-            assert_eq!(view, (first_end, 7, true), "{end}");
+            let view = (view.next_expiry, view.length, view.presence_gone);
+            assert_eq!(view, (next_expiry, 7, true), "{end}");
         }
     }
 }

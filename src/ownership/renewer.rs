@@ -13,50 +13,50 @@ use redis::Value;
 
 use crate::{
     Error, ErrorKind, Result, clock,
-    fence::Sent,
+    fence::RenewalTime,
     log,
     net::{
         Connection, STOP,
-        script::{Form, Script, by_hash_first},
+        script::{EvalMode, Script, with_eval_fallback},
     },
-    quiet::{HeldBack, Quiet},
-    wire::Claimant,
+    quiet::{LogThrottle, Suppressed},
+    wire::LeaseHolder,
 };
 
 use super::{
-    desk::{CLOSE, HEAR, LOOK, Lanes},
+    desk::{CLOSE, NOTIFY, RENEW_NOW, RebalanceListener},
     faults::FaultTracker,
     grace::Grace,
     lease::Lease,
-    map::{Member, Ranges, Standing},
-    renewal::{Renewal, read},
-    script::{CYCLE, RELEASE},
-    share::{Rhythm, Share, View},
+    map::{LeaseState, Member, Ranges},
+    renewal::{Renewal, parse_renewal},
+    script::{RELEASE, RENEW},
+    share::{LeaseTiming, Rebalancer, RenewalView},
 };
 
 /// The minimum request timeout.
-const LEAST_WAIT: Duration = Duration::from_millis(10);
+const MIN_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// The last observed server time.
 #[derive(Clone, Copy, Default)]
 struct ServerClock {
     ms: u64,
     /// When the request was sent, on the local boot clock.
-    asked_ms: u64,
+    requested_ms: u64,
 }
 
 impl ServerClock {
     /// Estimates the server time after `time` has passed. Errs on the late side.
     fn after(self, time: Duration) -> u64 {
-        let since = clock::boot_ms().saturating_sub(self.asked_ms);
+        let since = clock::boot_ms().saturating_sub(self.requested_ms);
         self.ms + since + clock::ceil_ms(time)
     }
 }
 
 pub(super) struct Renewer<'a> {
     lease: &'a Lease,
-    lanes: &'a dyn Lanes,
-    share: Share,
+    lanes: &'a dyn RebalanceListener,
+    rebalancer: Rebalancer,
     grace: Grace,
     connection: Option<Connection>,
     server: ServerClock,
@@ -65,97 +65,101 @@ pub(super) struct Renewer<'a> {
     superseded: bool,
     /// When each partition's lane failed to start. Such a partition is not acquired for one
     /// interval.
-    unable: BTreeMap<u32, Instant>,
+    start_failures: BTreeMap<u32, Instant>,
     /// The size of the ownership hash at the last poll.
     length: Option<u64>,
-    looked: Instant,
+    last_poll: Instant,
     /// The deadline for the lanes to exit during shutdown.
     closing: Option<Instant>,
-    is_over: bool,
+    finished: bool,
     /// The start of the current renewal outage, if it was logged.
-    trouble: Option<Instant>,
-    quiet: Quiet,
-    quiet_orphans: Quiet,
-    quiet_faults: Quiet,
+    failing_since: Option<Instant>,
+    log_throttle: LogThrottle,
+    quiet_orphans: LogThrottle,
+    quiet_faults: LogThrottle,
     faults: FaultTracker,
 }
 
 impl<'a> Renewer<'a> {
-    pub(super) fn new(lease: &'a Lease, lanes: &'a dyn Lanes) -> Self {
+    pub(super) fn new(lease: &'a Lease, lanes: &'a dyn RebalanceListener) -> Self {
         Self {
             lease,
             lanes,
-            share: Share::default(),
+            rebalancer: Rebalancer::default(),
             grace: Grace::default(),
             connection: None,
             server: ServerClock::default(),
             first: true,
             superseded: false,
-            unable: BTreeMap::new(),
+            start_failures: BTreeMap::new(),
             length: None,
-            looked: clock::now(),
+            last_poll: clock::now(),
             closing: None,
-            is_over: false,
-            trouble: None,
-            quiet: Quiet::default(),
-            quiet_orphans: Quiet::default(),
-            quiet_faults: Quiet::default(),
+            finished: false,
+            failing_since: None,
+            log_throttle: LogThrottle::default(),
+            quiet_orphans: LogThrottle::default(),
+            quiet_faults: LogThrottle::default(),
             faults: FaultTracker::default(),
         }
     }
 
-    pub(super) fn run(&mut self, begun: &mut dyn FnMut(Result<()>), over: &mut dyn FnMut()) {
-        let mut begun = Some(begun);
+    pub(super) fn run(
+        &mut self,
+        on_started: &mut dyn FnMut(Result<()>),
+        on_released: &mut dyn FnMut(),
+    ) {
+        let mut on_started = Some(on_started);
         loop {
             // Clear first, so that later signals interrupt the next wait.
-            self.lease.desk.interrupt.clear(LOOK | HEAR);
-            if self.is_over {
+            self.lease.mailbox.interrupt.clear(RENEW_NOW | NOTIFY);
+            if self.finished {
                 return;
             }
             if self.is_closed() {
-                self.is_over = true;
-                let stuck = self.give_everything_up(over);
-                return self.linger(stuck);
+                self.finished = true;
+                let stuck = self.release_all(on_released);
+                return self.release_late(stuck);
             }
             let renewed = self.renew();
             let pause = match &renewed {
                 Ok(pause) => *pause,
-                Err(e) => self.failed(e),
+                Err(e) => self.on_failure(e),
             };
-            if let Some(begun) = begun.take() {
-                begun(renewed.map(drop));
+            if let Some(on_started) = on_started.take() {
+                on_started(renewed.map(drop));
             }
-            self.watch(clock::now() + pause);
-            if self.lease.desk.interrupt.bits() & STOP != 0 {
-                return self.lease.fence.end();
+            self.wait_for_renewal(clock::now() + pause);
+            if self.lease.mailbox.interrupt.bits() & STOP != 0 {
+                return self.lease.fence.expire();
             }
         }
     }
 
     /// Returns `true` if the consumer is stopping and its lanes have exited or timed out.
     fn is_closed(&mut self) -> bool {
-        if self.lease.desk.interrupt.bits() & CLOSE == 0 {
+        if self.lease.mailbox.interrupt.bits() & CLOSE == 0 {
             return false;
         }
-        let until = clock::now() + self.lease.terms.shutdown_timeout;
+        let until = clock::now() + self.lease.config.shutdown_timeout;
         let until = *self.closing.get_or_insert(until);
         self.lanes.all_done() || clock::now() >= until
     }
 
-    fn rhythm(&self) -> Rhythm {
-        Rhythm {
-            renew: self.lease.terms.renew,
-            ttl: self.lease.terms.ttl,
+    fn timing(&self) -> LeaseTiming {
+        LeaseTiming {
+            renew: self.lease.config.renew,
+            ttl: self.lease.config.ttl,
         }
     }
 
     /// Returns the request timeout, capped so that lease expiry is handled on time.
     fn timeout(&self) -> Duration {
-        let most = self.lease.terms.timeout();
-        if self.share.held().is_empty() {
-            return most;
+        let max = self.lease.config.timeout();
+        if self.rebalancer.held().is_empty() {
+            return max;
         }
-        most.min(self.lease.fence.left().max(LEAST_WAIT))
+        max.min(self.lease.fence.remaining().max(MIN_TIMEOUT))
     }
 
     /// Renews the leases and applies the result. Returns the delay until the next renewal.
@@ -165,20 +169,20 @@ impl<'a> Renewer<'a> {
         let (sent, renewal) = self.cycle()?;
         // If the fence expired during the request, the lanes have already abandoned their
         // partitions.
-        self.end_if_over();
+        self.check_expiry();
         let view = match renewal {
-            Renewal::Superseded(by) => return Ok(self.stand_down(&by)),
+            Renewal::Superseded(successor) => return Ok(self.on_superseded(&successor)),
             Renewal::Renewed(view) => view,
         };
-        self.lease.fence.extend(sent, self.lease.terms.ttl);
-        if !self.lease.fence.holds_for_certain() {
-            let what = "the reply arrived after the renewed leases may have expired";
-            return Err(self.about(Error::new(ErrorKind::Timeout, "renew", what)));
+        self.lease.fence.extend(sent, self.lease.config.ttl);
+        if !self.lease.fence.is_valid_strict() {
+            let description = "the reply arrived after the renewed leases may have expired";
+            return Err(self.with_context(Error::new(ErrorKind::Timeout, "renew", description)));
         }
         (self.first, self.superseded) = (false, false);
-        let trouble = self.trouble.take();
+        let failing_since = self.failing_since.take();
         let next = self.apply(&view);
-        if let Some(since) = trouble {
+        if let Some(since) = failing_since {
             let seconds = since.elapsed().as_secs_f64();
             log::info!(
                 "lease renewal resumed after {seconds:.1} s (event=lease_renewal_recovered \
@@ -190,29 +194,29 @@ impl<'a> Renewer<'a> {
     }
 
     /// Starts and stops lanes according to a renewal's result.
-    fn apply(&mut self, view: &View) -> Duration {
+    fn apply(&mut self, view: &RenewalView) -> Duration {
         let (lease, lanes) = (self.lease, self.lanes);
         self.length = Some(view.length);
         self.grace.update(view, lanes.partitions(), clock::now());
-        self.looked = clock::now();
-        let rhythm = self.rhythm();
+        self.last_poll = clock::now();
+        let timing = self.timing();
         let step = self
-            .share
-            .renewed(view, lanes.partitions(), clock::now(), rhythm);
+            .rebalancer
+            .on_renewed(view, lanes.partitions(), clock::now(), timing);
         // Act before logging, because the logger is user code and may block.
-        step.lost.iter().for_each(|p| lanes.cut(*p));
-        for p in &step.give_up {
-            if !lanes.give_up(*p) {
-                lease.desk.left(*p);
+        step.lost.iter().for_each(|p| lanes.on_lost(*p));
+        for p in &step.revoked {
+            if !lanes.on_revoked(*p) {
+                lease.mailbox.mark_releasable(*p);
             }
         }
         // Start no lanes during shutdown. The final release covers these partitions.
-        for p in step.taken {
-            if self.closing.is_none() && !lanes.take(p) {
-                self.cannot_read(p);
+        for p in step.assigned {
+            if self.closing.is_none() && !lanes.on_assigned(p) {
+                self.on_start_failed(p);
             }
         }
-        let changed = self.draw(view);
+        let changed = self.update_map(view);
         if !view.restored.is_empty() || view.presence_gone {
             log::error!(
                 "leases were deleted on the server and restored from memory \
@@ -229,8 +233,8 @@ impl<'a> Renewer<'a> {
                 lease.claimant.incarnation()
             );
         }
-        if !step.give_up.is_empty() {
-            let to = ranges(&step.give_up);
+        if !step.revoked.is_empty() {
+            let to = ranges(&step.revoked);
             log::info!(
                 "revoking partitions to rebalance (event=partitions_revoked {lease} \
              partitions={to})"
@@ -238,22 +242,22 @@ impl<'a> Renewer<'a> {
         }
         if changed {
             // Log outside the lock, because the logger may query health.
-            let seen = lease.desk.map.lock().seen.clone();
+            let seen = lease.mailbox.map.lock().latest.clone();
             log::info!("{seen} (event=ownership_changed {lease})");
         }
-        self.record_fault_handover(&step.give_up);
+        self.record_fault_handover(&step.revoked);
         self.warn_of_orphans(view);
         step.next
     }
 
     /// The partitions to leave to other instances because of read faults: all but those that are read here.
     fn declined(&self, unclaimed: &BTreeSet<u32>) -> Vec<u32> {
-        let seen = self.lease.desk.ownership();
+        let seen = self.lease.mailbox.ownership();
         // Partitions that no other instance takes are still worth a try.
         let is_needed =
-            seen.unowned_for > Some(2 * self.lease.terms.renew.max(Duration::from_secs(1)));
+            seen.unowned_for > Some(2 * self.lease.config.renew.max(Duration::from_secs(1)));
         let accepts = |p: &u32| {
-            let keeps = self.share.held().contains(p) && !self.share.is_leaving(*p);
+            let keeps = self.rebalancer.held().contains(p) && !self.rebalancer.is_releasing(*p);
             let reads = keeps && !self.faults.unreadable().contains(p);
             reads || seen.members.len() <= 1 || is_needed && unclaimed.contains(p)
         };
@@ -264,41 +268,41 @@ impl<'a> Renewer<'a> {
 
     /// Starts the cooldown and logs a warning if unreadable partitions are among those being released.
     fn record_fault_handover(&mut self, releasing: &BTreeSet<u32>) {
-        let (unreadable, terms) = (releasing & self.faults.unreadable(), &self.lease.terms);
+        let (unreadable, config) = (releasing & self.faults.unreadable(), &self.lease.config);
         if unreadable.is_empty() {
             return;
         }
-        self.faults.start_cooldown(clock::now(), terms.ttl);
+        self.faults.start_cooldown(clock::now(), config.ttl);
         if self.quiet_faults.permit().is_some() {
             log::warn!(
                 "releasing partitions that this instance cannot read (event=unreadable_partitions_released \
                  topic={} partitions={} consumer={}); see the preceding read errors, and check the open file \
                  limit, maxclients and ACL permissions",
-                terms.topic,
+                config.topic,
                 ranges(&unreadable),
-                terms.consumer
+                config.consumer
             );
         }
     }
 
     /// Logs a warning while partitions are leased to a process that is gone.
-    fn warn_of_orphans(&mut self, view: &View) {
-        let orphaned = self.lease.desk.map.lock().seen.orphaned();
+    fn warn_of_orphans(&mut self, view: &RenewalView) {
+        let orphaned = self.lease.mailbox.map.lock().latest.orphaned();
         let Some((p, owner)) = orphaned.first().and_then(|p| view.owners.get_key_value(p)) else {
             return;
         };
         if self.quiet_orphans.permit().is_none() {
             return;
         }
-        let terms = &self.lease.terms;
-        let remaining = self.remaining_lease(*p, view.now_ms).unwrap_or(terms.ttl);
+        let config = &self.lease.config;
+        let remaining = self.remaining_lease(*p, view.now_ms).unwrap_or(config.ttl);
         log::warn!(
             "partitions are not read until the leases of a previous process expire (event=waiting_for_leases \
              topic={} partitions={} consumer={} owner={} epoch={} remaining_ms={}); stop consumers before \
              exiting, or lower the lease TTL",
-            terms.topic,
+            config.topic,
             Ranges(&orphaned),
-            terms.consumer,
+            config.consumer,
             owner.pod(),
             owner.incarnation(),
             remaining.as_millis()
@@ -307,109 +311,112 @@ impl<'a> Renewer<'a> {
 
     /// Queries the remaining lifetime of a partition's lease. `now_ms` is the server's time.
     fn remaining_lease(&mut self, partition: u32, now_ms: u64) -> Option<Duration> {
-        let (terms, timeout) = (&self.lease.terms, self.timeout());
+        let (config, timeout) = (&self.lease.config, self.timeout());
         let connection = self.connection.as_mut()?;
-        let ms = if self.lease.by_field() {
+        let ms = if self.lease.has_field_ttl() {
             let mut cmd = redis::cmd("HPTTL");
-            cmd.arg(&terms.hash).arg("FIELDS").arg(1).arg(partition);
+            cmd.arg(&config.owners_key)
+                .arg("FIELDS")
+                .arg(1)
+                .arg(partition);
             connection
-                .ask(&cmd, timeout)
+                .query(&cmd, timeout)
                 .map(|(ms,): (i64,)| u64::try_from(ms).unwrap_or(0))
         } else {
             let mut cmd = redis::cmd("ZSCORE");
-            cmd.arg(&terms.set).arg(partition);
+            cmd.arg(&config.expiries_key).arg(partition);
             connection
-                .ask(&cmd, timeout)
-                .map(|end: Option<u64>| end.unwrap_or(0).saturating_sub(now_ms))
+                .query(&cmd, timeout)
+                .map(|expire_all: Option<u64>| expire_all.unwrap_or(0).saturating_sub(now_ms))
         };
-        if ms.as_ref().is_err_and(|e| !e.keeps_connection()) {
+        if ms.as_ref().is_err_and(|e| !e.is_connection_reusable()) {
             self.connection = None;
         }
         ms.ok().map(Duration::from_millis)
     }
 
     /// Updates the ownership map. Returns `true` if it changed.
-    fn draw(&self, view: &View) -> bool {
-        let mut map = self.lease.desk.map.lock();
-        let mut seen = map.seen.clone();
+    fn update_map(&self, view: &RenewalView) -> bool {
+        let mut map = self.lease.mailbox.map.lock();
+        let mut seen = map.latest.clone();
         let owners = |p| view.owners.get(&p).map(Member::from);
         seen.owners = (0..self.lanes.partitions()).map(owners).collect();
         seen.members = view.members.iter().map(Member::from).collect();
         seen.owned = view.held.iter().copied().collect();
-        seen.standing = Standing::Holding;
-        map.draw(seen)
+        seen.lease_state = LeaseState::Held;
+        map.update(seen)
     }
 
-    fn failed(&mut self, e: &Error) -> Duration {
+    fn on_failure(&mut self, e: &Error) -> Duration {
         self.faults.reset();
-        self.connection.take_if(|_| !e.keeps_connection());
-        if self.lease.desk.interrupt.bits() & STOP == 0
-            && let Some(more) = self.quiet.permit()
+        self.connection.take_if(|_| !e.is_connection_reusable());
+        if self.lease.mailbox.interrupt.bits() & STOP == 0
+            && let Some(more) = self.log_throttle.permit()
         {
-            self.trouble.get_or_insert_with(clock::now);
-            let left = self.lease.fence.left().as_secs_f64();
+            self.failing_since.get_or_insert_with(clock::now);
+            let left = self.lease.fence.remaining().as_secs_f64();
             log::warn!(
                 "lease renewal failed, retrying: {e} (event=lease_renewal_failed {} \
                  expires_in={left:.1}s){}",
                 self.lease,
-                HeldBack(more)
+                Suppressed(more)
             );
         }
-        Share::failed(self.rhythm())
+        Rebalancer::retry_delay(self.timing())
     }
 
-    fn stand_down(&mut self, by: &Claimant) -> Duration {
-        let (lease, by) = (self.lease, Member::from(by));
-        self.end();
-        lease.standing(Standing::Superseded);
+    fn on_superseded(&mut self, successor: &LeaseHolder) -> Duration {
+        let (lease, successor) = (self.lease, Member::from(successor));
+        self.expire_all();
+        lease.set_state(LeaseState::Superseded);
         if !std::mem::replace(&mut self.superseded, true) {
             log::error!(
                 "a newer process has the same instance ID, so this one stops consuming \
-                 (event=instance_superseded {lease} other={by} other_epoch={} epoch={}); \
+                 (event=instance_superseded {lease} other={successor} other_epoch={} epoch={}); \
                  give each process a unique POD_NAME",
-                by.epoch,
+                successor.epoch,
                 lease.claimant.incarnation()
             );
         }
-        lease.terms.renew
+        lease.config.renew
     }
 
     /// Waits until `wake`, a renewal request or a change in the ownership hash. Handles lease
     /// expiry and stalled lanes meanwhile.
-    fn watch(&mut self, wake: Instant) {
+    fn wait_for_renewal(&mut self, wake: Instant) {
         let wake = self.closing.map_or(wake, |until| wake.min(until));
-        let interrupt = Arc::clone(&self.lease.desk.interrupt);
+        let interrupt = Arc::clone(&self.lease.mailbox.interrupt);
         loop {
-            self.end_if_over();
+            self.check_expiry();
             let now = clock::now();
             if now >= wake {
                 return;
             }
-            let look = self.looked + self.rhythm().look();
-            let mut nap = wake.min(look).saturating_duration_since(now);
-            if !self.share.held().is_empty() {
-                nap = nap.min(self.lease.fence.left());
+            let next_poll = self.last_poll + self.timing().poll_interval();
+            let mut delay = wake.min(next_poll).saturating_duration_since(now);
+            if !self.rebalancer.held().is_empty() {
+                delay = delay.min(self.lease.fence.remaining());
             }
-            let mut called = STOP | LOOK | HEAR;
+            let mut signals = STOP | RENEW_NOW | NOTIFY;
             if self.closing.is_none() {
-                called |= CLOSE;
+                signals |= CLOSE;
             }
-            let nap = nap.max(Duration::from_millis(1));
-            if interrupt.sleep(nap, called) {
-                if interrupt.bits() & (called & !HEAR) != 0 || self.closing.is_some() {
+            let delay = delay.max(Duration::from_millis(1));
+            if interrupt.sleep(delay, signals) {
+                if interrupt.bits() & (signals & !NOTIFY) != 0 || self.closing.is_some() {
                     return;
                 }
-                interrupt.clear(HEAR);
-                if self.lease.desk.is_heard() {
+                interrupt.clear(NOTIFY);
+                if self.lease.mailbox.has_events() {
                     return; // The next renewal releases the partitions.
                 }
             }
-            self.hand_over();
-            let (faults, ttl) = (self.lanes.faults(), self.lease.terms.ttl);
+            self.release_stalled();
+            let (faults, ttl) = (self.lanes.faults(), self.lease.config.ttl);
             if self.faults.update(&faults, clock::now(), ttl) {
                 return;
             }
-            if clock::now() >= look && self.has_changed() {
+            if clock::now() >= next_poll && self.has_changed() {
                 return;
             }
         }
@@ -418,15 +425,15 @@ impl<'a> Renewer<'a> {
     /// Polls the size of the ownership hash. A change, including a newly failing poll, returns
     /// `true`.
     fn has_changed(&mut self) -> bool {
-        self.looked = clock::now();
+        self.last_poll = clock::now();
         let timeout = self.timeout();
         let Some(connection) = &mut self.connection else {
             return false; // Reconnect at the next scheduled renewal.
         };
         let mut cmd = redis::cmd("HLEN");
-        cmd.arg(&self.lease.terms.hash);
-        let length: Result<u64> = connection.ask(&cmd, timeout);
-        if length.as_ref().is_err_and(|e| !e.keeps_connection()) {
+        cmd.arg(&self.lease.config.owners_key);
+        let length: Result<u64> = connection.query(&cmd, timeout);
+        if length.as_ref().is_err_and(|e| !e.is_connection_reusable()) {
             self.connection = None;
         }
         let length = length.ok();
@@ -434,33 +441,36 @@ impl<'a> Renewer<'a> {
     }
 
     /// Releases the partitions of stalled lanes, if another instance exists.
-    fn hand_over(&mut self) {
-        let others = self.lease.desk.map.lock().seen.members.len() > 1;
+    fn release_stalled(&mut self) {
+        let others = self.lease.mailbox.map.lock().latest.members.len() > 1;
         let stalled = self.lanes.stalled();
-        let mut ours: Vec<u32> = stalled.intersection(self.share.held()).copied().collect();
-        let left = self.lease.desk.left.lock().clone();
-        ours.retain(|p| !left.contains(p)); // Skip those already being released.
-        if !others || ours.is_empty() || self.closing.is_some() {
+        let mut own: Vec<u32> = stalled
+            .intersection(self.rebalancer.held())
+            .copied()
+            .collect();
+        let left = self.lease.mailbox.releasable.lock().clone();
+        own.retain(|p| !left.contains(p)); // Skip those already being released.
+        if !others || own.is_empty() || self.closing.is_some() {
             return;
         }
-        for p in &ours {
-            self.lanes.cut(*p);
-            self.share.leave(*p);
-            self.lease.desk.left(*p);
+        for p in &own {
+            self.lanes.on_lost(*p);
+            self.rebalancer.begin_release(*p);
+            self.lease.mailbox.mark_releasable(*p);
         }
         log::error!(
             "releasing partitions to another instance until their stalled handlers return, \
              as set by HandOverWhenStalled (event=stalled_partitions_released {} \
              partitions={})",
             self.lease,
-            Ranges(&ours)
+            Ranges(&own)
         );
     }
 
     /// Stops all lanes if the leases may have expired.
-    fn end_if_over(&mut self) {
-        if !self.share.held().is_empty() && !self.lease.fence.holds_for_certain() {
-            self.end();
+    fn check_expiry(&mut self) {
+        if !self.rebalancer.held().is_empty() && !self.lease.fence.is_valid_strict() {
+            self.expire_all();
             log::error!(
                 "leases expired without renewal, delivery is suspended until they are \
                  reacquired (event=leases_expired {})",
@@ -469,39 +479,39 @@ impl<'a> Renewer<'a> {
         }
     }
 
-    fn end(&mut self) {
-        self.lease.fence.end();
-        self.lease.standing(Standing::Lapsed);
+    fn expire_all(&mut self) {
+        self.lease.fence.expire();
+        self.lease.set_state(LeaseState::LeaseExpired);
         self.grace = Grace::default();
-        self.lease.desk.left.lock().clear();
-        for p in self.share.ended() {
-            self.lanes.cut(p);
+        self.lease.mailbox.releasable.lock().clear();
+        for p in self.rebalancer.clear() {
+            self.lanes.on_lost(p);
         }
     }
 
     /// Releases a partition whose lane failed to start, so that another instance can take it.
-    fn cannot_read(&mut self, partition: u32) {
-        self.share.leave(partition);
-        self.lease.desk.left(partition);
-        self.unable.insert(partition, clock::now());
+    fn on_start_failed(&mut self, partition: u32) {
+        self.rebalancer.begin_release(partition);
+        self.lease.mailbox.mark_releasable(partition);
+        self.start_failures.insert(partition, clock::now());
     }
 
     /// Releases the partitions whose lanes have exited.
     fn release(&mut self) -> Result<()> {
-        let unread = std::mem::take(&mut *self.lease.desk.unread.lock());
+        let unread = std::mem::take(&mut *self.lease.mailbox.start_failed.lock());
         for p in unread {
-            self.cannot_read(p);
+            self.on_start_failed(p);
         }
-        let mut left = self.lease.desk.left.lock().clone();
+        let mut left = self.lease.mailbox.releasable.lock().clone();
         // Ignore stale events for partitions that were reacquired since.
-        left.retain(|p| self.share.is_leaving(*p));
+        left.retain(|p| self.rebalancer.is_releasing(*p));
         if !left.is_empty() {
-            self.give_up(&left, false)?;
-            self.share.released(&left);
+            self.delete_leases(&left, false)?;
+            self.rebalancer.mark_released(&left);
         }
         // Keep events that arrived during the request for the next round.
-        let leaving = |p: &u32| self.share.is_leaving(*p) && !left.contains(p);
-        self.lease.desk.left.lock().retain(leaving);
+        let leaving = |p: &u32| self.rebalancer.is_releasing(*p) && !left.contains(p);
+        self.lease.mailbox.releasable.lock().retain(leaving);
         if !left.is_empty() {
             log::info!(
                 "released partitions (event=partitions_released {} partitions={})",
@@ -514,17 +524,19 @@ impl<'a> Renewer<'a> {
 
     /// Releases the heartbeat and all leases whose lanes have exited. Returns the remaining
     /// partitions.
-    fn give_everything_up(&mut self, over: &mut dyn FnMut()) -> BTreeSet<u32> {
+    fn release_all(&mut self, on_released: &mut dyn FnMut()) -> BTreeSet<u32> {
         let lease = self.lease;
         let running = self.lanes.running();
-        let held = self.share.held();
+        let held = self.rebalancer.held();
         let free = held.difference(&running).copied().collect();
         let stuck = held.intersection(&running).copied().collect();
-        let done = self.connect().and_then(|()| self.give_up(&free, true));
-        lease.fence.end();
-        self.share.ended();
-        lease.standing(Standing::Joining);
-        over();
+        let done = self
+            .connect()
+            .and_then(|()| self.delete_leases(&free, true));
+        lease.fence.expire();
+        self.rebalancer.clear();
+        lease.set_state(LeaseState::Joining);
+        on_released();
         match done {
             Ok(()) => log::debug!(
                 "released partitions at shutdown ({lease} partitions={})",
@@ -533,28 +545,28 @@ impl<'a> Renewer<'a> {
             Err(e) => log::warn!(
                 "cannot release leases, they expire within {:?}: {e} (event=release_failed \
                  {lease})",
-                lease.terms.ttl
+                lease.config.ttl
             ),
         }
         stuck
     }
 
     /// Releases the leases of lanes that exit late, for up to one TTL.
-    fn linger(&mut self, mut stuck: BTreeSet<u32>) {
-        let until = clock::now() + self.lease.terms.ttl;
+    fn release_late(&mut self, mut stuck: BTreeSet<u32>) {
+        let until = clock::now() + self.lease.config.ttl;
         while !stuck.is_empty() && clock::now() < until {
             let left = until.saturating_duration_since(clock::now());
-            if self.lease.desk.interrupt.sleep(left, STOP | HEAR)
-                && self.lease.desk.interrupt.bits() & STOP != 0
+            if self.lease.mailbox.interrupt.sleep(left, STOP | NOTIFY)
+                && self.lease.mailbox.interrupt.bits() & STOP != 0
             {
                 return;
             }
-            self.lease.desk.interrupt.clear(HEAR);
+            self.lease.mailbox.interrupt.clear(NOTIFY);
             let running = self.lanes.running();
             let ended = stuck.difference(&running).copied().collect();
             if self
                 .connect()
-                .and_then(|()| self.give_up(&ended, false))
+                .and_then(|()| self.delete_leases(&ended, false))
                 .is_err()
             {
                 return;
@@ -564,7 +576,7 @@ impl<'a> Renewer<'a> {
     }
 
     /// Deletes the leases that this instance still owns.
-    fn give_up(&mut self, partitions: &BTreeSet<u32>, presence: bool) -> Result<()> {
+    fn delete_leases(&mut self, partitions: &BTreeSet<u32>, presence: bool) -> Result<()> {
         let claimant = &self.lease.claimant;
         let mut args = vec![claimant.as_str().to_owned()];
         args.extend(partitions.iter().map(u32::to_string));
@@ -581,47 +593,51 @@ impl<'a> Renewer<'a> {
             self.connection = Some(kept);
             return Ok(());
         }
-        let Lease { terms, desk, .. } = self.lease;
+        let Lease {
+            config: terms,
+            mailbox: desk,
+            ..
+        } = self.lease;
         let timeout = self.timeout();
-        let (mut connection, by_field) = terms.dial(&desk.interrupt, timeout)?;
-        let asked_ms = clock::boot_ms();
+        let (mut connection, has_field_ttl) = terms.dial(&desk.interrupt, timeout)?;
+        let requested_ms = clock::boot_ms();
         let ms = terms.time(&mut connection, timeout).map_err(|e| {
-            let e = e.during("renew leases");
-            CYCLE.saying_what_to_grant(e, &[&terms.hash, &terms.set])
+            let e = e.with_operation("renew leases");
+            RENEW.with_acl_hint(e, &[&terms.owners_key, &terms.expiries_key])
         })?;
-        self.server = ServerClock { ms, asked_ms };
-        self.lease.by_field.store(by_field, Relaxed);
+        self.server = ServerClock { ms, requested_ms };
+        self.lease.has_field_ttl.store(has_field_ttl, Relaxed);
         self.faults.reset();
         self.connection = Some(connection);
         Ok(())
     }
 
-    fn cycle(&mut self) -> Result<(Sent, Renewal)> {
+    fn cycle(&mut self) -> Result<(RenewalTime, Renewal)> {
         let (lease, lanes) = (self.lease, self.lanes);
-        let (terms, me) = (&lease.terms, &lease.claimant);
-        let (now, rhythm, n) = (clock::now(), self.rhythm(), lanes.partitions());
-        let holds = lease.fence.holds_for_certain();
-        self.unable
-            .retain(|_, then| now.duration_since(*then) < terms.renew);
-        let mut refused: BTreeSet<u32> = (0..n)
-            .filter(|p| p % terms.modulo != terms.remainder)
+        let (config, me) = (&lease.config, &lease.claimant);
+        let (now, timing, n) = (clock::now(), self.timing(), lanes.partitions());
+        let holds = lease.fence.is_valid_strict();
+        self.start_failures
+            .retain(|_, then| now.duration_since(*then) < config.renew);
+        let mut excluded: BTreeSet<u32> = (0..n)
+            .filter(|p| p % config.modulo != config.remainder)
             .collect();
-        refused.extend(lanes.occupied());
-        refused.extend(self.unable.keys());
-        let beyond = &self.share.beyond(now, rhythm) - self.faults.unreadable();
+        excluded.extend(lanes.lost_but_running());
+        excluded.extend(self.start_failures.keys());
+        let beyond = &self.rebalancer.adoptable(now, timing) - self.faults.unreadable();
         if self.faults.declines_more(now) {
-            refused.extend(self.declined(&beyond));
+            excluded.extend(self.declined(&beyond));
         }
-        let may_claim = self.closing.is_none() && self.share.may_claim(now, rhythm);
+        let may_acquire = self.closing.is_none() && self.rebalancer.may_acquire(now, timing);
         let held = if holds {
-            self.share.held().clone()
+            self.rebalancer.held().clone()
         } else {
             BTreeSet::new()
         };
-        let mode = if lease.by_field() { "f" } else { "s" };
+        let mode = if lease.has_field_ttl() { "f" } else { "s" };
         let args = [
             me.as_str().to_owned(),
-            clock::ceil_ms(terms.ttl).to_string(),
+            clock::ceil_ms(config.ttl).to_string(),
             n.to_string(),
             me.presence(),
             mode.to_owned(),
@@ -631,21 +647,21 @@ impl<'a> Renewer<'a> {
                 (false, false) => "back",
             }
             .to_owned(),
-            terms.most.unwrap_or(n).to_string(),
-            u8::from(may_claim).to_string(),
-            blanks(&held),
-            blanks(&beyond),
-            blanks(&refused),
-            blanks(&self.grace.deferred(n, now, terms.shutdown_timeout)),
+            config.max_partitions.unwrap_or(n).to_string(),
+            u8::from(may_acquire).to_string(),
+            space_separated(&held),
+            space_separated(&beyond),
+            space_separated(&excluded),
+            space_separated(&self.grace.deferred(n, now, config.shutdown_timeout)),
         ];
-        let (sent, asked_ms) = (Sent::now(), clock::boot_ms());
-        let answer = self.call(&CYCLE, &args, "renew leases")?;
-        let renewal = read(answer).ok_or_else(|| {
-            let what = "unexpected script reply";
-            self.about(Error::new(ErrorKind::Protocol, "renew leases", what))
+        let (sent, requested_ms) = (RenewalTime::now(), clock::boot_ms());
+        let reply = self.call(&RENEW, &args, "renew leases")?;
+        let renewal = parse_renewal(reply).ok_or_else(|| {
+            let description = "unexpected script reply";
+            self.with_context(Error::new(ErrorKind::Protocol, "renew leases", description))
         })?;
-        if let Renewal::Renewed(View { now_ms: ms, .. }) = renewal {
-            self.server = ServerClock { ms, asked_ms };
+        if let Renewal::Renewed(RenewalView { now_ms: ms, .. }) = renewal {
+            self.server = ServerClock { ms, requested_ms };
         }
         Ok((sent, renewal))
     }
@@ -653,34 +669,34 @@ impl<'a> Renewer<'a> {
     /// Runs a lease script with a deadline, so that it has no effect if it arrives after the
     /// timeout.
     fn call(&mut self, script: &Script, args: &[String], operation: &'static str) -> Result<Value> {
-        let (terms, timeout, server) = (&self.lease.terms, self.timeout(), self.server);
+        let (config, timeout, server) = (&self.lease.config, self.timeout(), self.server);
         let Some(connection) = &mut self.connection else {
             return Err(Error::new(ErrorKind::Io, operation, "not connected"));
         };
-        let answer = by_hash_first(|form: Form| {
-            let (name, text) = script.named(form);
+        let reply = with_eval_fallback(|form: EvalMode| {
+            let (name, text) = script.command_and_script(form);
             let mut cmd = redis::cmd(name);
             cmd.arg(text)
                 .arg(2)
-                .arg(&terms.hash)
-                .arg(&terms.set)
+                .arg(&config.owners_key)
+                .arg(&config.expiries_key)
                 .arg(args)
                 .arg(server.after(timeout));
             connection.call(&cmd, timeout)
         });
-        answer.map_err(|e| {
+        reply.map_err(|e| {
             if e.server_code() == Some("LATE") {
                 // Clock drift also causes this. Reconnecting reads the server time again.
-                let what = "the request reached the server after its deadline";
-                return self.about(Error::new(ErrorKind::Timeout, operation, what));
+                let description = "the request reached the server after its deadline";
+                return self.with_context(Error::new(ErrorKind::Timeout, operation, description));
             }
-            let e = script.saying_what_to_grant(e, &[&terms.hash, &terms.set]);
-            self.about(e.during(operation))
+            let e = script.with_acl_hint(e, &[&config.owners_key, &config.expiries_key]);
+            self.with_context(e.with_operation(operation))
         })
     }
 
-    fn about(&self, e: Error) -> Error {
-        self.lease.terms.about(e)
+    fn with_context(&self, e: Error) -> Error {
+        self.lease.config.with_context(e)
     }
 }
 
@@ -689,7 +705,7 @@ fn ranges(partitions: &BTreeSet<u32>) -> String {
     Ranges(&partitions).to_string()
 }
 
-fn blanks(partitions: &BTreeSet<u32>) -> String {
+fn space_separated(partitions: &BTreeSet<u32>) -> String {
     let partitions: Vec<String> = partitions.iter().map(u32::to_string).collect();
     partitions.join(" ")
 }

@@ -11,24 +11,24 @@ use std::{
 
 use crate::{
     Error, Instances, Result, clock, log,
-    net::{STOP, keep_at},
-    quiet::{HeldBack, Quiet},
-    wire::{Claimant, InstanceId},
+    net::{STOP, supervise},
+    quiet::{LogThrottle, Suppressed},
+    wire::{InstanceId, LeaseHolder},
 };
 
 use super::{
-    contest::{Contest, Return, Rivals, Verdict},
-    desk::{self, CLOSE, Desk, HEAR, Lanes},
-    fixed::{COUNT, Each, Place},
-    holding::{Entries, Findings, Holding},
-    map::{Member, Standing},
-    register::Register,
-    terms::Terms,
+    contest::{ConflictAction, ConflictResolver, ConflictingWriters, RecheckResult},
+    desk::{self, CLOSE, Mailbox, NOTIFY, RebalanceListener},
+    fixed::{COUNT_VAR, CommaList, InstanceSlot},
+    holding::{HeartbeatFindings, OwnerEntries, StaticState},
+    map::{LeaseState, Member},
+    register::OwnerStore,
+    terms::AssignmentConfig,
 };
 
 /// Settings for conflicts with instances that commit to the same partitions.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Contention {
+pub(crate) struct ConflictConfig {
     /// How long a conflict is only logged.
     pub(crate) grace: Duration,
     /// How often to check whether yielded partitions can be resumed. Zero disables the check.
@@ -37,48 +37,48 @@ pub(crate) struct Contention {
 
 /// The static partition assignment of one consumer instance.
 #[derive(Debug)]
-pub(crate) struct Roll {
-    terms: Terms,
-    place: Place,
-    contention: Contention,
-    claimant: Claimant,
-    rivals: Arc<Rivals>,
-    desk: Desk,
+pub(crate) struct StaticAssignor {
+    config: AssignmentConfig,
+    slot: InstanceSlot,
+    conflict_config: ConflictConfig,
+    claimant: LeaseHolder,
+    conflicts: Arc<ConflictingWriters>,
+    mailbox: Mailbox,
 }
 
 /// The polling interval for conflicts and for partitions awaiting release.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Delay after a failed heartbeat.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-impl Roll {
+impl StaticAssignor {
     pub(crate) fn new(
-        terms: Terms,
-        place: Place,
-        contention: Contention,
-        claimant: Claimant,
+        config: AssignmentConfig,
+        slot: InstanceSlot,
+        conflict_config: ConflictConfig,
+        claimant: LeaseHolder,
     ) -> Self {
         Self {
-            desk: Desk::new(terms.unseen(Instances::Static, &claimant)),
-            rivals: Arc::new(Rivals::new(claimant.instance())),
-            terms,
-            place,
-            contention,
+            mailbox: Mailbox::new(config.initial_map(Instances::Static, &claimant)),
+            conflicts: Arc::new(ConflictingWriters::new(claimant.instance())),
+            config,
+            slot,
+            conflict_config,
             claimant,
         }
     }
 
-    pub(crate) fn claimant(&self) -> &Claimant {
+    pub(crate) fn claimant(&self) -> &LeaseHolder {
         &self.claimant
     }
 
-    pub(crate) fn rivals(&self) -> &Arc<Rivals> {
-        &self.rivals
+    pub(crate) fn conflicts(&self) -> &Arc<ConflictingWriters> {
+        &self.conflicts
     }
 
-    pub(crate) fn desk(&self) -> &Desk {
-        &self.desk
+    pub(crate) fn mailbox(&self) -> &Mailbox {
+        &self.mailbox
     }
 
     /// Starts the assigned lanes and sends heartbeats until the consumer stops.
@@ -87,103 +87,109 @@ impl Roll {
     /// permanently. The second callback runs after the final release.
     pub(crate) fn run(
         &self,
-        lanes: &dyn Lanes,
-        mut begun: impl FnMut(Result<()>),
-        mut over: impl FnMut(),
+        lanes: &dyn RebalanceListener,
+        mut on_started: impl FnMut(Result<()>),
+        mut on_released: impl FnMut(),
     ) {
-        let mut caller = Caller::new(self, lanes);
-        keep_at(
+        let mut worker = HeartbeatLoop::new(self, lanes);
+        supervise(
             format_args!("{self} thread=leases"),
-            &self.desk.interrupt,
+            &self.mailbox.interrupt,
             || {
-                caller.run(&mut begun, &mut over);
+                worker.run(&mut on_started, &mut on_released);
             },
         );
     }
 }
 
-impl fmt::Display for Roll {
+impl fmt::Display for StaticAssignor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
             "topic={} consumer={}",
-            self.terms.topic, self.terms.consumer
+            self.config.topic, self.config.consumer
         )
     }
 }
 
 /// The state of the heartbeat thread.
-struct Caller<'a> {
-    roll: &'a Roll,
-    lanes: &'a dyn Lanes,
-    register: Option<Register<'a>>,
+struct HeartbeatLoop<'a> {
+    assignor: &'a StaticAssignor,
+    lanes: &'a dyn RebalanceListener,
+    store: Option<OwnerStore<'a>>,
     /// Set until the first heartbeat completes.
     first: bool,
-    introduced: bool,
-    holding: Holding,
+    assignment_logged: bool,
+    state: StaticState,
     /// The ownership hash after the last heartbeat.
-    seen: Entries,
-    contest: Contest,
+    entries: OwnerEntries,
+    resolver: ConflictResolver,
     /// Partitions whose lane could not be started yet.
-    unread: Vec<u32>,
+    to_start: Vec<u32>,
     /// When yielded partitions were last rechecked.
     rechecked: Instant,
     /// The deadline for the lanes to exit during shutdown.
     closing: Option<Instant>,
     /// The start of the current heartbeat outage, if it was logged.
-    trouble: Option<Instant>,
+    failing_since: Option<Instant>,
     /// The unassigned partitions that were last logged. The next field holds the doubly assigned
     /// ones.
-    gap: Vec<u32>,
-    doubles: Vec<(u32, Claimant)>,
-    quiet: Quiet,
-    quiet_gap: Quiet,
-    quiet_doubles: Quiet,
+    unassigned: Vec<u32>,
+    duplicates: Vec<(u32, LeaseHolder)>,
+    log_throttle: LogThrottle,
+    unassigned_throttle: LogThrottle,
+    duplicate_throttle: LogThrottle,
 }
 
-impl<'a> Caller<'a> {
-    fn new(roll: &'a Roll, lanes: &'a dyn Lanes) -> Self {
+impl<'a> HeartbeatLoop<'a> {
+    fn new(assignor: &'a StaticAssignor, lanes: &'a dyn RebalanceListener) -> Self {
         Self {
-            roll,
+            assignor,
             lanes,
-            register: None,
+            store: None,
             first: true,
-            introduced: false,
-            holding: Holding::default(),
-            seen: Entries::default(),
-            contest: Contest::new(roll.claimant.instance(), roll.contention.grace),
-            unread: Vec::new(),
+            assignment_logged: false,
+            state: StaticState::default(),
+            entries: OwnerEntries::default(),
+            resolver: ConflictResolver::new(
+                assignor.claimant.instance(),
+                assignor.conflict_config.grace,
+            ),
+            to_start: Vec::new(),
             rechecked: clock::now(),
             closing: None,
-            trouble: None,
-            gap: Vec::new(),
-            doubles: Vec::new(),
-            quiet: Quiet::default(),
-            quiet_gap: Quiet::default(),
-            quiet_doubles: Quiet::default(),
+            failing_since: None,
+            unassigned: Vec::new(),
+            duplicates: Vec::new(),
+            log_throttle: LogThrottle::default(),
+            unassigned_throttle: LogThrottle::default(),
+            duplicate_throttle: LogThrottle::default(),
         }
     }
 
-    fn run(&mut self, begun: &mut dyn FnMut(Result<()>), over: &mut dyn FnMut()) {
+    fn run(&mut self, on_started: &mut dyn FnMut(Result<()>), on_released: &mut dyn FnMut()) {
         loop {
             // Clear first, so that later signals interrupt the next wait.
-            self.roll.desk.interrupt.clear(desk::LOOK | HEAR);
+            self.assignor
+                .mailbox
+                .interrupt
+                .clear(desk::RENEW_NOW | NOTIFY);
             if self.is_closed() {
-                self.give_everything_up();
-                return over();
+                self.release_all();
+                return on_released();
             }
-            let called = self.turn();
-            let pause = match &called {
+            let result = self.run_once();
+            let pause = match &result {
                 Ok(()) if !self.awaited().is_empty() => self.until_release(),
-                Ok(()) if self.contest.leaves_any() => self.until_recheck(),
-                Ok(()) => self.roll.terms.renew,
-                Err(e) => self.failed(e),
+                Ok(()) if self.resolver.has_yielded() => self.until_recheck(),
+                Ok(()) => self.assignor.config.renew,
+                Err(e) => self.on_failure(e),
             };
             if std::mem::take(&mut self.first) {
-                begun(called);
+                on_started(result);
             }
-            self.watch(clock::now() + pause.min(self.roll.terms.renew));
-            if self.roll.desk.interrupt.bits() & STOP != 0 {
+            self.wait(clock::now() + pause.min(self.assignor.config.renew));
+            if self.assignor.mailbox.interrupt.bits() & STOP != 0 {
                 return;
             }
         }
@@ -191,157 +197,163 @@ impl<'a> Caller<'a> {
 
     /// Returns `true` if the consumer is stopping and its lanes have exited or timed out.
     fn is_closed(&mut self) -> bool {
-        if self.roll.desk.interrupt.bits() & CLOSE == 0 {
+        if self.assignor.mailbox.interrupt.bits() & CLOSE == 0 {
             return false;
         }
-        let until = clock::now() + self.roll.terms.shutdown_timeout;
+        let until = clock::now() + self.assignor.config.shutdown_timeout;
         let until = *self.closing.get_or_insert(until);
         self.lanes.all_done() || clock::now() >= until
     }
 
     /// Sends one heartbeat and starts or stops lanes.
-    fn turn(&mut self) -> Result<()> {
-        let roll = self.roll;
+    fn run_once(&mut self) -> Result<()> {
+        let assignor = self.assignor;
         let n = self.lanes.partitions();
-        let range = roll.place.range(n);
-        self.contest.retain(|p| range.contains(&p));
-        let waived = |p| self.contest.is_left(p);
+        let range = assignor.slot.range(n);
+        self.resolver.retain(|p| range.contains(&p));
+        let waived = |p| self.resolver.is_yielded(p);
         let step = self
-            .holding
-            .step(range, n, &self.seen.owners, &roll.claimant, waived);
-        self.unread.extend(step.take);
-        self.unread
-            .extend(std::mem::take(&mut *roll.desk.unread.lock()));
-        for p in &step.give_up {
-            if !self.lanes.give_up(*p) {
-                roll.desk.left(*p);
+            .state
+            .step(range, n, &self.entries.owners, &assignor.claimant, waived);
+        self.to_start.extend(step.assigned);
+        self.to_start
+            .extend(std::mem::take(&mut *assignor.mailbox.start_failed.lock()));
+        for p in &step.revoked {
+            if !self.lanes.on_revoked(*p) {
+                assignor.mailbox.mark_releasable(*p);
             }
         }
-        if !std::mem::replace(&mut self.introduced, true) {
-            self.introduce(n);
+        if !std::mem::replace(&mut self.assignment_logged, true) {
+            self.log_assignment(n);
         }
-        if !step.give_up.is_empty() {
+        if !step.revoked.is_empty() {
             log::info!(
                 "the topic has grown to {n} partitions, moving some to another instance \
-                 (event=partitions_revoked {roll} partitions={})",
-                Each(&step.give_up)
+                 (event=partitions_revoked {assignor} partitions={})",
+                CommaList(&step.revoked)
             );
         }
-        let called = self.call(n);
-        if !(self.first && called.as_ref().is_err_and(|e| !e.is_retryable())) {
+        let result = self.heartbeat(n);
+        if !(self.first && result.as_ref().is_err_and(|e| !e.is_retryable())) {
             // Start lanes even if the heartbeat failed, except during shutdown.
-            let (lanes, holding, closing) = (self.lanes, &self.holding, self.closing);
-            self.unread
-                .retain(|p| closing.is_none() && holding.keeps(*p) && !lanes.take(*p));
-            let mut map = roll.desk.map.lock();
-            map.seen.standing = Standing::Holding;
-            map.seen.owned = self.kept();
+            let (lanes, state, closing) = (self.lanes, &self.state, self.closing);
+            self.to_start
+                .retain(|p| closing.is_none() && state.keeps(*p) && !lanes.on_assigned(*p));
+            let mut map = assignor.mailbox.map.lock();
+            map.latest.lease_state = LeaseState::Held;
+            map.latest.owned = self.owned();
         }
-        called
+        result
     }
 
     /// Logs the initial assignment and any configuration warnings.
-    fn introduce(&self, partitions: u32) {
-        let roll = self.roll;
+    fn log_assignment(&self, partitions: u32) {
+        let assignor = self.assignor;
         log::info!(
-            "{} (event=static_assignment {roll})",
-            roll.place.line(partitions)
+            "{} (event=static_assignment {assignor})",
+            assignor.slot.summary(partitions)
         );
-        for (level, what) in roll.place.oddities(partitions) {
-            log::log!(level, "{what} (event=static_instance_idle {roll})");
+        for (level, description) in assignor.slot.warnings(partitions) {
+            log::log!(
+                level,
+                "{description} (event=static_instance_idle {assignor})"
+            );
         }
     }
 
     /// Writes this instance's entries and checks those of the others.
-    fn call(&mut self, partitions: u32) -> Result<()> {
+    fn heartbeat(&mut self, partitions: u32) -> Result<()> {
         self.connect()?;
         self.release()?;
-        let Some(register) = &mut self.register else {
+        let Some(store) = &mut self.store else {
             return Ok(());
         };
-        let [before, after] = register.call(self.holding.held())?;
-        let me = &self.roll.claimant;
-        let findings = self.holding.called(&before, &after, me, partitions);
-        self.seen = after;
-        if let Some(since) = self.trouble.take() {
+        let [before, after] = store.heartbeat(self.state.held())?;
+        let me = &self.assignor.claimant;
+        let findings = self.state.on_heartbeat(&before, &after, me, partitions);
+        self.entries = after;
+        if let Some(since) = self.failing_since.take() {
             let seconds = since.elapsed().as_secs_f64();
             log::info!(
                 "heartbeats resumed after {seconds:.1} s (event=heartbeat_recovered {})",
-                self.roll
+                self.assignor
             );
         }
-        self.judge();
+        self.resolve_conflicts();
         self.recheck();
-        self.draw(&findings, partitions);
+        self.update_map(&findings, partitions);
         self.report(findings, partitions);
         Ok(())
     }
 
     /// Returns the held partitions that are not being released.
-    fn kept(&self) -> Vec<u32> {
-        let held = self.holding.held().iter().copied();
-        held.filter(|p| self.holding.keeps(*p)).collect()
+    fn owned(&self) -> Vec<u32> {
+        let held = self.state.held().iter().copied();
+        held.filter(|p| self.state.keeps(*p)).collect()
     }
 
     /// Returns the assigned partitions that the previous owner has yet to release.
     fn awaited(&self) -> Vec<u32> {
-        let range = self.roll.place.range(self.lanes.partitions());
-        let held = self.holding.held();
+        let range = self.assignor.slot.range(self.lanes.partitions());
+        let held = self.state.held();
         range
-            .filter(|p| !held.contains(p) && !self.contest.is_left(*p))
+            .filter(|p| !held.contains(p) && !self.resolver.is_yielded(*p))
             .collect()
     }
 
     /// Returns the delay until the next check for released partitions.
     fn until_release(&self) -> Duration {
-        let free = |p: &u32| !self.seen.owners.contains_key(p);
+        let free = |p: &u32| !self.entries.owners.contains_key(p);
         if self.awaited().iter().any(free) {
             return Duration::ZERO; // Already released.
         }
-        LOOK.min(self.roll.terms.renew / 2)
+        POLL_INTERVAL.min(self.assignor.config.renew / 2)
     }
 
     /// Resolves the conflicts detected since the last heartbeat.
-    fn judge(&mut self) {
-        let (roll, now) = (self.roll, clock::now());
-        if !self.contest.leaves_any() {
+    fn resolve_conflicts(&mut self) {
+        let (assignor, now) = (self.assignor, clock::now());
+        if !self.resolver.has_yielded() {
             self.rechecked = now;
         }
-        for (p, rival) in roll.rivals.take() {
-            if !self.holding.keeps(p) {
+        for (p, other) in assignor.conflicts.take() {
+            if !self.state.keeps(p) {
                 continue; // The other writer is the new owner.
             }
-            let who = self.member(rival);
-            let me = roll.claimant.instance();
-            match self.contest.met(p, rival, self.is_present(rival), now) {
-                Verdict::Keep => {}
-                Verdict::Stale => log::info!(
+            let member = self.member(other);
+            let me = assignor.claimant.instance();
+            match self
+                .resolver
+                .on_conflict(p, other, self.is_present(other), now)
+            {
+                ConflictAction::Keep => {}
+                ConflictAction::Stale => log::info!(
                     "the previous position was committed by an instance that is gone \
-                     (event=previous_writer_gone {roll} partition={p} other={who})"
+                     (event=previous_writer_gone {assignor} partition={p} other={member})"
                 ),
-                Verdict::Warn => log::warn!(
+                ConflictAction::Warn => log::warn!(
                     "another instance also commits to this partition; if that continues for \
                      {:?} (ContestedGraceSeconds), the instance with the greater ID yields \
-                     (event=position_conflict {roll} partition={p} other={who})",
-                    roll.contention.grace
+                     (event=position_conflict {assignor} partition={p} other={member})",
+                    assignor.conflict_config.grace
                 ),
-                Verdict::Hold => log::error!(
+                ConflictAction::Hold => log::error!(
                     "partition is processed twice, keeping it because this instance has the \
-                     lower ID (event=conflict_kept {roll} partition={p} instance={me} \
-                     other={who}); give each instance a unique index, for example with a \
+                     lower ID (event=conflict_kept {assignor} partition={p} instance={me} \
+                     other={member}); give each instance a unique index, for example with a \
                      StatefulSet"
                 ),
-                Verdict::StandDown => {
-                    let why = format!(
-                        "contested position: yielded the partition to instance {rival}, \
+                ConflictAction::Yield => {
+                    let reason = format!(
+                        "contested position: yielded the partition to instance {other}, \
                          which also commits to it"
                     );
-                    self.lanes.stand_down(p, why);
-                    self.leave(p);
+                    self.lanes.on_yielded(p, reason);
+                    self.begin_release(p);
                     log::error!(
                         "partition is processed twice, yielding it because this instance has \
-                         the greater ID (event=conflict_yielded {roll} partition={p} \
-                         instance={me} other={who}); give each instance a unique index, for \
+                         the greater ID (event=conflict_yielded {assignor} partition={p} \
+                         instance={me} other={member}); give each instance a unique index, for \
                          example with a StatefulSet"
                     );
                 }
@@ -351,29 +363,29 @@ impl<'a> Caller<'a> {
 
     /// Checks whether yielded partitions are free again. The next heartbeat resumes them.
     fn recheck(&mut self) {
-        let (roll, every) = (self.roll, self.roll.contention.recheck);
+        let (assignor, every) = (self.assignor, self.assignor.conflict_config.recheck);
         if every.is_zero() || self.rechecked.elapsed() < every {
             return;
         }
         self.rechecked = clock::now();
-        let members = &self.seen.members;
+        let members = &self.entries.members;
         let present = |id| members.iter().any(|m| m.instance() == id);
-        for (p, rival, what) in self.contest.recheck(present) {
-            let who = self.member(rival);
-            match what {
-                Return::Back => log::warn!(
+        for (p, other, result) in self.resolver.recheck(present) {
+            let member = self.member(other);
+            match result {
+                RecheckResult::Resume => log::warn!(
                     "resuming a yielded partition because the other instance is gone \
-                     (event=conflict_resolved {roll} partition={p} other={who})"
+                     (event=conflict_resolved {assignor} partition={p} other={member})"
                 ),
-                Return::Wait => log::warn!(
+                RecheckResult::Wait => log::warn!(
                     "partition stays yielded because the other instance is still running \
-                     (event=conflict_persists {roll} partition={p} other={who} \
+                     (event=conflict_persists {assignor} partition={p} other={member} \
                      recheck={every:?})"
                 ),
-                Return::Never => log::error!(
+                RecheckResult::Never => log::error!(
                     "partition was yielded too often and is not resumed, although the other \
-                     instance is gone (event=conflict_limit_reached {roll} partition={p} \
-                     other={who}); give each instance a unique index, then restart this one"
+                     instance is gone (event=conflict_limit_reached {assignor} partition={p} \
+                     other={member}); give each instance a unique index, then restart this one"
                 ),
             }
         }
@@ -381,26 +393,30 @@ impl<'a> Caller<'a> {
 
     /// Returns the delay until yielded partitions are rechecked.
     fn until_recheck(&self) -> Duration {
-        let Contention { recheck, .. } = self.roll.contention;
+        let ConflictConfig { recheck, .. } = self.assignor.conflict_config;
         if recheck.is_zero() {
-            return self.roll.terms.renew;
+            return self.assignor.config.renew;
         }
         recheck.saturating_sub(self.rechecked.elapsed())
     }
 
     /// Queues a yielded partition for release.
-    fn leave(&mut self, partition: u32) {
-        self.holding.leave(partition);
-        self.roll.desk.left(partition);
+    fn begin_release(&mut self, partition: u32) {
+        self.state.begin_release(partition);
+        self.assignor.mailbox.mark_releasable(partition);
     }
 
     fn is_present(&self, id: InstanceId) -> bool {
-        self.seen.members.iter().any(|m| m.instance() == id)
+        self.entries.members.iter().any(|m| m.instance() == id)
     }
 
     /// Looks up an instance's details for display.
     fn member(&self, id: InstanceId) -> Member {
-        let known = self.seen.members.iter().chain(self.seen.owners.values());
+        let known = self
+            .entries
+            .members
+            .iter()
+            .chain(self.entries.owners.values());
         let mut known = known.filter(|c| c.instance() == id).map(Member::from);
         known.next().unwrap_or_else(|| Member {
             instance: id.to_string(),
@@ -409,112 +425,112 @@ impl<'a> Caller<'a> {
         })
     }
 
-    fn draw(&self, findings: &Findings, partitions: u32) {
-        let roll = self.roll;
-        let mut map = roll.desk.map.lock();
-        let mut seen = map.seen.clone();
-        let owner = |p| self.seen.owners.get(&p).map(Member::from);
-        seen.owners = (0..partitions).map(owner).collect();
-        seen.members = self.seen.members.iter().map(Member::from).collect();
-        seen.owned = self.kept();
+    fn update_map(&self, findings: &HeartbeatFindings, partitions: u32) {
+        let assignor = self.assignor;
+        let mut map = assignor.mailbox.map.lock();
+        let mut ownership = map.latest.clone();
+        let owner = |p| self.entries.owners.get(&p).map(Member::from);
+        ownership.owners = (0..partitions).map(owner).collect();
+        ownership.members = self.entries.members.iter().map(Member::from).collect();
+        ownership.owned = self.owned();
         let claims = findings.contested.iter();
-        seen.contested = claims.map(|(p, c)| (*p, Member::from(c))).collect();
-        for (p, rival) in self.contest.open() {
-            if seen.contested.iter().all(|(q, _)| *q != p) {
-                seen.contested.push((p, self.member(rival)));
+        ownership.contested = claims.map(|(p, c)| (*p, Member::from(c))).collect();
+        for (p, other) in self.resolver.unresolved() {
+            if ownership.contested.iter().all(|(q, _)| *q != p) {
+                ownership.contested.push((p, self.member(other)));
             }
         }
-        seen.contested.sort();
-        seen.standing = Standing::Holding;
-        let news = map.draw(seen).then(|| map.seen.clone());
+        ownership.contested.sort();
+        ownership.lease_state = LeaseState::Held;
+        let changed = map.update(ownership).then(|| map.latest.clone());
         drop(map); // The logger is user code and may query the ownership.
-        if let Some(map) = news {
+        if let Some(map) = changed {
             log::info!(
-                "{map} (event=ownership_changed {roll} partitions={})",
-                Each(&map.owned)
+                "{map} (event=ownership_changed {assignor} partitions={})",
+                CommaList(&map.owned)
             );
         }
     }
 
     /// Logs unassigned and doubly assigned partitions. Repeats are throttled.
-    fn report(&mut self, findings: Findings, partitions: u32) {
-        let roll = self.roll;
-        let map = roll.desk.map.lock().now();
-        let Findings { unowned, contested } = findings;
+    fn report(&mut self, findings: HeartbeatFindings, partitions: u32) {
+        let assignor = self.assignor;
+        let map = assignor.mailbox.map.lock().snapshot();
+        let HeartbeatFindings { unowned, contested } = findings;
         // Allow one interval for the other instances to start.
-        let lasts = map.unowned_for.is_some_and(|t| t >= roll.terms.renew);
+        let lasts = map.unowned_for.is_some_and(|t| t >= assignor.config.renew);
         if unowned.is_empty() {
-            self.gap.clear();
-            self.quiet_gap.reset();
+            self.unassigned.clear();
+            self.unassigned_throttle.reset();
         } else if lasts {
-            let more = self.quiet_gap.permit();
-            let before = std::mem::replace(&mut self.gap, unowned);
-            let unowned = &self.gap;
-            if before != *unowned || more.is_some() {
+            let suppressed = self.unassigned_throttle.permit();
+            let before = std::mem::replace(&mut self.unassigned, unowned);
+            let unowned = &self.unassigned;
+            if before != *unowned || suppressed.is_some() {
                 log::error!(
                     "ownership gap: partitions {} of {partitions} are unassigned and not \
-                     consumed (event=partitions_unassigned {roll} instances={}){}; check \
-                     that {COUNT} or Instances:Count equals the number of running instances; \
+                     consumed (event=partitions_unassigned {assignor} instances={}){}; check \
+                     that {COUNT_VAR} or Instances:Count equals the number of running instances; \
                      {map}",
-                    Each(unowned),
-                    roll.place.count(),
-                    HeldBack(more.unwrap_or(0))
+                    CommaList(unowned),
+                    assignor.slot.count(),
+                    Suppressed(suppressed.unwrap_or(0))
                 );
             }
         }
-        let before = std::mem::replace(&mut self.doubles, contested);
-        let contested = &self.doubles;
-        let mut news = false;
-        for (p, by) in contested {
-            if before.iter().any(|(q, c)| q == p && c == by) {
+        let before = std::mem::replace(&mut self.duplicates, contested);
+        let contested = &self.duplicates;
+        let mut changed = false;
+        for (p, other) in contested {
+            if before.iter().any(|(q, c)| q == p && c == other) {
                 continue;
             }
-            news = true;
-            let (me, by) = (Member::from(&roll.claimant), Member::from(by));
+            changed = true;
+            let (me, other) = (Member::from(&assignor.claimant), Member::from(other));
             log::error!(
                 "partition is processed twice because two instances own it \
-                 (event=duplicate_owner {roll} partition={p} instance={me} other={by} \
+                 (event=duplicate_owner {assignor} partition={p} instance={me} other={other} \
                  other_epoch={:?}); give each instance a unique index, for example with a \
                  StatefulSet",
-                by.epoch
+                other.epoch
             );
         }
         if contested.is_empty() {
-            self.quiet_doubles.reset();
-        } else if let Some(more) = self.quiet_doubles.permit().filter(|_| !news) {
+            self.duplicate_throttle.reset();
+        } else if let Some(suppressed) = self.duplicate_throttle.permit().filter(|_| !changed) {
             let those: Vec<u32> = contested.iter().map(|(p, _)| *p).collect();
             log::error!(
-                "partitions are still processed twice (event=duplicate_owner_persists {roll} \
+                "partitions are still processed twice (event=duplicate_owner_persists {assignor} \
                  partitions={}){}",
-                Each(&those),
-                HeldBack(more)
+                CommaList(&those),
+                Suppressed(suppressed)
             );
         }
     }
 
-    fn failed(&mut self, e: &Error) -> Duration {
-        self.register.take_if(|_| !e.keeps_connection());
-        if self.roll.desk.interrupt.bits() & STOP == 0
-            && let Some(more) = self.quiet.permit()
+    fn on_failure(&mut self, e: &Error) -> Duration {
+        self.store.take_if(|_| !e.is_connection_reusable());
+        if self.assignor.mailbox.interrupt.bits() & STOP == 0
+            && let Some(suppressed) = self.log_throttle.permit()
         {
-            self.trouble.get_or_insert_with(clock::now);
+            self.failing_since.get_or_insert_with(clock::now);
             log::warn!(
                 "heartbeat failed, retrying while reading continues: {e} \
                  (event=heartbeat_failed {}){}",
-                self.roll,
-                HeldBack(more)
+                self.assignor,
+                Suppressed(suppressed)
             );
         }
-        RETRY
+        RETRY_DELAY
     }
 
     /// Waits until `wake`, a signal, a mailbox event or a detected conflict.
-    fn watch(&mut self, wake: Instant) {
+    fn wait(&mut self, wake: Instant) {
         let wake = self.closing.map_or(wake, |until| wake.min(until));
-        let interrupt = &self.roll.desk.interrupt;
-        let mut called = STOP | desk::LOOK | HEAR;
+        let interrupt = &self.assignor.mailbox.interrupt;
+        let mut signals = STOP | desk::RENEW_NOW | NOTIFY;
         if self.closing.is_none() {
-            called |= CLOSE;
+            signals |= CLOSE;
         }
         loop {
             let now = clock::now();
@@ -522,16 +538,16 @@ impl<'a> Caller<'a> {
                 return;
             }
             // Poll for conflicts. Commits do not signal them, because every commit may find one.
-            let nap = wake.saturating_duration_since(now).min(LOOK);
-            if interrupt.sleep(nap, called) {
-                if interrupt.bits() & (called & !HEAR) != 0 || self.closing.is_some() {
+            let delay = wake.saturating_duration_since(now).min(POLL_INTERVAL);
+            if interrupt.sleep(delay, signals) {
+                if interrupt.bits() & (signals & !NOTIFY) != 0 || self.closing.is_some() {
                     return;
                 }
-                interrupt.clear(HEAR);
-                if self.roll.desk.is_heard() {
+                interrupt.clear(NOTIFY);
+                if self.assignor.mailbox.has_events() {
                     return; // A partition needs a release or another lane start.
                 }
-            } else if self.roll.rivals.any() {
+            } else if self.assignor.conflicts.any() {
                 return;
             }
         }
@@ -539,59 +555,58 @@ impl<'a> Caller<'a> {
 
     /// Releases the partitions whose lanes have exited.
     fn release(&mut self) -> Result<()> {
-        let mut left = self.roll.desk.left.lock().clone();
-        left.retain(|p| self.holding.is_leaving(*p));
-        if let Some(register) = self.register.as_mut().filter(|_| !left.is_empty()) {
-            register.release(&left, false)?;
+        let mut left = self.assignor.mailbox.releasable.lock().clone();
+        left.retain(|p| self.state.is_releasing(*p));
+        if let Some(store) = self.store.as_mut().filter(|_| !left.is_empty()) {
+            store.release(&left, false)?;
             for p in &left {
-                self.holding.released(*p);
+                self.state.mark_released(*p);
             }
             let left: Vec<u32> = left.iter().copied().collect();
             log::info!(
                 "released partitions (event=partitions_released {} partitions={})",
-                self.roll,
-                Each(&left)
+                self.assignor,
+                CommaList(&left)
             );
         }
-        let mut all = self.roll.desk.left.lock();
-        all.retain(|p| self.holding.is_leaving(*p));
+        let mut all = self.assignor.mailbox.releasable.lock();
+        all.retain(|p| self.state.is_releasing(*p));
         Ok(())
     }
 
     /// Deletes this instance's heartbeat and entries. Entries of lanes that are still running are
     /// left to expire.
-    fn give_everything_up(&mut self) {
-        let roll = self.roll;
+    fn release_all(&mut self) {
+        let assignor = self.assignor;
         let running = self.lanes.running();
-        let free = self.holding.held().difference(&running).copied().collect();
-        let done = self.connect().and_then(|()| match &mut self.register {
-            Some(register) => register.release(&free, true),
+        let free = self.state.held().difference(&running).copied().collect();
+        let done = self.connect().and_then(|()| match &mut self.store {
+            Some(store) => store.release(&free, true),
             None => Ok(()),
         });
-        let mut map = roll.desk.map.lock();
-        map.seen.standing = Standing::Joining;
-        map.seen.owned.clear();
+        let mut map = assignor.mailbox.map.lock();
+        map.latest.lease_state = LeaseState::Joining;
+        map.latest.owned.clear();
         drop(map); // The logger is user code and may query the ownership.
         if let Err(e) = done {
             log::warn!(
                 "cannot release partitions, their entries expire within {:?}: {e} \
-                 (event=release_failed {roll})",
-                roll.terms.ttl
+                 (event=release_failed {assignor})",
+                assignor.config.ttl
             );
         }
     }
 
     fn connect(&mut self) -> Result<()> {
-        self.register
-            .take_if(|r| r.connection.check_idle().is_err());
-        if self.register.is_none() {
-            let Roll {
-                terms,
+        self.store.take_if(|r| r.connection.check_idle().is_err());
+        if self.store.is_none() {
+            let StaticAssignor {
+                config: terms,
                 claimant,
-                desk,
+                mailbox: desk,
                 ..
-            } = self.roll;
-            self.register = Some(Register::new(
+            } = self.assignor;
+            self.store = Some(OwnerStore::new(
                 terms,
                 claimant,
                 terms.dial(&desk.interrupt, terms.timeout())?,

@@ -54,7 +54,7 @@ pub(crate) use owner_of;
 /// 9. Partitions with a valid lease, separated by spaces.
 /// 10. Partitions to acquire and keep regardless of the plan.
 /// 11. Excluded partitions.
-/// 12. Deadline in ms on the server's clock. A later call fails with `LATE` and has no effect.
+/// 12. Deadline in ms on the server's clock. A later call fails with `SCHEDULING_SLACK` and has no effect.
 ///
 /// # Reply
 ///
@@ -66,7 +66,7 @@ pub(crate) use owner_of;
 /// 3. Restored partitions, prefixed with `p` if the presence field was restored.
 /// 4. Milliseconds until another member's field next expires (or -1), `HLEN`, and the server time.
 /// 5. The fields of the hash.
-pub(super) const CYCLE: Script = Script {
+pub(super) const RENEW: Script = Script {
     text: r"#!lua flags=allow-oom
 local t = redis.call('TIME')
 local now = t[1] * 1000 + math.floor(t[2] / 1000)
@@ -223,13 +223,13 @@ for p = 0, n - 1 do
 end
 return {table.concat(held, ' '), table.concat(surplus, ' '), table.concat(restored, ' '), string.format('%.0f %.0f %.0f', soonest, redis.call('HLEN', hash), now), all}",
     sha1: "fc1ec68145854034bff7af6bef1832165b0aa0cb",
-    commands: "+eval +evalsha +time +hget +hset +hsetnx +hdel +hkeys +hlen +hgetall +hpexpire +hpttl +del +zadd +zrem +zscore +zrangebyscore",
+    acl_rules: "+eval +evalsha +time +hget +hset +hsetnx +hdel +hkeys +hlen +hgetall +hpexpire +hpttl +del +zadd +zrem +zscore +zrangebyscore",
 };
 
 /// Deletes fields that still hold our token and returns their number. Deleting the presence field
 /// also deletes `takes:<id>`.
 ///
-/// `KEYS` are as for [`CYCLE`]. `ARGV`: lease token, fields, deadline. The deadline prevents a
+/// `KEYS` are as for [`RENEW`]. `ARGV`: lease token, fields, deadline. The deadline prevents a
 /// delayed call from releasing a reacquired lease.
 ///
 /// Only the renewal thread may run this script, because a concurrent renewal would restore the
@@ -254,11 +254,11 @@ for i = 2, #ARGV - 1 do
 end
 return gone",
     sha1: "aa3c49d102a988aca49865678679f39900782a0e",
-    commands: "+eval +evalsha +time +hget +hdel +zrem",
+    acl_rules: "+eval +evalsha +time +hget +hdel +zrem",
 };
 
 /// A deadline that never passes.
-pub(super) const ALWAYS: u64 = u64::MAX;
+pub(super) const NO_DEADLINE: u64 = u64::MAX;
 
 #[cfg(all(test, not(loom)))]
 mod tests;

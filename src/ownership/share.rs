@@ -5,24 +5,24 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::wire::Claimant;
+use crate::wire::LeaseHolder;
 
 /// The ownership state returned by a renewal.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct View {
+pub(super) struct RenewalView {
     /// Our partitions, including newly acquired ones.
     pub(super) held: BTreeSet<u32>,
     /// Held partitions that are planned for another member.
     pub(super) surplus: BTreeSet<u32>,
     /// The members with a heartbeat.
-    pub(super) members: BTreeSet<Claimant>,
-    pub(super) owners: BTreeMap<u32, Claimant>,
+    pub(super) members: BTreeSet<LeaseHolder>,
+    pub(super) owners: BTreeMap<u32, LeaseHolder>,
     /// Our leases that had been deleted and were restored.
     pub(super) restored: BTreeSet<u32>,
     /// Whether our heartbeat had been deleted.
     pub(super) presence_gone: bool,
     /// The time until another member's field next expires.
-    pub(super) first_end: Option<Duration>,
+    pub(super) next_expiry: Option<Duration>,
     /// The `HLEN` of the ownership hash after the renewal.
     pub(super) length: u64,
     /// The server's clock.
@@ -31,42 +31,42 @@ pub(super) struct View {
 
 /// The actions that follow from a renewal.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) struct Step {
+pub(super) struct RebalanceActions {
     /// Partitions to start a lane for.
-    pub(super) taken: BTreeSet<u32>,
+    pub(super) assigned: BTreeSet<u32>,
     /// Partitions lost unexpectedly. Their lanes must stop immediately.
     pub(super) lost: BTreeSet<u32>,
     /// Partitions to finish, commit and release.
-    pub(super) give_up: BTreeSet<u32>,
+    pub(super) revoked: BTreeSet<u32>,
     /// The delay until the next renewal.
     pub(super) next: Duration,
 }
 
 /// The renewal interval and lease lifetime.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Rhythm {
+pub(super) struct LeaseTiming {
     pub(super) renew: Duration,
     pub(super) ttl: Duration,
 }
 
-impl Rhythm {
+impl LeaseTiming {
     /// Returns the polling interval between renewals. Joins, exits and releases change the hash's
-    /// [length](View::length), which is cheap to poll.
-    pub(super) fn look(self) -> Duration {
-        LOOK.min(self.renew / 2)
+    /// [length](RenewalView::length), which is cheap to poll.
+    pub(super) fn poll_interval(self) -> Duration {
+        POLL_INTERVAL.min(self.renew / 2)
     }
 }
 
-/// See [`Rhythm::look`].
-const LOOK: Duration = Duration::from_millis(500);
+/// See [`LeaseTiming::poll_interval`].
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// After this many polling intervals, every member is assumed to have polled.
-const LOOKS: u32 = 4;
+const SETTLE_POLLS: u32 = 4;
 
 /// An adopted partition is kept for this many renewal intervals. The time doubles, up to a limit,
 /// whenever its planned owner again fails to take it.
-const KEPT: u32 = 10;
-const DOUBLINGS: u32 = 10;
+const ADOPTION_INTERVALS: u32 = 10;
+const MAX_DOUBLINGS: u32 = 10;
 
 /// How long an unassigned partition is left for a foreign member. `RedisEvents` claims partitions only
 /// when it renews, by default every 10 s. The time doubles after each unaccepted offer, up to a limit.
@@ -74,22 +74,22 @@ const FOREIGN_OFFER: Duration = Duration::from_secs(15);
 const MAX_OFFER_DOUBLINGS: u32 = 2;
 
 /// The renewal interval while any partition is unassigned.
-const UNOWNED: Duration = Duration::from_secs(1);
+const UNOWNED_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Added to an expiry time so that the field is gone at the next renewal.
-const A_MOMENT: Duration = Duration::from_millis(1);
+const EXPIRY_MARGIN: Duration = Duration::from_millis(1);
 
 /// The rebalancing state kept between renewals.
 #[derive(Debug, Default)]
-pub(super) struct Share {
+pub(super) struct Rebalancer {
     held: BTreeSet<u32>,
     /// Revoked partitions that are not released yet.
-    leaving: BTreeSet<u32>,
+    releasing: BTreeSet<u32>,
     free_since: BTreeMap<u32, Instant>,
     /// Partitions adopted because their planned owner did not acquire them. They are kept until
     /// membership changes or it is time to offer them again.
-    beyond: BTreeMap<u32, Kept>,
-    members: BTreeSet<Claimant>,
+    adopted: BTreeMap<u32, Adoption>,
+    members: BTreeSet<LeaseHolder>,
     /// Other members' partitions at the last renewal.
     others: BTreeSet<u32>,
     deleted: Option<Deleted>,
@@ -97,18 +97,18 @@ pub(super) struct Share {
 
 /// A partition adopted because its planned owner did not acquire it.
 #[derive(Debug)]
-struct Kept {
+struct Adoption {
     /// `None` after it was released.
     since: Option<Instant>,
     /// How often it was released without another member acquiring it.
-    vain: u32,
+    failed_offers: u32,
 }
 
-impl Kept {
+impl Adoption {
     /// Returns `true` while the partition should be kept. The time grows exponentially to limit
     /// unassigned periods.
-    fn lasts(&self, now: Instant, offer: Duration) -> bool {
-        let time = KEPT * offer * (1 << self.vain.min(DOUBLINGS));
+    fn is_active(&self, now: Instant, offer: Duration) -> bool {
+        let time = ADOPTION_INTERVALS * offer * (1 << self.failed_offers.min(MAX_DOUBLINGS));
         self.since
             .is_some_and(|then| now.duration_since(then) < time)
     }
@@ -122,41 +122,41 @@ struct Deleted {
     missing: BTreeSet<u32>,
 }
 
-impl Share {
+impl Rebalancer {
     pub(super) fn held(&self) -> &BTreeSet<u32> {
         &self.held
     }
 
     /// What may be claimed and kept whoever it is meant for: what was free for the whole offer time,
     /// unless others may be holding off.
-    pub(super) fn beyond(&self, now: Instant, rhythm: Rhythm) -> BTreeSet<u32> {
+    pub(super) fn adoptable(&self, now: Instant, timing: LeaseTiming) -> BTreeSet<u32> {
         let since = |then: &Instant| now.duration_since(*then);
         let kept = self
-            .beyond
+            .adopted
             .iter()
-            .filter(|(_, kept)| kept.lasts(now, self.offer_time(0, rhythm)))
+            .filter(|(_, kept)| kept.is_active(now, self.offer_time(0, timing)))
             .map(|(p, _)| *p);
         let others_hold_off = self
             .deleted
             .as_ref()
-            .is_some_and(|d| since(&d.at) < rhythm.ttl + rhythm.renew);
+            .is_some_and(|d| since(&d.at) < timing.ttl + timing.renew);
         let overdue = self
             .free_since
             .iter()
             .filter(|(p, then)| {
-                let unaccepted = self.beyond.get(p).map_or(0, |kept| kept.vain + 1);
-                !others_hold_off && since(then) >= self.offer_time(unaccepted, rhythm)
+                let unaccepted = self.adopted.get(p).map_or(0, |kept| kept.failed_offers + 1);
+                !others_hold_off && since(then) >= self.offer_time(unaccepted, timing)
             })
             .map(|(p, _)| *p);
         kept.chain(overdue).collect()
     }
 
     /// How long other members get to claim an unassigned partition, after `unaccepted` earlier offers.
-    fn offer_time(&self, unaccepted: u32, rhythm: Rhythm) -> Duration {
-        if !self.members.iter().any(Claimant::is_foreign) {
-            return rhythm.renew;
+    fn offer_time(&self, unaccepted: u32, timing: LeaseTiming) -> Duration {
+        if !self.members.iter().any(LeaseHolder::is_foreign) {
+            return timing.renew;
         }
-        rhythm
+        timing
             .renew
             .max(FOREIGN_OFFER * (1 << unaccepted.min(MAX_OFFER_DOUBLINGS)))
     }
@@ -165,22 +165,23 @@ impl Share {
     ///
     /// After a deletion, a partition may look free while its owner is still processing it. Wait
     /// until all members have polled, and all known leases are restored or would have expired.
-    pub(super) fn may_claim(&self, now: Instant, rhythm: Rhythm) -> bool {
+    pub(super) fn may_acquire(&self, now: Instant, timing: LeaseTiming) -> bool {
         self.deleted.as_ref().is_none_or(|deleted| {
             let since = now.duration_since(deleted.at);
-            let quiet = deleted.missing.is_empty() && since >= LOOKS * rhythm.look();
-            quiet || since >= rhythm.ttl
+            let settled =
+                deleted.missing.is_empty() && since >= SETTLE_POLLS * timing.poll_interval();
+            settled || since >= timing.ttl
         })
     }
 
     /// Applies a successful renewal.
-    pub(super) fn renewed(
+    pub(super) fn on_renewed(
         &mut self,
-        view: &View,
+        view: &RenewalView,
         partitions: u32,
         now: Instant,
-        rhythm: Rhythm,
-    ) -> Step {
+        timing: LeaseTiming,
+    ) -> RebalanceActions {
         let owned = |p: &u32| view.owners.contains_key(p);
         if view.presence_gone || !view.restored.is_empty() {
             let mut missing = std::mem::take(&mut self.others);
@@ -192,20 +193,26 @@ impl Share {
         }
         let others = view.owners.keys().filter(|p| !view.held.contains(p));
         self.others = others.copied().collect();
-        let beyond = self.beyond(now, rhythm);
+        let adoptable = self.adoptable(now, timing);
         if self.members == view.members {
-            self.beyond.retain(|p, kept| {
+            self.adopted.retain(|p, kept| {
                 kept.since.take_if(|_| !view.held.contains(p));
                 view.held.contains(p) || !owned(p) // Otherwise another member acquired it.
             });
-            let anew = beyond.intersection(&view.held);
-            for p in anew.filter(|p| !self.held.contains(p)) {
-                let vain = self.beyond.get(p).map_or(0, |kept| kept.vain + 1);
+            let acquired = adoptable.intersection(&view.held);
+            for p in acquired.filter(|p| !self.held.contains(p)) {
+                let failed_offers = self.adopted.get(p).map_or(0, |kept| kept.failed_offers + 1);
                 let since = Some(now);
-                self.beyond.insert(*p, Kept { since, vain });
+                self.adopted.insert(
+                    *p,
+                    Adoption {
+                        since,
+                        failed_offers,
+                    },
+                );
             }
         } else {
-            self.beyond.clear();
+            self.adopted.clear();
         }
         self.members.clone_from(&view.members);
 
@@ -217,54 +224,54 @@ impl Share {
             self.free_since.entry(*p).or_insert(now);
         }
 
-        let taken = view.held.difference(&self.held).copied().collect();
+        let assigned = view.held.difference(&self.held).copied().collect();
         let lost: BTreeSet<u32> = self.held.difference(&view.held).copied().collect();
-        self.leaving.retain(|p| view.held.contains(p));
-        let give_up: BTreeSet<u32> = view.surplus.difference(&self.leaving).copied().collect();
-        self.leaving.extend(&give_up);
+        self.releasing.retain(|p| view.held.contains(p));
+        let revoked: BTreeSet<u32> = view.surplus.difference(&self.releasing).copied().collect();
+        self.releasing.extend(&revoked);
         self.held.clone_from(&view.held);
 
-        let unowned = (!free.is_empty()).then_some(UNOWNED);
-        let end = view.first_end.map(|end| end + A_MOMENT);
+        let unowned = (!free.is_empty()).then_some(UNOWNED_INTERVAL);
+        let end = view.next_expiry.map(|end| end + EXPIRY_MARGIN);
         let next = [unowned, end].into_iter().flatten().min();
-        Step {
-            taken,
+        RebalanceActions {
+            assigned,
             lost,
-            give_up,
-            next: next.unwrap_or(rhythm.renew).min(rhythm.renew),
+            revoked,
+            next: next.unwrap_or(timing.renew).min(timing.renew),
         }
     }
 
     /// Marks a partition for release for a local reason, such as a stalled handler.
-    pub(super) fn leave(&mut self, partition: u32) {
+    pub(super) fn begin_release(&mut self, partition: u32) {
         if self.held.contains(&partition) {
-            self.leaving.insert(partition);
+            self.releasing.insert(partition);
         }
     }
 
-    pub(super) fn is_leaving(&self, partition: u32) -> bool {
-        self.leaving.contains(&partition)
+    pub(super) fn is_releasing(&self, partition: u32) -> bool {
+        self.releasing.contains(&partition)
     }
 
     /// Records released partitions. Call only on the renewal thread, between renewals.
-    pub(super) fn released(&mut self, partitions: &BTreeSet<u32>) {
+    pub(super) fn mark_released(&mut self, partitions: &BTreeSet<u32>) {
         for p in partitions {
             self.held.remove(p);
-            self.leaving.remove(p);
-            if let Some(kept) = self.beyond.get_mut(p) {
+            self.releasing.remove(p);
+            if let Some(kept) = self.adopted.get_mut(p) {
                 kept.since = None;
             }
         }
     }
 
     /// Clears all state and returns the partitions that were held.
-    pub(super) fn ended(&mut self) -> BTreeSet<u32> {
+    pub(super) fn clear(&mut self) -> BTreeSet<u32> {
         std::mem::take(self).held
     }
 
     /// Returns the delay after a failed renewal.
-    pub(super) fn failed(rhythm: Rhythm) -> Duration {
-        UNOWNED.min(rhythm.renew)
+    pub(super) fn retry_delay(timing: LeaseTiming) -> Duration {
+        UNOWNED_INTERVAL.min(timing.renew)
     }
 }
 
@@ -276,7 +283,7 @@ mod tests {
     use crate::clock;
 
     const RENEW: Duration = Duration::from_secs(10);
-    const RHYTHM: Rhythm = Rhythm {
+    const TIMING: LeaseTiming = LeaseTiming {
         renew: RENEW,
         ttl: Duration::from_secs(30),
     };
@@ -285,32 +292,32 @@ mod tests {
         numbers.iter().copied().collect()
     }
 
-    fn member(name: &str) -> Claimant {
-        Claimant::read(format!("{name}#0badcafe").as_bytes())
+    fn member(name: &str) -> LeaseHolder {
+        LeaseHolder::read(format!("{name}#0badcafe").as_bytes())
     }
 
     /// Builds a renewal result from our partitions, another member's partitions and the live
     /// members.
-    fn view(held: &[u32], others: &[u32], members: &[&str]) -> View {
+    fn view(held: &[u32], others: &[u32], members: &[&str]) -> RenewalView {
         let owned = |who, partitions: &[u32]| -> Vec<_> {
             partitions.iter().map(|p| (*p, member(who))).collect()
         };
-        View {
+        RenewalView {
             held: set(held),
             owners: [owned("me", held), owned("other", others)]
                 .into_iter()
                 .flatten()
                 .collect(),
             members: members.iter().map(|m| member(m)).collect(),
-            ..View::default()
+            ..RenewalView::default()
         }
     }
 
-    fn step(taken: &[u32], lost: &[u32], give_up: &[u32], next: Duration) -> Step {
-        Step {
-            taken: set(taken),
+    fn step(assigned: &[u32], lost: &[u32], revoked: &[u32], next: Duration) -> RebalanceActions {
+        RebalanceActions {
+            assigned: set(assigned),
             lost: set(lost),
-            give_up: set(give_up),
+            revoked: set(revoked),
             next,
         }
     }
@@ -319,15 +326,15 @@ mod tests {
     #[test]
     fn renewals_start_and_stop_lanes() {
         let start = clock::now();
-        let mut share = Share::default();
+        let mut rebalancer = Rebalancer::default();
         let second = Duration::from_secs(1);
         let mut surplus = view(&[0, 1, 2, 3], &[], &["me", "other"]);
         surplus.surplus = set(&[2, 3]);
         let mut less = view(&[0, 1, 3], &[2], &["me", "other"]);
         less.surplus = set(&[1, 3]);
         let mut dying = view(&[0], &[1, 2, 3], &["me", "other"]);
-        dying.first_end = Some(Duration::from_millis(2300));
-        let story: [(u64, View, Step); 7] = [
+        dying.next_expiry = Some(Duration::from_millis(2300));
+        let steps: [(u64, RenewalView, RebalanceActions); 7] = [
             (
                 0,
                 view(&[0, 1], &[], &["me"]),
@@ -355,29 +362,36 @@ mod tests {
                 step(&[], &[0], &[], RENEW),
             ),
         ];
-        for (at, view, step) in story {
+        for (at, view, step) in steps {
             let now = start + Duration::from_secs(at);
-            assert_eq!(share.renewed(&view, 4, now, RHYTHM), step, "at {at} s");
-            assert_eq!(share.held(), &view.held, "at {at} s");
+            assert_eq!(
+                rebalancer.on_renewed(&view, 4, now, TIMING),
+                step,
+                "at {at} s"
+            );
+            assert_eq!(rebalancer.held(), &view.held, "at {at} s");
         }
     }
 
     #[test]
     fn released_partition_can_be_reacquired_and_revoked_again() {
         let now = clock::now();
-        let mut share = Share::default();
+        let mut rebalancer = Rebalancer::default();
         let mut too_much = view(&[0, 1], &[], &["me", "other"]);
         too_much.surplus = set(&[1]);
-        assert_eq!(share.renewed(&too_much, 2, now, RHYTHM).give_up, set(&[1]));
-        share.released(&set(&[1]));
         assert_eq!(
-            share.held(),
+            rebalancer.on_renewed(&too_much, 2, now, TIMING).revoked,
+            set(&[1])
+        );
+        rebalancer.mark_released(&set(&[1]));
+        assert_eq!(
+            rebalancer.held(),
             &set(&[0]),
             "a released partition is no longer held"
         );
-        let step = share.renewed(&too_much, 2, now, RHYTHM);
+        let step = rebalancer.on_renewed(&too_much, 2, now, TIMING);
         assert_eq!(
-            (step.taken, step.lost, step.give_up),
+            (step.assigned, step.lost, step.revoked),
             (set(&[1]), set(&[]), set(&[1]))
         );
     }
@@ -385,18 +399,22 @@ mod tests {
     #[test]
     fn offers_outlast_the_renewal_interval_of_a_foreign_member() {
         let second = Duration::from_secs(1);
-        let rhythm = Rhythm {
+        let timing = LeaseTiming {
             renew: second,
             ttl: 3 * second,
         };
-        let (start, mut share) = (clock::now(), Share::default());
+        let (start, mut rebalancer) = (clock::now(), Rebalancer::default());
         let is_offered: Vec<bool> = (0..1300)
             .map(|n| {
                 let now = start + n * second;
-                let held: Vec<u32> = share.beyond(now, rhythm).into_iter().chain([0]).collect();
+                let held: Vec<u32> = rebalancer
+                    .adoptable(now, timing)
+                    .into_iter()
+                    .chain([0])
+                    .collect();
                 let mut view = view(&held, &[], &["me"]);
-                view.members.insert(Claimant::read(b"foreign"));
-                share.renewed(&view, 2, now, rhythm);
+                view.members.insert(LeaseHolder::read(b"foreign"));
+                rebalancer.on_renewed(&view, 2, now, timing);
                 held.len() == 1
             })
             .collect();
@@ -410,38 +428,41 @@ mod tests {
     #[test]
     fn expiry_clears_all_state() {
         let now = clock::now();
-        let mut share = Share::default();
+        let mut rebalancer = Rebalancer::default();
         let half = view(&[0, 1], &[], &["me"]);
-        share.renewed(&half, 4, now, RHYTHM);
-        assert_eq!(share.ended(), set(&[0, 1]));
-        assert_eq!(share.ended(), set(&[]));
+        rebalancer.on_renewed(&half, 4, now, TIMING);
+        assert_eq!(rebalancer.clear(), set(&[0, 1]));
+        assert_eq!(rebalancer.clear(), set(&[]));
         let later = now + RENEW;
         assert_eq!(
-            share.beyond(later, RHYTHM),
+            rebalancer.adoptable(later, TIMING),
             set(&[]),
             "the time a partition was free must restart"
         );
-        assert_eq!(share.renewed(&half, 4, later, RHYTHM).taken, set(&[0, 1]));
+        assert_eq!(
+            rebalancer.on_renewed(&half, 4, later, TIMING).assigned,
+            set(&[0, 1])
+        );
     }
 
     #[test]
     fn free_partition_is_adopted_until_membership_changes() {
         let now = clock::now();
         let at = |seconds| now + Duration::from_secs(seconds);
-        let mut share = Share::default();
-        share.renewed(&view(&[0], &[1], &["me", "other"]), 4, now, RHYTHM);
-        assert_eq!(share.beyond(at(9), RHYTHM), set(&[]));
+        let mut rebalancer = Rebalancer::default();
+        rebalancer.on_renewed(&view(&[0], &[1], &["me", "other"]), 4, now, TIMING);
+        assert_eq!(rebalancer.adoptable(at(9), TIMING), set(&[]));
         // Partition 2 was briefly owned, so its timer restarts.
-        share.renewed(&view(&[0], &[1, 2], &["me", "other"]), 4, at(9), RHYTHM);
-        assert_eq!(share.beyond(at(10), RHYTHM), set(&[3]));
-        share.renewed(&view(&[0, 3], &[1], &["me", "other"]), 4, at(10), RHYTHM);
-        assert_eq!(share.beyond(at(19), RHYTHM), set(&[3]));
-        assert_eq!(share.beyond(at(20), RHYTHM), set(&[2, 3]));
-        share.renewed(&view(&[0, 3], &[1, 2], &["me", "other"]), 4, at(20), RHYTHM);
-        assert_eq!(share.beyond(at(99), RHYTHM), set(&[3]));
+        rebalancer.on_renewed(&view(&[0], &[1, 2], &["me", "other"]), 4, at(9), TIMING);
+        assert_eq!(rebalancer.adoptable(at(10), TIMING), set(&[3]));
+        rebalancer.on_renewed(&view(&[0, 3], &[1], &["me", "other"]), 4, at(10), TIMING);
+        assert_eq!(rebalancer.adoptable(at(19), TIMING), set(&[3]));
+        assert_eq!(rebalancer.adoptable(at(20), TIMING), set(&[2, 3]));
+        rebalancer.on_renewed(&view(&[0, 3], &[1, 2], &["me", "other"]), 4, at(20), TIMING);
+        assert_eq!(rebalancer.adoptable(at(99), TIMING), set(&[3]));
         // The same number of members, but a different set.
-        share.renewed(&view(&[0, 3], &[1, 2], &["me", "third"]), 4, at(99), RHYTHM);
-        assert_eq!(share.beyond(at(199), RHYTHM), set(&[]));
+        rebalancer.on_renewed(&view(&[0, 3], &[1, 2], &["me", "third"]), 4, at(99), TIMING);
+        assert_eq!(rebalancer.adoptable(at(199), TIMING), set(&[]));
     }
 
     #[test]
@@ -449,24 +470,24 @@ mod tests {
         let now = clock::now();
         let at = |ms| now + Duration::from_millis(ms);
         let deleted = || {
-            let mut share = Share::default();
-            share.renewed(&view(&[0], &[1], &["me", "other"]), 3, now, RHYTHM);
+            let mut rebalancer = Rebalancer::default();
+            rebalancer.on_renewed(&view(&[0], &[1], &["me", "other"]), 3, now, TIMING);
             let mut gone = view(&[0], &[], &["me"]);
             gone.restored = set(&[0]);
             gone.presence_gone = true;
-            let step = share.renewed(&gone, 3, now, RHYTHM);
+            let step = rebalancer.on_renewed(&gone, 3, now, TIMING);
             assert_eq!(
-                (step.taken, step.lost),
+                (step.assigned, step.lost),
                 (set(&[]), set(&[])),
                 "the lane must keep running"
             );
-            share
+            rebalancer
         };
         let mut back = deleted();
-        back.renewed(&view(&[0], &[1], &["me", "other"]), 3, at(500), RHYTHM);
+        back.on_renewed(&view(&[0], &[1], &["me", "other"]), 3, at(500), TIMING);
         for (ms, may) in [(500, false), (1999, false), (2000, true)] {
             assert_eq!(
-                back.may_claim(at(ms), RHYTHM),
+                back.may_acquire(at(ms), TIMING),
                 may,
                 "all leases restored, {ms} ms"
             );
@@ -474,49 +495,49 @@ mod tests {
         let missing = deleted();
         for (ms, may) in [(2000, false), (29_999, false), (30_000, true)] {
             assert_eq!(
-                missing.may_claim(at(ms), RHYTHM),
+                missing.may_acquire(at(ms), TIMING),
                 may,
                 "lease 1 missing, {ms} ms"
             );
         }
-        for (ms, beyond) in [(39_999, set(&[])), (40_000, set(&[1, 2]))] {
-            assert_eq!(missing.beyond(at(ms), RHYTHM), beyond, "{ms} ms");
+        for (ms, adoptable) in [(39_999, set(&[])), (40_000, set(&[1, 2]))] {
+            assert_eq!(missing.adoptable(at(ms), TIMING), adoptable, "{ms} ms");
         }
         // A second deletion restarts the delay.
         let mut again = deleted();
         let mut gone = view(&[0], &[], &["me"]);
         gone.restored = set(&[0]);
-        again.renewed(&gone, 3, at(20_000), RHYTHM);
-        assert!(!again.may_claim(at(49_999), RHYTHM) && again.may_claim(at(50_000), RHYTHM));
+        again.on_renewed(&gone, 3, at(20_000), TIMING);
+        assert!(!again.may_acquire(at(49_999), TIMING) && again.may_acquire(at(50_000), TIMING));
     }
 
     #[test]
     fn adopted_partition_is_offered_again_after_ten_intervals() {
         let now = clock::now();
         let at = |seconds| now + Duration::from_secs(seconds);
-        let mut share = Share::default();
-        share.renewed(&view(&[0], &[], &["me", "other"]), 2, now, RHYTHM);
-        share.renewed(&view(&[0, 1], &[], &["me", "other"]), 2, at(10), RHYTHM);
-        assert_eq!(share.beyond(at(109), RHYTHM), set(&[1]));
-        assert_eq!(share.beyond(at(110), RHYTHM), set(&[]));
+        let mut rebalancer = Rebalancer::default();
+        rebalancer.on_renewed(&view(&[0], &[], &["me", "other"]), 2, now, TIMING);
+        rebalancer.on_renewed(&view(&[0, 1], &[], &["me", "other"]), 2, at(10), TIMING);
+        assert_eq!(rebalancer.adoptable(at(109), TIMING), set(&[1]));
+        assert_eq!(rebalancer.adoptable(at(110), TIMING), set(&[]));
     }
 
     #[test]
     fn adoption_time_doubles_until_membership_changes() {
         let now = clock::now();
-        let (mut share, mut of_nobody) = (Share::default(), 0);
+        let (mut rebalancer, mut unassigned) = (Rebalancer::default(), 0);
         let mut held = vec![0, 1];
         let members = |n| if n < 1000 { "other" } else { "third" };
         for n in 0..1012 {
             let at = now + n * RENEW;
             let live = ["me", members(n)];
-            share.renewed(&view(&held, &[], &live), 2, at, RHYTHM);
+            rebalancer.on_renewed(&view(&held, &[], &live), 2, at, TIMING);
             // Partition 1 is planned for the other member, which never acquires it.
             held = vec![0];
-            held.extend(share.beyond(at + RENEW, RHYTHM));
-            of_nobody += u32::from(held.len() == 1);
+            held.extend(rebalancer.adoptable(at + RENEW, TIMING));
+            unassigned += u32::from(held.len() == 1);
         }
-        assert!((8..=10).contains(&of_nobody), "{of_nobody} times of 1012");
+        assert!((8..=10).contains(&unassigned), "{unassigned} times of 1012");
         assert_eq!(
             held,
             [0],
@@ -528,7 +549,7 @@ mod tests {
     fn renewal_delay_shrinks_but_never_exceeds_interval() {
         let now = clock::now();
         let ms = Duration::from_millis;
-        for (free, first_end, renew, next) in [
+        for (free, next_expiry, renew, next) in [
             (false, None, 10_000, 10_000),
             (false, Some(20_000), 10_000, 10_000),
             (false, Some(0), 10_000, 1),
@@ -539,14 +560,14 @@ mod tests {
             (false, Some(150), 100, 100),
         ] {
             let mut view = view(&[0], if free { &[] } else { &[1] }, &["me"]);
-            view.first_end = first_end.map(ms);
-            let rhythm = Rhythm {
+            view.next_expiry = next_expiry.map(ms);
+            let timing = LeaseTiming {
                 renew: ms(renew),
                 ttl: 3 * ms(renew),
             };
-            let step = Share::default().renewed(&view, 2, now, rhythm);
-            assert_eq!(step.next, ms(next), "{free} {first_end:?} {renew}");
-            assert_eq!(Share::failed(rhythm), ms(renew.min(1000)));
+            let step = Rebalancer::default().on_renewed(&view, 2, now, timing);
+            assert_eq!(step.next, ms(next), "{free} {next_expiry:?} {renew}");
+            assert_eq!(Rebalancer::retry_delay(timing), ms(renew.min(1000)));
         }
     }
 
@@ -577,7 +598,7 @@ mod tests {
         #[test]
         fn each_lane_is_started_revoked_and_stopped_once(events in events()) {
             let mut now = clock::now();
-            let mut share = Share::default();
+            let mut rebalancer = Rebalancer::default();
             // The running lanes, and whether each was revoked.
             let mut lanes: BTreeMap<u32, bool> = BTreeMap::new();
             let mut free_for: BTreeMap<u32, u64> = (0..8).map(|p| (p, 0)).collect();
@@ -593,47 +614,47 @@ mod tests {
                         let members = ["a", "b", "c"][usize::from(members)];
                         let mut view = view(&held, &others, &[members]);
                         view.surplus = surplus.intersection(&view.held).copied().collect();
-                        let may_hold: BTreeSet<u32> = share.beyond(now, RHYTHM);
-                        let step = share.renewed(&view, 8, now, RHYTHM);
-                        for p in step.taken {
+                        let may_hold: BTreeSet<u32> = rebalancer.adoptable(now, TIMING);
+                        let step = rebalancer.on_renewed(&view, 8, now, TIMING);
+                        for p in step.assigned {
                             prop_assert!(lanes.insert(p, false).is_none(), "{p} was started twice");
                         }
                         for p in step.lost {
                             prop_assert!(lanes.remove(&p).is_some(), "partition {p} was lost without a lane");
                         }
-                        for p in step.give_up {
+                        for p in step.revoked {
                             prop_assert_eq!(lanes.insert(p, true), Some(false));
                         }
-                        let asked: BTreeSet<u32> = lanes.iter().filter(|l| *l.1).map(|l| *l.0).collect();
-                        prop_assert!(asked.is_superset(&view.surplus));
+                        let revoking: BTreeSet<u32> = lanes.iter().filter(|l| *l.1).map(|l| *l.0).collect();
+                        prop_assert!(revoking.is_superset(&view.surplus));
                         prop_assert!(step.next <= RENEW);
                         free_for.retain(|p, _| !view.owners.contains_key(p));
                         for p in (0..8).filter(|p| !view.owners.contains_key(p)) {
                             free_for.entry(p).or_insert(0);
                         }
-                        let kept = share.beyond(now, RHYTHM);
+                        let kept = rebalancer.adoptable(now, TIMING);
                         let kept: BTreeSet<u32> = kept.intersection(&view.held).copied().collect();
                         prop_assert!(kept.is_subset(&may_hold), "{kept:?} of {may_hold:?}");
                         let free = |p: &u32| !view.owners.contains_key(p);
-                        prop_assert!(share.beyond.keys().all(|p| view.held.contains(p) || free(p)));
+                        prop_assert!(rebalancer.adopted.keys().all(|p| view.held.contains(p) || free(p)));
                     }
                     Event::Released(some) => {
                         let ended = some.iter().filter(|p| lanes.get(p) == Some(&true)).copied().collect();
-                        share.released(&ended);
+                        rebalancer.mark_released(&ended);
                         lanes.retain(|p, _| !ended.contains(p));
                     }
                     Event::Ended => {
-                        let held: Vec<u32> = share.ended().into_iter().collect();
+                        let held: Vec<u32> = rebalancer.clear().into_iter().collect();
                         prop_assert_eq!(held, lanes.keys().copied().collect::<Vec<_>>());
                         lanes.clear();
                         free_for.clear();
                     }
                 }
-                let held: Vec<u32> = share.held().iter().copied().collect();
+                let held: Vec<u32> = rebalancer.held().iter().copied().collect();
                 prop_assert_eq!(held, lanes.keys().copied().collect::<Vec<_>>());
-                for p in share.beyond(now, RHYTHM) {
+                for p in rebalancer.adoptable(now, TIMING) {
                     let free = free_for.get(&p).is_some_and(|age| *age >= RENEW.as_secs());
-                    prop_assert!(free || share.beyond.contains_key(&p), "partition {p} was adopted too early");
+                    prop_assert!(free || rebalancer.adopted.contains_key(&p), "partition {p} was adopted too early");
                 }
             }
         }

@@ -4,43 +4,43 @@ use std::{sync::Arc, time::Duration};
 
 use crate::{
     Error, Instances, Result,
-    error::ServerClass,
+    error::ServerErrorKind,
     net::{Connection, Interrupt, Target},
-    wire::{Claimant, PRESENCE},
+    wire::{LeaseHolder, PRESENCE},
 };
 
-use super::map::{Map, Ownership};
+use super::map::{Ownership, OwnershipCache};
 
 #[derive(Debug)]
-pub(crate) struct Terms {
+pub(crate) struct AssignmentConfig {
     pub(crate) topic: Arc<str>,
     pub(crate) consumer: Arc<str>,
     pub(crate) target: Arc<Target>,
     pub(crate) client_name: String,
     pub(crate) connect_timeout: Duration,
     /// The key of the ownership hash. The next field is the key of its expiry set.
-    pub(crate) hash: String,
-    pub(crate) set: String,
+    pub(crate) owners_key: String,
+    pub(crate) expiries_key: String,
     pub(crate) ttl: Duration,
     pub(crate) renew: Duration,
     /// The maximum number of partitions to acquire (leases only).
-    pub(crate) most: Option<u32>,
+    pub(crate) max_partitions: Option<u32>,
     /// Only partitions where `p % modulo == remainder` are acquired (leases only).
     pub(crate) modulo: u32,
     pub(crate) remainder: u32,
     pub(crate) shutdown_timeout: Duration,
 }
 
-impl Terms {
+impl AssignmentConfig {
     /// Returns the timeout of one request.
     pub(super) fn timeout(&self) -> Duration {
         self.connect_timeout.min(self.ttl / 3)
     }
 
     /// Returns the empty ownership map used before the first renewal.
-    pub(super) fn unseen(&self, mode: Instances, me: &Claimant) -> Map {
+    pub(super) fn initial_map(&self, mode: Instances, me: &LeaseHolder) -> OwnershipCache {
         let (topic, consumer) = (&self.topic, &self.consumer);
-        Map::of(Ownership::unseen(
+        OwnershipCache::new(Ownership::initial(
             topic,
             consumer,
             mode,
@@ -58,25 +58,29 @@ impl Terms {
         let mut connection =
             Connection::dial(&self.target, &self.client_name, Some(stop), timeout)?;
         let mut probe = redis::cmd("HPTTL");
-        probe.arg(&self.hash).arg("FIELDS").arg(1).arg(PRESENCE);
-        let by_field = match connection.call(&probe, timeout) {
+        probe
+            .arg(&self.owners_key)
+            .arg("FIELDS")
+            .arg(1)
+            .arg(PRESENCE);
+        let has_field_ttl = match connection.call(&probe, timeout) {
             Ok(_) => true,
-            Err(e) if e.server_class() == Some(ServerClass::UnknownCommand) => false,
+            Err(e) if e.server_error_kind() == Some(ServerErrorKind::UnknownCommand) => false,
             // The command exists. The next request reports the missing permissions.
-            Err(e) if e.server_class() == Some(ServerClass::NoPermission) => true,
-            Err(e) => return Err(self.about(e)),
+            Err(e) if e.server_error_kind() == Some(ServerErrorKind::NoPermission) => true,
+            Err(e) => return Err(self.with_context(e)),
         };
-        Ok((connection, by_field))
+        Ok((connection, has_field_ttl))
     }
 
     /// Returns the server time in ms. Blocks for one round trip.
     pub(super) fn time(&self, connection: &mut Connection, timeout: Duration) -> Result<u64> {
-        let time: Result<(u64, u64)> = connection.ask(&redis::cmd("TIME"), timeout);
-        let (seconds, micros) = time.map_err(|e| self.about(e))?;
+        let time: Result<(u64, u64)> = connection.query(&redis::cmd("TIME"), timeout);
+        let (seconds, micros) = time.map_err(|e| self.with_context(e))?;
         Ok(seconds * 1000 + micros / 1000)
     }
 
-    pub(super) fn about(&self, e: Error) -> Error {
-        self.target.about(e.on_key(&self.hash))
+    pub(super) fn with_context(&self, e: Error) -> Error {
+        self.target.add_context(e.with_key(&self.owners_key))
     }
 }

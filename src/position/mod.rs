@@ -2,5 +2,5 @@
 
 mod table;
 
-pub use table::Snapshot;
-pub(crate) use table::{Table, Writer};
+pub use table::Position;
+pub(crate) use table::{PositionTable, PositionWriter};

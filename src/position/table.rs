@@ -19,17 +19,17 @@ use crate::{
 const UNKNOWN: u64 = u64::MAX;
 
 /// The size of the first segment. Small under loom to keep the models fast.
-const FIRST: u64 = if cfg!(loom) { 1 } else { 16 };
+const FIRST_SEGMENT_LEN: u64 = if cfg!(loom) { 1 } else { 16 };
 /// Enough segments for any `u32` partition number.
 const SEGMENTS: usize = if cfg!(loom) {
     2
 } else {
-    33 - FIRST.ilog2() as usize
+    33 - FIRST_SEGMENT_LEN.ilog2() as usize
 };
 
 /// The positions of a consumer, by partition.
 #[derive(Debug)]
-pub(crate) struct Table {
+pub(crate) struct PositionTable {
     segments: [OnceLock<Box<[CachePadded<Slot>]>>; SEGMENTS],
     len: AtomicU32,
 }
@@ -37,7 +37,7 @@ pub(crate) struct Table {
 /// A snapshot of a partition's position.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 #[non_exhaustive]
-pub struct Snapshot {
+pub struct Position {
     /// All messages up to and including this ID are processed.
     pub id: StreamId,
     /// The number of entries ever added to the stream up to and including `id`, if known.
@@ -53,8 +53,8 @@ struct Slot {
     seq: AtomicU64,
     ordinal: AtomicU64,
     /// The latest version committed to Redis.
-    stored: AtomicU64,
-    claimed: AtomicBool,
+    committed: AtomicU64,
+    has_writer: AtomicBool,
 }
 
 impl Default for Slot {
@@ -64,20 +64,23 @@ impl Default for Slot {
             ms: AtomicU64::new(0),
             seq: AtomicU64::new(0),
             ordinal: AtomicU64::new(UNKNOWN),
-            stored: AtomicU64::new(0),
-            claimed: AtomicBool::new(false),
+            committed: AtomicU64::new(0),
+            has_writer: AtomicBool::new(false),
         }
     }
 }
 
 /// Returns a partition's segment and its index within the segment.
-fn place(partition: u32) -> (usize, usize) {
-    let n = u64::from(partition) + FIRST;
-    let segment = n.ilog2() - FIRST.ilog2();
-    (segment as usize, (n - (FIRST << segment)) as usize)
+fn locate(partition: u32) -> (usize, usize) {
+    let n = u64::from(partition) + FIRST_SEGMENT_LEN;
+    let segment = n.ilog2() - FIRST_SEGMENT_LEN.ilog2();
+    (
+        segment as usize,
+        (n - (FIRST_SEGMENT_LEN << segment)) as usize,
+    )
 }
 
-impl Table {
+impl PositionTable {
     pub(crate) fn new(partitions: u32) -> Self {
         let table = Self {
             segments: array::from_fn(|_| OnceLock::new()),
@@ -97,40 +100,44 @@ impl Table {
         let Some(last) = partitions.checked_sub(1) else {
             return;
         };
-        for (i, segment) in self.segments.iter().enumerate().take(place(last).0 + 1) {
-            segment.get_or_init(|| (0..FIRST << i).map(|_| CachePadded::default()).collect());
+        for (i, segment) in self.segments.iter().enumerate().take(locate(last).0 + 1) {
+            segment.get_or_init(|| {
+                (0..FIRST_SEGMENT_LEN << i)
+                    .map(|_| CachePadded::default())
+                    .collect()
+            });
         }
         // Release pairs with the Acquire of `len`.
         self.len.fetch_max(partitions, Ordering::Release);
     }
 
     fn get(&self, partition: u32) -> Option<&Slot> {
-        let (segment, place) = place(partition);
+        let (segment, location) = locate(partition);
         let slots = self.segments[segment].get()?;
-        (partition < self.len()).then(|| &*slots[place])
+        (partition < self.len()).then(|| &*slots[location])
     }
 
     /// Panics if the partition's segment is not allocated.
     fn slot(&self, partition: u32) -> &Slot {
-        self.slot_at(place(partition))
+        self.slot_at(locate(partition))
     }
 
     #[inline]
-    fn slot_at(&self, (segment, place): (usize, usize)) -> &Slot {
+    fn slot_at(&self, (segment, location): (usize, usize)) -> &Slot {
         let slots = self.segments[segment].get();
-        &slots.expect("partition out of range")[place]
+        &slots.expect("partition out of range")[location]
     }
 
     /// Returns the partition's exclusive writer, or `None` if it is taken or out of range.
-    pub(crate) fn writer(self: &Arc<Self>, partition: u32) -> Option<Writer> {
+    pub(crate) fn writer(self: &Arc<Self>, partition: u32) -> Option<PositionWriter> {
         let slot = self.get(partition)?;
-        let place = place(partition);
+        let location = locate(partition);
         // Acquire makes the previous writer's stores visible.
-        let taken = slot.claimed.swap(true, Ordering::Acquire);
-        (!taken).then(|| Writer {
+        let taken = slot.has_writer.swap(true, Ordering::Acquire);
+        (!taken).then(|| PositionWriter {
             table: Arc::clone(self),
             partition,
-            place,
+            location,
         })
     }
 
@@ -139,7 +146,7 @@ impl Table {
     /// # Panics
     ///
     /// May panic if the partition is out of range.
-    pub(crate) fn load(&self, partition: u32) -> Snapshot {
+    pub(crate) fn load(&self, partition: u32) -> Position {
         let slot = self.slot(partition);
         loop {
             if let Some(snapshot) = slot.try_load() {
@@ -150,25 +157,25 @@ impl Table {
     }
 
     /// Returns the partition's position if it has not been committed.
-    pub(crate) fn unstored(&self, partition: u32) -> Option<Snapshot> {
+    pub(crate) fn uncommitted(&self, partition: u32) -> Option<Position> {
         let now = self.load(partition);
         // Relaxed is enough: `load` synchronized with any mark set before that position was
         // written.
-        let stored = self.slot(partition).stored.load(Ordering::Relaxed);
-        (now.version > stored).then_some(now)
+        let committed = self.slot(partition).committed.load(Ordering::Relaxed);
+        (now.version > committed).then_some(now)
     }
 
     /// Marks this version of the position as committed.
-    pub(crate) fn stored(&self, partition: u32, version: u64) {
+    pub(crate) fn mark_committed(&self, partition: u32, version: u64) {
         let slot = self.slot(partition);
-        slot.stored.fetch_max(version, Ordering::Relaxed);
+        slot.committed.fetch_max(version, Ordering::Relaxed);
     }
 }
 
 impl Slot {
     /// Returns `None` if a write was in progress.
-    fn try_load(&self) -> Option<Snapshot> {
-        // Acquire pairs with the Release of the last store of `Writer::store`: an even version shows
+    fn try_load(&self) -> Option<Position> {
+        // Acquire pairs with the Release of the last store of `PositionWriter::store`: an even version shows
         // everything stored before it.
         let version = self.version.load(Ordering::Acquire);
         if version & 1 == 1 {
@@ -179,10 +186,10 @@ impl Slot {
             self.seq.load(Ordering::Relaxed),
         );
         let ordinal = self.ordinal.load(Ordering::Relaxed);
-        // Pairs with the Release fence of `Writer::store`: if any of the loads above saw a newer value,
+        // Pairs with the Release fence of `PositionWriter::store`: if any of the loads above saw a newer value,
         // the load below sees at least the odd version stored before it.
         fence(Ordering::Acquire);
-        (self.version.load(Ordering::Relaxed) == version).then_some(Snapshot {
+        (self.version.load(Ordering::Relaxed) == version).then_some(Position {
             id,
             ordinal: (ordinal != UNKNOWN).then_some(ordinal),
             version,
@@ -192,16 +199,16 @@ impl Slot {
 
 /// Exclusive write access to one partition's position.
 #[derive(Debug)]
-pub(crate) struct Writer {
-    table: Arc<Table>,
+pub(crate) struct PositionWriter {
+    table: Arc<PositionTable>,
     partition: u32,
     /// The cached segment and index of the slot.
-    place: (usize, usize),
+    location: (usize, usize),
 }
 
-impl Writer {
+impl PositionWriter {
     /// Sets the position loaded from Redis and marks it as committed.
-    pub(crate) fn begin(&mut self, id: StreamId, ordinal: Option<u64>) {
+    pub(crate) fn store_committed(&mut self, id: StreamId, ordinal: Option<u64>) {
         // Mark first: the Release in `store` then publishes the mark with the position.
         let version = self
             .table
@@ -209,14 +216,14 @@ impl Writer {
             .version
             .load(Ordering::Relaxed)
             + 2;
-        self.stored(version);
+        self.mark_committed(version);
         self.store(id, ordinal);
     }
 
     /// Sets the position. It must not move backwards, except in a reset.
     #[inline]
     pub(crate) fn store(&mut self, id: StreamId, ordinal: Option<u64>) {
-        let slot = self.table.slot_at(self.place);
+        let slot = self.table.slot_at(self.location);
         // Relaxed is enough for the only writer.
         let version = slot.version.load(Ordering::Relaxed);
         slot.version.store(version + 1, Ordering::Relaxed);
@@ -230,28 +237,28 @@ impl Writer {
         slot.version.store(version + 2, Ordering::Release);
     }
 
-    pub(crate) fn load(&self) -> Snapshot {
+    pub(crate) fn load(&self) -> Position {
         self.table.load(self.partition)
     }
 
     /// Marks this version of the position as committed.
-    pub(crate) fn stored(&self, version: u64) {
-        self.table.stored(self.partition, version);
+    pub(crate) fn mark_committed(&self, version: u64) {
+        self.table.mark_committed(self.partition, version);
     }
 
     /// Returns a function that reacquires the writer after this one is dropped.
-    pub(crate) fn again(&self) -> impl Fn() -> Option<Writer> + use<> {
+    pub(crate) fn reacquirer(&self) -> impl Fn() -> Option<PositionWriter> + use<> {
         let (table, partition) = (Arc::clone(&self.table), self.partition);
         move || table.writer(partition)
     }
 }
 
-impl Drop for Writer {
+impl Drop for PositionWriter {
     fn drop(&mut self) {
-        // Release pairs with the Acquire of `Table::writer`.
+        // Release pairs with the Acquire of `PositionTable::writer`.
         self.table
             .slot(self.partition)
-            .claimed
+            .has_writer
             .store(false, Ordering::Release);
     }
 }
@@ -262,7 +269,7 @@ mod tests {
 
     #[test]
     fn load_returns_stored_position() {
-        let table = Arc::new(Table::new(2));
+        let table = Arc::new(PositionTable::new(2));
         let mut w = table.writer(1).unwrap();
         assert_eq!(table.load(1).version, 0);
         w.store(StreamId::new(5, 7), Some(12));
@@ -280,7 +287,7 @@ mod tests {
 
     #[test]
     fn writer_is_exclusive() {
-        let table = Arc::new(Table::new(1));
+        let table = Arc::new(PositionTable::new(1));
         let w = table.writer(0).unwrap();
         assert!(table.writer(0).is_none());
         drop(w);
@@ -292,18 +299,18 @@ mod tests {
     fn partitions_map_to_consecutive_slots() {
         let mut next = (0, 0);
         for p in 0..5000 {
-            assert_eq!(place(p), next, "{p}");
+            assert_eq!(locate(p), next, "{p}");
             next.1 += 1;
-            if next.1 as u64 == FIRST << next.0 {
+            if next.1 as u64 == FIRST_SEGMENT_LEN << next.0 {
                 next = (next.0 + 1, 0);
             }
         }
-        assert_eq!(place(u32::MAX).0, SEGMENTS - 1);
+        assert_eq!(locate(u32::MAX).0, SEGMENTS - 1);
     }
 
     #[test]
     fn table_grows_with_active_writers_and_never_shrinks() {
-        let table = Arc::new(Table::new(0));
+        let table = Arc::new(PositionTable::new(0));
         assert_eq!((table.len(), table.writer(0).is_none()), (0, true));
         table.grow(3);
         let mut w = table.writer(2).unwrap();
@@ -321,26 +328,26 @@ mod tests {
 
     #[test]
     fn initial_position_counts_as_committed() {
-        let table = Arc::new(Table::new(1));
+        let table = Arc::new(PositionTable::new(1));
         let mut w = table.writer(0).unwrap();
-        w.begin(StreamId::new(9, 0), Some(4));
+        w.store_committed(StreamId::new(9, 0), Some(4));
         assert_eq!(table.load(0).id, StreamId::new(9, 0));
-        assert_eq!(table.unstored(0), None);
+        assert_eq!(table.uncommitted(0), None);
         w.store(StreamId::new(10, 0), Some(5));
-        let left = table.unstored(0).unwrap();
+        let pending = table.uncommitted(0).unwrap();
         drop(w);
         // Another instance owned the partition in between, so the uncommitted position is stale.
         let mut w = table.writer(0).unwrap();
-        w.begin(StreamId::new(7, 0), None);
-        assert_eq!(table.unstored(0), None);
-        table.stored(0, left.version);
+        w.store_committed(StreamId::new(7, 0), None);
+        assert_eq!(table.uncommitted(0), None);
+        table.mark_committed(0, pending.version);
         w.store(StreamId::new(8, 0), None);
-        assert!(table.unstored(0).is_some());
+        assert!(table.uncommitted(0).is_some());
     }
 
     #[test]
     fn concurrent_reads_are_consistent_and_monotonic() {
-        let table = Arc::new(Table::new(1));
+        let table = Arc::new(PositionTable::new(1));
         let mut w = table.writer(0).unwrap();
         std::thread::scope(|s| {
             for _ in 0..2 {
@@ -372,7 +379,7 @@ mod model {
     #[test]
     fn snapshots_are_consistent_and_monotonic() {
         loom::model(|| {
-            let table = Arc::new(Table::new(1));
+            let table = Arc::new(PositionTable::new(1));
             let mut w = table.writer(0).unwrap();
             let writer = thread::spawn(move || {
                 w.store(StreamId::new(1, 101), Some(201));
@@ -398,18 +405,18 @@ mod model {
     #[test]
     fn concurrently_added_slot_is_consistent() {
         loom::model(|| {
-            let table = Arc::new(Table::new(1));
-            let ours = Arc::clone(&table);
+            let table = Arc::new(PositionTable::new(1));
+            let own = Arc::clone(&table);
             let grower = thread::spawn(move || {
-                ours.grow(2);
-                let mut w = ours.writer(1).expect("there is no other writer");
+                own.grow(2);
+                let mut w = own.writer(1).expect("there is no other writer");
                 w.store(StreamId::new(1, 101), Some(201));
             });
             table.grow(2); // Races with the other thread's grow.
             if let Some(now) = table.slot(1).try_load() {
                 let seen = (now.id, now.ordinal);
-                let whole = (StreamId::new(1, 101), Some(201));
-                assert!(now.version == 0 || seen == whole, "torn read: {now:?}");
+                let expected = (StreamId::new(1, 101), Some(201));
+                assert!(now.version == 0 || seen == expected, "torn read: {now:?}");
             }
             grower.join().unwrap();
             assert_eq!((table.len(), table.load(1).version), (2, 2));
@@ -420,24 +427,24 @@ mod model {
     #[test]
     fn initial_position_never_appears_uncommitted() {
         loom::model(|| {
-            let table = Arc::new(Table::new(1));
+            let table = Arc::new(PositionTable::new(1));
             let mut w = table.writer(0).unwrap();
             let lane = thread::spawn(move || {
-                w.begin(StreamId::new(1, 101), Some(201));
+                w.store_committed(StreamId::new(1, 101), Some(201));
                 w.store(StreamId::new(2, 102), Some(202));
             });
-            let beginning = table.unstored(0).filter(|now| now.id.ms() == 1);
+            let beginning = table.uncommitted(0).filter(|now| now.id.ms() == 1);
             assert_eq!(beginning, None);
             lane.join().unwrap();
-            let left = table.unstored(0).map(|now| now.id);
-            assert_eq!(left, Some(StreamId::new(2, 102)));
+            let pending = table.uncommitted(0).map(|now| now.id);
+            assert_eq!(pending, Some(StreamId::new(2, 102)));
         });
     }
 
     #[test]
     fn new_writer_sees_previous_writers_stores() {
         loom::model(|| {
-            let table = Arc::new(Table::new(1));
+            let table = Arc::new(PositionTable::new(1));
             let mut first = table.writer(0).unwrap();
             let t = thread::spawn(move || {
                 first.store(StreamId::new(1, 101), Some(201));

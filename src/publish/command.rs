@@ -8,7 +8,7 @@ use crate::{
     StreamId,
     error::{Error, ErrorKind},
     net::resp,
-    wire::ID_MAX,
+    wire::MAX_ID_BYTES,
 };
 
 /// A Redis command to run in an outbox transaction or a [session](crate::Admin::session).
@@ -27,12 +27,12 @@ use crate::{
 pub struct Command {
     /// The RESP-encoded arguments, without the array header.
     packed: Vec<u8>,
-    words: Vec<Word>,
+    args: Vec<ArgRange>,
 }
 
 /// The location of one argument in `packed`.
 #[derive(Clone, Debug)]
-struct Word {
+struct ArgRange {
     at: Range<usize>,
     is_key: bool,
 }
@@ -42,25 +42,25 @@ impl Command {
     pub fn new(name: impl AsRef<[u8]>) -> Self {
         let command = Self {
             packed: Vec::new(),
-            words: Vec::new(),
+            args: Vec::new(),
         };
-        command.word(name.as_ref(), false)
+        command.push_arg(name.as_ref(), false)
     }
 
     /// Adds a key. A command may have several.
     pub fn key(self, key: impl AsRef<[u8]>) -> Self {
-        self.word(key.as_ref(), true)
+        self.push_arg(key.as_ref(), true)
     }
 
     /// Adds an argument: a string, bytes, an integer or a stream ID.
-    pub fn arg(self, arg: impl Argument) -> Self {
-        arg.give(|bytes| self.word(bytes, false))
+    pub fn arg(self, arg: impl ToArg) -> Self {
+        arg.with_bytes(|bytes| self.push_arg(bytes, false))
     }
 
-    fn word(mut self, bytes: &[u8], is_key: bool) -> Self {
+    fn push_arg(mut self, bytes: &[u8], is_key: bool) -> Self {
         resp::arg(&mut self.packed, bytes);
         let end = self.packed.len() - b"\r\n".len();
-        self.words.push(Word {
+        self.args.push(ArgRange {
             at: end - bytes.len()..end,
             is_key,
         });
@@ -68,71 +68,69 @@ impl Command {
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        resp::command(out, self.words.len());
+        resp::command(out, self.args.len());
         out.extend_from_slice(&self.packed);
     }
 
     /// Returns the command name in upper case.
     pub(crate) fn name(&self) -> String {
-        let name = self.words().next().unwrap_or_default();
+        let name = self.args().next().unwrap_or_default();
         String::from_utf8_lossy(name).to_ascii_uppercase()
     }
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = &[u8]> {
-        let keys = self.words.iter().filter(|w| w.is_key);
+        let keys = self.args.iter().filter(|w| w.is_key);
         keys.map(|w| &self.packed[w.at.clone()])
     }
 
-    fn words(&self) -> impl Iterator<Item = &[u8]> {
-        self.words.iter().map(|w| &self.packed[w.at.clone()])
+    fn args(&self) -> impl Iterator<Item = &[u8]> {
+        self.args.iter().map(|w| &self.packed[w.at.clone()])
     }
 
     /// Rejects commands that end the transaction, change connection state, or block.
     pub(super) fn check(&self) -> Result<(), Error> {
         let name = self.name();
-        let why = match &*name {
+        let reason = match &*name {
             "" => "the command name is empty",
             "MULTI" | "EXEC" | "DISCARD" | "WATCH" | "UNWATCH" => {
                 "the outbox issues transaction commands itself"
             }
-            name if let Some(why) = not_alone(name) => why,
+            name if let Some(reason) = forbidden_reason(name) => reason,
             "BLPOP" | "BRPOP" | "BRPOPLPUSH" | "BLMOVE" | "BLMPOP" | "BZPOPMIN" | "BZPOPMAX"
             | "BZMPOP" | "WAIT" | "WAITAOF" => "blocking commands are not allowed",
-            "XREAD" | "XREADGROUP" if self.has_word(b"BLOCK") => {
-                "blocking commands are not allowed"
-            }
+            "XREAD" | "XREADGROUP" if self.has_arg(b"BLOCK") => "blocking commands are not allowed",
             _ => return self.check_keys(&name),
         };
-        Err(refused(&name, why))
+        Err(not_allowed(&name, reason))
     }
 
     /// Rejects commands that would make the connection unusable afterwards.
-    pub(crate) fn check_alone(&self) -> Result<(), Error> {
+    pub(crate) fn check_standalone(&self) -> Result<(), Error> {
         let name = self.name();
-        let why = match &*name {
+        let reason = match &*name {
             "" => Some("the command name is empty"),
-            name => not_alone(name),
+            name => forbidden_reason(name),
         };
-        why.map_or(Ok(()), |why| {
-            let what = format!("command {name:?} cannot be called: {why}");
-            Err(Error::new(ErrorKind::Argument, "call", what))
+        reason.map_or(Ok(()), |reason| {
+            let description = format!("command {name:?} cannot be called: {reason}");
+            Err(Error::new(ErrorKind::Argument, "call", description))
         })
     }
 
     fn check_keys(&self, name: &str) -> Result<(), Error> {
         if self.keys().any(<[u8]>::is_empty) {
-            return Err(refused(name, "one of its keys is empty"));
+            return Err(not_allowed(name, "one of its keys is empty"));
         }
         Ok(())
     }
 
-    fn has_word(&self, word: &[u8]) -> bool {
-        self.words().any(|w| w.eq_ignore_ascii_case(word))
+    fn has_arg(&self, word: &[u8]) -> bool {
+        self.args().any(|w| w.eq_ignore_ascii_case(word))
     }
 }
 
 /// Returns the reason a command is never allowed, if any.
-fn not_alone(name: &str) -> Option<&'static str> {
+fn forbidden_reason(name: &str) -> Option<&'static str> {
     match name {
         "SUBSCRIBE" | "PSUBSCRIBE" | "SSUBSCRIBE" | "UNSUBSCRIBE" | "PUNSUBSCRIBE"
         | "SUNSUBSCRIBE" | "MONITOR" | "SYNC" | "PSYNC" => {
@@ -144,9 +142,9 @@ fn not_alone(name: &str) -> Option<&'static str> {
     }
 }
 
-fn refused(name: &str, why: &str) -> Error {
-    let what = format!("command {name:?} cannot be part of a transaction: {why}");
-    Error::new(ErrorKind::Argument, "outbox", what)
+fn not_allowed(name: &str, reason: &str) -> Error {
+    let description = format!("command {name:?} cannot be part of a transaction: {reason}");
+    Error::new(ErrorKind::Argument, "outbox", description)
 }
 
 /// Shows the name and keys. Other arguments are hidden because they may be secret.
@@ -156,7 +154,7 @@ impl fmt::Debug for Command {
         for key in self.keys() {
             write!(f, " {}", key.escape_ascii())?;
         }
-        match self.words.iter().skip(1).filter(|w| !w.is_key).count() {
+        match self.args.iter().skip(1).filter(|w| !w.is_key).count() {
             0 => Ok(()),
             n => write!(f, " (+ {n} arguments)"),
         }
@@ -165,10 +163,10 @@ impl fmt::Debug for Command {
 
 /// A value usable as a [`Command`] argument: a string, bytes, an integer or a stream ID, owned or
 /// borrowed.
-pub trait Argument: sealed::Sealed {
+pub trait ToArg: sealed::Sealed {
     /// Calls the closure with the encoded value.
     #[doc(hidden)]
-    fn give<R>(&self, to: impl FnOnce(&[u8]) -> R) -> R;
+    fn with_bytes<R>(&self, to: impl FnOnce(&[u8]) -> R) -> R;
 }
 
 mod sealed {
@@ -179,8 +177,8 @@ macro_rules! arguments {
     ($($t:ty, |$v:ident| $bytes:expr;)*) => {$(
         impl sealed::Sealed for $t {}
 
-        impl Argument for $t {
-            fn give<R>(&self, to: impl FnOnce(&[u8]) -> R) -> R {
+        impl ToArg for $t {
+            fn with_bytes<R>(&self, to: impl FnOnce(&[u8]) -> R) -> R {
                 let $v = self;
                 to($bytes)
             }
@@ -199,22 +197,22 @@ arguments! {
     usize, |v| v.to_string().as_bytes();
     i32, |v| v.to_string().as_bytes();
     i64, |v| v.to_string().as_bytes();
-    StreamId, |v| v.encode(&mut [0; ID_MAX]);
+    StreamId, |v| v.encode(&mut [0; MAX_ID_BYTES]);
 }
 
 impl<const N: usize> sealed::Sealed for [u8; N] {}
 
-impl<const N: usize> Argument for [u8; N] {
-    fn give<R>(&self, to: impl FnOnce(&[u8]) -> R) -> R {
+impl<const N: usize> ToArg for [u8; N] {
+    fn with_bytes<R>(&self, to: impl FnOnce(&[u8]) -> R) -> R {
         to(self)
     }
 }
 
 impl<T: sealed::Sealed + ?Sized> sealed::Sealed for &T {}
 
-impl<T: Argument + ?Sized> Argument for &T {
-    fn give<R>(&self, to: impl FnOnce(&[u8]) -> R) -> R {
-        (*self).give(to)
+impl<T: ToArg + ?Sized> ToArg for &T {
+    fn with_bytes<R>(&self, to: impl FnOnce(&[u8]) -> R) -> R {
+        (*self).with_bytes(to)
     }
 }
 
@@ -260,8 +258,9 @@ impl Reply {
         }
     }
 
-    pub(crate) fn of(value: Value) -> Self {
-        let array = |values: Vec<Value>| Self::Array(values.into_iter().map(Self::of).collect());
+    pub(crate) fn from_value(value: Value) -> Self {
+        let array =
+            |values: Vec<Value>| Self::Array(values.into_iter().map(Self::from_value).collect());
         match value {
             Value::Int(n) => Self::Int(n),
             Value::Boolean(b) => Self::Int(b.into()),
@@ -275,7 +274,7 @@ impl Reply {
                 array(values)
             }
             Value::Map(pairs) => array(pairs.into_iter().flat_map(|(k, v)| [k, v]).collect()),
-            Value::Attribute { data, .. } => Self::of(*data),
+            Value::Attribute { data, .. } => Self::from_value(*data),
             Value::ServerError(e) => Self::Failed(error_line(&e)),
             // Nil, and any variants added to `Value` later.
             _ => Self::Nil,
@@ -366,7 +365,7 @@ mod tests {
 
     #[test]
     fn all_reply_types_are_converted() {
-        let of = |wire: &[u8]| Reply::of(redis::parse_redis_value(wire).unwrap());
+        let of = |wire: &[u8]| Reply::from_value(redis::parse_redis_value(wire).unwrap());
         let text = |t: &str| Reply::Text(t.into());
         for (wire, want) in [
             (&b"$-1\r\n"[..], Reply::Nil),

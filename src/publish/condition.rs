@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::error::{Error, ErrorKind};
 
-use super::{Argument, Command, Reply};
+use super::{Command, Reply, ToArg};
 
 /// A precondition for a transaction.
 ///
@@ -24,57 +24,56 @@ use super::{Argument, Command, Reply};
 #[must_use = "a condition does nothing until its transaction is committed"]
 pub struct Condition {
     read: Command,
-    test: Test,
+    test: Expectation,
 }
 
-enum Test {
+enum Expectation {
     Text(Vec<u8>),
     NotText(Vec<u8>),
     Int(i64),
-    Passes(Box<dyn Fn(&Reply) -> bool + Send + Sync>),
+    Predicate(Box<dyn Fn(&Reply) -> bool + Send + Sync>),
 }
 
 impl Condition {
     /// Requires the hash field to equal `value`.
-    pub fn hash_equal(key: impl AsRef<[u8]>, field: impl Argument, value: impl Argument) -> Self {
-        Self::new(hget(key, field), Test::Text(bytes(value)))
+    pub fn hash_equal(key: impl AsRef<[u8]>, field: impl ToArg, value: impl ToArg) -> Self {
+        Self::new(hget(key, field), Expectation::Text(bytes(value)))
     }
 
     /// Requires the hash field to differ from `value` or be absent.
-    pub fn hash_not_equal(
-        key: impl AsRef<[u8]>,
-        field: impl Argument,
-        value: impl Argument,
-    ) -> Self {
-        Self::new(hget(key, field), Test::NotText(bytes(value)))
+    pub fn hash_not_equal(key: impl AsRef<[u8]>, field: impl ToArg, value: impl ToArg) -> Self {
+        Self::new(hget(key, field), Expectation::NotText(bytes(value)))
     }
 
     /// Requires the hash field, or the whole hash, to be absent.
-    pub fn hash_not_exists(key: impl AsRef<[u8]>, field: impl Argument) -> Self {
-        Self::new(Command::new("HEXISTS").key(key).arg(field), Test::Int(0))
+    pub fn hash_not_exists(key: impl AsRef<[u8]>, field: impl ToArg) -> Self {
+        Self::new(
+            Command::new("HEXISTS").key(key).arg(field),
+            Expectation::Int(0),
+        )
     }
 
     /// Requires the key to exist, with any type.
     pub fn key_exists(key: impl AsRef<[u8]>) -> Self {
-        Self::new(Command::new("EXISTS").key(key), Test::Int(1))
+        Self::new(Command::new("EXISTS").key(key), Expectation::Int(1))
     }
 
     /// Requires the key not to exist.
     pub fn key_not_exists(key: impl AsRef<[u8]>) -> Self {
-        Self::new(Command::new("EXISTS").key(key), Test::Int(0))
+        Self::new(Command::new("EXISTS").key(key), Expectation::Int(0))
     }
 
     /// Requires the string at `key` to equal `value`.
-    pub fn string_equal(key: impl AsRef<[u8]>, value: impl Argument) -> Self {
+    pub fn string_equal(key: impl AsRef<[u8]>, value: impl ToArg) -> Self {
         let read = Command::new("GET").key(key);
-        Self::new(read, Test::Text(bytes(value)))
+        Self::new(read, Expectation::Text(bytes(value)))
     }
 
     /// Requires the stream to have the given length. A missing stream has length 0.
     pub fn stream_len(key: impl AsRef<[u8]>, entries: u64) -> Self {
         // No stream exceeds `i64::MAX` entries, so use a length that never matches.
         let entries = i64::try_from(entries).unwrap_or(-1);
-        Self::new(Command::new("XLEN").key(key), Test::Int(entries))
+        Self::new(Command::new("XLEN").key(key), Expectation::Int(entries))
     }
 
     /// Requires the reply to `read` to satisfy `test`.
@@ -83,10 +82,10 @@ impl Condition {
     /// transaction's two round trips and blocks other callers of the outbox, so keep it short. If
     /// it panics, nothing is applied and the panic propagates to the caller.
     pub fn check(read: Command, test: impl Fn(&Reply) -> bool + Send + Sync + 'static) -> Self {
-        Self::new(read, Test::Passes(Box::new(test)))
+        Self::new(read, Expectation::Predicate(Box::new(test)))
     }
 
-    fn new(read: Command, test: Test) -> Self {
+    fn new(read: Command, test: Expectation) -> Self {
         Self { read, test }
     }
 
@@ -100,29 +99,29 @@ impl Condition {
         if self.read.keys().next().is_some() {
             return Ok(());
         }
-        let what = format!(
+        let description = format!(
             "condition {:?} has no key to watch; add one with Command::key",
             self.read
         );
-        Err(Error::new(ErrorKind::Argument, "outbox", what))
+        Err(Error::new(ErrorKind::Argument, "outbox", description))
     }
 
     pub(super) fn holds(&self, reply: &Reply) -> bool {
         match &self.test {
-            Test::Text(value) => reply.text() == Some(value),
-            Test::NotText(value) => reply.text() != Some(value),
-            Test::Int(n) => *reply == Reply::Int(*n),
-            Test::Passes(test) => test(reply),
+            Expectation::Text(value) => reply.text() == Some(value),
+            Expectation::NotText(value) => reply.text() != Some(value),
+            Expectation::Int(n) => *reply == Reply::Int(*n),
+            Expectation::Predicate(test) => test(reply),
         }
     }
 }
 
-fn hget(key: impl AsRef<[u8]>, field: impl Argument) -> Command {
+fn hget(key: impl AsRef<[u8]>, field: impl ToArg) -> Command {
     Command::new("HGET").key(key).arg(field)
 }
 
-fn bytes(value: impl Argument) -> Vec<u8> {
-    value.give(<[u8]>::to_vec)
+fn bytes(value: impl ToArg) -> Vec<u8> {
+    value.with_bytes(<[u8]>::to_vec)
 }
 
 impl fmt::Debug for Condition {

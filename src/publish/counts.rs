@@ -17,10 +17,10 @@ use crate::{Error, ErrorKind, Outcome, clock, wire::RoundRobin};
 /// The counters of one topic, shared by all its publishers in this process.
 #[derive(Debug, Default)]
 pub(crate) struct PublishCounts {
-    pub(super) turns: RoundRobin,
+    pub(super) round_robin: RoundRobin,
     /// Indexed by partition. Publishers clone the counters, so incrementing takes no lock.
     stored: Mutex<Vec<Arc<AtomicU64>>>,
-    others: [AtomicU64; OTHERS],
+    totals: [AtomicU64; COUNTER_COUNT],
     last_failure: Mutex<Option<LastFailure>>,
 }
 
@@ -62,11 +62,11 @@ impl LastFailure {
     }
 }
 
-const OTHERS: usize = 9;
+const COUNTER_COUNT: usize = 9;
 
-/// A topic-wide counter. See [`PublishStatus`] for the meaning of each.
+/// A topic-wide counter. See [`PublishStats`] for the meaning of each.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Count {
+pub(crate) enum PublishCounter {
     Refused,
     Unknown,
     Repeated,
@@ -75,11 +75,11 @@ pub(crate) enum Count {
     Queued,
     Scheduled,
     Moved,
-    PutOff,
+    Postponed,
 }
 
 /// Publish counters by topic name.
-pub(crate) type AllCounts = Mutex<BTreeMap<String, Arc<PublishCounts>>>;
+pub(crate) type PublishCountsByTopic = Mutex<BTreeMap<String, Arc<PublishCounts>>>;
 
 impl PublishCounts {
     /// Returns the per-partition counters, creating any that are missing.
@@ -90,23 +90,23 @@ impl PublishCounts {
         stored[..partitions].to_vec()
     }
 
-    pub(crate) fn add(&self, count: Count, n: u64) {
-        self.others[count as usize].fetch_add(n, Ordering::Relaxed);
+    pub(crate) fn add(&self, count: PublishCounter, n: u64) {
+        self.totals[count as usize].fetch_add(n, Ordering::Relaxed);
     }
 
-    pub(super) fn get(&self, count: Count) -> u64 {
-        self.others[count as usize].load(Ordering::Relaxed)
+    pub(super) fn get(&self, count: PublishCounter) -> u64 {
+        self.totals[count as usize].load(Ordering::Relaxed)
     }
 
-    pub(crate) fn sub(&self, count: Count, n: u64) {
-        self.others[count as usize].fetch_sub(n, Ordering::Relaxed);
+    pub(crate) fn sub(&self, count: PublishCounter, n: u64) {
+        self.totals[count as usize].fetch_sub(n, Ordering::Relaxed);
     }
 
     /// Counts a failed publish according to its outcome.
-    pub(crate) fn failed(&self, e: &Error) {
+    pub(crate) fn count_failure(&self, e: &Error) {
         let count = match e.outcome() {
-            Outcome::NotApplied => Count::Refused,
-            Outcome::Applied | Outcome::Unknown => Count::Unknown,
+            Outcome::NotApplied => PublishCounter::Refused,
+            Outcome::Applied | Outcome::Unknown => PublishCounter::Unknown,
         };
         self.add(count, 1);
         self.record_error(e);
@@ -141,10 +141,13 @@ impl PublishCounts {
     fn successes(&self) -> u64 {
         let stored = self.stored.lock();
         let stored: u64 = stored.iter().map(|n| n.load(Ordering::Relaxed)).sum();
-        stored + self.get(Count::Repeated) + self.get(Count::Scheduled) + self.get(Count::Moved)
+        stored
+            + self.get(PublishCounter::Repeated)
+            + self.get(PublishCounter::Scheduled)
+            + self.get(PublishCounter::Moved)
     }
 
-    pub(crate) fn status(&self, topic: &str) -> PublishStatus {
+    pub(crate) fn status(&self, topic: &str) -> PublishStats {
         let [
             refused,
             unknown,
@@ -154,10 +157,10 @@ impl PublishCounts {
             queued,
             scheduled,
             moved,
-            put_off,
-        ] = array::from_fn(|i| self.others[i].load(Ordering::Relaxed));
+            postponed,
+        ] = array::from_fn(|i| self.totals[i].load(Ordering::Relaxed));
         let stored = self.stored.lock();
-        PublishStatus {
+        PublishStats {
             topic: topic.to_owned(),
             stored: stored.iter().map(|n| n.load(Ordering::Relaxed)).collect(),
             refused,
@@ -168,7 +171,7 @@ impl PublishCounts {
             queued,
             scheduled,
             moved,
-            put_off,
+            postponed,
         }
     }
 }
@@ -176,7 +179,7 @@ impl PublishCounts {
 /// Publish statistics for one topic, summed over all its publishers in this process.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub struct PublishStatus {
+pub struct PublishStats {
     /// The topic name.
     pub topic: String,
     /// Number of messages stored, by partition.
@@ -200,7 +203,7 @@ pub struct PublishStatus {
     pub moved: u64,
     /// Number of times a due message was missing or had to be postponed by a second or a minute.
     /// The log has the details.
-    pub put_off: u64,
+    pub postponed: u64,
 }
 
 #[cfg(test)]

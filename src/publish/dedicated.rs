@@ -4,7 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use crate::{Result, StreamId, net::Deadline, publish::message::Publish};
 
-use super::{Delayed, Draft, Outgoing, PublishPlan, Published, delayed::When, link::Link};
+use super::{
+    PublishAck, PublishBuilder, PublishConfig, Record, ScheduledMessage, delayed::DeliveryTime,
+    link::ExclusiveConnection,
+};
 
 /// A single-threaded publisher with its own connection, for the lowest latency.
 ///
@@ -23,18 +26,18 @@ use super::{Delayed, Draft, Outgoing, PublishPlan, Published, delayed::When, lin
 /// ```
 #[derive(Debug)]
 pub struct DedicatedPublisher {
-    link: Link,
+    exclusive: ExclusiveConnection,
 }
 
 impl DedicatedPublisher {
-    pub(crate) fn new(plan: Arc<PublishPlan>) -> Self {
+    pub(crate) fn new(config: Arc<PublishConfig>) -> Self {
         Self {
-            link: Link::new(plan),
+            exclusive: ExclusiveConnection::new(config),
         }
     }
 
-    pub(super) fn plan(&self) -> &Arc<PublishPlan> {
-        self.link.plan()
+    pub(super) fn config(&self) -> &Arc<PublishConfig> {
+        self.exclusive.config()
     }
 
     /// Publishes a message like [`Publisher::publish`](crate::Publisher::publish). Does not
@@ -49,7 +52,7 @@ impl DedicatedPublisher {
         message_type: impl AsRef<[u8]>,
         body: impl AsRef<[u8]>,
     ) -> Result<StreamId> {
-        let m = Outgoing::new(message_type.as_ref(), body.as_ref()).key(key.as_ref());
+        let m = Record::new(message_type.as_ref(), body.as_ref()).key(key.as_ref());
         Ok(self.send(&m)?.id)
     }
 
@@ -58,21 +61,21 @@ impl DedicatedPublisher {
         &'a mut self,
         message_type: &'a T,
         body: &'a B,
-    ) -> Draft<'a, &'a mut Self>
+    ) -> PublishBuilder<'a, &'a mut Self>
     where
         T: AsRef<[u8]> + ?Sized,
         B: AsRef<[u8]> + ?Sized,
     {
-        Draft {
+        PublishBuilder {
             publisher: self,
-            message: Outgoing::new(message_type, body),
+            message: Record::new(message_type, body),
         }
     }
 
     /// Publishes several messages. See
     /// [`Publisher::publish_batch`](crate::Publisher::publish_batch).
     #[must_use = "individual messages may have failed"]
-    pub fn publish_batch(&mut self, messages: &[Outgoing<'_>]) -> Vec<Result<StreamId>> {
+    pub fn publish_batch(&mut self, messages: &[Record<'_>]) -> Vec<Result<StreamId>> {
         let mut results = Vec::with_capacity(messages.len());
         self.publish_batch_into(messages, &mut results);
         results
@@ -80,14 +83,14 @@ impl DedicatedPublisher {
 
     /// Like [`publish_batch`](Self::publish_batch), but appends to `results`.
     ///
-    /// `R` is [`StreamId`], or [`Published`] to also see which messages were duplicates.
-    pub fn publish_batch_into<R: From<Published>>(
+    /// `R` is [`StreamId`], or [`PublishAck`] to also see which messages were duplicates.
+    pub fn publish_batch_into<R: From<PublishAck>>(
         &mut self,
-        messages: &[Outgoing<'_>],
+        messages: &[Record<'_>],
         results: &mut Vec<Result<R>>,
     ) {
-        let by = Deadline::after(self.link.plan().timeout);
-        self.link.publish_batch(messages, by, results);
+        let deadline = Deadline::after(self.exclusive.config().timeout);
+        self.exclusive.publish_batch(messages, deadline, results);
     }
 
     /// Cancels a delayed message and returns whether it was still scheduled.
@@ -95,9 +98,9 @@ impl DedicatedPublisher {
     /// # Errors
     ///
     /// See [`Publisher::cancel`](crate::Publisher::cancel).
-    pub fn cancel(&mut self, delayed: &Delayed) -> Result<bool> {
-        let by = Deadline::after(self.link.plan().timeout);
-        self.link.cancel(delayed, by)
+    pub fn cancel(&mut self, delayed: &ScheduledMessage) -> Result<bool> {
+        let deadline = Deadline::after(self.exclusive.config().timeout);
+        self.exclusive.cancel(delayed, deadline)
     }
 
     /// Sets how long to busy-poll for a reply before blocking. Off by default.
@@ -105,18 +108,18 @@ impl DedicatedPublisher {
     /// Saves a few microseconds on a dedicated core, but severely reduces performance on a shared
     /// core.
     pub fn set_spin(&mut self, spin: Duration) {
-        self.link.set_spin(spin);
+        self.exclusive.set_spin(spin);
     }
 }
 
 impl Publish for &mut DedicatedPublisher {
-    fn send(self, message: &Outgoing<'_>) -> Result<Published> {
-        let by = Deadline::after(self.link.plan().timeout);
-        self.link.publish(message, by)
+    fn send(self, message: &Record<'_>) -> Result<PublishAck> {
+        let deadline = Deadline::after(self.exclusive.config().timeout);
+        self.exclusive.publish(message, deadline)
     }
 
-    fn delay(self, message: &Outgoing<'_>, when: When) -> Result<Delayed> {
-        let by = Deadline::after(self.link.plan().timeout);
-        self.link.delay(message, when, by)
+    fn delay(self, message: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
+        let deadline = Deadline::after(self.exclusive.config().timeout);
+        self.exclusive.delay(message, when, deadline)
     }
 }

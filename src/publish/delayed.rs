@@ -11,38 +11,38 @@ use crate::{
     error::{Error, ErrorKind, Outcome},
     net::{
         resp::{self, Head},
-        script::Form,
+        script::EvalMode,
     },
     wire::Entry,
 };
 
 use super::{
-    Draft, Encoder,
-    bucket::{BucketKeys, CANCEL, LEASE, SCHEDULE, item},
-    counts::Count,
+    Encoder, PublishBuilder,
+    bucket::{CANCEL, DelayQueueKeys, LEASE_TTL, SCHEDULE, item},
+    counts::PublishCounter,
     message::Publish,
     once::Dedupe,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum When {
+pub(super) enum DeliveryTime {
     /// Measured on the server clock.
     After(Duration),
     At(SystemTime),
 }
 
 /// Ten years. The schedule script enforces the same limit.
-const LONGEST: Duration = Duration::from_hours(87_660);
+const MAX_DELAY: Duration = Duration::from_hours(87_660);
 
-impl When {
+impl DeliveryTime {
     /// Returns the script arguments: `after` or `at`, and milliseconds.
     pub(super) fn encode(self) -> Result<(&'static [u8], u64)> {
-        let (how, time) = match self {
-            Self::After(delay) if delay > LONGEST => return Err(too_late()),
+        let (mode, time) = match self {
+            Self::After(delay) if delay > MAX_DELAY => return Err(delay_too_long()),
             Self::After(delay) => (&b"after"[..], delay),
             Self::At(moment) => match moment.duration_since(UNIX_EPOCH) {
                 // Keep the value within the range that the script can check.
-                Ok(time) if time > LONGEST * 100 => return Err(too_late()),
+                Ok(time) if time > MAX_DELAY * 100 => return Err(delay_too_long()),
                 Ok(time) => (&b"at"[..], time),
                 Err(_) => {
                     let why = "delivery time is before 1970";
@@ -50,22 +50,22 @@ impl When {
                 }
             },
         };
-        Ok((how, clock::ceil_ms(time)))
+        Ok((mode, clock::ceil_ms(time)))
     }
 }
 
 #[cold]
-fn too_late() -> Error {
+fn delay_too_long() -> Error {
     let why = "delivery time is more than 10 years in the future";
     Error::new(ErrorKind::Argument, "publish", why)
 }
 
-/// A handle to a message scheduled for later delivery. See [`Draft::deliver_after`].
+/// A handle to a message scheduled for later delivery. See [`PublishBuilder::deliver_after`].
 ///
 /// Use it to [cancel](crate::Publisher::cancel) the message. To cancel from another process,
 /// convert it to a string and parse it there.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Delayed {
+pub struct ScheduledMessage {
     partition: u32,
     due_ms: u64,
     /// Together with `token`, forms the item ID.
@@ -74,7 +74,7 @@ pub struct Delayed {
     repeated: bool,
 }
 
-impl Delayed {
+impl ScheduledMessage {
     /// Returns the due time, on the server clock.
     pub fn due(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_millis(self.due_ms)
@@ -132,14 +132,14 @@ fn hexadecimal(text: &str) -> Option<u64> {
 }
 
 /// Formats the partition, the due time in Unix milliseconds and the item ID: `3 1764507600000 …`.
-impl fmt::Display for Delayed {
+impl fmt::Display for ScheduledMessage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {} {}", self.partition, self.due_ms, self.id())
     }
 }
 
 /// Parses the [`Display`](fmt::Display) format, which omits [`repeated`](Self::repeated).
-impl FromStr for Delayed {
+impl FromStr for ScheduledMessage {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
@@ -156,16 +156,16 @@ impl FromStr for Delayed {
     }
 }
 
-/// A builder for a delayed message. See [`Draft::deliver_after`].
+/// A builder for a delayed message. See [`PublishBuilder::deliver_after`].
 #[derive(Debug)]
 #[must_use = "nothing is sent before `publish` is called"]
-pub struct DraftDelayed<'a, P> {
-    draft: Draft<'a, P>,
-    when: When,
+pub struct DelayBuilder<'a, P> {
+    draft: PublishBuilder<'a, P>,
+    when: DeliveryTime,
 }
 
-impl<'a, P> DraftDelayed<'a, P> {
-    pub(super) fn new(draft: Draft<'a, P>, when: When) -> Self {
+impl<'a, P> DelayBuilder<'a, P> {
+    pub(super) fn new(draft: PublishBuilder<'a, P>, when: DeliveryTime) -> Self {
         Self { draft, when }
     }
 }
@@ -174,14 +174,14 @@ impl<'a, P> DraftDelayed<'a, P> {
     private_bounds,
     reason = "only this crate's publishers implement the bound"
 )]
-impl<P: Publish> DraftDelayed<'_, P> {
+impl<P: Publish> DelayBuilder<'_, P> {
     /// Stores the message in Redis for delivery when it is due.
     ///
     /// Blocks for one round trip, or two if the script is not cached. Requires permission to run
     /// scripts.
     ///
     /// A running process must publish the message when it is due. That process needs ACL
-    /// permissions for scripts, `XADD`, `EXISTS`, `TIME`, `GET`, `SET`, `PEXPIRE`, `DEL`, `HGET`,
+    /// permissions for scripts, `XADD`, `EXISTS`, `TIMESTAMP_DIGITS`, `GET`, `SET`, `PEXPIRE`, `DEL`, `HGET`,
     /// `HDEL`, `ZADD`, `ZREM`, `ZRANGE` and `ZRANGEBYSCORE` on `re:dl:*`, `re:di:*` and the topic's
     /// keys. This process logs a warning if it lacks any of them.
     ///
@@ -189,30 +189,30 @@ impl<P: Publish> DraftDelayed<'_, P> {
     ///
     /// Fails like [`Publisher::publish`](crate::Publisher::publish), or if the time is before 1970
     /// or more than 10 years ahead. After an unknown outcome the message may be scheduled. Set a
-    /// [dedupe ID](Draft::dedupe) to make retries safe.
-    pub fn publish(self) -> Result<Delayed> {
+    /// [dedupe ID](PublishBuilder::dedupe) to make retries safe.
+    pub fn publish(self) -> Result<ScheduledMessage> {
         let Self { draft, when } = self;
         draft.publisher.delay(&draft.message, when)
     }
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Kept<'a> {
+pub(super) struct ScheduleRequest<'a> {
     pub(super) entry: &'a Entry<'a>,
     pub(super) dedupe: Option<Dedupe<'a>>,
     pub(super) partition: u32,
-    /// The result of [`When::encode`].
+    /// The result of [`DeliveryTime::encode`].
     pub(super) when: (&'static [u8], u64),
 }
 
 impl Encoder {
-    fn bucket(&self, partition: u32) -> BucketKeys {
-        BucketKeys::new(&self.plan().keys, &self.tag(partition))
+    fn delay_queue_keys(&self, partition: u32) -> DelayQueueKeys {
+        DelayQueueKeys::new(&self.config().keys, &self.hash_tag(partition))
     }
 
     /// Returns the partition's index among its delay queue's target streams.
     fn target(&self, partition: u32) -> u32 {
-        if self.plan().settings.co_locate_partitions {
+        if self.config().settings.co_locate_partitions {
             partition
         } else {
             0
@@ -220,114 +220,129 @@ impl Encoder {
     }
 
     /// Encodes the schedule command into `out`, using the second buffer as scratch space.
-    pub(super) fn schedule(
+    pub(super) fn encode_schedule(
         &self,
         out: &mut Vec<u8>,
-        room: &mut Vec<u8>,
-        kept: Kept<'_>,
-        form: Form,
+        scratch: &mut Vec<u8>,
+        request: ScheduleRequest<'_>,
+        form: EvalMode,
     ) {
-        let Kept {
+        let ScheduleRequest {
             entry,
             dedupe,
             partition,
-            when: (how, ms),
-        } = kept;
+            when: (mode, ms),
+        } = request;
         // Only older releases read this; the mover applies the limits in effect on delivery.
-        let trimmed = item::Trimmed {
-            how: self.limits.trim,
+        let trimmed = item::ItemTrim {
+            mode: self.limits.trim,
             max_len: self.limits.max_len,
         };
-        room.clear();
-        item::begin(room, self.target(partition), trimmed, entry.pair_count());
+        scratch.clear();
+        item::write_header(scratch, self.target(partition), trimmed, entry.pair_count());
         entry.each_pair(|name, value| {
-            item::text(room, name);
-            item::text(room, value);
+            item::write_string(scratch, name);
+            item::write_string(scratch, value);
         });
         let more = usize::from(dedupe.is_some());
-        let keys = self.bucket(partition);
+        let keys = self.delay_queue_keys(partition);
         SCHEDULE.begin(out, form, 3 + more, 5 + more);
-        resp::arg(out, keys.bucket.as_bytes());
+        resp::arg(out, keys.queue.as_bytes());
         resp::arg(out, keys.items.as_bytes());
         resp::arg(out, keys.lease.as_bytes());
         if let Some(dedupe) = dedupe {
             resp::arg_joined(out, self.marker_prefix(partition), dedupe.id);
         }
-        resp::arg(out, how);
+        resp::arg(out, mode);
         resp::arg_number(out, ms);
-        resp::arg(out, room);
-        resp::arg(out, self.plan().delays.token().as_bytes());
-        resp::arg_number(out, clock::ceil_ms(LEASE));
+        resp::arg(out, scratch);
+        resp::arg(out, self.config().scheduler.token().as_bytes());
+        resp::arg_number(out, clock::ceil_ms(LEASE_TTL));
         if let Some(dedupe) = dedupe {
             resp::arg_number(out, clock::ceil_ms(dedupe.ttl));
         }
     }
 
-    /// Parses the reply to [`schedule`](Self::schedule), counts the message, and wakes the
+    /// Parses the reply to [`encode_schedule`](Self::encode_schedule), counts the message, and wakes the
     /// scheduler if it took the lease.
-    pub(super) fn scheduled(&self, head: Head, text: &[u8], partition: u32) -> Result<Delayed> {
-        let plan = self.plan();
+    pub(super) fn parse_schedule_reply(
+        &self,
+        head: Head,
+        text: &[u8],
+        partition: u32,
+    ) -> Result<ScheduledMessage> {
+        let config = self.config();
         if let Head::Error(_) = head {
-            let prefix = plan.keys.prefix();
+            let prefix = config.keys.prefix();
             let keys = ["dl:", "di:", "once:"].map(|family| format!("{prefix}{family}"));
             let e = Error::server("publish", text);
-            let e = SCHEDULE.saying_what_to_grant(e, &keys.each_ref().map(|k| &**k));
-            return Err(self.about(e, partition));
+            let e = SCHEDULE.with_acl_hint(e, &keys.each_ref().map(|k| &**k));
+            return Err(self.add_context(e, partition));
         }
         if text == b"far" {
-            return Err(self.about(too_late(), partition));
+            return Err(self.add_context(delay_too_long(), partition));
         }
         if let Some(found) = text.strip_prefix(b"=") {
-            let at_once = |id: StreamId| Delayed {
+            let from_published = |id: StreamId| ScheduledMessage {
                 partition,
                 due_ms: id.ms(),
                 added_us: 0,
                 token: 0,
                 repeated: true,
             };
-            let found = Delayed::parse_marker(found, partition)
-                .or_else(|| StreamId::parse(found).map(at_once));
+            let found = ScheduledMessage::parse_marker(found, partition)
+                .or_else(|| StreamId::parse(found).map(from_published));
             self.count_repeated();
             return found.ok_or_else(|| {
                 let why =
                     "the dedupe marker has an invalid value; delete it or use another dedupe id";
                 let e = Error::config(why).with_outcome(Outcome::NotApplied);
-                self.about(e, partition)
+                self.add_context(e, partition)
             });
         }
         let (text, first) = match text.strip_suffix(b" !") {
             Some(text) => (text, true),
             None => (text, false),
         };
-        let Some(delayed) = Delayed::parse(text, partition) else {
+        let Some(delayed) = ScheduledMessage::parse(text, partition) else {
             let why = "unexpected reply from the schedule script";
             let e = Error::new(ErrorKind::Protocol, "publish", why);
-            return Err(self.about(e.with_outcome(Outcome::Unknown), partition));
+            return Err(self.add_context(e.with_outcome(Outcome::Unknown), partition));
         };
-        plan.counts.add(Count::Scheduled, 1);
+        config.counts.add(PublishCounter::Scheduled, 1);
         if first {
-            plan.delays.wake();
+            config.scheduler.wake();
         }
         Ok(delayed)
     }
 
-    pub(super) fn withdraw(&self, out: &mut Vec<u8>, delayed: &Delayed, form: Form) {
-        let keys = self.bucket(delayed.partition);
+    pub(super) fn encode_cancel(
+        &self,
+        out: &mut Vec<u8>,
+        delayed: &ScheduledMessage,
+        form: EvalMode,
+    ) {
+        let keys = self.delay_queue_keys(delayed.partition);
         CANCEL.begin(out, form, 2, 1);
-        resp::arg(out, keys.bucket.as_bytes());
+        resp::arg(out, keys.queue.as_bytes());
         resp::arg(out, keys.items.as_bytes());
         resp::arg(out, delayed.id().as_bytes());
     }
 
-    pub(super) fn withdrawn(&self, head: Head, text: &[u8], partition: u32) -> Result<bool> {
+    pub(super) fn parse_cancel_reply(
+        &self,
+        head: Head,
+        text: &[u8],
+        partition: u32,
+    ) -> Result<bool> {
         match (head, text) {
             (Head::Scalar(_), b"0") => Ok(false),
             (Head::Scalar(_), b"1") => Ok(true),
             (Head::Error(_), _) => {
-                let prefix = self.plan().keys.prefix();
+                let prefix = self.config().keys.prefix();
                 let keys = ["dl:", "di:"].map(|family| format!("{prefix}{family}"));
                 let e = Error::server("cancel", text);
-                Err(CANCEL.saying_what_to_grant(e, &keys.each_ref().map(|k| &**k)))
+                Err(CANCEL.with_acl_hint(e, &keys.each_ref().map(|k| &**k)))
             }
             _ => {
                 let why = "unexpected reply from the cancel script";
@@ -335,7 +350,7 @@ impl Encoder {
                 Err(e.with_outcome(Outcome::Unknown))
             }
         }
-        .map_err(|e| self.about(e, partition).during("cancel"))
+        .map_err(|e| self.add_context(e, partition).with_operation("cancel"))
     }
 }
 
@@ -346,22 +361,22 @@ mod tests {
     #[test]
     fn delivery_time_is_bounded_and_rounded_up() {
         let ms = Duration::from_millis;
-        let at = |d| When::At(UNIX_EPOCH + d);
+        let at = |d| DeliveryTime::At(UNIX_EPOCH + d);
         let day = Duration::from_hours(24);
-        for (when, how, expected) in [
-            (When::After(Duration::ZERO), "after", 0),
-            (When::After(Duration::from_nanos(1)), "after", 1),
-            (When::After(LONGEST), "after", 315_576_000_000),
+        for (when, mode, expected) in [
+            (DeliveryTime::After(Duration::ZERO), "after", 0),
+            (DeliveryTime::After(Duration::from_nanos(1)), "after", 1),
+            (DeliveryTime::After(MAX_DELAY), "after", 315_576_000_000),
             (at(Duration::ZERO), "at", 0),
             (at(Duration::from_micros(1001)), "at", 2),
             (at(30_000 * day), "at", 30_000 * 86_400_000),
         ] {
-            assert_eq!(when.encode().unwrap(), (how.as_bytes(), expected));
+            assert_eq!(when.encode().unwrap(), (mode.as_bytes(), expected));
         }
         for (when, named) in [
-            (When::After(LONGEST + ms(1)), "10 years"),
-            (When::After(Duration::MAX), "10 years"),
-            (When::At(UNIX_EPOCH - ms(1)), "1970"),
+            (DeliveryTime::After(MAX_DELAY + ms(1)), "10 years"),
+            (DeliveryTime::After(Duration::MAX), "10 years"),
+            (DeliveryTime::At(UNIX_EPOCH - ms(1)), "1970"),
             (at(Duration::from_secs(1 << 50)), "10 years"),
         ] {
             let e = when.encode().unwrap_err();
@@ -375,7 +390,7 @@ mod tests {
 
     #[test]
     fn scheduled_message_round_trips_through_string() {
-        let delayed = Delayed {
+        let delayed = ScheduledMessage {
             partition: 3,
             due_ms: 1_764_507_600_123,
             added_us: 1_764_507_500_000_123,
@@ -384,11 +399,11 @@ mod tests {
         };
         let text = "3 1764507600123 1764507500000123-00000000000000ab";
         assert_eq!(delayed.to_string(), text);
-        assert_eq!(text.parse::<Delayed>().unwrap(), delayed);
+        assert_eq!(text.parse::<ScheduledMessage>().unwrap(), delayed);
         let due = UNIX_EPOCH + Duration::from_millis(1_764_507_600_123);
         assert_eq!((delayed.due(), delayed.partition()), (due, 3));
         let marker = format!("~{}", &text[2..]);
-        let found = Delayed::parse_marker(marker.as_bytes(), 3).unwrap();
+        let found = ScheduledMessage::parse_marker(marker.as_bytes(), 3).unwrap();
         assert!(found.repeated() && found.id() == delayed.id());
         for bad in [
             "",
@@ -402,7 +417,7 @@ mod tests {
             "4294967296 1 1-00000000000000ab",
         ] {
             assert_eq!(
-                bad.parse::<Delayed>().unwrap_err().kind(),
+                bad.parse::<ScheduledMessage>().unwrap_err().kind(),
                 ErrorKind::Argument
             );
         }

@@ -15,12 +15,14 @@ use crate::{
     wire::{Entry, Keys, partition_of, partition_of_hash},
 };
 
-use super::{Count, Outgoing, PublishPlan, RetentionLimits, StreamKeys, payload::Payloads};
+use super::{
+    PublishConfig, PublishCounter, Record, RetentionLimits, StreamKeys, payload::ClaimCheckConfig,
+};
 
 /// Encodes messages as commands. Immutable; replaced when the topic gains partitions.
 #[derive(Debug)]
 pub(super) struct Encoder {
-    plan: Arc<PublishPlan>,
+    config: Arc<PublishConfig>,
     streams: StreamKeys,
     pub(super) limits: RetentionLimits,
     pub(super) limits_generation: u32,
@@ -31,16 +33,16 @@ pub(super) struct Encoder {
     heads: Vec<Vec<u8>>,
     /// The dedupe marker key prefix for each partition.
     markers: Vec<Box<[u8]>>,
-    payloads: Payloads,
+    payloads: ClaimCheckConfig,
     /// Stored-message counters by partition.
     stored: Vec<Arc<AtomicU64>>,
 }
 
 impl Encoder {
-    pub(super) fn new(plan: &Arc<PublishPlan>, streams: StreamKeys) -> Self {
+    pub(super) fn new(config: &Arc<PublishConfig>, streams: StreamKeys) -> Self {
         // Read first, so that a concurrent change causes another rebuild.
-        let limits_generation = plan.partitions.limits.generation();
-        let limits = plan.partitions.limits.current();
+        let limits_generation = config.partitions.limits.generation();
+        let limits = config.partitions.limits.current();
         let mut trim = Vec::new();
         let mut trim_args = 1;
         if limits.trim != Trim::None {
@@ -60,19 +62,23 @@ impl Encoder {
             head.extend_from_slice(&trim);
             head
         };
-        let beside = |prefix: fn(&Keys, &str) -> String| {
-            let of = |key: &[u8]| prefix(&plan.keys, &tag(plan, key)).into_bytes().into();
+        let prefixes = |prefix: fn(&Keys, &str) -> String| {
+            let of = |key: &[u8]| {
+                prefix(&config.keys, &hash_tag(config, key))
+                    .into_bytes()
+                    .into()
+            };
             streams.iter().map(|key| of(key)).collect()
         };
-        let (most_inline, ttl) = (plan.settings.most_inline(), plan.settings.payload_ttl);
+        let (max_inline, ttl) = (config.settings.max_inline(), config.settings.payload_ttl);
         // An external body must not expire before its message does.
         let ttl = ttl.max(limits.retention.unwrap_or_default());
         Self {
-            markers: beside(Keys::once),
-            payloads: Payloads::new(most_inline, ttl, || beside(Keys::payload)),
+            markers: prefixes(Keys::dedupe_marker_prefix),
+            payloads: ClaimCheckConfig::new(max_inline, ttl, || prefixes(Keys::payload)),
             heads: streams.iter().map(|key| head(key)).collect(),
-            stored: plan.counts.stored(streams.len()),
-            plan: Arc::clone(plan),
+            stored: config.counts.stored(streams.len()),
+            config: Arc::clone(config),
             streams,
             limits,
             limits_generation,
@@ -81,13 +87,13 @@ impl Encoder {
         }
     }
 
-    pub(super) fn plan(&self) -> &PublishPlan {
-        &self.plan
+    pub(super) fn config(&self) -> &PublishConfig {
+        &self.config
     }
 
     /// Returns the hash tag that places a key in the same slot as the partition's stream.
-    pub(super) fn tag(&self, partition: u32) -> Cow<'_, str> {
-        tag(&self.plan, self.stream(partition))
+    pub(super) fn hash_tag(&self, partition: u32) -> Cow<'_, str> {
+        hash_tag(&self.config, self.stream(partition))
     }
 
     pub(super) fn partitions(&self) -> u32 {
@@ -102,31 +108,31 @@ impl Encoder {
         &self.markers[partition as usize]
     }
 
-    pub(super) fn payloads(&self) -> &Payloads {
+    pub(super) fn payloads(&self) -> &ClaimCheckConfig {
         &self.payloads
     }
 
     /// Returns the key prefix shared by all external payloads.
-    pub(super) fn payload_family(&self) -> String {
-        format!("{}x:", self.plan.keys.prefix())
+    pub(super) fn payload_key_prefix(&self) -> String {
+        format!("{}x:", self.config.keys.prefix())
     }
 
     /// Returns the key prefix shared by all dedupe markers.
-    pub(super) fn marker_family(&self) -> String {
-        format!("{}once:", self.plan.keys.prefix())
+    pub(super) fn marker_key_prefix(&self) -> String {
+        format!("{}once:", self.config.keys.prefix())
     }
 
     /// Returns the next round-robin partition.
-    pub(super) fn turn(&self) -> u32 {
-        self.plan.counts.turns.next(self.partitions())
+    pub(super) fn next_partition(&self) -> u32 {
+        self.config.counts.round_robin.next(self.partitions())
     }
 
     /// Selects the partition. Calls `keyless` if the message has no partition, key or dedupe ID.
     #[inline]
-    pub(super) fn route(&self, m: &Outgoing<'_>, keyless: impl FnOnce() -> u32) -> Result<u32> {
+    pub(super) fn route(&self, m: &Record<'_>, keyless: impl FnOnce() -> u32) -> Result<u32> {
         let partitions = self.partitions();
         match m.partition {
-            Some(p) => self.check(p),
+            Some(p) => self.check_partition(p),
             // Route by dedupe ID so that a retry finds the marker.
             None if m.key.is_empty() => Ok(match m.dedupe {
                 Some(dedupe) => partition_of(dedupe.id, partitions),
@@ -136,19 +142,19 @@ impl Encoder {
         }
     }
 
-    pub(super) fn of_hash(&self, hash: u64) -> u32 {
+    pub(super) fn partition_for_hash(&self, hash: u64) -> u32 {
         partition_of_hash(hash, self.partitions())
     }
 
-    pub(super) fn check(&self, partition: u32) -> Result<u32> {
-        self.plan.check_partition(partition, self.partitions())?;
+    pub(super) fn check_partition(&self, partition: u32) -> Result<u32> {
+        self.config.check_partition(partition, self.partitions())?;
         Ok(partition)
     }
 
     #[inline]
     pub(super) fn xadd(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
         self.head(out, entry.pair_count(), partition);
-        fields(out, entry);
+        encode_fields(out, entry);
     }
 
     /// Encodes the part of an `XADD` that precedes its `pairs` fields.
@@ -176,57 +182,57 @@ impl Encoder {
     /// Encodes the `XADD` arguments after the key, for passing to a script.
     pub(super) fn after_key(&self, out: &mut Vec<u8>, entry: &Entry<'_>) {
         out.extend_from_slice(&self.trim);
-        fields(out, entry);
+        encode_fields(out, entry);
     }
 
     /// Parses an `XADD` reply and counts the stored message.
     #[inline]
-    pub(super) fn id(&self, head: Head, text: &[u8], partition: u32) -> Result<StreamId> {
+    pub(super) fn parse_id(&self, head: Head, text: &[u8], partition: u32) -> Result<StreamId> {
         let id = match head {
             Head::Text(_) => StreamId::parse(text).ok_or("the reply is not a valid stream id"),
             Head::Error(_) => {
-                let e = self.refused(Error::server("publish", text));
-                return Err(self.about(e, partition));
+                let e = self.with_acl_hint(Error::server("publish", text));
+                return Err(self.add_context(e, partition));
             }
             _ => Err("unexpected reply type, expected a stream id"),
         };
         match id {
             Ok(id) => {
-                self.count(partition);
+                self.count_stored(partition);
                 Ok(id)
             }
-            Err(why) => {
-                let e = Error::new(ErrorKind::Protocol, "publish", why);
-                Err(self.about(e.with_outcome(Outcome::Unknown), partition))
+            Err(reason) => {
+                let e = Error::new(ErrorKind::Protocol, "publish", reason);
+                Err(self.add_context(e.with_outcome(Outcome::Unknown), partition))
             }
         }
     }
 
     #[inline]
-    pub(super) fn count(&self, partition: u32) {
+    pub(super) fn count_stored(&self, partition: u32) {
         // Relaxed: the counter does not synchronize other memory.
         self.stored[partition as usize].fetch_add(1, Ordering::Relaxed);
     }
 
     pub(super) fn count_repeated(&self) {
-        self.plan.counts.add(Count::Repeated, 1);
+        self.config.counts.add(PublishCounter::Repeated, 1);
     }
 
-    pub(super) fn about(&self, e: Error, partition: u32) -> Error {
-        self.plan.about(e).on_key(self.stream(partition))
+    pub(super) fn add_context(&self, e: Error, partition: u32) -> Error {
+        self.config.add_context(e).with_key(self.stream(partition))
     }
 }
 
 /// Returns the hash tag that places a key in the same slot as `stream`.
-fn tag<'a>(plan: &'a PublishPlan, stream: &'a [u8]) -> Cow<'a, str> {
-    if plan.settings.co_locate_partitions {
-        Cow::from(&plan.topic)
+fn hash_tag<'a>(config: &'a PublishConfig, stream: &'a [u8]) -> Cow<'a, str> {
+    if config.settings.co_locate_partitions {
+        Cow::from(&config.topic)
     } else {
         String::from_utf8_lossy(stream)
     }
 }
 
 #[inline]
-pub(super) fn fields(out: &mut Vec<u8>, entry: &Entry<'_>) {
+pub(super) fn encode_fields(out: &mut Vec<u8>, entry: &Entry<'_>) {
     entry.each_pair(|name, value| resp::pair(out, *name, value));
 }

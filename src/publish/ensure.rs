@@ -6,16 +6,18 @@ use redis::Value;
 
 use crate::{
     Result, TopicSettings,
-    clock::{self, RoundTrip},
-    error::{Error, ServerClass},
+    clock::{self, IsoTimestamp},
+    error::{Error, ServerErrorKind},
     log,
     net::{
         Connection, Deadline,
-        script::{Script, by_hash_first},
+        script::{Script, with_eval_fallback},
     },
     wire::{
         InstanceId, Keys,
-        topic::{self, Decision, TopicRecord, check_partitioner, decide, field},
+        topic::{
+            self, PartitionDecision, TopicRecord, check_partitioner, field, resolve_partitions,
+        },
     },
 };
 
@@ -26,7 +28,7 @@ pub(crate) type StreamKeys = Vec<Box<[u8]>>;
 
 /// The kind of client that opens a topic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Role<'a> {
+pub(crate) enum ClientRole<'a> {
     /// Routes by key, so its partitioner must match the topic's.
     Publisher,
     /// The named consumer. Accepts any partitioner.
@@ -37,29 +39,29 @@ pub(crate) enum Role<'a> {
 
 /// Raises the stored partition count and never lowers it, so concurrent growth keeps the larger
 /// count. Key: the topic metadata. Argument: the count.
-pub(super) const RAISE: Script = Script {
+pub(super) const RAISE_PARTITIONS: Script = Script {
     text: "#!lua
 local n = tonumber(redis.call('HGET', KEYS[1], 'partitions') or '')
 if n and n >= tonumber(ARGV[1]) then return 0 end
 redis.call('HSET', KEYS[1], 'partitions', ARGV[1])
 return 1",
     sha1: "7b5a0317bf416033c9c01b0af3bc0fd1c4b000da",
-    commands: "+eval +evalsha +hget +hset",
+    acl_rules: "+eval +evalsha +hget +hset",
 };
 
 /// Partitions are probed in windows of this size until a window is empty.
-const WINDOW: u32 = 64;
-pub(super) const MOST_PARTITIONS: u32 = 65_536;
+const PROBE_WINDOW: u32 = 64;
+pub(super) const MAX_PARTITIONS: u32 = 65_536;
 
 /// A topic's name, key layout and local settings.
 #[derive(Clone, Copy)]
-pub(crate) struct Subject<'a> {
+pub(crate) struct TopicRef<'a> {
     pub(crate) keys: &'a Keys,
     pub(crate) name: &'a str,
     pub(crate) settings: &'a TopicSettings,
 }
 
-impl Subject<'_> {
+impl TopicRef<'_> {
     pub(super) fn streams(&self, partitions: Range<u32>) -> StreamKeys {
         let co_located = self.settings.co_locate_partitions;
         partitions
@@ -84,33 +86,33 @@ impl Subject<'_> {
 ///
 /// Fails if fewer partitions are configured than stored, a publisher's partitioner differs from the
 /// stored one, the codec version is unknown, or a Redis request fails.
-pub(crate) fn ensure(
+pub(crate) fn ensure_topic(
     connection: &mut Connection,
-    topic: Subject<'_>,
-    role: Role<'_>,
-    by: Deadline,
+    topic: TopicRef<'_>,
+    role: ClientRole<'_>,
+    deadline: Deadline,
 ) -> Result<StreamKeys> {
-    let Subject { name, settings, .. } = topic;
+    let TopicRef { name, settings, .. } = topic;
     if !settings.co_locate_partitions && connection.is_in_cluster() {
         return Err(Error::config(format!(
             "Streams:Topics:{name}:CoLocatePartitions: all partitions of a topic must be on \
              one cluster node; set it to true or remove it"
         )));
     }
-    let mut record = read(connection, topic, by)?;
+    let mut record = read(connection, topic, deadline)?;
     if record.partitions.is_none() || record.version.is_none() {
-        let wanted = decide(name, settings.partitions, &record)?.partitions();
-        let mut left = match record.partitions {
+        let wanted = resolve_partitions(name, settings.partitions, &record)?.partitions();
+        let mut inferred = match record.partitions {
             Some(_) => None,
-            None => survey(connection, topic, role, by)?,
+            None => infer_partition_count(connection, topic, role, deadline)?,
         };
-        if left.is_some() && read(connection, topic, by)?.partitions.is_some() {
-            left = None; // Another process created the topic concurrently.
+        if inferred.is_some() && read(connection, topic, deadline)?.partitions.is_some() {
+            inferred = None; // Another process created the topic concurrently.
         }
-        record = make(connection, topic, left.unwrap_or(wanted), by)?;
-        if let Some(n) = left {
-            raise(connection, topic, n, by)?;
-            record.partitions = record.partitions.max(left);
+        record = create_metadata(connection, topic, inferred.unwrap_or(wanted), deadline)?;
+        if let Some(n) = inferred {
+            raise_partitions(connection, topic, n, deadline)?;
+            record.partitions = record.partitions.max(inferred);
             log::error!(
                 "topic metadata was missing and was rebuilt from the existing partitions \
                  (event=topic_metadata_recreated topic={name} partitions={n} \
@@ -120,54 +122,54 @@ pub(crate) fn ensure(
             );
         }
     }
-    if role == Role::Publisher {
+    if role == ClientRole::Publisher {
         check_partitioner(name, &settings.partitioner, &record)?;
     }
     let decision = match (settings.partitions, record.partitions) {
         (Some(to), Some(from)) if to < from => {
-            let told = unread::tell(connection, topic, role, to..from, by);
-            decide(name, Some(to), &record).map_err(|e| {
-                let what = format!("{}; {told}", e.message());
-                e.saying(what)
+            let details = unread::describe_unread(connection, topic, role, to..from, deadline);
+            resolve_partitions(name, Some(to), &record).map_err(|e| {
+                let description = format!("{}; {details}", e.message());
+                e.with_message(description)
             })?
         }
-        _ => decide(name, settings.partitions, &record)?,
+        _ => resolve_partitions(name, settings.partitions, &record)?,
     };
     let streams = topic.streams(0..decision.partitions());
-    create_streams(connection, &streams, by)?;
-    if let Decision::Grow { from, to } = decision {
+    create_streams(connection, &streams, deadline)?;
+    if let PartitionDecision::Grow { from, to } = decision {
         log::warn!(
             "partition count increased, so keys that change partition may be reordered \
              (event=partitions_increased topic={name} from={from} to={to}); streamlane clients \
              follow within TopicRefreshMs, but RedisEvents services must be restarted"
         );
-        raise(connection, topic, to, by)?;
+        raise_partitions(connection, topic, to, deadline)?;
     }
     Ok(streams)
 }
 
 /// Repairs metadata that is missing or lists fewer than `seen` partitions. Returns the partition
 /// count.
-pub(crate) fn restore(
+pub(crate) fn restore_metadata(
     connection: &mut Connection,
-    topic: Subject<'_>,
+    topic: TopicRef<'_>,
     seen: u32,
-    by: Deadline,
+    deadline: Deadline,
 ) -> Result<u32> {
-    let found = read(connection, topic, by)?.partitions;
+    let found = read(connection, topic, deadline)?.partitions;
     if let Some(n) = found.filter(|n| *n >= seen) {
         return Ok(n);
     }
-    let n = survey(connection, topic, Role::Publisher, by)?;
+    let n = infer_partition_count(connection, topic, ClientRole::Publisher, deadline)?;
     let n = n.map_or(seen, |n| n.max(seen));
-    make(connection, topic, n, by)?;
-    raise(connection, topic, n, by)?;
-    let was = match found {
+    create_metadata(connection, topic, n, deadline)?;
+    raise_partitions(connection, topic, n, deadline)?;
+    let problem = match found {
         Some(found) => format!("listed only {found} partitions"),
         None => "was missing".to_owned(),
     };
     log::error!(
-        "topic metadata {was} and has been restored (event=topic_metadata_restored topic={} \
+        "topic metadata {problem} and has been restored (event=topic_metadata_restored topic={} \
          in_use={seen} partitions={n}); check for eviction (maxmemory-policy), TTLs or \
          manual changes",
         topic.name
@@ -175,21 +177,25 @@ pub(crate) fn restore(
     Ok(n)
 }
 
-fn read(connection: &mut Connection, topic: Subject<'_>, by: Deadline) -> Result<TopicRecord> {
+fn read(
+    connection: &mut Connection,
+    topic: TopicRef<'_>,
+    deadline: Deadline,
+) -> Result<TopicRecord> {
     let mut cmd = redis::cmd("HMGET");
     cmd.arg(topic.meta()).arg(&TopicRecord::FIELDS);
-    let values = connection.ask_fields(&cmd, TopicRecord::FIELDS.len(), by.left())?;
+    let values = connection.query_fields(&cmd, TopicRecord::FIELDS.len(), deadline.remaining())?;
     let get = |i: usize| values[i].as_deref();
     Ok(TopicRecord::parse([get(0), get(1), get(2)]))
 }
 
 /// Sets missing metadata fields and returns the stored record, which another process may have
 /// written first.
-fn make(
+fn create_metadata(
     connection: &mut Connection,
-    topic: Subject<'_>,
+    topic: TopicRef<'_>,
     partitions: u32,
-    by: Deadline,
+    deadline: Deadline,
 ) -> Result<TopicRecord> {
     let (meta, settings) = (topic.meta(), topic.settings);
     // Write the partitioner first, so that any reader of the partition count also sees it.
@@ -197,7 +203,7 @@ fn make(
         (field::PARTITIONER, settings.partitioner.clone()),
         (field::PARTITIONS, partitions.to_string()),
         (field::VERSION, topic::VERSION.to_string()),
-        (field::CREATED, RoundTrip(clock::wall()).to_string()),
+        (field::CREATED, IsoTimestamp(clock::wall()).to_string()),
     ];
     let limits = RetentionRecord {
         max_len: Some(settings.max_len),
@@ -212,26 +218,31 @@ fn make(
             cmd
         })
         .collect();
-    for made in connection.pipeline(&cmds, by.left())? {
-        made?;
+    for result in connection.pipeline(&cmds, deadline.remaining())? {
+        result?;
     }
-    read(connection, topic, by)
+    read(connection, topic, deadline)
 }
 
 /// Raises the stored partition count to at least `n`.
-fn raise(connection: &mut Connection, topic: Subject<'_>, n: u32, by: Deadline) -> Result<()> {
+fn raise_partitions(
+    connection: &mut Connection,
+    topic: TopicRef<'_>,
+    n: u32,
+    deadline: Deadline,
+) -> Result<()> {
     let (meta, n) = (topic.meta(), n.to_string());
-    let raised = by_hash_first(|form| {
-        let cmd = RAISE.on_key(form, meta.as_bytes(), &[n.as_bytes()]);
-        connection.ask::<u8>(&cmd, by.left())
+    let raised = with_eval_fallback(|mode| {
+        let cmd = RAISE_PARTITIONS.on_key(mode, meta.as_bytes(), &[n.as_bytes()]);
+        connection.query::<u8>(&cmd, deadline.remaining())
     });
     match raised {
         // Fall back to `HSET`, as other RedisEvents clients do. If a race lowers the count, the
         // process that saw the larger count restores it.
-        Err(e) if e.server_class() == Some(ServerClass::NoPermission) => {
+        Err(e) if e.server_error_kind() == Some(ServerErrorKind::NoPermission) => {
             let mut cmd = redis::cmd("HSET");
             cmd.arg(&meta).arg(field::PARTITIONS).arg(n);
-            connection.call(&cmd, by.left()).map(drop)
+            connection.call(&cmd, deadline.remaining()).map(drop)
         }
         raised => raised.map(drop),
     }
@@ -239,33 +250,33 @@ fn raise(connection: &mut Connection, topic: Subject<'_>, n: u32, by: Deadline) 
 
 /// Infers the partition count from existing streams and the consumer's positions and leases.
 /// Returns `None` if there are none.
-pub(crate) fn survey(
+pub(crate) fn infer_partition_count(
     connection: &mut Connection,
-    topic: Subject<'_>,
-    role: Role<'_>,
-    by: Deadline,
+    topic: TopicRef<'_>,
+    role: ClientRole<'_>,
+    deadline: Deadline,
 ) -> Result<Option<u32>> {
     let mut found = None;
-    for first in (0..MOST_PARTITIONS).step_by(WINDOW as usize) {
-        let window = topic.streams(first..(first + WINDOW).min(MOST_PARTITIONS));
-        let there = exist(connection, &window, by)?;
-        let Some(highest) = there.iter().rposition(|there| *there) else {
+    for first in (0..MAX_PARTITIONS).step_by(PROBE_WINDOW as usize) {
+        let window = topic.streams(first..(first + PROBE_WINDOW).min(MAX_PARTITIONS));
+        let exists = exist(connection, &window, deadline)?;
+        let Some(highest) = exists.iter().rposition(|exists| *exists) else {
             break;
         };
         found = Some(first + highest as u32 + 1);
     }
-    if let Role::Consumer(consumer) = role {
-        let places = [
+    if let ClientRole::Consumer(consumer) = role {
+        let hash_keys = [
             topic.keys.positions(topic.name, consumer),
             topic.keys.ownership(topic.name, consumer),
         ];
-        for key in places {
+        for key in hash_keys {
             let mut cmd = redis::cmd("HKEYS");
             cmd.arg(key);
-            let fields = match connection.ask::<Vec<Vec<u8>>>(&cmd, by.left()) {
+            let fields = match connection.query::<Vec<Vec<u8>>>(&cmd, deadline.remaining()) {
                 Ok(fields) => fields,
                 // Skip keys that cannot be read.
-                Err(e) if e.keeps_connection() => continue,
+                Err(e) if e.is_connection_reusable() => continue,
                 Err(e) => return Err(e),
             };
             let highest = fields.iter().filter_map(|f| partition(f)).max();
@@ -279,10 +290,14 @@ pub(crate) fn survey(
 fn partition(field: &[u8]) -> Option<u32> {
     let digits = field.iter().all(u8::is_ascii_digit);
     let p = str::from_utf8(field).ok()?.parse().ok()?;
-    (digits && p < MOST_PARTITIONS).then_some(p)
+    (digits && p < MAX_PARTITIONS).then_some(p)
 }
 
-fn exist(connection: &mut Connection, streams: &[Box<[u8]>], by: Deadline) -> Result<Vec<bool>> {
+fn exist(
+    connection: &mut Connection,
+    streams: &[Box<[u8]>],
+    deadline: Deadline,
+) -> Result<Vec<bool>> {
     let cmds: Vec<_> = streams
         .iter()
         .map(|key| {
@@ -291,37 +306,44 @@ fn exist(connection: &mut Connection, streams: &[Box<[u8]>], by: Deadline) -> Re
             cmd
         })
         .collect();
-    let there = connection.pipeline(&cmds, by.left())?.into_iter();
-    there
-        .map(|there| Ok(matches!(there?, Value::Int(1))))
+    let exists = connection
+        .pipeline(&cmds, deadline.remaining())?
+        .into_iter();
+    exists
+        .map(|exists| Ok(matches!(exists?, Value::Int(1))))
         .collect()
 }
 
 /// Creates empty streams with `XGROUP CREATE … MKSTREAM` and a temporary group.
-fn create_streams(connection: &mut Connection, streams: &[Box<[u8]>], by: Deadline) -> Result<()> {
-    let there = exist(connection, streams, by)?;
+fn create_streams(
+    connection: &mut Connection,
+    streams: &[Box<[u8]>],
+    deadline: Deadline,
+) -> Result<()> {
+    let exists = exist(connection, streams, deadline)?;
     let group = format!("__streamlane-ensure-{}", InstanceId::random());
     let mut cmds = Vec::new();
     for key in streams
         .iter()
-        .zip(there)
-        .filter_map(|(key, there)| (!there).then_some(key))
+        .zip(exists)
+        .filter_map(|(key, exists)| (!exists).then_some(key))
     {
-        let mut make = redis::cmd("XGROUP");
-        make.arg("CREATE")
+        let mut create = redis::cmd("XGROUP");
+        create
+            .arg("CREATE")
             .arg(&**key)
             .arg(&group)
             .arg("$")
             .arg("MKSTREAM");
         let mut drop_group = redis::cmd("XGROUP");
         drop_group.arg("DESTROY").arg(&**key).arg(&group);
-        cmds.extend([make, drop_group]);
+        cmds.extend([create, drop_group]);
     }
     if cmds.is_empty() {
         return Ok(());
     }
-    for made in connection.pipeline(&cmds, by.left())? {
-        match made {
+    for result in connection.pipeline(&cmds, deadline.remaining())? {
+        match result {
             Err(e) if e.server_code() == Some("BUSYGROUP") => {}
             other => drop(other?),
         }

@@ -11,16 +11,16 @@ use crate::{
     log,
     net::{
         Deadline, resp,
-        script::{Form, Script, by_hash_first},
+        script::{EvalMode, Script, with_eval_fallback},
     },
-    quiet::{HeldBack, Quiet},
+    quiet::{LogThrottle, Suppressed},
 };
 
 use super::{
-    Encoder, Outgoing, Packing, PublishPlan,
-    link::{Link, is_over},
+    EncodeBuffers, Encoder, PublishConfig, Record,
+    link::{ExclusiveConnection, requires_reconnect},
     once::{check_marker, check_ttl},
-    payload::KeptApart,
+    payload::ExternalPayloads,
 };
 
 /// Forwards messages from ordered sources to a topic without duplicates.
@@ -35,7 +35,7 @@ use super::{
 ///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
-/// use streamlane::{Forwarding, HandlerResult, Message, OrAction, Outgoing, Source, Streams};
+/// use streamlane::{ForwardResult, HandlerResult, Message, OrAction, Record, SourcePosition, Streams};
 ///
 /// let streams = Streams::connect("redis://127.0.0.1:6379")?;
 /// let shipping = streams.forwarder("shipping")?;
@@ -43,10 +43,10 @@ use super::{
 ///     .consumer("orders")
 ///     .name("to-shipping")
 ///     .shared(move |m: &Message<'_>| -> HandlerResult {
-///         let out = [Outgoing::new("Ship", m.body()).key(m.key().as_bytes())];
-///         match shipping.forward(&Source::of(m), &out).or_block()? {
-///             Forwarding::Forwarded(_) | Forwarding::AlreadyForwarded => Ok(()),
-///             Forwarding::OutOfOrder { mark } => {
+///         let out = [Record::new("Ship", m.body()).key(m.key().as_bytes())];
+///         match shipping.forward(&SourcePosition::of(m), &out).or_block()? {
+///             ForwardResult::Forwarded(_) | ForwardResult::AlreadyForwarded => Ok(()),
+///             ForwardResult::OutOfOrder { mark } => {
 ///                 // Stop for an operator to investigate instead of skipping the message.
 ///                 Err(format!("{} came after {mark}, which was forwarded", m.id())).or_stop()
 ///             }
@@ -64,21 +64,21 @@ use super::{
 /// are compatible with other RedisEvents clients.
 #[derive(Clone)]
 pub struct Forwarder {
-    shared: Arc<Shared>,
+    shared: Arc<ForwarderShared>,
     /// Key of the hash of high-water marks.
-    marks: String,
+    marks_key: String,
     marker_ttl: Duration,
 }
 
-struct Shared {
-    plan: Arc<PublishPlan>,
-    desk: Mutex<Desk>,
-    quiet: Mutex<Quiet>,
+struct ForwarderShared {
+    config: Arc<PublishConfig>,
+    state: Mutex<ForwardState>,
+    log_throttle: Mutex<LogThrottle>,
 }
 
-struct Desk {
-    link: Link,
-    packing: Packing,
+struct ForwardState {
+    exclusive: ExclusiveConnection,
+    encode_buffers: EncodeBuffers,
 }
 
 /// The origin of a forwarded message: a source name, a position and a dedupe ID.
@@ -87,24 +87,24 @@ struct Desk {
 /// forwarded. Messages from a [work queue](crate::Delivery) can arrive out of order and are
 /// rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Source<'a> {
+pub struct SourcePosition<'a> {
     name: Cow<'a, str>,
     position: StreamId,
     dedupe_id: Cow<'a, [u8]>,
     in_order: bool,
 }
 
-impl<'a> Source<'a> {
+impl<'a> SourcePosition<'a> {
     /// Creates a source position from a message read by an ordered consumer.
     ///
     /// The name is `<topic>:<partition>/<consumer>`, so each consumer is a separate source. The
     /// position is the message ID, and the dedupe ID is `<name>:<id>`.
-    pub fn of(message: &Message<'_>) -> Source<'static> {
+    pub fn of(message: &Message<'_>) -> SourcePosition<'static> {
         let (topic, partition) = (message.topic(), message.partition());
         let name = format!("{topic}:{partition}/{}", message.consumer());
-        Source {
+        SourcePosition {
             in_order: message.is_in_order(),
-            ..Source::in_order(name, message.id())
+            ..SourcePosition::in_order(name, message.id())
         }
     }
 
@@ -114,7 +114,7 @@ impl<'a> Source<'a> {
     /// `<name>:<position>`.
     ///
     /// When you replace a `RedisEvents` forwarder, pass the `source` string it used, and keep its forwarder name and
-    /// [dedupe IDs](Self::dedupe_id). [`Source::of`] uses a different name, which has no high-water mark yet, so a
+    /// [dedupe IDs](Self::dedupe_id). [`SourcePosition::of`] uses a different name, which has no high-water mark yet, so a
     /// replay would forward every message again.
     pub fn in_order(name: impl Into<Cow<'a, str>>, position: StreamId) -> Self {
         let name = name.into();
@@ -140,7 +140,7 @@ impl<'a> Source<'a> {
 /// The result of [`Forwarder::forward`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[must_use = "out-of-order messages are not forwarded"]
-pub enum Forwarding {
+pub enum ForwardResult {
     /// The messages were published. Contains their IDs in order.
     Forwarded(Vec<StreamId>),
     /// The source message is a duplicate, and nothing was published. The high-water mark was
@@ -157,9 +157,9 @@ pub enum Forwarding {
     },
 }
 
-const MARKER_TTL: Duration = Duration::from_hours(7 * 24);
+const DEFAULT_MARKER_TTL: Duration = Duration::from_hours(7 * 24);
 
-const NAME: &str = "forward";
+const DEFAULT_NAME: &str = "forward";
 
 /// Publishes messages and updates the high-water mark and dedupe marker. Returns a status and IDs.
 ///
@@ -214,30 +214,30 @@ for k = 3 + payloads, #KEYS do
 end
 return done",
     sha1: "fd9626d1550421522680341d350a533869808963",
-    commands: "+eval +evalsha +hget +hset +hdel +exists +set +del +xadd +xdel",
+    acl_rules: "+eval +evalsha +hget +hset +hdel +exists +set +del +xadd +xdel",
 };
 
 impl Forwarder {
-    pub(crate) fn new(plan: PublishPlan) -> Result<Self> {
-        if !plan.settings.co_locate_partitions {
-            let what = format!(
+    pub(crate) fn new(config: PublishConfig) -> Result<Self> {
+        if !config.settings.co_locate_partitions {
+            let description = format!(
                 "topic {:?} has CoLocatePartitions false, but forwarding requires all \
                  partitions in one slot; use a co-located topic",
-                plan.topic
+                config.topic
             );
-            return Err(Error::config(what));
+            return Err(Error::config(description));
         }
-        let plan = Arc::new(plan);
+        let config = Arc::new(config);
         Ok(Self {
-            marks: marks(&plan, NAME),
-            marker_ttl: MARKER_TTL,
-            shared: Arc::new(Shared {
-                desk: Mutex::new(Desk {
-                    link: Link::new(Arc::clone(&plan)),
-                    packing: Packing::default(),
+            marks_key: marks_key(&config, DEFAULT_NAME),
+            marker_ttl: DEFAULT_MARKER_TTL,
+            shared: Arc::new(ForwarderShared {
+                state: Mutex::new(ForwardState {
+                    exclusive: ExclusiveConnection::new(Arc::clone(&config)),
+                    encode_buffers: EncodeBuffers::default(),
                 }),
-                quiet: Mutex::default(),
-                plan,
+                log_throttle: Mutex::default(),
+                config,
             }),
         })
     }
@@ -245,7 +245,7 @@ impl Forwarder {
     /// Sets the name under which high-water marks are stored. Default: `forward`.
     ///
     /// Independent forwarders between the same source and topic need different names and different
-    /// [dedupe IDs](Source::dedupe_id).
+    /// [dedupe IDs](SourcePosition::dedupe_id).
     ///
     /// # Errors
     ///
@@ -255,7 +255,7 @@ impl Forwarder {
         if name.trim().is_empty() {
             return Err(Error::config("the name of a forwarder is blank"));
         }
-        self.marks = marks(&self.shared.plan, name);
+        self.marks_key = marks_key(&self.shared.config, name);
         Ok(self)
     }
 
@@ -274,7 +274,7 @@ impl Forwarder {
 
     /// Returns the name of the target topic.
     pub fn topic(&self) -> &str {
-        &self.shared.plan.topic
+        &self.shared.config.topic
     }
 
     /// Publishes the messages derived from one source message, unless it was already forwarded.
@@ -291,27 +291,31 @@ impl Forwarder {
     /// name or dedupe ID is blank. Otherwise fails like
     /// [`Publisher::publish`](crate::Publisher::publish). The call is safe to retry after any
     /// error.
-    pub fn forward(&self, source: &Source<'_>, messages: &[Outgoing<'_>]) -> Result<Forwarding> {
-        let plan = &*self.shared.plan;
-        let by = Deadline::after(plan.timeout);
-        let forwarding = self.check(source, messages).and_then(|()| {
-            let Some(mut desk) = self.shared.desk.try_lock_for(by.left()) else {
-                let ms = by.allowed().as_millis();
-                let what = format!("waited {ms} ms for other callers of this forwarder");
-                return Err(Error::new(ErrorKind::Timeout, "forward", what));
+    pub fn forward(
+        &self,
+        source: &SourcePosition<'_>,
+        messages: &[Record<'_>],
+    ) -> Result<ForwardResult> {
+        let config = &*self.shared.config;
+        let deadline = Deadline::after(config.timeout);
+        let result = self.check(source, messages).and_then(|()| {
+            let Some(mut state) = self.shared.state.try_lock_for(deadline.remaining()) else {
+                let ms = deadline.timeout().as_millis();
+                let description = format!("waited {ms} ms for other callers of this forwarder");
+                return Err(Error::new(ErrorKind::Timeout, "forward", description));
             };
-            let forward = || desk.forward(self, source, messages, by);
-            let forwarding = plan.target.follow(by, forward);
-            desk.link.rest();
-            forwarding
+            let forward = || state.forward(self, source, messages, deadline);
+            let result = config.target.follow_redirects(deadline, forward);
+            state.exclusive.mark_idle();
+            result
         });
-        match &forwarding {
-            Ok(Forwarding::OutOfOrder { mark }) => self.warn(source, *mark),
+        match &result {
+            Ok(ForwardResult::OutOfOrder { mark }) => self.warn(source, *mark),
             Ok(_) => {}
-            Err(e) => messages.iter().for_each(|_| plan.counts.failed(e)),
+            Err(e) => messages.iter().for_each(|_| config.counts.count_failure(e)),
         }
-        forwarding.map_err(|e| {
-            let what = format!(
+        result.map_err(|e| {
+            let description = format!(
                 "{}, from {} at {}",
                 e.message(),
                 source.name,
@@ -319,14 +323,16 @@ impl Forwarder {
             );
             let e = match e.key() {
                 Some(_) => e,
-                None => e.on_key(&self.marks),
+                None => e.with_key(&self.marks_key),
             };
-            plan.target.about(e.saying(what).during("forward"))
+            config
+                .target
+                .add_context(e.with_message(description).with_operation("forward"))
         })
     }
 
-    fn check(&self, source: &Source<'_>, messages: &[Outgoing<'_>]) -> Result<()> {
-        let refused = |why| Err(Error::new(ErrorKind::Argument, "forward", why));
+    fn check(&self, source: &SourcePosition<'_>, messages: &[Record<'_>]) -> Result<()> {
+        let refused = |reason| Err(Error::new(ErrorKind::Argument, "forward", reason));
         if messages.is_empty() {
             return refused("no messages to forward; skip the source message instead");
         }
@@ -344,9 +350,9 @@ impl Forwarder {
     }
 
     #[cold]
-    fn warn(&self, source: &Source<'_>, mark: StreamId) {
-        let permit = self.shared.quiet.lock().permit();
-        if let Some(held_back) = permit {
+    fn warn(&self, source: &SourcePosition<'_>, mark: StreamId) {
+        let permit = self.shared.log_throttle.lock().permit();
+        if let Some(suppressed) = permit {
             log::warn!(
                 "message not forwarded: it is below the high-water mark and has no dedupe \
                  marker (event=forward_out_of_order topic={} source={} id={} mark={mark}); \
@@ -354,86 +360,88 @@ impl Forwarder {
                 self.topic(),
                 source.name,
                 source.position,
-                HeldBack(held_back)
+                Suppressed(suppressed)
             );
         }
     }
 }
 
-fn marks(plan: &PublishPlan, name: &str) -> String {
-    plan.keys.state(&plan.topic, &format!("{name}:high-water"))
+fn marks_key(config: &PublishConfig, name: &str) -> String {
+    config
+        .keys
+        .state(&config.topic, &format!("{name}:high-water"))
 }
 
-impl Desk {
+impl ForwardState {
     fn forward(
         &mut self,
         forwarder: &Forwarder,
-        source: &Source<'_>,
-        messages: &[Outgoing<'_>],
-        by: Deadline,
-    ) -> Result<Forwarding> {
-        let plan = &forwarder.shared.plan;
+        source: &SourcePosition<'_>,
+        messages: &[Record<'_>],
+        deadline: Deadline,
+    ) -> Result<ForwardResult> {
+        let config = &forwarder.shared.config;
         // Validate every message before connecting.
         for m in messages {
-            plan.entry(m, &mut self.packing)?;
+            config.entry(m, &mut self.encode_buffers)?;
         }
-        let encoder = self.link.make_ready(by)?;
+        let encoder = self.exclusive.ensure_ready(deadline)?;
         let routes = messages
             .iter()
-            .map(|m| encoder.route(m, || encoder.turn()))
+            .map(|m| encoder.route(m, || encoder.next_partition()))
             .collect::<Result<Vec<_>>>()?;
-        let answer = by_hash_first(|form| {
-            self.encode(forwarder, &encoder, form, source, messages, &routes)?;
-            match self.exchange(by) {
+        let reply = with_eval_fallback(|mode| {
+            self.encode(forwarder, &encoder, mode, source, messages, &routes)?;
+            match self.exchange(deadline) {
                 // The connection was already closed and nothing was sent, so a retry is safe.
                 Err(e) if e.kind() == ErrorKind::Io && e.outcome() == Outcome::NotApplied => {
-                    self.exchange(by)
+                    self.exchange(deadline)
                 }
                 done => done,
             }
         });
-        let answer = answer.map_err(|e| {
+        let reply = reply.map_err(|e| {
             let prefixes = [
-                &*plan.keys.dedupe(&plan.topic),
-                &*forwarder.marks,
-                &*plan.keys.payload(&plan.topic),
+                &*config.keys.idempotency_prefix(&config.topic),
+                &*forwarder.marks_key,
+                &*config.keys.payload(&config.topic),
             ];
-            let prefixes = &prefixes[..if plan.settings.claim_check { 3 } else { 2 }];
-            FORWARD.saying_what_to_grant(e, prefixes)
+            let prefixes = &prefixes[..if config.settings.claim_check { 3 } else { 2 }];
+            FORWARD.with_acl_hint(e, prefixes)
         })?;
-        let forwarding = judge(answer, messages.len())?;
+        let result = parse_reply(reply, messages.len())?;
         for p in &routes {
-            match forwarding {
-                Forwarding::Forwarded(_) => encoder.count(*p),
-                Forwarding::AlreadyForwarded => encoder.count_repeated(),
-                Forwarding::OutOfOrder { .. } => {}
+            match result {
+                ForwardResult::Forwarded(_) => encoder.count_stored(*p),
+                ForwardResult::AlreadyForwarded => encoder.count_repeated(),
+                ForwardResult::OutOfOrder { .. } => {}
             }
         }
-        Ok(forwarding)
+        Ok(result)
     }
 
     fn encode(
         &mut self,
         forwarder: &Forwarder,
         encoder: &Encoder,
-        form: Form,
-        source: &Source<'_>,
-        messages: &[Outgoing<'_>],
+        mode: EvalMode,
+        source: &SourcePosition<'_>,
+        messages: &[Record<'_>],
         routes: &[u32],
     ) -> Result<()> {
-        let plan = &forwarder.shared.plan;
-        let (mut appends, mut payloads) = (Vec::new(), KeptApart::default());
+        let config = &forwarder.shared.config;
+        let (mut appends, mut payloads) = (Vec::new(), ExternalPayloads::default());
         let mut args = 5;
         for (m, p) in messages.iter().zip(routes) {
-            let entry = plan.entry(m, &mut self.packing)?;
-            args += 1 + encoder.numbered(&mut appends, &mut payloads, &entry, *p);
+            let entry = config.entry(m, &mut self.encode_buffers)?;
+            args += 1 + encoder.encode_counted_args(&mut appends, &mut payloads, &entry, *p);
         }
-        let out = self.link.out();
+        let out = self.exclusive.out();
         out.clear();
         let keys = 2 + payloads.n + messages.len();
-        FORWARD.begin(out, form, keys, args + payloads.n);
-        resp::arg(out, forwarder.marks.as_bytes());
-        let prefix = plan.keys.dedupe(&plan.topic);
+        FORWARD.begin(out, mode, keys, args + payloads.n);
+        resp::arg(out, forwarder.marks_key.as_bytes());
+        let prefix = config.keys.idempotency_prefix(&config.topic);
         resp::arg_joined(out, prefix.as_bytes(), &source.dedupe_id);
         out.extend_from_slice(&payloads.keys);
         for p in routes {
@@ -450,28 +458,28 @@ impl Desk {
     }
 
     /// Sends the buffered command and reads its reply.
-    fn exchange(&mut self, by: Deadline) -> Result<Value> {
-        let mut c = self.link.take_connection(by)?;
+    fn exchange(&mut self, deadline: Deadline) -> Result<Value> {
+        let mut c = self.exclusive.take_connection(deadline)?;
         // Redis never executes a partially written command.
-        c.send(self.link.out(), by.wait())
+        c.send(self.exclusive.out(), deadline.io_timeout())
             .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
-        let answer = c.answers(1, by.wait())?.remove(0);
-        if !answer.as_ref().is_err_and(is_over) {
-            self.link.return_connection(c);
+        let reply = c.read_replies(1, deadline.io_timeout())?.remove(0);
+        if !reply.as_ref().is_err_and(requires_reconnect) {
+            self.exclusive.return_connection(c);
         }
-        answer
+        reply
     }
 }
 
-fn judge(answer: Value, messages: usize) -> Result<Forwarding> {
-    let Value::Array(items) = answer else {
-        return Err(odd());
+fn parse_reply(reply: Value, messages: usize) -> Result<ForwardResult> {
+    let Value::Array(items) = reply else {
+        return Err(unexpected_reply());
     };
     let texts = items.iter().map(|item| match item {
         Value::BulkString(text) => Some(&**text),
         _ => None,
     });
-    let texts: Vec<&[u8]> = texts.collect::<Option<_>>().ok_or_else(odd)?;
+    let texts: Vec<&[u8]> = texts.collect::<Option<_>>().ok_or_else(unexpected_reply)?;
     let ids = |texts: &[&[u8]]| {
         texts
             .iter()
@@ -479,30 +487,30 @@ fn judge(answer: Value, messages: usize) -> Result<Forwarding> {
             .collect::<Option<Vec<_>>>()
     };
     match texts.split_first() {
-        Some((&b"forwarded", rest)) if rest.len() == messages => {
-            ids(rest).map(Forwarding::Forwarded).ok_or_else(odd)
-        }
-        Some((&b"already", [])) => Ok(Forwarding::AlreadyForwarded),
+        Some((&b"forwarded", rest)) if rest.len() == messages => ids(rest)
+            .map(ForwardResult::Forwarded)
+            .ok_or_else(unexpected_reply),
+        Some((&b"already", [])) => Ok(ForwardResult::AlreadyForwarded),
         Some((&b"behind", [mark])) => match StreamId::parse(mark) {
-            Some(mark) => Ok(Forwarding::OutOfOrder { mark }),
-            None => Err(odd()),
+            Some(mark) => Ok(ForwardResult::OutOfOrder { mark }),
+            None => Err(unexpected_reply()),
         },
-        _ => Err(odd()),
+        _ => Err(unexpected_reply()),
     }
 }
 
 #[cold]
-fn odd() -> Error {
-    let why = "unexpected reply from the forward script";
-    Error::new(ErrorKind::Protocol, "forward", why).with_outcome(Outcome::Unknown)
+fn unexpected_reply() -> Error {
+    let reason = "unexpected reply from the forward script";
+    Error::new(ErrorKind::Protocol, "forward", reason).with_outcome(Outcome::Unknown)
 }
 
 impl fmt::Debug for Forwarder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Forwarder")
             .field("topic", &self.topic())
-            .field("marks", &self.marks)
-            .field("endpoint", &self.shared.plan.target.endpoint())
+            .field("marks", &self.marks_key)
+            .field("endpoint", &self.shared.config.target.endpoint())
             .finish_non_exhaustive()
     }
 }
@@ -519,37 +527,37 @@ mod tests {
     #[test]
     fn valid_script_replies_are_parsed() {
         let id = |ms| StreamId::new(ms, 0);
-        for (answer, messages, forwarding) in [
+        for (reply, messages, result) in [
             (
                 texts(&["forwarded", "1-0"]),
                 1,
-                Forwarding::Forwarded(vec![id(1)]),
+                ForwardResult::Forwarded(vec![id(1)]),
             ),
             (
                 texts(&["forwarded", "1-0", "2-0"]),
                 2,
-                Forwarding::Forwarded(vec![id(1), id(2)]),
+                ForwardResult::Forwarded(vec![id(1), id(2)]),
             ),
-            (texts(&["already"]), 2, Forwarding::AlreadyForwarded),
+            (texts(&["already"]), 2, ForwardResult::AlreadyForwarded),
             (
                 texts(&["behind", "9-0"]),
                 1,
-                Forwarding::OutOfOrder { mark: id(9) },
+                ForwardResult::OutOfOrder { mark: id(9) },
             ),
             // Other clients may write leading zeros.
             (
                 texts(&["behind", "009-00"]),
                 1,
-                Forwarding::OutOfOrder { mark: id(9) },
+                ForwardResult::OutOfOrder { mark: id(9) },
             ),
         ] {
-            assert_eq!(judge(answer, messages).unwrap(), forwarding);
+            assert_eq!(parse_reply(reply, messages).unwrap(), result);
         }
     }
 
     #[test]
     fn invalid_script_reply_has_unknown_outcome() {
-        for answer in [
+        for reply in [
             Value::Nil,
             Value::Okay,
             texts(&[]),
@@ -562,15 +570,15 @@ mod tests {
             texts(&["other"]),
             Value::Array(vec![Value::Int(1)]),
         ] {
-            let e = judge(answer.clone(), 1).unwrap_err();
+            let e = parse_reply(reply.clone(), 1).unwrap_err();
             let kind = (e.kind(), e.outcome());
-            assert_eq!(kind, (ErrorKind::Protocol, Outcome::Unknown), "{answer:?}");
+            assert_eq!(kind, (ErrorKind::Protocol, Outcome::Unknown), "{reply:?}");
         }
     }
 
     #[test]
     fn dedupe_id_defaults_to_name_and_position() {
-        let source = Source::in_order("orders:3", StreamId::new(7, 1));
+        let source = SourcePosition::in_order("orders:3", StreamId::new(7, 1));
         assert_eq!(&*source.dedupe_id, b"orders:3:7-1");
         let event = source.dedupe_id(&b"event"[..]);
         assert_eq!(

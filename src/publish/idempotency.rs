@@ -15,13 +15,13 @@ use crate::{
     log,
     net::{
         Connection, Deadline, Target,
-        script::{Script, by_hash_first},
+        script::{Script, with_eval_fallback},
     },
     wire::InstanceId,
 };
 
 use super::{
-    link::is_over,
+    link::requires_reconnect,
     once::{check_marker, check_ttl},
     plan::dial,
 };
@@ -39,7 +39,7 @@ use super::{
 /// | Failure | [`try_begin`](Self::try_begin) | [`claim`](Self::claim) |
 /// |---|---|---|
 /// | The work fails | The ID stays marked until the TTL expires, so the work is **lost** unless you retry it yourself | The claim is released and the next call can retry |
-/// | The process crashes before finishing | **Lost**, as above | [`Claimed`](Sight::Claimed) until the TTL expires, then the next call can retry |
+/// | The process crashes before finishing | **Lost**, as above | [`InProgress`](ClaimResult::InProgress) until the TTL expires, then the next call can retry |
 /// | The work outlasts the TTL | May run **twice** | May run **twice**; [`Claim::complete`] reports the expiry |
 /// | The reply is lost | Returns an error; if the ID was marked, the work is **lost** | Returns an error; then as for a crash |
 /// | The marker is lost (failover, eviction) | May run **twice** | May run **twice** |
@@ -47,14 +47,14 @@ use super::{
 /// A forwarder stores its markers in the scope named after its target topic, where every forwarded
 /// ID counts as completed. Use distinct scope names, such as `shipping/labels`.
 ///
-/// If the work is a publish, use [`Draft::dedupe`](crate::Draft::dedupe), which stores the message
+/// If the work is a publish, use [`PublishBuilder::dedupe`](crate::PublishBuilder::dedupe), which stores the message
 /// and marker atomically.
 #[derive(Clone)]
 pub struct Idempotency {
-    shared: Arc<Shared>,
+    shared: Arc<IdempotencyShared>,
 }
 
-struct Shared {
+struct IdempotencyShared {
     target: Arc<Target>,
     client_name: String,
     connect_timeout: Duration,
@@ -78,7 +78,7 @@ if held and held ~= ARGV[1] then return 0 end
 redis.call('SET', KEYS[1], ARGV[2], 'PX', ARGV[3])
 return held and 1 or 0",
     sha1: "6788377e0dd9380fea5382bc06a6211c2d83135e",
-    commands: "+eval +evalsha +get +set",
+    acl_rules: "+eval +evalsha +get +set",
 };
 
 /// Deletes a key if it holds the given token, and returns whether it did.
@@ -87,7 +87,7 @@ pub(crate) const RELEASE: Script = Script {
 if redis.call('GET', KEYS[1]) ~= ARGV[1] then return 0 end
 return redis.call('DEL', KEYS[1])",
     sha1: "0bb7d15e4e16cb51dadf9e6431a2a10d7801b995",
-    commands: "+eval +evalsha +get +del",
+    acl_rules: "+eval +evalsha +get +del",
 };
 
 /// Exposed for the script hash test.
@@ -102,7 +102,7 @@ impl Idempotency {
         prefix: String,
     ) -> Self {
         Self {
-            shared: Arc::new(Shared {
+            shared: Arc::new(IdempotencyShared {
                 target,
                 client_name,
                 connect_timeout,
@@ -130,12 +130,12 @@ impl Idempotency {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::Argument`] if `id` is blank or longer than 1024 bytes, or if `ttl` is
+    /// Returns [`ErrorKind::ToArg`] if `id` is blank or longer than 1024 bytes, or if `ttl` is
     /// not between 1 ms and 100 years. Also fails if Redis is unreachable or rejects the command;
     /// [`Error::outcome`] then indicates whether the ID may have been marked.
     pub fn try_begin(&self, id: impl AsRef<[u8]>, ttl: Duration) -> Result<bool> {
-        let by = Deadline::after(self.shared.timeout);
-        let before = self.shared.mark(id.as_ref(), DONE, ttl, by)?;
+        let deadline = Deadline::after(self.shared.timeout);
+        let before = self.shared.mark(id.as_ref(), DONE, ttl, deadline)?;
         Ok(before.is_none())
     }
 
@@ -144,26 +144,26 @@ impl Idempotency {
     /// `ttl` should cover the duration of the work. Dropping the claim without calling
     /// [`complete`](Claim::complete) releases it, so failed work can be retried.
     ///
-    /// A handler should skip the message only on [`Done`](Sight::Done). [`Claimed`](Sight::Claimed)
+    /// A handler should skip the message only on [`Completed`](ClaimResult::Completed). [`InProgress`](ClaimResult::InProgress)
     /// may be its own claim from before a crash or a lost reply, so returning `Ok` could lose the
     /// message.
     ///
     /// ```no_run
     /// # fn work(_: &streamlane::Message<'_>) -> Result<(), std::io::Error> { Ok(()) }
     /// use std::time::Duration;
-    /// use streamlane::{HandlerResult, Idempotency, Message, OrAction, Sight};
+    /// use streamlane::{HandlerResult, Idempotency, Message, OrAction, ClaimResult};
     ///
     /// const DAY: Duration = Duration::from_secs(24 * 3600);
     ///
     /// fn pay(payments: &Idempotency, m: &Message<'_>) -> HandlerResult {
     ///     match payments.claim(m.key().as_bytes(), Duration::from_secs(30)).or_block()? {
-    ///         Sight::Mine(claim) => {
+    ///         ClaimResult::Acquired(claim) => {
     ///             work(m).or_block()?; // an error releases the claim and retries the message
     ///             let _in_time = claim.complete(DAY).or_block()?;
     ///             Ok(())
     ///         }
-    ///         Sight::Done => Ok(()),
-    ///         Sight::Claimed => Err("claimed, perhaps by a process that died").or_block(),
+    ///         ClaimResult::Completed => Ok(()),
+    ///         ClaimResult::InProgress => Err("claimed, perhaps by a process that died").or_block(),
     ///     }
     /// }
     /// # let _: fn(&Idempotency, &Message<'_>) -> HandlerResult = pay;
@@ -173,23 +173,23 @@ impl Idempotency {
     ///
     /// See [`try_begin`](Self::try_begin). After an [`Unknown`](crate::Outcome::Unknown) outcome
     /// the ID may stay claimed until `ttl` expires.
-    pub fn claim(&self, id: impl AsRef<[u8]>, ttl: Duration) -> Result<Sight> {
-        let by = Deadline::after(self.shared.timeout);
+    pub fn claim(&self, id: impl AsRef<[u8]>, ttl: Duration) -> Result<ClaimResult> {
+        let deadline = Deadline::after(self.shared.timeout);
         let token = InstanceId::random().to_string();
-        let asked = clock::now();
+        let requested_at = clock::now();
         let id = id.as_ref();
-        Ok(match self.shared.mark(id, &token, ttl, by)? {
-            None => Sight::Mine(Claim {
+        Ok(match self.shared.mark(id, &token, ttl, deadline)? {
+            None => ClaimResult::Acquired(Claim {
                 shared: Arc::clone(&self.shared),
                 key: self.shared.key(id),
                 // Measured from before the request, so it never expires later here than on the
                 // server.
-                until: asked + ttl,
-                open: true,
+                expires_at: requested_at + ttl,
+                release_on_drop: true,
                 token,
             }),
-            Some(held) if is_token(&held) => Sight::Claimed,
-            Some(_) => Sight::Done,
+            Some(existing) if is_token(&existing) => ClaimResult::InProgress,
+            Some(_) => ClaimResult::Completed,
         })
     }
 }
@@ -197,23 +197,23 @@ impl Idempotency {
 /// The result of [`Idempotency::claim`].
 #[derive(Debug)]
 #[must_use = "dropping a claim releases it"]
-pub enum Sight {
+pub enum ClaimResult {
     /// The claim was acquired. The caller should do the work.
-    Mine(Claim),
+    Acquired(Claim),
     /// The ID is marked as completed, by [`Claim::complete`], [`Idempotency::try_begin`], a
     /// forwarder or another RedisEvents client.
-    Done,
+    Completed,
     /// Another claim is active; retry later. If its holder has crashed, the ID becomes available
     /// when the claim expires.
-    Claimed,
+    InProgress,
 }
 
-impl Sight {
+impl ClaimResult {
     /// Returns the claim if it was acquired.
-    pub fn mine(self) -> Option<Claim> {
+    pub fn acquired(self) -> Option<Claim> {
         match self {
-            Self::Mine(claim) => Some(claim),
-            Self::Done | Self::Claimed => None,
+            Self::Acquired(claim) => Some(claim),
+            Self::Completed | Self::InProgress => None,
         }
     }
 }
@@ -229,8 +229,8 @@ pub enum Completion {
 }
 
 /// Returns whether a marker value is a claim token rather than a completion.
-fn is_token(held: &[u8]) -> bool {
-    InstanceId::parse(held).is_some()
+fn is_token(existing: &[u8]) -> bool {
+    InstanceId::parse(existing).is_some()
 }
 
 impl fmt::Debug for Idempotency {
@@ -250,13 +250,13 @@ impl fmt::Debug for Idempotency {
 /// removes another caller's claim.
 #[must_use = "dropping a claim releases it"]
 pub struct Claim {
-    shared: Arc<Shared>,
+    shared: Arc<IdempotencyShared>,
     key: Vec<u8>,
     /// The marker's value while the claim is held. Other RedisEvents clients treat it as a plain
     /// marker.
     token: String,
-    until: Instant,
-    open: bool,
+    expires_at: Instant,
+    release_on_drop: bool,
 }
 
 impl Claim {
@@ -264,7 +264,7 @@ impl Claim {
     ///
     /// Check it before a step that must not run twice.
     pub fn remaining(&self) -> Duration {
-        self.until.saturating_duration_since(clock::now())
+        self.expires_at.saturating_duration_since(clock::now())
     }
 
     /// Marks the ID as completed for the next `ttl`.
@@ -274,12 +274,12 @@ impl Claim {
     /// See [`Idempotency::try_begin`]. Because the work is done, an error leaves the claim in place
     /// until it expires.
     pub fn complete(mut self, ttl: Duration) -> Result<Completion> {
-        self.open = false;
-        check_ttl("complete", ttl).map_err(|e| self.shared.about(e))?;
+        self.release_on_drop = false;
+        check_ttl("complete", ttl).map_err(|e| self.shared.add_context(e))?;
         let ms = clock::ceil_ms(ttl).to_string();
         let args = [self.token.as_bytes(), DONE.as_bytes(), ms.as_bytes()];
-        let stood = self.run("complete", &COMPLETE, &args)?;
-        Ok(if stood {
+        let was_held = self.run("complete", &COMPLETE, &args)?;
+        Ok(if was_held {
             Completion::InTime
         } else {
             Completion::Late
@@ -297,23 +297,26 @@ impl Claim {
     }
 
     fn free(&mut self) -> Result<bool> {
-        self.open = false;
+        self.release_on_drop = false;
         self.run("release", &RELEASE, &[self.token.as_bytes()])
     }
 
     fn run(&self, operation: &'static str, script: &Script, args: &[&[u8]]) -> Result<bool> {
-        let by = Deadline::after(self.shared.timeout);
-        let run = |form| self.shared.call(&script.on_key(form, &self.key, args), by);
-        let answer = by_hash_first(run).map_err(|e| {
-            script.saying_what_to_grant(e.during(operation), &[&self.shared.prefix])
+        let deadline = Deadline::after(self.shared.timeout);
+        let run = |mode| {
+            self.shared
+                .call(&script.on_key(mode, &self.key, args), deadline)
+        };
+        let reply = with_eval_fallback(run).map_err(|e| {
+            script.with_acl_hint(e.with_operation(operation), &[&self.shared.prefix])
         })?;
-        Ok(answer == Value::Int(1))
+        Ok(reply == Value::Int(1))
     }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        if self.open
+        if self.release_on_drop
             && let Err(e) = self.free()
         {
             log::warn!(
@@ -334,40 +337,48 @@ impl fmt::Debug for Claim {
     }
 }
 
-impl Shared {
+impl IdempotencyShared {
     fn key(&self, id: &[u8]) -> Vec<u8> {
         [self.prefix.as_bytes(), id].concat()
     }
 
     /// Sets the marker if it is absent. Otherwise returns its current value.
-    fn mark(&self, id: &[u8], value: &str, ttl: Duration, by: Deadline) -> Result<Option<Vec<u8>>> {
-        check_marker("claim", id, ttl).map_err(|e| self.about(e))?;
+    fn mark(
+        &self,
+        id: &[u8],
+        value: &str,
+        ttl: Duration,
+        deadline: Deadline,
+    ) -> Result<Option<Vec<u8>>> {
+        check_marker("claim", id, ttl).map_err(|e| self.add_context(e))?;
         let mut cmd = redis::cmd("SET");
         cmd.arg(self.key(id)).arg(value).arg("NX").arg("GET");
         cmd.arg("PX").arg(clock::ceil_ms(ttl));
-        let answer = self.call(&cmd, by).map_err(|e| e.during("claim"))?;
-        Ok(match answer {
+        let reply = self
+            .call(&cmd, deadline)
+            .map_err(|e| e.with_operation("claim"))?;
+        Ok(match reply {
             Value::Nil => None,
-            Value::BulkString(held) => Some(held),
+            Value::BulkString(existing) => Some(existing),
             other => Some(format!("{other:?}").into_bytes()),
         })
     }
 
-    fn call(&self, cmd: &Cmd, by: Deadline) -> Result<Value> {
-        let Some(mut connection) = self.connection.try_lock_for(by.left()) else {
-            let ms = by.allowed().as_millis();
-            let what = format!("waited {ms} ms for other callers");
-            return Err(self.about(Error::new(ErrorKind::Timeout, "claim", what)));
+    fn call(&self, cmd: &Cmd, deadline: Deadline) -> Result<Value> {
+        let Some(mut connection) = self.connection.try_lock_for(deadline.remaining()) else {
+            let ms = deadline.timeout().as_millis();
+            let description = format!("waited {ms} ms for other callers");
+            return Err(self.add_context(Error::new(ErrorKind::Timeout, "claim", description)));
         };
         self.target
-            .follow(by, || self.call_over(&mut connection, cmd, by))
+            .follow_redirects(deadline, || self.call_on(&mut connection, cmd, deadline))
     }
 
-    fn call_over(
+    fn call_on(
         &self,
         connection: &mut Option<Connection>,
         cmd: &Cmd,
-        by: Deadline,
+        deadline: Deadline,
     ) -> Result<Value> {
         // Detect a closed connection before sending, to avoid an unknown outcome.
         if connection.as_mut().is_some_and(|c| c.check_idle().is_err()) {
@@ -381,18 +392,18 @@ impl Shared {
                 &self.client_name,
                 self.connect_timeout,
                 None,
-                by,
+                deadline,
             );
-            connection.insert(c.map_err(|e| self.about(e))?)
+            connection.insert(c.map_err(|e| self.add_context(e))?)
         };
-        let answer = c.call(cmd, by.left());
-        if answer.as_ref().is_err_and(is_over) {
+        let reply = c.call(cmd, deadline.remaining());
+        if reply.as_ref().is_err_and(requires_reconnect) {
             *connection = None;
         }
-        answer
+        reply
     }
 
-    fn about(&self, e: Error) -> Error {
-        self.target.about(e.on_key(&self.prefix))
+    fn add_context(&self, e: Error) -> Error {
+        self.target.add_context(e.with_key(&self.prefix))
     }
 }

@@ -4,9 +4,9 @@ use std::{cell::Cell, mem, ops::Range};
 
 use serde::{Serialize, Serializer};
 
-use crate::{Error, Json, Result, StreamId, batch::emptied};
+use crate::{Error, Json, Result, StreamId, batch::recycle_vec};
 
-use super::{BufferedPublisher, DedicatedPublisher, Outgoing, PublishPlan, Publisher};
+use super::{BufferedPublisher, DedicatedPublisher, PublishConfig, Publisher, Record};
 
 /// Defines the message type under which a Rust type is published.
 ///
@@ -25,7 +25,7 @@ use super::{BufferedPublisher, DedicatedPublisher, Outgoing, PublishPlan, Publis
 /// }
 /// ```
 ///
-/// Use [`As`] to choose the message type at run time, or for types without this trait.
+/// Use [`WithType`] to choose the message type at run time, or for types without this trait.
 pub trait MessageType {
     /// The name returned by [`Message::message_type`](crate::Message::message_type) and matched by
     /// [`filter`](crate::ConsumerBuilder::filter).
@@ -41,34 +41,34 @@ impl<T: MessageType + ?Sized> MessageType for &T {
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
 /// # let publisher = streamlane::Streams::connect("redis://127.0.0.1:6379")?.publisher("orders")?;
-/// use streamlane::As;
+/// use streamlane::WithType;
 ///
-/// publisher.publish_json("order-1", &As("OrderNoted", &["gift", "fragile"]))?;
+/// publisher.publish_json("order-1", &WithType("OrderNoted", &["gift", "fragile"]))?;
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
-pub struct As<'a, T: ?Sized>(
+pub struct WithType<'a, T: ?Sized>(
     /// The message type.
     pub &'a str,
     /// The value.
     pub &'a T,
 );
 
-impl<T: ?Sized> Clone for As<'_, T> {
+impl<T: ?Sized> Clone for WithType<'_, T> {
     fn clone(&self) -> Self {
         *self
     }
 }
 
-impl<T: ?Sized> Copy for As<'_, T> {}
+impl<T: ?Sized> Copy for WithType<'_, T> {}
 
-impl<T: Serialize + ?Sized> Serialize for As<'_, T> {
+impl<T: Serialize + ?Sized> Serialize for WithType<'_, T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.1.serialize(serializer)
     }
 }
 
-/// A serializable value that implements [`MessageType`] or is wrapped in [`As`].
+/// A serializable value that implements [`MessageType`] or is wrapped in [`WithType`].
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be published as JSON",
     note = "implement `Serialize` and `MessageType` for it, or wrap it in `WithType`"
@@ -83,7 +83,7 @@ impl<T: MessageType + Serialize + ?Sized> JsonMessage for T {
     }
 }
 
-impl<T: Serialize + ?Sized> JsonMessage for As<'_, T> {
+impl<T: Serialize + ?Sized> JsonMessage for WithType<'_, T> {
     fn message_type(&self) -> &str {
         self.0
     }
@@ -93,7 +93,7 @@ impl<T: Serialize + ?Sized> JsonMessage for As<'_, T> {
 impl Publisher {
     /// Serializes a value as JSON, publishes it and returns its stream ID.
     ///
-    /// The value must implement [`MessageType`] or be wrapped in [`As`]. Blocks like
+    /// The value must implement [`MessageType`] or be wrapped in [`WithType`]. Blocks like
     /// [`publish`](Self::publish) and does not allocate in steady state.
     ///
     /// To set headers or other options, use [`Scratch::encode_json`](crate::Scratch::encode_json)
@@ -113,7 +113,7 @@ impl Publisher {
     /// # Errors
     ///
     /// Fails like [`publish`](Self::publish). If serialization fails, returns
-    /// [`ErrorKind::Argument`](crate::ErrorKind::Argument) and sends nothing.
+    /// [`ErrorKind::ToArg`](crate::ErrorKind::ToArg) and sends nothing.
     ///
     /// # Panics
     ///
@@ -123,8 +123,8 @@ impl Publisher {
     where
         V: JsonMessage + ?Sized,
     {
-        Workbench::borrow(|workbench| {
-            let body = workbench.one(value, self.plan())?;
+        JsonBuffers::with_local(|buffers| {
+            let body = buffers.encode(value, self.config())?;
             self.publish(key, value.message_type(), body)
         })
     }
@@ -145,8 +145,8 @@ impl Publisher {
         V: JsonMessage,
     {
         let mut results = Vec::new();
-        Workbench::borrow(|workbench| {
-            workbench.many(values, self.plan(), &mut results, |messages, results| {
+        JsonBuffers::with_local(|buffers| {
+            buffers.publish_all(values, self.config(), &mut results, |messages, results| {
                 *results = self.publish_batch(messages);
             });
         });
@@ -169,8 +169,8 @@ impl DedicatedPublisher {
     where
         V: JsonMessage + ?Sized,
     {
-        Workbench::borrow(|workbench| {
-            let body = workbench.one(value, self.plan())?;
+        JsonBuffers::with_local(|buffers| {
+            let body = buffers.encode(value, self.config())?;
             self.publish(key, value.message_type(), body)
         })
     }
@@ -206,9 +206,9 @@ impl DedicatedPublisher {
         K: AsRef<[u8]>,
         V: JsonMessage,
     {
-        let plan = self.plan().clone();
-        Workbench::borrow(|workbench| {
-            workbench.many(values, &plan, results, |messages, results| {
+        let config = self.config().clone();
+        JsonBuffers::with_local(|buffers| {
+            buffers.publish_all(values, &config, results, |messages, results| {
                 self.publish_batch_into(messages, results);
             });
         });
@@ -219,14 +219,14 @@ impl DedicatedPublisher {
 impl BufferedPublisher {
     /// Serializes a value as JSON on the calling thread and [enqueues](Self::enqueue) it.
     ///
-    /// The value must implement [`MessageType`] or be wrapped in [`As`]. Does not allocate in
+    /// The value must implement [`MessageType`] or be wrapped in [`WithType`]. Does not allocate in
     /// steady state. To set headers or use another enqueue method, serialize with
     /// [`Scratch::encode_json`](crate::Scratch::encode_json).
     ///
     /// # Errors
     ///
     /// Fails like [`enqueue`](Self::enqueue). If serialization fails, returns
-    /// [`ErrorKind::Argument`](crate::ErrorKind::Argument) and queues nothing.
+    /// [`ErrorKind::ToArg`](crate::ErrorKind::ToArg) and queues nothing.
     ///
     /// # Panics
     ///
@@ -235,31 +235,31 @@ impl BufferedPublisher {
     where
         V: JsonMessage + ?Sized,
     {
-        Workbench::borrow(|workbench| {
-            let body = workbench.one(value, self.plan())?;
-            self.enqueue(&Outgoing::new(value.message_type(), body).key(key.as_ref()))
+        JsonBuffers::with_local(|buffers| {
+            let body = buffers.encode(value, self.config())?;
+            self.enqueue(&Record::new(value.message_type(), body).key(key.as_ref()))
         })
     }
 }
 
 /// Larger buffers are freed after use.
-const KEPT_BYTES: usize = 1024 * 1024;
+const MAX_RETAINED_BYTES: usize = 1024 * 1024;
 
 thread_local! {
-    static WORKBENCH: Cell<Workbench> = const { Cell::new(Workbench::new()) };
+    static JSON_BUFFERS: Cell<JsonBuffers> = const { Cell::new(JsonBuffers::new()) };
 }
 
 /// Reusable per-thread serialization buffers.
 #[derive(Default)]
-struct Workbench {
+struct JsonBuffers {
     bodies: Vec<u8>,
     /// The range of each body, or `None` if serialization failed.
     spans: Vec<Option<Range<usize>>>,
     /// Empty between calls; only the allocation is reused.
-    messages: Vec<Outgoing<'static>>,
+    messages: Vec<Record<'static>>,
 }
 
-impl Workbench {
+impl JsonBuffers {
     const fn new() -> Self {
         Self {
             bodies: Vec::new(),
@@ -270,66 +270,70 @@ impl Workbench {
 
     /// Takes the thread's buffers for one call, so that a `Serialize` implementation can safely
     /// publish or panic.
-    fn borrow<R>(call: impl FnOnce(&mut Self) -> R) -> R {
+    fn with_local<R>(call: impl FnOnce(&mut Self) -> R) -> R {
         // Thread-locals may be unavailable during thread exit.
-        let mut workbench = WORKBENCH.try_with(Cell::take).unwrap_or_default();
-        let result = call(&mut workbench);
-        if workbench.held() <= KEPT_BYTES {
-            let _ = WORKBENCH.try_with(|b| b.set(workbench));
+        let mut buffers = JSON_BUFFERS.try_with(Cell::take).unwrap_or_default();
+        let result = call(&mut buffers);
+        if buffers.capacity() <= MAX_RETAINED_BYTES {
+            let _ = JSON_BUFFERS.try_with(|b| b.set(buffers));
         }
         result
     }
 
-    fn held(&self) -> usize {
+    fn capacity(&self) -> usize {
         self.bodies.capacity()
             + self.spans.capacity() * size_of::<Option<Range<usize>>>()
-            + self.messages.capacity() * size_of::<Outgoing<'_>>()
+            + self.messages.capacity() * size_of::<Record<'_>>()
     }
 
-    fn one<V: Serialize + ?Sized>(&mut self, value: &V, plan: &PublishPlan) -> Result<&[u8]> {
+    fn encode<V: Serialize + ?Sized>(
+        &mut self,
+        value: &V,
+        config: &PublishConfig,
+    ) -> Result<&[u8]> {
         self.bodies.clear();
-        Json::write(value, &mut self.bodies).map_err(|e| refused(e, plan))?;
+        Json::write(value, &mut self.bodies).map_err(|e| record_rejection(e, config))?;
         Ok(&self.bodies)
     }
 
     /// Serializes and publishes `values`, merging serialization errors into `results` in input
     /// order.
-    fn many<K: AsRef<[u8]>, V: JsonMessage>(
+    fn publish_all<K: AsRef<[u8]>, V: JsonMessage>(
         &mut self,
         values: &[(K, V)],
-        plan: &PublishPlan,
+        config: &PublishConfig,
         results: &mut Vec<Result<StreamId>>,
-        publish: impl FnOnce(&[Outgoing<'_>], &mut Vec<Result<StreamId>>),
+        publish: impl FnOnce(&[Record<'_>], &mut Vec<Result<StreamId>>),
     ) {
         self.bodies.clear();
         self.spans.clear();
-        let (mut refusals, first) = (Vec::new(), results.len());
+        let (mut errors, first) = (Vec::new(), results.len());
         for (_, value) in values {
             let start = self.bodies.len();
             let written = Json::write(value, &mut self.bodies);
             self.spans.push(match written {
                 Ok(()) => Some(start..self.bodies.len()),
                 Err(e) => {
-                    refusals.push(refused(e, plan));
+                    errors.push(record_rejection(e, config));
                     None
                 }
             });
         }
-        let mut messages = emptied(mem::take(&mut self.messages));
+        let mut messages = recycle_vec(mem::take(&mut self.messages));
         for ((key, value), span) in values.iter().zip(&self.spans) {
             if let Some(span) = span.clone() {
                 let body = &self.bodies[span];
-                messages.push(Outgoing::new(value.message_type(), body).key(key));
+                messages.push(Record::new(value.message_type(), body).key(key));
             }
         }
         publish(&messages, results);
-        self.messages = emptied(messages);
-        if !refusals.is_empty() {
+        self.messages = recycle_vec(messages);
+        if !errors.is_empty() {
             let published = results.split_off(first);
-            let (mut published, mut refusals) = (published.into_iter(), refusals.into_iter());
+            let (mut published, mut errors) = (published.into_iter(), errors.into_iter());
             results.extend(self.spans.iter().filter_map(|span| match span {
                 Some(_) => published.next(),
-                None => refusals.next().map(Err),
+                None => errors.next().map(Err),
             }));
         }
     }
@@ -337,9 +341,9 @@ impl Workbench {
 
 /// Counts a serialization failure as a rejected message.
 #[cold]
-fn refused(e: Error, plan: &PublishPlan) -> Error {
-    let e = plan.about(e);
-    plan.counts.failed(&e);
+fn record_rejection(e: Error, config: &PublishConfig) -> Error {
+    let e = config.add_context(e);
+    config.counts.count_failure(&e);
     e
 }
 
@@ -349,20 +353,20 @@ mod tests {
 
     #[test]
     fn buffers_are_reused_unless_oversized() {
-        let grown = |by: usize| {
-            Workbench::borrow(|b| b.bodies.reserve(by));
-            Workbench::borrow(|b| b.held())
+        let grown = |additional: usize| {
+            JsonBuffers::with_local(|b| b.bodies.reserve(additional));
+            JsonBuffers::with_local(|b| b.capacity())
         };
         assert!(grown(1000) >= 1000);
-        assert_eq!(grown(KEPT_BYTES + 1), 0);
-        let within = Workbench::borrow(|outer| {
+        assert_eq!(grown(MAX_RETAINED_BYTES + 1), 0);
+        let within = JsonBuffers::with_local(|outer| {
             outer.bodies.extend_from_slice(b"half a bo");
-            Workbench::borrow(|inner| inner.bodies.len())
+            JsonBuffers::with_local(|inner| inner.bodies.len())
         });
         assert_eq!(within, 0, "a nested call should get separate buffers");
-        Workbench::borrow(|b| b.bodies.reserve(1000));
-        let fails = || Workbench::borrow(|_| panic!("serializing"));
-        crate::foreign::call(fails).unwrap_err();
-        assert_eq!(Workbench::borrow(|b| b.held()), 0);
+        JsonBuffers::with_local(|b| b.bodies.reserve(1000));
+        let fails = || JsonBuffers::with_local(|_| panic!("serializing"));
+        crate::foreign::catch(fails).unwrap_err();
+        assert_eq!(JsonBuffers::with_local(|b| b.capacity()), 0);
     }
 }

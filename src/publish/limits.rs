@@ -12,16 +12,16 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::Subject;
+use super::TopicRef;
 use crate::{
     Result, TopicSettings, Trim,
-    error::{Error, ServerClass},
+    error::{Error, ServerErrorKind},
     log,
     net::{
-        Connection, Deadline, Inbox, resp,
-        script::{Script, by_hash_first},
+        Connection, Deadline, ShortReplyReader, resp,
+        script::{Script, with_eval_fallback},
     },
-    quiet::Quiet,
+    quiet::LogThrottle,
     settings::Section,
     wire::{Keys, topic::field},
 };
@@ -40,7 +40,7 @@ for i = 2, #ARGV, 2 do
 end
 return 1",
     sha1: "f87bfcaf619512de71c8229b96fe183a5effa2c4",
-    commands: "+eval +evalsha +hget +hset",
+    acl_rules: "+eval +evalsha +hget +hset",
 };
 
 /// The metadata fields, in the order that [`RetentionRecord::read`] and [`RetentionRecord::fields`] use.
@@ -111,7 +111,7 @@ pub(crate) struct RetentionRecord {
 }
 
 /// Reusable buffers, so that the periodic refresh does not allocate.
-pub(crate) type Buffers<'a> = (&'a mut Vec<u8>, &'a mut Inbox);
+pub(crate) type Buffers<'a> = (&'a mut Vec<u8>, &'a mut ShortReplyReader);
 
 impl RetentionRecord {
     /// Returns the limits that are set explicitly.
@@ -142,7 +142,7 @@ impl RetentionRecord {
             resp::arg(out, arg.as_bytes());
         }
         let mut record = Self::default();
-        let read = inbox.ask_fields(c, out, FIELDS.len(), by.left(), |i, value| {
+        let read = inbox.query_fields(c, out, FIELDS.len(), by.remaining(), |i, value| {
             let text = str::from_utf8(value).unwrap_or_default().trim();
             let positive = text.parse().ok().filter(|n| *n > 0).map(i64::cast_unsigned);
             match i {
@@ -154,10 +154,10 @@ impl RetentionRecord {
             }
         });
         read.map_err(|e| {
-            c.heed(&e);
-            e.during("read retention limits")
-                .on_key(meta)
-                .at(c.endpoint())
+            c.on_error_reply(&e);
+            e.with_operation("read retention limits")
+                .with_key(meta)
+                .with_endpoint(c.endpoint())
         })?;
         if record.seconds.is_some() {
             // The default is already in effect, so a later process must not record a lower one.
@@ -259,8 +259,8 @@ struct State {
     /// The ACL denies `XLEN`.
     lengths_denied: bool,
     streams: Vec<Box<[u8]>>,
-    suspended_log: Quiet,
-    write_log: Quiet,
+    suspended_log: LogThrottle,
+    write_log: LogThrottle,
 }
 
 impl State {
@@ -317,7 +317,12 @@ impl LimitsCache {
         by: Deadline,
     ) -> Result<RetentionLimits> {
         self.enforced.store(true, Relaxed);
-        self.refresh(c, partitions, (&mut Vec::new(), &mut Inbox::default()), by)?;
+        self.refresh(
+            c,
+            partitions,
+            (&mut Vec::new(), &mut ShortReplyReader::default()),
+            by,
+        )?;
         Ok(self.current())
     }
 
@@ -400,7 +405,7 @@ impl LimitsCache {
         {
             return Ok(None);
         }
-        let subject = Subject {
+        let subject = TopicRef {
             keys: &self.keys,
             name: &self.topic,
             settings: &self.settings,
@@ -409,12 +414,12 @@ impl LimitsCache {
         state.streams.extend(added);
         out.clear();
         for stream in &state.streams {
-            resp::whole(out, &[b"XLEN", stream]);
+            resp::encode_command(out, &[b"XLEN", stream]);
         }
         let count = state.streams.len();
         drop(state);
         let mut longest = None;
-        let read = inbox.exchange(c, out, count, by.left(), |_, length| {
+        let read = inbox.exchange(c, out, count, by.remaining(), |_, length| {
             longest = longest.max(str::from_utf8(length).ok().and_then(|n| n.parse().ok()));
         });
         match read {
@@ -427,8 +432,8 @@ impl LimitsCache {
                 );
                 Ok(longest)
             }
-            Err(e) if !e.keeps_connection() || e.is_retryable() => {
-                Err(e.during("read stream lengths"))
+            Err(e) if !e.is_connection_reusable() || e.is_retryable() => {
+                Err(e.with_operation("read stream lengths"))
             }
             // XADD reports a key of the wrong type.
             _ => Ok(longest),
@@ -438,20 +443,26 @@ impl LimitsCache {
     /// Stores `record`. A rejected write is logged, and the next refresh retries it.
     fn raise(&self, c: &mut Connection, record: RetentionRecord, by: Deadline) -> Result<()> {
         let fields = record.fields();
-        let mut written = by_hash_first(|form| {
+        let mut written = with_eval_fallback(|form| {
             let mut cmd = RAISE_LIMITS.on_key(form, self.meta.as_bytes(), &[]);
-            c.call(cmd.arg(record.version.unwrap_or(0)).arg(&fields), by.left())
+            c.call(
+                cmd.arg(record.version.unwrap_or(0)).arg(&fields),
+                by.remaining(),
+            )
         });
         if written.as_ref().is_err_and(is_denied) {
             // Not atomic. If two processes collide, the one with the larger value restores it.
-            written = c.call(redis::cmd("HSET").arg(&self.meta).arg(&fields), by.left());
+            written = c.call(
+                redis::cmd("HSET").arg(&self.meta).arg(&fields),
+                by.remaining(),
+            );
         }
         let (topic, limits) = (&self.topic, record.limits());
         match written {
             Ok(_) => log::info!(
                 "raised the topic's retention (event=retention_raised topic={topic} {limits})"
             ),
-            Err(e) if e.keeps_connection() => {
+            Err(e) if e.is_connection_reusable() => {
                 if self.state.lock().write_log.permit().is_some() {
                     log::warn!(
                         "cannot record the topic's retention, so other processes may keep fewer messages: {e} \
@@ -468,5 +479,5 @@ impl LimitsCache {
 }
 
 fn is_denied(e: &Error) -> bool {
-    e.server_class() == Some(ServerClass::NoPermission)
+    e.server_error_kind() == Some(ServerErrorKind::NoPermission)
 }

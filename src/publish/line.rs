@@ -30,20 +30,20 @@ use std::{fmt, mem, sync::Arc, time::Duration};
 use crate::{
     Result, clock,
     error::{Error, ErrorKind, Outcome},
-    net::{Deadline, Inbox, resp::Head},
+    net::{Deadline, ShortReplyReader, resp::Head},
     sync::{self, AtomicU32, Mutex, MutexGuard, Ordering},
 };
 
-pub(super) use seat::Seat;
+pub(super) use seat::Waiter;
 use {
-    seat::Word,
-    state::{Standing, State, Ticket},
+    seat::WaiterState,
+    state::{ConnectionStatus, MultiplexerState, PendingRequest},
 };
 
 /// The connection under a multiplexer. A trait so that tests can replace it.
-pub(super) trait Far {
+pub(super) trait Transport {
     /// The parsed reply.
-    type Answer;
+    type Reply;
 
     /// Writes all of `bytes` within `timeout`. An error includes the number of bytes written.
     fn send(&self, bytes: &[u8], timeout: Duration) -> Result<(), (usize, Error)>;
@@ -55,101 +55,105 @@ pub(super) trait Far {
     fn check_idle(&self) -> Result<()>;
 
     /// Closes the connection after `timeout` without a reply, unblocking all I/O.
-    fn give_up(&self, timeout: Duration) -> Error;
+    fn close_on_timeout(&self, timeout: Duration) -> Error;
 
     /// Closes the connection after an error.
-    fn shut(&self);
+    fn shutdown(&self);
 
     /// Parses the reply to the request with `tag`. The flag is `true` if the connection must not
     /// accept new calls.
-    fn answer(&self, reply: Head, text: &[u8], tag: u32) -> (Result<Self::Answer>, bool);
+    fn parse_reply(&self, reply: Head, text: &[u8], tag: u32) -> (Result<Self::Reply>, bool);
 
     /// Adds the context of the request with `tag` to an error.
-    fn about(&self, e: Error, tag: u32) -> Error;
+    fn add_context(&self, e: Error, tag: u32) -> Error;
 }
 
 /// A connection idle for longer is checked before writing, because writing to a closed socket gives
 /// an unknown outcome.
-const IDLE_MS: u64 = 5;
+const IDLE_CHECK_MS: u64 = 5;
 
 /// Larger queue buffers are freed after use.
-const KEPT_BYTES: usize = 1024 * 1024;
+const MAX_RETAINED_BYTES: usize = 1024 * 1024;
 
-pub(super) struct Line<F: Far> {
-    far: F,
-    state: Mutex<State<F::Answer>>,
+pub(super) struct Multiplexer<F: Transport> {
+    transport: F,
+    state: Mutex<MultiplexerState<F::Reply>>,
     /// Locked only by the reader.
-    reading: Mutex<Reading<F::Answer>>,
+    reader_state: Mutex<ReaderState<F::Reply>>,
     /// Number of callers that have their result but have not returned yet. Only a batching hint.
-    leaving: AtomicU32,
+    returning: AtomicU32,
 }
 
-struct Reading<A> {
-    inbox: Inbox,
+struct ReaderState<A> {
+    inbox: ShortReplyReader,
     /// Waiters to wake after releasing the state lock.
-    told: Vec<Arc<Seat<A>>>,
+    to_wake: Vec<Arc<Waiter<A>>>,
 }
 
 /// The parameters of one call.
 struct Call<'a, A> {
-    seat: &'a Arc<Seat<A>>,
+    waiter: &'a Arc<Waiter<A>>,
     tag: u32,
-    by: Deadline,
+    deadline: Deadline,
 }
 
-type Guard<'a, A> = MutexGuard<'a, State<A>>;
+type Guard<'a, A> = MutexGuard<'a, MultiplexerState<A>>;
 
-impl<F: Far> Line<F> {
-    pub(super) fn new(far: F) -> Self {
+impl<F: Transport> Multiplexer<F> {
+    pub(super) fn new(transport: F) -> Self {
         Self {
-            far,
-            state: Mutex::new(State::new()),
-            reading: Mutex::new(Reading {
-                inbox: Inbox::default(),
-                told: Vec::with_capacity(16),
+            transport,
+            state: Mutex::new(MultiplexerState::new()),
+            reader_state: Mutex::new(ReaderState {
+                inbox: ShortReplyReader::default(),
+                to_wake: Vec::with_capacity(16),
             }),
-            leaving: AtomicU32::new(0),
+            returning: AtomicU32::new(0),
         }
     }
 
-    pub(super) fn far(&self) -> &F {
-        &self.far
+    pub(super) fn transport(&self) -> &F {
+        &self.transport
     }
 
     /// Returns whether new calls are rejected.
-    pub(super) fn is_over(&self) -> bool {
-        !matches!(self.state.lock().standing, Standing::Open)
+    pub(super) fn is_closed(&self) -> bool {
+        !matches!(self.state.lock().status, ConnectionStatus::Open)
     }
 
     /// Sends a command and waits for its reply. Returns `None` if new calls are rejected.
     ///
     /// # Errors
     ///
-    /// Returns errors from [`Far::answer`], connection failures and timeouts. The outcome is
+    /// Returns errors from [`Transport::answer`], connection failures and timeouts. The outcome is
     /// [`NotApplied`](Outcome::NotApplied) if the command was not fully written.
     pub(super) fn call(
         &self,
-        seat: &Arc<Seat<F::Answer>>,
+        waiter: &Arc<Waiter<F::Reply>>,
         command: &[u8],
         tag: u32,
-        by: Deadline,
-    ) -> Option<Result<F::Answer>> {
+        deadline: Deadline,
+    ) -> Option<Result<F::Reply>> {
         let mut s = self.state.lock();
-        if !matches!(s.standing, Standing::Open) {
+        if !matches!(s.status, ConnectionStatus::Open) {
             return None;
         }
-        let call = Call { seat, tag, by };
-        let look = s.tickets.is_empty() && s.end_rest() > IDLE_MS;
+        let call = Call {
+            waiter,
+            tag,
+            deadline,
+        };
+        let check_idle = s.pending.is_empty() && s.end_idle() > IDLE_CHECK_MS;
         s.queued += command.len() as u64;
         let end = s.queued;
-        s.tickets.push_back(Ticket {
+        s.pending.push_back(PendingRequest {
             end,
             tag,
-            seat: Some(Arc::clone(seat)),
+            waiter: Some(Arc::clone(waiter)),
         });
         if s.has_writer {
             s.queue.extend_from_slice(command);
-        } else if self.leaving.load(Ordering::Relaxed) > 0 {
+        } else if self.returning.load(Ordering::Relaxed) > 0 {
             // Returning callers are likely to publish again. Yield so that their commands share
             // this write.
             s.has_writer = true;
@@ -159,38 +163,42 @@ impl<F: Far> Line<F> {
             s = self.write_queue(self.state.lock(), &call);
         } else {
             s.has_writer = true;
-            s = self.write(s, command, by, look);
+            s = self.write(s, command, deadline, check_idle);
             s = self.write_queue(s, &call);
         }
-        let answer = self.settle(s, &call);
-        self.leaving.fetch_sub(1, Ordering::Relaxed);
-        Some(answer)
+        let result = self.wait_for_reply(s, &call);
+        self.returning.fetch_sub(1, Ordering::Relaxed);
+        Some(result)
     }
 
     /// Writes `bytes`, optionally checking the idle connection first. An error fails the
     /// connection.
     fn write<'a>(
         &'a self,
-        mut s: Guard<'a, F::Answer>,
+        mut s: Guard<'a, F::Reply>,
         bytes: &[u8],
-        by: Deadline,
-        look: bool,
-    ) -> Guard<'a, F::Answer> {
-        s.begun += bytes.len() as u64;
+        deadline: Deadline,
+        check_idle: bool,
+    ) -> Guard<'a, F::Reply> {
+        s.submitted += bytes.len() as u64;
         drop(s);
-        let there = if look { self.far.check_idle() } else { Ok(()) };
-        let there = there.map_err(|e| (0, e));
-        let sent = there.and_then(|()| self.far.send(bytes, by.wait()));
+        let alive = if check_idle {
+            self.transport.check_idle()
+        } else {
+            Ok(())
+        };
+        let alive = alive.map_err(|e| (0, e));
+        let sent = alive.and_then(|()| self.transport.send(bytes, deadline.io_timeout()));
         let mut s = self.state.lock();
         let taken = sent.as_ref().map_or_else(|(n, _)| *n, |()| bytes.len());
         s.written += taken as u64;
         if let Err((_, e)) = sent {
             // The unwritten bytes are no longer in flight.
-            s.begun = s.written;
-            self.end(&mut s, e);
+            s.submitted = s.written;
+            self.fail(&mut s, e);
         } else if s.is_dead() {
             // The reader saw a failure during this write and left these requests to the writer.
-            self.tell_of_the_end(&mut s);
+            self.fail_pending(&mut s);
         }
         s
     }
@@ -199,22 +207,22 @@ impl<F: Far> Line<F> {
     /// can take over.
     fn write_queue<'a>(
         &'a self,
-        mut s: Guard<'a, F::Answer>,
-        call: &Call<'_, F::Answer>,
-    ) -> Guard<'a, F::Answer> {
+        mut s: Guard<'a, F::Reply>,
+        call: &Call<'_, F::Reply>,
+    ) -> Guard<'a, F::Reply> {
         while !s.queue.is_empty() {
-            if (call.seat.is_told() || call.by.left().is_zero())
+            if (call.waiter.is_done() || call.deadline.remaining().is_zero())
                 && let Some(next) = s.parked_in_queue()
             {
-                next.tell(Word::Write);
-                next.bell.notify_one();
+                next.set(WaiterState::Write);
+                next.condvar.notify_one();
                 return s;
             }
             let spare = mem::take(&mut s.spare);
             let mut bytes = mem::replace(&mut s.queue, spare);
-            s = self.write(s, &bytes, call.by, false);
+            s = self.write(s, &bytes, call.deadline, false);
             bytes.clear();
-            if bytes.capacity() <= KEPT_BYTES {
+            if bytes.capacity() <= MAX_RETAINED_BYTES {
                 s.spare = bytes;
             }
         }
@@ -223,196 +231,209 @@ impl<F: Far> Line<F> {
     }
 
     /// Waits for the reply, acting as reader or writer when required.
-    fn settle<'a>(
+    fn wait_for_reply<'a>(
         &'a self,
-        mut s: Guard<'a, F::Answer>,
-        call: &Call<'_, F::Answer>,
-    ) -> Result<F::Answer> {
+        mut s: Guard<'a, F::Reply>,
+        call: &Call<'_, F::Reply>,
+    ) -> Result<F::Reply> {
         loop {
-            if let Word::Done(answer) = call.seat.take() {
-                return answer;
+            if let WaiterState::Done(result) = call.waiter.take() {
+                return result;
             }
             if !s.has_reader && !s.has_writer {
                 s.has_reader = true;
                 drop(s);
                 return self.read(call);
             }
-            call.seat.tell(Word::Parked);
+            call.waiter.set(WaiterState::Parked);
             drop(s);
-            let word = call.seat.wait(call.by);
-            match word {
-                Word::Done(answer) => return answer,
-                Word::Read => return self.read(call),
-                Word::Write => s = self.write_queue(self.state.lock(), call),
-                Word::Busy => s = self.state.lock(),
-                Word::Parked => return self.give_up_waiting(call),
+            let waiter_state = call.waiter.wait(call.deadline);
+            match waiter_state {
+                WaiterState::Done(result) => return result,
+                WaiterState::Read => return self.read(call),
+                WaiterState::Write => s = self.write_queue(self.state.lock(), call),
+                WaiterState::Busy => s = self.state.lock(),
+                WaiterState::Parked => return self.on_wait_timeout(call),
             }
         }
     }
 
     /// Handles a parked caller's timeout, which may race with a reply or a role assignment.
-    fn give_up_waiting(&self, call: &Call<'_, F::Answer>) -> Result<F::Answer> {
+    fn on_wait_timeout(&self, call: &Call<'_, F::Reply>) -> Result<F::Reply> {
         let mut s = self.state.lock();
-        let word = call.seat.take();
-        if let Word::Done(answer) = word {
-            return answer;
+        let waiter_state = call.waiter.take();
+        if let WaiterState::Done(result) = waiter_state {
+            return result;
         }
-        let outcome = s.abandon(call.seat, call.by);
-        match word {
-            Word::Write => s = self.write_queue(s, call),
-            Word::Read => self.stop_reading(&mut s, call),
-            Word::Busy | Word::Parked | Word::Done(_) => {}
+        let outcome = s.abandon(call.waiter, call.deadline);
+        match waiter_state {
+            WaiterState::Write => s = self.write_queue(s, call),
+            WaiterState::Read => self.stop_reading(&mut s, call),
+            WaiterState::Busy | WaiterState::Parked | WaiterState::Done(_) => {}
         }
         drop(s);
-        Err(self.late(call, outcome))
+        Err(self.timeout_error(call, outcome))
     }
 
     /// Reads until this caller's reply arrives, then passes on the reader role.
-    fn read(&self, call: &Call<'_, F::Answer>) -> Result<F::Answer> {
-        let mut reading = self.reading.lock();
+    fn read(&self, call: &Call<'_, F::Reply>) -> Result<F::Reply> {
+        let mut reader_state = self.reader_state.lock();
         loop {
-            let got = match reading.inbox.room() {
-                Ok(room) => self.far.receive(room, call.by.wait()),
+            let got = match reader_state.inbox.spare() {
+                Ok(buf) => self.transport.receive(buf, call.deadline.io_timeout()),
                 Err(e) => Err(e),
             };
             let mut s = self.state.lock();
-            let mut mine = None;
+            let mut own_reply = None;
             let failed = match got {
                 Ok(None) => None,
                 Ok(Some(n)) => {
-                    reading.inbox.filled(n);
-                    s.used_ms = clock::coarse_ms();
-                    let done = self.deliver(&mut s, &mut reading, call.seat, &mut mine);
-                    s.half_read = !reading.inbox.is_drained();
+                    reader_state.inbox.advance(n);
+                    s.last_active_ms = clock::coarse_ms();
+                    let done = self.dispatch_replies(
+                        &mut s,
+                        &mut reader_state,
+                        call.waiter,
+                        &mut own_reply,
+                    );
+                    s.half_read = !reader_state.inbox.is_drained();
                     done.err()
                 }
                 Err(e) => Some(e),
             };
             if let Some(e) = failed {
-                self.end(&mut s, e);
+                self.fail(&mut s, e);
             }
-            let Some(answer) = mine else {
-                if !s.is_dead() && !call.by.left().is_zero() {
+            let Some(result) = own_reply else {
+                if !s.is_dead() && !call.deadline.remaining().is_zero() {
                     drop(s);
-                    reading.wake();
+                    reader_state.wake();
                     continue;
                 }
-                reading.wake();
-                drop(reading);
+                reader_state.wake();
+                drop(reader_state);
                 if s.is_dead() {
                     // The call has already failed, or its command is in the current write.
-                    return self.settle(s, call);
+                    return self.wait_for_reply(s, call);
                 }
-                let outcome = s.abandon(call.seat, call.by);
+                let outcome = s.abandon(call.waiter, call.deadline);
                 self.stop_reading(&mut s, call);
                 drop(s);
-                return Err(self.late(call, outcome));
+                return Err(self.timeout_error(call, outcome));
             };
-            let next = s.pass_reading();
+            let next = s.pass_reader_role();
             drop(s);
-            reading.wake();
-            drop(reading);
+            reader_state.wake();
+            drop(reader_state);
             if let Some(next) = next {
-                next.bell.notify_one();
+                next.condvar.notify_one();
             }
-            return answer;
+            return result;
         }
     }
 
-    fn tell(&self, seat: &Seat<F::Answer>, answer: Result<F::Answer>) -> Word<F::Answer> {
-        self.leaving.fetch_add(1, Ordering::Relaxed);
-        seat.tell(Word::Done(answer))
+    fn complete(
+        &self,
+        waiter: &Waiter<F::Reply>,
+        result: Result<F::Reply>,
+    ) -> WaiterState<F::Reply> {
+        self.returning.fetch_add(1, Ordering::Relaxed);
+        waiter.set(WaiterState::Done(result))
     }
 
     /// Dispatches buffered replies to pending requests in order. The reader's own reply goes to the
     /// last argument.
-    fn deliver(
+    fn dispatch_replies(
         &self,
-        s: &mut State<F::Answer>,
-        reading: &mut Reading<F::Answer>,
-        reader: &Arc<Seat<F::Answer>>,
-        mine: &mut Option<Result<F::Answer>>,
+        s: &mut MultiplexerState<F::Reply>,
+        reader_state: &mut ReaderState<F::Reply>,
+        reader: &Arc<Waiter<F::Reply>>,
+        own_reply: &mut Option<Result<F::Reply>>,
     ) -> Result<()> {
-        while let Some(reply) = reading.inbox.take()? {
-            let begun = s.begun;
-            let Some(ticket) = s.tickets.pop_front_if(|t| t.end <= begun) else {
-                return Err(unasked());
+        while let Some(reply) = reader_state.inbox.take()? {
+            let begun = s.submitted;
+            let Some(request) = s.pending.pop_front_if(|t| t.end <= begun) else {
+                return Err(unsolicited_reply());
             };
-            let Some(seat) = ticket.seat else {
+            let Some(waiter) = request.waiter else {
                 continue;
             };
-            let text = reading.inbox.bytes_of(reply);
-            let (answer, is_last) = self.far.answer(reply, text, ticket.tag);
-            let error = answer.as_ref().err();
+            let text = reader_state.inbox.bytes_of(reply);
+            let (result, should_close) = self.transport.parse_reply(reply, text, request.tag);
+            let error = result.as_ref().err();
             // After a protocol error, later replies cannot be matched to requests.
-            let out_of_step = error.filter(|e| e.kind() == ErrorKind::Protocol);
-            let out_of_step = out_of_step.map(Error::again);
-            if is_last {
+            let protocol_error = error.filter(|e| e.kind() == ErrorKind::Protocol);
+            let protocol_error = protocol_error.map(Error::duplicate);
+            if should_close {
                 s.close();
             }
-            if Arc::ptr_eq(&seat, reader) {
-                self.leaving.fetch_add(1, Ordering::Relaxed);
-                *mine = Some(answer);
+            if Arc::ptr_eq(&waiter, reader) {
+                self.returning.fetch_add(1, Ordering::Relaxed);
+                *own_reply = Some(result);
             } else {
-                let before = self.tell(&seat, answer);
+                let before = self.complete(&waiter, result);
                 debug_assert!(
-                    !matches!(before, Word::Read | Word::Write),
+                    !matches!(before, WaiterState::Read | WaiterState::Write),
                     "a reply overwrote a role assignment"
                 );
-                reading.told.push(seat);
+                reader_state.to_wake.push(waiter);
             }
-            if let Some(e) = out_of_step {
+            if let Some(e) = protocol_error {
                 return Err(e);
             }
         }
-        if s.tickets.is_empty() && !reading.inbox.is_drained() {
-            return Err(unasked());
+        if s.pending.is_empty() && !reader_state.inbox.is_drained() {
+            return Err(unsolicited_reply());
         }
         Ok(())
     }
 
     /// Gives up the reader role after a timeout.
-    fn stop_reading(&self, s: &mut State<F::Answer>, call: &Call<'_, F::Answer>) {
-        if let Some(next) = s.pass_reading() {
-            next.bell.notify_one();
+    fn stop_reading(&self, s: &mut MultiplexerState<F::Reply>, call: &Call<'_, F::Reply>) {
+        if let Some(next) = s.pass_reader_role() {
+            next.condvar.notify_one();
         }
         // With no waiters left, close a silent connection or one stalled mid-reply. Keep one that
         // is only slow.
-        let is_silent = call.by.is_mostly_after(s.used_ms);
-        let is_empty = s.tickets.iter().all(|t| t.seat.is_none());
+        let is_silent = call.deadline.is_mostly_after(s.last_active_ms);
+        let is_empty = s.pending.iter().all(|t| t.waiter.is_none());
         if is_empty && !s.is_dead() && (s.half_read || is_silent) {
-            let e = self.far.give_up(call.by.allowed());
-            self.end(s, e);
+            let e = self.transport.close_on_timeout(call.deadline.timeout());
+            self.fail(s, e);
         }
     }
 
     #[cold]
-    fn late(&self, call: &Call<'_, F::Answer>, outcome: Outcome) -> Error {
-        self.leaving.fetch_add(1, Ordering::Relaxed);
-        let what = format!("no reply within {} ms", clock::ceil_ms(call.by.allowed()));
-        let e = Error::new(ErrorKind::Timeout, "publish", what);
-        self.far.about(e.with_outcome(outcome), call.tag)
+    fn timeout_error(&self, call: &Call<'_, F::Reply>, outcome: Outcome) -> Error {
+        self.returning.fetch_add(1, Ordering::Relaxed);
+        let description = format!(
+            "no reply within {} ms",
+            clock::ceil_ms(call.deadline.timeout())
+        );
+        let e = Error::new(ErrorKind::Timeout, "publish", description);
+        self.transport
+            .add_context(e.with_outcome(outcome), call.tag)
     }
 
     /// Marks the connection as failed, keeping the first error.
-    fn end(&self, s: &mut State<F::Answer>, why: Error) {
+    fn fail(&self, s: &mut MultiplexerState<F::Reply>, reason: Error) {
         if !s.is_dead() {
-            s.standing = Standing::Dead(why);
+            s.status = ConnectionStatus::Dead(reason);
             // Unblock the reader and writer.
-            self.far.shut();
+            self.transport.shutdown();
         }
-        self.tell_of_the_end(s);
+        self.fail_pending(s);
     }
 
     /// Fails all pending requests except those in the current write, whose outcome only the writer
     /// knows.
-    fn tell_of_the_end(&self, s: &mut State<F::Answer>) {
-        let under_way = s.written..s.begun;
-        let Standing::Dead(why) = &s.standing else {
+    fn fail_pending(&self, s: &mut MultiplexerState<F::Reply>) {
+        let in_flight = s.written..s.submitted;
+        let ConnectionStatus::Dead(reason) = &s.status else {
             return;
         };
-        s.tickets.retain_mut(|t| {
-            if under_way.contains(&(t.end - 1)) {
+        s.pending.retain_mut(|t| {
+            if in_flight.contains(&(t.end - 1)) {
                 return true;
             }
             let outcome = if t.end <= s.written {
@@ -420,10 +441,12 @@ impl<F: Far> Line<F> {
             } else {
                 Outcome::NotApplied
             };
-            if let Some(seat) = t.seat.take() {
-                let e = self.far.about(why.again().with_outcome(outcome), t.tag);
-                self.tell(&seat, Err(e)); // May overwrite a role, which is no longer needed.
-                seat.bell.notify_one();
+            if let Some(waiter) = t.waiter.take() {
+                let e = self
+                    .transport
+                    .add_context(reason.duplicate().with_outcome(outcome), t.tag);
+                self.complete(&waiter, Err(e)); // May overwrite a role, which is no longer needed.
+                waiter.condvar.notify_one();
             }
             false
         });
@@ -431,20 +454,20 @@ impl<F: Far> Line<F> {
     }
 }
 
-impl<A> Reading<A> {
+impl<A> ReaderState<A> {
     fn wake(&mut self) {
-        for seat in self.told.drain(..) {
-            seat.bell.notify_one();
+        for seat in self.to_wake.drain(..) {
+            seat.condvar.notify_one();
         }
     }
 }
 
-fn unasked() -> Error {
-    let what = "received an unsolicited reply";
-    Error::new(ErrorKind::Protocol, "publish", what)
+fn unsolicited_reply() -> Error {
+    let description = "received an unsolicited reply";
+    Error::new(ErrorKind::Protocol, "publish", description)
 }
 
-impl<F: Far> fmt::Debug for Line<F> {
+impl<F: Transport> fmt::Debug for Multiplexer<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Line").finish_non_exhaustive()
     }

@@ -8,159 +8,166 @@ use crate::{
     Result, StreamId, clock,
     error::{Error, ErrorKind, Outcome},
     net::{
-        Connection, Deadline, Detour, Inbox, Interrupt, is_sent_on,
+        Connection, Deadline, Interrupt, RedirectState, ShortReplyReader, is_redirect,
         resp::Head,
-        script::{Form, by_hash_first},
+        script::{EvalMode, with_eval_fallback},
     },
 };
 
-use super::{Encoder, Outgoing, Packing, PublishPlan, Published};
+use super::{EncodeBuffers, Encoder, PublishAck, PublishConfig, Record};
 
 /// Pipelines are sent in chunks, each answered before the next, to bound memory on the client and
 /// server.
-pub(super) const PIECE_BYTES: usize = 128 * 1024;
-const PIECE_MESSAGES: usize = 512;
+pub(super) const CHUNK_BYTES: usize = 128 * 1024;
+const CHUNK_MESSAGES: usize = 512;
 
 /// Returns whether a message of `next` bytes must start a new chunk. Large messages are sent alone,
 /// so that a disconnect caused by their size affects no others.
-pub(super) fn is_full(piece: &[u8], messages: usize, next: usize) -> bool {
-    messages == PIECE_MESSAGES
-        || piece.len() >= PIECE_BYTES
-        || next >= PIECE_BYTES && !piece.is_empty()
+pub(super) fn is_chunk_full(chunk: &[u8], messages: usize, next: usize) -> bool {
+    messages == CHUNK_MESSAGES
+        || chunk.len() >= CHUNK_BYTES
+        || next >= CHUNK_BYTES && !chunk.is_empty()
 }
 
 /// A connection idle for longer is checked before writing, because writing to a closed socket gives
 /// an unknown outcome.
-const IDLE_MS: u64 = 5;
+const IDLE_CHECK_MS: u64 = 5;
 
 /// Larger send buffers are freed after use.
-const KEPT_BYTES: usize = 1024 * 1024;
+const MAX_RETAINED_BYTES: usize = 1024 * 1024;
 
 /// A connection to one topic. One call at a time.
 #[derive(Debug)]
-pub(super) struct Link {
-    plan: Arc<PublishPlan>,
+pub(super) struct ExclusiveConnection {
+    config: Arc<PublishConfig>,
     /// None until the topic is known to exist.
     encoder: Option<Arc<Encoder>>,
     connection: Option<Connection>,
     used_ms: u64,
     out: Vec<u8>,
-    packing: Packing,
+    encode_buffers: EncodeBuffers,
     /// Scratch buffer for delay queue items.
     item: Vec<u8>,
     /// The route or validation error of each message in the current chunk.
-    routes: Vec<Result<Route>>,
-    inbox: Inbox,
-    setup: fn(&mut Connection, &Arc<PublishPlan>),
+    routes: Vec<Result<MessageRoute>>,
+    reader: ShortReplyReader,
+    setup: fn(&mut Connection, &Arc<PublishConfig>),
     interrupt: Option<Arc<Interrupt>>,
 }
 
 /// A message's partition and expected reply format.
 #[derive(Clone, Copy, Debug)]
-struct Route {
+struct MessageRoute {
     partition: u32,
     /// Whether the message uses the dedupe script.
-    once: bool,
+    deduplicated: bool,
 }
 
-impl Link {
-    pub(super) fn new(plan: Arc<PublishPlan>) -> Self {
+impl ExclusiveConnection {
+    pub(super) fn new(config: Arc<PublishConfig>) -> Self {
         Self {
-            plan,
+            config,
             encoder: None,
             connection: None,
             used_ms: 0,
             out: Vec::with_capacity(4096),
-            packing: Packing::default(),
+            encode_buffers: EncodeBuffers::default(),
             item: Vec::new(),
             routes: Vec::new(),
-            inbox: Inbox::default(),
+            reader: ShortReplyReader::default(),
             setup: |_, _| {},
             interrupt: None,
         }
     }
 
     /// Creates a connection whose blocking calls can be aborted by `interrupt`.
-    pub(super) fn interruptible(plan: Arc<PublishPlan>, interrupt: Arc<Interrupt>) -> Self {
+    pub(super) fn interruptible(config: Arc<PublishConfig>, interrupt: Arc<Interrupt>) -> Self {
         Self {
             interrupt: Some(interrupt),
-            ..Self::new(plan)
+            ..Self::new(config)
         }
     }
 
     /// Calls `setup` on every new connection.
-    pub(super) fn on_connect(mut self, setup: fn(&mut Connection, &Arc<PublishPlan>)) -> Self {
+    pub(super) fn on_connect(mut self, setup: fn(&mut Connection, &Arc<PublishConfig>)) -> Self {
         self.setup = setup;
         self
     }
 
     pub(super) fn set_spin(&mut self, spin: Duration) {
-        self.inbox.set_spin(spin);
+        self.reader.set_spin(spin);
     }
 
-    pub(super) fn plan(&self) -> &Arc<PublishPlan> {
-        &self.plan
+    pub(super) fn config(&self) -> &Arc<PublishConfig> {
+        &self.config
     }
 
-    pub(super) fn publish(&mut self, m: &Outgoing<'_>, by: Deadline) -> Result<Published> {
-        if self.plan.trace.has_spans() {
-            let plan = Arc::clone(&self.plan);
-            return plan.under_span(slice::from_ref(m), || self.publish_one(m, by), error_of);
+    pub(super) fn publish(&mut self, m: &Record<'_>, deadline: Deadline) -> Result<PublishAck> {
+        if self.config.trace.has_spans() {
+            let config = Arc::clone(&self.config);
+            return config.with_span(
+                slice::from_ref(m),
+                || self.publish_one(m, deadline),
+                error_of,
+            );
         }
-        self.publish_one(m, by)
+        self.publish_one(m, deadline)
     }
 
     #[inline]
-    fn publish_one(&mut self, m: &Outgoing<'_>, by: Deadline) -> Result<Published> {
-        let published = match self.try_publish(m, by) {
-            Err(e) => self.publish_again(e, m, by),
+    fn publish_one(&mut self, m: &Record<'_>, deadline: Deadline) -> Result<PublishAck> {
+        let published = match self.try_publish(m, deadline) {
+            Err(e) => self.retry_if_redirected(e, m, deadline),
             published => published,
         };
-        self.rest();
-        published.inspect_err(|e| self.plan.counts.failed(e))
+        self.mark_idle();
+        published.inspect_err(|e| self.config.counts.count_failure(e))
     }
 
     /// Runs `f`, retrying on cluster redirects.
-    pub(super) fn follow<T>(
+    pub(super) fn follow_redirects<T>(
         &mut self,
-        by: Deadline,
+        deadline: Deadline,
         mut f: impl FnMut(&mut Self) -> Result<T>,
     ) -> Result<T> {
-        let mut detour = Detour::default();
+        let mut redirects = RedirectState::default();
         loop {
             let e = match f(self) {
                 Err(e) => e,
                 done => return done,
             };
-            if let Some(e) = detour.end(e, &self.plan.target, by) {
+            if let Some(e) = redirects.on_error(e, &self.config.target, deadline) {
                 return Err(e);
             }
         }
     }
 
-    fn try_publish(&mut self, m: &Outgoing<'_>, by: Deadline) -> Result<Published> {
-        let mut packing = mem::take(&mut self.packing);
-        let (entry, dedupe) = self.plan.entry_once(m, &mut packing)?;
-        let encoder = self.make_ready(by)?;
-        let partition = encoder.route(m, || encoder.turn())?;
-        let once = dedupe.is_some();
-        let route = Route { partition, once };
+    fn try_publish(&mut self, m: &Record<'_>, deadline: Deadline) -> Result<PublishAck> {
+        let mut encode_buffers = mem::take(&mut self.encode_buffers);
+        let (entry, dedupe) = self.config.entry_with_dedupe(m, &mut encode_buffers)?;
+        let encoder = self.ensure_ready(deadline)?;
+        let partition = encoder.route(m, || encoder.next_partition())?;
+        let deduplicated = dedupe.is_some();
+        let route = MessageRoute {
+            partition,
+            deduplicated,
+        };
         let published = match dedupe {
             None => {
                 self.out.clear();
                 encoder.append(&mut self.out, &entry, partition);
-                self.exchange(&encoder, route, by)
+                self.exchange(&encoder, route, deadline)
             }
-            Some(dedupe) => by_hash_first(|form| {
+            Some(dedupe) => with_eval_fallback(|mode| {
                 self.out.clear();
-                encoder.once(&mut self.out, &entry, dedupe, partition, form);
-                self.exchange(&encoder, route, by)
+                encoder.append_deduped(&mut self.out, &entry, dedupe, partition, mode);
+                self.exchange(&encoder, route, deadline)
             }),
         };
-        self.packing = packing;
+        self.encode_buffers = encode_buffers;
         match &published {
-            Ok(p) => self.plan.trace.stored(partition, p.id),
-            Err(e) if is_over(e) => self.connection = None,
+            Ok(p) => self.config.trace.record_stored(partition, p.id),
+            Err(e) if requires_reconnect(e) => self.connection = None,
             Err(_) => {}
         }
         published
@@ -168,94 +175,104 @@ impl Link {
 
     /// Sends the buffered command and reads its reply.
     #[inline]
-    fn exchange(&mut self, encoder: &Encoder, route: Route, by: Deadline) -> Result<Published> {
+    fn exchange(
+        &mut self,
+        encoder: &Encoder,
+        route: MessageRoute,
+        deadline: Deadline,
+    ) -> Result<PublishAck> {
         // Redis never executes a partially written command.
-        self.send(by)
-            .map_err(|e| encoder.about(e.with_outcome(Outcome::NotApplied), route.partition))?;
-        self.receive(encoder, route, by)
+        self.send(deadline).map_err(|e| {
+            encoder.add_context(e.with_outcome(Outcome::NotApplied), route.partition)
+        })?;
+        self.receive(encoder, route, deadline)
     }
 
     /// Publishes messages in one pipeline and appends one result for each to `results`.
-    pub(super) fn publish_batch<R: From<Published>>(
+    pub(super) fn publish_batch<R: From<PublishAck>>(
         &mut self,
-        messages: &[Outgoing<'_>],
-        by: Deadline,
+        messages: &[Record<'_>],
+        deadline: Deadline,
         results: &mut Vec<Result<R>>,
     ) {
-        if self.plan.trace.has_spans() {
-            let (plan, first) = (Arc::clone(&self.plan), results.len());
+        if self.config.trace.has_spans() {
+            let (config, first) = (Arc::clone(&self.config), results.len());
             let publish = || {
-                self.publish_all(messages, by, results);
+                self.publish_all(messages, deadline, results);
                 let errors = results[first..].iter().filter_map(|r| r.as_ref().err());
-                errors.map(Error::again).next()
+                errors.map(Error::duplicate).next()
             };
-            plan.under_span(messages, publish, |e| e.as_ref().map(Error::again));
+            config.with_span(messages, publish, |e| e.as_ref().map(Error::duplicate));
         } else {
-            self.publish_all(messages, by, results);
+            self.publish_all(messages, deadline, results);
         }
     }
 
-    fn publish_all<R: From<Published>>(
+    fn publish_all<R: From<PublishAck>>(
         &mut self,
-        messages: &[Outgoing<'_>],
-        by: Deadline,
+        messages: &[Record<'_>],
+        deadline: Deadline,
         results: &mut Vec<Result<R>>,
     ) {
         let first = results.len();
-        if let Err(e) = self.try_publish_batch(messages, by, results) {
+        if let Err(e) = self.try_publish_batch(messages, deadline, results) {
             self.connection = None;
-            fail_rest(results, first + messages.len(), &self.plan.about(e));
+            fail_rest(results, first + messages.len(), &self.config.add_context(e));
         }
-        self.publish_elsewhere(messages, by, &mut results[first..]);
-        self.rest();
+        self.retry_redirected(messages, deadline, &mut results[first..]);
+        self.mark_idle();
         for e in results[first..].iter().filter_map(|r| r.as_ref().err()) {
-            self.plan.counts.failed(e);
+            self.config.counts.count_failure(e);
         }
     }
 
     /// Republishes a message if `e` is a cluster redirect.
     #[cold]
-    pub(super) fn publish_again<R: From<Published>>(
+    pub(super) fn retry_if_redirected<R: From<PublishAck>>(
         &mut self,
         e: Error,
-        m: &Outgoing<'_>,
-        by: Deadline,
+        m: &Record<'_>,
+        deadline: Deadline,
     ) -> Result<R> {
         let mut result = [Err(e)];
-        self.publish_elsewhere(slice::from_ref(m), by, &mut result);
+        self.retry_redirected(slice::from_ref(m), deadline, &mut result);
         let [result] = result;
         result
     }
 
     /// Republishes redirected messages in order.
-    fn publish_elsewhere<R: From<Published>>(
+    fn retry_redirected<R: From<PublishAck>>(
         &mut self,
-        messages: &[Outgoing<'_>],
-        by: Deadline,
+        messages: &[Record<'_>],
+        deadline: Deadline,
         results: &mut [Result<R>],
     ) {
-        let mut detour = Detour::default();
+        let mut redirects = RedirectState::default();
         loop {
-            let again = sent_on(results);
-            let Some(first) = again.first() else {
+            let retries = retryable_redirects(results);
+            let Some(first) = retries.first() else {
                 return;
             };
-            let refusal = error_of(&results[*first]);
-            if let Some(e) = refusal.and_then(|e| detour.end(e, &self.plan.target, by)) {
+            let rejection = error_of(&results[*first]);
+            if let Some(e) =
+                rejection.and_then(|e| redirects.on_error(e, &self.config.target, deadline))
+            {
                 results[*first] = Err(e);
                 return;
             }
-            let messages: Vec<_> = again.iter().map(|i| messages[*i].clone()).collect();
-            let mut done = Vec::with_capacity(again.len());
-            if let Err(e) = self.try_publish_batch(&messages, by, &mut done) {
+            let messages: Vec<_> = retries.iter().map(|i| messages[*i].clone()).collect();
+            let mut done = Vec::with_capacity(retries.len());
+            if let Err(e) = self.try_publish_batch(&messages, deadline, &mut done) {
                 self.connection = None;
-                fail_rest(&mut done, again.len(), &self.plan.about(e));
+                fail_rest(&mut done, retries.len(), &self.config.add_context(e));
             }
             // Keep the redirect error, which is more informative than a timeout.
             let is_late = |e: &Error| {
-                e.outcome() == Outcome::NotApplied && !is_sent_on(e) && by.left().is_zero()
+                e.outcome() == Outcome::NotApplied
+                    && !is_redirect(e)
+                    && deadline.remaining().is_zero()
             };
-            for (i, result) in again.into_iter().zip(done) {
+            for (i, result) in retries.into_iter().zip(done) {
                 if !result.as_ref().is_err_and(is_late) {
                     results[i] = result;
                 }
@@ -263,67 +280,70 @@ impl Link {
         }
     }
 
-    fn try_publish_batch<R: From<Published>>(
+    fn try_publish_batch<R: From<PublishAck>>(
         &mut self,
-        messages: &[Outgoing<'_>],
-        mut by: Deadline,
+        messages: &[Record<'_>],
+        mut deadline: Deadline,
         results: &mut Vec<Result<R>>,
     ) -> Result<()> {
-        let (mut rest, mut turn) = (messages, None);
+        let (mut rest, mut keyless_partition) = (messages, None);
         while !rest.is_empty() {
-            let encoder = self.make_ready(by)?;
+            let encoder = self.ensure_ready(deadline)?;
             // All keyless messages in a batch go to the same partition.
-            let keyless = || *turn.get_or_insert_with(|| encoder.turn());
-            self.publish_piece(&encoder, &mut rest, keyless, by, results)?;
-            by = Deadline::after(self.plan.timeout);
+            let keyless = || *keyless_partition.get_or_insert_with(|| encoder.next_partition());
+            self.publish_chunk(&encoder, &mut rest, keyless, deadline, results)?;
+            deadline = Deadline::after(self.config.timeout);
         }
         Ok(())
     }
 
     /// Publishes one chunk and appends its results. An error means the rest of the batch must not
     /// be sent.
-    fn publish_piece<R: From<Published>>(
+    fn publish_chunk<R: From<PublishAck>>(
         &mut self,
         encoder: &Encoder,
-        rest: &mut &[Outgoing<'_>],
+        rest: &mut &[Record<'_>],
         mut keyless: impl FnMut() -> u32,
-        by: Deadline,
+        deadline: Deadline,
         results: &mut Vec<Result<R>>,
     ) -> Result<()> {
         let mut routes = mem::take(&mut self.routes);
         routes.clear();
         self.out.clear();
-        let mut known = false;
+        let mut script_loaded = false;
         while let Some((m, after)) = rest.split_first()
-            && !is_full(&self.out, routes.len(), m.size())
+            && !is_chunk_full(&self.out, routes.len(), m.size())
         {
             *rest = after;
             let routed = encoder.route(m, &mut keyless);
-            routes.push(routed.and_then(|p| self.encode(encoder, m, p, &mut known)));
+            routes.push(routed.and_then(|p| self.encode(encoder, m, p, &mut script_loaded)));
         }
         let (tried, last) = (routes.len(), routes.iter().rposition(Result::is_ok));
-        let unsent = last.and_then(|_| self.send(by).err());
+        let unsent = last.and_then(|_| self.send(deadline).err());
         // After a failed write the last command is incomplete, so it was not executed.
         let cut_off = last.filter(|_| unsent.is_some());
-        let took_offence = tried == 1 && unsent.as_ref().is_some_and(|e| e.kind() == ErrorKind::Io);
-        let (mut lost, mut over) = (unsent, false);
+        let may_be_oversized =
+            tried == 1 && unsent.as_ref().is_some_and(|e| e.kind() == ErrorKind::Io);
+        let (mut lost, mut should_disconnect) = (unsent, false);
         for (i, route) in routes.drain(..).enumerate() {
             let published = match (route, &lost) {
                 (Err(e), _) => Err(e),
                 (Ok(route), None) => {
                     let partition = route.partition;
-                    let received = self.receive(encoder, route, by);
+                    let received = self.receive(encoder, route, deadline);
                     match &received {
-                        Ok(p) => self.plan.trace.stored(partition, p.id),
+                        Ok(p) => self.config.trace.record_stored(partition, p.id),
                         Err(e) => {
-                            over |= is_over(e);
-                            lost = Some(e).filter(|e| !is_about_one(e)).map(Error::again);
+                            should_disconnect |= requires_reconnect(e);
+                            lost = Some(e)
+                                .filter(|e| !is_message_error(e))
+                                .map(Error::duplicate);
                         }
                     }
                     received
                 }
                 (Ok(route), Some(e)) => {
-                    let e = encoder.about(e.again(), route.partition);
+                    let e = encoder.add_context(e.duplicate(), route.partition);
                     Err(match cut_off {
                         Some(last) if last == i => e.with_outcome(Outcome::NotApplied),
                         _ => e,
@@ -333,12 +353,12 @@ impl Link {
             results.push(published.map(R::from));
         }
         self.routes = routes;
-        if over || lost.is_some() {
+        if should_disconnect || lost.is_some() {
             self.connection = None;
         }
         match lost {
             // A message sent alone may exceed the server's size limit. Continue with the rest.
-            Some(_) if took_offence => Ok(()),
+            Some(_) if may_be_oversized => Ok(()),
             Some(e) => Err(e),
             None => Ok(()),
         }
@@ -348,23 +368,26 @@ impl Link {
     fn encode(
         &mut self,
         encoder: &Encoder,
-        m: &Outgoing<'_>,
+        m: &Record<'_>,
         partition: u32,
-        known: &mut bool,
-    ) -> Result<Route> {
-        let (entry, dedupe) = self.plan.entry_once(m, &mut self.packing)?;
+        script_loaded: &mut bool,
+    ) -> Result<MessageRoute> {
+        let (entry, dedupe) = self.config.entry_with_dedupe(m, &mut self.encode_buffers)?;
         // Use `EVAL` for the first in each chunk: retrying after `NOSCRIPT` would reorder messages.
-        let once = dedupe.is_some();
-        let form = if once && mem::replace(known, true) {
-            Form::Known
+        let deduplicated = dedupe.is_some();
+        let mode = if deduplicated && mem::replace(script_loaded, true) {
+            EvalMode::EvalSha
         } else {
-            Form::Whole
+            EvalMode::Eval
         };
         match dedupe {
             None => encoder.append(&mut self.out, &entry, partition),
-            Some(dedupe) => encoder.once(&mut self.out, &entry, dedupe, partition, form),
+            Some(dedupe) => encoder.append_deduped(&mut self.out, &entry, dedupe, partition, mode),
         }
-        Ok(Route { partition, once })
+        Ok(MessageRoute {
+            partition,
+            deduplicated,
+        })
     }
 
     /// Returns the send buffer.
@@ -374,42 +397,45 @@ impl Link {
 
     /// Records the end of a call and frees an oversized send buffer.
     #[inline]
-    pub(super) fn rest(&mut self) {
+    pub(super) fn mark_idle(&mut self) {
         self.used_ms = clock::coarse_ms();
-        if self.out.capacity() > KEPT_BYTES {
+        if self.out.capacity() > MAX_RETAINED_BYTES {
             self.out = Vec::with_capacity(4096);
         }
     }
 
-    pub(super) fn hang_up(&mut self) {
+    pub(super) fn disconnect(&mut self) {
         self.connection = None;
     }
 
     /// Connects and creates the topic if necessary.
-    pub(super) fn make_ready(&mut self, by: Deadline) -> Result<Arc<Encoder>> {
+    pub(super) fn ensure_ready(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
         if let Some(c) = &mut self.connection
-            && (!self.inbox.is_drained()
-                || by.began_ms().saturating_sub(self.used_ms) > IDLE_MS && c.check_idle().is_err())
+            && (!self.reader.is_drained()
+                || deadline.started_ms().saturating_sub(self.used_ms) > IDLE_CHECK_MS
+                    && c.check_idle().is_err())
         {
             self.connection = None;
         }
         let c = if let Some(c) = &mut self.connection {
             c
         } else {
-            let mut c = self.plan.dial_unless(self.interrupt.as_ref(), by)?;
-            (self.setup)(&mut c, &self.plan);
-            self.inbox.clear();
+            let mut c = self
+                .config
+                .dial_interruptible(self.interrupt.as_ref(), deadline)?;
+            (self.setup)(&mut c, &self.config);
+            self.reader.clear();
             self.connection.insert(c)
         };
         if let Some(encoder) = &mut self.encoder {
-            self.plan.keep_up(encoder);
+            self.config.refresh_encoder(encoder);
             return Ok(Arc::clone(encoder));
         }
         // Errors are not cached, so the next call retries.
-        match self.plan.ensure(c, by) {
+        match self.config.ensure(c, deadline) {
             Ok(encoder) => Ok(Arc::clone(self.encoder.insert(encoder))),
             Err(e) => {
-                if is_over(&e) {
+                if requires_reconnect(&e) {
                     self.connection = None;
                 }
                 Err(e)
@@ -419,8 +445,8 @@ impl Link {
 
     /// Takes the connection for an exchange. [Return](Self::return_connection) it only if no
     /// replies are outstanding.
-    pub(super) fn take_connection(&mut self, by: Deadline) -> Result<Connection> {
-        self.make_ready(by)?;
+    pub(super) fn take_connection(&mut self, deadline: Deadline) -> Result<Connection> {
+        self.ensure_ready(deadline)?;
         let c = self.connection.take();
         c.ok_or_else(|| Error::new(ErrorKind::Io, "publish", "not connected"))
     }
@@ -433,66 +459,81 @@ impl Link {
     /// Sends the buffer. Reconnects and retries once if the connection failed before any byte was
     /// written.
     #[inline]
-    pub(super) fn send(&mut self, by: Deadline) -> Result<()> {
-        match self.try_send(by) {
+    pub(super) fn send(&mut self, deadline: Deadline) -> Result<()> {
+        match self.try_send(deadline) {
             Err(e) if e.kind() == ErrorKind::Io && e.outcome() == Outcome::NotApplied => {
                 self.connection = None;
-                self.make_ready(by)?;
-                self.try_send(by)
+                self.ensure_ready(deadline)?;
+                self.try_send(deadline)
             }
             sent => sent,
         }
     }
 
     #[inline]
-    fn try_send(&mut self, by: Deadline) -> Result<()> {
+    fn try_send(&mut self, deadline: Deadline) -> Result<()> {
         let Some(c) = &mut self.connection else {
             return Err(Error::new(ErrorKind::Io, "publish", "not connected"));
         };
-        c.send(&self.out, by.wait())
+        c.send(&self.out, deadline.io_timeout())
     }
 
     pub(super) fn receive_id(
         &mut self,
         encoder: &Encoder,
         partition: u32,
-        by: Deadline,
+        deadline: Deadline,
     ) -> Result<StreamId> {
-        let once = false;
-        let published = self.receive(encoder, Route { partition, once }, by);
+        let deduplicated = false;
+        let published = self.receive(
+            encoder,
+            MessageRoute {
+                partition,
+                deduplicated,
+            },
+            deadline,
+        );
         published.map(|p| p.id)
     }
 
     #[inline]
-    fn receive(&mut self, encoder: &Encoder, route: Route, by: Deadline) -> Result<Published> {
+    fn receive(
+        &mut self,
+        encoder: &Encoder,
+        route: MessageRoute,
+        deadline: Deadline,
+    ) -> Result<PublishAck> {
         let Some(c) = &mut self.connection else {
             return Err(Error::new(ErrorKind::Io, "publish", "not connected"));
         };
-        let Route { partition, once } = route;
+        let MessageRoute {
+            partition,
+            deduplicated: once,
+        } = route;
         let head = self
-            .inbox
-            .next(c, by)
-            .map_err(|e| encoder.about(e.with_outcome(Outcome::Unknown), partition))?;
-        let text = self.inbox.bytes_of(head);
+            .reader
+            .next(c, deadline)
+            .map_err(|e| encoder.add_context(e.with_outcome(Outcome::Unknown), partition))?;
+        let text = self.reader.bytes_of(head);
         if once {
-            encoder.published(head, text, partition)
+            encoder.parse_dedupe_reply(head, text, partition)
         } else {
-            encoder.id(head, text, partition).map(Published::new)
+            encoder.parse_id(head, text, partition).map(PublishAck::new)
         }
     }
 
-    fn receive_raw(&mut self, by: Deadline) -> Result<(Head, &[u8])> {
+    fn receive_raw(&mut self, deadline: Deadline) -> Result<(Head, &[u8])> {
         let Some(c) = &mut self.connection else {
             return Err(Error::new(ErrorKind::Io, "publish", "not connected"));
         };
-        let head = self.inbox.next(c, by)?;
-        Ok((head, self.inbox.bytes_of(head)))
+        let head = self.reader.next(c, deadline)?;
+        Ok((head, self.reader.bytes_of(head)))
     }
 }
 
 /// Returns the indexes of redirected messages that can be retried without reordering.
-fn sent_on<R>(results: &[Result<R>]) -> Vec<usize> {
-    let refused = |i: &usize| results[*i].as_ref().is_err_and(is_sent_on);
+fn retryable_redirects<R>(results: &[Result<R>]) -> Vec<usize> {
+    let refused = |i: &usize| results[*i].as_ref().is_err_and(is_redirect);
     let Some(first) = (0..results.len()).find(refused) else {
         return Vec::new();
     };
@@ -512,22 +553,22 @@ fn sent_on<R>(results: &[Result<R>]) -> Vec<usize> {
 }
 
 /// Returns whether the error affects only one message, so the remaining replies can still be read.
-fn is_about_one(e: &Error) -> bool {
+fn is_message_error(e: &Error) -> bool {
     matches!(e.kind(), ErrorKind::Server | ErrorKind::Config)
 }
 
-pub(super) fn is_over(e: &Error) -> bool {
-    !e.keeps_connection() && e.kind() != ErrorKind::Config
+pub(super) fn requires_reconnect(e: &Error) -> bool {
+    !e.is_connection_reusable() && e.kind() != ErrorKind::Config
 }
 
 pub(super) fn error_of<T>(result: &Result<T>) -> Option<Error> {
-    result.as_ref().err().map(Error::again)
+    result.as_ref().err().map(Error::duplicate)
 }
 
 /// Fails all remaining, unsent messages with `e`.
 fn fail_rest<R>(results: &mut Vec<Result<R>>, until: usize, e: &Error) {
     while results.len() < until {
-        results.push(Err(e.again().with_outcome(Outcome::NotApplied)));
+        results.push(Err(e.duplicate().with_outcome(Outcome::NotApplied)));
     }
 }
 
@@ -542,9 +583,9 @@ mod tests {
             "lost" => {
                 Err(Error::new(ErrorKind::Io, "publish", "lost").with_outcome(Outcome::Unknown))
             }
-            refusal => Err(Error::server("publish", refusal.as_bytes())),
+            rejection => Err(Error::server("publish", rejection.as_bytes())),
         };
-        for (results, again) in [
+        for (results, retries) in [
             (&["", "", ""][..], &[][..]),
             (&["TRYAGAIN"], &[0]),
             (&["OOM"], &[]),
@@ -556,7 +597,7 @@ mod tests {
             (&["CLUSTERDOWN", "TRYAGAIN", "lost"], &[]),
         ] {
             let given: Vec<_> = results.iter().map(|text| of(text)).collect();
-            assert_eq!(sent_on(&given), again, "{results:?}");
+            assert_eq!(retryable_redirects(&given), retries, "{results:?}");
         }
     }
 }

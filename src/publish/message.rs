@@ -9,19 +9,19 @@ use smallvec::SmallVec;
 
 use crate::{Result, StreamId};
 
-use super::{Delayed, DraftDelayed, Published, delayed::When, once::Dedupe};
+use super::{DelayBuilder, PublishAck, ScheduledMessage, delayed::DeliveryTime, once::Dedupe};
 
 /// A message to publish. It borrows its contents and allocates only if it has more than four
 /// headers.
 ///
 /// ```
-/// use streamlane::Outgoing;
+/// use streamlane::Record;
 ///
-/// let m = Outgoing::new("OrderPlaced", br#"{"id":1}"#).key("order-1").header("source", "web");
+/// let m = Record::new("OrderPlaced", br#"{"id":1}"#).key("order-1").header("source", "web");
 /// assert_eq!(m.body().len(), 8);
 /// ```
 #[derive(Clone, Default)]
-pub struct Outgoing<'a> {
+pub struct Record<'a> {
     pub(crate) key: &'a [u8],
     pub(crate) message_type: &'a [u8],
     pub(crate) body: &'a [u8],
@@ -33,7 +33,7 @@ pub struct Outgoing<'a> {
     pub(crate) max_attempts: Option<u32>,
 }
 
-impl<'a> Outgoing<'a> {
+impl<'a> Record<'a> {
     /// Creates a message with the given type and body, and no key.
     pub fn new<T, B>(message_type: &'a T, body: &'a B) -> Self
     where
@@ -106,8 +106,8 @@ impl<'a> Outgoing<'a> {
     }
 
     /// Returns a copy with a shorter lifetime. Needed because `SmallVec` is invariant.
-    pub(super) fn reborrow(&self) -> Outgoing<'_> {
-        Outgoing {
+    pub(super) fn reborrow(&self) -> Record<'_> {
+        Record {
             key: self.key,
             message_type: self.message_type,
             body: self.body,
@@ -120,9 +120,9 @@ impl<'a> Outgoing<'a> {
         }
     }
 
-    /// Suppresses duplicates with the same `id` for `ttl`. See [`Draft::dedupe`] for the limits.
+    /// Suppresses duplicates with the same `id` for `ttl`. See [`PublishBuilder::dedupe`] for the limits.
     ///
-    /// In a batch, collect [`Published`] results to see which messages were duplicates. Buffered
+    /// In a batch, collect [`PublishAck`] results to see which messages were duplicates. Buffered
     /// publishers and transactions reject messages with a dedupe ID.
     #[must_use]
     pub fn dedupe<I: AsRef<[u8]> + ?Sized>(mut self, id: &'a I, ttl: Duration) -> Self {
@@ -145,7 +145,7 @@ impl<'a> Outgoing<'a> {
 }
 
 /// Shows only the type and body length, because keys and bodies may contain personal data.
-impl fmt::Debug for Outgoing<'_> {
+impl fmt::Debug for Record<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Outgoing")
             .field(
@@ -160,31 +160,31 @@ impl fmt::Debug for Outgoing<'_> {
 /// A builder for publishing one message. See [`Publisher::message`](crate::Publisher::message).
 #[derive(Debug)]
 #[must_use = "nothing is sent before `publish` is called"]
-pub struct Draft<'a, P> {
+pub struct PublishBuilder<'a, P> {
     pub(super) publisher: P,
-    pub(super) message: Outgoing<'a>,
+    pub(super) message: Record<'a>,
 }
 
 /// The publisher operations that the message builders need.
 pub(super) trait Publish {
-    fn send(self, message: &Outgoing<'_>) -> Result<Published>;
+    fn send(self, message: &Record<'_>) -> Result<PublishAck>;
 
     /// Schedules the message for later delivery.
-    fn delay(self, message: &Outgoing<'_>, when: When) -> Result<Delayed>;
+    fn delay(self, message: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage>;
 }
 
 #[expect(
     private_bounds,
     reason = "only this crate's publishers implement the bound"
 )]
-impl<'a, P: Publish> Draft<'a, P> {
-    /// See [`Outgoing::key`].
+impl<'a, P: Publish> PublishBuilder<'a, P> {
+    /// See [`Record::key`].
     pub fn key<K: AsRef<[u8]> + ?Sized>(mut self, key: &'a K) -> Self {
         self.message = self.message.key(key);
         self
     }
 
-    /// See [`Outgoing::header`].
+    /// See [`Record::header`].
     pub fn header<N, V>(mut self, name: &'a N, value: &'a V) -> Self
     where
         N: AsRef<[u8]> + ?Sized,
@@ -194,25 +194,25 @@ impl<'a, P: Publish> Draft<'a, P> {
         self
     }
 
-    /// See [`Outgoing::correlation_id`].
+    /// See [`Record::correlation_id`].
     pub fn correlation_id<C: AsRef<[u8]> + ?Sized>(mut self, id: &'a C) -> Self {
         self.message = self.message.correlation_id(id);
         self
     }
 
-    /// See [`Outgoing::traceparent`].
+    /// See [`Record::traceparent`].
     pub fn traceparent<T: AsRef<[u8]> + ?Sized>(mut self, traceparent: &'a T) -> Self {
         self.message = self.message.traceparent(traceparent);
         self
     }
 
-    /// See [`Outgoing::partition`].
+    /// See [`Record::partition`].
     pub fn partition(mut self, partition: u32) -> Self {
         self.message = self.message.partition(partition);
         self
     }
 
-    /// See [`Outgoing::max_attempts`].
+    /// See [`Record::max_attempts`].
     pub fn max_attempts(mut self, attempts: u32) -> Self {
         self.message = self.message.max_attempts(attempts);
         self
@@ -262,9 +262,13 @@ impl<'a, P: Publish> Draft<'a, P> {
     /// }
     /// # Ok(()) }
     /// ```
-    pub fn dedupe<I: AsRef<[u8]> + ?Sized>(mut self, id: &'a I, ttl: Duration) -> DraftOnce<'a, P> {
+    pub fn dedupe<I: AsRef<[u8]> + ?Sized>(
+        mut self,
+        id: &'a I,
+        ttl: Duration,
+    ) -> DedupeBuilder<'a, P> {
         self.message = self.message.dedupe(id, ttl);
-        DraftOnce(self)
+        DedupeBuilder(self)
     }
 
     /// Delays delivery. Redis stores the message, invisible to consumers, until it is due.
@@ -299,52 +303,52 @@ impl<'a, P: Publish> Draft<'a, P> {
     /// # drop(cancelled);
     /// # Ok(()) }
     /// ```
-    pub fn deliver_after(self, delay: Duration) -> DraftDelayed<'a, P> {
-        DraftDelayed::new(self, When::After(delay))
+    pub fn deliver_after(self, delay: Duration) -> DelayBuilder<'a, P> {
+        DelayBuilder::new(self, DeliveryTime::After(delay))
     }
 
     /// Like [`deliver_after`](Self::deliver_after), but takes a timestamp, which is compared with
     /// the server clock.
     ///
     /// The time is rounded up to milliseconds. A time in the past is due immediately.
-    pub fn deliver_at(self, moment: SystemTime) -> DraftDelayed<'a, P> {
-        DraftDelayed::new(self, When::At(moment))
+    pub fn deliver_at(self, time: SystemTime) -> DelayBuilder<'a, P> {
+        DelayBuilder::new(self, DeliveryTime::At(time))
     }
 }
 
-/// A builder for a deduplicated message. See [`Draft::dedupe`].
+/// A builder for a deduplicated message. See [`PublishBuilder::dedupe`].
 #[derive(Debug)]
 #[must_use = "nothing is sent before `publish` is called"]
-pub struct DraftOnce<'a, P>(Draft<'a, P>);
+pub struct DedupeBuilder<'a, P>(PublishBuilder<'a, P>);
 
 #[expect(
     private_bounds,
     reason = "only this crate's publishers implement the bound"
 )]
-impl<P: Publish> DraftOnce<'_, P> {
+impl<P: Publish> DedupeBuilder<'_, P> {
     /// Publishes the message unless it is a duplicate, and returns the ID of the stored message.
     ///
     /// # Errors
     ///
     /// Fails like [`Publisher::publish`](crate::Publisher::publish), or if the dedupe ID or TTL is
     /// invalid. The call is safe to retry after any error.
-    pub fn publish(self) -> Result<Published> {
+    pub fn publish(self) -> Result<PublishAck> {
         self.0.publisher.send(&self.0.message)
     }
 }
 
-impl<'a, P> DraftOnce<'a, P> {
-    /// Like [`Draft::deliver_after`], but schedules at most one message per dedupe ID.
+impl<'a, P> DedupeBuilder<'a, P> {
+    /// Like [`PublishBuilder::deliver_after`], but schedules at most one message per dedupe ID.
     ///
-    /// Later calls return the [original message's handle](Delayed). While the marker exists,
+    /// Later calls return the [original message's handle](ScheduledMessage). While the marker exists,
     /// publishing with the same ID and no delay fails. Cancelling does not remove the marker. The
     /// TTL starts at scheduling, so it should exceed the delay plus any retries.
-    pub fn deliver_after(self, delay: Duration) -> DraftDelayed<'a, P> {
-        DraftDelayed::new(self.0, When::After(delay))
+    pub fn deliver_after(self, delay: Duration) -> DelayBuilder<'a, P> {
+        DelayBuilder::new(self.0, DeliveryTime::After(delay))
     }
 
     /// Like [`deliver_after`](Self::deliver_after), but takes a timestamp.
-    pub fn deliver_at(self, moment: SystemTime) -> DraftDelayed<'a, P> {
-        DraftDelayed::new(self.0, When::At(moment))
+    pub fn deliver_at(self, time: SystemTime) -> DelayBuilder<'a, P> {
+        DelayBuilder::new(self.0, DeliveryTime::At(time))
     }
 }

@@ -29,40 +29,42 @@ mod unread;
 mod unrecorded;
 mod verdict;
 
-pub(crate) use bucket::{Delays, Terms};
-pub(crate) use buffered::Handle;
-pub use buffered::{BufferedPublisher, Closed, Flushed, Receipt, Undelivered};
-pub use command::{Argument, Command, Reply};
+pub(crate) use bucket::{SchedulerConfig, SchedulerHandle};
+pub(crate) use buffered::SenderHandle;
+pub use buffered::{BufferedPublisher, CloseReport, FlushReport, Receipt, Undelivered};
+pub use command::{Command, Reply, ToArg};
 pub use condition::Condition;
-pub use counts::PublishStatus;
-pub(crate) use counts::{AllCounts, PublishCounts};
+pub use counts::PublishStats;
+pub(crate) use counts::{PublishCounts, PublishCountsByTopic};
 pub use dedicated::DedicatedPublisher;
-pub use delayed::{Delayed, DraftDelayed};
+pub use delayed::{DelayBuilder, ScheduledMessage};
 use ensure::StreamKeys;
-pub(crate) use ensure::{Role, Subject, ensure, restore, survey};
-pub use forwarder::{Forwarder, Forwarding, Source};
+pub(crate) use ensure::{
+    ClientRole, TopicRef, ensure_topic, infer_partition_count, restore_metadata,
+};
+pub use forwarder::{ForwardResult, Forwarder, SourcePosition};
 pub(crate) use idempotency::RELEASE;
-pub use idempotency::{Claim, Completion, Idempotency, Sight};
-pub use json::{As, MessageType};
+pub use idempotency::{Claim, ClaimResult, Completion, Idempotency};
+pub use json::{MessageType, WithType};
 pub use limits::RetentionLimits;
 pub(crate) use limits::{LimitsCache, RetentionRecord};
-pub use message::{Draft, DraftOnce, Outgoing};
-pub use once::Published;
-pub use outbox::{Commit, Committed, Outbox, PartlyFailed, Transaction};
-pub(crate) use partitions::{GROWN, Partitions};
-pub(crate) use plan::PublishPlan;
+pub use message::{DedupeBuilder, PublishBuilder, Record};
+pub use once::PublishAck;
+pub use outbox::{CommitResult, Committed, Outbox, PartialFailure, Transaction};
+pub(crate) use partitions::{GROWN, PartitionCount};
+pub(crate) use plan::PublishConfig;
 pub use publisher::Publisher;
-pub(crate) use registry::Registry;
-pub use state_store::{Append, StateEvent, StateStore};
-pub(crate) use unread::Listed;
+pub(crate) use registry::TopicRegistry;
+pub use state_store::{AppendResult, StateEvent, StateStore};
+pub(crate) use unread::PartitionList;
 pub(crate) use unrecorded::{StreamProbe, count_streams};
-use {counts::Count, encoder::Encoder, plan::Packing};
+use {counts::PublishCounter, encoder::Encoder, plan::EncodeBuffers};
 
 #[cfg(all(test, not(loom)))]
 mod tests {
     use super::{
-        bucket, ensure::RAISE, forwarder::FORWARD, idempotency, limits::RAISE_LIMITS, once::ONCE,
-        payload::APART,
+        bucket, ensure::RAISE_PARTITIONS, forwarder::FORWARD, idempotency, limits::RAISE_LIMITS,
+        once::PUBLISH_DEDUPED, payload::PUBLISH_EXTERNAL,
     };
     use crate::testing::PrivateServer;
 
@@ -70,12 +72,12 @@ mod tests {
     fn script_hashes_match_server() {
         let server = PrivateServer::start().unwrap();
         let [complete, release] = idempotency::SCRIPTS;
-        let [due, schedule, cancel] = [&bucket::MOVE, &bucket::SCHEDULE, &bucket::CANCEL];
+        let [due, schedule, cancel] = [&bucket::PUBLISH_DUE, &bucket::SCHEDULE, &bucket::CANCEL];
         for script in [
-            &APART,
-            &ONCE,
+            &PUBLISH_EXTERNAL,
+            &PUBLISH_DEDUPED,
             &FORWARD,
-            &RAISE,
+            &RAISE_PARTITIONS,
             &RAISE_LIMITS,
             complete,
             release,

@@ -10,10 +10,10 @@ use crate::{
 };
 
 use super::{
-    Command, Condition, Outgoing, PublishPlan, Reply,
-    counts::{Count, PublishCounts},
+    Command, Condition, PublishConfig, Record, Reply,
+    counts::{PublishCounter, PublishCounts},
     link::error_of,
-    transaction::{Parts, Session},
+    transaction::{TransactionConnection, TransactionParts},
 };
 
 /// Updates state in Redis and publishes messages in one `MULTI`/`EXEC` transaction.
@@ -23,7 +23,7 @@ use super::{
 ///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
-/// use streamlane::{Command, Commit, Condition, Outgoing, Streams};
+/// use streamlane::{Command, CommitResult, Condition, Record, Streams};
 ///
 /// let outbox = Streams::connect("redis://127.0.0.1:6379")?.outbox("orders")?;
 /// let order = outbox.state_key("order-1")?;
@@ -31,11 +31,11 @@ use super::{
 ///     .transaction()
 ///     .when(Condition::hash_equal(&order, "version", 7))
 ///     .command(Command::new("HSET").key(&order).arg("version").arg(8).arg("paid").arg("yes"))
-///     .publish(Outgoing::new("OrderPaid", br#"{"id":1}"#).key("order-1"))
+///     .publish(Record::new("OrderPaid", br#"{"id":1}"#).key("order-1"))
 ///     .commit()?;
 /// match commit {
-///     Commit::Committed(done) => println!("published as {}", done.ids[0]),
-///     Commit::ConditionFailed => println!("concurrent update: reload and retry"),
+///     CommitResult::Committed(done) => println!("published as {}", done.ids[0]),
+///     CommitResult::ConditionFailed => println!("concurrent update: reload and retry"),
 /// }
 /// # Ok(()) }
 /// ```
@@ -49,22 +49,22 @@ use super::{
 /// again to get a separate connection.
 #[derive(Clone)]
 pub struct Outbox {
-    plan: Arc<PublishPlan>,
-    session: Arc<Mutex<Session>>,
+    config: Arc<PublishConfig>,
+    session: Arc<Mutex<TransactionConnection>>,
 }
 
 impl Outbox {
-    pub(crate) fn new(plan: PublishPlan) -> Self {
-        let plan = Arc::new(plan);
+    pub(crate) fn new(config: PublishConfig) -> Self {
+        let config = Arc::new(config);
         Self {
-            session: Arc::new(Mutex::new(Session::new(Arc::clone(&plan)))),
-            plan,
+            session: Arc::new(Mutex::new(TransactionConnection::new(Arc::clone(&config)))),
+            config,
         }
     }
 
     /// Returns the topic name.
     pub fn topic(&self) -> &str {
-        &self.plan.topic
+        &self.config.topic
     }
 
     /// Returns a key for application state in the topic's slot, such as
@@ -78,22 +78,24 @@ impl Outbox {
     pub fn state_key(&self, name: impl AsRef<str>) -> Result<String> {
         let name = name.as_ref();
         if name.trim().is_empty() {
-            let what = format!("the state name {name:?} is blank");
-            return Err(Error::new(ErrorKind::Argument, "outbox", what).on_key(self.topic()));
+            let description = format!("the state name {name:?} is blank");
+            return Err(
+                Error::new(ErrorKind::Argument, "outbox", description).with_key(self.topic())
+            );
         }
-        Ok(self.plan.keys.state(&self.plan.topic, name))
+        Ok(self.config.keys.state(&self.config.topic, name))
     }
 
     /// Begins a transaction. Nothing is sent before [`commit`](Transaction::commit).
     pub fn transaction<'a>(&self) -> Transaction<'a> {
         Transaction {
             outbox: self.clone(),
-            parts: Parts::default(),
+            parts: TransactionParts::default(),
         }
     }
 
-    pub(super) fn plan(&self) -> &PublishPlan {
-        &self.plan
+    pub(super) fn config(&self) -> &PublishConfig {
+        &self.config
     }
 
     /// Runs read-only commands on the outbox connection.
@@ -101,36 +103,40 @@ impl Outbox {
         &self,
         mut f: impl FnMut(&mut Connection, Deadline) -> Result<T>,
     ) -> Result<T> {
-        let by = Deadline::after(self.plan.timeout);
-        let answer = self.lock(by).and_then(|mut s| s.read(by, |c| f(c, by)));
-        answer.map_err(|e| self.plan.target.about(e))
+        let deadline = Deadline::after(self.config.timeout);
+        let reply = self
+            .lock(deadline)
+            .and_then(|mut s| s.read(deadline, |c| f(c, deadline)));
+        reply.map_err(|e| self.config.target.add_context(e))
     }
 
-    fn commit(&self, parts: &Parts<'_>) -> Result<Commit> {
-        let by = Deadline::after(self.plan.timeout);
-        parts.check(&self.plan)?;
-        self.lock(by)?.commit(parts, by)
+    fn commit(&self, parts: &TransactionParts<'_>) -> Result<CommitResult> {
+        let deadline = Deadline::after(self.config.timeout);
+        parts.check(&self.config)?;
+        self.lock(deadline)?.commit(parts, deadline)
     }
 
-    fn lock(&self, by: Deadline) -> Result<MutexGuard<'_, Session>> {
+    fn lock(&self, deadline: Deadline) -> Result<MutexGuard<'_, TransactionConnection>> {
         if let Some(session) = self.session.try_lock() {
             return Ok(session);
         }
-        self.session.try_lock_for(by.left()).ok_or_else(|| {
-            let what = format!(
-                "waited {} ms for other callers of this outbox",
-                by.allowed().as_millis()
-            );
-            Error::new(ErrorKind::Timeout, "outbox", what)
-        })
+        self.session
+            .try_lock_for(deadline.remaining())
+            .ok_or_else(|| {
+                let description = format!(
+                    "waited {} ms for other callers of this outbox",
+                    deadline.timeout().as_millis()
+                );
+                Error::new(ErrorKind::Timeout, "outbox", description)
+            })
     }
 }
 
 impl fmt::Debug for Outbox {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Outbox")
-            .field("topic", &self.plan.topic)
-            .field("endpoint", &self.plan.target.endpoint())
+            .field("topic", &self.config.topic)
+            .field("endpoint", &self.config.target.endpoint())
             .finish_non_exhaustive()
     }
 }
@@ -141,7 +147,7 @@ impl fmt::Debug for Outbox {
 pub struct Transaction<'a> {
     /// Owned, so that `'a` depends only on the messages.
     outbox: Outbox,
-    parts: Parts<'a>,
+    parts: TransactionParts<'a>,
 }
 
 impl<'a> Transaction<'a> {
@@ -159,7 +165,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Adds a message to publish. Messages are published in the order they were added.
-    pub fn publish(mut self, message: Outgoing<'a>) -> Self {
+    pub fn publish(mut self, message: Record<'a>) -> Self {
         self.parts.messages.push(message);
         self
     }
@@ -179,21 +185,21 @@ impl<'a> Transaction<'a> {
     /// - [`Outcome::Unknown`](crate::Outcome::Unknown): the reply was lost. Read the state to find
     ///   out whether the transaction ran.
     /// - [`Outcome::Applied`](crate::Outcome::Applied): a command failed during `EXEC`, for example
-    ///   with `WRONGTYPE`, and the others were not rolled back. [`Error::partly_failed`] lists the
+    ///   with `WRONGTYPE`, and the others were not rolled back. [`Error::partial_failure`] lists the
     ///   messages that were published.
-    pub fn commit(self) -> Result<Commit> {
+    pub fn commit(self) -> Result<CommitResult> {
         let Self { outbox, parts } = self;
-        let plan = &outbox.plan;
-        let commit = plan.under_span(&parts.messages, || outbox.commit(&parts), error_of);
+        let config = &outbox.config;
+        let commit = config.with_span(&parts.messages, || outbox.commit(&parts), error_of);
         let commit = commit.map_err(|e| {
             let e = match e.key() {
                 Some(_) => e,
-                None => e.on_key(&plan.topic),
+                None => e.with_key(&config.topic),
             };
-            plan.target.about(e.during("outbox"))
+            config.target.add_context(e.with_operation("outbox"))
         });
         if let Err(e) = &commit {
-            count_failed(&plan.counts, e, parts.messages.len());
+            count_failed(&config.counts, e, parts.messages.len());
         }
         commit
     }
@@ -201,12 +207,12 @@ impl<'a> Transaction<'a> {
 
 /// Counts the messages of a failed transaction, except those that were published.
 fn count_failed(counts: &PublishCounts, e: &Error, messages: usize) {
-    match e.partly_failed() {
-        None => (0..messages).for_each(|_| counts.failed(e)),
-        Some(partly) => {
-            let not = partly.published.iter().filter(|id| id.is_none()).count();
-            counts.add(Count::Refused, not as u64);
-            if not > 0 {
+    match e.partial_failure() {
+        None => (0..messages).for_each(|_| counts.count_failure(e)),
+        Some(partial) => {
+            let unpublished = partial.published.iter().filter(|id| id.is_none()).count();
+            counts.add(PublishCounter::Refused, unpublished as u64);
+            if unpublished > 0 {
                 counts.record_error(e);
             }
         }
@@ -216,14 +222,14 @@ fn count_failed(counts: &PublishCounts, e: &Error, messages: usize) {
 /// The result of [`Transaction::commit`].
 #[derive(Clone, PartialEq, Debug)]
 #[must_use = "a condition may have failed"]
-pub enum Commit {
+pub enum CommitResult {
     /// The transaction was executed.
     Committed(Committed),
     /// A condition was false or a watched key changed. Nothing was changed or published.
     ConditionFailed,
 }
 
-impl Commit {
+impl CommitResult {
     /// Returns the replies, or `None` if a condition failed.
     #[must_use = "a condition may have failed"]
     pub fn committed(self) -> Option<Committed> {
@@ -247,10 +253,10 @@ pub struct Committed {
 /// Details of a transaction in which a command failed during `EXEC`. Redis does not roll back the
 /// other commands.
 ///
-/// Returned by [`Error::partly_failed`]. The error itself describes the failure.
+/// Returned by [`Error::partial_failure`]. The error itself describes the failure.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub struct PartlyFailed {
+pub struct PartialFailure {
     /// The 0-based index of the first failed command. Publish commands are numbered after all user
     /// commands.
     pub command: usize,
@@ -258,7 +264,7 @@ pub struct PartlyFailed {
     pub published: Vec<Option<StreamId>>,
 }
 
-impl fmt::Display for PartlyFailed {
+impl fmt::Display for PartialFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("the rest of the transaction was executed; published: ")?;
         for (i, id) in self.published.iter().enumerate() {
@@ -272,14 +278,14 @@ impl fmt::Display for PartlyFailed {
     }
 }
 
-impl error::Error for PartlyFailed {}
+impl error::Error for PartialFailure {}
 
 impl Error {
     /// Returns the details of a partially failed [outbox](crate::Outbox) transaction.
     ///
     /// In that case [`outcome`](Self::outcome) is [`Applied`](crate::Outcome::Applied), and
     /// retrying the transaction would publish duplicates.
-    pub fn partly_failed(&self) -> Option<&PartlyFailed> {
+    pub fn partial_failure(&self) -> Option<&PartialFailure> {
         error::Error::source(self)?.downcast_ref()
     }
 }

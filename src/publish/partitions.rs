@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU32, Ordering},
 };
 
-use super::{LimitsCache, registry::Registry};
+use super::{LimitsCache, registry::TopicRegistry};
 use crate::{
     Result,
     net::{Connection, Deadline, Interrupt},
@@ -18,30 +18,30 @@ pub(crate) const GROWN: u32 = 1 << 1;
 /// decreases.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Default))]
-pub(crate) struct Partitions {
+pub(crate) struct PartitionCount {
     /// 0 until the metadata is first read.
-    seen: AtomicU32,
+    count: AtomicU32,
     /// One more than the highest partition found to have a stream.
     streams: AtomicU32,
     watcher: Arc<Interrupt>,
-    registry: Arc<Registry>,
+    registry: Arc<TopicRegistry>,
     /// Whether registering the topic has succeeded or failed permanently.
-    listed: AtomicBool,
+    registered: AtomicBool,
     pub(crate) limits: Arc<LimitsCache>,
 }
 
-impl Partitions {
+impl PartitionCount {
     pub(crate) fn new(
         watcher: Arc<Interrupt>,
-        registry: Arc<Registry>,
+        registry: Arc<TopicRegistry>,
         limits: Arc<LimitsCache>,
     ) -> Self {
         Self {
-            seen: AtomicU32::new(0),
+            count: AtomicU32::new(0),
             streams: AtomicU32::new(0),
             watcher,
             registry,
-            listed: AtomicBool::new(false),
+            registered: AtomicBool::new(false),
             limits,
         }
     }
@@ -51,29 +51,39 @@ impl Partitions {
     /// # Errors
     ///
     /// Fails only if the connection has become unusable.
-    pub(crate) fn list(&self, c: &mut Connection, topic: &str, by: Deadline) -> Result<()> {
-        if !self.listed.load(Ordering::Relaxed) && self.registry.list(c, topic, by)? {
-            self.listed.store(true, Ordering::Relaxed);
+    pub(crate) fn register(
+        &self,
+        c: &mut Connection,
+        topic: &str,
+        deadline: Deadline,
+    ) -> Result<()> {
+        if !self.registered.load(Ordering::Relaxed) && self.registry.register(c, topic, deadline)? {
+            self.registered.store(true, Ordering::Relaxed);
         }
         Ok(())
     }
 
     /// Registers the topic again, in case its registry entry was deleted.
-    pub(crate) fn list_again(&self, c: &mut Connection, topic: &str, by: Deadline) -> Result<()> {
-        self.listed.store(false, Ordering::Relaxed);
-        self.list(c, topic, by)
+    pub(crate) fn register_again(
+        &self,
+        c: &mut Connection,
+        topic: &str,
+        deadline: Deadline,
+    ) -> Result<()> {
+        self.registered.store(false, Ordering::Relaxed);
+        self.register(c, topic, deadline)
     }
 
     /// Returns the cached count, or 0 if unknown. Cheap enough to call per message.
     #[inline]
-    pub(crate) fn seen(&self) -> u32 {
+    pub(crate) fn count(&self) -> u32 {
         // Relaxed: the count does not synchronize other memory.
-        self.seen.load(Ordering::Relaxed)
+        self.count.load(Ordering::Relaxed)
     }
 
     /// The number of partitions to consume, including streams beyond the recorded count.
     pub(crate) fn readable(&self) -> u32 {
-        self.seen().max(self.streams.load(Ordering::Relaxed))
+        self.count().max(self.streams.load(Ordering::Relaxed))
     }
 
     /// Stores a result of [`count_streams`](super::count_streams).
@@ -82,13 +92,13 @@ impl Partitions {
     }
 
     /// Raises the count to at least `n` and returns the previous value.
-    pub(crate) fn note(&self, n: u32) -> u32 {
-        self.seen.fetch_max(n, Ordering::Relaxed)
+    pub(crate) fn update(&self, n: u32) -> u32 {
+        self.count.fetch_max(n, Ordering::Relaxed)
     }
 
-    /// Like [`note`](Self::note), but wakes the topic watcher if the count grew.
-    pub(crate) fn learn(&self, n: u32) {
-        let before = self.note(n);
+    /// Like [`update`](Self::update), but wakes the topic watcher if the count grew.
+    pub(crate) fn update_and_notify(&self, n: u32) {
+        let before = self.update(n);
         if before > 0 && before < n {
             self.watcher.set(GROWN);
         }
@@ -102,17 +112,17 @@ mod tests {
     #[test]
     fn count_never_decreases_and_growth_wakes_watcher() {
         let watcher = Arc::<Interrupt>::default();
-        let p = Partitions::new(Arc::clone(&watcher), Arc::default(), Arc::default());
-        p.learn(4);
+        let p = PartitionCount::new(Arc::clone(&watcher), Arc::default(), Arc::default());
+        p.update_and_notify(4);
         assert_eq!(
-            (p.seen(), watcher.bits()),
+            (p.count(), watcher.bits()),
             (4, 0),
             "the initial count should not wake the watcher"
         );
-        p.learn(4);
-        p.learn(2);
-        assert_eq!((p.note(6), p.seen(), watcher.bits()), (4, 6, 0));
-        p.learn(8);
-        assert_eq!((p.seen(), watcher.bits()), (8, GROWN));
+        p.update_and_notify(4);
+        p.update_and_notify(2);
+        assert_eq!((p.update(6), p.count(), watcher.bits()), (4, 6, 0));
+        p.update_and_notify(8);
+        assert_eq!((p.count(), watcher.bits()), (8, GROWN));
     }
 }

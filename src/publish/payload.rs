@@ -8,29 +8,29 @@ use crate::{
     error::Error,
     net::{
         resp,
-        script::{Form, Script},
+        script::{EvalMode, Script},
     },
-    wire::{Entry, REFERENCE, REFERENCE_MAX, Reference},
+    wire::{Entry, MAX_REFERENCE_BYTES, PayloadRef, REFERENCE},
 };
 
 use super::{
     Encoder,
-    encoder::fields,
-    once::{Dedupe, ONCE},
+    encoder::encode_fields,
+    once::{Dedupe, PUBLISH_DEDUPED},
 };
 
 /// Stores a payload and appends its entry. Deletes the payload if `XADD` fails.
 ///
 /// Keys: the stream and the payload. Arguments: the payload TTL (ms), the body, then the `XADD`
 /// arguments after the key.
-pub(super) const APART: Script = Script {
+pub(super) const PUBLISH_EXTERNAL: Script = Script {
     text: "#!lua
 redis.call('SET', KEYS[2], ARGV[2], 'PX', ARGV[1])
 local id = redis.pcall('XADD', KEYS[1], unpack(ARGV, 3))
 if type(id) == 'table' then redis.pcall('DEL', KEYS[2]) end
 return id",
     sha1: "2a49604f374914c80d83cc90e5b1b6cce78f3081",
-    commands: "+eval +evalsha +set +del +xadd",
+    acl_rules: "+eval +evalsha +set +del +xadd",
 };
 
 /// Extra `XADD` arguments for the reference field.
@@ -38,25 +38,25 @@ const REFERENCE_ARGS: usize = 2;
 
 /// A topic's claim check configuration.
 #[derive(Debug)]
-pub(super) struct Payloads {
+pub(super) struct ClaimCheckConfig {
     /// Larger bodies are stored externally.
-    most_inline: usize,
+    max_inline: usize,
     ttl_ms: u64,
     /// Payload key prefix by partition. Empty if the claim check is disabled.
     prefixes: Vec<Box<[u8]>>,
 }
 
-impl Payloads {
+impl ClaimCheckConfig {
     /// Calls `prefixes` only if the claim check is enabled.
     pub(super) fn new(
-        most_inline: usize,
+        max_inline: usize,
         ttl: Duration,
         prefixes: impl FnOnce() -> Vec<Box<[u8]>>,
     ) -> Self {
         Self {
-            most_inline,
+            max_inline,
             ttl_ms: clock::ceil_ms(ttl),
-            prefixes: if most_inline == usize::MAX {
+            prefixes: if max_inline == usize::MAX {
                 Vec::new()
             } else {
                 prefixes()
@@ -65,15 +65,15 @@ impl Payloads {
     }
 
     #[inline]
-    pub(super) fn takes(&self, bytes: usize) -> bool {
-        bytes > self.most_inline
+    pub(super) fn is_external(&self, bytes: usize) -> bool {
+        bytes > self.max_inline
     }
 
     pub(super) fn ttl_ms(&self) -> u64 {
         self.ttl_ms
     }
 
-    fn takes_any(&self) -> bool {
+    fn is_enabled(&self) -> bool {
         !self.prefixes.is_empty()
     }
 }
@@ -82,8 +82,8 @@ impl Encoder {
     /// Encodes an `XADD`, or the claim check script for a large body.
     #[inline(never)]
     pub(super) fn append(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
-        if self.payloads().takes(entry.body.len()) {
-            self.append_apart(out, entry, partition);
+        if self.payloads().is_external(entry.body.len()) {
+            self.append_external(out, entry, partition);
         } else {
             self.xadd(out, entry, partition);
         }
@@ -91,18 +91,18 @@ impl Encoder {
 
     #[cold]
     #[inline(never)]
-    fn append_apart(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
-        let apart = Apart::new(entry.body.len());
-        self.begin_apart(out, &apart, self.args_after_key(entry), partition);
+    fn append_external(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
+        let external = ExternalPayload::new(entry.body.len());
+        self.begin_external(out, &external, self.args_after_key(entry), partition);
         resp::arg(out, entry.body);
-        self.after_key_apart(out, entry, &apart);
+        self.after_key_external(out, entry, &external);
     }
 
     /// Encodes the claim check script from fields that are already RESP-encoded. `pairs` includes
     /// the body field.
     #[cold]
     #[inline(never)]
-    pub(super) fn append_written(
+    pub(super) fn append_external_encoded(
         &self,
         out: &mut Vec<u8>,
         len: usize,
@@ -110,55 +110,55 @@ impl Encoder {
         pairs: usize,
         partition: u32,
     ) {
-        let apart = Apart::new(len);
-        self.begin_apart(out, &apart, self.trim_args() + 2 * pairs, partition);
+        let external = ExternalPayload::new(len);
+        self.begin_external(out, &external, self.trim_args() + 2 * pairs, partition);
         out.extend_from_slice(body);
         out.extend_from_slice(self.trim());
         resp::pair(out, *b"b", b"");
         out.extend_from_slice(rest);
-        apart.refer(out);
+        external.encode_reference(out);
     }
 
-    /// Like [`append_apart`](Self::append_apart), with deduplication.
+    /// Like [`append_external`](Self::append_external), with deduplication.
     #[cold]
     #[inline(never)]
-    pub(super) fn once_apart(
+    pub(super) fn append_external_deduped(
         &self,
         out: &mut Vec<u8>,
         entry: &Entry<'_>,
         dedupe: Dedupe<'_>,
         partition: u32,
-        form: Form,
+        mode: EvalMode,
     ) {
-        let apart = Apart::new(entry.body.len());
+        let external = ExternalPayload::new(entry.body.len());
         let args = self.args_after_key(entry) + REFERENCE_ARGS;
-        ONCE.begin(out, form, 3, 3 + args);
-        self.once_keys(out, dedupe, partition);
-        self.payload_key(out, &apart, partition);
+        PUBLISH_DEDUPED.begin(out, mode, 3, 3 + args);
+        self.dedupe_keys(out, dedupe, partition);
+        self.payload_key(out, &external, partition);
         resp::arg_number(out, clock::ceil_ms(dedupe.ttl));
         resp::arg_number(out, self.payloads().ttl_ms);
         resp::arg(out, entry.body);
-        self.after_key_apart(out, entry, &apart);
+        self.after_key_external(out, entry, &external);
     }
 
     /// Encodes an argument count and the `XADD` arguments after the key, for a script that appends
     /// several entries. Collects external bodies separately and returns the count.
-    pub(super) fn numbered(
+    pub(super) fn encode_counted_args(
         &self,
         out: &mut Vec<u8>,
-        apart: &mut KeptApart,
+        external: &mut ExternalPayloads,
         entry: &Entry<'_>,
         partition: u32,
     ) -> usize {
         let mut n = self.args_after_key(entry);
-        if self.payloads().takes(entry.body.len()) {
+        if self.payloads().is_external(entry.body.len()) {
             n += REFERENCE_ARGS;
             resp::arg_number(out, n as u64);
-            let body = Apart::new(entry.body.len());
-            self.after_key_apart(out, entry, &body);
-            self.payload_key(&mut apart.keys, &body, partition);
-            resp::arg(&mut apart.bodies, entry.body);
-            apart.n += 1;
+            let body = ExternalPayload::new(entry.body.len());
+            self.after_key_external(out, entry, &body);
+            self.payload_key(&mut external.keys, &body, partition);
+            resp::arg(&mut external.bodies, entry.body);
+            external.n += 1;
         } else {
             resp::arg_number(out, n as u64);
             self.after_key(out, entry);
@@ -168,37 +168,43 @@ impl Encoder {
 
     /// Always uses `EVAL`: the script is small compared with the body, and a `NOSCRIPT` retry would
     /// reorder a pipeline.
-    fn begin_apart(&self, out: &mut Vec<u8>, apart: &Apart, args: usize, partition: u32) {
-        APART.begin(out, Form::Whole, 2, 2 + args + REFERENCE_ARGS);
+    fn begin_external(
+        &self,
+        out: &mut Vec<u8>,
+        external: &ExternalPayload,
+        args: usize,
+        partition: u32,
+    ) {
+        PUBLISH_EXTERNAL.begin(out, EvalMode::Eval, 2, 2 + args + REFERENCE_ARGS);
         resp::arg(out, self.stream(partition));
-        self.payload_key(out, apart, partition);
+        self.payload_key(out, external, partition);
         resp::arg_number(out, self.payloads().ttl_ms);
     }
 
     /// Encodes the `XADD` arguments after the key, with an empty body and a payload reference.
     #[cold]
     #[inline(never)]
-    fn after_key_apart(&self, out: &mut Vec<u8>, entry: &Entry<'_>, apart: &Apart) {
+    fn after_key_external(&self, out: &mut Vec<u8>, entry: &Entry<'_>, external: &ExternalPayload) {
         out.extend_from_slice(self.trim());
         let without = Entry {
             body: b"",
             ..*entry
         };
-        fields(out, &without);
-        apart.refer(out);
+        encode_fields(out, &without);
+        external.encode_reference(out);
     }
 
-    fn payload_key(&self, out: &mut Vec<u8>, apart: &Apart, partition: u32) {
+    fn payload_key(&self, out: &mut Vec<u8>, external: &ExternalPayload, partition: u32) {
         let prefix = &self.payloads().prefixes[partition as usize];
-        resp::arg_joined(out, prefix, apart.reference.id());
+        resp::arg_joined(out, prefix, external.reference.id());
     }
 
     /// Adds the claim check's required ACL permissions to a permission error.
     #[cold]
     #[inline(never)]
-    pub(super) fn refused(&self, e: Error) -> Error {
-        if self.payloads().takes_any() {
-            APART.saying_what_to_grant(e, &[&self.payload_family()])
+    pub(super) fn with_acl_hint(&self, e: Error) -> Error {
+        if self.payloads().is_enabled() {
+            PUBLISH_EXTERNAL.with_acl_hint(e, &[&self.payload_key_prefix()])
         } else {
             e
         }
@@ -207,7 +213,7 @@ impl Encoder {
 
 /// The external payloads of several entries.
 #[derive(Default)]
-pub(super) struct KeptApart {
+pub(super) struct ExternalPayloads {
     pub(super) n: usize,
     /// RESP-encoded.
     pub(super) keys: Vec<u8>,
@@ -215,22 +221,22 @@ pub(super) struct KeptApart {
     pub(super) bodies: Vec<u8>,
 }
 
-struct Apart {
-    reference: Reference,
+struct ExternalPayload {
+    reference: PayloadRef,
 }
 
-impl Apart {
+impl ExternalPayload {
     fn new(len: usize) -> Self {
         Self {
-            reference: Reference::mint(len),
+            reference: PayloadRef::generate(len),
         }
     }
 
-    fn refer(&self, out: &mut Vec<u8>) {
+    fn encode_reference(&self, out: &mut Vec<u8>) {
         resp::pair(
             out,
             *REFERENCE,
-            self.reference.encode(&mut [0; REFERENCE_MAX]),
+            self.reference.encode(&mut [0; MAX_REFERENCE_BYTES]),
         );
     }
 }

@@ -5,19 +5,20 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     Result, TopicSettings, Traceparent,
     error::{Error, ErrorKind, Outcome},
-    net::{Background, Connection, Deadline, Interrupt, Target},
+    net::{Connection, Deadline, Interrupt, Target, Worker},
     trace::Tracing,
-    wire::{self, ATTEMPTS_MAX, Entry, Keys, XXH3},
+    wire::{self, Entry, Keys, MAX_ATTEMPTS_LEN, XXH3},
 };
 
 use super::{
-    Delays, Encoder, Outgoing, Partitions, PublishCounts, Role, Subject, ensure,
+    ClientRole, Encoder, PartitionCount, PublishCounts, Record, SchedulerHandle, TopicRef,
+    ensure_topic,
     once::{Dedupe, check_marker},
 };
 
 /// The configuration and shared services of a publisher.
 #[derive(Clone, Debug)]
-pub(crate) struct PublishPlan {
+pub(crate) struct PublishConfig {
     pub(crate) target: Arc<Target>,
     pub(crate) keys: Keys,
     pub(crate) topic: String,
@@ -29,40 +30,40 @@ pub(crate) struct PublishPlan {
     /// Shared by all publishers of the topic.
     pub(crate) counts: Arc<PublishCounts>,
     /// Shared by all publishers and consumers of the topic.
-    pub(crate) partitions: Arc<Partitions>,
+    pub(crate) partitions: Arc<PartitionCount>,
     pub(crate) trace: Tracing,
     /// Keeps the scheduler thread alive while a publisher exists.
-    pub(crate) delays: Arc<Delays>,
+    pub(crate) scheduler: Arc<SchedulerHandle>,
     /// Keeps the topic refresh running for a publisher that outlives its `Streams`.
-    pub(crate) _refresh: Arc<Background>,
+    pub(crate) _refresh: Arc<Worker>,
 }
 
 /// Reusable storage for an entry's encoded headers and captured trace context.
 #[derive(Debug, Default)]
-pub(super) struct Packing {
+pub(super) struct EncodeBuffers {
     headers: Vec<u8>,
     trace: Option<Traceparent>,
 }
 
-impl Packing {
+impl EncodeBuffers {
     pub(super) fn capacity(&self) -> usize {
         self.headers.capacity()
     }
 }
 
-impl PublishPlan {
+impl PublishConfig {
     /// Runs `publish` inside a trace span; `error` extracts the failure from its result. Hot paths
     /// skip this call when tracing is off.
     #[cold]
-    pub(super) fn under_span<R>(
+    pub(super) fn with_span<R>(
         self: &Arc<Self>,
-        messages: &[Outgoing<'_>],
+        messages: &[Record<'_>],
         publish: impl FnOnce() -> R,
         error: impl FnOnce(&R) -> Option<Error>,
     ) -> R {
         let first = messages.first();
         let first = first.map_or((&[][..], None), |m| (m.message_type, m.partition));
-        let span = self.trace.publishing(&self.topic, messages.len(), first);
+        let span = self.trace.start_publish(&self.topic, messages.len(), first);
         let done = publish();
         if let Some(span) = span {
             match error(&done) {
@@ -76,59 +77,64 @@ impl PublishPlan {
     /// Builds the entry for a publisher that does not support deduplication.
     pub(super) fn entry<'a>(
         &self,
-        m: &'a Outgoing<'_>,
-        packing: &'a mut Packing,
+        m: &'a Record<'_>,
+        encode_buffers: &'a mut EncodeBuffers,
     ) -> Result<Entry<'a>> {
         if m.dedupe.is_none() {
-            return self.entry_of(m, packing);
+            return self.build_entry(m, encode_buffers);
         }
-        let why = "a dedupe id is not supported here; publish the message directly or in a batch";
-        Err(self.about(Error::new(ErrorKind::Argument, "publish", why)))
+        let reason =
+            "a dedupe id is not supported here; publish the message directly or in a batch";
+        Err(self.add_context(Error::new(ErrorKind::Argument, "publish", reason)))
     }
 
     /// Builds the entry and validates its dedupe options.
     #[inline]
-    pub(super) fn entry_once<'a>(
+    pub(super) fn entry_with_dedupe<'a>(
         &self,
-        m: &'a Outgoing<'_>,
-        packing: &'a mut Packing,
+        m: &'a Record<'_>,
+        encode_buffers: &'a mut EncodeBuffers,
     ) -> Result<(Entry<'a>, Option<Dedupe<'a>>)> {
         if let Some(Dedupe { id, ttl }) = m.dedupe {
-            check_marker("publish", id, ttl).map_err(|e| self.about(e))?;
+            check_marker("publish", id, ttl).map_err(|e| self.add_context(e))?;
         }
-        Ok((self.entry_of(m, packing)?, m.dedupe))
+        Ok((self.build_entry(m, encode_buffers)?, m.dedupe))
     }
 
     /// Builds the entry and runs every check that needs no server.
     #[inline]
-    fn entry_of<'a>(&self, m: &'a Outgoing<'_>, packing: &'a mut Packing) -> Result<Entry<'a>> {
+    fn build_entry<'a>(
+        &self,
+        m: &'a Record<'_>,
+        encode_buffers: &'a mut EncodeBuffers,
+    ) -> Result<Entry<'a>> {
         self.target.process().check()?;
-        packing.headers.clear();
+        encode_buffers.headers.clear();
         match m.max_attempts {
-            None => wire::pack(&mut packing.headers, m.headers.iter().copied()),
-            Some(attempts) => pack_with_cap(&mut packing.headers, m, attempts),
+            None => wire::pack(&mut encode_buffers.headers, m.headers.iter().copied()),
+            Some(attempts) => pack_with_max_attempts(&mut encode_buffers.headers, m, attempts),
         }
-        .map_err(|e| self.about(e))?;
-        packing.trace = match m.traceparent {
+        .map_err(|e| self.add_context(e))?;
+        encode_buffers.trace = match m.traceparent {
             Some(_) => None,
             None => self.trace.current(),
         };
-        let current = packing.trace.as_ref().map(Traceparent::as_bytes);
+        let current = encode_buffers.trace.as_ref().map(Traceparent::as_bytes);
         let entry = Entry {
             body: m.body,
             message_type: m.message_type,
             key: m.key,
             correlation_id: m.correlation_id,
             traceparent: m.traceparent.or(current),
-            headers: &packing.headers,
+            headers: &encode_buffers.headers,
         };
         let (size, limit) = (entry.size(), self.max_message_bytes);
         if size > limit {
-            let why = format!("the message has {size} bytes; MaxMessageBytes is {limit}");
-            return Err(self.about(Error::new(ErrorKind::TooLarge, "publish", why)));
+            let reason = format!("the message has {size} bytes; MaxMessageBytes is {limit}");
+            return Err(self.add_context(Error::new(ErrorKind::TooLarge, "publish", reason)));
         }
         match (m.partition, self.settings.partitions) {
-            (Some(p), Some(set)) => self.check_partition(p, set.max(self.partitions.seen()))?,
+            (Some(p), Some(set)) => self.check_partition(p, set.max(self.partitions.count()))?,
             (None, _) if !m.key.is_empty() => self.check_routing()?,
             _ => {}
         }
@@ -141,69 +147,73 @@ impl PublishPlan {
         if partitioner == XXH3 {
             return Ok(());
         }
-        let why = format!(
+        let reason = format!(
             "the topic's Partitioner {partitioner:?} is not supported, so a message with a \
              key needs an explicit partition"
         );
-        Err(self.about(Error::new(ErrorKind::Argument, "publish", why)))
+        Err(self.add_context(Error::new(ErrorKind::Argument, "publish", reason)))
     }
 
     pub(super) fn check_partition(&self, p: u32, partitions: u32) -> Result<()> {
         if p < partitions {
             return Ok(());
         }
-        let why =
+        let reason =
             format!("partition {p} is out of range: the topic has {partitions} known partitions");
-        Err(self.about(Error::new(ErrorKind::Argument, "publish", why)))
+        Err(self.add_context(Error::new(ErrorKind::Argument, "publish", reason)))
     }
 
     /// Connects to the topic's server. See [`dial`].
-    pub(super) fn dial(&self, by: Deadline) -> Result<Connection> {
-        self.dial_unless(None, by)
+    pub(super) fn dial(&self, deadline: Deadline) -> Result<Connection> {
+        self.dial_interruptible(None, deadline)
     }
 
-    pub(super) fn dial_unless(
+    pub(super) fn dial_interruptible(
         &self,
         interrupt: Option<&Arc<Interrupt>>,
-        by: Deadline,
+        deadline: Deadline,
     ) -> Result<Connection> {
         let (target, name) = (&self.target, &self.client_name);
-        let c = dial(target, name, self.connect_timeout, interrupt, by);
-        c.map_err(|e| self.about(e))
+        let c = dial(target, name, self.connect_timeout, interrupt, deadline);
+        c.map_err(|e| self.add_context(e))
     }
 
     /// Creates and registers the topic if necessary.
     pub(super) fn ensure(
         self: &Arc<Self>,
         c: &mut Connection,
-        by: Deadline,
+        deadline: Deadline,
     ) -> Result<Arc<Encoder>> {
-        let streams = ensure(c, self.subject(), Role::Publisher, by).and_then(|streams| {
-            self.partitions.limits.load(c, streams.len() as u32, by)?;
-            self.partitions.list(c, &self.topic, by)?;
-            Ok(streams)
-        });
+        let streams = ensure_topic(c, self.topic_ref(), ClientRole::Publisher, deadline).and_then(
+            |streams| {
+                self.partitions
+                    .limits
+                    .load(c, streams.len() as u32, deadline)?;
+                self.partitions.register(c, &self.topic, deadline)?;
+                Ok(streams)
+            },
+        );
         let streams = streams.map_err(|e| e.with_outcome(Outcome::NotApplied))?;
-        self.partitions.learn(streams.len() as u32);
+        self.partitions.update_and_notify(streams.len() as u32);
         Ok(Arc::new(Encoder::new(self, streams)))
     }
 
     /// Whether the topic's partition count or retention limits have changed since the encoder was built.
     #[inline]
-    pub(super) fn has_outgrown(&self, encoder: &Encoder) -> bool {
-        encoder.partitions() < self.partitions.seen()
+    pub(super) fn is_encoder_stale(&self, encoder: &Encoder) -> bool {
+        encoder.partitions() < self.partitions.count()
             || encoder.limits_generation != self.partitions.limits.generation()
     }
 
-    pub(super) fn keep_up(self: &Arc<Self>, encoder: &mut Arc<Encoder>) {
-        if self.has_outgrown(encoder) {
-            let streams = self.subject().streams(0..self.partitions.seen());
+    pub(super) fn refresh_encoder(self: &Arc<Self>, encoder: &mut Arc<Encoder>) {
+        if self.is_encoder_stale(encoder) {
+            let streams = self.topic_ref().streams(0..self.partitions.count());
             *encoder = Arc::new(Encoder::new(self, streams));
         }
     }
 
-    fn subject(&self) -> Subject<'_> {
-        Subject {
+    fn topic_ref(&self) -> TopicRef<'_> {
+        TopicRef {
             keys: &self.keys,
             name: &self.topic,
             settings: &self.settings,
@@ -211,8 +221,9 @@ impl PublishPlan {
     }
 
     /// Adds the operation, topic and server to an error.
-    pub(super) fn about(&self, e: Error) -> Error {
-        self.target.about(e.during("publish").on_key(&self.topic))
+    pub(super) fn add_context(&self, e: Error) -> Error {
+        self.target
+            .add_context(e.with_operation("publish").with_key(&self.topic))
     }
 }
 
@@ -223,12 +234,12 @@ pub(super) fn dial(
     client_name: &str,
     connect_timeout: Duration,
     interrupt: Option<&Arc<Interrupt>>,
-    by: Deadline,
+    deadline: Deadline,
 ) -> Result<Connection> {
     loop {
-        let wait = by.left().min(connect_timeout);
+        let wait = deadline.remaining().min(connect_timeout);
         match Connection::dial(target, client_name, interrupt, wait) {
-            Err(e) if e.is_retryable() && !by.left().is_zero() => {}
+            Err(e) if e.is_retryable() && !deadline.remaining().is_zero() => {}
             done => return done,
         }
     }
@@ -236,8 +247,8 @@ pub(super) fn dial(
 
 /// Encodes the headers with the attempt limit first, so that it overrides a user header of the same
 /// name.
-fn pack_with_cap(out: &mut Vec<u8>, m: &Outgoing<'_>, attempts: u32) -> Result<()> {
-    let mut room = [0; ATTEMPTS_MAX];
-    let cap = wire::max_attempts(attempts, &mut room);
+fn pack_with_max_attempts(out: &mut Vec<u8>, m: &Record<'_>, attempts: u32) -> Result<()> {
+    let mut buf = [0; MAX_ATTEMPTS_LEN];
+    let cap = wire::max_attempts(attempts, &mut buf);
     wire::pack(out, [cap].into_iter().chain(m.headers.iter().copied()))
 }

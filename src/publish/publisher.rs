@@ -6,15 +6,16 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     Error, ErrorKind, Outcome, Result, StreamId,
-    net::{Connection, Deadline, Duplex, is_sent_on, resp::Head},
+    net::{Connection, Deadline, Duplex, is_redirect, resp::Head},
     publish::message::Publish,
 };
 
 use super::{
-    DedicatedPublisher, Delayed, Draft, Encoder, Outgoing, Packing, PublishPlan, Published,
-    delayed::When,
-    line::{Far, Line, Seat},
-    link::{Link, error_of, is_over},
+    DedicatedPublisher, EncodeBuffers, Encoder, PublishAck, PublishBuilder, PublishConfig, Record,
+    ScheduledMessage,
+    delayed::DeliveryTime,
+    line::{Multiplexer, Transport, Waiter},
+    link::{ExclusiveConnection, error_of, requires_reconnect},
 };
 
 /// A thread-safe publisher for one topic.
@@ -37,51 +38,51 @@ use super::{
 /// ```
 #[derive(Clone)]
 pub struct Publisher {
-    shared: Arc<Shared>,
+    shared: Arc<PublisherShared>,
 }
 
-struct Shared {
-    plan: Arc<PublishPlan>,
+struct PublisherShared {
+    config: Arc<PublishConfig>,
     /// Larger messages use the exclusive connection.
-    line_bytes: usize,
+    max_multiplexed_bytes: usize,
     /// The current multiplexer, and the encoder, which survives reconnects.
-    line: Mutex<Current>,
+    current: Mutex<CurrentConnection>,
     /// Serializes connection attempts. Keeps the connection if topic creation failed.
     dialling: Mutex<Option<Connection>>,
     /// For requests that are not multiplexed.
-    link: Mutex<Link>,
+    exclusive: Mutex<ExclusiveConnection>,
 }
 
 #[derive(Default)]
-struct Current {
-    line: Option<Arc<Line<Server>>>,
+struct CurrentConnection {
+    multiplexer: Option<Arc<Multiplexer<TopicTransport>>>,
     encoder: Option<Arc<Encoder>>,
 }
 
 /// Writing a larger message would delay other callers too long.
-const LINE_BYTES: usize = 64 * 1024;
+const MAX_MULTIPLEXED_BYTES: usize = 64 * 1024;
 
 impl Publisher {
-    pub(crate) fn new(plan: PublishPlan) -> Self {
-        let plan = Arc::new(plan);
+    pub(crate) fn new(config: PublishConfig) -> Self {
+        let config = Arc::new(config);
         Self {
-            shared: Arc::new(Shared {
-                link: Mutex::new(Link::new(Arc::clone(&plan))),
-                line_bytes: LINE_BYTES.min(plan.settings.most_inline()),
-                plan,
-                line: Mutex::default(),
+            shared: Arc::new(PublisherShared {
+                exclusive: Mutex::new(ExclusiveConnection::new(Arc::clone(&config))),
+                max_multiplexed_bytes: MAX_MULTIPLEXED_BYTES.min(config.settings.max_inline()),
+                config,
+                current: Mutex::default(),
                 dialling: Mutex::default(),
             }),
         }
     }
 
-    pub(super) fn plan(&self) -> &PublishPlan {
-        &self.shared.plan
+    pub(super) fn config(&self) -> &PublishConfig {
+        &self.shared.config
     }
 
     /// Returns the topic name.
     pub fn topic(&self) -> &str {
-        &self.shared.plan.topic
+        &self.shared.config.topic
     }
 
     /// Publishes a message and returns its stream ID.
@@ -103,14 +104,14 @@ impl Publisher {
     ///   sent.
     /// - [`Unknown`](crate::Outcome::Unknown): the reply was lost. The message may already be
     ///   stored, or may still be stored after a later one. A retry can duplicate it unless it has a
-    ///   [dedupe ID](Draft::dedupe).
+    ///   [dedupe ID](PublishBuilder::dedupe).
     pub fn publish(
         &self,
         key: impl AsRef<[u8]>,
         message_type: impl AsRef<[u8]>,
         body: impl AsRef<[u8]>,
     ) -> Result<StreamId> {
-        let m = Outgoing::new(message_type.as_ref(), body.as_ref()).key(key.as_ref());
+        let m = Record::new(message_type.as_ref(), body.as_ref()).key(key.as_ref());
         Ok(self.send(&m)?.id)
     }
 
@@ -128,14 +129,18 @@ impl Publisher {
     /// # drop(id);
     /// # Ok(()) }
     /// ```
-    pub fn message<'a, T, B>(&'a self, message_type: &'a T, body: &'a B) -> Draft<'a, &'a Self>
+    pub fn message<'a, T, B>(
+        &'a self,
+        message_type: &'a T,
+        body: &'a B,
+    ) -> PublishBuilder<'a, &'a Self>
     where
         T: AsRef<[u8]> + ?Sized,
         B: AsRef<[u8]> + ?Sized,
     {
-        Draft {
+        PublishBuilder {
             publisher: self,
-            message: Outgoing::new(message_type, body),
+            message: Record::new(message_type, body),
         }
     }
 
@@ -147,7 +152,7 @@ impl Publisher {
     /// Blocks for one round trip per 128 KiB or 512 messages, each with its own `PublishTimeoutMs`.
     /// Concurrent batches run one at a time.
     #[must_use = "individual messages may have failed"]
-    pub fn publish_batch(&self, messages: &[Outgoing<'_>]) -> Vec<Result<StreamId>> {
+    pub fn publish_batch(&self, messages: &[Record<'_>]) -> Vec<Result<StreamId>> {
         let mut results = Vec::with_capacity(messages.len());
         self.publish_batch_into(messages, &mut results);
         results
@@ -155,19 +160,19 @@ impl Publisher {
 
     /// Like [`publish_batch`](Self::publish_batch), but appends to `results`.
     ///
-    /// `R` is [`StreamId`], or [`Published`] to also see which messages were duplicates.
-    pub fn publish_batch_into<R: From<Published>>(
+    /// `R` is [`StreamId`], or [`PublishAck`] to also see which messages were duplicates.
+    pub fn publish_batch_into<R: From<PublishAck>>(
         &self,
-        messages: &[Outgoing<'_>],
+        messages: &[Record<'_>],
         results: &mut Vec<Result<R>>,
     ) {
-        let plan = &*self.shared.plan;
-        let by = Deadline::after(plan.timeout);
-        match self.shared.link(by) {
-            Ok(mut link) => link.publish_batch(messages, by, results),
+        let config = &*self.shared.config;
+        let deadline = Deadline::after(config.timeout);
+        match self.shared.exclusive(deadline) {
+            Ok(mut exclusive) => exclusive.publish_batch(messages, deadline, results),
             Err(e) => results.extend(messages.iter().map(|_| {
-                plan.counts.failed(&e);
-                Err(e.again())
+                config.counts.count_failure(&e);
+                Err(e.duplicate())
             })),
         }
     }
@@ -180,195 +185,216 @@ impl Publisher {
     ///
     /// # Errors
     ///
-    /// Returns [`Argument`](ErrorKind::Argument) if the message's partition is unknown. Also fails
+    /// Returns [`ToArg`](ErrorKind::ToArg) if the message's partition is unknown. Also fails
     /// if Redis is unreachable or rejects the command. When retrying after an unknown outcome,
     /// `false` may mean that the first call succeeded.
-    pub fn cancel(&self, delayed: &Delayed) -> Result<bool> {
-        let by = Deadline::after(self.shared.plan.timeout);
-        let link = self.shared.link(by);
-        let mut link = link.map_err(|e| e.during("cancel"))?;
-        link.cancel(delayed, by)
+    pub fn cancel(&self, delayed: &ScheduledMessage) -> Result<bool> {
+        let deadline = Deadline::after(self.shared.config.timeout);
+        let exclusive = self.shared.exclusive(deadline);
+        let mut exclusive = exclusive.map_err(|e| e.with_operation("cancel"))?;
+        exclusive.cancel(delayed, deadline)
     }
 
     /// Creates a publisher with its own connection, for a latency-sensitive thread.
     pub fn dedicated(&self) -> DedicatedPublisher {
-        DedicatedPublisher::new(Arc::clone(&self.shared.plan))
+        DedicatedPublisher::new(Arc::clone(&self.shared.config))
     }
 }
 
 impl Publish for &Publisher {
-    fn send(self, message: &Outgoing<'_>) -> Result<Published> {
+    fn send(self, message: &Record<'_>) -> Result<PublishAck> {
         let shared = &*self.shared;
-        let by = Deadline::after(shared.plan.timeout);
-        if message.size() > shared.line_bytes || message.dedupe.is_some() {
-            let link = shared.link(by);
-            let mut link = link.inspect_err(|e| shared.plan.counts.failed(e))?;
-            return link.publish(message, by);
+        let deadline = Deadline::after(shared.config.timeout);
+        if message.size() > shared.max_multiplexed_bytes || message.dedupe.is_some() {
+            let exclusive = shared.exclusive(deadline);
+            let mut exclusive = exclusive.inspect_err(|e| shared.config.counts.count_failure(e))?;
+            return exclusive.publish(message, deadline);
         }
         let publish = || {
-            let id = Desk::borrow(|desk| shared.publish(message, desk, by));
-            id.or_else(|e| shared.publish_elsewhere(e, message, by))
+            let id = CallState::with_local(|state| shared.publish(message, state, deadline));
+            id.or_else(|e| shared.retry_if_redirected(e, message, deadline))
         };
-        let id = if shared.plan.trace.has_spans() {
+        let id = if shared.config.trace.has_spans() {
             let message = slice::from_ref(message);
-            shared.plan.under_span(message, publish, error_of)
+            shared.config.with_span(message, publish, error_of)
         } else {
             publish()
         };
-        id.map(Published::new)
-            .inspect_err(|e| shared.plan.counts.failed(e))
+        id.map(PublishAck::new)
+            .inspect_err(|e| shared.config.counts.count_failure(e))
     }
 
-    fn delay(self, message: &Outgoing<'_>, when: When) -> Result<Delayed> {
+    fn delay(self, message: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
         let shared = &*self.shared;
-        let by = Deadline::after(shared.plan.timeout);
-        let link = shared.link(by);
-        let mut link = link.inspect_err(|e| shared.plan.counts.failed(e))?;
-        link.delay(message, when, by)
+        let deadline = Deadline::after(shared.config.timeout);
+        let exclusive = shared.exclusive(deadline);
+        let mut exclusive = exclusive.inspect_err(|e| shared.config.counts.count_failure(e))?;
+        exclusive.delay(message, when, deadline)
     }
 }
 
-impl Shared {
-    fn publish(&self, m: &Outgoing<'_>, desk: &mut Desk, by: Deadline) -> Result<StreamId> {
-        let Desk {
-            seat,
-            packing,
+impl PublisherShared {
+    fn publish(
+        &self,
+        m: &Record<'_>,
+        state: &mut CallState,
+        deadline: Deadline,
+    ) -> Result<StreamId> {
+        let CallState {
+            waiter: seat,
+            encode_buffers: packing,
             command,
-        } = desk;
-        let entry = self.plan.entry(m, packing)?;
-        let mut again = true;
+        } = state;
+        let entry = self.config.entry(m, packing)?;
+        let mut may_retry = true;
         loop {
-            let line = self.line(by)?;
-            let encoder = &*line.far().encoder;
-            let p = encoder.route(m, || encoder.turn())?;
+            let multiplexer = self.multiplexer(deadline)?;
+            let encoder = &*multiplexer.transport().encoder;
+            let p = encoder.route(m, || encoder.next_partition())?;
             command.clear();
             encoder.xadd(command, &entry, p);
-            let id = line.call(seat, command, p, by);
-            if !matches!(id, Some(Ok(_))) && line.is_over() {
-                self.part_with(&line);
+            let id = multiplexer.call(seat, command, p, deadline);
+            if !matches!(id, Some(Ok(_))) && multiplexer.is_closed() {
+                self.discard(&multiplexer);
             }
             match id {
                 // The connection was closed before anything was sent, so retry on a new one.
                 None => {}
-                Some(Err(e)) if again && never_left(&e) && !by.left().is_zero() => again = false,
-                Some(id) => return id.inspect(|id| self.plan.trace.stored(p, *id)),
+                Some(Err(e))
+                    if may_retry && was_not_sent(&e) && !deadline.remaining().is_zero() =>
+                {
+                    may_retry = false
+                }
+                Some(id) => return id.inspect(|id| self.config.trace.record_stored(p, *id)),
             }
         }
     }
 
     /// Retries a redirected message on the exclusive connection.
     #[cold]
-    fn publish_elsewhere(&self, e: Error, m: &Outgoing<'_>, by: Deadline) -> Result<StreamId> {
+    fn retry_if_redirected(
+        &self,
+        e: Error,
+        m: &Record<'_>,
+        deadline: Deadline,
+    ) -> Result<StreamId> {
         // Check before locking, so that a lock timeout cannot replace an unknown outcome.
-        if !self.plan.target.is_in_cluster() || !is_sent_on(&e) {
+        if !self.config.target.is_in_cluster() || !is_redirect(&e) {
             return Err(e);
         }
-        match self.link(by) {
-            Ok(mut link) => link.publish_again(e, m, by),
+        match self.exclusive(deadline) {
+            Ok(mut exclusive) => exclusive.retry_if_redirected(e, m, deadline),
             Err(_) => Err(e),
         }
     }
 
     /// Discards a closed multiplexer unless it was already replaced.
     #[cold]
-    fn part_with(&self, line: &Arc<Line<Server>>) {
-        self.line.lock().line.take_if(|l| Arc::ptr_eq(l, line));
+    fn discard(&self, multiplexer: &Arc<Multiplexer<TopicTransport>>) {
+        self.current
+            .lock()
+            .multiplexer
+            .take_if(|l| Arc::ptr_eq(l, multiplexer));
     }
 
     /// Returns the current multiplexer, connecting if necessary.
-    fn line(&self, by: Deadline) -> Result<Arc<Line<Server>>> {
+    fn multiplexer(&self, deadline: Deadline) -> Result<Arc<Multiplexer<TopicTransport>>> {
         // The multiplexer owns its encoder, so it is replaced when the topic grows.
-        let fits = |line: &Arc<Line<Server>>| !self.plan.has_outgrown(&line.far().encoder);
-        let in_use = || self.line.lock().line.clone().filter(fits);
-        if let Some(line) = in_use() {
-            return Ok(line);
+        let fits = |multiplexer: &Arc<Multiplexer<TopicTransport>>| {
+            !self
+                .config
+                .is_encoder_stale(&multiplexer.transport().encoder)
+        };
+        let in_use = || self.current.lock().multiplexer.clone().filter(fits);
+        if let Some(multiplexer) = in_use() {
+            return Ok(multiplexer);
         }
-        let turn = self.dialling.try_lock_for(by.left());
-        let mut spare = turn.ok_or_else(|| self.late(by))?;
-        if let Some(line) = in_use() {
-            return Ok(line);
+        let guard = self.dialling.try_lock_for(deadline.remaining());
+        let mut spare = guard.ok_or_else(|| self.lock_timeout(deadline))?;
+        if let Some(multiplexer) = in_use() {
+            return Ok(multiplexer);
         }
         let kept = spare
             .take()
             .and_then(|mut c| c.check_idle().is_ok().then_some(c));
-        let mut connection = kept.map_or_else(|| self.plan.dial(by), Ok)?;
-        let known = self.line.lock().encoder.clone();
+        let mut connection = kept.map_or_else(|| self.config.dial(deadline), Ok)?;
+        let known = self.current.lock().encoder.clone();
         let encoder = match known {
             Some(mut encoder) => {
-                self.plan.keep_up(&mut encoder);
+                self.config.refresh_encoder(&mut encoder);
                 encoder
             }
-            None => match self.plan.ensure(&mut connection, by) {
+            None => match self.config.ensure(&mut connection, deadline) {
                 Ok(encoder) => encoder,
                 // Errors are not cached, so the next call retries.
                 Err(e) => {
-                    *spare = Some(connection).filter(|_| !is_over(&e));
+                    *spare = Some(connection).filter(|_| !requires_reconnect(&e));
                     return Err(e);
                 }
             },
         };
-        let line = Arc::new(Line::new(Server {
-            connection: Duplex::of(connection),
+        let multiplexer = Arc::new(Multiplexer::new(TopicTransport {
+            connection: Duplex::new(connection),
             encoder: Arc::clone(&encoder),
         }));
-        *self.line.lock() = Current {
-            line: Some(Arc::clone(&line)),
+        *self.current.lock() = CurrentConnection {
+            multiplexer: Some(Arc::clone(&multiplexer)),
             encoder: Some(encoder),
         };
-        Ok(line)
+        Ok(multiplexer)
     }
 
-    fn link(&self, by: Deadline) -> Result<MutexGuard<'_, Link>> {
-        self.link
-            .try_lock_for(by.left())
-            .ok_or_else(|| self.late(by))
+    fn exclusive(&self, deadline: Deadline) -> Result<MutexGuard<'_, ExclusiveConnection>> {
+        self.exclusive
+            .try_lock_for(deadline.remaining())
+            .ok_or_else(|| self.lock_timeout(deadline))
     }
 
     #[cold]
-    fn late(&self, by: Deadline) -> Error {
-        let ms = by.allowed().as_millis();
-        let what = format!("waited {ms} ms for other callers of this publisher");
-        self.plan
-            .about(Error::new(ErrorKind::Timeout, "publish", what))
+    fn lock_timeout(&self, deadline: Deadline) -> Error {
+        let ms = deadline.timeout().as_millis();
+        let description = format!("waited {ms} ms for other callers of this publisher");
+        self.config
+            .add_context(Error::new(ErrorKind::Timeout, "publish", description))
     }
 }
 
 /// Returns whether the message never reached the server and is safe to resend.
-fn never_left(e: &Error) -> bool {
+fn was_not_sent(e: &Error) -> bool {
     e.outcome() == Outcome::NotApplied && e.kind() != ErrorKind::Server
 }
 
 thread_local! {
-    static DESK: Cell<Option<Box<Desk>>> = const { Cell::new(None) };
+    static CALL_STATE: Cell<Option<Box<CallState>>> = const { Cell::new(None) };
 }
 
 /// Per-thread waiter and encoding buffers.
 #[derive(Default)]
-struct Desk {
-    seat: Arc<Seat<StreamId>>,
-    packing: Packing,
+struct CallState {
+    waiter: Arc<Waiter<StreamId>>,
+    encode_buffers: EncodeBuffers,
     command: Vec<u8>,
 }
 
-impl Desk {
+impl CallState {
     /// Takes the thread's state for one call. Nested calls and exiting threads get a new one.
-    fn borrow<R>(call: impl FnOnce(&mut Self) -> R) -> R {
-        let desk = DESK.try_with(Cell::take);
-        let mut desk = desk.ok().flatten().unwrap_or_default();
-        let result = call(&mut desk);
-        let _ = DESK.try_with(|place| place.set(Some(desk)));
+    fn with_local<R>(call: impl FnOnce(&mut Self) -> R) -> R {
+        let state = CALL_STATE.try_with(Cell::take);
+        let mut state = state.ok().flatten().unwrap_or_default();
+        let result = call(&mut state);
+        let _ = CALL_STATE.try_with(|cell| cell.set(Some(state)));
         result
     }
 }
 
 /// The multiplexer's transport for one topic.
-struct Server {
+struct TopicTransport {
     connection: Duplex,
     encoder: Arc<Encoder>,
 }
 
-impl Far for Server {
-    type Answer = StreamId;
+impl Transport for TopicTransport {
+    type Reply = StreamId;
 
     fn send(&self, bytes: &[u8], timeout: Duration) -> Result<(), (usize, Error)> {
         self.connection.send(bytes, timeout)
@@ -382,31 +408,31 @@ impl Far for Server {
         self.connection.check_idle()
     }
 
-    fn give_up(&self, timeout: Duration) -> Error {
-        self.connection.give_up(timeout)
+    fn close_on_timeout(&self, timeout: Duration) -> Error {
+        self.connection.close_on_timeout(timeout)
     }
 
-    fn shut(&self) {
+    fn shutdown(&self) {
         self.connection.shutdown();
     }
 
-    fn answer(&self, reply: Head, text: &[u8], partition: u32) -> (Result<StreamId>, bool) {
-        let id = self.encoder.id(reply, text, partition);
-        let is_last = id.as_ref().is_err_and(is_over);
+    fn parse_reply(&self, reply: Head, text: &[u8], partition: u32) -> (Result<StreamId>, bool) {
+        let id = self.encoder.parse_id(reply, text, partition);
+        let is_last = id.as_ref().is_err_and(requires_reconnect);
         (id, is_last)
     }
 
-    fn about(&self, e: Error, partition: u32) -> Error {
-        self.encoder.about(e, partition)
+    fn add_context(&self, e: Error, partition: u32) -> Error {
+        self.encoder.add_context(e, partition)
     }
 }
 
 impl fmt::Debug for Publisher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let plan = &*self.shared.plan;
+        let config = &*self.shared.config;
         f.debug_struct("Publisher")
-            .field("topic", &plan.topic)
-            .field("endpoint", &plan.target.endpoint())
+            .field("topic", &config.topic)
+            .field("endpoint", &config.target.endpoint())
             .finish_non_exhaustive()
     }
 }

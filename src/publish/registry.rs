@@ -10,34 +10,34 @@ use std::{
 
 use crate::{
     Result,
-    error::ServerClass,
+    error::ServerErrorKind,
     log,
     net::{Connection, Deadline, Target},
     wire::{Keys, slot_of},
 };
 
 /// Each step on another cluster node may use the caller's remaining time divided by this.
-const SHARE: u32 = 4;
+const TIMEOUT_DIVISOR: u32 = 4;
 /// Connect timeout when the registry's node is known to be down.
-const BRIEF: Duration = Duration::from_millis(250);
+const OUTAGE_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
-pub(crate) struct Registry {
+pub(crate) struct TopicRegistry {
     key: String,
-    home: Arc<Target>,
+    server: Arc<Target>,
     client_name: String,
     /// Whether a permanent registration failure has been logged.
-    told: AtomicBool,
+    warned: AtomicBool,
 }
 
-impl Registry {
+impl TopicRegistry {
     pub(crate) fn new(keys: &Keys, target: &Target, client_name: String) -> Self {
         let key = keys.topics();
         Self {
-            home: target.for_slot(slot_of(key.as_bytes())),
+            server: target.for_slot(slot_of(key.as_bytes())),
             key,
             client_name,
-            told: AtomicBool::new(false),
+            warned: AtomicBool::new(false),
         }
     }
 
@@ -49,31 +49,38 @@ impl Registry {
     ///
     /// Fails only if `c` has become unusable. Server errors are just logged, because only topic
     /// discovery needs the registry.
-    pub(super) fn list(&self, c: &mut Connection, topic: &str, by: Deadline) -> Result<bool> {
+    pub(super) fn register(
+        &self,
+        c: &mut Connection,
+        topic: &str,
+        deadline: Deadline,
+    ) -> Result<bool> {
         let mut cmd = redis::cmd("ZADD");
         cmd.arg(&self.key).arg(0).arg(topic);
-        let is_here = c.serves(&self.home);
-        let listed = if is_here {
-            c.call(&cmd, by.left())
+        let same_node = c.serves(&self.server);
+        let result = if same_node {
+            c.call(&cmd, deadline.remaining())
         } else {
             // An outage of an unrelated node must not stall publishing.
-            let patience = match self.home.down() {
-                Some(_) => BRIEF.min(by.left()),
-                None => by.left() / SHARE,
+            let timeout = match self.server.outage() {
+                Some(_) => OUTAGE_CONNECT_TIMEOUT.min(deadline.remaining()),
+                None => deadline.remaining() / TIMEOUT_DIVISOR,
             };
-            let there = Connection::dial(&self.home, &self.client_name, None, patience);
-            there.and_then(|mut c| c.call(&cmd, by.left() / SHARE))
+            let connection = Connection::dial(&self.server, &self.client_name, None, timeout);
+            connection.and_then(|mut c| c.call(&cmd, deadline.remaining() / TIMEOUT_DIVISOR))
         };
-        let e = match listed {
+        let e = match result {
             Ok(_) => return Ok(true),
-            Err(e) if is_here && !e.keeps_connection() => return Err(e.during("register a topic")),
+            Err(e) if same_node && !e.is_connection_reusable() => {
+                return Err(e.with_operation("register a topic"));
+            }
             Err(e) => e,
         };
-        let for_good = e.server_class() == Some(ServerClass::NoPermission)
+        let is_permanent = e.server_error_kind() == Some(ServerErrorKind::NoPermission)
             || e.server_code() == Some("WRONGTYPE");
-        if !for_good {
+        if !is_permanent {
             log::debug!("failed to register topic, will retry: {e} (topic={topic})");
-        } else if !self.told.swap(true, Relaxed) {
+        } else if !self.warned.swap(true, Relaxed) {
             let key = &self.key;
             log::warn!(
                 "cannot register topics, so they will be missing from topic lists: {e} \
@@ -81,13 +88,13 @@ impl Registry {
                  +zadd, or use Admin::adopt"
             );
         }
-        Ok(for_good)
+        Ok(is_permanent)
     }
 }
 
 /// A registry on an unreachable host.
 #[cfg(test)]
-impl Default for Registry {
+impl Default for TopicRegistry {
     fn default() -> Self {
         let nowhere = Target::parse("nowhere.invalid").unwrap();
         Self::new(&Keys::default(), &nowhere, String::new())

@@ -5,11 +5,12 @@ use redis::Value;
 use crate::{
     Error, ErrorKind, Headers, Result, StreamId,
     error::Outcome,
-    wire::{Entry, Malformed},
+    wire::{DecodeError, Entry},
 };
 
 use super::{
-    Command, Commit, Condition, Outbox, Outgoing, Packing, PublishPlan, Reply, Transaction,
+    Command, CommitResult, Condition, EncodeBuffers, Outbox, PublishConfig, Record, Reply,
+    Transaction,
 };
 
 /// An event store that appends to a per-entity stream and publishes to a topic in one transaction.
@@ -23,7 +24,7 @@ use super::{
 ///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
-/// use streamlane::{Append, Outgoing, StreamId, Streams};
+/// use streamlane::{AppendResult, Record, StreamId, Streams};
 ///
 /// let accounts = Streams::connect("redis://127.0.0.1:6379")?.state_store("accounts")?;
 /// let (mut version, mut after) = (0, StreamId::MIN);
@@ -33,9 +34,9 @@ use super::{
 ///     (version, after) = (version + page.len() as u64, last.id);
 ///     // apply the events of the page to the account
 /// }
-/// match accounts.append("account-7", version, &[Outgoing::new("Deposited", b"100")])? {
-///     Append::Appended(ids) => println!("{} is its last event", ids[0]),
-///     Append::Conflict => println!("concurrent append: read the new events and retry"),
+/// match accounts.append("account-7", version, &[Record::new("Deposited", b"100")])? {
+///     AppendResult::Appended(ids) => println!("{} is its last event", ids[0]),
+///     AppendResult::Conflict => println!("concurrent append: read the new events and retry"),
 /// }
 /// # Ok(()) }
 /// ```
@@ -52,17 +53,17 @@ pub struct StateStore {
 
 impl StateStore {
     /// Fails if the topic's partitions are not co-located.
-    pub(crate) fn new(plan: PublishPlan) -> Result<Self> {
-        if !plan.settings.co_locate_partitions {
-            let why = format!(
+    pub(crate) fn new(config: PublishConfig) -> Result<Self> {
+        if !config.settings.co_locate_partitions {
+            let reason = format!(
                 "topic {:?} is set to CoLocatePartitions=false, and a state store needs its state and \
                  all partitions in one slot: remove the setting, or keep the state on another topic",
-                plan.topic
+                config.topic
             );
-            return Err(Error::config(why));
+            return Err(Error::config(reason));
         }
         Ok(Self {
-            outbox: Outbox::new(plan),
+            outbox: Outbox::new(config),
         })
     }
 
@@ -84,16 +85,16 @@ impl StateStore {
     /// Fails like [`Transaction::commit`](crate::Transaction::commit), or if `name` is blank or
     /// `events` is empty.
     ///
-    /// It is safe to retry after [`Outcome::Unknown`]. If the retry returns [`Append::Conflict`],
+    /// It is safe to retry after [`Outcome::Unknown`]. If the retry returns [`AppendResult::Conflict`],
     /// read the new events to see whether the first attempt or another writer appended them.
     pub fn append(
         &self,
         name: impl AsRef<str>,
         expected: u64,
-        events: &[Outgoing<'_>],
-    ) -> Result<Append> {
+        events: &[Record<'_>],
+    ) -> Result<AppendResult> {
         self.try_append(name.as_ref(), Some(expected), events)
-            .map_err(|e| e.during("append"))
+            .map_err(|e| e.with_operation("append"))
     }
 
     /// Like [`append`](Self::append), but without a version check. Returns the events' IDs in the
@@ -105,35 +106,35 @@ impl StateStore {
     pub fn append_always(
         &self,
         name: impl AsRef<str>,
-        events: &[Outgoing<'_>],
+        events: &[Record<'_>],
     ) -> Result<Vec<StreamId>> {
         let appended = self.try_append(name.as_ref(), None, events);
         appended
             .and_then(|appended| match appended {
-                Append::Appended(ids) => Ok(ids),
-                Append::Conflict => Err(unasked()),
+                AppendResult::Appended(ids) => Ok(ids),
+                AppendResult::Conflict => Err(mismatched_replies()),
             })
-            .map_err(|e| e.during("append"))
+            .map_err(|e| e.with_operation("append"))
     }
 
     fn try_append(
         &self,
         name: &str,
         expected: Option<u64>,
-        events: &[Outgoing<'_>],
-    ) -> Result<Append> {
+        events: &[Record<'_>],
+    ) -> Result<AppendResult> {
         let transaction = self.transaction(name, expected, events).inspect_err(|e| {
             // `commit` counts later failures itself.
-            let counts = &self.outbox.plan().counts;
+            let counts = &self.outbox.config().counts;
             for _ in events {
-                counts.failed(e);
+                counts.count_failure(e);
             }
         })?;
         Ok(match transaction.commit()? {
-            Commit::ConditionFailed => Append::Conflict,
-            Commit::Committed(done) => {
+            CommitResult::ConditionFailed => AppendResult::Conflict,
+            CommitResult::Committed(done) => {
                 let ids = done.replies.iter().map(|r| StreamId::parse(r.text()?));
-                Append::Appended(ids.collect::<Option<_>>().ok_or_else(unasked)?)
+                AppendResult::Appended(ids.collect::<Option<_>>().ok_or_else(mismatched_replies)?)
             }
         })
     }
@@ -142,20 +143,20 @@ impl StateStore {
         &self,
         name: &'a str,
         expected: Option<u64>,
-        events: &'a [Outgoing<'_>],
+        events: &'a [Record<'_>],
     ) -> Result<Transaction<'a>> {
         let key = self.outbox.state_key(name)?;
         if events.is_empty() {
-            let why = "there are no events to append";
-            return Err(Error::new(ErrorKind::Argument, "append", why).on_key(key));
+            let reason = "there are no events to append";
+            return Err(Error::new(ErrorKind::Argument, "append", reason).with_key(key));
         }
         let mut transaction = self.outbox.transaction();
         if let Some(expected) = expected {
             transaction = transaction.when(Condition::stream_len(&key, expected));
         }
-        let mut packing = Packing::default();
+        let mut encode_buffers = EncodeBuffers::default();
         for event in events {
-            let append = self.append_command(&key, event, &mut packing)?;
+            let append = self.append_command(&key, event, &mut encode_buffers)?;
             let mut message = event.reborrow();
             if message.key.is_empty() {
                 message.key = name.as_bytes();
@@ -169,12 +170,12 @@ impl StateStore {
     fn append_command(
         &self,
         key: &str,
-        event: &Outgoing<'_>,
-        packing: &mut Packing,
+        event: &Record<'_>,
+        encode_buffers: &mut EncodeBuffers,
     ) -> Result<Command> {
-        let plan = self.outbox.plan();
-        let entry = if plan.settings.state_metadata {
-            plan.entry(event, packing)?
+        let config = self.outbox.config();
+        let entry = if config.settings.state_metadata {
+            config.entry(event, encode_buffers)?
         } else {
             Entry {
                 body: event.body,
@@ -204,8 +205,8 @@ impl StateStore {
     ) -> Result<Vec<StateEvent>> {
         let key = self.outbox.state_key(name)?;
         if max == 0 {
-            let why = "max must be 1 or more";
-            return Err(Error::new(ErrorKind::Argument, "read state", why).on_key(key));
+            let reason = "max must be 1 or more";
+            return Err(Error::new(ErrorKind::Argument, "read state", reason).with_key(key));
         }
         if after == StreamId::MAX {
             return Ok(Vec::new());
@@ -216,13 +217,15 @@ impl StateStore {
             .arg("+")
             .arg("COUNT")
             .arg(max);
-        let page = self.outbox.read(|c, by| c.call(&cmd, by.wait()));
+        let page = self
+            .outbox
+            .read(|c, deadline| c.call(&cmd, deadline.io_timeout()));
         let page = page.and_then(|page| match page {
-            Value::Array(entries) => entries.into_iter().map(StateEvent::of).collect(),
+            Value::Array(entries) => entries.into_iter().map(StateEvent::parse).collect(),
             Value::Nil => Ok(Vec::new()),
-            _ => Err(odd("the XRANGE reply is not a list of entries")),
+            _ => Err(protocol_error("the XRANGE reply is not a list of entries")),
         });
-        page.map_err(|e| e.during("read state").on_key(&key))
+        page.map_err(|e| e.with_operation("read state").with_key(&key))
     }
 
     /// Returns the number of events in the named state, or 0 if it does not exist.
@@ -236,26 +239,28 @@ impl StateStore {
         let key = self.outbox.state_key(name)?;
         let mut cmd = redis::cmd("XLEN");
         cmd.arg(&key);
-        let version = self.outbox.read(|c, by| c.ask(&cmd, by.wait()));
-        version.map_err(|e| e.during("version").on_key(&key))
+        let version = self
+            .outbox
+            .read(|c, deadline| c.query(&cmd, deadline.io_timeout()));
+        version.map_err(|e| e.with_operation("version").with_key(&key))
     }
 }
 
 #[cold]
-fn odd(why: &'static str) -> Error {
-    Error::new(ErrorKind::Protocol, "read state", why)
+fn protocol_error(reason: &'static str) -> Error {
+    Error::new(ErrorKind::Protocol, "read state", reason)
 }
 
 #[cold]
-fn unasked() -> Error {
-    let why = "the replies do not match the commands in the transaction";
-    Error::new(ErrorKind::Protocol, "append", why).with_outcome(Outcome::Unknown)
+fn mismatched_replies() -> Error {
+    let reason = "the replies do not match the commands in the transaction";
+    Error::new(ErrorKind::Protocol, "append", reason).with_outcome(Outcome::Unknown)
 }
 
 /// The result of [`StateStore::append`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[must_use = "the events may not have been appended"]
-pub enum Append {
+pub enum AppendResult {
     /// The events were appended and published. Contains their IDs in the state stream.
     Appended(Vec<StreamId>),
     /// The state's version was not the expected one. Nothing was changed or published.
@@ -285,24 +290,24 @@ type Header = (Box<[u8]>, Box<[u8]>);
 
 impl StateEvent {
     /// Parses one entry of an `XRANGE` reply.
-    fn of(entry: Value) -> Result<Self> {
-        let Reply::Array(parts) = Reply::of(entry) else {
-            return Err(odd("an entry is not a list"));
+    fn parse(entry: Value) -> Result<Self> {
+        let Reply::Array(parts) = Reply::from_value(entry) else {
+            return Err(protocol_error("an entry is not a list"));
         };
         let [id, fields] = &parts[..] else {
-            return Err(odd("an entry is not a pair of id and fields"));
+            return Err(protocol_error("an entry is not a pair of id and fields"));
         };
         let id = id.text().and_then(StreamId::parse);
-        let id = id.ok_or_else(|| odd("an entry has no id"))?;
+        let id = id.ok_or_else(|| protocol_error("an entry has no id"))?;
         Self::decode(id, fields.items()).map_err(|e| {
-            let what = format!("the entry {id}: {}", Error::from(e).message());
-            Error::new(ErrorKind::Malformed, "read state", what)
+            let description = format!("the entry {id}: {}", Error::from(e).message());
+            Error::new(ErrorKind::Malformed, "read state", description)
         })
     }
 
-    fn decode(id: StreamId, fields: &[Reply]) -> Result<Self, Malformed> {
+    fn decode(id: StreamId, fields: &[Reply]) -> Result<Self, DecodeError> {
         if fields.len() % 2 == 1 {
-            return Err(Malformed::OddFields);
+            return Err(DecodeError::OddFields);
         }
         let pairs = fields.chunks_exact(2);
         let pairs = pairs.filter_map(|pair| Some((pair[0].text()?, pair[1].text()?)));
@@ -325,21 +330,22 @@ impl StateEvent {
 mod tests {
     use super::*;
 
-    fn of(wire: &str) -> Result<StateEvent> {
-        StateEvent::of(redis::parse_redis_value(wire.as_bytes()).unwrap())
+    fn parse(wire: &str) -> Result<StateEvent> {
+        StateEvent::parse(redis::parse_redis_value(wire.as_bytes()).unwrap())
     }
 
     #[test]
     fn valid_entries_parse_and_invalid_ones_report_the_cause() {
-        let event =
-            of("*2\r\n$3\r\n5-1\r\n*8\r\n+t\r\n+T\r\n+z\r\n+?\r\n+k\r\n+key\r\n+b\r\n$0\r\n\r\n")
-                .unwrap();
+        let event = parse(
+            "*2\r\n$3\r\n5-1\r\n*8\r\n+t\r\n+T\r\n+z\r\n+?\r\n+k\r\n+key\r\n+b\r\n$0\r\n\r\n",
+        )
+        .unwrap();
         assert_eq!(
             (event.id, &*event.message_type),
             (StreamId::new(5, 1), &b"T"[..])
         );
         assert!(event.body.is_empty() && event.traceparent.is_none());
-        for (wire, kind, said) in [
+        for (wire, kind, expected) in [
             (
                 "*2\r\n+5-1\r\n*2\r\n+t\r\n+T\r\n",
                 ErrorKind::Malformed,
@@ -359,9 +365,9 @@ mod tests {
             ("*1\r\n+5-1\r\n", ErrorKind::Protocol, "pair"),
             (":1\r\n", ErrorKind::Protocol, "list"),
         ] {
-            let e = of(wire).unwrap_err();
+            let e = parse(wire).unwrap_err();
             assert_eq!(e.kind(), kind, "{e}");
-            assert!(e.to_string().contains(said), "{said} in {e}");
+            assert!(e.to_string().contains(expected), "{expected} in {e}");
         }
     }
 }

@@ -13,31 +13,33 @@ use crate::{
 };
 
 use super::{
-    Command, Commit, Committed, Condition, Encoder, Outgoing, Packing, PartlyFailed, PublishPlan,
-    Reply,
-    link::{Link, is_over},
-    verdict::{Begun, Executed, in_step, judge, look, odd},
+    Command, CommitResult, Committed, Condition, EncodeBuffers, Encoder, PartialFailure,
+    PublishConfig, Record, Reply,
+    link::{ExclusiveConnection, requires_reconnect},
+    verdict::{
+        BeginResult, ExecResult, in_step, parse_begin_replies, parse_exec_replies, protocol_error,
+    },
 };
 
 #[derive(Debug, Default)]
-pub(super) struct Parts<'a> {
+pub(super) struct TransactionParts<'a> {
     pub(super) conditions: Vec<Condition>,
     pub(super) commands: Vec<Command>,
-    pub(super) messages: Vec<Outgoing<'a>>,
+    pub(super) messages: Vec<Record<'a>>,
 }
 
-impl Parts<'_> {
+impl TransactionParts<'_> {
     /// Runs the checks that need no server.
-    pub(super) fn check(&self, plan: &PublishPlan) -> Result<()> {
+    pub(super) fn check(&self, config: &PublishConfig) -> Result<()> {
         if self.messages.is_empty() {
-            let why = "an outbox transaction must publish at least one message; use a regular Redis \
+            let reason = "an outbox transaction must publish at least one message; use a regular Redis \
              client to run only commands";
-            return Err(refused(why));
+            return Err(invalid_argument(reason));
         }
         self.conditions.iter().try_for_each(Condition::check_read)?;
         self.commands.iter().try_for_each(Command::check)?;
-        if plan.settings.co_locate_partitions {
-            let any = plan.keys.stream(&plan.topic, 0, true);
+        if config.settings.co_locate_partitions {
+            let any = config.keys.stream(&config.topic, 0, true);
             self.check_slot(any.as_bytes())?;
         }
         Ok(())
@@ -51,7 +53,7 @@ impl Parts<'_> {
         match keys.find(|key| hash_tag(key) != hash_tag(stream)) {
             None => Ok(()),
             Some(key) => {
-                let why = format!(
+                let reason = format!(
                     "key {} has the hash tag {}, and the stream {} has {}: a transaction cannot span \
                      slots, so name the key with Outbox::state_key, or give it the same tag in braces",
                     key.escape_ascii(),
@@ -59,28 +61,28 @@ impl Parts<'_> {
                     stream.escape_ascii(),
                     hash_tag(stream).escape_ascii(),
                 );
-                Err(refused(why).on_key(key))
+                Err(invalid_argument(reason).with_key(key))
             }
         }
     }
 
     /// Adds the index, name and key of command `i` to an error.
-    fn about_command(&self, e: Error, i: usize, routes: &Routes<'_>) -> Error {
+    fn add_command_context(&self, e: Error, i: usize, routes: &Routes<'_>) -> Error {
         let (name, key) = match self.commands.get(i) {
             Some(c) => (c.name(), c.keys().next()),
             None => ("XADD".into(), Some(routes.stream(i - self.commands.len()))),
         };
         let e = in_step(&format!("command {i} of the transaction, {name}"), e);
         match key {
-            Some(key) => e.on_key(key),
+            Some(key) => e.with_key(key),
             None => e,
         }
     }
 }
 
 #[cold]
-fn refused(why: impl Into<Cow<'static, str>>) -> Error {
-    Error::new(ErrorKind::Argument, "outbox", why)
+fn invalid_argument(reason: impl Into<Cow<'static, str>>) -> Error {
+    Error::new(ErrorKind::Argument, "outbox", reason)
 }
 
 struct Routes<'a> {
@@ -97,112 +99,120 @@ impl Routes<'_> {
 
 /// A connection that runs one transaction at a time.
 #[derive(Debug)]
-pub(super) struct Session {
-    plan: Arc<PublishPlan>,
+pub(super) struct TransactionConnection {
+    config: Arc<PublishConfig>,
     /// Its send buffer holds the second round trip.
-    link: Link,
+    exclusive: ExclusiveConnection,
     /// Send buffer for the first round trip.
-    first: Vec<u8>,
-    packing: Packing,
+    begin_buf: Vec<u8>,
+    encode_buffers: EncodeBuffers,
 }
 
-impl Session {
-    pub(super) fn new(plan: Arc<PublishPlan>) -> Self {
+impl TransactionConnection {
+    pub(super) fn new(config: Arc<PublishConfig>) -> Self {
         Self {
-            link: Link::new(Arc::clone(&plan)),
-            plan,
-            first: Vec::new(),
-            packing: Packing::default(),
+            exclusive: ExclusiveConnection::new(Arc::clone(&config)),
+            config,
+            begin_buf: Vec::new(),
+            encode_buffers: EncodeBuffers::default(),
         }
     }
 
     /// Runs read-only commands.
     pub(super) fn read<T>(
         &mut self,
-        by: Deadline,
+        deadline: Deadline,
         mut f: impl FnMut(&mut Connection) -> Result<T>,
     ) -> Result<T> {
-        let target = Arc::clone(&self.plan.target);
-        target.follow(by, || {
-            let mut c = self.link.take_connection(by)?;
+        let target = Arc::clone(&self.config.target);
+        target.follow_redirects(deadline, || {
+            let mut c = self.exclusive.take_connection(deadline)?;
             let answer = f(&mut c).map_err(|e| e.with_outcome(Outcome::NotApplied));
-            if !answer.as_ref().is_err_and(is_over) {
-                self.link.return_connection(c);
+            if !answer.as_ref().is_err_and(requires_reconnect) {
+                self.exclusive.return_connection(c);
             }
             answer
         })
     }
 
-    pub(super) fn commit(&mut self, parts: &Parts<'_>, by: Deadline) -> Result<Commit> {
-        let target = Arc::clone(&self.plan.target);
-        let commit = target.follow(by, || self.try_commit(parts, by));
-        self.link.rest();
+    pub(super) fn commit(
+        &mut self,
+        parts: &TransactionParts<'_>,
+        deadline: Deadline,
+    ) -> Result<CommitResult> {
+        let target = Arc::clone(&self.config.target);
+        let commit = target.follow_redirects(deadline, || self.try_commit(parts, deadline));
+        self.exclusive.mark_idle();
         commit
     }
 
-    fn try_commit(&mut self, parts: &Parts<'_>, by: Deadline) -> Result<Commit> {
-        let encoder = self.link.make_ready(by)?;
+    fn try_commit(
+        &mut self,
+        parts: &TransactionParts<'_>,
+        deadline: Deadline,
+    ) -> Result<CommitResult> {
+        let encoder = self.exclusive.ensure_ready(deadline)?;
         let routes = self.route(parts, &encoder)?;
         self.encode(parts, &routes)?;
         // On an early return or a panic, dropping the connection discards its `WATCH` and `MULTI`
         // state.
-        let mut c = self.link.take_connection(by)?;
-        let begun = match self.begin(parts, &mut c, by) {
+        let mut c = self.exclusive.take_connection(deadline)?;
+        let begun = match self.begin(parts, &mut c, deadline) {
             // The connection was probably closed while idle. Nothing has changed yet, so retry
             // once.
             Err(e) if e.kind() == ErrorKind::Io => {
-                c = self.link.take_connection(by)?;
-                self.begin(parts, &mut c, by)?
+                c = self.exclusive.take_connection(deadline)?;
+                self.begin(parts, &mut c, deadline)?
             }
             begun => begun?,
         };
         if !matches!(begun.holds, Ok(true)) {
-            if !begun.holds.as_ref().is_err_and(is_over) {
-                self.abandon(c, begun.in_multi, by);
+            if !begun.holds.as_ref().is_err_and(requires_reconnect) {
+                self.discard(c, begun.in_multi, deadline);
             }
-            return begun.holds.map(|_| Commit::ConditionFailed);
+            return begun.holds.map(|_| CommitResult::ConditionFailed);
         }
-        if by.left().is_zero() {
-            let why = format!(
+        if deadline.remaining().is_zero() {
+            let reason = format!(
                 "timed out after {} ms before the commands were sent",
-                by.allowed().as_millis()
+                deadline.timeout().as_millis()
             );
-            return Err(Error::new(ErrorKind::Timeout, "outbox", why));
+            return Err(Error::new(ErrorKind::Timeout, "outbox", reason));
         }
         // `EXEC` is written last, so a failed write executes nothing.
         let sent = c
             .check_idle()
-            .and_then(|()| c.send(self.link.out(), by.wait()));
+            .and_then(|()| c.send(self.exclusive.out(), deadline.io_timeout()));
         sent.map_err(|e| e.with_outcome(Outcome::NotApplied))?;
         let queued = parts.commands.len() + parts.messages.len();
-        let executed = judge(c.answers(queued + 1, by.wait())?);
-        if !matches!(&executed, Executed::Failed(_, e) if is_over(e)) {
-            self.link.return_connection(c);
+        let executed = parse_exec_replies(c.read_replies(queued + 1, deadline.io_timeout())?);
+        if !matches!(&executed, ExecResult::Failed(_, e) if requires_reconnect(e)) {
+            self.exclusive.return_connection(c);
         }
         match executed {
-            Executed::Done(answers) => {
-                let commit = sort(parts, &routes, answers)?;
-                if let Commit::Committed(Committed { ids, .. }) = &commit
+            ExecResult::Done(values) => {
+                let commit = split_exec_reply(parts, &routes, values)?;
+                if let CommitResult::Committed(Committed { ids, .. }) = &commit
                     && let (Some(p), Some(id)) = (routes.partitions.last(), ids.last())
                 {
-                    self.plan.trace.stored(*p, *id);
+                    self.config.trace.record_stored(*p, *id);
                 }
                 Ok(commit)
             }
-            Executed::Raced => Ok(Commit::ConditionFailed),
-            Executed::Failed(Some(i), e) => Err(parts.about_command(e, i, &routes)),
-            Executed::Failed(None, e) => Err(e),
+            ExecResult::WatchFailed => Ok(CommitResult::ConditionFailed),
+            ExecResult::Failed(Some(i), e) => Err(parts.add_command_context(e, i, &routes)),
+            ExecResult::Failed(None, e) => Err(e),
         }
     }
 
-    fn route<'e>(&self, parts: &Parts<'_>, encoder: &'e Encoder) -> Result<Routes<'e>> {
-        let spread = !self.plan.settings.co_locate_partitions;
+    fn route<'e>(&self, parts: &TransactionParts<'_>, encoder: &'e Encoder) -> Result<Routes<'e>> {
+        let spread = !self.config.settings.co_locate_partitions;
         let mut partitions: Vec<u32> = Vec::with_capacity(parts.messages.len());
         for m in &parts.messages {
             let keyless = || match partitions.first() {
                 // One transaction cannot span slots.
                 Some(p) if spread => *p,
-                _ => encoder.turn(),
+                _ => encoder.next_partition(),
             };
             partitions.push(encoder.route(m, keyless)?);
         }
@@ -213,12 +223,12 @@ impl Session {
         if spread {
             let first = routes.partitions[0];
             if let Some(other) = routes.partitions.iter().find(|p| **p != first) {
-                let why = format!(
+                let reason = format!(
                     "the messages go to partitions {first} and {other}, which CoLocatePartitions=false \
                      spreads over slots: a transaction cannot span slots, so give them one key or one \
                      partition"
                 );
-                return Err(refused(why));
+                return Err(invalid_argument(reason));
             }
             parts.check_slot(encoder.stream(first))?;
         }
@@ -229,87 +239,96 @@ impl Session {
     ///
     /// This needs its own round trip: after a rejected `MULTI`, pipelined commands would run
     /// outside a transaction.
-    fn begin(&mut self, parts: &Parts<'_>, c: &mut Connection, by: Deadline) -> Result<Begun> {
+    fn begin(
+        &mut self,
+        parts: &TransactionParts<'_>,
+        c: &mut Connection,
+        deadline: Deadline,
+    ) -> Result<BeginResult> {
         let conditions = &parts.conditions;
         let keys: Vec<&[u8]> = conditions.iter().flat_map(|c| c.read().keys()).collect();
-        self.first.clear();
+        self.begin_buf.clear();
         if !keys.is_empty() {
-            resp::command(&mut self.first, 1 + keys.len());
-            resp::arg(&mut self.first, b"WATCH");
+            resp::command(&mut self.begin_buf, 1 + keys.len());
+            resp::arg(&mut self.begin_buf, b"WATCH");
             for key in &keys {
-                resp::arg(&mut self.first, key);
+                resp::arg(&mut self.begin_buf, key);
             }
         }
         for condition in conditions {
-            condition.read().encode(&mut self.first);
+            condition.read().encode(&mut self.begin_buf);
         }
-        resp::whole(&mut self.first, &[b"MULTI"]);
+        resp::encode_command(&mut self.begin_buf, &[b"MULTI"]);
         let n = usize::from(!keys.is_empty()) + conditions.len() + 1;
-        let sent = c.send(&self.first, by.wait());
-        let answers = sent.and_then(|()| c.answers(n, by.wait()));
-        let answers = answers.map_err(|e| e.with_outcome(Outcome::NotApplied))?;
-        Ok(look(conditions, answers))
+        let sent = c.send(&self.begin_buf, deadline.io_timeout());
+        let values = sent.and_then(|()| c.read_replies(n, deadline.io_timeout()));
+        let values = values.map_err(|e| e.with_outcome(Outcome::NotApplied))?;
+        Ok(parse_begin_replies(conditions, values))
     }
 
     /// Discards a transaction that has no queued commands.
-    fn abandon(&mut self, mut c: Connection, in_multi: bool, by: Deadline) {
+    fn discard(&mut self, mut c: Connection, in_multi: bool, deadline: Deadline) {
         let name = if in_multi { "DISCARD" } else { "UNWATCH" };
         // On failure the connection is dropped, which has the same effect.
-        if let Ok(Value::Okay) = c.call(&redis::cmd(name), by.wait()) {
-            self.link.return_connection(c);
+        if let Ok(Value::Okay) = c.call(&redis::cmd(name), deadline.io_timeout()) {
+            self.exclusive.return_connection(c);
         }
     }
 
     /// Encodes the user commands, the messages and `EXEC`.
-    fn encode(&mut self, parts: &Parts<'_>, routes: &Routes<'_>) -> Result<()> {
-        let out = self.link.out();
+    fn encode(&mut self, parts: &TransactionParts<'_>, routes: &Routes<'_>) -> Result<()> {
+        let out = self.exclusive.out();
         out.clear();
         for command in &parts.commands {
             command.encode(out);
         }
         for (m, partition) in parts.messages.iter().zip(&routes.partitions) {
-            let entry = self.plan.entry(m, &mut self.packing)?;
+            let entry = self.config.entry(m, &mut self.encode_buffers)?;
             routes.encoder.append(out, &entry, *partition);
         }
-        resp::whole(out, &[b"EXEC"]);
+        resp::encode_command(out, &[b"EXEC"]);
         Ok(())
     }
 }
 
 /// Splits the `EXEC` reply into command replies and message IDs, and reports the first failure.
-fn sort(parts: &Parts<'_>, routes: &Routes<'_>, answers: Vec<Value>) -> Result<Commit> {
-    let mut replies: Vec<_> = answers.into_iter().map(Reply::of).collect();
+fn split_exec_reply(
+    parts: &TransactionParts<'_>,
+    routes: &Routes<'_>,
+    values: Vec<Value>,
+) -> Result<CommitResult> {
+    let mut replies: Vec<_> = values.into_iter().map(Reply::from_value).collect();
     let mut numbered = replies.iter().enumerate();
     let failed = numbered.find_map(|(i, reply)| match reply {
         Reply::Failed(text) => Some((i, Error::server("outbox", text.as_bytes()))),
         _ => None,
     });
     let ids = replies.drain(parts.commands.len()..);
-    let published: Vec<_> = ids.map(|id| published(&id)).collect::<Result<_>>()?;
+    let published: Vec<_> = ids.map(|id| parse_xadd_reply(&id)).collect::<Result<_>>()?;
     for (id, partition) in published.iter().zip(&routes.partitions) {
         if id.is_some() {
-            routes.encoder.count(*partition);
+            routes.encoder.count_stored(*partition);
         }
     }
     let Some((command, e)) = failed else {
         let ids = published.into_iter().flatten().collect();
-        return Ok(Commit::Committed(Committed { ids, replies }));
+        return Ok(CommitResult::Committed(Committed { ids, replies }));
     };
-    let e = parts.about_command(e, command, routes);
+    let e = parts.add_command_context(e, command, routes);
     if parts.commands.is_empty() && published.iter().all(Option::is_none) {
         return Err(e);
     }
-    let partly = PartlyFailed { command, published };
-    Err(e.with_outcome(Outcome::Applied).caused_by(partly))
+    let partial = PartialFailure { command, published };
+    Err(e.with_outcome(Outcome::Applied).with_source(partial))
 }
 
 /// Parses an `XADD` reply. Returns `None` for an error reply.
-fn published(reply: &Reply) -> Result<Option<StreamId>> {
+fn parse_xadd_reply(reply: &Reply) -> Result<Option<StreamId>> {
     match reply {
         Reply::Failed(_) => Ok(None),
         id => match id.text().and_then(StreamId::parse) {
             Some(id) => Ok(Some(id)),
-            None => Err(odd("the XADD reply is not a stream id")),
+            None => Err(protocol_error("the XADD reply is not a stream id")),
         },
     }
 }

@@ -5,45 +5,50 @@ use std::{fmt, ops::Range, time::Duration};
 use crate::{
     Result, StreamId,
     net::{Connection, Deadline},
-    wire::{PositionValue, escaped},
+    wire::{PositionValue, escape_glob},
 };
 
-use super::ensure::{Role, Subject};
+use super::ensure::{ClientRole, TopicRef};
 
 /// Time limit for finding consumers, which scans the whole keyspace.
-const SEARCH: Duration = Duration::from_secs(1);
-const KEYS: u32 = 1000;
-const WINDOW: usize = 64;
-const NAMED: usize = 16;
+const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
+const SCAN_COUNT: u32 = 1000;
+const PARTITIONS_PER_PIPELINE: usize = 64;
+const MAX_LISTED: usize = 16;
 
 /// Describes which of `partitions` have unread entries. Publishers skip the consumer scan, because
 /// they would repeat it for every message.
-pub(super) fn tell(
+pub(super) fn describe_unread(
     connection: &mut Connection,
-    topic: Subject<'_>,
-    role: Role<'_>,
+    topic: TopicRef<'_>,
+    role: ClientRole<'_>,
     partitions: Range<u32>,
-    by: Deadline,
+    deadline: Deadline,
 ) -> String {
     let first = partitions.start;
-    let told = last_entries(connection, topic, partitions.clone(), by).and_then(|last| {
+    let result = last_entries(connection, topic, partitions.clone(), deadline).and_then(|last| {
         let read = match role {
-            Role::Publisher => None,
-            Role::Consumer(_) | Role::Operator => positions(connection, topic, &partitions, by)?,
+            ClientRole::Publisher => None,
+            ClientRole::Consumer(_) | ClientRole::Operator => {
+                positions(connection, topic, &partitions, deadline)?
+            }
         };
         Ok((last, read))
     });
-    match told {
+    match result {
         Err(e) => format!("could not check the extra partitions for unread entries: {e}"),
-        Ok((last, None)) => match &held(first, &last, &[])[..] {
+        Ok((last, None)) => match &unread_partitions(first, &last, &[])[..] {
             [] => "the extra partitions have no entries".to_owned(),
-            held => format!("there may be unread entries in {}", Listed(held)),
+            unread_partitions => format!(
+                "there may be unread entries in {}",
+                PartitionList(unread_partitions)
+            ),
         },
-        Ok((last, Some(read))) => match &held(first, &last, &read)[..] {
+        Ok((last, Some(read))) => match &unread_partitions(first, &last, &read)[..] {
             [] => "the extra partitions have no unread entries".to_owned(),
-            held => format!(
+            unread_partitions => format!(
                 "at least one consumer has unread entries in {}",
-                Listed(held)
+                PartitionList(unread_partitions)
             ),
         },
     }
@@ -51,7 +56,7 @@ pub(super) fn tell(
 
 /// Returns the partitions, numbered from `first`, with an entry beyond some consumer's position.
 /// Without consumers, every entry is unread.
-fn held(first: u32, last: &[Option<StreamId>], read: &[Vec<StreamId>]) -> Vec<u32> {
+fn unread_partitions(first: u32, last: &[Option<StreamId>], read: &[Vec<StreamId>]) -> Vec<u32> {
     let unread = |i: usize, last: StreamId| read.is_empty() || read.iter().any(|r| r[i] < last);
     (first..)
         .zip(last)
@@ -63,21 +68,21 @@ fn held(first: u32, last: &[Option<StreamId>], read: &[Vec<StreamId>]) -> Vec<u3
 /// Returns the last entry ID of each partition.
 fn last_entries(
     connection: &mut Connection,
-    topic: Subject<'_>,
+    topic: TopicRef<'_>,
     partitions: Range<u32>,
-    by: Deadline,
+    deadline: Deadline,
 ) -> Result<Vec<Option<StreamId>>> {
     let mut last = Vec::with_capacity(partitions.len());
-    for window in topic.streams(partitions).chunks(WINDOW) {
-        let ask = |key: &[u8]| {
+    for window in topic.streams(partitions).chunks(PARTITIONS_PER_PIPELINE) {
+        let last_entry_cmd = |key: &[u8]| {
             let mut cmd = redis::cmd("XREVRANGE");
             cmd.arg(key).arg("+").arg("-").arg("COUNT").arg(1);
             cmd
         };
-        let cmds: Vec<_> = window.iter().map(|key| ask(key)).collect();
-        for answer in connection.pipeline(&cmds, by.left())? {
+        let cmds: Vec<_> = window.iter().map(|key| last_entry_cmd(key)).collect();
+        for reply in connection.pipeline(&cmds, deadline.remaining())? {
             let entries: Vec<(Vec<u8>, redis::Value)> =
-                redis::from_redis_value(answer?).unwrap_or_default();
+                redis::from_redis_value(reply?).unwrap_or_default();
             last.push(entries.first().and_then(|(id, _)| StreamId::parse(id)));
         }
     }
@@ -87,13 +92,13 @@ fn last_entries(
 /// Returns each consumer's positions (`0-0` if unset), or `None` if the scan timed out.
 fn positions(
     connection: &mut Connection,
-    topic: Subject<'_>,
+    topic: TopicRef<'_>,
     partitions: &Range<u32>,
-    by: Deadline,
+    deadline: Deadline,
 ) -> Result<Option<Vec<Vec<StreamId>>>> {
-    let until = Deadline::after(by.left().min(SEARCH));
+    let until = Deadline::after(deadline.remaining().min(SCAN_TIMEOUT));
     let all = topic.keys.positions(topic.name, "");
-    let pattern = format!("{}*", escaped(&all));
+    let pattern = format!("{}*", escape_glob(&all));
     let (mut cursor, mut found) = (0_u64, Vec::new());
     loop {
         let mut cmd = redis::cmd("SCAN");
@@ -101,14 +106,14 @@ fn positions(
             .arg("MATCH")
             .arg(&pattern)
             .arg("COUNT")
-            .arg(KEYS);
-        let (next, keys): (u64, Vec<Vec<u8>>) = connection.ask(&cmd, by.left())?;
+            .arg(SCAN_COUNT);
+        let (next, keys): (u64, Vec<Vec<u8>>) = connection.query(&cmd, deadline.remaining())?;
         found.extend(keys.into_iter().filter(|key| !key.ends_with(b":meta")));
         cursor = next;
         if cursor == 0 {
             break;
         }
-        if until.left().is_zero() {
+        if until.remaining().is_zero() {
             return Ok(None);
         }
     }
@@ -119,7 +124,7 @@ fn positions(
     for key in found {
         let mut cmd = redis::cmd("HMGET");
         cmd.arg(&key).arg(partitions.clone().collect::<Vec<u32>>());
-        let values = connection.ask_fields(&cmd, partitions.len(), by.left())?;
+        let values = connection.query_fields(&cmd, partitions.len(), deadline.remaining())?;
         let at = |value: Option<Vec<u8>>| Some(PositionValue::parse(&value?)?.id);
         let ids = values
             .into_iter()
@@ -130,20 +135,20 @@ fn positions(
 }
 
 /// Formats a list of partitions, truncating long lists.
-pub(crate) struct Listed<'a>(pub(crate) &'a [u32]);
+pub(crate) struct PartitionList<'a>(pub(crate) &'a [u32]);
 
-impl fmt::Display for Listed<'_> {
+impl fmt::Display for PartitionList<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.0.len() == 1 {
             "partition "
         } else {
             "partitions "
         })?;
-        for (i, p) in self.0.iter().take(NAMED).enumerate() {
+        for (i, p) in self.0.iter().take(MAX_LISTED).enumerate() {
             f.write_str(if i == 0 { "" } else { ", " })?;
             write!(f, "{p}")?;
         }
-        match self.0.len().saturating_sub(NAMED) {
+        match self.0.len().saturating_sub(MAX_LISTED) {
             0 => Ok(()),
             more => write!(f, " and {more} more"),
         }
@@ -167,16 +172,16 @@ mod tests {
                 vec![6, 7],
             ),
         ] {
-            assert_eq!(held(4, &last, &read), expected, "{read:?}");
+            assert_eq!(unread_partitions(4, &last, &read), expected, "{read:?}");
         }
     }
 
     #[test]
     fn long_partition_list_is_truncated() {
-        assert_eq!(Listed(&[3]).to_string(), "partition 3");
-        assert_eq!(Listed(&[3, 5]).to_string(), "partitions 3, 5");
+        assert_eq!(PartitionList(&[3]).to_string(), "partition 3");
+        assert_eq!(PartitionList(&[3, 5]).to_string(), "partitions 3, 5");
         let many: Vec<u32> = (0..20).collect();
-        let told = Listed(&many).to_string();
-        assert!(told.ends_with("14, 15 and 4 more"), "{told}");
+        let result = PartitionList(&many).to_string();
+        assert!(result.ends_with("14, 15 and 4 more"), "{result}");
     }
 }

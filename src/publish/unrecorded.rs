@@ -2,11 +2,11 @@
 //!
 //! The `RedisEvents` outbox appends to as many partitions as its own settings say and writes no topic
 //! metadata. Consumers read these streams, but the record stays unchanged: raising it would reroute keys
-//! and stop services with a lower `Partitions` setting from starting.
+//! and stop services with a lower `PartitionCount` setting from starting.
 
 use std::ops::Range;
 
-use super::ensure::MOST_PARTITIONS;
+use super::ensure::MAX_PARTITIONS;
 use crate::{
     Result,
     net::{Connection, Deadline, resp},
@@ -30,12 +30,12 @@ pub(crate) fn count_streams(
 ) -> Result<u32> {
     let mut any_exists = |partitions: Range<u32>| {
         let keys: Vec<_> = partitions.map(&key).collect();
-        match connection.ask::<u32>(redis::cmd("EXISTS").arg(keys), by.left()) {
-            Err(e) if e.keeps_connection() && !e.is_retryable() => Ok(false),
+        match connection.query::<u32>(redis::cmd("EXISTS").arg(keys), by.remaining()) {
+            Err(e) if e.is_connection_reusable() && !e.is_retryable() => Ok(false),
             count => count.map(|count| count > 0),
         }
     };
-    while known < MOST_PARTITIONS && any_exists(window(known))? {
+    while known < MAX_PARTITIONS && any_exists(window(known))? {
         // Binary search for the highest stream in the window.
         let Range { mut start, mut end } = window(known);
         while end - start > 1 {
@@ -46,7 +46,7 @@ pub(crate) fn count_streams(
                 end = middle;
             }
         }
-        known = end.min(MOST_PARTITIONS);
+        known = end.min(MAX_PARTITIONS);
     }
     Ok(known)
 }

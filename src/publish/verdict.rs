@@ -10,117 +10,123 @@ use crate::{
 use super::{Condition, Reply};
 
 /// The result of the first round trip.
-pub(super) struct Begun {
+pub(super) struct BeginResult {
     /// Whether all conditions hold, or the first error.
     pub(super) holds: Result<bool>,
     pub(super) in_multi: bool,
 }
 
 /// Interprets the replies to `WATCH` (if there are conditions), the condition reads and `MULTI`.
-pub(super) fn look(conditions: &[Condition], answers: Vec<Result<Value>>) -> Begun {
-    let mut answers = answers.into_iter();
+pub(super) fn parse_begin_replies(
+    conditions: &[Condition],
+    replies: Vec<Result<Value>>,
+) -> BeginResult {
+    let mut replies = replies.into_iter();
     let watch = if conditions.is_empty() {
         None
     } else {
-        answers.next()
+        replies.next()
     };
-    let multi = answers.next_back().unwrap_or(Ok(Value::Nil));
+    let multi = replies.next_back().unwrap_or(Ok(Value::Nil));
     let in_multi = matches!(multi, Ok(Value::Okay));
-    let agreed = |step: &str, answer: Result<Value>| {
-        match answer {
+    let expect_ok = |step: &str, response: Result<Value>| {
+        match response {
             Ok(Value::Okay) => Ok(()),
-            Ok(_) => Err(odd("the reply is not OK").with_outcome(Outcome::NotApplied)),
+            Ok(_) => Err(protocol_error("the reply is not OK").with_outcome(Outcome::NotApplied)),
             Err(e) => Err(e),
         }
         .map_err(|e| in_step(step, e))
     };
-    let look = || {
-        watch.map_or(Ok(()), |answer| agreed("WATCH", answer))?;
+    let evaluate = || {
+        watch.map_or(Ok(()), |response| expect_ok("WATCH", response))?;
         let mut all = true;
-        for (condition, answer) in conditions.iter().zip(answers) {
+        for (condition, response) in conditions.iter().zip(replies) {
             let read = condition.read();
             let key = read.keys().next().unwrap_or_default();
-            let reply = answer.map_err(|e| in_step(&read.name(), e).on_key(key))?;
-            all = all && condition.holds(&Reply::of(reply));
+            let reply = response.map_err(|e| in_step(&read.name(), e).with_key(key))?;
+            all = all && condition.holds(&Reply::from_value(reply));
         }
-        agreed("MULTI", multi).map(|()| all)
+        expect_ok("MULTI", multi).map(|()| all)
     };
-    Begun {
-        holds: look(),
+    BeginResult {
+        holds: evaluate(),
         in_multi,
     }
 }
 
 /// The result of the second round trip.
 #[derive(Debug)]
-pub(super) enum Executed {
+pub(super) enum ExecResult {
     /// The transaction ran. Contains each command's reply.
     Done(Vec<Value>),
     /// A watched key changed, so nothing ran.
-    Raced,
+    WatchFailed,
     /// The index of the first rejected command, if any, and the error.
     Failed(Option<usize>, Error),
 }
 
 /// Interprets the replies to the queued commands and the final `EXEC`.
-pub(super) fn judge(mut answers: Vec<Result<Value>>) -> Executed {
-    const BECAUSE: &str = "EXECABORT Transaction discarded because of: ";
-    let exec = answers.pop().unwrap_or(Ok(Value::Nil));
+pub(super) fn parse_exec_replies(mut replies: Vec<Result<Value>>) -> ExecResult {
+    const ABORT_PREFIX: &str = "EXECABORT Transaction discarded because of: ";
+    let exec = replies.pop().unwrap_or(Ok(Value::Nil));
     let queued = |a: &Result<Value>| match a {
         Ok(Value::SimpleString(text)) => text == "QUEUED",
-        answer => answer.is_err(),
+        response => response.is_err(),
     };
-    if !answers.iter().all(queued) {
+    if !replies.iter().all(queued) {
         let why = "a command in the transaction was not queued";
-        return Executed::Failed(None, odd(why));
+        return ExecResult::Failed(None, protocol_error(why));
     }
-    let n = answers.len();
-    let mut refusals = answers.into_iter().enumerate();
-    let refused = refusals.find_map(|(i, a)| Some((i, a.err()?)));
+    let n = replies.len();
+    let mut rejections = replies.into_iter().enumerate();
+    let refused = rejections.find_map(|(i, a)| Some((i, a.err()?)));
     match (exec, refused) {
         // The command's error is more specific than `EXECABORT`.
-        (Err(_), Some((i, e))) => Executed::Failed(Some(i), e),
-        (Err(e), None) => Executed::Failed(
+        (Err(_), Some((i, e))) => ExecResult::Failed(Some(i), e),
+        (Err(e), None) => ExecResult::Failed(
             None,
-            match e.message().strip_prefix(BECAUSE) {
+            match e.message().strip_prefix(ABORT_PREFIX) {
                 Some(reason) => in_step("EXEC", Error::server("outbox", reason.as_bytes())),
                 None => in_step("EXEC", e),
             },
         ),
-        (Ok(Value::Nil), None) => Executed::Raced,
-        (Ok(Value::Array(values)), None) if values.len() == n => Executed::Done(values),
-        _ => Executed::Failed(None, odd("the EXEC reply does not match the transaction")),
+        (Ok(Value::Nil), None) => ExecResult::WatchFailed,
+        (Ok(Value::Array(values)), None) if values.len() == n => ExecResult::Done(values),
+        _ => ExecResult::Failed(
+            None,
+            protocol_error("the EXEC reply does not match the transaction"),
+        ),
     }
 }
 
 /// Prefixes an error message with the failed step.
 #[cold]
 pub(super) fn in_step(step: &str, e: Error) -> Error {
-    let what = format!("{step}: {}", e.message());
-    e.saying(what)
+    let description = format!("{step}: {}", e.message());
+    e.with_message(description)
 }
 
 /// Creates a protocol error with an unknown outcome.
 #[cold]
-pub(super) fn odd(why: &'static str) -> Error {
+pub(super) fn protocol_error(why: &'static str) -> Error {
     Error::new(ErrorKind::Protocol, "outbox", why).with_outcome(Outcome::Unknown)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::ServerClass;
+    use crate::error::ServerErrorKind;
 
     fn queued() -> Result<Value> {
-        answer("+QUEUED\r\n")
+        response("+QUEUED\r\n")
     }
 
-    fn answer(wire: &str) -> Result<Value> {
+    fn response(wire: &str) -> Result<Value> {
         redis::parse_redis_value(wire.as_bytes())
             .map_err(|e| Error::new(ErrorKind::Protocol, "call", e.to_string()))
     }
 
-    fn no(text: &str) -> Result<Value> {
+    fn server_error(text: &str) -> Result<Value> {
         Err(Error::server("call", text.as_bytes()))
     }
 
@@ -129,49 +135,54 @@ mod tests {
     #[test]
     fn first_rejection_is_reported_instead_of_execabort() {
         let oom = "OOM command not allowed when used memory > 'maxmemory'.";
-        for (answers, command, class, retryable) in [
+        for (replies, command, class, retryable) in [
             (
-                vec![queued(), no("NOPERM no"), no(oom), no(ABORT)],
+                vec![
+                    queued(),
+                    server_error("NOPERM no"),
+                    server_error(oom),
+                    server_error(ABORT),
+                ],
                 Some(1),
-                ServerClass::NoPermission,
+                ServerErrorKind::NoPermission,
                 false,
             ),
             (
-                vec![no(oom), queued(), no(ABORT)],
+                vec![server_error(oom), queued(), server_error(ABORT)],
                 Some(0),
-                ServerClass::OutOfMemory,
+                ServerErrorKind::OutOfMemory,
                 true,
             ),
             (
                 vec![
                     queued(),
-                    no(&format!(
+                    server_error(&format!(
                         "EXECABORT Transaction discarded because of: {oom}"
                     )),
                 ],
                 None,
-                ServerClass::OutOfMemory,
+                ServerErrorKind::OutOfMemory,
                 true,
             ),
             (
                 vec![
                     queued(),
-                    no("EXECABORT Transaction discarded because of: READONLY You can't"),
+                    server_error("EXECABORT Transaction discarded because of: READONLY You can't"),
                 ],
                 None,
-                ServerClass::ReadOnly,
+                ServerErrorKind::ReadOnly,
                 true,
             ),
             (
-                vec![queued(), no("LOADING")],
+                vec![queued(), server_error("LOADING")],
                 None,
-                ServerClass::Loading,
+                ServerErrorKind::Loading,
                 true,
             ),
         ] {
-            match judge(answers) {
-                Executed::Failed(at, e) => {
-                    assert_eq!((at, e.server_class()), (command, Some(class)), "{e}");
+            match parse_exec_replies(replies) {
+                ExecResult::Failed(at, e) => {
+                    assert_eq!((at, e.server_error_kind()), (command, Some(class)), "{e}");
                     assert_eq!(e.is_retryable(), retryable, "{e}");
                     assert_eq!(e.outcome(), Outcome::NotApplied);
                 }
@@ -185,8 +196,8 @@ mod tests {
         let ok = || Ok(Value::Okay);
         let one = || Ok(Value::Int(1));
         let exists = || Condition::key_exists("{t}k");
-        let err = |text: &str| no(text);
-        for (conditions, answers, holds, in_multi) in [
+        let err = |text: &str| server_error(text);
+        for (conditions, replies, holds, in_multi) in [
             (vec![], vec![ok()], Some(true), true),
             (vec![exists()], vec![ok(), one(), ok()], Some(true), true),
             (
@@ -213,8 +224,8 @@ mod tests {
             (vec![], vec![queued()], None, false),
             (vec![exists()], vec![queued(), one(), ok()], None, true),
         ] {
-            let shown = format!("{conditions:?} {answers:?}");
-            let begun = look(&conditions, answers);
+            let shown = format!("{conditions:?} {replies:?}");
+            let begun = parse_begin_replies(&conditions, replies);
             assert_eq!(begun.in_multi, in_multi, "{shown}");
             if let Err(e) = &begun.holds {
                 assert_eq!(e.outcome(), Outcome::NotApplied, "{shown}");
@@ -226,13 +237,13 @@ mod tests {
     #[test]
     fn exec_nil_is_conflict_and_array_is_success() {
         assert!(matches!(
-            judge(vec![queued(), Ok(Value::Nil)]),
-            Executed::Raced
+            parse_exec_replies(vec![queued(), Ok(Value::Nil)]),
+            ExecResult::WatchFailed
         ));
         let id = || Value::BulkString(b"1-0".to_vec());
         let both = Ok(Value::Array(vec![Value::Int(1), id()]));
-        match judge(vec![queued(), queued(), both]) {
-            Executed::Done(values) => assert_eq!(values, [Value::Int(1), id()]),
+        match parse_exec_replies(vec![queued(), queued(), both]) {
+            ExecResult::Done(values) => assert_eq!(values, [Value::Int(1), id()]),
             other => panic!("{other:?}"),
         }
     }
@@ -240,22 +251,26 @@ mod tests {
     #[test]
     fn mismatched_replies_have_unknown_outcome() {
         let array = |n| Ok(Value::Array(vec![Value::Int(1); n]));
-        for answers in [
+        for replies in [
             // The command ran immediately, as if a proxy had dropped `MULTI`.
-            vec![Ok(Value::Int(1)), no("ERR EXEC without MULTI")],
+            vec![Ok(Value::Int(1)), server_error("ERR EXEC without MULTI")],
             vec![Ok(Value::Int(1)), array(1)],
             vec![Ok(Value::Okay), Ok(Value::Nil)],
             vec![queued(), array(2)],
             vec![queued(), queued(), array(1)],
             vec![queued(), Ok(Value::Okay)],
-            vec![no("OOM"), array(1)],
-            vec![no("OOM"), Ok(Value::Nil)],
+            vec![server_error("OOM"), array(1)],
+            vec![server_error("OOM"), Ok(Value::Nil)],
         ] {
-            let shown = format!("{answers:?}");
-            match judge(answers) {
-                Executed::Failed(None, e) => {
-                    let what = (e.kind(), e.outcome());
-                    assert_eq!(what, (ErrorKind::Protocol, Outcome::Unknown), "{shown}");
+            let shown = format!("{replies:?}");
+            match parse_exec_replies(replies) {
+                ExecResult::Failed(None, e) => {
+                    let description = (e.kind(), e.outcome());
+                    assert_eq!(
+                        description,
+                        (ErrorKind::Protocol, Outcome::Unknown),
+                        "{shown}"
+                    );
                 }
                 other => panic!("{shown}: {other:?}"),
             }

@@ -4,59 +4,59 @@ use std::{fmt, sync::Arc, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use crate::{
     AckDelete, Result, StreamId, clock,
-    consume::{Extent, KNOWN, Lane, RETRIES, Stored},
+    consume::{CommittedPosition, KNOWN_PARTITIONS_FIELD, Lane, RETRIES, StreamInfo},
     error::{Error, ErrorKind, Outcome},
     log,
     net::{Connection, script::write_despite_oom},
 };
 
-use super::{discovery::Discovery, group::Group, low_water::groups, plan::GroupPlan};
+use super::{discovery::Discovery, group::AckTracker, low_water::groups, plan::GroupContext};
 
 /// Limits on the number and age of processed IDs remembered after a group is lost. Any redelivery
 /// happens soon.
-const MOST_FINISHED: usize = 10_000;
+const MAX_REMEMBERED_IDS: usize = 10_000;
 pub(super) const REMEMBERED_MS: u64 = 60_000;
 
 /// Where a new group starts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Birth {
+pub(crate) enum GroupStart {
     /// After the stream's last entry.
     Tail,
     /// After this ID.
     After(StreamId),
     /// At the very beginning. Entries already trimmed count as lost.
-    Whole,
+    Beginning,
 }
 
-impl Birth {
+impl GroupStart {
     fn text(self) -> String {
         match self {
             Self::Tail => "$".into(),
             Self::After(id) => id.to_string(),
-            Self::Whole => StreamId::MIN.to_string(),
+            Self::Beginning => StreamId::MIN.to_string(),
         }
     }
 }
 
 /// A checkpoint of a group's progress on one stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Mark {
+pub(crate) struct GroupCheckpoint {
     /// The number of pending entries. Not persisted.
-    pub(super) many: u64,
+    pub(super) pending_count: u64,
     /// The oldest pending entry.
-    pub(super) pending: Option<StreamId>,
+    pub(super) first_pending: Option<StreamId>,
     /// The group's last delivered ID.
     pub(super) delivered: StreamId,
 }
 
-impl Mark {
-    /// Parses the format written by [`MARK`](super::scripts::MARK).
+impl GroupCheckpoint {
+    /// Parses the format written by [`CHECKPOINT`](super::scripts::CHECKPOINT).
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
         let blank = text.iter().position(|b| *b == b' ')?;
         let (pending, delivered) = (&text[..blank], &text[blank + 1..]);
         Some(Self {
-            many: 0,
-            pending: match pending {
+            pending_count: 0,
+            first_pending: match pending {
                 b"" => None,
                 id => Some(StreamId::parse(id)?),
             },
@@ -67,40 +67,40 @@ impl Mark {
     /// Returns the checkpoint of a group that starts after `id`.
     pub(crate) fn at(id: StreamId) -> Self {
         Self {
-            many: 0,
-            pending: None,
+            pending_count: 0,
+            first_pending: None,
             delivered: id,
         }
     }
 
     /// Returns the stored form.
-    pub(crate) fn stored(self) -> String {
-        let pending = self.pending.map(|id| id.to_string());
+    pub(crate) fn encode(self) -> String {
+        let pending = self.first_pending.map(|id| id.to_string());
         format!("{} {}", pending.unwrap_or_default(), self.delivered)
     }
 
     /// Returns the ID up to which all entries are acknowledged.
-    pub(super) fn finished(self) -> StreamId {
-        match self.pending {
+    pub(super) fn acked_up_to(self) -> StreamId {
+        match self.first_pending {
             Some(first) if first <= self.delivered => first.before(),
             _ => self.delivered,
         }
     }
 }
 
-impl fmt::Display for Mark {
+impl fmt::Display for GroupCheckpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.pending {
+        match self.first_pending {
             Some(first) => write!(f, "first_pending={first} last_delivered={}", self.delivered),
             None => write!(f, "first_pending=none last_delivered={}", self.delivered),
         }
     }
 }
 
-/// Returns the metadata fields for a lane's [checkpoint](Mark) and for the
+/// Returns the metadata fields for a lane's [checkpoint](GroupCheckpoint) and for the
 /// [ordinal](crate::wire::Ordinal) of its last delivered entry.
-pub(crate) fn mark_fields(lane: u32) -> [String; 2] {
-    ["group", "ordinal"].map(|what| field(lane, what))
+pub(crate) fn checkpoint_fields(lane: u32) -> [String; 2] {
+    ["group", "ordinal"].map(|name| field(lane, name))
 }
 
 /// Returns the metadata field that counts the lost messages a member has detected on a lane's
@@ -109,74 +109,76 @@ pub(super) fn missed_field(lane: u32, member: &str) -> String {
     field(lane, &format!("missed:{member}"))
 }
 
-fn field(lane: u32, what: &str) -> String {
+fn field(lane: u32, name: &str) -> String {
     match lane {
-        RETRIES => format!("retries:{what}"),
-        partition => format!("{partition}:{what}"),
+        RETRIES => format!("retries:{name}"),
+        partition => format!("{partition}:{name}"),
     }
 }
 
 /// Creates the group, and the stream if needed. Returns `false` if the group exists. Blocks for one
 /// round trip.
-pub(crate) fn found(
+pub(crate) fn create_group(
     connection: &mut Connection,
     stream: &[u8],
     group: &str,
-    birth: Birth,
+    start: GroupStart,
     timeout: Duration,
 ) -> Result<bool> {
     let mut cmd = redis::cmd("XGROUP");
     cmd.arg("CREATE")
         .arg(stream)
         .arg(group)
-        .arg(birth.text())
+        .arg(start.text())
         .arg("MKSTREAM");
     match write_despite_oom(connection, stream, &[cmd], timeout) {
         Ok(_) => Ok(true),
         Err(e) if e.server_code() == Some("BUSYGROUP") => Ok(false),
-        Err(e) => Err(e.during("create the consumer group").on_key(stream)),
+        Err(e) => Err(e
+            .with_operation("create the consumer group")
+            .with_key(stream)),
     }
 }
 
-impl GroupPlan {
+impl GroupContext {
     /// Creates the group on all partitions and the retry stream, restoring lost groups from their
     /// checkpoints. Blocks for a few round trips per stream.
-    pub(crate) fn found_all(
+    pub(crate) fn create_groups(
         &self,
         connection: &mut Connection,
         streams: &[Box<[u8]>],
-    ) -> Result<Vec<Stored>> {
+    ) -> Result<Vec<CommittedPosition>> {
         if self.ack_delete == AckDelete::Immediate {
-            self.refuse_others(connection, streams)?;
+            self.reject_other_groups(connection, streams)?;
             // If one step is not enough or SCAN is denied, the keeper continues and reports it.
             let mut discovery = Discovery::new(self);
             let is_alone = match discovery.step(connection, self) {
-                Err(e) if e.keeps_connection() => false,
+                Err(e) if e.is_connection_reusable() => false,
                 complete => complete? && discovery.consumers.is_empty(),
             };
             self.deletes_on_ack.store(is_alone, Relaxed);
         }
-        let known = self.known(connection)?;
+        let known = self.known_partitions(connection)?;
         // An earlier run of this consumer in this process already reported its losses.
         let lanes = (0..streams.len() as u32).chain([RETRIES]);
-        let mut forget = redis::cmd("HDEL");
-        forget.arg(&self.keys.meta);
+        let mut delete = redis::cmd("HDEL");
+        delete.arg(&self.keys.meta);
         for lane in lanes {
-            forget.arg(missed_field(lane, &self.member.name));
+            delete.arg(missed_field(lane, &self.member.name));
         }
-        connection.call(&forget, self.timeout)?;
+        connection.call(&delete, self.timeout)?;
         let all = (0..).zip(streams.iter().map(|s| &**s));
         for (lane, stream) in all.chain([(RETRIES, self.keys.retries.as_bytes())]) {
-            let there = Extent::without_bodies(connection, stream, self.timeout)?;
-            if let Some(Reborn {
+            let info = StreamInfo::without_bodies(connection, stream, self.timeout)?;
+            if let Some(RecreatedGroup {
                 after,
-                why,
-                mark: Some(mark),
-            }) = again(connection, self, (lane, stream, &there), known)?
+                reason: why,
+                checkpoint: Some(checkpoint),
+            }) = recreate_group(connection, self, (lane, stream, &info), known)?
             {
                 log::error!(
                     "consumer group was lost while no member was running and was recreated \
-                     after {after}, {why} (event=group_lost key={} group={:?} {mark})",
+                     after {after}, {why} (event=group_lost key={} group={:?} {checkpoint})",
                     stream.escape_ascii(),
                     self.member.group,
                 );
@@ -184,80 +186,97 @@ impl GroupPlan {
         }
         let partitions = streams.len() as u32;
         if known.is_none_or(|known| known < partitions) {
-            let mut know = redis::cmd("HSET");
-            know.arg(&self.keys.meta).arg(KNOWN).arg(partitions);
-            write_despite_oom(connection, self.keys.meta.as_bytes(), &[know], self.timeout)?;
+            let mut update = redis::cmd("HSET");
+            update
+                .arg(&self.keys.meta)
+                .arg(KNOWN_PARTITIONS_FIELD)
+                .arg(partitions);
+            write_despite_oom(
+                connection,
+                self.keys.meta.as_bytes(),
+                &[update],
+                self.timeout,
+            )?;
         }
-        Ok(vec![Stored::default(); streams.len()])
+        Ok(vec![CommittedPosition::default(); streams.len()])
     }
 
     /// Loads the number of partitions the consumer has seen; `None` before its first start.
-    fn known(&self, connection: &mut Connection) -> Result<Option<u32>> {
+    fn known_partitions(&self, connection: &mut Connection) -> Result<Option<u32>> {
         let mut known = redis::cmd("HGET");
-        known.arg(&self.keys.meta).arg(KNOWN);
-        let known: Option<Vec<u8>> = connection.ask(&known, self.timeout)?;
+        known.arg(&self.keys.meta).arg(KNOWN_PARTITIONS_FIELD);
+        let known: Option<Vec<u8>> = connection.query(&known, self.timeout)?;
         Ok(known.and_then(|n| str::from_utf8(&n).ok()?.parse().ok()))
     }
 
     /// Fails if another group reads these streams, because deleting on acknowledgement would lose
     /// its messages.
-    fn refuse_others(&self, connection: &mut Connection, streams: &[Box<[u8]>]) -> Result<()> {
+    fn reject_other_groups(
+        &self,
+        connection: &mut Connection,
+        streams: &[Box<[u8]>],
+    ) -> Result<()> {
         for stream in streams {
             let groups = groups(connection, stream, self.timeout)?;
             let other = groups
                 .iter()
                 .find(|g| *g.name != *self.member.group.as_bytes());
             if let Some(other) = other {
-                let what = format!(
+                let description = format!(
                     "AckDelete Immediate would delete messages before consumer group {:?} \
                      reads them from {}; set AckDelete AllGroups or None, or run XGROUP \
                      DESTROY if that group is no longer in use",
                     String::from_utf8_lossy(&other.name),
                     stream.escape_ascii()
                 );
-                return Err(Error::new(ErrorKind::Config, "start", what));
+                return Err(Error::new(ErrorKind::Config, "start", description));
             }
         }
         Ok(())
     }
 
     /// Creates the group on newly added partitions.
-    pub(crate) fn found_added(
+    pub(crate) fn create_groups_for_added(
         &self,
         connection: &mut Connection,
         added: impl Iterator<Item = (u32, Box<[u8]>)>,
     ) -> Result<()> {
         for (partition, stream) in added {
-            self.found(connection, (partition, &stream), Birth::Whole)?;
+            self.create_group(connection, (partition, &stream), GroupStart::Beginning)?;
         }
         Ok(())
     }
 
     /// Creates the group on a lane's stream. Returns `false` if it exists.
-    fn found(
+    fn create_group(
         &self,
         connection: &mut Connection,
         (lane, stream): (u32, &[u8]),
-        birth: Birth,
+        start: GroupStart,
     ) -> Result<bool> {
-        let made = found(connection, stream, &self.member.group, birth, self.timeout)?;
-        if made && birth == Birth::Whole {
-            let [_, count] = mark_fields(lane);
-            let mut mark = redis::cmd("HSET");
-            mark.arg(&self.keys.meta).arg(count);
-            mark.arg(format!("{} 0", StreamId::MIN));
-            write_despite_oom(connection, self.keys.meta.as_bytes(), &[mark], self.timeout)?;
+        let created = create_group(connection, stream, &self.member.group, start, self.timeout)?;
+        if created && start == GroupStart::Beginning {
+            let [_, count] = checkpoint_fields(lane);
+            let mut checkpoint = redis::cmd("HSET");
+            checkpoint.arg(&self.keys.meta).arg(count);
+            checkpoint.arg(format!("{} 0", StreamId::MIN));
+            write_despite_oom(
+                connection,
+                self.keys.meta.as_bytes(),
+                &[checkpoint],
+                self.timeout,
+            )?;
         }
-        Ok(made)
+        Ok(created)
     }
 }
 
-pub(super) struct Reborn {
+pub(super) struct RecreatedGroup {
     /// Delivery resumes after this ID.
     pub(super) after: String,
-    pub(super) why: &'static str,
+    pub(super) reason: &'static str,
     /// The checkpoint used, if any.
-    pub(super) mark: Option<Mark>,
+    pub(super) checkpoint: Option<GroupCheckpoint>,
 }
 
 /// Creates a missing group at the older of the stored and in-memory checkpoints, so that messages
@@ -265,57 +284,60 @@ pub(super) struct Reborn {
 ///
 /// `known` is the partition count at the consumer's last start. Returns `None` if the group exists.
 /// Blocks for two round trips.
-fn again(
+fn recreate_group(
     connection: &mut Connection,
-    plan: &GroupPlan,
-    (lane, stream, there): (u32, &[u8], &Extent),
+    plan: &GroupContext,
+    (lane, stream, info): (u32, &[u8], &StreamInfo),
     known: Option<u32>,
-) -> Result<Option<Reborn>> {
+) -> Result<Option<RecreatedGroup>> {
     let mut stored = redis::cmd("HGET");
-    stored.arg(&plan.keys.meta).arg(&mark_fields(lane)[0]);
-    let stored: Option<Vec<u8>> = connection.ask(&stored, plan.timeout)?;
+    stored.arg(&plan.keys.meta).arg(&checkpoint_fields(lane)[0]);
+    let stored: Option<Vec<u8>> = connection.query(&stored, plan.timeout)?;
     if stored.is_none() {
         // The whole hash may be gone, including this member's loss counter.
         plan.missed.lock().remove(&lane);
     }
-    let stored = stored.and_then(|text| Mark::parse(&text));
-    let seen = plan.marks.lock().get(&lane).copied();
-    let mark = [stored, seen]
+    let stored = stored.and_then(|text| GroupCheckpoint::parse(&text));
+    let seen = plan.checkpoints.lock().get(&lane).copied();
+    let checkpoint = [stored, seen]
         .into_iter()
         .flatten()
-        .min_by_key(|m| m.finished());
+        .min_by_key(|m| m.acked_up_to());
     let fresh = match lane {
-        RETRIES => Birth::After(StreamId::MIN),
+        RETRIES => GroupStart::After(StreamId::MIN),
         // The partition was added while the consumer was not running.
-        _ if known.is_some_and(|known| lane >= known) => Birth::Whole,
-        _ => plan.birth,
+        _ if known.is_some_and(|known| lane >= known) => GroupStart::Beginning,
+        _ => plan.start,
     };
-    let (mut birth, mut why) = match mark {
-        Some(mark) => (Birth::After(mark.finished()), "at its last checkpoint"),
+    let (mut start, mut reason) = match checkpoint {
+        Some(checkpoint) => (
+            GroupStart::After(checkpoint.acked_up_to()),
+            "at its last checkpoint",
+        ),
         None => (
             fresh,
             "according to StartFrom, because no checkpoint exists",
         ),
     };
-    if mark.is_some_and(|mark| mark.finished() > there.last) {
-        birth = Birth::After(StreamId::MIN);
-        why = "at the beginning, because the stream was recreated";
+    if checkpoint.is_some_and(|checkpoint| checkpoint.acked_up_to() > info.last) {
+        start = GroupStart::After(StreamId::MIN);
+        reason = "at the beginning, because the stream was recreated";
     }
-    let made = plan.found(connection, (lane, stream), birth)?;
-    let is_first_start = made && mark.is_none() && lane != RETRIES;
-    if is_first_start && birth == Birth::After(StreamId::MIN) && there.removed > 0 {
+    let created = plan.create_group(connection, (lane, stream), start)?;
+    let is_first_start = created && checkpoint.is_none() && lane != RETRIES;
+    if is_first_start && start == GroupStart::After(StreamId::MIN) && info.removed > 0 {
         plan.trims
-            .report_trimmed_before_start((&plan.topic, lane, &plan.member.group), there.removed);
+            .report_trimmed_before_start((&plan.topic, lane, &plan.member.group), info.removed);
     }
-    Ok(made.then(|| Reborn {
-        after: birth.text(),
-        why,
-        mark,
+    Ok(created.then(|| RecreatedGroup {
+        after: start.text(),
+        reason,
+        checkpoint,
     }))
 }
 
 /// Returns `true` if an error reply means that the group or its stream no longer exists.
-pub(crate) fn is_gone(e: &Error) -> bool {
+pub(crate) fn is_group_missing(e: &Error) -> bool {
     matches!(e.server_code(), Some("NOGROUP" | "UNBLOCKED"))
         || e.server_code() == Some("ERR")
             && ["no such key", "requires the key"]
@@ -323,16 +345,16 @@ pub(crate) fn is_gone(e: &Error) -> bool {
                 .any(|text| e.message().contains(text))
 }
 
-impl Group {
+impl AckTracker {
     /// Recreates the lost group and logs the consequences.
-    pub(super) fn heal(lane: &mut Lane<Self>, e: &Error) -> Result<()> {
-        if lane.reader.is_outstanding() || !e.keeps_connection() {
+    pub(super) fn recover_group(lane: &mut Lane<Self>, e: &Error) -> Result<()> {
+        if lane.reader.is_outstanding() || !e.is_connection_reusable() {
             lane.reader.disconnect();
         }
         lane.connect()?;
         let (plan, n, key) = (
-            Arc::clone(&lane.progress.plan),
-            lane.progress.lane,
+            Arc::clone(&lane.tracker.shared),
+            lane.tracker.lane,
             lane.reader.key().to_vec(),
         );
         let Some(connection) = lane.reader.connection() else {
@@ -342,27 +364,31 @@ impl Group {
                 "not connected",
             ));
         };
-        let there = Extent::without_bodies(connection, &key, plan.timeout)?;
-        let known = plan.known(connection)?;
-        let reborn = again(connection, &plan, (n, &key, &there), known);
-        let progress = &mut lane.progress;
-        let owed = progress.debts.forget();
-        progress.finished.extend(owed);
-        if may_be_another(&there, &progress.finished) {
-            progress.finished.clear(); // Prefer duplicates to skipping a new message with a reused ID.
+        let info = StreamInfo::without_bodies(connection, &key, plan.timeout)?;
+        let known = plan.known_partitions(connection)?;
+        let recreated = recreate_group(connection, &plan, (n, &key, &info), known);
+        let tracker = &mut lane.tracker;
+        let unacked = tracker.acks.take_all();
+        tracker.processed.extend(unacked);
+        if may_be_recreated(&info, &tracker.processed) {
+            tracker.processed.clear(); // Prefer duplicates to skipping a new message with a reused ID.
         }
-        let surplus = progress.finished.len().saturating_sub(MOST_FINISHED);
-        progress.finished.drain(..surplus);
-        progress.finished_until_ms = clock::coarse_ms() + REMEMBERED_MS;
-        progress.behind = true;
-        let Some(Reborn { after, why, mark }) = reborn.inspect_err(|made| {
-            if made.outcome() == Outcome::NotApplied {
+        let surplus = tracker.processed.len().saturating_sub(MAX_REMEMBERED_IDS);
+        tracker.processed.drain(..surplus);
+        tracker.processed_until_ms = clock::coarse_ms() + REMEMBERED_MS;
+        tracker.must_read_pending = true;
+        let Some(RecreatedGroup {
+            after,
+            reason: why,
+            checkpoint: mark,
+        }) = recreated.inspect_err(|error| {
+            if error.outcome() == Outcome::NotApplied {
                 return; // The caller retries.
             }
             // Report now: if the group was created, the retry will not notice the loss.
-            lane.monitor.note_gap(None, true);
+            lane.stats.record_gap(None, true);
             log::error!(
-                "consumer group was lost and may have been recreated: {made} \
+                "consumer group was lost and may have been recreated: {error} \
                  (event=group_lost {lane} group={:?} key={} code={})",
                 plan.member.group,
                 key.escape_ascii(),
@@ -372,12 +398,14 @@ impl Group {
         else {
             return Ok(()); // Another member recreated the group and logged it.
         };
-        lane.monitor.note_gap(None, true);
-        let was = mark.map_or("last_delivered=unknown".into(), |mark| mark.to_string());
+        lane.stats.record_gap(None, true);
+        let progress_text = mark.map_or("last_delivered=unknown".into(), |checkpoint| {
+            checkpoint.to_string()
+        });
         log::error!(
             "consumer group was lost and was recreated after {after}, {why}; messages may be \
              redelivered, or lost if the stream was deleted (event=group_lost {lane} \
-             group={:?} key={} code={} {was})",
+             group={:?} key={} code={} {progress_text})",
             plan.member.group,
             key.escape_ascii(),
             e.server_code().unwrap_or("none"),
@@ -388,12 +416,11 @@ impl Group {
 
 /// Returns `true` if the stream may have been recreated and reused these IDs: it shows no sign of
 /// an entry older than the earliest of them.
-fn may_be_another(there: &Extent, finished: &[StreamId]) -> bool {
+fn may_be_recreated(info: &StreamInfo, finished: &[StreamId]) -> bool {
     let earliest = finished.iter().min();
     earliest.is_some_and(|earliest| {
-        there
-            .first
-            .is_none_or(|first| there.removed == 0 && first >= *earliest)
+        info.first
+            .is_none_or(|first| info.removed == 0 && first >= *earliest)
     })
 }
 
@@ -404,13 +431,13 @@ mod tests {
     #[test]
     fn processed_ids_are_trusted_only_in_same_stream() {
         let id = StreamId::new;
-        let holds = |first: Option<StreamId>, removed| Extent {
+        let holds = |first: Option<StreamId>, removed| StreamInfo {
             first,
             removed,
-            ..Extent::default()
+            ..StreamInfo::default()
         };
         let finished = [id(7, 0), id(5, 1), id(9, 0)];
-        for (there, another) in [
+        for (info, another) in [
             (holds(None, 0), true),
             (holds(None, 3), true),
             (holds(Some(id(5, 0)), 0), false),
@@ -418,9 +445,9 @@ mod tests {
             (holds(Some(id(9, 0)), 0), true),
             (holds(Some(id(9, 0)), 1), false),
         ] {
-            assert_eq!(may_be_another(&there, &finished), another, "{there:?}");
+            assert_eq!(may_be_recreated(&info, &finished), another, "{info:?}");
         }
-        assert!(!may_be_another(&Extent::default(), &[]));
+        assert!(!may_be_recreated(&StreamInfo::default(), &[]));
     }
 
     #[test]
@@ -438,9 +465,9 @@ mod tests {
             (b"4-0 ", None),
             (b"", None),
         ] {
-            let mark = Mark::parse(text);
+            let checkpoint = GroupCheckpoint::parse(text);
             assert_eq!(
-                mark.map(Mark::finished),
+                checkpoint.map(GroupCheckpoint::acked_up_to),
                 finished,
                 "{}",
                 text.escape_ascii()
@@ -459,7 +486,7 @@ mod tests {
             ("LOADING", false),
         ] {
             assert_eq!(
-                is_gone(&Error::server("read", text.as_bytes())),
+                is_group_missing(&Error::server("read", text.as_bytes())),
                 gone,
                 "{text}"
             );

@@ -6,13 +6,13 @@
 //! across restarts. The first read of an entry always counts and needs no extra command.
 
 use crate::{
-    Error, ErrorKind, Result, ServerClass, StreamId,
+    Error, ErrorKind, Result, ServerErrorKind, StreamId,
     consume::Lane,
     log,
-    net::{Connection, script::by_hash_first},
+    net::{Connection, script::with_eval_fallback},
 };
 
-use super::{group::Group, scripts::SET_COUNTS};
+use super::{group::AckTracker, scripts::SET_COUNTS};
 
 /// Limits how long one script call blocks the server.
 const MAX_ENTRIES_PER_CALL: usize = 500;
@@ -24,20 +24,20 @@ pub(super) enum Redelivery {
     Counted,
 }
 
-impl Group {
+impl AckTracker {
     /// Cancels out the increment that the next read of pending entries will cause.
     pub(super) fn discount_next_read(lane: &mut Lane<Self>) -> Result<()> {
         let next = lane
-            .progress
-            .given
+            .tracker
+            .pending_counts
             .iter()
             .take(lane.reader.next_count() as usize);
         let counts: Vec<_> = next.map(|(id, n)| (*id, n.saturating_sub(1))).collect();
         for counts in counts.chunks(MAX_ENTRIES_PER_CALL) {
             match Self::store_counts(lane, counts) {
                 // Reading pending entries must keep working without the XCLAIM permission.
-                Err(e) if e.server_class() == Some(ServerClass::NoPermission) => break,
-                deleted => Self::tell_of_gone(lane, &deleted?),
+                Err(e) if e.server_error_kind() == Some(ServerErrorKind::NoPermission) => break,
+                deleted => Self::report_deleted(lane, &deleted?),
             }
         }
         Ok(())
@@ -46,7 +46,7 @@ impl Group {
     /// Counts or uncounts the current delivery of the unprocessed entries. A failure does not hold up the handler.
     #[cold]
     pub(super) fn set_redelivery(lane: &mut Lane<Self>, state: Redelivery) {
-        let counts = lane.progress.change_redelivery(state);
+        let counts = lane.tracker.change_redelivery(state);
         if counts.is_empty() {
             return;
         }
@@ -55,7 +55,7 @@ impl Group {
             .and_then(|()| Self::store_counts(lane, &counts))
         {
             log::debug!("{lane}: cannot update delivery counts: {e}");
-            if !e.keeps_connection() {
+            if !e.is_connection_reusable() {
                 lane.reader.disconnect();
             }
         }
@@ -63,14 +63,14 @@ impl Group {
 
     /// Uncounts the current delivery when the lane stops cleanly, which closes the lane's own connection.
     pub(super) fn uncount_on_stop(lane: &mut Lane<Self>) {
-        let counts = lane.progress.change_redelivery(Redelivery::Uncounted);
+        let counts = lane.tracker.change_redelivery(Redelivery::Uncounted);
         if counts.is_empty() {
             return;
         }
-        let connection = lane.reader.dial_anew(lane.plan.read.connect_timeout);
+        let connection = lane.reader.dial_separate(lane.config.read.connect_timeout);
         let stream = lane.reader.key();
         if let Err(e) =
-            connection.and_then(|mut c| lane.progress.set_counts(&mut c, stream, &counts))
+            connection.and_then(|mut c| lane.tracker.set_counts(&mut c, stream, &counts))
         {
             log::debug!("{lane}: cannot update delivery counts: {e}");
         }
@@ -83,22 +83,27 @@ impl Group {
         }
         self.redelivery = Some(state);
         let increment = u32::from(state == Redelivery::Counted);
-        let unprocessed = self.known.iter().skip(self.settled);
+        let unprocessed = self.info.iter().skip(self.acked_end);
         unprocessed
-            .filter(|known| known.before > 0)
-            .map(|known| (known.entry, known.before.saturating_add(increment)))
+            .filter(|known| known.prior_deliveries > 0)
+            .map(|known| {
+                (
+                    known.entry,
+                    known.prior_deliveries.saturating_add(increment),
+                )
+            })
             .collect()
     }
 
     fn store_counts(lane: &mut Lane<Self>, counts: &[(StreamId, u32)]) -> Result<Vec<StreamId>> {
-        let (Some(connection), stream) = lane.reader.connection_to() else {
+        let (Some(connection), stream) = lane.reader.connection_and_key() else {
             return Err(Error::new(
                 ErrorKind::Io,
                 "set delivery counts",
                 "not connected",
             ));
         };
-        lane.progress.set_counts(connection, stream, counts)
+        lane.tracker.set_counts(connection, stream, counts)
     }
 
     /// Runs [`SET_COUNTS`] and returns the IDs of deleted entries.
@@ -108,16 +113,16 @@ impl Group {
         stream: &[u8],
         counts: &[(StreamId, u32)],
     ) -> Result<Vec<StreamId>> {
-        let member = &self.plan.member;
+        let member = &self.shared.member;
         let mut deleted = Vec::new();
         for counts in counts.chunks(MAX_ENTRIES_PER_CALL) {
-            let ids: Vec<Vec<u8>> = by_hash_first(|form| {
+            let ids: Vec<Vec<u8>> = with_eval_fallback(|form| {
                 let mut cmd = SET_COUNTS.on_key(form, stream, &[]);
                 cmd.arg(&*member.group).arg(&*member.name);
                 for (id, count) in counts {
                     cmd.arg(id.to_string()).arg(count);
                 }
-                connection.ask(&cmd, self.plan.timeout)
+                connection.query(&cmd, self.shared.timeout)
             })?;
             deleted.extend(ids.iter().filter_map(|id| StreamId::parse(id)));
         }

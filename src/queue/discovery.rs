@@ -4,13 +4,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{Result, StreamId, consume::Search, net::Connection};
+use crate::{Result, StreamId, consume::ConsumerScan, net::Connection};
 
-use super::{low_water::groups, plan::GroupPlan};
+use super::{low_water::groups, plan::GroupContext};
 
 /// One incremental scan for the consumers of a topic.
 pub(super) struct Discovery {
-    pub(super) search: Search,
+    pub(super) search: ConsumerScan,
     /// The other consumers that have positions or leases.
     pub(super) consumers: BTreeSet<String>,
     /// The last delivered ID of each partition when the scan began. The scan can miss a consumer that
@@ -19,18 +19,24 @@ pub(super) struct Discovery {
 }
 
 impl Discovery {
-    pub(super) fn new(plan: &GroupPlan) -> Self {
-        let marks = plan.marks.lock();
+    pub(super) fn new(plan: &GroupContext) -> Self {
+        let marks = plan.checkpoints.lock();
         Self {
-            search: Search::new(&plan.names, Some(&plan.topic)),
+            search: ConsumerScan::new(&plan.key_names, Some(&plan.topic)),
             consumers: BTreeSet::new(),
             delivered: marks.iter().map(|(p, mark)| (*p, mark.delivered)).collect(),
         }
     }
 
     /// Continues the scan. Returns whether it is complete.
-    pub(super) fn step(&mut self, connection: &mut Connection, plan: &GroupPlan) -> Result<bool> {
-        let found = self.search.step(connection, &plan.names, plan.timeout)?;
+    pub(super) fn step(
+        &mut self,
+        connection: &mut Connection,
+        plan: &GroupContext,
+    ) -> Result<bool> {
+        let found = self
+            .search
+            .step(connection, &plan.key_names, plan.timeout)?;
         let names = found.into_iter().map(|(_, name)| name);
         self.consumers
             .extend(names.filter(|name| **name != *plan.member.group));
@@ -41,7 +47,7 @@ impl Discovery {
     pub(super) fn other_consumer(
         &self,
         connection: &mut Connection,
-        plan: &GroupPlan,
+        plan: &GroupContext,
         streams: impl Iterator<Item = impl AsRef<[u8]>>,
     ) -> Result<Option<String>> {
         if let Some(name) = self.consumers.first() {

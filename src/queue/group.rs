@@ -11,85 +11,85 @@ use std::{
 
 use crate::{
     LaneState, Result, StreamId,
-    batch::{Aside, Record},
+    batch::{IndexEntry, SkipReason},
     clock,
     consume::{
-        Before, Brought, CALLED, Failures, Flow, Handler, Lane, PAUSE, Plan, Progress, RESET,
-        RETRIES, Seat,
+        DeliveryHistory, FailureHistory, FetchResult, Flow, Handler, INTERRUPTS, Lane, LaneConfig,
+        LaneSpec, PAUSE, RESET, RETRIES, Tracker,
     },
     error::{Error, Outcome},
     foreign, log,
     monitor::count,
     net::{Connection, STOP},
-    quiet::{HeldBack, Quiet},
+    quiet::{LogThrottle, Suppressed},
     trims::PartitionTrims,
-    wire::MOST_FIELDS,
+    wire::MAX_FIELDS,
 };
 
 use super::{
-    acks::Debts,
+    acks::AckBuffer,
     birth,
     delivery_count::Redelivery,
-    hand::{Hand, Whose},
-    look::Looks,
-    origin::Origin,
-    plan::{GroupPlan, Source},
-    take::shown,
+    hand::{InFlight, LaneIdentity},
+    look::GapCheckSchedule,
+    origin::RetryMetadata,
+    plan::{GroupContext, LaneSource},
+    take::format_ids,
 };
 
 /// An entry with this many deliveries is delivered alone, so that a crash is not attributed to
 /// other entries.
-const SUSPECT: u32 = 3;
+const ISOLATION_THRESHOLD: u32 = 3;
 
 /// The delivery count from which an entry is dispatched alone. It is below `MaxDeliveries`, so an entry is never
 /// failed only because another entry of its batch crashed the process.
-pub(super) fn isolation_threshold(plan: &Plan) -> u32 {
-    match plan.max_deliveries {
-        0 => SUSPECT,
-        max => SUSPECT.min(max - 1),
+pub(super) fn isolation_threshold(shared: &LaneConfig) -> u32 {
+    match shared.max_deliveries {
+        0 => ISOLATION_THRESHOLD,
+        max => ISOLATION_THRESHOLD.min(max - 1),
     }
 }
 /// How often a lane checks whether an expired lease was reacquired.
-const LOOK: Duration = Duration::from_millis(20);
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Delay between acknowledgement retries while paused.
-const PAY_AGAIN: Duration = Duration::from_millis(500);
+const ACK_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Tracks the in-flight entries and acknowledgements of one lane.
-pub(crate) struct Group {
-    pub(super) plan: Arc<GroupPlan>,
-    pub(super) source: Source,
+pub(crate) struct AckTracker {
+    pub(super) shared: Arc<GroupContext>,
+    pub(super) source: LaneSource,
     pub(super) lane: u32,
-    pub(super) hand: Arc<Hand>,
+    pub(super) in_flight: Arc<InFlight>,
     /// Whether this member's pending entries must be read before new ones.
-    pub(super) behind: bool,
+    pub(super) must_read_pending: bool,
     /// Under leases: whether the previous owners' pending entries have been claimed.
     pub(super) acquired: bool,
-    pub(super) debts: Debts,
+    pub(super) acks: AckBuffer,
     /// Trim counters, if acknowledging deletes entries.
     pub(super) deleted: Option<Arc<PartitionTrims>>,
     /// IDs that were processed but not acknowledged before the group was lost. They are skipped on
     /// redelivery.
-    pub(super) finished: Vec<StreamId>,
+    pub(super) processed: Vec<StreamId>,
     /// When those IDs expire, on the coarse clock.
-    pub(super) finished_until_ms: u64,
+    pub(super) processed_until_ms: u64,
     /// Passes those IDs to the next tracker after a panic.
-    left: Rc<RefCell<Vec<StreamId>>>,
+    carry_over: Rc<RefCell<Vec<StreamId>>>,
     pub(super) next_ack_ms: u64,
-    pub(super) looks: Looks,
+    pub(super) gap_checks: GapCheckSchedule,
     /// Whether an acknowledgement succeeded on this connection, which implies that the script is
     /// cached.
     pub(super) has_acked: bool,
     /// Delivery info for each in-flight record. Empty for first deliveries.
-    pub(super) known: Vec<Known>,
+    pub(super) info: Vec<DeliveryInfo>,
     /// `None` unless the current batch was reread from the pending list.
     pub(super) redelivery: Option<Redelivery>,
     /// This member's pending IDs and their delivery counts, from `XPENDING` before the read.
-    pub(super) given: Vec<(StreamId, u32)>,
+    pub(super) pending_counts: Vec<(StreamId, u32)>,
     /// Records before this index are acknowledged or buffered for it.
-    pub(super) settled: usize,
+    pub(super) acked_end: usize,
     handlers: Handlers,
-    pub(super) quiet_late: Quiet,
-    pub(super) quiet_gone: Quiet,
+    pub(super) late_throttle: LogThrottle,
+    pub(super) deleted_throttle: LogThrottle,
 }
 
 /// Per-partition handlers for the retry lane, which receives messages of all partitions.
@@ -97,28 +97,28 @@ struct Handlers {
     /// All handlers except the active one.
     idle: BTreeMap<u32, Handler>,
     /// Whether the active handler is real and not a placeholder.
-    has_one: bool,
+    has_active: bool,
 }
 
 /// An entry's origin and delivery history.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Known {
+pub(super) struct DeliveryInfo {
     /// The entry's ID in the pending list.
     pub(super) entry: StreamId,
-    pub(super) origin: Origin,
+    pub(super) origin: RetryMetadata,
     /// Earlier deliveries of this entry.
-    pub(super) before: u32,
+    pub(super) prior_deliveries: u32,
 }
 
-impl Known {
+impl DeliveryInfo {
     /// Returns the total deliveries across all retries.
-    pub(super) fn deliveries(&self, failures: &Failures<'_>) -> u32 {
-        let earlier = self.origin.deliveries.saturating_add(self.before);
+    pub(super) fn deliveries(&self, failures: &FailureHistory<'_>) -> u32 {
+        let earlier = self.origin.deliveries.saturating_add(self.prior_deliveries);
         earlier.saturating_add(failures.deliveries)
     }
 
     /// Returns the time of the first failure, in Unix milliseconds on the client's clock.
-    pub(super) fn failed_since_ms(&self, failures: &Failures<'_>) -> u64 {
+    pub(super) fn failed_since_ms(&self, failures: &FailureHistory<'_>) -> u64 {
         match self.origin.since_ms {
             0 => {
                 let ago = clock::now().duration_since(failures.since).as_millis() as u64;
@@ -129,103 +129,106 @@ impl Known {
     }
 }
 
-impl Group {
+impl AckTracker {
     /// Returns a factory that creates the tracker at lane start and after each panic.
-    pub(crate) fn keep(plan: &Arc<GroupPlan>, seat: &Seat) -> impl FnMut() -> Option<Self> + use<> {
-        let (plan, lane) = (Arc::clone(plan), seat.partition);
-        let stream: Box<[u8]> = seat.key.clone();
-        let whose = Whose::of(seat, &plan.member.name);
+    pub(crate) fn factory(
+        shared: &Arc<GroupContext>,
+        spec: &LaneSpec,
+    ) -> impl FnMut() -> Option<Self> + use<> {
+        let (shared, lane) = (Arc::clone(shared), spec.partition);
+        let stream: Box<[u8]> = spec.key.clone();
+        let identity = LaneIdentity::new(spec, &shared.member.name);
         // Survives restarts, so that processed messages are not handled twice.
-        let left = Rc::<RefCell<Vec<StreamId>>>::default();
+        let carry_over = Rc::<RefCell<Vec<StreamId>>>::default();
         move || {
             Some(Self {
-                finished: left.take(),
-                finished_until_ms: clock::coarse_ms() + birth::REMEMBERED_MS,
-                left: Rc::clone(&left),
-                source: Source::of(lane),
+                processed: carry_over.take(),
+                processed_until_ms: clock::coarse_ms() + birth::REMEMBERED_MS,
+                carry_over: Rc::clone(&carry_over),
+                source: LaneSource::from_lane(lane),
                 lane,
-                hand: plan.lanes.join(lane, &stream, &whose),
-                plan: Arc::clone(&plan),
-                behind: true,
+                in_flight: shared.lanes.join(lane, &stream, &identity),
+                shared: Arc::clone(&shared),
+                must_read_pending: true,
                 acquired: false,
-                debts: Debts::default(),
-                deleted: plan.counts_deleted(Source::of(lane)),
-                given: Vec::new(),
+                acks: AckBuffer::default(),
+                deleted: shared.trim_counters(LaneSource::from_lane(lane)),
+                pending_counts: Vec::new(),
                 next_ack_ms: 0,
-                looks: Looks::default(),
+                gap_checks: GapCheckSchedule::default(),
                 has_acked: false,
-                known: Vec::new(),
+                info: Vec::new(),
                 redelivery: None,
-                settled: 0,
+                acked_end: 0,
                 handlers: Handlers {
                     idle: BTreeMap::new(),
-                    has_one: lane != RETRIES,
+                    has_active: lane != RETRIES,
                 },
-                quiet_late: Quiet::default(),
-                quiet_gone: Quiet::default(),
+                late_throttle: LogThrottle::default(),
+                deleted_throttle: LogThrottle::default(),
             })
         }
     }
 
-    pub(super) fn known(&self, index: usize, record: &Record) -> Known {
-        let known = self.known.get(index).copied();
-        known.unwrap_or_else(|| self.unknown(record))
+    pub(super) fn info(&self, index: usize, record: &IndexEntry) -> DeliveryInfo {
+        let info = self.info.get(index).copied();
+        info.unwrap_or_else(|| self.first_delivery(record))
     }
 
-    fn unknown(&self, record: &Record) -> Known {
-        Known {
+    fn first_delivery(&self, record: &IndexEntry) -> DeliveryInfo {
+        DeliveryInfo {
             entry: record.id,
-            origin: Origin {
+            origin: RetryMetadata {
                 partition: self.lane,
                 first: record.id,
                 since_ms: 0,
                 attempts: 0,
                 deliveries: 0,
             },
-            before: 0,
+            prior_deliveries: 0,
         }
     }
 
     /// Triggers a lease renewal if the error shows that the lease was lost.
-    pub(super) fn heed_refusal(&self, e: &Error) {
-        if let Some(lease) = &self.plan.lease
+    pub(super) fn check_lease_error(&self, e: &Error) {
+        if let Some(lease) = &self.shared.lease
             && matches!(e.server_code(), Some("UNCLAIMED" | "CLAIMED"))
         {
-            lease.desk().look_again();
+            lease.mailbox().request_renewal();
         }
     }
 
     /// Buffers acknowledgements for all records before `end`.
-    pub(super) fn owe(&mut self, records: &[Record], end: usize) {
-        for (i, record) in records.iter().enumerate().take(end).skip(self.settled) {
-            let entry = self.known.get(i).map_or(record.id, |known| known.entry);
-            self.debts.add(entry);
+    pub(super) fn buffer_acks(&mut self, records: &[IndexEntry], end: usize) {
+        for (i, record) in records.iter().enumerate().take(end).skip(self.acked_end) {
+            let entry = self.info.get(i).map_or(record.id, |info| info.entry);
+            self.acks.add(entry);
         }
-        self.settled = self.settled.max(end);
+        self.acked_end = self.acked_end.max(end);
     }
 }
 
-impl Progress for Group {
+impl Tracker for AckTracker {
     fn start(&self) -> StreamId {
         StreamId::MIN
     }
 
-    fn reconnected(&mut self) {
+    fn on_reconnect(&mut self) {
         // Entries in a lost reply are pending for this member but were never received.
-        self.behind = true;
+        self.must_read_pending = true;
         self.has_acked = false;
-        self.looks = Looks::default();
-        self.debts.unasked(Outcome::Unknown);
+        self.gap_checks = GapCheckSchedule::default();
+        self.acks.abort_request(Outcome::Unknown);
     }
 
-    fn read(lane: &mut Lane<Self>) -> Result<Brought> {
+    fn fetch(lane: &mut Lane<Self>) -> Result<FetchResult> {
         match Self::try_read(lane) {
-            Err(e) if birth::is_gone(&e) => {
-                Self::heal(lane, &e)?;
-                Ok(Brought::Nothing)
+            Err(e) if birth::is_group_missing(&e) => {
+                Self::recover_group(lane, &e)?;
+                Ok(FetchResult::Empty)
             }
             Err(e) => {
-                lane.progress.heed_refusal(&e);
+                lane.tracker.check_lease_error(&e);
                 Err(e)
             }
             read => read,
@@ -233,8 +236,8 @@ impl Progress for Group {
     }
 
     /// After the group is recreated, the lane reports an empty read without having read anything.
-    fn knows_the_end(&self) -> bool {
-        !self.behind
+    fn empty_read_is_conclusive(&self) -> bool {
+        !self.must_read_pending
     }
 
     /// Prefetched entries would accumulate idle time and could be claimed.
@@ -242,174 +245,178 @@ impl Progress for Group {
         false
     }
 
-    fn arrived(lane: &mut Lane<Self>) {
+    fn on_fetched(lane: &mut Lane<Self>) {
         let Lane {
-            progress, reader, ..
+            tracker: progress,
+            reader,
+            ..
         } = lane;
-        progress.settled = 0;
+        progress.acked_end = 0;
         let mut gone = Vec::new(); // Usually stays empty and does not allocate.
-        for (id, why) in reader.index().aside() {
-            progress.debts.add(*id);
-            if *why == Aside::Gone {
+        for (id, cause) in reader.index().skipped() {
+            progress.acks.add(*id);
+            if *cause == SkipReason::Deleted {
                 gone.push(*id);
             }
         }
-        let given_before = reader.is_given_before();
-        progress.redelivery = given_before.then_some(Redelivery::Uncounted);
+        let reading_pending = reader.is_reading_pending();
+        progress.redelivery = reading_pending.then_some(Redelivery::Uncounted);
         let (bytes, records) = reader.records_mut();
-        if !progress.finished.is_empty() && clock::coarse_ms() > progress.finished_until_ms {
-            progress.finished = Vec::new();
+        if !progress.processed.is_empty() && clock::coarse_ms() > progress.processed_until_ms {
+            progress.processed = Vec::new();
         }
-        if !progress.finished.is_empty() {
+        if !progress.processed.is_empty() {
             records.retain(
-                |r| match progress.finished.iter().position(|id| *id == r.id) {
+                |r| match progress.processed.iter().position(|id| *id == r.id) {
                     None => true,
                     Some(at) => {
-                        progress.finished.swap_remove(at);
-                        progress.debts.add(r.id);
+                        progress.processed.swap_remove(at);
+                        progress.acks.add(r.id);
                         false
                     }
                 },
             );
         }
-        progress.known.clear();
-        if given_before || progress.source == Source::Retries {
-            let given = mem::take(&mut progress.given);
+        progress.info.clear();
+        if reading_pending || progress.source == LaneSource::Retries {
+            let pending_counts = mem::take(&mut progress.pending_counts);
             for record in records.iter_mut() {
-                let mut known = progress.unknown(record);
-                let before = given.binary_search_by_key(&record.id, |(id, _)| *id);
-                known.before = before.map_or(0, |at| given[at].1);
-                if progress.source == Source::Retries {
-                    known.origin = Origin::take_off(bytes, record).unwrap_or(Origin {
+                let mut info = progress.first_delivery(record);
+                let before = pending_counts.binary_search_by_key(&record.id, |(id, _)| *id);
+                info.prior_deliveries = before.map_or(0, |at| pending_counts[at].1);
+                if progress.source == LaneSource::Retries {
+                    info.origin = RetryMetadata::strip(bytes, record).unwrap_or(RetryMetadata {
                         partition: 0,
-                        ..known.origin
+                        ..info.origin
                     });
-                    record.id = known.origin.first;
+                    record.id = info.origin.first;
                 }
-                progress.known.push(known);
+                progress.info.push(info);
             }
         }
-        progress.hand.take(
-            (0..)
-                .zip(&*records)
-                .map(|(i, r)| progress.known(i, r).entry),
-        );
-        Self::tell_of_gone(lane, &gone);
+        progress
+            .in_flight
+            .set((0..).zip(&*records).map(|(i, r)| progress.info(i, r).entry));
+        Self::report_deleted(lane, &gone);
     }
 
-    fn passed(lane: &mut Lane<Self>) {
-        lane.progress.hand.open();
-        lane.progress.known.clear();
+    fn on_batch_done(lane: &mut Lane<Self>) {
+        lane.tracker.in_flight.clear();
+        lane.tracker.info.clear();
     }
 
-    fn is_calm(&self) -> bool {
+    fn is_fast_path(&self) -> bool {
         self.redelivery.is_none()
     }
 
     fn admit(lane: &mut Lane<Self>, _: usize) -> Flow {
         Self::set_redelivery(lane, Redelivery::Counted);
-        lane.heed_signals()
+        lane.poll_signals()
     }
 
-    fn came_back(lane: &mut Lane<Self>) {
+    fn on_long_delay(lane: &mut Lane<Self>) {
         Self::set_redelivery(lane, Redelivery::Uncounted);
     }
 
-    fn together(&self, plan: &Plan, start: usize, records: usize) -> usize {
-        let Some(first) = self.known.get(start) else {
+    fn max_per_call(&self, shared: &LaneConfig, start: usize, records: usize) -> usize {
+        let Some(first) = self.info.get(start) else {
             return records;
         };
-        let threshold = isolation_threshold(plan);
-        if first.before >= threshold {
+        let threshold = isolation_threshold(shared);
+        if first.prior_deliveries >= threshold {
             return 1;
         }
-        let like = |k: &&Known| {
+        let compatible = |k: &&DeliveryInfo| {
             k.origin.partition == first.origin.partition
                 && k.origin.attempts == first.origin.attempts
-                && k.before < threshold
+                && k.prior_deliveries < threshold
         };
-        self.known[start..]
+        self.info[start..]
             .iter()
-            .take_while(like)
+            .take_while(compatible)
             .count()
             .clamp(1, records)
     }
 
-    fn about(lane: &mut Lane<Self>, start: usize, made: u32) {
-        let Some(known) = lane.progress.known.get(start) else {
-            lane.context.attempt.store(made, Relaxed);
+    fn set_context(lane: &mut Lane<Self>, start: usize, calls: u32) {
+        let Some(info) = lane.tracker.info.get(start) else {
+            lane.context.attempt.store(calls, Relaxed);
             return;
         };
-        let partition = known.origin.partition;
-        let attempt = known
+        let partition = info.origin.partition;
+        let attempt = info
             .origin
             .deliveries
-            .saturating_add(known.before)
-            .saturating_add(made);
+            .saturating_add(info.prior_deliveries)
+            .saturating_add(calls);
         lane.context.attempt.store(attempt, Relaxed);
-        if partition != lane.context.partition || !lane.progress.handlers.has_one {
-            lane.change_to(partition);
+        if partition != lane.context.partition || !lane.tracker.handlers.has_active {
+            lane.switch_handler(partition);
         }
     }
 
-    fn before(&self, start: usize) -> Before {
-        self.known
+    fn history(&self, start: usize) -> DeliveryHistory {
+        self.info
             .get(start)
-            .map_or(Before::default(), |known| Before {
-                deliveries: known.before,
-                attempts: known.origin.attempts,
+            .map_or(DeliveryHistory::default(), |info| DeliveryHistory {
+                deliveries: info.prior_deliveries,
+                attempts: info.origin.attempts,
             })
     }
 
     /// Flushes acknowledgements. No read will carry them during the pause, and another member would
     /// claim the idle entries.
-    fn holds_still(lane: &mut Lane<Self>) {
-        let is_held = |lane: &Lane<Self>| {
+    fn on_pause(lane: &mut Lane<Self>) {
+        let is_paused = |lane: &Lane<Self>| {
             let bits = lane.context.interrupt.bits();
-            bits & PAUSE != 0 && bits & CALLED == 0 && lane.plan.fence.holds_for_certain()
+            bits & PAUSE != 0 && bits & INTERRUPTS == 0 && lane.config.fence.is_valid_strict()
         };
-        while !lane.progress.debts.is_empty() && is_held(lane) {
+        while !lane.tracker.acks.is_empty() && is_paused(lane) {
             if lane.connect().is_ok() {
-                Self::pay_meanwhile(lane);
+                Self::try_flush_acks(lane);
             }
-            if !lane.progress.debts.is_empty() {
-                lane.context.interrupt.sleep(PAY_AGAIN, CALLED);
+            if !lane.tracker.acks.is_empty() {
+                lane.context.interrupt.sleep(ACK_RETRY_DELAY, INTERRUPTS);
             }
         }
     }
 
     /// Does nothing: entries are acknowledged after the call, to save round trips.
-    fn done(&mut self, _: &Record) {}
+    fn mark_done(&mut self, _: &IndexEntry) {}
 
-    fn finished(lane: &mut Lane<Self>, end: usize, total: usize) -> Flow {
+    fn mark_processed(lane: &mut Lane<Self>, end: usize, total: usize) -> Flow {
         let Lane {
-            progress, reader, ..
+            tracker: progress,
+            reader,
+            ..
         } = lane;
-        progress.owe(reader.records(), end);
+        progress.buffer_acks(reader.records(), end);
         if end < total && clock::coarse_ms() >= progress.next_ack_ms {
-            Self::pay_meanwhile(lane);
+            Self::try_flush_acks(lane);
         }
-        Flow::On
+        Flow::Continue
     }
 
-    fn finished_at_the_end(lane: &mut Lane<Self>, end: usize) {
-        lane.progress.owe(lane.reader.records(), end);
+    fn mark_processed_on_exit(lane: &mut Lane<Self>, end: usize) {
+        lane.tracker.buffer_acks(lane.reader.records(), end);
     }
 
-    fn pass_over(lane: &mut Lane<Self>) {
+    fn mark_all_processed(lane: &mut Lane<Self>) {
         let end = lane.reader.records().len();
-        lane.progress.owe(lane.reader.records(), end);
+        lane.tracker.buffer_acks(lane.reader.records(), end);
     }
 
-    fn park(lane: &mut Lane<Self>, index: usize, failures: &Failures<'_>) -> Flow {
+    fn dead_letter(lane: &mut Lane<Self>, index: usize, failures: &FailureHistory<'_>) -> Flow {
         let record = lane.reader.records()[index];
         let reason = failures.reason_for(&record);
-        let told = |lane: &mut Lane<Self>, letter| lane.parked(&record, reason, failures, letter);
-        Self::succeed(
+        let on_stored = |lane: &mut Lane<Self>, letter| {
+            lane.report_dead_letter(&record, reason, failures, letter)
+        };
+        Self::reject(
             lane,
             index,
-            |lane| lane.try_park(index, reason, failures),
-            told,
+            |lane| lane.try_dead_letter(index, reason, failures),
+            on_stored,
         )
     }
 
@@ -417,125 +424,134 @@ impl Progress for Group {
         lane: &mut Lane<Self>,
         index: usize,
         pause: Duration,
-        failures: &Failures<'_>,
+        failures: &FailureHistory<'_>,
     ) -> Flow {
-        if lane.reader.records()[index].pairs as usize > MOST_FIELDS {
+        if lane.reader.records()[index].pairs as usize > MAX_FIELDS {
             // Too many fields for a script. A dead letter records that some were omitted.
-            return Self::park(lane, index, failures);
+            return Self::dead_letter(lane, index, failures);
         }
-        let told = |lane: &mut Lane<Self>, _| count(&lane.monitor.retried, 1);
-        Self::succeed(
+        let on_stored = |lane: &mut Lane<Self>, _| count(&lane.stats.retried, 1);
+        Self::reject(
             lane,
             index,
             |lane| lane.try_retry(index, pause, failures),
-            told,
+            on_stored,
         )
     }
 
     /// Reset markers do not apply to consumer groups.
-    fn take_reset(lane: &mut Lane<Self>) {
+    fn apply_reset(lane: &mut Lane<Self>) {
         lane.context.interrupt.clear(RESET);
     }
 
-    fn wait_for_claim(lane: &mut Lane<Self>) {
-        let why = "the lease may have expired and has not been renewed yet";
-        lane.monitor.enter(LaneState::Lapsed, why);
+    fn wait_for_lease(lane: &mut Lane<Self>) {
+        let cause = "the lease may have expired and has not been renewed yet";
+        lane.stats.set_state(LaneState::LeaseExpired, cause);
         lane.reader.seek(StreamId::MIN);
-        lane.progress.hand.open();
-        lane.progress.known.clear();
-        lane.progress.acquired = false;
-        let fence = &lane.plan.fence;
-        while !fence.holds_for_certain() && !lane.context.interrupt.sleep(LOOK, STOP) {}
+        lane.tracker.in_flight.clear();
+        lane.tracker.info.clear();
+        lane.tracker.acquired = false;
+        let fence = &lane.config.fence;
+        while !fence.is_valid_strict() && !lane.context.interrupt.sleep(LEASE_POLL_INTERVAL, STOP) {
+        }
     }
 
-    fn owes(&self) -> bool {
+    fn has_pending_commit(&self) -> bool {
         false
     }
 
-    fn waits_for_a_person(&self) -> bool {
+    fn needs_operator(&self) -> bool {
         false
     }
 
-    fn forget(&mut self) {
-        drop(self.debts.forget());
+    fn discard_uncommitted(&mut self) {
+        drop(self.acks.take_all());
     }
 
     /// Acknowledges processed entries. Unprocessed ones stay pending for another member.
-    fn ended(lane: &mut Lane<Self>) {
-        Self::tell_of_missed(lane);
+    fn on_exit(lane: &mut Lane<Self>) {
+        Self::report_gap(lane);
         Self::uncount_on_stop(lane);
-        let owed = lane.progress.debts.len();
-        if owed == 0 {
+        let unacked = lane.tracker.acks.len();
+        if unacked == 0 {
             return;
         }
         // The stop signal has closed the lane's own connection.
-        let timeout = lane.plan.read.connect_timeout;
-        let dialled = Connection::dial(&lane.plan.target, lane.reader.client_name(), None, timeout);
-        let paid = dialled.and_then(|mut connection| {
+        let timeout = lane.config.read.connect_timeout;
+        let dialled = Connection::dial(
+            &lane.config.target,
+            lane.reader.client_name(),
+            None,
+            timeout,
+        );
+        let sent = dialled.and_then(|mut connection| {
             let Lane {
-                progress,
+                tracker: progress,
                 reader,
-                inbox,
+                replies: inbox,
                 commands,
                 ..
             } = lane;
-            progress.pay(&mut connection, reader.key(), (commands, inbox), timeout)
+            progress.send_acks(&mut connection, reader.key(), (commands, inbox), timeout)
         });
-        match paid {
-            Ok(settled) => Self::heed_settled(lane, settled),
+        match sent {
+            Ok(result) => Self::record_acks(lane, result),
             Err(e) => log::warn!(
                 "cannot acknowledge processed messages, they will be redelivered: {e} \
-                 (event=final_ack_failed {lane} count={owed})"
+                 (event=final_ack_failed {lane} count={unacked})"
             ),
         }
     }
 }
 
-impl Group {
+impl AckTracker {
     /// Reports entries that were deleted while pending.
-    pub(super) fn tell_of_gone(lane: &mut Lane<Self>, ids: &[StreamId]) {
+    pub(super) fn report_deleted(lane: &mut Lane<Self>, ids: &[StreamId]) {
         if ids.is_empty() {
             return;
         }
-        let many = ids.len();
-        lane.monitor.note_gap(Some(many as u64), true);
-        if let Some(held) = lane.progress.quiet_gone.permit() {
+        let lost = ids.len();
+        lane.stats.record_gap(Some(lost as u64), true);
+        if let Some(suppressed) = lane.tracker.deleted_throttle.permit() {
             log::error!(
                 "pending messages were deleted from the stream and are lost \
-                 (event=pending_deleted {lane} count={many} ids=[{}]){}; raise MaxLen or \
+                 (event=pending_deleted {lane} count={lost} ids=[{}]){}; raise MaxLen or \
                  find what deletes them",
-                shown(ids),
-                HeldBack(held)
+                format_ids(ids),
+                Suppressed(suppressed)
             );
         }
     }
 }
 
-impl Lane<Group> {
+impl Lane<AckTracker> {
     /// Activates the handler of `partition`, creating it if needed.
-    fn change_to(&mut self, partition: u32) {
-        let there = self.progress.handlers.idle.remove(&partition).map(Ok);
-        let factory = &self.plan.factory;
-        let made = there.unwrap_or_else(|| foreign::call(|| factory(partition)));
-        let has_one = made.is_ok();
-        let other = made.unwrap_or_else(|why| {
+    fn switch_handler(&mut self, partition: u32) {
+        let cached = self.tracker.handlers.idle.remove(&partition).map(Ok);
+        let factory = &self.config.factory;
+        let created = cached.unwrap_or_else(|| foreign::catch(|| factory(partition)));
+        let has_active = created.is_ok();
+        let other = created.unwrap_or_else(|cause| {
             Handler::missing(format!(
-                "the handler factory panicked for partition {partition}: {why}"
+                "the handler factory panicked for partition {partition}: {cause}"
             ))
         });
         let before = mem::replace(&mut self.handler, other);
-        let of = mem::replace(&mut self.context.partition, partition);
-        if mem::replace(&mut self.progress.handlers.has_one, has_one) {
-            self.progress.handlers.idle.insert(of, before);
+        let previous_partition = mem::replace(&mut self.context.partition, partition);
+        if mem::replace(&mut self.tracker.handlers.has_active, has_active) {
+            self.tracker
+                .handlers
+                .idle
+                .insert(previous_partition, before);
         }
     }
 }
 
-impl Drop for Group {
+impl Drop for AckTracker {
     fn drop(&mut self) {
-        let mut left = self.left.borrow_mut();
-        left.append(&mut self.debts.forget());
-        left.append(&mut self.finished);
-        self.plan.lanes.leave(self.lane, &self.hand);
+        let mut carry_over = self.carry_over.borrow_mut();
+        carry_over.append(&mut self.acks.take_all());
+        carry_over.append(&mut self.processed);
+        self.shared.lanes.leave(self.lane, &self.in_flight);
     }
 }

@@ -1,23 +1,23 @@
 //! Group checkpoints, and detection of messages trimmed before delivery.
 //!
 //! `XREADGROUP` silently skips trimmed entries, so a gap is visible only until the next read. A
-//! lane therefore pipelines the check with its read, and the [`Keeper`](super::Keeper) checks while
+//! lane therefore pipelines the check with its read, and the [`Reclaimer`](super::Reclaimer) checks while
 //! the lane is busy.
 
 use crate::{
     Gap, GapCause, Result, StreamId, clock,
     error::{Error, ErrorKind},
     net::{
-        Connection, Inbox, resp,
-        script::{Form, by_hash_first},
+        Connection, ShortReplyReader, resp,
+        script::{EvalMode, with_eval_fallback},
     },
 };
 
-use super::{birth::Mark, hand::Hand, plan::GroupPlan, scripts::MARK};
+use super::{birth::GroupCheckpoint, hand::InFlight, plan::GroupContext, scripts::CHECKPOINT};
 
-/// The scope of a [check](GroupPlan::look).
+/// The scope of a [check](GroupContext::check).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Depth {
+pub(super) enum CheckScope {
     /// Only detects gaps. Costs the server a few microseconds if there are none.
     Gaps,
     /// Also writes a checkpoint.
@@ -26,55 +26,55 @@ pub(super) enum Depth {
 
 /// The minimum interval between pipelined gap checks. A gap that appears and is read past within it
 /// can be missed.
-const MOMENT_MS: u64 = 10;
+const MIN_CHECK_INTERVAL_MS: u64 = 10;
 /// The interval grows by 1 ms per this many bytes of average message size, because large entries
 /// make checks expensive.
-const BYTES_A_MS: usize = 10_000;
+const BYTES_PER_MS: usize = 10_000;
 
 /// Schedules the gap checks that are pipelined with reads.
 #[derive(Default, Debug)]
-pub(super) struct Looks {
+pub(super) struct GapCheckSchedule {
     /// Whether the ACL permits the check; `None` on a new connection.
     pub(super) allowed: Option<bool>,
     /// Whether the last read included a check.
-    pub(super) asked: bool,
+    pub(super) sent: bool,
     /// The time of the last check, on the coarse clock.
     last_ms: u64,
 }
 
-impl Looks {
+impl GapCheckSchedule {
     /// Decides whether the next read includes a check. `size` is the average message size.
     pub(super) fn next(&mut self, size: usize) -> bool {
         let now = clock::coarse_ms();
-        let moment = MOMENT_MS + (size / BYTES_A_MS) as u64;
-        self.asked = self.allowed == Some(true) && now.saturating_sub(self.last_ms) >= moment;
-        if self.asked {
+        let interval = MIN_CHECK_INTERVAL_MS + (size / BYTES_PER_MS) as u64;
+        self.sent = self.allowed == Some(true) && now.saturating_sub(self.last_ms) >= interval;
+        if self.sent {
             self.last_ms = now;
         }
-        self.asked
+        self.sent
     }
 }
 
-/// The reply of [`MARK`].
+/// The reply of [`CHECKPOINT`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Seen {
-    mark: Mark,
+struct CheckpointReply {
+    checkpoint: GroupCheckpoint,
     /// The total number of lost messages that this member has detected.
     missed: u64,
     /// The stream's oldest entry.
     first: Option<StreamId>,
 }
 
-impl Seen {
-    fn parse(answer: &[u8]) -> Option<Self> {
-        let mut words = str::from_utf8(answer).ok()?.split(' ');
+impl CheckpointReply {
+    fn parse(reply: &[u8]) -> Option<Self> {
+        let mut words = str::from_utf8(reply).ok()?.split(' ');
         let mut word = || words.next();
         let id = |word: &str| StreamId::parse(word.as_bytes());
-        let many = word()?.parse().ok()?;
+        let count = word()?.parse().ok()?;
         Some(Self {
-            mark: Mark {
-                many,
-                pending: id(word()?),
+            checkpoint: GroupCheckpoint {
+                pending_count: count,
+                first_pending: id(word()?),
                 delivered: id(word()?)?,
             },
             missed: word()?.parse().ok()?,
@@ -83,43 +83,43 @@ impl Seen {
     }
 }
 
-impl GroupPlan {
+impl GroupContext {
     /// Checks the group's progress on a lane's stream. Each gap is reported by only one member.
     /// Blocks for one round trip.
     ///
     /// # Errors
     ///
     /// Fails on a connection or server error, including a missing group.
-    pub(super) fn look(
+    pub(super) fn check(
         &self,
         connection: &mut Connection,
-        (commands, inbox): (&mut Vec<u8>, &mut Inbox),
-        (lane, stream, hand): (u32, &[u8], &Hand),
-        depth: Depth,
+        (commands, replies): (&mut Vec<u8>, &mut ShortReplyReader),
+        (lane, stream, in_flight): (u32, &[u8], &InFlight),
+        scope: CheckScope,
     ) -> Result<()> {
-        let answered = by_hash_first(|form| {
+        let result = with_eval_fallback(|form| {
             commands.clear();
-            self.ask_to_look(form, commands, (stream, hand), depth);
-            let mut heeded = Ok(());
-            inbox.exchange(connection, commands, 1, self.timeout, |_, answer| {
-                heeded = self.heed_look((lane, hand), answer);
+            self.encode_check(form, commands, (stream, in_flight), scope);
+            let mut applied = Ok(());
+            replies.exchange(connection, commands, 1, self.timeout, |_, reply| {
+                applied = self.apply_check((lane, in_flight), reply);
             })?;
-            heeded
+            applied
         });
-        answered.map_err(|e| {
+        result.map_err(|e| {
             let (stream, meta) = (String::from_utf8_lossy(stream), &*self.keys.meta);
-            MARK.saying_what_to_grant(e.during("check the group"), &[&*stream, meta])
+            CHECKPOINT.with_acl_hint(e.with_operation("check the group"), &[&*stream, meta])
         })
     }
 
-    pub(super) fn ask_to_look(
+    pub(super) fn encode_check(
         &self,
-        form: Form,
+        form: EvalMode,
         out: &mut Vec<u8>,
-        (stream, hand): (&[u8], &Hand),
-        depth: Depth,
+        (stream, in_flight): (&[u8], &InFlight),
+        scope: CheckScope,
     ) {
-        MARK.begin(out, form, 2, 5);
+        CHECKPOINT.begin(out, form, 2, 5);
         for word in [
             stream,
             self.keys.meta.as_bytes(),
@@ -127,36 +127,40 @@ impl GroupPlan {
         ] {
             resp::arg(out, word);
         }
-        for field in hand.fields() {
+        for field in in_flight.fields() {
             resp::arg(out, field.as_bytes());
         }
-        resp::arg(out, if depth == Depth::Gaps { b"q" } else { b"" });
+        resp::arg(out, if scope == CheckScope::Gaps { b"q" } else { b"" });
     }
 
     /// Records the checkpoint from a reply and reports new losses.
-    pub(super) fn heed_look(&self, (lane, hand): (u32, &Hand), answer: &[u8]) -> Result<()> {
-        if answer.is_empty() {
+    pub(super) fn apply_check(
+        &self,
+        (lane, in_flight): (u32, &InFlight),
+        reply: &[u8],
+    ) -> Result<()> {
+        if reply.is_empty() {
             return Ok(());
         }
-        let wrong = || {
-            let what = "unexpected script reply";
-            Error::new(ErrorKind::Protocol, "check the group", what)
+        let invalid_reply = || {
+            let description = "unexpected script reply";
+            Error::new(ErrorKind::Protocol, "check the group", description)
         };
-        let Seen {
-            mark,
+        let CheckpointReply {
+            checkpoint: mark,
             missed,
             first,
-        } = Seen::parse(answer).ok_or_else(wrong)?;
-        self.marks.lock().insert(lane, mark);
+        } = CheckpointReply::parse(reply).ok_or_else(invalid_reply)?;
+        self.checkpoints.lock().insert(lane, mark);
         let lost = {
-            let mut told = self.missed.lock();
-            let told = told.entry(lane).or_default();
-            let lost = missed.saturating_sub(*told);
-            *told += lost;
+            let mut reported = self.missed.lock();
+            let reported = reported.entry(lane).or_default();
+            let lost = missed.saturating_sub(*reported);
+            *reported += lost;
             lost
         };
         if lost > 0 {
-            hand.miss(Gap {
+            in_flight.record_gap(Gap {
                 topic: self.topic.clone(),
                 consumer: (&*self.member.group).into(),
                 partition: lane,
@@ -164,7 +168,7 @@ impl GroupPlan {
                 first,
                 lost: Some(lost),
                 cause: GapCause::Removed,
-                resumes: mark.delivered,
+                resumes_after: mark.delivered,
             });
         }
         Ok(())
@@ -178,10 +182,10 @@ mod tests {
     #[test]
     fn parses_checkpoint_reply() {
         let id = StreamId::new;
-        let seen = |many, pending, missed, first| Seen {
-            mark: Mark {
-                many,
-                pending,
+        let seen = |count, pending, missed, first| CheckpointReply {
+            checkpoint: GroupCheckpoint {
+                pending_count: count,
+                first_pending: pending,
                 delivered: id(7, 1),
             },
             missed,
@@ -198,7 +202,12 @@ mod tests {
             (b"3 5-0 7-1", None),
             (b"OK", None),
         ] {
-            assert_eq!(Seen::parse(text), want, "{}", text.escape_ascii());
+            assert_eq!(
+                CheckpointReply::parse(text),
+                want,
+                "{}",
+                text.escape_ascii()
+            );
         }
     }
 }

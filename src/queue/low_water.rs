@@ -7,12 +7,12 @@ use redis::Value;
 
 use crate::{
     Result, StreamId,
-    consume::{Keeps, registered},
+    consume::{CommitMode, registered},
     net::Connection,
     wire::{Keys, PositionValue},
 };
 
-use super::told::{GroupInfo, groups_in};
+use super::told::{GroupInfo, parse_groups};
 
 /// Returns a stream's groups, or none if the stream does not exist.
 pub(crate) fn groups(
@@ -23,8 +23,8 @@ pub(crate) fn groups(
     let mut cmd = redis::cmd("XINFO");
     cmd.arg("GROUPS").arg(stream);
     match connection.call(&cmd, timeout) {
-        Ok(answer) => groups_in(answer),
-        Err(e) if super::birth::is_gone(&e) => Ok(Vec::new()),
+        Ok(reply) => parse_groups(reply),
+        Err(e) if super::birth::is_group_missing(&e) => Ok(Vec::new()),
         Err(e) => Err(e),
     }
 }
@@ -38,7 +38,7 @@ pub(crate) fn first_pending(
 ) -> Result<Option<StreamId>> {
     let mut cmd = redis::cmd("XPENDING");
     cmd.arg(stream).arg(group);
-    let summary: Vec<Value> = connection.ask(&cmd, timeout)?;
+    let summary: Vec<Value> = connection.query(&cmd, timeout)?;
     Ok(match summary.get(1) {
         Some(Value::BulkString(id)) => StreamId::parse(id),
         _ => None,
@@ -47,7 +47,7 @@ pub(crate) fn first_pending(
 
 /// The progress of one reader of a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Standing {
+pub(crate) enum ReaderProgress {
     /// All entries up to this ID are processed.
     At(StreamId),
     /// An ordered consumer without a position for this partition.
@@ -55,72 +55,72 @@ pub(crate) enum Standing {
     /// A queue consumer whose group does not exist on this stream.
     NoGroup,
     /// A consumer that does not store its progress.
-    KeepsNothing,
+    Untracked,
 }
 
 /// An ordered consumer or consumer group that reads a partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Reader {
+pub(crate) struct PartitionReader {
     pub(crate) name: String,
-    pub(crate) standing: Standing,
+    pub(crate) progress: ReaderProgress,
 }
 
 /// Everybody who reads a partition: every group of the stream, every consumer on the topic's register, and of the
-/// `strangers`, who are on none, those with positions or leases. Blocks for two round trips.
+/// `unregistered`, who are on none, those with positions or leases. Blocks for two round trips.
 pub(crate) fn readers(
     connection: &mut Connection,
     keys: &Keys,
     (topic, partition, stream): (&str, u32, &[u8]),
-    strangers: &BTreeSet<String>,
+    unregistered: &BTreeSet<String>,
     timeout: Duration,
-) -> Result<Vec<Reader>> {
+) -> Result<Vec<PartitionReader>> {
     let registered = registered(connection, keys, topic, timeout)?;
     let groups = groups(connection, stream, timeout)?;
     let mut readers = Vec::new();
-    let mut add = |name: &str, standing| {
+    let mut add = |name: &str, progress| {
         let name = name.to_owned();
-        readers.push(Reader { name, standing });
+        readers.push(PartitionReader { name, progress });
     };
     let mut positions = Vec::new();
-    for (name, keeps) in &registered {
-        match keeps {
-            Keeps::Nothing => add(name, Standing::KeepsNothing),
-            Keeps::Positions => positions.push((name, true)),
-            Keeps::Group | Keeps::DeletingGroup => {
+    for (name, mode) in &registered {
+        match mode {
+            CommitMode::Untracked => add(name, ReaderProgress::Untracked),
+            CommitMode::Positions => positions.push((name, true)),
+            CommitMode::Group | CommitMode::DeletingGroup => {
                 if !groups.iter().any(|g| g.name == name.as_bytes()) {
-                    add(name, Standing::NoGroup);
+                    add(name, ReaderProgress::NoGroup);
                 }
             }
         }
     }
-    let strangers = strangers.iter().filter(|n| !registered.contains_key(*n));
-    positions.extend(strangers.map(|name| (name, false)));
-    let questions: Vec<_> = positions
+    let unregistered = unregistered.iter().filter(|n| !registered.contains_key(*n));
+    positions.extend(unregistered.map(|name| (name, false)));
+    let requests: Vec<_> = positions
         .iter()
         .flat_map(|(name, _)| {
             let key = keys.positions(topic, name);
-            let (mut there, mut position) = (redis::cmd("EXISTS"), redis::cmd("HGET"));
-            there.arg(&key);
+            let (mut exists, mut position) = (redis::cmd("EXISTS"), redis::cmd("HGET"));
+            exists.arg(&key);
             if !groups.iter().any(|g| g.name == name.as_bytes()) {
                 // A consumer holds leases before it stores its first position.
-                there.arg(keys.ownership(topic, name));
+                exists.arg(keys.ownership(topic, name));
             }
             position.arg(&key).arg(partition);
-            [there, position]
+            [exists, position]
         })
         .collect();
-    let mut answers = connection.pipeline(&questions, timeout)?.into_iter();
+    let mut replies = connection.pipeline(&requests, timeout)?.into_iter();
     for (name, is_registered) in positions {
-        let mut answer = || answers.next().unwrap_or(Ok(Value::Nil));
-        let (there, position) = (answer()?, answer()?);
+        let mut reply = || replies.next().unwrap_or(Ok(Value::Nil));
+        let (exists, position) = (reply()?, reply()?);
         let position = match &position {
             Value::BulkString(value) => PositionValue::parse(value),
             _ => None,
         };
         match position {
-            Some(position) => add(name, Standing::At(position.id)),
-            None if is_registered || matches!(there, Value::Int(1..)) => {
-                add(name, Standing::NoPosition);
+            Some(position) => add(name, ReaderProgress::At(position.id)),
+            None if is_registered || matches!(exists, Value::Int(1..)) => {
+                add(name, ReaderProgress::NoPosition);
             }
             // The unregistered consumer was deleted.
             None => {}
@@ -133,68 +133,75 @@ pub(crate) fn readers(
         {
             at = at.min(first.before());
         }
-        add(&String::from_utf8_lossy(&group.name), Standing::At(at));
+        add(
+            &String::from_utf8_lossy(&group.name),
+            ReaderProgress::At(at),
+        );
     }
     Ok(readers)
 }
 
 /// The ID up to which all readers have processed a stream.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) enum Low {
+pub(super) enum LowWatermark {
     At(StreamId),
     /// The watermark is unknown for this reason.
     Unknown(String),
 }
 
 /// Computes the low watermark. It is unknown if any reader's progress is unknown.
-pub(super) fn low_water(readers: &[Reader]) -> Low {
+pub(super) fn low_watermark(readers: &[PartitionReader]) -> LowWatermark {
     let mut low = None;
-    for Reader { name, standing } in readers {
-        let why = match standing {
-            Standing::At(id) => {
+    for PartitionReader {
+        name,
+        progress: standing,
+    } in readers
+    {
+        let reason = match standing {
+            ReaderProgress::At(id) => {
                 low = Some(low.map_or(*id, |low: StreamId| low.min(*id)));
                 continue;
             }
-            Standing::NoGroup => "has no group on this partition",
-            Standing::NoPosition => "has no position for this partition",
-            Standing::KeepsNothing => "does not store its progress (Persist None)",
+            ReaderProgress::NoGroup => "has no group on this partition",
+            ReaderProgress::NoPosition => "has no position for this partition",
+            ReaderProgress::Untracked => "does not store its progress (Persist None)",
         };
-        return Low::Unknown(format!("consumer {name:?} {why}"));
+        return LowWatermark::Unknown(format!("consumer {name:?} {reason}"));
     }
     low.map_or_else(
-        || Low::Unknown("the stream has no consumers".into()),
-        Low::At,
+        || LowWatermark::Unknown("the stream has no consumers".into()),
+        LowWatermark::At,
     )
 }
 
 /// Returns the lowest position and the readers at it. A missing position or group counts as 0-0.
 /// Returns `None` if no reader stores its progress.
-pub(crate) fn lowest(readers: &[Reader]) -> Option<(StreamId, Vec<&str>)> {
-    let mut lowest: Option<(StreamId, Vec<&str>)> = None;
+pub(crate) fn slowest(readers: &[PartitionReader]) -> Option<(StreamId, Vec<&str>)> {
+    let mut slowest: Option<(StreamId, Vec<&str>)> = None;
     for reader in readers {
-        let at = match reader.standing {
-            Standing::At(id) => id,
-            Standing::NoPosition | Standing::NoGroup => StreamId::MIN,
-            Standing::KeepsNothing => continue,
+        let at = match reader.progress {
+            ReaderProgress::At(id) => id,
+            ReaderProgress::NoPosition | ReaderProgress::NoGroup => StreamId::MIN,
+            ReaderProgress::Untracked => continue,
         };
-        match &mut lowest {
+        match &mut slowest {
             Some((low, names)) if *low == at => names.push(&reader.name),
             Some((low, _)) if *low < at => {}
-            _ => lowest = Some((at, vec![&reader.name])),
+            _ => slowest = Some((at, vec![&reader.name])),
         }
     }
-    lowest
+    slowest
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use Standing::{At, KeepsNothing, NoGroup, NoPosition};
+    use ReaderProgress::{At, NoGroup, NoPosition, Untracked};
 
     #[test]
     fn watermark_is_position_of_slowest_reader() {
         let id = |ms| StreamId::new(ms, 0);
-        let rows: [(&[Standing], _, _); 8] = [
+        let rows: [(&[ReaderProgress], _, _); 8] = [
             (&[], None, "no consumers"),
             (&[At(id(5))], Some((id(5), "a")), ""),
             (&[At(id(5)), At(id(3)), At(id(9))], Some((id(3), "b")), ""),
@@ -210,28 +217,28 @@ mod tests {
                 "\"a\" has no group",
             ),
             (
-                &[KeepsNothing, At(id(3))],
+                &[Untracked, At(id(3))],
                 Some((id(3), "b")),
                 "\"a\" does not store",
             ),
-            (&[KeepsNothing], None, "\"a\" does not store"),
+            (&[Untracked], None, "\"a\" does not store"),
         ];
-        for (standings, clamp, unknown) in rows {
+        for (states, clamp, unknown) in rows {
             let names = ["a", "b", "c"].map(String::from);
-            let each = names.into_iter().zip(standings);
+            let each = names.into_iter().zip(states);
             let readers: Vec<_> = each
-                .map(|(name, standing)| Reader {
+                .map(|(name, progress)| PartitionReader {
                     name,
-                    standing: *standing,
+                    progress: *progress,
                 })
                 .collect();
-            let found = lowest(&readers).map(|(low, names)| (low, names.concat()));
+            let found = slowest(&readers).map(|(low, names)| (low, names.concat()));
             let clamp = clamp.map(|(low, names): (_, &str)| (low, names.to_owned()));
-            assert_eq!(found, clamp, "{standings:?}");
-            match low_water(&readers) {
-                Low::At(low) => assert_eq!((Some(low), unknown), (clamp.map(|c| c.0), "")),
-                Low::Unknown(why) => {
-                    assert!(!unknown.is_empty() && why.contains(unknown), "{why}");
+            assert_eq!(found, clamp, "{states:?}");
+            match low_watermark(&readers) {
+                LowWatermark::At(low) => assert_eq!((Some(low), unknown), (clamp.map(|c| c.0), "")),
+                LowWatermark::Unknown(reason) => {
+                    assert!(!unknown.is_empty() && reason.contains(unknown), "{reason}");
                 }
             }
         }

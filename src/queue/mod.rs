@@ -1,7 +1,7 @@
 //! Work queues, built on Redis consumer groups.
 //!
 //! Lanes read, deliver and acknowledge entries. An unacknowledged entry stays in its member's
-//! pending list. The [`Keeper`] claims the pending entries of dead members, and lanes read their
+//! pending list. The [`Reclaimer`] claims the pending entries of dead members, and lanes read their
 //! own pending entries before new ones.
 //!
 //! A message to retry waits in a delay queue on the server. When it is due, it moves to the
@@ -25,11 +25,15 @@ mod take;
 mod told;
 mod trim;
 
-pub(crate) use birth::{Birth, Mark, found, is_gone, mark_fields};
-pub(crate) use group::Group;
-pub(crate) use keeper::{Keeper, Terms, is_ours, member_of};
-pub(crate) use low_water::{Reader, Standing, first_pending, groups, lowest, readers};
-pub(crate) use origin::Origin;
-pub(crate) use plan::{GroupKeys, GroupPlan, Lanes};
-pub(crate) use told::{GroupInfo, MemberInfo, groups_in, members_in};
-pub(crate) use trim::{How, Leave, trim, trim_oldest};
+pub(crate) use birth::{
+    GroupCheckpoint, GroupStart, checkpoint_fields, create_group, is_group_missing,
+};
+pub(crate) use group::AckTracker;
+pub(crate) use keeper::{ReclaimConfig, Reclaimer, is_streamlane_member, member_name};
+pub(crate) use low_water::{
+    PartitionReader, ReaderProgress, first_pending, groups, readers, slowest,
+};
+pub(crate) use origin::RetryMetadata;
+pub(crate) use plan::{GroupContext, GroupKeys, GroupLanes};
+pub(crate) use told::{GroupInfo, MemberInfo, parse_groups, parse_members};
+pub(crate) use trim::{TrimOptions, TrimStrategy, trim, trim_oldest};

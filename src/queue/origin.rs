@@ -12,11 +12,11 @@
 //! | `!attempts` | Retries by the error policy, including this one |
 //! | `!deliveries` | Deliveries so far; defaults to `!attempts` |
 
-use crate::{StreamId, batch::Record, net::resp::Cursor, wire::decimal};
+use crate::{StreamId, batch::IndexEntry, net::resp::Cursor, wire::decimal};
 
 /// A retried message's original location and retry history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Origin {
+pub(crate) struct RetryMetadata {
     pub(super) partition: u32,
     pub(super) first: StreamId,
     pub(super) since_ms: u64,
@@ -25,11 +25,11 @@ pub(crate) struct Origin {
     pub(super) deliveries: u32,
 }
 
-const OWN: usize = 6;
+const FIELD_COUNT: usize = 6;
 
-impl Origin {
+impl RetryMetadata {
     /// Creates metadata with no history, as for a replayed message.
-    pub(crate) fn anew(partition: u32, first: StreamId) -> Self {
+    pub(crate) fn new(partition: u32, first: StreamId) -> Self {
         Self {
             partition,
             first,
@@ -40,9 +40,9 @@ impl Origin {
     }
 
     /// Returns the metadata fields in stored form.
-    pub(crate) fn pairs(&self) -> [(&'static str, String); OWN] {
+    pub(crate) fn pairs(&self) -> [(&'static str, String); FIELD_COUNT] {
         [
-            ("!", OWN.to_string()),
+            ("!", FIELD_COUNT.to_string()),
             ("!partition", self.partition.to_string()),
             ("!first", self.first.to_string()),
             ("!since", self.since_ms.to_string()),
@@ -53,21 +53,21 @@ impl Origin {
 
     /// Parses and strips the metadata fields from `record`. Returns `None` and leaves it unchanged
     /// if they are missing or invalid.
-    pub(super) fn take_off(bytes: &[u8], record: &mut Record) -> Option<Self> {
+    pub(super) fn strip(bytes: &[u8], record: &mut IndexEntry) -> Option<Self> {
         let mut c = Cursor::new(bytes, record.fields as usize);
         let mut pair = || {
             let name = c.text().ok()??;
             let value = c.text().ok()??;
             Some((name.of(bytes), value.of(bytes), c.at()))
         };
-        let (name, own, _) = pair().filter(|_| record.pairs > 0)?;
-        let own = u32::try_from(decimal::parse(own)?).ok()?;
-        if name != b"!" || own == 0 || own > record.pairs {
+        let (name, count, _) = pair().filter(|_| record.pairs > 0)?;
+        let count = u32::try_from(decimal::parse(count)?).ok()?;
+        if name != b"!" || count == 0 || count > record.pairs {
             return None;
         }
         let (mut partition, mut first, mut at) = (None, None, 0);
         let (mut since_ms, mut attempts, mut deliveries) = (0, 0, None);
-        for _ in 1..own {
+        for _ in 1..count {
             let (name, value, end) = pair()?;
             at = end;
             match name {
@@ -87,7 +87,7 @@ impl Origin {
             deliveries: deliveries.unwrap_or(attempts),
         };
         record.fields = at as u32;
-        record.pairs -= own;
+        record.pairs -= count;
         Some(origin)
     }
 }

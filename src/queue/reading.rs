@@ -4,167 +4,178 @@ use std::{sync::Arc, time::Duration};
 
 use crate::{
     LaneState, Result, StreamId, clock,
-    consume::{Brought, Lane},
-    error::{Error, ErrorKind, Outcome, ServerClass},
+    consume::{FetchResult, Lane},
+    error::{Error, ErrorKind, Outcome, ServerErrorKind},
     log,
-    net::script::Form,
-    publish::bucket::Due,
-    quiet::HeldBack,
+    net::script::EvalMode,
+    publish::bucket::DelayQueue,
+    quiet::Suppressed,
     wire::DeadLetterReason,
 };
 
 use super::{
-    acks::Settled,
-    group::{Group, isolation_threshold},
-    look::Depth,
-    plan::Source,
+    acks::AckResult,
+    group::{AckTracker, isolation_threshold},
+    look::CheckScope,
+    plan::LaneSource,
     scripts::ACK,
-    take::{Taken, take_over},
+    take::{ClaimedEntries, claim_pending},
 };
 
 /// The number of metadata fields in the dead letter of a corrupt retry item, including the
 /// timestamps and error.
-const LETTER_PAIRS: &str = "12";
+const DEAD_LETTER_FIELDS: &str = "12";
 
-impl Group {
-    pub(super) fn try_read(lane: &mut Lane<Self>) -> Result<Brought> {
+impl AckTracker {
+    pub(super) fn try_read(lane: &mut Lane<Self>) -> Result<FetchResult> {
         lane.connect()?;
-        if lane.progress.hand.has_strays() {
-            lane.progress.acquired = false;
+        if lane.tracker.in_flight.take_strays() {
+            lane.tracker.acquired = false;
         }
-        Self::acquire(lane)?;
+        Self::claim_partition_pending(lane)?;
         let due = Self::move_due(lane)?;
-        if lane.progress.hand.has_more() {
-            lane.progress.behind = true;
+        if lane.tracker.in_flight.take_claimed() {
+            lane.tracker.must_read_pending = true;
         }
         if !lane.reader.is_outstanding() {
-            Self::look_at_first(lane)?;
+            Self::initial_check(lane)?;
             Self::request(lane, due)?;
         }
         let Lane {
-            progress, reader, ..
+            tracker: progress,
+            reader,
+            ..
         } = lane;
-        let was_given_before = reader.is_given_before();
-        let (pays, looks) = (progress.debts.is_asked(), progress.looks.asked);
-        let before = usize::from(pays) + usize::from(looks);
-        let (mut settled, debts) = (Settled::default(), &mut progress.debts);
-        let (plan, of) = (&progress.plan, (progress.lane, &*progress.hand));
-        let brought = reader.receive(before, None, |nth, answer| {
-            if !pays || nth > 0 {
-                return plan.heed_look(of, answer);
+        let was_reading_pending = reader.is_reading_pending();
+        let (sent_acks, sent_check) = (progress.acks.is_in_flight(), progress.gap_checks.sent);
+        let before = usize::from(sent_acks) + usize::from(sent_check);
+        let (mut acked, acks) = (AckResult::default(), &mut progress.acks);
+        let (plan, args) = (&progress.shared, (progress.lane, &*progress.in_flight));
+        let fetched = reader.receive(before, None, |nth, reply| {
+            if !sent_acks || nth > 0 {
+                return plan.apply_check(args, reply);
             }
-            settled = debts.settle(answer)?;
+            acked = acks.apply_reply(reply)?;
             Ok(())
         });
-        Self::heed_settled(lane, settled);
-        Self::tell_of_missed(lane);
-        match brought {
+        Self::record_acks(lane, acked);
+        Self::report_gap(lane);
+        match fetched {
             Err(e) if before > 0 && e.operation() == "acknowledge" => {
                 // If the gap check was the command that failed, the acknowledgement may have
                 // succeeded.
-                let outcome = if looks { Outcome::Unknown } else { e.outcome() };
-                lane.progress.debts.unasked(outcome);
+                let outcome = if sent_check {
+                    Outcome::Unknown
+                } else {
+                    e.outcome()
+                };
+                lane.tracker.acks.abort_request(outcome);
                 let key = String::from_utf8_lossy(lane.reader.key()).into_owned();
-                Err(ACK.saying_what_to_grant(e, &[&key]))
+                Err(ACK.with_acl_hint(e, &[&key]))
             }
             // No pending entries remain, so read new ones.
-            Ok(Brought::Nothing) if was_given_before => Self::try_read(lane),
-            brought => brought,
+            Ok(FetchResult::Empty) if was_reading_pending => Self::try_read(lane),
+            fetched => fetched,
         }
     }
 
     /// Writes a checkpoint once per connection, which also tests the ACL permissions for gap
     /// checks.
-    fn look_at_first(lane: &mut Lane<Self>) -> Result<()> {
-        if lane.progress.looks.allowed.is_some() {
+    fn initial_check(lane: &mut Lane<Self>) -> Result<()> {
+        if lane.tracker.gap_checks.allowed.is_some() {
             return Ok(());
         }
         let Lane {
-            progress,
+            tracker: progress,
             reader,
-            inbox,
+            replies: inbox,
             commands,
             ..
         } = lane;
-        let (Some(connection), key) = reader.connection_to() else {
+        let (Some(connection), key) = reader.connection_and_key() else {
             return Err(Error::new(
                 ErrorKind::Io,
                 "check the group",
                 "not connected",
             ));
         };
-        let of = (progress.lane, key, &*progress.hand);
-        let looked = progress
-            .plan
-            .look(connection, (commands, inbox), of, Depth::All);
-        let allowed = match looked {
+        let args = (progress.lane, key, &*progress.in_flight);
+        let checked = progress
+            .shared
+            .check(connection, (commands, inbox), args, CheckScope::All);
+        let allowed = match checked {
             // The reclaimer logs the missing permissions.
-            Err(e) if e.server_class() == Some(ServerClass::NoPermission) => false,
-            looked => looked.map(|()| true)?,
+            Err(e) if e.server_error_kind() == Some(ServerErrorKind::NoPermission) => false,
+            checked => checked.map(|()| true)?,
         };
-        progress.looks.allowed = Some(allowed);
+        progress.gap_checks.allowed = Some(allowed);
         Ok(())
     }
 
     /// Passes any detected gap to the `on_gap` hook.
-    pub(super) fn tell_of_missed(lane: &Lane<Self>) {
-        if let Some(gap) = lane.progress.hand.missed() {
-            lane.tell(&gap);
+    pub(super) fn report_gap(lane: &Lane<Self>) {
+        if let Some(gap) = lane.tracker.in_flight.take_gap() {
+            lane.call_gap_hook(&gap);
         }
     }
 
     /// Sends a read for pending or new entries, preceded by buffered acknowledgements and a gap
     /// check if one is due.
     pub(super) fn request(lane: &mut Lane<Self>, due: Option<Duration>) -> Result<()> {
-        if !lane.progress.has_acked || lane.progress.behind || !lane.progress.debts.are_few() {
+        if !lane.tracker.has_acked
+            || lane.tracker.must_read_pending
+            || !lane.tracker.acks.fits_one_request()
+        {
             // Acknowledge first, so that processed entries are not reread as pending.
-            Self::pay_now(lane)?;
+            Self::flush_acks(lane)?;
         }
-        if lane.progress.behind && !lane.reader.is_given_before() {
-            lane.progress.behind = false;
-            lane.reader.begin_with_given();
+        if lane.tracker.must_read_pending && !lane.reader.is_reading_pending() {
+            lane.tracker.must_read_pending = false;
+            lane.reader.reread_pending();
         }
-        if lane.reader.is_given_before() {
-            Self::look_at_given(lane)?;
+        if lane.reader.is_reading_pending() {
+            Self::load_delivery_counts(lane)?;
             Self::discount_next_read(lane)?;
         } else {
-            lane.reader.at_most(u32::MAX);
+            lane.reader.set_max_count(u32::MAX);
         }
-        lane.reader.wait_at_most(due.unwrap_or(Duration::MAX));
+        lane.reader.set_max_block(due.unwrap_or(Duration::MAX));
         lane.commands.clear();
         let Lane {
-            progress,
+            tracker: progress,
             reader,
             commands,
             ..
         } = lane;
-        if !progress.debts.is_empty() {
-            let (plan, of) = (&progress.plan, (progress.source, reader.key()));
-            progress.debts.render(plan, Form::Known, commands, of);
+        if !progress.acks.is_empty() {
+            let (plan, args) = (&progress.shared, (progress.source, reader.key()));
+            progress
+                .acks
+                .render(plan, EvalMode::EvalSha, commands, args);
             progress.next_ack_ms = clock::coarse_ms() + plan.ack_ms();
         }
         let size = reader.bytes().len() / reader.records().len().max(1);
-        if progress.looks.next(size) {
-            let (plan, of) = (&progress.plan, (reader.key(), &*progress.hand));
-            plan.ask_to_look(Form::Known, commands, of, Depth::Gaps);
+        if progress.gap_checks.next(size) {
+            let (plan, args) = (&progress.shared, (reader.key(), &*progress.in_flight));
+            plan.encode_check(EvalMode::EvalSha, commands, args, CheckScope::Gaps);
         }
-        let brief = lane.monitor.state() != LaneState::Running;
+        let brief = lane.stats.state() != LaneState::Running;
         lane.reader.request(&lane.commands, brief)
     }
 
     /// Loads the delivery counts of the next pending entries, and limits the read to isolate
     /// suspected poison messages.
-    pub(super) fn look_at_given(lane: &mut Lane<Self>) -> Result<()> {
+    pub(super) fn load_delivery_counts(lane: &mut Lane<Self>) -> Result<()> {
         let (key, after) = (lane.reader.key().to_vec(), lane.reader.cursor());
-        let most = lane.plan.read.batch_size;
-        let member = &lane.progress.plan.member;
+        let max = lane.config.read.batch_size;
+        let member = &lane.tracker.shared.member;
         let mut cmd = redis::cmd("XPENDING");
         cmd.arg(&key)
             .arg(&*member.group)
             .arg(after.next().to_string())
             .arg("+");
-        cmd.arg(most).arg(&*member.name);
-        let slack = lane.plan.read.slack;
+        cmd.arg(max).arg(&*member.name);
+        let slack = lane.config.read.slack;
         let Some(connection) = lane.reader.connection() else {
             return Err(Error::new(
                 ErrorKind::Io,
@@ -172,36 +183,37 @@ impl Group {
                 "not connected",
             ));
         };
-        let found: Vec<(String, String, u64, u32)> = connection.ask(&cmd, slack)?;
-        let given = found
+        let found: Vec<(String, String, u64, u32)> = connection.query(&cmd, slack)?;
+        let counts = found
             .iter()
             .filter_map(|(id, _, _, times)| Some((StreamId::parse(id.as_bytes())?, *times)));
-        lane.progress.given.clear();
+        lane.tracker.pending_counts.clear();
         // The count is 0 if it was decremented for a read that Redis never ran.
-        lane.progress
-            .given
-            .extend(given.map(|(id, n)| (id, n.max(1))));
+        lane.tracker
+            .pending_counts
+            .extend(counts.map(|(id, n)| (id, n.max(1))));
         let suspect = lane
-            .progress
-            .given
+            .tracker
+            .pending_counts
             .iter()
-            .position(|(_, times)| *times >= isolation_threshold(&lane.plan));
-        lane.reader.at_most(match suspect {
+            .position(|(_, times)| *times >= isolation_threshold(&lane.config));
+        lane.reader.set_max_count(match suspect {
             Some(0) => 1,
-            Some(innocent) => innocent as u32,
+            Some(index) => index as u32,
             None => u32::MAX,
         });
         Ok(())
     }
 
     /// After acquiring a partition's lease, claims all other members' pending entries in it.
-    pub(super) fn acquire(lane: &mut Lane<Self>) -> Result<()> {
-        let claimed = lane.progress.plan.lease.is_some() && lane.progress.source != Source::Retries;
-        if lane.progress.acquired || !claimed || lane.reader.is_outstanding() {
+    pub(super) fn claim_partition_pending(lane: &mut Lane<Self>) -> Result<()> {
+        let leased =
+            lane.tracker.shared.lease.is_some() && lane.tracker.source != LaneSource::Retries;
+        if lane.tracker.acquired || !leased || lane.reader.is_outstanding() {
             return Ok(());
         }
-        let (key, plan) = (lane.reader.key().to_vec(), Arc::clone(&lane.progress.plan));
-        let source = lane.progress.source;
+        let (key, plan) = (lane.reader.key().to_vec(), Arc::clone(&lane.tracker.shared));
+        let source = lane.tracker.source;
         let Some(connection) = lane.reader.connection() else {
             return Err(Error::new(
                 ErrorKind::Io,
@@ -209,8 +221,8 @@ impl Group {
                 "not connected",
             ));
         };
-        let mut all = Taken::default();
-        let taken = take_over(
+        let mut all = ClaimedEntries::default();
+        let taken = claim_pending(
             connection,
             &plan,
             (source, &key),
@@ -224,26 +236,26 @@ impl Group {
                 all.entries
             );
         }
-        Self::tell_of_gone(lane, &all.gone);
-        lane.progress.behind = true;
+        Self::report_deleted(lane, &all.deleted);
+        lane.tracker.must_read_pending = true;
         taken?;
-        lane.progress.acquired = true;
+        lane.tracker.acquired = true;
         Ok(())
     }
 
     /// Moves due retries into the retry stream. Returns the time until the next one is due.
     pub(super) fn move_due(lane: &mut Lane<Self>) -> Result<Option<Duration>> {
-        if lane.progress.source != Source::Retries || lane.reader.is_outstanding() {
+        if lane.tracker.source != LaneSource::Retries || lane.reader.is_outstanding() {
             return Ok(None);
         }
-        let (plan, slack) = (Arc::clone(&lane.progress.plan), lane.plan.read.slack);
+        let (plan, slack) = (Arc::clone(&lane.tracker.shared), lane.config.read.slack);
         let keys = &plan.keys;
-        let most = lane.plan.parking.keep.0.to_string();
+        let max = lane.config.retry.retention.0.to_string();
         // The constant part of the dead letter for a corrupt item.
         let letter = [
             ["MAXLEN", "~"],
-            [&most, "*"],
-            ["!", LETTER_PAIRS],
+            [&max, "*"],
+            ["!", DEAD_LETTER_FIELDS],
             ["!topic", &lane.context.topic],
             ["!partition", "0"],
             ["!first", "0-0"],
@@ -254,10 +266,10 @@ impl Group {
             ["!reason", DeadLetterReason::Malformed.as_str()],
         ];
         let letter: Vec<&[u8]> = letter.as_flattened().iter().map(|t| t.as_bytes()).collect();
-        let due = Due {
-            bucket: keys.bucket.as_bytes(),
+        let due = DelayQueue {
+            queue: keys.delay_queue.as_bytes(),
             items: keys.items.as_bytes(),
-            letters: Some((keys.letters.as_bytes(), &letter)),
+            dead_letters: Some((keys.dead_letters.as_bytes(), &letter)),
             targets: &[&keys.retries],
             allow_oom: true,
             limit: None,
@@ -270,16 +282,16 @@ impl Group {
             ));
         };
         let moved = due.publish(connection, slack)?;
-        if let Some(e) = moved.refused {
-            return Err(e.on_key(keys.retries.as_bytes()));
+        if let Some(e) = moved.error {
+            return Err(e.with_key(keys.retries.as_bytes()));
         }
-        for (item, why) in &moved.put_off {
-            if let Some(held) = lane.progress.quiet_gone.permit() {
+        for (item, reason) in &moved.postponed {
+            if let Some(suppressed) = lane.tracker.deleted_throttle.permit() {
                 log::error!(
-                    "cannot move a due retry to the retry stream: {why} \
+                    "cannot move a due retry to the retry stream: {reason} \
                      (event=retry_move_failed {lane} item={item:?} key={}){}",
-                    keys.bucket,
-                    HeldBack(held)
+                    keys.delay_queue,
+                    Suppressed(suppressed)
                 );
             }
         }

@@ -11,8 +11,8 @@ use crate::{net::script::Script, ownership::owner_of};
 /// - `ARGV`: group; member; lease token (or empty); `f` if the server expires hash fields, else
 ///   `s`; partition; `x` to delete acknowledged entries, else `k`.
 ///
-/// Fails with `UNCLAIMED` if the partition is unassigned, or `CLAIMED` if another instance owns it.
-macro_rules! of_a_lane {
+/// Fails with `UNCLAIMED` if the partition is unassigned, or `AUTOCLAIM_COUNT` if another instance owns it.
+macro_rules! lane_script {
     ($rest:literal) => {
         concat!(
             "#!lua flags=allow-oom\n",
@@ -36,7 +36,7 @@ end
 /// pending entries, the per-entry check is skipped and each `y` stands for an unspecified ID that
 /// was not pending.
 pub(super) const ACK: Script = Script {
-    text: of_a_lane!(
+    text: lane_script!(
         r"local n = #ARGV - 6
 local function acknowledge(ids, from)
   local n = 0
@@ -68,7 +68,7 @@ acknowledge(done, 1)
 return table.concat(fates)"
     ),
     sha1: "cb73fdad6c103b5edb69e3086652c8993c18a128",
-    commands: "+eval +evalsha +time +hget +zscore +xpending +xack +xdel",
+    acl_rules: "+eval +evalsha +time +hget +zscore +xpending +xack +xdel",
 };
 
 /// Dead-letters and acknowledges an entry in one step.
@@ -76,12 +76,12 @@ return table.concat(fates)"
 /// - Extra `KEYS`: dead-letter stream.
 /// - Extra `ARGV`: ID; maximum dead letters; their maximum age in ms (or 0); ms since the first and
 ///   since the last failure; number of metadata fields; the fields of the
-///   [`Letter`](crate::wire::Letter); the fields of the message.
+///   [`DeadLetterMetadata`](crate::wire::DeadLetterMetadata); the fields of the message.
 ///
 /// Returns the dead letter's ID and, if nonzero, the number trimmed. Returns `x` if this member
 /// does not own the entry.
-pub(super) const PARK: Script = Script {
-    text: of_a_lane!(
+pub(super) const DEAD_LETTER: Script = Script {
+    text: lane_script!(
         r"local letters, id = KEYS[4], ARGV[7]
 if #redis.call('XPENDING', key, group, id, id, 1, me) == 0 then return 'x' end
 local t = redis.call('TIME')
@@ -97,7 +97,7 @@ if ARGV[9] ~= '0' then redis.call('XTRIM', letters, 'MINID', '~', ago(ARGV[9])) 
 return trimmed > 0 and letter .. ' ' .. trimmed or letter"
     ),
     sha1: "ca1eaa7e5d38126d0eccce92df60003757892173",
-    commands: "+eval +evalsha +time +hget +zscore +xpending +xack +xdel +xadd +xlen +xtrim",
+    acl_rules: "+eval +evalsha +time +hget +zscore +xpending +xack +xdel +xadd +xlen +xtrim",
 };
 
 /// Adds an entry to the delay queue and acknowledges it in one step.
@@ -108,7 +108,7 @@ return trimmed > 0 and letter .. ' ' .. trimmed or letter"
 /// Returns `d` if the item is stored, now or by an earlier call, or `x` if this member does not own
 /// the entry.
 pub(super) const RETRY: Script = Script {
-    text: of_a_lane!(
+    text: lane_script!(
         r"local bucket, items, id, item = KEYS[4], KEYS[5], ARGV[7], ARGV[8]
 if #redis.call('XPENDING', key, group, id, id, 1, me) == 0 then
   return redis.call('HEXISTS', items, item) == 1 and 'd' or 'x'
@@ -122,11 +122,11 @@ if deletes then redis.call('XDEL', key, id) end
 return 'd'"
     ),
     sha1: "d55803ab1c47ba9b5b2aa2af0c3d1f7b991f3552",
-    commands: "+eval +evalsha +time +hget +zscore +xpending +xack +xdel +hset +hexists +zadd",
+    acl_rules: "+eval +evalsha +time +hget +zscore +xpending +xack +xdel +hset +hexists +zadd",
 };
 
 /// The prelude of scripts that inspect the stream in `KEYS[1]`.
-macro_rules! of_a_stream {
+macro_rules! stream_script {
     ($rest:literal) => {
         concat!(
             r"#!lua flags=allow-oom
@@ -154,8 +154,8 @@ end
 ///
 /// Returns the number of entries this member no longer owns. Skips trimmed entries, which `XCLAIM`
 /// would drop from the pending list.
-pub(super) const KEEP: Script = Script {
-    text: of_a_stream!(
+pub(super) const KEEP_ALIVE: Script = Script {
+    text: stream_script!(
         r"local key, group, me = KEYS[1], ARGV[1], ARGV[2]
 local n, mine = #ARGV - 2, {}
 local found = redis.call('XPENDING', key, group, ARGV[3], ARGV[#ARGV], n, me)
@@ -176,15 +176,15 @@ end
 return n - #kept - gone"
     ),
     sha1: "105863c867d702ae0692e32aa7d01bbe3b31c4cb",
-    commands: "+eval +evalsha +xpending +xinfo +xclaim",
+    acl_rules: "+eval +evalsha +xpending +xinfo +xclaim",
 };
 
 /// Claims other members' pending entries without changing their delivery counts. Extra `ARGV`:
 /// member (empty for all others), maximum count.
 ///
 /// Returns the number of entries found, followed by the IDs of those deleted from the stream.
-pub(super) const TAKE: Script = Script {
-    text: of_a_lane!(
+pub(super) const CLAIM: Script = Script {
+    text: lane_script!(
         r"local from, count = ARGV[7], tonumber(ARGV[8])
 local found = {}
 local function look(member)
@@ -211,7 +211,7 @@ end
 return answer"
     ),
     sha1: "debeabf0faf0826a0a04e89feadd980dbdd1b167",
-    commands: "+eval +evalsha +time +hget +zscore +xpending +xclaim",
+    acl_rules: "+eval +evalsha +time +hget +zscore +xpending +xclaim",
 };
 
 /// Removes a member that has no pending entries. Returns 1 if it had none.
@@ -225,11 +225,11 @@ redis.call('XGROUP', 'DELCONSUMER', KEYS[1], ARGV[1], ARGV[2])
 redis.call('HDEL', KEYS[2], ARGV[3])
 return 1",
     sha1: "3451ebe63e1889b50b5ebb54bd39b7550762cbe3",
-    commands: "+eval +evalsha +xpending +xgroup +hdel",
+    acl_rules: "+eval +evalsha +xpending +xgroup +hdel",
 };
 
 /// Returns the values of all unexpired presence fields. `KEYS`: ownership hash, expiry set.
-pub(super) const LIVE: Script = Script {
+pub(super) const LIVE_MEMBERS: Script = Script {
     text: r"#!lua flags=allow-oom,no-writes
 local t = redis.call('TIME')
 local now = t[1] * 1000 + math.floor(t[2] / 1000)
@@ -242,7 +242,7 @@ for i = 1, #all, 2 do
 end
 return live",
     sha1: "0fc82c2a3de396c2978410265441cee7d31b357c",
-    commands: "+eval +evalsha +time +hgetall +zscore",
+    acl_rules: "+eval +evalsha +time +hgetall +zscore",
 };
 
 /// Stores a group's checkpoint and counts entries trimmed before delivery, once per group.
@@ -260,8 +260,8 @@ return live",
 /// it is ignored until it can be derived again.
 ///
 /// Avoids `XINFO STREAM` where possible, because its reply includes two entries that can be large.
-pub(super) const MARK: Script = Script {
-    text: of_a_stream!(
+pub(super) const CHECKPOINT: Script = Script {
+    text: stream_script!(
         r"local function note(field, text)
   if redis.call('HGET', KEYS[2], field) ~= text then redis.call('HSET', KEYS[2], field, text) end
 end
@@ -303,14 +303,14 @@ note(ARGV[3], last .. ' ' .. (count and string.format('%.0f', count) or '?'))
 return table.concat({pending[1], pending[2] or '-', last, string.format('%.0f', missed), first or '-'}, ' ')"
     ),
     sha1: "482eab843fa5b669a510e0e7761e5298b26f500d",
-    commands: "+eval +evalsha +xpending +xinfo +xlen +xgroup +hget +hset",
+    acl_rules: "+eval +evalsha +xpending +xinfo +xlen +xgroup +hget +hset",
 };
 
 /// Sets the delivery counts of this member's pending entries. `KEYS`: the stream. `ARGV`: the group, the member,
-/// then pairs of ID and count. Skips trimmed entries, as [`KEEP`] does. Returns the IDs that `XCLAIM` removed from
+/// then pairs of ID and count. Skips trimmed entries, as [`KEEP_ALIVE`] does. Returns the IDs that `XCLAIM` removed from
 /// the pending list because they were deleted with `XDEL`.
 pub(super) const SET_COUNTS: Script = Script {
-    text: of_a_stream!(
+    text: stream_script!(
         r"local key, group, me, deleted = KEYS[1], ARGV[1], ARGV[2], {}
 local first = facts(redis.call('XINFO', 'STREAM', key))['first-entry']
 for i = 3, #ARGV, 2 do
@@ -324,7 +324,7 @@ end
 return deleted"
     ),
     sha1: "903587eab0dbc485b617bddce5af9556cb794d86",
-    commands: "+eval +evalsha +xpending +xinfo +xclaim",
+    acl_rules: "+eval +evalsha +xpending +xinfo +xclaim",
 };
 
 #[cfg(all(test, not(loom)))]
@@ -335,7 +335,17 @@ mod tests {
     #[test]
     fn script_hashes_match_server() {
         let server = PrivateServer::start().unwrap();
-        for script in [ACK, PARK, RETRY, KEEP, TAKE, PRUNE, LIVE, MARK, SET_COUNTS] {
+        for script in [
+            ACK,
+            DEAD_LETTER,
+            RETRY,
+            KEEP_ALIVE,
+            CLAIM,
+            PRUNE,
+            LIVE_MEMBERS,
+            CHECKPOINT,
+            SET_COUNTS,
+        ] {
             let known = server.command(&["SCRIPT", "LOAD", script.text]).unwrap();
             assert_eq!(known.text(), script.sha1, "{}", script.text);
         }

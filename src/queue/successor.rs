@@ -5,118 +5,118 @@ use std::time::Duration;
 
 use crate::{
     Message, Result,
-    batch::Record,
+    batch::IndexEntry,
     clock,
-    consume::{Failures, Flow, Lane, Written, letter_fields},
+    consume::{FailureHistory, Flow, Lane, StoredDeadLetter, dead_letter_fields},
     error::{Error, ErrorKind, Outcome},
     log,
     net::{
-        Connection, Inbox, resp,
-        script::{Form, Script, by_hash_first},
+        Connection, ShortReplyReader, resp,
+        script::{EvalMode, Script, with_eval_fallback},
     },
-    wire::{DeadLetterReason, Letter, MOST_FIELDS},
+    wire::{DeadLetterMetadata, DeadLetterReason, MAX_FIELDS},
 };
 
 use super::{
-    acks::Settled,
+    acks::AckResult,
     birth,
-    group::{Group, Known},
-    origin::Origin,
-    plan::Source,
-    scripts::{PARK, RETRY},
+    group::{AckTracker, DeliveryInfo},
+    origin::RetryMetadata,
+    plan::LaneSource,
+    scripts::{DEAD_LETTER, RETRY},
 };
 
 /// The result of rejecting an entry.
-pub(super) enum Fate {
+pub(super) enum RejectResult {
     /// The retry or dead letter is stored. `Some` for a dead letter.
-    Done(Option<Written>),
+    Done(Option<StoredDeadLetter>),
     /// This member no longer owns the entry.
-    Anothers,
+    NotOwner,
 }
 
 /// A prepared call of the dead-letter or retry script.
-struct Successor {
+struct RejectRequest {
     script: &'static Script,
     keys: Vec<String>,
     args: Vec<Vec<u8>>,
 }
 
-impl Lane<Group> {
+impl Lane<AckTracker> {
     /// Makes one attempt to dead-letter a message.
-    pub(super) fn try_park(
+    pub(super) fn try_dead_letter(
         &mut self,
         index: usize,
         reason: DeadLetterReason,
-        failures: &Failures<'_>,
-    ) -> Result<Fate> {
+        failures: &FailureHistory<'_>,
+    ) -> Result<RejectResult> {
         let record = self.reader.records()[index];
-        let known = self.progress.known(index, &record);
-        let Known { entry, origin, .. } = known;
-        let plan = &self.progress.plan;
+        let info = self.tracker.info(index, &record);
+        let DeliveryInfo { entry, origin, .. } = info;
+        let plan = &self.tracker.shared;
         let message = Message::new(self.reader.bytes(), &record, &self.context);
-        let (fields, payload) = letter_fields(&message, &record);
-        let letter = Letter {
+        let (fields, payload) = dead_letter_fields(&message, &record);
+        let letter = DeadLetterMetadata {
             topic: &self.context.topic,
             partition: origin.partition,
             first: origin.first,
             last: entry,
             attempts: origin.attempts.saturating_add(failures.attempts),
-            deliveries: known.deliveries(failures),
+            deliveries: info.deliveries(failures),
             error: failures.error,
             consumer: &self.context.consumer,
             reason,
-            omitted: (record.pairs as usize).saturating_sub(MOST_FIELDS),
+            omitted: (record.pairs as usize).saturating_sub(MAX_FIELDS),
             payload: payload.as_deref(),
         };
-        let (most, age) = self.plan.parking.keep;
+        let (max, age) = self.config.retry.retention;
         let until = clock::now().duration_since(failures.until);
-        let since = clock::unix_ms(clock::wall()).saturating_sub(known.failed_since_ms(failures));
+        let since = clock::unix_ms(clock::wall()).saturating_sub(info.failed_since_ms(failures));
         let text = |n: u128| n.to_string().into_bytes();
         let mut args = vec![
             entry.to_string().into_bytes(),
-            text(u128::from(most)),
+            text(u128::from(max)),
             text(age.as_millis()),
             text(u128::from(since)),
             text(until.as_millis()),
-            text(letter.own() as u128),
+            text(letter.metadata_count() as u128),
         ];
         for (name, value) in letter.pairs() {
             args.push(name.into());
             args.push(value.into_bytes());
         }
         args.extend(fields.into_iter().flat_map(|(n, v)| [n, v]));
-        let keys = vec![plan.keys.letters.clone()];
-        let script = &PARK;
-        self.write(&Successor { script, keys, args })
+        let keys = vec![plan.keys.dead_letters.clone()];
+        let script = &DEAD_LETTER;
+        self.send_reject(&RejectRequest { script, keys, args })
     }
 
     /// Makes one attempt to schedule a delayed retry.
     pub(super) fn try_retry(
         &mut self,
         index: usize,
-        pause: Duration,
-        failures: &Failures<'_>,
-    ) -> Result<Fate> {
+        delay: Duration,
+        failures: &FailureHistory<'_>,
+    ) -> Result<RejectResult> {
         let record = self.reader.records()[index];
-        let known = self.progress.known(index, &record);
-        let Known { entry, origin, .. } = known;
-        let origin = Origin {
-            since_ms: known.failed_since_ms(failures),
+        let info = self.tracker.info(index, &record);
+        let DeliveryInfo { entry, origin, .. } = info;
+        let origin = RetryMetadata {
+            since_ms: info.failed_since_ms(failures),
             attempts: origin.attempts.saturating_add(1),
-            deliveries: known.deliveries(failures),
+            deliveries: info.deliveries(failures),
             ..origin
         };
-        let plan = &self.progress.plan;
+        let plan = &self.tracker.shared;
         // The prefix prevents collisions between IDs of the retry stream and of the partition.
-        let of = match self.progress.source {
-            Source::Retries => "r",
-            Source::Partition(_) => "",
+        let prefix = match self.tracker.source {
+            LaneSource::Retries => "r",
+            LaneSource::Partition(_) => "",
         };
-        let item = format!("{of}{}-{}-{entry}", origin.partition, origin.attempts);
+        let item = format!("{prefix}{}-{}-{entry}", origin.partition, origin.attempts);
         let mut args = vec![
             entry.to_string().into_bytes(),
             item.into_bytes(),
-            pause.as_millis().to_string().into_bytes(),
+            delay.as_millis().to_string().into_bytes(),
         ];
         for (name, value) in origin.pairs() {
             args.push(name.into());
@@ -127,134 +127,141 @@ impl Lane<Group> {
                 .into_iter()
                 .flat_map(|(n, v)| [n, v]),
         );
-        let keys = vec![plan.keys.bucket.clone(), plan.keys.items.clone()];
+        let keys = vec![plan.keys.delay_queue.clone(), plan.keys.items.clone()];
         let script = &RETRY;
-        self.write(&Successor { script, keys, args })
+        self.send_reject(&RejectRequest { script, keys, args })
     }
 
     /// Copies the message's fields, up to the script argument limit.
-    fn fields_of(&self, record: &Record) -> Vec<(Vec<u8>, Vec<u8>)> {
+    fn fields_of(&self, record: &IndexEntry) -> Vec<(Vec<u8>, Vec<u8>)> {
         let message = Message::new(self.reader.bytes(), record, &self.context);
         let own = |(name, value): (&[u8], &[u8])| (name.to_vec(), value.to_vec());
-        message.fields().take(MOST_FIELDS).map(own).collect()
+        message.fields().take(MAX_FIELDS).map(own).collect()
     }
 
-    fn write(&mut self, successor: &Successor) -> Result<Fate> {
+    fn send_reject(&mut self, request: &RejectRequest) -> Result<RejectResult> {
         self.connect()?;
         let Self {
-            progress,
+            tracker: progress,
             reader,
-            inbox,
-            plan,
+            replies: inbox,
+            config: plan,
             ..
         } = self;
-        let (Some(connection), key) = reader.connection_to() else {
+        let (Some(connection), key) = reader.connection_and_key() else {
             return Err(Error::new(
                 ErrorKind::Io,
                 "store a retry or dead letter",
                 "not connected",
             ));
         };
-        let patience = plan.read.slack;
-        let answer = by_hash_first(|form| {
-            progress.exchange((connection, inbox), form, successor, key, patience)
+        let timeout = plan.read.slack;
+        let reply = with_eval_fallback(|form| {
+            progress.exchange((connection, inbox), form, request, key, timeout)
         });
-        answer.map_err(|e| {
-            let keys: Vec<&str> = successor.keys.iter().map(String::as_str).collect();
-            let e = successor.script.saying_what_to_grant(e, &keys);
+        reply.map_err(|e| {
+            let keys: Vec<&str> = request.keys.iter().map(String::as_str).collect();
+            let e = request.script.with_acl_hint(e, &keys);
             let about_entry = matches!(e.server_code(), Some("NOGROUP" | "UNCLAIMED" | "CLAIMED"));
-            let about = if about_entry { key } else { keys[0].as_bytes() };
-            plan.target.about(e.on_key(about))
+            let error_key = if about_entry { key } else { keys[0].as_bytes() };
+            plan.target.add_context(e.with_key(error_key))
         })
     }
 }
 
-impl Group {
+impl AckTracker {
     fn exchange(
         &self,
-        (connection, inbox): (&mut Connection, &mut Inbox),
-        form: Form,
-        successor: &Successor,
+        (connection, replies): (&mut Connection, &mut ShortReplyReader),
+        form: EvalMode,
+        request: &RejectRequest,
         stream: &[u8],
-        patience: Duration,
-    ) -> Result<Fate> {
-        let Successor { script, keys, args } = successor;
+        timeout: Duration,
+    ) -> Result<RejectResult> {
+        let RejectRequest { script, keys, args } = request;
         let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
         let mut out = Vec::with_capacity(args.iter().map(|a| a.len() + 16).sum::<usize>() + 512);
-        let of = (self.source, stream);
-        self.plan
-            .begin((script, form), &mut out, of, &keys, args.len());
+        let source_key = (self.source, stream);
+        self.shared
+            .begin_script((script, form), &mut out, source_key, &keys, args.len());
         for arg in args {
             resp::arg(&mut out, arg);
         }
-        let mut fate = None;
-        inbox.exchange(connection, &out, 1, patience, |_, answer| {
-            fate = match answer {
-                b"x" => Some(Fate::Anothers),
-                b"d" => Some(Fate::Done(None)),
-                written => Written::parse(written).map(|written| Fate::Done(Some(written))),
+        let mut commit_result = None;
+        replies.exchange(connection, &out, 1, timeout, |_, reply| {
+            commit_result = match reply {
+                b"x" => Some(RejectResult::NotOwner),
+                b"d" => Some(RejectResult::Done(None)),
+                written => StoredDeadLetter::parse(written)
+                    .map(|written| RejectResult::Done(Some(written))),
             };
         })?;
-        fate.ok_or_else(|| {
-            let what = "unexpected script reply";
-            Error::new(ErrorKind::Protocol, "store a retry or dead letter", what)
+        commit_result.ok_or_else(|| {
+            let description = "unexpected script reply";
+            Error::new(
+                ErrorKind::Protocol,
+                "store a retry or dead letter",
+                description,
+            )
         })
     }
 }
 
-impl Group {
+impl AckTracker {
     /// Calls `attempt` until the retry or dead letter is stored, the entry is lost or the lane is
     /// interrupted.
-    pub(super) fn succeed(
+    pub(super) fn reject(
         lane: &mut Lane<Self>,
         index: usize,
-        mut attempt: impl FnMut(&mut Lane<Self>) -> Result<Fate>,
-        told: impl FnOnce(&mut Lane<Self>, Option<Written>),
+        mut attempt: impl FnMut(&mut Lane<Self>) -> Result<RejectResult>,
+        on_stored: impl FnOnce(&mut Lane<Self>, Option<StoredDeadLetter>),
     ) -> Flow {
         let Lane {
-            progress, reader, ..
+            tracker: progress,
+            reader,
+            ..
         } = lane;
-        progress.owe(reader.records(), index);
+        progress.buffer_acks(reader.records(), index);
         let mut may_be_done = false;
         loop {
-            match lane.heed_signals() {
-                Flow::On => {}
-                away => return away,
+            match lane.poll_signals() {
+                Flow::Continue => {}
+                other => return other,
             }
             match attempt(lane) {
-                Ok(fate) => {
-                    lane.reads_again();
-                    lane.progress.settled = index + 1;
-                    match fate {
-                        Fate::Done(letter) => {
-                            lane.progress.count_deleted(1);
-                            told(lane, letter);
+                Ok(commit_result) => {
+                    lane.mark_recovered();
+                    lane.tracker.acked_end = index + 1;
+                    match commit_result {
+                        RejectResult::Done(letter) => {
+                            lane.tracker.count_deleted(1);
+                            on_stored(lane, letter);
                         }
-                        Fate::Anothers if may_be_done => log::info!(
+                        RejectResult::NotOwner if may_be_done => log::info!(
                             "reply lost: the failed message was either stored as a retry or \
                              dead letter, or claimed by another member \
                              (event=reject_unconfirmed {lane})"
                         ),
-                        Fate::Anothers => {
-                            let late = Settled {
+                        RejectResult::NotOwner => {
+                            let late = AckResult {
                                 acked: 0,
                                 late: 1,
                                 first_late: Some(lane.reader.records()[index].id),
                             };
-                            Self::heed_settled(lane, late);
+                            Self::record_acks(lane, late);
                         }
                     }
-                    return Flow::On;
+                    return Flow::Continue;
                 }
                 Err(e) => {
                     may_be_done |= e.outcome() != Outcome::NotApplied;
-                    lane.progress.heed_refusal(&e);
-                    if birth::is_gone(&e) {
+                    lane.tracker.check_lease_error(&e);
+                    if birth::is_group_missing(&e) {
                         // The recreated group redelivers the entry.
-                        lane.progress.settled = index + 1;
-                        return Flow::On;
+                        lane.tracker.acked_end = index + 1;
+                        return Flow::Continue;
                     }
-                    lane.wait_out(&e);
+                    lane.back_off(&e);
                 }
             }
         }

@@ -3,32 +3,36 @@
 use crate::{
     Result, StreamId,
     error::{Error, ErrorKind},
-    net::{Connection, script::by_hash_first},
+    net::{Connection, script::with_eval_fallback},
 };
 
 use super::{
-    plan::{GroupPlan, Source},
-    scripts::TAKE,
+    plan::{GroupContext, LaneSource},
+    scripts::CLAIM,
 };
 
 /// The maximum number of entries per request, to avoid blocking the server.
-const AT_ONCE: u64 = 200;
+const MAX_CLAIMS_PER_REQUEST: u64 = 200;
 
 #[derive(Debug, Default)]
-pub(super) struct Taken {
+pub(super) struct ClaimedEntries {
     pub(super) entries: u64,
     /// Pending entries that were deleted from the stream. Not included in `entries`.
-    pub(super) gone: Vec<StreamId>,
+    pub(super) deleted: Vec<StreamId>,
     /// Whether more entries may remain.
     pub(super) more: bool,
 }
 
-const SHOWN: usize = 10;
+const MAX_LOGGED_IDS: usize = 10;
 
 /// Formats the first few IDs for a log message.
-pub(super) fn shown(ids: &[StreamId]) -> String {
-    let mut texts: Vec<_> = ids.iter().take(SHOWN).map(StreamId::to_string).collect();
-    if ids.len() > SHOWN {
+pub(super) fn format_ids(ids: &[StreamId]) -> String {
+    let mut texts: Vec<_> = ids
+        .iter()
+        .take(MAX_LOGGED_IDS)
+        .map(StreamId::to_string)
+        .collect();
+    if ids.len() > MAX_LOGGED_IDS {
         texts.push("...".into());
     }
     texts.join(" ")
@@ -41,61 +45,61 @@ pub(super) fn shown(ids: &[StreamId]) -> String {
 ///
 /// On a Redis error, the output argument still holds the earlier rounds' results. The failed
 /// request may also have claimed entries.
-pub(super) fn take_over(
+pub(super) fn claim_pending(
     connection: &mut Connection,
-    plan: &GroupPlan,
-    of: (Source, &[u8]),
+    plan: &GroupContext,
+    source_key: (LaneSource, &[u8]),
     (other, rounds): (&str, usize),
-    taken: &mut Taken,
+    claimed: &mut ClaimedEntries,
 ) -> Result<()> {
     for _ in 0..rounds {
-        let some = take_some(connection, plan, of, other)?;
-        taken.entries += some.entries;
-        taken.gone.extend(some.gone);
-        taken.more = some.more;
-        if !taken.more {
+        let chunk = claim_chunk(connection, plan, source_key, other)?;
+        claimed.entries += chunk.entries;
+        claimed.deleted.extend(chunk.deleted);
+        claimed.more = chunk.more;
+        if !claimed.more {
             break;
         }
     }
     Ok(())
 }
 
-fn take_some(
+fn claim_chunk(
     connection: &mut Connection,
-    plan: &GroupPlan,
-    (source, stream): (Source, &[u8]),
+    plan: &GroupContext,
+    (source, stream): (LaneSource, &[u8]),
     other: &str,
-) -> Result<Taken> {
-    let answer: redis::Value = by_hash_first(|form| {
+) -> Result<ClaimedEntries> {
+    let reply: redis::Value = with_eval_fallback(|form| {
         let cmd = plan.command(
-            (&TAKE, form),
+            (&CLAIM, form),
             (source, stream),
-            &[other, &AT_ONCE.to_string()],
+            &[other, &MAX_CLAIMS_PER_REQUEST.to_string()],
         );
-        connection.ask(&cmd, plan.timeout)
+        connection.query(&cmd, plan.timeout)
     })
     .map_err(|e| {
-        let e = TAKE.saying_what_to_grant(e, &[&*String::from_utf8_lossy(stream)]);
-        e.during("claim pending messages").on_key(stream)
+        let e = CLAIM.with_acl_hint(e, &[&*String::from_utf8_lossy(stream)]);
+        e.with_operation("claim pending messages").with_key(stream)
     })?;
-    let wrong = || {
-        let what = "unexpected script reply";
-        Error::new(ErrorKind::Protocol, "claim pending messages", what)
+    let invalid_reply = || {
+        let description = "unexpected script reply";
+        Error::new(ErrorKind::Protocol, "claim pending messages", description)
     };
-    let redis::Value::Array(answer) = answer else {
-        return Err(wrong());
+    let redis::Value::Array(reply) = reply else {
+        return Err(invalid_reply());
     };
-    let Some((redis::Value::Int(found), gone)) = answer.split_first() else {
-        return Err(wrong());
+    let Some((redis::Value::Int(found), deleted)) = reply.split_first() else {
+        return Err(invalid_reply());
     };
     let id = |value: &redis::Value| match value {
         redis::Value::BulkString(text) => StreamId::parse(text),
         _ => None,
     };
     let found = u64::try_from(*found).unwrap_or_default();
-    Ok(Taken {
-        entries: found.saturating_sub(gone.len() as u64),
-        gone: gone.iter().filter_map(id).collect(),
-        more: found >= AT_ONCE,
+    Ok(ClaimedEntries {
+        entries: found.saturating_sub(deleted.len() as u64),
+        deleted: deleted.iter().filter_map(id).collect(),
+        more: found >= MAX_CLAIMS_PER_REQUEST,
     })
 }

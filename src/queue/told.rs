@@ -35,47 +35,51 @@ pub(crate) struct MemberInfo {
 }
 
 /// Parses an `XINFO GROUPS` reply.
-pub(crate) fn groups_in(answer: Value) -> Result<Vec<GroupInfo>> {
-    all_in(answer, "group", |facts| {
+pub(crate) fn parse_groups(reply: Value) -> Result<Vec<GroupInfo>> {
+    parse_list(reply, "group", |fields| {
         Some(GroupInfo {
-            name: facts.text("name")?.to_vec(),
-            members: facts.number("consumers").unwrap_or(0),
-            delivered: StreamId::parse(facts.text("last-delivered-id")?)?,
-            pending: facts.number("pending")?,
-            read: facts.number("entries-read"),
+            name: fields.text("name")?.to_vec(),
+            members: fields.number("consumers").unwrap_or(0),
+            delivered: StreamId::parse(fields.text("last-delivered-id")?)?,
+            pending: fields.number("pending")?,
+            read: fields.number("entries-read"),
         })
     })
 }
 
 /// Parses an `XINFO CONSUMERS` reply.
-pub(crate) fn members_in(answer: Value) -> Result<Vec<MemberInfo>> {
-    all_in(answer, "group member", |facts| {
+pub(crate) fn parse_members(reply: Value) -> Result<Vec<MemberInfo>> {
+    parse_list(reply, "group member", |fields| {
         Some(MemberInfo {
-            name: String::from_utf8_lossy(facts.text("name")?).into_owned(),
-            pending: facts.number("pending")?,
-            idle: Duration::from_millis(facts.number("idle")?),
+            name: String::from_utf8_lossy(fields.text("name")?).into_owned(),
+            pending: fields.number("pending")?,
+            idle: Duration::from_millis(fields.number("idle")?),
         })
     })
 }
 
-fn all_in<T>(answer: Value, what: &str, read: impl Fn(&Facts) -> Option<T>) -> Result<Vec<T>> {
-    let items = match answer {
+fn parse_list<T>(
+    reply: Value,
+    description: &str,
+    read: impl Fn(&InfoFields) -> Option<T>,
+) -> Result<Vec<T>> {
+    let items = match reply {
         Value::Array(items) | Value::Set(items) => items,
         _ => Vec::new(),
     };
     let each = items.into_iter().map(|item| {
-        read(&Facts::of(item)).ok_or_else(|| {
-            let what = format!("the reply lacks required fields of a {what}");
-            Error::new(ErrorKind::Protocol, "XINFO", what)
+        read(&InfoFields::new(item)).ok_or_else(|| {
+            let description = format!("the reply lacks required fields of a {description}");
+            Error::new(ErrorKind::Protocol, "XINFO", description)
         })
     });
     each.collect()
 }
 
-struct Facts(Vec<(Value, Value)>);
+struct InfoFields(Vec<(Value, Value)>);
 
-impl Facts {
-    fn of(item: Value) -> Self {
+impl InfoFields {
+    fn new(item: Value) -> Self {
         Self(match item {
             Value::Map(pairs) => pairs,
             Value::Array(all) => {
@@ -125,7 +129,7 @@ mod tests {
     }
 
     /// Returns unknown fields, some with non-string names.
-    fn unheard_of() -> Vec<(Value, Value)> {
+    fn unknown_fields() -> Vec<(Value, Value)> {
         vec![
             (bulk("lag"), Value::Nil),
             (bulk("new"), Value::Array(vec![Value::Int(1), Value::Nil])),
@@ -136,14 +140,14 @@ mod tests {
     }
 
     /// Returns every rotation of the fields, in RESP2 and RESP3 form.
-    fn shuffled(facts: &[(Value, Value)]) -> Vec<Value> {
+    fn shuffled(fields: &[(Value, Value)]) -> Vec<Value> {
         let mut all = Vec::new();
-        for turn in 0..facts.len() {
-            let mut facts = facts.to_vec();
-            facts.rotate_left(turn);
-            let flat = facts.iter().flat_map(|(k, v)| [k.clone(), v.clone()]);
+        for turn in 0..fields.len() {
+            let mut fields = fields.to_vec();
+            fields.rotate_left(turn);
+            let flat = fields.iter().flat_map(|(k, v)| [k.clone(), v.clone()]);
             all.push(Value::Array(flat.collect()));
-            all.push(Value::Map(facts));
+            all.push(Value::Map(fields));
         }
         all
     }
@@ -162,35 +166,35 @@ mod tests {
             (bulk as fn(&str) -> Value, Value::Int(3)),
             (simple, bulk("3")),
         ] {
-            let mut facts = vec![
+            let mut fields = vec![
                 (as_text("name"), as_text("billing")),
                 (as_text("consumers"), Value::Int(2)),
                 (as_text("pending"), pending),
                 (as_text("last-delivered-id"), as_text("5-1")),
             ];
-            for more in [Vec::new(), unheard_of()] {
-                facts.extend(more);
-                let answer = Value::Array(shuffled(&facts));
-                let groups = groups_in(answer).unwrap();
+            for more in [Vec::new(), unknown_fields()] {
+                fields.extend(more);
+                let reply = Value::Array(shuffled(&fields));
+                let groups = parse_groups(reply).unwrap();
                 assert!(groups.iter().all(|g| *g == want), "{groups:?}");
-                assert_eq!(groups.len(), 2 * facts.len());
+                assert_eq!(groups.len(), 2 * fields.len());
             }
-            facts.push((bulk("entries-read"), Value::Int(9)));
-            let groups = groups_in(Value::Array(vec![Value::Map(facts)])).unwrap();
+            fields.push((bulk("entries-read"), Value::Int(9)));
+            let groups = parse_groups(Value::Array(vec![Value::Map(fields)])).unwrap();
             assert_eq!(groups[0].read, Some(9));
         }
-        assert_eq!(groups_in(Value::Nil).unwrap(), []);
+        assert_eq!(parse_groups(Value::Nil).unwrap(), []);
     }
 
     #[test]
     fn parses_members_with_unknown_fields() {
-        let mut facts = unheard_of();
-        facts.extend([
+        let mut fields = unknown_fields();
+        fields.extend([
             (bulk("idle"), Value::Int(1500)),
             (bulk("name"), bulk("m")),
             (bulk("pending"), Value::Int(0)),
         ]);
-        let members = members_in(Value::Array(shuffled(&facts))).unwrap();
+        let members = parse_members(Value::Array(shuffled(&fields))).unwrap();
         let want = MemberInfo {
             name: "m".into(),
             pending: 0,
@@ -203,8 +207,8 @@ mod tests {
     #[test]
     fn incomplete_group_is_an_error() {
         let half = Value::Array(vec![bulk("name"), bulk("half")]);
-        for odd in [half, Value::Int(7), Value::Nil] {
-            let e = groups_in(Value::Array(vec![odd])).unwrap_err();
+        for invalid in [half, Value::Int(7), Value::Nil] {
+            let e = parse_groups(Value::Array(vec![invalid])).unwrap_err();
             assert_eq!(e.kind(), ErrorKind::Protocol, "{e}");
         }
     }

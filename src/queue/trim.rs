@@ -9,37 +9,37 @@ use redis::{Cmd, Value};
 
 use crate::{Result, StreamId, net::Connection};
 
-use super::birth::is_gone;
+use super::birth::is_group_missing;
 
 /// The maximum number of entries per `XTRIM`.
-const STEP: u32 = 1000;
+const MAX_TRIM_STEP: u32 = 1000;
 /// The maximum number of entries per `XDEL`.
-const FEW: usize = 16;
+const MAX_XDEL_IDS: usize = 16;
 
 /// The entries to keep.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Leave {
+pub(crate) enum TrimStrategy {
     /// Keep entries with this ID or a higher one.
-    From(StreamId),
+    MinId(StreamId),
     /// Keep this many of the newest entries.
-    Newest(u64),
+    MaxLen(u64),
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct How {
+pub(crate) struct TrimOptions {
     /// If `false`, up to one node of extra entries may remain.
     pub(crate) exact: bool,
     /// The timeout of each step.
     pub(crate) timeout: Duration,
 }
 
-impl Leave {
+impl TrimStrategy {
     fn command(self, stream: &[u8], token: &str) -> Cmd {
         let mut cmd = redis::cmd("XTRIM");
         cmd.arg(stream);
         match self {
-            Self::From(id) => cmd.arg("MINID").arg(token).arg(id.to_string()),
-            Self::Newest(n) => cmd.arg("MAXLEN").arg(token).arg(n),
+            Self::MinId(id) => cmd.arg("MINID").arg(token).arg(id.to_string()),
+            Self::MaxLen(n) => cmd.arg("MAXLEN").arg(token).arg(n),
         };
         cmd
     }
@@ -54,70 +54,77 @@ impl Leave {
 pub(crate) fn trim(
     connection: &mut Connection,
     stream: &[u8],
-    leave: Leave,
-    how: How,
-    goes_on: &mut dyn FnMut(u64) -> bool,
+    strategy: TrimStrategy,
+    options: TrimOptions,
+    should_continue: &mut dyn FnMut(u64) -> bool,
 ) -> Result<u64> {
-    if leave == Leave::From(StreamId::MIN) {
+    if strategy == TrimStrategy::MinId(StreamId::MIN) {
         return Ok(0);
     }
     let mut all = 0;
-    let mut bounded = leave.command(stream, "~");
-    bounded.arg("LIMIT").arg(STEP);
+    let mut bounded = strategy.command(stream, "~");
+    bounded.arg("LIMIT").arg(MAX_TRIM_STEP);
     // A node larger than LIMIT is only removed under the server's default limit.
-    for cmd in [bounded, leave.command(stream, "~")] {
+    for cmd in [bounded, strategy.command(stream, "~")] {
         loop {
-            let done = deleted(connection, &cmd, how.timeout)?;
+            let done = run_delete(connection, &cmd, options.timeout)?;
             all += done;
             if done == 0 {
                 break;
             }
-            if !goes_on(all) {
+            if !should_continue(all) {
                 return Ok(all);
             }
         }
     }
-    if !how.exact {
+    if !options.exact {
         return Ok(all);
     }
-    if let Leave::From(id) = leave
-        && has_holes(connection, stream, id, how.timeout)?
+    if let TrimStrategy::MinId(id) = strategy
+        && has_holes(connection, stream, id, options.timeout)?
     {
-        let mut goes_on = |more| goes_on(all + more);
-        return Ok(all + one_by_one(connection, stream, id, how.timeout, &mut goes_on)?);
+        let mut should_continue = |more| should_continue(all + more);
+        return Ok(all
+            + delete_individually(
+                connection,
+                stream,
+                id,
+                options.timeout,
+                &mut should_continue,
+            )?);
     }
-    let exact = leave.command(stream, "=");
-    Ok(all + deleted(connection, &exact, how.timeout)?)
+    let exact = strategy.command(stream, "=");
+    Ok(all + run_delete(connection, &exact, options.timeout)?)
 }
 
 /// Like an exact [`trim`], but deletes a limited number of the oldest entries before `id`.
 pub(crate) fn trim_oldest(
     connection: &mut Connection,
     stream: &[u8],
-    (id, most): (StreamId, u64),
+    (id, max): (StreamId, u64),
     timeout: Duration,
-    goes_on: &mut dyn FnMut(u64) -> bool,
+    should_continue: &mut dyn FnMut(u64) -> bool,
 ) -> Result<u64> {
-    let mut left = most;
+    let mut left = max;
     while left > 0 {
-        let mut cmd = Leave::From(id).command(stream, "~");
-        cmd.arg("LIMIT").arg(left.min(STEP.into()));
-        let done = deleted(connection, &cmd, timeout)?;
+        let mut cmd = TrimStrategy::MinId(id).command(stream, "~");
+        cmd.arg("LIMIT").arg(left.min(MAX_TRIM_STEP.into()));
+        let done = run_delete(connection, &cmd, timeout)?;
         left = left.saturating_sub(done);
-        if done == 0 || !goes_on(most - left) {
+        if done == 0 || !should_continue(max - left) {
             break;
         }
     }
     // The remainder is less than a node.
-    while left > 0 && goes_on(most - left) {
-        let few = left.min(FEW as u64) as usize;
+    while left > 0 && should_continue(max - left) {
+        let few = left.min(MAX_XDEL_IDS as u64) as usize;
         let done = delete_few(connection, stream, id, few, timeout)?;
         left = left.saturating_sub(done);
         if done == 0 {
             break;
         }
     }
-    Ok(most - left)
+    Ok(max - left)
 }
 
 /// Returns `true` if `XDEL` removed an entry at or after `id`.
@@ -132,14 +139,14 @@ pub(super) fn has_holes(
 ) -> Result<bool> {
     let mut cmd = redis::cmd("XINFO");
     cmd.arg("STREAM").arg(stream);
-    let facts = match connection.call(&cmd, timeout) {
-        Err(e) if is_gone(&e) => return Ok(false),
-        facts => facts?,
+    let fields = match connection.call(&cmd, timeout) {
+        Err(e) if is_group_missing(&e) => return Ok(false),
+        fields => fields?,
     };
-    let Value::Array(facts) = facts else {
+    let Value::Array(fields) = fields else {
         return Ok(true); // Assume the worst for an unknown reply format.
     };
-    let found = facts.chunks_exact(2).find_map(|pair| match pair {
+    let found = fields.chunks_exact(2).find_map(|pair| match pair {
         [Value::BulkString(name), Value::BulkString(last)] if name == b"max-deleted-entry-id" => {
             StreamId::parse(last)
         }
@@ -149,18 +156,18 @@ pub(super) fn has_holes(
 }
 
 /// Uses `XDEL` on the entries before `id` that approximate trimming left.
-fn one_by_one(
+fn delete_individually(
     connection: &mut Connection,
     stream: &[u8],
     id: StreamId,
     timeout: Duration,
-    goes_on: &mut dyn FnMut(u64) -> bool,
+    should_continue: &mut dyn FnMut(u64) -> bool,
 ) -> Result<u64> {
     let mut all = 0;
     loop {
-        let done = delete_few(connection, stream, id, FEW, timeout)?;
+        let done = delete_few(connection, stream, id, MAX_XDEL_IDS, timeout)?;
         all += done;
-        if done == 0 || !goes_on(all) {
+        if done == 0 || !should_continue(all) {
             return Ok(all);
         }
     }
@@ -177,7 +184,7 @@ fn delete_few(
     let mut cmd = redis::cmd("XRANGE");
     cmd.arg(stream).arg("-").arg(id.before().to_string());
     cmd.arg("COUNT").arg(few);
-    let entries: Vec<(Vec<u8>, Value)> = connection.ask(&cmd, timeout)?;
+    let entries: Vec<(Vec<u8>, Value)> = connection.query(&cmd, timeout)?;
     if entries.is_empty() {
         return Ok(0);
     }
@@ -186,11 +193,11 @@ fn delete_few(
     for (id, _) in &entries {
         cmd.arg(id);
     }
-    deleted(connection, &cmd, timeout)
+    run_delete(connection, &cmd, timeout)
 }
 
-fn deleted(connection: &mut Connection, cmd: &Cmd, timeout: Duration) -> Result<u64> {
-    let n: i64 = connection.ask(cmd, timeout)?;
+fn run_delete(connection: &mut Connection, cmd: &Cmd, timeout: Duration) -> Result<u64> {
+    let n: i64 = connection.query(cmd, timeout)?;
     Ok(n.unsigned_abs())
 }
 

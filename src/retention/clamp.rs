@@ -4,7 +4,7 @@ use crate::StreamId;
 
 /// A partition's state after trimming the expired entries that all consumers have processed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Sight {
+pub(crate) struct PartitionStats {
     /// Entries before this ID are expired.
     pub(crate) cutoff: StreamId,
     pub(crate) length: u64,
@@ -15,7 +15,7 @@ pub(crate) struct Sight {
 }
 
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub(crate) struct Terms {
+pub(crate) struct TrimLimits {
     /// `MaxLen`.
     pub(crate) max_len: u64,
     /// `ClampReleaseThreshold`.
@@ -23,16 +23,16 @@ pub(crate) struct Terms {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Verdict {
+pub(crate) enum TrimDecision {
     /// Trim all expired entries. None is unread.
-    Free,
+    TrimExpired,
     /// Keep the expired entries that are unread.
-    Held,
+    KeepUnread,
     /// Trim expired entries even if unread, then trim to this length if one is given.
-    Released(Option<u64>),
+    ForceTrim(Option<u64>),
 }
 
-impl Terms {
+impl TrimLimits {
     /// Predicts how many of `length` messages a sweep deletes, given how many of the oldest are processed and expired.
     pub(crate) fn deletable(&self, length: u64, processed: u64, expired: u64) -> u64 {
         let backlog = length.saturating_sub(processed);
@@ -63,19 +63,19 @@ impl Terms {
         if release_at == 0 {
             return None; // Trim by age only.
         }
-        let room = self.max_len.saturating_sub(release_at).max(1);
-        Some(length.saturating_sub(room).min(release_at).max(1))
+        let headroom = self.max_len.saturating_sub(release_at).max(1);
+        Some(length.saturating_sub(headroom).min(release_at).max(1))
     }
 }
 
-pub(crate) fn decide(sight: &Sight, terms: &Terms) -> Verdict {
-    let held = sight.unread && sight.low.is_some_and(|low| low < sight.cutoff);
+pub(crate) fn decide(stats: &PartitionStats, limits: &TrimLimits) -> TrimDecision {
+    let held = stats.unread && stats.low.is_some_and(|low| low < stats.cutoff);
     if !held {
-        Verdict::Free
-    } else if sight.length < terms.release_at() {
-        Verdict::Held
+        TrimDecision::TrimExpired
+    } else if stats.length < limits.release_at() {
+        TrimDecision::KeepUnread
     } else {
-        Verdict::Released(terms.target(sight.length))
+        TrimDecision::ForceTrim(limits.target(stats.length))
     }
 }
 
@@ -85,15 +85,15 @@ mod tests {
 
     use super::*;
 
-    const FREE: Verdict = Verdict::Free;
-    const HELD: Verdict = Verdict::Held;
+    const FREE: TrimDecision = TrimDecision::TrimExpired;
+    const HELD: TrimDecision = TrimDecision::KeepUnread;
 
     fn id(ms: u64) -> StreamId {
         StreamId::new(ms, 0)
     }
 
-    fn released(target: u64) -> Verdict {
-        Verdict::Released(Some(target))
+    fn released(target: u64) -> TrimDecision {
+        TrimDecision::ForceTrim(Some(target))
     }
 
     #[test]
@@ -131,20 +131,41 @@ mod tests {
             (1, 0.0001, 0, Some(50), true, HELD),
             (100, 0.0001, 1, Some(50), true, released(1)),
             // A threshold of 0 or less disables the protection.
-            (10_000, 0.0, 1, Some(50), true, Verdict::Released(None)),
-            (10_000, -1.0, 9000, Some(50), true, Verdict::Released(None)),
-            (10_000, f64::NAN, 1, Some(50), true, Verdict::Released(None)),
+            (
+                10_000,
+                0.0,
+                1,
+                Some(50),
+                true,
+                TrimDecision::ForceTrim(None),
+            ),
+            (
+                10_000,
+                -1.0,
+                9000,
+                Some(50),
+                true,
+                TrimDecision::ForceTrim(None),
+            ),
+            (
+                10_000,
+                f64::NAN,
+                1,
+                Some(50),
+                true,
+                TrimDecision::ForceTrim(None),
+            ),
             (10_000, 0.0, 1, Some(50), false, FREE),
         ];
         for (i, (max_len, threshold, length, low, unread, want)) in rows.into_iter().enumerate() {
-            let sight = Sight {
+            let stats = PartitionStats {
                 cutoff: id(100),
                 length,
                 low: low.map(id),
                 unread,
             };
-            let terms = Terms { max_len, threshold };
-            assert_eq!(decide(&sight, &terms), want, "row {i}");
+            let limits = TrimLimits { max_len, threshold };
+            assert_eq!(decide(&stats, &limits), want, "row {i}");
         }
     }
 
@@ -165,42 +186,42 @@ mod tests {
             // Remove the expired entries that all readers have processed.
             let rest: Vec<u64> =
                 stream.iter().filter(|e| !(finished(e) && **e < cutoff)).copied().collect();
-            let sight = Sight {
+            let stats = PartitionStats {
                 cutoff: id(cutoff),
                 length: rest.len() as u64,
                 low: low.map(id),
                 unread: rest.iter().any(|e| *e < cutoff && !finished(&e)),
             };
-            let terms = Terms { max_len, threshold };
-            let verdict = decide(&sight, &terms);
+            let limits = TrimLimits { max_len, threshold };
+            let decision = decide(&stats, &limits);
             let young = rest.iter().filter(|e| **e >= cutoff).count() as u64;
-            let left: Vec<u64> = match verdict {
-                Verdict::Held => rest.clone(),
-                Verdict::Free => rest.iter().filter(|e| **e >= cutoff).copied().collect(),
-                Verdict::Released(target) => {
-                    let most = target.unwrap_or(u64::MAX).min(young);
-                    rest[rest.len() - most as usize..].to_vec()
+            let left: Vec<u64> = match decision {
+                TrimDecision::KeepUnread => rest.clone(),
+                TrimDecision::TrimExpired => rest.iter().filter(|e| **e >= cutoff).copied().collect(),
+                TrimDecision::ForceTrim(target) => {
+                    let max = target.unwrap_or(u64::MAX).min(young);
+                    rest[rest.len() - max as usize..].to_vec()
                 }
             };
             let unread_gone = stream.iter().filter(|e| !finished(e) && !left.contains(e)).count();
-            match verdict {
-                Verdict::Free => {
+            match decision {
+                TrimDecision::TrimExpired => {
                     prop_assert_eq!(unread_gone, 0);
                     prop_assert_eq!(left.len() as u64, young);
                 }
-                Verdict::Held => {
+                TrimDecision::KeepUnread => {
                     prop_assert_eq!(unread_gone, 0);
-                    prop_assert!((rest.len() as u64) < terms.release_at());
-                    prop_assert!(young < sight.length, "an expired entry must be kept");
+                    prop_assert!((rest.len() as u64) < limits.release_at());
+                    prop_assert!(young < stats.length, "an expired entry must be kept");
                 }
-                Verdict::Released(target) => {
+                TrimDecision::ForceTrim(target) => {
                     prop_assert!(unread_gone > 0, "a forced trim must delete an unread entry");
-                    prop_assert!(sight.length >= terms.release_at());
+                    prop_assert!(stats.length >= limits.release_at());
                     if let Some(target) = target {
                         prop_assert!(left.len() as u64 <= target && 1 <= target);
-                        prop_assert!(target <= terms.release_at().max(1));
-                        prop_assert!(target < sight.length || sight.length == 1);
-                        prop_assert!(left.len() as u64 <= terms.max_len);
+                        prop_assert!(target <= limits.release_at().max(1));
+                        prop_assert!(target < stats.length || stats.length == 1);
+                        prop_assert!(left.len() as u64 <= limits.max_len);
                     } else {
                         prop_assert_eq!(left.len() as u64, young);
                     }

@@ -19,14 +19,17 @@ use parking_lot::Mutex;
 
 use crate::{
     TopicSettings, Trim, monitor,
-    net::{Background, Interrupt, Target},
-    publish::Partitions,
-    trims::AllTrims,
+    net::{Interrupt, Target, Worker},
+    publish::PartitionCount,
+    trims::TrimCounters,
     wire::Keys,
 };
 
-pub use sweep::PartitionSweep;
-pub(crate) use sweep::{Cut, Place, Policy, Strangers, everybody, is_any_between, sweep};
+pub use sweep::RetentionReport;
+pub(crate) use sweep::{
+    PartitionRef, RetentionPolicy, TrimJob, UnregisteredConsumers, all_readers, is_any_between,
+    sweep,
+};
 use trimmer::Trimmer;
 pub(crate) use trimmer::server_ms;
 
@@ -35,21 +38,21 @@ const ADDED: u32 = 1 << 1;
 /// How long the trimmer may take to release its locks at shutdown.
 const GRACE: Duration = Duration::from_millis(300);
 
-pub(crate) struct Terms {
+pub(crate) struct RetentionConfig {
     pub(crate) target: Arc<Target>,
     pub(crate) keys: Keys,
     pub(crate) client_name: String,
     /// The 16-digit lock token that identifies this client.
     pub(crate) token: String,
     pub(crate) timeout: Duration,
-    pub(crate) counts: Arc<AllTrims>,
+    pub(crate) counts: Arc<TrimCounters>,
     /// Dead-letter counters.
-    pub(crate) letters: Arc<monitor::Letters>,
+    pub(crate) dead_letters: Arc<monitor::DeadLetterStats>,
 }
 
-impl Terms {
+impl RetentionConfig {
     /// Returns the server that stores `topic`.
-    fn home(&self, topic: &str) -> Arc<Target> {
+    fn topic_target(&self, topic: &str) -> Arc<Target> {
         self.target.for_slot(self.keys.slot(topic))
     }
 }
@@ -57,53 +60,58 @@ impl Terms {
 /// A handle to the trimmer thread, which stops on drop.
 pub(crate) struct Retention {
     shared: Arc<Shared>,
-    thread: Background,
+    thread: Worker,
 }
 
 struct Shared {
-    terms: Terms,
+    config: RetentionConfig,
     interrupt: Arc<Interrupt>,
-    topics: Mutex<BTreeMap<String, Arc<Topic>>>,
-    letters: Mutex<BTreeMap<String, Letters>>,
+    topics: Mutex<BTreeMap<String, Arc<RetainedTopic>>>,
+    dead_letters: Mutex<BTreeMap<String, DeadLetterRetention>>,
 }
 
 /// A topic that is trimmed by age.
-struct Topic {
+struct RetainedTopic {
     name: String,
-    home: Arc<Target>,
+    topic_target: Arc<Target>,
     interval: Duration,
     co_located: bool,
     /// Dropped when the topic is no longer in use.
-    partitions: Weak<Partitions>,
+    partitions: Weak<PartitionCount>,
 }
 
 /// A dead-letter stream with a maximum age.
 #[derive(Clone)]
-struct Letters {
-    home: Arc<Target>,
+struct DeadLetterRetention {
+    topic_target: Arc<Target>,
     /// Topic and consumer.
-    of: [String; 2],
+    names: [String; 2],
     age: Duration,
     /// Dropped when the topic is no longer in use.
-    partitions: Weak<Partitions>,
+    partitions: Weak<PartitionCount>,
 }
 
 impl Retention {
-    pub(crate) fn new(terms: Terms) -> Self {
+    pub(crate) fn new(config: RetentionConfig) -> Self {
         let interrupt = Arc::<Interrupt>::default();
         Self {
-            thread: Background::new(Arc::clone(&interrupt), GRACE),
+            thread: Worker::new(Arc::clone(&interrupt), GRACE),
             shared: Arc::new(Shared {
-                terms,
+                config,
                 interrupt,
                 topics: Mutex::default(),
-                letters: Mutex::default(),
+                dead_letters: Mutex::default(),
             }),
         }
     }
 
     /// Trims the topic by age, if configured, for as long as `partitions` is alive.
-    pub(crate) fn watch(&self, name: &str, settings: &TopicSettings, partitions: &Arc<Partitions>) {
+    pub(crate) fn watch(
+        &self,
+        name: &str,
+        settings: &TopicSettings,
+        partitions: &Arc<PartitionCount>,
+    ) {
         if settings.background_trim_interval.is_zero() || settings.trim == Trim::None {
             return;
         }
@@ -116,9 +124,9 @@ impl Retention {
             {
                 return;
             }
-            let topic = Topic {
+            let topic = RetainedTopic {
                 name: name.to_owned(),
-                home: self.shared.terms.home(name),
+                topic_target: self.shared.config.topic_target(name),
                 interval: settings.background_trim_interval,
                 co_located: settings.co_locate_partitions,
                 partitions,
@@ -130,24 +138,24 @@ impl Retention {
 
     /// Deletes a consumer's dead letters older than `age`, for as long as `partitions` is alive.
     /// Does nothing if `age` is zero.
-    pub(crate) fn watch_letters(
+    pub(crate) fn watch_dead_letters(
         &self,
         (topic, consumer): (&str, &str),
         age: Duration,
-        partitions: &Arc<Partitions>,
+        partitions: &Arc<PartitionCount>,
     ) {
         if age.is_zero() {
             return;
         }
-        let terms = &self.shared.terms;
-        let key = terms.keys.dead_letters(topic, consumer);
-        let letters = Letters {
-            home: terms.home(topic),
-            of: [topic, consumer].map(str::to_owned),
+        let config = &self.shared.config;
+        let key = config.keys.dead_letters(topic, consumer);
+        let dead_letters = DeadLetterRetention {
+            topic_target: config.topic_target(topic),
+            names: [topic, consumer].map(str::to_owned),
             age,
             partitions: Arc::downgrade(partitions),
         };
-        self.shared.letters.lock().insert(key, letters);
+        self.shared.dead_letters.lock().insert(key, dead_letters);
         self.start();
     }
 
@@ -156,8 +164,8 @@ impl Retention {
             let mut trimmer = Trimmer::new(Arc::clone(&self.shared));
             move || trimmer.run()
         };
-        let without = "this process will not trim topics by age";
-        if self.thread.start("retention", without, trim) {
+        let consequence = "this process will not trim topics by age";
+        if self.thread.start("retention", consequence, trim) {
             self.shared.interrupt.set(ADDED);
         }
     }

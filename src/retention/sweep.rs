@@ -7,30 +7,30 @@ use redis::Value;
 use crate::{
     Result, RetentionLimits, StreamId, Trim, TrimReason,
     net::Connection,
-    queue::{How, Leave, Reader, Standing, lowest, readers, trim},
+    queue::{PartitionReader, ReaderProgress, TrimOptions, TrimStrategy, readers, slowest, trim},
     trims::PartitionTrims,
     wire::Keys,
 };
 
-use super::clamp::{Sight, Terms, Verdict, decide};
+use super::clamp::{PartitionStats, TrimDecision, TrimLimits, decide};
 
 /// A placeholder reader that protects unread entries until the consumer scan completes.
 const UNKNOWN: &str = "(consumer scan in progress)";
 
 /// A topic's retention policy.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Policy {
+pub(crate) struct RetentionPolicy {
     pub(crate) age: Duration,
-    pub(crate) terms: Terms,
+    pub(crate) limits: TrimLimits,
     pub(crate) exact: bool,
 }
 
-impl Policy {
+impl RetentionPolicy {
     /// Returns `None` if the topic has no age limit.
-    pub(crate) fn of(limits: RetentionLimits) -> Option<Self> {
+    pub(crate) fn from_settings(limits: RetentionLimits) -> Option<Self> {
         Some(Self {
             age: limits.retention.filter(|_| limits.trim != Trim::None)?,
-            terms: Terms {
+            limits: TrimLimits {
                 max_len: limits.max_len,
                 threshold: limits.clamp_release_threshold,
             },
@@ -45,7 +45,7 @@ impl Policy {
     }
 }
 
-pub(crate) struct Place<'a> {
+pub(crate) struct PartitionRef<'a> {
     pub(crate) keys: &'a Keys,
     pub(crate) topic: &'a str,
     pub(crate) partition: u32,
@@ -54,7 +54,7 @@ pub(crate) struct Place<'a> {
 
 /// Consumers that have position keys but may not be registered.
 #[derive(Clone, Copy)]
-pub(crate) struct Strangers<'a> {
+pub(crate) struct UnregisteredConsumers<'a> {
     pub(crate) names: &'a BTreeSet<String>,
     /// Whether the scan has completed.
     pub(crate) complete: bool,
@@ -63,7 +63,7 @@ pub(crate) struct Strangers<'a> {
 /// The result of applying retention to one partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub struct PartitionSweep {
+pub struct RetentionReport {
     /// The partition.
     pub partition: u32,
     /// Messages before this ID are older than the retention period.
@@ -75,7 +75,7 @@ pub struct PartitionSweep {
     /// How many messages remain.
     pub length: u64,
     /// The ID up to which all consumers have processed; `None` if none stores its progress.
-    pub finished: Option<StreamId>,
+    pub low_watermark: Option<StreamId>,
     /// The slowest consumers, if they had unread expired messages; otherwise empty.
     pub held_by: Vec<String>,
     /// Whether `ClampReleaseThreshold` was reached, so that unread messages were not protected.
@@ -83,41 +83,58 @@ pub struct PartitionSweep {
 }
 
 /// Returns all readers that limit how far a partition can be trimmed.
-pub(crate) fn everybody(
+pub(crate) fn all_readers(
     connection: &mut Connection,
-    place: &Place<'_>,
-    strangers: Strangers<'_>,
+    target: &PartitionRef<'_>,
+    unregistered: UnregisteredConsumers<'_>,
     timeout: Duration,
-) -> Result<Vec<Reader>> {
-    let of = (place.topic, place.partition, place.stream);
-    let mut all = readers(connection, place.keys, of, strangers.names, timeout)?;
-    if !strangers.complete {
-        all.push(Reader {
+) -> Result<Vec<PartitionReader>> {
+    let location = (target.topic, target.partition, target.stream);
+    let mut all = readers(
+        connection,
+        target.keys,
+        location,
+        unregistered.names,
+        timeout,
+    )?;
+    if !unregistered.complete {
+        all.push(PartitionReader {
             name: UNKNOWN.into(),
-            standing: Standing::NoPosition,
+            progress: ReaderProgress::NoPosition,
         });
     }
     Ok(all)
 }
 
 /// A stream that is being trimmed.
-pub(crate) struct Cut<'a> {
+pub(crate) struct TrimJob<'a> {
     pub(crate) connection: &'a mut Connection,
     pub(crate) stream: &'a [u8],
     pub(crate) counts: &'a PartitionTrims,
     /// The timeout of one request.
     pub(crate) timeout: Duration,
     /// Called between steps; returns whether to continue.
-    pub(crate) goes_on: &'a mut dyn FnMut(u64) -> bool,
+    pub(crate) should_continue: &'a mut dyn FnMut(u64) -> bool,
     /// The number of entries deleted so far.
     pub(crate) trimmed: u64,
 }
 
-impl Cut<'_> {
-    pub(crate) fn to(&mut self, leave: Leave, exact: bool, reason: TrimReason) -> Result<u64> {
+impl TrimJob<'_> {
+    pub(crate) fn trim_to(
+        &mut self,
+        strategy: TrimStrategy,
+        exact: bool,
+        reason: TrimReason,
+    ) -> Result<u64> {
         let timeout = self.timeout;
-        let how = How { exact, timeout };
-        let n = trim(self.connection, self.stream, leave, how, self.goes_on)?;
+        let options = TrimOptions { exact, timeout };
+        let n = trim(
+            self.connection,
+            self.stream,
+            strategy,
+            options,
+            self.should_continue,
+        )?;
         self.counts.add(reason, n);
         self.trimmed += n;
         Ok(n)
@@ -130,69 +147,69 @@ impl Cut<'_> {
 
 /// Trims one partition. After an error, some entries may have been deleted.
 pub(crate) fn sweep(
-    mut cut: Cut<'_>,
-    place: &Place<'_>,
-    (policy, cutoff): (&Policy, StreamId),
-    strangers: Strangers<'_>,
-) -> Result<PartitionSweep> {
-    let readers = everybody(cut.connection, place, strangers, cut.timeout)?;
-    let lowest = lowest(&readers);
+    mut job: TrimJob<'_>,
+    target: &PartitionRef<'_>,
+    (policy, cutoff): (&RetentionPolicy, StreamId),
+    unregistered: UnregisteredConsumers<'_>,
+) -> Result<RetentionReport> {
+    let readers = all_readers(job.connection, target, unregistered, job.timeout)?;
+    let lowest = slowest(&readers);
     let low = lowest.as_ref().map(|(low, _)| *low);
-    let mut sight = Sight {
+    let mut stats = PartitionStats {
         cutoff,
         length: 0,
         low,
         unread: false,
     };
     let (exact, mut unread) = (policy.exact, 0);
-    let mut verdict = Verdict::Free;
+    let mut decision = TrimDecision::TrimExpired;
     if let Some(low) = low.filter(|low| *low < cutoff) {
         let between = (low, cutoff);
-        sight.unread = is_any_between(cut.connection, cut.stream, between, cut.timeout)?;
-        if sight.unread {
+        stats.unread = is_any_between(job.connection, job.stream, between, job.timeout)?;
+        if stats.unread {
             // Always trim the entries that all readers have processed, except the last one.
-            cut.to(Leave::From(low), exact, TrimReason::MinId)?;
-            sight.length = cut.length()?;
-            verdict = decide(&sight, &policy.terms);
+            job.trim_to(TrimStrategy::MinId(low), exact, TrimReason::MinId)?;
+            stats.length = job.length()?;
+            decision = decide(&stats, &policy.limits);
         }
-        if matches!(verdict, Verdict::Released(_)) {
+        if matches!(decision, TrimDecision::ForceTrim(_)) {
             // Trim exactly, so that every later deletion counts as unread.
-            cut.to(Leave::From(low.next()), true, TrimReason::MinId)?;
-            sight.length = cut.length()?;
-            verdict = decide(&sight, &policy.terms);
+            job.trim_to(TrimStrategy::MinId(low.next()), true, TrimReason::MinId)?;
+            stats.length = job.length()?;
+            decision = decide(&stats, &policy.limits);
         }
     }
-    match verdict {
-        Verdict::Held => {}
-        Verdict::Free => {
-            cut.to(Leave::From(cutoff), exact, TrimReason::Age)?;
+    match decision {
+        TrimDecision::KeepUnread => {}
+        TrimDecision::TrimExpired => {
+            job.trim_to(TrimStrategy::MinId(cutoff), exact, TrimReason::Age)?;
         }
-        Verdict::Released(target) => {
-            unread += cut.to(Leave::From(cutoff), exact, TrimReason::Age)?;
-            if let Some(target) = target {
-                unread += cut.to(Leave::Newest(target), exact, TrimReason::MaxLen)?;
+        TrimDecision::ForceTrim(max_len) => {
+            unread += job.trim_to(TrimStrategy::MinId(cutoff), exact, TrimReason::Age)?;
+            if let Some(max_len) = max_len {
+                unread += job.trim_to(TrimStrategy::MaxLen(max_len), exact, TrimReason::MaxLen)?;
             }
-            cut.counts.add_unread(unread);
+            job.counts.add_unread(unread);
         }
     }
-    let holders = lowest.filter(|_| verdict != Verdict::Free);
+    let holders = lowest.filter(|_| decision != TrimDecision::TrimExpired);
     let holders = holders.map_or(Vec::new(), |(_, names)| names);
-    Ok(PartitionSweep {
-        partition: place.partition,
+    Ok(RetentionReport {
+        partition: target.partition,
         cutoff,
-        length: cut.length()?,
-        trimmed: cut.trimmed,
+        length: job.length()?,
+        trimmed: job.trimmed,
         unread,
-        finished: low,
+        low_watermark: low,
         held_by: holders.into_iter().map(String::from).collect(),
-        released: matches!(verdict, Verdict::Released(_)),
+        released: matches!(decision, TrimDecision::ForceTrim(_)),
     })
 }
 
 fn length(connection: &mut Connection, stream: &[u8], timeout: Duration) -> Result<u64> {
     let mut cmd = redis::cmd("XLEN");
     cmd.arg(stream);
-    connection.ask(&cmd, timeout)
+    connection.query(&cmd, timeout)
 }
 
 /// Returns `true` if an entry lies strictly between `after` and `before`.
@@ -205,6 +222,6 @@ pub(crate) fn is_any_between(
     let mut cmd = redis::cmd("XRANGE");
     cmd.arg(stream).arg(after.next().to_string());
     cmd.arg(before.before().to_string()).arg("COUNT").arg(1);
-    let found: Vec<Value> = connection.ask(&cmd, timeout)?;
+    let found: Vec<Value> = connection.query(&cmd, timeout)?;
     Ok(!found.is_empty())
 }

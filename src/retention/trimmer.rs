@@ -12,43 +12,45 @@ use crate::{
     Result, StreamId,
     backoff::jittered,
     clock,
-    consume::Search,
-    error::{Error, ErrorKind, ServerClass},
+    consume::ConsumerScan,
+    error::{Error, ErrorKind, ServerErrorKind},
     log,
     net::{
-        Connection, Deadline, Lines, STOP, Target,
-        script::{Script, by_hash_first},
+        Connection, ConnectionPool, Deadline, STOP, Target,
+        script::{Script, with_eval_fallback},
     },
     publish::RELEASE,
-    queue::{How, Leave, trim},
-    quiet::{HeldBack, Quiet},
+    queue::{TrimOptions, TrimStrategy, trim},
+    quiet::{LogThrottle, Suppressed},
     wire::topic::field,
 };
 
 use super::{
-    ADDED, GRACE, Shared, Topic,
-    sweep::{Cut, PartitionSweep, Place, Policy, Strangers, sweep},
+    ADDED, GRACE, RetainedTopic, Shared,
+    sweep::{
+        PartitionRef, RetentionPolicy, RetentionReport, TrimJob, UnregisteredConsumers, sweep,
+    },
 };
 
 /// The TTL of a trim lock.
-const LEASE: Duration = Duration::from_secs(6);
+const LOCK_TTL: Duration = Duration::from_secs(6);
 /// How often locks are renewed or acquired.
-const LOOK: Duration = Duration::from_secs(2);
+const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay after a failure.
-const REST: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// The interval between scans for unregistered consumers.
-const SEARCH: Duration = Duration::from_mins(10);
+const SCAN_INTERVAL: Duration = Duration::from_mins(10);
 /// The maximum and minimum interval between dead-letter trims.
-const LETTERS: [Duration; 2] = [Duration::from_mins(1), Duration::from_secs(1)];
+const DEAD_LETTER_INTERVALS: [Duration; 2] = [Duration::from_mins(1), Duration::from_secs(1)];
 /// Caps the stored partition count, in case it is corrupt.
-const MOST_PARTITIONS: u32 = 65_536;
+const MAX_PARTITIONS: u32 = 65_536;
 
 /// The ACL permissions that trimming needs.
-const RIGHTS: &str = "+evalsha +eval +get +set +pexpire +del +time +hget +hgetall +exists +scan +xlen +xrange \
+const ACL_RULES: &str = "+evalsha +eval +get +set +pexpire +del +time +hget +hgetall +exists +scan +xlen +xrange \
                       +xtrim +xdel +xinfo +xpending";
 
 /// Acquires or renews a lock. `KEYS`: the lock. `ARGV`: token, TTL in ms. Returns 1 if held.
-const HOLD: Script = Script {
+const ACQUIRE_LOCK: Script = Script {
     text: "#!lua flags=allow-oom
 local holder = redis.call('GET', KEYS[1])
 if holder == ARGV[1] then
@@ -60,58 +62,58 @@ else
 end
 return 1",
     sha1: "8efa2cb0368d63486e6788ad94d5c4ea98d0de2a",
-    commands: "+eval +evalsha +get +set +pexpire",
+    acl_rules: "+eval +evalsha +get +set +pexpire",
 };
 
 pub(super) struct Trimmer {
     shared: Arc<Shared>,
-    lines: Lines,
-    watched: Vec<Watched>,
+    pool: ConnectionPool,
+    watched: Vec<TopicTrimState>,
     /// When to next renew or acquire locks.
-    look: Instant,
+    next_renewal: Instant,
     /// The end of the backoff after a failure.
-    rest: Instant,
+    retry_at: Instant,
     /// The scan in progress. Servers are scanned one at a time.
-    search: Option<(Arc<Target>, Search)>,
-    next_search: Instant,
+    scan: Option<(Arc<Target>, ConsumerScan)>,
+    next_scan: Instant,
     /// From this time on, a due sweep starts the next search early.
     search_cooldown: Instant,
     /// The next trim time of each dead-letter stream, by key.
-    letters: BTreeMap<String, Instant>,
-    quiet: Quiet,
+    dead_letters: BTreeMap<String, Instant>,
+    log_throttle: LogThrottle,
 }
 
 /// The trimming state of one topic.
-struct Watched {
-    topic: Arc<Topic>,
-    lease: String,
+struct TopicTrimState {
+    topic: Arc<RetainedTopic>,
+    lock_key: String,
     held: bool,
     due: Instant,
     /// Consumers found by scanning for position keys.
-    strangers: BTreeSet<String>,
+    unregistered: BTreeSet<String>,
     /// Whether the current scan covers this topic, and whether such a scan has completed.
-    searched: [bool; 2],
+    scanned: [bool; 2],
     /// Partitions whose unread entries are currently not protected.
     released: BTreeSet<u32>,
-    quiet: Quiet,
-    quiet_failed: Quiet,
+    log_throttle: LogThrottle,
+    failure_throttle: LogThrottle,
 }
 
 impl Trimmer {
     pub(super) fn new(shared: Arc<Shared>) -> Self {
-        let (now, terms) = (clock::now(), &shared.terms);
+        let (now, config) = (clock::now(), &shared.config);
         Self {
-            lines: Lines::new(&terms.client_name, &shared.interrupt, terms.timeout),
+            pool: ConnectionPool::new(&config.client_name, &shared.interrupt, config.timeout),
             shared,
             watched: Vec::new(),
             // Start after a delay, so that short-lived processes do not trim.
-            look: now + jittered(LOOK / 8),
-            rest: now,
-            search: None,
-            next_search: now,
+            next_renewal: now + jittered(RENEW_INTERVAL / 8),
+            retry_at: now,
+            scan: None,
+            next_scan: now,
             search_cooldown: now,
-            letters: BTreeMap::new(),
-            quiet: Quiet::default(),
+            dead_letters: BTreeMap::new(),
+            log_throttle: LogThrottle::default(),
         }
     }
 
@@ -121,16 +123,16 @@ impl Trimmer {
             let wait = self.next().saturating_duration_since(clock::now());
             interrupt.sleep(wait, STOP | ADDED);
             if interrupt.bits() & STOP != 0 {
-                self.hand_back();
+                self.release_locks();
                 return;
             }
             interrupt.clear(ADDED);
             let unused = self.collect();
-            if let Err(e) = self.turn(&unused) {
-                self.lines.clear();
-                self.rest = clock::now() + REST;
-                self.look = self.rest;
-                self.failed(&e);
+            if let Err(e) = self.run_once(&unused) {
+                self.pool.clear();
+                self.retry_at = clock::now() + RETRY_DELAY;
+                self.next_renewal = self.retry_at;
+                self.log_failure(&e);
             }
         }
     }
@@ -139,20 +141,20 @@ impl Trimmer {
     fn next(&self) -> Instant {
         let held = self.watched.iter().filter(|w| w.held);
         let sweeps = held.map(|w| w.due);
-        let step = self.search.as_ref().map(|(_, s)| s.next);
-        let letters = self.letters.values().copied();
+        let step = self.scan.as_ref().map(|(_, s)| s.next);
+        let dead_letters = self.dead_letters.values().copied();
         let next = sweeps
             .chain(step)
-            .chain(letters)
-            .fold(self.look, Instant::min);
-        next.max(self.rest)
+            .chain(dead_letters)
+            .fold(self.next_renewal, Instant::min);
+        next.max(self.retry_at)
     }
 
     /// Refreshes the watched topics. Returns the removed ones whose lock is still held.
-    fn collect(&mut self) -> Vec<Watched> {
+    fn collect(&mut self) -> Vec<TopicTrimState> {
         let mut topics = self.shared.topics.lock();
         topics.retain(|_, t| t.partitions.strong_count() > 0);
-        let is_unused = |w: &mut Watched| {
+        let is_unused = |w: &mut TopicTrimState| {
             let topic = topics.get(&w.topic.name);
             topic.is_none_or(|t| !Arc::ptr_eq(t, &w.topic))
         };
@@ -160,35 +162,37 @@ impl Trimmer {
         let unused = unused.filter(|w| w.held).collect();
         for topic in topics.values() {
             if !self.watched.iter().any(|w| Arc::ptr_eq(topic, &w.topic)) {
-                let lease = self.shared.terms.keys.trim_lease(&topic.name);
-                self.watched.push(Watched::new(Arc::clone(topic), lease));
+                let lock_key = self.shared.config.keys.trim_lease(&topic.name);
+                self.watched
+                    .push(TopicTrimState::new(Arc::clone(topic), lock_key));
             }
         }
         drop(topics);
-        let mut letters = self.shared.letters.lock();
-        letters.retain(|_, l| l.partitions.strong_count() > 0);
-        self.letters.retain(|key, _| letters.contains_key(key));
-        for (key, l) in letters.iter() {
-            let first = || clock::now() + often(l.age);
-            self.letters.entry(key.clone()).or_insert_with(first);
+        let mut dead_letters = self.shared.dead_letters.lock();
+        dead_letters.retain(|_, l| l.partitions.strong_count() > 0);
+        self.dead_letters
+            .retain(|key, _| dead_letters.contains_key(key));
+        for (key, l) in dead_letters.iter() {
+            let first = || clock::now() + trim_interval(l.age);
+            self.dead_letters.entry(key.clone()).or_insert_with(first);
         }
         unused
     }
 
     /// Runs all tasks that are due.
-    fn turn(&mut self, unused: &[Watched]) -> Result<()> {
-        let is_idle = self.watched.is_empty() && self.letters.is_empty();
+    fn run_once(&mut self, unused: &[TopicTrimState]) -> Result<()> {
+        let is_idle = self.watched.is_empty() && self.dead_letters.is_empty();
         if is_idle && unused.is_empty() {
-            self.lines.clear();
-            self.look = clock::now() + LOOK;
+            self.pool.clear();
+            self.next_renewal = clock::now() + RENEW_INTERVAL;
             return Ok(());
         }
         for w in unused {
-            self.give_back(&w.topic.home, &w.lease)?;
+            self.release_lock(&w.topic.topic_target, &w.lock_key)?;
         }
         let mut done = Ok(());
-        if clock::now() >= self.look {
-            done = self.hold();
+        if clock::now() >= self.next_renewal {
+            done = self.renew_locks();
         }
         done = done.and(self.search_before_sweep());
         done = done.and(self.for_each_topic(|trimmer, i| {
@@ -201,17 +205,20 @@ impl Trimmer {
             done?;
             done = Ok(());
         }
-        done.and(self.trim_letters().and_then(|()| self.find_strangers()))
+        done.and(
+            self.trim_dead_letters()
+                .and_then(|()| self.scan_consumers()),
+        )
     }
 
     /// Scans for new unregistered consumers when a sweep is due, so that it keeps their unread entries.
     fn search_before_sweep(&mut self) -> Result<()> {
         let now = clock::now();
         let held = || self.watched.iter().filter(|w| w.held);
-        let is_idle = self.search.is_none() && held().all(|w| w.searched[0]);
+        let is_idle = self.scan.is_none() && held().all(|w| w.scanned[0]);
         if is_idle && now >= self.search_cooldown && held().any(|w| now >= w.due) {
-            self.next_search = now;
-            self.find_strangers()?;
+            self.next_scan = now;
+            self.scan_consumers()?;
         }
         Ok(())
     }
@@ -219,16 +226,19 @@ impl Trimmer {
     /// Calls `f` for each topic. After an error, skips the other topics on that server and treats
     /// their locks as lost.
     fn for_each_topic(&mut self, mut f: impl FnMut(&mut Self, usize) -> Result<()>) -> Result<()> {
-        let (mut all, mut away) = (Ok(()), Vec::<Arc<Target>>::new());
+        let (mut all, mut failed_servers) = (Ok(()), Vec::<Arc<Target>>::new());
         for i in 0..self.watched.len() {
-            let home = Arc::clone(&self.watched[i].topic.home);
-            if away.iter().any(|server| server.is_beside(&home)) {
+            let target = Arc::clone(&self.watched[i].topic.topic_target);
+            if failed_servers
+                .iter()
+                .any(|server| server.same_node(&target))
+            {
                 continue;
             }
             if let Err(e) = f(self, i) {
-                self.lines.clear();
-                self.beside(&home).for_each(|w| w.held = false);
-                away.push(home);
+                self.pool.clear();
+                self.topics_on(&target).for_each(|w| w.held = false);
+                failed_servers.push(target);
                 all = Err(e);
             }
         }
@@ -236,20 +246,23 @@ impl Trimmer {
     }
 
     /// Renews held locks and acquires free ones.
-    fn hold(&mut self) -> Result<()> {
-        self.look = clock::now() + jittered(LOOK);
+    fn renew_locks(&mut self) -> Result<()> {
+        self.next_renewal = clock::now() + jittered(RENEW_INTERVAL);
         let shared = Arc::clone(&self.shared);
-        let ms = clock::ceil_ms(LEASE).to_string();
-        self.for_each_topic(|trimmer, i| trimmer.hold_one(i, &shared, &ms))
+        let ms = clock::ceil_ms(LOCK_TTL).to_string();
+        self.for_each_topic(|trimmer, i| trimmer.renew_lock(i, &shared, &ms))
     }
 
-    fn hold_one(&mut self, i: usize, shared: &Shared, ms: &str) -> Result<()> {
-        let (home, lease) = (&self.watched[i].topic.home, self.watched[i].lease.clone());
-        let args = [shared.terms.token.as_bytes(), ms.as_bytes()];
-        let connection = self.lines.to(home)?;
-        let held = by_hash_first(|form| {
-            let cmd = HOLD.on_key(form, lease.as_bytes(), &args);
-            connection.ask::<i64>(&cmd, shared.terms.timeout)
+    fn renew_lock(&mut self, i: usize, shared: &Shared, ms: &str) -> Result<()> {
+        let (target, lock_key) = (
+            &self.watched[i].topic.topic_target,
+            self.watched[i].lock_key.clone(),
+        );
+        let args = [shared.config.token.as_bytes(), ms.as_bytes()];
+        let connection = self.pool.get(target)?;
+        let held = with_eval_fallback(|form| {
+            let cmd = ACQUIRE_LOCK.on_key(form, lock_key.as_bytes(), &args);
+            connection.query::<i64>(&cmd, shared.config.timeout)
         });
         let w = &mut self.watched[i];
         match held {
@@ -263,11 +276,11 @@ impl Trimmer {
                 }
                 w.held = held == 1;
             }
-            Err(e) if e.keeps_connection() => {
-                connection.heed(&e);
+            Err(e) if e.is_connection_reusable() => {
+                connection.on_error_reply(&e);
                 w.held = false;
-                let e = e.on_key(lease.as_bytes());
-                self.failed(&e);
+                let e = e.with_key(lock_key.as_bytes());
+                self.log_failure(&e);
             }
             Err(e) => return Err(e),
         }
@@ -277,16 +290,16 @@ impl Trimmer {
     /// Trims the partitions of a topic.
     fn sweep(&mut self, i: usize) -> Result<()> {
         let shared = Arc::clone(&self.shared);
-        let (terms, topic) = (&shared.terms, Arc::clone(&self.watched[i].topic));
+        let (config, topic) = (&shared.config, Arc::clone(&self.watched[i].topic));
         let w = &mut self.watched[i];
         let now = clock::now();
         w.due += topic.interval;
         if w.due <= now {
             w.due = now + topic.interval;
         }
-        let found = facts(self.lines.to(&topic.home)?, &shared, &topic);
+        let found = time_and_partitions(self.pool.get(&topic.topic_target)?, &shared, &topic);
         let (server_ms, partitions, policy) = match found {
-            Err(e) if e.keeps_connection() => {
+            Err(e) if e.is_connection_reusable() => {
                 self.sweep_failed(i, None, &e);
                 return Ok(());
             }
@@ -299,51 +312,53 @@ impl Trimmer {
         let cutoff = policy.cutoff(server_ms);
         let mut partition = 0;
         while partition < partitions {
-            let renewed = if clock::now() >= self.look {
-                self.hold()
+            let renewed = if clock::now() >= self.next_renewal {
+                self.renew_locks()
             } else {
                 Ok(())
             };
             if !self.watched[i].held || shared.interrupt.bits() & STOP != 0 {
                 return renewed;
             }
-            let stream = terms.keys.stream(&topic.name, partition, topic.co_located);
-            let place = Place {
-                keys: &terms.keys,
+            let stream = config.keys.stream(&topic.name, partition, topic.co_located);
+            let location = PartitionRef {
+                keys: &config.keys,
                 topic: &topic.name,
                 partition,
                 stream: stream.as_bytes(),
             };
             let w = &self.watched[i];
-            let strangers = Strangers {
-                names: &w.strangers,
-                complete: w.searched[1],
+            let unregistered = UnregisteredConsumers {
+                names: &w.unregistered,
+                complete: w.scanned[1],
             };
-            let counts = terms.counts.of(&topic.name, partition);
-            let (renew_at, is_cut_short) = (self.look, Cell::new(false));
-            let cut = Cut {
-                connection: self.lines.to(&topic.home)?,
+            let counts = config.counts.for_partition(&topic.name, partition);
+            let (renew_at, is_cut_short) = (self.next_renewal, Cell::new(false));
+            let job = TrimJob {
+                connection: self.pool.get(&topic.topic_target)?,
                 stream: stream.as_bytes(),
                 counts: &counts,
-                timeout: terms.timeout,
-                goes_on: &mut |_| {
+                timeout: config.timeout,
+                should_continue: &mut |_| {
                     is_cut_short.set(clock::now() >= renew_at);
                     !is_cut_short.get() && shared.interrupt.bits() & STOP == 0
                 },
                 trimmed: 0,
             };
-            let done = sweep(cut, &place, (&policy, cutoff), strangers);
+            let done = sweep(job, &location, (&policy, cutoff), unregistered);
             match done {
                 Ok(done) => {
-                    if self.watched[i].tell(&done) {
-                        done.held_by.iter().for_each(|name| counts.released(name));
+                    if self.watched[i].report(&done) {
+                        done.held_by
+                            .iter()
+                            .for_each(|name| counts.record_release(name));
                     }
                 }
-                Err(e) if e.keeps_connection() => {
-                    if let Ok(connection) = self.lines.to(&topic.home) {
-                        connection.heed(&e);
+                Err(e) if e.is_connection_reusable() => {
+                    if let Ok(connection) = self.pool.get(&topic.topic_target) {
+                        connection.on_error_reply(&e);
                     }
-                    let e = e.on_key(stream.as_bytes());
+                    let e = e.with_key(stream.as_bytes());
                     self.sweep_failed(i, Some(partition), &e);
                 }
                 Err(e) => return Err(e),
@@ -357,56 +372,63 @@ impl Trimmer {
     /// Logs a failure that affects only one topic or partition.
     fn sweep_failed(&mut self, i: usize, partition: Option<u32>, e: &Error) {
         let w = &mut self.watched[i];
-        if let Some(more) = w.quiet_failed.permit() {
-            let (topic, more) = (&w.topic.name, HeldBack(more));
-            let of = partition.map_or(String::new(), |p| format!(" partition={p}"));
-            let grant = grant(e, self.shared.terms.keys.prefix(), topic);
+        if let Some(suppressed) = w.failure_throttle.permit() {
+            let (topic, suppressed) = (&w.topic.name, Suppressed(suppressed));
+            let partition_label = partition.map_or(String::new(), |p| format!(" partition={p}"));
+            let acl_hint = acl_hint(e, self.shared.config.keys.prefix(), topic);
             log::error!(
                 "cannot trim by age, retrying: {e} (event=retention_sweep_failed \
-                 topic={topic}{of}){more}{grant}"
+                 topic={topic}{partition_label}){suppressed}{acl_hint}"
             );
         }
     }
 
     /// Deletes expired dead letters.
-    fn trim_letters(&mut self) -> Result<()> {
+    fn trim_dead_letters(&mut self) -> Result<()> {
         let now = clock::now();
-        let due = self.letters.iter().filter(|(_, due)| **due <= now);
+        let due = self.dead_letters.iter().filter(|(_, due)| **due <= now);
         let due: Vec<String> = due.map(|(key, _)| key.clone()).collect();
         let shared = Arc::clone(&self.shared);
         for key in due {
-            let found = shared.letters.lock().get(&key).cloned();
-            let Some(letters) = found else {
+            let found = shared.dead_letters.lock().get(&key).cloned();
+            let Some(dead_letters) = found else {
                 continue;
             };
-            self.letters.insert(key.clone(), now + often(letters.age));
-            let timeout = shared.terms.timeout;
-            let mut goes_on = |_| shared.interrupt.bits() & STOP == 0;
-            let connection = self.lines.to(&letters.home)?;
+            self.dead_letters
+                .insert(key.clone(), now + trim_interval(dead_letters.age));
+            let timeout = shared.config.timeout;
+            let mut should_continue = |_| shared.interrupt.bits() & STOP == 0;
+            let connection = self.pool.get(&dead_letters.topic_target)?;
             let done = server_ms(connection, timeout).and_then(|ms| {
-                let age = u64::try_from(letters.age.as_millis()).unwrap_or(u64::MAX);
+                let age = u64::try_from(dead_letters.age.as_millis()).unwrap_or(u64::MAX);
                 let from = StreamId::new(ms.saturating_sub(age), 0);
-                let how = How {
+                let options = TrimOptions {
                     exact: true,
                     timeout,
                 };
                 let stream = key.as_bytes();
-                trim(connection, stream, Leave::From(from), how, &mut goes_on)
+                trim(
+                    connection,
+                    stream,
+                    TrimStrategy::MinId(from),
+                    options,
+                    &mut should_continue,
+                )
             });
             match done {
                 Ok(0) => {}
                 Ok(n) => {
-                    let [topic, consumer] = &letters.of;
-                    let all = &shared.terms.letters;
+                    let [topic, consumer] = &dead_letters.names;
+                    let all = &shared.config.dead_letters;
                     all.count(topic, consumer, |counts| counts.trimmed += n);
                     log::info!(
                         "deleted expired dead letters (event=dead_letters_expired topic={topic} \
                      consumer={consumer} count={n} key={key})"
                     );
                 }
-                Err(e) if e.keeps_connection() => {
-                    connection.heed(&e);
-                    self.failed(&e.on_key(key.as_bytes()));
+                Err(e) if e.is_connection_reusable() => {
+                    connection.on_error_reply(&e);
+                    self.log_failure(&e.with_key(key.as_bytes()));
                 }
                 Err(e) => return Err(e),
             }
@@ -416,128 +438,137 @@ impl Trimmer {
 
     /// Looks for positions of services that write no register, a step at a time: when a lease is taken, and
     /// before sweeps.
-    fn find_strangers(&mut self) -> Result<()> {
+    fn scan_consumers(&mut self) -> Result<()> {
         let shared = Arc::clone(&self.shared);
         let now = clock::now();
-        if self.search.is_none() {
-            if now >= self.next_search {
-                self.next_search = now + jittered(SEARCH);
-                self.watched.iter_mut().for_each(|w| w.searched[0] = false);
+        if self.scan.is_none() {
+            if now >= self.next_scan {
+                self.next_scan = now + jittered(SCAN_INTERVAL);
+                self.watched.iter_mut().for_each(|w| w.scanned[0] = false);
             }
-            let next = self.watched.iter().find(|w| w.held && !w.searched[0]);
-            let home = next.map(|w| Arc::clone(&w.topic.home));
-            self.search = home.map(|home| {
-                self.beside(&home).for_each(|w| w.searched[0] = true);
-                (home, Search::new(&shared.terms.keys, None))
+            let next = self.watched.iter().find(|w| w.held && !w.scanned[0]);
+            let target = next.map(|w| Arc::clone(&w.topic.topic_target));
+            self.scan = target.map(|target| {
+                self.topics_on(&target).for_each(|w| w.scanned[0] = true);
+                (target, ConsumerScan::new(&shared.config.keys, None))
             });
         }
-        let Some((home, mut search)) = self.search.take() else {
+        let Some((target, mut scan)) = self.scan.take() else {
             return Ok(());
         };
-        if search.next > now {
-            self.search = Some((home, search));
+        if scan.next > now {
+            self.scan = Some((target, scan));
             return Ok(());
         }
-        let (keys, timeout) = (&shared.terms.keys, shared.terms.timeout);
-        let step = |c: &mut Connection| search.step(c, keys, timeout);
-        match self.lines.to(&home).and_then(step) {
-            Err(e) if e.keeps_connection() => {
-                self.failed(&e);
+        let (keys, timeout) = (&shared.config.keys, shared.config.timeout);
+        let step = |c: &mut Connection| scan.step(c, keys, timeout);
+        match self.pool.get(&target).and_then(step) {
+            Err(e) if e.is_connection_reusable() => {
+                self.log_failure(&e);
                 return Ok(());
             }
             Err(e) => {
-                self.beside(&home).for_each(|w| w.searched[0] = false);
+                self.topics_on(&target).for_each(|w| w.scanned[0] = false);
                 return Err(e);
             }
             Ok(found) => {
                 for (topic, consumer) in found {
                     if let Some(w) = self.watched.iter_mut().find(|w| w.topic.name == topic) {
-                        w.strangers.insert(consumer);
+                        w.unregistered.insert(consumer);
                     }
                 }
             }
         }
-        if search.done {
-            self.search_cooldown = now + search.cooldown();
-            self.beside(&home)
-                .for_each(|w| w.searched[1] |= w.searched[0]);
+        if scan.done {
+            self.search_cooldown = now + scan.cooldown();
+            self.topics_on(&target)
+                .for_each(|w| w.scanned[1] |= w.scanned[0]);
         } else {
-            self.search = Some((home, search));
+            self.scan = Some((target, scan));
         }
         Ok(())
     }
 
     /// Returns the topics stored on the given server.
-    fn beside(&mut self, home: &Target) -> impl Iterator<Item = &mut Watched> {
+    fn topics_on(&mut self, target: &Target) -> impl Iterator<Item = &mut TopicTrimState> {
         self.watched
             .iter_mut()
-            .filter(|w| w.topic.home.is_beside(home))
+            .filter(|w| w.topic.topic_target.same_node(target))
     }
 
     /// Releases all locks so that other processes can take over immediately.
-    fn hand_back(&mut self) {
+    fn release_locks(&mut self) {
         for w in mem::take(&mut self.watched).iter().filter(|w| w.held) {
-            if self.lines.is_empty() || self.give_back(&w.topic.home, &w.lease).is_err() {
+            if self.pool.is_empty()
+                || self
+                    .release_lock(&w.topic.topic_target, &w.lock_key)
+                    .is_err()
+            {
                 return; // The remaining locks expire.
             }
         }
     }
 
     /// Deletes a lock if this process holds it.
-    fn give_back(&mut self, home: &Target, lease: &str) -> Result<()> {
+    fn release_lock(&mut self, target: &Target, lock_key: &str) -> Result<()> {
         let shared = Arc::clone(&self.shared);
         let (token, timeout) = (
-            shared.terms.token.as_bytes(),
-            shared.terms.timeout.min(GRACE),
+            shared.config.token.as_bytes(),
+            shared.config.timeout.min(GRACE),
         );
-        let connection = self.lines.to(home)?;
-        let given = by_hash_first(|form| {
-            connection.call(&RELEASE.on_key(form, lease.as_bytes(), &[token]), timeout)
+        let connection = self.pool.get(target)?;
+        let result = with_eval_fallback(|form| {
+            connection.call(
+                &RELEASE.on_key(form, lock_key.as_bytes(), &[token]),
+                timeout,
+            )
         });
-        match given {
+        match result {
             // The lock expires anyway.
-            Err(e) if e.keeps_connection() => log::debug!("cannot release the trim lock: {e}"),
-            given => drop(given?),
+            Err(e) if e.is_connection_reusable() => {
+                log::debug!("cannot release the trim lock: {e}")
+            }
+            result => drop(result?),
         }
         Ok(())
     }
 
-    fn failed(&mut self, e: &Error) {
+    fn log_failure(&mut self, e: &Error) {
         // Other threads already report an unreachable server.
-        let told_elsewhere = matches!(
+        let logged_elsewhere = matches!(
             e.kind(),
             ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout | ErrorKind::Stopped
         );
-        if told_elsewhere {
+        if logged_elsewhere {
             log::debug!("cannot trim topics by age: {e}");
-        } else if let Some(more) = self.quiet.permit() {
-            let grant = grant(e, self.shared.terms.keys.prefix(), "<topic>");
+        } else if let Some(suppressed) = self.log_throttle.permit() {
+            let acl_hint = acl_hint(e, self.shared.config.keys.prefix(), "<topic>");
             log::warn!(
-                "cannot trim topics by age, retrying: {e} (event=retention_failed){}{grant}",
-                HeldBack(more)
+                "cannot trim topics by age, retrying: {e} (event=retention_failed){}{acl_hint}",
+                Suppressed(suppressed)
             );
         }
     }
 }
 
-impl Watched {
-    fn new(topic: Arc<Topic>, lease: String) -> Self {
+impl TopicTrimState {
+    fn new(topic: Arc<RetainedTopic>, lock_key: String) -> Self {
         Self {
-            lease,
+            lock_key,
             held: false,
             due: clock::now() + topic.interval,
-            strangers: BTreeSet::new(),
-            searched: [false; 2],
+            unregistered: BTreeSet::new(),
+            scanned: [false; 2],
             released: BTreeSet::new(),
-            quiet: Quiet::default(),
-            quiet_failed: Quiet::default(),
+            log_throttle: LogThrottle::default(),
+            failure_throttle: LogThrottle::default(),
             topic,
         }
     }
 
     /// Logs the result of a sweep. Returns `true` if it newly reached the release threshold.
-    fn tell(&mut self, done: &PartitionSweep) -> bool {
-        let PartitionSweep {
+    fn report(&mut self, done: &RetentionReport) -> bool {
+        let RetentionReport {
             partition: p,
             trimmed,
             unread,
@@ -550,7 +581,7 @@ impl Watched {
          length={length})"
         );
         if done.released {
-            let finished = done.finished.unwrap_or_default();
+            let finished = done.low_watermark.unwrap_or_default();
             if self.released.insert(*p) {
                 log::error!(
                     "deleted unread messages because a lagging consumer reached \
@@ -561,12 +592,12 @@ impl Watched {
                 return true;
             }
             if *unread > 0
-                && let Some(more) = self.quiet.permit()
+                && let Some(suppressed) = self.log_throttle.permit()
             {
                 log::warn!(
                     "deleted more unread messages (event=retention_still_forced \
                      topic={topic} partition={p} consumer={names} count={unread}){}",
-                    HeldBack(more)
+                    Suppressed(suppressed)
                 );
             }
             return false;
@@ -579,14 +610,14 @@ impl Watched {
         }
         if !done.held_by.is_empty()
             && *length > 0
-            && let Some(more) = self.quiet.permit()
+            && let Some(suppressed) = self.log_throttle.permit()
         {
             log::warn!(
                 "keeping unread messages older than RetentionSeconds \
                  (event=retention_blocked topic={topic} partition={p} consumer={names} \
                  position={} length={length}){}",
-                done.finished.unwrap_or_default(),
-                HeldBack(more)
+                done.low_watermark.unwrap_or_default(),
+                Suppressed(suppressed)
             );
         }
         false
@@ -594,43 +625,47 @@ impl Watched {
 }
 
 /// Returns the server's time, the topic's partition count and its current age limit.
-fn facts(
+fn time_and_partitions(
     connection: &mut Connection,
     shared: &Shared,
-    topic: &Topic,
-) -> Result<(u64, u32, Option<Policy>)> {
-    let (keys, timeout) = (&shared.terms.keys, shared.terms.timeout);
+    topic: &RetainedTopic,
+) -> Result<(u64, u32, Option<RetentionPolicy>)> {
+    let (keys, timeout) = (&shared.config.keys, shared.config.timeout);
     let ms = server_ms(connection, timeout)?;
     let mut cmd = redis::cmd("HGET");
     cmd.arg(keys.topic_meta(&topic.name)).arg(field::PARTITIONS);
-    let partitions: Option<u32> = connection.ask(&cmd, timeout)?;
-    let partitions = partitions.unwrap_or(0).min(MOST_PARTITIONS);
+    let partitions: Option<u32> = connection.query(&cmd, timeout)?;
+    let partitions = partitions.unwrap_or(0).min(MAX_PARTITIONS);
     let in_use = topic.partitions.upgrade().filter(|_| partitions > 0);
     let limits = in_use.map(|p| {
         p.limits
             .load(connection, partitions, Deadline::after(timeout))
     });
-    Ok((ms, partitions, limits.transpose()?.and_then(Policy::of)))
+    Ok((
+        ms,
+        partitions,
+        limits.transpose()?.and_then(RetentionPolicy::from_settings),
+    ))
 }
 
 /// Returns the server time in Unix milliseconds.
 pub(crate) fn server_ms(connection: &mut Connection, timeout: Duration) -> Result<u64> {
-    let (seconds, micros): (u64, u64) = connection.ask(&redis::cmd("TIME"), timeout)?;
+    let (seconds, micros): (u64, u64) = connection.query(&redis::cmd("TIME"), timeout)?;
     Ok(seconds * 1000 + micros / 1000)
 }
 
 /// Returns the trim interval for dead letters with this maximum age.
-fn often(age: Duration) -> Duration {
-    let [most, least] = LETTERS;
-    (age / 10).clamp(least, most)
+fn trim_interval(age: Duration) -> Duration {
+    let [max, min] = DEAD_LETTER_INTERVALS;
+    (age / 10).clamp(min, max)
 }
 
 /// Returns the ACL hint to append for a permission error, or an empty string.
-fn grant(e: &Error, prefix: &str, topic: &str) -> String {
-    if e.server_class() != Some(ServerClass::NoPermission) {
+fn acl_hint(e: &Error, prefix: &str, topic: &str) -> String {
+    if e.server_error_kind() != Some(ServerErrorKind::NoPermission) {
         return String::new();
     }
-    format!("; trimming needs ACL SETUSER <user> {RIGHTS} ~{prefix}*{{{topic}}}*")
+    format!("; trimming needs ACL SETUSER <user> {ACL_RULES} ~{prefix}*{{{topic}}}*")
 }
 
 #[cfg(all(test, not(loom)))]
@@ -643,13 +678,15 @@ mod tests {
     #[test]
     fn lock_script_matches_hash_and_is_exclusive() {
         let server = PrivateServer::start().unwrap();
-        let known = server.command(&["SCRIPT", "LOAD", HOLD.text]).unwrap();
-        assert_eq!(known.text(), HOLD.sha1);
-        let hold = |who: &str| {
-            let args = ["EVAL", HOLD.text, "1", "lease", who, "60000"];
+        let known = server
+            .command(&["SCRIPT", "LOAD", ACQUIRE_LOCK.text])
+            .unwrap();
+        assert_eq!(known.text(), ACQUIRE_LOCK.sha1);
+        let acquire = |who: &str| {
+            let args = ["EVAL", ACQUIRE_LOCK.text, "1", "lease", who, "60000"];
             server.command(&args).unwrap().int()
         };
-        let holds = ["a", "a", "b"].map(hold);
+        let holds = ["a", "a", "b"].map(acquire);
         assert_eq!(holds, [Some(1), Some(1), Some(0)]);
         let ttl = server.command(&["PTTL", "lease"]).unwrap().int().unwrap();
         assert!((1..=60_000).contains(&ttl), "{ttl}");
@@ -657,36 +694,36 @@ mod tests {
 
     #[test]
     fn release_threshold_is_reported_once_until_recovery() {
-        let topic = Topic {
+        let topic = RetainedTopic {
             name: "orders".into(),
-            home: Target::parse("redis://127.0.0.1:1").unwrap().into(),
+            topic_target: Target::parse("redis://127.0.0.1:1").unwrap().into(),
             interval: Duration::ZERO,
             co_located: true,
             partitions: Weak::new(),
         };
-        let mut watched = Watched::new(topic.into(), String::new());
-        let mut tell = |partition, released| {
-            watched.tell(&PartitionSweep {
+        let mut watched = TopicTrimState::new(topic.into(), String::new());
+        let mut report = |partition, released| {
+            watched.report(&RetentionReport {
                 partition,
                 cutoff: StreamId::MIN,
                 trimmed: 10,
                 unread: 10,
                 length: 5,
-                finished: None,
+                low_watermark: None,
                 held_by: vec!["old".into()],
                 released,
             })
         };
         let sweeps = [(0, true), (0, true), (1, true), (0, false), (0, true)];
-        let told = sweeps.map(|(partition, released)| tell(partition, released));
-        assert_eq!(told, [true, false, true, false, true]);
+        let reported = sweeps.map(|(partition, released)| report(partition, released));
+        assert_eq!(reported, [true, false, true, false, true]);
     }
 
     #[test]
     fn dead_letter_trim_interval_scales_with_max_age() {
         let seconds = Duration::from_secs;
         for (age, want) in [(1, 1), (10, 1), (50, 5), (600, 60), (86_400, 60)] {
-            assert_eq!(often(seconds(age)), seconds(want), "{age}");
+            assert_eq!(trim_interval(seconds(age)), seconds(want), "{age}");
         }
     }
 }

@@ -4,22 +4,22 @@ use std::{collections::BTreeMap, mem};
 
 use super::{
     Delivery, Settings, TopicSettings,
-    foreign::{self, USE_CONSUMER_GROUP, Verdict},
-    key::{Key, Origin, Place, Section},
-    problem::{Problems, distance, not_allowed, printable},
+    foreign::{self, KeySupport, USE_CONSUMER_GROUP},
+    key::{Section, SectionKind, SettingKey, SettingOrigin},
+    problem::{Problems, edit_distance, not_allowed, printable},
     source::{Leaf, Pair, index},
 };
 
 /// The lists and maps of the root.
 const SECTIONS: [&str; 3] = ["Topics", "Consumers", "Producers"];
 
-const NO_OBJECT: &str = "must be an object; add its keys or remove it";
+const NOT_AN_OBJECT: &str = "must be an object; add its keys or remove it";
 
 /// Applies the pairs of one source, keeping values from sources of higher precedence.
 pub(super) fn bind(
     settings: &mut Settings,
     pairs: &[Pair],
-    origin: Origin,
+    origin: SettingOrigin,
     problems: &mut Problems,
 ) {
     let mut binder = Binder {
@@ -37,7 +37,7 @@ pub(super) fn bind(
 }
 
 struct Binder<'a> {
-    origin: Origin,
+    origin: SettingOrigin,
     problems: &'a mut Problems,
     /// Deduplicated across entries and sources.
     warnings: Vec<String>,
@@ -54,7 +54,7 @@ impl Binder<'_> {
         let [_, name, rest @ ..] = pair.path.as_slice() else {
             if let Leaf::Text(_) = pair.leaf {
                 let problem = "must be a collection of entries, not a single value";
-                self.problems.refuse(path, problem);
+                self.problems.reject(path, problem);
             }
             return;
         };
@@ -62,19 +62,19 @@ impl Binder<'_> {
             "Topics" => {
                 let name = match self.origin {
                     // Environment variable names are often upper case.
-                    Origin::Environment => same_topic(&s.topics, name),
+                    SettingOrigin::Environment => resolve_topic_name(&s.topics, name),
                     _ => name.clone(),
                 };
                 let path = format!("{path}:{}", printable(&name));
                 self.entry(s.topics.entry(name).or_default(), &path, pair, rest);
             }
             "Consumers" => {
-                if let Some((path, entry)) = self.numbered(&mut s.consumers, &path, name) {
+                if let Some((path, entry)) = self.list_entry(&mut s.consumers, &path, name) {
                     self.entry(entry, &path, pair, rest);
                 }
             }
             _ => {
-                if let Some((path, entry)) = self.numbered(&mut s.producers, &path, name) {
+                if let Some((path, entry)) = self.list_entry(&mut s.producers, &path, name) {
                     self.entry(entry, &path, pair, rest);
                 }
             }
@@ -102,7 +102,7 @@ impl Binder<'_> {
             _ => {
                 return self
                     .problems
-                    .refuse(path, &with_variable(pair, "must be true or false"));
+                    .reject(path, &with_variable(pair, "must be true or false"));
             }
         };
         if consumer.delivery.is_queue() != delivery.is_queue() {
@@ -110,7 +110,7 @@ impl Binder<'_> {
                 Some(origin) if origin > self.origin => {}
                 Some(origin) if origin == self.origin => {
                     let text = with_variable(pair, "contradicts Delivery; remove one of them");
-                    return self.problems.refuse(path, &text);
+                    return self.problems.reject(path, &text);
                 }
                 _ => {
                     consumer.delivery = delivery;
@@ -128,7 +128,7 @@ impl Binder<'_> {
     }
 
     /// Returns the list entry with index `number`, appending one if it is the next index.
-    fn numbered<'s, S: Section>(
+    fn list_entry<'s, S: Section>(
         &mut self,
         list: &'s mut Vec<S>,
         path: &str,
@@ -137,13 +137,13 @@ impl Binder<'_> {
         let Some(i) = index(number) else {
             let path = format!("{path}:{}", printable(number));
             let problem = "is not a list index; entries are numbered from 0";
-            self.problems.refuse(path, problem);
+            self.problems.reject(path, problem);
             return None;
         };
         let (path, next) = (format!("{path}[{i}]"), list.len());
         if i > next {
             let problem = format!("skips an index; the next entry is [{next}]");
-            self.problems.refuse(path, &problem);
+            self.problems.reject(path, &problem);
             return None;
         }
         if i == next {
@@ -155,7 +155,7 @@ impl Binder<'_> {
     /// Rejects a `null` entry, which usually indicates a nesting mistake.
     fn entry<S: Section>(&mut self, section: &mut S, at: &str, pair: &Pair, rest: &[String]) {
         if rest.is_empty() && pair.leaf == Leaf::Null {
-            return self.problems.refuse(at.into(), NO_OBJECT);
+            return self.problems.reject(at.into(), NOT_AN_OBJECT);
         }
         self.key(section, at, pair, rest);
     }
@@ -164,7 +164,7 @@ impl Binder<'_> {
     fn key<S: Section>(&mut self, section: &mut S, at: &str, pair: &Pair, rest: &[String]) {
         let Some(first) = rest.first() else {
             if let Leaf::Text(_) = pair.leaf {
-                self.problems.refuse(at.into(), NO_OBJECT);
+                self.problems.reject(at.into(), NOT_AN_OBJECT);
             }
             return;
         };
@@ -174,7 +174,7 @@ impl Binder<'_> {
         let path = format!("{at}:{}", printable(&rest.join(":")));
         if S::KEYS.iter().any(|k| is_below(k.name, rest)) {
             if pair.leaf != Leaf::Empty {
-                self.problems.refuse(path, NO_OBJECT);
+                self.problems.reject(path, NOT_AN_OBJECT);
             }
             return;
         }
@@ -183,19 +183,21 @@ impl Binder<'_> {
             Leaf::Null => None,
             Leaf::Empty => Some("{}"),
         };
-        match foreign::judge(S::PLACE, first, value) {
-            Verdict::Fine => {}
-            Verdict::Idle(key, why) => {
-                let text = format!("{}:{key} has no effect: {why}", S::PLACE.pattern());
+        match foreign::classify(S::PLACE, first, value) {
+            KeySupport::Accepted => {}
+            KeySupport::Ignored(key, reason) => {
+                let text = format!("{}:{key} has no effect: {reason}", S::PLACE.pattern());
                 if !self.warnings.contains(&text) {
                     self.warnings.push(text);
                 }
             }
-            Verdict::Refused(why) => self.problems.refuse(path, &with_variable(pair, why)),
-            Verdict::Unknown => {
-                let (meant, text) = explain::<S>(at, rest);
-                self.problems.failed.extend(meant);
-                self.problems.refuse(path, &with_variable(pair, &text));
+            KeySupport::Rejected(reason) => {
+                self.problems.reject(path, &with_variable(pair, reason))
+            }
+            KeySupport::Unknown => {
+                let (intended, text) = explain_unknown_key::<S>(at, rest);
+                self.problems.failed.extend(intended);
+                self.problems.reject(path, &with_variable(pair, &text));
             }
         }
     }
@@ -203,7 +205,7 @@ impl Binder<'_> {
     fn put<S: Section>(
         &mut self,
         section: &mut S,
-        key: &'static Key<S>,
+        key: &'static SettingKey<S>,
         at: &str,
         pair: &Pair,
         below: &[String],
@@ -214,7 +216,7 @@ impl Binder<'_> {
             [part] if key.is_list && index(part).is_some() => index(part),
             _ => {
                 let text = format!("has no nested keys; expected {}", (key.allowed)());
-                return self.problems.refuse(path, &with_variable(pair, &text));
+                return self.problems.reject(path, &with_variable(pair, &text));
             }
         };
         let text = match &pair.leaf {
@@ -223,35 +225,35 @@ impl Binder<'_> {
             Leaf::Empty if item.is_none() && key.is_list => return,
             Leaf::Null | Leaf::Empty => {
                 let text = format!("has no value; expected {}", (key.allowed)());
-                return self.problems.refuse(path, &text);
+                return self.problems.reject(path, &text);
             }
         };
         let target = item.map_or_else(|| path.clone(), |i| format!("{path}[{i}]"));
         if !self.problems.seen.insert(target.clone()) {
             let text = with_variable(pair, "is set twice; remove one");
-            return self.problems.refuse(target, &text);
+            return self.problems.reject(target, &text);
         }
-        let outranked = section
+        let overridden = section
             .marks()
             .of(key.name)
-            .is_some_and(|by| by > self.origin);
-        let fits = match (outranked, item) {
+            .is_some_and(|origin| origin > self.origin);
+        let is_valid = match (overridden, item) {
             (false, _) => (key.put)(section, item, text),
             // The value is overridden, but is still validated.
             (true, None) => (key.put)(&mut S::default(), item, text),
             (true, Some(_)) => true,
         };
-        if !fits {
+        if !is_valid {
             let text = with_variable(pair, &not_allowed(key, text));
-            self.problems.refuse(path, &text);
-        } else if !outranked && !(key.get)(section).is_empty() {
+            self.problems.reject(path, &text);
+        } else if !overridden && !(key.get)(section).is_empty() {
             section.marks_mut().set(key.name, self.origin);
         }
     }
 }
 
 /// Returns the unique case-insensitive match among known topics, or `name` if there is none.
-fn same_topic(known: &BTreeMap<String, TopicSettings>, name: &str) -> String {
+fn resolve_topic_name(known: &BTreeMap<String, TopicSettings>, name: &str) -> String {
     let mut similar = known.keys().filter(|k| k.eq_ignore_ascii_case(name));
     match (similar.next(), similar.next()) {
         (Some(only), None) => only.clone(),
@@ -260,7 +262,7 @@ fn same_topic(known: &BTreeMap<String, TopicSettings>, name: &str) -> String {
 }
 
 /// Returns the key that `path` starts with, and the rest of the path.
-fn find<S: Section>(path: &[String]) -> Option<(&'static Key<S>, &[String])> {
+fn find<S: Section>(path: &[String]) -> Option<(&'static SettingKey<S>, &[String])> {
     S::KEYS.iter().find_map(|key| {
         let names = [Some(key.name), key.alias];
         let mut below = names
@@ -300,9 +302,9 @@ fn with_variable(pair: &Pair, text: &str) -> String {
 }
 
 /// Returns the probably intended path, if any, and an error message for an unknown key.
-fn explain<S: Section>(at: &str, rest: &[String]) -> (Option<String>, String) {
+fn explain_unknown_key<S: Section>(at: &str, rest: &[String]) -> (Option<String>, String) {
     let given = rest.join(":");
-    if let Some(place) = elsewhere(S::PLACE, rest) {
+    if let Some(place) = other_section(S::PLACE, rest) {
         return (
             None,
             format!("is in the wrong section; move it under {place}"),
@@ -312,12 +314,14 @@ fn explain<S: Section>(at: &str, rest: &[String]) -> (Option<String>, String) {
         .iter()
         .flat_map(|k| [Some(k.name), k.alias])
         .flatten();
-    let sections = SECTIONS.into_iter().filter(|_| S::PLACE == Place::Root);
+    let sections = SECTIONS
+        .into_iter()
+        .filter(|_| S::PLACE == SectionKind::Root);
     let known = own.chain(sections).chain(foreign::names(S::PLACE));
-    let nearest = known.map(|name| (distance(&given, name), name)).min();
-    let (far, name) = nearest.unwrap_or_default();
+    let nearest = known.map(|name| (edit_distance(&given, name), name)).min();
+    let (edits, name) = nearest.unwrap_or_default();
     let path = format!("{at}:{name}");
-    if far * 2 <= name.len() {
+    if edits * 2 <= name.len() {
         let text = format!("unknown key; did you mean {path}?");
         return (Some(path), text);
     }
@@ -328,8 +332,8 @@ fn explain<S: Section>(at: &str, rest: &[String]) -> (Option<String>, String) {
 }
 
 /// Finds another section that has this key.
-fn elsewhere(here: Place, rest: &[String]) -> Option<&'static str> {
-    fn has<S: Section>(rest: &[String]) -> Option<Place> {
+fn other_section(current: SectionKind, rest: &[String]) -> Option<&'static str> {
+    fn has<S: Section>(rest: &[String]) -> Option<SectionKind> {
         let known = find::<S>(rest).is_some_and(|(key, below)| key.is_list || below.is_empty());
         known.then_some(S::PLACE)
     }
@@ -339,8 +343,8 @@ fn elsewhere(here: Place, rest: &[String]) -> Option<&'static str> {
         has::<TopicSettings>(rest),
         has::<super::ProducerSettings>(rest),
     ];
-    let mut places = places.into_iter().flatten().filter(|p| *p != here);
-    places.next().map(Place::pattern)
+    let mut places = places.into_iter().flatten().filter(|p| *p != current);
+    places.next().map(SectionKind::pattern)
 }
 
 #[cfg(test)]
@@ -348,7 +352,7 @@ mod tests {
     use super::*;
     use crate::settings::Trim;
 
-    fn refused(json: &str) -> Vec<String> {
+    fn error_lines(json: &str) -> Vec<String> {
         let text = Settings::from_json(json).unwrap_err().to_string();
         let text = text
             .strip_prefix("settings: ")
@@ -408,7 +412,7 @@ mod tests {
                 "Streams: must be an object; add its keys or remove it",
             ),
         ] {
-            let lines = refused(json);
+            let lines = error_lines(json);
             assert!(lines.contains(&line.into()), "{lines:#?} has {line}");
         }
     }
@@ -442,7 +446,7 @@ mod tests {
                 "the nearest known key is Streams:",
             ),
         ] {
-            let lines = refused(json);
+            let lines = error_lines(json);
             assert_eq!(lines.len(), 1, "{lines:#?}");
             assert!(
                 lines[0].starts_with(path) && lines[0].contains(hint),
@@ -464,7 +468,7 @@ mod tests {
         assert!(s.warnings[0].starts_with("Streams:Consumers[n]:ReaderThreads has no effect"));
         assert!(s.warnings[1].contains("UseConsumerGroup"));
         assert_eq!(s.check().unwrap(), s.warnings);
-        let lines = refused(
+        let lines = error_lines(
             r#"{"Consumers": [{"Topic": "a", "ResetOnStart": true,
                 "UseConsumerGroup": true, "Delivery": "Ordered"}]}"#,
         );

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{
     ConsumerSettings, Delivery, Instances, OnError, Persist, ProducerSettings, ReadMode, Settings,
     StartFrom, TopicSettings, Trim,
-    key::{Key, Section},
+    key::{Section, SettingKey},
     problem::{Problems, not_allowed, printable},
 };
 use crate::error::Result;
@@ -19,20 +19,20 @@ impl Settings {
     /// problem on its own line, with the key's path and a remedy.
     pub fn check(&self) -> Result<Vec<String>> {
         let mut problems = Problems::default();
-        contradictions(self, true, &mut problems);
+        validate(self, true, &mut problems);
         problems.into_result()?;
         let mut warnings = self.warnings.clone();
-        warnings.extend(oddities(self));
+        warnings.extend(collect_warnings(self));
         Ok(warnings)
     }
 }
 
 /// Adds all validation errors to `problems`, skipping environment-dependent checks until the
 /// environment is known.
-pub(super) fn contradictions(s: &Settings, environment_known: bool, problems: &mut Problems) {
-    ranges(s, "Streams", problems);
+pub(super) fn validate(s: &Settings, environment_known: bool, problems: &mut Problems) {
+    check_ranges(s, "Streams", problems);
     if s.key_prefix.trim().is_empty() {
-        problems.contradict(
+        problems.conflict(
             "Streams",
             &["KeyPrefix"],
             "is blank; set a prefix, or remove it to use the default",
@@ -47,12 +47,12 @@ pub(super) fn contradictions(s: &Settings, environment_known: bool, problems: &m
     for (i, producer) in s.producers.iter().enumerate() {
         check_producer(&format!("Streams:Producers[{i}]"), producer, problems);
     }
-    duplicates(s, problems);
+    check_duplicates(s, problems);
 }
 
 /// Checks the range of values set in code, which bypass the codecs.
-fn ranges<S: Section>(section: &S, at: &str, problems: &mut Problems) {
-    let fits = |key: &Key<S>, item, value: &str| {
+fn check_ranges<S: Section>(section: &S, at: &str, problems: &mut Problems) {
+    let is_valid = |key: &SettingKey<S>, item, value: &str| {
         let mut scratch = S::default();
         (0..item).for_each(|i| {
             (key.put)(&mut scratch, Some(i), "");
@@ -61,16 +61,16 @@ fn ranges<S: Section>(section: &S, at: &str, problems: &mut Problems) {
     };
     for key in S::KEYS {
         for (i, value) in (key.get)(section).iter().enumerate() {
-            if !fits(key, i, value) {
-                problems.refuse(format!("{at}:{}", key.name), &not_allowed(key, value));
+            if !is_valid(key, i, value) {
+                problems.reject(format!("{at}:{}", key.name), &not_allowed(key, value));
             }
         }
     }
 }
 
-fn need_topic(topic: &str, at: &str, problems: &mut Problems) {
+fn require_topic(topic: &str, at: &str, problems: &mut Problems) {
     if topic.trim().is_empty() {
-        problems.contradict(at, &["Topic"], "is missing or blank; name the topic");
+        problems.conflict(at, &["Topic"], "is missing or blank; name the topic");
     }
 }
 
@@ -82,13 +82,13 @@ fn check_topic(
     problems: &mut Problems,
 ) {
     let at = format!("Streams:Topics:{}", printable(name));
-    ranges(topic, &at, problems);
+    check_ranges(topic, &at, problems);
     if name.trim().is_empty() {
-        problems.refuse(at, "has a blank name; name the topic");
+        problems.reject(at, "has a blank name; name the topic");
         return;
     }
     if topic.partitioner.trim().is_empty() {
-        problems.contradict(
+        problems.conflict(
             &at,
             &["Partitioner"],
             "is blank; name a partitioner, or remove it to use xxh3",
@@ -96,7 +96,7 @@ fn check_topic(
     }
     for key in ["PayloadInlineMax", "PayloadTtlSeconds"] {
         if topic.is_set(key) && !topic.claim_check {
-            problems.contradict(
+            problems.conflict(
                 &at,
                 &[key, "ClaimCheck"],
                 "has no effect while ClaimCheck is false; remove it or set ClaimCheck to true",
@@ -110,7 +110,7 @@ fn check_topic(
     let environment = s.environment.as_deref().unwrap_or("Production");
     let allowed = s.allow_untrimmed || environment.eq_ignore_ascii_case("Development");
     if environment_known && !allowed {
-        problems.contradict(
+        problems.conflict(
             &at,
             &["Trim"],
             &format!(
@@ -122,7 +122,7 @@ fn check_topic(
         );
     }
     if topic.is_set("MaxLen") {
-        problems.contradict(
+        problems.conflict(
             &at,
             &["MaxLen", "Trim"],
             "has no effect while Trim is None; remove one of the two",
@@ -135,13 +135,13 @@ fn check_retention(at: &str, topic: &TopicSettings, problems: &mut Problems) {
         return;
     };
     if topic.trim == Trim::None {
-        problems.contradict(
+        problems.conflict(
             at,
             &["RetentionSeconds", "Trim"],
             "has no effect while Trim is None; remove one of the two",
         );
     } else if !topic.is_set("MaxLen") {
-        problems.contradict(
+        problems.conflict(
             at,
             &["RetentionSeconds", "MaxLen"],
             "needs MaxLen, which is not configured; its default of 10000 could trim messages \
@@ -149,7 +149,7 @@ fn check_retention(at: &str, topic: &TopicSettings, problems: &mut Problems) {
         );
     }
     if topic.claim_check && topic.payload_ttl < age {
-        problems.contradict(
+        problems.conflict(
             at,
             &["PayloadTtlSeconds", "RetentionSeconds"],
             &format!(
@@ -162,9 +162,9 @@ fn check_retention(at: &str, topic: &TopicSettings, problems: &mut Problems) {
 }
 
 /// Returns a warning if a retention setting has no effect.
-fn trims_in_vain(name: &str, topic: &TopicSettings) -> Option<String> {
-    let (often, age) = (topic.background_trim_interval, topic.retention);
-    let why = match (often.is_zero(), age) {
+fn retention_warning(name: &str, topic: &TopicSettings) -> Option<String> {
+    let (interval, age) = (topic.background_trim_interval, topic.retention);
+    let reason = match (interval.is_zero(), age) {
         (false, _) if topic.trim == Trim::None => {
             "BackgroundTrimIntervalSeconds has no effect while Trim is None"
         }
@@ -177,18 +177,18 @@ fn trims_in_vain(name: &str, topic: &TopicSettings) -> Option<String> {
         }
         _ => return None,
     };
-    Some(format!("Streams:Topics:{}:{why}", printable(name)))
+    Some(format!("Streams:Topics:{}:{reason}", printable(name)))
 }
 
 fn check_consumer(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
-    ranges(c, at, problems);
+    check_ranges(c, at, problems);
     let c = &mut c.clone();
     c.clear_ignored();
-    need_topic(&c.topic, at, problems);
+    require_topic(&c.topic, at, problems);
     check_start(at, c, problems);
     check_persist(at, c, problems);
     check_instances(at, c, problems);
-    check_parking(at, c, problems);
+    check_dead_lettering(at, c, problems);
     check_delivery(at, c, problems);
     for (key, mode) in [
         ("MaxIdleDelayMs", ReadMode::Poll),
@@ -196,7 +196,7 @@ fn check_consumer(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         ("SpinMicros", ReadMode::Block),
     ] {
         if c.is_set(key) && c.read_mode != mode {
-            problems.contradict(
+            problems.conflict(
                 at,
                 &[key, "ReadMode"],
                 &format!("has no effect unless ReadMode is {mode:?}; remove it or change ReadMode"),
@@ -206,15 +206,15 @@ fn check_consumer(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
 }
 
 fn check_producer(at: &str, p: &ProducerSettings, problems: &mut Problems) {
-    ranges(p, at, problems);
-    need_topic(&p.topic, at, problems);
+    check_ranges(p, at, problems);
+    require_topic(&p.topic, at, problems);
     // If unset, the application may still create a buffered publisher.
     if p.buffered != Some(false) {
         return;
     }
-    for key in ProducerSettings::OF_THE_BUFFER {
+    for key in ProducerSettings::BUFFER_KEYS {
         if p.is_set(key) {
-            problems.contradict(
+            problems.conflict(
                 at,
                 &[key, "Buffered"],
                 "has no effect while Buffered is false; remove it or set Buffered to true",
@@ -230,7 +230,7 @@ fn check_start(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         ("StartFromWhenMissing", c.start_from_when_missing),
     ] {
         if by_date(start) && c.start_from_date.is_none() {
-            problems.contradict(
+            problems.conflict(
                 at,
                 &[key, "StartFromDate"],
                 "is Date but StartFromDate is not set; set it, such as 2026-01-31T08:00:00Z",
@@ -239,7 +239,7 @@ fn check_start(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
     }
     if c.start_from_date.is_some() && !by_date(c.start_from) && !by_date(c.start_from_when_missing)
     {
-        problems.contradict(
+        problems.conflict(
             at,
             &["StartFromDate", "StartFrom", "StartFromWhenMissing"],
             "has no effect while neither StartFrom nor StartFromWhenMissing is Date; \
@@ -247,7 +247,7 @@ fn check_start(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         );
     }
     if c.start_from_when_missing == StartFrom::Stored {
-        problems.contradict(
+        problems.conflict(
             at,
             &["StartFromWhenMissing"],
             "cannot be Stored, because it applies only when no position is stored; use \
@@ -255,7 +255,7 @@ fn check_start(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         );
     }
     if c.persist == Persist::None && c.start_from == StartFrom::Stored {
-        problems.contradict(
+        problems.conflict(
             at,
             &["Persist", "StartFrom"],
             "None stores no position, but StartFrom Stored needs one; set StartFrom to \
@@ -282,7 +282,7 @@ fn check_instances(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         Instances::Static => (LEASE, Instances::Lease),
     };
     for key in others.into_iter().filter(|key| c.is_set(key)) {
-        problems.contradict(
+        problems.conflict(
             at,
             &[key, "Instances:Mode"],
             &format!(
@@ -295,27 +295,27 @@ fn check_instances(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         ("Instances:LeaseRenewMs", "Instances:LeaseRenewSeconds"),
     ] {
         if c.is_set(ms) && c.is_set(seconds) && c.marks().of(ms) == c.marks().of(seconds) {
-            problems.contradict(
+            problems.conflict(
                 at,
                 &[ms, seconds],
                 "is set in both milliseconds and seconds; remove one",
             );
         }
     }
-    if c.renew() >= c.ttl() {
-        problems.contradict(
+    if c.effective_lease_renew() >= c.effective_lease_ttl() {
+        problems.conflict(
             at,
             &["Instances:LeaseRenewMs", "Instances:LeaseTtlMs"],
             &format!(
                 "leases that last {:?} cannot be renewed every {:?}; use an interval of at \
                  most half the lease TTL",
-                c.ttl(),
-                c.renew()
+                c.effective_lease_ttl(),
+                c.effective_lease_renew()
             ),
         );
     }
     if c.partition_remainder >= c.partition_modulo {
-        problems.contradict(
+        problems.conflict(
             at,
             &["Instances:PartitionRemainder", "Instances:PartitionModulo"],
             "matches no partition; it must be less than Instances:PartitionModulo",
@@ -324,14 +324,14 @@ fn check_instances(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
     if let (Some(index), Some(count)) = (c.instances_index, c.instances_count)
         && index >= count
     {
-        problems.contradict(
+        problems.conflict(
             at,
             &["Instances:Index", "Instances:Count"],
             &format!("{index} is out of range for {count} instances, which are numbered from 0"),
         );
     }
     if c.hand_over_when_stalled && c.stalled.is_zero() {
-        problems.contradict(
+        problems.conflict(
             at,
             &["HandOverWhenStalled", "StalledSeconds"],
             "has no effect while StalledSeconds is 0; set it, or remove this",
@@ -339,7 +339,7 @@ fn check_instances(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
     }
 }
 
-fn check_parking(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
+fn check_dead_lettering(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
     const PARK: [&str; 4] = [
         "Park:Attempts",
         "Park:BackoffBaseMs",
@@ -348,14 +348,14 @@ fn check_parking(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
     ];
     if c.on_error != OnError::Park {
         for key in PARK.into_iter().filter(|key| c.is_set(key)) {
-            problems.contradict(
+            problems.conflict(
                 at,
                 &[key, "OnError"],
                 "has no effect unless OnError is Park; remove it or set OnError to Park",
             );
         }
     } else if c.park_backoff_max < c.park_backoff_base {
-        problems.contradict(
+        problems.conflict(
             at,
             &["Park:BackoffMaxMs", "Park:BackoffBaseMs"],
             &format!(
@@ -383,7 +383,7 @@ fn check_delivery(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         "DegradedPendingSeconds",
         "DegradedDeliveries",
     ];
-    const SHARED_OUT: [&str; 4] = [
+    const ASSIGNMENT: [&str; 4] = [
         "Instances:MaxPartitions",
         "Instances:PartitionModulo",
         "Instances:PartitionRemainder",
@@ -398,15 +398,15 @@ fn check_delivery(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         if *key == "Instances:Mode" && c.instances == Instances::Lease {
             continue;
         }
-        problems.contradict(
+        problems.conflict(
             at,
             &[key, "Delivery"],
             &format!("has no effect unless Delivery is {needs}; remove it or change Delivery"),
         );
     }
     if c.delivery == Delivery::WorkQueue {
-        for key in SHARED_OUT.iter().filter(|key| c.is_set(key)) {
-            problems.contradict(
+        for key in ASSIGNMENT.iter().filter(|key| c.is_set(key)) {
+            problems.conflict(
                 at,
                 &[key, "Delivery"],
                 "has no effect under Delivery WorkQueue, where every instance reads every partition; \
@@ -415,7 +415,7 @@ fn check_delivery(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         }
     }
     if c.on_error == OnError::Retry && !c.delivery.is_queue() {
-        problems.contradict(
+        problems.conflict(
             at,
             &["OnError", "Delivery"],
             "is Retry, which reorders messages and conflicts with Delivery Ordered; use \
@@ -429,7 +429,7 @@ fn check_delivery(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         "Retry:JitterPercent",
     ] {
         if c.is_set(key) && c.on_error != OnError::Retry {
-            problems.contradict(
+            problems.conflict(
                 at,
                 &[key, "OnError"],
                 "has no effect unless OnError is Retry; remove it or change OnError",
@@ -437,7 +437,7 @@ fn check_delivery(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         }
     }
     if c.retry_backoff_max < c.retry_backoff_base {
-        problems.contradict(
+        problems.conflict(
             at,
             &["Retry:BackoffMaxMs", "Retry:BackoffBaseMs"],
             "is less than the initial backoff; raise it or lower Retry:BackoffBaseMs",
@@ -447,14 +447,14 @@ fn check_delivery(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
 
 fn check_persist(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
     if c.is_set("PositionAhead") && c.persist == Persist::None {
-        problems.contradict(
+        problems.conflict(
             at,
             &["PositionAhead", "Persist"],
             "has no effect while Persist is None, which stores no position; remove it or change Persist",
         );
     }
     if c.is_set("MaxDeliveries") && c.max_deliveries > 0 && c.persist == Persist::None {
-        problems.contradict(
+        problems.conflict(
             at,
             &["MaxDeliveries", "Persist"],
             "has no effect while Persist is None, which keeps no delivery counts across \
@@ -462,7 +462,7 @@ fn check_persist(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         );
     }
     if c.is_set("PersistIntervalMs") && c.persist == Persist::None {
-        problems.contradict(
+        problems.conflict(
             at,
             &["PersistIntervalMs", "Persist"],
             "has no effect while Persist is None; remove it or set Persist to AsyncBatch",
@@ -473,7 +473,7 @@ fn check_persist(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
         && c.backpressure_capacity >= 2
         && c.is_set("Backpressure:Capacity")
     {
-        problems.contradict(
+        problems.conflict(
             at,
             &["Backpressure:Capacity", "Persist"],
             &format!(
@@ -486,7 +486,7 @@ fn check_persist(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
 }
 
 /// Rejects duplicate consumer and producer entries.
-fn duplicates(s: &Settings, problems: &mut Problems) {
+fn check_duplicates(s: &Settings, problems: &mut Problems) {
     let mut consumers = BTreeMap::new();
     for (i, c) in s.consumers.iter().enumerate() {
         let name = s.name_of(c);
@@ -498,7 +498,7 @@ fn duplicates(s: &Settings, problems: &mut Problems) {
                  give each a distinct Consumer name, or remove one",
                 c.topic
             );
-            problems.contradict(
+            problems.conflict(
                 &format!("Streams:Consumers[{i}]"),
                 &["Topic", "Consumer"],
                 &text,
@@ -511,13 +511,13 @@ fn duplicates(s: &Settings, problems: &mut Problems) {
             && !p.topic.trim().is_empty()
         {
             let text = format!("duplicates Streams:Producers[{first}]; remove one");
-            problems.contradict(&format!("Streams:Producers[{i}]"), &["Topic"], &text);
+            problems.conflict(&format!("Streams:Producers[{i}]"), &["Topic"], &text);
         }
     }
 }
 
 /// Returns warnings for valid settings that are probably unintended.
-fn oddities(s: &Settings) -> Vec<String> {
+fn collect_warnings(s: &Settings) -> Vec<String> {
     let mut found = Vec::new();
     for (i, c) in s.consumers.iter().enumerate() {
         found.extend(c.clone().clear_ignored());
@@ -532,7 +532,7 @@ fn oddities(s: &Settings) -> Vec<String> {
         }
     }
     for (i, c) in s.consumers.iter().enumerate() {
-        let (ttl, renew) = (c.ttl(), c.renew());
+        let (ttl, renew) = (c.effective_lease_ttl(), c.effective_lease_renew());
         if renew * 2 > ttl {
             found.push(format!(
                 "Streams:Consumers[{i}]:Instances: leases last {ttl:?} but are renewed only \
@@ -541,7 +541,7 @@ fn oddities(s: &Settings) -> Vec<String> {
         }
     }
     let topics = s.topics.iter();
-    found.extend(topics.filter_map(|(name, topic)| trims_in_vain(name, topic)));
+    found.extend(topics.filter_map(|(name, topic)| retention_warning(name, topic)));
     let consumed = s.consumers.iter().map(|c| &c.topic);
     let published = s.producers.iter().map(|p| &p.topic);
     let used: Vec<_> = consumed.chain(published).collect();

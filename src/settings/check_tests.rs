@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use super::*;
 use crate::settings::{AckDelete, PositionAhead};
 
-fn refused(s: &Settings) -> Vec<String> {
+fn error_lines(s: &Settings) -> Vec<String> {
     let text = s.check().expect_err("validation should fail").to_string();
     let text = text
         .strip_prefix("settings: ")
@@ -18,7 +18,7 @@ fn conflicting_instance_settings_are_rejected() {
     let c = || ConsumerSettings::new("t");
     let fixed = || c().instances(Instances::Static);
     let (ms, seconds) = (Duration::from_millis, Duration::from_secs);
-    for (consumer, path, also) in [
+    for (consumer, path, expected_text) in [
         (c().instances_count(2), "Count", "Mode is Static"),
         (c().instances_index(0), "Index", "Mode is Static"),
         (fixed().max_partitions(1), "MaxPartitions", "Mode is Lease"),
@@ -44,34 +44,44 @@ fn conflicting_instance_settings_are_rejected() {
             "remove one",
         ),
     ] {
-        let lines = refused(&Settings::default().with_consumer(consumer));
+        let lines = error_lines(&Settings::default().with_consumer(consumer));
         let at = format!("Streams:Consumers[0]:Instances:{path}");
         assert!(
-            lines[0].starts_with(&at) && lines[0].contains(also),
+            lines[0].starts_with(&at) && lines[0].contains(expected_text),
             "{lines:#?}"
         );
         assert_eq!(lines.len(), 1, "{lines:#?}");
     }
     let stuck = c().hand_over_when_stalled(true).stalled(Duration::ZERO);
-    let lines = refused(&Settings::default().with_consumer(stuck));
+    let lines = error_lines(&Settings::default().with_consumer(stuck));
     assert!(lines[0].contains("HandOverWhenStalled") && lines[0].contains("StalledSeconds"));
 
     // Settings shared with other clients may renew infrequently, so this is only a warning.
     let rare = c().lease_ttl(seconds(30)).lease_renew(seconds(20));
-    let told = Settings::default().with_consumer(rare).check().unwrap();
-    assert!(told[0].contains("one failed renewal"), "{told:?}");
+    let messages = Settings::default().with_consumer(rare).check().unwrap();
+    assert!(messages[0].contains("one failed renewal"), "{messages:?}");
     let file = r#"{"Consumers": [{"Topic": "t", "Instances": {"LeaseTtlSeconds": 6, "LeaseRenewSeconds": 2}}]}"#;
-    let mut of_file = Settings::from_json(file).unwrap().consumers.remove(0);
-    assert_eq!((of_file.ttl(), of_file.renew()), (seconds(6), seconds(2)));
-    of_file = of_file.lease_ttl(ms(1500));
-    assert_eq!(of_file.ttl(), ms(1500), "code should override the file");
+    let mut from_file = Settings::from_json(file).unwrap().consumers.remove(0);
+    assert_eq!(
+        (
+            from_file.effective_lease_ttl(),
+            from_file.effective_lease_renew()
+        ),
+        (seconds(6), seconds(2))
+    );
+    from_file = from_file.lease_ttl(ms(1500));
+    assert_eq!(
+        from_file.effective_lease_ttl(),
+        ms(1500),
+        "code should override the file"
+    );
 }
 
 #[test]
 fn conflict_errors_name_their_keys() {
     let c = || ConsumerSettings::new("t");
     let ms = Duration::from_millis;
-    for (consumer, path, also) in [
+    for (consumer, path, expected_text) in [
         (ConsumerSettings::default(), "Topic", "missing"),
         (c().topic(" "), "Topic", "blank"),
         (
@@ -149,13 +159,13 @@ fn conflict_errors_name_their_keys() {
             "seconds",
         ),
     ] {
-        let lines = refused(&Settings::default().with_consumer(consumer));
+        let lines = error_lines(&Settings::default().with_consumer(consumer));
         assert_eq!(lines.len(), 1, "{lines:#?}");
         assert!(
             lines[0].starts_with(&format!("Streams:Consumers[0]:{path}: ")),
             "{lines:#?}"
         );
-        assert!(lines[0].contains(also), "{lines:#?}");
+        assert!(lines[0].contains(expected_text), "{lines:#?}");
     }
 }
 
@@ -168,7 +178,7 @@ fn payload_settings_require_claim_check() {
     };
     let with = |t| Settings::default().with_topic("orders", t);
     for off in [t(), t().claim_check(false)] {
-        let lines = refused(&with(off));
+        let lines = error_lines(&with(off));
         assert_eq!(lines.len(), 2, "{lines:#?}");
         for (line, key) in lines.iter().zip(["PayloadInlineMax", "PayloadTtlSeconds"]) {
             let start = format!("Streams:Topics:orders:{key}: ");
@@ -184,7 +194,7 @@ fn payload_settings_require_claim_check() {
     ] {
         assert!(with(fine).check().is_ok());
     }
-    for (outside, key) in [
+    for (out_of_range, key) in [
         (
             t().claim_check(true).payload_inline_max(1023),
             "PayloadInlineMax",
@@ -194,16 +204,16 @@ fn payload_settings_require_claim_check() {
             "PayloadTtlSeconds",
         ),
     ] {
-        let lines = refused(&with(outside));
+        let lines = error_lines(&with(out_of_range));
         assert!(lines.len() == 1 && lines[0].contains(key), "{lines:#?}");
     }
     let unset = TopicSettings::default();
     assert_eq!(
-        unset.most_inline(),
+        unset.max_inline(),
         usize::MAX,
         "all bodies should be inline"
     );
-    assert_eq!(unset.claim_check(true).most_inline(), 64 * 1024);
+    assert_eq!(unset.claim_check(true).max_inline(), 64 * 1024);
     let file = r#"{"Topics": {"t": {"ClaimCheck": true, "PayloadInlineMax": 4096, "PayloadTtlSeconds": 0}}}"#;
     let e = Settings::from_json(file).unwrap_err().to_string();
     assert!(e.contains("PayloadTtlSeconds"), "{e}");
@@ -213,7 +223,7 @@ fn payload_settings_require_claim_check() {
 fn buffer_settings_are_rejected_when_unbuffered() {
     let p = || ProducerSettings::new("t").max_batch(5).drop_oldest(false);
     let with = |p| Settings::default().with_producer(p);
-    let lines = refused(&with(p().buffered(false)));
+    let lines = error_lines(&with(p().buffered(false)));
     assert_eq!(lines.len(), 2, "{lines:#?}");
     for (line, key) in lines.iter().zip(["MaxBatch", "DropOldest"]) {
         let start = format!("Streams:Producers[0]:{key}: ");
@@ -222,12 +232,12 @@ fn buffer_settings_are_rejected_when_unbuffered() {
     for fine in [p(), p().buffered(true), p().max_wait(Duration::ZERO)] {
         assert!(with(fine).check().is_ok());
     }
-    for (outside, key) in [
+    for (out_of_range, key) in [
         (p().max_batch(0), "MaxBatch"),
         (p().max_queue(0), "MaxQueue"),
         (p().max_wait(Duration::from_hours(2)), "MaxWaitMs"),
     ] {
-        assert!(refused(&with(outside))[0].contains(key));
+        assert!(error_lines(&with(out_of_range))[0].contains(key));
     }
 }
 
@@ -239,7 +249,7 @@ fn park_settings_require_on_error_park() {
         c.park_backoff_max(Duration::from_secs(2)).park_jitter(0)
     };
     let with = |c| Settings::default().with_consumer(c);
-    let lines = refused(&with(c()));
+    let lines = error_lines(&with(c()));
     assert_eq!(lines.len(), 4, "{lines:#?}");
     for (line, key) in lines
         .iter()
@@ -251,7 +261,7 @@ fn park_settings_require_on_error_park() {
     }
     let parks = c().on_error(OnError::Park);
     assert!(with(parks.clone()).check().is_ok());
-    let lines = refused(&with(
+    let lines = error_lines(&with(
         parks.clone().park_backoff_base(Duration::from_secs(3)),
     ));
     assert!(
@@ -259,7 +269,7 @@ fn park_settings_require_on_error_park() {
             && lines[0].contains("(2s) is less than the initial backoff (3s)"),
         "{lines:#?}"
     );
-    for (outside, key) in [
+    for (out_of_range, key) in [
         (parks.clone().park_attempts(2_000_000), "Park:Attempts"),
         (parks.clone().park_jitter(101), "Park:JitterPercent"),
         (
@@ -271,7 +281,7 @@ fn park_settings_require_on_error_park() {
             "DeadLetters:MaxAgeSeconds",
         ),
     ] {
-        let lines = refused(&with(outside));
+        let lines = error_lines(&with(out_of_range));
         assert!(
             lines[0].contains(key) && lines[0].contains("expected an integer"),
             "{lines:#?}"
@@ -279,16 +289,16 @@ fn park_settings_require_on_error_park() {
     }
 }
 
-fn under(delivery: Delivery) -> ConsumerSettings {
+fn with_delivery(delivery: Delivery) -> ConsumerSettings {
     ConsumerSettings::new("t").delivery(delivery)
 }
 
 fn work() -> ConsumerSettings {
-    under(Delivery::WorkQueue)
+    with_delivery(Delivery::WorkQueue)
 }
 
 fn leased() -> ConsumerSettings {
-    under(Delivery::LeasedQueue)
+    with_delivery(Delivery::LeasedQueue)
 }
 
 fn retrying(c: ConsumerSettings) -> ConsumerSettings {
@@ -297,18 +307,18 @@ fn retrying(c: ConsumerSettings) -> ConsumerSettings {
 
 /// Asserts that exactly `keys` are rejected with the message `text`.
 #[track_caller]
-fn refused_in_words(consumer: ConsumerSettings, keys: &[&str], text: &str) {
+fn assert_rejected(consumer: ConsumerSettings, keys: &[&str], text: &str) {
     let check = Settings::default().with_consumer(consumer).check();
-    let told = check.map_or_else(|e| e.to_string(), |told| told.join("\n"));
-    let told = told.trim_start_matches("settings: ");
-    let of_these: Vec<_> = told.lines().filter(|l| l.ends_with(text)).collect();
+    let messages = check.map_or_else(|e| e.to_string(), |messages| messages.join("\n"));
+    let messages = messages.trim_start_matches("settings: ");
+    let matching: Vec<_> = messages.lines().filter(|l| l.ends_with(text)).collect();
     let line = |key: &&str| format!("Streams:Consumers[0]:{key}: {text}");
     let expected: Vec<_> = keys.iter().map(line).collect();
-    assert_eq!(of_these, expected, "{told}");
+    assert_eq!(matching, expected, "{messages}");
 }
 
 #[track_caller]
-fn accepted(consumer: ConsumerSettings) {
+fn assert_accepted(consumer: ConsumerSettings) {
     let s = Settings::default().with_consumer(consumer);
     assert_eq!(s.check().unwrap(), Vec::<String>::new(), "{s:?}");
 }
@@ -316,15 +326,15 @@ fn accepted(consumer: ConsumerSettings) {
 /// Checks the keys both together and individually.
 #[test]
 fn settings_of_other_delivery_modes_are_rejected() {
-    let c = || under(Delivery::Ordered);
+    let c = || with_delivery(Delivery::Ordered);
     let ms = Duration::from_millis;
-    let of_positions = |c: ConsumerSettings| {
+    let with_position_keys = |c: ConsumerSettings| {
         let c = c.persist(Persist::SyncBatch);
         let c = c.position_ahead(PositionAhead::Tail);
         let c = c.backpressure_enabled(true).backpressure_capacity(1);
         c.instances(Instances::Static)
     };
-    let of_queues = |c: ConsumerSettings| {
+    let with_queue_keys = |c: ConsumerSettings| {
         let c = c.claim_idle(ms(60_000)).claim_interval(ms(1000));
         let c = c.ack_delete(AckDelete::AllGroups);
         c.degraded_pending(ms(60_000)).degraded_deliveries(3)
@@ -338,8 +348,8 @@ fn settings_of_other_delivery_modes_are_rejected() {
     ];
     let text = "has no effect unless Delivery is Ordered; remove it or change Delivery";
     for (consumer, keys) in [
-        (of_positions(work()), &positions[1..2]),
-        (of_positions(leased()), positions),
+        (with_position_keys(work()), &positions[1..2]),
+        (with_position_keys(leased()), positions),
         (leased().persist(Persist::SyncBatch), &positions[..1]),
         (
             leased().position_ahead(PositionAhead::Stop),
@@ -349,7 +359,7 @@ fn settings_of_other_delivery_modes_are_rejected() {
         (leased().backpressure_capacity(4), &positions[3..4]),
         (leased().instances(Instances::Static), &positions[4..]),
     ] {
-        refused_in_words(consumer, keys, text);
+        assert_rejected(consumer, keys, text);
     }
     let queues: &[_] = &[
         "Claim:IdleMs",
@@ -361,26 +371,26 @@ fn settings_of_other_delivery_modes_are_rejected() {
     let text =
         "has no effect unless Delivery is WorkQueue or LeasedQueue; remove it or change Delivery";
     for (consumer, keys) in [
-        (of_queues(c()), queues),
+        (with_queue_keys(c()), queues),
         (c().claim_idle(ms(1000)), &queues[..1]),
         (c().claim_interval(ms(1000)), &queues[1..2]),
         (c().ack_delete(AckDelete::None), &queues[2..3]),
         (c().degraded_pending(Duration::ZERO), &queues[3..4]),
         (c().degraded_deliveries(10), &queues[4..]),
     ] {
-        refused_in_words(consumer, keys, text);
+        assert_rejected(consumer, keys, text);
     }
-    accepted(of_positions(c()));
-    accepted(of_queues(work()).max_in_flight(2));
-    accepted(of_queues(leased()));
+    assert_accepted(with_position_keys(c()));
+    assert_accepted(with_queue_keys(work()).max_in_flight(2));
+    assert_accepted(with_queue_keys(leased()));
     // Queues always use leases, so setting that explicitly is allowed.
-    accepted(work().instances(Instances::Lease));
-    accepted(leased().instances(Instances::Lease));
+    assert_accepted(work().instances(Instances::Lease));
+    assert_accepted(leased().instances(Instances::Lease));
 }
 
 #[test]
 fn assignment_settings_are_rejected_for_work_queues() {
-    let of_owners = |c: ConsumerSettings| {
+    let with_assignment_keys = |c: ConsumerSettings| {
         let c = c.max_partitions(2).partition_modulo(2);
         let c = c.partition_remainder(1).hand_over_when_stalled(true);
         let c = c.unhealthy_behind(Duration::from_mins(1));
@@ -395,26 +405,26 @@ fn assignment_settings_are_rejected_for_work_queues() {
     let text = "has no effect under Delivery WorkQueue, where every instance reads every partition; \
                 remove it, or use LeasedQueue";
     for (consumer, keys) in [
-        (of_owners(work()), owners),
+        (with_assignment_keys(work()), owners),
         (work().max_partitions(1), &owners[..1]),
         (work().partition_modulo(2), &owners[1..2]),
         (work().partition_remainder(0), &owners[2..3]),
         (work().hand_over_when_stalled(true), &owners[3..]),
-        (of_owners(leased()), &[]),
-        (of_owners(under(Delivery::Ordered)), &[]),
+        (with_assignment_keys(leased()), &[]),
+        (with_assignment_keys(with_delivery(Delivery::Ordered)), &[]),
     ] {
-        refused_in_words(consumer, keys, text);
+        assert_rejected(consumer, keys, text);
     }
-    accepted(leased().max_partitions(1));
-    accepted(leased().partition_modulo(2).partition_remainder(1));
-    accepted(leased().hand_over_when_stalled(true));
-    accepted(leased().unhealthy_behind(Duration::from_secs(1)));
+    assert_accepted(leased().max_partitions(1));
+    assert_accepted(leased().partition_modulo(2).partition_remainder(1));
+    assert_accepted(leased().hand_over_when_stalled(true));
+    assert_accepted(leased().unhealthy_behind(Duration::from_secs(1)));
 }
 
 #[test]
 fn retry_settings_require_retry_policy_and_queue_delivery() {
     let ms = Duration::from_millis;
-    let of_retries = |c: ConsumerSettings| {
+    let with_retry_keys = |c: ConsumerSettings| {
         let c = c.retry_attempts(3).retry_backoff_base(ms(10));
         c.retry_backoff_max(ms(10)).retry_jitter(0)
     };
@@ -426,33 +436,33 @@ fn retry_settings_require_retry_policy_and_queue_delivery() {
     ];
     let text = "has no effect unless OnError is Retry; remove it or change OnError";
     for (consumer, keys) in [
-        (of_retries(under(Delivery::Ordered)), retries),
-        (of_retries(work()), retries),
-        (of_retries(leased().on_error(OnError::Park)), retries),
+        (with_retry_keys(with_delivery(Delivery::Ordered)), retries),
+        (with_retry_keys(work()), retries),
+        (with_retry_keys(leased().on_error(OnError::Park)), retries),
         (work().retry_attempts(5), &retries[..1]),
         (work().retry_backoff_base(ms(5)), &retries[1..2]),
         (leased().retry_backoff_max(ms(5000)), &retries[2..3]),
         (work().retry_jitter(25), &retries[3..]),
-        (of_retries(retrying(leased())), &[]),
+        (with_retry_keys(retrying(leased())), &[]),
     ] {
-        refused_in_words(consumer, keys, text);
+        assert_rejected(consumer, keys, text);
     }
     let text = "is Retry, which reorders messages and conflicts with Delivery Ordered; use Park, or \
      Delivery WorkQueue";
-    let ordered = || retrying(under(Delivery::Ordered));
-    refused_in_words(ordered(), &["OnError"], text);
-    refused_in_words(of_retries(ordered()), &["OnError"], text);
-    refused_in_words(retrying(ConsumerSettings::new("t")), &["OnError"], text);
+    let ordered = || retrying(with_delivery(Delivery::Ordered));
+    assert_rejected(ordered(), &["OnError"], text);
+    assert_rejected(with_retry_keys(ordered()), &["OnError"], text);
+    assert_rejected(retrying(ConsumerSettings::new("t")), &["OnError"], text);
     let text = "is less than the initial backoff; raise it or lower Retry:BackoffBaseMs";
     for c in [work(), leased()] {
         let c = retrying(c).retry_backoff_base(ms(20));
         let shorter = c.clone().retry_backoff_max(ms(19));
-        refused_in_words(shorter, &["Retry:BackoffMaxMs"], text);
-        accepted(c.retry_backoff_max(ms(20)));
+        assert_rejected(shorter, &["Retry:BackoffMaxMs"], text);
+        assert_accepted(c.retry_backoff_max(ms(20)));
     }
-    accepted(of_retries(retrying(work())));
-    accepted(of_retries(retrying(leased())));
-    accepted(work().on_error(OnError::Park).park_attempts(1));
+    assert_accepted(with_retry_keys(retrying(work())));
+    assert_accepted(with_retry_keys(retrying(leased())));
+    assert_accepted(work().on_error(OnError::Park).park_attempts(1));
 }
 
 #[test]
@@ -501,7 +511,7 @@ fn read_ahead_depends_on_capacity_and_persist() {
 fn untrimmed_topic_requires_opt_in() {
     let untrimmed = TopicSettings::default().trim(Trim::None);
     let s = Settings::default().with_topic("orders", untrimmed.clone());
-    let lines = refused(&s);
+    let lines = error_lines(&s);
     assert!(
         lines[0].starts_with("Streams:Topics:orders:Trim: "),
         "{lines:#?}"
@@ -515,7 +525,7 @@ fn untrimmed_topic_requires_opt_in() {
     let limited = s
         .allow_untrimmed(true)
         .with_topic("orders", untrimmed.max_len(10_000));
-    let lines = refused(&limited);
+    let lines = error_lines(&limited);
     assert!(
         lines[0].starts_with("Streams:Topics:orders:MaxLen: "),
         "{lines:#?}"
@@ -531,7 +541,7 @@ fn duplicate_entry_error_names_both_indexes() {
         .with_consumer(ConsumerSettings::new("a").consumer("other"))
         .with_producer(ProducerSettings::new("a"));
     assert!(s.check().is_ok());
-    let lines = refused(
+    let lines = error_lines(
         &s.with_consumer(ConsumerSettings::new("a").consumer("svc"))
             .with_producer(ProducerSettings::new("a")),
     );
@@ -551,7 +561,7 @@ fn all_errors_are_reported_together() {
         .with_topic("t", TopicSettings::default().partitions(0).max_len(0))
         .with_consumer(ConsumerSettings::default().persist(Persist::None))
         .with_producer(ProducerSettings::default());
-    let lines = refused(&s);
+    let lines = error_lines(&s);
     let paths: Vec<_> = lines
         .iter()
         .map(|l| l.split(": ").next().unwrap())
@@ -594,11 +604,14 @@ fn retention_requires_max_len_and_sufficient_payload_ttl() {
     let t = || TopicSettings::default().retention(seconds(3600));
     let all = |t: TopicSettings| t.max_len(5000).background_trim_interval(seconds(60));
     let with = |t| Settings::default().with_topic("orders", t);
-    let told = |t| with(t).check().unwrap();
-    assert_eq!(told(all(t())), [""; 0]);
-    let room = all(t()).claim_check(true);
-    assert_eq!(told(room.clone().payload_ttl(seconds(3600))), [""; 0]);
-    for (bad, key, also) in [
+    let messages = |t| with(t).check().unwrap();
+    assert_eq!(messages(all(t())), [""; 0]);
+    let external = all(t()).claim_check(true);
+    assert_eq!(
+        messages(external.clone().payload_ttl(seconds(3600))),
+        [""; 0]
+    );
+    for (bad, key, expected_text) in [
         (t(), "RetentionSeconds", "MaxLen, which is not configured"),
         (
             t().trim(Trim::None),
@@ -606,7 +619,7 @@ fn retention_requires_max_len_and_sufficient_payload_ttl() {
             "while Trim is None",
         ),
         (
-            room.payload_ttl(seconds(3599)),
+            external.payload_ttl(seconds(3599)),
             "PayloadTtlSeconds",
             "outlive",
         ),
@@ -626,13 +639,14 @@ fn retention_requires_max_len_and_sufficient_payload_ttl() {
             "a number from 0 to 1",
         ),
     ] {
-        let lines = refused(&with(bad).allow_untrimmed(true));
+        let lines = error_lines(&with(bad).allow_untrimmed(true));
         let start = format!("Streams:Topics:orders:{key}");
-        let found = lines.len() == 1 && lines[0].starts_with(&start) && lines[0].contains(also);
-        assert!(found, "{key} {also}: {lines:#?}");
+        let found =
+            lines.len() == 1 && lines[0].starts_with(&start) && lines[0].contains(expected_text);
+        assert!(found, "{key} {expected_text}: {lines:#?}");
     }
     let idle = TopicSettings::default().background_trim_interval(seconds(60));
-    for (vain, text) in [
+    for (ineffective, text) in [
         (idle.clone(), "without RetentionSeconds"),
         (idle.trim(Trim::None), "while Trim is None"),
         (
@@ -640,8 +654,11 @@ fn retention_requires_max_len_and_sufficient_payload_ttl() {
             "while BackgroundTrimIntervalSeconds is 0",
         ),
     ] {
-        let told = with(vain).allow_untrimmed(true).check().unwrap();
-        assert!(told.len() == 1 && told[0].contains(text), "{told:?}");
+        let messages = with(ineffective).allow_untrimmed(true).check().unwrap();
+        assert!(
+            messages.len() == 1 && messages[0].contains(text),
+            "{messages:?}"
+        );
     }
-    assert_eq!(told(TopicSettings::default()), [""; 0]);
+    assert_eq!(messages(TopicSettings::default()), [""; 0]);
 }

@@ -3,10 +3,10 @@
 use std::{fmt::Display, marker::PhantomData, str::FromStr, time::Duration, time::SystemTime};
 
 use super::secret::{ConnectionString, MASK, Secret};
-use crate::clock::{self, RoundTrip};
+use crate::clock::{self, IsoTimestamp};
 
 /// The value type and limits of a setting.
-pub(crate) trait Codec {
+pub(crate) trait SettingCodec {
     type Value;
     const LIST: bool = false;
     const SECRET: bool = false;
@@ -40,18 +40,18 @@ pub(crate) trait Codec {
     }
 }
 
-pub(crate) const fn is_list<C: Codec>(_: &C) -> bool {
+pub(crate) const fn is_list<C: SettingCodec>(_: &C) -> bool {
     C::LIST
 }
 
-pub(crate) const fn is_secret<C: Codec>(_: &C) -> bool {
+pub(crate) const fn is_secret<C: SettingCodec>(_: &C) -> bool {
     C::SECRET
 }
 
 /// An integer with a unit, a minimum and a maximum.
-pub(crate) struct Whole<T>(pub(crate) &'static str, pub(crate) T, pub(crate) T);
+pub(crate) struct Integer<T>(pub(crate) &'static str, pub(crate) T, pub(crate) T);
 
-impl<T: Copy + PartialOrd + Display + FromStr> Codec for Whole<T> {
+impl<T: Copy + PartialOrd + Display + FromStr> SettingCodec for Integer<T> {
     type Value = T;
 
     fn allowed(&self) -> String {
@@ -73,9 +73,9 @@ impl<T: Copy + PartialOrd + Display + FromStr> Codec for Whole<T> {
 }
 
 /// A fraction from 0 to 1.
-pub(crate) struct Share;
+pub(crate) struct Fraction;
 
-impl Codec for Share {
+impl SettingCodec for Fraction {
     type Value = f64;
 
     fn allowed(&self) -> String {
@@ -83,8 +83,8 @@ impl Codec for Share {
     }
 
     fn read(&self, text: &str) -> Option<f64> {
-        let share = text.trim().parse().ok()?;
-        (0.0..=1.0).contains(&share).then_some(share)
+        let fraction = text.trim().parse().ok()?;
+        (0.0..=1.0).contains(&fraction).then_some(fraction)
     }
 
     fn write(&self, value: &f64) -> Vec<String> {
@@ -93,37 +93,37 @@ impl Codec for Share {
 }
 
 /// A duration, written as a bounded integer in a fixed unit.
-pub(crate) struct Span {
+pub(crate) struct DurationCodec {
     unit: &'static str,
     nanos: u64,
-    limits: Whole<u64>,
+    limits: Integer<u64>,
 }
 
-pub(crate) const fn millis(min: u64, max: u64) -> Span {
-    Span {
+pub(crate) const fn millis(min: u64, max: u64) -> DurationCodec {
+    DurationCodec {
         unit: "milliseconds",
         nanos: 1_000_000,
-        limits: Whole("", min, max),
+        limits: Integer("", min, max),
     }
 }
 
-pub(crate) const fn seconds(min: u64, max: u64) -> Span {
-    Span {
+pub(crate) const fn seconds(min: u64, max: u64) -> DurationCodec {
+    DurationCodec {
         unit: "seconds",
         nanos: 1_000_000_000,
-        limits: Whole("", min, max),
+        limits: Integer("", min, max),
     }
 }
 
-pub(crate) const fn micros(min: u64, max: u64) -> Span {
-    Span {
+pub(crate) const fn micros(min: u64, max: u64) -> DurationCodec {
+    DurationCodec {
         unit: "microseconds",
         nanos: 1000,
-        limits: Whole("", min, max),
+        limits: Integer("", min, max),
     }
 }
 
-impl Codec for Span {
+impl SettingCodec for DurationCodec {
     type Value = Duration;
 
     fn allowed(&self) -> String {
@@ -148,7 +148,7 @@ impl Codec for Span {
 /// `true` or `false`.
 pub(crate) struct Flag;
 
-impl Codec for Flag {
+impl SettingCodec for Flag {
     type Value = bool;
 
     fn allowed(&self) -> String {
@@ -167,7 +167,7 @@ impl Codec for Flag {
 /// Any string, unmodified.
 pub(crate) struct Text;
 
-impl Codec for Text {
+impl SettingCodec for Text {
     type Value = String;
 
     fn allowed(&self) -> String {
@@ -186,7 +186,7 @@ impl Codec for Text {
 /// The Redis key prefix. A blank value selects the default.
 pub(crate) struct Prefix(pub(crate) &'static str);
 
-impl Codec for Prefix {
+impl SettingCodec for Prefix {
     type Value = String;
 
     fn allowed(&self) -> String {
@@ -206,7 +206,7 @@ impl Codec for Prefix {
 
 pub(crate) struct Password;
 
-impl Codec for Password {
+impl SettingCodec for Password {
     type Value = Secret;
     const SECRET: bool = true;
 
@@ -228,9 +228,9 @@ impl Codec for Password {
 }
 
 /// A connection string, which may contain a password.
-pub(crate) struct Server;
+pub(crate) struct ServerAddress;
 
-impl Codec for Server {
+impl SettingCodec for ServerAddress {
     type Value = ConnectionString;
     const SECRET: bool = true;
 
@@ -252,9 +252,9 @@ impl Codec for Server {
 }
 
 /// A timestamp with a UTC offset.
-pub(crate) struct Moment;
+pub(crate) struct TimestampCodec;
 
-impl Codec for Moment {
+impl SettingCodec for TimestampCodec {
     type Value = SystemTime;
 
     fn allowed(&self) -> String {
@@ -262,17 +262,17 @@ impl Codec for Moment {
     }
 
     fn read(&self, text: &str) -> Option<SystemTime> {
-        clock::parse_moment(text.trim()).ok()
+        clock::parse_timestamp(text.trim()).ok()
     }
 
     fn write(&self, value: &SystemTime) -> Vec<String> {
-        vec![RoundTrip(*value).to_string()]
+        vec![IsoTimestamp(*value).to_string()]
     }
 }
 
-pub(crate) struct Texts;
+pub(crate) struct StringList;
 
-impl Codec for Texts {
+impl SettingCodec for StringList {
     type Value = Vec<String>;
     const LIST: bool = true;
 
@@ -310,7 +310,7 @@ pub(crate) const fn choice<T: Named>() -> Choice<T> {
     Choice(PhantomData)
 }
 
-impl<T: Named> Codec for Choice<T> {
+impl<T: Named> SettingCodec for Choice<T> {
     type Value = T;
 
     fn allowed(&self) -> String {
@@ -335,7 +335,7 @@ impl<T: Named> Codec for Choice<T> {
 /// A value that may be unset; blank counts as unset.
 pub(crate) struct Opt<C>(pub(crate) C);
 
-impl<C: Codec> Codec for Opt<C> {
+impl<C: SettingCodec> SettingCodec for Opt<C> {
     type Value = Option<C::Value>;
     const SECRET: bool = C::SECRET;
 
@@ -369,7 +369,7 @@ mod tests {
 
     #[test]
     fn integers_are_range_checked() {
-        let c = Whole("messages", 1u32, 100);
+        let c = Integer("messages", 1u32, 100);
         for (text, value) in [
             ("1", Some(1)),
             (" 100 ", Some(100)),
@@ -398,9 +398,9 @@ mod tests {
             ("NaN", None),
             ("", None),
         ] {
-            assert_eq!(Share.read(text), value, "{text:?}");
+            assert_eq!(Fraction.read(text), value, "{text:?}");
         }
-        assert_eq!(Share.write(&0.8), ["0.8"]);
+        assert_eq!(Fraction.write(&0.8), ["0.8"]);
     }
 
     #[test]
@@ -419,21 +419,24 @@ mod tests {
         assert_eq!(Flag.read(" True"), Some(true));
         assert_eq!(Flag.read("FALSE"), Some(false));
         assert_eq!(Flag.read("1"), None);
-        let t = Moment.read("2026-01-31T10:00:00+02:00").unwrap();
-        assert_eq!(Moment.write(&t), ["2026-01-31T08:00:00.0000000+00:00"]);
-        assert_eq!(Moment.read("2026-01-31"), None);
+        let t = TimestampCodec.read("2026-01-31T10:00:00+02:00").unwrap();
+        assert_eq!(
+            TimestampCodec.write(&t),
+            ["2026-01-31T08:00:00.0000000+00:00"]
+        );
+        assert_eq!(TimestampCodec.read("2026-01-31"), None);
         let mut list = vec![];
-        assert!(Texts.put(&mut list, Some(0), "a"));
-        assert!(!Texts.put(&mut list, Some(2), "c"));
-        assert!(Texts.put(&mut list, Some(0), "b"));
-        assert!(!Texts.put(&mut list, None, "b"));
+        assert!(StringList.put(&mut list, Some(0), "a"));
+        assert!(!StringList.put(&mut list, Some(2), "c"));
+        assert!(StringList.put(&mut list, Some(0), "b"));
+        assert!(!StringList.put(&mut list, None, "b"));
         assert_eq!(list, ["b"]);
     }
 
     #[test]
     fn blank_means_unset_or_default_prefix() {
         assert_eq!(Opt(Text).read("  "), Some(None));
-        assert_eq!(Opt(Whole("", 0u32, 9)).read(""), Some(None));
+        assert_eq!(Opt(Integer("", 0u32, 9)).read(""), Some(None));
         assert_eq!(Prefix("re:").read(" ").as_deref(), Some("re:"));
         assert_eq!(Prefix("re:").read(" x ").as_deref(), Some(" x "));
         assert_eq!(Prefix("re:").read("a{b"), None);

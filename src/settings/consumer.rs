@@ -2,7 +2,10 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::codec::{Codec, Flag, Moment, Opt, Text, Texts, Whole, choice, micros, millis, seconds};
+use super::codec::{
+    Flag, Integer, Opt, SettingCodec, StringList, Text, TimestampCodec, choice, micros, millis,
+    seconds,
+};
 use super::key::Section as _;
 
 /// A day, in seconds.
@@ -18,13 +21,13 @@ section! {
         consumer: Option<String> = None, "Consumer", Opt(Text),
             set(name: impl Into<String>) Some(name.into());
         /// Maximum number of messages per batch.
-        batch_size: u32 = 100, "BatchSize", Whole("messages", 1, 1_000_000);
+        batch_size: u32 = 100, "BatchSize", Integer("messages", 1, 1_000_000);
         /// Target size of one read. With large messages, fewer than `BatchSize` are read. A single
         /// message may exceed this size.
-        batch_bytes: u32 = 262_144, "BatchBytes", Whole("bytes", 4096, 268_435_456);
+        batch_bytes: u32 = 262_144, "BatchBytes", Integer("bytes", 4096, 268_435_456);
         /// The message types to handle, compared bytewise. Other messages are skipped and count as
         /// processed. If empty, all types are handled.
-        filter: Vec<String> = Vec::new(), "Filter", Texts,
+        filter: Vec<String> = Vec::new(), "Filter", StringList,
             set(types: impl IntoIterator<Item = impl Into<String>>)
                 types.into_iter().map(Into::into).collect();
         /// Where to start reading. `Stored` resumes at the stored position. `Beginning`, `Now` and
@@ -32,8 +35,8 @@ section! {
         /// running.
         start_from: StartFrom = StartFrom::Stored, "StartFrom", choice::<StartFrom>();
         /// The timestamp for `Date`. Reading starts at the first message at or after it.
-        start_from_date: Option<SystemTime> = None, "StartFromDate", Opt(Moment),
-            set(moment: SystemTime) Some(moment);
+        start_from_date: Option<SystemTime> = None, "StartFromDate", Opt(TimestampCodec),
+            set(time: SystemTime) Some(time);
         /// Where `Stored` starts if no position is stored: `Beginning`, `Now` or `Date`.
         start_from_when_missing: StartFrom = StartFrom::Beginning, "StartFromWhenMissing",
             choice::<StartFrom>();
@@ -55,7 +58,7 @@ section! {
         /// equivalent to a capacity of 1.
         backpressure_enabled: bool = true, "Backpressure:Enabled", Flag;
         /// A value of 1 disables prefetching. Any larger value prefetches one batch.
-        backpressure_capacity: u32 = 4, "Backpressure:Capacity", Whole("batches", 1, 1_000_000);
+        backpressure_capacity: u32 = 4, "Backpressure:Capacity", Integer("batches", 1, 1_000_000);
         /// How to wait for new messages. `Block` uses blocking reads and has the lowest latency.
         /// `Poll` repeats non-blocking reads with backoff.
         read_mode: ReadMode = ReadMode::Block, "ReadMode", choice::<ReadMode>();
@@ -82,7 +85,7 @@ section! {
             millis(50, 3_600_000);
         /// Maximum number of concurrent handler calls for this consumer in this process. Defaults
         /// to one per partition, plus one for retries in the queue modes.
-        max_in_flight: Option<u32> = None, "MaxInFlight", Opt(Whole("calls", 1, 65_536)),
+        max_in_flight: Option<u32> = None, "MaxInFlight", Opt(Integer("calls", 1, 65_536)),
             set(calls: u32) Some(calls);
         /// Queue modes only. When processed messages are deleted. `None` leaves them until the
         /// topic is trimmed. `Immediate` deletes them on acknowledgement; use it only if the topic
@@ -97,10 +100,10 @@ section! {
         /// that, the message fails without calling the handler and `OnError` applies. Shutdowns
         /// that interrupt the handler also count, so allow a margin. 0 means no limit.
         /// Failed reads do not count. The queue modes treat 1 as 2.
-        max_deliveries: u32 = 20, "MaxDeliveries", Whole("deliveries", 0, 1_000_000);
+        max_deliveries: u32 = 20, "MaxDeliveries", Integer("deliveries", 0, 1_000_000);
         /// Number of retries under `Park` before a message is dead-lettered. With 0, the first
         /// failure dead-letters it. The `streamlane-max-attempts` header can lower the limit.
-        park_attempts: u32 = 5, "Park:Attempts", Whole("attempts", 0, 1_000_000);
+        park_attempts: u32 = 5, "Park:Attempts", Integer("attempts", 0, 1_000_000);
         /// Initial backoff under `Park`. It doubles with each retry.
         park_backoff_base: Duration = Duration::from_millis(100), "Park:BackoffBaseMs",
             millis(0, 3_600_000);
@@ -108,10 +111,10 @@ section! {
         park_backoff_max: Duration = Duration::from_secs(10), "Park:BackoffMaxMs",
             millis(0, 86_400_000);
         /// Maximum random increase of each backoff under `Park`.
-        park_jitter: u32 = 25, "Park:JitterPercent", Whole("percent", 0, 100);
+        park_jitter: u32 = 25, "Park:JitterPercent", Integer("percent", 0, 100);
         /// Number of retries under `Retry` before a message is dead-lettered. With 0, the first
         /// failure dead-letters it. The `streamlane-max-attempts` header can lower the limit.
-        retry_attempts: u32 = 5, "Retry:Attempts", Whole("attempts", 0, 1_000_000);
+        retry_attempts: u32 = 5, "Retry:Attempts", Integer("attempts", 0, 1_000_000);
         /// Initial backoff under `Retry`. It doubles with each retry.
         retry_backoff_base: Duration = Duration::from_secs(1), "Retry:BackoffBaseMs",
             millis(0, 86_400_000);
@@ -119,11 +122,11 @@ section! {
         retry_backoff_max: Duration = Duration::from_mins(1), "Retry:BackoffMaxMs",
             millis(0, 86_400_000);
         /// Maximum random increase of each backoff under `Retry`.
-        retry_jitter: u32 = 25, "Retry:JitterPercent", Whole("percent", 0, 100);
+        retry_jitter: u32 = 25, "Retry:JitterPercent", Integer("percent", 0, 100);
         /// Approximate maximum number of dead letters. The oldest are deleted when a new one is
         /// added.
         dead_letters_max_len: u64 = 100_000, "DeadLetters:MaxLen",
-            Whole("messages", 1, 1_000_000_000);
+            Integer("messages", 1, 1_000_000_000);
         /// Approximate maximum age of dead letters. Older ones are deleted when a new one is added,
         /// and at least once a minute while the consumer runs. 0 means no age limit.
         dead_letters_max_age: Duration = Duration::ZERO, "DeadLetters:MaxAgeSeconds",
@@ -153,20 +156,20 @@ section! {
             seconds(0, 365 * DAY);
         /// Queue modes only. A partition is Degraded if a pending message has been delivered this
         /// many times. 0 disables the check.
-        degraded_deliveries: u32 = 10, "DegradedDeliveries", Whole("deliveries", 0, 1_000_000);
+        degraded_deliveries: u32 = 10, "DegradedDeliveries", Integer("deliveries", 0, 1_000_000);
         /// A partition is Degraded if this instance dead-letters this many of its messages within
         /// 10 minutes. 0 disables the check.
-        degraded_dead_letters: u32 = 100, "DegradedDeadLetters", Whole("messages", 0, 1_000_000);
+        degraded_dead_letters: u32 = 100, "DegradedDeadLetters", Integer("messages", 0, 1_000_000);
         /// How partitions are assigned to instances. `Lease` uses renewable leases in Redis, so
         /// instances can join and leave. `Static` uses `Instances:Count` and `Instances:Index`.
         instances: Instances = Instances::Lease, "Instances:Mode", choice::<Instances>();
         /// Number of instances in `Static` mode. Defaults to the `STREAMS_INSTANCE_COUNT`
         /// environment variable, or 1.
-        instances_count: Option<u32> = None, "Instances:Count", Opt(Whole("instances", 1, 65_536)),
+        instances_count: Option<u32> = None, "Instances:Count", Opt(Integer("instances", 1, 65_536)),
             set(instances: u32) Some(instances);
         /// This instance's 0-based index in `Static` mode. Defaults to the `STREAMS_INSTANCE_INDEX`
         /// environment variable, then the number at the end of `POD_NAME`, then 0.
-        instances_index: Option<u32> = None, "Instances:Index", Opt(Whole("", 0, 65_535)),
+        instances_index: Option<u32> = None, "Instances:Index", Opt(Integer("", 0, 65_535)),
             set(index: u32) Some(index);
         /// Lease lifetime. If an instance crashes or loses its connection, its partitions are
         /// reassigned after this time.
@@ -184,12 +187,12 @@ section! {
         /// Maximum number of partitions this instance owns in `Lease` mode. Other instances may
         /// exceed their even share to take the rest. Unlimited by default.
         max_partitions: Option<u32> = None, "Instances:MaxPartitions",
-            Opt(Whole("partitions", 0, 65_536)), set(partitions: u32) Some(partitions);
+            Opt(Integer("partitions", 0, 65_536)), set(partitions: u32) Some(partitions);
         /// In `Lease` mode, restricts this instance to partitions whose number modulo this value
         /// equals `Instances:PartitionRemainder`. 1 allows all partitions.
-        partition_modulo: u32 = 1, "Instances:PartitionModulo", Whole("", 1, 65_536);
+        partition_modulo: u32 = 1, "Instances:PartitionModulo", Integer("", 1, 65_536);
         /// See `Instances:PartitionModulo`.
-        partition_remainder: u32 = 0, "Instances:PartitionRemainder", Whole("", 0, 65_535);
+        partition_remainder: u32 = 0, "Instances:PartitionRemainder", Integer("", 0, 65_535);
         /// `Static` mode only. How long two instances may commit positions for the same partition
         /// with only a warning. After that, the instance with the greater ID yields the partition.
         contested_grace: Duration = Duration::from_mins(1), "ContestedGraceSeconds", seconds(0, DAY);
@@ -217,8 +220,8 @@ impl ConsumerSettings {
     }
 
     /// Returns the effective lease lifetime.
-    pub(crate) fn ttl(&self) -> Duration {
-        self.in_either(
+    pub(crate) fn effective_lease_ttl(&self) -> Duration {
+        self.by_precedence(
             "Instances:LeaseTtlMs",
             self.lease_ttl,
             "Instances:LeaseTtlSeconds",
@@ -227,13 +230,13 @@ impl ConsumerSettings {
     }
 
     /// Returns the effective lease renewal interval.
-    pub(crate) fn renew(&self) -> Duration {
+    pub(crate) fn effective_lease_renew(&self) -> Duration {
         let (ms, seconds) = ("Instances:LeaseRenewMs", "Instances:LeaseRenewSeconds");
-        self.in_either(ms, self.lease_renew, seconds, self.lease_renew_seconds)
+        self.by_precedence(ms, self.lease_renew, seconds, self.lease_renew_seconds)
     }
 
     /// Chooses between a key's millisecond and second forms by source precedence.
-    fn in_either(
+    fn by_precedence(
         &self,
         ms: &str,
         value: Duration,

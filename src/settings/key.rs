@@ -5,7 +5,7 @@ use std::fmt;
 
 /// The source of a value, in increasing order of precedence.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Origin {
+pub(crate) enum SettingOrigin {
     File,
     Environment,
     Code,
@@ -14,10 +14,10 @@ pub(crate) enum Origin {
 /// Records which keys were set and by which source. Always compares equal, so that sections compare
 /// by value.
 #[derive(Clone, Default)]
-pub(crate) struct Marks(Vec<(&'static str, Origin)>);
+pub(crate) struct Origins(Vec<(&'static str, SettingOrigin)>);
 
-impl Marks {
-    pub(crate) fn of(&self, key: &str) -> Option<Origin> {
+impl Origins {
+    pub(crate) fn of(&self, key: &str) -> Option<SettingOrigin> {
         self.0.iter().find(|(k, _)| *k == key).map(|(_, o)| *o)
     }
 
@@ -25,7 +25,7 @@ impl Marks {
         self.0.retain(|(k, _)| *k != key);
     }
 
-    pub(crate) fn set(&mut self, key: &'static str, origin: Origin) {
+    pub(crate) fn set(&mut self, key: &'static str, origin: SettingOrigin) {
         match self.0.iter_mut().find(|(k, _)| *k == key) {
             Some((_, o)) => *o = origin,
             None => self.0.push((key, origin)),
@@ -33,13 +33,13 @@ impl Marks {
     }
 }
 
-impl PartialEq for Marks {
+impl PartialEq for Origins {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl fmt::Debug for Marks {
+impl fmt::Debug for Origins {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map()
             .entries(self.0.iter().map(|(k, o)| (k, o)))
@@ -48,14 +48,14 @@ impl fmt::Debug for Marks {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Place {
+pub(crate) enum SectionKind {
     Root,
     Topics,
     Consumers,
     Producers,
 }
 
-impl Place {
+impl SectionKind {
     /// Returns the section's path, with a placeholder for the topic name or index.
     pub(crate) fn pattern(self) -> &'static str {
         match self {
@@ -69,7 +69,7 @@ impl Place {
 
 /// Metadata and accessors for one setting. Values are strings, to support environment variables and
 /// quoted JSON numbers.
-pub(crate) struct Key<S> {
+pub(crate) struct SettingKey<S> {
     /// The name within its section. Colons separate nested names.
     pub(crate) name: &'static str,
     pub(crate) alias: Option<&'static str>,
@@ -91,11 +91,11 @@ pub(crate) struct Key<S> {
 
 /// A struct of settings made by [`section!`].
 pub(crate) trait Section: Default + 'static {
-    const PLACE: Place;
-    const KEYS: &'static [Key<Self>];
+    const PLACE: SectionKind;
+    const KEYS: &'static [SettingKey<Self>];
 
-    fn marks(&self) -> &Marks;
-    fn marks_mut(&mut self) -> &mut Marks;
+    fn marks(&self) -> &Origins;
+    fn marks_mut(&mut self) -> &mut Origins;
 
     /// Returns whether the key was set explicitly, even to its default.
     fn is_set(&self, name: &str) -> bool {
@@ -132,7 +132,7 @@ macro_rules! section {
         pub struct $name {
             $( $(#[doc = $doc])+ pub $field: $ty, )*
             $( $( $(#[$pattr])* $pvis $pfield: $pty, )* )?
-            marks: $crate::settings::key::Marks,
+            marks: $crate::settings::key::Origins,
         }
 
         impl Default for $name {
@@ -150,9 +150,9 @@ macro_rules! section {
         }
 
         impl $crate::settings::key::Section for $name {
-            const PLACE: $crate::settings::key::Place = $crate::settings::key::Place::$place;
-            const KEYS: &'static [$crate::settings::key::Key<Self>] = &[
-                $( $crate::settings::key::Key {
+            const PLACE: $crate::settings::key::SectionKind = $crate::settings::key::SectionKind::$place;
+            const KEYS: &'static [$crate::settings::key::SettingKey<Self>] = &[
+                $( $crate::settings::key::SettingKey {
                     name: $key,
                     alias: section!(@alias $($alias)?),
                     #[cfg(test)]
@@ -168,11 +168,11 @@ macro_rules! section {
                 }, )*
             ];
 
-            fn marks(&self) -> &$crate::settings::key::Marks {
+            fn marks(&self) -> &$crate::settings::key::Origins {
                 &self.marks
             }
 
-            fn marks_mut(&mut self) -> &mut $crate::settings::key::Marks {
+            fn marks_mut(&mut self) -> &mut $crate::settings::key::Origins {
                 &mut self.marks
             }
         }
@@ -187,7 +187,7 @@ macro_rules! section {
         #[must_use]
         pub fn $field(mut self, $arg: $argty) -> Self {
             self.$field = $conv;
-            self.marks.set($key, $crate::settings::key::Origin::Code);
+            self.marks.set($key, $crate::settings::key::SettingOrigin::Code);
             self
         }
     };

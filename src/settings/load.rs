@@ -2,7 +2,7 @@
 
 use std::{env, fs, path::Path};
 
-use super::{Settings, bind::bind, check, key::Origin, problem::Problems, source};
+use super::{Settings, bind::bind, check, key::SettingOrigin, problem::Problems, source};
 use crate::error::{Error, Result};
 
 impl Settings {
@@ -27,9 +27,9 @@ impl Settings {
     /// Fails like `from_json`, or if the file cannot be read. The error includes the path.
     pub fn from_json_file(path: impl AsRef<Path>) -> Result<Self> {
         let path = path.as_ref();
-        let named = |e: Error| e.during(format!("settings in {}", path.display()));
+        let named = |e: Error| e.with_operation(format!("settings in {}", path.display()));
         let text = fs::read(path)
-            .map_err(|e| named(Error::config("the file cannot be read").caused_by(e)))?;
+            .map_err(|e| named(Error::config("the file cannot be read").with_source(e)))?;
         Self::from_json_bytes(&text).map_err(named)
     }
 
@@ -38,8 +38,8 @@ impl Settings {
             source::from_json(text).map_err(|e| Error::config(format!("invalid JSON: {e}")))?;
         let mut settings = Self::default();
         let mut problems = Problems::default();
-        bind(&mut settings, &pairs, Origin::File, &mut problems);
-        settings.or_all(problems, false)
+        bind(&mut settings, &pairs, SettingOrigin::File, &mut problems);
+        settings.finish_loading(problems, false)
     }
 
     /// Reads settings from environment variables, using defaults for the rest.
@@ -66,7 +66,7 @@ impl Settings {
     pub fn overlay_env(self) -> Result<Self> {
         let ours = env::vars_os().filter_map(|(name, value)| {
             let name = name.into_string().ok()?;
-            source::is_ours(&name).then(|| match value.into_string() {
+            source::is_settings_variable(&name).then(|| match value.into_string() {
                 Ok(value) => Ok((name, value)),
                 Err(_) => Err(Error::config(format!(
                     "the environment variable {name} is not UTF-8"
@@ -107,14 +107,19 @@ impl Settings {
         let env = source::from_env(variables.map(|(k, v)| (k.into(), v.into())));
         self.environment = self.environment.or(env.environment);
         let mut problems = Problems::default();
-        bind(&mut self, &env.pairs, Origin::Environment, &mut problems);
-        self.or_all(problems, true)
+        bind(
+            &mut self,
+            &env.pairs,
+            SettingOrigin::Environment,
+            &mut problems,
+        );
+        self.finish_loading(problems, true)
     }
 
     /// If loading failed, also runs validation so that all errors are reported together.
-    fn or_all(self, mut problems: Problems, environment_known: bool) -> Result<Self> {
+    fn finish_loading(self, mut problems: Problems, environment_known: bool) -> Result<Self> {
         if !problems.is_empty() {
-            check::contradictions(&self, environment_known, &mut problems);
+            check::validate(&self, environment_known, &mut problems);
         }
         problems.into_result().map(|()| self)
     }
@@ -132,7 +137,7 @@ mod tests {
         Trim, key::Section,
     };
 
-    fn refused(json: &str) -> Vec<String> {
+    fn error_lines(json: &str) -> Vec<String> {
         let text = Settings::from_json(json).unwrap_err().to_string();
         let text = text
             .strip_prefix("settings: ")
@@ -163,7 +168,7 @@ mod tests {
             "Producers": [{ "Topic": "p" }] } }"#,
         )
         .unwrap();
-        let moment = crate::clock::parse_moment("2026-01-31T08:00:00Z").unwrap();
+        let time = crate::clock::parse_timestamp("2026-01-31T08:00:00Z").unwrap();
         let ms = Duration::from_millis;
         let expected = Settings::default()
             .connection_string("redis://h")
@@ -193,7 +198,7 @@ mod tests {
                     .batch_bytes(4096)
                     .filter(["A", "B"])
                     .start_from(StartFrom::Date)
-                    .start_from_date(moment)
+                    .start_from_date(time)
                     .start_from_when_missing(StartFrom::Now)
                     .persist(Persist::SyncBatch)
                     .persist_interval(ms(6))
@@ -245,7 +250,7 @@ mod tests {
 
     #[test]
     fn all_errors_are_reported_without_follow_on_errors() {
-        let lines = refused(
+        let lines = error_lines(
             r#"{ "Consumr": "x", "Topics": { "a": { "Partitions": 0, "Trim": "None", "MaxLen": 5 } },
                "Consumers": [
                  { "StartFrom": "Date", "StartFromDat": "2026-01-31T08:00:00Z" },
@@ -315,7 +320,7 @@ mod tests {
     #[test]
     fn errors_do_not_contain_secrets() {
         let json = r#"{"Password": {"x": "hunter2"}, "Url": ["redis://:hunter2@h"]}"#;
-        let text = refused(json).join(" ");
+        let text = error_lines(json).join(" ");
         assert!(
             text.contains("Password") && !text.contains("hunter2"),
             "{text}"
@@ -371,8 +376,8 @@ mod tests {
     }
 
     /// Returns a valid value for `key`, derived from `pick`.
-    fn candidate<S: Section>(key: &crate::settings::key::Key<S>, pick: u64) -> String {
-        let moment = format!("2026-01-31T08:00:{:02}.5Z", pick % 60);
+    fn candidate<S: Section>(key: &crate::settings::key::SettingKey<S>, pick: u64) -> String {
+        let time = format!("2026-01-31T08:00:{:02}.5Z", pick % 60);
         let names = (key.allowed)();
         let names: Vec<_> = names.trim_start_matches("one of ").split(", ").collect();
         let name = names[pick as usize % names.len()].to_string();
@@ -385,12 +390,12 @@ mod tests {
             (pick % 100 + 1).to_string(),
             format!("0.{pick}"),
             flag,
-            moment,
+            time,
             name,
             text,
         ];
-        let fits = |text: &String| (key.put)(&mut S::default(), None, text);
-        all.into_iter().find(fits).unwrap_or(number)
+        let is_valid = |text: &String| (key.put)(&mut S::default(), None, text);
+        all.into_iter().find(is_valid).unwrap_or(number)
     }
 
     /// A section as JSON, values quoted or plain.
@@ -411,13 +416,13 @@ mod tests {
             } else {
                 plain(&values[0])
             };
-            let mut place = &mut out;
+            let mut object = &mut out;
             let (nest, name) = key.name.split_once(':').unwrap_or(("", key.name));
             if !nest.is_empty() {
-                let nest = place.entry(nest).or_insert_with(|| serde_json::json!({}));
-                place = nest.as_object_mut().unwrap();
+                let nest = object.entry(nest).or_insert_with(|| serde_json::json!({}));
+                object = nest.as_object_mut().unwrap();
             }
-            place.insert(name.into(), value);
+            object.insert(name.into(), value);
         }
         out.into()
     }
@@ -433,7 +438,7 @@ mod tests {
                 "{}",
                 key.name
             );
-            section.marks_mut().set(key.name, Origin::Code);
+            section.marks_mut().set(key.name, SettingOrigin::Code);
         }
         section
     }

@@ -2,7 +2,7 @@
 
 use std::{collections::HashSet, mem};
 
-use super::{key::Key, secret::MASK};
+use super::{key::SettingKey, secret::MASK};
 use crate::error::{Error, Result};
 
 /// Validation errors, one per line.
@@ -20,13 +20,13 @@ impl Problems {
         self.lines.is_empty()
     }
 
-    pub(super) fn refuse(&mut self, path: String, text: &str) {
+    pub(super) fn reject(&mut self, path: String, text: &str) {
         self.lines.push(format!("{path}: {text}"));
         self.failed.insert(path);
     }
 
     /// Records a conflict between `keys`, under the path of the first.
-    pub(super) fn contradict(&mut self, section: &str, keys: &[&str], text: &str) {
+    pub(super) fn conflict(&mut self, section: &str, keys: &[&str], text: &str) {
         let path = |key: &&str| format!("{section}:{key}");
         if !keys.iter().any(|key| self.failed.contains(&path(key))) {
             self.lines.push(format!("{section}:{}: {text}", keys[0]));
@@ -42,7 +42,7 @@ impl Problems {
 }
 
 /// Formats the error for an invalid value, including the allowed values.
-pub(super) fn not_allowed<S>(key: &Key<S>, value: &str) -> String {
+pub(super) fn not_allowed<S>(key: &SettingKey<S>, value: &str) -> String {
     let value = if key.is_secret {
         MASK.into()
     } else {
@@ -59,10 +59,10 @@ pub(super) fn not_allowed<S>(key: &Key<S>, value: &str) -> String {
 }
 
 /// Returns the case-insensitive Levenshtein distance.
-pub(super) fn distance(a: &str, b: &str) -> usize {
-    const LONG: usize = 64;
+pub(super) fn edit_distance(a: &str, b: &str) -> usize {
+    const MAX_LEN: usize = 64;
     let (a, b) = (a.to_ascii_lowercase(), b.to_ascii_lowercase());
-    if a.len() > LONG {
+    if a.len() > MAX_LEN {
         return a.len();
     }
     let mut row: Vec<usize> = (0..=b.chars().count()).collect();
@@ -79,13 +79,13 @@ pub(super) fn distance(a: &str, b: &str) -> usize {
 
 /// Escapes and truncates user input for a single-line message.
 pub(super) fn printable(text: &str) -> String {
-    const MOST: usize = 100;
+    const MAX_CHARS: usize = 100;
     let mut shown: String = text
         .chars()
-        .take(MOST)
+        .take(MAX_CHARS)
         .flat_map(char::escape_debug)
         .collect();
-    if text.chars().nth(MOST).is_some() {
+    if text.chars().nth(MAX_CHARS).is_some() {
         shown.push_str("...");
     }
     shown
@@ -104,9 +104,9 @@ mod tests {
             ("", "abc", 3),
             ("kitten", "sitting", 3),
         ] {
-            assert_eq!(distance(a, b), d, "{a} {b}");
+            assert_eq!(edit_distance(a, b), d, "{a} {b}");
         }
-        assert_eq!(distance(&"x".repeat(1000), "abc"), 1000);
+        assert_eq!(edit_distance(&"x".repeat(1000), "abc"), 1000);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::codec::{Codec, Flag, Opt, Text, Whole, millis, seconds};
+use super::codec::{Flag, Integer, Opt, SettingCodec, Text, millis, seconds};
 
 /// A day, in seconds.
 const DAY: u64 = 86_400;
@@ -16,13 +16,13 @@ section! {
         /// set, creating the other kind of publisher fails. If unset, both kinds are allowed.
         buffered: Option<bool> = None, "Buffered", Opt(Flag), set(yes: bool) Some(yes);
         /// Maximum number of messages per batch.
-        max_batch: u32 = 500, "MaxBatch", Whole("messages", 1, 100_000);
+        max_batch: u32 = 500, "MaxBatch", Integer("messages", 1, 100_000);
         /// Maximum time a message waits for its batch to fill. With 0, messages are sent
         /// immediately.
         max_wait: Duration = Duration::from_millis(20), "MaxWaitMs", millis(0, 3_600_000);
         /// Maximum number of messages queued in memory, including their bodies. The current batch
         /// holds up to `MaxBatch` more.
-        max_queue: u32 = 100_000, "MaxQueue", Whole("messages", 1, 10_000_000);
+        max_queue: u32 = 100_000, "MaxQueue", Integer("messages", 1, 10_000_000);
         /// The action when the queue is full. If true, the oldest queued message is dropped. If
         /// false, the caller blocks for up to `PublishTimeoutMs`.
         drop_oldest: bool = false, "DropOldest", Flag;
@@ -44,7 +44,7 @@ impl ProducerSettings {
     }
 
     /// The keys that apply only to buffered publishers.
-    pub(super) const OF_THE_BUFFER: [&str; 6] = [
+    pub(super) const BUFFER_KEYS: [&str; 6] = [
         "MaxBatch",
         "MaxWaitMs",
         "MaxQueue",

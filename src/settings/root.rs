@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, env, time::Duration};
 
 use super::{
     ConnectionString, ConsumerSettings, ProducerSettings, Secret, TopicSettings,
-    codec::{Codec, Flag, Opt, Password, Prefix, Server, Text, Whole, millis},
-    key::{Origin, Section},
+    codec::{Flag, Integer, Opt, Password, Prefix, ServerAddress, SettingCodec, Text, millis},
+    key::{Section, SettingOrigin},
 };
 use crate::error::{Error, Result};
 
@@ -35,7 +35,7 @@ section! {
         /// The server address: a URL (`redis://host:6379/0`) or
         /// `host:port,password=...,connectTimeout=1500`. Comma-separated hosts are nodes of one
         /// cluster, or a primary and its replicas. Required. Alias: `Url`.
-        connection_string: Option<ConnectionString> = None, "ConnectionString" | "Url", Opt(Server),
+        connection_string: Option<ConnectionString> = None, "ConnectionString" | "Url", Opt(ServerAddress),
             set(text: impl Into<ConnectionString>) Some(text.into());
         /// The ACL user name. Overrides the connection string.
         username: Option<String> = None, "Username", Opt(Text),
@@ -44,7 +44,7 @@ section! {
         password: Option<Secret> = None, "Password", Opt(Password),
             set(text: impl Into<Secret>) Some(text.into());
         /// The database number. Overrides the connection string. If neither sets it, 0 is used.
-        database: Option<u32> = None, "Database", Opt(Whole("", 0, i32::MAX as u32)),
+        database: Option<u32> = None, "Database", Opt(Integer("", 0, i32::MAX as u32)),
             set(n: u32) Some(n);
         /// The default consumer name. If unset, the executable's name without its extension is
         /// used.
@@ -78,7 +78,7 @@ section! {
         /// slows down if the queries take long, for example with large messages.
         sample_interval: Duration = Duration::from_secs(15), "SampleIntervalMs", millis(1000, 3_600_000);
         /// Maximum message size. Larger messages are rejected before sending.
-        max_message_bytes: u32 = 64 << 20, "MaxMessageBytes", Whole("bytes", 1, 512 << 20);
+        max_message_bytes: u32 = 64 << 20, "MaxMessageBytes", Integer("bytes", 1, 512 << 20);
     }
     plus {
         /// Topics by name. Those not listed have the defaults.
@@ -125,8 +125,8 @@ impl Settings {
     }
 
     /// Applies the connection string's `connectTimeout`, unless `ConnectTimeoutMs` is set.
-    pub(crate) fn heed_connect_timeout(&mut self, said: Option<Duration>) {
-        if let Some(timeout) = said.filter(|_| !self.is_set("ConnectTimeoutMs")) {
+    pub(crate) fn apply_connect_timeout(&mut self, configured: Option<Duration>) {
+        if let Some(timeout) = configured.filter(|_| !self.is_set("ConnectTimeoutMs")) {
             self.connect_timeout = timeout;
         }
     }
@@ -152,8 +152,8 @@ impl Settings {
                 "Streams:Consumers[{i}] and Streams:Consumers[{j}] both read topic {topic:?}: \
                  choose one by its index or its consumer name"
             ))),
-            (Some((_, entry)), None) => Ok(self.named(entry.clone())),
-            (None, _) => Ok(self.named(ConsumerSettings::new(topic))),
+            (Some((_, entry)), None) => Ok(self.with_resolved_name(entry.clone())),
+            (None, _) => Ok(self.with_resolved_name(ConsumerSettings::new(topic))),
         }
     }
 
@@ -161,7 +161,7 @@ impl Settings {
     pub fn consumer_named(&self, topic: &str, name: &str) -> ConsumerSettings {
         self.consumers
             .iter()
-            .map(|c| self.named(c.clone()))
+            .map(|c| self.with_resolved_name(c.clone()))
             .find(|c| c.topic == topic && c.consumer.as_deref() == Some(name))
             .unwrap_or_else(|| ConsumerSettings::new(topic).consumer(name))
     }
@@ -182,7 +182,7 @@ impl Settings {
                 "Streams:Consumers[{index}]: there is no such consumer, Streams:Consumers has {count}"
             ))
         })?;
-        Ok(self.named(entry.clone()))
+        Ok(self.with_resolved_name(entry.clone()))
     }
 
     /// Returns the `Producers` entry for `topic`, or the defaults.
@@ -201,17 +201,17 @@ impl Settings {
         let Some((i, entry)) = entries.find(|(_, p)| p.topic == topic) else {
             return Ok(ProducerSettings::new(topic));
         };
-        let said = match entry.buffered {
-            Some(said) if said != buffered => said,
+        let configured = match entry.buffered {
+            Some(configured) if configured != buffered => configured,
             _ => return Ok(entry.clone()),
         };
         let source = match entry.marks().of("Buffered") {
-            Some(Origin::File) => "the settings file",
-            Some(Origin::Environment) => "the environment",
-            Some(Origin::Code) | None => "code",
+            Some(SettingOrigin::File) => "the settings file",
+            Some(SettingOrigin::Environment) => "the environment",
+            Some(SettingOrigin::Code) | None => "code",
         };
         Err(Error::config(format!(
-            "Streams:Producers[{i}]:Buffered is {said} in {source}, which conflicts with \
+            "Streams:Producers[{i}]:Buffered is {configured} in {source}, which conflicts with \
              {call}({topic:?}); change one of them, or remove Buffered to allow both"
         )))
     }
@@ -231,7 +231,7 @@ impl Settings {
         own.unwrap_or_else(|| self.default_consumer_name())
     }
 
-    fn named(&self, mut entry: ConsumerSettings) -> ConsumerSettings {
+    fn with_resolved_name(&self, mut entry: ConsumerSettings) -> ConsumerSettings {
         entry.consumer = Some(self.name_of(&entry));
         entry
     }
@@ -257,19 +257,22 @@ mod tests {
         )
         .unwrap()
         .with_producer(ProducerSettings::new("code").buffered(true));
-        let ask = |topic: &str, buffered| s.producer_for(topic, buffered, "streams.say");
-        assert_eq!(ask("open", true).unwrap().max_batch, 7);
-        assert_eq!(ask("other", true).unwrap(), ProducerSettings::new("other"));
+        let lookup = |topic: &str, buffered| s.producer_for(topic, buffered, "streams.say");
+        assert_eq!(lookup("open", true).unwrap().max_batch, 7);
+        assert_eq!(
+            lookup("other", true).unwrap(),
+            ProducerSettings::new("other")
+        );
         for (topic, agreed) in [("direct", false), ("waits", true), ("code", true)] {
-            assert!(ask(topic, agreed).is_ok(), "{topic}");
-            assert!(ask("open", agreed).is_ok() && ask("other", agreed).is_ok());
+            assert!(lookup(topic, agreed).is_ok(), "{topic}");
+            assert!(lookup("open", agreed).is_ok() && lookup("other", agreed).is_ok());
         }
         for (topic, wanted, texts) in [
             ("direct", true, ["Producers[1]:Buffered is false", "file"]),
             ("waits", false, ["Producers[2]:Buffered is true", "file"]),
             ("code", false, ["Producers[3]:Buffered is true", "code"]),
         ] {
-            let text = ask(topic, wanted).unwrap_err().to_string();
+            let text = lookup(topic, wanted).unwrap_err().to_string();
             let call = format!("streams.say({topic:?})");
             for part in [texts[0], texts[1], &call] {
                 assert!(text.contains(part), "{part} in {text}");
@@ -325,15 +328,15 @@ mod tests {
 
     #[test]
     fn connect_timeout_setting_overrides_connection_string() {
-        let said = Some(Duration::from_millis(1500));
+        let configured = Some(Duration::from_millis(1500));
         let mut settings = Settings::default();
-        settings.heed_connect_timeout(None);
+        settings.apply_connect_timeout(None);
         assert_eq!(settings.connect_timeout, Duration::from_secs(5));
-        settings.heed_connect_timeout(said);
+        settings.apply_connect_timeout(configured);
         assert_eq!(settings.connect_timeout, Duration::from_millis(1500));
         // Explicitly set to the default value.
         let mut settings = Settings::default().connect_timeout(Duration::from_secs(5));
-        settings.heed_connect_timeout(said);
+        settings.apply_connect_timeout(configured);
         assert_eq!(settings.connect_timeout, Duration::from_secs(5));
     }
 }

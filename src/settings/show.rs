@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use super::{
     ConsumerSettings, ProducerSettings, Settings, TopicSettings,
-    key::{Key, Origin, Section},
+    key::{Section, SettingKey, SettingOrigin},
     problem::printable,
 };
 
@@ -41,13 +41,13 @@ fn values<S: Section>(section: &S) -> String {
             (false, [value]) => value.clone(),
             (false, _) => continue,
         };
-        let by = match section.marks().of(key.name) {
+        let origin = match section.marks().of(key.name) {
             None => "",
-            Some(Origin::File) => " (file)",
-            Some(Origin::Environment) => " (env)",
-            Some(Origin::Code) => " (code)",
+            Some(SettingOrigin::File) => " (file)",
+            Some(SettingOrigin::Environment) => " (env)",
+            Some(SettingOrigin::Code) => " (code)",
         };
-        out.push(format!("{}={shown}{by}", key.name));
+        out.push(format!("{}={shown}{origin}", key.name));
     }
     out.join(", ")
 }
@@ -79,7 +79,7 @@ fn rows<S: Section>(at: &str, out: &mut String) {
     }
 }
 
-fn default_of<S: Section>(key: &Key<S>) -> String {
+fn default_of<S: Section>(key: &SettingKey<S>) -> String {
     match (key.get)(&S::default()).join(", ") {
         text if text.is_empty() => "unset".into(),
         text => text,
@@ -100,18 +100,18 @@ mod tests {
         names.map(|(name, _)| name.to_string()).collect()
     }
 
-    fn each_field_has_a_row<S: Section + Debug>(besides: &[&str]) {
+    fn each_field_has_a_row<S: Section + Debug>(extra_fields: &[&str]) {
         let mut rows: Vec<_> = S::KEYS.iter().map(|k| k.field).collect();
-        rows.extend(besides);
+        rows.extend(extra_fields);
         assert_eq!(fields(&S::default()), rows);
         for key in S::KEYS {
             let same = S::KEYS.iter().filter(|k| k.name == key.name);
             assert_eq!(same.count(), 1, "duplicate key {}", key.name);
             // Field names match key names, apart from case, underscores and unit suffixes.
             let plain = |s: &str| s.replace([':', '_'], "").to_lowercase();
-            let (whole, last) = (key.name, key.name.rsplit(':').next().unwrap_or_default());
+            let (full_name, last) = (key.name, key.name.rsplit(':').next().unwrap_or_default());
             let named = |s: &str| plain(s).starts_with(&plain(key.field));
-            assert!(named(whole) || named(last), "{whole}");
+            assert!(named(full_name) || named(last), "{full_name}");
         }
     }
 

@@ -218,7 +218,7 @@ pub(super) struct Env {
 }
 
 /// Whether this library reads the variable.
-pub(super) fn is_ours(variable: &str) -> bool {
+pub(super) fn is_settings_variable(variable: &str) -> bool {
     section_path(variable).is_some()
         || matches!(
             variable,
@@ -365,7 +365,7 @@ mod tests {
             ("PATH", "x"),
         ];
         let vars = vars.map(|(k, v)| (k.to_string(), v.to_string()));
-        let ours: Vec<_> = vars.iter().map(|(k, _)| is_ours(k)).collect();
+        let ours: Vec<_> = vars.iter().map(|(k, _)| is_settings_variable(k)).collect();
         assert_eq!(ours, [true, true, false, true, true, false]);
         let env = from_env(vars.into_iter());
         let mut got: Vec<_> = env.pairs.iter().map(|p| p.path.join("/")).collect();

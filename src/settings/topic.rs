@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::codec::{Codec, Flag, Opt, Share, Text, Whole, choice, seconds};
+use super::codec::{Flag, Fraction, Integer, Opt, SettingCodec, Text, choice, seconds};
 
 /// A day, in seconds.
 const DAY: u64 = 24 * 60 * 60;
@@ -14,13 +14,13 @@ section! {
         /// higher value adds partitions; a lower one is an error. Running publishers and consumers
         /// pick up new partitions within `TopicRefreshMs`, and consumers read them from the
         /// beginning. Keys that move to another partition may be reordered across the change.
-        partitions: Option<u32> = None, "Partitions", Opt(Whole("partitions", 1, 65_536)),
+        partitions: Option<u32> = None, "Partitions", Opt(Integer("partitions", 1, 65_536)),
             set(n: u32) Some(n);
         /// Maximum number of messages per partition. Publishing trims older messages even if they
         /// are unread, so set this well above the backlog of the longest consumer outage.
         /// Unset: the topic's recorded limit; the default applies to a new topic. A larger value raises the record; a
         /// smaller one is ignored with a warning. `topics alter` lowers it.
-        max_len: u64 = TopicSettings::DEFAULT_MAX_LEN, "MaxLen", Whole("messages", 1, i64::MAX as u64);
+        max_len: u64 = TopicSettings::DEFAULT_MAX_LEN, "MaxLen", Integer("messages", 1, i64::MAX as u64);
         /// How publishing trims to `MaxLen`. `Approx` is cheap and may keep slightly more. `Exact`
         /// keeps exactly `MaxLen`. `None` never trims, so memory use is unbounded; it requires
         /// `AllowUntrimmed` or the Development environment.
@@ -38,7 +38,7 @@ section! {
         /// and deletes messages older than `RetentionSeconds` even if they are unread. The loss is
         /// counted and logged as an error. With 0, only age is considered.
         /// Recorded with the topic, like `MaxLen`.
-        clamp_release_threshold: f64 = TopicSettings::DEFAULT_RELEASE_THRESHOLD, "ClampReleaseThreshold", Share;
+        clamp_release_threshold: f64 = TopicSettings::DEFAULT_RELEASE_THRESHOLD, "ClampReleaseThreshold", Fraction;
         /// Whether all partitions share one hash slot. If false, transactions cannot span
         /// partitions. Must be true on Redis Cluster.
         co_locate_partitions: bool = true, "CoLocatePartitions", Flag;
@@ -55,7 +55,7 @@ section! {
         /// empty body. Publishers need permission to run scripts.
         claim_check: bool = false, "ClaimCheck", Flag;
         /// With `ClaimCheck`, bodies larger than this are stored externally.
-        payload_inline_max: u32 = 64 << 10, "PayloadInlineMax", Whole("bytes", 1024, 512 << 20);
+        payload_inline_max: u32 = 64 << 10, "PayloadInlineMax", Integer("bytes", 1024, 512 << 20);
         /// TTL of externally stored bodies. A message whose body has expired cannot be handled, so
         /// this must exceed the longest consumer lag or replay.
         payload_ttl: Duration = Duration::from_hours(7 * 24), "PayloadTtlSeconds", seconds(1, 3650 * DAY);
@@ -67,7 +67,7 @@ impl TopicSettings {
     pub(crate) const DEFAULT_RELEASE_THRESHOLD: f64 = 0.8;
 
     /// Returns the size of the largest body that is stored inline.
-    pub(crate) fn most_inline(&self) -> usize {
+    pub(crate) fn max_inline(&self) -> usize {
         if self.claim_check {
             self.payload_inline_max as usize
         } else {

@@ -2,21 +2,21 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use crate::{monitor::Letters, publish::AllCounts, trims::AllTrims};
+use crate::{monitor::DeadLetterStats, publish::PublishCountsByTopic, trims::TrimCounters};
 
 #[derive(Clone, Default)]
-pub(super) struct Counted {
-    pub(super) published: Arc<AllCounts>,
-    pub(super) trims: Arc<AllTrims>,
+pub(super) struct TopicCounters {
+    pub(super) published: Arc<PublishCountsByTopic>,
+    pub(super) trims: Arc<TrimCounters>,
     /// Admin and retention operations on dead letters.
-    pub(super) letters: Arc<Letters>,
+    pub(super) dead_letters: Arc<DeadLetterStats>,
 }
 
-impl Counted {
+impl TopicCounters {
     /// Returns the topics that have counters but no live publisher.
-    pub(super) fn idle(&self) -> BTreeSet<String> {
+    pub(super) fn idle_topics(&self) -> BTreeSet<String> {
         let mut topics: BTreeSet<String> = self.trims.topics().into_iter().collect();
-        topics.extend(self.letters.topics());
+        topics.extend(self.dead_letters.topics());
         for (name, counts) in &*self.published.lock() {
             if is_used(counts) {
                 topics.remove(name);
@@ -28,12 +28,12 @@ impl Counted {
     }
 
     /// Removes the counters of a deleted topic, except those still in use.
-    pub(super) fn forget(&self, topic: &str) {
+    pub(super) fn remove_topic(&self, topic: &str) {
         let mut published = self.published.lock();
         published.retain(|name, counts| name != topic || is_used(counts));
         drop(published);
-        self.trims.forget(topic);
-        self.letters.forget(topic);
+        self.trims.remove_topic(topic);
+        self.dead_letters.remove_topic(topic);
     }
 }
 

@@ -7,47 +7,50 @@ use std::{
 
 use super::{Consumers, Streams, WeakStreams};
 use crate::{
-    Health, HealthContext, Metrics, Ownership, PartitionStatus, Settings, Trimmed,
-    consumer::Running,
-    observe::{Sampled, Sampler, SamplerTerms, Seen, Source, Subject, TopicSeen, deaths, evaluate},
-    publish::PublishStatus,
+    Health, HealthContext, Metrics, Ownership, PartitionStatus, Settings, TrimStats,
+    consumer::Supervisor,
+    observe::{
+        MetricsSnapshot, MetricsSource, SampleSource, SampleTarget, Sampler, SamplerConfig,
+        TopicSnapshot, evaluate, liveness_failures,
+    },
+    publish::PublishStats,
     wire::client_name,
 };
 
 /// Creates the sampler that measures the lag of this process's consumers.
 pub(super) fn sampler(settings: &Settings, pod: &str, consumers: &Arc<Consumers>) -> Sampler {
-    let terms = SamplerTerms {
+    let config = SamplerConfig {
         client_name: client_name(&["streams-sampler", pod]),
         interval: settings.sample_interval,
         timeout: settings.connect_timeout,
     };
-    Sampler::new(terms, Here(Arc::clone(consumers)))
+    Sampler::new(config, LocalConsumers(Arc::clone(consumers)))
 }
 
 /// The consumers that run in this process.
-struct Here(Arc<Consumers>);
+struct LocalConsumers(Arc<Consumers>);
 
-impl Here {
-    fn all(&self) -> Vec<Arc<Running>> {
+impl LocalConsumers {
+    fn all(&self) -> Vec<Arc<Supervisor>> {
         let consumers = self.0.lock();
         consumers.iter().filter_map(Weak::upgrade).collect()
     }
 }
 
-impl Sampled for Here {
-    fn note(&self) {
-        self.all().iter().for_each(|c| c.note());
+impl SampleSource for LocalConsumers {
+    fn record_progress(&self) {
+        self.all().iter().for_each(|c| c.sample_progress());
     }
 
-    fn subjects(&self) -> Vec<Subject> {
-        self.all().iter().flat_map(|c| c.subjects()).collect()
+    fn targets(&self) -> Vec<SampleTarget> {
+        self.all().iter().flat_map(|c| c.sample_targets()).collect()
     }
 }
 
 impl Streams {
     /// Returns this client's publish counters for each topic.
-    pub fn published(&self) -> Vec<PublishStatus> {
-        let published = self.inner.counted.published.lock();
+    pub fn publish_stats(&self) -> Vec<PublishStats> {
+        let published = self.inner.counters.published.lock();
         published.iter().map(|(topic, c)| c.status(topic)).collect()
     }
 
@@ -56,8 +59,8 @@ impl Streams {
     /// Covers the background trimmer (`BackgroundTrimIntervalSeconds`) and
     /// [`AckDelete`](crate::AckDelete). Excludes trimming to `MaxLen` on publish, which Redis does
     /// not report.
-    pub fn trimmed(&self) -> Vec<Trimmed> {
-        self.inner.counted.trims.snapshot()
+    pub fn trim_stats(&self) -> Vec<TrimStats> {
+        self.inner.counters.trims.snapshot()
     }
 
     /// Returns the status of each partition of every consumer that this client started and that has
@@ -86,31 +89,31 @@ impl Streams {
     pub fn health(&self) -> Health {
         let consumers = self.running();
         // In a cluster, only nodes that store topics in use affect health.
-        let mut homes: Vec<_> = consumers.iter().map(|c| Arc::clone(c.home())).collect();
-        homes.extend(
+        let mut targets: Vec<_> = consumers.iter().map(|c| Arc::clone(c.target())).collect();
+        targets.extend(
             self.inner
-                .counted
+                .counters
                 .published
                 .lock()
                 .keys()
-                .map(|t| self.home(t)),
+                .map(|t| self.topic_target(t)),
         );
-        if homes.is_empty() {
-            homes.push(Arc::clone(&self.inner.target));
+        if targets.is_empty() {
+            targets.push(Arc::clone(&self.inner.target));
         }
         let context = HealthContext {
             ownership: consumers.iter().map(|c| c.ownership()).collect(),
-            down: homes.iter().find_map(|home| home.down()),
+            connection_error: targets.iter().find_map(|home| home.outage()),
             publish_failures: self.publish_failures(),
             consumers: consumers.len(),
             consumers_started: consumers.iter().filter(|c| c.is_started()).count(),
-            deaths: deaths(consumers.iter().flat_map(|c| c.lives())),
+            liveness_failures: liveness_failures(consumers.iter().flat_map(|c| c.liveness())),
         };
         evaluate(&self.partitions(), &context)
     }
 
     fn publish_failures(&self) -> Vec<(String, String)> {
-        let published = self.inner.counted.published.lock();
+        let published = self.inner.counters.published.lock();
         published
             .iter()
             .filter_map(|(topic, counts)| Some((topic.clone(), counts.failure()?)))
@@ -118,31 +121,34 @@ impl Streams {
     }
 }
 
-impl Source for WeakStreams {
-    fn look(&self) -> Option<Seen> {
+impl MetricsSource for WeakStreams {
+    fn snapshot(&self) -> Option<MetricsSnapshot> {
         let streams = self.upgrade()?;
         let buffered: Vec<String> = {
             let open = streams.inner.buffered.lock();
             let open = open.iter().filter(|(_, q)| Weak::strong_count(q) > 0);
             open.map(|(topic, _)| topic.clone()).collect()
         };
-        let topics = streams.published().into_iter();
+        let topics = streams.publish_stats().into_iter();
         // If two consumers share a name, the earlier one has stopped, so keep the later.
         let mut consumers = BTreeMap::new();
         for running in streams.running() {
-            let seen = running.seen();
-            consumers.insert((Arc::clone(&seen.topic), Arc::clone(&seen.name)), seen);
+            let snapshot = running.snapshot();
+            consumers.insert(
+                (Arc::clone(&snapshot.topic), Arc::clone(&snapshot.name)),
+                snapshot,
+            );
         }
-        Some(Seen {
+        Some(MetricsSnapshot {
             topics: topics
-                .map(|published| TopicSeen {
+                .map(|published| TopicSnapshot {
                     has_queue: buffered.contains(&published.topic),
                     published,
                 })
                 .collect(),
             consumers: consumers.into_values().collect(),
-            letters: streams.inner.counted.letters.look(),
-            trimmed: streams.trimmed(),
+            dead_letters: streams.inner.counters.dead_letters.snapshot(),
+            trimmed: streams.trim_stats(),
         })
     }
 }

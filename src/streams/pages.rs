@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use super::{Streams, WeakStreams};
 use crate::{
     Health, Member, Ownership, PartitionStatus, Result,
-    observe::{HttpServer, Page, Pages},
-    publish::PublishStatus,
+    observe::{HttpResponse, HttpServer, Routes},
+    publish::PublishStats,
 };
 
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -16,7 +16,7 @@ const JSON: &str = "application/json";
 /// Content type of the Prometheus text format.
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-const WAYS: &str = "\
+const INDEX: &str = "\
 /metrics  Prometheus metrics
 /healthz  liveness: 503 if the process needs a restart
 /readyz   readiness: 503 while starting or unhealthy
@@ -62,52 +62,52 @@ impl Streams {
     }
 }
 
-impl Pages for WeakStreams {
-    fn page(&self, path: &str) -> Option<Page> {
+impl Routes for WeakStreams {
+    fn page(&self, path: &str) -> Option<HttpResponse> {
         let render = match path {
-            "/" => |_: &Streams| fine(TEXT, WAYS.into()),
-            "/metrics" => |s: &Streams| fine(METRICS, s.metrics().to_prometheus()),
-            "/healthz" => |s: &Streams| alive(&s.health()),
-            "/readyz" => |s: &Streams| ready(&s.health()),
-            "/status" => |s: &Streams| fine(JSON, format!("{:#}\n", status(s))),
+            "/" => |_: &Streams| ok(TEXT, INDEX.into()),
+            "/metrics" => |s: &Streams| ok(METRICS, s.metrics().to_prometheus()),
+            "/healthz" => |s: &Streams| liveness(&s.health()),
+            "/readyz" => |s: &Streams| readiness(&s.health()),
+            "/status" => |s: &Streams| ok(JSON, format!("{:#}\n", status(s))),
             _ => return None,
         };
         Some(
             self.upgrade()
-                .map_or_else(ended, |streams| render(&streams)),
+                .map_or_else(stopped, |streams| render(&streams)),
         )
     }
 }
 
-fn fine(content_type: &'static str, body: String) -> Page {
-    Page {
-        is_fine: true,
+fn ok(content_type: &'static str, body: String) -> HttpResponse {
+    HttpResponse {
+        is_ok: true,
         content_type,
         body,
     }
 }
 
-fn ended() -> Page {
-    Page {
-        is_fine: false,
-        ..fine(TEXT, "stopped\n".into())
+fn stopped() -> HttpResponse {
+    HttpResponse {
+        is_ok: false,
+        ..ok(TEXT, "stopped\n".into())
     }
 }
 
-fn alive(health: &Health) -> Page {
+fn liveness(health: &Health) -> HttpResponse {
     if health.is_live() {
-        return fine(TEXT, "alive\n".into());
+        return ok(TEXT, "alive\n".into());
     }
-    Page {
-        is_fine: false,
-        ..fine(TEXT, health.deaths.join("\n") + "\n")
+    HttpResponse {
+        is_ok: false,
+        ..ok(TEXT, health.liveness_failures.join("\n") + "\n")
     }
 }
 
-fn ready(health: &Health) -> Page {
-    Page {
-        is_fine: health.is_ready(),
-        ..fine(TEXT, format!("{health}\n"))
+fn readiness(health: &Health) -> HttpResponse {
+    HttpResponse {
+        is_ok: health.is_ready(),
+        ..ok(TEXT, format!("{health}\n"))
     }
 }
 
@@ -121,7 +121,7 @@ fn status(streams: &Streams) -> Value {
         },
         "partitions": streams.partitions().iter().map(partition).collect::<Vec<_>>(),
         "ownership": streams.ownership().iter().map(ownership).collect::<Vec<_>>(),
-        "published": streams.published().iter().map(published).collect::<Vec<_>>(),
+        "published": streams.publish_stats().iter().map(published).collect::<Vec<_>>(),
     })
 }
 
@@ -149,12 +149,12 @@ fn partition(p: &PartitionStatus) -> Value {
         "pending": p.pending,
         "handled": p.handled,
         "skipped": p.skipped,
-        "deadLetters": p.parked,
+        "deadLetters": p.dead_lettered,
         "retried": p.retried,
         "failures": p.failures,
         "gaps": p.gaps,
         "lost": p.lost,
-        "handlerForMs": ms(p.handler_for),
+        "handlerForMs": ms(p.handler_elapsed),
         "attempt": p.attempt,
     })
 }
@@ -172,7 +172,7 @@ fn ownership(o: &Ownership) -> Value {
         "topic": &*o.topic,
         "consumer": &*o.consumer,
         "mode": format!("{:?}", o.mode),
-        "standing": format!("{:?}", o.standing),
+        "standing": format!("{:?}", o.lease_state),
         "me": o.me.as_ref().map(member),
         "owned": o.owned,
         "owners": owners.collect::<Vec<_>>(),
@@ -182,7 +182,7 @@ fn ownership(o: &Ownership) -> Value {
     })
 }
 
-fn published(p: &PublishStatus) -> Value {
+fn published(p: &PublishStats) -> Value {
     json!({
         "topic": p.topic,
         "stored": p.stored,
@@ -194,6 +194,6 @@ fn published(p: &PublishStatus) -> Value {
         "queued": p.queued,
         "scheduled": p.scheduled,
         "moved": p.moved,
-        "putOff": p.put_off,
+        "putOff": p.postponed,
     })
 }

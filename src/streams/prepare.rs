@@ -4,40 +4,40 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 
-use super::{Inner, Streams, ambient};
+use super::{Inner, Streams, env_var};
 use crate::{
     ConsumerSettings, Delivery, Error, ErrorKind, Instances, Persist, ReadMode, Result, Settings,
     StartFrom, StreamId,
     batch::{ArenaPool, Filter},
     consume::{
-        Keeps, Member, Places, PositionStore, ReadPlan, Seats, StartPoint, Stored, register,
-        resolve,
+        CommitMode, CommittedPosition, GroupIdentity, LaneSpecFactory, PositionStore, ReadConfig,
+        StartContext, StartPoint, register, resolve,
     },
     fork::PerProcess,
     log,
-    net::{Connection, Deadline, Inbox, Target},
-    ownership::{Claims, Contention, Lease, Place, Roll, Terms},
-    publish::{Partitions, Role, Subject, count_streams, ensure},
-    queue::{Birth, GroupKeys, GroupPlan, Lanes, member_of},
-    trims::AllTrims,
-    wire::{Claimant, check_consumer, check_topic, client_name},
+    net::{Connection, Deadline, ShortReplyReader, Target},
+    ownership::{AssignmentConfig, Assignor, ConflictConfig, InstanceSlot, Lease, StaticAssignor},
+    publish::{ClientRole, PartitionCount, TopicRef, count_streams, ensure_topic},
+    queue::{GroupContext, GroupKeys, GroupLanes, GroupStart, member_name},
+    trims::TrimCounters,
+    wire::{LeaseHolder, check_consumer, check_topic, client_name},
 };
 
 /// The resources needed to start a consumer.
-pub(crate) struct Prepared {
+pub(crate) struct PreparedConsumer {
     pub(crate) settings: ConsumerSettings,
-    pub(crate) seats: Seats,
+    pub(crate) lane_specs: LaneSpecFactory,
     /// The topic's current partition count.
-    pub(crate) partitions: Arc<Partitions>,
-    pub(crate) starts: Vec<Stored>,
+    pub(crate) partitions: Arc<PartitionCount>,
+    pub(crate) starts: Vec<CommittedPosition>,
     pub(crate) store: PositionStore,
     /// Consumer group state shared by the lanes (queue modes only).
-    pub(crate) group: Option<Arc<GroupPlan>>,
+    pub(crate) group: Option<Arc<GroupContext>>,
     /// The partition assignment strategy.
-    pub(crate) claims: Claims,
+    pub(crate) assignor: Assignor,
     /// How long startup waits for the first assignment.
-    pub(crate) patience: Duration,
-    pub(crate) read_plan: Arc<ReadPlan>,
+    pub(crate) assignment_timeout: Duration,
+    pub(crate) read_config: Arc<ReadConfig>,
     pub(crate) pool: ArenaPool,
     pub(crate) target: Arc<Target>,
     pub(crate) flusher_name: String,
@@ -47,56 +47,61 @@ pub(crate) struct Prepared {
 
 impl Streams {
     /// Runs the startup steps that need Redis, retrying while the server is not ready.
-    pub(crate) fn prepare(&self, entry: &ConsumerSettings) -> Result<Prepared> {
+    pub(crate) fn prepare(&self, entry: &ConsumerSettings) -> Result<PreparedConsumer> {
         let inner = &*self.inner;
-        let settings = checked(&inner.settings, entry)?;
+        let settings = validate(&inner.settings, entry)?;
         let (topic, consumer) = (settings.topic.clone(), inner.settings.name_of(&settings));
         check_topic(&topic)?;
         check_consumer(&consumer)?;
         let name_guard = NameGuard::take(inner, &topic, &consumer)?;
-        let of_topic = inner.settings.topic(&topic);
-        let partitions = inner.topics.partitions(&topic, &of_topic);
-        inner.delays.watch(&topic, &of_topic, &partitions);
-        inner.retention.watch(&topic, &of_topic, &partitions);
-        let letters = settings.dead_letters_max_age;
+        let topic_settings = inner.settings.topic(&topic);
+        let partitions = inner.topics.partitions(&topic, &topic_settings);
+        inner.delays.watch(&topic, &topic_settings, &partitions);
+        inner.retention.watch(&topic, &topic_settings, &partitions);
+        let dead_letter_max_age = settings.dead_letters_max_age;
         inner
             .retention
-            .watch_letters((&topic, &consumer), letters, &partitions);
+            .watch_dead_letters((&topic, &consumer), dead_letter_max_age, &partitions);
         let mut store = PositionStore::new(&inner.keys, &topic, &consumer, inner.instance);
-        let claims = self.claims(&settings, &consumer);
+        let assignor = self.assignor(&settings, &consumer);
         let group = settings
             .delivery
             .is_queue()
-            .then(|| self.group(&settings, &consumer, &claims));
+            .then(|| self.group(&settings, &consumer, &assignor));
         let group = group.transpose()?.map(Arc::new);
-        let home = self.home(&topic);
+        let topic_target = self.topic_target(&topic);
         let mut recorded = 0;
-        let starts = self.when_ready(&home, |c| {
-            let mut streams = self.ensure(c, &settings, &consumer)?;
+        let starts = self.retry_until_ready(&topic_target, |c| {
+            let mut streams = self.ensure_topic(c, &settings, &consumer)?;
             let timeout = self.connect_timeout();
             recorded = streams.len() as u32;
-            let key = |p| inner.keys.stream(&topic, p, of_topic.co_locate_partitions);
+            let key = |p| {
+                inner
+                    .keys
+                    .stream(&topic, p, topic_settings.co_locate_partitions)
+            };
             let readable = count_streams(c, key, recorded, Deadline::after(timeout))?;
             streams.extend((recorded..readable).map(|p| key(p).into_bytes().into()));
-            let buffers = (&mut Vec::new(), &mut Inbox::default());
+            let buffers = (&mut Vec::new(), &mut ShortReplyReader::default());
             partitions.limits.refresh(
                 c,
                 streams.len() as u32,
                 buffers,
                 Deadline::after(timeout),
             )?;
-            partitions.list(c, &topic, Deadline::after(timeout))?;
-            let keeps = Keeps::of(settings.delivery, settings.persist, settings.ack_delete);
-            register(c, &inner.keys, (&topic, &consumer), keeps, timeout)?;
+            partitions.register(c, &topic, Deadline::after(timeout))?;
+            let commit_mode =
+                CommitMode::from_settings(settings.delivery, settings.persist, settings.ack_delete);
+            register(c, &inner.keys, (&topic, &consumer), commit_mode, timeout)?;
             match &group {
-                None => self.settle(c, &streams, &settings, &consumer, &mut store),
-                Some(group) => group.found_all(c, &streams),
+                None => self.resolve_start_positions(c, &streams, &settings, &consumer, &mut store),
+                Some(group) => group.create_groups(c, &streams),
             }
         })?;
-        partitions.learn(recorded);
+        partitions.update_and_notify(recorded);
         partitions.note_streams(starts.len() as u32);
-        let store = store.under(&claims);
-        let read_plan = ReadPlan {
+        let store = store.with_assignor(&assignor);
+        let read_config = ReadConfig {
             batch_size: settings.batch_size,
             batch_bytes: settings.batch_bytes as usize,
             block: (settings.read_mode == ReadMode::Block).then_some(settings.block),
@@ -111,11 +116,11 @@ impl Streams {
         let pod = group
             .as_ref()
             .map_or(&*inner.pod, |group| &group.member.name);
-        Ok(Prepared {
-            pool: ArenaPool::new(read_plan.arena_bytes()),
-            read_plan: Arc::new(read_plan),
+        Ok(PreparedConsumer {
+            pool: ArenaPool::new(read_config.arena_bytes()),
+            read_config: Arc::new(read_config),
             flusher_name: client_name(&["streams-positions", &topic, &consumer, pod]),
-            seats: Seats {
+            lane_specs: LaneSpecFactory {
                 topic: Arc::from(&*topic),
                 consumer: consumer.into(),
                 keys: inner.keys.clone(),
@@ -126,106 +131,116 @@ impl Streams {
             starts,
             store,
             group,
-            claims,
-            patience: 2 * self.connect_timeout(),
-            target: home,
+            assignor,
+            assignment_timeout: 2 * self.connect_timeout(),
+            target: topic_target,
             flush_timeout: self.connect_timeout().min(settings.shutdown_timeout),
             name_guard,
             settings,
         })
     }
 
-    pub(crate) fn trims(&self) -> &Arc<AllTrims> {
-        &self.inner.counted.trims
+    pub(crate) fn trims(&self) -> &Arc<TrimCounters> {
+        &self.inner.counters.trims
     }
 
     /// Creates the consumer's partition assignment strategy.
-    fn claims(&self, c: &ConsumerSettings, consumer: &str) -> Claims {
+    fn assignor(&self, c: &ConsumerSettings, consumer: &str) -> Assignor {
         let (inner, topic) = (&*self.inner, &c.topic);
-        let terms = Terms {
+        let config = AssignmentConfig {
             topic: topic.as_str().into(),
             consumer: consumer.into(),
-            target: self.home(topic),
+            target: self.topic_target(topic),
             client_name: client_name(&["streams-leases", topic, consumer, &inner.pod]),
             connect_timeout: self.connect_timeout(),
-            hash: inner.keys.ownership(topic, consumer),
-            set: inner.keys.expiries(topic, consumer),
-            ttl: c.ttl(),
-            renew: c.renew(),
-            most: c.max_partitions,
+            owners_key: inner.keys.ownership(topic, consumer),
+            expiries_key: inner.keys.expiries(topic, consumer),
+            ttl: c.effective_lease_ttl(),
+            renew: c.effective_lease_renew(),
+            max_partitions: c.max_partitions,
             modulo: c.partition_modulo,
             remainder: c.partition_remainder,
             shutdown_timeout: c.shutdown_timeout,
         };
-        let claimant = Claimant::new(inner.instance, &inner.pod);
+        let claimant = LeaseHolder::new(inner.instance, &inner.pod);
         if c.instances == Instances::Lease {
-            return Claims::Lease(Arc::new(Lease::new(terms, claimant)));
+            return Assignor::Lease(Arc::new(Lease::new(config, claimant)));
         }
         let (count, index) = (c.instances_count, c.instances_index);
-        let (place, remarks) = Place::find(count, index, |name| ambient(&inner.settings, name));
-        for (level, what) in remarks {
+        let (slot, notices) =
+            InstanceSlot::resolve(count, index, |name| env_var(&inner.settings, name));
+        for (level, message) in notices {
             log::log!(
                 level,
-                "{what} (event=static_instance_config topic={topic} consumer={consumer})"
+                "{message} (event=static_instance_config topic={topic} consumer={consumer})"
             );
         }
-        let contention = Contention {
+        let contention = ConflictConfig {
             grace: c.contested_grace,
             recheck: c.contested_recheck,
         };
-        Claims::Static(Arc::new(Roll::new(terms, place, contention, claimant)))
+        Assignor::Static(Arc::new(StaticAssignor::new(
+            config, slot, contention, claimant,
+        )))
     }
 
     /// Creates the consumer group state for a queue consumer.
-    fn group(&self, c: &ConsumerSettings, consumer: &str, claims: &Claims) -> Result<GroupPlan> {
+    fn group(
+        &self,
+        c: &ConsumerSettings,
+        consumer: &str,
+        assignor: &Assignor,
+    ) -> Result<GroupContext> {
         let inner = &*self.inner;
         if !inner.settings.topic(&c.topic).co_locate_partitions {
-            let what = format!(
+            let message = format!(
                 "Delivery {:?} requires co-located partitions; set CoLocatePartitions of \
                  topic {:?} to true",
                 c.delivery, c.topic
             );
-            return Err(Error::new(ErrorKind::Config, "start", what));
+            return Err(Error::new(ErrorKind::Config, "start", message));
         }
-        let lease = claims.lease().ok_or_else(|| {
+        let lease = assignor.lease().ok_or_else(|| {
             Error::new(
                 ErrorKind::Config,
                 "start",
                 "queue delivery requires Instances:Mode Lease",
             )
         })?;
-        let member = Member {
+        let member = GroupIdentity {
             group: consumer.into(),
-            name: member_of(lease.claimant()).into(),
+            name: member_name(lease.claimant()).into(),
         };
         let from = match c.start_from {
             StartFrom::Stored => c.start_from_when_missing,
             from => from,
         };
-        let birth = match (from, c.start_from_date) {
-            (StartFrom::Now, _) => Birth::Tail,
-            (StartFrom::Date, Some(date)) => Birth::After(StreamId::starting_at(date).before()),
-            _ => Birth::After(StreamId::MIN),
+        let group_start = match (from, c.start_from_date) {
+            (StartFrom::Now, _) => GroupStart::Tail,
+            (StartFrom::Date, Some(date)) => {
+                GroupStart::After(StreamId::starting_at(date).before())
+            }
+            _ => GroupStart::After(StreamId::MIN),
         };
-        Ok(GroupPlan {
+        Ok(GroupContext {
             member,
             lease: (c.delivery == Delivery::LeasedQueue).then(|| Arc::clone(lease)),
-            birth,
+            start: group_start,
             ack_delete: c.ack_delete,
             deletes_on_ack: false.into(),
             ack_interval: c.persist_interval,
             keys: GroupKeys::new(&inner.keys, &c.topic, consumer),
-            lanes: Lanes::default(),
-            marks: Mutex::default(),
+            lanes: GroupLanes::default(),
+            checkpoints: Mutex::default(),
             missed: Mutex::default(),
             topic: c.topic.as_str().into(),
-            names: inner.keys.clone(),
+            key_names: inner.keys.clone(),
             timeout: self.connect_timeout(),
-            trims: Arc::clone(&inner.counted.trims),
+            trims: Arc::clone(&inner.counters.trims),
         })
     }
 
-    fn ensure(
+    fn ensure_topic(
         &self,
         c: &mut Connection,
         settings: &ConsumerSettings,
@@ -237,26 +252,26 @@ impl Streams {
             ..
         } = &*self.inner;
         let name = &settings.topic;
-        let topic = Subject {
+        let topic = TopicRef {
             keys,
             name,
             settings: &all.topic(name),
         };
-        let role = Role::Consumer(consumer);
-        ensure(c, topic, role, Deadline::after(self.connect_timeout()))
+        let role = ClientRole::Consumer(consumer);
+        ensure_topic(c, topic, role, Deadline::after(self.connect_timeout()))
     }
 
-    fn settle(
+    fn resolve_start_positions(
         &self,
         c: &mut Connection,
         streams: &[Box<[u8]>],
         settings: &ConsumerSettings,
         consumer: &str,
         store: &mut PositionStore,
-    ) -> Result<Vec<Stored>> {
+    ) -> Result<Vec<CommittedPosition>> {
         let Inner { keys, instance, .. } = &*self.inner;
         let (name, timeout) = (&settings.topic, self.connect_timeout());
-        let places = Places {
+        let context = StartContext {
             streams,
             ownership: &keys.ownership(name, consumer),
             expiries: &keys.expiries(name, consumer),
@@ -273,7 +288,7 @@ impl Streams {
             date: settings.start_from_date,
         };
         let persisted = settings.persist != Persist::None;
-        resolve(c, &places, point, persisted.then_some(store))
+        resolve(c, &context, point, persisted.then_some(store))
     }
 }
 
@@ -301,12 +316,12 @@ impl NameGuard {
         {
             return Ok(Self(name));
         }
-        let what = format!(
+        let message = format!(
             "consumer {consumer:?} of topic {topic:?} is already running in this process, or \
              was stopped and its handler has not returned; stop it first, or use a distinct \
              Consumer name (or a distinct PodName to run two instances of one consumer)"
         );
-        Err(Error::new(ErrorKind::Config, "start", what))
+        Err(Error::new(ErrorKind::Config, "start", message))
     }
 }
 
@@ -317,13 +332,13 @@ impl Drop for NameGuard {
 }
 
 /// Validates a consumer's settings with the same rules as a settings file.
-fn checked(all: &Settings, entry: &ConsumerSettings) -> Result<ConsumerSettings> {
+fn validate(all: &Settings, entry: &ConsumerSettings) -> Result<ConsumerSettings> {
     let mut one = all.clone();
     one.consumers = vec![entry.clone()];
     one.check().map_err(|e| {
         let name = format!("consumer {}/{}", entry.topic, all.name_of(entry));
         let message = e.message().replace("Streams:Consumers[0]", &name);
-        e.saying(message)
+        e.with_message(message)
     })?;
     let mut entry = entry.clone();
     // Warnings about configured consumers were logged when the settings were opened.

@@ -10,17 +10,21 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::{Consumers, counted::Counted};
+use super::{Consumers, counted::TopicCounters};
 use crate::{
     Result, TopicSettings,
-    consumer::Running,
+    consumer::Supervisor,
     error::{Error, ErrorKind},
     log,
-    net::{Background, Connection, Deadline, Inbox, Interrupt, Lines, STOP, Target, resp},
-    publish::{
-        GROWN, LimitsCache, Partitions, Registry, StreamProbe, Subject, count_streams, restore,
+    net::{
+        Connection, ConnectionPool, Deadline, Interrupt, STOP, ShortReplyReader, Target, Worker,
+        resp,
     },
-    quiet::{HeldBack, Quiet},
+    publish::{
+        GROWN, LimitsCache, PartitionCount, StreamProbe, TopicRef, TopicRegistry, count_streams,
+        restore_metadata,
+    },
+    quiet::{LogThrottle, Suppressed},
     wire::{
         Keys,
         topic::{TopicRecord, field},
@@ -30,11 +34,11 @@ use crate::{
 /// The topics in use, and the thread that watches them.
 pub(super) struct Topics {
     shared: Arc<Shared>,
-    pub(super) thread: Arc<Background>,
+    pub(super) thread: Arc<Worker>,
 }
 
 /// Configuration of the topic watcher.
-pub(super) struct Watch {
+pub(super) struct TopicWatchConfig {
     pub(super) target: Arc<Target>,
     pub(super) keys: Keys,
     pub(super) client_name: String,
@@ -43,36 +47,36 @@ pub(super) struct Watch {
     pub(super) timeout: Duration,
     /// The consumers to notify of new partitions.
     pub(super) consumers: Arc<Consumers>,
-    pub(super) counted: Counted,
+    pub(super) counters: TopicCounters,
 }
 
 struct Shared {
-    watch: Watch,
+    watch: TopicWatchConfig,
     interrupt: Arc<Interrupt>,
-    registry: Arc<Registry>,
-    topics: Mutex<BTreeMap<String, Arc<Topic>>>,
+    registry: Arc<TopicRegistry>,
+    topics: Mutex<BTreeMap<String, Arc<WatchedTopic>>>,
     /// Configured limits outlive a topic's handles, so that a new handle does not undo `Admin::alter`.
     limits: Mutex<BTreeMap<String, Arc<LimitsCache>>>,
 }
 
-struct Topic {
+struct WatchedTopic {
     name: String,
-    home: Arc<Target>,
+    topic_target: Arc<Target>,
     meta: String,
     settings: TopicSettings,
     /// Dropped when the topic is no longer in use.
-    partitions: Weak<Partitions>,
+    partitions: Weak<PartitionCount>,
     probe: Mutex<StreamProbe>,
-    quiet_unrecorded: Mutex<Quiet>,
+    quiet_unrecorded: Mutex<LogThrottle>,
 }
 
 impl Topics {
-    pub(super) fn new(watch: Watch) -> Self {
+    pub(super) fn new(watch: TopicWatchConfig) -> Self {
         let interrupt = Arc::<Interrupt>::default();
         Self {
-            thread: Arc::new(Background::new(Arc::clone(&interrupt), Duration::ZERO)),
+            thread: Arc::new(Worker::new(Arc::clone(&interrupt), Duration::ZERO)),
             shared: Arc::new(Shared {
-                registry: Arc::new(Registry::new(
+                registry: Arc::new(TopicRegistry::new(
                     &watch.keys,
                     &watch.target,
                     watch.client_name.clone(),
@@ -86,7 +90,7 @@ impl Topics {
     }
 
     /// Returns a topic's partition count, which is refreshed for as long as the handle exists.
-    pub(super) fn partitions(&self, name: &str, settings: &TopicSettings) -> Arc<Partitions> {
+    pub(super) fn partitions(&self, name: &str, settings: &TopicSettings) -> Arc<PartitionCount> {
         let shared = &self.shared;
         let partitions = {
             let mut topics = shared.topics.lock();
@@ -102,11 +106,11 @@ impl Topics {
                     .entry(name.to_owned())
                     .or_insert_with(create),
             );
-            let partitions = Partitions::new(Arc::clone(watcher), Arc::clone(registry), limits);
+            let partitions = PartitionCount::new(Arc::clone(watcher), Arc::clone(registry), limits);
             let partitions = Arc::new(partitions);
-            let topic = Topic {
+            let topic = WatchedTopic {
                 name: name.to_owned(),
-                home: shared.watch.target.for_slot(shared.watch.keys.slot(name)),
+                topic_target: shared.watch.target.for_slot(shared.watch.keys.slot(name)),
                 meta: shared.watch.keys.topic_meta(name),
                 settings: settings.clone(),
                 partitions: Arc::downgrade(&partitions),
@@ -123,40 +127,40 @@ impl Topics {
     /// Starts the thread if it is not running. If that fails, partition counts are not refreshed.
     fn start(&self) {
         let watch = || {
-            let mut watcher = Watcher::new(Arc::clone(&self.shared));
+            let mut watcher = TopicWatcher::new(Arc::clone(&self.shared));
             move || watcher.run()
         };
-        let without = "new partitions will not be detected";
-        self.thread.start("topics", without, watch);
+        let consequence = "new partitions will not be detected";
+        self.thread.start("topics", consequence, watch);
     }
 }
 
-struct Watcher {
+struct TopicWatcher {
     shared: Arc<Shared>,
-    lines: Lines,
+    pool: ConnectionPool,
     /// The topics to query in this round.
-    topics: Vec<(Arc<Topic>, Arc<Partitions>)>,
+    topics: Vec<(Arc<WatchedTopic>, Arc<PartitionCount>)>,
     /// Unused topics that still have counters.
-    left: Vec<(Arc<Target>, String)>,
+    unused: Vec<(Arc<Target>, String)>,
     /// The consumers to notify in this round.
-    consumers: Vec<Arc<Running>>,
+    consumers: Vec<Arc<Supervisor>>,
     commands: Vec<u8>,
-    inbox: Inbox,
-    quiet: Quiet,
+    reader: ShortReplyReader,
+    log_throttle: LogThrottle,
 }
 
-impl Watcher {
+impl TopicWatcher {
     fn new(shared: Arc<Shared>) -> Self {
         let watch = &shared.watch;
         Self {
-            lines: Lines::new(&watch.client_name, &shared.interrupt, watch.timeout),
+            pool: ConnectionPool::new(&watch.client_name, &shared.interrupt, watch.timeout),
             shared,
             topics: Vec::new(),
-            left: Vec::new(),
+            unused: Vec::new(),
             consumers: Vec::new(),
             commands: Vec::new(),
-            inbox: Inbox::default(),
-            quiet: Quiet::default(),
+            reader: ShortReplyReader::default(),
+            log_throttle: LogThrottle::default(),
         }
     }
 
@@ -171,12 +175,12 @@ impl Watcher {
             self.collect();
             // Limits come first: restoring lost metadata would otherwise record the defaults.
             let refreshed = self.refresh_limits();
-            let looked = self.look();
-            let told = self.tell().and(self.forget_gone());
+            let looked = self.refresh();
+            let notified = self.notify_consumers().and(self.remove_deleted());
             self.topics.clear();
             self.consumers.clear();
-            if let Err(e) = looked.and(told).and(refreshed) {
-                self.failed(&e);
+            if let Err(e) = looked.and(notified).and(refreshed) {
+                self.log_failure(&e);
             }
         }
     }
@@ -187,37 +191,37 @@ impl Watcher {
         topics.retain(|_, t| t.partitions.strong_count() > 0);
         let in_use = topics.values().filter_map(|t| {
             let partitions = t.partitions.upgrade()?;
-            (partitions.seen() > 0).then(|| (Arc::clone(t), partitions))
+            (partitions.count() > 0).then(|| (Arc::clone(t), partitions))
         });
         self.topics.extend(in_use);
-        let counted = self.shared.watch.counted.idle().into_iter();
-        let left = counted.filter(|name| !topics.contains_key(name));
-        let home = |name: &String| {
+        let counters = self.shared.watch.counters.idle_topics().into_iter();
+        let unused = counters.filter(|name| !topics.contains_key(name));
+        let topic_target = |name: &String| {
             self.shared
                 .watch
                 .target
                 .for_slot(self.shared.watch.keys.slot(name))
         };
-        self.left = left.map(|name| (home(&name), name)).collect();
+        self.unused = unused.map(|name| (topic_target(&name), name)).collect();
     }
 
     /// Reads each topic's partition count. Restores the metadata if the count is missing or has
     /// decreased.
-    fn look(&mut self) -> Result<()> {
+    fn refresh(&mut self) -> Result<()> {
         let Self {
             shared,
-            lines,
+            pool: lines,
             topics,
             commands,
-            inbox,
+            reader: inbox,
             ..
         } = self;
         let watch = &shared.watch;
-        lines.each(
+        lines.for_each_server(
             topics,
-            |(topic, _)| &topic.home,
+            |(topic, _)| &topic.topic_target,
             |connection, topics| {
-                let by = Deadline::after(watch.timeout);
+                let deadline = Deadline::after(watch.timeout);
                 commands.clear();
                 for (topic, _) in &*topics {
                     resp::command(commands, 3);
@@ -226,35 +230,35 @@ impl Watcher {
                     resp::arg(commands, field::PARTITIONS.as_bytes());
                 }
                 inbox.clear();
-                connection.send(commands, by.wait())?;
-                let (mut refused, mut damaged) = (None, Vec::new());
+                connection.send(commands, deadline.io_timeout())?;
+                let (mut rejected, mut damaged) = (None, Vec::new());
                 for (topic, partitions) in &*topics {
-                    let head = inbox.next(connection, by)?;
+                    let head = inbox.next(connection, deadline)?;
                     let text = inbox.bytes_of(head);
                     if let resp::Head::Error(_) = head {
-                        let e = Error::server("look up partitions", text).on_key(&topic.meta);
-                        connection.heed(&e);
-                        refused.get_or_insert(e);
+                        let e = Error::server("look up partitions", text).with_key(&topic.meta);
+                        connection.on_error_reply(&e);
+                        rejected.get_or_insert(e);
                         continue;
                     }
                     let found = TopicRecord::parse([Some(text), None, None]).partitions;
-                    match found.filter(|n| *n >= partitions.seen()) {
-                        Some(n) => note(topic, partitions, n),
+                    match found.filter(|n| *n >= partitions.count()) {
+                        Some(n) => update_count(topic, partitions, n),
                         None => damaged.push((topic, partitions)),
                     }
                 }
                 for (topic, partitions) in damaged {
-                    let subject = Subject {
+                    let subject = TopicRef {
                         keys: &watch.keys,
                         name: &topic.name,
                         settings: &topic.settings,
                     };
-                    let n = restore(connection, subject, partitions.seen(), by)?;
-                    note(topic, partitions, n);
-                    partitions.list_again(connection, &topic.name, by)?;
+                    let n = restore_metadata(connection, subject, partitions.count(), deadline)?;
+                    update_count(topic, partitions, n);
+                    partitions.register_again(connection, &topic.name, deadline)?;
                 }
                 find_unrecorded(connection, watch, topics, commands, inbox)?;
-                refused.map_or(Ok(()), Err)
+                rejected.map_or(Ok(()), Err)
             },
         )
     }
@@ -264,19 +268,21 @@ impl Watcher {
         let mut limits = self.shared.limits.lock();
         limits.retain(|_, cache| cache.is_configured() || Arc::strong_count(cache) > 1);
         drop(limits);
-        self.lines.each(
+        self.pool.for_each_server(
             &mut self.topics,
-            |(topic, _)| &topic.home,
+            |(topic, _)| &topic.topic_target,
             |connection, topics| {
                 let mut result = Ok(());
                 for (_, partitions) in topics {
-                    let by = Deadline::after(self.shared.watch.timeout);
-                    let buffers = (&mut self.commands, &mut self.inbox);
-                    match partitions
-                        .limits
-                        .refresh(connection, partitions.seen(), buffers, by)
-                    {
-                        Err(e) if !e.keeps_connection() => return Err(e),
+                    let deadline = Deadline::after(self.shared.watch.timeout);
+                    let buffers = (&mut self.commands, &mut self.reader);
+                    match partitions.limits.refresh(
+                        connection,
+                        partitions.count(),
+                        buffers,
+                        deadline,
+                    ) {
+                        Err(e) if !e.is_connection_reusable() => return Err(e),
                         refreshed => result = result.and(refreshed),
                     }
                 }
@@ -286,21 +292,21 @@ impl Watcher {
     }
 
     /// Makes consumers pick up new partitions.
-    fn tell(&mut self) -> Result<()> {
+    fn notify_consumers(&mut self) -> Result<()> {
         let watch = &self.shared.watch;
         let all = watch.consumers.lock();
         self.consumers.extend(all.iter().filter_map(Weak::upgrade));
         drop(all);
-        self.consumers.retain(|c| c.is_outgrown());
+        self.consumers.retain(|c| c.has_new_partitions());
         let consumers = &mut self.consumers;
-        self.lines.each(
+        self.pool.for_each_server(
             consumers,
-            |c| c.home(),
+            |c| c.target(),
             |connection, consumers| {
                 let mut failed = None;
                 for consumer in consumers {
-                    match consumer.keep_up(connection, watch.timeout) {
-                        Err(e) if !e.keeps_connection() => return Err(e),
+                    match consumer.add_partitions(connection, watch.timeout) {
+                        Err(e) if !e.is_connection_reusable() => return Err(e),
                         Err(e) => failed = Some(e),
                         Ok(()) => {}
                     }
@@ -311,40 +317,44 @@ impl Watcher {
     }
 
     /// Removes the counters of deleted topics.
-    fn forget_gone(&mut self) -> Result<()> {
+    fn remove_deleted(&mut self) -> Result<()> {
         let watch = &self.shared.watch;
-        let (commands, inbox) = (&mut self.commands, &mut self.inbox);
-        let forget_at = |connection: &mut Connection, left: &mut [(Arc<Target>, String)]| {
+        let (commands, reader) = (&mut self.commands, &mut self.reader);
+        let forget_at = |connection: &mut Connection, unused: &mut [(Arc<Target>, String)]| {
             commands.clear();
-            for (_, name) in &*left {
+            for (_, name) in &*unused {
                 let meta = watch.keys.topic_meta(name);
-                resp::whole(commands, &[b"EXISTS", meta.as_bytes()]);
+                resp::encode_command(commands, &[b"EXISTS", meta.as_bytes()]);
             }
-            let forget = |i: usize, there: &[u8]| {
-                if there == b"0" {
-                    watch.counted.forget(&left[i].1);
+            let forget = |i: usize, exists: &[u8]| {
+                if exists == b"0" {
+                    watch.counters.remove_topic(&unused[i].1);
                 }
             };
-            match inbox.exchange(connection, commands, left.len(), watch.timeout, forget) {
-                Err(e) if e.keeps_connection() => Ok(()), // Keep the counters if EXISTS is rejected.
-                asked => asked,
+            match reader.exchange(connection, commands, unused.len(), watch.timeout, forget) {
+                Err(e) if e.is_connection_reusable() => Ok(()), // Keep the counters if EXISTS is rejected.
+                result => result,
             }
         };
-        self.lines.each(&mut self.left, |(home, _)| home, forget_at)
+        self.pool.for_each_server(
+            &mut self.unused,
+            |(topic_target, _)| topic_target,
+            forget_at,
+        )
     }
 
-    fn failed(&mut self, e: &Error) {
+    fn log_failure(&mut self, e: &Error) {
         // Other threads already report an unreachable server.
         match e.kind() {
             ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout => {
                 log::debug!("partition count refresh failed: {e}");
             }
             _ => {
-                if let Some(more) = self.quiet.permit() {
-                    let more = HeldBack(more);
+                if let Some(suppressed) = self.log_throttle.permit() {
+                    let suppressed = Suppressed(suppressed);
                     log::warn!(
                         "partition count refresh failed, retrying: {e} \
-                     (event=topic_refresh_failed){more}"
+                     (event=topic_refresh_failed){suppressed}"
                     );
                 }
             }
@@ -355,12 +365,12 @@ impl Watcher {
 /// Checks each topic for streams beyond its recorded partition count, and warns while there are any.
 fn find_unrecorded(
     connection: &mut Connection,
-    watch: &Watch,
-    topics: &[(Arc<Topic>, Arc<Partitions>)],
+    watch: &TopicWatchConfig,
+    topics: &[(Arc<WatchedTopic>, Arc<PartitionCount>)],
     commands: &mut Vec<u8>,
-    inbox: &mut Inbox,
+    reader: &mut ShortReplyReader,
 ) -> Result<()> {
-    let key = |topic: &Topic, p| {
+    let key = |topic: &WatchedTopic, p| {
         watch
             .keys
             .stream(&topic.name, p, topic.settings.co_locate_partitions)
@@ -371,7 +381,7 @@ fn find_unrecorded(
         commands.extend(probe.command(|p| key(topic, p), partitions.readable()));
     }
     let mut found = Vec::new();
-    let probed = inbox.exchange(
+    let probed = reader.exchange(
         connection,
         commands,
         topics.len(),
@@ -382,16 +392,21 @@ fn find_unrecorded(
             }
         },
     );
-    if probed.as_ref().is_err_and(|e| !e.keeps_connection()) {
+    if probed.as_ref().is_err_and(|e| !e.is_connection_reusable()) {
         return probed;
     }
-    let by = Deadline::after(watch.timeout);
+    let deadline = Deadline::after(watch.timeout);
     for (topic, partitions) in found {
         let known = partitions.readable();
-        partitions.note_streams(count_streams(connection, |p| key(topic, p), known, by)?);
+        partitions.note_streams(count_streams(
+            connection,
+            |p| key(topic, p),
+            known,
+            deadline,
+        )?);
     }
     for (topic, partitions) in topics {
-        let (streams, recorded) = (partitions.readable(), partitions.seen());
+        let (streams, recorded) = (partitions.readable(), partitions.count());
         if streams > recorded && topic.quiet_unrecorded.lock().permit().is_some() {
             log::warn!(
                 "found streams beyond the recorded partition count; consumers read them, but publishers disagree \
@@ -401,11 +416,11 @@ fn find_unrecorded(
             );
         }
     }
-    probed.map_err(|e| e.during("look up partitions"))
+    probed.map_err(|e| e.with_operation("look up partitions"))
 }
 
-fn note(topic: &Topic, partitions: &Partitions, n: u32) {
-    let before = partitions.note(n);
+fn update_count(topic: &WatchedTopic, partitions: &PartitionCount, n: u32) {
+    let before = partitions.update(n);
     if before < n {
         log::info!(
             "topic has grown from {before} to {n} partitions (event=topic_growth_detected \

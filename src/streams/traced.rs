@@ -7,7 +7,7 @@ impl Streams {
     /// Installs a callback that returns the calling thread's trace context.
     ///
     /// `current` runs on the publishing thread for every message without an explicit
-    /// [`traceparent`](crate::Outgoing::traceparent), so it should be fast. It may itself publish a
+    /// [`traceparent`](crate::Record::traceparent), so it should be fast. It may itself publish a
     /// small message that has a `traceparent`. Publishing a batch or a deduplicated message from it
     /// can deadlock.
     ///
@@ -33,8 +33,8 @@ impl Streams {
         if self.inner.trace.set_current(Box::new(current)) {
             return Ok(());
         }
-        let what = "a trace context callback is already installed";
-        Err(Error::new(ErrorKind::Argument, "trace", what))
+        let message = "a trace context callback is already installed";
+        Err(Error::new(ErrorKind::Argument, "trace", message))
     }
 
     /// Installs hooks that receive a span for every publish call and every handler call.
@@ -78,8 +78,8 @@ impl Streams {
         if self.inner.trace.set_spans(Box::new(hooks)) {
             return Ok(());
         }
-        let what = "span hooks are already installed";
-        Err(Error::new(ErrorKind::Argument, "trace", what))
+        let message = "span hooks are already installed";
+        Err(Error::new(ErrorKind::Argument, "trace", message))
     }
 
     pub(crate) fn tracing(&self) -> Tracing {

@@ -15,9 +15,9 @@ use std::{
 };
 
 use super::{
-    failed,
+    io_error,
     log::{Event, Kind, Line},
-    report::{Double, Overlap, Owner, Place, Reorder, Report},
+    report::{Duplicate, MessageRef, Overlap, Owner, Reorder, Report},
 };
 
 /// Selects which findings count as faults. By default, all do.
@@ -30,8 +30,8 @@ pub struct Rules {
     /// Requires a `Published` or `Unknown` event for every handled message. Disable this if
     /// unrecorded producers also publish to the topic.
     pub closed: bool,
-    /// The maximum allowed [`Double::exposure`] of a duplicate. Zero forbids all duplicates.
-    pub doubles: Duration,
+    /// The maximum allowed [`Duplicate::exposure`] of a duplicate. Zero forbids all duplicates.
+    pub duplicate_window: Duration,
 }
 
 impl Default for Rules {
@@ -40,7 +40,7 @@ impl Default for Rules {
             ordered: true,
             exclusive: true,
             closed: true,
-            doubles: Duration::ZERO,
+            duplicate_window: Duration::ZERO,
         }
     }
 }
@@ -64,13 +64,13 @@ impl Default for Rules {
 #[derive(Debug, Default)]
 pub struct Checker {
     report: Report,
-    topics: Names<str>,
-    instances: Names<str>,
-    keys: Names<[u8]>,
+    topics: Interner<str>,
+    instances: Interner<str>,
+    keys: Interner<[u8]>,
     owners: Vec<Owner>,
     owner_numbers: HashMap<(u32, u64), u32>,
     lane_numbers: HashMap<(u32, u32), usize>,
-    lanes: Vec<Lane>,
+    lanes: Vec<PartitionHistory>,
     /// The number of publishes with an unknown outcome, by topic and key.
     unknown: HashMap<(u32, u32), u64>,
     /// The kill times of each instance.
@@ -79,34 +79,34 @@ pub struct Checker {
 
 /// The events of one partition.
 #[derive(Debug, Default)]
-struct Lane {
+struct PartitionHistory {
     topic: u32,
     partition: u32,
-    published: Vec<Mark>,
+    published: Vec<MessageKey>,
     /// Messages that were skipped, dead-lettered or reported lost.
-    settled: Vec<Mark>,
+    settled: Vec<MessageKey>,
     handled: Vec<Handling>,
-    reigns: Reigns,
+    periods: ActivePeriods,
     /// Each owner's active period according to `Started` events.
-    started: Reigns,
+    started: ActivePeriods,
 }
 
 /// Identifies a message. The same ID with a different key is a different message.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Mark {
+struct MessageKey {
     id: (u64, u64),
     key: u32,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Handling {
-    mark: Mark,
+    message: MessageKey,
     ns: u64,
     owner: u32,
 }
 
 /// The times of each owner's first and last event.
-type Reigns = HashMap<u32, (u64, u64)>;
+type ActivePeriods = HashMap<u32, (u64, u64)>;
 
 impl Checker {
     /// Creates an empty checker.
@@ -119,14 +119,14 @@ impl Checker {
     /// Adds one event.
     pub fn add(&mut self, event: &Event<'_>) {
         let counts = &mut self.report.counts;
-        let instance = self.instances.number(&*event.instance);
+        let instance = self.instances.intern(&*event.instance);
         if event.kind == Kind::Killed {
             counts.killed += 1;
             self.killed.entry(instance).or_default().push(event.time_ns);
             return;
         }
-        let topic = self.topics.number(&*event.topic);
-        let key = self.keys.number(&*event.key);
+        let topic = self.topics.intern(&*event.topic);
+        let key = self.keys.intern(&*event.key);
         if event.kind == Kind::Unknown {
             counts.unknown += 1;
             *self.unknown.entry((topic, key)).or_default() += 1;
@@ -134,10 +134,10 @@ impl Checker {
         }
         let at = (topic, event.partition);
         let lane = *self.lane_numbers.entry(at).or_insert_with(|| {
-            self.lanes.push(Lane {
+            self.lanes.push(PartitionHistory {
                 topic,
                 partition: event.partition,
-                ..Lane::default()
+                ..PartitionHistory::default()
             });
             self.lanes.len() - 1
         });
@@ -153,27 +153,27 @@ impl Checker {
                 (owners.len() - 1) as u32
             })
         };
-        let (mark, ns) = (Mark { id: event.id, key }, event.time_ns);
-        let (count, marks) = match event.kind {
+        let (message, ns) = (MessageKey { id: event.id, key }, event.time_ns);
+        let (count, messages) = match event.kind {
             Kind::Published => (&mut counts.published, Some(&mut lane.published)),
             Kind::Skipped => (&mut counts.skipped, Some(&mut lane.settled)),
-            Kind::Parked => (&mut counts.parked, Some(&mut lane.settled)),
+            Kind::DeadLettered => (&mut counts.dead_lettered, Some(&mut lane.settled)),
             Kind::Lost => (&mut counts.lost, Some(&mut lane.settled)),
             Kind::Started => {
-                reign(&mut lane.started, owner(), ns);
+                extend_period(&mut lane.started, owner(), ns);
                 (&mut counts.started, None)
             }
             Kind::Handled => {
                 let owner = owner();
-                reign(&mut lane.reigns, owner, ns);
-                lane.handled.push(Handling { mark, ns, owner });
+                extend_period(&mut lane.periods, owner, ns);
+                lane.handled.push(Handling { message, ns, owner });
                 (&mut counts.handled, None)
             }
             Kind::Unknown | Kind::Killed => return,
         };
         *count += 1;
-        if let Some(marks) = marks {
-            marks.push(mark);
+        if let Some(messages) = messages {
+            messages.push(message);
         }
     }
 
@@ -184,7 +184,7 @@ impl Checker {
     /// Fails if the file cannot be read, has an invalid line or contains no events.
     pub fn add_file(&mut self, path: impl AsRef<Path>) -> io::Result<()> {
         let path = path.as_ref();
-        let at = |n: u64, e: &io::Error| failed(format!("{}:{n}: {e}", path.display()));
+        let at = |n: u64, e: &io::Error| io_error(format!("{}:{n}: {e}", path.display()));
         let mut file = BufReader::with_capacity(1 << 18, File::open(path).map_err(|e| at(0, &e))?);
         let (mut line, mut n, mut events) = (Vec::new(), 0, 0);
         while file.read_until(b'\n', &mut line).map_err(|e| at(n, &e))? > 0 {
@@ -201,7 +201,7 @@ impl Checker {
             line.clear();
         }
         if events == 0 {
-            return Err(at(n, &failed("the file contains no events")));
+            return Err(at(n, &io_error("the file contains no events")));
         }
         Ok(())
     }
@@ -221,38 +221,38 @@ impl Checker {
         self.report
     }
 
-    fn find_losses(&mut self, lane: &Lane) {
-        let mut handled = lane.handled.iter().map(|h| h.mark).peekable();
+    fn find_losses(&mut self, lane: &PartitionHistory) {
+        let mut handled = lane.handled.iter().map(|h| h.message).peekable();
         let mut settled = lane.settled.iter().copied().peekable();
-        for mark in &lane.published {
-            if !reaches(&mut handled, *mark) && !reaches(&mut settled, *mark) {
-                let place = self.place(lane, *mark);
-                self.report.losses.push(place);
+        for message in &lane.published {
+            if !reaches(&mut handled, *message) && !reaches(&mut settled, *message) {
+                let message_ref = self.message_ref(lane, *message);
+                self.report.losses.push(message_ref);
             }
         }
     }
 
     /// Finds unexpected, duplicated and reordered messages. Only first deliveries count for
     /// ordering.
-    fn walk_handled(&mut self, lane: &Lane) {
+    fn walk_handled(&mut self, lane: &PartitionHistory) {
         let mut published = lane.published.iter().copied().peekable();
         // For each key, the first delivery with the latest timestamp so far.
         let mut latest: HashMap<u32, Handling> = HashMap::new();
-        for same in lane.handled.chunk_by(|a, b| a.mark == b.mark) {
+        for same in lane.handled.chunk_by(|a, b| a.message == b.message) {
             let first = same[0];
-            if !reaches(&mut published, first.mark) {
-                self.meet_stranger(lane, first.mark);
+            if !reaches(&mut published, first.message) {
+                self.record_unexpected(lane, first.message);
             }
             for again in &same[1..] {
-                let double = self.double(lane, &first, again);
-                self.report.doubles.push(double);
+                let duplicate = self.duplicate(lane, &first, again);
+                self.report.duplicates.push(duplicate);
             }
-            let latest = latest.entry(first.mark.key).or_insert(first);
+            let latest = latest.entry(first.message.key).or_insert(first);
             if first.ns < latest.ns {
                 self.report.reorders.push(Reorder {
-                    place: self.place(lane, first.mark),
-                    overtaken: latest.mark.id,
-                    by: Duration::from_nanos(latest.ns - first.ns),
+                    message: self.message_ref(lane, first.message),
+                    overtaken: latest.message.id,
+                    duration: Duration::from_nanos(latest.ns - first.ns),
                 });
             } else {
                 *latest = first;
@@ -260,17 +260,17 @@ impl Checker {
         }
     }
 
-    fn meet_stranger(&mut self, lane: &Lane, mark: Mark) {
-        if let Some(n @ 1..) = self.unknown.get_mut(&(lane.topic, mark.key)) {
+    fn record_unexpected(&mut self, lane: &PartitionHistory, message: MessageKey) {
+        if let Some(n @ 1..) = self.unknown.get_mut(&(lane.topic, message.key)) {
             *n -= 1;
             self.report.counts.unknown_handled += 1;
         } else {
-            let place = self.place(lane, mark);
-            self.report.strangers.push(place);
+            let message_ref = self.message_ref(lane, message);
+            self.report.unexpected.push(message_ref);
         }
     }
 
-    fn double(&self, lane: &Lane, first: &Handling, again: &Handling) -> Double {
+    fn duplicate(&self, lane: &PartitionHistory, first: &Handling, again: &Handling) -> Duplicate {
         let (first_by, again_by) = (first.owner as usize, again.owner as usize);
         let first_by = self.owners[first_by].clone();
         let ends = self.instances.known(&first_by.instance);
@@ -280,8 +280,8 @@ impl Checker {
             .flatten()
             .filter(|ns| (first.ns..=again.ns).contains(ns));
         let end = end.min().copied().unwrap_or(again.ns);
-        Double {
-            place: self.place(lane, first.mark),
+        Duplicate {
+            message: self.message_ref(lane, first.message),
             first_by,
             again_by: self.owners[again_by].clone(),
             first_ns: first.ns,
@@ -292,24 +292,24 @@ impl Checker {
 
     /// Finds owners that were active after a newer owner started. Owners are ordered by epoch, then
     /// by start time.
-    fn find_overlaps(&mut self, lane: &Lane) {
-        let reigns = if lane.started.is_empty() {
-            &lane.reigns
+    fn find_overlaps(&mut self, lane: &PartitionHistory) {
+        let periods = if lane.started.is_empty() {
+            &lane.periods
         } else {
             &lane.started
         };
-        let mut reigns: Vec<_> = reigns.iter().map(|(who, r)| (*who as usize, *r)).collect();
-        reigns.sort_by_key(|(who, (first, _))| (self.owners[*who].epoch, *first, *who));
+        let mut periods: Vec<_> = periods.iter().map(|(who, r)| (*who as usize, *r)).collect();
+        periods.sort_by_key(|(who, (first, _))| (self.owners[*who].epoch, *first, *who));
         let mut found = Vec::new();
         let mut newer: Option<(usize, u64)> = None;
-        for (who, (first, last)) in reigns.into_iter().rev() {
+        for (who, (first, last)) in periods.into_iter().rev() {
             if let Some((other, began)) = newer.filter(|(_, began)| last > *began) {
                 found.push(Overlap {
                     topic: self.topics.name(lane.topic),
                     partition: lane.partition,
                     older: self.owners[who].clone(),
                     newer: self.owners[other].clone(),
-                    by: Duration::from_nanos(last - began),
+                    duration: Duration::from_nanos(last - began),
                 });
             }
             if newer.is_none_or(|(_, began)| first < began) {
@@ -319,37 +319,40 @@ impl Checker {
         self.report.overlaps.extend(found.into_iter().rev());
     }
 
-    fn place(&self, lane: &Lane, mark: Mark) -> Place {
-        Place {
+    fn message_ref(&self, lane: &PartitionHistory, message: MessageKey) -> MessageRef {
+        MessageRef {
             topic: self.topics.name(lane.topic),
             partition: lane.partition,
-            id: mark.id,
-            key: self.keys.name(mark.key),
+            id: message.id,
+            key: self.keys.name(message.key),
         }
     }
 }
 
 /// Extends an owner's active period to include `ns`.
-fn reign(reigns: &mut Reigns, owner: u32, ns: u64) {
-    let (first, last) = reigns.entry(owner).or_insert((ns, ns));
+fn extend_period(periods: &mut ActivePeriods, owner: u32, ns: u64) {
+    let (first, last) = periods.entry(owner).or_insert((ns, ns));
     *first = ns.min(*first);
     *last = ns.max(*last);
 }
 
 /// Advances a sorted iterator to the given message and returns whether it is present.
-fn reaches(marks: &mut std::iter::Peekable<impl Iterator<Item = Mark>>, mark: Mark) -> bool {
-    while marks.next_if(|m| *m < mark).is_some() {}
-    marks.peek() == Some(&mark)
+fn reaches(
+    messages: &mut std::iter::Peekable<impl Iterator<Item = MessageKey>>,
+    message: MessageKey,
+) -> bool {
+    while messages.next_if(|m| *m < message).is_some() {}
+    messages.peek() == Some(&message)
 }
 
 /// A string interner.
 #[derive(Debug)]
-struct Names<T: ?Sized> {
+struct Interner<T: ?Sized> {
     numbers: HashMap<Arc<T>, u32>,
     names: Vec<Arc<T>>,
 }
 
-impl<T: ?Sized> Default for Names<T> {
+impl<T: ?Sized> Default for Interner<T> {
     fn default() -> Self {
         Self {
             numbers: HashMap::new(),
@@ -358,11 +361,11 @@ impl<T: ?Sized> Default for Names<T> {
     }
 }
 
-impl<T: ?Sized + Hash + Eq> Names<T>
+impl<T: ?Sized + Hash + Eq> Interner<T>
 where
     Arc<T>: for<'a> From<&'a T> + Borrow<T>,
 {
-    fn number(&mut self, name: &T) -> u32 {
+    fn intern(&mut self, name: &T) -> u32 {
         if let Some(n) = self.known(name) {
             return n;
         }

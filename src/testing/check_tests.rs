@@ -56,7 +56,7 @@ fn clean() -> Vec<Event<'static>> {
         handled(6, 2, "y", A),
         at(7, Kind::Skipped, 3, "x", A),
         handled(8, 4, "x", B),
-        at(9, Kind::Parked, 5, "y", B),
+        at(9, Kind::DeadLettered, 5, "y", B),
         at(9, Kind::Lost, 6, "y", B),
     ]
 }
@@ -73,8 +73,8 @@ fn strict(log: &[Event<'_>]) -> Report {
 fn found(r: &Report) -> [usize; 5] {
     [
         r.losses.len(),
-        r.strangers.len(),
-        r.doubles.len(),
+        r.unexpected.len(),
+        r.duplicates.len(),
         r.reorders.len(),
         r.overlaps.len(),
     ]
@@ -87,7 +87,7 @@ fn valid_history_has_no_faults() {
     assert!(r.is_clean());
     let c = r.counts;
     assert_eq!((c.published, c.handled), (6, 3));
-    assert_eq!((c.skipped, c.parked, c.lost), (1, 1, 1));
+    assert_eq!((c.skipped, c.dead_lettered, c.lost), (1, 1, 1));
     assert!(r.to_string().ends_with("clean\n"));
 }
 
@@ -119,7 +119,7 @@ fn unhandled_published_message_is_a_loss() {
 fn wrong_key_counts_as_loss_and_unexpected_message() {
     let r = strict(&[published(1, 1, "x"), handled(2, 1, "y", A)]);
     assert_eq!(found(&r), [1, 1, 0, 0, 0]);
-    assert_eq!(&*r.strangers[0].key, b"y");
+    assert_eq!(&*r.unexpected[0].key, b"y");
 }
 
 #[test]
@@ -147,11 +147,15 @@ fn duplicate_exposure_ends_when_first_handler_is_killed() {
     let r = strict(&with(again.clone()));
     assert_eq!(found(&r), [0, 0, 2, 0, 0]);
     assert!(!r.is_clean());
-    let d = &r.doubles[0];
-    assert_eq!(d.place.id, (1000, 1));
+    let d = &r.duplicates[0];
+    assert_eq!(d.message.id, (1000, 1));
     assert_eq!((&*d.first_by.instance, &*d.again_by.instance), ("a", "b"));
-    let exposed =
-        |r: &Report| -> Vec<u128> { r.doubles.iter().map(|d| d.exposure.as_millis()).collect() };
+    let exposed = |r: &Report| -> Vec<u128> {
+        r.duplicates
+            .iter()
+            .map(|d| d.exposure.as_millis())
+            .collect()
+    };
     assert_eq!(exposed(&r), [25, 25]);
     // Kills of other instances and earlier kills are ignored.
     let killed = |t, who: &'static str| at(t, Kind::Killed, 0, "", (who, 0));
@@ -164,21 +168,21 @@ fn duplicate_exposure_ends_when_first_handler_is_killed() {
     let log = with(again.into_iter().chain(more));
     assert_eq!(exposed(&strict(&log)), [3, 2]);
     let within = |ms| Rules {
-        doubles: Duration::from_millis(ms),
+        duplicate_window: Duration::from_millis(ms),
         ..Rules::default()
     };
     assert!(check(&within(3), &log).is_clean());
     let r = check(&within(2), &log);
     assert_eq!(r.faults(), 1);
-    let beyond: Vec<_> = r.doubles_beyond(Duration::from_millis(2)).collect();
-    assert_eq!(beyond[0].place.id, (1000, 1));
+    let beyond: Vec<_> = r.duplicates_beyond(Duration::from_millis(2)).collect();
+    assert_eq!(beyond[0].message.id, (1000, 1));
 }
 
 #[test]
 fn every_redelivery_counts_as_duplicate() {
     let r = strict(&with([handled(30, 4, "x", B), handled(31, 4, "x", B)]));
     assert_eq!(found(&r), [0, 0, 2, 0, 0]);
-    assert!(r.doubles.iter().all(|d| d.first_ns == 8_000_000));
+    assert!(r.duplicates.iter().all(|d| d.first_ns == 8_000_000));
     // Even with an identical timestamp.
     let r = strict(&with([handled(8, 4, "x", B)]));
     assert_eq!(found(&r), [0, 0, 1, 0, 0]);
@@ -198,8 +202,8 @@ fn detects_reordering_within_key() {
     let r = strict(&log);
     assert_eq!(found(&r), [0, 0, 0, 1, 0]);
     let first = &r.reorders[0];
-    assert_eq!((first.place.id, first.overtaken), ((1000, 2), (1000, 1)));
-    assert_eq!(first.by, Duration::from_millis(3));
+    assert_eq!((first.message.id, first.overtaken), ((1000, 2), (1000, 1)));
+    assert_eq!(first.duration, Duration::from_millis(3));
     assert!(!r.is_clean());
     let unordered = Rules {
         ordered: false,
@@ -231,7 +235,7 @@ fn detects_old_owner_active_after_new_owner_started() {
     assert_eq!(found(&r), [0, 0, 0, 0, 1]);
     let o = &r.overlaps[0];
     assert_eq!((o.older.epoch, o.newer.epoch), (1, 2));
-    assert_eq!(o.by, Duration::from_millis(3));
+    assert_eq!(o.duration, Duration::from_millis(3));
     assert!(!r.is_clean());
     let shared = Rules {
         exclusive: false,
@@ -312,13 +316,13 @@ fn reads_log_files_with_torn_lines() {
     let r = checker.finish();
     assert!(r.is_clean(), "{r}");
     assert_eq!((r.torn, r.counts.published, r.counts.handled), (1, 6, 3));
-    for (content, complaint) in [
+    for (content, expected) in [
         ("", ":0: the file contains no events"),
         (">killed 1 - 0 0-0 - b 0 .\nnoise\n", ":2: not an event"),
     ] {
         fs::write(&one, content).unwrap();
         let e = Checker::default().add_file(&one).unwrap_err().to_string();
-        assert!(e.contains(complaint), "{e}");
+        assert!(e.contains(expected), "{e}");
     }
     assert!(Checker::default().add_file(dir.join("none")).is_err());
     fs::remove_dir_all(dir).unwrap();

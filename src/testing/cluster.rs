@@ -2,10 +2,10 @@
 
 use std::{io, time::Duration};
 
-use super::{PrivateServer, Reply, ServerBuilder, eventually, failed};
+use super::{PrivateServer, Reply, ServerBuilder, eventually, io_error};
 
 /// The timeout for the nodes to converge, which can take seconds on a busy machine.
-const PATIENCE: Duration = Duration::from_mins(1);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const SLOTS: usize = 16_384;
 
 /// A temporary Redis Cluster made of [`PrivateServer`] nodes.
@@ -45,29 +45,31 @@ impl PrivateCluster {
         let cluster = Self {
             nodes: nodes.collect::<io::Result<_>>()?,
         };
-        cluster.found(primaries)?;
+        cluster.bootstrap(primaries)?;
         Ok(cluster)
     }
 
-    fn found(&self, primaries: usize) -> io::Result<()> {
+    fn bootstrap(&self, primaries: usize) -> io::Result<()> {
         for (i, node) in self.nodes.iter().enumerate() {
-            done(node, &["CLUSTER", "SET-CONFIG-EPOCH", &(i + 1).to_string()])?;
+            run(node, &["CLUSTER", "SET-CONFIG-EPOCH", &(i + 1).to_string()])?;
             if i < primaries {
                 let [first, next] = [i, i + 1].map(|i| i * SLOTS / primaries);
                 let (first, last) = (first.to_string(), (next - 1).to_string());
-                done(node, &["CLUSTER", "ADDSLOTSRANGE", &first, &last])?;
+                run(node, &["CLUSTER", "ADDSLOTSRANGE", &first, &last])?;
             }
             let port = self.nodes[0].port().to_string();
-            done(node, &["CLUSTER", "MEET", "127.0.0.1", &port])?;
+            run(node, &["CLUSTER", "MEET", "127.0.0.1", &port])?;
         }
-        self.agree(|info| info.contains(&format!("cluster_known_nodes:{}\r", self.nodes.len())))?;
+        self.wait_converged(|info| {
+            info.contains(&format!("cluster_known_nodes:{}\r", self.nodes.len()))
+        })?;
         for (i, replica) in self.nodes.iter().enumerate().skip(primaries) {
             let id = self.nodes[i % primaries]
                 .command(&["CLUSTER", "MYID"])?
                 .text();
-            let follows = || done(replica, &["CLUSTER", "REPLICATE", &id]).is_ok();
-            if !eventually(PATIENCE, follows) {
-                return Err(failed("timed out configuring a replica"));
+            let follows = || run(replica, &["CLUSTER", "REPLICATE", &id]).is_ok();
+            if !eventually(TIMEOUT, follows) {
+                return Err(io_error("timed out configuring a replica"));
             }
         }
         let is_linked = |replica: &PrivateServer| {
@@ -75,24 +77,29 @@ impl PrivateCluster {
             info.is_ok_and(|info| info.text().contains("master_link_status:up"))
         };
         let linked = || self.nodes[primaries..].iter().all(is_linked);
-        if !eventually(PATIENCE, linked) {
-            return Err(failed("timed out waiting for the replication links"));
+        if !eventually(TIMEOUT, linked) {
+            return Err(io_error("timed out waiting for the replication links"));
         }
-        self.agree(|_| true)
+        self.wait_converged(|_| true)
     }
 
     /// Waits until every running node reports `cluster_state:ok` and its `CLUSTER INFO` satisfies
     /// the predicate.
-    fn agree(&self, holds: impl Fn(&str) -> bool) -> io::Result<()> {
-        let is_well = |node: &PrivateServer| {
+    fn wait_converged(&self, holds: impl Fn(&str) -> bool) -> io::Result<()> {
+        let is_healthy = |node: &PrivateServer| {
             let info = node.command(&["CLUSTER", "INFO"]);
             info.is_ok_and(|i| i.text().contains("cluster_state:ok") && holds(&i.text()))
         };
-        let all = || self.nodes.iter().filter(|n| n.pid().is_some()).all(is_well);
-        if eventually(PATIENCE, all) {
+        let all = || {
+            self.nodes
+                .iter()
+                .filter(|n| n.pid().is_some())
+                .all(is_healthy)
+        };
+        if eventually(TIMEOUT, all) {
             return Ok(());
         }
-        Err(failed("timed out waiting for the cluster to converge"))
+        Err(io_error("timed out waiting for the cluster to converge"))
     }
 
     /// Waits until all slots are served, for example after a [`kill`](PrivateServer::kill).
@@ -100,14 +107,14 @@ impl PrivateCluster {
     /// # Errors
     ///
     /// Times out after one minute.
-    pub fn heal(&self) -> io::Result<()> {
-        self.agree(|info| info.contains("cluster_slots_ok:16384\r"))
+    pub fn wait_healthy(&self) -> io::Result<()> {
+        self.wait_converged(|info| info.contains("cluster_slots_ok:16384\r"))
     }
 
     /// Returns a `redis:` URL that lists all nodes.
     pub fn url(&self) -> String {
-        let places = self.nodes.iter().map(|n| format!("127.0.0.1:{}", n.port()));
-        format!("redis://{}", places.collect::<Vec<_>>().join(","))
+        let addresses = self.nodes.iter().map(|n| format!("127.0.0.1:{}", n.port()));
+        format!("redis://{}", addresses.collect::<Vec<_>>().join(","))
     }
 
     /// Returns all nodes, with the initial primaries first.
@@ -121,14 +128,14 @@ impl PrivateCluster {
     ///
     /// Fails if no node serves the key within one minute.
     pub fn owner(&self, key: &str) -> io::Result<&PrivateServer> {
-        let asked = ["EXISTS", key];
-        let owns = |n: &&PrivateServer| matches!(n.command(&asked), Ok(Reply::Int(_)));
+        let probe = ["EXISTS", key];
+        let owns = |n: &&PrivateServer| matches!(n.command(&probe), Ok(Reply::Int(_)));
         let mut owner = None;
-        eventually(PATIENCE, || {
+        eventually(TIMEOUT, || {
             owner = self.nodes.iter().find(owns);
             owner.is_some()
         });
-        owner.ok_or_else(|| failed(format!("no node serves {key}")))
+        owner.ok_or_else(|| io_error(format!("no node serves {key}")))
     }
 
     /// Sends a command to the node that serves `key`.
@@ -166,32 +173,32 @@ impl PrivateCluster {
             |node: &PrivateServer| Ok::<_, io::Error>(node.command(&["CLUSTER", "MYID"])?.text());
         let (source, target) = (id(from)?, id(to)?);
         // The target must know the source's epoch in order to take the slot with a higher one.
-        let has_heard =
+        let knows_epoch =
             || Some(epoch(to, "cluster_current_epoch")? >= epoch(from, "cluster_my_epoch")?);
-        if !eventually(PATIENCE, || has_heard() == Some(true)) {
-            return Err(failed("timed out waiting for the epoch to propagate"));
+        if !eventually(TIMEOUT, || knows_epoch() == Some(true)) {
+            return Err(io_error("timed out waiting for the epoch to propagate"));
         }
         let slot = from
             .command(&["CLUSTER", "KEYSLOT", key])?
             .int()
             .unwrap_or_default();
         let slot = slot.to_string();
-        done(to, &["CLUSTER", "SETSLOT", &slot, "IMPORTING", &source])?;
-        done(from, &["CLUSTER", "SETSLOT", &slot, "MIGRATING", &target])?;
+        run(to, &["CLUSTER", "SETSLOT", &slot, "IMPORTING", &source])?;
+        run(from, &["CLUSTER", "SETSLOT", &slot, "MIGRATING", &target])?;
         let port = to.port().to_string();
-        let keys_there = |most: &str| from.command(&["CLUSTER", "GETKEYSINSLOT", &slot, most]);
+        let keys_in_slot = |max: &str| from.command(&["CLUSTER", "GETKEYSINSLOT", &slot, max]);
         let migrate = |key: &Reply| {
             let key = key.text();
-            done(from, &["MIGRATE", "127.0.0.1", &port, &key, "0", "10000"])
+            run(from, &["MIGRATE", "127.0.0.1", &port, &key, "0", "10000"])
         };
-        let keys = keys_there("1000000")?;
+        let keys = keys_in_slot("1000000")?;
         keys.items().iter().step_by(2).try_for_each(migrate)?;
         halfway();
-        while let Some(key) = keys_there("1")?.items().first() {
+        while let Some(key) = keys_in_slot("1")?.items().first() {
             migrate(key)?;
         }
         for node in [to, from] {
-            done(node, &["CLUSTER", "SETSLOT", &slot, "NODE", &target])?;
+            run(node, &["CLUSTER", "SETSLOT", &slot, "NODE", &target])?;
         }
         Ok(())
     }
@@ -204,9 +211,9 @@ fn epoch(node: &PrivateServer, name: &str) -> Option<u64> {
     line.strip_prefix(':')?.trim().parse().ok()
 }
 
-fn done(node: &PrivateServer, command: &[&str]) -> io::Result<()> {
+fn run(node: &PrivateServer, command: &[&str]) -> io::Result<()> {
     match node.command(command)? {
-        Reply::Error(e) => Err(failed(format!("{}: {e}", command.join(" ")))),
+        Reply::Error(e) => Err(io_error(format!("{}: {e}", command.join(" ")))),
         _ => Ok(()),
     }
 }

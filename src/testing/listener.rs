@@ -15,7 +15,7 @@ use std::{
 
 use socket2::Socket;
 
-use super::{failed, rest};
+use super::{io_error, sleep};
 
 /// A loopback TCP port, reserved across processes even while nothing listens on it. Otherwise
 /// another test could take the port of a stopped server.
@@ -26,7 +26,7 @@ use super::{failed, rest};
 pub(super) struct Port {
     number: u16,
     /// A UDP socket on the same port number acts as the reservation.
-    _claim: UdpSocket,
+    _reservation: UdpSocket,
 }
 
 impl Port {
@@ -34,17 +34,17 @@ impl Port {
         for _ in 0..1000 {
             let random = RandomState::new().hash_one(()) % 2700;
             let number = 20_000 + random as u16;
-            let Ok(claim) = UdpSocket::bind((Ipv4Addr::LOCALHOST, number)) else {
+            let Ok(reservation) = UdpSocket::bind((Ipv4Addr::LOCALHOST, number)) else {
                 continue;
             };
             if TcpListener::bind((Ipv4Addr::LOCALHOST, number)).is_ok() {
                 return Ok(Self {
                     number,
-                    _claim: claim,
+                    _reservation: reservation,
                 });
             }
         }
-        Err(failed("no free port between 20000 and 22699"))
+        Err(io_error("no free port between 20000 and 22699"))
     }
 
     pub(super) fn number(&self) -> u16 {
@@ -86,7 +86,7 @@ impl Listener {
                         accepted(peer);
                     }
                     // Avoid a busy loop, for example when out of file descriptors.
-                    Err(_) => rest(Duration::from_millis(10)),
+                    Err(_) => sleep(Duration::from_millis(10)),
                 }
             }
         })?;

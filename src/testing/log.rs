@@ -9,7 +9,7 @@ use std::{
 
 use rustix::time::{ClockId, clock_gettime};
 
-use super::failed;
+use super::io_error;
 
 /// Returns the monotonic clock in nanoseconds.
 ///
@@ -39,7 +39,7 @@ pub enum Kind {
     /// A policy skipped the message.
     Skipped,
     /// The message was dead-lettered.
-    Parked,
+    DeadLettered,
     /// The service reported the message as lost, for example because it was trimmed unread.
     Lost,
     /// The instance was killed, paused or disconnected. Only `instance` and `time_ns` are used.
@@ -53,7 +53,7 @@ impl Kind {
         (Self::Started, "started"),
         (Self::Handled, "handled"),
         (Self::Skipped, "skipped"),
-        (Self::Parked, "parked"),
+        (Self::DeadLettered, "parked"),
         (Self::Lost, "lost"),
         (Self::Killed, "killed"),
     ];
@@ -175,20 +175,20 @@ impl<'a> Line<'a> {
         let line = line.strip_suffix(b"\n").unwrap_or(line);
         let mut parts = line.split(|b| *b == b'>');
         let before = parts.next().filter(|b| !b.is_empty());
-        let strange = before.map(|b| Err(not_ours(b)));
-        strange.into_iter().chain(parts.map(|part| {
+        let invalid = before.map(|b| Err(invalid_event(b)));
+        invalid.into_iter().chain(parts.map(|part| {
             let Some(event) = part.strip_suffix(b" .") else {
                 return Ok(Self::Torn);
             };
-            let event = Event::parse(event).ok_or_else(|| not_ours(part))?;
+            let event = Event::parse(event).ok_or_else(|| invalid_event(part))?;
             Ok(Self::Event(event))
         }))
     }
 }
 
-fn not_ours(part: &[u8]) -> io::Error {
+fn invalid_event(part: &[u8]) -> io::Error {
     let part = &part[..part.len().min(200)];
-    failed(format!("not an event: {:?}", String::from_utf8_lossy(part)))
+    io_error(format!("not an event: {:?}", String::from_utf8_lossy(part)))
 }
 
 /// Appends events to a log file.

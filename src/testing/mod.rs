@@ -35,35 +35,35 @@ pub use self::{
     check::{Checker, Rules},
     cluster::PrivateCluster,
     log::{Event, Kind, Line, Recorder, now_ns},
-    relay::{Fault, Relay, Way},
-    report::{Counts, Double, Overlap, Owner, Place, Reorder, Report},
+    relay::{Direction, Fault, Relay},
+    report::{Counts, Duplicate, MessageRef, Overlap, Owner, Reorder, Report},
     resp::{Client, Reply},
     server::{Aof, Engine, PrivateServer, ServerBuilder},
-    stub::{Answer, Seen, Stub},
+    stub::{ReceivedCommand, Stub, StubResponse},
 };
 
 use crate::clock;
 
 /// Polls a condition every 2 ms until it holds or the timeout elapses. Returns whether it held.
-pub fn eventually(patience: Duration, mut happened: impl FnMut() -> bool) -> bool {
+pub fn eventually(timeout: Duration, mut condition: impl FnMut() -> bool) -> bool {
     let start = clock::now();
     loop {
-        if happened() {
+        if condition() {
             return true;
         }
-        if start.elapsed() >= patience {
+        if start.elapsed() >= timeout {
             return false;
         }
-        rest(Duration::from_millis(2));
+        sleep(Duration::from_millis(2));
     }
 }
 
 /// Sleeps uninterruptibly.
-fn rest(d: Duration) {
+fn sleep(d: Duration) {
     let _ = crossbeam_channel::never::<()>().recv_timeout(d);
 }
 
-fn failed(message: impl Into<String>) -> io::Error {
+fn io_error(message: impl Into<String>) -> io::Error {
     io::Error::other(message.into())
 }
 

@@ -21,7 +21,7 @@ use crate::{clock, fork::Condvar};
 
 /// One of the two directions through a [`Relay`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Way {
+pub enum Direction {
     /// From the client to the server.
     Requests,
     /// From the server to the client.
@@ -97,12 +97,12 @@ struct Link {
 }
 
 /// The action for a chunk of data.
-enum Verdict {
+enum RelayAction {
     Forward(usize),
     ForwardAndCut(usize),
     Drop,
     /// The connection was closed.
-    Over,
+    Closed,
 }
 
 impl Relay {
@@ -154,28 +154,28 @@ impl Relay {
     }
 
     /// Sets a fault for one direction of existing and new connections.
-    pub fn fault(&self, way: Way, fault: Fault) {
-        self.fault_new(way, fault);
-        self.fault_existing(way, fault);
+    pub fn fault(&self, direction: Direction, fault: Fault) {
+        self.fault_new(direction, fault);
+        self.fault_existing(direction, fault);
     }
 
     /// Sets a fault for one direction of existing connections.
-    pub fn fault_existing(&self, way: Way, fault: Fault) {
+    pub fn fault_existing(&self, direction: Direction, fault: Fault) {
         for link in self.shared.state.lock().links.values_mut() {
-            link.faults[way as usize] = fault;
+            link.faults[direction as usize] = fault;
         }
         self.shared.changed.notify_all();
     }
 
     /// Sets a fault for one direction of new connections.
-    pub fn fault_new(&self, way: Way, fault: Fault) {
-        self.shared.state.lock().faults[way as usize] = fault;
+    pub fn fault_new(&self, direction: Direction, fault: Fault) {
+        self.shared.state.lock().faults[direction as usize] = fault;
     }
 
     /// Removes all faults.
     pub fn heal(&self) {
-        self.fault(Way::Requests, Fault::Pass);
-        self.fault(Way::Replies, Fault::Pass);
+        self.fault(Direction::Requests, Fault::Pass);
+        self.fault(Direction::Replies, Fault::Pass);
     }
 
     /// Routes new connections to another server, like a DNS change after a failover. Existing
@@ -184,7 +184,7 @@ impl Relay {
     /// # Errors
     ///
     /// Fails if the server's socket path is invalid.
-    pub fn lead_to(&self, server: &PrivateServer) -> io::Result<()> {
+    pub fn redirect_to(&self, server: &PrivateServer) -> io::Result<()> {
         let target = SockAddr::unix(server.socket_path())?;
         self.shared.state.lock().target = target;
         Ok(())
@@ -192,14 +192,14 @@ impl Relay {
 
     /// Closes existing connections gracefully (FIN) and waits until they are closed.
     pub fn close(&self) {
-        self.shared.sever(|end| {
+        self.shared.close_all(|end| {
             let _ = end.shutdown(Shutdown::Both);
         });
     }
 
     /// Resets existing connections (RST) and waits until they are closed. Data in transit is lost.
     pub fn reset(&self) {
-        self.shared.sever(|end| {
+        self.shared.close_all(|end| {
             let _ = end.set_linger(Some(Duration::ZERO));
             // Wakes the forwarding thread without sending FIN. The RST is sent when the socket is
             // dropped.
@@ -280,11 +280,11 @@ impl Shared {
             pumps: Vec::new(),
         });
         let link = link.into_mut();
-        for way in 0..2 {
-            let (shared, from) = (Arc::clone(self), Arc::clone(&link.ends[way]));
-            let to = Arc::clone(&link.ends[1 - way]);
-            let pump = Builder::new().name(format!("relay-{id}-{way}"));
-            match pump.spawn(move || shared.pump(id, way, &from, &to)) {
+        for direction in 0..2 {
+            let (shared, from) = (Arc::clone(self), Arc::clone(&link.ends[direction]));
+            let to = Arc::clone(&link.ends[1 - direction]);
+            let pump = Builder::new().name(format!("relay-{id}-{direction}"));
+            match pump.spawn(move || shared.pump(id, direction, &from, &to)) {
                 Ok(pump) => link.pumps.push(pump),
                 Err(e) => {
                     drop(state);
@@ -296,16 +296,16 @@ impl Shared {
         Ok(())
     }
 
-    fn pump(&self, id: u64, way: usize, mut from: &Socket, to: &Socket) {
+    fn pump(&self, id: u64, direction: usize, mut from: &Socket, to: &Socket) {
         let mut buffer = vec![0; 64 * 1024];
         while let Ok(n @ 1..) = from.read(&mut buffer) {
             let (mut rest, mut since) = (&buffer[..n], clock::now());
             while !rest.is_empty() {
-                let (n, cut) = match self.judge(id, way, rest.len(), since) {
-                    Verdict::Forward(n) => (n, false),
-                    Verdict::ForwardAndCut(n) => (n, true),
-                    Verdict::Drop => break,
-                    Verdict::Over => return,
+                let (n, cut) = match self.next_action(id, direction, rest.len(), since) {
+                    RelayAction::Forward(n) => (n, false),
+                    RelayAction::ForwardAndCut(n) => (n, true),
+                    RelayAction::Drop => break,
+                    RelayAction::Closed => return,
                 };
                 if self.write(id, to, &rest[..n]).is_err() || cut {
                     return self.cut(id);
@@ -313,27 +313,27 @@ impl Shared {
                 (rest, since) = (&rest[n..], clock::now());
             }
         }
-        self.end(id, way);
+        self.end(id, direction);
     }
 
     /// Waits as the current fault requires, then returns the action for `len` bytes received at
     /// `since`.
-    fn judge(&self, id: u64, way: usize, len: usize, since: Instant) -> Verdict {
+    fn next_action(&self, id: u64, direction: usize, len: usize, since: Instant) -> RelayAction {
         let mut state = self.state.lock();
         loop {
             let Some(link) = state.links.get_mut(&id) else {
-                return Verdict::Over;
+                return RelayAction::Closed;
             };
-            let (wait, n) = match &mut link.faults[way] {
-                Fault::Pass => return Verdict::Forward(len),
-                Fault::Swallow => return Verdict::Drop,
+            let (wait, n) = match &mut link.faults[direction] {
+                Fault::Pass => return RelayAction::Forward(len),
+                Fault::Swallow => return RelayAction::Drop,
                 Fault::CutAfter(left) => {
                     let n = len.min(usize::try_from(*left).unwrap_or(len));
                     *left -= n as u64;
                     return if *left == 0 {
-                        Verdict::ForwardAndCut(n)
+                        RelayAction::ForwardAndCut(n)
                     } else {
-                        Verdict::Forward(n)
+                        RelayAction::Forward(n)
                     };
                 }
                 Fault::BlackHole => {
@@ -344,7 +344,7 @@ impl Shared {
                 Fault::Trickle(d) => (*d, 1),
             };
             if since.elapsed() >= wait {
-                return Verdict::Forward(n);
+                return RelayAction::Forward(n);
             }
             self.changed.wait_until(&mut state, since + wait);
         }
@@ -366,15 +366,15 @@ impl Shared {
     }
 
     /// Forwards the end of the stream, once any black hole is removed.
-    fn end(&self, id: u64, way: usize) {
+    fn end(&self, id: u64, direction: usize) {
         let mut state = self.state.lock();
         while let Some(link) = state.links.get_mut(&id) {
-            if link.faults[way] == Fault::BlackHole {
+            if link.faults[direction] == Fault::BlackHole {
                 self.changed.wait(&mut state);
                 continue;
             }
-            let _ = link.ends[1 - way].shutdown(Shutdown::Write);
-            link.ended[way] = true;
+            let _ = link.ends[1 - direction].shutdown(Shutdown::Write);
+            link.ended[direction] = true;
             if link.ended == [true; 2] {
                 state.links.remove(&id);
             }
@@ -393,7 +393,7 @@ impl Shared {
     }
 
     /// Closes all connections with `end` and joins their threads.
-    fn sever(&self, end: impl Fn(&Socket)) {
+    fn close_all(&self, end: impl Fn(&Socket)) {
         let links = std::mem::take(&mut self.state.lock().links);
         self.changed.notify_all();
         for mut link in links.into_values() {

@@ -1,11 +1,11 @@
 use std::io::ErrorKind;
 
 use super::*;
-use crate::testing::{Client, eventually, rest};
+use crate::testing::{Client, eventually, sleep};
 
 const LONG: Duration = Duration::from_secs(20);
 
-fn between() -> (PrivateServer, Relay, Client) {
+fn setup() -> (PrivateServer, Relay, Client) {
     let server = PrivateServer::start().unwrap();
     let relay = Relay::to(&server).unwrap();
     let client = Client::connect(relay.addr()).unwrap();
@@ -18,15 +18,15 @@ fn ping(client: &mut Client) -> io::Result<String> {
 
 /// Asserts that a read times out while the connection stays open.
 fn assert_silent(client: &mut Client) {
-    client.set_patience(Duration::from_millis(100)).unwrap();
+    client.set_timeout(Duration::from_millis(100)).unwrap();
     let e = client.receive().unwrap_err();
     assert_eq!(e.kind(), ErrorKind::WouldBlock, "{e}");
-    client.set_patience(LONG).unwrap();
+    client.set_timeout(LONG).unwrap();
 }
 
 #[test]
 fn forwards_data_without_faults() {
-    let (server, relay, mut client) = between();
+    let (server, relay, mut client) = setup();
     let big = vec![b'x'; 3_000_000];
     client.command(&[b"SET", &b"k"[..], &big]).unwrap();
     assert_eq!(
@@ -48,9 +48,9 @@ fn forwards_data_without_faults() {
 
 #[test]
 fn black_hole_affects_only_existing_connections() {
-    let (_server, relay, mut old) = between();
+    let (_server, relay, mut old) = setup();
     ping(&mut old).unwrap();
-    for way in [Way::Requests, Way::Replies] {
+    for way in [Direction::Requests, Direction::Replies] {
         relay.fault_existing(way, Fault::BlackHole);
     }
     old.send(&["PING"]).unwrap();
@@ -58,7 +58,7 @@ fn black_hole_affects_only_existing_connections() {
     let mut new = Client::connect(relay.addr()).unwrap();
     assert_eq!(ping(&mut new).unwrap(), "PONG");
     // A black hole also holds back the close.
-    relay.fault_existing(Way::Requests, Fault::BlackHole);
+    relay.fault_existing(Direction::Requests, Fault::BlackHole);
     drop(new);
     let noticed = eventually(Duration::from_millis(100), || relay.open() < 2);
     assert!(!noticed);
@@ -69,9 +69,9 @@ fn black_hole_affects_only_existing_connections() {
 
 #[test]
 fn fault_new_affects_only_new_connections() {
-    let (_server, relay, mut old) = between();
+    let (_server, relay, mut old) = setup();
     ping(&mut old).unwrap();
-    relay.fault_new(Way::Replies, Fault::BlackHole);
+    relay.fault_new(Direction::Replies, Fault::BlackHole);
     let mut new = Client::connect(relay.addr()).unwrap();
     new.send(&["PING"]).unwrap();
     assert_silent(&mut new);
@@ -80,8 +80,8 @@ fn fault_new_affects_only_new_connections() {
 
 #[test]
 fn command_is_applied_when_reply_is_discarded() {
-    let (server, relay, mut client) = between();
-    relay.fault(Way::Replies, Fault::Swallow);
+    let (server, relay, mut client) = setup();
+    relay.fault(Direction::Replies, Fault::Swallow);
     client.send(&["INCR", "n"]).unwrap();
     assert_silent(&mut client);
     assert_eq!(server.command(&["GET", "n"]).unwrap().int(), Some(1));
@@ -92,12 +92,12 @@ fn command_is_applied_when_reply_is_discarded() {
 
 #[test]
 fn delays_hold_bytes_back_and_can_be_lifted() {
-    let (_server, relay, mut client) = between();
+    let (_server, relay, mut client) = setup();
     let (start, delay) = (clock::now(), Duration::from_millis(60));
-    relay.fault(Way::Replies, Fault::Delay(delay));
+    relay.fault(Direction::Replies, Fault::Delay(delay));
     ping(&mut client).unwrap();
     assert!(start.elapsed() >= delay);
-    relay.fault(Way::Requests, Fault::Delay(Duration::from_hours(1)));
+    relay.fault(Direction::Requests, Fault::Delay(Duration::from_hours(1)));
     client.send(&["PING"]).unwrap();
     assert_silent(&mut client);
     relay.heal();
@@ -106,17 +106,17 @@ fn delays_hold_bytes_back_and_can_be_lifted() {
 
 #[test]
 fn a_trickle_passes_byte_by_byte() {
-    let (_server, relay, mut client) = between();
+    let (_server, relay, mut client) = setup();
     let (start, each) = (clock::now(), Duration::from_millis(5));
-    relay.fault(Way::Replies, Fault::Trickle(each));
+    relay.fault(Direction::Replies, Fault::Trickle(each));
     assert_eq!(ping(&mut client).unwrap(), "PONG");
     assert!(start.elapsed() >= each * "+PONG\r\n".len() as u32);
 }
 
 #[test]
 fn cut_after_closes_at_byte_limit() {
-    let (_server, relay, mut client) = between();
-    relay.fault(Way::Replies, Fault::CutAfter(7 + 3));
+    let (_server, relay, mut client) = setup();
+    relay.fault(Direction::Replies, Fault::CutAfter(7 + 3));
     assert_eq!(ping(&mut client).unwrap(), "PONG");
     client.send(&["PING"]).unwrap();
     for want in [Some(b'+'), Some(b'P'), Some(b'O'), None] {
@@ -130,7 +130,7 @@ fn cut_after_closes_at_byte_limit() {
 
 #[test]
 fn closing_and_resetting_look_different_to_the_client() {
-    let (server, relay, mut client) = between();
+    let (server, relay, mut client) = setup();
     ping(&mut client).unwrap();
     relay.close();
     assert_eq!(client.byte().unwrap(), None);
@@ -148,7 +148,7 @@ fn closing_and_resetting_look_different_to_the_client() {
 
 #[test]
 fn reset_does_not_block_on_client_that_stopped_reading() {
-    let (server, relay, mut client) = between();
+    let (server, relay, mut client) = setup();
     server
         .command(&["SET", "k", &"x".repeat(20_000_000)])
         .unwrap();
@@ -162,7 +162,7 @@ fn reset_does_not_block_on_client_that_stopped_reading() {
     };
     let mut before = 0;
     let full = || {
-        rest(Duration::from_millis(50));
+        sleep(Duration::from_millis(50));
         let now = waiting();
         std::mem::replace(&mut before, now) == now && now > 0
     };
@@ -174,12 +174,12 @@ fn reset_does_not_block_on_client_that_stopped_reading() {
 
 #[test]
 fn new_connections_can_be_refused_for_a_while() {
-    let (server, relay, mut old) = between();
+    let (server, relay, mut old) = setup();
     ping(&mut old).unwrap();
     relay.refuse_new(true).unwrap();
     relay.refuse_new(true).unwrap();
-    let refused = Client::connect(relay.addr()).unwrap_err();
-    assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
+    let rejected = Client::connect(relay.addr()).unwrap_err();
+    assert_eq!(rejected.kind(), ErrorKind::ConnectionRefused);
     assert_eq!(ping(&mut old).unwrap(), "PONG");
     relay.refuse_new(false).unwrap();
     relay.refuse_new(false).unwrap();

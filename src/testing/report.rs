@@ -7,7 +7,7 @@ use super::check::Rules;
 /// The number of events of each kind.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Counts {
-    /// [`Kind::Published`](super::Kind::Published).
+    /// [`Kind::PublishAck`](super::Kind::PublishAck).
     pub published: u64,
     /// [`Kind::Unknown`](super::Kind::Unknown).
     pub unknown: u64,
@@ -18,7 +18,7 @@ pub struct Counts {
     /// [`Kind::Skipped`](super::Kind::Skipped).
     pub skipped: u64,
     /// [`Kind::Parked`](super::Kind::Parked).
-    pub parked: u64,
+    pub dead_lettered: u64,
     /// [`Kind::Lost`](super::Kind::Lost).
     pub lost: u64,
     /// [`Kind::Killed`](super::Kind::Killed).
@@ -29,7 +29,7 @@ pub struct Counts {
 
 /// Identifies a message.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Place {
+pub struct MessageRef {
     /// The topic.
     pub topic: Arc<str>,
     /// The partition.
@@ -40,7 +40,7 @@ pub struct Place {
     pub key: Arc<[u8]>,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for MessageRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (topic, partition, (ms, seq)) = (&self.topic, self.partition, self.id);
         write!(
@@ -69,9 +69,9 @@ impl fmt::Display for Owner {
 /// A duplicate delivery. A message handled `n` times has `n - 1` duplicates, each compared with the
 /// first delivery.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Double {
+pub struct Duplicate {
     /// The message.
-    pub place: Place,
+    pub message: MessageRef,
     /// The owner that handled it first.
     pub first_by: Owner,
     /// The time of the first delivery, in ns.
@@ -85,34 +85,38 @@ pub struct Double {
     pub exposure: Duration,
 }
 
-impl fmt::Display for Double {
+impl fmt::Display for Duplicate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let after = Duration::from_nanos(self.again_ns - self.first_ns);
         write!(
             f,
             "{}: by {}, and {after:?} later by {} (exposed for {:?})",
-            self.place, self.first_by, self.again_by, self.exposure
+            self.message, self.first_by, self.again_by, self.exposure
         )
     }
 }
 
 /// Messages with the same key that were first handled out of ID order.
 ///
-/// A redelivery is a [`Double`], never a reorder. Skipped and dead-lettered messages are ignored.
+/// A redelivery is a [`Duplicate`], never a reorder. Skipped and dead-lettered messages are ignored.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Reorder {
     /// The message that was handled too early.
-    pub place: Place,
+    pub message: MessageRef,
     /// The message with a smaller id that was handled after it.
     pub overtaken: (u64, u64),
     /// The time between the two deliveries.
-    pub by: Duration,
+    pub duration: Duration,
 }
 
 impl fmt::Display for Reorder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (ms, seq) = self.overtaken;
-        write!(f, "{}: handled {:?} before {ms}-{seq}", self.place, self.by)
+        write!(
+            f,
+            "{}: handled {:?} before {ms}-{seq}",
+            self.message, self.duration
+        )
     }
 }
 
@@ -132,7 +136,7 @@ pub struct Overlap {
     /// The newer owner that started first.
     pub newer: Owner,
     /// The time from the newer owner's first event to the older owner's last.
-    pub by: Duration,
+    pub duration: Duration,
 }
 
 impl fmt::Display for Overlap {
@@ -140,7 +144,7 @@ impl fmt::Display for Overlap {
         write!(
             f,
             "{}/{}: {} still active {:?} after {} started",
-            self.topic, self.partition, self.older, self.by, self.newer
+            self.topic, self.partition, self.older, self.duration, self.newer
         )
     }
 }
@@ -154,12 +158,12 @@ pub struct Report {
     /// The number of incomplete lines left by killed processes.
     pub torn: u64,
     /// Published messages that were not handled, skipped, dead-lettered or reported lost.
-    pub losses: Vec<Place>,
+    pub losses: Vec<MessageRef>,
     /// Handled messages without a publish event. A message handled with the wrong key appears both
     /// here and as a loss.
-    pub strangers: Vec<Place>,
+    pub unexpected: Vec<MessageRef>,
     /// Messages handled more than once.
-    pub doubles: Vec<Double>,
+    pub duplicates: Vec<Duplicate>,
     /// Messages handled out of order.
     pub reorders: Vec<Reorder>,
     /// Periods in which a partition had two active owners.
@@ -168,23 +172,23 @@ pub struct Report {
 }
 
 impl Report {
-    /// Returns the duplicates whose [`exposure`](Double::exposure) exceeds `window`.
-    pub fn doubles_beyond(&self, window: Duration) -> impl Iterator<Item = &Double> {
-        self.doubles.iter().filter(move |d| d.exposure > window)
+    /// Returns the duplicates whose [`exposure`](Duplicate::exposure) exceeds `window`.
+    pub fn duplicates_beyond(&self, window: Duration) -> impl Iterator<Item = &Duplicate> {
+        self.duplicates.iter().filter(move |d| d.exposure > window)
     }
 
     /// Returns the number of findings that violate the rules.
     pub fn faults(&self) -> usize {
         let rules = &self.rules;
-        let doubles = if rules.doubles.is_zero() {
-            self.doubles.len()
+        let duplicates = if rules.duplicate_window.is_zero() {
+            self.duplicates.len()
         } else {
-            self.doubles_beyond(rules.doubles).count()
+            self.duplicates_beyond(rules.duplicate_window).count()
         };
         let count = |counts: bool, n: usize| if counts { n } else { 0 };
         self.losses.len()
-            + doubles
-            + count(rules.closed, self.strangers.len())
+            + duplicates
+            + count(rules.closed, self.unexpected.len())
             + count(rules.ordered, self.reorders.len())
             + count(rules.exclusive, self.overlaps.len())
     }
@@ -207,7 +211,7 @@ impl fmt::Display for Report {
             c.unknown,
             c.handled,
             c.skipped,
-            c.parked,
+            c.dead_lettered,
             c.lost,
             c.started,
             c.killed,
@@ -215,17 +219,17 @@ impl fmt::Display for Report {
         )?;
         let rules = &self.rules;
         section(f, "lost", &self.losses, true)?;
-        section(f, "never published", &self.strangers, rules.closed)?;
-        if rules.doubles.is_zero() {
-            section(f, "duplicated", &self.doubles, true)?;
+        section(f, "never published", &self.unexpected, rules.closed)?;
+        if rules.duplicate_window.is_zero() {
+            section(f, "duplicated", &self.duplicates, true)?;
         } else {
-            let beyond: Vec<_> = self.doubles_beyond(rules.doubles).collect();
-            let name = format!("duplicated beyond {:?}", rules.doubles);
+            let beyond: Vec<_> = self.duplicates_beyond(rules.duplicate_window).collect();
+            let name = format!("duplicated beyond {:?}", rules.duplicate_window);
             section(f, &name, &beyond, true)?;
             writeln!(
                 f,
                 "duplicated within the window: {}",
-                self.doubles.len() - beyond.len()
+                self.duplicates.len() - beyond.len()
             )?;
         }
         section(f, "reordered", &self.reorders, rules.ordered)?;

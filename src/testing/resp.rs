@@ -9,7 +9,7 @@ use std::{
 
 use socket2::{Domain, SockAddr, Socket, Type};
 
-use super::failed;
+use super::io_error;
 
 /// A RESP reply.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -99,7 +99,7 @@ impl Reply {
         let (mark, text) = line.split_at_checked(1).unwrap_or_default();
         let number = || {
             text.parse::<i64>()
-                .map_err(|_| failed(format!("not a reply: {line:?}")))
+                .map_err(|_| io_error(format!("not a reply: {line:?}")))
         };
         Ok(match mark {
             "+" | "," | "#" | "(" => Self::Status(text.to_owned()),
@@ -126,7 +126,7 @@ impl Reply {
                     )
                 }
             },
-            _ => return Err(failed(format!("not a reply: {line:?}"))),
+            _ => return Err(io_error(format!("not a reply: {line:?}"))),
         })
     }
 }
@@ -161,7 +161,7 @@ impl Client {
             socket.set_tcp_nodelay(true)?;
         }
         let mut client = Self(BufReader::new(socket));
-        client.set_patience(Duration::from_secs(10))?;
+        client.set_timeout(Duration::from_secs(10))?;
         Ok(client)
     }
 
@@ -170,9 +170,9 @@ impl Client {
     /// # Errors
     ///
     /// Fails if the operating system rejects the value.
-    pub fn set_patience(&mut self, patience: Duration) -> io::Result<()> {
-        self.0.get_ref().set_read_timeout(Some(patience))?;
-        self.0.get_ref().set_write_timeout(Some(patience))
+    pub fn set_timeout(&mut self, timeout: Duration) -> io::Result<()> {
+        self.0.get_ref().set_read_timeout(Some(timeout))?;
+        self.0.get_ref().set_write_timeout(Some(timeout))
     }
 
     /// Sends a command and waits for its reply. Discard the client after an I/O error.
@@ -184,7 +184,7 @@ impl Client {
     pub fn command<A: AsRef<[u8]>>(&mut self, args: &[A]) -> io::Result<Reply> {
         self.send(args)?;
         match self.receive()? {
-            Reply::Error(text) => Err(failed(text)),
+            Reply::Error(text) => Err(io_error(text)),
             reply => Ok(reply),
         }
     }

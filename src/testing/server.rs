@@ -15,16 +15,16 @@ use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{
-    failed,
+    io_error,
     listener::Port,
     new_dir,
     resp::{Client, Reply},
-    rest,
+    sleep,
 };
 use crate::{clock, os::MAX_SOCKET_PATH};
 
 /// The timeout for starting or stopping, which can take seconds on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The `appendfsync` policy of the append-only file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -106,7 +106,7 @@ impl ServerBuilder {
             running: Mutex::new(None),
         };
         if server.socket_path().as_os_str().len() > MAX_SOCKET_PATH {
-            return Err(failed(format!(
+            return Err(io_error(format!(
                 "{} is too long for a socket: set TMPDIR to something shorter",
                 server.socket_path().display()
             )));
@@ -195,7 +195,7 @@ pub struct PrivateServer {
     args: Vec<String>,
     password: Option<String>,
     port: Option<Port>,
-    running: Mutex<Option<Running>>,
+    running: Mutex<Option<ServerProcess>>,
 }
 
 impl PrivateServer {
@@ -265,7 +265,7 @@ impl PrivateServer {
     /// Fails if the server is down, `SAVE` fails or the dump is invalid.
     pub fn check_dump(&self) -> io::Result<()> {
         if let Reply::Error(e) = self.command(&["SAVE"])? {
-            return Err(failed(e));
+            return Err(io_error(e));
         }
         let name = self.command(&["CONFIG", "GET", "dbfilename"])?;
         let name = name.items().get(1).map(Reply::text).unwrap_or_default();
@@ -276,7 +276,7 @@ impl PrivateServer {
         if checked.status.success() {
             return Ok(());
         }
-        Err(failed(String::from_utf8_lossy(&checked.stdout)))
+        Err(io_error(String::from_utf8_lossy(&checked.stdout)))
     }
 
     /// Returns the process ID, or `None` while the server is down.
@@ -301,8 +301,8 @@ impl PrivateServer {
             r.signal(Signal::TERM)?;
             r.signal(Signal::CONT)?;
             let start = clock::now();
-            while r.child.try_wait()?.is_none() && start.elapsed() < PATIENCE {
-                rest(Duration::from_millis(2));
+            while r.child.try_wait()?.is_none() && start.elapsed() < TIMEOUT {
+                sleep(Duration::from_millis(2));
             }
         }
         *running = None;
@@ -330,7 +330,7 @@ impl PrivateServer {
     fn signal(&self, signal: Signal) -> io::Result<()> {
         match &*self.running.lock() {
             Some(r) => r.signal(signal),
-            None => Err(failed("the server is down")),
+            None => Err(io_error("the server is down")),
         }
     }
 
@@ -407,8 +407,8 @@ impl PrivateServer {
         let start = clock::now();
         loop {
             match self.launch(args, up) {
-                Err(e) if e.kind() == ErrorKind::AddrInUse && start.elapsed() < PATIENCE => {
-                    rest(Duration::from_millis(50));
+                Err(e) if e.kind() == ErrorKind::AddrInUse && start.elapsed() < TIMEOUT => {
+                    sleep(Duration::from_millis(50));
                 }
                 done => return done,
             }
@@ -432,8 +432,8 @@ impl PrivateServer {
             .stdout(log)
             .process_group(0)
             .spawn()
-            .map_err(|e| self.not_started(&e))?;
-        let mut r = Running::guarded(child, &self.dir)?;
+            .map_err(|e| self.spawn_error(&e))?;
+        let mut r = ServerProcess::guarded(child, &self.dir)?;
         let start = clock::now();
         loop {
             if self.client().and_then(|mut c| up(&mut c)).unwrap_or(false) {
@@ -441,11 +441,12 @@ impl PrivateServer {
                 return Ok(());
             }
             let ended = r.child.try_wait()?;
-            if ended.is_some() || start.elapsed() > PATIENCE {
+            if ended.is_some() || start.elapsed() > TIMEOUT {
                 let log = self.log();
                 let log = log.get(logged_before..).unwrap_or(&log);
-                let what = ended.map_or_else(|| "startup timed out".into(), |s| s.to_string());
-                let message = format!("{}: {what}; its log: {log}", self.binary.display());
+                let description =
+                    ended.map_or_else(|| "startup timed out".into(), |s| s.to_string());
+                let message = format!("{}: {description}; its log: {log}", self.binary.display());
                 let taken = log.contains("ddress already in use");
                 let kind = if taken {
                     ErrorKind::AddrInUse
@@ -454,19 +455,19 @@ impl PrivateServer {
                 };
                 return Err(io::Error::new(kind, message));
             }
-            rest(Duration::from_millis(2));
+            sleep(Duration::from_millis(2));
         }
     }
 
-    fn not_started(&self, e: &io::Error) -> io::Error {
+    fn spawn_error(&self, e: &io::Error) -> io::Error {
         let binary = self.binary.display();
         if e.kind() == ErrorKind::NotFound {
-            failed(format!(
+            io_error(format!(
                 "{binary} not found; install it (apt-get install redis-server) or set \
                  STREAMLANE_TEST_SERVER to a server executable"
             ))
         } else {
-            failed(format!("{binary}: {e}"))
+            io_error(format!("{binary}: {e}"))
         }
     }
 }
@@ -488,12 +489,12 @@ impl Client {
 
 /// The server and its guard. Dropping it kills both.
 #[derive(Debug)]
-struct Running {
+struct ServerProcess {
     child: Child,
     guard: Option<Child>,
 }
 
-impl Running {
+impl ServerProcess {
     /// Spawns a shell that cleans up when its stdin pipe closes, which happens however this process
     /// dies.
     ///
@@ -519,7 +520,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for ServerProcess {
     fn drop(&mut self) {
         // Kill the guard first: the server's PID can be reused once it is reaped.
         for process in self.guard.iter_mut().chain([&mut self.child]) {

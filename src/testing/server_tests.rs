@@ -14,12 +14,12 @@ fn server_replies_and_is_cleaned_up_on_drop() {
     assert!(server.url().starts_with("redis+unix:///"));
     let engine = server.engine().unwrap();
     assert!(engine.version.0 >= 7, "{engine}");
-    let refused = server.command(&["NOSUCH"]).unwrap_err().to_string();
-    assert!(refused.contains("unknown command"), "{refused}");
+    let rejected = server.command(&["NOSUCH"]).unwrap_err().to_string();
+    assert!(rejected.contains("unknown command"), "{rejected}");
     let (dir, pid) = (server.dir().to_owned(), server.pid().unwrap());
     drop(server);
     assert!(!dir.exists());
-    assert!(!runs(pid));
+    assert!(!is_running(pid));
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn restart_with_returns_while_loading() {
         let info = server.command(&["INFO", "persistence"]).unwrap().text();
         info.contains("aof_rewrite_in_progress:0") && info.contains("aof_rewrite_scheduled:0")
     };
-    assert!(eventually(PATIENCE, rewritten));
+    assert!(eventually(TIMEOUT, rewritten));
     let slowly = [
         "--key-load-delay",
         "1000",
@@ -66,8 +66,8 @@ fn restart_with_returns_while_loading() {
         "1024",
     ];
     server.restart_with(&slowly).unwrap();
-    let refused = server.command(&["PING"]).unwrap_err().to_string();
-    assert!(refused.starts_with("LOADING"), "{refused}");
+    let rejected = server.command(&["PING"]).unwrap_err().to_string();
+    assert!(rejected.starts_with("LOADING"), "{rejected}");
     server.restart().unwrap();
     assert_eq!(server.command(&["DBSIZE"]).unwrap().int(), Some(2000));
 }
@@ -76,12 +76,12 @@ fn restart_with_returns_while_loading() {
 fn paused_server_replies_after_resume() {
     let server = PrivateServer::start().unwrap();
     let mut client = server.client().unwrap();
-    client.set_patience(Duration::from_millis(50)).unwrap();
+    client.set_timeout(Duration::from_millis(50)).unwrap();
     server.pause().unwrap();
     let silent = client.command(&["PING"]).unwrap_err();
     assert_eq!(silent.kind(), ErrorKind::WouldBlock);
     server.resume().unwrap();
-    client.set_patience(PATIENCE).unwrap();
+    client.set_timeout(TIMEOUT).unwrap();
     assert_eq!(client.receive().unwrap().text(), "PONG");
     // A paused server can also be stopped.
     server.pause().unwrap();
@@ -94,9 +94,9 @@ fn password_can_contain_special_characters() {
     let server = PrivateServer::builder().password(password).tcp();
     let server = server.start().unwrap();
     assert_eq!(server.command(&["PING"]).unwrap().text(), "PONG");
-    let mut stranger = Client::connect_unix(server.socket_path()).unwrap();
-    let refused = stranger.command(&["PING"]).unwrap_err().to_string();
-    assert!(refused.starts_with("NOAUTH"), "{refused}");
+    let mut anonymous = Client::connect_unix(server.socket_path()).unwrap();
+    let rejected = anonymous.command(&["PING"]).unwrap_err().to_string();
+    assert!(rejected.starts_with("NOAUTH"), "{rejected}");
     for url in [server.url(), server.tcp_url()] {
         let (_, rest) = url.split_once("p%40s%23s%2F%2525").unwrap();
         assert!(rest.starts_with("%2B%3A%3D%3F%26x%20%22%5C%27"), "{url}");
@@ -146,7 +146,7 @@ fn server_exits_when_test_process_is_killed() {
     if env::var_os(CHILD).is_some() {
         let server = PrivateServer::start().unwrap();
         println!("\nat {} {}", server.pid().unwrap(), server.dir().display());
-        rest(PATIENCE * 10);
+        sleep(TIMEOUT * 10);
     }
     let mut child = Command::new(env::current_exe().unwrap())
         .args(["--exact", "--nocapture"])
@@ -164,14 +164,14 @@ fn server_exits_when_test_process_is_killed() {
     let mut at = at.split(' ').skip(1);
     let pid: u32 = at.next().unwrap().parse().unwrap();
     let dir = PathBuf::from(at.next().unwrap());
-    assert!(runs(pid) && dir.exists());
+    assert!(is_running(pid) && dir.exists());
     child.kill().unwrap();
     child.wait().unwrap();
-    assert!(eventually(PATIENCE, || !runs(pid) && !dir.exists()));
+    assert!(eventually(TIMEOUT, || !is_running(pid) && !dir.exists()));
 }
 
 /// Returns `true` if the process exists and is not a zombie.
-fn runs(pid: u32) -> bool {
+fn is_running(pid: u32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit(") ")
         .next()

@@ -21,10 +21,10 @@ use crate::{clock, fork::Condvar};
 
 /// A [`Stub`]'s response to a command.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Answer {
+pub enum StubResponse {
     /// The default response: supports `HELLO`, `AUTH`, `SELECT`, `CLIENT`, `PING`, `ECHO`, `INFO`,
     /// `ROLE`, `COMMAND` and `QUIT`, and rejects other commands as unknown.
-    Usual,
+    Default,
     /// Sends this reply.
     Reply(Reply),
     /// Sends raw bytes, which need not be valid RESP.
@@ -41,7 +41,7 @@ pub enum Answer {
 
 /// A command a [`Stub`] received.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct ReceivedCommand {
     /// When the complete command was received.
     pub at: Instant,
     /// The connection number, starting at 1.
@@ -50,7 +50,7 @@ pub struct Seen {
     pub args: Vec<Vec<u8>>,
 }
 
-impl Seen {
+impl ReceivedCommand {
     /// Returns the command name in upper case.
     pub fn name(&self) -> String {
         name(&self.args)
@@ -63,21 +63,21 @@ impl Seen {
     }
 }
 
-type Script = dyn FnMut(&[Vec<u8>], u64) -> Answer + Send;
+type Script = dyn FnMut(&[Vec<u8>], u64) -> StubResponse + Send;
 
 /// A server on a loopback port that sends scripted replies and records the commands it receives.
 ///
 /// ```
-/// use streamlane::testing::{Answer, Client, Reply, Stub};
+/// use streamlane::testing::{StubResponse, Client, Reply, Stub};
 ///
 /// let stub = Stub::start(|args, _connection| match &args[0][..] {
-///     b"XADD" => Answer::Reply(Reply::Error("OOM command not allowed".into())),
-///     _ => Answer::Usual,
+///     b"XADD" => StubResponse::Reply(Reply::Error("OOM command not allowed".into())),
+///     _ => StubResponse::Default,
 /// })?;
 /// let mut client = Client::connect(stub.addr())?;
 /// assert_eq!(client.command(&["PING"])?.text(), "PONG");
 /// assert!(client.command(&["XADD", "s", "*", "k", "v"]).is_err());
-/// assert_eq!(stub.seen()[1].text(), "XADD s * k v");
+/// assert_eq!(stub.received()[1].text(), "XADD s * k v");
 /// # Ok::<(), std::io::Error>(())
 /// ```
 pub struct Stub {
@@ -88,7 +88,7 @@ pub struct Stub {
 
 struct Shared {
     script: Mutex<Box<Script>>,
-    seen: Mutex<Vec<Seen>>,
+    received: Mutex<Vec<ReceivedCommand>>,
     connections: Mutex<Connections>,
     stopping: Condvar,
 }
@@ -105,17 +105,17 @@ impl Stub {
     /// Starts a stub.
     ///
     /// `script` receives each command's arguments and its connection number (from 1). Calls are
-    /// serialized, so it must not block; use [`Answer::Delay`] instead.
+    /// serialized, so it must not block; use [`StubResponse::Delay`] instead.
     ///
     /// # Errors
     ///
     /// Fails if no port is available or the thread cannot be spawned.
     pub fn start(
-        script: impl FnMut(&[Vec<u8>], u64) -> Answer + Send + 'static,
+        script: impl FnMut(&[Vec<u8>], u64) -> StubResponse + Send + 'static,
     ) -> io::Result<Self> {
         let shared = Arc::new(Shared {
             script: Mutex::new(Box::new(script)),
-            seen: Mutex::default(),
+            received: Mutex::default(),
             connections: Mutex::default(),
             stopping: Condvar::new(),
         });
@@ -143,19 +143,19 @@ impl Stub {
     }
 
     /// Returns all received commands in order.
-    pub fn seen(&self) -> Vec<Seen> {
-        self.shared.seen.lock().clone()
+    pub fn received(&self) -> Vec<ReceivedCommand> {
+        self.shared.received.lock().clone()
     }
 
     /// Returns the number of received commands with this name, ignoring case.
     pub fn count(&self, name: &str) -> usize {
-        let seen = self.shared.seen.lock();
-        let is = |s: &&Seen| {
+        let received = self.shared.received.lock();
+        let is = |s: &&ReceivedCommand| {
             s.args
                 .first()
                 .is_some_and(|a| a.eq_ignore_ascii_case(name.as_bytes()))
         };
-        seen.iter().filter(is).count()
+        received.iter().filter(is).count()
     }
 
     /// Returns the total number of accepted connections.
@@ -217,24 +217,24 @@ impl Shared {
             let args = words(Reply::read(&mut from)?);
             // Record under the script lock, so that both see the same order.
             let mut script = self.script.lock();
-            self.seen.lock().push(Seen {
+            self.received.lock().push(ReceivedCommand {
                 at: clock::now(),
                 connection,
                 args: args.clone(),
             });
-            let answer = script(&args, connection);
+            let response = script(&args, connection);
             drop(script);
-            match answer {
-                Answer::Usual => socket.write_all(&usual(&args, connection))?,
-                Answer::Reply(reply) => socket.write_all(&reply.to_bytes())?,
-                Answer::Bytes(bytes) => socket.write_all(&bytes)?,
-                Answer::Delay(d, bytes) => {
+            match response {
+                StubResponse::Default => socket.write_all(&default_reply(&args, connection))?,
+                StubResponse::Reply(reply) => socket.write_all(&reply.to_bytes())?,
+                StubResponse::Bytes(bytes) => socket.write_all(&bytes)?,
+                StubResponse::Delay(d, bytes) => {
                     self.wait(clock::now() + d);
                     socket.write_all(&bytes)?;
                 }
-                Answer::Half(bytes) => return socket.write_all(&bytes[..bytes.len() / 2]),
-                Answer::Nothing => {}
-                Answer::Close => return Ok(()),
+                StubResponse::Half(bytes) => return socket.write_all(&bytes[..bytes.len() / 2]),
+                StubResponse::Nothing => {}
+                StubResponse::Close => return Ok(()),
             }
         }
     }
@@ -265,7 +265,7 @@ fn name(args: &[Vec<u8>]) -> String {
     String::from_utf8_lossy(name).to_ascii_uppercase()
 }
 
-fn usual(args: &[Vec<u8>], connection: u64) -> Vec<u8> {
+fn default_reply(args: &[Vec<u8>], connection: u64) -> Vec<u8> {
     let second = args.get(1);
     let id = connection.cast_signed();
     let reply = match name(args).as_str() {
@@ -315,7 +315,7 @@ mod tests {
 
     #[test]
     fn default_response_supports_handshake() {
-        let stub = Stub::start(|_, _| Answer::Usual).unwrap();
+        let stub = Stub::start(|_, _| StubResponse::Default).unwrap();
         let mut c = Client::connect(stub.addr()).unwrap();
         for hello in [&["HELLO"][..], &["hello", "3", "AUTH", "u", "p"]] {
             let reply = c.command(hello).unwrap();
@@ -331,7 +331,7 @@ mod tests {
         assert_eq!(second.command(&["CLIENT", "ID"]).unwrap().int(), Some(2));
         assert_eq!((stub.accepted(), stub.open()), (2, 2));
         assert_eq!(stub.count("client"), 3);
-        assert_eq!(stub.seen()[6].connection, 2);
+        assert_eq!(stub.received()[6].connection, 2);
         drop((c, second));
         assert!(eventually(LONG, || stub.open() == 0));
     }
@@ -342,15 +342,15 @@ mod tests {
         let stub = Stub::start(move |args, _| match &args[0][..] {
             b"GET" => {
                 gets += 1;
-                Answer::Reply(Reply::Int(gets))
+                StubResponse::Reply(Reply::Int(gets))
             }
-            b"SLOW" => Answer::Delay(Duration::from_millis(50), b"+late\r\n".to_vec()),
-            b"NEVER" => Answer::Delay(Duration::from_hours(1), vec![]),
-            b"HALF" => Answer::Half(b"+half\r\n".to_vec()),
-            b"MUTE" => Answer::Nothing,
-            b"NOISE" => Answer::Bytes(b"noise\r\n".to_vec()),
-            b"BYE" => Answer::Close,
-            _ => Answer::Usual,
+            b"SLOW" => StubResponse::Delay(Duration::from_millis(50), b"+late\r\n".to_vec()),
+            b"NEVER" => StubResponse::Delay(Duration::from_hours(1), vec![]),
+            b"HALF" => StubResponse::Half(b"+half\r\n".to_vec()),
+            b"MUTE" => StubResponse::Nothing,
+            b"NOISE" => StubResponse::Bytes(b"noise\r\n".to_vec()),
+            b"BYE" => StubResponse::Close,
+            _ => StubResponse::Default,
         })
         .unwrap();
         let connect = || Client::connect(stub.addr()).unwrap();

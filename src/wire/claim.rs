@@ -6,16 +6,16 @@ use super::InstanceId;
 ///
 /// This crate appends `#<incarnation>` to distinguish processes with the same pod name.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) struct Claimant(Box<str>);
+pub(crate) struct LeaseHolder(Box<str>);
 
-const INCARNATION: char = '#';
+const INCARNATION_SEPARATOR: char = '#';
 
-impl Claimant {
+impl LeaseHolder {
     /// Creates a value with a new random incarnation.
     pub(crate) fn new(instance: InstanceId, pod: &str) -> Self {
         let fresh = InstanceId::random().to_string();
         let incarnation = fresh.split('-').next().unwrap_or_default();
-        Self(format!("{instance}|{pod}{INCARNATION}{incarnation}").into())
+        Self(format!("{instance}|{pod}{INCARNATION_SEPARATOR}{incarnation}").into())
     }
 
     /// Wraps a stored value without validating it.
@@ -40,12 +40,15 @@ impl Claimant {
             Some((id, pod)) if InstanceId::parse(id.as_bytes()).is_some() => pod,
             _ => &self.0,
         };
-        text.rsplit_once(INCARNATION).map_or(text, |(pod, _)| pod)
+        text.rsplit_once(INCARNATION_SEPARATOR)
+            .map_or(text, |(pod, _)| pod)
     }
 
     /// Returns the incarnation, which is empty for other RedisEvents clients.
     pub(crate) fn incarnation(&self) -> &str {
-        self.0.rsplit_once(INCARNATION).map_or("", |(_, i)| i)
+        self.0
+            .rsplit_once(INCARNATION_SEPARATOR)
+            .map_or("", |(_, i)| i)
     }
 
     /// Whether another library, such as `RedisEvents`, wrote this value.
@@ -75,7 +78,7 @@ mod tests {
     #[test]
     fn each_incarnation_has_unique_value() {
         let id = InstanceId::derive("svc-0");
-        let (a, b) = (Claimant::new(id, "svc-0"), Claimant::new(id, "svc-0"));
+        let (a, b) = (LeaseHolder::new(id, "svc-0"), LeaseHolder::new(id, "svc-0"));
         assert_ne!(a, b);
         for c in [&a, &b] {
             assert_eq!((c.instance(), c.pod()), (id, "svc-0"));
@@ -85,7 +88,7 @@ mod tests {
                     .starts_with("1b3a45ca-59c5-d080-8e1c-02429c2efc50|svc-0#")
             );
             assert_eq!(c.presence(), "i:1b3a45ca-59c5-d080-8e1c-02429c2efc50");
-            assert_eq!(Claimant::read(c.as_str().as_bytes()), *c);
+            assert_eq!(LeaseHolder::read(c.as_str().as_bytes()), *c);
         }
     }
 
@@ -102,7 +105,7 @@ mod tests {
             ("not an id|svc", "", "not an id|svc"),
             ("", "", ""),
         ] {
-            let c = Claimant::read(value.as_bytes());
+            let c = LeaseHolder::read(value.as_bytes());
             let id = if id.is_empty() {
                 InstanceId::default()
             } else {

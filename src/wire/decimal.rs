@@ -1,13 +1,13 @@
 //! Allocation-free parsing and formatting of unsigned decimals.
 
 /// Digits of the longest `u64`.
-pub(super) const DIGITS_MAX: usize = 20;
+pub(super) const MAX_DIGITS: usize = 20;
 
 /// Parses the leading digits and returns the number and the rest. Allows leading zeros. Returns
 /// `None` if there are no digits or on overflow.
 #[inline]
 pub(super) fn split(text: &[u8]) -> Option<(u64, &[u8])> {
-    if text.len() < DIGITS_MAX {
+    if text.len() < MAX_DIGITS {
         // Too short to overflow.
         split_with(text, |n, scale, more| Some(n.wrapping_mul(scale) + more))
     } else {
@@ -58,62 +58,65 @@ const POWERS: [u64; 9] = {
 #[inline]
 fn leading_digits(text: [u8; 8]) -> (usize, u64) {
     let n = values(text);
-    let count = others(n).trailing_zeros() / 8;
+    let count = non_digit_mask(n).trailing_zeros() / 8;
     // Shift out the non-digits, leaving leading zeros.
     let n = n.checked_shl(64 - 8 * count).unwrap_or(0);
-    (count as usize, joined(n))
+    (count as usize, combine_digits(n))
 }
 
 /// Parses the last `digits` bytes (1 to 8).
 #[inline]
 fn last_digits(text: [u8; 8], digits: usize) -> Option<u64> {
-    let others_bits = 64 - 8 * digits as u32;
+    let skipped_bits = 64 - 8 * digits as u32;
     // Zero the preceding bytes.
-    let n = values(text) >> others_bits << others_bits;
-    (others(n) == 0).then(|| joined(n))
+    let n = values(text) >> skipped_bits << skipped_bits;
+    (non_digit_mask(n) == 0).then(|| combine_digits(n))
 }
 
-const fn each(byte: u8) -> u64 {
+const fn splat(byte: u8) -> u64 {
     u64::from_le_bytes([byte; 8])
 }
 
 /// Maps each byte to its digit value. Non-digits map to values above 9.
 #[inline]
 fn values(text: [u8; 8]) -> u64 {
-    u64::from_le_bytes(text) ^ each(b'0')
+    u64::from_le_bytes(text) ^ splat(b'0')
 }
 
 /// Sets the top bit of each non-digit byte. Bytes after the first non-digit may be false positives.
 #[inline]
-fn others(values: u64) -> u64 {
+fn non_digit_mask(values: u64) -> u64 {
     // A byte above 9 has its top bit set, either already or after adding 0x76. Carries affect only
     // later bytes.
-    (values | values.wrapping_add(each(0x76))) & each(0x80)
+    (values | values.wrapping_add(splat(0x76))) & splat(0x80)
 }
 
 /// Combines eight digit values into pairs, then groups of four, then one number.
 #[inline]
-fn joined(n: u64) -> u64 {
+fn combine_digits(n: u64) -> u64 {
     let n = (n * 10 + (n >> 8)) & 0x00ff_00ff_00ff_00ff;
     let n = (n * 100 + (n >> 16)) & 0x0000_ffff_0000_ffff;
     (n * 10_000 + (n >> 32)) & 0xffff_ffff
 }
 
 /// Digits of a time in milliseconds between 2001 and 2286.
-const TIME: usize = 13;
+const TIMESTAMP_DIGITS: usize = 13;
 
 /// Fast path for stream IDs with a 13-digit timestamp and up to 8 sequence digits. Returns `None`
 /// for anything else.
 #[inline]
-pub(super) fn usual_id(text: &[u8]) -> Option<(u64, u64)> {
-    let digits = text.len().checked_sub(TIME + 1)?;
-    if !(1..=8).contains(&digits) || text[TIME] != b'-' {
+pub(super) fn parse_id_fast(text: &[u8]) -> Option<(u64, u64)> {
+    let digits = text.len().checked_sub(TIMESTAMP_DIGITS + 1)?;
+    if !(1..=8).contains(&digits) || text[TIMESTAMP_DIGITS] != b'-' {
         return None;
     }
-    let (head, tail) = (text.first_chunk()?, text[..TIME].last_chunk()?);
-    let (first, last) = (last_digits(*head, 8)?, last_digits(*tail, TIME - 8)?);
+    let (head, tail) = (text.first_chunk()?, text[..TIMESTAMP_DIGITS].last_chunk()?);
+    let (first, last) = (
+        last_digits(*head, 8)?,
+        last_digits(*tail, TIMESTAMP_DIGITS - 8)?,
+    );
     let seq = last_digits(*text.last_chunk()?, digits)?;
-    Some((first * POWERS[TIME - 8] + last, seq))
+    Some((first * POWERS[TIMESTAMP_DIGITS - 8] + last, seq))
 }
 
 /// Returns the number of decimal digits in `n`.
@@ -177,7 +180,7 @@ mod tests {
         #[test]
         fn numbers_round_trip(n in any::<u64>(), shift in 0u32..64) {
             let n = n >> shift;
-            let mut buf = [b'x'; DIGITS_MAX + 1];
+            let mut buf = [b'x'; MAX_DIGITS + 1];
             let end = write(&mut buf, 1, n);
             let text = n.to_string();
             prop_assert_eq!(&buf[1..end], text.as_bytes());
@@ -196,11 +199,11 @@ mod tests {
 
         #[test]
         fn id_fast_path_matches_general_parser(text in "[0-9]{12,14}[-.0][0-9]{0,9}|[0-9]{13}-[0-9/:-]{1,3}") {
-            let halves = text.split_once('-').filter(|(ms, seq)| ms.len() == TIME && seq.len() <= 8);
+            let halves = text.split_once('-').filter(|(ms, seq)| ms.len() == TIMESTAMP_DIGITS && seq.len() <= 8);
             let expected = halves.and_then(|(ms, seq)| {
                 Some((parse(ms.as_bytes())?, parse(seq.as_bytes())?))
             });
-            prop_assert_eq!(usual_id(text.as_bytes()), expected);
+            prop_assert_eq!(parse_id_fast(text.as_bytes()), expected);
         }
 
         #[test]

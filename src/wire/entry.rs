@@ -115,7 +115,7 @@ impl<'a> Entry<'a> {
     /// payload references are ignored.
     pub(crate) fn from_pairs(
         pairs: impl IntoIterator<Item = (&'a [u8], &'a [u8])>,
-    ) -> Result<Self, Malformed> {
+    ) -> Result<Self, DecodeError> {
         let mut entry = Self::default();
         let (mut body, mut message_type) = (None, None);
         for (name, value) in pairs {
@@ -129,8 +129,8 @@ impl<'a> Entry<'a> {
                 Field::Reference | Field::Other => {}
             }
         }
-        entry.body = body.ok_or(Malformed::NoBody)?;
-        entry.message_type = message_type.ok_or(Malformed::NoType)?;
+        entry.body = body.ok_or(DecodeError::NoBody)?;
+        entry.message_type = message_type.ok_or(DecodeError::NoType)?;
         Ok(entry)
     }
 }
@@ -140,7 +140,7 @@ impl<'a> Entry<'a> {
 /// Converts into an [`Error`] of kind [`ErrorKind::Malformed`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
-pub enum Malformed {
+pub enum DecodeError {
     /// The body field `b` is missing. An empty body is valid.
     NoBody,
     /// The type field `t` is missing. An empty type is valid.
@@ -154,7 +154,7 @@ pub enum Malformed {
     Reference,
 }
 
-impl fmt::Display for Malformed {
+impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NoBody => "the entry has no body (field `b`)",
@@ -166,11 +166,11 @@ impl fmt::Display for Malformed {
     }
 }
 
-impl error::Error for Malformed {}
+impl error::Error for DecodeError {}
 
-impl From<Malformed> for Error {
-    fn from(why: Malformed) -> Self {
-        Self::new(ErrorKind::Malformed, "decode", why.to_string())
+impl From<DecodeError> for Error {
+    fn from(reason: DecodeError) -> Self {
+        Self::new(ErrorKind::Malformed, "decode", reason.to_string())
     }
 }
 
@@ -200,13 +200,13 @@ mod tests {
             text(FULL.pairs()),
             "b {} t OrderPlaced k order-1 c c1 p 00-1-2-01 h 6:source3:web"
         );
-        let least = Entry {
+        let minimal = Entry {
             message_type: b"T",
             ..Entry::default()
         };
-        assert_eq!(text(least.pairs()), "b  t T k ");
-        let keyless = least.pairs().filter(|(name, _)| *name != KEY);
-        assert_eq!(Entry::from_pairs(keyless), Ok(least));
+        assert_eq!(text(minimal.pairs()), "b  t T k ");
+        let keyless = minimal.pairs().filter(|(name, _)| *name != KEY);
+        assert_eq!(Entry::from_pairs(keyless), Ok(minimal));
     }
 
     #[test]
@@ -240,11 +240,11 @@ mod tests {
     #[test]
     fn body_and_type_are_required() {
         let of = |pairs: &[(&'static [u8], &'static [u8])]| Entry::from_pairs(pairs.to_vec());
-        assert_eq!(of(&[]), Err(Malformed::NoBody));
-        assert_eq!(of(&[(b"t", b"T")]), Err(Malformed::NoBody));
-        assert_eq!(of(&[(b"b", b"x")]), Err(Malformed::NoType));
+        assert_eq!(of(&[]), Err(DecodeError::NoBody));
+        assert_eq!(of(&[(b"t", b"T")]), Err(DecodeError::NoBody));
+        assert_eq!(of(&[(b"b", b"x")]), Err(DecodeError::NoType));
         assert_eq!(of(&[(b"t", b""), (b"b", b"")]), Ok(Entry::default()));
-        let e = Error::from(Malformed::NoType);
+        let e = Error::from(DecodeError::NoType);
         assert_eq!(e.kind(), ErrorKind::Malformed);
         assert!(e.to_string().contains("`t`"), "{e}");
     }
@@ -278,8 +278,8 @@ mod tests {
         ) {
             let last = |name: &[u8]| pairs.iter().rfind(|(n, _)| n == name).map(|(_, v)| &v[..]);
             let expected = match (last(BODY), last(TYPE)) {
-                (None, _) => Err(Malformed::NoBody),
-                (_, None) => Err(Malformed::NoType),
+                (None, _) => Err(DecodeError::NoBody),
+                (_, None) => Err(DecodeError::NoType),
                 (Some(body), Some(message_type)) => Ok(Entry {
                     body,
                     message_type,

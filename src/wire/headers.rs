@@ -3,7 +3,7 @@
 
 use std::{fmt, iter::FusedIterator};
 
-use super::{decimal, entry::Malformed};
+use super::{decimal, entry::DecodeError};
 use crate::error::{Error, ErrorKind};
 
 const MAX_HEADERS: usize = 64;
@@ -12,15 +12,15 @@ const MAX_HEADERS: usize = 64;
 const MAX_PACKED: usize = 8192;
 
 /// The header that lowers the retry limit for one message.
-const MAX_ATTEMPTS: &str = "streamlane-max-attempts";
+const MAX_ATTEMPTS_HEADER: &str = "streamlane-max-attempts";
 
-/// Buffer size for the value of [`MAX_ATTEMPTS`].
-pub(crate) const ATTEMPTS_MAX: usize = decimal::DIGITS_MAX;
+/// Buffer size for the value of [`MAX_ATTEMPTS_HEADER`].
+pub(crate) const MAX_ATTEMPTS_LEN: usize = decimal::MAX_DIGITS;
 
-/// Returns the name and value of the [`MAX_ATTEMPTS`] header.
-pub(crate) fn max_attempts(attempts: u32, room: &mut [u8; ATTEMPTS_MAX]) -> (&[u8], &[u8]) {
-    let end = decimal::write(room, 0, attempts.into());
-    (MAX_ATTEMPTS.as_bytes(), &room[..end])
+/// Returns the name and value of the [`MAX_ATTEMPTS_HEADER`] header.
+pub(crate) fn max_attempts(attempts: u32, buf: &mut [u8; MAX_ATTEMPTS_LEN]) -> (&[u8], &[u8]) {
+    let end = decimal::write(buf, 0, attempts.into());
+    (MAX_ATTEMPTS_HEADER.as_bytes(), &buf[..end])
 }
 
 /// Appends the encoded `headers` to `out`.
@@ -38,7 +38,7 @@ pub(crate) fn pack<N: AsRef<[u8]>, V: AsRef<[u8]>>(
         let size = out.len() - start + packed_len(name) + packed_len(value);
         if i == MAX_HEADERS || size > MAX_PACKED {
             out.truncate(start);
-            return Err(too_many(i, size));
+            return Err(limit_error(i, size));
         }
         pack_one(out, name);
         pack_one(out, value);
@@ -52,7 +52,7 @@ fn packed_len(field: &[u8]) -> usize {
 
 /// Appends one name or value without checking the limits.
 pub(crate) fn pack_one(out: &mut Vec<u8>, field: &[u8]) {
-    let mut prefix = [0; decimal::DIGITS_MAX + 1];
+    let mut prefix = [0; decimal::MAX_DIGITS + 1];
     let colon = decimal::write(&mut prefix, 0, field.len() as u64);
     prefix[colon] = b':';
     out.extend_from_slice(&prefix[..=colon]);
@@ -60,7 +60,7 @@ pub(crate) fn pack_one(out: &mut Vec<u8>, field: &[u8]) {
 }
 
 #[cold]
-fn too_many(before: usize, size: usize) -> Error {
+fn limit_error(before: usize, size: usize) -> Error {
     let message = if before == MAX_HEADERS {
         format!("a message can have at most {MAX_HEADERS} headers")
     } else {
@@ -75,7 +75,7 @@ fn too_many(before: usize, size: usize) -> Error {
 /// A borrowed view of a message's headers.
 ///
 /// The view is `Copy` and does not allocate. Each call parses the stored bytes, so it can fail with
-/// [`Malformed`]. Names and values need not be UTF-8, and names may repeat. Views are equal if
+/// [`DecodeError`]. Names and values need not be UTF-8, and names may repeat. Views are equal if
 /// their encoded bytes are equal.
 ///
 /// `Debug` prints `name=value; name=value`, including the values.
@@ -98,9 +98,9 @@ impl<'a> Headers<'a> {
     ///
     /// # Errors
     ///
-    /// Returns [`Malformed::Headers`] if the encoding is invalid up to the first match. Later
+    /// Returns [`DecodeError::Headers`] if the encoding is invalid up to the first match. Later
     /// headers are not validated.
-    pub fn get(self, name: &str) -> Result<Option<&'a [u8]>, Malformed> {
+    pub fn get(self, name: &str) -> Result<Option<&'a [u8]>, DecodeError> {
         for header in self {
             let (found, value) = header?;
             if found == name.as_bytes() {
@@ -110,9 +110,9 @@ impl<'a> Headers<'a> {
         Ok(None)
     }
 
-    /// Returns the [`MAX_ATTEMPTS`] value, or `None` if it is absent or invalid.
+    /// Returns the [`MAX_ATTEMPTS_HEADER`] value, or `None` if it is absent or invalid.
     pub(crate) fn max_attempts(self) -> Option<u32> {
-        let text = self.get(MAX_ATTEMPTS).ok()??;
+        let text = self.get(MAX_ATTEMPTS_HEADER).ok()??;
         let attempts = decimal::parse(text)?;
         Some(u32::try_from(attempts).unwrap_or(u32::MAX))
     }
@@ -121,8 +121,8 @@ impl<'a> Headers<'a> {
     ///
     /// # Errors
     ///
-    /// Returns [`Malformed::Headers`] if the encoding is invalid.
-    pub fn len(self) -> Result<usize, Malformed> {
+    /// Returns [`DecodeError::Headers`] if the encoding is invalid.
+    pub fn len(self) -> Result<usize, DecodeError> {
         self.iter().try_fold(0, |n, header| header.map(|_| n + 1))
     }
 
@@ -135,14 +135,14 @@ impl<'a> Headers<'a> {
     ///
     /// # Errors
     ///
-    /// Returns [`Malformed::Headers`] if the encoding is invalid.
-    pub fn check(self) -> Result<(), Malformed> {
+    /// Returns [`DecodeError::Headers`] if the encoding is invalid.
+    pub fn check(self) -> Result<(), DecodeError> {
         self.len().map(drop)
     }
 }
 
 impl<'a> IntoIterator for Headers<'a> {
-    type Item = Result<(&'a [u8], &'a [u8]), Malformed>;
+    type Item = Result<(&'a [u8], &'a [u8]), DecodeError>;
     type IntoIter = HeaderIter<'a>;
 
     fn into_iter(self) -> HeaderIter<'a> {
@@ -173,7 +173,7 @@ pub struct HeaderIter<'a> {
 }
 
 impl<'a> Iterator for HeaderIter<'a> {
-    type Item = Result<(&'a [u8], &'a [u8]), Malformed>;
+    type Item = Result<(&'a [u8], &'a [u8]), DecodeError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.rest.is_empty() {
@@ -185,7 +185,7 @@ impl<'a> Iterator for HeaderIter<'a> {
             self.rest = rest;
             Some((name, value))
         });
-        Some(header.ok_or(Malformed::Headers))
+        Some(header.ok_or(DecodeError::Headers))
     }
 }
 
@@ -250,7 +250,7 @@ mod tests {
         assert_eq!(format!("{view:?}"), "a=1; b=; a=2; =e");
         let broken = Headers::new(b"1:a1:1x");
         assert_eq!(broken.get("a"), Ok(Some(&b"1"[..])));
-        assert_eq!(broken.get("b"), Err(Malformed::Headers));
+        assert_eq!(broken.get("b"), Err(DecodeError::Headers));
         assert_eq!(format!("{broken:?}"), "a=1; <malformed>");
     }
 
@@ -269,7 +269,11 @@ mod tests {
             ("1.5", None),
             ("many", None),
         ] {
-            let block = packed(&[("a", "9"), (MAX_ATTEMPTS, text), (MAX_ATTEMPTS, "7")]);
+            let block = packed(&[
+                ("a", "9"),
+                (MAX_ATTEMPTS_HEADER, text),
+                (MAX_ATTEMPTS_HEADER, "7"),
+            ]);
             assert_eq!(Headers::new(&block).max_attempts(), cap, "{text:?}");
         }
         assert_eq!(Headers::default().max_attempts(), None);
@@ -297,11 +301,11 @@ mod tests {
             "99999999999999999999999:a1:b",
         ] {
             let view = Headers::new(text.as_bytes());
-            assert_eq!(view.check(), Err(Malformed::Headers), "{text}");
-            assert_eq!(view.len(), Err(Malformed::Headers), "{text}");
+            assert_eq!(view.check(), Err(DecodeError::Headers), "{text}");
+            assert_eq!(view.len(), Err(DecodeError::Headers), "{text}");
             assert!(!view.is_empty());
             let mut after = view.iter().skip_while(Result::is_ok);
-            assert_eq!(after.next(), Some(Err(Malformed::Headers)), "{text}");
+            assert_eq!(after.next(), Some(Err(DecodeError::Headers)), "{text}");
             assert_eq!(after.next(), None, "{text}");
         }
         assert_eq!(Headers::new(b"001:a0000:").get("a"), Ok(Some(&b""[..])));

@@ -6,13 +6,13 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use super::decimal::{self, DIGITS_MAX};
+use super::decimal::{self, MAX_DIGITS};
 use crate::{
     clock,
     error::{Error, ErrorKind},
 };
 
-pub(crate) const ID_MAX: usize = 2 * DIGITS_MAX + 1;
+pub(crate) const MAX_ID_BYTES: usize = 2 * MAX_DIGITS + 1;
 
 /// Other RedisEvents clients store sequence numbers as signed 64-bit integers.
 const LAST_PORTABLE_SEQ: u64 = i64::MAX as u64;
@@ -67,8 +67,8 @@ impl StreamId {
     /// Returns the smallest ID for the given time, rounded down to milliseconds.
     ///
     /// Returns [`MIN`](Self::MIN) for times before 1970.
-    pub fn starting_at(moment: SystemTime) -> Self {
-        Self::new(clock::unix_ms(moment), 0)
+    pub fn starting_at(time: SystemTime) -> Self {
+        Self::new(clock::unix_ms(time), 0)
     }
 
     /// Returns the preceding ID, so that reading after it starts at `self`. Saturates at `0-0`.
@@ -87,7 +87,7 @@ impl StreamId {
 
     /// Returns whether this is a millisecond boundary from [`before`](Self::before) rather than a
     /// real entry ID.
-    pub(crate) const fn is_moment(self) -> bool {
+    pub(crate) const fn is_time_boundary(self) -> bool {
         self.seq == LAST_PORTABLE_SEQ
     }
 
@@ -104,7 +104,7 @@ impl StreamId {
     /// Parses `ms-seq`. Shorthands such as `5`, `$` and `*` are not accepted.
     #[inline]
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
-        match decimal::usual_id(text) {
+        match decimal::parse_id_fast(text) {
             Some((ms, seq)) => Some(Self { ms, seq }),
             None => Self::parse_any(text),
         }
@@ -118,7 +118,7 @@ impl StreamId {
     }
 
     /// Formats the ID into `buf` and returns the written bytes.
-    pub(crate) fn encode(self, buf: &mut [u8; ID_MAX]) -> &[u8] {
+    pub(crate) fn encode(self, buf: &mut [u8; MAX_ID_BYTES]) -> &[u8] {
         let end = self.write(buf, 0);
         &buf[..end]
     }
@@ -187,7 +187,7 @@ mod tests {
             assert_eq!(parsed, StreamId::new(ms, seq));
             assert_eq!((parsed.ms(), parsed.seq()), (ms, seq));
             assert_eq!(format!("{parsed} {parsed:?}"), format!("{text} {text}"));
-            assert_eq!(parsed.encode(&mut [0; ID_MAX]), text.as_bytes());
+            assert_eq!(parsed.encode(&mut [0; MAX_ID_BYTES]), text.as_bytes());
         }
         assert_eq!(id("0018446744073709551615-007"), StreamId::new(u64::MAX, 7));
         assert_eq!(StreamId::default(), StreamId::MIN);
@@ -241,14 +241,14 @@ mod tests {
 
     #[test]
     fn ids_convert_to_and_from_timestamps() {
-        let t = clock::parse_moment("2024-09-10T20:26:40.123999Z").unwrap();
-        let east = clock::parse_moment("2024-09-10T22:26:40.123999+02:00").unwrap();
+        let t = clock::parse_timestamp("2024-09-10T20:26:40.123999Z").unwrap();
+        let east = clock::parse_timestamp("2024-09-10T22:26:40.123999+02:00").unwrap();
         let start = StreamId::starting_at(t);
         assert_eq!(start, id("1726000000123-0"));
         assert_eq!(StreamId::starting_at(east), start);
         assert_eq!(
             id("1726000000123-9").timestamp(),
-            clock::parse_moment("2024-09-10T20:26:40.123Z").unwrap()
+            clock::parse_timestamp("2024-09-10T20:26:40.123Z").unwrap()
         );
         assert_eq!(
             StreamId::starting_at(UNIX_EPOCH - Duration::from_secs(1)),
@@ -286,7 +286,7 @@ mod tests {
         #[test]
         fn ids_round_trip_and_keep_their_order(a in any::<(u64, u64)>(), b in any::<(u64, u64)>()) {
             let (x, y) = (StreamId::new(a.0, a.1), StreamId::new(b.0, b.1));
-            let mut buf = [0; ID_MAX];
+            let mut buf = [0; MAX_ID_BYTES];
             prop_assert_eq!(StreamId::parse(x.encode(&mut buf)), Some(x));
             prop_assert_eq!(x.to_string().parse::<StreamId>().unwrap(), x);
             prop_assert_eq!(x.cmp(&y), a.cmp(&b));

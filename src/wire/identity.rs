@@ -13,7 +13,7 @@ pub(crate) const GUID_LEN: usize = 36;
 
 const HYPHENS: [usize; 4] = [8, 13, 18, 23];
 
-const CLIENT_NAME_MAX: usize = 256;
+const MAX_CLIENT_NAME: usize = 256;
 
 /// An instance's UUID, such as `1b3a45ca-59c5-d080-8e1c-02429c2efc50`.
 ///
@@ -54,14 +54,14 @@ impl InstanceId {
     /// Derives the ID from `POD_NAME`, or else from the host name and `STREAMS_INSTANCE_INDEX`.
     /// Falls back to one random ID per process. Empty variables count as unset.
     pub(crate) fn from_env(lookup: impl Fn(&str) -> Option<String>) -> Self {
-        static OF_PROCESS: PerProcess<InstanceId> = PerProcess::new();
+        static PROCESS_ID: PerProcess<InstanceId> = PerProcess::new();
         let set = |name| lookup(name).filter(|value| !value.is_empty());
         if let Some(pod) = set("POD_NAME") {
             Self::derive(&pod)
         } else if let Some(index) = set("STREAMS_INSTANCE_INDEX") {
             Self::derive(&format!("{}#{index}", host_name()))
         } else {
-            *OF_PROCESS.get_or_init(Self::random)
+            *PROCESS_ID.get_or_init(Self::random)
         }
     }
 
@@ -149,7 +149,7 @@ pub(crate) fn client_name(parts: &[&str]) -> String {
         let part = if part.is_empty() { "unknown" } else { part };
         name.extend(part.chars().map(|c| if allowed(c) { c } else { '-' }));
     }
-    name.truncate(CLIENT_NAME_MAX); // Cannot panic: the name is ASCII.
+    name.truncate(MAX_CLIENT_NAME); // Cannot panic: the name is ASCII.
     name
 }
 
@@ -230,9 +230,9 @@ mod tests {
         let expected = InstanceId::derive(&format!("{}#7", host_name()));
         assert_eq!(InstanceId::from_env(by_index), expected);
 
-        let by_chance = InstanceId::from_env(env(&[]));
-        assert_eq!(InstanceId::from_env(env(&[])), by_chance);
-        assert_ne!(by_chance, InstanceId::ZERO);
+        let fallback = InstanceId::from_env(env(&[]));
+        assert_eq!(InstanceId::from_env(env(&[])), fallback);
+        assert_ne!(fallback, InstanceId::ZERO);
     }
 
     #[test]

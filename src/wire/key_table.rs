@@ -7,7 +7,7 @@ use super::Keys;
 
 /// The purpose of a key, in documentation order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) enum KeyUse {
+pub(crate) enum KeyKind {
     Topics,
     TopicMeta,
     Stream,
@@ -15,15 +15,15 @@ pub(crate) enum KeyUse {
     Consumers,
     Positions,
     PositionsMeta,
-    Claims,
+    Leases,
     Expiries,
     Retries,
-    RetryBucket,
+    RetryQueue,
     RetryItems,
     DeadLetters,
     DeadLettersMeta,
     Payload,
-    Once,
+    DedupeMarker,
     Delays,
     DelayItems,
     DelayLease,
@@ -35,7 +35,7 @@ pub(crate) enum KeyUse {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Lifetime {
     /// No TTL.
-    Stays,
+    Persistent,
     /// No key TTL, but the fields expire if the server supports it.
     FieldsExpire,
     Expires,
@@ -43,12 +43,12 @@ pub(crate) enum Lifetime {
 
 /// The entity whose deletion also deletes the key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Owner {
+pub(crate) enum KeyOwner {
     /// Shared by all topics.
     Prefix,
     Topic,
     /// The topic, or a partition if partitions are not co-located.
-    Place,
+    TopicOrPartition,
     Consumer,
     /// The application. Admin operations never delete these keys.
     User,
@@ -56,17 +56,17 @@ pub(crate) enum Owner {
 
 /// The contents of a key's hash tag.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Tag {
+enum KeyTag {
     None,
     Topic,
     /// The topic, or the whole key of a stream.
-    Place,
+    TopicOrPartition,
     Scope,
 }
 
 /// The part of a key after its hash tag.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Tail {
+enum KeySuffix {
     Text(&'static str),
     /// `:p`, a number.
     Partition,
@@ -82,205 +82,209 @@ enum Tail {
 
 #[derive(Debug)]
 pub(crate) struct KeyRow {
-    pub(crate) of: KeyUse,
+    pub(crate) kind: KeyKind,
     head: &'static str,
-    tag: Tag,
-    tail: Tail,
+    tag: KeyTag,
+    tail: KeySuffix,
     /// The Redis `TYPE`, or `any` if the application chooses it.
-    pub(crate) holds: &'static str,
+    pub(crate) redis_type: &'static str,
     pub(crate) lifetime: Lifetime,
-    pub(crate) owner: Owner,
-    what: &'static str,
+    pub(crate) owner: KeyOwner,
+    description: &'static str,
 }
 
 const fn row(
-    of: KeyUse,
-    (head, tag, tail): (&'static str, Tag, Tail),
-    holds: &'static str,
-    (lifetime, owner): (Lifetime, Owner),
-    what: &'static str,
+    kind: KeyKind,
+    (head, tag, tail): (&'static str, KeyTag, KeySuffix),
+    redis_type: &'static str,
+    (lifetime, owner): (Lifetime, KeyOwner),
+    description: &'static str,
 ) -> KeyRow {
     KeyRow {
-        of,
+        kind,
         head,
         tag,
         tail,
-        holds,
+        redis_type,
         lifetime,
         owner,
-        what,
+        description,
     }
 }
 
 pub(crate) const KEY_TABLE: &[KeyRow] = {
-    use Lifetime::{Expires, FieldsExpire, Stays};
+    use Lifetime::{Expires, FieldsExpire, Persistent};
     &[
         row(
-            KeyUse::Topics,
-            ("topics", Tag::None, Tail::Text("")),
+            KeyKind::Topics,
+            ("topics", KeyTag::None, KeySuffix::Text("")),
             "zset",
-            (Stays, Owner::Prefix),
+            (Persistent, KeyOwner::Prefix),
             "All topic names, with score 0 for lexicographic paging. Written by publishers \
              and consumers on first use of a topic, and by `Admin::adopt`.",
         ),
         row(
-            KeyUse::TopicMeta,
-            ("m:", Tag::Topic, Tail::Text("")),
+            KeyKind::TopicMeta,
+            ("m:", KeyTag::Topic, KeySuffix::Text("")),
             "hash",
-            (Stays, Owner::Topic),
+            (Persistent, KeyOwner::Topic),
             "How many partitions a topic has, the version of its entries, its partitioner, its retention limits, and when it was made. \
              Written by whoever uses it first or enlarges it.",
         ),
         row(
-            KeyUse::Stream,
-            ("s:", Tag::Topic, Tail::Partition),
+            KeyKind::Stream,
+            ("s:", KeyTag::Topic, KeySuffix::Partition),
             "stream",
-            (Stays, Owner::Topic),
+            (Persistent, KeyOwner::Topic),
             "A partition's entries and consumer groups. Written by publishers.",
         ),
         row(
-            KeyUse::SpreadStream,
-            ("s:", Tag::None, Tail::TopicAndPartition),
+            KeyKind::SpreadStream,
+            ("s:", KeyTag::None, KeySuffix::TopicAndPartition),
             "stream",
-            (Stays, Owner::Topic),
+            (Persistent, KeyOwner::Topic),
             "A partition's stream when `CoLocatePartitions` is false.",
         ),
         row(
-            KeyUse::Consumers,
-            ("c:", Tag::Topic, Tail::Text("")),
+            KeyKind::Consumers,
+            ("c:", KeyTag::Topic, KeySuffix::Text("")),
             "hash",
-            (Stays, Owner::Topic),
+            (Persistent, KeyOwner::Topic),
             "The topic's consumers and how each tracks its progress. Written by consumers at \
              startup.",
         ),
         row(
-            KeyUse::Positions,
-            ("p:", Tag::Topic, Tail::Consumer),
+            KeyKind::Positions,
+            ("p:", KeyTag::Topic, KeySuffix::Consumer),
             "hash",
-            (Stays, Owner::Consumer),
+            (Persistent, KeyOwner::Consumer),
             "Committed positions and reset markers, by partition. Written by partition \
              owners.",
         ),
         row(
-            KeyUse::PositionsMeta,
-            ("p:", Tag::Topic, Tail::ConsumerMeta),
+            KeyKind::PositionsMeta,
+            ("p:", KeyTag::Topic, KeySuffix::ConsumerMeta),
             "hash",
-            (Stays, Owner::Consumer),
+            (Persistent, KeyOwner::Consumer),
             "Position metadata: commit time, writer, ordinal, in-flight message and consumer \
              group checkpoints. Written with positions, and by queues.",
         ),
         row(
-            KeyUse::Claims,
-            ("o:", Tag::Topic, Tail::Consumer),
+            KeyKind::Leases,
+            ("o:", KeyTag::Topic, KeySuffix::Consumer),
             "hash",
-            (FieldsExpire, Owner::Consumer),
+            (FieldsExpire, KeyOwner::Consumer),
             "Partition leases and instance heartbeats. Written and renewed by each instance.",
         ),
         row(
-            KeyUse::Expiries,
-            ("e:", Tag::Topic, Tail::Consumer),
+            KeyKind::Expiries,
+            ("e:", KeyTag::Topic, KeySuffix::Consumer),
             "zset",
-            (Stays, Owner::Consumer),
+            (Persistent, KeyOwner::Consumer),
             "Lease expiry times, on servers without hash field expiration (Redis before 7.4, \
              Valkey before 9). Written with the leases.",
         ),
         row(
-            KeyUse::Retries,
-            ("rt:", Tag::Topic, Tail::Consumer),
+            KeyKind::Retries,
+            ("rt:", KeyTag::Topic, KeySuffix::Consumer),
             "stream",
-            (Stays, Owner::Consumer),
+            (Persistent, KeyOwner::Consumer),
             "A queue's due retries and replayed messages. Written by its instances and by \
              `DeadLetters::replay`.",
         ),
         row(
-            KeyUse::RetryBucket,
-            ("r:", Tag::Topic, Tail::Consumer),
+            KeyKind::RetryQueue,
+            ("r:", KeyTag::Topic, KeySuffix::Consumer),
             "zset",
-            (Stays, Owner::Consumer),
+            (Persistent, KeyOwner::Consumer),
             "IDs of a queue's scheduled retries, scored by due time (server clock, \
              milliseconds). Written by its instances.",
         ),
         row(
-            KeyUse::RetryItems,
-            ("ri:", Tag::Topic, Tail::Consumer),
+            KeyKind::RetryItems,
+            ("ri:", KeyTag::Topic, KeySuffix::Consumer),
             "hash",
-            (Stays, Owner::Consumer),
+            (Persistent, KeyOwner::Consumer),
             "The messages of scheduled retries, by ID.",
         ),
         row(
-            KeyUse::DeadLetters,
-            ("d:", Tag::Topic, Tail::Consumer),
+            KeyKind::DeadLetters,
+            ("d:", KeyTag::Topic, KeySuffix::Consumer),
             "stream",
-            (Stays, Owner::Consumer),
+            (Persistent, KeyOwner::Consumer),
             "Dead letters, including their bodies. Written by the consumer and limited by \
              the `DeadLetters` settings.",
         ),
         row(
-            KeyUse::DeadLettersMeta,
-            ("d:", Tag::Topic, Tail::ConsumerMeta),
+            KeyKind::DeadLettersMeta,
+            ("d:", KeyTag::Topic, KeySuffix::ConsumerMeta),
             "hash",
-            (Stays, Owner::Consumer),
+            (Persistent, KeyOwner::Consumer),
             "Replay records, and the last dead letter of each partition.",
         ),
         row(
-            KeyUse::Payload,
-            ("x:", Tag::Place, Tail::Named(":", "ID")),
+            KeyKind::Payload,
+            ("x:", KeyTag::TopicOrPartition, KeySuffix::Named(":", "ID")),
             "string",
-            (Expires, Owner::Place),
+            (Expires, KeyOwner::TopicOrPartition),
             "An externally stored body (`ClaimCheck`), kept for `PayloadTtlSeconds`. Written \
              with the entry that references it.",
         ),
         row(
-            KeyUse::Once,
-            ("once:", Tag::Place, Tail::Named(":", "ID")),
+            KeyKind::DedupeMarker,
+            (
+                "once:",
+                KeyTag::TopicOrPartition,
+                KeySuffix::Named(":", "ID"),
+            ),
             "string",
-            (Expires, Owner::Place),
+            (Expires, KeyOwner::TopicOrPartition),
             "A dedupe marker with the ID of the published or scheduled message. The \
              publisher sets the TTL.",
         ),
         row(
-            KeyUse::Delays,
-            ("dl:", Tag::Place, Tail::Text("")),
+            KeyKind::Delays,
+            ("dl:", KeyTag::TopicOrPartition, KeySuffix::Text("")),
             "zset",
-            (Stays, Owner::Place),
+            (Persistent, KeyOwner::TopicOrPartition),
             "IDs of delayed messages, scored by due time (server clock, milliseconds). \
              Written by publishers.",
         ),
         row(
-            KeyUse::DelayItems,
-            ("di:", Tag::Place, Tail::Text("")),
+            KeyKind::DelayItems,
+            ("di:", KeyTag::TopicOrPartition, KeySuffix::Text("")),
             "hash",
-            (Stays, Owner::Place),
+            (Persistent, KeyOwner::TopicOrPartition),
             "Delayed messages, by ID.",
         ),
         row(
-            KeyUse::DelayLease,
-            ("dl:", Tag::Place, Tail::Text(":mover")),
+            KeyKind::DelayLease,
+            ("dl:", KeyTag::TopicOrPartition, KeySuffix::Text(":mover")),
             "string",
-            (Expires, Owner::Place),
+            (Expires, KeyOwner::TopicOrPartition),
             "The lease of the process that publishes delayed messages. Exists only while a \
              message is due soon.",
         ),
         row(
-            KeyUse::TrimLease,
-            ("tr:", Tag::Topic, Tail::Text("")),
+            KeyKind::TrimLease,
+            ("tr:", KeyTag::Topic, KeySuffix::Text("")),
             "string",
-            (Expires, Owner::Topic),
+            (Expires, KeyOwner::Topic),
             "The lease of the process that trims the topic by age (`RetentionSeconds`).",
         ),
         row(
-            KeyUse::State,
-            ("", Tag::Topic, Tail::Named(":state:", "NAME")),
+            KeyKind::State,
+            ("", KeyTag::Topic, KeySuffix::Named(":state:", "NAME")),
             "any",
-            (Stays, Owner::User),
+            (Persistent, KeyOwner::User),
             "Outbox state, state store streams, and forwarder high-water marks (if `NAME` \
              ends in `:high-water`).",
         ),
         row(
-            KeyUse::Dedupe,
-            ("dedupe:", Tag::Scope, Tail::Named(":", "ID")),
+            KeyKind::Dedupe,
+            ("dedupe:", KeyTag::Scope, KeySuffix::Named(":", "ID")),
             "string",
-            (Expires, Owner::User),
+            (Expires, KeyOwner::User),
             "An `Idempotency` marker or a forwarder's dedupe marker.",
         ),
     ]
@@ -289,7 +293,7 @@ pub(crate) const KEY_TABLE: &[KeyRow] = {
 /// A parsed key name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct KeyName<'a> {
-    pub(crate) of: KeyUse,
+    pub(crate) kind: KeyKind,
     /// The topic, or the scope of an idempotency key. Empty for global keys.
     pub(crate) topic: &'a str,
     /// Empty unless the key belongs to a consumer.
@@ -299,8 +303,8 @@ pub(crate) struct KeyName<'a> {
 }
 
 impl KeyRow {
-    pub(crate) fn about(of: KeyUse) -> &'static Self {
-        let found = KEY_TABLE.iter().find(|row| row.of == of);
+    pub(crate) fn for_kind(kind: KeyKind) -> &'static Self {
+        let found = KEY_TABLE.iter().find(|row| row.kind == kind);
         found.unwrap_or(&KEY_TABLE[0]) // A test checks that every kind has a row.
     }
 
@@ -308,40 +312,40 @@ impl KeyRow {
     fn read<'a>(&self, keys: &Keys, key: &'a str) -> Option<KeyName<'a>> {
         let rest = key.strip_prefix(self.head)?;
         let mut name = KeyName {
-            of: self.of,
+            kind: self.kind,
             topic: "",
             consumer: "",
             partition: None,
         };
-        let rest = if self.tag == Tag::None {
+        let rest = if self.tag == KeyTag::None {
             rest
         } else {
             let (tag, rest) = rest.strip_prefix('{')?.split_once('}')?;
             name.topic = tag;
-            if self.tag == Tag::Place
+            if self.tag == KeyTag::TopicOrPartition
                 && let Some((topic, partition)) = keys.spread_stream(tag)
             {
                 (name.topic, name.partition) = (topic, Some(partition));
             }
             rest
         };
-        if rest.contains(['{', '}']) && !matches!(self.tail, Tail::Named(..)) {
+        if rest.contains(['{', '}']) && !matches!(self.tail, KeySuffix::Named(..)) {
             return None;
         }
         match self.tail {
-            Tail::Text(text) => (rest == text).then_some(name),
-            Tail::Partition => {
+            KeySuffix::Text(text) => (rest == text).then_some(name),
+            KeySuffix::Partition => {
                 name.partition = Some(partition(rest.strip_prefix(':')?)?);
                 Some(name)
             }
-            Tail::TopicAndPartition => {
+            KeySuffix::TopicAndPartition => {
                 let (topic, p) = rest.rsplit_once(':')?;
                 (name.topic, name.partition) = (topic, Some(partition(p)?));
                 (!topic.is_empty()).then_some(name)
             }
-            Tail::Consumer | Tail::ConsumerMeta => {
+            KeySuffix::Consumer | KeySuffix::ConsumerMeta => {
                 let consumer = rest.strip_prefix(':')?;
-                let is_meta = self.tail == Tail::ConsumerMeta;
+                let is_meta = self.tail == KeySuffix::ConsumerMeta;
                 name.consumer = match consumer.strip_suffix(":meta") {
                     Some(consumer) if is_meta => consumer,
                     None if !is_meta => consumer,
@@ -349,9 +353,9 @@ impl KeyRow {
                 };
                 (!name.consumer.is_empty()).then_some(name)
             }
-            Tail::Named(text, _) => {
-                let is_more = rest.strip_prefix(text).is_some_and(|id| !id.is_empty());
-                is_more.then_some(name)
+            KeySuffix::Named(text, _) => {
+                let has_name = rest.strip_prefix(text).is_some_and(|id| !id.is_empty());
+                has_name.then_some(name)
             }
         }
     }
@@ -359,18 +363,18 @@ impl KeyRow {
     /// Returns the key pattern shown in the documentation.
     pub(crate) fn pattern(&self) -> String {
         let tag = match self.tag {
-            Tag::None => "",
-            Tag::Topic => "{T}",
-            Tag::Place => "{T*}",
-            Tag::Scope => "{SCOPE}",
+            KeyTag::None => "",
+            KeyTag::Topic => "{T}",
+            KeyTag::TopicOrPartition => "{T*}",
+            KeyTag::Scope => "{SCOPE}",
         };
         let (tail, id) = match self.tail {
-            Tail::Text(text) => (text, ""),
-            Tail::Partition => (":p", ""),
-            Tail::TopicAndPartition => ("T:p", ""),
-            Tail::Consumer => (":C", ""),
-            Tail::ConsumerMeta => (":C:meta", ""),
-            Tail::Named(text, id) => (text, id),
+            KeySuffix::Text(text) => (text, ""),
+            KeySuffix::Partition => (":p", ""),
+            KeySuffix::TopicAndPartition => ("T:p", ""),
+            KeySuffix::Consumer => (":C", ""),
+            KeySuffix::ConsumerMeta => (":C:meta", ""),
+            KeySuffix::Named(text, id) => (text, id),
         };
         format!("{}{tag}{tail}{id}", self.head)
     }
@@ -414,21 +418,21 @@ pub fn keys_table() -> String {
     );
     for row in KEY_TABLE {
         let lifetime = match row.lifetime {
-            Lifetime::Stays => "persistent",
+            Lifetime::Persistent => "persistent",
             Lifetime::FieldsExpire => "until its last field expires",
             Lifetime::Expires => "expires",
         };
         let owner = match row.owner {
-            Owner::Prefix => "all topics",
-            Owner::Topic => "topic",
-            Owner::Place => "topic `T`, or its partition",
-            Owner::Consumer => "consumer `C` of `T`",
-            Owner::User => "application",
+            KeyOwner::Prefix => "all topics",
+            KeyOwner::Topic => "topic",
+            KeyOwner::TopicOrPartition => "topic `T`, or its partition",
+            KeyOwner::Consumer => "consumer `C` of `T`",
+            KeyOwner::User => "application",
         };
-        let (pattern, holds, what) = (row.pattern(), row.holds, row.what);
+        let (pattern, redis_type, description) = (row.pattern(), row.redis_type, row.description);
         let _ = writeln!(
             out,
-            "| `{pattern}` | {holds} | {lifetime} | {owner} | {what} |"
+            "| `{pattern}` | {redis_type} | {lifetime} | {owner} | {description} |"
         );
     }
     out
@@ -440,11 +444,11 @@ pub fn keys_of(prefix: &str, key: &[u8]) -> Vec<(String, &'static str, bool)> {
     let Ok(keys) = Keys::with_prefix(prefix) else {
         return Vec::new();
     };
-    let found = keys.read_all(key).map(|name| KeyRow::about(name.of));
+    let found = keys.read_all(key).map(|name| KeyRow::for_kind(name.kind));
     found
         .map(|row| {
             let expires = row.lifetime == Lifetime::Expires;
-            (row.pattern(), row.holds, expires)
+            (row.pattern(), row.redis_type, expires)
         })
         .collect()
 }
@@ -453,67 +457,91 @@ pub fn keys_of(prefix: &str, key: &[u8]) -> Vec<(String, &'static str, bool)> {
 mod tests {
     use super::*;
 
-    fn read(key: &str) -> Option<(KeyUse, &str, &str, Option<u32>)> {
+    fn read(key: &str) -> Option<(KeyKind, &str, &str, Option<u32>)> {
         let keys = Keys::default();
         assert!(keys.read_all(key.as_bytes()).count() <= 1, "{key}");
         let name = keys.read(key.as_bytes())?;
-        Some((name.of, name.topic, name.consumer, name.partition))
+        Some((name.kind, name.topic, name.consumer, name.partition))
     }
 
     #[test]
     fn every_generated_key_is_parsed() {
         let keys = Keys::default();
         let spread = keys.stream("a:b", 3, false);
-        for (key, of, consumer, partition) in [
-            (keys.topics(), KeyUse::Topics, "", None),
-            (keys.topic_meta("a:b"), KeyUse::TopicMeta, "", None),
-            (keys.stream("a:b", 0, true), KeyUse::Stream, "", Some(0)),
-            (spread.clone(), KeyUse::SpreadStream, "", Some(3)),
-            (keys.consumers("a:b"), KeyUse::Consumers, "", None),
-            (keys.positions("a:b", "c:d"), KeyUse::Positions, "c:d", None),
+        for (key, kind, consumer, partition) in [
+            (keys.topics(), KeyKind::Topics, "", None),
+            (keys.topic_meta("a:b"), KeyKind::TopicMeta, "", None),
+            (keys.stream("a:b", 0, true), KeyKind::Stream, "", Some(0)),
+            (spread.clone(), KeyKind::SpreadStream, "", Some(3)),
+            (keys.consumers("a:b"), KeyKind::Consumers, "", None),
             (
-                keys.positions_meta("a:b", "c:d"),
-                KeyUse::PositionsMeta,
+                keys.positions("a:b", "c:d"),
+                KeyKind::Positions,
                 "c:d",
                 None,
             ),
-            (keys.ownership("a:b", "c"), KeyUse::Claims, "c", None),
-            (keys.expiries("a:b", "c"), KeyUse::Expiries, "c", None),
-            (keys.retries("a:b", "c"), KeyUse::Retries, "c", None),
             (
-                keys.retry_bucket("a:b", "c"),
-                KeyUse::RetryBucket,
-                "c",
+                keys.positions_meta("a:b", "c:d"),
+                KeyKind::PositionsMeta,
+                "c:d",
                 None,
             ),
-            (keys.retry_items("a:b", "c"), KeyUse::RetryItems, "c", None),
+            (keys.ownership("a:b", "c"), KeyKind::Leases, "c", None),
+            (keys.expiries("a:b", "c"), KeyKind::Expiries, "c", None),
+            (keys.retries("a:b", "c"), KeyKind::Retries, "c", None),
+            (keys.retry_queue("a:b", "c"), KeyKind::RetryQueue, "c", None),
+            (keys.retry_items("a:b", "c"), KeyKind::RetryItems, "c", None),
             (
                 keys.dead_letters("a:b", "c"),
-                KeyUse::DeadLetters,
+                KeyKind::DeadLetters,
                 "c",
                 None,
             ),
             (
                 keys.dead_letters_meta("a:b", "c"),
-                KeyUse::DeadLettersMeta,
+                KeyKind::DeadLettersMeta,
                 "c",
                 None,
             ),
-            (keys.payload("a:b") + "00ff", KeyUse::Payload, "", None),
-            (keys.payload(&spread) + "00ff", KeyUse::Payload, "", Some(3)),
-            (keys.once("a:b") + "x}{y", KeyUse::Once, "", None),
-            (keys.once(&spread) + "x", KeyUse::Once, "", Some(3)),
-            (keys.delays("a:b"), KeyUse::Delays, "", None),
-            (keys.delays(&spread), KeyUse::Delays, "", Some(3)),
-            (keys.delay_items(&spread), KeyUse::DelayItems, "", Some(3)),
-            (keys.delay_lease("a:b"), KeyUse::DelayLease, "", None),
-            (keys.delay_lease(&spread), KeyUse::DelayLease, "", Some(3)),
-            (keys.trim_lease("a:b"), KeyUse::TrimLease, "", None),
-            (keys.state("a:b", "x:{y}"), KeyUse::State, "", None),
-            (keys.dedupe("a:b") + "1", KeyUse::Dedupe, "", None),
+            (keys.payload("a:b") + "00ff", KeyKind::Payload, "", None),
+            (
+                keys.payload(&spread) + "00ff",
+                KeyKind::Payload,
+                "",
+                Some(3),
+            ),
+            (
+                keys.dedupe_marker_prefix("a:b") + "x}{y",
+                KeyKind::DedupeMarker,
+                "",
+                None,
+            ),
+            (
+                keys.dedupe_marker_prefix(&spread) + "x",
+                KeyKind::DedupeMarker,
+                "",
+                Some(3),
+            ),
+            (keys.delays("a:b"), KeyKind::Delays, "", None),
+            (keys.delays(&spread), KeyKind::Delays, "", Some(3)),
+            (keys.delay_items(&spread), KeyKind::DelayItems, "", Some(3)),
+            (keys.delay_lease("a:b"), KeyKind::DelayLease, "", None),
+            (keys.delay_lease(&spread), KeyKind::DelayLease, "", Some(3)),
+            (keys.trim_lease("a:b"), KeyKind::TrimLease, "", None),
+            (keys.state("a:b", "x:{y}"), KeyKind::State, "", None),
+            (
+                keys.idempotency_prefix("a:b") + "1",
+                KeyKind::Dedupe,
+                "",
+                None,
+            ),
         ] {
-            let topic = if of == KeyUse::Topics { "" } else { "a:b" };
-            assert_eq!(read(&key), Some((of, topic, consumer, partition)), "{key}");
+            let topic = if kind == KeyKind::Topics { "" } else { "a:b" };
+            assert_eq!(
+                read(&key),
+                Some((kind, topic, consumer, partition)),
+                "{key}"
+            );
         }
         let other = Keys::with_prefix("x:").unwrap();
         assert_eq!(other.read(b"re:m:{a}"), None);
@@ -553,15 +581,15 @@ mod tests {
 
     #[test]
     fn every_key_kind_has_one_row() {
-        let mut uses: Vec<_> = KEY_TABLE.iter().map(|row| row.of).collect();
-        for of in &uses {
-            assert_eq!(KeyRow::about(*of).of, *of);
+        let mut uses: Vec<_> = KEY_TABLE.iter().map(|row| row.kind).collect();
+        for kind in &uses {
+            assert_eq!(KeyRow::for_kind(*kind).kind, *kind);
         }
         let n = uses.len();
         uses.sort_unstable();
         uses.dedup();
-        assert_eq!((uses.len(), uses.last()), (n, Some(&KeyUse::Dedupe)));
-        assert_eq!(KeyUse::Dedupe as usize + 1, n, "a key kind has no row");
+        assert_eq!((uses.len(), uses.last()), (n, Some(&KeyKind::Dedupe)));
+        assert_eq!(KeyKind::Dedupe as usize + 1, n, "a key kind has no row");
     }
 
     #[test]

@@ -56,8 +56,8 @@ impl Keys {
 
     /// The `SCAN` pattern for the position and ownership hashes of one topic, or of all topics.
     pub(crate) fn consumers_pattern(&self, topic: Option<&str>) -> String {
-        let topic = topic.map_or_else(|| "*".into(), escaped);
-        format!("{}[po]:{{{topic}}}:*", escaped(&self.prefix))
+        let topic = topic.map_or_else(|| "*".into(), escape_glob);
+        format!("{}[po]:{{{topic}}}:*", escape_glob(&self.prefix))
     }
 
     /// The hash of position metadata and ordinals.
@@ -97,7 +97,7 @@ impl Keys {
     }
 
     /// The sorted set of [retry item](Self::retry_items) IDs by due time.
-    pub(crate) fn retry_bucket(&self, topic: &str, consumer: &str) -> String {
+    pub(crate) fn retry_queue(&self, topic: &str, consumer: &str) -> String {
         format!("{}r:{{{topic}}}:{consumer}", self.prefix)
     }
 
@@ -108,11 +108,11 @@ impl Keys {
 
     /// The prefix of dedupe markers. `tag` is the hash tag: the topic name, or a stream key if
     /// partitions are not co-located.
-    pub(crate) fn once(&self, tag: &str) -> String {
+    pub(crate) fn dedupe_marker_prefix(&self, tag: &str) -> String {
         format!("{}once:{{{tag}}}:", self.prefix)
     }
 
-    /// The sorted set of delayed message IDs by due time. See [`once`](Self::once) for `tag`.
+    /// The sorted set of delayed message IDs by due time. See [`dedupe_marker_prefix`](Self::dedupe_marker_prefix) for `tag`.
     pub(crate) fn delays(&self, tag: &str) -> String {
         format!("{}dl:{{{tag}}}", self.prefix)
     }
@@ -132,13 +132,13 @@ impl Keys {
         format!("{}tr:{{{topic}}}", self.prefix)
     }
 
-    /// The prefix of external payload keys. See [`once`](Self::once) for `tag`.
+    /// The prefix of external payload keys. See [`dedupe_marker_prefix`](Self::dedupe_marker_prefix) for `tag`.
     pub(crate) fn payload(&self, tag: &str) -> String {
         format!("{}x:{{{tag}}}:", self.prefix)
     }
 
     /// The prefix of a scope's idempotency markers, shared with other RedisEvents clients.
-    pub(crate) fn dedupe(&self, scope: &str) -> String {
+    pub(crate) fn idempotency_prefix(&self, scope: &str) -> String {
         format!("{}dedupe:{{{scope}}}:", self.prefix)
     }
 
@@ -174,7 +174,7 @@ pub(crate) fn position_owner<'k>(keys: &Keys, key: &'k str) -> Option<(&'k str, 
 }
 
 /// Escapes glob characters for use in a `SCAN` pattern.
-pub(crate) fn escaped(text: &str) -> String {
+pub(crate) fn escape_glob(text: &str) -> String {
     let special = |c| matches!(c, '*' | '?' | '[' | ']' | '\\' | '^' | '-');
     let escape = |c| [special(c).then_some('\\'), Some(c)].into_iter().flatten();
     text.chars().flat_map(escape).collect()
@@ -222,26 +222,26 @@ pub(crate) fn check_scope(scope: &str) -> Result<(), Error> {
     check_name("idempotency scope", scope)
 }
 
-fn check_name(what: &str, name: &str) -> Result<(), Error> {
+fn check_name(label: &str, name: &str) -> Result<(), Error> {
     if name.is_empty() {
-        return Err(Error::config(format!("the {what} is empty")));
+        return Err(Error::config(format!("the {label} is empty")));
     }
     if name.trim() != name {
         return Err(Error::config(format!(
-            "{what} {name:?} has leading or trailing whitespace; remove it"
+            "{label} {name:?} has leading or trailing whitespace; remove it"
         )));
     }
-    check_characters(what, name)
+    check_characters(label, name)
 }
 
-fn check_characters(what: &str, name: &str) -> Result<(), Error> {
+fn check_characters(label: &str, name: &str) -> Result<(), Error> {
     match name
         .chars()
         .find(|c| matches!(c, '{' | '}') || c.is_control())
     {
         None => Ok(()),
         Some(c) => Err(Error::config(format!(
-            "{what} {name:?} contains {c:?}; braces and control characters are not allowed"
+            "{label} {name:?} contains {c:?}; braces and control characters are not allowed"
         ))),
     }
 }
@@ -284,7 +284,7 @@ mod tests {
         assert_eq!(keys.consumers("orders"), "re:c:{orders}");
         assert_eq!(keys.retries("orders", "billing"), "re:rt:{orders}:billing");
         assert_eq!(
-            keys.retry_bucket("orders", "billing"),
+            keys.retry_queue("orders", "billing"),
             "re:r:{orders}:billing"
         );
         assert_eq!(
@@ -293,10 +293,13 @@ mod tests {
         );
         assert_eq!(keys.topic_meta("orders"), "re:m:{orders}");
         assert_eq!(keys.topics(), "re:topics");
-        assert_eq!(keys.dedupe("bets"), "re:dedupe:{bets}:");
-        assert_eq!(keys.once("orders"), "re:once:{orders}:");
+        assert_eq!(keys.idempotency_prefix("bets"), "re:dedupe:{bets}:");
+        assert_eq!(keys.dedupe_marker_prefix("orders"), "re:once:{orders}:");
         let spread = keys.stream("orders", 3, false);
-        assert_eq!(keys.once(&spread), "re:once:{re:s:orders:3}:");
+        assert_eq!(
+            keys.dedupe_marker_prefix(&spread),
+            "re:once:{re:s:orders:3}:"
+        );
         assert_eq!(keys.delays("orders"), "re:dl:{orders}");
         assert_eq!(keys.delay_items(&spread), "re:di:{re:s:orders:3}");
         assert_eq!(keys.delay_lease("orders"), "re:dl:{orders}:mover");

@@ -28,11 +28,11 @@ pub(crate) const FIRST_ID: &str = "streamlane-first-id";
 pub(crate) const PAYLOAD_MISSING: &str = "streamlane-payload-missing";
 
 /// Further fields are dropped, because Lua limits the number of arguments.
-pub(crate) const MOST_FIELDS: usize = 3000;
+pub(crate) const MAX_FIELDS: usize = 3000;
 
-const MOST_ERROR: usize = 1024;
+const MAX_ERROR_BYTES: usize = 1024;
 
-const OWN: usize = 12;
+const MIN_METADATA_FIELDS: usize = 12;
 
 /// Why a message became a dead letter.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -80,7 +80,7 @@ impl std::fmt::Display for DeadLetterReason {
 
 /// The metadata of a new dead letter. The script that writes it adds the timestamps.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Letter<'a> {
+pub(crate) struct DeadLetterMetadata<'a> {
     pub(crate) topic: &'a str,
     pub(crate) partition: u32,
     pub(crate) first: StreamId,
@@ -97,9 +97,9 @@ pub(crate) struct Letter<'a> {
     pub(crate) payload: Option<&'a [u8]>,
 }
 
-impl Letter<'_> {
-    pub(crate) fn own(&self) -> usize {
-        OWN + usize::from(self.omitted > 0) + usize::from(self.payload.is_some())
+impl DeadLetterMetadata<'_> {
+    pub(crate) fn metadata_count(&self) -> usize {
+        MIN_METADATA_FIELDS + usize::from(self.omitted > 0) + usize::from(self.payload.is_some())
     }
 
     /// Returns the metadata fields, except for the count and timestamps.
@@ -111,7 +111,7 @@ impl Letter<'_> {
             ("!last", self.last.to_string()),
             ("!attempts", self.attempts.to_string()),
             ("!deliveries", self.deliveries.to_string()),
-            ("!error", cut(self.error).to_owned()),
+            ("!error", truncate_error(self.error).to_owned()),
             ("!consumer", self.consumer.to_owned()),
             ("!reason", self.reason.as_str().to_owned()),
         ];
@@ -126,13 +126,13 @@ impl Letter<'_> {
 }
 
 /// Truncates to at most 1 KiB at a character boundary.
-fn cut(text: &str) -> &str {
-    &text[..text.floor_char_boundary(MOST_ERROR)]
+fn truncate_error(text: &str) -> &str {
+    &text[..text.floor_char_boundary(MAX_ERROR_BYTES)]
 }
 
 /// A dead letter's metadata and original fields.
 #[derive(Debug, Default)]
-pub(crate) struct ReadLetter {
+pub(crate) struct ParsedDeadLetter {
     pub(crate) since_ms: u64,
     pub(crate) until_ms: u64,
     pub(crate) topic: String,
@@ -146,44 +146,44 @@ pub(crate) struct ReadLetter {
     pub(crate) reason: Option<DeadLetterReason>,
     pub(crate) omitted: usize,
     /// Whether the body was originally stored externally.
-    pub(crate) was_apart: bool,
+    pub(crate) had_external_payload: bool,
     pub(crate) fields: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-impl ReadLetter {
+impl ParsedDeadLetter {
     /// Returns `None` if the fields are not a valid dead letter.
     pub(crate) fn parse(fields: Vec<(Vec<u8>, Vec<u8>)>) -> Option<Self> {
-        let (name, own) = fields.first()?;
+        let (name, metadata_count) = fields.first()?;
         if name != b"!" {
             return None;
         }
-        let own: usize = number(own)?;
-        if own < OWN || own > fields.len() {
+        let metadata_count: usize = number(metadata_count)?;
+        if metadata_count < MIN_METADATA_FIELDS || metadata_count > fields.len() {
             return None;
         }
-        let mut letter = Self::default();
+        let mut dead_letter = Self::default();
         let mut fields = fields.into_iter();
-        for (name, value) in fields.by_ref().take(own).skip(1) {
+        for (name, value) in fields.by_ref().take(metadata_count).skip(1) {
             let text = || String::from_utf8_lossy(&value).into_owned();
             match &name[..] {
-                b"!since" => letter.since_ms = number(&value)?,
-                b"!until" => letter.until_ms = number(&value)?,
-                b"!topic" => letter.topic = text(),
-                b"!partition" => letter.partition = number(&value)?,
-                b"!first" => letter.first = StreamId::parse(&value)?,
-                b"!last" => letter.last = StreamId::parse(&value)?,
-                b"!attempts" => letter.attempts = number(&value)?,
-                b"!deliveries" => letter.deliveries = number(&value)?,
-                b"!error" => letter.error = text(),
-                b"!consumer" => letter.consumer = text(),
-                b"!reason" => letter.reason = DeadLetterReason::parse(&value),
-                b"!payload" => letter.was_apart = true,
-                b"!omitted" => letter.omitted = number(&value)?,
+                b"!since" => dead_letter.since_ms = number(&value)?,
+                b"!until" => dead_letter.until_ms = number(&value)?,
+                b"!topic" => dead_letter.topic = text(),
+                b"!partition" => dead_letter.partition = number(&value)?,
+                b"!first" => dead_letter.first = StreamId::parse(&value)?,
+                b"!last" => dead_letter.last = StreamId::parse(&value)?,
+                b"!attempts" => dead_letter.attempts = number(&value)?,
+                b"!deliveries" => dead_letter.deliveries = number(&value)?,
+                b"!error" => dead_letter.error = text(),
+                b"!consumer" => dead_letter.consumer = text(),
+                b"!reason" => dead_letter.reason = DeadLetterReason::parse(&value),
+                b"!payload" => dead_letter.had_external_payload = true,
+                b"!omitted" => dead_letter.omitted = number(&value)?,
                 _ => {}
             }
         }
-        letter.fields = fields.collect();
-        Some(letter)
+        dead_letter.fields = fields.collect();
+        Some(dead_letter)
     }
 }
 
@@ -195,8 +195,8 @@ fn number<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
 mod tests {
     use super::*;
 
-    fn letter() -> Letter<'static> {
-        Letter {
+    fn dead_letter() -> DeadLetterMetadata<'static> {
+        DeadLetterMetadata {
             topic: "orders",
             partition: 3,
             first: StreamId::new(5, 1),
@@ -211,17 +211,20 @@ mod tests {
         }
     }
 
-    fn stored(letter: &Letter<'_>, message: &[(&str, &str)]) -> Vec<(Vec<u8>, Vec<u8>)> {
+    fn stored(
+        dead_letter: &DeadLetterMetadata<'_>,
+        message: &[(&str, &str)],
+    ) -> Vec<(Vec<u8>, Vec<u8>)> {
         let mut all = vec![
-            ("!", letter.own().to_string()),
+            ("!", dead_letter.metadata_count().to_string()),
             ("!since", "100".into()),
             ("!until", "200".into()),
         ];
-        all.extend(letter.pairs());
-        assert_eq!(all.len(), letter.own());
-        let own = all.into_iter().map(|(n, v)| (n.into(), v.into_bytes()));
+        all.extend(dead_letter.pairs());
+        assert_eq!(all.len(), dead_letter.metadata_count());
+        let metadata = all.into_iter().map(|(n, v)| (n.into(), v.into_bytes()));
         let message = message.iter().map(|(n, v)| ((*n).into(), (*v).into()));
-        own.chain(message).collect()
+        metadata.chain(message).collect()
     }
 
     #[test]
@@ -234,11 +237,11 @@ mod tests {
             ("", ""),
         ];
         for omitted in [0, 7] {
-            let written = Letter {
+            let written = DeadLetterMetadata {
                 omitted,
-                ..letter()
+                ..dead_letter()
             };
-            let read = ReadLetter::parse(stored(&written, &message)).unwrap();
+            let read = ParsedDeadLetter::parse(stored(&written, &message)).unwrap();
             assert_eq!((&*read.topic, read.partition), ("orders", 3));
             assert_eq!((read.first, read.last), (written.first, written.last));
             assert_eq!((read.attempts, read.deliveries), (2, 3));
@@ -257,22 +260,25 @@ mod tests {
 
     #[test]
     fn invalid_dead_letter_is_rejected() {
-        assert!(ReadLetter::parse(Vec::new()).is_none());
-        let all = stored(&letter(), &[]);
-        assert!(ReadLetter::parse(all[1..].to_vec()).is_none());
-        assert!(ReadLetter::parse(all[..5].to_vec()).is_none(), "truncated");
+        assert!(ParsedDeadLetter::parse(Vec::new()).is_none());
+        let all = stored(&dead_letter(), &[]);
+        assert!(ParsedDeadLetter::parse(all[1..].to_vec()).is_none());
+        assert!(
+            ParsedDeadLetter::parse(all[..5].to_vec()).is_none(),
+            "truncated"
+        );
         let mut odd = all;
         odd[0].1 = b"1".to_vec();
-        assert!(ReadLetter::parse(odd).is_none());
+        assert!(ParsedDeadLetter::parse(odd).is_none());
     }
 
     #[test]
     fn error_is_truncated_at_char_boundary() {
         let long = "ä".repeat(600);
-        assert_eq!(cut(&long).len(), 1024);
+        assert_eq!(truncate_error(&long).len(), 1024);
         let odd = format!("x{long}");
-        assert_eq!(cut(&odd).len(), 1023);
-        assert_eq!(cut("short"), "short");
+        assert_eq!(truncate_error(&odd).len(), 1023);
+        assert_eq!(truncate_error("short"), "short");
         for (reason, text) in DeadLetterReason::ALL {
             assert_eq!(DeadLetterReason::parse(text.as_bytes()), Some(reason));
             assert_eq!(reason.to_string(), text);

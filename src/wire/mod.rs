@@ -19,22 +19,26 @@ mod route;
 pub(crate) mod topic;
 mod trace;
 
-pub(crate) use claim::{Claimant, PRESENCE};
-pub use entry::Malformed;
+pub(crate) use claim::{LeaseHolder, PRESENCE};
+pub use entry::DecodeError;
 pub(crate) use entry::{Entry, Field, REFERENCE};
-pub(crate) use headers::{ATTEMPTS_MAX, max_attempts, pack, pack_one};
 pub use headers::{HeaderIter, Headers};
-pub(crate) use id::ID_MAX;
+pub(crate) use headers::{MAX_ATTEMPTS_LEN, max_attempts, pack, pack_one};
+pub(crate) use id::MAX_ID_BYTES;
 pub use id::StreamId;
 pub(crate) use identity::{InstanceId, client_name, pod_name};
-pub(crate) use key_table::{KeyName, KeyRow, KeyUse, Owner};
+pub(crate) use key_table::{KeyKind, KeyName, KeyOwner, KeyRow};
 pub use key_table::{keys_of, keys_table};
 pub(crate) use keys::{
-    Keys, check_consumer, check_scope, check_topic, escaped, hash_tag, position_owner, slot_of,
+    Keys, check_consumer, check_scope, check_topic, escape_glob, hash_tag, position_owner, slot_of,
 };
 pub use letter::DeadLetterReason;
-pub(crate) use letter::{FIRST_ID, Letter, MOST_FIELDS, PAYLOAD_MISSING, ReadLetter};
-pub(crate) use payload::{REFERENCE_MAX, Reference};
-pub(crate) use position_value::{ORDINAL_MAX, Ordinal, POSITION_MAX, PositionValue, ResetMarker};
+pub(crate) use letter::{
+    DeadLetterMetadata, FIRST_ID, MAX_FIELDS, PAYLOAD_MISSING, ParsedDeadLetter,
+};
+pub(crate) use payload::{MAX_REFERENCE_BYTES, PayloadRef};
+pub(crate) use position_value::{
+    MAX_ORDINAL_BYTES, MAX_POSITION_BYTES, Ordinal, PositionValue, ResetMarker,
+};
 pub(crate) use route::{RoundRobin, XXH3, hash_of, partition_of, partition_of_hash};
 pub use trace::Traceparent;

@@ -11,26 +11,26 @@
 
 use super::{decimal, identity::random_bytes};
 
-const ID: usize = 32;
+const ID_DIGITS: usize = 32;
 
-const LENGTH: usize = 9;
+const MAX_LENGTH_DIGITS: usize = 9;
 
-pub(crate) const REFERENCE_MAX: usize = ID + 1 + LENGTH;
+pub(crate) const MAX_REFERENCE_BYTES: usize = ID_DIGITS + 1 + MAX_LENGTH_DIGITS;
 
 /// The upper limit of `MaxMessageBytes`.
-const MOST_BYTES: u64 = 512 << 20;
+const MAX_PAYLOAD_BYTES: u64 = 512 << 20;
 
 /// The ID and length of an external payload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Reference {
-    id: [u8; ID],
+pub(crate) struct PayloadRef {
+    id: [u8; ID_DIGITS],
     len: u32,
 }
 
-impl Reference {
+impl PayloadRef {
     /// Creates a reference with a new random ID.
-    pub(crate) fn mint(len: usize) -> Self {
-        let mut id = [0; ID];
+    pub(crate) fn generate(len: usize) -> Self {
+        let mut id = [0; ID_DIGITS];
         for (digits, byte) in id.chunks_exact_mut(2).zip(random_bytes()) {
             for (digit, half) in digits.iter_mut().zip([byte >> 4, byte & 0x0f]) {
                 *digit = b"0123456789abcdef"[usize::from(half)];
@@ -44,13 +44,13 @@ impl Reference {
 
     /// Accepts only the canonical form written by [`encode`](Self::encode).
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
-        let (id, rest) = text.split_first_chunk::<ID>()?;
+        let (id, rest) = text.split_first_chunk::<ID_DIGITS>()?;
         let length = rest.strip_prefix(b" ")?;
         let is_plain = |id: &[u8]| id.iter().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-        if !is_plain(id) || length.len() > LENGTH || length.first() == Some(&b'0') {
+        if !is_plain(id) || length.len() > MAX_LENGTH_DIGITS || length.first() == Some(&b'0') {
             return None;
         }
-        let len = decimal::parse(length).filter(|n| *n <= MOST_BYTES)?;
+        let len = decimal::parse(length).filter(|n| *n <= MAX_PAYLOAD_BYTES)?;
         Some(Self {
             id: *id,
             len: len as u32,
@@ -58,10 +58,10 @@ impl Reference {
     }
 
     /// Formats the value of field `x`.
-    pub(crate) fn encode(self, buf: &mut [u8; REFERENCE_MAX]) -> &[u8] {
-        buf[..ID].copy_from_slice(&self.id);
-        buf[ID] = b' ';
-        let end = decimal::write(buf, ID + 1, u64::from(self.len));
+    pub(crate) fn encode(self, buf: &mut [u8; MAX_REFERENCE_BYTES]) -> &[u8] {
+        buf[..ID_DIGITS].copy_from_slice(&self.id);
+        buf[ID_DIGITS] = b' ';
+        let end = decimal::write(buf, ID_DIGITS + 1, u64::from(self.len));
         &buf[..end]
     }
 
@@ -86,7 +86,7 @@ mod tests {
     const GOOD: &str = "0123456789abcdef0123456789abcdef";
 
     fn parse(text: impl AsRef<[u8]>) -> Option<usize> {
-        Reference::parse(text.as_ref()).map(Reference::len)
+        PayloadRef::parse(text.as_ref()).map(PayloadRef::len)
     }
 
     #[test]
@@ -136,22 +136,22 @@ mod tests {
 
     #[test]
     fn generated_ids_are_unique() {
-        let minted: BTreeSet<_> = (0..1000).map(|n| Reference::mint(n + 1).id).collect();
-        assert_eq!(minted.len(), 1000);
+        let generated: BTreeSet<_> = (0..1000).map(|n| PayloadRef::generate(n + 1).id).collect();
+        assert_eq!(generated.len(), 1000);
     }
 
     proptest! {
         #[test]
         fn references_round_trip(len in 1..=512usize << 20) {
-            let minted = Reference::mint(len);
-            let mut buf = [0; REFERENCE_MAX];
-            prop_assert_eq!(Reference::parse(minted.encode(&mut buf)), Some(minted));
+            let generated = PayloadRef::generate(len);
+            let mut buf = [0; MAX_REFERENCE_BYTES];
+            prop_assert_eq!(PayloadRef::parse(generated.encode(&mut buf)), Some(generated));
         }
 
         #[test]
         fn accepted_input_reencodes_identically(text in proptest::collection::vec(any::<u8>(), 0..50)) {
-            if let Some(read) = Reference::parse(&text) {
-                let mut buf = [0; REFERENCE_MAX];
+            if let Some(read) = PayloadRef::parse(&text) {
+                let mut buf = [0; MAX_REFERENCE_BYTES];
                 prop_assert_eq!(read.encode(&mut buf), &text[..]);
             }
         }

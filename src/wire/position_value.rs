@@ -3,15 +3,15 @@
 use std::{fmt, time::SystemTime};
 
 use super::{
-    decimal::{self, DIGITS_MAX},
-    id::{ID_MAX, StreamId},
+    decimal::{self, MAX_DIGITS},
+    id::{MAX_ID_BYTES, StreamId},
     identity::{GUID_LEN, InstanceId},
 };
-use crate::clock::{RoundTrip, parse_moment};
+use crate::clock::{IsoTimestamp, parse_timestamp};
 
-pub(crate) const POSITION_MAX: usize = ID_MAX + 1 + GUID_LEN;
+pub(crate) const MAX_POSITION_BYTES: usize = MAX_ID_BYTES + 1 + GUID_LEN;
 
-pub(crate) const ORDINAL_MAX: usize = ID_MAX + 1 + DIGITS_MAX;
+pub(crate) const MAX_ORDINAL_BYTES: usize = MAX_ID_BYTES + 1 + MAX_DIGITS;
 
 /// A stored position: `<id>|<instance>`, field `<partition>` of the position hash.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -34,7 +34,7 @@ impl PositionValue {
     }
 
     /// Formats the value into `buf` and returns the written bytes.
-    pub(crate) fn encode(self, buf: &mut [u8; POSITION_MAX]) -> &[u8] {
+    pub(crate) fn encode(self, buf: &mut [u8; MAX_POSITION_BYTES]) -> &[u8] {
         let bar = self.id.write(buf, 0);
         buf[bar] = b'|';
         let end = bar + 1 + GUID_LEN;
@@ -63,7 +63,7 @@ impl Ordinal {
     }
 
     /// Formats the value into `buf` and returns the written bytes.
-    pub(crate) fn encode(self, buf: &mut [u8; ORDINAL_MAX]) -> &[u8] {
+    pub(crate) fn encode(self, buf: &mut [u8; MAX_ORDINAL_BYTES]) -> &[u8] {
         let space = self.id.write(buf, 0);
         buf[space] = b' ';
         let end = decimal::write(buf, space + 1, self.entries);
@@ -90,7 +90,7 @@ impl ResetMarker {
     /// Returns `None` if the ID is invalid; ignore such markers.
     pub(crate) fn parse(value: &[u8]) -> Option<Self> {
         let (target, issued) = split_at_byte(value, b'|');
-        let issued = issued.and_then(|text| parse_moment(str::from_utf8(text).ok()?).ok());
+        let issued = issued.and_then(|text| parse_timestamp(str::from_utf8(text).ok()?).ok());
         Some(Self {
             target: StreamId::parse(target)?,
             issued,
@@ -102,7 +102,7 @@ impl fmt::Display for ResetMarker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.target)?;
         self.issued
-            .map_or(Ok(()), |t| write!(f, "|{}", RoundTrip(t)))
+            .map_or(Ok(()), |t| write!(f, "|{}", IsoTimestamp(t)))
     }
 }
 
@@ -153,22 +153,22 @@ mod tests {
         let (id, writer) = (StreamId::MAX, InstanceId::ADMIN);
         let position = PositionValue { id, writer };
         assert_eq!(
-            position.encode(&mut [0; POSITION_MAX]),
+            position.encode(&mut [0; MAX_POSITION_BYTES]),
             b"18446744073709551615-18446744073709551615|6f72616e-6765-4164-6d69-6e5265736574"
         );
         let ordinal = Ordinal {
             id,
             entries: u64::MAX,
         };
-        let mut buf = [0; ORDINAL_MAX];
-        assert_eq!(ordinal.encode(&mut buf).len(), ORDINAL_MAX);
+        let mut buf = [0; MAX_ORDINAL_BYTES];
+        assert_eq!(ordinal.encode(&mut buf).len(), MAX_ORDINAL_BYTES);
         assert_eq!(Ordinal::parse(&buf), Some(ordinal));
     }
 
     #[test]
     fn reset_marker_matches_redisevents_and_timestamp_is_optional() {
         let target = StreamId::new(1_699_999_999_999, i64::MAX as u64);
-        let issued = parse_moment("2026-11-29T20:21:00.1945215Z").ok();
+        let issued = parse_timestamp("2026-11-29T20:21:00.1945215Z").ok();
         let marker = ResetMarker { target, issued };
         let text = "1699999999999-9223372036854775807|2026-11-29T20:21:00.1945215+00:00";
         assert_eq!(marker.to_string(), text);
@@ -200,10 +200,10 @@ mod tests {
             let marker = ResetMarker { target: id, issued: Some(UNIX_EPOCH + Duration::from_millis(ms >> 24)) };
             prop_assert_eq!(ResetMarker::parse(marker.to_string().as_bytes()), Some(marker));
             let position = PositionValue { id, writer: InstanceId::derive(&name) };
-            let mut buf = [0; POSITION_MAX];
+            let mut buf = [0; MAX_POSITION_BYTES];
             prop_assert_eq!(PositionValue::parse(position.encode(&mut buf)), Some(position));
             let ordinal = Ordinal { id, entries };
-            let mut buf = [0; ORDINAL_MAX];
+            let mut buf = [0; MAX_ORDINAL_BYTES];
             prop_assert_eq!(Ordinal::parse(ordinal.encode(&mut buf)), Some(ordinal));
         }
     }

@@ -14,7 +14,7 @@ pub(crate) mod field {
     pub(crate) const PARTITIONS: &str = "partitions";
     /// [`VERSION`](super::VERSION), decimal.
     pub(crate) const VERSION: &str = "v";
-    /// Creation time in [`RoundTrip`](crate::clock::RoundTrip) format. Informational only.
+    /// Creation time in [`IsoTimestamp`](crate::clock::IsoTimestamp) format. Informational only.
     pub(crate) const CREATED: &str = "createdUtc";
     /// The number of messages each partition keeps. Other implementations write it only at creation.
     pub(crate) const MAX_LEN: &str = "maxLen";
@@ -71,7 +71,7 @@ pub(crate) fn check_partitioner(
 
 /// The result of reconciling the configured and stored partition counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Decision {
+pub(crate) enum PartitionDecision {
     /// No count is stored.
     Create(u32),
     /// Use the stored count.
@@ -80,7 +80,7 @@ pub(crate) enum Decision {
     Grow { from: u32, to: u32 },
 }
 
-impl Decision {
+impl PartitionDecision {
     pub(crate) fn partitions(self) -> u32 {
         match self {
             Self::Create(n) | Self::Keep(n) | Self::Grow { to: n, .. } => n,
@@ -91,11 +91,11 @@ impl Decision {
 /// Chooses the partition count: configured, else stored, else [`DEFAULT_PARTITIONS`].
 ///
 /// Fails if the count would be 0 or decrease, or if the topic uses another format version.
-pub(crate) fn decide(
+pub(crate) fn resolve_partitions(
     topic: &str,
     configured: Option<u32>,
     record: &TopicRecord,
-) -> Result<Decision, Error> {
+) -> Result<PartitionDecision, Error> {
     if let Some(version) = record.version.filter(|v| *v != i64::from(VERSION)) {
         return Err(Error::config(format!(
             "topic {topic:?} uses version {version} of the entry format, but this release \
@@ -110,9 +110,11 @@ pub(crate) fn decide(
             "topic {topic:?} has {recorded} partitions and is set to {configured}, which \
              would leave messages unread; set {recorded} or more, or remove the setting"
         ))),
-        (Some(to), Some(from)) if to > from => Ok(Decision::Grow { from, to }),
-        (_, Some(recorded)) => Ok(Decision::Keep(recorded)),
-        (configured, None) => Ok(Decision::Create(configured.unwrap_or(DEFAULT_PARTITIONS))),
+        (Some(to), Some(from)) if to > from => Ok(PartitionDecision::Grow { from, to }),
+        (_, Some(recorded)) => Ok(PartitionDecision::Keep(recorded)),
+        (configured, None) => Ok(PartitionDecision::Create(
+            configured.unwrap_or(DEFAULT_PARTITIONS),
+        )),
     }
 }
 
@@ -149,7 +151,7 @@ mod tests {
 
     #[test]
     fn configured_count_can_grow_but_not_shrink_topic() {
-        use Decision::{Create, Grow, Keep};
+        use PartitionDecision::{Create, Grow, Keep};
         for (configured, recorded, expected) in [
             (None, None, Some(Create(2))),
             (Some(8), None, Some(Create(8))),
@@ -163,7 +165,7 @@ mod tests {
             (Some(3), Some("0"), Some(Create(3))),
             (None, Some("many"), Some(Create(2))),
         ] {
-            let decision = decide("orders", configured, &record(recorded, Some("1")));
+            let decision = resolve_partitions("orders", configured, &record(recorded, Some("1")));
             assert_eq!(decision.ok(), expected, "{configured:?} {recorded:?}");
             if let (Some(d), Some(n)) = (expected, configured) {
                 assert_eq!(d.partitions(), n);
@@ -174,28 +176,29 @@ mod tests {
 
     #[test]
     fn shrink_error_names_topic_and_both_counts() {
-        let e = decide("orders", Some(4), &record(Some("16"), None)).unwrap_err();
+        let e = resolve_partitions("orders", Some(4), &record(Some("16"), None)).unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Config);
         let text = e.to_string();
         assert!(
             ["\"orders\"", "16", "4"].iter().all(|s| text.contains(s)),
             "{text}"
         );
-        let e = decide("orders", Some(0), &TopicRecord::default()).unwrap_err();
+        let e = resolve_partitions("orders", Some(0), &TopicRecord::default()).unwrap_err();
         assert!(e.to_string().contains("\"orders\""), "{e}");
     }
 
     #[test]
     fn other_versions_are_rejected_and_unparsable_ones_ignored() {
         for version in ["2", "0", "-1", " 7 "] {
-            let e = decide("orders", Some(2), &record(Some("2"), Some(version))).unwrap_err();
+            let e = resolve_partitions("orders", Some(2), &record(Some("2"), Some(version)))
+                .unwrap_err();
             assert_eq!(e.kind(), ErrorKind::Config);
             let named = format!("version {} ", version.trim());
             assert!(e.to_string().contains(&named), "{e}");
         }
         for version in [Some("1"), Some("01"), Some(""), Some("one"), None] {
-            let decision = decide("orders", None, &record(Some("2"), version));
-            assert_eq!(decision.unwrap(), Decision::Keep(2), "{version:?}");
+            let decision = resolve_partitions("orders", None, &record(Some("2"), version));
+            assert_eq!(decision.unwrap(), PartitionDecision::Keep(2), "{version:?}");
         }
     }
 

@@ -24,14 +24,15 @@ impl Traceparent {
     pub fn parse(text: &str) -> Option<Self> {
         let bytes: [u8; 55] = text.as_bytes().try_into().ok()?;
         let lower_hex = |b: &u8| matches!(b, b'0'..=b'9' | b'a'..=b'f');
-        let named = |part: &[u8]| part.iter().all(lower_hex) && part.iter().any(|b| *b != b'0');
-        let whole = bytes.starts_with(b"00-")
-            && named(&bytes[3..35])
+        let is_valid_id =
+            |part: &[u8]| part.iter().all(lower_hex) && part.iter().any(|b| *b != b'0');
+        let is_valid = bytes.starts_with(b"00-")
+            && is_valid_id(&bytes[3..35])
             && bytes[35] == b'-'
-            && named(&bytes[36..52])
+            && is_valid_id(&bytes[36..52])
             && bytes[52] == b'-'
             && bytes[53..].iter().all(lower_hex);
-        whole.then_some(Self(bytes))
+        is_valid.then_some(Self(bytes))
     }
 
     /// Returns the text form.
@@ -78,9 +79,9 @@ mod tests {
     fn formats_and_parses_w3c_example() {
         let trace = 0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736_u128.to_be_bytes();
         let span = 0x00f0_67aa_0ba9_02b7_u64.to_be_bytes();
-        let made = Traceparent::new(trace, span, 1);
-        assert_eq!(made.as_str(), TEXT);
-        assert_eq!(Traceparent::parse(TEXT), Some(made));
+        let built = Traceparent::new(trace, span, 1);
+        assert_eq!(built.as_str(), TEXT);
+        assert_eq!(Traceparent::parse(TEXT), Some(built));
     }
 
     #[test]

@@ -8,9 +8,9 @@ use std::{
 };
 
 #[global_allocator]
-static COUNTING: Counting = Counting;
+static COUNTING: CountingAllocator = CountingAllocator;
 
-struct Counting;
+struct CountingAllocator;
 
 /// Allocation and reallocation totals of one thread.
 struct Slot {
@@ -31,19 +31,19 @@ static TABLE: [Slot; SLOTS] = [const {
 static USED: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
-    static MINE: Cell<Option<usize>> = const { Cell::new(None) };
+    static SLOT_INDEX: Cell<Option<usize>> = const { Cell::new(None) };
 }
 
 /// Records an allocation without allocating. Does nothing during thread-local teardown.
 fn count(bytes: usize) {
-    let _ = MINE.try_with(|mine| {
-        let at = mine.get().unwrap_or_else(|| {
+    let _ = SLOT_INDEX.try_with(|slot_index| {
+        let at = slot_index.get().unwrap_or_else(|| {
             let at = USED.fetch_add(1, Relaxed);
             if let Some(slot) = TABLE.get(at) {
                 slot.thread
                     .store(rustix::thread::gettid().as_raw_nonzero().get(), Relaxed);
             }
-            mine.set(Some(at));
+            slot_index.set(Some(at));
             at
         });
         if let Some(slot) = TABLE.get(at) {
@@ -55,7 +55,7 @@ fn count(bytes: usize) {
 
 // SAFETY: every call is forwarded unchanged to the system allocator. Counting only touches atomics
 // and a const thread-local without a destructor, so it neither allocates nor unwinds.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size());
         // SAFETY: the caller upholds the contract of `alloc`.
@@ -82,7 +82,7 @@ unsafe impl GlobalAlloc for Counting {
 
 /// Allocation totals of a running thread.
 #[derive(Debug)]
-pub struct Count {
+pub struct AllocCount {
     pub name: String,
     thread: i32,
     pub calls: u64,
@@ -90,7 +90,7 @@ pub struct Count {
 }
 
 /// Returns the totals of all running threads whose name starts with one of `names`.
-pub fn sample(names: &[&str]) -> Vec<Count> {
+pub fn sample(names: &[&str]) -> Vec<AllocCount> {
     assert!(USED.load(Relaxed) < SLOTS, "more threads than slots");
     let mut found = Vec::new();
     for task in fs::read_dir("/proc/self/task").unwrap() {
@@ -105,7 +105,7 @@ pub fn sample(names: &[&str]) -> Vec<Count> {
             // Thread IDs are reused; the newest slot belongs to the running thread.
             let slot = TABLE.iter().rfind(|s| s.thread.load(Relaxed) == thread);
             let of = |n: fn(&Slot) -> &AtomicU64| slot.map_or(0, |s| n(s).load(Relaxed));
-            found.push(Count {
+            found.push(AllocCount {
                 name,
                 thread,
                 calls: of(|s| &s.calls),
@@ -118,13 +118,13 @@ pub fn sample(names: &[&str]) -> Vec<Count> {
 }
 
 /// Returns the difference between two samples of the same threads.
-pub fn between(before: &[Count], after: Vec<Count>) -> Vec<Count> {
-    let threads = |all: &[Count]| all.iter().map(|c| c.thread).collect::<Vec<_>>();
+pub fn between(before: &[AllocCount], after: Vec<AllocCount>) -> Vec<AllocCount> {
+    let threads = |all: &[AllocCount]| all.iter().map(|c| c.thread).collect::<Vec<_>>();
     assert_eq!(threads(before), threads(&after), "the threads changed");
-    let mut grown = after;
-    for (c, b) in grown.iter_mut().zip(before) {
+    let mut deltas = after;
+    for (c, b) in deltas.iter_mut().zip(before) {
         c.calls -= b.calls;
         c.bytes -= b.bytes;
     }
-    grown
+    deltas
 }

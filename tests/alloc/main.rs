@@ -24,14 +24,14 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use streamlane::{
-    As, Batch, BufferedPublisher, Codec, Consumer, ConsumerBuilder, DedicatedPublisher, Delivery,
-    HandlerResult, HasHandler, Message, MessageType, Outgoing, Persist, ProducerSettings, Result,
-    Schema, Scratch, Settings, StreamId, Streams, TopicSettings, TypedBatchHandler,
+    Batch, BufferedPublisher, Codec, Consumer, ConsumerBuilder, DedicatedPublisher, Delivery,
+    HandlerResult, HasHandler, Message, MessageType, Persist, ProducerSettings, Record, Result,
+    Schema, Scratch, Settings, StreamId, Streams, TopicSettings, TypedBatchHandler, WithType,
     testing::{PrivateServer, Reply},
     typed, typed_batch,
 };
 
-use counting::Count;
+use counting::AllocCount;
 use window::{Pacer, Window};
 
 /// Number of measured messages, across all threads.
@@ -41,28 +41,28 @@ static MESSAGES: LazyLock<usize> =
 const WARM_UP: usize = 5000;
 const PARTITIONS: usize = 2;
 const BATCH: usize = 100;
-const OFTEN: Duration = Duration::from_millis(1);
+const FLUSH_INTERVAL: Duration = Duration::from_millis(1);
 
 const BODY: &[u8] =
     br#"{"id":4711,"customer":"a customer's name","items":[{"sku":"A-1","count":2}]}"#;
 /// Larger than any measured message.
 const LARGE: [u8; 500] = [b'x'; 500];
 /// A body above the claim check threshold.
-const APART: [u8; 1100] = [b'x'; 1100];
+const EXTERNAL_BODY: [u8; 1100] = [b'x'; 1100];
 const TRACE: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
-struct Scene {
+struct Fixture {
     server: PrivateServer,
     streams: Streams,
 }
 
-type Path = (&'static str, fn(&Scene) -> Vec<Count>);
+type Case = (&'static str, fn(&Fixture) -> Vec<AllocCount>);
 
-const PATHS: [Path; 22] = [
+const CASES: [Case; 22] = [
     ("dedicated publish", dedicated_publish),
     ("dedicated batches", dedicated_batches),
-    ("publish under a dedupe id", publish_once),
-    ("publish with an external payload", publish_apart),
+    ("publish under a dedupe id", publish_deduplicated),
+    ("publish with an external payload", publish_external),
     ("shared publish", shared_publish),
     ("buffered publish", buffered_publish),
     ("buffered JSON publish", buffered_json_publish),
@@ -78,7 +78,7 @@ const PATHS: [Path; 22] = [
     ("filtered read", filtered_read),
     ("batches of a group, acknowledged", group_batches),
     ("messages of a group, acknowledged", group_messages),
-    ("read of external payloads", apart_read),
+    ("read of external payloads", external_read),
     ("positions stored with each batch", sync_positions),
     ("position flush, publishing to handling", position_flush),
 ];
@@ -86,7 +86,7 @@ const PATHS: [Path; 22] = [
 fn main() -> ExitCode {
     let args: Vec<String> = env::args().skip(1).collect();
     if args.iter().any(|a| a == "--list") {
-        for (name, _) in PATHS {
+        for (name, _) in CASES {
             println!("{name}: test");
         }
         return ExitCode::SUCCESS;
@@ -96,14 +96,14 @@ fn main() -> ExitCode {
         words.peek().is_none() || words.any(|w| name.contains(w.as_str()))
     };
     let started = Instant::now();
-    let scene = Scene::new();
-    let (mut passed, mut failed, mut left_out) = (0, 0, 0);
-    for (name, path) in PATHS {
+    let fixture = Fixture::new();
+    let (mut passed, mut failed, mut filtered_out) = (0, 0, 0);
+    for (name, case) in CASES {
         if !wanted(name) {
-            left_out += 1;
+            filtered_out += 1;
             continue;
         }
-        let Ok(counts) = catch_unwind(AssertUnwindSafe(|| path(&scene))) else {
+        let Ok(counts) = catch_unwind(AssertUnwindSafe(|| case(&fixture))) else {
             println!("{name} ... FAILED");
             failed += 1;
             continue;
@@ -124,14 +124,14 @@ fn main() -> ExitCode {
     }
     println!(
         "\ntest result: {}. {passed} passed; {failed} failed; 0 ignored; 0 measured; \
-         {left_out} filtered out; finished in {:.2}s\n",
+         {filtered_out} filtered out; finished in {:.2}s\n",
         if failed == 0 { "ok" } else { "FAILED" },
         started.elapsed().as_secs_f64()
     );
     ExitCode::from(u8::from(failed > 0))
 }
 
-impl Scene {
+impl Fixture {
     /// Starts a server and fills the topic that the consumer cases read.
     fn new() -> Self {
         let server = PrivateServer::start().unwrap();
@@ -140,7 +140,7 @@ impl Scene {
                 .partitions(PARTITIONS as u32)
                 .max_len(10_000_000)
         };
-        let apart = |ttl| {
+        let claim_check_topic = |ttl| {
             topic()
                 .claim_check(true)
                 .payload_inline_max(1024)
@@ -150,16 +150,16 @@ impl Scene {
             .connection_string(server.url())
             .with_topic("orders", topic())
             .with_topic("live", topic())
-            .with_topic("apart", apart(Duration::from_hours(1)))
-            .with_topic("passing", apart(Duration::from_secs(1)));
+            .with_topic("apart", claim_check_topic(Duration::from_hours(1)))
+            .with_topic("passing", claim_check_topic(Duration::from_secs(1)));
         let streams = Streams::open(settings).unwrap();
-        let scene = Self { server, streams };
-        scene.fill("orders", &order());
-        scene
+        let fixture = Self { server, streams };
+        fixture.fill("orders", &order());
+        fixture
     }
 
     /// Publishes enough copies of `message` for any consumer case.
-    fn fill(&self, topic: &str, message: &Outgoing<'static>) {
+    fn fill(&self, topic: &str, message: &Record<'static>) {
         let mut publisher = self.streams.publisher(topic).unwrap().dedicated();
         // The measurement can start and end up to one batch late.
         let each = WARM_UP + *MESSAGES / PARTITIONS + 2 * BATCH;
@@ -180,8 +180,8 @@ impl Scene {
     }
 }
 
-fn order() -> Outgoing<'static> {
-    Outgoing::new("OrderPlaced", BODY)
+fn order() -> Record<'static> {
+    Record::new("OrderPlaced", BODY)
         .key("order-4711")
         .correlation_id("checkout-77")
         .traceparent(TRACE)
@@ -209,7 +209,7 @@ const PLACED: Placed = Placed {
 // -- publishing
 
 /// Runs each of `calls` on its own thread and counts its allocations after the warm-up.
-fn on_publisher_threads(calls: Vec<Box<dyn FnMut(usize) + Send>>, step: usize) -> Vec<Count> {
+fn on_publisher_threads(calls: Vec<Box<dyn FnMut(usize) + Send>>, step: usize) -> Vec<AllocCount> {
     on_publisher_threads_and(&[], calls, step)
 }
 
@@ -218,7 +218,7 @@ fn on_publisher_threads_and(
     others: &[&str],
     calls: Vec<Box<dyn FnMut(usize) + Send>>,
     step: usize,
-) -> Vec<Count> {
+) -> Vec<AllocCount> {
     let window = Arc::new(Window::new(calls.len()));
     let share = *MESSAGES / calls.len();
     thread::scope(|s| {
@@ -227,9 +227,9 @@ fn on_publisher_threads_and(
             let name = "publisher".to_owned();
             let run = move || {
                 (0..WARM_UP).step_by(step).for_each(&mut call);
-                window.hold();
+                window.wait_for_sample();
                 (0..share).step_by(step).for_each(&mut call);
-                window.hold();
+                window.wait_for_sample();
             };
             thread::Builder::new()
                 .name(name)
@@ -256,18 +256,18 @@ fn publish_one(publisher: &mut DedicatedPublisher, n: usize) {
     }
 }
 
-fn with_room(results: usize) -> Vec<Result<StreamId>> {
+fn result_buffer(results: usize) -> Vec<Result<StreamId>> {
     Vec::with_capacity(results)
 }
 
-fn dedicated_publish(scene: &Scene) -> Vec<Count> {
-    let mut publisher = scene.streams.publisher("published").unwrap().dedicated();
+fn dedicated_publish(fixture: &Fixture) -> Vec<AllocCount> {
+    let mut publisher = fixture.streams.publisher("published").unwrap().dedicated();
     let call = move |n| publish_one(&mut publisher, n);
     on_publisher_threads(vec![Box::new(call)], 1)
 }
 
-fn publish_once(scene: &Scene) -> Vec<Count> {
-    let mut publisher = scene.streams.publisher("published").unwrap().dedicated();
+fn publish_deduplicated(fixture: &Fixture) -> Vec<AllocCount> {
+    let mut publisher = fixture.streams.publisher("published").unwrap().dedicated();
     let call = move |n: usize| {
         let id = n.to_be_bytes();
         let draft = publisher.message("OrderPlaced", BODY).key(&id);
@@ -277,18 +277,18 @@ fn publish_once(scene: &Scene) -> Vec<Count> {
     on_publisher_threads(vec![Box::new(call)], 1)
 }
 
-fn publish_apart(scene: &Scene) -> Vec<Count> {
-    let mut publisher = scene.streams.publisher("passing").unwrap().dedicated();
+fn publish_external(fixture: &Fixture) -> Vec<AllocCount> {
+    let mut publisher = fixture.streams.publisher("passing").unwrap().dedicated();
     let call = move |_| {
-        let id = publisher.publish("order-4711", "OrderPlaced", APART);
+        let id = publisher.publish("order-4711", "OrderPlaced", EXTERNAL_BODY);
         id.unwrap();
     };
     on_publisher_threads(vec![Box::new(call)], 1)
 }
 
-fn dedicated_batches(scene: &Scene) -> Vec<Count> {
-    let mut publisher = scene.streams.publisher("published").unwrap().dedicated();
-    let (batch, mut results) = (vec![order(); BATCH], with_room(BATCH));
+fn dedicated_batches(fixture: &Fixture) -> Vec<AllocCount> {
+    let mut publisher = fixture.streams.publisher("published").unwrap().dedicated();
+    let (batch, mut results) = (vec![order(); BATCH], result_buffer(BATCH));
     let call = move |_| {
         results.clear();
         publisher.publish_batch_into(&batch, &mut results);
@@ -297,8 +297,8 @@ fn dedicated_batches(scene: &Scene) -> Vec<Count> {
     on_publisher_threads(vec![Box::new(call)], BATCH)
 }
 
-fn shared_publish(scene: &Scene) -> Vec<Count> {
-    let publisher = scene.streams.publisher("published").unwrap();
+fn shared_publish(fixture: &Fixture) -> Vec<AllocCount> {
+    let publisher = fixture.streams.publisher("published").unwrap();
     let call = || -> Box<dyn FnMut(usize) + Send> {
         let publisher = publisher.clone();
         Box::new(move |n| {
@@ -316,53 +316,56 @@ fn shared_publish(scene: &Scene) -> Vec<Count> {
     on_publisher_threads(vec![call(), call()], 1)
 }
 
-fn buffered_publish(scene: &Scene) -> Vec<Count> {
-    through_a_queue(scene, |publisher| publisher.enqueue(&order()))
+fn buffered_publish(fixture: &Fixture) -> Vec<AllocCount> {
+    measure_buffered(fixture, |publisher| publisher.enqueue(&order()))
 }
 
-fn buffered_json_publish(scene: &Scene) -> Vec<Count> {
-    through_a_queue(scene, |publisher| publisher.enqueue_json("k", &PLACED))
+fn buffered_json_publish(fixture: &Fixture) -> Vec<AllocCount> {
+    measure_buffered(fixture, |publisher| publisher.enqueue_json("k", &PLACED))
 }
 
 /// Small enough that callers already block on a full queue during the warm-up.
-const QUEUE: usize = 64;
-const TAKEN: usize = 32;
+const MAX_QUEUE: usize = 64;
+const MAX_BATCH: usize = 32;
 
 /// Measures the caller and the sender thread while the queue is mostly full.
-fn through_a_queue(scene: &Scene, enqueue: fn(&BufferedPublisher) -> Result<()>) -> Vec<Count> {
+fn measure_buffered(
+    fixture: &Fixture,
+    enqueue: fn(&BufferedPublisher) -> Result<()>,
+) -> Vec<AllocCount> {
     let producer = ProducerSettings::new("buffered")
-        .max_queue(QUEUE as u32)
-        .max_batch(TAKEN as u32);
-    let settings = scene.streams.settings().clone().with_producer(producer);
+        .max_queue(MAX_QUEUE as u32)
+        .max_batch(MAX_BATCH as u32);
+    let settings = fixture.streams.settings().clone().with_producer(producer);
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.buffered("buffered").unwrap();
     let large = order().header("text", &LARGE);
     publisher.enqueue(&large).unwrap();
     // Allocate the maximum number of buffers: a full queue plus a full batch in flight.
-    let mut most = 0;
-    while most < (QUEUE + TAKEN) as u64 {
+    let mut peak_queued = 0;
+    while peak_queued < (MAX_QUEUE + MAX_BATCH) as u64 {
         assert!(publisher.flush(Duration::from_secs(20)).is_clean());
-        scene.server.pause().unwrap();
+        fixture.server.pause().unwrap();
         for _ in 0..2 {
             while publisher.try_enqueue(&large).is_ok() {}
             // Let the sender thread take a batch.
             let _ = publisher.flush(Duration::from_millis(50));
         }
-        most = publisher.queued();
-        scene.server.resume().unwrap();
+        peak_queued = publisher.queued();
+        fixture.server.resume().unwrap();
     }
     assert!(publisher.flush(Duration::from_secs(20)).is_clean());
-    let theirs = publisher.clone();
-    let call = move |_| enqueue(&theirs).unwrap();
+    let shared_handle = publisher.clone();
+    let call = move |_| enqueue(&shared_handle).unwrap();
     // The first blocking enqueue allocates. Pause the server to force it during the warm-up.
-    scene.server.pause().unwrap();
+    fixture.server.pause().unwrap();
     let counts = thread::scope(|s| {
         s.spawn(|| {
-            while publisher.queued() < (QUEUE + TAKEN) as u64 {
+            while publisher.queued() < (MAX_QUEUE + MAX_BATCH) as u64 {
                 thread::sleep(Duration::from_millis(1));
             }
             thread::sleep(Duration::from_millis(50));
-            scene.server.resume().unwrap();
+            fixture.server.resume().unwrap();
         });
         on_publisher_threads_and(&["pump"], vec![Box::new(call)], 1)
     });
@@ -371,15 +374,15 @@ fn through_a_queue(scene: &Scene, enqueue: fn(&BufferedPublisher) -> Result<()>)
     counts
 }
 
-fn shared_json_publish(scene: &Scene) -> Vec<Count> {
-    let publisher = scene.streams.publisher("published").unwrap();
+fn shared_json_publish(fixture: &Fixture) -> Vec<AllocCount> {
+    let publisher = fixture.streams.publisher("published").unwrap();
     let call = || -> Box<dyn FnMut(usize) + Send> {
         let publisher = publisher.clone();
         Box::new(move |n| {
             let id = if n.is_multiple_of(2) {
                 publisher.publish_json([b'k', n as u8], &PLACED)
             } else {
-                publisher.publish_json("k", &As("OrderNoted", &PLACED))
+                publisher.publish_json("k", &WithType("OrderNoted", &PLACED))
             };
             id.unwrap();
         })
@@ -387,8 +390,8 @@ fn shared_json_publish(scene: &Scene) -> Vec<Count> {
     on_publisher_threads(vec![call(), call()], 1)
 }
 
-fn dedicated_json_batches(scene: &Scene) -> Vec<Count> {
-    let mut publisher = scene.streams.publisher("published").unwrap().dedicated();
+fn dedicated_json_batches(fixture: &Fixture) -> Vec<AllocCount> {
+    let mut publisher = fixture.streams.publisher("published").unwrap().dedicated();
     let (batch, mut results) = ([("k", PLACED); BATCH], Vec::with_capacity(BATCH));
     let call = move |_| {
         results.clear();
@@ -398,8 +401,8 @@ fn dedicated_json_batches(scene: &Scene) -> Vec<Count> {
     on_publisher_threads(vec![Box::new(call)], BATCH)
 }
 
-fn json_with_options(scene: &Scene) -> Vec<Count> {
-    let publisher = scene.streams.publisher("published").unwrap();
+fn json_with_options(fixture: &Fixture) -> Vec<AllocCount> {
+    let publisher = fixture.streams.publisher("published").unwrap();
     let mut scratch = Scratch::default();
     let call = move |_| {
         let body = scratch.encode_json(&PLACED).unwrap();
@@ -412,13 +415,13 @@ fn json_with_options(scene: &Scene) -> Vec<Count> {
 // -- reading
 
 /// Measures a consumer's lanes and, if present, its flusher.
-fn on_lanes(
+fn measure_lanes(
     flusher: bool,
     start: impl FnOnce(Box<dyn Fn() -> Pacer + Send + Sync>) -> ConsumerBuilder<HasHandler>,
-) -> Vec<Count> {
+) -> Vec<AllocCount> {
     let window = Arc::new(Window::new(PARTITIONS));
-    let theirs = Arc::clone(&window);
-    let pacer = move || Pacer::new(&theirs, WARM_UP, *MESSAGES / PARTITIONS);
+    let shared_handle = Arc::clone(&window);
+    let pacer = move || Pacer::new(&shared_handle, WARM_UP, *MESSAGES / PARTITIONS);
     let consumer: Consumer = start(Box::new(pacer)).start().unwrap();
     let counts = window.measure(&["lane", "positions"]);
     assert_eq!(
@@ -428,12 +431,12 @@ fn on_lanes(
     );
     assert!(consumer.partitions().iter().all(|p| p.failures == 0));
     let stopped = consumer.stop();
-    assert!(stopped.still_running.is_empty() && stopped.unsaved.is_empty());
+    assert!(stopped.still_running.is_empty() && stopped.uncommitted.is_empty());
     counts
 }
 
 /// Accesses every field of the message.
-fn look(m: &Message<'_>) -> HandlerResult {
+fn check_message(m: &Message<'_>) -> HandlerResult {
     assert!(m.body() == BODY && m.message_type() == "OrderPlaced" && m.key() == "order-4711");
     assert!(m.correlation_id() == "checkout-77" && m.traceparent().is_some_and(|t| t == TRACE));
     assert_eq!(m.headers().get("tenant")?, Some(&b"north"[..]));
@@ -442,14 +445,14 @@ fn look(m: &Message<'_>) -> HandlerResult {
     Ok(())
 }
 
-fn batch_read(scene: &Scene) -> Vec<Count> {
-    on_lanes(true, |pacer| {
-        let builder = scene.reader("batches").persist_interval(OFTEN);
+fn batch_read(fixture: &Fixture) -> Vec<AllocCount> {
+    measure_lanes(true, |pacer| {
+        let builder = fixture.reader("batches").persist_interval(FLUSH_INTERVAL);
         builder.batches(move |_| {
             let mut pacer = pacer();
             move |b: &Batch<'_>| -> HandlerResult {
-                b.each(look)?;
-                pacer.saw(b.len());
+                b.each(check_message)?;
+                pacer.advance(b.len());
                 Ok(())
             }
         })
@@ -463,16 +466,19 @@ fn reading_messages(
     builder.messages(move |_| {
         let mut pacer = pacer();
         move |m: &Message<'_>| -> HandlerResult {
-            look(m)?;
-            pacer.saw(1);
+            check_message(m)?;
+            pacer.advance(1);
             Ok(())
         }
     })
 }
 
-fn message_handler(scene: &Scene) -> Vec<Count> {
-    on_lanes(true, |pacer| {
-        let builder = scene.reader("messages").persist_interval(OFTEN).park(3);
+fn message_handler(fixture: &Fixture) -> Vec<AllocCount> {
+    measure_lanes(true, |pacer| {
+        let builder = fixture
+            .reader("messages")
+            .persist_interval(FLUSH_INTERVAL)
+            .dead_letter_after(3);
         reading_messages(builder, pacer)
     })
 }
@@ -487,14 +493,14 @@ impl Schema for Order<'static> {
     type Of<'a> = Order<'a>;
 }
 
-fn json_handler(scene: &Scene) -> Vec<Count> {
-    on_lanes(true, |pacer| {
-        let builder = scene.reader("json").persist_interval(OFTEN);
+fn json_handler(fixture: &Fixture) -> Vec<AllocCount> {
+    measure_lanes(true, |pacer| {
+        let builder = fixture.reader("json").persist_interval(FLUSH_INTERVAL);
         builder.json(move |_| {
             let mut pacer = pacer();
             typed::<Order>(move |order, _| {
                 assert!(order.id == 4711 && order.customer == "a customer's name");
-                pacer.saw(1);
+                pacer.advance(1);
                 Ok(())
             })
         })
@@ -507,122 +513,128 @@ fn orders(mut pacer: Pacer) -> impl for<'a> TypedBatchHandler<Value<'a> = Order<
         for order in orders {
             assert!(order.id == 4711 && order.customer == "a customer's name");
         }
-        pacer.saw(orders.len());
+        pacer.advance(orders.len());
         Ok(())
     })
 }
 
-fn json_batch_handler(scene: &Scene) -> Vec<Count> {
-    on_lanes(true, |pacer| {
-        let builder = scene.reader("json-batches").persist_interval(OFTEN);
+fn json_batch_handler(fixture: &Fixture) -> Vec<AllocCount> {
+    measure_lanes(true, |pacer| {
+        let builder = fixture
+            .reader("json-batches")
+            .persist_interval(FLUSH_INTERVAL);
         builder.json_batches(move |_| orders(pacer()))
     })
 }
 
 /// A custom codec that copies the body into the scratch buffer before parsing.
 #[derive(Clone)]
-struct Unpacked;
+struct CopyingCodec;
 
-impl<'a> Codec<'a, Order<'a>> for Unpacked {
-    fn decode(&mut self, body: &'a [u8], room: &'a mut Vec<u8>) -> HandlerResult<Order<'a>> {
-        room.extend_from_slice(body);
-        let mut words = std::str::from_utf8(room)?.split('"');
+impl<'a> Codec<'a, Order<'a>> for CopyingCodec {
+    fn decode(&mut self, body: &'a [u8], buffer: &'a mut Vec<u8>) -> HandlerResult<Order<'a>> {
+        buffer.extend_from_slice(body);
+        let mut words = std::str::from_utf8(buffer)?.split('"');
         let id = words.nth(2).ok_or("no id")?.trim_matches([':', ',']);
         let (id, customer) = (id.parse()?, words.nth(2).ok_or("no customer")?);
         Ok(Order { id, customer })
     }
 }
 
-fn codec_handler(scene: &Scene) -> Vec<Count> {
-    on_lanes(true, |pacer| {
-        let builder = scene.reader("codec").persist_interval(OFTEN);
-        builder.codec(Unpacked, move |_| {
+fn codec_handler(fixture: &Fixture) -> Vec<AllocCount> {
+    measure_lanes(true, |pacer| {
+        let builder = fixture.reader("codec").persist_interval(FLUSH_INTERVAL);
+        builder.codec(CopyingCodec, move |_| {
             let mut pacer = pacer();
             typed::<Order>(move |order, _| {
                 assert!(order.id == 4711 && order.customer == "a customer's name");
-                pacer.saw(1);
+                pacer.advance(1);
                 Ok(())
             })
         })
     })
 }
 
-fn codec_batch_handler(scene: &Scene) -> Vec<Count> {
-    on_lanes(true, |pacer| {
-        let builder = scene.reader("codec-batches").persist_interval(OFTEN);
-        builder.codec_batches(Unpacked, move |_| orders(pacer()))
+fn codec_batch_handler(fixture: &Fixture) -> Vec<AllocCount> {
+    measure_lanes(true, |pacer| {
+        let builder = fixture
+            .reader("codec-batches")
+            .persist_interval(FLUSH_INTERVAL);
+        builder.codec_batches(CopyingCodec, move |_| orders(pacer()))
     })
 }
 
-fn filtered_read(scene: &Scene) -> Vec<Count> {
-    on_lanes(true, |pacer| {
-        let builder = scene.reader("filtered").persist_interval(OFTEN);
+fn filtered_read(fixture: &Fixture) -> Vec<AllocCount> {
+    measure_lanes(true, |pacer| {
+        let builder = fixture.reader("filtered").persist_interval(FLUSH_INTERVAL);
         reading_messages(builder.filter(["Other", "OrderPlaced"]), pacer)
     })
 }
 
 /// Returns a builder for a work queue consumer.
-fn worker(scene: &Scene, name: &str) -> ConsumerBuilder {
-    scene.reader(name).delivery(Delivery::WorkQueue)
+fn worker(fixture: &Fixture, name: &str) -> ConsumerBuilder {
+    fixture.reader(name).delivery(Delivery::WorkQueue)
 }
 
-fn group_batches(scene: &Scene) -> Vec<Count> {
-    on_lanes(false, |pacer| {
-        worker(scene, "group-batches").batches(move |_| {
+fn group_batches(fixture: &Fixture) -> Vec<AllocCount> {
+    measure_lanes(false, |pacer| {
+        worker(fixture, "group-batches").batches(move |_| {
             let mut pacer = pacer();
             move |b: &Batch<'_>| -> HandlerResult {
-                b.each(look)?;
-                pacer.saw(b.len());
+                b.each(check_message)?;
+                pacer.advance(b.len());
                 Ok(())
             }
         })
     })
 }
 
-fn apart_read(scene: &Scene) -> Vec<Count> {
-    scene.fill("apart", &Outgoing::new("OrderPlaced", &APART));
-    on_lanes(true, |pacer| {
-        let builder = scene.streams.consumer("apart").name("c");
-        let builder = builder.batch_size(BATCH as u32).persist_interval(OFTEN);
+fn external_read(fixture: &Fixture) -> Vec<AllocCount> {
+    fixture.fill("apart", &Record::new("OrderPlaced", &EXTERNAL_BODY));
+    measure_lanes(true, |pacer| {
+        let builder = fixture.streams.consumer("apart").name("c");
+        let builder = builder
+            .batch_size(BATCH as u32)
+            .persist_interval(FLUSH_INTERVAL);
         builder.messages(move |_| {
             let mut pacer = pacer();
             move |m: &Message<'_>| -> HandlerResult {
-                assert!(m.body() == APART);
-                pacer.saw(1);
+                assert!(m.body() == EXTERNAL_BODY);
+                pacer.advance(1);
                 Ok(())
             }
         })
     })
 }
 
-fn group_messages(scene: &Scene) -> Vec<Count> {
-    on_lanes(false, |pacer| {
-        let builder = worker(scene, "group-messages").persist_interval(OFTEN);
+fn group_messages(fixture: &Fixture) -> Vec<AllocCount> {
+    measure_lanes(false, |pacer| {
+        let builder = worker(fixture, "group-messages").persist_interval(FLUSH_INTERVAL);
         reading_messages(builder.retry(3), pacer)
     })
 }
 
-fn sync_positions(scene: &Scene) -> Vec<Count> {
-    on_lanes(true, |pacer| {
-        let builder = scene.reader("sync").persist(Persist::SyncBatch);
+fn sync_positions(fixture: &Fixture) -> Vec<AllocCount> {
+    measure_lanes(true, |pacer| {
+        let builder = fixture.reader("sync").persist(Persist::SyncBatch);
         reading_messages(builder, pacer)
     })
 }
 
 // -- end to end, with hundreds of position flushes
 
-fn position_flush(scene: &Scene) -> Vec<Count> {
+fn position_flush(fixture: &Fixture) -> Vec<AllocCount> {
     let window = Arc::new(Window::new(PARTITIONS + 1));
-    let theirs = Arc::clone(&window);
-    let builder = scene.streams.consumer("live").name("flushed");
-    let pacer = move || Pacer::new(&theirs, WARM_UP, *MESSAGES / PARTITIONS);
-    let consumer = reading_messages(builder.persist_interval(OFTEN), Box::new(pacer));
+    let shared_handle = Arc::clone(&window);
+    let builder = fixture.streams.consumer("live").name("flushed");
+    let pacer = move || Pacer::new(&shared_handle, WARM_UP, *MESSAGES / PARTITIONS);
+    let consumer = reading_messages(builder.persist_interval(FLUSH_INTERVAL), Box::new(pacer));
     let consumer = consumer.start().unwrap();
-    let mut publisher = scene.streams.publisher("live").unwrap().dedicated();
-    let theirs = Arc::clone(&window);
+    let mut publisher = fixture.streams.publisher("live").unwrap().dedicated();
+    let shared_handle = Arc::clone(&window);
     let publish = move || {
         let messages = [0, 1].map(|p| order().partition(p));
-        let mut results = with_room(messages.len());
+        let mut results = result_buffer(messages.len());
         let mut to_each = |n: usize| {
             for _ in 0..n {
                 results.clear();
@@ -631,18 +643,26 @@ fn position_flush(scene: &Scene) -> Vec<Count> {
             }
         };
         to_each(WARM_UP);
-        theirs.hold();
+        shared_handle.wait_for_sample();
         to_each(*MESSAGES / PARTITIONS);
-        theirs.hold();
+        shared_handle.wait_for_sample();
     };
     let thread = thread::Builder::new().name("publisher".into());
     let thread = thread.spawn(publish).unwrap();
     let names = ["lane", "positions", "publisher"];
-    let before = (window.sample(&names), writes(scene), diagnosed(scene));
-    let after = (window.sample(&names), writes(scene), diagnosed(scene));
+    let before = (
+        window.sample(&names),
+        writes(fixture),
+        metadata_updated_at(fixture),
+    );
+    let after = (
+        window.sample(&names),
+        writes(fixture),
+        metadata_updated_at(fixture),
+    );
     thread.join().unwrap();
     assert!(consumer.partitions().iter().all(|p| p.failures == 0));
-    assert!(consumer.stop().unsaved.is_empty());
+    assert!(consumer.stop().uncommitted.is_empty());
     // Each flush issues two HSETs: positions and ordinals.
     let flushes = (after.1 - before.1) / 2;
     assert!(flushes >= 200, "only {flushes} flushes");
@@ -653,8 +673,8 @@ fn position_flush(scene: &Scene) -> Vec<Count> {
 }
 
 /// Returns the number of `HSET` calls that the server has executed.
-fn writes(scene: &Scene) -> u64 {
-    let stats = scene
+fn writes(fixture: &Fixture) -> u64 {
+    let stats = fixture
         .server
         .command(&["INFO", "commandstats"])
         .unwrap()
@@ -664,15 +684,15 @@ fn writes(scene: &Scene) -> u64 {
 }
 
 /// Returns the `updatedUtc` timestamp in the position metadata of topic `live`.
-fn diagnosed(scene: &Scene) -> String {
-    let keys = scene.server.command(&["KEYS", "*{live}*"]).unwrap();
+fn metadata_updated_at(fixture: &Fixture) -> String {
+    let keys = fixture.server.command(&["KEYS", "*{live}*"]).unwrap();
     let meta = keys.items().iter().map(Reply::text).find_map(|key| {
-        let said = scene
+        let updated_at = fixture
             .server
             .command(&["HGET", &key, "0:updatedUtc"])
             .ok()?
             .text();
-        (said.len() > 20 && !said.starts_with("WRONGTYPE")).then_some(said)
+        (updated_at.len() > 20 && !updated_at.starts_with("WRONGTYPE")).then_some(updated_at)
     });
     meta.expect("diagnostics of the live consumer")
 }

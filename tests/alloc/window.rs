@@ -5,10 +5,10 @@ use std::{
     time::Duration,
 };
 
-use crate::counting::{Count, between, sample};
+use crate::counting::{AllocCount, between, sample};
 
 /// Long enough for 100,000 messages on a slow machine.
-const PATIENCE: Duration = Duration::from_mins(2);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// A barrier that blocks the measured threads until a sample is taken.
 pub struct Window {
@@ -33,7 +33,7 @@ impl Window {
     }
 
     /// Blocks the calling thread until the next sample is taken.
-    pub fn hold(&self) {
+    pub fn wait_for_sample(&self) {
         let mut state = self.state.lock().unwrap();
         state.arrived += 1;
         let seen = state.samples;
@@ -42,10 +42,12 @@ impl Window {
     }
 
     /// Waits for all threads to reach the barrier, samples those in `names`, then releases them.
-    pub fn sample(&self, names: &[&str]) -> Vec<Count> {
+    pub fn sample(&self, names: &[&str]) -> Vec<AllocCount> {
         let state = self.state.lock().unwrap();
         let missing = |s: &mut State| s.arrived < self.threads;
-        let waited = self.changed.wait_timeout_while(state, PATIENCE, missing);
+        let waited = self
+            .changed
+            .wait_timeout_while(state, WAIT_TIMEOUT, missing);
         let (mut state, late) = waited.unwrap();
         let counts = sample(names);
         let arrived = std::mem::take(&mut state.arrived);
@@ -61,7 +63,7 @@ impl Window {
     }
 
     /// Returns the allocations of the named threads between the next two barriers.
-    pub fn measure(&self, names: &[&str]) -> Vec<Count> {
+    pub fn measure(&self, names: &[&str]) -> Vec<AllocCount> {
         let before = self.sample(names);
         between(&before, self.sample(names))
     }
@@ -87,12 +89,12 @@ impl Pacer {
         }
     }
 
-    pub fn saw(&mut self, messages: usize) {
+    pub fn advance(&mut self, messages: usize) {
         self.seen += messages;
         if self.left > 0 && self.seen >= self.next {
             self.next = self.seen + self.length;
             self.left -= 1;
-            self.window.hold();
+            self.window.wait_for_sample();
         }
     }
 }

@@ -7,16 +7,16 @@ use streamlane::{
     testing::{PrivateCluster, Reply, eventually},
 };
 
-use crate::support::{Said, program};
+use crate::support::{CliOutput, program};
 
-const PATIENCE: Duration = Duration::from_mins(1);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// These two topics and the topic registry are on three different nodes.
 const TOPICS: [&str; 2] = ["orders", "payments"];
 
-fn run(cluster: &PrivateCluster, line: &str) -> Said {
+fn run(cluster: &PrivateCluster, line: &str) -> CliOutput {
     let words: Vec<_> = line.split(' ').collect();
     let mut command = program(&words);
-    Said::of(&command.args(["--url", &cluster.url()]).output().unwrap())
+    CliOutput::of(&command.args(["--url", &cluster.url()]).output().unwrap())
 }
 
 #[test]
@@ -24,31 +24,35 @@ fn commands_are_routed_to_each_topics_node() {
     let cluster = PrivateCluster::start(3, 0).unwrap();
     let port = |key: &str| cluster.owner(key).unwrap().port();
     assert_ne!(port("{orders}"), port("{payments}"));
-    let ask = |key: &str, words: &str| -> Reply {
+    let query = |key: &str, words: &str| -> Reply {
         let words: Vec<_> = words.split(' ').collect();
         cluster.command(key, &words).unwrap()
     };
     let entries = |topic: &str| {
-        let length = |p| ask(topic, &format!("XLEN re:s:{topic}:{p}")).int().unwrap();
+        let length = |p| {
+            query(topic, &format!("XLEN re:s:{topic}:{p}"))
+                .int()
+                .unwrap()
+        };
         length(0) + length(1)
     };
     let streams = Streams::connect(cluster.url()).unwrap();
     for topic in TOPICS {
         for body in ["good", "bad", "good"] {
             let line = format!("publish {topic} --create --type T --key k {body}");
-            run(&cluster, &line).well(0);
+            run(&cluster, &line).stdout(0);
         }
-        let consumer = streams.consumer(topic).name("billing").park(0);
+        let consumer = streams.consumer(topic).name("billing").dead_letter_after(0);
         let consumer = consumer.messages(|_| {
             |m: &Message<'_>| match m.body() {
                 b"bad" => Err("no such account".into()),
                 _ => Ok(()),
             }
         });
-        consumer.start().unwrap().drain(PATIENCE).unwrap();
+        consumer.start().unwrap().drain(TIMEOUT).unwrap();
     }
     drop(streams);
-    assert_eq!(run(&cluster, "topics list").well(0), "orders\npayments\n");
+    assert_eq!(run(&cluster, "topics list").stdout(0), "orders\npayments\n");
     for topic in TOPICS {
         let key = format!("{{{topic}}}");
         assert_eq!(entries(&key), 3);
@@ -61,7 +65,7 @@ fn commands_are_routed_to_each_topics_node() {
             &format!("dead-letters list {topic} billing --json"),
         );
         let letter = letters.object(0)["id"].as_str().unwrap().to_owned();
-        for (line, status, told) in [
+        for (line, status, expected) in [
             (format!("topics describe {topic}"), 0, "3 entries"),
             (format!("status {topic} billing"), 1, "unassigned"),
             (format!("ownership {topic} billing"), 1, "unassigned"),
@@ -85,22 +89,22 @@ fn commands_are_routed_to_each_topics_node() {
             (format!("consumers forget {topic} billing --yes"), 0, ""),
             (format!("trim {topic} --max-len 1 --yes"), 0, ""),
         ] {
-            let said = run(&cluster, &line).well(status);
-            assert!(said.contains(told), "{line}: {said}");
+            let output = run(&cluster, &line).stdout(status);
+            assert!(output.contains(expected), "{line}: {output}");
         }
         assert_eq!(
-            ask(&key, &format!("EXISTS re:p:{key}:billing")).int(),
+            query(&key, &format!("EXISTS re:p:{key}:billing")).int(),
             Some(0)
         );
         let left = || entries(&key) < 4;
-        assert!(eventually(PATIENCE, left), "{}", entries(&key));
+        assert!(eventually(TIMEOUT, left), "{}", entries(&key));
     }
     let found = run(&cluster, "doctor --json").objects(1);
     let nodes = found.iter().filter(|f| f["check"] == "version");
     assert_eq!(nodes.count(), 3);
-    run(&cluster, "bench --messages 1000").well(0);
-    run(&cluster, "topics delete orders --yes --force").well(0);
-    assert_eq!(run(&cluster, "topics list").well(0), "payments\n");
+    run(&cluster, "bench --messages 1000").stdout(0);
+    run(&cluster, "topics delete orders --yes --force").stdout(0);
+    assert_eq!(run(&cluster, "topics list").stdout(0), "payments\n");
     assert_eq!(entries("{orders}"), 0);
     for node in cluster.nodes() {
         let keys = node.command(&["KEYS", "*orders*"]).unwrap();

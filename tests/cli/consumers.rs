@@ -6,51 +6,51 @@ use streamlane::{Consumer, Delivery, HandlerResult, Message, Streams, testing::e
 
 use crate::support::*;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
-fn nothing(_: &Message<'_>) -> HandlerResult {
+fn noop(_: &Message<'_>) -> HandlerResult {
     Ok(())
 }
 
 /// Starts a consumer and waits until it has handled `n` messages.
-fn handling(streams: &Streams, topic: &str, name: &str, n: u64) -> Consumer {
+fn consume(streams: &Streams, topic: &str, name: &str, n: u64) -> Consumer {
     let consumer = streams
         .consumer(topic)
         .name(name)
-        .messages(|_| nothing)
+        .messages(|_| noop)
         .start()
         .unwrap();
     let handled = || consumer.partitions().iter().map(|p| p.handled).sum::<u64>() >= n;
-    assert!(eventually(PATIENCE, handled), "{:?}", consumer.partitions());
+    assert!(eventually(TIMEOUT, handled), "{:?}", consumer.partitions());
     consumer
 }
 
 #[test]
 fn ownership_matches_stored_leases() {
     let server = server();
-    let streams = filled(&server, "owned", 3, 10);
-    let consumer = handling(&streams, "owned", "billing", 10);
-    let said = run(&server, &["ownership", "owned", "billing", "--json"]).object(0);
+    let streams = seed_topic(&server, "owned", 3, 10);
+    let consumer = consume(&streams, "owned", "billing", 10);
+    let output = run(&server, &["ownership", "owned", "billing", "--json"]).object(0);
     assert_eq!(
-        (&said["topic"], &said["fully_assigned"]),
+        (&output["topic"], &output["fully_assigned"]),
         (&"owned".into(), &true.into()),
-        "{said}"
+        "{output}"
     );
-    let partitions = said["partitions"].as_array().unwrap();
+    let partitions = output["partitions"].as_array().unwrap();
     assert_eq!(partitions.len(), 3);
     for (n, p) in partitions.iter().enumerate() {
         assert_eq!(p["partition"], n);
-        let claim = ask(&server, &format!("HGET re:o:{{owned}}:billing {n}")).text();
+        let lease = query(&server, &format!("HGET re:o:{{owned}}:billing {n}")).text();
         let instance = p["owner"]["instance"].as_str().unwrap();
         let (pod, epoch) = (
             p["owner"]["pod"].as_str().unwrap(),
             p["owner"]["epoch"].as_str().unwrap(),
         );
-        assert_eq!(claim, format!("{instance}|{pod}#{epoch}"), "{said}");
+        assert_eq!(lease, format!("{instance}|{pod}#{epoch}"), "{output}");
     }
-    assert_eq!(said["members"].as_array().unwrap().len(), 1);
-    let text = run(&server, &["ownership", "owned", "billing"]).well(0);
+    assert_eq!(output["members"].as_array().unwrap().len(), 1);
+    let text = run(&server, &["ownership", "owned", "billing"]).stdout(0);
     let lines: Vec<_> = text.lines().collect();
     assert!(lines[0].starts_with("partition  owner"), "{text}");
     assert!(
@@ -60,41 +60,41 @@ fn ownership_matches_stored_leases() {
 
     // An unassigned partition gives exit status 1, as does having no instances.
     // The consumer restores deleted leases, so use a copy that has no running instance.
-    ask(&server, "COPY re:o:{owned}:billing re:o:{owned}:copy");
-    ask(&server, "COPY re:e:{owned}:billing re:e:{owned}:copy");
-    run(&server, &["ownership", "owned", "copy"]).well(0);
-    ask(&server, "HDEL re:o:{owned}:copy 1");
-    let said = run(&server, &["ownership", "owned", "copy", "--json"]).object(1);
+    query(&server, "COPY re:o:{owned}:billing re:o:{owned}:copy");
+    query(&server, "COPY re:e:{owned}:billing re:e:{owned}:copy");
+    run(&server, &["ownership", "owned", "copy"]).stdout(0);
+    query(&server, "HDEL re:o:{owned}:copy 1");
+    let output = run(&server, &["ownership", "owned", "copy", "--json"]).object(1);
     assert_eq!(
-        (&said["fully_assigned"], &said["partitions"][1]["owner"]),
+        (&output["fully_assigned"], &output["partitions"][1]["owner"]),
         (&false.into(), &().into())
     );
     drop(consumer);
-    let text = run(&server, &["ownership", "owned", "billing"]).well(1);
+    let text = run(&server, &["ownership", "owned", "billing"]).stdout(1);
     assert!(
         text.contains("unassigned") && text.contains("0 instance(s)"),
         "{text}"
     );
-    run(&server, &["ownership", "nowhere", "billing"]).complaint(1);
+    run(&server, &["ownership", "nowhere", "billing"]).stderr(1);
 }
 
 #[test]
 fn ownership_succeeds_for_work_queue_without_owners() {
     let server = server();
-    let streams = filled(&server, "work", 2, 0);
+    let streams = seed_topic(&server, "work", 2, 0);
     let consumer = streams
         .consumer("work")
         .name("sender")
         .delivery(Delivery::WorkQueue);
-    let consumer = consumer.messages(|_| nothing).start().unwrap();
-    let said = run(&server, &["ownership", "work", "sender", "--json"]).object(0);
-    assert_eq!(said["members"].as_array().unwrap().len(), 1, "{said}");
+    let consumer = consumer.messages(|_| noop).start().unwrap();
+    let output = run(&server, &["ownership", "work", "sender", "--json"]).object(0);
+    assert_eq!(output["members"].as_array().unwrap().len(), 1, "{output}");
     drop(consumer);
 }
 
 /// Returns the stored positions of partitions 0 and 1.
 fn positions(server: &streamlane::testing::PrivateServer, topic: &str) -> Vec<String> {
-    let stored = ask(server, &format!("HMGET re:p:{{{topic}}}:billing 0 1"));
+    let stored = query(server, &format!("HMGET re:p:{{{topic}}}:billing 0 1"));
     let id = |v: &streamlane::testing::Reply| v.text().split('|').next().unwrap().to_owned();
     stored.items().iter().map(id).collect()
 }
@@ -102,8 +102,8 @@ fn positions(server: &streamlane::testing::PrivateServer, topic: &str) -> Vec<St
 #[test]
 fn reset_requires_apply_and_confirmation() {
     let server = server();
-    let streams = filled(&server, "moved", 2, 40);
-    drop(handling(&streams, "moved", "billing", 40));
+    let streams = seed_topic(&server, "moved", 2, 40);
+    drop(consume(&streams, "moved", "billing", 40));
     let before = positions(&server, "moved");
     let ends = [0, 1].map(|p| ids(&server, &format!("re:s:{{moved}}:{p}")));
     assert_eq!(
@@ -112,7 +112,7 @@ fn reset_requires_apply_and_confirmation() {
     );
 
     let args = ["reset", "moved", "billing", "--to", "start"];
-    let preview = run(&server, &args).well(0);
+    let preview = run(&server, &args).stdout(0);
     for words in ["reset moved / billing", "p0", "p1", "rewind", "--apply"] {
         assert!(preview.contains(words), "{words}: {preview}");
     }
@@ -148,20 +148,20 @@ fn reset_requires_apply_and_confirmation() {
     assert!(refused.err.contains("--yes"), "{refused:?}");
     assert_eq!(positions(&server, "moved"), before);
 
-    let text = run(&server, &[&args[..], &["--apply", "--yes"]].concat()).well(0);
+    let text = run(&server, &[&args[..], &["--apply", "--yes"]].concat()).stdout(0);
     assert!(text.contains("partition 1 resumes after 0-0"), "{text}");
     assert_eq!(positions(&server, "moved"), ["0-0", "0-0"]);
     assert_eq!(number(&server, "HEXISTS re:p:{moved}:billing __reset:0"), 1);
 
     // Try each kind of --to value.
     let middle = ends[1][ends[1].len() / 2].clone();
-    let to = |place: &str| {
+    let to = |target: &str| {
         let args = [
             "reset",
             "moved",
             "billing",
             "--to",
-            place,
+            target,
             "--partition",
             "1",
             "--apply",
@@ -184,8 +184,8 @@ fn reset_requires_apply_and_confirmation() {
 #[test]
 fn reset_of_running_consumer_requires_force() {
     let server = server();
-    let streams = filled(&server, "live", 2, 10);
-    let consumer = handling(&streams, "live", "billing", 10);
+    let streams = seed_topic(&server, "live", 2, 10);
+    let consumer = consume(&streams, "live", "billing", 10);
     let args = [
         "reset", "live", "billing", "--to", "start", "--apply", "--yes",
     ];
@@ -198,22 +198,22 @@ fn reset_of_running_consumer_requires_force() {
     // The error is reported before the confirmation prompt.
     let unasked = run(&server, &args[..args.len() - 1]);
     assert_eq!((unasked.status, unasked.err), (2, refused.err));
-    run(&server, &[&args[..], &["--force"]].concat()).well(0);
+    run(&server, &[&args[..], &["--force"]].concat()).stdout(0);
     let again = || consumer.partitions().iter().map(|p| p.handled).sum::<u64>() >= 20;
-    assert!(eventually(PATIENCE, again), "{:?}", consumer.partitions());
+    assert!(eventually(TIMEOUT, again), "{:?}", consumer.partitions());
 }
 
 #[test]
 fn reset_with_pending_messages_requires_pending_flag() {
     let server = server();
-    let streams = filled(&server, "hands", 1, 5);
+    let streams = seed_topic(&server, "hands", 1, 5);
     let consumer = streams
         .consumer("hands")
         .name("sender")
         .delivery(Delivery::WorkQueue);
-    drop(consumer.messages(|_| nothing).start().unwrap());
-    ask(&server, "XGROUP SETID re:s:{hands}:0 sender 0");
-    ask(
+    drop(consumer.messages(|_| noop).start().unwrap());
+    query(&server, "XGROUP SETID re:s:{hands}:0 sender 0");
+    query(
         &server,
         "XREADGROUP GROUP sender other COUNT 2 STREAMS re:s:{hands}:0 >",
     );
@@ -234,6 +234,6 @@ fn reset_with_pending_messages_requires_pending_flag() {
     )
     .object(0);
     assert_eq!(line["pending"], 2);
-    let pending = ask(&server, "XPENDING re:s:{hands}:0 sender");
+    let pending = query(&server, "XPENDING re:s:{hands}:0 sender");
     assert_eq!(pending.items()[0].int(), Some(0));
 }

@@ -9,7 +9,7 @@ use serde_json::Value;
 use streamlane::testing::{PrivateServer, eventually};
 
 /// Covers both publishing phases and ends with a partial batch.
-const FEW: [&str; 4] = ["--messages", "3333", "--blocking", "301"];
+const SMALL_RUN: [&str; 4] = ["--messages", "3333", "--blocking", "301"];
 
 fn demo(args: &[&str]) -> Output {
     command(args).output().unwrap()
@@ -17,7 +17,7 @@ fn demo(args: &[&str]) -> Output {
 
 fn command(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_streamlane"));
-    command.arg("demo").args(FEW).args(args);
+    command.arg("demo").args(SMALL_RUN).args(args);
     command
 }
 
@@ -54,12 +54,12 @@ fn demo_verifies_all_messages_and_fits_80_columns() {
 #[test]
 fn demo_json_totals_are_consistent() {
     let out = demo(&["--json"]);
-    let figures: Value = serde_json::from_str(text(&out, 0)).unwrap();
-    assert_eq!(figures["ok"], true);
-    assert_eq!(figures["verdict"]["published"], 3333);
-    assert_eq!(figures["verdict"]["handled"], 3333);
-    let [single, batches] = &figures["phases"].as_array().unwrap()[..] else {
-        panic!("{figures}")
+    let report: Value = serde_json::from_str(text(&out, 0)).unwrap();
+    assert_eq!(report["ok"], true);
+    assert_eq!(report["verdict"]["published"], 3333);
+    assert_eq!(report["verdict"]["handled"], 3333);
+    let [single, batches] = &report["phases"].as_array().unwrap()[..] else {
+        panic!("{report}")
     };
     assert_eq!(
         (&single["messages"], &batches["messages"]),
@@ -75,12 +75,12 @@ fn demo_json_totals_are_consistent() {
             assert!(0 < p50 && p50 <= p99 && p99 <= p99_9, "{phase}");
         }
     }
-    let positions = figures["positions"].as_array().unwrap();
+    let positions = report["positions"].as_array().unwrap();
     assert_eq!(positions.len(), 4);
     let handled: u64 = positions.iter().filter_map(|p| p["handled"].as_u64()).sum();
     assert_eq!(handled, 3333);
     for p in positions {
-        assert_eq!(p["stored"], p["last_handled"], "{figures}");
+        assert_eq!(p["stored"], p["last_handled"], "{report}");
     }
 }
 
@@ -99,13 +99,13 @@ fn demo_runs_with_a_single_message() {
 
 #[test]
 fn injected_fault_exits_with_status_1() {
-    for (how, words) in [
+    for (fault, words) in [
         ("lose", "lost 1, duplicated 0, reordered 0, unexpected 0"),
         ("double", "lost 0, duplicated 1, reordered 0, unexpected 0"),
         ("reorder", "lost 0, duplicated 0, reordered 1, unexpected 0"),
         ("forge", "lost 1, duplicated 0, reordered 0, unexpected 1"),
     ] {
-        let out = demo(&["--break-it", how]);
+        let out = demo(&["--break-it", fault]);
         let text = text(&out, 1);
         assert!(text.contains(words) && text.contains("FAILED"), "{text}");
     }

@@ -28,7 +28,7 @@ fn commands() -> Vec<Vec<String>> {
 fn help(command: &[String]) -> String {
     let mut args: Vec<_> = command.iter().map(String::as_str).collect();
     args.push("--help");
-    Said::of(&program(&args).output().unwrap()).well(0)
+    CliOutput::of(&program(&args).output().unwrap()).stdout(0)
 }
 
 #[test]
@@ -38,7 +38,7 @@ fn help_fits_into_80_columns_and_each_command_has_an_example() {
     for command in &commands {
         let mut short: Vec<_> = command.iter().map(String::as_str).collect();
         short.push("-h");
-        let short = Said::of(&program(&short).output().unwrap()).well(0);
+        let short = CliOutput::of(&program(&short).output().unwrap()).stdout(0);
         let long = help(command);
         for line in short.lines().chain(long.lines()) {
             assert!(line.chars().count() < 80, "{command:?}: {line}");
@@ -52,8 +52,8 @@ fn help_fits_into_80_columns_and_each_command_has_an_example() {
             assert!(around[1].len() > 20, "{command:?} is ragged: {around:?}");
         }
         let name = command.join(" ");
-        let taught = long.contains(&format!("streamlane {name}")) || name.starts_with("demo");
-        assert!(taught, "{name}: no example in\n{long}");
+        let has_example = long.contains(&format!("streamlane {name}")) || name.starts_with("demo");
+        assert!(has_example, "{name}: no example in\n{long}");
     }
     assert!(help(&[]).contains("Exit status:"));
 }
@@ -62,8 +62,8 @@ fn help_fits_into_80_columns_and_each_command_has_an_example() {
 #[test]
 fn cli_reference_matches_help_output() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/docs/tool.md");
-    let there = fs::read_to_string(&path).unwrap();
-    let head = there.split("\n<!-- generated").next().unwrap();
+    let existing = fs::read_to_string(&path).unwrap();
+    let head = existing.split("\n<!-- generated").next().unwrap();
     let mut page = format!(
         "{head}\n<!-- generated from --help; run the CLI tests with STREAMLANE_WRITE=1 to \
          update -->\n"
@@ -71,13 +71,13 @@ fn cli_reference_matches_help_output() {
     for command in commands() {
         let help = help(&command);
         // List the global options only once.
-        let (own, everywhere) = help.split_once("\nGlobal options:\n").unwrap();
+        let (own, global) = help.split_once("\nGlobal options:\n").unwrap();
         let name = format!("streamlane {}", command.join(" "));
         let (name, own) = (name.trim(), trimmed(own));
         let _ = write!(page, "\n## `{name}`\n\n```text\n{own}\n```\n");
         if command.is_empty() {
-            let everywhere = trimmed(everywhere);
-            let _ = write!(page, "\nGlobal options:\n\n```text\n{everywhere}\n```\n");
+            let global = trimmed(global);
+            let _ = write!(page, "\nGlobal options:\n\n```text\n{global}\n```\n");
         }
     }
     if env::var_os("STREAMLANE_WRITE").is_some() {
@@ -101,8 +101,8 @@ fn completions_include_commands_and_flags() {
         ("zsh", "#compdef streamlane"),
         ("fish", "complete -c streamlane"),
     ] {
-        let said = Said::of(&program(&["completions", shell]).output().unwrap());
-        let text = said.well(0);
+        let output = CliOutput::of(&program(&["completions", shell]).output().unwrap());
+        let text = output.stdout(0);
         for words in [words, "dead-letters", "--prefix"] {
             let words = if shell == "fish" {
                 words.trim_start_matches("--")
@@ -112,6 +112,6 @@ fn completions_include_commands_and_flags() {
             assert!(text.contains(words), "{shell}: {words} is missing");
         }
     }
-    let said = Said::of(&program(&["completions", "cobol"]).output().unwrap());
-    assert!(said.complaint(64).contains("bash"));
+    let output = CliOutput::of(&program(&["completions", "cobol"]).output().unwrap());
+    assert!(output.stderr(64).contains("bash"));
 }

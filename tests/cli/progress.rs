@@ -10,10 +10,10 @@ use streamlane::{
 
 use crate::support::*;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
-fn nothing(_: &Message<'_>) -> HandlerResult {
+fn noop(_: &Message<'_>) -> HandlerResult {
     Ok(())
 }
 
@@ -28,36 +28,36 @@ fn states(lines: &[Value]) -> Vec<&str> {
 #[test]
 fn status_matches_stored_positions() {
     let server = server();
-    let streams = filled(&server, "far", 2, 30);
+    let streams = seed_topic(&server, "far", 2, 30);
     let consumer = streams
         .consumer("far")
         .name("billing")
-        .messages(|_| nothing)
+        .messages(|_| noop)
         .start()
         .unwrap();
-    let there = || {
+    let caught_up = || {
         let lines = run(&server, &["status", "far", "billing", "--json"]);
         lines.status == 0 && lines.out.matches("caught up").count() == 2
     };
     assert!(
-        eventually(PATIENCE, there),
+        eventually(TIMEOUT, caught_up),
         "{:?}",
         status(&server, "far", 0)
     );
     for (p, line) in status(&server, "far", 0).iter().enumerate() {
         let stream = format!("re:s:{{far}}:{p}");
-        let stored = ask(&server, &format!("HGET re:p:{{far}}:billing {p}")).text();
+        let stored = query(&server, &format!("HGET re:p:{{far}}:billing {p}")).text();
         assert_eq!(line["position"], stored.split('|').next().unwrap());
         assert_eq!(line["tail"], *ids(&server, &stream).last().unwrap());
         assert_eq!(line["length"], number(&server, &format!("XLEN {stream}")));
         assert_eq!((&line["lag"], &line["pending"]), (&0.into(), &().into()));
-        let claim = ask(&server, &format!("HGET re:o:{{far}}:billing {p}")).text();
+        let lease = query(&server, &format!("HGET re:o:{{far}}:billing {p}")).text();
         assert!(
-            claim.starts_with(line["owner"].as_str().unwrap()),
-            "{claim} {line}"
+            lease.starts_with(line["owner"].as_str().unwrap()),
+            "{lease} {line}"
         );
     }
-    let everything = run(&server, &["status"]).well(0);
+    let everything = run(&server, &["status"]).stdout(0);
     assert!(everything.starts_with("far / billing\n"), "{everything}");
     assert_eq!(
         run(&server, &["status", "far", "--json"]).objects(0).len(),
@@ -80,7 +80,7 @@ fn status_matches_stored_positions() {
     let all = ids(&server, "re:s:{far}:1");
     assert_eq!(lines[1]["oldest"], *all[all.len() - 7]);
     assert!(lines[0]["oldest"].is_null());
-    let text = run(&server, &["status", "far", "billing"]).well(0);
+    let text = run(&server, &["status", "far", "billing"]).stdout(0);
     assert!(
         text.contains("1 instance(s), lag 7, dead letters 0"),
         "{text}"
@@ -91,40 +91,40 @@ fn status_matches_stored_positions() {
     let lines = status(&server, "far", 1);
     assert!(states(&lines).contains(&"unassigned"), "{lines:?}");
     assert!(lines.iter().all(|l| l["owner"].is_null()));
-    run(&server, &["status", "nowhere", "billing"]).well(1);
+    run(&server, &["status", "nowhere", "billing"]).stdout(1);
 }
 
 #[test]
 fn status_reports_gap_and_position_ahead() {
     let server = server();
-    let streams = filled(&server, "odd", 2, 40);
+    let streams = seed_topic(&server, "odd", 2, 40);
     let consumer = streams
         .consumer("odd")
         .name("billing")
-        .messages(|_| nothing)
+        .messages(|_| noop)
         .start()
         .unwrap();
     let handled = || consumer.partitions().iter().map(|p| p.handled).sum::<u64>() >= 40;
-    assert!(eventually(PATIENCE, handled));
+    assert!(eventually(TIMEOUT, handled));
     drop(consumer);
     // Trim unread entries.
     let publisher = streams.publisher("odd").unwrap();
     for _ in 0..10 {
         publisher.message("T", "x").partition(0).publish().unwrap();
     }
-    ask(&server, "XTRIM re:s:{odd}:0 MAXLEN 3");
-    ask(&server, "HSET re:p:{odd}:billing 1 9999999999999-0");
+    query(&server, "XTRIM re:s:{odd}:0 MAXLEN 3");
+    query(&server, "HSET re:p:{odd}:billing 1 9999999999999-0");
     let lines = status(&server, "odd", 1);
     assert_eq!(states(&lines), ["gap", "ahead"]);
     assert_eq!(lines[0]["lag"], 3);
-    let text = run(&server, &["status", "odd", "billing"]).well(1);
+    let text = run(&server, &["status", "odd", "billing"]).stdout(1);
     assert!(text.contains("gap") && text.contains("ahead"), "{text}");
 }
 
 #[test]
 fn status_matches_consumer_group_state() {
     let server = server();
-    let streams = filled(&server, "work", 2, 20);
+    let streams = seed_topic(&server, "work", 2, 20);
     let consumer = streams
         .consumer("work")
         .name("billing")
@@ -138,19 +138,19 @@ fn status_matches_consumer_group_state() {
     };
     let consumer = consumer.messages(move |_| blocked).start().unwrap();
     let pending =
-        |p: u32| ask(&server, &format!("XPENDING re:s:{{work}}:{p} billing")).items()[0].int();
+        |p: u32| query(&server, &format!("XPENDING re:s:{{work}}:{p} billing")).items()[0].int();
     let settled = || {
         pending(0) == Some(0)
             && pending(1) > Some(0)
             && states(&status(&server, "work", 0))[0] == "caught up"
     };
-    assert!(eventually(PATIENCE, settled));
+    assert!(eventually(TIMEOUT, settled));
     let lines = status(&server, "work", 0);
     assert_eq!(states(&lines), ["caught up", "behind"]);
     assert_eq!(lines[1]["pending"].as_i64(), pending(1));
-    let first = ask(&server, "XPENDING re:s:{work}:1 billing - + 1");
+    let first = query(&server, "XPENDING re:s:{work}:1 billing - + 1");
     assert_eq!(lines[1]["oldest"], *first.items()[0].items()[0].text());
-    let group = ask(&server, "XINFO GROUPS re:s:{work}:1");
+    let group = query(&server, "XINFO GROUPS re:s:{work}:1");
     let group: Vec<_> = group.items()[0]
         .items()
         .iter()
@@ -158,7 +158,7 @@ fn status_matches_consumer_group_state() {
         .collect();
     let delivered = group.iter().position(|f| f == "last-delivered-id").unwrap() + 1;
     assert_eq!(lines[1]["position"], *group[delivered]);
-    let text = run(&server, &["status", "work", "billing"]).well(0);
+    let text = run(&server, &["status", "work", "billing"]).stdout(0);
     assert!(
         text.contains("awaiting retry 0") && text.contains("1 instance(s)"),
         "{text}"
@@ -167,11 +167,11 @@ fn status_matches_consumer_group_state() {
     assert!(states(&status(&server, "work", 1)).contains(&"unassigned"));
     // The lag is still exact after a trim.
     let delivered = &group[delivered];
-    ask(&server, &format!("XTRIM re:s:{{work}}:1 MINID {delivered}"));
+    query(&server, &format!("XTRIM re:s:{{work}}:1 MINID {delivered}"));
     for n in 0..7 {
-        ask(&server, &format!("XADD re:s:{{work}}:1 * b {n} t T"));
+        query(&server, &format!("XADD re:s:{{work}}:1 * b {n} t T"));
     }
-    let left = ask(&server, &format!("XRANGE re:s:{{work}}:1 ({delivered} +"));
+    let left = query(&server, &format!("XRANGE re:s:{{work}}:1 ({delivered} +"));
     let line = &status(&server, "work", 1)[1];
     assert_eq!(line["lag"], left.items().len());
     assert!(line["lag_above"].is_null());
@@ -180,11 +180,11 @@ fn status_matches_consumer_group_state() {
 #[test]
 fn watch_without_terminal_prints_plain_samples() {
     let server = server();
-    drop(filled(&server, "seen", 3, 5));
+    drop(seed_topic(&server, "seen", 3, 5));
     let args = [
         "watch", "seen", "billing", "--every", "20ms", "--times", "3",
     ];
-    let text = run(&server, &args).well(1);
+    let text = run(&server, &args).stdout(1);
     assert_eq!(text.matches("partition  state").count(), 3, "{text}");
     assert!(!text.contains('\x1b'), "{text:?}");
     let lines = run(&server, &[&args[..], &["--json"]].concat()).objects(1);
@@ -200,18 +200,18 @@ fn watch_without_terminal_prints_plain_samples() {
 #[test]
 fn status_distinguishes_unknown_from_stopped_consumer() {
     let server = server();
-    let text = run(&server, &["status"]).well(0);
+    let text = run(&server, &["status"]).stdout(0);
     assert!(text.contains("topics adopt"), "{text}");
-    assert_eq!(run(&server, &["status", "--json"]).well(0), "");
-    let streams = filled(&server, "names", 1, 3);
+    assert_eq!(run(&server, &["status", "--json"]).stdout(0), "");
+    let streams = seed_topic(&server, "names", 1, 3);
     let known = |name: &str| {
-        let text = run(&server, &["status", "names", name]).well(1);
+        let text = run(&server, &["status", "names", name]).stdout(1);
         assert!(text.contains("unassigned"), "{text}");
         !text.contains("consumers list names")
     };
     let consumer = streams.consumer("names").name("billing");
-    let consumer = consumer.messages(|_| nothing).start().unwrap();
-    consumer.drain(PATIENCE).unwrap();
+    let consumer = consumer.messages(|_| noop).start().unwrap();
+    consumer.drain(TIMEOUT).unwrap();
     assert!(known("billing") && !known("biling"));
 }
 
@@ -219,10 +219,10 @@ fn status_distinguishes_unknown_from_stopped_consumer() {
 fn waiting_retries_and_orphaned_leases_are_reported() {
     let server = server();
     topic(&server, "t", 1);
-    ask(&server, "XGROUP CREATE re:s:{t}:0 billing $ MKSTREAM");
-    ask(&server, "XADD re:rt:{t}:billing * b x t T");
+    query(&server, "XGROUP CREATE re:s:{t}:0 billing $ MKSTREAM");
+    query(&server, "XADD re:rt:{t}:billing * b x t T");
     let id = "11111111-1111-1111-1111-111111111111";
-    ask(
+    query(
         &server,
         &format!("HSET re:o:{{t}}:billing i:{id} {id}|pod#00000002"),
     );
@@ -231,7 +231,7 @@ fn waiting_retries_and_orphaned_leases_are_reported() {
     assert_eq!(lines[0]["retries"], 1);
     assert_eq!(lines[0]["dead_letters"], 0);
 
-    ask(
+    query(
         &server,
         &format!("HSET re:o:{{t}}:billing 0 {id}|pod#00000001"),
     );

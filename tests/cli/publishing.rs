@@ -9,18 +9,18 @@ fn publish_stores_all_message_fields() {
     let server = server();
     topic(&server, "said", 1);
     let args = ["publish", "said", "--type", "Note"];
-    let said = |more: &[&str]| run(&server, &[&args, more].concat());
+    let publish = |more: &[&str]| run(&server, &[&args, more].concat());
 
-    let id = said(&["hello"]).well(0);
+    let id = publish(&["hello"]).stdout(0);
     assert_eq!(ids(&server, STREAM), [id.trim()]);
     let stored = fields(&server, STREAM, id.trim());
-    let of = |name: &str| stored.iter().find(|(n, _)| n == name).map(|(_, v)| &**v);
+    let field = |name: &str| stored.iter().find(|(n, _)| n == name).map(|(_, v)| &**v);
     assert_eq!(
-        (of("b"), of("t"), of("k")),
+        (field("b"), field("t"), field("k")),
         (Some("hello"), Some("Note"), Some(""))
     );
 
-    let object = said(&[
+    let object = publish(&[
         "--json",
         "--key",
         "k7",
@@ -46,7 +46,7 @@ fn publish_stores_all_message_fields() {
         "{names:?}"
     );
 
-    let id = run_with(&server, &args, b"two\nlines\n").well(0);
+    let id = run_with(&server, &args, b"two\nlines\n").stdout(0);
     let stored = fields(&server, STREAM, id.trim());
     assert_eq!(stored[0].1, "two\nlines\n");
 }
@@ -58,16 +58,16 @@ fn input_lines_are_published_in_order() {
     let args = ["publish", "said", "--type", "Line"];
     let input: Vec<_> = (0..1300).map(|n| format!("line {n}\n")).collect();
     let input = input.concat();
-    let said = run_with(
+    let output = run_with(
         &server,
         &[&args[..], &["--lines"]].concat(),
         input.as_bytes(),
     )
-    .well(0);
-    let said: Vec<_> = said.lines().collect();
-    assert_eq!(said.len(), 1300);
-    assert!(ids(&server, STREAM) == said);
-    assert_eq!(fields(&server, STREAM, said[777])[0].1, "line 777");
+    .stdout(0);
+    let output: Vec<_> = output.lines().collect();
+    assert_eq!(output.len(), 1300);
+    assert!(ids(&server, STREAM) == output);
+    assert_eq!(fields(&server, STREAM, output[777])[0].1, "line 777");
 
     let keyed = [&args[..], &["--keyed", "--json"]].concat();
     let objects = run_with(&server, &keyed, b"a\tone\nb\ttwo\tmore").objects(0);
@@ -81,15 +81,15 @@ fn input_lines_are_published_in_order() {
         [("a".into(), "one".into()), ("b".into(), "two\tmore".into())]
     );
 
-    let complaint = run_with(&server, &keyed, b"a\tone\nno tab").complaint(64);
-    assert!(complaint.contains("line 2"), "{complaint}");
+    let error = run_with(&server, &keyed, b"a\tone\nno tab").stderr(64);
+    assert!(error.contains("line 2"), "{error}");
     assert_eq!(number(&server, &format!("XLEN {STREAM}")), 1302);
 }
 
 #[test]
 fn delay_flag_schedules_the_message() {
     let server = server();
-    drop(filled(&server, "later", 2, 1));
+    drop(seed_topic(&server, "later", 2, 1));
     let delayed = run(
         &server,
         &[
@@ -104,7 +104,7 @@ fn delay_flag_schedules_the_message() {
         &server,
         &["publish", "later", "--type", "T", "--delay", "90m", "x"],
     )
-    .well(0);
+    .stdout(0);
     assert!(text.contains("due 20"), "{text}");
     assert_eq!(number(&server, "ZCARD re:dl:{later}"), 2);
 }
@@ -112,11 +112,11 @@ fn delay_flag_schedules_the_message() {
 #[test]
 fn missing_topic_requires_create_flag() {
     let server = server();
-    let complaint = run(&server, &["publish", "new", "--type", "T", "x"]).complaint(1);
-    assert!(complaint.contains("--create"), "{complaint}");
+    let error = run(&server, &["publish", "new", "--type", "T", "x"]).stderr(1);
+    assert!(error.contains("--create"), "{error}");
     assert_eq!(number(&server, "DBSIZE"), 0);
-    run(&server, &["publish", "new", "--type", "T", "x", "--create"]).well(0);
-    run(&server, &["publish", "new", "--type", "T", "x"]).well(0);
+    run(&server, &["publish", "new", "--type", "T", "x", "--create"]).stdout(0);
+    run(&server, &["publish", "new", "--type", "T", "x"]).stdout(0);
     let lengths = number(&server, "XLEN re:s:{new}:0") + number(&server, "XLEN re:s:{new}:1");
     assert_eq!(lengths, 2);
 }
@@ -124,15 +124,12 @@ fn missing_topic_requires_create_flag() {
 #[test]
 fn publish_reports_server_errors() {
     let server = server();
-    drop(filled(&server, "full", 1, 1));
-    ask(&server, "CONFIG SET maxmemory 1");
+    drop(seed_topic(&server, "full", 1, 1));
+    query(&server, "CONFIG SET maxmemory 1");
     let args = ["publish", "full", "--type", "T"];
-    let complaint = run(&server, &[&args[..], &["x"]].concat()).complaint(2);
-    assert!(complaint.contains("OOM"), "{complaint}");
-    let complaint = run_with(&server, &[&args[..], &["--lines"]].concat(), b"a\nb\n").complaint(2);
-    assert!(
-        complaint.contains("line 1") && complaint.contains("OOM"),
-        "{complaint}"
-    );
+    let error = run(&server, &[&args[..], &["x"]].concat()).stderr(2);
+    assert!(error.contains("OOM"), "{error}");
+    let error = run_with(&server, &[&args[..], &["--lines"]].concat(), b"a\nb\n").stderr(2);
+    assert!(error.contains("line 1") && error.contains("OOM"), "{error}");
     assert_eq!(number(&server, "XLEN re:s:{full}:0"), 1);
 }

@@ -24,46 +24,46 @@ fn bodies(lines: &[serde_json::Value]) -> Vec<&str> {
 #[test]
 fn tail_applies_range_and_filters_without_writing() {
     let server = server();
-    drop(filled(&server, "read", 2, 60));
-    let before = ask(&server, "KEYS *").items().len();
+    drop(seed_topic(&server, "read", 2, 60));
+    let before = query(&server, "KEYS *").items().len();
     let stored = all(&server, "read");
     let tail =
         |more: &[&str]| run(&server, &[&["tail", "read", "--json"], more].concat()).objects(0);
 
     let newest = tail(&[]);
     assert_eq!(newest.len(), 10);
-    let of = |lines: &[serde_json::Value]| -> Vec<String> {
+    let ids_of = |lines: &[serde_json::Value]| -> Vec<String> {
         lines
             .iter()
             .map(|l| l["id"].as_str().unwrap().to_owned())
             .collect()
     };
-    assert_eq!(of(&newest), stored[50..]);
-    assert_eq!(of(&tail(&["-n", "25"])), stored[35..]);
-    let whole = tail(&["--from", "start"]);
-    let mut sorted = of(&whole);
+    assert_eq!(ids_of(&newest), stored[50..]);
+    assert_eq!(ids_of(&tail(&["-n", "25"])), stored[35..]);
+    let from_start = tail(&["--from", "start"]);
+    let mut sorted = ids_of(&from_start);
     sorted.sort_by_key(|id| id.parse::<streamlane::StreamId>().unwrap());
     assert_eq!(sorted, stored);
     for p in [0, 1] {
-        let lines: Vec<_> = whole
+        let lines: Vec<_> = from_start
             .iter()
             .filter(|l| l["partition"] == p)
             .cloned()
             .collect();
-        assert_eq!(of(&lines), ids(&server, &format!("re:s:{{read}}:{p}")));
+        assert_eq!(ids_of(&lines), ids(&server, &format!("re:s:{{read}}:{p}")));
         assert_eq!(
-            of(&tail(&["--from", "start", "--partition", &p.to_string()])),
-            of(&lines)
+            ids_of(&tail(&["--from", "start", "--partition", &p.to_string()])),
+            ids_of(&lines)
         );
     }
     assert_eq!(tail(&["--from", "1h"]).len(), 60);
     assert_eq!(tail(&["--from", "end"]).len(), 0);
     assert_eq!(tail(&["--from", "start", "-n", "7"]).len(), 7);
     let nowhere = run(&server, &["tail", "read", "--partition", "2"]);
-    assert!(nowhere.complaint(1).contains("no partition 2"));
+    assert!(nowhere.stderr(1).contains("no partition 2"));
     let key = ids(&server, "re:s:{read}:0")[3].clone();
     let rest = tail(&["--from", &key, "--partition", "0"]);
-    assert_eq!(of(&rest), ids(&server, "re:s:{read}:0")[4..]);
+    assert_eq!(ids_of(&rest), ids(&server, "re:s:{read}:0")[4..]);
 
     // Filter by type, header and key.
     run(
@@ -72,14 +72,14 @@ fn tail_applies_range_and_filters_without_writing() {
             "publish", "read", "--type", "Odd", "--key", "k3", "--header", "a=1", "one",
         ],
     )
-    .well(0);
+    .stdout(0);
     run(
         &server,
         &[
             "publish", "read", "--type", "T", "--header", "a=1", "--header", "b=2", "two",
         ],
     )
-    .well(0);
+    .stdout(0);
     assert_eq!(bodies(&tail(&["--type", "Odd"])), ["one"]);
     assert_eq!(bodies(&tail(&["--header", "a=1"])), ["one", "two"]);
     assert_eq!(
@@ -94,20 +94,20 @@ fn tail_applies_range_and_filters_without_writing() {
         &server,
         &["tail", "read", "--from", "start", "--key", "k3", "--raw"],
     )
-    .well(0);
+    .stdout(0);
     assert_eq!(raw, "3\n13\n23\n33\n43\n53\none\n");
-    let text = run(&server, &["tail", "read", "-n", "1"]).well(0);
+    let text = run(&server, &["tail", "read", "-n", "1"]).stdout(0);
     assert!(text.trim_end().ends_with(" T - two"), "{text}");
-    assert_eq!(ask(&server, "KEYS *").items().len(), before);
-    let complaint = run(&server, &["tail", "nowhere"]).complaint(1);
-    assert!(complaint.contains("nowhere"), "{complaint}");
+    assert_eq!(query(&server, "KEYS *").items().len(), before);
+    let error = run(&server, &["tail", "nowhere"]).stderr(1);
+    assert!(error.contains("nowhere"), "{error}");
 }
 
 #[test]
 fn tail_follow_prints_new_messages() {
     let server = server();
-    let streams = filled(&server, "grow", 2, 3);
-    let mut child = at(&server, &["tail", "grow", "--follow", "--json", "-n", "2"])
+    let streams = seed_topic(&server, "grow", 2, 3);
+    let mut child = program_for(&server, &["tail", "grow", "--follow", "--json", "-n", "2"])
         .stdout(Stdio::piped())
         .stderr(Stdio::inherit())
         .spawn()
@@ -129,8 +129,8 @@ fn tail_follow_prints_new_messages() {
         );
     }
     // New partitions are followed too.
-    run(&server, &["topics", "grow", "grow", "3"]).well(0);
-    let id = ask(&server, "XADD re:s:{grow}:2 * b new t T").text();
+    run(&server, &["topics", "grow", "grow", "3"]).stdout(0);
+    let id = query(&server, "XADD re:s:{grow}:2 * b new t T").text();
     let line = next();
     assert_eq!(
         (&line["body"], &line["partition"], &line["id"]),
@@ -144,12 +144,12 @@ fn tail_follow_prints_new_messages() {
 fn an_entry_is_shown_with_all_its_fields() {
     let server = server();
     topic(&server, "single", 1);
-    let id = ask(
+    let id = query(
         &server,
         "XADD re:s:{single}:0 7-1 b hello t Note k key x9 extra",
     )
     .text();
-    let text = run(&server, &["entry", "single", "0", &id]).well(0);
+    let text = run(&server, &["entry", "single", "0", &id]).stdout(0);
     for words in ["entry 7-1  partition 0", "Note", "hello", "5 bytes"] {
         assert!(text.contains(words), "{words}: {text}");
     }
@@ -186,9 +186,9 @@ fn an_entry_is_shown_with_all_its_fields() {
         (&object["body_hex"], &object["type"]),
         (&"ff00".into(), &"\x1b[2J".into())
     );
-    let text = run(&server, &["tail", "single", "--from", "start"]).well(0);
+    let text = run(&server, &["tail", "single", "--from", "start"]).stdout(0);
     assert!(!text.contains('\x1b'), "{text:?}");
-    run(&server, &["entry", "single", "0", "9-9"]).complaint(1);
+    run(&server, &["entry", "single", "0", "9-9"]).stderr(1);
     assert_eq!(run(&server, &["entry", "single", "5", "9-9"]).status, 1);
 }
 
@@ -207,18 +207,18 @@ fn external_payloads_are_shown_or_reported_missing() {
     let reference = &reference.iter().find(|(name, _)| name == "x").unwrap().1;
     let payload = format!("re:x:{{apart}}:{}", reference.split(' ').next().unwrap());
     assert_eq!(number(&server, &format!("STRLEN {payload}")), 80_000);
-    ask(&server, &format!("DEL {payload}"));
+    query(&server, &format!("DEL {payload}"));
 
     let lines = run(&server, &["tail", "apart", "--json"]).objects(0);
-    let told: Vec<_> = lines.iter().map(|l| l["payload"].as_str()).collect();
+    let states: Vec<_> = lines.iter().map(|l| l["payload"].as_str()).collect();
     assert_eq!(
-        told,
+        states,
         [None, Some("fetched"), Some("not_fetched"), Some("missing")]
     );
     let bodies: Vec<_> = lines.iter().map(|l| l["body"].as_str()).collect();
     let (small, large) = (body(0, 5), body(1, 70_000));
     assert_eq!(bodies, [Some(&*small), Some(&*large), None, None]);
-    let text = run(&server, &["tail", "apart", "--from", "start"]).well(0);
+    let text = run(&server, &["tail", "apart", "--from", "start"]).stdout(0);
     let lines: Vec<_> = text.lines().collect();
     assert!(lines[1].ends_with(&format!(" T k {large}")), "{}", lines[1]);
     assert!(lines[2].ends_with("(2000000 bytes, stored externally, not fetched)"));
@@ -228,25 +228,25 @@ fn external_payloads_are_shown_or_reported_missing() {
         (raw.status, raw.out),
         (0, format!("{small}\n{large}\n\n\n"))
     );
-    for (id, what) in [(ids[2], "not fetched"), (ids[3], "missing")] {
+    for (id, expected) in [(ids[2], "not fetched"), (ids[3], "missing")] {
         let line = raw.err.lines().find(|l| l.contains(&id.to_string()));
-        assert!(line.unwrap().contains(what), "{}", raw.err);
+        assert!(line.unwrap().contains(expected), "{}", raw.err);
     }
 
     // `entry` fetches payloads of any size.
-    let one = |n: usize, how| run(&server, &["entry", "apart", "0", &ids[n].to_string(), how]);
-    assert_eq!(one(2, "--raw").well(0), body(2, 2_000_000));
+    let one = |n: usize, flag| run(&server, &["entry", "apart", "0", &ids[n].to_string(), flag]);
+    assert_eq!(one(2, "--raw").stdout(0), body(2, 2_000_000));
     assert_eq!(one(2, "--json").object(0)["body"], body(2, 2_000_000));
     assert!(
         one(2, "--verbose")
-            .well(0)
+            .stdout(0)
             .contains("body      2000000 bytes\n")
     );
-    assert!(one(3, "--verbose").well(1).contains("missing: 80000 bytes"));
     assert!(
-        one(3, "--raw")
-            .complaint(1)
+        one(3, "--verbose")
+            .stdout(1)
             .contains("missing: 80000 bytes")
     );
+    assert!(one(3, "--raw").stderr(1).contains("missing: 80000 bytes"));
     assert_eq!(one(3, "--json").object(1)["payload"], "missing");
 }

@@ -7,7 +7,7 @@ use streamlane::testing::PrivateServer;
 use crate::support::*;
 
 /// One invocation of each command that connects to a server.
-const ASKING: &[&[&str]] = &[
+const SERVER_COMMANDS: &[&[&str]] = &[
     &["publish", "t", "--type", "T", "body"],
     &["doctor"],
     &["bench"],
@@ -45,13 +45,13 @@ const ASKING: &[&[&str]] = &[
 #[test]
 fn unreachable_server_exits_2_with_its_address() {
     let server = server();
-    let place = server.socket_path().display().to_string();
+    let address = server.socket_path().display().to_string();
     server.kill();
-    for args in ASKING {
+    for args in SERVER_COMMANDS {
         for json in [&[][..], &["--json"]] {
-            let complaint = run(&server, &[args, json].concat()).complaint(2);
-            assert!(complaint.contains(&place), "{args:?}: {complaint}");
-            assert_eq!(complaint.lines().count(), 1, "{args:?}: {complaint}");
+            let error = run(&server, &[args, json].concat()).stderr(2);
+            assert!(error.contains(&address), "{args:?}: {error}");
+            assert_eq!(error.lines().count(), 1, "{args:?}: {error}");
         }
     }
 }
@@ -77,9 +77,9 @@ fn missing_topic_exits_1_with_its_name() {
         "publish nowhere --type T x",
     ] {
         let words: Vec<_> = args.split(' ').collect();
-        let said = run(&server, &words);
-        assert_eq!(said.status, 1, "{args}: {said:?}");
-        assert!((said.out + &said.err).contains("\"nowhere\""), "{args}");
+        let output = run(&server, &words);
+        assert_eq!(output.status, 1, "{args}: {output:?}");
+        assert!((output.out + &output.err).contains("\"nowhere\""), "{args}");
     }
     topic(&server, "here", 2);
     for args in [
@@ -88,8 +88,8 @@ fn missing_topic_exits_1_with_its_name() {
         "reset here c --partition 2 --to end",
     ] {
         let words: Vec<_> = args.split(' ').collect();
-        let complaint = run(&server, &words).complaint(1);
-        assert!(complaint.contains("partition 2"), "{args}: {complaint}");
+        let error = run(&server, &words).stderr(1);
+        assert!(error.contains("partition 2"), "{args}: {error}");
     }
 }
 
@@ -105,24 +105,24 @@ fn wrong_password_exits_2_and_is_not_printed() {
         format!("redis://:hush-hush@127.0.0.1:{port}"),
         format!("127.0.0.1:{port},password=hush-hush"),
     ] {
-        for args in ASKING {
+        for args in SERVER_COMMANDS {
             let out = program(args).args(["--url", &url, "-v"]).output().unwrap();
-            let complaint = Said::of(&out).complaint(2);
-            assert!(complaint.contains("WRONGPASS"), "{args:?}: {complaint}");
-            assert!(!complaint.contains("hush"), "{args:?}: {complaint}");
+            let error = CliOutput::of(&out).stderr(2);
+            assert!(error.contains("WRONGPASS"), "{args:?}: {error}");
+            assert!(!error.contains("hush"), "{args:?}: {error}");
         }
     }
     // URL parse errors must not reveal the password either.
     let out = program(&["ownership", "t", "c", "--url", "nonsense://:hush-hush@h"])
         .output()
         .unwrap();
-    let complaint = Said::of(&out).err;
-    assert!(!complaint.contains("hush"), "{complaint}");
+    let error = CliOutput::of(&out).err;
+    assert!(!error.contains("hush"), "{error}");
 }
 
 #[test]
 fn missing_server_option_exits_64_with_a_hint() {
-    for args in ASKING {
+    for args in SERVER_COMMANDS {
         let mut command = program(args);
         for name in [
             "STREAMS__CONNECTIONSTRING",
@@ -131,9 +131,9 @@ fn missing_server_option_exits_64_with_a_hint() {
         ] {
             command.env_remove(name);
         }
-        let complaint = Said::of(&command.output().unwrap()).complaint(64);
+        let error = CliOutput::of(&command.output().unwrap()).stderr(64);
         for words in ["--url", "--settings", "STREAMS__CONNECTIONSTRING"] {
-            assert!(complaint.contains(words), "{args:?}: {complaint}");
+            assert!(error.contains(words), "{args:?}: {error}");
         }
     }
 }
@@ -141,11 +141,11 @@ fn missing_server_option_exits_64_with_a_hint() {
 #[test]
 fn server_and_prefix_are_read_from_environment_or_file() {
     let server = server();
-    drop(filled(&server, "places", 2, 1));
+    drop(seed_topic(&server, "places", 2, 1));
     let ownership = |extra: &[&str], env: &[(&str, &str)]| {
         let mut command = program(&["ownership", "places", "c", "--json"]);
         command.args(extra).envs(env.iter().copied());
-        let map = Said::of(&command.output().unwrap()).object(1);
+        let map = CliOutput::of(&command.output().unwrap()).object(1);
         map["partitions"].as_array().unwrap().len()
     };
     let url = server.url();
@@ -164,15 +164,15 @@ fn server_and_prefix_are_read_from_environment_or_file() {
         2
     );
 
-    let complaint = run(
+    let error = run(
         &server,
         &["ownership", "t", "c", "--settings", "/nowhere.json"],
     )
-    .complaint(64);
-    assert!(complaint.contains("/nowhere.json"), "{complaint}");
+    .stderr(64);
+    assert!(error.contains("/nowhere.json"), "{error}");
     std::fs::write(file, r#"{ "Streams": { "Nonsense": 1 } }"#).unwrap();
-    let complaint = run(&server, &["ownership", "t", "c", "--settings", file]).complaint(64);
-    assert!(complaint.contains("Nonsense"), "{complaint}");
+    let error = run(&server, &["ownership", "t", "c", "--settings", file]).stderr(64);
+    assert!(error.contains("Nonsense"), "{error}");
 }
 
 #[test]
@@ -208,8 +208,8 @@ fn invalid_arguments_exit_64() {
 #[test]
 fn broken_pipe_exits_successfully() {
     let server = server();
-    drop(filled(&server, "piped", 1, 1));
-    let mut child = at(&server, &["publish", "piped", "--type", "T", "--lines"])
+    drop(seed_topic(&server, "piped", 1, 1));
+    let mut child = program_for(&server, &["publish", "piped", "--type", "T", "--lines"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -220,7 +220,7 @@ fn broken_pipe_exits_successfully() {
     let _ = std::io::Write::write_all(&mut stdin, "line\n".repeat(20_000).as_bytes());
     drop(stdin);
     assert_eq!(
-        Said::of(&child.wait_with_output().unwrap()).complaint(0),
+        CliOutput::of(&child.wait_with_output().unwrap()).stderr(0),
         ""
     );
 }

@@ -10,20 +10,20 @@ use streamlane::{
 
 use crate::support::*;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const README: &str = include_str!("../../README.md");
 const VARIABLE: &str = "STREAMS__CONNECTIONSTRING";
 const URL: &str = "redis://127.0.0.1:6379";
 
 /// Sets up a runbook's scenario, runs its commands and checks the data in Redis.
-type Proof = fn(&mut Runbook);
+type Scenario = fn(&mut Runbook);
 
-const PROOFS: &[(&str, Proof)] = &[
+const SCENARIOS: &[(&str, Scenario)] = &[
     ("Replay from a date", replay),
     ("Who owns what", owners),
     ("A stuck partition", stuck),
     ("A full Redis", full),
-    ("Dead letters", letters),
+    ("Dead letters", dead_letters),
     ("Moving to a cluster", cluster),
 ];
 
@@ -42,20 +42,20 @@ impl Runbook {
     /// Runs command `n`, repeating it with `--yes` if necessary. Also returns whether it needed
     /// confirmation.
     #[track_caller]
-    fn run(&mut self, server: &PrivateServer, n: usize) -> (Said, bool) {
+    fn run(&mut self, server: &PrivateServer, n: usize) -> (CliOutput, bool) {
         let (line, ran) = &mut self.lines[n];
         *ran = true;
         let url = server.url();
         let mut line = line.replace(URL, &url);
-        for (name, means) in &self.names {
-            line = line.replace(name, means);
+        for (name, replacement) in &self.names {
+            line = line.replace(name, replacement);
         }
         assert!(
             !line.contains(['"', '\'', '$', '#', '|', '\\']),
             "shell syntax is not supported: {line}"
         );
         let words: Vec<_> = line.split_whitespace().collect();
-        let said = |more: &[&str]| {
+        let output = |more: &[&str]| {
             let args = [&words[1..], more].concat();
             let mut command = match words[0] {
                 "streamlane" => program(&args),
@@ -66,12 +66,12 @@ impl Runbook {
                     command
                 }
             };
-            Said::of(&command.env(VARIABLE, &url).output().unwrap())
+            CliOutput::of(&command.env(VARIABLE, &url).output().unwrap())
         };
-        let first = said(&[]);
+        let first = output(&[]);
         if first.status == 3 {
             assert!(first.err.contains("--yes"), "{line}: {first:?}");
-            (said(&["--yes"]), true)
+            (output(&["--yes"]), true)
         } else {
             (first, false)
         }
@@ -79,21 +79,21 @@ impl Runbook {
 
     /// Runs a command that must not need confirmation, and returns its stdout.
     #[track_caller]
-    fn looks(&mut self, server: &PrivateServer, n: usize, status: i32) -> String {
-        let (said, asked) = self.run(server, n);
+    fn run_unconfirmed(&mut self, server: &PrivateServer, n: usize, status: i32) -> String {
+        let (output, prompted) = self.run(server, n);
         assert!(
-            !asked,
-            "line {n} unexpectedly requires confirmation: {said:?}"
+            !prompted,
+            "line {n} unexpectedly requires confirmation: {output:?}"
         );
-        said.well(status)
+        output.stdout(status)
     }
 
     /// Runs a command that must need confirmation, and returns its stdout.
     #[track_caller]
-    fn does(&mut self, server: &PrivateServer, n: usize) -> String {
-        let (said, asked) = self.run(server, n);
-        assert!(asked, "line {n} must require confirmation: {said:?}");
-        said.well(0)
+    fn run_confirmed(&mut self, server: &PrivateServer, n: usize) -> String {
+        let (output, prompted) = self.run(server, n);
+        assert!(prompted, "line {n} must require confirmation: {output:?}");
+        output.stdout(0)
     }
 }
 
@@ -130,9 +130,9 @@ fn runbook_commands_work_as_documented() {
     assert!(section().contains(&format!("`export {VARIABLE}={URL}`")));
     let mut all = runbooks();
     let titles: Vec<_> = all.iter().map(|r| &*r.title).collect();
-    let proven: Vec<_> = PROOFS.iter().map(|p| p.0).collect();
-    assert_eq!(titles, proven, "every runbook needs a test scenario");
-    for (runbook, (title, proof)) in all.iter_mut().zip(PROOFS) {
+    let covered: Vec<_> = SCENARIOS.iter().map(|p| p.0).collect();
+    assert_eq!(titles, covered, "every runbook needs a test scenario");
+    for (runbook, (title, scenario)) in all.iter_mut().zip(SCENARIOS) {
         println!("{title}");
         let needs_cli = runbook
             .lines
@@ -146,7 +146,7 @@ fn runbook_commands_work_as_documented() {
             eprintln!("SKIPPED: {title}: redis-cli is not installed");
             continue;
         }
-        proof(runbook);
+        scenario(runbook);
         for (line, ran) in &runbook.lines {
             assert!(ran, "{title}: command was not run: {line:?}");
         }
@@ -164,7 +164,7 @@ fn orders(partitions: u32) -> (PrivateServer, Streams) {
 /// Runs `XADD` with this ID, which may be `*`, and returns the entry's ID.
 fn add(server: &PrivateServer, partition: u32, id: &str, body: &str) -> String {
     let entry = format!("t OrderPlaced k customer-7 b {body}");
-    ask(
+    query(
         server,
         &format!("XADD re:s:{{orders}}:{partition} {id} {entry}"),
     )
@@ -174,7 +174,7 @@ fn add(server: &PrivateServer, partition: u32, id: &str, body: &str) -> String {
 type Ids = Arc<Mutex<Vec<String>>>;
 
 /// Starts a consumer of `orders` that records handled IDs and blocks on the body `bad`.
-fn reading(streams: &Streams, name: &str) -> (Consumer, Ids) {
+fn consume(streams: &Streams, name: &str) -> (Consumer, Ids) {
     let handled = Ids::default();
     let ids = handled.clone();
     let consumer = streams.consumer("orders").name(name);
@@ -199,12 +199,12 @@ fn wait_for(handled: &Ids, expected: &[&str]) {
         ids.sort();
         ids
     };
-    eventually(PATIENCE, || sorted().len() >= expected.len());
+    eventually(TIMEOUT, || sorted().len() >= expected.len());
     assert_eq!(sorted(), expected);
 }
 
 fn position(server: &PrivateServer, consumer: &str, partition: u32) -> String {
-    let stored = ask(
+    let stored = query(
         server,
         &format!("HGET re:p:{{orders}}:{consumer} {partition}"),
     );
@@ -226,23 +226,23 @@ fn replay(book: &mut Runbook) {
         add(&server, partition, id, "x");
     }
     let ids = all.map(|(_, id)| id);
-    let (consumer, handled) = reading(&streams, "billing");
+    let (consumer, handled) = consume(&streams, "billing");
     wait_for(&handled, &ids);
     drop(consumer);
     let ends = ["1769846400000-1", "1769850000000-0"];
     let positions = || [0, 1].map(|p| position(&server, "billing", p));
     assert_eq!(positions(), ends);
 
-    let shown = book.looks(&server, 0, 0);
+    let shown = book.run_unconfirmed(&server, 0, 0);
     assert!(
         shown.contains("rewind") && shown.contains("--apply"),
         "{shown}"
     );
     assert_eq!(positions(), ends);
-    book.does(&server, 1);
-    assert_eq!(ask(&server, "XLEN re:s:{orders}:0").int(), Some(3));
+    book.run_confirmed(&server, 1);
+    assert_eq!(query(&server, "XLEN re:s:{orders}:0").int(), Some(3));
 
-    let (consumer, handled) = reading(&streams, "billing");
+    let (consumer, handled) = consume(&streams, "billing");
     wait_for(&handled, &ids[2..]);
     drop(consumer);
     assert_eq!(positions(), ends);
@@ -251,35 +251,35 @@ fn replay(book: &mut Runbook) {
 fn owners(book: &mut Runbook) {
     let (server, streams) = orders(3);
     let id = add(&server, 1, "*", "x");
-    let (consumer, handled) = reading(&streams, "billing");
+    let (consumer, handled) = consume(&streams, "billing");
     wait_for(&handled, &[&id]);
-    let claims = || {
-        let claimed = |p| number(&server, &format!("HEXISTS re:o:{{orders}}:billing {p}")) == 1;
-        (0..3).all(claimed)
+    let all_leased = || {
+        let leased = |p| number(&server, &format!("HEXISTS re:o:{{orders}}:billing {p}")) == 1;
+        (0..3).all(leased)
     };
-    assert!(eventually(PATIENCE, claims));
-    let text = book.looks(&server, 0, 0);
+    assert!(eventually(TIMEOUT, all_leased));
+    let text = book.run_unconfirmed(&server, 0, 0);
     for partition in 0..3 {
-        let claim = ask(
+        let lease = query(
             &server,
             &format!("HGET re:o:{{orders}}:billing {partition}"),
         );
-        let claim = claim.text();
+        let lease = lease.text();
         let line = text.lines().nth(1 + partition).unwrap();
-        let (instance, pod) = claim.split_once('|').unwrap();
+        let (instance, pod) = lease.split_once('|').unwrap();
         let pod = pod.split('#').next().unwrap();
         assert!(
             line.contains(instance) && line.contains(pod),
-            "{claim}: {line}"
+            "{lease}: {line}"
         );
     }
-    let listed = book.looks(&server, 1, 0);
+    let listed = book.run_unconfirmed(&server, 1, 0);
     let line = listed.lines().find(|l| l.starts_with("billing"));
     assert!(line.is_some(), "{listed}");
     assert_eq!(number(&server, "HLEN re:c:{orders}"), 1);
 
     drop(consumer);
-    assert!(book.looks(&server, 0, 1).contains("unassigned"));
+    assert!(book.run_unconfirmed(&server, 0, 1).contains("unassigned"));
 }
 
 fn stuck(book: &mut Runbook) {
@@ -287,32 +287,36 @@ fn stuck(book: &mut Runbook) {
     for (id, body) in [(0, "x"), (5, "bad"), (6, "y"), (7, "z")] {
         add(&server, 3, &format!("172600000000{id}-0"), body);
     }
-    let (consumer, handled) = reading(&streams, "billing");
+    let (consumer, handled) = consume(&streams, "billing");
     wait_for(&handled, &["1726000000000-0"]);
-    let stays = || {
-        ask(&server, "HEXISTS re:p:{orders}:billing 3").int() == Some(1)
+    let is_blocked = || {
+        query(&server, "HEXISTS re:p:{orders}:billing 3").int() == Some(1)
             && position(&server, "billing", 3) == "1726000000000-0"
             && consumer.partitions().iter().any(|p| p.failures > 0)
     };
-    assert!(eventually(PATIENCE, stays), "{:?}", consumer.partitions());
+    assert!(
+        eventually(TIMEOUT, is_blocked),
+        "{:?}",
+        consumer.partitions()
+    );
 
-    let status = book.looks(&server, 0, 0);
+    let status = book.run_unconfirmed(&server, 0, 0);
     let line = status.lines().nth(4).unwrap();
     let words: Vec<_> = line.split_whitespace().collect();
     assert_eq!(words[..3], ["3", "behind", "3"], "{status}");
     assert!(words.contains(&"1726000000000-0"), "{status}");
-    let tail = book.looks(&server, 1, 0);
+    let tail = book.run_unconfirmed(&server, 1, 0);
     assert!(
         tail.contains("1726000000005-0") && !tail.contains("1726000000006-0"),
         "{tail}"
     );
-    assert!(book.looks(&server, 2, 0).contains("bad"));
+    assert!(book.run_unconfirmed(&server, 2, 0).contains("bad"));
 
-    book.does(&server, 3);
+    book.run_confirmed(&server, 3);
     let past = ["1726000000000-0", "1726000000006-0", "1726000000007-0"];
     wait_for(&handled, &past);
     let stored = || position(&server, "billing", 3) == past[2];
-    assert!(eventually(PATIENCE, stored));
+    assert!(eventually(TIMEOUT, stored));
     assert_eq!(number(&server, "XLEN re:s:{orders}:3"), 4);
     drop(consumer);
 }
@@ -323,7 +327,7 @@ fn full(book: &mut Runbook) {
     let id = |n: u32| format!("1726000000{n:03}-0");
     add(&server, 0, &id(0), "x");
     // One abandoned consumer, and one that is nearly caught up.
-    let (old, handled) = reading(&streams, "old-billing");
+    let (old, handled) = consume(&streams, "old-billing");
     wait_for(&handled, &[&id(0)]);
     drop(old);
     for n in 1..200 {
@@ -331,54 +335,57 @@ fn full(book: &mut Runbook) {
     }
     let read: Vec<_> = (0..200).map(id).collect();
     let read: Vec<_> = read.iter().map(|id| &**id).collect();
-    let (billing, handled) = reading(&streams, "billing");
+    let (billing, handled) = consume(&streams, "billing");
     wait_for(&handled, &read);
     drop(billing);
     let mut unread: Vec<_> = (200..203).map(|n| add(&server, 0, &id(n), &body)).collect();
     unread.push(add(&server, 0, "*", "young"));
-    let memory = ask(&server, "INFO memory").text();
+    let memory = query(&server, "INFO memory").text();
     let used = memory.lines().find_map(|l| l.strip_prefix("used_memory:"));
-    ask(&server, &format!("CONFIG SET maxmemory {}", used.unwrap()));
+    query(&server, &format!("CONFIG SET maxmemory {}", used.unwrap()));
     let publish = ["publish", "orders", "--type", "T", "--key", "k", "x"];
     let refused = run(&server, &publish);
     assert_eq!(refused.status, 2, "{refused:?}");
     // The abandoned consumer prevents trimming.
     let trim = ["trim", "orders", "--older-than", "7d", "--yes"];
-    run(&server, &trim).well(0);
+    run(&server, &trim).stdout(0);
     assert_eq!(number(&server, "XLEN re:s:{orders}:0"), 204);
 
-    let doctor = book.looks(&server, 0, 1);
+    let doctor = book.run_unconfirmed(&server, 0, 1);
     assert!(doctor.contains("error   memory"), "{doctor}");
-    assert_eq!(book.looks(&server, 1, 0), "orders\n");
-    assert!(book.looks(&server, 2, 0).contains("204 entries"));
-    assert!(book.looks(&server, 3, 0).contains("old-billing"));
-    book.does(&server, 4);
+    assert_eq!(book.run_unconfirmed(&server, 1, 0), "orders\n");
+    assert!(book.run_unconfirmed(&server, 2, 0).contains("204 entries"));
+    assert!(book.run_unconfirmed(&server, 3, 0).contains("old-billing"));
+    book.run_confirmed(&server, 4);
     assert_eq!(number(&server, "EXISTS re:p:{orders}:old-billing"), 0);
     assert_eq!(number(&server, "HEXISTS re:c:{orders} old-billing"), 0);
     assert_eq!(number(&server, "EXISTS re:p:{orders}:billing"), 1);
-    book.does(&server, 5);
+    book.run_confirmed(&server, 5);
     // The entry at the committed position is kept too.
     unread.insert(0, id(199));
     assert_eq!(ids(&server, "re:s:{orders}:0"), unread);
-    run(&server, &publish).well(0);
+    run(&server, &publish).stdout(0);
 }
 
-fn letters(book: &mut Runbook) {
+fn dead_letters(book: &mut Runbook) {
     const LETTERS: &str = "re:d:{orders}:billing";
     let (server, streams) = orders(1);
     for body in ["first", "second"] {
         add(&server, 0, "*", body);
     }
-    let consumer = streams.consumer("orders").name("billing").park(0);
+    let consumer = streams
+        .consumer("orders")
+        .name("billing")
+        .dead_letter_after(0);
     let consumer = consumer.messages(|_| |_: &Message<'_>| Err("no such account".into()));
     let consumer = consumer.start().unwrap();
-    let there = || number(&server, &format!("XLEN {LETTERS}")) == 2;
-    assert!(eventually(PATIENCE, there));
+    let all_stored = || number(&server, &format!("XLEN {LETTERS}")) == 2;
+    assert!(eventually(TIMEOUT, all_stored));
     drop(consumer);
     // Recreate the dead letters with the IDs that the runbook uses.
     let stored = ids(&server, LETTERS).into_iter();
     let stored: Vec<_> = stored.map(|id| fields(&server, LETTERS, &id)).collect();
-    ask(&server, &format!("DEL {LETTERS}"));
+    query(&server, &format!("DEL {LETTERS}"));
     let names = ["1726000000000-0", "1726000000001-0"];
     for (id, fields) in names.iter().zip(&stored) {
         let mut command = vec!["XADD", LETTERS, id];
@@ -387,25 +394,25 @@ fn letters(book: &mut Runbook) {
     }
     assert_eq!(ids(&server, LETTERS), names);
 
-    let listed = book.looks(&server, 0, 0);
+    let listed = book.run_unconfirmed(&server, 0, 0);
     for word in ["no such account", names[0], names[1]] {
         assert!(listed.contains(word), "{word}: {listed}");
     }
-    let shown = book.looks(&server, 1, 0);
+    let shown = book.run_unconfirmed(&server, 1, 0);
     assert!(
         shown.contains("first") && !shown.contains("second"),
         "{shown}"
     );
-    book.does(&server, 2);
+    book.run_confirmed(&server, 2);
     let stream = ids(&server, "re:s:{orders}:0");
     assert_eq!(stream.len(), 3);
     let again = fields(&server, "re:s:{orders}:0", &stream[2]);
     assert!(again.contains(&("b".into(), "first".into())), "{again:?}");
-    let meta = ask(&server, "HVALS re:d:{orders}:billing:meta");
+    let meta = query(&server, "HVALS re:d:{orders}:billing:meta");
     let noted = meta.items().iter().map(Reply::text);
     assert_eq!(noted.filter(|v| v.ends_with(&stream[2])).count(), 1);
     assert_eq!(ids(&server, LETTERS), names);
-    book.does(&server, 3);
+    book.run_confirmed(&server, 3);
     assert_eq!(number(&server, &format!("XLEN {LETTERS}")), 0);
     assert_eq!(ids(&server, "re:s:{orders}:0"), stream);
 }
@@ -417,14 +424,17 @@ fn cluster(book: &mut Runbook) {
     for (n, body) in [(1, "x"), (2, "poison"), (3, "x")] {
         add(&server, n % 2, &format!("172600000000{n}-0"), body);
     }
-    let consumer = streams.consumer("orders").name("billing").park(0);
+    let consumer = streams
+        .consumer("orders")
+        .name("billing")
+        .dead_letter_after(0);
     let consumer = consumer.messages(|_| {
         |m: &Message<'_>| match m.body() {
             b"poison" => Err("no such account".into()),
             _ => Ok(()),
         }
     });
-    consumer.start().unwrap().drain(PATIENCE).unwrap();
+    consumer.start().unwrap().drain(TIMEOUT).unwrap();
     drop(streams);
     let unread = add(&server, 1, "1726000000004-0", "x");
 
@@ -435,32 +445,35 @@ fn cluster(book: &mut Runbook) {
         ("10.0.0.1:7000", format!("127.0.0.1:{}", port(0))),
         ("127.0.0.1:6379", format!("127.0.0.1:{}", server.port())),
     ];
-    assert!(book.looks(&server, 0, 1).contains("unassigned"));
-    let keys = ask(&server, "DBSIZE").int();
-    book.looks(&server, 1, 0);
+    assert!(book.run_unconfirmed(&server, 0, 1).contains("unassigned"));
+    let keys = query(&server, "DBSIZE").int();
+    book.run_unconfirmed(&server, 1, 0);
     assert_eq!(
-        ask(&server, "DBSIZE").int(),
+        query(&server, "DBSIZE").int(),
         keys,
         "the import must not change the source server"
     );
-    let there = |n: &PrivateServer| ask(n, "DBSIZE").int().unwrap();
-    assert_eq!(Some(cluster.nodes().iter().map(there).sum()), keys);
+    let key_count = |n: &PrivateServer| query(n, "DBSIZE").int().unwrap();
+    assert_eq!(Some(cluster.nodes().iter().map(key_count).sum()), keys);
     // `doctor` exits with 1 because the test cluster has persistence disabled.
-    assert!(book.looks(&server, 2, 1).contains("part of a cluster"));
-    let status = book.looks(&server, 3, 1);
+    assert!(
+        book.run_unconfirmed(&server, 2, 1)
+            .contains("part of a cluster")
+    );
+    let status = book.run_unconfirmed(&server, 3, 1);
     assert!(
         status.contains("1726000000003-0") && status.contains("dead letters 1"),
         "{status}"
     );
 
     let streams = Streams::connect(cluster.url()).unwrap();
-    let (consumer, handled) = reading(&streams, "billing");
+    let (consumer, handled) = consume(&streams, "billing");
     wait_for(&handled, &[&unread]);
     streams
         .publisher("orders")
         .unwrap()
         .publish("k", "T", "new")
         .unwrap();
-    assert!(eventually(PATIENCE, || handled.lock().len() == 2));
+    assert!(eventually(TIMEOUT, || handled.lock().len() == 2));
     drop(consumer);
 }

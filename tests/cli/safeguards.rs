@@ -2,17 +2,17 @@
 
 use streamlane::testing::PrivateServer;
 
-use crate::{letters::lost, support::*};
+use crate::{letters::with_dead_letters, support::*};
 
-fn cli(server: &PrivateServer, line: &str) -> Said {
+fn cli(server: &PrivateServer, line: &str) -> CliOutput {
     run(server, &line.split(' ').collect::<Vec<_>>())
 }
 
 /// Asserts that a command exits with `status` and writes nothing.
 #[track_caller]
-fn refused(server: &PrivateServer, line: &str, status: i32) -> Said {
+fn refused(server: &PrivateServer, line: &str, status: i32) -> CliOutput {
     let writes = || {
-        let info = ask(server, "INFO persistence").text();
+        let info = query(server, "INFO persistence").text();
         info.lines()
             .find(|l| l.starts_with("rdb_changes"))
             .unwrap()
@@ -31,13 +31,13 @@ fn refused(server: &PrivateServer, line: &str, status: i32) -> Said {
 #[test]
 fn publish_respects_the_topics_limit_and_alter_lowers_it() {
     let server = server();
-    cli(&server, "topics create t --partitions 1 --max-len 1000000").well(0);
+    cli(&server, "topics create t --partitions 1 --max-len 1000000").stdout(0);
     let fill = "for i = 1, 50000 do redis.call('XADD', KEYS[1], '*', 'b', 'x') end";
     server.command(&["EVAL", fill, "1", "re:s:{t}:0"]).unwrap();
-    cli(&server, "publish t --type T x").well(0);
+    cli(&server, "publish t --type T x").stdout(0);
     assert_eq!(number(&server, "XLEN re:s:{t}:0"), 50_001);
 
-    ask(&server, "HSET re:m:{t} maxLen 10000");
+    query(&server, "HSET re:m:{t} maxLen 10000");
     assert!(
         cli(&server, "publish t --type T x")
             .err
@@ -50,8 +50,8 @@ fn publish_respects_the_topics_limit_and_alter_lowers_it() {
         &server,
         "topics alter t --max-len 2 --trim exact --retention 1h -y",
     )
-    .well(0);
-    cli(&server, "publish t --type T x").well(0);
+    .stdout(0);
+    cli(&server, "publish t --type T x").stdout(0);
     assert_eq!(number(&server, "XLEN re:s:{t}:0"), 2);
     assert_eq!(
         refused(&server, "topics alter t --json", 0).object(0)["before"]["retention_seconds"],
@@ -62,7 +62,7 @@ fn publish_respects_the_topics_limit_and_alter_lowers_it() {
 #[test]
 fn unknown_names_are_refused_unless_creation_is_requested() {
     let server = server();
-    drop(filled(&server, "t", 1, 3));
+    drop(seed_topic(&server, "t", 1, 3));
     for line in [
         "reset t typo --to start",
         "reset t typo --to start --apply -y",
@@ -80,18 +80,18 @@ fn unknown_names_are_refused_unless_creation_is_requested() {
     ] {
         refused(&server, line, 1);
     }
-    cli(&server, "reset t new --to end --apply -y --create").well(0);
+    cli(&server, "reset t new --to end --apply -y --create").stdout(0);
     assert_eq!(
         cli(&server, "consumers list t --json").object(0)["registered"],
         true
     );
 
     // A group of another implementation is moved as a group.
-    ask(&server, "XGROUP CREATE re:s:{t}:0 foreign $");
-    cli(&server, "reset t foreign --to start --apply -y").well(0);
+    query(&server, "XGROUP CREATE re:s:{t}:0 foreign $");
+    cli(&server, "reset t foreign --to start --apply -y").stdout(0);
     assert_eq!(number(&server, "EXISTS re:p:{t}:foreign"), 0);
     assert_eq!(
-        ask(&server, "XREADGROUP GROUP foreign m STREAMS re:s:{t}:0 >")
+        query(&server, "XREADGROUP GROUP foreign m STREAMS re:s:{t}:0 >")
             .items()
             .len(),
         1
@@ -126,23 +126,23 @@ fn discarding_unprocessed_messages_needs_force() {
         (&[DONE, RETRY], "topics delete t"),
         (&[DONE, "ZADD re:dl:{t} 1 item"], "topics delete t"),
     ] {
-        ask(&server, "FLUSHDB");
+        query(&server, "FLUSHDB");
         topic(&server, "t", 1);
         for n in 1..=3 {
-            ask(&server, &format!("XADD re:s:{{t}}:0 {n}-0 b x"));
+            query(&server, &format!("XADD re:s:{{t}}:0 {n}-0 b x"));
         }
         for command in setup {
-            ask(&server, command);
+            query(&server, command);
         }
         let said = refused(&server, &format!("{line} -y"), 2);
         assert!(said.err.contains("--force"), "{line}: {said:?}");
-        cli(&server, &format!("{line} -y --force")).well(0);
+        cli(&server, &format!("{line} -y --force")).stdout(0);
     }
 }
 
 #[test]
 fn deleting_unreplayed_dead_letters_needs_force() {
-    let server = lost(2);
+    let server = with_dead_letters(2);
     let first = &ids(&server, "re:d:{lost}:billing")[0];
     for line in [
         &format!("dead-letters delete lost billing {first} -y"),
@@ -156,6 +156,6 @@ fn deleting_unreplayed_dead_letters_needs_force() {
         &server,
         "dead-letters replay lost billing --all --to everyone -y",
     )
-    .well(0);
-    cli(&server, "dead-letters delete lost billing --all -y").well(0);
+    .stdout(0);
+    cli(&server, "dead-letters delete lost billing --all -y").stdout(0);
 }

@@ -32,13 +32,13 @@ pub(crate) fn server() -> PrivateServer {
 
 /// The exit status and output of one run.
 #[derive(Debug)]
-pub(crate) struct Said {
+pub(crate) struct CliOutput {
     pub(crate) status: i32,
     pub(crate) out: String,
     pub(crate) err: String,
 }
 
-impl Said {
+impl CliOutput {
     pub(crate) fn of(output: &Output) -> Self {
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
         Self {
@@ -50,23 +50,23 @@ impl Said {
 
     /// Asserts that stderr is exactly this line, then clears it.
     #[track_caller]
-    pub(crate) fn after(mut self, complaint: &str) -> Self {
-        assert_eq!(self.err, format!("{complaint}\n"), "{self:?}");
+    pub(crate) fn expect_stderr(mut self, expected: &str) -> Self {
+        assert_eq!(self.err, format!("{expected}\n"), "{self:?}");
         self.err.clear();
         self
     }
 
     /// Asserts the exit status and an empty stderr, and returns stdout.
     #[track_caller]
-    pub(crate) fn well(self, status: i32) -> String {
+    pub(crate) fn stdout(self, status: i32) -> String {
         assert_eq!((self.status, &*self.err), (status, ""), "{self:?}");
         self.out
     }
 
-    /// Like [`well`](Self::well), but parses each line as JSON.
+    /// Like [`stdout`](Self::stdout), but parses each line as JSON.
     #[track_caller]
     pub(crate) fn objects(self, status: i32) -> Vec<Value> {
-        let out = self.well(status);
+        let out = self.stdout(status);
         let object = |line| serde_json::from_str(line).unwrap();
         out.lines().map(object).collect()
     }
@@ -81,20 +81,20 @@ impl Said {
 
     /// Asserts the exit status and an empty stdout, and returns stderr.
     #[track_caller]
-    pub(crate) fn complaint(self, status: i32) -> String {
+    pub(crate) fn stderr(self, status: i32) -> String {
         assert_eq!((self.status, &*self.out), (status, ""), "{self:?}");
         self.err
     }
 }
 
 /// Runs the tool against a server.
-pub(crate) fn run(server: &PrivateServer, args: &[&str]) -> Said {
-    Said::of(&at(server, args).output().unwrap())
+pub(crate) fn run(server: &PrivateServer, args: &[&str]) -> CliOutput {
+    CliOutput::of(&program_for(server, args).output().unwrap())
 }
 
 /// Runs the tool against a server with `input` on stdin.
-pub(crate) fn run_with(server: &PrivateServer, args: &[&str], input: &[u8]) -> Said {
-    let mut child = at(server, args)
+pub(crate) fn run_with(server: &PrivateServer, args: &[&str], input: &[u8]) -> CliOutput {
+    let mut child = program_for(server, args)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -104,35 +104,35 @@ pub(crate) fn run_with(server: &PrivateServer, args: &[&str], input: &[u8]) -> S
     // The tool may exit before reading all input; callers check its output.
     let _ = stdin.write_all(input);
     drop(stdin);
-    Said::of(&child.wait_with_output().unwrap())
+    CliOutput::of(&child.wait_with_output().unwrap())
 }
 
-pub(crate) fn at(server: &PrivateServer, args: &[&str]) -> Command {
+pub(crate) fn program_for(server: &PrivateServer, args: &[&str]) -> Command {
     let mut command = program(args);
     command.args(["--url", &server.url()]);
     command
 }
 
 /// Runs a space-separated Redis command.
-pub(crate) fn ask(server: &PrivateServer, command: &str) -> Reply {
+pub(crate) fn query(server: &PrivateServer, command: &str) -> Reply {
     let words: Vec<_> = command.split(' ').collect();
     server.command(&words).unwrap()
 }
 
 pub(crate) fn number(server: &PrivateServer, command: &str) -> i64 {
-    ask(server, command).int().unwrap()
+    query(server, command).int().unwrap()
 }
 
 /// The ids of all entries of a stream.
 pub(crate) fn ids(server: &PrivateServer, stream: &str) -> Vec<String> {
-    let entries = ask(server, &format!("XRANGE {stream} - +"));
+    let entries = query(server, &format!("XRANGE {stream} - +"));
     let id = |entry: &Reply| entry.items()[0].text();
     entries.items().iter().map(id).collect()
 }
 
 /// Returns the fields of one entry.
 pub(crate) fn fields(server: &PrivateServer, stream: &str, id: &str) -> Vec<(String, String)> {
-    let entries = ask(server, &format!("XRANGE {stream} {id} {id}"));
+    let entries = query(server, &format!("XRANGE {stream} {id} {id}"));
     let fields = entries.items()[0].items()[1].items();
     let pairs = fields.chunks(2).map(|p| (p[0].text(), p[1].text()));
     pairs.collect()
@@ -140,14 +140,14 @@ pub(crate) fn fields(server: &PrivateServer, stream: &str, id: &str) -> Vec<(Str
 
 /// Creates only the topic metadata, as another client would.
 pub(crate) fn topic(server: &PrivateServer, name: &str, partitions: u32) {
-    ask(
+    query(
         server,
         &format!("HSET re:m:{{{name}}} partitions {partitions} v 1"),
     );
 }
 
 /// Creates a topic and publishes numbered messages with the keys `k0` to `k9`.
-pub(crate) fn filled(
+pub(crate) fn seed_topic(
     server: &PrivateServer,
     topic: &str,
     partitions: u32,
@@ -177,37 +177,37 @@ pub(crate) fn interrupt(child: &Child) {
 
 /// A pseudoterminal.
 pub(crate) struct Terminal {
-    ours: File,
-    theirs: File,
+    controller: File,
+    device: File,
 }
 
 impl Terminal {
     pub(crate) fn new() -> Self {
-        let ours = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
-        grantpt(&ours).unwrap();
-        unlockpt(&ours).unwrap();
-        let name = ptsname(&ours, Vec::new()).unwrap();
+        let controller = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
+        grantpt(&controller).unwrap();
+        unlockpt(&controller).unwrap();
+        let name = ptsname(&controller, Vec::new()).unwrap();
         let mut options = File::options();
         // Do not make it the controlling terminal of the test process.
         let options = options.custom_flags(OFlags::NOCTTY.bits().cast_signed());
-        let theirs = options.read(true).write(true);
+        let device = options.read(true).write(true);
         Self {
-            theirs: theirs.open(name.to_str().unwrap()).unwrap(),
-            ours: File::from(ours),
+            device: device.open(name.to_str().unwrap()).unwrap(),
+            controller: File::from(controller),
         }
     }
 
     /// Returns a handle for the child process.
-    pub(crate) fn end(&self) -> Stdio {
-        self.theirs.try_clone().unwrap().into()
+    pub(crate) fn stdio(&self) -> Stdio {
+        self.device.try_clone().unwrap().into()
     }
 
     /// Reads output until it contains the given text or the terminal closes.
-    pub(crate) fn until(&self, words: &str) -> String {
-        let (mut seen, mut some) = (String::new(), [0; 4096]);
+    pub(crate) fn read_until(&self, words: &str) -> String {
+        let (mut seen, mut buf) = (String::new(), [0; 4096]);
         while !seen.contains(words) {
-            match (&self.ours).read(&mut some) {
-                Ok(n) if n > 0 => seen += str::from_utf8(&some[..n]).unwrap(),
+            match (&self.controller).read(&mut buf) {
+                Ok(n) if n > 0 => seen += str::from_utf8(&buf[..n]).unwrap(),
                 _ => break,
             }
         }

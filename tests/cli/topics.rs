@@ -6,10 +6,10 @@ use streamlane::{Delivery, HandlerResult, Message, OrAction, testing::eventually
 
 use crate::support::*;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
-fn nothing(_: &Message<'_>) -> HandlerResult {
+fn noop(_: &Message<'_>) -> HandlerResult {
     Ok(())
 }
 
@@ -17,8 +17,8 @@ fn nothing(_: &Message<'_>) -> HandlerResult {
 fn topics_can_be_created_listed_described_grown_and_deleted() {
     let server = server();
     let topics = |args: &[&str]| run(&server, &[&["topics"], args].concat());
-    assert_eq!(topics(&["list"]).well(0), "");
-    let made = topics(&[
+    assert_eq!(topics(&["list"]).stdout(0), "");
+    let created = topics(&[
         "create",
         "orders",
         "--partitions",
@@ -28,12 +28,12 @@ fn topics_can_be_created_listed_described_grown_and_deleted() {
         "--json",
     ])
     .object(0);
-    assert_eq!(made["created"], true);
+    assert_eq!(created["created"], true);
     assert_eq!(number(&server, "HGET re:m:{orders} partitions"), 3);
-    topics(&["create", "orders", "--partitions", "9"]).well(1);
+    topics(&["create", "orders", "--partitions", "9"]).stdout(1);
     assert_eq!(number(&server, "HGET re:m:{orders} partitions"), 3);
-    topics(&["create", "another"]).well(0);
-    assert_eq!(topics(&["list"]).well(0), "another\norders\n");
+    topics(&["create", "another"]).stdout(0);
+    assert_eq!(topics(&["list"]).stdout(0), "another\norders\n");
     assert_eq!(topics(&["list", "--json"]).objects(0)[1]["topic"], "orders");
 
     for n in 0..20 {
@@ -42,7 +42,7 @@ fn topics_can_be_created_listed_described_grown_and_deleted() {
             &server,
             &["publish", "orders", "--type", "T", "--key", &key, &body],
         )
-        .well(0);
+        .stdout(0);
     }
     let described = topics(&["describe", "orders", "--json"]).object(0);
     assert_eq!(
@@ -64,12 +64,12 @@ fn topics_can_be_created_listed_described_grown_and_deleted() {
             stored.last().map(String::as_str)
         );
     }
-    let text = topics(&["describe", "orders"]).well(0);
+    let text = topics(&["describe", "orders"]).stdout(0);
     assert!(
         text.contains("orders: 3 partitions, 20 entries") && text.contains("consumers: none"),
         "{text}"
     );
-    topics(&["describe", "nowhere"]).complaint(1);
+    topics(&["describe", "nowhere"]).stderr(1);
 
     let grown = topics(&["grow", "orders", "5", "--json"]).object(0);
     assert_eq!(
@@ -79,7 +79,7 @@ fn topics_can_be_created_listed_described_grown_and_deleted() {
     assert_eq!(number(&server, "HGET re:m:{orders} partitions"), 5);
     assert!(
         topics(&["grow", "orders", "2"])
-            .complaint(2)
+            .stderr(2)
             .contains("cannot shrink")
     );
 
@@ -92,26 +92,26 @@ fn topics_can_be_created_listed_described_grown_and_deleted() {
     let before = number(&server, "DBSIZE");
     let deleted = topics(&["delete", "orders", "--yes", "--json", "--force"]).object(0);
     assert_eq!(deleted["keys"], before - number(&server, "DBSIZE"));
-    assert_eq!(ask(&server, "KEYS *orders*").items().len(), 0);
-    assert_eq!(topics(&["list"]).well(0), "another\n");
-    topics(&["delete", "orders", "--yes"]).complaint(1);
+    assert_eq!(query(&server, "KEYS *orders*").items().len(), 0);
+    assert_eq!(topics(&["list"]).stdout(0), "another\n");
+    topics(&["delete", "orders", "--yes"]).stderr(1);
 
     // An unregistered topic is listed only after `adopt`.
     topic(&server, "foreign", 1);
-    ask(&server, "XADD re:s:{foreign}:0 * b x t T k k");
-    assert_eq!(topics(&["list"]).well(0), "another\n");
-    assert_eq!(topics(&["adopt"]).well(0), "foreign\n");
-    assert_eq!(topics(&["list"]).well(0), "another\nforeign\n");
+    query(&server, "XADD re:s:{foreign}:0 * b x t T k k");
+    assert_eq!(topics(&["list"]).stdout(0), "another\n");
+    assert_eq!(topics(&["adopt"]).stdout(0), "foreign\n");
+    assert_eq!(topics(&["list"]).stdout(0), "another\nforeign\n");
 }
 
 #[test]
 fn topic_with_running_consumer_is_not_deleted() {
     let server = server();
-    let streams = filled(&server, "used", 1, 5);
+    let streams = seed_topic(&server, "used", 1, 5);
     let consumer = streams
         .consumer("used")
         .name("billing")
-        .messages(|_| nothing)
+        .messages(|_| noop)
         .start()
         .unwrap();
     let refused = run(&server, &["topics", "delete", "used", "--yes"]);
@@ -121,13 +121,13 @@ fn topic_with_running_consumer_is_not_deleted() {
     );
     assert_eq!(number(&server, "XLEN re:s:{used}:0"), 5);
     drop(consumer);
-    run(&server, &["topics", "delete", "used", "--yes"]).well(0);
+    run(&server, &["topics", "delete", "used", "--yes"]).stdout(0);
 }
 
 #[test]
 fn trim_keeps_unread_messages() {
     let server = server();
-    let streams = filled(&server, "long", 2, 100);
+    let streams = seed_topic(&server, "long", 2, 100);
     let lengths = || [0, 1].map(|p| number(&server, &format!("XLEN re:s:{{long}}:{p}")));
     let [first, second] = lengths();
     let args = ["trim", "long", "--max-len", "10"];
@@ -141,11 +141,11 @@ fn trim_keeps_unread_messages() {
     let consumer = streams
         .consumer("long")
         .name("billing")
-        .messages(|_| nothing)
+        .messages(|_| noop)
         .start()
         .unwrap();
     let handled = || consumer.partitions().iter().map(|p| p.handled).sum::<u64>() == 100;
-    assert!(eventually(PATIENCE, handled));
+    assert!(eventually(TIMEOUT, handled));
     drop(consumer);
     run(
         &server,
@@ -153,7 +153,7 @@ fn trim_keeps_unread_messages() {
             "reset", "long", "billing", "--to", "start", "--apply", "--yes",
         ],
     )
-    .well(0);
+    .stdout(0);
     let lines = run(&server, &[&args[..], &["--yes", "--json"]].concat()).objects(0);
     assert_eq!(
         lines
@@ -171,7 +171,7 @@ fn trim_keeps_unread_messages() {
             "reset", "long", "billing", "--to", "end", "--apply", "--yes", "--force",
         ],
     )
-    .well(0);
+    .stdout(0);
     let lines = run(
         &server,
         &[&args[..], &["--yes", "--json", "--partition", "0"]].concat(),
@@ -180,10 +180,10 @@ fn trim_keeps_unread_messages() {
     assert_eq!((lines.len(), &lines[0]["length"]), (1, &first.into()));
     assert_eq!(lines[0]["trimmed"], first - lengths()[0]);
     assert_eq!(lengths(), [10, second]);
-    let text = run(&server, &[&args[..], &["--yes", "--force"]].concat()).well(0);
+    let text = run(&server, &[&args[..], &["--yes", "--force"]].concat()).stdout(0);
     assert!(text.contains("were deleted"), "{text}");
     assert_eq!(lengths(), [10, 10]);
-    run(&server, &["trim", "long", "--older-than", "1h", "--yes"]).well(0);
+    run(&server, &["trim", "long", "--older-than", "1h", "--yes"]).stdout(0);
     assert_eq!(lengths(), [10, 10]);
     assert_eq!(run(&server, &["trim", "long"]).status, 64);
 }
@@ -191,7 +191,7 @@ fn trim_keeps_unread_messages() {
 #[test]
 fn pending_matches_xpending() {
     let server = server();
-    let streams = filled(&server, "hands", 1, 6);
+    let streams = seed_topic(&server, "hands", 1, 6);
     let consumer = streams
         .consumer("hands")
         .name("sender")
@@ -199,22 +199,22 @@ fn pending_matches_xpending() {
         .batch_size(3);
     let blocked = |_: &Message<'_>| -> HandlerResult { Err("the ledger is down").or_block() };
     let consumer = consumer.messages(move |_| blocked).start().unwrap();
-    let pending = || ask(&server, "XPENDING re:s:{hands}:0 sender - + 100");
-    assert!(eventually(PATIENCE, || pending().items().len() >= 3));
+    let pending = || query(&server, "XPENDING re:s:{hands}:0 sender - + 100");
+    assert!(eventually(TIMEOUT, || pending().items().len() >= 3));
     let lines = run(&server, &["pending", "hands", "sender", "--json"]).objects(0);
     let pending = pending();
     assert_eq!(lines.len(), pending.items().len());
-    for (line, told) in lines.iter().zip(pending.items()) {
-        let told = told.items();
-        assert_eq!(line["id"], *told[0].text());
-        assert_eq!(line["member"], *told[1].text());
-        assert_eq!(line["deliveries"].as_i64(), told[3].int());
+    for (line, reply) in lines.iter().zip(pending.items()) {
+        let reply = reply.items();
+        assert_eq!(line["id"], *reply[0].text());
+        assert_eq!(line["member"], *reply[1].text());
+        assert_eq!(line["deliveries"].as_i64(), reply[3].int());
     }
     let text = run(
         &server,
         &["pending", "hands", "sender", "--limit", "2", "--by", "idle"],
     )
-    .well(0);
+    .stdout(0);
     assert!(
         text.contains("truncated") && text.contains("3 pending") || text.contains("6 pending"),
         "{text}"
@@ -228,23 +228,23 @@ fn pending_matches_xpending() {
         .len(),
         0
     );
-    run(&server, &["pending", "hands", "nobody"]).complaint(1);
+    run(&server, &["pending", "hands", "nobody"]).stderr(1);
     drop(consumer);
 }
 
 #[test]
 fn consumers_can_be_listed_and_deleted() {
     let server = server();
-    let streams = filled(&server, "read", 2, 10);
+    let streams = seed_topic(&server, "read", 2, 10);
     let consumer = streams
         .consumer("read")
         .name("billing")
-        .messages(|_| nothing)
+        .messages(|_| noop)
         .start()
         .unwrap();
     let handled = || consumer.partitions().iter().map(|p| p.handled).sum::<u64>() == 10;
-    assert!(eventually(PATIENCE, handled));
-    ask(&server, "XGROUP CREATE re:s:{read}:0 foreign 0");
+    assert!(eventually(TIMEOUT, handled));
+    query(&server, "XGROUP CREATE re:s:{read}:0 foreign 0");
     let lines = run(&server, &["consumers", "list", "read", "--json"]).objects(0);
     let names: Vec<_> = lines
         .iter()
@@ -256,7 +256,7 @@ fn consumers_can_be_listed_and_deleted() {
         (&1.into(), &true.into())
     );
     assert_eq!(lines[1]["registered"], false);
-    let text = run(&server, &["consumers", "list", "read"]).well(0);
+    let text = run(&server, &["consumers", "list", "read"]).stdout(0);
     assert!(
         text.starts_with("consumer") && text.contains("billing"),
         "{text}"
@@ -277,17 +277,17 @@ fn consumers_can_be_listed_and_deleted() {
         "{refused:?}"
     );
     assert_eq!(number(&server, "EXISTS re:p:{read}:billing"), 1);
-    let told = run(
+    let reply = run(
         &server,
         &["consumers", "delete", "read", "billing", "--yes", "--json"],
     )
     .object(0);
     assert!(
-        told["keys"]
+        reply["keys"]
             .as_array()
             .unwrap()
             .contains(&"re:p:{read}:billing".into()),
-        "{told}"
+        "{reply}"
     );
     assert_eq!(
         number(
@@ -301,9 +301,9 @@ fn consumers_can_be_listed_and_deleted() {
         &server,
         &["consumers", "delete", "read", "foreign", "--yes"],
     )
-    .well(0);
+    .stdout(0);
     assert_eq!(
-        ask(&server, "XINFO GROUPS re:s:{read}:0")
+        query(&server, "XINFO GROUPS re:s:{read}:0")
             .items()
             .iter()
             .map(streamlane::testing::Reply::text)
@@ -314,21 +314,21 @@ fn consumers_can_be_listed_and_deleted() {
         &server,
         &["consumers", "delete", "read", "billing", "--yes"],
     )
-    .complaint(1);
+    .stderr(1);
 }
 
 #[test]
 fn redisevents_consumers_are_listed_and_grow_warns_about_them() {
     let server = server();
-    ask(&server, "XADD re:s:{shared}:0 1-1 b x t T");
-    ask(&server, "HSET re:p:{shared}:dotnet 0 1-1");
-    ask(&server, "HSET re:o:{shared}:dotnet i:1 pod 0 pod");
+    query(&server, "XADD re:s:{shared}:0 1-1 b x t T");
+    query(&server, "HSET re:p:{shared}:dotnet 0 1-1");
+    query(&server, "HSET re:o:{shared}:dotnet i:1 pod 0 pod");
     for command in [
         &["status"][..],
         &["topics", "describe"],
         &["consumers", "list"],
     ] {
-        let out = run(&server, &[command, &["shared"]].concat()).well(0);
+        let out = run(&server, &[command, &["shared"]].concat()).stdout(0);
         assert!(out.contains("dotnet"), "{command:?}: {out}");
     }
     let grown = run(&server, &["topics", "grow", "shared", "2"]);
@@ -337,6 +337,6 @@ fn redisevents_consumers_are_listed_and_grow_warns_about_them() {
         grown.status == 0 && grown.err.contains(warning),
         "{grown:?}"
     );
-    ask(&server, "DEL re:o:{shared}:dotnet");
-    run(&server, &["topics", "grow", "shared", "3"]).well(0);
+    query(&server, "DEL re:o:{shared}:dotnet");
+    run(&server, &["topics", "grow", "shared", "3"]).stdout(0);
 }

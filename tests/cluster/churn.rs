@@ -10,17 +10,17 @@ use streamlane::testing::eventually;
 
 use crate::{
     command_log,
-    common::{dice::Dice, number_from_env, turn, worker::Keeps},
-    excuses::Excuses,
+    common::{dice::Rng, number_from_env, serial_guard, worker::CommitPolicy},
+    excuses::AllowedDuplicates,
     fleet::{Fleet, INTERVAL, TTL, WINDOW},
     reigns,
 };
 
-const MOST: usize = 8;
+const MAX_PROCESSES: usize = 8;
 /// Longer than the lease TTL.
-const FROST: Duration = TTL.saturating_mul(3);
+const FREEZE_DURATION: Duration = TTL.saturating_mul(3);
 /// Time limit for a rebalance: lease expiry, detection and handover.
-const BOUND: Duration = TTL.saturating_add(Duration::from_secs(3));
+const REBALANCE_LIMIT: Duration = TTL.saturating_add(Duration::from_secs(3));
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -32,37 +32,37 @@ enum Step {
 
 #[test]
 fn ownership_stays_exclusive_under_random_joins_leaves_kills_and_freezes() {
-    let _turn = turn();
+    let _serial = serial_guard();
     let steps = number_from_env("STREAMLANE_CLUSTER_STEPS").unwrap_or(16);
     let mut churn = Churn {
-        dice: Dice::new("churn"),
-        fleet: Fleet::under_load(Keeps::Within(INTERVAL)),
+        rng: Rng::new("churn"),
+        fleet: Fleet::under_load(CommitPolicy::Within(INTERVAL)),
         frozen: BTreeMap::new(),
     };
     churn.fleet.join("svc-0");
-    churn.fleet.await_even(1);
+    churn.fleet.await_balanced(1);
     for n in 0..steps {
         churn.wait(200..1000);
         churn.step(n);
-        if churn.dice.one_in(4) {
-            churn.rest();
+        if churn.rng.one_in(4) {
+            churn.await_stable();
         }
     }
-    churn.rest();
+    churn.await_stable();
     let Churn { mut fleet, .. } = churn;
     fleet.await_published(1001);
     fleet.settle();
     fleet.end();
-    let report = Excuses::check(&fleet.logs, WINDOW);
+    let report = AllowedDuplicates::check(&fleet.logs, WINDOW);
     fleet.server.stop().unwrap();
-    reigns::one_at_a_time(&fleet);
+    reigns::assert_exclusive(&fleet);
     let stored = command_log::positions_only_rise(&fleet.server).len();
     eprintln!("{stored} positions committed in increasing order");
     assert!(stored as u64 > steps && report.counts.handled > 1000);
 }
 
 struct Churn {
-    dice: Dice,
+    rng: Rng,
     fleet: Fleet,
     /// Resume time of each frozen pod.
     frozen: BTreeMap<String, Instant>,
@@ -71,9 +71,9 @@ struct Churn {
 impl Churn {
     fn step(&mut self, n: u64) {
         let awake = self.awake();
-        let all: Vec<String> = self.fleet.up.keys().cloned().collect();
+        let all: Vec<String> = self.fleet.workers.keys().cloned().collect();
         let mut steps = Vec::new();
-        if all.len() < MOST {
+        if all.len() < MAX_PROCESSES {
             // Weight joins double so that the fleet does not stay small.
             steps.extend([Step::Join, Step::Join]);
         }
@@ -91,7 +91,7 @@ impl Churn {
         };
         let pod = match step {
             Step::Join => {
-                let free = (0..MOST).map(|n| format!("svc-{n}"));
+                let free = (0..MAX_PROCESSES).map(|n| format!("svc-{n}"));
                 let free: Vec<_> = free.filter(|pod| !all.contains(pod)).collect();
                 self.pick(&free)
             }
@@ -106,21 +106,21 @@ impl Churn {
             Step::Kill => {
                 assert!(!last_awake);
                 self.frozen.remove(&pod);
-                self.fleet.up.remove(&pod).unwrap().kill();
+                self.fleet.workers.remove(&pod).unwrap().kill();
             }
             Step::Freeze => {
-                self.fleet.up[&pod].freeze();
-                self.frozen.insert(pod, Instant::now() + FROST);
+                self.fleet.workers[&pod].freeze();
+                self.frozen.insert(pod, Instant::now() + FREEZE_DURATION);
             }
         }
     }
 
     fn pick<T: Clone>(&mut self, from: &[T]) -> T {
-        from[self.dice.below(from.len() as u64) as usize].clone()
+        from[self.rng.below(from.len() as u64) as usize].clone()
     }
 
     fn awake(&self) -> Vec<String> {
-        let up = self.fleet.up.keys();
+        let up = self.fleet.workers.keys();
         up.filter(|pod| !self.frozen.contains_key(*pod))
             .cloned()
             .collect()
@@ -128,7 +128,7 @@ impl Churn {
 
     /// Sleeps for a random time, resuming frozen processes as they become due.
     fn wait(&mut self, ms: std::ops::Range<u64>) {
-        let until = Instant::now() + self.dice.ms(ms);
+        let until = Instant::now() + self.rng.ms(ms);
         self.thaw(until);
     }
 
@@ -138,7 +138,7 @@ impl Churn {
         {
             thread::sleep(at.saturating_duration_since(Instant::now()));
             eprintln!("resuming {pod}");
-            self.fleet.up[pod].thaw();
+            self.fleet.workers[pod].thaw();
             let pod = pod.clone();
             self.frozen.remove(&pod);
         }
@@ -147,18 +147,18 @@ impl Churn {
 
     /// Resumes all processes and waits for a balanced assignment.
     #[track_caller]
-    fn rest(&mut self) {
+    fn await_stable(&mut self) {
         let last = self.frozen.values().max().copied();
         self.thaw(last.unwrap_or_else(Instant::now));
-        for worker in self.fleet.up.values() {
+        for worker in self.fleet.workers.values() {
             worker.await_ready();
         }
-        let n = self.fleet.up.len();
-        let took = self.fleet.await_even(n);
+        let n = self.fleet.workers.len();
+        let took = self.fleet.await_balanced(n);
         eprintln!("{n} members balanced after {took:?}");
-        assert!(took < BOUND, "{took:?}");
+        assert!(took < REBALANCE_LIMIT, "{took:?}");
         let moved = eventually(Duration::from_millis(300), || {
-            !crate::claims::Claims::read(&self.fleet.server).is_even(n)
+            !crate::claims::LeaseTable::read(&self.fleet.server).is_balanced(n)
         });
         assert!(!moved, "a balanced assignment must be stable");
     }

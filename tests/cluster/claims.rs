@@ -8,12 +8,12 @@ use crate::{PARTITIONS, common::ownership_key};
 
 /// Members and partition owners. The values include the epoch, so restarts of a pod are distinct.
 #[derive(Debug, Default)]
-pub struct Claims {
+pub struct LeaseTable {
     pub members: BTreeSet<String>,
     pub owners: BTreeMap<u32, String>,
 }
 
-impl Claims {
+impl LeaseTable {
     pub fn read(server: &PrivateServer) -> Self {
         let all = server.command(&["HGETALL", &ownership_key()]).unwrap();
         let mut claims = Self::default();
@@ -38,17 +38,17 @@ impl Claims {
     /// Returns the sorted partition counts of the members, or `None` if a partition has no live
     /// owner.
     pub fn shares(&self) -> Option<Vec<usize>> {
-        let whole = self.owners.len() as u32 == PARTITIONS;
+        let fully_assigned = self.owners.len() as u32 == PARTITIONS;
         let alive = self.owners.values().all(|o| self.members.contains(o));
         let share = |m: &String| self.owners.values().filter(|o| *o == m).count();
         let mut shares: Vec<usize> = self.members.iter().map(share).collect();
         shares.sort_unstable();
-        (whole && alive).then_some(shares)
+        (fully_assigned && alive).then_some(shares)
     }
 
     /// Returns whether all partitions are spread over `members` members, with counts differing by
     /// at most one.
-    pub fn is_even(&self, members: usize) -> bool {
+    pub fn is_balanced(&self, members: usize) -> bool {
         let even = |s: Vec<usize>| s.len() == members && s[members - 1] - s[0] <= 1;
         self.shares().is_some_and(even)
     }

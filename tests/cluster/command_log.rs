@@ -8,7 +8,7 @@ use crate::common::{ownership_key, positions_key};
 
 /// A committed position.
 #[derive(Clone, Debug)]
-pub struct Stored {
+pub struct CommittedPosition {
     pub partition: u32,
     pub id: StreamId,
     /// The instance that committed the position.
@@ -18,24 +18,27 @@ pub struct Stored {
 /// Returns all committed positions, oldest first, and asserts that they strictly increase per
 /// partition. The server must be stopped and must not have rewritten its AOF.
 #[track_caller]
-pub fn positions_only_rise(server: &PrivateServer) -> Vec<Stored> {
+pub fn positions_only_rise(server: &PrivateServer) -> Vec<CommittedPosition> {
     in_order(server, |before, stored| before < stored)
 }
 
 /// Like `positions_only_rise`, but allows committing the same position again.
 #[track_caller]
-pub fn positions_never_fall(server: &PrivateServer) -> Vec<Stored> {
+pub fn positions_never_fall(server: &PrivateServer) -> Vec<CommittedPosition> {
     in_order(server, |before, stored| before <= stored)
 }
 
 #[track_caller]
-fn in_order(server: &PrivateServer, are: impl Fn(StreamId, StreamId) -> bool) -> Vec<Stored> {
+fn in_order(
+    server: &PrivateServer,
+    is_ordered: impl Fn(StreamId, StreamId) -> bool,
+) -> Vec<CommittedPosition> {
     let mut latest: BTreeMap<u32, StreamId> = BTreeMap::new();
     let all = positions(server);
     for stored in &all {
         let before = latest.insert(stored.partition, stored.id);
         assert!(
-            before.is_none_or(|before| are(before, stored.id)),
+            before.is_none_or(|before| is_ordered(before, stored.id)),
             "{stored:?} was stored after {before:?}"
         );
     }
@@ -43,7 +46,7 @@ fn in_order(server: &PrivateServer, are: impl Fn(StreamId, StreamId) -> bool) ->
 }
 
 /// Returns the successive lease holders of each partition, ignoring renewals.
-pub fn tenures(server: &PrivateServer) -> BTreeMap<u32, Vec<String>> {
+pub fn lease_history(server: &PrivateServer) -> BTreeMap<u32, Vec<String>> {
     let mut all: BTreeMap<u32, Vec<String>> = BTreeMap::new();
     for command in commands(server) {
         let [name, key, fields @ ..] = &command[..] else {
@@ -65,7 +68,7 @@ pub fn tenures(server: &PrivateServer) -> BTreeMap<u32, Vec<String>> {
     all
 }
 
-fn positions(server: &PrivateServer) -> Vec<Stored> {
+fn positions(server: &PrivateServer) -> Vec<CommittedPosition> {
     let mut all = Vec::new();
     for command in commands(server) {
         let [name, key, fields @ ..] = &command[..] else {
@@ -81,7 +84,7 @@ fn positions(server: &PrivateServer) -> Vec<Stored> {
         assert!(known, "{command:?}");
         all.extend(fields.chunks_exact(2).map(|field| {
             let (id, writer) = field[1].split_once('|').unwrap();
-            Stored {
+            CommittedPosition {
                 partition: field[0].parse().unwrap(),
                 id: id.parse().unwrap(),
                 writer: writer.to_owned(),
@@ -118,10 +121,10 @@ fn commands(server: &PrivateServer) -> Vec<Vec<String>> {
 }
 
 /// Parses a RESP length line such as `*3` or `$5`.
-fn number(rest: &mut &[u8], mark: u8) -> usize {
+fn number(rest: &mut &[u8], prefix: u8) -> usize {
     let end = rest.iter().position(|b| *b == b'\r').unwrap();
     let (line, after) = rest.split_at(end);
-    assert_eq!(line[0], mark, "{:?}", String::from_utf8_lossy(line));
+    assert_eq!(line[0], prefix, "{:?}", String::from_utf8_lossy(line));
     *rest = &after[2..];
     str::from_utf8(&line[1..]).unwrap().parse().unwrap()
 }

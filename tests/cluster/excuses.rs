@@ -6,51 +6,54 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use streamlane::testing::{Double, Kind, Overlap, Owner, Report, Rules};
+use streamlane::testing::{Duplicate, Kind, Overlap, Owner, Report, Rules};
 
 use crate::common::proof::Logs;
 
 /// Instance, epoch, partition and entry ID.
-type Hand = (String, u64, u32, (u64, u64));
+type DeliveryKey = (String, u64, u32, (u64, u64));
 /// Instance, epoch and partition.
-type Lane = (String, u64, u32);
+type LaneKey = (String, u64, u32);
 
-pub struct Excuses {
+pub struct AllowedDuplicates {
     /// Kill and freeze timestamps by instance.
     ends: HashMap<String, Vec<u64>>,
     /// Start times of handler calls that were running or about to start at a freeze, and later
     /// returned.
-    in_hand: HashMap<Hand, u64>,
+    in_flight: HashMap<DeliveryKey, u64>,
     /// Start times of all handler calls.
-    begun: HashMap<Lane, Vec<u64>>,
+    begun: HashMap<LaneKey, Vec<u64>>,
 }
 
-impl Excuses {
+impl AllowedDuplicates {
     pub fn of(logs: &Logs) -> Self {
         let mut ends: HashMap<String, Vec<u64>> = HashMap::new();
-        let (mut begins, mut finished) = (HashMap::<Hand, u64>::new(), Vec::new());
+        let (mut begins, mut finished) = (HashMap::<DeliveryKey, u64>::new(), Vec::new());
         logs.each_handled(|e| {
-            let hand = (e.instance.to_string(), e.epoch, e.partition, e.id);
+            let delivery = (e.instance.to_string(), e.epoch, e.partition, e.id);
             match e.kind {
-                Kind::Killed => ends.entry(hand.0).or_default().push(e.time_ns),
-                Kind::Started => drop(begins.insert(hand, e.time_ns)),
-                _ => finished.push((e.time_ns, hand)),
+                Kind::Killed => ends.entry(delivery.0).or_default().push(e.time_ns),
+                Kind::Started => drop(begins.insert(delivery, e.time_ns)),
+                _ => finished.push((e.time_ns, delivery)),
             }
         });
         finished.sort_unstable();
         let mut this = Self {
             ends,
-            in_hand: HashMap::new(),
+            in_flight: HashMap::new(),
             begun: HashMap::new(),
         };
         // End time of each lane's previous call.
-        let mut before: HashMap<Lane, u64> = HashMap::new();
-        for (end, hand) in finished {
-            let (begin, lane) = (begins[&hand], (hand.0.clone(), hand.1, hand.2));
+        let mut before: HashMap<LaneKey, u64> = HashMap::new();
+        for (end, delivery) in finished {
+            let (begin, lane) = (
+                begins[&delivery],
+                (delivery.0.clone(), delivery.1, delivery.2),
+            );
             this.begun.entry(lane.clone()).or_default().push(begin);
             let idle_since = before.insert(lane, end).unwrap_or(begin);
-            if this.ended_within(&hand.0, idle_since, end) {
-                this.in_hand.insert(hand, begin);
+            if this.ended_within(&delivery.0, idle_since, end) {
+                this.in_flight.insert(delivery, begin);
             }
         }
         this
@@ -66,31 +69,31 @@ impl Excuses {
     fn explains(&self, o: &Overlap) -> bool {
         let lane = |by: &Owner| (by.instance.to_string(), by.epoch, o.partition);
         let begun = |by: &Owner| self.begun.get(&lane(by)).map_or(&[][..], Vec::as_slice);
-        let (older, Some(came)) = (begun(&o.older), begun(&o.newer).first()) else {
+        let (older, Some(takeover)) = (begun(&o.older), begun(&o.newer).first()) else {
             return false;
         };
-        let late: Vec<_> = older.iter().filter(|ns| *ns > came).collect();
+        let late: Vec<_> = older.iter().filter(|ns| *ns > takeover).collect();
         let [late] = late[..] else { return false };
-        self.in_hand
+        self.in_flight
             .iter()
             .any(|((i, e, p, _), begin)| (i.clone(), *e, *p) == lane(&o.older) && begin == late)
     }
 
-    fn covers(&self, d: &Double, window: Duration) -> bool {
-        let in_hand = |by: &Owner| {
-            let hand = (
+    fn covers(&self, d: &Duplicate, window: Duration) -> bool {
+        let in_flight = |by: &Owner| {
+            let delivery = (
                 by.instance.to_string(),
                 by.epoch,
-                d.place.partition,
-                d.place.id,
+                d.message.partition,
+                d.message.id,
             );
-            self.in_hand.contains_key(&hand)
+            self.in_flight.contains_key(&delivery)
         };
         let ended = self
             .ends
             .get(&*d.first_by.instance)
             .is_some_and(|ends| ends.iter().any(|at| (d.first_ns..=d.again_ns).contains(at)));
-        (ended && d.exposure <= window) || in_hand(&d.first_by) || in_hand(&d.again_by)
+        (ended && d.exposure <= window) || in_flight(&d.first_by) || in_flight(&d.again_by)
     }
 
     /// Asserts that the logs contain only allowed anomalies. `window` is the maximum commit delay.
@@ -98,22 +101,22 @@ impl Excuses {
     #[track_caller]
     pub fn check(logs: &Logs, window: Duration) -> Report {
         let report = logs.check(Rules {
-            doubles: Duration::MAX,
+            duplicate_window: Duration::MAX,
             exclusive: false,
             ..Rules::default()
         });
-        let excuses = Self::of(logs);
+        let allowed = Self::of(logs);
         for overlap in &report.overlaps {
-            assert!(excuses.explains(overlap), "{overlap}");
+            assert!(allowed.explains(overlap), "{overlap}");
         }
-        let doubles = report.doubles.iter();
-        let strange: Vec<_> = doubles.filter(|d| !excuses.covers(d, window)).collect();
-        let shown = strange.iter().take(10).map(ToString::to_string);
+        let doubles = report.duplicates.iter();
+        let unexplained: Vec<_> = doubles.filter(|d| !allowed.covers(d, window)).collect();
+        let shown = unexplained.iter().take(10).map(ToString::to_string);
         assert!(
-            strange.is_empty(),
+            unexplained.is_empty(),
             "{} of {} duplicates are unexplained: {:#?}",
-            strange.len(),
-            report.doubles.len(),
+            unexplained.len(),
+            report.duplicates.len(),
             shown.collect::<Vec<_>>()
         );
         report

@@ -13,13 +13,13 @@ use streamlane::{
 
 use crate::{
     PARTITIONS,
-    claims::Claims,
+    claims::LeaseTable,
     common::{
-        PATIENCE, SLACK, TOPIC,
+        SLACK, TOPIC, WAIT_TIMEOUT,
         load::{Load, publish},
         open, positions_key,
         proof::Logs,
-        worker::{Job, Keeps, Worker},
+        worker::{CommitPolicy, Worker, WorkerConfig},
     },
 };
 
@@ -35,8 +35,8 @@ pub struct Fleet {
     streams: Streams,
     pub logs: Logs,
     /// Running workers by pod name.
-    pub up: BTreeMap<String, Worker>,
-    pub keeps: Keeps,
+    pub workers: BTreeMap<String, Worker>,
+    pub commit_mode: CommitPolicy,
     /// Processing time per message for workers started from now on.
     pub work: Duration,
     pub shutdown_timeout: Duration,
@@ -47,15 +47,15 @@ pub struct Fleet {
 
 impl Fleet {
     /// Creates a fleet with no workers and starts the load generator.
-    pub fn under_load(keeps: Keeps) -> Self {
-        let mut fleet = Self::new(keeps);
+    pub fn under_load(commit_mode: CommitPolicy) -> Self {
+        let mut fleet = Self::new(commit_mode);
         let pause = Duration::from_millis(100);
         fleet.load = Some(Load::start(&fleet.streams, &fleet.logs.published, pause));
         fleet
     }
 
     /// Creates a fleet with no workers and no load.
-    pub fn new(keeps: Keeps) -> Self {
+    pub fn new(commit_mode: CommitPolicy) -> Self {
         let server = PrivateServer::builder()
             .aof(Aof::EverySecond)
             .config("auto-aof-rewrite-percentage 0")
@@ -66,11 +66,11 @@ impl Fleet {
             streams: open(&server.url()),
             server,
             logs,
-            keeps,
+            commit_mode,
             work: Duration::from_millis(1),
             shutdown_timeout: Duration::from_secs(10),
             load: None,
-            up: BTreeMap::new(),
+            workers: BTreeMap::new(),
             started: 0,
         }
     }
@@ -81,55 +81,63 @@ impl Fleet {
     }
 
     /// Starts a worker with static assignment, given as `(index, count)`.
-    pub fn join_numbered(&mut self, pod: &str, place: (u32, u32)) {
-        self.join_as(pod, Some(place));
+    pub fn join_static(&mut self, pod: &str, static_slot: (u32, u32)) {
+        self.join_as(pod, Some(static_slot));
     }
 
-    fn join_as(&mut self, pod: &str, place: Option<(u32, u32)>) {
+    fn join_as(&mut self, pod: &str, static_slot: Option<(u32, u32)>) {
         let instance = format!("{pod}.{}", self.started);
         self.started += 1;
-        let worker = Worker::start(Job {
+        let worker = Worker::start(WorkerConfig {
             pod: pod.into(),
-            waits_for: 0,
+            min_partitions: 0,
             lease: (TTL, RENEW),
-            place,
-            keeps: self.keeps,
+            static_slot,
+            commit_policy: self.commit_mode,
             batches: self.started.is_multiple_of(2),
             work: self.work,
             shutdown_timeout: self.shutdown_timeout,
-            ..Job::new(&self.server, &self.logs, instance)
+            ..WorkerConfig::new(&self.server, &self.logs, instance)
         });
-        let before = self.up.insert(pod.into(), worker);
+        let before = self.workers.insert(pod.into(), worker);
         assert!(before.is_none(), "{pod} is already running");
     }
 
     /// Stops a worker gracefully and returns the elapsed time.
     #[track_caller]
     pub fn leave(&mut self, pod: &str) -> Duration {
-        let mut worker = self.up.remove(pod).unwrap();
+        let mut worker = self.workers.remove(pod).unwrap();
         worker.await_ready();
-        let told = Instant::now();
-        worker.tell("stop");
-        worker.await_end();
-        told.elapsed()
+        let requested_at = Instant::now();
+        worker.send_command("stop");
+        worker.await_exit();
+        requested_at.elapsed()
     }
 
     /// Waits until the partitions are balanced over `members` members and returns the elapsed time.
     #[track_caller]
-    pub fn await_even(&self, members: usize) -> Duration {
-        self.await_claims(&format!("{members} members are balanced"), |claims| {
-            claims.is_even(members)
+    pub fn await_balanced(&self, members: usize) -> Duration {
+        self.await_leases(&format!("{members} members are balanced"), |claims| {
+            claims.is_balanced(members)
         })
     }
 
     #[track_caller]
-    pub fn await_claims(&self, what: &str, mut are: impl FnMut(&Claims) -> bool) -> Duration {
+    pub fn await_leases(
+        &self,
+        description: &str,
+        mut condition: impl FnMut(&LeaseTable) -> bool,
+    ) -> Duration {
         let begun = Instant::now();
-        let happened = eventually(PATIENCE, || {
+        let happened = eventually(WAIT_TIMEOUT, || {
             thread::sleep(Duration::from_millis(5));
-            are(&Claims::read(&self.server))
+            condition(&LeaseTable::read(&self.server))
         });
-        assert!(happened, "{what}: {:#?}", Claims::read(&self.server));
+        assert!(
+            happened,
+            "{description}: {:#?}",
+            LeaseTable::read(&self.server)
+        );
         begun.elapsed()
     }
 
@@ -144,7 +152,7 @@ impl Fleet {
     }
 
     /// Returns the warnings and errors that any worker logged.
-    pub fn loud(&self) -> Vec<String> {
+    pub fn warnings(&self) -> Vec<String> {
         let lines = self.lines();
         let lines = lines.iter().flat_map(|(_, text)| text.lines());
         lines
@@ -184,7 +192,7 @@ impl Fleet {
             published >= count
         };
         assert!(
-            eventually(PATIENCE, enough),
+            eventually(WAIT_TIMEOUT, enough),
             "the load should make progress"
         );
     }
@@ -210,10 +218,10 @@ impl Fleet {
         let stored = || (0..PARTITIONS).map(|p| self.stored(p)).collect::<Vec<_>>();
         let all = || stored() == tails;
         assert!(
-            eventually(PATIENCE, all),
+            eventually(WAIT_TIMEOUT, all),
             "{:?}, of {tails:?}, and {:#?}",
             stored(),
-            Claims::read(&self.server)
+            LeaseTable::read(&self.server)
         );
     }
 
@@ -227,12 +235,12 @@ impl Fleet {
     /// Drains all workers and waits for them to exit.
     #[track_caller]
     pub fn end(&mut self) {
-        for worker in self.up.values_mut() {
+        for worker in self.workers.values_mut() {
             worker.await_ready();
-            worker.tell("drain");
+            worker.send_command("drain");
         }
-        self.up.values_mut().for_each(Worker::await_end);
-        self.up.clear();
+        self.workers.values_mut().for_each(Worker::await_exit);
+        self.workers.clear();
     }
 }
 

@@ -10,26 +10,26 @@ use streamlane::testing::{Event, Recorder};
 
 use crate::{
     PARTITIONS,
-    claims::Claims,
+    claims::LeaseTable,
     command_log,
-    common::{CONSUMER, SLACK, TOPIC, process::Process, turn, worker::Keeps},
-    excuses::Excuses,
+    common::{CONSUMER, SLACK, TOPIC, process::Process, serial_guard, worker::CommitPolicy},
+    excuses::AllowedDuplicates,
     fleet::{Fleet, INTERVAL, TTL, WINDOW},
     reigns,
 };
 
 /// RedisEvents lease TTLs are whole seconds.
-const FOREIGN_TTL: Duration = Duration::from_secs(2);
-const FOREIGN_RENEW: Duration = Duration::from_millis(500);
+const PEER_TTL: Duration = Duration::from_secs(2);
+const PEER_RENEW: Duration = Duration::from_millis(500);
 /// Time limit for a takeover after the lease has expired.
-const NOTICE: Duration = Duration::from_secs(2);
+const TAKEOVER_LIMIT: Duration = Duration::from_secs(2);
 /// The wait before taking a partition that a live foreign member released.
 const GRACE: Duration = Duration::from_secs(2);
 
 #[test]
 fn partitions_rebalance_between_rust_and_python_members() {
-    let _turn = turn();
-    let mut fleet = Fleet::under_load(Keeps::Within(INTERVAL));
+    let _serial = serial_guard();
+    let mut fleet = Fleet::under_load(CommitPolicy::Within(INTERVAL));
     if !fields_expire(&fleet) {
         eprintln!("SKIPPED: this server does not support HEXPIRE");
         return;
@@ -44,41 +44,41 @@ fn partitions_rebalance_between_rust_and_python_members() {
     }
     fleet.shutdown_timeout = GRACE;
     fleet.join("a");
-    fleet.await_even(1);
+    fleet.await_balanced(1);
 
     // Each implementation releases partitions when the other joins.
-    let one = Foreign::join(&fleet, "one");
-    shared(&fleet, "joined", 2, NOTICE);
+    let one = PythonMember::join(&fleet, "one");
+    assert_balanced(&fleet, "joined", 2, TAKEOVER_LIMIT);
     fleet.join("b");
-    shared(&fleet, "made room", 3, NOTICE + GRACE);
+    assert_balanced(&fleet, "made room", 3, TAKEOVER_LIMIT + GRACE);
 
     // Rust members take over after a graceful stop and after a kill.
     one.leave();
-    shared(&fleet, "left", 2, FOREIGN_RENEW);
-    let two = Foreign::join(&fleet, "two");
-    shared(&fleet, "joined", 3, NOTICE);
+    assert_balanced(&fleet, "left", 2, PEER_RENEW);
+    let two = PythonMember::join(&fleet, "two");
+    assert_balanced(&fleet, "joined", 3, TAKEOVER_LIMIT);
     two.kill(&fleet);
-    shared(&fleet, "killed", 2, FOREIGN_TTL + NOTICE);
+    assert_balanced(&fleet, "killed", 2, PEER_TTL + TAKEOVER_LIMIT);
 
     // The Python member takes over after a kill and after a graceful stop.
-    let three = Foreign::join(&fleet, "three");
-    shared(&fleet, "joined", 3, NOTICE);
-    fleet.up.remove("a").unwrap().kill();
-    shared(
+    let three = PythonMember::join(&fleet, "three");
+    assert_balanced(&fleet, "joined", 3, TAKEOVER_LIMIT);
+    fleet.workers.remove("a").unwrap().kill();
+    assert_balanced(
         &fleet,
         "Rust member killed",
         2,
-        TTL + FOREIGN_RENEW + NOTICE,
+        TTL + PEER_RENEW + TAKEOVER_LIMIT,
     );
     fleet.leave("b");
-    shared(&fleet, "Rust member left", 1, FOREIGN_RENEW + SLACK);
+    assert_balanced(&fleet, "Rust member left", 1, PEER_RENEW + SLACK);
     fleet.join("c");
-    shared(&fleet, "ours joined", 2, NOTICE + GRACE);
+    assert_balanced(&fleet, "ours joined", 2, TAKEOVER_LIMIT + GRACE);
 
     fleet.settle();
     three.leave();
     fleet.end();
-    let report = Excuses::check(&fleet.logs, WINDOW);
+    let report = AllowedDuplicates::check(&fleet.logs, WINDOW);
     let mut handled = [0, 0];
     fleet.logs.each_handled(|e| {
         handled[usize::from(e.instance.contains("foreign"))] += 1;
@@ -89,17 +89,21 @@ fn partitions_rebalance_between_rust_and_python_members() {
     );
     assert!(handled.iter().all(|n| *n > 1000), "{report}");
     fleet.server.stop().unwrap();
-    reigns::one_at_a_time(&fleet);
+    reigns::assert_exclusive(&fleet);
     // A new owner stores the position of a foreign member again to add its ordinal.
     command_log::positions_never_fall(&fleet.server);
 }
 
 /// Asserts that the partitions are balanced over `members` members within `bound`.
 #[track_caller]
-fn shared(fleet: &Fleet, what: &str, members: usize, bound: Duration) {
-    let took = fleet.await_even(members);
-    eprintln!("{what}: {members} members balanced after {took:?}");
-    assert!(took < bound, "{took:?}: {:#?}", Claims::read(&fleet.server));
+fn assert_balanced(fleet: &Fleet, description: &str, members: usize, bound: Duration) {
+    let took = fleet.await_balanced(members);
+    eprintln!("{description}: {members} members balanced after {took:?}");
+    assert!(
+        took < bound,
+        "{took:?}: {:#?}",
+        LeaseTable::read(&fleet.server)
+    );
 }
 
 fn fields_expire(fleet: &Fleet) -> bool {
@@ -107,12 +111,12 @@ fn fields_expire(fleet: &Fleet) -> bool {
     fleet.server.command(&expire).is_ok()
 }
 
-struct Foreign {
+struct PythonMember {
     process: Process,
     name: String,
 }
 
-impl Foreign {
+impl PythonMember {
     fn join(fleet: &Fleet, pod: &str) -> Self {
         let name = format!("foreign-{pod}");
         let program = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/member.py");
@@ -120,15 +124,15 @@ impl Foreign {
             .arg(program)
             .arg(fleet.server.socket_path())
             .args([TOPIC, CONSUMER, &PARTITIONS.to_string(), pod])
-            .arg(FOREIGN_TTL.as_secs().to_string())
-            .arg(FOREIGN_RENEW.as_secs_f64().to_string())
+            .arg(PEER_TTL.as_secs().to_string())
+            .arg(PEER_RENEW.as_secs_f64().to_string())
             .arg(&fleet.logs.handled)
             .arg(&name)
             .stdin(Stdio::null())
             .spawn();
         let process = Process(child.unwrap());
         // Python can take seconds to start, which is not part of the handover time.
-        fleet.await_claims("the foreign member's heartbeat", |claims| {
+        fleet.await_leases("the foreign member's heartbeat", |claims| {
             claims.members.iter().any(|m| m.ends_with(pod))
         });
         Self { process, name }

@@ -5,49 +5,49 @@ use std::{collections::BTreeMap, time::Duration};
 use streamlane::testing::{Kind, Rules, now_ns};
 
 use crate::{
-    claims::Claims,
+    claims::LeaseTable,
     command_log,
-    common::{SLACK, turn, worker::Keeps},
+    common::{SLACK, serial_guard, worker::CommitPolicy},
     fleet::{Fleet, RENEW},
 };
 
 /// Documented time limit for a takeover after a graceful stop.
-const BOUND: Duration = Duration::from_secs(1);
+const HANDOVER_LIMIT: Duration = Duration::from_secs(1);
 
 #[test]
 fn graceful_rebalance_takes_under_a_second_without_duplicates() {
-    let _turn = turn();
-    come_and_go(Keeps::EachMessage);
+    let _serial = serial_guard();
+    rolling_restart(CommitPolicy::EachMessage);
 }
 
 /// The commit interval is so long that only the handover commits positions.
 #[test]
 fn position_is_committed_before_partition_is_released() {
-    let _turn = turn();
-    come_and_go(Keeps::Within(Duration::from_mins(1)));
+    let _serial = serial_guard();
+    rolling_restart(CommitPolicy::Within(Duration::from_mins(1)));
 }
 
-fn come_and_go(keeps: Keeps) {
+fn rolling_restart(keeps: CommitPolicy) {
     let mut fleet = Fleet::under_load(keeps);
     let pods = ["a", "b", "c"];
     for pod in pods {
         fleet.join(pod);
     }
-    fleet.await_even(3);
+    fleet.await_balanced(3);
     let mut leaves = Vec::new();
     for pod in pods.repeat(2) {
-        let owned = Claims::read(&fleet.server).of(pod);
-        let instance = fleet.up[pod].job.instance.clone();
+        let owned = LeaseTable::read(&fleet.server).of(pod);
+        let instance = fleet.workers[pod].job.instance.clone();
         leaves.push((now_ns(), instance, owned));
         let stopped = fleet.leave(pod);
-        let owned = stopped + fleet.await_even(2);
+        let owned = stopped + fleet.await_balanced(2);
         fleet.join(pod);
-        fleet.up[pod].await_ready(); // Process startup is not part of the rebalance.
-        let joined = fleet.await_even(3);
+        fleet.workers[pod].await_ready(); // Process startup is not part of the rebalance.
+        let joined = fleet.await_balanced(3);
         eprintln!("{pod} ended in {stopped:?}; all owned after {owned:?}; back after {joined:?}");
-        assert!(owned < BOUND + SLACK, "{owned:?}");
+        assert!(owned < HANDOVER_LIMIT + SLACK, "{owned:?}");
         // Other members detect a new process at their next lease renewal.
-        assert!(joined < RENEW + BOUND + SLACK, "{joined:?}");
+        assert!(joined < RENEW + HANDOVER_LIMIT + SLACK, "{joined:?}");
     }
     fleet.await_published(1001);
     fleet.finish_load();
@@ -61,17 +61,20 @@ fn come_and_go(keeps: Keeps) {
             starts.push((e.time_ns, e.instance.to_string()));
         }
     });
-    for (told, instance, partitions) in leaves {
+    for (stopped_at, instance, partitions) in leaves {
         for p in partitions {
             let others = starts[&p]
                 .iter()
-                .filter(|(ns, by)| *ns > told && *by != instance);
+                .filter(|(ns, by)| *ns > stopped_at && *by != instance);
             let first = others
                 .map(|(ns, _)| *ns)
                 .min()
                 .expect("another instance should take over");
-            let took = Duration::from_nanos(first - told);
-            assert!(took < BOUND + SLACK, "{p}, after {instance}: {took:?}");
+            let took = Duration::from_nanos(first - stopped_at);
+            assert!(
+                took < HANDOVER_LIMIT + SLACK,
+                "{p}, after {instance}: {took:?}"
+            );
         }
     }
     fleet.server.stop().unwrap();

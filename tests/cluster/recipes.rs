@@ -9,20 +9,20 @@ use streamlane::testing::{Kind, Rules, eventually, now_ns};
 
 use crate::{
     PARTITIONS, command_log,
-    common::{PATIENCE, turn, worker::Keeps},
-    excuses::Excuses,
+    common::{WAIT_TIMEOUT, serial_guard, worker::CommitPolicy},
+    excuses::AllowedDuplicates,
     fleet::{Fleet, INTERVAL, TTL, WINDOW},
     reigns,
 };
 
 #[test]
 fn twenty_processes_start_concurrently_without_warnings() {
-    let _turn = turn();
-    let mut fleet = Fleet::new(Keeps::Within(INTERVAL));
+    let _serial = serial_guard();
+    let mut fleet = Fleet::new(CommitPolicy::Within(INTERVAL));
     for n in 0..20 {
         fleet.join(&format!("pod-{n}"));
     }
-    fleet.await_even(20);
+    fleet.await_balanced(20);
     for p in 0..PARTITIONS {
         fleet.publish(p, 10);
     }
@@ -30,17 +30,17 @@ fn twenty_processes_start_concurrently_without_warnings() {
     fleet.end();
     let report = fleet.logs.check(Rules::default());
     assert_eq!(report.counts.handled, u64::from(10 * PARTITIONS));
-    assert_eq!(fleet.loud(), [""; 0]);
+    assert_eq!(fleet.warnings(), [""; 0]);
 }
 
 #[test]
 fn owner_frozen_mid_batch_cannot_overwrite_new_owners_position() {
     const PARTITION: u32 = 3;
-    let _turn = turn();
-    let mut fleet = Fleet::new(Keeps::Within(INTERVAL));
+    let _serial = serial_guard();
+    let mut fleet = Fleet::new(CommitPolicy::Within(INTERVAL));
     fleet.work = Duration::from_millis(20);
     fleet.join("frozen");
-    fleet.await_even(1);
+    fleet.await_balanced(1);
     fleet.publish(PARTITION, 50);
     let begun = || {
         let mut n = 0;
@@ -50,15 +50,15 @@ fn owner_frozen_mid_batch_cannot_overwrite_new_owners_position() {
         n >= 5
     };
     assert!(
-        eventually(PATIENCE, begun),
+        eventually(WAIT_TIMEOUT, begun),
         "the worker should have started processing"
     );
-    fleet.up["frozen"].freeze();
+    fleet.workers["frozen"].freeze();
     let thaw = Instant::now() + 3 * TTL;
 
     fleet.work = Duration::from_millis(1);
     fleet.join("other");
-    fleet.await_claims("the second worker owns all partitions", |claims| {
+    fleet.await_leases("the second worker owns all partitions", |claims| {
         let others = claims.owners.values().filter(|o| o.contains("|other#"));
         others.count() as u32 == PARTITIONS
     });
@@ -71,10 +71,10 @@ fn owner_frozen_mid_batch_cannot_overwrite_new_owners_position() {
     thread::sleep(thaw.saturating_duration_since(Instant::now()));
 
     let thawed = now_ns();
-    fleet.up["frozen"].thaw();
-    fleet.await_even(2);
+    fleet.workers["frozen"].thaw();
+    fleet.await_balanced(2);
     thread::sleep(2 * INTERVAL);
-    let lines = ["frozen", "other"].map(|pod| fleet.up[pod].lines());
+    let lines = ["frozen", "other"].map(|pod| fleet.workers[pod].log_output());
     for (pod, lines) in ["frozen", "other"].iter().zip(&lines) {
         assert!(lines.contains(", epoch "), "{pod}: {lines}");
     }
@@ -92,14 +92,14 @@ fn owner_frozen_mid_batch_cannot_overwrite_new_owners_position() {
         finished <= 1,
         "only the in-flight call may finish: {finished}"
     );
-    Excuses::check(&fleet.logs, WINDOW);
+    AllowedDuplicates::check(&fleet.logs, WINDOW);
     fleet.server.stop().unwrap();
-    reigns::one_at_a_time(&fleet);
+    reigns::assert_exclusive(&fleet);
     let stored = command_log::positions_only_rise(&fleet.server);
     let stored: Vec<_> = stored.iter().filter(|s| s.partition == PARTITION).collect();
-    let reigns = stored.chunk_by(|a, b| a.writer == b.writer).count();
+    let writer_runs = stored.chunk_by(|a, b| a.writer == b.writer).count();
     assert_eq!(
-        reigns, 2,
+        writer_runs, 2,
         "commits of the two owners must not interleave: {stored:#?}"
     );
 }

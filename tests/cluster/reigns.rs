@@ -8,19 +8,19 @@ use streamlane::testing::Kind;
 use crate::{command_log, fleet::Fleet};
 
 /// Identifies a lane by its instance and the creation time of its handler.
-type Life = (String, u64);
+type LaneId = (String, u64);
 
 /// The start of a handler call.
 #[derive(Debug)]
 struct Start {
     ns: u64,
-    life: Life,
+    lane: LaneId,
     /// The process was frozen just before the call, possibly after its lease check.
-    was_under_way: bool,
+    frozen_at_start: bool,
 }
 
 /// Matches lease values to instances.
-struct Names {
+struct InstanceEpochs {
     /// The epoch that each instance logged.
     epochs: HashMap<String, String>,
 }
@@ -28,34 +28,34 @@ struct Names {
 /// Asserts that handler calls started in lease order. The server must be stopped and must not have
 /// rewritten its AOF.
 #[track_caller]
-pub fn one_at_a_time(fleet: &Fleet) {
-    let names = Names {
+pub fn assert_exclusive(fleet: &Fleet) {
+    let names = InstanceEpochs {
         epochs: fleet.epochs(),
     };
-    let tenures = command_log::tenures(&fleet.server);
+    let leases = command_log::lease_history(&fleet.server);
     let (mut changes, mut under_way) = (0, 0);
     for (p, starts) in starts(fleet) {
-        let tenures = &tenures[&p];
-        changes += tenures.len() - 1;
+        let leases = &leases[&p];
+        changes += leases.len() - 1;
         let mut at = 0;
-        let mut of: HashMap<&Life, usize> = HashMap::new();
+        let mut of: HashMap<&LaneId, usize> = HashMap::new();
         for (n, start) in starts.iter().enumerate() {
-            let tenure = of.get(&start.life).copied().or_else(|| {
-                let mut later = (at..).zip(&tenures[at..]);
-                let found = later.find(|(_, claim)| names.is_of(claim, &start.life.0));
+            let lease_index = of.get(&start.lane).copied().or_else(|| {
+                let mut later = (at..).zip(&leases[at..]);
+                let found = later.find(|(_, lease)| names.belongs_to(lease, &start.lane.0));
                 found.map(|(i, _)| i)
             });
-            match tenure {
+            match lease_index {
                 Some(i) if i >= at => {
-                    of.insert(&start.life, i);
+                    of.insert(&start.lane, i);
                     at = i;
                 }
-                _ if start.was_under_way => under_way += 1,
+                _ if start.frozen_at_start => under_way += 1,
                 _ => panic!(
                     "stale owner of partition {p} started a call: {start:?} after {:?}, \
                      leases {:?}",
                     &starts[n.saturating_sub(3)..n],
-                    &tenures[at.saturating_sub(3)..(at + 3).min(tenures.len())]
+                    &leases[at.saturating_sub(3)..(at + 3).min(leases.len())]
                 ),
             }
         }
@@ -74,37 +74,37 @@ fn starts(fleet: &Fleet) -> BTreeMap<u32, Vec<Start>> {
         }
         Kind::Started => all.entry(e.partition).or_default().push(Start {
             ns: e.time_ns,
-            life: (e.instance.to_string(), e.epoch),
-            was_under_way: false,
+            lane: (e.instance.to_string(), e.epoch),
+            frozen_at_start: false,
         }),
         _ => {}
     });
     for starts in all.values_mut() {
         starts.sort_by_key(|s| s.ns);
-        let mut latest: HashMap<Life, u64> = HashMap::new();
+        let mut latest: HashMap<LaneId, u64> = HashMap::new();
         for start in starts {
-            let before = latest.insert(start.life.clone(), start.ns);
-            let before = before.unwrap_or(start.life.1);
-            let ends = ends.get(&start.life.0).into_iter().flatten();
+            let before = latest.insert(start.lane.clone(), start.ns);
+            let before = before.unwrap_or(start.lane.1);
+            let ends = ends.get(&start.lane.0).into_iter().flatten();
             // A freeze is recorded twice, and the first record can predate the previous call.
-            start.was_under_way = ends.clone().any(|end| (before..start.ns).contains(end));
+            start.frozen_at_start = ends.clone().any(|end| (before..start.ns).contains(end));
         }
     }
     all
 }
 
-impl Names {
+impl InstanceEpochs {
     /// Returns whether the lease `<id>|<pod>` belongs to the instance `<pod>.<number>`.
-    fn is_of(&self, claim: &str, instance: &str) -> bool {
-        let (_, pod) = claim.split_once('|').unwrap();
+    fn belongs_to(&self, lease: &str, instance: &str) -> bool {
+        let (_, pod) = lease.split_once('|').unwrap();
         let Some((pod, epoch)) = pod.split_once('#') else {
             return instance == format!("foreign-{pod}");
         };
-        if let Some(said) = self.epochs.get(instance) {
-            return said == epoch;
+        if let Some(logged) = self.epochs.get(instance) {
+            return logged == epoch;
         }
         // The instance was killed before it logged its epoch.
         let of_pod = instance.split_once('.').is_some_and(|(of, _)| of == pod);
-        of_pod && self.epochs.values().all(|said| said != epoch)
+        of_pod && self.epochs.values().all(|logged| logged != epoch)
     }
 }

@@ -11,16 +11,16 @@ use streamlane::testing::{Kind, Rules, eventually, now_ns};
 
 use crate::{
     PARTITIONS,
-    claims::Claims,
+    claims::LeaseTable,
     command_log,
-    common::{PATIENCE, SLACK, turn, worker::Keeps},
-    excuses::Excuses,
+    common::{SLACK, WAIT_TIMEOUT, serial_guard, worker::CommitPolicy},
+    excuses::AllowedDuplicates,
     fleet::{Fleet, INTERVAL, RENEW, TTL, WINDOW},
 };
 
 const HALF: u32 = PARTITIONS / 2;
 /// Time limit for logging an ownership change, which must first persist for one renewal interval.
-const NOTICE: Duration = RENEW
+const DETECTION_LIMIT: Duration = RENEW
     .saturating_mul(2)
     .saturating_add(Duration::from_secs(1));
 
@@ -28,85 +28,90 @@ const NOTICE: Duration = RENEW
 const PODS: [&str; 2] = ["svc-0", "svc-1"];
 
 fn join(fleet: &mut Fleet, n: u32) {
-    fleet.join_numbered(PODS[n as usize], (n, 2));
+    fleet.join_static(PODS[n as usize], (n, 2));
 }
 
 /// Waits until exactly the instances in `present` are registered with their partitions.
 #[track_caller]
-fn divided(fleet: &Fleet, present: &[u32]) -> Duration {
-    let due: BTreeSet<(u32, &str)> = present
+fn await_assignment(fleet: &Fleet, present: &[u32]) -> Duration {
+    let expected: BTreeSet<(u32, &str)> = present
         .iter()
         .flat_map(|n| (n * HALF..(n + 1) * HALF).map(|p| (p, PODS[*n as usize])))
         .collect();
-    let is_so = |claims: &Claims| {
+    let is_expected = |claims: &LeaseTable| {
         let pod = |value: &str| PODS.into_iter().find(|p| value.contains(&format!("|{p}#")));
         let owned = claims.owners.iter();
         let owned: BTreeSet<_> = owned.filter_map(|(p, v)| Some((*p, pod(v)?))).collect();
-        owned == due && claims.owners.len() == due.len() && claims.members.len() == present.len()
+        owned == expected
+            && claims.owners.len() == expected.len()
+            && claims.members.len() == present.len()
     };
-    fleet.await_claims(
+    fleet.await_leases(
         &format!("instances {present:?} own their partitions"),
-        is_so,
+        is_expected,
     )
 }
 
 /// Waits until `pod` logs a line containing all of `words` and returns the elapsed time.
 #[track_caller]
-fn says(fleet: &Fleet, pod: &str, words: &[&str]) -> Duration {
+fn await_log(fleet: &Fleet, pod: &str, words: &[&str]) -> Duration {
     let begun = Instant::now();
-    let told = || {
-        let lines = fleet.up[pod].lines();
+    let is_logged = || {
+        let lines = fleet.workers[pod].log_output();
         let mut lines = lines.lines();
         lines.any(|l| words.iter().all(|w| l.contains(w)))
     };
-    assert!(eventually(PATIENCE, told), "{pod}: {words:?}");
+    assert!(eventually(WAIT_TIMEOUT, is_logged), "{pod}: {words:?}");
     begun.elapsed()
 }
 
 #[test]
 fn partitions_of_dead_static_instance_stay_unassigned_and_are_logged() {
-    let _turn = turn();
-    let mut fleet = Fleet::under_load(Keeps::Within(INTERVAL));
+    let _serial = serial_guard();
+    let mut fleet = Fleet::under_load(CommitPolicy::Within(INTERVAL));
     join(&mut fleet, 0);
     join(&mut fleet, 1);
-    divided(&fleet, &[0, 1]);
-    fleet.up.values().for_each(|worker| worker.await_ready());
+    await_assignment(&fleet, &[0, 1]);
+    fleet
+        .workers
+        .values()
+        .for_each(|worker| worker.await_ready());
     thread::sleep(2 * INTERVAL);
 
     let killed = now_ns();
-    fleet.up.remove("svc-0").unwrap().kill();
+    fleet.workers.remove("svc-0").unwrap().kill();
     let gap = "ownership gap: partitions 0,1,2,3 of 8";
-    let took = says(
+    let took = await_log(
         &fleet,
         "svc-1",
         &["ERROR", gap, "event=partitions_unassigned"],
     );
     eprintln!("unassigned partitions logged after {took:?}");
-    assert!(took < TTL + NOTICE, "{took:?}");
-    divided(&fleet, &[1]);
+    assert!(took < TTL + DETECTION_LIMIT, "{took:?}");
+    await_assignment(&fleet, &[1]);
     let back = now_ns();
     join(&mut fleet, 0);
-    eprintln!("reassigned after {:?}", divided(&fleet, &[0, 1]));
+    eprintln!("reassigned after {:?}", await_assignment(&fleet, &[0, 1]));
 
-    fleet.up["svc-1"].freeze();
+    fleet.workers["svc-1"].freeze();
     let thaw = Instant::now() + 3 * TTL;
     let gap = "ownership gap: partitions 4,5,6,7 of 8";
-    let took = says(
+    let took = await_log(
         &fleet,
         "svc-0",
         &["ERROR", gap, "event=partitions_unassigned"],
     );
-    assert!(took < TTL + NOTICE, "{took:?}");
-    divided(&fleet, &[0]);
+    assert!(took < TTL + DETECTION_LIMIT, "{took:?}");
+    await_assignment(&fleet, &[0]);
     thread::sleep(thaw.saturating_duration_since(Instant::now()));
-    fleet.up["svc-1"].thaw();
-    let took = divided(&fleet, &[0, 1]);
+    fleet.workers["svc-1"].thaw();
+    let took = await_assignment(&fleet, &[0, 1]);
     eprintln!("reacquired after {took:?}");
-    assert!(took < NOTICE + SLACK, "{took:?}");
+    assert!(took < DETECTION_LIMIT + SLACK, "{took:?}");
 
     fleet.settle();
     fleet.end();
-    let report = Excuses::check(&fleet.logs, WINDOW);
+    let report = AllowedDuplicates::check(&fleet.logs, WINDOW);
     assert!(report.counts.handled > 1000);
     let mut early = 0;
     fleet.logs.each_handled(|e| {
@@ -125,45 +130,49 @@ fn partitions_of_dead_static_instance_stay_unassigned_and_are_logged() {
 /// Static assignment does not fence a replaced process, so duplicates are expected but loss is not.
 #[test]
 fn resumed_instance_and_its_replacement_both_log_the_conflict() {
-    let _turn = turn();
-    let mut fleet = Fleet::under_load(Keeps::Within(INTERVAL));
+    let _serial = serial_guard();
+    let mut fleet = Fleet::under_load(CommitPolicy::Within(INTERVAL));
     join(&mut fleet, 0);
     join(&mut fleet, 1);
-    divided(&fleet, &[0, 1]);
-    let frozen = fleet.up.remove("svc-1").unwrap();
+    await_assignment(&fleet, &[0, 1]);
+    let frozen = fleet.workers.remove("svc-1").unwrap();
     frozen.await_ready();
     frozen.freeze();
-    divided(&fleet, &[0]);
+    await_assignment(&fleet, &[0]);
     join(&mut fleet, 1);
-    divided(&fleet, &[0, 1]);
+    await_assignment(&fleet, &[0, 1]);
     thread::sleep(2 * RENEW);
     let twice = "is processed twice";
     assert!(
-        !fleet.up["svc-1"].lines().contains(twice),
+        !fleet.workers["svc-1"].log_output().contains(twice),
         "no conflict yet"
     );
 
     frozen.thaw();
-    says(&fleet, "svc-1", &["ERROR", "partition=5 ", twice]);
-    let told = || frozen.lines().contains(twice);
-    assert!(eventually(PATIENCE, told), "{}", frozen.lines());
+    await_log(&fleet, "svc-1", &["ERROR", "partition=5 ", twice]);
+    let is_logged = || frozen.log_output().contains(twice);
     assert!(
-        !fleet.up["svc-0"].lines().contains(twice),
+        eventually(WAIT_TIMEOUT, is_logged),
+        "{}",
+        frozen.log_output()
+    );
+    assert!(
+        !fleet.workers["svc-0"].log_output().contains(twice),
         "svc-0 is not part of the conflict"
     );
     frozen.kill();
-    divided(&fleet, &[0, 1]);
+    await_assignment(&fleet, &[0, 1]);
     // The killed process may have committed an older position. Let the replacement commit again.
     thread::sleep(5 * INTERVAL);
 
     fleet.settle();
     fleet.end();
     let report = fleet.logs.check(Rules {
-        doubles: Duration::MAX,
+        duplicate_window: Duration::MAX,
         exclusive: false,
         ..Rules::default()
     });
     assert!(report.counts.handled > 1000);
-    let of_others = |d: &&streamlane::testing::Double| d.place.partition < HALF;
-    assert_eq!(report.doubles.iter().filter(of_others).count(), 0);
+    let of_others = |d: &&streamlane::testing::Duplicate| d.message.partition < HALF;
+    assert_eq!(report.duplicates.iter().filter(of_others).count(), 0);
 }

@@ -6,9 +6,9 @@ use streamlane::testing::now_ns;
 
 use super::number_from_env;
 
-pub struct Dice(u64);
+pub struct Rng(u64);
 
-impl Dice {
+impl Rng {
     /// Seeds the generator from `STREAMLANE_SEED` or the clock, and prints the seed.
     pub fn new(test: &str) -> Self {
         let seed = number_from_env("STREAMLANE_SEED").unwrap_or_else(now_ns);

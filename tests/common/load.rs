@@ -13,11 +13,11 @@ use std::{
 };
 
 use streamlane::{
-    Outcome, Outgoing, Publisher, Result, StreamId, Streams,
+    Outcome, Publisher, Record, Result, StreamId, Streams,
     testing::{Event, Kind, Recorder, eventually},
 };
 
-use super::{PATIENCE, TOPIC, proof::Logs};
+use super::{TOPIC, WAIT_TIMEOUT, proof::Logs};
 use crate::PARTITIONS;
 
 /// Keys per partition.
@@ -25,14 +25,14 @@ const KEYS: u32 = 5;
 
 /// Publish counts by outcome.
 #[derive(Default)]
-pub struct Tally {
+pub struct LoadStats {
     published: u64,
     unknown: u64,
     not_applied: u64,
     took: Duration,
 }
 
-impl fmt::Display for Tally {
+impl fmt::Display for LoadStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let rate = u128::from(self.published) * 1000 / self.took.as_millis().max(1);
         write!(
@@ -77,13 +77,13 @@ pub struct Load {
     shared: Arc<Shared>,
     /// Dropped to end the thread.
     stop: mpsc::Sender<()>,
-    thread: JoinHandle<Tally>,
+    thread: JoinHandle<LoadStats>,
 }
 
 #[derive(Default)]
 struct Shared {
     paused: AtomicBool,
-    whole_batches: AtomicU64,
+    successful_batches: AtomicU64,
 }
 
 impl Load {
@@ -95,15 +95,15 @@ impl Load {
         let log = Logs::recorder(log);
         let state = Arc::clone(&shared);
         let run = move || {
-            let (begun, mut tally) = (Instant::now(), Tally::default());
+            let (begun, mut stats) = (Instant::now(), LoadStats::default());
             let resumes = mpsc::RecvTimeoutError::Timeout;
             while stopped.recv_timeout(pause) == Err(resumes) {
-                if !state.paused.load(Relaxed) && tally.publish_batch(&publisher, &log) {
-                    state.whole_batches.fetch_add(1, Relaxed);
+                if !state.paused.load(Relaxed) && stats.publish_batch(&publisher, &log) {
+                    state.successful_batches.fetch_add(1, Relaxed);
                 }
             }
-            tally.took = begun.elapsed();
-            tally
+            stats.took = begun.elapsed();
+            stats
         };
         let thread = thread::Builder::new().name("load".into()).spawn(run);
         Self {
@@ -120,20 +120,20 @@ impl Load {
     /// Resumes publishing and waits for a fully successful batch.
     #[track_caller]
     pub fn resume(&self) {
-        let before = self.shared.whole_batches.load(Relaxed);
+        let before = self.shared.successful_batches.load(Relaxed);
         self.shared.paused.store(false, Relaxed);
-        let through = || self.shared.whole_batches.load(Relaxed) > before;
-        assert!(eventually(PATIENCE, through), "publishing works again");
+        let through = || self.shared.successful_batches.load(Relaxed) > before;
+        assert!(eventually(WAIT_TIMEOUT, through), "publishing works again");
     }
 
     /// Stops the thread and returns its statistics.
-    pub fn finish(self) -> Tally {
+    pub fn finish(self) -> LoadStats {
         drop(self.stop);
         self.thread.join().unwrap()
     }
 }
 
-impl Tally {
+impl LoadStats {
     /// Returns whether every message in the batch was stored.
     fn publish_batch(&mut self, publisher: &Publisher, log: &Recorder) -> bool {
         let keys: Vec<(u32, String)> = (0..PARTITIONS)
@@ -141,7 +141,7 @@ impl Tally {
             .collect();
         let twice = || keys.iter().chain(&keys);
         let messages: Vec<_> = twice()
-            .map(|(p, key)| Outgoing::new("T", "body").key(key).partition(*p))
+            .map(|(p, key)| Record::new("T", "body").key(key).partition(*p))
             .collect();
         let results = publisher.publish_batch(&messages);
         let events: Vec<_> = twice()

@@ -19,14 +19,14 @@ pub const TOPIC: &str = "orders";
 pub const CONSUMER: &str = "billing";
 
 /// Timeout for operations that are normally fast. Generous to allow for slow machines.
-pub const PATIENCE: Duration = Duration::from_mins(1);
+pub const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Allowance for scheduling delays on an overloaded machine.
 pub const SLACK: Duration = Duration::from_millis(400);
 
 /// Blocks until fewer than `MAX_PARALLEL_TESTS` tests are running. These tests generate load and
 /// check deadlines, so they must not saturate the CPU.
-pub fn turn() -> MutexGuard<'static, ()> {
+pub fn serial_guard() -> MutexGuard<'static, ()> {
     static SLOTS: [Mutex<()>; MAX_PARALLEL_TESTS] = [const { Mutex::new(()) }; _];
     let mut slots = SLOTS.iter().cycle();
     slots

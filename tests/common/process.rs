@@ -42,14 +42,14 @@ impl Process {
         Self(child.unwrap())
     }
 
-    pub fn ended(&mut self) -> Option<ExitStatus> {
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.0.try_wait().unwrap()
     }
 
     /// Sends SIGKILL. Panics if the process has already exited.
     #[track_caller]
     pub fn kill(mut self) {
-        assert_eq!(self.ended(), None, "the process exited early");
+        assert_eq!(self.exit_status(), None, "the process exited early");
     }
 
     /// Sends SIGSTOP and waits until the process has stopped.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub type Series = (BTreeMap<String, String>, f64);
 
 /// Buckets as `(upper bound, count)`, then the sum and the total count.
-type Ranges = (Vec<(f64, f64)>, Option<f64>, Option<f64>);
+type Histogram = (Vec<(f64, f64)>, Option<f64>, Option<f64>);
 
 /// A metric family.
 #[derive(Debug, Default)]
@@ -90,10 +90,10 @@ pub fn parse(text: &str) -> Result<BTreeMap<String, Family>, String> {
 }
 
 fn check_name(name: &str, also: char) -> Result<(), String> {
-    let fine = |(i, c): (usize, char)| {
+    let valid = |(i, c): (usize, char)| {
         c.is_ascii_alphabetic() || c == '_' || c == also || i > 0 && c.is_ascii_digit()
     };
-    if name.is_empty() || !name.chars().enumerate().all(fine) {
+    if name.is_empty() || !name.chars().enumerate().all(valid) {
         return Err(format!("invalid name: {name:?}"));
     }
     Ok(())
@@ -161,7 +161,7 @@ fn unescape(text: &str, quotes: bool) -> Result<String, String> {
 }
 
 fn check_histogram(name: &str, family: &Family) -> Result<(), String> {
-    let mut by_labels: BTreeMap<_, Ranges> = BTreeMap::new();
+    let mut by_labels: BTreeMap<_, Histogram> = BTreeMap::new();
     for (line, (labels, value)) in &family.series {
         let mut labels = labels.clone();
         let end = labels.remove("le");
@@ -194,8 +194,8 @@ fn check_histogram(name: &str, family: &Family) -> Result<(), String> {
 
 #[test]
 fn parser_rejects_malformed_input() {
-    let fine = "# HELP a_total A \\\\ b.\n# TYPE a_total counter\na_total{x=\"q\\\"\\\\\\n\",y=\"\"} 1\na_total{x=\"\",y=\"\"} 2.5\n";
-    let families = parse(fine).unwrap();
+    let valid = "# HELP a_total A \\\\ b.\n# TYPE a_total counter\na_total{x=\"q\\\"\\\\\\n\",y=\"\"} 1\na_total{x=\"\",y=\"\"} 2.5\n";
+    let families = parse(valid).unwrap();
     let family = &families["a_total"];
     assert_eq!(
         (&*family.help, &*family.series[0].1.0["x"]),
@@ -217,8 +217,8 @@ fn parser_rejects_malformed_input() {
         ("2.5\n", "2.5"),
         ("A \\\\", "A \\x"),
     ] {
-        let wrong = fine.replacen(from, to, 1);
-        assert_ne!(wrong, fine, "{from}");
+        let wrong = valid.replacen(from, to, 1);
+        assert_ne!(wrong, valid, "{from}");
         assert!(parse(&wrong).is_err(), "{wrong}");
     }
 }

@@ -85,7 +85,7 @@ pub fn by_id(kind: Kind, topic: &str, id: StreamId, number: u64) -> Event<'_> {
 }
 
 /// Returns the ID and numeric body of each entry in `stream`.
-pub fn said(server: &PrivateServer, stream: &str) -> Vec<(StreamId, u64)> {
+pub fn numbered_entries(server: &PrivateServer, stream: &str) -> Vec<(StreamId, u64)> {
     let range = server.command(&["XRANGE", stream, "-", "+"]).unwrap();
     let entry = |e: &Reply| {
         let body = e.items()[1].items()[1].text();

@@ -17,42 +17,42 @@ use streamlane::{
     testing::{Event, Kind, PrivateServer, Recorder, eventually, now_ns},
 };
 
-use super::{CONSUMER, PATIENCE, TOPIC, process::Process, proof::Logs, settings};
+use super::{CONSUMER, TOPIC, WAIT_TIMEOUT, process::Process, proof::Logs, settings};
 use crate::PARTITIONS;
 
-/// Environment variable that holds the [`Job`] as JSON.
+/// Environment variable that holds the [`WorkerConfig`] as JSON.
 const JOB: &str = "STREAMLANE_WORKER_JOB";
 
 /// Configuration of a worker.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Job {
+pub struct WorkerConfig {
     pub url: String,
     pub log: PathBuf,
     /// File that the worker creates once it owns enough partitions.
     pub ready: PathBuf,
     /// File that receives the library's log output.
-    pub lines: PathBuf,
+    pub log_output: PathBuf,
     /// Unique name of this process.
     pub instance: String,
     /// Pod name, which a restarted process may reuse.
     pub pod: String,
     /// Number of partitions to acquire before reporting ready.
-    pub waits_for: u32,
+    pub min_partitions: u32,
     /// Lease TTL and renewal interval.
     pub lease: (Duration, Duration),
     /// `(index, count)` for static assignment.
-    pub place: Option<(u32, u32)>,
-    pub keeps: Keeps,
+    pub static_slot: Option<(u32, u32)>,
+    pub commit_policy: CommitPolicy,
     /// Uses a batch handler instead of a message handler.
     pub batches: bool,
     /// Processing time per message.
     pub work: Duration,
     /// Fails and dead-letters the messages selected by [`fails`].
-    pub parks: bool,
+    pub dead_letters: bool,
     /// Message body on which the handler hangs.
     pub hangs_at: Option<String>,
     /// Message body on which the handler waits for cancellation and then fails.
-    pub gives_up_at: Option<String>,
+    pub cancels_at: Option<String>,
     /// Message body on which the process aborts, and the delay before it does.
     pub aborts_at: Option<(String, Duration)>,
     /// Message body that is slow to process, and its processing time.
@@ -60,38 +60,38 @@ pub struct Job {
     /// Overrides `MaxDeliveries`.
     pub max_deliveries: Option<u32>,
     /// Releases a partition after its handler has stalled for this long.
-    pub hands_over_after: Option<Duration>,
+    pub release_stalled_after: Option<Duration>,
     pub shutdown_timeout: Duration,
     /// Uses a consumer group instead of positions.
-    pub queue: Option<Queue>,
+    pub queue: Option<QueueMode>,
 }
 
 /// Delivery mode of a consumer group.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Queue {
-    /// One owner per partition. [`Job::parks`] controls failures.
+pub enum QueueMode {
+    /// One owner per partition. [`WorkerConfig::dead_letters`] controls failures.
     Leased,
-    /// Any member can receive any message. [`Lot`] controls failures.
+    /// Any member can receive any message. [`HandlerOutcome`] controls failures.
     Work,
 }
 
 /// The handler's result for a work queue message, derived from its key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Lot {
-    Good,
-    Bad,
-    GoodLater,
+pub enum HandlerOutcome {
+    Succeeds,
+    AlwaysFails,
+    FailsOnce,
     /// The handler requests dead-lettering.
-    Hopeless,
+    DeadLetters,
 }
 
-impl Lot {
+impl HandlerOutcome {
     pub fn of(key: &[u8]) -> Self {
         match key.last() {
-            Some(b'0') => Self::Bad,
-            Some(b'1') => Self::GoodLater,
-            Some(b'2') => Self::Hopeless,
-            _ => Self::Good,
+            Some(b'0') => Self::AlwaysFails,
+            Some(b'1') => Self::FailsOnce,
+            Some(b'2') => Self::DeadLetters,
+            _ => Self::Succeeds,
         }
     }
 }
@@ -101,14 +101,14 @@ pub const RETRIES: u32 = 2;
 
 /// When positions are committed.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-pub enum Keeps {
+pub enum CommitPolicy {
     /// The library default.
     Default,
     Within(Duration),
     EachMessage,
 }
 
-impl Job {
+impl WorkerConfig {
     /// Configures a single worker that owns all partitions.
     pub fn new(server: &PrivateServer, logs: &Logs, instance: impl Into<String>) -> Self {
         let instance = instance.into();
@@ -116,34 +116,34 @@ impl Job {
             url: server.url(),
             log: logs.handled.clone(),
             ready: server.dir().join(format!("ready-{instance}")),
-            lines: server.dir().join(format!("lines-{instance}")),
+            log_output: server.dir().join(format!("lines-{instance}")),
             pod: instance.clone(),
             instance,
-            waits_for: PARTITIONS,
+            min_partitions: PARTITIONS,
             lease: (Duration::from_millis(2500), Duration::from_millis(150)),
-            place: None,
-            keeps: Keeps::Default,
+            static_slot: None,
+            commit_policy: CommitPolicy::Default,
             batches: false,
             work: Duration::ZERO,
-            parks: false,
+            dead_letters: false,
             hangs_at: None,
-            gives_up_at: None,
+            cancels_at: None,
             aborts_at: None,
             slow_at: None,
             max_deliveries: None,
-            hands_over_after: None,
+            release_stalled_after: None,
             shutdown_timeout: Duration::from_secs(10),
             queue: None,
         }
     }
 
     /// Copies the configuration for a replacement process that does not hang.
-    pub fn again(&self, instance: &str) -> Self {
+    pub fn replacement(&self, instance: &str) -> Self {
         Self {
             instance: instance.into(),
             pod: instance.into(),
             ready: self.ready.with_file_name(format!("ready-{instance}")),
-            lines: self.lines.with_file_name(format!("lines-{instance}")),
+            log_output: self.log_output.with_file_name(format!("lines-{instance}")),
             hangs_at: None,
             ..self.clone()
         }
@@ -155,53 +155,55 @@ impl Job {
         let consumer = streams.consumer(TOPIC).name(CONSUMER);
         let consumer = consumer.lease_ttl(ttl).lease_renew(renew);
         let consumer = consumer.shutdown_timeout(self.shutdown_timeout);
-        let consumer = match self.place {
+        let consumer = match self.static_slot {
             None => consumer,
             Some((index, count)) => consumer.instance_of(index, count),
         };
-        let consumer = match self.keeps {
-            Keeps::Default => consumer,
-            Keeps::Within(interval) => consumer.persist_interval(interval),
-            Keeps::EachMessage => consumer.persist(Persist::SyncMessage),
+        let consumer = match self.commit_policy {
+            CommitPolicy::Default => consumer,
+            CommitPolicy::Within(interval) => consumer.persist_interval(interval),
+            CommitPolicy::EachMessage => consumer.persist(Persist::SyncMessage),
         };
-        let consumer = if self.parks {
-            consumer.park(1).park_pauses(Duration::ZERO, Duration::ZERO)
+        let consumer = if self.dead_letters {
+            consumer
+                .dead_letter_after(1)
+                .dead_letter_delays(Duration::ZERO, Duration::ZERO)
         } else {
             consumer
         };
         let consumer = match self.max_deliveries {
             None => consumer,
-            Some(most) => consumer.max_deliveries(most),
+            Some(limit) => consumer.max_deliveries(limit),
         };
-        let consumer = match self.hands_over_after {
+        let consumer = match self.release_stalled_after {
             None => consumer,
             Some(after) => consumer.stalled(after).hand_over_when_stalled(true),
         };
         let consumer = match self.queue {
             None => consumer,
-            Some(Queue::Leased) => consumer.delivery(Delivery::LeasedQueue),
-            Some(Queue::Work) => {
+            Some(QueueMode::Leased) => consumer.delivery(Delivery::LeasedQueue),
+            Some(QueueMode::Work) => {
                 let pause = Duration::from_millis(30);
                 let consumer = consumer.delivery(Delivery::WorkQueue).retry(RETRIES);
-                consumer.retry_pauses(pause, 2 * pause)
+                consumer.retry_delays(pause, 2 * pause)
             }
         };
         let batches = self.batches;
         let log = Recorder::append(&self.log).unwrap();
         let shared = Arc::new((self, log));
-        let tenure = move |_| Tenure {
+        let handler = move |_| PartitionHandler {
             shared: Arc::clone(&shared),
             epoch: now_ns(),
         };
         let consumer = if batches {
             consumer.batches(move |p| {
-                let tenure = tenure(p);
-                move |b: &Batch<'_>| b.each(|m| tenure.handle(m))
+                let handler = handler(p);
+                move |b: &Batch<'_>| b.each(|m| handler.handle(m))
             })
         } else {
             consumer.messages(move |p| {
-                let tenure = tenure(p);
-                move |m: &Message<'_>| tenure.handle(m)
+                let handler = handler(p);
+                move |m: &Message<'_>| handler.handle(m)
             })
         };
         consumer.start().unwrap()
@@ -214,32 +216,32 @@ pub fn fails(key: &[u8]) -> bool {
 }
 
 /// The handler for one partition during one lease.
-struct Tenure {
-    shared: Arc<(Job, Recorder)>,
+struct PartitionHandler {
+    shared: Arc<(WorkerConfig, Recorder)>,
     /// Creation time. Handlers are created after the lease is acquired, so this orders the owners.
     /// The lease order itself is checked against the AOF.
     epoch: u64,
 }
 
-impl Tenure {
+impl PartitionHandler {
     fn handle(&self, m: &Message<'_>) -> HandlerResult {
         let (job, _) = &*self.shared;
         self.record(Kind::Started, m);
         while job.hangs_at.as_deref().map(str::as_bytes) == Some(m.body()) {
             thread::park();
         }
-        if job.gives_up_at.as_deref().map(str::as_bytes) == Some(m.body()) {
-            assert!(eventually(PATIENCE, || m.is_cancelled()));
+        if job.cancels_at.as_deref().map(str::as_bytes) == Some(m.body()) {
+            assert!(eventually(WAIT_TIMEOUT, || m.is_cancelled()));
             return Err("stopping".into());
         }
-        let about = |at: &Option<(String, Duration)>| {
+        let delay_for = |at: &Option<(String, Duration)>| {
             let (body, after) = at.as_ref()?;
             (body.as_bytes() == m.body()).then_some(*after)
         };
-        if let Some(after) = about(&job.slow_at) {
+        if let Some(after) = delay_for(&job.slow_at) {
             thread::sleep(after);
         }
-        if let Some(after) = about(&job.aborts_at) {
+        if let Some(after) = delay_for(&job.aborts_at) {
             thread::sleep(after);
             process::abort();
         }
@@ -249,21 +251,23 @@ impl Tenure {
         if job.queue.is_some() && m.is_cancelled() {
             return Err("cancelled".into());
         }
-        if job.queue == Some(Queue::Work) {
-            match Lot::of(m.key().as_bytes()) {
-                Lot::Bad => return Err("permanent failure".into()),
-                Lot::GoodLater if m.attempt() == 1 => return Err("transient failure".into()),
-                Lot::Hopeless => return Err("permanent failure").or_dead_letter(),
-                Lot::Good | Lot::GoodLater => {}
+        if job.queue == Some(QueueMode::Work) {
+            match HandlerOutcome::of(m.key().as_bytes()) {
+                HandlerOutcome::AlwaysFails => return Err("permanent failure".into()),
+                HandlerOutcome::FailsOnce if m.attempt() == 1 => {
+                    return Err("transient failure".into());
+                }
+                HandlerOutcome::DeadLetters => return Err("permanent failure").or_dead_letter(),
+                HandlerOutcome::Succeeds | HandlerOutcome::FailsOnce => {}
             }
         }
-        if job.parks && fails(m.key().as_bytes()) {
+        if job.dead_letters && fails(m.key().as_bytes()) {
             // Cover both explicit dead-lettering and exhausted retries.
-            let asks = m.id().ms().is_multiple_of(2);
-            if asks || m.attempt() > 1 {
-                self.record(Kind::Parked, m);
+            let explicit = m.id().ms().is_multiple_of(2);
+            if explicit || m.attempt() > 1 {
+                self.record(Kind::DeadLettered, m);
             }
-            return if asks {
+            return if explicit {
                 Err("permanent failure").or_dead_letter()
             } else {
                 Err("permanent failure".into())
@@ -286,9 +290,9 @@ impl Tenure {
 }
 
 /// Writes the library's log to a file.
-struct Lines(File);
+struct FileLogger(File);
 
-impl log::Log for Lines {
+impl log::Log for FileLogger {
     fn enabled(&self, _: &log::Metadata<'_>) -> bool {
         true
     }
@@ -306,35 +310,38 @@ impl log::Log for Lines {
 #[test]
 fn entry() {
     let Ok(job) = env::var(JOB) else { return };
-    let job: Job = serde_json::from_str(&job).unwrap();
-    let lines = File::options().create(true).append(true).open(&job.lines);
-    log::set_logger(Box::leak(Box::new(Lines(lines.unwrap())))).unwrap();
+    let job: WorkerConfig = serde_json::from_str(&job).unwrap();
+    let log_output = File::options()
+        .create(true)
+        .append(true)
+        .open(&job.log_output);
+    log::set_logger(Box::leak(Box::new(FileLogger(log_output.unwrap())))).unwrap();
     log::set_max_level(log::LevelFilter::Debug);
-    let (ready, waits_for) = (job.ready.clone(), job.waits_for as usize);
+    let (ready, min_partitions) = (job.ready.clone(), job.min_partitions as usize);
     let consumer = job.start();
-    let owns = || consumer.owned().len() >= waits_for;
+    let owns = || consumer.owned().len() >= min_partitions;
     assert!(
-        eventually(PATIENCE, owns),
+        eventually(WAIT_TIMEOUT, owns),
         "the worker should acquire its partitions"
     );
     fs::write(ready, "").unwrap();
-    let mut order = String::new();
-    io::stdin().read_line(&mut order).unwrap();
-    match order.trim_end() {
+    let mut command = String::new();
+    io::stdin().read_line(&mut command).unwrap();
+    match command.trim_end() {
         "stop" => drop(consumer.stop()),
-        "drain" => drop(consumer.drain(PATIENCE).unwrap()),
+        "drain" => drop(consumer.drain(WAIT_TIMEOUT).unwrap()),
         _ => process::exit(2), // The parent has exited.
     }
 }
 
 /// The parent's handle to a worker process.
 pub struct Worker {
-    pub job: Job,
+    pub job: WorkerConfig,
     process: Process,
 }
 
 impl Worker {
-    pub fn start(job: Job) -> Self {
+    pub fn start(job: WorkerConfig) -> Self {
         let text = serde_json::to_string(&job).unwrap();
         let process = Process::start("common::worker::entry", &[(JOB, &text)]);
         Self { job, process }
@@ -344,38 +351,42 @@ impl Worker {
     #[track_caller]
     pub fn await_ready(&self) {
         let ready = || self.job.ready.exists();
-        assert!(eventually(PATIENCE, ready), "{} starts", self.job.instance);
+        assert!(
+            eventually(WAIT_TIMEOUT, ready),
+            "{} starts",
+            self.job.instance
+        );
     }
 
     /// Sends SIGKILL. Records the kill before and after, to cover messages processed in between.
     #[track_caller]
     pub fn kill(self) {
         let Self { job, process } = self;
-        mark(&job);
+        record_kill(&job);
         process.kill();
-        mark(&job);
+        record_kill(&job);
     }
 
     /// Waits until the worker exits or `done` returns true. Returns whether it exited.
     #[track_caller]
     pub fn await_death(&mut self, mut done: impl FnMut() -> bool) -> bool {
         let mut died = false;
-        let either = eventually(PATIENCE, || {
-            died = self.process.ended().is_some();
+        let either = eventually(WAIT_TIMEOUT, || {
+            died = self.process.exit_status().is_some();
             died || done()
         });
         assert!(either, "{} should abort or finish", self.job.instance);
         if died {
-            mark(&self.job);
+            record_kill(&self.job);
         }
         died
     }
 
     /// Sends SIGSTOP and records it like a kill.
     pub fn freeze(&self) {
-        mark(&self.job);
+        record_kill(&self.job);
         self.process.freeze();
-        mark(&self.job);
+        record_kill(&self.job);
     }
 
     pub fn thaw(&self) {
@@ -383,22 +394,22 @@ impl Worker {
     }
 
     /// Returns the worker's log output so far.
-    pub fn lines(&self) -> String {
-        fs::read_to_string(&self.job.lines).unwrap_or_default()
+    pub fn log_output(&self) -> String {
+        fs::read_to_string(&self.job.log_output).unwrap_or_default()
     }
 
     /// Sends the command `stop` or `drain`.
-    pub fn tell(&mut self, order: &str) {
+    pub fn send_command(&mut self, command: &str) {
         let stdin = self.process.0.stdin.as_mut().unwrap();
-        writeln!(stdin, "{order}").unwrap();
+        writeln!(stdin, "{command}").unwrap();
     }
 
     /// Waits for a successful exit.
     #[track_caller]
-    pub fn await_end(&mut self) {
+    pub fn await_exit(&mut self) {
         let mut ended = None;
-        let in_time = eventually(PATIENCE + PATIENCE, || {
-            ended = self.process.ended();
+        let in_time = eventually(WAIT_TIMEOUT + WAIT_TIMEOUT, || {
+            ended = self.process.exit_status();
             ended.is_some()
         });
         assert!(in_time, "{} should exit", self.job.instance);
@@ -409,13 +420,13 @@ impl Worker {
     #[track_caller]
     pub fn drain(mut self) {
         self.await_ready();
-        self.tell("drain");
-        self.await_end();
+        self.send_command("drain");
+        self.await_exit();
     }
 }
 
 /// Records a kill event for the worker.
-fn mark(job: &Job) {
+fn record_kill(job: &WorkerConfig) {
     let log = Recorder::append(&job.log).unwrap();
     log.record(&Event::killed(&job.instance)).unwrap();
 }

@@ -13,17 +13,17 @@ use std::{
 };
 
 use streamlane::{
-    Idempotency, Publisher, Result, Settings, Sight, Streams,
+    ClaimResult, Idempotency, Publisher, Result, Settings, Streams,
     testing::{Aof, Kind, Line, PrivateServer, Recorder, Rules, eventually},
 };
 
 use crate::{
-    PATIENCE,
-    dice::Dice,
+    WAIT_TIMEOUT,
+    dice::Rng,
     number_from_env,
     process::Process,
-    proof::{Logs, numbered, said},
-    turn, untrimmed,
+    proof::{Logs, numbered, numbered_entries},
+    serial_guard, untrimmed,
 };
 
 /// Environment variables with the server URL and the log directory.
@@ -31,8 +31,8 @@ const URL: &str = "STREAMLANE_CLAIM_URL";
 const DIR: &str = "STREAMLANE_CLAIM_DIR";
 
 /// Claim TTL, well above the processing time.
-const CLAIM: Duration = Duration::from_secs(3);
-const DONE: Duration = Duration::from_hours(1);
+const CLAIM_TTL: Duration = Duration::from_secs(3);
+const COMPLETED_TTL: Duration = Duration::from_hours(1);
 
 const PAUSE: Duration = Duration::from_millis(1);
 
@@ -41,9 +41,9 @@ const TOPICS: [&str; 2] = ["once-or-never", "until-done"];
 
 #[test]
 fn idempotency_guarantees_hold_when_workers_are_killed() {
-    let _turn = turn();
+    let _serial = serial_guard();
     let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(20);
-    let mut dice = Dice::new("claims");
+    let mut rng = Rng::new("claims");
     let server = PrivateServer::start().unwrap();
     let (url, dir) = (server.url(), server.dir().to_str().unwrap());
     let start = || Process::start("claims::entry", &[(URL, &url), (DIR, dir)]);
@@ -59,10 +59,10 @@ fn idempotency_guarantees_hold_when_workers_are_killed() {
         let target = (length() + 1).max(31);
         let progressed = || length() >= target;
         assert!(
-            eventually(PATIENCE, progressed),
+            eventually(WAIT_TIMEOUT, progressed),
             "the workers should make progress"
         );
-        dice.wait_ms(50..200);
+        rng.wait_ms(50..200);
         mem::replace(&mut workers[n % 2], start()).kill();
     }
     workers.into_iter().for_each(Process::kill);
@@ -75,7 +75,7 @@ fn entry() {
     let (Ok(url), Ok(dir)) = (env::var(URL), env::var(DIR)) else {
         return;
     };
-    let begun = begun(dir.as_ref());
+    let begun = highest_started(dir.as_ref());
     let worker = Worker::new(&url, dir.as_ref());
     for n in begun.saturating_sub(10).. {
         for done in [worker.begin(n), worker.claim(n)] {
@@ -89,15 +89,15 @@ fn entry() {
 
 #[test]
 fn idempotency_guarantees_hold_when_server_is_killed() {
-    let _turn = turn();
+    let _serial = serial_guard();
     let outages = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(4);
-    let mut dice = Dice::new("claims through outages");
+    let mut rng = Rng::new("claims through outages");
     let server = PrivateServer::builder().aof(Aof::Always).start().unwrap();
-    let over = AtomicBool::new(false);
+    let stop_flag = AtomicBool::new(false);
     let failed: u64 = thread::scope(|s| {
         let work = || {
             let worker = Worker::new(&server.url(), server.dir());
-            let numbers = (0..).take_while(|_| !over.load(Relaxed));
+            let numbers = (0..).take_while(|_| !stop_flag.load(Relaxed));
             let failed = numbers.map(|n| {
                 let all = [worker.begin(n), worker.claim(n)];
                 all.iter().filter(|done| done.is_err()).count() as u64
@@ -109,13 +109,13 @@ fn idempotency_guarantees_hold_when_server_is_killed() {
         let lengths = || TOPICS.map(|topic| length(topic).unwrap());
         for _ in 0..outages {
             let before = lengths();
-            let more = || (0..2).all(|way| lengths()[way] > before[way] + 10);
-            assert!(eventually(PATIENCE, more), "{:?}", lengths());
-            dice.wait_ms(0..50);
+            let more = || (0..2).all(|mode| lengths()[mode] > before[mode] + 10);
+            assert!(eventually(WAIT_TIMEOUT, more), "{:?}", lengths());
+            rng.wait_ms(0..50);
             server.kill();
             server.restart().unwrap();
         }
-        over.store(true, Relaxed);
+        stop_flag.store(true, Relaxed);
         workers.into_iter().map(|w| w.join().unwrap()).sum()
     });
     eprintln!("{failed} calls failed");
@@ -145,35 +145,35 @@ impl Worker {
 
     /// Runs the work at most once.
     fn begin(&self, n: u64) -> Result<()> {
-        if self.ids[0].try_begin(n.to_string(), DONE)? {
+        if self.ids[0].try_begin(n.to_string(), COMPLETED_TTL)? {
             self.work(0, n)?;
-            self.note(0, Kind::Published, n);
+            self.record(0, Kind::Published, n);
         }
         Ok(())
     }
 
     /// Runs the work at least once.
     fn claim(&self, n: u64) -> Result<()> {
-        if let Sight::Mine(claim) = self.ids[1].claim(n.to_string(), CLAIM)? {
+        if let ClaimResult::Acquired(claim) = self.ids[1].claim(n.to_string(), CLAIM_TTL)? {
             self.work(1, n)?;
-            let _in_time = claim.complete(DONE)?;
-            self.note(1, Kind::Published, n);
+            let _in_time = claim.complete(COMPLETED_TTL)?;
+            self.record(1, Kind::Published, n);
         }
         Ok(())
     }
 
     /// Sleeps so that most kills interrupt the work.
-    fn work(&self, way: usize, n: u64) -> Result<()> {
+    fn work(&self, mode: usize, n: u64) -> Result<()> {
         thread::sleep(PAUSE);
-        self.note(way, Kind::Unknown, n);
-        self.publishers[way].publish("", "T", n.to_string())?;
+        self.record(mode, Kind::Unknown, n);
+        self.publishers[mode].publish("", "T", n.to_string())?;
         thread::sleep(PAUSE);
         Ok(())
     }
 
-    fn note(&self, way: usize, kind: Kind, n: u64) {
-        self.logs[way]
-            .record(&numbered(kind, TOPICS[way], n))
+    fn record(&self, mode: usize, kind: Kind, n: u64) {
+        self.logs[mode]
+            .record(&numbered(kind, TOPICS[mode], n))
             .unwrap();
     }
 }
@@ -183,7 +183,7 @@ fn stream(topic: &str) -> String {
 }
 
 /// Returns the highest number started in either mode; a kill can fall between the two.
-fn begun(dir: &Path) -> u64 {
+fn highest_started(dir: &Path) -> u64 {
     let logs = TOPICS.map(|topic| Logs::named(dir, topic).published);
     let logs = logs.map(|log| std::fs::read(log).unwrap_or_default());
     let lines = logs.iter().flat_map(|log| log.split(|b| *b == b'\n'));
@@ -199,15 +199,15 @@ fn begun(dir: &Path) -> u64 {
 /// of killed workers or failed calls.
 #[track_caller]
 fn check(server: &PrivateServer, lost: u64) {
-    let all = 0..=begun(server.dir());
+    let all = 0..=highest_started(server.dir());
     let worker = Worker::new(&server.url(), server.dir());
     let numbers = || -> [Vec<u64>; 2] {
-        array::from_fn(|way| {
-            let said = said(server, &stream(TOPICS[way])).into_iter();
-            said.map(|(_, n)| n).collect()
+        array::from_fn(|mode| {
+            let entries = numbered_entries(server, &stream(TOPICS[mode])).into_iter();
+            entries.map(|(_, n)| n).collect()
         })
     };
-    let whole = || {
+    let all_completed = || {
         let [_, claimed] = numbers();
         let there: BTreeSet<_> = claimed.into_iter().collect();
         let missing: Vec<_> = all.clone().filter(|n| !there.contains(n)).collect();
@@ -217,7 +217,7 @@ fn check(server: &PrivateServer, lost: u64) {
         missing.is_empty()
     };
     assert!(
-        eventually(PATIENCE, whole),
+        eventually(WAIT_TIMEOUT, all_completed),
         "abandoned claims should expire"
     );
     let reports = numbers().into_iter().zip(TOPICS).map(|(numbers, topic)| {
@@ -230,7 +230,7 @@ fn check(server: &PrivateServer, lost: u64) {
         logs.check(Rules {
             ordered: false,
             // Checked below.
-            doubles: Duration::MAX,
+            duplicate_window: Duration::MAX,
             ..Rules::default()
         })
     });
@@ -239,8 +239,8 @@ fn check(server: &PrivateServer, lost: u64) {
         unreachable!()
     };
     assert!(begun.counts.handled > 30, "{begun}");
-    assert!(begun.doubles.is_empty(), "{begun}");
+    assert!(begun.duplicates.is_empty(), "{begun}");
     let missing = all.count() as u64 - begun.counts.handled;
     assert!(missing <= lost, "{missing} never done: {begun}");
-    assert!(claimed.doubles.len() as u64 <= lost, "{claimed}");
+    assert!(claimed.duplicates.len() as u64 <= lost, "{claimed}");
 }

@@ -15,7 +15,8 @@ use streamlane::{
 };
 
 use crate::{
-    PARTITIONS, PATIENCE, TOPIC, dice::Dice, number_from_env, open, process::Process, turn,
+    PARTITIONS, TOPIC, WAIT_TIMEOUT, dice::Rng, number_from_env, open, process::Process,
+    serial_guard,
 };
 
 /// Environment variables with the server URL and the log path.
@@ -23,28 +24,28 @@ const URL: &str = "STREAMLANE_DELAYS_URL";
 const LOG: &str = "STREAMLANE_DELAYS_LOG";
 
 /// Maximum delay. Exceeds both a process's lifetime and the scheduler lease.
-const LONGEST_MS: u64 = 4000;
+const MAX_DELAY_MS: u64 = 4000;
 
 #[test]
 fn delayed_messages_are_published_once_despite_kills() {
-    let _turn = turn();
+    let _serial = serial_guard();
     let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(8);
-    let mut dice = Dice::new("delays");
+    let mut rng = Rng::new("delays");
     let server = PrivateServer::start().unwrap();
     let (url, log) = (server.url(), server.dir().join("scheduled"));
     let log = log.to_str().unwrap();
     let start = || Process::start("delays::entry", &[(URL, &url), (LOG, log)]);
     let mut workers = [start(), start()];
     for n in 0..kills {
-        dice.wait_ms(200..1500);
+        rng.wait_ms(200..1500);
         mem::replace(&mut workers[n as usize % 2], start()).kill();
     }
     let enough = || fs::read_to_string(log).is_ok_and(|s| s.matches(".\n").count() > 100);
     assert!(
-        eventually(PATIENCE, enough),
+        eventually(WAIT_TIMEOUT, enough),
         "the workers should schedule messages"
     );
-    dice.wait_ms(200..600);
+    rng.wait_ms(200..600);
     let [one, other] = workers;
     one.kill();
     // Kill the second process too, since it keeps scheduling. This process publishes the backlog.
@@ -54,7 +55,10 @@ fn delayed_messages_are_published_once_despite_kills() {
     let int = |args: &[&str]| server.command(args).unwrap().int().unwrap();
     let (bucket, items) = (format!("re:dl:{{{TOPIC}}}"), format!("re:di:{{{TOPIC}}}"));
     let empty = || int(&["EXISTS", &bucket, &items]) == 0;
-    assert!(eventually(PATIENCE, empty), "the delay queue should drain");
+    assert!(
+        eventually(WAIT_TIMEOUT, empty),
+        "the delay queue should drain"
+    );
 
     let mut published: BTreeMap<String, StreamId> = BTreeMap::new();
     for p in 0..PARTITIONS {
@@ -69,10 +73,10 @@ fn delayed_messages_are_published_once_despite_kills() {
     let scheduled = fs::read_to_string(log).unwrap();
     let mut late = Vec::new();
     // Ignore lines truncated by a kill.
-    let whole = scheduled
+    let complete_lines = scheduled
         .lines()
         .filter_map(|l| l.strip_suffix('.')?.split_once(' '));
-    for (body, due) in whole {
+    for (body, due) in complete_lines {
         let due: u64 = due.parse().unwrap();
         let id = published
             .get(body)
@@ -115,7 +119,7 @@ fn entry() {
     let publisher = open(&url).publisher(TOPIC).unwrap();
     for n in 0_u64.. {
         let body = format!("{}-{n}", process::id());
-        let delay = Duration::from_millis(n * 7919 % LONGEST_MS);
+        let delay = Duration::from_millis(n * 7919 % MAX_DELAY_MS);
         let m = publisher.message("T", &body).key(&body);
         let delayed = m.deliver_after(delay).publish().unwrap();
         let due = delayed.due().duration_since(UNIX_EPOCH).unwrap();

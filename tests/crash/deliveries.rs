@@ -9,185 +9,200 @@ use streamlane::{
 };
 
 use crate::{
-    CONSUMER, PARTITIONS, PATIENCE, SLACK, TOPIC, expire_leases, load, open, positions_key,
+    CONSUMER, PARTITIONS, SLACK, TOPIC, WAIT_TIMEOUT, expire_leases, load, open, positions_key,
     proof::Logs,
-    turn,
-    worker::{Job, Keeps, Worker},
+    serial_guard,
+    worker::{CommitPolicy, Worker, WorkerConfig},
 };
 
 const INTERVAL: Duration = Duration::from_millis(50);
 /// Extra allowance for duplicates, because an abort is recorded only once the parent detects it.
-const EXPOSED: Duration = Duration::from_secs(1);
-const KILLER: &str = "killer";
+const ABORT_SLACK: Duration = Duration::from_secs(1);
+const POISON_KEY: &str = "killer";
 
 #[test]
 fn only_the_crashing_message_is_dead_lettered() {
-    let _turn = turn();
-    for (batches, keeps, at, most) in [
-        (false, Keeps::Within(INTERVAL), 20, 4),
-        (true, Keeps::Within(INTERVAL), 20, 4),
-        (false, Keeps::EachMessage, 20, 4),
-        (true, Keeps::EachMessage, 0, 5),
-        (false, Keeps::Default, 0, 20), // 20 is the default.
-        (true, Keeps::Default, 29, 1),
+    let _serial = serial_guard();
+    for (batches, keeps, at, delivery_limit) in [
+        (false, CommitPolicy::Within(INTERVAL), 20, 4),
+        (true, CommitPolicy::Within(INTERVAL), 20, 4),
+        (false, CommitPolicy::EachMessage, 20, 4),
+        (true, CommitPolicy::EachMessage, 0, 5),
+        (false, CommitPolicy::Default, 0, 20), // 20 is the default.
+        (true, CommitPolicy::Default, 29, 1),
     ] {
-        let scene = Scene::new();
-        let ids = scene.publish_around(at);
-        (1..PARTITIONS).for_each(|p| drop(scene.publish(p, 100 * p..100 * p + 30)));
-        let deaths = scene.live_until_through(|life| Job {
-            parks: true,
+        let fixture = Fixture::new();
+        let ids = fixture.publish_with_poison(at);
+        (1..PARTITIONS).for_each(|p| drop(fixture.publish(p, 100 * p..100 * p + 30)));
+        let crashes = fixture.restart_until_done(|run| WorkerConfig {
+            dead_letters: true,
             batches,
-            keeps,
-            max_deliveries: (most != 20).then_some(most),
+            commit_policy: keeps,
+            max_deliveries: (delivery_limit != 20).then_some(delivery_limit),
             aborts_at: Some((at.to_string(), Duration::ZERO)),
-            ..Job::new(&scene.server, &scene.logs, format!("life-{life}"))
+            ..WorkerConfig::new(&fixture.server, &fixture.logs, format!("life-{run}"))
         });
-        let [letter] = &scene.letters()[..] else {
-            panic!("{:?}", scene.letters())
+        let [letter] = &fixture.letters()[..] else {
+            panic!("{:?}", fixture.letters())
         };
-        let case =
-            format!("batches: {batches}, index {at}, max deliveries {most}: {deaths} crashes");
+        let case = format!(
+            "batches: {batches}, index {at}, max deliveries {delivery_limit}: {crashes} crashes"
+        );
         eprintln!("{case}");
         assert_eq!(letter.last_id, ids[at], "{case}");
         assert_eq!(letter.reason, Some(DeadLetterReason::Deliveries), "{case}");
-        assert_eq!((letter.deliveries, letter.attempts), (most, 0), "{case}");
-        let said = format!("delivered {most} times without a result");
-        assert!(letter.error.contains(&said), "{}", letter.error);
+        assert_eq!(
+            (letter.deliveries, letter.attempts),
+            (delivery_limit, 0),
+            "{case}"
+        );
+        let expected = format!("delivered {delivery_limit} times without a result");
+        assert!(letter.error.contains(&expected), "{}", letter.error);
         // Up to three crashes are needed to isolate the message.
-        assert!((most..=most + 3).contains(&deaths), "{case}");
-        scene.check(&[ids[at]]);
+        assert!(
+            (delivery_limit..=delivery_limit + 3).contains(&crashes),
+            "{case}"
+        );
+        fixture.check(&[ids[at]]);
     }
 }
 
 #[test]
 fn slow_message_survives_five_kills_with_default_settings() {
-    let _turn = turn();
+    let _serial = serial_guard();
     for parks in [true, false] {
-        let scene = Scene::new();
-        let ids = scene.publish(0, 0..3);
-        let job = Job {
-            parks,
-            ..Job::new(&scene.server, &scene.logs, "first")
+        let fixture = Fixture::new();
+        let ids = fixture.publish(0, 0..3);
+        let job = WorkerConfig {
+            dead_letters: parks,
+            ..WorkerConfig::new(&fixture.server, &fixture.logs, "first")
         };
         for n in 0..5 {
-            let worker = Worker::start(Job {
+            let worker = Worker::start(WorkerConfig {
                 hangs_at: Some("0".into()),
-                ..job.again(&format!("life-{n}"))
+                ..job.replacement(&format!("life-{n}"))
             });
-            scene.await_started(ids[0], n + 1);
+            fixture.await_started(ids[0], n + 1);
             worker.kill();
-            expire_leases(&scene.server, CONSUMER);
+            expire_leases(&fixture.server, CONSUMER);
         }
-        Worker::start(job.again("last")).drain();
-        assert!(scene.letters().is_empty());
-        scene.check(&[]);
+        Worker::start(job.replacement("last")).drain();
+        assert!(fixture.letters().is_empty());
+        fixture.check(&[]);
     }
 }
 
 #[test]
 fn slow_message_is_not_blamed_for_crash_in_another_partition() {
-    let _turn = turn();
-    let scene = Scene::new();
-    let killer = scene.publish_around(0)[0];
-    scene.publish(1, 100..103);
-    scene.live_until_through(|life| Job {
-        parks: true,
-        keeps: Keeps::Within(INTERVAL),
+    let _serial = serial_guard();
+    let fixture = Fixture::new();
+    let poison = fixture.publish_with_poison(0)[0];
+    fixture.publish(1, 100..103);
+    fixture.restart_until_done(|run| WorkerConfig {
+        dead_letters: true,
+        commit_policy: CommitPolicy::Within(INTERVAL),
         max_deliveries: Some(5),
         aborts_at: Some(("0".into(), Duration::from_millis(100))),
         slow_at: Some(("100".into(), Duration::from_millis(700))),
-        ..Job::new(&scene.server, &scene.logs, format!("life-{life}"))
+        ..WorkerConfig::new(&fixture.server, &fixture.logs, format!("life-{run}"))
     });
-    let letters = scene.letters();
+    let letters = fixture.letters();
     let last_ids: Vec<_> = letters.iter().map(|l| l.last_id).collect();
-    assert_eq!(last_ids, [killer]);
-    scene.check(&[killer]);
+    assert_eq!(last_ids, [poison]);
+    fixture.check(&[poison]);
 }
 
 #[test]
 fn graceful_stop_does_not_count_as_failed_delivery() {
-    let _turn = turn();
-    let scene = Scene::new();
-    let ids = scene.publish(0, 0..3);
-    let job = Job {
-        parks: true,
+    let _serial = serial_guard();
+    let fixture = Fixture::new();
+    let ids = fixture.publish(0, 0..3);
+    let job = WorkerConfig {
+        dead_letters: true,
         max_deliveries: Some(2),
-        ..Job::new(&scene.server, &scene.logs, "first")
+        ..WorkerConfig::new(&fixture.server, &fixture.logs, "first")
     };
     for n in 0..5 {
-        let mut worker = Worker::start(Job {
-            gives_up_at: Some("0".into()),
-            ..job.again(&format!("life-{n}"))
+        let mut worker = Worker::start(WorkerConfig {
+            cancels_at: Some("0".into()),
+            ..job.replacement(&format!("life-{n}"))
         });
-        scene.await_started(ids[0], n + 1);
-        worker.tell("stop");
-        worker.await_end();
-        let on_record = scene.on_record(0);
-        assert!(on_record.ends_with(" 0"), "run {n}: {on_record}");
+        fixture.await_started(ids[0], n + 1);
+        worker.send_command("stop");
+        worker.await_exit();
+        let delivery_record = fixture.delivery_record(0);
+        assert!(
+            delivery_record.ends_with(" 0"),
+            "run {n}: {delivery_record}"
+        );
     }
-    Worker::start(job.again("last")).drain();
-    assert!(scene.letters().is_empty());
-    scene.check(&[]);
+    Worker::start(job.replacement("last")).drain();
+    assert!(fixture.letters().is_empty());
+    fixture.check(&[]);
 }
 
 #[test]
 fn hanging_message_is_dead_lettered_after_max_deliveries() {
-    let _turn = turn();
-    let scene = Scene::new();
-    let ids = scene.publish_around(0);
+    let _serial = serial_guard();
+    let fixture = Fixture::new();
+    let ids = fixture.publish_with_poison(0);
     let job = |name: &str| {
-        let job = Job::new(&scene.server, &scene.logs, name);
-        Worker::start(Job {
-            parks: true,
-            waits_for: 1,
-            keeps: Keeps::Within(INTERVAL),
+        let job = WorkerConfig::new(&fixture.server, &fixture.logs, name);
+        Worker::start(WorkerConfig {
+            dead_letters: true,
+            min_partitions: 1,
+            commit_policy: CommitPolicy::Within(INTERVAL),
             max_deliveries: Some(3),
-            hands_over_after: Some(Duration::from_secs(1)),
+            release_stalled_after: Some(Duration::from_secs(1)),
             hangs_at: Some("0".into()),
             ..job
         })
     };
     let a = job("a");
     a.await_ready();
-    scene.await_started(ids[0], 1);
+    fixture.await_started(ids[0], 1);
     let b = job("b"); // Takes over the stalled partition.
-    scene.await_started(ids[0], 2);
+    fixture.await_started(ids[0], 2);
     a.kill(); // Simulates a failed liveness probe.
     let c = job("c");
-    scene.await_started(ids[0], 3);
+    fixture.await_started(ids[0], 3);
     b.kill();
     let mut d = job("d");
     let last = ids[ids.len() - 1];
-    let through = || scene.stored(0) == Some(last);
-    assert!(eventually(PATIENCE, through), "{:?}", scene.letters());
-    let [letter] = &scene.letters()[..] else {
-        panic!("{:?}", scene.letters())
+    let all_committed = || fixture.stored(0) == Some(last);
+    assert!(
+        eventually(WAIT_TIMEOUT, all_committed),
+        "{:?}",
+        fixture.letters()
+    );
+    let [letter] = &fixture.letters()[..] else {
+        panic!("{:?}", fixture.letters())
     };
     assert_eq!((letter.last_id, letter.deliveries), (ids[0], 3));
     assert_eq!(letter.reason, Some(DeadLetterReason::Deliveries));
     // A stalled instance still processes its other partitions.
     let others: Vec<_> = (1..PARTITIONS)
-        .map(|p| scene.publish(p, 100 * p..100 * p + 3)[2])
+        .map(|p| fixture.publish(p, 100 * p..100 * p + 3)[2])
         .collect();
-    let done = || (1..PARTITIONS).all(|p| scene.stored(p) == Some(others[p as usize - 1]));
+    let done = || (1..PARTITIONS).all(|p| fixture.stored(p) == Some(others[p as usize - 1]));
     assert!(
-        eventually(PATIENCE, done),
+        eventually(WAIT_TIMEOUT, done),
         "the other partitions should be processed"
     );
     c.kill();
-    d.tell("stop");
-    d.await_end();
-    scene.check(&[ids[0]]);
+    d.send_command("stop");
+    d.await_exit();
+    fixture.check(&[ids[0]]);
 }
 
-struct Scene {
+struct Fixture {
     server: PrivateServer,
     logs: Logs,
     log: Recorder,
     publisher: Publisher,
 }
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
         let server = PrivateServer::start().unwrap();
         let logs = Logs::of(&server);
@@ -207,10 +222,10 @@ impl Scene {
     }
 
     /// Publishes 30 messages to partition 0, with the poison message at the given index.
-    fn publish_around(&self, place: usize) -> Vec<StreamId> {
-        let at = place as u32;
+    fn publish_with_poison(&self, index: usize) -> Vec<StreamId> {
+        let at = index as u32;
         let mut ids = self.publish(0, 0..at);
-        ids.push(self.publish_one(0, KILLER, at));
+        ids.push(self.publish_one(0, POISON_KEY, at));
         ids.extend(self.publish(0, at + 1..30));
         ids
     }
@@ -222,18 +237,18 @@ impl Scene {
 
     /// Restarts the worker until all messages are committed. Returns the number of crashes.
     #[track_caller]
-    fn live_until_through(&self, job: impl Fn(u32) -> Job) -> u32 {
+    fn restart_until_done(&self, job: impl Fn(u32) -> WorkerConfig) -> u32 {
         let last: BTreeMap<u32, StreamId> = (0..PARTITIONS)
             .filter_map(|p| Some((p, self.last(p)?)))
             .collect();
-        for life in 0..50 {
+        for run in 0..50 {
             expire_leases(&self.server, CONSUMER);
-            let mut worker = Worker::start(job(life));
-            let through = || last.iter().all(|(p, id)| self.stored(*p) == Some(*id));
-            if !worker.await_death(through) {
-                worker.tell("stop");
-                worker.await_end();
-                return life;
+            let mut worker = Worker::start(job(run));
+            let all_committed = || last.iter().all(|(p, id)| self.stored(*p) == Some(*id));
+            if !worker.await_death(all_committed) {
+                worker.send_command("stop");
+                worker.await_exit();
+                return run;
             }
         }
         panic!("still crashing after 50 restarts");
@@ -253,7 +268,7 @@ impl Scene {
     }
 
     /// Returns the stored delivery count record of a partition.
-    fn on_record(&self, partition: u32) -> String {
+    fn delivery_record(&self, partition: u32) -> String {
         let (key, field) = (
             format!("{}:meta", positions_key()),
             format!("{partition}:deliveries"),
@@ -271,7 +286,7 @@ impl Scene {
             log.lines().filter(starts).count() >= times
         };
         assert!(
-            eventually(PATIENCE, started),
+            eventually(WAIT_TIMEOUT, started),
             "{id} should be delivered {times} times"
         );
     }
@@ -288,12 +303,12 @@ impl Scene {
         let log = Logs::recorder(&self.logs.handled);
         for id in given_up {
             let id = (id.ms(), id.seq());
-            let event = Event::now(Kind::Parked, TOPIC, 0, id, KILLER.as_bytes());
+            let event = Event::now(Kind::DeadLettered, TOPIC, 0, id, POISON_KEY.as_bytes());
             let instance = "checker".into();
             log.record(&Event { instance, ..event }).unwrap();
         }
         self.logs.check(Rules {
-            doubles: INTERVAL + SLACK + EXPOSED,
+            duplicate_window: INTERVAL + SLACK + ABORT_SLACK,
             ..Rules::default()
         });
     }

@@ -7,13 +7,13 @@ use std::{
 };
 
 use streamlane::{
-    Forwarding, HandlerResult, Message, OrAction, Outgoing, Source, StreamId, Streams,
+    ForwardResult, HandlerResult, Message, OrAction, Record, SourcePosition, StreamId, Streams,
     testing::{PrivateServer, eventually},
 };
 
 use crate::{
-    PARTITIONS, PATIENCE, TOPIC, dice::Dice, expire_leases, load::Load, number_from_env,
-    process::Process, proof::Logs, settings, turn, untrimmed,
+    PARTITIONS, TOPIC, WAIT_TIMEOUT, dice::Rng, expire_leases, load::Load, number_from_env,
+    process::Process, proof::Logs, serial_guard, settings, untrimmed,
 };
 
 /// The target topic and the key of its high-water marks.
@@ -26,9 +26,9 @@ const NAME: &str = "STREAMLANE_FORWARD_NAME";
 
 #[test]
 fn forwarders_produce_one_copy_despite_kills() {
-    let _turn = turn();
+    let _serial = serial_guard();
     let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(16);
-    let mut dice = Dice::new("forwarders");
+    let mut rng = Rng::new("forwarders");
     let server = PrivateServer::start().unwrap();
     let logs = Logs::of(&server);
     let streams = open(&server.url());
@@ -46,14 +46,14 @@ fn forwarders_produce_one_copy_despite_kills() {
     };
     let mut before = marks();
     for n in 0..kills {
-        dice.wait_ms(100..300);
+        rng.wait_ms(100..300);
         // Kill as soon as a batch is being forwarded.
         let idle = marks();
         let busy = || {
             let now = marks();
             now != idle && !now.contains(&StreamId::MIN)
         };
-        assert!(eventually(PATIENCE, busy), "stuck at {idle:?}");
+        assert!(eventually(WAIT_TIMEOUT, busy), "stuck at {idle:?}");
         let i = n as usize % 2;
         workers[i].take().unwrap().kill();
         expire_leases(&server, names[i]);
@@ -76,8 +76,11 @@ fn forwarders_produce_one_copy_despite_kills() {
     };
     let all: Vec<_> = (0..PARTITIONS).map(|p| content(TOPIC, p)).collect();
     let total: i64 = (0..PARTITIONS).map(|p| length(TOPIC, p)).sum();
-    let whole = || (0..PARTITIONS).map(|p| length(TARGET, p)).sum::<i64>() >= total;
-    assert!(eventually(PATIENCE, whole), "everything is forwarded");
+    let all_forwarded = || (0..PARTITIONS).map(|p| length(TARGET, p)).sum::<i64>() >= total;
+    assert!(
+        eventually(WAIT_TIMEOUT, all_forwarded),
+        "everything is forwarded"
+    );
     drop(workers);
     assert!(
         before.iter().all(|mark| *mark > StreamId::MIN),
@@ -108,13 +111,13 @@ fn entry() {
         .lease_ttl(ttl)
         .lease_renew(renew)
         .shared(move |m: &Message<'_>| -> HandlerResult {
-            let out = [Outgoing::new("Ship", m.body()).partition(m.partition())];
+            let out = [Record::new("Ship", m.body()).partition(m.partition())];
             // Share one source name. The default would differ between the two consumers.
-            let source = Source::in_order(format!("{TOPIC}:{}", m.partition()), m.id());
+            let source = SourcePosition::in_order(format!("{TOPIC}:{}", m.partition()), m.id());
             match to.forward(&source, &out).or_block()? {
-                Forwarding::Forwarded(_) | Forwarding::AlreadyForwarded => Ok(()),
+                ForwardResult::Forwarded(_) | ForwardResult::AlreadyForwarded => Ok(()),
                 // The parent detects this as a missing message.
-                other @ Forwarding::OutOfOrder { .. } => {
+                other @ ForwardResult::OutOfOrder { .. } => {
                     Err(format!("{}: {other:?}", m.id()).into())
                 }
             }

@@ -8,46 +8,46 @@ use streamlane::{
 };
 
 use crate::{
-    CONSUMER, PATIENCE, SLACK, TOPIC,
-    dice::Dice,
+    CONSUMER, SLACK, TOPIC, WAIT_TIMEOUT,
+    dice::Rng,
     expire_leases,
     load::Load,
     number_from_env, open, positions_key,
     proof::Logs,
-    turn,
-    worker::{Job, Keeps, Worker},
+    serial_guard,
+    worker::{CommitPolicy, Worker, WorkerConfig},
 };
 
 const INTERVAL: Duration = Duration::from_millis(50);
 
 #[test]
 fn kill_redelivers_only_messages_since_last_commit() {
-    let _turn = turn();
-    let report = kill_again_and_again(&Setting {
+    let _serial = serial_guard();
+    let report = run_kill_loop(&Scenario {
         name: "within an interval",
-        keeps: Keeps::Within(INTERVAL),
+        keeps: CommitPolicy::Within(INTERVAL),
         pause: Duration::from_millis(20),
         work: Duration::ZERO,
     });
     assert!(
-        !report.doubles.is_empty(),
+        !report.duplicates.is_empty(),
         "the kills should interrupt busy lanes"
     );
 }
 
 #[test]
 fn kill_with_sync_message_redelivers_at_most_one_message() {
-    let _turn = turn();
+    let _serial = serial_guard();
     // Keep the lanes busy about half of the time.
-    let report = kill_again_and_again(&Setting {
+    let report = run_kill_loop(&Scenario {
         name: "each message",
-        keeps: Keeps::EachMessage,
+        keeps: CommitPolicy::EachMessage,
         pause: Duration::from_millis(20),
         work: Duration::from_micros(500),
     });
     let mut repeated: BTreeMap<_, u32> = BTreeMap::new();
-    for d in &report.doubles {
-        let lane = (d.again_by.instance.clone(), d.place.partition);
+    for d in &report.duplicates {
+        let lane = (d.again_by.instance.clone(), d.message.partition);
         *repeated.entry(lane).or_default() += 1;
     }
     repeated.retain(|_, n| *n > 1);
@@ -59,7 +59,7 @@ fn kill_with_sync_message_redelivers_at_most_one_message() {
 
 #[test]
 fn each_consumer_has_one_connection_for_positions_and_resets() {
-    let _turn = turn();
+    let _serial = serial_guard();
     let server = PrivateServer::start().unwrap();
     let streams = open(&server.url());
     let start = |name: &str, persist| {
@@ -76,7 +76,7 @@ fn each_consumer_has_one_connection_for_positions_and_resets() {
         let stored = || server.command(&["HGETALL", &key]).unwrap();
         let before = stored();
         let flushed = || stored() != before;
-        assert!(eventually(PATIENCE, flushed), "{:?}", lazy.partitions());
+        assert!(eventually(WAIT_TIMEOUT, flushed), "{:?}", lazy.partitions());
     }
     let clients = server.command(&["CLIENT", "LIST"]).unwrap().text();
     let flusher = |name: &str| {
@@ -87,9 +87,9 @@ fn each_consumer_has_one_connection_for_positions_and_resets() {
     assert_eq!((flusher(CONSUMER), flusher("careful")), (1, 1), "{clients}");
 }
 
-struct Setting {
+struct Scenario {
     name: &'static str,
-    keeps: Keeps,
+    keeps: CommitPolicy,
     /// Interval between published batches.
     pause: Duration,
     /// Processing time per message.
@@ -97,44 +97,44 @@ struct Setting {
 }
 
 /// Repeatedly starts and kills a worker, alternating between message and batch handlers.
-fn kill_again_and_again(setting: &Setting) -> Report {
-    let what = setting.name;
+fn run_kill_loop(scenario: &Scenario) -> Report {
+    let description = scenario.name;
     let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(16);
-    let mut dice = Dice::new(what);
+    let mut rng = Rng::new(description);
     let server = PrivateServer::start().unwrap();
     let logs = Logs::of(&server);
-    let load = Load::start(&open(&server.url()), &logs.published, setting.pause);
-    let life = |n: u64| Job {
-        keeps: setting.keeps,
-        work: setting.work,
+    let load = Load::start(&open(&server.url()), &logs.published, scenario.pause);
+    let life = |n: u64| WorkerConfig {
+        commit_policy: scenario.keeps,
+        work: scenario.work,
         batches: n % 2 == 1,
-        ..Job::new(&server, &logs, format!("life-{n}"))
+        ..WorkerConfig::new(&server, &logs, format!("life-{n}"))
     };
     for n in 0..kills {
         let worker = Worker::start(life(n));
         // Kill some workers during startup.
-        if n == 0 || !dice.one_in(6) {
+        if n == 0 || !rng.one_in(6) {
             worker.await_ready();
             load.resume();
             // Let some workers run long enough to expose a missing commit.
-            dice.wait_ms(if n % 7 == 0 { 1200..1500 } else { 50..300 });
+            rng.wait_ms(if n % 7 == 0 { 1200..1500 } else { 50..300 });
             let log_size = || logs.handled.metadata().unwrap().len();
             let before = log_size();
             let busy = || log_size() > before;
             assert!(
-                eventually(PATIENCE, busy),
+                eventually(WAIT_TIMEOUT, busy),
                 "the worker should make progress"
             );
         }
-        dice.wait_ms(0..20);
+        rng.wait_ms(0..20);
         worker.kill();
         load.pause();
         expire_leases(&server, CONSUMER);
     }
-    eprintln!("{what}: {}", load.finish());
+    eprintln!("{description}: {}", load.finish());
     Worker::start(life(kills)).drain();
     let report = logs.check(Rules {
-        doubles: INTERVAL + SLACK,
+        duplicate_window: INTERVAL + SLACK,
         ..Rules::default()
     });
     assert_eq!(

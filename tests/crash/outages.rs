@@ -15,17 +15,17 @@ use streamlane::{
 };
 
 use crate::{
-    CONSUMER, PARTITIONS, PATIENCE, TOPIC,
-    dice::Dice,
+    CONSUMER, PARTITIONS, TOPIC, WAIT_TIMEOUT,
+    dice::Rng,
     load::{Load, publish},
     number_from_env, positions_key,
     process::run_isolated,
     proof::Logs,
-    settings, turn,
+    serial_guard, settings,
 };
 
 /// Documented time limit for lanes to resume once the server is reachable.
-const BOUND: Duration = Duration::from_secs(5);
+const RECOVERY_LIMIT: Duration = Duration::from_secs(5);
 
 /// The consumer's activity when the server is killed.
 #[derive(Clone, Copy, Debug)]
@@ -48,55 +48,58 @@ const PHASES: [Phase; 5] = [
 
 #[test]
 fn lanes_resume_after_server_kills_without_leaks() {
-    let _turn = turn();
+    let _serial = serial_guard();
     run_isolated(kill_server_repeatedly);
 }
 
 fn kill_server_repeatedly() {
     let rounds = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(PHASES.len() as u64);
-    let mut scene = Scene::new();
-    scene.resume();
+    let mut fixture = Fixture::new();
+    fixture.resume();
     // These threads connect lazily, so wait for them before taking the baseline.
     for late in ["streams-delays", "streams-sampler"] {
         let there = || {
-            let clients = scene.server.command(&["CLIENT", "LIST"]).unwrap().text();
+            let clients = fixture.server.command(&["CLIENT", "LIST"]).unwrap().text();
             clients.contains(&format!("name={late}"))
         };
-        assert!(eventually(PATIENCE, there), "{late}");
+        assert!(eventually(WAIT_TIMEOUT, there), "{late}");
     }
-    let before = Footprint::settled(|_| true);
+    let before = ResourceUsage::settled(|_| true);
     let mut slowest = Duration::ZERO;
     for round in 0..rounds {
         let phase = PHASES[(round % PHASES.len() as u64) as usize];
-        scene.kill_in(phase);
-        let took = scene.resume();
+        fixture.kill_in(phase);
+        let took = fixture.resume();
         eprintln!("round {round}, {phase:?}: resumed after {took:?}");
-        assert!(took < BOUND, "round {round}, {phase:?}: took {took:?}");
+        assert!(
+            took < RECOVERY_LIMIT,
+            "round {round}, {phase:?}: took {took:?}"
+        );
         slowest = slowest.max(took);
-        let now = Footprint::settled(|now| *now == before);
+        let now = ResourceUsage::settled(|now| *now == before);
         assert_eq!(now, before, "round {round}, {phase:?}");
     }
-    eprintln!("slowest: {slowest:?}; {}", scene.load.finish());
-    let stopped = scene.consumer.drain(PATIENCE).unwrap();
-    assert!(stopped.unsaved.is_empty() && stopped.still_running.is_empty());
+    eprintln!("slowest: {slowest:?}; {}", fixture.load.finish());
+    let stopped = fixture.consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert!(stopped.uncommitted.is_empty() && stopped.still_running.is_empty());
     // The consumer was never killed, so no duplicates are allowed.
-    scene.logs.check(Rules::default());
+    fixture.logs.check(Rules::default());
 }
 
-struct Scene {
+struct Fixture {
     server: PrivateServer,
     logs: Logs,
     log: Recorder,
-    dice: Dice,
+    rng: Rng,
     publisher: Publisher,
     load: Load,
-    hold: Arc<Hold>,
+    gate: Arc<HandlerGate>,
     consumer: Consumer,
 }
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
-        let dice = Dice::new("outages");
+        let rng = Rng::new("outages");
         let server = PrivateServer::builder().aof(Aof::Always).start().unwrap();
         let logs = Logs::of(&server);
         // Refresh often so that this connection exists before the baseline is taken.
@@ -104,8 +107,8 @@ impl Scene {
         let settings = settings(&server.url()).topic_refresh(refresh);
         let settings = settings.sample_interval(Duration::from_secs(1));
         let streams = Streams::open(settings).unwrap();
-        let hold = Arc::new(Hold::default());
-        let (held, log) = (Arc::clone(&hold), Logs::recorder(&logs.handled));
+        let gate = Arc::new(HandlerGate::default());
+        let (held, log) = (Arc::clone(&gate), Logs::recorder(&logs.handled));
         let handle = move |m: &Message<'_>| {
             held.pass();
             let (id, key) = ((m.id().ms(), m.id().seq()), m.key());
@@ -126,8 +129,8 @@ impl Scene {
             publisher: streams.publisher(TOPIC).unwrap(),
             server,
             logs,
-            dice,
-            hold,
+            rng,
+            gate,
             consumer,
         }
     }
@@ -138,22 +141,22 @@ impl Scene {
             self.load.resume();
         }
         match phase {
-            Phase::Waiting => self.dice.wait_ms(0..300),
-            Phase::UnderLoad => self.dice.wait_ms(50..300),
-            Phase::InHandler => self.hold.catch(),
+            Phase::Waiting => self.rng.wait_ms(0..300),
+            Phase::UnderLoad => self.rng.wait_ms(50..300),
+            Phase::InHandler => self.gate.block_handler(),
             Phase::StoringPositions => self.await_flush(),
             Phase::Reconnecting => {
-                self.go_down();
-                self.dice.wait_ms(0..400);
+                self.restart_server();
+                self.rng.wait_ms(0..400);
             }
         }
-        self.go_down();
-        self.hold.release();
+        self.restart_server();
+        self.gate.release();
     }
 
-    fn go_down(&mut self) {
+    fn restart_server(&mut self) {
         self.server.kill();
-        self.dice.wait_ms(100..1500);
+        self.rng.wait_ms(100..1500);
         self.server.restart().unwrap();
     }
 
@@ -161,26 +164,26 @@ impl Scene {
     #[track_caller]
     fn await_flush(&self) {
         let before = self.stored();
-        let flushed = eventually(PATIENCE, || self.stored() != before);
+        let flushed = eventually(WAIT_TIMEOUT, || self.stored() != before);
         assert!(flushed, "positions are stored");
     }
 
     fn stored(&self) -> Vec<String> {
-        let ask = |p: u32| {
+        let query = |p: u32| {
             self.server
                 .command(&["HGET", &positions_key(), &p.to_string()])
         };
-        (0..PARTITIONS).map(|p| ask(p).unwrap().text()).collect()
+        (0..PARTITIONS).map(|p| query(p).unwrap().text()).collect()
     }
 
     /// Returns the time until every partition processes a new message. Call this right after a
     /// restart. On return, the load is paused and all connections are reestablished.
     #[track_caller]
     fn resume(&self) -> Duration {
-        let answers = Instant::now();
+        let restarted_at = Instant::now();
         let ids: Vec<_> = (0..PARTITIONS).map(|p| self.publish_fresh(p)).collect();
         self.await_handled(&ids);
-        let took = answers.elapsed();
+        let took = restarted_at.elapsed();
         self.load.resume();
         self.load.pause();
         let all_stored = || {
@@ -188,7 +191,7 @@ impl Scene {
             let is_position = |p: usize| stored[p].starts_with(&format!("{}|", self.position(p)));
             (0..stored.len()).all(is_position)
         };
-        assert!(eventually(PATIENCE, all_stored), "{:?}", self.stored());
+        assert!(eventually(WAIT_TIMEOUT, all_stored), "{:?}", self.stored());
         took
     }
 
@@ -196,7 +199,7 @@ impl Scene {
     #[track_caller]
     fn publish_fresh(&self, partition: u32) -> StreamId {
         let mut id = Err(String::new());
-        eventually(PATIENCE, || {
+        eventually(WAIT_TIMEOUT, || {
             let key = format!("fresh-{partition}");
             let result = publish(&self.publisher, &self.log, partition, &key, "");
             id = result.map_err(|e| e.to_string());
@@ -207,7 +210,7 @@ impl Scene {
 
     #[track_caller]
     fn await_handled(&self, ids: &[StreamId]) {
-        let all = eventually(PATIENCE, || {
+        let all = eventually(WAIT_TIMEOUT, || {
             ids.iter()
                 .enumerate()
                 .all(|(p, id)| self.position(p) >= *id)
@@ -222,29 +225,29 @@ impl Scene {
 
 /// Blocks handlers on demand.
 #[derive(Default)]
-struct Hold {
+struct HandlerGate {
     state: Mutex<(bool, bool)>,
     changed: Condvar,
 }
 
-impl Hold {
+impl HandlerGate {
     /// Called by handlers.
     fn pass(&self) {
         let mut state = self.state.lock();
         while state.0 {
             state.1 = true;
             self.changed.notify_all();
-            self.changed.wait_for(&mut state, PATIENCE);
+            self.changed.wait_for(&mut state, WAIT_TIMEOUT);
         }
     }
 
     /// Starts blocking handlers and waits until one is blocked.
     #[track_caller]
-    fn catch(&self) {
+    fn block_handler(&self) {
         let mut state = self.state.lock();
         *state = (true, false);
         while !state.1 {
-            let late = self.changed.wait_for(&mut state, PATIENCE).timed_out();
+            let late = self.changed.wait_for(&mut state, WAIT_TIMEOUT).timed_out();
             assert!(!late, "a handler is called");
         }
     }
@@ -257,12 +260,12 @@ impl Hold {
 
 /// Thread and socket counts of this process, excluding test harness threads.
 #[derive(PartialEq, Eq, Debug)]
-struct Footprint {
+struct ResourceUsage {
     threads: BTreeMap<String, u32>,
     sockets: usize,
 }
 
-impl Footprint {
+impl ResourceUsage {
     fn now() -> Self {
         let mut threads = BTreeMap::new();
         for task in fs::read_dir("/proc/self/task").unwrap().flatten() {
@@ -285,7 +288,7 @@ impl Footprint {
     fn settled(wanted: impl Fn(&Self) -> bool) -> Self {
         let mut last = Self::now();
         let mut since = Instant::now();
-        eventually(BOUND, || {
+        eventually(RECOVERY_LIMIT, || {
             let now = Self::now();
             if now != last {
                 (last, since) = (now, Instant::now());

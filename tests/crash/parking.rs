@@ -9,22 +9,22 @@ use streamlane::{
 
 use crate::{
     CONSUMER, PARTITIONS, SLACK, TOPIC,
-    dice::Dice,
+    dice::Rng,
     expire_leases,
     load::Load,
     number_from_env, open, positions_key,
     proof::Logs,
-    turn,
-    worker::{Job, Keeps, Worker, fails},
+    serial_guard,
+    worker::{CommitPolicy, Worker, WorkerConfig, fails},
 };
 
 const INTERVAL: Duration = Duration::from_millis(50);
 
 #[test]
 fn dead_letter_and_commit_are_atomic_under_kills() {
-    let _turn = turn();
+    let _serial = serial_guard();
     let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(8);
-    let mut dice = Dice::new("parking");
+    let mut rng = Rng::new("parking");
     let server = PrivateServer::start().unwrap();
     let logs = Logs::of(&server);
     let load = Load::start(
@@ -32,61 +32,61 @@ fn dead_letter_and_commit_are_atomic_under_kills() {
         &logs.published,
         Duration::from_millis(60),
     );
-    let life = |n: u64| Job {
-        keeps: if n % 4 < 2 {
-            Keeps::Within(INTERVAL)
+    let worker_config = |n: u64| WorkerConfig {
+        commit_policy: if n % 4 < 2 {
+            CommitPolicy::Within(INTERVAL)
         } else {
-            Keeps::EachMessage
+            CommitPolicy::EachMessage
         },
         batches: n % 2 == 1,
-        parks: true,
-        ..Job::new(&server, &logs, format!("life-{n}"))
+        dead_letters: true,
+        ..WorkerConfig::new(&server, &logs, format!("life-{n}"))
     };
     let mut before = 0;
     let mut n = 0;
     while n < kills || before <= kills as usize {
         assert!(n < kills + 50, "the kills should interrupt dead-lettering");
-        let worker = Worker::start(life(n));
+        let worker = Worker::start(worker_config(n));
         worker.await_ready();
         // Each check reads all entries, so the load must not run during the checks.
         let mut publish = || {
             load.resume();
             load.pause();
-            dice.wait_ms(0..8);
+            rng.wait_ms(0..8);
         };
         for _ in 0..3 {
             publish();
-            both_or_neither(&server); // Also check while the worker runs.
+            assert_consistent(&server); // Also check while the worker runs.
         }
         publish();
         worker.kill();
         expire_leases(&server, CONSUMER);
-        let letters = both_or_neither(&server);
+        let letters = assert_consistent(&server);
         assert!(letters >= before);
         before = letters;
         n += 1;
     }
     eprintln!("parking: {}; {before} dead letters", load.finish());
-    Worker::start(life(n)).drain();
-    let letters = both_or_neither(&server);
+    Worker::start(worker_config(n)).drain();
+    let letters = assert_consistent(&server);
     let failing: usize = (0..PARTITIONS).map(|p| failing(&server, p).len()).sum();
     assert_eq!(letters, failing, "one dead letter per failed message");
     logs.check(Rules {
-        doubles: INTERVAL + SLACK,
+        duplicate_window: INTERVAL + SLACK,
         ..Rules::default()
     });
 }
 
 /// Asserts that exactly the committed failing messages have dead letters. Returns their count.
 #[track_caller]
-fn both_or_neither(server: &PrivateServer) -> usize {
-    const LOOK: &str =
+fn assert_consistent(server: &PrivateServer) -> usize {
+    const SNAPSHOT_SCRIPT: &str =
         "return {redis.call('HGETALL', KEYS[1]), redis.call('XRANGE', KEYS[2], '-', '+')}";
     let letters = format!("re:d:{{{TOPIC}}}:{CONSUMER}");
-    let look = ["EVAL", LOOK, "2", &positions_key(), &letters];
-    let look = server.command(&look).unwrap();
+    let snapshot = ["EVAL", SNAPSHOT_SCRIPT, "2", &positions_key(), &letters];
+    let snapshot = server.command(&snapshot).unwrap();
     let mut parked: Vec<BTreeSet<StreamId>> = vec![BTreeSet::new(); PARTITIONS as usize];
-    let entries = look.items()[1].items();
+    let entries = snapshot.items()[1].items();
     for entry in entries {
         let field = |name: &str| {
             let mut pairs = entry.items()[1].items().chunks(2);
@@ -101,16 +101,16 @@ fn both_or_neither(server: &PrivateServer) -> usize {
             "{partition} {id} was dead-lettered twice"
         );
     }
-    let positions = look.items()[0].items().chunks(2);
+    let positions = snapshot.items()[0].items().chunks(2);
     let positions: Vec<_> = positions.map(|p| (p[0].text(), p[1].text())).collect();
     for (partition, parked) in (0..PARTITIONS).zip(&parked) {
         let stored = positions.iter().find(|(p, _)| *p == partition.to_string());
         let position = stored.map_or(StreamId::MIN, |(_, value)| {
             value.split('|').next().unwrap().parse().unwrap()
         });
-        let mut behind = failing(server, partition);
-        behind.retain(|id| *id <= position);
-        assert_eq!(*parked, behind, "partition {partition} at {position}");
+        let mut committed = failing(server, partition);
+        committed.retain(|id| *id <= position);
+        assert_eq!(*parked, committed, "partition {partition} at {position}");
     }
     entries.len()
 }

@@ -18,20 +18,20 @@ use std::{
 use streamlane::{
     Outcome, Result, Settings, Streams,
     testing::{
-        Aof, Fault, Kind, Line, PrivateServer, Recorder, Relay, Rules,
-        Way::{Replies, Requests},
-        eventually,
+        Aof,
+        Direction::{Replies, Requests},
+        Fault, Kind, Line, PrivateServer, Recorder, Relay, Rules, eventually,
     },
 };
 
 use crate::{
-    PARTITIONS, PATIENCE,
-    dice::Dice,
+    PARTITIONS, WAIT_TIMEOUT,
+    dice::Rng,
     number_from_env,
     process::Process,
-    proof::{Logs, by_id, numbered, said},
-    turn, untrimmed,
-    ways::{Stored, Voice, Way},
+    proof::{Logs, by_id, numbered, numbered_entries},
+    serial_guard, untrimmed,
+    ways::{PublishApi, PublishFn, Stored},
 };
 
 /// Environment variables with the server URL and the log directory.
@@ -43,9 +43,9 @@ const PAUSE: Duration = Duration::from_millis(2);
 
 #[test]
 fn killed_publisher_leaves_acknowledged_messages_stored_once() {
-    let _turn = turn();
+    let _serial = serial_guard();
     let mut kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(20);
-    let mut dice = Dice::new("publishers");
+    let mut rng = Rng::new("publishers");
     while kills > 0 {
         let server = PrivateServer::start().unwrap();
         let (url, dir) = (server.url(), server.dir().to_str().unwrap());
@@ -57,10 +57,10 @@ fn killed_publisher_leaves_acknowledged_messages_stored_once() {
             if n % 4 != 3 {
                 await_growth(&server, &before, if n == 0 { 11 } else { 1 });
             }
-            dice.wait_ms(0..100);
+            rng.wait_ms(0..100);
             publishers.kill();
         }
-        Books::of(server.dir()).check(&server);
+        History::of(server.dir()).check(&server);
         kills = kills.saturating_sub(20);
     }
 }
@@ -71,19 +71,24 @@ fn entry() {
     let (Ok(url), Ok(dir)) = (env::var(URL), env::var(DIR)) else {
         return;
     };
-    let books = Books::of(dir.as_ref());
-    let begun = books.begun();
+    let history = History::of(dir.as_ref());
+    let resume_points = history.resume_points();
     let streams = open(&url);
-    for (way, i, voice) in voices(&streams) {
-        let pen = books.pen(way);
-        let next = begun.get(&(way.topic(), i)).copied();
+    for (api, i, publish_fn) in publish_fns(&streams) {
+        let outcome_recorder = history.outcome_recorder(api);
+        let next = resume_points.get(&(api.topic(), i)).copied();
         thread::spawn(move || {
             let forever = AtomicBool::new(false);
-            Speaker {
-                mortal: true,
-                ..Speaker::new(way, voice, pen, next.unwrap_or(Way::first_of(i)))
+            SequencePublisher {
+                killable: true,
+                ..SequencePublisher::new(
+                    api,
+                    publish_fn,
+                    outcome_recorder,
+                    next.unwrap_or(PublishApi::first_of(i)),
+                )
             }
-            .speak(&forever);
+            .run(&forever);
         });
     }
     // Exit when the parent closes stdin.
@@ -93,59 +98,62 @@ fn entry() {
 
 #[test]
 fn killed_server_keeps_acknowledged_messages_without_duplicates() {
-    let _turn = turn();
+    let _serial = serial_guard();
     let outages = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(6);
-    let mut dice = Dice::new("publishing through outages");
+    let mut rng = Rng::new("publishing through outages");
     let server = PrivateServer::builder().aof(Aof::Always).start().unwrap();
-    let tallies = publish_while(&server, &server.url(), || {
+    let all_counts = publish_while(&server, &server.url(), || {
         for _ in 0..outages {
-            dice.wait_ms(0..100);
+            rng.wait_ms(0..100);
             server.kill();
-            dice.wait_ms(0..200);
+            rng.wait_ms(0..200);
             server.restart().unwrap();
             await_growth(&server, &lengths(&server), 1);
         }
     });
-    assert!(tallies.iter().any(|(_, t)| t.unknown > 0), "{tallies:?}");
+    assert!(
+        all_counts.iter().any(|(_, t)| t.unknown > 0),
+        "{all_counts:?}"
+    );
 }
 
 #[test]
 fn lost_replies_report_unknown_without_duplicates() {
-    let _turn = turn();
+    let _serial = serial_guard();
     let outages = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(40);
-    let mut dice = Dice::new("lost replies");
+    let mut rng = Rng::new("lost replies");
     let server = PrivateServer::start().unwrap();
     let relay = Relay::to(&server).unwrap();
-    let tallies = publish_while(&server, &relay.url(), || {
+    let all_counts = publish_while(&server, &relay.url(), || {
         for n in 0..outages {
             // Let every publisher reconnect regularly, so that faults hit publishes.
             if n % 4 == 0 {
                 await_growth(&server, &lengths(&server), 1);
             }
-            dice.wait_ms(30..120);
-            if dice.one_in(2) {
+            rng.wait_ms(30..120);
+            if rng.one_in(2) {
                 relay.fault_existing(Replies, Fault::Swallow);
-                dice.wait_ms(1..15);
+                rng.wait_ms(1..15);
                 relay.close();
             } else {
                 // Cut each connection in the middle of a request or reply.
-                let way = if dice.one_in(2) { Requests } else { Replies };
-                relay.fault_existing(way, Fault::CutAfter(dice.below(400)));
+                let direction = if rng.one_in(2) { Requests } else { Replies };
+                relay.fault_existing(direction, Fault::CutAfter(rng.below(400)));
             }
         }
     });
-    for (way, tally) in tallies {
-        assert!(tally.unknown > 0, "{way:?}: {tally}");
+    for (api, counts) in all_counts {
+        assert!(counts.unknown > 0, "{api:?}: {counts}");
     }
 }
 
 /// Returns the number of entries published through each API.
 fn lengths(server: &PrivateServer) -> Vec<i64> {
-    let length = |way: &Way| {
-        let of = |p| server.command(&["XLEN", &way.stream(p)]).unwrap().int();
+    let length = |api: &PublishApi| {
+        let of = |p| server.command(&["XLEN", &api.stream(p)]).unwrap().int();
         (0..PARTITIONS).filter_map(of).sum()
     };
-    Way::ALL.iter().map(length).collect()
+    PublishApi::ALL.iter().map(length).collect()
 }
 
 /// Waits until each API has published `count` entries more than `before`.
@@ -158,63 +166,74 @@ fn await_growth(server: &PrivateServer, before: &[i64], count: i64) {
             .zip(before)
             .all(|(now, b)| *now >= b + count)
     };
-    assert!(eventually(PATIENCE, grown), "{:?}", lengths(server));
+    assert!(eventually(WAIT_TIMEOUT, grown), "{:?}", lengths(server));
 }
 
 /// Publishes through every API while the closure injects faults, then checks the streams.
-fn publish_while(server: &PrivateServer, url: &str, happens: impl FnOnce()) -> Vec<(Way, Tally)> {
-    let books = Books::of(server.dir());
-    let over = AtomicBool::new(false);
+fn publish_while(
+    server: &PrivateServer,
+    url: &str,
+    inject_faults: impl FnOnce(),
+) -> Vec<(PublishApi, OutcomeCounts)> {
+    let history = History::of(server.dir());
+    let stop_flag = AtomicBool::new(false);
     let streams = open(url);
-    let tallies = thread::scope(|s| {
-        let speak = |(way, i, voice)| {
-            let speaker = Speaker::new(way, voice, books.pen(way), Way::first_of(i));
-            (way, s.spawn(|| speaker.speak(&over)))
+    let all_counts = thread::scope(|s| {
+        let run = |(api, i, publish_fn)| {
+            let publisher = SequencePublisher::new(
+                api,
+                publish_fn,
+                history.outcome_recorder(api),
+                PublishApi::first_of(i),
+            );
+            (api, s.spawn(|| publisher.run(&stop_flag)))
         };
-        let speakers: Vec<_> = voices(&streams).map(speak).collect();
+        let threads: Vec<_> = publish_fns(&streams).map(run).collect();
         // Stop the publishers even after a panic, or the scope would never end.
         let result = panic::catch_unwind(AssertUnwindSafe(|| {
             await_growth(server, &lengths(server), 11);
-            happens();
+            inject_faults();
             await_growth(server, &lengths(server), 1);
         }));
-        over.store(true, Relaxed);
+        stop_flag.store(true, Relaxed);
         result.unwrap();
-        let join = |(way, s): (Way, thread::ScopedJoinHandle<'_, Tally>)| (way, s.join().unwrap());
-        speakers.into_iter().map(join).collect::<Vec<_>>()
+        let join = |(api, s): (PublishApi, thread::ScopedJoinHandle<'_, OutcomeCounts>)| {
+            (api, s.join().unwrap())
+        };
+        threads.into_iter().map(join).collect::<Vec<_>>()
     });
     drop(streams);
-    for (way, tally) in &tallies {
-        eprintln!("{way:?}: {tally}");
+    for (api, counts) in &all_counts {
+        eprintln!("{api:?}: {counts}");
     }
-    books.check(server);
-    tallies
+    history.check(server);
+    all_counts
 }
 
 /// Connects with one topic per API.
 fn open(url: &str) -> Streams {
     let settings = Settings::default().connection_string(url);
-    let topic = |s: Settings, way: &Way| s.with_topic(way.topic(), untrimmed());
-    Streams::open(Way::ALL.iter().fold(settings, topic)).unwrap()
+    let topic = |s: Settings, api: &PublishApi| s.with_topic(api.topic(), untrimmed());
+    Streams::open(PublishApi::ALL.iter().fold(settings, topic)).unwrap()
 }
 
 /// Returns all publish functions, each with its API and its index within that API.
-fn voices(streams: &Streams) -> impl Iterator<Item = (Way, usize, Voice)> {
-    let of = |way: Way| way.voices(streams).into_iter().enumerate();
-    Way::ALL
+fn publish_fns(streams: &Streams) -> impl Iterator<Item = (PublishApi, usize, PublishFn)> {
+    let of = |api: PublishApi| api.publish_fns(streams).into_iter().enumerate();
+    PublishApi::ALL
         .into_iter()
-        .flat_map(move |way| of(way).map(move |(i, voice)| (way, i, voice)))
+        .flat_map(move |api| of(api).map(move |(i, publish_fn)| (api, i, publish_fn)))
 }
 
 /// Publish counts by outcome.
 #[derive(Clone, Copy, Default, Debug)]
-struct Tally {
+struct OutcomeCounts {
     stored: u64,
     unknown: u64,
     not_applied: u64,
 }
 
-impl fmt::Display for Tally {
+impl fmt::Display for OutcomeCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (stored, unknown) = (self.stored, self.unknown);
         let not_applied = self.not_applied;
@@ -226,106 +245,117 @@ impl fmt::Display for Tally {
 }
 
 /// Publishes consecutive numbers and records the outcomes.
-struct Speaker {
-    way: Way,
-    voice: Voice,
-    pen: Pen,
+struct SequencePublisher {
+    api: PublishApi,
+    publish_fn: PublishFn,
+    outcome_recorder: OutcomeRecorder,
     next: u64,
     /// Numbers below this may have been stored without an acknowledgement.
     uncertain: u64,
     /// If the process can be killed, each number is recorded as unknown before it is sent.
-    mortal: bool,
+    killable: bool,
 }
 
-impl Speaker {
-    fn new(way: Way, voice: Voice, pen: Pen, next: u64) -> Self {
+impl SequencePublisher {
+    fn new(
+        api: PublishApi,
+        publish_fn: PublishFn,
+        outcome_recorder: OutcomeRecorder,
+        next: u64,
+    ) -> Self {
         Self {
-            way,
-            voice,
-            pen,
+            api,
+            publish_fn,
+            outcome_recorder,
             next,
             uncertain: 0,
-            mortal: false,
+            killable: false,
         }
     }
 
-    fn speak(mut self, over: &AtomicBool) -> Tally {
-        let mut tally = Tally::default();
-        while !over.load(Relaxed) {
-            let numbers: Vec<_> = (self.next..self.next + self.way.breath()).collect();
-            if self.mortal {
-                self.pen.write(numbers.iter().map(|n| (*n, Told::Perhaps)));
-                self.uncertain = self.next + self.way.breath();
+    fn run(mut self, stop_flag: &AtomicBool) -> OutcomeCounts {
+        let mut counts = OutcomeCounts::default();
+        while !stop_flag.load(Relaxed) {
+            let numbers: Vec<_> = (self.next..self.next + self.api.batch_size()).collect();
+            if self.killable {
+                self.outcome_recorder
+                    .write(numbers.iter().map(|n| (*n, RecordedOutcome::Unknown)));
+                self.uncertain = self.next + self.api.batch_size();
             }
-            let results = (self.voice)(&numbers);
-            if self.mortal && results.iter().any(Result::is_err) {
-                eprintln!("{:?}: {results:?}", self.way);
+            let results = (self.publish_fn)(&numbers);
+            if self.killable && results.iter().any(Result::is_err) {
+                eprintln!("{:?}: {results:?}", self.api);
                 process::abort(); // The parent detects the early exit.
             }
-            let told = numbers.iter().zip(&results);
-            let told: Vec<_> = told
-                .filter_map(|(n, result)| Some((*n, self.hear(*n, result, &mut tally)?)))
+            let outcomes = numbers.iter().zip(&results);
+            let outcomes: Vec<_> = outcomes
+                .filter_map(|(n, result)| Some((*n, self.classify(*n, result, &mut counts)?)))
                 .collect();
-            self.pen.write(told.into_iter());
+            self.outcome_recorder.write(outcomes.into_iter());
             let certain = results.iter().take_while(|r| r.is_ok()).count() as u64;
-            self.next += if self.way.insists() {
+            self.next += if self.api.is_idempotent() {
                 certain
             } else {
-                self.way.breath()
+                self.api.batch_size()
             };
             thread::sleep(PAUSE);
         }
-        tally
+        counts
     }
 
     /// Counts and classifies a result. Returns `None` if the number was definitely not stored.
-    fn hear(&mut self, n: u64, result: &Result<Stored>, tally: &mut Tally) -> Option<Told> {
+    fn classify(
+        &mut self,
+        n: u64,
+        result: &Result<Stored>,
+        counts: &mut OutcomeCounts,
+    ) -> Option<RecordedOutcome> {
         match result {
             Ok(stored) => {
-                let way = self.way;
-                let possible = !stored.before || n < self.uncertain;
+                let api = self.api;
+                let possible = !stored.duplicate || n < self.uncertain;
                 assert!(
                     possible,
-                    "{way:?}: {n} was stored but reported as not applied"
+                    "{api:?}: {n} was stored but reported as not applied"
                 );
-                tally.stored += 1;
-                Some(Told::Stored(*stored))
+                counts.stored += 1;
+                Some(RecordedOutcome::Stored(*stored))
             }
             Err(e) if e.outcome() == Outcome::NotApplied => {
-                tally.not_applied += 1;
+                counts.not_applied += 1;
                 None
             }
             Err(e) => {
                 assert_eq!(e.outcome(), Outcome::Unknown, "{e}");
-                tally.unknown += 1;
+                counts.unknown += 1;
                 self.uncertain = n + 1;
-                Some(Told::Perhaps)
+                Some(RecordedOutcome::Unknown)
             }
         }
     }
 }
 
 #[derive(Clone, Copy)]
-enum Told {
+enum RecordedOutcome {
     Stored(Stored),
-    Perhaps,
+    Unknown,
 }
 
 /// Two pairs of event logs. The pair keyed by number detects lost, duplicate and unexpected
 /// messages. The pair keyed by entry ID verifies the returned IDs.
-struct Books {
+struct History {
     numbers: Logs,
     ids: Logs,
 }
 
 /// Records the outcomes of one publisher thread.
-struct Pen {
+struct OutcomeRecorder {
     topic: String,
     numbers: Recorder,
     ids: Recorder,
 }
 
-impl Books {
+impl History {
     fn of(dir: &Path) -> Self {
         let logs = |name| Logs::named(dir, name);
         Self {
@@ -334,32 +364,32 @@ impl Books {
         }
     }
 
-    fn pen(&self, way: Way) -> Pen {
+    fn outcome_recorder(&self, api: PublishApi) -> OutcomeRecorder {
         let recorder = |path: &PathBuf| Logs::recorder(path);
-        Pen {
-            topic: way.topic(),
+        OutcomeRecorder {
+            topic: api.topic(),
             numbers: recorder(&self.numbers.published),
             ids: recorder(&self.ids.published),
         }
     }
 
     /// Returns the number at which each publisher resumes. Idempotent APIs resend unknown outcomes.
-    fn begun(&self) -> HashMap<(String, usize), u64> {
+    fn resume_points(&self) -> HashMap<(String, usize), u64> {
         let log = fs::read(&self.numbers.published).unwrap_or_default();
-        let insists = Way::ALL.map(|w| (w.topic(), w.insists()));
-        let insists = HashMap::from(insists);
-        let mut begun = HashMap::new();
+        let idempotent = PublishApi::ALL.map(|w| (w.topic(), w.is_idempotent()));
+        let idempotent = HashMap::from(idempotent);
+        let mut resume_points = HashMap::new();
         for line in log.split(|b| *b == b'\n').flat_map(Line::parse) {
             let Line::Event(e) = line.unwrap() else {
                 continue;
             };
-            if e.kind == Kind::Published || !insists[&*e.topic] {
-                let at = (e.topic.to_string(), Way::voice_of(e.id.0));
-                let next = begun.entry(at).or_insert(0);
+            if e.kind == Kind::Published || !idempotent[&*e.topic] {
+                let at = (e.topic.to_string(), PublishApi::publisher_of(e.id.0));
+                let next = resume_points.entry(at).or_insert(0);
                 *next = (*next).max(e.id.0 + 1);
             }
         }
-        begun
+        resume_points
     }
 
     /// Checks the recorded outcomes against the streams.
@@ -370,11 +400,11 @@ impl Books {
             !clients.contains("name=streams-")
         };
         assert!(
-            eventually(PATIENCE, gone),
+            eventually(WAIT_TIMEOUT, gone),
             "the server should close all publisher connections"
         );
-        for way in Way::ALL {
-            self.check_way(way, server);
+        for api in PublishApi::ALL {
+            self.check_api(api, server);
         }
         let report = self.numbers.check(Rules::default());
         assert!(report.counts.published > 0);
@@ -384,13 +414,13 @@ impl Books {
         });
     }
 
-    fn check_way(&self, way: Way, server: &PrivateServer) {
-        let topic = way.topic();
+    fn check_api(&self, api: PublishApi, server: &PrivateServer) {
+        let topic = api.topic();
         let (mut numbers, mut ids, mut by_number) = (vec![], vec![], vec![]);
         for p in 0..PARTITIONS {
-            let here = said(server, &way.stream(p));
+            let here = numbered_entries(server, &api.stream(p));
             let wrong = here.windows(2).find(|w| w[0].1 >= w[1].1);
-            assert_eq!(wrong, None, "{way:?} in partition {p}");
+            assert_eq!(wrong, None, "{api:?} in partition {p}");
             numbers.extend(here.iter().map(|(_, n)| *n));
             for (id, n) in here {
                 ids.push(by_id(Kind::Handled, &topic, id, n));
@@ -399,27 +429,27 @@ impl Books {
         }
         assert!(
             numbers.len() > 10,
-            "{way:?} published too few messages: {numbers:?}"
+            "{api:?} published too few messages: {numbers:?}"
         );
         Logs::recorder(&self.ids.handled).record_all(&ids).unwrap();
         Logs::recorder(&self.numbers.handled)
             .record_all(&by_number)
             .unwrap();
-        if way.insists() {
+        if api.is_idempotent() {
             let wrong = (0..).zip(&numbers).find(|(i, n)| i != *n);
-            assert_eq!(wrong, None, "{way:?}");
+            assert_eq!(wrong, None, "{api:?}");
         }
-        way.check_state(server, &numbers);
+        api.check_state(server, &numbers);
     }
 }
 
-impl Pen {
-    fn write(&self, told: impl Iterator<Item = (u64, Told)>) {
+impl OutcomeRecorder {
+    fn write(&self, outcomes: impl Iterator<Item = (u64, RecordedOutcome)>) {
         let (mut by_number, mut ids) = (vec![], vec![]);
-        for (n, told) in told {
-            let (kind, id) = match told {
-                Told::Stored(stored) => (Kind::Published, stored.id),
-                Told::Perhaps => (Kind::Unknown, None),
+        for (n, outcomes) in outcomes {
+            let (kind, id) = match outcomes {
+                RecordedOutcome::Stored(stored) => (Kind::Published, stored.id),
+                RecordedOutcome::Unknown => (Kind::Unknown, None),
             };
             by_number.push(numbered(kind, &self.topic, n));
             ids.extend(id.map(|id| by_id(kind, &self.topic, id, n)));

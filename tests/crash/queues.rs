@@ -13,19 +13,19 @@ use parking_lot::Mutex;
 use streamlane::{
     Consumer, Delivery, HandlerResult, Message, ReplayTo, StreamId,
     testing::{
-        Aof, Event, Fault, Kind, PrivateServer, Relay, Reply, Report, Rules, Way, eventually,
+        Aof, Direction, Event, Fault, Kind, PrivateServer, Relay, Reply, Report, Rules, eventually,
     },
 };
 
 use crate::{
-    CONSUMER, PARTITIONS, PATIENCE, SLACK, TOPIC,
-    dice::Dice,
+    CONSUMER, PARTITIONS, SLACK, TOPIC, WAIT_TIMEOUT,
+    dice::Rng,
     leftovers,
     load::Load,
     number_from_env, open,
     proof::Logs,
-    turn,
-    worker::{Job, Keeps, Lot, Queue, RETRIES, Worker},
+    serial_guard,
+    worker::{CommitPolicy, HandlerOutcome, QueueMode, RETRIES, Worker, WorkerConfig},
 };
 
 /// Maximum delay before a processed entry is acknowledged.
@@ -33,48 +33,57 @@ const INTERVAL: Duration = Duration::from_millis(50);
 const TTL: Duration = Duration::from_millis(2500);
 const RENEW: Duration = Duration::from_millis(250);
 /// A second group on the same topic, whose handler never fails.
-pub const OTHERS: &str = "audit";
+pub const CONTROL_GROUP: &str = "audit";
 
 #[test]
 fn killed_workers_lose_nothing_and_respect_retry_limit() {
-    let _turn = turn();
+    let _serial = serial_guard();
     let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(10);
-    let mut dice = Dice::new("workers");
-    let scene = Scene::new(&PrivateServer::start().unwrap().into());
-    let members = 2 + dice.below(7) as usize;
+    let mut rng = Rng::new("workers");
+    let fixture = Fixture::new(&PrivateServer::start().unwrap().into());
+    let members = 2 + rng.below(7) as usize;
     // Some replacements reuse the pod name.
-    let life = |n: u64, at: usize| Job {
+    let worker_config = |n: u64, at: usize| WorkerConfig {
         pod: format!("pod-{at}-{}", n / 3),
-        ..scene.job(format!("life-{n}"))
+        ..fixture.job(format!("life-{n}"))
     };
     // Random kills can all hit idle members, so first kill a worker inside its handler.
-    let stuck = Worker::start(Job {
+    let stuck = Worker::start(WorkerConfig {
         hangs_at: Some("body".into()),
-        ..scene.job("stuck".into())
+        ..fixture.job("stuck".into())
     });
-    let started = || scene.logs.handled.metadata().is_ok_and(|log| log.len() > 0);
-    assert!(eventually(PATIENCE, started), "the handler should start");
+    let started = || {
+        fixture
+            .logs
+            .handled
+            .metadata()
+            .is_ok_and(|log| log.len() > 0)
+    };
+    assert!(
+        eventually(WAIT_TIMEOUT, started),
+        "the handler should start"
+    );
     stuck.kill();
     let mut all: Vec<_> = (0..members)
-        .map(|at| Worker::start(life(1_000_000 + at as u64, at)))
+        .map(|at| Worker::start(worker_config(1_000_000 + at as u64, at)))
         .collect();
     all.iter().for_each(Worker::await_ready);
     for n in 0..kills {
-        dice.wait_ms(100..500);
-        let at = dice.below(members as u64) as usize;
-        mem::replace(&mut all[at], Worker::start(life(n, at))).kill();
-        scene.every_failure_has_a_successor();
+        rng.wait_ms(100..500);
+        let at = rng.below(members as u64) as usize;
+        mem::replace(&mut all[at], Worker::start(worker_config(n, at))).kill();
+        fixture.assert_no_failure_lost();
     }
-    scene.settle(all);
-    scene.check("workers");
-    // Compare per message, because a claimed `GoodLater` entry can need fewer calls than usual.
+    fixture.settle(all);
+    fixture.check("workers");
+    // Compare per message, because a claimed `FailsOnce` entry can need fewer calls than usual.
     let (mut calls, mut repeated) = (BTreeMap::new(), false);
-    scene.logs.each_handled(|e| {
+    fixture.logs.each_handled(|e| {
         if e.kind == Kind::Started {
-            let needed = match Lot::of(&e.key) {
-                Lot::Good | Lot::Hopeless => 1,
-                Lot::GoodLater => 2,
-                Lot::Bad => 1 + RETRIES,
+            let needed = match HandlerOutcome::of(&e.key) {
+                HandlerOutcome::Succeeds | HandlerOutcome::DeadLetters => 1,
+                HandlerOutcome::FailsOnce => 2,
+                HandlerOutcome::AlwaysFails => 1 + RETRIES,
             };
             let count = calls.entry((e.partition, e.id)).or_insert(0);
             *count += 1;
@@ -86,147 +95,147 @@ fn killed_workers_lose_nothing_and_respect_retry_limit() {
 
 #[test]
 fn expired_workers_have_no_effect_after_resuming() {
-    let _turn = turn();
+    let _serial = serial_guard();
     let freezes = number_from_env("STREAMLANE_CRASH_KILLS").map_or(2, |kills| kills.div_ceil(10));
-    let mut dice = Dice::new("frozen workers");
-    let scene = Scene::new(&PrivateServer::start().unwrap().into());
+    let mut rng = Rng::new("frozen workers");
+    let fixture = Fixture::new(&PrivateServer::start().unwrap().into());
     let all: Vec<_> = (0..3)
-        .map(|n| Worker::start(scene.job(format!("worker-{n}"))))
+        .map(|n| Worker::start(fixture.job(format!("worker-{n}"))))
         .collect();
     all.iter().for_each(Worker::await_ready);
     for n in 0..freezes {
-        dice.wait_ms(100..400);
+        rng.wait_ms(100..400);
         let zombie = &all[n as usize % 3];
         zombie.freeze();
-        dice.wait_ms(2900..3400);
-        scene.every_failure_has_a_successor();
+        rng.wait_ms(2900..3400);
+        fixture.assert_no_failure_lost();
         zombie.thaw();
-        dice.wait_ms(100..300);
-        scene.every_failure_has_a_successor();
+        rng.wait_ms(100..300);
+        fixture.assert_no_failure_lost();
     }
-    scene.settle(all);
-    scene.check("frozen workers");
+    fixture.settle(all);
+    fixture.check("frozen workers");
 }
 
 /// Cycles through server kills, lost replies and connection resets.
 #[test]
 fn outages_lose_nothing_and_respect_retry_limit() {
-    let _turn = turn();
+    let _serial = serial_guard();
     let outages = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(6);
-    let mut dice = Dice::new("workers through outages");
+    let mut rng = Rng::new("workers through outages");
     let server = PrivateServer::builder().aof(Aof::Always).start().unwrap();
     let relay = Relay::to(&server).unwrap();
-    let scene = Scene::new(&Arc::new(server));
-    let member = |n: u64| Job {
+    let fixture = Fixture::new(&Arc::new(server));
+    let member = |n: u64| WorkerConfig {
         url: relay.url(),
         // Long enough that no lease expires during an outage.
         lease: (Duration::from_secs(20), RENEW),
-        ..scene.job(format!("worker-{n}"))
+        ..fixture.job(format!("worker-{n}"))
     };
     let all: Vec<_> = (0..3).map(|n| Worker::start(member(n))).collect();
     all.iter().for_each(Worker::await_ready);
     for n in 0..outages {
-        dice.wait_ms(200..500);
+        rng.wait_ms(200..500);
         match n % 3 {
             0 => {
-                scene.server.kill();
-                dice.wait_ms(0..100);
-                scene.server.restart().unwrap();
+                fixture.server.kill();
+                rng.wait_ms(0..100);
+                fixture.server.restart().unwrap();
             }
             1 => {
-                relay.fault_existing(Way::Replies, Fault::Swallow);
-                dice.wait_ms(50..300);
+                relay.fault_existing(Direction::Replies, Fault::Swallow);
+                rng.wait_ms(50..300);
                 relay.heal();
                 relay.close();
             }
             _ => relay.reset(),
         }
-        scene.load.lock().as_ref().unwrap().resume();
-        scene.every_failure_has_a_successor();
+        fixture.load.lock().as_ref().unwrap().resume();
+        fixture.assert_no_failure_lost();
     }
-    scene.settle(all);
-    let report = scene.check("workers through outages");
+    fixture.settle(all);
+    let report = fixture.check("workers through outages");
     // No worker was killed, so no duplicates are allowed.
-    assert!(report.doubles.is_empty(), "{report}");
+    assert!(report.duplicates.is_empty(), "{report}");
 }
 
 #[test]
 fn leased_queue_keeps_key_order_under_kills() {
-    let _turn = turn();
+    let _serial = serial_guard();
     let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(12);
-    let mut dice = Dice::new("leased queue");
+    let mut rng = Rng::new("leased queue");
     let server = PrivateServer::start().unwrap();
     let logs = Logs::of(&server);
     let streams = open(&server.url());
     let load = Load::start(&streams, &logs.published, Duration::from_millis(50));
-    let life = |n: u64| Job {
-        queue: Some(Queue::Leased),
-        keeps: Keeps::Within(INTERVAL),
-        parks: true,
+    let worker_config = |n: u64| WorkerConfig {
+        queue: Some(QueueMode::Leased),
+        commit_policy: CommitPolicy::Within(INTERVAL),
+        dead_letters: true,
         batches: n % 2 == 1,
-        waits_for: 0,
+        min_partitions: 0,
         work: Duration::from_micros(500),
         lease: (TTL, RENEW),
-        ..Job::new(&server, &logs, format!("life-{n}"))
+        ..WorkerConfig::new(&server, &logs, format!("life-{n}"))
     };
-    let mut all = [0, 1].map(|n| Worker::start(life(1_000_000 + n)));
+    let mut all = [0, 1].map(|n| Worker::start(worker_config(1_000_000 + n)));
     all.iter().for_each(Worker::await_ready);
     for n in 0..kills {
-        dice.wait_ms(100..700);
-        let at = dice.below(2) as usize;
-        let next = Worker::start(life(n));
-        if dice.one_in(3) {
+        rng.wait_ms(100..700);
+        let at = rng.below(2) as usize;
+        let next = Worker::start(worker_config(n));
+        if rng.one_in(3) {
             // Stop gracefully.
             let mut leaves = mem::replace(&mut all[at], next);
             leaves.await_ready();
-            leaves.tell("stop");
-            leaves.await_end();
+            leaves.send_command("stop");
+            leaves.await_exit();
         } else {
             mem::replace(&mut all[at], next).kill();
         }
     }
     eprintln!("leased queue: {}", load.finish());
     let groups = Groups(&server);
-    groups.wait_until_all_is_done(CONSUMER);
+    groups.wait_until_drained(CONSUMER);
     let letters = groups.letters();
     let failing: usize = groups.messages(&|key: &[u8]| key.ends_with(b"-0")).len();
     assert_eq!(letters.len(), failing, "one dead letter per failed message");
-    groups.wait_until_the_dead_are_forgotten(2, &[CONSUMER]);
+    groups.wait_until_dead_members_removed(2, &[CONSUMER]);
     for mut worker in all {
         worker.await_ready();
-        worker.tell("stop");
-        worker.await_end();
+        worker.send_command("stop");
+        worker.await_exit();
     }
-    leftovers::only_what_is_documented(&server, TOPIC, &[CONSUMER]);
+    leftovers::assert_only_documented_keys(&server, TOPIC, &[CONSUMER]);
     logs.check(Rules {
-        doubles: INTERVAL + SLACK,
+        duplicate_window: INTERVAL + SLACK,
         ..Rules::default()
     });
 }
 
 /// A topic under load, with one group subject to faults and one control group.
-pub struct Scene {
+pub struct Fixture {
     pub server: Arc<PrivateServer>,
     logs: Logs,
     load: Mutex<Option<Load>>,
-    others: Consumer,
-    others_logs: Logs,
+    control: Consumer,
+    control_logs: Logs,
 }
 
-impl Scene {
+impl Fixture {
     pub fn new(server: &Arc<PrivateServer>) -> Self {
         let logs = Logs::of(server);
         let streams = open(&server.url());
-        let others_logs = Logs {
+        let control_logs = Logs {
             published: logs.published.clone(),
             handled: Logs::named(server.dir(), "others-").handled,
         };
-        let log = Logs::recorder(&others_logs.handled);
-        let others = streams.consumer(TOPIC).name(OTHERS);
-        let others = others
+        let log = Logs::recorder(&control_logs.handled);
+        let control = streams.consumer(TOPIC).name(CONTROL_GROUP);
+        let control = control
             .delivery(Delivery::WorkQueue)
             .persist_interval(INTERVAL);
-        let others = others.shared(move |m: &Message<'_>| -> HandlerResult {
+        let control = control.shared(move |m: &Message<'_>| -> HandlerResult {
             log.record(&event(
                 Kind::Handled,
                 m.partition(),
@@ -236,7 +245,7 @@ impl Scene {
             Ok(())
         });
         Self {
-            others: others.start().unwrap(),
+            control: control.start().unwrap(),
             load: Some(Load::start(
                 &streams,
                 &logs.published,
@@ -245,25 +254,25 @@ impl Scene {
             .into(),
             server: Arc::clone(server),
             logs,
-            others_logs,
+            control_logs,
         }
     }
 
-    pub fn job(&self, instance: String) -> Job {
-        Job {
-            queue: Some(Queue::Work),
-            keeps: Keeps::Within(INTERVAL),
-            waits_for: 0,
+    pub fn job(&self, instance: String) -> WorkerConfig {
+        WorkerConfig {
+            queue: Some(QueueMode::Work),
+            commit_policy: CommitPolicy::Within(INTERVAL),
+            min_partitions: 0,
             work: Duration::from_millis(4),
             lease: (TTL, RENEW),
-            ..Job::new(&self.server, &self.logs, instance)
+            ..WorkerConfig::new(&self.server, &self.logs, instance)
         }
     }
 
     /// Asserts that every failing message is unread, pending, scheduled for retry or dead-lettered.
     #[track_caller]
-    pub fn every_failure_has_a_successor(&self) {
-        const LOOK: &str = r"
+    pub fn assert_no_failure_lost(&self) {
+        const CHECK_SCRIPT: &str = r"
 local there, missing = {}, {}
 local function note(fields, from)
   local p, first
@@ -300,11 +309,11 @@ return {n, missing}";
         let mut keys = vec![key("rt"), key("ri"), key("d")];
         keys.extend((0..PARTITIONS).map(stream));
         let n = keys.len().to_string();
-        let mut look = vec!["EVAL", LOOK, &n];
-        look.extend(keys.iter().map(String::as_str));
-        look.push(CONSUMER);
-        let look = self.server.command(&look).unwrap();
-        let missing: Vec<_> = look.items()[1].items().iter().map(Reply::text).collect();
+        let mut eval = vec!["EVAL", CHECK_SCRIPT, &n];
+        eval.extend(keys.iter().map(String::as_str));
+        eval.push(CONSUMER);
+        let eval = self.server.command(&eval).unwrap();
+        let missing: Vec<_> = eval.items()[1].items().iter().map(Reply::text).collect();
         assert!(
             missing.is_empty(),
             "acknowledged without a retry or dead letter: {missing:?}"
@@ -318,62 +327,67 @@ return {n, missing}";
         let load = self.load.lock().take().unwrap();
         eprintln!("{}", load.finish());
         let groups = Groups(&self.server);
-        groups.wait_until_all_is_done(CONSUMER);
-        groups.wait_until_all_is_done(OTHERS);
-        self.every_failure_has_a_successor();
-        groups.wait_until_the_dead_are_forgotten(members.len(), &[CONSUMER]);
-        groups.wait_until_the_dead_are_forgotten(1, &[OTHERS]);
+        groups.wait_until_drained(CONSUMER);
+        groups.wait_until_drained(CONTROL_GROUP);
+        self.assert_no_failure_lost();
+        groups.wait_until_dead_members_removed(members.len(), &[CONSUMER]);
+        groups.wait_until_dead_members_removed(1, &[CONTROL_GROUP]);
         for mut worker in members {
             worker.await_ready();
-            worker.tell("stop");
-            worker.await_end();
+            worker.send_command("stop");
+            worker.await_exit();
         }
     }
 
     /// Checks the history and replays the dead letters.
     #[track_caller]
-    pub fn check(&self, what: &str) -> Report {
+    pub fn check(&self, description: &str) -> Report {
         let groups = Groups(&self.server);
         let letters = groups.letters();
         let record = Logs::recorder(&self.logs.handled);
         for ((partition, id), key) in &letters {
             record
-                .record(&event(Kind::Parked, *partition, *id, key))
+                .record(&event(Kind::DeadLettered, *partition, *id, key))
                 .unwrap();
         }
-        let expected = self.messages(|key| matches!(Lot::of(key), Lot::Bad | Lot::Hopeless));
+        let expected = self.messages(|key| {
+            matches!(
+                HandlerOutcome::of(key),
+                HandlerOutcome::AlwaysFails | HandlerOutcome::DeadLetters
+            )
+        });
         assert_eq!(
             letters, expected,
-            "{what}: one dead letter per permanent failure"
+            "{description}: one dead letter per permanent failure"
         );
-        self.tries(what);
+        self.check_attempts(description);
         let report = self.logs.check(Rules {
             ordered: false,
             exclusive: false,
             // Checked below.
-            doubles: Duration::MAX,
+            duplicate_window: Duration::MAX,
             ..Rules::default()
         });
         let ended: BTreeSet<String> = self.ended();
         let frozen = self.calls_spanning_a_freeze();
-        for double in &report.doubles {
+        for double in &report.duplicates {
             let late = double.exposure > INTERVAL + SLACK;
             // A worker frozen at the end of a call cannot detect the takeover. It may finish
             // before or after the new owner.
             let woke = ended.contains(&*double.again_by.instance)
-                || frozen.contains(&(double.place.partition, double.place.id));
-            assert!(!late || woke, "{what}: {double}");
+                || frozen.contains(&(double.message.partition, double.message.id));
+            assert!(!late || woke, "{description}: {double}");
         }
 
         self.replay(&groups, &letters);
         // Retries and replays must not reach the control group.
-        self.others_logs.check(Rules {
+        self.control_logs.check(Rules {
             ordered: false,
             exclusive: false,
             ..Rules::default()
         });
-        drop(self.others.stop());
-        leftovers::only_what_is_documented(&self.server, TOPIC, &[CONSUMER, OTHERS]);
+        drop(self.control.stop());
+        leftovers::assert_only_documented_keys(&self.server, TOPIC, &[CONSUMER, CONTROL_GROUP]);
         report
     }
 
@@ -420,32 +434,33 @@ return {n, missing}";
     /// Asserts that each failing message was attempted `1 + RETRIES` times, plus at most once per
     /// killed or frozen member that received it.
     #[track_caller]
-    fn tries(&self, what: &str) {
+    fn check_attempts(&self, description: &str) {
         let ended = self.ended();
         let mut calls: BTreeMap<_, Vec<String>> = BTreeMap::new();
         self.logs.each_handled(|e| {
-            if e.kind == Kind::Started && Lot::of(&e.key) == Lot::Bad {
+            if e.kind == Kind::Started && HandlerOutcome::of(&e.key) == HandlerOutcome::AlwaysFails
+            {
                 let id = StreamId::new(e.id.0, e.id.1);
                 let of = calls.entry((e.partition, id)).or_default();
                 of.push(e.instance.to_string());
             }
         });
-        let bad = self.messages(|key| Lot::of(key) == Lot::Bad);
-        assert!(bad.len() > 20, "{what}: {}", bad.len());
+        let bad = self.messages(|key| HandlerOutcome::of(key) == HandlerOutcome::AlwaysFails);
+        assert!(bad.len() > 20, "{description}: {}", bad.len());
         let mut more = 0;
-        for place in bad.keys() {
-            let by = calls.get(place).map_or(&[][..], |by| by);
-            let most: BTreeSet<_> = by.iter().filter(|by| ended.contains(*by)).collect();
+        for entry_key in bad.keys() {
+            let by = calls.get(entry_key).map_or(&[][..], |by| by);
+            let interrupted: BTreeSet<_> = by.iter().filter(|by| ended.contains(*by)).collect();
             let fewest = 1 + RETRIES as usize;
-            let right = fewest..=fewest + most.len();
+            let right = fewest..=fewest + interrupted.len();
             assert!(
                 right.contains(&by.len()),
-                "{what}: {place:?} was tried by {by:?}"
+                "{description}: {entry_key:?} was tried by {by:?}"
             );
             more += by.len() - fewest;
         }
         eprintln!(
-            "{what}: {} messages failed {} times each, plus {more} interrupted calls",
+            "{description}: {} messages failed {} times each, plus {more} interrupted calls",
             bad.len(),
             1 + RETRIES
         );
@@ -462,8 +477,8 @@ return {n, missing}";
         let consumer = consumer
             .delivery(Delivery::WorkQueue)
             .shared(move |m: &Message<'_>| {
-                let what = ((m.partition(), m.id()), m.key().as_bytes().to_vec());
-                all.lock().push((what, m.body().to_vec()));
+                let identity = ((m.partition(), m.id()), m.key().as_bytes().to_vec());
+                all.lock().push((identity, m.body().to_vec()));
                 Ok(())
             });
         let consumer = consumer.start().unwrap();
@@ -472,17 +487,20 @@ return {n, missing}";
         assert_eq!(done.replayed, letters.len() as u64);
         let there = || seen.lock().len() >= letters.len();
         assert!(
-            eventually(PATIENCE, there),
+            eventually(WAIT_TIMEOUT, there),
             "received {}",
             seen.lock().len()
         );
-        groups.wait_until_all_is_done(CONSUMER);
+        groups.wait_until_drained(CONSUMER);
         drop(consumer.stop());
         let seen = mem::take(&mut *seen.lock());
         assert_eq!(seen.len(), letters.len(), "each replay is delivered once");
         assert!(seen.iter().all(|(_, body)| body == b"body"));
-        let came: BTreeMap<_, _> = seen.into_iter().map(|(what, _)| what).collect();
-        assert_eq!(came, *letters);
+        let received: BTreeMap<_, _> = seen
+            .into_iter()
+            .map(|(description, _)| description)
+            .collect();
+        assert_eq!(received, *letters);
         assert_eq!(
             groups.lengths(),
             before,
@@ -506,13 +524,13 @@ pub fn stream(partition: u32) -> String {
 pub struct Groups<'a>(pub &'a PrivateServer);
 
 impl Groups<'_> {
-    pub fn ask(&self, args: &[&str]) -> Reply {
+    pub fn query(&self, args: &[&str]) -> Reply {
         self.0.command(args).unwrap()
     }
 
     /// Runs an `XINFO` command and returns two fields of each item.
-    pub fn listed(&self, ask: &[&str], fields: [&str; 2]) -> Vec<[String; 2]> {
-        let all = self.ask(ask);
+    pub fn xinfo_fields(&self, query: &[&str], fields: [&str; 2]) -> Vec<[String; 2]> {
+        let all = self.query(query);
         let of = |item: &Reply| {
             fields.map(|name| {
                 let mut pairs = item.items().chunks(2);
@@ -523,26 +541,27 @@ impl Groups<'_> {
     }
 
     fn lengths(&self) -> Vec<i64> {
-        let length = |p| self.ask(&["XLEN", &stream(p)]).int().unwrap();
+        let length = |p| self.query(&["XLEN", &stream(p)]).int().unwrap();
         (0..PARTITIONS).map(length).collect()
     }
 
     /// Waits until all entries are delivered and acknowledged and no retries remain.
     #[track_caller]
-    fn wait_until_all_is_done(&self, group: &str) {
+    fn wait_until_drained(&self, group: &str) {
         let [retries, bucket, items] =
             ["rt", "r", "ri"].map(|kind| format!("re:{kind}:{{{TOPIC}}}:{group}"));
         let pending = |key: &str| {
-            self.ask(&["XPENDING", key, group]).items()[0]
+            self.query(&["XPENDING", key, group]).items()[0]
                 .int()
                 .unwrap()
         };
         let open = || {
             let mut open = Vec::new();
             for key in (0..PARTITIONS).map(stream) {
-                let groups = self.listed(&["XINFO", "GROUPS", &key], ["name", "last-delivered-id"]);
+                let groups =
+                    self.xinfo_fields(&["XINFO", "GROUPS", &key], ["name", "last-delivered-id"]);
                 let delivered = groups.iter().find(|[name, _]| name == group);
-                let last = self.ask(&["XREVRANGE", &key, "+", "-", "COUNT", "1"]);
+                let last = self.query(&["XREVRANGE", &key, "+", "-", "COUNT", "1"]);
                 let last = last.items().first().map(|e| e.items()[0].text());
                 if last.is_some() && last.as_deref() != delivered.map(|[_, id]| &**id) {
                     open.push(format!("{key} is read up to {delivered:?} of {last:?}"));
@@ -554,15 +573,15 @@ impl Groups<'_> {
             }
             let waits = [
                 pending(&retries),
-                self.ask(&["XLEN", &retries]).int().unwrap(),
-                self.ask(&["EXISTS", &bucket, &items]).int().unwrap(),
+                self.query(&["XLEN", &retries]).int().unwrap(),
+                self.query(&["EXISTS", &bucket, &items]).int().unwrap(),
             ];
             if waits != [0; 3] {
                 open.push(format!("{retries} and its delay queue: {waits:?}"));
             }
             open
         };
-        let done = eventually(PATIENCE, || {
+        let done = eventually(WAIT_TIMEOUT, || {
             thread::sleep(Duration::from_millis(20));
             open().is_empty()
         });
@@ -571,13 +590,13 @@ impl Groups<'_> {
 
     /// Waits until each group has at most `live` consumers.
     #[track_caller]
-    fn wait_until_the_dead_are_forgotten(&self, live: usize, groups: &[&str]) {
+    fn wait_until_dead_members_removed(&self, live: usize, groups: &[&str]) {
         for group in groups {
             let retries = format!("re:rt:{{{TOPIC}}}:{group}");
             for key in (0..PARTITIONS).map(stream).chain([retries]) {
                 let known =
-                    || self.listed(&["XINFO", "CONSUMERS", &key, group], ["name", "pending"]);
-                let forgotten = eventually(PATIENCE, || known().len() <= live);
+                    || self.xinfo_fields(&["XINFO", "CONSUMERS", &key, group], ["name", "pending"]);
+                let forgotten = eventually(WAIT_TIMEOUT, || known().len() <= live);
                 assert!(forgotten, "{key}: {:?}", known());
             }
         }
@@ -587,7 +606,7 @@ impl Groups<'_> {
     fn messages(&self, wanted: &impl Fn(&[u8]) -> bool) -> BTreeMap<(u32, StreamId), Vec<u8>> {
         let mut all = BTreeMap::new();
         for p in 0..PARTITIONS {
-            for entry in self.ask(&["XRANGE", &stream(p), "-", "+"]).items() {
+            for entry in self.query(&["XRANGE", &stream(p), "-", "+"]).items() {
                 let key = field(entry, "k").into_bytes();
                 if wanted(&key) {
                     all.insert((p, entry.items()[0].text().parse().unwrap()), key);
@@ -602,13 +621,13 @@ impl Groups<'_> {
     fn letters(&self) -> BTreeMap<(u32, StreamId), Vec<u8>> {
         let mut all = BTreeMap::new();
         let key = format!("re:d:{{{TOPIC}}}:{CONSUMER}");
-        for letter in self.ask(&["XRANGE", &key, "-", "+"]).items() {
-            let place: (u32, StreamId) = (
+        for letter in self.query(&["XRANGE", &key, "-", "+"]).items() {
+            let entry_key: (u32, StreamId) = (
                 field(letter, "!partition").parse().unwrap(),
                 field(letter, "!first").parse().unwrap(),
             );
-            let twice = all.insert(place, field(letter, "k").into_bytes());
-            assert_eq!(twice, None, "{place:?} was dead-lettered twice");
+            let twice = all.insert(entry_key, field(letter, "k").into_bytes());
+            assert_eq!(twice, None, "{entry_key:?} was dead-lettered twice");
         }
         all
     }

@@ -8,44 +8,44 @@ use streamlane::{
 };
 
 use crate::{
-    CONSUMER, PATIENCE, SLACK, TOPIC, load, open, positions_key,
+    CONSUMER, SLACK, TOPIC, WAIT_TIMEOUT, load, open, positions_key,
     proof::Logs,
-    turn,
-    worker::{Job, Keeps, Worker},
+    serial_guard,
+    worker::{CommitPolicy, Worker, WorkerConfig},
 };
 
 const INTERVAL: Duration = Duration::from_millis(200);
 
 #[test]
 fn kill_during_shutdown_does_not_skip_prefetched_messages() {
-    let _turn = turn();
+    let _serial = serial_guard();
     for batches in [false, true] {
-        let scene = Scene::new();
-        let ids = scene.publish(0, 0..300);
-        scene.publish(1, 1000..3000);
-        let job = Job {
-            keeps: Keeps::Within(INTERVAL),
+        let fixture = Fixture::new();
+        let ids = fixture.publish(0, 0..300);
+        fixture.publish(1, 1000..3000);
+        let job = WorkerConfig {
+            commit_policy: CommitPolicy::Within(INTERVAL),
             batches,
             work: Duration::from_millis(1),
-            ..Job::new(&scene.server, &scene.logs, "first")
+            ..WorkerConfig::new(&fixture.server, &fixture.logs, "first")
         };
-        let mut worker = Worker::start(Job {
+        let mut worker = Worker::start(WorkerConfig {
             hangs_at: Some("150".into()),
             ..job.clone()
         });
-        scene.await_started(ids[150]);
-        worker.tell("stop");
+        fixture.await_started(ids[150]);
+        worker.send_command("stop");
         // Processed messages are committed even though the shutdown never completes.
-        let is_stored = || scene.stored(0) == ids[149];
-        assert!(eventually(PATIENCE, is_stored), "batches: {batches}");
+        let is_stored = || fixture.stored(0) == ids[149];
+        assert!(eventually(WAIT_TIMEOUT, is_stored), "batches: {batches}");
         worker.kill();
-        Worker::start(Job {
+        Worker::start(WorkerConfig {
             work: Duration::ZERO,
-            ..job.again("second")
+            ..job.replacement("second")
         })
         .drain();
-        scene.logs.check(Rules {
-            doubles: INTERVAL + SLACK,
+        fixture.logs.check(Rules {
+            duplicate_window: INTERVAL + SLACK,
             ..Rules::default()
         });
     }
@@ -53,29 +53,29 @@ fn kill_during_shutdown_does_not_skip_prefetched_messages() {
 
 #[test]
 fn position_does_not_pass_message_still_in_handler() {
-    let _turn = turn();
+    let _serial = serial_guard();
     for batches in [false, true] {
-        let scene = Scene::new();
-        let ids = scene.publish(0, 0..10);
-        let job = Job {
+        let fixture = Fixture::new();
+        let ids = fixture.publish(0, 0..10);
+        let job = WorkerConfig {
             batches,
-            ..Job::new(&scene.server, &scene.logs, "first")
+            ..WorkerConfig::new(&fixture.server, &fixture.logs, "first")
         };
-        let worker = Worker::start(Job {
+        let worker = Worker::start(WorkerConfig {
             hangs_at: Some("3".into()),
             ..job.clone()
         });
-        scene.await_started(ids[3]);
+        fixture.await_started(ids[3]);
         // Use another partition to observe two flushes.
         for n in 100..102 {
-            let other = scene.publish(1, n..n + 1)[0];
-            let flushed = || scene.stored(1) == other;
-            assert!(eventually(PATIENCE, flushed), "positions are stored");
+            let other = fixture.publish(1, n..n + 1)[0];
+            let flushed = || fixture.stored(1) == other;
+            assert!(eventually(WAIT_TIMEOUT, flushed), "positions are stored");
         }
         worker.kill();
-        assert_eq!(scene.stored(0), ids[2], "batches: {batches}");
-        Worker::start(job.again("second")).drain();
-        let report = scene.logs.check(Rules::default());
+        assert_eq!(fixture.stored(0), ids[2], "batches: {batches}");
+        Worker::start(job.replacement("second")).drain();
+        let report = fixture.logs.check(Rules::default());
         assert_eq!(report.counts.handled, 12);
         assert_eq!(report.counts.started, 13, "one message is redelivered");
     }
@@ -83,9 +83,9 @@ fn position_does_not_pass_message_still_in_handler() {
 
 #[test]
 fn stopped_consumer_can_restart_immediately() {
-    let _turn = turn();
-    let scene = Scene::new();
-    let streams = open(&scene.server.url());
+    let _serial = serial_guard();
+    let fixture = Fixture::new();
+    let streams = open(&fixture.server.url());
     let mut stopped = Vec::new();
     for round in 0..50 {
         let consumer = streams.consumer(TOPIC).name(CONSUMER);
@@ -96,14 +96,14 @@ fn stopped_consumer_can_restart_immediately() {
     }
 }
 
-struct Scene {
+struct Fixture {
     server: PrivateServer,
     logs: Logs,
     log: Recorder,
     publisher: Publisher,
 }
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
         let server = PrivateServer::start().unwrap();
         let logs = Logs::of(&server);
@@ -133,7 +133,10 @@ impl Scene {
             log.lines()
                 .any(|l| l.starts_with(">started") && l.contains(&at))
         };
-        assert!(eventually(PATIENCE, started), "{id} should be delivered");
+        assert!(
+            eventually(WAIT_TIMEOUT, started),
+            "{id} should be delivered"
+        );
     }
 
     fn stored(&self, partition: u32) -> StreamId {

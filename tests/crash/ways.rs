@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use streamlane::{
-    Append, As, Command, Condition, Forwarding, Outgoing, Published, Receipt, Result, Source,
-    StreamId, Streams,
+    AppendResult, Command, Condition, ForwardResult, PublishAck, Receipt, Record, Result,
+    SourcePosition, StreamId, Streams, WithType,
     testing::{PrivateServer, Reply},
 };
 
-use crate::{PARTITIONS, PATIENCE};
+use crate::{PARTITIONS, WAIT_TIMEOUT};
 
 /// A publish API. Each uses a topic with its own name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Way {
+pub enum PublishApi {
     /// Many threads, one connection.
     Shared,
     Dedicated,
@@ -21,15 +21,15 @@ pub enum Way {
     JsonBatch,
     Buffered,
     /// Publishes with a dedupe ID.
-    Once,
-    OnceBatch,
+    Dedupe,
+    DedupeBatch,
     Outbox,
     StateStore,
     Forwarder,
 }
 
 /// Publishes numbers and returns one result per number.
-pub type Voice = Box<dyn FnMut(&[u64]) -> Vec<Result<Stored>> + Send>;
+pub type PublishFn = Box<dyn FnMut(&[u64]) -> Vec<Result<Stored>> + Send>;
 
 /// A successful publish.
 #[derive(Clone, Copy, Debug)]
@@ -37,11 +37,11 @@ pub struct Stored {
     /// The entry ID, if the API returns it.
     pub id: Option<StreamId>,
     /// Whether it was stored by an earlier call.
-    pub before: bool,
+    pub duplicate: bool,
 }
 
 /// Size of each publisher's number range.
-const APART: u64 = 1_000_000;
+const RANGE_SIZE: u64 = 1_000_000;
 /// Batch size of the batch APIs.
 const BATCH: u64 = 8;
 /// How long dedupe ids are remembered.
@@ -51,7 +51,7 @@ const KEY: &str = "k";
 /// Name of the forwarder source and of the state key.
 const NAME: &str = "numbers";
 
-impl Way {
+impl PublishApi {
     pub const ALL: [Self; 11] = [
         Self::Shared,
         Self::Dedicated,
@@ -59,8 +59,8 @@ impl Way {
         Self::Json,
         Self::JsonBatch,
         Self::Buffered,
-        Self::Once,
-        Self::OnceBatch,
+        Self::Dedupe,
+        Self::DedupeBatch,
         Self::Outbox,
         Self::StateStore,
         Self::Forwarder,
@@ -76,59 +76,59 @@ impl Way {
     }
 
     /// Returns whether an unknown outcome can be retried without creating a duplicate.
-    pub fn insists(self) -> bool {
-        use Way::{Forwarder, Once, OnceBatch, Outbox, StateStore};
-        matches!(self, Once | OnceBatch | Outbox | StateStore | Forwarder)
+    pub fn is_idempotent(self) -> bool {
+        use PublishApi::{Dedupe, DedupeBatch, Forwarder, Outbox, StateStore};
+        matches!(self, Dedupe | DedupeBatch | Outbox | StateStore | Forwarder)
     }
 
-    pub fn breath(self) -> u64 {
-        use Way::{Batch, Buffered, JsonBatch, OnceBatch};
+    pub fn batch_size(self) -> u64 {
+        use PublishApi::{Batch, Buffered, DedupeBatch, JsonBatch};
         match self {
-            Batch | Buffered | JsonBatch | OnceBatch => BATCH,
+            Batch | Buffered | JsonBatch | DedupeBatch => BATCH,
             _ => 1,
         }
     }
 
     /// Returns the index of the publisher whose range contains `number`.
-    pub fn voice_of(number: u64) -> usize {
-        (number / APART) as usize
+    pub fn publisher_of(number: u64) -> usize {
+        (number / RANGE_SIZE) as usize
     }
 
     /// Returns the start of a publisher's number range.
-    pub fn first_of(voice: usize) -> u64 {
-        voice as u64 * APART
+    pub fn first_of(index: usize) -> u64 {
+        index as u64 * RANGE_SIZE
     }
 
     /// Returns one publish function per thread.
-    pub fn voices(self, streams: &Streams) -> Vec<Voice> {
+    pub fn publish_fns(self, streams: &Streams) -> Vec<PublishFn> {
         let topic = self.topic();
         if self == Self::Shared {
             let publisher = streams.publisher(topic).unwrap();
-            let voice = |p| {
+            let publish_fn = |p| {
                 let publisher = publisher.clone();
                 one_by_one(move |_, body| {
                     let message = publisher.message("T", body).key(KEY).partition(p);
-                    message.publish().map(now)
+                    message.publish().map(newly_stored)
                 })
             };
-            return (0..PARTITIONS).map(voice).collect();
+            return (0..PARTITIONS).map(publish_fn).collect();
         }
-        vec![self.voice(streams, topic)]
+        vec![self.publish_fn(streams, topic)]
     }
 
-    fn voice(self, streams: &Streams, topic: String) -> Voice {
+    fn publish_fn(self, streams: &Streams, topic: String) -> PublishFn {
         match self {
             Self::Shared | Self::Dedicated => {
                 let mut publisher = streams.publisher(topic).unwrap().dedicated();
-                one_by_one(move |_, body| publisher.publish(KEY, "T", body).map(now))
+                one_by_one(move |_, body| publisher.publish(KEY, "T", body).map(newly_stored))
             }
-            Self::Batch | Self::OnceBatch => {
+            Self::Batch | Self::DedupeBatch => {
                 let publisher = streams.publisher(topic).unwrap();
                 Box::new(move |numbers| {
                     let bodies = texts(numbers);
                     let message = |body| {
-                        let m = Outgoing::new("T", body).key(KEY);
-                        if self.insists() {
+                        let m = Record::new("T", body).key(KEY);
+                        if self.is_idempotent() {
                             m.dedupe(body, TTL)
                         } else {
                             m
@@ -137,19 +137,23 @@ impl Way {
                     let messages: Vec<_> = bodies.iter().map(message).collect();
                     let mut results = Vec::new();
                     publisher.publish_batch_into(&messages, &mut results);
-                    results.into_iter().map(|r| r.map(once)).collect()
+                    results.into_iter().map(|r| r.map(from_ack)).collect()
                 })
             }
             Self::Json => {
                 let publisher = streams.publisher(topic).unwrap();
-                one_by_one(move |n, _| publisher.publish_json(KEY, &As("T", &n)).map(now))
+                one_by_one(move |n, _| {
+                    publisher
+                        .publish_json(KEY, &WithType("T", &n))
+                        .map(newly_stored)
+                })
             }
             Self::JsonBatch => {
                 let publisher = streams.publisher(topic).unwrap();
                 Box::new(move |numbers| {
-                    let values: Vec<_> = numbers.iter().map(|n| (KEY, As("T", n))).collect();
+                    let values: Vec<_> = numbers.iter().map(|n| (KEY, WithType("T", n))).collect();
                     let results = publisher.publish_json_batch(&values);
-                    results.into_iter().map(|r| r.map(now)).collect()
+                    results.into_iter().map(|r| r.map(newly_stored)).collect()
                 })
             }
             Self::Buffered => {
@@ -157,55 +161,59 @@ impl Way {
                 Box::new(move |numbers| {
                     let bodies = texts(numbers);
                     let enqueue =
-                        |body| publisher.enqueue_tracked(&Outgoing::new("T", body).key(KEY));
+                        |body| publisher.enqueue_tracked(&Record::new("T", body).key(KEY));
                     let receipts: Vec<_> = bodies.iter().map(enqueue).collect();
                     let wait = |r: Result<Receipt>| {
-                        r?.wait(PATIENCE).expect("receipt should resolve").map(now)
+                        r?.wait(WAIT_TIMEOUT)
+                            .expect("receipt should resolve")
+                            .map(newly_stored)
                     };
                     receipts.into_iter().map(wait).collect()
                 })
             }
-            Self::Once => {
+            Self::Dedupe => {
                 let publisher = streams.publisher(topic).unwrap();
                 one_by_one(move |_, body| {
                     let message = publisher.message("T", body).key(KEY).dedupe(body, TTL);
-                    message.publish().map(once)
+                    message.publish().map(from_ack)
                 })
             }
             Self::Outbox => {
                 let outbox = streams.outbox(topic).unwrap();
                 let key = outbox.state_key(NAME).unwrap();
                 one_by_one(move |n, body| {
-                    let unsaid = Condition::hash_not_exists(&key, n);
+                    let not_published = Condition::hash_not_exists(&key, n);
                     let set = Command::new("HSET").key(&key).arg(n).arg("");
-                    let message = Outgoing::new("T", body).key(KEY);
-                    let said = outbox.transaction().when(unsaid).command(set);
-                    let commit = said.publish(message).commit()?;
-                    Ok(commit.committed().map_or(BEFORE, |done| now(done.ids[0])))
+                    let message = Record::new("T", body).key(KEY);
+                    let transaction = outbox.transaction().when(not_published).command(set);
+                    let commit = transaction.publish(message).commit()?;
+                    Ok(commit
+                        .committed()
+                        .map_or(DUPLICATE, |done| newly_stored(done.ids[0])))
                 })
             }
             Self::StateStore => {
                 let store = streams.state_store(topic).unwrap();
                 // The returned IDs belong to the state stream, not the topic.
                 one_by_one(move |n, body| {
-                    match store.append(NAME, n, &[Outgoing::new("T", body)])? {
-                        Append::Appended(_) => Ok(Stored {
+                    match store.append(NAME, n, &[Record::new("T", body)])? {
+                        AppendResult::Appended(_) => Ok(Stored {
                             id: None,
-                            before: false,
+                            duplicate: false,
                         }),
-                        Append::Conflict => Ok(BEFORE),
+                        AppendResult::Conflict => Ok(DUPLICATE),
                     }
                 })
             }
             Self::Forwarder => {
                 let forwarder = streams.forwarder(topic).unwrap();
                 one_by_one(move |n, body| {
-                    let source = Source::in_order(NAME, position(n));
-                    let message = Outgoing::new("T", body).key(KEY);
+                    let source = SourcePosition::in_order(NAME, position(n));
+                    let message = Record::new("T", body).key(KEY);
                     match forwarder.forward(&source, &[message])? {
-                        Forwarding::Forwarded(ids) => Ok(now(ids[0])),
-                        Forwarding::AlreadyForwarded => Ok(BEFORE),
-                        other @ Forwarding::OutOfOrder { .. } => panic!("{n}: {other:?}"),
+                        ForwardResult::Forwarded(ids) => Ok(newly_stored(ids[0])),
+                        ForwardResult::AlreadyForwarded => Ok(DUPLICATE),
+                        other @ ForwardResult::OutOfOrder { .. } => panic!("{n}: {other:?}"),
                     }
                 })
             }
@@ -214,30 +222,30 @@ impl Way {
 
     /// Asserts that the stored state matches the published numbers.
     #[track_caller]
-    pub fn check_state(self, server: &PrivateServer, said: &[u64]) {
-        let state = |what: &str| format!("re:{{{}}}:state:{what}", self.topic());
-        let ask = |command: &[&str]| server.command(command).unwrap();
+    pub fn check_state(self, server: &PrivateServer, expected: &[u64]) {
+        let state = |description: &str| format!("re:{{{}}}:state:{description}", self.topic());
+        let query = |command: &[&str]| server.command(command).unwrap();
         let number = |text: &Reply| text.text().parse::<u64>().unwrap();
         let kept: Vec<_> = match self {
             Self::Outbox => {
-                let all = ask(&["HKEYS", &state(NAME)]);
+                let all = query(&["HKEYS", &state(NAME)]);
                 let mut kept: Vec<_> = all.items().iter().map(number).collect();
                 kept.sort_unstable();
                 kept
             }
             Self::StateStore => {
-                let all = ask(&["XRANGE", &state(NAME), "-", "+"]);
+                let all = query(&["XRANGE", &state(NAME), "-", "+"]);
                 let body = |e: &Reply| number(&e.items()[1].items()[1]);
                 all.items().iter().map(body).collect()
             }
             Self::Forwarder => {
-                let mark = ask(&["HGET", &state("forward:high-water"), NAME]).text();
-                assert_eq!(mark, position(said.len() as u64 - 1).to_string());
+                let mark = query(&["HGET", &state("forward:high-water"), NAME]).text();
+                assert_eq!(mark, position(expected.len() as u64 - 1).to_string());
                 return;
             }
             _ => return,
         };
-        assert_eq!(kept, said, "{self:?}: state and stream");
+        assert_eq!(kept, expected, "{self:?}: state and stream");
     }
 }
 
@@ -250,28 +258,28 @@ fn texts(numbers: &[u64]) -> Vec<String> {
 }
 
 /// Stored by an earlier call, with an unknown ID.
-const BEFORE: Stored = Stored {
+const DUPLICATE: Stored = Stored {
     id: None,
-    before: true,
+    duplicate: true,
 };
 
-fn now(id: StreamId) -> Stored {
+fn newly_stored(id: StreamId) -> Stored {
     Stored {
         id: Some(id),
-        before: false,
+        duplicate: false,
     }
 }
 
-fn once(published: Published) -> Stored {
+fn from_ack(published: PublishAck) -> Stored {
     Stored {
         id: Some(published.id),
-        before: published.repeated,
+        duplicate: published.repeated,
     }
 }
 
-fn one_by_one(mut say: impl FnMut(u64, &str) -> Result<Stored> + Send + 'static) -> Voice {
+fn one_by_one(mut publish: impl FnMut(u64, &str) -> Result<Stored> + Send + 'static) -> PublishFn {
     Box::new(move |numbers| {
-        let each = numbers.iter().map(|n| say(*n, &n.to_string()));
+        let each = numbers.iter().map(|n| publish(*n, &n.to_string()));
         each.collect()
     })
 }

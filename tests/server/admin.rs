@@ -16,7 +16,7 @@ fn id(n: u64) -> StreamId {
     StreamId::new(MS + n * MINUTE, 0)
 }
 
-fn moment(n: u64) -> SystemTime {
+fn timestamp(n: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(MS + n * MINUTE)
 }
 
@@ -43,13 +43,13 @@ fn filled(server: &PrivateServer, topic: &str, n: u64) -> Streams {
     streams
 }
 
-fn hash(topic: &str) -> String {
+fn positions_key(topic: &str) -> String {
     format!("re:p:{{{topic}}}:c")
 }
 
-fn put(server: &PrivateServer, topic: &str, position: StreamId) {
+fn set_position(server: &PrivateServer, topic: &str, position: StreamId) {
     server
-        .command(&["HSET", &hash(topic), "0", &position.to_string()])
+        .command(&["HSET", &positions_key(topic), "0", &position.to_string()])
         .unwrap();
 }
 
@@ -65,7 +65,7 @@ fn fields(server: &PrivateServer, key: &str) -> Vec<String> {
 }
 
 #[track_caller]
-fn only(preview: &ResetPreview) -> &PartitionPreview {
+fn single_partition(preview: &ResetPreview) -> &PartitionPreview {
     assert_eq!(preview.partitions.len(), 1);
     &preview.partitions[0]
 }
@@ -77,7 +77,7 @@ fn run(streams: &Streams, topic: &str) -> Vec<String> {
     recording(streams.consumer(topic).name("c"), &seen)
         .start()
         .unwrap()
-        .drain(PATIENCE)
+        .drain(WAIT_TIMEOUT)
         .unwrap();
     seen.all()
 }
@@ -93,10 +93,10 @@ fn reset_to_date_previews_and_replays_entries() {
     assert_eq!(run(&streams, "dated"), numbers(0..60));
     let reset = streams
         .admin()
-        .reset("dated", "c", ResetTo::Date(moment(30)));
-    let before = fields(&server, &hash("dated"));
+        .reset("dated", "c", ResetTo::Date(timestamp(30)));
+    let before = fields(&server, &positions_key("dated"));
     let preview = reset.preview().unwrap();
-    let p = only(&preview);
+    let p = single_partition(&preview);
     assert_eq!(p.direction, ResetDirection::Rewind);
     assert_eq!((p.current, p.assumed), (Some(id(59)), None));
     assert_eq!(p.target, id(30).before());
@@ -111,7 +111,7 @@ fn reset_to_date_previews_and_replays_entries() {
         "{text}"
     );
     assert_eq!(
-        fields(&server, &hash("dated")),
+        fields(&server, &positions_key("dated")),
         before,
         "a preview must not write"
     );
@@ -136,14 +136,14 @@ fn reset_writes_redis_events_format() {
     let ids: Vec<_> = (0..3)
         .map(|p| publish_to(&streams, "written", p, &["a", "b"]))
         .collect();
-    put(&server, "written", ids[0][0]);
+    set_position(&server, "written", ids[0][0]);
     let admin = streams.admin();
     let one = admin
         .reset("written", "c", ResetTo::End)
         .force()
         .partition(1);
     assert_eq!(one.apply().unwrap(), [(1, ids[1][1])]);
-    let now = fields(&server, &hash("written"));
+    let now = fields(&server, &positions_key("written"));
     assert_eq!(
         now[0],
         format!("0 {}", ids[0][0]),
@@ -166,7 +166,7 @@ fn reset_writes_redis_events_format() {
 
     let all = admin.reset("written", "c", ResetTo::Start).apply().unwrap();
     assert_eq!(all, [0, 1, 2].map(|p| (p, StreamId::MIN)));
-    let now = fields(&server, &hash("written"));
+    let now = fields(&server, &positions_key("written"));
     assert_eq!(now.len(), 6, "{now:?}");
     let markers: Vec<_> = now.iter().filter_map(|f| f.split_once(" 0-0|")).collect();
     let times: Vec<_> = markers
@@ -181,7 +181,7 @@ fn reset_writes_redis_events_format() {
     let consumer = recording(streams.consumer("written").name("c"), &seen)
         .start()
         .unwrap();
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.len(), 6);
 }
 
@@ -189,16 +189,16 @@ fn reset_writes_redis_events_format() {
 fn preview_counts_entries_up_to_limit() {
     let server = server();
     let streams = filled(&server, "counted", 3000);
-    put(&server, "counted", id(2500));
+    set_position(&server, "counted", id(2500));
     let gone: Vec<String> = (100..1100).step_by(2).map(|n| id(n).to_string()).collect();
     let mut cmd = vec!["XDEL", "re:s:{counted}:0"];
     cmd.extend(gone.iter().map(String::as_str));
     server.command(&cmd).unwrap();
     let admin = streams.admin();
     let count = |to, cap| {
-        let reset = admin.reset("counted", "c", to).most_counted(cap);
+        let reset = admin.reset("counted", "c", to).count_limit(cap);
         let preview = reset.preview().unwrap();
-        let p = only(&preview);
+        let p = single_partition(&preview);
         (p.direction, p.entries, p.exact)
     };
     let [none, rewind, skip] = [
@@ -218,13 +218,16 @@ fn preview_counts_entries_up_to_limit() {
         "exact when the count equals the limit"
     );
     assert_eq!(count(ResetTo::End, 498), (skip, 498, false));
-    let text = admin.reset("counted", "c", ResetTo::End).most_counted(498);
+    let text = admin.reset("counted", "c", ResetTo::End).count_limit(498);
     let text = text.preview().unwrap().to_string();
     assert!(text.contains("skip ≥498 of 2500"), "{text}");
     // A target past the end is clamped to the last entry.
-    for to in [ResetTo::Id(StreamId::MAX), ResetTo::Date(moment(1_000_000))] {
+    for to in [
+        ResetTo::Id(StreamId::MAX),
+        ResetTo::Date(timestamp(1_000_000)),
+    ] {
         let preview = admin.reset("counted", "c", to).preview().unwrap();
-        assert_eq!(only(&preview).target, id(2999), "{to:?}");
+        assert_eq!(single_partition(&preview).target, id(2999), "{to:?}");
     }
 }
 
@@ -232,7 +235,7 @@ fn preview_counts_entries_up_to_limit() {
 fn preview_reports_trimmed_entries() {
     let server = server();
     let streams = filled(&server, "trimmed", 40);
-    put(&server, "trimmed", id(39));
+    set_position(&server, "trimmed", id(39));
     let admin = streams.admin();
     let preview = |to| admin.reset("trimmed", "c", to).preview().unwrap();
     assert!(
@@ -242,12 +245,16 @@ fn preview_reports_trimmed_entries() {
     server
         .command(&["XTRIM", "re:s:{trimmed}:0", "MAXLEN", "10"])
         .unwrap();
-    let older = preview(ResetTo::Date(moment(5)));
-    let p = only(&older);
+    let older = preview(ResetTo::Date(timestamp(5)));
+    let p = single_partition(&older);
     assert!(p.trimmed_away && p.oldest == Some(id(30)) && p.entries == 10);
     assert!(older.to_string().contains("were trimmed"), "{older}");
     assert!(preview(ResetTo::Start).any_trimmed_away());
-    for inside in [ResetTo::Date(moment(30)), ResetTo::Id(id(35)), ResetTo::End] {
+    for inside in [
+        ResetTo::Date(timestamp(30)),
+        ResetTo::Id(id(35)),
+        ResetTo::End,
+    ] {
         assert!(!preview(inside).any_trimmed_away(), "{inside:?}");
     }
 }
@@ -261,7 +268,7 @@ fn preview_reports_assumed_position_when_none_is_stored() {
         .reset("unstored", "c", ResetTo::Id(id(0)))
         .create();
     let preview = reset.preview().unwrap();
-    let p = only(&preview);
+    let p = single_partition(&preview);
     assert_eq!((p.direction, p.entries), (ResetDirection::Skip, 1));
     assert!(
         preview.to_string().contains("current (none, assuming 0-0)"),
@@ -272,7 +279,7 @@ fn preview_reports_assumed_position_when_none_is_stored() {
         .when_missing(StartFrom::Now)
         .preview()
         .unwrap();
-    let p = only(&preview);
+    let p = single_partition(&preview);
     assert_eq!((p.direction, p.entries), (ResetDirection::Rewind, 3));
     assert_eq!((p.current, p.assumed), (None, Some(id(3))));
     for other in [StartFrom::Stored, StartFrom::Date] {
@@ -327,7 +334,7 @@ fn reset_discovers_topic_layout_from_server() {
         "{e}"
     );
     assert_eq!(
-        fields(&server, &hash("tagged")),
+        fields(&server, &positions_key("tagged")),
         [""; 0],
         "nothing is written"
     );
@@ -379,7 +386,7 @@ fn reset_of_owned_partition_requires_force() {
         assert!(e.to_string().contains(text), "{e}");
     }
     assert_eq!(
-        fields(&server, &hash("owned")),
+        fields(&server, &positions_key("owned")),
         [""; 0],
         "nothing is written"
     );
@@ -392,7 +399,10 @@ fn reset_of_owned_partition_requires_force() {
         [(0, StreamId::MIN)]
     );
     assert_eq!(reset.force().apply().unwrap().len(), 2);
-    assert_eq!(stored(&server, "owned", "c", 1), Some(StreamId::MIN));
+    assert_eq!(
+        stored_position(&server, "owned", "c", 1),
+        Some(StreamId::MIN)
+    );
 }
 
 /// Each reset must take effect exactly once, although it races with frequent commits.
@@ -429,16 +439,19 @@ fn forced_reset_is_not_overwritten_by_concurrent_commits() {
             seen.wait_for((round + 1) * 20);
             let handled = seen.len();
             reset.apply().unwrap();
-            expect("the reset to take effect", || {
+            wait_until("the reset to take effect", || {
                 seen.all()[handled..].contains(&"0".into())
             });
         }
         let last = seen.len();
-        expect("the last replay to end", || {
+        wait_until("the last replay to end", || {
             seen.all()[last - 1..].contains(&"49".into())
         });
-        let stopped = consumer.drain(PATIENCE).unwrap();
-        assert_eq!(stored(&server, topic, "c", 0), Some(stopped.positions[0]));
+        let stopped = consumer.drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(
+            stored_position(&server, topic, "c", 0),
+            Some(stopped.positions[0])
+        );
         let all = seen.all();
         let replays = all.iter().filter(|b| *b == "0").count();
         assert_eq!(replays, 11, "the initial pass plus one per reset");
@@ -446,7 +459,11 @@ fn forced_reset_is_not_overwritten_by_concurrent_commits() {
             all.ends_with(&numbers(0..50)),
             "the last replay is complete"
         );
-        assert_eq!(fields(&server, &hash(topic)).len(), 1, "no marker is left");
+        assert_eq!(
+            fields(&server, &positions_key(topic)).len(),
+            1,
+            "no marker is left"
+        );
     }
 }
 
@@ -457,11 +474,11 @@ fn session_runs_commands_and_recovers_from_errors() {
     let set = Command::new("SET").key("some key").arg("a value");
     let get = Command::new("GET").key("some key");
     assert_eq!(
-        session.call(&set, PATIENCE).unwrap().text(),
+        session.call(&set, WAIT_TIMEOUT).unwrap().text(),
         Some(&b"OK"[..])
     );
     let refused = session
-        .call(&Command::new("XLEN").key("some key"), PATIENCE)
+        .call(&Command::new("XLEN").key("some key"), WAIT_TIMEOUT)
         .unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Server);
     assert!(refused.to_string().contains("WRONGTYPE"), "{refused}");
@@ -470,18 +487,18 @@ fn session_runs_commands_and_recovers_from_errors() {
         Command::new("XLEN").key("some key"),
         Command::new("DBSIZE"),
     ];
-    let answers = session.call_all(&all, PATIENCE).unwrap();
-    assert_eq!(answers[0].as_ref().unwrap().text(), Some(&b"a value"[..]));
-    assert!(answers[1].is_err());
-    assert_eq!(answers[2].as_ref().unwrap().int(), Some(1));
+    let replies = session.call_all(&all, WAIT_TIMEOUT).unwrap();
+    assert_eq!(replies[0].as_ref().unwrap().text(), Some(&b"a value"[..]));
+    assert!(replies[1].is_err());
+    assert_eq!(replies[2].as_ref().unwrap().int(), Some(1));
     for name in ["monitor", "SUBSCRIBE", "client", "SELECT", ""] {
-        let refused = session.call(&Command::new(name), PATIENCE).unwrap_err();
+        let refused = session.call(&Command::new(name), WAIT_TIMEOUT).unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::Argument, "{name}: {refused}");
     }
     let wait = Command::new("BLPOP").key("nothing").arg(30);
     let late = session.call(&wait, Duration::from_millis(50)).unwrap_err();
     assert!(late.is_retryable(), "{late}");
     // A late reply must not be matched to the next command.
-    let answer = session.call(&get, PATIENCE).unwrap();
+    let answer = session.call(&get, WAIT_TIMEOUT).unwrap();
     assert_eq!(answer.text(), Some(&b"a value"[..]));
 }

@@ -31,8 +31,8 @@ fn messages_are_processed_in_key_order_and_committed() {
         })
         .start()
         .unwrap();
-    let stopped = consumer.drain(PATIENCE).unwrap();
-    assert!(stopped.unsaved.is_empty() && stopped.still_running.is_empty());
+    let stopped = consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert!(stopped.uncommitted.is_empty() && stopped.still_running.is_empty());
     let seen = seen.all();
     assert_eq!(seen.len(), 1000);
     for k in 0..7 {
@@ -72,7 +72,7 @@ fn stop_interrupts_blocking_read() {
     )
     .start()
     .unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     let t = Instant::now();
     consumer.stop();
     assert!(t.elapsed() < Duration::from_secs(1), "{:?}", t.elapsed());

@@ -9,7 +9,7 @@ use std::{
 use streamlane::{testing::PrivateServer, *};
 
 use crate::{
-    contract::{LedgerDown, becomes, text, topic_of},
+    contract::{LedgerDown, text, topic_with_messages, wait_for_state},
     support::*,
 };
 
@@ -23,7 +23,7 @@ fn texts(batch: &Batch<'_>) -> String {
 
 /// The progress that the handler reports before failing.
 enum Progress {
-    Unsaid,
+    Unreported,
     Done(usize),
     Each,
 }
@@ -32,7 +32,13 @@ enum Progress {
 fn best_effort_skips_whole_batch_unless_progress_is_reported() {
     // Batches of five; the first call fails.
     let table: [(&str, Progress, &[&str], u64, u64); 5] = [
-        ("whole", Progress::Unsaid, &["0 1 2 3 4", "5 6 7 8 9"], 5, 5),
+        (
+            "whole",
+            Progress::Unreported,
+            &["0 1 2 3 4", "5 6 7 8 9"],
+            5,
+            5,
+        ),
         (
             "done0",
             Progress::Done(0),
@@ -92,14 +98,14 @@ fn best_effort_skips_whole_batch_unless_progress_is_reported() {
                         });
                     }
                     Progress::Done(n) => batch.done(n),
-                    Progress::Unsaid => {}
+                    Progress::Unreported => {}
                 }
                 failed.store(true, SeqCst);
                 Err(LedgerDown)?
             })
             .start()
             .unwrap();
-        consumer.drain(PATIENCE).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.all(), calls, "{topic}");
         let status = &consumer.partitions()[0];
         assert_eq!(
@@ -112,7 +118,7 @@ fn best_effort_skips_whole_batch_unless_progress_is_reported() {
 
 #[test]
 fn blocked_batch_resumes_at_first_unprocessed_message() {
-    let (server, streams, ids) = topic_of("half", 5);
+    let (server, streams, ids) = topic_with_messages("half", 5);
     let seen = Seen::default();
     let record = seen.clone();
     let consumer = streams
@@ -132,17 +138,17 @@ fn blocked_batch_resumes_at_first_unprocessed_message() {
         .start()
         .unwrap();
     seen.wait_for(1);
-    expect("the partial progress to be committed", || {
-        stored(&server, "half", "c", 0) == Some(ids[1])
+    wait_until("the partial progress to be committed", || {
+        stored_position(&server, "half", "c", 0) == Some(ids[1])
     });
     assert_eq!(seen.wait_for(3), ["0 1 2 3 4 (1)", "2 3 4 (2)", "3 4 (2)"]);
-    assert_eq!(consumer.drain(PATIENCE).unwrap().positions, [ids[4]]);
+    assert_eq!(consumer.drain(WAIT_TIMEOUT).unwrap().positions, [ids[4]]);
     assert_eq!(consumer.partitions()[0].handled, 5);
 }
 
 #[test]
 fn panic_in_batch_preserves_progress() {
-    let (_server, streams, _ids) = topic_of("batch-panics", 5);
+    let (_server, streams, _ids) = topic_with_messages("batch-panics", 5);
     let seen = Seen::default();
     let record = seen.clone();
     let consumer = streams
@@ -157,7 +163,7 @@ fn panic_in_batch_preserves_progress() {
         })
         .start()
         .unwrap();
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["0 1 2 3 4", "3 4"]);
 }
 
@@ -178,7 +184,7 @@ fn cancelled_batch_commits_only_processed_messages() {
                     record.push(text(m));
                     if text(m) == "1" {
                         at.push(());
-                        expect("cancellation", || m.is_cancelled());
+                        wait_until("cancellation", || m.is_cancelled());
                     }
                 };
                 if by_each {
@@ -206,7 +212,7 @@ fn cancelled_batch_commits_only_processed_messages() {
             [ids[1]],
             "{topic}: unprocessed messages must not be committed"
         );
-        assert_eq!(stored(&server, topic, "c", 0), Some(ids[1]));
+        assert_eq!(stored_position(&server, topic, "c", 0), Some(ids[1]));
         let status = &consumer.partitions()[0];
         assert_eq!((status.handled, status.failures), (2, 0), "{topic}");
         drop(consumer);
@@ -214,7 +220,7 @@ fn cancelled_batch_commits_only_processed_messages() {
         let next = recording(streams.consumer(topic).name("c"), &rest)
             .start()
             .unwrap();
-        next.drain(PATIENCE).unwrap();
+        next.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(rest.all(), ["2", "3"], "{topic}");
     }
 }
@@ -242,7 +248,7 @@ fn malformed_entries_fail_for_message_handlers_but_reach_batch_handlers() {
     let seen = Seen::default();
     let consumer = recording(streams.consumer("malformed").name("messages"), &seen);
     let consumer = consumer.start().unwrap();
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["first", "last"]);
     let status = &consumer.partitions()[0];
     assert_eq!((status.handled, status.skipped), (2, 3));
@@ -268,23 +274,23 @@ fn malformed_entries_fail_for_message_handlers_but_reach_batch_handlers() {
         })
         .start()
         .unwrap();
-    consumer.drain(PATIENCE).unwrap();
-    let (proper, broken) = (
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    let (valid, broken) = (
         |t: &str| (t.to_owned(), false),
         |t: &str| (t.to_owned(), true),
     );
     let want = [
-        proper("first"),
+        valid("first"),
         broken(""),
         broken("x"),
         broken("x"),
-        proper("last"),
+        valid("last"),
     ];
     assert_eq!(seen.all(), want);
 
     let strict = streams.consumer("malformed").name("strict");
     let strict = recording(strict.on_error(OnError::StopPartition), &Seen::default());
     let strict = strict.start().unwrap();
-    let status = becomes(&strict, 0, LaneState::Stopped);
+    let status = wait_for_state(&strict, 0, LaneState::Stopped);
     assert!(status.reason.contains("malformed"), "{}", status.reason);
 }

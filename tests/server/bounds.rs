@@ -12,12 +12,12 @@ use std::{
 };
 
 use streamlane::{
-    testing::{Answer, Fault, PrivateServer, Relay, Reply, Stub, Way},
+    testing::{Direction, Fault, PrivateServer, Relay, Reply, Stub, StubResponse},
     *,
 };
 
 use crate::{
-    lifecycle::{at_once, ended},
+    lifecycle::{assert_prompt, wait_until_stopped},
     publishing::one_partition,
     support::*,
 };
@@ -25,7 +25,7 @@ use crate::{
 /// Starts a stub server with one partition and two messages. `other` can override any reply.
 fn two_messages(
     topic: &str,
-    mut other: impl FnMut(&[Vec<u8>]) -> Option<Answer> + Send + 'static,
+    mut other: impl FnMut(&[Vec<u8>]) -> Option<StubResponse> + Send + 'static,
 ) -> Stub {
     let stream = format!("re:s:{{{topic}}}:0");
     let meta = format!("re:m:{{{topic}}}");
@@ -37,7 +37,7 @@ fn two_messages(
             let fields = ["b", id, "t", "T", "k", "K"].map(Reply::bulk).to_vec();
             Reply::Array(vec![Reply::bulk(id), Reply::Array(fields)])
         };
-        Answer::Reply(match &args[0][..] {
+        StubResponse::Reply(match &args[0][..] {
             b"HMGET" if args[1] == meta.as_bytes() => one_partition(args),
             b"HMGET" => Reply::Array(vec![Reply::Nil; args.len() - 2]),
             // Only partition 0 has a stream.
@@ -49,7 +49,7 @@ fn two_messages(
                 let entries = Reply::Array(vec![entry("1-0"), entry("2-0")]);
                 Reply::Array(vec![Reply::Array(vec![Reply::bulk(&stream), entries])])
             }
-            _ => return Answer::Usual,
+            _ => return StubResponse::Default,
         })
     })
     .unwrap()
@@ -57,11 +57,12 @@ fn two_messages(
 
 #[test]
 fn reconnect_backs_off_when_server_closes_on_every_commit() {
-    listen_to_the_log();
+    capture_logs();
     let mut reads = false;
     let stub = two_messages("hangs-up", move |args| {
         reads |= args[0] == b"XREAD";
-        (reads && args[0] == b"HSET" && args[1] == b"re:p:{hangs-up}:c").then_some(Answer::Close)
+        (reads && args[0] == b"HSET" && args[1] == b"re:p:{hangs-up}:c")
+            .then_some(StubResponse::Close)
     });
     let streams = open(&stub.url(), "hangs-up", 1);
     let seen = Seen::default();
@@ -90,15 +91,15 @@ fn reconnect_backs_off_when_server_closes_on_every_commit() {
 fn drain_times_out_when_server_is_unresponsive() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let settings = settings(&relay.url(), "mute", 4).connect_timeout(PATIENCE);
+    let settings = settings(&relay.url(), "mute", 4).connect_timeout(WAIT_TIMEOUT);
     let streams = Streams::open(settings).unwrap();
     let consumer = recording(streams.consumer("mute").name("c"), &Seen::default());
     let consumer = consumer.start().unwrap();
-    running(&consumer);
-    relay.fault(Way::Replies, Fault::BlackHole);
+    wait_until_running(&consumer);
+    relay.fault(Direction::Replies, Fault::BlackHole);
     let start = Instant::now();
     consumer.drain(Duration::from_millis(300)).unwrap_err();
-    assert!(start.elapsed() < PATIENCE / 2, "{:?}", start.elapsed());
+    assert!(start.elapsed() < WAIT_TIMEOUT / 2, "{:?}", start.elapsed());
 }
 
 /// Complete entries in a partially received reply count as progress.
@@ -113,14 +114,14 @@ fn slow_link_delivers_messages_from_partial_replies() {
         .name("c")
         .read_slack(Duration::from_millis(300));
     let consumer = recording(consumer, &seen).start().unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     consumer.pause();
     let body = "x".repeat(300);
     publish_to(&open(&server.url(), "slow", 1), "slow", 0, &[&*body; 40]);
-    expect("the lane to pause", || {
+    wait_until("the lane to pause", || {
         consumer.partitions()[0].state == LaneState::Paused
     });
-    relay.fault(Way::Replies, Fault::Trickle(Duration::from_millis(1)));
+    relay.fault(Direction::Replies, Fault::Trickle(Duration::from_millis(1)));
     consumer.resume();
     // The relay slows down on a busy machine, so each message gets its own timeout.
     for n in 1..=10 {
@@ -157,13 +158,13 @@ fn consumers_stop_in_parallel() {
     let took = start.elapsed();
     drop(hold);
     assert!(took < Duration::from_secs(4), "{took:?}");
-    consumers.iter().for_each(ended);
+    consumers.iter().for_each(wait_until_stopped);
 }
 
 /// Panics on drop, unless the thread is already unwinding.
-struct Bomb;
+struct PanicOnDrop;
 
-impl Drop for Bomb {
+impl Drop for PanicOnDrop {
     fn drop(&mut self) {
         assert!(thread::panicking(), "dropped");
     }
@@ -177,7 +178,7 @@ fn panic_in_handler_drop_does_not_restart_failed_lane() {
     let seen = Seen::default();
     let (enter, consumer) = (seen.clone(), streams.consumer("bomb").name("c"));
     let consumer = consumer.on_error(OnError::Fail).messages(move |_| {
-        let (enter, bomb) = (enter.clone(), Bomb);
+        let (enter, bomb) = (enter.clone(), PanicOnDrop);
         move |m: &Message<'_>| -> HandlerResult {
             let _ = &bomb;
             enter.push(m.id());
@@ -186,7 +187,7 @@ fn panic_in_handler_drop_does_not_restart_failed_lane() {
     });
     let consumer = consumer.start().unwrap();
     seen.wait_for(1);
-    ended(&consumer);
+    wait_until_stopped(&consumer);
     assert_eq!(streams.wait().unwrap_err().kind(), ErrorKind::Handler);
     assert_eq!(seen.len(), 1);
 }
@@ -201,7 +202,7 @@ fn malformed_position_reply_fails_start() {
         let answer = odd.clone();
         let stub = two_messages("odd", move |args| {
             (args[0] == b"HMGET" && args[1].starts_with(b"re:p:"))
-                .then(|| Answer::Reply(answer.clone()))
+                .then(|| StubResponse::Reply(answer.clone()))
         });
         let streams = open(&stub.url(), "odd", 1);
         let seen = Seen::default();
@@ -214,7 +215,7 @@ fn malformed_position_reply_fails_start() {
 }
 
 /// Waits for further `XREAD` calls, which shows that the lane has received its commit reply.
-fn reads_on(server: &PrivateServer) {
+fn wait_for_more_reads(server: &PrivateServer) {
     let reads = || {
         let stats = server.command(&["INFO", "commandstats"]).unwrap().text();
         let reads = stats.split("cmdstat_xread:calls=").nth(1);
@@ -222,7 +223,7 @@ fn reads_on(server: &PrivateServer) {
         reads.unwrap_or(0)
     };
     let before = reads();
-    expect("some reads", || reads() > before + 2);
+    wait_until("some reads", || reads() > before + 2);
 }
 
 /// Another instance may have advanced the position in the meantime.
@@ -240,14 +241,14 @@ fn stop_does_not_rewrite_committed_positions() {
         let consumer = streams.consumer(&*topic).name("c").persist(persist);
         let consumer = consumer.block(Duration::from_millis(50));
         let consumer = recording(consumer, &Seen::default()).start().unwrap();
-        let last = || stored(&server, &topic, "c", 0) == Some(ids[2]);
-        expect("the last position", last);
-        reads_on(&server);
+        let last = || stored_position(&server, &topic, "c", 0) == Some(ids[2]);
+        wait_until("the last position", last);
+        wait_for_more_reads(&server);
         let key = format!("re:p:{{{topic}}}:c");
         let further = "99999999999999-7";
         server.command(&["HSET", &key, "0", further]).unwrap();
-        assert!(consumer.stop().unsaved.is_empty());
-        let now = stored(&server, &topic, "c", 0).unwrap();
+        assert!(consumer.stop().uncommitted.is_empty());
+        let now = stored_position(&server, &topic, "c", 0).unwrap();
         assert_eq!(now.to_string(), further, "{persist:?}");
     }
 }
@@ -263,19 +264,19 @@ fn stop_during_outage_reports_no_unsaved_sync_positions() {
         .persist(Persist::SyncMessage)
         .block(Duration::from_millis(50));
     let consumer = recording(consumer, &Seen::default()).start().unwrap();
-    expect("the last position", || {
-        stored(&server, "gone", "c", 0) == Some(ids[1])
+    wait_until("the last position", || {
+        stored_position(&server, "gone", "c", 0) == Some(ids[1])
     });
-    reads_on(&server);
+    wait_for_more_reads(&server);
     server.kill();
-    assert!(consumer.stop().unsaved.is_empty());
+    assert!(consumer.stop().uncommitted.is_empty());
 }
 
 #[test]
 fn timed_out_position_connection_is_not_reused() {
     let late = |reply: Reply| {
         let after = Duration::from_millis(800);
-        Some(Answer::Delay(after, reply.to_bytes()))
+        Some(StubResponse::Delay(after, reply.to_bytes()))
     };
     let (mut asked, mut stores, mut started) = (0, 0, false);
     let stub = two_messages("tardy", move |args| {
@@ -306,35 +307,37 @@ fn timed_out_position_connection_is_not_reused() {
         .map(drop)
         .expect_err("the start should time out");
     assert!(e.kind() == ErrorKind::Timeout && e.is_retryable(), "{e}");
-    let place = stub.addr().to_string();
-    for word in ["re:p:{tardy}:c", &place, "no reply within 500 ms"] {
+    let address = stub.addr().to_string();
+    for word in ["re:p:{tardy}:c", &address, "no reply within 500 ms"] {
         assert!(e.to_string().contains(word), "{word}: {e}");
     }
     let _consumer = consumer().start().unwrap();
     assert_eq!(seen.wait_for(2), ["1-0", "2-0"]);
     let stores = || {
-        let all = stub.seen().into_iter();
+        let all = stub.received().into_iter();
         let stores = all.filter(|s| s.text().contains("HSET re:p:{tardy}:c 0 2-0|"));
         stores.map(|s| s.connection).collect::<Vec<_>>()
     };
-    expect("the position to be stored again", || stores().len() >= 2);
+    wait_until("the position to be stored again", || stores().len() >= 2);
     assert_ne!(stores()[0], stores()[1]);
 }
 
 #[test]
 fn stop_interrupts_start_waiting_for_server() {
     let stub = Stub::start(|args, _| match &args[0][..] {
-        b"HMGET" => Answer::Reply(Reply::Error("LOADING Redis is loading the dataset".into())),
-        _ => Answer::Usual,
+        b"HMGET" => {
+            StubResponse::Reply(Reply::Error("LOADING Redis is loading the dataset".into()))
+        }
+        _ => StubResponse::Default,
     })
     .unwrap();
     let streams = open(&stub.url(), "loads", 1);
     thread::scope(|s| {
         let start = || recording(streams.consumer("loads").name("c"), &Seen::default()).start();
         let starting = s.spawn(start);
-        expect("a retry", || stub.count("HMGET") > 1);
+        wait_until("a retry", || stub.count("HMGET") > 1);
         streams.stop();
-        let e = at_once("interrupting the start", || starting.join().unwrap()).unwrap_err();
+        let e = assert_prompt("interrupting the start", || starting.join().unwrap()).unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Stopped);
         assert!(e.to_string().contains("LOADING"), "{e}");
     });

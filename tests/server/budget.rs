@@ -15,7 +15,7 @@ use streamlane::*;
 use crate::support::*;
 
 const PARTITIONS: u32 = 16;
-const EACH: usize = 4;
+const MESSAGES_PER_PARTITION: usize = 4;
 const BODY: usize = 5_000_000;
 /// Default of `BatchBytes`.
 const BUDGET: usize = 256 * 1024;
@@ -33,7 +33,7 @@ fn lane_buffers_one_large_message_at_a_time() {
         .publisher("large")
         .unwrap();
     let body = vec![b'x'; BODY];
-    for n in 0..PARTITIONS * EACH as u32 {
+    for n in 0..PARTITIONS * MESSAGES_PER_PARTITION as u32 {
         let message = publisher.message("T", &body).partition(n % PARTITIONS);
         message.publish().unwrap();
     }
@@ -44,15 +44,15 @@ fn lane_buffers_one_large_message_at_a_time() {
         .stdout(Stdio::null())
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{said}");
-    let took: usize = said.trim().parse().unwrap_or_else(|_| panic!("{said}"));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}");
+    let used: usize = stderr.trim().parse().unwrap_or_else(|_| panic!("{stderr}"));
     // Each lane holds one message plus 25% spare capacity.
     let bound = PARTITIONS as usize * (BODY + BODY / 4 + BUDGET);
-    assert!(took < bound + SLACK, "used {took} bytes, limit {bound}");
+    assert!(used < bound + SLACK, "used {used} bytes, limit {bound}");
     assert!(
-        took > PARTITIONS as usize * BODY,
-        "{took} bytes is implausibly low"
+        used > PARTITIONS as usize * BODY,
+        "{used} bytes is implausibly low"
     );
 }
 
@@ -61,31 +61,31 @@ fn lane_buffers_one_large_message_at_a_time() {
 #[test]
 fn entry() {
     let Ok(url) = env::var(URL) else { return };
-    let before = held();
+    let before = resident_bytes();
     let lanes: &Barrier = Box::leak(Box::new(Barrier::new(PARTITIONS as usize)));
-    let most: &AtomicUsize = Box::leak(Box::default());
+    let peak: &AtomicUsize = Box::leak(Box::default());
     // Large replies are slow on a busy machine.
-    let settings = settings(&url, "large", PARTITIONS).connect_timeout(2 * PATIENCE);
+    let settings = settings(&url, "large", PARTITIONS).connect_timeout(2 * WAIT_TIMEOUT);
     let consumer = Streams::open(settings)
         .unwrap()
         .consumer("large")
         .name("c")
-        .read_slack(PATIENCE);
+        .read_slack(WAIT_TIMEOUT);
     let consumer = consumer.batch_size(100).shared(move |m: &Message<'_>| {
         assert_eq!(m.body().len(), BODY);
         if lanes.wait().is_leader() {
-            most.fetch_max(held() - before, Relaxed);
+            peak.fetch_max(resident_bytes() - before, Relaxed);
         }
         lanes.wait();
         Ok(())
     });
-    let stopped = consumer.start().unwrap().drain(PATIENCE * 3).unwrap();
-    assert!(stopped.unsaved.is_empty());
-    eprintln!("{}", most.load(Relaxed));
+    let stopped = consumer.start().unwrap().drain(WAIT_TIMEOUT * 3).unwrap();
+    assert!(stopped.uncommitted.is_empty());
+    eprintln!("{}", peak.load(Relaxed));
 }
 
 /// Returns the anonymous resident memory in bytes.
-fn held() -> usize {
+fn resident_bytes() -> usize {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find_map(|l| l.strip_prefix("RssAnon:"));
     let kb = line.unwrap().trim().trim_end_matches(" kB");

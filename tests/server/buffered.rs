@@ -10,19 +10,24 @@ use std::{
 };
 
 use streamlane::{
-    testing::{Answer, Aof, Fault, PrivateServer, Relay, Reply, Way},
+    testing::{Aof, Direction, Fault, PrivateServer, Relay, Reply, StubResponse},
     *,
 };
 
 use crate::{
-    publishing::{answering, entries, length},
+    publishing::{entries, length, xadd_stub},
     support::*,
 };
 
 /// Allowed overrun of a timeout. The documented limit is 0.5 s; this allows for slow machines.
 const MARGIN: Duration = Duration::from_secs(3);
 
-fn with(url: &str, topic: &str, partitions: u32, producer: ProducerSettings) -> Streams {
+fn open_with_producer(
+    url: &str,
+    topic: &str,
+    partitions: u32,
+    producer: ProducerSettings,
+) -> Streams {
     Streams::open(settings(url, topic, partitions).with_producer(producer)).unwrap()
 }
 
@@ -30,8 +35,8 @@ fn producer(topic: &str) -> ProducerSettings {
     ProducerSettings::new(topic).buffered(true)
 }
 
-fn message(body: &str) -> Outgoing<'_> {
-    Outgoing::new("T", body).key("k")
+fn message(body: &str) -> Record<'_> {
+    Record::new("T", body).key("k")
 }
 
 fn bodies(server: &PrivateServer, topic: &str, partition: u32) -> Vec<String> {
@@ -44,31 +49,31 @@ fn numbers(server: &PrivateServer, topic: &str, partition: u32) -> Vec<u64> {
     bodies.iter().map(|b| b.parse().unwrap()).collect()
 }
 
-fn rises(numbers: &[u64]) -> bool {
+fn is_increasing(numbers: &[u64]) -> bool {
     numbers.windows(2).all(|w| w[0] < w[1])
 }
 
 /// Returns `[stored, refused, unknown, dropped, returned, queued]`.
-fn sums(f: &Flushed) -> [u64; 6] {
+fn report_counts(f: &FlushReport) -> [u64; 6] {
     [
         f.stored, f.refused, f.unknown, f.dropped, f.returned, f.queued,
     ]
 }
 
-fn status(streams: &Streams) -> PublishStatus {
-    streams.published().pop().unwrap()
+fn status(streams: &Streams) -> PublishStats {
+    streams.publish_stats().pop().unwrap()
 }
 
 #[test]
 fn enqueued_message_is_stored_unchanged() {
     let server = server();
-    let streams = with(&server.url(), "orders", 4, producer("orders"));
+    let streams = open_with_producer(&server.url(), "orders", 4, producer("orders"));
     let orders = streams.buffered("orders").unwrap();
     let key = "order-\u{e9}";
     let mut receipt = {
         // The body is dropped before sending, so enqueue must copy it.
         let body = b"a\0b\xff".to_vec();
-        let m = Outgoing::new("OrderPlaced", &body)
+        let m = Record::new("OrderPlaced", &body)
             .key(key)
             .correlation_id("c-1")
             .traceparent("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01")
@@ -77,7 +82,7 @@ fn enqueued_message_is_stored_unchanged() {
         orders.enqueue_tracked(&m).unwrap()
     };
     let id = receipt
-        .wait(PATIENCE)
+        .wait(WAIT_TIMEOUT)
         .expect("receipt should resolve")
         .unwrap();
     assert_eq!(
@@ -89,10 +94,10 @@ fn enqueued_message_is_stored_unchanged() {
         "a receipt can be read twice"
     );
     orders
-        .enqueue(&Outgoing::new("T", "p3").partition(3).key(key))
+        .enqueue(&Record::new("T", "p3").partition(3).key(key))
         .unwrap();
-    let flushed = orders.flush(PATIENCE);
-    assert_eq!(sums(&flushed), [2, 0, 0, 0, 0, 0], "{flushed:?}");
+    let flushed = orders.flush(WAIT_TIMEOUT);
+    assert_eq!(report_counts(&flushed), [2, 0, 0, 0, 0, 0], "{flushed:?}");
     assert!(flushed.is_clean() && flushed.into_result().is_ok());
 
     let direct = Streams::open(settings(&server.url(), "orders", 4)).unwrap();
@@ -130,7 +135,7 @@ fn full_batch_is_sent_and_partial_batch_waits() {
     let settings = producer("orders")
         .max_batch(4)
         .max_wait(Duration::from_mins(1));
-    let orders = with(&server.url(), "orders", 1, settings)
+    let orders = open_with_producer(&server.url(), "orders", 1, settings)
         .buffered("orders")
         .unwrap();
     for n in 0..3 {
@@ -140,16 +145,16 @@ fn full_batch_is_sent_and_partial_batch_waits() {
     thread::sleep(Duration::from_millis(100));
     assert_eq!((length(&server, "orders", 0), orders.queued()), (0, 3));
     orders.enqueue(&message("3")).unwrap();
-    expect("the batch", || length(&server, "orders", 0) == 4);
+    wait_until("the batch", || length(&server, "orders", 0) == 4);
     orders.enqueue(&message("4")).unwrap();
     assert_eq!(
-        sums(&orders.flush(PATIENCE)),
+        report_counts(&orders.flush(WAIT_TIMEOUT)),
         [5, 0, 0, 0, 0, 0],
         "flush sends a partial batch"
     );
     orders.enqueue(&message("5")).unwrap();
-    let closed = orders.close(PATIENCE);
-    assert!(sums(&closed.report) == [1, 0, 0, 0, 0, 0] && closed.undelivered.is_empty());
+    let closed = orders.close(WAIT_TIMEOUT);
+    assert!(report_counts(&closed.report) == [1, 0, 0, 0, 0, 0] && closed.undelivered.is_empty());
     assert_eq!(numbers(&server, "orders", 0), [0, 1, 2, 3, 4, 5]);
 }
 
@@ -157,23 +162,23 @@ fn full_batch_is_sent_and_partial_batch_waits() {
 fn max_wait_is_measured_from_oldest_message() {
     let server = server();
     let settings = producer("orders").max_wait(Duration::from_millis(150));
-    let orders = with(&server.url(), "orders", 1, settings)
+    let orders = open_with_producer(&server.url(), "orders", 1, settings)
         .buffered("orders")
         .unwrap();
-    let over = AtomicBool::new(false);
+    let stop_flag = AtomicBool::new(false);
     let mut receipt = orders.enqueue_tracked(&message("0")).unwrap();
     thread::scope(|s| {
-        let over = Over(&over);
+        let stop_guard = StopOnDrop(&stop_flag);
         s.spawn(|| {
             // This trickle would starve a timer that restarts on each message.
-            while !over.0.load(Relaxed) {
+            while !stop_guard.0.load(Relaxed) {
                 orders.enqueue(&message("1")).unwrap();
                 thread::sleep(Duration::from_millis(20));
             }
         });
-        let _over = Over(over.0);
+        let _stop_guard = StopOnDrop(stop_guard.0);
         receipt
-            .wait(PATIENCE)
+            .wait(WAIT_TIMEOUT)
             .expect("receipt should resolve")
             .unwrap();
     });
@@ -183,7 +188,7 @@ fn max_wait_is_measured_from_oldest_message() {
 fn concurrent_enqueues_are_stored_once_in_key_order() {
     let server = server();
     let settings = producer("ticks").max_queue(5000);
-    let streams = with(&server.url(), "ticks", 4, settings);
+    let streams = open_with_producer(&server.url(), "ticks", 4, settings);
     let ticks = streams.buffered("ticks").unwrap();
     thread::scope(|s| {
         for t in 0..4u64 {
@@ -192,13 +197,16 @@ fn concurrent_enqueues_are_stored_once_in_key_order() {
                 for n in 0..25_000u64 {
                     let (key, body) = (format!("{t}-{}", n % 10), (t * 1_000_000 + n).to_string());
                     ticks
-                        .enqueue(&Outgoing::new("Tick", &body).key(&key))
+                        .enqueue(&Record::new("Tick", &body).key(&key))
                         .unwrap();
                 }
             });
         }
     });
-    assert_eq!(sums(&ticks.flush(PATIENCE * 3)), [100_000, 0, 0, 0, 0, 0]);
+    assert_eq!(
+        report_counts(&ticks.flush(WAIT_TIMEOUT * 3)),
+        [100_000, 0, 0, 0, 0, 0]
+    );
     let mut by_key = BTreeMap::<String, Vec<u64>>::new();
     for p in 0..4 {
         for (_, f) in entries(&server, "ticks", p) {
@@ -209,7 +217,7 @@ fn concurrent_enqueues_are_stored_once_in_key_order() {
         }
     }
     assert_eq!(by_key.len(), 40);
-    assert!(by_key.values().all(|n| n.len() == 2500 && rises(n)));
+    assert!(by_key.values().all(|n| n.len() == 2500 && is_increasing(n)));
     let status = status(&streams);
     assert_eq!(
         (
@@ -234,8 +242,8 @@ fn flush_reports_earlier_failures_once_per_handle() {
     let mut bad = orders.enqueue_tracked(&message("b").partition(7)).unwrap();
     let other = orders.clone();
     orders.enqueue(&message("c")).unwrap();
-    let flushed = orders.flush(PATIENCE);
-    assert_eq!(sums(&flushed), [2, 1, 0, 0, 0, 0]);
+    let flushed = orders.flush(WAIT_TIMEOUT);
+    assert_eq!(report_counts(&flushed), [2, 1, 0, 0, 0, 0]);
     let e = flushed.into_result().unwrap_err();
     assert_eq!(
         (e.kind(), e.outcome()),
@@ -243,7 +251,7 @@ fn flush_reports_earlier_failures_once_per_handle() {
     );
     assert!(e.to_string().contains("partition 7 is out of range"), "{e}");
     assert_eq!(
-        bad.wait(PATIENCE)
+        bad.wait(WAIT_TIMEOUT)
             .expect("receipt should resolve")
             .unwrap_err()
             .to_string(),
@@ -251,12 +259,12 @@ fn flush_reports_earlier_failures_once_per_handle() {
     );
     orders.enqueue(&message("d")).unwrap();
     assert!(
-        orders.flush(PATIENCE).is_clean(),
+        orders.flush(WAIT_TIMEOUT).is_clean(),
         "the failure is reported once"
     );
-    let late = other.flush(PATIENCE);
+    let late = other.flush(WAIT_TIMEOUT);
     assert_eq!(
-        sums(&late),
+        report_counts(&late),
         [3, 1, 0, 0, 0, 0],
         "each handle gets its own report"
     );
@@ -276,7 +284,7 @@ fn overflow_the_queue() {
         let p = producer(topic).max_queue(200).max_batch(50);
         p.max_wait(Duration::from_hours(1))
     };
-    let all = support_two(&relay.url())
+    let all = two_topic_settings(&relay.url())
         .publish_timeout(Duration::from_millis(300))
         .with_producer(settings("waits"))
         .with_producer(settings("drops").drop_oldest(true));
@@ -287,22 +295,22 @@ fn overflow_the_queue() {
     );
     for p in [&waits, &drops] {
         p.enqueue(&message("0")).unwrap();
-        assert!(p.flush(PATIENCE).is_clean());
+        assert!(p.flush(WAIT_TIMEOUT).is_clean());
     }
     relay.refuse_new(true).unwrap();
     relay.reset();
 
     // Enqueue ten times the capacity.
-    let mut taken = Vec::new();
+    let mut accepted = Vec::new();
     for n in 1..=2000u64 {
         if waits.try_enqueue(&message(&n.to_string())).is_ok() {
-            taken.push(n);
+            accepted.push(n);
         }
     }
-    assert!((200..=250).contains(&taken.len()), "{}", taken.len());
-    expect("a full queue and a full batch in flight", || {
+    assert!((200..=250).contains(&accepted.len()), "{}", accepted.len());
+    wait_until("a full queue and a full batch in flight", || {
         if waits.try_enqueue(&message("9999")).is_ok() {
-            taken.push(9999);
+            accepted.push(9999);
         }
         waits.queued() == 250
     });
@@ -350,31 +358,31 @@ fn overflow_the_queue() {
     assert!((1700..=1800).contains(&part.dropped), "{part:?}");
     assert_eq!(part.dropped + part.queued, 2000);
     assert_eq!(part.error.unwrap().kind(), ErrorKind::Full);
-    let counted = streams.published();
+    let counted = streams.publish_stats();
     assert_eq!(counted[0].dropped, part.dropped, "{counted:?}");
     assert_eq!(counted[0].queued, part.queued);
 
     relay.refuse_new(false).unwrap();
-    assert_eq!(sums(&drops.flush(PATIENCE))[0], part.queued);
-    let rest = waits.flush(PATIENCE);
+    assert_eq!(report_counts(&drops.flush(WAIT_TIMEOUT))[0], part.queued);
+    let rest = waits.flush(WAIT_TIMEOUT);
     assert_eq!(
-        sums(&rest),
-        [taken.len() as u64, 0, 0, 0, 0, 0],
+        report_counts(&rest),
+        [accepted.len() as u64, 0, 0, 0, 0, 0],
         "the publisher recovers automatically"
     );
-    taken.insert(0, 0);
-    assert_eq!(numbers(&server, "waits", 0), taken);
+    accepted.insert(0, 0);
+    assert_eq!(numbers(&server, "waits", 0), accepted);
     assert_eq!(length(&server, "drops", 0).cast_unsigned(), 1 + part.queued);
     let warned = warned("event=buffered_queue_overflow topic=drops");
     assert_eq!(warned.len(), 1, "{warned:?}");
-    each_knows(&mut oldest);
+    assert_stored_or_dropped(&mut oldest);
 }
 
 /// Asserts that each receipt reports success or a `DropOldest` error.
-fn each_knows(receipts: &mut [Receipt]) {
+fn assert_stored_or_dropped(receipts: &mut [Receipt]) {
     for e in receipts
         .iter_mut()
-        .filter_map(|r| r.wait(PATIENCE).expect("receipt should resolve").err())
+        .filter_map(|r| r.wait(WAIT_TIMEOUT).expect("receipt should resolve").err())
     {
         assert!(
             e.kind() == ErrorKind::Full && e.to_string().contains("DropOldest"),
@@ -383,7 +391,7 @@ fn each_knows(receipts: &mut [Receipt]) {
     }
 }
 
-fn support_two(url: &str) -> Settings {
+fn two_topic_settings(url: &str) -> Settings {
     let topic = || TopicSettings::default().partitions(1).max_len(1_000_000);
     settings(url, "waits", 1).with_topic("drops", topic())
 }
@@ -399,7 +407,7 @@ fn flush_close_and_drop_time_out_during_outage() {
     let server = server();
     let url = server.url();
     let settings = producer("alone").shutdown_timeout(Duration::from_millis(300));
-    let streams = with(&url, "alone", 1, settings);
+    let streams = open_with_producer(&url, "alone", 1, settings);
     server.kill();
     for how in ["close", "drop"] {
         let orders = streams.buffered("alone").unwrap();
@@ -414,7 +422,7 @@ fn flush_close_and_drop_time_out_during_outage() {
             took >= Duration::from_millis(290) && took < MARGIN,
             "{took:?}"
         );
-        assert_eq!(sums(&flushed), [0, 0, 0, 0, 0, 10_001]);
+        assert_eq!(report_counts(&flushed), [0, 0, 0, 0, 0, 10_001]);
         let e = flushed.into_result().unwrap_err();
         assert!(
             e.kind() == ErrorKind::Timeout && e.to_string().contains("10001"),
@@ -425,7 +433,7 @@ fn flush_close_and_drop_time_out_during_outage() {
         let start = Instant::now();
         if how == "close" {
             let closed = orders.close(Duration::from_millis(300));
-            assert_eq!(sums(&closed.report), [0, 0, 0, 0, 10_001, 0]);
+            assert_eq!(report_counts(&closed.report), [0, 0, 0, 0, 10_001, 0]);
             // The report includes the cause.
             let why = closed.report.error.as_ref().expect("a reason");
             assert_eq!(why.kind(), ErrorKind::Connect, "{why}");
@@ -441,19 +449,22 @@ fn flush_close_and_drop_time_out_during_outage() {
                 (e.kind(), e.outcome()),
                 (ErrorKind::Stopped, Outcome::NotApplied)
             );
-            let again = orders.close(PATIENCE);
+            let again = orders.close(WAIT_TIMEOUT);
             assert!(again.report.is_clean() && again.undelivered.is_empty());
-            assert!(orders.flush(PATIENCE).is_clean());
+            assert!(orders.flush(WAIT_TIMEOUT).is_clean());
         } else {
             drop(orders);
-            let mut told = warned("event=buffered_abandoned");
-            told.retain(|line| line.contains("count=10001)"));
-            assert!(told.len() == 1 && told[0].contains("connect"), "{told:?}");
+            let mut warnings = warned("event=buffered_abandoned");
+            warnings.retain(|line| line.contains("count=10001)"));
+            assert!(
+                warnings.len() == 1 && warnings[0].contains("connect"),
+                "{warnings:?}"
+            );
         }
         let took = start.elapsed();
         assert!(took < Duration::from_millis(300) + MARGIN, "{took:?}");
         let e = receipt
-            .wait(PATIENCE)
+            .wait(WAIT_TIMEOUT)
             .expect("receipt should resolve")
             .unwrap_err();
         assert_eq!(
@@ -462,7 +473,7 @@ fn flush_close_and_drop_time_out_during_outage() {
         );
         assert_eq!(status(&streams).queued, 0);
         let ended = || lane_threads("alone").0 == 0;
-        expect("the thread to end", ended);
+        wait_until("the thread to end", ended);
     }
 }
 
@@ -470,20 +481,20 @@ fn flush_close_and_drop_time_out_during_outage() {
 fn close_aborts_unresponsive_connection() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let orders = with(&relay.url(), "orders", 1, producer("orders").max_batch(10))
+    let orders = open_with_producer(&relay.url(), "orders", 1, producer("orders").max_batch(10))
         .buffered("orders")
         .unwrap();
     orders.enqueue(&message("0")).unwrap();
-    assert!(orders.flush(PATIENCE).is_clean());
-    relay.fault_existing(Way::Replies, Fault::BlackHole);
+    assert!(orders.flush(WAIT_TIMEOUT).is_clean());
+    relay.fault_existing(Direction::Replies, Fault::BlackHole);
     for n in 1..=25 {
         orders.enqueue(&message(&n.to_string())).unwrap();
     }
-    expect("the first batch", || length(&server, "orders", 0) > 1);
+    wait_until("the first batch", || length(&server, "orders", 0) > 1);
     let start = Instant::now();
     let closed = orders.close(Duration::from_millis(200));
     assert!(start.elapsed() < MARGIN);
-    let [stored, refused, unknown, dropped, returned, queued] = sums(&closed.report);
+    let [stored, refused, unknown, dropped, returned, queued] = report_counts(&closed.report);
     assert_eq!((stored, refused, dropped, queued), (0, 0, 0, 0));
     assert_eq!(unknown + returned, 25);
     assert_eq!(unknown + 1, length(&server, "orders", 0).cast_unsigned());
@@ -500,31 +511,31 @@ fn close_aborts_unresponsive_connection() {
 fn lost_replies_report_unknown_and_are_not_resent() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let orders = with(&relay.url(), "orders", 1, producer("orders"))
+    let orders = open_with_producer(&relay.url(), "orders", 1, producer("orders"))
         .buffered("orders")
         .unwrap();
     orders.enqueue(&message("0")).unwrap();
-    assert!(orders.flush(PATIENCE).is_clean());
-    relay.fault_existing(Way::Replies, Fault::Swallow);
+    assert!(orders.flush(WAIT_TIMEOUT).is_clean());
+    relay.fault_existing(Direction::Replies, Fault::Swallow);
     let mut receipts: Vec<_> = (1..=20)
         .map(|n: u32| orders.enqueue_tracked(&message(&n.to_string())).unwrap())
         .collect();
-    expect("the batch to be stored", || {
+    wait_until("the batch to be stored", || {
         length(&server, "orders", 0) > 1
     });
     relay.close();
     orders.enqueue(&message("21")).unwrap();
-    let flushed = orders.flush(PATIENCE);
+    let flushed = orders.flush(WAIT_TIMEOUT);
     assert_eq!(flushed.stored + flushed.unknown, 21, "{flushed:?}");
     assert!(flushed.unknown > 0 && flushed.stored > 0);
     assert_eq!(flushed.error.unwrap().outcome(), Outcome::Unknown);
     let unknown = receipts
         .iter_mut()
-        .filter_map(|r| r.wait(PATIENCE).expect("receipt should resolve").err());
+        .filter_map(|r| r.wait(WAIT_TIMEOUT).expect("receipt should resolve").err());
     assert!(unknown.count() as u64 == flushed.unknown);
     let numbers = numbers(&server, "orders", 0);
     assert!(
-        rises(&numbers) && numbers.last() == Some(&21),
+        is_increasing(&numbers) && numbers.last() == Some(&21),
         "{numbers:?}"
     );
 }
@@ -532,10 +543,10 @@ fn lost_replies_report_unknown_and_are_not_resent() {
 #[test]
 fn transient_rejections_are_retried_in_order() {
     let server = server();
-    let streams = with(&server.url(), "later", 2, producer("later").max_batch(10));
+    let streams = open_with_producer(&server.url(), "later", 2, producer("later").max_batch(10));
     let orders = streams.buffered("later").unwrap();
     orders.enqueue(&message("0")).unwrap();
-    assert!(orders.flush(PATIENCE).is_clean());
+    assert!(orders.flush(WAIT_TIMEOUT).is_clean());
     let memory = |bytes: &str| {
         server
             .command(&["CONFIG", "SET", "maxmemory", bytes])
@@ -544,17 +555,20 @@ fn transient_rejections_are_retried_in_order() {
     memory("1");
     for n in 1..=100 {
         let body = n.to_string();
-        let m = Outgoing::new("T", &body).partition(n % 2);
+        let m = Record::new("T", &body).partition(n % 2);
         orders.enqueue(&m).unwrap();
     }
     let waiting = orders.flush(Duration::from_millis(200));
-    assert_eq!(sums(&waiting), [0, 0, 0, 0, 0, 100], "{waiting:?}");
+    assert_eq!(report_counts(&waiting), [0, 0, 0, 0, 0, 100], "{waiting:?}");
     memory("0");
-    assert_eq!(sums(&orders.flush(PATIENCE)), [100, 0, 0, 0, 0, 0]);
+    assert_eq!(
+        report_counts(&orders.flush(WAIT_TIMEOUT)),
+        [100, 0, 0, 0, 0, 0]
+    );
     let all: Vec<_> = (0..2)
         .flat_map(|p| {
             let numbers = numbers(&server, "later", p);
-            assert!(rises(&numbers), "{numbers:?}");
+            assert!(is_increasing(&numbers), "{numbers:?}");
             numbers
         })
         .collect();
@@ -572,7 +586,7 @@ fn transient_rejections_are_retried_in_order() {
 fn retry_never_reorders_messages() {
     // Reject most attempts for every third message.
     let mut n = 0u64;
-    let stub = answering(move |args| {
+    let stub = xadd_stub(move |args| {
         let body = args
             .iter()
             .position(|a| a == b"b")
@@ -581,22 +595,22 @@ fn retry_never_reorders_messages() {
         let body: u64 = String::from_utf8(body).unwrap().parse().unwrap();
         n += 1;
         if body % 3 == 2 && !n.is_multiple_of(5) {
-            return Answer::Reply(Reply::Error("OOM command not allowed".into()));
+            return StubResponse::Reply(Reply::Error("OOM command not allowed".into()));
         }
-        Answer::Reply(Reply::bulk(format!("{n}-{body}")))
+        StubResponse::Reply(Reply::bulk(format!("{n}-{body}")))
     });
-    let orders = with(&stub.url(), "orders", 1, producer("orders").max_batch(7))
+    let orders = open_with_producer(&stub.url(), "orders", 1, producer("orders").max_batch(7))
         .buffered("orders")
         .unwrap();
     let mut receipts: Vec<_> = (0..60)
         .map(|n: u32| orders.enqueue_tracked(&message(&n.to_string())).unwrap())
         .collect();
-    let flushed = orders.flush(PATIENCE);
+    let flushed = orders.flush(WAIT_TIMEOUT);
     assert_eq!(flushed.stored + flushed.refused, 60, "{flushed:?}");
     assert!(flushed.refused > 0 && flushed.stored >= 40);
     let ids: Vec<_> = receipts
         .iter_mut()
-        .filter_map(|r| r.wait(PATIENCE).expect("receipt should resolve").ok())
+        .filter_map(|r| r.wait(WAIT_TIMEOUT).expect("receipt should resolve").ok())
         .collect();
     assert_eq!(ids.len() as u64, flushed.stored);
     assert!(
@@ -605,7 +619,7 @@ fn retry_never_reorders_messages() {
     );
     let mut refused = receipts
         .iter_mut()
-        .filter_map(|r| r.wait(PATIENCE).expect("receipt should resolve").err());
+        .filter_map(|r| r.wait(WAIT_TIMEOUT).expect("receipt should resolve").err());
     assert!(refused.all(|e| {
         e.outcome() == Outcome::NotApplied && e.to_string().contains("a later message")
     }));
@@ -615,7 +629,7 @@ fn retry_never_reorders_messages() {
 fn retries_stop_after_retry_for() {
     let server = server();
     let settings = producer("orders").retry_for(Duration::from_millis(100));
-    let orders = with(&server.url(), "orders", 1, settings)
+    let orders = open_with_producer(&server.url(), "orders", 1, settings)
         .buffered("orders")
         .unwrap();
     server
@@ -624,8 +638,8 @@ fn retries_stop_after_retry_for() {
     for n in 0..10 {
         orders.enqueue(&message(&n.to_string())).unwrap();
     }
-    let flushed = orders.flush(PATIENCE);
-    assert_eq!(sums(&flushed), [0, 10, 0, 0, 0, 0], "{flushed:?}");
+    let flushed = orders.flush(WAIT_TIMEOUT);
+    assert_eq!(report_counts(&flushed), [0, 10, 0, 0, 0, 0], "{flushed:?}");
     assert_eq!(flushed.error.unwrap().server_code(), Some("OOM"));
 }
 
@@ -634,7 +648,7 @@ fn oversized_message_does_not_fail_its_batch() {
     let server = server();
     let set = ["CONFIG", "SET", "proto-max-bulk-len", "1mb"];
     server.command(&set).unwrap();
-    let streams = with(&server.url(), "orders", 1, producer("orders"));
+    let streams = open_with_producer(&server.url(), "orders", 1, producer("orders"));
     let orders = streams.buffered("orders").unwrap();
     let large = "x".repeat(3 << 20);
     let mut all = Vec::new();
@@ -643,25 +657,25 @@ fn oversized_message_does_not_fail_its_batch() {
         let m = message(if n == 15 { &large } else { &body });
         all.push(orders.enqueue_tracked(&m).unwrap());
     }
-    let flushed = orders.flush(PATIENCE);
-    assert_eq!(sums(&flushed), [29, 1, 0, 0, 0, 0], "{flushed:?}");
+    let flushed = orders.flush(WAIT_TIMEOUT);
+    assert_eq!(report_counts(&flushed), [29, 1, 0, 0, 0, 0], "{flushed:?}");
     let e = all[15]
-        .wait(PATIENCE)
+        .wait(WAIT_TIMEOUT)
         .expect("receipt should resolve")
         .unwrap_err();
     assert_eq!(e.outcome(), Outcome::NotApplied, "{e}");
     let numbers = numbers(&server, "orders", 0);
-    assert!(numbers.len() == 29 && rises(&numbers));
+    assert!(numbers.len() == 29 && is_increasing(&numbers));
     let too_large = "x".repeat((64 << 20) + 1);
     let e = orders.enqueue(&message(&too_large)).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::TooLarge);
-    let e = orders.enqueue(&Outgoing::new("", "B")).unwrap_err();
+    let e = orders.enqueue(&Record::new("", "B")).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Argument);
 }
 
 #[test]
 fn receipts_stay_accurate_across_server_kills() {
-    listen_to_the_log();
+    capture_logs();
     // With `appendfsync always`, acknowledged writes survive a kill.
     let builder = PrivateServer::builder().tcp().aof(Aof::Always);
     let server = builder.start().unwrap();
@@ -669,16 +683,16 @@ fn receipts_stay_accurate_across_server_kills() {
         .max_batch(100)
         .max_queue(2000)
         .max_wait(Duration::ZERO);
-    let streams = with(&server.tcp_url(), "ticks", 2, settings);
+    let streams = open_with_producer(&server.tcp_url(), "ticks", 2, settings);
     let ticks = streams.buffered("ticks").unwrap();
-    let (enqueued, over) = (AtomicU64::new(0), AtomicBool::new(false));
+    let (enqueued, stop_flag) = (AtomicU64::new(0), AtomicBool::new(false));
     let mut receipts = thread::scope(|s| {
         let writer = s.spawn(|| {
             let mut receipts = Vec::new();
-            while !over.load(Relaxed) {
+            while !stop_flag.load(Relaxed) {
                 let n = enqueued.load(Relaxed);
                 let body = n.to_string();
-                let m = Outgoing::new("Tick", &body).partition((n % 2) as u32);
+                let m = Record::new("Tick", &body).partition((n % 2) as u32);
                 receipts.push(ticks.enqueue_tracked(&m).unwrap());
                 enqueued.fetch_add(1, Relaxed);
             }
@@ -686,20 +700,20 @@ fn receipts_stay_accurate_across_server_kills() {
         });
         let more = || {
             let start = enqueued.load(Relaxed);
-            expect("more messages", || enqueued.load(Relaxed) > start + 3000);
+            wait_until("more messages", || enqueued.load(Relaxed) > start + 3000);
         };
-        let over = Over(&over);
+        let stop_guard = StopOnDrop(&stop_flag);
         for _ in 0..3 {
             more();
             server.kill();
             server.restart().unwrap();
         }
         more();
-        drop(over);
+        drop(stop_guard);
         writer.join().unwrap()
     });
-    let flushed = ticks.flush(PATIENCE);
-    let [stored, refused, unknown, dropped, returned, queued] = sums(&flushed);
+    let flushed = ticks.flush(WAIT_TIMEOUT);
+    let [stored, refused, unknown, dropped, returned, queued] = report_counts(&flushed);
     assert_eq!(
         (refused, dropped, returned, queued),
         (0, 0, 0, 0),
@@ -711,11 +725,11 @@ fn receipts_stay_accurate_across_server_kills() {
         "at most one unknown batch per kill: {flushed:?}"
     );
 
-    let told: Vec<_> = receipts
+    let results: Vec<_> = receipts
         .iter_mut()
-        .map(|r| r.wait(PATIENCE).expect("receipt should resolve"))
+        .map(|r| r.wait(WAIT_TIMEOUT).expect("receipt should resolve"))
         .collect();
-    assert_eq!(told.iter().filter(|r| r.is_ok()).count() as u64, stored);
+    assert_eq!(results.iter().filter(|r| r.is_ok()).count() as u64, stored);
     let mut kept = BTreeMap::new();
     for p in 0..2 {
         let all = entries(&server, "ticks", p);
@@ -727,8 +741,8 @@ fn receipts_stay_accurate_across_server_kills() {
         );
         kept.extend(all);
     }
-    for (n, told) in told.iter().enumerate() {
-        match (told, kept.get(&(n as u64))) {
+    for (n, result) in results.iter().enumerate() {
+        match (result, kept.get(&(n as u64))) {
             (Ok(id), Some(there)) => assert_eq!(&id.to_string(), there),
             (Ok(id), None) => panic!("{n} was acknowledged as {id} but is missing"),
             (Err(e), _) => assert_eq!(e.outcome(), Outcome::Unknown),
@@ -739,7 +753,7 @@ fn receipts_stay_accurate_across_server_kills() {
 #[test]
 fn handles_share_one_queue_per_topic_until_closed() {
     let server = server();
-    let streams = with(
+    let streams = open_with_producer(
         &server.url(),
         "solo",
         1,
@@ -751,12 +765,12 @@ fn handles_share_one_queue_per_topic_until_closed() {
     );
     a.enqueue(&message("0")).unwrap();
     b.enqueue(&message("1")).unwrap();
-    assert!(a.flush(PATIENCE).is_clean());
+    assert!(a.flush(WAIT_TIMEOUT).is_clean());
     assert_eq!(connections(&server, "streams-pump").len(), 1);
     assert_eq!(lane_threads("solo").0, 1);
     drop(a);
     b.enqueue(&message("2")).unwrap();
-    assert!(b.close(PATIENCE).report.is_clean());
+    assert!(b.close(WAIT_TIMEOUT).report.is_clean());
     let c = streams.buffered("solo").unwrap();
     c.enqueue(&message("3")).unwrap();
     drop(c);
@@ -765,7 +779,7 @@ fn handles_share_one_queue_per_topic_until_closed() {
         [0, 1, 2, 3],
         "drop flushes the queue"
     );
-    expect("the thread and connection to close", || {
+    wait_until("the thread and connection to close", || {
         connections(&server, "streams-pump").is_empty() && lane_threads("solo").0 == 0
     });
 }
@@ -774,19 +788,19 @@ fn handles_share_one_queue_per_topic_until_closed() {
 fn queued_messages_can_be_reclaimed_and_enqueued_again() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let streams = with(&relay.url(), "orders", 4, producer("orders").max_batch(3));
+    let streams = open_with_producer(&relay.url(), "orders", 4, producer("orders").max_batch(3));
     let orders = streams.buffered("orders").unwrap();
     relay.refuse_new(true).unwrap();
     relay.reset();
     for n in 0..10 {
         let body = n.to_string();
-        let m = Outgoing::new("T", &body)
+        let m = Record::new("T", &body)
             .key("k")
             .header("n", &body)
             .correlation_id("c");
         orders.enqueue(&m).unwrap();
     }
-    expect("a batch in flight", || {
+    wait_until("a batch in flight", || {
         orders.flush(Duration::from_millis(1)).queued == 10
     });
     let mut back = Vec::new();
@@ -801,7 +815,10 @@ fn queued_messages_can_be_reclaimed_and_enqueued_again() {
     for m in &back {
         orders.enqueue(&m.message()).unwrap();
     }
-    assert_eq!(sums(&orders.flush(PATIENCE)), [10, 0, 0, 0, 0, 0]);
+    assert_eq!(
+        report_counts(&orders.flush(WAIT_TIMEOUT)),
+        [10, 0, 0, 0, 0, 0]
+    );
     let all: Vec<_> = (0..4).flat_map(|p| entries(&server, "orders", p)).collect();
     assert_eq!(all.len(), 10);
     assert!(all.iter().enumerate().all(|(n, (_, f))| {
@@ -820,8 +837,8 @@ fn queued_and_returned_messages_are_reported_as_errors() {
     let orders = streams.buffered("orders").unwrap();
     let other = orders.clone();
     orders.enqueue(&message("0")).unwrap();
-    let mut said = String::new();
-    expect("the reason", || {
+    let mut error_text = String::new();
+    wait_until("the reason", || {
         let e = orders
             .flush(Duration::from_millis(10))
             .into_result()
@@ -831,13 +848,16 @@ fn queued_and_returned_messages_are_reported_as_errors() {
             (ErrorKind::Timeout, true),
             "{e}"
         );
-        said = e.to_string();
-        said.contains(&relay.addr().to_string())
+        error_text = e.to_string();
+        error_text.contains(&relay.addr().to_string())
     });
-    assert!(said.contains("1 message(s) still queued"), "{said}");
+    assert!(
+        error_text.contains("1 message(s) still queued"),
+        "{error_text}"
+    );
     let closed = orders.close(Duration::ZERO);
     assert_eq!((closed.report.returned, closed.undelivered.len()), (1, 1));
-    for report in [closed.report, other.flush(PATIENCE)] {
+    for report in [closed.report, other.flush(WAIT_TIMEOUT)] {
         assert!(!report.is_clean());
         let e = report.into_result().unwrap_err();
         assert_eq!(
@@ -860,26 +880,29 @@ fn temporary_auth_failure_loses_no_messages() {
     let streams = Streams::open(all).unwrap();
     let orders = streams.buffered("orders").unwrap();
     orders.enqueue(&message("0")).unwrap();
-    assert!(orders.flush(PATIENCE).is_clean());
+    assert!(orders.flush(WAIT_TIMEOUT).is_clean());
     user(&["resetpass", ">new"]).unwrap();
     server.command(&["CLIENT", "KILL", "USER", "app"]).unwrap();
     for n in 1..100 {
         orders.enqueue(&message(&n.to_string())).unwrap();
     }
     let mut e = None;
-    expect("the authentication error", || {
+    wait_until("the authentication error", || {
         let flushed = orders.flush(Duration::from_millis(10));
-        assert_eq!(sums(&flushed), [0, 0, 0, 0, 0, 99], "{flushed:?}");
+        assert_eq!(report_counts(&flushed), [0, 0, 0, 0, 0, 99], "{flushed:?}");
         e = flushed.error;
         e.is_some()
     });
     let e = e.unwrap();
-    assert_eq!(e.server_class(), Some(ServerClass::Auth), "{e}");
+    assert_eq!(e.server_error_kind(), Some(ServerErrorKind::Auth), "{e}");
     assert!(!e.to_string().contains("old"), "{e}");
     user(&["resetpass", ">old"]).unwrap();
-    assert_eq!(sums(&orders.flush(PATIENCE)), [99, 0, 0, 0, 0, 0]);
+    assert_eq!(
+        report_counts(&orders.flush(WAIT_TIMEOUT)),
+        [99, 0, 0, 0, 0, 0]
+    );
     let all = numbers(&server, "orders", 0);
-    assert!(all.len() == 100 && rises(&all));
+    assert!(all.len() == 100 && is_increasing(&all));
 }
 
 #[test]
@@ -890,13 +913,13 @@ fn logger_can_enqueue_to_the_publisher_that_is_logging() {
         .max_queue(10)
         .max_batch(2)
         .drop_oldest(true);
-    let all = support_two(&relay.url()).publish_timeout(Duration::from_millis(100));
+    let all = two_topic_settings(&relay.url()).publish_timeout(Duration::from_millis(100));
     let streams = Streams::open(all.with_producer(settings)).unwrap();
     relay.refuse_new(true).unwrap();
     relay.reset();
     let lines = streams.buffered("lines").unwrap();
-    let (log, told) = (lines.clone(), std::sync::Arc::new(AtomicU64::new(0)));
-    let counter = told.clone();
+    let (log, retry_logs) = (lines.clone(), std::sync::Arc::new(AtomicU64::new(0)));
+    let counter = retry_logs.clone();
     on_log(move |line| {
         if line.contains("event=buffered_") && line.contains("topic=lines") {
             for _ in 0..10 {
@@ -912,10 +935,10 @@ fn logger_can_enqueue_to_the_publisher_that_is_logging() {
     for n in 0..20 {
         lines.enqueue(&message(&n.to_string())).unwrap();
     }
-    expect("the outage to be logged", || told.load(Relaxed) > 0);
+    wait_until("the outage to be logged", || retry_logs.load(Relaxed) > 0);
     relay.refuse_new(false).unwrap();
-    assert_eq!(lines.flush(PATIENCE).queued, 0);
-    assert_eq!(lines.close(PATIENCE).report.queued, 0);
+    assert_eq!(lines.flush(WAIT_TIMEOUT).queued, 0);
+    assert_eq!(lines.close(WAIT_TIMEOUT).report.queued, 0);
 }
 
 #[test]
@@ -923,40 +946,40 @@ fn enqueues_racing_with_close_are_all_accounted_for() {
     let server = server();
     for round in 0..8 {
         let settings = producer("orders").max_queue(20).max_batch(7);
-        let streams = with(
+        let streams = open_with_producer(
             &server.url(),
             "orders",
             2,
             settings.drop_oldest(round % 2 == 0),
         );
         let orders = streams.buffered("orders").unwrap();
-        let (watch, taken) = (orders.clone(), AtomicU64::new(0));
+        let (watch, accepted) = (orders.clone(), AtomicU64::new(0));
         let undelivered = thread::scope(|s| {
             for _ in 0..4 {
-                let (orders, taken) = (orders.clone(), &taken);
+                let (orders, accepted) = (orders.clone(), &accepted);
                 s.spawn(move || {
                     let e = loop {
                         match orders.enqueue(&message("b")) {
-                            Ok(()) => taken.fetch_add(1, Relaxed),
+                            Ok(()) => accepted.fetch_add(1, Relaxed),
                             Err(e) => break e,
                         };
                     };
                     assert_eq!(e.kind(), ErrorKind::Stopped, "{e}");
                 });
             }
-            expect("messages", || taken.load(Relaxed) > 500);
+            wait_until("messages", || accepted.load(Relaxed) > 500);
             orders.close(Duration::ZERO).undelivered.len() as u64
         });
-        let report = watch.flush(PATIENCE);
-        let [stored, refused, unknown, dropped, returned, queued] = sums(&report);
+        let report = watch.flush(WAIT_TIMEOUT);
+        let [stored, refused, unknown, dropped, returned, queued] = report_counts(&report);
         assert_eq!((refused, queued), (0, 0), "{report:?}");
         assert_eq!(
             stored + unknown + dropped + returned,
-            taken.load(Relaxed),
+            accepted.load(Relaxed),
             "{report:?}"
         );
         assert_eq!(returned, undelivered, "close returns all unsent messages");
-        let again = orders.close(PATIENCE).undelivered;
+        let again = orders.close(WAIT_TIMEOUT).undelivered;
         assert!(again.is_empty(), "nothing is accepted after close");
         let status = status(&streams);
         assert_eq!(

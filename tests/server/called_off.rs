@@ -6,20 +6,20 @@ use parking_lot::Mutex;
 use streamlane::{testing::PrivateServer, *};
 
 use crate::{
-    looking::{add_many, made},
+    looking::{add_many, admin_with_topic},
     support::*,
 };
 
 /// Records progress callbacks.
 #[derive(Clone, Default)]
-struct Told(Arc<Mutex<Vec<u64>>>);
+struct ProgressLog(Arc<Mutex<Vec<u64>>>);
 
-impl Told {
+impl ProgressLog {
     /// Returns an `Admin` whose operations are cancelled once progress reaches `at`.
-    fn ending(&self, admin: &Admin, at: u64) -> Admin {
-        let told = self.clone();
+    fn cancelling_at(&self, admin: &Admin, at: u64) -> Admin {
+        let progress = self.clone();
         admin.on_progress(move |done| {
-            told.0.lock().push(done);
+            progress.0.lock().push(done);
             done < at
         })
     }
@@ -27,10 +27,10 @@ impl Told {
     /// Takes the recorded values and asserts that they start at 0 and never decrease.
     #[track_caller]
     fn take(&self) -> Vec<u64> {
-        let told = std::mem::take(&mut *self.0.lock());
-        assert_eq!(told.first(), Some(&0));
-        assert!(told.is_sorted(), "{told:?}");
-        told
+        let progress = std::mem::take(&mut *self.0.lock());
+        assert_eq!(progress.first(), Some(&0));
+        assert!(progress.is_sorted(), "{progress:?}");
+        progress
     }
 }
 
@@ -41,12 +41,12 @@ fn int(server: &PrivateServer, command: &str) -> u64 {
 }
 
 /// Creates a single-partition topic with identical dead letters for consumer `c`.
-fn with_letters(server: &PrivateServer, topic: &str, letters: usize) -> Admin {
+fn with_dead_letters(server: &PrivateServer, topic: &str, letters: usize) -> Admin {
     let streams = open(&server.url(), topic, 1);
     publish(&streams, topic, 0..1);
-    let consumer = streams.consumer(topic).name("c").park(0);
+    let consumer = streams.consumer(topic).name("c").dead_letter_after(0);
     let consumer = consumer.messages(|_| |_: &Message<'_>| Err("no luck".into()));
-    consumer.start().unwrap().drain(PATIENCE).unwrap();
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     let key = format!("re:d:{{{topic}}}:c");
     let first = server.command(&["XRANGE", &key, "-", "+"]).unwrap();
     let fields = first.items()[0].items()[1].items();
@@ -61,15 +61,19 @@ fn with_letters(server: &PrivateServer, topic: &str, letters: usize) -> Admin {
 #[test]
 fn dead_letter_replay_and_delete_stop_when_cancelled() {
     let server = server();
-    let admin = with_letters(&server, "off-letters", 1200);
-    let told = Told::default();
+    let admin = with_dead_letters(&server, "off-letters", 1200);
+    let progress = ProgressLog::default();
     let all = ReplayTo::EveryConsumerOfTheTopic;
     for (round, replayed, before) in [(1, 3, 0), (2, 2, 3)] {
-        let letters = told.ending(&admin, before + replayed);
+        let letters = progress.cancelling_at(&admin, before + replayed);
         let letters = letters.dead_letters("off-letters", "c");
         let done = letters.replay_all(all, 1000).unwrap();
-        assert_eq!((done.replayed, done.before), (replayed, before), "{round}");
-        assert_eq!(told.take().last(), Some(&(before + replayed)));
+        assert_eq!(
+            (done.replayed, done.already_replayed),
+            (replayed, before),
+            "{round}"
+        );
+        assert_eq!(progress.take().last(), Some(&(before + replayed)));
         let there = int(&server, "XLEN re:s:{off-letters}:0");
         assert_eq!(
             there,
@@ -77,32 +81,34 @@ fn dead_letter_replay_and_delete_stop_when_cancelled() {
             "the report should match the stream length"
         );
     }
-    let letters = told.ending(&admin, 500).dead_letters("off-letters", "c");
+    let letters = progress
+        .cancelling_at(&admin, 500)
+        .dead_letters("off-letters", "c");
     assert_eq!(letters.delete_all().unwrap(), 500);
-    assert_eq!(told.take().last(), Some(&500));
+    assert_eq!(progress.take().last(), Some(&500));
     assert_eq!(int(&server, "XLEN re:d:{off-letters}:c"), 700);
-    let letters = told
-        .ending(&admin, u64::MAX)
+    let letters = progress
+        .cancelling_at(&admin, u64::MAX)
         .dead_letters("off-letters", "c");
     assert_eq!(letters.delete_all().unwrap(), 700);
-    assert!(told.take().contains(&500));
+    assert!(progress.take().contains(&500));
 }
 
 #[test]
 fn trim_and_topic_delete_stop_when_cancelled() {
     let server = server();
-    let admin = made(&server, "off-topic", 2);
+    let admin = admin_with_topic(&server, "off-topic", 2);
     let lengths = || [0, 1].map(|p| int(&server, &format!("XLEN re:s:{{off-topic}}:{p}")));
     for p in 0..2 {
         add_many(&server, &format!("re:s:{{off-topic}}:{p}"), 0..5000);
     }
-    let told = Told::default();
+    let progress = ProgressLog::default();
     let trim = |at| {
-        let admin = told.ending(&admin, at);
+        let admin = progress.cancelling_at(&admin, at);
         let done = admin.trim("off-topic", TrimTo::Length(1000)).apply();
         let done = done.unwrap().into_iter();
         let done: Vec<_> = done.map(|p| (p.partition, p.trimmed)).collect();
-        (told.take(), done)
+        (progress.take(), done)
     };
     assert_eq!((trim(0), lengths()), ((vec![0], vec![]), [5000, 5000]));
     let (steps, done) = (vec![0, 1000, 2000], vec![(0, 2000)]);
@@ -118,10 +124,16 @@ fn trim_and_topic_delete_stop_when_cancelled() {
         int(&server, &format!("APPEND re:x:{{off-topic}}:{n:032x} x"));
     }
     let all = int(&server, "DBSIZE");
-    let delete = |at| told.ending(&admin, at).delete("off-topic").force().apply();
+    let delete = |at| {
+        progress
+            .cancelling_at(&admin, at)
+            .delete("off-topic")
+            .force()
+            .apply()
+    };
     let deleted = delete(100).unwrap();
     assert!((100..all).contains(&deleted), "{deleted} of {all}");
-    assert_eq!(told.take().last(), Some(&deleted));
+    assert_eq!(progress.take().last(), Some(&deleted));
     assert_eq!(int(&server, "DBSIZE"), all - deleted);
     assert_eq!(
         int(&server, "EXISTS re:m:{off-topic}"),
@@ -136,18 +148,18 @@ fn trim_and_topic_delete_stop_when_cancelled() {
 #[test]
 fn reset_stops_when_cancelled() {
     let server = server();
-    let admin = made(&server, "off-reset", 3);
+    let admin = admin_with_topic(&server, "off-reset", 3);
     for p in 0..3 {
         add_many(&server, &format!("re:s:{{off-reset}}:{p}"), 0..10);
     }
-    let told = Told::default();
+    let progress = ProgressLog::default();
     let reset = |at, consumer| {
-        let admin = told.ending(&admin, at);
+        let admin = progress.cancelling_at(&admin, at);
         let reset = admin
             .reset("off-reset", consumer, ResetTo::End)
             .create()
             .force();
-        let moved = reset.pending(Pending::Drop).apply().unwrap();
+        let moved = reset.pending(PendingPolicy::Drop).apply().unwrap();
         moved.iter().map(|(p, _)| *p).collect::<Vec<_>>()
     };
     // An ordered consumer is reset atomically across partitions.
@@ -165,16 +177,16 @@ fn reset_stops_when_cancelled() {
     recording(queue, &seen)
         .start()
         .unwrap()
-        .drain(PATIENCE)
+        .drain(WAIT_TIMEOUT)
         .unwrap();
     let start = admin.reset("off-reset", "queue", ResetTo::Start);
-    start.force().pending(Pending::Drop).apply().unwrap();
-    let admin = told.ending(&admin, 2);
-    told.0.lock().clear();
+    start.force().pending(PendingPolicy::Drop).apply().unwrap();
+    let admin = progress.cancelling_at(&admin, 2);
+    progress.0.lock().clear();
     let end = admin.reset("off-reset", "queue", ResetTo::End).force();
-    let moved = end.pending(Pending::Drop).apply().unwrap();
+    let moved = end.pending(PendingPolicy::Drop).apply().unwrap();
     assert_eq!(moved.len(), 2);
-    assert_eq!(told.take(), [0, 1, 2]);
+    assert_eq!(progress.take(), [0, 1, 2]);
     let at = |p: u32| {
         let groups = ["XINFO", "GROUPS", &format!("re:s:{{off-reset}}:{p}")];
         let group = server.command(&groups).unwrap().items()[0].items().to_vec();

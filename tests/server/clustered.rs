@@ -8,12 +8,12 @@ use std::{
 };
 
 use streamlane::{
-    Command, Delivery, ErrorKind, Outcome, Outgoing, Settings, Status, Streams, TopicSettings,
+    Command, Delivery, ErrorKind, Outcome, Record, Settings, Status, Streams, TopicSettings,
     testing::{PrivateCluster, PrivateServer, eventually},
 };
 
 use crate::{
-    every_way::{Plain, every_way},
+    every_way::{TestMessage, publish_apis},
     support::*,
 };
 
@@ -22,7 +22,7 @@ const LONG: Duration = Duration::from_mins(1);
 const TOPICS: [&str; 4] = ["orders", "payments", "audit", "clicks"];
 
 fn open_all(cluster: &PrivateCluster) -> Streams {
-    listen_to_the_log();
+    capture_logs();
     let of = TopicSettings::default().partitions(2).max_len(1_000_000);
     let topic = |all: Settings, name| all.with_topic(name, of.clone());
     let settings = Settings::default().connection_string(cluster.url());
@@ -65,7 +65,7 @@ fn topics_are_routed_to_their_slot_owners() {
 
 /// Publishes through every API while `disturb` runs. Asserts that no publish fails, that a work
 /// queue receives every message, and that an ordered consumer receives them in key order.
-pub(crate) fn publish_through(cluster: &PrivateCluster, disturb: impl FnOnce()) {
+pub(crate) fn publish_during(cluster: &PrivateCluster, disturb: impl FnOnce()) {
     let streams = open_all(cluster);
     let [ordered, shared] = [Seen::default(), Seen::default()];
     let billing = recording(streams.consumer("orders").name("billing"), &ordered);
@@ -74,13 +74,13 @@ pub(crate) fn publish_through(cluster: &PrivateCluster, disturb: impl FnOnce()) 
     let queue = recording(queue.delivery(Delivery::WorkQueue), &shared);
     let queue = queue.start().unwrap();
     let stop = AtomicBool::new(false);
-    let ways = every_way(&streams, "orders").len();
-    let publish = |way: usize| {
-        let (name, send) = every_way(&streams, "orders").swap_remove(way);
+    let apis = publish_apis(&streams, "orders").len();
+    let publish = |api: usize| {
+        let (name, send) = publish_apis(&streams, "orders").swap_remove(api);
         let mut sent = Vec::new();
         while sent.is_empty() || !stop.load(Relaxed) {
             let body = format!("{name} {:06}", sent.len());
-            let message = Plain {
+            let message = TestMessage {
                 key: name,
                 body: &body,
                 partition: None,
@@ -92,7 +92,7 @@ pub(crate) fn publish_through(cluster: &PrivateCluster, disturb: impl FnOnce()) 
     };
     let publish = &publish;
     let sent: Vec<Vec<String>> = thread::scope(|s| {
-        let threads: Vec<_> = (0..ways).map(|way| s.spawn(move || publish(way))).collect();
+        let threads: Vec<_> = (0..apis).map(|api| s.spawn(move || publish(api))).collect();
         let disturbed = catch_unwind(AssertUnwindSafe(|| {
             ordered.wait_for(1);
             disturb();
@@ -106,10 +106,10 @@ pub(crate) fn publish_through(cluster: &PrivateCluster, disturb: impl FnOnce()) 
     }
     let (ordered, shared) = (ordered.all(), sorted(shared.all()));
     for sent in sent {
-        let way = sent[0].rsplit_once(' ').unwrap().0;
-        let mut read: Vec<_> = ordered.iter().filter(|b| b.starts_with(way)).collect();
+        let api = sent[0].rsplit_once(' ').unwrap().0;
+        let mut read: Vec<_> = ordered.iter().filter(|b| b.starts_with(api)).collect();
         read.dedup();
-        assert_eq!(read, sent.iter().collect::<Vec<_>>(), "{way}");
+        assert_eq!(read, sent.iter().collect::<Vec<_>>(), "{api}");
         let missing = sent.iter().find(|body| shared.binary_search(body).is_err());
         assert_eq!(missing, None, "the work queue missed a message");
     }
@@ -118,7 +118,7 @@ pub(crate) fn publish_through(cluster: &PrivateCluster, disturb: impl FnOnce()) 
 #[test]
 fn slot_migration_loses_no_messages() {
     let cluster = PrivateCluster::start(3, 0).unwrap();
-    publish_through(&cluster, || {
+    publish_during(&cluster, || {
         for _ in 0..2 {
             for node in cluster.nodes() {
                 if cluster.owner("{orders}").unwrap().port() != node.port() {
@@ -132,7 +132,7 @@ fn slot_migration_loses_no_messages() {
 #[test]
 fn manual_failover_loses_no_messages() {
     let cluster = PrivateCluster::start(3, 1).unwrap();
-    publish_through(&cluster, || {
+    publish_during(&cluster, || {
         for _ in 0..2 {
             let old = cluster.owner("{orders}").unwrap();
             let id = old.command(&["CLUSTER", "MYID"]).unwrap().text();
@@ -146,7 +146,7 @@ fn manual_failover_loses_no_messages() {
                 eventually(Duration::from_secs(5), owner)
             };
             assert!(eventually(LONG, has_taken_over));
-            cluster.heal().unwrap();
+            cluster.wait_healthy().unwrap();
         }
     });
 }
@@ -203,7 +203,7 @@ pub(crate) fn cluster_of_one_with(lines: &[&str]) -> PrivateServer {
     server
         .command(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"])
         .unwrap();
-    expect("the cluster state to be ok", || {
+    wait_until("the cluster state to be ok", || {
         let info = server.command(&["CLUSTER", "INFO"]).unwrap().text();
         info.contains("cluster_state:ok")
     });
@@ -212,7 +212,7 @@ pub(crate) fn cluster_of_one_with(lines: &[&str]) -> PrivateServer {
 
 #[test]
 fn clients_recover_from_clusterdown() {
-    listen_to_the_log();
+    capture_logs();
     let server = cluster_of_one();
     let streams = open(&server.url(), "r120", 1);
     let seen = Seen::default();
@@ -227,7 +227,7 @@ fn clients_recover_from_clusterdown() {
     // One unassigned slot takes the whole cluster down.
     server.command(&["CLUSTER", "DELSLOTS", "7"]).unwrap();
     let refused = || publisher.publish("k", "T", "meanwhile").unwrap_err();
-    expect("CLUSTERDOWN", || {
+    wait_until("CLUSTERDOWN", || {
         refused().to_string().contains("CLUSTERDOWN")
     });
     let e = refused();
@@ -242,21 +242,21 @@ fn clients_recover_from_clusterdown() {
     );
 
     server.command(&["CLUSTER", "ADDSLOTS", "7"]).unwrap();
-    expect("publishing to resume", || {
+    wait_until("publishing to resume", || {
         publisher.publish("k", "T", "after").is_ok()
     });
-    expect("the consumer to resume", || {
+    wait_until("the consumer to resume", || {
         seen.all().last().is_some_and(|b| b == "after")
     });
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
 }
 
 #[test]
 fn cross_slot_settings_and_transactions_are_rejected() {
     let server = cluster_of_one();
-    let apart = TopicSettings::default().co_locate_partitions(false);
+    let not_colocated = TopicSettings::default().co_locate_partitions(false);
     let settings = Settings::default().connection_string(server.url());
-    let streams = Streams::open(settings.with_topic("apart", apart)).unwrap();
+    let streams = Streams::open(settings.with_topic("apart", not_colocated)).unwrap();
     let refused = [
         streams
             .publisher("apart")
@@ -277,7 +277,7 @@ fn cross_slot_settings_and_transactions_are_rejected() {
     let e = outbox
         .transaction()
         .command(elsewhere)
-        .publish(Outgoing::new("T", "x"))
+        .publish(Record::new("T", "x"))
         .commit();
     assert_eq!(e.unwrap_err().kind(), ErrorKind::Argument);
 }
@@ -300,12 +300,12 @@ fn client_follows_primary_among_listed_servers() {
     primary.kill();
     replica.command(&["REPLICAOF", "NO", "ONE"]).unwrap();
     let publisher = streams.publisher("orders").unwrap();
-    expect("a publish to the new primary", || {
+    wait_until("a publish to the new primary", || {
         publisher.publish("k", "T", "1").is_ok()
     });
-    expect("the consumer to resume", || seen.all() == ["0", "1"]);
-    expect("a healthy status", || {
+    wait_until("the consumer to resume", || seen.all() == ["0", "1"]);
+    wait_until("a healthy status", || {
         streams.health().status == Status::Healthy
     });
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
 }

@@ -6,13 +6,13 @@ use std::{
 };
 
 use streamlane::{
-    Command, Outcome, Outgoing, Settings, Streams,
-    testing::{Fault, PrivateCluster, PrivateServer, Relay, Way},
+    Command, Outcome, Record, Settings, Streams,
+    testing::{Direction, Fault, PrivateCluster, PrivateServer, Relay},
 };
 
 use crate::{
-    clustered::{cluster_of_one, cluster_of_one_with, publish_through},
-    retention::{HOUR, kept_for, len, old},
+    clustered::{cluster_of_one, cluster_of_one_with, publish_during},
+    retention::{HOUR, add_old_topic, len, retention_settings},
     support::*,
 };
 
@@ -37,7 +37,7 @@ fn accepted(server: &PrivateServer) -> u64 {
 #[test]
 fn slow_migration_causes_no_reconnect_storm() {
     let cluster = PrivateCluster::start(2, 0).unwrap();
-    publish_through(&cluster, || {
+    publish_during(&cluster, || {
         move_slowly(&cluster, "{orders}", || {
             let before: u64 = cluster.nodes().iter().map(accepted).sum();
             thread::sleep(Duration::from_secs(2));
@@ -55,7 +55,7 @@ fn batch_publish_waits_for_slot_migration() {
     let publisher = streams.publisher("orders").unwrap();
     let ids: Vec<_> = (0..20).map(|n: u32| n.to_string()).collect();
     let batch = |ids: &[String]| {
-        let message = |id| Outgoing::new("T", id).key("k").dedupe(id, DAY);
+        let message = |id| Record::new("T", id).key("k").dedupe(id, DAY);
         let messages: Vec<_> = ids.iter().map(message).collect();
         let mut results = publisher.publish_batch(&messages).into_iter();
         results.try_for_each(|r| r.map(drop))
@@ -72,7 +72,7 @@ fn batch_publish_waits_for_slot_migration() {
     let consumer = recording(streams.consumer("orders").name("c"), &seen);
     let consumer = consumer.start().unwrap();
     assert_eq!(seen.wait_for(20), ids);
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
 }
 
 #[test]
@@ -126,11 +126,11 @@ fn lanes_back_off_while_slot_is_unassigned() {
 
     let owner = cluster.owner("{nobody}").unwrap();
     for node in cluster.nodes() {
-        let partly = ["CONFIG", "SET", "cluster-require-full-coverage", "no"];
-        node.command(&partly).unwrap();
+        let partial_coverage = ["CONFIG", "SET", "cluster-require-full-coverage", "no"];
+        node.command(&partial_coverage).unwrap();
         node.command(&["CLUSTER", "DELSLOTS", &slot]).unwrap();
     }
-    expect("the lanes to log the error", || {
+    wait_until("the lanes to log the error", || {
         !warned("no cluster node serves slot").is_empty()
             || !warned("event=read_failed topic=nobody partition=0 consumer=c").is_empty()
     });
@@ -142,18 +142,18 @@ fn lanes_back_off_while_slot_is_unassigned() {
 
     owner.command(&["CLUSTER", "ADDSLOTS", &slot]).unwrap();
     let publisher = streams.publisher("nobody").unwrap();
-    expect("the slot to be served", || {
+    wait_until("the slot to be served", || {
         publisher.publish("key", "T", "back").is_ok()
     });
-    expect("the lanes to resume", || {
+    wait_until("the lanes to resume", || {
         seen.all().last().is_some_and(|b| b == "back")
     });
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
 }
 
 #[test]
 fn single_node_cluster_uses_configured_address() {
-    listen_to_the_log();
+    capture_logs();
     // The node announces either no address or a wrong one.
     for elsewhere in [&[][..], &["cluster-announce-ip 127.0.0.9"]] {
         let server = cluster_of_one_with(elsewhere);
@@ -169,15 +169,16 @@ fn single_node_cluster_uses_configured_address() {
 fn publish_does_not_wait_for_topic_registry_node() {
     let cluster = PrivateCluster::start(3, 0).unwrap();
     let list = cluster.owner("re:topics").unwrap();
-    let is_apart = |t: &&str| cluster.owner(&format!("{{{t}}}")).unwrap().port() != list.port();
-    let topic = ["a", "b", "c", "d", "e"].into_iter().find(is_apart);
+    let on_other_node =
+        |t: &&str| cluster.owner(&format!("{{{t}}}")).unwrap().port() != list.port();
+    let topic = ["a", "b", "c", "d", "e"].into_iter().find(on_other_node);
     let topic = topic.unwrap();
-    let patience = Duration::from_secs(12);
-    let settings = settings(&cluster.url(), topic, 1).publish_timeout(patience);
+    let time_limit = Duration::from_secs(12);
+    let settings = settings(&cluster.url(), topic, 1).publish_timeout(time_limit);
     let streams = Streams::open(settings).unwrap();
     for node in cluster.nodes() {
-        let partly = ["CONFIG", "SET", "cluster-require-full-coverage", "no"];
-        node.command(&partly).unwrap();
+        let partial_coverage = ["CONFIG", "SET", "cluster-require-full-coverage", "no"];
+        node.command(&partial_coverage).unwrap();
     }
     list.pause().unwrap();
     let begun = Instant::now();
@@ -186,7 +187,7 @@ fn publish_does_not_wait_for_topic_registry_node() {
         publisher.publish("k", "T", "x").unwrap();
     }
     // Waiting for the registry would cost each call a third of its timeout.
-    assert!(begun.elapsed() < patience, "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < time_limit, "{:?}", begun.elapsed());
     list.resume().unwrap();
 }
 
@@ -200,7 +201,7 @@ fn admin_follows_migrated_slots() {
     let length = Command::new("XLEN").key("re:s:{orders}:0");
     for _ in 0..2 {
         move_slowly(&cluster, "{orders}", || {});
-        let lengths = session.call_all(&[length.clone(), length.clone()], PATIENCE);
+        let lengths = session.call_all(&[length.clone(), length.clone()], WAIT_TIMEOUT);
         for length in lengths.unwrap() {
             assert_eq!(length.unwrap().int(), Some(3));
         }
@@ -218,7 +219,7 @@ fn lane_follows_moved_redirect_without_warning() {
     let consumer = consumer.start().unwrap();
     let mut n = 0;
     // Retry, because a read during the migration can legitimately log a warning.
-    expect("the lane to follow", || {
+    wait_until("the lane to follow", || {
         publish(&streams, "follows", n..n + 1);
         n += 1;
         seen.wait_for(n as usize);
@@ -229,30 +230,30 @@ fn lane_follows_moved_redirect_without_warning() {
         seen.wait_for(n as usize);
         !logged(&["DEBUG", "topic=follows partition=0 consumer=c", "", "MOVED"]).is_empty()
     });
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
 }
 
 /// Starts a cluster that tolerates a node failure, with two topics on different nodes.
-fn two_apart() -> (PrivateCluster, [&'static str; 2]) {
+fn topics_on_different_nodes() -> (PrivateCluster, [&'static str; 2]) {
     // Three nodes keep a majority when one fails.
     let cluster = PrivateCluster::start(3, 0).unwrap();
     for node in cluster.nodes() {
-        let partly = ["CONFIG", "SET", "cluster-require-full-coverage", "no"];
-        node.command(&partly).unwrap();
+        let partial_coverage = ["CONFIG", "SET", "cluster-require-full-coverage", "no"];
+        node.command(&partial_coverage).unwrap();
     }
     let port = |topic: &str| cluster.owner(&format!("{{{topic}}}")).unwrap().port();
     let names = ["a", "b", "c", "d", "e", "f"];
-    let apart = |t: &&str| port(t) != port(names[0]);
-    let topics = [names[0], names.into_iter().find(apart).unwrap()];
+    let on_other_node = |t: &&str| port(t) != port(names[0]);
+    let topics = [names[0], names.into_iter().find(on_other_node).unwrap()];
     (cluster, topics)
 }
 
 #[test]
 fn delayed_messages_are_published_while_another_node_hangs() {
-    let (cluster, [hangs, well]) = two_apart();
-    let streams = open(&cluster.url(), well, 1);
+    let (cluster, [hangs, healthy]) = topics_on_different_nodes();
+    let streams = open(&cluster.url(), healthy, 1);
     let seen = Seen::default();
-    let consumer = recording(streams.consumer(well).name("c"), &seen);
+    let consumer = recording(streams.consumer(healthy).name("c"), &seen);
     let consumer = consumer.start().unwrap();
     let delay = |topic: &str, time| {
         let publisher = streams.publisher(topic).unwrap();
@@ -263,27 +264,29 @@ fn delayed_messages_are_published_while_another_node_hangs() {
     let node = cluster.owner(&format!("{{{hangs}}}")).unwrap();
     node.pause().unwrap();
     for n in 1..4 {
-        delay(well, Duration::from_millis(100));
+        delay(healthy, Duration::from_millis(100));
         seen.wait_for(n);
     }
     node.resume().unwrap();
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
 }
 
 #[test]
 fn topics_are_trimmed_by_age_while_another_node_hangs() {
-    let (cluster, [hangs, well]) = two_apart();
+    let (cluster, [hangs, healthy]) = topics_on_different_nodes();
     let node = |topic: &str| cluster.owner(&format!("{{{topic}}}")).unwrap();
     let settings = Settings::default().connection_string(cluster.url());
-    let settings = settings.with_topic(hangs, kept_for(HOUR));
-    let streams = Streams::open(settings.with_topic(well, kept_for(HOUR))).unwrap();
-    let [first, second] = [hangs, well].map(|topic| streams.publisher(topic).unwrap());
+    let settings = settings.with_topic(hangs, retention_settings(HOUR));
+    let streams = Streams::open(settings.with_topic(healthy, retention_settings(HOUR))).unwrap();
+    let [first, second] = [hangs, healthy].map(|topic| streams.publisher(topic).unwrap());
     first.publish("k", "T", "x").unwrap();
-    let (hangs, well_at) = (node(hangs), node(well));
+    let (hangs, healthy_node) = (node(hangs), node(healthy));
     hangs.pause().unwrap();
-    old(well_at, well, 5);
+    add_old_topic(healthy_node, healthy, 5);
     second.publish("k", "T", "x").unwrap();
-    expect("old entries to be trimmed", || len(well_at, well) == 1);
+    wait_until("old entries to be trimmed", || {
+        len(healthy_node, healthy) == 1
+    });
     hangs.resume().unwrap();
 }
 
@@ -294,11 +297,11 @@ fn lost_reply_on_cluster_reports_unknown() {
     let settings = settings(&relay.url(), "unsure", 1).publish_timeout(Duration::from_millis(800));
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.publisher("unsure").unwrap();
-    let batch = || publisher.publish_batch(&[Outgoing::new("T", "batch")]);
+    let batch = || publisher.publish_batch(&[Record::new("T", "batch")]);
     publisher.publish("k", "T", "first").unwrap();
     assert!(batch()[0].is_ok());
 
-    relay.fault(Way::Replies, Fault::Swallow);
+    relay.fault(Direction::Replies, Fault::Swallow);
     let lost = thread::scope(|s| {
         let alone = s.spawn(|| publisher.publish("k", "T", "stored").unwrap_err());
         // The batch holds the other connection beyond the first publish's deadline.

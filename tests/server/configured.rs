@@ -16,7 +16,7 @@ fn batches(builder: ConsumerBuilder) -> (String, Vec<usize>) {
         })
         .start()
         .unwrap();
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     (consumer.name().to_owned(), seen.all())
 }
 
@@ -91,7 +91,7 @@ fn builder_overrides_configured_health_thresholds() {
         .degraded_dead_letters(18)
         .stalled(s(19));
     let consumer = recording(consumer, &Seen::default()).start().unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     let p = consumer.partitions().swap_remove(0);
     let times = [
         p.unhealthy_block,
@@ -184,7 +184,7 @@ fn meta(server: &PrivateServer, topic: &str, field: &str) -> String {
     server.command(&["HGET", &key, field]).unwrap().text()
 }
 
-fn lanes(streams: &Streams, topic: &str) -> Result<usize> {
+fn lane_count(streams: &Streams, topic: &str) -> Result<usize> {
     let consumer = recording(streams.consumer(topic).name("c"), &Seen::default());
     Ok(consumer.start()?.partitions().len())
 }
@@ -198,7 +198,7 @@ fn topic_is_created_on_first_use() {
         .unwrap()
         .publish("k", "T", "x")
         .unwrap();
-    assert_eq!(lanes(&streams, "consumed").unwrap(), 2);
+    assert_eq!(lane_count(&streams, "consumed").unwrap(), 2);
     for topic in ["published", "consumed"] {
         assert_eq!(meta(&server, topic, "partitions"), "2", "{topic}");
         assert_eq!(meta(&server, topic, "v"), "1");
@@ -219,7 +219,7 @@ fn topic_is_created_on_first_use() {
                     .is_empty()
             );
         }
-        lanes(&streams, topic).unwrap();
+        lane_count(&streams, topic).unwrap();
         assert_eq!(meta(&server, topic, "createdUtc"), created, "once");
     }
 }
@@ -231,21 +231,23 @@ fn partition_count_can_grow_but_not_shrink() {
         .command(&["HSET", "re:m:{count}", "partitions", "5", "v", "1"])
         .unwrap();
     let default = Streams::connect(server.url()).unwrap();
-    assert_eq!(lanes(&default, "count").unwrap(), 5);
+    assert_eq!(lane_count(&default, "count").unwrap(), 5);
     let fewer = open(&server.url(), "count", 4);
     for e in [
-        lanes(&fewer, "count").unwrap_err(),
+        lane_count(&fewer, "count").unwrap_err(),
         fewer
             .publisher("count")
             .unwrap()
             .publish("k", "T", "x")
             .unwrap_err(),
     ] {
-        let told = e.to_string();
+        let error_text = e.to_string();
         assert_eq!(e.kind(), ErrorKind::Config);
         assert!(
-            ["\"count\"", "5", "4"].iter().all(|t| told.contains(t)),
-            "{told}"
+            ["\"count\"", "5", "4"]
+                .iter()
+                .all(|t| error_text.contains(t)),
+            "{error_text}"
         );
     }
     assert_eq!(meta(&server, "count", "partitions"), "5");
@@ -267,11 +269,14 @@ fn partition_count_can_grow_but_not_shrink() {
         1
     );
     publish_to(&more, "count", 7, &["new"]);
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     let mut seen = seen.all();
     seen.sort();
     assert_eq!(seen, ["kept", "new"]);
-    assert_eq!(stored(&server, "count", "c", 4), before.first().copied());
+    assert_eq!(
+        stored_position(&server, "count", "c", 4),
+        before.first().copied()
+    );
 }
 
 #[test]
@@ -282,7 +287,7 @@ fn unsupported_format_version_is_rejected() {
         .unwrap();
     let streams = Streams::connect(server.url()).unwrap();
     for e in [
-        lanes(&streams, "future").unwrap_err(),
+        lane_count(&streams, "future").unwrap_err(),
         streams
             .publisher("future")
             .unwrap()
@@ -300,29 +305,29 @@ fn unsupported_format_version_is_rejected() {
 
 #[test]
 fn durability_warnings_are_logged_once() {
-    listen_to_the_log();
+    capture_logs();
     let server = PrivateServer::builder()
         .config("maxmemory 100mb")
         .config("maxmemory-policy allkeys-lru");
     let server = server.start().unwrap();
     let streams = Streams::connect(server.url()).unwrap();
-    lanes(&streams, "advice").unwrap();
+    lane_count(&streams, "advice").unwrap();
     let socket = server.socket_path();
     let socket = socket.to_str().unwrap();
     for text in ["persistence is disabled", "maxmemory-policy is allkeys-lru"] {
         let lines = logged(&["WARN", socket, text]);
         assert_eq!(lines.len(), 1, "{text}: {lines:?}");
     }
-    let careful = PrivateServer::builder().aof(testing::Aof::EverySecond);
-    let careful = careful.start().unwrap();
-    Streams::connect(careful.url()).unwrap();
-    let lines = logged(&["WARN", careful.socket_path().to_str().unwrap()]);
+    let durable = PrivateServer::builder().aof(testing::Aof::EverySecond);
+    let durable = durable.start().unwrap();
+    Streams::connect(durable.url()).unwrap();
+    let lines = logged(&["WARN", durable.socket_path().to_str().unwrap()]);
     assert!(lines.is_empty(), "{lines:?}");
 }
 
 #[test]
 fn password_is_never_logged_or_displayed() {
-    listen_to_the_log();
+    capture_logs();
     let secret = "hunter2-of-this-test";
     let server = PrivateServer::builder().password(secret).start().unwrap();
     let socket = server.socket_path();
@@ -337,7 +342,7 @@ fn password_is_never_logged_or_displayed() {
         Streams::connect(server.url()).unwrap(),
         Streams::open(settings(secret)).unwrap(),
     ] {
-        assert_eq!(lanes(&streams, "secret").unwrap(), 2);
+        assert_eq!(lane_count(&streams, "secret").unwrap(), 2);
         assert!(!format!("{streams:?} {:?}", streams.settings()).contains(secret));
     }
     let lines = logged(&["INFO streamlane", "ConnectionString", socket]);
@@ -348,7 +353,7 @@ fn password_is_never_logged_or_displayed() {
     );
     let wrong = "wrong-guess-of-this-test";
     let e = Streams::open(settings(wrong)).unwrap_err();
-    assert_eq!(e.server_class(), Some(ServerClass::Auth), "{e}");
+    assert_eq!(e.server_error_kind(), Some(ServerErrorKind::Auth), "{e}");
     assert!(!format!("{e} {e:?}").contains(wrong));
     assert!(logged(&[secret]).is_empty() && logged(&[wrong]).is_empty());
 }
@@ -359,10 +364,10 @@ fn connections_set_client_names() {
     let streams = open(&server.url(), "named", 2);
     let consumer = recording(streams.consumer("named").name("billing"), &Seen::default());
     let consumer = consumer.start().unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     publish(&streams, "named", 0..1);
-    expect("the position to be stored", || {
-        (0..2).any(|p| stored(&server, "named", "billing", p) > Some(StreamId::MIN))
+    wait_until("the position to be stored", || {
+        (0..2).any(|p| stored_position(&server, "named", "billing", p) > Some(StreamId::MIN))
     });
     let list = server.command(&["CLIENT", "LIST"]).unwrap().text();
     let pod = list

@@ -32,8 +32,8 @@ impl Content {
         }
     }
 
-    fn outgoing(&self) -> Outgoing<'_> {
-        let mut m = Outgoing::new(&self.message_type, &self.body)
+    fn outgoing(&self) -> Record<'_> {
+        let mut m = Record::new(&self.message_type, &self.body)
             .key(&self.key)
             .correlation_id(&self.correlation_id);
         if let Some(t) = &self.traceparent {
@@ -43,7 +43,7 @@ impl Content {
     }
 }
 
-fn odd_contents() -> Vec<Content> {
+fn edge_case_contents() -> Vec<Content> {
     let all: Vec<u8> = (0..=255).collect();
     let odd = [
         &b""[..],
@@ -80,9 +80,9 @@ fn odd_contents() -> Vec<Content> {
 fn arbitrary_bytes_round_trip() {
     let server = server();
     let streams =
-        Streams::open(settings(&server.url(), "odd", 1).publish_timeout(2 * PATIENCE)).unwrap();
+        Streams::open(settings(&server.url(), "odd", 1).publish_timeout(2 * WAIT_TIMEOUT)).unwrap();
     let publisher = streams.publisher("odd").unwrap();
-    let contents = odd_contents();
+    let contents = edge_case_contents();
     let mut dedicated = publisher.dedicated();
     for c in &contents {
         let mut m = dedicated
@@ -111,7 +111,7 @@ fn arbitrary_bytes_round_trip() {
         .shared(handle)
         .start()
         .unwrap();
-    consumer.drain(PATIENCE * 2).unwrap();
+    consumer.drain(WAIT_TIMEOUT * 2).unwrap();
     let seen = seen.all();
     assert_eq!(seen.len(), 2 * contents.len());
     for (i, (got, want)) in seen.iter().zip(contents.iter().cycle()).enumerate() {
@@ -159,7 +159,7 @@ fn raw_fields_include_repeated_and_unknown_fields() {
 }
 
 /// Returns entries that are not valid messages.
-fn strangers() -> Vec<Vec<String>> {
+fn malformed_entries() -> Vec<Vec<String>> {
     let words = |w: &[&str]| w.iter().map(|w| (*w).to_owned()).collect::<Vec<_>>();
     let many = (0..10_000)
         .flat_map(|n| [n.to_string(), "v".into()])
@@ -187,9 +187,9 @@ fn fill(server: &PrivateServer, topic: &str) -> Vec<StreamId> {
     };
     let good = |body: String| ["b", &body, "t", "T"].map(str::to_owned);
     let mut ids = Vec::new();
-    for (n, stranger) in (1..).zip(strangers()) {
+    for (n, bad_entry) in (1..).zip(malformed_entries()) {
         add(0, &format!("{n}-0"), &good(format!("good {n}")));
-        add(0, &format!("{n}-1"), &stranger);
+        add(0, &format!("{n}-1"), &bad_entry);
         add(1, &format!("{n}-0"), &good(format!("other {n}")));
         ids.push(StreamId::new(n, 1));
     }
@@ -207,19 +207,19 @@ fn bodies(seen: &Seen<String>, of: &str) -> Vec<String> {
 #[test]
 fn malformed_entries_are_skipped() {
     let server = server();
-    let strange = fill(&server, "mixed").len();
+    let invalid = fill(&server, "mixed").len();
     let streams = open(&server.url(), "mixed", 2);
     let seen = Seen::default();
     let consumer = recording(streams.consumer("mixed").name("c"), &seen)
         .start()
         .unwrap();
-    seen.wait_for(2 * strange + 1);
-    let want: Vec<_> = (1..=strange)
+    seen.wait_for(2 * invalid + 1);
+    let want: Vec<_> = (1..=invalid)
         .chain([99])
         .map(|n| format!("good {n}"))
         .collect();
     assert_eq!(bodies(&seen, "good"), want);
-    expect("the position to reach the end", || {
+    wait_until("the position to reach the end", || {
         consumer
             .position(0)
             .is_some_and(|p| p.id == StreamId::new(99, 0))
@@ -227,7 +227,7 @@ fn malformed_entries_are_skipped() {
     let status = &consumer.partitions()[0];
     assert_eq!(
         (status.failures, status.skipped),
-        (strange as u64, strange as u64)
+        (invalid as u64, invalid as u64)
     );
     assert_eq!((status.state, status.connects), (LaneState::Running, 1));
     let lines = warned("topic=mixed partition=0 consumer=c");
@@ -238,9 +238,9 @@ fn malformed_entries_are_skipped() {
 
 #[test]
 fn batch_handler_receives_malformed_entries_in_order() {
-    use Malformed::{Headers, NoBody, NoType};
+    use DecodeError::{Headers, NoBody, NoType};
     let server = server();
-    let strange = fill(&server, "places");
+    let invalid = fill(&server, "places");
     let streams = open(&server.url(), "places", 2);
     let seen = Seen::default();
     let handler_seen = seen.clone();
@@ -256,15 +256,15 @@ fn batch_handler_receives_malformed_entries_in_order() {
         .shared_batches(handle)
         .start()
         .unwrap();
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     let seen = seen.all();
-    assert_eq!(seen.len(), 2 * strange.len() + 1);
+    assert_eq!(seen.len(), 2 * invalid.len() + 1);
     let malformed: Vec<_> = seen
         .iter()
         .filter(|(_, m)| m.is_some())
         .map(|(id, _)| *id)
         .collect();
-    assert_eq!(malformed, strange);
+    assert_eq!(malformed, invalid);
     let kinds: Vec<_> = seen.iter().filter_map(|(_, m)| *m).collect();
     assert_eq!(
         kinds,
@@ -275,7 +275,7 @@ fn batch_handler_receives_malformed_entries_in_order() {
 #[test]
 fn malformed_entry_stops_only_its_partition() {
     let server = server();
-    let strange = fill(&server, "strict").len();
+    let invalid = fill(&server, "strict").len();
     let streams = open(&server.url(), "strict", 2);
     let seen = Seen::default();
     let builder = streams
@@ -283,11 +283,11 @@ fn malformed_entry_stops_only_its_partition() {
         .name("c")
         .on_error(OnError::StopPartition);
     let consumer = recording(builder, &seen).start().unwrap();
-    expect("partition 0 to stop", || {
+    wait_until("partition 0 to stop", || {
         consumer.partitions()[0].state == LaneState::Stopped
     });
-    expect("partition 1 to be handled", || {
-        bodies(&seen, "other").len() == strange
+    wait_until("partition 1 to be handled", || {
+        bodies(&seen, "other").len() == invalid
     });
     assert_eq!(bodies(&seen, "good"), ["good 1"]);
     let status = &consumer.partitions()[0];

@@ -35,7 +35,7 @@ pub(crate) fn text(m: &Message<'_>) -> String {
 }
 
 /// Starts a server with a single-partition topic that holds the bodies `0..n`.
-pub(crate) fn topic_of(topic: &str, n: u32) -> (PrivateServer, Streams, Vec<StreamId>) {
+pub(crate) fn topic_with_messages(topic: &str, n: u32) -> (PrivateServer, Streams, Vec<StreamId>) {
     let server = server();
     let streams = open(&server.url(), topic, 1);
     let bodies: Vec<String> = (0..n).map(|n| n.to_string()).collect();
@@ -45,8 +45,12 @@ pub(crate) fn topic_of(topic: &str, n: u32) -> (PrivateServer, Streams, Vec<Stre
 }
 
 #[track_caller]
-pub(crate) fn becomes(consumer: &Consumer, partition: usize, state: LaneState) -> PartitionStatus {
-    expect(&format!("partition {partition} to be {state:?}"), || {
+pub(crate) fn wait_for_state(
+    consumer: &Consumer,
+    partition: usize,
+    state: LaneState,
+) -> PartitionStatus {
+    wait_until(&format!("partition {partition} to be {state:?}"), || {
         consumer.partitions()[partition].state == state
     });
     consumer.partitions().swap_remove(partition)
@@ -54,7 +58,7 @@ pub(crate) fn becomes(consumer: &Consumer, partition: usize, state: LaneState) -
 
 #[test]
 fn best_effort_skips_only_the_failed_message() {
-    let (_server, streams, ids) = topic_of("skips", 10);
+    let (_server, streams, ids) = topic_with_messages("skips", 10);
     let seen = Seen::default();
     let calls = seen.clone();
     let consumer = streams
@@ -70,7 +74,7 @@ fn best_effort_skips_only_the_failed_message() {
         })
         .start()
         .unwrap();
-    let stopped = consumer.drain(PATIENCE).unwrap();
+    let stopped = consumer.drain(WAIT_TIMEOUT).unwrap();
     let once: Vec<String> = (0..10).map(|n| format!("{n} 1")).collect();
     assert_eq!(seen.all(), once);
     assert_eq!(stopped.positions, [ids[9]]);
@@ -81,7 +85,7 @@ fn best_effort_skips_only_the_failed_message() {
 #[test]
 fn stop_partition_keeps_position_and_other_partitions_continue() {
     type Fails = fn() -> Failure;
-    let asked: Fails = || Err::<(), _>(LedgerDown).or_stop().unwrap_err();
+    let explicit: Fails = || Err::<(), _>(LedgerDown).or_stop().unwrap_err();
     let ordinary: Fails = || LedgerDown.into();
     let server = server();
     for (topic, policy, fails, why) in [
@@ -91,7 +95,7 @@ fn stop_partition_keeps_position_and_other_partitions_continue() {
             ordinary,
             "OnError StopPartition",
         ),
-        ("asking", OnError::BestEffort, asked, "stop requested"),
+        ("asking", OnError::BestEffort, explicit, "stop requested"),
     ] {
         let streams = open(&server.url(), topic, 2);
         let ids = publish_to(&streams, topic, 0, &["a0", "a1", "poison", "a3"]);
@@ -111,13 +115,13 @@ fn stop_partition_keeps_position_and_other_partitions_continue() {
             })
         };
         let consumer = builder().start().unwrap();
-        let status = becomes(&consumer, 0, LaneState::Stopped);
+        let status = wait_for_state(&consumer, 0, LaneState::Stopped);
         let id = ids[2].to_string();
         for part in [why, &id, "LedgerDown", "the ledger is down"] {
             assert!(status.reason.contains(part), "{part}: {}", status.reason);
         }
         publish_to(&streams, topic, 1, &["b1"]);
-        expect("the other partition to continue", || {
+        wait_until("the other partition to continue", || {
             seen.all().contains(&"b1".into())
         });
         let health = streams.health();
@@ -131,7 +135,7 @@ fn stop_partition_keeps_position_and_other_partitions_continue() {
             health.description
         );
         assert_eq!(consumer.stop().positions[0], ids[1]);
-        assert_eq!(stored(&server, topic, "c", 0), Some(ids[1]));
+        assert_eq!(stored_position(&server, topic, "c", 0), Some(ids[1]));
         assert!(
             !seen.all().contains(&"a3".into()),
             "no later message is processed"
@@ -150,13 +154,13 @@ fn stop_partition_keeps_position_and_other_partitions_continue() {
         let before = seen.len();
         let consumer = builder().start().unwrap();
         assert_eq!(seen.wait_for(before + 1)[before], "poison");
-        becomes(&consumer, 0, LaneState::Stopped);
+        wait_for_state(&consumer, 0, LaneState::Stopped);
     }
 }
 
 #[test]
 fn fail_policy_stops_all_consumers_and_wait_returns_error() {
-    let (server, streams, ids) = topic_of("failing", 3);
+    let (server, streams, ids) = topic_with_messages("failing", 3);
     publish(&streams, "other", 0..5);
     let seen = Seen::default();
     let other = recording(streams.consumer("other").name("c"), &seen);
@@ -178,13 +182,13 @@ fn fail_policy_stops_all_consumers_and_wait_returns_error() {
         .unwrap();
     let e = streams.wait().unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Handler);
-    let told = e.to_string();
+    let error_text = e.to_string();
     for part in [
         "topic=failing partition=0 consumer=c",
         &ids[1].to_string(),
         "the ledger is down",
     ] {
-        assert!(told.contains(part), "{part}: {told}");
+        assert!(error_text.contains(part), "{part}: {error_text}");
     }
     for consumer in [&failing, &other] {
         for p in consumer.partitions() {
@@ -192,9 +196,13 @@ fn fail_policy_stops_all_consumers_and_wait_returns_error() {
         }
     }
     assert_eq!(seen.all()[5..], ["0", "1"]);
-    assert_eq!(stored(&server, "failing", "c", 0), Some(ids[0]));
+    assert_eq!(stored_position(&server, "failing", "c", 0), Some(ids[0]));
     let again = streams.wait().unwrap_err();
-    assert_eq!(again.to_string(), told, "every wait returns the same error");
+    assert_eq!(
+        again.to_string(),
+        error_text,
+        "every wait returns the same error"
+    );
 }
 
 #[test]
@@ -207,22 +215,22 @@ fn on_fail_hook_runs_once_and_only_its_consumer_stops() {
     // Both partitions fail; the first failure stops the consumer.
     publish_to(&streams, "hooked", 0, &["0"]);
     publish_to(&streams, "hooked", 1, &["1"]);
-    let told = hooked.clone();
+    let hook_errors = hooked.clone();
     let consumer = streams
         .consumer("hooked")
         .name("c")
         .on_error(OnError::Fail)
-        .on_fail(move |e| told.push(e.to_string()))
+        .on_fail(move |e| hook_errors.push(e.to_string()))
         .shared(|_| Err(LedgerDown)?)
         .start()
         .unwrap();
     hooked.wait_for(1);
-    becomes(&consumer, 0, LaneState::Stopped);
-    becomes(&consumer, 1, LaneState::Stopped);
+    wait_for_state(&consumer, 0, LaneState::Stopped);
+    wait_for_state(&consumer, 1, LaneState::Stopped);
     assert_eq!(hooked.len(), 1, "{:?}", hooked.all());
     publish(&streams, "bystander", 0..3);
     seen.wait_for(3);
-    running(&other);
+    wait_until_running(&other);
 }
 
 #[test]
@@ -262,15 +270,15 @@ fn block_retries_message_while_other_partitions_continue() {
             })
             .start()
             .unwrap();
-        let status = becomes(&consumer, 0, LaneState::Blocked);
+        let status = wait_for_state(&consumer, 0, LaneState::Blocked);
         for part in [&*ids[1].to_string(), "the ledger is down"] {
             assert!(status.reason.contains(part), "{part}: {}", status.reason);
         }
         assert_eq!(streams.health().rule, Rule::Blocked);
         publish_to(&streams, topic, 1, &["b0", "b1"]);
         others.wait_for(2);
-        expect("the preceding message to be committed", || {
-            stored(&server, topic, "c", 0) == Some(ids[0])
+        wait_until("the preceding message to be committed", || {
+            stored_position(&server, topic, "c", 0) == Some(ids[0])
         });
         assert_eq!(consumer.position(0).unwrap().id, ids[0]);
         let all = ["a0 1", "stubborn 1", "stubborn 2", "stubborn 3", "a2 1"];
@@ -281,9 +289,9 @@ fn block_retries_message_while_other_partitions_continue() {
             waits[0] >= Duration::from_secs(1) && waits[1] >= Duration::from_secs(2),
             "{waits:?}"
         );
-        becomes(&consumer, 0, LaneState::Running);
-        expect("the last message to be committed", || {
-            stored(&server, topic, "c", 0) == Some(ids[2])
+        wait_for_state(&consumer, 0, LaneState::Running);
+        wait_until("the last message to be committed", || {
+            stored_position(&server, topic, "c", 0) == Some(ids[2])
         });
         assert_eq!(streams.health().rule, Rule::Fine);
         assert_eq!(consumer.partitions()[0].failures, 2);
@@ -340,7 +348,7 @@ fn retry_after_retries_once_then_applies_policy() {
             .unwrap();
         seen.wait_for(calls.len());
         let stops = policy == OnError::StopPartition;
-        assert_eq!(consumer.drain(PATIENCE).is_err(), stops, "{topic}");
+        assert_eq!(consumer.drain(WAIT_TIMEOUT).is_err(), stops, "{topic}");
         assert_eq!(seen.all(), calls);
         let times = times.all();
         assert!(times[2] - times[1] >= pause);
@@ -362,7 +370,7 @@ fn handler_is_recreated_after_panic() {
             Ok(())
         }
     }
-    let (_server, streams, ids) = topic_of("panics", 4);
+    let (_server, streams, ids) = topic_with_messages("panics", 4);
     let (seen, made) = (Seen::default(), Arc::new(AtomicU32::new(0)));
     let (record, makes) = (seen.clone(), Arc::clone(&made));
     let consumer = streams
@@ -377,7 +385,7 @@ fn handler_is_recreated_after_panic() {
         })
         .start()
         .unwrap();
-    assert_eq!(consumer.drain(PATIENCE).unwrap().positions, [ids[3]]);
+    assert_eq!(consumer.drain(WAIT_TIMEOUT).unwrap().positions, [ids[3]]);
     assert_eq!(seen.all(), ["0 1", "1 2", "2 1", "3 2"]);
     assert_eq!(made.load(SeqCst), 2);
     let line = logged(&[
@@ -389,14 +397,14 @@ fn handler_is_recreated_after_panic() {
 
 #[test]
 fn failure_log_includes_context_and_action() {
-    let (_server, streams, ids) = topic_of("told", 1);
+    let (_server, streams, ids) = topic_with_messages("told", 1);
     let consumer = streams
         .consumer("told")
         .name("teller")
         .shared(|_| Err(LedgerDown)?)
         .start()
         .unwrap();
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     let lines = logged(&["topic=told partition=0 consumer=teller", "handler failed"]);
     assert_eq!(lines.len(), 1, "{lines:?}");
     let id = ids[0].to_string();
@@ -415,14 +423,14 @@ fn failure_log_includes_context_and_action() {
 
 #[test]
 fn failure_logs_are_throttled() {
-    let (_server, streams, _ids) = topic_of("noisy", 200);
+    let (_server, streams, _ids) = topic_with_messages("noisy", 200);
     let consumer = streams
         .consumer("noisy")
         .name("c")
         .shared(|_| Err(LedgerDown)?)
         .start()
         .unwrap();
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(consumer.partitions()[0].skipped, 200);
     assert!(
         logged(&["ERROR", "topic=noisy partition=0 consumer=c"]).len() <= 3,

@@ -32,7 +32,7 @@ fn classify_finds_an_error_inside_anyhow() {
                 })
                 .start()
                 .unwrap();
-            expect("a blocked lane", || {
+            wait_until("a blocked lane", || {
                 consumer
                     .partitions()
                     .iter()
@@ -63,7 +63,9 @@ fn published_json_is_consumed_as_the_same_value() {
         rate,
     });
     for transfer in &sent {
-        publisher.publish_json("k", &As("T", transfer)).unwrap();
+        publisher
+            .publish_json("k", &WithType("T", transfer))
+            .unwrap();
     }
     for mode in MODES {
         let seen = Seen::default();

@@ -8,7 +8,7 @@ use std::{
 };
 
 use streamlane::{
-    testing::{Aof, Fault, PrivateServer, Relay, Reply, Way},
+    testing::{Aof, Direction, Fault, PrivateServer, Relay, Reply},
     *,
 };
 
@@ -39,7 +39,7 @@ fn server_ms(server: &PrivateServer) -> u64 {
     part(0) * 1000 + part(1) / 1000
 }
 
-fn due_ms(delayed: &Delayed) -> u64 {
+fn due_ms(delayed: &ScheduledMessage) -> u64 {
     delayed
         .due()
         .duration_since(UNIX_EPOCH)
@@ -62,8 +62,8 @@ fn keys(server: &PrivateServer) -> Vec<String> {
     keys.items().iter().map(Reply::text).collect()
 }
 
-fn status(streams: &Streams, topic: &str) -> PublishStatus {
-    let mut all = streams.published().into_iter();
+fn status(streams: &Streams, topic: &str) -> PublishStats {
+    let mut all = streams.publish_stats().into_iter();
     all.find(|s| s.topic == topic).unwrap()
 }
 
@@ -84,20 +84,20 @@ fn delayed_messages_are_published_in_due_order() {
         "{before} {last} {after}: the due time should use the server clock"
     );
     let first = delay("first", 3000);
-    let moment = first.due() + ms(200);
+    let due_at = first.due() + ms(200);
     // Messages due in the same millisecond keep their scheduling order.
     let same = (0..50).map(|n| {
         let body = format!("same-{n}");
         let m = publisher.message("T", &body).key("k");
-        m.deliver_at(moment).publish().unwrap()
+        m.deliver_at(due_at).publish().unwrap()
     });
     let same: Vec<_> = same.collect();
     let now = publisher.publish("k", "T", "now").unwrap();
     assert!(
         same.iter()
-            .all(|d| d.due() == moment && !d.repeated() && d.partition() == 0)
+            .all(|d| d.due() == due_at && !d.repeated() && d.partition() == 0)
     );
-    expect("all to be published", || length(&server, "later", 0) == 53);
+    wait_until("all to be published", || length(&server, "later", 0) == 53);
     let all = entries(&server, "later", 0);
     let mut order = vec!["now".to_owned(), "first".to_owned()];
     order.extend((0..50).map(|n| format!("same-{n}")));
@@ -106,12 +106,12 @@ fn delayed_messages_are_published_in_due_order() {
     let id = |n: usize| all[n].0.parse::<StreamId>().unwrap();
     assert!(id(0) == now && id(1).ms() >= due_ms(&first) && id(2).ms() >= due_ms(&same[0]));
     assert!(id(52).ms() >= due_ms(&last), "must not be published early");
-    expect("the delay queue keys to be deleted", || {
+    wait_until("the delay queue keys to be deleted", || {
         keys(&server).is_empty()
     });
     let status = status(&streams, "later");
     assert_eq!(
-        (status.scheduled, status.moved, status.put_off),
+        (status.scheduled, status.moved, status.postponed),
         (52, 52, 0)
     );
     assert_eq!((status.stored, status.refused), (vec![1], 0));
@@ -147,9 +147,9 @@ fn delayed_entry_matches_directly_published_entry() {
     let all: &Vec<u8> = &(0..=255).collect();
     let large = &all.repeat(40_000);
     let mut expected = 0;
-    let mut published = |what| {
+    let mut published = |description| {
         expected += 1;
-        expect(what, || length(&server, "bytes", 0) == expected);
+        wait_until(description, || length(&server, "bytes", 0) == expected);
     };
     for n in 0..6 {
         nth!(publisher, n, all, large).publish().unwrap();
@@ -175,12 +175,12 @@ fn past_due_time_publishes_immediately_and_out_of_range_is_rejected() {
     let streams = open(&server.url(), "times", 1);
     let publisher = streams.publisher("times").unwrap();
     let draft = || publisher.message("T", "B").key("k");
-    let moments = [UNIX_EPOCH, SystemTime::now() - HOUR, SystemTime::now()];
-    for moment in moments {
-        draft().deliver_at(moment).publish().unwrap();
+    let due_times = [UNIX_EPOCH, SystemTime::now() - HOUR, SystemTime::now()];
+    for due_at in due_times {
+        draft().deliver_at(due_at).publish().unwrap();
     }
     draft().deliver_after(Duration::ZERO).publish().unwrap();
-    expect("all messages to be published", || {
+    wait_until("all messages to be published", || {
         length(&server, "times", 0) == 4
     });
     let years = 366 * 24 * HOUR;
@@ -242,10 +242,10 @@ fn delayed_message_can_be_cancelled_by_handle_or_its_string_form() {
     let other = open(&server.url(), "withdrawn", 2)
         .publisher("withdrawn")
         .unwrap();
-    let read: Delayed = written.parse().unwrap();
+    let read: ScheduledMessage = written.parse().unwrap();
     assert_eq!(read, second);
     assert!(other.dedicated().cancel(&read).unwrap());
-    expect("the uncancelled messages", || {
+    wait_until("the uncancelled messages", || {
         total(&server, "withdrawn", 2) == 2
     });
     let left: BTreeSet<_> = (0..2)
@@ -253,11 +253,11 @@ fn delayed_message_can_be_cancelled_by_handle_or_its_string_form() {
         .collect();
     assert_eq!(left, ["c", "d"].map(String::from).into());
     assert!(!publisher.cancel(&third).unwrap() && !other.cancel(&fourth).unwrap());
-    expect("the delay queue keys to be deleted", || {
+    wait_until("the delay queue keys to be deleted", || {
         keys(&server).is_empty()
     });
     // A handle with an out-of-range partition.
-    let beyond: Delayed = format!("7 {}", &written[2..]).parse().unwrap();
+    let beyond: ScheduledMessage = format!("7 {}", &written[2..]).parse().unwrap();
     let e = publisher.cancel(&beyond).unwrap_err();
     assert_eq!(
         (e.kind(), e.operation()),
@@ -274,7 +274,7 @@ fn lost_cancel_reply_reports_unknown() {
     let publisher = streams.publisher("withdrawn-later").unwrap();
     let m = publisher.message("T", "B");
     let delayed = m.deliver_after(HOUR).publish().unwrap();
-    relay.fault(Way::Replies, Fault::CutAfter(0));
+    relay.fault(Direction::Replies, Fault::CutAfter(0));
     let e = publisher.cancel(&delayed).unwrap_err();
     assert_eq!(
         (e.operation(), e.outcome()),
@@ -311,7 +311,7 @@ fn partition_is_fixed_at_scheduling_time() {
     // The first publisher does not know this partition yet.
     let m = large.message("T", "new").partition(5);
     m.deliver_after(Duration::ZERO).publish().unwrap();
-    expect("all messages to be published", || {
+    wait_until("all messages to be published", || {
         total(&server, "grown", 6) == 45
     });
     for (delayed, k) in delayed.iter().zip(&names) {
@@ -324,10 +324,10 @@ fn partition_is_fixed_at_scheduling_time() {
 #[test]
 fn non_colocated_partitions_have_separate_delay_queues() {
     let server = server();
-    let apart = TopicSettings::default()
+    let not_colocated = TopicSettings::default()
         .partitions(4)
         .co_locate_partitions(false);
-    let settings = settings(&server.url(), "apart", 4).with_topic("apart", apart);
+    let settings = settings(&server.url(), "apart", 4).with_topic("apart", not_colocated);
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.publisher("apart").unwrap();
     for n in 0..40 {
@@ -345,14 +345,14 @@ fn non_colocated_partitions_have_separate_delay_queues() {
         }
     }
     let streams_of = |p: u32| format!("re:s:apart:{p}");
-    expect("all messages to be published", || {
+    wait_until("all messages to be published", || {
         (0..4)
             .map(|p| int(&server, &["XLEN", &streams_of(p)]))
             .sum::<i64>()
             == 40
     });
     assert!((0..4).all(|p| int(&server, &["XLEN", &streams_of(p)]) > 0));
-    expect("the delay queue keys to be deleted", || {
+    wait_until("the delay queue keys to be deleted", || {
         keys(&server).is_empty()
     });
 }
@@ -377,7 +377,7 @@ fn dedupe_id_schedules_message_once() {
         "{e}"
     );
     assert!(int(&server, &["PTTL", "re:once:{once-later}:id"]) > 3_000_000);
-    expect("the first message", || {
+    wait_until("the first message", || {
         length(&server, "once-later", 0) == 1
     });
     assert_eq!(bodies(&server, "once-later", 0), ["first"]);
@@ -429,10 +429,10 @@ fn competing_schedulers_publish_each_message_once() {
         (different.len(), total(&server, "shared-delays", 4)),
         (600, 600)
     );
-    expect("the delay queue keys to be deleted", || {
+    wait_until("the delay queue keys to be deleted", || {
         keys(&server).is_empty()
     });
-    let moved = all.iter().flat_map(Streams::published).map(|s| s.moved);
+    let moved = all.iter().flat_map(Streams::publish_stats).map(|s| s.moved);
     assert_eq!(moved.sum::<u64>(), 600);
     consumer.stop();
 }
@@ -445,7 +445,7 @@ fn consumer_only_process_publishes_due_messages() {
     drop(gone);
     let m = publisher.message("T", "while it was there");
     m.deliver_after(SOON).publish().unwrap();
-    expect("the publisher-only process to publish the message", || {
+    wait_until("the publisher-only process to publish the message", || {
         length(&server, "left", 0) == 1
     });
     let m = publisher.message("T", "after it");
@@ -456,8 +456,8 @@ fn consumer_only_process_publishes_due_messages() {
     let consumer = recording(streams.consumer("left").name("c"), &seen);
     let consumer = consumer.start().unwrap();
     assert_eq!(seen.wait_for(2), ["while it was there", "after it"]);
-    expect("the move to be counted", || {
-        streams.published().iter().any(|s| s.moved == 1)
+    wait_until("the move to be counted", || {
+        streams.publish_stats().iter().any(|s| s.moved == 1)
     });
     consumer.stop();
 }
@@ -479,7 +479,7 @@ fn scheduler_lease_always_expires_or_is_released() {
         "another",
         "the lease is unchanged because this message is not due first"
     );
-    expect("the message to be published", || {
+    wait_until("the message to be published", || {
         length(&server, "leased", 0) == 1
     });
     let late = entries(&server, "leased", 0)[0]
@@ -489,7 +489,7 @@ fn scheduler_lease_always_expires_or_is_released() {
         .ms()
         - due_ms(&due);
     eprintln!("late by {late} ms");
-    expect("the delay queue keys to be deleted", || {
+    wait_until("the delay queue keys to be deleted", || {
         keys(&server).is_empty()
     });
     // The lease always has a TTL.
@@ -502,7 +502,7 @@ fn scheduler_lease_always_expires_or_is_released() {
         }
         std::thread::sleep(ms(5));
     }
-    expect("the lease to be released once the queue is empty", || {
+    wait_until("the lease to be released once the queue is empty", || {
         int(&server, &["EXISTS", lease]) == 0
     });
     // No lease is held for a message that is due much later.
@@ -514,7 +514,7 @@ fn scheduler_lease_always_expires_or_is_released() {
     // Shutdown releases the lease.
     let m = publisher.message("T", "B");
     m.deliver_after(ms(1900)).publish().unwrap();
-    expect("the scheduler to acquire the lease", || {
+    wait_until("the scheduler to acquire the lease", || {
         int(&server, &["PTTL", lease]) > 0
     });
     std::thread::sleep(ms(300)); // Let the scheduler poll once.
@@ -542,21 +542,21 @@ fn corrupt_delayed_message_is_logged_and_does_not_block_others() {
     for body in ["one", "two"] {
         draft(body, 0).deliver_after(ms(100)).publish().unwrap();
     }
-    expect("the valid messages", || {
+    wait_until("the valid messages", || {
         bodies(&server, "bad-delays", 0).ends_with(&["two".into()])
     });
     assert!(bodies(&server, "bad-delays", 0).contains(&"one".to_owned()));
-    expect("the failures to be counted", || {
-        status(&streams, "bad-delays").put_off == 3
+    wait_until("the failures to be counted", || {
+        status(&streams, "bad-delays").postponed == 3
     });
     assert_eq!(
         int(&server, &["ZCARD", "re:dl:{bad-delays}"]),
         2,
         "the item without a payload is removed"
     );
-    let told = logged(&["ERROR", "event=delayed_message_failed", "topic=bad-delays"]);
-    assert_eq!(told.len(), 1, "errors are throttled: {told:?}");
-    assert!(told[0].contains("id=broken"), "{told:?}");
+    let log_lines = logged(&["ERROR", "event=delayed_message_failed", "topic=bad-delays"]);
+    assert_eq!(log_lines.len(), 1, "errors are throttled: {log_lines:?}");
+    assert!(log_lines[0].contains("id=broken"), "{log_lines:?}");
     // Fix the stream and skip the one-minute retry delay.
     text(&server, &["DEL", "re:s:{bad-delays}:1"]);
     let left = server
@@ -565,14 +565,14 @@ fn corrupt_delayed_message_is_logged_and_does_not_block_others() {
     for id in left.items() {
         text(&server, &["ZADD", "re:dl:{bad-delays}", "5", &id.text()]);
     }
-    expect("the postponed message", || {
+    wait_until("the postponed message", || {
         bodies(&server, "bad-delays", 1) == ["stuck"]
     });
 }
 
 #[test]
 fn delayed_messages_survive_restart_and_oom() {
-    listen_to_the_log();
+    capture_logs();
     let server = PrivateServer::builder()
         .tcp()
         .aof(Aof::Always)
@@ -588,13 +588,13 @@ fn delayed_messages_survive_restart_and_oom() {
             .unwrap()
     };
     delay("first", 100);
-    expect("the first message", || length(&server, "restarted", 0) == 1);
+    wait_until("the first message", || length(&server, "restarted", 0) == 1);
     for _ in 0..2 {
         delay("while it was down", 50);
     }
     server.kill();
     server.restart().unwrap();
-    expect("the messages that fell due during the outage", || {
+    wait_until("the messages that fell due during the outage", || {
         length(&server, "restarted", 0) == 3
     });
     delay("when it was full", 700);
@@ -604,17 +604,21 @@ fn delayed_messages_survive_restart_and_oom() {
         .deliver_after(SOON)
         .publish()
         .unwrap_err();
-    assert_eq!(e.server_class(), Some(ServerClass::OutOfMemory), "{e}");
-    expect("the OOM error to be logged", || {
+    assert_eq!(
+        e.server_error_kind(),
+        Some(ServerErrorKind::OutOfMemory),
+        "{e}"
+    );
+    wait_until("the OOM error to be logged", || {
         !logged(&["event=delayed_publish_failed", "topic=restarted", "OOM"]).is_empty()
             || !logged(&["event=delayed_", "OOM"]).is_empty()
     });
     assert_eq!(length(&server, "restarted", 0), 3);
     text(&server, &["CONFIG", "SET", "maxmemory", "0"]);
-    expect("the message to be published after the OOM", || {
+    wait_until("the message to be published after the OOM", || {
         length(&server, "restarted", 0) == 4
     });
-    expect("the delay queue keys to be deleted", || {
+    wait_until("the delay queue keys to be deleted", || {
         keys(&server).is_empty()
     });
 }
@@ -638,21 +642,21 @@ fn lost_scheduler_reply_causes_no_duplicates() {
                 .publish()
                 .unwrap();
         }
-        expect("the scheduler to acquire the lease", || {
+        wait_until("the scheduler to acquire the lease", || {
             server_ms(&server) + 200 > due.duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
         });
         // The publish script still runs, but its reply is lost.
-        relay.fault_existing(Way::Replies, Fault::Swallow);
-        expect("the messages to be published", || {
+        relay.fault_existing(Direction::Replies, Fault::Swallow);
+        wait_until("the messages to be published", || {
             length(&server, "never-heard", 0) == 10 * n
         });
         relay.close();
     }
     delay(10);
-    expect("the next message", || {
+    wait_until("the next message", || {
         length(&server, "never-heard", 0) == 31
     });
-    expect("the delay queue keys to be deleted", || {
+    wait_until("the delay queue keys to be deleted", || {
         keys(&server).is_empty()
     });
     assert_eq!(length(&server, "never-heard", 0), 31);
@@ -678,7 +682,7 @@ fn delayed_publish_applies_max_len() {
             .publish()
             .unwrap();
     }
-    expect("the last three messages", || {
+    wait_until("the last three messages", || {
         bodies(&server, "trimmed-later", 0) == ["7", "8", "9"]
     });
 }
@@ -693,18 +697,18 @@ fn scheduler_releases_topic_when_last_handle_is_dropped() {
     let delayed = m.deliver_after(HOUR).publish().unwrap();
     let id = delayed.to_string();
     let id = id.rsplit(' ').next().unwrap();
-    expect("the lease to be held", || {
+    wait_until("the lease to be held", || {
         let later = (server_ms(&server) + 1800).to_string();
         text(&server, &["ZADD", "re:dl:{let-go}", &later, id]);
         lease()
     });
     let deleted = calls(&server, "del");
     drop(publisher);
-    expect("the lease to be released", || {
+    wait_until("the lease to be released", || {
         calls(&server, "del") > deleted
     });
     assert!(!lease());
-    expect("the connection to be closed", || {
+    wait_until("the connection to be closed", || {
         connections(&server, "streams-delays").is_empty()
     });
     drop(streams);
@@ -726,11 +730,11 @@ fn idle_scheduler_only_polls_with_exists() {
     let streams = open(&server.url(), "quiet-delays", 2);
     let publisher = streams.publisher("quiet-delays").unwrap();
     publisher.publish("k", "T", "B").unwrap();
-    expect("the scheduler to connect", || {
+    wait_until("the scheduler to connect", || {
         !connections(&server, "streams-delays").is_empty()
     });
-    let looks = calls(&server, "exists");
-    expect("two polls", || calls(&server, "exists") >= looks + 2);
+    let polls = calls(&server, "exists");
+    wait_until("two polls", || calls(&server, "exists") >= polls + 2);
     assert_eq!(
         calls(&server, "zrange") + calls(&server, "evalsha") + calls(&server, "get"),
         0
@@ -744,7 +748,7 @@ fn idle_scheduler_only_polls_with_exists() {
     assert!(delays() > 0);
     assert_eq!(connections(&server, "streams-delays").len(), 1);
     drop((publisher, streams));
-    expect("the scheduler to disconnect", || {
+    wait_until("the scheduler to disconnect", || {
         connections(&server, "streams-delays").is_empty()
     });
 }
@@ -767,15 +771,16 @@ fn corrupt_delay_queue_does_not_affect_other_topics() {
     for n in 1..=3 {
         let m = all[2].message("T", "B");
         m.deliver_after(ms(1000)).publish().unwrap();
-        expect("the message to be published", || {
+        wait_until("the message to be published", || {
             length(&server, "sane", 0) == 1 + n
         });
     }
-    expect("both errors to be logged", || {
-        let told = warned("event=delayed_");
-        let of = |what| {
-            told.iter()
-                .any(|l| l.contains("WRONGTYPE") && l.contains(what))
+    wait_until("both errors to be logged", || {
+        let log_lines = warned("event=delayed_");
+        let of = |description| {
+            log_lines
+                .iter()
+                .any(|l| l.contains("WRONGTYPE") && l.contains(description))
         };
         of("{insane}") && of("topic=another")
     });
@@ -794,13 +799,13 @@ fn missing_acl_permission_is_reported_only_when_scheduling() {
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.publisher("denied-delays").unwrap();
     publisher.publish("k", "T", "B").unwrap();
-    expect("a poll to be denied", || {
+    wait_until("a poll to be denied", || {
         !logged(&["failed to poll delayed messages", "denied-delays"]).is_empty()
     });
-    let looks = calls(&server, "exists");
+    let polls = calls(&server, "exists");
     std::thread::sleep(ms(2500));
     assert!(
-        calls(&server, "exists") <= looks + 1,
+        calls(&server, "exists") <= polls + 1,
         "the scheduler backs off"
     );
     assert!(
@@ -813,7 +818,11 @@ fn missing_acl_permission_is_reported_only_when_scheduling() {
         .deliver_after(SOON)
         .publish()
         .unwrap_err();
-    assert_eq!(e.server_class(), Some(ServerClass::NoPermission), "{e}");
+    assert_eq!(
+        e.server_error_kind(),
+        Some(ServerErrorKind::NoPermission),
+        "{e}"
+    );
     assert!(
         e.to_string().contains("~re:dl:*") && e.to_string().contains("+zadd"),
         "{e}"
@@ -843,17 +852,18 @@ fn scheduler_logs_required_acl_permissions() {
         let m = publisher.message("T", "B");
         m.deliver_after(HOUR).publish().unwrap();
         text(&server, &["ACL", "SETUSER", "part", &deny]);
-        expect("a warning", || {
-            let told = warned("event=delayed_");
+        wait_until("a warning", || {
+            let log_lines = warned("event=delayed_");
             let grant = "+exists +get +set +pexpire +del ~re:dl:* ~re:di:*";
-            told.iter()
+            log_lines
+                .iter()
                 .any(|l| l.contains(&format!("'{denied}'")) && l.contains(grant))
         });
         if denied == "zrange" {
-            let looks = calls(&server, "exists");
+            let polls = calls(&server, "exists");
             std::thread::sleep(ms(2500));
             assert!(
-                calls(&server, "exists") <= looks + 1,
+                calls(&server, "exists") <= polls + 1,
                 "the scheduler backs off"
             );
         }

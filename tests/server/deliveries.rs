@@ -11,8 +11,8 @@ use std::{
 use streamlane::{testing::PrivateServer, *};
 
 use crate::{
-    contract::{LedgerDown, becomes, text, topic_of},
-    parking::letters,
+    contract::{LedgerDown, text, topic_with_messages, wait_for_state},
+    parking::read_dead_letters,
     support::*,
 };
 
@@ -23,38 +23,38 @@ fn meta(topic: &str) -> String {
 }
 
 /// Stores a delivery count for the message.
-fn put(server: &PrivateServer, topic: &str, id: StreamId, times: u32) {
+fn set_delivery_count(server: &PrivateServer, topic: &str, id: StreamId, times: u32) {
     let value = format!("{id} {times}");
-    let put = ["HSET", &meta(topic), "0:deliveries", &value];
-    server.command(&put).unwrap();
+    let set_delivery_count = ["HSET", &meta(topic), "0:deliveries", &value];
+    server.command(&set_delivery_count).unwrap();
 }
 
-fn on_record(server: &PrivateServer, topic: &str) -> String {
+fn delivery_record(server: &PrivateServer, topic: &str) -> String {
     let get = ["HGET", &meta(topic), "0:deliveries"];
     server.command(&get).unwrap().text()
 }
 
 #[test]
 fn error_policy_applies_when_max_deliveries_is_reached() {
-    type Make = fn(ConsumerBuilder) -> ConsumerBuilder;
-    let is_ours = |e: &Failure| {
+    type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
+    let classifier = |e: &Failure| {
         let e = e.downcast_ref::<Error>()?;
         (e.kind() == ErrorKind::Handler).then_some(Action::DeadLetter)
     };
-    let makes: [(&str, Make, bool, bool); 7] = [
+    let cases: [(&str, Configure, bool, bool); 7] = [
         // Topic, policy, whether the message is dead-lettered, whether the lane continues.
         ("given-up", |b| b, false, true),
         ("given-up-batches", |b| b.batch_size(3), false, true),
-        ("given-up-park", |b| b.park(3), true, true),
+        ("given-up-park", |b| b.dead_letter_after(3), true, true),
         (
             "given-up-sync",
-            |b| b.park(3).persist(Persist::SyncMessage),
+            |b| b.dead_letter_after(3).persist(Persist::SyncMessage),
             true,
             true,
         ),
         (
             "given-up-static",
-            |b| b.park(3).instance_of(0, 1),
+            |b| b.dead_letter_after(3).instance_of(0, 1),
             true,
             true,
         ),
@@ -66,52 +66,52 @@ fn error_policy_applies_when_max_deliveries_is_reached() {
         ),
         ("given-up-fail", |b| b.on_error(OnError::Fail), false, false),
     ];
-    for (topic, make, kept, on) in makes {
-        let (server, streams, ids) = topic_of(topic, 5);
-        put(&server, topic, ids[0], 20);
-        for life in 0..2 {
+    for (topic, configure, dead_lettered, continues) in cases {
+        let (server, streams, ids) = topic_with_messages(topic, 5);
+        set_delivery_count(&server, topic, ids[0], 20);
+        for run in 0..2 {
             let streams = streams_again(&server, topic, &streams);
             let seen = Seen::default();
-            let builder = make(streams.consumer(topic).name("c"));
+            let builder = configure(streams.consumer(topic).name("c"));
             let consumer = recording(builder, &seen).start().unwrap();
-            if on {
-                consumer.drain(PATIENCE).unwrap();
-                let handled: &[&str] = if life == 0 {
-                    &["1", "2", "3", "4"]
-                } else {
-                    &[]
-                };
+            if continues {
+                consumer.drain(WAIT_TIMEOUT).unwrap();
+                let handled: &[&str] = if run == 0 { &["1", "2", "3", "4"] } else { &[] };
                 assert_eq!(seen.all(), handled, "{topic}");
-                assert_eq!(stored(&server, topic, "c", 0), Some(ids[4]), "{topic}");
+                assert_eq!(
+                    stored_position(&server, topic, "c", 0),
+                    Some(ids[4]),
+                    "{topic}"
+                );
                 continue;
             }
-            let status = becomes(&consumer, 0, LaneState::Stopped);
-            let said = if topic.ends_with("fail") {
+            let status = wait_for_state(&consumer, 0, LaneState::Stopped);
+            let error_text = if topic.ends_with("fail") {
                 streams.wait().unwrap_err().to_string()
             } else {
                 status.reason.clone()
             };
             for part in [&*ids[0].to_string(), "delivered 20 times", "MaxDeliveries"] {
-                assert!(said.contains(part), "{part}: {said}");
+                assert!(error_text.contains(part), "{part}: {error_text}");
             }
             assert!(seen.all().is_empty() && status.failures == 1, "{topic}");
-            let position = stored(&server, topic, "c", 0).unwrap_or(StreamId::MIN);
+            let position = stored_position(&server, topic, "c", 0).unwrap_or(StreamId::MIN);
             assert_eq!(position, StreamId::MIN, "{topic}");
-            assert_eq!(on_record(&server, topic), format!("{} 20", ids[0]));
+            assert_eq!(delivery_record(&server, topic), format!("{} 20", ids[0]));
         }
-        let letters = letters(&streams, topic);
+        let letters = read_dead_letters(&streams, topic);
         let of: Vec<_> = letters
             .iter()
             .map(|l| (l.last_id, l.deliveries, l.attempts))
             .collect();
         let one = [(ids[0], 20, 0)];
-        assert_eq!(of, if kept { &one[..] } else { &[] }, "{topic}");
+        assert_eq!(of, if dead_lettered { &one[..] } else { &[] }, "{topic}");
         assert!(
             letters
                 .iter()
                 .all(|l| l.reason == Some(DeadLetterReason::Deliveries))
         );
-        if on && !kept {
+        if continues && !dead_lettered {
             let lines = logged(&[
                 "ERROR",
                 &format!("topic={topic} partition=0 consumer=c"),
@@ -128,17 +128,17 @@ fn error_policy_applies_when_max_deliveries_is_reached() {
         }
     }
     // The `classify` hook overrides the policy.
-    let (server, streams, ids) = topic_of("given-up-hook", 2);
-    put(&server, "given-up-hook", ids[0], 22);
+    let (server, streams, ids) = topic_with_messages("given-up-hook", 2);
+    set_delivery_count(&server, "given-up-hook", ids[0], 22);
     let seen = Seen::default();
     let builder = streams
         .consumer("given-up-hook")
         .name("c")
-        .classify(is_ours);
+        .classify(classifier);
     let consumer = recording(builder, &seen).start().unwrap();
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["1"]);
-    let letters = letters(&streams, "given-up-hook");
+    let letters = read_dead_letters(&streams, "given-up-hook");
     assert_eq!((letters.len(), letters[0].deliveries), (1, 22));
     assert_eq!(letters[0].reason, Some(DeadLetterReason::Deliveries));
 }
@@ -154,8 +154,8 @@ fn streams_again(server: &PrivateServer, topic: &str, streams: &Streams) -> Stre
 
 #[test]
 fn message_is_delivered_below_limit_after_reset_or_without_limit() {
-    type Make = fn(ConsumerBuilder) -> ConsumerBuilder;
-    let makes: [(&str, Make, u32); 5] = [
+    type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
+    let cases: [(&str, Configure, u32); 5] = [
         ("below", |b| b, 19),
         ("raised", |b| b.max_deliveries(21), 20),
         ("off", |b| b.max_deliveries(0), 99),
@@ -166,15 +166,15 @@ fn message_is_delivered_below_limit_after_reset_or_without_limit() {
         ),
         ("forgiven", |b| b, 20),
     ];
-    for (topic, make, times) in makes {
-        let (server, streams, ids) = topic_of(topic, 3);
-        put(&server, topic, ids[0], times);
+    for (topic, configure, times) in cases {
+        let (server, streams, ids) = topic_with_messages(topic, 3);
+        set_delivery_count(&server, topic, ids[0], times);
         if topic == "forgiven" {
             let marker = ["HSET", &format!("re:p:{{{topic}}}:c"), "__reset:0", "0-0"];
             server.command(&marker).unwrap();
         }
         let seen = Seen::default();
-        let builder = make(streams.consumer(topic).name("c"));
+        let builder = configure(streams.consumer(topic).name("c"));
         let consumer = recording(builder, &seen).start().unwrap();
         seen.wait_for(3);
         drop(consumer);
@@ -184,7 +184,7 @@ fn message_is_delivered_below_limit_after_reset_or_without_limit() {
             "forgiven" => format!("{} 1", ids[0]),
             _ => format!("{} {times}", ids[0]),
         };
-        assert_eq!(on_record(&server, topic), left, "{topic}");
+        assert_eq!(delivery_record(&server, topic), left, "{topic}");
     }
 }
 
@@ -206,16 +206,16 @@ fn healthy_lane_records_only_its_first_delivery() {
         };
         let consumer = start();
         seen.wait_for(500);
-        assert_eq!(on_record(&server, topic), format!("{} 1", ids[0]));
+        assert_eq!(delivery_record(&server, topic), format!("{} 1", ids[0]));
         drop(consumer);
         let idle = start();
-        running(&idle);
+        wait_until_running(&idle);
         drop(idle);
-        assert_eq!(on_record(&server, topic), format!("{} 1", ids[0]));
+        assert_eq!(delivery_record(&server, topic), format!("{} 1", ids[0]));
         let consumer = start();
         let more = publish_to(&streams, topic, 0, &["a", "b"]);
         seen.wait_for(502);
-        assert_eq!(on_record(&server, topic), format!("{} 1", more[0]));
+        assert_eq!(delivery_record(&server, topic), format!("{} 1", more[0]));
         drop(consumer);
     }
 }
@@ -223,17 +223,17 @@ fn healthy_lane_records_only_its_first_delivery() {
 /// Otherwise crashes during a long block could get the message skipped.
 #[test]
 fn delivery_is_not_counted_while_message_is_blocked() {
-    let (server, streams, ids) = topic_of("blocks-off-record", 2);
+    let (server, streams, ids) = topic_with_messages("blocks-off-record", 2);
     let topic = "blocks-off-record";
-    put(&server, topic, ids[0], 1);
-    let (calls, mended) = (Seen::default(), Arc::new(AtomicBool::new(false)));
-    let (record, is_mended) = (calls.clone(), Arc::clone(&mended));
+    set_delivery_count(&server, topic, ids[0], 1);
+    let (calls, fixed) = (Seen::default(), Arc::new(AtomicBool::new(false)));
+    let (record, is_fixed) = (calls.clone(), Arc::clone(&fixed));
     let server = Arc::new(server);
-    let looks = Arc::clone(&server);
+    let handler_server = Arc::clone(&server);
     let consumer = streams.consumer(topic).name("c").shared(move |m| {
-        let field = on_record(&looks, topic);
+        let field = delivery_record(&handler_server, topic);
         record.push(format!("{} {field}", text(m)));
-        if is_mended.load(SeqCst) {
+        if is_fixed.load(SeqCst) {
             Ok(())
         } else {
             Err(LedgerDown).or_block()
@@ -242,12 +242,12 @@ fn delivery_is_not_counted_while_message_is_blocked() {
     let consumer = consumer.start().unwrap();
     for n in 2..4 {
         calls.wait_for(n);
-        expect("the count to be decremented", || {
-            on_record(&server, topic) == format!("{} 1", ids[0])
+        wait_until("the count to be decremented", || {
+            delivery_record(&server, topic) == format!("{} 1", ids[0])
         });
     }
-    mended.store(true, SeqCst);
-    consumer.drain(PATIENCE).unwrap();
+    fixed.store(true, SeqCst);
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     let calls = calls.all();
     let (first, second) = (format!("0 {} 2", ids[0]), format!("1 {} 2", ids[0]));
     assert!(
@@ -294,22 +294,22 @@ fn max_attempts_header_lowers_retry_limit() {
             .header("streamlane-max-attempts", garbage);
         draft.publish().unwrap();
     }
-    let many = [Outgoing::new("T", "batch").max_attempts(1)];
+    let many = [Record::new("T", "batch").max_attempts(1)];
     publisher.publish_batch(&many).remove(0).unwrap();
     let buffered = streams.buffered(topic).unwrap();
     buffered
-        .enqueue(&Outgoing::new("T", "queued").max_attempts(0))
+        .enqueue(&Record::new("T", "queued").max_attempts(0))
         .unwrap();
-    buffered.flush(PATIENCE).into_result().unwrap();
+    buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
     let seen = Seen::default();
     let builder = streams
         .consumer(topic)
         .name("c")
-        .park(2)
-        .park_pauses(NONE, NONE);
+        .dead_letter_after(2)
+        .dead_letter_delays(NONE, NONE);
     let consumer = builder.shared(failing(&seen)).start().unwrap();
-    consumer.drain(PATIENCE).unwrap();
-    let letters = letters(&streams, topic);
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    let letters = read_dead_letters(&streams, topic);
     let tried: Vec<_> = letters
         .iter()
         .map(|l| (String::from_utf8_lossy(l.body().unwrap()), l.attempts))
@@ -351,14 +351,19 @@ fn max_attempts_limits_batch_retries_and_is_ignored_by_best_effort() {
     let streams = publish("capped-batch");
     let caps = Seen::default();
     let record = caps.clone();
-    let builder = streams.consumer("capped-batch").name("c").park(3);
-    let consumer = builder.park_pauses(NONE, NONE).shared_batches(move |b| {
-        record.push(b.messages().map(|m| m.max_attempts()).collect::<Vec<_>>());
-        Err(LedgerDown)?
-    });
-    consumer.start().unwrap().drain(PATIENCE).unwrap();
+    let builder = streams
+        .consumer("capped-batch")
+        .name("c")
+        .dead_letter_after(3);
+    let consumer = builder
+        .dead_letter_delays(NONE, NONE)
+        .shared_batches(move |b| {
+            record.push(b.messages().map(|m| m.max_attempts()).collect::<Vec<_>>());
+            Err(LedgerDown)?
+        });
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(caps.all(), vec![vec![None, Some(1), Some(9)]; 2]);
-    let attempts: Vec<_> = letters(&streams, "capped-batch")
+    let attempts: Vec<_> = read_dead_letters(&streams, "capped-batch")
         .iter()
         .map(|l| l.attempts)
         .collect();
@@ -367,11 +372,14 @@ fn max_attempts_limits_batch_retries_and_is_ignored_by_best_effort() {
     let streams = publish("capped-marked");
     let seen = Seen::default();
     let one = failing(&seen);
-    let builder = streams.consumer("capped-marked").name("c").park(3);
-    let consumer = builder.park_pauses(NONE, NONE);
+    let builder = streams
+        .consumer("capped-marked")
+        .name("c")
+        .dead_letter_after(3);
+    let consumer = builder.dead_letter_delays(NONE, NONE);
     let consumer = consumer.shared_batches(move |b| b.each(|m| one(m)));
-    consumer.start().unwrap().drain(PATIENCE).unwrap();
-    let attempts: Vec<_> = letters(&streams, "capped-marked")
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    let attempts: Vec<_> = read_dead_letters(&streams, "capped-marked")
         .iter()
         .map(|l| l.attempts)
         .collect();
@@ -383,7 +391,7 @@ fn max_attempts_limits_batch_retries_and_is_ignored_by_best_effort() {
         .consumer("capped-skips")
         .name("c")
         .shared(failing(&seen));
-    consumer.start().unwrap().drain(PATIENCE).unwrap();
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["0 1", "1 1", "2 1"]);
-    assert!(letters(&streams, "capped-skips").is_empty());
+    assert!(read_dead_letters(&streams, "capped-skips").is_empty());
 }

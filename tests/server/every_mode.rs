@@ -122,7 +122,7 @@ impl Case {
 
     #[track_caller]
     fn expect_rule(&self, rule: Rule) {
-        expect(rule.name(), || self.streams.health().rule == rule);
+        wait_until(rule.name(), || self.streams.health().rule == rule);
     }
 }
 
@@ -138,11 +138,11 @@ fn cut_off_reads_are_not_deliveries_while_running_or_after_restarts() {
     for_modes("cut-off", ALL, 1, |case| {
         let start = || case.start_with(|b| b.max_deliveries(1));
         let mut consumer = start();
-        running(&consumer);
+        wait_until_running(&consumer);
         case.limit_replies("200kb");
         case.append_large(400_000);
         for _ in 0..3 {
-            expect("failed reads", || consumer.partitions()[0].connects >= 3);
+            wait_until("failed reads", || consumer.partitions()[0].connects >= 3);
             assert_eq!(case.streams.health().status, Status::Unhealthy);
             drop(consumer);
             consumer = start();
@@ -161,7 +161,7 @@ fn an_oversized_entry_is_handled_once_the_limit_is_raised() {
         let consumer = recording(case.builder(&strict), &case.seen)
             .start()
             .unwrap();
-        expect("failed reads", || consumer.partitions()[0].connects >= 4);
+        wait_until("failed reads", || consumer.partitions()[0].connects >= 4);
         drop(consumer);
         let _consumer = case.start_with(|b| b.max_deliveries(2));
         case.seen.wait_for(1);
@@ -174,7 +174,7 @@ fn a_consumer_starts_and_samples_lag_when_xinfo_exceeds_the_output_limit() {
         case.append_large(400_000);
         case.limit_replies("200kb");
         let consumer = case.start_with(|b| b.start_from_when_missing(StartFrom::Now));
-        expect("a sample", || {
+        wait_until("a sample", || {
             consumer.partitions()[0].stream_length == Some(1)
         });
     });
@@ -190,7 +190,7 @@ fn a_blocked_message_survives_more_clean_restarts_than_max_deliveries() {
                 .shared(|_| Err("database is down").or_block())
                 .start()
                 .unwrap();
-            expect("the lane to block", || {
+            wait_until("the lane to block", || {
                 has_state(&consumer, LaneState::Blocked)
             });
         }
@@ -205,7 +205,7 @@ fn drain_handles_the_pending_entries_of_a_crashed_member() {
         case.fill(0, 5);
         case.deliver_to("a#0a1b2c3d");
         case.start_with(|b| b.max_deliveries(1))
-            .drain(PATIENCE)
+            .drain(WAIT_TIMEOUT)
             .unwrap();
         assert_eq!(case.seen.len(), 5);
     });
@@ -221,8 +221,8 @@ fn a_backlog_is_handled_on_a_full_server() {
             case.redis("CONFIG SET maxmemory 1");
             case.fill(0, 600);
             let consumer = earlier.unwrap_or_else(|| case.start());
-            running(&consumer);
-            consumer.drain(PATIENCE).unwrap();
+            wait_until_running(&consumer);
+            consumer.drain(WAIT_TIMEOUT).unwrap();
             assert_eq!(case.seen.len(), 600);
         });
     }
@@ -235,7 +235,7 @@ fn check_recovery(name: &str, fault: &str, fix: &str) {
             let start = || case.start_with(|b| b.max_deliveries(1).persist_interval(SHORT));
             let earlier = Some(start()).filter(|_| !at_start);
             if let Some(consumer) = &earlier {
-                running(consumer);
+                wait_until_running(consumer);
                 consumer.pause();
             }
             case.fill(0, 50);
@@ -247,13 +247,13 @@ fn check_recovery(name: &str, fault: &str, fix: &str) {
                     // `start` may block until the fault is fixed, so there is no condition to wait for.
                     thread::sleep(5 * SHORT);
                 } else {
-                    expect("the fault to be reported", || {
+                    wait_until("the fault to be reported", || {
                         case.streams.health().status != Status::Healthy
                     });
                 }
                 case.redis(fix);
                 let _consumer = consumer.join().unwrap();
-                expect("the backlog", || {
+                wait_until("the backlog", || {
                     BTreeSet::from_iter(case.seen.all()).len() == 50
                 });
                 case.expect_rule(Rule::Fine);
@@ -321,7 +321,7 @@ fn waiting_for_the_leases_of_a_previous_process_is_reported() {
             (health.status, health.is_ready()),
             (Status::Degraded, false)
         );
-        assert_eq!(case.state(), ProgressState::Unowned);
+        assert_eq!(case.state(), ProgressState::Unassigned);
         let lines = logged(&["WARN", "event=waiting_for_leases", &case.topic, "owner=a "]);
         let (_, rest) = lines[0].split_once("remaining_ms=").unwrap();
         let ms: u32 = rest.split(')').next().unwrap().parse().unwrap();
@@ -332,7 +332,7 @@ fn waiting_for_the_leases_of_a_previous_process_is_reported() {
 
         let consumer = case.start();
         case.redis(&format!("HDEL {hash} 0"));
-        consumer.drain(PATIENCE).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(case.seen.len(), 3);
     });
 }
@@ -345,9 +345,9 @@ fn a_standby_beside_a_live_owner_is_ready_and_drains() {
         let standby = recording(case.builder(&streams), &case.seen)
             .start()
             .unwrap();
-        running(&standby);
+        wait_until_running(&standby);
         assert_eq!(streams.health().rule, Rule::Fine);
-        standby.drain(PATIENCE).unwrap();
+        standby.drain(WAIT_TIMEOUT).unwrap();
     });
 }
 
@@ -356,7 +356,7 @@ fn drain_fails_after_the_leases_have_lapsed() {
     for_modes("lapsed-drain", LEASED, 1, |case| {
         let consumer = case.start_with(|b| b.lease_ttl(20 * SHORT).lease_renew(2 * SHORT));
         case.redis("ACL SETUSER default -hgetall");
-        expect("the leases to lapse", || consumer.owned().is_empty());
+        wait_until("the leases to lapse", || consumer.owned().is_empty());
         case.fill(0, 3);
         assert_eq!(
             consumer.drain(10 * SHORT).unwrap_err().kind(),
@@ -369,7 +369,7 @@ fn drain_fails_after_the_leases_have_lapsed() {
 fn failing_commits_degrade_health_until_they_succeed() {
     for_modes("commit-failing", &[Delivery::Ordered], 1, |case| {
         let consumer = case.start_with(|b| b.persist_interval(SHORT));
-        running(&consumer);
+        wait_until_running(&consumer);
         let positions = format!("re:p:{{{}}}:c", case.topic);
         case.redis(&format!("SET {positions} wrong-type"));
         case.fill(0, 1);
@@ -386,9 +386,9 @@ fn status_and_drain_report_waiting_retries() {
         let builder = case
             .builder(&case.streams)
             .retry(1)
-            .retry_pauses(HOUR, HOUR);
+            .retry_delays(HOUR, HOUR);
         let consumer = builder.shared(|_| Err("failed".into())).start().unwrap();
-        expect("the retries", || case.state() == ProgressState::Retrying);
+        wait_until("the retries", || case.state() == ProgressState::Retrying);
         let e = consumer.drain(20 * SHORT).unwrap_err();
         assert!(e.to_string().contains("retries=3"), "{e}");
     });
@@ -407,15 +407,15 @@ fn check_handover(name: &str, fault: &str) {
                 .lease_renew(10 * SHORT);
             recording(builder, &case.seen).start().unwrap()
         });
-        expect("equal shares", || healthy.owned().len() == 2);
+        wait_until("equal shares", || healthy.owned().len() == 2);
         case.redis(fault);
         for id in connections(&case.server, "streams-rd:") {
             case.redis(&format!("CLIENT KILL ID {id} USER limited"));
         }
-        expect("the handover", || healthy.owned().len() == 4);
+        wait_until("the handover", || healthy.owned().len() == 4);
         (0..4).for_each(|p| case.fill(p, 1));
         case.seen.wait_for(4);
-        assert_eq!(faulty.ownership().standing, Standing::Holding);
+        assert_eq!(faulty.ownership().lease_state, LeaseState::Held);
         assert_eq!(
             logged(&["event=unreadable_partitions_released", &case.topic]).len(),
             1

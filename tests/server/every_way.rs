@@ -12,7 +12,7 @@ use std::{
 };
 
 use streamlane::{
-    testing::{Fault, Relay, Way},
+    testing::{Direction, Fault, Relay},
     *,
 };
 
@@ -25,15 +25,15 @@ const DAY: Duration = Duration::from_hours(24);
 
 /// The message fields that every API supports.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Plain<'a> {
+pub struct TestMessage<'a> {
     pub key: &'a str,
     pub body: &'a str,
     pub partition: Option<u32>,
 }
 
-impl<'a> Plain<'a> {
-    fn outgoing(self) -> Outgoing<'a> {
-        let m = Outgoing::new("T", self.body).key(self.key);
+impl<'a> TestMessage<'a> {
+    fn outgoing(self) -> Record<'a> {
+        let m = Record::new("T", self.body).key(self.key);
         match self.partition {
             Some(p) => m.partition(p),
             None => m,
@@ -42,13 +42,13 @@ impl<'a> Plain<'a> {
 }
 
 /// Publishes a message and returns its ID. The state store returns the ID in the state stream.
-pub type Send = Box<dyn Fn(Plain<'_>) -> Result<StreamId>>;
+pub type PublishFn = Box<dyn Fn(TestMessage<'_>) -> Result<StreamId>>;
 
 /// Source of unique dedupe IDs and positions.
-static NTH: AtomicU64 = AtomicU64::new(1);
+static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
 /// Returns a named publish function for each API.
-pub fn every_way(streams: &Streams, topic: &str) -> Vec<(&'static str, Send)> {
+pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, PublishFn)> {
     let publisher = || streams.publisher(topic).unwrap();
     let (shared, dedicated, batch, once) = (publisher(), publisher(), publisher(), publisher());
     let buffered = streams.buffered(topic).unwrap();
@@ -57,8 +57,8 @@ pub fn every_way(streams: &Streams, topic: &str) -> Vec<(&'static str, Send)> {
         streams.state_store(topic).unwrap(),
         streams.forwarder(topic).unwrap(),
     );
-    let next = || NTH.fetch_add(1, Relaxed);
-    let draft = |p: &Publisher, m: Plain<'_>, id: Option<&str>| {
+    let next = || NEXT_ID.fetch_add(1, Relaxed);
+    let draft = |p: &Publisher, m: TestMessage<'_>, id: Option<&str>| {
         let draft = p.message("T", m.body).key(m.key);
         let draft = match m.partition {
             Some(p) => draft.partition(p),
@@ -73,7 +73,8 @@ pub fn every_way(streams: &Streams, topic: &str) -> Vec<(&'static str, Send)> {
         assert_eq!(results.len(), 1);
         results.remove(0)
     };
-    let dedicated = move |m: Plain<'_>| only(dedicated.dedicated().publish_batch(&[m.outgoing()]));
+    let dedicated =
+        move |m: TestMessage<'_>| only(dedicated.dedicated().publish_batch(&[m.outgoing()]));
     vec![
         ("shared", Box::new(move |m| draft(&shared, m, None))),
         ("dedicated", Box::new(dedicated)),
@@ -89,7 +90,7 @@ pub fn every_way(streams: &Streams, topic: &str) -> Vec<(&'static str, Send)> {
             "buffered",
             Box::new(move |m| {
                 let mut receipt = buffered.enqueue_tracked(&m.outgoing())?;
-                receipt.wait(PATIENCE).expect("receipt should resolve")
+                receipt.wait(WAIT_TIMEOUT).expect("receipt should resolve")
             }),
         ),
         (
@@ -106,10 +107,10 @@ pub fn every_way(streams: &Streams, topic: &str) -> Vec<(&'static str, Send)> {
         (
             "forwarder",
             Box::new(move |m| {
-                let source = Source::in_order("s", StreamId::new(next(), 0));
+                let source = SourcePosition::in_order("s", StreamId::new(next(), 0));
                 let forwarding = forwarder.forward(&source, &[m.outgoing()])?;
                 match forwarding {
-                    Forwarding::Forwarded(ids) => Ok(ids[0]),
+                    ForwardResult::Forwarded(ids) => Ok(ids[0]),
                     other => panic!("{other:?}"),
                 }
             }),
@@ -117,8 +118,8 @@ pub fn every_way(streams: &Streams, topic: &str) -> Vec<(&'static str, Send)> {
     ]
 }
 
-fn status(streams: &Streams) -> PublishStatus {
-    streams.published().pop().unwrap()
+fn status(streams: &Streams) -> PublishStats {
+    streams.publish_stats().pop().unwrap()
 }
 
 /// Returns `[stored, refused, unknown]`.
@@ -135,21 +136,21 @@ fn all_apis_update_stats_add_traceparent_and_enforce_size_limit() {
     let streams = Streams::open(all.with_topic("orders", topic)).unwrap();
     let trace = Traceparent::new([7; 16], [8; 8], 1);
     streams.trace_with(move || Some(trace)).unwrap();
-    for (way, send) in every_way(&streams, "orders") {
+    for (api, send) in publish_apis(&streams, "orders") {
         let before = counted(&streams);
-        send(Plain {
+        send(TestMessage {
             key: "k",
-            body: way,
+            body: api,
             partition: Some(1),
         })
         .unwrap();
         let last = entries(&server, "orders", 1).pop().unwrap().1;
-        let wanted = ["b", way, "t", "T", "k", "k", "p"].map(str::to_owned);
-        assert_eq!(last[..7], wanted, "{way}");
-        assert_eq!(last[7], trace.to_string(), "{way}");
+        let wanted = ["b", api, "t", "T", "k", "k", "p"].map(str::to_owned);
+        assert_eq!(last[..7], wanted, "{api}");
+        assert_eq!(last[7], trace.to_string(), "{api}");
 
         let body = "x".repeat(1000);
-        let large = Plain {
+        let large = TestMessage {
             key: "k",
             body: &body,
             partition: None,
@@ -158,11 +159,11 @@ fn all_apis_update_stats_add_traceparent_and_enforce_size_limit() {
         assert_eq!(
             (e.kind(), e.outcome()),
             (ErrorKind::TooLarge, Outcome::NotApplied),
-            "{way}: {e}"
+            "{api}: {e}"
         );
         let [stored, refused, unknown] = before;
         let now = [stored + 1, refused + 1, unknown];
-        assert_eq!(counted(&streams), now, "{way}");
+        assert_eq!(counted(&streams), now, "{api}");
     }
     assert_eq!(length(&server, "orders", 0), 0);
 }
@@ -180,32 +181,32 @@ fn keyed_publish_is_rejected_for_unknown_partitioner() {
             .partitions(4)
     };
     let streams = open(other());
-    for (way, send) in every_way(&streams, "orders") {
-        let m = Plain {
+    for (api, send) in publish_apis(&streams, "orders") {
+        let m = TestMessage {
             key: "k",
-            body: way,
+            body: api,
             partition: None,
         };
         let e = send(m).unwrap_err();
-        assert_eq!(e.kind(), ErrorKind::Argument, "{way}: {e}");
-        assert!(e.to_string().contains("murmur2"), "{way}: {e}");
+        assert_eq!(e.kind(), ErrorKind::Argument, "{api}: {e}");
+        assert!(e.to_string().contains("murmur2"), "{api}: {e}");
         let to = Some(3);
-        send(Plain { partition: to, ..m }).unwrap();
+        send(TestMessage { partition: to, ..m }).unwrap();
     }
     assert_eq!(length(&server, "orders", 3), 8);
     // This client is configured with the default partitioner.
     let streams = open(TopicSettings::default());
-    for (way, send) in every_way(&streams, "orders") {
-        let m = Plain {
+    for (api, send) in publish_apis(&streams, "orders") {
+        let m = TestMessage {
             key: "k",
-            body: way,
+            body: api,
             partition: Some(3),
         };
         let e = send(m).unwrap_err();
         assert_eq!(
             (e.kind(), e.outcome()),
             (ErrorKind::Config, Outcome::NotApplied),
-            "{way}: {e}"
+            "{api}: {e}"
         );
     }
     assert_eq!(length(&server, "orders", 3), 8);
@@ -216,13 +217,13 @@ fn keyed_publish_is_rejected_for_unknown_partitioner() {
 fn keyless_round_robin_is_shared_between_publishers() {
     let server = server();
     let streams = open(&server.url(), "orders", 4);
-    let m = Plain::default();
+    let m = TestMessage::default();
     for _ in 0..2 {
-        for (_, send) in &every_way(&streams, "orders")[..3] {
+        for (_, send) in &publish_apis(&streams, "orders")[..3] {
             send(m).unwrap();
         }
-        let passing = streams.publisher("orders").unwrap();
-        passing.publish("", "T", "b").unwrap();
+        let temporary = streams.publisher("orders").unwrap();
+        temporary.publish("", "T", "b").unwrap();
     }
     assert_eq!(status(&streams).stored, [2; 4]);
 }
@@ -231,7 +232,7 @@ fn keyless_round_robin_is_shared_between_publishers() {
 fn debug_output_omits_body_and_key() {
     let server = server();
     let streams = open(&server.url(), "orders", 1);
-    let m = Outgoing::new("T", "payload").key("person");
+    let m = Record::new("T", "payload").key("person");
     let outbox = streams.outbox("orders").unwrap();
     let publisher = streams.publisher("orders").unwrap();
     let draft = publisher.message("T", "payload").key("person");
@@ -242,9 +243,9 @@ fn debug_output_omits_body_and_key() {
         format!("{:?}", draft.dedupe("person", DAY)),
     ] {
         let bytes = format!("{:?}", b"payload");
-        let told = [&bytes[1..8], "payload", "person"].map(|t| shown.contains(t));
+        let leaked = [&bytes[1..8], "payload", "person"].map(|t| shown.contains(t));
         assert!(
-            shown.contains("body_len: 7") && told == [false; 3],
+            shown.contains("body_len: 7") && leaked == [false; 3],
             "{shown}"
         );
     }
@@ -261,7 +262,7 @@ fn oversized_message_does_not_fail_its_batch() {
     let bodies: Vec<String> = (0..30).map(|n| n.to_string()).collect();
     let body = |n: usize| if n % 10 == 5 { &large } else { &bodies[n] };
     let messages: Vec<_> = (0..30)
-        .map(|n| Outgoing::new("T", body(n)).key("k"))
+        .map(|n| Record::new("T", body(n)).key("k"))
         .collect();
     for (n, result) in publisher.publish_batch(&messages).iter().enumerate() {
         match result {
@@ -290,7 +291,7 @@ fn panicking_trace_hook_leaves_no_placeholder_results() {
     streams
         .trace_with(move || Some(hook().expect("no trace")))
         .unwrap();
-    let messages = ["a", "b"].map(|body| Outgoing::new("T", body));
+    let messages = ["a", "b"].map(|body| Record::new("T", body));
     let first = messages[0].clone().traceparent("of its own");
     let messages = [first, messages[1].clone()];
     let publisher = streams.publisher("orders").unwrap();
@@ -318,11 +319,11 @@ fn timeout_waiting_for_connection_is_counted() {
     let publisher = streams.publisher("orders").unwrap();
     let once = || publisher.message("T", "b").dedupe("1", DAY).publish();
     once().unwrap();
-    relay.fault(Way::Replies, Fault::BlackHole);
+    relay.fault(Direction::Replies, Fault::BlackHole);
     thread::scope(|s| {
         let first = s.spawn(once);
         // Times out either before or after acquiring the connection.
-        let batch = [Outgoing::new("T", "b"), Outgoing::new("T", "c")];
+        let batch = [Record::new("T", "b"), Record::new("T", "c")];
         let results = publisher.publish_batch(&batch);
         assert!(results.iter().all(Result::is_err));
         assert!(first.join().unwrap().is_err() || once().is_err());
@@ -336,7 +337,7 @@ fn invalid_state_append_is_counted_as_refused() {
     let server = server();
     let streams = open(&server.url(), "orders", 1);
     let store = streams.state_store("orders").unwrap();
-    let event = [Outgoing::new("T", "b")];
+    let event = [Record::new("T", "b")];
     assert!(store.append(" ", 0, &event).is_err());
     assert_eq!(counted(&streams), [0, 1, 0]);
 }

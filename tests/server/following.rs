@@ -21,17 +21,17 @@ fn tail_returns_each_entry_once_across_reconnects() {
     let relay = Relay::to(&server).unwrap();
     let streams = open(&server.url(), "followed-far", 3);
     publish(&streams, "followed-far", 0..50);
-    let beside = open(&relay.url(), "followed-far", 3);
-    let mut follow = beside
+    let proxied = open(&relay.url(), "followed-far", 3);
+    let mut follow = proxied
         .admin()
-        .follow("followed-far", ResetTo::Start)
+        .tail("followed-far", ResetTo::Start)
         .unwrap();
     let mut seen = Vec::new();
     let mut failures = 0;
     for round in 0..5 {
         publish(&streams, "followed-far", 50 + round * 10..60 + round * 10);
         let upto = 60 + 10 * round as usize;
-        let there = eventually(PATIENCE, || {
+        let there = eventually(WAIT_TIMEOUT, || {
             match follow.next(Duration::from_millis(50)) {
                 Ok(entries) => seen.extend(bodies(&entries)),
                 Err(e) => {
@@ -56,7 +56,7 @@ fn tail_starts_at_requested_position() {
     publish(&streams, "followed-from", 0..3);
     let admin = streams.admin();
     let from = |to| {
-        let mut follow = admin.follow("followed-from", to).unwrap();
+        let mut follow = admin.tail("followed-from", to).unwrap();
         let entries = follow.next(Duration::ZERO).unwrap();
         let last = entries.last().map(|e| e.id);
         assert!(last.is_none() || follow.position(0) == last);
@@ -78,7 +78,7 @@ fn tail_starts_at_requested_position() {
     );
     assert_eq!(from(ResetTo::End), [""; 0]);
     assert_eq!(from(ResetTo::Id(StreamId::MAX)), [""; 0]);
-    let nowhere = admin.follow("followed-nowhere", ResetTo::End).unwrap_err();
+    let nowhere = admin.tail("followed-nowhere", ResetTo::End).unwrap_err();
     assert_eq!(nowhere.kind(), ErrorKind::NotFound, "{nowhere}");
 }
 
@@ -88,25 +88,25 @@ fn tail_reads_new_partitions_from_start() {
     let streams = open(&server.url(), "followed-grown", 1);
     publish(&streams, "followed-grown", 0..1);
     let admin = streams.admin();
-    let mut follow = admin.follow("followed-grown", ResetTo::End).unwrap();
+    let mut follow = admin.tail("followed-grown", ResetTo::End).unwrap();
     assert_eq!(admin.grow("followed-grown", 3).unwrap(), 1);
     let streams = open(&server.url(), "followed-grown", 3);
     let stored = publish_to(&streams, "followed-grown", 2, &["a", "b"]);
-    let brought = follow.next(PATIENCE).unwrap();
-    assert_eq!(bodies(&brought), ["a", "b"]);
-    assert!(brought.iter().all(|e| e.partition == 2));
+    let fetched = follow.next(WAIT_TIMEOUT).unwrap();
+    assert_eq!(bodies(&fetched), ["a", "b"]);
+    assert!(fetched.iter().all(|e| e.partition == 2));
     assert_eq!(follow.position(2), stored.last().copied());
     assert_eq!(follow.position(1), Some(StreamId::MIN));
     publish_to(&streams, "followed-grown", 1, &["c"]);
     publish_to(&streams, "followed-grown", 0, &["d"]);
     let mut rest = Vec::new();
     while rest.len() < 2 {
-        rest.extend(bodies(&follow.next(PATIENCE).unwrap()));
+        rest.extend(bodies(&follow.next(WAIT_TIMEOUT).unwrap()));
     }
     rest.sort();
     assert_eq!(rest, ["c", "d"]);
     // A new tail sees all partitions.
-    let mut again = admin.follow("followed-grown", ResetTo::Start).unwrap();
+    let mut again = admin.tail("followed-grown", ResetTo::Start).unwrap();
     let mut all = bodies(&again.next(Duration::ZERO).unwrap());
     all.sort();
     assert_eq!(all, ["0", "a", "b", "c", "d"]);
@@ -123,7 +123,7 @@ fn tail_adapts_fetch_size_to_entry_size() {
     }
     let mut follow = streams
         .admin()
-        .follow("followed-large", ResetTo::Start)
+        .tail("followed-large", ResetTo::Start)
         .unwrap();
     let mut sizes = Vec::new();
     while sizes.iter().sum::<usize>() < 12 {
@@ -132,11 +132,11 @@ fn tail_adapts_fetch_size_to_entry_size() {
     assert!(sizes[1..].iter().all(|n| *n <= 2), "{sizes:?}");
     // The fetch size grows again for small entries.
     publish(&streams, "followed-large", 0..3000);
-    let mut most = 0;
+    let mut largest = 0;
     let mut left = 3000;
     while left > 0 {
         let n = follow.next(Duration::from_secs(5)).unwrap().len();
-        (most, left) = (most.max(n), left - n);
+        (largest, left) = (largest.max(n), left - n);
     }
-    assert!(most >= 500, "{most}");
+    assert!(largest >= 500, "{largest}");
 }

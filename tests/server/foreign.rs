@@ -20,7 +20,7 @@ use streamlane::{
 use crate::{process::Process, queues::SHORT, support::*};
 
 /// The points at which consumer threads call user code. Codecs count as part of the handler.
-const PLACES: [&str; 13] = [
+const CALL_SITES: [&str; 13] = [
     "on_lane_start",
     "the handler factory",
     "on_gap",
@@ -38,52 +38,52 @@ const PLACES: [&str; 13] = [
 
 /// Panics the first time execution reaches one call site.
 struct Fault {
-    place: &'static str,
+    site: &'static str,
     /// Whether the panic payload itself panics on drop.
     twice: bool,
-    is_due: AtomicBool,
+    armed: AtomicBool,
 }
 
 /// Panics on drop, unless the thread is already unwinding.
-struct Bomb;
+struct PanicOnDrop;
 
-impl Drop for Bomb {
+impl Drop for PanicOnDrop {
     fn drop(&mut self) {
         assert!(thread::panicking(), "dropped");
     }
 }
 
 impl Fault {
-    fn at(&self, place: &str) {
+    fn at(&self, site: &str) {
         // A panic during unwinding would abort the process.
-        if place != self.place || thread::panicking() || !self.is_due.swap(false, SeqCst) {
+        if site != self.site || thread::panicking() || !self.armed.swap(false, SeqCst) {
             return;
         }
         if self.twice {
-            panic_any(Bomb);
+            panic_any(PanicOnDrop);
         }
-        panic!("{place} panics");
+        panic!("{site} panics");
     }
 }
 
-struct Odd(Arc<Fault>);
+struct PanickingError(Arc<Fault>);
 
-impl fmt::Debug for Odd {
+impl fmt::Debug for PanickingError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Odd")
     }
 }
 
-impl fmt::Display for Odd {
+impl fmt::Display for PanickingError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.at("the text of an error");
         f.write_str("odd")
     }
 }
 
-impl std::error::Error for Odd {}
+impl std::error::Error for PanickingError {}
 
-impl Drop for Odd {
+impl Drop for PanickingError {
     fn drop(&mut self) {
         self.0.at("the drop of an error");
     }
@@ -112,7 +112,7 @@ impl MessageHandler for Handler {
     fn handle(&mut self, m: &Message<'_>) -> HandlerResult {
         self.fault.at("the handler");
         if m.body() == b"fails" {
-            Err(Odd(Arc::clone(&self.fault)))?;
+            Err(PanickingError(Arc::clone(&self.fault)))?;
         }
         self.onward.publish(m.key().as_bytes(), "T", m.body())?;
         let body = String::from_utf8_lossy(m.body());
@@ -128,20 +128,20 @@ impl Drop for Handler {
 }
 
 /// A value captured by a hook.
-struct Held(Arc<Fault>);
+struct Captured(Arc<Fault>);
 
-impl Drop for Held {
+impl Drop for Captured {
     fn drop(&mut self) {
         self.0.at("the drop of a hook");
     }
 }
 
 /// Injects one panic and asserts that the consumer still processes all messages and stops cleanly.
-fn panic_at(url: &str, topic: &str, delivery: Delivery, (place, twice): (&'static str, bool)) {
+fn panic_at(url: &str, topic: &str, delivery: Delivery, (site, twice): (&'static str, bool)) {
     let fault = Arc::new(Fault {
-        place,
+        site,
         twice,
-        is_due: AtomicBool::new(true),
+        armed: AtomicBool::new(true),
     });
     let streams = open(url, topic, 2);
     let consumer = || {
@@ -152,7 +152,7 @@ fn panic_at(url: &str, topic: &str, delivery: Delivery, (place, twice): (&'stati
         // Create a gap so that `on_gap` is called.
         publish_to(&streams, topic, 0, &["1"]);
         let first = recording(consumer(), &Seen::default()).start().unwrap();
-        first.drain(PATIENCE).unwrap();
+        first.drain(WAIT_TIMEOUT).unwrap();
         publish_to(&streams, topic, 0, &["2", "3"]);
         let trim = streams.admin().trim(topic, TrimTo::Length(1)).force();
         trim.apply().unwrap();
@@ -166,7 +166,7 @@ fn panic_at(url: &str, topic: &str, delivery: Delivery, (place, twice): (&'stati
     };
     streams.trace_with(source).unwrap();
     let (held, onward) = (
-        Held(Arc::clone(&fault)),
+        Captured(Arc::clone(&fault)),
         streams.publisher(format!("{topic}-on")).unwrap(),
     );
     let builder = consumer()
@@ -180,10 +180,10 @@ fn panic_at(url: &str, topic: &str, delivery: Delivery, (place, twice): (&'stati
             None
         });
     let builder = match delivery {
-        Delivery::Ordered => builder.park(1),
+        Delivery::Ordered => builder.dead_letter_after(1),
         _ => builder.retry(1),
     };
-    let builder = builder.park_backoff(move |_| {
+    let builder = builder.dead_letter_backoff(move |_| {
         pause.at("the backoff");
         SHORT
     });
@@ -197,30 +197,30 @@ fn panic_at(url: &str, topic: &str, delivery: Delivery, (place, twice): (&'stati
         }
     });
     let consumer = builder.start().unwrap();
-    let what = format!("{topic}, {delivery:?}, {place}, twice: {twice}");
+    let description = format!("{topic}, {delivery:?}, {site}, twice: {twice}");
     // Publish through a client without the panicking hooks.
     let elsewhere = open(url, topic, 2);
     for partition in [0, 1] {
         publish_to(&elsewhere, topic, partition, &["fails", "fine"]);
     }
-    let is_through = || {
+    let all_processed = || {
         let all = seen.all();
         ["0 fine", "1 fine"]
             .iter()
             .all(|m| all.iter().any(|seen| seen == m))
     };
-    expect(&what, is_through);
+    wait_until(&description, all_processed);
     let letters = streams.admin().dead_letters(topic, "c");
-    expect(&what, || letters.count().unwrap() == 2);
-    expect(&what, || streams.health().is_ready());
+    wait_until(&description, || letters.count().unwrap() == 2);
+    wait_until(&description, || streams.health().is_ready());
     consumer.stop();
-    assert!(!fault.is_due.load(SeqCst), "{what}");
+    assert!(!fault.armed.load(SeqCst), "{description}");
     // The kernel still lists a thread briefly after it is joined.
-    expect(&what, || lane_threads(topic).0 == 0);
+    wait_until(&description, || lane_threads(topic).0 == 0);
     let owners = streams.admin().ownership(topic, "c").unwrap();
     assert!(
         owners.owners.iter().all(Option::is_none),
-        "{what}: {owners:?}"
+        "{description}: {owners:?}"
     );
 }
 
@@ -229,10 +229,10 @@ fn panic_everywhere(url: &str) {
     const THREADS: usize = 5;
     let mut cases = Vec::new();
     for delivery in [Delivery::Ordered, Delivery::WorkQueue] {
-        for place in PLACES {
+        for site in CALL_SITES {
             // Only the ordered case sets up a gap.
-            if place != "on_gap" || delivery == Delivery::Ordered {
-                cases.extend([false, true].map(|twice| (delivery, (place, twice))));
+            if site != "on_gap" || delivery == Delivery::Ordered {
+                cases.extend([false, true].map(|twice| (delivery, (site, twice))));
             }
         }
     }
@@ -256,36 +256,37 @@ fn consumer_survives_panic_in_any_user_code() {
 #[test]
 fn fail_policy_stops_consumer_even_if_hook_or_error_panics() {
     let server = server();
-    for (n, place) in ["on_fail", "the text of an error"].into_iter().enumerate() {
+    for (n, site) in ["on_fail", "the text of an error"].into_iter().enumerate() {
         let topic = &format!("fail{n}");
         let fault = Arc::new(Fault {
-            place,
+            site,
             twice: true,
-            is_due: AtomicBool::new(true),
+            armed: AtomicBool::new(true),
         });
-        let (told, failed, streams) = (
+        let (hook_calls, failed, streams) = (
             Seen::default(),
             Arc::clone(&fault),
             open(&server.url(), topic, 2),
         );
-        let tell = told.clone();
+        let hook_sink = hook_calls.clone();
         let consumer = streams.consumer(topic).name("c").on_error(OnError::Fail);
         let consumer = consumer.on_fail(move |_| {
-            tell.push(());
+            hook_sink.push(());
             failed.at("on_fail");
         });
         let error = Arc::clone(&fault);
-        let consumer = consumer.shared(move |_: &Message<'_>| Err(Odd(Arc::clone(&error)))?);
+        let consumer =
+            consumer.shared(move |_: &Message<'_>| Err(PanickingError(Arc::clone(&error)))?);
         let consumer = consumer.start().unwrap();
         publish_to(&streams, topic, 0, &["fails"]);
-        told.wait_for(1);
+        hook_calls.wait_for(1);
         let ended = |p: &PartitionStatus| p.state == LaneState::Stopped;
-        expect("the consumer to stop", || {
+        wait_until("the consumer to stop", || {
             consumer.partitions().iter().all(ended)
         });
-        expect("the lane threads to exit", || lane_threads(topic).0 == 0);
+        wait_until("the lane threads to exit", || lane_threads(topic).0 == 0);
         assert_eq!(streams.health().rule, Rule::AllPartitionsStopped);
-        expect("the leases to be released", || {
+        wait_until("the leases to be released", || {
             let map = streams.admin().ownership(topic, "c").unwrap();
             map.owners.iter().all(Option::is_none)
         });
@@ -296,11 +297,11 @@ fn fail_policy_stops_consumer_even_if_hook_or_error_panics() {
 const SERVER: &str = "STREAMLANE_FOREIGN_SERVER";
 
 /// Runs the test `entry` in a child process and returns its exit status.
-fn alone(entry: &str, server: &PrivateServer) -> ExitStatus {
+fn run_child(entry: &str, server: &PrivateServer) -> ExitStatus {
     let mut child = Process::start(entry, &[(SERVER, &server.url())]);
     let mut ended = None;
-    let in_time = testing::eventually(3 * PATIENCE, || {
-        ended = child.ended();
+    let in_time = testing::eventually(3 * WAIT_TIMEOUT, || {
+        ended = child.exit_status();
         ended.is_some()
     });
     assert!(in_time, "the child should exit");
@@ -312,25 +313,25 @@ fn alone(entry: &str, server: &PrivateServer) -> ExitStatus {
 /// Runs in a child process because the logger is global.
 #[test]
 fn consumer_survives_panicking_logger() {
-    assert!(alone("foreign::panicking_logger_entry", &server()).success());
+    assert!(run_child("foreign::panicking_logger_entry", &server()).success());
 }
 
 /// A stack overflow is unrecoverable, so the process must not keep running without the lane.
 #[test]
 fn stack_overflow_in_handler_aborts_process() {
-    let ended = alone("foreign::stack_overflow_entry", &server());
+    let ended = run_child("foreign::stack_overflow_entry", &server());
     assert_eq!(ended.code(), None, "the child should be killed by a signal");
 }
 
-struct NoLog;
+struct PanickingLogger;
 
-impl log::Log for NoLog {
+impl log::Log for PanickingLogger {
     fn enabled(&self, _: &log::Metadata<'_>) -> bool {
         true
     }
 
     fn log(&self, _: &log::Record<'_>) {
-        panic_any(Bomb);
+        panic_any(PanicOnDrop);
     }
 
     fn flush(&self) {}
@@ -340,13 +341,13 @@ impl log::Log for NoLog {
 #[test]
 fn panicking_logger_entry() {
     let Ok(url) = env::var(SERVER) else { return };
-    log::set_logger(&NoLog).unwrap();
+    log::set_logger(&PanickingLogger).unwrap();
     log::set_max_level(log::LevelFilter::Trace);
     // Keep the logger's panics out of the output.
-    let tell = panic::take_hook();
+    let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
         if panic.payload().is::<String>() {
-            tell(panic);
+            default_hook(panic);
         }
     }));
     panic_everywhere(&url);
@@ -364,7 +365,7 @@ fn stack_overflow_entry() {
         Ok(())
     });
     let consumer = consumer.start().unwrap();
-    thread::sleep(PATIENCE);
+    thread::sleep(WAIT_TIMEOUT);
     drop(consumer);
 }
 

@@ -6,7 +6,10 @@ use std::time::Duration;
 use streamlane::{testing::PrivateServer, *};
 
 use crate::{
-    retention::{HOUR, becomes, int, kept_for, len, old, process, put, stream},
+    retention::{
+        HOUR, add_old_topic, int, len, open_trimmer, retention_settings, set_position, stream,
+        wait_for_trim,
+    },
     support::*,
 };
 
@@ -70,10 +73,10 @@ fn all_consumer_kinds_are_listed_with_progress() {
         .unwrap();
     let admin = streams.admin();
     let list = || admin.consumers("listed").unwrap();
-    expect("both consumers to catch up", || {
+    wait_until("both consumers to catch up", || {
         ["through", "work"]
             .iter()
-            .all(|n| find(list(), n).unread == Some(0))
+            .all(|n| find(list(), n).lag == Some(0))
     });
     let all = list();
     let names: Vec<_> = all.iter().map(|c| &*c.name).collect();
@@ -89,25 +92,25 @@ fn all_consumer_kinds_are_listed_with_progress() {
             (kind, true, 1),
             "{c}"
         );
-        assert_eq!((c.behind, c.pending), (Some(Duration::ZERO), 0), "{c}");
-        assert!(c.last_seen.is_some() && c.finished.is_some(), "{c}");
+        assert_eq!((c.time_lag, c.pending), (Some(Duration::ZERO), 0), "{c}");
+        assert!(c.last_seen.is_some() && c.committed.is_some(), "{c}");
     }
     let c = of("nothing");
     assert_eq!(
-        (c.kind, c.behind, c.unread),
-        (ConsumerKind::Nothing, None, None)
+        (c.kind, c.time_lag, c.lag),
+        (ConsumerKind::Ephemeral, None, None)
     );
     let c = of("foreign");
     assert_eq!(
         (c.kind, c.registered, c.pending),
         (ConsumerKind::Group, false, 2)
     );
-    assert_eq!((c.unread, c.finished), (None, Some(StreamId::MIN)));
-    assert!(c.members.is_empty() && c.behind.is_some_and(|b| b > HOUR));
+    assert_eq!((c.lag, c.committed), (None, Some(StreamId::MIN)));
+    assert!(c.members.is_empty() && c.time_lag.is_some_and(|b| b > HOUR));
     let all = admin.find_consumers("listed").unwrap();
     let c = find(all, "stranger");
     assert_eq!((c.kind, c.registered), (ConsumerKind::Positions, false));
-    assert_eq!((c.finished, c.unread, c.last_seen), (None, None, None));
+    assert_eq!((c.committed, c.lag, c.last_seen), (None, None, None));
     let e = admin.consumers("unheard").unwrap_err();
     assert!(e.to_string().contains("does not exist"), "{e}");
     drop((through, group, nothing));
@@ -139,12 +142,12 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
     let stays = stays.start().unwrap();
     let consumer = queue("leaves", OnError::Retry).start().unwrap();
     let admin = streams.admin();
-    let forget = || admin.forget("gone", "leaves");
-    expect(
+    let forget = || admin.delete_consumer("gone", "leaves");
+    wait_until(
         "one dead letter, one scheduled retry and one pending entry",
         || {
             let found = forget().preview().unwrap();
-            (found.dead_letters, found.waiting, found.pending) == (1, 1, 1)
+            (found.dead_letters, found.scheduled_retries, found.pending) == (1, 1, 1)
         },
     );
     let e = forget().apply().unwrap_err();
@@ -154,7 +157,7 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
     }
     drop(consumer);
     // An instance that fails to deregister counts as live until its lease expires.
-    expect("no live instances", || {
+    wait_until("no live instances", || {
         forget().preview().unwrap().alive.is_empty()
     });
     let found = forget().preview().unwrap();
@@ -175,7 +178,7 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
     assert_eq!(int(&server, &["HEXISTS", "re:c:{gone}", "leaves"]), 0);
     let letters = forget().with_dead_letters().force().apply().unwrap();
     assert_eq!((letters.dead_letters, letters.registered), (1, false));
-    assert!(forget().preview().unwrap().is_nothing());
+    assert!(forget().preview().unwrap().is_empty());
     assert_eq!(
         int(&server, &["XLEN", &stream("gone")]),
         3,
@@ -185,7 +188,7 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
     let others = keys(&server, "gone");
     assert!(others.contains(&"re:p:{gone}:stays".into()), "{others:?}");
     assert!(before.iter().all(|k| others.contains(k)));
-    admin.forget("gone", "stays").apply().unwrap();
+    admin.delete_consumer("gone", "stays").apply().unwrap();
     let after: Vec<_> = keys(&server, "gone")
         .into_iter()
         .filter(|k| !k.contains("{gone}:mover"))
@@ -199,15 +202,15 @@ fn consumer_progress_ignores_empty_partitions() {
     let streams = open(&server.url(), "sparse", 2);
     let ids = publish_to(&streams, "sparse", 1, &["a", "b"]);
     let consumer = recording(streams.consumer("sparse").name("c"), &Seen::default());
-    consumer.start().unwrap().drain(PATIENCE).unwrap();
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     let c = find(streams.admin().consumers("sparse").unwrap(), "c");
-    assert_eq!((c.finished, c.unread), (Some(ids[1]), Some(0)), "{c}");
+    assert_eq!((c.committed, c.lag), (Some(ids[1]), Some(0)), "{c}");
 }
 
 #[test]
 fn recently_active_external_group_counts_as_live() {
     let server = server();
-    old(&server, "tongue", 5);
+    add_old_topic(&server, "tongue", 5);
     let key = stream("tongue");
     server
         .command(&["XGROUP", "CREATE", &key, "theirs", "0"])
@@ -215,13 +218,20 @@ fn recently_active_external_group_counts_as_live() {
     let read = ["XREADGROUP", "GROUP", "theirs", "m", "STREAMS", &key, ">"];
     server.command(&read).unwrap();
     let admin = Streams::connect(server.url()).unwrap().admin();
-    let e = admin.forget("tongue", "theirs").apply().unwrap_err();
+    let e = admin
+        .delete_consumer("tongue", "theirs")
+        .apply()
+        .unwrap_err();
     assert!(
         e.to_string()
             .contains("active members: m (topic=tongue consumer=theirs)"),
         "{e}"
     );
-    let done = admin.forget("tongue", "theirs").force().apply().unwrap();
+    let done = admin
+        .delete_consumer("tongue", "theirs")
+        .force()
+        .apply()
+        .unwrap();
     assert_eq!((done.pending, done.registered), (5, false));
     assert!(admin.consumers("tongue").unwrap().is_empty());
 }
@@ -229,17 +239,21 @@ fn recently_active_external_group_counts_as_live() {
 #[test]
 fn deleting_consumer_unblocks_retention() {
     let server = server();
-    old(&server, "freed", 100);
-    put(&server, "freed", "dead", 9);
-    put(&server, "freed", "fast", 99);
-    let (streams, _publisher) = process(&server.url(), "freed", kept_for(HOUR), "p");
-    becomes("the entries read by both consumers to be trimmed", || {
+    add_old_topic(&server, "freed", 100);
+    set_position(&server, "freed", "dead", 9);
+    set_position(&server, "freed", "fast", 99);
+    let (streams, _publisher) = open_trimmer(&server.url(), "freed", retention_settings(HOUR), "p");
+    wait_for_trim("the entries read by both consumers to be trimmed", || {
         len(&server, "freed") == 91
     });
-    let done = streams.admin().forget("freed", "dead").apply().unwrap();
+    let done = streams
+        .admin()
+        .delete_consumer("freed", "dead")
+        .apply()
+        .unwrap();
     assert_eq!(done.keys, ["re:p:{freed}:dead"]);
-    becomes("the remaining entries to be trimmed", || {
+    wait_for_trim("the remaining entries to be trimmed", || {
         len(&server, "freed") == 0
     });
-    assert!(streams.trimmed().iter().all(|t| t.unread == 0));
+    assert!(streams.trim_stats().iter().all(|t| t.unread == 0));
 }

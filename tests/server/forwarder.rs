@@ -11,7 +11,7 @@ use std::{
 };
 
 use streamlane::{
-    testing::{Answer, PrivateServer, Stub},
+    testing::{PrivateServer, Stub, StubResponse},
     *,
 };
 
@@ -36,12 +36,12 @@ fn forwarder(server: &PrivateServer) -> Forwarder {
         .unwrap()
 }
 
-fn at(position: &str) -> Source<'static> {
-    Source::in_order("orders:0", position.parse().unwrap())
+fn at(position: &str) -> SourcePosition<'static> {
+    SourcePosition::in_order("orders:0", position.parse().unwrap())
 }
 
-fn ship(body: &str) -> [Outgoing<'_>; 1] {
-    [Outgoing::new("Ship", body).partition(0)]
+fn ship(body: &str) -> [Record<'_>; 1] {
+    [Record::new("Ship", body).partition(0)]
 }
 
 fn bodies(server: &PrivateServer, partition: u32) -> Vec<String> {
@@ -69,23 +69,23 @@ fn redelivered_message_is_forwarded_once() {
                 .consumer("orders")
                 .name("c")
                 .shared(move |m: &Message<'_>| -> HandlerResult {
-                    let out = [Outgoing::new("Ship", m.body()).key("k")];
-                    seen.push((m.id(), to.forward(&Source::of(m), &out).or_block()?));
+                    let out = [Record::new("Ship", m.body()).key("k")];
+                    seen.push((m.id(), to.forward(&SourcePosition::of(m), &out).or_block()?));
                     Ok(())
                 });
-        consumer.start().unwrap().drain(PATIENCE).unwrap();
+        consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     }
     let outcomes = outcomes.all();
     let (first, second) = outcomes.split_at(3);
     assert!(
         first
             .iter()
-            .all(|(_, o)| matches!(o, Forwarding::Forwarded(ids) if ids.len() == 1))
+            .all(|(_, o)| matches!(o, ForwardResult::Forwarded(ids) if ids.len() == 1))
     );
     assert!(
         second
             .iter()
-            .all(|(_, o)| *o == Forwarding::AlreadyForwarded),
+            .all(|(_, o)| *o == ForwardResult::AlreadyForwarded),
         "{second:?}"
     );
     let all: Vec<_> = (0..2)
@@ -103,7 +103,7 @@ fn redelivered_message_is_forwarded_once() {
     let left = int(&server, &["PTTL", &marker]);
     assert!(left <= week && left > week - 3_600_000, "{left}");
     let status = streams
-        .published()
+        .publish_stats()
         .into_iter()
         .find(|s| s.topic == "shipping")
         .unwrap();
@@ -117,22 +117,22 @@ fn position_below_mark_is_duplicate_or_out_of_order() {
     for (position, body) in [("5-0", "five"), ("9-0", "nine"), ("10-0", "ten")] {
         let done = shipping.forward(&at(position), &ship(body)).unwrap();
         assert!(
-            matches!(done, Forwarding::Forwarded(_)),
+            matches!(done, ForwardResult::Forwarded(_)),
             "{position}: {done:?}"
         );
     }
     assert_eq!(
         shipping.forward(&at("5-0"), &ship("five")).unwrap(),
-        Forwarding::AlreadyForwarded
+        ForwardResult::AlreadyForwarded
     );
     // These have no marker: it expired or never existed.
     let mark_now = "10-0".parse().unwrap();
     text(&server, &["DEL", "re:dedupe:{shipping}:orders:0:5-0"]);
     for position in ["5-0", "6-0", "9-18446744073709551615"] {
-        let told = shipping.forward(&at(position), &ship("late")).unwrap();
+        let result = shipping.forward(&at(position), &ship("late")).unwrap();
         assert_eq!(
-            told,
-            Forwarding::OutOfOrder { mark: mark_now },
+            result,
+            ForwardResult::OutOfOrder { mark: mark_now },
             "{position}"
         );
     }
@@ -140,17 +140,17 @@ fn position_below_mark_is_duplicate_or_out_of_order() {
     text(&server, &["DEL", "re:dedupe:{shipping}:orders:0:10-0"]);
     assert_eq!(
         shipping.forward(&at("10-0"), &ship("ten")).unwrap(),
-        Forwarding::AlreadyForwarded
+        ForwardResult::AlreadyForwarded
     );
     assert_eq!(bodies(&server, 0), ["five", "nine", "ten"]);
     assert_eq!(mark(&server, "orders:0"), "10-0");
-    let told = warned("event=forward_out_of_order topic=shipping source=orders:0 id=5-0");
-    assert!(told.iter().any(|l| l.contains("10-0")), "{told:?}");
+    let warnings = warned("event=forward_out_of_order topic=shipping source=orders:0 id=5-0");
+    assert!(warnings.iter().any(|l| l.contains("10-0")), "{warnings:?}");
 }
 
 #[test]
 fn positions_are_compared_numerically() {
-    const MOST: &str = "18446744073709551615";
+    const U64_MAX: &str = "18446744073709551615";
     let server = server();
     let shipping = forwarder(&server);
     let halves = [
@@ -161,7 +161,7 @@ fn positions_are_compared_numerically() {
         "99",
         "9007199254740992",
         "9007199254740993",
-        MOST,
+        U64_MAX,
     ];
     let ids: Vec<String> = halves
         .iter()
@@ -183,9 +183,9 @@ fn positions_are_compared_numerically() {
             let done = shipping.forward(&at(position), &ship("x")).unwrap();
             let after = mark(&server, "orders:0");
             match done {
-                Forwarding::Forwarded(_) => assert!(id > below && after == *position),
-                Forwarding::AlreadyForwarded => assert!(id == below && after == *marked),
-                Forwarding::OutOfOrder { mark } => {
+                ForwardResult::Forwarded(_) => assert!(id > below && after == *position),
+                ForwardResult::AlreadyForwarded => assert!(id == below && after == *marked),
+                ForwardResult::OutOfOrder { mark } => {
                     assert!(id < below && mark == below && after == *marked);
                 }
             }
@@ -206,7 +206,7 @@ fn positions_are_compared_numerically() {
         text(&server, &["DEL", "re:dedupe:{shipping}:orders:0:7-0"]);
         let done = shipping.forward(&at("7-0"), &ship("x")).unwrap();
         assert_eq!(
-            matches!(done, Forwarding::Forwarded(_)),
+            matches!(done, ForwardResult::Forwarded(_)),
             forwarded,
             "{marked}: {done:?}"
         );
@@ -220,19 +220,19 @@ fn duplicate_at_new_position_advances_mark() {
     let event = |position| at(position).dedupe_id(&b"event-1"[..]);
     assert!(matches!(
         shipping.forward(&event("5-0"), &ship("event")).unwrap(),
-        Forwarding::Forwarded(_)
+        ForwardResult::Forwarded(_)
     ));
     // The source stream was recreated, so the same event has a new position.
     assert_eq!(
         shipping.forward(&event("8-0"), &ship("event")).unwrap(),
-        Forwarding::AlreadyForwarded
+        ForwardResult::AlreadyForwarded
     );
     assert_eq!(mark(&server, "orders:0"), "8-0");
     // A marker written by another implementation or by an idempotency claim.
     text(&server, &["SET", "re:dedupe:{shipping}:orders:0:9-0", "1"]);
     assert_eq!(
         shipping.forward(&at("9-0"), &ship("nine")).unwrap(),
-        Forwarding::AlreadyForwarded
+        ForwardResult::AlreadyForwarded
     );
     assert_eq!(
         (mark(&server, "orders:0"), bodies(&server, 0)),
@@ -245,14 +245,14 @@ fn marks_are_separate_per_source_and_forwarder_name() {
     let server = server();
     let shipping = forwarder(&server);
     let audit = shipping.clone().name("audit").unwrap();
-    let forwarded = |to: &Forwarder, source: Source<'_>| {
+    let forwarded = |to: &Forwarder, source: SourcePosition<'_>| {
         let done = to.forward(&source, &ship("x")).unwrap();
-        matches!(done, Forwarding::Forwarded(_))
+        matches!(done, ForwardResult::Forwarded(_))
     };
     assert!(forwarded(&shipping, at("5-0")));
     assert!(forwarded(
         &shipping,
-        Source::in_order("orders:1", "3-0".parse().unwrap())
+        SourcePosition::in_order("orders:1", "3-0".parse().unwrap())
     ));
     assert!(forwarded(&audit, at("4-0").dedupe_id(&b"audit 4-0"[..])));
     assert!(!forwarded(&shipping, at("5-0")));
@@ -271,14 +271,14 @@ fn forward_publishes_multiple_messages_in_one_call() {
     let server = server();
     let shipping = forwarder(&server);
     let out = [
-        Outgoing::new("A", "a")
+        Record::new("A", "a")
             .partition(0)
             .header("h", "v")
             .correlation_id("c"),
-        Outgoing::new("B", "b").partition(1),
-        Outgoing::new("C", "c").partition(0),
+        Record::new("B", "b").partition(1),
+        Record::new("C", "c").partition(0),
     ];
-    let Forwarding::Forwarded(ids) = shipping.forward(&at("1-0"), &out).unwrap() else {
+    let ForwardResult::Forwarded(ids) = shipping.forward(&at("1-0"), &out).unwrap() else {
         panic!("expected Forwarded");
     };
     let stored: Vec<_> = [0, 1].map(|p| entries(&server, "shipping", p)).concat();
@@ -295,7 +295,7 @@ fn forward_publishes_multiple_messages_in_one_call() {
 
 #[test]
 fn invalid_arguments_are_rejected_before_sending() {
-    let stub = Stub::start(|_, _| Answer::Usual).unwrap();
+    let stub = Stub::start(|_, _| StubResponse::Default).unwrap();
     let settings = settings(&stub.url(), "shipping", 2).with_topic(
         "spread",
         TopicSettings::default().co_locate_partitions(false),
@@ -309,7 +309,11 @@ fn invalid_arguments_are_rejected_before_sending() {
     let id = StreamId::new(1, 0);
     for (source, out, named) in [
         (at("1-0"), vec![], "no messages"),
-        (Source::in_order(" ", id), ship("x").to_vec(), "blank"),
+        (
+            SourcePosition::in_order(" ", id),
+            ship("x").to_vec(),
+            "blank",
+        ),
         (at("1-0").dedupe_id(&b""[..]), ship("x").to_vec(), "empty"),
         (
             at("1-0").dedupe_id(vec![b'x'; 1025]),
@@ -318,7 +322,7 @@ fn invalid_arguments_are_rejected_before_sending() {
         ),
         (
             at("1-0"),
-            vec![Outgoing::new("T", "B").dedupe("id", hour)],
+            vec![Record::new("T", "B").dedupe("id", hour)],
             "dedupe id",
         ),
     ] {
@@ -340,13 +344,13 @@ fn failed_forward_leaves_no_mark_or_marker() {
     let server = server();
     let shipping = forwarder(&server);
     let out = [
-        Outgoing::new("T", "zero").partition(0),
-        Outgoing::new("T", "one").partition(1),
+        Record::new("T", "zero").partition(0),
+        Record::new("T", "one").partition(1),
     ];
     let forward = || shipping.forward(&at("5-0"), &out);
     assert!(matches!(
         shipping.forward(&at("1-0"), &ship("first")).unwrap(),
-        Forwarding::Forwarded(_)
+        ForwardResult::Forwarded(_)
     ));
     let untouched = || {
         assert_eq!(mark(&server, "orders:0"), "1-0");
@@ -367,7 +371,11 @@ fn failed_forward_leaves_no_mark_or_marker() {
     let stream = "re:s:{shipping}:1";
     text(&server, &["SET", stream, "no stream"]);
     let e = forward().unwrap_err();
-    assert_eq!(e.server_class(), Some(ServerClass::WrongType), "{e}");
+    assert_eq!(
+        e.server_error_kind(),
+        Some(ServerErrorKind::WrongType),
+        "{e}"
+    );
     untouched();
     text(&server, &["DEL", stream]);
     text(
@@ -387,19 +395,23 @@ fn failed_forward_leaves_no_mark_or_marker() {
         "{e}"
     );
     untouched();
-    for told in ["orders:0", "5-0", MARKS, "shipping"] {
-        assert!(e.to_string().contains(told), "{told}: {e}");
+    for part in ["orders:0", "5-0", MARKS, "shipping"] {
+        assert!(e.to_string().contains(part), "{part}: {e}");
     }
     // A failed first forward creates no mark.
-    let new = Source::in_order("new", StreamId::new(1, 0));
+    let new = SourcePosition::in_order("new", StreamId::new(1, 0));
     shipping.forward(&new, &out).unwrap_err();
     assert_eq!(int(&server, &["HEXISTS", MARKS, "new"]), 0);
     text(&server, &["DEL", stream]);
-    assert!(matches!(forward().unwrap(), Forwarding::Forwarded(_)));
+    assert!(matches!(forward().unwrap(), ForwardResult::Forwarded(_)));
     text(&server, &["DEL", MARKS]);
     text(&server, &["SET", MARKS, "no hash"]);
     let e = shipping.forward(&at("6-0"), &ship("six")).unwrap_err();
-    assert_eq!(e.server_class(), Some(ServerClass::WrongType), "{e}");
+    assert_eq!(
+        e.server_error_kind(),
+        Some(ServerErrorKind::WrongType),
+        "{e}"
+    );
     assert_eq!(bodies(&server, 0), ["first", "zero"]);
 }
 
@@ -415,17 +427,21 @@ fn acl_denial_publishes_nothing_and_lists_required_permissions() {
         text(&server, &rules.split(' ').collect::<Vec<_>>());
         let url = format!("redis://u:p@127.0.0.1:{}", server.port());
         let shipping = open(&url, "shipping", 2).forwarder("shipping").unwrap();
-        let two = [0, 1].map(|p| Outgoing::new("Ship", "five").partition(p));
+        let two = [0, 1].map(|p| Record::new("Ship", "five").partition(p));
         let e = shipping.forward(&at("5-0"), &two).unwrap_err();
-        assert_eq!(e.server_class(), Some(ServerClass::NoPermission), "{e}");
-        let told = e.to_string();
+        assert_eq!(
+            e.server_error_kind(),
+            Some(ServerErrorKind::NoPermission),
+            "{e}"
+        );
+        let error_text = e.to_string();
         for grant in [
             &*format!("+{denied}"),
             "+xadd",
             "~re:dedupe:{shipping}:*",
             MARKS,
         ] {
-            assert!(told.contains(grant), "{told}");
+            assert!(error_text.contains(grant), "{error_text}");
         }
         assert_eq!(length(&server, "shipping", 0), before, "{denied}");
         assert_eq!(int(&server, &["HEXISTS", MARKS, "orders:0"]), 0, "{denied}");
@@ -437,21 +453,21 @@ fn acl_denial_publishes_nothing_and_lists_required_permissions() {
 fn racing_forwarders_produce_one_copy_in_order() {
     const EVENTS: u64 = 300;
     let server = server();
-    let (copies, known) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let (copies, duplicates) = (AtomicUsize::new(0), AtomicUsize::new(0));
     thread::scope(|s| {
         for start in 0..3 {
-            let (server, copies, known) = (&server, &copies, &known);
+            let (server, copies, duplicates) = (&server, &copies, &duplicates);
             s.spawn(move || {
                 let shipping = forwarder(server);
                 for n in 1..=EVENTS {
                     if start == 2 && n % 10 == 0 {
                         thread::yield_now();
                     }
-                    let source = Source::in_order("orders:0", StreamId::new(n, 0));
+                    let source = SourcePosition::in_order("orders:0", StreamId::new(n, 0));
                     match shipping.forward(&source, &ship(&n.to_string())).unwrap() {
-                        Forwarding::Forwarded(_) => copies.fetch_add(1, Relaxed),
-                        Forwarding::AlreadyForwarded => known.fetch_add(1, Relaxed),
-                        other @ Forwarding::OutOfOrder { .. } => panic!("{n}: {other:?}"),
+                        ForwardResult::Forwarded(_) => copies.fetch_add(1, Relaxed),
+                        ForwardResult::AlreadyForwarded => duplicates.fetch_add(1, Relaxed),
+                        other @ ForwardResult::OutOfOrder { .. } => panic!("{n}: {other:?}"),
                     };
                 }
             });
@@ -460,7 +476,7 @@ fn racing_forwarders_produce_one_copy_in_order() {
     let all: Vec<_> = (1..=EVENTS).map(|n| n.to_string()).collect();
     assert_eq!(bodies(&server, 0), all);
     assert_eq!(copies.into_inner(), EVENTS as usize);
-    assert_eq!(known.into_inner(), 2 * EVENTS as usize);
+    assert_eq!(duplicates.into_inner(), 2 * EVENTS as usize);
 }
 
 /// When [`cut_after`] closes the connection.
@@ -482,19 +498,19 @@ fn cut_after(server: &PrivateServer, n: usize, cut: Cut) -> (Stub, Arc<Mutex<usi
             &args[0][..],
             b"HELLO" | b"CLIENT" | b"PING" | b"CONFIG" | b"INFO"
         ) {
-            return Answer::Usual;
+            return StubResponse::Default;
         }
         let mut seen = count.lock().unwrap();
         *seen += 1;
         if *seen == n && cut == Cut::Before {
-            return Answer::Close;
+            return StubResponse::Close;
         }
         client.send(args).unwrap();
         let reply = client.receive().unwrap();
         if *seen == n {
-            return Answer::Close;
+            return StubResponse::Close;
         }
-        Answer::Reply(reply)
+        StubResponse::Reply(reply)
     });
     (stub.unwrap(), seen)
 }
@@ -513,7 +529,7 @@ fn disconnect_at_any_command_leaves_one_copy() {
                 .unwrap();
             let mut lost = None;
             for n in 1..=3 {
-                let source = Source::in_order("orders:0", StreamId::new(n, 0));
+                let source = SourcePosition::in_order("orders:0", StreamId::new(n, 0));
                 if let Err(e) = doomed.forward(&source, &ship(&n.to_string())) {
                     lost = Some(e);
                     break;
@@ -521,14 +537,14 @@ fn disconnect_at_any_command_leaves_one_copy() {
             }
             drop(doomed);
             // A replacement restarts from the first message.
-            let heir = forwarder(&server);
+            let replacement = forwarder(&server);
             let mut copies = 0;
             for n in 1..=3 {
-                let source = Source::in_order("orders:0", StreamId::new(n, 0));
-                match heir.forward(&source, &ship(&n.to_string())).unwrap() {
-                    Forwarding::Forwarded(_) => copies += 1,
-                    Forwarding::AlreadyForwarded => {}
-                    other @ Forwarding::OutOfOrder { .. } => {
+                let source = SourcePosition::in_order("orders:0", StreamId::new(n, 0));
+                match replacement.forward(&source, &ship(&n.to_string())).unwrap() {
+                    ForwardResult::Forwarded(_) => copies += 1,
+                    ForwardResult::AlreadyForwarded => {}
+                    other @ ForwardResult::OutOfOrder { .. } => {
                         panic!("{cut:?} {n}: {other:?}")
                     }
                 }

@@ -19,7 +19,7 @@ use crate::{positions::Monitor, support::*};
 
 const SOON: Duration = Duration::from_millis(20);
 /// An ID far in the future.
-const FAR: &str = "9999999999999-0";
+const FUTURE_ID: &str = "9999999999999-0";
 
 fn stream(topic: &str) -> String {
     format!("re:s:{{{topic}}}:0")
@@ -34,20 +34,20 @@ fn numbers(range: std::ops::Range<u32>) -> Vec<String> {
 }
 
 /// A single-partition consumer that records messages and gap reports.
-struct Watched {
+struct GapRecorder {
     consumer: Consumer,
     seen: Seen<String>,
     gaps: Seen<Gap>,
 }
 
-impl Watched {
+impl GapRecorder {
     fn start(builder: ConsumerBuilder) -> Self {
         let (seen, gaps) = (Seen::default(), Seen::<Gap>::default());
-        let told = gaps.clone();
+        let gap_sink = gaps.clone();
         let builder = builder
             .name("c")
             .block(SOON)
-            .on_gap(move |gap| told.push(gap.clone()));
+            .on_gap(move |gap| gap_sink.push(gap.clone()));
         let consumer = recording(builder, &seen).start().unwrap();
         Self {
             consumer,
@@ -72,11 +72,11 @@ impl Watched {
 #[track_caller]
 fn handle(streams: &Streams, topic: &str, bodies: &[&str]) -> Vec<StreamId> {
     let ids = publish_to(streams, topic, 0, bodies);
-    let watched = Watched::start(streams.consumer(topic));
-    watched.seen.wait_for(bodies.len());
-    watched.consumer.stop();
-    assert_eq!(watched.gaps.len(), 0);
-    assert_eq!(watched.status().since_gap, None);
+    let recorder = GapRecorder::start(streams.consumer(topic));
+    recorder.seen.wait_for(bodies.len());
+    recorder.consumer.stop();
+    assert_eq!(recorder.gaps.len(), 0);
+    assert_eq!(recorder.status().since_gap, None);
     ids
 }
 
@@ -91,7 +91,7 @@ fn refs(all: &[String]) -> Vec<&str> {
 type Remove = fn(&PrivateServer, &str, &[StreamId]);
 
 /// Methods of removing entries. Each receives the IDs of the unread entries.
-const WAYS: [(&str, Remove); 6] = [
+const REMOVALS: [(&str, Remove); 6] = [
     ("maxlen", |s, key, _| {
         s.command(&["XTRIM", key, "MAXLEN", "5"]).unwrap();
     }),
@@ -126,7 +126,7 @@ fn entries_removed_while_stopped_are_counted_exactly() {
     server
         .command(&["CONFIG", "SET", "stream-node-max-entries", "7"])
         .unwrap();
-    for (topic, remove) in WAYS {
+    for (topic, remove) in REMOVALS {
         let streams = open(&server.url(), topic, 1);
         let ids = handle(&streams, topic, &refs(&ten()));
         let unread = publish_to(&streams, topic, 0, &refs(&many));
@@ -138,8 +138,8 @@ fn entries_removed_while_stopped_are_counted_exactly() {
         let kept = first.items().len();
         let lost = 90 - kept as u64;
         assert!(lost > 0, "{topic}: {left:?} left");
-        let watched = Watched::start(streams.consumer(topic));
-        let gap = watched.expect_gap();
+        let recorder = GapRecorder::start(streams.consumer(topic));
+        let gap = recorder.expect_gap();
         assert_eq!(
             (gap.cause, gap.lost),
             (GapCause::Removed, Some(lost)),
@@ -154,12 +154,12 @@ fn entries_removed_while_stopped_are_counted_exactly() {
             let first = first.items().first().map(|e| e.items()[0].text());
             assert_eq!(gap.first.map(|id| id.to_string()), first, "{topic}");
         }
-        watched.seen.wait_for(kept);
-        expect("the gap in the partition status", || {
-            let s = watched.status();
-            (s.gaps, s.lost, s.untold_gaps) == (1, lost, 0) && s.since_gap.is_some()
+        recorder.seen.wait_for(kept);
+        wait_until("the gap in the partition status", || {
+            let s = recorder.status();
+            (s.gaps, s.lost, s.unknown_gaps) == (1, lost, 0) && s.since_gap.is_some()
         });
-        expect("the gap in the health report", || {
+        wait_until("the gap in the health report", || {
             streams.health().rule == Rule::Gap
         });
         assert_eq!(streams.health().status, Status::Degraded);
@@ -171,10 +171,10 @@ fn entries_removed_while_stopped_are_counted_exactly() {
         assert_eq!(lines.len(), 1, "{lines:?}");
         // The gap is not reported again, even after a restart.
         publish_to(&streams, topic, 0, &["later"]);
-        watched.seen.wait_for(kept + 1);
-        watched.consumer.stop();
-        assert_eq!(watched.gaps.len(), 1);
-        drop(watched);
+        recorder.seen.wait_for(kept + 1);
+        recorder.consumer.stop();
+        assert_eq!(recorder.gaps.len(), 1);
+        drop(recorder);
         handle(&streams, topic, &["after"]);
     }
 }
@@ -196,18 +196,18 @@ fn trimming_processed_entries_is_not_a_gap() {
         .command(&["XTRIM", &stream("fine"), "MAXLEN", "2"])
         .unwrap();
     let gaps = Seen::<Gap>::default();
-    let told = gaps.clone();
+    let gap_sink = gaps.clone();
     let seen = Seen::default();
     let builder = streams
         .consumer("fine")
         .name("new")
-        .on_gap(move |gap| told.push(gap.clone()));
+        .on_gap(move |gap| gap_sink.push(gap.clone()));
     let consumer = recording(builder, &seen).start().unwrap();
     assert_eq!(seen.wait_for(2), ["b", "c"]);
     server
         .command(&["XDEL", &stream("fine"), &ids[1].to_string()])
         .unwrap();
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     assert!(gaps.all().is_empty(), "{:?}", gaps.all());
     let mut warnings = warned("topic=fine partition=0 ");
     warnings.retain(|line| !line.contains("event=trimmed_before_start"));
@@ -220,7 +220,7 @@ fn trim_under_slow_consumer_reports_gap() {
     for (topic, ahead) in [("slow", false), ("slow-ahead", true)] {
         let streams = open(&server.url(), topic, 1);
         let (gaps, seen) = (Seen::<Gap>::default(), Seen::<String>::default());
-        let (told, record) = (gaps.clone(), seen.clone());
+        let (gap_sink, record) = (gaps.clone(), seen.clone());
         let hold = Arc::new(AtomicBool::new(true));
         let held = Arc::clone(&hold);
         let bodies = numbers(0..60);
@@ -234,18 +234,18 @@ fn trim_under_slow_consumer_reports_gap() {
             .batch_size(4)
             .read_ahead(ahead)
             .block(SOON)
-            .on_gap(move |gap| told.push(gap.clone()))
+            .on_gap(move |gap| gap_sink.push(gap.clone()))
             .on_lane_start(move |_| started.push(Instant::now()))
             .shared(move |m| {
                 called.push(Instant::now());
                 record.push(String::from_utf8_lossy(m.body()).into_owned());
-                eventually(6 * PATIENCE, || !held.load(SeqCst));
+                eventually(6 * WAIT_TIMEOUT, || !held.load(SeqCst));
                 Ok(())
             })
             .start()
             .unwrap();
         seen.wait_for(1);
-        expect("the server to execute the read-ahead", || {
+        wait_until("the server to execute the read-ahead", || {
             let stats = server.command(&["INFO", "commandstats"]).unwrap().text();
             !ahead || !stats.contains("cmdstat_xread:calls=1,")
         });
@@ -257,17 +257,17 @@ fn trim_under_slow_consumer_reports_gap() {
         let first_check = times[1] - times[0] + Duration::from_millis(10);
         eventually(Duration::from_millis(2100).max(100 * first_check), || false);
         hold.store(false, SeqCst);
-        let had = 60 - 10 - 4 * (1 + u64::from(ahead));
-        let told = gaps.wait_for(1);
-        assert_eq!(told[0].lost, Some(had), "{told:?}");
+        let expected_lost = 60 - 10 - 4 * (1 + u64::from(ahead));
+        let reports = gaps.wait_for(1);
+        assert_eq!(reports[0].lost, Some(expected_lost), "{reports:?}");
         assert!(
-            told[0].first.is_some(),
-            "the gap should be reported before the lane passes it: {told:?}"
+            reports[0].first.is_some(),
+            "the gap should be reported before the lane passes it: {reports:?}"
         );
-        let lost = had;
+        let lost = expected_lost;
         seen.wait_for((60 - lost) as usize);
         assert_eq!(seen.all()[(50 - lost) as usize..], bodies[50..]);
-        consumer.drain(PATIENCE).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(gaps.len(), 1);
     }
 }
@@ -277,9 +277,9 @@ fn stream_recreated_while_running_is_read_from_start() {
     let server = server();
     for (topic, flush) in [("deleted", false), ("flushed", true)] {
         let streams = open(&server.url(), topic, 1);
-        let watched = Watched::start(streams.consumer(topic));
+        let recorder = GapRecorder::start(streams.consumer(topic));
         publish_to(&streams, topic, 0, &refs(&ten()));
-        watched.seen.wait_for(10);
+        recorder.seen.wait_for(10);
         let remove: &[&str] = if flush {
             &["FLUSHALL"]
         } else {
@@ -292,15 +292,15 @@ fn stream_recreated_while_running_is_read_from_start() {
                 .command(&["XADD", &stream(topic), id, "b", id, "t", "T", "k", ""])
                 .unwrap();
         }
-        let all = watched.seen.wait_for(13);
+        let all = recorder.seen.wait_for(13);
         assert_eq!(all[10..], ["1-1", "1-2", "1-3"], "{topic}");
-        let gap = watched.expect_gap();
+        let gap = recorder.expect_gap();
         assert_eq!((gap.cause, gap.lost), (GapCause::Recreated, None));
-        expect("the position to be committed", || {
-            stored(&server, topic, "c", 0) == Some(StreamId::new(1, 3))
+        wait_until("the position to be committed", || {
+            stored_position(&server, topic, "c", 0) == Some(StreamId::new(1, 3))
         });
-        assert_eq!(watched.status().untold_gaps, 1);
-        watched.consumer.stop();
+        assert_eq!(recorder.status().unknown_gaps, 1);
+        recorder.consumer.stop();
     }
 }
 
@@ -317,15 +317,15 @@ fn stream_recreated_while_stopped_is_read_from_start() {
                 .command(&["XADD", &stream(topic), id, "b", &n, "t", "T", "k", ""])
                 .unwrap();
         }
-        let watched = Watched::start(streams.consumer(topic));
-        assert_eq!(watched.seen.wait_for(3), ["0", "1", "2"], "{topic}");
-        let gap = watched.expect_gap();
+        let recorder = GapRecorder::start(streams.consumer(topic));
+        assert_eq!(recorder.seen.wait_for(3), ["0", "1", "2"], "{topic}");
+        let gap = recorder.expect_gap();
         assert_eq!(
             (gap.cause, gap.lost),
             (GapCause::Recreated, None),
             "{topic}: {gap}"
         );
-        watched.consumer.drain(PATIENCE).unwrap();
+        recorder.consumer.drain(WAIT_TIMEOUT).unwrap();
         handle(&streams, topic, &["after"]);
     }
 }
@@ -344,9 +344,9 @@ fn gap_is_detected_before_first_processed_message() {
     server
         .command(&["XTRIM", &stream("never"), "MAXLEN", "1"])
         .unwrap();
-    let watched = Watched::start(streams.consumer("never"));
-    assert_eq!(watched.seen.wait_for(1), ["kept"]);
-    let gap = watched.expect_gap();
+    let recorder = GapRecorder::start(streams.consumer("never"));
+    assert_eq!(recorder.seen.wait_for(1), ["kept"]);
+    let gap = recorder.expect_gap();
     assert_eq!((gap.position, gap.lost), (StreamId::MIN, Some(2)), "{gap}");
 }
 
@@ -354,20 +354,20 @@ fn gap_is_detected_before_first_processed_message() {
 fn xinfo_precedes_first_read_on_each_connection() {
     let server = server();
     let streams = open(&server.url(), "before", 1);
-    let watched = Watched::start(streams.consumer("before"));
-    running(&watched.consumer);
+    let recorder = GapRecorder::start(streams.consumer("before"));
+    wait_until_running(&recorder.consumer);
     for connects in 2..6 {
         let monitor = Monitor::of(&server);
         for id in connections(&server, "streams-rd") {
             let kill = ["CLIENT", "KILL", "ID", &id.to_string()];
             server.command(&kill).unwrap();
         }
-        expect("another connection", || {
-            watched.status().connects == connects
+        wait_until("another connection", || {
+            recorder.status().connects == connects
         });
         // Ensure that a read follows the reconnect.
         publish_to(&streams, "before", 0, &["x"]);
-        watched.seen.wait_for(connects as usize - 1);
+        recorder.seen.wait_for(connects as usize - 1);
         let commands = monitor.commands(&server, &[]);
         let mut words = commands.iter().map(|c| c[0].to_uppercase());
         let greeted = words.any(|w| w == "HELLO");
@@ -399,30 +399,30 @@ fn lost_stream_tail_causes_no_duplicates() {
     let server = server();
     for (topic, running) in [("tail-running", true), ("tail-stopped", false)] {
         let streams = open(&server.url(), topic, 1);
-        let watched = Watched::start(streams.consumer(topic));
+        let recorder = GapRecorder::start(streams.consumer(topic));
         let kept = publish_to(&streams, topic, 0, &refs(&ten()));
-        watched.seen.wait_for(10);
+        recorder.seen.wait_for(10);
         let backup = Backup::of(&server, topic);
         let gone = publish_to(&streams, topic, 0, &["x", "y", "z"]);
-        watched.seen.wait_for(13);
-        expect("the position to be stored", || {
-            stored(&server, topic, "c", 0) == Some(gone[2])
+        recorder.seen.wait_for(13);
+        wait_until("the position to be stored", || {
+            stored_position(&server, topic, "c", 0) == Some(gone[2])
         });
-        let watched = if running {
+        let recorder = if running {
             backup.restore(&server, topic);
-            watched
+            recorder
         } else {
-            drop(watched);
+            drop(recorder);
             backup.restore(&server, topic);
-            Watched::start(streams.consumer(topic))
+            GapRecorder::start(streams.consumer(topic))
         };
-        let before = watched.seen.len();
-        let gap = watched.expect_gap();
-        expect("the resume position to be committed", || {
-            stored(&server, topic, "c", 0) == Some(gap.resumes)
+        let before = recorder.seen.len();
+        let gap = recorder.expect_gap();
+        wait_until("the resume position to be committed", || {
+            stored_position(&server, topic, "c", 0) == Some(gap.resumes_after)
         });
         assert_eq!(
-            (gap.cause, gap.position, gap.resumes),
+            (gap.cause, gap.position, gap.resumes_after),
             (GapCause::TailLost, gone[2], kept[9]),
             "{gap}"
         );
@@ -432,10 +432,10 @@ fn lost_stream_tail_causes_no_duplicates() {
         server
             .command(&["XADD", &stream(topic), &next, "b", "new", "t", "T", "k", ""])
             .unwrap();
-        let all = watched.seen.wait_for(before + 1);
+        let all = recorder.seen.wait_for(before + 1);
         assert_eq!(all[before..], ["new"]);
-        watched.consumer.drain(PATIENCE).unwrap();
-        assert_eq!(watched.seen.len(), before + 1);
+        recorder.consumer.drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(recorder.seen.len(), before + 1);
     }
 }
 
@@ -447,20 +447,20 @@ fn restart_from_older_snapshot_causes_no_duplicates() {
         .start()
         .unwrap();
     let streams = open(&server.url(), "older", 1);
-    let watched = Watched::start(streams.consumer("older"));
+    let recorder = GapRecorder::start(streams.consumer("older"));
     publish_to(&streams, "older", 0, &refs(&ten()));
-    watched.seen.wait_for(10);
+    recorder.seen.wait_for(10);
     server.command(&["SAVE"]).unwrap();
     publish_to(&streams, "older", 0, &["x", "y", "z"]);
-    watched.seen.wait_for(13);
+    recorder.seen.wait_for(13);
     server.kill();
     server.restart().unwrap();
-    let gap = watched.expect_gap();
+    let gap = recorder.expect_gap();
     assert_eq!(gap.cause, GapCause::TailLost, "{gap}");
     publish_to(&streams, "older", 0, &["new"]);
-    assert_eq!(watched.seen.wait_for(14)[13], "new");
-    watched.consumer.drain(PATIENCE).unwrap();
-    assert_eq!(watched.seen.len(), 14);
+    assert_eq!(recorder.seen.wait_for(14)[13], "new");
+    recorder.consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(recorder.seen.len(), 14);
     handle(&streams, "older", &["after"]);
 }
 
@@ -470,13 +470,13 @@ fn position_past_stream_end_waits_for_reset() {
     let streams = open(&server.url(), "far", 1);
     handle(&streams, "far", &refs(&ten()));
     server
-        .command(&["HSET", &positions("far"), "0", FAR])
+        .command(&["HSET", &positions("far"), "0", FUTURE_ID])
         .unwrap();
-    let watched = Watched::start(streams.consumer("far"));
-    expect("the Ahead state", || {
-        watched.status().state == LaneState::Ahead
+    let recorder = GapRecorder::start(streams.consumer("far"));
+    wait_until("the Ahead state", || {
+        recorder.status().state == LaneState::Ahead
     });
-    let status = watched.status();
+    let status = recorder.status();
     assert!(status.reason.contains("PositionAhead"), "{}", status.reason);
     let health = streams.health();
     assert_eq!(
@@ -486,24 +486,24 @@ fn position_past_stream_end_waits_for_reset() {
     publish_to(&streams, "far", 0, &["new"]);
     // Allow several checks, which should reuse the connection.
     eventually(Duration::from_millis(2500), || false);
-    assert_eq!((watched.seen.len(), watched.gaps.len()), (0, 0));
-    assert_eq!(watched.status().connects, 1);
+    assert_eq!((recorder.seen.len(), recorder.gaps.len()), (0, 0));
+    assert_eq!(recorder.status().connects, 1);
     assert_eq!(
         logged(&["ERROR", "topic=far partition=0 consumer=c"]).len(),
         1
     );
     assert_eq!(
-        stored(&server, "far", "c", 0),
-        Some(FAR.parse().unwrap()),
+        stored_position(&server, "far", "c", 0),
+        Some(FUTURE_ID.parse().unwrap()),
         "the position is left for the operator"
     );
     // A reset resolves it.
     server
         .command(&["HSET", &positions("far"), "__reset:0", "0-0"])
         .unwrap();
-    assert_eq!(watched.seen.wait_for(11)[10], "new");
-    running(&watched.consumer);
-    assert_eq!(watched.gaps.len(), 0);
+    assert_eq!(recorder.seen.wait_for(11)[10], "new");
+    wait_until_running(&recorder.consumer);
+    assert_eq!(recorder.gaps.len(), 0);
     assert_eq!(streams.health().status, Status::Healthy);
 }
 
@@ -517,10 +517,10 @@ fn position_ahead_policy_resumes_automatically() {
         let streams = open(&server.url(), topic, 1);
         handle(&streams, topic, &refs(&ten()));
         server
-            .command(&["HSET", &positions(topic), "0", FAR])
+            .command(&["HSET", &positions(topic), "0", FUTURE_ID])
             .unwrap();
-        let watched = Watched::start(streams.consumer(topic).position_ahead(ahead));
-        let gap = watched.expect_gap();
+        let recorder = GapRecorder::start(streams.consumer(topic).position_ahead(ahead));
+        let gap = recorder.expect_gap();
         assert_eq!((gap.cause, gap.lost), (GapCause::Ahead, None));
         let mut want = ten();
         if ahead == PositionAhead::Tail {
@@ -528,9 +528,9 @@ fn position_ahead_policy_resumes_automatically() {
         }
         let new = publish_to(&streams, topic, 0, &["new"]);
         want.push("new".into());
-        assert_eq!(watched.seen.wait_for(want.len()), want);
-        watched.consumer.stop();
-        assert_eq!(stored(&server, topic, "c", 0), Some(new[0]));
+        assert_eq!(recorder.seen.wait_for(want.len()), want);
+        recorder.consumer.stop();
+        assert_eq!(stored_position(&server, topic, "c", 0), Some(new[0]));
         handle(&streams, topic, &["after"]);
     }
 }
@@ -547,12 +547,12 @@ fn gap_without_ordinal_is_not_a_warning() {
     server
         .command(&["XTRIM", &stream("peer"), "MAXLEN", "2"])
         .unwrap();
-    let watched = Watched::start(streams.consumer("peer"));
-    assert_eq!(watched.seen.wait_for(2), ["8", "9"]);
-    let gap = watched.expect_gap();
+    let recorder = GapRecorder::start(streams.consumer("peer"));
+    assert_eq!(recorder.seen.wait_for(2), ["8", "9"]);
+    let gap = recorder.expect_gap();
     assert_eq!((gap.cause, gap.lost), (GapCause::Uncounted, None));
-    let status = watched.status();
-    assert_eq!((status.gaps, status.lost, status.untold_gaps), (0, 0, 1));
+    let status = recorder.status();
+    assert_eq!((status.gaps, status.lost, status.unknown_gaps), (0, 0, 1));
     assert_eq!(streams.health().status, Status::Healthy);
     assert_eq!(
         logged(&[
@@ -565,13 +565,13 @@ fn gap_without_ordinal_is_not_a_warning() {
     );
     assert!(warned("topic=peer partition=0 consumer=c").is_empty());
     // Later gaps are counted again.
-    watched.consumer.stop();
+    recorder.consumer.stop();
     publish_to(&streams, "peer", 0, &["lost", "kept"]);
     server
         .command(&["XTRIM", &stream("peer"), "MAXLEN", "1"])
         .unwrap();
-    let watched = Watched::start(streams.consumer("peer"));
-    assert_eq!(watched.expect_gap().lost, Some(1));
+    let recorder = GapRecorder::start(streams.consumer("peer"));
+    assert_eq!(recorder.expect_gap().lost, Some(1));
 }
 
 #[test]
@@ -582,17 +582,17 @@ fn deleted_positions_are_restored_from_memory() {
         ("pos-sync", Persist::SyncBatch),
     ] {
         let streams = open(&server.url(), topic, 1);
-        let watched = Watched::start(streams.consumer(topic).persist(persist));
+        let recorder = GapRecorder::start(streams.consumer(topic).persist(persist));
         let ids = publish_to(&streams, topic, 0, &refs(&ten()));
-        expect("the position to be committed", || {
-            stored(&server, topic, "c", 0) == Some(ids[9])
+        wait_until("the position to be committed", || {
+            stored_position(&server, topic, "c", 0) == Some(ids[9])
         });
         let meta = positions(topic) + ":meta";
         server.command(&["DEL", &positions(topic), &meta]).unwrap();
-        expect("the position to be restored", || {
-            stored(&server, topic, "c", 0) == Some(ids[9])
+        wait_until("the position to be restored", || {
+            stored_position(&server, topic, "c", 0) == Some(ids[9])
         });
-        expect("the ordinal to be restored", || {
+        wait_until("the ordinal to be restored", || {
             let ordinal = server.command(&["HGET", &meta, "0:ordinal"]).unwrap();
             ordinal.text() == format!("{} 10", ids[9])
         });
@@ -602,8 +602,8 @@ fn deleted_positions_are_restored_from_memory() {
             "event=position_deleted",
         ]);
         assert_eq!(lines.len(), 1, "{lines:?}");
-        watched.consumer.stop();
-        assert_eq!(watched.gaps.len(), 0);
+        recorder.consumer.stop();
+        assert_eq!(recorder.gaps.len(), 0);
     }
 }
 
@@ -613,8 +613,8 @@ fn missing_position_hash_at_start_logs_error() {
     let streams = open(&server.url(), "pos-gone", 1);
     handle(&streams, "pos-gone", &refs(&ten()));
     server.command(&["DEL", &positions("pos-gone")]).unwrap();
-    let watched = Watched::start(streams.consumer("pos-gone"));
-    assert_eq!(watched.seen.wait_for(10), ten());
+    let recorder = GapRecorder::start(streams.consumer("pos-gone"));
+    assert_eq!(recorder.seen.wait_for(10), ten());
     let lines = logged(&[
         "ERROR",
         "re:p:{pos-gone}:c",
@@ -622,13 +622,13 @@ fn missing_position_hash_at_start_logs_error() {
         "Beginning",
     ]);
     assert_eq!(lines.len(), 1, "{lines:?}");
-    assert_eq!(watched.gaps.len(), 0);
-    drop(watched);
+    assert_eq!(recorder.gaps.len(), 0);
+    drop(recorder);
     // A new consumer has no positions to lose.
     recording(streams.consumer("pos-gone").name("other"), &Seen::default())
         .start()
         .unwrap()
-        .drain(PATIENCE)
+        .drain(WAIT_TIMEOUT)
         .unwrap();
     assert!(warned("re:p:{pos-gone}:other").is_empty());
 }
@@ -641,9 +641,9 @@ fn stream_ttl_logs_warning_and_expiry_reports_gap() {
     server
         .command(&["PEXPIRE", &stream("mortal"), "3000"])
         .unwrap();
-    let watched = Watched::start(streams.consumer("mortal"));
-    watched.seen.wait_for(1);
-    expect("a warning", || {
+    let recorder = GapRecorder::start(streams.consumer("mortal"));
+    recorder.seen.wait_for(1);
+    wait_until("a warning", || {
         !logged(&[
             "WARN",
             "topic=mortal partition=0 consumer=c",
@@ -652,10 +652,10 @@ fn stream_ttl_logs_warning_and_expiry_reports_gap() {
         ])
         .is_empty()
     });
-    let gap = watched.expect_gap();
+    let gap = recorder.expect_gap();
     assert_eq!((gap.cause, gap.position), (GapCause::Recreated, ids[0]));
     publish_to(&streams, "mortal", 0, &["1"]);
-    assert_eq!(watched.seen.wait_for(2), ["0", "1"]);
+    assert_eq!(recorder.seen.wait_for(2), ["0", "1"]);
     assert_eq!(
         logged(&[
             "WARN",
@@ -677,22 +677,22 @@ fn stream_expiry_under_slow_consumer_reports_gap() {
         .batch_size(1)
         .read_ahead(false);
     let (seen, gaps) = (Seen::default(), Seen::<Gap>::default());
-    let (all, told) = (seen.clone(), gaps.clone());
+    let (all, gap_sink) = (seen.clone(), gaps.clone());
     let builder = builder.name("c").block(SOON);
-    let builder = builder.on_gap(move |gap| told.push(gap.clone()));
+    let builder = builder.on_gap(move |gap| gap_sink.push(gap.clone()));
     let consumer = builder.shared(move |m: &Message<'_>| {
         all.push(String::from_utf8_lossy(m.body()).into_owned());
         std::thread::sleep(Duration::from_millis(150));
         Ok(())
     });
     let consumer = consumer.start().unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     let bodies = numbers(0..40);
     let ids = publish_to(&streams, "expires38", 0, &refs(&bodies));
     seen.wait_for(2);
     let key = stream("expires38");
     server.command(&["PEXPIRE", &key, "3000"]).unwrap();
-    expect("a warning", || {
+    wait_until("a warning", || {
         !logged(&[
             "WARN",
             "topic=expires38 partition=0 consumer=c",
@@ -711,7 +711,7 @@ fn stream_expiry_under_slow_consumer_reports_gap() {
     let reported = (gap.position, gap.lost);
     assert_eq!(reported, (ids[handled - 1], None), "{gap:?}");
     publish_to(&streams, "expires38", 0, &["later"]);
-    expect("the new message", || {
+    wait_until("the new message", || {
         seen.all().last().is_some_and(|b| b == "later")
     });
     assert_eq!(seen.len(), handled + 1);
@@ -729,21 +729,21 @@ fn future_ids_are_consumed_normally() {
             .command(&["XADD", &stream("future"), id, "b", id, "t", "T", "k", ""])
             .unwrap()
     };
-    let watched = Watched::start(streams.consumer("future"));
+    let recorder = GapRecorder::start(streams.consumer("future"));
     add("9999999999999-5");
-    watched.seen.wait_for(1);
+    recorder.seen.wait_for(1);
     publish_to(&streams, "future", 0, &["next"]);
-    assert_eq!(watched.seen.wait_for(2)[1], "next");
+    assert_eq!(recorder.seen.wait_for(2)[1], "next");
     add("18446744073709551615-18446744073709551615");
-    watched.seen.wait_for(3);
-    watched.consumer.stop();
-    drop(watched);
+    recorder.seen.wait_for(3);
+    recorder.consumer.stop();
+    drop(recorder);
     // After a restart the position is still valid, even if the stream is empty.
     for _ in 0..2 {
-        let watched = Watched::start(streams.consumer("future"));
-        running(&watched.consumer);
-        watched.consumer.drain(PATIENCE).unwrap();
-        assert_eq!((watched.seen.len(), watched.gaps.len()), (0, 0));
+        let recorder = GapRecorder::start(streams.consumer("future"));
+        wait_until_running(&recorder.consumer);
+        recorder.consumer.drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!((recorder.seen.len(), recorder.gaps.len()), (0, 0));
         server
             .command(&["XTRIM", &stream("future"), "MAXLEN", "0"])
             .unwrap();
@@ -790,17 +790,17 @@ fn denied_xinfo_warns_once_and_reading_continues() {
     server.command(&user).unwrap();
     let url = server.url().replace("://", "://blind:pw@");
     let streams = open(&url, "blind", 1);
-    let watched = Watched::start(streams.consumer("blind"));
-    watched.seen.wait_for(1);
+    let recorder = GapRecorder::start(streams.consumer("blind"));
+    recorder.seen.wait_for(1);
     eventually(Duration::from_millis(2500), || false);
     publish_to(&streams, "blind", 0, &["1"]);
-    assert_eq!(watched.seen.wait_for(2), ["0", "1"]);
+    assert_eq!(recorder.seen.wait_for(2), ["0", "1"]);
     let mut lines = warned("topic=blind partition=0 consumer=c");
     // The lag sampler logs its own warning.
     lines.retain(|l| !l.contains("event=lag_sample_"));
     assert_eq!(lines.len(), 1, "{lines:?}");
     assert!(lines[0].contains("event=gap_detection_unavailable") && lines[0].contains("NOPERM"));
-    assert_eq!(watched.status().connects, 1);
+    assert_eq!(recorder.status().connects, 1);
 }
 
 /// The old, higher position must not be flushed while `on_gap` is still running.
@@ -810,15 +810,15 @@ fn rewound_position_is_kept_during_slow_on_gap_hook() {
     let streams = open(&server.url(), "backwards", 1);
     let seen = Seen::default();
     let interval = Duration::from_secs(2);
-    let told = Seen::default();
-    let tell = told.clone();
+    let hook_calls = Seen::default();
+    let hook_sink = hook_calls.clone();
     let builder = streams.consumer("backwards").name("c").block(SOON);
     let builder = builder.persist_interval(interval).on_gap(move |_| {
-        tell.push(());
+        hook_sink.push(());
         std::thread::sleep(interval + interval / 2);
     });
     let consumer = recording(builder, &seen).start().unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     let key = stream("backwards");
     let add = |id: &str, body: &str| {
         let add = ["XADD", &key, id, "b", body, "t", "T", "k", ""];
@@ -833,15 +833,15 @@ fn rewound_position_is_kept_during_slow_on_gap_hook() {
         let kill = ["CLIENT", "KILL", "ID", &id.to_string()];
         server.command(&kill).unwrap();
     }
-    told.wait_for(1);
+    hook_calls.wait_for(1);
     add("200-0", "more");
-    expect("the remaining messages", || {
+    wait_until("the remaining messages", || {
         seen.all().contains(&"more".to_owned())
     });
     let end = "200-0".parse().ok();
-    expect("the position to be committed", || {
-        stored(&server, "backwards", "c", 0) == end
+    wait_until("the position to be committed", || {
+        stored_position(&server, "backwards", "c", 0) == end
     });
     consumer.stop();
-    assert_eq!(stored(&server, "backwards", "c", 0), end);
+    assert_eq!(stored_position(&server, "backwards", "c", 0), end);
 }

@@ -11,7 +11,7 @@ use std::{
 use streamlane::{testing::PrivateServer, *};
 
 use crate::{
-    every_way::{Plain, every_way},
+    every_way::{TestMessage, publish_apis},
     support::*,
 };
 
@@ -22,12 +22,12 @@ const NEVER: Duration = Duration::from_hours(1);
 type Handled = Seen<(u32, String, String, String)>;
 
 /// Connects without a configured partition count.
-fn follower(server: &PrivateServer, refresh: Duration) -> Streams {
+fn open_unconfigured(server: &PrivateServer, refresh: Duration) -> Streams {
     let settings = Settings::default().connection_string(server.url());
     Streams::open(settings.topic_refresh(refresh)).unwrap()
 }
 
-fn topic_of(server: &PrivateServer, topic: &str, partitions: u32) {
+fn create_topic(server: &PrivateServer, topic: &str, partitions: u32) {
     let streams = open(&server.url(), topic, partitions);
     streams
         .publisher(topic)
@@ -46,7 +46,7 @@ fn handling(builder: ConsumerBuilder, seen: &Handled) -> ConsumerBuilder<HasHand
     })
 }
 
-fn recorded(server: &PrivateServer, topic: &str) -> String {
+fn stored_partition_count(server: &PrivateServer, topic: &str) -> String {
     let meta = format!("re:m:{{{topic}}}");
     server
         .command(&["HGET", &meta, "partitions"])
@@ -57,62 +57,62 @@ fn recorded(server: &PrivateServer, topic: &str) -> String {
 #[test]
 fn publishers_and_consumers_discover_new_partitions() {
     let server = server();
-    topic_of(&server, "grows", 2);
-    let streams = follower(&server, SOON);
+    create_topic(&server, "grows", 2);
+    let streams = open_unconfigured(&server, SOON);
     let seen = Handled::default();
     let consumer = handling(streams.consumer("grows").name("c"), &seen)
         .start()
         .unwrap();
-    running(&consumer);
-    let mut ways = every_way(&streams, "grows");
+    wait_until_running(&consumer);
+    let mut apis = publish_apis(&streams, "grows");
     let kept = std::cell::RefCell::new(streams.publisher("grows").unwrap().dedicated());
-    ways.push((
+    apis.push((
         "kept",
         Box::new(move |m| kept.borrow_mut().publish(m.key, "T", m.body)),
     ));
     let mut sent = 0;
     let mut round = |n: u32| {
-        for (way, send) in &ways {
-            let (key, body) = (format!("{way}-{n}"), n.to_string());
-            let m = Plain {
+        for (api, send) in &apis {
+            let (key, body) = (format!("{api}-{n}"), n.to_string());
+            let m = TestMessage {
                 key: &key,
                 body: &body,
                 partition: None,
             };
-            send(m).unwrap_or_else(|e| panic!("{way}: {e}"));
+            send(m).unwrap_or_else(|e| panic!("{api}: {e}"));
             sent += 1;
         }
     };
     (0..20).for_each(&mut round);
-    topic_of(&server, "grows", 6);
-    expect("the consumer to discover the new partitions", || {
+    create_topic(&server, "grows", 6);
+    wait_until("the consumer to discover the new partitions", || {
         consumer.partitions().len() == 6
     });
-    running(&consumer);
+    wait_until_running(&consumer);
     (20..60).for_each(&mut round);
     let handled = seen.wait_for(sent + 2);
     assert_eq!(handled.len(), sent + 2, "nothing is handled twice");
-    for (way, _) in &ways {
+    for (api, _) in &apis {
         let of = |after: bool| {
             let ours = handled
                 .iter()
-                .filter(|(_, _, key, _)| key.starts_with(&format!("{way}-")));
+                .filter(|(_, _, key, _)| key.starts_with(&format!("{api}-")));
             let mut late = ours.filter(|(.., n)| (n.parse::<u32>().unwrap() >= 20) == after);
             late.any(|(p, ..)| *p >= 2)
         };
         assert!(
             !of(false) && of(true),
-            "{way} does not go to the new partitions"
+            "{api} does not go to the new partitions"
         );
     }
     let partitions = consumer.partitions();
     assert!(partitions.iter().all(|p| p.connects == 1), "{partitions:?}");
     // A restart resumes from the committed positions.
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     let again = handling(streams.consumer("grows").name("c"), &seen)
         .start()
         .unwrap();
-    again.drain(PATIENCE).unwrap();
+    again.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.len(), sent + 2);
     // Explicit partitions are validated against the new count.
     let draft = streams.publisher("grows").unwrap();
@@ -124,15 +124,15 @@ fn publishers_and_consumers_discover_new_partitions() {
 #[test]
 fn growth_keeps_key_order_within_each_partition() {
     let server = server();
-    topic_of(&server, "order", 2);
-    let streams = follower(&server, SOON);
+    create_topic(&server, "order", 2);
+    let streams = open_unconfigured(&server, SOON);
     let seen = Handled::default();
     let consumer = handling(streams.consumer("order").name("c"), &seen)
         .start()
         .unwrap();
     let done = AtomicBool::new(false);
     let sent = thread::scope(|s| {
-        let over = Over(&done);
+        let stop_guard = StopOnDrop(&done);
         let publishing = s.spawn(|| {
             let publisher = streams.publisher("order").unwrap();
             let mut n = 0;
@@ -145,11 +145,11 @@ fn growth_keeps_key_order_within_each_partition() {
             n
         });
         for partitions in [3, 7] {
-            topic_of(&server, "order", partitions);
+            create_topic(&server, "order", partitions);
             let there = || seen.all().iter().any(|(p, ..)| *p == partitions - 1);
-            expect("messages in the last partition", there);
+            wait_until("messages in the last partition", there);
         }
-        drop(over);
+        drop(stop_guard);
         publishing.join().unwrap()
     });
     let handled = seen.wait_for(sent + 3);
@@ -176,9 +176,9 @@ fn growth_keeps_key_order_within_each_partition() {
 #[test]
 fn new_partition_is_read_from_start_regardless_of_start_from() {
     let server = server();
-    topic_of(&server, "early", 1);
+    create_topic(&server, "early", 1);
     let seen = Handled::default();
-    let streams = follower(&server, Duration::from_millis(500));
+    let streams = open_unconfigured(&server, Duration::from_millis(500));
     let start = |name: &str| {
         let consumer = streams.consumer("early").name(name);
         let consumer = consumer.start_from_when_missing(StartFrom::Now);
@@ -197,11 +197,11 @@ fn new_partition_is_read_from_start_regardless_of_start_from() {
     publish_to(&other, "early", 2, &["a", "b"]);
     seen.wait_for(4);
     assert_eq!(
-        stored(&server, "early", "runs", 1),
+        stored_position(&server, "early", "runs", 1),
         Some(StreamId::MIN),
         "the initial position is committed immediately"
     );
-    assert_eq!(stored(&server, "early", "stopped", 1), None);
+    assert_eq!(stored_position(&server, "early", "stopped", 1), None);
     let stopped = start("stopped");
     let handled = seen.wait_for(6);
     assert_eq!(
@@ -215,20 +215,20 @@ fn new_partition_is_read_from_start_regardless_of_start_from() {
     // Later restarts resume from the committed position.
     publish_to(&other, "early", 1, &["c"]);
     let back = start("runs");
-    back.drain(PATIENCE).unwrap();
+    back.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.len(), 7);
 }
 
 #[test]
 fn discovered_growth_is_shared_within_process() {
     let server = server();
-    topic_of(&server, "told", 2);
-    let streams = follower(&server, NEVER);
+    create_topic(&server, "told", 2);
+    let streams = open_unconfigured(&server, NEVER);
     let consumer = handling(streams.consumer("told").name("c"), &Handled::default());
     let consumer = consumer.start().unwrap();
     let old = streams.publisher("told").unwrap();
     old.publish("k", "T", "").unwrap();
-    topic_of(&server, "told", 4);
+    create_topic(&server, "told", 4);
     old.message("T", "").partition(3).publish().unwrap_err();
     assert_eq!(consumer.partitions().len(), 2);
     streams
@@ -237,10 +237,10 @@ fn discovered_growth_is_shared_within_process() {
         .publish("k", "T", "")
         .unwrap();
     old.message("T", "").partition(3).publish().unwrap();
-    expect("the consumer to discover the new partitions", || {
+    wait_until("the consumer to discover the new partitions", || {
         consumer.partitions().len() == 4
     });
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
 }
 
 #[test]
@@ -280,7 +280,7 @@ fn concurrent_growth_keeps_largest_count() {
                 }
             });
             let expected = if user.is_none() { n + 2 } else { n };
-            assert_eq!(recorded(&server, topic), expected.to_string());
+            assert_eq!(stored_partition_count(&server, topic), expected.to_string());
         }
     }
 }
@@ -288,8 +288,8 @@ fn concurrent_growth_keeps_largest_count() {
 #[test]
 fn corrupt_metadata_of_live_topic_is_restored_and_logged() {
     let server = server();
-    topic_of(&server, "damaged", 3);
-    let streams = follower(&server, SOON);
+    create_topic(&server, "damaged", 3);
+    let streams = open_unconfigured(&server, SOON);
     let publisher = streams.publisher("damaged").unwrap();
     publisher.publish("k", "T", "").unwrap();
     let meta = "re:m:{damaged}";
@@ -298,22 +298,22 @@ fn corrupt_metadata_of_live_topic_is_restored_and_logged() {
         (&["HSET", meta, "partitions", "2"], "only 2 partitions"),
         (&["HSET", meta, "partitions", "many"], "was missing"),
     ];
-    for (i, (damage, said)) in damages.iter().enumerate() {
-        let told = || {
+    for (i, (damage, expected_text)) in damages.iter().enumerate() {
+        let log_count = || {
             logged(&[
                 "ERROR",
                 "event=topic_metadata_restored",
                 "topic=damaged in_use=3",
-                said,
+                expected_text,
             ])
             .len()
         };
-        let before = told();
+        let before = log_count();
         server.command(damage).unwrap();
-        expect("the metadata to be restored", || {
-            recorded(&server, "damaged") == "3"
+        wait_until("the metadata to be restored", || {
+            stored_partition_count(&server, "damaged") == "3"
         });
-        expect("an error log", || told() > before);
+        wait_until("an error log", || log_count() > before);
         let all = server.command(&["HGETALL", meta]).unwrap().items().len();
         assert_eq!(all, 10, "damage {i}");
         publisher.message("T", "").partition(2).publish().unwrap();
@@ -331,15 +331,15 @@ fn corrupt_metadata_of_live_topic_is_restored_and_logged() {
 fn lost_metadata_is_rebuilt_from_remaining_keys() {
     let server = server();
     let lose = |topic: &str, partitions: u32| {
-        topic_of(&server, topic, partitions);
-        let consumer = follower(&server, NEVER).consumer(topic).name("c");
+        create_topic(&server, topic, partitions);
+        let consumer = open_unconfigured(&server, NEVER).consumer(topic).name("c");
         let consumer = handling(consumer, &Handled::default()).start().unwrap();
-        consumer.drain(PATIENCE).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
         server
             .command(&["DEL", &format!("re:m:{{{topic}}}")])
             .unwrap();
     };
-    let loud = |topic: &str| {
+    let error_count = |topic: &str| {
         logged(&[
             "ERROR",
             &format!("event=topic_metadata_recreated topic={topic} "),
@@ -348,10 +348,15 @@ fn lost_metadata_is_rebuilt_from_remaining_keys() {
     };
 
     lose("streams", 70); // More partitions than one probe covers.
-    let publisher = follower(&server, NEVER).publisher("streams").unwrap();
+    let publisher = open_unconfigured(&server, NEVER)
+        .publisher("streams")
+        .unwrap();
     publisher.publish("k", "T", "").unwrap();
     assert_eq!(
-        (recorded(&server, "streams"), loud("streams")),
+        (
+            stored_partition_count(&server, "streams"),
+            error_count("streams")
+        ),
         ("70".into(), 1)
     );
 
@@ -362,19 +367,26 @@ fn lost_metadata_is_rebuilt_from_remaining_keys() {
             .command(&["DEL", &format!("re:s:{{positions}}:{p}")])
             .unwrap();
     }
-    let consumer = follower(&server, NEVER).consumer("positions").name("c");
+    let consumer = open_unconfigured(&server, NEVER)
+        .consumer("positions")
+        .name("c");
     let consumer = handling(consumer, &Handled::default()).start().unwrap();
-    assert_eq!((consumer.partitions().len(), loud("positions")), (5, 1));
+    assert_eq!(
+        (consumer.partitions().len(), error_count("positions")),
+        (5, 1)
+    );
 
     // So does a lease.
     lose("claims", 2);
     server
         .command(&["HSET", "re:o:{claims}:c", "3", "somebody", "i:x", "y"])
         .unwrap();
-    let consumer = follower(&server, NEVER).consumer("claims").name("c");
+    let consumer = open_unconfigured(&server, NEVER)
+        .consumer("claims")
+        .name("c");
     let consumer = handling(consumer, &Handled::default()).start().unwrap();
     let known = consumer.ownership().owners.len();
-    assert_eq!((known, loud("claims")), (4, 1));
+    assert_eq!((known, error_count("claims")), (4, 1));
 
     // The configured count may be higher, but not lower.
     lose("configured", 3);
@@ -383,19 +395,22 @@ fn lost_metadata_is_rebuilt_from_remaining_keys() {
         .unwrap();
     let e = fewer.publish("k", "T", "").unwrap_err();
     assert_eq!(
-        (e.kind(), recorded(&server, "configured")),
+        (e.kind(), stored_partition_count(&server, "configured")),
         (ErrorKind::Config, "3".into())
     );
     server.command(&["DEL", "re:m:{configured}"]).unwrap();
-    topic_of(&server, "configured", 4);
+    create_topic(&server, "configured", 4);
     assert_eq!(
-        (recorded(&server, "configured"), loud("configured")),
+        (
+            stored_partition_count(&server, "configured"),
+            error_count("configured")
+        ),
         ("4".into(), 2)
     );
 
     // A new topic logs no error.
-    topic_of(&server, "fresh", 2);
-    assert_eq!(loud("fresh"), 0);
+    create_topic(&server, "fresh", 2);
+    assert_eq!(error_count("fresh"), 0);
 }
 
 #[test]
@@ -421,13 +436,16 @@ fn shrink_error_lists_partitions_with_unread_messages() {
     for p in [0, 2, 4] {
         publish_to(&streams, "less*", p, &["x"]);
     }
-    second.drain(PATIENCE).unwrap();
-    let told = refused("second");
+    second.drain(WAIT_TIMEOUT).unwrap();
+    let error_text = refused("second");
     assert!(
-        told.ends_with("consumer has unread entries in partitions 2, 4"),
-        "{told}"
+        error_text.ends_with("consumer has unread entries in partitions 2, 4"),
+        "{error_text}"
     );
-    start(&streams, "first").unwrap().drain(PATIENCE).unwrap();
+    start(&streams, "first")
+        .unwrap()
+        .drain(WAIT_TIMEOUT)
+        .unwrap();
     assert!(refused("second").ends_with("have no unread entries"));
 
     let publisher = open(&server.url(), "less*", 2).publisher("less*").unwrap();
@@ -436,20 +454,23 @@ fn shrink_error_lists_partitions_with_unread_messages() {
         (e.kind(), e.outcome()),
         (ErrorKind::Config, Outcome::NotApplied)
     );
-    let told = e.to_string();
-    assert!(told.contains("has 5 partitions and is set to 2"), "{told}");
+    let error_text = e.to_string();
     assert!(
-        told.ends_with("may be unread entries in partitions 2, 4"),
-        "{told}"
+        error_text.contains("has 5 partitions and is set to 2"),
+        "{error_text}"
     );
-    assert_eq!(recorded(&server, "less*"), "5");
+    assert!(
+        error_text.ends_with("may be unread entries in partitions 2, 4"),
+        "{error_text}"
+    );
+    assert_eq!(stored_partition_count(&server, "less*"), "5");
 }
 
 #[test]
 fn failing_metadata_refresh_warns_once_and_recovers() {
     let server = server();
-    topic_of(&server, "no-meta", 2);
-    let streams = follower(&server, Duration::from_millis(10));
+    create_topic(&server, "no-meta", 2);
+    let streams = open_unconfigured(&server, Duration::from_millis(10));
     let seen = Handled::default();
     let consumer = handling(streams.consumer("no-meta").name("c"), &seen)
         .start()
@@ -459,18 +480,18 @@ fn failing_metadata_refresh_warns_once_and_recovers() {
     let meta = "re:m:{no-meta}";
     server.command(&["RENAME", meta, "aside"]).unwrap();
     server.command(&["SET", meta, "no hash"]).unwrap();
-    let told = || logged(&["WARN", "event=topic_refresh_failed", meta]).len();
-    expect("a warning", || told() > 0);
+    let log_count = || logged(&["WARN", "event=topic_refresh_failed", meta]).len();
+    wait_until("a warning", || log_count() > 0);
     for n in 1..50 {
         publisher.publish("k", "T", n.to_string()).unwrap();
         thread::sleep(Duration::from_millis(4));
     }
     seen.wait_for(51);
-    assert_eq!(told(), 1);
+    assert_eq!(log_count(), 1);
     server.command(&["DEL", meta]).unwrap();
     server.command(&["RENAME", "aside", meta]).unwrap();
-    topic_of(&server, "no-meta", 4);
-    expect("growth to be noticed again", || {
+    create_topic(&server, "no-meta", 4);
+    wait_until("growth to be noticed again", || {
         consumer.partitions().len() == 4
     });
 }
@@ -478,24 +499,24 @@ fn failing_metadata_refresh_warns_once_and_recovers() {
 #[test]
 fn growth_is_detected_after_server_restart() {
     let server = server();
-    topic_of(&server, "away", 2);
-    let streams = follower(&server, SOON);
+    create_topic(&server, "away", 2);
+    let streams = open_unconfigured(&server, SOON);
     let consumer = handling(streams.consumer("away").name("c"), &Handled::default());
     let consumer = consumer.start().unwrap();
     server.command(&["SAVE"]).unwrap();
     for partitions in [3, 4] {
         server.restart().unwrap();
-        topic_of(&server, "away", partitions);
+        create_topic(&server, "away", partitions);
         server.command(&["SAVE"]).unwrap();
-        expect("growth to be noticed", || {
+        wait_until("growth to be noticed", || {
             consumer.partitions().len() == partitions as usize
         });
     }
-    running(&consumer);
+    wait_until_running(&consumer);
     let begun = std::time::Instant::now();
     drop((consumer, streams));
     assert!(
-        begun.elapsed() < PATIENCE / 2,
+        begun.elapsed() < WAIT_TIMEOUT / 2,
         "the refresh thread should stop promptly"
     );
     assert!(connections(&server, "streams-topics").is_empty());

@@ -15,7 +15,7 @@ use streamlane::{
 };
 
 use crate::{
-    lag::{Turnstile, sampled},
+    lag::{Turnstile, fresh_sample},
     support::*,
 };
 
@@ -30,27 +30,27 @@ fn streams(
     server: &PrivateServer,
     topic: &str,
     partitions: u32,
-    how: impl FnOnce(ConsumerSettings) -> ConsumerSettings,
+    configure: impl FnOnce(ConsumerSettings) -> ConsumerSettings,
 ) -> Streams {
     let settings = settings(&server.url(), topic, partitions).sample_interval(SECOND);
-    let consumer = how(ConsumerSettings::new(topic).consumer("c").block(ms(200)));
+    let consumer = configure(ConsumerSettings::new(topic).consumer("c").block(ms(200)));
     Streams::open(settings.with_consumer(consumer)).unwrap()
 }
 
 /// Polls the health report in the background until dropped.
-struct Reader {
+struct HealthPoller {
     seen: Arc<Mutex<Vec<(Instant, Health)>>>,
-    over: Arc<AtomicBool>,
+    stop_flag: Arc<AtomicBool>,
     thread: Option<thread::JoinHandle<()>>,
 }
 
-impl Reader {
+impl HealthPoller {
     fn of(streams: &Streams) -> Self {
-        let (seen, over) = (
+        let (seen, stop_flag) = (
             Arc::<Mutex<Vec<_>>>::default(),
             Arc::<AtomicBool>::default(),
         );
-        let (all, end, streams) = (seen.clone(), over.clone(), streams.clone());
+        let (all, end, streams) = (seen.clone(), stop_flag.clone(), streams.clone());
         let thread = thread::spawn(move || {
             while !end.load(SeqCst) {
                 all.lock().unwrap().push((Instant::now(), streams.health()));
@@ -59,7 +59,7 @@ impl Reader {
         });
         Self {
             seen,
-            over,
+            stop_flag,
             thread: Some(thread),
         }
     }
@@ -69,7 +69,7 @@ impl Reader {
     fn wait_for(&self, rule: Rule) -> Health {
         let since = Instant::now();
         let mut found = None;
-        let found_it = testing::eventually(PATIENCE, || {
+        let found_it = testing::eventually(WAIT_TIMEOUT, || {
             let seen = self.seen.lock().unwrap();
             let last = seen.last().filter(|(at, _)| *at >= since);
             found = last.filter(|(_, h)| h.rule == rule).map(|(_, h)| h.clone());
@@ -80,11 +80,11 @@ impl Reader {
     }
 
     /// Returns the reports since the given time, collapsing consecutive ones with the same rule.
-    fn since(&self, moment: Instant) -> Vec<Health> {
+    fn since(&self, from: Instant) -> Vec<Health> {
         let seen = self.seen.lock().unwrap();
         let mut all: Vec<Health> = seen
             .iter()
-            .filter(|(at, _)| *at >= moment)
+            .filter(|(at, _)| *at >= from)
             .map(|(_, h)| h.clone())
             .collect();
         all.dedup_by_key(|h| h.rule);
@@ -92,16 +92,16 @@ impl Reader {
     }
 }
 
-impl Drop for Reader {
+impl Drop for HealthPoller {
     fn drop(&mut self) {
-        self.over.store(true, SeqCst);
+        self.stop_flag.store(true, SeqCst);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
     }
 }
 
-fn is_bad(h: &Health) -> bool {
+fn is_unhealthy(h: &Health) -> bool {
     h.status == Status::Unhealthy
 }
 
@@ -114,16 +114,16 @@ fn stuck_handler_is_unhealthy_only_after_threshold() {
     });
     let gate = Turnstile::default();
     let consumer = gate.on(streams.consumer("wedged")).start().unwrap();
-    running(&consumer);
-    let reader = Reader::of(&streams);
-    reader.wait_for(Rule::Fine);
+    wait_until_running(&consumer);
+    let poller = HealthPoller::of(&streams);
+    poller.wait_for(Rule::Fine);
     let began = Instant::now();
     publish(&streams, "wedged", 0..1);
     gate.wait_for(0);
     publish(&streams, "wedged", 1..4);
-    let h = reader.wait_for(Rule::Lagging);
+    let h = poller.wait_for(Rule::Lagging);
     assert!(h.description.contains("UnhealthyLagMs is 1500"), "{h}");
-    let h = reader.wait_for(Rule::BehindTail);
+    let h = poller.wait_for(Rule::BehindTail);
     assert!(began.elapsed() >= limit, "{:?}", began.elapsed());
     for part in [
         "behind the tail",
@@ -136,11 +136,11 @@ fn stuck_handler_is_unhealthy_only_after_threshold() {
     assert_eq!(h.data.behind.as_ref().unwrap().0, "wedged[0]/c");
     assert!(h.data.worst_lag_entries.is_some());
     // Processing one message resets the timer.
-    gate.let_go(1);
-    let h = reader.wait_for(Rule::Lagging);
+    gate.release(1);
+    let h = poller.wait_for(Rule::Lagging);
     assert!(h.is_live(), "{h}");
     gate.open();
-    reader.wait_for(Rule::Fine);
+    poller.wait_for(Rule::Fine);
 }
 
 #[test]
@@ -154,32 +154,36 @@ fn idle_paused_or_slow_consumer_is_never_unhealthy() {
         Ok(())
     });
     let consumer = busy.start().unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     // A second member without partitions.
     let idle = settings(&server.url(), "r81", 2).pod_name("idle");
     let idle = Streams::open(idle.sample_interval(SECOND)).unwrap();
     let none = idle.consumer("r81").name("c").max_partitions(0);
     let none = recording(none, &Seen::default()).start().unwrap();
-    let readers = [Reader::of(&streams), Reader::of(&idle)];
+    let pollers = [HealthPoller::of(&streams), HealthPoller::of(&idle)];
     let began = Instant::now();
-    readers[0].wait_for(Rule::Fine);
+    pollers[0].wait_for(Rule::Fine);
     // Exceed the limit while idle, then paused, then lagging but progressing.
     thread::sleep(5 * SECOND / 2);
     consumer.pause();
     publish_to(&streams, "r81", 0, &["slow"]);
     thread::sleep(5 * SECOND / 2);
-    expect("the lag to be sampled", || {
+    wait_until("the lag to be sampled", || {
         let all = streams.partitions();
         all.iter().any(|p| p.lag_entries == Some(1))
     });
     consumer.resume();
     publish_to(&streams, "r81", 1, &["slow"; 50]);
-    expect("all messages to be processed", || {
+    wait_until("all messages to be processed", || {
         let all = streams.partitions();
         all.iter().map(|p| p.handled).sum::<u64>() == 51
     });
-    for reader in &readers {
-        let bad: Vec<_> = reader.since(began).into_iter().filter(is_bad).collect();
+    for poller in &pollers {
+        let bad: Vec<_> = poller
+            .since(began)
+            .into_iter()
+            .filter(is_unhealthy)
+            .collect();
         assert!(bad.is_empty(), "{bad:?}");
     }
     assert!(idle.partitions().is_empty() && idle.health().is_live());
@@ -193,11 +197,11 @@ fn one_stopped_partition_is_degraded_and_all_stopped_is_not_ready() {
     let builder = streams.consumer("all-stop");
     let builder = builder.shared(|_: &Message<'_>| Err("it is over").or_stop());
     let consumer = builder.start().unwrap();
-    running(&consumer);
-    let reader = Reader::of(&streams);
-    reader.wait_for(Rule::Fine);
+    wait_until_running(&consumer);
+    let poller = HealthPoller::of(&streams);
+    poller.wait_for(Rule::Fine);
     publish_to(&streams, "all-stop", 1, &["x"]);
-    let h = reader.wait_for(Rule::Stopped);
+    let h = poller.wait_for(Rule::Stopped);
     assert!(h.description.contains("all-stop[1]/c") && h.description.contains("it is over"));
     assert_eq!(
         (h.status, h.is_live(), h.is_ready()),
@@ -205,13 +209,13 @@ fn one_stopped_partition_is_degraded_and_all_stopped_is_not_ready() {
     );
     assert_eq!((h.data.partitions, h.data.partitions_stopped), (2, 1));
     publish_to(&streams, "all-stop", 0, &["x"]);
-    let h = reader.wait_for(Rule::AllPartitionsStopped);
+    let h = poller.wait_for(Rule::AllPartitionsStopped);
     assert_eq!((h.is_live(), h.is_ready()), (true, false));
     consumer.stop();
     // The rule stays, because the error policy stopped the lanes before `stop` did.
-    reader.wait_for(Rule::AllPartitionsStopped);
+    poller.wait_for(Rule::AllPartitionsStopped);
     drop(consumer);
-    reader.wait_for(Rule::Fine);
+    poller.wait_for(Rule::Fine);
 }
 
 #[test]
@@ -220,15 +224,15 @@ fn stopped_consumer_is_not_ready_until_dropped() {
     let streams = streams(&server, "told", 1, |c| c);
     let consumer = recording(streams.consumer("told"), &Seen::default());
     let consumer = consumer.start().unwrap();
-    running(&consumer);
-    let reader = Reader::of(&streams);
-    reader.wait_for(Rule::Fine);
+    wait_until_running(&consumer);
+    let poller = HealthPoller::of(&streams);
+    poller.wait_for(Rule::Fine);
     consumer.stop();
-    let h = reader.wait_for(Rule::NoConsumerStarted);
+    let h = poller.wait_for(Rule::NoConsumerStarted);
     assert!(h.is_live() && !h.is_ready());
     assert_eq!((h.data.consumers, h.data.consumers_started), (1, 0));
     drop(consumer);
-    let h = reader.wait_for(Rule::Fine);
+    let h = poller.wait_for(Rule::Fine);
     assert_eq!(h.data.consumers, 0);
 }
 
@@ -252,9 +256,11 @@ fn partition_stopped_by_conflict_becomes_unhealthy_with_backlog() {
     };
     let both = [join("left-a"), join("left-b")];
     let publisher = open(&server.url(), "left", 1);
-    let readers = both.each_ref().map(|(streams, _)| Reader::of(streams));
+    let pollers = both
+        .each_ref()
+        .map(|(streams, _)| HealthPoller::of(streams));
     let mut worse = None;
-    expect("one instance to report StoppedTooLong", || {
+    wait_until("one instance to report StoppedTooLong", || {
         publish_to(&publisher, "left", 0, &["x"]);
         thread::sleep(ms(100));
         worse = both
@@ -262,7 +268,7 @@ fn partition_stopped_by_conflict_becomes_unhealthy_with_backlog() {
             .position(|(streams, _)| streams.health().rule == Rule::StoppedTooLong);
         worse.is_some()
     });
-    let h = readers[worse.unwrap()].wait_for(Rule::StoppedTooLong);
+    let h = pollers[worse.unwrap()].wait_for(Rule::StoppedTooLong);
     for part in [
         "ownership conflict",
         "entries behind",
@@ -285,28 +291,28 @@ fn expired_leases_are_reported_until_reacquired() {
     });
     let consumer = recording(streams.consumer("lapses"), &Seen::default());
     let consumer = consumer.start().unwrap();
-    running(&consumer);
-    let reader = Reader::of(&streams);
-    reader.wait_for(Rule::Fine);
+    wait_until_running(&consumer);
+    let poller = HealthPoller::of(&streams);
+    poller.wait_for(Rule::Fine);
     let replicas = |n: &str| {
         let set = ["CONFIG", "SET", "min-replicas-to-write", n];
         server.command(&set).unwrap();
     };
     let began = Instant::now();
     replicas("1");
-    let h = reader.wait_for(Rule::ClaimsLapsed);
+    let h = poller.wait_for(Rule::ClaimsLapsed);
     assert!(h.is_live() && !h.is_ready(), "{h}");
     replicas("0");
-    reader.wait_for(Rule::Fine);
-    let rules: Vec<Rule> = reader.since(began).iter().map(|h| h.rule).collect();
+    poller.wait_for(Rule::Fine);
+    let rules: Vec<Rule> = poller.since(began).iter().map(|h| h.rule).collect();
     assert!(!rules.contains(&Rule::AllPartitionsStopped), "{rules:?}");
-    assert!(reader.since(began).iter().all(Health::is_live), "{rules:?}");
+    assert!(poller.since(began).iter().all(Health::is_live), "{rules:?}");
 }
 
 #[test]
 fn outage_is_reported_promptly_without_failing_liveness() {
     let server = PrivateServer::builder().tcp().aof(Aof::Always);
-    listen_to_the_log();
+    capture_logs();
     let server = server.start().unwrap();
     let (block, slack) = (ms(200), ms(800));
     let streams = streams(&server, "away", 2, |c| {
@@ -314,38 +320,38 @@ fn outage_is_reported_promptly_without_failing_liveness() {
     });
     let gate = Turnstile::default();
     let consumer = gate.on(streams.consumer("away")).start().unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     // One lane stays in its handler throughout.
     publish_to(&streams, "away", 0, &["stands"]);
     gate.wait_for(0);
-    let reader = Reader::of(&streams);
-    reader.wait_for(Rule::BehindTail);
+    let poller = HealthPoller::of(&streams);
+    poller.wait_for(Rule::BehindTail);
     for kind in ["hangs", "is dead"] {
         match kind {
             "hangs" => server.pause().unwrap(),
             _ => server.kill(),
         }
         let began = Instant::now();
-        let h = reader.wait_for(Rule::ConnectionDown);
+        let h = poller.wait_for(Rule::ConnectionDown);
         let took = began.elapsed();
         assert!(took < block + slack + SECOND, "{kind}: {took:?}");
         assert_eq!((h.status, h.is_live()), (Status::Unhealthy, true));
         assert!(h.data.connection.is_some(), "{h}");
         thread::sleep(2 * SECOND);
-        let after = reader.since(began + took);
+        let after = poller.since(began + took);
         assert!(after.iter().all(Health::is_live), "{kind}: {after:?}");
         match kind {
             "hangs" => server.resume().unwrap(),
             _ => server.restart().unwrap(),
         }
         let up = Instant::now();
-        expect("the connection to recover", || {
+        wait_until("the connection to recover", || {
             streams.health().rule != Rule::ConnectionDown
         });
         assert!(up.elapsed() < 5 * SECOND, "{kind}: {:?}", up.elapsed());
     }
     gate.open();
-    reader.wait_for(Rule::Fine);
+    poller.wait_for(Rule::Fine);
 }
 
 #[test]
@@ -355,19 +361,19 @@ fn expired_stream_is_reported_as_gap_not_lag() {
         c.batch_size(1).unhealthy_behind(9 * SECOND)
     });
     let (gate, gaps) = (Turnstile::default(), Seen::<Gap>::default());
-    let told = gaps.clone();
+    let gap_sink = gaps.clone();
     let builder = streams.consumer("r38").read_ahead(false);
-    let builder = builder.on_gap(move |gap| told.push(gap.clone()));
+    let builder = builder.on_gap(move |gap| gap_sink.push(gap.clone()));
     let consumer = gate.on(builder).start().unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     let began = Instant::now();
-    let reader = Reader::of(&streams);
+    let poller = HealthPoller::of(&streams);
     let ids = publish_to(&streams, "r38", 0, &["0", "1", "2", "3"]);
-    gate.let_go(2);
+    gate.release(2);
     gate.wait_for(2);
     let key = ["PEXPIRE", "re:s:{r38}:0", "3000"];
     server.command(&key).unwrap();
-    expect("the stream to expire", || {
+    wait_until("the stream to expire", || {
         streams.partitions()[0].stream_exists == Some(false)
     });
     let s = streams.partitions()[0].clone();
@@ -380,13 +386,13 @@ fn expired_stream_is_reported_as_gap_not_lag() {
     gate.open();
     let gap = gaps.wait_for(1)[0].clone();
     assert_eq!((gap.cause, gap.position), (GapCause::Recreated, ids[2]));
-    let h = reader.wait_for(Rule::Gap);
+    let h = poller.wait_for(Rule::Gap);
     assert_eq!(h.status, Status::Degraded);
     publish_to(&streams, "r38", 0, &["later"]);
-    expect("the new message", || consumer.partitions()[0].handled == 4);
+    wait_until("the new message", || consumer.partitions()[0].handled == 4);
     let left = server.command(&["PTTL", "re:s:{r38}:0"]).unwrap();
     assert_eq!(left.int(), Some(-1));
-    assert!(reader.since(began).iter().all(|h| !is_bad(h)));
+    assert!(poller.since(began).iter().all(|h| !is_unhealthy(h)));
 }
 
 #[test]
@@ -401,10 +407,10 @@ fn trimmed_unread_messages_are_counted_in_health() {
     let gate = Turnstile::default();
     let consumer = gate.on(streams.consumer("r76").read_ahead(false));
     let consumer = consumer.start().unwrap();
-    gate.let_go(10);
+    gate.release(10);
     gate.wait_for(10);
-    expect("ten messages to be committed", || {
-        stored(&server, "r76", "c", 0) == Some(ids[9])
+    wait_until("ten messages to be committed", || {
+        stored_position(&server, "r76", "c", 0) == Some(ids[9])
     });
     consumer.stop();
     drop(consumer);
@@ -414,9 +420,9 @@ fn trimmed_unread_messages_are_counted_in_health() {
     };
     trim("5");
     let (gate, gaps) = (Turnstile::default(), Seen::<Gap>::default());
-    let told = gaps.clone();
+    let gap_sink = gaps.clone();
     let builder = streams.consumer("r76").read_ahead(false);
-    let builder = builder.on_gap(move |gap| told.push(gap.clone()));
+    let builder = builder.on_gap(move |gap| gap_sink.push(gap.clone()));
     let consumer = gate.on(builder).start().unwrap();
     let gap = gaps.wait_for(1)[0].clone();
     // First gap: detected at startup.
@@ -425,9 +431,9 @@ fn trimmed_unread_messages_are_counted_in_health() {
         (gap.position, gap.first, gap.lost),
         (ids[9], first, Some(85))
     );
-    let h = Reader::of(&streams).wait_for(Rule::Gap);
+    let h = HealthPoller::of(&streams).wait_for(Rule::Gap);
     assert!(h.description.contains("85 messages"), "{h}");
-    let s = sampled(&streams, "r76", 0);
+    let s = fresh_sample(&streams, "r76", 0);
     assert_eq!((s.lag_entries, s.lost, s.gaps), (Some(5), 85, 1), "{s:?}");
     // Second gap: created while the handler is blocked on entry 95.
     gate.wait_for(0);
@@ -436,7 +442,7 @@ fn trimmed_unread_messages_are_counted_in_health() {
     gate.open();
     let gap = gaps.wait_for(2)[1].clone();
     assert_eq!((gap.position, gap.lost), (ids[95], Some(6)), "{gap:?}");
-    expect("the remaining message", || {
+    wait_until("the remaining message", || {
         consumer.partitions()[0].handled == 2
     });
     assert_eq!(consumer.partitions()[0].lost, 91);
@@ -452,26 +458,26 @@ fn flushall_degrades_health_without_failing_liveness() {
     let seen = Seen::default();
     let consumer = recording(streams.consumer("flushed"), &seen);
     let consumer = consumer.start().unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     for p in 0..2 {
         publish_to(&streams, "flushed", p, &["before"]);
     }
     seen.wait_for(2);
-    let reader = Reader::of(&streams);
-    reader.wait_for(Rule::Fine);
+    let poller = HealthPoller::of(&streams);
+    poller.wait_for(Rule::Fine);
     let began = Instant::now();
     server.command(&["FLUSHALL"]).unwrap();
-    expect("a message to be stored", || {
+    wait_until("a message to be stored", || {
         let publisher = streams.publisher("flushed").unwrap();
         let draft = |p| publisher.message("T", "after").partition(p);
         (0..2).all(|p| draft(p).publish().is_ok())
     });
-    reader.wait_for(Rule::Gap);
+    poller.wait_for(Rule::Gap);
     seen.wait_for(4);
     thread::sleep(2 * SECOND);
-    let told = reader.since(began);
-    assert!(told.iter().all(Health::is_live), "{told:?}");
-    let rules: Vec<Rule> = told.iter().map(|h| h.rule).collect();
+    let reports = poller.since(began);
+    assert!(reports.iter().all(Health::is_live), "{reports:?}");
+    let rules: Vec<Rule> = reports.iter().map(|h| h.rule).collect();
     for never in [
         Rule::BehindTail,
         Rule::PositionAhead,
@@ -479,7 +485,7 @@ fn flushall_degrades_health_without_failing_liveness() {
     ] {
         assert!(!rules.contains(&never), "{rules:?}");
     }
-    assert_eq!(reader.wait_for(Rule::Gap).status, Status::Degraded);
+    assert_eq!(poller.wait_for(Rule::Gap).status, Status::Degraded);
 }
 
 #[test]
@@ -496,19 +502,19 @@ fn queue_health_reports_idle_redelivered_and_dead_lettered_messages() {
         if m.body() == b"hopeless" {
             Err("no").or_dead_letter()?;
         }
-        inner.stand(m)
+        inner.enter(m)
     });
     let consumer = builder.start().unwrap();
-    running(&consumer);
-    let reader = Reader::of(&streams);
-    reader.wait_for(Rule::Fine);
+    wait_until_running(&consumer);
+    let poller = HealthPoller::of(&streams);
+    poller.wait_for(Rule::Fine);
     let ids = publish_to(&streams, "neglect", 0, &["stands"]);
     gate.wait_for(0);
     // The idle time is reset while the handler runs.
     for _ in 0..2 {
-        let s = sampled(&streams, "neglect", 0);
+        let s = fresh_sample(&streams, "neglect", 0);
         assert!(
-            s.oldest_idle.is_some_and(|t| t < PATIENCE) && s.pending == Some(1),
+            s.oldest_idle.is_some_and(|t| t < WAIT_TIMEOUT) && s.pending == Some(1),
             "{s:?}"
         );
     }
@@ -525,7 +531,7 @@ fn queue_health_reports_idle_redelivered_and_dead_lettered_messages() {
         "12",
     ];
     server.command(&take).unwrap();
-    let h = reader.wait_for(Rule::PendingTooLong);
+    let h = poller.wait_for(Rule::PendingTooLong);
     let rules: Vec<_> = h.reasons.iter().map(|r| r.rule).collect();
     assert_eq!(
         rules,
@@ -539,10 +545,10 @@ fn queue_health_reports_idle_redelivered_and_dead_lettered_messages() {
     );
     let acknowledge = ["XACK", "re:s:{neglect}:0", "c", &id];
     server.command(&acknowledge).unwrap();
-    reader.wait_for(Rule::Fine);
+    poller.wait_for(Rule::Fine);
     gate.open();
     publish_to(&streams, "neglect", 0, &["hopeless", "hopeless"]);
-    let h = reader.wait_for(Rule::DeadLetters);
+    let h = poller.wait_for(Rule::DeadLetters);
     assert!(
         h.description.contains("2 messages became dead letters"),
         "{h}"
@@ -558,22 +564,22 @@ fn silence_is_reported_until_next_message() {
     let consumer = recording(streams.consumer("silence"), &seen)
         .start()
         .unwrap();
-    running(&consumer);
-    let reader = Reader::of(&streams);
-    let h = reader.wait_for(Rule::Silent);
+    wait_until_running(&consumer);
+    let poller = HealthPoller::of(&streams);
+    let h = poller.wait_for(Rule::Silent);
     assert_eq!(h.status, Status::Degraded);
     assert!(h.description.contains("DegradedSilenceSeconds is 3"), "{h}");
     assert_eq!(h.data.silent.as_deref(), Some("silence/c"));
     publish_to(&streams, "silence", 1, &["x"]);
     seen.wait_for(1);
-    reader.wait_for(Rule::Fine);
-    reader.wait_for(Rule::Silent);
+    poller.wait_for(Rule::Fine);
+    poller.wait_for(Rule::Silent);
 }
 
 /// A blocked lane does not read, so the sampler has to detect the gap.
 #[test]
 fn gap_behind_blocked_message_is_reported_and_counted_after_reset() {
-    listen_to_the_log();
+    capture_logs();
     let server = server();
     let streams = streams(&server, "held-up", 1, |c| c);
     publish(&streams, "held-up", 0..1);
@@ -587,19 +593,19 @@ fn gap_behind_blocked_message_is_reported_and_counted_after_reset() {
         Ok(())
     };
     let consumer = streams.consumer("held-up").shared(handle).start().unwrap();
-    let reader = Reader::of(&streams);
-    reader.wait_for(Rule::Blocked);
+    let poller = HealthPoller::of(&streams);
+    poller.wait_for(Rule::Blocked);
     publish(&streams, "held-up", 1..501);
     let trim = ["XTRIM", "re:s:{held-up}:0", "MAXLEN", "=", "100"];
     server.command(&trim).unwrap();
     let status = || consumer.partitions()[0].clone();
-    expect("the missing messages to be sampled", || {
+    wait_until("the missing messages to be sampled", || {
         status().missing > 0
     });
-    let told = streams.health().reasons;
-    let gap = told.iter().find(|r| r.rule == Rule::Gap).unwrap();
+    let reasons = streams.health().reasons;
+    let gap = reasons.iter().find(|r| r.rule == Rule::Gap).unwrap();
     assert_eq!(status().missing, 400);
-    assert!(gap.what.contains("400 unread messages"), "{gap:?}");
+    assert!(gap.message.contains("400 unread messages"), "{gap:?}");
     assert_eq!(
         logged(&[
             "ERROR",
@@ -619,8 +625,8 @@ fn gap_behind_blocked_message_is_reported_and_counted_after_reset() {
     let reset = streams.admin().reset("held-up", "c", ResetTo::Id(id));
     reset.force().apply().unwrap();
     seen.wait_for(100);
-    expect("the lost messages to be counted", || {
+    wait_until("the lost messages to be counted", || {
         (status().lost, status().missing) == (400, 0)
     });
-    assert_eq!((seen.len(), status().untold_gaps), (100, 0));
+    assert_eq!((seen.len(), status().unknown_gaps), (100, 0));
 }

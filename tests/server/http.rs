@@ -48,10 +48,10 @@ fn endpoints_are_served_until_dropped() {
     let consumer = recording(streams.consumer(topic).name("c"), &seen)
         .start()
         .unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     let ids = publish_to(&streams, topic, 1, &["a", "b"]);
     seen.wait_for(2);
-    expect("the consumed counter", || {
+    wait_until("the consumed counter", || {
         let families = prometheus::parse(&get(addr, "/metrics").1).unwrap();
         let consumed = &families["streams_consumed_total"].series;
         consumed.iter().map(|(_, (_, n))| n).sum::<f64>() > 1.0
@@ -71,7 +71,7 @@ fn endpoints_are_served_until_dropped() {
     assert_eq!(status["ownership"][0]["owned"], serde_json::json!([0, 1]));
     assert_eq!(status["published"][0]["stored"], serde_json::json!([0, 2]));
     drop((consumer, streams));
-    expect("503 after shutdown", || get(addr, "/healthz").0 == 503);
+    wait_until("503 after shutdown", || get(addr, "/healthz").0 == 503);
     drop(http);
     assert!(TcpStream::connect(addr).is_err());
 }
@@ -95,25 +95,25 @@ fn probes_report_panicking_lanes_and_stalled_handlers() {
         let go = Arc::clone(&go);
         move |m: &Message<'_>| -> HandlerResult {
             if m.body() == b"wait" {
-                expect("the test to release the handler", || go.load(SeqCst));
+                wait_until("the test to release the handler", || go.load(SeqCst));
             }
             Ok(())
         }
     };
-    let over = Over(&go);
+    let stop_guard = StopOnDrop(&go);
     let builder = streams.consumer(topic).name("c").block(SHORT);
     let builder = builder.stalled(ms(1000)).on_lane_start(begin);
     let consumer = builder.shared(handle).start().unwrap();
     for partition in [0, 1] {
         publish_to(&streams, topic, partition, &["fine"]);
     }
-    expect("/readyz to report the panic", || {
-        let (status, told) = get(addr, "/readyz");
+    wait_until("/readyz to report the panic", || {
+        let (status, response) = get(addr, "/readyz");
         let why = ["h-wedged[0]/c", "the lane panicked: no such core"];
-        status == 503 && why.iter().all(|part| told.contains(part))
+        status == 503 && why.iter().all(|part| response.contains(part))
     });
     let handled = |p: usize| consumer.partitions()[p].handled == 1;
-    expect("the other partition to continue", || handled(1));
+    wait_until("the other partition to continue", || handled(1));
     let alive = (200, "alive\n".to_owned());
     assert_eq!(
         get(addr, "/healthz"),
@@ -121,21 +121,21 @@ fn probes_report_panicking_lanes_and_stalled_handlers() {
         "the lane restarts automatically"
     );
     broken.store(false, SeqCst);
-    expect("the lane to recover", || handled(0));
-    expect("readiness", || get(addr, "/readyz").0 == 200);
+    wait_until("the lane to recover", || handled(0));
+    wait_until("readiness", || get(addr, "/readyz").0 == 200);
     publish_to(&streams, topic, 1, &["wait"]);
-    expect("liveness to fail", || get(addr, "/healthz").0 == 503);
+    wait_until("liveness to fail", || get(addr, "/healthz").0 == 503);
     let why = get(addr, "/healthz").1;
     assert!(
         why.contains("h-wedged[1]/c: the handler has not returned"),
         "{why}"
     );
     assert_eq!(get(addr, "/readyz").0, 200, "degraded");
-    expect("the stall warning", || {
+    wait_until("the stall warning", || {
         warned("event=handler_stalled topic=h-wedged partition=1 consumer=c").len() == 1
     });
-    drop(over);
-    expect("the probes to recover", || get(addr, "/healthz").0 == 200);
+    drop(stop_guard);
+    wait_until("the probes to recover", || get(addr, "/healthz").0 == 200);
 }
 
 #[test]
@@ -156,52 +156,52 @@ fn probes_pass_when_idle_paused_or_without_partitions() {
         ((alive.0, ready.0), alive.1 + &ready.1)
     };
     let go = Arc::new(AtomicBool::new(false));
-    let over = Over(&go);
+    let stop_guard = StopOnDrop(&go);
     let opened = Arc::clone(&go);
     let idle = instance("h-silent", "h-silent");
     let handle = move |m: &Message<'_>| -> HandlerResult {
         if m.body() == b"wait" {
-            expect("the test to release the handler", || opened.load(SeqCst));
+            wait_until("the test to release the handler", || opened.load(SeqCst));
         }
         Ok(())
     };
     let builder = idle.0.consumer("h-silent");
     let silent = builder.shared(handle).start().unwrap();
     publish_to(&idle.0, "h-silent", 0, &["done"]);
-    expect("the message to be processed", || {
+    wait_until("the message to be processed", || {
         silent.partitions()[0].handled == 1
     });
     let held = instance("h-held", "h-held");
     let builder = held.0.consumer("h-held");
     let paused = recording(builder, &Seen::default()).start().unwrap();
-    running(&paused);
+    wait_until_running(&paused);
     paused.pause();
     let without = instance("h-held", "h-without");
     let builder = without.0.consumer("h-held").max_partitions(0);
     let none = recording(builder, &Seen::default()).start().unwrap();
     publish_to(&held.0, "h-held", 0, &["waits"]);
-    expect("the lag to be sampled", || {
+    wait_until("the lag to be sampled", || {
         held.0.partitions()[0].behind_for > Some(second)
     });
     let until = Instant::now() + 2 * second;
     while Instant::now() < until {
         for instance in [&idle, &held, &without] {
-            let (status, told) = probes(instance);
-            assert_eq!(status, (200, 200), "{told}");
+            let (status, response) = probes(instance);
+            assert_eq!(status, (200, 200), "{response}");
         }
     }
     assert!(silent.partitions()[0].in_state > second && none.owned().is_empty());
 
     // Lag without progress fails both probes.
     publish_to(&idle.0, "h-silent", 0, &["wait"]);
-    let (mut status, mut told) = probes(&idle);
-    expect("both probes to fail", || {
-        (status, told) = probes(&idle);
+    let (mut status, mut response) = probes(&idle);
+    wait_until("both probes to fail", || {
+        (status, response) = probes(&idle);
         status == (503, 503)
     });
-    assert_eq!(told.matches("behind the tail").count(), 2, "{told}");
-    drop(over);
-    expect("the probes to recover", || probes(&idle).0 == (200, 200));
+    assert_eq!(response.matches("behind the tail").count(), 2, "{response}");
+    drop(stop_guard);
+    wait_until("the probes to recover", || probes(&idle).0 == (200, 200));
 }
 
 /// A restart would fix none of these.
@@ -220,15 +220,15 @@ fn liveness_passes_when_blocked_stopped_or_disconnected() {
         _ => Ok(()),
     });
     let consumer = consumer.start().unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     publish_to(&streams, topic, 0, &["block"]);
     publish_to(&streams, topic, 1, &["stop"]);
     let is = |p: usize, state| consumer.partitions()[p].state == state;
-    expect("one blocked and one stopped lane", || {
+    wait_until("one blocked and one stopped lane", || {
         is(0, LaneState::Blocked) && is(1, LaneState::Stopped)
     });
     assert_eq!(probes(), (200, 200), "blocked and stopped");
     server.kill();
-    expect("readiness to fail", || get(addr, "/readyz").0 == 503);
+    wait_until("readiness to fail", || get(addr, "/readyz").0 == 503);
     assert_eq!(get(addr, "/healthz").0, 200, "live while disconnected");
 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use streamlane::{
-    testing::{Answer, Fault, PrivateServer, Relay, Stub, Way},
+    testing::{Direction, Fault, PrivateServer, Relay, Stub, StubResponse},
     *,
 };
 
@@ -26,9 +26,9 @@ fn marked(server: &PrivateServer) -> bool {
 }
 
 /// Expires the marker.
-fn run_out(server: &PrivateServer) {
+fn expire_marker(server: &PrivateServer) {
     text(server, &["PEXPIRE", MARKER, "1"]);
-    expect("the marker to expire", || !marked(server));
+    wait_until("the marker to expire", || !marked(server));
 }
 
 fn bets(url: &str) -> Idempotency {
@@ -46,7 +46,7 @@ fn only_one_concurrent_caller_acquires_id() {
             s.spawn(move || {
                 let first = match t % 2 {
                     0 => bets.try_begin("id", HOUR).unwrap(),
-                    _ => bets.claim("id", HOUR).unwrap().mine().is_some_and(|c| {
+                    _ => bets.claim("id", HOUR).unwrap().acquired().is_some_and(|c| {
                         assert!(c.remaining() > HOUR / 2 && c.remaining() <= HOUR);
                         c.complete(HOUR).unwrap() == Completion::InTime
                     }),
@@ -63,7 +63,10 @@ fn only_one_concurrent_caller_acquires_id() {
     for value in ["1", ""] {
         text(&server, &["SET", MARKER, value]);
         assert!(!bets.try_begin("id", HOUR).unwrap());
-        assert!(matches!(bets.claim("id", HOUR).unwrap(), Sight::Done));
+        assert!(matches!(
+            bets.claim("id", HOUR).unwrap(),
+            ClaimResult::Completed
+        ));
     }
     // Scopes are independent.
     let other = open(&server.url(), "orders", 1)
@@ -79,7 +82,7 @@ fn try_begin_marker_persists_until_ttl() {
     assert!(bets(&server.url()).try_begin("id", HOUR).unwrap());
     let bets = bets(&server.url());
     assert!(!bets.try_begin("id", HOUR).unwrap());
-    run_out(&server);
+    expire_marker(&server);
     assert!(bets.try_begin("id", Duration::from_micros(1_999)).unwrap());
 }
 
@@ -87,7 +90,7 @@ fn try_begin_marker_persists_until_ttl() {
 fn claim_is_released_on_drop_error_or_panic() {
     let server = server();
     let bets = bets(&server.url());
-    let claim = || bets.claim("id", HOUR).unwrap().mine();
+    let claim = || bets.claim("id", HOUR).unwrap().acquired();
     assert!(claim().unwrap().release().unwrap());
     assert!(!marked(&server));
     drop(claim().unwrap());
@@ -107,13 +110,19 @@ fn claim_is_released_on_drop_error_or_panic() {
     });
     assert!(panics && !marked(&server));
     assert_eq!(claim().unwrap().complete(HOUR).unwrap(), Completion::InTime);
-    assert!(matches!(bets.claim("id", HOUR).unwrap(), Sight::Done));
+    assert!(matches!(
+        bets.claim("id", HOUR).unwrap(),
+        ClaimResult::Completed
+    ));
     // Simulate a crash by never releasing the claim.
-    run_out(&server);
+    expire_marker(&server);
     let dead = claim().unwrap();
     // Reporting this as completed would lose the work.
-    assert!(matches!(bets.claim("id", HOUR).unwrap(), Sight::Claimed));
-    run_out(&server);
+    assert!(matches!(
+        bets.claim("id", HOUR).unwrap(),
+        ClaimResult::InProgress
+    ));
+    expire_marker(&server);
     assert!(claim().is_some());
     drop(dead);
 }
@@ -123,7 +132,7 @@ fn expired_claim_does_not_affect_next_holder() {
     type End = fn(Claim) -> bool;
     let server = server();
     let bets = bets(&server.url());
-    let claim = || bets.claim("id", HOUR).unwrap().mine().unwrap();
+    let claim = || bets.claim("id", HOUR).unwrap().acquired().unwrap();
     let release: End = |c| c.release().unwrap();
     let complete: End = |c| c.complete(HOUR).unwrap() == Completion::InTime;
     let forget: End = |c| {
@@ -132,7 +141,7 @@ fn expired_claim_does_not_affect_next_holder() {
     };
     for end in [release, complete, forget] {
         let late = claim();
-        run_out(&server);
+        expire_marker(&server);
         let next = claim();
         let held = text(&server, &["GET", MARKER]);
         assert!(!end(late), "the claim has a new holder");
@@ -141,21 +150,21 @@ fn expired_claim_does_not_affect_next_holder() {
     }
     // Without a new holder, completion succeeds but is reported as late.
     let late = claim();
-    run_out(&server);
+    expire_marker(&server);
     assert_eq!(late.complete(HOUR).unwrap(), Completion::Late);
     assert!(marked(&server));
     // `remaining` uses the local clock.
     let brief = bets
         .claim("other", Duration::from_millis(1))
         .unwrap()
-        .mine()
+        .acquired()
         .unwrap();
-    expect("the claim to expire", || brief.remaining().is_zero());
+    wait_until("the claim to expire", || brief.remaining().is_zero());
 }
 
 #[test]
 fn invalid_ids_and_scopes_are_rejected_before_sending() {
-    let stub = Stub::start(|_, _| Answer::Usual).unwrap();
+    let stub = Stub::start(|_, _| StubResponse::Default).unwrap();
     let streams = open(&stub.url(), "orders", 1);
     for scope in ["", " ", "{a}", "a}", "a\n"] {
         let e = streams.idempotency(scope).unwrap_err();
@@ -197,12 +206,12 @@ fn lost_reply_reports_unknown_and_keeps_marker() {
     let streams = open(&relay.url(), "orders", 1);
     let bets = streams.idempotency("bets").unwrap();
     // Load the script into the server's cache.
-    let warm = bets.claim("warm", HOUR).unwrap().mine().unwrap();
+    let warm = bets.claim("warm", HOUR).unwrap().acquired().unwrap();
     assert_eq!(warm.complete(HOUR).unwrap(), Completion::InTime);
-    relay.fault_existing(Way::Replies, Fault::Swallow);
+    relay.fault_existing(Direction::Replies, Fault::Swallow);
     let other = bets.clone();
     let lost = thread::spawn(move || other.try_begin("id", HOUR));
-    expect("the marker", || marked(&server));
+    wait_until("the marker", || marked(&server));
     relay.close();
     let e = lost.join().unwrap().unwrap_err();
     assert_eq!(
@@ -216,11 +225,11 @@ fn lost_reply_reports_unknown_and_keeps_marker() {
         "the marker was set despite the lost reply"
     );
 
-    run_out(&server);
-    let claim = bets.claim("id", HOUR).unwrap().mine().unwrap();
-    relay.fault_existing(Way::Replies, Fault::Swallow);
+    expire_marker(&server);
+    let claim = bets.claim("id", HOUR).unwrap().acquired().unwrap();
+    relay.fault_existing(Direction::Replies, Fault::Swallow);
     let done = thread::spawn(move || claim.complete(HOUR));
-    expect("the claim to be completed", || {
+    wait_until("the claim to be completed", || {
         text(&server, &["GET", MARKER]) == "1"
     });
     relay.close();
@@ -238,7 +247,7 @@ fn oom_rejects_new_claims_but_allows_complete_and_release() {
     let server = server();
     let bets = bets(&server.url());
     let [done, given_up] =
-        ["done", "given up"].map(|id| bets.claim(id, HOUR).unwrap().mine().unwrap());
+        ["done", "given up"].map(|id| bets.claim(id, HOUR).unwrap().acquired().unwrap());
     text(&server, &["CONFIG", "SET", "maxmemory", "1"]);
     let e = bets.claim("id", HOUR).unwrap_err();
     assert_eq!(
@@ -261,22 +270,27 @@ fn completing_without_script_permission_lists_required_acl() {
         |c: Claim| c.complete(HOUR).map(drop),
         |c: Claim| c.release().map(drop),
     ] {
-        let claim = bets.claim("id", HOUR).unwrap().mine().unwrap();
+        let claim = bets.claim("id", HOUR).unwrap().acquired().unwrap();
         let e = end(claim).unwrap_err();
-        assert_eq!(e.server_class(), Some(ServerClass::NoPermission), "{e}");
+        assert_eq!(
+            e.server_error_kind(),
+            Some(ServerErrorKind::NoPermission),
+            "{e}"
+        );
         let text = e.to_string();
         assert!(
             text.contains("+evalsha") && text.contains("~re:dedupe:{bets}:*"),
             "{text}"
         );
         assert!(marked(&server));
-        run_out(&server);
+        expire_marker(&server);
     }
     drop(bets.claim("id", HOUR).unwrap());
-    let told = warned("re:dedupe:{bets}:id");
+    let warnings = warned("re:dedupe:{bets}:id");
     assert!(
-        told.iter()
+        warnings
+            .iter()
             .any(|l| l.contains("event=claim_release_failed")),
-        "{told:?}"
+        "{warnings:?}"
     );
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize, Serializer, ser::Error as _};
 use streamlane::{testing::PrivateServer, *};
 
 use crate::{
-    publishing::{entries, failed, length},
+    publishing::{assert_publish_fails, entries, length},
     support::*,
 };
 
@@ -59,10 +59,12 @@ fn value_is_published_with_default_or_overridden_type() {
     let runtime = format!("Order{}", "Noted");
     publisher.publish_json("k", &placed(1)).unwrap();
     publisher
-        .publish_json("k", &As("Renamed", &placed(2)))
+        .publish_json("k", &WithType("Renamed", &placed(2)))
         .unwrap();
     dedicated.publish_json(b"k", &&placed(1)).unwrap();
-    dedicated.publish_json("", &As(&runtime, "text")).unwrap();
+    dedicated
+        .publish_json("", &WithType(&runtime, "text"))
+        .unwrap();
     let want = [
         ("OrderPlaced", ONE),
         ("Renamed", TWO),
@@ -80,7 +82,7 @@ fn value_is_published_with_default_or_overridden_type() {
         record.push(m.decode_json::<Placed<'_>>(&mut scratch)? == placed(1));
         Ok(())
     });
-    builder.start().unwrap().drain(PATIENCE).unwrap();
+    builder.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), [true, true]);
 }
 
@@ -104,26 +106,26 @@ fn encoded_json_can_be_published_with_headers() {
 
 /// The action that the serializer takes partway through a value.
 #[derive(Clone, Copy)]
-enum Does<'a> {
+enum SerializeAction<'a> {
     Nothing,
-    Refuse,
+    Fail,
     Panic,
     Publish(&'a Publisher),
 }
 
-impl Serialize for Does<'_> {
+impl Serialize for SerializeAction<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        struct Inner<'a>(Does<'a>);
+        struct Inner<'a>(SerializeAction<'a>);
         impl Serialize for Inner<'_> {
             fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
                 match self.0 {
-                    Does::Nothing => {}
-                    Does::Refuse => return Err(S::Error::custom("not this one")),
-                    Does::Panic => panic!("a bug in a serializer"),
-                    Does::Publish(publisher) => {
-                        let within = [("k", As("Within", "batched"))];
+                    SerializeAction::Nothing => {}
+                    SerializeAction::Fail => return Err(S::Error::custom("not this one")),
+                    SerializeAction::Panic => panic!("a bug in a serializer"),
+                    SerializeAction::Publish(publisher) => {
+                        let within = [("k", WithType("Within", "batched"))];
                         publisher
-                            .publish_json("k", &As("Within", "single"))
+                            .publish_json("k", &WithType("Within", "single"))
                             .unwrap();
                         assert!(publisher.publish_json_batch(&within)[0].is_ok());
                     }
@@ -135,20 +137,23 @@ impl Serialize for Does<'_> {
     }
 }
 
-impl fmt::Debug for Does<'_> {
+impl fmt::Debug for SerializeAction<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Does")
     }
 }
 
-impl MessageType for Does<'_> {
+impl MessageType for SerializeAction<'_> {
     const MESSAGE_TYPE: &'static str = "Done";
 }
 
 const DONE: (&str, &str) = ("Done", r#"["before","done","after"]"#);
 
 /// Publishes `value` singly and in a batch, through a shared and a dedicated publisher.
-fn in_every_way(publisher: &Publisher, value: Does<'_>) -> Vec<Result<StreamId>> {
+fn publish_with_each_api(
+    publisher: &Publisher,
+    value: SerializeAction<'_>,
+) -> Vec<Result<StreamId>> {
     let mut dedicated = publisher.dedicated();
     let mut results = vec![publisher.publish_json("k", &value)];
     results.extend(publisher.publish_json_batch(&[("k", value)]));
@@ -162,21 +167,21 @@ fn serialization_error_sends_nothing() {
     let server = server();
     let streams = open(&server.url(), "refusing", 1);
     let publisher = streams.publisher("refusing").unwrap();
-    let results = in_every_way(&publisher, Does::Refuse);
+    let results = publish_with_each_api(&publisher, SerializeAction::Fail);
     assert_eq!(results.len(), 4);
     for result in results {
-        let e = failed(result, ErrorKind::Argument, Outcome::NotApplied);
+        let e = assert_publish_fails(result, ErrorKind::Argument, Outcome::NotApplied);
         assert!(!e.is_retryable());
-        let told = e.to_string();
+        let error_text = e.to_string();
         for part in ["publish on refusing at ", "JSON", "not this one"] {
-            assert!(told.contains(part), "{part}: {told}");
+            assert!(error_text.contains(part), "{part}: {error_text}");
         }
     }
-    assert_eq!(streams.published()[0].refused, 4);
+    assert_eq!(streams.publish_stats()[0].refused, 4);
     let keys = server.command(&["KEYS", "*"]).unwrap();
     assert!(keys.items().is_empty(), "the topic must not be created");
     let mut scratch = Scratch::default();
-    let e = scratch.encode_json(&Does::Refuse).unwrap_err();
+    let e = scratch.encode_json(&SerializeAction::Fail).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Argument);
     assert_eq!(scratch.encode_json("next").unwrap(), br#""next""#);
 }
@@ -187,11 +192,11 @@ fn serialization_error_does_not_fail_its_batch() {
     let streams = open(&server.url(), "batches", 1);
     let publisher = streams.publisher("batches").unwrap();
     let values = [
-        ("k", Does::Refuse),
-        ("k", Does::Nothing),
-        ("", Does::Refuse),
-        ("k", Does::Nothing),
-        ("k", Does::Refuse),
+        ("k", SerializeAction::Fail),
+        ("k", SerializeAction::Nothing),
+        ("", SerializeAction::Fail),
+        ("k", SerializeAction::Nothing),
+        ("k", SerializeAction::Fail),
     ];
     let refused = |results: &[Result<StreamId>]| {
         let kinds = results.iter().map(|r| r.as_ref().err().map(Error::kind));
@@ -209,7 +214,10 @@ fn serialization_error_does_not_fail_its_batch() {
     assert_eq!(messages(&server, "batches"), pairs(&[DONE; 4]));
 
     // Per-message types and keys.
-    let values = [("a", As("A", &placed(1))), ("b", As("B", &placed(2)))];
+    let values = [
+        ("a", WithType("A", &placed(1))),
+        ("b", WithType("B", &placed(2))),
+    ];
     assert!(
         publisher
             .publish_json_batch(&values)
@@ -220,7 +228,7 @@ fn serialization_error_does_not_fail_its_batch() {
     assert_eq!(messages(&server, "batches")[4..], pairs(&[a, b]));
     assert!(
         publisher
-            .publish_json_batch::<&str, Does<'_>>(&[])
+            .publish_json_batch::<&str, SerializeAction<'_>>(&[])
             .is_empty()
     );
 }
@@ -234,12 +242,17 @@ fn publisher_survives_serializer_panic() {
         for _ in 0..2 {
             s.spawn(|| {
                 for _ in 0..20 {
-                    let panics = || in_every_way(&publisher, Does::Panic);
+                    let panics = || publish_with_each_api(&publisher, SerializeAction::Panic);
                     catch_unwind(AssertUnwindSafe(panics)).unwrap_err();
-                    let batch = [("k", Does::Nothing), ("k", Does::Panic)];
+                    let batch = [
+                        ("k", SerializeAction::Nothing),
+                        ("k", SerializeAction::Panic),
+                    ];
                     let panics = || publisher.publish_json_batch(&batch);
                     catch_unwind(AssertUnwindSafe(panics)).unwrap_err();
-                    publisher.publish_json("k", &Does::Nothing).unwrap();
+                    publisher
+                        .publish_json("k", &SerializeAction::Nothing)
+                        .unwrap();
                 }
             });
         }
@@ -252,7 +265,7 @@ fn serializer_can_publish_reentrantly() {
     let server = server();
     let streams = open(&server.url(), "nested", 1);
     let publisher = streams.publisher("nested").unwrap();
-    for result in in_every_way(&publisher, Does::Publish(&publisher)) {
+    for result in publish_with_each_api(&publisher, SerializeAction::Publish(&publisher)) {
         result.unwrap();
     }
     let (single, batched) = (("Within", r#""single""#), ("Within", r#""batched""#));
@@ -266,20 +279,22 @@ fn enqueue_json_rejects_unserializable_values() {
     let server = server();
     let streams = open(&server.url(), "queued", 1);
     let publisher = streams.buffered("queued").unwrap();
-    let e = publisher.enqueue_json("k", &Does::Refuse).unwrap_err();
+    let e = publisher
+        .enqueue_json("k", &SerializeAction::Fail)
+        .unwrap_err();
     assert_eq!(
         (e.kind(), e.outcome()),
         (ErrorKind::Argument, Outcome::NotApplied)
     );
-    let panics = || publisher.enqueue_json("k", &Does::Panic);
+    let panics = || publisher.enqueue_json("k", &SerializeAction::Panic);
     catch_unwind(AssertUnwindSafe(panics)).unwrap_err();
     publisher.enqueue_json("k", &placed(1)).unwrap();
     publisher
-        .enqueue_json("k", &As("Renamed", &placed(2)))
+        .enqueue_json("k", &WithType("Renamed", &placed(2)))
         .unwrap();
-    let flushed = publisher.flush(PATIENCE);
+    let flushed = publisher.flush(WAIT_TIMEOUT);
     assert!(flushed.is_clean(), "{flushed:?}");
-    assert_eq!((flushed.stored, streams.published()[0].refused), (2, 1));
+    assert_eq!((flushed.stored, streams.publish_stats()[0].refused), (2, 1));
     let want = pairs(&[("OrderPlaced", ONE), ("Renamed", TWO)]);
     assert_eq!(messages(&server, "queued"), want);
 }

@@ -22,27 +22,29 @@ const PREFIX: &str = "keys:";
 type Found = BTreeMap<String, String>;
 
 /// Scans all keys and records matches and mismatches with the table.
-fn look(server: &PrivateServer, found: &mut Found, wrong: &mut BTreeSet<String>) {
+fn scan_keys(server: &PrivateServer, found: &mut Found, wrong: &mut BTreeSet<String>) {
     let mut cursor = "0".to_owned();
     loop {
         let page = server.command(&["SCAN", &cursor, "COUNT", "1000"]).unwrap();
         for key in page.items()[1].items() {
             let key = key.text();
-            let holds = server.command(&["TYPE", &key]).unwrap().text();
+            let key_type = server.command(&["TYPE", &key]).unwrap().text();
             let left = server.command(&["PTTL", &key]).unwrap().int().unwrap();
-            if holds == "none" || left == -2 {
+            if key_type == "none" || left == -2 {
                 continue; // Deleted since the scan.
             }
             let rows = keys_of(PREFIX, key.as_bytes());
-            let [(row, should, expires)] = &rows[..] else {
+            let [(row, documented_type, expires)] = &rows[..] else {
                 wrong.insert(format!("{key} should match one row, found {rows:?}"));
                 continue;
             };
-            if *should != "any" && *should != holds {
-                wrong.insert(format!("{key} is a {holds}, documented as {should}"));
+            if *documented_type != "any" && *documented_type != key_type {
+                wrong.insert(format!(
+                    "{key} is a {key_type}, documented as {documented_type}"
+                ));
             }
             // User-defined keys can have any TTL.
-            if *should != "any" && *expires != (left >= 0) {
+            if *documented_type != "any" && *expires != (left >= 0) {
                 wrong.insert(format!(
                     "{key} has PTTL {left}, documented as expires={expires}"
                 ));
@@ -76,7 +78,7 @@ fn publish_all_ways(streams: &Streams, topic: &str) {
     soon.deliver_after(Duration::from_millis(1500))
         .publish()
         .unwrap();
-    let batch = [Outgoing::new("T", "a").key("k"), Outgoing::new("T", "b")];
+    let batch = [Record::new("T", "a").key("k"), Record::new("T", "b")];
     for stored in publisher.publish_batch(&batch) {
         stored.unwrap();
     }
@@ -90,14 +92,14 @@ fn publish_all_ways(streams: &Streams, topic: &str) {
 
 /// Uses every feature that creates keys.
 fn use_everything(server: &PrivateServer) {
-    let apart = TopicSettings::default()
+    let external = TopicSettings::default()
         .claim_check(true)
         .payload_inline_max(1024);
-    let aging = apart.clone().max_len(10_000).retention(HOUR);
+    let aging = external.clone().max_len(10_000).retention(HOUR);
     let aging = aging.background_trim_interval(Duration::from_secs(1));
     let streams = open_with(server, "used", aging);
     publish_all_ways(&streams, "used");
-    let spread = open_with(server, "used:wide", apart.co_locate_partitions(false));
+    let spread = open_with(server, "used:wide", external.co_locate_partitions(false));
     publish_all_ways(&spread, "used:wide");
 
     // Ordered consumers: positions, leases and dead letters.
@@ -118,7 +120,7 @@ fn use_everything(server: &PrivateServer) {
     let retries = worker(&streams, "used").name("queue");
     let queue = retries
         .retry(3)
-        .retry_pauses(SHORT, SHORT)
+        .retry_delays(SHORT, SHORT)
         .messages(|_| {
             |m: &Message<'_>| -> HandlerResult {
                 match (m.body(), m.attempt()) {
@@ -148,17 +150,17 @@ fn use_everything(server: &PrivateServer) {
     let state = format!("{PREFIX}{{used}}:state:mine");
     let set = Command::new("HSET").key(&state).arg("version").arg(1);
     let draft = outbox.transaction().command(set);
-    let done = draft.publish(Outgoing::new("T", "B").key("o1")).commit();
+    let done = draft.publish(Record::new("T", "B").key("o1")).commit();
     assert!(done.unwrap().committed().is_some());
     let store = streams.state_store("used").unwrap();
-    let event = [Outgoing::new("Deposited", "1")];
+    let event = [Record::new("Deposited", "1")];
     let appended = store.append("a1", 0, &event).unwrap();
-    assert!(matches!(appended, Append::Appended(_)));
+    assert!(matches!(appended, AppendResult::Appended(_)));
     let forwarder = streams.forwarder("used").unwrap();
-    let source = Source::in_order("orders:0", "5-0".parse().unwrap());
-    let passed_on = [Outgoing::new("T", "f").partition(0)];
+    let source = SourcePosition::in_order("orders:0", "5-0".parse().unwrap());
+    let passed_on = [Record::new("T", "f").partition(0)];
     let forwarded = forwarder.forward(&source, &passed_on).unwrap();
-    assert!(matches!(forwarded, Forwarding::Forwarded(_)));
+    assert!(matches!(forwarded, ForwardResult::Forwarded(_)));
     let bets = streams.idempotency("bets").unwrap();
     assert!(bets.try_begin("id", HOUR).unwrap());
     drop(bets.claim("other", HOUR).unwrap());
@@ -166,14 +168,17 @@ fn use_everything(server: &PrivateServer) {
     // Dead letter replay.
     for (name, n) in [("ordered", 1), ("queue", 2), ("leased", 1)] {
         let letters = streams.admin().dead_letters("used", name);
-        expect("dead letters", || letters.count().unwrap() >= n);
+        wait_until("dead letters", || letters.count().unwrap() >= n);
     }
     let letters = streams.admin().dead_letters("used", "queue");
     let id = letters.page(None, 1).unwrap().letters[0].id;
     let replayed = letters.replay(id, ReplayTo::ThisConsumer).unwrap();
-    assert!(matches!(replayed, Replay::Replayed(_)), "{replayed:?}");
-    expect("the delayed messages to be published", || {
-        let all = [streams.published(), spread.published()].concat();
+    assert!(
+        matches!(replayed, ReplayResult::Replayed(_)),
+        "{replayed:?}"
+    );
+    wait_until("the delayed messages to be published", || {
+        let all = [streams.publish_stats(), spread.publish_stats()].concat();
         all.iter().map(|p| p.moved).sum::<u64>() >= 2
     });
     streams
@@ -182,7 +187,7 @@ fn use_everything(server: &PrivateServer) {
         .create()
         .apply()
         .unwrap();
-    expect("the background trimmer to take its lease", || {
+    wait_until("the background trimmer to take its lease", || {
         let key = format!("{PREFIX}tr:{{used}}");
         // Long enough for the final scan to find the key.
         server.command(&["PTTL", &key]).unwrap().int() > Some(0)
@@ -197,23 +202,23 @@ fn use_everything(server: &PrivateServer) {
 fn documented_keys_match_created_keys() {
     let server = server();
     let (mut found, mut wrong) = (Found::new(), BTreeSet::new());
-    let over = AtomicBool::new(false);
+    let stop_flag = AtomicBool::new(false);
     thread::scope(|s| {
         // Scan continuously, because some keys are short-lived.
-        let looking = s.spawn(|| {
+        let scanner = s.spawn(|| {
             let (mut found, mut wrong) = (Found::new(), BTreeSet::new());
-            while !over.load(Relaxed) {
-                look(&server, &mut found, &mut wrong);
+            while !stop_flag.load(Relaxed) {
+                scan_keys(&server, &mut found, &mut wrong);
                 thread::sleep(Duration::from_millis(20));
             }
             (found, wrong)
         });
-        let ended = Over(&over);
+        let ended = StopOnDrop(&stop_flag);
         use_everything(&server);
         drop(ended);
-        (found, wrong) = looking.join().unwrap();
+        (found, wrong) = scanner.join().unwrap();
     });
-    look(&server, &mut found, &mut wrong);
+    scan_keys(&server, &mut found, &mut wrong);
     assert!(wrong.is_empty(), "{wrong:#?}");
     let table = keys_table();
     let rows = table.lines().skip(2);

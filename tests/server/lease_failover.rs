@@ -18,7 +18,7 @@ struct Pair([PrivateServer; 2]);
 
 impl Pair {
     fn start() -> Self {
-        listen_to_the_log();
+        capture_logs();
         let start = |_| {
             let server = PrivateServer::builder().tcp();
             let server = server.config("repl-diskless-sync-delay 0");
@@ -29,20 +29,20 @@ impl Pair {
     }
 
     /// Makes one server a replica of the other, or promotes it if `other` is false.
-    fn follow(&self, who: usize, other: bool) {
+    fn set_replica(&self, index: usize, other: bool) {
         let (host, port) = if other {
-            ("127.0.0.1", self.0[1 - who].port().to_string())
+            ("127.0.0.1", self.0[1 - index].port().to_string())
         } else {
             ("NO", "ONE".to_owned())
         };
         let role = ["REPLICAOF", host, &port];
-        self.0[who].command(&role).unwrap();
+        self.0[index].command(&role).unwrap();
     }
 
     #[track_caller]
-    fn follows(&self, who: usize) {
-        expect("the replication link", || {
-            let info = self.0[who].command(&["INFO", "replication"]).unwrap();
+    fn wait_for_link(&self, index: usize) {
+        wait_until("the replication link", || {
+            let info = self.0[index].command(&["INFO", "replication"]).unwrap();
             info.text().contains("master_link_status:up")
         });
     }
@@ -54,15 +54,15 @@ fn owner_on_demoted_server_stops_at_lease_expiry_and_recovers() {
     let pair = Pair::start();
     let [one, _] = &pair.0;
     fill_up(one, "demoted", 400);
-    let a = slow(&one.url(), "demoted", ms(20));
-    pair.follow(1, true);
-    pair.follows(1);
-    a.resumes();
-    pair.follow(1, false);
-    pair.follow(0, true);
+    let a = slow_member(&one.url(), "demoted", ms(20));
+    pair.set_replica(1, true);
+    pair.wait_for_link(1);
+    a.wait_for_call();
+    pair.set_replica(1, false);
+    pair.set_replica(0, true);
     let demoted = Instant::now();
     let publisher = a.streams.publisher("demoted").unwrap();
-    expect("a rejected publish", || {
+    wait_until("a rejected publish", || {
         match publisher.publish("k", "T", "late") {
             Ok(_) => false,
             Err(e) => {
@@ -74,19 +74,19 @@ fn owner_on_demoted_server_stops_at_lease_expiry_and_recovers() {
             }
         }
     });
-    pair.follows(0);
+    pair.wait_for_link(0);
     thread::sleep((2 * TTL).saturating_sub(demoted.elapsed()));
-    let late = a.between(demoted + TTL + LATE, Instant::now());
+    let late = a.calls_between(demoted + TTL + SCHEDULING_SLACK, Instant::now());
     assert_eq!(late, 0, "handler calls started after the leases expired");
     assert!(
-        a.between(demoted.checked_sub(ms(500)).unwrap(), demoted) > 0,
+        a.calls_between(demoted.checked_sub(ms(500)).unwrap(), demoted) > 0,
         "the lanes should have been busy"
     );
-    assert_eq!(a.consumer.ownership().standing, Standing::Lapsed);
-    pair.follow(0, false);
-    let took = a.resumes();
+    assert_eq!(a.consumer.ownership().lease_state, LeaseState::LeaseExpired);
+    pair.set_replica(0, false);
+    let took = a.wait_for_call();
     println!("resumed after {took:?}");
-    assert!(took < RESUMES, "{took:?}");
+    assert!(took < RECOVERY_LIMIT, "{took:?}");
     publisher.publish("k", "T", "late").unwrap();
 }
 
@@ -94,22 +94,26 @@ fn owner_on_demoted_server_stops_at_lease_expiry_and_recovers() {
 #[test]
 fn clients_reconnect_to_new_primary_after_demotion() {
     thread::scope(|s| {
-        s.spawn(|| moves("moved-idle", ms(0), |b| b));
-        s.spawn(|| moves("moved-busy", ms(20), |b| b));
-        s.spawn(|| moves("moved-sync", ms(20), |b| b.persist(Persist::SyncBatch)));
-        s.spawn(|| moves("moved-static", ms(20), |b| b.instance_of(0, 1)));
+        s.spawn(|| run_failover("moved-idle", ms(0), |b| b));
+        s.spawn(|| run_failover("moved-busy", ms(20), |b| b));
+        s.spawn(|| run_failover("moved-sync", ms(20), |b| b.persist(Persist::SyncBatch)));
+        s.spawn(|| run_failover("moved-static", ms(20), |b| b.instance_of(0, 1)));
     });
 }
 
 /// Runs a failover behind one address. The lanes are busy unless `work` is zero.
-fn moves(topic: &str, work: Duration, how: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder) {
+fn run_failover(
+    topic: &str,
+    work: Duration,
+    configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
+) {
     let pair = Pair::start();
     let [one, other] = &pair.0;
     let name = Relay::to(one).unwrap();
-    let (streams, builder) = describe(&name.url(), "a", topic);
+    let (streams, builder) = member_builder(&name.url(), "a", topic);
     let calls = Seen::default();
     let all = calls.clone();
-    let a = how(builder)
+    let a = configure(builder)
         .shared(move |m: &Message<'_>| {
             let body = String::from_utf8_lossy(m.body()).into_owned();
             all.push((m.partition(), body));
@@ -121,41 +125,41 @@ fn moves(topic: &str, work: Duration, how: impl FnOnce(ConsumerBuilder) -> Consu
     let is_busy = !work.is_zero();
     fill_up(one, topic, if is_busy { 400 } else { 1 });
     calls.wait_for(8);
-    pair.follow(1, true);
-    pair.follows(1);
+    pair.set_replica(1, true);
+    pair.wait_for_link(1);
     let last = publish_to(&open(&one.url(), topic, 8), topic, 0, &["last"])[0];
     let stream = format!("re:s:{{{topic}}}:0");
     let read = ["XRANGE", &stream, &last.to_string(), "+"];
-    expect("the replica to catch up", || {
+    wait_until("the replica to catch up", || {
         !other.command(&read).unwrap().items().is_empty()
     });
 
-    name.lead_to(other).unwrap();
-    pair.follow(1, false);
+    name.redirect_to(other).unwrap();
+    pair.set_replica(1, false);
     one.command(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
     let moved = Instant::now();
     fill(other, topic, &["new"]);
     let ours = || connections(one, topic).len();
-    expect("all connections to the old primary to close", || {
+    wait_until("all connections to the old primary to close", || {
         ours() == 0
     });
     let took = moved.elapsed();
     println!("{topic}: disconnected from the old primary after {took:?}");
-    assert!(took < RESUMES, "{topic}: {took:?}");
+    assert!(took < RECOVERY_LIMIT, "{topic}: {took:?}");
     if is_busy {
         assert!(
             calls.len() < 8 * 400,
             "{topic}: the lanes should still have a backlog"
         );
     }
-    expect("the messages from the new primary", || {
+    wait_until("the messages from the new primary", || {
         let all = calls.all();
         (0..8).all(|p| all.contains(&(p, "new".to_owned())))
     });
     assert_eq!(a.owned().len(), 8);
     let memory = |p| a.position(p).map(|s| s.id);
-    expect("the positions to be committed", || {
-        (0..8).all(|p| stored(other, topic, "c", p) == memory(p))
+    wait_until("the positions to be committed", || {
+        (0..8).all(|p| stored_position(other, topic, "c", p) == memory(p))
     });
     drop((a, streams));
 }

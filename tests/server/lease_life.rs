@@ -7,13 +7,13 @@ use std::{
 };
 
 use streamlane::{
-    testing::{Fault, Relay, Way},
+    testing::{Direction, Fault, Relay},
     *,
 };
 
 use crate::{
-    lease_recipes::{LATE, fill_up, slow},
-    leases::{Member, RENEW, TTL, claims, even, fill, join, join_as, ms},
+    lease_recipes::{SCHEDULING_SLACK, fill_up, slow_member},
+    leases::{Member, RENEW, TTL, fill, join, join_as, lease_fields, ms, wait_until_balanced},
     support::*,
 };
 
@@ -23,7 +23,7 @@ fn new_partitions_are_balanced_and_read_from_start() {
     let start = |pod: &str| {
         let settings = settings(&server.url(), "added", 4).topic_refresh(ms(100));
         let streams = Streams::open(settings.pod_name(pod)).unwrap();
-        let builder = seldom(streams.consumer("added").name("c"));
+        let builder = rare_renewals(streams.consumer("added").name("c"));
         let seen = Seen::default();
         let all = seen.clone();
         let consumer = builder.shared(move |m: &Message<'_>| {
@@ -38,14 +38,14 @@ fn new_partitions_are_balanced_and_read_from_start() {
         }
     };
     let (a, b) = (start("a"), start("b"));
-    expect("the rebalance", || {
+    wait_until("the rebalance", || {
         a.lanes().len() == 2 && b.lanes().len() == 2
     });
     let before = [a.lanes(), b.lanes()];
     // Publish to the new partitions before any member has discovered them.
     fill(&server, "added", &["0", "1"]);
-    even(&[&a, &b]);
-    expect("all messages to be processed", || {
+    wait_until_balanced(&[&a, &b]);
+    wait_until("all messages to be processed", || {
         a.seen.len() + b.seen.len() >= 16
     });
     for (m, before) in [&a, &b].iter().zip(before) {
@@ -54,9 +54,9 @@ fn new_partitions_are_balanced_and_read_from_start() {
         }
     }
     b.consumer.stop();
-    even(&[&a]);
+    wait_until_balanced(&[&a]);
     fill(&server, "added", &["2"]);
-    expect("all messages to be processed", || {
+    wait_until("all messages to be processed", || {
         a.seen.len() + b.seen.len() >= 24
     });
     let mut all = [a.seen.all(), b.seen.all()].concat();
@@ -67,7 +67,7 @@ fn new_partitions_are_balanced_and_read_from_start() {
 }
 
 /// Makes renewals too rare to trigger anything during the test.
-fn seldom(builder: ConsumerBuilder) -> ConsumerBuilder {
+fn rare_renewals(builder: ConsumerBuilder) -> ConsumerBuilder {
     let builder = builder.lease_ttl(Duration::from_mins(5));
     builder.lease_renew(Duration::from_mins(1))
 }
@@ -75,19 +75,23 @@ fn seldom(builder: ConsumerBuilder) -> ConsumerBuilder {
 #[test]
 fn rebalance_does_not_wait_for_next_renewal() {
     let server = server();
-    let a = join_as(&server.url(), "a", "seldom", seldom);
-    running(&a.consumer);
+    let a = join_as(&server.url(), "a", "seldom", rare_renewals);
+    wait_until_running(&a.consumer);
     let joined = Instant::now();
-    let b = join_as(&server.url(), "b", "seldom", seldom);
-    even(&[&a, &b]);
+    let b = join_as(&server.url(), "b", "seldom", rare_renewals);
+    wait_until_balanced(&[&a, &b]);
     println!("shared after {:?}", joined.elapsed());
-    let told = Instant::now();
+    let stopped_at = Instant::now();
     b.consumer.stop();
-    even(&[&a]);
+    wait_until_balanced(&[&a]);
     fill(&server, "seldom", &["0"]);
     a.seen.wait_for(8);
-    println!("all read after {:?}", told.elapsed());
-    assert!(told.elapsed() < ms(1500), "{:?}", told.elapsed());
+    println!("all read after {:?}", stopped_at.elapsed());
+    assert!(
+        stopped_at.elapsed() < ms(1500),
+        "{:?}",
+        stopped_at.elapsed()
+    );
 }
 
 /// The unreachable member still considers its leases valid, so a takeover would create two owners.
@@ -98,24 +102,26 @@ fn deleted_leases_of_unreachable_member_are_not_taken_early() {
     let long = |b: ConsumerBuilder| b.lease_ttl(ms(7000));
     let a = join_as(&server.url(), "a", "late-loss", long);
     let b = join_as(&relay.url(), "b", "late-loss", long);
-    even(&[&a, &b]);
-    running(&a.consumer);
-    running(&b.consumer);
+    wait_until_balanced(&[&a, &b]);
+    wait_until_running(&a.consumer);
+    wait_until_running(&b.consumer);
     let before = (a.lanes(), b.lanes());
-    relay.fault(Way::Requests, Fault::BlackHole);
+    relay.fault(Direction::Requests, Fault::BlackHole);
     server
         .command(&["DEL", "re:o:{late-loss}:c", "re:e:{late-loss}:c"])
         .unwrap();
     // Allow several renewals and polls.
     thread::sleep(ms(2500));
     assert_eq!(
-        claims(&server, "late-loss").len(),
+        lease_fields(&server, "late-loss").len(),
         5,
         "four leases and one heartbeat"
     );
     assert_eq!((a.lanes(), b.lanes()), before);
     relay.heal();
-    expect("all leases", || claims(&server, "late-loss").len() == 10);
+    wait_until("all leases", || {
+        lease_fields(&server, "late-loss").len() == 10
+    });
     assert_eq!((a.lanes(), b.lanes()), before);
     assert_eq!(logged(&["late-loss", "event=partition_lost"]), [""; 0]);
 }
@@ -127,13 +133,13 @@ fn slow_renewal_reply_does_not_extend_local_lease() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     fill_up(&server, "slowly", 400);
-    let a = slow(&relay.url(), "slowly", ms(40));
-    running(&a.consumer);
-    relay.fault(Way::Replies, Fault::Delay(ms(700)));
+    let a = slow_member(&relay.url(), "slowly", ms(40));
+    wait_until_running(&a.consumer);
+    relay.fault(Direction::Replies, Fault::Delay(ms(700)));
     // Allow one delayed renewal, and let the lanes fetch a backlog.
     thread::sleep(ms(4000));
-    assert_eq!(a.consumer.ownership().standing, Standing::Holding);
-    relay.fault(Way::Requests, Fault::BlackHole);
+    assert_eq!(a.consumer.ownership().lease_state, LeaseState::Held);
+    relay.fault(Direction::Requests, Fault::BlackHole);
     let has_ended = || {
         let end = server.command(&["ZSCORE", "re:e:{slowly}:c", "0"]).unwrap();
         let Ok(end) = end.text().parse::<f64>() else {
@@ -144,16 +150,16 @@ fn slow_renewal_reply_does_not_extend_local_lease() {
         end <= seconds * 1e3 + micros / 1e3
     };
     assert!(
-        testing::eventually(PATIENCE, has_ended),
+        testing::eventually(WAIT_TIMEOUT, has_ended),
         "the leases should expire on the server"
     );
     let ended = Instant::now();
     thread::sleep(ms(1000));
-    let late = a.between(ended + LATE, Instant::now());
+    let late = a.calls_between(ended + SCHEDULING_SLACK, Instant::now());
     assert_eq!(late, 0, "handler calls started after the leases expired");
     let before = ended.checked_sub(ms(500)).unwrap();
     assert!(
-        a.between(before, ended) > 0,
+        a.calls_between(before, ended) > 0,
         "the lanes should have been busy"
     );
 }
@@ -163,9 +169,9 @@ fn reset_is_applied_only_by_partition_owner() {
     let server = server();
     let url = server.url();
     let (a, b) = (join(&url, "a", "onereset"), join(&url, "b", "onereset"));
-    even(&[&a, &b]);
+    wait_until_balanced(&[&a, &b]);
     fill(&server, "onereset", &["0", "1"]);
-    expect("all messages to be processed", || {
+    wait_until("all messages to be processed", || {
         a.seen.len() == 8 && b.seen.len() == 8
     });
     let p = b.lanes()[0];
@@ -195,8 +201,8 @@ fn standby_member_is_healthy_and_takes_over() {
         (consumer, seen, streams)
     };
     let (a, b) = (start("a"), start("b"));
-    expect("both members in the ownership map", || {
-        b.0.ownership().members.len() == 2 && b.0.ownership().is_whole()
+    wait_until("both members in the ownership map", || {
+        b.0.ownership().members.len() == 2 && b.0.ownership().is_fully_assigned()
     });
     assert!(b.0.owned().is_empty());
     thread::sleep(3 * RENEW);
@@ -239,23 +245,25 @@ fn trimmed_history_and_partial_drain_are_logged() {
     let trim = ["XTRIM", "re:s:{about}:3", "MAXLEN", "1"];
     server.command(&trim).unwrap();
     let a = join(&server.url(), "a", "about");
-    expect("all that is there", || a.seen.len() == 22);
+    wait_until("all that is there", || a.seen.len() == 22);
     let begins = ["WARN", "topic=about partition=3 consumer=c count=2"];
-    expect("it to be told", || logged(&begins).len() == 1);
+    wait_until("it to be told", || logged(&begins).len() == 1);
     let all = logged(&["event=trimmed_before_start topic=about "]);
     assert_eq!(all.len(), 1, "{all:?}");
     // Limit this member so that it drains only part of the topic.
     let b = join_as(&server.url(), "b", "about", |b| b.max_partitions(1));
-    expect("the rebalance", || b.owns() == 1 && a.owns() == 7);
-    b.consumer.drain(PATIENCE).unwrap();
+    wait_until("the rebalance", || {
+        b.owned_count() == 1 && a.owned_count() == 7
+    });
+    b.consumer.drain(WAIT_TIMEOUT).unwrap();
     let drained = [
         "INFO",
         "topic=about consumer=c",
         "drained 1 of 8 partitions",
     ];
     assert_eq!(logged(&drained).len(), 1);
-    expect("the takeover of all partitions", || a.owns() == 8);
-    a.consumer.drain(PATIENCE).unwrap();
+    wait_until("the takeover of all partitions", || a.owned_count() == 8);
+    a.consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(
         logged(&["topic=about consumer=c", "drained"]).len(),
         1,

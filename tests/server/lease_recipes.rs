@@ -8,26 +8,26 @@ use std::{
 };
 
 use streamlane::{
-    testing::{Fault, PrivateServer, Relay, Way},
+    testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };
 
 use crate::{leases::*, support::*};
 
 /// Documented time limit for recovery after an outage.
-pub(crate) const RESUMES: Duration = Duration::from_secs(5);
+pub(crate) const RECOVERY_LIMIT: Duration = Duration::from_secs(5);
 /// Allowance for OS scheduling delays.
-pub(crate) const LATE: Duration = ms(300);
+pub(crate) const SCHEDULING_SLACK: Duration = ms(300);
 
 /// A member with a slow handler that records the start time of each call.
-pub(crate) struct Slow {
+pub(crate) struct SlowMember {
     pub(crate) streams: Streams,
     pub(crate) consumer: Consumer,
     pub(crate) calls: Seen<Instant>,
 }
 
-pub(crate) fn slow(url: &str, topic: &str, work: Duration) -> Slow {
-    let (streams, builder) = describe(url, "slow", topic);
+pub(crate) fn slow_member(url: &str, topic: &str, work: Duration) -> SlowMember {
+    let (streams, builder) = member_builder(url, "slow", topic);
     let calls = Seen::default();
     let all = calls.clone();
     let consumer = builder.shared(move |_: &Message<'_>| {
@@ -35,25 +35,25 @@ pub(crate) fn slow(url: &str, topic: &str, work: Duration) -> Slow {
         thread::sleep(work);
         Ok(())
     });
-    Slow {
+    SlowMember {
         consumer: consumer.start().unwrap(),
         streams,
         calls,
     }
 }
 
-impl Slow {
+impl SlowMember {
     /// Counts the handler calls that started in `from..to`.
-    pub(crate) fn between(&self, from: Instant, to: Instant) -> usize {
+    pub(crate) fn calls_between(&self, from: Instant, to: Instant) -> usize {
         let all = self.calls.all();
         all.iter().filter(|at| (from..to).contains(at)).count()
     }
 
     /// Waits for the next handler call and returns the elapsed time.
     #[track_caller]
-    pub(crate) fn resumes(&self) -> Duration {
+    pub(crate) fn wait_for_call(&self) -> Duration {
         let (begun, before) = (Instant::now(), self.calls.len());
-        expect("a call", || self.calls.len() > before);
+        wait_until("a call", || self.calls.len() > before);
         begun.elapsed()
     }
 }
@@ -73,16 +73,16 @@ fn consumer_recovers_from_rejected_writes_without_loss() {
         .command(&["CONFIG", "SET", "busy-reply-threshold", "100"])
         .unwrap();
     fill_up(&server, "refused", 100);
-    let a = slow(&server.url(), "refused", ms(100));
-    running(&a.consumer);
+    let a = slow_member(&server.url(), "refused", ms(100));
+    wait_until_running(&a.consumer);
     let publisher = a.streams.publisher("refused").unwrap();
     let set = |n: &str| {
         let set = ["CONFIG", "SET", "min-replicas-to-write", n];
         server.command(&set).unwrap();
     };
-    let refused = |what: &str| {
+    let refused = |description: &str| {
         let e = publisher.publish("k", "T", "x").unwrap_err();
-        assert!(e.is_retryable(), "{what}: {e}");
+        assert!(e.is_retryable(), "{description}: {e}");
     };
 
     // An outage shorter than the lease TTL only delays commits.
@@ -91,8 +91,8 @@ fn consumer_recovers_from_rejected_writes_without_loss() {
     refused("no replicas");
     thread::sleep(ms(1000));
     set("0");
-    expect("more handler calls", || a.calls.len() > before);
-    assert_eq!(a.consumer.ownership().standing, Standing::Holding);
+    wait_until("more handler calls", || a.calls.len() > before);
+    assert_eq!(a.consumer.ownership().lease_state, LeaseState::Held);
 
     // An outage longer than the lease TTL stops the lanes.
     let (begun, url) = (Instant::now(), server.url());
@@ -104,24 +104,24 @@ fn consumer_recovers_from_rejected_writes_without_loss() {
         thread::sleep(ms(3000));
         server.command(&["SCRIPT", "KILL"]).unwrap();
     });
-    let late = a.between(begun + TTL + LATE, begun + ms(3400));
+    let late = a.calls_between(begun + TTL + SCHEDULING_SLACK, begun + ms(3400));
     assert_eq!(late, 0, "handler calls started after the leases expired");
-    let took = a.resumes();
+    let took = a.wait_for_call();
     println!("resumed after {took:?} from a busy script");
-    assert!(took < RESUMES, "{took:?}");
+    assert!(took < RECOVERY_LIMIT, "{took:?}");
 
     // Reads still work during the pause.
-    running(&a.consumer);
+    wait_until_running(&a.consumer);
     let begun = Instant::now();
     server
         .command(&["CLIENT", "PAUSE", "3500", "WRITE"])
         .unwrap();
     thread::sleep(ms(3500));
-    let late = a.between(begun + TTL + LATE, begun + ms(3400));
+    let late = a.calls_between(begun + TTL + SCHEDULING_SLACK, begun + ms(3400));
     assert_eq!(late, 0, "handler calls started after the leases expired");
-    let took = a.resumes();
+    let took = a.wait_for_call();
     println!("resumed after {took:?} from a pause");
-    assert!(took < RESUMES, "{took:?}");
+    assert!(took < RECOVERY_LIMIT, "{took:?}");
 
     drop(a);
     let rest = join(&url, "rest", "refused");
@@ -131,16 +131,20 @@ fn consumer_recovers_from_rejected_writes_without_loss() {
         let last = server.command(&last).unwrap();
         last.items()[0].items()[0].text().parse::<StreamId>().ok()
     };
-    expect("everything to be handled", || {
-        (0..8).all(|p| stored(&server, "refused", "c", p) == tail(p))
+    wait_until("everything to be handled", || {
+        (0..8).all(|p| stored_position(&server, "refused", "c", p) == tail(p))
     });
     drop(rest);
-    let mut loud = warned("refused");
+    let mut warnings = warned("refused");
     // Exclude unrelated lines that contain the word "refused".
-    loud.retain(|line| {
+    warnings.retain(|line| {
         line.contains("topic=refused consumer=c") || line.contains("topic=refused partition=")
     });
-    assert!(loud.len() < 60, "{} lines: {loud:#?}", loud.len());
+    assert!(
+        warnings.len() < 60,
+        "{} lines: {warnings:#?}",
+        warnings.len()
+    );
 }
 
 #[test]
@@ -149,18 +153,18 @@ fn deleted_positions_and_leases_are_restored_by_running_owners() {
     let url = server.url();
     fill(&server, "deleted37", &["0", "1"]);
     let (a, b) = (join(&url, "a", "deleted37"), join(&url, "b", "deleted37"));
-    even(&[&a, &b]);
+    wait_until_balanced(&[&a, &b]);
     // Lanes must be running to have a position in memory.
-    running(&a.consumer);
-    running(&b.consumer);
-    expect("everything to be handled", || {
+    wait_until_running(&a.consumer);
+    wait_until_running(&b.consumer);
+    wait_until("everything to be handled", || {
         a.seen.len() + b.seen.len() >= 16
     });
     let at = || {
-        let all = (0..8).map(|p| stored(&server, "deleted37", "c", p));
+        let all = (0..8).map(|p| stored_position(&server, "deleted37", "c", p));
         all.collect::<Vec<_>>()
     };
-    expect("the positions to be committed", || {
+    wait_until("the positions to be committed", || {
         at().iter().all(|p| *p > Some(StreamId::MIN))
     });
     let (before, lanes) = (at(), (a.lanes(), b.lanes()));
@@ -170,8 +174,8 @@ fn deleted_positions_and_leases_are_restored_by_running_owners() {
     let all = keys.iter().chain(&more).map(|key| format!("re:{key}"));
     let del: Vec<_> = std::iter::once("DEL".to_owned()).chain(all).collect();
     server.command(&del).unwrap();
-    expect("the positions and leases to be restored", || {
-        at() == before && claims(&server, "deleted37").len() >= 10
+    wait_until("the positions and leases to be restored", || {
+        at() == before && lease_fields(&server, "deleted37").len() >= 10
     });
     thread::sleep(TTL);
     assert_eq!((a.lanes(), b.lanes()), lanes, "no second owner");
@@ -179,7 +183,7 @@ fn deleted_positions_and_leases_are_restored_by_running_owners() {
         assert_eq!(a.connects(p), Some(1), "lanes must not restart");
     }
     fill(&server, "deleted37", &["2"]);
-    expect("more to be handled", || a.seen.len() + b.seen.len() >= 24);
+    wait_until("more to be handled", || a.seen.len() + b.seen.len() >= 24);
     assert_eq!((a.seen.len(), b.seen.len()), (handled_a + 4, handled_b + 4));
     assert!(
         !warned("deleted37").is_empty(),
@@ -192,14 +196,14 @@ fn deleted_positions_and_leases_are_restored_by_running_owners() {
 #[test]
 fn key_eviction_is_warned_about_and_losses_are_reported() {
     const TOPIC: &str = "evicted37";
-    listen_to_the_log();
+    capture_logs();
     let server = PrivateServer::builder().config("maxmemory 20mb");
     let server = server
         .config("maxmemory-policy allkeys-lru")
         .start()
         .unwrap();
     let start = |pod| {
-        let (streams, builder) = describe(&server.url(), pod, TOPIC);
+        let (streams, builder) = member_builder(&server.url(), pod, TOPIC);
         let seen = Seen::default();
         let all = seen.clone();
         let consumer = builder.shared(move |m: &Message<'_>| {
@@ -210,11 +214,11 @@ fn key_eviction_is_warned_about_and_losses_are_reported() {
         (consumer.start().unwrap(), seen, streams)
     };
     let (a, b) = (start("a"), start("b"));
-    expect("the rebalance", || {
+    wait_until("the rebalance", || {
         a.0.owned().len() == 4 && b.0.owned().len() == 4
     });
-    running(&a.0);
-    running(&b.0);
+    wait_until_running(&a.0);
+    wait_until_running(&b.0);
     let endpoint = server.socket_path().display().to_string();
     let warning = ["WARN", &endpoint, "maxmemory-policy is allkeys-lru"];
     assert!(!logged(&warning).is_empty());
@@ -226,13 +230,17 @@ fn key_eviction_is_warned_about_and_losses_are_reported() {
     for n in 0..2000 {
         let publish = || publisher.message("T", &*body).partition(n % 8).publish();
         // Some servers return OOM intermittently while evicting.
-        expect("the publish to succeed", || match publish() {
+        wait_until("the publish to succeed", || match publish() {
             Ok(id) => {
                 published.push((n % 8, id));
                 true
             }
             Err(e) => {
-                assert_eq!(e.server_class(), Some(ServerClass::OutOfMemory), "{e}");
+                assert_eq!(
+                    e.server_error_kind(),
+                    Some(ServerErrorKind::OutOfMemory),
+                    "{e}"
+                );
                 false
             }
         });
@@ -248,38 +256,43 @@ fn key_eviction_is_warned_about_and_losses_are_reported() {
     }
 
     let handled = || [a.1.all(), b.1.all()].concat();
-    let told = || -> BTreeSet<u32> {
+    let with_gaps = || -> BTreeSet<u32> {
         let all = [&a.0, &b.0].into_iter().flat_map(Consumer::partitions);
         all.filter(|p| p.gaps > 0).map(|p| p.partition).collect()
     };
-    let untold = || {
-        let (handled, told) = (handled(), told());
+    let unreported = || {
+        let (handled, gap_partitions) = (handled(), with_gaps());
         let missing = published.iter().filter(|m| !handled.contains(m));
-        missing.filter(|(p, _)| !told.contains(p)).count()
+        missing.filter(|(p, _)| !gap_partitions.contains(p)).count()
     };
-    expect("each message to be processed or reported as a gap", || {
-        untold() == 0
+    wait_until("each message to be processed or reported as a gap", || {
+        unreported() == 0
     });
     let last = &published[2000..];
-    expect("the last message of each partition", || {
+    wait_until("the last message of each partition", || {
         last.iter().all(|m| handled().contains(m))
     });
-    expect("the positions to be committed", || {
-        (0..8).all(|p| last.contains(&(p, stored(&server, TOPIC, "c", p).unwrap_or_default())))
+    wait_until("the positions to be committed", || {
+        (0..8).all(|p| {
+            last.contains(&(
+                p,
+                stored_position(&server, TOPIC, "c", p).unwrap_or_default(),
+            ))
+        })
     });
     let mut once = handled();
     println!(
         "{} of {} handled, gaps in {:?}",
         once.len(),
         published.len(),
-        told()
+        with_gaps()
     );
     once.sort_unstable();
     let n = once.len();
     once.dedup();
     assert_eq!(n, once.len(), "no duplicates");
-    expect("the leases to be restored", || {
-        claims(&server, TOPIC).len() >= 10
+    wait_until("the leases to be restored", || {
+        lease_fields(&server, TOPIC).len() >= 10
     });
     assert_eq!([a.0.owned(), b.0.owned()], owned, "no second owner");
     for (consumer, seen, _) in [&a, &b] {
@@ -308,53 +321,53 @@ fn positions_deleted_while_stopped_are_logged_at_start() {
     let mut all = second.seen.wait_for(24);
     all.sort();
     assert_eq!(all.len(), 24);
-    let told = warned("missed37");
-    let told = told.iter().filter(|l| l.contains("position"));
-    assert!(told.count() > 0, "{:#?}", logged(&["missed37"]));
+    let log_lines = warned("missed37");
+    let log_lines = log_lines.iter().filter(|l| l.contains("position"));
+    assert!(log_lines.count() > 0, "{:#?}", logged(&["missed37"]));
 }
 
 /// `AsyncBatch` keeps processing in the meantime, while `SyncMessage` waits for the commit.
 #[test]
 fn failed_commits_are_retried() {
     let server = server();
-    let live_through = |topic: &str, persist: Persist| {
+    let run_case = |topic: &str, persist: Persist| {
         let a = join_as(&server.url(), "a", topic, |b| b.persist(persist));
         fill(&server, topic, &["0"]);
         a.seen.wait_for(8);
         let memory = |p| a.consumer.position(p).map(|s| s.id);
-        let all_stored = || (0..8).all(|p| stored(&server, topic, "c", p) == memory(p));
-        expect("the positions to be committed", all_stored);
+        let all_stored = || (0..8).all(|p| stored_position(&server, topic, "c", p) == memory(p));
+        wait_until("the positions to be committed", all_stored);
         let key = format!("re:p:{{{topic}}}:c");
         server.command(&["DEL", &key]).unwrap();
         server.command(&["SET", &key, "no hash"]).unwrap();
         fill(&server, topic, &["1", "2"]);
         thread::sleep(Duration::from_secs(10));
-        let most = if persist == Persist::SyncMessage {
+        let expected = if persist == Persist::SyncMessage {
             16
         } else {
             24
         };
-        assert_eq!(a.seen.len(), most, "{persist:?}");
-        assert_eq!(a.consumer.ownership().standing, Standing::Holding);
+        assert_eq!(a.seen.len(), expected, "{persist:?}");
+        assert_eq!(a.consumer.ownership().lease_state, LeaseState::Held);
         server.command(&["DEL", &key]).unwrap();
         let healed = Instant::now();
-        expect("the remaining messages", || a.seen.len() == 24);
-        expect("the positions to be committed", all_stored);
+        wait_until("the remaining messages", || a.seen.len() == 24);
+        wait_until("the positions to be committed", all_stored);
         let took = healed.elapsed();
         println!("{persist:?}: all stored after {took:?}");
-        assert!(took < RESUMES, "{took:?}");
+        assert!(took < RECOVERY_LIMIT, "{took:?}");
         assert_eq!(a.lanes().len(), 8);
     };
     thread::scope(|s| {
-        s.spawn(|| live_through("lazy109", Persist::AsyncBatch));
-        live_through("careful109", Persist::SyncMessage);
+        s.spawn(|| run_case("lazy109", Persist::AsyncBatch));
+        run_case("careful109", Persist::SyncMessage);
     });
 }
 
 #[test]
 fn handler_slower_than_lease_ttl_keeps_partition() {
     let server = server();
-    let (_streams, builder) = describe(&server.url(), "a", "slow110");
+    let (_streams, builder) = member_builder(&server.url(), "a", "slow110");
     let (ttl, renew) = (ms(1200), ms(200));
     let short = |b: ConsumerBuilder| b.lease_ttl(ttl).lease_renew(renew);
     let calls = Seen::default();
@@ -375,7 +388,9 @@ fn handler_slower_than_lease_ttl_keeps_partition() {
         .start()
         .unwrap();
     let b = join_as(&server.url(), "b", "slow110", short);
-    expect("the rebalance", || a.owned().len() == 4 && b.owns() == 4);
+    wait_until("the rebalance", || {
+        a.owned().len() == 4 && b.owned_count() == 4
+    });
     let owned = a.owned();
     let streams = open(&server.url(), "slow110", 8);
     publish_to(&streams, "slow110", owned[0], &["sleep"]);
@@ -393,7 +408,7 @@ fn handler_slower_than_lease_ttl_keeps_partition() {
 #[test]
 fn retry_backoff_longer_than_lease_ttl_keeps_partition() {
     let server = server();
-    let (_streams, builder) = describe(&server.url(), "a", "later110");
+    let (_streams, builder) = member_builder(&server.url(), "a", "later110");
     let (ttl, renew) = (ms(1200), ms(200));
     let short = |b: ConsumerBuilder| b.lease_ttl(ttl).lease_renew(renew);
     let calls = Seen::default();
@@ -414,13 +429,16 @@ fn retry_backoff_longer_than_lease_ttl_keeps_partition() {
         .start()
         .unwrap();
     let b = join_as(&server.url(), "b", "later110", short);
-    expect("the rebalance", || a.owned().len() == 4 && b.owns() == 4);
+    wait_until("the rebalance", || {
+        a.owned().len() == 4 && b.owned_count() == 4
+    });
     let owned = a.owned();
     let streams = open(&server.url(), "later110", 8);
     let ids = [(owned[0], "retried"), (owned[1], "blocked")]
         .map(|(p, body)| (p, publish_to(&streams, "later110", p, &[body])[0]));
-    let is_stored = |(p, id): &(u32, StreamId)| stored(&server, "later110", "c", *p) == Some(*id);
-    expect("both messages to be committed", || {
+    let is_stored =
+        |(p, id): &(u32, StreamId)| stored_position(&server, "later110", "c", *p) == Some(*id);
+    wait_until("both messages to be committed", || {
         ids.iter().all(is_stored)
     });
     assert!(begun.elapsed() > 3 * ttl);
@@ -438,25 +456,25 @@ fn late_release_or_renewal_does_not_affect_new_owner() {
         let server = server();
         let relay = Relay::to(&server).unwrap();
         let a = join(&relay.url(), "a", &topic);
-        assert_eq!(a.owns(), 8);
-        relay.fault(Way::Requests, Fault::BlackHole);
+        assert_eq!(a.owned_count(), 8);
+        relay.fault(Direction::Requests, Fault::BlackHole);
         if stops {
             a.consumer.stop();
         }
         let b = join(&server.url(), "b", &topic);
-        expect("the successor to own all", || b.lanes().len() == 8);
+        wait_until("the successor to own all", || b.lanes().len() == 8);
         fill(&server, &topic, &["0"]);
         b.seen.wait_for(8);
         // Deliver the delayed requests.
         relay.heal();
         if stops {
             thread::sleep(TTL + RENEW);
-            even(&[&b]);
+            wait_until_balanced(&[&b]);
         } else {
-            even(&[&a, &b]);
+            wait_until_balanced(&[&a, &b]);
         }
         fill(&server, &topic, &["1"]);
-        expect("everything to be handled", || {
+        wait_until("everything to be handled", || {
             a.seen.len() + b.seen.len() >= 16
         });
         assert_eq!(logged(&[&topic, "event=partition_lost"]), [""; 0]);
@@ -464,7 +482,7 @@ fn late_release_or_renewal_does_not_affect_new_owner() {
 }
 
 /// Returns a command's call count from `INFO commandstats`.
-fn called(server: &PrivateServer, command: &str) -> u32 {
+fn call_count(server: &PrivateServer, command: &str) -> u32 {
     let all = server.command(&["INFO", "commandstats"]).unwrap().text();
     let calls = all.split(&format!("cmdstat_{command}:calls=")).nth(1);
     calls.map_or(0, |rest| {
@@ -482,7 +500,7 @@ fn handler_outliving_lease_does_not_block_reset_of_other_partition() {
     let relay = Relay::to(&server).unwrap();
     let publisher = open(&server.url(), "neighbour", 8);
     publish_to(&publisher, "neighbour", 3, &["first", "second"]);
-    let (_streams, builder) = describe(&relay.url(), "a", "neighbour");
+    let (_streams, builder) = member_builder(&relay.url(), "a", "neighbour");
     let calls = Seen::default();
     let all = calls.clone();
     let a = builder
@@ -494,7 +512,7 @@ fn handler_outliving_lease_does_not_block_reset_of_other_partition() {
                 "second" => &SECOND,
                 _ => return Ok(()),
             };
-            testing::eventually(3 * PATIENCE, || gate.load(SeqCst));
+            testing::eventually(3 * WAIT_TIMEOUT, || gate.load(SeqCst));
             Ok(())
         })
         .start()
@@ -502,25 +520,28 @@ fn handler_outliving_lease_does_not_block_reset_of_other_partition() {
     calls.wait_for(1);
     publish_to(&publisher, "neighbour", 1, &["other"]);
     calls.wait_for(2);
-    relay.fault(Way::Requests, Fault::BlackHole);
+    relay.fault(Direction::Requests, Fault::BlackHole);
     FIRST.store(true, SeqCst);
     calls.wait_for(3);
-    expect("the leases to expire", || a.owned().is_empty());
+    wait_until("the leases to expire", || a.owned().is_empty());
     thread::sleep(TTL / 5); // Let them expire on the server too.
     relay.heal();
-    expect("the other partitions to be reacquired", || {
+    wait_until("the other partitions to be reacquired", || {
         a.owned().len() == 7
     });
-    running(&a);
+    wait_until_running(&a);
     let mark = ["HSET", "re:p:{neighbour}:c", "__reset:1", "0-0"];
     server.command(&mark).unwrap();
     assert_eq!(calls.wait_for(4), ["first", "other", "second", "other"]);
-    let before = called(&server, "evalsha");
+    let before = call_count(&server, "evalsha");
     thread::sleep(ms(2000));
-    let asked = called(&server, "evalsha") - before;
-    assert!(asked < 12, "{asked} calls, of which 5 are renewals");
+    let script_calls = call_count(&server, "evalsha") - before;
+    assert!(
+        script_calls < 12,
+        "{script_calls} calls, of which 5 are renewals"
+    );
     SECOND.store(true, SeqCst);
-    expect("the partition to be reacquired", || a.owned().len() == 8);
+    wait_until("the partition to be reacquired", || a.owned().len() == 8);
     // The uncommitted messages are redelivered.
     calls.wait_for(6);
 }
@@ -531,7 +552,7 @@ fn lane_outliving_shutdown_still_releases_lease() {
     static GATE: AtomicBool = AtomicBool::new(false);
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let (_streams, builder) = describe(&relay.url(), "a", "lingers");
+    let (_streams, builder) = member_builder(&relay.url(), "a", "lingers");
     let builder = builder.lease_ttl(Duration::from_mins(5));
     let calls = Seen::default();
     let all = calls.clone();
@@ -539,22 +560,22 @@ fn lane_outliving_shutdown_still_releases_lease() {
         .shutdown_timeout(ms(300))
         .shared(move |_: &Message<'_>| {
             all.push(());
-            testing::eventually(3 * PATIENCE, || GATE.load(SeqCst));
+            testing::eventually(3 * WAIT_TIMEOUT, || GATE.load(SeqCst));
             Ok(())
         })
         .start()
         .unwrap();
     publish_to(&open(&server.url(), "lingers", 8), "lingers", 3, &["x"]);
     calls.wait_for(1);
-    relay.fault(Way::Replies, Fault::Delay(ms(30)));
+    relay.fault(Direction::Replies, Fault::Delay(ms(30)));
     assert_eq!(a.stop().still_running, [3]);
-    expect("the other leases to be released", || {
-        claims(&server, "lingers") == ["3"]
+    wait_until("the other leases to be released", || {
+        lease_fields(&server, "lingers") == ["3"]
     });
     relay.reset();
     GATE.store(true, SeqCst);
-    expect("the last lease to be released", || {
-        claims(&server, "lingers").is_empty()
+    wait_until("the last lease to be released", || {
+        lease_fields(&server, "lingers").is_empty()
     });
 }
 
@@ -571,17 +592,17 @@ fn persist_none_resumes_from_memory_after_lease_expiry() {
     let a = a.start().unwrap();
     fill(&server, "memory", &["0", "1"]);
     seen.wait_for(16);
-    relay.fault(Way::Replies, Fault::BlackHole);
-    expect("the leases to expire", || a.partitions().is_empty());
+    relay.fault(Direction::Replies, Fault::BlackHole);
+    wait_until("the leases to expire", || a.partitions().is_empty());
     relay.heal();
-    expect("all partitions to be reacquired", || {
+    wait_until("all partitions to be reacquired", || {
         a.partitions().len() == 8
     });
     fill(&server, "memory", &["2"]);
-    expect("the last message of each partition", || {
+    wait_until("the last message of each partition", || {
         let all = seen.all();
         all.iter().filter(|body| *body == "2").count() >= 8
     });
-    running(&a);
+    wait_until_running(&a);
     assert_eq!(seen.len(), 24, "no duplicates");
 }

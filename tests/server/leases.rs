@@ -16,7 +16,7 @@ use std::{
 };
 
 use streamlane::{
-    testing::{Fault, PrivateServer, Relay, Way},
+    testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };
 
@@ -37,7 +37,7 @@ pub(crate) struct Member {
     pub(crate) seen: Seen<(u32, String)>,
 }
 
-pub(crate) fn describe(url: &str, pod: &str, topic: &str) -> (Streams, ConsumerBuilder) {
+pub(crate) fn member_builder(url: &str, pod: &str, topic: &str) -> (Streams, ConsumerBuilder) {
     let streams = Streams::open(settings(url, topic, 8).pod_name(pod)).unwrap();
     let builder = streams.consumer(topic).name("c");
     let builder = builder.lease_ttl(TTL).lease_renew(RENEW);
@@ -48,12 +48,12 @@ pub(crate) fn join_as(
     url: &str,
     pod: &str,
     topic: &str,
-    how: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
+    configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
 ) -> Member {
-    let (streams, builder) = describe(url, pod, topic);
+    let (streams, builder) = member_builder(url, pod, topic);
     let seen = Seen::default();
     let all = seen.clone();
-    let consumer = how(builder).shared(move |m: &Message<'_>| {
+    let consumer = configure(builder).shared(move |m: &Message<'_>| {
         all.push((
             m.partition(),
             String::from_utf8_lossy(m.body()).into_owned(),
@@ -72,7 +72,7 @@ pub(crate) fn join(url: &str, pod: &str, topic: &str) -> Member {
 }
 
 impl Member {
-    pub(crate) fn owns(&self) -> usize {
+    pub(crate) fn owned_count(&self) -> usize {
         self.consumer.owned().len()
     }
 
@@ -92,19 +92,21 @@ impl Member {
 
 /// Waits until all eight partitions have one owner and the members' counts differ by at most one.
 #[track_caller]
-pub(crate) fn even(members: &[&Member]) {
-    let even = || {
+pub(crate) fn wait_until_balanced(members: &[&Member]) {
+    let is_balanced = || {
         let all: Vec<u32> = members.iter().flat_map(|m| m.consumer.owned()).collect();
         let lanes: Vec<u32> = members.iter().flat_map(|m| m.lanes()).collect();
-        let sizes = || members.iter().map(|m| m.owns());
-        let whole = |v: &[u32]| v.len() == 8 && v.iter().collect::<BTreeSet<_>>().len() == 8;
-        whole(&all) && whole(&lanes) && sizes().max().unwrap() - sizes().min().unwrap() <= 1
+        let sizes = || members.iter().map(|m| m.owned_count());
+        let covers_all = |v: &[u32]| v.len() == 8 && v.iter().collect::<BTreeSet<_>>().len() == 8;
+        covers_all(&all)
+            && covers_all(&lanes)
+            && sizes().max().unwrap() - sizes().min().unwrap() <= 1
     };
-    let told: Vec<_> = members.iter().map(|m| m.consumer.owned()).collect();
-    let in_time = testing::eventually(PATIENCE, even);
+    let initial: Vec<_> = members.iter().map(|m| m.consumer.owned()).collect();
+    let in_time = testing::eventually(WAIT_TIMEOUT, is_balanced);
     assert!(
         in_time,
-        "from {told:?} to {:?}",
+        "from {initial:?} to {:?}",
         members
             .iter()
             .map(|m| (m.consumer.owned(), m.lanes()))
@@ -119,7 +121,7 @@ pub(crate) fn fill(server: &PrivateServer, topic: &str, bodies: &[&str]) {
     }
 }
 
-pub(crate) fn claims(server: &PrivateServer, topic: &str) -> Vec<String> {
+pub(crate) fn lease_fields(server: &PrivateServer, topic: &str) -> Vec<String> {
     let all = server
         .command(&["HKEYS", &format!("re:o:{{{topic}}}:c")])
         .unwrap();
@@ -132,16 +134,16 @@ fn rebalance_is_even_and_restarts_only_moved_lanes() {
     let url = server.url();
     let a = join(&url, "a", "share");
     assert_eq!(
-        a.owns(),
+        a.owned_count(),
         8,
         "start acquires all partitions before returning"
     );
-    running(&a.consumer);
+    wait_until_running(&a.consumer);
     let b = join(&url, "b", "share");
-    even(&[&a, &b]);
+    wait_until_balanced(&[&a, &b]);
     let stayed: Vec<u32> = a.lanes();
     let c = join(&url, "c", "share");
-    even(&[&a, &b, &c]);
+    wait_until_balanced(&[&a, &b, &c]);
     for p in a.lanes() {
         assert!(stayed.contains(&p));
         assert_eq!(
@@ -151,12 +153,12 @@ fn rebalance_is_even_and_restarts_only_moved_lanes() {
         );
     }
     fill(&server, "share", &["0", "1"]);
-    expect("everything to be handled", || {
+    wait_until("everything to be handled", || {
         a.seen.len() + b.seen.len() + c.seen.len() >= 16
     });
     let left = Instant::now();
     b.consumer.stop();
-    even(&[&a, &c]);
+    wait_until_balanced(&[&a, &c]);
     println!("rebalanced after {:?}", left.elapsed());
     let mut all: Vec<_> = [&a, &b, &c].iter().flat_map(|m| m.seen.all()).collect();
     all.sort();
@@ -167,7 +169,11 @@ fn rebalance_is_even_and_restarts_only_moved_lanes() {
         "each message is processed once"
     );
     drop((a, b, c));
-    assert_eq!(claims(&server, "share"), [""; 0], "all leases are released");
+    assert_eq!(
+        lease_fields(&server, "share"),
+        [""; 0],
+        "all leases are released"
+    );
 }
 
 #[test]
@@ -178,13 +184,13 @@ fn graceful_stop_transfers_partitions_without_duplicates() {
     let slow = |b: ConsumerBuilder| b.persist(Persist::SyncMessage);
     let a = join_as(&url, "a", "hand", slow);
     let b = join_as(&url, "b", "hand", slow);
-    even(&[&a, &b]);
+    wait_until_balanced(&[&a, &b]);
     a.seen.wait_for(1);
     a.consumer.stop();
     let began = Instant::now();
-    expect("the takeover of all partitions", || b.lanes().len() == 8);
+    wait_until("the takeover of all partitions", || b.lanes().len() == 8);
     println!("owned after {:?}", began.elapsed());
-    expect("everything to be handled", || {
+    wait_until("everything to be handled", || {
         a.seen.len() + b.seen.len() >= 24
     });
     thread::sleep(ms(300));
@@ -201,26 +207,26 @@ fn disconnected_instance_stops_before_takeover() {
     let relay = Relay::to(&server).unwrap();
     let a = join(&relay.url(), "a", "cutoff");
     let b = join(&server.url(), "b", "cutoff");
-    even(&[&a, &b]);
-    relay.fault(Way::Replies, Fault::BlackHole);
-    expect("the takeover of all partitions", || {
-        b.owns() == 8 && b.lanes().len() == 8
+    wait_until_balanced(&[&a, &b]);
+    relay.fault(Direction::Replies, Fault::BlackHole);
+    wait_until("the takeover of all partitions", || {
+        b.owned_count() == 8 && b.lanes().len() == 8
     });
     assert_eq!(
-        (a.owns(), a.lanes()),
+        (a.owned_count(), a.lanes()),
         (0, vec![]),
         "the old owner stops first"
     );
-    assert_eq!(a.consumer.ownership().standing, Standing::Lapsed);
+    assert_eq!(a.consumer.ownership().lease_state, LeaseState::LeaseExpired);
     let health = a.streams.health();
     assert_eq!(health.status, Status::Unhealthy, "{health}");
     fill(&server, "cutoff", &["0"]);
     b.seen.wait_for(8);
     relay.heal();
-    even(&[&a, &b]);
+    wait_until_balanced(&[&a, &b]);
     assert_eq!(a.seen.len(), 0);
     fill(&server, "cutoff", &["1"]);
-    expect("everything to be handled", || {
+    wait_until("everything to be handled", || {
         a.seen.len() + b.seen.len() >= 16
     });
     assert!(a.seen.len() > 0);
@@ -230,19 +236,19 @@ fn disconnected_instance_stops_before_takeover() {
 fn handler_outliving_lease_is_cancelled_and_not_committed() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let (streams, builder) = describe(&relay.url(), "a", "outlived");
+    let (streams, builder) = member_builder(&relay.url(), "a", "outlived");
     let (cancelled, finish) = (
         Arc::new(AtomicBool::new(false)),
         Arc::new(AtomicBool::new(false)),
     );
-    let (told, done) = (cancelled.clone(), finish.clone());
+    let (cancel_flag, done) = (cancelled.clone(), finish.clone());
     let calls = Arc::new(AtomicU32::new(0));
     let counted = calls.clone();
     let consumer = builder.shared(move |m: &Message<'_>| {
         counted.fetch_add(1, SeqCst);
-        testing::eventually(PATIENCE, || m.is_cancelled());
-        told.store(m.is_cancelled(), SeqCst);
-        testing::eventually(PATIENCE, || done.load(SeqCst));
+        testing::eventually(WAIT_TIMEOUT, || m.is_cancelled());
+        cancel_flag.store(m.is_cancelled(), SeqCst);
+        testing::eventually(WAIT_TIMEOUT, || done.load(SeqCst));
         Ok(())
     });
     let a = consumer.start().unwrap();
@@ -252,20 +258,20 @@ fn handler_outliving_lease_is_cancelled_and_not_committed() {
         3,
         &["x", "y"],
     );
-    expect("the call", || calls.load(SeqCst) == 1);
-    relay.fault(Way::Replies, Fault::BlackHole);
-    expect("the handler to be cancelled", || cancelled.load(SeqCst));
+    wait_until("the call", || calls.load(SeqCst) == 1);
+    relay.fault(Direction::Replies, Fault::BlackHole);
+    wait_until("the handler to be cancelled", || cancelled.load(SeqCst));
     let b = join(&server.url(), "b", "outlived");
     b.seen.wait_for(2);
-    expect("the new owner's commit", || {
-        stored(&server, "outlived", "c", 3).is_some_and(|id| id > StreamId::MIN)
+    wait_until("the new owner's commit", || {
+        stored_position(&server, "outlived", "c", 3).is_some_and(|id| id > StreamId::MIN)
     });
-    let after = stored(&server, "outlived", "c", 3);
+    let after = stored_position(&server, "outlived", "c", 3);
     relay.heal();
     finish.store(true, SeqCst);
     thread::sleep(2 * RENEW);
     assert_eq!(
-        stored(&server, "outlived", "c", 3),
+        stored_position(&server, "outlived", "c", 3),
         after,
         "the position must not move back"
     );
@@ -279,23 +285,23 @@ fn newer_instance_supersedes_older_with_same_pod_name() {
     let server = server();
     let relay = Relay::to(&server).unwrap(); // A second address bypasses the in-process duplicate check.
     let first = join(&server.url(), "twin", "twins");
-    assert_eq!(first.owns(), 8);
+    assert_eq!(first.owned_count(), 8);
     let second = join(&relay.url(), "twin", "twins");
-    expect("the first instance to be superseded", || {
-        first.consumer.ownership().standing == Standing::Superseded
+    wait_until("the first instance to be superseded", || {
+        first.consumer.ownership().lease_state == LeaseState::Superseded
     });
-    expect("the first instance's lanes to stop", || {
+    wait_until("the first instance's lanes to stop", || {
         first.lanes().is_empty()
     });
     assert_eq!(first.streams.health().rule, Rule::Superseded);
-    expect("the takeover of all partitions", || {
+    wait_until("the takeover of all partitions", || {
         second.lanes().len() == 8
     });
     fill(&server, "twins", &["0"]);
     second.seen.wait_for(8);
     assert_eq!(first.seen.len(), 0);
     second.consumer.stop();
-    expect("the first instance to take over again", || {
+    wait_until("the first instance to take over again", || {
         first.lanes().len() == 8
     });
     assert_eq!(
@@ -314,23 +320,23 @@ fn assignment_respects_partition_limits_and_filters() {
     let server = server();
     let url = server.url();
     let few = join_as(&url, "few", "narrow", |b| b.max_partitions(1));
-    assert_eq!(few.owns(), 1);
+    assert_eq!(few.owned_count(), 1);
     let even_ones = join_as(&url, "even", "narrow", |b| b.partitions_where(2, 0));
     let all = join(&url, "all", "narrow");
     let owned = || [few.lanes(), even_ones.lanes(), all.lanes()].concat();
-    expect("all partitions to be assigned", || {
-        owned().len() == 8 && few.owns() == 1
+    wait_until("all partitions to be assigned", || {
+        owned().len() == 8 && few.owned_count() == 1
     });
-    expect("the limits to hold", || {
+    wait_until("the limits to hold", || {
         even_ones.lanes().iter().all(|p| p % 2 == 0)
     });
     all.consumer.stop();
-    expect("the limited members to take their share", || {
+    wait_until("the limited members to take their share", || {
         owned().iter().collect::<BTreeSet<_>>().len() >= 4
-            && few.owns() == 1
-            && even_ones.owns() >= 3
+            && few.owned_count() == 1
+            && even_ones.owned_count() >= 3
     });
-    expect("the Unowned health rule", || {
+    wait_until("the Unowned health rule", || {
         even_ones.streams.health().rule == Rule::Unowned
     });
 }
@@ -341,20 +347,20 @@ fn deleted_leases_are_restored_without_rebalance() {
     let url = server.url();
     let a = join(&url, "a", "lost-leases");
     let b = join(&url, "b", "lost-leases");
-    even(&[&a, &b]);
+    wait_until_balanced(&[&a, &b]);
     let before = (a.lanes(), b.lanes());
     for _ in 0..3 {
         server.command(&["DEL", "re:o:{lost-leases}:c"]).unwrap();
-        expect("the leases to be restored", || {
-            claims(&server, "lost-leases").len() >= 10
+        wait_until("the leases to be restored", || {
+            lease_fields(&server, "lost-leases").len() >= 10
         });
     }
     server.command(&["DEL", "re:e:{lost-leases}:c"]).unwrap();
     server
         .command(&["HDEL", "re:o:{lost-leases}:c", "0", "1", "5"])
         .unwrap();
-    expect("the leases to be restored", || {
-        claims(&server, "lost-leases").len() >= 10
+    wait_until("the leases to be restored", || {
+        lease_fields(&server, "lost-leases").len() >= 10
     });
     thread::sleep(2 * RENEW);
     assert_eq!(
@@ -382,15 +388,15 @@ fn deleted_positions_are_restored_for_all_partitions() {
     fill(&server, "wiped", &["0", "1"]);
     let a = join(&server.url(), "a", "wiped");
     a.seen.wait_for(16);
-    let at = |p| stored(&server, "wiped", "c", p);
-    expect("the positions to be committed", || {
+    let at = |p| stored_position(&server, "wiped", "c", p);
+    wait_until("the positions to be committed", || {
         (0..8).all(|p| at(p) > Some(StreamId::MIN))
     });
     let before: Vec<_> = (0..8).map(at).collect();
     server
         .command(&["DEL", "re:p:{wiped}:c", "re:p:{wiped}:c:meta"])
         .unwrap();
-    expect("the positions to be restored", || {
+    wait_until("the positions to be restored", || {
         (0..8).map(at).collect::<Vec<_>>() == before
     });
     assert_eq!(a.seen.len(), 16);
@@ -409,35 +415,35 @@ fn renewals_and_commits_succeed_during_oom() {
     a.seen.wait_for(24);
     thread::sleep(TTL + RENEW);
     assert_eq!(a.lanes().len(), 8);
-    assert_eq!(a.consumer.ownership().standing, Standing::Holding);
-    let at = |p| stored(&server, "oom-leases", "c", p);
+    assert_eq!(a.consumer.ownership().lease_state, LeaseState::Held);
+    let at = |p| stored_position(&server, "oom-leases", "c", p);
     let memory = |p| a.consumer.position(p).map(|s| s.id);
-    expect("the positions to be committed", || {
+    wait_until("the positions to be committed", || {
         (0..8).all(|p| at(p) == memory(p))
     });
     a.consumer.stop();
-    assert_eq!(claims(&server, "oom-leases"), [""; 0]);
+    assert_eq!(lease_fields(&server, "oom-leases"), [""; 0]);
 }
 
 #[test]
 fn leases_expire_on_noreplicas_and_are_reacquired() {
     let server = server();
     let a = join(&server.url(), "a", "misconf");
-    running(&a.consumer);
+    wait_until_running(&a.consumer);
     // Make the server reject all writes.
     server
         .command(&["CONFIG", "SET", "min-replicas-to-write", "1"])
         .unwrap();
-    expect("the leases to expire", || a.lanes().is_empty());
-    expect("health to report the expired leases", || {
+    wait_until("the leases to expire", || a.lanes().is_empty());
+    wait_until("health to report the expired leases", || {
         a.streams.health().rule == Rule::ClaimsLapsed
     });
     server
         .command(&["CONFIG", "SET", "min-replicas-to-write", "0"])
         .unwrap();
     let healed = Instant::now();
-    expect("all partitions to be reacquired", || a.lanes().len() == 8);
-    running(&a.consumer);
+    wait_until("all partitions to be reacquired", || a.lanes().len() == 8);
+    wait_until_running(&a.consumer);
     println!("back after {:?}", healed.elapsed());
     assert!(healed.elapsed() < ms(5000), "{:?}", healed.elapsed());
     fill(&server, "misconf", &["0"]);
@@ -459,7 +465,7 @@ fn leases_expire_on_noreplicas_and_are_reacquired() {
 #[test]
 fn stalled_partition_is_released_to_another_instance() {
     let server = server();
-    let (streams, builder) = describe(&server.url(), "a", "stalled");
+    let (streams, builder) = member_builder(&server.url(), "a", "stalled");
     let (stuck, free) = (
         Arc::new(AtomicBool::new(false)),
         Arc::new(AtomicBool::new(false)),
@@ -471,7 +477,7 @@ fn stalled_partition_is_released_to_another_instance() {
     let a = builder
         .shared(move |m: &Message<'_>| {
             if m.body() == b"stuck" && !at.swap(true, SeqCst) {
-                testing::eventually(3 * PATIENCE, || release.load(SeqCst));
+                testing::eventually(3 * WAIT_TIMEOUT, || release.load(SeqCst));
             }
             Ok(())
         })
@@ -483,8 +489,8 @@ fn stalled_partition_is_released_to_another_instance() {
         2,
         &["stuck", "next"],
     );
-    expect("the handler to stall", || stuck.load(SeqCst));
-    expect("the Stalled health rule", || {
+    wait_until("the handler to stall", || stuck.load(SeqCst));
+    wait_until("the Stalled health rule", || {
         streams.health().rule == Rule::Stalled
     });
     assert!(
@@ -496,13 +502,13 @@ fn stalled_partition_is_released_to_another_instance() {
     assert_eq!(has, [(2, "stuck".into()), (2, "next".into())]);
     assert!(!a.owned().contains(&2) && b.lanes().contains(&2));
     free.store(true, SeqCst);
-    expect("the stalled lane to exit", || {
+    wait_until("the stalled lane to exit", || {
         a.partitions().iter().all(|p| p.partition != 2)
     });
     thread::sleep(2 * RENEW);
     assert_eq!(b.seen.len(), 2, "no redelivery");
     drop(b);
-    expect("the partition to be reacquired", || a.owned().len() == 8);
+    wait_until("the partition to be reacquired", || a.owned().len() == 8);
 }
 
 #[test]
@@ -513,12 +519,12 @@ fn admin_reports_ownership_and_reset_respects_live_leases() {
     assert_eq!(admin.ownership("seen", "c").unwrap().unowned().len(), 8);
     let a = join(&server.url(), "a", "seen");
     let b = join(&server.url(), "b", "seen");
-    even(&[&a, &b]);
+    wait_until_balanced(&[&a, &b]);
     let map = admin.ownership("seen", "c").unwrap();
-    expect("the members to report the same owners", || {
+    wait_until("the members to report the same owners", || {
         a.consumer.ownership().owners == map.owners
     });
-    assert!(map.is_whole() && map.members.len() == 2 && map.me.is_none());
+    assert!(map.is_fully_assigned() && map.members.len() == 2 && map.me.is_none());
     let pods: BTreeSet<_> = map
         .owners
         .iter()
@@ -526,7 +532,7 @@ fn admin_reports_ownership_and_reset_respects_live_leases() {
         .map(|m| m.pod.as_str())
         .collect();
     assert_eq!(pods, ["a", "b"].into());
-    expect("everything to be handled", || {
+    wait_until("everything to be handled", || {
         a.seen.len() + b.seen.len() == 16
     });
 
@@ -537,7 +543,7 @@ fn admin_reports_ownership_and_reset_respects_live_leases() {
         "{e}"
     );
     reset.force().apply().unwrap();
-    expect("everything to be handled again", || {
+    wait_until("everything to be handled again", || {
         a.seen.len() + b.seen.len() == 32
     });
     drop((a, b));
@@ -547,8 +553,8 @@ fn admin_reports_ownership_and_reset_respects_live_leases() {
     server.command(&dead).unwrap();
     let reset = admin.reset("seen", "c", ResetTo::Start);
     reset.apply().unwrap_err();
-    let over = ["ZADD", "re:e:{seen}:c", "1", "0", "1", "i:x"];
-    server.command(&over).unwrap();
+    let stop_flag = ["ZADD", "re:e:{seen}:c", "1", "0", "1", "i:x"];
+    server.command(&stop_flag).unwrap();
     assert_eq!(reset.apply().unwrap().len(), 8);
     assert_eq!(admin.ownership("seen", "c").unwrap().unowned().len(), 8);
 }
@@ -558,10 +564,10 @@ fn partitions_acquired_while_paused_start_paused() {
     let server = server();
     let a = join(&server.url(), "a", "held");
     let b = join(&server.url(), "b", "held");
-    even(&[&a, &b]);
+    wait_until_balanced(&[&a, &b]);
     b.consumer.pause();
     a.consumer.stop();
-    expect("the takeover of all partitions", || b.lanes().len() == 8);
+    wait_until("the takeover of all partitions", || b.lanes().len() == 8);
     fill(&server, "held", &["0"]);
     thread::sleep(ms(300));
     assert_eq!(b.seen.len(), 0);
@@ -577,14 +583,14 @@ fn reacquired_partition_resumes_from_committed_position() {
     fill(&server, "back", &["0"]);
     a.seen.wait_for(8);
     let b = join(&url, "b", "back");
-    even(&[&a, &b]);
+    wait_until_balanced(&[&a, &b]);
     let moved = b.lanes();
     fill(&server, "back", &["1", "2"]);
-    expect("each member to process its partitions", || {
+    wait_until("each member to process its partitions", || {
         b.seen.len() == 8 && a.seen.len() == 16
     });
     b.consumer.stop();
-    even(&[&a]);
+    wait_until_balanced(&[&a]);
     fill(&server, "back", &["3"]);
     a.seen.wait_for(24);
     for p in moved {
@@ -605,16 +611,16 @@ fn rebalancing_leaks_no_connections() {
         let list = server.command(&["CLIENT", "LIST"]).unwrap().text();
         list.lines().filter(|l| l.contains("traffic")).count()
     };
-    running(&a.consumer);
-    expect("ten connections", || count() == 10);
+    wait_until_running(&a.consumer);
+    wait_until("ten connections", || count() == 10);
     for n in 0..5 {
         let b = join(&server.tcp_url(), &format!("b{n}"), "traffic");
-        even(&[&a, &b]);
+        wait_until_balanced(&[&a, &b]);
         b.consumer.stop();
-        even(&[&a]);
+        wait_until_balanced(&[&a]);
     }
-    running(&a.consumer);
-    expect("ten connections", || count() == 10);
+    wait_until_running(&a.consumer);
+    wait_until("ten connections", || count() == 10);
 }
 
 /// Simulates a full disk.
@@ -622,7 +628,7 @@ fn rebalancing_leaks_no_connections() {
 fn leases_expire_on_misconf_and_are_reacquired() {
     let server = server();
     let a = join(&server.url(), "a", "nodisk");
-    running(&a.consumer);
+    wait_until_running(&a.consumer);
     let file = server.command(&["CONFIG", "GET", "dbfilename"]).unwrap();
     let file = server.dir().join(file.items()[1].text());
     let _ = std::fs::remove_file(&file);
@@ -635,8 +641,8 @@ fn leases_expire_on_misconf_and_are_reacquired() {
         let write = server.command(&["SET", "x", "y"]);
         write.is_err_and(|e| e.to_string().contains("MISCONF"))
     };
-    expect("writes to be refused", refuses);
-    expect("the leases to expire", || a.lanes().is_empty());
+    wait_until("writes to be refused", refuses);
+    wait_until("the leases to expire", || a.lanes().is_empty());
     assert!(
         !logged(&[
             "WARN",
@@ -647,13 +653,13 @@ fn leases_expire_on_misconf_and_are_reacquired() {
         .is_empty()
     );
     std::fs::remove_dir_all(&file).unwrap();
-    expect("writes to be accepted", || {
+    wait_until("writes to be accepted", || {
         let _ = server.command(&["BGSAVE"]);
         server.command(&["SET", "x", "y"]).is_ok()
     });
     let healed = Instant::now();
-    expect("all partitions to be reacquired", || a.lanes().len() == 8);
-    running(&a.consumer);
+    wait_until("all partitions to be reacquired", || a.lanes().len() == 8);
+    wait_until_running(&a.consumer);
     assert!(healed.elapsed() < ms(5000), "{:?}", healed.elapsed());
     fill(&server, "nodisk", &["0"]);
     a.seen.wait_for(8);
@@ -663,20 +669,23 @@ fn leases_expire_on_misconf_and_are_reacquired() {
 fn stolen_lease_stops_only_that_lane() {
     let server = server();
     let a = join(&server.url(), "a", "robbed");
-    running(&a.consumer);
+    wait_until_running(&a.consumer);
     let taken = ["HSET", "re:o:{robbed}:c", "5", "somebody|else#0badcafe"];
     server.command(&taken).unwrap();
     let ends = ["ZADD", "re:e:{robbed}:c", "1e15", "5"];
     server.command(&ends).unwrap();
     fill(&server, "robbed", &["0"]);
-    expect("the lane to end", || !a.lanes().contains(&5));
-    expect("the messages of the other partitions", || a.seen.len() >= 7);
+    wait_until("the lane to end", || !a.lanes().contains(&5));
+    wait_until("the messages of the other partitions", || a.seen.len() >= 7);
     assert_eq!(a.lanes().len(), 7, "{:#?}", logged(&["robbed"]));
     for p in a.lanes() {
         assert_eq!(a.connects(p), Some(1));
     }
     // The message may have been delivered, but the fence rejects its commit.
-    assert_eq!(stored(&server, "robbed", "c", 5), Some(StreamId::MIN));
+    assert_eq!(
+        stored_position(&server, "robbed", "c", 5),
+        Some(StreamId::MIN)
+    );
     let lost = logged(&[
         "ERROR",
         "topic=robbed consumer=c",
@@ -698,7 +707,7 @@ fn start_without_script_permission_lists_required_acl() {
         .unwrap();
     let user = ["ACL", "SETUSER", "default", "-@scripting"];
     server.command(&user).unwrap();
-    let (_streams, builder) = describe(&server.url(), "a", "ungranted");
+    let (_streams, builder) = member_builder(&server.url(), "a", "ungranted");
     let e = builder
         .shared(|_: &Message<'_>| Ok(()))
         .start()

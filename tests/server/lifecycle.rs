@@ -23,15 +23,15 @@ use crate::{process::run_isolated, support::*};
 /// Long enough that waiting for a blocking read would fail a test.
 pub(crate) const BLOCK: Duration = Duration::from_secs(30);
 /// Far below `BLOCK`, but generous enough for a busy machine.
-const AT_ONCE: Duration = Duration::from_secs(5);
+const PROMPT_LIMIT: Duration = Duration::from_secs(5);
 
 #[track_caller]
-pub(crate) fn at_once<T>(what: &str, f: impl FnOnce() -> T) -> T {
+pub(crate) fn assert_prompt<T>(description: &str, f: impl FnOnce() -> T) -> T {
     let start = Instant::now();
     let result = f();
     assert!(
-        start.elapsed() < AT_ONCE,
-        "{what} took {:?}",
+        start.elapsed() < PROMPT_LIMIT,
+        "{description} took {:?}",
         start.elapsed()
     );
     result
@@ -46,8 +46,8 @@ pub(crate) fn idle(server: &PrivateServer, topic: &str) -> (Streams, Consumer, S
 }
 
 #[track_caller]
-pub(crate) fn ended(consumer: &Consumer) {
-    expect("every lane to end", || {
+pub(crate) fn wait_until_stopped(consumer: &Consumer) {
+    wait_until("every lane to end", || {
         consumer
             .partitions()
             .iter()
@@ -59,13 +59,13 @@ pub(crate) fn ended(consumer: &Consumer) {
 fn every_stop_path_returns_promptly() {
     let server = server();
     let (_streams, consumer, _) = idle(&server, "twice");
-    let first = at_once("the first stop", || consumer.stop());
-    let second = at_once("the second stop", || consumer.stop());
+    let first = assert_prompt("the first stop", || consumer.stop());
+    let second = assert_prompt("the second stop", || consumer.stop());
     assert_eq!(first, second);
-    assert!(first.still_running.is_empty() && first.unsaved.is_empty());
+    assert!(first.still_running.is_empty() && first.uncommitted.is_empty());
 
     let (_streams, consumer, _) = idle(&server, "threads");
-    at_once("stopping from two threads", || {
+    assert_prompt("stopping from two threads", || {
         thread::scope(|s| {
             let other = s.spawn(|| consumer.stop());
             assert_eq!(consumer.stop(), other.join().unwrap());
@@ -73,20 +73,20 @@ fn every_stop_path_returns_promptly() {
     });
 
     let (_streams, consumer, _) = idle(&server, "dropped");
-    at_once("dropping", || drop(consumer));
+    assert_prompt("dropping", || drop(consumer));
 
     let (streams, consumer, _) = idle(&server, "all");
     let waiting = streams.clone();
     let waits = thread::spawn(move || waiting.wait());
-    at_once("stopping all", || streams.stop());
-    at_once("waiting for the stop", || waits.join().unwrap().unwrap());
-    ended(&consumer);
+    assert_prompt("stopping all", || streams.stop());
+    assert_prompt("waiting for the stop", || waits.join().unwrap().unwrap());
+    wait_until_stopped(&consumer);
 
     let (_streams, consumer, seen) = idle(&server, "paused");
     consumer.pause();
     let streams = open(&server.url(), "paused", 2);
     publish(&streams, "paused", 0..10);
-    at_once("stopping while paused", || consumer.stop());
+    assert_prompt("stopping while paused", || consumer.stop());
     assert!(seen.all().is_empty());
 }
 
@@ -94,12 +94,12 @@ fn every_stop_path_returns_promptly() {
 fn no_handler_runs_after_stop_returns() {
     let server = server();
     let streams = open(&server.url(), "after", 4);
-    let over = AtomicBool::new(false);
+    let stop_flag = AtomicBool::new(false);
     thread::scope(|s| {
         s.spawn(|| {
             let publisher = streams.publisher("after").unwrap();
             let mut n = 0;
-            while !over.load(SeqCst) {
+            while !stop_flag.load(SeqCst) {
                 n += 1;
                 publisher.publish(n.to_string(), "T", "x").unwrap();
             }
@@ -124,12 +124,12 @@ fn no_handler_runs_after_stop_returns() {
             assert_eq!(seen.len(), handled);
             for p in 0..4 {
                 assert_eq!(
-                    stored(&server, "after", "c", p),
+                    stored_position(&server, "after", "c", p),
                     Some(stopped.positions[p as usize])
                 );
             }
         }
-        over.store(true, SeqCst);
+        stop_flag.store(true, SeqCst);
     });
     assert_eq!(
         ["topic=after partition=", "topic=after consumer=c"]
@@ -141,7 +141,7 @@ fn no_handler_runs_after_stop_returns() {
 }
 
 /// Gives a handler access to its own consumer.
-type Own = Arc<OnceLock<Consumer>>;
+type ConsumerSlot = Arc<OnceLock<Consumer>>;
 
 #[test]
 fn a_handler_may_stop_its_own_consumer() {
@@ -149,10 +149,10 @@ fn a_handler_may_stop_its_own_consumer() {
     for (topic, batches) in [("own-m", false), ("own-b", true)] {
         let streams = open(&server.url(), topic, 1);
         let ids = publish_to(&streams, topic, 0, &["0", "1", "2"]);
-        let (own, seen) = (Own::default(), Seen::default());
+        let (own, seen) = (ConsumerSlot::default(), Seen::default());
         let (me, record) = (Arc::clone(&own), seen.clone());
         let handle = move |m: &Message<'_>| {
-            expect("the consumer handle", || me.get().is_some());
+            wait_until("the consumer handle", || me.get().is_some());
             record.push(String::from_utf8_lossy(m.body()).into_owned());
             if m.body() == b"1" {
                 me.get().unwrap().stop();
@@ -175,13 +175,13 @@ fn a_handler_may_stop_its_own_consumer() {
         };
         own.set(consumer.start().unwrap()).unwrap();
         let consumer = own.get().unwrap();
-        ended(consumer);
+        wait_until_stopped(consumer);
         assert_eq!(
-            at_once("the external stop", || consumer.stop()).positions,
+            assert_prompt("the external stop", || consumer.stop()).positions,
             [ids[1]]
         );
         assert_eq!(seen.all(), ["0", "1"]);
-        assert_eq!(stored(&server, topic, "c", 0), Some(ids[1]));
+        assert_eq!(stored_position(&server, topic, "c", 0), Some(ids[1]));
     }
 }
 
@@ -190,22 +190,22 @@ fn a_handler_may_hold_the_last_handle_of_its_consumer() {
     let server = server();
     let streams = open(&server.url(), "last", 1);
     publish_to(&streams, "last", 0, &["0"]);
-    let (own, seen) = (Own::default(), Seen::default());
+    let (own, seen) = (ConsumerSlot::default(), Seen::default());
     let (me, record) = (Arc::clone(&own), seen.clone());
     let consumer = streams
         .consumer("last")
         .name("c")
         .block(BLOCK)
         .shared(move |_| {
-            expect("the consumer handle", || me.get().is_some());
+            wait_until("the consumer handle", || me.get().is_some());
             record.push(());
             Ok(())
         });
     own.set(consumer.start().unwrap()).unwrap();
     seen.wait_for(1);
     drop(own);
-    at_once("stopping all", || streams.stop());
-    expect("the name to be free", || {
+    assert_prompt("stopping all", || streams.stop());
+    wait_until("the name to be free", || {
         recording(streams.consumer("last").name("c"), &Seen::default())
             .start()
             .is_ok()
@@ -231,7 +231,7 @@ fn handler_can_publish_query_health_and_control_other_consumers() {
         assert_eq!(all.partitions().len(), 2);
         let third = all.consumer("chatty").name("third");
         let third = recording(third, &Seen::default()).start()?;
-        third.drain(PATIENCE)?;
+        third.drain(WAIT_TIMEOUT)?;
         stopped.stop();
         record.push(n);
         Ok(())
@@ -243,8 +243,8 @@ fn handler_can_publish_query_health_and_control_other_consumers() {
         .publish("k", "T", "3")
         .unwrap();
     assert_eq!(seen.wait_for(3), [3, 4, 5]);
-    ended(&other);
-    consumer.drain(PATIENCE).unwrap();
+    wait_until_stopped(&other);
+    consumer.drain(WAIT_TIMEOUT).unwrap();
 }
 
 #[test]
@@ -269,7 +269,7 @@ fn stop_respects_shutdown_timeout_when_server_hangs() {
         let consumer = consumer.start().unwrap();
         publish(&streams, topic, 0..3);
         seen.wait_for(3);
-        expect("the messages to be processed", || {
+        wait_until("the messages to be processed", || {
             let status = consumer.partitions();
             status.iter().map(|p| p.handled).sum::<u64>() == 3
         });
@@ -285,7 +285,7 @@ fn stop_respects_shutdown_timeout_when_server_hangs() {
         assert!(stopped.still_running.is_empty());
         if persist == Persist::AsyncBatch {
             assert_eq!(
-                stopped.unsaved.len(),
+                stopped.uncommitted.len(),
                 1,
                 "the uncommitted partition is reported"
             );
@@ -303,13 +303,13 @@ fn stop_interrupts_reconnect() {
         let consumer = streams.consumer(topic).name("c").read_slack(short);
         let consumer = recording(consumer.block(short), &Seen::default());
         let consumer = consumer.start().unwrap();
-        running(&consumer);
+        wait_until_running(&consumer);
         if hangs {
             server.pause().unwrap();
         } else {
             server.kill();
         }
-        expect("the lanes to disconnect", || {
+        wait_until("the lanes to disconnect", || {
             let all = consumer.partitions();
             all.iter().all(|p| p.state == LaneState::Disconnected)
         });
@@ -320,8 +320,8 @@ fn stop_interrupts_reconnect() {
             server.resume().unwrap();
         }
         assert!(took < Duration::from_secs(1), "{topic}: {took:?}");
-        assert!(stopped.still_running.is_empty() && stopped.unsaved.is_empty());
-        ended(&consumer);
+        assert!(stopped.still_running.is_empty() && stopped.uncommitted.is_empty());
+        wait_until_stopped(&consumer);
     }
 }
 
@@ -373,10 +373,10 @@ fn stop_detaches_and_reports_stuck_handler() {
         .start()
         .unwrap();
     entered.wait_for(1);
-    let stopped = at_once("stopping", || consumer.stop());
+    let stopped = assert_prompt("stopping", || consumer.stop());
     assert_eq!(stopped.still_running, [1]);
     // Repeated stops share one shutdown timeout.
-    at_once("repeated stops", || {
+    assert_prompt("repeated stops", || {
         for _ in 0..30 {
             assert_eq!(consumer.stop().still_running, [1]);
             streams.stop();
@@ -387,7 +387,7 @@ fn stop_detaches_and_reports_stuck_handler() {
         1
     );
     drop(hold);
-    ended(&consumer);
+    wait_until_stopped(&consumer);
     assert!(consumer.stop().still_running.is_empty());
 }
 
@@ -395,12 +395,12 @@ fn stop_detaches_and_reports_stuck_handler() {
 fn pause_applies_to_consumer_or_single_partition() {
     let server = server();
     let (streams, consumer, seen) = idle(&server, "pauses");
-    running(&consumer);
+    wait_until_running(&consumer);
     assert!(consumer.pause_partition(0) && !consumer.pause_partition(2));
     publish_to(&streams, "pauses", 0, &["a"]);
     publish_to(&streams, "pauses", 1, &["b"]);
     seen.wait_for(1);
-    expect("partition 0 to pause", || {
+    wait_until("partition 0 to pause", || {
         consumer.partitions()[0].state == LaneState::Paused
     });
     assert_eq!(seen.all(), ["b"]);
@@ -412,12 +412,12 @@ fn pause_applies_to_consumer_or_single_partition() {
     );
     assert!(consumer.resume_partition(0) && !consumer.resume_partition(2));
     assert_eq!(seen.wait_for(2), ["b", "a"]);
-    running(&consumer);
+    wait_until_running(&consumer);
 
     consumer.pause();
     publish_to(&streams, "pauses", 0, &["c"]);
     publish_to(&streams, "pauses", 1, &["c"]);
-    expect("both partitions to pause", || {
+    wait_until("both partitions to pause", || {
         consumer
             .partitions()
             .iter()
@@ -453,7 +453,7 @@ fn start_and_stop_consumers() {
         let consumer = consumer.start().unwrap();
         publish(&streams, "leftovers", 0..3);
         seen.wait_for(3);
-        running(&consumer);
+        wait_until_running(&consumer);
         assert_eq!(threads().iter().filter(|t| *t == "positions").count(), 1);
         consumer.stop();
     };
@@ -464,20 +464,20 @@ fn start_and_stop_consumers() {
         all
     };
     cycle(); // Starts long-lived threads such as the DNS resolver.
-    expect("the topic refresh and scheduler connections", || {
+    wait_until("the topic refresh and scheduler connections", || {
         ["streams-topics", "streams-delays"]
             .iter()
             .all(|name| !connections(&server, name).is_empty())
     });
     // The kernel lists a thread for a moment after it was joined.
     let ours = |t: &String| t.starts_with("lane") || t == "positions";
-    expect("the consumer's threads to be gone", || {
+    wait_until("the consumer's threads to be gone", || {
         !threads().iter().any(ours)
     });
     let before = (sorted(), descriptors());
     for _ in 0..5 {
         cycle();
-        expect("threads and descriptors to be as before", || {
+        wait_until("threads and descriptors to be as before", || {
             (sorted(), descriptors()) == before
         });
     }

@@ -46,7 +46,7 @@ fn id(n: u64) -> StreamId {
     StreamId::new(MS + n, 0)
 }
 
-pub(crate) fn made(server: &PrivateServer, topic: &str, partitions: u32) -> Admin {
+pub(crate) fn admin_with_topic(server: &PrivateServer, topic: &str, partitions: u32) -> Admin {
     let admin = Streams::connect(server.url()).unwrap().admin();
     let settings = TopicSettings::default().partitions(partitions);
     admin.create(topic, settings).unwrap();
@@ -54,7 +54,7 @@ pub(crate) fn made(server: &PrivateServer, topic: &str, partitions: u32) -> Admi
 }
 
 /// Makes `n` entries pending for `member` with a plain `XREADGROUP`.
-fn give(server: &PrivateServer, key: &str, group: &str, member: &str, n: u64) {
+fn deliver_to(server: &PrivateServer, key: &str, group: &str, member: &str, n: u64) {
     let (n, count) = (n.to_string(), "COUNT");
     server
         .command(&[
@@ -74,7 +74,7 @@ fn give(server: &PrivateServer, key: &str, group: &str, member: &str, n: u64) {
 #[test]
 fn entries_are_paginated_in_both_directions() {
     let server = server();
-    let admin = made(&server, "paged", 2);
+    let admin = admin_with_topic(&server, "paged", 2);
     add_many(&server, "re:s:{paged}:1", 0..250);
     for newest_first in [false, true] {
         let mut entries = admin.entries("paged", 1);
@@ -202,7 +202,7 @@ fn page_size_is_limited_by_bytes() {
 #[test]
 fn pending_entries_are_filtered_by_partition_member_and_idle_time() {
     let server = server();
-    let admin = made(&server, "stuck", 2);
+    let admin = admin_with_topic(&server, "stuck", 2);
     let key = |p: u32| format!("re:s:{{stuck}}:{p}");
     let none = admin.pending("stuck", "g");
     assert_eq!(none.page(None, 10).unwrap().messages, []);
@@ -214,9 +214,9 @@ fn pending_entries_are_filtered_by_partition_member_and_idle_time() {
             .command(&["XGROUP", "CREATE", &key(p), "g", "0"])
             .unwrap();
     }
-    give(&server, &key(0), "g", "a", 700);
-    give(&server, &key(0), "g", "b", 500);
-    give(&server, &key(1), "g", "b", 100);
+    deliver_to(&server, &key(0), "g", "a", 700);
+    deliver_to(&server, &key(0), "g", "b", 500);
+    deliver_to(&server, &key(1), "g", "b", 100);
     // Give one entry a high idle time and delivery count.
     let old = (MS + 3).to_string() + "-0";
     server
@@ -275,10 +275,10 @@ fn pending_entries_are_filtered_by_partition_member_and_idle_time() {
     assert_eq!((g.partitions.len(), g.pending()), (2, 1300));
     let p = &g.partitions[0];
     assert_eq!(p.delivered, Some(id(1199)));
-    assert_eq!((p.unread, p.unread_exact, p.pending), (100, true, 1200));
+    assert_eq!((p.lag, p.lag_exact, p.pending), (100, true, 1200));
     assert_eq!(p.oldest.as_ref().map(|m| m.id), Some(id(0)));
     assert_eq!(p.members, 2);
-    assert_eq!(g.partitions[1].unread, 1200);
+    assert_eq!(g.partitions[1].lag, 1200);
     let members = g.members.unwrap();
     let of: Vec<_> = members.iter().map(|m| (&*m.name, m.pending)).collect();
     assert_eq!(of, [("a", 700), ("b", 600)]);
@@ -289,7 +289,7 @@ fn pending_entries_are_filtered_by_partition_member_and_idle_time() {
     delete.extend(ids.iter().map(String::as_str));
     server.command(&delete).unwrap();
     let g = admin.group("stuck", "g").unwrap().unwrap();
-    assert_eq!(g.partitions[0].unread, 50);
+    assert_eq!(g.partitions[0].lag, 50);
 }
 
 #[test]
@@ -306,7 +306,7 @@ fn group_inspection_includes_retries() {
         .delivery(Delivery::WorkQueue)
         .block(Duration::from_millis(100))
         .retry(3)
-        .retry_pauses(Duration::from_millis(50), Duration::from_millis(50))
+        .retry_delays(Duration::from_millis(50), Duration::from_millis(50))
         .shared(move |m: &Message<'_>| -> HandlerResult {
             enter.push(m.attempt());
             match (m.body(), m.attempt()) {
@@ -337,7 +337,7 @@ fn group_inspection_includes_retries() {
         (last.partition, last.pending),
         (PartitionStatus::RETRIES, 1)
     );
-    assert_eq!((g.waiting, g.dead_letters), (1, 0));
+    assert_eq!((g.scheduled_retries, g.dead_letters), (1, 0));
     gate.store(true, Relaxed);
     seen.wait_for(1);
     consumer.stop();
@@ -346,20 +346,20 @@ fn group_inspection_includes_retries() {
 #[test]
 fn group_lag_is_counted_after_trim_or_delete() {
     let server = server();
-    let admin = made(&server, "behind", 1);
+    let admin = admin_with_topic(&server, "behind", 1);
     let key = "re:s:{behind}:0";
     add_many(&server, key, 0..20_000);
     server
         .command(&["XGROUP", "CREATE", key, "g", "0"])
         .unwrap();
     // Counting has a time limit, after which it returns a lower bound.
-    let look = || {
+    let read_lag = || {
         let p = admin.progress("behind", "g").unwrap().partitions.remove(0);
         assert!(p.lag.is_none() || p.lag_above.is_none());
         (p.lag, p.lag_above)
     };
-    let is_behind = |entries: u64| {
-        expect("the lag to be counted", || match look() {
+    let assert_lag = |entries: u64| {
+        wait_until("the lag to be counted", || match read_lag() {
             (Some(lag), _) => {
                 assert_eq!(lag, entries);
                 true
@@ -374,28 +374,28 @@ fn group_lag_is_counted_after_trim_or_delete() {
         let minid = ["XTRIM", key, "MINID", &id(from).to_string()];
         assert_ne!(server.command(&minid).unwrap().int(), Some(0));
     };
-    give(&server, key, "g", "m", 500);
-    is_behind(19_500);
+    deliver_to(&server, key, "g", "m", 500);
+    assert_lag(19_500);
     trim(100);
-    expect("the count to reach its limit", || {
-        look() == (None, Some(10_000))
+    wait_until("the count to reach its limit", || {
+        read_lag() == (None, Some(10_000))
     });
     // Trim past the last delivered ID, then delete some later entries.
     trim(15_000);
-    is_behind(5_000);
-    give(&server, key, "g", "m", 1000);
-    is_behind(4_000);
+    assert_lag(5_000);
+    deliver_to(&server, key, "g", "m", 1000);
+    assert_lag(4_000);
     for n in [17_000, 17_001, 19_999] {
         let hole = id(n).to_string();
         let deleted = server.command(&["XDEL", key, &hole]).unwrap();
         assert_eq!(deleted.int(), Some(1));
     }
-    is_behind(3_997);
+    assert_lag(3_997);
     let from = format!("({}", id(15_999));
     let rest = server.command(&["XRANGE", key, &from, "+"]).unwrap();
     assert_eq!(rest.items().len(), 3_997, "the lag should match XRANGE");
-    give(&server, key, "g", "m", 10_000);
-    is_behind(0);
+    deliver_to(&server, key, "g", "m", 10_000);
+    assert_lag(0);
 }
 
 #[test]
@@ -405,17 +405,17 @@ fn progress_is_available_without_xrange_permission() {
     publish(&streams, "no-range", 0..1);
     let seen = Seen::default();
     let consumer = recording(streams.consumer("no-range").name("c"), &seen);
-    consumer.start().unwrap().drain(PATIENCE).unwrap();
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     let waits = publish_to(&streams, "no-range", 0, &["1", "2"])[0];
     let rules = "ACL SETUSER far on >p ~* &* +@all -xrange";
     let rules: Vec<_> = rules.split(' ').collect();
     server.command(&rules).unwrap();
     let url = server.tcp_url().replacen("redis://", "redis://far:p@", 1);
     let all = [streams, Streams::connect(url).unwrap()];
-    let told = all.map(|streams| {
+    let results = all.map(|streams| {
         let progress = streams.admin().progress("no-range", "c").unwrap();
         let p = &progress.partitions[0];
         (p.lag, p.oldest)
     });
-    assert_eq!(told, [(Some(2), Some(waits)), (Some(2), None)]);
+    assert_eq!(results, [(Some(2), Some(waits)), (Some(2), None)]);
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use streamlane::{testing::PrivateServer, *};
 
 use crate::{
-    payloads::{MB, apart, calls, doc, open_with},
+    payloads::{MB, calls, claim_check_settings, doc, open_with},
     support::*,
 };
 
@@ -21,13 +21,13 @@ fn publish_docs(streams: &Streams, topic: &str, sizes: &[usize]) -> Vec<StreamId
 }
 
 /// Reads partition 0 through each inspection API, oldest entry first.
-fn every_look(admin: &Admin, topic: &str) -> [Vec<StoredEntry>; 4] {
+fn read_with_each_api(admin: &Admin, topic: &str) -> [Vec<StoredEntry>; 4] {
     let entries = admin.entries(topic, 0);
     let mut recent = admin.recent(topic, 100).unwrap();
     recent.reverse();
     let mut backwards = entries.clone().newest_first().page(None, 100).unwrap();
     backwards.entries.reverse();
-    let mut follow = admin.follow(topic, ResetTo::Start).unwrap();
+    let mut follow = admin.tail(topic, ResetTo::Start).unwrap();
     let followed = std::iter::from_fn(|| {
         let next = follow.next(Duration::ZERO).unwrap();
         (!next.is_empty()).then_some(next)
@@ -50,9 +50,9 @@ fn key_of(server: &PrivateServer, entry: &StoredEntry) -> String {
 #[test]
 fn external_payload_is_fetched_or_reported_missing() {
     let server = server();
-    for together in [true, false] {
-        let topic = if together { "apart" } else { "apart-spread" };
-        let settings = apart().co_locate_partitions(together);
+    for colocated in [true, false] {
+        let topic = if colocated { "apart" } else { "apart-spread" };
+        let settings = claim_check_settings().co_locate_partitions(colocated);
         let streams = open_with(&server.url(), topic, settings);
         let sizes = [
             10,
@@ -66,17 +66,20 @@ fn external_payload_is_fetched_or_reported_missing() {
         ];
         let ids = publish_docs(&streams, topic, &sizes);
         let admin = streams.admin();
-        for entries in every_look(&admin, topic) {
+        for entries in read_with_each_api(&admin, topic) {
             assert_eq!(entries.iter().map(|e| e.id).collect::<Vec<_>>(), ids);
             for (n, (entry, bytes)) in entries.iter().zip(sizes).enumerate() {
                 let body = doc(n, bytes);
                 let state = match (bytes > INLINE, bytes > MB) {
                     (false, _) => None,
-                    (_, false) => Some(PayloadState::Here),
-                    (_, true) => Some(PayloadState::Left(bytes)),
+                    (_, false) => Some(PayloadState::Fetched),
+                    (_, true) => Some(PayloadState::NotFetched(bytes)),
                 };
-                assert_eq!((entry.payload(), entry.is_apart()), (state, n > 0));
-                let here = !matches!(state, Some(PayloadState::Left(_)));
+                assert_eq!(
+                    (entry.payload(), entry.has_external_payload()),
+                    (state, n > 0)
+                );
+                let here = !matches!(state, Some(PayloadState::NotFetched(_)));
                 assert_eq!(entry.body(), here.then_some(body.as_bytes()), "{n}");
                 if n > 0 {
                     let key = key_of(&server, entry);
@@ -98,22 +101,22 @@ fn external_payload_is_fetched_or_reported_missing() {
         server.command(&["APPEND", &keys[2], "more"]).unwrap();
         server.command(&["DEL", &keys[3]]).unwrap();
         server.command(&["LPUSH", &keys[3], "x"]).unwrap();
-        expect("the payload to expire", || {
+        wait_until("the payload to expire", || {
             server.command(&["EXISTS", &keys[1]]).unwrap().int() == Some(0)
         });
         for (n, bytes) in sizes.into_iter().enumerate().skip(4) {
             let entry = one(n);
-            let gone = Some(PayloadState::Gone(bytes));
+            let gone = Some(PayloadState::Missing(bytes));
             assert_eq!((entry.payload(), entry.body()), (gone, None), "{n}");
-            let told = format!("body      missing: {bytes} bytes");
-            assert!(entry.to_string().contains(&told), "{entry}");
+            let expected = format!("body      missing: {bytes} bytes");
+            assert!(entry.to_string().contains(&expected), "{entry}");
         }
-        for entries in every_look(&admin, topic) {
+        for entries in read_with_each_api(&admin, topic) {
             let state = |n: usize| entries[n].payload();
-            assert_eq!(state(2), Some(PayloadState::Here));
-            assert_eq!(state(3), Some(PayloadState::Left(sizes[3])));
+            assert_eq!(state(2), Some(PayloadState::Fetched));
+            assert_eq!(state(3), Some(PayloadState::NotFetched(sizes[3])));
             for (n, bytes) in sizes.into_iter().enumerate().skip(4) {
-                assert_eq!(state(n), Some(PayloadState::Gone(bytes)));
+                assert_eq!(state(n), Some(PayloadState::Missing(bytes)));
             }
         }
     }
@@ -124,11 +127,11 @@ fn payload_fetches_are_paged_and_optional() {
     const N: usize = 40;
     const PAGE: usize = 17 * MB;
     let server = server();
-    let streams = open_with(&server.url(), "apart-many", apart());
+    let streams = open_with(&server.url(), "apart-many", claim_check_settings());
     let ids = publish_docs(&streams, "apart-many", &[MB; N]);
     let admin = streams.admin();
     let mut seen = Vec::new();
-    let mut look = |entries: Vec<StoredEntry>| {
+    let mut check_page = |entries: Vec<StoredEntry>| {
         let bodies = entries.iter().map(|e| e.body().unwrap().len());
         assert!(bodies.sum::<usize>() <= PAGE);
         seen.extend(entries.iter().map(|e| e.id));
@@ -138,14 +141,14 @@ fn payload_fetches_are_paged_and_optional() {
     let mut from = None;
     loop {
         let page = entries.page(from, 1000).unwrap();
-        look(page.entries);
+        check_page(page.entries);
         from = page.next;
         if from.is_none() {
             break;
         }
     }
-    let mut follow = admin.follow("apart-many", ResetTo::Start).unwrap();
-    while look(follow.next(Duration::ZERO).unwrap()) < 2 * N {}
+    let mut follow = admin.tail("apart-many", ResetTo::Start).unwrap();
+    while check_page(follow.next(Duration::ZERO).unwrap()) < 2 * N {}
     assert_eq!(seen, [&ids[..], &ids].concat());
     let recent = admin.recent("apart-many", 1000).unwrap();
     let newest: Vec<_> = recent.iter().rev().map(|e| e.id).collect();
@@ -159,7 +162,7 @@ fn payload_fetches_are_paged_and_optional() {
     assert_eq!(all.len(), N);
     assert!(
         all.iter()
-            .all(|e| e.payload() == Some(PayloadState::Left(MB)))
+            .all(|e| e.payload() == Some(PayloadState::NotFetched(MB)))
     );
     assert_eq!(calls(&server, "getrange"), before);
     assert_eq!(heads.fetch_payloads(&mut all[..3]).unwrap(), 3);
@@ -171,13 +174,13 @@ fn payload_fetches_are_paged_and_optional() {
     assert!(all[page - 1].body().is_some() && all[page].body().is_none());
     // A single-entry lookup always fetches the payload.
     let one = heads.entry("apart-many", 0, ids[0]).unwrap().unwrap();
-    assert_eq!(one.payload(), Some(PayloadState::Here));
+    assert_eq!(one.payload(), Some(PayloadState::Fetched));
 }
 
 #[test]
 fn entries_are_listed_without_getrange_permission() {
     let server = server();
-    let streams = open_with(&server.url(), "apart-rights", apart());
+    let streams = open_with(&server.url(), "apart-rights", claim_check_settings());
     publish_docs(&streams, "apart-rights", &[MB]);
     let rules = "ACL SETUSER heads on >p ~* &* +@all -getrange";
     let rules: Vec<_> = rules.split(' ').collect();
@@ -185,8 +188,8 @@ fn entries_are_listed_without_getrange_permission() {
     let url = server.tcp_url().replacen("redis://", "redis://heads:p@", 1);
     let admin = Streams::connect(url).unwrap().admin();
     let e = admin.recent("apart-rights", 1).unwrap_err();
-    assert_eq!(e.server_class(), Some(ServerClass::NoPermission));
+    assert_eq!(e.server_error_kind(), Some(ServerErrorKind::NoPermission));
     assert!(e.to_string().contains("+getrange"), "{e}");
     let heads = admin.without_payloads().recent("apart-rights", 1).unwrap();
-    assert_eq!(heads[0].payload(), Some(PayloadState::Left(MB)));
+    assert_eq!(heads[0].payload(), Some(PayloadState::NotFetched(MB)));
 }

@@ -13,7 +13,7 @@ use std::{
 };
 
 use streamlane::{
-    testing::{Fault, Relay, Way},
+    testing::{Direction, Fault, Relay},
     *,
 };
 
@@ -34,7 +34,7 @@ struct Peaks(BTreeMap<&'static str, f64>);
 
 impl Peaks {
     #[allow(clippy::cast_precision_loss)]
-    fn look(&mut self, metrics: &Metrics) {
+    fn observe(&mut self, metrics: &Metrics) {
         metrics.visit(&mut |sample| {
             let value = match sample.value {
                 Value::Counter(n) => n as f64,
@@ -53,11 +53,11 @@ impl Peaks {
 
     /// Polls until each named instrument has been above zero.
     #[track_caller]
-    fn until(&mut self, streams: &Streams, names: &[&str]) {
+    fn wait_for_nonzero(&mut self, streams: &Streams, names: &[&str]) {
         let metrics = streams.metrics();
         for name in names {
-            expect(name, || {
-                self.look(&metrics);
+            wait_until(name, || {
+                self.observe(&metrics);
                 self.is_seen(name)
             });
         }
@@ -108,10 +108,10 @@ fn publishing(peaks: &mut Peaks) {
         "streams.delayed.moved",
         "streams.delayed.put_off",
     ];
-    peaks.until(&streams, &known);
-    relay.fault(Way::Replies, Fault::BlackHole);
+    peaks.wait_for_nonzero(&streams, &known);
+    relay.fault(Direction::Replies, Fault::BlackHole);
     draft(0).publish().unwrap_err();
-    peaks.until(&streams, &["streams.publish.unknown"]);
+    peaks.wait_for_nonzero(&streams, &["streams.publish.unknown"]);
 }
 
 fn buffered(peaks: &mut Peaks) {
@@ -123,23 +123,23 @@ fn buffered(peaks: &mut Peaks) {
     let settings = settings(&relay.url(), topic, 1).with_producer(producer);
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.buffered(topic).unwrap();
-    let message = Outgoing::new("T", "x").key("k");
+    let message = Record::new("T", "x").key("k");
     publisher.enqueue(&message).unwrap();
-    assert!(publisher.flush(PATIENCE).is_clean());
+    assert!(publisher.flush(WAIT_TIMEOUT).is_clean());
     relay.refuse_new(true).unwrap();
     relay.reset();
     for _ in 0..1000 {
         publisher.enqueue(&message).unwrap();
     }
-    peaks.until(
+    peaks.wait_for_nonzero(
         &streams,
         &["streams.buffer.queued", "streams.buffer.dropped"],
     );
     let closed = publisher.close(ms(50));
     assert!(!closed.undelivered.is_empty());
-    peaks.until(&streams, &["streams.buffer.returned"]);
+    peaks.wait_for_nonzero(&streams, &["streams.buffer.returned"]);
     drop(publisher);
-    expect("the queue to be gone", || {
+    wait_until("the queue to be gone", || {
         values(&streams, "streams.buffer.queued").is_empty()
     });
 }
@@ -156,7 +156,7 @@ impl std::fmt::Display for LedgerDown {
 impl std::error::Error for LedgerDown {}
 
 /// A handler whose action is selected by the message body.
-fn obey(m: &Message<'_>, go: &AtomicBool) -> HandlerResult {
+fn scripted_handler(m: &Message<'_>, go: &AtomicBool) -> HandlerResult {
     match m.body() {
         b"skip" => Err(LedgerDown)?,
         b"park" => Err(LedgerDown).or_dead_letter(),
@@ -164,7 +164,7 @@ fn obey(m: &Message<'_>, go: &AtomicBool) -> HandlerResult {
         b"panic" => panic!("intentional panic"),
         b"block" if !go.load(SeqCst) => Err(LedgerDown).or_block(),
         b"wait" => {
-            expect("the test to release the handler", || go.load(SeqCst));
+            wait_until("the test to release the handler", || go.load(SeqCst));
             Ok(())
         }
         _ => Ok(()),
@@ -179,13 +179,13 @@ fn consuming(peaks: &mut Peaks) {
     let go = Arc::new(AtomicBool::new(false));
     let handle = {
         let go = Arc::clone(&go);
-        move |m: &Message<'_>| obey(m, &go)
+        move |m: &Message<'_>| scripted_handler(m, &go)
     };
     let builder = streams.consumer(topic).name("c").filter(["T"]);
     let builder = builder.max_in_flight(1).max_partitions(2).block(SHORT);
     let builder = builder.lease_renew(ms(200)).lease_ttl(ms(2000));
     let consumer = builder.shared(handle).start().unwrap();
-    expect("two partitions", || consumer.owned().len() == 2);
+    wait_until("two partitions", || consumer.owned().len() == 2);
     let own = consumer.owned();
     let publisher = streams.publisher(topic).unwrap();
     publisher
@@ -223,12 +223,12 @@ fn consuming(peaks: &mut Peaks) {
         "streams.partitions.leased.max",
         "streams.partitions.unowned",
     ];
-    peaks.until(&streams, &known);
+    peaks.wait_for_nonzero(&streams, &known);
     let errors = |policy: &str, name: &str| {
         let labels = [topic, "c", policy, name].map(str::to_owned).to_vec();
         values(&streams, "streams.errors").get(&labels).copied()
     };
-    expect("all errors", || errors("best_effort", "Error") == Some(1.0));
+    wait_until("all errors", || errors("best_effort", "Error") == Some(1.0));
     assert_eq!(errors("best_effort", "LedgerDown"), Some(1.0));
     assert_eq!(errors("best_effort", "HandlerPanic"), Some(1.0));
     assert_eq!(errors("park", "LedgerDown"), Some(1.0));
@@ -242,27 +242,27 @@ fn consuming(peaks: &mut Peaks) {
         "streams.stream.length",
         "streams.sample.age_ms",
     ];
-    peaks.until(&streams, &behind);
+    peaks.wait_for_nonzero(&streams, &behind);
     publish_to(&streams, topic, own[0], &["block"]);
     // The second call waits for the in-flight permit.
     thread::sleep(SHORT);
     go.store(true, SeqCst);
-    peaks.until(&streams, &["streams.backpressure.wait"]);
+    peaks.wait_for_nonzero(&streams, &["streams.backpressure.wait"]);
     go.store(false, SeqCst);
     publish_to(&streams, topic, own[0], &["block"]);
-    peaks.until(&streams, &["streams.blocked", "streams.block.duration_ms"]);
+    peaks.wait_for_nonzero(&streams, &["streams.blocked", "streams.block.duration_ms"]);
     go.store(true, SeqCst);
     publish_to(&streams, topic, own[1], &["stop"]);
-    peaks.until(&streams, &["streams.stopped"]);
-    expect("the block to end", || {
+    peaks.wait_for_nonzero(&streams, &["streams.stopped"]);
+    wait_until("the block to end", || {
         values(&streams, "streams.blocked")
             .values()
             .all(|n| *n == 0.0)
     });
     assert!(consumer.pause_partition(own[0]));
-    peaks.until(&streams, &["streams.paused"]);
+    peaks.wait_for_nonzero(&streams, &["streams.paused"]);
     assert!(consumer.resume_partition(own[0]));
-    expect("the pause to end", || {
+    wait_until("the pause to end", || {
         values(&streams, "streams.paused")
             .values()
             .all(|n| *n == 0.0)
@@ -271,7 +271,7 @@ fn consuming(peaks: &mut Peaks) {
     let key = format!("re:p:{{{topic}}}:c");
     server.command(&["SET", &key, "no hash"]).unwrap();
     publish_to(&streams, topic, own[0], &["fine"]);
-    peaks.until(&streams, &["streams.positions.flush_failures"]);
+    peaks.wait_for_nonzero(&streams, &["streams.positions.flush_failures"]);
     server.command(&["DEL", &key]).unwrap();
 }
 
@@ -296,19 +296,22 @@ fn letters(peaks: &mut Peaks) {
     server.command(&raw).unwrap();
     let parking = |name: &str, age| {
         let never = AtomicBool::new(false);
-        let builder = streams.consumer(topic).name(name).park(0);
-        let builder = builder.dead_letters(1000, age);
-        let consumer = builder.shared(move |m: &Message<'_>| obey(m, &never));
+        let builder = streams.consumer(topic).name(name).dead_letter_after(0);
+        let builder = builder.dead_letter_retention(1000, age);
+        let consumer = builder.shared(move |m: &Message<'_>| scripted_handler(m, &never));
         consumer.start().unwrap()
     };
     let _forgetful = parking("d", ms(1000));
-    parking("c", HOUR).drain(PATIENCE).unwrap();
+    parking("c", HOUR).drain(WAIT_TIMEOUT).unwrap();
     let letters = streams.admin().dead_letters(topic, "c");
     let all = letters.page(None, 10).unwrap().letters;
     assert_eq!(all.len(), 2);
     // Approximate trimming removes whole nodes of 100 entries.
     publish_to(&streams, "m-many", 0, &["park"; 250]);
-    let many = streams.consumer("m-many").name("c").dead_letters(1, HOUR);
+    let many = streams
+        .consumer("m-many")
+        .name("c")
+        .dead_letter_retention(1, HOUR);
     let many = many.shared(|_| Err(LedgerDown).or_dead_letter());
     let _many = many.start().unwrap();
     for letter in &all {
@@ -325,7 +328,7 @@ fn letters(peaks: &mut Peaks) {
         "streams.dead.trimmed",
         "streams.dead.displaced",
     ];
-    peaks.until(&streams, &known);
+    peaks.wait_for_nonzero(&streams, &known);
 }
 
 fn queueing(peaks: &mut Peaks) {
@@ -341,17 +344,17 @@ fn queueing(peaks: &mut Peaks) {
             begun.push(());
             match m.body() {
                 b"fails" if m.attempt() == 1 => Err(LedgerDown)?,
-                _ => obey(m, &go),
+                _ => scripted_handler(m, &go),
             }
         }
     };
     let builder = worker(&streams, topic).persist_interval(SHORT);
-    let builder = builder.retry(3).retry_pauses(ms(20), ms(20));
+    let builder = builder.retry(3).retry_delays(ms(20), ms(20));
     let consumer = builder.claim_interval(ms(100)).shared(handle);
     let _consumer = consumer.start().unwrap();
     publish_to(&streams, topic, 0, &["fails"]);
     begun.wait_for(2);
-    peaks.until(&streams, &["streams.retried", "streams.acked"]);
+    peaks.wait_for_nonzero(&streams, &["streams.retried", "streams.acked"]);
     let id = publish_to(&streams, topic, 0, &["wait"])[0].to_string();
     begun.wait_for(3);
     // These stay unread while the handler is blocked.
@@ -362,14 +365,14 @@ fn queueing(peaks: &mut Peaks) {
         "streams.pending.most_deliveries",
         "streams.unread",
     ];
-    peaks.until(&streams, &sampled);
+    peaks.wait_for_nonzero(&streams, &sampled);
     let claim = ["XCLAIM", &stream(topic, 0), "c", "tool", "0", &id];
     server.command(&claim).unwrap();
     go.store(true, SeqCst);
-    peaks.until(&streams, &["streams.late"]);
+    peaks.wait_for_nonzero(&streams, &["streams.late"]);
 }
 
-fn losing(peaks: &mut Peaks) {
+fn gaps(peaks: &mut Peaks) {
     let server = server();
     for (topic, counted) in [("m-counted", true), ("m-uncounted", false)] {
         let streams = open(&server.url(), topic, 1);
@@ -396,7 +399,7 @@ fn losing(peaks: &mut Peaks) {
         } else {
             &["streams.gaps.untold"]
         };
-        peaks.until(&streams, known);
+        peaks.wait_for_nonzero(&streams, known);
     }
     let settings = settings(&server.url(), "m-missing", 1).sample_interval(ms(1000));
     let streams = Streams::open(settings).unwrap();
@@ -404,16 +407,16 @@ fn losing(peaks: &mut Peaks) {
     let builder = streams.consumer("m-missing").name("c").block(SHORT);
     let builder = builder.shared(|_: &Message<'_>| Err(LedgerDown).or_block());
     let consumer = builder.start().unwrap();
-    expect("the lane to block", || {
+    wait_until("the lane to block", || {
         consumer.partitions()[0].state == LaneState::Blocked
     });
     publish_to(&streams, "m-missing", 0, &["1", "2", "3"]);
     let trim = ["XTRIM", &stream("m-missing", 0), "MAXLEN", "1"];
     server.command(&trim).unwrap();
-    peaks.until(&streams, &["streams.missing"]);
+    peaks.wait_for_nonzero(&streams, &["streams.missing"]);
 }
 
-fn contesting(peaks: &mut Peaks) {
+fn conflicts(peaks: &mut Peaks) {
     let server = server();
     let topic = "m-contest";
     let both = ["m-a", "m-b"].map(|pod| {
@@ -424,7 +427,7 @@ fn contesting(peaks: &mut Peaks) {
         let consumer = recording(builder, &Seen::default()).start().unwrap();
         (streams, consumer)
     });
-    peaks.until(&both[0].0, &["streams.partitions.contested"]);
+    peaks.wait_for_nonzero(&both[0].0, &["streams.partitions.contested"]);
 }
 
 fn trimming(peaks: &mut Peaks) {
@@ -440,11 +443,11 @@ fn trimming(peaks: &mut Peaks) {
     let seen = Seen::default();
     publish_to(&streams, topic, 0, &["first"]);
     let consumer = recording(streams.consumer(topic).name("c"), &seen);
-    consumer.start().unwrap().drain(PATIENCE).unwrap();
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     publish(&streams, topic, 0..200);
     let _publisher = streams.publisher(topic).unwrap();
     let late = recording(streams.consumer(topic).name("late"), &seen);
-    late.start().unwrap().drain(PATIENCE).unwrap();
+    late.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     let known = [
         "streams.trimmed",
         "streams.trimmed.before.start",
@@ -452,12 +455,12 @@ fn trimming(peaks: &mut Peaks) {
         "streams.trimmed.unread",
         "streams.clamp.released",
     ];
-    let until = std::time::Instant::now() + 3 * PATIENCE;
+    let until = std::time::Instant::now() + 3 * WAIT_TIMEOUT;
     while !known.iter().all(|n| peaks.is_seen(n)) && std::time::Instant::now() < until {
-        peaks.look(&streams.metrics());
+        peaks.observe(&streams.metrics());
         thread::sleep(ms(20));
     }
-    peaks.until(&streams, &known);
+    peaks.wait_for_nonzero(&streams, &known);
 }
 
 #[test]
@@ -468,8 +471,8 @@ fn every_metric_becomes_nonzero() {
     consuming(&mut peaks);
     letters(&mut peaks);
     queueing(&mut peaks);
-    losing(&mut peaks);
-    contesting(&mut peaks);
+    gaps(&mut peaks);
+    conflicts(&mut peaks);
     trimming(&mut peaks);
     let names = Metrics::instruments().map(|i| i.name);
     let unseen: Vec<_> = names.filter(|name| !peaks.is_seen(name)).collect();
@@ -485,12 +488,12 @@ fn busy_gauge_grows_while_handler_is_stuck() {
     let go = Arc::new(AtomicBool::new(false));
     let handle = {
         let go = Arc::clone(&go);
-        move |m: &Message<'_>| obey(m, &go)
+        move |m: &Message<'_>| scripted_handler(m, &go)
     };
-    let over = Over(&go);
+    let stop_guard = StopOnDrop(&go);
     let consumer = streams.consumer(topic).name("c").block(SHORT);
     let consumer = consumer.shared(handle).start().unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     publish_to(&streams, topic, 0, &["wait"]);
     publish_to(&streams, topic, 1, &["stop"]);
     let of = |name: &str, partition: &str| {
@@ -498,13 +501,13 @@ fn busy_gauge_grows_while_handler_is_stuck() {
         values(&streams, name).get(&labels).copied()
     };
     let busy = |partition: &str| of("streams.handler.busy_ms", partition).unwrap();
-    expect("the call", || busy("0") > 0.0);
+    wait_until("the call", || busy("0") > 0.0);
     let first = busy("0");
-    expect("the gauge to grow", || busy("0") > first);
-    expect("the stop", || of("streams.stopped", "1") == Some(1.0));
+    wait_until("the gauge to grow", || busy("0") > first);
+    wait_until("the stop", || of("streams.stopped", "1") == Some(1.0));
     assert_eq!((busy("1"), of("streams.stopped", "0")), (0.0, Some(0.0)));
-    drop(over);
-    expect("the call to end", || busy("0") == 0.0);
+    drop(stop_guard);
+    wait_until("the call to end", || busy("0") == 0.0);
     assert_eq!(of("streams.consumed", "0"), Some(1.0));
     consumer.stop();
     // A normal stop removes a lane's series. A lane stopped by an error keeps them until the handle
@@ -536,7 +539,7 @@ fn released_partition_has_no_series() {
         all.map(|labels| labels[1].clone()).collect()
     };
     let first = join("m-first");
-    expect("series for both partitions", || {
+    wait_until("series for both partitions", || {
         partitions(&first.0) == ["0", "1"]
     });
     let batches = |streams: &Streams| {
@@ -551,9 +554,9 @@ fn released_partition_has_no_series() {
     };
     publish_to(&first.0, topic, 0, &["a"]);
     publish_to(&first.0, topic, 1, &["a"]);
-    expect("both messages", || batches(&first.0) == 2.0);
+    wait_until("both messages", || batches(&first.0) == 2.0);
     let second = join("m-second");
-    expect("one partition per instance", || {
+    wait_until("one partition per instance", || {
         partitions(&first.0).len() == 1 && partitions(&second.0).len() == 1
     });
     assert_ne!(partitions(&first.0), partitions(&second.0));
@@ -563,7 +566,7 @@ fn released_partition_has_no_series() {
         "consumer-level series survive a rebalance"
     );
     drop(second);
-    expect("series for both partitions", || {
+    wait_until("series for both partitions", || {
         partitions(&first.0) == ["0", "1"]
     });
     assert_eq!(batches(&first.0), 2.0);
@@ -610,13 +613,13 @@ fn label_cardinality_is_bounded() {
         let all: Vec<_> = all.collect();
         let all = all
             .iter()
-            .map(|[key, of_type, body]| Outgoing::new(of_type, body).key(key));
+            .map(|[key, of_type, body]| Record::new(of_type, body).key(key));
         let stored = publisher.publish_batch(&all.collect::<Vec<_>>());
         assert!(stored.iter().all(Result::is_ok));
     };
     let done = |n: f64| {
         let sum = |name| values(&streams, name).values().sum::<f64>();
-        expect("all to be handled", || {
+        wait_until("all to be handled", || {
             sum("streams.consumed") + sum("streams.skipped") == 2.0 * n
         });
     };
@@ -638,13 +641,13 @@ fn label_cardinality_is_bounded() {
     publish(100..1000);
     done(10_000.0);
     let known = || streams.ownership().iter().map(|o| o.members.len()).max();
-    expect("the members to be seen", || known() > Some(1000));
+    wait_until("the members to be seen", || known() > Some(1000));
     assert_eq!(labels(), before);
     // Dropped consumers leave no series.
     for n in 0..20 {
         let name = format!("passing-{n}");
-        let passing = streams.consumer(topic).name(&*name).max_partitions(1);
-        drop(recording(passing, &Seen::default()).start().unwrap());
+        let temporary = streams.consumer(topic).name(&*name).max_partitions(1);
+        drop(recording(temporary, &Seen::default()).start().unwrap());
     }
     assert_eq!(labels(), before);
 
@@ -659,7 +662,7 @@ fn label_cardinality_is_bounded() {
     assert_eq!(others.len(), 200 * 3, "two partitions each, and the topic");
     let drop_them = "for _, key in ipairs(redis.call('KEYS', '*{dropped-*}*')) do redis.call('UNLINK', key) end";
     server.command(&["EVAL", drop_them, "0"]).unwrap();
-    expect("the series of deleted topics to be removed", || {
+    wait_until("the series of deleted topics to be removed", || {
         labels() == before
     });
     drop((ordered, queue));

@@ -9,12 +9,12 @@ use std::{
 };
 
 use streamlane::{
-    testing::{Answer, Aof, Fault, PrivateServer, Relay, Reply, Stub, Way},
+    testing::{Aof, Direction, Fault, PrivateServer, Relay, Reply, Stub, StubResponse},
     *,
 };
 
 use crate::{
-    publishing::{entries, failed, length},
+    publishing::{assert_publish_fails, entries, length},
     support::*,
 };
 
@@ -90,7 +90,7 @@ fn duplicate_publish_returns_first_id() {
     assert_eq!(text(&server, &["GET", marker]), first.id.to_string());
     let left = server.command(&["PTTL", marker]).unwrap().int().unwrap();
     assert!(left > 3_000_000 && left <= 3_600_000, "{left}");
-    let status = streams.published().remove(0);
+    let status = streams.publish_stats().remove(0);
     let counted = (
         status.stored.iter().sum::<u64>(),
         status.repeated,
@@ -137,10 +137,10 @@ fn script_is_sent_only_after_noscript() {
 #[test]
 fn keyless_message_is_routed_by_dedupe_id() {
     let server = server();
-    for (topic, together) in [("together", true), ("spread", false)] {
+    for (topic, colocated) in [("together", true), ("spread", false)] {
         let layout = TopicSettings::default()
             .partitions(4)
-            .co_locate_partitions(together);
+            .co_locate_partitions(colocated);
         let settings = settings(&server.url(), topic, 4).with_topic(topic, layout);
         let streams = Streams::open(settings).unwrap();
         // Round-robin routing would send the repeats to different partitions.
@@ -153,11 +153,11 @@ fn keyless_message_is_routed_by_dedupe_id() {
                     .dedupe(&id, HOUR)
                     .publish()
                     .unwrap();
-                let batch = [Outgoing::new("T", "B").dedupe(&id, HOUR)];
+                let batch = [Record::new("T", "B").dedupe(&id, HOUR)];
                 publisher.publish_batch(&batch).remove(0).unwrap();
             }
         }
-        let tag = if together {
+        let tag = if colocated {
             format!("{{{topic}}}")
         } else {
             topic.into()
@@ -179,7 +179,7 @@ fn keyless_message_is_routed_by_dedupe_id() {
         for marker in markers.items().iter().filter(of_topic) {
             let id = text(&server, &["GET", &marker.text()]);
             let tag = marker.text().split(['{', '}']).nth(1).unwrap().to_owned();
-            if together {
+            if colocated {
                 assert_eq!(tag, topic);
             } else {
                 let range = server.command(&["XRANGE", &tag, &id, &id]).unwrap();
@@ -200,15 +200,15 @@ fn resend_after_lost_reply_appends_once() {
     let publisher = open(&relay.url(), "orders", 1).publisher("orders").unwrap();
     // Open the batch connection, which dedupe publishes also use.
     publisher
-        .publish_batch(&[Outgoing::new("T", "first").key("k")])
+        .publish_batch(&[Record::new("T", "first").key("k")])
         .remove(0)
         .unwrap();
-    relay.fault_existing(Way::Replies, Fault::Swallow);
+    relay.fault_existing(Direction::Replies, Fault::Swallow);
     let once = |p: &Publisher| p.message("T", "lost").key("k").dedupe("id", HOUR).publish();
     let other = publisher.clone();
     let lost = thread::spawn(move || once(&other));
     // The first EVALSHA fails with NOSCRIPT, and that reply is lost.
-    expect("the script to be tried", || {
+    wait_until("the script to be tried", || {
         calls(&server, "evalsha").0 == 1
     });
     relay.close();
@@ -219,7 +219,7 @@ fn resend_after_lost_reply_appends_once() {
         "the NOSCRIPT attempt stored nothing"
     );
 
-    relay.fault_existing(Way::Replies, Fault::Swallow);
+    relay.fault_existing(Direction::Replies, Fault::Swallow);
     let other = publisher.clone();
     let again = |p: &Publisher| {
         p.message("T", "again")
@@ -228,7 +228,7 @@ fn resend_after_lost_reply_appends_once() {
             .publish()
     };
     let lost = thread::spawn(move || again(&other));
-    expect("the message to be stored", || {
+    wait_until("the message to be stored", || {
         length(&server, "orders", 0) == 3
     });
     relay.close();
@@ -271,15 +271,15 @@ fn marker_outlives_deleted_entry_until_ttl() {
     );
     assert_eq!(length(&server, "orders", 0), 0);
     text(&server, &["PEXPIRE", "re:once:{orders}:id", "1"]);
-    expect("the marker to expire", || {
+    wait_until("the marker to expire", || {
         server
             .command(&["EXISTS", "re:once:{orders}:id"])
             .unwrap()
             .int()
             == Some(0)
     });
-    let anew = once(Duration::from_micros(1500));
-    assert!(!anew.repeated && anew.id > first.id);
+    let after_expiry = once(Duration::from_micros(1500));
+    assert!(!after_expiry.repeated && after_expiry.id > first.id);
     assert_eq!(length(&server, "orders", 0), 1);
 }
 
@@ -296,16 +296,16 @@ fn batch_reports_duplicates_per_message() {
         .unwrap();
     text(&server, &["SCRIPT", "FLUSH"]);
     let batch = [
-        Outgoing::new("T", "plain"),
-        Outgoing::new("T", "a").dedupe("a", HOUR),
-        Outgoing::new("T", "b").dedupe("b", HOUR),
-        Outgoing::new("T", "none").dedupe("", HOUR),
-        Outgoing::new("T", "b").dedupe("b", HOUR),
-        Outgoing::new("T", "c").dedupe("c", HOUR),
+        Record::new("T", "plain"),
+        Record::new("T", "a").dedupe("a", HOUR),
+        Record::new("T", "b").dedupe("b", HOUR),
+        Record::new("T", "none").dedupe("", HOUR),
+        Record::new("T", "b").dedupe("b", HOUR),
+        Record::new("T", "c").dedupe("c", HOUR),
     ];
-    let mut results: Vec<Result<Published>> = Vec::new();
+    let mut results: Vec<Result<PublishAck>> = Vec::new();
     publisher.publish_batch_into(&batch, &mut results);
-    let e = failed(
+    let e = assert_publish_fails(
         results.remove(3).map(StreamId::from),
         ErrorKind::Argument,
         Outcome::NotApplied,
@@ -321,12 +321,12 @@ fn batch_reports_duplicates_per_message() {
     let ids: Vec<_> = (0..1500).map(|n| n.to_string()).collect();
     let many: Vec<_> = ids
         .iter()
-        .map(|id| Outgoing::new("T", id).dedupe(id, HOUR))
+        .map(|id| Record::new("T", id).dedupe(id, HOUR))
         .collect();
     let mut dedicated = publisher.dedicated();
     let [mut once, mut twice] = [Vec::new(), Vec::new()];
-    dedicated.publish_batch_into::<Published>(&many, &mut once);
-    dedicated.publish_batch_into::<Published>(&many, &mut twice);
+    dedicated.publish_batch_into::<PublishAck>(&many, &mut once);
+    dedicated.publish_batch_into::<PublishAck>(&many, &mut twice);
     for (a, b) in once.into_iter().zip(twice) {
         let (a, b) = (a.unwrap(), b.unwrap());
         assert!(!a.repeated && b.repeated && a.id == b.id);
@@ -336,11 +336,11 @@ fn batch_reports_duplicates_per_message() {
 
 #[test]
 fn dedupe_id_is_binary_safe_and_validated() {
-    let stub = Stub::start(|_, _| Answer::Usual).unwrap();
+    let stub = Stub::start(|_, _| StubResponse::Default).unwrap();
     let publisher = open(&stub.url(), "orders", 1).publisher("orders").unwrap();
     let once = |id: &[u8], ttl| {
         let result = publisher.message("T", "B").dedupe(id, ttl).publish();
-        failed(
+        assert_publish_fails(
             result.map(StreamId::from),
             ErrorKind::Argument,
             Outcome::NotApplied,
@@ -384,8 +384,8 @@ fn buffered_and_transactional_apis_reject_dedupe_id() {
     let outbox = streams.outbox("orders").unwrap();
     let state = streams.state_store("orders").unwrap();
     let mut transaction = outbox.transaction();
-    transaction = transaction.publish(Outgoing::new("T", "B").dedupe("id", HOUR));
-    let event = Outgoing::new("T", "B").dedupe("id", HOUR);
+    transaction = transaction.publish(Record::new("T", "B").dedupe("id", HOUR));
+    let event = Record::new("T", "B").dedupe("id", HOUR);
     let buffered = streams.buffered("orders").unwrap();
     for e in [
         transaction.commit().unwrap_err(),
@@ -439,14 +439,14 @@ fn acl_denial_stores_nothing_and_lists_required_permissions() {
             .publisher("orders")
             .unwrap();
         let result = publisher.message("T", "B").dedupe("id", HOUR).publish();
-        let e = failed(
+        let e = assert_publish_fails(
             result.map(StreamId::from),
             ErrorKind::Server,
             Outcome::NotApplied,
         );
         assert_eq!(
-            e.server_class(),
-            Some(ServerClass::NoPermission),
+            e.server_error_kind(),
+            Some(ServerErrorKind::NoPermission),
             "{forbidden}: {e}"
         );
         let grant = "+eval +evalsha +get +set +xadd +del ~re:once:*";
@@ -531,7 +531,11 @@ fn rejected_publish_can_be_retried_with_same_dedupe_id() {
     text(&server, &["DEL", stream]);
     text(&server, &["SET", stream, "no stream"]);
     let e = once("wrong").unwrap_err();
-    assert_eq!(e.server_class(), Some(ServerClass::WrongType), "{e}");
+    assert_eq!(
+        e.server_error_kind(),
+        Some(ServerErrorKind::WrongType),
+        "{e}"
+    );
     text(&server, &["DEL", stream]);
     for id in ["exhausted", "wrong"] {
         assert!(!once(id).unwrap().repeated, "{id}");
@@ -546,14 +550,14 @@ fn invalid_marker_is_reported_and_not_overwritten() {
         .unwrap();
     text(&server, &["SET", "re:once:{orders}:id", "hello"]);
     let batch = [
-        Outgoing::new("T", "a").dedupe("id", HOUR),
-        Outgoing::new("T", "b"),
+        Record::new("T", "a").dedupe("id", HOUR),
+        Record::new("T", "b"),
     ];
     let mut results = publisher.publish_batch(&batch);
     results.remove(1).unwrap();
     let alone = publisher.message("T", "B").dedupe("id", HOUR).publish();
     for result in [results.remove(0), alone.map(StreamId::from)] {
-        let e = failed(result, ErrorKind::Config, Outcome::NotApplied);
+        let e = assert_publish_fails(result, ErrorKind::Config, Outcome::NotApplied);
         assert!(e.to_string().contains("marker"), "{e}");
     }
     assert_eq!(text(&server, &["GET", "re:once:{orders}:id"]), "hello");
@@ -563,13 +567,13 @@ fn invalid_marker_is_reported_and_not_overwritten() {
 #[test]
 fn retries_across_server_kills_store_one_copy() {
     const EACH: u32 = 120;
-    listen_to_the_log();
+    capture_logs();
     let builder = PrivateServer::builder().aof(Aof::Always);
     let server = builder.start().unwrap();
     let layout = settings(&server.url(), "orders", 2).publish_timeout(Duration::from_millis(500));
     let streams = Streams::open(layout).unwrap();
     let publisher = streams.publisher("orders").unwrap();
-    let over = &AtomicBool::new(false);
+    let stop_flag = &AtomicBool::new(false);
     let stored: Vec<BTreeMap<String, StreamId>> = thread::scope(|s| {
         let threads: Vec<_> = (0..2)
             .map(|t| {
@@ -580,7 +584,7 @@ fn retries_across_server_kills_store_one_copy() {
                         let id = format!("{t}-{n}");
                         let once = || publisher.message("T", &id).dedupe(&id, HOUR).publish();
                         let mut done = None;
-                        expect("a message to be stored", || {
+                        wait_until("a message to be stored", || {
                             done = once().ok();
                             done.is_some()
                         });
@@ -594,10 +598,11 @@ fn retries_across_server_kills_store_one_copy() {
             let server = &server;
             move || {
                 let mut kills = 0;
-                while kills < 3 || !over.load(Relaxed) && kills < 6 {
+                while kills < 3 || !stop_flag.load(Relaxed) && kills < 6 {
                     let before = length(server, "orders", 0);
-                    let moved = || over.load(Relaxed) || length(server, "orders", 0) > before + 5;
-                    expect("some messages", moved);
+                    let moved =
+                        || stop_flag.load(Relaxed) || length(server, "orders", 0) > before + 5;
+                    wait_until("some messages", moved);
                     server.kill();
                     server.restart().unwrap();
                     kills += 1;
@@ -605,7 +610,7 @@ fn retries_across_server_kills_store_one_copy() {
             }
         });
         let stored = threads.into_iter().map(|t| t.join().unwrap()).collect();
-        over.store(true, Relaxed);
+        stop_flag.store(true, Relaxed);
         killer.join().unwrap();
         stored
     });
@@ -616,10 +621,10 @@ fn retries_across_server_kills_store_one_copy() {
             assert_eq!(twice, None, "{} is there twice", fields[1]);
         }
     }
-    let told: BTreeMap<_, _> = stored
+    let acknowledged: BTreeMap<_, _> = stored
         .into_iter()
         .flatten()
         .map(|(body, id)| (body, id.to_string()))
         .collect();
-    assert_eq!(found, told);
+    assert_eq!(found, acknowledged);
 }

@@ -16,10 +16,10 @@ use streamlane::{
 use crate::{sockets::ms, support::*};
 
 /// Documented time limit for recovery once the server is reachable.
-const RESUME: Duration = Duration::from_secs(5);
+const RECOVERY_LIMIT: Duration = Duration::from_secs(5);
 
 fn durable() -> PrivateServer {
-    listen_to_the_log();
+    capture_logs();
     let server = PrivateServer::builder().tcp().aof(Aof::Always);
     server.start().unwrap()
 }
@@ -27,19 +27,25 @@ fn durable() -> PrivateServer {
 /// Asserts that each partition processes a new message within the recovery limit, counted from
 /// `up`.
 #[track_caller]
-fn resumes(publisher: &Publisher, partitions: u32, seen: &Seen<String>, tag: &str, up: Instant) {
+fn assert_resumes(
+    publisher: &Publisher,
+    partitions: u32,
+    seen: &Seen<String>,
+    tag: &str,
+    up: Instant,
+) {
     for p in 0..partitions {
         let body = format!("{tag}-{p}");
-        expect("a message to be stored", || {
+        wait_until("a message to be stored", || {
             let draft = publisher.message("T", &body).partition(p);
             draft.publish().is_ok()
         });
     }
-    expect("each partition to be read again", || {
+    wait_until("each partition to be read again", || {
         let seen = seen.all();
         (0..partitions).all(|p| seen.contains(&format!("{tag}-{p}")))
     });
-    assert!(up.elapsed() <= RESUME, "{tag}: {:?}", up.elapsed());
+    assert!(up.elapsed() <= RECOVERY_LIMIT, "{tag}: {:?}", up.elapsed());
 }
 
 #[test]
@@ -63,7 +69,7 @@ fn lanes_resume_after_crash_in_any_state() {
         })
         .start()
         .unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     let publisher = streams.publisher("crash").unwrap();
     let down = |streams: &Streams| streams.health().rule == Rule::ConnectionDown;
     let mut stored = 0;
@@ -73,7 +79,7 @@ fn lanes_resume_after_crash_in_any_state() {
             0 => {}
             1 => {
                 publisher.publish("k", "T", "slow").unwrap();
-                expect("the handler to be called", || {
+                wait_until("the handler to be called", || {
                     entered.all().contains(&"slow".into())
                 });
             }
@@ -87,7 +93,7 @@ fn lanes_resume_after_crash_in_any_state() {
             // Crash again during the reconnect backoff.
             3 => {
                 server.kill();
-                expect("the outage to be seen", || down(&streams));
+                wait_until("the outage to be seen", || down(&streams));
                 server.restart().unwrap();
             }
             // Stay down for longer than the read timeout.
@@ -97,13 +103,13 @@ fn lanes_resume_after_crash_in_any_state() {
             }
         }
         server.kill();
-        expect("the outage to be seen", || down(&streams));
+        wait_until("the outage to be seen", || down(&streams));
         server.restart().unwrap();
         let tag = format!("round{round}");
-        resumes(&publisher, 4, &seen, &tag, Instant::now());
+        assert_resumes(&publisher, 4, &seen, &tag, Instant::now());
     }
     assert_eq!(lane_threads("crash").0, 4);
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     let seen = seen.all();
     // Messages processed since the last flush may be redelivered.
     assert!(seen.iter().filter(|b| *b == "many").count() >= stored);
@@ -122,26 +128,26 @@ fn lanes_resume_after_crash_in_any_state() {
 fn long_outage_limits_logs_cpu_and_reconnects() {
     let server = durable();
     let relay = Relay::to(&server).unwrap();
-    let place = relay.addr().to_string();
+    let address = relay.addr().to_string();
     // An earlier test may have logged the same port.
-    let of_others = logged(&[&place]).len();
+    let earlier_lines = logged(&[&address]).len();
     let settings = settings(&relay.url(), "long", 16).publish_timeout(ms(300));
     let streams = Streams::open(settings).unwrap();
     let seen = Seen::default();
     let consumer = recording(streams.consumer("long").name("c"), &seen)
         .start()
         .unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     let publisher = streams.publisher("long").unwrap();
     publisher.publish("k", "T", "first").unwrap();
     seen.wait_for(1);
 
-    let over = AtomicBool::new(false);
+    let stop_flag = AtomicBool::new(false);
     thread::scope(|s| {
-        let end = Over(&over);
+        let end = StopOnDrop(&stop_flag);
         let hammering = s.spawn(|| {
             let mut last = None;
-            while !over.load(Relaxed) {
+            while !stop_flag.load(Relaxed) {
                 match publisher.publish("k", "T", "during") {
                     Ok(_) => {}
                     Err(e) => last = Some(e),
@@ -175,7 +181,7 @@ fn long_outage_limits_logs_cpu_and_reconnects() {
             assert!(text.contains(word), "{word} is not in: {text}");
         }
     });
-    let mut lines = logged(&[&place]).split_off(of_others);
+    let mut lines = logged(&[&address]).split_off(earlier_lines);
     lines.retain(|l| !l.starts_with("DEBUG"));
     for p in 0..16 {
         let of = format!("topic=long partition={p} ");
@@ -184,13 +190,13 @@ fn long_outage_limits_logs_cpu_and_reconnects() {
     }
     // Four more lines: server address, outage, positions and leases.
     assert!(lines.len() <= 16 + 4, "{lines:#?}");
-    assert!(streams.health().description.contains(&place));
+    assert!(streams.health().description.contains(&address));
 
     server.restart().unwrap();
-    resumes(&publisher, 16, &seen, "after", Instant::now());
-    let mut told = logged(&[&place]).split_off(of_others);
-    told.retain(|l| l.contains("event=server_reconnected"));
-    assert_eq!(told.len(), 1, "{told:?}");
+    assert_resumes(&publisher, 16, &seen, "after", Instant::now());
+    let mut recovery_logs = logged(&[&address]).split_off(earlier_lines);
+    recovery_logs.retain(|l| l.contains("event=server_reconnected"));
+    assert_eq!(recovery_logs.len(), 1, "{recovery_logs:?}");
 }
 
 #[test]
@@ -202,7 +208,7 @@ fn health_reports_outage_for_consumers_and_publishers() {
     let consumer = recording(consumer.block(block).read_slack(slack), &Seen::default())
         .start()
         .unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     // Use a second address so that the two clients share no circuit breaker. The publish timeout
     // itself must mark the outage, since a failed reconnect would take twice as long.
     let url = format!("redis://127.0.0.1:{}", server.port());
@@ -211,42 +217,46 @@ fn health_reports_outage_for_consumers_and_publishers() {
     let publisher = writes.publisher("health").unwrap();
     publisher.publish("k", "T", "first").unwrap();
 
-    let over = AtomicBool::new(false);
+    let stop_flag = AtomicBool::new(false);
     thread::scope(|s| {
-        let _end = Over(&over);
+        let _end = StopOnDrop(&stop_flag);
         s.spawn(|| {
-            while !over.load(Relaxed) {
+            while !stop_flag.load(Relaxed) {
                 let _ = publisher.publish("k", "T", "more");
                 thread::sleep(ms(5));
             }
         });
         for kind in ["hangs", "is dead"] {
-            for (who, streams) in [("reader", &reads), ("publisher", &writes)] {
-                expect(who, || streams.health().status == Status::Healthy);
+            for (role, streams) in [("reader", &reads), ("publisher", &writes)] {
+                wait_until(role, || streams.health().status == Status::Healthy);
             }
             match kind {
                 "hangs" => server.pause().unwrap(),
                 _ => server.kill(),
             }
             let began = Instant::now();
-            for (who, streams) in [("reader", &reads), ("publisher", &writes)] {
-                expect(who, || streams.health().rule == Rule::ConnectionDown);
+            for (role, streams) in [("reader", &reads), ("publisher", &writes)] {
+                wait_until(role, || streams.health().rule == Rule::ConnectionDown);
                 let took = began.elapsed();
-                assert!(took < block + slack + ms(1000), "{kind}, {who}: {took:?}");
+                assert!(took < block + slack + ms(1000), "{kind}, {role}: {took:?}");
                 let health = streams.health();
                 assert_eq!(health.status, Status::Unhealthy);
                 assert!(!health.description.is_empty());
             }
             let all = |state| consumer.partitions().iter().all(|p| p.state == state);
-            expect("all lanes to disconnect", || all(LaneState::Disconnected));
+            wait_until("all lanes to disconnect", || all(LaneState::Disconnected));
             match kind {
                 "hangs" => server.resume().unwrap(),
                 _ => server.restart().unwrap(),
             }
             let up = Instant::now();
-            for (who, streams) in [("reader", &reads), ("publisher", &writes)] {
-                expect(who, || streams.health().status == Status::Healthy);
-                assert!(up.elapsed() < RESUME, "{kind}, {who}: {:?}", up.elapsed());
+            for (role, streams) in [("reader", &reads), ("publisher", &writes)] {
+                wait_until(role, || streams.health().status == Status::Healthy);
+                assert!(
+                    up.elapsed() < RECOVERY_LIMIT,
+                    "{kind}, {role}: {:?}",
+                    up.elapsed()
+                );
             }
         }
     });
@@ -261,7 +271,7 @@ fn publish_survives_outage_shorter_than_timeout() {
     server.kill();
     thread::scope(|s| {
         let publishing = s.spawn(|| publisher.publish("k", "T", "during"));
-        expect("the outage to be seen", || {
+        wait_until("the outage to be seen", || {
             streams.health().rule == Rule::ConnectionDown
         });
         server.restart().unwrap();
@@ -280,7 +290,7 @@ fn clients_wait_for_loading_server() {
     let consumer = recording(streams.consumer("loading").name("early"), &seen)
         .start()
         .unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     server.command(&["DEBUG", "POPULATE", "5000"]).unwrap();
     server.command(&["SAVE"]).unwrap();
     let slowly = ["--key-load-delay", "1000"];
@@ -288,7 +298,7 @@ fn clients_wait_for_loading_server() {
     server.restart_with(&[slowly, events].concat()).unwrap();
     let (began, dials) = (Instant::now(), relay.accepted());
 
-    expect("health to report LOADING", || {
+    wait_until("health to report LOADING", || {
         let health = streams.health();
         health.rule == Rule::ConnectionDown && health.description.contains("LOADING")
     });
@@ -297,10 +307,10 @@ fn clients_wait_for_loading_server() {
         .connect_timeout(ms(300));
     let e = Streams::open(impatient).unwrap_err();
     assert_eq!(
-        (e.kind(), e.server_class(), e.server_code()),
+        (e.kind(), e.server_error_kind(), e.server_code()),
         (
             ErrorKind::Connect,
-            Some(ServerClass::Loading),
+            Some(ServerErrorKind::Loading),
             Some("LOADING")
         )
     );
@@ -312,7 +322,7 @@ fn clients_wait_for_loading_server() {
         let loaded = s.spawn(|| {
             let loading = || server.command(&["PING"]).is_err();
             assert!(loading(), "loading finished too early for this test");
-            expect("the data to be loaded", || !loading());
+            wait_until("the data to be loaded", || !loading());
             let (dials, took) = (relay.accepted() - dials, began.elapsed());
             // One per lost connection, one per connection on recovery, and one per second between.
             assert!(dials <= 3 + 4 + took.as_secs(), "{dials} in {took:?}");
@@ -325,9 +335,9 @@ fn clients_wait_for_loading_server() {
             .unwrap();
         let publisher = streams.publisher("loading").unwrap();
         let up = loaded.join().unwrap();
-        resumes(&publisher, 2, &seen, "loaded", up);
+        assert_resumes(&publisher, 2, &seen, "loaded", up);
         late_seen.wait_for(2);
-        assert!(up.elapsed() < RESUME, "{:?}", up.elapsed());
+        assert!(up.elapsed() < RECOVERY_LIMIT, "{:?}", up.elapsed());
         for p in late.partitions().iter().chain(&consumer.partitions()) {
             assert_eq!((p.failures, p.state), (0, LaneState::Running));
         }
@@ -347,7 +357,7 @@ fn temporary_demotion_causes_no_busy_loop_or_log_flood() {
     let consumer = recording(streams.consumer("role").name("c"), &seen)
         .start()
         .unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     let publisher = streams.publisher("role").unwrap();
     publisher.publish("k", "T", "first").unwrap();
 
@@ -359,25 +369,25 @@ fn temporary_demotion_causes_no_busy_loop_or_log_flood() {
     }
     let (used, took) = (lane_threads("role").1.saturating_sub(used), began.elapsed());
     assert!(used < took.mul_f64(0.02), "{used:?} in {took:?}");
-    let place = server.socket_path();
+    let address = server.socket_path();
     for e in &errors {
-        let told = (e.server_class(), e.server_code(), e.outcome());
+        let actual = (e.server_error_kind(), e.server_code(), e.outcome());
         let readonly = (
-            Some(ServerClass::ReadOnly),
+            Some(ServerErrorKind::ReadOnly),
             Some("READONLY"),
             Outcome::NotApplied,
         );
-        assert_eq!(told, readonly, "{e}");
+        assert_eq!(actual, readonly, "{e}");
         assert!(
-            e.is_retryable() && e.to_string().contains(place.to_str().unwrap()),
+            e.is_retryable() && e.to_string().contains(address.to_str().unwrap()),
             "{e}"
         );
     }
-    expect("health to report the outage", || {
+    wait_until("health to report the outage", || {
         streams.health().rule == Rule::ConnectionDown
     });
     server.command(&["REPLICAOF", "NO", "ONE"]).unwrap();
-    resumes(&publisher, 2, &seen, "back", Instant::now());
+    assert_resumes(&publisher, 2, &seen, "back", Instant::now());
     assert!(!seen.all().contains(&"refused".into()));
     for p in 0..2 {
         let lines = warned(&format!("topic=role partition={p} "));
@@ -386,7 +396,7 @@ fn temporary_demotion_causes_no_busy_loop_or_log_flood() {
 }
 
 /// Counts the sockets to `port` that are in `CLOSE_WAIT`.
-fn left_behind(port: u16) -> usize {
+fn close_wait_sockets(port: u16) -> usize {
     let table = fs::read_to_string("/proc/self/net/tcp").unwrap();
     let (to, close_wait) = (format!(":{port:04X}"), "08");
     let columns = table
@@ -410,24 +420,24 @@ fn repeated_disconnects_leak_no_sockets_or_threads() {
     publisher.publish("", "T", "first").unwrap();
     let all = || connections(&server, "glitch").len();
     // Four lanes, the flusher, the lease thread and the publisher.
-    expect("all seven connections", || all() == 7);
-    running(&consumer); // A disconnect during startup logs a different message.
+    wait_until("all seven connections", || all() == 7);
+    wait_until_running(&consumer); // A disconnect during startup logs a different message.
     for _ in 0..60 {
         server
             .command(&["CLIENT", "KILL", "TYPE", "normal"])
             .unwrap();
-        expect("publishing to resume", || {
+        wait_until("publishing to resume", || {
             publisher.publish("", "T", "more").is_ok()
         });
     }
-    resumes(&publisher, 4, &seen, "after", Instant::now());
-    expect("all seven connections", || all() == 7);
+    assert_resumes(&publisher, 4, &seen, "after", Instant::now());
+    wait_until("all seven connections", || all() == 7);
     assert_eq!(lane_threads("glitch").0, 4);
     let read = "read on re:s:{glitch}:0 at 127.0.0.1:";
     for line in warned("topic=glitch partition=0 ") {
         assert!(line.contains(read) && !line.contains("applied"), "{line}");
     }
-    expect("no dead socket", || left_behind(server.port()) == 0);
+    wait_until("no dead socket", || close_wait_sockets(server.port()) == 0);
     for p in 0..4 {
         let lines = warned(&format!("topic=glitch partition={p} "));
         assert!(lines.len() <= 1, "{lines:?}");

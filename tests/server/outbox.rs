@@ -13,7 +13,7 @@ use std::{
 };
 
 use streamlane::{
-    testing::{self, Answer, Fault, PrivateServer, Relay, Stub, Way},
+    testing::{self, Direction, Fault, PrivateServer, Relay, Stub, StubResponse},
     *,
 };
 
@@ -37,16 +37,16 @@ fn set_version(outbox: &Outbox, version: u64) -> Transaction<'_> {
     outbox
         .transaction()
         .command(Command::new("HSET").key(STATE).arg("version").arg(version))
-        .publish(Outgoing::new("Set", "B").key("o1"))
+        .publish(Record::new("Set", "B").key("o1"))
 }
 
 #[track_caller]
-fn done(commit: Result<Commit>) -> Committed {
+fn unwrap_committed(commit: Result<CommitResult>) -> Committed {
     commit.unwrap().committed().expect("the conditions hold")
 }
 
 #[track_caller]
-fn refused(commit: Result<Commit>, kind: ErrorKind, outcome: Outcome) -> Error {
+fn assert_fails(commit: Result<CommitResult>, kind: ErrorKind, outcome: Outcome) -> Error {
     let e = commit.unwrap_err();
     assert_eq!((e.kind(), e.outcome()), (kind, outcome), "{e}");
     assert!(e.key().is_some() && e.endpoint().is_some(), "{e}");
@@ -55,7 +55,7 @@ fn refused(commit: Result<Commit>, kind: ErrorKind, outcome: Outcome) -> Error {
 
 /// Asserts that [`set_version`] had no effect.
 #[track_caller]
-fn nothing(server: &PrivateServer) {
+fn assert_not_applied(server: &PrivateServer) {
     assert_eq!(text(server, &["EXISTS", STATE]), "0");
     assert_eq!(length(server, "orders", 0), 0);
 }
@@ -68,12 +68,12 @@ fn commit_applies_commands_and_messages_and_returns_replies() {
     let key = outbox.state_key("o1").unwrap();
     assert_eq!(key, STATE);
     let message = || {
-        Outgoing::new("OrderPaid", "naïve\0日本")
+        Record::new("OrderPaid", "naïve\0日本")
             .key("o1")
             .correlation_id("c")
             .header("n", "v")
     };
-    let committed = done(
+    let committed = unwrap_committed(
         outbox
             .transaction()
             .command(
@@ -87,7 +87,7 @@ fn commit_applies_commands_and_messages_and_returns_replies() {
             .command(Command::new("HINCRBY").key(&key).arg("n").arg(-7))
             .command(Command::new("HGETALL").key(&key))
             .publish(message())
-            .publish(Outgoing::new("T", "0").partition(3))
+            .publish(Record::new("T", "0").partition(3))
             .commit(),
     );
     let text = |t: &str| Reply::Text(t.into());
@@ -104,13 +104,13 @@ fn commit_applies_commands_and_messages_and_returns_replies() {
     let all: Vec<_> = (0..4).flat_map(|p| entries(&server, "orders", p)).collect();
     let (explicit, stored): (Vec<_>, Vec<_>) = all.iter().partition(|(_, f)| f[1] == "0");
     assert_eq!(explicit[0].0, committed.ids[1].to_string());
-    let [(first, ours), (second, theirs)] = &stored[..] else {
+    let [(first, ours), (second, direct)] = &stored[..] else {
         panic!("{stored:?}");
     };
-    assert_eq!(ours, theirs);
+    assert_eq!(ours, direct);
     assert_eq!(*first, committed.ids[0].to_string());
     assert_eq!(*second, published[0].as_ref().unwrap().to_string());
-    let counts = &streams.published()[0];
+    let counts = &streams.publish_stats()[0];
     assert_eq!(counts.stored.iter().sum::<u64>(), 3);
     assert_eq!((counts.refused, counts.unknown), (0, 0));
 }
@@ -174,9 +174,13 @@ fn commit_requires_all_conditions() {
         for condition in conditions {
             t = t.when(condition);
         }
-        let commit = t.publish(Outgoing::new("T", "B")).commit().unwrap();
+        let commit = t.publish(Record::new("T", "B")).commit().unwrap();
         stored += i64::from(holds);
-        assert_eq!(matches!(commit, Commit::Committed(_)), holds, "{shown}");
+        assert_eq!(
+            matches!(commit, CommitResult::Committed(_)),
+            holds,
+            "{shown}"
+        );
         assert_eq!(length(&server, "orders", 0), stored, "{shown}");
         assert_eq!(text(&server, &["HGET", STATE, "count"]), stored.to_string());
     }
@@ -185,7 +189,7 @@ fn commit_requires_all_conditions() {
         1,
         "the connection is reused"
     );
-    let counts = &streams.published()[0];
+    let counts = &streams.publish_stats()[0];
     assert_eq!(
         (counts.refused, counts.unknown),
         (0, 0),
@@ -194,10 +198,10 @@ fn commit_requires_all_conditions() {
 }
 
 /// Starts a stub server with an existing topic. The closure handles all other commands.
-fn answering(mut answer: impl FnMut(&[Vec<u8>]) -> Answer + Send + 'static) -> Stub {
+fn topic_stub(mut answer: impl FnMut(&[Vec<u8>]) -> StubResponse + Send + 'static) -> Stub {
     Stub::start(move |args, _| match &args[0][..] {
-        b"HMGET" => Answer::Reply(one_partition(args)),
-        b"EXISTS" => Answer::Reply(testing::Reply::Int((args.len() == 2).into())),
+        b"HMGET" => StubResponse::Reply(one_partition(args)),
+        b"EXISTS" => StubResponse::Reply(testing::Reply::Int((args.len() == 2).into())),
         _ => answer(args),
     })
     .unwrap()
@@ -205,13 +209,13 @@ fn answering(mut answer: impl FnMut(&[Vec<u8>]) -> Answer + Send + 'static) -> S
 
 #[test]
 fn invalid_transaction_is_rejected_before_sending() {
-    let stub = answering(|_| Answer::Usual);
+    let stub = topic_stub(|_| StubResponse::Default);
     let streams = open(&stub.url(), "orders", 1);
     let outbox = streams.outbox("orders").unwrap();
-    let message = || Outgoing::new("T", "B");
+    let message = || Record::new("T", "B");
     let with = |c: Command| outbox.transaction().command(c).publish(message());
     let when = |c: Condition| outbox.transaction().when(c).publish(message());
-    for (transaction, said) in [
+    for (transaction, expected) in [
         (outbox.transaction(), vec!["at least one message"]),
         (
             with(Command::new("SET").key("re:{other}:state:1").arg(1)),
@@ -238,17 +242,17 @@ fn invalid_transaction_is_rejected_before_sending() {
         ),
     ] {
         let shown = format!("{transaction:?}");
-        let e = refused(
+        let e = assert_fails(
             transaction.commit(),
             ErrorKind::Argument,
             Outcome::NotApplied,
         );
-        for text in said {
+        for text in expected {
             assert!(e.to_string().contains(text), "{text} in {e} for {shown}");
         }
     }
     assert_eq!(stub.count("HMGET"), 0, "nothing is sent");
-    refused(
+    assert_fails(
         outbox
             .transaction()
             .publish(message().partition(1))
@@ -258,8 +262,8 @@ fn invalid_transaction_is_rejected_before_sending() {
     );
     let small = settings(&stub.url(), "orders", 1).max_message_bytes(10);
     let small = Streams::open(small).unwrap().outbox("orders").unwrap();
-    let large = Outgoing::new("T", "more than ten bytes");
-    refused(
+    let large = Record::new("T", "more than ten bytes");
+    assert_fails(
         small.transaction().publish(large).commit(),
         ErrorKind::TooLarge,
         Outcome::NotApplied,
@@ -268,7 +272,11 @@ fn invalid_transaction_is_rejected_before_sending() {
         assert_eq!(stub.count(name), 0, "{name}");
     }
     assert!(outbox.state_key(" ").is_err());
-    assert_eq!(streams.published()[0].refused, 9, "messages are counted");
+    assert_eq!(
+        streams.publish_stats()[0].refused,
+        9,
+        "messages are counted"
+    );
 }
 
 #[test]
@@ -279,23 +287,23 @@ fn non_colocated_transaction_is_limited_to_one_partition() {
         .co_locate_partitions(false);
     let settings = settings(&server.url(), "x", 1).with_topic("orders", topic);
     let outbox = Streams::open(settings).unwrap().outbox("orders").unwrap();
-    let to = |p: u32| Outgoing::new("T", "B").partition(p);
+    let to = |p: u32| Record::new("T", "B").partition(p);
     let two = outbox.transaction().publish(to(0)).publish(to(1));
-    let e = refused(two.commit(), ErrorKind::Argument, Outcome::NotApplied);
+    let e = assert_fails(two.commit(), ErrorKind::Argument, Outcome::NotApplied);
     assert!(e.to_string().contains("CoLocatePartitions=false"), "{e}");
     let key = outbox.state_key("o1").unwrap();
     let elsewhere = outbox
         .transaction()
         .command(Command::new("SET").key(&key).arg(1))
         .publish(to(0));
-    let e = refused(elsewhere.commit(), ErrorKind::Argument, Outcome::NotApplied);
+    let e = assert_fails(elsewhere.commit(), ErrorKind::Argument, Outcome::NotApplied);
     assert!(e.to_string().contains("re:s:orders:0"), "{e}");
-    let committed = done(
+    let committed = unwrap_committed(
         outbox
             .transaction()
             .command(Command::new("SET").key("{re:s:orders:2}:mine").arg(1))
             .publish(to(2))
-            .publish(Outgoing::new("T", "keyless ones follow"))
+            .publish(Record::new("T", "keyless ones follow"))
             .commit(),
     );
     assert_eq!(committed.ids.len(), 2);
@@ -317,11 +325,11 @@ fn concurrent_write_fails_condition() {
     let commit = set_version(&outbox, 2)
         .when(Condition::check(read, interfere))
         .commit();
-    assert_eq!(commit.unwrap(), Commit::ConditionFailed);
+    assert_eq!(commit.unwrap(), CommitResult::ConditionFailed);
     assert_eq!(text(&server, &["HGET", STATE, "version"]), "1");
     assert_eq!(length(&server, "orders", 0), 0);
     let unchanged = Condition::hash_equal(STATE, "version", 1);
-    done(set_version(&outbox, 2).when(unchanged).commit());
+    unwrap_committed(set_version(&outbox, 2).when(unchanged).commit());
     assert_eq!(connections(&server, "streams-outbox").len(), 1);
 }
 
@@ -348,7 +356,7 @@ fn shared_outbox_loses_no_updates() {
                             .commit()
                             .unwrap();
                         seen += 1;
-                        if next != Commit::ConditionFailed {
+                        if next != CommitResult::ConditionFailed {
                             break;
                         }
                     }
@@ -368,13 +376,13 @@ fn shared_outbox_loses_no_updates() {
 fn reader_never_sees_partial_transaction() {
     let server = server();
     let outbox = outbox(&server.url());
-    let over = AtomicBool::new(false);
+    let stop_flag = AtomicBool::new(false);
     let key = outbox.state_key("count").unwrap();
     thread::scope(|s| {
         let observer = s.spawn(|| {
             let mut client = server.client().unwrap();
-            let mut looks = 0;
-            while !over.load(Relaxed) {
+            let mut reads = 0;
+            while !stop_flag.load(Relaxed) {
                 client.command(&["MULTI"]).unwrap();
                 client.command(&["GET", &key]).unwrap();
                 client.command(&["XLEN", "re:s:{orders}:0"]).unwrap();
@@ -383,21 +391,21 @@ fn reader_never_sees_partial_transaction() {
                     panic!("{seen:?}")
                 };
                 assert_eq!(count.int().unwrap_or(0), len.int().unwrap());
-                looks += 1;
+                reads += 1;
             }
-            looks
+            reads
         });
-        let end = Over(&over);
+        let end = StopOnDrop(&stop_flag);
         for n in 0..300 {
             let add = Command::new("INCR").key(&key);
             let mut t = outbox
                 .transaction()
                 .command(add)
-                .publish(Outgoing::new("T", "B"));
+                .publish(Record::new("T", "B"));
             if n > 0 {
                 t = t.when(Condition::string_equal(&key, n));
             }
-            done(t.commit());
+            unwrap_committed(t.commit());
         }
         drop(end);
         assert!(observer.join().unwrap() > 0);
@@ -409,7 +417,7 @@ fn reader_never_sees_partial_transaction() {
 fn acl_denial_applies_nothing_and_names_command() {
     let server = server();
 
-    for (denied, operation, said) in [
+    for (denied, operation, expected) in [
         ("-multi", "MULTI: ", "multi"),
         ("-watch", "WATCH: ", "watch"),
         ("-hget", "HGET: ", "hget"),
@@ -436,16 +444,20 @@ fn acl_denial_applies_nothing_and_names_command() {
         let t = set_version(&outbox, 1)
             .command(Command::new("HDEL").key(STATE).arg("old"))
             .when(Condition::hash_not_equal(STATE, "version", 1));
-        let e = refused(t.commit(), ErrorKind::Server, Outcome::NotApplied);
-        assert_eq!(e.server_class(), Some(ServerClass::NoPermission), "{e}");
+        let e = assert_fails(t.commit(), ErrorKind::Server, Outcome::NotApplied);
+        assert_eq!(
+            e.server_error_kind(),
+            Some(ServerErrorKind::NoPermission),
+            "{e}"
+        );
         assert!(!e.is_retryable(), "{e}");
-        assert!(e.to_string().contains(said), "{e}");
+        assert!(e.to_string().contains(expected), "{e}");
         assert!(
             e.to_string().contains(operation),
             "{e} should contain {operation}"
         );
-        nothing(&server);
-        assert_eq!(streams.published()[0].refused, 1);
+        assert_not_applied(&server);
+        assert_eq!(streams.publish_stats()[0].refused, 1);
     }
 }
 
@@ -453,14 +465,18 @@ fn acl_denial_applies_nothing_and_names_command() {
 fn oom_rejects_whole_transaction() {
     let server = server();
     let outbox = outbox(&server.url());
-    done(set_version(&outbox, 1).commit());
+    unwrap_committed(set_version(&outbox, 1).commit());
     server
         .command(&["CONFIG", "SET", "maxmemory", "1"])
         .unwrap();
     for _ in 0..2 {
         let t = set_version(&outbox, 2).when(Condition::hash_equal(STATE, "version", 1));
-        let e = refused(t.commit(), ErrorKind::Server, Outcome::NotApplied);
-        assert_eq!(e.server_class(), Some(ServerClass::OutOfMemory), "{e}");
+        let e = assert_fails(t.commit(), ErrorKind::Server, Outcome::NotApplied);
+        assert_eq!(
+            e.server_error_kind(),
+            Some(ServerErrorKind::OutOfMemory),
+            "{e}"
+        );
         assert!(e.is_retryable(), "{e}");
         assert!(
             e.to_string().contains("command 0 of the transaction, HSET"),
@@ -472,7 +488,7 @@ fn oom_rejects_whole_transaction() {
     server
         .command(&["CONFIG", "SET", "maxmemory", "0"])
         .unwrap();
-    done(
+    unwrap_committed(
         set_version(&outbox, 2)
             .when(Condition::hash_equal(STATE, "version", 1))
             .commit(),
@@ -485,10 +501,10 @@ fn runtime_error_in_exec_reports_partial_failure() {
     let server = server();
     let streams = open(&server.url(), "orders", 1);
     let outbox = streams.outbox("orders").unwrap();
-    done(
+    unwrap_committed(
         outbox
             .transaction()
-            .publish(Outgoing::new("T", "first"))
+            .publish(Record::new("T", "first"))
             .commit(),
     );
     server.command(&["SET", STATE, "a string"]).unwrap();
@@ -496,14 +512,14 @@ fn runtime_error_in_exec_reports_partial_failure() {
         .transaction()
         .command(Command::new("INCR").key("{orders}n"))
         .command(Command::new("HSET").key(STATE).arg("a").arg("secret"))
-        .publish(Outgoing::new("T", "1"))
-        .publish(Outgoing::new("T", "2"));
-    let e = refused(t.commit(), ErrorKind::Server, Outcome::Applied);
-    assert_eq!(e.server_class(), Some(ServerClass::WrongType));
+        .publish(Record::new("T", "1"))
+        .publish(Record::new("T", "2"));
+    let e = assert_fails(t.commit(), ErrorKind::Server, Outcome::Applied);
+    assert_eq!(e.server_error_kind(), Some(ServerErrorKind::WrongType));
     assert_eq!((e.server_code(), e.key()), (Some("WRONGTYPE"), Some(STATE)));
     assert!(!e.is_retryable(), "{e}");
     let stored = entries(&server, "orders", 0);
-    let partly = e.partly_failed().unwrap();
+    let partly = e.partial_failure().unwrap();
     assert_eq!(partly.command, 1);
     let ids: Vec<_> = partly
         .published
@@ -511,7 +527,7 @@ fn runtime_error_in_exec_reports_partial_failure() {
         .map(|id| id.unwrap().to_string())
         .collect();
     assert_eq!(ids, [&*stored[1].0, &*stored[2].0]);
-    for said in [
+    for expected in [
         "command 1",
         "HSET",
         "WRONGTYPE",
@@ -519,7 +535,7 @@ fn runtime_error_in_exec_reports_partial_failure() {
         &*ids[1],
         "applied",
     ] {
-        assert!(e.to_string().contains(said), "{said} in {e}");
+        assert!(e.to_string().contains(expected), "{expected} in {e}");
     }
     assert!(!format!("{e} {e:?}").contains("secret"));
 
@@ -528,20 +544,17 @@ fn runtime_error_in_exec_reports_partial_failure() {
         .command(&["SET", "re:s:{orders}:0", "a string"])
         .unwrap();
     let t = set_version(&outbox, 1).command(Command::new("DEL").key(STATE));
-    let e = refused(t.commit(), ErrorKind::Server, Outcome::Applied);
-    assert_eq!(e.partly_failed().unwrap().command, 0);
-    assert_eq!(e.partly_failed().unwrap().published, [None]);
-    let alone = outbox
-        .transaction()
-        .publish(Outgoing::new("T", "B"))
-        .commit();
-    let e = refused(alone, ErrorKind::Server, Outcome::NotApplied);
+    let e = assert_fails(t.commit(), ErrorKind::Server, Outcome::Applied);
+    assert_eq!(e.partial_failure().unwrap().command, 0);
+    assert_eq!(e.partial_failure().unwrap().published, [None]);
+    let alone = outbox.transaction().publish(Record::new("T", "B")).commit();
+    let e = assert_fails(alone, ErrorKind::Server, Outcome::NotApplied);
     assert!(
-        e.partly_failed().is_none() && e.key() == Some("re:s:{orders}:0"),
+        e.partial_failure().is_none() && e.key() == Some("re:s:{orders}:0"),
         "{e}"
     );
 
-    let counts = &streams.published()[0];
+    let counts = &streams.publish_stats()[0];
     assert_eq!(
         (counts.stored[0], counts.refused, counts.unknown),
         (3, 2, 0)
@@ -549,16 +562,16 @@ fn runtime_error_in_exec_reports_partial_failure() {
     // A condition on a key of the wrong type fails before any write.
     server.command(&["SET", STATE, "a string"]).unwrap();
     let t = set_version(&outbox, 1).when(Condition::hash_equal(STATE, "a", 1));
-    let e = refused(t.commit(), ErrorKind::Server, Outcome::NotApplied);
+    let e = assert_fails(t.commit(), ErrorKind::Server, Outcome::NotApplied);
     assert_eq!(
-        (e.server_class(), e.key()),
-        (Some(ServerClass::WrongType), Some(STATE))
+        (e.server_error_kind(), e.key()),
+        (Some(ServerErrorKind::WrongType), Some(STATE))
     );
     assert_eq!(connections(&server, "streams-outbox").len(), 1);
 }
 
 /// Returns an always-true condition that runs `act` between the two round trips.
-fn between(act: impl Fn() + Send + Sync + 'static) -> Condition {
+fn between_round_trips(act: impl Fn() + Send + Sync + 'static) -> Condition {
     Condition::check(Command::new("EXISTS").key(STATE), move |_| {
         act();
         true
@@ -570,18 +583,13 @@ fn disconnect_before_exec_reports_not_applied() {
     let server = server();
     let relay = Arc::new(Relay::to(&server).unwrap());
     let outbox = outbox(&relay.url());
-    done(
-        outbox
-            .transaction()
-            .publish(Outgoing::new("T", "B"))
-            .commit(),
-    );
+    unwrap_committed(outbox.transaction().publish(Record::new("T", "B")).commit());
     let r = Arc::clone(&relay);
-    let cut = between(move || {
+    let cut = between_round_trips(move || {
         r.close();
-        expect("the relay to have closed", || r.open() == 0);
+        wait_until("the relay to have closed", || r.open() == 0);
     });
-    let e = refused(
+    let e = assert_fails(
         set_version(&outbox, 1).when(cut).commit(),
         ErrorKind::Io,
         Outcome::NotApplied,
@@ -590,10 +598,10 @@ fn disconnect_before_exec_reports_not_applied() {
     assert_eq!(text(&server, &["EXISTS", STATE]), "0");
     assert_eq!(length(&server, "orders", 0), 1);
     // The next commit reconnects.
-    done(set_version(&outbox, 1).commit());
+    unwrap_committed(set_version(&outbox, 1).commit());
     // A disconnect while idle causes no error.
     relay.reset();
-    done(set_version(&outbox, 2).commit());
+    unwrap_committed(set_version(&outbox, 2).commit());
 }
 
 #[test]
@@ -604,23 +612,18 @@ fn lost_exec_reply_reports_unknown() {
         Streams::open(settings(&relay.url(), "orders", 1).publish_timeout(Duration::from_secs(2)))
             .unwrap();
     let outbox = streams.outbox("orders").unwrap();
-    done(
-        outbox
-            .transaction()
-            .publish(Outgoing::new("T", "B"))
-            .commit(),
-    );
+    unwrap_committed(outbox.transaction().publish(Record::new("T", "B")).commit());
     let r = Arc::clone(&relay);
-    let mute = between(move || r.fault_existing(Way::Replies, Fault::Swallow));
+    let mute = between_round_trips(move || r.fault_existing(Direction::Replies, Fault::Swallow));
     let lost = thread::scope(|s| {
         let call = s.spawn(|| set_version(&outbox, 1).when(mute).commit());
-        expect("the transaction to be applied", || {
+        wait_until("the transaction to be applied", || {
             length(&server, "orders", 0) == 2
         });
         relay.close();
         call.join().unwrap()
     });
-    refused(lost, ErrorKind::Io, Outcome::Unknown);
+    assert_fails(lost, ErrorKind::Io, Outcome::Unknown);
     assert_eq!(
         text(&server, &["HGET", STATE, "version"]),
         "1",
@@ -629,35 +632,33 @@ fn lost_exec_reply_reports_unknown() {
 
     // A delayed reply.
     let r = Arc::clone(&relay);
-    let mute = between(move || r.fault_existing(Way::Replies, Fault::BlackHole));
+    let mute = between_round_trips(move || r.fault_existing(Direction::Replies, Fault::BlackHole));
     let start = Instant::now();
-    let e = refused(
+    let e = assert_fails(
         set_version(&outbox, 2).when(mute).commit(),
         ErrorKind::Timeout,
         Outcome::Unknown,
     );
-    assert!(start.elapsed() < Duration::from_secs(2) + PATIENCE, "{e}");
+    assert!(
+        start.elapsed() < Duration::from_secs(2) + WAIT_TIMEOUT,
+        "{e}"
+    );
     relay.heal();
     // The late reply must not be matched to the next request.
-    let after = done(
-        outbox
-            .transaction()
-            .publish(Outgoing::new("T", "B"))
-            .commit(),
-    );
+    let after = unwrap_committed(outbox.transaction().publish(Record::new("T", "B")).commit());
     let stored = entries(&server, "orders", 0);
     assert_eq!(stored[stored.len() - 1].0, after.ids[0].to_string());
-    assert_eq!(streams.published()[0].unknown, 2);
+    assert_eq!(streams.publish_stats()[0].unknown, 2);
 }
 
 /// Commits a transaction that writes `n` to both the state and a message.
-fn number(outbox: &Outbox, n: u64) -> Result<Commit> {
+fn commit_number(outbox: &Outbox, n: u64) -> Result<CommitResult> {
     let body = n.to_string();
     let set = Command::new("HSET").key(STATE).arg(n).arg("");
     let t = outbox
         .transaction()
         .when(Condition::hash_not_exists(STATE, n));
-    t.command(set).publish(Outgoing::new("T", &body)).commit()
+    t.command(set).publish(Record::new("T", &body)).commit()
 }
 
 /// The numbers in the state and those in messages, sorted.
@@ -675,13 +676,13 @@ fn numbers(server: &PrivateServer) -> [Vec<u64>; 2] {
 
 /// Asserts that the state and the stream match each other and the reported outcomes.
 #[track_caller]
-fn as_told(server: &PrivateServer, told: &[(u64, Result<Commit>)]) {
+fn assert_matches_outcomes(server: &PrivateServer, outcomes: &[(u64, Result<CommitResult>)]) {
     let [state, messages] = numbers(server);
     assert_eq!(state, messages);
-    for (n, commit) in told {
+    for (n, commit) in outcomes {
         let there = state.contains(n);
         match commit {
-            Ok(commit) => assert_eq!(there, *commit != Commit::ConditionFailed, "{n}"),
+            Ok(commit) => assert_eq!(there, *commit != CommitResult::ConditionFailed, "{n}"),
             Err(e) if e.outcome() == Outcome::NotApplied => assert!(!there, "{n}: {e}"),
             Err(e) => assert_eq!(e.outcome(), Outcome::Unknown, "{n}: {e}"),
         }
@@ -693,25 +694,25 @@ fn disconnect_at_any_byte_keeps_state_and_stream_consistent() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let outbox = outbox(&relay.url());
-    let mut told = vec![];
+    let mut outcomes = vec![];
     let (mut kinds, mut n) = ([0; 3], 0);
-    for way in [Way::Requests, Way::Replies] {
+    for direction in [Direction::Requests, Direction::Replies] {
         for bytes in (0..400).step_by(3) {
             n += 1;
-            told.push((n, number(&outbox, n)));
-            relay.fault_existing(way, Fault::CutAfter(bytes));
+            outcomes.push((n, commit_number(&outbox, n)));
+            relay.fault_existing(direction, Fault::CutAfter(bytes));
             n += 1;
-            let cut = number(&outbox, n);
+            let cut = commit_number(&outbox, n);
             kinds[match &cut {
                 Ok(_) => 0,
                 Err(e) if e.outcome() == Outcome::NotApplied => 1,
                 Err(_) => 2,
             }] += 1;
-            told.push((n, cut));
-            relay.fault_existing(way, Fault::Pass);
+            outcomes.push((n, cut));
+            relay.fault_existing(direction, Fault::Pass);
         }
     }
-    as_told(&server, &told);
+    assert_matches_outcomes(&server, &outcomes);
     let [committed, _, unknown] = kinds;
     assert!(committed > 10 && unknown > 10, "{kinds:?}");
 }
@@ -723,32 +724,34 @@ fn server_kill_keeps_state_and_stream_consistent() {
         .start()
         .unwrap();
     let streams = open(&server.url(), "orders", 1);
-    number(&streams.outbox("orders").unwrap(), 0)
+    commit_number(&streams.outbox("orders").unwrap(), 0)
         .unwrap()
         .committed()
         .unwrap();
-    let over = AtomicBool::new(false);
-    let told: Vec<_> = thread::scope(|s| {
-        let end = Over(&over);
+    let stop_flag = AtomicBool::new(false);
+    let outcomes: Vec<_> = thread::scope(|s| {
+        let end = StopOnDrop(&stop_flag);
         let writers: Vec<_> = (1..=3)
             .map(|w| {
-                let (outbox, over) = (streams.outbox("orders").unwrap(), &over);
+                let (outbox, stop_flag) = (streams.outbox("orders").unwrap(), &stop_flag);
                 s.spawn(move || {
-                    let numbers = (w * 1_000_000..).take_while(|_| !over.load(Relaxed));
-                    numbers.map(|n| (n, number(&outbox, n))).collect::<Vec<_>>()
+                    let numbers = (w * 1_000_000..).take_while(|_| !stop_flag.load(Relaxed));
+                    numbers
+                        .map(|n| (n, commit_number(&outbox, n)))
+                        .collect::<Vec<_>>()
                 })
             })
             .collect();
         for _ in 0..3 {
             let before = length(&server, "orders", 0);
-            expect("more to be written", || {
+            wait_until("more to be written", || {
                 length(&server, "orders", 0) > before + 20
             });
             server.kill();
             server.restart().unwrap();
         }
         let before = length(&server, "orders", 0);
-        expect("commits to resume", || {
+        wait_until("commits to resume", || {
             length(&server, "orders", 0) > before
         });
         drop(end);
@@ -757,38 +760,42 @@ fn server_kill_keeps_state_and_stream_consistent() {
             .flat_map(|w| w.join().unwrap())
             .collect()
     });
-    as_told(&server, &told);
+    assert_matches_outcomes(&server, &outcomes);
 }
 
 #[test]
 fn readonly_error_closes_connection() {
     let server = server();
     let outbox = outbox(&server.url());
-    done(set_version(&outbox, 1).commit());
+    unwrap_committed(set_version(&outbox, 1).commit());
     server.command(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
-    let e = refused(
+    let e = assert_fails(
         set_version(&outbox, 2).commit(),
         ErrorKind::Server,
         Outcome::NotApplied,
     );
-    assert_eq!(e.server_class(), Some(ServerClass::ReadOnly), "{e}");
+    assert_eq!(
+        e.server_error_kind(),
+        Some(ServerErrorKind::ReadOnly),
+        "{e}"
+    );
     assert!(e.is_retryable(), "{e}");
-    expect("the connection to be gone", || {
+    wait_until("the connection to be gone", || {
         connections(&server, "streams-outbox").is_empty()
     });
     server.command(&["REPLICAOF", "NO", "ONE"]).unwrap();
-    done(set_version(&outbox, 2).commit());
+    unwrap_committed(set_version(&outbox, 2).commit());
     assert_eq!(length(&server, "orders", 0), 2);
 }
 
 #[test]
 fn disconnect_on_multi_is_retried_once() {
-    let stub = answering(|args| match &args[0][..] {
-        b"MULTI" => Answer::Close,
-        _ => Answer::Usual,
+    let stub = topic_stub(|args| match &args[0][..] {
+        b"MULTI" => StubResponse::Close,
+        _ => StubResponse::Default,
     });
     let outbox = outbox(&stub.url());
-    refused(
+    assert_fails(
         set_version(&outbox, 1).commit(),
         ErrorKind::Io,
         Outcome::NotApplied,
@@ -802,15 +809,15 @@ fn disconnect_on_multi_is_retried_once() {
 #[test]
 fn missing_queued_reply_reports_unknown() {
     use testing::Reply::{Int, Status};
-    let stub = answering(|args| match &args[0][..] {
-        b"MULTI" => Answer::Reply(Status("OK".into())),
+    let stub = topic_stub(|args| match &args[0][..] {
+        b"MULTI" => StubResponse::Reply(Status("OK".into())),
         // Simulates a proxy that drops the MULTI state.
-        b"HSET" => Answer::Reply(Int(1)),
-        b"XADD" => Answer::Reply(testing::Reply::bulk("1-1")),
-        _ => Answer::Usual,
+        b"HSET" => StubResponse::Reply(Int(1)),
+        b"XADD" => StubResponse::Reply(testing::Reply::bulk("1-1")),
+        _ => StubResponse::Default,
     });
     let outbox = outbox(&stub.url());
-    let e = refused(
+    let e = assert_fails(
         set_version(&outbox, 1).commit(),
         ErrorKind::Protocol,
         Outcome::Unknown,
@@ -822,13 +829,13 @@ fn missing_queued_reply_reports_unknown() {
 fn panicking_condition_applies_nothing_and_closes_connection() {
     let server = server();
     let outbox = outbox(&server.url());
-    let t = set_version(&outbox, 1).when(between(|| panic!("on purpose")));
+    let t = set_version(&outbox, 1).when(between_round_trips(|| panic!("on purpose")));
     assert!(catch_unwind(AssertUnwindSafe(|| t.commit())).is_err());
     assert_eq!(text(&server, &["EXISTS", STATE]), "0");
-    expect("the connection to be gone", || {
+    wait_until("the connection to be gone", || {
         connections(&server, "streams-outbox").is_empty()
     });
-    done(set_version(&outbox, 1).commit());
+    unwrap_committed(set_version(&outbox, 1).commit());
 }
 
 #[test]
@@ -842,31 +849,31 @@ fn waiting_for_connection_respects_timeout() {
     let (enter, entered) = mpsc::channel();
     let (leave, left) = mpsc::channel::<()>();
     let left = std::sync::Mutex::new(left);
-    let hold = between(move || {
+    let hold = between_round_trips(move || {
         enter.send(()).unwrap();
         let _ = left.lock().unwrap().recv();
     });
     thread::scope(|s| {
         let slow = s.spawn(|| set_version(&outbox, 1).when(hold).commit());
         entered.recv().unwrap();
-        let e = refused(
+        let e = assert_fails(
             set_version(&outbox, 2).commit(),
             ErrorKind::Timeout,
             Outcome::NotApplied,
         );
         assert!(e.to_string().contains("other callers"), "{e}");
         // Each outbox has its own connection.
-        done(
+        unwrap_committed(
             streams
                 .outbox("orders")
                 .unwrap()
                 .transaction()
-                .publish(Outgoing::new("T", "B"))
+                .publish(Record::new("T", "B"))
                 .commit(),
         );
         drop(leave);
         // The first caller has also exceeded its deadline.
-        refused(
+        assert_fails(
             slow.join().unwrap(),
             ErrorKind::Timeout,
             Outcome::NotApplied,

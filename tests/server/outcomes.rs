@@ -7,12 +7,12 @@ use std::{
 };
 
 use streamlane::{
-    testing::{Answer, Fault, PrivateServer, Relay, Reply, Way},
+    testing::{Direction, Fault, PrivateServer, Relay, Reply, StubResponse},
     *,
 };
 
 use crate::{
-    publishing::{answering, entries, failed, length, open_with_timeout, writers},
+    publishing::{assert_publish_fails, entries, length, open_with_timeout, writers, xadd_stub},
     support::*,
 };
 
@@ -20,7 +20,7 @@ use crate::{
 const MARGIN: Duration = Duration::from_secs(5);
 
 /// Returns the clients whose last command was `XADD`.
-fn writing(server: &PrivateServer) -> Vec<String> {
+fn xadd_clients(server: &PrivateServer) -> Vec<String> {
     let list = server.command(&["CLIENT", "LIST"]).unwrap().text();
     let ids = list.lines().filter(|l| l.contains("cmd=xadd"));
     ids.filter_map(|l| l.split(' ').next())
@@ -30,12 +30,12 @@ fn writing(server: &PrivateServer) -> Vec<String> {
 
 #[test]
 fn batch_reconnects_after_readonly() {
-    let stub = answering(|_| Answer::Reply(Reply::Error("READONLY You can't write".into())));
+    let stub = xadd_stub(|_| StubResponse::Reply(Reply::Error("READONLY You can't write".into())));
     let publisher = open(&stub.url(), "orders", 1).publisher("orders").unwrap();
     for round in 1..=2 {
-        for result in publisher.publish_batch(&vec![Outgoing::new("T", "B"); 3]) {
-            let e = failed(result, ErrorKind::Server, Outcome::NotApplied);
-            assert_eq!(e.server_class(), Some(ServerClass::ReadOnly));
+        for result in publisher.publish_batch(&vec![Record::new("T", "B"); 3]) {
+            let e = assert_publish_fails(result, ErrorKind::Server, Outcome::NotApplied);
+            assert_eq!(e.server_error_kind(), Some(ServerErrorKind::ReadOnly));
         }
         assert_eq!(writers(&stub).len(), round, "each batch reconnects");
     }
@@ -47,14 +47,14 @@ fn lost_reply_reports_unknown_and_is_not_resent() {
     let relay = Relay::to(&server).unwrap();
     let publisher = open(&relay.url(), "orders", 1).publisher("orders").unwrap();
     publisher.publish("k", "T", "first").unwrap();
-    relay.fault_existing(Way::Replies, Fault::Swallow);
+    relay.fault_existing(Direction::Replies, Fault::Swallow);
     let other = publisher.clone();
     let lost = thread::spawn(move || other.publish("k", "T", "lost"));
-    expect("the message to be stored", || {
+    wait_until("the message to be stored", || {
         length(&server, "orders", 0) == 2
     });
     relay.close();
-    let e = failed(lost.join().unwrap(), ErrorKind::Io, Outcome::Unknown);
+    let e = assert_publish_fails(lost.join().unwrap(), ErrorKind::Io, Outcome::Unknown);
     assert!(e.to_string().contains(&relay.addr().to_string()), "{e}");
     let id = publisher.publish("k", "T", "next").unwrap();
     let stored = entries(&server, "orders", 0);
@@ -74,19 +74,19 @@ fn disconnect_before_write_reports_not_applied() {
     relay.reset();
     idle();
     let start = Instant::now();
-    let e = failed(
+    let e = assert_publish_fails(
         publisher.publish("k", "T", "down"),
         ErrorKind::Connect,
         Outcome::NotApplied,
     );
     assert!(e.is_retryable(), "{e}");
     assert!(start.elapsed() < Duration::from_secs(1) + MARGIN);
-    for result in publisher.publish_batch(&vec![Outgoing::new("T", "down"); 2]) {
+    for result in publisher.publish_batch(&vec![Record::new("T", "down"); 2]) {
         assert_eq!(result.unwrap_err().outcome(), Outcome::NotApplied);
     }
     assert_eq!(length(&server, "orders", 0), 1);
     relay.refuse_new(false).unwrap();
-    expect("publishing to work again", || {
+    wait_until("publishing to work again", || {
         publisher.publish("k", "T", "up").is_ok()
     });
     let bodies: Vec<_> = entries(&server, "orders", 0)
@@ -99,7 +99,7 @@ fn disconnect_before_write_reports_not_applied() {
 /// Waits until connections count as idle.
 fn idle() {
     let start = Instant::now();
-    expect("the idle threshold", || {
+    wait_until("the idle threshold", || {
         start.elapsed() > Duration::from_millis(30)
     });
 }
@@ -111,8 +111,8 @@ fn partial_write_reports_not_applied() {
     let publisher = open(&relay.url(), "orders", 1).publisher("orders").unwrap();
     let body = vec![b'x'; 40 << 20];
     publisher.publish("k", "T", &body[..100_000]).unwrap();
-    relay.fault_existing(Way::Requests, Fault::CutAfter(100_000));
-    failed(
+    relay.fault_existing(Direction::Requests, Fault::CutAfter(100_000));
+    assert_publish_fails(
         publisher.publish("k", "T", &body),
         ErrorKind::Io,
         Outcome::NotApplied,
@@ -130,12 +130,12 @@ fn late_reply_is_not_matched_to_next_publish() {
         .publisher("orders")
         .unwrap();
     // Retry, because the short timeout can expire on a slow machine.
-    expect("the first message", || {
+    wait_until("the first message", || {
         publisher.publish("k", "T", "first").is_ok()
     });
-    relay.fault_existing(Way::Replies, Fault::BlackHole);
+    relay.fault_existing(Direction::Replies, Fault::BlackHole);
     let start = Instant::now();
-    let e = failed(
+    let e = assert_publish_fails(
         publisher.publish("k", "T", "late"),
         ErrorKind::Timeout,
         Outcome::Unknown,
@@ -145,7 +145,7 @@ fn late_reply_is_not_matched_to_next_publish() {
     assert!(e.to_string().contains("500 ms"), "{e}");
     relay.heal();
     let mut id = None;
-    expect("the next message", || {
+    wait_until("the next message", || {
         id = publisher.publish("k", "T", "next").ok();
         id.is_some()
     });
@@ -157,10 +157,10 @@ fn late_reply_is_not_matched_to_next_publish() {
 #[test]
 fn unsolicited_reply_is_not_matched_to_next_publish() {
     let mut n = 0;
-    let stub = answering(move |_| {
+    let stub = xadd_stub(move |_| {
         n += 1;
         let twice = format!("$3\r\n{n}-0\r\n$3\r\n{n}-1\r\n");
-        Answer::Bytes(twice.into_bytes())
+        StubResponse::Bytes(twice.into_bytes())
     });
     let publisher = open(&stub.url(), "orders", 1).publisher("orders").unwrap();
     for n in 1..4 {
@@ -177,7 +177,7 @@ fn topic_creation_counts_toward_publish_timeout() {
     let relay = Relay::to(&server).unwrap();
     let streams = open_with_timeout(&relay.url(), "orders", Duration::from_secs(1));
     // Each reply is within the timeout, but their sum is not.
-    relay.fault(Way::Replies, Fault::Delay(Duration::from_millis(300)));
+    relay.fault(Direction::Replies, Fault::Delay(Duration::from_millis(300)));
     let publisher = streams.publisher("orders").unwrap();
     let e = publisher.publish("k", "T", "B").unwrap_err();
     assert_eq!(e.outcome(), Outcome::NotApplied, "{e}");
@@ -192,7 +192,7 @@ fn topic_creation_counts_toward_publish_timeout() {
         "five 300 ms round trips cannot finish in 1 s"
     );
     relay.heal();
-    expect("topic creation to succeed", || {
+    wait_until("topic creation to succeed", || {
         publisher.publish("k", "T", "B").is_ok()
     });
 }
@@ -208,10 +208,10 @@ fn oom_rejection_keeps_connection_open() {
     };
     memory("1");
     let out_of_memory = |result| {
-        let e = failed(result, ErrorKind::Server, Outcome::NotApplied);
+        let e = assert_publish_fails(result, ErrorKind::Server, Outcome::NotApplied);
         assert_eq!(
-            (e.server_class(), e.server_code()),
-            (Some(ServerClass::OutOfMemory), Some("OOM"))
+            (e.server_error_kind(), e.server_code()),
+            (Some(ServerErrorKind::OutOfMemory), Some("OOM"))
         );
         assert!(
             e.is_retryable() && e.key().is_some() && e.endpoint().is_some(),
@@ -223,23 +223,22 @@ fn oom_rejection_keeps_connection_open() {
     publisher
         .publish("k", "T", "a failure to make the topic is not remembered")
         .unwrap();
-    for result in publisher.publish_batch(&[Outgoing::new("T", "batches have another connection")])
-    {
+    for result in publisher.publish_batch(&[Record::new("T", "batches have another connection")]) {
         result.unwrap();
     }
-    let writers = writing(&server);
+    let writers = xadd_clients(&server);
     assert_eq!(writers.len(), 2);
     memory("1");
     out_of_memory(publisher.publish("k", "T", "B"));
-    for result in publisher.publish_batch(&vec![Outgoing::new("T", "B"); 3]) {
+    for result in publisher.publish_batch(&vec![Record::new("T", "B"); 3]) {
         out_of_memory(result);
     }
     memory("0");
     publisher.publish("k", "T", "B").unwrap();
-    for result in publisher.publish_batch(&[Outgoing::new("T", "B")]) {
+    for result in publisher.publish_batch(&[Record::new("T", "B")]) {
         result.unwrap();
     }
-    assert_eq!(writing(&server), writers);
+    assert_eq!(xadd_clients(&server), writers);
     assert_eq!(length(&server, "orders", 0), 4);
 }
 
@@ -251,10 +250,10 @@ fn concurrent_publishes_each_respect_timeout() {
     let publisher = open_with_timeout(&relay.url(), "orders", timeout)
         .publisher("orders")
         .unwrap();
-    expect("the first message", || {
+    wait_until("the first message", || {
         publisher.publish("k", "T", "first").is_ok()
     });
-    relay.fault(Way::Replies, Fault::BlackHole);
+    relay.fault(Direction::Replies, Fault::BlackHole);
     let threads: Vec<_> = (0..8)
         .map(|_| {
             let publisher = publisher.clone();
@@ -274,7 +273,7 @@ fn concurrent_publishes_each_respect_timeout() {
         assert!(took < timeout + MARGIN, "{took:?}");
     }
     relay.heal();
-    expect("publishing to work again", || {
+    wait_until("publishing to work again", || {
         publisher.publish("k", "T", "B").is_ok()
     });
 }
@@ -289,7 +288,7 @@ fn closed_idle_connection_is_detected_before_write() {
     for round in 0..4 {
         publisher.publish("k", "T", "B").unwrap();
         dedicated.publish("k", "T", "B").unwrap();
-        assert_eq!(writing(&server).len(), 2);
+        assert_eq!(xadd_clients(&server).len(), 2);
         if round < 2 {
             server
                 .command(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"])
@@ -297,8 +296,8 @@ fn closed_idle_connection_is_detected_before_write() {
         } else {
             server.command(&["CONFIG", "SET", "timeout", "1"]).unwrap();
         }
-        expect("the server to close the connections", || {
-            writing(&server).is_empty()
+        wait_until("the server to close the connections", || {
+            xadd_clients(&server).is_empty()
         });
         server.command(&["CONFIG", "SET", "timeout", "0"]).unwrap();
         idle();

@@ -9,25 +9,25 @@ use std::{
 };
 
 use streamlane::{
-    testing::{Fault, PrivateServer, Relay, Reply, Way},
+    testing::{Direction, Fault, PrivateServer, Relay, Reply},
     *,
 };
 
 use crate::{
-    contract::{LedgerDown, text, topic_of},
+    contract::{LedgerDown, text, topic_with_messages},
     support::*,
 };
 
 const NONE: Duration = Duration::ZERO;
 
 /// Returns a builder that retries twice without backoff and then dead-letters.
-fn parking(streams: &Streams, topic: &str) -> ConsumerBuilder {
+fn dead_lettering(streams: &Streams, topic: &str) -> ConsumerBuilder {
     let builder = streams.consumer(topic).name("c");
-    builder.park(2).park_pauses(NONE, NONE)
+    builder.dead_letter_after(2).dead_letter_delays(NONE, NONE)
 }
 
 /// All dead letters of consumer `c`.
-pub(crate) fn letters(streams: &Streams, topic: &str) -> Vec<DeadLetter> {
+pub(crate) fn read_dead_letters(streams: &Streams, topic: &str) -> Vec<DeadLetter> {
     let page = streams.admin().dead_letters(topic, "c").page(None, 10_000);
     let page = page.unwrap();
     assert_eq!(page.next, None);
@@ -47,7 +47,7 @@ fn fields(server: &PrivateServer, topic: &str, id: StreamId) -> Vec<(String, Str
     entry.chunks(2).map(pair).collect()
 }
 
-fn of_letter(letter: &DeadLetter) -> Vec<(String, String)> {
+fn dead_letter_fields(letter: &DeadLetter) -> Vec<(String, String)> {
     let text = |bytes: &Vec<u8>| String::from_utf8_lossy(bytes).into_owned();
     let fields = letter.fields.iter();
     fields.map(|(n, v)| (text(n), text(v))).collect()
@@ -70,29 +70,32 @@ fn failing_at(
 
 #[test]
 fn message_is_dead_lettered_after_retries() {
-    let (server, streams, ids) = topic_of("tried-in-place", 5);
+    let (server, streams, ids) = topic_with_messages("tried-in-place", 5);
     let seen = Seen::default();
-    let consumer = parking(&streams, "tried-in-place")
+    let consumer = dead_lettering(&streams, "tried-in-place")
         .shared(failing_at("2", &seen))
         .start()
         .unwrap();
-    let stopped = consumer.drain(PATIENCE).unwrap();
+    let stopped = consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(
         seen.all(),
         ["0 1", "1 1", "2 1", "2 2", "2 3", "3 1", "4 1"]
     );
     assert_eq!(stopped.positions, [ids[4]]);
-    assert_eq!(stored(&server, "tried-in-place", "c", 0), Some(ids[4]));
+    assert_eq!(
+        stored_position(&server, "tried-in-place", "c", 0),
+        Some(ids[4])
+    );
     let status = &consumer.partitions()[0];
     let counted = (
         status.handled,
         status.skipped,
         status.failures,
-        status.parked,
+        status.dead_lettered,
     );
     assert_eq!(counted, (4, 0, 3, 1));
 
-    let letters = letters(&streams, "tried-in-place");
+    let letters = read_dead_letters(&streams, "tried-in-place");
     let [letter] = &letters[..] else {
         panic!("{letters:?}")
     };
@@ -104,7 +107,10 @@ fn message_is_dead_lettered_after_retries() {
     assert_eq!((letter.attempts, letter.deliveries), (2, 3));
     assert_eq!(letter.reason, Some(DeadLetterReason::Retries));
     assert_eq!(letter.error, "the ledger is down");
-    assert_eq!(of_letter(letter), fields(&server, "tried-in-place", ids[2]));
+    assert_eq!(
+        dead_letter_fields(letter),
+        fields(&server, "tried-in-place", ids[2])
+    );
     assert_eq!((letter.omitted, letter.replayed), (0, None));
     let now = letter.id.timestamp();
     assert!(letter.first_failure <= letter.last_failure && letter.last_failure <= now);
@@ -133,10 +139,10 @@ fn message_is_dead_lettered_after_retries() {
 
 #[test]
 fn successful_retry_creates_no_dead_letter() {
-    let (_server, streams, _) = topic_of("mends", 3);
+    let (_server, streams, _) = topic_with_messages("mends", 3);
     let seen = Seen::default();
     let calls = seen.clone();
-    let consumer = parking(&streams, "mends").shared(move |m| {
+    let consumer = dead_lettering(&streams, "mends").shared(move |m| {
         calls.push(format!("{} {}", text(m), m.attempt()));
         // One requested retry, then two from the policy.
         match m.attempt() {
@@ -146,11 +152,11 @@ fn successful_retry_creates_no_dead_letter() {
         }
     });
     let consumer = consumer.start().unwrap();
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     let each = |n: u32| (1..5).map(move |attempt| format!("{n} {attempt}"));
     assert_eq!(seen.all(), (0..3).flat_map(each).collect::<Vec<_>>());
-    assert_eq!(consumer.partitions()[0].parked, 0);
-    assert!(letters(&streams, "mends").is_empty());
+    assert_eq!(consumer.partitions()[0].dead_lettered, 0);
+    assert!(read_dead_letters(&streams, "mends").is_empty());
 }
 
 #[test]
@@ -183,9 +189,9 @@ fn explicit_dead_letter_overrides_policy() {
             })
             .start()
             .unwrap();
-        consumer.drain(PATIENCE).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.all(), ["0", "handler", "2", "hook", "4"], "{policy:?}");
-        let letters = letters(&streams, topic);
+        let letters = read_dead_letters(&streams, topic);
         assert_eq!(last_ids(&letters), [ids[1], ids[3]], "{policy:?}");
         for letter in &letters {
             assert_eq!((letter.attempts, letter.deliveries), (0, 1));
@@ -215,9 +221,9 @@ fn odd_entries(server: &PrivateServer, topic: &str) -> Vec<StreamId> {
 
 #[test]
 fn malformed_entry_is_dead_lettered_with_all_fields() {
-    type Make = fn(ConsumerBuilder) -> ConsumerBuilder;
-    let park: Make = |b| b.park(3);
-    let hook: Make = |b| {
+    type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
+    let park: Configure = |b| b.dead_letter_after(3);
+    let hook: Configure = |b| {
         let malformed = |e: &Failure| {
             let e = e.downcast_ref::<Error>()?;
             (e.kind() == ErrorKind::Malformed).then_some(Action::DeadLetter)
@@ -225,22 +231,22 @@ fn malformed_entry_is_dead_lettered_with_all_fields() {
         b.classify(malformed)
     };
     let server = server();
-    for (topic, make) in [("odd-policy", park), ("odd-hook", hook)] {
+    for (topic, configure) in [("odd-policy", park), ("odd-hook", hook)] {
         let streams = open(&server.url(), topic, 1);
         drop(streams.publisher(topic).unwrap());
         let ids = odd_entries(&server, topic);
         let seen = Seen::default();
         let calls = seen.clone();
-        let consumer = make(streams.consumer(topic).name("c")).shared(move |m| {
+        let consumer = configure(streams.consumer(topic).name("c")).shared(move |m| {
             calls.push(m.id());
             Err("no").or_dead_letter()
         });
-        consumer.start().unwrap().drain(PATIENCE).unwrap();
+        consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.all(), [ids[3]], "only the valid message is delivered");
-        let letters = letters(&streams, topic);
+        let letters = read_dead_letters(&streams, topic);
         assert_eq!(last_ids(&letters), ids);
         for (letter, id) in letters.iter().zip(&ids) {
-            assert_eq!(of_letter(letter), fields(&server, topic, *id));
+            assert_eq!(dead_letter_fields(letter), fields(&server, topic, *id));
             let reason = if *id == ids[3] {
                 DeadLetterReason::Handler
             } else {
@@ -248,13 +254,13 @@ fn malformed_entry_is_dead_lettered_with_all_fields() {
             };
             assert_eq!(letter.reason, Some(reason));
         }
-        let said: Vec<_> = letters
+        let present: Vec<_> = letters
             .iter()
             .map(|l| (l.body().is_some(), l.key().is_some()))
             .collect();
         // Absent and empty fields stay distinct.
         assert_eq!(
-            said,
+            present,
             [(false, true), (true, false), (true, false), (true, false)]
         );
         assert_eq!(
@@ -273,9 +279,9 @@ fn malformed_entry_is_dead_lettered_with_all_fields() {
         .shared(|_| Ok(()))
         .start()
         .unwrap();
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(consumer.partitions()[0].skipped, 3);
-    assert!(letters(&streams, "odd-skip").is_empty());
+    assert!(read_dead_letters(&streams, "odd-skip").is_empty());
 }
 
 #[test]
@@ -298,9 +304,9 @@ fn dead_letter_keeps_fields_and_truncates_error() {
     let mut entry = vec!["XADD", "re:s:{parts}:0", "*", "b", "x", "t", "T"];
     entry.extend(many.iter().map(String::as_str));
     server.command(&entry).unwrap();
-    let consumer = parking(&streams, "parts").shared(|_| Err("ä".repeat(2000).into()));
-    consumer.start().unwrap().drain(PATIENCE).unwrap();
-    let letters = letters(&streams, "parts");
+    let consumer = dead_lettering(&streams, "parts").shared(|_| Err("ä".repeat(2000).into()));
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    let letters = read_dead_letters(&streams, "parts");
     assert_eq!(letters.len(), 3);
     let entries = server
         .command(&["XRANGE", "re:s:{parts}:0", "-", "+"])
@@ -337,7 +343,7 @@ fn whole_batch_is_dead_lettered_unless_progress_is_reported() {
             }
             Ok(())
         };
-        let consumer = parking(&streams, topic).shared_batches(move |b| {
+        let consumer = dead_lettering(&streams, topic).shared_batches(move |b| {
             let bodies: Vec<_> = b.messages().map(|m| text(&m)).collect();
             calls.push(bodies.join(""));
             if marks {
@@ -346,8 +352,8 @@ fn whole_batch_is_dead_lettered_unless_progress_is_reported() {
                 b.messages().try_for_each(|m| one(&m))
             }
         });
-        consumer.start().unwrap().drain(PATIENCE).unwrap();
-        let parked = last_ids(&letters(&streams, topic));
+        consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+        let parked = last_ids(&read_dead_letters(&streams, topic));
         if marks {
             assert_eq!(seen.all(), ["0123", "123", "123", "23"]);
             assert_eq!(parked, [ids[1]]);
@@ -360,9 +366,9 @@ fn whole_batch_is_dead_lettered_unless_progress_is_reported() {
 
 #[test]
 fn dead_letter_commits_position_in_every_persist_mode() {
-    type Make = fn(ConsumerBuilder) -> ConsumerBuilder;
+    type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
     let hour = Duration::from_hours(1);
-    let makes: [(&str, Make); 5] = [
+    let cases: [(&str, Configure); 5] = [
         ("async", |b| b),
         ("batch", |b| b.persist(Persist::SyncBatch)),
         ("message", |b| b.persist(Persist::SyncMessage)),
@@ -372,16 +378,16 @@ fn dead_letter_commits_position_in_every_persist_mode() {
         }),
     ];
     let server = server();
-    for (topic, make) in makes {
+    for (topic, configure) in cases {
         let streams = open(&server.url(), topic, 1);
         let ids = publish_to(&streams, topic, 0, &["0", "1", "2", "3"]);
         let seen = Seen::default();
         let calls = seen.clone();
-        let mut builder = parking(&streams, topic);
+        let mut builder = dead_lettering(&streams, topic);
         if topic != "nowhere" {
             builder = builder.persist_interval(hour);
         }
-        let consumer = make(builder).shared(move |m| {
+        let consumer = configure(builder).shared(move |m| {
             calls.push(text(m));
             match &*text(m) {
                 "1" => Err(LedgerDown)?,
@@ -391,45 +397,49 @@ fn dead_letter_commits_position_in_every_persist_mode() {
             }
         });
         let consumer = consumer.start().unwrap();
-        expect("the next message to be delivered", || {
+        wait_until("the next message to be delivered", || {
             seen.all().last().is_some_and(|b| b == "2")
         });
         let position = (topic != "nowhere").then_some(ids[1]);
-        assert_eq!(stored(&server, topic, "c", 0), position, "{topic}");
-        assert_eq!(last_ids(&letters(&streams, topic)), [ids[1]], "{topic}");
+        assert_eq!(stored_position(&server, topic, "c", 0), position, "{topic}");
+        assert_eq!(
+            last_ids(&read_dead_letters(&streams, topic)),
+            [ids[1]],
+            "{topic}"
+        );
         if position.is_some() {
             let key = format!("re:p:{{{topic}}}:c:meta");
             let ordinal = server.command(&["HGET", &key, "0:ordinal"]).unwrap().text();
             assert_eq!(ordinal, format!("{} 2", ids[1]), "{topic}");
         }
         consumer.stop();
-        assert_eq!(letters(&streams, topic).len(), 1, "{topic}");
+        assert_eq!(read_dead_letters(&streams, topic).len(), 1, "{topic}");
     }
 }
 
 #[test]
 fn lost_reply_does_not_duplicate_dead_letter() {
-    type Make = fn(ConsumerBuilder) -> ConsumerBuilder;
-    let makes: [(&str, Make); 2] = [
+    type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
+    let cases: [(&str, Configure); 2] = [
         ("unheard-parks", |b| b),
         ("unheard-parks-static", |b| b.instance_of(0, 1)),
     ];
-    for (topic, make) in makes {
+    for (topic, configure) in cases {
         let server = server();
         let relay = Arc::new(Relay::to(&server).unwrap());
         let direct = open(&server.url(), topic, 1);
         let ids = publish_to(&direct, topic, 0, &["0", "1", "2"]);
         let streams = open(&relay.url(), topic, 1);
-        let builder = parking(&streams, topic).block(Duration::from_millis(100));
+        let builder = dead_lettering(&streams, topic).block(Duration::from_millis(100));
         // Without read-ahead, the write uses the existing, faulty connection.
         let builder = builder
             .read_slack(Duration::from_millis(500))
             .read_ahead(false);
         let fault = Arc::clone(&relay);
-        let consumer = make(builder).shared(move |m| {
+        let consumer = configure(builder).shared(move |m| {
             if text(m) == "1" {
                 // Message 0 has already cached the script.
-                fault.fault_existing(Way::Replies, Fault::Swallow);
+                fault.fault_existing(Direction::Replies, Fault::Swallow);
             }
             if text(m) == "2" {
                 Ok(())
@@ -438,12 +448,15 @@ fn lost_reply_does_not_duplicate_dead_letter() {
             }
         });
         let consumer = consumer.start().unwrap();
-        expect("the last message to be processed", || {
+        wait_until("the last message to be processed", || {
             consumer.partitions()[0].handled == 1
         });
         let status = &consumer.partitions()[0];
-        assert!(status.connects > 1 && status.parked == 2, "{status:?}");
-        assert_eq!(last_ids(&letters(&direct, topic)), ids[..2]);
+        assert!(
+            status.connects > 1 && status.dead_lettered == 2,
+            "{status:?}"
+        );
+        assert_eq!(last_ids(&read_dead_letters(&direct, topic)), ids[..2]);
         assert!(
             warned(&format!("topic={topic} partition=0 consumer=c"))
                 .iter()
@@ -454,17 +467,17 @@ fn lost_reply_does_not_duplicate_dead_letter() {
 
 #[test]
 fn custom_backoff_is_used_and_interrupted_by_stop() {
-    let (_server, streams, ids) = topic_of("pauses-parks", 1);
-    let asked = Seen::default();
-    let pauses = asked.clone();
+    let (_server, streams, ids) = topic_with_messages("pauses-parks", 1);
+    let backoff_calls = Seen::default();
+    let pauses = backoff_calls.clone();
     let calls = Arc::new(AtomicU32::new(0));
     let count = Arc::clone(&calls);
     let consumer = streams
         .consumer("pauses-parks")
         .name("c")
-        .park(4)
-        .park_pauses(NONE, NONE)
-        .park_backoff(move |nth| {
+        .dead_letter_after(4)
+        .dead_letter_delays(NONE, NONE)
+        .dead_letter_backoff(move |nth| {
             pauses.push(nth);
             match nth {
                 1 => Duration::from_millis(300),
@@ -479,17 +492,19 @@ fn custom_backoff_is_used_and_interrupted_by_stop() {
         })
         .start()
         .unwrap();
-    asked.wait_for(1);
+    backoff_calls.wait_for(1);
     assert_eq!(calls.load(SeqCst), 1, "no retry during the backoff");
-    assert_eq!(asked.wait_for(4), [1, 2, 3, 4]);
+    assert_eq!(backoff_calls.wait_for(4), [1, 2, 3, 4]);
     let begun = SystemTime::now();
     let stopped = consumer.stop();
-    assert!(begun.elapsed().unwrap() < PATIENCE && stopped.still_running.is_empty());
+    assert!(begun.elapsed().unwrap() < WAIT_TIMEOUT && stopped.still_running.is_empty());
     assert_eq!(
         (calls.load(SeqCst), &stopped.positions[..]),
         (4, &[StreamId::MIN][..])
     );
-    assert!(letters(&streams, "pauses-parks").is_empty() && stopped.positions[0] < ids[0]);
+    assert!(
+        read_dead_letters(&streams, "pauses-parks").is_empty() && stopped.positions[0] < ids[0]
+    );
     assert_eq!(
         logged(&[
             "topic=pauses-parks partition=0 consumer=c",
@@ -502,10 +517,10 @@ fn custom_backoff_is_used_and_interrupted_by_stop() {
 
 #[test]
 fn dead_letters_are_written_during_oom() {
-    let (server, streams, _) = topic_of("full-parks", 0);
-    let consumer = parking(&streams, "full-parks").shared(|_| Err(LedgerDown)?);
+    let (server, streams, _) = topic_with_messages("full-parks", 0);
+    let consumer = dead_lettering(&streams, "full-parks").shared(|_| Err(LedgerDown)?);
     let consumer = consumer.start().unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     consumer.pause();
     let ids = publish_to(&streams, "full-parks", 0, &["0", "1", "2"]);
     server
@@ -514,60 +529,65 @@ fn dead_letters_are_written_during_oom() {
     let full = server.command(&["SET", "mine", "1"]).unwrap_err();
     assert!(full.to_string().starts_with("OOM"), "{full}");
     consumer.resume();
-    expect("dead letters", || consumer.partitions()[0].parked == 3);
-    assert_eq!(last_ids(&letters(&streams, "full-parks")), ids);
+    wait_until("dead letters", || {
+        consumer.partitions()[0].dead_lettered == 3
+    });
+    assert_eq!(last_ids(&read_dead_letters(&streams, "full-parks")), ids);
 }
 
 #[test]
 fn failed_dead_letter_write_blocks_partition() {
-    let (server, streams, ids) = topic_of("refused-parks", 2);
+    let (server, streams, ids) = topic_with_messages("refused-parks", 2);
     server
         .command(&["SET", "re:d:{refused-parks}:c", "mine"])
         .unwrap();
-    let consumer = parking(&streams, "refused-parks")
+    let consumer = dead_lettering(&streams, "refused-parks")
         .shared(|_| Err(LedgerDown)?)
         .start()
         .unwrap();
-    let held = || {
+    let gated_consumer = || {
         let status = &consumer.partitions()[0];
         status.state == LaneState::Refused && status.reason.contains("WRONGTYPE")
     };
-    expect("the Refused state", held);
+    wait_until("the Refused state", gated_consumer);
     let status = &consumer.partitions()[0];
     for part in ["dead letter", "re:d:{refused-parks}:c"] {
         assert!(status.reason.contains(part), "{}", status.reason);
     }
-    assert_eq!((status.parked, status.position.id), (0, StreamId::MIN));
+    assert_eq!(
+        (status.dead_lettered, status.position.id),
+        (0, StreamId::MIN)
+    );
     server.command(&["DEL", "re:d:{refused-parks}:c"]).unwrap();
-    consumer.drain(PATIENCE).unwrap();
-    assert_eq!(last_ids(&letters(&streams, "refused-parks")), ids);
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(last_ids(&read_dead_letters(&streams, "refused-parks")), ids);
 }
 
 #[test]
 fn dead_letters_are_trimmed_by_count_and_age() {
-    listen_to_the_log();
+    capture_logs();
     let server = server();
-    for (topic, most, age) in [
+    for (topic, max_len, age) in [
         ("few-parks", 100, NONE),
         ("brief", 100_000, Duration::from_secs(4)),
     ] {
         let streams = open(&server.url(), topic, 1);
         publish(&streams, topic, 0..150);
-        let consumer = parking(&streams, topic).dead_letters(most, age);
+        let consumer = dead_lettering(&streams, topic).dead_letter_retention(max_len, age);
         let consumer = consumer
             .shared(|_| Err(LedgerDown).or_dead_letter())
             .start()
             .unwrap();
-        expect("the dead letters", || {
-            consumer.partitions()[0].parked == 150
+        wait_until("the dead letters", || {
+            consumer.partitions()[0].dead_lettered == 150
         });
         std::thread::sleep(age + age / 8);
         publish(&streams, topic, 150..300);
-        expect("the dead letters", || {
-            consumer.partitions()[0].parked == 300
+        wait_until("the dead letters", || {
+            consumer.partitions()[0].dead_lettered == 300
         });
         // Approximate trimming removes whole nodes of 100 entries.
-        let kept = letters(&streams, topic);
+        let kept = read_dead_letters(&streams, topic);
         assert!((100..=200).contains(&kept.len()), "{topic}: {}", kept.len());
         assert_eq!(
             kept.last().unwrap().body(),
@@ -575,8 +595,8 @@ fn dead_letters_are_trimmed_by_count_and_age() {
             "the newest is kept"
         );
         // Only trimming by count is reported as a loss.
-        let displaced = consumer.partitions()[0].displaced as usize;
-        assert_eq!(displaced, if most == 100 { 300 - kept.len() } else { 0 });
+        let displaced = consumer.partitions()[0].dead_letters_trimmed as usize;
+        assert_eq!(displaced, if max_len == 100 { 300 - kept.len() } else { 0 });
         let lines = logged(&["ERROR", topic, "event=dead_letters_evicted", "MaxLen"]);
         assert_eq!(lines.is_empty(), displaced == 0, "{lines:?}");
     }
@@ -584,13 +604,13 @@ fn dead_letters_are_trimmed_by_count_and_age() {
 
 #[test]
 fn dead_letter_logs_and_keys_are_bounded() {
-    let (server, streams, _) = topic_of("litters", 100);
-    let consumer = parking(&streams, "litters")
+    let (server, streams, _) = topic_with_messages("litters", 100);
+    let consumer = dead_lettering(&streams, "litters")
         .shared(|_| Err(LedgerDown)?)
         .start()
         .unwrap();
-    consumer.drain(PATIENCE).unwrap();
-    assert_eq!(consumer.partitions()[0].parked, 100);
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(consumer.partitions()[0].dead_lettered, 100);
     assert_eq!(
         logged(&[
             "ERROR",
@@ -621,7 +641,7 @@ fn dead_letter_logs_and_keys_are_bounded() {
 
 #[test]
 fn dead_letter_settings_are_applied_and_validated() {
-    let (server, _streams, ids) = topic_of("configured-parking", 1);
+    let (server, _streams, ids) = topic_with_messages("configured-parking", 1);
     let entry = ConsumerSettings::new("configured-parking")
         .consumer("c")
         .on_error(OnError::Park)
@@ -633,9 +653,12 @@ fn dead_letter_settings_are_applied_and_validated() {
     let consumer = streams
         .consumer("configured-parking")
         .shared(failing_at("0", &seen));
-    consumer.start().unwrap().drain(PATIENCE).unwrap();
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["0 1", "0 2"]);
-    assert_eq!(last_ids(&letters(&streams, "configured-parking")), ids);
+    assert_eq!(
+        last_ids(&read_dead_letters(&streams, "configured-parking")),
+        ids
+    );
     let e = streams
         .consumer("configured-parking")
         .on_error(OnError::BestEffort)
@@ -643,15 +666,20 @@ fn dead_letter_settings_are_applied_and_validated() {
         .start()
         .map(drop)
         .unwrap_err();
-    let said = e.to_string();
+    let error_text = e.to_string();
     assert!(
-        said.contains("Park:Attempts") && said.contains("OnError"),
-        "{said}"
+        error_text.contains("Park:Attempts") && error_text.contains("OnError"),
+        "{error_text}"
     );
 }
 
 /// Starts a consumer whose handler waits for `go` and then requests dead-lettering.
-fn held(streams: &Streams, topic: &str, go: &Arc<AtomicU32>, calls: &Seen<String>) -> Consumer {
+fn gated_consumer(
+    streams: &Streams,
+    topic: &str,
+    go: &Arc<AtomicU32>,
+    calls: &Seen<String>,
+) -> Consumer {
     let (go, calls) = (Arc::clone(go), calls.clone());
     let builder = streams.consumer(topic).name("c");
     let builder = builder.persist_interval(Duration::from_millis(20));
@@ -667,46 +695,53 @@ fn held(streams: &Streams, topic: &str, go: &Arc<AtomicU32>, calls: &Seen<String
 
 #[test]
 fn stale_owner_cannot_write_dead_letter() {
-    let (server, streams, ids) = topic_of("superseded", 1);
+    let (server, streams, ids) = topic_with_messages("superseded", 1);
     let (go, calls) = (Arc::default(), Seen::default());
-    let consumer = held(&streams, "superseded", &go, &calls);
+    let consumer = gated_consumer(&streams, "superseded", &go, &calls);
     calls.wait_for(1);
-    let claim = |by: &str| {
+    let set_owner = |by: &str| {
         let set = ["HSET", "re:o:{superseded}:c", "0", by];
         server.command(&set).unwrap();
     };
-    let mine = server
+    let own_lease = server
         .command(&["HGET", "re:o:{superseded}:c", "0"])
         .unwrap();
-    claim("somebody|else");
+    set_owner("somebody|else");
     go.store(1, SeqCst);
     // A lease renewal may detect the takeover before the write does.
-    let told = |text| !logged(&["superseded", text]).is_empty();
-    let refused = || told("another instance owns the partition") || told("event=partition_lost");
-    expect("the write to be fenced", refused);
-    assert!(letters(&streams, "superseded").is_empty());
-    assert_eq!(stored(&server, "superseded", "c", 0), Some(StreamId::MIN));
-    claim(&mine.text());
-    expect("the dead letter", || {
-        !letters(&streams, "superseded").is_empty()
+    let is_logged = |text| !logged(&["superseded", text]).is_empty();
+    let refused =
+        || is_logged("another instance owns the partition") || is_logged("event=partition_lost");
+    wait_until("the write to be fenced", refused);
+    assert!(read_dead_letters(&streams, "superseded").is_empty());
+    assert_eq!(
+        stored_position(&server, "superseded", "c", 0),
+        Some(StreamId::MIN)
+    );
+    set_owner(&own_lease.text());
+    wait_until("the dead letter", || {
+        !read_dead_letters(&streams, "superseded").is_empty()
     });
     consumer.stop();
-    assert_eq!(last_ids(&letters(&streams, "superseded")), ids);
-    assert_eq!(stored(&server, "superseded", "c", 0), Some(ids[0]));
+    assert_eq!(last_ids(&read_dead_letters(&streams, "superseded")), ids);
+    assert_eq!(stored_position(&server, "superseded", "c", 0), Some(ids[0]));
 }
 
 #[test]
 fn pending_reset_takes_precedence_over_dead_letter() {
-    let (server, streams, ids) = topic_of("reset-first", 3);
+    let (server, streams, ids) = topic_with_messages("reset-first", 3);
     let (go, calls) = (Arc::default(), Seen::default());
-    let consumer = held(&streams, "reset-first", &go, &calls);
+    let consumer = gated_consumer(&streams, "reset-first", &go, &calls);
     calls.wait_for(1);
     // Reset past the message that is still in the handler.
     let marker = ids[1].to_string();
     let reset = ["HSET", "re:p:{reset-first}:c", "__reset:0", &marker];
     server.command(&reset).unwrap();
     go.store(1, SeqCst);
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(calls.all(), ["0", "2"]);
-    assert_eq!(last_ids(&letters(&streams, "reset-first")), ids[2..]);
+    assert_eq!(
+        last_ids(&read_dead_letters(&streams, "reset-first")),
+        ids[2..]
+    );
 }

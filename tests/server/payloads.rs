@@ -12,13 +12,13 @@ use std::{
 
 use serde::Deserialize;
 use streamlane::{
-    testing::{Fault, PrivateServer, Relay, Reply, Way},
+    testing::{Direction, Fault, PrivateServer, Relay, Reply},
     *,
 };
 
 use crate::{
-    every_way::{Plain, every_way},
-    parking::letters,
+    every_way::{TestMessage, publish_apis},
+    parking::read_dead_letters,
     publishing::{entries, length},
     support::*,
 };
@@ -29,7 +29,7 @@ const SIZES: [usize; 5] = [100, INLINE - 1, INLINE, INLINE + 1, MB];
 const HOUR: Duration = Duration::from_hours(1);
 const TO_ALL: ReplayTo = ReplayTo::EveryConsumerOfTheTopic;
 /// A well-formed reference to a payload that does not exist.
-const NOBODYS: &str = "0123456789abcdef0123456789abcdef 70000";
+const DANGLING_REFERENCE: &str = "0123456789abcdef0123456789abcdef 70000";
 
 #[derive(Deserialize)]
 struct Doc<'a> {
@@ -49,14 +49,14 @@ pub(crate) fn doc(n: usize, bytes: usize) -> String {
     start + &letters.collect::<String>() + r#""}"#
 }
 
-pub(crate) fn apart() -> TopicSettings {
+pub(crate) fn claim_check_settings() -> TopicSettings {
     let topic = TopicSettings::default().partitions(1).max_len(1_000_000);
     topic.claim_check(true).payload_ttl(HOUR)
 }
 
 /// Connects with a single-partition claim check topic and a payload TTL of one hour.
-fn open_apart(url: &str, topic: &str) -> Streams {
-    open_with(url, topic, apart())
+fn open_claim_check(url: &str, topic: &str) -> Streams {
+    open_with(url, topic, claim_check_settings())
 }
 
 pub(crate) fn open_with(url: &str, topic: &str, of_topic: TopicSettings) -> Streams {
@@ -111,28 +111,28 @@ fn read_by(streams: &Streams, topic: &str, kind: &str) -> Vec<(StreamId, Vec<u8>
             })
         }),
     };
-    consumer.start().unwrap().drain(PATIENCE).unwrap();
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     seen.all()
 }
 
 #[test]
 fn payloads_round_trip_through_all_apis_and_handlers() {
     let server = server();
-    let streams = open_apart(&server.url(), "ways");
+    let streams = open_claim_check(&server.url(), "ways");
     let mut sent = BTreeMap::new();
     let mut large = 0;
-    for (way, send) in every_way(&streams, "ways") {
+    for (api, send) in publish_apis(&streams, "ways") {
         for bytes in SIZES {
             let (n, before) = (sent.len(), payloads(&server, "ways").len());
             let body = doc(n, bytes);
-            let message = Plain {
+            let message = TestMessage {
                 key: "k",
                 body: &body,
                 partition: None,
             };
             send(message).unwrap();
             let added = payloads(&server, "ways").len() - before;
-            assert_eq!(added, usize::from(bytes > INLINE), "{way}, {bytes} bytes");
+            assert_eq!(added, usize::from(bytes > INLINE), "{api}, {bytes} bytes");
             large += added;
             sent.insert(n, body);
         }
@@ -161,7 +161,11 @@ fn payloads_round_trip_through_all_apis_and_handlers() {
 #[test]
 fn binary_payload_is_readable_by_every_consumer() {
     let server = server();
-    let streams = open_with(&server.url(), "bytes", apart().payload_inline_max(1024));
+    let streams = open_with(
+        &server.url(),
+        "bytes",
+        claim_check_settings().payload_inline_max(1024),
+    );
     let publisher = streams.publisher("bytes").unwrap();
     let body: Vec<u8> = (0..5000u32).map(|n| (n * 7 % 256) as u8).collect();
     let id = publisher.publish("k", "T", &body).unwrap();
@@ -189,7 +193,7 @@ fn binary_payload_is_readable_by_every_consumer() {
         );
         Ok(())
     });
-    consumer.start().unwrap().drain(PATIENCE).unwrap();
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     let names: Vec<_> = seen.all()[0].iter().map(|(n, _)| n.clone()).collect();
     assert_eq!(
         names,
@@ -205,7 +209,7 @@ fn binary_payload_is_readable_by_every_consumer() {
 #[test]
 fn payload_keys_follow_prefix_and_partition_hash_tag() {
     let server = server();
-    let topic = apart()
+    let topic = claim_check_settings()
         .partitions(2)
         .co_locate_partitions(false)
         .payload_inline_max(1024);
@@ -235,20 +239,20 @@ fn payload_keys_follow_prefix_and_partition_hash_tag() {
 fn failed_publish_leaves_no_payload() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let streams = open_with(&relay.url(), "none", apart());
+    let streams = open_with(&relay.url(), "none", claim_check_settings());
     let body = doc(1, MB);
-    let message = || Plain {
+    let message = || TestMessage {
         key: "k",
         body: &body,
         partition: None,
     };
-    let small = Plain {
+    let small = TestMessage {
         key: "k",
         body: "small",
         partition: None,
     };
     // The stream key has the wrong type.
-    for (way, send) in every_way(&streams, "none") {
+    for (api, send) in publish_apis(&streams, "none") {
         send(small).unwrap();
         let before = length(&server, "none", 0);
         server
@@ -258,28 +262,28 @@ fn failed_publish_leaves_no_payload() {
             .command(&["SET", "re:s:{none}:0", "a string"])
             .unwrap();
         let e = send(message()).unwrap_err();
-        assert!(e.to_string().contains("WRONGTYPE"), "{way}: {e}");
+        assert!(e.to_string().contains("WRONGTYPE"), "{api}: {e}");
         server
             .command(&["RENAME", "away", "re:s:{none}:0"])
             .unwrap();
         assert_eq!(
             (payloads(&server, "none").len(), length(&server, "none", 0)),
             (0, before),
-            "{way}"
+            "{api}"
         );
     }
     // The connection closes mid-request.
-    for (way, send) in every_way(&streams, "none") {
+    for (api, send) in publish_apis(&streams, "none") {
         send(small).unwrap();
         let before = length(&server, "none", 0);
-        relay.fault(Way::Requests, Fault::CutAfter(500_000));
-        if way != "buffered" {
+        relay.fault(Direction::Requests, Fault::CutAfter(500_000));
+        if api != "buffered" {
             send(message()).unwrap_err();
         }
         assert_eq!(
             (payloads(&server, "none").len(), length(&server, "none", 0)),
             (0, before),
-            "{way}"
+            "{api}"
         );
         relay.heal();
     }
@@ -298,14 +302,14 @@ fn failed_publish_leaves_no_payload() {
     let commit = outbox
         .transaction()
         .when(absent)
-        .publish(Outgoing::new("T", &body))
+        .publish(Record::new("T", &body))
         .commit();
     assert!(commit.unwrap().committed().is_none());
     let forwarder = streams.forwarder("none").unwrap();
-    let source = Source::in_order("twice", StreamId::new(1, 0));
+    let source = SourcePosition::in_order("twice", StreamId::new(1, 0));
     for _ in 0..2 {
         let _ = forwarder
-            .forward(&source, &[Outgoing::new("T", &body)])
+            .forward(&source, &[Record::new("T", &body)])
             .unwrap();
     }
     assert_eq!(payloads(&server, "none").len(), 2);
@@ -313,13 +317,13 @@ fn failed_publish_leaves_no_payload() {
     server
         .command(&["CONFIG", "SET", "maxmemory", "1"])
         .unwrap();
-    for (way, send) in every_way(&streams, "none") {
-        if way != "buffered" {
+    for (api, send) in publish_apis(&streams, "none") {
+        if api != "buffered" {
             let e = send(message()).unwrap_err();
             assert_eq!(
-                e.server_class(),
-                Some(ServerClass::OutOfMemory),
-                "{way}: {e}"
+                e.server_error_kind(),
+                Some(ServerErrorKind::OutOfMemory),
+                "{api}: {e}"
             );
         }
     }
@@ -336,9 +340,9 @@ fn forge(server: &PrivateServer, topic: &str, body: &str, reference: &str) {
 }
 
 /// Starts a server with one inline message and no payloads.
-fn forged(topic: &str) -> (PrivateServer, Streams) {
+fn inline_only_topic(topic: &str) -> (PrivateServer, Streams) {
     let server = server();
-    let streams = open_apart(&server.url(), topic);
+    let streams = open_claim_check(&server.url(), topic);
     streams
         .publisher(topic)
         .unwrap()
@@ -347,14 +351,14 @@ fn forged(topic: &str) -> (PrivateServer, Streams) {
     (server, streams)
 }
 
-fn parking(streams: &Streams, topic: &str, seen: &Seen<String>) -> Consumer {
-    let builder = streams.consumer(topic).name("c").park(2);
-    let builder = builder.park_pauses(Duration::ZERO, Duration::ZERO);
+fn start_dead_lettering(streams: &Streams, topic: &str, seen: &Seen<String>) -> Consumer {
+    let builder = streams.consumer(topic).name("c").dead_letter_after(2);
+    let builder = builder.dead_letter_delays(Duration::ZERO, Duration::ZERO);
     recording(builder, seen).start().unwrap()
 }
 
 fn reasons(streams: &Streams, topic: &str) -> Vec<DeadLetterReason> {
-    letters(streams, topic)
+    read_dead_letters(streams, topic)
         .iter()
         .map(|l| l.reason.unwrap())
         .collect()
@@ -370,8 +374,8 @@ pub(crate) fn calls(server: &PrivateServer, name: &str) -> u64 {
 
 #[test]
 fn forged_reference_cannot_read_other_keys() {
-    let (server, streams) = forged("forged");
-    let id = &NOBODYS[..32];
+    let (server, streams) = inline_only_topic("forged");
+    let id = &DANGLING_REFERENCE[..32];
     let secrets = [
         "secret",
         "re:x:{other}:1",
@@ -395,15 +399,17 @@ fn forged_reference_cannot_read_other_keys() {
     for reference in &tries {
         forge(&server, "forged", "", reference);
     }
-    let looked = ["get", "getrange", "strlen"].map(|name| calls(&server, name));
+    let reads_before = ["get", "getrange", "strlen"].map(|name| calls(&server, name));
     let seen = Seen::default();
-    parking(&streams, "forged", &seen).drain(PATIENCE).unwrap();
+    start_dead_lettering(&streams, "forged", &seen)
+        .drain(WAIT_TIMEOUT)
+        .unwrap();
     assert_eq!(seen.all(), ["first"]);
     let reasons = reasons(&streams, "forged");
     assert_eq!(reasons, vec![DeadLetterReason::Malformed; tries.len()]);
     assert_eq!(
         ["get", "getrange", "strlen"].map(|name| calls(&server, name)),
-        looked
+        reads_before
     );
     for key in &secrets {
         assert_eq!(
@@ -419,29 +425,38 @@ fn forged_reference_cannot_read_other_keys() {
     );
     // The reference field is ignored if the body is not empty.
     forge(&server, "forged", "body", "secret");
-    parking(&streams, "forged", &seen).drain(PATIENCE).unwrap();
+    start_dead_lettering(&streams, "forged", &seen)
+        .drain(WAIT_TIMEOUT)
+        .unwrap();
     assert_eq!(seen.all(), ["first", "body"]);
-    assert_eq!(letters(&streams, "forged").len(), tries.len());
+    assert_eq!(read_dead_letters(&streams, "forged").len(), tries.len());
 }
 
 #[test]
 fn payload_with_wrong_length_or_type_counts_as_missing() {
-    let (server, streams) = forged("other");
-    let of = |first: char, length: usize| format!("{first}{} {length}", &NOBODYS[1..32]);
+    let (server, streams) = inline_only_topic("other");
+    let of = |first: char, length: usize| format!("{first}{} {length}", &DANGLING_REFERENCE[1..32]);
     let key = |reference: &str| format!("re:x:{{other}}:{}", &reference[..32]);
-    let (short, long, list, whole) = (of('a', 2000), of('b', 2000), of('c', 2000), of('d', 2000));
+    let (short, long, list, intact) = (of('a', 2000), of('b', 2000), of('c', 2000), of('d', 2000));
     let huge = of('e', 500 << 20);
-    for (reference, bytes) in [(&short, 1999), (&long, 2001), (&whole, 2000), (&huge, 2000)] {
+    for (reference, bytes) in [
+        (&short, 1999),
+        (&long, 2001),
+        (&intact, 2000),
+        (&huge, 2000),
+    ] {
         server
             .command(&["SET", &key(reference), &"x".repeat(bytes)])
             .unwrap();
     }
     server.command(&["RPUSH", &key(&list), "x"]).unwrap();
-    for reference in [NOBODYS, &short, &long, &whole, &list, &huge] {
+    for reference in [DANGLING_REFERENCE, &short, &long, &intact, &list, &huge] {
         forge(&server, "other", "", reference);
     }
     let seen = Seen::default();
-    parking(&streams, "other", &seen).drain(PATIENCE).unwrap();
+    start_dead_lettering(&streams, "other", &seen)
+        .drain(WAIT_TIMEOUT)
+        .unwrap();
     assert_eq!(seen.all(), ["first".to_owned(), "x".repeat(2000)]);
     assert_eq!(
         reasons(&streams, "other"),
@@ -452,7 +467,7 @@ fn payload_with_wrong_length_or_type_counts_as_missing() {
 
 #[test]
 fn payload_above_max_message_bytes_blocks_partition() {
-    let (server, streams) = forged("oversized");
+    let (server, streams) = inline_only_topic("oversized");
     let body = doc(1, MB);
     streams
         .publisher("oversized")
@@ -462,8 +477,8 @@ fn payload_above_max_message_bytes_blocks_partition() {
     let narrow = settings(&server.url(), "oversized", 1).max_message_bytes(500_000);
     let narrow = Streams::open(narrow).unwrap();
     let seen = Seen::default();
-    let consumer = parking(&narrow, "oversized", &seen);
-    expect("the error to be logged", || {
+    let consumer = start_dead_lettering(&narrow, "oversized", &seen);
+    wait_until("the error to be logged", || {
         !logged(&[
             "topic=oversized partition=0 consumer=c",
             "MaxMessageBytes",
@@ -473,16 +488,24 @@ fn payload_above_max_message_bytes_blocks_partition() {
     });
     assert_eq!(seen.all(), ["first"], "earlier messages are processed");
     consumer.stop();
-    parking(&streams, "oversized", &seen)
-        .drain(PATIENCE)
+    start_dead_lettering(&streams, "oversized", &seen)
+        .drain(WAIT_TIMEOUT)
         .unwrap();
     assert_eq!(seen.all(), ["first", &body]);
 }
 
 /// Publishes `n` external payloads of 2000 bytes and deletes those selected by `is_lost`.
-fn with_lost(topic: &str, n: usize, is_lost: impl Fn(usize) -> bool) -> (PrivateServer, Streams) {
+fn with_missing_payloads(
+    topic: &str,
+    n: usize,
+    is_lost: impl Fn(usize) -> bool,
+) -> (PrivateServer, Streams) {
     let server = server();
-    let streams = open_with(&server.url(), topic, apart().payload_inline_max(1024));
+    let streams = open_with(
+        &server.url(),
+        topic,
+        claim_check_settings().payload_inline_max(1024),
+    );
     let publisher = streams.publisher(topic).unwrap();
     for i in 0..n {
         let before = payloads(&server, topic);
@@ -503,14 +526,16 @@ fn docs(of: impl Iterator<Item = usize>) -> Vec<String> {
 #[test]
 fn missing_payload_goes_to_error_policy() {
     let is_lost = |n: usize| n % 3 == 1 || n == 0 || n == 19;
-    let (server, streams) = with_lost("lost", 20, is_lost);
+    let (server, streams) = with_missing_payloads("lost", 20, is_lost);
     let kept = docs((0..20).filter(|n| !is_lost(*n)));
     let lost = 20 - kept.len();
     // Dead-letter policy.
     let seen = Seen::default();
-    parking(&streams, "lost", &seen).drain(PATIENCE).unwrap();
+    start_dead_lettering(&streams, "lost", &seen)
+        .drain(WAIT_TIMEOUT)
+        .unwrap();
     assert_eq!(seen.all(), kept);
-    let all = letters(&streams, "lost");
+    let all = read_dead_letters(&streams, "lost");
     assert_eq!(
         reasons(&streams, "lost"),
         vec![DeadLetterReason::PayloadMissing; lost]
@@ -548,7 +573,7 @@ fn missing_payload_goes_to_error_policy() {
 
 #[test]
 fn blocked_lane_resumes_when_payload_is_restored() {
-    let (server, streams) = with_lost("back", 3, |n| n == 1);
+    let (server, streams) = with_missing_payloads("back", 3, |n| n == 1);
     let reference = entries(&server, "back", 0)[1].1.last().unwrap().clone();
     let key = format!("re:x:{{back}}:{}", &reference[..32]);
     let seen = Seen::default();
@@ -560,7 +585,7 @@ fn blocked_lane_resumes_when_payload_is_restored() {
         (e.kind() == ErrorKind::PayloadMissing).then_some(Action::Block)
     });
     let consumer = recording(builder, &seen).start().unwrap();
-    expect("the lane to be blocked", || {
+    wait_until("the lane to be blocked", || {
         consumer.partitions()[0].state == LaneState::Blocked
     });
     assert!(waits.load(Relaxed));
@@ -575,18 +600,20 @@ fn blocked_lane_resumes_when_payload_is_restored() {
 #[test]
 fn expired_payload_counts_as_missing() {
     let server = server();
-    let topic = apart().payload_ttl(Duration::from_millis(50));
+    let topic = claim_check_settings().payload_ttl(Duration::from_millis(50));
     let streams = open_with(&server.url(), "expires", topic);
     streams
         .publisher("expires")
         .unwrap()
         .publish("k", "T", doc(0, MB))
         .unwrap();
-    expect("the payload to expire", || {
+    wait_until("the payload to expire", || {
         scan(&server, "re:x:*").is_empty()
     });
     let seen = Seen::default();
-    parking(&streams, "expires", &seen).drain(PATIENCE).unwrap();
+    start_dead_lettering(&streams, "expires", &seen)
+        .drain(WAIT_TIMEOUT)
+        .unwrap();
     assert_eq!(
         reasons(&streams, "expires"),
         [DeadLetterReason::PayloadMissing]
@@ -595,9 +622,9 @@ fn expired_payload_counts_as_missing() {
 }
 
 /// Dead-letters one message of each size, then deletes the payloads.
-fn dead(topic: &str) -> (PrivateServer, Streams, Vec<String>) {
+fn with_dead_letters(topic: &str) -> (PrivateServer, Streams, Vec<String>) {
     let server = server();
-    let streams = open_apart(&server.url(), topic);
+    let streams = open_claim_check(&server.url(), topic);
     let publisher = streams.publisher(topic).unwrap();
     let bodies: Vec<_> = SIZES
         .iter()
@@ -615,10 +642,10 @@ fn dead(topic: &str) -> (PrivateServer, Streams, Vec<String>) {
     let consumer = streams
         .consumer(topic)
         .name("c")
-        .park(1)
-        .park_pauses(Duration::ZERO, Duration::ZERO);
+        .dead_letter_after(1)
+        .dead_letter_delays(Duration::ZERO, Duration::ZERO);
     let consumer = consumer.shared(|_| Err("no".into())).start().unwrap();
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(
         payloads(&server, topic).len(),
         2,
@@ -632,9 +659,9 @@ fn dead(topic: &str) -> (PrivateServer, Streams, Vec<String>) {
 
 #[test]
 fn dead_letter_inlines_payload_and_replay_externalizes_it() {
-    let (server, streams, bodies) = dead("letters");
+    let (server, streams, bodies) = with_dead_letters("letters");
     let all = streams.admin().dead_letters("letters", "c");
-    for letter in letters(&streams, "letters").iter().zip(&bodies) {
+    for letter in read_dead_letters(&streams, "letters").iter().zip(&bodies) {
         let (letter, body) = (all.show(letter.0.id).unwrap().unwrap(), letter.1);
         assert!(letter.body() == Some(body.as_bytes()), "{letter}");
         assert_eq!(letter.reason, Some(DeadLetterReason::Retries));
@@ -656,7 +683,7 @@ fn dead_letter_inlines_payload_and_replay_externalizes_it() {
             ));
             Err("no").or_dead_letter()
         });
-        consumer.start().unwrap().drain(PATIENCE).unwrap();
+        consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
         let expected = bodies.iter().map(|b| (b.clone().into_bytes(), true, true));
         assert!(
             seen.all() == expected.collect::<Vec<_>>(),
@@ -681,7 +708,7 @@ fn dead_letter_inlines_payload_and_replay_externalizes_it() {
     server
         .command(&["RENAME", "re:s:{letters}:0", "away"])
         .unwrap();
-    let last = letters(&streams, "letters").pop().unwrap();
+    let last = read_dead_letters(&streams, "letters").pop().unwrap();
     server
         .command(&["HDEL", "re:d:{letters}:c:meta", &last.id.to_string()])
         .unwrap();
@@ -689,28 +716,31 @@ fn dead_letter_inlines_payload_and_replay_externalizes_it() {
     assert_eq!(scan(&server, "re:x:*").len(), 6);
     assert!(matches!(
         all.replay(lost.id, TO_ALL).unwrap(),
-        Replay::Before(_)
+        ReplayResult::AlreadyReplayed(_)
     ));
 }
 
 #[test]
 fn replay_without_payload_is_opt_in_and_sets_header() {
-    let (server, streams) = with_lost("gone", 3, |n| n > 0);
-    parking(&streams, "gone", &Seen::default())
-        .drain(PATIENCE)
+    let (server, streams) = with_missing_payloads("gone", 3, |n| n > 0);
+    start_dead_lettering(&streams, "gone", &Seen::default())
+        .drain(WAIT_TIMEOUT)
         .unwrap();
     let all = streams.admin().dead_letters("gone", "c");
-    let first = letters(&streams, "gone")[0].id;
-    assert_eq!(all.replay(first, TO_ALL).unwrap(), Replay::PayloadMissing);
+    let first = read_dead_letters(&streams, "gone")[0].id;
+    assert_eq!(
+        all.replay(first, TO_ALL).unwrap(),
+        ReplayResult::PayloadMissing
+    );
     let done = all.replay_all(TO_ALL, 1000).unwrap();
     assert_eq!((done.replayed, done.payload_missing), (0, 2));
-    let asked = all.clone().even_without_body();
+    let asked = all.clone().allow_missing_payload();
     assert!(matches!(
         asked.replay(first, TO_ALL).unwrap(),
-        Replay::Replayed(_)
+        ReplayResult::Replayed(_)
     ));
     let done = asked.replay_all(TO_ALL, 1000).unwrap();
-    assert_eq!((done.replayed, done.before), (1, 1));
+    assert_eq!((done.replayed, done.already_replayed), (1, 1));
     let seen = Seen::default();
     let to = seen.clone();
     let consumer = streams.consumer("gone").name("d").shared(move |m| {
@@ -721,7 +751,7 @@ fn replay_without_payload_is_opt_in_and_sets_header() {
         ));
         Ok(())
     });
-    consumer.start().unwrap().drain(PATIENCE).unwrap();
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     let empty = (0, Some("2000".to_owned()));
     assert_eq!(seen.all(), [(2000, None), empty.clone(), empty]);
     drop(server);
@@ -730,16 +760,16 @@ fn replay_without_payload_is_opt_in_and_sets_header() {
 #[test]
 fn payload_fetches_respect_batch_bytes() {
     let server = server();
-    let streams = open_apart(&server.url(), "many");
+    let streams = open_claim_check(&server.url(), "many");
     let body = doc(0, MB);
-    let messages = vec![Outgoing::new("T", &body).key("k"); 100];
+    let messages = vec![Record::new("T", &body).key("k"); 100];
     let publisher = streams.publisher("many").unwrap();
     assert!(publisher.publish_batch(&messages).iter().all(Result::is_ok));
     assert_eq!(payloads(&server, "many").len(), 100);
-    for (bytes, most) in [(256 << 10, 1), (3 << 20, 3)] {
+    for (bytes, max_batch) in [(256 << 10, 1), (3 << 20, 3)] {
         let seen = Seen::default();
         let to = seen.clone();
-        let name = format!("c{most}");
+        let name = format!("c{max_batch}");
         let builder = streams.consumer("many").name(&name).batch_bytes(bytes);
         let consumer = builder.batches(move |_| {
             let to = to.clone();
@@ -749,11 +779,11 @@ fn payload_fetches_respect_batch_bytes() {
                 Ok(())
             }
         });
-        consumer.start().unwrap().drain(PATIENCE).unwrap();
+        consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
         let sizes = seen.all();
         assert_eq!(sizes.iter().sum::<usize>(), 100);
-        assert!(sizes.iter().all(|n| *n <= most), "{sizes:?}");
-        assert!(sizes.len() < 100 || most == 1, "{sizes:?}");
+        assert!(sizes.iter().all(|n| *n <= max_batch), "{sizes:?}");
+        assert!(sizes.len() < 100 || max_batch == 1, "{sizes:?}");
     }
 }
 
@@ -761,7 +791,7 @@ fn payload_fetches_respect_batch_bytes() {
 fn mixed_payloads_keep_order_across_disconnects() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let topic = apart().payload_inline_max(1024);
+    let topic = claim_check_settings().payload_inline_max(1024);
     let streams = open_with(&relay.url(), "assorted", topic);
     let publisher = streams.publisher("assorted").unwrap();
     let bodies: Vec<_> = (0..600)
@@ -769,7 +799,7 @@ fn mixed_payloads_keep_order_across_disconnects() {
         .collect();
     let messages: Vec<_> = bodies
         .iter()
-        .map(|b| Outgoing::new("T", b).key("k"))
+        .map(|b| Record::new("T", b).key("k"))
         .collect();
     assert!(publisher.publish_batch(&messages).iter().all(Result::is_ok));
     for (i, persist) in [
@@ -791,13 +821,13 @@ fn mixed_payloads_keep_order_across_disconnects() {
             .start()
             .unwrap();
         for cut in [20_000, 50_000, 90_000] {
-            relay.fault_existing(Way::Replies, Fault::CutAfter(cut));
+            relay.fault_existing(Direction::Replies, Fault::CutAfter(cut));
             let before = seen.len();
-            expect("the consumer to resume", || {
+            wait_until("the consumer to resume", || {
                 seen.len() > before + 50 || seen.len() == 600
             });
         }
-        consumer.drain(PATIENCE).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
         assert!(
             seen.all() == bodies,
             "{persist:?}: all of them, once, in order"
@@ -808,7 +838,7 @@ fn mixed_payloads_keep_order_across_disconnects() {
 #[test]
 fn payload_acl_errors_list_required_permissions() {
     let server = server();
-    let streams = open_apart(&server.url(), "rights");
+    let streams = open_claim_check(&server.url(), "rights");
     streams
         .publisher("rights")
         .unwrap()
@@ -826,12 +856,12 @@ fn payload_acl_errors_list_required_permissions() {
             .tcp_url()
             .replacen("redis://", &format!("redis://{name}:p@"), 1)
     };
-    let reader = open_apart(&user("r"), "rights");
+    let reader = open_claim_check(&user("r"), "rights");
     let seen = Seen::default();
     let consumer = recording(reader.consumer("rights").name("c"), &seen)
         .start()
         .unwrap();
-    expect("the error to be logged", || {
+    wait_until("the error to be logged", || {
         !logged(&[
             "topic=rights partition=0 consumer=c",
             "+getrange +strlen ~re:x:{rights}:*",
@@ -843,7 +873,7 @@ fn payload_acl_errors_list_required_permissions() {
         .unwrap();
     seen.wait_for(1);
     drop(consumer);
-    let writer = open_apart(&user("w"), "rights")
+    let writer = open_claim_check(&user("w"), "rights")
         .publisher("rights")
         .unwrap();
     writer.publish("k", "T", "small").unwrap();
@@ -861,7 +891,7 @@ fn denied_cleanup_does_not_hide_original_error() {
     let rules: Vec<_> = rules.split(' ').collect();
     server.command(&rules).unwrap();
     let url = server.tcp_url().replacen("redis://", "redis://k:p@", 1);
-    let publisher = open_apart(&url, "kept").publisher("kept").unwrap();
+    let publisher = open_claim_check(&url, "kept").publisher("kept").unwrap();
     publisher.publish("k", "T", "small").unwrap();
     server.command(&["DEL", "re:s:{kept}:0"]).unwrap();
     server
@@ -882,7 +912,7 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
         ("group", Delivery::WorkQueue),
         ("leased", Delivery::LeasedQueue),
     ] {
-        let (server, streams) = with_lost(topic, 12, |n| n % 4 == 1);
+        let (server, streams) = with_missing_payloads(topic, 12, |n| n % 4 == 1);
         let (seen, fails) = (Seen::default(), Arc::new(AtomicBool::new(true)));
         let start = || {
             let (to, fails) = (seen.clone(), Arc::clone(&fails));
@@ -890,7 +920,7 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
             let builder = builder.block(Duration::from_millis(50));
             let builder = builder
                 .retry(1)
-                .retry_pauses(Duration::ZERO, Duration::ZERO);
+                .retry_delays(Duration::ZERO, Duration::ZERO);
             let consumer = builder.shared(move |m: &Message<'_>| -> HandlerResult {
                 let body = String::from_utf8_lossy(m.body()).into_owned();
                 to.push((body.clone(), m.attempt()));
@@ -915,8 +945,8 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
         expected.insert(5, (doc(4, 2000), 2));
         assert!(all == expected, "{topic}");
         let all = streams.admin().dead_letters(topic, "c");
-        expect("four dead letters", || all.count().unwrap() == 4);
-        let letters = letters(&streams, topic);
+        wait_until("four dead letters", || all.count().unwrap() == 4);
+        let letters = read_dead_letters(&streams, topic);
         let lost = letters
             .iter()
             .filter(|l| l.reason == Some(DeadLetterReason::PayloadMissing));
@@ -942,7 +972,7 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
         let to = ReplayTo::ThisConsumer;
         assert!(matches!(
             all.replay(failed.id, to).unwrap(),
-            Replay::Replayed(_)
+            ReplayResult::Replayed(_)
         ));
         assert_eq!(
             payloads(&server, topic).len(),
@@ -952,7 +982,7 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
         let replayed = seen.wait_for(12).pop().unwrap();
         assert_eq!(replayed.0, doc(2, 2000));
         let lost = lost.map(|l| all.replay(l.id, to).unwrap());
-        assert!(lost.into_iter().all(|r| r == Replay::PayloadMissing));
+        assert!(lost.into_iter().all(|r| r == ReplayResult::PayloadMissing));
         drop(consumer);
     }
 }
@@ -960,7 +990,7 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
 #[test]
 fn delayed_message_stays_inline() {
     let server = server();
-    let streams = open_apart(&server.url(), "later");
+    let streams = open_claim_check(&server.url(), "later");
     let body = doc(0, MB);
     let publisher = streams.publisher("later").unwrap();
     let draft = publisher.message("T", &body).key("k");
@@ -968,7 +998,7 @@ fn delayed_message_stays_inline() {
         .deliver_after(Duration::from_millis(50))
         .publish()
         .unwrap();
-    expect("the message to be published", || {
+    wait_until("the message to be published", || {
         length(&server, "later", 0) == 1
     });
     let read = read_by(&streams, "later", "messages");
@@ -982,7 +1012,7 @@ fn delayed_message_stays_inline() {
 
 #[test]
 fn server_kill_keeps_entry_and_payload_together() {
-    listen_to_the_log();
+    capture_logs();
     let server = PrivateServer::builder()
         .tcp()
         .aof(testing::Aof::Always)
@@ -990,28 +1020,28 @@ fn server_kill_keeps_entry_and_payload_together() {
         .unwrap();
     // Fail fast while the server is down.
     let settings = settings(&server.url(), "killed", 1).publish_timeout(Duration::from_millis(300));
-    let topic = apart().payload_inline_max(1024);
+    let topic = claim_check_settings().payload_inline_max(1024);
     let streams = Streams::open(settings.with_topic("killed", topic)).unwrap();
-    let (mut dice, mut stored) = (7_u64, 0);
+    let (mut rng, mut stored) = (7_u64, 0);
     for round in 0..6 {
         let publisher = streams.publisher("killed").unwrap();
-        let (over, works) = (AtomicBool::new(false), AtomicBool::new(false));
+        let (stop_flag, works) = (AtomicBool::new(false), AtomicBool::new(false));
         std::thread::scope(|scope| {
-            let _over = Over(&over);
+            let _stop_guard = StopOnDrop(&stop_flag);
             for n in 0..2 {
-                let (publisher, over, works) = (publisher.clone(), &over, &works);
+                let (publisher, stop_flag, works) = (publisher.clone(), &stop_flag, &works);
                 scope.spawn(move || {
-                    while !over.load(Relaxed) {
+                    while !stop_flag.load(Relaxed) {
                         let published = publisher.publish("k", "T", doc(n, 200_000));
                         works.fetch_or(published.is_ok(), Relaxed);
                     }
                 });
             }
-            expect("a successful publish", || works.load(Relaxed));
-            dice = dice.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            std::thread::sleep(Duration::from_millis(30 + (dice >> 33) % 60));
+            wait_until("a successful publish", || works.load(Relaxed));
+            rng = rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            std::thread::sleep(Duration::from_millis(30 + (rng >> 33) % 60));
             server.kill();
-            over.store(true, Relaxed);
+            stop_flag.store(true, Relaxed);
         });
         server.restart().unwrap();
         let entries = entries(&server, "killed", 0);

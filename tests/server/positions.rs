@@ -23,7 +23,7 @@ fn field(server: &PrivateServer, key: &str, field: &str) -> String {
 }
 
 /// Replaces a key with a string so that hash commands fail.
-fn spoil(server: &PrivateServer, key: &str) {
+fn set_wrong_type(server: &PrivateServer, key: &str) {
     server.command(&["SET", key, "no hash"]).unwrap();
 }
 
@@ -33,7 +33,7 @@ pub(crate) struct Monitor(Client);
 impl Monitor {
     pub(crate) fn of(server: &PrivateServer) -> Self {
         let mut client = server.client().unwrap();
-        client.set_patience(PATIENCE).unwrap();
+        client.set_timeout(WAIT_TIMEOUT).unwrap();
         client.command(&["MONITOR"]).unwrap();
         Self(client)
     }
@@ -71,29 +71,29 @@ impl Monitor {
 #[test]
 fn async_positions_are_stored_by_the_timer_and_at_stop() {
     let server = server();
-    for (topic, interval, by_itself) in [("timer", SOON, true), ("stop", NEVER, false)] {
+    for (topic, interval, by_timer) in [("timer", SOON, true), ("stop", NEVER, false)] {
         let streams = open(&server.url(), topic, 1);
         let ids = publish_to(&streams, topic, 0, &["0", "1", "2"]);
         let seen = Seen::default();
         let consumer = streams.consumer(topic).name("c").persist_interval(interval);
         let consumer = recording(consumer, &seen).start().unwrap();
         seen.wait_for(3);
-        if by_itself {
-            expect("the position to be stored", || {
-                stored(&server, topic, "c", 0) == Some(ids[2])
+        if by_timer {
+            wait_until("the position to be stored", || {
+                stored_position(&server, topic, "c", 0) == Some(ids[2])
             });
         } else {
-            expect("the last message to be processed", || {
+            wait_until("the last message to be processed", || {
                 consumer.position(0).unwrap().id == ids[2]
             });
             assert_eq!(
-                stored(&server, topic, "c", 0),
+                stored_position(&server, topic, "c", 0),
                 Some(StreamId::MIN),
                 "still the initial position"
             );
         }
-        assert!(consumer.stop().unsaved.is_empty());
-        assert_eq!(stored(&server, topic, "c", 0), Some(ids[2]));
+        assert!(consumer.stop().uncommitted.is_empty());
+        assert_eq!(stored_position(&server, topic, "c", 0), Some(ids[2]));
     }
 }
 
@@ -118,7 +118,7 @@ fn sync_positions_are_stored_before_the_next_handler_call() {
             .persist(persist);
         let seen = Seen::default();
         let (record, socket) = (seen.clone(), server.socket_path());
-        let look = move |id: StreamId| {
+        let record_position = move |id: StreamId| {
             let mut client = Client::connect_unix(&socket).unwrap();
             let value = client.command(&["HGET", &key(topic), "0"]).unwrap().text();
             let at: StreamId = value.split('|').next().unwrap().parse().unwrap();
@@ -126,16 +126,16 @@ fn sync_positions_are_stored_before_the_next_handler_call() {
         };
         let consumer = if batches {
             builder.shared_batches(move |batch| {
-                look(batch.get(0).unwrap().id());
+                record_position(batch.get(0).unwrap().id());
                 Ok(())
             })
         } else {
             builder.shared(move |m| {
-                look(m.id());
+                record_position(m.id());
                 Ok(())
             })
         };
-        consumer.start().unwrap().drain(PATIENCE).unwrap();
+        consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
         let seen = seen.all();
         assert_eq!(seen.len(), calls, "{topic}: {seen:?}");
         for (first, at) in seen {
@@ -148,7 +148,7 @@ fn sync_positions_are_stored_before_the_next_handler_call() {
             let before = finished.checked_sub(1).map_or(StreamId::MIN, |i| ids[i]);
             assert_eq!(at, before, "{topic}, message {n}");
         }
-        assert_eq!(stored(&server, topic, "c", 0), ids.last().copied());
+        assert_eq!(stored_position(&server, topic, "c", 0), ids.last().copied());
     }
 }
 
@@ -167,8 +167,8 @@ fn sync_position_advances_past_filtered_messages() {
         .start()
         .unwrap();
     seen.wait_for(2);
-    expect("the last position to be committed", || {
-        stored(&server, "sync-filter", "c", 0) == Some(ids[4])
+    wait_until("the last position to be committed", || {
+        stored_position(&server, "sync-filter", "c", 0) == Some(ids[4])
     });
     assert_eq!(
         field(&server, &(key("sync-filter") + ":meta"), "0:ordinal"),
@@ -190,7 +190,7 @@ fn persist_none_writes_no_positions() {
         recording(consumer, &seen)
             .start()
             .unwrap()
-            .drain(PATIENCE)
+            .drain(WAIT_TIMEOUT)
             .unwrap();
         assert_eq!(seen.len(), handled, "each run starts from the beginning");
         // Only the consumer registry is written.
@@ -206,7 +206,7 @@ fn position_and_metadata_have_expected_format() {
     let streams = open(&server.url(), "format", 1);
     let ids = publish_to(&streams, "format", 0, &["0", "1"]);
     let consumer = recording(streams.consumer("format").name("c"), &Seen::default());
-    consumer.start().unwrap().drain(PATIENCE).unwrap();
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     let value = field(&server, &key("format"), "0");
     let (id, writer) = value.split_once('|').unwrap();
     assert_eq!(id, ids[1].to_string());
@@ -250,12 +250,12 @@ fn ordinals_include_filtered_entries() {
         recording(consumer, &seen)
             .start()
             .unwrap()
-            .drain(PATIENCE)
+            .drain(WAIT_TIMEOUT)
             .unwrap();
         for p in 0..2 {
             let stream = format!("re:s:{{ordinals}}:{p}");
             let length = server.command(&["XLEN", &stream]).unwrap().text();
-            let at = stored(&server, "ordinals", "c", p).unwrap();
+            let at = stored_position(&server, "ordinals", "c", p).unwrap();
             assert_eq!(
                 field(&server, &meta, &format!("{p}:ordinal")),
                 format!("{at} {length}")
@@ -285,9 +285,9 @@ fn unknown_ordinal_is_recovered_at_tail() {
             .start()
             .unwrap();
         let ordinal = || field(&server, &(key(topic) + ":meta"), "0:ordinal");
-        expect("the ordinal to be recovered", || ordinal().ends_with(" 3"));
+        wait_until("the ordinal to be recovered", || ordinal().ends_with(" 3"));
         let ids = publish_to(&streams, topic, 0, &["3", "4"]);
-        expect("the ordinal to advance", || {
+        wait_until("the ordinal to advance", || {
             ordinal() == format!("{} 5", ids[1])
         });
         assert_eq!(seen.all(), ["3", "4"]);
@@ -305,11 +305,11 @@ fn async_commit_failure_does_not_stop_processing() {
         .name("c")
         .persist_interval(SOON);
     let consumer = recording(consumer, &seen).start().unwrap();
-    running(&consumer);
-    spoil(&server, &key("wrong-type"));
+    wait_until_running(&consumer);
+    set_wrong_type(&server, &key("wrong-type"));
     publish_to(&streams, "wrong-type", 0, &["0", "1"]);
     seen.wait_for(2);
-    expect("a warning", || {
+    wait_until("a warning", || {
         !logged(&[
             "WARN",
             "topic=wrong-type consumer=c",
@@ -328,12 +328,12 @@ fn async_commit_failure_does_not_stop_processing() {
         n.map_or(0, |n| n.trim().parse::<u64>().unwrap())
     };
     let before = refused();
-    expect("two retries", || refused() >= before + 2);
+    wait_until("two retries", || refused() >= before + 2);
     server.command(&["DEL", &key("wrong-type")]).unwrap();
-    expect("the newest position", || {
-        stored(&server, "wrong-type", "c", 0) == Some(ids[1])
+    wait_until("the newest position", || {
+        stored_position(&server, "wrong-type", "c", 0) == Some(ids[1])
     });
-    expect("the recovery to be logged", || {
+    wait_until("the recovery to be logged", || {
         !logged(&[
             "INFO",
             "topic=wrong-type consumer=c",
@@ -350,7 +350,7 @@ fn async_commit_failure_does_not_stop_processing() {
         others.len() <= 1 && others.iter().all(|l| l.contains("event=reset_poll_failed")),
         "{others:?}"
     );
-    assert!(consumer.stop().unsaved.is_empty());
+    assert!(consumer.stop().uncommitted.is_empty());
 }
 
 #[test]
@@ -368,8 +368,8 @@ fn sync_commit_failure_blocks_lane() {
             .persist(persist)
             .batch_size(2);
         let consumer = recording(consumer, &seen).start().unwrap();
-        running(&consumer);
-        spoil(&server, &key(topic));
+        wait_until_running(&consumer);
+        set_wrong_type(&server, &key(topic));
         // Add the entries atomically so that the first batch is full.
         let xadd =
             |n: &str| format!("redis.call('XADD', KEYS[1], '*', 'b', '{n}', 't', 'T', 'k', '')");
@@ -377,7 +377,7 @@ fn sync_commit_failure_blocks_lane() {
         server
             .command(&["EVAL", &script, "1", &format!("re:s:{{{topic}}}:0")])
             .unwrap();
-        expect("the lane to block", || {
+        wait_until("the lane to block", || {
             let status = &consumer.partitions()[0];
             status.state == LaneState::Blocked && status.reason.contains("WRONGTYPE")
         });
@@ -386,10 +386,10 @@ fn sync_commit_failure_blocks_lane() {
         assert_eq!(streams.health().rule, Rule::Blocked);
         server.command(&["DEL", &key(topic)]).unwrap();
         assert_eq!(seen.wait_for(4), ["0", "1", "2", "3"]);
-        expect("the position to be committed", || {
-            stored(&server, topic, "c", 0) == consumer.position(0).map(|p| p.id)
+        wait_until("the position to be committed", || {
+            stored_position(&server, topic, "c", 0) == consumer.position(0).map(|p| p.id)
         });
-        expect("the lane to resume", || {
+        wait_until("the lane to resume", || {
             consumer.partitions()[0].state == LaneState::Running
         });
         let clients = server.command(&["CLIENT", "LIST"]).unwrap().text();
@@ -427,7 +427,7 @@ fn stored_positions_never_move_backwards() {
         for n in 0..600 {
             publisher.publish(format!("k{n}"), "T", "x").unwrap();
         }
-        consumer.drain(PATIENCE).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.len(), 600);
         let mut last = [StreamId::MIN; 4];
         let writes = monitor.commands(&server, &["HSET", &key(topic)]);
@@ -443,7 +443,7 @@ fn stored_positions_never_move_backwards() {
             }
         }
         for (p, last) in last.into_iter().enumerate() {
-            assert_eq!(stored(&server, topic, "c", p as u32), Some(last));
+            assert_eq!(stored_position(&server, topic, "c", p as u32), Some(last));
         }
     }
 }
@@ -469,6 +469,6 @@ fn flush_commits_partitions_in_chunks() {
     assert_eq!(sizes.iter().sum::<usize>(), 40, "{sizes:?}");
     assert!(sizes.iter().all(|n| *n <= 16), "{sizes:?}");
     for (p, id) in stopped.positions.into_iter().enumerate() {
-        assert_eq!(stored(&server, "forty", "c", p as u32), Some(id));
+        assert_eq!(stored_position(&server, "forty", "c", p as u32), Some(id));
     }
 }

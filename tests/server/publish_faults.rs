@@ -10,7 +10,7 @@ use std::{
 use streamlane::{testing::PrivateServer, *};
 
 use crate::{
-    every_way::{Plain, every_way},
+    every_way::{TestMessage, publish_apis},
     publishing::length,
     support::*,
 };
@@ -43,11 +43,11 @@ fn is_failing(streams: &Streams) -> bool {
 /// Enqueues `count` messages of `size` bytes while the server is stopped (SIGSTOP) or has paused writes.
 fn outlast(topic: &str, connected: bool, stop: bool, [count, size]: [usize; 2], outage: Duration) {
     let server = server();
-    let streams = open_with(&server.tcp_url(), topic, SHORT, 6 * PATIENCE);
+    let streams = open_with(&server.tcp_url(), topic, SHORT, 6 * WAIT_TIMEOUT);
     let buffered = streams.buffered(topic).unwrap();
     if connected {
-        buffered.enqueue(&Outgoing::new("T", "first")).unwrap();
-        buffered.flush(PATIENCE).into_result().unwrap();
+        buffered.enqueue(&Record::new("T", "first")).unwrap();
+        buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
     }
     if stop {
         server.pause().unwrap();
@@ -56,9 +56,9 @@ fn outlast(topic: &str, connected: bool, stop: bool, [count, size]: [usize; 2], 
     }
     let body = vec![b'x'; size];
     for _ in 0..count {
-        buffered.enqueue(&Outgoing::new("T", &body)).unwrap();
+        buffered.enqueue(&Record::new("T", &body)).unwrap();
     }
-    expect("a health report", || is_failing(&streams));
+    wait_until("a health report", || is_failing(&streams));
     let report = buffered.flush(outage);
     assert_eq!(report.queued, count as u64, "{topic}: {report:?}");
     if stop {
@@ -66,13 +66,13 @@ fn outlast(topic: &str, connected: bool, stop: bool, [count, size]: [usize; 2], 
     } else {
         run(&server, "CLIENT UNPAUSE");
     }
-    buffered.flush(PATIENCE).into_result().unwrap();
+    buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
     assert_eq!(
         length(&server, topic, 0).cast_unsigned(),
         count as u64 + u64::from(connected)
     );
     assert!(!connected || !warned(&format!("event=publish_stalled topic={topic} ")).is_empty());
-    expect("recovery", || streams.health().status == Status::Healthy);
+    wait_until("recovery", || streams.health().status == Status::Healthy);
 }
 
 #[test]
@@ -101,10 +101,10 @@ fn a_stall_longer_than_retry_for_is_reported_as_unknown() {
     let streams = open_with(&server.url(), "expired", SHORT, 8 * SHORT);
     let buffered = streams.buffered("expired").unwrap();
     let send = || {
-        buffered.enqueue(&Outgoing::new("T", "x")).unwrap();
-        buffered.flush(PATIENCE)
+        buffered.enqueue(&Record::new("T", "x")).unwrap();
+        buffered.flush(WAIT_TIMEOUT)
     };
-    expect("a connection", || send().is_clean());
+    wait_until("a connection", || send().is_clean());
     server.pause().unwrap();
     let start = Instant::now();
     assert_eq!(send().unknown, 1);
@@ -119,14 +119,14 @@ fn a_signal_does_not_extend_the_publish_timeout() {
     let server = server();
     let streams = open_with(&server.url(), "signals", TIMEOUT, Duration::ZERO);
     let mut callers = Vec::new();
-    for i in 0..every_way(&streams, "signals").len() {
+    for i in 0..publish_apis(&streams, "signals").len() {
         let (streams, (step, steps)) = (streams.clone(), mpsc::sync_channel(0));
         let thread = thread::spawn(move || {
-            let (way, send) = every_way(&streams, "signals").swap_remove(i);
-            send(Plain::default()).unwrap();
+            let (way, send) = publish_apis(&streams, "signals").swap_remove(i);
+            send(TestMessage::default()).unwrap();
             steps.iter().take(2).for_each(drop);
             let start = Instant::now();
-            send(Plain::default()).unwrap_err();
+            send(TestMessage::default()).unwrap_err();
             let elapsed = start.elapsed();
             let _ = steps.recv(); // Stay alive until the signal is sent.
             (way, elapsed)
@@ -163,24 +163,24 @@ const FAULTS: [[&str; 2]; 3] = [
 #[test]
 fn health_is_degraded_while_publishes_are_rejected() {
     let server = server();
-    let open = || open_with(&server.url(), "rejected", PATIENCE, Duration::ZERO);
+    let open = || open_with(&server.url(), "rejected", WAIT_TIMEOUT, Duration::ZERO);
     for [fault, fix] in FAULTS {
-        for i in 0..every_way(&open(), "rejected").len() {
+        for i in 0..publish_apis(&open(), "rejected").len() {
             let streams = open();
-            let (way, send) = every_way(&streams, "rejected").swap_remove(i);
+            let (way, send) = publish_apis(&streams, "rejected").swap_remove(i);
             for when in ["at start", "while running"] {
                 run(&server, fault);
-                send(Plain::default()).unwrap_err();
+                send(TestMessage::default()).unwrap_err();
                 assert_eq!(
                     streams.health().rule,
                     Rule::PublishFailing,
                     "{way}, {fault}, {when}"
                 );
                 run(&server, fix);
-                send(Plain::default()).unwrap();
-                send(Plain {
+                send(TestMessage::default()).unwrap();
+                send(TestMessage {
                     partition: Some(9),
-                    ..Plain::default()
+                    ..TestMessage::default()
                 })
                 .unwrap_err();
                 assert_eq!(streams.health().rule, Rule::Fine, "{way}, {fault}, {when}");
@@ -204,6 +204,6 @@ fn health_is_degraded_while_delayed_messages_are_rejected() {
                 .unwrap();
         }
         run(&server, fault);
-        expect(fault, || is_failing(&streams));
+        wait_until(fault, || is_failing(&streams));
     }
 }

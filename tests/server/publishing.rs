@@ -8,7 +8,7 @@ use std::{
 };
 
 use streamlane::{
-    testing::{Answer, PrivateServer, Reply, Stub},
+    testing::{PrivateServer, Reply, Stub, StubResponse},
     *,
 };
 
@@ -37,7 +37,7 @@ pub fn open_with_timeout(url: &str, topic: &str, timeout: Duration) -> Streams {
 }
 
 #[track_caller]
-pub fn failed(result: Result<StreamId>, kind: ErrorKind, outcome: Outcome) -> Error {
+pub fn assert_publish_fails(result: Result<StreamId>, kind: ErrorKind, outcome: Outcome) -> Error {
     let e = result.unwrap_err();
     assert_eq!((e.kind(), e.outcome()), (kind, outcome), "{e}");
     e
@@ -54,28 +54,33 @@ pub fn one_partition(args: &[Vec<u8>]) -> Reply {
 }
 
 /// Starts a stub server with an existing topic. The closure handles `XADD`.
-pub fn answering(mut answer: impl FnMut(&[Vec<u8>]) -> Answer + Send + 'static) -> Stub {
+pub fn xadd_stub(mut answer: impl FnMut(&[Vec<u8>]) -> StubResponse + Send + 'static) -> Stub {
     Stub::start(move |args, _| match &args[0][..] {
-        b"HMGET" => Answer::Reply(one_partition(args)),
-        b"EXISTS" => Answer::Reply(Reply::Int((args.len() == 2).into())),
+        b"HMGET" => StubResponse::Reply(one_partition(args)),
+        b"EXISTS" => StubResponse::Reply(Reply::Int((args.len() == 2).into())),
         b"XADD" => answer(args),
-        _ => Answer::Usual,
+        _ => StubResponse::Default,
     })
     .unwrap()
 }
 
 /// Returns the connections that sent `XADD`.
 pub fn writers(stub: &Stub) -> BTreeSet<u64> {
-    let seen = stub.seen();
+    let seen = stub.received();
     let adds = seen.iter().filter(|s| s.name() == "XADD");
     adds.map(|s| s.connection).collect()
 }
 
 /// Returns the received commands, except the handshake and configuration checks.
 fn commands(stub: &Stub) -> Vec<String> {
-    let seen = stub.seen();
-    let own = |s: &&testing::Seen| !["HELLO", "CLIENT", "PING", "CONFIG"].contains(&&*s.name());
-    seen.iter().filter(own).map(testing::Seen::text).collect()
+    let seen = stub.received();
+    let own = |s: &&testing::ReceivedCommand| {
+        !["HELLO", "CLIENT", "PING", "CONFIG"].contains(&&*s.name())
+    };
+    seen.iter()
+        .filter(own)
+        .map(testing::ReceivedCommand::text)
+        .collect()
 }
 
 #[test]
@@ -137,14 +142,14 @@ fn explicit_partition_overrides_key() {
         assert_eq!(all[0].1, ["b", "B", "t", "T", "k", "same"]);
     }
     let beyond = publisher.message("T", "B").partition(8).publish();
-    failed(beyond, ErrorKind::Argument, Outcome::NotApplied);
+    assert_publish_fails(beyond, ErrorKind::Argument, Outcome::NotApplied);
     let batch = [
-        Outgoing::new("T", "B").partition(99),
-        Outgoing::new("T", "B").partition(0),
+        Record::new("T", "B").partition(99),
+        Record::new("T", "B").partition(0),
     ];
     let mut results = publisher.publish_batch(&batch);
     assert!(results.pop().unwrap().is_ok());
-    let e = failed(
+    let e = assert_publish_fails(
         results.pop().unwrap(),
         ErrorKind::Argument,
         Outcome::NotApplied,
@@ -157,14 +162,14 @@ fn explicit_partition_overrides_key() {
 
 #[test]
 fn invalid_message_is_rejected_before_sending() {
-    let stub = Stub::start(|_, _| Answer::Usual).unwrap();
+    let stub = Stub::start(|_, _| StubResponse::Default).unwrap();
     let settings = settings(&stub.url(), "orders", 4).max_message_bytes(10_000);
     let publisher = Streams::open(settings)
         .unwrap()
         .publisher("orders")
         .unwrap();
     let draft = || publisher.message("T", "B");
-    let e = failed(
+    let e = assert_publish_fails(
         draft().partition(4).publish(),
         ErrorKind::Argument,
         Outcome::NotApplied,
@@ -172,11 +177,11 @@ fn invalid_message_is_rejected_before_sending() {
     assert!(e.to_string().contains("out of range"), "{e}");
     let names: Vec<_> = (0..65).map(|n| n.to_string()).collect();
     let many = names.iter().fold(draft(), |d, n| d.header(n, ""));
-    let e = failed(many.publish(), ErrorKind::Argument, Outcome::NotApplied);
+    let e = assert_publish_fails(many.publish(), ErrorKind::Argument, Outcome::NotApplied);
     assert!(e.to_string().contains("64"), "{e}");
     let value = "v".repeat(8192);
     let long = draft().header("x", &value).publish();
-    let e = failed(long, ErrorKind::Argument, Outcome::NotApplied);
+    let e = assert_publish_fails(long, ErrorKind::Argument, Outcome::NotApplied);
     assert!(e.to_string().contains("8192"), "{e}");
     let large = "x".repeat(10_000);
     for too_large in [
@@ -185,7 +190,7 @@ fn invalid_message_is_rejected_before_sending() {
         draft().correlation_id(&large).publish(),
         draft().traceparent(&large).publish(),
     ] {
-        let e = failed(too_large, ErrorKind::TooLarge, Outcome::NotApplied);
+        let e = assert_publish_fails(too_large, ErrorKind::TooLarge, Outcome::NotApplied);
         assert!(
             e.to_string().contains("MaxMessageBytes") && !e.is_retryable(),
             "{e}"
@@ -204,7 +209,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
     let mut client = server.client().unwrap();
     let stub = Stub::start(move |args, _| {
         client.send(args).unwrap();
-        Answer::Reply(client.receive().unwrap())
+        StubResponse::Reply(client.receive().unwrap())
     })
     .unwrap();
     let topic = TopicSettings::default().partitions(4).trim(Trim::None);
@@ -306,7 +311,7 @@ fn xadd_uses_configured_trim_mode() {
         (Trim::Exact, "MAXLEN 1234567 "),
         (Trim::None, ""),
     ] {
-        let stub = answering(|_| Answer::Reply(Reply::bulk("1-0")));
+        let stub = xadd_stub(|_| StubResponse::Reply(Reply::bulk("1-0")));
         let mut topic = TopicSettings::default().partitions(1).trim(trim);
         if trim != Trim::None {
             topic = topic.max_len(1_234_567);
@@ -338,9 +343,9 @@ fn xadd_uses_configured_trim_mode() {
 #[test]
 fn each_message_of_a_batch_has_its_own_result() {
     let mut n = 0;
-    let stub = answering(move |_| {
+    let stub = xadd_stub(move |_| {
         n += 1;
-        Answer::Reply(match n {
+        StubResponse::Reply(match n {
             4 | 5 => Reply::Error("OOM command not allowed when used memory > 'maxmemory'".into()),
             n => Reply::bulk(format!("{n}-0")),
         })
@@ -352,34 +357,34 @@ fn each_message_of_a_batch_has_its_own_result() {
         .unwrap();
     let large = "x".repeat(101);
     let bodies = ["a", "b", &large, "c", "d", "e"];
-    let results = publisher.publish_batch(&bodies.map(|b| Outgoing::new("T", b)));
+    let results = publisher.publish_batch(&bodies.map(|b| Record::new("T", b)));
     assert_eq!(results.len(), 6);
     for (result, id) in [(&results[0], 1), (&results[1], 2), (&results[3], 3)] {
         assert_eq!(*result.as_ref().unwrap(), StreamId::new(id, 0));
     }
     let mut results = results.into_iter();
-    failed(
+    assert_publish_fails(
         results.nth(2).unwrap(),
         ErrorKind::TooLarge,
         Outcome::NotApplied,
     );
     for result in results.skip(1) {
-        let e = failed(result, ErrorKind::Server, Outcome::NotApplied);
-        assert_eq!(e.server_class(), Some(ServerClass::OutOfMemory));
+        let e = assert_publish_fails(result, ErrorKind::Server, Outcome::NotApplied);
+        assert_eq!(e.server_error_kind(), Some(ServerErrorKind::OutOfMemory));
         assert_eq!(e.key(), Some("re:s:{orders}:0"));
         assert_eq!(e.endpoint(), Some(&*stub.addr().to_string()));
     }
     assert_eq!(stub.count("XADD"), 5);
-    let after = publisher.publish_batch(&[Outgoing::new("T", "after")]);
+    let after = publisher.publish_batch(&[Record::new("T", "after")]);
     assert!(after.iter().all(Result::is_ok));
     assert_eq!(
         writers(&stub).len(),
         1,
         "the connection is reused after an error reply"
     );
-    let asked = commands(&stub);
+    let sent_before = commands(&stub);
     assert!(publisher.publish_batch(&[]).is_empty());
-    assert_eq!(commands(&stub), asked, "an empty batch sends nothing");
+    assert_eq!(commands(&stub), sent_before, "an empty batch sends nothing");
 }
 
 #[test]
@@ -388,8 +393,8 @@ fn keyless_batch_goes_to_one_round_robin_partition() {
     let streams = open(&server.url(), "turns", 4);
     let publisher = streams.publisher("turns").unwrap();
     let lengths = || [0, 1, 2, 3].map(|p| length(&server, "turns", p));
-    let three = [(); 3].map(|()| Outgoing::new("T", "B"));
-    let all_ok = |messages: &[Outgoing<'_>]| {
+    let three = [(); 3].map(|()| Record::new("T", "B"));
+    let all_ok = |messages: &[Record<'_>]| {
         assert!(publisher.publish_batch(messages).iter().all(Result::is_ok));
     };
     all_ok(&three);
@@ -398,8 +403,8 @@ fn keyless_batch_goes_to_one_round_robin_partition() {
     publisher.publish("", "T", "B").unwrap();
     assert_eq!(lengths(), [0, 3, 3, 1]);
     all_ok(&[
-        Outgoing::new("T", "B").key("k"),
-        Outgoing::new("T", "B").partition(2),
+        Record::new("T", "B").key("k"),
+        Record::new("T", "B").partition(2),
     ]);
     publisher.publish("", "T", "B").unwrap();
     let last = lengths();
@@ -416,10 +421,10 @@ fn keyless_batch_goes_to_one_round_robin_partition() {
 
 #[test]
 fn large_batch_has_one_chunk_in_flight() {
-    let stub = answering(|_| Answer::Nothing);
+    let stub = xadd_stub(|_| StubResponse::Nothing);
     let streams = open_with_timeout(&stub.url(), "orders", Duration::from_secs(1));
     let publisher = streams.publisher("orders").unwrap();
-    let many = vec![Outgoing::new("T", "B"); 2000];
+    let many = vec![Record::new("T", "B"); 2000];
     let results = publisher.publish_batch(&many);
     assert_eq!(results.len(), 2000);
     let unknown = results.iter().take_while(|r| {
@@ -431,7 +436,7 @@ fn large_batch_has_one_chunk_in_flight() {
     for result in &results[sent..] {
         assert_eq!(result.as_ref().unwrap_err().outcome(), Outcome::NotApplied);
     }
-    expect("the stub to read what was sent", || {
+    wait_until("the stub to read what was sent", || {
         stub.count("XADD") == sent
     });
 }
@@ -445,7 +450,7 @@ fn large_batch_is_stored_in_order() {
         .collect();
     let batch: Vec<_> = bodies
         .iter()
-        .map(|b| Outgoing::new("T", b).key("k"))
+        .map(|b| Record::new("T", b).key("k"))
         .collect();
     let ids: Vec<_> = publisher
         .publish_batch(&batch)

@@ -10,12 +10,12 @@ use std::{
 };
 
 use streamlane::{
-    testing::{Fault, PrivateServer, Relay, Way},
+    testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };
 
 use crate::{
-    queues::{SHORT, as_pod, owner, pending, stream, worker},
+    queues::{SHORT, as_pod, leased_worker, pending, stream, worker},
     support::*,
 };
 
@@ -24,13 +24,13 @@ fn text(m: &Message<'_>) -> String {
 }
 
 /// Atomically adds entries and delivers them to `member`.
-fn snatch(server: &PrivateServer, key: &str, member: &str, bodies: std::ops::Range<u32>) {
+fn add_pending_for(server: &PrivateServer, key: &str, member: &str, bodies: std::ops::Range<u32>) {
     let script =
         "for n = ARGV[2], ARGV[3] - 1 do redis.call('XADD', KEYS[1], '*', 'b', n, 't', 'T') end
         redis.call('XREADGROUP', 'GROUP', 'c', ARGV[1], 'STREAMS', KEYS[1], '>')";
     let (from, to) = (bodies.start.to_string(), bodies.end.to_string());
-    let snatch = ["EVAL", script, "1", key, member, &from, &to];
-    server.command(&snatch).unwrap();
+    let add_pending_for = ["EVAL", script, "1", key, member, &from, &to];
+    server.command(&add_pending_for).unwrap();
 }
 
 /// Adds an entry to the retry stream.
@@ -75,7 +75,7 @@ fn retries_with_same_id_from_different_streams_are_both_kept() {
     };
     let consumer = worker(&streams, topic)
         .retry(3)
-        .retry_pauses(Duration::from_secs(1), Duration::from_secs(1));
+        .retry_delays(Duration::from_secs(1), Duration::from_secs(1));
     let _consumer = consumer.shared(handle).start().unwrap();
     let mut all = seen.wait_for(2);
     all.sort();
@@ -97,7 +97,7 @@ fn processed_entries_are_acknowledged_before_pausing() {
         let (begun, seen, go) = (begun.clone(), seen.clone(), Arc::clone(&go));
         move |m: &Message<'_>| -> HandlerResult {
             begun.push(());
-            expect("the test to release the handler", || go.load(SeqCst));
+            wait_until("the test to release the handler", || go.load(SeqCst));
             seen.push(text(m));
             Ok(())
         }
@@ -107,7 +107,7 @@ fn processed_entries_are_acknowledged_before_pausing() {
     consumer.pause();
     go.store(true, SeqCst);
     seen.wait_for(1);
-    expect("the processed entry to be acknowledged", || {
+    wait_until("the processed entry to be acknowledged", || {
         pending(&server, &stream(topic, 0)) == 0
     });
     consumer.resume();
@@ -139,7 +139,7 @@ fn factory_panic_fails_only_retries_of_its_partition() {
     };
     let consumer = worker(&streams, topic).retry(0).messages(factory);
     let consumer = consumer.start().unwrap();
-    expect("a dead letter", || {
+    wait_until("a dead letter", || {
         streams.admin().dead_letters(topic, "c").count().unwrap() == 1
     });
     seen.wait_for(2);
@@ -154,16 +154,16 @@ fn entries_read_by_former_owner_are_reclaimed() {
     let topic = "late-read";
     let streams = open(&server.url(), topic, 1);
     let seen = Seen::default();
-    let consumer = recording(owner(&streams, topic).claim_interval(SHORT), &seen);
+    let consumer = recording(leased_worker(&streams, topic).claim_interval(SHORT), &seen);
     let consumer = consumer.start().unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     publish(&streams, topic, 0..1);
     seen.wait_for(1);
     // Simulate a former owner's XREADGROUP that completes after the takeover.
-    snatch(&server, &stream(topic, 0), "former#0a1b2c3d", 1..3);
+    add_pending_for(&server, &stream(topic, 0), "former#0a1b2c3d", 1..3);
     let all = seen.wait_for(3);
     assert_eq!(all, ["0", "1", "2"]);
-    expect("all to be acknowledged", || {
+    wait_until("all to be acknowledged", || {
         pending(&server, &stream(topic, 0)) == 0
     });
 }
@@ -179,7 +179,7 @@ fn partition_added_while_stopped_is_read_from_start() {
     };
     let streams = open(&server.url(), topic, 1);
     let consumer = start(&streams);
-    running(&consumer);
+    wait_until_running(&consumer);
     publish(&streams, topic, 0..1);
     seen.wait_for(1);
     consumer.stop();
@@ -210,11 +210,11 @@ fn paused_member_does_not_reclaim() {
         let worker = worker(streams, topic).claim_interval(SHORT);
         recording(worker, &seen).start().unwrap()
     });
-    consumers.iter().for_each(running);
+    consumers.iter().for_each(wait_until_running);
     consumers[0].pause();
-    snatch(&server, &stream(topic, 0), "gone#0a1b2c3d", 0..900);
+    add_pending_for(&server, &stream(topic, 0), "gone#0a1b2c3d", 0..900);
     seen.wait_for(900);
-    expect("all to be acknowledged", || {
+    wait_until("all to be acknowledged", || {
         pending(&server, &stream(topic, 0)) == 0
     });
 }
@@ -226,15 +226,15 @@ fn new_member_is_not_treated_as_dead() {
     // Slow down this member's reclaim pass, so that its member list becomes stale.
     let relay = Relay::to(&server).unwrap();
     let settings = settings(&relay.url(), topic, partitions).pod_name("looks");
-    let looks = Streams::open(settings).unwrap();
+    let reclaiming = Streams::open(settings).unwrap();
     let seen = Seen::default();
     let worker = |streams: &Streams| worker(streams, topic).claim_interval(SHORT);
-    let first = recording(worker(&looks), &seen).start().unwrap();
-    running(&first);
-    for way in [Way::Requests, Way::Replies] {
+    let first = recording(worker(&reclaiming), &seen).start().unwrap();
+    wait_until_running(&first);
+    for way in [Direction::Requests, Direction::Replies] {
         relay.fault(way, Fault::Delay(Duration::from_millis(20)));
     }
-    let comes = as_pod(&server, topic, partitions, "comes");
+    let joining = as_pod(&server, topic, partitions, "comes");
     let handle = {
         let seen = seen.clone();
         move |m: &Message<'_>| -> HandlerResult {
@@ -244,8 +244,8 @@ fn new_member_is_not_treated_as_dead() {
         }
     };
     thread::sleep(Duration::from_secs(1)); // Join in the middle of a pass.
-    let second = worker(&comes).shared(handle).start().unwrap();
-    let publisher = comes.publisher(topic).unwrap();
+    let second = worker(&joining).shared(handle).start().unwrap();
+    let publisher = joining.publisher(topic).unwrap();
     for n in 0..100 {
         let n = n.to_string();
         publisher.publish(n.clone(), "T", n).unwrap();
@@ -253,7 +253,7 @@ fn new_member_is_not_treated_as_dead() {
     seen.wait_for(100);
     relay.heal();
     let key = |p| stream(topic, p);
-    expect("all to be acknowledged", || {
+    wait_until("all to be acknowledged", || {
         (0..partitions).all(|p| pending(&server, &key(p)) == 0)
     });
     second.stop();
@@ -271,12 +271,12 @@ fn large_batches_are_acknowledged_in_chunks() {
     streams.publisher(topic).unwrap();
     let script = "for n = 1, ARGV[1] do redis.call('XADD', KEYS[1], '*', 'b', n, 't', 'T') end";
     let (key, all) = (stream(topic, 0), many.to_string());
-    for told in [
+    for command in [
         &["EVAL", script, "1", &*key, &all][..],
         &["CONFIG", "SET", "slowlog-max-len", "100000"],
         &["CONFIG", "SET", "slowlog-log-slower-than", "0"],
     ] {
-        server.command(told).unwrap();
+        server.command(command).unwrap();
     }
     let (idle, seen) = (Duration::from_millis(600), Seen::default());
     let handle = {
@@ -295,10 +295,10 @@ fn large_batches_are_acknowledged_in_chunks() {
         .batch_bytes(16 << 20)
         .shared_batches(handle);
     let consumer = consumer.start().unwrap();
-    expect("all to be handled", || {
+    wait_until("all to be handled", || {
         seen.all().iter().sum::<usize>() == many as usize
     });
-    expect("all to be acknowledged", || pending(&server, &key) == 0);
+    wait_until("all to be acknowledged", || pending(&server, &key) == 0);
     consumer.stop();
     assert!(*seen.all().iter().max().unwrap() > 8000, "{:?}", seen.all());
     let log = server.command(&["SLOWLOG", "GET", "-1"]).unwrap();
@@ -329,7 +329,7 @@ fn reset_does_not_drop_entries_delivered_after_it() {
         let (seen, go) = (seen.clone(), Arc::clone(&go));
         move |m: &Message<'_>| -> HandlerResult {
             seen.push(text(m));
-            expect("the test to release the handler", || go.load(SeqCst));
+            wait_until("the test to release the handler", || go.load(SeqCst));
             Ok(())
         }
     };
@@ -337,14 +337,14 @@ fn reset_does_not_drop_entries_delivered_after_it() {
     publish(&streams, topic, 0..10);
     seen.wait_for(10);
     let key = stream(topic, 0);
-    expect("all to be acknowledged", || pending(&server, &key) == 0);
+    wait_until("all to be acknowledged", || pending(&server, &key) == 0);
     go.store(false, SeqCst);
     // Delay the replies so that members read between the reset's commands.
     let relay = Relay::to(&server).unwrap();
-    let far = open(&relay.url(), topic, 1);
-    relay.fault(Way::Replies, Fault::Delay(5 * SHORT));
-    let reset = far.admin().reset(topic, "c", ResetTo::Start);
-    reset.pending(Pending::Drop).force().apply().unwrap();
+    let proxied = open(&relay.url(), topic, 1);
+    relay.fault(Direction::Replies, Fault::Delay(5 * SHORT));
+    let reset = proxied.admin().reset(topic, "c", ResetTo::Start);
+    reset.pending(PendingPolicy::Drop).force().apply().unwrap();
     seen.wait_for(11);
     assert!(
         pending(&server, &key) > 0,
@@ -352,7 +352,7 @@ fn reset_does_not_drop_entries_delivered_after_it() {
     );
     go.store(true, SeqCst);
     seen.wait_for(20);
-    expect("all to be acknowledged", || pending(&server, &key) == 0);
+    wait_until("all to be acknowledged", || pending(&server, &key) == 0);
 }
 #[test]
 fn without_client_list_only_same_pod_entries_wait_for_reclaim() {
@@ -364,11 +364,11 @@ fn without_client_list_only_same_pod_entries_wait_for_reclaim() {
     let worker = worker(&streams, topic).claim_interval(SHORT);
     let worker = worker.lease_ttl(Duration::from_secs(4)).lease_renew(SHORT);
     let consumer = recording(worker, &seen).start().unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     // The first member has the same pod name and could still be running, so its entry is reclaimed
     // later.
-    snatch(&server, &stream(topic, 0), "m#0a1b2c3d", 0..1);
-    snatch(&server, &stream(topic, 0), "z#0a1b2c3d", 1..2);
+    add_pending_for(&server, &stream(topic, 0), "m#0a1b2c3d", 0..1);
+    add_pending_for(&server, &stream(topic, 0), "z#0a1b2c3d", 1..2);
     assert_eq!(seen.wait_for(2), ["1", "0"]);
 }
 
@@ -402,7 +402,7 @@ fn message_with_too_many_fields_is_dead_lettered_without_retry() {
             .unwrap()
             .letters
     };
-    expect("the dead letter", || letters().len() == 1);
+    wait_until("the dead letter", || letters().len() == 1);
     assert_eq!(
         (letters()[0].fields.len(), letters()[0].omitted),
         (3000, 502)
@@ -437,7 +437,7 @@ fn ack_delete_runs_after_slowest_consumer_catches_up() {
     assert!(length() >= Some(20 - i64::try_from(slow.len()).unwrap()));
     reader.resume();
     slow.wait_for(20);
-    expect("all to be deleted", || length() == Some(0));
+    wait_until("all to be deleted", || length() == Some(0));
 }
 
 #[test]
@@ -455,31 +455,32 @@ fn consumer_blocking_ack_delete_is_logged() {
     let _deleting = recording(deleting, &seen).start().unwrap();
     publish(&streams, "in-the-way", 0..1);
     seen.wait_for(1);
-    expect("the warning", || {
-        let told = warned("topic=in-the-way consumer=c");
-        told.iter()
+    wait_until("the warning", || {
+        let warnings = warned("topic=in-the-way consumer=c");
+        warnings
+            .iter()
             .any(|l| l.contains("forgetful") && l.contains("AllGroups"))
     });
 }
 
 /// An error that panics on drop, which happens after its message is processed.
-struct Spoilt;
+struct PanicOnDrop;
 
-impl std::fmt::Display for Spoilt {
+impl std::fmt::Display for PanicOnDrop {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("no such account")
     }
 }
 
-impl std::fmt::Debug for Spoilt {
+impl std::fmt::Debug for PanicOnDrop {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Spoilt")
     }
 }
 
-impl std::error::Error for Spoilt {}
+impl std::error::Error for PanicOnDrop {}
 
-impl Drop for Spoilt {
+impl Drop for PanicOnDrop {
     fn drop(&mut self) {
         assert!(thread::panicking(), "dropped");
     }
@@ -496,7 +497,7 @@ fn lane_restart_does_not_redeliver_processed_entries() {
         move |m: &Message<'_>| -> HandlerResult {
             seen.push(text(m));
             if text(m) == "1" {
-                Err(Spoilt)?;
+                Err(PanicOnDrop)?;
             }
             Ok(())
         }
@@ -508,30 +509,30 @@ fn lane_restart_does_not_redeliver_processed_entries() {
     // After this, acknowledgements are deferred until the next read.
     publish_to(&streams, "lane-anew", 0, &["first"]);
     seen.wait_for(1);
-    expect("the first message to be acknowledged", || {
+    wait_until("the first message to be acknowledged", || {
         pending(&server, &stream("lane-anew", 0)) == 0
     });
     let both = "for n = 0, 1 do redis.call('XADD', KEYS[1], '*', 'b', n, 't', 'T') end";
     server
         .command(&["EVAL", both, "1", &stream("lane-anew", 0)])
         .unwrap();
-    expect("the lane to panic", || {
+    wait_until("the lane to panic", || {
         !warned("dropped (event=lane_panicked topic=lane-anew partition=0 consumer=c").is_empty()
     });
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["first", "0", "1"]);
     assert_eq!(pending(&server, &stream("lane-anew", 0)), 0);
 }
 
-type Kind = fn(&Streams, &str) -> ConsumerBuilder;
+type BuilderFn = fn(&Streams, &str) -> ConsumerBuilder;
 
 #[test]
 fn scripts_are_reloaded_after_script_flush() {
-    listen_to_the_log();
+    capture_logs();
     let server = server();
     for (topic, kind) in [
-        ("no-scripts-a", worker as Kind),
-        ("no-scripts-b", owner),
+        ("no-scripts-a", worker as BuilderFn),
+        ("no-scripts-b", leased_worker),
         ("no-scripts-c", |streams, topic| {
             let builder = streams.consumer(topic).name("c");
             builder.persist(Persist::SyncBatch)
@@ -547,7 +548,7 @@ fn scripts_are_reloaded_after_script_flush() {
         };
         let consumer = kind(&streams, topic).batch_size(5).shared(handle);
         let consumer = consumer.start().unwrap();
-        running(&consumer);
+        wait_until_running(&consumer);
         for round in 0..2 {
             thread::sleep(Duration::from_millis(1100)); // Let the connection count as stable.
             publish(&streams, topic, 0..20);
@@ -555,7 +556,7 @@ fn scripts_are_reloaded_after_script_flush() {
             server.command(&["SCRIPT", "FLUSH"]).unwrap();
             seen.wait_for(round * 20 + 20);
         }
-        consumer.drain(PATIENCE).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.len(), 40, "{topic}");
         assert_eq!(warned(topic), [""; 0]);
     }

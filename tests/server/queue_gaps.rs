@@ -7,12 +7,12 @@ use std::{
 };
 
 use streamlane::{
-    testing::{Aof, Fault, PrivateServer, Relay, Way, eventually},
+    testing::{Aof, Direction, Fault, PrivateServer, Relay, eventually},
     *,
 };
 
 use crate::{
-    queues::{as_pod, owner, pending, stream, worker},
+    queues::{as_pod, leased_worker, pending, stream, worker},
     support::*,
 };
 
@@ -22,10 +22,10 @@ const KEPT: u32 = 100;
 /// Publishes messages and trims the stream to `KEPT`.
 fn flood(server: &PrivateServer, topic: &str, bodies: Range<u32>) {
     publish(&open(&server.url(), topic, 1), topic, bodies);
-    shorten(server, topic, KEPT);
+    trim_to(server, topic, KEPT);
 }
 
-fn shorten(server: &PrivateServer, topic: &str, to: u32) {
+fn trim_to(server: &PrivateServer, topic: &str, to: u32) {
     let trim = ["XTRIM", &stream(topic, 0), "MAXLEN", "=", &to.to_string()];
     server.command(&trim).unwrap();
 }
@@ -43,17 +43,17 @@ struct Member {
 }
 
 impl Member {
-    fn start(builder: ConsumerBuilder, at_first: impl Fn() + Send + Sync + 'static) -> Self {
+    fn start(builder: ConsumerBuilder, on_first: impl Fn() + Send + Sync + 'static) -> Self {
         let (seen, gaps) = (Seen::default(), Seen::<Gap>::default());
-        let (told, handled) = (gaps.clone(), seen.clone());
-        let at_first = Arc::new(at_first);
-        let builder = builder.on_gap(move |gap| told.push(gap.clone()));
+        let (gap_sink, handled) = (gaps.clone(), seen.clone());
+        let on_first = Arc::new(on_first);
+        let builder = builder.on_gap(move |gap| gap_sink.push(gap.clone()));
         let consumer = builder.messages(move |_| {
-            let (at_first, handled) = (at_first.clone(), handled.clone());
+            let (on_first, handled) = (on_first.clone(), handled.clone());
             move |m: &Message<'_>| -> HandlerResult {
                 let body = String::from_utf8_lossy(m.body()).into_owned();
                 if body == "0" {
-                    at_first();
+                    on_first();
                 }
                 handled.push(body);
                 Ok(())
@@ -66,7 +66,7 @@ impl Member {
         }
     }
 
-    fn told(&self) -> u64 {
+    fn reported_lost(&self) -> u64 {
         self.gaps.all().iter().filter_map(|gap| gap.lost).sum()
     }
 }
@@ -82,12 +82,12 @@ fn gate() -> (mpsc::Sender<()>, impl Fn() + Send + Sync) {
 
 #[test]
 fn trim_under_blocked_members_is_counted_once() {
-    listen_to_the_log();
+    capture_logs();
     let server = server();
     // In a leased queue only the owner blocks; the other member is idle.
-    for (topic, kind, held_up) in [
+    for (topic, kind, blocked) in [
         ("stands-a", worker as fn(&_, &_) -> _, 2),
-        ("stands-b", owner, 1),
+        ("stands-b", leased_worker, 1),
     ] {
         let pods = ["a", "b"].map(|pod| as_pod(&server, topic, 1, pod));
         let (go, held) = gate();
@@ -97,15 +97,15 @@ fn trim_under_blocked_members_is_counted_once() {
             Member::start(kind(streams, topic), move || held())
         });
         let [a, b] = members.each_ref().map(|m| &m.consumer);
-        for n in 1..=held_up {
+        for n in 1..=blocked {
             publish(&pods[0], topic, 0..1);
-            expect("a handler to block", || {
+            wait_until("a handler to block", || {
                 pending(&server, &stream(topic, 0)) == i64::from(n)
             });
         }
         for (bodies, gone) in [(1..501, 400), (501..601, 500)] {
             flood(&server, topic, bodies);
-            expect("the loss to be counted", || lost(&[a, b]) == gone);
+            wait_until("the loss to be counted", || lost(&[a, b]) == gone);
         }
         let health = pods.each_ref().map(Streams::health);
         let mut reasons = health.iter().flat_map(|h| &h.reasons);
@@ -113,16 +113,18 @@ fn trim_under_blocked_members_is_counted_once() {
         assert!(!logged(&[topic, "event=gap_detected", " 400 messages"]).is_empty());
         drop(go);
         let sum = |of: fn(&Member) -> u64| members.iter().map(of).sum::<u64>();
-        expect("the rest to be handled", || {
-            sum(|m| m.seen.len() as u64) == u64::from(held_up + KEPT)
+        wait_until("the rest to be handled", || {
+            sum(|m| m.seen.len() as u64) == u64::from(blocked + KEPT)
         });
-        expect("the hooks to be called", || sum(Member::told) == 500);
+        wait_until("the hooks to be called", || {
+            sum(Member::reported_lost) == 500
+        });
         // The in-flight messages were also trimmed, but do not count as lost.
         let parts = [a, b].map(|c| c.partitions()[0].clone());
         let sum = |of: fn(&PartitionStatus) -> u64| parts.iter().map(of).sum::<u64>();
         assert_eq!((sum(|p| p.lost), sum(|p| p.late)), (500, 0));
         for member in members {
-            member.consumer.drain(PATIENCE).unwrap();
+            member.consumer.drain(WAIT_TIMEOUT).unwrap();
         }
     }
 }
@@ -136,7 +138,7 @@ fn trim_during_one_handler_call_is_counted() {
     let member = Member::start(worker(&streams, "burst"), move || {
         flood(&flooded, "burst", 1..2001);
     });
-    running(&member.consumer);
+    wait_until_running(&member.consumer);
     publish(&streams, "burst", 0..1);
     member.seen.wait_for(KEPT as usize + 1);
     assert_eq!(lost(&[&member.consumer]), 1900);
@@ -146,21 +148,24 @@ fn trim_during_one_handler_call_is_counted() {
         (gaps[0].lost, gaps[0].cause),
         (Some(1900), GapCause::Removed)
     );
-    member.consumer.drain(PATIENCE).unwrap();
+    member.consumer.drain(WAIT_TIMEOUT).unwrap();
 }
 
 #[test]
 fn trim_while_stopped_is_counted_at_start() {
     let server = server();
-    for (topic, kind) in [("away-a", worker as fn(&_, &_) -> _), ("away-b", owner)] {
+    for (topic, kind) in [
+        ("away-a", worker as fn(&_, &_) -> _),
+        ("away-b", leased_worker),
+    ] {
         let pods = ["a", "b"].map(|pod| as_pod(&server, topic, 1, pod));
         let start = |streams: &Streams| Member::start(kind(streams, topic), || ());
         let streams = &pods[0];
         let member = start(streams);
-        running(&member.consumer);
+        wait_until_running(&member.consumer);
         publish(streams, topic, 0..10);
         member.seen.wait_for(10);
-        member.consumer.drain(PATIENCE).unwrap();
+        member.consumer.drain(WAIT_TIMEOUT).unwrap();
         drop(member);
         for (round, bodies) in [(0, 10..510), (1, 510..1010)] {
             flood(&server, topic, bodies);
@@ -168,13 +173,13 @@ fn trim_while_stopped_is_counted_at_start() {
             assert_eq!(progress.partitions[0].state, ProgressState::Gap);
             let members = pods.each_ref().map(start);
             let all = || members.iter().map(|m| m.seen.len()).sum::<usize>();
-            expect("the remaining messages to be processed", || {
+            wait_until("the remaining messages to be processed", || {
                 all() == KEPT as usize
             });
             let lost = lost(&members.each_ref().map(|m| &m.consumer));
             assert_eq!(lost, 400, "{topic}, round {round}");
             for member in members {
-                member.consumer.drain(PATIENCE).unwrap();
+                member.consumer.drain(WAIT_TIMEOUT).unwrap();
             }
         }
     }
@@ -187,26 +192,26 @@ fn loss_is_counted_from_reset_position() {
     let ids = publish_to(&streams, "moved-back", 0, &["x"; 60]);
     let start = || Member::start(worker(&streams, "moved-back"), || ());
     let member = start();
-    running(&member.consumer);
-    member.consumer.drain(PATIENCE).unwrap();
-    for pending in [Pending::Keep, Pending::Drop] {
+    wait_until_running(&member.consumer);
+    member.consumer.drain(WAIT_TIMEOUT).unwrap();
+    for pending in [PendingPolicy::Keep, PendingPolicy::Drop] {
         let to = ResetTo::Id(ids[39]);
         let reset = streams.admin().reset("moved-back", "c", to);
         reset.pending(pending).apply().unwrap();
-        shorten(&server, "moved-back", 20);
-        assert_eq!(lost_on(&start(), 20), 0);
+        trim_to(&server, "moved-back", 20);
+        assert_eq!(lost_after_drain(&start(), 20), 0);
     }
     let to = ResetTo::Id(ids[49]);
     let reset = streams.admin().reset("moved-back", "c", to);
     reset.apply().unwrap();
-    shorten(&server, "moved-back", 4);
-    assert_eq!(lost_on(&start(), 4), 6);
+    trim_to(&server, "moved-back", 4);
+    assert_eq!(lost_after_drain(&start(), 4), 6);
 }
 
 /// Waits for `handled` messages, drains the member and returns its loss count.
-fn lost_on(member: &Member, handled: usize) -> u64 {
+fn lost_after_drain(member: &Member, handled: usize) -> u64 {
     member.seen.wait_for(handled);
-    member.consumer.drain(PATIENCE).unwrap();
+    member.consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(member.seen.len(), handled);
     lost(&[&member.consumer])
 }
@@ -218,10 +223,10 @@ fn trimming_processed_entries_is_not_a_loss() {
     let key = stream("no-loss", 0);
     let streams = open(&server.url(), "no-loss", 1);
     let member = Member::start(worker(&streams, "no-loss"), || ());
-    running(&member.consumer);
+    wait_until_running(&member.consumer);
     publish(&streams, "no-loss", 0..50);
     member.seen.wait_for(50);
-    shorten(&server, "no-loss", 0);
+    trim_to(&server, "no-loss", 0);
     publish(&streams, "no-loss", 50..60);
     member.seen.wait_for(60);
     let group = |read: &str| {
@@ -230,7 +235,7 @@ fn trimming_processed_entries_is_not_a_loss() {
         let at = facts.iter().position(|f| f.text() == read).unwrap();
         facts[at + 1].text()
     };
-    member.consumer.drain(PATIENCE).unwrap();
+    member.consumer.drain(WAIT_TIMEOUT).unwrap();
     // An external client reads from the same group.
     publish(&streams, "no-loss", 60..100);
     let read = [
@@ -251,12 +256,12 @@ fn trimming_processed_entries_is_not_a_loss() {
     for known in ["-1", "3"] {
         let set = ["XGROUP", "SETID", &key, "c", &last, "ENTRIESREAD", known];
         server.command(&set).unwrap();
-        shorten(&server, "no-loss", 20);
+        trim_to(&server, "no-loss", 20);
         let member = Member::start(worker(&streams, "no-loss").batch_size(4), || ());
-        expect("the rest to be handled", || group("lag") == "0");
+        wait_until("the rest to be handled", || group("lag") == "0");
         std::thread::sleep(Duration::from_millis(1500)); // Allow one more gap check.
         assert_eq!(lost(&[&member.consumer]), 0);
-        member.consumer.drain(PATIENCE).unwrap();
+        member.consumer.drain(WAIT_TIMEOUT).unwrap();
     }
 }
 
@@ -284,9 +289,9 @@ fn handle_elsewhere(server: &PrivateServer, key: &str, many: u32) {
 /// Redis 7.0 does not write `entries-read` to the AOF.
 #[test]
 fn aof_restart_causes_no_false_loss() {
-    listen_to_the_log();
+    capture_logs();
     let server = PrivateServer::builder().aof(Aof::Always).start().unwrap();
-    let come_back = || {
+    let crash_and_restart = || {
         server.kill();
         server.restart().unwrap();
     };
@@ -295,16 +300,16 @@ fn aof_restart_causes_no_false_loss() {
     let streams = open(&server.url(), topic, 1);
     let start = || Member::start(worker(&streams, topic), || ());
     let member = start();
-    running(&member.consumer);
-    member.consumer.drain(PATIENCE).unwrap();
+    wait_until_running(&member.consumer);
+    member.consumer.drain(WAIT_TIMEOUT).unwrap();
     drop(member);
     publish(&streams, topic, 1..21);
     handle_elsewhere(&server, &key, 10);
-    come_back();
-    shorten(&server, topic, 10);
+    crash_and_restart();
+    trim_to(&server, topic, 10);
     let progress = streams.admin().progress(topic, "c").unwrap();
     assert_ne!(progress.partitions[0].state, ProgressState::Gap);
-    assert_eq!(lost_on(&start(), 10), 0);
+    assert_eq!(lost_after_drain(&start(), 10), 0);
     // Restart while a member is blocked mid-stream.
     let (topic, key) = ("came-back-b", stream("came-back-b", 0));
     let streams = open(&server.url(), topic, 1);
@@ -314,15 +319,15 @@ fn aof_restart_causes_no_false_loss() {
     }
     let member = Member::start(worker(&streams, topic).batch_size(7), held);
     member.seen.wait_for(20);
-    let looked = Duration::from_millis(2500); // Long enough for two gap checks.
-    std::thread::sleep(looked);
-    come_back();
-    std::thread::sleep(looked);
+    let two_checks = Duration::from_millis(2500); // Long enough for two gap checks.
+    std::thread::sleep(two_checks);
+    crash_and_restart();
+    std::thread::sleep(two_checks);
     handle_elsewhere(&server, &key, 25);
-    shorten(&server, topic, 15);
-    std::thread::sleep(looked);
+    trim_to(&server, topic, 15);
+    std::thread::sleep(two_checks);
     drop(go);
-    assert_eq!(lost_on(&member, 36), 0);
+    assert_eq!(lost_after_drain(&member, 36), 0);
 }
 
 #[test]
@@ -331,28 +336,28 @@ fn loss_is_reported_even_if_check_reply_is_lost() {
     let relay = Relay::to(&server).unwrap();
     let (topic, key) = ("unheard", stream("unheard", 0));
     let (go, held) = gate();
-    let far = open(&relay.url(), topic, 1);
-    let member = Member::start(worker(&far, topic), held);
-    running(&member.consumer);
-    let near = open(&server.url(), topic, 1);
-    publish(&near, topic, 0..1);
+    let proxied = open(&relay.url(), topic, 1);
+    let member = Member::start(worker(&proxied, topic), held);
+    wait_until_running(&member.consumer);
+    let direct = open(&server.url(), topic, 1);
+    publish(&direct, topic, 0..1);
     let counts = |many: &str| {
         let count = ["HGET", "re:p:{unheard}:c:meta", "0:ordinal"];
         server.command(&count).unwrap().text().ends_with(many)
     };
-    expect("the handler to block and the ordinal to be stored", || {
+    wait_until("the handler to block and the ordinal to be stored", || {
         pending(&server, &key) == 1 && counts(" 1")
     });
-    publish(&near, topic, 1..501);
-    relay.fault(Way::Replies, Fault::BlackHole);
-    shorten(&server, topic, KEPT);
+    publish(&direct, topic, 1..501);
+    relay.fault(Direction::Replies, Fault::BlackHole);
+    trim_to(&server, topic, KEPT);
     // Times out if another request was in flight; the gap is then found later.
     eventually(Duration::from_secs(3), || counts(" 401"));
     relay.reset();
     relay.heal();
     drop(go);
-    assert_eq!(lost_on(&member, 101), 400);
-    assert_eq!(member.told(), 400);
+    assert_eq!(lost_after_drain(&member, 101), 400);
+    assert_eq!(member.reported_lost(), 400);
 }
 
 #[test]
@@ -360,21 +365,21 @@ fn trim_during_delayed_read_reply_is_counted() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let topic = "on-its-way";
-    let far = open(&relay.url(), topic, 1);
-    let member = Member::start(worker(&far, topic).block(PATIENCE), || ());
-    running(&member.consumer);
+    let proxied = open(&relay.url(), topic, 1);
+    let member = Member::start(worker(&proxied, topic).block(WAIT_TIMEOUT), || ());
+    wait_until_running(&member.consumer);
     std::thread::sleep(Duration::from_millis(1500)); // Let the lane enter its blocking read.
-    for way in [Way::Requests, Way::Replies] {
+    for way in [Direction::Requests, Direction::Replies] {
         relay.fault(way, Fault::BlackHole);
     }
     let streams = open(&server.url(), topic, 1);
     publish(&streams, topic, 0..1);
-    expect("the entry to become pending", || {
+    wait_until("the entry to become pending", || {
         pending(&server, &stream(topic, 0)) == 1
     });
     flood(&server, topic, 1..501);
     relay.heal();
-    assert_eq!(lost_on(&member, 101), 400);
+    assert_eq!(lost_after_drain(&member, 101), 400);
 }
 
 #[test]
@@ -383,15 +388,15 @@ fn trim_of_partition_added_while_stopped_is_counted() {
     let topic = "added-away";
     let one = open(&server.url(), topic, 1);
     let member = Member::start(worker(&one, topic), || ());
-    running(&member.consumer);
-    member.consumer.drain(PATIENCE).unwrap();
+    wait_until_running(&member.consumer);
+    member.consumer.drain(WAIT_TIMEOUT).unwrap();
     drop((member, one));
     let two = open(&server.url(), topic, 2);
     publish_to(&two, topic, 1, &["x"; 500]);
     let trim = ["XTRIM", &stream(topic, 1), "MAXLEN", "=", "100"];
     server.command(&trim).unwrap();
     let member = Member::start(worker(&two, topic), || ());
-    assert_eq!(lost_on(&member, 100), 400);
+    assert_eq!(lost_after_drain(&member, 100), 400);
 }
 
 #[test]
@@ -401,16 +406,16 @@ fn on_gap_runs_before_stop_completes() {
     let streams = open(&server.url(), topic, 1);
     let (go, held) = gate();
     let member = Member::start(worker(&streams, topic), held);
-    running(&member.consumer);
+    wait_until_running(&member.consumer);
     publish(&streams, topic, 0..1);
     flood(&server, topic, 1..501);
-    expect("the loss to be counted", || lost(&[&member.consumer]) > 0);
+    wait_until("the loss to be counted", || lost(&[&member.consumer]) > 0);
     std::thread::scope(|scope| {
         scope.spawn(|| member.consumer.stop());
         std::thread::sleep(Duration::from_millis(200)); // Let the stop begin.
         drop(go);
     });
-    assert_eq!(member.told(), lost(&[&member.consumer]));
+    assert_eq!(member.reported_lost(), lost(&[&member.consumer]));
 }
 
 /// Claiming also removes the trimmed in-flight entry from the pending list. That must not postpone
@@ -429,7 +434,7 @@ fn idle_entries_are_claimed_while_trimmed_entry_is_in_flight() {
         Member::start(builder.claim_interval(soon), move || held())
     });
     publish(&pods[0], topic, 0..1);
-    expect("a handler to block", || pending(&server, &key) == 1);
+    wait_until("a handler to block", || pending(&server, &key) == 1);
     let all = members.each_ref();
     for member in all {
         member.consumer.pause();
@@ -439,16 +444,16 @@ fn idle_entries_are_claimed_while_trimmed_entry_is_in_flight() {
     let read = ["XREADGROUP", "GROUP", "c", "x", "STREAMS", &key, ">"];
     server.command(&read).unwrap();
     assert_eq!(pending(&server, &key), 11);
-    shorten(&server, topic, 10);
+    trim_to(&server, topic, 10);
     for member in all {
         member.consumer.resume();
     }
     let handled = || all.iter().map(|m| m.seen.len()).sum::<usize>();
-    expect("the remaining messages to be processed", || handled() == 10);
+    wait_until("the remaining messages to be processed", || handled() == 10);
     drop(go);
-    expect("the rest to be handled", || handled() == 11);
+    wait_until("the rest to be handled", || handled() == 11);
     for member in all {
-        member.consumer.drain(PATIENCE).unwrap();
+        member.consumer.drain(WAIT_TIMEOUT).unwrap();
         let parts = member.consumer.partitions();
         assert_eq!((parts[0].lost, parts[0].late), (0, 0));
     }

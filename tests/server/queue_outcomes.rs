@@ -16,8 +16,8 @@ use streamlane::{
 
 use crate::{
     leases::ms,
-    queue_recipes::{letters, nothing_is_left, pending_of, text},
-    queues::{SHORT, owner, pending, stream, worker},
+    queue_recipes::{assert_drained, pending_entries, read_dead_letters, text},
+    queues::{SHORT, leased_worker, pending, stream, worker},
     support::*,
 };
 
@@ -41,26 +41,28 @@ fn sum(consumer: &Consumer, of: impl Fn(&PartitionStatus) -> u64) -> u64 {
 }
 
 /// Publishes a message that always returns `RetryAfter`, followed by a normal one.
-fn asks_twice(server: &PrivateServer, delivery: Delivery, policy: OnError, topic: &str) {
+fn check_retry_after(server: &PrivateServer, delivery: Delivery, policy: OnError, topic: &str) {
     let streams = open(&server.url(), topic, 1);
-    let aside = delivery == Delivery::WorkQueue || policy == OnError::Retry;
+    let rescheduled = delivery == Delivery::WorkQueue || policy == OnError::Retry;
     let builder = match delivery {
         Delivery::WorkQueue => worker(&streams, topic),
-        _ => owner(&streams, topic),
+        _ => leased_worker(&streams, topic),
     };
     let builder = match policy {
         // The configured backoff would time the test out, so `RetryAfter` must override it.
-        OnError::Retry => builder.retry(1).retry_pauses(2 * PATIENCE, 2 * PATIENCE),
+        OnError::Retry => builder
+            .retry(1)
+            .retry_delays(2 * WAIT_TIMEOUT, 2 * WAIT_TIMEOUT),
         _ => builder.on_error(policy),
     };
     publish_to(&streams, topic, 0, &["asks", "next"]); // Publish first so that one read returns both.
     let calls = Calls::default();
     let all = calls.clone();
     let consumer = builder.shared(move |m: &Message<'_>| {
-        if aside && m.attempt() > 1 {
+        if rescheduled && m.attempt() > 1 {
             // Wait for the second message, to make the order deterministic.
             let other = || all.len() > 1;
-            eventually(PATIENCE / 4, other);
+            eventually(WAIT_TIMEOUT / 4, other);
         }
         all.push((text(m), m.attempt(), Instant::now()));
         match &*text(m) {
@@ -70,7 +72,7 @@ fn asks_twice(server: &PrivateServer, delivery: Delivery, policy: OnError, topic
     });
     let consumer = consumer.start().unwrap();
     let of = |(body, attempt): (&str, u32)| (body.to_owned(), attempt);
-    let expected = if aside {
+    let expected = if rescheduled {
         [("asks", 1), ("next", 1), ("asks", 2)]
     } else {
         [("asks", 1), ("asks", 2), ("next", 1)]
@@ -78,25 +80,34 @@ fn asks_twice(server: &PrivateServer, delivery: Delivery, policy: OnError, topic
     calls.wait_for(3);
     assert_eq!(order(&calls), expected.map(of), "{topic}");
     let all = calls.all();
-    let of_it: Vec<_> = all.iter().filter(|(body, ..)| body == "asks").collect();
-    let apart = of_it[1].2.duration_since(of_it[0].2);
-    assert!(apart + TICK >= AFTER, "{topic}: {apart:?}");
+    let attempts: Vec<_> = all.iter().filter(|(body, ..)| body == "asks").collect();
+    let delay = attempts[1].2.duration_since(attempts[0].2);
+    assert!(delay + TICK >= AFTER, "{topic}: {delay:?}");
 
     let skipped = || sum(&consumer, |p| p.skipped);
     if policy == OnError::Retry {
-        expect("a dead letter", || letters(&streams, topic).len() == 1);
-        let letter = letters(&streams, topic).remove(0);
+        wait_until("a dead letter", || {
+            read_dead_letters(&streams, topic).len() == 1
+        });
+        let letter = read_dead_letters(&streams, topic).remove(0);
         assert_eq!((letter.attempts, letter.deliveries), (1, 2), "{topic}");
         assert_eq!(letter.reason, Some(DeadLetterReason::Retries), "{topic}");
         assert_eq!(letter.body(), Some(&b"asks"[..]));
     } else {
-        expect("the message to be skipped", || skipped() == 1);
+        wait_until("the message to be skipped", || skipped() == 1);
     }
-    nothing_is_left(server, topic, 1);
+    assert_drained(server, topic, 1);
     let retries = policy == OnError::Retry;
     assert_eq!(skipped(), u64::from(!retries), "{topic}");
-    assert_eq!(letters(&streams, topic).len(), usize::from(retries));
-    assert_eq!(sum(&consumer, |p| p.retried), u64::from(aside), "{topic}");
+    assert_eq!(
+        read_dead_letters(&streams, topic).len(),
+        usize::from(retries)
+    );
+    assert_eq!(
+        sum(&consumer, |p| p.retried),
+        u64::from(rescheduled),
+        "{topic}"
+    );
     assert_eq!(sum(&consumer, |p| p.failures), 2, "{topic}");
     assert_eq!(calls.len(), 3, "{topic}: {:?}", calls.all());
 }
@@ -113,7 +124,7 @@ fn retry_after_follows_delivery_mode_and_policy() {
             (LeasedQueue, OnError::BestEffort, "asks-owned-best"),
         ] {
             let server = &server;
-            s.spawn(move || asks_twice(server, delivery, policy, topic));
+            s.spawn(move || check_retry_after(server, delivery, policy, topic));
         }
     });
 }
@@ -129,7 +140,7 @@ fn late_acknowledgement_is_rejected_counted_and_logged() {
         let (begun, seen, go) = (begun.clone(), seen.clone(), Arc::clone(&go));
         move |m: &Message<'_>| -> HandlerResult {
             begun.push(());
-            expect("the test to release the handler", || go.load(SeqCst));
+            wait_until("the test to release the handler", || go.load(SeqCst));
             seen.push(text(m));
             Ok(())
         }
@@ -144,27 +155,27 @@ fn late_acknowledgement_is_rejected_counted_and_logged() {
     assert_eq!(server.command(&claim).unwrap().items().len(), 1);
     go.store(true, SeqCst);
     let late = || consumer.partitions()[0].late;
-    expect("the late counter", || late() == 1);
-    let its = || {
-        let all = pending_of(&server, &key).into_iter();
+    wait_until("the late counter", || late() == 1);
+    let entries = || {
+        let all = pending_entries(&server, &key).into_iter();
         all.map(|(id, name, _)| (id, name)).collect::<Vec<_>>()
     };
     let of_the_other = [(id.clone(), "tool".to_owned())];
-    assert_eq!(its(), of_the_other);
+    assert_eq!(entries(), of_the_other);
 
     // Later messages are acknowledged normally.
     publish_to(&streams, topic, 0, &["own"]);
     assert_eq!(seen.wait_for(2), ["held", "own"]);
-    expect("the second message to be acknowledged", || {
-        its() == of_the_other
+    wait_until("the second message to be acknowledged", || {
+        entries() == of_the_other
     });
     consumer.stop();
-    assert_eq!((its().len(), late(), seen.len()), (1, 1, 2));
-    let told = warned("event=ack_too_late");
-    let told: Vec<_> = told.iter().filter(|l| l.contains(topic)).collect();
-    assert_eq!(told.len(), 1, "{told:?}");
-    let named = told[0].starts_with("WARN") && told[0].contains("count=1 ");
-    assert!(named && told[0].contains(&id), "{told:?}");
+    assert_eq!((entries().len(), late(), seen.len()), (1, 1, 2));
+    let warnings = warned("event=ack_too_late");
+    let warnings: Vec<_> = warnings.iter().filter(|l| l.contains(topic)).collect();
+    assert_eq!(warnings.len(), 1, "{warnings:?}");
+    let named = warnings[0].starts_with("WARN") && warnings[0].contains("count=1 ");
+    assert!(named && warnings[0].contains(&id), "{warnings:?}");
 }
 
 #[test]
@@ -173,8 +184,8 @@ fn custom_backoff_receives_attempt_number() {
     let topic = "own-pauses";
     let streams = open(&server.url(), topic, 1);
     let pause = |nth: u32| ms(40) * nth;
-    let (asked, calls) = (Seen::default(), Calls::default());
-    let (nth, all) = (asked.clone(), calls.clone());
+    let (backoff_calls, calls) = (Seen::default(), Calls::default());
+    let (nth, all) = (backoff_calls.clone(), calls.clone());
     let builder = worker(&streams, topic).retry(5).retry_backoff(move |n| {
         nth.push(n);
         pause(n)
@@ -189,15 +200,15 @@ fn custom_backoff_receives_attempt_number() {
     let consumer = consumer.start().unwrap();
     publish(&streams, topic, 0..1);
     let all = calls.wait_for(4);
-    nothing_is_left(&server, topic, 1);
-    assert_eq!(asked.all(), [1, 2, 3]);
+    assert_drained(&server, topic, 1);
+    assert_eq!(backoff_calls.all(), [1, 2, 3]);
     for (n, pair) in (1..).zip(all.windows(2)) {
         assert_eq!((pair[0].1, pair[1].1), (n, n + 1));
-        let apart = pair[1].2.duration_since(pair[0].2);
-        assert!(apart + TICK >= pause(n), "{apart:?} after {n}");
+        let delay = pair[1].2.duration_since(pair[0].2);
+        assert!(delay + TICK >= pause(n), "{delay:?} after {n}");
     }
     assert_eq!(calls.len(), 4);
-    assert!(letters(&streams, topic).is_empty());
+    assert!(read_dead_letters(&streams, topic).is_empty());
     assert_eq!(sum(&consumer, |p| p.retried), 3);
 }
 
@@ -210,7 +221,7 @@ fn max_attempts_header_lowers_retry_limit() {
     let all = calls.clone();
     let builder = worker(&streams, topic)
         .retry(5)
-        .retry_pauses(ms(20), ms(20));
+        .retry_delays(ms(20), ms(20));
     let consumer = builder.shared(move |m: &Message<'_>| {
         all.push((text(m), m.attempt(), Instant::now()));
         match m.attempt() {
@@ -223,13 +234,15 @@ fn max_attempts_header_lowers_retry_limit() {
     let capped = publisher.message("T", "capped").key("k").max_attempts(1);
     let id = capped.publish().unwrap();
     publish_to(&streams, topic, 0, &["other"]);
-    expect("a dead letter", || letters(&streams, topic).len() == 1);
+    wait_until("a dead letter", || {
+        read_dead_letters(&streams, topic).len() == 1
+    });
     calls.wait_for(6);
-    nothing_is_left(&server, topic, 1);
+    assert_drained(&server, topic, 1);
     let of = |body: &str| {
         let all = order(&calls).into_iter();
-        let its = all.filter(|(b, _)| b == body).map(|(_, attempt)| attempt);
-        its.collect::<Vec<_>>()
+        let entries = all.filter(|(b, _)| b == body).map(|(_, attempt)| attempt);
+        entries.collect::<Vec<_>>()
     };
     assert_eq!(of("capped"), [1, 2]);
     assert_eq!(
@@ -237,7 +250,7 @@ fn max_attempts_header_lowers_retry_limit() {
         [1, 2, 3, 4],
         "other messages keep the configured limit"
     );
-    let all = letters(&streams, topic);
+    let all = read_dead_letters(&streams, topic);
     assert_eq!((all.len(), all[0].first_id), (1, id));
     assert_eq!((all[0].attempts, all[0].deliveries), (1, 2));
     assert_eq!(all[0].reason, Some(DeadLetterReason::Retries));
@@ -251,7 +264,7 @@ fn queue_partition_can_be_paused_and_resumed() {
     let seen = Seen::default();
     let worker = worker(&streams, topic).batch_size(1);
     let consumer = recording(worker, &seen).start().unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     assert!(consumer.pause_partition(0) && !consumer.pause_partition(2));
     publish_to(&streams, topic, 0, &["0", "1", "2", "3", "4"]);
     publish_to(&streams, topic, 1, &["passes"]);
@@ -268,7 +281,7 @@ fn queue_partition_can_be_paused_and_resumed() {
     assert!(given <= 2, "{given} entries are pending");
     assert!(consumer.resume_partition(0) && !consumer.resume_partition(2));
     assert_eq!(seen.wait_for(6), ["passes", "0", "1", "2", "3", "4"]);
-    running(&consumer);
-    nothing_is_left(&server, topic, 2);
+    wait_until_running(&consumer);
+    assert_drained(&server, topic, 2);
     assert_eq!(seen.len(), 6);
 }

@@ -50,11 +50,11 @@ fn members_share_messages_without_duplicates() {
             .start()
             .unwrap()
     });
-    consumers.iter().for_each(running);
+    consumers.iter().for_each(wait_until_running);
     publish(&pods[0], "shared-work", 0..200);
     seen.wait_for(200);
     for consumer in &consumers {
-        consumer.drain(PATIENCE).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
     }
     let mut all = seen.all();
     all.sort_by_key(|n| n.parse::<u32>().unwrap());
@@ -82,7 +82,7 @@ fn failed_message_is_retried_then_dead_lettered() {
     };
     let consumer = worker(&streams, "retried")
         .retry(2)
-        .retry_pauses(SHORT, SHORT)
+        .retry_delays(SHORT, SHORT)
         .shared(handle)
         .start()
         .unwrap();
@@ -97,7 +97,7 @@ fn failed_message_is_retried_then_dead_lettered() {
         of_1.iter().all(|(.., id)| *id == of_1[0].2),
         "retries keep the original ID"
     );
-    expect("a dead letter", || {
+    wait_until("a dead letter", || {
         streams
             .admin()
             .dead_letters("retried", "c")
@@ -130,7 +130,7 @@ fn failed_message_is_retried_then_dead_lettered() {
 }
 
 /// Returns a builder for a leased queue member of group `c`.
-pub(crate) fn owner(streams: &Streams, topic: &str) -> ConsumerBuilder {
+pub(crate) fn leased_worker(streams: &Streams, topic: &str) -> ConsumerBuilder {
     let builder = streams.consumer(topic).name("c");
     let builder = builder.delivery(Delivery::LeasedQueue).block(SHORT);
     builder.lease_ttl(Duration::from_secs(1)).lease_renew(SHORT)
@@ -145,13 +145,13 @@ fn leased_queue_keeps_order_across_takeover() {
     let begun = Seen::default();
     let first = {
         let (seen, begun) = (seen.clone(), begun.clone());
-        owner(&pods[0], "leased-queue")
+        leased_worker(&pods[0], "leased-queue")
             .shutdown_timeout(Duration::from_secs(5))
             .shared(move |m: &Message<'_>| {
                 let text = String::from_utf8_lossy(m.body()).into_owned();
                 if text == "20" {
                     begun.push(());
-                    expect("the stop", || m.is_cancelled());
+                    wait_until("the stop", || m.is_cancelled());
                     return Err("not finished".into());
                 }
                 seen.push(text);
@@ -160,13 +160,13 @@ fn leased_queue_keeps_order_across_takeover() {
     };
     let first = first.start().unwrap();
     begun.wait_for(1);
-    let second = recording(owner(&pods[1], "leased-queue"), &seen)
+    let second = recording(leased_worker(&pods[1], "leased-queue"), &seen)
         .start()
         .unwrap();
     first.stop();
     publish(&pods[0], "leased-queue", 50..60);
     seen.wait_for(60);
-    second.drain(PATIENCE).unwrap();
+    second.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(
         seen.all(),
         (0..60).map(|n| n.to_string()).collect::<Vec<_>>()
@@ -207,14 +207,14 @@ fn forwarder_rejects_queue_messages() {
     let server = server();
     let streams = open(&server.url(), "not-forwarded", 1);
     let forwarder = streams.forwarder("elsewhere").unwrap();
-    let told = Seen::default();
+    let errors = Seen::default();
     let handle = {
-        let told = told.clone();
+        let errors = errors.clone();
         move |m: &Message<'_>| -> HandlerResult {
-            let out = [Outgoing::new("T", m.body())];
-            told.push(
+            let out = [Record::new("T", m.body())];
+            errors.push(
                 forwarder
-                    .forward(&Source::of(m), &out)
+                    .forward(&SourcePosition::of(m), &out)
                     .unwrap_err()
                     .to_string(),
             );
@@ -226,8 +226,11 @@ fn forwarder_rejects_queue_messages() {
         .start()
         .unwrap();
     publish(&streams, "not-forwarded", 0..1);
-    let told = told.wait_for(1);
-    assert!(told[0].contains("cannot forward from a queue"), "{told:?}");
+    let errors = errors.wait_for(1);
+    assert!(
+        errors[0].contains("cannot forward from a queue"),
+        "{errors:?}"
+    );
     consumer.stop();
 }
 
@@ -239,7 +242,7 @@ fn ack_delete_immediate_requires_sole_consumer() {
     let builder = worker(&streams, "deleting").ack_delete(AckDelete::Immediate);
     let consumer = recording(builder, &seen).start().unwrap();
     publish(&streams, "deleting", 0..50);
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.len(), 50);
     // The conflict is rejected whichever consumer starts first.
     let other = streams.consumer("deleting").name("other");
@@ -263,12 +266,12 @@ fn max_in_flight_and_pause_limit_handler_calls() {
     let server = server();
     let streams = open(&server.url(), "in-flight", 4);
     let running_now = Arc::new(AtomicU32::new(0));
-    let most = Arc::new(AtomicU32::new(0));
+    let peak = Arc::new(AtomicU32::new(0));
     let done = Seen::default();
     let handle = {
-        let (now, most, done) = (running_now.clone(), most.clone(), done.clone());
+        let (now, peak, done) = (running_now.clone(), peak.clone(), done.clone());
         move |_: &Message<'_>| -> HandlerResult {
-            most.fetch_max(now.fetch_add(1, SeqCst) + 1, SeqCst);
+            peak.fetch_max(now.fetch_add(1, SeqCst) + 1, SeqCst);
             thread::sleep(Duration::from_millis(5));
             now.fetch_sub(1, SeqCst);
             done.push(());
@@ -288,13 +291,13 @@ fn max_in_flight_and_pause_limit_handler_calls() {
     };
     more(100);
     done.wait_for(100);
-    assert_eq!(most.load(SeqCst), 2);
+    assert_eq!(peak.load(SeqCst), 2);
     assert!(consumer.in_flight() <= 2);
     consumer.pause();
-    expect("all handler calls to return", || {
+    wait_until("all handler calls to return", || {
         running_now.load(SeqCst) == 0
     });
-    expect("in_flight to reach zero", || consumer.in_flight() == 0);
+    wait_until("in_flight to reach zero", || consumer.in_flight() == 0);
     thread::sleep(SHORT);
     let before = done.len();
     more(20);
@@ -319,7 +322,7 @@ fn abandoned_entries_are_claimed_but_in_flight_ones_are_not() {
         let (begun, go, seen) = (begun.clone(), go.clone(), seen.clone());
         move |m: &Message<'_>| -> HandlerResult {
             begun.push(());
-            expect("the test to release the handler", || go.load(SeqCst) > 0);
+            wait_until("the test to release the handler", || go.load(SeqCst) > 0);
             seen.push(String::from_utf8_lossy(m.body()).into_owned());
             Ok(())
         }
@@ -387,28 +390,28 @@ fn destroyed_group_is_recreated_at_checkpoint() {
     publish(&streams, "lost-group", 0..20);
     seen.wait_for(20);
     let key = stream("lost-group", 0);
-    let marked = || {
+    let is_checkpointed = || {
         let mark = server
             .command(&["HGET", "re:p:{lost-group}:c:meta", "0:group"])
             .unwrap()
             .text();
         mark.starts_with(' ') && !mark.ends_with(" 0-0")
     };
-    expect("a checkpoint with no pending entries", marked);
+    wait_until("a checkpoint with no pending entries", is_checkpointed);
     server.command(&["XGROUP", "DESTROY", &key, "c"]).unwrap();
     publish(&streams, "lost-group", 20..25);
     seen.wait_for(25);
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(
         seen.all(),
         (0..25).map(|n| n.to_string()).collect::<Vec<_>>()
     );
-    let told = warned("topic=lost-group partition=0 consumer=c");
-    let lost: Vec<_> = told
+    let errors = warned("topic=lost-group partition=0 consumer=c");
+    let lost: Vec<_> = errors
         .iter()
         .filter(|l| l.contains("event=group_lost"))
         .collect();
-    assert_eq!(lost.len(), 1, "{told:?}");
+    assert_eq!(lost.len(), 1, "{errors:?}");
 }
 
 #[test]
@@ -425,7 +428,7 @@ fn group_reset_keeps_or_drops_pending_entries() {
     let reset = |to| admin.reset("moved-group", "c", to);
     let e = reset(ResetTo::Start).apply().unwrap_err();
     assert!(e.to_string().contains("owned"), "{e}");
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     let key = stream("moved-group", 0);
     publish(&streams, "moved-group", 10..15);
     let read = [
@@ -449,10 +452,13 @@ fn group_reset_keeps_or_drops_pending_entries() {
     assert!(preview.to_string().contains("pending 5"), "{preview}");
     let e = reset(ResetTo::Start).apply().unwrap_err();
     assert!(e.to_string().contains("PendingPolicy::Keep"), "{e}");
-    reset(ResetTo::End).pending(Pending::Keep).apply().unwrap();
+    reset(ResetTo::End)
+        .pending(PendingPolicy::Keep)
+        .apply()
+        .unwrap();
     assert_eq!(pending(&server, &key), 5);
     reset(ResetTo::Start)
-        .pending(Pending::Drop)
+        .pending(PendingPolicy::Drop)
         .apply()
         .unwrap();
     assert_eq!(pending(&server, &key), 0);
@@ -461,7 +467,7 @@ fn group_reset_keeps_or_drops_pending_entries() {
     let consumer = recording(worker(&streams, "moved-group"), &again)
         .start()
         .unwrap();
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(
         again.all(),
         (0..15).map(|n| n.to_string()).collect::<Vec<_>>()

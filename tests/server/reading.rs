@@ -14,7 +14,7 @@ use std::{
 use streamlane::{testing::PrivateServer, *};
 
 use crate::{
-    lifecycle::{BLOCK, at_once, ended, idle, threads},
+    lifecycle::{BLOCK, assert_prompt, idle, threads, wait_until_stopped},
     support::*,
 };
 
@@ -23,7 +23,7 @@ fn drain_finishes_with_empty_or_deleted_tail() {
     let server = server();
     // An empty topic.
     let (_streams, consumer, _) = idle(&server, "empty");
-    at_once("draining an empty topic", || consumer.drain(PATIENCE)).unwrap();
+    assert_prompt("draining an empty topic", || consumer.drain(WAIT_TIMEOUT)).unwrap();
 
     // The last entries are deleted before and during the drain.
     let streams = open(&server.url(), "deleted", 1);
@@ -47,12 +47,12 @@ fn drain_finishes_with_empty_or_deleted_tail() {
     let consumer = consumer.start().unwrap();
     entered.wait_for(1);
     thread::scope(|s| {
-        let drain = s.spawn(|| at_once("draining", || consumer.drain(PATIENCE)));
-        expect("the drain to query the last ID", || {
+        let drain = s.spawn(|| assert_prompt("draining", || consumer.drain(WAIT_TIMEOUT)));
+        wait_until("the drain to query the last ID", || {
             let stats = server.command(&["INFO", "commandstats"]).unwrap().text();
             stats.contains("cmdstat_xrevrange")
         });
-        expect("the drain to be waiting", || !drain.is_finished());
+        wait_until("the drain to be waiting", || !drain.is_finished());
         delete(ids[2]);
         drop(hold);
         assert_eq!(drain.join().unwrap().unwrap().positions, [ids[1]]);
@@ -63,7 +63,7 @@ fn drain_finishes_with_empty_or_deleted_tail() {
 #[test]
 fn drain_error_names_partition_and_state() {
     let server = server();
-    for (topic, kind, told) in [
+    for (topic, kind, expected) in [
         ("drain-blocked", ErrorKind::Timeout, "Blocked"),
         ("drain-stopped", ErrorKind::Stopped, "Stopped"),
         ("drain-paused", ErrorKind::Timeout, "not drained"),
@@ -81,9 +81,9 @@ fn drain_error_names_partition_and_state() {
         }
         let e = consumer.drain(Duration::from_millis(500)).unwrap_err();
         assert_eq!(e.kind(), kind, "{e}");
-        assert!(e.to_string().contains(told), "{e}");
+        assert!(e.to_string().contains(expected), "{e}");
         assert!(e.to_string().contains(&format!("{topic}[1]/c")), "{e}");
-        ended(&consumer);
+        wait_until_stopped(&consumer);
     }
 }
 
@@ -97,7 +97,7 @@ fn filter_matches_exact_types_and_advances_position() {
         .iter()
         .map(|t| publisher.message(*t, *t).partition(0).publish().unwrap())
         .collect();
-    for (name, filter, want, left_out) in [
+    for (name, filter, want, filtered_out) in [
         ("some", &["A", "B", "", "A"][..], &["A", "B", "A"][..], 5),
         ("none", &["X"], &[], 8),
         ("blank", &[" "], &types, 0),
@@ -109,7 +109,7 @@ fn filter_matches_exact_types_and_advances_position() {
             .filter(filter.iter().copied());
         let consumer = recording(consumer, &seen).start().unwrap();
         assert_eq!(
-            consumer.drain(PATIENCE).unwrap().positions,
+            consumer.drain(WAIT_TIMEOUT).unwrap().positions,
             [ids[7]],
             "{name}"
         );
@@ -117,10 +117,10 @@ fn filter_matches_exact_types_and_advances_position() {
         let status = &consumer.partitions()[0];
         assert_eq!(
             (status.filtered, status.handled),
-            (left_out, want.len() as u64),
+            (filtered_out, want.len() as u64),
             "{name}"
         );
-        assert_eq!(stored(&server, "filtered", name, 0), Some(ids[7]));
+        assert_eq!(stored_position(&server, "filtered", name, 0), Some(ids[7]));
     }
 }
 
@@ -157,12 +157,12 @@ fn read_ahead_prefetches_one_batch() {
         });
         let consumer = consumer.start().unwrap();
         entered.wait_for(1);
-        expect("the expected number of reads", || {
+        wait_until("the expected number of reads", || {
             reads(&server) >= while_busy
         });
         assert_eq!(reads(&server), while_busy, "{topic}");
         drop(hold);
-        consumer.drain(PATIENCE).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.all(), bodies);
     }
 }
@@ -181,9 +181,9 @@ fn poll_mode_backs_off_when_idle() {
         .start()
         .unwrap();
     // 0, 1, 2, 4 ... 128 ms, then the cap
-    expect("the backoff to reach its cap", || reads(&server) >= 9);
+    wait_until("the backoff to reach its cap", || reads(&server) >= 9);
     let (start, before) = (Instant::now(), reads(&server));
-    expect("five more polls", || reads(&server) >= before + 5);
+    wait_until("five more polls", || reads(&server) >= before + 5);
     assert!(
         start.elapsed() >= cap * 4,
         "five polls in {:?}",
@@ -200,7 +200,7 @@ fn poll_mode_backs_off_when_idle() {
         !lane.contains("flags=b"),
         "poll mode must not use BLOCK: {lane}"
     );
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn spinning_lane_delivers_and_drains() {
         publish(&streams, "spins", n..n + 1);
         seen.wait_for(n as usize + 1);
     }
-    at_once("draining", || consumer.drain(PATIENCE)).unwrap();
+    assert_prompt("draining", || consumer.drain(WAIT_TIMEOUT)).unwrap();
 }
 
 #[test]
@@ -263,5 +263,5 @@ fn lane_thread_is_named_and_runs_start_hook() {
     assert_eq!(lanes(), 3);
     consumer.stop();
     // The kernel still lists a thread briefly after it is joined.
-    expect("the lane threads to exit", || lanes() == 0);
+    wait_until("the lane threads to exit", || lanes() == 0);
 }

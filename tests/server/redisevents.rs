@@ -39,7 +39,7 @@ fn length(server: &PrivateServer, topic: &str) -> i64 {
 
 #[track_caller]
 fn expect_warning(text: &str) {
-    expect(text, || !warned(text).is_empty());
+    wait_until(text, || !warned(text).is_empty());
 }
 
 /// Runs the cases in parallel on one server, each with a topic of its own.
@@ -126,16 +126,16 @@ fn ack_delete_keeps_entries_that_a_foreign_consumer_has_not_read() {
             server, topic
         ) < 10));
         run(server, topic, commit);
-        expect("committed entries to be deleted", || {
+        wait_until("committed entries to be deleted", || {
             length(server, topic) == 6
         });
         streams
             .admin()
-            .forget(topic, "peer")
+            .delete_consumer(topic, "peer")
             .force()
             .apply()
             .unwrap();
-        expect("all entries to be deleted", || length(server, topic) == 0);
+        wait_until("all entries to be deleted", || length(server, topic) == 0);
     });
 }
 
@@ -149,7 +149,7 @@ fn ack_delete_waits_for_a_complete_scan() {
     let builder = worker(&streams, topic).ack_delete(AckDelete::Immediate);
     let _consumer = recording(builder, &seen).start().unwrap();
     seen.wait_for(10);
-    expect("acknowledgements", || {
+    wait_until("acknowledgements", || {
         pending(&server, &stream(topic, 0)) == 0
     });
     expect_warning("event=ack_delete_suspended topic=peer-no-scan");
@@ -157,7 +157,7 @@ fn ack_delete_waits_for_a_complete_scan() {
     assert_eq!(streams.admin().consumers(topic).unwrap().len(), 1);
     expect_warning("event=consumer_scan_failed topic=peer-no-scan");
     run(&server, topic, "ACL SETUSER default +scan");
-    expect("deletion", || length(&server, topic) == 0);
+    wait_until("deletion", || length(&server, topic) == 0);
 }
 
 #[test]
@@ -174,10 +174,10 @@ fn retention_keeps_entries_for_a_foreign_consumer_that_starts_later() {
     let _consumer = recording(worker(&streams, topic), &Seen::default())
         .start()
         .unwrap();
-    expect("the first sweep", || length(&server, topic) == 0);
+    wait_until("the first sweep", || length(&server, topic) == 0);
     run(&server, topic, "HSET re:p:@:peer 0 1-4");
     fill(&server, topic);
-    expect("another sweep", || length(&server, topic) <= 7);
+    wait_until("another sweep", || length(&server, topic) <= 7);
     assert_eq!(length(&server, topic), 7);
 }
 
@@ -212,12 +212,12 @@ fn streams_beyond_the_recorded_count_are_read() {
         expect_warning(&format!(
             "event=unrecorded_partitions topic={topic} recorded=2 streams=4"
         ));
-        consumer.drain(PATIENCE).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
         drop(consumer);
 
         run(server, topic, "XADD re:s:@:5 * b 5 t T");
         let (admin, consumer) = start(settings(&server.url(), topic, 2));
-        consumer.drain(PATIENCE).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.all(), ["3", "2", "5"]);
         assert_eq!(admin.progress(topic, "c").unwrap().partitions.len(), 6);
         let reset = admin.reset(topic, "c", ResetTo::Id(StreamId::MIN));
@@ -251,8 +251,8 @@ fn in_flight_entries_are_refreshed_before_a_foreign_member_would_claim_them() {
                     .items()
                     .len()
             };
-            expect("the entries to become idle", || idle() == 10);
-            expect("a refresh", || idle() == 0);
+            wait_until("the entries to become idle", || idle() == 10);
+            wait_until("a refresh", || idle() == 0);
             assert_eq!(pending(server, &stream(topic, 0)), 10);
         },
     );
@@ -300,18 +300,18 @@ fn a_released_partition_waits_for_a_foreign_member_that_renews_slowly() {
         .consumer(topic)
         .name("c")
         .lease_renew(SHORT)
-        .shutdown_timeout(3 * PATIENCE);
+        .shutdown_timeout(3 * WAIT_TIMEOUT);
     let _consumer = recording(builder, &Seen::default()).start().unwrap();
     let is_owned = || run(&server, topic, "HEXISTS re:o:@:c 1") == Reply::Int(1);
     foreign_lease(&server, topic, &format!("i:{PEER_ID}"));
-    expect("the release", || !is_owned());
+    wait_until("the release", || !is_owned());
     assert!(!eventually(20 * SHORT, is_owned));
     foreign_lease(&server, topic, "1");
     streams.admin().grow(topic, 3).unwrap();
     expect_warning("event=grow_with_foreign_members topic=peer-share members=c/peer");
     // A member that shuts down has finished its batch, so there is no grace period.
     run(&server, topic, &format!("HDEL re:o:@:c 1 i:{PEER_ID}"));
-    expect("the takeover", is_owned);
+    wait_until("the takeover", is_owned);
 }
 
 #[test]
@@ -327,7 +327,7 @@ fn a_redisevents_work_queue_configuration_runs_with_warnings() {
         .start()
         .unwrap();
     fill(&server, topic);
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!((seen.len(), pending(&server, &stream(topic, 0))), (10, 0));
     expect_warning("event=setting_obsolete key=UseConsumerGroup");
     for key in ["Persist", "Instances:Mode", "Backpressure:Enabled"] {

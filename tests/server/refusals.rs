@@ -8,7 +8,7 @@ use std::{
 };
 
 use streamlane::{
-    testing::{Answer, Aof, PrivateServer, Reply, Stub},
+    testing::{Aof, PrivateServer, Reply, Stub, StubResponse},
     *,
 };
 
@@ -37,15 +37,19 @@ fn refused_reads(server: &PrivateServer) -> u64 {
 }
 
 #[track_caller]
-fn refused(e: &Error, class: ServerClass, code: &str, retryable: bool) {
-    let told = (e.server_class(), e.server_code(), e.outcome());
-    assert_eq!(told, (Some(class), Some(code), Outcome::NotApplied), "{e}");
+fn assert_rejected(e: &Error, class: ServerErrorKind, code: &str, retryable: bool) {
+    let actual = (e.server_error_kind(), e.server_code(), e.outcome());
+    assert_eq!(
+        actual,
+        (Some(class), Some(code), Outcome::NotApplied),
+        "{e}"
+    );
     assert_eq!(e.is_retryable(), retryable, "{e}");
 }
 
 /// Asserts that each partition logged at most `at_most` warnings or errors.
 #[track_caller]
-fn quiet(topic: &str, partitions: u32, at_most: usize) {
+fn assert_few_warnings(topic: &str, partitions: u32, at_most: usize) {
     for p in 0..partitions {
         let mut lines = warned(&format!("topic={topic} partition={p} "));
         // Gap reports are not throttled.
@@ -76,10 +80,10 @@ fn database_is_selected_after_every_reconnect() {
             .command(&["CLIENT", "KILL", "TYPE", "normal"])
             .unwrap();
     }
-    expect("publishing to resume", || {
+    wait_until("publishing to resume", || {
         publisher.publish("", "T", "last").is_ok()
     });
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     assert!(seen.len() > stored, "{} of {stored}", seen.len());
     assert_eq!(server.command(&["DBSIZE"]).unwrap().int(), Some(0));
     let keys = server.command(&["INFO", "keyspace"]).unwrap().text();
@@ -90,8 +94,8 @@ fn database_is_selected_after_every_reconnect() {
     let e = Streams::open(settings(&url, "base", 2)).unwrap_err();
     assert!(started.elapsed() < 5 * SECOND);
     assert_eq!(e.kind(), ErrorKind::Config);
-    let place = format!("127.0.0.1:{}", server.port());
-    for word in ["database 99", "databases", &place] {
+    let address = format!("127.0.0.1:{}", server.port());
+    for word in ["database 99", "databases", &address] {
         assert!(e.to_string().contains(word), "{word}: {e}");
     }
 }
@@ -102,16 +106,16 @@ fn password_with_special_characters_works_and_is_redacted() {
     const ENCODED: &str = "p%40s%23s%2F%2525%2B%3A%3D%3F%26x";
     let server = PrivateServer::builder().tcp().password(PASSWORD);
     let server = server.start().unwrap();
-    let place = format!("127.0.0.1:{}", server.port());
+    let address = format!("127.0.0.1:{}", server.port());
     let mut printed = Vec::new();
-    let mut print = |what: &dyn Debug| printed.push(format!("{what:?} {what:#?}"));
+    let mut print = |value: &dyn Debug| printed.push(format!("{value:?} {value:#?}"));
     let mut errors = Vec::new();
 
-    let by_url = settings(&format!("redis://:{ENCODED}@{place}"), "secret", 1);
-    let by_fields = settings(&place, "secret", 1)
+    let by_url = settings(&format!("redis://:{ENCODED}@{address}"), "secret", 1);
+    let by_fields = settings(&address, "secret", 1)
         .username("default")
         .password(PASSWORD);
-    let by_option = settings(&format!("{place},password={PASSWORD}"), "secret", 1);
+    let by_option = settings(&format!("{address},password={PASSWORD}"), "secret", 1);
     for settings in [by_url, by_fields, by_option] {
         print(&settings);
         let streams = Streams::open(settings).unwrap();
@@ -121,12 +125,12 @@ fn password_with_special_characters_works_and_is_redacted() {
         let consumer = consumer.start().unwrap();
         let publisher = streams.publisher("secret").unwrap();
         publisher.publish("k", "T", "hello").unwrap();
-        consumer.drain(PATIENCE).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.all(), ["hello"]);
         print(&(&streams, &publisher, &consumer, consumer.partitions()));
     }
 
-    let raw = format!("redis://:{PASSWORD}@{place}");
+    let raw = format!("redis://:{PASSWORD}@{address}");
     let e = Streams::connect(raw).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Config);
     for word in ["password", "%23"] {
@@ -134,15 +138,18 @@ fn password_with_special_characters_works_and_is_redacted() {
     }
     errors.push(e);
     for wrong in [format!("{PASSWORD}!"), String::new()] {
-        let wrong = settings(&place, "secret", 1).password(&*wrong);
+        let wrong = settings(&address, "secret", 1).password(&*wrong);
         let started = Instant::now();
         let e = Streams::open(wrong).unwrap_err();
         assert!(
             started.elapsed() < 5 * SECOND,
             "authentication errors are not retried"
         );
-        assert_eq!(e.server_class(), Some(ServerClass::Auth), "{e}");
-        assert!(e.to_string().contains(&place) && !e.is_retryable(), "{e:?}");
+        assert_eq!(e.server_error_kind(), Some(ServerErrorKind::Auth), "{e}");
+        assert!(
+            e.to_string().contains(&address) && !e.is_retryable(),
+            "{e:?}"
+        );
         errors.push(e);
     }
     print(&errors);
@@ -163,8 +170,8 @@ fn client_name_is_sanitized_and_optional() {
         "ACL", "SETUSER", "plain", "on", ">pw", "~*", "&*", "+@all", "-client",
     ];
     server.command(&rules).unwrap();
-    let shy = format!("redis://plain:pw@127.0.0.1:{}", server.port());
-    for (url, listed) in [(&*shy, 0), (&server.tcp_url(), 1)] {
+    let restricted = format!("redis://plain:pw@127.0.0.1:{}", server.port());
+    for (url, listed) in [(&*restricted, 0), (&server.tcp_url(), 1)] {
         let streams = open(url, "greet", 1);
         let seen = Seen::default();
         let consumer = recording(streams.consumer("greet").name("büro eins"), &seen)
@@ -172,12 +179,12 @@ fn client_name_is_sanitized_and_optional() {
             .unwrap();
         publish(&streams, "greet", 0..1);
         seen.wait_for(1);
-        running(&consumer);
+        wait_until_running(&consumer);
         assert_eq!(
             connections(&server, "streams-rd:greet:b-ro-eins:p0").len(),
             listed
         );
-        consumer.drain(PATIENCE).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
         let positions = server.command(&["EXISTS", "re:p:{greet}:büro eins"]);
         assert_eq!(positions.unwrap().int(), Some(1));
     }
@@ -193,7 +200,7 @@ fn maxclients_is_reported_without_reconnect_storm() {
     let mut admin = server.client().unwrap();
     // This client, the publisher and the delay scheduler.
     let present = 3;
-    expect("the startup connection to close", || {
+    wait_until("the startup connection to close", || {
         let clients = admin.command(&["CLIENT", "LIST"]).unwrap().text();
         clients.lines().count() == present
     });
@@ -204,9 +211,9 @@ fn maxclients_is_reported_without_reconnect_storm() {
     limit(present);
     let full = settings(&server.tcp_url(), "full", 16).start_timeout(ms(1500));
     let e = Streams::open(full).unwrap_err();
-    refused(&e, ServerClass::Transient, "ERR", true);
-    let place = format!("127.0.0.1:{}", server.port());
-    for word in ["connect", "maxclients", &place] {
+    assert_rejected(&e, ServerErrorKind::Transient, "ERR", true);
+    let address = format!("127.0.0.1:{}", server.port());
+    for word in ["connect", "maxclients", &address] {
         assert!(e.to_string().contains(word), "{word}: {e}");
     }
 
@@ -220,9 +227,9 @@ fn maxclients_is_reported_without_reconnect_storm() {
         let all = consumer.partitions();
         all.iter().filter(|p| p.state == LaneState::Running).count()
     };
-    expect("some lanes to run", || running_lanes() >= 3);
-    let told = || streams.health().description.contains("maxclients");
-    expect("health to mention maxclients", told);
+    wait_until("some lanes to run", || running_lanes() >= 3);
+    let is_reported = || streams.health().description.contains("maxclients");
+    wait_until("health to mention maxclients", is_reported);
     let mut rejected = || {
         let info = admin.command(&["INFO", "stats"]).unwrap().text();
         let line = info
@@ -240,10 +247,14 @@ fn maxclients_is_reported_without_reconnect_storm() {
     admin
         .command(&["CONFIG", "SET", "maxclients", "1000"])
         .unwrap();
-    let roomy = Instant::now();
-    expect("all lanes to run", || running_lanes() == 16);
-    assert!(roomy.elapsed() < 5 * SECOND, "{:?}", roomy.elapsed());
-    quiet("full", 16, 1);
+    let raised_at = Instant::now();
+    wait_until("all lanes to run", || running_lanes() == 16);
+    assert!(
+        raised_at.elapsed() < 5 * SECOND,
+        "{:?}",
+        raised_at.elapsed()
+    );
+    assert_few_warnings("full", 16, 1);
 }
 
 #[test]
@@ -262,10 +273,10 @@ fn rejected_reads_back_off_and_resume() {
     let consumer = recording(streams.consumer("refuse").name("c"), &seen)
         .start()
         .unwrap();
-    running(&consumer);
-    let refuse = |by: &dyn Fn(), mend: &dyn Fn(), class: &str, tag: &str| {
-        by();
-        expect("health to report the error", || {
+    wait_until_running(&consumer);
+    let refuse = |inject: &dyn Fn(), fix: &dyn Fn(), class: &str, tag: &str| {
+        inject();
+        wait_until("health to report the error", || {
             let health = streams.health();
             health.rule == Rule::Refused && health.description.contains(class)
         });
@@ -290,15 +301,15 @@ fn rejected_reads_back_off_and_resume() {
             "{reads} refused reads in {took:?}"
         );
         assert!(used < took.mul_f64(0.02), "{used:?} in {took:?}");
-        mend();
-        let mended = Instant::now();
+        fix();
+        let fixed_at = Instant::now();
         let body = seen.len() as u32;
         for p in 0..4 {
             let publisher = streams.publisher("refuse").unwrap();
             publisher.message("T", tag).partition(p).publish().unwrap();
         }
         seen.wait_for(body as usize + 4);
-        assert!(mended.elapsed() < 5 * SECOND, "{:?}", mended.elapsed());
+        assert!(fixed_at.elapsed() < 5 * SECOND, "{:?}", fixed_at.elapsed());
     };
     refuse(
         &|| drop(user("-xread")),
@@ -317,11 +328,11 @@ fn rejected_reads_back_off_and_resume() {
         "WRONGTYPE",
         "retyped",
     );
-    quiet("refuse", 4, 1);
+    assert_few_warnings("refuse", 4, 1);
     for p in 0..4 {
         let lane = format!("event=read_recovered topic=refuse partition={p} consumer=c");
-        let told = logged(&["INFO", &lane]);
-        assert_eq!(told.len(), 1, "{told:?}");
+        let log_lines = logged(&["INFO", &lane]);
+        assert_eq!(log_lines.len(), 1, "{log_lines:?}");
     }
 }
 
@@ -350,7 +361,7 @@ fn noreplicas_rejects_publishes_and_defers_commits() {
         need("1").unwrap();
         consumer.resume();
         let e = publisher.publish("k", "T", "refused").unwrap_err();
-        refused(&e, ServerClass::Transient, "NOREPLICAS", true);
+        assert_rejected(&e, ServerErrorKind::Transient, "NOREPLICAS", true);
         let key = format!("publish on re:s:{{{topic}}}:");
         assert!(e.to_string().contains(&key), "{e}");
         seen.wait_for(4);
@@ -366,12 +377,12 @@ fn noreplicas_rejects_publishes_and_defers_commits() {
             let text = format!("{id}|");
             all.items().iter().any(|v| v.text().starts_with(&text))
         };
-        let mended = Instant::now();
-        expect("all positions to be stored", || ids.iter().all(stored));
-        assert!(mended.elapsed() < 5 * SECOND, "{:?}", mended.elapsed());
-        consumer.drain(PATIENCE).unwrap();
+        let fixed_at = Instant::now();
+        wait_until("all positions to be stored", || ids.iter().all(stored));
+        assert!(fixed_at.elapsed() < 5 * SECOND, "{:?}", fixed_at.elapsed());
+        consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.all(), ["kept"; 4]);
-        quiet(&topic, 4, 1);
+        assert_few_warnings(&topic, 4, 1);
         let lines = warned(&format!("topic={topic} consumer=c"));
         assert!(lines.len() <= 1, "{lines:#?}");
     }
@@ -402,7 +413,7 @@ fn busy_or_paused_server_loses_no_messages() {
         .start()
         .unwrap();
     let publisher = streams.publisher("busy").unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     publisher.publish("k", "T", "0").unwrap();
     seen.wait_for(1);
 
@@ -418,7 +429,7 @@ fn busy_or_paused_server_loses_no_messages() {
         match publisher.publish("k", "T", &body) {
             Ok(_) => stored.push(body),
             Err(e) => {
-                refused(&e, ServerClass::Transient, "BUSY", true);
+                assert_rejected(&e, ServerErrorKind::Transient, "BUSY", true);
                 busy += 1;
             }
         }
@@ -437,15 +448,15 @@ fn busy_or_paused_server_loses_no_messages() {
         "the publish should wait for the pause"
     );
     stored.push("paused".to_owned());
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), stored);
     for p in consumer.partitions() {
         assert_eq!((p.failures, p.skipped, p.connects), (0, 0, 1), "{p}");
     }
-    quiet("busy", 4, 1);
-    let told = warned("topic=busy partition=");
+    assert_few_warnings("busy", 4, 1);
+    let log_lines = warned("topic=busy partition=");
     assert!(
-        told.iter().any(|l| l.contains("BUSY")),
+        log_lines.iter().any(|l| l.contains("BUSY")),
         "no lane logged BUSY"
     );
 }
@@ -469,21 +480,23 @@ fn fetch_size_shrinks_to_fit_output_buffer_limit() {
         .start()
         .unwrap();
     seen.wait_for(40);
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     assert!(
         seen.all() == bodies,
         "messages lost, duplicated or reordered"
     );
     let p = &consumer.partitions()[0];
     assert!(p.connects > 1, "the limit should have closed a connection");
-    quiet("large", 1, 1);
+    assert_few_warnings("large", 1, 1);
 }
 
 #[test]
 fn redis_6_is_refused_with_the_found_and_required_versions() {
     let stub = Stub::start(|args, _| match &args[0][..] {
-        b"HELLO" => Answer::Reply(Reply::Array(["version", "6.2.14"].map(Reply::bulk).into())),
-        _ => Answer::Usual,
+        b"HELLO" => {
+            StubResponse::Reply(Reply::Array(["version", "6.2.14"].map(Reply::bulk).into()))
+        }
+        _ => StubResponse::Default,
     })
     .unwrap();
     let error = Streams::open(settings(&stub.url(), "old", 1)).unwrap_err();

@@ -30,12 +30,12 @@ fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
-fn ask(server: &PrivateServer, command: &[&str]) -> Reply {
+fn run_command(server: &PrivateServer, command: &[&str]) -> Reply {
     server.command(command).unwrap()
 }
 
 fn int(server: &PrivateServer, command: &[&str]) -> i64 {
-    ask(server, command).int().unwrap()
+    run_command(server, command).int().unwrap()
 }
 
 fn exists(server: &PrivateServer, key: &str) -> bool {
@@ -43,8 +43,8 @@ fn exists(server: &PrivateServer, key: &str) -> bool {
 }
 
 /// Returns a command's call count, including calls from scripts.
-fn calls_of(server: &PrivateServer, command: &str) -> u64 {
-    let all = ask(server, &["INFO", "commandstats"]).text();
+fn call_count(server: &PrivateServer, command: &str) -> u64 {
+    let all = run_command(server, &["INFO", "commandstats"]).text();
     let found = all.split(&format!("cmdstat_{command}:calls=")).nth(1);
     found.map_or(0, |rest| rest.split(',').next().unwrap().parse().unwrap())
 }
@@ -60,7 +60,7 @@ struct Call {
 }
 
 /// Returns a handler that records each call and fails if `fails` returns true.
-fn noting(
+fn recording_handler(
     seen: &Seen<Call>,
     fails: impl Fn(&Message<'_>) -> bool + Send + Sync + 'static,
 ) -> impl Fn(&Message<'_>) -> HandlerResult + Send + Sync + 'static {
@@ -84,7 +84,7 @@ fn noting(
 /// Returns a work queue builder with two retries and a short backoff.
 fn retrying(streams: &Streams, topic: &str) -> ConsumerBuilder {
     let builder = worker(streams, topic).retry(2);
-    builder.retry_pauses(TICK, TICK).retry_jitter(0)
+    builder.retry_delays(TICK, TICK).retry_jitter(0)
 }
 
 /// A flag shared with handlers.
@@ -107,8 +107,8 @@ fn bodies(calls: &[Call]) -> Vec<&str> {
 
 /// Waits until consumer `c` has no pending entries or retries.
 #[track_caller]
-fn settled(server: &PrivateServer, topic: &str, partitions: u32) {
-    expect("no pending entries or retries", || {
+fn wait_until_drained(server: &PrivateServer, topic: &str, partitions: u32) {
+    wait_until("no pending entries or retries", || {
         let bucket = format!("re:r:{{{topic}}}:c");
         let retries = format!("re:rt:{{{topic}}}:c");
         (0..partitions).all(|p| pending(server, &stream(topic, p)) == 0)
@@ -118,11 +118,11 @@ fn settled(server: &PrivateServer, topic: &str, partitions: u32) {
 }
 
 /// Assigns the first entry to the consumer `ghost` with the given delivery count. Returns its ID.
-fn given_so_often(server: &PrivateServer, topic: &str, times: &str) -> String {
+fn set_delivery_count(server: &PrivateServer, topic: &str, times: &str) -> String {
     let key = stream(topic, 0);
-    let id = ask(server, &["XRANGE", &key, "-", "+"]).items()[0].items()[0].text();
+    let id = run_command(server, &["XRANGE", &key, "-", "+"]).items()[0].items()[0].text();
     let claim = ["XCLAIM", &key, "c", "ghost", "0", &id];
-    ask(
+    run_command(
         server,
         &[&claim[..], &["RETRYCOUNT", times, "JUSTID"]].concat(),
     );
@@ -130,10 +130,10 @@ fn given_so_often(server: &PrivateServer, topic: &str, times: &str) -> String {
 }
 
 /// Leaves all unread entries pending for a dead consumer, creating the group if necessary.
-fn given_to(server: &PrivateServer, topic: &str, ghost: &str) {
+fn leave_pending(server: &PrivateServer, topic: &str, ghost: &str) {
     let key = stream(topic, 0);
     let _ = server.command(&["XGROUP", "CREATE", &key, "c", "0"]);
-    ask(
+    run_command(
         server,
         &[
             "XREADGROUP",
@@ -149,15 +149,15 @@ fn given_to(server: &PrivateServer, topic: &str, ghost: &str) {
     );
 }
 
-fn letters_of(streams: &Streams, topic: &str) -> DeadLetters {
+fn dead_letter_admin(streams: &Streams, topic: &str) -> DeadLetters {
     streams.admin().dead_letters(topic, "c")
 }
 
 /// Waits for exactly `n` dead letters and returns them.
 #[track_caller]
-fn letters(streams: &Streams, topic: &str, n: usize) -> Vec<DeadLetter> {
-    let all = letters_of(streams, topic);
-    expect("dead letters", || all.count().unwrap() >= n as u64);
+fn wait_for_dead_letters(streams: &Streams, topic: &str, n: usize) -> Vec<DeadLetter> {
+    let all = dead_letter_admin(streams, topic);
+    wait_until("dead letters", || all.count().unwrap() >= n as u64);
     let page = all.page(None, 10_000).unwrap();
     assert_eq!(page.letters.len(), n, "{:?}", page.letters);
     page.letters

@@ -8,12 +8,12 @@ use std::{
 
 use streamlane::{testing::PrivateServer, *};
 
-use crate::{contract::text, parking::letters, support::*};
+use crate::{contract::text, parking::read_dead_letters, support::*};
 
 const TO_ALL: ReplayTo = ReplayTo::EveryConsumerOfTheTopic;
 
 /// Publishes `n` messages to two partitions and dead-letters the odd ones.
-fn parked(topic: &str, n: u32) -> (PrivateServer, Streams) {
+fn with_dead_letters(topic: &str, n: u32) -> (PrivateServer, Streams) {
     let server = server();
     let streams = open(&server.url(), topic, 2);
     let publisher = streams.publisher(topic).unwrap();
@@ -25,7 +25,7 @@ fn parked(topic: &str, n: u32) -> (PrivateServer, Streams) {
         draft.publish().unwrap();
     }
     consume(&streams, topic);
-    assert_eq!(letters(&streams, topic).len(), n as usize / 2);
+    assert_eq!(read_dead_letters(&streams, topic).len(), n as usize / 2);
     (server, streams)
 }
 
@@ -41,12 +41,14 @@ fn consume(streams: &Streams, topic: &str) {
         }
         Ok(())
     });
-    let consumer = consumer_parks(consumer);
-    consumer.start().unwrap().drain(PATIENCE).unwrap();
+    let consumer = dead_lettering(consumer);
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
 }
 
-fn consumer_parks(builder: ConsumerBuilder<HasHandler>) -> ConsumerBuilder<HasHandler> {
-    builder.park(1).park_pauses(Duration::ZERO, Duration::ZERO)
+fn dead_lettering(builder: ConsumerBuilder<HasHandler>) -> ConsumerBuilder<HasHandler> {
+    builder
+        .dead_letter_after(1)
+        .dead_letter_delays(Duration::ZERO, Duration::ZERO)
 }
 
 fn bodies(letters: &[DeadLetter]) -> Vec<u32> {
@@ -57,11 +59,11 @@ fn bodies(letters: &[DeadLetter]) -> Vec<u32> {
 }
 
 /// Collects all pages.
-fn by_pages(letters: &DeadLetters, most: usize) -> Vec<DeadLetter> {
+fn by_pages(letters: &DeadLetters, page_size: usize) -> Vec<DeadLetter> {
     let (mut all, mut from) = (Vec::new(), None);
     loop {
-        let page = letters.page(from, most).unwrap();
-        assert!(page.letters.len() <= most);
+        let page = letters.page(from, page_size).unwrap();
+        assert!(page.letters.len() <= page_size);
         all.extend(page.letters);
         from = page.next;
         if from.is_none() {
@@ -72,11 +74,11 @@ fn by_pages(letters: &DeadLetters, most: usize) -> Vec<DeadLetter> {
 
 #[test]
 fn dead_letters_are_paginated_and_filtered() {
-    let (server, streams) = parked("lists", 400);
+    let (server, streams) = with_dead_letters("lists", 400);
     let all = streams.admin().dead_letters("lists", "c");
     let odd: Vec<u32> = (0..400).filter(|n| n % 2 == 1).collect();
-    for most in [1, 7, 100, 200, 1000] {
-        let listed = by_pages(&all, most);
+    for page_size in [1, 7, 100, 200, 1000] {
+        let listed = by_pages(&all, page_size);
         assert!(listed.is_sorted_by_key(|l| l.id), "the oldest first");
         assert_eq!(bodies(&listed), odd);
     }
@@ -136,9 +138,9 @@ fn dead_letters_are_paginated_and_filtered() {
 
 #[test]
 fn dead_letters_are_deleted_by_id_or_filter() {
-    let (server, streams) = parked("deletes", 100);
+    let (server, streams) = with_dead_letters("deletes", 100);
     let all = streams.admin().dead_letters("deletes", "c");
-    let listed = letters(&streams, "deletes");
+    let listed = read_dead_letters(&streams, "deletes");
     let two = [listed[0].id, listed[7].id];
     assert_eq!(all.delete(&two).unwrap(), 2);
     assert_eq!(all.delete(&two).unwrap(), 0);
@@ -154,19 +156,19 @@ fn dead_letters_are_deleted_by_id_or_filter() {
     assert_eq!(all.delete_all().unwrap(), 48 - n);
     assert_eq!((all.count().unwrap(), all.delete_all().unwrap()), (0, 0));
     // One metadata field per partition remains.
-    let notes = server.command(&["HLEN", "re:d:{deletes}:c:meta"]).unwrap();
-    assert_eq!(notes.int(), Some(2));
+    let meta_fields = server.command(&["HLEN", "re:d:{deletes}:c:meta"]).unwrap();
+    assert_eq!(meta_fields.int(), Some(2));
     assert!(all.page(None, 10).unwrap().letters.is_empty());
 }
 
 #[test]
 fn replay_keeps_partition_and_original_id() {
-    let (_server, streams) = parked("again-comes", 4);
+    let (_server, streams) = with_dead_letters("again-comes", 4);
     let all = streams.admin().dead_letters("again-comes", "c");
-    let before = letters(&streams, "again-comes");
+    let before = read_dead_letters(&streams, "again-comes");
     assert_eq!(bodies(&before), [1, 3]);
     let letter = &before[0];
-    let Replay::Replayed(new) = all.replay(letter.id, TO_ALL).unwrap() else {
+    let ReplayResult::Replayed(new) = all.replay(letter.id, TO_ALL).unwrap() else {
         panic!("expected Replayed");
     };
     let shown = all.show(letter.id).unwrap().unwrap();
@@ -175,12 +177,12 @@ fn replay_keeps_partition_and_original_id() {
     assert_eq!(replayed.at.max(new.timestamp()), replayed.at);
     assert_eq!(
         all.replay(letter.id, TO_ALL).unwrap(),
-        Replay::Before(replayed)
+        ReplayResult::AlreadyReplayed(replayed)
     );
     assert_eq!(all.clone().unreplayed().count().unwrap(), 1);
     assert_eq!(
         all.replay(StreamId::new(1, 1), TO_ALL).unwrap(),
-        Replay::Gone
+        ReplayResult::NotFound
     );
 
     let seen = Seen::default();
@@ -192,7 +194,7 @@ fn replay_keeps_partition_and_original_id() {
             calls.push(m.to_owned());
             Ok(())
         });
-    consumer.start().unwrap().drain(PATIENCE).unwrap();
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     let copies = seen.all().into_iter();
     let copies: Vec<_> = copies
         .filter(|m| *m.body == *letter.body().unwrap())
@@ -215,22 +217,22 @@ fn replay_keeps_partition_and_original_id() {
     // The original ID survives repeated failures and replays.
     for n in 2..4 {
         consume(&streams, "again-comes");
-        let now = letters(&streams, "again-comes");
-        let theirs: Vec<_> = now.iter().filter(|l| l.body() == letter.body()).collect();
-        assert_eq!(theirs.len(), n);
-        let last = theirs.last().unwrap();
-        assert!(theirs.iter().all(|l| l.first_id == letter.first_id));
+        let now = read_dead_letters(&streams, "again-comes");
+        let matching: Vec<_> = now.iter().filter(|l| l.body() == letter.body()).collect();
+        assert_eq!(matching.len(), n);
+        let last = matching.last().unwrap();
+        assert!(matching.iter().all(|l| l.first_id == letter.first_id));
         assert!(last.last_id > letter.last_id && last.replayed.is_none());
         assert!(matches!(
             all.replay(last.id, TO_ALL).unwrap(),
-            Replay::Replayed(_)
+            ReplayResult::Replayed(_)
         ));
     }
 }
 
 #[test]
 fn concurrent_replays_publish_once() {
-    let (server, streams) = parked("races", 200);
+    let (server, streams) = with_dead_letters("races", 200);
     let all = streams.admin().dead_letters("races", "c");
     let length = |p: u32| {
         let key = format!("re:s:{{races}}:{p}");
@@ -248,22 +250,25 @@ fn concurrent_replays_publish_once() {
         "{done:?}"
     );
     assert!(
-        done.iter().all(|d| d.replayed + d.before == 100),
+        done.iter().all(|d| d.replayed + d.already_replayed == 100),
         "{done:?}"
     );
     assert_eq!(length(0) + length(1), 300);
     let again = all.replay_all(TO_ALL, 100_000).unwrap();
-    assert_eq!((again.replayed, again.before), (0, 100));
+    assert_eq!((again.replayed, again.already_replayed), (0, 100));
 }
 
 #[test]
 fn replay_respects_rate_and_filter() {
-    let (_server, streams) = parked("rates", 40);
+    let (_server, streams) = with_dead_letters("rates", 40);
     let all = streams.admin().dead_letters("rates", "c");
     let begun = Instant::now();
     let second = all.clone().partition(1);
     let done = second.replay_all(TO_ALL, 20).unwrap();
-    assert_eq!((done.replayed, done.before, done.malformed), (10, 0, 0));
+    assert_eq!(
+        (done.replayed, done.already_replayed, done.malformed),
+        (10, 0, 0)
+    );
     assert!(
         begun.elapsed() >= Duration::from_millis(450),
         "9 pauses of 50 ms"
@@ -285,9 +290,12 @@ fn invalid_replays_are_rejected() {
     publish(&streams, "cannot", 1..2);
     consume(&streams, "cannot");
     let all = streams.admin().dead_letters("cannot", "c");
-    let listed = letters(&streams, "cannot");
+    let listed = read_dead_letters(&streams, "cannot");
     assert_eq!(listed[0].reason, Some(DeadLetterReason::Malformed));
-    assert_eq!(all.replay(listed[0].id, TO_ALL).unwrap(), Replay::Malformed);
+    assert_eq!(
+        all.replay(listed[0].id, TO_ALL).unwrap(),
+        ReplayResult::Malformed
+    );
     // The target stream is missing.
     server
         .command(&["RENAME", "re:s:{cannot}:0", "away"])
@@ -338,7 +346,7 @@ fn dead_letter_keys_follow_prefix_and_topic_hash_tag() {
     let streams = Streams::open(settings).unwrap();
     publish_to(&streams, "mine", 1, &["1"]);
     consume(&streams, "mine");
-    let letters = letters(&streams, "mine");
+    let letters = read_dead_letters(&streams, "mine");
     assert_eq!((letters.len(), letters[0].partition), (1, 1));
     let length = |key: &str| server.command(&["XLEN", key]).unwrap().int();
     assert_eq!(length("x:d:{mine}:c"), Some(1));

@@ -16,31 +16,31 @@ use crate::support::*;
 
 const SOON: Duration = Duration::from_millis(20);
 /// Several poll intervals, for checking that something does not happen.
-const A_WHILE: Duration = Duration::from_millis(300);
+const SETTLE_TIME: Duration = Duration::from_millis(300);
 /// Instance ID of an external tool.
-const FOREIGN: &str = "11c7db43-78ec-ec85-be43-a32aea5fd96e";
+const TOOL_INSTANCE: &str = "11c7db43-78ec-ec85-be43-a32aea5fd96e";
 
-fn hash(topic: &str) -> String {
+fn positions_key(topic: &str) -> String {
     format!("re:p:{{{topic}}}:c")
 }
 
 fn get(server: &PrivateServer, topic: &str, field: &str) -> String {
     server
-        .command(&["HGET", &hash(topic), field])
+        .command(&["HGET", &positions_key(topic), field])
         .unwrap()
         .text()
 }
 
-fn mark(server: &PrivateServer, topic: &str, partition: u32, value: &str) {
+fn set_marker(server: &PrivateServer, topic: &str, partition: u32, value: &str) {
     let field = format!("__reset:{partition}");
     server
-        .command(&["HSET", &hash(topic), &field, value])
+        .command(&["HSET", &positions_key(topic), &field, value])
         .unwrap();
 }
 
 #[track_caller]
-fn cleared(server: &PrivateServer, topic: &str) {
-    expect("the marker to be deleted", || {
+fn wait_until_cleared(server: &PrivateServer, topic: &str) {
+    wait_until("the marker to be deleted", || {
         get(server, topic, "__reset:0").is_empty()
     });
 }
@@ -78,21 +78,21 @@ fn running_consumer_applies_reset_marker() {
         let consumer = recording(builder.block(Duration::from_secs(15)), &seen);
         let consumer = consumer.start().unwrap();
         seen.wait_for(20);
-        expect("the position to be stored", || {
-            stored(&server, topic, "c", 0) == Some(ids[19])
+        wait_until("the position to be stored", || {
+            stored_position(&server, topic, "c", 0) == Some(ids[19])
         });
         // Like other RedisEvents tools, write the marker and then the position.
         let marker = format!("{}|2026-11-29T20:21:00.1945215+00:00", ids[9]);
-        mark(&server, topic, 0, &marker);
-        let position = format!("{}|{FOREIGN}", ids[9]);
+        set_marker(&server, topic, 0, &marker);
+        let position = format!("{}|{TOOL_INSTANCE}", ids[9]);
         server
-            .command(&["HSET", &hash(topic), "0", &position])
+            .command(&["HSET", &positions_key(topic), "0", &position])
             .unwrap();
 
         assert_eq!(seen.wait_for(30)[20..], numbers(10..20));
-        cleared(&server, topic);
-        expect("the position to be back at the tail", || {
-            stored(&server, topic, "c", 0) == Some(ids[19])
+        wait_until_cleared(&server, topic);
+        wait_until("the position to be back at the tail", || {
+            stored_position(&server, topic, "c", 0) == Some(ids[19])
         });
         publish(&streams, topic, 20..22);
         assert_eq!(seen.wait_for(32)[30..], numbers(20..22));
@@ -112,7 +112,7 @@ fn running_consumer_applies_reset_marker() {
 
 /// Adds a handler that blocks on the first delivery of each body in `hold`, last element first.
 /// Also returns a receiver that signals a blocked call and a sender for that call's result.
-fn holding(
+fn gated_handler(
     builder: ConsumerBuilder,
     seen: &Seen<String>,
     batches: bool,
@@ -133,7 +133,7 @@ fn holding(
             return Ok(());
         }
         begun.send(()).unwrap();
-        ends.lock().unwrap().recv_timeout(PATIENCE).unwrap()
+        ends.lock().unwrap().recv_timeout(WAIT_TIMEOUT).unwrap()
     };
     let builder = if batches {
         builder.batches(move |_| {
@@ -173,15 +173,15 @@ fn messages_read_before_reset_are_not_committed() {
                 let seen = Seen::default();
                 let builder = quick(&streams, &topic).persist(persist);
                 let builder = builder.on_error(OnError::StopPartition);
-                let (builder, begun, end) = holding(builder, &seen, batches, &["4"]);
+                let (builder, begun, end) = gated_handler(builder, &seen, batches, &["4"]);
                 let consumer = builder.start().unwrap();
-                begun.recv_timeout(PATIENCE).unwrap();
+                begun.recv_timeout(WAIT_TIMEOUT).unwrap();
                 let target = to.map_or(StreamId::MIN, |n: usize| ids[n]);
-                mark(&server, &topic, 0, &target.to_string());
+                set_marker(&server, &topic, 0, &target.to_string());
                 let found = format!("event=reset_found topic={topic} consumer=c");
-                expect("the marker to be found", || !warned(&found).is_empty());
+                wait_until("the marker to be found", || !warned(&found).is_empty());
                 let before = get(&server, &topic, "0");
-                std::thread::sleep(A_WHILE / 3);
+                std::thread::sleep(SETTLE_TIME / 3);
                 assert!(
                     !get(&server, &topic, "__reset:0").is_empty(),
                     "the marker stays until the handler returns"
@@ -196,12 +196,12 @@ fn messages_read_before_reset_are_not_committed() {
                 let replay = numbers(to.map_or(0, |n| n as u32 + 1)..10);
                 // A batch handler finishes its whole batch; a message handler stops after the
                 // current message.
-                let whole = batches && persist != Persist::SyncMessage && kind != "failed";
-                let handled = [numbers(0..if whole { 10 } else { 5 }), replay].concat();
+                let whole_batch = batches && persist != Persist::SyncMessage && kind != "failed";
+                let handled = [numbers(0..if whole_batch { 10 } else { 5 }), replay].concat();
                 assert_eq!(seen.wait_for(handled.len()), handled, "{topic}");
-                cleared(&server, &topic);
-                expect("the position to be at the tail", || {
-                    stored(&server, &topic, "c", 0) == Some(ids[9])
+                wait_until_cleared(&server, &topic);
+                wait_until("the position to be at the tail", || {
+                    stored_position(&server, &topic, "c", 0) == Some(ids[9])
                 });
                 assert_eq!(consumer.stop().positions, [ids[9]]);
                 assert_eq!(seen.len(), handled.len(), "{topic}: {:?}", seen.all());
@@ -215,24 +215,24 @@ fn batch_progress_is_not_committed_over_reset() {
     let server = server();
     let (streams, ids) = filled(&server, "marks", 6);
     let seen = Seen::default();
-    let (builder, begun, end) = holding(quick(&streams, "marks"), &seen, true, &["4", "1"]);
+    let (builder, begun, end) = gated_handler(quick(&streams, "marks"), &seen, true, &["4", "1"]);
     let consumer = builder.start().unwrap();
-    begun.recv_timeout(PATIENCE).unwrap();
-    expect("the partial progress to be committed", || {
-        stored(&server, "marks", "c", 0) == Some(ids[0])
+    begun.recv_timeout(WAIT_TIMEOUT).unwrap();
+    wait_until("the partial progress to be committed", || {
+        stored_position(&server, "marks", "c", 0) == Some(ids[0])
     });
-    mark(&server, "marks", 0, "0-0");
-    expect("the marker to be found", || {
+    set_marker(&server, "marks", 0, "0-0");
+    wait_until("the marker to be found", || {
         !warned("event=reset_found topic=marks consumer=c").is_empty()
     });
     end.send(Ok(())).unwrap();
-    begun.recv_timeout(PATIENCE).unwrap();
+    begun.recv_timeout(WAIT_TIMEOUT).unwrap();
     assert_eq!(consumer.position(0).unwrap().id, ids[3], "in memory");
-    std::thread::sleep(A_WHILE);
-    assert_eq!(stored(&server, "marks", "c", 0), Some(ids[0]));
+    std::thread::sleep(SETTLE_TIME);
+    assert_eq!(stored_position(&server, "marks", "c", 0), Some(ids[0]));
     end.send(Ok(())).unwrap();
     assert_eq!(seen.wait_for(12)[6..], numbers(0..6));
-    cleared(&server, "marks");
+    wait_until_cleared(&server, "marks");
 }
 
 #[test]
@@ -254,10 +254,10 @@ fn reset_skips_blocking_message() {
     });
     let consumer = builder.start().unwrap();
     tries.wait_for(2); // The next attempts follow after 2 s and 4 s.
-    mark(&server, "poison", 0, &ids[2].to_string());
+    set_marker(&server, "poison", 0, &ids[2].to_string());
     assert_eq!(seen.wait_for(4), ["0", "1", "3", "4"]);
-    cleared(&server, "poison");
-    running(&consumer);
+    wait_until_cleared(&server, "poison");
+    wait_until_running(&consumer);
     assert!(tries.len() <= 3);
 }
 
@@ -271,22 +271,22 @@ fn consecutive_identical_resets_are_all_applied() {
     let mut expected = 6;
     // Other tools may omit the timestamp.
     for to in [3, 3, 1] {
-        mark(&server, "row", 0, &ids[to].to_string());
+        set_marker(&server, "row", 0, &ids[to].to_string());
         expected += 5 - to;
         seen.wait_for(expected);
-        cleared(&server, "row");
+        wait_until_cleared(&server, "row");
     }
     // Of two markers written back to back, the last wins.
     for (to, time) in [(1, "2026-01-01T00:00:00Z"), (4, "2026-01-01T00:00:01Z")] {
-        mark(&server, "row", 0, &format!("{}|{time}", ids[to]));
+        set_marker(&server, "row", 0, &format!("{}|{time}", ids[to]));
     }
-    cleared(&server, "row");
-    expect("the position to be at the tail", || {
+    wait_until_cleared(&server, "row");
+    wait_until("the position to be at the tail", || {
         consumer.position(0).unwrap().id == ids[5]
     });
     assert!(seen.len() > expected && seen.all().ends_with(&["5".into()]));
     consumer.stop();
-    assert_eq!(stored(&server, "row", "c", 0), Some(ids[5]));
+    assert_eq!(stored_position(&server, "row", "c", 0), Some(ids[5]));
 }
 
 #[test]
@@ -304,21 +304,24 @@ fn marker_overrides_start_from() {
         last.unwrap().items()[0].items()[0].text()
     };
     server
-        .command(&["HSET", &hash("cold"), "0", &tail(0), "1", &tail(1)])
+        .command(&["HSET", &positions_key("cold"), "0", &tail(0), "1", &tail(1)])
         .unwrap();
-    mark(&server, "cold", 0, "0-0|2026-11-29T20:21:00.1945215+00:00");
-    mark(&server, "cold", 1, "not-an-id");
-    mark(&server, "cold", 7, "0-0"); // No such partition.
+    set_marker(&server, "cold", 0, "0-0|2026-11-29T20:21:00.1945215+00:00");
+    set_marker(&server, "cold", 1, "not-an-id");
+    set_marker(&server, "cold", 7, "0-0"); // No such partition.
     let seen = Seen::default();
     // The long interval keeps the flusher from finding the marker.
     let builder = quick(&streams, "cold").persist_interval(Duration::from_hours(1));
     let builder = builder.start_from(StartFrom::Now);
     let consumer = recording(builder, &seen).start().unwrap();
-    expect("the marker to be applied", || {
+    wait_until("the marker to be applied", || {
         get(&server, "cold", "__reset:0").is_empty()
     });
-    assert_eq!(stored(&server, "cold", "c", 0), Some(StreamId::MIN));
-    consumer.drain(PATIENCE).unwrap();
+    assert_eq!(
+        stored_position(&server, "cold", "c", 0),
+        Some(StreamId::MIN)
+    );
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(
         seen.all(),
         ["0", "1", "2"],
@@ -331,7 +334,7 @@ fn marker_overrides_start_from() {
 
     // The marker is applied only once.
     let again = recording(quick(&streams, "cold"), &seen).start().unwrap();
-    again.drain(PATIENCE).unwrap();
+    again.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.len(), 3);
 }
 
@@ -339,14 +342,14 @@ fn marker_overrides_start_from() {
 fn persist_none_ignores_markers() {
     let server = server();
     let (streams, _) = filled(&server, "unkept", 3);
-    mark(&server, "unkept", 0, "0-0");
+    set_marker(&server, "unkept", 0, "0-0");
     let seen = Seen::default();
     let builder = streams.consumer("unkept").persist(Persist::None).name("c");
     let consumer = recording(builder.start_from(StartFrom::Now), &seen)
         .start()
         .unwrap();
-    running(&consumer);
-    std::thread::sleep(A_WHILE);
+    wait_until_running(&consumer);
+    std::thread::sleep(SETTLE_TIME);
     consumer.stop();
     assert!(seen.all().is_empty());
     assert_eq!(get(&server, "unkept", "__reset:0"), "0-0");
@@ -360,15 +363,15 @@ fn paused_lane_applies_reset_without_delivering() {
     let consumer = recording(quick(&streams, "paused"), &seen).start().unwrap();
     seen.wait_for(5);
     consumer.pause();
-    mark(&server, "paused", 0, &ids[1].to_string());
-    expect("the position to be reset", || {
+    set_marker(&server, "paused", 0, &ids[1].to_string());
+    wait_until("the position to be reset", || {
         consumer.position(0).unwrap().id == ids[1]
     });
-    std::thread::sleep(A_WHILE);
+    std::thread::sleep(SETTLE_TIME);
     assert_eq!(seen.len(), 5);
     consumer.resume();
     assert_eq!(seen.wait_for(8)[5..], numbers(2..5));
-    cleared(&server, "paused");
+    wait_until_cleared(&server, "paused");
 }
 
 /// Covers both a stopped consumer and a stopped partition.
@@ -377,22 +380,22 @@ fn unapplied_reset_waits_for_next_start() {
     let server = server();
     let (streams, ids) = filled(&server, "later", 6);
     let seen = Seen::default();
-    let builder = quick(&streams, "later").shutdown_timeout(A_WHILE);
-    let (builder, begun, end) = holding(builder, &seen, false, &["4"]);
+    let builder = quick(&streams, "later").shutdown_timeout(SETTLE_TIME);
+    let (builder, begun, end) = gated_handler(builder, &seen, false, &["4"]);
     let consumer = builder.start().unwrap();
-    begun.recv_timeout(PATIENCE).unwrap();
-    mark(&server, "later", 0, &ids[1].to_string());
-    expect("the marker to be found", || {
+    begun.recv_timeout(WAIT_TIMEOUT).unwrap();
+    set_marker(&server, "later", 0, &ids[1].to_string());
+    wait_until("the marker to be found", || {
         !warned("event=reset_found topic=later consumer=c").is_empty()
     });
     let before = get(&server, "later", "0");
     let stopped = consumer.stop();
     assert_eq!(
-        (&stopped.unsaved[..], &stopped.still_running[..]),
+        (&stopped.uncommitted[..], &stopped.still_running[..]),
         (&[][..], &[0][..])
     );
     end.send(Ok(())).unwrap();
-    expect("the lane to end", || {
+    wait_until("the lane to end", || {
         consumer.partitions()[0].state == LaneState::Stopped
     });
     assert_eq!(
@@ -403,7 +406,7 @@ fn unapplied_reset_waits_for_next_start() {
     drop(consumer);
     let next = recording(quick(&streams, "later"), &seen).start().unwrap();
     assert_eq!(seen.wait_for(9)[5..], numbers(2..6));
-    cleared(&server, "later");
+    wait_until_cleared(&server, "later");
     next.stop();
 
     // A partition stopped by the error policy.
@@ -411,43 +414,43 @@ fn unapplied_reset_waits_for_next_start() {
     let builder = quick(&streams, "later").on_error(OnError::StopPartition);
     publish(&streams, "later", 6..7);
     let stopped = builder.messages(fails).start().unwrap();
-    expect("the partition to stop", || {
+    wait_until("the partition to stop", || {
         stopped.partitions()[0].state == LaneState::Stopped
     });
-    mark(&server, "later", 0, &ids[4].to_string());
-    std::thread::sleep(A_WHILE);
+    set_marker(&server, "later", 0, &ids[4].to_string());
+    std::thread::sleep(SETTLE_TIME);
     assert!(!get(&server, "later", "__reset:0").is_empty());
     stopped.stop();
     let first = seen.len();
     let _next = recording(quick(&streams, "later"), &seen).start().unwrap();
     assert_eq!(seen.wait_for(first + 2)[first..], numbers(5..7));
-    cleared(&server, "later");
+    wait_until_cleared(&server, "later");
 }
 
 #[test]
 fn pending_reset_survives_server_restart() {
-    listen_to_the_log();
+    capture_logs();
     let server = PrivateServer::builder().aof(Aof::Always).start().unwrap();
     let (streams, ids) = filled(&server, "away", 6);
     let seen = Seen::default();
-    let (builder, begun, end) = holding(quick(&streams, "away"), &seen, false, &["4"]);
+    let (builder, begun, end) = gated_handler(quick(&streams, "away"), &seen, false, &["4"]);
     let consumer = builder.start().unwrap();
-    begun.recv_timeout(PATIENCE).unwrap();
-    mark(&server, "away", 0, &ids[1].to_string());
-    expect("the marker to be found", || {
+    begun.recv_timeout(WAIT_TIMEOUT).unwrap();
+    set_marker(&server, "away", 0, &ids[1].to_string());
+    wait_until("the marker to be found", || {
         !warned("event=reset_found topic=away consumer=c").is_empty()
     });
     server.kill();
     end.send(Ok(())).unwrap();
-    expect("the in-memory position to be reset", || {
+    wait_until("the in-memory position to be reset", || {
         consumer.position(0).unwrap().id == ids[1]
     });
     assert_eq!(seen.len(), 5, "no delivery before the reset is committed");
     server.restart().unwrap();
     assert_eq!(seen.wait_for(9)[5..], numbers(2..6));
-    cleared(&server, "away");
+    wait_until_cleared(&server, "away");
     consumer.stop();
-    assert_eq!(stored(&server, "away", "c", 0), Some(ids[5]));
+    assert_eq!(stored_position(&server, "away", "c", 0), Some(ids[5]));
 }
 
 #[test]
@@ -457,24 +460,24 @@ fn marker_poll_recovers_from_wrongtype() {
     let seen = Seen::default();
     let consumer = recording(quick(&streams, "spoilt"), &seen).start().unwrap();
     seen.wait_for(3);
-    expect("the position to be stored", || {
-        stored(&server, "spoilt", "c", 0) == Some(ids[2])
+    wait_until("the position to be stored", || {
+        stored_position(&server, "spoilt", "c", 0) == Some(ids[2])
     });
     server
-        .command(&["SET", &hash("spoilt"), "no hash"])
+        .command(&["SET", &positions_key("spoilt"), "no hash"])
         .unwrap();
     let line = [
         "topic=spoilt consumer=c",
         "look for reset markers on re:p:{spoilt}:c",
         "WRONGTYPE",
     ];
-    expect("the warning", || !logged(&line).is_empty());
-    std::thread::sleep(A_WHILE);
+    wait_until("the warning", || !logged(&line).is_empty());
+    std::thread::sleep(SETTLE_TIME);
     assert_eq!(logged(&line).len(), 1, "the warning is throttled");
-    server.command(&["DEL", &hash("spoilt")]).unwrap();
-    mark(&server, "spoilt", 0, &ids[0].to_string());
+    server.command(&["DEL", &positions_key("spoilt")]).unwrap();
+    set_marker(&server, "spoilt", 0, &ids[0].to_string());
     assert_eq!(seen.wait_for(5)[3..], numbers(1..3));
-    cleared(&server, "spoilt");
+    wait_until_cleared(&server, "spoilt");
     drop(consumer);
 }
 
@@ -489,12 +492,12 @@ fn pending_reset_does_not_block_final_commit_of_other_partitions() {
     let consumer = recording(builder, &seen).start().unwrap();
     let ids = [0, 17].map(|p| publish_to(&streams, "groups", p, &["x"])[0]);
     seen.wait_for(2);
-    mark(&server, "groups", 0, "0-0");
+    set_marker(&server, "groups", 0, "0-0");
     let stopped = consumer.stop();
     assert_eq!(
-        stopped.unsaved,
+        stopped.uncommitted,
         [0],
         "only the reset partition is uncommitted"
     );
-    assert_eq!(stored(&server, "groups", "c", 17), Some(ids[1]));
+    assert_eq!(stored_position(&server, "groups", "c", 17), Some(ids[1]));
 }

@@ -3,12 +3,12 @@
 use streamlane::*;
 
 use crate::{
-    publishing::{entries, failed, length},
+    publishing::{assert_publish_fails, entries, length},
     support::*,
 };
 
 /// Connects with the given partitioner configured for the topic.
-fn by(url: &str, topic: &str, partitioner: &str) -> Streams {
+fn open_with_partitioner(url: &str, topic: &str, partitioner: &str) -> Streams {
     let topic_settings = TopicSettings::default()
         .partitions(4)
         .partitioner(partitioner);
@@ -25,14 +25,14 @@ fn mismatched_partitioner_is_rejected() {
             .unwrap()
             .text()
     };
-    let murmur = by(&server.url(), "orders", "murmur2")
+    let murmur = open_with_partitioner(&server.url(), "orders", "murmur2")
         .publisher("orders")
         .unwrap();
     let sent = murmur.message("T", "B").key("k").partition(3).publish();
     sent.unwrap();
     assert_eq!(record("orders"), "murmur2");
 
-    for (url, topic, ours, theirs) in [
+    for (url, topic, configured, recorded) in [
         (server.url(), "orders", "xxh3", "murmur2"),
         (server.url(), "plain", "murmur2", "xxh3"),
     ] {
@@ -40,23 +40,23 @@ fn mismatched_partitioner_is_rejected() {
             publish(&open(&url, topic, 4), topic, 0..1);
             assert_eq!(record(topic), "xxh3");
         }
-        let publisher = by(&url, topic, ours).publisher(topic).unwrap();
+        let publisher = open_with_partitioner(&url, topic, configured)
+            .publisher(topic)
+            .unwrap();
         for result in [
             publisher.publish("", "T", "B"),
             publisher.message("T", "B").partition(0).publish(),
-            publisher
-                .publish_batch(&[Outgoing::new("T", "B")])
-                .remove(0),
+            publisher.publish_batch(&[Record::new("T", "B")]).remove(0),
         ] {
-            let e = failed(result, ErrorKind::Config, Outcome::NotApplied);
+            let e = assert_publish_fails(result, ErrorKind::Config, Outcome::NotApplied);
             let text = e.to_string();
-            for named in [topic, ours, theirs, "Partitioner"] {
+            for named in [topic, configured, recorded, "Partitioner"] {
                 assert!(text.contains(named), "{named} in {text}");
             }
         }
         // Consumers accept any partitioner.
         let seen = Seen::default();
-        let streams = by(&url, topic, ours);
+        let streams = open_with_partitioner(&url, topic, configured);
         let _consumer = recording(streams.consumer(topic).name("c"), &seen)
             .start()
             .unwrap();
@@ -72,10 +72,10 @@ fn topic_without_recorded_partitioner_defaults_to_xxh3() {
             .command(&["HSET", "re:m:{orders}", field, value])
             .unwrap();
     }
-    let murmur = by(&server.url(), "orders", "murmur2")
+    let murmur = open_with_partitioner(&server.url(), "orders", "murmur2")
         .publisher("orders")
         .unwrap();
-    failed(
+    assert_publish_fails(
         murmur.publish("", "T", "B"),
         ErrorKind::Config,
         Outcome::NotApplied,
@@ -86,16 +86,16 @@ fn topic_without_recorded_partitioner_defaults_to_xxh3() {
 #[test]
 fn unknown_partitioner_requires_explicit_partition() {
     let server = server();
-    let streams = by(&server.url(), "orders", "murmur2");
+    let streams = open_with_partitioner(&server.url(), "orders", "murmur2");
     let publisher = streams.publisher("orders").unwrap();
     let batch = [
-        Outgoing::new("T", "B").key("k"),
-        Outgoing::new("T", "B").key("k").partition(2),
+        Record::new("T", "B").key("k"),
+        Record::new("T", "B").key("k").partition(2),
     ];
     let mut results = publisher.publish_batch(&batch);
     results.pop().unwrap().unwrap();
     for refused in [results.remove(0), publisher.publish("k", "T", "B")] {
-        let e = failed(refused, ErrorKind::Argument, Outcome::NotApplied);
+        let e = assert_publish_fails(refused, ErrorKind::Argument, Outcome::NotApplied);
         let text = e.to_string();
         assert!(
             text.contains("murmur2") && text.contains("partition"),

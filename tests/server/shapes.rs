@@ -12,7 +12,7 @@ use std::{
 };
 
 use streamlane::{
-    testing::{Answer, Client, PrivateServer, Reply, Stub, eventually},
+    testing::{Client, PrivateServer, Reply, Stub, StubResponse, eventually},
     *,
 };
 
@@ -20,22 +20,24 @@ use crate::support::*;
 
 /// Starts a proxy. `script` receives each command and a function that forwards it, and returns
 /// `None` to pass it through. `BLOCK` is removed from reads.
-fn standing_in(
+fn scripted_proxy(
     server: &PrivateServer,
-    mut script: impl FnMut(&[Vec<u8>], &mut dyn FnMut() -> Reply) -> Option<Answer> + Send + 'static,
+    mut script: impl FnMut(&[Vec<u8>], &mut dyn FnMut() -> Reply) -> Option<StubResponse>
+    + Send
+    + 'static,
 ) -> Stub {
     let mut client = server.client().unwrap();
     Stub::start(move |args, _| {
-        let mut ask = || asked(&mut client, args);
-        match script(args, &mut ask) {
+        let mut forward = || forward_nonblocking(&mut client, args);
+        match script(args, &mut forward) {
             Some(answer) => answer,
-            None => Answer::Reply(ask()),
+            None => StubResponse::Reply(forward()),
         }
     })
     .unwrap()
 }
 
-fn asked(client: &mut Client, args: &[Vec<u8>]) -> Reply {
+fn forward_nonblocking(client: &mut Client, args: &[Vec<u8>]) -> Reply {
     let mut args = args.to_vec();
     if let Some(at) = args.iter().position(|a| a == b"BLOCK") {
         args.drain(at..at + 2);
@@ -78,7 +80,7 @@ fn sorted(mut all: Vec<String>) -> Vec<String> {
 
 #[test]
 fn immediate_empty_replies_cause_backoff_not_errors() {
-    let spellings = [
+    let encodings = [
         "*-1\r\n",
         "$-1\r\n",
         "_\r\n",
@@ -92,23 +94,25 @@ fn immediate_empty_replies_cause_backoff_not_errors() {
     let server = server();
     let full = Arc::new(AtomicBool::new(false));
     let script_full = Arc::clone(&full);
-    let stub = standing_in(&server, move |args, _| {
+    let stub = scripted_proxy(&server, move |args, _| {
         if !is_read(args) || script_full.load(SeqCst) {
             return None;
         }
         let key = Reply::Bulk(args[args.len() - 2].clone()).to_bytes();
-        let spelling = spellings[partition(args)];
+        let encoding = encodings[partition(args)];
         let key = String::from_utf8(key).unwrap();
-        Some(Answer::Bytes(spelling.replace("KEY", &key).into_bytes()))
+        Some(StubResponse::Bytes(
+            encoding.replace("KEY", &key).into_bytes(),
+        ))
     });
-    let streams = open(&stub.url(), "empty", spellings.len() as u32);
+    let streams = open(&stub.url(), "empty", encodings.len() as u32);
     let seen = Seen::default();
     let consumer = recording(streams.consumer("empty").name("c"), &seen)
         .start()
         .unwrap();
     let reads = || {
         let mut by_partition: BTreeMap<usize, Vec<_>> = BTreeMap::new();
-        for s in stub.seen().iter().filter(|s| is_read(&s.args)) {
+        for s in stub.received().iter().filter(|s| is_read(&s.args)) {
             by_partition
                 .entry(partition(&s.args))
                 .or_default()
@@ -116,9 +120,9 @@ fn immediate_empty_replies_cause_backoff_not_errors() {
         }
         by_partition
     };
-    expect("25 reads of each partition", || {
+    wait_until("25 reads of each partition", || {
         let reads = reads();
-        reads.len() == spellings.len() && reads.values().all(|at| at.len() >= 25)
+        reads.len() == encodings.len() && reads.values().all(|at| at.len() >= 25)
     });
     for (p, at) in reads() {
         for window in at.windows(21) {
@@ -126,7 +130,7 @@ fn immediate_empty_replies_cause_backoff_not_errors() {
             assert!(
                 took >= Duration::from_secs(1),
                 "{:?}: 21 reads in {took:?}",
-                spellings[p]
+                encodings[p]
             );
         }
     }
@@ -139,10 +143,10 @@ fn immediate_empty_replies_cause_backoff_not_errors() {
         );
     }
     assert_eq!(streams.health().status, Status::Healthy);
-    fill(&server, "empty", spellings.len());
+    fill(&server, "empty", encodings.len());
     full.store(true, SeqCst);
-    let seen = seen.wait_for(2 * spellings.len());
-    assert_eq!(sorted(seen), filled(spellings.len()));
+    let seen = seen.wait_for(2 * encodings.len());
+    assert_eq!(sorted(seen), filled(encodings.len()));
 }
 
 #[test]
@@ -173,16 +177,16 @@ fn lane_recovers_from_malformed_replies() {
     fill(&server, "wrong", n);
     let good = Arc::new(AtomicBool::new(false));
     let script_good = Arc::clone(&good);
-    let stub = standing_in(&server, move |args, _| {
-        let spoil = is_read(args) && !script_good.load(SeqCst);
-        spoil.then(|| Answer::Bytes(wrong[partition(args)].0.to_vec()))
+    let stub = scripted_proxy(&server, move |args, _| {
+        let corrupt = is_read(args) && !script_good.load(SeqCst);
+        corrupt.then(|| StubResponse::Bytes(wrong[partition(args)].0.to_vec()))
     });
     let streams = open(&stub.url(), "wrong", n as u32);
     let seen = Seen::default();
     let consumer = recording(streams.consumer("wrong").name("c"), &seen)
         .start()
         .unwrap();
-    expect("every lane to be refused", || {
+    wait_until("every lane to be refused", || {
         consumer
             .partitions()
             .iter()
@@ -203,7 +207,7 @@ fn lane_recovers_from_malformed_replies() {
     assert_eq!(seen.len(), 0);
     good.store(true, SeqCst);
     assert_eq!(sorted(seen.wait_for(2 * n)), filled(n));
-    running(&consumer);
+    wait_until_running(&consumer);
     assert_eq!(streams.health().status, Status::Healthy);
 }
 
@@ -236,7 +240,7 @@ fn as_resp3(command: &str, reply: &Reply) -> Vec<u8> {
 }
 
 /// Publishes and consumes through the proxy twice, restarting the consumer in between.
-fn everything_works_over(stub: &Stub) {
+fn assert_round_trip(stub: &Stub) {
     let streams = open(&stub.url(), "orders", 2);
     let mut published = 0..0;
     for round in 0..2 {
@@ -246,7 +250,7 @@ fn everything_works_over(stub: &Stub) {
         let consumer = recording(streams.consumer("orders").name("c"), &seen)
             .start()
             .unwrap();
-        consumer.drain(PATIENCE).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
         let want: Vec<_> = published.clone().map(|n| n.to_string()).collect();
         assert_eq!(seen.all(), want, "round {round}");
     }
@@ -255,11 +259,11 @@ fn everything_works_over(stub: &Stub) {
 #[test]
 fn resp3_replies_are_parsed() {
     let server = server();
-    let stub = standing_in(&server, |args, ask| {
+    let stub = scripted_proxy(&server, |args, forward| {
         let name = String::from_utf8_lossy(&args[0]).into_owned();
-        Some(Answer::Bytes(as_resp3(&name, &ask())))
+        Some(StubResponse::Bytes(as_resp3(&name, &forward())))
     });
-    everything_works_over(&stub);
+    assert_round_trip(&stub);
     let maps = stub.count("XREAD");
     assert!(maps > 2, "{maps} reads");
 }
@@ -271,23 +275,23 @@ fn handshake_falls_back_without_hello() {
         "NOPROTO unsupported protocol version",
     ] {
         let server = server();
-        let stub = standing_in(&server, move |args, _| {
-            (args[0] == b"HELLO").then(|| Answer::Reply(Reply::Error(refusal.into())))
+        let stub = scripted_proxy(&server, move |args, _| {
+            (args[0] == b"HELLO").then(|| StubResponse::Reply(Reply::Error(refusal.into())))
         });
-        everything_works_over(&stub);
+        assert_round_trip(&stub);
         assert!(stub.count("HELLO") > 0);
     }
 }
 
 /// Starts a consumer whose handler sends each ID and then blocks until cancelled.
-fn one_at_a_time(streams: &Streams, tell: Sender<StreamId>) -> Consumer {
+fn one_at_a_time(streams: &Streams, sender: Sender<StreamId>) -> Consumer {
     let builder = streams.consumer("ids").name("c").batch_size(1);
     let one = move |_| {
-        let tell = tell.clone();
+        let sender = sender.clone();
         move |m: &Message<'_>| -> HandlerResult {
-            tell.send(m.id()).unwrap();
+            sender.send(m.id()).unwrap();
             assert!(
-                eventually(PATIENCE, || m.is_cancelled()),
+                eventually(WAIT_TIMEOUT, || m.is_cancelled()),
                 "the handler should be cancelled"
             );
             Ok(())
@@ -308,23 +312,23 @@ fn restart_resumes_within_same_millisecond() {
     let (mut handled, mut stopped_ones) = (Vec::new(), Vec::new());
     for _ in all {
         let streams = open(&server.url(), "ids", 1);
-        let (tell, told): (_, Receiver<StreamId>) = channel();
-        let consumer = one_at_a_time(&streams, tell);
-        let id = told.recv_timeout(PATIENCE).unwrap();
+        let (sender, receiver): (_, Receiver<StreamId>) = channel();
+        let consumer = one_at_a_time(&streams, sender);
+        let id = receiver.recv_timeout(WAIT_TIMEOUT).unwrap();
         let stopped = consumer.stop();
         // A stopped handle must not block the next start.
         stopped_ones.push(consumer);
-        assert!(stopped.unsaved.is_empty() && stopped.still_running.is_empty());
+        assert!(stopped.uncommitted.is_empty() && stopped.still_running.is_empty());
         handled.push(id);
-        handled.extend(told.try_iter());
+        handled.extend(receiver.try_iter());
     }
     let handled: Vec<_> = handled.iter().map(StreamId::to_string).collect();
     assert_eq!(handled, all);
     let streams = open(&server.url(), "ids", 1);
-    let (tell, told) = channel();
-    let consumer = one_at_a_time(&streams, tell);
-    consumer.drain(PATIENCE).unwrap();
-    assert_eq!(told.try_iter().count(), 0, "no message is redelivered");
+    let (sender, receiver) = channel();
+    let consumer = one_at_a_time(&streams, sender);
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(receiver.try_iter().count(), 0, "no message is redelivered");
 }
 
 #[test]
@@ -341,7 +345,7 @@ fn entry_above_output_buffer_limit_is_reported_until_limit_is_raised() {
     let consumer = recording(streams.consumer("huge").name("c").batch_size(2), &seen)
         .start()
         .unwrap();
-    expect("the reason to name the limit", || {
+    wait_until("the reason to name the limit", || {
         consumer.partitions()[0]
             .reason
             .contains("client-output-buffer-limit")

@@ -21,12 +21,12 @@ use std::{
 
 use serde::{Serialize, Serializer};
 use streamlane::{
-    testing::{Aof, Fault, PrivateServer, Relay, Way},
+    testing::{Aof, Direction, Fault, PrivateServer, Relay},
     *,
 };
 
 use crate::{
-    publishing::{entries, failed, open_with_timeout},
+    publishing::{assert_publish_fails, entries, open_with_timeout},
     support::*,
 };
 
@@ -42,38 +42,41 @@ const TOPIC: &str = "shared";
 /// The result and duration of one publish.
 struct Call {
     body: String,
-    told: Result<StreamId>,
+    result: Result<StreamId>,
     took: Duration,
 }
 
 /// Successful publishes per caller.
 #[derive(Default)]
-struct Stored([AtomicU32; CALLERS]);
+struct SuccessCounts([AtomicU32; CALLERS]);
 
-impl Stored {
+impl SuccessCounts {
     /// Waits until each caller has published `n` more messages.
     #[track_caller]
     fn wait_for_more(&self, n: u32) {
         let before = self.0.each_ref().map(|n| n.load(Relaxed));
         let each = || self.0.iter().zip(before);
-        expect("every caller to store more", || {
+        wait_until("every caller to store more", || {
             each().all(|(now, before)| now.load(Relaxed) >= before + n)
         });
     }
 }
 
 /// Publishes from `CALLERS` threads until the closure returns.
-fn crowd(publisher: &Publisher, meanwhile: impl FnOnce(&Stored)) -> Vec<Vec<Call>> {
-    let (stored, over) = (Stored::default(), AtomicBool::new(false));
+fn publish_concurrently(
+    publisher: &Publisher,
+    inject: impl FnOnce(&SuccessCounts),
+) -> Vec<Vec<Call>> {
+    let (stored, stop_flag) = (SuccessCounts::default(), AtomicBool::new(false));
     let caller = |c: usize| {
         let mut calls = Vec::new();
-        while !over.load(Relaxed) {
+        while !stop_flag.load(Relaxed) {
             let body = format!("{c}-{}", calls.len());
             let start = Instant::now();
-            let told = publisher.publish(c.to_string(), "T", &body);
+            let result = publisher.publish(c.to_string(), "T", &body);
             let took = start.elapsed();
-            stored.0[c].fetch_add(u32::from(told.is_ok()), Relaxed);
-            calls.push(Call { body, told, took });
+            stored.0[c].fetch_add(u32::from(result.is_ok()), Relaxed);
+            calls.push(Call { body, result, took });
         }
         calls
     };
@@ -82,9 +85,9 @@ fn crowd(publisher: &Publisher, meanwhile: impl FnOnce(&Stored)) -> Vec<Vec<Call
         let callers: Vec<_> = (0..CALLERS)
             .map(|c| scope.spawn(move || caller(c)))
             .collect();
-        let ending = Over(&over);
+        let ending = StopOnDrop(&stop_flag);
         stored.wait_for_more(3);
-        meanwhile(&stored);
+        inject(&stored);
         drop(ending);
         callers.into_iter().map(|c| c.join().unwrap()).collect()
     })
@@ -100,7 +103,12 @@ fn check(server: &PrivateServer, calls: &[Vec<Call>]) -> usize {
     let mut failures = 0;
     for calls in calls {
         let mut last = StreamId::MIN;
-        for Call { body, told, took } in calls {
+        for Call {
+            body,
+            result: told,
+            took,
+        } in calls
+        {
             assert!(*took < TIMEOUT + MARGIN, "{body} took {took:?}: {told:?}");
             let kept = kept.get(body);
             match told {
@@ -124,40 +132,40 @@ fn check(server: &PrivateServer, calls: &[Vec<Call>]) -> usize {
 
 /// Publishes concurrently through a proxy while `fault` runs. Asserts that publishing recovers
 /// without leaking connections, and returns the number of failed calls.
-fn survive(server: &PrivateServer, fault: impl FnOnce(&Relay)) -> usize {
+fn run_with_fault(server: &PrivateServer, fault: impl FnOnce(&Relay)) -> usize {
     let relay = Relay::to(server).unwrap();
     let streams = open_with_timeout(&relay.url(), TOPIC, TIMEOUT);
     let publisher = streams.publisher(TOPIC).unwrap();
-    expect("the topic", || publisher.publish("", "T", "first").is_ok());
-    let calls = crowd(&publisher, |stored| {
+    wait_until("the topic", || publisher.publish("", "T", "first").is_ok());
+    let calls = publish_concurrently(&publisher, |stored| {
         fault(&relay);
         stored.wait_for_more(3);
     });
-    expect(
+    wait_until(
         "only the publisher and scheduler connections to remain",
         || relay.open() == 2,
     );
     publisher.publish("", "T", "last").unwrap();
-    let (told, stored) = (streams.published(), calls.iter().flatten());
-    let stored = stored.filter(|c| c.told.is_ok()).count() as u64;
+    let (stats, stored) = (streams.publish_stats(), calls.iter().flatten());
+    let stored = stored.filter(|c| c.result.is_ok()).count() as u64;
     let failures = check(server, &calls);
-    let counted = &told[0];
+    let counted = &stats[0];
     assert_eq!(counted.stored.iter().sum::<u64>(), stored + 2);
     assert!(counted.refused + counted.unknown >= failures as u64);
     failures
 }
 
 /// Keeps the current fault active for `time`.
-fn let_pass(time: Duration) {
+fn hold_fault(time: Duration) {
     thread::sleep(time);
 }
 
 #[test]
 fn lost_replies_fail_waiting_callers() {
     let server = server();
-    let failures = survive(&server, |relay| {
-        relay.fault_existing(Way::Replies, Fault::Swallow);
-        let_pass(2 * TIMEOUT);
+    let failures = run_with_fault(&server, |relay| {
+        relay.fault_existing(Direction::Replies, Fault::Swallow);
+        hold_fault(2 * TIMEOUT);
     });
     assert!(failures >= CALLERS);
 }
@@ -165,28 +173,28 @@ fn lost_replies_fail_waiting_callers() {
 #[test]
 fn delayed_replies_fail_only_after_timeout() {
     let late = Fault::Delay(Duration::from_millis(20));
-    let failures = survive(&server(), |relay| {
-        relay.fault_existing(Way::Replies, late);
-        let_pass(TIMEOUT);
-        relay.fault_existing(Way::Replies, Fault::Pass);
+    let failures = run_with_fault(&server(), |relay| {
+        relay.fault_existing(Direction::Replies, late);
+        hold_fault(TIMEOUT);
+        relay.fault_existing(Direction::Replies, Fault::Pass);
     });
     assert_eq!(failures, 0);
     // A delay just above the timeout.
     let late = Fault::Delay(TIMEOUT + TIMEOUT / 5);
-    survive(&server(), |relay| {
-        relay.fault_existing(Way::Replies, late);
-        let_pass(2 * TIMEOUT);
-        relay.fault_existing(Way::Replies, Fault::Pass);
+    run_with_fault(&server(), |relay| {
+        relay.fault_existing(Direction::Replies, late);
+        hold_fault(2 * TIMEOUT);
+        relay.fault_existing(Direction::Replies, Fault::Pass);
     });
 }
 
 #[test]
 fn trickled_replies_reach_correct_callers() {
-    for way in [Way::Replies, Way::Requests] {
-        survive(&server(), |relay| {
-            relay.fault_existing(way, Fault::Trickle(Duration::from_millis(2)));
-            let_pass(2 * TIMEOUT);
-            relay.fault_existing(way, Fault::Pass);
+    for direction in [Direction::Replies, Direction::Requests] {
+        run_with_fault(&server(), |relay| {
+            relay.fault_existing(direction, Fault::Trickle(Duration::from_millis(2)));
+            hold_fault(2 * TIMEOUT);
+            relay.fault_existing(direction, Fault::Pass);
         });
     }
 }
@@ -194,13 +202,13 @@ fn trickled_replies_reach_correct_callers() {
 #[test]
 fn outcomes_stay_accurate_across_connection_resets() {
     let server = server();
-    survive(&server, |relay| {
+    run_with_fault(&server, |relay| {
         for n in 0..10 {
-            let_pass(Duration::from_millis(10));
+            hold_fault(Duration::from_millis(10));
             match n % 3 {
                 0 => relay.reset(),
                 1 => relay.close(),
-                _ => relay.fault_existing(Way::Requests, Fault::CutAfter(1000 + n)),
+                _ => relay.fault_existing(Direction::Requests, Fault::CutAfter(1000 + n)),
             }
         }
     });
@@ -209,10 +217,10 @@ fn outcomes_stay_accurate_across_connection_resets() {
 #[test]
 fn callers_time_out_on_dead_link() {
     let server = server();
-    let failures = survive(&server, |relay| {
-        relay.fault(Way::Requests, Fault::BlackHole);
-        relay.fault(Way::Replies, Fault::BlackHole);
-        let_pass(3 * TIMEOUT);
+    let failures = run_with_fault(&server, |relay| {
+        relay.fault(Direction::Requests, Fault::BlackHole);
+        relay.fault(Direction::Replies, Fault::BlackHole);
+        hold_fault(3 * TIMEOUT);
         relay.heal();
     });
     assert!(failures >= CALLERS);
@@ -221,9 +229,9 @@ fn callers_time_out_on_dead_link() {
 #[test]
 fn publishing_resumes_after_server_pause() {
     let server = server();
-    let failures = survive(&server, |_| {
+    let failures = run_with_fault(&server, |_| {
         server.pause().unwrap();
-        let_pass(3 * TIMEOUT);
+        hold_fault(3 * TIMEOUT);
         server.resume().unwrap();
     });
     assert!(failures >= CALLERS);
@@ -233,10 +241,10 @@ fn publishing_resumes_after_server_pause() {
 fn acknowledged_messages_survive_server_kill() {
     let server = PrivateServer::builder().tcp().aof(Aof::Always);
     let server = server.start().unwrap();
-    survive(&server, |_| {
+    run_with_fault(&server, |_| {
         for _ in 0..2 {
             server.kill();
-            let_pass(TIMEOUT / 2);
+            hold_fault(TIMEOUT / 2);
             server.restart().unwrap();
         }
     });
@@ -245,9 +253,9 @@ fn acknowledged_messages_survive_server_kill() {
 #[test]
 fn publishes_fail_while_server_is_replica() {
     let server = server();
-    let failures = survive(&server, |_| {
+    let failures = run_with_fault(&server, |_| {
         server.command(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
-        let_pass(Duration::from_millis(100));
+        hold_fault(Duration::from_millis(100));
         server.command(&["REPLICAOF", "NO", "ONE"]).unwrap();
     });
     assert!(failures >= CALLERS);
@@ -255,13 +263,13 @@ fn publishes_fail_while_server_is_replica() {
 
 /// A value that can panic during serialization.
 struct Value {
-    is_bug: bool,
+    panics: bool,
     text: String,
 }
 
 impl Serialize for Value {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        assert!(!self.is_bug, "a bug in a serializer");
+        assert!(!self.panics, "a bug in a serializer");
         serializer.serialize_str(&self.text)
     }
 }
@@ -275,9 +283,9 @@ fn panicking_caller_does_not_affect_others() {
     let server = server();
     let streams = open_with_timeout(&server.url(), TOPIC, TIMEOUT);
     let publisher = streams.publisher(TOPIC).unwrap();
-    let asked = AtomicU32::new(0);
+    let hook_calls = AtomicU32::new(0);
     let hook = move || {
-        let n = asked.fetch_add(1, Relaxed);
+        let n = hook_calls.fetch_add(1, Relaxed);
         assert!(n % 7 != 3, "a bug in a trace hook");
         None
     };
@@ -285,53 +293,55 @@ fn panicking_caller_does_not_affect_others() {
     publisher.publish("", "T", "first").unwrap();
     let caller = |c: usize| {
         let values = (0..60).map(|n| Value {
-            is_bug: n % 5 == c % 5,
+            panics: n % 5 == c % 5,
             text: format!("{c}-{n}"),
         });
         let publish = |v: &Value| {
             let call = || publisher.publish_json("k", v);
             catch_unwind(AssertUnwindSafe(call)).ok()
         };
-        let told = values.map(|v| (publish(&v), v));
-        told.collect::<Vec<_>>()
+        let result = values.map(|v| (publish(&v), v));
+        result.collect::<Vec<_>>()
     };
-    let told: Vec<_> = thread::scope(|scope| {
+    let result: Vec<_> = thread::scope(|scope| {
         let caller = &caller;
         let callers = (0..CALLERS).map(|c| scope.spawn(move || caller(c)));
         let callers: Vec<_> = callers.collect();
-        let told = callers.into_iter().map(|c| c.join().unwrap());
-        told.flatten().collect()
+        let result = callers.into_iter().map(|c| c.join().unwrap());
+        result.flatten().collect()
     });
     let stored = entries(&server, TOPIC, 0);
     let mut stored: HashMap<_, _> = stored.iter().map(|(id, f)| (&*f[1], id)).collect();
     assert_eq!(stored.remove("first").map(|_| ()), Some(()));
-    for (told, value) in &told {
+    for (result, value) in &result {
         let body = format!("{:?}", value.text);
         let kept = stored.remove(&*body);
-        let id = told.as_ref().map(|told| told.as_ref().unwrap().to_string());
+        let id = result
+            .as_ref()
+            .map(|result| result.as_ref().unwrap().to_string());
         assert_eq!(kept, id.as_ref(), "{body}");
-        assert!(id.is_none() || !value.is_bug);
+        assert!(id.is_none() || !value.panics);
     }
     assert!(stored.is_empty(), "{stored:?}");
-    assert!(told.iter().filter(|(told, _)| told.is_some()).count() > 100);
+    assert!(result.iter().filter(|(result, _)| result.is_some()).count() > 100);
     assert_eq!(connections(&server, "streams-pub").len(), 1);
 }
 
 /// Publishes a message on drop.
-struct LastWords {
+struct PublishOnDrop {
     publisher: Publisher,
-    told: mpsc::Sender<Result<StreamId>>,
+    sender: mpsc::Sender<Result<StreamId>>,
 }
 
-impl Drop for LastWords {
+impl Drop for PublishOnDrop {
     fn drop(&mut self) {
-        let _ = self.told.send(self.publisher.publish("k", "T", "last"));
+        let _ = self.sender.send(self.publisher.publish("k", "T", "last"));
     }
 }
 
 thread_local! {
-    static EARLY: RefCell<Option<LastWords>> = const { RefCell::new(None) };
-    static LATE: RefCell<Option<LastWords>> = const { RefCell::new(None) };
+    static EARLY: RefCell<Option<PublishOnDrop>> = const { RefCell::new(None) };
+    static LATE: RefCell<Option<PublishOnDrop>> = const { RefCell::new(None) };
 }
 
 #[test]
@@ -339,13 +349,13 @@ fn publish_works_in_thread_local_destructor() {
     let server = server();
     let streams = open(&server.url(), TOPIC, 1);
     let publisher = streams.publisher(TOPIC).unwrap();
-    let (told, hear) = mpsc::channel();
-    let words = || LastWords {
+    let (sender, receiver) = mpsc::channel();
+    let new_guard = || PublishOnDrop {
         publisher: publisher.clone(),
-        told: told.clone(),
+        sender: sender.clone(),
     };
     // In either destruction order, one of these is dropped after the publisher's thread-locals.
-    let (early, late) = (words(), words());
+    let (early, late) = (new_guard(), new_guard());
     let thread = thread::spawn(move || {
         EARLY.set(Some(early));
         late.publisher.publish("k", "T", "first").unwrap();
@@ -353,7 +363,7 @@ fn publish_works_in_thread_local_destructor() {
     });
     thread.join().unwrap();
     for _ in 0..2 {
-        hear.recv_timeout(PATIENCE).unwrap().unwrap();
+        receiver.recv_timeout(WAIT_TIMEOUT).unwrap().unwrap();
     }
     assert_eq!(entries(&server, TOPIC, 0).len(), 3);
 }
@@ -364,13 +374,13 @@ fn slow_reentrant_trace_hook_blocks_only_its_connection() {
     let streams = open_with_timeout(&server.url(), TOPIC, TIMEOUT);
     let publisher = streams.publisher(TOPIC).unwrap();
     let (go, within) = (Arc::new(Barrier::new(2)), publisher.clone());
-    let dawdle = Arc::clone(&go);
+    let barrier = Arc::clone(&go);
     let hook = move || {
         let message = within.message("T", "from the hook");
         message.traceparent("").publish().unwrap();
         if thread::current().name() == Some("dawdler") {
-            dawdle.wait(); // The exclusive connection is now held.
-            dawdle.wait();
+            barrier.wait(); // The exclusive connection is now held.
+            barrier.wait();
         }
         None
     };
@@ -379,23 +389,23 @@ fn slow_reentrant_trace_hook_blocks_only_its_connection() {
     let once = |id: &str| {
         publisher
             .message("T", "once")
-            .dedupe(id, PATIENCE)
+            .dedupe(id, WAIT_TIMEOUT)
             .publish()
     };
     thread::scope(|scope| {
-        let dawdler = thread::Builder::new().name("dawdler".to_owned());
-        let dawdler = dawdler.spawn_scoped(scope, || once("a")).unwrap();
+        let slow_caller = thread::Builder::new().name("dawdler".to_owned());
+        let slow_caller = slow_caller.spawn_scoped(scope, || once("a")).unwrap();
         go.wait();
         publisher.publish("k", "T", "second").unwrap();
         let id = once("b").map(|p| p.id);
-        let e = failed(id, ErrorKind::Timeout, Outcome::NotApplied);
+        let e = assert_publish_fails(id, ErrorKind::Timeout, Outcome::NotApplied);
         assert!(e.to_string().contains("other callers"), "{e}");
-        for told in publisher.publish_batch(&[Outgoing::new("T", "x"), Outgoing::new("T", "y")]) {
-            failed(told, ErrorKind::Timeout, Outcome::NotApplied);
+        for result in publisher.publish_batch(&[Record::new("T", "x"), Record::new("T", "y")]) {
+            assert_publish_fails(result, ErrorKind::Timeout, Outcome::NotApplied);
         }
         go.wait();
-        let too_late = dawdler.join().unwrap().is_err();
-        assert_eq!(streams.published()[0].refused, 3 + u64::from(too_late));
+        let too_late = slow_caller.join().unwrap().is_err();
+        assert_eq!(streams.publish_stats()[0].refused, 3 + u64::from(too_late));
     });
     once("c").unwrap();
 }

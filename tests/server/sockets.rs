@@ -8,7 +8,7 @@ use std::{
 };
 
 use streamlane::{
-    testing::{Answer, Fault, PrivateServer, Relay, Reply, Stub, Way},
+    testing::{Direction, Fault, PrivateServer, Relay, Reply, Stub, StubResponse},
     *,
 };
 
@@ -30,7 +30,7 @@ fn body_of(server: &PrivateServer, topic: &str, id: StreamId) -> String {
 }
 
 #[track_caller]
-fn assert_says_what_timed_out(e: &Error, words: &[&str]) {
+fn assert_timeout_message(e: &Error, words: &[&str]) {
     let text = e.to_string();
     for word in words {
         assert!(text.contains(word), "{word} is not in: {text}");
@@ -51,14 +51,14 @@ fn late_reply_is_not_matched_to_next_request() {
     let publisher = streams.publisher("late").unwrap();
     publisher.publish("k", "T", "first").unwrap();
 
-    relay.fault_existing(Way::Replies, Fault::Delay(ms(1200)));
+    relay.fault_existing(Direction::Replies, Fault::Delay(ms(1200)));
     let e = publisher.publish("k", "T", "slow").unwrap_err();
     assert_eq!(
         (e.kind(), e.outcome()),
         (ErrorKind::Timeout, Outcome::Unknown)
     );
-    let place = relay.addr().to_string();
-    assert_says_what_timed_out(&e, &["publish on re:s:{late}:0", &place, "500 ms"]);
+    let address = relay.addr().to_string();
+    assert_timeout_message(&e, &["publish on re:s:{late}:0", &address, "500 ms"]);
     let started = Instant::now();
     let id = publisher.publish("k", "T", "next").unwrap();
     assert!(started.elapsed() < SECOND, "{:?}", started.elapsed());
@@ -81,7 +81,7 @@ fn brief_server_hang_causes_only_timeouts() {
     )
     .start()
     .unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     let publisher = streams.publisher("hang").unwrap();
     publisher.publish("k", "T", "before").unwrap();
     let mut sleeper = server.client().unwrap();
@@ -98,7 +98,7 @@ fn brief_server_hang_causes_only_timeouts() {
     for (body, id) in [ids.first(), ids.last()].into_iter().flatten() {
         assert_eq!(&body_of(&server, "hang", *id), body);
     }
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     let bodies = seen.all();
     let mut handled = bodies.iter();
     for (body, _) in &ids {
@@ -123,8 +123,8 @@ fn idle_reads_outlast_command_timeout() {
         let consumer = recording(streams.consumer(topic).name("c").block(block), &seen)
             .start()
             .unwrap();
-        running(&consumer);
-        expect("the lane, position and lease connections", || {
+        wait_until_running(&consumer);
+        wait_until("the lane, position and lease connections", || {
             connections(&server, topic).len() == 4
         });
         let before = connections(&server, topic);
@@ -151,7 +151,7 @@ fn reply_within_read_slack_is_accepted() {
     let consumer = recording(streams.consumer("slack").name("c").block(SECOND), &seen)
         .start()
         .unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     // Longer than BLOCK, so that one read is certain to be late.
     let (mut sleeper, mut adder) = (server.client().unwrap(), server.client().unwrap());
     sleeper.send(&["DEBUG", "SLEEP", "1.8"]).unwrap();
@@ -159,7 +159,7 @@ fn reply_within_read_slack_is_accepted() {
         .send(&["XADD", "re:s:{slack}:0", "*", "t", "T", "b", "kept"])
         .unwrap();
     assert_eq!(seen.wait_for(1), ["kept"]);
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["kept"]);
     assert_eq!(consumer.partitions()[0].connects, 1);
     assert_eq!(warned("topic=slack partition="), [""; 0]);
@@ -167,23 +167,23 @@ fn reply_within_read_slack_is_accepted() {
 
 /// Starts a stub server with one partition. `read` supplies the reply to the nth `XREAD`, counting
 /// from 1.
-fn scripted(read: impl Fn(usize) -> Answer + Send + 'static) -> Stub {
+fn scripted(read: impl Fn(usize) -> StubResponse + Send + 'static) -> Stub {
     let mut reads = 0;
     Stub::start(move |args, _| match &args[0][..] {
-        b"HMGET" if args[1].starts_with(b"re:m:") => Answer::Reply(one_partition(args)),
-        b"HMGET" => Answer::Reply(Reply::Array(vec![Reply::Nil; args.len() - 2])),
+        b"HMGET" if args[1].starts_with(b"re:m:") => StubResponse::Reply(one_partition(args)),
+        b"HMGET" => StubResponse::Reply(Reply::Array(vec![Reply::Nil; args.len() - 2])),
         // Only partition 0 has a stream.
-        b"EXISTS" if args.len() > 2 => Answer::Reply(Reply::Int(0)),
+        b"EXISTS" if args.len() > 2 => StubResponse::Reply(Reply::Int(0)),
         b"EXISTS" | b"HSET" | b"HSETNX" | b"ZADD" | b"WATCH" | b"UNWATCH" => {
-            Answer::Reply(Reply::Int(1))
+            StubResponse::Reply(Reply::Int(1))
         }
-        b"TIME" => Answer::Reply(Reply::Array(vec![Reply::bulk("1"), Reply::bulk("1")])),
-        b"HGETALL" | b"ZRANGE" | b"ZRANGEBYSCORE" => Answer::Reply(Reply::Array(Vec::new())),
+        b"TIME" => StubResponse::Reply(Reply::Array(vec![Reply::bulk("1"), Reply::bulk("1")])),
+        b"HGETALL" | b"ZRANGE" | b"ZRANGEBYSCORE" => StubResponse::Reply(Reply::Array(Vec::new())),
         b"XREAD" => {
             reads += 1;
             read(reads)
         }
-        _ => Answer::Usual,
+        _ => StubResponse::Default,
     })
     .unwrap()
 }
@@ -202,10 +202,10 @@ fn late_read_reconnects_only_beyond_read_slack() {
     for (slack, connects) in [(3000, 1), (100, 2)] {
         // The second reply takes 1.9 times BLOCK, and the third has a message.
         let stub = scripted(|n| match n {
-            1 => Answer::Bytes(NIL.to_vec()),
-            2 => Answer::Delay(ms(950), NIL.to_vec()),
-            3 => Answer::Bytes(one_message()),
-            _ => Answer::Delay(ms(400), NIL.to_vec()),
+            1 => StubResponse::Bytes(NIL.to_vec()),
+            2 => StubResponse::Delay(ms(950), NIL.to_vec()),
+            3 => StubResponse::Bytes(one_message()),
+            _ => StubResponse::Delay(ms(400), NIL.to_vec()),
         });
         let streams = open(&stub.url(), "stub", 1);
         let seen = Seen::default();
@@ -215,7 +215,7 @@ fn late_read_reconnects_only_beyond_read_slack() {
             .start()
             .unwrap();
         seen.wait_for(1);
-        expect("two more reads", || stub.count("XREAD") >= 5);
+        wait_until("two more reads", || stub.count("XREAD") >= 5);
         assert_eq!(seen.all(), ["kept"]);
         let p = &consumer.partitions()[0];
         assert_eq!((p.connects, p.failures), (connects, 0));
@@ -245,10 +245,10 @@ fn dead_link_is_detected_within_timeouts() {
     .start()
     .unwrap();
     seen.wait_for(1);
-    running(&consumer);
+    wait_until_running(&consumer);
 
-    relay.fault_existing(Way::Requests, Fault::BlackHole);
-    relay.fault_existing(Way::Replies, Fault::BlackHole);
+    relay.fault_existing(Direction::Requests, Fault::BlackHole);
+    relay.fault_existing(Direction::Replies, Fault::BlackHole);
     let cut = Instant::now();
     server
         .command(&["XADD", "re:s:{dead-link}:0", "*", "t", "T", "b", "direct"])
@@ -264,18 +264,18 @@ fn dead_link_is_detected_within_timeouts() {
     assert!(took <= block + slack + 2 * SECOND, "{took:?}");
     let lines = warned("topic=dead-link partition=0 ");
     assert_eq!(lines.len(), 1, "{lines:?}");
-    let place = relay.addr().to_string();
+    let address = relay.addr().to_string();
     for word in [
         "read on re:s:{dead-link}:0",
-        &place,
+        &address,
         "no reply within 1500 ms",
     ] {
         assert!(lines[0].contains(word), "{word}: {}", lines[0]);
     }
     let id = publisher.publish("k", "T", "after").unwrap();
     assert_eq!(seen.wait_for(3)[2], "after");
-    expect("the position to be stored over another connection", || {
-        stored(&server, "dead-link", "c", 0) == Some(id)
+    wait_until("the position to be stored over another connection", || {
+        stored_position(&server, "dead-link", "c", 0) == Some(id)
     });
 }
 
@@ -296,16 +296,20 @@ fn xread_uses_exact_nonzero_block_time() {
             }
         };
         let wanted = block.as_millis().max(1);
-        let told = || loop {
+        let next_block_ms = || loop {
             let line = monitor.receive().unwrap().text();
             if let Some((_, rest)) = line.split_once("\"XREAD\" \"BLOCK\" \"") {
-                let told: u128 = rest.split('"').next().unwrap().parse().unwrap();
+                let block_ms: u128 = rest.split('"').next().unwrap().parse().unwrap();
                 // BLOCK is capped at one second until the first read succeeds.
-                assert!(told == wanted || told == wanted.min(1000), "{line}");
-                break told;
+                assert!(block_ms == wanted || block_ms == wanted.min(1000), "{line}");
+                break block_ms;
             }
         };
-        assert!(std::iter::repeat_with(told).take(5).any(|t| t == wanted));
+        assert!(
+            std::iter::repeat_with(next_block_ms)
+                .take(5)
+                .any(|t| t == wanted)
+        );
         consumer.stop();
         // Discard the remaining MONITOR output of this consumer.
         let mark = wanted.to_string();
@@ -316,7 +320,7 @@ fn xread_uses_exact_nonzero_block_time() {
 
 #[test]
 fn handshake_timeout_names_server() {
-    let mute = Stub::start(|_, _| Answer::Nothing).unwrap();
+    let mute = Stub::start(|_, _| StubResponse::Nothing).unwrap();
     let server = server();
     let (live, block) = (open(&server.tcp_url(), "mute", 2), Duration::from_secs(30));
     let lanes = recording(
@@ -325,11 +329,11 @@ fn handshake_timeout_names_server() {
     )
     .start()
     .unwrap();
-    running(&lanes);
+    wait_until_running(&lanes);
     server.pause().unwrap();
     let frozen = format!("127.0.0.1:{}", server.port());
-    for place in [frozen, mute.addr().to_string()] {
-        let settings = settings(&place, "t", 1).connect_timeout(ms(400));
+    for address in [frozen, mute.addr().to_string()] {
+        let settings = settings(&address, "t", 1).connect_timeout(ms(400));
         let started = Instant::now();
         let e = Streams::open(settings).unwrap_err();
         assert!(started.elapsed() < 2 * SECOND, "{:?}", started.elapsed());
@@ -337,7 +341,7 @@ fn handshake_timeout_names_server() {
             (e.kind(), e.outcome()),
             (ErrorKind::Connect, Outcome::NotApplied)
         );
-        assert_says_what_timed_out(&e, &["connect at", &place, "HELLO", "within 400 ms"]);
+        assert_timeout_message(&e, &["connect at", &address, "HELLO", "within 400 ms"]);
     }
     let started = Instant::now();
     lanes.stop();
@@ -355,7 +359,7 @@ fn killed_connection_is_replaced_with_accurate_outcomes() {
         .unwrap();
     let publisher = streams.publisher("cut").unwrap();
     publisher.publish("k", "T", "first").unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     let kill = || {
         server
             .command(&["CLIENT", "KILL", "TYPE", "normal"])
@@ -369,17 +373,17 @@ fn killed_connection_is_replaced_with_accurate_outcomes() {
 
     kill();
     let bodies = ["third", "fourth"];
-    let batch = bodies.map(|b| Outgoing::new("T", b).key("k"));
+    let batch = bodies.map(|b| Record::new("T", b).key("k"));
     for stored in publisher.publish_batch(&batch) {
         stored.unwrap();
     }
 
-    let (calls, over) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let (calls, stop_flag) = (AtomicUsize::new(0), AtomicBool::new(false));
     let (ids, errors) = thread::scope(|s| {
-        let end = Over(&over);
+        let end = StopOnDrop(&stop_flag);
         let publishing = s.spawn(|| {
             let (mut ids, mut errors) = (Vec::new(), Vec::new());
-            while !over.load(Relaxed) {
+            while !stop_flag.load(Relaxed) {
                 let body = (ids.len() + errors.len()).to_string();
                 match publisher.publish("k", "T", &body) {
                     Ok(_) => ids.push(body),
@@ -391,13 +395,13 @@ fn killed_connection_is_replaced_with_accurate_outcomes() {
         });
         for _ in 0..100 {
             let before = calls.load(Relaxed);
-            expect("publishing to resume", || calls.load(Relaxed) > before + 2);
+            wait_until("publishing to resume", || calls.load(Relaxed) > before + 2);
             kill();
         }
         drop(end);
         publishing.join().unwrap()
     });
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     let handled = seen.all();
     for body in &ids {
         assert!(
@@ -425,13 +429,13 @@ fn blocking_reads_do_not_delay_other_commands() {
     let publisher = streams.publisher("wait16").unwrap();
     publisher.publish("k", "T", "0").unwrap();
     seen.wait_for(1);
-    running(&consumer);
+    wait_until_running(&consumer);
     let stored = |id: StreamId| {
         let all = server.command(&["HGETALL", "re:p:{wait16}:c"]).unwrap();
         let text = format!("{id}|");
         all.items().iter().any(|v| v.text().starts_with(&text))
     };
-    expect("a first flush", || {
+    wait_until("a first flush", || {
         connections(&server, "wait16").len() == 19
     });
     let before = connections(&server, "wait16");
@@ -441,7 +445,7 @@ fn blocking_reads_do_not_delay_other_commands() {
         let id = publisher.publish("k", "T", n.to_string()).unwrap();
         slowest = slowest.max(started.elapsed());
         if n % 50 == 0 {
-            expect("the position to be stored", || stored(id));
+            wait_until("the position to be stored", || stored(id));
             assert!(started.elapsed() < 2 * SECOND, "{:?}", started.elapsed());
         }
     }
@@ -452,7 +456,7 @@ fn blocking_reads_do_not_delay_other_commands() {
     );
     let mut published = 200;
     // Retry, because a busy machine causes occasional outliers.
-    expect("99 of 100 messages to take less than 50 ms each", || {
+    wait_until("99 of 100 messages to take less than 50 ms each", || {
         let quick = (0..100).filter(|_| {
             let started = Instant::now();
             publisher.publish("k", "T", "quick").unwrap();
@@ -468,7 +472,7 @@ fn blocking_reads_do_not_delay_other_commands() {
     drop(recording(other.start_from(StartFrom::Now), &Seen::default()).start());
     assert!(started.elapsed() < 2 * SECOND, "{:?}", started.elapsed());
     // 16 lanes, the flusher, the lease thread and the publisher.
-    expect("the same connections as before", || {
+    wait_until("the same connections as before", || {
         connections(&server, "wait16") == before
     });
 }
@@ -489,13 +493,13 @@ fn server_idle_timeout_causes_no_errors() {
         publisher.publish("k", "T", n.to_string()).unwrap();
         seen.wait_for(n + 1);
         // The lane is blocked in XREAD and therefore exempt.
-        expect("the idle connections to close", || {
+        wait_until("the idle connections to close", || {
             connections(&server, "streams-pub:hangup").is_empty()
                 && connections(&server, "streams-positions:hangup").is_empty()
         });
     }
     publisher.publish("k", "T", "2").unwrap();
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["0", "1", "2"]);
     assert_eq!(consumer.partitions()[0].connects, 1);
     assert_eq!(warned("hangup"), [""; 0]);

@@ -16,7 +16,7 @@ type Attributes = Vec<(&'static str, String)>;
 
 /// A recorded span.
 #[derive(Clone, PartialEq, Debug, Default)]
-struct Told {
+struct RecordedSpan {
     name: String,
     attributes: Attributes,
     parent: Option<String>,
@@ -25,7 +25,7 @@ struct Told {
     end: Option<(Attributes, Option<String>)>,
 }
 
-impl Told {
+impl RecordedSpan {
     #[track_caller]
     fn attribute(&self, name: &str) -> &str {
         let found = self.attributes.iter().find(|(n, _)| *n == name);
@@ -33,7 +33,7 @@ impl Told {
     }
 
     #[track_caller]
-    fn at_the_end(&self, name: &str) -> &str {
+    fn end_attribute(&self, name: &str) -> &str {
         let (attributes, _) = self.end.as_ref().unwrap();
         let found = attributes.iter().find(|(n, _)| *n == name);
         &found.unwrap_or_else(|| panic!("{name}: {self:?}")).1
@@ -46,16 +46,16 @@ impl Told {
 
 /// Records all spans.
 #[derive(Clone, Default)]
-struct Recorder(Arc<Mutex<Vec<Told>>>);
+struct Recorder(Arc<Mutex<Vec<RecordedSpan>>>);
 
 impl Recorder {
-    fn all(&self, name: &str) -> Vec<Told> {
+    fn all(&self, name: &str) -> Vec<RecordedSpan> {
         let all = self.0.lock().unwrap();
         all.iter().filter(|t| t.name == name).cloned().collect()
     }
 
     #[track_caller]
-    fn only(&self, name: &str) -> Told {
+    fn only(&self, name: &str) -> RecordedSpan {
         let found = self.all(name);
         assert_eq!(found.len(), 1, "{found:#?}");
         found.into_iter().next().unwrap()
@@ -63,7 +63,7 @@ impl Recorder {
 
     /// Returns the only span with this name and clears the recorder.
     #[track_caller]
-    fn take(&self, name: &str) -> Told {
+    fn take(&self, name: &str) -> RecordedSpan {
         let found = self.only(name);
         self.0.lock().unwrap().clear();
         found
@@ -72,23 +72,23 @@ impl Recorder {
 
 impl SpanHooks for Recorder {
     fn start(&self, span: &Span<'_>) -> u64 {
-        let mut told = Told {
+        let mut recorded = RecordedSpan {
             name: span.name().to_string(),
             parent: span.parent.map(|p| p.to_string()),
             links: span.links.iter().map(ToString::to_string).collect(),
-            ..Told::default()
+            ..RecordedSpan::default()
         };
-        span.attributes(&mut |name, value| told.attributes.push((name, value.to_string())));
+        span.attributes(&mut |name, value| recorded.attributes.push((name, value.to_string())));
         let mut all = self.0.lock().unwrap();
-        all.push(told);
+        all.push(recorded);
         all.len() as u64 - 1
     }
 
     fn end(&self, span: u64, end: &SpanEnd<'_>) {
         let mut attributes = Vec::new();
         end.attributes(&mut |name, value| attributes.push((name, value.to_string())));
-        let told = (attributes, end.error.map(ToString::to_string));
-        let before = self.0.lock().unwrap()[span as usize].end.replace(told);
+        let recorded = (attributes, end.error.map(ToString::to_string));
+        let before = self.0.lock().unwrap()[span as usize].end.replace(recorded);
         assert_eq!(before, None, "a span ends once");
     }
 }
@@ -132,12 +132,12 @@ fn each_publish_has_one_span_with_result() {
         ]
     );
     assert_eq!(span.parent, Some(traceparent(9, 1).to_string()));
-    assert_eq!(span.at_the_end("messaging.message_id"), id.to_string());
-    let p = span.at_the_end("messaging.partition");
+    assert_eq!(span.end_attribute("messaging.message_id"), id.to_string());
+    let p = span.end_attribute("messaging.partition");
     let stored = entries(&server, "spans-out", p.parse().unwrap());
-    let brought = traceparent(9, 1).to_string();
+    let propagated = traceparent(9, 1).to_string();
     assert!(
-        stored[0].0 == id.to_string() && stored[0].1.contains(&brought),
+        stored[0].0 == id.to_string() && stored[0].1.contains(&propagated),
         "{stored:?}"
     );
 
@@ -149,23 +149,29 @@ fn each_publish_has_one_span_with_result() {
         .unwrap();
     let span = spans.take(NAME);
     assert_eq!(span.attribute("messaging.partition"), "1");
-    assert_eq!(span.at_the_end("messaging.message_id"), once.id.to_string());
-    let batch = ["a", "b", "c"].map(|body| Outgoing::new(body, body).partition(0));
+    assert_eq!(
+        span.end_attribute("messaging.message_id"),
+        once.id.to_string()
+    );
+    let batch = ["a", "b", "c"].map(|body| Record::new(body, body).partition(0));
     let results = publisher.publish_batch(&batch);
     let span = spans.take(NAME);
     assert_eq!(span.attribute("messaging.batch.message_count"), "3");
     assert_eq!(span.attribute("messaging.message.type"), "a");
     let last = results[2].as_ref().unwrap().to_string();
-    assert_eq!(span.at_the_end("messaging.message_id"), last);
+    assert_eq!(span.end_attribute("messaging.message_id"), last);
     let id = publisher.dedicated().publish("k", "T", "B").unwrap();
     let span = spans.take(NAME);
-    assert_eq!(span.at_the_end("messaging.message_id"), id.to_string());
+    assert_eq!(span.end_attribute("messaging.message_id"), id.to_string());
     let transaction = streams.outbox("spans-out").unwrap().transaction();
-    let commit = transaction.publish(Outgoing::new("T", "B").partition(1));
+    let commit = transaction.publish(Record::new("T", "B").partition(1));
     let ids = commit.commit().unwrap().committed().unwrap().ids;
     let span = spans.take(NAME);
-    assert_eq!(span.at_the_end("messaging.message_id"), ids[0].to_string());
-    assert_eq!(span.at_the_end("messaging.partition"), "1");
+    assert_eq!(
+        span.end_attribute("messaging.message_id"),
+        ids[0].to_string()
+    );
+    assert_eq!(span.end_attribute("messaging.partition"), "1");
     let later = publisher.message("T", "B");
     later
         .deliver_after(Duration::from_hours(1))
@@ -212,12 +218,12 @@ fn handler_span_is_child_of_message_trace() {
             }
         }
     });
-    consumer.start().unwrap().drain(PATIENCE).unwrap();
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     let handled = spans.all(NAME);
     let [ok, failed, panicked] = &handled[..] else {
         panic!("{handled:#?}")
     };
-    let facts = [
+    let expected = [
         ("messaging.system", "redis_streams"),
         ("messaging.destination", "spans-in"),
         ("messaging.partition", "0"),
@@ -226,11 +232,11 @@ fn handler_span_is_child_of_message_trace() {
         ("messaging.message.type", "Placed"),
         ("messaging.message_id", &first.to_string()),
     ];
-    for (name, value) in facts {
+    for (name, value) in expected {
         assert_eq!(ok.attribute(name), value, "{name}");
     }
     let lag: u64 = ok.attribute("streams.lag_ms").parse().unwrap();
-    assert!(lag < PATIENCE.as_millis() as u64, "{lag}");
+    assert!(lag < WAIT_TIMEOUT.as_millis() as u64, "{lag}");
     assert_eq!(ok.parent, Some(traceparent(1, 1).to_string()));
     assert_eq!((ok.error(), &ok.links[..]), (None, &[][..]));
     assert_eq!((failed.error(), &failed.parent), (Some("no luck"), &None));
@@ -252,7 +258,7 @@ fn batch_span_has_parent_for_one_trace_and_links_for_several() {
         }
         let consumer = streams.consumer(topic).name("c");
         let consumer = consumer.batches(|_| |_: &Batch<'_>| HandlerResult::Ok(()));
-        consumer.start().unwrap().drain(PATIENCE).unwrap();
+        consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
         let span = spans.only(&format!("streams.process {topic}"));
         let n = traces.len().to_string();
         assert_eq!(span.attribute("messaging.batch.message_count"), n);
@@ -275,13 +281,13 @@ fn buffered_batch_span_uses_message_traces() {
     let [a, b, c] = [(1, 1), (1, 2), (2, 3)].map(|(trace, span)| traceparent(trace, span));
     let send = |traces: &[Option<Traceparent>]| {
         for trace in traces {
-            let mut message = Outgoing::new("Placed", "body").partition(1);
+            let mut message = Record::new("Placed", "body").partition(1);
             if let Some(trace) = trace {
                 message = message.traceparent(trace.as_str());
             }
             publisher.enqueue(&message).unwrap();
         }
-        publisher.flush(PATIENCE)
+        publisher.flush(WAIT_TIMEOUT)
     };
     let last = || entries(&server, "spans-buffered", 1).pop().unwrap();
 
@@ -302,8 +308,8 @@ fn buffered_batch_span_uses_message_traces() {
     assert!(send(&[None, Some(a), Some(b)]).is_clean());
     let batch = spans.take(NAME);
     assert_eq!(batch.attribute("messaging.batch.message_count"), "3");
-    assert_eq!(batch.at_the_end("messaging.message_id"), last().0);
-    assert_eq!(batch.at_the_end("messaging.partition"), "1");
+    assert_eq!(batch.end_attribute("messaging.message_id"), last().0);
+    assert_eq!(batch.end_attribute("messaging.partition"), "1");
     assert_eq!(batch.error(), None);
     let one = (Some(a.to_string()), vec![b.to_string()]);
     assert_eq!((batch.parent, batch.links), one);

@@ -13,7 +13,7 @@ use crate::support::*;
 /// A timestamp in the past, for explicit entry IDs.
 const MS: u64 = 1_700_000_000_000;
 
-fn moment(ms: u64) -> SystemTime {
+fn timestamp(ms: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(ms)
 }
 
@@ -49,7 +49,7 @@ fn run(builder: ConsumerBuilder) -> Vec<String> {
     recording(builder, &seen)
         .start()
         .unwrap()
-        .drain(PATIENCE)
+        .drain(WAIT_TIMEOUT)
         .unwrap();
     seen.all()
 }
@@ -77,7 +77,7 @@ fn streams_with_date(server: &PrivateServer, topic: &str, name: &str) -> Streams
     let entry = ConsumerSettings::new(topic)
         .consumer(name)
         .start_from_when_missing(StartFrom::Date)
-        .start_from_date(moment(MS));
+        .start_from_date(timestamp(MS));
     Streams::open(settings(&server.url(), topic, 1).with_consumer(entry)).unwrap()
 }
 
@@ -107,7 +107,7 @@ fn start_from_is_applied_once_per_value() {
     let builder = || streams.consumer("points").name("c");
     let beginning = || builder().start_from(StartFrom::Beginning);
     let now = || builder().start_from(StartFrom::Now);
-    let date = |ms| builder().start_from_date(moment(ms));
+    let date = |ms| builder().start_from_date(timestamp(ms));
     let none: [&str; 0] = [];
     assert_eq!(run(builder()), IDS);
     assert_eq!(run(beginning()), IDS, "a reset");
@@ -151,7 +151,7 @@ fn start_from_is_deferred_while_other_instances_run() {
 }
 
 /// A consumer whose lanes do not read until the sender is dropped.
-fn held(builder: ConsumerBuilder, seen: &Seen<String>) -> (Consumer, mpsc::Sender<()>) {
+fn start_gated(builder: ConsumerBuilder, seen: &Seen<String>) -> (Consumer, mpsc::Sender<()>) {
     let (hold, held) = mpsc::channel::<()>();
     let held = std::sync::Mutex::new(held);
     let builder = builder.on_lane_start(move |_| {
@@ -171,11 +171,11 @@ fn start_from_now_is_resolved_before_start_returns() {
         server.command(&["XDEL", &key, &last.to_string()]).unwrap();
         let seen = Seen::default();
         let builder = streams.consumer(topic).name("c").persist(persist);
-        let (consumer, hold) = held(builder.start_from(StartFrom::Now), &seen);
+        let (consumer, hold) = start_gated(builder.start_from(StartFrom::Now), &seen);
         let kept = (persist != Persist::None).then_some([last, StreamId::MIN]);
         for p in 0..2 {
             assert_eq!(
-                stored(&server, topic, "c", p),
+                stored_position(&server, topic, "c", p),
                 kept.map(|k| k[p as usize]),
                 "{topic}"
             );
@@ -185,7 +185,7 @@ fn start_from_now_is_resolved_before_start_returns() {
         publish_to(&streams, topic, 1, &["new"]);
         drop(hold);
         assert_eq!(seen.wait_for(2), ["new", "new"]);
-        consumer.drain(PATIENCE).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.len(), 2);
     }
 }
@@ -196,7 +196,7 @@ fn start_date_is_inclusive() {
     let streams = filled(&server, "dated");
     let seen = Seen::default();
     let builder = streams.consumer("dated").name("c");
-    let (consumer, hold) = held(builder.start_from_date(moment(MS)), &seen);
+    let (consumer, hold) = start_gated(builder.start_from_date(timestamp(MS)), &seen);
     let value = server
         .command(&["HGET", "re:p:{dated}:c", "0"])
         .unwrap()
@@ -207,7 +207,7 @@ fn start_date_is_inclusive() {
         "{value}"
     );
     drop(hold);
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), IDS[2..]);
 }
 
@@ -218,7 +218,7 @@ fn persist_none_applies_start_from_every_time() {
     let builder = || streams.consumer("none").name("c").persist(Persist::None);
     for _ in 0..2 {
         assert_eq!(run(builder().start_from(StartFrom::Beginning)), IDS);
-        assert_eq!(run(builder().start_from_date(moment(MS))), IDS[2..]);
+        assert_eq!(run(builder().start_from_date(timestamp(MS))), IDS[2..]);
         assert!(run(builder().start_from(StartFrom::Now)).is_empty());
     }
     assert_eq!(

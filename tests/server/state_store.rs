@@ -4,7 +4,7 @@
 use std::thread;
 
 use streamlane::{
-    testing::{Fault, PrivateServer, Relay, Way},
+    testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };
 
@@ -19,15 +19,15 @@ fn store(url: &str) -> StateStore {
     open(url, "accounts", 1).state_store("accounts").unwrap()
 }
 
-fn event(body: &str) -> Outgoing<'_> {
-    Outgoing::new("Deposited", body)
+fn event(body: &str) -> Record<'_> {
+    Record::new("Deposited", body)
 }
 
 #[track_caller]
-fn ids(appended: Result<Append>) -> Vec<StreamId> {
+fn ids(appended: Result<AppendResult>) -> Vec<StreamId> {
     match appended.unwrap() {
-        Append::Appended(ids) => ids,
-        Append::Conflict => panic!("a conflict"),
+        AppendResult::Appended(ids) => ids,
+        AppendResult::Conflict => panic!("a conflict"),
     }
 }
 
@@ -48,11 +48,7 @@ fn state(server: &PrivateServer) -> Vec<Vec<String>> {
 fn appended_events_are_readable_and_published() {
     let server = server();
     let store = store(&server.url());
-    let events = [
-        event("1"),
-        Outgoing::new("Closed", ""),
-        event("naïve\0日本"),
-    ];
+    let events = [event("1"), Record::new("Closed", ""), event("naïve\0日本")];
     let ids = ids(store.append("a1", 0, &events));
     let read = store.read("a1", StreamId::MIN, 10).unwrap();
     assert_eq!(read.iter().map(|e| e.id).collect::<Vec<_>>(), ids);
@@ -97,7 +93,7 @@ fn version_conflict_changes_nothing() {
     ids(store.append("a1", 0, &[event("1")]));
     for wrong in [0, 2, u64::MAX] {
         let appended = store.append("a1", wrong, &[event("2")]).unwrap();
-        assert_eq!(appended, Append::Conflict, "{wrong}");
+        assert_eq!(appended, AppendResult::Conflict, "{wrong}");
     }
     assert_eq!(
         (state(&server).len(), length(&server, "accounts", 0)),
@@ -125,7 +121,7 @@ fn one_concurrent_append_wins_per_version() {
                 })
                 .collect();
             let won = racers.into_iter().map(|r| r.join().unwrap());
-            won.filter(|a| *a != Append::Conflict).count()
+            won.filter(|a| *a != AppendResult::Conflict).count()
         });
         assert_eq!(wins, 1);
     }
@@ -224,7 +220,11 @@ fn invalid_arguments_and_corrupt_state_return_errors() {
         store.read("a1", StreamId::MIN, 1).unwrap_err(),
         store.version("a1").unwrap_err(),
     ] {
-        assert_eq!(e.server_class(), Some(ServerClass::WrongType), "{e}");
+        assert_eq!(
+            e.server_error_kind(),
+            Some(ServerErrorKind::WrongType),
+            "{e}"
+        );
         assert_eq!(
             (e.outcome(), e.key()),
             (Outcome::NotApplied, Some(STATE)),
@@ -239,7 +239,7 @@ fn invalid_arguments_and_corrupt_state_return_errors() {
         1,
         "the message was published, as the outcome reports"
     );
-    assert!(e.partly_failed().unwrap().published[0].is_some());
+    assert!(e.partial_failure().unwrap().published[0].is_some());
 
     server.command(&["DEL", STATE]).unwrap();
     server
@@ -258,16 +258,20 @@ fn retry_after_lost_reply_returns_conflict() {
     ids(store.append("a1", 0, &[event("1")]));
     // Cut after the first byte of the second round trip's reply.
     let first = "+OK\r\n:1\r\n+OK\r\n".len() as u64;
-    relay.fault_existing(Way::Replies, Fault::CutAfter(first + 1));
+    relay.fault_existing(Direction::Replies, Fault::CutAfter(first + 1));
     let e = store.append("a1", 1, &[event("2")]).unwrap_err();
     assert_eq!(
         (e.kind(), e.outcome()),
         (ErrorKind::Io, Outcome::Unknown),
         "{e}"
     );
-    expect("the append to be applied", || state(&server).len() == 2);
+    wait_until("the append to be applied", || state(&server).len() == 2);
     let again = store.append("a1", 1, &[event("2")]).unwrap();
-    assert_eq!(again, Append::Conflict, "the first append was applied");
+    assert_eq!(
+        again,
+        AppendResult::Conflict,
+        "the first append was applied"
+    );
     let read = store.read("a1", StreamId::MIN, 10).unwrap();
     assert_eq!((read.len(), length(&server, "accounts", 0)), (2, 2));
 }

@@ -36,7 +36,7 @@ fn join_as(
     pod: &str,
     (topic, partitions): (&str, u32),
     [index, count]: [u32; 2],
-    how: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
+    configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
 ) -> Member {
     let settings = settings(&server.url(), topic, partitions).topic_refresh(ms(100));
     let streams = Streams::open(settings.pod_name(pod)).unwrap();
@@ -45,7 +45,7 @@ fn join_as(
     let builder = builder.persist_interval(ms(50)).block(ms(500));
     let seen = Seen::default();
     let all = seen.clone();
-    let consumer = how(builder).shared(move |m: &Message<'_>| {
+    let consumer = configure(builder).shared(move |m: &Message<'_>| {
         let body = String::from_utf8_lossy(m.body()).into_owned();
         all.push((m.partition(), body));
         Ok(())
@@ -57,8 +57,8 @@ fn join_as(
     }
 }
 
-fn join(server: &PrivateServer, pod: &str, topic: &str, place: [u32; 2]) -> Member {
-    join_as(server, pod, (topic, 8), place, |b| b)
+fn join(server: &PrivateServer, pod: &str, topic: &str, static_slot: [u32; 2]) -> Member {
+    join_as(server, pod, (topic, 8), static_slot, |b| b)
 }
 
 impl Member {
@@ -76,7 +76,7 @@ impl Member {
     }
 }
 
-fn claims(server: &PrivateServer, topic: &str) -> BTreeSet<String> {
+fn ownership_fields(server: &PrivateServer, topic: &str) -> BTreeSet<String> {
     let key = format!("re:o:{{{topic}}}:c");
     let all = server.command(&["HKEYS", &key]).unwrap();
     all.items().iter().map(testing::Reply::text).collect()
@@ -94,8 +94,8 @@ fn partitions_are_divided_by_index() {
     let b = join(&server, "svc-1", "numbers", [1, 2]);
     assert_eq!(a.consumer.owned(), [0, 1, 2, 3], "before start returns");
     assert_eq!(b.consumer.owned(), [4, 5, 6, 7]);
-    expect("all partitions to be assigned", || {
-        a.map().is_whole() && b.map().is_whole()
+    wait_until("all partitions to be assigned", || {
+        a.map().is_fully_assigned() && b.map().is_fully_assigned()
     });
     let line = "instance 0/2 (pod svc-0) owns partitions [0,1,2,3] of 8 | full map: 0->svc-0";
     assert_eq!(logged(&["INFO", "topic=numbers consumer=c", line]).len(), 1);
@@ -112,7 +112,7 @@ fn partitions_are_divided_by_index() {
             .is_empty()
         );
     }
-    let fields = claims(&server, "numbers");
+    let fields = ownership_fields(&server, "numbers");
     let numbers = fields.iter().filter(|f| f.parse::<u32>().is_ok());
     assert_eq!((numbers.count(), fields.len()), (8, 10), "{fields:?}");
 
@@ -120,13 +120,13 @@ fn partitions_are_divided_by_index() {
     for p in 0..8 {
         publish_to(&publisher, "numbers", p, &["0", "1"]);
     }
-    expect("all to be handled", || a.seen.len() + b.seen.len() >= 16);
+    wait_until("all to be handled", || a.seen.len() + b.seen.len() >= 16);
     thread::sleep(3 * RENEW);
     assert_eq!((a.seen.len(), b.seen.len()), (8, 8));
     assert_eq!(errors("numbers"), [""; 0]);
     assert_eq!(a.streams.health().status, Status::Healthy);
     drop((a, b));
-    assert_eq!(claims(&server, "numbers"), BTreeSet::new());
+    assert_eq!(ownership_fields(&server, "numbers"), BTreeSet::new());
 }
 
 #[test]
@@ -135,39 +135,39 @@ fn missing_instance_is_reported_by_all_members() {
     let a = join(&server, "svc-0", "missing", [0, 3]);
     let b = join(&server, "svc-1", "missing", [1, 3]);
     for m in [&a, &b] {
-        expect("the unassigned partitions", || m.map().unowned() == [6, 7]);
+        wait_until("the unassigned partitions", || m.map().unowned() == [6, 7]);
         assert!(m.map().to_string().contains("6->(none)"));
-        expect("a degraded status", || {
+        wait_until("a degraded status", || {
             let health = m.streams.health();
             health.status == Status::Degraded && health.to_string().contains("[6, 7]")
         });
     }
-    expect("both instances to log the error", || {
+    wait_until("both instances to log the error", || {
         let gaps = errors("missing");
-        let told = |l: &&String| {
+        let matching = |l: &&String| {
             l.contains("ownership gap: partitions 6,7 of 8")
                 && l.contains("event=partitions_unassigned")
                 && l.contains("STREAMS_INSTANCE_COUNT")
         };
-        gaps.iter().filter(told).count() >= 2
+        gaps.iter().filter(matching).count() >= 2
     });
 }
 
 /// Starts two instances with the same index. The one with the higher ID must stop, and resume once
 /// the other exits.
-fn two_of_one_number(topic: &str, how: impl Fn(ConsumerBuilder) -> ConsumerBuilder) {
+fn check_duplicate_index(topic: &str, configure: impl Fn(ConsumerBuilder) -> ConsumerBuilder) {
     let server = server();
-    let how = |b: ConsumerBuilder| {
+    let configure = |b: ConsumerBuilder| {
         let b = b.contested_grace(Duration::ZERO);
-        how(b.contested_recheck(Duration::from_secs(1)))
+        configure(b.contested_recheck(Duration::from_secs(1)))
     };
-    let of = |pod: &str| join_as(&server, pod, (topic, 2), [0, 1], how);
+    let of = |pod: &str| join_as(&server, pod, (topic, 2), [0, 1], configure);
     let pods = [format!("{topic}-a"), format!("{topic}-b")];
     let mut both = pods.map(|pod| of(&pod));
     both.sort_by_key(Member::id);
     let [lesser, greater] = both;
     for m in [&lesser, &greater] {
-        expect("the conflict", || m.map().contested.len() == 2);
+        wait_until("the conflict", || m.map().contested.len() == 2);
         let other = if m.id() == lesser.id() {
             &greater
         } else {
@@ -179,48 +179,49 @@ fn two_of_one_number(topic: &str, how: impl Fn(ConsumerBuilder) -> ConsumerBuild
         assert_eq!(health.status, Status::Degraded, "{health}");
     }
     for p in [0, 1] {
-        let what = format!("partition={p} ");
+        let expected = format!("partition={p} ");
         // The ownership map is updated before the log is written.
-        expect("both instances to log the error", || {
+        wait_until("both instances to log the error", || {
             let twice = errors(topic);
-            let told = twice.iter().filter(|l| l.contains(&what));
-            let told = told.filter(|l| l.contains("processed twice") && l.contains("StatefulSet"));
-            told.count() >= 2
+            let matching = twice.iter().filter(|l| l.contains(&expected));
+            let matching =
+                matching.filter(|l| l.contains("processed twice") && l.contains("StatefulSet"));
+            matching.count() >= 2
         });
     }
 
     // Make both instances commit to both partitions.
     let publisher = open(&server.url(), topic, 2);
-    let stood_down = |p| {
+    let stopped_by_conflict = |p| {
         let status = greater.status(p);
         let why = format!("yielded the partition to instance {}", lesser.id());
         status.state == LaneState::Stopped && status.reason.contains(&why)
     };
-    expect("the higher ID to stop its lanes", || {
+    wait_until("the higher ID to stop its lanes", || {
         for p in [0, 1] {
             publish_to(&publisher, topic, p, &["x"]);
         }
-        stood_down(0) && stood_down(1)
+        stopped_by_conflict(0) && stopped_by_conflict(1)
     });
-    expect("the higher ID to own no partitions", || {
+    wait_until("the higher ID to own no partitions", || {
         greater.consumer.owned().is_empty()
     });
     let stands = "event=conflict_yielded";
     assert_eq!(logged(&["ERROR", topic, stands]).len(), 2);
-    expect("the ownership map to update", || {
+    wait_until("the ownership map to update", || {
         let owners = lesser.map().owners;
         let ids = owners
             .iter()
             .map(|o| o.as_ref().map(|m| m.instance.clone()));
         ids.eq([Some(lesser.id()), Some(lesser.id())])
     });
-    expect("the conflict recheck", || {
+    wait_until("the conflict recheck", || {
         !logged(&["WARN", topic, "event=conflict_persists"]).is_empty()
     });
     let seen = greater.seen.len();
     publish_to(&publisher, topic, 0, &["for the lesser"]);
     let last = (0, "for the lesser".to_owned());
-    expect("the lower ID to continue", || {
+    wait_until("the lower ID to continue", || {
         lesser.seen.all().contains(&last)
     });
     assert_eq!(
@@ -230,31 +231,31 @@ fn two_of_one_number(topic: &str, how: impl Fn(ConsumerBuilder) -> ConsumerBuild
     );
 
     lesser.consumer.stop();
-    expect("the higher ID to resume", || {
+    wait_until("the higher ID to resume", || {
         greater.consumer.owned() == [0, 1]
             && (0..2).all(|p| greater.status(p).state == LaneState::Running)
     });
     assert_eq!(logged(&["WARN", topic, "event=conflict_resolved"]).len(), 2);
     publish_to(&publisher, topic, 0, &["after"]);
     let after = (0, "after".to_owned());
-    expect("the new message", || greater.seen.all().contains(&after));
+    wait_until("the new message", || greater.seen.all().contains(&after));
     assert!(
         !greater.seen.all().contains(&last),
         "the lane resumes from the committed position"
     );
-    expect("the conflict to clear", || {
+    wait_until("the conflict to clear", || {
         greater.map().contested.is_empty()
     });
 }
 
 #[test]
 fn duplicate_index_stops_one_instance_with_async_commits() {
-    two_of_one_number("twobatch", |b| b);
+    check_duplicate_index("twobatch", |b| b);
 }
 
 #[test]
 fn duplicate_index_stops_one_instance_with_sync_commits() {
-    two_of_one_number("twosync", |b| b.persist(Persist::SyncMessage));
+    check_duplicate_index("twosync", |b| b.persist(Persist::SyncMessage));
 }
 
 #[test]
@@ -268,7 +269,7 @@ fn conflict_only_warns_during_grace_period() {
         .command(&["HSET", "re:o:{grace}:c", &presence, &value])
         .unwrap();
     let position = format!("1-0|{rival}");
-    expect("a warning", || {
+    wait_until("a warning", || {
         server
             .command(&["HSET", "re:p:{grace}:c", "0", &position])
             .unwrap();
@@ -293,10 +294,10 @@ fn conflict_only_warns_during_grace_period() {
 fn same_pod_name_is_conflict_only_after_startup() {
     let server = server();
     let hash = "re:o:{double}:c";
-    let of_before = |id: &str| format!("{id}|double-0#deadbeef");
+    let old_epoch_value = |id: &str| format!("{id}|double-0#deadbeef");
     let id = join(&server, "double-0", "double", [0, 1]).id();
     let claim = |p: &str| {
-        let claim = ["HSET", hash, p, &of_before(&id)];
+        let claim = ["HSET", hash, p, &old_epoch_value(&id)];
         server.command(&claim).unwrap();
     };
     claim("3");
@@ -305,15 +306,15 @@ fn same_pod_name_is_conflict_only_after_startup() {
     thread::sleep(2 * RENEW);
     assert_eq!(errors("double"), [""; 0]);
     claim("5");
-    expect("the conflict to be logged", || {
+    wait_until("the conflict to be logged", || {
         let errors = errors("double");
-        let told = |l: &String| {
+        let matching = |l: &String| {
             l.contains("event=duplicate_owner topic=double consumer=c partition=5")
                 && l.contains("deadbeef")
         };
-        errors.iter().any(told)
+        errors.iter().any(matching)
     });
-    expect("the conflict to clear", || a.map().is_whole());
+    wait_until("the conflict to clear", || a.map().is_fully_assigned());
 }
 
 /// Growing from four to six partitions moves partition 2 from instance 1 to instance 0.
@@ -331,20 +332,20 @@ fn growth_reassigns_partition_without_duplicates() {
         .unwrap()
         .publish("k", "T", "x")
         .unwrap();
-    expect("the new assignment", || {
+    wait_until("the new assignment", || {
         a.consumer.owned() == [0, 1, 2] && b.consumer.owned() == [3, 4, 5]
     });
     for p in 0..6 {
         publish_to(&publisher, "grow", p, &["after"]);
     }
-    expect("all to be handled", || a.seen.len() + b.seen.len() >= 8);
+    wait_until("all to be handled", || a.seen.len() + b.seen.len() >= 8);
     thread::sleep(2 * RENEW);
     let mut all = [a.seen.all(), b.seen.all()].concat();
     all.sort();
     assert_eq!(all.len(), 8, "{all:?}");
     assert!(a.seen.all().contains(&(2, "after".to_owned())));
-    expect("all partitions to be assigned", || {
-        a.map().is_whole() && b.map().is_whole()
+    wait_until("all partitions to be assigned", || {
+        a.map().is_fully_assigned() && b.map().is_fully_assigned()
     });
     assert_eq!(
         warned("event=duplicate_owner topic=grow consumer=c"),
@@ -360,17 +361,17 @@ fn static_assignment_survives_panicking_logger() {
         assert!(!line.contains("topic=panics consumer=c") || !line.contains("partition"))
     });
     let a = join_as(&server, "panics-0", ("panics", 2), [0, 1], |b| b);
-    expect("the ownership map", || a.map().owners.len() == 2);
+    wait_until("the ownership map", || a.map().owners.len() == 2);
     assert_eq!(a.consumer.owned(), [0, 1]);
     let hash = ["HSET", "re:o:{panics}:c", "0", "somebody"];
     server.command(&hash).unwrap();
-    expect("the conflict", || !a.map().contested.is_empty());
+    wait_until("the conflict", || !a.map().contested.is_empty());
     let publisher = open(&server.url(), "panics", 2);
     publish_to(&publisher, "panics", 0, &["x"]);
     a.seen.wait_for(1);
-    expect("the conflict to clear", || a.map().is_whole());
+    wait_until("the conflict to clear", || a.map().is_fully_assigned());
     drop(a);
-    assert_eq!(claims(&server, "panics"), BTreeSet::new());
+    assert_eq!(ownership_fields(&server, "panics"), BTreeSet::new());
 }
 
 #[test]
@@ -409,11 +410,11 @@ fn start_rejects_missing_permission_and_invalid_index() {
 fn pipelined_commit_detects_conflicting_writer() {
     const RIVAL: &str = "00000000-0000-0000-0000-000000000001";
     let server = server();
-    let how = |b: ConsumerBuilder| {
+    let configure = |b: ConsumerBuilder| {
         let b = b.persist(Persist::SyncBatch);
         b.contested_grace(Duration::ZERO)
     };
-    let a = join_as(&server, "alone", ("ontheway", 1), [0, 1], how);
+    let a = join_as(&server, "alone", ("ontheway", 1), [0, 1], configure);
     let publisher = open(&server.url(), "ontheway", 1);
     let ids: Vec<_> = ["0", "1"]
         .iter()
@@ -424,17 +425,17 @@ fn pipelined_commit_detects_conflicting_writer() {
             id
         })
         .collect();
-    expect("the first commits", || {
-        stored(&server, "ontheway", "c", 0) == Some(ids[1])
+    wait_until("the first commits", || {
+        stored_position(&server, "ontheway", "c", 0) == Some(ids[1])
     });
     let (presence, value) = (format!("i:{RIVAL}"), format!("{RIVAL}|rival"));
     let lives = ["HSET", "re:o:{ontheway}:c", &presence, &value];
     server.command(&lives).unwrap();
     let ends = ["ZADD", "re:e:{ontheway}:c", "1e15", &presence];
     server.command(&ends).unwrap();
-    expect("the lane to stop", || {
-        let theirs = format!("{}|{RIVAL}", ids[1]);
-        let write = ["HSET", "re:p:{ontheway}:c", "0", &theirs];
+    wait_until("the lane to stop", || {
+        let rival_position = format!("{}|{RIVAL}", ids[1]);
+        let write = ["HSET", "re:p:{ontheway}:c", "0", &rival_position];
         server.command(&write).unwrap();
         publish_to(&publisher, "ontheway", 0, &["more"]);
         let status = a.status(0);
@@ -458,7 +459,7 @@ fn batch_progress_is_not_committed_after_conflict_stop() {
         .contested_grace(Duration::ZERO)
         .shared_batches(move |batch: &Batch<'_>| {
             let goes = goes.lock().unwrap();
-            while let Ok(done @ 1..) = goes.recv_timeout(PATIENCE) {
+            while let Ok(done @ 1..) = goes.recv_timeout(WAIT_TIMEOUT) {
                 batch.done(done);
             }
             Ok(())
@@ -466,8 +467,8 @@ fn batch_progress_is_not_committed_after_conflict_stop() {
         .start()
         .unwrap();
     let write = |id: StreamId| {
-        let theirs = format!("{id}|{RIVAL}");
-        let write = ["HSET", "re:p:{goeson}:c", "0", &theirs];
+        let rival_position = format!("{id}|{RIVAL}");
+        let write = ["HSET", "re:p:{goeson}:c", "0", &rival_position];
         server.command(&write).unwrap();
     };
     let (presence, value) = (format!("i:{RIVAL}"), format!("{RIVAL}|rival"));
@@ -477,14 +478,14 @@ fn batch_progress_is_not_committed_after_conflict_stop() {
     server.command(&ends).unwrap();
     write(ids[0]);
     go.send(1).unwrap();
-    expect("the lane to stop", || {
+    wait_until("the lane to stop", || {
         !logged(&["ERROR", "topic=goeson consumer=c", "event=conflict_yielded"]).is_empty()
     });
     write(ids[3]);
     go.send(2).unwrap();
     thread::sleep(ms(400));
-    assert_eq!(stored(&server, "goeson", "c", 0), Some(ids[3]));
+    assert_eq!(stored_position(&server, "goeson", "c", 0), Some(ids[3]));
     go.send(0).unwrap();
     consumer.stop();
-    assert_eq!(stored(&server, "goeson", "c", 0), Some(ids[3]));
+    assert_eq!(stored_position(&server, "goeson", "c", 0), Some(ids[3]));
 }

@@ -25,16 +25,16 @@ use streamlane::{
 };
 
 /// Timeout for operations that are normally fast. Generous to allow for slow machines.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub fn server() -> PrivateServer {
-    listen_to_the_log();
+    capture_logs();
     PrivateServer::builder().tcp().start().unwrap()
 }
 
 /// Returns settings for one topic with trimming effectively disabled.
 pub fn settings(url: &str, topic: &str, partitions: u32) -> Settings {
-    listen_to_the_log();
+    capture_logs();
     Settings::default().connection_string(url).with_topic(
         topic,
         TopicSettings::default()
@@ -76,7 +76,7 @@ impl<T: Clone> Seen<T> {
     where
         T: std::fmt::Debug,
     {
-        let there = eventually(PATIENCE, || self.len() >= n);
+        let there = eventually(WAIT_TIMEOUT, || self.len() >= n);
         assert!(
             there,
             "waited for {n}, got {}: {:.300?}",
@@ -108,20 +108,23 @@ pub fn publish(streams: &Streams, topic: &str, range: std::ops::Range<u32>) {
 }
 
 #[track_caller]
-pub fn expect(what: &str, mut happened: impl FnMut() -> bool) {
+pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
     // Back off during long waits, so that polling does not starve the server.
     let poll = || {
         thread::sleep((start.elapsed() / 50).min(Duration::from_millis(20)));
-        happened()
+        condition()
     };
-    assert!(eventually(PATIENCE, poll), "timed out waiting for: {what}");
+    assert!(
+        eventually(WAIT_TIMEOUT, poll),
+        "timed out waiting for: {description}"
+    );
 }
 
 /// Waits until all lanes of `consumer` are running.
 #[track_caller]
-pub fn running(consumer: &Consumer) {
-    expect("all lanes to run", || {
+pub fn wait_until_running(consumer: &Consumer) {
+    wait_until("all lanes to run", || {
         consumer
             .partitions()
             .iter()
@@ -147,7 +150,7 @@ pub(crate) fn publish_to(
 }
 
 /// Returns the committed position of a partition, if any.
-pub(crate) fn stored(
+pub(crate) fn stored_position(
     server: &PrivateServer,
     topic: &str,
     consumer: &str,
@@ -193,7 +196,7 @@ impl log::Log for Capture {
     fn flush(&self) {}
 }
 
-pub(crate) fn listen_to_the_log() {
+pub(crate) fn capture_logs() {
     if log::set_logger(&LOG).is_ok() {
         log::set_max_level(log::LevelFilter::Debug);
     }
@@ -222,8 +225,8 @@ pub(crate) fn logged(texts: &[&str]) -> Vec<String> {
 /// Returns the warnings and errors that contain `text`.
 pub(crate) fn warned(text: &str) -> Vec<String> {
     let lines = logged(&[text]).into_iter();
-    let loud = |l: &String| l.starts_with("WARN") || l.starts_with("ERROR");
-    lines.filter(loud).collect()
+    let is_warning = |l: &String| l.starts_with("WARN") || l.starts_with("ERROR");
+    lines.filter(is_warning).collect()
 }
 
 /// Returns the sorted IDs of the clients whose name contains `name`.
@@ -262,9 +265,9 @@ pub(crate) fn lane_threads(topic: &str) -> (usize, Duration) {
 }
 
 /// Sets a stop flag on drop, so that helper threads also exit when a test panics.
-pub(crate) struct Over<'a>(pub(crate) &'a AtomicBool);
+pub(crate) struct StopOnDrop<'a>(pub(crate) &'a AtomicBool);
 
-impl Drop for Over<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Relaxed);
     }

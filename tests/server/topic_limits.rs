@@ -6,7 +6,7 @@ use std::time::Duration;
 use streamlane::{testing::PrivateServer, *};
 
 use crate::{
-    retention::{id, int, len, old, put, stream},
+    retention::{add_old_topic, id, int, len, set_position, stream},
     support::*,
 };
 
@@ -66,18 +66,18 @@ fn every_publishing_path_follows_the_record_at_start_and_while_running() {
         streams.state_store(topic).unwrap(),
     );
     let (forwarder, mut dedicated) = (streams.forwarder(topic).unwrap(), publisher.dedicated());
-    let message = || Outgoing::new("T", "x").key("k");
+    let message = || Record::new("T", "x").key("k");
     let newest = || admin.describe(topic).unwrap().unwrap().partitions[0].last_generated;
     for limit in [11_000, 5, 8] {
         if limit < 11_000 {
             admin.alter(topic).max_len(limit).apply().unwrap();
-            expect("the new limit", || {
+            wait_until("the new limit", || {
                 publisher.publish("k", "T", "x").unwrap();
                 len(&server, topic) == limit.cast_signed()
             });
         }
         let dedupe = limit.to_string();
-        let source = Source::in_order("source", newest());
+        let source = SourcePosition::in_order("source", newest());
         let paths: [(&str, &mut dyn FnMut() -> bool); 10] = [
             ("single", &mut || publisher.publish("k", "T", "x").is_ok()),
             ("batch", &mut || {
@@ -108,7 +108,7 @@ fn every_publishing_path_follows_the_record_at_start_and_while_running() {
                 outbox.transaction().publish(message()).commit().is_ok()
             }),
             ("state store", &mut || {
-                store.append_always("a", &[Outgoing::new("T", "x")]).is_ok()
+                store.append_always("a", &[Record::new("T", "x")]).is_ok()
             }),
             ("forwarder", &mut || {
                 forwarder.forward(&source, &[message()]).is_ok()
@@ -117,7 +117,7 @@ fn every_publishing_path_follows_the_record_at_start_and_while_running() {
         for (path, publish) in paths {
             let before = newest();
             assert!(publish(), "{path}");
-            expect(path, || newest() > before);
+            wait_until(path, || newest() > before);
             assert_eq!(len(&server, topic), limit.cast_signed(), "{path}");
         }
     }
@@ -182,7 +182,7 @@ fn a_running_process_restores_a_lost_record_but_does_not_undo_alter() {
         &["DEL", meta],
     ] {
         server.command(damage).unwrap();
-        expect("the record to be restored", || {
+        wait_until("the record to be restored", || {
             recorded(&admin, topic).max_len >= 80_000
         });
     }
@@ -200,7 +200,7 @@ fn a_stream_far_longer_than_the_record_is_not_cut() {
         if is_running {
             publisher.publish("k", "T", "x").unwrap();
             append(&server, topic, 999);
-            expect("a warning", || warnings("trimming_suspended", topic) > 0);
+            wait_until("a warning", || warnings("trimming_suspended", topic) > 0);
         } else {
             append(&server, topic, 1000);
         }
@@ -216,7 +216,7 @@ fn a_stream_far_longer_than_the_record_is_not_cut() {
             .unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Argument);
         assert_eq!(admin.alter(topic).max_len(100).apply().unwrap(), 901);
-        expect("trimming to resume", || {
+        wait_until("trimming to resume", || {
             publisher.publish("k", "T", "x").unwrap();
             len(&server, topic) == 100
         });
@@ -241,7 +241,7 @@ fn a_delayed_message_uses_the_limit_in_effect_on_delivery() {
         .items()[0]
         .text();
     int(&server, &["ZADD", bucket, "1", &item]);
-    expect("delivery", || int(&server, &["ZCARD", bucket]) == 0);
+    wait_until("delivery", || int(&server, &["ZCARD", bucket]) == 0);
     assert_eq!(len(&server, topic), 101);
 }
 
@@ -250,8 +250,8 @@ fn trimming_by_age_and_external_bodies_follow_the_record() {
     let (server, topic) = (server(), "limits-age");
     let ten_years = HOUR * 24 * 3650;
     let admin = create(&server, topic, exact(1000).retention(ten_years));
-    old(&server, topic, 30);
-    put(&server, topic, "c", 9);
+    add_old_topic(&server, topic, 30);
+    set_position(&server, topic, "c", 9);
     let impatient = process(&server.url(), topic, exact(5).retention(HOUR)).admin();
     assert_eq!(impatient.trim_now(topic).unwrap()[0].trimmed, 0);
 
@@ -272,7 +272,7 @@ fn trimming_by_age_and_external_bodies_follow_the_record() {
     );
     assert_eq!(counts(&alter), (10, 0));
     alter.apply().unwrap();
-    expect("processed messages to expire", || len(&server, topic) == 22);
+    wait_until("processed messages to expire", || len(&server, topic) == 22);
     admin.alter(topic).retention(None).apply().unwrap();
     assert_eq!(
         impatient.trim_now(topic).unwrap_err().kind(),
@@ -284,7 +284,7 @@ fn trimming_by_age_and_external_bodies_follow_the_record() {
 fn alter_deletes_unprocessed_messages_only_when_forced() {
     let (server, topic) = (server(), "limits-alter");
     let admin = create(&server, topic, unset().trim(Trim::None));
-    old(&server, topic, 30);
+    add_old_topic(&server, topic, 30);
     server
         .command(&["XGROUP", "CREATE", &stream(topic), "g", &id(9)])
         .unwrap();
@@ -362,7 +362,7 @@ fn a_first_start_reports_trimmed_messages_in_every_delivery_mode() {
     ] {
         for left in [0, 5] {
             let topic = &format!("limits-first-{delivery:?}{left}");
-            old(&server, topic, 20);
+            add_old_topic(&server, topic, 20);
             int(
                 &server,
                 &["XTRIM", &stream(topic), "MAXLEN", &left.to_string()],
@@ -373,7 +373,7 @@ fn a_first_start_reports_trimmed_messages_in_every_delivery_mode() {
                 recording(builder, &Seen::default())
                     .start()
                     .unwrap()
-                    .drain(PATIENCE)
+                    .drain(WAIT_TIMEOUT)
                     .unwrap();
                 let metrics = streams.metrics().to_prometheus();
                 let line = metrics

@@ -21,7 +21,7 @@ fn int(server: &PrivateServer, command: &[&str]) -> i64 {
     server.command(command).unwrap().int().unwrap()
 }
 
-fn names(server: &PrivateServer) -> Vec<String> {
+fn registered_topics(server: &PrivateServer) -> Vec<String> {
     let all = server.command(&["ZRANGE", "re:topics", "0", "-1"]).unwrap();
     all.items().iter().map(testing::Reply::text).collect()
 }
@@ -46,7 +46,7 @@ fn admin(server: &PrivateServer) -> Admin {
     Streams::connect(server.url()).unwrap().admin()
 }
 
-fn topic_of(streams: &Streams, topic: &str, partitions: u32) {
+fn create_topic(streams: &Streams, topic: &str, partitions: u32) {
     let settings = TopicSettings::default().partitions(partitions);
     assert!(streams.admin().create(topic, settings).unwrap());
 }
@@ -64,7 +64,7 @@ fn topics_are_registered_once_and_listed_in_order() {
     let read = recording(streams.consumer("listed-read").name("c"), &seen);
     let consumer = read.start().unwrap();
     publish(&streams, "listed-00", 3..5);
-    assert!(names(&server).contains(&"listed-read".to_owned()));
+    assert!(registered_topics(&server).contains(&"listed-read".to_owned()));
 
     let admin = streams.admin();
     let (mut all, mut after, mut pages) = (Vec::new(), None, 0);
@@ -111,15 +111,18 @@ fn denied_registry_write_warns_once_and_topic_works() {
     let read = recording(streams.consumer("unlisted-a").name("c"), &seen);
     let consumer = read.start().unwrap();
     seen.wait_for(3);
-    let told = warned("event=topic_register_failed topic=unlisted-");
-    let about: Vec<_> = told.iter().filter(|l| l.contains("re:topics")).collect();
-    assert_eq!(about.len(), 1, "{told:?}");
+    let warnings = warned("event=topic_register_failed topic=unlisted-");
+    let about: Vec<_> = warnings
+        .iter()
+        .filter(|l| l.contains("re:topics"))
+        .collect();
+    assert_eq!(about.len(), 1, "{warnings:?}");
     assert!(about[0].contains("ACL SETUSER <user> ~re:topics +zadd"));
-    assert!(names(&server).is_empty());
+    assert!(registered_topics(&server).is_empty());
     drop(consumer);
     let adopted = admin(&server).adopt().unwrap();
     assert_eq!(adopted, ["unlisted-a", "unlisted-b"]);
-    assert_eq!(names(&server), adopted);
+    assert_eq!(registered_topics(&server), adopted);
     assert!(
         admin(&server).adopt().unwrap().is_empty(),
         "all topics are already registered"
@@ -134,10 +137,10 @@ fn registry_is_restored_after_flushall() {
     let seen = Seen::default();
     let read = recording(streams.consumer("listed-again").name("c"), &seen);
     let consumer = read.start().unwrap();
-    assert_eq!(names(&server), ["listed-again"]);
+    assert_eq!(registered_topics(&server), ["listed-again"]);
     server.command(&["FLUSHALL"]).unwrap();
-    expect("the topic to be listed again", || {
-        names(&server) == ["listed-again"]
+    wait_until("the topic to be listed again", || {
+        registered_topics(&server) == ["listed-again"]
     });
     drop(consumer);
 }
@@ -175,7 +178,7 @@ fn describe_matches_server_state() {
 
     let d = admin.describe("described").unwrap().unwrap();
     assert_eq!((d.partitions.len(), d.entries()), (3, 3));
-    assert!(d.recorded && d.listed && d.co_located);
+    assert!(d.has_metadata && d.listed && d.co_located);
     assert_eq!((d.delayed, d.max_len), (2, Some(1_000_000)));
     assert_eq!(d.partitioner.as_deref(), Some("xxh3"));
     let made = text(&server, &["HGET", "re:m:{described}", "createdUtc"]);
@@ -211,7 +214,7 @@ fn describe_matches_server_state() {
     server.command(&["DEL", "re:m:{described}"]).unwrap();
     let d = admin.describe("described").unwrap().unwrap();
     assert_eq!(
-        (d.partitions.len(), d.recorded, d.created),
+        (d.partitions.len(), d.has_metadata, d.created),
         (3, false, None)
     );
 }
@@ -242,7 +245,7 @@ fn create_applies_settings_and_keeps_existing_topic() {
     let e = admin.create("{x}", spread).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Config, "{e}");
     assert!(admin.describe("made-wrong").unwrap().is_none());
-    assert_eq!(names(&server), ["made-apart"]);
+    assert_eq!(registered_topics(&server), ["made-apart"]);
 }
 
 #[test]
@@ -251,7 +254,7 @@ fn grow_adds_partitions_and_rejects_shrinking() {
     let settings = Settings::default().connection_string(server.url());
     let streams = Streams::open(settings.topic_refresh(Duration::from_millis(20))).unwrap();
     let admin = streams.admin();
-    topic_of(&streams, "grown-up", 2);
+    create_topic(&streams, "grown-up", 2);
     let e = admin.grow("grown-never", 3).unwrap_err();
     assert!(e.to_string().contains("does not exist"), "{e}");
     let seen = Seen::default();
@@ -259,16 +262,16 @@ fn grow_adds_partitions_and_rejects_shrinking() {
     let consumer = read.start().unwrap();
     assert_eq!(admin.grow("grown-up", 4).unwrap(), 2);
     assert_eq!(admin.grow("grown-up", 4).unwrap(), 4, "nothing to do");
-    expect("the new partitions to be read", || {
+    wait_until("the new partitions to be read", || {
         consumer.partitions().len() == 4
     });
-    expect("publishers to discover the new partitions", || {
+    wait_until("publishers to discover the new partitions", || {
         let to = streams.publisher("grown-up").unwrap();
         let draft = to.message("T", "x").key("k").partition(3);
         draft.publish().is_ok()
     });
     seen.wait_for(1);
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
 
     let e = admin.grow("grown-up", 1).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Argument);
@@ -281,11 +284,11 @@ fn grow_adds_partitions_and_rejects_shrinking() {
     assert!(e.contains("are in partition 3)"), "{e}");
     // Pending entries also count as unread.
     let again = recording(streams.consumer("grown-up").name("c"), &seen);
-    again.start().unwrap().drain(PATIENCE).unwrap();
+    again.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     let key = "re:s:{grown-up}:2";
     publish_to(&streams, "grown-up", 2, &["w"]);
     let again = recording(streams.consumer("grown-up").name("c"), &seen);
-    again.start().unwrap().drain(PATIENCE).unwrap();
+    again.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     let e = admin.grow("grown-up", 1).unwrap_err().to_string();
     assert!(e.contains("no unprocessed entries"), "{e}");
     server
@@ -306,7 +309,7 @@ fn grow_adds_partitions_and_rejects_shrinking() {
 fn adopt_registers_only_valid_topics() {
     let server = server();
     server.command(&["DEBUG", "POPULATE", "5000"]).unwrap();
-    for (key, what) in [
+    for (key, key_type) in [
         ("re:m:{peer}", "hash"),
         ("re:m:{*?[a]}", "hash"),
         ("re:s:{old}:0", "stream"),
@@ -316,7 +319,7 @@ fn adopt_registers_only_valid_topics() {
         ("re:mine", "hash"),
         ("other:m:{theirs}", "hash"),
     ] {
-        let command: &[&str] = match what {
+        let command: &[&str] = match key_type {
             "hash" => &["HSET", key, "partitions", "2"],
             _ => &["XADD", key, "*", "b", ""],
         };
@@ -324,12 +327,12 @@ fn adopt_registers_only_valid_topics() {
     }
     let expected = ["*?[a]", "apart:with:colons", "old", "peer"];
     assert_eq!(admin(&server).adopt().unwrap(), expected);
-    assert_eq!(names(&server), expected);
+    assert_eq!(registered_topics(&server), expected);
     assert!(admin(&server).describe("apart:with:colons").is_ok());
 }
 
 /// Creates a topic with every kind of key that deletion handles.
-fn furnished(server: &PrivateServer, topic: &str) -> Streams {
+fn populated_topic(server: &PrivateServer, topic: &str) -> Streams {
     let of_topic = TopicSettings::default()
         .partitions(2)
         .claim_check(true)
@@ -365,7 +368,7 @@ fn furnished(server: &PrivateServer, topic: &str) -> Streams {
         });
         let consumer = consumer.start().unwrap();
         seen.wait_for(3);
-        consumer.drain(PATIENCE).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
     }
     let state = format!("re:{{{topic}}}:state:mine");
     server.command(&["SET", &state, "1"]).unwrap();
@@ -375,13 +378,13 @@ fn furnished(server: &PrivateServer, topic: &str) -> Streams {
 #[test]
 fn delete_removes_only_keys_of_topic() {
     let server = server();
-    let other = furnished(&server, "gone2");
+    let other = populated_topic(&server, "gone2");
     let bystander = ["re:s:my:gone:0", "re:m:gone", "re:x:{a}:{gone}"];
     for key in bystander {
         server.command(&["SET", key, "1"]).unwrap();
     }
     let before = keys(&server);
-    let streams = furnished(&server, "gone");
+    let streams = populated_topic(&server, "gone");
     let admin = streams.admin();
     let all = keys(&server);
     let delete = admin.delete("gone").force();
@@ -426,7 +429,7 @@ fn delete_removes_only_keys_of_topic() {
     stays.sort();
     assert_eq!(keys(&server), stays);
     assert!(admin.describe("gone").unwrap().is_none());
-    assert_eq!(names(&server), ["gone2"]);
+    assert_eq!(registered_topics(&server), ["gone2"]);
     assert_eq!(warned("event=topic_deleted topic=gone ").len(), 1);
 
     assert_eq!(delete.apply().unwrap(), 0, "deletion is idempotent");
@@ -441,12 +444,12 @@ fn deleting_topic_with_live_consumers_requires_force() {
     let server = server();
     let streams = as_pod(&server, "in-use", 2, "svc-7");
     publish_to(&streams, "in-use", 0, &["a", "b"]);
-    let looks = admin(&server);
+    let operator = admin(&server);
     for (name, delivery) in [("o", Delivery::Ordered), ("q", Delivery::WorkQueue)] {
         let seen = Seen::default();
         let consumer = streams.consumer("in-use").name(name).delivery(delivery);
         let consumer = recording(consumer, &seen).start().unwrap();
-        let delete = looks.delete("in-use");
+        let delete = operator.delete("in-use");
         let alive = delete.preview().unwrap().alive;
         assert_eq!(alive.len(), 1, "{alive:?}");
         assert!(alive[0].starts_with(&format!("{name}: ")) && alive[0].contains("|svc-7#"));
@@ -458,7 +461,7 @@ fn deleting_topic_with_live_consumers_requires_force() {
         );
         assert!(e.to_string().contains("svc-7"), "{e}");
         assert_eq!(keys(&server), before);
-        consumer.drain(PATIENCE).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
     }
     // External consumers are detected through their groups.
     let key = "re:s:{in-use}:0";
@@ -478,11 +481,11 @@ fn deleting_topic_with_live_consumers_requires_force() {
             ">",
         ])
         .unwrap();
-    let preview = looks.delete("in-use").preview().unwrap();
+    let preview = operator.delete("in-use").preview().unwrap();
     assert_eq!(preview.alive, ["foreign: m1"]);
     assert_eq!(preview.pending, 1);
-    looks.delete("in-use").apply().unwrap_err();
-    let n = looks.delete("in-use").force().apply().unwrap();
+    operator.delete("in-use").apply().unwrap_err();
+    let n = operator.delete("in-use").force().apply().unwrap();
     assert_eq!(n, preview.keys());
     assert_eq!(keys(&server).len(), 0);
 }
@@ -497,7 +500,7 @@ fn delete_removes_keys_of_non_colocated_partitions() {
         .payload_inline_max(1024);
     let settings = Settings::default().connection_string(server.url());
     let streams = Streams::open(settings.with_topic("a:part", of_topic)).unwrap();
-    topic_of(&streams, "art", 1);
+    create_topic(&streams, "art", 1);
     let publisher = streams.publisher("a:part").unwrap();
     for p in 0..3 {
         let large = publisher.message("T", &[b'y'; 4096]).key("k");

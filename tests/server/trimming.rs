@@ -6,7 +6,10 @@ use std::time::Duration;
 use streamlane::{testing::PrivateServer, *};
 
 use crate::{
-    retention::{HOUR, add, id, int, kept_for, len, old, process, put, stream},
+    retention::{
+        HOUR, add, add_old_topic, id, int, len, open_trimmer, retention_settings, set_position,
+        stream,
+    },
     support::*,
 };
 
@@ -27,33 +30,37 @@ fn only(mut all: Vec<PartitionTrim>) -> PartitionTrim {
 #[test]
 fn trim_to_length_keeps_unread_unless_forced() {
     let server = server();
-    old(&server, "cutlen", 350);
+    add_old_topic(&server, "cutlen", 350);
     let admin = admin(&server);
     let to = |n| admin.trim("cutlen", TrimTo::Length(n));
-    let told = only(to(345).preview().unwrap());
-    assert_eq!((told.length, told.trimmed, told.exact), (350, 5, true));
+    let planned = only(to(345).preview().unwrap());
+    assert_eq!(
+        (planned.length, planned.trimmed, planned.exact),
+        (350, 5, true)
+    );
     assert_eq!(len(&server, "cutlen"), 350, "a preview must not write");
-    assert_eq!(only(to(345).apply().unwrap()), told);
+    assert_eq!(only(to(345).apply().unwrap()), planned);
     assert_eq!(first(&server, "cutlen"), id(5));
     // The position of an unregistered consumer.
-    put(&server, "cutlen", "slow", 210);
-    let told = only(to(100).preview().unwrap());
+    set_position(&server, "cutlen", "slow", 210);
+    let planned = only(to(100).preview().unwrap());
     assert_eq!(
-        (told.trimmed, &told.held_by[..]),
+        (planned.trimmed, &planned.held_by[..]),
         (205, &["slow".into()][..])
     );
-    assert_eq!(told.finished.unwrap().to_string(), id(210));
+    assert_eq!(planned.committed.unwrap().to_string(), id(210));
     assert!(
-        told.to_string()
+        planned
+            .to_string()
             .contains("205 of 345, held back by slow at ")
     );
-    assert_eq!(only(to(100).apply().unwrap()), told);
+    assert_eq!(only(to(100).apply().unwrap()), planned);
     assert_eq!(
         (len(&server, "cutlen"), &*first(&server, "cutlen")),
         (140, &*id(210))
     );
     // A consumer past the trim point does not block it.
-    put(&server, "cutlen", "slow", 300);
+    set_position(&server, "cutlen", "slow", 300);
     let done = only(to(100).apply().unwrap());
     assert_eq!((done.trimmed, done.held_by.len()), (40, 0));
     assert_eq!(only(to(3).force().preview().unwrap()).trimmed, 97);
@@ -72,18 +79,21 @@ fn trim_to_length_keeps_unread_unless_forced() {
 #[test]
 fn trim_to_age_keeps_unread_unless_forced() {
     let server = server();
-    old(&server, "cutage", 20);
+    add_old_topic(&server, "cutage", 20);
     let streams = open(&server.url(), "cutage", 1);
     publish(&streams, "cutage", 0..5);
-    put(&server, "cutage", "slow", 7);
+    set_position(&server, "cutage", "slow", 7);
     let to = streams.admin().trim("cutage", TrimTo::Age(HOUR));
-    let told = only(to.preview().unwrap());
-    assert_eq!((told.trimmed, &told.held_by[..]), (7, &["slow".into()][..]));
+    let planned = only(to.preview().unwrap());
+    assert_eq!(
+        (planned.trimmed, &planned.held_by[..]),
+        (7, &["slow".into()][..])
+    );
     assert_eq!(only(to.clone().force().preview().unwrap()).trimmed, 20);
-    assert_eq!(only(to.apply().unwrap()), told);
+    assert_eq!(only(to.apply().unwrap()), planned);
     assert_eq!(only(to.force().apply().unwrap()).trimmed, 13);
     assert_eq!(len(&server, "cutage"), 5);
-    let trimmed = &streams.trimmed()[0];
+    let trimmed = &streams.trim_stats()[0];
     assert_eq!(trimmed.messages(TrimReason::Age), 20);
 }
 
@@ -96,7 +106,7 @@ fn invalid_trim_requests_are_rejected() {
         .apply()
         .unwrap_err();
     assert!(e.to_string().contains("does not exist"), "{e}");
-    old(&server, "something", 1);
+    add_old_topic(&server, "something", 1);
     let e = admin.trim("something", TrimTo::Length(1)).partition(1);
     let e = e.preview().unwrap_err();
     assert!(e.to_string().contains("partition 1 does not exist"), "{e}");
@@ -108,17 +118,17 @@ fn invalid_trim_requests_are_rejected() {
 #[test]
 fn trim_now_applies_retention_settings() {
     let server = server();
-    old(&server, "byhand", 30);
-    put(&server, "byhand", "slow", 9);
-    let settings = kept_for(HOUR).background_trim_interval(Duration::ZERO);
-    let (streams, publisher) = process(&server.url(), "byhand", settings, "p");
+    add_old_topic(&server, "byhand", 30);
+    set_position(&server, "byhand", "slow", 9);
+    let settings = retention_settings(HOUR).background_trim_interval(Duration::ZERO);
+    let (streams, publisher) = open_trimmer(&server.url(), "byhand", settings, "p");
     publisher.publish("k", "T", "young").unwrap();
     let done = streams.admin().trim_now("byhand").unwrap();
     let [done] = &done[..] else {
         panic!("one partition");
     };
     assert_eq!((done.trimmed, done.unread, done.length), (9, 0, 22));
-    assert_eq!(done.finished.unwrap().to_string(), id(9));
+    assert_eq!(done.low_watermark.unwrap().to_string(), id(9));
     assert!(done.held_by == ["slow"] && !done.released);
     server.command(&["DEL", "re:p:{byhand}:slow"]).unwrap();
     let done = streams.admin().trim_now("byhand").unwrap();
@@ -133,9 +143,9 @@ fn trim_now_applies_retention_settings() {
 #[test]
 fn million_entries_are_trimmed_in_small_steps() {
     let server = server();
-    old(&server, "million", 0);
+    add_old_topic(&server, "million", 0);
     let mut client = server.client().unwrap();
-    client.set_patience(PATIENCE * 3).unwrap();
+    client.set_timeout(WAIT_TIMEOUT * 3).unwrap();
     let make =
         "for i = 1, 100000 do redis.call('XADD', KEYS[1], ARGV[1] + i .. '-0', 'b', 'x') end";
     for n in 0..10u64 {
@@ -166,20 +176,26 @@ fn million_entries_are_trimmed_in_small_steps() {
     let listed = admin.consumers("million").unwrap();
     assert_eq!((listed.len(), listed[0].pending), (1, 200_000));
     let to = admin.trim("million", TrimTo::Length(500_000));
-    let told = only(to.preview().unwrap());
-    assert_eq!((told.trimmed, &told.held_by[..]), (0, &["old".into()][..]));
-    assert!(to.timeout(PATIENCE * 3).apply().unwrap()[0].trimmed == 0);
-    let forget = admin.forget("million", "old").force().timeout(PATIENCE * 3);
+    let planned = only(to.preview().unwrap());
+    assert_eq!(
+        (planned.trimmed, &planned.held_by[..]),
+        (0, &["old".into()][..])
+    );
+    assert!(to.timeout(WAIT_TIMEOUT * 3).apply().unwrap()[0].trimmed == 0);
+    let forget = admin
+        .delete_consumer("million", "old")
+        .force()
+        .timeout(WAIT_TIMEOUT * 3);
     assert_eq!(forget.apply().unwrap().pending, 200_000);
     let to = admin
         .trim("million", TrimTo::Length(500_000))
-        .timeout(PATIENCE * 3);
-    let told = only(to.preview().unwrap());
-    assert!(told.exact && told.trimmed == 500_000, "{told}");
+        .timeout(WAIT_TIMEOUT * 3);
+    let planned = only(to.preview().unwrap());
+    assert!(planned.exact && planned.trimmed == 500_000, "{planned}");
     assert_eq!(only(to.apply().unwrap()).trimmed, 500_000);
     let to = admin
         .trim("million", TrimTo::Age(HOUR))
-        .timeout(PATIENCE * 3);
+        .timeout(WAIT_TIMEOUT * 3);
     assert_eq!(only(to.apply().unwrap()).trimmed, 500_000);
     // Count commands instead of timing them, to be independent of machine speed.
     let stats = client.command(&["INFO", "commandstats"]).unwrap().text();

@@ -13,7 +13,7 @@ use serde::Deserialize;
 use streamlane::{testing::PrivateServer, *};
 
 use crate::{
-    contract::{LedgerDown, becomes},
+    contract::{LedgerDown, wait_for_state},
     support::*,
 };
 
@@ -84,14 +84,18 @@ fn decode_error_skips_only_that_message() {
             })
         });
         let consumer = consumer.start().unwrap();
-        let stopped = consumer.drain(PATIENCE).unwrap();
+        let stopped = consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.all(), calls, "{topic}");
         assert_eq!(stopped.positions, [ids[5]], "{topic}");
-        let fared = |c: &Consumer| {
+        let outcome = |c: &Consumer| {
             let p = &c.partitions()[0];
             (p.handled, p.skipped, p.failures)
         };
-        assert_eq!(fared(&consumer), (6 - skipped, skipped, skipped), "{topic}");
+        assert_eq!(
+            outcome(&consumer),
+            (6 - skipped, skipped, skipped),
+            "{topic}"
+        );
 
         // A message handler behaves the same.
         let seen = Seen::default();
@@ -105,26 +109,33 @@ fn decode_error_skips_only_that_message() {
             })
         });
         let consumer = consumer.start().unwrap();
-        consumer.drain(PATIENCE).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.all().join(" "), calls.join(" "), "{topic}");
-        assert_eq!(fared(&consumer), (6 - skipped, skipped, skipped), "{topic}");
+        assert_eq!(
+            outcome(&consumer),
+            (6 - skipped, skipped, skipped),
+            "{topic}"
+        );
     }
-    let said = logged(&[
+    let log_lines = logged(&[
         "ERROR",
         "topic=middle partition=0 consumer=batches",
         "cannot decode",
     ]);
     let id = |line: &str| line.matches("message ").count();
-    assert!(said.len() == 1 && id(&said[0]) == 1, "{said:?}");
+    assert!(
+        log_lines.len() == 1 && id(&log_lines[0]) == 1,
+        "{log_lines:?}"
+    );
 }
 
 /// The handler's result for its first batch, which is `0 1` of `0 1 x 3 4 5`.
-type Says = fn(&Batch<'_>) -> HandlerResult;
+type FirstResult = fn(&Batch<'_>) -> HandlerResult;
 
 #[test]
 fn handler_result_applies_only_to_delivered_messages() {
-    const MOMENT: Duration = Duration::from_millis(1);
-    let table: [(&str, Says, &[&str], u64, u64); 7] = [
+    const RETRY_DELAY: Duration = Duration::from_millis(1);
+    let table: [(&str, FirstResult, &[&str], u64, u64); 7] = [
         // A plain error skips only the delivered messages.
         ("unsaid", |_| Err(LedgerDown)?, &["0 1", "3 4 5"], 3, 3),
         (
@@ -160,7 +171,7 @@ fn handler_result_applies_only_to_delivered_messages() {
         ),
         (
             "retried",
-            |_| Err(LedgerDown).or_retry_after(MOMENT),
+            |_| Err(LedgerDown).or_retry_after(RETRY_DELAY),
             &["0 1", "0 1", "3 4 5"],
             5,
             1,
@@ -178,7 +189,7 @@ fn handler_result_applies_only_to_delivered_messages() {
         ("panics", |_| panic!("a bug"), &["0 1", "3 4 5"], 3, 3),
     ];
     let server = server();
-    for (topic, says, calls, handled, skipped) in table {
+    for (topic, first_result, calls, handled, skipped) in table {
         let (streams, ids) = topic_of(&server, topic, "0 1 x 3 4 5");
         let seen = Seen::default();
         let record = seen.clone();
@@ -188,13 +199,13 @@ fn handler_result_applies_only_to_delivered_messages() {
             typed_batch::<Order>(move |orders, batch| {
                 record.push(words(orders, batch));
                 if record.len() == 1 {
-                    return says(batch);
+                    return first_result(batch);
                 }
                 Ok(())
             })
         });
         let consumer = consumer.start().unwrap();
-        let stopped = consumer.drain(PATIENCE).unwrap();
+        let stopped = consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.all(), calls, "{topic}");
         assert_eq!(stopped.positions, [ids[5]], "{topic}");
         let status = &consumer.partitions()[0];
@@ -222,7 +233,7 @@ fn strict_policy_stops_at_undecodable_message() {
             })
         });
         let consumer = consumer.start().unwrap();
-        let status = becomes(&consumer, 0, LaneState::Stopped);
+        let status = wait_for_state(&consumer, 0, LaneState::Stopped);
         assert_eq!(seen.all(), ["0 1"], "{topic}");
         assert_eq!(status.position.id, ids[1], "{topic}");
         for part in ["cannot decode", &ids[2].to_string()] {
@@ -257,7 +268,7 @@ fn malformed_entry_is_treated_as_decode_error() {
             })
         });
     let consumer = consumer.start().unwrap();
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["0", "2"]);
     assert_eq!(consumer.partitions()[0].skipped, 1);
 }
@@ -266,9 +277,9 @@ fn malformed_entry_is_treated_as_decode_error() {
 
 /// A serde codec that borrows directly from the body.
 #[derive(Clone)]
-struct Straight;
+struct BorrowingCodec;
 
-impl<'a, V: Deserialize<'a>> Codec<'a, V> for Straight {
+impl<'a, V: Deserialize<'a>> Codec<'a, V> for BorrowingCodec {
     fn decode(&mut self, body: &'a [u8], _: &'a mut Vec<u8>) -> HandlerResult<V> {
         Ok(serde_json::from_slice(body)?)
     }
@@ -281,7 +292,7 @@ impl Schema for Tag<'static> {
     type Of<'a> = Tag<'a>;
 }
 
-fn lies_in(part: &str, whole: &[u8]) -> bool {
+fn borrows_from(part: &str, whole: &[u8]) -> bool {
     whole.as_ptr_range().contains(&part.as_ptr())
 }
 
@@ -294,26 +305,26 @@ fn serde_codec_borrows_from_body() {
     let one_by_one = move |_| {
         let record = record.clone();
         typed::<Tag>(move |Tag(tag), message| {
-            assert!(lies_in(tag, message.body()));
+            assert!(borrows_from(tag, message.body()));
             record.push(tag.to_owned());
             Ok(())
         })
     };
     let consumer = streams.consumer("straight").name("c");
-    let consumer = consumer.codec(Straight, one_by_one).start().unwrap();
-    consumer.drain(PATIENCE).unwrap();
+    let consumer = consumer.codec(BorrowingCodec, one_by_one).start().unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["a", "b", "c"]);
     assert_eq!(consumer.partitions()[0].skipped, 1);
 }
 
 /// A non-serde codec that subtracts one from each byte. `!` is a decode error, `?` panics and
 /// corrupts the codec, and `@` fails once with `Block`.
-struct Shifted {
+struct ShiftCodec {
     broken: bool,
     registry: Arc<AtomicU32>,
 }
 
-impl Clone for Shifted {
+impl Clone for ShiftCodec {
     fn clone(&self) -> Self {
         assert!(!self.broken, "the corrupted codec was cloned");
         Self {
@@ -347,10 +358,10 @@ impl std::fmt::Display for Unshiftable {
 
 impl std::error::Error for Unshiftable {}
 
-impl<'a, V: FromText<'a>> Codec<'a, V> for Shifted {
-    fn decode(&mut self, body: &'a [u8], room: &'a mut Vec<u8>) -> HandlerResult<V> {
+impl<'a, V: FromText<'a>> Codec<'a, V> for ShiftCodec {
+    fn decode(&mut self, body: &'a [u8], buffer: &'a mut Vec<u8>) -> HandlerResult<V> {
         assert!(!self.broken, "the codec should be recreated after a panic");
-        assert!(room.is_empty());
+        assert!(buffer.is_empty());
         match body {
             b"!" => return Err(Unshiftable)?,
             b"?" => {
@@ -360,8 +371,8 @@ impl<'a, V: FromText<'a>> Codec<'a, V> for Shifted {
             b"@" if self.registry.fetch_add(1, SeqCst) == 0 => Err(LedgerDown).or_block()?,
             _ => {}
         }
-        room.extend(body.iter().map(|b| b - 1));
-        Ok(V::from_text(std::str::from_utf8(room)?))
+        buffer.extend(body.iter().map(|b| b - 1));
+        Ok(V::from_text(std::str::from_utf8(buffer)?))
     }
 }
 
@@ -372,7 +383,7 @@ impl TypedHandler for Collect {
     type Value<'a> = Letters<'a>;
 
     fn handle(&mut self, Letters(letters): Letters<'_>, message: &Message<'_>) -> HandlerResult {
-        assert!(!lies_in(letters[0], message.body()));
+        assert!(!borrows_from(letters[0], message.body()));
         self.0.push(letters.concat());
         Ok(())
     }
@@ -405,42 +416,42 @@ fn custom_codec_decodes_into_scratch_buffer() {
     ];
     for (topic, bodies, calls, skipped) in table {
         let (streams, _) = topic_of(&server, topic, bodies);
-        let codec = || Shifted {
+        let codec = || ShiftCodec {
             broken: false,
             registry: Arc::default(),
         };
-        let fared = |consumer: ConsumerBuilder<HasHandler>| {
+        let outcome = |consumer: ConsumerBuilder<HasHandler>| {
             let consumer = consumer.start().unwrap();
-            consumer.drain(PATIENCE).unwrap();
+            consumer.drain(WAIT_TIMEOUT).unwrap();
             consumer.partitions()[0].skipped
         };
         let seen = Seen::default();
         let record = seen.clone();
         let batches = streams.consumer(topic).name("batches");
         let batches = batches.codec_batches(codec(), move |_| Collect(record.clone()));
-        assert_eq!(fared(batches), skipped, "{topic}");
+        assert_eq!(outcome(batches), skipped, "{topic}");
         assert_eq!(seen.all(), calls, "{topic}");
 
         let seen = Seen::default();
         let record = seen.clone();
         let messages = streams.consumer(topic).name("messages");
         let messages = messages.codec(codec(), move |_| Collect(record.clone()));
-        assert_eq!(fared(messages), skipped, "{topic}");
+        assert_eq!(outcome(messages), skipped, "{topic}");
         assert_eq!(seen.all().join(" "), calls.join(" "), "{topic}");
     }
-    let said = logged(&[
+    let log_lines = logged(&[
         "ERROR",
         "topic=refused partition=0 consumer=batches",
         "Unshiftable",
         "not shifted",
     ]);
-    assert_eq!(said.len(), 1, "{said:?}");
-    let said = logged(&[
+    assert_eq!(log_lines.len(), 1, "{log_lines:?}");
+    let log_lines = logged(&[
         "ERROR",
         "topic=panicking partition=0 consumer=batches",
         "the codec panicked: a bug in a codec",
     ]);
-    assert_eq!(said.len(), 1, "{said:?}");
+    assert_eq!(log_lines.len(), 1, "{log_lines:?}");
 }
 
 #[test]
@@ -448,7 +459,7 @@ fn classify_hook_can_inspect_codec_error() {
     let server = server();
     let (streams, ids) = topic_of(&server, "classified", "b ! c");
     let classify = |e: &Failure| e.is::<Unshiftable>().then_some(Action::Stop);
-    let codec = Shifted {
+    let codec = ShiftCodec {
         broken: false,
         registry: Arc::default(),
     };
@@ -457,7 +468,7 @@ fn classify_hook_can_inspect_codec_error() {
     let builder = streams.consumer("classified").name("c").classify(classify);
     let builder = builder.codec_batches(codec, move |_| Collect(record.clone()));
     let consumer = builder.start().unwrap();
-    let status = becomes(&consumer, 0, LaneState::Stopped);
+    let status = wait_for_state(&consumer, 0, LaneState::Stopped);
     assert_eq!(
         (seen.all(), status.position.id),
         (vec!["a".to_owned()], ids[0])
@@ -481,6 +492,6 @@ fn handler_is_reused_if_factory_panics() {
             Ok(())
         })
     });
-    consumer.start().unwrap().drain(PATIENCE).unwrap();
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["0 1", "2", "4"]);
 }

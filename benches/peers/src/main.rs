@@ -30,23 +30,23 @@ use std::{env, error::Error, path::Path, process::ExitCode};
 use streamlane::testing::PrivateServer;
 
 use self::{
-    figures::Way,
+    figures::Case,
     load::alone,
     machine::Placement,
     meter::Meter,
     options::Options,
     peers::Peer,
-    site::{Bodies, Filled, Site, TARGET},
-    table::{Columns, compare, counts},
+    site::{Bodies, FilledStream, Workload, TARGET},
+    table::{Columns, compare, is_reliable},
 };
 
-pub(crate) type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
+pub(crate) type BenchResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
 /// The type and key of every benchmark message.
 pub(crate) const TYPE: &[u8] = b"OrderPlaced";
 pub(crate) const KEY: &[u8] = b"order-123456";
 /// The approximate `MAXLEN` of the publishing benchmarks.
-pub(crate) const KEPT: u64 = 10_000;
+pub(crate) const MAX_LEN: u64 = 10_000;
 
 /// Printed with the results so that the run can be reproduced.
 const COMMAND: &str = if cfg!(feature = "hiredis") {
@@ -60,7 +60,7 @@ struct Publishing {
     title: &'static str,
     /// Messages per call.
     messages: u32,
-    call: fn(&mut dyn Peer) -> Outcome<()>,
+    call: fn(&mut dyn Peer) -> BenchResult<()>,
     columns: Columns<'static>,
 }
 
@@ -86,7 +86,7 @@ pub(crate) struct Bench {
 }
 
 impl Bench {
-    fn start(engine: &Path, placement: &Placement, options: &Options) -> Outcome<Self> {
+    fn start(engine: &Path, placement: &Placement, options: &Options) -> BenchResult<Self> {
         placement.for_server()?;
         let server = PrivateServer::builder().binary(engine).tcp().start()?;
         placement.for_client()?;
@@ -97,35 +97,35 @@ impl Bench {
         })
     }
 
-    pub(crate) fn server_pid(&self) -> Outcome<u32> {
+    pub(crate) fn server_pid(&self) -> BenchResult<u32> {
         self.server.pid().ok_or_else(|| "the server is down".into())
     }
 
     /// Prints all tables and returns the number of unreliable ones.
-    fn measure(&self) -> Outcome<usize> {
-        let mut void = 0;
+    fn measure(&self) -> BenchResult<usize> {
+        let mut unreliable = 0;
         for &size in &self.options.bodies {
-            let filled = Filled::new(&self.server, size, self.options.entries_of(size))?;
+            let filled = FilledStream::new(&self.server, size, self.options.entries_of(size))?;
             let body = &*Bodies::new(size).next().to_vec().leak();
             for &transport in &self.options.transports {
                 for &count in &self.options.counts {
-                    let site = Site::new(&self.server, transport, &filled.topic, body, count);
-                    void += usize::from(!self.drain(&site, &filled)?);
+                    let site = Workload::new(&self.server, transport, &filled.topic, body, count);
+                    unreliable += usize::from(!self.drain(&site, &filled)?);
                 }
                 for how in &PUBLISHING {
-                    let site = Site::new(&self.server, transport, TARGET, body, how.messages);
+                    let site = Workload::new(&self.server, transport, TARGET, body, how.messages);
                     self.publish(&site, how)?;
                 }
             }
             filled.clear(&self.server)?;
         }
-        Ok(void)
+        Ok(unreliable)
     }
 
     /// Measures draining a prefilled stream. Returns whether the results are reliable.
-    fn drain(&self, site: &Site, filled: &Filled) -> Outcome<bool> {
-        let ways = peers::on(site).map(|peer| {
-            Way::new(peer.reads, move || {
+    fn drain(&self, site: &Workload, filled: &FilledStream) -> BenchResult<bool> {
+        let cases = peers::on(site).map(|peer| {
+            Case::new(peer.reads, move || {
                 let mut client = (peer.open)(site)?;
                 let meter = Meter::new(self, 1, filled.entries)?;
                 client.drain(&meter)?;
@@ -135,13 +135,13 @@ impl Bench {
         });
         let title = format!("drain: {}, {site}, batches of {}", self.engine, site.batch);
         let columns = [("k msg/s", 0), ("client CPU ns/msg", 1)];
-        let times = compare(&self.options, &title, &columns, ways.collect())?;
-        Ok(counts(times))
+        let times = compare(&self.options, &title, &columns, cases.collect())?;
+        Ok(is_reliable(times))
     }
 
-    fn publish(&self, site: &Site, how: &Publishing) -> Outcome<()> {
-        let ways = peers::on(site).filter_map(|peer| {
-            Some(Way::new(peer.publishes?, move || {
+    fn publish(&self, site: &Workload, how: &Publishing) -> BenchResult<()> {
+        let cases = peers::on(site).filter_map(|peer| {
+            Some(Case::new(peer.publishes?, move || {
                 let mut client = (peer.open)(site)?;
                 let figures = alone(self, site.batch as usize, || (how.call)(&mut *client))?;
                 drop(client);
@@ -150,12 +150,12 @@ impl Bench {
             }))
         });
         let title = format!("publish: {}, {site}, {}", self.engine, how.title);
-        compare(&self.options, &title, how.columns, ways.collect())?;
+        compare(&self.options, &title, how.columns, cases.collect())?;
         Ok(())
     }
 }
 
-fn run() -> Outcome<()> {
+fn run() -> BenchResult<()> {
     let args: Vec<String> = env::args().skip(1).collect();
     let Some(options) = Options::parse(&args)? else {
         println!("{}", options::HELP);
@@ -169,12 +169,12 @@ fn run() -> Outcome<()> {
         "the bare socket (floor) and streamlane read at most 256 KiB per request, regardless of \
      batch size"
     );
-    let mut void = 0;
+    let mut unreliable = 0;
     for engine in &options.engines {
-        void += Bench::start(engine, &placement, &options)?.measure()?;
+        unreliable += Bench::start(engine, &placement, &options)?.measure()?;
     }
-    if void > 0 {
-        println!("\n{void} table(s) are unreliable; rerun on an idle machine.");
+    if unreliable > 0 {
+        println!("\n{unreliable} table(s) are unreliable; rerun on an idle machine.");
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use crate::{Outcome, machine::Cores};
+use crate::{BenchResult, machine::Cores};
 
 pub(crate) const HELP: &str = "\
 Compares streamlane with other clients on private servers.
@@ -71,7 +71,7 @@ impl Options {
     }
 
     /// Parses the arguments. Returns `None` for `--help`.
-    pub(crate) fn parse(args: &[String]) -> Outcome<Option<Self>> {
+    pub(crate) fn parse(args: &[String]) -> BenchResult<Option<Self>> {
         let mut o = Self::new(args.iter().any(|a| a == "--smoke"));
         let mut args = args.iter();
         while let Some(arg) = args.next() {
@@ -115,7 +115,7 @@ impl Options {
 
 /// Makes a path absolute, because servers run in their own directories. Symlinks are kept, since
 /// Redis selects its mode by executable name. A bare name is left for `PATH` lookup.
-fn program(text: &str) -> Outcome<PathBuf> {
+fn program(text: &str) -> BenchResult<PathBuf> {
     if !text.contains('/') {
         return Ok(text.into());
     }

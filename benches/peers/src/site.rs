@@ -9,9 +9,9 @@ use std::{
 use streamlane::testing::PrivateServer;
 
 use crate::{
-    Outcome,
-    floor::{self, Wire, command, fields},
-    meter::Lap,
+    BenchResult,
+    floor::{self, RawConnection, command, fields},
+    meter::LaneMeter,
     options::Transport,
 };
 
@@ -20,7 +20,7 @@ pub(crate) const TARGET: &str = "peers";
 
 /// The parameters of one client run.
 #[derive(Clone)]
-pub(crate) struct Site {
+pub(crate) struct Workload {
     pub(crate) address: Address,
     pub(crate) topic: String,
     /// The body to publish; drains use only its length. It is `'static` so that no client has to
@@ -36,7 +36,7 @@ pub(crate) enum Address {
     Unix(PathBuf),
 }
 
-impl Site {
+impl Workload {
     pub(crate) fn new(
         server: &PrivateServer,
         transport: Transport,
@@ -63,10 +63,10 @@ impl Site {
         }
     }
 
-    pub(crate) fn wire(&self) -> io::Result<Wire> {
+    pub(crate) fn wire(&self) -> io::Result<RawConnection> {
         match &self.address {
-            Address::Tcp(port) => Wire::tcp(*port),
-            Address::Unix(path) => Wire::unix(path),
+            Address::Tcp(port) => RawConnection::tcp(*port),
+            Address::Unix(path) => RawConnection::unix(path),
         }
     }
 
@@ -80,7 +80,7 @@ impl Site {
     }
 }
 
-impl Display for Site {
+impl Display for Workload {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let transport = match self.address {
             Address::Tcp(_) => "loopback TCP",
@@ -91,20 +91,20 @@ impl Display for Site {
 }
 
 /// A prefilled stream and its expected checksum.
-pub(crate) struct Filled {
+pub(crate) struct FilledStream {
     pub(crate) topic: String,
     pub(crate) entries: u64,
     pub(crate) sum: u64,
 }
 
-impl Filled {
+impl FilledStream {
     /// Appends messages with random bodies in pipelines of 1000.
-    pub(crate) fn new(server: &PrivateServer, size: usize, entries: u64) -> Outcome<Self> {
+    pub(crate) fn new(server: &PrivateServer, size: usize, entries: u64) -> BenchResult<Self> {
         const PIECE: u64 = 1000;
         let topic = format!("drain-{size}");
         let key = floor::stream(&topic);
         let head: [&[u8]; 3] = [b"XADD", key.as_bytes(), b"*"];
-        let mut wire = Wire::unix(&server.socket_path())?;
+        let mut wire = RawConnection::unix(&server.socket_path())?;
         let (mut bodies, mut sum) = (Bodies::new(size), 0_u64);
         let mut left = entries;
         while left > 0 {
@@ -175,7 +175,7 @@ fn checksum(body: &[u8]) -> u64 {
         .fold(sum, |sum, byte| sum.wrapping_add(u64::from(*byte)))
 }
 
-impl Lap {
+impl LaneMeter {
     /// The message handler used by all clients.
     #[inline]
     pub(crate) fn see(&mut self, body: &[u8]) {

@@ -1,15 +1,15 @@
 //! Prints result tables and flags unreliable ones.
 
 use crate::{
-    Outcome,
-    figures::{Way, column, measure, ratio, spread},
+    BenchResult,
+    figures::{Case, column, measure, ratio, spread},
     options::Options,
     peers::{FLOOR, TYPED},
 };
 
 /// If the bare socket's speedup over the `redis` crate is below this, the machine was probably
 /// busy.
-const COUNTS_FROM: f64 = 3.5;
+const MIN_SPEEDUP: f64 = 3.5;
 
 /// The name and result index of each column. Ratios use the first column.
 pub(crate) type Columns<'a> = &'a [(&'a str, usize)];
@@ -20,14 +20,14 @@ pub(crate) fn compare(
     options: &Options,
     title: &str,
     columns: Columns<'_>,
-    mut ways: Vec<Way<'_>>,
-) -> Outcome<Option<f64>> {
-    ways.retain(|w| options.wants(title, &w.label));
-    let Some(((name, main), others)) = columns.split_first().filter(|_| !ways.is_empty()) else {
+    mut cases: Vec<Case<'_>>,
+) -> BenchResult<Option<f64>> {
+    cases.retain(|w| options.wants(title, &w.label));
+    let Some(((name, main), others)) = columns.split_first().filter(|_| !cases.is_empty()) else {
         return Ok(None);
     };
-    let samples = measure(options.rounds, &mut ways)?;
-    let find = |label| ways.iter().position(|w| w.label == label);
+    let samples = measure(options.rounds, &mut cases)?;
+    let find = |label| cases.iter().position(|w| w.label == label);
     let base = |label| Some(column(&samples[find(label)?], *main));
     let (typed, floor) = (base(TYPED), base(FLOOR));
 
@@ -39,22 +39,22 @@ pub(crate) fn compare(
         .chain(ratios)
         .chain(names));
     println!("|{}", "---|".repeat(columns.len() + 3));
-    for (way, own) in ways.iter().zip(&samples) {
+    for (case, own) in cases.iter().zip(&samples) {
         let figures = column(own, *main);
         let ratios = [by(&figures, typed.as_ref()), by(&figures, floor.as_ref())];
         let others = others.iter().map(|(_, c)| spread(&column(own, *c)));
-        let first = [way.label.clone(), spread(&figures)];
+        let first = [case.label.clone(), spread(&figures)];
         row(first.into_iter().chain(ratios).chain(others));
     }
     Ok(floor.zip(typed).map(|(floor, typed)| ratio(&floor, &typed)))
 }
 
 /// Returns whether a drain result is reliable, and prints a warning if not.
-pub(crate) fn counts(times: Option<f64>) -> bool {
-    let Some(times) = times.filter(|times| *times < COUNTS_FROM) else {
+pub(crate) fn is_reliable(times: Option<f64>) -> bool {
+    let Some(times) = times.filter(|times| *times < MIN_SPEEDUP) else {
         return true;
     };
-    println!("\nUnreliable result: {FLOOR} is {times:.2} x {TYPED}, less than {COUNTS_FROM}.");
+    println!("\nUnreliable result: {FLOOR} is {times:.2} x {TYPED}, less than {MIN_SPEEDUP}.");
     false
 }
 

@@ -7,10 +7,10 @@ use streamlane::{Admin, AlterTopic, RetentionLimits, Trim};
 
 use crate::{
     ask,
-    end::{End, Failure, Result},
-    open::Global,
-    out::Out,
-    place::duration,
+    end::{CliError, Exit, Result},
+    open::GlobalArgs,
+    out::Output,
+    place::parse_duration,
     stderr::with_progress,
 };
 
@@ -63,13 +63,13 @@ struct AgeLimit(Option<Duration>);
 
 fn age_limit(text: &str) -> std::result::Result<AgeLimit, String> {
     (text != "none")
-        .then(|| duration(text))
+        .then(|| parse_duration(text))
         .transpose()
         .map(AgeLimit)
 }
 
 impl Alter {
-    pub(crate) fn run(&self, admin: &Admin, global: &Global, out: &mut Out) -> Result {
+    pub(crate) fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
         let alter = self.build(admin).timeout(global.timeout);
         let preview = with_progress(|| "counting".to_owned(), || alter.preview())??;
         out.line(&preview)?;
@@ -81,12 +81,12 @@ impl Alter {
         let applied = has_changes && !self.dry_run;
         if applied {
             if preview.unprocessed > 0 && !self.force {
-                return Err(Failure::needs_force(format_args!(
+                return Err(CliError::needs_force(format_args!(
                     "{} unprocessed messages",
                     preview.unprocessed
                 )));
             }
-            ask::before(
+            ask::require(
                 global,
                 &format!(
                     "This changes the retention of topic {} and deletes {} messages.",
@@ -109,7 +109,7 @@ impl Alter {
         } else {
             "nothing was changed"
         })?;
-        Ok(End::Done)
+        Ok(Exit::Success)
     }
 
     fn build(&self, admin: &Admin) -> AlterTopic {

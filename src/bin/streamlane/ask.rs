@@ -3,15 +3,15 @@
 use std::io::{self, BufRead, IsTerminal, Write};
 
 use crate::{
-    end::{Failure, Result},
-    open::Global,
+    end::{CliError, Result},
+    open::GlobalArgs,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Consent {
     Given,
     /// Stdin is a terminal, so the user can be prompted.
-    Ask,
+    Prompt,
     /// Stdin is not a terminal and `--yes` was not passed.
     Missing,
 }
@@ -19,7 +19,7 @@ enum Consent {
 fn consent(yes: bool, terminal: bool) -> Consent {
     match (yes, terminal) {
         (true, _) => Consent::Given,
-        (false, true) => Consent::Ask,
+        (false, true) => Consent::Prompt,
         (false, false) => Consent::Missing,
     }
 }
@@ -29,17 +29,17 @@ fn means_yes(answer: &str) -> bool {
 }
 
 /// Describes an action in one sentence and returns `Ok` if the user confirms it.
-pub(crate) fn before(global: &Global, what: &str) -> Result<()> {
+pub(crate) fn require(global: &GlobalArgs, action: &str) -> Result<()> {
     let mut err = io::stderr().lock();
     match consent(global.yes, io::stdin().is_terminal()) {
         Consent::Given => return Ok(()),
         Consent::Missing => {
-            return Err(Failure::Unconfirmed(format!(
-                "{what} Aborted: stdin is not a terminal; pass --yes to confirm"
+            return Err(CliError::Unconfirmed(format!(
+                "{action} Aborted: stdin is not a terminal; pass --yes to confirm"
             )));
         }
-        Consent::Ask => {
-            write!(err, "{what}\nContinue? [y/N] ")?;
+        Consent::Prompt => {
+            write!(err, "{action}\nContinue? [y/N] ")?;
             err.flush()?;
         }
     }
@@ -48,7 +48,7 @@ pub(crate) fn before(global: &Global, what: &str) -> Result<()> {
     if means_yes(&answer) {
         return Ok(());
     }
-    Err(Failure::Unconfirmed("Aborted".into()))
+    Err(CliError::Unconfirmed("Aborted".into()))
 }
 
 #[cfg(test)]
@@ -59,7 +59,7 @@ mod tests {
     fn confirmation_requires_an_explicit_yes() {
         assert_eq!(consent(true, true), Consent::Given);
         assert_eq!(consent(true, false), Consent::Given);
-        assert_eq!(consent(false, true), Consent::Ask);
+        assert_eq!(consent(false, true), Consent::Prompt);
         assert_eq!(consent(false, false), Consent::Missing);
         for yes in ["y\n", "Y", " yes \n", "YES"] {
             assert!(means_yes(yes), "{yes:?}");

@@ -8,16 +8,16 @@ use std::{
 
 use serde::Serialize;
 use streamlane::{
-    Command, HandlerResult, Message, Outgoing, Publisher, Streams, TopicSettings,
+    Command, HandlerResult, Message, Publisher, Record, Streams, TopicSettings,
     testing::{eventually, now_ns},
 };
 
 use crate::{
-    demo::{grouped, keys_of},
-    end::{End, Failure, Result},
+    demo::{keys_of, with_commas},
+    end::{CliError, Exit, Result},
     known,
-    open::Global,
-    out::{Out, Table},
+    open::GlobalArgs,
+    out::{Output, Table},
     stderr::with_progress,
 };
 
@@ -56,17 +56,17 @@ pub(crate) struct Bench {
 }
 
 #[derive(Serialize)]
-struct Figures {
+struct BenchReport {
     messages: u32,
     size: u32,
     partitions: u32,
-    single: Published,
-    batches: Published,
-    handled: Handled,
+    single: PublishRates,
+    batches: PublishRates,
+    handled: ConsumeRates,
 }
 
 #[derive(Serialize)]
-struct Published {
+struct PublishRates {
     messages: u64,
     per_s: u64,
     p50_us: u64,
@@ -74,13 +74,13 @@ struct Published {
 }
 
 #[derive(Serialize)]
-struct Handled {
+struct ConsumeRates {
     messages: u64,
     per_s: u64,
 }
 
 impl Bench {
-    pub(crate) fn run(&self, global: &Global) -> Result {
+    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
         let topic = format!("bench-{:016x}", RandomState::new().hash_one(0));
         let settings = global.settings()?.with_topic(
             &topic,
@@ -89,38 +89,39 @@ impl Bench {
                 .max_len(u64::from(self.messages)),
         );
         let streams = Streams::open(settings)?;
-        let figures = self.measure(&streams, &topic);
+        let report = self.measure(&streams, &topic);
         let removed = remove(&streams, &topic, self.partitions, global.timeout);
-        let figures = figures?;
-        let mut out = Out::of(global);
-        out.object(&figures)?;
+        let report = report?;
+        let mut out = Output::new(global);
+        out.object(&report)?;
         if !out.is_json() {
-            out.raw(table(&figures).to_string().as_bytes())?;
+            out.raw(table(&report).to_string().as_bytes())?;
         }
         out.flush()?;
-        removed.map_err(|e| Failure::failed(format!("topic {topic} could not be removed: {e}")))?;
-        Ok(End::Done)
+        removed
+            .map_err(|e| CliError::failed(format!("topic {topic} could not be removed: {e}")))?;
+        Ok(Exit::Success)
     }
 
-    fn measure(&self, streams: &Streams, topic: &str) -> Result<Figures> {
+    fn measure(&self, streams: &Streams, topic: &str) -> Result<BenchReport> {
         let publisher = streams.publisher(topic)?;
         let done = AtomicU64::new(0);
         let all = u64::from(self.messages);
         let singles = (all / 10).min(5_000);
         let progress = || {
             let done = done.load(Relaxed);
-            let (what, n) = if done < all {
+            let (label, n) = if done < all {
                 ("published", done)
             } else {
                 ("handled", done - all)
             };
-            format!("{what} {} of {}", grouped(n), grouped(all))
+            format!("{label} {} of {}", with_commas(n), with_commas(all))
         };
         with_progress(progress, || {
             let single = self.publish(&publisher, singles, 1, &done)?;
             let batches = self.publish(&publisher, all - singles, self.batch as usize, &done)?;
             let handled = drain(streams, topic, all, &done)?;
-            Ok(Figures {
+            Ok(BenchReport {
                 messages: self.messages,
                 size: self.size,
                 partitions: self.partitions,
@@ -135,36 +136,36 @@ impl Bench {
         &self,
         publisher: &Publisher,
         n: u64,
-        at_once: usize,
+        batch_size: usize,
         done: &AtomicU64,
-    ) -> Result<Published> {
-        let mut link = publisher.dedicated();
+    ) -> Result<PublishRates> {
+        let mut dedicated = publisher.dedicated();
         let body = vec![b'.'; self.size as usize];
         let keys: Vec<_> = (0..64).map(|k| format!("key-{k}")).collect();
         let (mut took, mut results) = (Vec::new(), Vec::new());
-        let (began, mut next) = (now_ns(), 0);
+        let (started, mut next) = (now_ns(), 0);
         while next < n {
-            let some = at_once.min(usize::try_from(n - next).unwrap_or(at_once));
+            let count = batch_size.min(usize::try_from(n - next).unwrap_or(batch_size));
             let key = |i| &keys[usize::try_from(next).unwrap_or(0).wrapping_add(i) % keys.len()];
             let call = now_ns();
-            if at_once == 1 {
-                results.push(link.publish(key(0), "Bench", &body));
+            if batch_size == 1 {
+                results.push(dedicated.publish(key(0), "Bench", &body));
             } else {
-                let messages = (0..some).map(|i| Outgoing::new("Bench", &body).key(key(i)));
+                let messages = (0..count).map(|i| Record::new("Bench", &body).key(key(i)));
                 let messages: Vec<_> = messages.collect();
-                link.publish_batch_into(&messages, &mut results);
+                dedicated.publish_batch_into(&messages, &mut results);
             }
             took.push(now_ns() - call);
             for result in results.drain(..) {
                 result?;
             }
-            next += some as u64;
-            done.fetch_add(some as u64, Relaxed);
+            next += count as u64;
+            done.fetch_add(count as u64, Relaxed);
         }
-        let seconds = Duration::from_nanos(now_ns() - began).as_secs_f64();
+        let seconds = Duration::from_nanos(now_ns() - started).as_secs_f64();
         took.sort_unstable();
         let at = |percent: usize| took[(took.len() * percent / 100).min(took.len() - 1)] / 1000;
-        Ok(Published {
+        Ok(PublishRates {
             messages: n,
             per_s: rate(n, seconds),
             p50_us: at(50),
@@ -173,8 +174,8 @@ impl Bench {
     }
 }
 
-fn drain(streams: &Streams, topic: &str, all: u64, done: &AtomicU64) -> Result<Handled> {
-    let began = now_ns();
+fn drain(streams: &Streams, topic: &str, all: u64, done: &AtomicU64) -> Result<ConsumeRates> {
+    let started = now_ns();
     let consumer = streams.consumer(topic).name(CONSUMER).batch_size(1000);
     let consumer = consumer.messages(|_| |_: &Message<'_>| -> HandlerResult { Ok(()) });
     let consumer = consumer.start()?;
@@ -183,15 +184,15 @@ fn drain(streams: &Streams, topic: &str, all: u64, done: &AtomicU64) -> Result<H
         done.store(all + handled(), Relaxed);
         handled() >= all
     });
-    let seconds = Duration::from_nanos(now_ns() - began).as_secs_f64();
+    let seconds = Duration::from_nanos(now_ns() - started).as_secs_f64();
     if !finished {
-        return Err(Failure::failed(format!(
+        return Err(CliError::failed(format!(
             "only {} of {all} messages were handled within 5 minutes",
             handled()
         )));
     }
     drop(consumer);
-    Ok(Handled {
+    Ok(ConsumeRates {
         messages: all,
         per_s: rate(all, seconds),
     })
@@ -202,12 +203,12 @@ fn remove(streams: &Streams, topic: &str, partitions: u32, timeout: Duration) ->
     let unlink = keys.iter().fold(Command::new("UNLINK"), Command::key);
     let listed = format!("{}topics", known::prefix(streams));
     let unlist = Command::new("ZREM").key(listed).arg(topic);
-    for answer in streams
+    for reply in streams
         .admin()
         .session()?
         .call_all(&[unlink, unlist], timeout)?
     {
-        answer?;
+        reply?;
     }
     Ok(())
 }
@@ -221,14 +222,20 @@ fn rate(n: u64, seconds: f64) -> u64 {
     (n as f64 / seconds.max(1e-9)) as u64
 }
 
-fn table(f: &Figures) -> Table {
+fn table(f: &BenchReport) -> Table {
     let us = |us: u64| format!("{us} µs");
-    let published = |what: &str, p: &Published| {
-        let numbers = [p.messages, p.per_s].map(grouped);
+    let published = |label: &str, p: &PublishRates| {
+        let numbers = [p.messages, p.per_s].map(with_commas);
         let [messages, per_s] = numbers;
-        vec![what.to_owned(), messages, per_s, us(p.p50_us), us(p.p99_us)]
+        vec![
+            label.to_owned(),
+            messages,
+            per_s,
+            us(p.p50_us),
+            us(p.p99_us),
+        ]
     };
-    let handled = [f.handled.messages, f.handled.per_s].map(grouped);
+    let handled = [f.handled.messages, f.handled.per_s].map(with_commas);
     let [messages, per_s] = handled;
     Table::rows(
         &["", ">messages", ">messages/s", ">p50", ">p99"],

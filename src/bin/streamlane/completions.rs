@@ -7,7 +7,7 @@ use clap_complete::Shell;
 
 use crate::{
     Cli,
-    end::{End, Result},
+    end::{Exit, Result},
 };
 
 /// Generate a shell completion script
@@ -27,6 +27,6 @@ impl Completions {
         let mut text = Vec::new();
         clap_complete::generate(self.shell, &mut Cli::command(), "streamlane", &mut text);
         io::stdout().write_all(&text)?;
-        Ok(End::Done)
+        Ok(Exit::Success)
     }
 }

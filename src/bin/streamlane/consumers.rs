@@ -1,16 +1,16 @@
 //! `streamlane consumers`: lists and deletes consumers.
 
 use serde_json::json;
-use streamlane::{Admin, ConsumerInfo, ConsumerKind, Forgotten};
+use streamlane::{Admin, ConsumerInfo, ConsumerKind, DeleteConsumerReport};
 
 use crate::{
     ask,
-    end::{End, Failure, Result},
-    open::Global,
-    out::{Out, Table, shown, shown_lines},
-    place::{date, span},
+    end::{CliError, Exit, Result},
+    open::GlobalArgs,
+    out::{Output, Table, escape, escape_lines},
+    place::{format_duration, format_time},
     status::{id, number},
-    stderr::{say, with_progress},
+    stderr::{print_err, with_progress},
 };
 
 /// List and delete the consumers of a topic
@@ -21,21 +21,21 @@ use crate::{
 #[command(verbatim_doc_comment)]
 pub(crate) struct Consumers {
     #[command(subcommand)]
-    what: What,
+    command: ConsumersCommand,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum What {
+enum ConsumersCommand {
     List(List),
     #[command(name = "delete", alias = "forget")]
-    Forget(Forget),
+    Delete(Delete),
 }
 
 /// List the current and former consumers of a topic
 ///
 ///   streamlane consumers list orders
 ///
-/// `committed` is the lowest committed ID of any partition. `behind` is the
+/// `committed` is the lowest committed ID of any partition. `time_lag` is the
 /// largest time difference between a committed ID and the newest message. `lag`
 /// is the number of unprocessed messages.
 ///
@@ -66,7 +66,7 @@ struct List {
 /// "scheduled_retries", "dead_letters".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
-struct Forget {
+struct Delete {
     /// Topic name
     topic: String,
     /// Consumer name
@@ -80,12 +80,12 @@ struct Forget {
 }
 
 impl Consumers {
-    pub(crate) fn run(&self, global: &Global) -> Result {
+    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
         let admin = global.admin()?;
-        let mut out = Out::of(global);
-        let end = match &self.what {
-            What::List(list) => list.run(&admin, &mut out),
-            What::Forget(forget) => forget.run(&admin, global, &mut out),
+        let mut out = Output::new(global);
+        let end = match &self.command {
+            ConsumersCommand::List(list) => list.run(&admin, &mut out),
+            ConsumersCommand::Delete(delete) => delete.run(&admin, global, &mut out),
         }?;
         out.flush()?;
         Ok(end)
@@ -93,10 +93,10 @@ impl Consumers {
 }
 
 impl List {
-    fn run(&self, admin: &Admin, out: &mut Out) -> Result {
+    fn run(&self, admin: &Admin, out: &mut Output) -> Result {
         let found = if self.all {
-            let looking = || "scanning keys".to_owned();
-            with_progress(looking, || admin.find_consumers(&self.topic))??
+            let progress = || "scanning keys".to_owned();
+            with_progress(progress, || admin.find_consumers(&self.topic))??
         } else {
             admin.consumers(&self.topic)?
         };
@@ -121,11 +121,11 @@ impl List {
                     .as_bytes(),
             )?;
         }
-        Ok(End::Done)
+        Ok(Exit::Success)
     }
 }
 
-fn keeps(kind: ConsumerKind) -> &'static str {
+fn kind_name(kind: ConsumerKind) -> &'static str {
     match kind {
         ConsumerKind::Positions => "positions",
         ConsumerKind::Group => "group",
@@ -137,80 +137,80 @@ fn object(c: &ConsumerInfo) -> serde_json::Value {
     let ms = |d: std::time::Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
     json!({
         "consumer": c.name,
-        "kind": keeps(c.kind),
+        "kind": kind_name(c.kind),
         "registered": c.registered,
         "members": c.members.len(),
-        "committed": c.finished.map(|id| id.to_string()),
-        "behind_ms": c.behind.map(ms),
-        "lag": c.unread,
+        "committed": c.committed.map(|id| id.to_string()),
+        "behind_ms": c.time_lag.map(ms),
+        "lag": c.lag,
         "pending": c.pending,
-        "last_seen": c.last_seen.map(date),
+        "last_seen": c.last_seen.map(format_time),
         "dead_letters": c.dead_letters,
     })
 }
 
 fn row(c: &ConsumerInfo) -> Vec<String> {
     vec![
-        shown(c.name.as_bytes()),
-        keeps(c.kind).into(),
+        escape(c.name.as_bytes()),
+        kind_name(c.kind).into(),
         c.members.len().to_string(),
-        id(c.finished),
-        c.behind.map_or("?".into(), span),
-        number(c.unread),
+        id(c.committed),
+        c.time_lag.map_or("?".into(), format_duration),
+        number(c.lag),
         c.pending.to_string(),
         c.dead_letters.to_string(),
-        c.last_seen.map_or("?".into(), date),
+        c.last_seen.map_or("?".into(), format_time),
     ]
 }
 
-impl Forget {
-    fn run(&self, admin: &Admin, global: &Global, out: &mut Out) -> Result {
-        let mut forget = admin
-            .forget(&self.topic, &self.consumer)
+impl Delete {
+    fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
+        let mut delete = admin
+            .delete_consumer(&self.topic, &self.consumer)
             .timeout(global.timeout);
         if self.dead_letters {
-            forget = forget.with_dead_letters();
+            delete = delete.with_dead_letters();
         }
         if self.force {
-            forget = forget.force();
+            delete = delete.force();
         }
-        let preview = forget.preview()?;
+        let preview = delete.preview()?;
         let Self {
             topic, consumer, ..
         } = self;
-        if preview.is_nothing() {
-            say(format_args!(
+        if preview.is_empty() {
+            print_err(format_args!(
                 "consumer {consumer} has no stored state on topic {topic}"
             ));
-            return Ok(End::Wrong);
+            return Ok(Exit::CheckFailed);
         }
-        out.line(shown_lines(&preview.to_string()))?;
+        out.line(escape_lines(&preview.to_string()))?;
         out.flush()?;
         if !self.force && !preview.alive.is_empty() {
-            return Err(Failure::failed(format!(
+            return Err(CliError::failed(format!(
                 "consumer {consumer} is running; stop it first, or pass --force"
             )));
         }
         if !self.force && !preview.unprocessed.is_empty() {
-            return Err(Failure::needs_force(preview.unprocessed.join(", ")));
+            return Err(CliError::needs_force(preview.unprocessed.join(", ")));
         }
-        ask::before(
+        ask::require(
             global,
             &format!("This permanently deletes consumer {consumer} of topic {topic}."),
         )?;
-        let done = forget.apply()?;
-        out.object(&told(&done))?;
+        let done = delete.apply()?;
+        out.object(&report_json(&done))?;
         out.line("deleted")?;
-        Ok(End::Done)
+        Ok(Exit::Success)
     }
 }
 
-fn told(f: &Forgotten) -> serde_json::Value {
+fn report_json(f: &DeleteConsumerReport) -> serde_json::Value {
     json!({
         "keys": f.keys,
         "groups": f.groups,
         "pending": f.pending,
-        "scheduled_retries": f.waiting,
+        "scheduled_retries": f.scheduled_retries,
         "dead_letters": f.dead_letters,
     })
 }

@@ -4,22 +4,22 @@ use std::time::SystemTime;
 
 use serde::Serialize;
 use streamlane::{
-    Admin, DeadLetter, DeadLetterReason, DeadLetters as Letters, Replay, ReplayTo, ReplayedAll,
-    StreamId,
+    Admin, DeadLetter, DeadLetterReason, DeadLetters as Letters, ReplayResult, ReplaySummary,
+    ReplayTo, StreamId,
 };
 
 use crate::{
     ask,
-    end::{End, Failure, Result},
+    end::{CliError, Exit, Result},
     entry,
     job::Job,
-    open::Global,
-    out::{Out, Table, cut, shown},
-    place::{date, moment},
+    open::GlobalArgs,
+    out::{Output, Table, escape, truncate},
+    place::{format_time, parse_time},
     text::{Bytes, insert},
 };
 
-const PAGE: usize = 500;
+const PAGE_LEN: usize = 500;
 
 /// Inspect, replay and delete permanently failed messages
 ///
@@ -31,45 +31,45 @@ const PAGE: usize = 500;
 #[command(verbatim_doc_comment)]
 pub(crate) struct DeadLetters {
     #[command(subcommand)]
-    what: What,
+    command: DeadLettersCommand,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum What {
+enum DeadLettersCommand {
     List(List),
     Show(Show),
-    Replay(ReplayThem),
+    Replay(ReplayArgs),
     Delete(Delete),
 }
 
 #[derive(Debug, clap::Args)]
-struct Of {
+struct ConsumerArgs {
     /// Topic name
     topic: String,
     /// Consumer name
     consumer: String,
 }
 
-impl Of {
+impl ConsumerArgs {
     /// Rejects unknown names, so that a typo does not look like an empty dead-letter stream.
     fn check(&self, admin: &Admin) -> Result<()> {
         let Self { topic, consumer } = self;
         let described = admin.describe(topic)?;
-        let described = described.ok_or_else(|| Failure::no_topic(topic))?;
+        let described = described.ok_or_else(|| CliError::no_topic(topic))?;
         if described.consumers.iter().any(|c| c.name == *consumer) {
             return Ok(());
         }
-        Err(Failure::no_consumer(topic, consumer))
+        Err(CliError::no_consumer(topic, consumer))
     }
 
-    fn letters(&self, admin: &Admin, global: &Global) -> Letters {
+    fn letters(&self, admin: &Admin, global: &GlobalArgs) -> Letters {
         let letters = admin.dead_letters(&self.topic, &self.consumer);
         letters.timeout(global.timeout)
     }
 }
 
 #[derive(Debug, clap::Args)]
-struct Which {
+struct FilterArgs {
     /// Filter by message type
     #[arg(long = "type", value_name = "TYPE")]
     message_type: Option<String>,
@@ -83,11 +83,11 @@ struct Which {
     partition: Option<u32>,
 
     /// Earliest dead-letter time: an RFC 3339 timestamp or an age such as 2h
-    #[arg(long, value_name = "TIME", value_parser = moment)]
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
     since: Option<SystemTime>,
 
     /// Latest dead-letter time, in the same format as --since
-    #[arg(long, value_name = "TIME", value_parser = moment)]
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
     until: Option<SystemTime>,
 
     /// Exclude dead letters that were already replayed
@@ -95,8 +95,8 @@ struct Which {
     unreplayed: bool,
 }
 
-impl Which {
-    fn of(&self, mut letters: Letters) -> Letters {
+impl FilterArgs {
+    fn apply(&self, mut letters: Letters) -> Letters {
         if let Some(message_type) = &self.message_type {
             letters = letters.message_type(message_type.as_bytes());
         }
@@ -118,7 +118,7 @@ impl Which {
         letters
     }
 
-    fn is_everything(&self) -> bool {
+    fn is_empty(&self) -> bool {
         let Self {
             message_type,
             reason,
@@ -150,9 +150,9 @@ impl Which {
 #[command(verbatim_doc_comment)]
 struct List {
     #[command(flatten)]
-    of: Of,
+    source: ConsumerArgs,
     #[command(flatten)]
-    which: Which,
+    filter: FilterArgs,
 
     /// Maximum number of dead letters to list
     #[arg(long, value_name = "N", default_value_t = 100)]
@@ -170,7 +170,7 @@ struct List {
 #[command(verbatim_doc_comment)]
 struct Show {
     #[command(flatten)]
-    of: Of,
+    source: ConsumerArgs,
     /// Dead-letter ID
     id: StreamId,
 }
@@ -190,9 +190,9 @@ struct Show {
     verbatim_doc_comment,
     override_usage = "streamlane dead-letters replay --to <DEST> <TOPIC> <CONSUMER> [ID]..."
 )]
-struct ReplayThem {
+struct ReplayArgs {
     #[command(flatten)]
-    of: Of,
+    source: ConsumerArgs,
     /// Dead-letter IDs
     #[arg(
         value_name = "ID",
@@ -204,7 +204,7 @@ struct ReplayThem {
     #[arg(long)]
     all: bool,
     #[command(flatten)]
-    which: Which,
+    filter: FilterArgs,
 
     /// Recipients of the replayed messages
     #[arg(long, value_enum, value_name = "DEST")]
@@ -236,7 +236,7 @@ enum Recipient {
 #[command(verbatim_doc_comment)]
 struct Delete {
     #[command(flatten)]
-    of: Of,
+    source: ConsumerArgs,
     /// Dead-letter IDs
     #[arg(
         value_name = "ID",
@@ -248,14 +248,14 @@ struct Delete {
     #[arg(long)]
     all: bool,
     #[command(flatten)]
-    which: Which,
+    filter: FilterArgs,
     /// Also delete dead letters that were never replayed
     #[arg(long)]
     force: bool,
 }
 
 #[derive(Serialize, Default)]
-struct Outcome {
+struct ReplayCounts {
     replayed: u64,
     already_replayed: u64,
     malformed: u64,
@@ -264,14 +264,14 @@ struct Outcome {
 }
 
 impl DeadLetters {
-    pub(crate) fn run(&self, global: &Global) -> Result {
+    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
         let admin = global.admin()?;
-        let mut out = Out::of(global);
-        let end = match &self.what {
-            What::List(list) => list.run(&admin, global, &mut out),
-            What::Show(show) => show.run(&admin, global, &mut out),
-            What::Replay(replay) => replay.run(&admin, global, &mut out),
-            What::Delete(delete) => delete.run(&admin, global, &mut out),
+        let mut out = Output::new(global);
+        let end = match &self.command {
+            DeadLettersCommand::List(list) => list.run(&admin, global, &mut out),
+            DeadLettersCommand::Show(show) => show.run(&admin, global, &mut out),
+            DeadLettersCommand::Replay(replay) => replay.run(&admin, global, &mut out),
+            DeadLettersCommand::Delete(delete) => delete.run(&admin, global, &mut out),
         }?;
         out.flush()?;
         Ok(end)
@@ -279,16 +279,16 @@ impl DeadLetters {
 }
 
 impl List {
-    fn run(&self, admin: &Admin, global: &Global, out: &mut Out) -> Result {
-        let letters = self.which.of(self.of.letters(admin, global));
+    fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
+        let letters = self.filter.apply(self.source.letters(admin, global));
         if self.count {
             let count = letters.count()?;
             if count == 0 {
-                self.of.check(admin)?;
+                self.source.check(admin)?;
             }
             out.object(&serde_json::json!({ "count": count }))?;
             out.line(count)?;
-            return Ok(End::Done);
+            return Ok(Exit::Success);
         }
         let (mut from, mut left) = (None, self.limit);
         let head = [
@@ -304,7 +304,7 @@ impl List {
         ];
         let mut table = Table::new(&head);
         loop {
-            let page = letters.page(from, left.min(PAGE))?;
+            let page = letters.page(from, left.min(PAGE_LEN))?;
             left -= page.letters.len().min(left);
             for letter in &page.letters {
                 out.object(&json(letter))?;
@@ -317,7 +317,7 @@ impl List {
         }
         // Check the names only now: dead letters can outlive their topic and consumer.
         if table.is_empty() {
-            self.of.check(admin)?;
+            self.source.check(admin)?;
         }
         if !out.is_json() {
             out.raw(table.to_string().as_bytes())?;
@@ -327,33 +327,35 @@ impl List {
                 "output truncated; raise --limit, or pass --count for the total"
             ))?;
         }
-        Ok(End::Done)
+        Ok(Exit::Success)
     }
 }
 
 impl Show {
-    fn run(&self, admin: &Admin, global: &Global, out: &mut Out) -> Result {
-        let Some(letter) = self.of.letters(admin, global).show(self.id)? else {
-            not_there(self.id);
-            return Ok(End::Wrong);
+    fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
+        let Some(letter) = self.source.letters(admin, global).show(self.id)? else {
+            report_not_found(self.id);
+            return Ok(Exit::CheckFailed);
         };
         out.object(&json(&letter))?;
-        for (name, value) in whole(&letter) {
+        for (name, value) in details(&letter) {
             out.line(format_args!("{name:14} {value}"))?;
         }
-        Ok(End::Done)
+        Ok(Exit::Success)
     }
 }
 
-impl ReplayThem {
-    fn run(&self, admin: &Admin, global: &Global, out: &mut Out) -> Result {
-        refuse_filters(&self.ids, &self.which)?;
+impl ReplayArgs {
+    fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
+        reject_filters_with_ids(&self.ids, &self.filter)?;
         let job = Job::new()?;
-        let mut letters = self.which.of(self.of.letters(&job.watch(admin), global));
+        let mut letters = self
+            .filter
+            .apply(self.source.letters(&job.watch(admin), global));
         if self.allow_missing_payload {
-            letters = letters.even_without_body();
+            letters = letters.allow_missing_payload();
         }
-        let (to, whom) = match self.to {
+        let (to, recipients) = match self.to {
             Recipient::Everyone => (
                 ReplayTo::EveryConsumerOfTheTopic,
                 "to every consumer of the topic",
@@ -366,16 +368,18 @@ impl ReplayThem {
             self.ids.len() as u64
         };
         if n == 0 {
-            self.of.check(admin)?;
+            self.source.check(admin)?;
         }
-        let Of { topic, consumer } = &self.of;
-        ask::before(
+        let ConsumerArgs { topic, consumer } = &self.source;
+        ask::require(
             global,
-            &format!("This replays {n} dead letter(s) of {consumer} on topic {topic} {whom}."),
+            &format!(
+                "This replays {n} dead letter(s) of {consumer} on topic {topic} {recipients}."
+            ),
         )?;
         let done = job.run("replaying", (n, "dead letters"), || {
             if self.all {
-                letters.replay_all(to, self.rate).map(Outcome::from)
+                letters.replay_all(to, self.rate).map(ReplayCounts::from)
             } else {
                 self.replay_each(&letters, to, &job)
             }
@@ -387,31 +391,31 @@ impl ReplayThem {
                 d.replayed, d.already_replayed, d.malformed, d.payload_missing, d.not_found
             )
         })?;
-        let is_well = done.malformed + done.payload_missing + done.not_found == 0;
-        Ok(job.end(End::well(is_well)))
+        let succeeded = done.malformed + done.payload_missing + done.not_found == 0;
+        Ok(job.end(Exit::success_if(succeeded)))
     }
 }
 
-impl ReplayThem {
+impl ReplayArgs {
     fn replay_each(
         &self,
         letters: &Letters,
         to: ReplayTo,
         job: &Job,
-    ) -> streamlane::Result<Outcome> {
-        let mut done = Outcome::default();
+    ) -> streamlane::Result<ReplayCounts> {
+        let mut done = ReplayCounts::default();
         for (n, id) in (0..).zip(&self.ids) {
-            if !job.goes_on(n) {
+            if !job.report_progress(n) {
                 break;
             }
             match letters.replay(*id, to)? {
-                Replay::Replayed(_) => done.replayed += 1,
-                Replay::Before(_) => done.already_replayed += 1,
-                Replay::Malformed => done.malformed += 1,
-                Replay::PayloadMissing => done.payload_missing += 1,
+                ReplayResult::Replayed(_) => done.replayed += 1,
+                ReplayResult::AlreadyReplayed(_) => done.already_replayed += 1,
+                ReplayResult::Malformed => done.malformed += 1,
+                ReplayResult::PayloadMissing => done.payload_missing += 1,
                 _ => {
                     done.not_found += 1;
-                    not_there(*id);
+                    report_not_found(*id);
                 }
             }
         }
@@ -419,11 +423,11 @@ impl ReplayThem {
     }
 }
 
-impl From<ReplayedAll> for Outcome {
-    fn from(all: ReplayedAll) -> Self {
+impl From<ReplaySummary> for ReplayCounts {
+    fn from(all: ReplaySummary) -> Self {
         Self {
             replayed: all.replayed,
-            already_replayed: all.before,
+            already_replayed: all.already_replayed,
             malformed: all.malformed,
             payload_missing: all.payload_missing,
             not_found: 0,
@@ -432,23 +436,25 @@ impl From<ReplayedAll> for Outcome {
 }
 
 impl Delete {
-    fn run(&self, admin: &Admin, global: &Global, out: &mut Out) -> Result {
-        refuse_filters(&self.ids, &self.which)?;
+    fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
+        reject_filters_with_ids(&self.ids, &self.filter)?;
         let job = Job::new()?;
-        let letters = self.which.of(self.of.letters(&job.watch(admin), global));
+        let letters = self
+            .filter
+            .apply(self.source.letters(&job.watch(admin), global));
         let n = if self.all {
             letters.count()?
         } else {
             self.ids.len() as u64
         };
         if n == 0 {
-            self.of.check(admin)?;
+            self.source.check(admin)?;
         }
         if !self.force {
             self.refuse_unreplayed(&letters)?;
         }
-        let Of { topic, consumer } = &self.of;
-        ask::before(
+        let ConsumerArgs { topic, consumer } = &self.source;
+        ask::require(
             global,
             &format!("This permanently deletes {n} dead letter(s) of {consumer} on topic {topic}."),
         )?;
@@ -459,7 +465,7 @@ impl Delete {
         };
         out.object(&serde_json::json!({ "deleted": deleted }))?;
         out.line(format_args!("deleted {deleted}"))?;
-        Ok(job.end(End::well(self.all || deleted == n)))
+        Ok(job.end(Exit::success_if(self.all || deleted == n)))
     }
 }
 
@@ -476,7 +482,7 @@ impl Delete {
         if count == 0 {
             return Ok(());
         }
-        Err(Failure::needs_force(format_args!(
+        Err(CliError::needs_force(format_args!(
             "{count} unreplayed dead letters"
         )))
     }
@@ -486,7 +492,7 @@ impl Delete {
         let mut deleted = 0;
         for id in &self.ids {
             match letters.delete(&[*id])? {
-                0 => not_there(*id),
+                0 => report_not_found(*id),
                 n => deleted += n,
             }
         }
@@ -494,51 +500,51 @@ impl Delete {
     }
 }
 
-fn not_there(id: StreamId) {
-    crate::stderr::say(format_args!("dead letter {id} not found"));
+fn report_not_found(id: StreamId) {
+    crate::stderr::print_err(format_args!("dead letter {id} not found"));
 }
 
 /// Filters do not apply to explicit IDs, so reject the combination instead of ignoring them.
-fn refuse_filters(ids: &[StreamId], which: &Which) -> Result<()> {
-    if ids.is_empty() || which.is_everything() {
+fn reject_filters_with_ids(ids: &[StreamId], filter: &FilterArgs) -> Result<()> {
+    if ids.is_empty() || filter.is_empty() {
         return Ok(());
     }
-    Err(Failure::usage(
+    Err(CliError::usage(
         "filters require --all and cannot be combined with IDs",
     ))
 }
 
 fn row(letter: &DeadLetter) -> Vec<String> {
-    let text = |bytes: Option<&[u8]>| bytes.map_or(String::new(), |b| cut(&shown(b), 24));
+    let text = |bytes: Option<&[u8]>| bytes.map_or(String::new(), |b| truncate(&escape(b), 24));
     vec![
         letter.partition.to_string(),
         letter.id.to_string(),
-        date(letter.last_failure),
+        format_time(letter.last_failure),
         letter.reason.map_or("?", DeadLetterReason::as_str).into(),
         letter.deliveries.to_string(),
         text(letter.message_type()),
         text(letter.key()),
-        cut(&shown(letter.error.as_bytes()), 60),
+        truncate(&escape(letter.error.as_bytes()), 60),
         letter.replayed.map_or(String::new(), |r| r.id.to_string()),
     ]
 }
 
-fn whole(letter: &DeadLetter) -> Vec<(&'static str, String)> {
-    let text = |bytes: Option<&[u8]>| bytes.map_or("(none)".into(), shown);
+fn details(letter: &DeadLetter) -> Vec<(&'static str, String)> {
+    let text = |bytes: Option<&[u8]>| bytes.map_or("(none)".into(), escape);
     vec![
         ("id", letter.id.to_string()),
         ("partition", letter.partition.to_string()),
         ("first id", letter.first_id.to_string()),
         ("last id", letter.last_id.to_string()),
-        ("first failure", date(letter.first_failure)),
-        ("last failure", date(letter.last_failure)),
+        ("first failure", format_time(letter.first_failure)),
+        ("last failure", format_time(letter.last_failure)),
         ("deliveries", letter.deliveries.to_string()),
         ("retries", letter.attempts.to_string()),
         (
             "reason",
             letter.reason.map_or("?", DeadLetterReason::as_str).into(),
         ),
-        ("error", shown(letter.error.as_bytes())),
+        ("error", escape(letter.error.as_bytes())),
         ("type", text(letter.message_type())),
         ("key", text(letter.key())),
         ("headers", headers(letter)),
@@ -546,7 +552,7 @@ fn whole(letter: &DeadLetter) -> Vec<(&'static str, String)> {
             "replayed",
             letter
                 .replayed
-                .map_or("no".into(), |r| format!("{} {}", r.id, date(r.at))),
+                .map_or("no".into(), |r| format!("{} {}", r.id, format_time(r.at))),
         ),
         (
             "body",
@@ -560,7 +566,7 @@ fn whole(letter: &DeadLetter) -> Vec<(&'static str, String)> {
 
 fn headers(letter: &DeadLetter) -> String {
     let headers = letter.headers().iter().map(|header| match header {
-        Ok((name, value)) => format!("{}={}", shown(name), shown(value)),
+        Ok((name, value)) => format!("{}={}", escape(name), escape(value)),
         Err(_) => "(malformed)".into(),
     });
     let headers: Vec<_> = headers.collect();
@@ -578,8 +584,8 @@ fn json(letter: &DeadLetter) -> serde_json::Value {
         "partition": letter.partition,
         "first_id": letter.first_id.to_string(),
         "last_id": letter.last_id.to_string(),
-        "first_failure": date(letter.first_failure),
-        "last_failure": date(letter.last_failure),
+        "first_failure": format_time(letter.first_failure),
+        "last_failure": format_time(letter.last_failure),
         "retries": letter.attempts,
         "deliveries": letter.deliveries,
         "reason": letter.reason.map(DeadLetterReason::as_str),

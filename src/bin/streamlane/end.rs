@@ -24,23 +24,23 @@ const FLAGS: [(&str, &str); 5] = [
 
 /// The status of a command that ran without an error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum End {
-    Done,
+pub(crate) enum Exit {
+    Success,
     /// A check failed or an item was not found. The details were already printed.
-    Wrong,
+    CheckFailed,
     /// Cancelled by Ctrl-C. The partial results were already printed.
     Interrupted,
 }
 
-impl End {
-    pub(crate) fn well(all_is_well: bool) -> Self {
-        if all_is_well { Self::Done } else { Self::Wrong }
+impl Exit {
+    pub(crate) fn success_if(ok: bool) -> Self {
+        if ok { Self::Success } else { Self::CheckFailed }
     }
 
     pub(crate) fn code(self) -> ExitCode {
         match self {
-            Self::Done => ExitCode::SUCCESS,
-            Self::Wrong => ExitCode::from(1),
+            Self::Success => ExitCode::SUCCESS,
+            Self::CheckFailed => ExitCode::from(1),
             Self::Interrupted => ExitCode::from(130),
         }
     }
@@ -48,39 +48,39 @@ impl End {
 
 /// An error that stops a command.
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub(crate) enum CliError {
     /// Invalid arguments or settings.
     Usage(String),
     /// The user did not confirm a destructive action.
     Unconfirmed(String),
-    NotThere(String),
+    NotFound(String),
     Failed(Box<dyn error::Error>),
     /// Stdout was closed, as with `| head`. Exits successfully.
-    NobodyReads,
+    BrokenPipe,
 }
 
-impl Failure {
-    pub(crate) fn usage(what: impl Into<String>) -> Self {
-        Self::Usage(what.into())
+impl CliError {
+    pub(crate) fn usage(message: impl Into<String>) -> Self {
+        Self::Usage(message.into())
     }
 
-    pub(crate) fn failed(what: impl Into<String>) -> Self {
-        Self::Failed(what.into().into())
+    pub(crate) fn failed(message: impl Into<String>) -> Self {
+        Self::Failed(message.into().into())
     }
 
     /// The command would discard unprocessed messages.
-    pub(crate) fn needs_force(what: impl fmt::Display) -> Self {
+    pub(crate) fn needs_force(message: impl fmt::Display) -> Self {
         Self::failed(format!(
-            "this would discard {what}; nothing was changed, pass --force to proceed"
+            "this would discard {message}; nothing was changed, pass --force to proceed"
         ))
     }
 
     pub(crate) fn no_topic(topic: &str) -> Self {
-        Self::NotThere(format!("topic {topic:?} does not exist"))
+        Self::NotFound(format!("topic {topic:?} does not exist"))
     }
 
     pub(crate) fn no_consumer(topic: &str, consumer: &str) -> Self {
-        Self::NotThere(format!(
+        Self::NotFound(format!(
             "consumer {consumer:?} not found; run `streamlane consumers list {topic}` to \
              list consumers"
         ))
@@ -88,8 +88,8 @@ impl Failure {
 
     pub(crate) fn code(&self) -> ExitCode {
         match self {
-            Self::NobodyReads => ExitCode::SUCCESS,
-            Self::NotThere(_) => End::Wrong.code(),
+            Self::BrokenPipe => ExitCode::SUCCESS,
+            Self::NotFound(_) => Exit::CheckFailed.code(),
             Self::Failed(_) => ExitCode::from(2),
             Self::Unconfirmed(_) => ExitCode::from(3),
             Self::Usage(_) => ExitCode::from(64),
@@ -97,10 +97,12 @@ impl Failure {
     }
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Usage(what) | Self::Unconfirmed(what) | Self::NotThere(what) => f.write_str(what),
+            Self::Usage(message) | Self::Unconfirmed(message) | Self::NotFound(message) => {
+                f.write_str(message)
+            }
             Self::Failed(e) => {
                 let mut text = e.to_string();
                 for (option, flag) in FLAGS {
@@ -108,33 +110,33 @@ impl fmt::Display for Failure {
                 }
                 f.write_str(&text)
             }
-            Self::NobodyReads => f.write_str("broken pipe"),
+            Self::BrokenPipe => f.write_str("broken pipe"),
         }
     }
 }
 
-impl From<streamlane::Error> for Failure {
+impl From<streamlane::Error> for CliError {
     fn from(e: streamlane::Error) -> Self {
         match e.kind() {
-            ErrorKind::NotFound => Self::NotThere(e.to_string()),
+            ErrorKind::NotFound => Self::NotFound(e.to_string()),
             _ => Self::Failed(Box::new(e)),
         }
     }
 }
 
-impl From<io::Error> for Failure {
+impl From<io::Error> for CliError {
     fn from(e: io::Error) -> Self {
         match e.kind() {
-            io::ErrorKind::BrokenPipe => Self::NobodyReads,
+            io::ErrorKind::BrokenPipe => Self::BrokenPipe,
             _ => Self::Failed(Box::new(e)),
         }
     }
 }
 
-impl From<serde_json::Error> for Failure {
+impl From<serde_json::Error> for CliError {
     fn from(e: serde_json::Error) -> Self {
         io::Error::from(e).into()
     }
 }
 
-pub(crate) type Result<T = End> = std::result::Result<T, Failure>;
+pub(crate) type Result<T = Exit> = std::result::Result<T, CliError>;

@@ -4,11 +4,11 @@ use serde_json::{Value, json};
 use streamlane::{PayloadState, StoredEntry, StreamId};
 
 use crate::{
-    end::{End, Result},
-    open::Global,
-    out::{Out, shown},
-    place::date,
-    stderr::say,
+    end::{Exit, Result},
+    open::GlobalArgs,
+    out::{Output, escape},
+    place::format_time,
+    stderr::print_err,
     text::{Bytes, insert},
 };
 
@@ -42,39 +42,39 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    pub(crate) fn run(&self, global: &Global) -> Result {
+    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
         let found = global
             .admin()?
             .entry(&self.topic, self.partition, self.id)?;
         let Some(entry) = found else {
-            say(format_args!(
+            print_err(format_args!(
                 "entry not found (topic={} partition={} id={})",
                 self.topic, self.partition, self.id
             ));
-            return Ok(End::Wrong);
+            return Ok(Exit::CheckFailed);
         };
-        let mut out = Out::of(global);
+        let mut out = Output::new(global);
         if self.raw {
             body(&entry, &mut out)?;
         } else {
-            let mut object = object(&entry);
+            let mut object = to_json(&entry);
             let fields = entry.fields.iter().map(|(n, v)| pair(n, v));
             object["fields"] = fields.collect();
             out.object(&object)?;
             out.line(&entry)?;
         }
         out.flush()?;
-        Ok(End::well(!matches!(
+        Ok(Exit::success_if(!matches!(
             entry.payload(),
-            Some(PayloadState::Gone(_))
+            Some(PayloadState::Missing(_))
         )))
     }
 }
 
 /// Writes the raw body, or reports on stderr why it is unavailable.
-pub(crate) fn body(entry: &StoredEntry, out: &mut Out) -> Result<()> {
+pub(crate) fn body(entry: &StoredEntry, out: &mut Output) -> Result<()> {
     match (entry.body(), entry.payload()) {
-        (None, Some(payload)) => say(format_args!(
+        (None, Some(payload)) => print_err(format_args!(
             "body unavailable: {payload} (topic={} partition={} id={})",
             entry.topic, entry.partition, entry.id
         )),
@@ -86,19 +86,19 @@ pub(crate) fn body(entry: &StoredEntry, out: &mut Out) -> Result<()> {
 /// Returns the JSON name of a payload state.
 pub(crate) fn payload(state: Option<PayloadState>) -> Option<&'static str> {
     Some(match state? {
-        PayloadState::Here => "fetched",
-        PayloadState::Gone(_) => "missing",
+        PayloadState::Fetched => "fetched",
+        PayloadState::Missing(_) => "missing",
         _ => "not_fetched",
     })
 }
 
-pub(crate) fn object(entry: &StoredEntry) -> Value {
+pub(crate) fn to_json(entry: &StoredEntry) -> Value {
     let mut object = json!({
         "topic": entry.topic,
         "partition": entry.partition,
         "id": entry.id.to_string(),
-        "at": date(entry.id.timestamp()),
-        "external": entry.is_apart(),
+        "at": format_time(entry.id.timestamp()),
+        "external": entry.has_external_payload(),
         "payload": payload(entry.payload()),
     });
     for (name, value) in [
@@ -127,15 +127,15 @@ fn pair(name: &[u8], value: &[u8]) -> Value {
 
 /// Formats an entry as one line of text.
 pub(crate) fn line(entry: &StoredEntry) -> String {
-    let text = |bytes: Option<&[u8]>| bytes.map_or("-".into(), shown);
+    let text = |bytes: Option<&[u8]>| bytes.map_or("-".into(), escape);
     let body = match (entry.body(), entry.payload()) {
-        (Some(body), _) => shown(body),
+        (Some(body), _) => escape(body),
         (None, Some(payload)) => format!("({payload})"),
         (None, None) => "(none)".into(),
     };
     format!(
         "{} p{} {} {} {} {body}",
-        date(entry.id.timestamp()),
+        format_time(entry.id.timestamp()),
         entry.partition,
         entry.id,
         text(entry.message_type()),

@@ -9,9 +9,9 @@ use crate::end::Result;
 /// Returns the partition count, or `None` if the topic does not exist.
 pub(crate) fn partitions(streams: &Streams, topic: &str, timeout: Duration) -> Result<Option<u32>> {
     let key = format!("{}m:{{{topic}}}", prefix(streams));
-    let ask = Command::new("HGET").key(key).arg("partitions");
-    let answer = streams.admin().session()?.call(&ask, timeout)?;
-    let n = answer.int().and_then(|n| u32::try_from(n).ok());
+    let command = Command::new("HGET").key(key).arg("partitions");
+    let reply = streams.admin().session()?.call(&command, timeout)?;
+    let n = reply.int().and_then(|n| u32::try_from(n).ok());
     Ok(n.filter(|n| *n > 0))
 }
 

@@ -35,8 +35,8 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand, error::ErrorKind};
 
-use end::{EXIT_STATUS, End, Failure, Result};
-use open::Global;
+use end::{CliError, EXIT_STATUS, Exit, Result};
+use open::GlobalArgs;
 
 /// Inspect and manage streamlane topics and consumers
 ///
@@ -51,7 +51,7 @@ use open::Global;
           after_long_help = EXIT_STATUS)]
 pub(crate) struct Cli {
     #[command(flatten)]
-    global: Global,
+    global: GlobalArgs,
     #[command(subcommand)]
     command: Command,
 }
@@ -84,7 +84,7 @@ fn main() -> ExitCode {
             let _ = e.print();
             return match e.kind() {
                 ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => ExitCode::SUCCESS,
-                _ => Failure::usage("").code(),
+                _ => CliError::usage("").code(),
             };
         }
     };
@@ -93,17 +93,17 @@ fn main() -> ExitCode {
     match run(command, global) {
         Ok(end) => end.code(),
         Err(e) => {
-            if !matches!(e, Failure::NobodyReads) {
-                stderr::say(format_args!("streamlane: {e}"));
+            if !matches!(e, CliError::BrokenPipe) {
+                stderr::print_err(format_args!("streamlane: {e}"));
             }
             e.code()
         }
     }
 }
 
-fn run(command: &Command, global: &Global) -> Result {
+fn run(command: &Command, global: &GlobalArgs) -> Result {
     match command {
-        Command::Demo(demo) => demo.run().map(End::well).map_err(Failure::Failed),
+        Command::Demo(demo) => demo.run().map(Exit::success_if).map_err(CliError::Failed),
         Command::Doctor(doctor) => doctor.run(global),
         Command::Bench(bench) => bench.run(global),
         Command::Status(status) => status.run(global),

@@ -5,16 +5,16 @@ use std::{path::PathBuf, time::Duration};
 use streamlane::{Admin, Settings, Streams};
 
 use crate::{
-    end::{Failure, Result},
-    place::duration,
+    end::{CliError, Result},
+    place::parse_duration,
 };
 
 /// Caps the connect timeout regardless of `--timeout`.
-const CONNECT: Duration = Duration::from_secs(5);
+const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Global options")]
-pub(crate) struct Global {
+pub(crate) struct GlobalArgs {
     /// Redis URL; overrides STREAMS__CONNECTIONSTRING and --settings
     ///
     /// For example redis://:password@host:6379/0, unix:///path or host:port,password=...
@@ -38,7 +38,7 @@ pub(crate) struct Global {
     pub(crate) yes: bool,
 
     /// Timeout for server requests, such as 500ms, 10s or 2m
-    #[arg(long, global = true, value_name = "DURATION", default_value = "30s", value_parser = duration)]
+    #[arg(long, global = true, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
     pub(crate) timeout: Duration,
 
     /// Also print library warnings
@@ -46,13 +46,16 @@ pub(crate) struct Global {
     pub(crate) verbose: bool,
 }
 
-impl Global {
+impl GlobalArgs {
     /// Loads the settings. Flags override the environment, which overrides the file.
     pub(crate) fn settings(&self) -> Result<Settings> {
-        let wrong = |e: streamlane::Error| Failure::usage(e.to_string());
+        let usage_error = |e: streamlane::Error| CliError::usage(e.to_string());
         let file = self.settings.as_ref().map(Settings::from_json_file);
-        let file = file.transpose().map_err(wrong)?;
-        let mut settings = file.unwrap_or_default().overlay_env().map_err(wrong)?;
+        let file = file.transpose().map_err(usage_error)?;
+        let mut settings = file
+            .unwrap_or_default()
+            .overlay_env()
+            .map_err(usage_error)?;
         if let Some(url) = &self.url {
             settings = settings.connection_string(url.as_str());
         }
@@ -60,15 +63,15 @@ impl Global {
             settings = settings.key_prefix(prefix);
         }
         if settings.connection_string.is_none() {
-            return Err(Failure::usage(
+            return Err(CliError::usage(
                 "no server specified; pass --url redis://host:6379 or --settings FILE, or \
                  set STREAMS__CONNECTIONSTRING",
             ));
         }
-        settings.check().map_err(wrong)?;
+        settings.check().map_err(usage_error)?;
         // Fail immediately if the server is not ready, instead of waiting as a service would.
         Ok(settings
-            .connect_timeout(self.timeout.min(CONNECT))
+            .connect_timeout(self.timeout.min(MAX_CONNECT_TIMEOUT))
             .publish_timeout(self.timeout)
             .start_timeout(Duration::from_millis(1)))
     }

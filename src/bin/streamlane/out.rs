@@ -7,27 +7,27 @@ use std::{
 
 use serde::Serialize;
 
-use crate::{end::Result, open::Global};
+use crate::{end::Result, open::GlobalArgs};
 
 /// Buffered stdout in text or JSON mode.
-pub(crate) struct Out {
+pub(crate) struct Output {
     to: BufWriter<io::Stdout>,
     json: bool,
-    each_at_once: bool,
+    auto_flush: bool,
 }
 
-impl Out {
-    pub(crate) fn of(global: &Global) -> Self {
+impl Output {
+    pub(crate) fn new(global: &GlobalArgs) -> Self {
         Self {
             to: BufWriter::new(io::stdout()),
             json: global.json,
-            each_at_once: io::stdout().is_terminal(),
+            auto_flush: io::stdout().is_terminal(),
         }
     }
 
     /// Flushes after every write.
-    pub(crate) fn at_once(mut self) -> Self {
-        self.each_at_once = true;
+    pub(crate) fn unbuffered(mut self) -> Self {
+        self.auto_flush = true;
         self
     }
 
@@ -39,7 +39,7 @@ impl Out {
     pub(crate) fn line(&mut self, text: impl Display) -> Result<()> {
         if !self.json {
             writeln!(self.to, "{text}")?;
-            self.written()?;
+            self.maybe_flush()?;
         }
         Ok(())
     }
@@ -49,7 +49,7 @@ impl Out {
         if self.json {
             serde_json::to_writer(&mut self.to, object)?;
             self.to.write_all(b"\n")?;
-            self.written()?;
+            self.maybe_flush()?;
         }
         Ok(())
     }
@@ -69,15 +69,15 @@ impl Out {
 
     pub(crate) fn raw(&mut self, bytes: &[u8]) -> Result<()> {
         self.to.write_all(bytes)?;
-        self.written()
+        self.maybe_flush()
     }
 
     pub(crate) fn flush(&mut self) -> Result<()> {
         Ok(self.to.flush()?)
     }
 
-    fn written(&mut self) -> Result<()> {
-        if self.each_at_once {
+    fn maybe_flush(&mut self) -> Result<()> {
+        if self.auto_flush {
             self.to.flush()?;
         }
         Ok(())
@@ -146,7 +146,7 @@ impl Display for Table {
 }
 
 /// Escapes control characters so that untrusted text is safe to print to a terminal.
-pub(crate) fn shown(bytes: &[u8]) -> String {
+pub(crate) fn escape(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     for c in String::from_utf8_lossy(bytes).chars() {
         if c.is_control() {
@@ -158,18 +158,18 @@ pub(crate) fn shown(bytes: &[u8]) -> String {
     out
 }
 
-/// Like [`shown`], but preserves line breaks.
-pub(crate) fn shown_lines(text: &str) -> String {
-    let lines = text.lines().map(|line| shown(line.as_bytes()));
+/// Like [`escape`], but preserves line breaks.
+pub(crate) fn escape_lines(text: &str) -> String {
+    let lines = text.lines().map(|line| escape(line.as_bytes()));
     lines.collect::<Vec<_>>().join("\n")
 }
 
 /// Truncates text to a number of characters, ending it with an ellipsis.
-pub(crate) fn cut(text: &str, most: usize) -> String {
-    if text.chars().count() <= most {
+pub(crate) fn truncate(text: &str, max_chars: usize) -> String {
+    if text.chars().count() <= max_chars {
         return text.to_owned();
     }
-    let kept = text.chars().take(most.saturating_sub(1));
+    let kept = text.chars().take(max_chars.saturating_sub(1));
     kept.chain(['…']).collect()
 }
 
@@ -190,12 +190,12 @@ mod tests {
     #[test]
     fn control_characters_are_escaped() {
         assert_eq!(
-            shown(b"a\x1b[2J\n\xff\xc2\x9b"),
+            escape(b"a\x1b[2J\n\xff\xc2\x9b"),
             "a\\u{1b}[2J\\n\u{fffd}\\u{9b}"
         );
-        assert_eq!(shown("grün {}".as_bytes()), "grün {}");
+        assert_eq!(escape("grün {}".as_bytes()), "grün {}");
         assert_eq!(
-            (cut("abc", 3), cut("abcd", 3)),
+            (truncate("abc", 3), truncate("abcd", 3)),
             ("abc".into(), "ab…".into())
         );
     }

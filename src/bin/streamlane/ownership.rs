@@ -4,9 +4,9 @@ use serde::Serialize;
 use streamlane::Member;
 
 use crate::{
-    end::{End, Failure, Result},
-    open::Global,
-    out::{Out, Table, shown},
+    end::{CliError, Exit, Result},
+    open::GlobalArgs,
+    out::{Output, Table, escape},
 };
 
 /// Show which instance owns each partition of a consumer
@@ -30,7 +30,7 @@ pub(crate) struct Ownership {
 }
 
 #[derive(Serialize)]
-struct Shown {
+struct OwnershipJson {
     topic: String,
     consumer: String,
     fully_assigned: bool,
@@ -63,15 +63,15 @@ impl From<&Member> for Instance {
 }
 
 impl Ownership {
-    pub(crate) fn run(&self, global: &Global) -> Result {
+    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
         let map = global.admin()?.ownership(&self.topic, &self.consumer)?;
         let owned = map.owners.iter().flatten().count();
         let orphaned = map.orphaned();
-        let well = judge(owned, map.owners.len(), map.members.len()) && orphaned.is_empty();
-        let shown = Shown {
+        let healthy = is_healthy(owned, map.owners.len(), map.members.len()) && orphaned.is_empty();
+        let report = OwnershipJson {
             topic: self.topic.clone(),
             consumer: self.consumer.clone(),
-            fully_assigned: map.is_whole() && owned > 0,
+            fully_assigned: map.is_fully_assigned() && owned > 0,
             partitions: (map.owners.iter().enumerate())
                 .map(|(partition, owner)| Partition {
                     partition,
@@ -80,22 +80,22 @@ impl Ownership {
                 .collect(),
             members: map.members.iter().map(Instance::from).collect(),
         };
-        let mut out = Out::of(global);
-        out.object(&shown)?;
+        let mut out = Output::new(global);
+        out.object(&report)?;
         if !out.is_json() {
             if map.owners.is_empty() {
-                return Err(Failure::no_topic(&self.topic));
+                return Err(CliError::no_topic(&self.topic));
             }
-            let people: Vec<_> = shown.partitions.iter().map(row).collect();
+            let rows: Vec<_> = report.partitions.iter().map(row).collect();
             out.raw(
-                Table::rows(&[">partition", "owner", "instance", "epoch"], people)
+                Table::rows(&[">partition", "owner", "instance", "epoch"], rows)
                     .to_string()
                     .as_bytes(),
             )?;
             let names: Vec<_> = map
                 .members
                 .iter()
-                .map(|m| crate::out::shown(m.to_string().as_bytes()))
+                .map(|m| crate::out::escape(m.to_string().as_bytes()))
                 .collect();
             let colon = if names.is_empty() { "" } else { ": " };
             out.line(format_args!(
@@ -110,20 +110,20 @@ impl Ownership {
             }
         }
         out.flush()?;
-        Ok(End::well(well))
+        Ok(Exit::success_if(healthy))
     }
 }
 
-fn judge(owned: usize, partitions: usize, members: usize) -> bool {
-    let whole = owned == partitions || owned == 0;
-    whole && partitions > 0 && owned + members > 0
+fn is_healthy(owned: usize, partitions: usize, members: usize) -> bool {
+    let all_or_none = owned == partitions || owned == 0;
+    all_or_none && partitions > 0 && owned + members > 0
 }
 
 fn row(p: &Partition) -> Vec<String> {
     let of = |f: fn(&Instance) -> &String| {
         p.owner
             .as_ref()
-            .map_or(String::new(), |o| shown(f(o).as_bytes()))
+            .map_or(String::new(), |o| escape(f(o).as_bytes()))
     };
     let pod = match &p.owner {
         None => "unassigned".into(),
@@ -139,11 +139,11 @@ fn row(p: &Partition) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::judge;
+    use super::is_healthy;
 
     #[test]
     fn partial_assignment_or_no_instances_is_unhealthy() {
-        for (owned, partitions, members, well) in [
+        for (owned, partitions, members, healthy) in [
             (4, 4, 2, true),
             (4, 4, 0, true), // other clients hold leases without heartbeats
             (3, 4, 2, false),
@@ -152,8 +152,8 @@ mod tests {
             (0, 0, 0, false),
         ] {
             assert_eq!(
-                judge(owned, partitions, members),
-                well,
+                is_healthy(owned, partitions, members),
+                healthy,
                 "{owned} {partitions} {members}"
             );
         }

@@ -6,13 +6,13 @@ use serde_json::json;
 use streamlane::{PartitionStatus, PendingMessage, PendingOrder, PendingPage};
 
 use crate::{
-    end::{End, Result},
-    open::Global,
-    out::{Out, Table, shown},
-    place::{duration, span},
+    end::{Exit, Result},
+    open::GlobalArgs,
+    out::{Output, Table, escape},
+    place::{format_duration, parse_duration},
 };
 
-const PAGE: usize = 1000;
+const PAGE_LEN: usize = 1000;
 
 /// List the delivered but unacknowledged messages of a consumer group
 ///
@@ -43,7 +43,7 @@ pub(crate) struct Pending {
     member: Option<String>,
 
     /// Minimum idle time, such as 5m
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     min_idle: Option<Duration>,
 
     /// Maximum number of messages to list
@@ -52,11 +52,11 @@ pub(crate) struct Pending {
 
     /// Sort order
     #[arg(long, value_enum, value_name = "ORDER", default_value = "id")]
-    by: By,
+    by: SortBy,
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum By {
+enum SortBy {
     /// Oldest first
     Id,
     /// Longest idle time first
@@ -66,14 +66,14 @@ enum By {
 }
 
 impl Pending {
-    pub(crate) fn run(&self, global: &Global) -> Result {
+    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
         let admin = global.admin()?;
         let Some(group) = admin.group(&self.topic, &self.consumer)? else {
-            crate::stderr::say(format_args!(
+            crate::stderr::print_err(format_args!(
                 "topic {} has no consumer group {}",
                 self.topic, self.consumer
             ));
-            return Ok(End::Wrong);
+            return Ok(Exit::CheckFailed);
         };
         let mut pending = admin
             .pending(&self.topic, &self.consumer)
@@ -90,25 +90,25 @@ impl Pending {
         let mut found: Option<PendingPage> = None;
         let mut from = None;
         loop {
-            let had = found.as_ref().map_or(0, |f| f.messages.len());
-            let page = pending.page(from, (self.limit - had).clamp(1, PAGE))?;
+            let fetched = found.as_ref().map_or(0, |f| f.messages.len());
+            let page = pending.page(from, (self.limit - fetched).clamp(1, PAGE_LEN))?;
             from = page.next;
             match &mut found {
                 Some(found) => found.messages.extend(page.messages),
                 None => found = Some(page),
             }
-            let had = found.as_ref().map_or(0, |f| f.messages.len());
-            if from.is_none() || had >= self.limit {
+            let fetched = found.as_ref().map_or(0, |f| f.messages.len());
+            if from.is_none() || fetched >= self.limit {
                 break;
             }
         }
         let mut page = found.unwrap_or_else(|| unreachable!("the loop reads at least one page"));
         page.sort_by(match self.by {
-            By::Id => PendingOrder::Id,
-            By::Idle => PendingOrder::Idle,
-            By::Deliveries => PendingOrder::Deliveries,
+            SortBy::Id => PendingOrder::Id,
+            SortBy::Idle => PendingOrder::Idle,
+            SortBy::Deliveries => PendingOrder::Deliveries,
         });
-        let mut out = Out::of(global);
+        let mut out = Output::new(global);
         for m in &page.messages {
             out.object(&json!({
                 "partition": if m.partition == PartitionStatus::RETRIES { json!("retry") } else { json!(m.partition) },
@@ -128,14 +128,14 @@ impl Pending {
             if from.is_some() {
                 out.line("output truncated; raise --limit to see more")?;
             }
-            let waiting = group.waiting;
+            let scheduled = group.scheduled_retries;
             out.line(format_args!(
-                "{} pending, {waiting} scheduled retries",
+                "{} pending, {scheduled} scheduled retries",
                 group.pending()
             ))?;
         }
         out.flush()?;
-        Ok(End::Done)
+        Ok(Exit::Success)
     }
 }
 
@@ -147,8 +147,8 @@ fn row(m: &PendingMessage) -> Vec<String> {
     vec![
         partition,
         m.id.to_string(),
-        shown(m.member.as_bytes()),
-        span(m.idle),
+        escape(m.member.as_bytes()),
+        format_duration(m.idle),
         m.deliveries.to_string(),
     ]
 }

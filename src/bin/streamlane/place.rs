@@ -11,7 +11,7 @@ use streamlane::{ResetTo, StreamId};
 
 /// The value of `--from` or `--to`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Place {
+pub(crate) enum PositionArg {
     Start,
     End,
     /// Strictly after this ID.
@@ -20,7 +20,7 @@ pub(crate) enum Place {
     At(SystemTime),
 }
 
-impl FromStr for Place {
+impl FromStr for PositionArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -32,7 +32,7 @@ impl FromStr for Place {
         if let Ok(id) = text.parse() {
             return Ok(Self::After(id));
         }
-        moment(text).map(Self::At).map_err(|_| {
+        parse_time(text).map(Self::At).map_err(|_| {
             "expected start, end, an ID (1726000000000-0), an RFC 3339 timestamp \
              (2026-01-31T08:00:00Z) or an age (90m)"
                 .into()
@@ -40,20 +40,20 @@ impl FromStr for Place {
     }
 }
 
-impl From<Place> for ResetTo {
-    fn from(place: Place) -> Self {
-        match place {
-            Place::Start => Self::Start,
-            Place::End => Self::End,
-            Place::After(id) => Self::Id(id),
-            Place::At(moment) => Self::Date(moment),
+impl From<PositionArg> for ResetTo {
+    fn from(position: PositionArg) -> Self {
+        match position {
+            PositionArg::Start => Self::Start,
+            PositionArg::End => Self::End,
+            PositionArg::After(id) => Self::Id(id),
+            PositionArg::At(time) => Self::Date(time),
         }
     }
 }
 
 /// Parses an RFC 3339 timestamp or an age such as `90m`.
-pub(crate) fn moment(text: &str) -> Result<SystemTime, String> {
-    if let Ok(ago) = duration(text) {
+pub(crate) fn parse_time(text: &str) -> Result<SystemTime, String> {
+    if let Ok(ago) = parse_duration(text) {
         return now()
             .checked_sub(ago)
             .ok_or_else(|| "time is out of range".into());
@@ -67,24 +67,26 @@ pub(crate) fn now() -> SystemTime {
     SystemTime::try_from(Timestamp::now()).unwrap_or(SystemTime::UNIX_EPOCH)
 }
 
-pub(crate) fn wait(time: Duration) {
+pub(crate) fn sleep(time: Duration) {
     let (_open, never) = bounded::<()>(0);
     let _ = never.recv_timeout(time);
 }
 
 /// Parses an integer with a unit: 500ms, 10s, 5m, 2h, 7d.
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let odd = || "expected an integer with a unit, such as 500ms, 10s, 5m, 2h or 7d".to_owned();
-    let unit = text.find(|c: char| !c.is_ascii_digit()).ok_or_else(odd)?;
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
+    let invalid = || "expected an integer with a unit, such as 500ms, 10s, 5m, 2h or 7d".to_owned();
+    let unit = text
+        .find(|c: char| !c.is_ascii_digit())
+        .ok_or_else(invalid)?;
     let (number, unit) = text.split_at(unit);
-    let number: u64 = number.parse().map_err(|_| odd())?;
+    let number: u64 = number.parse().map_err(|_| invalid())?;
     let ms = match unit {
         "ms" => 1,
         "s" => 1000,
         "m" => 60_000,
         "h" => 3_600_000,
         "d" => 86_400_000,
-        _ => return Err(odd()),
+        _ => return Err(invalid()),
     };
     let ms = number.checked_mul(ms).filter(|ms| *ms <= 366 * 86_400_000);
     let ms = ms.ok_or("duration must be at most 366 days")?;
@@ -95,13 +97,13 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
 }
 
 /// Formats a time as RFC 3339 with milliseconds.
-pub(crate) fn date(moment: SystemTime) -> String {
-    let moment = Timestamp::try_from(moment).unwrap_or(Timestamp::UNIX_EPOCH);
-    format!("{moment:.3}")
+pub(crate) fn format_time(time: SystemTime) -> String {
+    let time = Timestamp::try_from(time).unwrap_or(Timestamp::UNIX_EPOCH);
+    format!("{time:.3}")
 }
 
 /// Formats a duration using its two largest units.
-pub(crate) fn span(d: Duration) -> String {
+pub(crate) fn format_duration(d: Duration) -> String {
     let s = d.as_secs();
     match s {
         0 => format!("{} ms", d.as_millis()),
@@ -121,20 +123,20 @@ mod tests {
     #[test]
     fn parses_position_arguments() {
         let date = UNIX_EPOCH + Duration::from_hours(491_624);
-        for (text, place) in [
-            ("start", Place::Start),
-            ("end", Place::End),
-            ("0-0", Place::After(StreamId::MIN)),
+        for (text, position) in [
+            ("start", PositionArg::Start),
+            ("end", PositionArg::End),
+            ("0-0", PositionArg::After(StreamId::MIN)),
             (
                 "1726000000000-42",
-                Place::After(StreamId::new(1_726_000_000_000, 42)),
+                PositionArg::After(StreamId::new(1_726_000_000_000, 42)),
             ),
-            ("2026-01-31T08:00:00Z", Place::At(date)),
-            ("2026-01-31T10:00:00+02:00", Place::At(date)),
+            ("2026-01-31T08:00:00Z", PositionArg::At(date)),
+            ("2026-01-31T10:00:00+02:00", PositionArg::At(date)),
         ] {
-            assert_eq!(text.parse(), Ok(place), "{text}");
+            assert_eq!(text.parse(), Ok(position), "{text}");
         }
-        let Ok(Place::At(then)) = "2h".parse() else {
+        let Ok(PositionArg::At(then)) = "2h".parse() else {
             panic!("expected a timestamp")
         };
         let ago = now().duration_since(then).unwrap();
@@ -148,7 +150,7 @@ mod tests {
             "2026-01-31T08:00:00",
             "-5m",
         ] {
-            let e = text.parse::<Place>().unwrap_err();
+            let e = text.parse::<PositionArg>().unwrap_err();
             assert!(e.contains("2026-01-31T08:00:00Z"), "{text}: {e}");
         }
     }
@@ -162,7 +164,11 @@ mod tests {
             ("2h", 7_200_000),
             ("7d", 604_800_000),
         ] {
-            assert_eq!(duration(text), Ok(Duration::from_millis(ms)), "{text}");
+            assert_eq!(
+                parse_duration(text),
+                Ok(Duration::from_millis(ms)),
+                "{text}"
+            );
         }
         for text in [
             "",
@@ -176,7 +182,7 @@ mod tests {
             "99999999999999999999s",
             "-1s",
         ] {
-            assert!(duration(text).is_err(), "{text}");
+            assert!(parse_duration(text).is_err(), "{text}");
         }
     }
 
@@ -190,10 +196,10 @@ mod tests {
             (3_660_000, "1 h 01 m"),
             (90_000_000, "1 d 01 h"),
         ] {
-            assert_eq!(span(Duration::from_millis(ms)), text);
+            assert_eq!(format_duration(Duration::from_millis(ms)), text);
         }
         assert_eq!(
-            date(UNIX_EPOCH + Duration::from_millis(1_500)),
+            format_time(UNIX_EPOCH + Duration::from_millis(1_500)),
             "1970-01-01T00:00:01.500Z"
         );
     }

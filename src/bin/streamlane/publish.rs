@@ -7,20 +7,20 @@ use std::{
 };
 
 use serde::Serialize;
-use streamlane::{Outgoing, Publisher};
+use streamlane::{Publisher, Record};
 
 use crate::{
-    demo::grouped,
-    end::{End, Failure, Result},
+    demo::with_commas,
+    end::{CliError, Exit, Result},
     known,
-    open::Global,
-    out::{Out, shown},
-    place::{date, duration},
+    open::GlobalArgs,
+    out::{Output, escape},
+    place::{format_time, parse_duration},
     stderr::with_progress,
 };
 
 /// Lines published per round trip.
-const AT_ONCE: usize = 512;
+const BATCH_LINES: usize = 512;
 
 /// Publish one message, or one per line of standard input
 ///
@@ -53,7 +53,7 @@ pub(crate) struct Publish {
     key: Option<String>,
 
     /// Add a header (repeatable)
-    #[arg(long = "header", value_name = "NAME=VALUE", value_parser = pair)]
+    #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse_header)]
     headers: Vec<(String, String)>,
 
     /// Correlation ID that links related messages
@@ -73,7 +73,7 @@ pub(crate) struct Publish {
     keyed: bool,
 
     /// Delay delivery by this duration, such as 10m
-    #[arg(long, value_name = "DURATION", value_parser = duration, conflicts_with_all = ["lines", "keyed"])]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with_all = ["lines", "keyed"])]
     delay: Option<Duration>,
 
     /// Create the topic if it does not exist
@@ -82,38 +82,38 @@ pub(crate) struct Publish {
 }
 
 #[derive(Serialize)]
-struct Stored {
+struct PublishedJson {
     id: String,
 }
 
 #[derive(Serialize)]
-struct Waits {
+struct ScheduledJson {
     delayed: String,
     due: String,
 }
 
 impl Publish {
-    pub(crate) fn run(&self, global: &Global) -> Result {
+    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
         let streams = global.open()?;
         if !self.create && known::partitions(&streams, &self.topic, global.timeout)?.is_none() {
-            let what = Failure::no_topic(&self.topic);
-            return Err(Failure::NotThere(format!(
-                "{what}; pass --create to create it"
+            let error = CliError::no_topic(&self.topic);
+            return Err(CliError::NotFound(format!(
+                "{error}; pass --create to create it"
             )));
         }
         let publisher = streams.publisher(&self.topic)?;
-        let mut out = Out::of(global);
+        let mut out = Output::new(global);
         let end = if self.lines || self.keyed {
-            self.each_line(&publisher, &mut out)?
+            self.publish_lines(&publisher, &mut out)?
         } else {
-            self.one(&publisher, &mut out)?;
-            End::Done
+            self.publish_one(&publisher, &mut out)?;
+            Exit::Success
         };
         out.flush()?;
         Ok(end)
     }
 
-    fn one(&self, publisher: &Publisher, out: &mut Out) -> Result<()> {
+    fn publish_one(&self, publisher: &Publisher, out: &mut Output) -> Result<()> {
         let mut body = Vec::new();
         if let Some(text) = &self.body {
             body.extend_from_slice(text.as_bytes());
@@ -125,33 +125,33 @@ impl Publish {
             let mut published = publisher.publish_batch(&[message]);
             let id = published
                 .pop()
-                .ok_or_else(|| Failure::failed("no reply"))??;
-            return out.show(&Stored { id: id.to_string() }, |s| s.id.clone());
+                .ok_or_else(|| CliError::failed("no reply"))??;
+            return out.show(&PublishedJson { id: id.to_string() }, |s| s.id.clone());
         };
-        let mut draft = publisher.message(&*self.message_type, &body);
+        let mut builder = publisher.message(&*self.message_type, &body);
         if let Some(key) = &self.key {
-            draft = draft.key(key);
+            builder = builder.key(key);
         }
         for (name, value) in &self.headers {
-            draft = draft.header(name, value);
+            builder = builder.header(name, value);
         }
         if let Some(id) = &self.correlation_id {
-            draft = draft.correlation_id(id);
+            builder = builder.correlation_id(id);
         }
         if let Some(partition) = self.partition {
-            draft = draft.partition(partition);
+            builder = builder.partition(partition);
         }
-        let delayed = draft.deliver_after(delay).publish()?;
+        let delayed = builder.deliver_after(delay).publish()?;
         let due: SystemTime = delayed.due();
-        let waits = Waits {
+        let scheduled = ScheduledJson {
             delayed: delayed.to_string(),
-            due: date(due),
+            due: format_time(due),
         };
-        out.show(&waits, |w| format!("{}  due {}", w.delayed, w.due))
+        out.show(&scheduled, |w| format!("{}  due {}", w.delayed, w.due))
     }
 
-    fn message<'a>(&'a self, body: &'a [u8], key: &'a [u8]) -> Outgoing<'a> {
-        let mut message = Outgoing::new(&*self.message_type, body);
+    fn message<'a>(&'a self, body: &'a [u8], key: &'a [u8]) -> Record<'a> {
+        let mut message = Record::new(&*self.message_type, body);
         if !key.is_empty() {
             message = message.key(key);
         }
@@ -167,24 +167,24 @@ impl Publish {
         }
     }
 
-    fn each_line(&self, publisher: &Publisher, out: &mut Out) -> Result {
+    fn publish_lines(&self, publisher: &Publisher, out: &mut Output) -> Result {
         let (published, mut line) = (AtomicU64::new(0), 0);
         let mut input = io::stdin().lock();
-        let progress = || format!("published {}", grouped(published.load(Relaxed)));
+        let progress = || format!("published {}", with_commas(published.load(Relaxed)));
         with_progress(progress, || -> Result {
             loop {
                 let lines = chunk(&mut input)?;
                 if lines.is_empty() {
-                    return Ok(End::Done);
+                    return Ok(Exit::Success);
                 }
                 let messages = (line + 1..)
                     .zip(&lines)
-                    .map(|(n, text)| self.of_line(n, text));
+                    .map(|(n, text)| self.parse_line(n, text));
                 let messages = messages.collect::<Result<Vec<_>>>()?;
                 for result in publisher.publish_batch(&messages) {
                     line += 1;
                     let id = result.map_err(|e| {
-                        Failure::failed(format!(
+                        CliError::failed(format!(
                             "line {line}: {e}; {} earlier lines were published, and lines up \
                              to {} may also have been published",
                             published.load(Relaxed),
@@ -192,20 +192,20 @@ impl Publish {
                         ))
                     })?;
                     published.fetch_add(1, Relaxed);
-                    out.show(&Stored { id: id.to_string() }, |s| s.id.clone())?;
+                    out.show(&PublishedJson { id: id.to_string() }, |s| s.id.clone())?;
                 }
             }
         })?
     }
 
-    fn of_line<'a>(&'a self, n: u64, line: &'a [u8]) -> Result<Outgoing<'a>> {
+    fn parse_line<'a>(&'a self, n: u64, line: &'a [u8]) -> Result<Record<'a>> {
         if !self.keyed {
             let key = self.key.as_deref().unwrap_or_default();
             return Ok(self.message(line, key.as_bytes()));
         }
         let Some(tab) = line.iter().position(|b| *b == b'\t') else {
-            let text = crate::out::cut(&shown(line), 40);
-            return Err(Failure::usage(format!(
+            let text = crate::out::truncate(&escape(line), 40);
+            return Err(CliError::usage(format!(
                 "line {n} has no tab after its key: {text}"
             )));
         };
@@ -216,7 +216,7 @@ impl Publish {
 /// Reads the next batch of lines without their line endings. Empty at end of input.
 fn chunk(input: &mut impl BufRead) -> io::Result<Vec<Vec<u8>>> {
     let mut lines = Vec::new();
-    while lines.len() < AT_ONCE {
+    while lines.len() < BATCH_LINES {
         let mut line = Vec::new();
         if input.read_until(b'\n', &mut line)? == 0 {
             break;
@@ -232,7 +232,7 @@ fn chunk(input: &mut impl BufRead) -> io::Result<Vec<Vec<u8>>> {
 }
 
 /// Parses `NAME=VALUE`.
-pub(crate) fn pair(text: &str) -> std::result::Result<(String, String), String> {
+pub(crate) fn parse_header(text: &str) -> std::result::Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     Ok((name.into(), value.into()))
 }
@@ -247,11 +247,11 @@ mod tests {
         let lines = chunk(&mut input).unwrap();
         assert_eq!(lines, [&b"a"[..], b"", b" b ", b"last"]);
         assert!(chunk(&mut input).unwrap().is_empty());
-        let many = "x\n".repeat(AT_ONCE + 1);
+        let many = "x\n".repeat(BATCH_LINES + 1);
         let mut input = many.as_bytes();
-        assert_eq!(chunk(&mut input).unwrap().len(), AT_ONCE);
+        assert_eq!(chunk(&mut input).unwrap().len(), BATCH_LINES);
         assert_eq!(chunk(&mut input).unwrap().len(), 1);
-        assert_eq!(pair("a=b=c"), Ok(("a".into(), "b=c".into())));
-        assert!(pair("a").is_err());
+        assert_eq!(parse_header("a=b=c"), Ok(("a".into(), "b=c".into())));
+        assert!(parse_header("a").is_err());
     }
 }

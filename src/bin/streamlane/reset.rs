@@ -1,15 +1,15 @@
 //! `streamlane reset`: resets the positions of a consumer.
 
 use serde::Serialize;
-use streamlane::{Admin, PartitionPreview, Pending, ResetDirection, ResetPreview, StartFrom};
+use streamlane::{Admin, PartitionPreview, PendingPolicy, ResetDirection, ResetPreview, StartFrom};
 
 use crate::{
     ask,
-    end::{End, Failure, Result},
+    end::{CliError, Exit, Result},
     job::Job,
-    open::Global,
-    out::{Out, shown},
-    place::Place,
+    open::GlobalArgs,
+    out::{Output, escape},
+    place::PositionArg,
     stderr::with_progress,
 };
 
@@ -38,7 +38,7 @@ pub(crate) struct Reset {
 
     /// Target: start, end, an ID, a timestamp or an age
     #[arg(long, value_name = "POSITION")]
-    to: Place,
+    to: PositionArg,
 
     /// Reset only this partition
     #[arg(long, value_name = "N")]
@@ -58,15 +58,15 @@ pub(crate) struct Reset {
 
     /// How to treat the unacknowledged messages of a consumer group
     #[arg(long, value_enum, value_name = "POLICY")]
-    pending: Option<InHand>,
+    pending: Option<PendingArg>,
 
     /// Position that the preview assumes if none is stored
     #[arg(long, value_enum, value_name = "START", default_value = "beginning")]
-    when_missing: Missing,
+    when_missing: WhenMissing,
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum InHand {
+enum PendingArg {
     /// Keep them pending, so that they are still processed
     Keep,
     /// Acknowledge them without processing
@@ -74,13 +74,13 @@ enum InHand {
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum Missing {
+enum WhenMissing {
     Beginning,
     Now,
 }
 
 #[derive(Serialize)]
-struct Line {
+struct ResetJson {
     partition: u32,
     current: Option<String>,
     assumed: Option<String>,
@@ -97,7 +97,7 @@ struct Line {
     applied: bool,
 }
 
-impl Line {
+impl ResetJson {
     fn of(p: &PartitionPreview, applied: bool) -> Self {
         let text = |id: Option<streamlane::StreamId>| id.map(|id| id.to_string());
         Self {
@@ -124,23 +124,23 @@ impl Line {
 }
 
 impl Reset {
-    pub(crate) fn run(&self, global: &Global) -> Result {
+    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
         let job = Job::new()?;
-        let reset = self.describe(&job.watch(&global.admin()?), global);
+        let reset = self.build(&job.watch(&global.admin()?), global);
         let preview = with_progress(|| "counting".to_owned(), || reset.preview())??;
-        let mut out = Out::of(global);
-        out.line(crate::out::shown_lines(&preview.to_string()))?;
+        let mut out = Output::new(global);
+        out.line(crate::out::escape_lines(&preview.to_string()))?;
         let mut moved = Vec::new();
         if self.apply {
-            self.refuse_owners(&preview)?;
+            self.require_no_owners(&preview)?;
             if !self.force && !self.create && preview.total_to_skip() > 0 {
                 out.flush()?;
-                return Err(Failure::needs_force(format_args!(
+                return Err(CliError::needs_force(format_args!(
                     "{} unprocessed messages",
                     preview.total_to_skip()
                 )));
             }
-            ask::before(global, &question(&preview))?;
+            ask::require(global, &prompt(&preview))?;
             let all = preview.partitions.len() as u64;
             moved = job.run("resetting", (all, "partitions"), || reset.apply())?;
             for (partition, target) in &moved {
@@ -151,32 +151,32 @@ impl Reset {
         }
         for p in &preview.partitions {
             let applied = moved.iter().any(|(partition, _)| *partition == p.partition);
-            out.object(&Line::of(p, applied))?;
+            out.object(&ResetJson::of(p, applied))?;
         }
         out.flush()?;
-        Ok(job.end(End::Done))
+        Ok(job.end(Exit::Success))
     }
 
     /// Fails before the confirmation prompt if the reset would be rejected anyway.
-    fn refuse_owners(&self, preview: &ResetPreview) -> Result<()> {
+    fn require_no_owners(&self, preview: &ResetPreview) -> Result<()> {
         let is_owned = |p: &PartitionPreview| p.owner.is_some();
         if self.force || !preview.partitions.iter().any(is_owned) {
             return Ok(());
         }
-        Err(Failure::failed(format!(
+        Err(CliError::failed(format!(
             "consumer {} is running; stop it and retry after its leases expire, or pass \
              --force",
-            shown(preview.consumer.as_bytes())
+            escape(preview.consumer.as_bytes())
         )))
     }
 
-    fn describe(&self, admin: &Admin, global: &Global) -> streamlane::Reset {
+    fn build(&self, admin: &Admin, global: &GlobalArgs) -> streamlane::Reset {
         let mut reset = admin
             .reset(&self.topic, &self.consumer, self.to.into())
             .timeout(global.timeout)
             .when_missing(match self.when_missing {
-                Missing::Beginning => StartFrom::Beginning,
-                Missing::Now => StartFrom::Now,
+                WhenMissing::Beginning => StartFrom::Beginning,
+                WhenMissing::Now => StartFrom::Now,
             });
         if let Some(partition) = self.partition {
             reset = reset.partition(partition);
@@ -188,15 +188,15 @@ impl Reset {
             reset = reset.create();
         }
         match self.pending {
-            Some(InHand::Keep) => reset = reset.pending(Pending::Keep),
-            Some(InHand::Drop) => reset = reset.pending(Pending::Drop),
+            Some(PendingArg::Keep) => reset = reset.pending(PendingPolicy::Keep),
+            Some(PendingArg::Drop) => reset = reset.pending(PendingPolicy::Drop),
             None => {}
         }
         reset
     }
 }
 
-fn question(preview: &ResetPreview) -> String {
+fn prompt(preview: &ResetPreview) -> String {
     let least = if preview.partitions.iter().all(|p| p.exact) {
         ""
     } else {

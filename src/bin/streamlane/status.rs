@@ -6,11 +6,11 @@ use serde::Serialize;
 use streamlane::{Admin, ConsumerProgress, PartitionProgress, ProgressState, StreamId};
 
 use crate::{
-    demo::grouped,
-    end::{End, Failure, Result},
-    open::Global,
-    out::{Out, Table, shown},
-    place::{date, span},
+    demo::with_commas,
+    end::{CliError, Exit, Result},
+    open::GlobalArgs,
+    out::{Output, Table, escape},
+    place::{format_duration, format_time},
     topics,
 };
 
@@ -53,7 +53,7 @@ pub(crate) struct Status {
 }
 
 #[derive(Serialize)]
-pub(crate) struct Line<'a> {
+pub(crate) struct StatusJson<'a> {
     topic: &'a str,
     consumer: &'a str,
     partition: u32,
@@ -71,18 +71,18 @@ pub(crate) struct Line<'a> {
     at: String,
 }
 
-impl<'a> Line<'a> {
-    fn of(all: &'a ConsumerProgress, p: &PartitionProgress) -> Self {
+impl<'a> StatusJson<'a> {
+    fn of(progress: &'a ConsumerProgress, p: &PartitionProgress) -> Self {
         Self {
-            topic: &all.topic,
-            consumer: &all.consumer,
+            topic: &progress.topic,
+            consumer: &progress.consumer,
             partition: p.partition,
-            state: word(p.state),
+            state: state_name(p.state),
             lag: p.lag,
             lag_above: p.lag_above,
             pending: p.pending,
-            retries: all.retries,
-            dead_letters: all.dead_letters,
+            retries: progress.retries,
+            dead_letters: progress.dead_letters,
             oldest: p.oldest.map(|id| id.to_string()),
             position: p.position.map(|id| id.to_string()),
             tail: p.tail.map(|id| id.to_string()),
@@ -91,16 +91,16 @@ impl<'a> Line<'a> {
                 .owner
                 .as_ref()
                 .map(|o| format!("{}|{}", o.instance, o.pod)),
-            at: date(all.at),
+            at: format_time(progress.at),
         }
     }
 }
 
 impl Status {
-    pub(crate) fn run(&self, global: &Global) -> Result {
+    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
         let admin = global.admin()?;
-        let mut out = Out::of(global);
-        let mut well = true;
+        let mut out = Output::new(global);
+        let mut healthy = true;
         let topics = match &self.topic {
             Some(topic) => vec![topic.clone()],
             None => topics::all(&admin)?,
@@ -117,43 +117,47 @@ impl Status {
                 None => consumers(&admin, &topic)?,
             };
             if consumers.is_empty() {
-                out.line(format_args!("{}: no consumers", shown(topic.as_bytes())))?;
+                out.line(format_args!("{}: no consumers", escape(topic.as_bytes())))?;
             }
             for consumer in consumers {
-                let all = admin.progress(&topic, &consumer)?;
+                let progress = admin.progress(&topic, &consumer)?;
                 if self.consumer.is_none() {
-                    let names = [&topic, &consumer].map(|name| shown(name.as_bytes()));
+                    let names = [&topic, &consumer].map(|name| escape(name.as_bytes()));
                     out.line(names.join(" / "))?;
                 }
-                show(&mut out, &all)?;
-                well &= is_well(&all);
+                show(&mut out, &progress)?;
+                healthy &= is_healthy(&progress);
             }
         }
         out.flush()?;
-        Ok(End::well(well))
+        Ok(Exit::success_if(healthy))
     }
 }
 
 fn consumers(admin: &Admin, topic: &str) -> Result<Vec<String>> {
     let described = admin.describe(topic)?;
-    let found = described.ok_or_else(|| Failure::no_topic(topic))?;
+    let found = described.ok_or_else(|| CliError::no_topic(topic))?;
     Ok(found.consumers.into_iter().map(|c| c.name).collect())
 }
 
-pub(crate) fn is_well(all: &ConsumerProgress) -> bool {
-    !all.partitions.is_empty() && !all.partitions.iter().any(|p| p.state.is_wrong())
+pub(crate) fn is_healthy(progress: &ConsumerProgress) -> bool {
+    !progress.partitions.is_empty()
+        && !progress
+            .partitions
+            .iter()
+            .any(|p| p.state.needs_attention())
 }
 
 /// Prints a table with a summary line, or one JSON object per partition.
-pub(crate) fn show(out: &mut Out, all: &ConsumerProgress) -> Result<()> {
-    for p in &all.partitions {
-        out.object(&Line::of(all, p))?;
+pub(crate) fn show(out: &mut Output, progress: &ConsumerProgress) -> Result<()> {
+    for p in &progress.partitions {
+        out.object(&StatusJson::of(progress, p))?;
     }
     if out.is_json() {
         return Ok(());
     }
-    if all.partitions.is_empty() {
-        return out.line(format_args!("topic {:?} does not exist", all.topic));
+    if progress.partitions.is_empty() {
+        return out.line(format_args!("topic {:?} does not exist", progress.topic));
     }
     let head = [
         ">partition",
@@ -166,28 +170,28 @@ pub(crate) fn show(out: &mut Out, all: &ConsumerProgress) -> Result<()> {
         ">length",
         "owner",
     ];
-    let rows = all.partitions.iter().map(|p| row(p, all.at));
+    let rows = progress.partitions.iter().map(|p| row(p, progress.at));
     out.raw(Table::rows(&head, rows).to_string().as_bytes())?;
-    if is_unheard_of(all) {
-        return out.line(Failure::no_consumer(&all.topic, &all.consumer));
+    if is_unknown_consumer(progress) {
+        return out.line(CliError::no_consumer(&progress.topic, &progress.consumer));
     }
-    out.line(summary(all))
+    out.line(summary(progress))
 }
 
 /// Returns `true` if the consumer has no stored state, which suggests a misspelled name.
-fn is_unheard_of(all: &ConsumerProgress) -> bool {
+fn is_unknown_consumer(progress: &ConsumerProgress) -> bool {
     let is_blank = |p: &PartitionProgress| p.position.is_none() && p.owner.is_none();
-    let beside = all.members.len() as u64 + all.retries + all.dead_letters;
-    beside == 0 && all.partitions.iter().all(is_blank)
+    let other_state = progress.members.len() as u64 + progress.retries + progress.dead_letters;
+    other_state == 0 && progress.partitions.iter().all(is_blank)
 }
 
-pub(crate) fn word(state: ProgressState) -> &'static str {
+pub(crate) fn state_name(state: ProgressState) -> &'static str {
     match state {
         ProgressState::NoStream => "no stream",
         ProgressState::Ahead => "ahead",
         ProgressState::Gap => "gap",
         ProgressState::NoPosition => "new",
-        ProgressState::Unowned => "unassigned",
+        ProgressState::Unassigned => "unassigned",
         ProgressState::Behind => "behind",
         ProgressState::Retrying => "retrying",
         ProgressState::CaughtUp => "caught up",
@@ -196,23 +200,26 @@ pub(crate) fn word(state: ProgressState) -> &'static str {
 }
 
 /// Formats the totals of all partitions.
-pub(crate) fn summary(all: &ConsumerProgress) -> String {
-    let known = all.partitions.iter().filter_map(|p| p.lag.or(p.lag_above));
+pub(crate) fn summary(progress: &ConsumerProgress) -> String {
+    let known = progress
+        .partitions
+        .iter()
+        .filter_map(|p| p.lag.or(p.lag_above));
     let known: u64 = known.sum();
-    let unknown = all.partitions.iter().any(|p| p.lag.is_none());
+    let unknown = progress.partitions.iter().any(|p| p.lag.is_none());
     let least = if unknown { "at least " } else { "" };
     let mut text = format!(
         "{} instance(s), lag {least}{}, dead letters {}",
-        all.members.len(),
-        grouped(known),
-        grouped(all.dead_letters)
+        progress.members.len(),
+        with_commas(known),
+        with_commas(progress.dead_letters)
     );
-    if all.is_group {
-        let pending: u64 = all.partitions.iter().filter_map(|p| p.pending).sum();
+    if progress.is_group {
+        let pending: u64 = progress.partitions.iter().filter_map(|p| p.pending).sum();
         let more = format!(
             ", pending {}, awaiting retry {}",
-            grouped(pending),
-            grouped(all.retries)
+            with_commas(pending),
+            with_commas(progress.retries)
         );
         text += &more;
     }
@@ -222,19 +229,19 @@ pub(crate) fn summary(all: &ConsumerProgress) -> String {
 pub(crate) fn owner(p: &PartitionProgress) -> String {
     p.owner
         .as_ref()
-        .map_or(String::new(), |o| shown(o.to_string().as_bytes()))
+        .map_or(String::new(), |o| escape(o.to_string().as_bytes()))
 }
 
 /// Formats the lag as an exact value, a lower bound or `?`.
 pub(crate) fn lag(p: &PartitionProgress) -> String {
     match (p.lag, p.lag_above) {
-        (None, Some(n)) => format!(">{}", grouped(n)),
+        (None, Some(n)) => format!(">{}", with_commas(n)),
         (lag, _) => number(lag),
     }
 }
 
 pub(crate) fn number(n: Option<u64>) -> String {
-    n.map_or("?".into(), grouped)
+    n.map_or("?".into(), with_commas)
 }
 
 pub(crate) fn id(id: Option<StreamId>) -> String {
@@ -242,16 +249,17 @@ pub(crate) fn id(id: Option<StreamId>) -> String {
 }
 
 fn row(p: &PartitionProgress, now: SystemTime) -> Vec<String> {
-    let waits = |id: StreamId| now.duration_since(id.timestamp()).unwrap_or_default();
+    let age = |id: StreamId| now.duration_since(id.timestamp()).unwrap_or_default();
     vec![
         p.partition.to_string(),
-        word(p.state).into(),
+        state_name(p.state).into(),
         lag(p),
-        p.pending.map_or(String::new(), grouped),
-        p.oldest.map_or(String::new(), |id| span(waits(id))),
+        p.pending.map_or(String::new(), with_commas),
+        p.oldest
+            .map_or(String::new(), |id| format_duration(age(id))),
         id(p.position),
         id(p.tail),
-        grouped(p.length),
+        with_commas(p.length),
         owner(p),
     ]
 }
@@ -262,7 +270,7 @@ mod tests {
 
     #[test]
     fn unknown_lag_is_not_shown_as_zero() {
-        let mut all = ConsumerProgress::default();
+        let mut progress = ConsumerProgress::default();
         for (known, above, text) in [
             (Some(1_234), None, "1,234"),
             (None, Some(10_000), ">10,000"),
@@ -271,8 +279,8 @@ mod tests {
             let mut p = PartitionProgress::default();
             (p.lag, p.lag_above) = (known, above);
             assert_eq!(lag(&p), text);
-            all.partitions.push(p);
+            progress.partitions.push(p);
         }
-        assert!(summary(&all).contains("lag at least 11,234,"));
+        assert!(summary(&progress).contains("lag at least 11,234,"));
     }
 }

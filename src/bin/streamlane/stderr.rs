@@ -23,18 +23,18 @@ struct Logger {
 const LIMITS: &str = "streamlane::publish::limits";
 
 /// Connection logs are hidden by default, because commands report connection errors themselves.
-const CONNECTIONS: &str = "streamlane::net::";
+const NET_LOG_TARGET: &str = "streamlane::net::";
 
 impl Log for Logger {
-    fn enabled(&self, about: &Metadata<'_>) -> bool {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         self.verbose
-            || about.target() == LIMITS
-            || about.level() == Level::Error && !about.target().starts_with(CONNECTIONS)
+            || metadata.target() == LIMITS
+            || metadata.level() == Level::Error && !metadata.target().starts_with(NET_LOG_TARGET)
     }
 
     fn log(&self, record: &Record<'_>) {
         let level = record.level().as_str().to_ascii_lowercase();
-        say(format_args!("{level}: {}", record.args()));
+        print_err(format_args!("{level}: {}", record.args()));
     }
 
     fn flush(&self) {}
@@ -53,7 +53,7 @@ pub(crate) fn install(warnings: bool) {
 }
 
 /// Clears the progress line and prints a message.
-pub(crate) fn say(line: fmt::Arguments<'_>) {
+pub(crate) fn print_err(line: fmt::Arguments<'_>) {
     let mut err = io::stderr().lock();
     let clear = if err.is_terminal() { CLEAR } else { "" };
     // A failure to write to stderr cannot be reported.

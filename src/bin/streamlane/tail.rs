@@ -2,22 +2,22 @@
 
 use std::time::Duration;
 
-use streamlane::{Admin, Follow, ResetTo, StoredEntry};
+use streamlane::{Admin, ResetTo, StoredEntry, Tail as TailReader};
 
 use crate::{
-    end::{End, Failure, Result},
+    end::{CliError, Exit, Result},
     entry,
-    open::Global,
-    out::Out,
-    place::{Place, wait},
-    publish::pair,
-    stderr::say,
+    open::GlobalArgs,
+    out::Output,
+    place::{PositionArg, sleep},
+    publish::parse_header,
+    stderr::print_err,
 };
 
 /// The `BLOCK` timeout of each read.
 const WAIT: Duration = Duration::from_secs(1);
 /// The number of recent entries searched when filtering without `--from`.
-const MOST_RECENT: usize = 1000;
+const MAX_RECENT: usize = 1000;
 
 /// Print the messages of a topic
 ///
@@ -47,7 +47,7 @@ pub(crate) struct Tail {
 
     /// Start position: start, end, an ID (exclusive), a timestamp or an age
     #[arg(long, value_name = "POSITION")]
-    from: Option<Place>,
+    from: Option<PositionArg>,
 
     /// Maximum number of messages (default: 10, or unlimited with --from)
     #[arg(long, short = 'n', value_name = "N")]
@@ -66,7 +66,7 @@ pub(crate) struct Tail {
     message_type: Option<String>,
 
     /// Filter by header (repeatable)
-    #[arg(long = "header", value_name = "NAME=VALUE", value_parser = pair)]
+    #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse_header)]
     headers: Vec<(String, String)>,
 
     /// Print only the raw bodies, each followed by a newline
@@ -75,43 +75,42 @@ pub(crate) struct Tail {
 }
 
 impl Tail {
-    pub(crate) fn run(&self, global: &Global) -> Result {
+    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
         let admin = global.admin()?.without_payloads();
-        let mut out = Out::of(global);
+        let mut out = Output::new(global);
         if self.follow {
-            out = out.at_once();
+            out = out.unbuffered();
         }
         let mut left = self.lines.unwrap_or(usize::MAX);
-        let mut follow =
-            admin.follow(&self.topic, self.from.map_or(ResetTo::End, ResetTo::from))?;
+        let mut follow = admin.tail(&self.topic, self.from.map_or(ResetTo::End, ResetTo::from))?;
         if let Some(partition) = self.partition
             && follow.position(partition).is_none()
         {
-            let what = format!("topic {:?} has no partition {partition}", self.topic);
-            return Err(Failure::NotThere(what));
+            let message = format!("topic {:?} has no partition {partition}", self.topic);
+            return Err(CliError::NotFound(message));
         }
         if self.from.is_none() {
             self.recent(&admin, &follow, &mut out)?;
             left = usize::MAX;
         }
         if self.from.is_some() && !self.follow {
-            self.up_to_now(&admin, &mut follow, &mut left, &mut out)?;
+            self.read_to_end(&admin, &mut follow, &mut left, &mut out)?;
         }
         while self.follow && left > 0 {
-            let entries = self.patiently(|| follow.next(WAIT))?;
+            let entries = self.with_retry(|| follow.next(WAIT))?;
             self.show(&admin, entries, &mut left, &mut out)?;
         }
         out.flush()?;
-        Ok(End::Done)
+        Ok(Exit::Success)
     }
 
     /// Runs `call`. With `--follow`, retries transient errors indefinitely.
-    fn patiently<T>(&self, mut call: impl FnMut() -> streamlane::Result<T>) -> Result<T> {
+    fn with_retry<T>(&self, mut call: impl FnMut() -> streamlane::Result<T>) -> Result<T> {
         loop {
             match call() {
                 Err(e) if self.follow && e.is_retryable() => {
-                    say(format_args!("{e}; retrying"));
-                    wait(WAIT);
+                    print_err(format_args!("{e}; retrying"));
+                    sleep(WAIT);
                 }
                 done => return Ok(done?),
             }
@@ -119,31 +118,31 @@ impl Tail {
     }
 
     /// Prints the newest entries before the tail position.
-    fn recent(&self, admin: &Admin, follow: &Follow, out: &mut Out) -> Result<()> {
+    fn recent(&self, admin: &Admin, follow: &TailReader, out: &mut Output) -> Result<()> {
         let wanted = self.lines.unwrap_or(10);
         let mut recent = admin.recent(
             &self.topic,
             if self.is_filtered() {
-                MOST_RECENT
+                MAX_RECENT
             } else {
                 wanted
             },
         )?;
-        recent.retain(|e| Some(e.id) <= follow.position(e.partition) && self.wants(e));
+        recent.retain(|e| Some(e.id) <= follow.position(e.partition) && self.matches(e));
         recent.truncate(wanted);
         recent.reverse();
         self.show(admin, recent, &mut usize::MAX.clone(), out)
     }
 
     /// Prints entries up to the current end of the topic.
-    fn up_to_now(
+    fn read_to_end(
         &self,
         admin: &Admin,
-        follow: &mut Follow,
+        follow: &mut TailReader,
         left: &mut usize,
-        out: &mut Out,
+        out: &mut Output,
     ) -> Result<()> {
-        let ends = admin.follow(&self.topic, ResetTo::End)?;
+        let ends = admin.tail(&self.topic, ResetTo::End)?;
         while *left > 0 {
             let mut entries = follow.next(Duration::ZERO)?;
             if entries.is_empty() {
@@ -164,19 +163,19 @@ impl Tail {
         admin: &Admin,
         mut entries: Vec<StoredEntry>,
         left: &mut usize,
-        out: &mut Out,
+        out: &mut Output,
     ) -> Result<()> {
-        entries.retain(|e| self.wants(e));
+        entries.retain(|e| self.matches(e));
         entries.truncate(*left);
         *left -= entries.len();
         while !entries.is_empty() {
-            let page = self.patiently(|| admin.fetch_payloads(&mut entries))?;
+            let page = self.with_retry(|| admin.fetch_payloads(&mut entries))?;
             for entry in entries.drain(..page) {
                 if self.raw {
                     entry::body(&entry, out)?;
                     out.raw(b"\n")?;
                 } else if out.is_json() {
-                    out.object(&entry::object(&entry))?;
+                    out.object(&entry::to_json(&entry))?;
                 } else {
                     out.line(entry::line(&entry))?;
                 }
@@ -192,11 +191,11 @@ impl Tail {
             || !self.headers.is_empty()
     }
 
-    fn wants(&self, e: &StoredEntry) -> bool {
-        let same = |wanted: &Option<String>, there: Option<&[u8]>| {
+    fn matches(&self, e: &StoredEntry) -> bool {
+        let same = |wanted: &Option<String>, actual: Option<&[u8]>| {
             wanted
                 .as_ref()
-                .is_none_or(|w| there == Some(w.as_bytes()) || w.is_empty() && there.is_none())
+                .is_none_or(|w| actual == Some(w.as_bytes()) || w.is_empty() && actual.is_none())
         };
         self.partition.is_none_or(|p| p == e.partition)
             && same(&self.key, e.key())

@@ -8,17 +8,17 @@ use streamlane::{Admin, TopicDescription, TopicSettings};
 use crate::{
     alter::Alter,
     ask,
-    demo::grouped,
-    end::{End, Failure, Result},
+    demo::with_commas,
+    end::{CliError, Exit, Result},
     job::Job,
-    open::Global,
-    out::{Out, Table, shown, shown_lines},
-    place::date,
+    open::GlobalArgs,
+    out::{Output, Table, escape, escape_lines},
+    place::format_time,
     status::id,
-    stderr::{say, with_progress},
+    stderr::{print_err, with_progress},
 };
 
-const PAGE: usize = 1000;
+const PAGE_LEN: usize = 1000;
 
 /// List, describe, create, grow and delete topics
 ///
@@ -32,11 +32,11 @@ const PAGE: usize = 1000;
 #[command(verbatim_doc_comment)]
 pub(crate) struct Topics {
     #[command(subcommand)]
-    what: What,
+    command: TopicsCommand,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum What {
+enum TopicsCommand {
     List(List),
     Describe(Describe),
     Create(Create),
@@ -147,27 +147,27 @@ struct Delete {
 struct Adopt {}
 
 impl Topics {
-    pub(crate) fn run(&self, global: &Global) -> Result {
+    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
         let admin = global.admin()?;
-        let mut out = Out::of(global);
-        let end = match &self.what {
-            What::List(_) => {
+        let mut out = Output::new(global);
+        let end = match &self.command {
+            TopicsCommand::List(_) => {
                 for topic in all(&admin)? {
                     name(&mut out, &topic)?;
                 }
-                Ok(End::Done)
+                Ok(Exit::Success)
             }
-            What::Describe(describe) => describe.run(&admin, &mut out),
-            What::Create(create) => create.run(&admin, &mut out),
-            What::Alter(alter) => alter.run(&admin, global, &mut out),
-            What::Grow(grow) => grow.run(&admin, &mut out),
-            What::Delete(delete) => delete.run(&admin, global, &mut out),
-            What::Adopt(_) => {
+            TopicsCommand::Describe(describe) => describe.run(&admin, &mut out),
+            TopicsCommand::Create(create) => create.run(&admin, &mut out),
+            TopicsCommand::Alter(alter) => alter.run(&admin, global, &mut out),
+            TopicsCommand::Grow(grow) => grow.run(&admin, &mut out),
+            TopicsCommand::Delete(delete) => delete.run(&admin, global, &mut out),
+            TopicsCommand::Adopt(_) => {
                 let found = with_progress(|| "scanning keys".to_owned(), || admin.adopt())?;
                 for topic in found? {
                     name(&mut out, &topic)?;
                 }
-                Ok(End::Done)
+                Ok(Exit::Success)
             }
         }?;
         out.flush()?;
@@ -179,7 +179,7 @@ impl Topics {
 pub(crate) fn all(admin: &Admin) -> Result<Vec<String>> {
     let (mut topics, mut after) = (Vec::new(), None);
     loop {
-        let page = admin.topics(after.as_deref(), PAGE)?;
+        let page = admin.topics(after.as_deref(), PAGE_LEN)?;
         topics.extend(page.topics);
         after = page.next;
         if after.is_none() {
@@ -188,27 +188,27 @@ pub(crate) fn all(admin: &Admin) -> Result<Vec<String>> {
     }
 }
 
-fn name(out: &mut Out, topic: &str) -> Result<()> {
+fn name(out: &mut Output, topic: &str) -> Result<()> {
     out.object(&json!({ "topic": topic }))?;
-    out.line(shown(topic.as_bytes()))
+    out.line(escape(topic.as_bytes()))
 }
 
 impl Describe {
-    fn run(&self, admin: &Admin, out: &mut Out) -> Result {
+    fn run(&self, admin: &Admin, out: &mut Output) -> Result {
         let Some(topic) = admin.describe(&self.topic)? else {
-            say(format_args!("topic {:?} does not exist", self.topic));
-            return Ok(End::Wrong);
+            print_err(format_args!("topic {:?} does not exist", self.topic));
+            return Ok(Exit::CheckFailed);
         };
         out.object(&object(&topic))?;
         if !out.is_json() {
             out.raw(text(&topic).as_bytes())?;
         }
-        Ok(End::Done)
+        Ok(Exit::Success)
     }
 }
 
 impl Create {
-    fn run(&self, admin: &Admin, out: &mut Out) -> Result {
+    fn run(&self, admin: &Admin, out: &mut Output) -> Result {
         let mut settings = TopicSettings::default();
         if let Some(n) = self.partitions {
             settings = settings.partitions(n);
@@ -223,12 +223,12 @@ impl Create {
         } else {
             "topic already exists and was not changed"
         })?;
-        Ok(End::well(created))
+        Ok(Exit::success_if(created))
     }
 }
 
 impl Grow {
-    fn run(&self, admin: &Admin, out: &mut Out) -> Result {
+    fn run(&self, admin: &Admin, out: &mut Output) -> Result {
         let before = admin.grow(&self.topic, self.partitions)?;
         let now = self.partitions;
         // With --verbose, the library has already logged this warning.
@@ -237,22 +237,22 @@ impl Grow {
             let members = admin.foreign_members(&self.topic);
             let members = members.map_or_else(|_| "unknown".into(), |all| all.join(","));
             if !members.is_empty() {
-                say(format_args!(
+                print_err(format_args!(
                     "warning: RedisEvents services do not read new partitions until they restart \
                      (event=grow_with_foreign_members topic={} members={}); restart them with Partitions set to {now}",
                     self.topic,
-                    shown(members.as_bytes())
+                    escape(members.as_bytes())
                 ));
             }
         }
         out.object(&json!({ "topic": self.topic, "before": before, "partitions": now }))?;
         out.line(format_args!("partitions: {before} -> {now}"))?;
-        Ok(End::Done)
+        Ok(Exit::Success)
     }
 }
 
 impl Delete {
-    fn run(&self, admin: &Admin, global: &Global, out: &mut Out) -> Result {
+    fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
         let job = Job::new()?;
         let delete = job.watch(admin).delete(&self.topic);
         let mut delete = delete.timeout(global.timeout);
@@ -262,30 +262,30 @@ impl Delete {
         if self.force {
             delete = delete.force();
         }
-        let looking = || "scanning keys".to_owned();
-        let preview = with_progress(looking, || delete.preview())??;
+        let progress = || "scanning keys".to_owned();
+        let preview = with_progress(progress, || delete.preview())??;
         if preview.partitions == 0 && preview.keys() == 0 {
-            say(format_args!("topic {:?} does not exist", self.topic));
-            return Ok(End::Wrong);
+            print_err(format_args!("topic {:?} does not exist", self.topic));
+            return Ok(Exit::CheckFailed);
         }
-        out.line(shown_lines(&preview.to_string()))?;
+        out.line(escape_lines(&preview.to_string()))?;
         if !self.force && !preview.alive.is_empty() {
             out.flush()?;
-            return Err(Failure::failed(format!(
+            return Err(CliError::failed(format!(
                 "topic {} is in use; stop its consumers, or pass --force",
                 self.topic
             )));
         }
         out.flush()?;
         if !self.force && !preview.unprocessed.is_empty() {
-            return Err(Failure::needs_force(preview.unprocessed.join(", ")));
+            return Err(CliError::needs_force(preview.unprocessed.join(", ")));
         }
-        ask::before(
+        ask::require(
             global,
             &format!(
                 "This permanently deletes topic {} with {} entries.",
                 self.topic,
-                grouped(preview.entries)
+                with_commas(preview.entries)
             ),
         )?;
         let keys = job.run("deleting", (preview.keys(), "keys"), || delete.apply())?;
@@ -303,7 +303,7 @@ impl Delete {
             "kept": kinds(&preview.kept),
         }))?;
         out.line(format_args!("{keys} keys were deleted"))?;
-        Ok(job.end(End::Done))
+        Ok(job.end(Exit::Success))
     }
 }
 
@@ -325,10 +325,10 @@ fn object(t: &TopicDescription) -> serde_json::Value {
     let consumer = |c: &streamlane::TopicConsumer| json!({ "name": c.name, "is_group": c.is_group, "registered": c.registered });
     json!({
         "topic": t.topic,
-        "has_metadata": t.recorded,
+        "has_metadata": t.has_metadata,
         "registered": t.listed,
         "co_located": t.co_located,
-        "created": t.created.map(date),
+        "created": t.created.map(format_time),
         "partitioner": t.partitioner,
         "max_len": t.max_len,
         "delayed": t.delayed,
@@ -343,19 +343,23 @@ fn text(t: &TopicDescription) -> String {
     let unknown = || "?".to_owned();
     let mut lines = format!(
         "{}: {} partitions, {} entries, {} bytes of memory, {} delayed\n",
-        shown(t.topic.as_bytes()),
+        escape(t.topic.as_bytes()),
         t.partitions.len(),
-        grouped(t.entries()),
-        t.memory().map_or_else(unknown, grouped),
-        grouped(t.delayed),
+        with_commas(t.entries()),
+        t.memory().map_or_else(unknown, with_commas),
+        with_commas(t.delayed),
     );
     let _ = writeln!(
         lines,
         "created {}, max length {}, partitioner {}{}{}",
-        t.created.map_or_else(unknown, date),
-        t.max_len.map_or_else(unknown, grouped),
+        t.created.map_or_else(unknown, format_time),
+        t.max_len.map_or_else(unknown, with_commas),
         t.partitioner.as_deref().unwrap_or("xxh3"),
-        if t.recorded { "" } else { ", metadata missing" },
+        if t.has_metadata {
+            ""
+        } else {
+            ", metadata missing"
+        },
         if t.listed {
             ""
         } else {
@@ -366,7 +370,7 @@ fn text(t: &TopicDescription) -> String {
         .map(|c| {
             format!(
                 "{}{}",
-                shown(c.name.as_bytes()),
+                escape(c.name.as_bytes()),
                 if c.is_group { " (group)" } else { "" }
             )
         })
@@ -384,15 +388,15 @@ fn text(t: &TopicDescription) -> String {
         vec![
             p.partition.to_string(),
             if p.exists {
-                grouped(p.length)
+                with_commas(p.length)
             } else {
                 "no stream".into()
             },
-            grouped(p.added),
+            with_commas(p.added),
             id(p.first),
             id(p.last),
             p.groups.to_string(),
-            p.memory.map_or_else(unknown, grouped),
+            p.memory.map_or_else(unknown, with_commas),
         ]
     });
     let head = [

@@ -7,12 +7,12 @@ use streamlane::{PartitionTrim, TrimTo};
 
 use crate::{
     ask,
-    demo::grouped,
-    end::{End, Result},
+    demo::with_commas,
+    end::{Exit, Result},
     job::Job,
-    open::Global,
-    out::{Out, shown},
-    place::duration,
+    open::GlobalArgs,
+    out::{Output, escape},
+    place::parse_duration,
     stderr::with_progress,
 };
 
@@ -43,7 +43,7 @@ pub(crate) struct Trim {
     max_len: Option<u64>,
 
     /// Delete messages older than this, such as 7d
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     older_than: Option<Duration>,
 
     /// Trim only this partition
@@ -56,7 +56,7 @@ pub(crate) struct Trim {
 }
 
 impl Trim {
-    pub(crate) fn run(&self, global: &Global) -> Result {
+    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
         let to = match (self.older_than, self.max_len) {
             (Some(age), _) => TrimTo::Age(age),
             (None, n) => TrimTo::Length(n.unwrap_or(u64::MAX)),
@@ -72,10 +72,10 @@ impl Trim {
         if self.force {
             trim = trim.force();
         }
-        let mut out = Out::of(global);
+        let mut out = Output::new(global);
         let preview = with_progress(|| "counting".to_owned(), || trim.preview())??;
         for p in &preview {
-            out.line(shown(p.to_string().as_bytes()))?;
+            out.line(escape(p.to_string().as_bytes()))?;
         }
         out.flush()?;
         let all: u64 = preview.iter().map(|p| p.trimmed).sum();
@@ -84,16 +84,16 @@ impl Trim {
         } else {
             "at least "
         };
-        let what = if self.force {
+        let suffix = if self.force {
             ", including unread messages"
         } else {
             ""
         };
-        ask::before(
+        ask::require(
             global,
             &format!(
-                "This permanently deletes {least}{} messages of topic {}{what}.",
-                grouped(all),
+                "This permanently deletes {least}{} messages of topic {}{suffix}.",
+                with_commas(all),
                 self.topic
             ),
         )?;
@@ -102,9 +102,9 @@ impl Trim {
             out.object(&object(p))?;
         }
         let all = done.iter().map(|p| p.trimmed).sum();
-        out.line(format_args!("{} messages were deleted", grouped(all)))?;
+        out.line(format_args!("{} messages were deleted", with_commas(all)))?;
         out.flush()?;
-        Ok(job.end(End::Done))
+        Ok(job.end(Exit::Success))
     }
 }
 
@@ -114,7 +114,7 @@ fn object(p: &PartitionTrim) -> serde_json::Value {
         "length": p.length,
         "trimmed": p.trimmed,
         "exact": p.exact,
-        "committed": p.finished.map(|id| id.to_string()),
+        "committed": p.committed.map(|id| id.to_string()),
         "held_by": p.held_by,
     })
 }

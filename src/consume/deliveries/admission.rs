@@ -5,62 +5,66 @@ use std::time::{Duration, Instant};
 use crate::{
     Result, clock,
     consume::{
-        fenced::Fate,
-        lane::{CALLED, Flow, Lane},
-        positions::Positions,
-        reader::Brought,
+        fenced::PositionCommit,
+        lane::{Flow, INTERRUPTS, Lane},
+        positions::PositionTracker,
+        reader::FetchResult,
     },
     error::{Error, ErrorKind},
     log,
     net::STOP,
 };
 
-use super::{Next, Pace, Tally, Turn};
+use super::{Admission, DeliveryCount, IsolationGuard, PoisonPhase};
 
 /// The longest a lane waits for the isolation lock. After one timeout it no longer waits.
-const TURN: Duration = Duration::from_secs(10);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The polling interval for the isolation lock.
-const LOOK: Duration = Duration::from_millis(5);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Timeout for undoing the count during shutdown.
-const LAST_WORD: Duration = Duration::from_secs(1);
+const SHUTDOWN_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Lane<Positions> {
+impl Lane<PositionTracker> {
     /// Loads the stored count if needed and sets the fetch size. No read may be outstanding. Blocks
     /// for at most one round trip.
-    pub(in crate::consume) fn attend_to_deliveries(&mut self) -> Result<()> {
-        let deliveries = &mut self.progress.deliveries;
-        if deliveries.pace == Pace::Unknown {
-            let (p, slack) = (self.context.partition, self.plan.read.slack);
+    pub(in crate::consume) fn prepare_poison_check(&mut self) -> Result<()> {
+        let detector = &mut self.tracker.poison;
+        if detector.phase == PoisonPhase::Unknown {
+            let (p, slack) = (self.context.partition, self.config.read.slack);
             let Some(connection) = self.reader.connection() else {
                 return Err(not_connected());
             };
-            let on_record = self.progress.store.tally(connection, p, slack)?;
-            deliveries.looked_up(on_record);
-            if let (Pace::Wary(_), Some(t)) = (deliveries.pace, on_record) {
+            let stored = self
+                .tracker
+                .store
+                .load_delivery_count(connection, p, slack)?;
+            detector.on_loaded(stored);
+            if let (PoisonPhase::Isolating(_), Some(t)) = (detector.phase, stored) {
                 log::warn!(
                     "lanes started {} times at the same message without getting past it, \
                      temporarily reading one message at a time (event=poison_suspected \
                      {self} id={})",
-                    t.times,
+                    t.count,
                     t.message
                 );
             }
         }
-        let deliveries = &mut self.progress.deliveries;
-        deliveries.before_read(clock::now());
-        let one_by_one = matches!(deliveries.pace, Pace::Wary(_));
-        self.reader.at_most(if one_by_one { 1 } else { u32::MAX });
+        let detector = &mut self.tracker.poison;
+        detector.before_read(clock::now());
+        let one_by_one = matches!(detector.phase, PoisonPhase::Isolating(_));
+        self.reader
+            .set_max_count(if one_by_one { 1 } else { u32::MAX });
         Ok(())
     }
 
     /// Counts the lane's first message right after the read, so that prefetching can start. On
     /// failure, [`admit_message`](Self::admit_message) retries.
-    pub(in crate::consume) fn count_early(&mut self, brought: &Result<Brought>) {
-        match brought {
-            Ok(Brought::Entries { .. }) => {}
-            Ok(Brought::Nothing) => {
-                self.progress.deliveries.caught_up();
-                self.reader.at_most(u32::MAX);
+    pub(in crate::consume) fn count_early(&mut self, fetched: &Result<FetchResult>) {
+        match fetched {
+            Ok(FetchResult::Entries { .. }) => {}
+            Ok(FetchResult::Empty) => {
+                self.tracker.poison.on_caught_up();
+                self.reader.set_max_count(u32::MAX);
                 return;
             }
             Err(_) => return,
@@ -68,10 +72,10 @@ impl Lane<Positions> {
         let Some(message) = self.reader.records().first().map(|r| r.id) else {
             return;
         };
-        if self.progress.deliveries.pace == Pace::First
-            && let Next::HandUnder(tally) = self.progress.deliveries.next(message)
+        if self.tracker.poison.phase == PoisonPhase::First
+            && let Admission::CountAndDeliver(count) = self.tracker.poison.admit(message)
         {
-            let _ = self.charge(tally);
+            let _ = self.count_delivery(count);
         }
     }
 
@@ -81,109 +85,120 @@ impl Lane<Positions> {
         let message = self.reader.records()[start].id;
         let since = clock::now();
         loop {
-            match self.heed_signals() {
-                Flow::On => {}
-                away => return away,
+            match self.poll_signals() {
+                Flow::Continue => {}
+                other => return other,
             }
-            let tally = match self.progress.deliveries.next(message) {
-                Next::Hand | Next::Refuse(_) => return Flow::On,
-                Next::HandUnder(tally) => tally,
+            let count = match self.tracker.poison.admit(message) {
+                Admission::Deliver | Admission::Reject(_) => return Flow::Continue,
+                Admission::CountAndDeliver(count) => count,
             };
-            if !self.has_turn(since) {
-                self.context.interrupt.sleep(LOOK, CALLED);
+            if !self.try_isolate(since) {
+                self.context.interrupt.sleep(LOCK_POLL_INTERVAL, INTERRUPTS);
                 continue;
             }
-            match self.charge(tally) {
-                Ok(Fate::Stored) => {
-                    if self.trouble.is_some() {
-                        self.reads_again();
+            match self.count_delivery(count) {
+                Ok(PositionCommit::Stored) => {
+                    if self.outage.is_some() {
+                        self.mark_recovered();
                     }
                     // Loop again to recheck the lease after the round trip.
                 }
-                Ok(fate) => {
-                    let e = self.unstored(fate).during("count a delivery");
-                    self.wait_out(&e);
+                Ok(commit_result) => {
+                    let e = self
+                        .commit_rejected(commit_result)
+                        .with_operation("count a delivery");
+                    self.back_off(&e);
                 }
-                Err(e) if e.keeps_connection() => {
+                Err(e) if e.is_connection_reusable() => {
                     // A rejected count must not block delivery.
                     log::debug!("cannot store the delivery count, delivering anyway: {e} ({self})");
-                    self.progress.deliveries.give_up();
-                    return Flow::On;
+                    self.tracker.poison.skip_count();
+                    return Flow::Continue;
                 }
-                Err(e) => self.wait_out(&e),
+                Err(e) => self.back_off(&e),
             }
         }
     }
 
     /// Tries to take the isolation lock. Also returns `true` after a timeout, so that a hung
     /// handler does not block other lanes.
-    fn has_turn(&mut self, since: Instant) -> bool {
-        let deliveries = &mut self.progress.deliveries;
-        if !matches!(deliveries.pace, Pace::Wary(_)) || deliveries.turn.is_some() {
+    fn try_isolate(&mut self, since: Instant) -> bool {
+        let detector = &mut self.tracker.poison;
+        if !matches!(detector.phase, PoisonPhase::Isolating(_)) || detector.isolation_lock.is_some()
+        {
             return true;
         }
-        deliveries.patient &= since.elapsed() < TURN;
-        deliveries.turn = Turn::take(&deliveries.suspicion.turn);
-        deliveries.turn.is_some() || !deliveries.patient
+        detector.waits_for_lock &= since.elapsed() < LOCK_TIMEOUT;
+        detector.isolation_lock = IsolationGuard::take(&detector.config.isolation_lock);
+        detector.isolation_lock.is_some() || !detector.waits_for_lock
     }
 
     /// Undoes the count of a message that is unprocessed although its handler returned. If the
     /// write fails, the delivery counts as a crash.
     ///
     /// Blocks for one round trip, with a one-second timeout during shutdown.
-    pub(in crate::consume) fn take_off_record(&mut self) {
-        let position = self.progress.writer.load().id;
-        let Some(before) = self.progress.deliveries.came_back(position) else {
+    pub(in crate::consume) fn undo_delivery_count(&mut self) {
+        let position = self.tracker.writer.load().id;
+        let Some(before) = self.tracker.poison.undo_count(position) else {
             return;
         };
         let written = if self.context.interrupt.bits() & STOP == 0 {
-            self.put_on_record(before)
+            self.write_delivery_count(before)
         } else {
             // The stop signal has closed the lane's own connection.
             let p = self.context.partition;
-            self.reader.dial_anew(LAST_WORD).and_then(|mut c| {
-                let store = &self.progress.store;
-                store.put_tally(&mut c, p, before, LAST_WORD)
-            })
+            self.reader
+                .dial_separate(SHUTDOWN_WRITE_TIMEOUT)
+                .and_then(|mut c| {
+                    let store = &self.tracker.store;
+                    store.store_delivery_count(&mut c, p, before, SHUTDOWN_WRITE_TIMEOUT)
+                })
         };
         match written {
-            Ok(Fate::Stored) => {}
-            Ok(fate) => log::debug!("cannot undo the delivery count: {} ({self})", fate.why()),
+            Ok(PositionCommit::Stored) => {}
+            Ok(commit_result) => log::debug!(
+                "cannot undo the delivery count: {} ({self})",
+                commit_result.description()
+            ),
             Err(e) => log::debug!("cannot undo the delivery count: {e} ({self})"),
         }
     }
 
     /// Stores the count of a message that is about to be delivered.
-    fn charge(&mut self, tally: Tally) -> Result<Fate> {
-        let put = self.put_on_record(tally);
-        let deliveries = &mut self.progress.deliveries;
-        if let Ok(Fate::Stored) = put {
-            deliveries.charged = Some(tally);
+    fn count_delivery(&mut self, count: DeliveryCount) -> Result<PositionCommit> {
+        let put = self.write_delivery_count(count);
+        let detector = &mut self.tracker.poison;
+        if let Ok(PositionCommit::Stored) = put {
+            detector.written = Some(count);
         }
-        let is_lost = put.as_ref().is_err_and(|e| !e.keeps_connection());
-        deliveries.doubtful = is_lost.then_some(tally);
+        let is_lost = put.as_ref().is_err_and(|e| !e.is_connection_reusable());
+        detector.maybe_written = is_lost.then_some(count);
         put
     }
 
     /// Writes the count. Disconnects if an error leaves the connection unusable.
-    fn put_on_record(&mut self, tally: Tally) -> Result<Fate> {
+    fn write_delivery_count(&mut self, count: DeliveryCount) -> Result<PositionCommit> {
         if self.reader.is_outstanding() {
             // The prefetch reply would arrive first and overwrite the current messages.
             self.reader.disconnect();
         }
         self.connect()?;
-        let (p, slack) = (self.context.partition, self.plan.read.slack);
+        let (p, slack) = (self.context.partition, self.config.read.slack);
         let Some(connection) = self.reader.connection() else {
             return Err(not_connected());
         };
-        let put = self.progress.store.put_tally(connection, p, tally, slack);
-        if put.as_ref().is_err_and(|e| !e.keeps_connection()) {
+        let put = self
+            .tracker
+            .store
+            .store_delivery_count(connection, p, count, slack);
+        if put.as_ref().is_err_and(|e| !e.is_connection_reusable()) {
             self.reader.disconnect();
         }
         put.map_err(|e| {
-            let e = e.during("count a delivery");
-            let e = e.on_key(self.progress.store.meta_key());
-            self.plan.target.about(e)
+            let e = e.with_operation("count a delivery");
+            let e = e.with_key(self.tracker.store.meta_key());
+            self.config.target.add_context(e)
         })
     }
 }

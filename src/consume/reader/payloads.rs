@@ -5,20 +5,20 @@ use std::time::{Duration, Instant};
 
 use crate::{
     Result, StreamId,
-    batch::Record,
+    batch::IndexEntry,
     clock,
-    error::{Error, ErrorKind, ServerClass},
-    net::resp::{self, Cursor, Head, Span, Stop},
-    wire::Reference,
+    error::{Error, ErrorKind, ServerErrorKind},
+    net::resp::{self, Cursor, Head, ParseError, Span},
+    wire::PayloadRef,
 };
 
 use super::Reader;
 
 /// The maximum number of payloads per pipeline.
-const MOST_AT_A_TIME: usize = 512;
+const MAX_PER_FETCH: usize = 512;
 
 /// Extra bytes reserved per payload, for RESP framing or an error reply.
-const AROUND: usize = 512;
+const REPLY_OVERHEAD: usize = 512;
 
 /// Payload fetch state for the last read.
 #[derive(Debug, Default)]
@@ -28,21 +28,21 @@ pub(super) struct Payloads {
     /// Messages before this index can be delivered. May exceed the number of messages.
     ready: usize,
     /// The arena offset where the read reply ends and payloads start.
-    behind: usize,
-    wanted: Vec<Wanted>,
+    reply_end: usize,
+    requested: Vec<PayloadRequest>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Wanted {
+struct PayloadRequest {
     /// The index of the message that references the payload.
     nth: usize,
-    reference: Reference,
+    reference: PayloadRef,
     found: Option<Span>,
 }
 
 impl Reader {
     /// Sets the prefix of payload keys.
-    pub(crate) fn with_payloads(mut self, prefix: Box<[u8]>) -> Self {
+    pub(crate) fn with_payload_prefix(mut self, prefix: Box<[u8]>) -> Self {
         self.payloads.prefix = prefix;
         self
     }
@@ -50,14 +50,14 @@ impl Reader {
     /// Returns the deliverable messages from `start`. A message with a missing payload is returned
     /// alone.
     #[inline]
-    pub(crate) fn ready_from(&self, start: usize) -> &[Record] {
+    pub(crate) fn ready_from(&self, start: usize) -> &[IndexEntry] {
         let records = self.index.records();
         &records[start..self.payloads.ready.min(records.len())]
     }
 
     /// Returns `true` if payloads must be fetched before delivering the message at `start`.
     #[inline]
-    pub(crate) fn waits_for_body(&self, start: usize) -> bool {
+    pub(crate) fn needs_payload(&self, start: usize) -> bool {
         start >= self.payloads.ready
     }
 
@@ -69,13 +69,13 @@ impl Reader {
 
     /// Resets the payload state after a read.
     #[inline]
-    pub(super) fn heed_payloads(&mut self) {
-        self.payloads.ready = if self.index.has_apart() {
+    pub(super) fn reset_payloads(&mut self) {
+        self.payloads.ready = if self.index.has_external_payloads() {
             0
         } else {
             usize::MAX
         };
-        self.payloads.behind = self.arena.received().len();
+        self.payloads.reply_end = self.arena.received().len();
     }
 
     /// Fetches the next payloads from message `start`, replacing those fetched earlier. No read may
@@ -85,33 +85,33 @@ impl Reader {
     ///
     /// The caller must disconnect after any error other than a server error reply.
     pub(crate) fn fetch(&mut self, start: usize) -> Result<()> {
-        debug_assert!(self.asked.is_none());
+        debug_assert!(self.requested.is_none());
         self.payloads.ready = start;
-        self.arena.truncate(self.payloads.behind);
-        let end = self.ask_for_payloads(start);
-        if !self.payloads.wanted.is_empty() {
+        self.arena.truncate(self.payloads.reply_end);
+        let end = self.encode_payload_requests(start);
+        if !self.payloads.requested.is_empty() {
             self.receive_payloads()?;
         }
         let mut ready = end;
-        for wanted in &self.payloads.wanted {
-            self.index.found(wanted.nth, wanted.found);
-            if wanted.found.is_none() {
+        for requested in &self.payloads.requested {
+            self.index.set_payload(requested.nth, requested.found);
+            if requested.found.is_none() {
                 // Deliver this message alone. Later payloads are fetched again.
-                ready = wanted.nth.max(start + 1);
+                ready = requested.nth.max(start + 1);
                 break;
             }
         }
         self.payloads.ready = ready;
-        if self.arena.capacity() > self.plan.arena_bytes() {
+        if self.arena.capacity() > self.config.arena_bytes() {
             self.small_in_a_row = 0;
         }
         Ok(())
     }
 
     /// Encodes the fetch commands. Returns the index of the first message they do not cover.
-    fn ask_for_payloads(&mut self, start: usize) -> usize {
+    fn encode_payload_requests(&mut self, start: usize) -> usize {
         self.out.clear();
-        self.payloads.wanted.clear();
+        self.payloads.requested.clear();
         let (n, mut bytes) = (self.index.records().len(), 0);
         for nth in start..n {
             let Some(reference) = self.index.reference(nth, self.arena.received()) else {
@@ -119,12 +119,12 @@ impl Reader {
             };
             let len = reference.len();
             let (first, large) = (
-                self.payloads.wanted.is_empty(),
+                self.payloads.requested.is_empty(),
                 self.is_too_large(reference),
             );
-            let full = self.payloads.wanted.len() == MOST_AT_A_TIME;
+            let full = self.payloads.requested.len() == MAX_PER_FETCH;
             // An oversized payload must not block the messages before it.
-            if full || !first && bytes + len > self.plan.batch_bytes || large && nth > start {
+            if full || !first && bytes + len > self.config.batch_bytes || large && nth > start {
                 return nth;
             }
             resp::command(&mut self.out, if large { 2 } else { 4 });
@@ -136,7 +136,7 @@ impl Reader {
                 resp::arg_number(&mut self.out, len as u64);
             }
             bytes += len;
-            self.payloads.wanted.push(Wanted {
+            self.payloads.requested.push(PayloadRequest {
                 nth,
                 reference,
                 found: None,
@@ -148,28 +148,32 @@ impl Reader {
         n
     }
 
-    fn is_too_large(&self, reference: Reference) -> bool {
-        reference.len() > self.plan.max_entry_bytes
+    fn is_too_large(&self, reference: PayloadRef) -> bool {
+        reference.len() > self.config.max_entry_bytes
     }
 
     fn receive_payloads(&mut self) -> Result<()> {
-        let behind = self.payloads.behind;
-        let room = |w: &Wanted| {
+        let reply_end = self.payloads.reply_end;
+        let room = |w: &PayloadRequest| {
             let is_sent = !self.is_too_large(w.reference);
-            AROUND + if is_sent { w.reference.len() } else { 0 }
+            REPLY_OVERHEAD + if is_sent { w.reference.len() } else { 0 }
         };
-        let limit = behind + self.payloads.wanted.iter().map(room).sum::<usize>();
+        let limit = reply_end + self.payloads.requested.iter().map(room).sum::<usize>();
         if !self.arena.grow_to(limit) {
-            let why = "the payloads exceed 4 GiB";
-            return Err(self.about_payloads(Error::new(ErrorKind::TooLarge, "fetch", why)));
+            let reason = "the payloads exceed 4 GiB";
+            return Err(self.with_payload_context(Error::new(
+                ErrorKind::TooLarge,
+                "fetch",
+                reason,
+            )));
         }
         let Some(connection) = &mut self.connection else {
             return Err(Error::new(ErrorKind::Io, "fetch", "not connected"));
         };
-        let sent = connection.send(&self.out, self.plan.slack);
-        sent.map_err(|e| self.about_payloads(e))?;
-        let (mut at, mut began, mut refused) = (behind, None, None);
-        for i in 0..self.payloads.wanted.len() {
+        let sent = connection.send(&self.out, self.config.slack);
+        sent.map_err(|e| self.with_payload_context(e))?;
+        let (mut at, mut began, mut rejected) = (reply_end, None, None);
+        for i in 0..self.payloads.requested.len() {
             let head = loop {
                 let mut c = Cursor::new(self.arena.received(), at);
                 match c.head() {
@@ -177,26 +181,30 @@ impl Reader {
                         at = c.at();
                         break head;
                     }
-                    Err(Stop::Short(need)) if need <= limit => {
-                        let partial = self.arena.received().len() > behind;
-                        let more = self.receive_more(partial, &mut began, self.plan.slack);
-                        more.map_err(|e| self.about_payloads(e))?;
+                    Err(ParseError::Incomplete(need)) if need <= limit => {
+                        let partial = self.arena.received().len() > reply_end;
+                        let more = self.receive_more(partial, &mut began, self.config.slack);
+                        more.map_err(|e| self.with_payload_context(e))?;
                     }
-                    Err(Stop::Short(_)) => return Err(self.no_payload("excess data")),
-                    Err(Stop::Bad(why)) => return Err(self.no_payload(why)),
+                    Err(ParseError::Incomplete(_)) => {
+                        return Err(self.invalid_payload_reply("excess data"));
+                    }
+                    Err(ParseError::Invalid(reason)) => {
+                        return Err(self.invalid_payload_reply(reason));
+                    }
                 }
             };
-            match self.judge_payload(i, head) {
-                Ok(found) => self.payloads.wanted[i].found = found,
+            match self.parse_payload(i, head) {
+                Ok(found) => self.payloads.requested[i].found = found,
                 Err(e) => {
-                    refused.get_or_insert(e);
+                    rejected.get_or_insert(e);
                 }
             }
         }
         if at != self.arena.received().len() {
-            return Err(self.no_payload("excess data"));
+            return Err(self.invalid_payload_reply("excess data"));
         }
-        refused.map_or(Ok(()), Err)
+        rejected.map_or(Ok(()), Err)
     }
 
     /// Reads from the socket once. `partial` means that part of the reply has already arrived.
@@ -204,44 +212,48 @@ impl Reader {
         &mut self,
         partial: bool,
         began: &mut Option<Instant>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<()> {
         let Some(connection) = &mut self.connection else {
             return Err(Error::new(ErrorKind::Io, "read", "not connected"));
         };
         if partial {
             began.get_or_insert_with(clock::now);
-            if self.plan.is_late(*began) {
-                let why = "the reply arrived too slowly";
-                return Err(Error::new(ErrorKind::Timeout, "read", why));
+            if self.config.is_late(*began) {
+                let reason = "the reply arrived too slowly";
+                return Err(Error::new(ErrorKind::Timeout, "read", reason));
             }
         }
         // Only spin for the first bytes of a reply.
         let spin = if partial {
             Duration::ZERO
         } else {
-            self.plan.spin
+            self.config.spin
         };
-        let n = connection.recv(self.arena.room(), spin, patience)?;
-        self.arena.filled(n);
+        let n = connection.recv(self.arena.unfilled(), spin, timeout)?;
+        self.arena.advance(n);
         Ok(())
     }
 
     /// Returns the payload's location in the arena, or `None` if it is missing.
-    fn judge_payload(&self, i: usize, head: Head) -> Result<Option<Span>> {
-        let Wanted { nth, reference, .. } = self.payloads.wanted[i];
+    fn parse_payload(&self, i: usize, head: Head) -> Result<Option<Span>> {
+        let PayloadRequest { nth, reference, .. } = self.payloads.requested[i];
         let received = self.arena.received();
         match head {
             Head::Text(body) if body.len as usize == reference.len() => Ok(Some(body)),
             Head::Scalar(n) if n.of(received) == reference.len().to_string().as_bytes() => {
                 let id: StreamId = self.index.records()[nth].id;
-                let what = format!(
+                let description = format!(
                     "the body of message {id} is {} bytes, over the limit of {} (raise MaxMessageBytes, or \
                      delete the entry)",
                     reference.len(),
-                    self.plan.max_entry_bytes
+                    self.config.max_entry_bytes
                 );
-                Err(self.about_payloads(Error::new(ErrorKind::TooLarge, "fetch", what)))
+                Err(self.with_payload_context(Error::new(
+                    ErrorKind::TooLarge,
+                    "fetch",
+                    description,
+                )))
             }
             // The payload is missing or has the wrong length.
             Head::Text(_) | Head::Nil | Head::Scalar(_) => Ok(None),
@@ -250,32 +262,33 @@ impl Reader {
                 if e.server_code() == Some("WRONGTYPE") {
                     return Ok(None);
                 }
-                self.connection.iter().for_each(|c| c.heed(&e));
-                let e = if e.server_class() == Some(ServerClass::NoPermission) {
+                self.connection.iter().for_each(|c| c.on_error_reply(&e));
+                let e = if e.server_error_kind() == Some(ServerErrorKind::NoPermission) {
                     let prefix = String::from_utf8_lossy(&self.payloads.prefix);
-                    let what = format!(
+                    let description = format!(
                         "{}; external payloads need ACL SETUSER <user> +getrange +strlen \
                          ~{prefix}*",
                         e.message()
                     );
-                    e.saying(what)
+                    e.with_message(description)
                 } else {
                     e
                 };
-                Err(self.about_payloads(e))
+                Err(self.with_payload_context(e))
             }
-            _ => Err(self.no_payload("an aggregate")),
+            _ => Err(self.invalid_payload_reply("an aggregate")),
         }
     }
 
     #[cold]
-    fn no_payload(&self, why: &'static str) -> Error {
-        let what = format!("the reply has {why} where a payload was expected");
-        self.about_payloads(Error::new(ErrorKind::Protocol, "fetch", what))
+    fn invalid_payload_reply(&self, reason: &'static str) -> Error {
+        let description = format!("the reply has {reason} where a payload was expected");
+        self.with_payload_context(Error::new(ErrorKind::Protocol, "fetch", description))
     }
 
     #[cold]
-    fn about_payloads(&self, e: Error) -> Error {
-        self.about(e).during("fetch external payload")
+    fn with_payload_context(&self, e: Error) -> Error {
+        self.with_context(e)
+            .with_operation("fetch external payload")
     }
 }

@@ -6,33 +6,33 @@ use crate::{
     Result,
     error::{Error, ErrorKind},
     net::{
-        Connection, Inbox, resp,
-        script::{Form, by_hash_first},
+        Connection, ShortReplyReader, resp,
+        script::{EvalMode, with_eval_fallback},
     },
-    position::Snapshot,
-    wire::{Letter, MOST_FIELDS},
+    position::Position,
+    wire::{DeadLetterMetadata, MAX_FIELDS},
 };
 
 use super::{
     super::{
-        fenced::{Fate, PARK},
-        park::Written,
+        fenced::{DEAD_LETTER, PositionCommit},
+        park::StoredDeadLetter,
     },
     PositionStore,
-    write::{not_fates, ordinal},
+    write::{invalid_script_reply, ordinal},
 };
 
 /// The arguments for dead-lettering one message.
-pub(in crate::consume) struct Parked<'a> {
-    pub(in crate::consume) letter: Letter<'a>,
+pub(in crate::consume) struct DeadLetterRequest<'a> {
+    pub(in crate::consume) letter: DeadLetterMetadata<'a>,
     /// The message's fields in order, up to the field limit.
     pub(in crate::consume) fields: &'a [(&'a [u8], &'a [u8])],
     /// The position to commit; `None` if positions are not persisted.
-    pub(in crate::consume) position: Option<Snapshot>,
+    pub(in crate::consume) position: Option<Position>,
     /// The time since the first and since the last failure.
     pub(in crate::consume) ago: [Duration; 2],
     /// Maximum number and age of dead letters. A zero age means no age limit.
-    pub(in crate::consume) keep: (u64, Duration),
+    pub(in crate::consume) retention: (u64, Duration),
 }
 
 impl PositionStore {
@@ -43,49 +43,57 @@ impl PositionStore {
     ///
     /// The caller must disconnect after any error other than a server error reply. Retrying does
     /// not create a duplicate.
-    pub(in crate::consume) fn park(
+    pub(in crate::consume) fn dead_letter(
         &mut self,
         connection: &mut Connection,
-        inbox: &mut Inbox,
-        parked: &Parked<'_>,
+        replies: &mut ShortReplyReader,
+        request: &DeadLetterRequest<'_>,
         timeout: Duration,
-    ) -> Result<(Fate, Option<Written>)> {
+    ) -> Result<(PositionCommit, Option<StoredDeadLetter>)> {
         let mut commands = Vec::new();
-        let done = by_hash_first(|form| {
+        let done = with_eval_fallback(|form| {
             commands.clear();
-            self.render_park(form, &mut commands, parked);
-            let mut answer = Err(not_fates());
-            inbox.exchange(connection, &commands, 1, timeout, |_, reply| {
-                answer = read(reply);
+            self.encode_dead_letter(form, &mut commands, request);
+            let mut result = Err(invalid_script_reply());
+            replies.exchange(connection, &commands, 1, timeout, |_, reply| {
+                result = parse_reply(reply);
             })?;
-            answer
+            result
         });
         done.map_err(|e| {
             let key = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
-            PARK.saying_what_to_grant(e, &[&key(&self.letters_key), &key(&self.positions_key)])
+            DEAD_LETTER.with_acl_hint(
+                e,
+                &[&key(&self.dead_letters_key), &key(&self.positions_key)],
+            )
         })
     }
 
-    fn render_park(&self, form: Form, out: &mut Vec<u8>, parked: &Parked<'_>) {
-        let Parked { letter, fields, .. } = parked;
-        debug_assert!(fields.len() <= MOST_FIELDS);
+    fn encode_dead_letter(
+        &self,
+        form: EvalMode,
+        out: &mut Vec<u8>,
+        request: &DeadLetterRequest<'_>,
+    ) {
+        let DeadLetterRequest { letter, fields, .. } = request;
+        debug_assert!(fields.len() <= MAX_FIELDS);
         let own = letter.pairs();
-        PARK.begin(out, form, 6, 11 + 2 * (own.len() + fields.len()));
+        DEAD_LETTER.begin(out, form, 6, 11 + 2 * (own.len() + fields.len()));
         for key in [
             &self.positions_key,
             &self.meta_key,
             &self.ownership_key,
             &self.expiries_key,
-            &self.letters_key,
-            &self.letters_meta_key,
+            &self.dead_letters_key,
+            &self.dead_letters_meta_key,
         ] {
             resp::arg(out, key);
         }
-        let (me, mode) = self.claim();
+        let (me, mode) = self.lease_args();
         resp::arg(out, me.as_bytes());
         resp::arg(out, mode.as_bytes());
         resp::arg_number(out, u64::from(letter.partition));
-        if let Some(position) = parked.position {
+        if let Some(position) = request.position {
             resp::arg(out, &self.value_of(position.id));
             ordinal(out, position);
         } else {
@@ -93,12 +101,12 @@ impl PositionStore {
             resp::arg(out, b"");
         }
         resp::arg(out, letter.last.to_string().as_bytes());
-        let (most, age) = parked.keep;
-        resp::arg_number(out, most);
-        for span in [age, parked.ago[0], parked.ago[1]] {
+        let (max, age) = request.retention;
+        resp::arg_number(out, max);
+        for span in [age, request.ago[0], request.ago[1]] {
             resp::arg_number(out, u64::try_from(span.as_millis()).unwrap_or(u64::MAX));
         }
-        resp::arg_number(out, letter.own() as u64);
+        resp::arg_number(out, letter.metadata_count() as u64);
         for (name, value) in &own {
             resp::arg(out, name.as_bytes());
             resp::arg(out, value.as_bytes());
@@ -110,15 +118,15 @@ impl PositionStore {
     }
 }
 
-fn read(reply: &[u8]) -> Result<(Fate, Option<Written>)> {
-    let (letter, written) = reply.split_first().ok_or_else(not_fates)?;
-    let fate = Fate::of(*letter).ok_or_else(not_fates)?;
-    let written = match fate {
-        Fate::Stored => Some(Written::parse(written).ok_or_else(|| {
-            let what = "the reply has no dead letter ID";
-            Error::new(ErrorKind::Protocol, "store a dead letter", what)
+fn parse_reply(reply: &[u8]) -> Result<(PositionCommit, Option<StoredDeadLetter>)> {
+    let (code, written) = reply.split_first().ok_or_else(invalid_script_reply)?;
+    let commit = PositionCommit::from_code(*code).ok_or_else(invalid_script_reply)?;
+    let written = match commit {
+        PositionCommit::Stored => Some(StoredDeadLetter::parse(written).ok_or_else(|| {
+            let description = "the reply has no dead letter ID";
+            Error::new(ErrorKind::Protocol, "store a dead letter", description)
         })?),
         _ => None,
     };
-    Ok((fate, written))
+    Ok((commit, written))
 }

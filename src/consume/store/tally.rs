@@ -4,57 +4,59 @@ use std::time::Duration;
 
 use crate::{
     Result,
-    net::{Connection, script::by_hash_first},
+    net::{Connection, script::with_eval_fallback},
 };
 
 use super::{
     super::{
-        deliveries::Tally,
-        fenced::{COUNT, Fate},
+        deliveries::DeliveryCount,
+        fenced::{COUNT, PositionCommit},
     },
     PositionStore,
-    write::only_fate,
+    write::parse_single_result,
 };
 
 impl PositionStore {
     /// Loads the count. Blocks for one round trip.
-    pub(in crate::consume) fn tally(
+    pub(in crate::consume) fn load_delivery_count(
         &self,
         connection: &mut Connection,
         partition: u32,
         timeout: Duration,
-    ) -> Result<Option<Tally>> {
+    ) -> Result<Option<DeliveryCount>> {
         let mut cmd = redis::cmd("HMGET"); // Needs the same ACL permission as loading positions.
         cmd.arg(self.meta_key()).arg(field(partition));
-        let found = connection.ask_fields(&cmd, 1, timeout)?.pop().flatten();
-        Ok(found.and_then(|text| Tally::parse(&text)))
+        let found = connection.query_fields(&cmd, 1, timeout)?.pop().flatten();
+        Ok(found.and_then(|text| DeliveryCount::parse(&text)))
     }
 
     /// Stores the count. Blocks for one round trip, or two if the script is not cached.
-    pub(in crate::consume) fn put_tally(
+    pub(in crate::consume) fn store_delivery_count(
         &self,
         connection: &mut Connection,
         partition: u32,
-        tally: Tally,
+        count: DeliveryCount,
         timeout: Duration,
-    ) -> Result<Fate> {
-        let (field, value) = (field(partition), tally.to_string());
+    ) -> Result<PositionCommit> {
+        let (field, value) = (field(partition), count.to_string());
         if self.lease.is_none() {
             let mut cmd = redis::cmd("HSET");
             cmd.arg(self.meta_key()).arg(field).arg(value);
-            return connection.call(&cmd, timeout).map(|_| Fate::Stored);
+            return connection
+                .call(&cmd, timeout)
+                .map(|_| PositionCommit::Stored);
         }
-        let (me, mode) = self.claim();
-        let letter: String = by_hash_first(|form| {
-            let (name, script) = COUNT.named(form);
+        let (me, mode) = self.lease_args();
+        let code: String = with_eval_fallback(|form| {
+            let (name, script) = COUNT.command_and_script(form);
             let mut cmd = redis::cmd(name);
             cmd.arg(script).arg(3).arg(self.meta_key());
             cmd.arg(&*self.ownership_key).arg(&*self.expiries_key);
             cmd.arg(me).arg(mode).arg(partition);
             cmd.arg(&*field).arg(&*value);
-            connection.ask(&cmd, timeout)
+            connection.query(&cmd, timeout)
         })?;
-        only_fate(letter.as_bytes())
+        parse_single_result(code.as_bytes())
     }
 }
 

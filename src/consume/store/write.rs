@@ -5,21 +5,21 @@ use std::time::Duration;
 
 use crate::{
     Error, Result, StreamId,
-    clock::{self, RoundTrip},
-    error::{ErrorKind, ServerClass},
+    clock::{self, IsoTimestamp},
+    error::{ErrorKind, ServerErrorKind},
     log,
     net::{
-        Connection, Inbox, resp,
-        script::{Form, by_hash_first},
+        Connection, ShortReplyReader, resp,
+        script::{EvalMode, with_eval_fallback},
     },
-    position::Snapshot,
-    wire::{ORDINAL_MAX, Ordinal, POSITION_MAX, PositionValue, ResetMarker},
+    position::Position,
+    wire::{MAX_ORDINAL_BYTES, MAX_POSITION_BYTES, Ordinal, PositionValue, ResetMarker},
 };
 
 use super::{
     super::{
-        fenced::{Fate, MOVE, STORE},
-        resets::Marker,
+        fenced::{MOVE, PositionCommit, STORE},
+        resets::StoredMarker,
     },
     PositionStore,
 };
@@ -30,38 +30,38 @@ const DIAGNOSTICS_EVERY: u32 = 10;
 impl PositionStore {
     /// Overwrites a position, even backwards, and deletes its reset marker. Blocks for one or two
     /// round trips.
-    pub(in crate::consume) fn relocate(
+    pub(in crate::consume) fn force_commit(
         &self,
         connection: &mut Connection,
         partition: u32,
-        marker: Option<&Marker>,
+        marker: Option<&StoredMarker>,
         position: StreamId,
         timeout: Duration,
-    ) -> Result<Fate> {
+    ) -> Result<PositionCommit> {
         let value = PositionValue {
             id: position,
             writer: self.instance,
         };
-        let (number, mut buf) = (partition.to_string(), [0; POSITION_MAX]);
+        let (number, mut buf) = (partition.to_string(), [0; MAX_POSITION_BYTES]);
         let value = value.encode(&mut buf);
-        let (me, mode) = self.claim();
+        let (me, mode) = self.lease_args();
         let marker = marker.map_or(&b""[..], |m| &m.value);
-        let moved = by_hash_first(|form| {
-            let (name, script) = MOVE.named(form);
+        let moved = with_eval_fallback(|form| {
+            let (name, script) = MOVE.command_and_script(form);
             let mut cmd = redis::cmd(name);
             cmd.arg(script).arg(3).arg(self.key());
             cmd.arg(&*self.ownership_key).arg(&*self.expiries_key);
             cmd.arg(me).arg(mode).arg(&*number).arg(value).arg(marker);
-            connection.ask::<String>(&cmd, timeout)
+            connection.query::<String>(&cmd, timeout)
         });
-        let about = |e: Error| e.during("move the position").on_key(self.key());
+        let add_context = |e: Error| e.with_operation("move the position").with_key(self.key());
         match moved {
-            Ok(letter) => only_fate(letter.as_bytes()).map_err(about),
+            Ok(code) => parse_single_result(code.as_bytes()).map_err(add_context),
             Err(e)
-                if self.lease.is_none() && e.server_class() == Some(ServerClass::NoPermission) =>
+                if self.lease.is_none()
+                    && e.server_error_kind() == Some(ServerErrorKind::NoPermission) =>
             {
-                let e =
-                    about(MOVE.saying_what_to_grant(e, &[&String::from_utf8_lossy(self.key())]));
+                let e = add_context(MOVE.with_acl_hint(e, &[&String::from_utf8_lossy(self.key())]));
                 log::warn!(
                     "scripts are not permitted, moving the position without checking for a newer \
                  reset: {e} (event=reset_unchecked partition={partition})"
@@ -74,10 +74,10 @@ impl PositionStore {
                 let done = connection.pipeline(&[store, delete], timeout)?;
                 done.into_iter()
                     .collect::<Result<Vec<_>>>()
-                    .map_err(about)?;
-                Ok(Fate::Stored)
+                    .map_err(add_context)?;
+                Ok(PositionCommit::Stored)
             }
-            Err(e) => Err(about(e)),
+            Err(e) => Err(add_context(e)),
         }
     }
 
@@ -90,71 +90,79 @@ impl PositionStore {
     pub(in crate::consume) fn store(
         &mut self,
         connection: &mut Connection,
-        (commands, inbox): (&mut Vec<u8>, &mut Inbox),
-        positions: &[(u32, Snapshot)],
+        (commands, reply_reader): (&mut Vec<u8>, &mut ShortReplyReader),
+        positions: &[(u32, Position)],
         timeout: Duration,
-        mut each: impl FnMut(usize, Fate),
+        mut each: impl FnMut(usize, PositionCommit),
     ) -> Result<()> {
-        by_hash_first(|form| {
+        with_eval_fallback(|form| {
             commands.clear();
             let n = self.render_as(form, commands, positions);
-            let mut told = Ok(());
-            inbox.exchange(connection, commands, n, timeout, |i, reply| {
+            let mut parsed = Ok(());
+            reply_reader.exchange(connection, commands, n, timeout, |i, reply| {
                 if i == 0 {
-                    told = self.fates(reply, positions.len(), &mut each);
+                    parsed = self.parse_results(reply, positions.len(), &mut each);
                 }
                 if let Some((p, _)) = positions.get(i) {
-                    self.heed(*p, reply);
+                    self.check_conflict(*p, reply);
                 }
             })?;
-            told
+            parsed
         })
     }
 
     /// Encodes a commit, assuming that the script is cached, and returns the number of replies.
     ///
-    /// Pass the first reply to [`fates`](Self::fates), and reply `i` to [`heed`](Self::heed) for
+    /// Pass the first reply to [`parse_results`](Self::parse_results), and reply `i` to [`check_conflict`](Self::check_conflict) for
     /// position `i`.
     pub(in crate::consume) fn render(
         &mut self,
         out: &mut Vec<u8>,
-        positions: &[(u32, Snapshot)],
+        positions: &[(u32, Position)],
     ) -> usize {
-        self.render_as(Form::Known, out, positions)
+        self.render_as(EvalMode::EvalSha, out, positions)
     }
 
     /// Parses the results of `n` positions from the first reply.
-    pub(in crate::consume) fn fates(
+    pub(in crate::consume) fn parse_results(
         &self,
         reply: &[u8],
         n: usize,
-        mut each: impl FnMut(usize, Fate),
+        mut each: impl FnMut(usize, PositionCommit),
     ) -> Result<()> {
         if self.lease.is_none() {
-            (0..n).for_each(|i| each(i, Fate::Stored));
+            (0..n).for_each(|i| each(i, PositionCommit::Stored));
             return Ok(());
         }
         if reply.len() != n {
-            return Err(not_fates());
+            return Err(invalid_script_reply());
         }
-        for (i, letter) in reply.iter().enumerate() {
-            each(i, Fate::of(*letter).ok_or_else(not_fates)?);
+        for (i, code) in reply.iter().enumerate() {
+            each(
+                i,
+                PositionCommit::from_code(*code).ok_or_else(invalid_script_reply)?,
+            );
         }
         Ok(())
     }
 
     /// Checks a position's previous value for a conflicting writer.
-    pub(in crate::consume) fn heed(&self, partition: u32, reply: &[u8]) {
-        if let Some(rivals) = &self.rivals {
-            rivals.saw(partition, reply);
+    pub(in crate::consume) fn check_conflict(&self, partition: u32, reply: &[u8]) {
+        if let Some(rivals) = &self.conflicts {
+            rivals.observe(partition, reply);
         }
     }
 
-    fn render_as(&mut self, form: Form, out: &mut Vec<u8>, positions: &[(u32, Snapshot)]) -> usize {
+    fn render_as(
+        &mut self,
+        form: EvalMode,
+        out: &mut Vec<u8>,
+        positions: &[(u32, Position)],
+    ) -> usize {
         let diagnostics = self.flushes.is_multiple_of(DIAGNOSTICS_EVERY);
         self.flushes = self.flushes.wrapping_add(1);
         let mut replies = 1;
-        if self.rivals.is_some() {
+        if self.conflicts.is_some() {
             // Read the previous values to detect conflicting writers.
             replies += positions.len();
             for (p, _) in positions {
@@ -197,7 +205,7 @@ impl PositionStore {
             }
             if diagnostics {
                 self.arg(out, format_args!("{p}:updatedUtc"));
-                self.arg(out, format_args!("{}", RoundTrip(clock::wall())));
+                self.arg(out, format_args!("{}", IsoTimestamp(clock::wall())));
                 self.arg(out, format_args!("{p}:instanceId"));
                 resp::arg(out, &self.instance.encode());
             }
@@ -205,13 +213,13 @@ impl PositionStore {
         replies
     }
 
-    fn render_script(&self, form: Form, out: &mut Vec<u8>, positions: &[(u32, Snapshot)]) {
+    fn render_script(&self, form: EvalMode, out: &mut Vec<u8>, positions: &[(u32, Position)]) {
         STORE.begin(out, form, 4, 2 + 3 * positions.len());
         resp::arg(out, &self.positions_key);
         resp::arg(out, &self.meta_key);
         resp::arg(out, &self.ownership_key);
         resp::arg(out, &self.expiries_key);
-        let (me, mode) = self.claim();
+        let (me, mode) = self.lease_args();
         resp::arg(out, me.as_bytes());
         resp::arg(out, mode.as_bytes());
         for (p, s) in positions {
@@ -221,18 +229,18 @@ impl PositionStore {
         }
     }
 
-    fn value(&self, out: &mut Vec<u8>, position: Snapshot) {
+    fn value(&self, out: &mut Vec<u8>, position: Position) {
         let value = PositionValue {
             id: position.id,
             writer: self.instance,
         };
-        resp::arg(out, value.encode(&mut [0; POSITION_MAX]));
+        resp::arg(out, value.encode(&mut [0; MAX_POSITION_BYTES]));
     }
 
     /// Returns the lease token (empty without leases) and the expiry mode, as script arguments.
-    pub(super) fn claim(&self) -> (&str, &'static str) {
+    pub(super) fn lease_args(&self) -> (&str, &'static str) {
         match &self.lease {
-            Some(lease) if lease.by_field() => (lease.claimant().as_str(), "f"),
+            Some(lease) if lease.has_field_ttl() => (lease.claimant().as_str(), "f"),
             Some(lease) => (lease.claimant().as_str(), "s"),
             None => ("", "s"),
         }
@@ -240,25 +248,28 @@ impl PositionStore {
 }
 
 /// Appends the position's ordinal, or an empty argument if it is unknown.
-pub(super) fn ordinal(out: &mut Vec<u8>, position: Snapshot) {
+pub(super) fn ordinal(out: &mut Vec<u8>, position: Position) {
     match position.ordinal {
         Some(entries) => {
             let id = position.id;
-            resp::arg(out, Ordinal { id, entries }.encode(&mut [0; ORDINAL_MAX]));
+            resp::arg(
+                out,
+                Ordinal { id, entries }.encode(&mut [0; MAX_ORDINAL_BYTES]),
+            );
         }
         None => resp::arg(out, b""),
     }
 }
 
 /// Parses the result of a single commit.
-pub(super) fn only_fate(reply: &[u8]) -> Result<Fate> {
+pub(super) fn parse_single_result(reply: &[u8]) -> Result<PositionCommit> {
     match reply {
-        [letter] => Fate::of(*letter).ok_or_else(not_fates),
-        _ => Err(not_fates()),
+        [code] => PositionCommit::from_code(*code).ok_or_else(invalid_script_reply),
+        _ => Err(invalid_script_reply()),
     }
 }
 
-pub(super) fn not_fates() -> Error {
-    let what = "unexpected script reply";
-    Error::new(ErrorKind::Protocol, "store positions", what)
+pub(super) fn invalid_script_reply() -> Error {
+    let description = "unexpected script reply";
+    Error::new(ErrorKind::Protocol, "store positions", description)
 }

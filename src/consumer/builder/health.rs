@@ -26,8 +26,8 @@ impl<H> ConsumerBuilder<H> {
     }
 
     /// Sets the lag above which a partition is degraded. Default: 2 min.
-    pub fn unhealthy_lag(self, most: Duration) -> Self {
-        self.with(move |s| s.unhealthy_lag(most))
+    pub fn unhealthy_lag(self, max: Duration) -> Self {
+        self.with(move |s| s.unhealthy_lag(max))
     }
 
     /// Sets how long a caught-up consumer may receive no messages before it is degraded. Default:
@@ -40,8 +40,8 @@ impl<H> ConsumerBuilder<H> {
     ///
     /// The effective value is at least [`claim_idle`](Self::claim_idle). Zero disables the check.
     /// Default: 15 min.
-    pub fn degraded_pending(self, most: Duration) -> Self {
-        self.with(move |s| s.degraded_pending(most))
+    pub fn degraded_pending(self, max: Duration) -> Self {
+        self.with(move |s| s.degraded_pending(max))
     }
 
     /// Sets the delivery count of a pending message at which its partition is degraded (queue
@@ -52,7 +52,7 @@ impl<H> ConsumerBuilder<H> {
 
     /// Sets the number of dead letters within 10 minutes at which a partition is degraded. Zero
     /// disables the check. Default: 100.
-    pub fn degraded_dead_letters(self, letters: u32) -> Self {
-        self.with(move |s| s.degraded_dead_letters(letters))
+    pub fn degraded_dead_letters(self, count: u32) -> Self {
+        self.with(move |s| s.degraded_dead_letters(count))
     }
 }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use super::ConsumerBuilder;
 use crate::{
     ConsumerSettings, OnError,
-    consume::{Backoff, Parking},
+    consume::{BackoffFn, RetryConfig},
 };
 
 /// Dead-letter options.
@@ -13,19 +13,19 @@ impl<H> ConsumerBuilder<H> {
     /// Selects [`OnError::Park`]: retries a failed message in place up to `attempts` times with
     /// backoff, then dead-letters it and continues.
     ///
-    /// See [`Admin::dead_letters`](crate::Admin::dead_letters) to inspect and replay dead letters.
-    pub fn park(self, attempts: u32) -> Self {
+    /// See [`Admin::dead_letter_retention`](crate::Admin::dead_letter_retention) to inspect and replay dead letters.
+    pub fn dead_letter_after(self, attempts: u32) -> Self {
         self.with(move |s| s.on_error(OnError::Park).park_attempts(attempts))
     }
 
     /// Sets the initial and maximum delay between in-place retries. The delay doubles on each
     /// retry. Default: 100 ms and 10 s.
-    pub fn park_pauses(self, first: Duration, longest: Duration) -> Self {
-        self.with(move |s| s.park_backoff_base(first).park_backoff_max(longest))
+    pub fn dead_letter_delays(self, initial: Duration, max: Duration) -> Self {
+        self.with(move |s| s.park_backoff_base(initial).park_backoff_max(max))
     }
 
     /// Sets the maximum random increase of each in-place retry delay, in percent. Default: 25.
-    pub fn park_jitter(self, percent: u32) -> Self {
+    pub fn dead_letter_jitter(self, percent: u32) -> Self {
         self.with(move |s| s.park_jitter(percent))
     }
 
@@ -33,8 +33,11 @@ impl<H> ConsumerBuilder<H> {
     /// that retry.
     ///
     /// It runs on the lane's thread. If it panics, the built-in backoff applies.
-    pub fn park_backoff(mut self, pause: impl Fn(u32) -> Duration + Send + Sync + 'static) -> Self {
-        self.park_backoff = Some(Arc::new(pause));
+    pub fn dead_letter_backoff(
+        mut self,
+        backoff: impl Fn(u32) -> Duration + Send + Sync + 'static,
+    ) -> Self {
+        self.dead_letter_backoff = Some(Arc::new(backoff));
         self
     }
 
@@ -42,21 +45,21 @@ impl<H> ConsumerBuilder<H> {
     ///
     /// Beyond the limit, the message fails without a handler call and [`OnError`] applies. Zero
     /// means no limit. Default: 20.
-    pub fn max_deliveries(self, most: u32) -> Self {
-        self.with(move |s| s.max_deliveries(most))
+    pub fn max_deliveries(self, max: u32) -> Self {
+        self.with(move |s| s.max_deliveries(max))
     }
 
     /// Sets the approximate maximum number of dead letters and their maximum age. The oldest are
     /// deleted first. Default: 100,000 and zero (no age limit).
-    pub fn dead_letters(self, most: u64, age: Duration) -> Self {
-        self.with(move |s| s.dead_letters_max_len(most).dead_letters_max_age(age))
+    pub fn dead_letter_retention(self, max: u64, age: Duration) -> Self {
+        self.with(move |s| s.dead_letters_max_len(max).dead_letters_max_age(age))
     }
 }
 
 /// Extracts the retry and dead-letter configuration.
-pub(super) fn of(settings: &ConsumerSettings, backoff: Option<Backoff>) -> Parking {
+pub(super) fn retry_config(settings: &ConsumerSettings, backoff: Option<BackoffFn>) -> RetryConfig {
     let s = settings;
-    let (attempts, base, most, jitter) = match settings.on_error {
+    let (attempts, base, max, jitter) = match settings.on_error {
         OnError::Retry => (
             s.retry_attempts,
             s.retry_backoff_base,
@@ -70,12 +73,12 @@ pub(super) fn of(settings: &ConsumerSettings, backoff: Option<Backoff>) -> Parki
             s.park_jitter,
         ),
     };
-    Parking {
+    RetryConfig {
         attempts,
         base,
-        most,
+        max,
         jitter,
         backoff,
-        keep: (settings.dead_letters_max_len, settings.dead_letters_max_age),
+        retention: (settings.dead_letters_max_len, settings.dead_letters_max_age),
     }
 }

@@ -2,12 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{super::running::Running, ConsumerBuilder};
+use super::{super::running::Supervisor, ConsumerBuilder};
 use crate::{
     AckDelete, ConsumerSettings, Delivery, OnError, Result,
     consume::RETRIES,
     net::Target,
-    queue::{GroupPlan, Keeper, Terms},
+    queue::{GroupContext, ReclaimConfig, Reclaimer},
 };
 
 /// Work queue options.
@@ -26,8 +26,8 @@ impl<H> ConsumerBuilder<H> {
 
     /// Sets the initial and maximum retry delay. The delay doubles on each retry. Default: 1 s and
     /// 1 min.
-    pub fn retry_pauses(self, first: Duration, longest: Duration) -> Self {
-        self.with(move |s| s.retry_backoff_base(first).retry_backoff_max(longest))
+    pub fn retry_delays(self, initial: Duration, max: Duration) -> Self {
+        self.with(move |s| s.retry_backoff_base(initial).retry_backoff_max(max))
     }
 
     /// Sets the maximum random increase of each retry delay, in percent. Default: 25.
@@ -35,9 +35,9 @@ impl<H> ConsumerBuilder<H> {
         self.with(move |s| s.retry_jitter(percent))
     }
 
-    /// Sets a custom backoff function; see [`park_backoff`](Self::park_backoff).
-    pub fn retry_backoff(self, pause: impl Fn(u32) -> Duration + Send + Sync + 'static) -> Self {
-        self.park_backoff(pause)
+    /// Sets a custom backoff function; see [`dead_letter_backoff`](Self::dead_letter_backoff).
+    pub fn retry_backoff(self, backoff: impl Fn(u32) -> Duration + Send + Sync + 'static) -> Self {
+        self.dead_letter_backoff(backoff)
     }
 
     /// Sets how long a pending message must be idle before another member claims it (queue modes).
@@ -64,8 +64,8 @@ impl<H> ConsumerBuilder<H> {
 }
 
 /// Starts the retry lane and, for a work queue, a lane for every partition.
-pub(super) fn start(running: &Arc<Running>) -> Result<()> {
-    let all = if running.shares {
+pub(super) fn start(running: &Arc<Supervisor>) -> Result<()> {
+    let all = if running.is_work_queue {
         running.table.len()
     } else {
         0
@@ -76,23 +76,23 @@ pub(super) fn start(running: &Arc<Running>) -> Result<()> {
 }
 
 /// Creates the reclaimer, which manages the group's pending entries.
-pub(super) fn keeper(
-    running: &Arc<Running>,
-    group: &Arc<GroupPlan>,
+pub(super) fn reclaimer(
+    running: &Arc<Supervisor>,
+    group: &Arc<GroupContext>,
     settings: &ConsumerSettings,
     (target, client_name): (Arc<Target>, String),
-) -> Keeper {
-    let terms = Terms {
+) -> Reclaimer {
+    let config = ReclaimConfig {
         idle: settings.claim_idle,
         interval: settings.claim_interval,
-        ttl: settings.ttl(),
-        shares: running.shares,
+        ttl: settings.effective_lease_ttl(),
+        is_work_queue: running.is_work_queue,
     };
-    Keeper::new(
+    Reclaimer::new(
         running.to_string(),
         Arc::clone(group),
-        terms,
-        running.claims.fence(),
+        config,
+        running.assignor.fence(),
         (target, client_name),
         Arc::clone(&running.flush_interrupt),
     )

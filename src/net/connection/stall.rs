@@ -73,20 +73,23 @@ impl StallHook {
             |e: &io::Error| e.kind() == io::ErrorKind::TimedOut && e.raw_os_error().is_none();
         let (mut stalled, mut suspended) = (Duration::ZERO, false);
         loop {
-            let result = attempt(by.wait().min(self.interval));
-            if !result.as_ref().is_err_and(is_stall) || by.left().is_zero() || !(self.callback)(c) {
+            let result = attempt(by.io_timeout().min(self.interval));
+            if !result.as_ref().is_err_and(is_stall)
+                || by.remaining().is_zero()
+                || !(self.callback)(c)
+            {
                 if suspended {
                     c.socket.restore_user_timeout();
                 }
                 if result.is_ok() && !stalled.is_zero() {
-                    c.gate.answered();
+                    c.breaker.answered();
                 }
                 return result;
             }
             stalled += self.interval;
             let ms = stalled.as_millis();
-            c.gate
-                .unanswered(format!("{} has not replied for {ms} ms", c.endpoint));
+            c.breaker
+                .on_timeout(format!("{} has not replied for {ms} ms", c.endpoint));
             if !suspended && stalled >= MAX_INTERVAL {
                 suspended = c.socket.suspend_user_timeout();
             }

@@ -12,8 +12,8 @@ use redis::{ConnectionLike, cmd};
 
 use super::*;
 use crate::{
-    error::ServerClass,
-    net::{Interrupt, STOP, Secret},
+    error::ServerErrorKind,
+    net::{Interrupt, STOP, SecretBytes},
 };
 
 const LONG: Duration = Duration::from_secs(20);
@@ -26,22 +26,22 @@ fn dial(target: &Target) -> Result<Connection, Error> {
 }
 
 fn attempts(target: &Target) -> u64 {
-    Gate::of(target).attempts()
+    CircuitBreaker::of(target).attempts()
 }
 
 /// Sleeps briefly between polls.
-fn nap() {
+fn sleep_briefly() {
     Interrupt::default().sleep(Duration::from_millis(1), 0);
 }
 
 /// A private Redis server on a Unix socket.
-struct Server {
+struct TestServer {
     child: Child,
     dir: PathBuf,
     args: Vec<&'static str>,
 }
 
-impl Server {
+impl TestServer {
     fn start(args: &[&'static str]) -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let count = COUNT.fetch_add(1, Ordering::Relaxed);
@@ -80,7 +80,7 @@ impl Server {
         let started = clock::now();
         while UnixStream::connect(self.dir.join("s")).is_err() {
             assert!(started.elapsed() < LONG && self.child.try_wait().unwrap().is_none());
-            nap();
+            sleep_briefly();
         }
     }
 
@@ -110,7 +110,7 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for TestServer {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -134,13 +134,13 @@ fn stub(scripts: Vec<Box<dyn FnOnce(TcpStream) + Send>>) -> Target {
 }
 
 /// Reads up to the `PING` that ends the handshake.
-fn hear_ping(peer: &mut TcpStream) {
-    let mut heard = Vec::new();
+fn read_handshake(peer: &mut TcpStream) {
+    let mut received = Vec::new();
     let mut buf = [0; 512];
-    while !heard.ends_with(b"PING\r\n") {
+    while !received.ends_with(b"PING\r\n") {
         let n = peer.read(&mut buf).unwrap();
         assert!(n > 0, "client disconnected during the handshake");
-        heard.extend_from_slice(&buf[..n]);
+        received.extend_from_slice(&buf[..n]);
     }
 }
 
@@ -149,7 +149,7 @@ fn after_a_command(
     then: impl FnOnce(TcpStream) + Send + 'static,
 ) -> Box<dyn FnOnce(TcpStream) + Send> {
     Box::new(move |mut peer| {
-        hear_ping(&mut peer);
+        read_handshake(&mut peer);
         peer.write_all(GREETING).unwrap();
         let n = peer.read(&mut [0; 512]).unwrap();
         assert!(n > 0);
@@ -164,11 +164,11 @@ fn silence(mut peer: TcpStream) {
 
 #[test]
 fn special_character_passwords_work_and_database_is_selected() {
-    let server = Server::start(&["--requirepass", "p@s#s/%25+:=?&x", "--databases", "6"]);
+    let server = TestServer::start(&["--requirepass", "p@s#s/%25+:=?&x", "--databases", "6"]);
     let encoded = server.target("?db=5&pass=p%40s%23s%2F%2525%2B%3A%3D%3F%26x");
     let plain = server
         .target("")
-        .with_password(Secret::new(*b"p@s#s/%25+:=?&x"));
+        .with_password(SecretBytes::new(*b"p@s#s/%25+:=?&x"));
     let mut con = dial(&encoded).unwrap();
     assert!(con.server_version().unwrap().starts_with("7.0."));
     assert_eq!(con.get_db(), 5);
@@ -182,8 +182,8 @@ fn special_character_passwords_work_and_database_is_selected() {
 
     let e = dial(&server.target("?pass=wr0ng")).unwrap_err();
     assert_eq!(
-        (e.kind(), e.server_class()),
-        (ErrorKind::Connect, Some(ServerClass::Auth))
+        (e.kind(), e.server_error_kind()),
+        (ErrorKind::Connect, Some(ServerErrorKind::Auth))
     );
     assert!(e.endpoint().unwrap().ends_with("/s") && !e.to_string().contains("wr0ng"));
     let e = dial(&server.target("")).unwrap_err();
@@ -195,7 +195,7 @@ fn special_character_passwords_work_and_database_is_selected() {
 
 #[test]
 fn handshake_tolerates_denied_optional_commands() {
-    let server = Server::start(&[
+    let server = TestServer::start(&[
         "--user", "bob", "on", ">pw", "~*", "&*", "+@all", "-client", "-ping",
     ]);
     let target = server.target("?user=bob&pass=pw&db=3");
@@ -204,14 +204,14 @@ fn handshake_tolerates_denied_optional_commands() {
     assert_eq!(user, Value::BulkString(b"bob".to_vec()));
     let e = con.call(cmd("CLIENT").arg("ID"), LONG).unwrap_err();
     assert_eq!(
-        (e.server_class(), e.key()),
-        (Some(ServerClass::NoPermission), None)
+        (e.server_error_kind(), e.key()),
+        (Some(ServerErrorKind::NoPermission), None)
     );
 }
 
 #[test]
 fn error_reply_keeps_connection_and_names_command() {
-    let server = Server::start(&[]);
+    let server = TestServer::start(&[]);
     let mut con = dial(&server.target("")).unwrap();
     con.call(cmd("SET").arg("k").arg("v"), LONG).unwrap();
     let e = con.call(cmd("xlen").arg("k"), LONG).unwrap_err();
@@ -232,12 +232,12 @@ fn error_reply_keeps_connection_and_names_command() {
         read,
         cmd("GET").arg("k").clone(),
     ];
-    let answers = con.pipeline(&cmds, LONG).unwrap();
-    assert_eq!(answers[0].as_ref().unwrap(), &Value::Int(1));
-    let e = answers[1].as_ref().unwrap_err();
+    let replies = con.pipeline(&cmds, LONG).unwrap();
+    assert_eq!(replies[0].as_ref().unwrap(), &Value::Int(1));
+    let e = replies[1].as_ref().unwrap_err();
     assert_eq!((e.operation(), e.key()), ("XREAD", Some("k")));
     assert_eq!(
-        answers[2].as_ref().unwrap(),
+        replies[2].as_ref().unwrap(),
         &Value::BulkString(b"v".to_vec())
     );
     assert!(con.pipeline(&[], LONG).unwrap().is_empty());
@@ -246,7 +246,7 @@ fn error_reply_keeps_connection_and_names_command() {
 
 #[test]
 fn redis_crate_commands_and_transactions_work() {
-    let server = Server::start(&[]);
+    let server = TestServer::start(&[]);
     let mut con = dial(&server.target("")).unwrap();
     con.set_call_timeout(SHORT);
     assert!(con.check_connection() && con.is_open());
@@ -282,7 +282,7 @@ fn redis_crate_commands_and_transactions_work() {
 
 #[test]
 fn frozen_server_times_out_and_late_reply_is_discarded() {
-    let server = Server::start(&[]);
+    let server = TestServer::start(&[]);
     let target = server.target("");
     let mut con = dial(&target).unwrap();
     con.call(cmd("MSET").arg("a").arg("1").arg("b").arg("2"), LONG)
@@ -317,7 +317,7 @@ fn frozen_server_times_out_and_late_reply_is_discarded() {
 
 #[test]
 fn connection_closed_while_idle_fails_before_sending() {
-    let server = Server::start(&[]);
+    let server = TestServer::start(&[]);
     let target = server.target("");
     let mut admin = dial(&target).unwrap();
     for _ in 0..50 {
@@ -348,7 +348,7 @@ fn connection_closed_while_idle_fails_before_sending() {
 
 #[test]
 fn reconnect_attempts_are_shared_during_outage() {
-    let mut server = Server::start(&[]);
+    let mut server = TestServer::start(&[]);
     let target = server.target("");
     let mut cons: Vec<_> = (0..17).map(|_| dial(&target).unwrap()).collect();
     let before = attempts(&target);
@@ -369,7 +369,7 @@ fn reconnect_attempts_are_shared_during_outage() {
             .collect();
         while attempts(&target) < before + 3 {
             assert!(died.elapsed() < LONG);
-            nap();
+            sleep_briefly();
         }
         server.restart();
         for lane in lanes {
@@ -397,9 +397,9 @@ fn handshake_with_silent_peer_honours_timeout_and_stop() {
         let dialler = s.spawn(|| Connection::dial(&target, "test", Some(&interrupt), LONG));
         while attempts(&target) < 2 {
             assert!(started.elapsed() < LONG);
-            nap();
+            sleep_briefly();
         }
-        interrupt.cut(STOP);
+        interrupt.abort(STOP);
         assert_eq!(
             dialler.join().unwrap().unwrap_err().kind(),
             ErrorKind::Stopped
@@ -411,9 +411,9 @@ fn handshake_with_silent_peer_honours_timeout_and_stop() {
 #[test]
 fn interrupt_aborts_call_without_tripping_circuit_breaker() {
     let asked = Arc::new(AtomicU32::new(0));
-    let heard = Arc::clone(&asked);
+    let received = Arc::clone(&asked);
     let target = stub(vec![after_a_command(move |peer| {
-        heard.store(1, Ordering::SeqCst);
+        received.store(1, Ordering::SeqCst);
         silence(peer);
     })]);
     let interrupt = Arc::new(Interrupt::default());
@@ -421,23 +421,23 @@ fn interrupt_aborts_call_without_tripping_circuit_breaker() {
     thread::scope(|s| {
         let caller = s.spawn(|| con.call(&cmd("INFO"), LONG).unwrap_err());
         while asked.load(Ordering::SeqCst) == 0 {
-            nap();
+            sleep_briefly();
         }
-        interrupt.cut(2);
+        interrupt.abort(2);
         let e = caller.join().unwrap();
         assert_eq!(
             (e.message(), e.outcome()),
             ("connection closed by this process", Outcome::Unknown)
         );
     });
-    assert!(con.is_broken() && Gate::of(&target).is_proven());
+    assert!(con.is_broken() && CircuitBreaker::of(&target).is_healthy());
 }
 
 #[test]
 fn incomplete_reply_has_unknown_outcome() {
-    let half = |said: &'static [u8]| {
+    let half = |text: &'static [u8]| {
         after_a_command(move |mut peer| {
-            peer.write_all(said).unwrap();
+            peer.write_all(text).unwrap();
             silence(peer);
         })
     };
@@ -447,7 +447,7 @@ fn incomplete_reply_has_unknown_outcome() {
     });
     let trickle = after_a_command(|mut peer| {
         while peer.write_all(b"*1\r\n").is_ok() {
-            nap();
+            sleep_briefly();
         }
     });
     for (script, kind) in [
@@ -461,12 +461,12 @@ fn incomplete_reply_has_unknown_outcome() {
     ] {
         let target = stub(vec![script]);
         let mut con = dial(&target).unwrap();
-        assert!(Gate::of(&target).is_proven());
+        assert!(CircuitBreaker::of(&target).is_healthy());
         let started = clock::now();
         let e = con.call(cmd("INCR").arg("n"), SHORT).unwrap_err();
         assert_eq!((e.kind(), e.outcome()), (kind, Outcome::Unknown), "{e}");
         assert!(con.is_broken() && started.elapsed() < LONG);
-        assert!(!Gate::of(&target).is_proven());
+        assert!(!CircuitBreaker::of(&target).is_healthy());
         let e = con.call(&cmd("PING"), SHORT).unwrap_err();
         assert_eq!(
             (e.kind(), e.outcome()),
@@ -486,7 +486,7 @@ fn maxclients_and_loading_errors_are_retryable() {
             .unwrap();
     };
     let loading = |mut peer: TcpStream| {
-        hear_ping(&mut peer);
+        read_handshake(&mut peer);
         let text = b"-LOADING Redis is loading the dataset in memory\r\n";
         peer.write_all(&text.repeat(3)).unwrap();
     };
@@ -496,22 +496,22 @@ fn maxclients_and_loading_errors_are_retryable() {
         after_a_command(silence),
     ]);
     let e = dial(&target).unwrap_err();
-    assert_eq!(e.server_class(), Some(ServerClass::Transient));
+    assert_eq!(e.server_error_kind(), Some(ServerErrorKind::Transient));
     assert!(
         e.is_retryable() && e.message().contains("maxclients"),
         "{e}"
     );
     let e = dial(&target).unwrap_err();
     assert_eq!(
-        (e.server_class(), e.is_retryable()),
-        (Some(ServerClass::Loading), true)
+        (e.server_error_kind(), e.is_retryable()),
+        (Some(ServerErrorKind::Loading), true)
     );
     dial(&target).unwrap();
 }
 
 #[test]
 fn readonly_error_invalidates_all_connections_to_server() {
-    let server = Server::start(&[]);
+    let server = TestServer::start(&[]);
     let target = server.target("");
     let (mut one, mut other) = (dial(&target).unwrap(), dial(&target).unwrap());
     let role = |c: &mut Connection, host: &str, port: &str| {
@@ -522,7 +522,11 @@ fn readonly_error_invalidates_all_connections_to_server() {
     let reads = |c: &mut Connection| c.call(cmd("EXISTS").arg("k"), LONG).is_ok();
     assert!(reads(&mut other), "reads should still succeed on a replica");
     let e = one.call(cmd("SET").arg("k").arg("v"), LONG).unwrap_err();
-    assert_eq!(e.server_class(), Some(ServerClass::ReadOnly), "{e}");
+    assert_eq!(
+        e.server_error_kind(),
+        Some(ServerErrorKind::ReadOnly),
+        "{e}"
+    );
     assert!(one.is_outdated() && other.is_outdated());
     let e = other.check_idle().unwrap_err();
     assert_eq!(
@@ -537,8 +541,8 @@ fn readonly_error_invalidates_all_connections_to_server() {
     operator.read_exact(&mut [0; 5]).unwrap();
     let mut new = dial(&target).unwrap();
     assert!(!new.is_outdated());
-    one.heed(&e);
-    one.heed(&Error::server("call", b"READONLY of old"));
+    one.on_error_reply(&e);
+    one.on_error_reply(&Error::server("call", b"READONLY of old"));
     assert!(
         reads(&mut new),
         "an old connection's error must not invalidate a new one"
@@ -547,7 +551,7 @@ fn readonly_error_invalidates_all_connections_to_server() {
 
 #[test]
 fn raw_send_and_receive() {
-    let server = Server::start(&[]);
+    let server = TestServer::start(&[]);
     let mut con = dial(&server.target("")).unwrap();
     let mut buf = [0; 64];
     for spin in [Duration::ZERO, SHORT] {
@@ -583,7 +587,7 @@ fn first_key_is_extracted_from_commands() {
 
 #[test]
 fn zero_timeout_does_not_trip_circuit_breaker() {
-    let server = Server::start(&[]);
+    let server = TestServer::start(&[]);
     let target = server.target("");
     let e = Connection::dial(&target, "test", None, Duration::ZERO).unwrap_err();
     assert_eq!(
@@ -591,7 +595,7 @@ fn zero_timeout_does_not_trip_circuit_breaker() {
         (ErrorKind::Connect, Outcome::NotApplied)
     );
     assert!(
-        Gate::of(&target).down().is_none(),
+        CircuitBreaker::of(&target).outage().is_none(),
         "the server should not be marked as down"
     );
     dial(&target).unwrap();
@@ -601,27 +605,27 @@ fn zero_timeout_does_not_trip_circuit_breaker() {
 fn duplex_returns_first_failure_to_all_callers() {
     let hangs_up = |peer: TcpStream| drop(peer);
     let target = stub(vec![after_a_command(hangs_up), after_a_command(silence)]);
-    let duplex = || Duplex::of(dial(&target).unwrap());
-    let said = |e: &Error| e.message().to_owned();
+    let duplex = || Duplex::new(dial(&target).unwrap());
+    let text = |e: &Error| e.message().to_owned();
 
     let ended = duplex();
     ended.send(b"PING\r\n", LONG).unwrap();
     let first = ended.recv(&mut [0; 9], LONG).unwrap_err();
     let (taken, second) = ended.send(b"PING\r\n", LONG).unwrap_err();
-    assert_eq!((taken, said(&second)), (0, said(&first)));
-    assert_eq!(said(&ended.check_idle().unwrap_err()), said(&second));
+    assert_eq!((taken, text(&second)), (0, text(&first)));
+    assert_eq!(text(&ended.check_idle().unwrap_err()), text(&second));
 
     let ended = duplex();
     ended.send(b"PING\r\n", LONG).unwrap();
     assert_eq!(ended.recv(&mut [0; 9], SHORT).unwrap(), None);
     let (given_up, cut_off) = thread::scope(|s| {
         let reader = s.spawn(|| ended.recv(&mut [0; 9], LONG).unwrap_err());
-        nap();
-        (ended.give_up(SHORT), reader.join().unwrap())
+        sleep_briefly();
+        (ended.close_on_timeout(SHORT), reader.join().unwrap())
     });
     assert_eq!(given_up.kind(), ErrorKind::Timeout);
     assert_eq!(
-        (cut_off.kind(), said(&cut_off)),
-        (given_up.kind(), said(&given_up))
+        (cut_off.kind(), text(&cut_off)),
+        (given_up.kind(), text(&given_up))
     );
 }

@@ -9,17 +9,19 @@ const LONG: Duration = Duration::from_secs(20);
 
 /// A second thread waits while `end` finishes the first attempt. A lost wakeup appears as a
 /// deadlock.
-fn second_in_line(end: fn(Pass<'_>, &Interrupt), told: fn(Result<Pass<'_>, Error>)) {
+fn with_waiter(end: fn(DialPermit<'_>, &Interrupt), verify: fn(Result<DialPermit<'_>, Error>)) {
     loom::model(move || {
-        let gate = Arc::new(Gate::new("here", clock::now()));
+        let breaker = Arc::new(CircuitBreaker::new("here", clock::now()));
         let interrupt = Arc::new(Interrupt::default());
-        let first = gate.enter(&Arc::default(), clock::now() + LONG).unwrap();
-        let (there, theirs) = (Arc::clone(&gate), Arc::clone(&interrupt));
-        let second = thread::spawn(move || told(there.enter(&theirs, clock::now() + LONG)));
+        let first = breaker
+            .acquire(&Arc::default(), clock::now() + LONG)
+            .unwrap();
+        let (shared, theirs) = (Arc::clone(&breaker), Arc::clone(&interrupt));
+        let second = thread::spawn(move || verify(shared.acquire(&theirs, clock::now() + LONG)));
         end(first, &interrupt);
         second.join().unwrap();
         assert!(
-            gate.state.lock().waiting.is_empty(),
+            breaker.state.lock().waiting.is_empty(),
             "waiter was not removed"
         );
     });
@@ -27,15 +29,15 @@ fn second_in_line(end: fn(Pass<'_>, &Interrupt), told: fn(Result<Pass<'_>, Error
 
 #[test]
 fn waiter_proceeds_after_success_or_cancellation() {
-    second_in_line(|first, _| first.succeeded(), |r| r.unwrap().succeeded());
-    second_in_line(|first, _| first.abandoned(), |r| r.unwrap().succeeded());
+    with_waiter(|first, _| first.succeeded(), |r| r.unwrap().succeeded());
+    with_waiter(|first, _| first.abandoned(), |r| r.unwrap().succeeded());
 }
 
 #[test]
 fn stopped_waiter_is_removed() {
-    second_in_line(
+    with_waiter(
         |first, interrupt| {
-            interrupt.cut(STOP);
+            interrupt.abort(STOP);
             first.failed(&Error::config("no"));
         },
         |r| assert_eq!(r.unwrap_err().kind(), ErrorKind::Stopped),

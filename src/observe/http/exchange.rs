@@ -7,55 +7,55 @@ use std::{
     time::Instant,
 };
 
-use super::Page;
+use super::HttpResponse;
 
 /// The maximum size of the request line and headers.
-const LONGEST_HEAD: usize = 8 * 1024;
+const MAX_HEAD_BYTES: usize = 8 * 1024;
 /// The number of trailing request bytes to discard before closing the connection.
-const MOST_IGNORED: usize = 64 * 1024;
+const MAX_DRAIN_BYTES: usize = 64 * 1024;
 
 /// A non-blocking client connection.
-pub(super) struct Exchange {
+pub(super) struct HttpConnection {
     pub(super) stream: TcpStream,
-    pub(super) until: Instant,
-    state: State,
+    pub(super) deadline: Instant,
+    state: HttpState,
 }
 
-enum State {
+enum HttpState {
     /// Holds the request bytes received so far.
-    Asked(Vec<u8>),
+    Reading(Vec<u8>),
     /// Holds the response and the number of bytes written.
-    Answered(Vec<u8>, usize),
+    Writing(Vec<u8>, usize),
     /// Counts discarded input. Closing a socket with unread data sends a reset, which can destroy
     /// the response.
-    Ending(usize),
+    Draining(usize),
 }
 
 /// The readiness event to poll for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Wants {
-    ToRead,
-    ToWrite,
+pub(super) enum Interest {
+    Read,
+    Write,
 }
 
-impl Exchange {
-    pub(super) fn new(stream: TcpStream, until: Instant) -> Self {
+impl HttpConnection {
+    pub(super) fn new(stream: TcpStream, deadline: Instant) -> Self {
         Self {
             stream,
-            until,
-            state: State::Asked(Vec::new()),
+            deadline,
+            state: HttpState::Reading(Vec::new()),
         }
     }
 
-    pub(super) fn wants(&self) -> Wants {
+    pub(super) fn interest(&self) -> Interest {
         match self.state {
-            State::Asked(_) | State::Ending(_) => Wants::ToRead,
-            State::Answered(..) => Wants::ToWrite,
+            HttpState::Reading(_) | HttpState::Draining(_) => Interest::Read,
+            HttpState::Writing(..) => Interest::Write,
         }
     }
 
     /// Advances without blocking. Returns `false` when the connection should be closed.
-    pub(super) fn step(&mut self, page: impl Fn(&str) -> Option<Page>) -> bool {
+    pub(super) fn step(&mut self, page: impl Fn(&str) -> Option<HttpResponse>) -> bool {
         loop {
             match self.advance(&page) {
                 Ok(true) => {}
@@ -66,28 +66,28 @@ impl Exchange {
         }
     }
 
-    fn advance(&mut self, page: &impl Fn(&str) -> Option<Page>) -> io::Result<bool> {
+    fn advance(&mut self, page: &impl Fn(&str) -> Option<HttpResponse>) -> io::Result<bool> {
         let mut buffer = [0; 1024];
         match &mut self.state {
-            State::Asked(head) => {
+            HttpState::Reading(head) => {
                 let n = self.stream.read(&mut buffer)?;
                 head.extend_from_slice(&buffer[..n]);
-                let Some(answer) = answer(head, page) else {
+                let Some(response) = respond(head, page) else {
                     return Ok(n > 0);
                 };
-                self.state = State::Answered(answer, 0);
+                self.state = HttpState::Writing(response, 0);
             }
-            State::Answered(answer, gone) => {
-                *gone += self.stream.write(&answer[*gone..])?;
-                if *gone == answer.len() {
+            HttpState::Writing(response, written) => {
+                *written += self.stream.write(&response[*written..])?;
+                if *written == response.len() {
                     self.stream.shutdown(Shutdown::Write)?;
-                    self.state = State::Ending(0);
+                    self.state = HttpState::Draining(0);
                 }
             }
-            State::Ending(ignored) => {
+            HttpState::Draining(ignored) => {
                 let n = self.stream.read(&mut buffer)?;
                 *ignored += n;
-                return Ok(n > 0 && *ignored < MOST_IGNORED);
+                return Ok(n > 0 && *ignored < MAX_DRAIN_BYTES);
             }
         }
         Ok(true)
@@ -95,10 +95,13 @@ impl Exchange {
 }
 
 /// Builds the response, or returns `None` if the request headers are incomplete.
-pub(super) fn answer(head: &[u8], page: &impl Fn(&str) -> Option<Page>) -> Option<Vec<u8>> {
+pub(super) fn respond(
+    head: &[u8],
+    page: &impl Fn(&str) -> Option<HttpResponse>,
+) -> Option<Vec<u8>> {
     let complete =
         head.windows(4).any(|w| w == b"\r\n\r\n") || head.windows(2).any(|w| w == b"\n\n");
-    if !complete && head.len() <= LONGEST_HEAD {
+    if !complete && head.len() <= MAX_HEAD_BYTES {
         return None;
     }
     let line = head.split(|b| *b == b'\n').next().unwrap_or_default();
@@ -124,7 +127,7 @@ pub(super) fn answer(head: &[u8], page: &impl Fn(&str) -> Option<Page>) -> Optio
         let path = target.unwrap_or_default();
         match page(path.split('?').next().unwrap_or_default()) {
             None => ("404 Not Found", TEXT, "not found\n".into()),
-            Some(page) if page.is_fine => ("200 OK", page.content_type, page.body),
+            Some(page) if page.is_ok => ("200 OK", page.content_type, page.body),
             Some(page) => ("503 Service Unavailable", page.content_type, page.body),
         }
     };

@@ -20,25 +20,25 @@ use crate::{
     log,
 };
 
-use exchange::{Exchange, Wants};
+use exchange::{HttpConnection, Interest};
 
 /// Above this limit, a new connection evicts the oldest one.
-const MOST: usize = 32;
+const MAX_CLIENTS: usize = 32;
 /// The maximum lifetime of a connection.
-const PATIENCE: Duration = Duration::from_secs(5);
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The backoff after `accept` fails, for example with `EMFILE`.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Maps request paths to responses.
-pub(crate) trait Pages: Send + Sync {
+pub(crate) trait Routes: Send + Sync {
     /// Returns the response for a path, or `None` for a 404. Must not contact Redis.
-    fn page(&self, path: &str) -> Option<Page>;
+    fn page(&self, path: &str) -> Option<HttpResponse>;
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Page {
+pub(crate) struct HttpResponse {
     /// Selects status 200 if true and 503 if false.
-    pub(crate) is_fine: bool,
+    pub(crate) is_ok: bool,
     pub(crate) content_type: &'static str,
     pub(crate) body: String,
 }
@@ -59,17 +59,17 @@ pub struct HttpServer {
 
 impl HttpServer {
     /// Listens on the first address that can be bound.
-    pub(crate) fn start(addr: impl ToSocketAddrs, pages: Arc<dyn Pages>) -> Result<Self> {
+    pub(crate) fn start(addr: impl ToSocketAddrs, routes: Arc<dyn Routes>) -> Result<Self> {
         let failed = |e| Error::io("listen for HTTP", e);
         let listener = TcpListener::bind(addr).map_err(failed)?;
         listener.set_nonblocking(true).map_err(failed)?;
         let addr = listener.local_addr().map_err(failed)?;
         let (stop, stopped) = UnixStream::pair().map_err(failed)?;
-        let serving = Serving {
+        let serving = HttpLoop {
             listener,
             stopped,
-            pages,
-            clients: Vec::with_capacity(MOST),
+            routes,
+            clients: Vec::with_capacity(MAX_CLIENTS),
         };
         let thread = thread::Builder::new().name("http".into());
         let thread = thread.spawn(move || serving.run()).map_err(failed)?;
@@ -110,19 +110,19 @@ impl fmt::Debug for HttpServer {
     }
 }
 
-struct Serving {
+struct HttpLoop {
     listener: TcpListener,
     stopped: UnixStream,
-    pages: Arc<dyn Pages>,
+    routes: Arc<dyn Routes>,
     /// Oldest first.
-    clients: Vec<Exchange>,
+    clients: Vec<HttpConnection>,
 }
 
-impl Serving {
+impl HttpLoop {
     fn run(mut self) {
-        let mut rests_until = None;
+        let mut backoff_until = None;
         loop {
-            let ready = match self.wait(rests_until) {
+            let ready = match self.wait(backoff_until) {
                 Ok(Some(ready)) => ready,
                 Ok(None) => return,
                 Err(e) => {
@@ -134,37 +134,37 @@ impl Serving {
                 }
             };
             let now = clock::now();
-            let pages = &*self.pages;
+            let routes = &*self.routes;
             let mut at = 0;
             self.clients.retain_mut(|client| {
                 let is_ready = ready.get(at).copied().unwrap_or(false);
                 at += 1;
-                now < client.until && (!is_ready || client.step(|path| page(pages, path)))
+                now < client.deadline && (!is_ready || client.step(|path| page(routes, path)))
             });
-            rests_until = match self.accept(now) {
+            backoff_until = match self.accept(now) {
                 Ok(()) => None,
-                Err(_) => Some(now + PAUSE),
+                Err(_) => Some(now + ACCEPT_BACKOFF),
             };
         }
     }
 
     /// Polls all sockets and returns the readiness of each client, or `None` on shutdown.
-    fn wait(&self, rests_until: Option<Instant>) -> io::Result<Option<Vec<bool>>> {
+    fn wait(&self, backoff_until: Option<Instant>) -> io::Result<Option<Vec<bool>>> {
         let now = clock::now();
         let mut fds = vec![PollFd::new(&self.stopped, PollFlags::IN)];
-        if rests_until.is_none_or(|until| until <= now) {
+        if backoff_until.is_none_or(|until| until <= now) {
             fds.push(PollFd::new(&self.listener, PollFlags::IN));
         }
         let first = fds.len();
         fds.extend(self.clients.iter().map(|client| {
-            let flags = match client.wants() {
-                Wants::ToRead => PollFlags::IN,
-                Wants::ToWrite => PollFlags::OUT,
+            let flags = match client.interest() {
+                Interest::Read => PollFlags::IN,
+                Interest::Write => PollFlags::OUT,
             };
             PollFd::new(&client.stream, flags)
         }));
-        let ends = self.clients.iter().map(|client| client.until);
-        let soonest = ends.chain(rests_until).min();
+        let deadlines = self.clients.iter().map(|client| client.deadline);
+        let soonest = deadlines.chain(backoff_until).min();
         let time = soonest.map(|at| at.saturating_duration_since(now) + Duration::from_millis(1));
         let time = time.and_then(|time| Timespec::try_from(time).ok());
         match poll(&mut fds, time.as_ref()) {
@@ -180,7 +180,7 @@ impl Serving {
     }
 
     fn accept(&mut self, now: Instant) -> io::Result<()> {
-        for _ in 0..MOST {
+        for _ in 0..MAX_CLIENTS {
             let stream = match self.listener.accept() {
                 Ok((stream, _)) => stream,
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Ok(()),
@@ -190,20 +190,21 @@ impl Serving {
                 Err(e) => return Err(e),
             };
             stream.set_nonblocking(true)?;
-            if self.clients.len() == MOST {
+            if self.clients.len() == MAX_CLIENTS {
                 self.clients.remove(0);
             }
-            self.clients.push(Exchange::new(stream, now + PATIENCE));
+            self.clients
+                .push(HttpConnection::new(stream, now + CLIENT_TIMEOUT));
         }
         Ok(())
     }
 }
 
 /// Renders a response, turning a panic into a 503.
-fn page(pages: &dyn Pages, path: &str) -> Option<Page> {
-    foreign::call(|| pages.page(path)).unwrap_or_else(|_| {
-        Some(Page {
-            is_fine: false,
+fn page(routes: &dyn Routes, path: &str) -> Option<HttpResponse> {
+    foreign::catch(|| routes.page(path)).unwrap_or_else(|_| {
+        Some(HttpResponse {
+            is_ok: false,
             content_type: "text/plain; charset=utf-8",
             body: "internal error: panic while rendering the response\n".into(),
         })

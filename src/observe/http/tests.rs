@@ -4,13 +4,13 @@ use std::{
     time::Duration,
 };
 
-use super::{exchange::answer, *};
+use super::{exchange::respond, *};
 
-struct Fixed;
+struct TestRoutes;
 
-impl Pages for Fixed {
-    fn page(&self, path: &str) -> Option<Page> {
-        let (is_fine, body) = match path {
+impl Routes for TestRoutes {
+    fn page(&self, path: &str) -> Option<HttpResponse> {
+        let (is_ok, body) = match path {
             "/fine" => (true, "fine\n".to_owned()),
             "/ill" => (false, "ill\n".to_owned()),
             "/large" => (true, "x".repeat(4 << 20)),
@@ -18,8 +18,8 @@ impl Pages for Fixed {
             _ => return None,
         };
         let content_type = "text/plain";
-        Some(Page {
-            is_fine,
+        Some(HttpResponse {
+            is_ok,
             content_type,
             body,
         })
@@ -27,8 +27,8 @@ impl Pages for Fixed {
 }
 
 fn status(request: &str) -> Option<String> {
-    let answer = answer(request.as_bytes(), &|path| page(&Fixed, path))?;
-    let text = String::from_utf8(answer).unwrap();
+    let response = respond(request.as_bytes(), &|path| page(&TestRoutes, path))?;
+    let text = String::from_utf8(response).unwrap();
     let (head, body) = text.split_once("\r\n\r\n").unwrap();
     let length = head.split("Content-Length: ").nth(1).unwrap();
     let length: usize = length.split("\r\n").next().unwrap().parse().unwrap();
@@ -62,7 +62,7 @@ fn requests_get_expected_status_codes() {
     for (request, expected) in table {
         assert_eq!(status(request).as_deref(), expected, "{request:.60}");
     }
-    let junk = answer(b"\xff\xfe\n\n", &|path| page(&Fixed, path)).unwrap();
+    let junk = respond(b"\xff\xfe\n\n", &|path| page(&TestRoutes, path)).unwrap();
     assert!(junk.starts_with(b"HTTP/1.1 400"));
 }
 
@@ -79,13 +79,13 @@ fn get(addr: SocketAddr, path: &str) -> String {
 
 #[test]
 fn slow_clients_do_not_block_others_or_shutdown() {
-    let server = HttpServer::start("127.0.0.1:0", Arc::new(Fixed)).unwrap();
+    let server = HttpServer::start("127.0.0.1:0", Arc::new(TestRoutes)).unwrap();
     let addr = server.addr();
-    let taken = HttpServer::start(addr, Arc::new(Fixed)).unwrap_err();
+    let taken = HttpServer::start(addr, Arc::new(TestRoutes)).unwrap_err();
     assert!(taken.to_string().contains("listen for HTTP"), "{taken}");
     // Slow clients send nothing, send a partial request, or never read the response.
     let mut slow = Vec::new();
-    for n in 0..3 * MOST {
+    for n in 0..3 * MAX_CLIENTS {
         let mut stream = TcpStream::connect(addr).unwrap();
         match n % 3 {
             0 => {}
@@ -117,7 +117,7 @@ fn slow_clients_do_not_block_others_or_shutdown() {
 
 #[test]
 fn incomplete_request_times_out() {
-    let server = HttpServer::start("127.0.0.1:0", Arc::new(Fixed)).unwrap();
+    let server = HttpServer::start("127.0.0.1:0", Arc::new(TestRoutes)).unwrap();
     let mut stream = TcpStream::connect(server.addr()).unwrap();
     stream.write_all(b"GET /fine HTTP/1.1\r\n").unwrap();
     stream

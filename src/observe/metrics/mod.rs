@@ -6,8 +6,8 @@ mod text;
 
 use std::{fmt, sync::Arc};
 
-pub(crate) use seen::{ConsumerSeen, LaneSeen, Seen, TopicSeen};
-use table::{INSTRUMENTS, Row};
+pub(crate) use seen::{ConsumerSnapshot, LaneSnapshot, MetricsSnapshot, TopicSnapshot};
+use table::{INSTRUMENTS, MetricDef};
 
 /// A handle that reads the current metrics of a [`Streams`](crate::Streams).
 ///
@@ -15,12 +15,12 @@ use table::{INSTRUMENTS, Row};
 /// weak reference: it reports no samples after the last `Streams` handle is dropped.
 #[derive(Clone)]
 pub struct Metrics {
-    source: Arc<dyn Source>,
+    source: Arc<dyn MetricsSource>,
 }
 
-pub(crate) trait Source: Send + Sync {
+pub(crate) trait MetricsSource: Send + Sync {
     /// Takes a snapshot, or returns `None` if the `Streams` was dropped.
-    fn look(&self) -> Option<Seen>;
+    fn snapshot(&self) -> Option<MetricsSnapshot>;
 }
 
 /// The type of a metric.
@@ -88,7 +88,7 @@ pub enum Value<'a> {
 }
 
 impl Metrics {
-    pub(crate) fn new(source: Arc<dyn Source>) -> Self {
+    pub(crate) fn new(source: Arc<dyn MetricsSource>) -> Self {
         Self { source }
     }
 
@@ -115,8 +115,8 @@ impl Metrics {
     /// # Ok(()) }
     /// ```
     pub fn visit(&self, visitor: &mut dyn FnMut(&Sample<'_>)) {
-        if let Some(seen) = self.source.look() {
-            visit(&seen, visitor);
+        if let Some(snapshot) = self.source.snapshot() {
+            visit(&snapshot, visitor);
         }
     }
 
@@ -132,7 +132,7 @@ impl Metrics {
 
     /// Like [`to_prometheus`](Self::to_prometheus), but appends to `out`.
     pub fn write_prometheus(&self, out: &mut String) {
-        let mut writer = text::Writer::new(out);
+        let mut writer = text::PrometheusWriter::new(out);
         self.visit(&mut |sample| writer.write(sample));
     }
 }
@@ -143,11 +143,11 @@ impl fmt::Debug for Metrics {
     }
 }
 
-fn visit(seen: &Seen, visitor: &mut dyn FnMut(&Sample<'_>)) {
-    for Row { instrument, read } in INSTRUMENTS {
+fn visit(snapshot: &MetricsSnapshot, visitor: &mut dyn FnMut(&Sample<'_>)) {
+    for MetricDef { instrument, read } in INSTRUMENTS {
         read(
-            seen,
-            &mut Emit {
+            snapshot,
+            &mut Emitter {
                 instrument,
                 visitor,
             },
@@ -156,12 +156,12 @@ fn visit(seen: &Seen, visitor: &mut dyn FnMut(&Sample<'_>)) {
 }
 
 /// Passes the samples of one instrument to the visitor.
-struct Emit<'a> {
+struct Emitter<'a> {
     instrument: &'static Instrument,
     visitor: &'a mut dyn FnMut(&Sample<'_>),
 }
 
-impl Emit<'_> {
+impl Emitter<'_> {
     /// Emits a sample. `labels` holds the label values in the instrument's order.
     fn send(&mut self, labels: &[&str], value: Value<'_>) {
         debug_assert_eq!(labels.len(), self.instrument.labels.len());

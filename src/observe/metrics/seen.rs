@@ -3,32 +3,32 @@
 use std::sync::Arc;
 
 use crate::{
-    Ownership, PartitionStatus, Trimmed,
-    monitor::{Counted, Counts, LetterCounts},
-    publish::PublishStatus,
+    Ownership, PartitionStatus, TrimStats,
+    monitor::{DeadLetterCounts, ErrorCount, HistogramSnapshot},
+    publish::PublishStats,
 };
 
 #[derive(Default)]
-pub(crate) struct Seen {
-    pub(crate) topics: Vec<TopicSeen>,
+pub(crate) struct MetricsSnapshot {
+    pub(crate) topics: Vec<TopicSnapshot>,
     /// Unique by topic and name.
-    pub(crate) consumers: Vec<ConsumerSeen>,
+    pub(crate) consumers: Vec<ConsumerSnapshot>,
     /// Keyed by topic and consumer.
-    pub(crate) letters: Vec<((String, String), LetterCounts)>,
-    pub(crate) trimmed: Vec<Trimmed>,
+    pub(crate) dead_letters: Vec<((String, String), DeadLetterCounts)>,
+    pub(crate) trimmed: Vec<TrimStats>,
 }
 
-pub(crate) struct TopicSeen {
-    pub(crate) published: PublishStatus,
+pub(crate) struct TopicSnapshot {
+    pub(crate) published: PublishStats,
     /// Whether the topic has an open buffered publisher.
     pub(crate) has_queue: bool,
 }
 
-pub(crate) struct ConsumerSeen {
+pub(crate) struct ConsumerSnapshot {
     pub(crate) topic: Arc<str>,
     pub(crate) name: Arc<str>,
     pub(crate) is_queue: bool,
-    pub(crate) lanes: Vec<LaneSeen>,
+    pub(crate) lanes: Vec<LaneSnapshot>,
     pub(crate) ownership: Ownership,
     /// The number of partitions that this instance may lease, regardless of their current owners.
     pub(crate) eligible: u64,
@@ -36,25 +36,27 @@ pub(crate) struct ConsumerSeen {
     pub(crate) max_in_flight: Option<u32>,
     /// Totals of all lanes, including those that have exited.
     pub(crate) filtered: u64,
-    pub(crate) durations: Counted,
-    pub(crate) sizes: Counted,
-    pub(crate) errors: Vec<Counts>,
+    pub(crate) durations: HistogramSnapshot,
+    pub(crate) sizes: HistogramSnapshot,
+    pub(crate) errors: Vec<ErrorCount>,
     pub(crate) flush_failures: u64,
-    pub(crate) held_up: Counted,
+    pub(crate) permit_waits: HistogramSnapshot,
     /// The length of the dead-letter stream, if known.
     pub(crate) dead_letters: Option<u64>,
 }
 
 /// A partition lane or the retry lane.
-pub(crate) struct LaneSeen {
+pub(crate) struct LaneSnapshot {
     pub(crate) status: PartitionStatus,
     pub(crate) acked: u64,
     pub(crate) payload_missing: u64,
 }
 
-impl ConsumerSeen {
+impl ConsumerSnapshot {
     /// Returns the lanes that were not stopped on request.
-    pub(super) fn live(&self) -> impl Iterator<Item = &LaneSeen> {
-        self.lanes.iter().filter(|l| !l.status.was_dismissed())
+    pub(super) fn live(&self) -> impl Iterator<Item = &LaneSnapshot> {
+        self.lanes
+            .iter()
+            .filter(|l| !l.status.was_stopped_on_request())
     }
 }

@@ -10,22 +10,22 @@ use std::{
 use super::{table::INSTRUMENTS, *};
 use crate::{
     Instances, LaneState, Member, Ownership, PartitionStatus, TrimReason,
-    monitor::{Counts, Histogram, LetterCounts, SIZES, TIMES},
-    publish::PublishStatus,
+    monitor::{DURATION_BOUNDS, DeadLetterCounts, ErrorCount, Histogram, SIZE_BOUNDS},
+    publish::PublishStats,
 };
 
 #[path = "../../../tests/common/prometheus.rs"]
 mod prometheus;
 
-struct Still(fn() -> Option<Seen>);
+struct FixedSource(fn() -> Option<MetricsSnapshot>);
 
-impl Source for Still {
-    fn look(&self) -> Option<Seen> {
+impl MetricsSource for FixedSource {
+    fn snapshot(&self) -> Option<MetricsSnapshot> {
         (self.0)()
     }
 }
 
-const ODD: &str = "a:b\"c\\d\ne";
+const SPECIAL_CHARS: &str = "a:b\"c\\d\ne";
 
 fn member() -> Member {
     Member {
@@ -46,13 +46,13 @@ fn status(topic: &str, consumer: &str, partition: u32) -> PartitionStatus {
         in_state: Duration::from_secs(3),
         handled: 1,
         skipped: 1,
-        parked: 1,
+        dead_lettered: 1,
         retried: 1,
         late: 1,
         pending: Some(1),
         unread: Some(1),
         oldest_idle: Some(Duration::from_secs(1)),
-        most_deliveries: Some(2),
+        max_deliveries: Some(2),
         lag_entries: Some(1),
         lag: Some(Duration::from_secs(1)),
         sample_age: Some(Duration::from_secs(1)),
@@ -60,14 +60,14 @@ fn status(topic: &str, consumer: &str, partition: u32) -> PartitionStatus {
         connects: 1,
         gaps: 1,
         lost: 1,
-        untold_gaps: 1,
-        handler_for: Some(Duration::from_millis(5)),
+        unknown_gaps: 1,
+        handler_elapsed: Some(Duration::from_millis(5)),
         ..PartitionStatus::default()
     }
 }
 
-fn published(topic: &str) -> PublishStatus {
-    PublishStatus {
+fn published(topic: &str) -> PublishStats {
+    PublishStats {
         topic: topic.into(),
         stored: vec![11, 12],
         refused: 1,
@@ -78,35 +78,35 @@ fn published(topic: &str) -> PublishStatus {
         queued: 1,
         scheduled: 1,
         moved: 1,
-        put_off: 1,
+        postponed: 1,
     }
 }
 
-fn trims() -> Vec<crate::Trimmed> {
-    let all = crate::trims::AllTrims::default();
-    let trims = all.of(ODD, 0);
+fn trims() -> Vec<crate::TrimStats> {
+    let all = crate::trims::TrimCounters::default();
+    let trims = all.for_partition(SPECIAL_CHARS, 0);
     for reason in TrimReason::ALL {
         trims.add(reason, 2);
     }
     trims.add_unread(1);
-    trims.released(ODD);
-    all.report_trimmed_before_start((ODD, 0, ODD), 3);
+    trims.record_release(SPECIAL_CHARS);
+    all.report_trimmed_before_start((SPECIAL_CHARS, 0, SPECIAL_CHARS), 3);
     all.snapshot()
 }
 
 /// A snapshot that populates every metric of a queue consumer.
-fn full() -> Seen {
+fn full() -> MetricsSnapshot {
     let sizes = Histogram::default();
     let times = Histogram::default();
-    sizes.record(&SIZES, 7);
-    times.record(&TIMES, 1_500_000);
-    let lane = |partition| LaneSeen {
-        status: status(ODD, "c", partition),
+    sizes.record(&SIZE_BOUNDS, 7);
+    times.record(&DURATION_BOUNDS, 1_500_000);
+    let lane = |partition| LaneSnapshot {
+        status: status(SPECIAL_CHARS, "c", partition),
         acked: 3,
         payload_missing: 1,
     };
-    let topic: Arc<str> = ODD.into();
-    let mut ownership = Ownership::unseen(
+    let topic: Arc<str> = SPECIAL_CHARS.into();
+    let mut ownership = Ownership::initial(
         &topic,
         &"c".into(),
         Instances::Lease,
@@ -116,12 +116,12 @@ fn full() -> Seen {
     ownership.owned = vec![0];
     ownership.owners = vec![Some(member()), None];
     ownership.contested = vec![(0, member())];
-    Seen {
-        topics: vec![TopicSeen {
-            published: published(ODD),
+    MetricsSnapshot {
+        topics: vec![TopicSnapshot {
+            published: published(SPECIAL_CHARS),
             has_queue: true,
         }],
-        consumers: vec![ConsumerSeen {
+        consumers: vec![ConsumerSnapshot {
             topic,
             name: "c".into(),
             is_queue: true,
@@ -131,23 +131,23 @@ fn full() -> Seen {
             max_partitions: Some(1),
             max_in_flight: Some(4),
             filtered: 5,
-            durations: times.look(),
-            sizes: sizes.look(),
-            errors: vec![Counts {
-                remedy: "block",
+            durations: times.snapshot(),
+            sizes: sizes.snapshot(),
+            errors: vec![ErrorCount {
+                action: "block",
                 type_name: "LedgerDown",
-                many: 2,
+                count: 2,
             }],
             flush_failures: 1,
-            held_up: times.look(),
+            permit_waits: times.snapshot(),
             dead_letters: Some(3),
         }],
         trimmed: trims(),
-        letters: vec![(
-            (ODD.into(), "c".into()),
-            LetterCounts {
-                replayed: times.look(),
-                not_replayed: 1,
+        dead_letters: vec![(
+            (SPECIAL_CHARS.into(), "c".into()),
+            DeadLetterCounts {
+                replayed: times.snapshot(),
+                replay_failures: 1,
                 deleted: 1,
                 trimmed: 1,
             },
@@ -155,9 +155,9 @@ fn full() -> Seen {
     }
 }
 
-fn series(seen: &Seen) -> BTreeSet<(String, Vec<String>)> {
+fn series(snapshot: &MetricsSnapshot) -> BTreeSet<(String, Vec<String>)> {
     let mut found = BTreeSet::new();
-    visit(seen, &mut |sample| {
+    visit(snapshot, &mut |sample| {
         let names: Vec<_> = sample.labels.iter().map(|(name, _)| *name).collect();
         assert_eq!(names, sample.instrument.labels);
         let labels = sample.labels.iter().map(|(_, value)| (*value).to_owned());
@@ -169,7 +169,7 @@ fn series(seen: &Seen) -> BTreeSet<(String, Vec<String>)> {
 
 #[test]
 fn prometheus_output_parses_with_special_characters_in_labels() {
-    let metrics = Metrics::new(Arc::new(Still(|| Some(full()))));
+    let metrics = Metrics::new(Arc::new(FixedSource(|| Some(full()))));
     let text = metrics.to_prometheus();
     let families = prometheus::parse(&text).unwrap_or_else(|e| panic!("{e}\n{text}"));
     let of = |name: &str| {
@@ -181,7 +181,7 @@ fn prometheus_output_parses_with_special_characters_in_labels() {
             .collect::<Vec<_>>()
     };
     let published = of("streams_published_total");
-    assert_eq!(published[0].0["topic"], ODD);
+    assert_eq!(published[0].0["topic"], SPECIAL_CHARS);
     assert_eq!((&*published[1].0["partition"], published[1].1), ("1", 12.0));
     let errors = of("streams_errors_total");
     assert_eq!(errors[0].0["exception_type"], "LedgerDown");
@@ -190,8 +190,9 @@ fn prometheus_output_parses_with_special_characters_in_labels() {
     assert_eq!(partitions, ["0", "retry"]);
     let durations = &families["streams_batch_duration_ms"];
     let at = |end: &str| {
-        let is_it = |s: &&(String, prometheus::Series)| s.1.0.get("le").is_some_and(|le| le == end);
-        durations.series.iter().find(is_it).unwrap().1.1
+        let matches =
+            |s: &&(String, prometheus::Series)| s.1.0.get("le").is_some_and(|le| le == end);
+        durations.series.iter().find(matches).unwrap().1.1
     };
     assert_eq!((at("1"), at("2.5"), at("+Inf")), (0.0, 1.0, 1.0));
     let sum = durations.series.iter().find(|s| s.0.ends_with("_sum"));
@@ -208,26 +209,26 @@ fn prometheus_output_parses_with_special_characters_in_labels() {
 fn names() -> impl Iterator<Item = String> {
     INSTRUMENTS
         .iter()
-        .map(|row| text::Name(&row.instrument).to_string())
+        .map(|row| text::PrometheusName(&row.instrument).to_string())
 }
 
 #[test]
 fn unknown_values_and_released_lanes_are_omitted() {
-    let mut seen = full();
-    let all = series(&seen);
-    let c = &mut seen.consumers[0];
+    let mut snapshot = full();
+    let all = series(&snapshot);
+    let c = &mut snapshot.consumers[0];
     c.lanes.truncate(1);
     c.lanes[0].status = PartitionStatus {
-        topic: ODD.into(),
+        topic: SPECIAL_CHARS.into(),
         consumer: "c".into(),
         ..PartitionStatus::default()
     };
     c.ownership.owners = vec![Some(member()); 2];
     c.ownership.contested.clear();
     (c.max_partitions, c.max_in_flight, c.dead_letters) = (None, None, None);
-    seen.topics[0].has_queue = false;
-    let rest = series(&seen);
-    let gone: BTreeSet<&str> = all
+    snapshot.topics[0].has_queue = false;
+    let rest = series(&snapshot);
+    let removed: BTreeSet<&str> = all
         .difference(&rest)
         .filter(|(_, labels)| !labels.contains(&"retry".to_owned()))
         .map(|(name, _)| &**name)
@@ -248,74 +249,74 @@ fn unknown_values_and_released_lanes_are_omitted() {
         "streams.stream.length",
         "streams.unread",
     ];
-    assert_eq!(gone.into_iter().collect::<Vec<_>>(), expected);
+    assert_eq!(removed.into_iter().collect::<Vec<_>>(), expected);
     assert!(!rest.iter().any(|(_, l)| l.contains(&"retry".to_owned())));
     // A lane that was stopped on request exports no series.
-    let status = &mut seen.consumers[0].lanes[0].status;
+    let status = &mut snapshot.consumers[0].lanes[0].status;
     (status.state, status.reason) = (LaneState::Stopped, String::new());
-    let left = series(&seen);
+    let left = series(&snapshot);
     let partitions = left.iter().filter(|(name, _)| *name == "streams.consumed");
     assert_eq!(partitions.count(), 0);
 }
 
 #[test]
 fn stream_length_uses_newest_sample() {
-    let mut seen = full();
+    let mut snapshot = full();
     let mut second = full().consumers.remove(0);
     second.name = "d".into();
     let status = &mut second.lanes[0].status;
     (status.stream_length, status.sample_age) = (Some(30), Some(Duration::ZERO));
-    seen.consumers.push(second);
+    snapshot.consumers.push(second);
     for _ in 0..2 {
         let mut lengths = Vec::new();
-        visit(&seen, &mut |sample| {
+        visit(&snapshot, &mut |sample| {
             if sample.instrument.name == "streams.stream.length" {
                 let is_30 = sample.value == Value::Gauge(30.0);
                 lengths.push((sample.labels[1].1.to_owned(), is_30));
             }
         });
         assert_eq!(lengths, [("0".to_owned(), true)]);
-        seen.consumers.reverse();
+        snapshot.consumers.reverse();
     }
 }
 
 #[test]
 fn queue_metrics_are_omitted_for_ordered_consumers() {
-    let mut seen = full();
-    let all = series(&seen);
-    seen.consumers[0].is_queue = false;
-    let rest = series(&seen);
+    let mut snapshot = full();
+    let all = series(&snapshot);
+    snapshot.consumers[0].is_queue = false;
+    let rest = series(&snapshot);
     let names = |of: &BTreeSet<(String, Vec<String>)>| -> BTreeSet<String> {
         of.iter().map(|(name, _)| name.clone()).collect()
     };
-    let gone = &names(&all) - &names(&rest);
+    let removed = &names(&all) - &names(&rest);
     let queues = INSTRUMENTS.iter().map(|row| row.instrument);
     let queues = queues.filter(|i| i.help.starts_with("Queues: "));
-    assert_eq!(gone, queues.map(|i| i.name.to_owned()).collect());
-    let come = &names(&rest) - &names(&all);
+    assert_eq!(removed, queues.map(|i| i.name.to_owned()).collect());
+    let added = &names(&rest) - &names(&all);
     assert_eq!(
-        come.into_iter().collect::<Vec<_>>(),
+        added.into_iter().collect::<Vec<_>>(),
         ["streams.positions.flush_failures"]
     );
 }
 
 #[test]
 fn missing_or_empty_source_produces_no_output() {
-    let metrics = Metrics::new(Arc::new(Still(|| None)));
+    let metrics = Metrics::new(Arc::new(FixedSource(|| None)));
     assert_eq!(metrics.to_prometheus(), "");
     assert_eq!(format!("{metrics:?}"), "Metrics { .. }");
-    let empty = Metrics::new(Arc::new(Still(|| Some(Seen::default()))));
+    let empty = Metrics::new(Arc::new(FixedSource(|| Some(MetricsSnapshot::default()))));
     assert_eq!(empty.to_prometheus(), "");
 }
 
 #[test]
 fn metric_names_are_well_formed_and_unique() {
-    let mut seen: BTreeMap<String, &str> = BTreeMap::new();
+    let mut unique: BTreeMap<String, &str> = BTreeMap::new();
     for (row, name) in INSTRUMENTS.iter().zip(names()) {
         let i = &row.instrument;
         assert!(i.name.starts_with("streams."), "{i:?}");
         assert!(i.help.ends_with('.') && !i.help.contains('|'), "{i:?}");
-        assert!(seen.insert(name, i.name).is_none(), "{i:?}");
+        assert!(unique.insert(name, i.name).is_none(), "{i:?}");
     }
     assert_eq!(Metrics::instruments().len(), INSTRUMENTS.len());
 }

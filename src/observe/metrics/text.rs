@@ -5,15 +5,15 @@ use std::fmt::{self, Write as _};
 use super::{Instrument, InstrumentKind, Sample, Value};
 
 /// Writes samples, which must be grouped by instrument.
-pub(super) struct Writer<'a> {
+pub(super) struct PrometheusWriter<'a> {
     out: &'a mut String,
     /// The instrument whose `HELP` and `TYPE` lines were written last.
-    of: Option<&'static str>,
+    current: Option<&'static str>,
 }
 
-impl<'a> Writer<'a> {
+impl<'a> PrometheusWriter<'a> {
     pub(super) fn new(out: &'a mut String) -> Self {
-        Self { out, of: None }
+        Self { out, current: None }
     }
 
     pub(super) fn write(&mut self, sample: &Sample<'_>) {
@@ -29,8 +29,8 @@ impl<'a> Writer<'a> {
             value,
         }: &Sample<'_>,
     ) -> fmt::Result {
-        let (name, out) = (Name(instrument), &mut *self.out);
-        if self.of.replace(instrument.name) != Some(instrument.name) {
+        let (name, out) = (PrometheusName(instrument), &mut *self.out);
+        if self.current.replace(instrument.name) != Some(instrument.name) {
             let kind = match instrument.kind {
                 InstrumentKind::Counter => "counter",
                 InstrumentKind::Gauge => "gauge",
@@ -64,9 +64,9 @@ impl<'a> Writer<'a> {
 }
 
 /// Displays the Prometheus name of an instrument.
-pub(super) struct Name<'a>(pub(super) &'a Instrument);
+pub(super) struct PrometheusName<'a>(pub(super) &'a Instrument);
 
-impl fmt::Display for Name<'_> {
+impl fmt::Display for PrometheusName<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Instrument {
             name, kind, unit, ..
@@ -92,17 +92,17 @@ struct Labels<'a>(&'a [(&'static str, &'a str)], Option<f64>);
 
 impl fmt::Display for Labels<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut before = '{';
+        let mut separator = '{';
         for (name, value) in self.0 {
-            f.write_char(std::mem::replace(&mut before, ','))?;
+            f.write_char(std::mem::replace(&mut separator, ','))?;
             write_name(f, name)?;
             write!(f, "=\"{}\"", Escaped(value, true))?;
         }
         match self.1 {
             None if self.0.is_empty() => return Ok(()),
             None => {}
-            Some(end) if end.is_infinite() => write!(f, "{before}le=\"+Inf\"")?,
-            Some(end) => write!(f, "{before}le=\"{end}\"")?,
+            Some(end) if end.is_infinite() => write!(f, "{separator}le=\"+Inf\"")?,
+            Some(end) => write!(f, "{separator}le=\"{end}\"")?,
         }
         f.write_char('}')
     }

@@ -14,30 +14,30 @@ use std::{
 use super::*;
 use crate::{
     net::Target,
-    ownership::{ReadFault, Terms},
-    testing::{Fault, PrivateServer, Relay, Way, eventually},
+    ownership::{AssignmentConfig, ReadFault},
+    testing::{Direction, Fault, PrivateServer, Relay, eventually},
     wire::{InstanceId, Keys},
 };
 
 const N: u32 = 4;
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Fake lanes with injectable failures.
 #[derive(Default)]
-struct Obedient {
+struct FakeLanes {
     /// If set, starting partition 2 fails and the attempts are counted.
     fails: Option<AtomicU32>,
     /// Whether the handler of partition 1 is stalled.
     stalls: AtomicBool,
-    cuts: AtomicU32,
+    losses: AtomicU32,
 }
 
-impl Lanes for Obedient {
+impl RebalanceListener for FakeLanes {
     fn partitions(&self) -> u32 {
         N
     }
 
-    fn take(&self, partition: u32) -> bool {
+    fn on_assigned(&self, partition: u32) -> bool {
         match &self.fails {
             Some(fails) if partition == 2 => {
                 fails.fetch_add(1, Relaxed);
@@ -47,12 +47,12 @@ impl Lanes for Obedient {
         }
     }
 
-    fn give_up(&self, _: u32) -> bool {
+    fn on_revoked(&self, _: u32) -> bool {
         false
     }
 
-    fn cut(&self, _: u32) {
-        self.cuts.fetch_add(1, Relaxed);
+    fn on_lost(&self, _: u32) {
+        self.losses.fetch_add(1, Relaxed);
     }
 
     fn stalled(&self) -> BTreeSet<u32> {
@@ -67,11 +67,11 @@ impl Lanes for Obedient {
         BTreeSet::new()
     }
 
-    fn occupied(&self) -> BTreeSet<u32> {
+    fn lost_but_running(&self) -> BTreeSet<u32> {
         self.stalled()
     }
 
-    fn stand_down(&self, _: u32, _: String) {}
+    fn on_yielded(&self, _: u32, _: String) {}
 
     fn all_done(&self) -> bool {
         true
@@ -80,22 +80,22 @@ impl Lanes for Obedient {
 
 fn lease(url: &str, pod: &str, ttl: Duration, renew: Duration) -> Lease {
     let keys = Keys::default();
-    let terms = Terms {
+    let config = AssignmentConfig {
         topic: "t".into(),
         consumer: "c".into(),
         target: Arc::new(Target::parse(url).unwrap()),
         client_name: "leases".into(),
-        connect_timeout: PATIENCE,
-        hash: keys.ownership("t", "c"),
-        set: keys.expiries("t", "c"),
+        connect_timeout: TIMEOUT,
+        owners_key: keys.ownership("t", "c"),
+        expiries_key: keys.expiries("t", "c"),
         ttl,
         renew,
-        most: None,
+        max_partitions: None,
         modulo: 1,
         remainder: 0,
-        shutdown_timeout: PATIENCE,
+        shutdown_timeout: TIMEOUT,
     };
-    Lease::new(terms, Claimant::new(InstanceId::derive(pod), pod))
+    Lease::new(config, LeaseHolder::new(InstanceId::derive(pod), pod))
 }
 
 /// Stops the renewer threads on drop, even if the test fails.
@@ -103,12 +103,12 @@ struct Closing<'a>(&'a [Lease]);
 
 impl Drop for Closing<'_> {
     fn drop(&mut self) {
-        self.0.iter().for_each(|lease| lease.desk.close());
+        self.0.iter().for_each(|lease| lease.mailbox.close());
     }
 }
 
 /// How often a command was called.
-fn called(server: &PrivateServer, command: &str) -> u32 {
+fn call_count(server: &PrivateServer, command: &str) -> u32 {
     let all = server.command(&["INFO", "commandstats"]).unwrap().text();
     let calls = all.split(&format!("cmdstat_{command}:calls=")).nth(1);
     calls.map_or(0, |rest| {
@@ -117,12 +117,12 @@ fn called(server: &PrivateServer, command: &str) -> u32 {
     })
 }
 
-fn standing(lease: &Lease) -> Standing {
-    lease.desk.ownership().standing
+fn lease_state(lease: &Lease) -> LeaseState {
+    lease.mailbox.ownership().lease_state
 }
 
 fn owned(lease: &Lease) -> Vec<u32> {
-    lease.desk.ownership().owned
+    lease.mailbox.ownership().owned
 }
 
 #[test]
@@ -137,21 +137,21 @@ fn failed_lane_start_releases_partition_and_backs_off() {
         )
     };
     let leases = [lease("a"), lease("b")];
-    let lame = Obedient {
+    let failing = FakeLanes {
         fails: Some(AtomicU32::new(0)),
-        ..Obedient::default()
+        ..FakeLanes::default()
     };
-    let sound = Obedient::default();
+    let healthy = FakeLanes::default();
     thread::scope(|s| {
         let _closing = Closing(&leases);
         let [a, b] = &leases;
-        s.spawn(|| a.run(&lame, |_| {}, || {}));
-        assert!(eventually(PATIENCE, || owned(a) == [0, 1, 3]));
+        s.spawn(|| a.run(&failing, |_| {}, || {}));
+        assert!(eventually(TIMEOUT, || owned(a) == [0, 1, 3]));
         thread::sleep(Duration::from_secs(3));
-        let fails = lame.fails.as_ref().unwrap().load(Relaxed);
+        let fails = failing.fails.as_ref().unwrap().load(Relaxed);
         assert!((1..=3).contains(&fails), "{fails} times in 3 s");
-        s.spawn(|| b.run(&sound, |_| {}, || {}));
-        assert!(eventually(PATIENCE, || owned(b).contains(&2)));
+        s.spawn(|| b.run(&healthy, |_| {}, || {}));
+        assert!(eventually(TIMEOUT, || owned(b).contains(&2)));
     });
 }
 
@@ -167,23 +167,23 @@ fn superseded_instance_renews_only_at_normal_interval() {
         )
     };
     let leases = [lease(), lease()];
-    let lanes = Obedient::default();
+    let lanes = FakeLanes::default();
     thread::scope(|s| {
         let _closing = Closing(&leases);
         let [older, newer] = &leases;
         s.spawn(|| older.run(&lanes, |_| {}, || {}));
-        assert!(eventually(PATIENCE, || owned(older).len() == 4));
+        assert!(eventually(TIMEOUT, || owned(older).len() == 4));
         s.spawn(|| newer.run(&lanes, |_| {}, || {}));
-        assert!(eventually(PATIENCE, || standing(newer) == Standing::Holding));
-        older.desk.look_again();
-        assert!(eventually(PATIENCE, || standing(older) == Standing::Superseded));
+        assert!(eventually(TIMEOUT, || lease_state(newer) == LeaseState::Held));
+        older.mailbox.request_renewal();
+        assert!(eventually(TIMEOUT, || lease_state(older) == LeaseState::Superseded));
         let odd = ["HSET", "re:o:{t}:c", "odd", "x"];
         server.command(&odd).unwrap();
         thread::sleep(Duration::from_secs(1));
-        let before = called(&server, "evalsha");
+        let before = call_count(&server, "evalsha");
         thread::sleep(Duration::from_secs(4));
-        let asked = called(&server, "evalsha") - before;
-        assert!(asked <= 2, "{asked} calls in 4 s");
+        let calls = call_count(&server, "evalsha") - before;
+        assert!(calls <= 2, "{calls} calls in 4 s");
     });
 }
 
@@ -193,32 +193,32 @@ fn late_renewal_does_not_restore_leases() {
     let relay = Relay::to(&server).unwrap();
     let (ttl, renew) = (Duration::from_secs(3), Duration::from_secs(1));
     let leases = [lease(&relay.url(), "a", ttl, renew)];
-    let lanes = Obedient::default();
+    let lanes = FakeLanes::default();
     thread::scope(|s| {
         let _closing = Closing(&leases);
         let [a] = &leases;
         s.spawn(|| a.run(&lanes, |_| {}, || {}));
-        assert!(eventually(PATIENCE, || owned(a).len() == 4));
+        assert!(eventually(TIMEOUT, || owned(a).len() == 4));
         // Wait for a poll, so that the next request is the renewal.
-        let looks = called(&server, "hlen");
-        assert!(eventually(PATIENCE, || called(&server, "hlen") > looks));
-        relay.fault(Way::Requests, Fault::BlackHole);
-        a.desk.look_again();
-        assert!(eventually(PATIENCE, || standing(a) == Standing::Lapsed));
-        a.desk.abandon();
+        let polls = call_count(&server, "hlen");
+        assert!(eventually(TIMEOUT, || call_count(&server, "hlen") > polls));
+        relay.fault(Direction::Requests, Fault::BlackHole);
+        a.mailbox.request_renewal();
+        assert!(eventually(TIMEOUT, || lease_state(a) == LeaseState::LeaseExpired));
+        a.mailbox.abort();
     });
     // Simulate expiry on the server.
     let keys = ["DEL", "re:o:{t}:c", "re:e:{t}:c"];
     server.command(&keys).unwrap();
-    let before = called(&server, "evalsha");
+    let before = call_count(&server, "evalsha");
     relay.heal();
-    let arrives = || called(&server, "evalsha") > before;
+    let arrives = || call_count(&server, "evalsha") > before;
     assert!(
-        eventually(PATIENCE, arrives),
+        eventually(TIMEOUT, arrives),
         "the delayed renewal never arrived"
     );
-    let there = server.command(&["EXISTS", "re:o:{t}:c"]).unwrap();
-    assert_eq!(there.text(), "0");
+    let exists = server.command(&["EXISTS", "re:o:{t}:c"]).unwrap();
+    assert_eq!(exists.text(), "0");
 }
 
 #[test]
@@ -228,22 +228,27 @@ fn stalled_lane_is_stopped_once_while_server_is_unreachable() {
     let (ttl, renew) = (Duration::from_secs(6), Duration::from_secs(1));
     let lease = |url: &str, pod| lease(url, pod, ttl, renew);
     let leases = [lease(&relay.url(), "a"), lease(&server.url(), "b")];
-    let (lanes, others) = (Obedient::default(), Obedient::default());
+    let (lanes, others) = (FakeLanes::default(), FakeLanes::default());
     thread::scope(|s| {
         let _closing = Closing(&leases);
         let [a, b] = &leases;
         s.spawn(|| a.run(&lanes, |_| {}, || {}));
-        assert!(eventually(PATIENCE, || owned(a).len() == 4));
+        assert!(eventually(TIMEOUT, || owned(a).len() == 4));
         s.spawn(|| b.run(&others, |_| {}, || {}));
-        let even = eventually(PATIENCE, || owned(a) == [0, 1] && owned(b) == [2, 3]);
-        assert!(even, "{:?} {:?}", a.desk.ownership(), b.desk.ownership());
+        let even = eventually(TIMEOUT, || owned(a) == [0, 1] && owned(b) == [2, 3]);
+        assert!(
+            even,
+            "{:?} {:?}",
+            a.mailbox.ownership(),
+            b.mailbox.ownership()
+        );
         relay.refuse_new(true).unwrap();
         relay.reset();
         lanes.stalls.store(true, Relaxed);
         thread::sleep(Duration::from_secs(4));
-        assert_eq!(lanes.cuts.load(Relaxed), 1);
+        assert_eq!(lanes.losses.load(Relaxed), 1);
         relay.refuse_new(false).unwrap();
-        assert!(eventually(PATIENCE, || owned(b).contains(&1)));
+        assert!(eventually(TIMEOUT, || owned(b).contains(&1)));
     });
 }
 
@@ -252,14 +257,14 @@ fn failed_deferred_lane_start_is_retried() {
     let server = PrivateServer::start().unwrap();
     let (ttl, renew) = (Duration::from_secs(6), Duration::from_secs(1));
     let leases = [lease(&server.url(), "a", ttl, renew)];
-    let lanes = Obedient::default();
+    let lanes = FakeLanes::default();
     thread::scope(|s| {
         let _closing = Closing(&leases);
         let [a] = &leases;
         s.spawn(|| a.run(&lanes, |_| {}, || {}));
-        assert!(eventually(PATIENCE, || owned(a).len() == 4));
-        a.desk.unread(3);
-        assert!(eventually(PATIENCE, || owned(a) == [0, 1, 2]));
-        assert!(eventually(PATIENCE, || owned(a).len() == 4));
+        assert!(eventually(TIMEOUT, || owned(a).len() == 4));
+        a.mailbox.mark_start_failed(3);
+        assert!(eventually(TIMEOUT, || owned(a) == [0, 1, 2]));
+        assert!(eventually(TIMEOUT, || owned(a).len() == 4));
     });
 }

@@ -10,39 +10,39 @@ use std::sync::OnceLock;
 
 use proptest::{collection::btree_set, prelude::*};
 
-use super::{CYCLE, RELEASE, Script};
+use super::{RELEASE, RENEW, Script};
 use crate::testing::PrivateServer;
-use world::{Event, Meddling, N, Taste, World};
+use world::{Event, MemberProfile, N, Tampering, World};
 
-fn tastes() -> impl Strategy<Value = Taste> {
-    let foreign = Taste {
+fn profiles() -> impl Strategy<Value = MemberProfile> {
+    let foreign = MemberProfile {
         foreign: true,
-        ..Taste::plain()
+        ..MemberProfile::plain()
     };
-    let narrow = (0..=N, btree_set(0..N, 0..6)).prop_map(|(most, refused)| Taste {
-        most,
-        refused,
+    let narrow = (0..=N, btree_set(0..N, 0..6)).prop_map(|(max, rejected)| MemberProfile {
+        max,
+        excluded: rejected,
         foreign: false,
     });
-    prop_oneof![5 => Just(Taste::plain()), 2 => narrow, 2 => Just(foreign)]
+    prop_oneof![5 => Just(MemberProfile::plain()), 2 => narrow, 2 => Just(foreign)]
 }
 
 fn events() -> impl Strategy<Value = Vec<Event>> {
-    let meddling = prop_oneof![
-        4 => (0..N).prop_map(Meddling::Claim),
-        2 => (0..5u32).prop_map(Meddling::Presence),
-        2 => (0..N).prop_map(Meddling::End),
-        1 => Just(Meddling::Hash),
-        1 => Just(Meddling::Set),
+    let tampering = prop_oneof![
+        4 => (0..N).prop_map(Tampering::Lease),
+        2 => (0..5u32).prop_map(Tampering::Presence),
+        2 => (0..N).prop_map(Tampering::Expiry),
+        1 => Just(Tampering::Hash),
+        1 => Just(Tampering::Set),
     ];
     let event = prop_oneof![
-        4 => (0..5u32, tastes()).prop_map(|(id, taste)| Event::Join(id, taste)),
-        16 => (0..8usize).prop_map(Event::Cycle),
+        4 => (0..5u32, profiles()).prop_map(|(id, profile)| Event::Join(id, profile)),
+        16 => (0..8usize).prop_map(Event::Renew),
         6 => (0..8usize).prop_map(Event::Release),
         1 => (0..8usize).prop_map(Event::Leave),
         1 => (0..8usize).prop_map(Event::Die),
         6 => (1..60u32).prop_map(Event::Wait),
-        3 => meddling.prop_map(Event::Meddle),
+        3 => tampering.prop_map(Event::Tamper),
     ];
     prop::collection::vec(event, 1..60)
 }
@@ -50,7 +50,7 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
 #[test]
 fn script_hashes_match_server() {
     let server = PrivateServer::start().unwrap();
-    for script in [&CYCLE, &RELEASE] {
+    for script in [&RENEW, &RELEASE] {
         let known = server.command(&["SCRIPT", "LOAD", script.text]).unwrap();
         assert_eq!(known.text(), script.sha1, "{}", script.text);
     }
@@ -85,7 +85,7 @@ fn script_after_deadline_has_no_effect() {
     ];
     let release = ["x|a#0badcafe", "0", "1", "i:x"];
     for (script, args, before, after) in
-        [(&CYCLE, &renewal[..], 0, 5), (&RELEASE, &release[..], 5, 2)]
+        [(&RENEW, &renewal[..], 0, 5), (&RELEASE, &release[..], 5, 2)]
     {
         let late = run(script, args, now - 60_000).unwrap_err();
         assert!(late.to_string().contains("LATE"), "{late}");
@@ -104,17 +104,17 @@ proptest! {
         let server = SERVER.get_or_init(|| PrivateServer::start().unwrap());
         let mut world = World::new(server);
         for event in events {
-            world.happen(event);
+            world.apply(event);
         }
         // Other implementations never repair a field without an expiry, so add a streamlane member.
         if world
             .alive()
             .iter()
-            .all(|i| world.members[*i].taste.foreign)
+            .all(|i| world.members[*i].profile.foreign)
         {
-            world.join(9, Taste::plain());
+            world.join(9, MemberProfile::plain());
         }
-        world.settle();
-        world.assert_settled();
+        world.converge();
+        world.assert_converged();
     }
 }

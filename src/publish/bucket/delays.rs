@@ -12,13 +12,13 @@ use parking_lot::Mutex;
 
 use crate::{
     TopicSettings, clock,
-    net::{Background, Interrupt, Target},
+    net::{Interrupt, Target, Worker},
     wire::Keys,
 };
 
 use super::{
-    super::{AllCounts, Partitions},
-    mover::Mover,
+    super::{PartitionCount, PublishCountsByTopic},
+    mover::Scheduler,
 };
 
 /// Interrupt bit: a new message is due earlier than the scheduler expects.
@@ -27,46 +27,46 @@ pub(super) const ADDED: u32 = 1 << 1;
 /// Time the scheduler gets to shut down before its connections are closed.
 pub(super) const GRACE: Duration = Duration::from_millis(300);
 
-pub(crate) struct Terms {
+pub(crate) struct SchedulerConfig {
     pub(crate) target: Arc<Target>,
     pub(crate) keys: Keys,
     pub(crate) client_name: String,
     pub(crate) timeout: Duration,
-    pub(crate) counts: Arc<AllCounts>,
+    pub(crate) counts: Arc<PublishCountsByTopic>,
 }
 
 /// Handle to the thread that publishes delayed messages. Dropping it stops the thread.
-pub(crate) struct Delays {
-    shared: Arc<Shared>,
-    thread: Background,
+pub(crate) struct SchedulerHandle {
+    shared: Arc<SchedulerShared>,
+    thread: Worker,
 }
 
-pub(super) struct Shared {
-    pub(super) terms: Terms,
+pub(super) struct SchedulerShared {
+    pub(super) config: SchedulerConfig,
     /// Identifies this scheduler in leases and item IDs (16 hex digits).
     pub(super) token: String,
     pub(super) interrupt: Arc<Interrupt>,
-    pub(super) topics: Mutex<BTreeMap<String, Arc<Topic>>>,
+    pub(super) topics: Mutex<BTreeMap<String, Arc<ScheduledTopic>>>,
 }
 
-pub(super) struct Topic {
+pub(super) struct ScheduledTopic {
     pub(super) name: String,
     /// The server that stores the topic.
-    pub(super) home: Arc<Target>,
+    pub(super) server: Arc<Target>,
     pub(super) settings: TopicSettings,
     /// Weak, so that the scheduler drops topics that are no longer in use.
-    pub(super) partitions: Weak<Partitions>,
+    pub(super) partitions: Weak<PartitionCount>,
 }
 
-impl Delays {
-    pub(crate) fn new(terms: Terms) -> Self {
+impl SchedulerHandle {
+    pub(crate) fn new(config: SchedulerConfig) -> Self {
         let salt = (std::process::id(), clock::wall());
         let token = format!("{:016x}", RandomState::new().hash_one(salt));
         let interrupt = Arc::<Interrupt>::default();
         Self {
-            thread: Background::new(Arc::clone(&interrupt), GRACE),
-            shared: Arc::new(Shared {
-                terms,
+            thread: Worker::new(Arc::clone(&interrupt), GRACE),
+            shared: Arc::new(SchedulerShared {
+                config,
                 token,
                 interrupt,
                 topics: Mutex::default(),
@@ -79,7 +79,12 @@ impl Delays {
     }
 
     /// Publishes the topic's delayed messages for as long as `partitions` is alive.
-    pub(crate) fn watch(&self, name: &str, settings: &TopicSettings, partitions: &Arc<Partitions>) {
+    pub(crate) fn watch(
+        &self,
+        name: &str,
+        settings: &TopicSettings,
+        partitions: &Arc<PartitionCount>,
+    ) {
         {
             let mut topics = self.shared.topics.lock();
             let partitions = Arc::downgrade(partitions);
@@ -89,10 +94,10 @@ impl Delays {
             {
                 return;
             }
-            let terms = &self.shared.terms;
-            let topic = Topic {
+            let config = &self.shared.config;
+            let topic = ScheduledTopic {
                 name: name.to_owned(),
-                home: terms.target.for_slot(terms.keys.slot(name)),
+                server: config.target.for_slot(config.keys.slot(name)),
                 settings: settings.clone(),
                 partitions,
             };
@@ -107,16 +112,16 @@ impl Delays {
     }
 
     fn start(&self) {
-        let move_all = || {
-            let mut mover = Mover::new(Arc::clone(&self.shared));
-            move || mover.run()
+        let make_worker = || {
+            let mut scheduler = Scheduler::new(Arc::clone(&self.shared));
+            move || scheduler.run()
         };
-        let without = "this process will not publish delayed messages";
-        self.thread.start("delays", without, move_all);
+        let consequence = "this process will not publish delayed messages";
+        self.thread.start("delays", consequence, make_worker);
     }
 }
 
-impl fmt::Debug for Delays {
+impl fmt::Debug for SchedulerHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Delays")
             .field("token", &self.shared.token)

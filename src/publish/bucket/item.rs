@@ -8,26 +8,26 @@ use crate::Trim;
 
 /// Trimming applied to the target stream on append.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Trimmed {
-    pub(crate) how: Trim,
+pub(crate) struct ItemTrim {
+    pub(crate) mode: Trim,
     pub(crate) max_len: u64,
 }
 
 /// Writes the item header for stream `target` (0-based). Call [`text`] twice for each of the
 /// `pairs` fields afterwards.
-pub(crate) fn begin(out: &mut Vec<u8>, target: u32, trimmed: Trimmed, pairs: usize) {
-    array(out, 3 + 2 * pairs);
-    text(out, (u64::from(target) + 1).to_string().as_bytes());
-    match trimmed.how {
-        Trim::None => text(out, b""),
-        Trim::Approx | Trim::Exact => text(out, trimmed.max_len.to_string().as_bytes()),
+pub(crate) fn write_header(out: &mut Vec<u8>, target: u32, trimmed: ItemTrim, pairs: usize) {
+    write_array_header(out, 3 + 2 * pairs);
+    write_string(out, (u64::from(target) + 1).to_string().as_bytes());
+    match trimmed.mode {
+        Trim::None => write_string(out, b""),
+        Trim::Approx | Trim::Exact => write_string(out, trimmed.max_len.to_string().as_bytes()),
     }
-    let exactly = trimmed.how == Trim::Exact;
-    text(out, if exactly { b"=" } else { b"~" });
+    let exactly = trimmed.mode == Trim::Exact;
+    write_string(out, if exactly { b"=" } else { b"~" });
 }
 
 /// Appends a binary-safe string.
-pub(crate) fn text(out: &mut Vec<u8>, bytes: &[u8]) {
+pub(crate) fn write_string(out: &mut Vec<u8>, bytes: &[u8]) {
     let n = bytes.len();
     match n {
         0..32 => out.push(0xa0 | n as u8),
@@ -44,7 +44,7 @@ pub(crate) fn text(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-fn array(out: &mut Vec<u8>, n: usize) {
+fn write_array_header(out: &mut Vec<u8>, n: usize) {
     match n {
         0..16 => out.push(0x90 | n as u8),
         16..0x1_0000 => {
@@ -63,13 +63,13 @@ mod tests {
     use super::*;
     use crate::testing::{PrivateServer, Reply};
 
-    fn item(target: u32, how: Trim, fields: &[(&[u8], &[u8])]) -> Vec<u8> {
+    fn item(target: u32, mode: Trim, fields: &[(&[u8], &[u8])]) -> Vec<u8> {
         let mut out = Vec::new();
         let max_len = 10;
-        begin(&mut out, target, Trimmed { how, max_len }, fields.len());
+        write_header(&mut out, target, ItemTrim { mode, max_len }, fields.len());
         for (name, value) in fields {
-            text(&mut out, name);
-            text(&mut out, value);
+            write_string(&mut out, name);
+            write_string(&mut out, value);
         }
         out
     }
@@ -106,8 +106,8 @@ mod tests {
         let few: Vec<_> = texts.iter().map(|t| (*t, *t)).collect();
         let one: &[u8] = b"1";
         let many = vec![(one, one); 3000];
-        let most = vec![(&b""[..], &all[..]); 33_000]; // requires a 32-bit array length
-        for fields in [&few[..], &few[..6], &few[..7], &[], &many, &most] {
+        let largest = vec![(&b""[..], &all[..]); 33_000]; // requires a 32-bit array length
+        for fields in [&few[..], &few[..6], &few[..7], &[], &many, &largest] {
             let bytes = item(3, Trim::Exact, fields);
             // Returns the length-prefixed strings, and whether repacking reproduces the item.
             let script = "local parts = cmsgpack.unpack(ARGV[1])
@@ -115,7 +115,7 @@ mod tests {
                 for i = 1, #parts do out[i] = #parts[i] .. ':' .. parts[i] end
                 return {table.concat(out), cmsgpack.pack(parts) == ARGV[1] and 1 or 0, #parts}";
             let args = [&b"EVAL"[..], script.as_bytes(), b"0", &bytes];
-            let answer = server.command(&args).unwrap();
+            let reply = server.command(&args).unwrap();
             let mut expected = Vec::new();
             let head: [&[u8]; 3] = [b"4", b"10", b"="];
             let pairs = fields.iter().flat_map(|(n, v)| [*n, *v]);
@@ -123,8 +123,8 @@ mod tests {
                 expected.extend(format!("{}:", part.len()).into_bytes());
                 expected.extend(part);
             }
-            let [texts, same, n] = answer.items() else {
-                panic!("{answer:?}")
+            let [texts, same, n] = reply.items() else {
+                panic!("{reply:?}")
             };
             assert_eq!(n.text(), (3 + 2 * fields.len()).to_string());
             assert!(*texts == Reply::Bulk(expected), "{} fields", fields.len());

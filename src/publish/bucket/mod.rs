@@ -14,15 +14,15 @@ use redis::Value;
 
 use crate::{
     Result, Trim,
-    error::{Error, ErrorKind, Outcome, ServerClass},
+    error::{Error, ErrorKind, Outcome, ServerErrorKind},
     net::{
         Connection,
-        script::{Script, by_hash_first},
+        script::{Script, with_eval_fallback},
     },
     wire::Keys,
 };
 
-pub(crate) use delays::{Delays, Terms};
+pub(crate) use delays::{SchedulerConfig, SchedulerHandle};
 
 /// Publishes due items, ordered by due time and then by insertion. Safe to retry.
 ///
@@ -38,7 +38,7 @@ pub(crate) use delays::{Delays, Terms};
 /// reported.
 ///
 /// Stops after 1 MiB to avoid blocking the server.
-pub(crate) const MOVE: Script = Script {
+pub(crate) const PUBLISH_DUE: Script = Script {
     text: "#!lua
 local t = redis.call('TIME')
 local now = t[1] * 1000 + math.floor(t[2] / 1000)
@@ -128,7 +128,7 @@ local head = redis.call('ZRANGE', KEYS[1], 0, 0, 'WITHSCORES')
 if head[2] then answer[2] = math.max(0, math.ceil(tonumber(head[2]) - now)) end
 return answer",
     sha1: "37f5300f416435148c7305239d283ba8286244d6",
-    commands: "+eval +evalsha +time +zrange +zrangebyscore +zadd +zrem +hget +hdel +xadd",
+    acl_rules: "+eval +evalsha +time +zrange +zrangebyscore +zadd +zrem +hget +hdel +xadd",
 };
 
 /// Adds an item to a delay queue. Times use the server clock.
@@ -169,7 +169,7 @@ local answer = string.format('%.0f %s', due, id)
 if KEYS[4] then redis.call('SET', KEYS[4], '~' .. answer, 'PX', ARGV[6]) end
 return first and answer .. ' !' or answer",
     sha1: "7db0f889f95c866195aed1f739caacee5ab85cdf",
-    commands: "+eval +evalsha +time +zrange +zrevrangebyscore +zadd +hsetnx +get +set",
+    acl_rules: "+eval +evalsha +time +zrange +zrevrangebyscore +zadd +hsetnx +get +set",
 };
 
 /// Removes an item and returns whether it existed. Keys: the sorted set and the item hash.
@@ -180,25 +180,25 @@ local there = redis.call('ZREM', KEYS[1], ARGV[1])
 redis.call('HDEL', KEYS[2], ARGV[1])
 return there",
     sha1: "293d1d7b0e082ef044af1c6c5b33bb1da42f8a8c",
-    commands: "+eval +evalsha +zrem +hdel",
+    acl_rules: "+eval +evalsha +zrem +hdel",
 };
 
 /// TTL of the scheduler lease.
-pub(super) const LEASE: Duration = Duration::from_secs(3);
+pub(super) const LEASE_TTL: Duration = Duration::from_secs(3);
 
 /// The Redis keys of one delay queue.
 #[derive(Debug)]
-pub(super) struct BucketKeys {
-    pub(super) bucket: String,
+pub(super) struct DelayQueueKeys {
+    pub(super) queue: String,
     pub(super) items: String,
     pub(super) lease: String,
 }
 
-impl BucketKeys {
+impl DelayQueueKeys {
     /// `tag` is the topic name, or the stream key if partitions are not co-located.
     pub(super) fn new(keys: &Keys, tag: &str) -> Self {
         Self {
-            bucket: keys.delays(tag),
+            queue: keys.delays(tag),
             items: keys.delay_items(tag),
             lease: keys.delay_lease(tag),
         }
@@ -207,11 +207,11 @@ impl BucketKeys {
 
 /// A delay queue and its target streams.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Due<'a, K> {
-    pub(crate) bucket: &'a [u8],
+pub(crate) struct DelayQueue<'a, K> {
+    pub(crate) queue: &'a [u8],
     pub(crate) items: &'a [u8],
-    /// Dead-letter stream and common `XADD` arguments for corrupt items; see [`MOVE`].
-    pub(crate) letters: Option<(&'a [u8], &'a [&'a [u8]])>,
+    /// Dead-letter stream and common `XADD` arguments for corrupt items; see [`PUBLISH_DUE`].
+    pub(crate) dead_letters: Option<(&'a [u8], &'a [&'a [u8]])>,
     /// Stream keys, indexed by an item's target.
     pub(crate) targets: &'a [K],
     /// Whether to move items even at `maxmemory`. Retries need this: only processing them frees their memory.
@@ -220,33 +220,37 @@ pub(crate) struct Due<'a, K> {
     pub(crate) limit: Option<(Trim, u64)>,
 }
 
-/// The result of one [`MOVE`] call.
+/// The result of one [`PUBLISH_DUE`] call.
 #[derive(Debug, Default)]
-pub(crate) struct Moved {
+pub(crate) struct PublishDueResult {
     pub(crate) published: u64,
     /// Time until the next item is due, or `None` if the queue is empty.
     pub(crate) next: Option<Duration>,
     /// ID and error message of each item that failed.
-    pub(crate) put_off: Vec<(String, String)>,
+    pub(crate) postponed: Vec<(String, String)>,
     /// An error that affects all items.
-    pub(crate) refused: Option<Error>,
+    pub(crate) error: Option<Error>,
 }
 
-const AT_A_TIME: u32 = 100;
+const MAX_ITEMS_PER_CALL: u32 = 100;
 
-impl<K: AsRef<[u8]>> Due<'_, K> {
+impl<K: AsRef<[u8]>> DelayQueue<'_, K> {
     /// Publishes one batch of due items. Blocks for one round trip, or two if the script is not
     /// cached. Safe to retry.
     ///
     /// # Errors
     ///
     /// Fails if the server rejects the script. After any other error the connection must be closed.
-    pub(crate) fn publish(&self, connection: &mut Connection, timeout: Duration) -> Result<Moved> {
-        let (letters, letter) = self.letters.unwrap_or((self.bucket, &[]));
+    pub(crate) fn publish(
+        &self,
+        connection: &mut Connection,
+        timeout: Duration,
+    ) -> Result<PublishDueResult> {
+        let (dead_letters, dead_letter_args) = self.dead_letters.unwrap_or((self.queue, &[]));
         let mut run = |(name, script): (&str, &str)| {
             let mut cmd = redis::cmd(name);
             cmd.arg(script).arg(3 + self.targets.len());
-            cmd.arg(self.bucket).arg(self.items).arg(letters);
+            cmd.arg(self.queue).arg(self.items).arg(dead_letters);
             for key in self.targets {
                 cmd.arg(key.as_ref());
             }
@@ -255,49 +259,54 @@ impl<K: AsRef<[u8]>> Due<'_, K> {
                 Some((Trim::Exact, n)) => ("=", n),
                 Some((Trim::None, _)) | None => ("", 0),
             };
-            cmd.arg(AT_A_TIME).arg(limit).arg(letter);
+            cmd.arg(MAX_ITEMS_PER_CALL).arg(limit).arg(dead_letter_args);
             connection.call(&cmd, timeout)
         };
-        let answer = match by_hash_first(|form| run(MOVE.named(form))) {
-            Err(e) if self.allow_oom && e.server_class() == Some(ServerClass::OutOfMemory) => {
-                let script = MOVE.text.replacen("#!lua", "#!lua flags=allow-oom", 1);
+        let reply = match with_eval_fallback(|mode| run(PUBLISH_DUE.command_and_script(mode))) {
+            Err(e)
+                if self.allow_oom
+                    && e.server_error_kind() == Some(ServerErrorKind::OutOfMemory) =>
+            {
+                let script = PUBLISH_DUE
+                    .text
+                    .replacen("#!lua", "#!lua flags=allow-oom", 1);
                 run(("EVAL", &script))
             }
-            answer => answer,
+            reply => reply,
         };
-        let answer = answer.map_err(|e| {
-            let keys = [self.bucket, self.items].map(String::from_utf8_lossy);
-            MOVE.saying_what_to_grant(e, &[&keys[0], &keys[1]])
+        let reply = reply.map_err(|e| {
+            let keys = [self.queue, self.items].map(String::from_utf8_lossy);
+            PUBLISH_DUE.with_acl_hint(e, &[&keys[0], &keys[1]])
         });
-        read(&answer?).ok_or_else(|| {
-            let what = "unexpected reply from the delay queue script";
-            let e = Error::new(ErrorKind::Protocol, "publish due messages", what);
-            e.with_outcome(Outcome::Unknown).on_key(self.bucket)
+        parse_reply(&reply?).ok_or_else(|| {
+            let description = "unexpected reply from the delay queue script";
+            let e = Error::new(ErrorKind::Protocol, "publish due messages", description);
+            e.with_outcome(Outcome::Unknown).with_key(self.queue)
         })
     }
 }
 
-fn read(answer: &Value) -> Option<Moved> {
-    let Value::Array(parts) = answer else {
+fn parse_reply(reply: &Value) -> Option<PublishDueResult> {
+    let Value::Array(parts) = reply else {
         return None;
     };
-    let [Value::Int(moved), Value::Int(next), troubles @ ..] = &parts[..] else {
+    let [Value::Int(moved), Value::Int(next), failures @ ..] = &parts[..] else {
         return None;
     };
-    let mut all = Moved {
+    let mut all = PublishDueResult {
         published: u64::try_from(*moved).ok()?,
         next: u64::try_from(*next).ok().map(Duration::from_millis),
-        ..Moved::default()
+        ..PublishDueResult::default()
     };
-    for pair in troubles.chunks(2) {
-        let [Value::BulkString(id), Value::BulkString(why)] = pair else {
+    for pair in failures.chunks(2) {
+        let [Value::BulkString(id), Value::BulkString(reason)] = pair else {
             return None;
         };
         if id.is_empty() {
-            all.refused = Some(Error::server("publish due messages", why));
+            all.error = Some(Error::server("publish due messages", reason));
         } else {
             let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
-            all.put_off.push((text(id), text(why)));
+            all.postponed.push((text(id), text(reason)));
         }
     }
     Some(all)

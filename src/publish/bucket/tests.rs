@@ -3,7 +3,7 @@
 use super::*;
 use crate::{
     Trim,
-    error::ServerClass,
+    error::ServerErrorKind,
     net::Target,
     testing::{PrivateServer, Reply},
 };
@@ -12,21 +12,21 @@ const LONG: Duration = Duration::from_secs(20);
 
 const BUCKET: &str = "re:dl:{t}";
 const ITEMS: &str = "re:di:{t}";
-const LETTERS: &str = "re:d:{t}:c";
+const DEAD_LETTERS: &str = "re:d:{t}:c";
 
-struct World {
+struct Fixture {
     server: PrivateServer,
     connection: Connection,
 }
 
-fn world() -> World {
-    with(PrivateServer::start().unwrap())
+fn fixture() -> Fixture {
+    fixture_with(PrivateServer::start().unwrap())
 }
 
-fn with(server: PrivateServer) -> World {
+fn fixture_with(server: PrivateServer) -> Fixture {
     let target = Target::parse(&server.url()).unwrap();
     let connection = Connection::dial(&target, "test", None, LONG).unwrap();
-    World { server, connection }
+    Fixture { server, connection }
 }
 
 fn streams(n: usize) -> Vec<String> {
@@ -40,13 +40,13 @@ fn item(target: u32, body: &[u8]) -> Vec<u8> {
 
 fn trimmed(target: u32, how: Trim, max_len: u64, body: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    item::begin(&mut out, target, item::Trimmed { how, max_len }, 1);
-    item::text(&mut out, b"b");
-    item::text(&mut out, body);
+    item::write_header(&mut out, target, item::ItemTrim { mode: how, max_len }, 1);
+    item::write_string(&mut out, b"b");
+    item::write_string(&mut out, body);
     out
 }
 
-impl World {
+impl Fixture {
     fn command<A: AsRef<[u8]>>(&self, args: &[A]) -> Reply {
         self.server.command(args).unwrap()
     }
@@ -73,7 +73,7 @@ impl World {
         part(0) * 1000 + part(1) / 1000
     }
 
-    fn run(&mut self, targets: usize, letters: Option<&str>) -> Result<Moved> {
+    fn run(&mut self, targets: usize, letters: Option<&str>) -> Result<PublishDueResult> {
         let letter: [&[u8]; 19] = [
             b"*",
             b"!",
@@ -95,11 +95,11 @@ impl World {
             b"!reason",
             b"malformed",
         ];
-        let due = Due {
+        let due = DelayQueue {
             allow_oom: false,
-            bucket: BUCKET.as_bytes(),
+            queue: BUCKET.as_bytes(),
             items: ITEMS.as_bytes(),
-            letters: letters.map(|key| (key.as_bytes(), &letter[..])),
+            dead_letters: letters.map(|key| (key.as_bytes(), &letter[..])),
             targets: &streams(targets),
             limit: None,
         };
@@ -126,7 +126,7 @@ impl World {
 
 #[test]
 fn due_items_are_published_by_time_then_id() {
-    let mut w = world();
+    let mut w = fixture();
     assert_eq!(
         w.run(2, None).unwrap().next,
         None,
@@ -143,7 +143,7 @@ fn due_items_are_published_by_time_then_id() {
         w.add_at(id, now + ms, &item(target, body.as_bytes()));
     }
     let moved = w.run(2, None).unwrap();
-    assert_eq!((moved.published, moved.put_off.len()), (4, 0));
+    assert_eq!((moved.published, moved.postponed.len()), (4, 0));
     let next = moved.next.unwrap();
     assert!(
         next > Duration::from_secs(30) && next <= Duration::from_mins(1),
@@ -158,7 +158,7 @@ fn due_items_are_published_by_time_then_id() {
 
 #[test]
 fn script_call_is_limited_by_count_and_bytes() {
-    let mut w = world();
+    let mut w = fixture();
     let now = w.now_ms();
     for n in 0..250 {
         w.add_at(&format!("{n:03}"), now, &item(0, n.to_string().as_bytes()));
@@ -184,21 +184,21 @@ fn script_call_is_limited_by_count_and_bytes() {
 
 #[test]
 fn binary_and_large_items_are_preserved() {
-    let mut w = world();
+    let mut w = fixture();
     let all: Vec<u8> = (0..=255).collect();
     let large = all.repeat(20_000_000 / all.len());
     w.add("1", -3, &item(0, &all));
     w.add("2", -2, &item(0, &large));
     w.add("3", -1, &item(0, b""));
     let mut many = Vec::new();
-    let none = item::Trimmed {
-        how: Trim::None,
+    let none = item::ItemTrim {
+        mode: Trim::None,
         max_len: 0,
     };
-    item::begin(&mut many, 0, none, 3000);
+    item::write_header(&mut many, 0, none, 3000);
     for n in 0..3000 {
-        item::text(&mut many, format!("field-{n}").as_bytes());
-        item::text(&mut many, if n % 2 == 0 { b"" } else { &all });
+        item::write_string(&mut many, format!("field-{n}").as_bytes());
+        item::write_string(&mut many, if n % 2 == 0 { b"" } else { &all });
     }
     w.add("4", -1, &many);
     while w.run(1, None).unwrap().next.is_some() {}
@@ -217,7 +217,7 @@ fn binary_and_large_items_are_preserved() {
 
 #[test]
 fn a_move_ignores_the_limit_stored_in_an_item() {
-    let mut w = world();
+    let mut w = fixture();
     for n in 0..10 {
         w.add(&format!("0{n}"), -5, &trimmed(0, Trim::Exact, 3, b"x"));
         w.add(&format!("1{n}"), -5, &trimmed(1, Trim::Approx, 3, b"x"));
@@ -230,7 +230,7 @@ fn a_move_ignores_the_limit_stored_in_an_item() {
 
 #[test]
 fn corrupt_item_does_not_block_others() {
-    let mut w = world();
+    let mut w = fixture();
     w.command(&["SET", "re:s:{t}:1", "no stream"]);
     let good = item(0, b"good");
     let mut cut = good.clone();
@@ -258,61 +258,65 @@ fn corrupt_item_does_not_block_others() {
     w.command(&["ZADD", BUCKET, "5", "20"]); // without an item
     w.add("30", -1, &good);
     let moved = w.run(2, None).unwrap();
-    assert_eq!((moved.published, moved.put_off.len()), (1, 14), "{moved:?}");
+    assert_eq!(
+        (moved.published, moved.postponed.len()),
+        (1, 14),
+        "{moved:?}"
+    );
     assert_eq!(w.texts(0), ["good"]);
-    let why = |id: &str| {
-        let found = moved.put_off.iter().find(|(i, _)| i == id);
+    let reason = |id: &str| {
+        let found = moved.postponed.iter().find(|(i, _)| i == id);
         found.unwrap().1.clone()
     };
-    for (i, (what, _)) in bad.iter().enumerate() {
-        assert!(why(&format!("0{i}")).contains("broken"), "{what}");
+    for (i, (description, _)) in bad.iter().enumerate() {
+        assert!(reason(&format!("0{i}")).contains("broken"), "{description}");
     }
-    assert!(why("10").starts_with("WRONGTYPE"), "{}", why("10"));
-    assert!(why("11").contains("partition"));
-    assert!(why("20").contains("gone"));
-    for (id, what) in [
+    assert!(reason("10").starts_with("WRONGTYPE"), "{}", reason("10"));
+    assert!(reason("11").contains("partition"));
+    assert!(reason("20").contains("gone"));
+    for (id, description) in [
         ("00", "; no dead letter: there is no place for letters; it"),
         ("00", "; it is tried again in a minute"),
         ("10", "; it is tried again in a minute"),
         ("11", "; it is tried again in a second"),
     ] {
-        assert!(why(id).contains(what), "{id}: {}", why(id));
+        assert!(reason(id).contains(description), "{id}: {}", reason(id));
     }
-    assert!(!why("20").contains("again"), "{}", why("20"));
-    assert!(!why("13").is_empty());
+    assert!(!reason("20").contains("again"), "{}", reason("20"));
+    assert!(!reason("13").is_empty());
     // Failed items are postponed by a minute, or by a second for an unknown partition.
     assert_eq!((w.count("ZCARD", BUCKET), w.count("HLEN", ITEMS)), (13, 13));
     let now = w.now_ms();
-    for (id, least, most) in [
+    for (id, least, max) in [
         ("00", 30_000, 60_000),
         ("10", 30_000, 60_000),
         ("11", -20_000, 1000),
     ] {
         let due = w.command(&["ZSCORE", BUCKET, id]).int().unwrap() - now;
-        assert!(due > least && due <= most, "{id}: {due}");
+        assert!(due > least && due <= max, "{id}: {due}");
     }
     assert!(moved.next.unwrap() <= Duration::from_secs(1));
 }
 
 #[test]
 fn corrupt_item_is_dead_lettered_if_configured() {
-    let mut w = world();
+    let mut w = fixture();
     w.add("1", -2, b"\xc1\xff");
     w.add("2", -1, &item(0, b"good"));
-    let moved = w.run(1, Some(LETTERS)).unwrap();
+    let moved = w.run(1, Some(DEAD_LETTERS)).unwrap();
     assert_eq!(
-        (moved.published, moved.put_off.len(), moved.next),
+        (moved.published, moved.postponed.len(), moved.next),
         (1, 1, None)
     );
     let kept = "its item is broken; it is kept as a dead letter";
-    assert_eq!(moved.put_off[0].1, kept);
-    let letters = w.command(&["XRANGE", LETTERS, "-", "+"]);
+    assert_eq!(moved.postponed[0].1, kept);
+    let letters = w.command(&["XRANGE", DEAD_LETTERS, "-", "+"]);
     let fields = letters.items()[0].items()[1].items();
     let pairs = fields.chunks(2).map(|pair| match pair {
         [Reply::Bulk(name), Reply::Bulk(value)] => (name.clone(), value.clone()),
         other => panic!("{other:?}"),
     });
-    let letter = crate::wire::ReadLetter::parse(pairs.collect()).unwrap();
+    let letter = crate::wire::ParsedDeadLetter::parse(pairs.collect()).unwrap();
     assert_eq!(letter.fields, [(b"item".to_vec(), b"\xc1\xff".to_vec())]);
     assert!(
         letter.error.contains("broken") && letter.since_ms > 0,
@@ -320,29 +324,37 @@ fn corrupt_item_is_dead_lettered_if_configured() {
     );
     assert_eq!(letter.reason, Some(crate::DeadLetterReason::Malformed));
     // The item stays queued if dead-lettering fails.
-    w.command(&["SET", LETTERS, "no stream"]);
+    w.command(&["SET", DEAD_LETTERS, "no stream"]);
     w.add("3", -2, b"\xc1\xff");
-    let moved = w.run(1, Some(LETTERS)).unwrap();
+    let moved = w.run(1, Some(DEAD_LETTERS)).unwrap();
     assert_eq!((moved.published, w.count("ZCARD", BUCKET)), (0, 1));
-    let why = &moved.put_off[0].1;
-    assert!(why.contains("no dead letter: WRONGTYPE"), "{why}");
-    assert!(why.ends_with("tried again in a minute"), "{why}");
+    let reason = &moved.postponed[0].1;
+    assert!(reason.contains("no dead letter: WRONGTYPE"), "{reason}");
+    assert!(reason.ends_with("tried again in a minute"), "{reason}");
 }
 
 #[test]
 fn items_stay_queued_when_server_rejects_writes() {
-    let mut w = world();
+    let mut w = fixture();
     w.add("1", -2, &item(0, b"one"));
     w.add("2", -1, &item(0, b"two"));
     w.command(&["CONFIG", "SET", "maxmemory", "1"]);
     let e = w.run(1, None).unwrap_err();
-    assert_eq!(e.server_class(), Some(ServerClass::OutOfMemory), "{e}");
+    assert_eq!(
+        e.server_error_kind(),
+        Some(ServerErrorKind::OutOfMemory),
+        "{e}"
+    );
     w.command(&["CONFIG", "SET", "maxmemory", "0"]);
     w.command(&["REPLICAOF", "127.0.0.1", "1"]);
     let e = w.run(1, None).unwrap_err();
-    assert_eq!(e.server_class(), Some(ServerClass::ReadOnly), "{e}");
+    assert_eq!(
+        e.server_error_kind(),
+        Some(ServerErrorKind::ReadOnly),
+        "{e}"
+    );
     w.command(&["REPLICAOF", "NO", "ONE"]);
-    let mut w = with(w.server);
+    let mut w = fixture_with(w.server);
     assert_eq!((w.count("ZCARD", BUCKET), w.count("HLEN", ITEMS)), (2, 2));
     assert_eq!(w.run(1, None).unwrap().published, 2);
 }
@@ -350,31 +362,31 @@ fn items_stay_queued_when_server_rejects_writes() {
 /// Another process may have the permission, so the item must not be postponed.
 #[test]
 fn items_stay_queued_without_xadd_permission() {
-    let w = world();
+    let w = fixture();
     w.add("1", -2, &item(0, b"one"));
     w.command(&["ACL", "SETUSER", "poor", "on", ">x", "~*", "+@all", "-xadd"]);
     let path = w.server.socket_path();
     let target = Target::parse(&format!("unix://{}", path.display())).unwrap();
     let target = target
         .with_username("poor")
-        .with_password(crate::net::Secret::new(*b"x"));
+        .with_password(crate::net::SecretBytes::new(*b"x"));
     let connection = Connection::dial(&target, "test", None, LONG).unwrap();
-    let mut w = World { connection, ..w };
+    let mut w = Fixture { connection, ..w };
     let refused = match w.run(1, None) {
         Ok(moved) => {
-            assert_eq!((moved.published, moved.put_off.len()), (0, 0));
-            moved.refused.unwrap()
+            assert_eq!((moved.published, moved.postponed.len()), (0, 0));
+            moved.error.unwrap()
         }
         Err(e) => e,
     };
-    assert!(refused.keeps_connection(), "{refused}");
+    assert!(refused.is_connection_reusable(), "{refused}");
     assert_eq!((w.count("ZCARD", BUCKET), w.count("HLEN", ITEMS)), (1, 1));
     let due = w.command(&["ZSCORE", BUCKET, "1"]).int().unwrap();
     assert!(due < w.now_ms(), "the due time should be unchanged");
 }
 
 /// Runs the schedule script and returns its raw reply.
-fn schedule(w: &World, how: &str, ms: &str, token: &str) -> String {
+fn schedule(w: &Fixture, how: &str, ms: &str, token: &str) -> String {
     let item = item(0, b"x");
     let args: [&[u8]; 11] = [
         b"EVAL",
@@ -394,7 +406,7 @@ fn schedule(w: &World, how: &str, ms: &str, token: &str) -> String {
 
 #[test]
 fn ids_with_equal_due_time_sort_in_insertion_order() {
-    let mut w = world();
+    let mut w = fixture();
     let due = (w.now_ms() + 5).to_string();
     let token = |n: u32| format!("{:016x}", u64::MAX - u64::from(n));
     let ids: Vec<_> = (0..500)
@@ -420,7 +432,7 @@ fn ids_with_equal_due_time_sort_in_insertion_order() {
 
 #[test]
 fn scheduling_earliest_imminent_item_takes_the_lease() {
-    let w = world();
+    let w = fixture();
     let holder = || w.command(&["GET", "re:dl:{t}:mover"]).text();
     let [one, two] = [1, 2].map(|n: u64| format!("{n:016x}"));
     assert!(!schedule(&w, "after", "60000", &one).contains('!'));

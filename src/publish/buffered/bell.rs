@@ -8,25 +8,25 @@ use crate::{
 };
 
 /// Interrupt bit that wakes the sender.
-const RING: u32 = 1 << 1;
+const WAKE: u32 = 1 << 1;
 
 /// The sender is running and needs no wakeup.
 const BUSY: u64 = u64::MAX;
 /// The sender has exited.
-const GONE: u64 = 0;
+const EXITED: u64 = 0;
 
 /// Avoids a wakeup per message: only the message that reaches the threshold wakes the sender.
 #[derive(Debug)]
-pub(super) struct Bell {
+pub(super) struct Notifier {
     /// The queue length at which the sender must be woken.
-    wanted: AtomicU64,
+    threshold: AtomicU64,
     interrupt: Arc<Interrupt>,
 }
 
-impl Bell {
+impl Notifier {
     pub(super) fn new(interrupt: Arc<Interrupt>) -> Self {
         Self {
-            wanted: AtomicU64::new(BUSY),
+            threshold: AtomicU64::new(BUSY),
             interrupt,
         }
     }
@@ -35,50 +35,53 @@ impl Bell {
     /// exited.
     #[inline]
     #[must_use]
-    pub(super) fn queued(&self, len: impl FnOnce() -> usize) -> bool {
+    pub(super) fn on_enqueue(&self, len: impl FnOnce() -> usize) -> bool {
         // Pairs with the fence in `wait`: the sender sees the message, or this thread sees the
         // threshold.
         fence(Ordering::SeqCst);
-        let wanted = self.wanted.load(Ordering::Relaxed);
-        if wanted == BUSY {
+        let threshold = self.threshold.load(Ordering::Relaxed);
+        if threshold == BUSY {
             return false;
         }
-        wanted == GONE || self.queued_for(wanted, len() as u64)
+        threshold == EXITED || self.wake_at_threshold(threshold, len() as u64)
     }
 
     #[cold]
-    fn queued_for(&self, wanted: u64, len: u64) -> bool {
-        if len < wanted {
+    fn wake_at_threshold(&self, threshold: u64, len: u64) -> bool {
+        if len < threshold {
             return false;
         }
-        let (to, how) = (BUSY, Ordering::Relaxed);
-        match self.wanted.compare_exchange(wanted, to, how, how) {
-            Ok(_) => self.ring(),
-            Err(now) => return now == GONE,
+        let (to, ordering) = (BUSY, Ordering::Relaxed);
+        match self
+            .threshold
+            .compare_exchange(threshold, to, ordering, ordering)
+        {
+            Ok(_) => self.wake(),
+            Err(now) => return now == EXITED,
         }
         false
     }
 
     /// Wakes the sender regardless of the threshold.
-    pub(super) fn ring(&self) {
-        self.interrupt.set(RING);
+    pub(super) fn wake(&self) {
+        self.interrupt.set(WAKE);
     }
 
     /// Blocks the sender until `n` messages are queued, it is woken, or `time` elapses. May return
     /// spuriously.
     pub(super) fn wait(&self, n: usize, time: Duration, len: impl FnOnce() -> usize) {
-        self.wanted.store(n as u64, Ordering::Relaxed);
+        self.threshold.store(n as u64, Ordering::Relaxed);
         fence(Ordering::SeqCst);
         if len() < n {
-            self.interrupt.sleep(time, RING | STOP);
+            self.interrupt.sleep(time, WAKE | STOP);
         }
-        self.interrupt.clear(RING);
-        self.wanted.store(BUSY, Ordering::Relaxed);
+        self.interrupt.clear(WAKE);
+        self.threshold.store(BUSY, Ordering::Relaxed);
     }
 
     /// Marks the sender as exited. The sender must drain the queue once more afterwards.
-    pub(super) fn leave(&self) {
-        self.wanted.store(GONE, Ordering::Relaxed);
+    pub(super) fn mark_exited(&self) {
+        self.threshold.store(EXITED, Ordering::Relaxed);
         fence(Ordering::SeqCst);
     }
 }
@@ -93,31 +96,37 @@ mod tests {
     #[test]
     fn wakes_only_at_threshold() {
         let interrupt = Arc::<Interrupt>::default();
-        let bell = Bell::new(Arc::clone(&interrupt));
-        assert!(!bell.queued(|| 1000), "a busy sender needs no wakeup");
-        bell.wanted.store(3, Ordering::Relaxed);
-        let rung = || interrupt.bits() == RING;
+        let notifier = Notifier::new(Arc::clone(&interrupt));
+        assert!(
+            !notifier.on_enqueue(|| 1000),
+            "a busy sender needs no wakeup"
+        );
+        notifier.threshold.store(3, Ordering::Relaxed);
+        let woken = || interrupt.bits() == WAKE;
         for n in 1..3 {
-            assert!(!bell.queued(|| n) && !rung());
+            assert!(!notifier.on_enqueue(|| n) && !woken());
         }
-        assert!(!bell.queued(|| 3) && rung());
-        interrupt.clear(RING);
-        assert!(!bell.queued(|| 4) && !rung(), "should wake only once");
-        bell.leave();
-        assert!(bell.queued(|| 1));
+        assert!(!notifier.on_enqueue(|| 3) && woken());
+        interrupt.clear(WAKE);
+        assert!(
+            !notifier.on_enqueue(|| 4) && !woken(),
+            "should wake only once"
+        );
+        notifier.mark_exited();
+        assert!(notifier.on_enqueue(|| 1));
     }
 
     #[test]
     fn wait_returns_on_threshold_wakeup_stop_or_timeout() {
         let interrupt = Arc::<Interrupt>::default();
-        let bell = Bell::new(Arc::clone(&interrupt));
+        let notifier = Notifier::new(Arc::clone(&interrupt));
         let start = clock::now();
-        bell.wait(3, LONG, || 3);
-        bell.ring();
-        bell.wait(3, LONG, || 0);
-        bell.wait(3, Duration::from_millis(1), || 2);
-        interrupt.cut(STOP);
-        bell.wait(3, LONG, || 0);
+        notifier.wait(3, LONG, || 3);
+        notifier.wake();
+        notifier.wait(3, LONG, || 0);
+        notifier.wait(3, Duration::from_millis(1), || 2);
+        interrupt.abort(STOP);
+        notifier.wait(3, LONG, || 0);
         assert!(start.elapsed() < LONG);
     }
 }
@@ -148,20 +157,20 @@ mod model {
         }
     }
 
-    fn of_two() -> Arc<(Bell, Queue)> {
-        Arc::new((Bell::new(Arc::default()), Queue::default()))
+    fn fixture() -> Arc<(Notifier, Queue)> {
+        Arc::new((Notifier::new(Arc::default()), Queue::default()))
     }
 
     /// Waits never time out under loom, so a lost wakeup appears as a deadlock.
     #[test]
     fn sender_wakes_when_threshold_is_reached() {
         loom::model(|| {
-            let shared = of_two();
+            let shared = fixture();
             let other = Arc::clone(&shared);
             let t = thread::spawn(move || {
                 for _ in 0..2 {
                     other.1.push();
-                    assert!(!other.0.queued(|| other.1.len()));
+                    assert!(!other.0.on_enqueue(|| other.1.len()));
                 }
             });
             while shared.1.len() < 2 {
@@ -174,13 +183,13 @@ mod model {
     #[test]
     fn concurrent_enqueues_wake_the_sender() {
         loom::model(|| {
-            let shared = of_two();
+            let shared = fixture();
             let others: Vec<_> = (0..2)
                 .map(|_| {
                     let shared = Arc::clone(&shared);
                     thread::spawn(move || {
                         shared.1.push();
-                        assert!(!shared.0.queued(|| shared.1.len()));
+                        assert!(!shared.0.on_enqueue(|| shared.1.len()));
                     })
                 })
                 .collect();
@@ -196,15 +205,15 @@ mod model {
     #[test]
     fn no_message_is_stranded_when_sender_exits() {
         loom::model(|| {
-            let shared = of_two();
+            let shared = fixture();
             let other = Arc::clone(&shared);
             let t = thread::spawn(move || {
                 other.1.push();
-                if other.0.queued(|| other.1.len()) {
+                if other.0.on_enqueue(|| other.1.len()) {
                     other.1.take_all();
                 }
             });
-            shared.0.leave();
+            shared.0.mark_exited();
             shared.1.take_all();
             t.join().unwrap();
             assert_eq!(shared.1.len(), 0);

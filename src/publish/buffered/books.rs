@@ -6,7 +6,7 @@ use crossbeam_channel::Receiver;
 
 use crate::error::{Error, Outcome};
 
-use super::parcel::{BoxedParcel, Undelivered};
+use super::parcel::{BoxedMessage, Undelivered};
 
 /// Message counts by outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -19,7 +19,7 @@ pub(super) struct Totals {
 }
 
 impl Totals {
-    pub(super) fn failed(&mut self, outcome: Outcome) {
+    pub(super) fn count_failure(&mut self, outcome: Outcome) {
         match outcome {
             Outcome::NotApplied => self.refused += 1,
             Outcome::Applied | Outcome::Unknown => self.unknown += 1,
@@ -28,14 +28,14 @@ impl Totals {
 
     /// Returns the later of two snapshots of the same counters.
     pub(super) fn max(self, other: Self) -> Self {
-        if other.all() > self.all() {
+        if other.sum() > self.sum() {
             other
         } else {
             self
         }
     }
 
-    pub(super) fn all(&self) -> u64 {
+    pub(super) fn sum(&self) -> u64 {
         self.stored + self.refused + self.unknown + self.dropped + self.returned
     }
 
@@ -69,133 +69,140 @@ impl Sub for Totals {
 }
 
 #[derive(Debug)]
-pub(super) struct Told {
+pub(super) struct FlushResult {
     pub(super) totals: Totals,
     /// Messages covered by the flush that are still queued.
     pub(super) queued: u64,
     /// The most recent error that caused message loss.
     pub(super) error: Option<Error>,
     /// The retryable error from the last attempt, if any.
-    pub(super) trouble: Option<Error>,
+    pub(super) retry_error: Option<Error>,
 }
 
 /// A flush that waits for all messages up to a queue offset to complete.
 #[derive(Debug)]
-struct Flush {
+struct PendingFlush {
     number: u64,
     /// The value of `taken` at which the flush is complete.
-    place: u64,
-    told: Option<Told>,
+    offset: u64,
+    result: Option<FlushResult>,
 }
 
 /// The receiving end of the queue and its counters. They share one lock so that queue offsets stay
 /// consistent.
 #[derive(Debug)]
-pub(super) struct Books {
-    queue: Receiver<BoxedParcel>,
+pub(super) struct Accounting {
+    queue: Receiver<BoxedMessage>,
     /// Total number of messages received from the channel.
     taken: u64,
     /// Messages that the sender has taken but not completed.
-    in_hand: u64,
+    in_flight: u64,
     totals: Totals,
     /// The most recent error that caused a rejection or an unknown outcome.
     error: Option<Error>,
     /// The retryable error from the last attempt, if any.
-    trouble: Option<Error>,
-    flushes: Vec<Flush>,
-    flushes_ever: u64,
+    retry_error: Option<Error>,
+    flushes: Vec<PendingFlush>,
+    flush_count: u64,
     /// Messages left unsent when the sender exited.
-    left: Vec<Undelivered>,
+    unsent: Vec<Undelivered>,
     pub(super) ended: bool,
 }
 
-impl Books {
-    pub(super) fn new(queue: Receiver<BoxedParcel>) -> Self {
+impl Accounting {
+    pub(super) fn new(queue: Receiver<BoxedMessage>) -> Self {
         Self {
             queue,
             taken: 0,
-            in_hand: 0,
+            in_flight: 0,
             totals: Totals::default(),
             error: None,
-            trouble: None,
+            retry_error: None,
             flushes: Vec::new(),
-            flushes_ever: 0,
-            left: Vec::new(),
+            flush_count: 0,
+            unsent: Vec::new(),
             ended: false,
         }
     }
 
     /// Returns the number of queued and in-flight messages.
     pub(super) fn queued(&self) -> u64 {
-        self.in_hand + self.queue.len() as u64
+        self.in_flight + self.queue.len() as u64
     }
 
     /// Fills the batch up to the given size, stopping at the offset of the earliest pending flush.
-    pub(super) fn take_into(&mut self, hand: &mut Vec<BoxedParcel>, most: usize) {
-        let places = self.open().map(|f| f.place.saturating_sub(self.taken));
-        let most = match places.min() {
-            Some(n) => most.min(hand.len().saturating_add(n as usize)),
-            None => most,
+    pub(super) fn take_into(&mut self, batch: &mut Vec<BoxedMessage>, max: usize) {
+        let offsets = self
+            .pending_flushes()
+            .map(|f| f.offset.saturating_sub(self.taken));
+        let max = match offsets.min() {
+            Some(n) => max.min(batch.len().saturating_add(n as usize)),
+            None => max,
         };
-        while hand.len() < most
-            && let Ok(parcel) = self.queue.try_recv()
+        while batch.len() < max
+            && let Ok(message) = self.queue.try_recv()
         {
-            hand.push(parcel);
+            batch.push(message);
             self.taken += 1;
-            self.in_hand += 1;
+            self.in_flight += 1;
         }
     }
 
-    pub(super) fn is_hurried(&self) -> bool {
-        self.open().next().is_some()
+    pub(super) fn has_pending_flush(&self) -> bool {
+        self.pending_flushes().next().is_some()
     }
 
-    fn open(&self) -> impl Iterator<Item = &Flush> {
-        self.flushes.iter().filter(|f| f.told.is_none())
+    fn pending_flushes(&self) -> impl Iterator<Item = &PendingFlush> {
+        self.flushes.iter().filter(|f| f.result.is_none())
     }
 
     /// Records completed messages, the error of those that failed, and the error of those that will
     /// be retried.
-    pub(super) fn settle(&mut self, totals: Totals, error: Option<Error>, trouble: Option<Error>) {
-        self.in_hand -= totals.all();
+    pub(super) fn complete(
+        &mut self,
+        totals: Totals,
+        error: Option<Error>,
+        retry_error: Option<Error>,
+    ) {
+        self.in_flight -= totals.sum();
         // Keep the previous error if no send was attempted, as on close.
-        if trouble.is_some() || totals.stored > 0 {
-            self.trouble = trouble;
+        if retry_error.is_some() || totals.stored > 0 {
+            self.retry_error = retry_error;
         }
-        self.left_as(totals, error);
+        self.record_outcomes(totals, error);
     }
 
-    pub(super) fn drop_oldest(&mut self) -> Option<BoxedParcel> {
+    pub(super) fn drop_oldest(&mut self) -> Option<BoxedMessage> {
         let oldest = self.queue.try_recv().ok()?;
         self.taken += 1;
         let dropped = Totals {
             dropped: 1,
             ..Totals::default()
         };
-        self.left_as(dropped, None);
+        self.record_outcomes(dropped, None);
         Some(oldest)
     }
 
     /// Drains the queue and counts the messages as returned.
-    pub(super) fn take_back(&mut self) -> Vec<Undelivered> {
+    pub(super) fn drain(&mut self) -> Vec<Undelivered> {
         let back: Vec<_> = self.queue.try_iter().map(Undelivered).collect();
         self.taken += back.len() as u64;
         let returned = Totals {
             returned: back.len() as u64,
             ..Totals::default()
         };
-        self.left_as(returned, None);
+        self.record_outcomes(returned, None);
         back
     }
 
     /// Stores unsent messages for `close` to return.
-    pub(super) fn keep(&mut self, parcels: impl IntoIterator<Item = Undelivered>) {
-        self.left.extend(parcels);
+    pub(super) fn store_unsent(&mut self, messages: impl IntoIterator<Item = Undelivered>) {
+        self.unsent.extend(messages);
     }
 
     /// Removes one uncounted message that was enqueued after the final drain. Every late caller
     /// removes one, so it need not be the caller's own.
-    pub(super) fn take_late(&mut self) -> Option<BoxedParcel> {
+    pub(super) fn take_late(&mut self) -> Option<BoxedMessage> {
         if self.ended {
             self.queue.try_recv().ok()
         } else {
@@ -203,65 +210,65 @@ impl Books {
         }
     }
 
-    pub(super) fn take_left(&mut self) -> Vec<Undelivered> {
-        std::mem::take(&mut self.left)
+    pub(super) fn take_unsent(&mut self) -> Vec<Undelivered> {
+        std::mem::take(&mut self.unsent)
     }
 
     /// Updates the totals and completes the flushes whose offset was reached.
-    fn left_as(&mut self, totals: Totals, error: Option<Error>) {
+    fn record_outcomes(&mut self, totals: Totals, error: Option<Error>) {
         self.totals += totals;
         if error.is_some() {
             self.error = error;
         }
-        if self.in_hand > 0 {
+        if self.in_flight > 0 {
             return;
         }
-        let reached = |f: &&mut Flush| f.told.is_none() && f.place <= self.taken;
+        let reached = |f: &&mut PendingFlush| f.result.is_none() && f.offset <= self.taken;
         for flush in self.flushes.iter_mut().filter(reached) {
-            flush.told = Some(Told {
+            flush.result = Some(FlushResult {
                 totals: self.totals,
                 queued: 0,
-                error: self.error.as_ref().map(Error::again),
-                trouble: self.trouble.as_ref().map(Error::again),
+                error: self.error.as_ref().map(Error::duplicate),
+                retry_error: self.retry_error.as_ref().map(Error::duplicate),
             });
         }
     }
 
     /// Starts a flush of all queued messages and returns its number for [`told`](Self::told).
     pub(super) fn flush(&mut self) -> u64 {
-        self.flushes_ever += 1;
-        self.flushes.push(Flush {
-            number: self.flushes_ever,
-            place: self.taken + self.queue.len() as u64,
-            told: None,
+        self.flush_count += 1;
+        self.flushes.push(PendingFlush {
+            number: self.flush_count,
+            offset: self.taken + self.queue.len() as u64,
+            result: None,
         });
-        self.left_as(Totals::default(), None);
-        self.flushes_ever
+        self.record_outcomes(Totals::default(), None);
+        self.flush_count
     }
 
-    pub(super) fn is_told(&self, number: u64) -> bool {
+    pub(super) fn is_flush_complete(&self, number: u64) -> bool {
         let mut flushes = self.flushes.iter();
-        flushes.any(|f| f.number == number && f.told.is_some())
+        flushes.any(|f| f.number == number && f.result.is_some())
     }
 
     /// Removes a flush and returns its result, or the current state if it is incomplete.
-    pub(super) fn told(&mut self, number: u64) -> Told {
+    pub(super) fn finish_flush(&mut self, number: u64) -> FlushResult {
         let at = self.flushes.iter().position(|f| f.number == number);
         let Some(flush) = at.map(|at| self.flushes.swap_remove(at)) else {
-            return self.now(0);
+            return self.snapshot(0);
         };
-        match flush.told {
-            Some(told) => told,
-            None => self.now(self.in_hand + flush.place.saturating_sub(self.taken)),
+        match flush.result {
+            Some(result) => result,
+            None => self.snapshot(self.in_flight + flush.offset.saturating_sub(self.taken)),
         }
     }
 
-    pub(super) fn now(&self, queued: u64) -> Told {
-        Told {
+    pub(super) fn snapshot(&self, queued: u64) -> FlushResult {
+        FlushResult {
             totals: self.totals,
             queued,
-            error: self.error.as_ref().map(Error::again),
-            trouble: self.trouble.as_ref().map(Error::again),
+            error: self.error.as_ref().map(Error::duplicate),
+            retry_error: self.retry_error.as_ref().map(Error::duplicate),
         }
     }
 }
@@ -271,17 +278,17 @@ mod tests {
     use crossbeam_channel::{Sender, bounded};
 
     use super::*;
-    use crate::{error::ErrorKind, publish::buffered::parcel::Parcel};
+    use crate::{error::ErrorKind, publish::buffered::parcel::QueuedMessage};
 
-    fn books() -> (Sender<BoxedParcel>, Books) {
+    fn accounting() -> (Sender<BoxedMessage>, Accounting) {
         let (queue, messages) = bounded(100);
-        (queue, Books::new(messages))
+        (queue, Accounting::new(messages))
     }
 
-    fn put(queue: &Sender<BoxedParcel>, n: usize) {
+    fn put(queue: &Sender<BoxedMessage>, n: usize) {
         (0..n).for_each(|_| {
             queue
-                .try_send(Parcel::new())
+                .try_send(QueuedMessage::new())
                 .expect("queue should have capacity")
         });
     }
@@ -293,82 +300,88 @@ mod tests {
         }
     }
 
-    fn gone() -> Error {
+    fn io_error() -> Error {
         Error::new(ErrorKind::Io, "publish", "gone")
     }
 
     #[test]
     fn flush_reports_only_earlier_messages() {
-        let (queue, mut books) = books();
-        let mut hand = Vec::new();
+        let (queue, mut accounting) = accounting();
+        let mut batch = Vec::new();
         put(&queue, 3);
-        let first = books.flush();
+        let first = accounting.flush();
         put(&queue, 2);
-        let second = books.flush();
+        let second = accounting.flush();
         put(&queue, 1);
-        assert!(books.is_hurried() && books.queued() == 6);
-        books.take_into(&mut hand, 100);
-        assert_eq!(hand.len(), 3, "the batch should end at the first flush");
-        books.take_into(&mut hand, 100);
-        assert_eq!(hand.len(), 3);
-        assert!(!books.is_told(first));
-        hand.clear();
-        books.settle(stored(3), None, None);
-        assert!(books.is_told(first) && !books.is_told(second));
-        books.take_into(&mut hand, 1);
-        books.take_into(&mut hand, 100);
-        assert_eq!(hand.len(), 2);
+        assert!(accounting.has_pending_flush() && accounting.queued() == 6);
+        accounting.take_into(&mut batch, 100);
+        assert_eq!(batch.len(), 3, "the batch should end at the first flush");
+        accounting.take_into(&mut batch, 100);
+        assert_eq!(batch.len(), 3);
+        assert!(!accounting.is_flush_complete(first));
+        batch.clear();
+        accounting.complete(stored(3), None, None);
+        assert!(accounting.is_flush_complete(first) && !accounting.is_flush_complete(second));
+        accounting.take_into(&mut batch, 1);
+        accounting.take_into(&mut batch, 100);
+        assert_eq!(batch.len(), 2);
         let mut lost = stored(1);
-        lost.failed(Outcome::NotApplied);
-        books.settle(lost, Some(gone()), None);
-        let told = books.told(first);
-        assert!(told.totals == stored(3) && told.error.is_none() && told.queued == 0);
-        let told = books.told(second);
-        assert_eq!((told.totals.stored, told.totals.refused), (4, 1));
-        assert!(told.error.is_some());
-        assert!(!books.is_hurried() && books.queued() == 1);
+        lost.count_failure(Outcome::NotApplied);
+        accounting.complete(lost, Some(io_error()), None);
+        let result = accounting.finish_flush(first);
+        assert!(result.totals == stored(3) && result.error.is_none() && result.queued == 0);
+        let result = accounting.finish_flush(second);
+        assert_eq!((result.totals.stored, result.totals.refused), (4, 1));
+        assert!(result.error.is_some());
+        assert!(!accounting.has_pending_flush() && accounting.queued() == 1);
     }
 
     #[test]
     fn incomplete_flush_reports_remaining_messages() {
-        let (queue, mut books) = books();
-        let mut hand = Vec::new();
+        let (queue, mut accounting) = accounting();
+        let mut batch = Vec::new();
         put(&queue, 5);
-        let number = books.flush();
+        let number = accounting.flush();
         put(&queue, 9);
-        books.take_into(&mut hand, 3);
-        assert_eq!(books.told(number).queued, 5);
-        books.settle(stored(1), None, None);
-        let number = books.flush();
-        assert_eq!(books.told(number).queued, 13);
-        assert!(!books.is_hurried(), "no flush should be pending");
-        let number = books.flush();
-        books.settle(stored(2), None, None);
-        assert!(!books.is_told(number));
-        assert_eq!(books.take_back().len(), 11);
+        accounting.take_into(&mut batch, 3);
+        assert_eq!(accounting.finish_flush(number).queued, 5);
+        accounting.complete(stored(1), None, None);
+        let number = accounting.flush();
+        assert_eq!(accounting.finish_flush(number).queued, 13);
         assert!(
-            books.is_told(number),
+            !accounting.has_pending_flush(),
+            "no flush should be pending"
+        );
+        let number = accounting.flush();
+        accounting.complete(stored(2), None, None);
+        assert!(!accounting.is_flush_complete(number));
+        assert_eq!(accounting.drain().len(), 11);
+        assert!(
+            accounting.is_flush_complete(number),
             "draining the queue should complete the flush"
         );
-        assert_eq!(books.told(number).totals.returned, 11);
+        assert_eq!(accounting.finish_flush(number).totals.returned, 11);
     }
 
     #[test]
     fn flush_waits_for_in_flight_messages_after_drops() {
-        let (queue, mut books) = books();
-        let mut hand = Vec::new();
+        let (queue, mut accounting) = accounting();
+        let mut batch = Vec::new();
         put(&queue, 4);
-        books.take_into(&mut hand, 2);
-        let number = books.flush();
-        assert!(books.drop_oldest().is_some() && books.drop_oldest().is_some());
-        assert!(books.drop_oldest().is_none());
-        assert!(!books.is_told(number), "two messages are still in flight");
-        books.settle(stored(2), None, None);
-        let told = books.told(number);
-        assert_eq!((told.totals.stored, told.totals.dropped), (2, 2));
-        let empty = books.flush();
+        accounting.take_into(&mut batch, 2);
+        let number = accounting.flush();
+        assert!(accounting.drop_oldest().is_some() && accounting.drop_oldest().is_some());
+        assert!(accounting.drop_oldest().is_none());
         assert!(
-            books.is_told(empty),
+            !accounting.is_flush_complete(number),
+            "two messages are still in flight"
+        );
+        accounting.complete(stored(2), None, None);
+        let result = accounting.finish_flush(number);
+        assert_eq!((result.totals.stored, result.totals.dropped), (2, 2));
+        let empty = accounting.flush();
+        assert!(
+            accounting.is_flush_complete(empty),
             "an empty flush should complete immediately"
         );
     }
@@ -376,11 +389,11 @@ mod tests {
     #[test]
     fn totals_arithmetic() {
         let mut t = stored(5);
-        t.failed(Outcome::NotApplied);
-        t.failed(Outcome::Unknown);
+        t.count_failure(Outcome::NotApplied);
+        t.count_failure(Outcome::Unknown);
         let mut more = t;
         more += t;
-        assert_eq!((more.all(), more.lost(), (more - t).all()), (14, 4, 7));
+        assert_eq!((more.sum(), more.lost(), (more - t).sum()), (14, 4, 7));
         assert_eq!(t.max(more), more);
         assert_eq!(more.max(t), more);
     }

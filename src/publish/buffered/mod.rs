@@ -23,11 +23,11 @@ use crate::{
     net::{STOP, after},
 };
 
-use super::{Count, Outgoing, PublishPlan};
+use super::{PublishConfig, PublishCounter, Record};
 use {
-    books::{Told, Totals},
-    pump::Pump,
-    shared::{Room, Shared},
+    books::{FlushResult, Totals},
+    pump::BatchSender,
+    shared::{OverflowPolicy, SharedQueue},
 };
 
 pub use parcel::Undelivered;
@@ -47,11 +47,11 @@ const GRACE: Duration = Duration::from_millis(400);
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
 /// use std::time::Duration;
-/// use streamlane::{Outgoing, Streams};
+/// use streamlane::{Record, Streams};
 ///
 /// let streams = Streams::connect("redis://127.0.0.1:6379")?;
 /// let ticks = streams.buffered("ticks")?;
-/// ticks.enqueue(&Outgoing::new("Tick", "101.5").key("EURUSD"))?;
+/// ticks.enqueue(&Record::new("Tick", "101.5").key("EURUSD"))?;
 /// ticks.flush(Duration::from_secs(5)).into_result()?;
 /// # Ok(()) }
 /// ```
@@ -83,9 +83,9 @@ const GRACE: Duration = Duration::from_millis(400);
 /// Dropping the last handle closes the publisher, blocking for up to `ShutdownTimeoutSeconds`
 /// (default 5 s) plus 0.5 s.
 pub struct BufferedPublisher {
-    handle: Arc<Handle>,
+    handle: Arc<SenderHandle>,
     /// The totals at this handle's last report.
-    told: Mutex<Totals>,
+    reported: Mutex<Totals>,
 }
 
 /// Message outcomes since this handle's last report, including messages enqueued through other
@@ -95,7 +95,7 @@ pub struct BufferedPublisher {
 #[derive(Debug)]
 #[must_use = "messages may have been lost or may still be queued"]
 #[non_exhaustive]
-pub struct Flushed {
+pub struct FlushReport {
     /// Number of messages stored.
     pub stored: u64,
     /// Number of messages that failed and were definitely not stored.
@@ -115,7 +115,7 @@ pub struct Flushed {
     pub error: Option<Error>,
 }
 
-impl Flushed {
+impl FlushReport {
     /// Returns `true` if all messages were stored.
     pub fn is_clean(&self) -> bool {
         self.lost() + self.returned + self.queued == 0
@@ -136,19 +136,19 @@ impl Flushed {
         if self.is_clean() {
             return Ok(());
         }
-        let (kind, what) = match self.queued {
+        let (kind, description) = match self.queued {
             0 => {
-                let what = format!("{} message(s) returned unsent", self.returned);
-                (ErrorKind::Stopped, what)
+                let description = format!("{} message(s) returned unsent", self.returned);
+                (ErrorKind::Stopped, description)
             }
             n => (ErrorKind::Timeout, format!("{n} message(s) still queued")),
         };
-        let unlost = Error::new(kind, "flush", what);
+        let incomplete = Error::new(kind, "flush", description);
         let is_lost = self.lost() > 0;
         Err(match self.error {
             Some(e) if is_lost => e,
-            Some(trouble) => unlost.caused_by(trouble),
-            None => unlost,
+            Some(retry_error) => incomplete.with_source(retry_error),
+            None => incomplete,
         })
     }
 }
@@ -157,62 +157,64 @@ impl Flushed {
 #[derive(Debug)]
 #[must_use = "messages may have been lost or returned unsent"]
 #[non_exhaustive]
-pub struct Closed {
+pub struct CloseReport {
     /// Message outcomes. Its `returned` count includes the `undelivered` messages.
-    pub report: Flushed,
+    pub report: FlushReport,
     /// Messages that were definitely not stored before the timeout, oldest first.
     pub undelivered: Vec<Undelivered>,
 }
 
 /// Owns the sender thread and closes the publisher on drop.
-pub(crate) struct Handle {
-    shared: Arc<Shared>,
+pub(crate) struct SenderHandle {
+    shared: Arc<SharedQueue>,
     thread: Mutex<Option<thread::JoinHandle<()>>>,
 }
 
 impl BufferedPublisher {
-    pub(crate) fn start(plan: PublishPlan, settings: ProducerSettings) -> Result<Self> {
-        let shared = Arc::new(Shared::new(plan, settings));
-        let pump = Pump::new(Arc::clone(&shared));
-        let name = format!("pump-{}", shared.plan.topic);
-        let thread = thread::Builder::new().name(name).spawn(move || pump.run());
+    pub(crate) fn start(config: PublishConfig, settings: ProducerSettings) -> Result<Self> {
+        let shared = Arc::new(SharedQueue::new(config, settings));
+        let sender = BatchSender::new(Arc::clone(&shared));
+        let name = format!("pump-{}", shared.config.topic);
+        let thread = thread::Builder::new()
+            .name(name)
+            .spawn(move || sender.run());
         let thread = thread.map_err(|e| Error::io("start a thread", e))?;
-        Ok(Self::of(Arc::new(Handle {
+        Ok(Self::from_handle(Arc::new(SenderHandle {
             shared,
             thread: Mutex::new(Some(thread)),
         })))
     }
 
-    fn of(handle: Arc<Handle>) -> Self {
-        let told = handle.shared.books.lock().now(0).totals;
+    fn from_handle(handle: Arc<SenderHandle>) -> Self {
+        let reported = handle.shared.accounting.lock().snapshot(0).totals;
         Self {
             handle,
-            told: Mutex::new(told),
+            reported: Mutex::new(reported),
         }
     }
 
     /// Returns another handle, or `None` if the publisher is closed.
-    pub(crate) fn upgrade(handle: &Weak<Handle>) -> Option<Self> {
+    pub(crate) fn upgrade(handle: &Weak<SenderHandle>) -> Option<Self> {
         let handle = handle.upgrade().filter(|h| !h.shared.is_closing())?;
-        Some(Self::of(handle))
+        Some(Self::from_handle(handle))
     }
 
-    pub(crate) fn downgrade(&self) -> Weak<Handle> {
+    pub(crate) fn downgrade(&self) -> Weak<SenderHandle> {
         Arc::downgrade(&self.handle)
     }
 
-    pub(super) fn plan(&self) -> &PublishPlan {
-        &self.shared().plan
+    pub(super) fn config(&self) -> &PublishConfig {
+        &self.shared().config
     }
 
     /// Returns the topic name.
     pub fn topic(&self) -> &str {
-        &self.shared().plan.topic
+        &self.shared().config.topic
     }
 
     /// Returns the number of queued and in-flight messages.
     pub fn queued(&self) -> u64 {
-        self.shared().books.lock().queued()
+        self.shared().accounting.lock().queued()
     }
 
     /// Copies a message into the queue. Does not allocate in steady state.
@@ -225,11 +227,12 @@ impl BufferedPublisher {
     /// On error the message is not queued.
     ///
     /// - [`ErrorKind::TooLarge`]: the message exceeds the size limit.
-    /// - [`ErrorKind::Argument`]: the message is invalid. It must have a type and no dedupe ID.
+    /// - [`ErrorKind::ToArg`]: the message is invalid. It must have a type and no dedupe ID.
     /// - [`ErrorKind::Full`]: the queue stayed full until the timeout.
     /// - [`ErrorKind::Stopped`]: the publisher is closed.
-    pub fn enqueue(&self, message: &Outgoing<'_>) -> Result<()> {
-        self.shared().enqueue(message, None, self.shared().room())
+    pub fn enqueue(&self, message: &Record<'_>) -> Result<()> {
+        self.shared()
+            .enqueue(message, None, self.shared().overflow_policy())
     }
 
     /// Like [`enqueue`](Self::enqueue), but always fails immediately if the queue is full.
@@ -237,8 +240,8 @@ impl BufferedPublisher {
     /// # Errors
     ///
     /// See [`enqueue`](Self::enqueue).
-    pub fn try_enqueue(&self, message: &Outgoing<'_>) -> Result<()> {
-        self.shared().enqueue(message, None, Room::Now)
+    pub fn try_enqueue(&self, message: &Record<'_>) -> Result<()> {
+        self.shared().enqueue(message, None, OverflowPolicy::Fail)
     }
 
     /// Like [`enqueue`](Self::enqueue), but blocks for up to `timeout` if the queue is full,
@@ -247,8 +250,9 @@ impl BufferedPublisher {
     /// # Errors
     ///
     /// See [`enqueue`](Self::enqueue).
-    pub fn enqueue_timeout(&self, message: &Outgoing<'_>, timeout: Duration) -> Result<()> {
-        self.shared().enqueue(message, None, Room::Within(timeout))
+    pub fn enqueue_timeout(&self, message: &Record<'_>, timeout: Duration) -> Result<()> {
+        self.shared()
+            .enqueue(message, None, OverflowPolicy::Block(timeout))
     }
 
     /// Like [`enqueue`](Self::enqueue), but allocates and returns a [`Receipt`] for the message's
@@ -257,10 +261,10 @@ impl BufferedPublisher {
     /// # Errors
     ///
     /// See [`enqueue`](Self::enqueue).
-    pub fn enqueue_tracked(&self, message: &Outgoing<'_>) -> Result<Receipt> {
-        let (tell, receipt) = Receipt::new();
-        let room = self.shared().room();
-        self.shared().enqueue(message, Some(tell), room)?;
+    pub fn enqueue_tracked(&self, message: &Record<'_>) -> Result<Receipt> {
+        let (result_tx, receipt) = Receipt::new();
+        let policy = self.shared().overflow_policy();
+        self.shared().enqueue(message, Some(result_tx), policy)?;
         Ok(receipt)
     }
 
@@ -269,23 +273,27 @@ impl BufferedPublisher {
     ///
     /// Messages that do not complete in time stay queued. The report covers everything since this
     /// handle's last report, so give each flushing thread its own [clone](Clone).
-    pub fn flush(&self, timeout: Duration) -> Flushed {
+    pub fn flush(&self, timeout: Duration) -> FlushReport {
         if let Some(report) = self.report_after_fork() {
             return report;
         }
         let shared = self.shared();
         let until = after(timeout);
-        let number = shared.books.lock().flush();
-        shared.bell.ring();
-        let mut books = shared.books.lock();
-        while !books.is_told(number) && !books.ended {
-            if shared.settled.wait_until(&mut books, until).timed_out() {
+        let number = shared.accounting.lock().flush();
+        shared.notifier.wake();
+        let mut accounting = shared.accounting.lock();
+        while !accounting.is_flush_complete(number) && !accounting.ended {
+            if shared
+                .completed
+                .wait_until(&mut accounting, until)
+                .timed_out()
+            {
                 break;
             }
         }
-        let told = books.told(number);
-        drop(books);
-        self.report(told)
+        let result = accounting.finish_flush(number);
+        drop(accounting);
+        self.report(result)
     }
 
     /// Removes and returns all queued messages, oldest first, without blocking.
@@ -294,10 +302,10 @@ impl BufferedPublisher {
     /// included. The receipts of the returned messages report that they were not stored.
     #[must_use = "the returned messages were not stored and are lost if dropped"]
     pub fn reclaim(&self) -> Vec<Undelivered> {
-        if self.plan().target.process().is_forked() {
+        if self.config().target.process().is_forked() {
             return Vec::new();
         }
-        self.shared().take_back()
+        self.shared().drain()
     }
 
     /// Closes the publisher for all handles and returns the messages that could not be sent.
@@ -307,62 +315,62 @@ impl BufferedPublisher {
     /// unknown, and returns within 0.5 s.
     ///
     /// A second call reports only what the first did not.
-    pub fn close(&self, timeout: Duration) -> Closed {
+    pub fn close(&self, timeout: Duration) -> CloseReport {
         if let Some(report) = self.report_after_fork() {
-            return Closed {
+            return CloseReport {
                 report,
                 undelivered: Vec::new(),
             };
         }
-        let (told, undelivered) = self.handle.close(timeout);
-        Closed {
-            report: self.report(told),
+        let (result, undelivered) = self.handle.close(timeout);
+        CloseReport {
+            report: self.report(result),
             undelivered,
         }
     }
 
     /// Returns the report for a forked child. The queued messages belong to the parent, which sends them.
-    fn report_after_fork(&self) -> Option<Flushed> {
-        let error = self.plan().target.process().check().err()?;
-        Some(Flushed {
+    fn report_after_fork(&self) -> Option<FlushReport> {
+        let error = self.config().target.process().check().err()?;
+        Some(FlushReport {
             stored: 0,
             refused: 0,
             unknown: 0,
             dropped: 0,
             returned: 0,
-            queued: self.plan().counts.get(Count::Queued),
+            queued: self.config().counts.get(PublishCounter::Queued),
             error: Some(error),
         })
     }
 
-    fn shared(&self) -> &Shared {
+    fn shared(&self) -> &SharedQueue {
         &self.handle.shared
     }
 
     /// Builds a report of the changes since this handle's last report.
-    fn report(&self, told: Told) -> Flushed {
-        let mut before = self.told.lock();
+    fn report(&self, result: FlushResult) -> FlushReport {
+        let mut before = self.reported.lock();
         // A concurrent flush on this handle may have reported newer totals.
-        let totals = told.totals.max(*before);
+        let totals = result.totals.max(*before);
         let new = totals - *before;
         *before = totals;
         drop(before);
         let error = if new.refused + new.unknown > 0 {
-            told.error
+            result.error
         } else if new.dropped > 0 {
-            Some(self.shared().dropped())
-        } else if told.queued + new.returned > 0 {
-            self.shared().reason(told.trouble)
+            Some(self.shared().dropped_error())
+        } else if result.queued + new.returned > 0 {
+            self.shared().reason(result.retry_error)
         } else {
             None
         };
-        Flushed {
+        FlushReport {
             stored: new.stored,
             refused: new.refused,
             unknown: new.unknown,
             dropped: new.dropped,
             returned: new.returned,
-            queued: told.queued,
+            queued: result.queued,
             error,
         }
     }
@@ -374,7 +382,7 @@ impl Clone for BufferedPublisher {
     fn clone(&self) -> Self {
         Self {
             handle: Arc::clone(&self.handle),
-            told: Mutex::new(*self.told.lock()),
+            reported: Mutex::new(*self.reported.lock()),
         }
     }
 }
@@ -383,67 +391,70 @@ impl fmt::Debug for BufferedPublisher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("BufferedPublisher")
             .field("topic", &self.topic())
-            .field("endpoint", &self.shared().plan.target.endpoint())
+            .field("endpoint", &self.shared().config.target.endpoint())
             .field("queued", &self.queued())
             .finish_non_exhaustive()
     }
 }
 
-impl Handle {
-    fn close(&self, timeout: Duration) -> (Told, Vec<Undelivered>) {
+impl SenderHandle {
+    fn close(&self, timeout: Duration) -> (FlushResult, Vec<Undelivered>) {
         let shared = &*self.shared;
         shared.closing.store(true, Ordering::Relaxed);
-        shared.bell.ring();
-        if !shared.has_ended(timeout) {
-            shared.interrupt.cut(STOP);
-            if !shared.has_ended(GRACE) {
+        shared.notifier.wake();
+        if !shared.wait_for_exit(timeout) {
+            shared.interrupt.abort(STOP);
+            if !shared.wait_for_exit(GRACE) {
                 log::error!(
                     "sender thread did not stop in time (event=buffered_stop_timeout \
                      topic={})",
-                    shared.plan.topic
+                    shared.config.topic
                 );
-                shared.bell.leave();
-                shared.sweep();
+                shared.notifier.mark_exited();
+                shared.drain_to_unsent();
             }
         }
-        let mut books = shared.books.lock();
-        let (left, ended) = (books.take_left(), books.ended);
-        let queued = books.queued();
-        let told = books.now(queued);
-        drop(books);
+        let mut accounting = shared.accounting.lock();
+        let (unsent, ended) = (accounting.take_unsent(), accounting.ended);
+        let queued = accounting.queued();
+        let result = accounting.snapshot(queued);
+        drop(accounting);
         let thread = self.thread.lock().take();
         if let Some(thread) = thread.filter(|_| ended) {
             // A panic has already been logged.
             let _ = thread.join();
         }
-        (told, left)
+        (result, unsent)
     }
 }
 
-impl Drop for Handle {
+impl Drop for SenderHandle {
     fn drop(&mut self) {
-        if self.shared.plan.target.process().is_forked() {
+        if self.shared.config.target.process().is_forked() {
             return fork::leak(self.thread.get_mut().take());
         }
-        let (told, left) = self.close(self.shared.settings.shutdown_timeout);
-        if !left.is_empty() {
-            let reason = self.shared.reason(told.trouble).map(|e| format!(": {e}"));
+        let (result, unsent) = self.close(self.shared.settings.shutdown_timeout);
+        if !unsent.is_empty() {
+            let reason = self
+                .shared
+                .reason(result.retry_error)
+                .map(|e| format!(": {e}"));
             log::error!(
                 "buffered publisher was dropped with unsent messages{2} \
                  (event=buffered_abandoned topic={0} count={1}); call `close` to recover \
                  unsent messages",
-                self.shared.plan.topic,
-                left.len(),
+                self.shared.config.topic,
+                unsent.len(),
                 reason.unwrap_or_default()
             );
         }
     }
 }
 
-impl fmt::Debug for Handle {
+impl fmt::Debug for SenderHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Handle")
-            .field("topic", &self.shared.plan.topic)
+            .field("topic", &self.shared.config.topic)
             .finish_non_exhaustive()
     }
 }
@@ -453,19 +464,19 @@ mod tests {
     use super::*;
     use crate::{
         Outcome, TopicSettings,
-        net::{Background, Target},
-        publish::{Delays, PublishCounts, Terms},
+        net::{Target, Worker},
+        publish::{PublishCounts, SchedulerConfig, SchedulerHandle},
         trace::Tracing,
         wire::Keys,
     };
 
     const LONG: Duration = Duration::from_secs(20);
 
-    fn shared(settings: ProducerSettings) -> Arc<Shared> {
+    fn shared(settings: ProducerSettings) -> Arc<SharedQueue> {
         let target = Arc::new(Target::parse("redis://127.0.0.1:1").expect("a URL"));
         let keys = Keys::with_prefix("re:").expect("a prefix");
-        let plan = PublishPlan {
-            delays: Arc::new(Delays::new(Terms {
+        let config = PublishConfig {
+            scheduler: Arc::new(SchedulerHandle::new(SchedulerConfig {
                 target: Arc::clone(&target),
                 keys: keys.clone(),
                 client_name: "test".to_owned(),
@@ -482,15 +493,15 @@ mod tests {
             max_message_bytes: 1000,
             counts: Arc::<PublishCounts>::default(),
             partitions: Arc::default(),
-            _refresh: Arc::new(Background::new(Arc::default(), Duration::ZERO)),
+            _refresh: Arc::new(Worker::new(Arc::default(), Duration::ZERO)),
             trace: Tracing::default(),
         };
-        Arc::new(Shared::new(plan, settings))
+        Arc::new(SharedQueue::new(config, settings))
     }
 
     /// Creates a handle without a sender thread.
-    fn handle(shared: &Arc<Shared>) -> BufferedPublisher {
-        BufferedPublisher::of(Arc::new(Handle {
+    fn handle(shared: &Arc<SharedQueue>) -> BufferedPublisher {
+        BufferedPublisher::from_handle(Arc::new(SenderHandle {
             shared: Arc::clone(shared),
             thread: Mutex::new(None),
         }))
@@ -500,17 +511,17 @@ mod tests {
     fn sender_panic_unblocks_all_waiters() {
         let shared = shared(ProducerSettings::new("orders"));
         let publisher = handle(&shared);
-        let m = Outgoing::new("T", "B");
+        let m = Record::new("T", "B");
         let mut tracked: Vec<_> = (0..5)
             .map(|_| publisher.enqueue_tracked(&m).unwrap())
             .collect();
         let others = publisher.clone();
         thread::scope(|s| {
             let flusher = s.spawn(move || others.flush(LONG));
-            while !shared.books.lock().is_hurried() {
+            while !shared.accounting.lock().has_pending_flush() {
                 thread::yield_now();
             }
-            Pump::new(Arc::clone(&shared)).panics_with(2);
+            BatchSender::new(Arc::clone(&shared)).panics_with(2);
             let flushed = flusher.join().unwrap();
             assert_eq!((flushed.unknown, flushed.returned), (2, 3), "{flushed:?}");
         });
@@ -526,12 +537,12 @@ mod tests {
         assert_eq!(e.kind(), ErrorKind::Stopped);
         assert!(publisher.flush(LONG).error.is_some());
         assert_eq!(publisher.close(LONG).undelivered.len(), 3);
-        let status = shared.plan.counts.status("orders");
+        let status = shared.config.counts.status("orders");
         assert_eq!((status.queued, status.unknown), (0, 2));
     }
 
     /// Formats every field of a message for comparison.
-    fn parts(m: &Outgoing<'_>) -> String {
+    fn parts(m: &Record<'_>) -> String {
         let texts = [m.key, m.message_type, m.body, m.correlation_id];
         let (trace, headers, p) = (m.traceparent, &m.headers, m.partition);
         format!("{texts:?} {trace:?} {headers:?} {p:?}")
@@ -541,18 +552,14 @@ mod tests {
     fn reclaimed_message_is_unchanged() {
         let shared = shared(ProducerSettings::new("orders"));
         let publisher = handle(&shared);
-        let full = Outgoing::new("T\0", "b\r\n$1")
+        let full = Record::new("T\0", "b\r\n$1")
             .key("k")
             .correlation_id("c")
             .traceparent("")
             .header("", "v")
             .header("n", "1:2")
             .partition(3);
-        let given = [
-            full,
-            Outgoing::new("T", ""),
-            Outgoing::new("T", "x").key("k"),
-        ];
+        let given = [full, Record::new("T", ""), Record::new("T", "x").key("k")];
         for m in &given {
             publisher.enqueue(m).unwrap();
         }
@@ -566,23 +573,23 @@ mod tests {
             debug.contains("body_len: 5") && !debug.contains("$1") && !debug.contains('k'),
             "{debug}"
         );
-        shared.pump_ended([].into_iter());
+        shared.on_sender_exit([].into_iter());
     }
 
     #[test]
     fn enqueue_after_final_drain_is_rejected() {
         let shared = shared(ProducerSettings::new("orders").max_queue(1));
         let publisher = handle(&shared);
-        let m = Outgoing::new("T", "B");
+        let m = Record::new("T", "B");
         publisher.enqueue(&m).unwrap();
         let late = thread::scope(|s| {
             // These callers block on the full queue until the sender exits.
             let wait = || s.spawn(|| publisher.enqueue_timeout(&m, LONG));
             let late: Vec<_> = (0..4).map(|_| wait()).collect();
-            while shared.plan.counts.status("orders").queued < 5 {
+            while shared.config.counts.status("orders").queued < 5 {
                 thread::yield_now();
             }
-            shared.pump_ended([].into_iter());
+            shared.on_sender_exit([].into_iter());
             late.into_iter()
                 .map(|t| t.join().unwrap())
                 .collect::<Vec<_>>()
@@ -602,7 +609,7 @@ mod tests {
             (seen as u64, seen)
         );
         assert!(publisher.queued() == 0 && publisher.close(LONG).undelivered.is_empty());
-        let status = shared.plan.counts.status("orders");
+        let status = shared.config.counts.status("orders");
         assert_eq!((status.queued, status.returned), (0, seen as u64));
         assert_eq!(status.refused, 5 - seen as u64);
     }

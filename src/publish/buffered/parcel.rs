@@ -10,7 +10,7 @@ use crate::{
     wire::{Field, Headers, hash_of},
 };
 
-use super::super::{Encoder, Outgoing, Packing, PublishPlan, encoder::fields};
+use super::super::{EncodeBuffers, Encoder, PublishConfig, Record, encoder::encode_fields};
 
 /// Determines a message's partition.
 #[derive(Clone, Copy, Debug)]
@@ -18,42 +18,42 @@ enum Route {
     Partition(u32),
     /// The key hash. The partition count may not be known yet.
     Key(u64),
-    Turn,
+    RoundRobin,
 }
 
 /// A reusable buffer holding one encoded message.
 #[derive(Debug)]
-pub(super) struct Parcel {
+pub(super) struct QueuedMessage {
     /// The entry's fields, encoded as RESP arguments.
     fields: Vec<u8>,
     pairs: usize,
     /// Body length in bytes.
-    body: usize,
+    body_len: usize,
     route: Route,
     /// Enqueue time on the coarse clock.
     queued_ms: u64,
     /// Number of connection failures while this message was being sent.
-    pub(super) broken_sends: u32,
-    packing: Packing,
+    pub(super) failed_sends: u32,
+    encode_buffers: EncodeBuffers,
     receipt: Option<Sender<Result<StreamId>>>,
 }
 
 /// Upper bound on the bytes a field needs for its name and RESP framing.
-const AROUND_PAIR: usize = 32;
+const FIELD_OVERHEAD: usize = 32;
 
 /// Boxed so that channels move only a pointer.
-pub(super) type BoxedParcel = Box<Parcel>;
+pub(super) type BoxedMessage = Box<QueuedMessage>;
 
-impl Parcel {
+impl QueuedMessage {
     pub(super) fn new() -> Box<Self> {
         Box::new(Self {
             fields: Vec::new(),
             pairs: 0,
-            body: 0,
-            route: Route::Turn,
+            body_len: 0,
+            route: Route::RoundRobin,
             queued_ms: 0,
-            broken_sends: 0,
-            packing: Packing::default(),
+            failed_sends: 0,
+            encode_buffers: EncodeBuffers::default(),
             receipt: None,
         })
     }
@@ -61,45 +61,51 @@ impl Parcel {
     /// Validates and encodes a message.
     pub(super) fn fill(
         &mut self,
-        plan: &PublishPlan,
-        m: &Outgoing<'_>,
+        config: &PublishConfig,
+        m: &Record<'_>,
         receipt: Option<Sender<Result<StreamId>>>,
     ) -> Result<()> {
-        let entry = plan.entry(m, &mut self.packing)?;
+        let entry = config.entry(m, &mut self.encode_buffers)?;
         self.fields.clear();
-        let around = entry.pair_count() * AROUND_PAIR;
-        self.fields.reserve(entry.size() + around);
-        fields(&mut self.fields, &entry);
+        let overhead = entry.pair_count() * FIELD_OVERHEAD;
+        self.fields.reserve(entry.size() + overhead);
+        encode_fields(&mut self.fields, &entry);
         self.pairs = entry.pair_count();
-        self.body = entry.body.len();
+        self.body_len = entry.body.len();
         self.route = match m.partition {
             Some(p) => Route::Partition(p),
-            None if m.key.is_empty() => Route::Turn,
+            None if m.key.is_empty() => Route::RoundRobin,
             None => Route::Key(hash_of(m.key)),
         };
         self.queued_ms = clock::coarse_ms();
-        self.broken_sends = 0;
+        self.failed_sends = 0;
         self.receipt = receipt;
         Ok(())
     }
 
     pub(super) fn partition(&self, encoder: &Encoder) -> Result<u32> {
         match self.route {
-            Route::Partition(p) => encoder.check(p),
-            Route::Key(hash) => Ok(encoder.of_hash(hash)),
-            Route::Turn => Ok(encoder.turn()),
+            Route::Partition(p) => encoder.check_partition(p),
+            Route::Key(hash) => Ok(encoder.partition_for_hash(hash)),
+            Route::RoundRobin => Ok(encoder.next_partition()),
         }
     }
 
     /// Encodes the command that appends this message to `partition`.
     pub(super) fn write(&self, out: &mut Vec<u8>, encoder: &Encoder, partition: u32) {
-        if encoder.payloads().takes(self.body) {
+        if encoder.payloads().is_external(self.body_len) {
             let mut c = Cursor::new(&self.fields, 0);
             // The first field is the body: skip its name, then find the end of its value.
             let mut end = || c.text().map_or(0, |_| c.at());
             let (start, end) = (end(), end());
             let parts = (&self.fields[start..end], &self.fields[end..]);
-            return encoder.append_written(out, self.body, parts, self.pairs, partition);
+            return encoder.append_external_encoded(
+                out,
+                self.body_len,
+                parts,
+                self.pairs,
+                partition,
+            );
         }
         encoder.head(out, self.pairs, partition);
         out.extend_from_slice(&self.fields);
@@ -138,56 +144,58 @@ impl Parcel {
     }
 
     /// Sends the result to the receipt, if any. Later calls have no effect.
-    pub(super) fn tell(&mut self, result: impl FnOnce() -> Result<StreamId>) {
+    pub(super) fn complete(&mut self, result: impl FnOnce() -> Result<StreamId>) {
         if let Some(receipt) = self.receipt.take() {
             // The receipt may have been dropped.
             let _ = receipt.try_send(result());
         }
     }
 
-    fn kept(&self) -> usize {
-        self.fields.capacity() + self.packing.capacity()
+    fn capacity(&self) -> usize {
+        self.fields.capacity() + self.encode_buffers.capacity()
     }
 }
 
 /// A pool of message buffers, limited in size so that a burst of large messages does not pin
 /// memory.
 #[derive(Debug)]
-pub(super) struct Pool {
-    put: Sender<BoxedParcel>,
-    take: Receiver<BoxedParcel>,
+pub(super) struct BufferPool {
+    put: Sender<BoxedMessage>,
+    take: Receiver<BoxedMessage>,
 }
 
 /// Approximate memory limit of the pool.
-const POOL_BYTES: usize = 16 << 20;
+const MAX_POOL_BYTES: usize = 16 << 20;
 
-impl Pool {
-    pub(super) fn new(parcels: usize) -> Self {
-        let (put, take) = bounded(parcels);
+impl BufferPool {
+    pub(super) fn new(capacity: usize) -> Self {
+        let (put, take) = bounded(capacity);
         Self { put, take }
     }
 
-    pub(super) fn take(&self) -> BoxedParcel {
-        self.take.try_recv().unwrap_or_else(|_| Parcel::new())
+    pub(super) fn take(&self) -> BoxedMessage {
+        self.take
+            .try_recv()
+            .unwrap_or_else(|_| QueuedMessage::new())
     }
 
-    pub(super) fn put(&self, parcel: BoxedParcel) {
+    pub(super) fn put(&self, queued: BoxedMessage) {
         // Estimate from this buffer's size, to avoid a contended byte counter.
-        if self.put.len().saturating_mul(parcel.kept()) <= POOL_BYTES {
-            let _ = self.put.try_send(parcel);
+        if self.put.len().saturating_mul(queued.capacity()) <= MAX_POOL_BYTES {
+            let _ = self.put.try_send(queued);
         }
     }
 }
 
 /// A message returned by a [`BufferedPublisher`](crate::BufferedPublisher). It was definitely not
 /// stored.
-pub struct Undelivered(pub(super) BoxedParcel);
+pub struct Undelivered(pub(super) BoxedMessage);
 
 impl Undelivered {
     /// Returns the original message for republishing, including any trace context captured when it
     /// was enqueued.
-    pub fn message(&self) -> Outgoing<'_> {
-        let mut m = Outgoing::default();
+    pub fn message(&self) -> Record<'_> {
+        let mut m = Record::default();
         for (field, value) in self.0.fields() {
             match field {
                 Field::Body => m.body = value,
@@ -218,11 +226,11 @@ mod tests {
 
     #[test]
     fn pool_limits_retained_memory() {
-        let pool = Pool::new(100);
+        let pool = BufferPool::new(100);
         let of = |bytes| {
-            let mut parcel = Parcel::new();
-            parcel.fields.reserve_exact(bytes);
-            parcel
+            let mut queued = QueuedMessage::new();
+            queued.fields.reserve_exact(bytes);
+            queued
         };
         (0..50).for_each(|_| pool.put(of(1000)));
         assert_eq!(pool.put.len(), 50);
@@ -230,9 +238,9 @@ mod tests {
         assert_eq!(pool.put.len(), 50, "large buffers should be discarded");
         (0..60).for_each(|_| pool.put(of(10)));
         assert_eq!(pool.put.len(), 100);
-        (0..100).for_each(|_| assert!(pool.take().kept() > 0));
+        (0..100).for_each(|_| assert!(pool.take().capacity() > 0));
         assert_eq!(
-            pool.take().kept(),
+            pool.take().capacity(),
             0,
             "an empty pool should create a new buffer"
         );

@@ -6,120 +6,125 @@ use parking_lot::Mutex;
 
 use crate::{
     SpanError, StreamId,
-    backoff::{IdleLadder, jittered},
+    backoff::{IdleBackoff, jittered},
     clock,
-    error::{Error, ErrorKind, Outcome, ServerClass::Auth},
+    error::{Error, ErrorKind, Outcome, ServerErrorKind::Auth},
     foreign, log,
     net::{Connection, Deadline, STOP},
-    quiet::{HeldBack, Quiet},
+    quiet::{LogThrottle, Suppressed},
 };
 
 use super::{
     super::{
-        Encoder, PublishPlan,
-        counts::Count,
-        link::{Link, PIECE_BYTES, is_full, is_over},
+        Encoder, PublishConfig,
+        counts::PublishCounter,
+        link::{CHUNK_BYTES, ExclusiveConnection, is_chunk_full, requires_reconnect},
     },
     books::Totals,
-    parcel::{BoxedParcel, Undelivered},
-    shared::Shared,
+    parcel::{BoxedMessage, Undelivered},
+    shared::SharedQueue,
 };
 
-const MAX_PAUSE: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// After this many connection failures, a large message is assumed to exceed the server's size
 /// limit.
-const MAX_BROKEN_SENDS: u32 = 3;
+const MAX_FAILED_SENDS: u32 = 3;
 
 /// The result of one attempt to send a message.
 #[derive(Debug)]
-enum Fate {
+enum SendResult {
     /// Awaiting the reply.
     Sent,
     Stored(StreamId),
     /// Definitely not stored; may be retried.
-    Again(Error),
+    Retry(Error),
     /// Failed permanently.
-    Lost(Error),
+    Failed(Error),
 }
 
-impl Fate {
-    fn of(e: Error) -> Self {
+impl SendResult {
+    fn from_error(e: Error) -> Self {
         // Connection and authentication errors are not specific to a message and can be fixed while
         // it waits. Interrupted messages are kept so that `close` can return them.
-        let is_outside = matches!(e.kind(), ErrorKind::Connect | ErrorKind::Stopped)
-            || e.server_class() == Some(Auth);
-        if e.outcome() == Outcome::NotApplied && (e.is_retryable() || is_outside) {
-            Self::Again(e)
+        let is_external = matches!(e.kind(), ErrorKind::Connect | ErrorKind::Stopped)
+            || e.server_error_kind() == Some(Auth);
+        if e.outcome() == Outcome::NotApplied && (e.is_retryable() || is_external) {
+            Self::Retry(e)
         } else {
-            Self::Lost(e)
+            Self::Failed(e)
         }
     }
 }
 
-pub(super) struct Pump {
-    shared: Arc<Shared>,
-    link: Link,
+pub(super) struct BatchSender {
+    shared: Arc<SharedQueue>,
+    exclusive: ExclusiveConnection,
     /// The incomplete messages of the current batch, in queue order.
-    hand: Vec<BoxedParcel>,
+    batch: Vec<BoxedMessage>,
     /// Results for the prefix of the batch that is being sent.
-    fates: Vec<Fate>,
+    results: Vec<SendResult>,
     routes: Vec<u32>,
     /// Scratch buffers, reused between attempts.
-    again: Vec<BoxedParcel>,
-    taken: Vec<bool>,
-    pauses: IdleLadder,
-    trouble: Quiet,
-    losses: Quiet,
+    retries: Vec<BoxedMessage>,
+    has_later_write: Vec<bool>,
+    backoff: IdleBackoff,
+    retry_log: LogThrottle,
+    failure_log: LogThrottle,
 }
 
-impl Pump {
-    pub(super) fn new(shared: Arc<Shared>) -> Self {
-        let (plan, interrupt) = (Arc::clone(&shared.plan), Arc::clone(&shared.interrupt));
+impl BatchSender {
+    pub(super) fn new(shared: Arc<SharedQueue>) -> Self {
+        let (config, interrupt) = (Arc::clone(&shared.config), Arc::clone(&shared.interrupt));
         Self {
-            link: Link::interruptible(plan, interrupt).on_connect(report_stalls),
-            hand: Vec::with_capacity(shared.settings.max_batch as usize),
-            fates: Vec::new(),
+            exclusive: ExclusiveConnection::interruptible(config, interrupt)
+                .on_connect(report_stalls),
+            batch: Vec::with_capacity(shared.settings.max_batch as usize),
+            results: Vec::new(),
             routes: Vec::new(),
-            again: Vec::new(),
-            taken: Vec::new(),
-            pauses: IdleLadder::new(MAX_PAUSE),
-            trouble: Quiet::default(),
-            losses: Quiet::default(),
+            retries: Vec::new(),
+            has_later_write: Vec::new(),
+            backoff: IdleBackoff::new(MAX_BACKOFF),
+            retry_log: LogThrottle::default(),
+            failure_log: LogThrottle::default(),
             shared,
         }
     }
 
     pub(super) fn run(self) {
-        self.until_end(Self::pump);
+        self.run_guarded(Self::run_loop);
     }
 
     /// Runs `work`, then releases all waiters, even after a panic.
-    fn until_end(mut self, work: impl FnOnce(&mut Self)) {
-        let ran = foreign::call(|| work(&mut self));
+    fn run_guarded(mut self, work: impl FnOnce(&mut Self)) {
+        let ran = foreign::catch(|| work(&mut self));
         if ran.is_err() {
-            let why = "sender thread panicked with messages in flight";
+            let reason = "sender thread panicked with messages in flight";
             log::error!(
-                "{why} (event=buffered_sender_panicked topic={})",
-                self.shared.plan.topic
+                "{reason} (event=buffered_sender_panicked topic={})",
+                self.shared.config.topic
             );
-            let lost = self.about(Error::new(ErrorKind::Stopped, "publish", why));
+            let lost = self.add_context(Error::new(ErrorKind::Stopped, "publish", reason));
             let lost = lost.with_outcome(Outcome::Unknown);
-            self.fates.clear();
-            self.fates
-                .extend(self.hand.iter().map(|_| Fate::Lost(lost.again())));
-            self.settle();
+            self.results.clear();
+            self.results.extend(
+                self.batch
+                    .iter()
+                    .map(|_| SendResult::Failed(lost.duplicate())),
+            );
+            self.complete();
         }
-        self.shared.pump_ended(self.hand.drain(..).map(Undelivered));
+        self.shared
+            .on_sender_exit(self.batch.drain(..).map(Undelivered));
     }
 
-    fn pump(&mut self) {
+    fn run_loop(&mut self) {
         while self.collect() {
-            while !self.hand.is_empty() {
+            while !self.batch.is_empty() {
                 if self.is_stopped() {
                     return;
                 }
-                self.deliver();
+                self.send_chunk();
             }
         }
     }
@@ -132,109 +137,111 @@ impl Pump {
     /// pending. Returns `false` on shutdown.
     fn collect(&mut self) -> bool {
         let shared = Arc::clone(&self.shared);
-        let most = shared.settings.max_batch as usize;
+        let max = shared.settings.max_batch as usize;
         while !self.is_stopped() {
             let closing = shared.is_closing();
-            let hurried = {
-                let mut books = shared.books.lock();
-                books.take_into(&mut self.hand, most);
-                books.is_hurried() || closing
+            let flush_now = {
+                let mut accounting = shared.accounting.lock();
+                accounting.take_into(&mut self.batch, max);
+                accounting.has_pending_flush() || closing
             };
-            let (more, wait) = match self.hand.first() {
+            let (more, wait) = match self.batch.first() {
                 None if closing => return false,
                 None => (1, Duration::MAX),
                 Some(oldest) => {
                     let waited = Duration::from_millis(oldest.age_ms());
                     let left = shared.settings.max_wait.saturating_sub(waited);
-                    (most - self.hand.len(), left)
+                    (max - self.batch.len(), left)
                 }
             };
-            if !self.hand.is_empty() && (hurried || more == 0 || wait.is_zero()) {
+            if !self.batch.is_empty() && (flush_now || more == 0 || wait.is_zero()) {
                 return true;
             }
-            shared.bell.wait(more, wait, || shared.queue.len());
+            shared.notifier.wait(more, wait, || shared.queue.len());
         }
         false
     }
 
     /// Makes one attempt to send the next chunk of the batch.
-    fn deliver(&mut self) {
-        let by = Deadline::after(self.shared.plan.timeout);
-        self.fates.clear();
+    fn send_chunk(&mut self) {
+        let deadline = Deadline::after(self.shared.config.timeout);
+        self.results.clear();
         self.routes.clear();
-        match self.link.make_ready(by) {
+        match self.exclusive.ensure_ready(deadline) {
             Ok(encoder) => {
                 self.write(&encoder);
-                let by = self.reply_deadline();
-                if self.shared.plan.trace.has_spans() {
-                    self.under_span(|pump| pump.exchange(&encoder, by));
+                let deadline = self.reply_deadline();
+                if self.shared.config.trace.has_spans() {
+                    self.with_span(|sender| sender.exchange(&encoder, deadline));
                 } else {
-                    self.exchange(&encoder, by);
+                    self.exchange(&encoder, deadline);
                 }
-                keep_order(&mut self.fates, &self.routes, &mut self.taken);
+                preserve_order(&mut self.results, &self.routes, &mut self.has_later_write);
             }
             Err(e) if e.kind() == ErrorKind::Stopped => return,
             // Nothing was sent. Retry unless the settings conflict with the topic: other problems,
             // such as missing permissions, can be fixed at run time.
-            Err(e) => self.fates.extend(self.hand.iter().map(|_| match e.kind() {
-                ErrorKind::Config => Fate::Lost(e.again()),
-                _ => Fate::Again(e.again()),
-            })),
+            Err(e) => self
+                .results
+                .extend(self.batch.iter().map(|_| match e.kind() {
+                    ErrorKind::Config => SendResult::Failed(e.duplicate()),
+                    _ => SendResult::Retry(e.duplicate()),
+                })),
         }
-        self.link.rest();
-        if let Some(e) = self.settle()
+        self.exclusive.mark_idle();
+        if let Some(e) = self.complete()
             && !self.is_stopped()
         {
-            self.shared.plan.counts.record_error(&e);
-            self.pause(&e);
+            self.shared.config.counts.record_error(&e);
+            self.back_off(&e);
         }
     }
 
     /// Returns the deadline for the encoded messages: when the newest is `RetryForMs` old, but at least
     /// `PublishTimeoutMs` from now. Disconnecting earlier would lose commands that a paused server has yet to run.
     fn reply_deadline(&self) -> Deadline {
-        let newest = self.hand[..self.fates.len()].last();
+        let newest = self.batch[..self.results.len()].last();
         let age = Duration::from_millis(newest.map_or(0, |parcel| parcel.age_ms()));
         let left = self.shared.settings.retry_for.saturating_sub(age);
-        Deadline::after(left.max(self.shared.plan.timeout))
+        Deadline::after(left.max(self.shared.config.timeout))
     }
 
     /// Encodes the commands of one chunk.
     fn write(&mut self, encoder: &Encoder) {
-        let out = self.link.out();
+        let out = self.exclusive.out();
         out.clear();
-        for parcel in &self.hand {
-            if is_full(out, self.routes.len(), parcel.len()) {
+        for parcel in &self.batch {
+            if is_chunk_full(out, self.routes.len(), parcel.len()) {
                 break;
             }
-            let (fate, route) = match parcel.partition(encoder) {
+            let (result, route) = match parcel.partition(encoder) {
                 Ok(p) => {
                     parcel.write(out, encoder, p);
-                    (Fate::Sent, p)
+                    (SendResult::Sent, p)
                 }
-                Err(e) => (Fate::Lost(e), 0),
+                Err(e) => (SendResult::Failed(e), 0),
             };
-            self.fates.push(fate);
+            self.results.push(result);
             self.routes.push(route);
         }
     }
 
     /// Runs `exchange` inside a trace span that records the chunk's results.
     #[cold]
-    fn under_span(&mut self, exchange: impl FnOnce(&mut Self)) {
+    fn with_span(&mut self, exchange: impl FnOnce(&mut Self)) {
         let shared = Arc::clone(&self.shared);
-        let (topic, trace) = (&shared.plan.topic, &shared.plan.trace);
-        let piece = self.hand[..self.fates.len()].iter();
-        let about = piece.map(|parcel| parcel.type_and_trace());
-        let message_type = about.clone().next().map_or(&[][..], |[t, _]| t);
-        let span = trace.sending(topic, message_type, &about.map(|[_, trace]| trace));
+        let (topic, trace) = (&shared.config.topic, &shared.config.trace);
+        let chunk = self.batch[..self.results.len()].iter();
+        let trace_info = chunk.map(|parcel| parcel.type_and_trace());
+        let message_type = trace_info.clone().next().map_or(&[][..], |[t, _]| t);
+        let span = trace.start_send(topic, message_type, &trace_info.map(|[_, trace]| trace));
         exchange(self);
         let mut failed = None;
-        for (fate, partition) in self.fates.iter().zip(&self.routes) {
-            match fate {
-                Fate::Stored(id) => trace.stored(*partition, *id),
-                Fate::Again(e) | Fate::Lost(e) => failed = failed.or(Some(e)),
-                Fate::Sent => {}
+        for (result, partition) in self.results.iter().zip(&self.routes) {
+            match result {
+                SendResult::Stored(id) => trace.record_stored(*partition, *id),
+                SendResult::Retry(e) | SendResult::Failed(e) => failed = failed.or(Some(e)),
+                SendResult::Sent => {}
             }
         }
         if let Some(span) = span {
@@ -243,185 +250,196 @@ impl Pump {
     }
 
     /// Sends the chunk and reads its replies.
-    fn exchange(&mut self, encoder: &Encoder, by: Deadline) {
-        if self.link.out().is_empty() {
+    fn exchange(&mut self, encoder: &Encoder, deadline: Deadline) {
+        if self.exclusive.out().is_empty() {
             return;
         }
-        if let Err(e) = self.link.send(by) {
-            self.link.hang_up();
-            return self.unsent(&self.about(e));
+        if let Err(e) = self.exclusive.send(deadline) {
+            self.exclusive.disconnect();
+            return self.fail_unsent(&self.add_context(e));
         }
-        let mut over = false;
-        for i in 0..self.fates.len() {
-            if !matches!(self.fates[i], Fate::Sent) {
+        let mut should_disconnect = false;
+        for i in 0..self.results.len() {
+            if !matches!(self.results[i], SendResult::Sent) {
                 continue;
             }
-            self.fates[i] = match self.link.receive_id(encoder, self.routes[i], by) {
-                Ok(id) => Fate::Stored(id),
+            self.results[i] = match self.exclusive.receive_id(encoder, self.routes[i], deadline) {
+                Ok(id) => SendResult::Stored(id),
                 Err(e) if e.kind() == ErrorKind::Server => {
-                    over |= is_over(&e);
-                    Fate::of(e)
+                    should_disconnect |= requires_reconnect(&e);
+                    SendResult::from_error(e)
                 }
                 Err(e) => {
-                    self.link.hang_up();
-                    return self.unanswered(&self.about(e));
+                    self.exclusive.disconnect();
+                    return self.fail_unanswered(&self.add_context(e));
                 }
             };
         }
-        if over {
-            self.link.hang_up();
+        if should_disconnect {
+            self.exclusive.disconnect();
         }
     }
 
     /// Records the results of a partially written chunk.
-    fn unsent(&mut self, e: &Error) {
-        let mut sent = self.fates.iter_mut().zip(&mut self.hand).rev();
-        let mut sent = sent.by_ref().filter(|(f, _)| matches!(f, Fate::Sent));
+    fn fail_unsent(&mut self, e: &Error) {
+        let mut sent = self.results.iter_mut().zip(&mut self.batch).rev();
+        let mut sent = sent.by_ref().filter(|(f, _)| matches!(f, SendResult::Sent));
         // The last command is incomplete, so the server cannot have executed it.
-        if let Some((fate, parcel)) = sent.next() {
-            let again = e.again().with_outcome(Outcome::NotApplied);
-            parcel.broken_sends += 1;
-            let hopeless = parcel.len() >= PIECE_BYTES && parcel.broken_sends >= MAX_BROKEN_SENDS;
-            *fate = if hopeless {
-                let what = format!(
-                    "{}; the connection failed {MAX_BROKEN_SENDS} times while sending this \
+        if let Some((result, parcel)) = sent.next() {
+            let not_applied = e.duplicate().with_outcome(Outcome::NotApplied);
+            parcel.failed_sends += 1;
+            let too_large = parcel.len() >= CHUNK_BYTES && parcel.failed_sends >= MAX_FAILED_SENDS;
+            *result = if too_large {
+                let description = format!(
+                    "{}; the connection failed {MAX_FAILED_SENDS} times while sending this \
                      message, which may exceed the server's proto-max-bulk-len",
-                    again.message()
+                    not_applied.message()
                 );
-                Fate::Lost(again.saying(what))
+                SendResult::Failed(not_applied.with_message(description))
             } else {
-                Fate::of(again)
+                SendResult::from_error(not_applied)
             };
         }
-        sent.for_each(|(fate, _)| *fate = Fate::of(e.again()));
+        sent.for_each(|(result, _)| *result = SendResult::from_error(e.duplicate()));
     }
 
     /// Marks every message still awaiting a reply as having an unknown outcome.
-    fn unanswered(&mut self, e: &Error) {
-        let sent = self.fates.iter_mut().filter(|f| matches!(f, Fate::Sent));
-        sent.for_each(|fate| *fate = Fate::Lost(e.again().with_outcome(Outcome::Unknown)));
+    fn fail_unanswered(&mut self, e: &Error) {
+        let sent = self
+            .results
+            .iter_mut()
+            .filter(|f| matches!(f, SendResult::Sent));
+        sent.for_each(|result| {
+            *result = SendResult::Failed(e.duplicate().with_outcome(Outcome::Unknown))
+        });
     }
 
-    fn about(&self, e: Error) -> Error {
-        self.shared.plan.about(e)
+    fn add_context(&self, e: Error) -> Error {
+        self.shared.config.add_context(e)
     }
 
     /// Completes the attempted messages, keeping retryable ones in order. Returns the first
     /// retryable error.
-    fn settle(&mut self) -> Option<Error> {
+    fn complete(&mut self) -> Option<Error> {
         let shared = Arc::clone(&self.shared);
         let retry_ms = clock::ceil_ms(shared.settings.retry_for);
-        let (mut totals, mut lost, mut trouble) = (Totals::default(), None, None);
-        let tried = self.hand.drain(..self.fates.len());
-        for (mut parcel, fate) in tried.zip(self.fates.drain(..)) {
-            let e = match fate {
-                Fate::Stored(id) => {
+        let (mut totals, mut lost, mut retry_error) = (Totals::default(), None, None);
+        let tried = self.batch.drain(..self.results.len());
+        for (mut parcel, result) in tried.zip(self.results.drain(..)) {
+            let e = match result {
+                SendResult::Stored(id) => {
                     totals.stored += 1;
-                    parcel.tell(|| Ok(id));
+                    parcel.complete(|| Ok(id));
                     shared.pool.put(parcel);
                     continue;
                 }
-                Fate::Again(e) if parcel.age_ms() < retry_ms => {
-                    trouble.get_or_insert(e);
-                    self.again.push(parcel);
+                SendResult::Retry(e) if parcel.age_ms() < retry_ms => {
+                    retry_error.get_or_insert(e);
+                    self.retries.push(parcel);
                     continue;
                 }
-                Fate::Again(e) | Fate::Lost(e) => e,
-                Fate::Sent => unreachable!("every sent message should have a result"),
+                SendResult::Retry(e) | SendResult::Failed(e) => e,
+                SendResult::Sent => unreachable!("every sent message should have a result"),
             };
-            totals.failed(e.outcome());
-            shared.plan.counts.failed(&e);
-            parcel.tell(|| Err(e.again()));
+            totals.count_failure(e.outcome());
+            shared.config.counts.count_failure(&e);
+            parcel.complete(|| Err(e.duplicate()));
             shared.pool.put(parcel);
             lost = Some(e);
         }
-        if !self.again.is_empty() {
-            self.hand.splice(0..0, self.again.drain(..));
+        if !self.retries.is_empty() {
+            self.batch.splice(0..0, self.retries.drain(..));
         }
         if totals.stored > 0 {
-            self.pauses.reset();
+            self.backoff.reset();
         }
         if let Some(e) = &lost
-            && let Some(n) = self.losses.permit()
+            && let Some(n) = self.failure_log.permit()
         {
             log::error!(
                 "failed to publish buffered messages, not retrying: {e} \
                  (event=buffered_publish_failed topic={} count={}){}",
-                shared.plan.topic,
+                shared.config.topic,
                 totals.lost(),
-                HeldBack(n)
+                Suppressed(n)
             );
         }
-        shared.plan.counts.sub(Count::Queued, totals.all());
+        shared
+            .config
+            .counts
+            .sub(PublishCounter::Queued, totals.sum());
         // An interruption must not replace the error that delayed the messages.
-        let tried = trouble.as_ref().filter(|e| e.kind() != ErrorKind::Stopped);
-        let waits = tried.map(Error::again);
-        shared.books.lock().settle(totals, lost, waits);
-        shared.settled.notify_all();
-        trouble
+        let tried = retry_error
+            .as_ref()
+            .filter(|e| e.kind() != ErrorKind::Stopped);
+        let waits = tried.map(Error::duplicate);
+        shared.accounting.lock().complete(totals, lost, waits);
+        shared.completed.notify_all();
+        retry_error
     }
 
-    fn pause(&mut self, e: &Error) {
-        if let Some(n) = self.trouble.permit() {
+    fn back_off(&mut self, e: &Error) {
+        if let Some(n) = self.retry_log.permit() {
             // Release the lock before logging: the logger may block or publish to this queue.
-            let queued = self.shared.books.lock().queued();
+            let queued = self.shared.accounting.lock().queued();
             log::warn!(
                 "failed to publish buffered messages, retrying: {e} \
                  (event=buffered_publish_retry topic={} queued={queued}){}",
-                self.shared.plan.topic,
-                HeldBack(n)
+                self.shared.config.topic,
+                Suppressed(n)
             );
         }
-        let pause = jittered(self.pauses.next_wait());
+        let pause = jittered(self.backoff.next_delay());
         self.shared.interrupt.sleep(pause, STOP);
     }
 }
 
 /// Preserves ordering by failing retryable messages if a later message for the same partition may
 /// have been stored.
-fn keep_order(fates: &mut [Fate], routes: &[u32], taken: &mut Vec<bool>) {
-    if !fates.iter().any(|f| matches!(f, Fate::Again(_))) {
+fn preserve_order(results: &mut [SendResult], routes: &[u32], has_later_write: &mut Vec<bool>) {
+    if !results.iter().any(|f| matches!(f, SendResult::Retry(_))) {
         return;
     }
-    taken.clear();
-    for (fate, route) in fates.iter_mut().zip(routes).rev() {
+    has_later_write.clear();
+    for (result, route) in results.iter_mut().zip(routes).rev() {
         let route = *route as usize;
-        if taken.len() <= route {
-            taken.resize(route + 1, false);
+        if has_later_write.len() <= route {
+            has_later_write.resize(route + 1, false);
         }
-        match fate {
-            Fate::Stored(_) => taken[route] = true,
-            Fate::Lost(e) => taken[route] |= e.outcome() != Outcome::NotApplied,
-            Fate::Again(e) if taken[route] => {
-                let what = format!(
+        match result {
+            SendResult::Stored(_) => has_later_write[route] = true,
+            SendResult::Failed(e) => has_later_write[route] |= e.outcome() != Outcome::NotApplied,
+            SendResult::Retry(e) if has_later_write[route] => {
+                let description = format!(
                     "{}; not retried because a later message for the partition may already \
                      be stored",
                     e.message()
                 );
-                *fate = Fate::Lost(e.again().saying(what));
+                *result = SendResult::Failed(e.duplicate().with_message(description));
             }
-            Fate::Again(_) | Fate::Sent => {}
+            SendResult::Retry(_) | SendResult::Sent => {}
         }
     }
 }
 
 /// Logs and records overdue replies. Stops waiting for them after a failover.
-fn report_stalls(connection: &mut Connection, plan: &Arc<PublishPlan>) {
-    let (interval, plan) = (plan.timeout, Arc::clone(plan));
-    let quiet = Mutex::new(Quiet::default());
+fn report_stalls(connection: &mut Connection, config: &Arc<PublishConfig>) {
+    let (interval, config) = (config.timeout, Arc::clone(config));
+    let quiet = Mutex::new(LogThrottle::default());
     let report = move |c: &Connection| {
-        if !c.serves(&plan.target) {
+        if !c.serves(&config.target) {
             return false;
         }
         let endpoint = c.endpoint();
-        plan.counts
+        config
+            .counts
             .record_failure(format_args!("no reply from {endpoint}"));
         if let Some(n) = quiet.lock().permit() {
             log::warn!(
                 "buffered publish has no reply yet, waiting up to RetryForMs (event=publish_stalled topic={} \
                  endpoint={endpoint}); check whether Redis is paused or overloaded{}",
-                plan.topic,
-                HeldBack(n)
+                config.topic,
+                Suppressed(n)
             );
         }
         true
@@ -433,11 +451,15 @@ fn report_stalls(connection: &mut Connection, plan: &Arc<PublishPlan>) {
 mod tests {
     use super::*;
 
-    impl Pump {
+    impl BatchSender {
         /// Takes `n` messages from the queue, then panics.
         pub(in super::super) fn panics_with(self, n: usize) {
-            self.until_end(|pump| {
-                pump.shared.books.lock().take_into(&mut pump.hand, n);
+            self.run_guarded(|sender| {
+                sender
+                    .shared
+                    .accounting
+                    .lock()
+                    .take_into(&mut sender.batch, n);
                 panic!("injected panic");
             });
         }
@@ -447,21 +469,21 @@ mod tests {
     fn retries_never_reorder_a_partition() {
         let refused = || Error::server("publish", b"OOM no memory");
         let lost = |outcome| Error::new(ErrorKind::Io, "publish", "gone").with_outcome(outcome);
-        let fate = |c: char| match c {
-            's' => Fate::Stored(StreamId::MIN),
-            'a' => Fate::Again(refused()),
-            'r' => Fate::Lost(lost(Outcome::NotApplied)),
-            'u' => Fate::Lost(lost(Outcome::Unknown)),
+        let result = |c: char| match c {
+            's' => SendResult::Stored(StreamId::MIN),
+            'a' => SendResult::Retry(refused()),
+            'r' => SendResult::Failed(lost(Outcome::NotApplied)),
+            'u' => SendResult::Failed(lost(Outcome::Unknown)),
             _ => unreachable!(),
         };
-        let short = |f: &Fate| match f {
-            Fate::Stored(_) => 's',
-            Fate::Again(_) => 'a',
-            Fate::Lost(e) if e.outcome() == Outcome::Unknown => 'u',
-            Fate::Lost(_) => 'r',
-            Fate::Sent => '?',
+        let short = |f: &SendResult| match f {
+            SendResult::Stored(_) => 's',
+            SendResult::Retry(_) => 'a',
+            SendResult::Failed(e) if e.outcome() == Outcome::Unknown => 'u',
+            SendResult::Failed(_) => 'r',
+            SendResult::Sent => '?',
         };
-        for (fates, routes, kept) in [
+        for (results, routes, kept) in [
             ("ass", [0, 0, 0], "rss"),
             ("saa", [0, 0, 0], "saa"),
             ("asa", [0, 0, 0], "rsa"),
@@ -471,10 +493,10 @@ mod tests {
             ("aau", [0, 9, 0], "rau"),
             ("", [0, 0, 0], ""),
         ] {
-            let mut all: Vec<_> = fates.chars().map(fate).collect();
-            keep_order(&mut all, &routes, &mut vec![true; 2]);
+            let mut all: Vec<_> = results.chars().map(result).collect();
+            preserve_order(&mut all, &routes, &mut vec![true; 2]);
             let now: String = all.iter().map(short).collect();
-            assert_eq!(now, kept, "{fates} on {routes:?}");
+            assert_eq!(now, kept, "{results} on {routes:?}");
         }
     }
 }

@@ -13,14 +13,20 @@ use crate::{
 /// message.
 #[derive(Debug)]
 pub struct Receipt {
-    from: Receiver<Result<StreamId>>,
-    told: Option<Result<StreamId>>,
+    receiver: Receiver<Result<StreamId>>,
+    cached: Option<Result<StreamId>>,
 }
 
 impl Receipt {
     pub(super) fn new() -> (Sender<Result<StreamId>>, Self) {
-        let (tell, from) = bounded(1);
-        (tell, Self { from, told: None })
+        let (sender, receiver) = bounded(1);
+        (
+            sender,
+            Self {
+                receiver,
+                cached: None,
+            },
+        )
     }
 
     /// Blocks for up to `timeout` and returns the message's stream ID or error.
@@ -28,20 +34,20 @@ impl Receipt {
     /// Returns `None` if the message is still queued or in flight. May be called repeatedly. After
     /// an error, [`Error::outcome`] indicates whether the message may have been stored.
     pub fn wait(&mut self, timeout: Duration) -> Option<Result<StreamId>> {
-        if self.told.is_none() {
-            self.told = match self.from.recv_timeout(timeout) {
+        if self.cached.is_none() {
+            self.cached = match self.receiver.recv_timeout(timeout) {
                 Ok(result) => Some(result),
                 Err(RecvTimeoutError::Timeout) => None,
                 Err(RecvTimeoutError::Disconnected) => {
-                    let what = "the publisher stopped without reporting a result";
-                    let e = Error::new(ErrorKind::Stopped, "await a message", what);
+                    let description = "the publisher stopped without reporting a result";
+                    let e = Error::new(ErrorKind::Stopped, "await a message", description);
                     Some(Err(e.with_outcome(Outcome::Unknown)))
                 }
             };
         }
-        match self.told.as_ref()? {
+        match self.cached.as_ref()? {
             Ok(id) => Some(Ok(*id)),
-            Err(e) => Some(Err(e.again())),
+            Err(e) => Some(Err(e.duplicate())),
         }
     }
 }

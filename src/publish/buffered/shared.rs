@@ -16,93 +16,93 @@ use crate::{
     error::{Error, ErrorKind},
     fork::Condvar,
     log,
-    net::{Gate, Interrupt, after},
-    quiet::{HeldBack, Quiet},
+    net::{CircuitBreaker, Interrupt, after},
+    quiet::{LogThrottle, Suppressed},
 };
 
 use super::{
-    super::{Outgoing, PublishPlan, counts::Count},
-    bell::Bell,
-    books::{Books, Totals},
-    parcel::{BoxedParcel, Pool, Undelivered},
+    super::{PublishConfig, Record, counts::PublishCounter},
+    bell::Notifier,
+    books::{Accounting, Totals},
+    parcel::{BoxedMessage, BufferPool, Undelivered},
 };
 
 /// Extra pool capacity for buffers held by concurrent `enqueue` calls.
-const CALLERS: usize = 64;
+const SPARE_BUFFERS: usize = 64;
 
-pub(super) struct Shared {
-    pub(super) plan: Arc<PublishPlan>,
+pub(super) struct SharedQueue {
+    pub(super) config: Arc<PublishConfig>,
     pub(super) settings: ProducerSettings,
-    /// The receiving end is owned by [`Books`].
-    pub(super) queue: Sender<BoxedParcel>,
-    pub(super) pool: Pool,
-    pub(super) bell: Bell,
+    /// The receiving end is owned by [`Accounting`].
+    pub(super) queue: Sender<BoxedMessage>,
+    pub(super) pool: BufferPool,
+    pub(super) notifier: Notifier,
     pub(super) interrupt: Arc<Interrupt>,
-    pub(super) books: Mutex<Books>,
+    pub(super) accounting: Mutex<Accounting>,
     /// Notified when messages complete or the sender exits.
-    pub(super) settled: Condvar,
+    pub(super) completed: Condvar,
     pub(super) closing: AtomicBool,
-    pub(super) drops: Mutex<Quiet>,
+    pub(super) drop_log: Mutex<LogThrottle>,
 }
 
 /// The action to take when the queue is full.
 #[derive(Clone, Copy)]
-pub(super) enum Room {
-    Now,
-    Within(Duration),
+pub(super) enum OverflowPolicy {
+    Fail,
+    Block(Duration),
     DropOldest,
 }
 
-impl Shared {
-    pub(super) fn new(plan: PublishPlan, settings: ProducerSettings) -> Self {
-        let (room, batch) = (settings.max_queue as usize, settings.max_batch as usize);
-        let (queue, messages) = bounded(room);
+impl SharedQueue {
+    pub(super) fn new(config: PublishConfig, settings: ProducerSettings) -> Self {
+        let (capacity, batch) = (settings.max_queue as usize, settings.max_batch as usize);
+        let (queue, messages) = bounded(capacity);
         let interrupt = Arc::<Interrupt>::default();
         Self {
-            pool: Pool::new(room + batch + CALLERS),
-            bell: Bell::new(Arc::clone(&interrupt)),
-            books: Mutex::new(Books::new(messages)),
-            settled: Condvar::new(),
+            pool: BufferPool::new(capacity + batch + SPARE_BUFFERS),
+            notifier: Notifier::new(Arc::clone(&interrupt)),
+            accounting: Mutex::new(Accounting::new(messages)),
+            completed: Condvar::new(),
             closing: AtomicBool::new(false),
-            drops: Mutex::default(),
-            plan: Arc::new(plan),
+            drop_log: Mutex::default(),
+            config: Arc::new(config),
             queue,
             interrupt,
             settings,
         }
     }
 
-    pub(super) fn room(&self) -> Room {
+    pub(super) fn overflow_policy(&self) -> OverflowPolicy {
         if self.settings.drop_oldest {
-            Room::DropOldest
+            OverflowPolicy::DropOldest
         } else {
-            Room::Within(self.plan.timeout)
+            OverflowPolicy::Block(self.config.timeout)
         }
     }
 
     pub(super) fn enqueue(
         &self,
-        m: &Outgoing<'_>,
+        m: &Record<'_>,
         receipt: Option<Sender<Result<StreamId>>>,
-        room: Room,
+        policy: OverflowPolicy,
     ) -> Result<()> {
-        let mut parcel = self.pool.take();
+        let mut queued = self.pool.take();
         let filled = self
-            .accept(m)
-            .and_then(|()| parcel.fill(&self.plan, m, receipt));
+            .validate(m)
+            .and_then(|()| queued.fill(&self.config, m, receipt));
         if let Err(e) = filled {
-            self.pool.put(parcel);
-            return Err(self.refused(e));
+            self.pool.put(queued);
+            return Err(self.record_rejection(e));
         }
         // Count first, because the sender may complete the message immediately.
-        self.plan.counts.add(Count::Queued, 1);
-        if let Err((mut parcel, e)) = self.push(parcel, room) {
-            self.plan.counts.sub(Count::Queued, 1);
-            parcel.tell(|| Err(e.again()));
-            self.pool.put(parcel);
-            return Err(self.refused(e));
+        self.config.counts.add(PublishCounter::Queued, 1);
+        if let Err((mut queued, e)) = self.push(queued, policy) {
+            self.config.counts.sub(PublishCounter::Queued, 1);
+            queued.complete(|| Err(e.duplicate()));
+            self.pool.put(queued);
+            return Err(self.record_rejection(e));
         }
-        if self.bell.queued(|| self.queue.len()) {
+        if self.notifier.on_enqueue(|| self.queue.len()) {
             return self.take_late();
         }
         Ok(())
@@ -111,47 +111,53 @@ impl Shared {
     /// Rejects a message that was enqueued after the sender's final drain.
     #[cold]
     fn take_late(&self) -> Result<()> {
-        let late = self.books.lock().take_late();
-        let Some(mut parcel) = late else {
+        let late = self.accounting.lock().take_late();
+        let Some(mut queued) = late else {
             return Ok(());
         };
-        self.plan.counts.sub(Count::Queued, 1);
-        parcel.tell(|| Err(self.closed()));
-        self.pool.put(parcel);
-        Err(self.refused(self.closed()))
+        self.config.counts.sub(PublishCounter::Queued, 1);
+        queued.complete(|| Err(self.closed_error()));
+        self.pool.put(queued);
+        Err(self.record_rejection(self.closed_error()))
     }
 
-    fn accept(&self, m: &Outgoing<'_>) -> Result<()> {
+    fn validate(&self, m: &Record<'_>) -> Result<()> {
         if self.is_closing() {
-            return Err(self.closed());
+            return Err(self.closed_error());
         }
         if m.message_type.is_empty() {
-            let what = "a buffered message needs a type";
-            return Err(self.about(Error::new(ErrorKind::Argument, "enqueue", what)));
+            let description = "a buffered message needs a type";
+            return Err(self.add_context(Error::new(ErrorKind::Argument, "enqueue", description)));
         }
         Ok(())
     }
 
     #[cold]
-    fn refused(&self, e: Error) -> Error {
-        self.plan.counts.failed(&e);
-        e.during("enqueue")
+    fn record_rejection(&self, e: Error) -> Error {
+        self.config.counts.count_failure(&e);
+        e.with_operation("enqueue")
     }
 
-    fn push(&self, mut parcel: BoxedParcel, room: Room) -> Result<(), (BoxedParcel, Error)> {
+    fn push(
+        &self,
+        mut queued: BoxedMessage,
+        policy: OverflowPolicy,
+    ) -> Result<(), (BoxedMessage, Error)> {
         loop {
-            parcel = match self.queue.try_send(parcel) {
+            queued = match self.queue.try_send(queued) {
                 Ok(()) => return Ok(()),
-                Err(TrySendError::Full(parcel)) => parcel,
-                Err(TrySendError::Disconnected(parcel)) => return Err((parcel, self.closed())),
+                Err(TrySendError::Full(queued)) => queued,
+                Err(TrySendError::Disconnected(queued)) => {
+                    return Err((queued, self.closed_error()));
+                }
             };
-            match room {
-                Room::DropOldest => self.drop_oldest(),
-                Room::Now => return Err((parcel, self.full(Duration::ZERO))),
-                Room::Within(time) => {
-                    return self.queue.send_timeout(parcel, time).map_err(|e| match e {
-                        SendTimeoutError::Timeout(parcel) => (parcel, self.full(time)),
-                        SendTimeoutError::Disconnected(parcel) => (parcel, self.closed()),
+            match policy {
+                OverflowPolicy::DropOldest => self.drop_oldest(),
+                OverflowPolicy::Fail => return Err((queued, self.full_error(Duration::ZERO))),
+                OverflowPolicy::Block(time) => {
+                    return self.queue.send_timeout(queued, time).map_err(|e| match e {
+                        SendTimeoutError::Timeout(queued) => (queued, self.full_error(time)),
+                        SendTimeoutError::Disconnected(queued) => (queued, self.closed_error()),
                     });
                 }
             }
@@ -160,22 +166,22 @@ impl Shared {
 
     #[cold]
     fn drop_oldest(&self) {
-        let Some(mut oldest) = self.books.lock().drop_oldest() else {
+        let Some(mut oldest) = self.accounting.lock().drop_oldest() else {
             return;
         };
-        self.settled.notify_all();
-        oldest.tell(|| Err(self.dropped()));
+        self.completed.notify_all();
+        oldest.complete(|| Err(self.dropped_error()));
         self.pool.put(oldest);
-        self.plan.counts.sub(Count::Queued, 1);
-        self.plan.counts.add(Count::Dropped, 1);
-        let permit = self.drops.lock().permit();
+        self.config.counts.sub(PublishCounter::Queued, 1);
+        self.config.counts.add(PublishCounter::Dropped, 1);
+        let permit = self.drop_log.lock().permit();
         if let Some(n) = permit {
             log::error!(
                 "queue is full, dropping the oldest message (event=buffered_queue_overflow \
                  topic={} capacity={}){}",
-                self.plan.topic,
+                self.config.topic,
                 self.settings.max_queue,
-                HeldBack(n)
+                Suppressed(n)
             );
         }
     }
@@ -185,69 +191,69 @@ impl Shared {
     }
 
     /// Drains the queue and fails the receipts of the drained messages.
-    pub(super) fn take_back(&self) -> Vec<Undelivered> {
-        let mut back = self.books.lock().take_back();
-        self.settled.notify_all();
-        self.give_back(&mut back);
+    pub(super) fn drain(&self) -> Vec<Undelivered> {
+        let mut back = self.accounting.lock().drain();
+        self.completed.notify_all();
+        self.mark_returned(&mut back);
         back
     }
 
-    fn give_back(&self, messages: &mut [Undelivered]) {
+    fn mark_returned(&self, messages: &mut [Undelivered]) {
         let n = messages.len() as u64;
-        self.plan.counts.sub(Count::Queued, n);
-        self.plan.counts.add(Count::Returned, n);
+        self.config.counts.sub(PublishCounter::Queued, n);
+        self.config.counts.add(PublishCounter::Returned, n);
         for m in messages {
-            m.0.tell(|| {
-                let what = "message was returned unsent";
-                Err(self.about(Error::new(ErrorKind::Stopped, "publish", what)))
+            m.0.complete(|| {
+                let description = "message was returned unsent";
+                Err(self.add_context(Error::new(ErrorKind::Stopped, "publish", description)))
             });
         }
     }
 
     /// Drains the queue and stores the messages for `close` to return.
-    pub(super) fn sweep(&self) {
-        let back = self.take_back();
-        self.books.lock().keep(back);
+    pub(super) fn drain_to_unsent(&self) {
+        let back = self.drain();
+        self.accounting.lock().store_unsent(back);
     }
 
     /// Records that the sender has exited, leaving the given messages unsent.
-    pub(super) fn pump_ended(&self, in_hand: impl Iterator<Item = Undelivered>) {
-        let mut in_hand: Vec<_> = in_hand.collect();
+    pub(super) fn on_sender_exit(&self, unsent: impl Iterator<Item = Undelivered>) {
+        let mut unsent: Vec<_> = unsent.collect();
         self.closing.store(true, Ordering::Relaxed);
-        self.bell.leave();
-        self.give_back(&mut in_hand);
+        self.notifier.mark_exited();
+        self.mark_returned(&mut unsent);
         let returned = Totals {
-            returned: in_hand.len() as u64,
+            returned: unsent.len() as u64,
             ..Totals::default()
         };
-        let mut books = self.books.lock();
-        books.settle(returned, None, None);
-        books.keep(in_hand);
+        let mut accounting = self.accounting.lock();
+        accounting.complete(returned, None, None);
+        accounting.store_unsent(unsent);
         // Final drain. Later messages are rejected by `take_late`.
-        let mut back = books.take_back();
-        self.give_back(&mut back);
-        books.keep(back);
-        books.ended = true;
-        drop(books);
-        self.settled.notify_all();
+        let mut back = accounting.drain();
+        self.mark_returned(&mut back);
+        accounting.store_unsent(back);
+        accounting.ended = true;
+        drop(accounting);
+        self.completed.notify_all();
     }
 
     /// Returns the last send error, or the current outage if the first attempt is still in
     /// progress.
-    pub(super) fn reason(&self, trouble: Option<Error>) -> Option<Error> {
-        trouble.or_else(|| {
-            let down = Gate::of(&self.plan.target).down()?;
-            Some(self.about(Error::new(ErrorKind::Connect, "publish", down)))
+    pub(super) fn reason(&self, retry_error: Option<Error>) -> Option<Error> {
+        retry_error.or_else(|| {
+            let down = CircuitBreaker::of(&self.config.target).outage()?;
+            Some(self.add_context(Error::new(ErrorKind::Connect, "publish", down)))
         })
     }
 
-    fn about(&self, e: Error) -> Error {
-        self.plan.about(e)
+    fn add_context(&self, e: Error) -> Error {
+        self.config.add_context(e)
     }
 
     #[cold]
-    fn closed(&self) -> Error {
-        self.about(Error::new(
+    fn closed_error(&self) -> Error {
+        self.add_context(Error::new(
             ErrorKind::Stopped,
             "enqueue",
             "the publisher was closed",
@@ -255,31 +261,35 @@ impl Shared {
     }
 
     #[cold]
-    fn full(&self, waited: Duration) -> Error {
-        let what = format!(
+    fn full_error(&self, waited: Duration) -> Error {
+        let description = format!(
             "the queue is full ({} messages) after waiting {} ms",
             self.settings.max_queue,
             waited.as_millis()
         );
-        self.about(Error::new(ErrorKind::Full, "enqueue", what))
+        self.add_context(Error::new(ErrorKind::Full, "enqueue", description))
     }
 
     #[cold]
-    pub(super) fn dropped(&self) -> Error {
-        let what = format!(
+    pub(super) fn dropped_error(&self) -> Error {
+        let description = format!(
             "message dropped because the queue is full ({} messages) and DropOldest is set",
             self.settings.max_queue
         );
-        self.about(Error::new(ErrorKind::Full, "publish", what))
+        self.add_context(Error::new(ErrorKind::Full, "publish", description))
     }
 
     /// Waits for the sender to exit. Returns `false` on timeout.
-    pub(super) fn has_ended(&self, time: Duration) -> bool {
+    pub(super) fn wait_for_exit(&self, time: Duration) -> bool {
         let until = after(time);
-        let mut books = self.books.lock();
-        while !books.ended {
-            if self.settled.wait_until(&mut books, until).timed_out() {
-                return books.ended;
+        let mut accounting = self.accounting.lock();
+        while !accounting.ended {
+            if self
+                .completed
+                .wait_until(&mut accounting, until)
+                .timed_out()
+            {
+                return accounting.ended;
             }
         }
         true

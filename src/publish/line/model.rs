@@ -8,21 +8,21 @@ use super::*;
 use crate::sync::Condvar;
 
 #[derive(Clone, Copy)]
-enum Time {
-    Enough,
+enum CallTimeout {
+    Long,
     /// A zero timeout, so the connection appears silent for the whole call.
     None,
     /// A long timeout that expired before the call.
-    Spent,
+    Expired,
 }
 
-impl Time {
+impl CallTimeout {
     fn deadline(self) -> Deadline {
         let long = Duration::from_secs(1000);
         match self {
-            Self::Enough => Deadline::after(long),
+            Self::Long => Deadline::after(long),
             Self::None => Deadline::after(Duration::ZERO),
-            Self::Spent => Deadline::spent(long),
+            Self::Expired => Deadline::expired(long),
         }
     }
 }
@@ -30,27 +30,27 @@ impl Time {
 /// A server that echoes single-byte commands.
 struct Echo {
     pipe: Mutex<Pipe>,
-    something: Condvar,
+    changed: Condvar,
     /// The reply that closes the connection to new calls.
     last: Option<u8>,
     /// The commands of callers with expired deadlines.
-    hasty: Vec<u8>,
+    expired: Vec<u8>,
     /// Whether reads with a zero timeout always time out.
     is_slow: bool,
 }
 
 struct Pipe {
     taken: Vec<u8>,
-    answers: Vec<u8>,
+    replies: Vec<u8>,
     /// Number of replies remaining.
     left: usize,
-    then: Then,
+    then: AfterReplies,
     shut: bool,
 }
 
 /// The server's behaviour after its last reply.
 #[derive(Clone, Copy, PartialEq)]
-enum Then {
+enum AfterReplies {
     /// Accepts writes without replying.
     Silence,
     /// Fails writes.
@@ -60,36 +60,36 @@ enum Then {
 }
 
 impl Echo {
-    fn answering(left: usize, then: Then) -> Line<Self> {
-        Line::new(Self {
+    fn answering(left: usize, then: AfterReplies) -> Multiplexer<Self> {
+        Multiplexer::new(Self {
             pipe: Mutex::new(Pipe {
                 taken: Vec::new(),
-                answers: Vec::new(),
+                replies: Vec::new(),
                 left,
                 then,
                 shut: false,
             }),
-            something: Condvar::new(),
+            changed: Condvar::new(),
             last: None,
-            hasty: Vec::new(),
+            expired: Vec::new(),
             is_slow: false,
         })
     }
 
-    fn always() -> Line<Self> {
-        Self::answering(9, Then::Silence)
+    fn always() -> Multiplexer<Self> {
+        Self::answering(9, AfterReplies::Silence)
     }
 
-    fn slow() -> Line<Self> {
-        let mut line = Self::always();
-        line.far.is_slow = true;
-        line
+    fn slow() -> Multiplexer<Self> {
+        let mut mux = Self::always();
+        mux.transport.is_slow = true;
+        mux
     }
 
-    fn until(last: u8) -> Line<Self> {
-        let mut line = Self::always();
-        line.far.last = Some(last);
-        line
+    fn until(last: u8) -> Multiplexer<Self> {
+        let mut mux = Self::always();
+        mux.transport.last = Some(last);
+        mux
     }
 
     fn broken() -> Error {
@@ -97,24 +97,24 @@ impl Echo {
     }
 }
 
-impl Far for Echo {
-    type Answer = u8;
+impl Transport for Echo {
+    type Reply = u8;
 
     fn send(&self, bytes: &[u8], timeout: Duration) -> Result<(), (usize, Error)> {
-        let in_no_time = timeout.is_zero();
-        assert!(!in_no_time || bytes.iter().all(|letter| self.hasty.contains(letter)));
+        let is_expired = timeout.is_zero();
+        assert!(!is_expired || bytes.iter().all(|letter| self.expired.contains(letter)));
         for (n, letter) in bytes.iter().enumerate() {
             let mut pipe = self.pipe.lock();
-            if pipe.shut || (pipe.left == 0 && pipe.then == Then::Refuse) {
+            if pipe.shut || (pipe.left == 0 && pipe.then == AfterReplies::Refuse) {
                 pipe.shut = true;
-                self.something.notify_all();
+                self.changed.notify_all();
                 return Err((n, Self::broken()));
             }
             pipe.taken.push(*letter);
             if pipe.left > 0 {
                 pipe.left -= 1;
-                pipe.answers.extend([b'+', *letter, b'\r', b'\n']);
-                self.something.notify_all();
+                pipe.replies.extend([b'+', *letter, b'\r', b'\n']);
+                self.changed.notify_all();
             }
         }
         Ok(())
@@ -126,20 +126,20 @@ impl Far for Echo {
             if pipe.shut {
                 return Err(Self::broken());
             }
-            let is_there = !pipe.answers.is_empty();
-            if is_there && !(self.is_slow && timeout.is_zero()) {
-                let n = pipe.answers.len();
-                buf[..n].copy_from_slice(&pipe.answers);
-                pipe.answers.clear();
+            let has_data = !pipe.replies.is_empty();
+            if has_data && !(self.is_slow && timeout.is_zero()) {
+                let n = pipe.replies.len();
+                buf[..n].copy_from_slice(&pipe.replies);
+                pipe.replies.clear();
                 return Ok(Some(n));
             }
-            if pipe.left == 0 && pipe.then == Then::HangUp {
+            if pipe.left == 0 && pipe.then == AfterReplies::HangUp {
                 return Err(Self::broken());
             }
             if timeout.is_zero() {
                 return Ok(None);
             }
-            self.something.wait(&mut pipe);
+            self.changed.wait(&mut pipe);
         }
     }
 
@@ -147,17 +147,17 @@ impl Far for Echo {
         Ok(())
     }
 
-    fn give_up(&self, _: Duration) -> Error {
-        self.shut();
+    fn close_on_timeout(&self, _: Duration) -> Error {
+        self.shutdown();
         Error::new(ErrorKind::Timeout, "receive", "silent")
     }
 
-    fn shut(&self) {
+    fn shutdown(&self) {
         self.pipe.lock().shut = true;
-        self.something.notify_all();
+        self.changed.notify_all();
     }
 
-    fn answer(&self, _: Head, text: &[u8], tag: u32) -> (Result<u8>, bool) {
+    fn parse_reply(&self, _: Head, text: &[u8], tag: u32) -> (Result<u8>, bool) {
         assert_eq!(
             u32::from(text[0]),
             tag,
@@ -166,46 +166,46 @@ impl Far for Echo {
         (Ok(text[0]), self.last == Some(text[0]))
     }
 
-    fn about(&self, e: Error, _: u32) -> Error {
+    fn add_context(&self, e: Error, _: u32) -> Error {
         e
     }
 }
 
 /// Makes a call and checks its outcome against the commands the server received.
 fn call_from(
-    seat: &Arc<Seat<u8>>,
-    line: &Line<Echo>,
+    waiter: &Arc<Waiter<u8>>,
+    mux: &Multiplexer<Echo>,
     letter: u8,
-    time: Time,
+    time: CallTimeout,
 ) -> Option<Result<u8>> {
-    let told = line.call(seat, &[letter], letter.into(), time.deadline());
-    let taken = line.far.pipe.lock().taken.clone();
+    let outcome = mux.call(waiter, &[letter], letter.into(), time.deadline());
+    let taken = mux.transport.pipe.lock().taken.clone();
     let times = taken.iter().filter(|l| **l == letter).count();
-    match &told {
-        Some(Ok(answer)) => assert_eq!((*answer, times), (letter, 1)),
+    match &outcome {
+        Some(Ok(reply)) => assert_eq!((*reply, times), (letter, 1)),
         Some(Err(e)) if e.outcome() == Outcome::NotApplied => assert_eq!(times, 0),
         Some(Err(_)) => assert!(times <= 1),
         None => assert_eq!(times, 0),
     }
-    told
+    outcome
 }
 
-fn call(line: &Line<Echo>, letter: u8, time: Time) -> Option<Result<u8>> {
-    call_from(&Arc::default(), line, letter, time)
+fn call(mux: &Multiplexer<Echo>, letter: u8, time: CallTimeout) -> Option<Result<u8>> {
+    call_from(&Arc::default(), mux, letter, time)
 }
 
 /// Checks the state after all callers have returned.
-fn assert_left_alone(line: &Line<Echo>) {
-    let s = line.state.lock();
-    let a_role = s.has_writer || s.has_reader;
+fn assert_idle(mux: &Multiplexer<Echo>) {
+    let s = mux.state.lock();
+    let has_role = s.has_writer || s.has_reader;
     assert!(
-        s.is_dead() || !a_role,
+        s.is_dead() || !has_role,
         "reader or writer role was not released"
     );
     assert!(s.queue.is_empty(), "commands were left in the queue");
-    assert!(s.is_dead() || s.written == s.begun);
-    assert!(s.tickets.iter().all(|t| t.seat.is_none()));
-    assert_eq!(line.leaving.load(Ordering::Relaxed), 0);
+    assert!(s.is_dead() || s.written == s.submitted);
+    assert!(s.pending.iter().all(|t| t.waiter.is_none()));
+    assert_eq!(mux.returning.load(Ordering::Relaxed), 0);
 }
 
 fn check(preemptions: Option<usize>, run: impl Fn() + Send + Sync + 'static) {
@@ -215,63 +215,63 @@ fn check(preemptions: Option<usize>, run: impl Fn() + Send + Sync + 'static) {
 }
 
 /// Runs one concurrent caller per timeout and checks the results.
-fn meet<const N: usize>(
-    line: fn() -> Line<Echo>,
-    times: [Time; N],
-    told: fn(&Line<Echo>, [Option<Result<u8>>; N]),
+fn run_callers<const N: usize>(
+    mux: fn() -> Multiplexer<Echo>,
+    times: [CallTimeout; N],
+    verify: fn(&Multiplexer<Echo>, [Option<Result<u8>>; N]),
 ) {
-    bounded(None, line, times, told);
+    run_callers_bounded(None, mux, times, verify);
 }
 
-/// Like [`meet`], but overrides loom's preemption bound.
-fn bounded<const N: usize>(
+/// Like [`run_callers`], but overrides loom's preemption bound.
+fn run_callers_bounded<const N: usize>(
     preemptions: Option<usize>,
-    line: fn() -> Line<Echo>,
-    times: [Time; N],
-    told: fn(&Line<Echo>, [Option<Result<u8>>; N]),
+    mux: fn() -> Multiplexer<Echo>,
+    times: [CallTimeout; N],
+    verify: fn(&Multiplexer<Echo>, [Option<Result<u8>>; N]),
 ) {
     check(preemptions, move || {
-        let mut line = line();
-        let hasty = (b'a'..).zip(times);
-        let hasty = hasty.filter(|(_, time)| !matches!(time, Time::Enough));
-        line.far.hasty = hasty.map(|(letter, _)| letter).collect();
-        let line = Arc::new(line);
+        let mut mux = mux();
+        let expired = (b'a'..).zip(times);
+        let expired = expired.filter(|(_, time)| !matches!(time, CallTimeout::Long));
+        mux.transport.expired = expired.map(|(letter, _)| letter).collect();
+        let mux = Arc::new(mux);
         let others: Vec<_> = (1..N)
             .map(|n| {
-                let line = Arc::clone(&line);
-                thread::spawn(move || call(&line, b'a' + n as u8, times[n]))
+                let mux = Arc::clone(&mux);
+                thread::spawn(move || call(&mux, b'a' + n as u8, times[n]))
             })
             .collect();
-        let mut results = vec![call(&line, b'a', times[0])];
+        let mut results = vec![call(&mux, b'a', times[0])];
         results.extend(others.into_iter().map(|t| t.join().unwrap()));
-        assert_left_alone(&line);
-        told(&line, results.try_into().unwrap());
+        assert_idle(&mux);
+        verify(&mux, results.try_into().unwrap());
     });
 }
 
-fn all_answered<const N: usize>(line: &Line<Echo>, results: [Option<Result<u8>>; N]) {
+fn all_answered<const N: usize>(mux: &Multiplexer<Echo>, results: [Option<Result<u8>>; N]) {
     for (n, r) in results.into_iter().enumerate() {
         assert_eq!(r.unwrap().unwrap(), b'a' + n as u8);
     }
-    assert!(!line.is_over() && line.state.lock().tickets.is_empty());
+    assert!(!mux.is_closed() && mux.state.lock().pending.is_empty());
 }
 
 #[test]
 fn model_two_callers_receive_own_replies() {
-    meet(Echo::always, [Time::Enough; 2], all_answered);
+    run_callers(Echo::always, [CallTimeout::Long; 2], all_answered);
 }
 
 #[test]
 fn model_three_callers_receive_own_replies() {
-    meet(Echo::always, [Time::Enough; 3], all_answered);
+    run_callers(Echo::always, [CallTimeout::Long; 3], all_answered);
 }
 
 #[test]
 fn model_four_callers_receive_own_replies() {
-    bounded(
+    run_callers_bounded(
         Some(2), // A higher bound is too slow for CI.
         Echo::always,
-        [Time::Enough; 4],
+        [CallTimeout::Long; 4],
         all_answered,
     );
 }
@@ -280,16 +280,16 @@ fn model_four_callers_receive_own_replies() {
 #[test]
 fn model_timeout_does_not_affect_other_caller() {
     for server in [Echo::always, Echo::slow] {
-        meet(
+        run_callers(
             server,
-            [Time::Enough, Time::Spent],
-            |line, [patient, hasty]| {
-                assert_eq!(patient.unwrap().unwrap(), b'a');
-                if let Err(e) = hasty.unwrap() {
+            [CallTimeout::Long, CallTimeout::Expired],
+            |mux, [long_call, expired]| {
+                assert_eq!(long_call.unwrap().unwrap(), b'a');
+                if let Err(e) = expired.unwrap() {
                     assert_eq!(e.kind(), ErrorKind::Timeout);
                 }
-                assert_eq!(call(line, b'z', Time::Enough).unwrap().unwrap(), b'z');
-                assert!(line.state.lock().tickets.is_empty());
+                assert_eq!(call(mux, b'z', CallTimeout::Long).unwrap().unwrap(), b'z');
+                assert!(mux.state.lock().pending.is_empty());
             },
         );
     }
@@ -297,26 +297,30 @@ fn model_timeout_does_not_affect_other_caller() {
 
 #[test]
 fn model_two_timeouts_do_not_affect_other_caller() {
-    meet(
+    run_callers(
         Echo::slow,
-        [Time::Enough, Time::Spent, Time::Spent],
-        |_, [patient, ..]| assert_eq!(patient.unwrap().unwrap(), b'a'),
+        [
+            CallTimeout::Long,
+            CallTimeout::Expired,
+            CallTimeout::Expired,
+        ],
+        |_, [long_call, ..]| assert_eq!(long_call.unwrap().unwrap(), b'a'),
     );
 }
 
 #[test]
 fn model_silent_connection_rejects_only_new_calls() {
-    for others in [Time::None, Time::Spent] {
-        bounded(
+    for others in [CallTimeout::None, CallTimeout::Expired] {
+        run_callers_bounded(
             Some(2),
             Echo::slow,
-            [Time::Enough, Time::None, others],
-            |line, [patient, silent, _]| {
-                if let Some(answer) = patient {
-                    assert_eq!(answer.unwrap(), b'a');
+            [CallTimeout::Long, CallTimeout::None, others],
+            |mux, [long_call, silent, _]| {
+                if let Some(reply) = long_call {
+                    assert_eq!(reply.unwrap(), b'a');
                 }
                 let is_silent = matches!(silent, Some(Err(_)));
-                assert!(!is_silent || line.is_over());
+                assert!(!is_silent || mux.is_closed());
             },
         );
     }
@@ -325,10 +329,10 @@ fn model_silent_connection_rejects_only_new_calls() {
 /// The connection fails after one reply. Unsent commands must not get an unknown outcome.
 #[test]
 fn model_write_failure_unblocks_two_callers() {
-    meet(
-        || Echo::answering(1, Then::Refuse),
-        [Time::Enough; 2],
-        |line, results| {
+    run_callers(
+        || Echo::answering(1, AfterReplies::Refuse),
+        [CallTimeout::Long; 2],
+        |mux, results| {
             let answered = results.iter().filter(|r| matches!(r, Some(Ok(_)))).count();
             assert!(answered <= 1);
             for r in results {
@@ -337,66 +341,66 @@ fn model_write_failure_unblocks_two_callers() {
                     Some(Ok(_)) | None => {}
                 }
             }
-            assert!(line.is_over() && line.state.lock().tickets.is_empty());
+            assert!(mux.is_closed() && mux.state.lock().pending.is_empty());
         },
     );
 }
 
 #[test]
 fn model_write_failure_unblocks_three_callers() {
-    meet(
-        || Echo::answering(1, Then::Refuse),
-        [Time::Enough; 3],
-        |line, _| assert!(line.is_over() && line.state.lock().tickets.is_empty()),
+    run_callers(
+        || Echo::answering(1, AfterReplies::Refuse),
+        [CallTimeout::Long; 3],
+        |mux, _| assert!(mux.is_closed() && mux.state.lock().pending.is_empty()),
     );
 }
 
 #[test]
 fn model_disconnect_unblocks_three_callers() {
-    meet(
-        || Echo::answering(1, Then::HangUp),
-        [Time::Enough; 3],
-        |line, results| {
+    run_callers(
+        || Echo::answering(1, AfterReplies::HangUp),
+        [CallTimeout::Long; 3],
+        |mux, results| {
             let answered = results.iter().filter(|r| matches!(r, Some(Ok(_)))).count();
             assert_eq!(answered, 1);
-            assert!(line.is_over() && line.state.lock().tickets.is_empty());
+            assert!(mux.is_closed() && mux.state.lock().pending.is_empty());
         },
     );
 }
 
 #[test]
 fn model_concurrent_timeout_keeps_connection_failed() {
-    meet(
-        || Echo::answering(0, Then::HangUp),
-        [Time::Enough, Time::Enough, Time::None],
-        |line, _| assert!(line.state.lock().is_dead()),
+    run_callers(
+        || Echo::answering(0, AfterReplies::HangUp),
+        [CallTimeout::Long, CallTimeout::Long, CallTimeout::None],
+        |mux, _| assert!(mux.state.lock().is_dead()),
     );
 }
 
 #[test]
 fn model_closing_connection_completes_pending_calls() {
-    meet(
+    run_callers(
         || Echo::until(b'a'),
-        [Time::Enough; 3],
-        |line, [a, others @ ..]| {
+        [CallTimeout::Long; 3],
+        |mux, [a, others @ ..]| {
             assert_eq!(a.unwrap().unwrap(), b'a');
-            for told in others.into_iter().flatten() {
-                told.unwrap();
+            for outcome in others.into_iter().flatten() {
+                outcome.unwrap();
             }
-            assert!(line.is_over() && line.state.lock().tickets.is_empty());
+            assert!(mux.is_closed() && mux.state.lock().pending.is_empty());
         },
     );
 }
 
 #[test]
 fn model_timed_out_caller_passes_on_its_role() {
-    bounded(
+    run_callers_bounded(
         Some(2),
         Echo::slow,
-        [Time::Spent, Time::Enough, Time::Enough],
-        |_, [_, patient @ ..]| {
-            for told in patient {
-                told.unwrap().unwrap();
+        [CallTimeout::Expired, CallTimeout::Long, CallTimeout::Long],
+        |_, [_, long_call @ ..]| {
+            for outcome in long_call {
+                outcome.unwrap().unwrap();
             }
         },
     );
@@ -406,37 +410,37 @@ fn model_timed_out_caller_passes_on_its_role() {
 #[test]
 fn model_waiter_is_reusable_after_timeout() {
     check(None, || {
-        let mut line = Echo::slow();
-        line.far.hasty = vec![b'h'];
-        let line = Arc::new(line);
-        let other = Arc::clone(&line);
-        let other = thread::spawn(move || call(&other, b'o', Time::Enough));
-        let seat = Arc::default();
-        let _ = call_from(&seat, &line, b'h', Time::Spent);
-        let again = call_from(&seat, &line, b'a', Time::Enough);
+        let mut mux = Echo::slow();
+        mux.transport.expired = vec![b'h'];
+        let mux = Arc::new(mux);
+        let other = Arc::clone(&mux);
+        let other = thread::spawn(move || call(&other, b'o', CallTimeout::Long));
+        let waiter = Arc::default();
+        let _ = call_from(&waiter, &mux, b'h', CallTimeout::Expired);
+        let again = call_from(&waiter, &mux, b'a', CallTimeout::Long);
         again.unwrap().unwrap();
         other.join().unwrap().unwrap().unwrap();
-        assert_left_alone(&line);
+        assert_idle(&mux);
     });
 }
 
 #[test]
 fn model_new_calls_overlap_returning_callers() {
     check(None, || {
-        let line = Arc::new(Echo::always());
-        let other = Arc::clone(&line);
-        let both = |line: &Line<Echo>, letters: [u8; 2]| {
-            let seat = Arc::default();
+        let mux = Arc::new(Echo::always());
+        let other = Arc::clone(&mux);
+        let both = |mux: &Multiplexer<Echo>, letters: [u8; 2]| {
+            let waiter = Arc::default();
             for letter in letters {
-                call_from(&seat, line, letter, Time::Enough)
+                call_from(&waiter, mux, letter, CallTimeout::Long)
                     .unwrap()
                     .unwrap();
             }
         };
         let other = thread::spawn(move || both(&other, *b"cd"));
-        both(&line, *b"ab");
+        both(&mux, *b"ab");
         other.join().unwrap();
-        assert_left_alone(&line);
+        assert_idle(&mux);
     });
 }
 
@@ -444,19 +448,19 @@ fn model_new_calls_overlap_returning_callers() {
 #[test]
 fn model_writer_yields_for_batching() {
     check(Some(3), || {
-        let mut line = Echo::slow();
-        line.far.hasty = vec![b'h'];
-        line.leaving.store(1, Ordering::Relaxed);
-        let line = Arc::new(line);
-        let patient = [b'a', b'b'].map(|letter| {
-            let line = Arc::clone(&line);
-            thread::spawn(move || call(&line, letter, Time::Enough))
+        let mut mux = Echo::slow();
+        mux.transport.expired = vec![b'h'];
+        mux.returning.store(1, Ordering::Relaxed);
+        let mux = Arc::new(mux);
+        let long_call = [b'a', b'b'].map(|letter| {
+            let mux = Arc::clone(&mux);
+            thread::spawn(move || call(&mux, letter, CallTimeout::Long))
         });
-        let _ = call(&line, b'h', Time::Spent);
-        for patient in patient {
-            patient.join().unwrap().unwrap().unwrap();
+        let _ = call(&mux, b'h', CallTimeout::Expired);
+        for long_call in long_call {
+            long_call.join().unwrap().unwrap().unwrap();
         }
-        line.leaving.fetch_sub(1, Ordering::Relaxed);
-        assert_left_alone(&line);
+        mux.returning.fetch_sub(1, Ordering::Relaxed);
+        assert_idle(&mux);
     });
 }

@@ -9,13 +9,13 @@ use crate::{
 };
 
 /// A caller's wait slot, reusable across calls.
-pub(in crate::publish) struct Seat<A> {
-    word: Mutex<Word<A>>,
-    pub(super) bell: Condvar,
+pub(in crate::publish) struct Waiter<A> {
+    state: Mutex<WaiterState<A>>,
+    pub(super) condvar: Condvar,
 }
 
 /// A caller's current activity or assignment. Assigned only under the multiplexer's state lock.
-pub(super) enum Word<A> {
+pub(super) enum WaiterState<A> {
     /// Running: reading, writing or checking the state.
     Busy,
     /// Waiting for a reply or a role.
@@ -25,45 +25,45 @@ pub(super) enum Word<A> {
     Done(Result<A>),
 }
 
-impl<A> Default for Seat<A> {
+impl<A> Default for Waiter<A> {
     fn default() -> Self {
         Self {
-            word: Mutex::new(Word::Busy),
-            bell: Condvar::new(),
+            state: Mutex::new(WaiterState::Busy),
+            condvar: Condvar::new(),
         }
     }
 }
 
-impl<A> Seat<A> {
+impl<A> Waiter<A> {
     /// Sets the state and returns the previous one.
-    pub(super) fn tell(&self, word: Word<A>) -> Word<A> {
-        mem::replace(&mut *self.word.lock(), word)
+    pub(super) fn set(&self, state: WaiterState<A>) -> WaiterState<A> {
+        mem::replace(&mut *self.state.lock(), state)
     }
 
-    /// Returns the state and resets it to [`Busy`](Word::Busy).
-    pub(super) fn take(&self) -> Word<A> {
-        self.tell(Word::Busy)
+    /// Returns the state and resets it to [`Busy`](WaiterState::Busy).
+    pub(super) fn take(&self) -> WaiterState<A> {
+        self.set(WaiterState::Busy)
     }
 
-    pub(super) fn is_told(&self) -> bool {
-        matches!(*self.word.lock(), Word::Done(_))
+    pub(super) fn is_done(&self) -> bool {
+        matches!(*self.state.lock(), WaiterState::Done(_))
     }
 
     pub(super) fn is_parked(&self) -> bool {
-        matches!(*self.word.lock(), Word::Parked)
+        matches!(*self.state.lock(), WaiterState::Parked)
     }
 
-    /// Waits for a reply or a role. Returns [`Parked`](Word::Parked) on timeout.
-    pub(super) fn wait(&self, by: Deadline) -> Word<A> {
-        let mut word = self.word.lock();
-        while matches!(*word, Word::Parked) {
-            let left = by.left();
+    /// Waits for a reply or a role. Returns [`Parked`](WaiterState::Parked) on timeout.
+    pub(super) fn wait(&self, deadline: Deadline) -> WaiterState<A> {
+        let mut state = self.state.lock();
+        while matches!(*state, WaiterState::Parked) {
+            let left = deadline.remaining();
             if left.is_zero() {
                 // The caller rechecks under the state lock to catch a late assignment.
-                return Word::Parked;
+                return WaiterState::Parked;
             }
-            self.bell.wait_until(&mut word, clock::now() + left);
+            self.condvar.wait_until(&mut state, clock::now() + left);
         }
-        mem::replace(&mut *word, Word::Busy)
+        mem::replace(&mut *state, WaiterState::Busy)
     }
 }

@@ -5,101 +5,114 @@ use std::{mem, slice, sync::Arc};
 use crate::{
     Result,
     error::Outcome,
-    net::{Deadline, resp::Head, script::by_hash_first},
+    net::{Deadline, resp::Head, script::with_eval_fallback},
 };
 
 use super::{
     super::{
-        Delayed, Encoder, Outgoing,
-        delayed::{Kept, When},
+        Encoder, Record, ScheduledMessage,
+        delayed::{DeliveryTime, ScheduleRequest},
     },
-    KEPT_BYTES, Link, error_of, is_over,
+    ExclusiveConnection, MAX_RETAINED_BYTES, error_of, requires_reconnect,
 };
 
-impl Link {
+impl ExclusiveConnection {
     /// Adds a message to its delay queue.
     pub(in crate::publish) fn delay(
         &mut self,
-        m: &Outgoing<'_>,
-        when: When,
-        by: Deadline,
-    ) -> Result<Delayed> {
-        let delayed = if self.plan.trace.has_spans() {
-            let plan = Arc::clone(&self.plan);
-            let delay = || self.follow(by, |link| link.try_delay(m, when, by));
-            plan.under_span(slice::from_ref(m), delay, error_of)
+        m: &Record<'_>,
+        when: DeliveryTime,
+        deadline: Deadline,
+    ) -> Result<ScheduledMessage> {
+        let delayed = if self.config.trace.has_spans() {
+            let config = Arc::clone(&self.config);
+            let delay = || {
+                self.follow_redirects(deadline, |exclusive| exclusive.try_delay(m, when, deadline))
+            };
+            config.with_span(slice::from_ref(m), delay, error_of)
         } else {
-            self.follow(by, |link| link.try_delay(m, when, by))
+            self.follow_redirects(deadline, |exclusive| exclusive.try_delay(m, when, deadline))
         };
-        self.rest();
-        delayed.inspect_err(|e| self.plan.counts.failed(e))
+        self.mark_idle();
+        delayed.inspect_err(|e| self.config.counts.count_failure(e))
     }
 
-    fn try_delay(&mut self, m: &Outgoing<'_>, when: When, by: Deadline) -> Result<Delayed> {
-        let when = when.encode().map_err(|e| self.plan.about(e))?;
-        let mut packing = mem::take(&mut self.packing);
-        let (entry, dedupe) = self.plan.entry_once(m, &mut packing)?;
-        let encoder = self.make_ready(by)?;
-        let partition = encoder.route(m, || encoder.turn())?;
-        let kept = Kept {
+    fn try_delay(
+        &mut self,
+        m: &Record<'_>,
+        when: DeliveryTime,
+        deadline: Deadline,
+    ) -> Result<ScheduledMessage> {
+        let when = when.encode().map_err(|e| self.config.add_context(e))?;
+        let mut encode_buffers = mem::take(&mut self.encode_buffers);
+        let (entry, dedupe) = self.config.entry_with_dedupe(m, &mut encode_buffers)?;
+        let encoder = self.ensure_ready(deadline)?;
+        let partition = encoder.route(m, || encoder.next_partition())?;
+        let request = ScheduleRequest {
             entry: &entry,
             dedupe,
             partition,
             when,
         };
-        let mut room = mem::take(&mut self.item);
-        let delayed = by_hash_first(|form| {
+        let mut scratch = mem::take(&mut self.item);
+        let delayed = with_eval_fallback(|mode| {
             self.out.clear();
-            encoder.schedule(&mut self.out, &mut room, kept, form);
-            self.ask(&encoder, partition, by, Encoder::scheduled)
+            encoder.encode_schedule(&mut self.out, &mut scratch, request, mode);
+            self.round_trip(&encoder, partition, deadline, Encoder::parse_schedule_reply)
         });
-        if room.capacity() <= KEPT_BYTES {
-            self.item = room;
+        if scratch.capacity() <= MAX_RETAINED_BYTES {
+            self.item = scratch;
         }
-        self.packing = packing;
+        self.encode_buffers = encode_buffers;
         delayed.inspect_err(|e| {
-            if is_over(e) {
-                self.hang_up();
+            if requires_reconnect(e) {
+                self.disconnect();
             }
         })
     }
 
     /// Removes a message from its delay queue and returns whether it was present.
-    pub(in crate::publish) fn cancel(&mut self, delayed: &Delayed, by: Deadline) -> Result<bool> {
-        let withdrawn = self.follow(by, |link| link.try_cancel(delayed, by));
-        self.rest();
-        withdrawn.map_err(|e| e.during("cancel"))
+    pub(in crate::publish) fn cancel(
+        &mut self,
+        delayed: &ScheduledMessage,
+        deadline: Deadline,
+    ) -> Result<bool> {
+        let cancelled = self.follow_redirects(deadline, |exclusive| {
+            exclusive.try_cancel(delayed, deadline)
+        });
+        self.mark_idle();
+        cancelled.map_err(|e| e.with_operation("cancel"))
     }
 
-    fn try_cancel(&mut self, delayed: &Delayed, by: Deadline) -> Result<bool> {
-        let encoder = self.make_ready(by)?;
-        let partition = encoder.check(delayed.partition())?;
-        let withdrawn = by_hash_first(|form| {
+    fn try_cancel(&mut self, delayed: &ScheduledMessage, deadline: Deadline) -> Result<bool> {
+        let encoder = self.ensure_ready(deadline)?;
+        let partition = encoder.check_partition(delayed.partition())?;
+        let cancelled = with_eval_fallback(|mode| {
             self.out.clear();
-            encoder.withdraw(&mut self.out, delayed, form);
-            self.ask(&encoder, partition, by, Encoder::withdrawn)
+            encoder.encode_cancel(&mut self.out, delayed, mode);
+            self.round_trip(&encoder, partition, deadline, Encoder::parse_cancel_reply)
         });
-        withdrawn.inspect_err(|e| {
-            if is_over(e) {
-                self.hang_up();
+        cancelled.inspect_err(|e| {
+            if requires_reconnect(e) {
+                self.disconnect();
             }
         })
     }
 
     /// Sends the buffered command and parses its reply with `read`.
-    fn ask<T>(
+    fn round_trip<T>(
         &mut self,
         encoder: &Encoder,
         partition: u32,
-        by: Deadline,
+        deadline: Deadline,
         read: fn(&Encoder, Head, &[u8], u32) -> Result<T>,
     ) -> Result<T> {
         // Redis never executes a partially written command.
-        self.send(by)
-            .map_err(|e| encoder.about(e.with_outcome(Outcome::NotApplied), partition))?;
+        self.send(deadline)
+            .map_err(|e| encoder.add_context(e.with_outcome(Outcome::NotApplied), partition))?;
         let (head, text) = self
-            .receive_raw(by)
-            .map_err(|e| encoder.about(e.with_outcome(Outcome::Unknown), partition))?;
+            .receive_raw(deadline)
+            .map_err(|e| encoder.add_context(e.with_outcome(Outcome::Unknown), partition))?;
         read(encoder, head, text, partition)
     }
 }

@@ -4,74 +4,79 @@ use std::sync::Arc;
 
 use redis::Value;
 
-use crate::{Result, StreamId, clock, consume::Extent, log, net::ServerTrouble, quiet::HeldBack};
+use crate::{
+    Result, StreamId, clock, consume::StreamInfo, log, net::KnownServerBug, quiet::Suppressed,
+};
 
 use super::{
     super::{
         birth::missed_field,
-        hand::Hand,
-        plan::Source,
+        hand::InFlight,
+        plan::LaneSource,
         scripts::PRUNE,
-        take::{Taken, shown, take_over},
+        take::{ClaimedEntries, claim_pending, format_ids},
     },
-    KEPT, Keeper, can_take_more, is_ours,
+    MAX_KEEP_ALIVE_IDS, Reclaimer, can_take_more, is_streamlane_member,
 };
 
 /// The maximum number of claim requests per member in one round.
-const ROUNDS: usize = 10;
+const MAX_CLAIM_ROUNDS: usize = 10;
 /// The `COUNT` of `XAUTOCLAIM`.
-const CLAIMED: usize = 100;
-/// `XAUTOCLAIM` calls per stream and turn. Each call inspects up to ten times [`CLAIMED`] pending entries.
+const AUTOCLAIM_COUNT: usize = 100;
+/// `XAUTOCLAIM` calls per stream and turn. Each call inspects up to ten times [`AUTOCLAIM_COUNT`] pending entries.
 const MAX_SCAN_CALLS: usize = 20;
 /// The map of dead members is cleared when it reaches this size.
-const MOST_DEAD: usize = 10_000;
+const MAX_DEAD_MEMBERS: usize = 10_000;
 
-impl Keeper {
+impl Reclaimer {
     /// Claims the entries of dead members, and removes dead members that have none.
-    pub(super) fn take_from_the_dead(
+    pub(super) fn claim_from_dead_members(
         &mut self,
         n: u32,
         stream: &[u8],
-        hand: &Hand,
+        in_flight: &InFlight,
         connected: &mut Option<String>,
     ) -> Result<()> {
-        let plan = Arc::clone(&self.plan);
+        let group = Arc::clone(&self.group);
         let mut cmd = redis::cmd("XINFO");
-        cmd.arg("CONSUMERS").arg(stream).arg(&*plan.member.group);
-        let Some(Value::Array(consumers)) = self.ask(&cmd)? else {
+        cmd.arg("CONSUMERS").arg(stream).arg(&*group.member.group);
+        let Some(Value::Array(consumers)) = self.query(&cmd)? else {
             return Ok(());
         };
         for consumer in &consumers {
-            let Some((name, pending)) = consumer_of(consumer) else {
+            let Some((name, pending)) = parse_consumer(consumer) else {
                 continue;
             };
-            if pending > 0 && !self.shares(n) && *name != *plan.member.name {
+            if pending > 0 && !self.is_shared(n) && *name != *group.member.name {
                 // The previous owner's blocking read can still receive entries after it lost the
                 // partition.
-                hand.stray();
+                in_flight.signal_strays();
             }
-            if *name == *plan.member.name || !is_ours(&name) || self.live.contains(&name) {
+            if *name == *group.member.name
+                || !is_streamlane_member(&name)
+                || self.live.contains(&name)
+            {
                 continue;
             }
             if !self.dead.contains_key(&name) {
                 // The member may have joined since the last check.
-                self.has_changed |= self.look_who_lives()?;
+                self.has_changed |= self.refresh_members()?;
                 if self.live.contains(&name) {
                     continue;
                 }
             }
             self.saw_dead = true;
             let now = clock::now();
-            if self.dead.len() >= MOST_DEAD {
+            if self.dead.len() >= MAX_DEAD_MEMBERS {
                 self.dead.clear();
             }
             let since = *self.dead.entry(name.clone()).or_insert(now);
-            let for_sure = now.duration_since(since) >= self.terms.ttl;
+            let confirmed_dead = now.duration_since(since) >= self.config.ttl;
             if pending == 0 {
-                if for_sure {
+                if confirmed_dead {
                     let missed = missed_field(n, &name);
-                    let args = [&*plan.member.group, &name, &missed];
-                    let keys = [stream, plan.keys.meta.as_bytes()];
+                    let args = [&*group.member.group, &name, &missed];
+                    let keys = [stream, group.keys.meta.as_bytes()];
                     self.run_script(&PRUNE, &keys, &args)?;
                     log::debug!(
                         "removed dead group member ({} partition={} member={name:?})",
@@ -81,22 +86,31 @@ impl Keeper {
                 }
                 continue;
             }
-            if !self.shares(n) {
+            if !self.is_shared(n) {
                 continue;
             }
             // A process whose heartbeat was overwritten by another with the same pod name may still
             // be running.
-            if !for_sure && self.has_namesake(&name) && self.is_connected(&name, connected)? {
+            if !confirmed_dead
+                && self.has_same_pod_name(&name)
+                && self.is_connected(&name, connected)?
+            {
                 continue;
             }
-            let mut all = Taken::default();
-            let of = (Source::of(n), stream);
+            let mut all = ClaimedEntries::default();
+            let source_key = (LaneSource::from_lane(n), stream);
             let connection = self.connection()?;
-            let taken = take_over(connection, &plan, of, (&name, ROUNDS), &mut all);
+            let taken = claim_pending(
+                connection,
+                &group,
+                source_key,
+                (&name, MAX_CLAIM_ROUNDS),
+                &mut all,
+            );
             // Even a failed request may have claimed entries.
-            hand.add();
+            in_flight.signal_claimed();
             if all.entries > 0
-                && let Some(more) = self.quiet_taken.permit()
+                && let Some(suppressed) = self.claimed_throttle.permit()
             {
                 log::info!(
                     "claimed pending messages of a dead member (event=pending_claimed {} \
@@ -105,26 +119,26 @@ impl Keeper {
                     label(n),
                     all.entries,
                     if all.more { "; more remain" } else { "" },
-                    HeldBack(more)
+                    Suppressed(suppressed)
                 );
             }
-            if !all.gone.is_empty() {
-                if let Some(more) = self.quiet_gone.permit() {
+            if !all.deleted.is_empty() {
+                if let Some(suppressed) = self.deleted_throttle.permit() {
                     log::error!(
                         "pending messages were deleted from the stream and are lost \
                          (event=pending_deleted {} partition={} count={} member={name:?} \
                          ids=[{}]){}",
                         self.name,
                         label(n),
-                        all.gone.len(),
-                        shown(&all.gone),
-                        HeldBack(more)
+                        all.deleted.len(),
+                        format_ids(&all.deleted),
+                        Suppressed(suppressed)
                     );
                 }
-                hand.lose(all.gone.len() as u64);
+                in_flight.record_lost(all.deleted.len() as u64);
             }
             match taken {
-                Err(e) if e.keeps_connection() => {
+                Err(e) if e.is_connection_reusable() => {
                     log::debug!(
                         "cannot claim pending messages: {e} ({} member={name:?})",
                         self.name
@@ -140,39 +154,45 @@ impl Keeper {
     /// incomplete, so a long scan continues on the next turn.
     pub(super) fn scan_pending(&mut self) -> Result<()> {
         let now = clock::now();
-        for (n, stream, hand) in self.plan.lanes.all() {
-            if !self.shares(n) || !can_take_more(&hand) {
+        for (n, stream, in_flight) in self.group.lanes.all() {
+            if !self.is_shared(n) || !can_take_more(&in_flight) {
                 continue;
             }
             if let Some(cursor) = self.cursors.remove(&n) {
-                self.claim_idle(n, &stream, &hand, cursor)?;
+                self.claim_idle(n, &stream, &in_flight, cursor)?;
             } else if self.next_scans.get(&n).is_none_or(|next| now >= *next) {
-                self.next_scans.insert(n, now + self.terms.interval);
-                self.claim_idle(n, &stream, &hand, StreamId::MIN)?;
+                self.next_scans.insert(n, now + self.config.interval);
+                self.claim_idle(n, &stream, &in_flight, StreamId::MIN)?;
             }
         }
         Ok(())
     }
 
     /// Claims entries that have exceeded the idle timeout.
-    fn claim_idle(&mut self, n: u32, stream: &[u8], hand: &Hand, from: StreamId) -> Result<()> {
+    fn claim_idle(
+        &mut self,
+        n: u32,
+        stream: &[u8],
+        in_flight: &InFlight,
+        from: StreamId,
+    ) -> Result<()> {
         // A known XAUTOCLAIM bug was already logged at startup.
-        let trouble = self
+        let bug = self
             .connection()?
             .server_version()
-            .and_then(ServerTrouble::of);
-        if trouble.is_some_and(|t| t.no_autoclaim) {
+            .and_then(KnownServerBug::of);
+        if bug.is_some_and(|t| t.no_autoclaim) {
             return Ok(());
         }
         let mut cursor = from.max(self.first_to_claim(stream)?.unwrap_or_default());
         let mut total = 0;
         for _ in 0..MAX_SCAN_CALLS {
-            let Some((next, claimed)) = self.claim_page(n, stream, hand, cursor)? else {
+            let Some((next, claimed)) = self.claim_page(n, stream, in_flight, cursor)? else {
                 return Ok(());
             };
             cursor = next;
             total += claimed;
-            if total >= CLAIMED {
+            if total >= AUTOCLAIM_COUNT {
                 break; // Give other members a chance to claim a share.
             }
         }
@@ -185,24 +205,26 @@ impl Keeper {
         &mut self,
         n: u32,
         stream: &[u8],
-        hand: &Hand,
+        in_flight: &InFlight,
         cursor: StreamId,
     ) -> Result<Option<(StreamId, usize)>> {
-        let plan = Arc::clone(&self.plan);
+        let group = Arc::clone(&self.group);
         let mut cmd = redis::cmd("XAUTOCLAIM");
         cmd.arg(stream)
-            .arg(&*plan.member.group)
-            .arg(&*plan.member.name);
-        cmd.arg(self.terms.idle.as_millis() as u64)
+            .arg(&*group.member.group)
+            .arg(&*group.member.name);
+        cmd.arg(self.config.idle.as_millis() as u64)
             .arg(cursor.to_string());
-        cmd.arg("COUNT").arg(CLAIMED).arg("JUSTID");
+        cmd.arg("COUNT").arg(AUTOCLAIM_COUNT).arg("JUSTID");
         // Entries may have been claimed even if the reply is lost.
-        let answer = self.ask(&cmd).inspect_err(|_| hand.add())?;
-        let Some(Value::Array(answer)) = answer else {
+        let reply = self
+            .query(&cmd)
+            .inspect_err(|_| in_flight.signal_claimed())?;
+        let Some(Value::Array(reply)) = reply else {
             return Ok(None);
         };
         if let Some(Value::Array(claimed)) =
-            answer.get(1).filter(|c| **c != Value::Array(Vec::new()))
+            reply.get(1).filter(|c| **c != Value::Array(Vec::new()))
         {
             log::info!(
                 "claimed idle messages (event=idle_claimed {} partition={} count={} \
@@ -210,11 +232,11 @@ impl Keeper {
                 self.name,
                 label(n),
                 claimed.len(),
-                self.terms.idle
+                self.config.idle
             );
-            hand.add();
+            in_flight.signal_claimed();
         }
-        if let Some(Value::Array(gone)) = answer.get(2)
+        if let Some(Value::Array(gone)) = reply.get(2)
             && !gone.is_empty()
         {
             let ids: Vec<_> = gone
@@ -227,13 +249,13 @@ impl Keeper {
                 self.name,
                 label(n),
                 gone.len(),
-                shown(&ids),
+                format_ids(&ids),
             );
-            hand.lose(gone.len() as u64);
+            in_flight.record_lost(gone.len() as u64);
         }
-        let next = answer.first().and_then(text);
+        let next = reply.first().and_then(text);
         let next = next.and_then(|id| StreamId::parse(id.as_bytes()));
-        let claimed = answer
+        let claimed = reply
             .get(1)
             .and_then(Value::as_sequence)
             .map_or(0, <[Value]>::len);
@@ -247,30 +269,30 @@ impl Keeper {
     /// `XAUTOCLAIM` must start there. It drops trimmed entries from the pending list, which would
     /// make their acknowledgement fail.
     fn first_to_claim(&mut self, stream: &[u8]) -> Result<Option<StreamId>> {
-        let timeout = self.plan.timeout;
-        let there = Extent::without_bodies(self.connection()?, stream, timeout)?;
-        let upto = there.first.map_or(StreamId::MAX, StreamId::before);
+        let timeout = self.group.timeout;
+        let info = StreamInfo::without_bodies(self.connection()?, stream, timeout)?;
+        let upto = info.first.map_or(StreamId::MAX, StreamId::before);
         let mut cmd = redis::cmd("XPENDING");
-        cmd.arg(stream).arg(&*self.plan.member.group);
-        cmd.arg("-").arg(upto.to_string()).arg(KEPT);
-        let Some(Value::Array(gone)) = self.ask(&cmd)? else {
+        cmd.arg(stream).arg(&*self.group.member.group);
+        cmd.arg("-").arg(upto.to_string()).arg(MAX_KEEP_ALIVE_IDS);
+        let Some(Value::Array(gone)) = self.query(&cmd)? else {
             return Ok(None);
         };
-        let lives = |entry: &Value| match entry {
-            Value::Array(facts) => {
-                let name = facts.get(1).and_then(text);
+        let has_live_owner = |entry: &Value| match entry {
+            Value::Array(fields) => {
+                let name = fields.get(1).and_then(text);
                 name.is_some_and(|name| {
-                    *name == *self.plan.member.name || self.live.contains(&name)
+                    *name == *self.group.member.name || self.live.contains(&name)
                 })
             }
             _ => false,
         };
-        let is_in_hand = gone.iter().any(lives);
-        Ok(is_in_hand.then(|| there.first.unwrap_or(StreamId::MAX)))
+        let is_in_flight = gone.iter().any(has_live_owner);
+        Ok(is_in_flight.then(|| info.first.unwrap_or(StreamId::MAX)))
     }
 
     /// Returns `true` if a live member has the same pod name.
-    fn has_namesake(&self, name: &str) -> bool {
+    fn has_same_pod_name(&self, name: &str) -> bool {
         let pod = |name: &str| name.rsplit_once('#').map(|(pod, _)| pod.to_owned());
         self.live.iter().any(|l| pod(l) == pod(name))
     }
@@ -281,17 +303,17 @@ impl Keeper {
             return Ok(true);
         };
         // If our client name was truncated, the other member's may be too.
-        let (_, ours) = self.plan.member.name.rsplit_once('#').unwrap_or_default();
-        if !self.client_name.ends_with(ours) {
+        let (_, own) = self.group.member.name.rsplit_once('#').unwrap_or_default();
+        if !self.client_name.ends_with(own) {
             return Ok(true);
         }
         if list.is_none() {
             let mut cmd = redis::cmd("CLIENT");
             cmd.arg("LIST").arg("TYPE").arg("normal");
-            *list = match self.ask(&cmd) {
-                Err(e) if !e.keeps_connection() => return Err(e),
+            *list = match self.query(&cmd) {
+                Err(e) if !e.is_connection_reusable() => return Err(e),
                 // Any error reply, including NOPERM, means unknown.
-                told => told.ok().flatten().and_then(|value| text(&value)),
+                result => result.ok().flatten().and_then(|value| text(&value)),
             };
         }
         let ending = format!("-{incarnation} ");
@@ -301,14 +323,14 @@ impl Keeper {
 
 /// Formats a lane number for the `partition=` log key.
 fn label(lane: u32) -> String {
-    match Source::of(lane) {
-        Source::Partition(p) => p.to_string(),
-        Source::Retries => "retry".into(),
+    match LaneSource::from_lane(lane) {
+        LaneSource::Partition(p) => p.to_string(),
+        LaneSource::Retries => "retry".into(),
     }
 }
 
 /// Parses a member's name and pending count from `XINFO CONSUMERS`.
-fn consumer_of(value: &Value) -> Option<(String, i64)> {
+fn parse_consumer(value: &Value) -> Option<(String, i64)> {
     let Value::Array(fields) = value else {
         return None;
     };

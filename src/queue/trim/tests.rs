@@ -5,13 +5,13 @@ use crate::{net::Target, testing::PrivateServer};
 
 const LONG: Duration = Duration::from_secs(20);
 
-struct World {
+struct Fixture {
     server: PrivateServer,
     connection: Connection,
 }
 
 /// Fills stream `s` with `n` entries, starting at ID 1-0.
-fn world(server: PrivateServer, n: u64) -> World {
+fn fixture(server: PrivateServer, n: u64) -> Fixture {
     let target = Target::parse(&server.url()).unwrap();
     let connection = Connection::dial(&target, "test", None, LONG).unwrap();
     for i in 1..=n {
@@ -19,14 +19,14 @@ fn world(server: PrivateServer, n: u64) -> World {
             .command(&["XADD", "s", &format!("{i}-0"), "b", "x"])
             .unwrap();
     }
-    World { server, connection }
+    Fixture { server, connection }
 }
 
-impl World {
-    fn trim(&mut self, leave: Leave, exact: bool) -> u64 {
+impl Fixture {
+    fn trim(&mut self, strategy: TrimStrategy, exact: bool) -> u64 {
         let timeout = LONG;
-        let how = How { exact, timeout };
-        trim(&mut self.connection, b"s", leave, how, &mut |_| true).unwrap()
+        let options = TrimOptions { exact, timeout };
+        trim(&mut self.connection, b"s", strategy, options, &mut |_| true).unwrap()
     }
 
     fn first(&self) -> String {
@@ -47,26 +47,26 @@ impl World {
 
 #[test]
 fn approximate_trim_drops_nodes_and_exact_trim_the_rest() {
-    let mut w = world(PrivateServer::start().unwrap(), 3350);
+    let mut w = fixture(PrivateServer::start().unwrap(), 3350);
     let id = |ms| StreamId::new(ms, 0);
-    assert_eq!(w.trim(Leave::From(id(1151)), false), 1100);
+    assert_eq!(w.trim(TrimStrategy::MinId(id(1151)), false), 1100);
     assert_eq!((w.len(), &*w.first()), (2250, "1101-0"));
-    assert_eq!(w.trim(Leave::From(id(1151)), true), 50);
+    assert_eq!(w.trim(TrimStrategy::MinId(id(1151)), true), 50);
     assert_eq!((w.len(), &*w.first()), (2200, "1151-0"));
-    assert_eq!(w.trim(Leave::From(StreamId::MIN), true), 0);
-    assert_eq!(w.trim(Leave::Newest(120), false), 2050);
-    assert_eq!(w.trim(Leave::Newest(120), true), 30);
+    assert_eq!(w.trim(TrimStrategy::MinId(StreamId::MIN), true), 0);
+    assert_eq!(w.trim(TrimStrategy::MaxLen(120), false), 2050);
+    assert_eq!(w.trim(TrimStrategy::MaxLen(120), true), 30);
     assert_eq!((w.len(), &*w.first()), (120, "3231-0"));
-    assert_eq!(w.trim(Leave::Newest(0), true), 120);
+    assert_eq!(w.trim(TrimStrategy::MaxLen(0), true), 120);
     w.server.command(&["DEL", "s"]).unwrap();
-    assert_eq!(w.trim(Leave::From(id(9)), true), 0, "no stream");
+    assert_eq!(w.trim(TrimStrategy::MinId(id(9)), true), 0, "no stream");
 }
 
 #[test]
 fn trim_oldest_respects_count_and_id_limits() {
-    let mut w = world(PrivateServer::start().unwrap(), 3350);
-    let mut oldest = |id, most| {
-        let upto = (StreamId::new(id, 0), most);
+    let mut w = fixture(PrivateServer::start().unwrap(), 3350);
+    let mut oldest = |id, max| {
+        let upto = (StreamId::new(id, 0), max);
         trim_oldest(&mut w.connection, b"s", upto, LONG, &mut |_| true).unwrap()
     };
     assert_eq!(oldest(3000, 0), 0);
@@ -78,20 +78,27 @@ fn trim_oldest_respects_count_and_id_limits() {
 
 #[test]
 fn trim_stops_when_callback_returns_false() {
-    let mut w = world(PrivateServer::start().unwrap(), 2500);
-    let how = How {
+    let mut w = fixture(PrivateServer::start().unwrap(), 2500);
+    let options = TrimOptions {
         exact: true,
         timeout: LONG,
     };
-    let leave = Leave::Newest(0);
-    let mut told = Vec::new();
-    let mut goes_on = |deleted| {
-        told.push(deleted);
+    let strategy = TrimStrategy::MaxLen(0);
+    let mut progress = Vec::new();
+    let mut should_continue = |deleted| {
+        progress.push(deleted);
         deleted < 2000
     };
-    let done = trim(&mut w.connection, b"s", leave, how, &mut goes_on).unwrap();
+    let done = trim(
+        &mut w.connection,
+        b"s",
+        strategy,
+        options,
+        &mut should_continue,
+    )
+    .unwrap();
     assert_eq!((done, w.len()), (2000, 500));
-    assert_eq!(told, [1000, 2000]);
+    assert_eq!(progress, [1000, 2000]);
 }
 
 #[test]
@@ -101,24 +108,24 @@ fn trims_nodes_larger_than_one_step() {
         .config("stream-node-max-bytes 0")
         .start()
         .unwrap();
-    let mut w = world(server, 7000);
-    assert_eq!(w.trim(Leave::Newest(500), false), 6000);
+    let mut w = fixture(server, 7000);
+    assert_eq!(w.trim(TrimStrategy::MaxLen(500), false), 6000);
     assert_eq!(w.len(), 1000);
 }
 
 #[test]
 fn exact_trim_leaves_no_empty_node() {
     for tail in [150, 199] {
-        let mut w = world(PrivateServer::start().unwrap(), 300);
+        let mut w = fixture(PrivateServer::start().unwrap(), 300);
         for i in tail..=200 {
             let id = format!("{i}-0");
             w.server.command(&["XDEL", "s", &id]).unwrap();
         }
         let left = tail - 101;
-        let done = w.trim(Leave::From(StreamId::new(tail, 0)), true);
+        let done = w.trim(TrimStrategy::MinId(StreamId::new(tail, 0)), true);
         assert_eq!(done, 100 + left, "{tail}");
-        let facts = w.server.command(&["XINFO", "STREAM", "s"]).unwrap();
-        let nodes = facts
+        let info = w.server.command(&["XINFO", "STREAM", "s"]).unwrap();
+        let nodes = info
             .items()
             .chunks(2)
             .find(|pair| pair[0].text() == "radix-tree-keys")

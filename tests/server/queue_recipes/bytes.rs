@@ -13,7 +13,7 @@ type Fields = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// An owned copy of a delivered message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Given {
+struct Delivered {
     fields: Fields,
     key: Vec<u8>,
     body: Vec<u8>,
@@ -22,7 +22,7 @@ struct Given {
     partition: u32,
 }
 
-impl Given {
+impl Delivered {
     fn of(m: &Message<'_>) -> Self {
         let own = |(n, v): (&[u8], &[u8])| (n.to_vec(), v.to_vec());
         Self {
@@ -90,25 +90,25 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
 
     let seen = Seen::default();
     let given = seen.clone();
-    let builder = member(&streams, topic).retry(2).retry_pauses(SHORT, SHORT);
+    let builder = member(&streams, topic).retry(2).retry_delays(SHORT, SHORT);
     let consumer = builder.shared(move |m: &Message<'_>| {
-        given.push((m.id(), Given::of(m)));
+        given.push((m.id(), Delivered::of(m)));
         Err("no such account".into())
     });
     let _consumer = consumer.start().unwrap();
-    expect("dead letters", || {
-        letters(&streams, topic).len() == there.len()
+    wait_until("dead letters", || {
+        read_dead_letters(&streams, topic).len() == there.len()
     });
-    let first = letters(&streams, topic);
+    let first = read_dead_letters(&streams, topic);
     let admin = streams.admin().dead_letters(topic, "c");
     let done = admin.replay_all(ReplayTo::ThisConsumer, 1000).unwrap();
     assert_eq!((done.replayed, done.malformed), (4, 1));
-    expect("the dead letters of the replayed messages", || {
-        letters(&streams, topic).len() == 5 + 4
+    wait_until("the dead letters of the replayed messages", || {
+        read_dead_letters(&streams, topic).len() == 5 + 4
     });
-    nothing_is_left(&server, topic, 2);
+    assert_drained(&server, topic, 2);
 
-    for letter in letters(&streams, topic) {
+    for letter in read_dead_letters(&streams, topic) {
         assert_eq!(letter.fields, there[&letter.first_id], "{letter}");
         assert_eq!((letter.partition, letter.omitted), (1, 0));
     }
@@ -131,7 +131,7 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
     );
     there.remove(&malformed[0].first_id);
 
-    let mut by_id: BTreeMap<StreamId, Vec<Given>> = BTreeMap::new();
+    let mut by_id: BTreeMap<StreamId, Vec<Delivered>> = BTreeMap::new();
     for (id, given) in seen.all() {
         by_id.entry(id).or_default().push(given);
     }
@@ -158,7 +158,7 @@ fn corrupt_retry_items_do_not_block_other_messages() {
     let topic = "broken-items";
     let (streams, seen) = (open(&server.url(), topic, 2), Seen::default());
     let all = seen.clone();
-    let builder = member(&streams, topic).retry(2).retry_pauses(SHORT, SHORT);
+    let builder = member(&streams, topic).retry(2).retry_delays(SHORT, SHORT);
     let consumer = builder.shared(move |m: &Message<'_>| {
         all.push(text(m));
         if text(m).starts_with("later") && m.attempt() == 1 {
@@ -167,7 +167,7 @@ fn corrupt_retry_items_do_not_block_other_messages() {
         Ok(())
     });
     let consumer = consumer.start().unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     let [bucket, items, retries] = ["r", "ri", "rt"].map(|kind| format!("re:{kind}:{{{topic}}}:c"));
     for n in 0..50 {
         let item = format!("0-{n}-1-0");
@@ -187,13 +187,14 @@ fn corrupt_retry_items_do_not_block_other_messages() {
             &[&format!("new {p}"), &format!("later {p}")],
         );
     }
-    let came = |body: &str, times: usize| seen.all().iter().filter(|b| *b == body).count() == times;
-    expect("all valid messages", || {
-        (0..2).all(|p| came(&format!("new {p}"), 1) && came(&format!("later {p}"), 2))
+    let received =
+        |body: &str, times: usize| seen.all().iter().filter(|b| *b == body).count() == times;
+    wait_until("all valid messages", || {
+        (0..2).all(|p| received(&format!("new {p}"), 1) && received(&format!("later {p}"), 2))
     });
-    assert!(begun.elapsed() < RESUMES, "{:?}", begun.elapsed());
-    nothing_is_left(&server, topic, 2);
-    let broken = letters(&streams, topic);
+    assert!(begun.elapsed() < RECOVERY_LIMIT, "{:?}", begun.elapsed());
+    assert_drained(&server, topic, 2);
+    let broken = read_dead_letters(&streams, topic);
     let malformed = broken
         .iter()
         .filter(|l| l.reason == Some(DeadLetterReason::Malformed));
@@ -202,5 +203,5 @@ fn corrupt_retry_items_do_not_block_other_messages() {
         "corrupt items should be dead-lettered: {}",
         broken.len()
     );
-    running(&consumer);
+    wait_until_running(&consumer);
 }

@@ -17,14 +17,14 @@ use streamlane::{
 
 use crate::process::Process;
 
-use super::{PATIENCE, SHORT, Streams, listen_to_the_log, on_log, settings, text};
+use super::{SHORT, Streams, WAIT_TIMEOUT, capture_logs, on_log, settings, text};
 
-/// Environment variable that holds the [`Job`] as JSON.
+/// Environment variable that holds the [`ChildConfig`] as JSON.
 const JOB: &str = "STREAMLANE_MEMBER_JOB";
 
 /// Configuration of a child member.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Job {
+pub(super) struct ChildConfig {
     pub(super) url: String,
     pub(super) topic: String,
     pub(super) partitions: u32,
@@ -40,7 +40,7 @@ pub(super) struct Job {
     pub(super) log: PathBuf,
 }
 
-impl Job {
+impl ChildConfig {
     /// Configures a member with default settings and a handler that hangs.
     pub(super) fn new(server: &PrivateServer, topic: &str, pod: &str) -> Self {
         Self {
@@ -64,7 +64,7 @@ impl Job {
 
     /// Returns the body and attempt number of each call that any member started.
     pub(super) fn begun(&self) -> Vec<(String, u32)> {
-        let begun = notes(&self.log, "begun ");
+        let begun = read_records(&self.log, "begun ");
         let split = |line: String| {
             let (attempt, body) = line.split_once(' ').unwrap();
             (body.to_owned(), attempt.parse().unwrap())
@@ -74,18 +74,18 @@ impl Job {
 
     /// Returns the processed bodies.
     pub(super) fn finished(&self) -> Vec<String> {
-        notes(&self.log, "finished ")
+        read_records(&self.log, "finished ")
     }
 
     /// Returns the last 50 log lines of all members.
     fn lines(&self) -> Vec<String> {
-        let lines = notes(&self.log.with_extension("lines"), "");
+        let lines = read_records(&self.log.with_extension("lines"), "");
         lines[lines.len().saturating_sub(50)..].to_vec()
     }
 
     #[track_caller]
-    pub(super) fn wait_until_begun(&self, calls: usize) {
-        let begun = eventually(PATIENCE, || self.begun().len() >= calls);
+    pub(super) fn wait_for_calls(&self, calls: usize) {
+        let begun = eventually(WAIT_TIMEOUT, || self.begun().len() >= calls);
         assert!(
             begun,
             "expected {calls} calls, got {:?}; log: {:#?}",
@@ -96,13 +96,13 @@ impl Job {
 }
 
 /// Returns the complete lines that start with the prefix, without it.
-fn notes(log: &Path, beginning: &str) -> Vec<String> {
+fn read_records(log: &Path, prefix: &str) -> Vec<String> {
     let all = fs::read_to_string(log).unwrap_or_default();
-    let whole = all
+    let complete_lines = all
         .split_inclusive('\n')
         .filter_map(|l| l.strip_suffix('\n'));
-    whole
-        .filter_map(|l| l.strip_prefix(beginning).map(str::to_owned))
+    complete_lines
+        .filter_map(|l| l.strip_prefix(prefix).map(str::to_owned))
         .collect()
 }
 
@@ -115,9 +115,9 @@ fn append(path: &Path) -> File {
 #[test]
 fn entry() {
     let Ok(job) = env::var(JOB) else { return };
-    let job: Job = serde_json::from_str(&job).unwrap();
+    let job: ChildConfig = serde_json::from_str(&job).unwrap();
     let lines = append(&job.log.with_extension("lines"));
-    listen_to_the_log();
+    capture_logs();
     on_log(move |line| {
         let line = format!("{} {} {line}\n", process::id(), now_ns() / 1_000_000);
         (&lines).write_all(line.as_bytes()).unwrap();
@@ -137,7 +137,7 @@ fn entry() {
         builder = builder.claim_idle(idle).claim_interval(interval);
     }
     if let Some(attempts) = job.retries {
-        builder = builder.retry(attempts).retry_pauses(SHORT, SHORT);
+        builder = builder.retry(attempts).retry_delays(SHORT, SHORT);
     }
     let log = append(&job.log);
     let work = job.work;

@@ -2,34 +2,34 @@
 
 use std::time::Duration;
 
-use streamlane::testing::{Answer, Client, PrivateServer, Reply, Stub};
+use streamlane::testing::{Client, PrivateServer, Reply, Stub, StubResponse};
 
 /// Forwards commands to `server` unless the closure returns a reply. `BLOCK` is emulated in the
 /// proxy.
-pub(super) fn front(
+pub(super) fn intercepting_proxy(
     server: &PrivateServer,
-    mut bend: impl FnMut(&[Vec<u8>], &mut Client) -> Option<Answer> + Send + 'static,
+    mut intercept: impl FnMut(&[Vec<u8>], &mut Client) -> Option<StubResponse> + Send + 'static,
 ) -> Stub {
     let mut client = server.client().unwrap();
     let script = move |args: &[Vec<u8>], _| {
-        if let Some(bent) = bend(args, &mut client) {
-            return bent;
+        if let Some(replacement) = intercept(args, &mut client) {
+            return replacement;
         }
         match &*args[0].to_ascii_uppercase() {
-            b"HELLO" | b"CLIENT" | b"QUIT" => Answer::Usual,
-            _ => say(&mut client, args),
+            b"HELLO" | b"CLIENT" | b"QUIT" => StubResponse::Default,
+            _ => pass_through(&mut client, args),
         }
     };
     Stub::start(script).unwrap()
 }
 
 /// Forwards a command, delaying an empty read reply by its `BLOCK` time.
-fn say(client: &mut Client, args: &[Vec<u8>]) -> Answer {
-    let (wait, asked) = without_wait(args);
-    match (forward(client, &asked), wait) {
-        (Reply::Nil, Some(wait)) => Answer::Delay(wait, b"*-1\r\n".to_vec()),
-        (Reply::Nil, None) => Answer::Bytes(b"*-1\r\n".to_vec()),
-        (reply, _) => Answer::Reply(reply),
+fn pass_through(client: &mut Client, args: &[Vec<u8>]) -> StubResponse {
+    let (wait, command) = strip_block(args);
+    match (forward(client, &command), wait) {
+        (Reply::Nil, Some(wait)) => StubResponse::Delay(wait, b"*-1\r\n".to_vec()),
+        (Reply::Nil, None) => StubResponse::Bytes(b"*-1\r\n".to_vec()),
+        (reply, _) => StubResponse::Reply(reply),
     }
 }
 
@@ -40,7 +40,7 @@ pub(super) fn forward(client: &mut Client, args: &[Vec<u8>]) -> Reply {
 }
 
 /// Removes `BLOCK` from a read and returns its duration and the remaining arguments.
-pub(super) fn without_wait(args: &[Vec<u8>]) -> (Option<Duration>, Vec<Vec<u8>>) {
+pub(super) fn strip_block(args: &[Vec<u8>]) -> (Option<Duration>, Vec<Vec<u8>>) {
     let mut args = args.to_vec();
     let is_read = args[0].to_ascii_uppercase().starts_with(b"XREAD");
     let at = args
@@ -54,10 +54,10 @@ pub(super) fn without_wait(args: &[Vec<u8>]) -> (Option<Duration>, Vec<Vec<u8>>)
     (wait, args)
 }
 
-pub(super) fn is(args: &[Vec<u8>], name: &str) -> bool {
+pub(super) fn is_command(args: &[Vec<u8>], name: &str) -> bool {
     args[0].eq_ignore_ascii_case(name.as_bytes())
 }
 
-pub(super) fn has(args: &[Vec<u8>], word: &str) -> bool {
+pub(super) fn has_arg(args: &[Vec<u8>], word: &str) -> bool {
     args.iter().any(|a| a == word.as_bytes())
 }

@@ -10,39 +10,40 @@ use std::{
 };
 
 use streamlane::{
-    testing::{Answer, Fault, Relay, Reply, Way},
+    testing::{Direction, Fault, Relay, Reply, StubResponse},
     *,
 };
 
 use super::{
-    front::{front, has, is, without_wait},
+    front::{has_arg, intercepting_proxy, is_command, strip_block},
     *,
 };
 
 /// A command and its arguments, without the key.
-type Done = &'static [&'static str];
+type KeyCommand = &'static [&'static str];
 
 #[test]
 fn read_reply_later_than_block_time_is_tolerated() {
     let server = server();
     let topic = "r4-late";
-    let front = front(&server, |args, client| {
-        let (wait, asked) = without_wait(args);
-        let wait = wait.filter(|_| is(args, "XREADGROUP") && has(args, &stream("r4-late", 0)))?;
-        client.send(&asked).unwrap();
+    let front = intercepting_proxy(&server, |args, client| {
+        let (wait, request) = strip_block(args);
+        let wait = wait
+            .filter(|_| is_command(args, "XREADGROUP") && has_arg(args, &stream("r4-late", 0)))?;
+        client.send(&request).unwrap();
         Some(match client.receive().unwrap() {
-            Reply::Nil => Answer::Delay(wait.mul_f64(1.9), b"*-1\r\n".to_vec()),
-            reply => Answer::Reply(reply),
+            Reply::Nil => StubResponse::Delay(wait.mul_f64(1.9), b"*-1\r\n".to_vec()),
+            reply => StubResponse::Reply(reply),
         })
     });
     let (seen, streams) = (Seen::default(), open(&front.url(), topic, 1));
     let builder = member(&streams, topic).block(ms(500));
     let consumer = recording(builder, &seen).start().unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     thread::sleep(ms(1500));
     publish(&open(&server.url(), topic, 1), topic, 0..5);
     assert_eq!(seen.wait_for(5), numbers(0, 5));
-    nothing_is_left(&server, topic, 1);
+    assert_drained(&server, topic, 1);
     let status = &consumer.partitions()[0];
     assert_eq!((status.connects, status.failures), (1, 0), "{status:?}");
     assert_eq!(warned(topic), [""; 0]);
@@ -60,12 +61,12 @@ fn entries_of_lost_read_reply_are_processed_after_reconnect() {
     let direct = open(&server.url(), topic, 1);
     publish(&direct, topic, 0..1);
     seen.wait_for(1);
-    nothing_is_left(&server, topic, 1);
+    assert_drained(&server, topic, 1);
 
-    relay.fault_existing(Way::Replies, Fault::Swallow);
+    relay.fault_existing(Direction::Replies, Fault::Swallow);
     publish(&direct, topic, 1..4);
     // The entry is pending, but the member never received it.
-    expect("an entry to become pending", || {
+    wait_until("an entry to become pending", || {
         pending(&server, &stream(topic, 0)) >= 1
     });
     thread::sleep(ms(200));
@@ -74,9 +75,9 @@ fn entries_of_lost_read_reply_are_processed_after_reconnect() {
     relay.close();
     let begun = Instant::now();
     let all = seen.wait_for(4);
-    assert!(begun.elapsed() < RESUMES, "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < RECOVERY_LIMIT, "{:?}", begun.elapsed());
     assert_eq!(all, numbers(0, 4), "pending entries precede new ones");
-    nothing_is_left(&server, topic, 1);
+    assert_drained(&server, topic, 1);
     assert!(consumer.partitions()[0].connects > 1);
 }
 
@@ -98,12 +99,12 @@ fn group_is_recreated_after_flushall_and_logged_once() {
             Ok(())
         });
     let consumer = consumer.start().unwrap();
-    let told = || {
+    let loss_logs = || {
         let mut lines = warned(&stream(topic, 0));
         lines.retain(|l| l.contains("event=group_lost"));
         lines
     };
-    let marked = |id: StreamId| {
+    let is_checkpointed = |id: StreamId| {
         let mark = ["HGET", &format!("re:p:{{{topic}}}:c:meta"), "0:group"];
         let mark = server.command(&mark).unwrap().text();
         // Both the checkpoint and the member's status show no pending entries.
@@ -111,18 +112,18 @@ fn group_is_recreated_after_flushall_and_logged_once() {
     };
     let ids = publish_to(&streams, topic, 0, &["0", "1"]);
     seen.wait_for(2);
-    expect("the group checkpoint", || marked(ids[1]));
+    wait_until("the group checkpoint", || is_checkpointed(ids[1]));
 
     server.command(&["FLUSHALL"]).unwrap();
     let ids = publish_to(&streams, topic, 0, &["2"]);
     let begun = Instant::now();
     seen.wait_for(3);
-    assert!(begun.elapsed() < RESUMES, "{:?}", begun.elapsed());
-    let lines = told();
+    assert!(begun.elapsed() < RECOVERY_LIMIT, "{:?}", begun.elapsed());
+    let lines = loss_logs();
     assert_eq!(lines.len(), 1, "{lines:#?}");
     // The log describes the last checkpoint.
     assert!(lines[0].contains("first_pending=none"), "{}", lines[0]);
-    expect("the group checkpoint", || marked(ids[0]));
+    wait_until("the group checkpoint", || is_checkpointed(ids[0]));
 
     held.store(true, SeqCst);
     publish_to(&streams, topic, 0, &["3"]);
@@ -132,9 +133,9 @@ fn group_is_recreated_after_flushall_and_logged_once() {
     publish_to(&streams, topic, 0, &["4"]);
     let begun = Instant::now();
     seen.wait_for(5);
-    assert!(begun.elapsed() < RESUMES, "{:?}", begun.elapsed());
-    assert_eq!(told().len(), 2, "{:#?}", told());
-    nothing_is_left(&server, topic, 1);
+    assert!(begun.elapsed() < RECOVERY_LIMIT, "{:?}", begun.elapsed());
+    assert_eq!(loss_logs().len(), 2, "{:#?}", loss_logs());
+    assert_drained(&server, topic, 1);
     assert_eq!(seen.all(), numbers(0, 5), "each message is processed once");
     assert_eq!(consumer.partitions()[0].gaps, 2);
 }
@@ -166,7 +167,7 @@ fn reused_id_in_recreated_stream_is_delivered() {
     add("1");
     held.store(false, SeqCst);
     assert_eq!(seen.wait_for(2), numbers(0, 2));
-    nothing_is_left(&server, topic, 1);
+    assert_drained(&server, topic, 1);
     drop(consumer);
 }
 
@@ -174,16 +175,16 @@ fn reused_id_in_recreated_stream_is_delivered() {
 #[test]
 fn blocked_reader_recovers_from_stream_removal() {
     let server = server();
-    let ways: [(&str, Done); 5] = [
+    let cases: [(&str, KeyCommand); 5] = [
         ("r32-del", &["DEL"]),
         ("r32-unlink", &["UNLINK"]),
         ("r32-expire", &["PEXPIRE", "1"]),
         ("r32-flush", &["FLUSHDB"]),
         ("r32-set", &["SET", "x"]),
     ];
-    for (way, does) in ways {
+    for (case, command) in cases {
         for delivery in [Delivery::WorkQueue, Delivery::LeasedQueue] {
-            let topic = &format!("{way}-{delivery:?}");
+            let topic = &format!("{case}-{delivery:?}");
             let key = stream(topic, 0);
             let (seen, streams) = (Seen::default(), open(&server.url(), topic, 1));
             let builder = member(&streams, topic).delivery(delivery).block(ms(1000));
@@ -191,18 +192,18 @@ fn blocked_reader_recovers_from_stream_removal() {
             publish(&streams, topic, 0..1);
             seen.wait_for(1);
             thread::sleep(ms(20)); // Let the lane block again.
-            let mut does: Vec<&str> = does.to_vec();
-            if does[0] != "FLUSHDB" {
-                does.insert(1, &key);
+            let mut command: Vec<&str> = command.to_vec();
+            if command[0] != "FLUSHDB" {
+                command.insert(1, &key);
             }
-            server.command(&does).unwrap();
-            if does[0] == "SET" {
-                expect("the Refused state", || {
+            server.command(&command).unwrap();
+            if command[0] == "SET" {
+                wait_until("the Refused state", || {
                     consumer.partitions()[0].state == LaneState::Refused
                 });
                 server.command(&["DEL", &key]).unwrap();
-            } else if does[0] == "PEXPIRE" {
-                expect("the stream to expire", || {
+            } else if command[0] == "PEXPIRE" {
+                wait_until("the stream to expire", || {
                     server.command(&["EXISTS", &key]).unwrap() == Reply::Int(0)
                         || !warned(&key).is_empty()
                 });
@@ -211,8 +212,8 @@ fn blocked_reader_recovers_from_stream_removal() {
             publish(&streams, topic, 1..2);
             assert_eq!(seen.wait_for(2), numbers(0, 2), "{topic}");
             let took = begun.elapsed();
-            assert!(took < RESUMES, "{topic}: {took:?}");
-            running(&consumer);
+            assert!(took < RECOVERY_LIMIT, "{topic}: {took:?}");
+            wait_until_running(&consumer);
         }
     }
 }
@@ -220,7 +221,7 @@ fn blocked_reader_recovers_from_stream_removal() {
 /// Injects the error texts of different server versions.
 #[test]
 fn group_is_recreated_for_every_missing_group_error() {
-    for (n, says) in (0..).zip([
+    for (n, error) in (0..).zip([
         "NOGROUP No such key 's' or consumer group 'c' in XREADGROUP with GROUP option",
         "UNBLOCKED the stream key no longer exists",
         "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)",
@@ -231,11 +232,11 @@ fn group_is_recreated_for_every_missing_group_error() {
         let key = stream(topic, 0);
         let gone = Arc::new(AtomicU32::new(0));
         let (times, of) = (Arc::clone(&gone), key.clone());
-        let front = front(&server, move |args, _| {
-            let concerned = is(args, "XREADGROUP") && has(args, &of);
+        let front = intercepting_proxy(&server, move |args, _| {
+            let concerned = is_command(args, "XREADGROUP") && has_arg(args, &of);
             let less = |n: u32| n.checked_sub(1);
             let now = concerned && times.fetch_update(SeqCst, SeqCst, less).is_ok();
-            now.then(|| Answer::Reply(Reply::Error(says.into())))
+            now.then(|| StubResponse::Reply(Reply::Error(error.into())))
         });
         let (seen, streams) = (Seen::default(), open(&front.url(), topic, 1));
         let consumer = recording(member(&streams, topic), &seen).start().unwrap();
@@ -246,11 +247,11 @@ fn group_is_recreated_for_every_missing_group_error() {
         gone.store(2, SeqCst);
         publish(&direct, topic, 1..3);
         let begun = Instant::now();
-        expect("the new messages", || seen.all().contains(&"2".into()));
-        assert!(begun.elapsed() < RESUMES, "{says}: {:?}", begun.elapsed());
-        assert!(seen.all().contains(&"1".into()), "{says}");
-        assert_eq!(gone.load(SeqCst), 0, "{says}");
-        running(&consumer);
+        wait_until("the new messages", || seen.all().contains(&"2".into()));
+        assert!(begun.elapsed() < RECOVERY_LIMIT, "{error}: {:?}", begun.elapsed());
+        assert!(seen.all().contains(&"1".into()), "{error}");
+        assert_eq!(gone.load(SeqCst), 0, "{error}");
+        wait_until_running(&consumer);
         drop(consumer);
     }
 }
@@ -296,19 +297,19 @@ fn destroyed_group_resumes_from_checkpoint() {
         seen.wait_for(8);
         let mark = ["HGET", &format!("re:p:{{{topic}}}:c:meta"), "0:group"];
         let first = format!("{} ", ids[8]);
-        expect("the group checkpoint", || {
+        wait_until("the group checkpoint", || {
             server.command(&mark).unwrap().text().starts_with(&first)
         });
         if stopped {
             consumer.stop();
-            assert_eq!(pending_of(&server, &key)[0].0, ids[8].to_string());
+            assert_eq!(pending_entries(&server, &key)[0].0, ids[8].to_string());
         }
         server.command(&["XGROUP", "DESTROY", &key, "c"]).unwrap();
         publish(&streams, topic, 21..26);
         held.store(false, SeqCst);
         let _again = stopped.then(start);
         assert_eq!(seen.wait_for(25), numbers(1, 26), "stopped: {stopped}");
-        nothing_is_left(&server, topic, 1);
+        assert_drained(&server, topic, 1);
         assert_eq!(seen.len(), 25, "no duplicates");
         let lines = warned(&key);
         let lost: Vec<_> = lines
@@ -316,8 +317,8 @@ fn destroyed_group_resumes_from_checkpoint() {
             .filter(|l| l.contains("event=group_lost"))
             .collect();
         assert_eq!(lost.len(), 1, "{lines:#?}");
-        for told in [&*ids[8].to_string(), "last checkpoint"] {
-            assert!(lost[0].contains(told), "{told}: {}", lost[0]);
+        for expected in [&*ids[8].to_string(), "last checkpoint"] {
+            assert!(lost[0].contains(expected), "{expected}: {}", lost[0]);
         }
     }
 }
@@ -347,8 +348,8 @@ fn concurrent_starts_create_one_group_without_warnings() {
     }
     publish(&open(&server.url(), topic, 1), topic, 0..400);
     seen.wait_for(400);
-    nothing_is_left(&server, topic, 1);
-    assert_eq!(by_number(seen.all()), numbers(0, 400));
+    assert_drained(&server, topic, 1);
+    assert_eq!(sort_numeric(seen.all()), numbers(0, 400));
     assert_eq!(warned(topic), [""; 0]);
     drop(members);
 }
@@ -359,11 +360,11 @@ fn concurrent_topic_creation_is_not_reported_as_lost_metadata() {
     let server = server();
     let topic = "r35-meanwhile";
     publish(&open(&server.url(), topic, 1), topic, 0..1);
-    let looks = AtomicU32::new(0);
-    let front = front(&server, move |args, _| {
-        let concerned = is(args, "HMGET") && has(args, "re:m:{r35-meanwhile}");
-        let first = concerned && looks.fetch_add(1, SeqCst) == 0;
-        first.then(|| Answer::Reply(Reply::Array(vec![Reply::Nil; args.len() - 2])))
+    let metadata_reads = AtomicU32::new(0);
+    let front = intercepting_proxy(&server, move |args, _| {
+        let concerned = is_command(args, "HMGET") && has_arg(args, "re:m:{r35-meanwhile}");
+        let first = concerned && metadata_reads.fetch_add(1, SeqCst) == 0;
+        first.then(|| StubResponse::Reply(Reply::Array(vec![Reply::Nil; args.len() - 2])))
     });
     let (seen, streams) = (Seen::default(), open(&front.url(), topic, 1));
     let _consumer = recording(member(&streams, topic), &seen).start().unwrap();
@@ -381,7 +382,7 @@ fn restarted_member_processes_pending_entries_then_blocks() {
     let refuses = worker(&streams, topic).shared(|_: &Message<'_>| Err("not now").or_block());
     publish(&streams, topic, 0..3);
     let refuses = refuses.start().unwrap();
-    expect("three pending entries", || {
+    wait_until("three pending entries", || {
         pending(&server, &stream(topic, 0)) == 3
     });
     refuses.stop();
@@ -392,11 +393,11 @@ fn restarted_member_processes_pending_entries_then_blocks() {
     let begun = Instant::now();
     let consumer = recording(builder, &seen).start().unwrap();
     assert_eq!(seen.wait_for(3), numbers(0, 3));
-    assert!(begun.elapsed() < RESUMES, "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < RECOVERY_LIMIT, "{:?}", begun.elapsed());
     publish(&streams, topic, 3..5);
     seen.wait_for(5);
-    nothing_is_left(&server, topic, 1);
-    running(&consumer);
+    assert_drained(&server, topic, 1);
+    wait_until_running(&consumer);
     thread::sleep(ms(1200));
     server.command(&["CONFIG", "RESETSTAT"]).unwrap();
     let (begun, seconds) = (Instant::now(), 4);

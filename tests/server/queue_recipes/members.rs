@@ -7,7 +7,7 @@ use std::{
 
 use streamlane::{testing::PrivateServer, *};
 
-use super::{child::Job, *};
+use super::{child::ChildConfig, *};
 
 #[test]
 fn stopped_members_are_removed_from_group() {
@@ -21,24 +21,24 @@ fn stopped_members_are_removed_from_group() {
     let seen = Seen::default();
     let here = as_pod(&server, topic, 1, "here");
     let _stays = recording(quick(&here), &seen).start().unwrap();
-    let mut most = 0;
+    let mut peak_members = 0;
     for n in 0..30 {
         let streams = as_pod(&server, topic, 1, &format!("host-{}", n * 7919));
         let consumer = recording(quick(&streams), &seen).start().unwrap();
-        running(&consumer);
-        most = most.max(known(&server, &keys[0]).len());
+        wait_until_running(&consumer);
+        peak_members = peak_members.max(member_names(&server, &keys[0]).len());
         consumer.stop();
     }
-    assert!(most > 2, "running members should be in the group");
+    assert!(peak_members > 2, "running members should be in the group");
     for key in &keys {
-        expect("the stopped members to be removed", || {
-            known(&server, key).len() == 1
+        wait_until("the stopped members to be removed", || {
+            member_names(&server, key).len() == 1
         });
-        assert!(known(&server, key)[0].starts_with("here#"));
+        assert!(member_names(&server, key)[0].starts_with("here#"));
     }
     publish(&here, topic, 0..10);
     seen.wait_for(10);
-    nothing_is_left(&server, topic, 1);
+    assert_drained(&server, topic, 1);
 }
 
 /// On older servers an empty read does not reset a consumer's idle time, so idle members look dead.
@@ -55,12 +55,12 @@ fn idle_members_are_not_removed() {
         let builder = builder.claim_interval(ms(100));
         recording(builder, &seen).start().unwrap()
     });
-    consumers.iter().for_each(running);
-    let before = known(&server, &key);
+    consumers.iter().for_each(wait_until_running);
+    let before = member_names(&server, &key);
     assert_eq!(before.len(), 2, "{before:?}");
     let begun = Instant::now();
     while begun.elapsed() < ms(8000) {
-        assert_eq!(known(&server, &key), before);
+        assert_eq!(member_names(&server, &key), before);
         thread::sleep(ms(50));
     }
     publish(&open(&server.url(), topic, 1), topic, 0..20);
@@ -73,15 +73,15 @@ fn idle_members_are_not_removed() {
 fn processes_with_same_pod_name_cause_no_duplicates() {
     let server = server();
     let topic = "r67-twins";
-    let job = Job {
+    let job = ChildConfig {
         ttl: Some(TTL),
         work: Some(ms(2)),
-        ..Job::new(&server, topic, "twin")
+        ..ChildConfig::new(&server, topic, "twin")
     };
     let publisher = open(&server.url(), topic, 1);
     let first = job.start();
     publish(&publisher, topic, 0..300);
-    job.wait_until_begun(10);
+    job.wait_for_calls(10);
     let streams = as_pod(&server, topic, 1, "twin");
     let seen = Seen::default();
     let second = recording(member(&streams, topic), &seen).start().unwrap();
@@ -91,19 +91,19 @@ fn processes_with_same_pod_name_cause_no_duplicates() {
         all.extend(seen.all());
         all
     };
-    expect("all messages to be processed", || everything().len() >= 500);
-    nothing_is_left(&server, topic, 1);
+    wait_until("all messages to be processed", || everything().len() >= 500);
+    assert_drained(&server, topic, 1);
     assert_eq!(
-        by_number(everything()),
+        sort_numeric(everything()),
         numbers(0, 500),
         "each message is processed once"
     );
     // The newer process supersedes the older one.
     publish(&publisher, topic, 500..510);
-    expect("the second process to receive messages", || {
+    wait_until("the second process to receive messages", || {
         seen.len() >= 10
     });
-    nothing_is_left(&server, topic, 1);
+    assert_drained(&server, topic, 1);
     second.stop();
     first.kill();
 }
@@ -127,9 +127,9 @@ fn restarted_pod_reclaims_pending_entries_immediately() {
     let topic = "r67-again";
     let streams = as_pod(&server, topic, 1, "fixed");
     publish(&streams, topic, 0..40);
-    let job = Job::new(&server, topic, "fixed");
+    let job = ChildConfig::new(&server, topic, "fixed");
     let process = job.start();
-    job.wait_until_begun(1);
+    job.wait_for_calls(1);
     process.kill();
     let seen = Seen::default();
     let begun = Instant::now();
@@ -137,10 +137,10 @@ fn restarted_pod_reclaims_pending_entries_immediately() {
     let _consumer = recording(builder, &seen).start().unwrap();
     seen.wait_for(40);
     let took = begun.elapsed();
-    assert!(took < RESUMES, "{took:?}");
-    nothing_is_left(&server, topic, 1);
+    assert!(took < RECOVERY_LIMIT, "{took:?}");
+    assert_drained(&server, topic, 1);
     assert_eq!(
-        by_number(seen.all()),
+        sort_numeric(seen.all()),
         numbers(0, 40),
         "each message is processed once"
     );
@@ -149,13 +149,13 @@ fn restarted_pod_reclaims_pending_entries_immediately() {
 #[test]
 fn group_rollback_skips_no_messages() {
     let server = PrivateServer::builder().tcp().start().unwrap();
-    listen_to_the_log();
+    capture_logs();
     let topic = "r70-back";
     let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
     let consumer = recording(member(&streams, topic), &seen).start().unwrap();
     publish(&streams, topic, 0..500);
     seen.wait_for(500);
-    nothing_is_left(&server, topic, 1);
+    assert_drained(&server, topic, 1);
     server.command(&["SAVE"]).unwrap();
     let lost = publish_to(
         &streams,
@@ -176,15 +176,15 @@ fn group_rollback_skips_no_messages() {
         "entries after the snapshot are lost"
     );
     let begun = Instant::now();
-    running(&consumer);
+    wait_until_running(&consumer);
     // New entries must not be mistaken for processed ones.
     let again = publish_to(&streams, topic, 0, &["1000", "1001"]);
     assert!(again[0] > lost[499]);
     seen.wait_for(1002);
-    assert!(begun.elapsed() < RESUMES, "{:?}", begun.elapsed());
-    nothing_is_left(&server, topic, 1);
+    assert!(begun.elapsed() < RECOVERY_LIMIT, "{:?}", begun.elapsed());
+    assert_drained(&server, topic, 1);
     assert_eq!(
-        by_number(seen.all()),
+        sort_numeric(seen.all()),
         numbers(0, 1002),
         "each message is processed once"
     );
@@ -196,7 +196,7 @@ fn group_rollback_skips_no_messages() {
     seen.wait_for(1002 + 502);
     publish(&streams, topic, 1002..1003);
     seen.wait_for(1002 + 503);
-    nothing_is_left(&server, topic, 1);
+    assert_drained(&server, topic, 1);
     thread::sleep(Duration::from_millis(100));
     assert_eq!(seen.len(), 1505);
 }
@@ -210,28 +210,32 @@ fn reset_with_pending_entries_requires_policy() {
     let refuses = member(&streams, topic).shared(|_: &Message<'_>| Err("not now").or_block());
     publish(&streams, topic, 0..5);
     let refuses = refuses.start().unwrap();
-    expect("five pending entries", || pending(&server, &key) == 5);
+    wait_until("five pending entries", || pending(&server, &key) == 5);
     let admin = streams.admin();
     let reset = || admin.reset(topic, "c", ResetTo::End);
-    let e = reset().pending(Pending::Drop).apply().unwrap_err();
+    let e = reset().pending(PendingPolicy::Drop).apply().unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Argument, "a member is running: {e}");
     refuses.stop();
     assert_eq!(reset().preview().unwrap().partitions[0].pending, Some(5));
     let e = reset().apply().unwrap_err();
     assert!(e.to_string().contains("PendingPolicy::"), "{e}");
     assert_eq!(pending(&server, &key), 5, "nothing was changed");
-    reset().force().pending(Pending::Drop).apply().unwrap();
+    reset()
+        .force()
+        .pending(PendingPolicy::Drop)
+        .apply()
+        .unwrap();
     let seen = Seen::default();
     let consumer = recording(member(&streams, topic), &seen).start().unwrap();
     publish(&streams, topic, 5..7);
     assert_eq!(seen.wait_for(2), numbers(5, 7));
-    nothing_is_left(&server, topic, 1);
+    assert_drained(&server, topic, 1);
 
     // A forced reset works while a member is running.
     let again = admin.reset(topic, "c", ResetTo::Start).force();
-    again.pending(Pending::Keep).apply().unwrap();
+    again.pending(PendingPolicy::Keep).apply().unwrap();
     seen.wait_for(9);
-    nothing_is_left(&server, topic, 1);
+    assert_drained(&server, topic, 1);
     assert_eq!(seen.all()[2..], numbers(0, 7));
     drop(consumer);
 }

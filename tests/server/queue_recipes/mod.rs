@@ -28,7 +28,7 @@ pub(crate) use crate::{
 const TTL: Duration = ms(2000);
 const RENEW: Duration = ms(300);
 /// Recovery time limit. Generous, but far below the default claim idle time.
-const RESUMES: Duration = Duration::from_secs(15);
+const RECOVERY_LIMIT: Duration = Duration::from_secs(15);
 
 /// Returns a builder with a short heartbeat TTL and acknowledgement interval.
 fn member(streams: &Streams, topic: &str) -> ConsumerBuilder {
@@ -46,27 +46,27 @@ fn numbers(from: u32, to: u32) -> Vec<String> {
 }
 
 /// Sorts bodies numerically.
-fn by_number(mut bodies: Vec<String>) -> Vec<String> {
+fn sort_numeric(mut bodies: Vec<String>) -> Vec<String> {
     bodies.sort_by_key(|n| n.parse::<u32>().unwrap());
     bodies
 }
 
 /// Leaves entries pending for an external consumer named `tool`, and returns their IDs.
-fn orphan(server: &PrivateServer, key: &str, many: usize) -> Vec<String> {
-    read_as(server, "tool", key, many)
+fn orphan(server: &PrivateServer, key: &str, count: usize) -> Vec<String> {
+    read_as(server, "tool", key, count)
 }
 
-fn read_as(server: &PrivateServer, name: &str, key: &str, many: usize) -> Vec<String> {
+fn read_as(server: &PrivateServer, name: &str, key: &str, count: usize) -> Vec<String> {
     // The group may already exist.
     let _ = server.command(&["XGROUP", "CREATE", key, "c", "0", "MKSTREAM"]);
-    let many = many.to_string();
+    let count = count.to_string();
     let read = [
         "XREADGROUP",
         "GROUP",
         "c",
         name,
         "COUNT",
-        &many,
+        &count,
         "STREAMS",
         key,
         ">",
@@ -77,7 +77,7 @@ fn read_as(server: &PrivateServer, name: &str, key: &str, many: usize) -> Vec<St
 }
 
 /// Returns the consumer names in group `c`.
-fn known(server: &PrivateServer, key: &str) -> Vec<String> {
+fn member_names(server: &PrivateServer, key: &str) -> Vec<String> {
     let all = server.command(&["XINFO", "CONSUMERS", key, "c"]).unwrap();
     all.items()
         .iter()
@@ -92,7 +92,7 @@ fn field(fields: &Reply, name: &str) -> Reply {
 }
 
 /// Returns the ID, consumer and delivery count of each pending entry.
-pub(crate) fn pending_of(server: &PrivateServer, key: &str) -> Vec<(String, String, i64)> {
+pub(crate) fn pending_entries(server: &PrivateServer, key: &str) -> Vec<(String, String, i64)> {
     let all = server
         .command(&["XPENDING", key, "c", "-", "+", "10000"])
         .unwrap();
@@ -104,18 +104,18 @@ pub(crate) fn pending_of(server: &PrivateServer, key: &str) -> Vec<(String, Stri
 }
 
 /// The dead letters of the consumer `c`.
-pub(crate) fn letters(streams: &Streams, topic: &str) -> Vec<DeadLetter> {
+pub(crate) fn read_dead_letters(streams: &Streams, topic: &str) -> Vec<DeadLetter> {
     let all = streams.admin().dead_letters(topic, "c");
     all.page(None, 10_000).unwrap().letters
 }
 
 /// Waits until no entries are pending, then asserts that no retries remain.
 #[track_caller]
-pub(crate) fn nothing_is_left(server: &PrivateServer, topic: &str, partitions: u32) {
+pub(crate) fn assert_drained(server: &PrivateServer, topic: &str, partitions: u32) {
     let retries = format!("re:rt:{{{topic}}}:c");
     let keys = (0..partitions).map(|p| stream(topic, p));
     for key in keys.chain([retries.clone()]) {
-        expect(&format!("nothing pending in {key}"), || {
+        wait_until(&format!("nothing pending in {key}"), || {
             pending(server, &key) == 0
         });
     }

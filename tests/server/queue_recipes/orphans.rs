@@ -11,22 +11,22 @@ use std::{
 
 use streamlane::*;
 
-use super::{child::Job, *};
+use super::{child::ChildConfig, *};
 
 #[test]
 fn entry_of_killed_member_is_claimed_after_idle_time() {
     let server = server();
     let topic = "r50-killed";
     let (idle, interval) = (ms(1000), ms(100));
-    let job = Job {
+    let job = ChildConfig {
         ttl: Some(Duration::from_mins(1)),
         claims: Some((idle, interval)),
-        ..Job::new(&server, topic, "slow")
+        ..ChildConfig::new(&server, topic, "slow")
     };
     let victim = job.start();
     let streams = as_pod(&server, topic, 1, "sibling");
-    publish_once_known(&server, &streams, topic, 1);
-    job.wait_until_begun(1);
+    publish_after_group_exists(&server, &streams, topic, 1);
+    job.wait_for_calls(1);
     // The entry must not be claimed while its owner is alive.
     let seen = Seen::default();
     let builder = worker(&streams, topic).lease_ttl(Duration::from_mins(1));
@@ -40,13 +40,13 @@ fn entry_of_killed_member_is_claimed_after_idle_time() {
     let took = begun.elapsed();
     // The reclaimer polls once per second.
     assert!(took < idle + interval + ms(2000), "{took:?}");
-    nothing_is_left(&server, topic, 1);
+    assert_drained(&server, topic, 1);
 }
 
 /// Waits for the starting member to create the group, then publishes.
-fn publish_once_known(server: &PrivateServer, streams: &Streams, topic: &str, many: u32) {
+fn publish_after_group_exists(server: &PrivateServer, streams: &Streams, topic: &str, many: u32) {
     let key = stream(topic, 0);
-    expect("the group to be created", || {
+    wait_until("the group to be created", || {
         server.command(&["XPENDING", &key, "c"]).is_ok()
     });
     publish(streams, topic, 0..many);
@@ -61,18 +61,18 @@ fn reclaim_completes_although_reclaimers_are_killed() {
     let streams = open(&server.url(), topic, 1);
     publish(&streams, topic, 0..300);
     assert_eq!(orphan(&server, &key, 300).len(), 300);
-    let job = |n: u64| Job {
+    let job = |n: u64| ChildConfig {
         ttl: Some(ms(600)),
         claims: Some((ms(100), ms(50))),
         work: Some(ms(3)),
-        ..Job::new(&server, topic, &format!("life-{n}"))
+        ..ChildConfig::new(&server, topic, &format!("life-{n}"))
     };
     for n in 0..10_u64 {
-        let life = job(n);
-        let (process, before) = (life.start(), life.begun().len());
+        let config = job(n);
+        let (process, before) = (config.start(), config.begun().len());
         // Vary the kill point, including before the first delivery.
         if n % 3 != 0 {
-            life.wait_until_begun(before + 1);
+            config.wait_for_calls(before + 1);
         }
         thread::sleep(ms(n * 37 % 120));
         process.kill();
@@ -90,12 +90,12 @@ fn reclaim_completes_although_reclaimers_are_killed() {
         all.dedup();
         all.len()
     };
-    expect("all messages to be processed", || everything() == 300);
-    nothing_is_left(&server, topic, 1);
-    expect("the dead members to be removed", || {
-        known(&server, &key).len() == 2
+    wait_until("all messages to be processed", || everything() == 300);
+    assert_drained(&server, topic, 1);
+    wait_until("the dead members to be removed", || {
+        member_names(&server, &key).len() == 2
     });
-    leftovers::only_what_is_documented(&server, topic, &["c"]);
+    leftovers::assert_only_documented_keys(&server, topic, &["c"]);
 }
 
 /// Uses default settings except for the heartbeat TTL.
@@ -108,10 +108,10 @@ fn entries_of_killed_member_go_to_running_or_new_member() {
         let server = server();
         let topic = &format!("r54-killed-{sibling}");
         let streams = as_pod(&server, topic, PARTITIONS, "other");
-        let job = Job {
+        let job = ChildConfig {
             ttl: Some(TTL),
             partitions: PARTITIONS,
-            ..Job::new(&server, topic, "victim")
+            ..ChildConfig::new(&server, topic, "victim")
         };
         let bodies = numbers(0, ALL);
         let bodies: Vec<_> = bodies.iter().map(String::as_str).collect();
@@ -119,13 +119,13 @@ fn entries_of_killed_member_go_to_running_or_new_member() {
             publish_to(&streams, topic, p, bodies);
         }
         let victim = job.start();
-        let in_hand = || -> i64 {
+        let in_flight = || -> i64 {
             (0..PARTITIONS)
                 .map(|p| pending(&server, &stream(topic, p)))
                 .sum()
         };
-        job.wait_until_begun(PARTITIONS as usize);
-        assert_eq!(in_hand(), i64::from(ALL));
+        job.wait_for_calls(PARTITIONS as usize);
+        assert_eq!(in_flight(), i64::from(ALL));
         let seen = Seen::default();
         let start = || {
             let builder = worker(&streams, topic).lease_ttl(TTL).lease_renew(RENEW);
@@ -142,9 +142,9 @@ fn entries_of_killed_member_go_to_running_or_new_member() {
         seen.wait_for(ALL as usize);
         let took = begun.elapsed();
         assert!(took < TTL + ms(3000), "sibling {sibling}: {took:?}");
-        nothing_is_left(&server, topic, PARTITIONS);
+        assert_drained(&server, topic, PARTITIONS);
         assert_eq!(
-            by_number(seen.all()),
+            sort_numeric(seen.all()),
             numbers(0, ALL),
             "each message is processed once"
         );
@@ -158,13 +158,13 @@ fn busy_member_reclaims_once_its_handler_returns() {
     let topic = "r54-slow";
     let streams = as_pod(&server, topic, 1, "busy");
     let quick = ms(1000);
-    let job = Job {
+    let job = ChildConfig {
         ttl: Some(quick),
-        ..Job::new(&server, topic, "victim")
+        ..ChildConfig::new(&server, topic, "victim")
     };
     let victim = job.start();
-    publish_once_known(&server, &streams, topic, 1);
-    job.wait_until_begun(1);
+    publish_after_group_exists(&server, &streams, topic, 1);
+    job.wait_for_calls(1);
     let seen = Seen::default();
     let (all, held) = (seen.clone(), Arc::new(AtomicBool::new(true)));
     let hold = Arc::clone(&held);
@@ -188,35 +188,35 @@ fn busy_member_reclaims_once_its_handler_returns() {
     let begun = Instant::now();
     assert_eq!(seen.wait_for(2), ["1", "0"]);
     // Must not wait for the idle scan, which runs every 30 s.
-    assert!(begun.elapsed() < RESUMES, "{:?}", begun.elapsed());
-    nothing_is_left(&server, topic, 1);
+    assert!(begun.elapsed() < RECOVERY_LIMIT, "{:?}", begun.elapsed());
+    assert_drained(&server, topic, 1);
 }
 
 #[test]
 fn reclaim_works_for_every_transport_and_queue_mode() {
     let server = server();
-    let ways = [
+    let cases = [
         ("r55-tcp-work", server.tcp_url(), false),
         ("r55-unix-work", server.url(), false),
         ("r55-tcp-leased", server.tcp_url(), true),
         ("r55-unix-leased", server.url(), true),
     ];
-    let victims = ways.each_ref().map(|(topic, url, leased)| {
+    let victims = cases.each_ref().map(|(topic, url, leased)| {
         publish(&open(url, topic, 1), topic, 0..50);
-        let job = Job {
+        let job = ChildConfig {
             ttl: Some(TTL),
             url: url.clone(),
             leased: *leased,
-            ..Job::new(&server, topic, "victim")
+            ..ChildConfig::new(&server, topic, "victim")
         };
         (job.start(), job)
     });
     for (victim, job) in victims {
-        job.wait_until_begun(1);
+        job.wait_for_calls(1);
         assert_eq!(pending(&server, &stream(&job.topic, 0)), 16, "{job:?}");
         victim.kill();
     }
-    let rest = ways.each_ref().map(|(topic, url, leased)| {
+    let rest = cases.each_ref().map(|(topic, url, leased)| {
         let streams = settings(url, topic, 1).pod_name("other");
         let streams = Streams::open(streams).unwrap();
         let seen = Seen::default();
@@ -232,15 +232,15 @@ fn reclaim_works_for_every_transport_and_queue_mode() {
     for (topic, seen, consumer) in rest {
         let mut all = seen.wait_for(50);
         if topic.ends_with("work") {
-            all = by_number(all); // Work queues are unordered.
+            all = sort_numeric(all); // Work queues are unordered.
         }
         assert_eq!(all, numbers(0, 50), "{topic}");
         assert!(
-            begun.elapsed() < TTL + RESUMES,
+            begun.elapsed() < TTL + RECOVERY_LIMIT,
             "{topic}: {:?}",
             begun.elapsed()
         );
-        nothing_is_left(&server, topic, 1);
+        assert_drained(&server, topic, 1);
         consumer.stop();
     }
 }
@@ -252,13 +252,13 @@ fn crashes_do_not_consume_retries() {
     let topic = "r58-innocent";
     let streams = as_pod(&server, topic, 1, "fixed");
     publish(&streams, topic, 0..1);
-    let job = Job {
+    let job = ChildConfig {
         retries: Some(3),
-        ..Job::new(&server, topic, "fixed")
+        ..ChildConfig::new(&server, topic, "fixed")
     };
     for n in 1..=5 {
         let process = job.start();
-        job.wait_until_begun(n);
+        job.wait_for_calls(n);
         process.kill();
     }
     let attempts: Vec<_> = job
@@ -269,25 +269,27 @@ fn crashes_do_not_consume_retries() {
     assert_eq!(attempts, [1, 2, 3, 4, 5]);
     let key = stream(topic, 0);
     assert_eq!(
-        pending_of(&server, &key)[0].2,
+        pending_entries(&server, &key)[0].2,
         5,
         "the server counts deliveries"
     );
-    assert_eq!(letters(&streams, topic).len(), 0);
+    assert_eq!(read_dead_letters(&streams, topic).len(), 0);
 
     // All three retries are still available.
     let seen = Seen::default();
     let all = seen.clone();
-    let builder = member(&streams, topic).retry(3).retry_pauses(SHORT, SHORT);
+    let builder = member(&streams, topic).retry(3).retry_delays(SHORT, SHORT);
     let consumer = builder.shared(move |m: &Message<'_>| {
         all.push(m.attempt());
         Err("no such account".into())
     });
     let _consumer = consumer.start().unwrap();
-    expect("a dead letter", || letters(&streams, topic).len() == 1);
-    nothing_is_left(&server, topic, 1);
+    wait_until("a dead letter", || {
+        read_dead_letters(&streams, topic).len() == 1
+    });
+    assert_drained(&server, topic, 1);
     assert_eq!(seen.all(), [6, 7, 8, 9]);
-    let letter = &letters(&streams, topic)[0];
+    let letter = &read_dead_letters(&streams, topic)[0];
     assert_eq!(letter.reason, Some(DeadLetterReason::Retries));
     assert_eq!((letter.attempts, letter.deliveries), (3, 9));
 }

@@ -7,12 +7,12 @@ use std::{
 };
 
 use streamlane::{
-    testing::{Answer, Reply},
+    testing::{Reply, StubResponse},
     *,
 };
 
 use super::{
-    front::{forward, front, is},
+    front::{forward, intercepting_proxy, is_command},
     *,
 };
 
@@ -45,15 +45,15 @@ fn xautoclaim_reply_with_nil_entries_is_parsed() {
     publish(&open(&server.url(), topic, 1), topic, 0..3);
     let ids = orphan(&server, &key, 3);
     let cursors = Seen::<String>::default();
-    let (asked, of) = (cursors.clone(), key.clone());
+    let (seen_cursors, of) = (cursors.clone(), key.clone());
     let gone = ids[1..].to_vec();
-    let front = front(&server, move |args, client| {
-        if !is(args, "XAUTOCLAIM") || args[1] != of.as_bytes() {
+    let front = intercepting_proxy(&server, move |args, client| {
+        if !is_command(args, "XAUTOCLAIM") || args[1] != of.as_bytes() {
             return None;
         }
-        asked.push(String::from_utf8_lossy(&args[5]).into_owned());
+        seen_cursors.push(String::from_utf8_lossy(&args[5]).into_owned());
         let nil = || Reply::Nil;
-        let (next, entries) = match asked.len() {
+        let (next, entries) = match seen_cursors.len() {
             1 => ("7-0", vec![nil(), nil()]),
             2 => {
                 let claimed = forward(client, args).items()[1].items().to_vec();
@@ -68,7 +68,7 @@ fn xautoclaim_reply_with_nil_entries_is_parsed() {
             _ => ("0-0", vec![]),
         };
         let answer = vec![Reply::bulk(next), Reply::Array(entries)];
-        Some(Answer::Reply(Reply::Array(answer)))
+        Some(StubResponse::Reply(Reply::Array(answer)))
     });
     let (seen, streams) = (Seen::default(), open(&front.url(), topic, 1));
     let builder = member(&streams, topic)
@@ -76,12 +76,12 @@ fn xautoclaim_reply_with_nil_entries_is_parsed() {
         .claim_interval(ms(50));
     let consumer = recording(builder, &seen).start().unwrap();
     assert_eq!(seen.wait_for(1), numbers(0, 1));
-    expect("the deleted entries to be counted as lost", || {
+    wait_until("the deleted entries to be counted as lost", || {
         consumer.partitions()[0].lost == 2
     });
-    nothing_is_left(&server, topic, 1);
+    assert_drained(&server, topic, 1);
     // The scan follows the cursor past the nil entries.
-    expect("more claims", || cursors.len() > 2);
+    wait_until("more claims", || cursors.len() > 2);
     let all = cursors.all();
     assert_eq!((&*all[0], &*all[1], &*all[2]), ("0-0", "7-0", "0-0"));
     assert_eq!(seen.len(), 1);
@@ -116,20 +116,20 @@ fn deleted_pending_entries_are_reported_as_lost() {
         };
         let consumer = recording(builder, &seen).start().unwrap();
         assert_eq!(seen.wait_for(1), numbers(1, 2), "{topic}");
-        expect("the deleted entries to be counted as lost", || {
+        wait_until("the deleted entries to be counted as lost", || {
             consumer.partitions()[0].lost == 2
         });
-        nothing_is_left(&server, topic, 1);
+        assert_drained(&server, topic, 1);
         assert_eq!(seen.len(), 1, "{topic}");
-        let told = logged(&["ERROR", topic, "event=pending_deleted"]);
-        assert_eq!(told.len(), 1, "{told:?}");
+        let log_lines = logged(&["ERROR", topic, "event=pending_deleted"]);
+        assert_eq!(log_lines.len(), 1, "{log_lines:?}");
         assert!(
-            told[0].contains("count=2 "),
-            "the log should include the count: {told:?}"
+            log_lines[0].contains("count=2 "),
+            "the log should include the count: {log_lines:?}"
         );
-        let named = |id: &String| told[0].contains(id.as_str());
+        let named = |id: &String| log_lines[0].contains(id.as_str());
         let all: Vec<_> = ids.iter().map(named).collect();
-        assert_eq!(all, [true, false, true], "{told:?}");
+        assert_eq!(all, [true, false, true], "{log_lines:?}");
         assert_eq!(consumer.partitions()[0].failures, 0);
     }
 }
@@ -143,18 +143,18 @@ fn idle_entries_are_claimed_behind_active_ones() {
     publish(&open(&server.url(), topic, 1), topic, 0..350);
     let ids = orphan(&server, &key, 350);
     let calls = Calls::default();
-    let over = AtomicBool::new(false);
+    let stop_flag = AtomicBool::new(false);
     thread::scope(|s| {
         s.spawn(|| {
             let mut keep = vec!["XCLAIM", &key, "c", "tool", "0"];
             keep.extend(ids[..250].iter().map(String::as_str));
             keep.push("JUSTID");
-            while !over.load(SeqCst) {
+            while !stop_flag.load(SeqCst) {
                 server.command(&keep).unwrap();
                 thread::sleep(ms(50));
             }
         });
-        let _over = Over(&over);
+        let _stop_guard = StopOnDrop(&stop_flag);
         let members = ["a", "b"].map(|pod| {
             let streams = as_pod(&server, topic, 1, pod);
             let builder = member(&streams, topic).claim_idle(ms(1000));
@@ -164,17 +164,17 @@ fn idle_entries_are_claimed_behind_active_ones() {
         calls.0.wait_for(100);
         thread::sleep(ms(600));
         assert_eq!(
-            by_number(calls.bodies()),
+            sort_numeric(calls.bodies()),
             numbers(250, 350),
             "active entries must not be claimed"
         );
-        over.store(true, SeqCst);
+        stop_flag.store(true, SeqCst);
         calls.0.wait_for(350);
-        nothing_is_left(&server, topic, 1);
+        assert_drained(&server, topic, 1);
         drop(members);
     });
     assert_eq!(
-        by_number(calls.bodies()),
+        sort_numeric(calls.bodies()),
         numbers(0, 350),
         "each message is processed once"
     );
@@ -184,12 +184,12 @@ fn idle_entries_are_claimed_behind_active_ones() {
 #[test]
 fn entry_in_slow_handler_is_not_claimed() {
     thread::scope(|s| {
-        s.spawn(|| keeps_its_message(1));
-        keeps_its_message(2);
+        s.spawn(|| check_slow_handler(1));
+        check_slow_handler(2);
     });
 }
 
-fn keeps_its_message(members: usize) {
+fn check_slow_handler(members: usize) {
     const IDLE: i64 = 1200;
     let server = server();
     let topic = &format!("r50-slow-{members}");
@@ -203,18 +203,18 @@ fn keeps_its_message(members: usize) {
             builder.shared(calls.handler(ms(4200))).start().unwrap()
         })
         .collect();
-    all.iter().for_each(running);
+    all.iter().for_each(wait_until_running);
     publish(&open(&server.url(), topic, 1), topic, 0..1);
     let key = stream(topic, 0);
-    expect("the entry to become pending", || {
+    wait_until("the entry to become pending", || {
         pending(&server, &key) == 1
     });
     let mut oldest = 0;
     let begun = Instant::now();
     while begun.elapsed() < ms(3900) {
-        let look = ["XPENDING", &key, "c", "-", "+", "10"];
-        let look = server.command(&look).unwrap();
-        let entry = look.items()[0].items();
+        let xpending = ["XPENDING", &key, "c", "-", "+", "10"];
+        let xpending = server.command(&xpending).unwrap();
+        let entry = xpending.items()[0].items();
         let times = &entry[3];
         assert_eq!(
             *times,
@@ -225,7 +225,7 @@ fn keeps_its_message(members: usize) {
         thread::sleep(ms(20));
     }
     assert!((200..IDLE).contains(&oldest), "idle for {oldest} ms");
-    nothing_is_left(&server, topic, 1);
+    assert_drained(&server, topic, 1);
     let calls = calls.0.all();
     assert_eq!(calls.len(), 1, "{calls:?}");
     assert_eq!(calls[0].1, 1);
@@ -246,16 +246,16 @@ fn entries_waiting_in_slow_batch_are_not_claimed() {
         builder.shared(calls.handler(ms(150))).start().unwrap()
     };
     let busy = start("busy");
-    expect("the whole batch to become pending", || {
+    wait_until("the whole batch to become pending", || {
         pending(&server, &stream(topic, 0)) == i64::from(ONE_READ)
     });
     // Offset the two members' reclaim timers.
     thread::sleep(ms(500));
     let idle = start("idle");
     calls.0.wait_for(ONE_READ as usize);
-    nothing_is_left(&server, topic, 1);
+    assert_drained(&server, topic, 1);
     assert_eq!(
-        by_number(calls.bodies()),
+        sort_numeric(calls.bodies()),
         numbers(0, ONE_READ),
         "each message is processed once"
     );
@@ -287,9 +287,9 @@ fn concurrent_members_claim_each_entry_once() {
         all.into_iter().map(|t| t.join().unwrap()).collect()
     });
     calls.0.wait_for(500);
-    nothing_is_left(&server, topic, 1);
+    assert_drained(&server, topic, 1);
     assert_eq!(
-        by_number(calls.bodies()),
+        sort_numeric(calls.bodies()),
         numbers(0, 500),
         "each message is processed once"
     );

@@ -31,30 +31,30 @@ fn entry_stays_pending_until_dead_letter_is_written() {
     });
     let consumer = consumer.start().unwrap();
     let ids = publish_to(&streams, topic, 0, &["bad", "good"]);
-    let told = |text: &str| {
+    let reason_contains = |text: &str| {
         let lanes = consumer.partitions();
         lanes[0].state != LaneState::Running && lanes[0].reason.contains(text)
     };
-    expect("the lane to name the key", || {
-        told(key) && told("WRONGTYPE")
+    wait_until("the lane to name the key", || {
+        reason_contains(key) && reason_contains("WRONGTYPE")
     });
     let begun = Instant::now();
     publish_to(&streams, topic, 1, &["elsewhere"]);
-    expect("the other partition", || {
+    wait_until("the other partition", || {
         seen.all().contains(&"elsewhere".into())
     });
-    assert!(begun.elapsed() < RESUMES, "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < RECOVERY_LIMIT, "{:?}", begun.elapsed());
     thread::sleep(ms(300));
-    let waits = pending_of(&server, &stream(topic, 0));
+    let waits = pending_entries(&server, &stream(topic, 0));
     assert!(
         waits.iter().any(|(id, ..)| *id == ids[0].to_string()),
         "{waits:?}"
     );
 
     server.command(&["DEL", key]).unwrap();
-    expect("the next message", || seen.all().contains(&"good".into()));
-    nothing_is_left(&server, topic, 2);
-    let all = letters(&streams, topic);
+    wait_until("the next message", || seen.all().contains(&"good".into()));
+    assert_drained(&server, topic, 2);
+    let all = read_dead_letters(&streams, topic);
     assert_eq!((all.len(), all[0].first_id), (1, ids[0]));
     assert_eq!(seen.len(), 3, "no redelivery: {:?}", seen.all());
 }
@@ -66,7 +66,7 @@ fn dead_letters_retries_and_acks_are_written_during_oom() {
     let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
     let (all, held) = (seen.clone(), Arc::new(AtomicBool::new(true)));
     let hold = Arc::clone(&held);
-    let builder = member(&streams, topic).retry(1).retry_pauses(SHORT, SHORT);
+    let builder = member(&streams, topic).retry(1).retry_delays(SHORT, SHORT);
     let builder = builder.shared(move |m: &Message<'_>| {
         while hold.load(SeqCst) {
             thread::sleep(ms(2));
@@ -80,7 +80,7 @@ fn dead_letters_retries_and_acks_are_written_during_oom() {
     });
     let ids = publish_to(&streams, topic, 0, &["hopeless", "bad", "good"]);
     let consumer = builder.start().unwrap();
-    expect("all entries to become pending", || {
+    wait_until("all entries to become pending", || {
         pending(&server, &stream(topic, 0)) == 3
     });
     server
@@ -93,13 +93,13 @@ fn dead_letters_retries_and_acks_are_written_during_oom() {
     );
     held.store(false, SeqCst);
     let begun = Instant::now();
-    expect("the other dead letter", || {
-        letters(&streams, topic).len() == 2
+    wait_until("the other dead letter", || {
+        read_dead_letters(&streams, topic).len() == 2
     });
-    assert!(begun.elapsed() < RESUMES, "{:?}", begun.elapsed());
-    nothing_is_left(&server, topic, 1);
-    assert_eq!(letters(&streams, topic)[0].first_id, ids[0]);
-    assert_eq!(letters(&streams, topic)[1].first_id, ids[1]);
+    assert!(begun.elapsed() < RECOVERY_LIMIT, "{:?}", begun.elapsed());
+    assert_drained(&server, topic, 1);
+    assert_eq!(read_dead_letters(&streams, topic)[0].first_id, ids[0]);
+    assert_eq!(read_dead_letters(&streams, topic)[1].first_id, ids[1]);
     assert_eq!(seen.len(), 4);
     drop(consumer);
 }
@@ -113,7 +113,7 @@ fn failing_retries_do_not_delay_other_messages() {
     let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
     let all = seen.clone();
     let builder = member(&streams, topic).retry(3).retry_jitter(0);
-    let builder = builder.retry_pauses(PAUSE, PAUSE * 2);
+    let builder = builder.retry_delays(PAUSE, PAUSE * 2);
     let consumer = builder.shared(move |m: &Message<'_>| {
         all.push((text(m), m.attempt(), Instant::now()));
         match text(m).split_once(' ') {
@@ -129,25 +129,27 @@ fn failing_retries_do_not_delay_other_messages() {
         publish(format!("bad {n}"));
     }
     publish("good one".into());
-    let calls = |beginning: &str| -> Vec<(String, u32, Instant)> {
+    let calls = |prefix: &str| -> Vec<(String, u32, Instant)> {
         let mut all = seen.all();
-        all.retain(|(body, ..)| body.starts_with(beginning));
+        all.retain(|(body, ..)| body.starts_with(prefix));
         all
     };
-    expect("the first failures", || calls("good").len() == 1);
+    wait_until("the first failures", || calls("good").len() == 1);
     let begun = Instant::now();
     for n in 0..100 {
         publish(format!("new {n}"));
     }
-    expect("the new messages", || calls("new").len() == 100);
+    wait_until("the new messages", || calls("new").len() == 100);
     let took = begun.elapsed();
-    assert!(took < RESUMES, "new messages were delayed: {took:?}");
-    expect("the successful retry", || calls("good").len() == 2);
+    assert!(took < RECOVERY_LIMIT, "new messages were delayed: {took:?}");
+    wait_until("the successful retry", || calls("good").len() == 2);
     let good = calls("good");
     let late = good[1].2.duration_since(good[0].2).saturating_sub(PAUSE);
-    assert!(late < RESUMES, "{late:?} late");
-    expect("dead letters", || letters(&streams, topic).len() == 200);
-    nothing_is_left(&server, topic, 1);
+    assert!(late < RECOVERY_LIMIT, "{late:?} late");
+    wait_until("dead letters", || {
+        read_dead_letters(&streams, topic).len() == 200
+    });
+    assert_drained(&server, topic, 1);
 
     // Check the backoff between attempts.
     let bad = calls("bad");
@@ -158,11 +160,11 @@ fn failing_retries_do_not_delay_other_messages() {
         of.sort_by_key(|(_, attempt, _)| *attempt);
         for (pair, pause) in of.windows(2).zip([PAUSE, PAUSE * 2, PAUSE * 2]) {
             assert_eq!(pair[1].1, pair[0].1 + 1, "{body}");
-            let apart = pair[1].2.duration_since(pair[0].2);
+            let delay = pair[1].2.duration_since(pair[0].2);
             // Allow for the server's millisecond resolution.
             assert!(
-                apart + ms(2) >= pause,
-                "{body}: {apart:?} after {}",
+                delay + ms(2) >= pause,
+                "{body}: {delay:?} after {}",
                 pair[0].1
             );
         }
@@ -177,7 +179,7 @@ fn attempt_number_spans_claims_and_retries_until_replay() {
     let ids = publish_to(&streams, topic, 0, &["x"]);
     orphan(&server, &stream(topic, 0), 1);
     let all = seen.clone();
-    let builder = member(&streams, topic).retry(2).retry_pauses(SHORT, SHORT);
+    let builder = member(&streams, topic).retry(2).retry_delays(SHORT, SHORT);
     let builder = builder.claim_idle(ms(300)).claim_interval(ms(50));
     let consumer = builder.shared(move |m: &Message<'_>| {
         all.push((m.attempt(), m.id(), m.partition()));
@@ -186,23 +188,25 @@ fn attempt_number_spans_claims_and_retries_until_replay() {
         Err("no such account".into())
     });
     let _consumer = consumer.start().unwrap();
-    expect("a dead letter", || letters(&streams, topic).len() == 1);
+    wait_until("a dead letter", || {
+        read_dead_letters(&streams, topic).len() == 1
+    });
     let of = |attempt| (attempt, ids[0], 0);
     assert_eq!(seen.all(), [of(2), of(3), of(4)]);
-    let letter = letters(&streams, topic).remove(0);
+    let letter = read_dead_letters(&streams, topic).remove(0);
     assert_eq!((letter.attempts, letter.deliveries), (2, 4));
     assert_eq!((letter.first_id, letter.partition), (ids[0], 0));
 
     // A replay restarts the count.
     let all = streams.admin().dead_letters(topic, "c");
     let replay = all.replay(letter.id, ReplayTo::ThisConsumer).unwrap();
-    assert!(matches!(replay, Replay::Replayed(_)), "{replay:?}");
-    expect("another dead letter", || {
-        letters(&streams, topic).len() == 2
+    assert!(matches!(replay, ReplayResult::Replayed(_)), "{replay:?}");
+    wait_until("another dead letter", || {
+        read_dead_letters(&streams, topic).len() == 2
     });
-    nothing_is_left(&server, topic, 1);
+    assert_drained(&server, topic, 1);
     assert_eq!(seen.all()[3..], [of(1), of(2), of(3)]);
-    let again = &letters(&streams, topic)[1];
+    let again = &read_dead_letters(&streams, topic)[1];
     assert_eq!((again.attempts, again.deliveries), (2, 3));
     assert_eq!(again.first_id, ids[0], "the original ID is kept");
     let length = server.command(&["XLEN", &stream(topic, 0)]).unwrap();

@@ -8,7 +8,7 @@ use super::*;
 use crate::{publishing::length, queues::SHORT};
 
 /// Returns a builder for a second group, `d`.
-fn other(streams: &Streams, topic: &str) -> ConsumerBuilder {
+fn second_group(streams: &Streams, topic: &str) -> ConsumerBuilder {
     let builder = streams.consumer(topic).name("d").block(SHORT);
     builder.delivery(Delivery::WorkQueue)
 }
@@ -19,13 +19,16 @@ fn retries_are_not_visible_to_other_groups() {
     let streams = open(&server.url(), "o01", 1);
     let (seen, others) = (Seen::default(), Seen::default());
     let builder = retrying(&streams, "o01");
-    let _c = builder.shared(noting(&seen, |_| true)).start().unwrap();
-    let d = other(&streams, "o01").shared(noting(&others, |_| false));
+    let _c = builder
+        .shared(recording_handler(&seen, |_| true))
+        .start()
+        .unwrap();
+    let d = second_group(&streams, "o01").shared(recording_handler(&others, |_| false));
     let d = d.start().unwrap();
     publish(&streams, "o01", 0..3);
-    letters(&streams, "o01", 3);
-    settled(&server, "o01", 1);
-    d.drain(PATIENCE).unwrap();
+    wait_for_dead_letters(&streams, "o01", 3);
+    wait_until_drained(&server, "o01", 1);
+    d.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!((seen.len(), length(&server, "o01", 0)), (9, 3));
     assert_eq!(bodies(&others.all()), ["0", "1", "2"]);
     assert!(others.all().iter().all(|call| call.attempt == 1));
@@ -40,23 +43,23 @@ fn large(n: u32) -> String {
 fn large_body_reaches_every_group_and_replay() {
     let server = server();
     let streams = open(&server.url(), "o02", 1);
-    other(&streams, "o02")
+    second_group(&streams, "o02")
         .shared(|_| Ok(()))
         .start()
         .unwrap()
         .stop();
     let (seen, late) = (Seen::default(), Seen::default());
     let builder = worker(&streams, "o02").retry(0);
-    let consumer = builder.shared(noting(&seen, |m| m.body().starts_with(b"1")));
+    let consumer = builder.shared(recording_handler(&seen, |m| m.body().starts_with(b"1")));
     let consumer = consumer.start().unwrap();
     publish_to(&streams, "o02", 0, &[&large(0), &large(1)]);
-    let letter = letters(&streams, "o02", 1).remove(0);
-    settled(&server, "o02", 1);
+    let letter = wait_for_dead_letters(&streams, "o02", 1).remove(0);
+    wait_until_drained(&server, "o02", 1);
     assert_eq!(letter.body(), Some(large(1).as_bytes()));
     consumer.stop();
-    let d = other(&streams, "o02").shared(noting(&late, |_| false));
+    let d = second_group(&streams, "o02").shared(recording_handler(&late, |_| false));
     let d = d.start().unwrap();
-    let all = letters_of(&streams, "o02");
+    let all = dead_letter_admin(&streams, "o02");
     late.wait_for(2);
     all.replay(letter.id, ReplayTo::EveryConsumerOfTheTopic)
         .unwrap();
@@ -66,7 +69,7 @@ fn large_body_reaches_every_group_and_replay() {
     // A new ordered consumer also receives all three.
     let again = Seen::default();
     let ordered = recording(streams.consumer("o02").name("e"), &again);
-    ordered.start().unwrap().drain(PATIENCE).unwrap();
+    ordered.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(again.all(), [large(0), large(1), large(1)]);
 }
 
@@ -75,33 +78,33 @@ fn ack_delete_keeps_pending_entries_and_external_trim_is_reported() {
     let server = server();
     let streams = open(&server.url(), "o03", 1);
     publish(&streams, "o03", 0..3);
-    given_to(&server, "o03", "ghost");
+    leave_pending(&server, "o03", "ghost");
     let key = stream("o03", 0);
-    let ids = ask(&server, &["XRANGE", &key, "-", "+"]);
+    let ids = run_command(&server, &["XRANGE", &key, "-", "+"]);
     let first = ids.items()[0].items()[0].text();
-    ask(&server, &["XACK", &key, "c", &first]);
+    run_command(&server, &["XACK", &key, "c", &first]);
     // Group d deletes entries while the second one is pending for a dead member of group c.
     let seen = Seen::default();
-    let deleting = other(&streams, "o03").ack_delete(AckDelete::AllGroups);
+    let deleting = second_group(&streams, "o03").ack_delete(AckDelete::AllGroups);
     let deleting = recording(deleting, &seen).start().unwrap();
     seen.wait_for(3);
-    expect("the acknowledged entry to be deleted", || {
+    wait_until("the acknowledged entry to be deleted", || {
         length(&server, "o03", 0) == 2
     });
     thread::sleep(ms(1500)); // Allow another deletion pass.
     assert_eq!((length(&server, "o03", 0), pending(&server, &key)), (2, 2));
     deleting.stop();
-    ask(&server, &["XTRIM", &key, "MAXLEN", "1"]);
+    run_command(&server, &["XTRIM", &key, "MAXLEN", "1"]);
     let seen = Seen::default();
     let builder = worker(&streams, "o03").claim_idle(ms(100));
     let builder = builder.claim_interval(ms(50));
     let consumer = recording(builder, &seen).start().unwrap();
     assert_eq!(seen.wait_for(1), ["2"]);
-    expect("the loss to be counted", || {
+    wait_until("the loss to be counted", || {
         consumer.partitions().iter().any(|p| p.lost == 1)
     });
     assert!(!logged(&["ERROR", "o03", "event=pending_deleted"]).is_empty());
-    settled(&server, "o03", 1);
+    wait_until_drained(&server, "o03", 1);
 }
 
 #[test]
@@ -118,7 +121,7 @@ fn exact_max_len_is_enforced_by_xadd() {
         publisher.publish("k", "T", n.to_string()).unwrap();
         assert_eq!(length(&server, "o04", 0), n.min(50));
     }
-    let calls = ["xadd", "xtrim", "xdel", "eval", "evalsha"].map(|c| calls_of(&server, c));
+    let calls = ["xadd", "xtrim", "xdel", "eval", "evalsha"].map(|c| call_count(&server, c));
     assert_eq!((calls[0], calls[1], calls[2]), (200, 0, 0));
     assert!(
         calls[3] + calls[4] < 10,
@@ -133,11 +136,11 @@ fn position_and_group_checkpoint_round_trip() {
     let ids = publish_to(&streams, "o05", 0, &["0", "1", "2"]);
     let consumer = streams.consumer("o05").name("c").shared(|_| Ok(()));
     let consumer = consumer.start().unwrap();
-    expect("the last message", || {
+    wait_until("the last message", || {
         consumer.position(0).is_some_and(|p| p.id == ids[2])
     });
     consumer.stop();
-    assert_eq!(stored(&server, "o05", "c", 0), Some(ids[2]));
+    assert_eq!(stored_position(&server, "o05", "c", 0), Some(ids[2]));
     let preview = streams
         .admin()
         .reset("o05", "c", ResetTo::Start)
@@ -155,10 +158,10 @@ fn position_and_group_checkpoint_round_trip() {
     };
     let (consumer, seen) = work();
     seen.wait_for(3);
-    let mark = || ask(&server, &["HGET", "re:p:{o05}:g:meta", "0:group"]).text();
-    expect("the checkpoint", || mark() == format!(" {}", ids[2]));
+    let mark = || run_command(&server, &["HGET", "re:p:{o05}:g:meta", "0:group"]).text();
+    wait_until("the checkpoint", || mark() == format!(" {}", ids[2]));
     consumer.stop();
-    ask(&server, &["XGROUP", "DESTROY", &stream("o05", 0), "g"]);
+    run_command(&server, &["XGROUP", "DESTROY", &stream("o05", 0), "g"]);
     let (consumer, seen) = work();
     publish_to(&streams, "o05", 0, &["3"]);
     assert_eq!(seen.wait_for(1), ["3"]);
@@ -172,32 +175,32 @@ fn malformed_entries_in_topic_or_retry_stream_skip_handler() {
     publish(&streams, "o06", 0..1);
     let seen = Seen::default();
     let builder = retrying(&streams, "o06");
-    let handle = noting(&seen, |m| m.attempt() < 4);
+    let handle = recording_handler(&seen, |m| m.attempt() < 4);
     let _consumer = builder.shared(handle).start().unwrap();
-    let letter = letters(&streams, "o06", 1).remove(0);
-    let all = letters_of(&streams, "o06");
+    let letter = wait_for_dead_letters(&streams, "o06", 1).remove(0);
+    let all = dead_letter_admin(&streams, "o06");
     all.replay(letter.id, ReplayTo::ThisConsumer).unwrap();
-    letters(&streams, "o06", 2);
+    wait_for_dead_letters(&streams, "o06", 2);
     // A replay preserves all fields.
     for call in seen.all() {
         assert_eq!((&*call.body, &call.fields), ("0", &letter.fields));
     }
     assert_eq!(seen.len(), 6);
     for key in ["re:s:{o06}:0", "re:rt:{o06}:c"] {
-        ask(
+        run_command(
             &server,
             &["XADD", key, "*", "\u{3}\u{1}topi", "\u{3}\u{1}o0"],
         );
-        ask(&server, &["XADD", key, "*", "b", "a body and no type"]);
+        run_command(&server, &["XADD", key, "*", "b", "a body and no type"]);
     }
-    let dead = letters(&streams, "o06", 6);
+    let dead = wait_for_dead_letters(&streams, "o06", 6);
     let junk = dead[2..].iter();
     assert!(
         junk.clone()
             .all(|l| l.reason == Some(DeadLetterReason::Malformed)),
         "{dead:?}"
     );
-    settled(&server, "o06", 1);
+    wait_until_drained(&server, "o06", 1);
     assert_eq!(seen.len(), 6);
 }
 
@@ -205,13 +208,13 @@ fn malformed_entries_in_topic_or_retry_stream_skip_handler() {
 fn replay_keeps_key_and_headers() {
     let server = server();
     let streams = open(&server.url(), "o07", 1);
-    let (seen, mended) = (Seen::default(), Switch::default());
-    let broken = mended.clone();
+    let (seen, fixed) = (Seen::default(), Switch::default());
+    let broken = fixed.clone();
     let builder = worker(&streams, "o07").retry(0);
-    let handle = noting(&seen, move |_| !broken.is_on());
+    let handle = recording_handler(&seen, move |_| !broken.is_on());
     let _consumer = builder.shared(handle).start().unwrap();
-    let heard = Seen::default();
-    let others = heard.clone();
+    let received = Seen::default();
+    let others = received.clone();
     let ordered = streams
         .consumer("o07")
         .name("e")
@@ -239,16 +242,16 @@ fn replay_keeps_key_and_headers() {
         .traceparent(trace)
         .publish()
         .unwrap();
-    let letter = letters(&streams, "o07", 1).remove(0);
-    mended.turn_on();
-    let all = letters_of(&streams, "o07");
+    let letter = wait_for_dead_letters(&streams, "o07", 1).remove(0);
+    fixed.turn_on();
+    let all = dead_letter_admin(&streams, "o07");
     all.replay(letter.id, ReplayTo::EveryConsumerOfTheTopic)
         .unwrap();
-    let heard = heard.wait_for(2);
+    let received = received.wait_for(2);
     let texts = ["k", "T", "c-1", trace].map(str::to_owned);
-    assert_eq!(heard[0], (texts.clone(), Some(b"v".to_vec()), None));
+    assert_eq!(received[0], (texts.clone(), Some(b"v".to_vec()), None));
     assert_eq!(
-        heard[1],
+        received[1],
         (
             texts,
             Some(b"v".to_vec()),
@@ -265,11 +268,11 @@ fn failed_replay_writes_nothing() {
     let consumer = worker(&streams, "o08").retry(0);
     let consumer = consumer.shared(|_| Err("never")?).start().unwrap();
     publish_to(&streams, "o08", 0, &[&large(0)]);
-    let letter = letters(&streams, "o08", 1).remove(0);
-    settled(&server, "o08", 1);
+    let letter = wait_for_dead_letters(&streams, "o08", 1).remove(0);
+    wait_until_drained(&server, "o08", 1);
     consumer.stop();
     let keys = || {
-        let keys = ask(&server, &["KEYS", "*"]);
+        let keys = run_command(&server, &["KEYS", "*"]);
         let sizes = keys.items().iter().map(|key| {
             let key = key.text();
             let len = server.command(&["XLEN", &key]).ok();
@@ -277,22 +280,22 @@ fn failed_replay_writes_nothing() {
         });
         sizes.collect::<BTreeMap<_, _>>()
     };
-    let all = letters_of(&streams, "o08");
+    let all = dead_letter_admin(&streams, "o08");
     for (config, refuses, allows) in [("maxmemory", "1", "0"), ("min-replicas-to-write", "1", "0")]
     {
         let before = keys();
-        ask(&server, &["CONFIG", "SET", config, refuses]);
+        run_command(&server, &["CONFIG", "SET", config, refuses]);
         for to in [ReplayTo::ThisConsumer, ReplayTo::EveryConsumerOfTheTopic] {
             let e = all.replay(letter.id, to).unwrap_err();
             assert_eq!(e.outcome(), Outcome::NotApplied, "{e}");
         }
-        ask(&server, &["CONFIG", "SET", config, allows]);
+        run_command(&server, &["CONFIG", "SET", config, allows]);
         assert_eq!(keys(), before, "{config}");
     }
     let done = all
         .replay(letter.id, ReplayTo::EveryConsumerOfTheTopic)
         .unwrap();
-    assert!(matches!(done, Replay::Replayed(_)), "{done:?}");
+    assert!(matches!(done, ReplayResult::Replayed(_)), "{done:?}");
     assert_eq!(length(&server, "o08", 0), 2);
 }
 
@@ -304,8 +307,8 @@ fn reset_returns_targets_and_keeps_group() {
     let start = [(0, StreamId::MIN), (1, StreamId::MIN)];
     let end = [(0, last[0]), (1, last[1])];
     // This member would disappear if the group were recreated.
-    ask(&server, &["XGROUP", "CREATE", &stream("o09", 1), "c", "0"]);
-    ask(
+    run_command(&server, &["XGROUP", "CREATE", &stream("o09", 1), "c", "0"]);
+    run_command(
         &server,
         &[
             "XGROUP",
@@ -320,7 +323,7 @@ fn reset_returns_targets_and_keeps_group() {
             let seen = Seen::default();
             let builder = streams.consumer("o09").name(name).delivery(delivery);
             let consumer = recording(builder, &seen).start().unwrap();
-            consumer.drain(PATIENCE).unwrap();
+            consumer.drain(WAIT_TIMEOUT).unwrap();
             seen.len()
         };
         let reset = |to| {
@@ -334,7 +337,7 @@ fn reset_returns_targets_and_keeps_group() {
         assert_eq!(reset(ResetTo::End), end);
         assert_eq!(handled(), 0);
     }
-    let members = ask(&server, &["XINFO", "CONSUMERS", &stream("o09", 1), "c"]);
+    let members = run_command(&server, &["XINFO", "CONSUMERS", &stream("o09", 1), "c"]);
     let named = |m: &testing::Reply| m.items()[1].text() == "witness";
     assert!(members.items().iter().any(named), "{members:?}");
 }
@@ -344,15 +347,15 @@ fn ids_are_compared_numerically() {
     let server = server();
     let key = stream("o10", 0);
     for id in ["9-9", "9-10", "10-9", "10-10", "100-0"] {
-        ask(&server, &["XADD", &key, id, "b", id, "t", "T"]);
+        run_command(&server, &["XADD", &key, id, "b", id, "t", "T"]);
     }
     let streams = open(&server.url(), "o10", 1);
     let seen = Seen::default();
     let ordered = recording(streams.consumer("o10").name("c"), &seen);
-    ordered.start().unwrap().drain(PATIENCE).unwrap();
+    ordered.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["9-9", "9-10", "10-9", "10-10", "100-0"]);
     let id = StreamId::new;
-    assert_eq!(stored(&server, "o10", "c", 0), Some(id(100, 0)));
+    assert_eq!(stored_position(&server, "o10", "c", 0), Some(id(100, 0)));
     for (to, entries) in [
         (id(9, 9), 4),
         (id(9, 10), 3),

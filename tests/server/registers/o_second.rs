@@ -17,14 +17,14 @@ fn idle_entries_are_claimed_behind_1500_active_ones() {
     let streams = open(&server.url(), "o11", 1);
     let key = stream("o11", 0);
     let fill = "for n = 1, tonumber(ARGV[1]) do redis.call('XADD', KEYS[1], '*', 'b', ARGV[2], 't', 'T') end";
-    ask(
+    run_command(
         &server,
         &["EVAL", fill, "1", &key, &BUSY.to_string(), "busy"],
     );
-    given_to(&server, "o11", "busy");
-    ask(&server, &["EVAL", fill, "1", &key, "2", "abandoned"]);
-    given_to(&server, "o11", "ghost");
-    let range = ask(
+    leave_pending(&server, "o11", "busy");
+    run_command(&server, &["EVAL", fill, "1", &key, "2", "abandoned"]);
+    leave_pending(&server, "o11", "ghost");
+    let range = run_command(
         &server,
         &["XRANGE", &key, "-", "+", "COUNT", &BUSY.to_string()],
     );
@@ -33,22 +33,22 @@ fn idle_entries_are_claimed_behind_1500_active_ones() {
     let builder = worker(&streams, "o11")
         .claim_idle(ms(2000))
         .claim_interval(ms(50));
-    let over = AtomicBool::new(false);
+    let stop_flag = AtomicBool::new(false);
     thread::scope(|s| {
-        let _over = Over(&over);
+        let _stop_guard = StopOnDrop(&stop_flag);
         s.spawn(|| {
             let mut busy: Vec<&str> = vec!["XCLAIM", &key, "c", "busy", "0"];
             busy.extend(ids.iter().map(String::as_str));
             busy.push("JUSTID");
-            while !over.load(SeqCst) {
-                ask(&server, &busy);
+            while !stop_flag.load(SeqCst) {
+                run_command(&server, &busy);
                 thread::sleep(ms(50));
             }
         });
         let consumer = recording(builder, &seen).start().unwrap();
         assert_eq!(seen.wait_for(2), ["abandoned", "abandoned"]);
         consumer.stop();
-        over.store(true, SeqCst);
+        stop_flag.store(true, SeqCst);
     });
     assert_eq!(
         pending(&server, &key),
@@ -65,7 +65,7 @@ fn restart_leaks_no_threads_or_connections() {
     let seen = Seen::default();
     // Exclude process-wide connections, which open lazily.
     let connected = || {
-        let all = ask(&server, &["CLIENT", "LIST"]).text();
+        let all = run_command(&server, &["CLIENT", "LIST"]).text();
         let of_consumer = |line: &&str| line.contains(":o12:") && !line.contains("streams-pub");
         all.lines().filter(of_consumer).count()
     };
@@ -86,9 +86,9 @@ fn restart_leaks_no_threads_or_connections() {
         // One connection may open late.
         assert!(connections <= first.1 + 1, "{connections}, first {first:?}");
         consumer.stop();
-        expect("no thread to be left", || lane_threads("o12").0 == 0);
+        wait_until("no thread to be left", || lane_threads("o12").0 == 0);
     }
-    settled(&server, "o12", 2);
+    wait_until_drained(&server, "o12", 2);
     assert_eq!(seen.len(), 4);
 }
 
@@ -107,26 +107,29 @@ fn leased_queue_rebalances_on_join() {
             .lease_renew(ms(200))
             .block(SHORT);
         (
-            builder.shared(noting(seen, |_| false)).start().unwrap(),
+            builder
+                .shared(recording_handler(seen, |_| false))
+                .start()
+                .unwrap(),
             streams,
         )
     };
     let (a, streams) = join("a", &first);
-    expect("the first member to own all partitions", || {
+    wait_until("the first member to own all partitions", || {
         a.owned().len() == 4
     });
     let (b, _streams) = join("b", &second);
-    expect("the rebalance", || {
+    wait_until("the rebalance", || {
         a.owned().len() == 2 && b.owned().len() == 2
     });
     for p in 0..4 {
         publish_to(&streams, "o13", p, &["0", "1"]);
     }
-    expect("everything to be handled", || {
+    wait_until("everything to be handled", || {
         first.len() + second.len() == 8
     });
     assert_eq!((first.len(), second.len()), (4, 4));
-    settled(&server, "o13", 4);
+    wait_until_drained(&server, "o13", 4);
 }
 
 #[test]
@@ -158,20 +161,20 @@ fn corrupt_retry_item_is_dead_lettered() {
         .enumerate()
     {
         let item = format!("bad-{n}");
-        ask(&server, &["HSET", "re:ri:{o15}:c", &item, junk]);
-        ask(&server, &["ZADD", "re:r:{o15}:c", "1", &item]);
+        run_command(&server, &["HSET", "re:ri:{o15}:c", &item, junk]);
+        run_command(&server, &["ZADD", "re:r:{o15}:c", "1", &item]);
     }
-    ask(
+    run_command(
         &server,
         &["ZADD", "re:r:{o15}:c", "1", "there is no such item"],
     );
     let seen = Seen::default();
     let builder = retrying(&streams, "o15");
-    let handle = noting(&seen, |m| m.attempt() < 3);
+    let handle = recording_handler(&seen, |m| m.attempt() < 3);
     let _consumer = builder.shared(handle).start().unwrap();
     assert_eq!(seen.wait_for(9).len(), 9);
-    settled(&server, "o15", 1);
-    let dead = letters(&streams, "o15", 5);
+    wait_until_drained(&server, "o15", 1);
+    let dead = wait_for_dead_letters(&streams, "o15", 5);
     assert!(
         dead.iter()
             .all(|l| l.reason == Some(DeadLetterReason::Malformed)),
@@ -185,19 +188,22 @@ fn entry_over_max_deliveries_is_dead_lettered_without_delivery() {
     let server = server();
     let streams = open(&server.url(), "o16", 1);
     publish(&streams, "o16", 0..2);
-    given_to(&server, "o16", "ghost");
-    let id = given_so_often(&server, "o16", "1000");
+    leave_pending(&server, "o16", "ghost");
+    let id = set_delivery_count(&server, "o16", "1000");
     let seen = Seen::default();
     let builder = retrying(&streams, "o16")
         .claim_idle(ms(100))
         .claim_interval(ms(50));
-    let _consumer = builder.shared(noting(&seen, |_| false)).start().unwrap();
-    let letter = letters(&streams, "o16", 1).remove(0);
+    let _consumer = builder
+        .shared(recording_handler(&seen, |_| false))
+        .start()
+        .unwrap();
+    let letter = wait_for_dead_letters(&streams, "o16", 1).remove(0);
     assert_eq!(letter.reason, Some(DeadLetterReason::Deliveries));
     assert_eq!(letter.last_id.to_string(), id);
     assert!(letter.deliveries >= 1000, "{letter}");
     seen.wait_for(1);
-    settled(&server, "o16", 1);
+    wait_until_drained(&server, "o16", 1);
     assert_eq!(bodies(&seen.all()), ["1"]);
 }
 
@@ -221,7 +227,7 @@ fn reserved_looking_headers_do_not_affect_retries() {
             .header("n", "1000000")
             .publish()
             .unwrap();
-        ask(
+        run_command(
             &server,
             &[
                 "XADD",
@@ -238,10 +244,10 @@ fn reserved_looking_headers_do_not_affect_retries() {
     }
     let seen = Seen::default();
     let builder = retrying(&streams, "o17");
-    let handle = noting(&seen, |m| m.attempt() == 1);
+    let handle = recording_handler(&seen, |m| m.attempt() == 1);
     let _consumer = builder.shared(handle).start().unwrap();
     let calls = seen.wait_for(4 * names.len());
-    settled(&server, "o17", 1);
+    wait_until_drained(&server, "o17", 1);
     for name in names {
         let of: Vec<_> = calls.iter().filter(|call| call.body == name).collect();
         assert_eq!(of.len(), 4, "{name}: {of:?}");
@@ -261,7 +267,7 @@ fn forged_reference_reads_and_deletes_nothing() {
     let length = "secret".len();
     let others = "re:x:{other}:0123456789abcdef0123456789abcdef";
     for key in ["victim", others] {
-        ask(&server, &["SET", key, "secret"]);
+        run_command(&server, &["SET", key, "secret"]);
     }
     let forged = [
         "victim".to_owned(),
@@ -278,7 +284,7 @@ fn forged_reference_reads_and_deletes_nothing() {
             .header("x-payload-ref", reference)
             .header("x", reference);
         draft.publish().unwrap();
-        ask(
+        run_command(
             &server,
             &[
                 "XADD",
@@ -296,17 +302,21 @@ fn forged_reference_reads_and_deletes_nothing() {
     let seen = Seen::default();
     let builder = retrying(&streams, "o18");
     let consumer = builder
-        .shared(noting(&seen, |m| m.attempt() == 1))
+        .shared(recording_handler(&seen, |m| m.attempt() == 1))
         .start()
         .unwrap();
     seen.wait_for(2 * forged.len());
-    settled(&server, "o18", 1);
-    consumer.drain(PATIENCE).unwrap();
+    wait_until_drained(&server, "o18", 1);
+    consumer.drain(WAIT_TIMEOUT).unwrap();
     for call in seen.all() {
         assert!(call.body.is_empty() || call.body == "mine", "{call:?}");
     }
     for key in ["victim", others] {
-        assert_eq!(ask(&server, &["GET", key]).text(), "secret", "{key}");
+        assert_eq!(
+            run_command(&server, &["GET", key]).text(),
+            "secret",
+            "{key}"
+        );
     }
 }
 
@@ -328,43 +338,45 @@ fn deletion_spares_similarly_named_keys() {
         "d:{o19}:c",
     ];
     for key in decoys {
-        ask(&server, &["SET", key, "decoy"]);
+        run_command(&server, &["SET", key, "decoy"]);
     }
     publish(&streams, "o19", 0..3);
     let builder = worker(&streams, "o19")
         .retry(0)
         .ack_delete(AckDelete::Immediate);
     let consumer = builder.shared(|_| Err("never")?).start().unwrap();
-    let dead = letters(&streams, "o19", 3);
-    settled(&server, "o19", 1);
+    let dead = wait_for_dead_letters(&streams, "o19", 3);
+    wait_until_drained(&server, "o19", 1);
     assert_eq!(length(&server, "o19", 0), 0);
     assert_eq!(
-        letters_of(&streams, "o19").delete(&[dead[0].id]).unwrap(),
+        dead_letter_admin(&streams, "o19")
+            .delete(&[dead[0].id])
+            .unwrap(),
         1
     );
-    assert_eq!(letters_of(&streams, "o19").delete_all().unwrap(), 2);
+    assert_eq!(dead_letter_admin(&streams, "o19").delete_all().unwrap(), 2);
     consumer.stop();
     for key in decoys {
-        assert_eq!(ask(&server, &["GET", key]).text(), "decoy", "{key}");
+        assert_eq!(run_command(&server, &["GET", key]).text(), "decoy", "{key}");
     }
-    assert_eq!(letters_of(&streams, "o19").count().unwrap(), 0);
+    assert_eq!(dead_letter_admin(&streams, "o19").count().unwrap(), 0);
 }
 
 #[test]
 fn concurrent_creation_never_lowers_partition_count() {
     let server = server();
-    let over = AtomicBool::new(false);
+    let stop_flag = AtomicBool::new(false);
     let recorded = || {
-        ask(&server, &["HGET", "re:m:{o20}", "partitions"])
+        run_command(&server, &["HGET", "re:m:{o20}", "partitions"])
             .text()
             .parse::<u32>()
     };
     let url = server.url();
     thread::scope(|s| {
-        let _over = Over(&over);
+        let _stop_guard = StopOnDrop(&stop_flag);
         let watching = s.spawn(|| {
             let mut last = 0;
-            while !over.load(SeqCst) {
+            while !stop_flag.load(SeqCst) {
                 let Ok(now) = recorded() else { continue };
                 assert!(now >= last, "{now} after {last}");
                 last = now;
@@ -392,7 +404,7 @@ fn concurrent_creation_never_lowers_partition_count() {
                 .err()
                 .is_none_or(|kind| *kind == ErrorKind::Config)
         }));
-        over.store(true, SeqCst);
+        stop_flag.store(true, SeqCst);
         watching.join().unwrap();
     });
     assert_eq!(recorded(), Ok(9));

@@ -7,7 +7,7 @@ use std::{
 };
 
 use streamlane::{
-    testing::{Fault, Relay, Way},
+    testing::{Direction, Fault, Relay},
     *,
 };
 
@@ -28,9 +28,9 @@ fn ack_delete_waits_for_registered_group_that_is_missing() {
     };
     let before = open(&server.url(), "o21", 1);
     publish(&before, "o21", 0..3);
-    other(&before).drain(PATIENCE).unwrap();
+    other(&before).drain(WAIT_TIMEOUT).unwrap();
     // Destroy the stopped group and add a partition.
-    ask(&server, &["XGROUP", "DESTROY", &stream("o21", 0), "d"]);
+    run_command(&server, &["XGROUP", "DESTROY", &stream("o21", 0), "d"]);
     let streams = open(&server.url(), "o21", 2);
     publish_to(&streams, "o21", 0, &["3", "4"]);
     publish_to(&streams, "o21", 1, &["5"]);
@@ -38,19 +38,19 @@ fn ack_delete_waits_for_registered_group_that_is_missing() {
     let seen = Seen::default();
     let deleting = recording(builder, &seen).start().unwrap();
     seen.wait_for(6);
-    settled(&server, "o21", 2);
+    wait_until_drained(&server, "o21", 2);
     thread::sleep(ms(2500)); // Allow two deletion passes.
     let lengths = || [0, 1].map(|p| length(&server, "o21", p));
     assert_eq!(lengths(), [5, 1]);
-    other(&streams).drain(PATIENCE).unwrap();
+    other(&streams).drain(WAIT_TIMEOUT).unwrap();
     let missed = ["3", "4", "5"].map(str::to_owned);
     assert!(missed.iter().all(|m| late.all().contains(m)), "{late:?}");
     for p in 0..2 {
         publish_to(&streams, "o21", p, &["6"]);
     }
     seen.wait_for(8);
-    other(&streams).drain(PATIENCE).unwrap();
-    expect("all to be deleted", || lengths() == [0, 0]);
+    other(&streams).drain(WAIT_TIMEOUT).unwrap();
+    wait_until("all to be deleted", || lengths() == [0, 0]);
     deleting.stop();
 }
 
@@ -61,15 +61,15 @@ fn publish_uses_one_command_per_message() {
     let streams = open(&server.url(), "o22", 4);
     publish(&streams, "o22", 0..1);
     let all = || -> u64 {
-        let stats = ask(&server, &["INFO", "commandstats"]).text();
+        let stats = run_command(&server, &["INFO", "commandstats"]).text();
         let calls = stats.split(":calls=").skip(1);
         calls
             .map(|rest| rest.split(',').next().unwrap().parse::<u64>().unwrap())
             .sum()
     };
-    let before = (all(), calls_of(&server, "xadd"));
+    let before = (all(), call_count(&server, "xadd"));
     publish(&streams, "o22", 0..N);
-    let after = (all(), calls_of(&server, "xadd"));
+    let after = (all(), call_count(&server, "xadd"));
     assert_eq!(after.1 - before.1, u64::from(N));
     let others = after.0 - before.0 - u64::from(N);
     assert!(others < u64::from(N) / 4, "{others} in the background");
@@ -108,16 +108,16 @@ fn topic_and_consumer_names_never_collide_in_keys() {
         .collect();
     let mut consumers = Vec::new();
     for (topic, name) in &all {
-        let (seen, mine) = (Seen::default(), (*topic).to_owned());
-        let handle = noting(&seen, move |m| {
-            assert_eq!(m.body(), mine.as_bytes());
+        let (seen, own_topic) = (Seen::default(), (*topic).to_owned());
+        let handle = recording_handler(&seen, move |m| {
+            assert_eq!(m.body(), own_topic.as_bytes());
             true
         });
         let builder = streams
             .consumer(*topic)
             .name(*name)
             .delivery(Delivery::WorkQueue);
-        let builder = builder.retry(1).retry_pauses(TICK, TICK).block(ms(500));
+        let builder = builder.retry(1).retry_delays(TICK, TICK).block(ms(500));
         consumers.push((builder.shared(handle).start().unwrap(), seen));
     }
     for topic in topics {
@@ -131,7 +131,7 @@ fn topic_and_consumer_names_never_collide_in_keys() {
     }
     for ((topic, name), (consumer, seen)) in all.iter().zip(consumers) {
         let of = streams.admin().dead_letters(*topic, *name);
-        expect("the dead letter", || of.count().unwrap() == 1);
+        wait_until("the dead letter", || of.count().unwrap() == 1);
         let letter = of.page(None, 2).unwrap().letters.remove(0);
         assert_eq!(letter.body(), Some(topic.as_bytes()), "{topic} {name}");
         assert!(letter.error.contains("no such account"), "{letter}");
@@ -139,7 +139,7 @@ fn topic_and_consumer_names_never_collide_in_keys() {
         assert_eq!(bodies(&seen.all()), [*topic, *topic], "{name}");
     }
     // Every key except the topic registry has a topic's hash tag.
-    let keys = ask(&server, &["KEYS", "*"]);
+    let keys = run_command(&server, &["KEYS", "*"]);
     let mut of: BTreeMap<&str, u32> = BTreeMap::new();
     let all = keys.items().iter().map(streamlane::testing::Reply::text);
     for key in all.filter(|key| key != "re:topics") {
@@ -168,14 +168,14 @@ fn retry_and_replay_keep_id_and_timestamp() {
         .start()
         .unwrap();
     let id = publish_to(&streams, "o24", 0, &["body"])[0];
-    let letter = letters(&streams, "o24", 1).remove(0);
+    let letter = wait_for_dead_letters(&streams, "o24", 1).remove(0);
     assert_eq!(
         (letter.first_id, letter.last_failure > letter.first_failure),
         (id, true)
     );
-    let all = letters_of(&streams, "o24");
+    let all = dead_letter_admin(&streams, "o24");
     all.replay(letter.id, ReplayTo::ThisConsumer).unwrap();
-    assert_eq!(letters(&streams, "o24", 2)[1].first_id, id);
+    assert_eq!(wait_for_dead_letters(&streams, "o24", 2)[1].first_id, id);
     assert_eq!(times.all(), vec![(id, id.timestamp()); 6]);
 }
 
@@ -192,9 +192,9 @@ fn restarts_of_one_pod_get_distinct_member_names() {
         let ordered = ordered.start().unwrap();
         publish_to(&streams, "o25", 0, &["body"]);
         seen.wait_for(2);
-        let members = ask(&server, &["XINFO", "CONSUMERS", &key, "c"]);
+        let members = run_command(&server, &["XINFO", "CONSUMERS", &key, "c"]);
         known.extend(members.items().iter().map(|m| m.items()[1].text()));
-        let claim = ask(&server, &["HGET", "re:o:{o25}:e", "0"]).text();
+        let claim = run_command(&server, &["HGET", "re:o:{o25}:e", "0"]).text();
         known.insert(claim.split('|').nth(1).unwrap().to_owned());
         // Each name is the pod name plus a new epoch.
         assert!(
@@ -221,8 +221,8 @@ fn disconnected_member_is_cancelled_and_fenced() {
             let body = String::from_utf8_lossy(m.body()).into_owned();
             calls.push(body.clone());
             if body == "slow" && calls.len() == 1 {
-                let told = testing::eventually(PATIENCE, || m.is_cancelled());
-                calls.push(format!("cancelled: {told}"));
+                let cancelled = testing::eventually(WAIT_TIMEOUT, || m.is_cancelled());
+                calls.push(format!("cancelled: {cancelled}"));
             }
             Ok(())
         });
@@ -230,26 +230,26 @@ fn disconnected_member_is_cancelled_and_fenced() {
     };
     let (first, second) = (Seen::default(), Seen::default());
     let (a, _streams) = join(&relay.url(), "a", &first);
-    running(&a);
+    wait_until_running(&a);
     let publisher = open(&server.url(), "o26", 1);
     publish_to(&publisher, "o26", 0, &["slow"]);
     first.wait_for(1);
-    relay.fault(Way::Requests, Fault::BlackHole);
-    relay.fault(Way::Replies, Fault::BlackHole);
+    relay.fault(Direction::Requests, Fault::BlackHole);
+    relay.fault(Direction::Replies, Fault::BlackHole);
     second.push("not the first".into());
     let (b, _others) = join(&server.url(), "b", &second);
     assert_eq!(first.wait_for(2), ["slow", "cancelled: true"]);
     publish_to(&publisher, "o26", 0, &["1", "2", "3"]);
-    let mut its = second.wait_for(5);
-    its.sort();
-    assert_eq!(its, ["1", "2", "3", "not the first", "slow"]);
+    let mut received = second.wait_for(5);
+    received.sort();
+    assert_eq!(received, ["1", "2", "3", "not the first", "slow"]);
     relay.heal();
-    running(&a);
-    settled(&server, "o26", 1);
+    wait_until_running(&a);
+    wait_until_drained(&server, "o26", 1);
     b.stop();
     publish_to(&publisher, "o26", 0, &["4"]);
     assert_eq!(first.wait_for(3), ["slow", "cancelled: true", "4"]);
-    settled(&server, "o26", 1);
+    wait_until_drained(&server, "o26", 1);
 }
 
 #[test]
@@ -259,7 +259,7 @@ fn publish_with_unknown_outcome_is_not_resent() {
     let streams = open_with_timeout(&relay.url(), "o27", ms(500));
     let publisher = streams.publisher("o27").unwrap();
     publisher.publish("k", "T", "0").unwrap();
-    relay.fault(Way::Replies, Fault::Swallow);
+    relay.fault(Direction::Replies, Fault::Swallow);
     let e = publisher.publish("k", "T", "1").unwrap_err();
     assert_eq!(e.outcome(), Outcome::Unknown, "{e}");
     relay.heal();
@@ -274,7 +274,7 @@ fn publish_with_unknown_outcome_is_not_resent() {
             .publish()
     };
     assert!(!again().unwrap().repeated);
-    relay.fault(Way::Replies, Fault::Swallow);
+    relay.fault(Direction::Replies, Fault::Swallow);
     assert_eq!(again().unwrap_err().outcome(), Outcome::Unknown);
     relay.heal();
     assert!(again().unwrap().repeated);
@@ -288,9 +288,9 @@ fn low_max_in_flight_starves_no_partition() {
     for delivery in [Delivery::WorkQueue, Delivery::LeasedQueue] {
         let name = format!("c-{delivery:?}");
         let seen = Seen::default();
-        let (now, most) = (Seen::default(), Seen::default());
-        let (running, highest) = (now.clone(), most.clone());
-        let handle = noting(&seen, move |_| {
+        let (now, concurrency) = (Seen::default(), Seen::default());
+        let (running, highest) = (now.clone(), concurrency.clone());
+        let handle = recording_handler(&seen, move |_| {
             running.push(1);
             highest.push(running.all().iter().sum::<i32>());
             thread::sleep(ms(5));
@@ -318,8 +318,12 @@ fn low_max_in_flight_starves_no_partition() {
         let all = seen.wait_for(24 * (before + 1));
         let partitions: BTreeSet<u32> = all.iter().map(|call| call.partition).collect();
         assert_eq!(partitions, (0..24).collect());
-        consumer.drain(PATIENCE).unwrap();
-        assert!(most.all().iter().all(|n| *n <= 2), "{:?}", most.all());
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        assert!(
+            concurrency.all().iter().all(|n| *n <= 2),
+            "{:?}",
+            concurrency.all()
+        );
         assert_eq!(now.all().iter().sum::<i32>(), 0);
     }
 }
@@ -331,17 +335,17 @@ fn reading_dead_letters_does_not_modify_them() {
     publish(&streams, "o29", 0..3);
     let consumer = worker(&streams, "o29").retry(0).shared(|_| Err("never")?);
     let consumer = consumer.start().unwrap();
-    let first = letters(&streams, "o29", 3);
+    let first = wait_for_dead_letters(&streams, "o29", 3);
     consumer.stop();
-    let stored = || ask(&server, &["XINFO", "STREAM", "re:d:{o29}:c", "FULL"]);
-    let (before, all) = (stored(), letters_of(&streams, "o29"));
+    let stored = || run_command(&server, &["XINFO", "STREAM", "re:d:{o29}:c", "FULL"]);
+    let (before, all) = (stored(), dead_letter_admin(&streams, "o29"));
     for _ in 0..3 {
         assert_eq!(all.page(None, 100).unwrap().letters, first);
         assert_eq!(all.page(Some(first[1].id), 1).unwrap().letters, first[1..2]);
         assert_eq!(all.show(first[2].id).unwrap().as_ref(), Some(&first[2]));
     }
     // This also holds if one of them is corrupt.
-    ask(&server, &["XADD", "re:d:{o29}:c", "*", "no", "letter"]);
+    run_command(&server, &["XADD", "re:d:{o29}:c", "*", "no", "letter"]);
     let before_junk = stored();
     all.page(None, 100).unwrap_err();
     assert_eq!(all.page(None, 3).unwrap_err().kind(), ErrorKind::Protocol);
@@ -360,18 +364,18 @@ fn entries_of_lost_reply_precede_new_ones() {
         let builder = worker(&streams, &topic).delivery(delivery);
         let builder = builder.read_slack(ms(300));
         let consumer = recording(builder, &seen).start().unwrap();
-        running(&consumer);
+        wait_until_running(&consumer);
         let publisher = open(&server.url(), &topic, 1);
-        relay.fault_existing(Way::Replies, Fault::Swallow);
+        relay.fault_existing(Direction::Replies, Fault::Swallow);
         publish_to(&publisher, &topic, 0, &["0", "1", "2"]);
-        expect("an entry to become pending", || {
+        wait_until("an entry to become pending", || {
             pending(&server, &stream(&topic, 0)) > 0
         });
         publish_to(&publisher, &topic, 0, &["3", "4", "5", "6", "7", "8", "9"]);
         // The wait is far shorter than the claim idle time.
         let all: Vec<String> = (0..10).map(|n| n.to_string()).collect();
         assert_eq!(seen.wait_for(10), all, "{topic}");
-        settled(&server, &topic, 1);
+        wait_until_drained(&server, &topic, 1);
         assert_eq!(seen.len(), 10);
     }
 }
@@ -391,7 +395,7 @@ fn new_group_receives_backlog_in_order() {
             .block(SHORT)
             .batch_size(1 + round as u32 % 13);
         let consumer = recording(builder, &seen).start().unwrap();
-        consumer.drain(PATIENCE).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.all(), all, "round {round}");
     }
 }
@@ -405,9 +409,9 @@ fn retry_adds_bounded_size_overhead() {
     let gate = Switch::default();
     let held = gate.clone();
     let builder = retrying(&streams, "o32");
-    let handle = noting(&seen, move |m| {
+    let handle = recording_handler(&seen, move |m| {
         if m.attempt() == 2 {
-            testing::eventually(PATIENCE, || held.is_on());
+            testing::eventually(WAIT_TIMEOUT, || held.is_on());
         }
         m.attempt() < 3
     });
@@ -415,7 +419,7 @@ fn retry_adds_bounded_size_overhead() {
     publish_to(&streams, "o32", 0, &[&body]);
     seen.wait_for(2);
     let size = |key: &str| -> usize {
-        let entries = ask(&server, &["XRANGE", key, "-", "+"]);
+        let entries = run_command(&server, &["XRANGE", key, "-", "+"]);
         let fields = entries.items()[0].items()[1].items();
         fields.iter().map(|f| f.text().len()).sum()
     };
@@ -424,17 +428,17 @@ fn retry_adds_bounded_size_overhead() {
     let calls = seen.wait_for(3);
     assert!(calls.iter().all(|call| call.body == body), "byte for byte");
     assert!(again <= published + 200, "{published}, then {again}");
-    settled(&server, "o32", 1);
+    wait_until_drained(&server, "o32", 1);
 }
 
 #[test]
 fn empty_and_absent_key_stay_distinct() {
     let server = server();
     let streams = open(&server.url(), "o33", 1);
-    let (seen, mended) = (Seen::default(), Switch::default());
-    let broken = mended.clone();
-    let builder = worker(&streams, "o33").retry(1).retry_pauses(TICK, TICK);
-    let handle = noting(&seen, move |_| !broken.is_on());
+    let (seen, fixed) = (Seen::default(), Switch::default());
+    let broken = fixed.clone();
+    let builder = worker(&streams, "o33").retry(1).retry_delays(TICK, TICK);
+    let handle = recording_handler(&seen, move |_| !broken.is_on());
     let _consumer = builder.shared(handle).start().unwrap();
     let publisher = streams.publisher("o33").unwrap();
     // This library always writes the key field; other publishers may omit it.
@@ -442,17 +446,17 @@ fn empty_and_absent_key_stay_distinct() {
     let later = publisher.message("T", "empty").key("");
     later.deliver_after(TICK).publish().unwrap();
     for _ in 0..2 {
-        ask(
+        run_command(
             &server,
             &["XADD", &stream("o33", 0), "*", "b", "none", "t", "T"],
         );
     }
-    let dead = letters(&streams, "o33", 4);
-    mended.turn_on();
+    let dead = wait_for_dead_letters(&streams, "o33", 4);
+    fixed.turn_on();
     for letter in &dead {
         let key = (letter.body() == Some(b"empty")).then_some(&b""[..]);
         assert_eq!(letter.key(), key, "{letter}");
-        letters_of(&streams, "o33")
+        dead_letter_admin(&streams, "o33")
             .replay(letter.id, ReplayTo::ThisConsumer)
             .unwrap();
     }
@@ -478,9 +482,12 @@ fn retries_and_delays_respect_max_len() {
     publish(&streams, "o34", 0..10);
     let seen = Seen::default();
     let builder = retrying(&streams, "o34");
-    let _consumer = builder.shared(noting(&seen, |_| true)).start().unwrap();
-    letters(&streams, "o34", 10);
-    settled(&server, "o34", 1);
+    let _consumer = builder
+        .shared(recording_handler(&seen, |_| true))
+        .start()
+        .unwrap();
+    wait_for_dead_letters(&streams, "o34", 10);
+    wait_until_drained(&server, "o34", 1);
     assert_eq!((seen.len(), length(&server, "o34", 0)), (30, 10));
     for n in 0..10 {
         let body = format!("late-{n}");
@@ -490,15 +497,15 @@ fn retries_and_delays_respect_max_len() {
             .publish()
             .unwrap();
     }
-    let all = letters_of(&streams, "o34");
-    expect("the delayed messages to be dead-lettered", || {
+    let all = dead_letter_admin(&streams, "o34");
+    wait_until("the delayed messages to be dead-lettered", || {
         all.count().unwrap() == 20
     });
     all.replay_all(ReplayTo::ThisConsumer, 1000).unwrap();
-    expect("the replayed messages to be dead-lettered", || {
+    wait_until("the replayed messages to be dead-lettered", || {
         all.count().unwrap() == 40
     });
-    settled(&server, "o34", 1);
+    wait_until_drained(&server, "o34", 1);
     assert_eq!(length(&server, "o34", 0), 10);
 }
 
@@ -507,7 +514,7 @@ fn retry_due_time_uses_server_clock() {
     let server = server();
     let streams = open(&server.url(), "o35", 1);
     let clock = || {
-        let time = ask(&server, &["TIME"]);
+        let time = run_command(&server, &["TIME"]);
         let part = |i: usize| time.items()[i].text().parse::<i64>().unwrap();
         part(0) * 1000 + part(1) / 1000
     };
@@ -515,19 +522,19 @@ fn retry_due_time_uses_server_clock() {
     let seen = Seen::default();
     let builder = worker(&streams, "o35")
         .retry(3)
-        .retry_pauses(hour, hour)
+        .retry_delays(hour, hour)
         .retry_jitter(0);
-    let handle = noting(&seen, |m| m.attempt() == 1);
+    let handle = recording_handler(&seen, |m| m.attempt() == 1);
     let _consumer = builder.shared(handle).start().unwrap();
     let before = clock();
     publish(&streams, "o35", 0..1);
     let due = || {
-        ask(
+        run_command(
             &server,
             &["ZRANGE", "re:r:{o35}:c", "0", "-1", "WITHSCORES"],
         )
     };
-    expect("the retry to be scheduled", || due().items().len() == 2);
+    wait_until("the retry to be scheduled", || due().items().len() == 2);
     let after = clock();
     let (item, at) = (due().items()[0].text(), due().items()[1].text());
     let at: i64 = at.parse().unwrap();
@@ -539,10 +546,10 @@ fn retry_due_time_uses_server_clock() {
     thread::sleep(ms(300));
     assert_eq!(seen.len(), 1);
     let soon = (clock() + 200).to_string();
-    ask(&server, &["ZADD", "re:r:{o35}:c", &soon, &item]);
+    run_command(&server, &["ZADD", "re:r:{o35}:c", &soon, &item]);
     let handled = seen.wait_for(2);
     assert!(clock() >= soon.parse().unwrap(), "{handled:?}");
-    settled(&server, "o35", 1);
+    wait_until_drained(&server, "o35", 1);
 }
 
 #[test]
@@ -555,18 +562,18 @@ fn lost_reply_creates_one_retry_or_dead_letter() {
         let seen = Seen::default();
         let fault = Arc::clone(&relay);
         let builder = worker(&streams, topic).read_slack(ms(300)).retry(attempts);
-        let handle = noting(&seen, move |m| {
+        let handle = recording_handler(&seen, move |m| {
             if m.body() == b"1" && m.attempt() == 1 {
                 // Message 0 has already cached the script.
-                fault.fault_existing(Way::Replies, Fault::Swallow);
+                fault.fault_existing(Direction::Replies, Fault::Swallow);
             }
             true
         });
-        let builder = builder.retry_pauses(TICK, TICK);
+        let builder = builder.retry_delays(TICK, TICK);
         let consumer = builder.shared(handle).start().unwrap();
         publish_to(&direct, topic, 0, &["0", "1", "2"]);
-        let dead = letters(&direct, topic, 3);
-        settled(&server, topic, 1);
+        let dead = wait_for_dead_letters(&direct, topic, 3);
+        wait_until_drained(&server, topic, 1);
         let connects = consumer.partitions().iter().map(|p| p.connects).max();
         assert!(
             connects > Some(1),
@@ -579,7 +586,7 @@ fn lost_reply_creates_one_retry_or_dead_letter() {
             assert_eq!(of.count(), 1, "{topic} {body}");
         }
         consumer.stop();
-        assert_eq!(letters(&direct, topic, 3), dead);
+        assert_eq!(wait_for_dead_letters(&direct, topic, 3), dead);
         assert_eq!(seen.len(), 3 * expected, "{topic}");
     }
 }

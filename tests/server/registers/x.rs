@@ -8,28 +8,28 @@ use super::*;
 use crate::publishing::length;
 
 /// Stores a string at `key` so that writes fail with `WRONGTYPE`.
-fn in_the_way(server: &PrivateServer, key: &str) {
-    ask(server, &["SET", key, "in the way"]);
+fn set_wrong_type(server: &PrivateServer, key: &str) {
+    run_command(server, &["SET", key, "in the way"]);
 }
 
 #[test]
 fn entry_stays_pending_until_retry_is_stored() {
     let server = server();
     let streams = open(&server.url(), "x02", 1);
-    in_the_way(&server, "re:r:{x02}:c");
+    set_wrong_type(&server, "re:r:{x02}:c");
     let seen = Seen::default();
     let builder = retrying(&streams, "x02");
-    let handle = noting(&seen, |m| m.attempt() == 1);
+    let handle = recording_handler(&seen, |m| m.attempt() == 1);
     let _consumer = builder.shared(handle).start().unwrap();
     publish(&streams, "x02", 0..1);
     seen.wait_for(1);
     // The script writes this key before it fails.
-    expect("an attempt", || exists(&server, "re:ri:{x02}:c"));
+    wait_until("an attempt", || exists(&server, "re:ri:{x02}:c"));
     assert_eq!((seen.len(), pending(&server, &stream("x02", 0))), (1, 1));
-    ask(&server, &["DEL", "re:r:{x02}:c"]);
+    run_command(&server, &["DEL", "re:r:{x02}:c"]);
     let calls = seen.wait_for(2);
     assert_eq!((calls[0].attempt, calls[1].attempt), (1, 2));
-    settled(&server, "x02", 1);
+    wait_until_drained(&server, "x02", 1);
     assert_eq!(seen.len(), 2);
 }
 
@@ -37,19 +37,25 @@ fn entry_stays_pending_until_retry_is_stored() {
 fn entry_stays_pending_until_dead_letter_is_stored() {
     let server = server();
     let streams = open(&server.url(), "x03", 1);
-    in_the_way(&server, "re:d:{x03}:c");
+    set_wrong_type(&server, "re:d:{x03}:c");
     let seen = Seen::default();
     let builder = worker(&streams, "x03").retry(0);
-    let _consumer = builder.shared(noting(&seen, |_| true)).start().unwrap();
+    let _consumer = builder
+        .shared(recording_handler(&seen, |_| true))
+        .start()
+        .unwrap();
     publish(&streams, "x03", 0..1);
-    expect("the error to be logged", || {
+    wait_until("the error to be logged", || {
         !warned("re:d:{x03}:c").is_empty()
     });
     assert_eq!(pending(&server, &stream("x03", 0)), 1);
-    ask(&server, &["DEL", "re:d:{x03}:c"]);
-    letters(&streams, "x03", 1);
-    settled(&server, "x03", 1);
-    assert_eq!((seen.len(), letters(&streams, "x03", 1).len()), (1, 1));
+    run_command(&server, &["DEL", "re:d:{x03}:c"]);
+    wait_for_dead_letters(&streams, "x03", 1);
+    wait_until_drained(&server, "x03", 1);
+    assert_eq!(
+        (seen.len(), wait_for_dead_letters(&streams, "x03", 1).len()),
+        (1, 1)
+    );
 }
 
 #[test]
@@ -57,13 +63,13 @@ fn dead_letter_is_replayed_to_original_partition() {
     let server = server();
     let streams = open(&server.url(), "x04", 3);
     let seen = Seen::default();
-    let builder = worker(&streams, "x04").retry(1).retry_pauses(TICK, TICK);
-    let handle = noting(&seen, |m| m.attempt() < 3);
+    let builder = worker(&streams, "x04").retry(1).retry_delays(TICK, TICK);
+    let handle = recording_handler(&seen, |m| m.attempt() < 3);
     let _consumer = builder.shared(handle).start().unwrap();
     publish_to(&streams, "x04", 2, &["body"]);
-    let letter = letters(&streams, "x04", 1).remove(0);
+    let letter = wait_for_dead_letters(&streams, "x04", 1).remove(0);
     assert_eq!((letter.partition, length(&server, "x04", 2)), (2, 1));
-    let all = letters_of(&streams, "x04");
+    let all = dead_letter_admin(&streams, "x04");
     all.replay(letter.id, ReplayTo::EveryConsumerOfTheTopic)
         .unwrap();
     assert_eq!(length(&server, "x04", 2), 2);
@@ -80,10 +86,13 @@ fn retry_count_matches_setting() {
         let seen = Seen::default();
         let builder = worker(&streams, &topic)
             .retry(attempts)
-            .retry_pauses(TICK, TICK);
-        let _consumer = builder.shared(noting(&seen, |_| true)).start().unwrap();
+            .retry_delays(TICK, TICK);
+        let _consumer = builder
+            .shared(recording_handler(&seen, |_| true))
+            .start()
+            .unwrap();
         publish(&streams, &topic, 0..1);
-        let letter = letters(&streams, &topic, 1).remove(0);
+        let letter = wait_for_dead_letters(&streams, &topic, 1).remove(0);
         assert_eq!(
             (letter.attempts, letter.deliveries),
             (attempts, attempts + 1)
@@ -123,7 +132,7 @@ fn start_creates_groups_at_beginning_of_stream() {
     }
     publish_to(&streams, "x07", 1, &["0"]);
     seen.wait_for(1);
-    consumer.drain(PATIENCE).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
 }
 
 #[test]
@@ -131,15 +140,18 @@ fn delivery_count_comes_from_server() {
     let server = server();
     let streams = open(&server.url(), "x08", 1);
     publish(&streams, "x08", 0..1);
-    given_to(&server, "x08", "ghost");
-    given_so_often(&server, "x08", "7");
+    leave_pending(&server, "x08", "ghost");
+    set_delivery_count(&server, "x08", "7");
     let seen = Seen::default();
     let builder = worker(&streams, "x08")
         .retry(0)
         .claim_idle(ms(100))
         .claim_interval(ms(50));
-    let _consumer = builder.shared(noting(&seen, |_| true)).start().unwrap();
-    let letter = letters(&streams, "x08", 1).remove(0);
+    let _consumer = builder
+        .shared(recording_handler(&seen, |_| true))
+        .start()
+        .unwrap();
+    let letter = wait_for_dead_letters(&streams, "x08", 1).remove(0);
     assert_eq!((letter.deliveries, letter.attempts), (8, 0));
     assert_eq!(seen.all()[0].attempt, 8);
 }
@@ -150,7 +162,7 @@ fn partition_count_survives_lost_metadata() {
     let streams = open(&server.url(), "x09", 3);
     publish_to(&streams, "x09", 0, &["0"]);
     publish_to(&streams, "x09", 2, &["2"]);
-    ask(&server, &["DEL", "re:m:{x09}"]);
+    run_command(&server, &["DEL", "re:m:{x09}"]);
     // This client has no configured partition count.
     let settings = Settings::default().connection_string(server.url());
     let follower = Streams::open(settings).unwrap();
@@ -160,7 +172,7 @@ fn partition_count_survives_lost_metadata() {
     all.sort();
     assert_eq!(all, ["0", "2"]);
     assert_eq!(
-        ask(&server, &["HGET", "re:m:{x09}", "partitions"]).text(),
+        run_command(&server, &["HGET", "re:m:{x09}", "partitions"]).text(),
         "3"
     );
 }
@@ -174,13 +186,13 @@ fn drain_waits_for_read_in_progress() {
         let builder = worker(&streams, "x10").block(ms(300));
         let consumer = recording(builder, &seen).start().unwrap();
         if round % 2 == 0 {
-            running(&consumer); // Odd rounds drain during startup.
+            wait_until_running(&consumer); // Odd rounds drain during startup.
         }
         publish_to(&streams, "x10", 0, &["0", "1"]);
         publish_to(&streams, "x10", 1, &["2"]);
-        consumer.drain(PATIENCE).unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.len(), 3, "round {round}");
-        settled(&server, "x10", 2);
+        wait_until_drained(&server, "x10", 2);
     }
 }
 
@@ -192,18 +204,18 @@ fn rejected_xack_is_logged_and_retried() {
     let _consumer = recording(worker(&streams, "x11"), &seen).start().unwrap();
     publish_to(&streams, "x11", 0, &["0"]);
     seen.wait_for(1);
-    settled(&server, "x11", 1);
-    ask(&server, &["ACL", "SETUSER", "default", "-xack"]);
+    wait_until_drained(&server, "x11", 1);
+    run_command(&server, &["ACL", "SETUSER", "default", "-xack"]);
     publish_to(&streams, "x11", 0, &["1"]);
     seen.wait_for(2);
-    expect("the error to be logged", || {
+    wait_until("the error to be logged", || {
         warned("topic=x11 partition=0 consumer=c")
             .iter()
             .any(|line| line.contains("xack"))
     });
     assert_eq!(pending(&server, &stream("x11", 0)), 1);
-    ask(&server, &["ACL", "SETUSER", "default", "+xack"]);
-    settled(&server, "x11", 1);
+    run_command(&server, &["ACL", "SETUSER", "default", "+xack"]);
+    wait_until_drained(&server, "x11", 1);
     publish_to(&streams, "x11", 0, &["2"]);
     assert_eq!(
         seen.wait_for(3),
@@ -218,17 +230,17 @@ fn deleted_stream_is_recreated_with_group() {
     let streams = open(&server.url(), "x12", 1);
     let seen = Seen::default();
     let consumer = recording(worker(&streams, "x12"), &seen).start().unwrap();
-    running(&consumer);
+    wait_until_running(&consumer);
     publish_to(&streams, "x12", 0, &["0"]);
     seen.wait_for(1);
-    ask(&server, &["DEL", &stream("x12", 0)]);
-    expect("the group to be recreated", || {
+    run_command(&server, &["DEL", &stream("x12", 0)]);
+    wait_until("the group to be recreated", || {
         last_delivered(&server, &stream("x12", 0)).is_some()
     });
     publish_to(&streams, "x12", 0, &["1", "2"]);
     assert_eq!(seen.wait_for(3), ["0", "1", "2"]);
     assert!(!logged(&["ERROR", "x12", "event=group_lost"]).is_empty());
-    settled(&server, "x12", 1);
+    wait_until_drained(&server, "x12", 1);
 }
 
 #[test]
@@ -238,7 +250,7 @@ fn binary_fields_survive_delay_and_retry_queues() {
     let all: Vec<u8> = (0..=255).collect();
     let seen = Seen::default();
     let builder = retrying(&streams, "x13");
-    let handle = noting(&seen, |m| m.attempt() < 3);
+    let handle = recording_handler(&seen, |m| m.attempt() < 3);
     let _consumer = builder.shared(handle).start().unwrap();
     let publisher = streams.publisher("x13").unwrap();
     let draft = || {
@@ -255,7 +267,7 @@ fn binary_fields_survive_delay_and_retry_queues() {
             assert_eq!(found.unwrap().1, all, "{name}");
         }
     }
-    settled(&server, "x13", 1);
+    wait_until_drained(&server, "x13", 1);
     thread::sleep(TICK);
     assert_eq!(seen.len(), 6);
 }

@@ -2,10 +2,10 @@
 
 use super::Peer;
 use crate::{
-    Outcome,
-    floor::{Request, Wire, xadd},
+    BenchResult,
+    floor::{Request, RawConnection, xadd},
     meter::Meter,
-    site::Site,
+    site::Workload,
 };
 
 /// The same read size limit as streamlane. Larger reads are slower.
@@ -14,23 +14,23 @@ const BATCH_BYTES: usize = 256 * 1024;
 const FRAMING: usize = 100;
 
 struct Bare {
-    wire: Wire,
-    site: Site,
+    wire: RawConnection,
+    site: Workload,
     /// Whether to request the next batch before handling the current one.
     ahead: bool,
     one: Vec<u8>,
     many: Vec<u8>,
 }
 
-pub(super) fn scanning(site: &Site) -> Outcome<Box<dyn Peer>> {
+pub(super) fn scanning(site: &Workload) -> BenchResult<Box<dyn Peer>> {
     open(site, false)
 }
 
-pub(super) fn reading_ahead(site: &Site) -> Outcome<Box<dyn Peer>> {
+pub(super) fn reading_ahead(site: &Workload) -> BenchResult<Box<dyn Peer>> {
     open(site, true)
 }
 
-fn open(site: &Site, ahead: bool) -> Outcome<Box<dyn Peer>> {
+fn open(site: &Workload, ahead: bool) -> BenchResult<Box<dyn Peer>> {
     let one = xadd(&site.topic, site.body);
     Ok(Box::new(Bare {
         wire: site.wire()?,
@@ -42,7 +42,7 @@ fn open(site: &Site, ahead: bool) -> Outcome<Box<dyn Peer>> {
 }
 
 impl Peer for Bare {
-    fn drain(&mut self, meter: &Meter) -> Outcome<()> {
+    fn drain(&mut self, meter: &Meter) -> BenchResult<()> {
         let mut lap = meter.lap(0);
         let fits = (BATCH_BYTES / (self.site.body.len() + FRAMING)) as u32;
         let mut request = Request::new(&self.site.stream(), self.site.batch.min(fits));
@@ -66,12 +66,12 @@ impl Peer for Bare {
         Ok(())
     }
 
-    fn publish(&mut self) -> Outcome<()> {
+    fn publish(&mut self) -> BenchResult<()> {
         self.wire.send(&self.one)?;
         Ok(self.wire.ids(1)?)
     }
 
-    fn publish_batch(&mut self) -> Outcome<()> {
+    fn publish_batch(&mut self) -> BenchResult<()> {
         self.wire.send(&self.many)?;
         Ok(self.wire.ids(self.site.batch as usize)?)
     }

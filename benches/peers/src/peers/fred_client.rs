@@ -8,16 +8,16 @@ use fred::{
 use tokio::runtime::{self, Runtime};
 
 use super::{Peer, items};
-use crate::{KEPT, Outcome, meter::Meter, site::Site};
+use crate::{MAX_LEN, BenchResult, meter::Meter, site::Workload};
 
 struct Fred {
     client: Client,
     key: String,
-    site: Site,
+    site: Workload,
     runtime: Runtime,
 }
 
-pub(super) fn open(site: &Site) -> Outcome<Box<dyn Peer>> {
+pub(super) fn open(site: &Workload) -> BenchResult<Box<dyn Peer>> {
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -39,13 +39,13 @@ async fn xadd<R: FromValue>(
     key: &str,
     body: &'static [u8],
 ) -> FredResult<R> {
-    let kept = ("MAXLEN", "~", KEPT.cast_signed());
+    let kept = ("MAXLEN", "~", MAX_LEN.cast_signed());
     let items = items(body).map(|(name, value)| (name, Value::from_static(value)));
     to.xadd(key, false, kept, "*", Vec::from(items)).await
 }
 
 impl Peer for Fred {
-    fn drain(&mut self, meter: &Meter) -> Outcome<()> {
+    fn drain(&mut self, meter: &Meter) -> BenchResult<()> {
         let mut lap = meter.lap(0);
         self.runtime.block_on(async {
             let mut cursor = "0-0".to_owned();
@@ -68,13 +68,13 @@ impl Peer for Fred {
         })
     }
 
-    fn publish(&mut self) -> Outcome<()> {
+    fn publish(&mut self) -> BenchResult<()> {
         let id = xadd(&self.client, &self.key, self.site.body);
         let _id: String = self.runtime.block_on(id)?;
         Ok(())
     }
 
-    fn publish_batch(&mut self) -> Outcome<()> {
+    fn publish_batch(&mut self) -> BenchResult<()> {
         self.runtime.block_on(async {
             let pipeline = self.client.pipeline();
             for _ in 0..self.site.batch {

@@ -8,9 +8,9 @@ use std::{
 
 use super::{Peer, items};
 use crate::{
-    KEPT, Outcome,
+    MAX_LEN, BenchResult,
     meter::Meter,
-    site::{Address, Site},
+    site::{Address, Workload},
 };
 
 /// Mirrors `redisReply` in hiredis.h.
@@ -54,7 +54,7 @@ struct Context(NonNull<c_void>);
 unsafe impl Send for Context {}
 
 impl Context {
-    fn open(address: &Address) -> Outcome<Self> {
+    fn open(address: &Address) -> BenchResult<Self> {
         let context = match address {
             Address::Tcp(port) => {
                 // SAFETY: the string is NUL-terminated.
@@ -75,7 +75,7 @@ impl Context {
     }
 
     /// Queues a command. It is sent by the next call to `reply`.
-    fn append<const N: usize>(&mut self, args: [&[u8]; N]) -> Outcome<()> {
+    fn append<const N: usize>(&mut self, args: [&[u8]; N]) -> BenchResult<()> {
         let (pointers, lengths) = (args.map(<[u8]>::as_ptr), args.map(<[u8]>::len));
         let count = c_int::try_from(N)?;
         // SAFETY: the context is valid, both arrays have N elements, and each pointer is valid for
@@ -91,7 +91,7 @@ impl Context {
     }
 
     /// Flushes the queued commands and waits for the next reply.
-    fn reply(&mut self) -> Outcome<Owned> {
+    fn reply(&mut self) -> BenchResult<Owned> {
         let mut reply = ptr::null_mut();
         // SAFETY: the context is valid, and `reply` is a valid out-pointer.
         let done = unsafe { redisGetReply(self.0.as_ptr(), &raw mut reply) };
@@ -156,10 +156,10 @@ impl Reply {
 struct Hiredis {
     context: Context,
     key: String,
-    site: Site,
+    site: Workload,
 }
 
-pub(super) fn open(site: &Site) -> Outcome<Box<dyn Peer>> {
+pub(super) fn open(site: &Workload) -> BenchResult<Box<dyn Peer>> {
     Ok(Box::new(Hiredis {
         context: Context::open(&site.address)?,
         key: site.stream(),
@@ -168,8 +168,8 @@ pub(super) fn open(site: &Site) -> Outcome<Box<dyn Peer>> {
 }
 
 impl Hiredis {
-    fn xadd(&mut self) -> Outcome<()> {
-        let kept = KEPT.to_string();
+    fn xadd(&mut self) -> BenchResult<()> {
+        let kept = MAX_LEN.to_string();
         let [(b, body), (t, message_type), (k, key)] = items(self.site.body);
         self.context.append([
             b"XADD",
@@ -189,7 +189,7 @@ impl Hiredis {
 }
 
 impl Peer for Hiredis {
-    fn drain(&mut self, meter: &Meter) -> Outcome<()> {
+    fn drain(&mut self, meter: &Meter) -> BenchResult<()> {
         let mut lap = meter.lap(0);
         let count = self.site.batch.to_string();
         let mut cursor = b"0-0".to_vec();
@@ -227,13 +227,13 @@ impl Peer for Hiredis {
         Ok(())
     }
 
-    fn publish(&mut self) -> Outcome<()> {
+    fn publish(&mut self) -> BenchResult<()> {
         self.xadd()?;
         self.context.reply()?;
         Ok(())
     }
 
-    fn publish_batch(&mut self) -> Outcome<()> {
+    fn publish_batch(&mut self) -> BenchResult<()> {
         for _ in 0..self.site.batch {
             self.xadd()?;
         }

@@ -9,22 +9,22 @@ mod redis_crate;
 mod sea_streamer;
 
 use crate::{
-    KEY, Outcome, TYPE,
+    KEY, BenchResult, TYPE,
     meter::Meter,
-    site::{Address, Site},
+    site::{Address, Workload},
 };
 
-/// A client connected to a [`Site`].
+/// A client connected to a [`Workload`].
 pub(crate) trait Peer: Send {
     /// Reads the whole stream in batches and passes every body to the meter. May return early and
     /// continue in the background until the client is dropped.
-    fn drain(&mut self, meter: &Meter) -> Outcome<()>;
+    fn drain(&mut self, meter: &Meter) -> BenchResult<()>;
 
     /// Publishes a message, and waits until it is stored.
-    fn publish(&mut self) -> Outcome<()>;
+    fn publish(&mut self) -> BenchResult<()>;
 
     /// Publishes a batch of messages at once, and waits until all are stored.
-    fn publish_batch(&mut self) -> Outcome<()>;
+    fn publish_batch(&mut self) -> BenchResult<()>;
 }
 
 /// A client configuration, which is one row of a table.
@@ -33,11 +33,11 @@ pub(crate) struct Kind {
     pub(crate) reads: &'static str,
     /// The label in publish tables, or `None` if it would duplicate another row.
     pub(crate) publishes: Option<&'static str>,
-    pub(crate) open: fn(&Site) -> Outcome<Box<dyn Peer>>,
+    pub(crate) open: fn(&Workload) -> BenchResult<Box<dyn Peer>>,
     tcp_only: bool,
 }
 
-const fn kind(name: &'static str, open: fn(&Site) -> Outcome<Box<dyn Peer>>) -> Kind {
+const fn kind(name: &'static str, open: fn(&Workload) -> BenchResult<Box<dyn Peer>>) -> Kind {
     Kind {
         reads: name,
         publishes: Some(name),
@@ -76,7 +76,7 @@ const PEERS: &[Kind] = &[
 ];
 
 /// Returns the clients that support the transport.
-pub(crate) fn on(site: &Site) -> impl Iterator<Item = &'static Kind> + use<> {
+pub(crate) fn on(site: &Workload) -> impl Iterator<Item = &'static Kind> + use<> {
     let is_tcp = matches!(site.address, Address::Tcp(_));
     PEERS.iter().filter(move |p| is_tcp || !p.tcp_only)
 }

@@ -8,10 +8,10 @@ use streamlane::{
 };
 
 use super::Peer;
-use crate::{KEPT, KEY, Outcome, TYPE, meter::Meter, site::Site};
+use crate::{MAX_LEN, KEY, BenchResult, TYPE, meter::Meter, site::Workload};
 
-struct Own {
-    site: Site,
+struct Streamlane {
+    site: Workload,
     style: Style,
     consumer: Option<Consumer>,
     messages: Vec<Outgoing<'static>>,
@@ -25,21 +25,21 @@ enum Style {
     Messages(Publisher),
 }
 
-pub(super) fn batches(site: &Site) -> Outcome<Box<dyn Peer>> {
+pub(super) fn batches(site: &Workload) -> BenchResult<Box<dyn Peer>> {
     open(site, |publisher| {
         Style::Batches(publisher.dedicated().into())
     })
 }
 
-pub(super) fn messages(site: &Site) -> Outcome<Box<dyn Peer>> {
+pub(super) fn messages(site: &Workload) -> BenchResult<Box<dyn Peer>> {
     open(site, Style::Messages)
 }
 
-fn open(site: &Site, style: fn(Publisher) -> Style) -> Outcome<Box<dyn Peer>> {
-    let topic = TopicSettings::default().partitions(1).max_len(KEPT);
+fn open(site: &Workload, style: fn(Publisher) -> Style) -> BenchResult<Box<dyn Peer>> {
+    let topic = TopicSettings::default().partitions(1).max_len(MAX_LEN);
     let settings = Settings::default().with_topic(&*site.topic, topic);
     let streams = Streams::open(settings.connection_string(site.url()))?;
-    Ok(Box::new(Own {
+    Ok(Box::new(Streamlane {
         site: site.clone(),
         style: style(streams.publisher(&*site.topic)?),
         consumer: None,
@@ -49,8 +49,8 @@ fn open(site: &Site, style: fn(Publisher) -> Style) -> Outcome<Box<dyn Peer>> {
     }))
 }
 
-impl Peer for Own {
-    fn drain(&mut self, meter: &Meter) -> Outcome<()> {
+impl Peer for Streamlane {
+    fn drain(&mut self, meter: &Meter) -> BenchResult<()> {
         static NTH: AtomicU32 = AtomicU32::new(0);
         let builder = self
             .streams
@@ -81,7 +81,7 @@ impl Peer for Own {
         Ok(())
     }
 
-    fn publish(&mut self) -> Outcome<()> {
+    fn publish(&mut self) -> BenchResult<()> {
         match &mut self.style {
             Style::Batches(dedicated) => dedicated.publish(KEY, TYPE, self.site.body)?,
             Style::Messages(shared) => shared.publish(KEY, TYPE, self.site.body)?,
@@ -89,7 +89,7 @@ impl Peer for Own {
         Ok(())
     }
 
-    fn publish_batch(&mut self) -> Outcome<()> {
+    fn publish_batch(&mut self) -> BenchResult<()> {
         self.messages.clear();
         let message = |_| Outgoing::new(TYPE, self.site.body).key(KEY);
         self.messages.extend((0..self.site.batch).map(message));

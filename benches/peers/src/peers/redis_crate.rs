@@ -10,30 +10,30 @@ use redis::{
 
 use super::{Peer, items};
 use crate::{
-    KEPT, Outcome,
-    meter::{Lap, Meter},
-    site::Site,
+    MAX_LEN, BenchResult,
+    meter::{LaneMeter, Meter},
+    site::Workload,
 };
 
 struct Link {
     connection: Connection,
     key: String,
-    site: Site,
+    site: Workload,
 }
 
 struct Raw(Link);
 struct Typed(Link);
 
-pub(super) fn raw(site: &Site) -> Outcome<Box<dyn Peer>> {
+pub(super) fn raw(site: &Workload) -> BenchResult<Box<dyn Peer>> {
     Ok(Box::new(Raw(Link::open(site)?)))
 }
 
-pub(super) fn typed(site: &Site) -> Outcome<Box<dyn Peer>> {
+pub(super) fn typed(site: &Workload) -> BenchResult<Box<dyn Peer>> {
     Ok(Box::new(Typed(Link::open(site)?)))
 }
 
 impl Link {
-    fn open(site: &Site) -> Outcome<Self> {
+    fn open(site: &Workload) -> BenchResult<Self> {
         let tcp = TcpSettings::default().set_nodelay(true);
         let info = site.url().into_connection_info()?.set_tcp_settings(tcp);
         Ok(Self {
@@ -45,7 +45,7 @@ impl Link {
 
     fn xadd(&self) -> Cmd {
         let mut cmd = cmd("XADD");
-        cmd.arg(&self.key).arg("MAXLEN").arg("~").arg(KEPT).arg("*");
+        cmd.arg(&self.key).arg("MAXLEN").arg("~").arg(MAX_LEN).arg("*");
         cmd.arg(&items(self.site.body));
         cmd
     }
@@ -55,7 +55,7 @@ impl Link {
 const NO_ENTRIES: &str = "the stream ended early";
 
 impl Peer for Raw {
-    fn drain(&mut self, meter: &Meter) -> Outcome<()> {
+    fn drain(&mut self, meter: &Meter) -> BenchResult<()> {
         let mut lap = meter.lap(0);
         let link = &mut self.0;
         let mut cursor = b"0-0".to_vec();
@@ -74,12 +74,12 @@ impl Peer for Raw {
         Ok(())
     }
 
-    fn publish(&mut self) -> Outcome<()> {
+    fn publish(&mut self) -> BenchResult<()> {
         let _id: Value = self.0.xadd().query(&mut self.0.connection)?;
         Ok(())
     }
 
-    fn publish_batch(&mut self) -> Outcome<()> {
+    fn publish_batch(&mut self) -> BenchResult<()> {
         let mut pipe = pipe();
         for _ in 0..self.0.site.batch {
             pipe.add_command(self.0.xadd());
@@ -90,7 +90,7 @@ impl Peer for Raw {
 }
 
 /// Passes the bodies of a reply to the meter and returns the last ID.
-fn see_all(reply: Value, lap: &mut Lap) -> Option<Vec<u8>> {
+fn see_all(reply: Value, lap: &mut LaneMeter) -> Option<Vec<u8>> {
     let [stream] = array(reply)?.try_into().ok()?;
     let [_key, entries] = array(stream)?.try_into().ok()?;
     let mut last = None;
@@ -119,7 +119,7 @@ fn array(value: Value) -> Option<Vec<Value>> {
 }
 
 impl Peer for Typed {
-    fn drain(&mut self, meter: &Meter) -> Outcome<()> {
+    fn drain(&mut self, meter: &Meter) -> BenchResult<()> {
         let mut lap = meter.lap(0);
         let link = &mut self.0;
         let options = StreamReadOptions::default()
@@ -142,20 +142,20 @@ impl Peer for Typed {
         Ok(())
     }
 
-    fn publish(&mut self) -> Outcome<()> {
+    fn publish(&mut self) -> BenchResult<()> {
         let link = &mut self.0;
         let items = items(link.site.body);
-        let kept = StreamMaxlen::Approx(KEPT as usize);
+        let kept = StreamMaxlen::Approx(MAX_LEN as usize);
         let _id: Option<String> = link.connection.xadd_maxlen(&link.key, kept, "*", &items)?;
         Ok(())
     }
 
-    fn publish_batch(&mut self) -> Outcome<()> {
+    fn publish_batch(&mut self) -> BenchResult<()> {
         let link = &mut self.0;
         let items = items(link.site.body);
         let mut pipe = pipe();
         for _ in 0..link.site.batch {
-            let kept = StreamMaxlen::Approx(KEPT as usize);
+            let kept = StreamMaxlen::Approx(MAX_LEN as usize);
             pipe.xadd_maxlen(&link.key, kept, "*", &items);
         }
         let _ids: Vec<String> = pipe.query(&mut link.connection)?;

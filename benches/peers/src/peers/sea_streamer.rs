@@ -11,17 +11,17 @@ use sea_streamer_types::{
 use tokio::runtime::{Builder, Runtime};
 
 use super::Peer;
-use crate::{Outcome, meter::Meter, site::Site};
+use crate::{BenchResult, meter::Meter, site::Workload};
 
 struct Sea {
     streamer: RedisStreamer,
     key: StreamKey,
     producer: RedisProducer,
-    site: Site,
+    site: Workload,
     runtime: Runtime,
 }
 
-pub(super) fn open(site: &Site) -> Outcome<Box<dyn Peer>> {
+pub(super) fn open(site: &Workload) -> BenchResult<Box<dyn Peer>> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let key = StreamKey::new(&*site.topic)?;
     let mut options = RedisConnectOptions::default();
@@ -31,7 +31,7 @@ pub(super) fn open(site: &Site) -> Outcome<Box<dyn Peer>> {
         let producer = streamer
             .create_producer(key.clone(), RedisProducerOptions::default())
             .await?;
-        Outcome::Ok((streamer, producer))
+        BenchResult::Ok((streamer, producer))
     })?;
     Ok(Box::new(Sea {
         streamer,
@@ -43,7 +43,7 @@ pub(super) fn open(site: &Site) -> Outcome<Box<dyn Peer>> {
 }
 
 impl Peer for Sea {
-    fn drain(&mut self, meter: &Meter) -> Outcome<()> {
+    fn drain(&mut self, meter: &Meter) -> BenchResult<()> {
         let mut lap = meter.lap(0);
         let mut options = RedisConsumerOptions::new(ConsumerMode::RealTime);
         options
@@ -60,13 +60,13 @@ impl Peer for Sea {
         })
     }
 
-    fn publish(&mut self) -> Outcome<()> {
+    fn publish(&mut self) -> BenchResult<()> {
         let receipt = self.producer.send(self.site.body)?;
         self.runtime.block_on(receipt)?;
         Ok(())
     }
 
-    fn publish_batch(&mut self) -> Outcome<()> {
+    fn publish_batch(&mut self) -> BenchResult<()> {
         let send = |_| self.producer.send(self.site.body);
         let receipts = (0..self.site.batch)
             .map(send)

@@ -4,14 +4,14 @@ use serde::Serialize;
 use streamlane::StreamId;
 
 use super::{
-    handle::{Handled, Log},
-    plan::{BODY_BYTES, KEYS, Name, PARTITIONS, PUBLISHERS, Phase, Plan},
+    handle::{HandlerCall, Log},
+    plan::{BODY_BYTES, KEYS, MessageTag, PARTITIONS, PUBLISHERS, Phase, Workload},
     publish::Timing,
-    verify::Verdict,
+    verify::Verification,
 };
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Figures {
+pub(crate) struct DemoReport {
     pub(crate) ok: bool,
     pub(crate) server: String,
     pub(crate) topic: String,
@@ -20,15 +20,15 @@ pub(crate) struct Figures {
     pub(crate) keys: usize,
     pub(crate) publishers: usize,
     pub(crate) lanes: u32,
-    pub(crate) phases: Vec<PhaseFigures>,
-    pub(crate) positions: Vec<Position>,
-    pub(crate) verdict: Verdict,
+    pub(crate) phases: Vec<PhaseReport>,
+    pub(crate) positions: Vec<PositionCheck>,
+    pub(crate) verdict: Verification,
     /// Total run time, including verification.
     pub(crate) seconds: f64,
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct PhaseFigures {
+pub(crate) struct PhaseReport {
     #[serde(rename = "name")]
     pub(super) phase: Phase,
     /// Messages whose publish returned an ID.
@@ -55,7 +55,7 @@ pub(super) struct Quantiles {
 
 /// Compares a partition's stored position with its last handled ID.
 #[derive(Debug, Serialize)]
-pub(crate) struct Position {
+pub(crate) struct PositionCheck {
     pub(super) partition: usize,
     pub(super) handled: usize,
     pub(super) last_handled: String,
@@ -63,7 +63,7 @@ pub(crate) struct Position {
     pub(super) matches: bool,
 }
 
-impl Position {
+impl PositionCheck {
     /// A partition with no handled messages is expected at `0-0`.
     pub(crate) fn of(partition: usize, log: &Log, stored: Option<String>) -> Self {
         let last = log.last().map_or(StreamId::MIN, |h| h.id).to_string();
@@ -77,9 +77,9 @@ impl Position {
     }
 }
 
-impl Figures {
+impl DemoReport {
     /// Creates a report with empty results.
-    pub(crate) fn new(server: String, topic: String, plan: Plan) -> Self {
+    pub(crate) fn new(server: String, topic: String, plan: Workload) -> Self {
         Self {
             ok: false,
             server,
@@ -91,24 +91,26 @@ impl Figures {
             lanes: PARTITIONS,
             phases: Vec::new(),
             positions: Vec::new(),
-            verdict: Verdict::default(),
+            verdict: Verification::default(),
             seconds: 0.0,
         }
     }
 }
 
-impl PhaseFigures {
+impl PhaseReport {
     /// Returns `None` if the phase had no messages.
-    pub(crate) fn of(plan: Plan, phase: Phase, timing: Timing, logs: &[Log]) -> Option<Self> {
-        let of_phase = |h: &&Handled| h.name != Name::STRANGER && plan.phase(h.name) == phase;
+    pub(crate) fn of(plan: Workload, phase: Phase, timing: Timing, logs: &[Log]) -> Option<Self> {
+        let of_phase =
+            |h: &&HandlerCall| h.name != MessageTag::UNKNOWN && plan.phase(h.name) == phase;
         let handled: Vec<_> = logs.iter().flatten().filter(of_phase).collect();
         if timing.published == 0 && handled.is_empty() {
             return None;
         }
         let last_ns = handled.iter().map(|h| h.at_ns).max();
         let last_ns = last_ns.unwrap_or(timing.ended_ns);
-        let wait = |h: &&Handled| h.at_ns.saturating_sub(h.sent_ns);
-        let rate = |n: u64, until_ns: u64| n * 1_000_000_000 / (until_ns - timing.began_ns).max(1);
+        let wait = |h: &&HandlerCall| h.at_ns.saturating_sub(h.sent_ns);
+        let rate =
+            |n: u64, until_ns: u64| n * 1_000_000_000 / (until_ns - timing.started_ns).max(1);
         Some(Self {
             phase,
             messages: timing.published,
@@ -154,9 +156,9 @@ mod tests {
 
     #[test]
     fn stored_position_must_equal_last_handled_id() {
-        let at = |stored: &str| Position::of(0, &Log::new(), Some(stored.into())).matches;
+        let at = |stored: &str| PositionCheck::of(0, &Log::new(), Some(stored.into())).matches;
         assert!(at("0-0"));
         assert!(!at("0-1"));
-        assert!(!Position::of(0, &Log::new(), None).matches);
+        assert!(!PositionCheck::of(0, &Log::new(), None).matches);
     }
 }

@@ -3,31 +3,31 @@
 use crossbeam_channel::Sender;
 use streamlane::{HandlerResult, Message, MessageHandler, StreamId, testing::now_ns};
 
-use super::plan::{Name, PARTITIONS, Plan};
+use super::plan::{MessageTag, PARTITIONS, Workload};
 
 /// The record of one handler call.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Handled {
+pub(crate) struct HandlerCall {
     pub(crate) id: StreamId,
-    pub(crate) name: Name,
+    pub(crate) name: MessageTag,
     pub(crate) sent_ns: u64,
     pub(crate) at_ns: u64,
 }
 
 /// The handler calls of one partition, in order.
-pub(crate) type Log = Vec<Handled>;
+pub(crate) type Log = Vec<HandlerCall>;
 
 /// Records one lane's messages without locking, and sends the log when dropped.
 #[derive(Debug)]
-pub(crate) struct Recording {
+pub(crate) struct RecordingHandler {
     partition: u32,
     log: Log,
     to: Sender<(u32, Log)>,
 }
 
-impl Recording {
+impl RecordingHandler {
     /// Preallocates twice the expected size to avoid reallocating during the measurement.
-    pub(crate) fn new(partition: u32, plan: Plan, to: Sender<(u32, Log)>) -> Self {
+    pub(crate) fn new(partition: u32, plan: Workload, to: Sender<(u32, Log)>) -> Self {
         Self {
             partition,
             log: Vec::with_capacity(2 * plan.messages / PARTITIONS as usize),
@@ -36,12 +36,12 @@ impl Recording {
     }
 }
 
-impl MessageHandler for Recording {
+impl MessageHandler for RecordingHandler {
     fn handle(&mut self, m: &Message<'_>) -> HandlerResult {
         let at_ns = now_ns();
         let (name, sent_ns) =
-            Name::read(m.key().as_bytes(), m.body()).unwrap_or((Name::STRANGER, at_ns));
-        self.log.push(Handled {
+            MessageTag::read(m.key().as_bytes(), m.body()).unwrap_or((MessageTag::UNKNOWN, at_ns));
+        self.log.push(HandlerCall {
             id: m.id(),
             name,
             sent_ns,
@@ -51,7 +51,7 @@ impl MessageHandler for Recording {
     }
 }
 
-impl Drop for Recording {
+impl Drop for RecordingHandler {
     fn drop(&mut self) {
         let log = std::mem::take(&mut self.log);
         // Sending fails only if the run was aborted.

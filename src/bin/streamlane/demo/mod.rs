@@ -19,20 +19,20 @@ use std::{
 use crossbeam_channel::{Receiver, unbounded};
 use streamlane::{Consumer, Settings, Streams, TopicSettings, testing::now_ns};
 
-pub(crate) use self::text::grouped;
+pub(crate) use self::text::with_commas;
 use self::{
-    figures::{Figures, PhaseFigures, Position},
-    handle::{Log, Recording},
-    plan::{PARTITIONS, Phase, Plan},
+    figures::{DemoReport, PhaseReport, PositionCheck},
+    handle::{Log, RecordingHandler},
+    plan::{PARTITIONS, Phase, Workload},
     publish::Publishers,
     server::Server,
-    verify::{Break, verify},
+    verify::{InjectedFault, verify},
 };
-use crate::stderr::{say, with_progress};
+use crate::stderr::{print_err, with_progress};
 
 const CONSUMER: &str = "demo";
 /// How long to wait for the consumer after publishing ends.
-const PATIENCE: Duration = Duration::from_mins(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Publish, consume and verify a million messages
 ///
@@ -78,7 +78,7 @@ pub(crate) struct Demo {
 
     /// Inject a fault into the recorded history to test the verifier
     #[arg(long, hide = true, value_name = "FAULT")]
-    break_it: Option<Break>,
+    break_it: Option<InjectedFault>,
 }
 
 impl Demo {
@@ -86,27 +86,27 @@ impl Demo {
     pub(crate) fn run(&self) -> Result<bool, Box<dyn Error>> {
         let server = Server::open(self.url.as_deref())?;
         let topic = format!("demo-{:016x}", RandomState::new().hash_one(0));
-        let figures = self.measure(&server, &topic);
+        let report = self.measure(&server, &topic);
         let deleted = if server.is_private() || self.keep {
             Ok(())
         } else {
             server.delete(&topic, &keys_of("re:", &topic, CONSUMER, PARTITIONS))
         };
-        let figures = figures?;
+        let report = report?;
         let mut out = io::stdout().lock();
         if self.json {
-            writeln!(out, "{}", serde_json::to_string(&figures)?)?;
+            writeln!(out, "{}", serde_json::to_string(&report)?)?;
         } else {
-            write!(out, "{figures}")?;
+            write!(out, "{report}")?;
         }
         deleted.map_err(|e| format!("topic {topic} could not be deleted: {e}"))?;
-        Ok(figures.ok)
+        Ok(report.ok)
     }
 
-    fn measure(&self, server: &Server, topic: &str) -> Result<Figures, Box<dyn Error>> {
-        let began_ns = now_ns();
+    fn measure(&self, server: &Server, topic: &str) -> Result<DemoReport, Box<dyn Error>> {
+        let started_ns = now_ns();
         let messages = self.messages as usize;
-        let plan = Plan {
+        let plan = Workload {
             messages,
             singles: messages.min(self.blocking as usize),
         };
@@ -119,7 +119,7 @@ impl Demo {
                     .max_len(messages as u64),
             );
         let streams = Streams::open(settings)?;
-        let mut figures = Figures::new(server.describe()?, topic.to_owned(), plan);
+        let mut report = DemoReport::new(server.describe()?, topic.to_owned(), plan);
         let (consumer, logs) = consume(&streams, topic, plan)?;
         let mut publishers = Publishers::new(&streams.publisher(topic)?, plan);
 
@@ -129,38 +129,38 @@ impl Demo {
             let single = publishers.run(plan, Phase::Single, &published)?;
             let batches = publishers.run(plan, Phase::Batches, &published)?;
             // Continue after an error: verification reports any missing messages.
-            if let Err(e) = consumer.drain(PATIENCE) {
-                say(format_args!("error: {e}"));
+            if let Err(e) = consumer.drain(DRAIN_TIMEOUT) {
+                print_err(format_args!("error: {e}"));
             }
             Ok([(Phase::Single, single), (Phase::Batches, batches)])
         })??;
         drop(consumer);
         for error in publishers.sent.iter().filter_map(|s| s.error.as_ref()) {
-            say(format_args!("error: {error}"));
+            print_err(format_args!("error: {error}"));
         }
 
         let mut logs = by_partition(&logs);
-        if let Some(how) = self.break_it {
-            how.apply(&mut logs);
+        if let Some(fault) = self.break_it {
+            fault.apply(&mut logs);
         }
         for (phase, timing) in timings {
-            figures
+            report
                 .phases
-                .extend(PhaseFigures::of(plan, phase, timing, &logs));
+                .extend(PhaseReport::of(plan, phase, timing, &logs));
         }
         let stored = server.positions(&positions_key(topic), PARTITIONS);
         let stored = stored.unwrap_or_else(|e| {
-            say(format_args!("error: failed to read stored positions: {e}"));
+            print_err(format_args!("error: failed to read stored positions: {e}"));
             vec![None; PARTITIONS as usize]
         });
-        figures.positions = (logs.iter().zip(stored).enumerate())
-            .map(|(p, (log, stored))| Position::of(p, log, stored))
+        report.positions = (logs.iter().zip(stored).enumerate())
+            .map(|(p, (log, stored))| PositionCheck::of(p, log, stored))
             .collect();
         let sent: Vec<_> = publishers.sent.iter().map(|s| &s.ids[..]).collect();
-        figures.verdict = verify(&sent, &logs);
-        figures.ok = figures.verdict.is_clean() && figures.positions.iter().all(|p| p.matches);
-        figures.seconds = Duration::from_nanos(now_ns() - began_ns).as_secs_f64();
-        Ok(figures)
+        report.verdict = verify(&sent, &logs);
+        report.ok = report.verdict.is_clean() && report.positions.iter().all(|p| p.matches);
+        report.seconds = Duration::from_nanos(now_ns() - started_ns).as_secs_f64();
+        Ok(report)
     }
 }
 
@@ -168,14 +168,14 @@ impl Demo {
 fn consume(
     streams: &Streams,
     topic: &str,
-    plan: Plan,
+    plan: Workload,
 ) -> streamlane::Result<(Consumer, Receiver<(u32, Log)>)> {
     let (to, logs) = unbounded();
     let consumer = streams
         .consumer(topic)
         .name(CONSUMER)
         .batch_size(plan::BATCH as u32)
-        .messages(move |partition| Recording::new(partition, plan, to.clone()))
+        .messages(move |partition| RecordingHandler::new(partition, plan, to.clone()))
         .start()?;
     Ok((consumer, logs))
 }
@@ -188,19 +188,19 @@ fn by_partition(logs: &Receiver<(u32, Log)>) -> Vec<Log> {
     sorted
 }
 
-fn progress(plan: Plan, published: &AtomicU64, consumer: &Consumer) -> String {
+fn progress(plan: Workload, published: &AtomicU64, consumer: &Consumer) -> String {
     let published = published.load(Ordering::Relaxed) as usize;
     let handled: u64 = consumer.partitions().iter().map(|p| p.handled).sum();
-    let how = match published {
+    let phase = match published {
         n if n < plan.singles => "one at a time",
         n if n < plan.messages => "in batches",
         _ => "draining",
     };
     let percent = handled * 100 / plan.messages as u64;
     format!(
-        "{percent:3}%  published {:>10}  handled {:>10}  {how}",
-        grouped(published as u64),
-        grouped(handled)
+        "{percent:3}%  published {:>10}  handled {:>10}  {phase}",
+        with_commas(published as u64),
+        with_commas(handled)
     )
 }
 

@@ -12,19 +12,19 @@ pub(crate) const KEYS: usize = 1000;
 pub(crate) const BATCH: usize = 500;
 pub(crate) const BODY_BYTES: usize = 100;
 
-const KEYS_EACH: usize = KEYS / PUBLISHERS;
+const KEYS_PER_PUBLISHER: usize = KEYS / PUBLISHERS;
 
 /// Identifies a message by its key and its zero-based sequence number within that key. The sequence
 /// number is sent in the body.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Name {
+pub(crate) struct MessageTag {
     pub(crate) key: u32,
     pub(crate) seq: u32,
 }
 
-impl Name {
+impl MessageTag {
     /// Marks a message that the demo did not publish.
-    pub(crate) const STRANGER: Self = Self {
+    pub(crate) const UNKNOWN: Self = Self {
         key: u32::MAX,
         seq: u32::MAX,
     };
@@ -33,15 +33,18 @@ impl Name {
     /// key has one publishing thread.
     pub(crate) fn of(publisher: usize, index: usize) -> Self {
         Self {
-            key: (index % KEYS_EACH * PUBLISHERS + publisher) as u32,
-            seq: (index / KEYS_EACH) as u32,
+            key: (index % KEYS_PER_PUBLISHER * PUBLISHERS + publisher) as u32,
+            seq: (index / KEYS_PER_PUBLISHER) as u32,
         }
     }
 
     /// Returns the publisher and the index. The inverse of [`of`](Self::of).
-    pub(crate) fn place(self) -> (usize, usize) {
+    pub(crate) fn origin(self) -> (usize, usize) {
         let (key, seq) = (self.key as usize, self.seq as usize);
-        (key % PUBLISHERS, seq * KEYS_EACH + key / PUBLISHERS)
+        (
+            key % PUBLISHERS,
+            seq * KEYS_PER_PUBLISHER + key / PUBLISHERS,
+        )
     }
 
     /// Parses the output of [`write_body`] and [`key_text`].
@@ -60,7 +63,7 @@ pub(crate) fn key_text(key: usize) -> String {
 }
 
 /// Writes the sequence number and send time. The rest of the body is padding.
-pub(crate) fn write_body(body: &mut [u8; BODY_BYTES], name: Name, sent_ns: u64) {
+pub(crate) fn write_body(body: &mut [u8; BODY_BYTES], name: MessageTag, sent_ns: u64) {
     body[..4].copy_from_slice(&name.seq.to_le_bytes());
     body[4..12].copy_from_slice(&sent_ns.to_le_bytes());
 }
@@ -77,13 +80,13 @@ pub(crate) enum Phase {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Plan {
+pub(crate) struct Workload {
     pub(crate) messages: usize,
     /// The number of messages published individually before batching starts.
     pub(crate) singles: usize,
 }
 
-impl Plan {
+impl Workload {
     /// The indices a publisher sends in a phase.
     pub(crate) fn part(&self, publisher: usize, phase: Phase) -> Range<usize> {
         let singles = share(self.singles, publisher);
@@ -93,8 +96,8 @@ impl Plan {
         }
     }
 
-    pub(crate) fn phase(&self, name: Name) -> Phase {
-        let (publisher, index) = name.place();
+    pub(crate) fn phase(&self, name: MessageTag) -> Phase {
+        let (publisher, index) = name.origin();
         if index < share(self.singles, publisher) {
             Phase::Single
         } else {
@@ -114,7 +117,7 @@ mod tests {
 
     #[test]
     fn message_tags_are_unique_and_round_trip() {
-        let plan = Plan {
+        let plan = Workload {
             messages: 4321,
             singles: 1235,
         };
@@ -122,15 +125,15 @@ mod tests {
         for publisher in 0..PUBLISHERS {
             for phase in [Phase::Single, Phase::Batches] {
                 for index in plan.part(publisher, phase) {
-                    let name = Name::of(publisher, index);
-                    assert_eq!(name.place(), (publisher, index));
+                    let name = MessageTag::of(publisher, index);
+                    assert_eq!(name.origin(), (publisher, index));
                     assert_eq!(plan.phase(name), phase);
                     assert!(seen.insert((name.key, name.seq)));
                     let mut body = [b'.'; BODY_BYTES];
                     write_body(&mut body, name, 77 << 40);
                     let key = key_text(name.key as usize);
                     assert_eq!(
-                        Name::read(key.as_bytes(), &body),
+                        MessageTag::read(key.as_bytes(), &body),
                         Some((name, 77 << 40)),
                         "{key}"
                     );
@@ -144,9 +147,9 @@ mod tests {
     fn unrelated_messages_are_not_parsed() {
         let body = [0; BODY_BYTES];
         for key in ["", "key", "key-", "key-x", "key-1000", "key--1", "other-1"] {
-            assert_eq!(Name::read(key.as_bytes(), &body), None, "{key}");
+            assert_eq!(MessageTag::read(key.as_bytes(), &body), None, "{key}");
         }
-        assert_eq!(Name::read(b"key-001", &body[..11]), None);
-        assert!(Name::read(b"key-001", &body[..12]).is_some());
+        assert_eq!(MessageTag::read(b"key-001", &body[..11]), None);
+        assert!(MessageTag::read(b"key-001", &body[..12]).is_some());
     }
 }

@@ -6,11 +6,11 @@ use std::{
     thread::{self, ScopedJoinHandle},
 };
 
-use streamlane::{
-    DedicatedPublisher, Error, Outgoing, Publisher, Result, StreamId, testing::now_ns,
-};
+use streamlane::{DedicatedPublisher, Error, Publisher, Record, Result, StreamId, testing::now_ns};
 
-use super::plan::{BATCH, BODY_BYTES, KEYS, Name, PUBLISHERS, Phase, Plan, key_text, write_body};
+use super::plan::{
+    BATCH, BODY_BYTES, KEYS, MessageTag, PUBLISHERS, Phase, Workload, key_text, write_body,
+};
 
 const MESSAGE_TYPE: &str = "Demo";
 
@@ -26,7 +26,7 @@ pub(crate) struct Sent {
 
 #[derive(Debug)]
 pub(crate) struct Timing {
-    pub(crate) began_ns: u64,
+    pub(crate) started_ns: u64,
     pub(crate) ended_ns: u64,
     pub(crate) published: u64,
     /// The duration of each successful call in nanoseconds.
@@ -36,20 +36,20 @@ pub(crate) struct Timing {
 #[derive(Debug)]
 pub(crate) struct Publishers {
     keys: Vec<String>,
-    links: Vec<DedicatedPublisher>,
+    dedicated: Vec<DedicatedPublisher>,
     pub(crate) sent: Vec<Sent>,
 }
 
 impl Publishers {
-    pub(crate) fn new(publisher: &Publisher, plan: Plan) -> Self {
-        let room = plan.messages.div_ceil(PUBLISHERS);
+    pub(crate) fn new(publisher: &Publisher, plan: Workload) -> Self {
+        let capacity = plan.messages.div_ceil(PUBLISHERS);
         let sent = |_| Sent {
-            ids: Vec::with_capacity(room),
+            ids: Vec::with_capacity(capacity),
             error: None,
         };
         Self {
             keys: (0..KEYS).map(key_text).collect(),
-            links: (0..PUBLISHERS).map(|_| publisher.dedicated()).collect(),
+            dedicated: (0..PUBLISHERS).map(|_| publisher.dedicated()).collect(),
             sent: (0..PUBLISHERS).map(sent).collect(),
         }
     }
@@ -57,17 +57,17 @@ impl Publishers {
     /// Runs one phase with a thread per publisher, counting messages in `published`.
     pub(crate) fn run(
         &mut self,
-        plan: Plan,
+        plan: Workload,
         phase: Phase,
         published: &AtomicU64,
     ) -> io::Result<Timing> {
         let keys = &self.keys[..];
         let before = published.load(Ordering::Relaxed);
-        let began_ns = now_ns();
+        let started_ns = now_ns();
         let calls = thread::scope(|scope| {
-            let threads: Vec<_> = (self.links.iter_mut().zip(&mut self.sent).enumerate())
+            let threads: Vec<_> = (self.dedicated.iter_mut().zip(&mut self.sent).enumerate())
                 .map(|(number, (publisher, sent))| {
-                    let mut hand = Hand {
+                    let mut worker = PublishWorker {
                         number,
                         publisher,
                         sent,
@@ -78,8 +78,8 @@ impl Publishers {
                     thread::Builder::new()
                         .name(format!("publisher{number}"))
                         .spawn_scoped(scope, move || {
-                            hand.publish(plan, phase);
-                            hand.calls
+                            worker.publish(plan, phase);
+                            worker.calls
                         })
                 })
                 .collect::<io::Result<_>>()?;
@@ -89,7 +89,7 @@ impl Publishers {
                 .map_err(|_| io::Error::other("a publishing thread panicked"))
         })?;
         Ok(Timing {
-            began_ns,
+            started_ns,
             ended_ns: now_ns(),
             published: published.load(Ordering::Relaxed) - before,
             calls: calls.concat(),
@@ -97,7 +97,7 @@ impl Publishers {
     }
 }
 
-struct Hand<'a> {
+struct PublishWorker<'a> {
     number: usize,
     publisher: &'a mut DedicatedPublisher,
     sent: &'a mut Sent,
@@ -106,8 +106,8 @@ struct Hand<'a> {
     published: &'a AtomicU64,
 }
 
-impl Hand<'_> {
-    fn publish(&mut self, plan: Plan, phase: Phase) {
+impl PublishWorker<'_> {
+    fn publish(&mut self, plan: Workload, phase: Phase) {
         let part = plan.part(self.number, phase);
         let size = match phase {
             Phase::Single => 1,
@@ -120,31 +120,31 @@ impl Hand<'_> {
             if self.sent.error.is_some() {
                 return;
             }
-            let names = (from..part.end.min(from + size)).map(|i| Name::of(self.number, i));
+            let names = (from..part.end.min(from + size)).map(|i| MessageTag::of(self.number, i));
             let stamp = now_ns();
             for (body, name) in bodies.iter_mut().zip(names.clone()) {
                 write_body(body, name, stamp);
             }
             if phase == Phase::Single {
-                let key = &self.keys[Name::of(self.number, from).key as usize];
+                let key = &self.keys[MessageTag::of(self.number, from).key as usize];
                 results.push(self.publisher.publish(key, MESSAGE_TYPE, bodies[0]));
             } else {
                 let outgoing: Vec<_> = (names.zip(&bodies))
                     .map(|(n, body)| {
-                        Outgoing::new(MESSAGE_TYPE, body).key(&self.keys[n.key as usize])
+                        Record::new(MESSAGE_TYPE, body).key(&self.keys[n.key as usize])
                     })
                     .collect();
                 self.publisher.publish_batch_into(&outgoing, &mut results);
             }
             let took = now_ns() - stamp;
-            self.note(results.drain(..));
+            self.record(results.drain(..));
             if self.sent.error.is_none() {
                 self.calls.push(took);
             }
         }
     }
 
-    fn note(&mut self, results: impl Iterator<Item = Result<StreamId>>) {
+    fn record(&mut self, results: impl Iterator<Item = Result<StreamId>>) {
         let mut published = 0;
         for result in results {
             published += u64::from(result.is_ok());

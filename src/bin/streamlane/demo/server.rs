@@ -6,7 +6,7 @@ use redis::{Connection, RedisResult};
 use streamlane::testing::PrivateServer;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(crate) struct Server {
@@ -51,12 +51,12 @@ impl Server {
         };
         let name = find("server_name").unwrap_or("redis");
         let version = find(&format!("{name}_version")).unwrap_or("?");
-        let place = if self.is_private() {
+        let address = if self.is_private() {
             "(temporary, Unix socket)".to_owned()
         } else {
             format!("at {}", self.client()?.get_connection_info().addr())
         };
-        Ok(format!("{name} {version} {place}"))
+        Ok(format!("{name} {version} {address}"))
     }
 
     /// Returns the stored position of each partition, if any.
@@ -83,8 +83,8 @@ impl Server {
         let connection = self
             .client()?
             .get_connection_with_timeout(CONNECT_TIMEOUT)?;
-        connection.set_read_timeout(Some(ANSWER_TIMEOUT))?;
-        connection.set_write_timeout(Some(ANSWER_TIMEOUT))?;
+        connection.set_read_timeout(Some(REPLY_TIMEOUT))?;
+        connection.set_write_timeout(Some(REPLY_TIMEOUT))?;
         Ok(connection)
     }
 }

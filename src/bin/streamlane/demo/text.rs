@@ -6,14 +6,18 @@ use std::{
 };
 
 use super::{
-    figures::{Figures, Quantiles},
+    figures::{DemoReport, Quantiles},
     plan::{BATCH, Phase},
-    verify::Verdict,
+    verify::Verification,
 };
 
-impl fmt::Display for Figures {
+impl fmt::Display for DemoReport {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let (messages, bytes, keys) = (grouped(self.messages as u64), self.body_bytes, self.keys);
+        let (messages, bytes, keys) = (
+            with_commas(self.messages as u64),
+            self.body_bytes,
+            self.keys,
+        );
         writeln!(f, "{messages} messages of {bytes} bytes, {keys} keys")?;
         let (threads, lanes) = (self.publishers, self.lanes);
         writeln!(f, "{threads} publishing threads, {lanes} lanes")?;
@@ -22,11 +26,11 @@ impl fmt::Display for Figures {
         self.rates(f)?;
         self.latencies(f)?;
         self.stored(f)?;
-        self.found(f)
+        self.verification(f)
     }
 }
 
-impl Figures {
+impl DemoReport {
     fn rates(&self, f: &mut Formatter<'_>) -> fmt::Result {
         head(f, "", ["messages", "published/s", "handled/s"])?;
         for p in &self.phases {
@@ -34,7 +38,7 @@ impl Figures {
                 Phase::Single => "one at a time",
                 Phase::Batches => "in batches",
             };
-            let numbers = [p.messages, p.published_per_s, p.handled_per_s].map(grouped);
+            let numbers = [p.messages, p.published_per_s, p.handled_per_s].map(with_commas);
             row(f, name, numbers)?;
         }
         Ok(())
@@ -43,7 +47,7 @@ impl Figures {
     fn latencies(&self, f: &mut Formatter<'_>) -> fmt::Result {
         head(f, "latency", ["p50", "p99", "p99.9"])?;
         for p in &self.phases {
-            let (call, way) = match p.phase {
+            let (call, end_to_end) = match p.phase {
                 Phase::Single => ("publish, one at a time".into(), "end to end, one at a time"),
                 Phase::Batches => (
                     format!("publish, a batch of {BATCH}"),
@@ -52,7 +56,7 @@ impl Figures {
             };
             let times = |q: &Quantiles| [q.p50_ns, q.p99_ns, q.p99_9_ns].map(time);
             row(f, &call, times(&p.publish))?;
-            row(f, way, times(&p.end_to_end))?;
+            row(f, end_to_end, times(&p.end_to_end))?;
         }
         if self.phases.iter().any(|p| p.phase == Phase::Batches) {
             writeln!(f, "  * includes queueing behind earlier messages")?;
@@ -64,7 +68,7 @@ impl Figures {
         let (handled, last, stored) = ("handled", "last handled", "stored position");
         writeln!(f, "\npartition  {handled:>10}   {last:22}{stored}")?;
         for p in &self.positions {
-            let (partition, handled) = (p.partition, grouped(p.handled as u64));
+            let (partition, handled) = (p.partition, with_commas(p.handled as u64));
             let last = &p.last_handled;
             let stored = p.stored.as_deref().unwrap_or("none");
             let mark = if p.matches { "" } else { "  mismatch" };
@@ -73,8 +77,8 @@ impl Figures {
         Ok(())
     }
 
-    fn found(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let Verdict {
+    fn verification(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let Verification {
             lost,
             duplicated,
             reordered,
@@ -83,7 +87,7 @@ impl Figures {
             ..
         } = self.verdict;
         let [published, handled] =
-            [self.verdict.published, self.verdict.handled].map(|n| grouped(n as u64));
+            [self.verdict.published, self.verdict.handled].map(|n| with_commas(n as u64));
         writeln!(
             f,
             "\npublished {published}, handled {handled}, compared id by id:"
@@ -105,12 +109,12 @@ impl Figures {
     }
 }
 
-fn head(f: &mut Formatter<'_>, what: &str, [a, b, c]: [&str; 3]) -> fmt::Result {
-    writeln!(f, "\n{what:27}{a:>12}{b:>15}{c:>15}")
+fn head(f: &mut Formatter<'_>, label: &str, [a, b, c]: [&str; 3]) -> fmt::Result {
+    writeln!(f, "\n{label:27}{a:>12}{b:>15}{c:>15}")
 }
 
-fn row(f: &mut Formatter<'_>, what: &str, [a, b, c]: [String; 3]) -> fmt::Result {
-    writeln!(f, "  {what:25}{a:>12}{b:>15}{c:>15}")
+fn row(f: &mut Formatter<'_>, label: &str, [a, b, c]: [String; 3]) -> fmt::Result {
+    writeln!(f, "  {label:25}{a:>12}{b:>15}{c:>15}")
 }
 
 fn time(ns: u64) -> String {
@@ -118,7 +122,7 @@ fn time(ns: u64) -> String {
 }
 
 /// Formats a number with thousands separators.
-pub(crate) fn grouped(n: u64) -> String {
+pub(crate) fn with_commas(n: u64) -> String {
     let digits = n.to_string();
     let mut out = String::with_capacity(digits.len() * 4 / 3);
     for (i, digit) in digits.chars().enumerate() {
@@ -143,7 +147,7 @@ mod tests {
             (100_000, "100,000"),
             (1_234_567, "1,234,567"),
         ] {
-            assert_eq!(grouped(n), text);
+            assert_eq!(with_commas(n), text);
         }
         for (ns, text) in [
             (312, "312.0ns"),

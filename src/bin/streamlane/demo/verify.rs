@@ -5,15 +5,15 @@ use streamlane::StreamId;
 
 use super::{
     handle::Log,
-    plan::{KEYS, Name},
+    plan::{KEYS, MessageTag},
 };
 
 /// The number of examples reported per kind of violation.
-const EXAMPLES: usize = 3;
+const MAX_EXAMPLES: usize = 3;
 
 /// The verification counts. All except `published` and `handled` should be zero.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize)]
-pub(crate) struct Verdict {
+pub(crate) struct Verification {
     /// Messages whose publish returned an id.
     pub(crate) published: usize,
     /// Handler calls.
@@ -32,7 +32,7 @@ pub(crate) struct Verdict {
     pub(crate) examples: Vec<String>,
 }
 
-impl Verdict {
+impl Verification {
     /// Whether every message was published, and handled exactly once, in order per key.
     pub(crate) fn is_clean(&self) -> bool {
         let faults = [
@@ -48,15 +48,15 @@ impl Verdict {
 
 /// Compares the IDs of each publisher ([`StreamId::MIN`] for a failure) with the handler log of
 /// each partition.
-pub(crate) fn verify(sent: &[&[StreamId]], logs: &[Log]) -> Verdict {
+pub(crate) fn verify(sent: &[&[StreamId]], logs: &[Log]) -> Verification {
     let mut seen: Vec<Vec<bool>> = sent.iter().map(|ids| vec![false; ids.len()]).collect();
     // The partition and last handled sequence number of each key.
     let mut latest: Vec<Option<(usize, u32)>> = vec![None; KEYS];
-    let mut verdict = Verdict {
+    let mut verdict = Verification {
         handled: logs.iter().map(Vec::len).sum(),
-        ..Verdict::default()
+        ..Verification::default()
     };
-    let Verdict {
+    let Verification {
         duplicated,
         reordered,
         unexpected,
@@ -64,24 +64,24 @@ pub(crate) fn verify(sent: &[&[StreamId]], logs: &[Log]) -> Verdict {
         examples,
         ..
     } = &mut verdict;
-    let mut find = |count: &mut usize, what: &str, id: StreamId, Name { key, seq }| {
+    let mut report = |count: &mut usize, kind: &str, id: StreamId, MessageTag { key, seq }| {
         *count += 1;
-        if *count <= EXAMPLES {
-            examples.push(format!("{what}: key {key}, message {seq}, id {id}"));
+        if *count <= MAX_EXAMPLES {
+            examples.push(format!("{kind}: key {key}, message {seq}, id {id}"));
         }
     };
     for (partition, log) in logs.iter().enumerate() {
         for h in log {
-            let (publisher, index) = h.name.place();
+            let (publisher, index) = h.name.origin();
             let id = sent.get(publisher).and_then(|ids| ids.get(index));
             if id.is_none_or(|id| *id != h.id && *id != StreamId::MIN) {
-                find(unexpected, "unexpected", h.id, h.name);
+                report(unexpected, "unexpected", h.id, h.name);
             } else if std::mem::replace(&mut seen[publisher][index], true) {
-                find(duplicated, "duplicated", h.id, h.name);
+                report(duplicated, "duplicated", h.id, h.name);
             } else {
                 let latest = &mut latest[h.name.key as usize];
                 if latest.is_some_and(|(p, seq)| p != partition || seq > h.name.seq) {
-                    find(reordered, "reordered", h.id, h.name);
+                    report(reordered, "reordered", h.id, h.name);
                 } else {
                     *latest = Some((partition, h.name.seq));
                 }
@@ -91,7 +91,7 @@ pub(crate) fn verify(sent: &[&[StreamId]], logs: &[Log]) -> Verdict {
     for (publisher, (ids, seen)) in sent.iter().zip(&seen).enumerate() {
         for (index, (id, seen)) in ids.iter().zip(seen).enumerate() {
             if !seen && *id != StreamId::MIN {
-                find(lost, "lost", *id, Name::of(publisher, index));
+                report(lost, "lost", *id, MessageTag::of(publisher, index));
             }
         }
     }
@@ -103,7 +103,7 @@ pub(crate) fn verify(sent: &[&[StreamId]], logs: &[Log]) -> Verdict {
 
 /// A fault injected to test the verifier.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-pub(crate) enum Break {
+pub(crate) enum InjectedFault {
     /// One message is never handled.
     Lose,
     /// One message is handled twice.
@@ -114,7 +114,7 @@ pub(crate) enum Break {
     Forge,
 }
 
-impl Break {
+impl InjectedFault {
     /// Injects the fault into the first non-empty log.
     pub(crate) fn apply(self, logs: &mut [Log]) {
         let Some(log) = logs.iter_mut().find(|log| !log.is_empty()) else {
@@ -138,7 +138,7 @@ impl Break {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{handle::Handled, plan::PUBLISHERS};
+    use super::super::{handle::HandlerCall, plan::PUBLISHERS};
     use super::*;
 
     /// Builds a correct history with three messages per key on two partitions.
@@ -150,10 +150,10 @@ mod tests {
             for (publisher, ids) in sent.iter_mut().enumerate() {
                 let (id, name) = (
                     StreamId::new(1 + index as u64, publisher as u64),
-                    Name::of(publisher, index),
+                    MessageTag::of(publisher, index),
                 );
                 ids.push(id);
-                logs[usize::from(name.key >= 500)].push(Handled {
+                logs[usize::from(name.key >= 500)].push(HandlerCall {
                     id,
                     name,
                     sent_ns: 0,
@@ -164,12 +164,12 @@ mod tests {
         (sent, logs)
     }
 
-    fn judge(sent: &[Vec<StreamId>], logs: &[Log]) -> Verdict {
+    fn check(sent: &[Vec<StreamId>], logs: &[Log]) -> Verification {
         let sent: Vec<&[StreamId]> = sent.iter().map(Vec::as_slice).collect();
         verify(&sent, logs)
     }
 
-    fn faults(v: &Verdict) -> [usize; 5] {
+    fn faults(v: &Verification) -> [usize; 5] {
         [
             v.lost,
             v.duplicated,
@@ -182,7 +182,7 @@ mod tests {
     #[test]
     fn correct_history_is_clean() {
         let (sent, logs) = clean();
-        let v = judge(&sent, &logs);
+        let v = check(&sent, &logs);
         assert_eq!((v.published, v.handled, v.is_clean()), (3000, 3000, true));
         assert!(v.examples.is_empty());
     }
@@ -191,26 +191,26 @@ mod tests {
     fn each_injected_fault_is_reported() {
         for (fault, expected, words) in [
             (
-                Break::Lose,
+                InjectedFault::Lose,
                 [1, 0, 0, 0, 0],
                 "lost: key 0, message 0, id 1-0",
             ),
             (
-                Break::Double,
+                InjectedFault::Double,
                 [0, 1, 0, 0, 0],
                 "duplicated: key 0, message 0",
             ),
             (
-                Break::Reorder,
+                InjectedFault::Reorder,
                 [0, 0, 1, 0, 0],
                 "reordered: key 0, message 0",
             ),
             // A wrong ID counts as one unexpected and one lost message.
-            (Break::Forge, [1, 0, 0, 1, 0], "unexpected: key 0"),
+            (InjectedFault::Forge, [1, 0, 0, 1, 0], "unexpected: key 0"),
         ] {
             let (sent, mut logs) = clean();
             fault.apply(&mut logs);
-            let v = judge(&sent, &logs);
+            let v = check(&sent, &logs);
             assert_eq!(faults(&v), expected, "{fault:?}");
             assert!(!v.is_clean());
             assert!(v.examples[0].starts_with(words), "{:?}", v.examples);
@@ -222,33 +222,33 @@ mod tests {
         let (sent, mut logs) = clean();
         let moved = logs[0].pop().unwrap();
         logs[1].push(moved);
-        assert_eq!(faults(&judge(&sent, &logs)), [0, 0, 1, 0, 0]);
+        assert_eq!(faults(&check(&sent, &logs)), [0, 0, 1, 0, 0]);
     }
 
     #[test]
     fn unknown_messages_count_as_unexpected() {
         let (sent, mut logs) = clean();
         for name in [
-            Name::STRANGER,
-            Name { key: 0, seq: 3 },
-            Name {
+            MessageTag::UNKNOWN,
+            MessageTag { key: 0, seq: 3 },
+            MessageTag {
                 key: 0,
                 seq: u32::MAX,
             },
         ] {
             let like = logs[0][0];
-            logs[0].push(Handled { name, ..like });
+            logs[0].push(HandlerCall { name, ..like });
         }
-        assert_eq!(faults(&judge(&sent, &logs)), [0, 0, 0, 3, 0]);
+        assert_eq!(faults(&check(&sent, &logs)), [0, 0, 0, 3, 0]);
     }
 
     #[test]
     fn failed_publish_is_neither_lost_nor_unexpected() {
         let (mut sent, mut logs) = clean();
         sent[0][0] = StreamId::MIN;
-        assert_eq!(faults(&judge(&sent, &logs)), [0, 0, 0, 0, 1]);
-        Break::Lose.apply(&mut logs);
-        let v = judge(&sent, &logs);
+        assert_eq!(faults(&check(&sent, &logs)), [0, 0, 0, 0, 1]);
+        InjectedFault::Lose.apply(&mut logs);
+        let v = check(&sent, &logs);
         assert_eq!(faults(&v), [0, 0, 0, 0, 1]);
         assert_eq!((v.published, v.handled), (2999, 2999));
     }
@@ -256,7 +256,7 @@ mod tests {
     #[test]
     fn all_violations_are_counted_but_examples_are_capped() {
         let (sent, _) = clean();
-        let v = judge(&sent, &[]);
-        assert_eq!((v.lost, v.examples.len()), (3000, EXAMPLES));
+        let v = check(&sent, &[]);
+        assert_eq!((v.lost, v.examples.len()), (3000, MAX_EXAMPLES));
     }
 }

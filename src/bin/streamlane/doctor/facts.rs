@@ -9,7 +9,7 @@ use streamlane::{Command, ErrorKind, Reply, Session, testing::now_ns};
 
 use crate::{end::Result, place::now, stderr::with_progress};
 
-use super::rights::{self, Right};
+use super::rights::{self, Permission};
 
 /// Sample counts for `PING` and for blocking reads.
 const PINGS: usize = 300;
@@ -18,7 +18,7 @@ const WAITS: usize = 20;
 /// The `BLOCK` timeout of the blocking read.
 const WAIT: Duration = Duration::from_millis(20);
 
-pub(crate) struct Subject<'a> {
+pub(crate) struct CheckScope<'a> {
     pub(crate) prefix: &'a str,
     pub(crate) topics: &'a [String],
     /// The user whose ACL permissions are checked. Defaults to the connected user.
@@ -27,68 +27,68 @@ pub(crate) struct Subject<'a> {
 }
 
 #[derive(Default, Debug)]
-pub(crate) struct Facts {
+pub(crate) struct ServerFacts {
     /// The `INFO` fields. Empty if the command is denied.
     pub(crate) info: BTreeMap<String, String>,
     /// The `CONFIG GET` values. Empty if the command is denied.
     pub(crate) config: BTreeMap<String, String>,
     pub(crate) user: Option<String>,
-    pub(crate) rights: Vec<Right>,
-    pub(crate) clock: Option<Clock>,
+    pub(crate) permissions: Vec<Permission>,
+    pub(crate) clock: Option<ClockSkew>,
     /// The `PING` round-trip time.
     pub(crate) ping: Option<Latency>,
     /// How late a blocking read returns after its timeout.
     pub(crate) wait: Option<Latency>,
-    pub(crate) topics: Vec<Topic>,
+    pub(crate) topics: Vec<TopicFacts>,
 }
 
 /// The offset of the server's clock from the local clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Clock {
+pub(crate) struct ClockSkew {
     /// Positive if the server is ahead.
     pub(crate) ahead_ms: i64,
     /// The measurement uncertainty.
-    pub(crate) within_ms: u64,
+    pub(crate) error_ms: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Latency {
     pub(crate) p50: Duration,
     pub(crate) p99: Duration,
-    pub(crate) most: Duration,
+    pub(crate) max: Duration,
 }
 
 #[derive(Debug)]
-pub(crate) struct Topic {
+pub(crate) struct TopicFacts {
     pub(crate) name: String,
     pub(crate) partitions: u32,
     /// Keys that have a TTL, with the remaining time.
     pub(crate) expiring: Vec<(String, Duration)>,
 }
 
-impl Facts {
-    pub(crate) fn gather(session: &mut Session, subject: &Subject<'_>) -> Result<Self> {
-        let timeout = subject.timeout;
+impl ServerFacts {
+    pub(crate) fn gather(session: &mut Session, scope: &CheckScope<'_>) -> Result<Self> {
+        let timeout = scope.timeout;
         let facts = with_progress(
             || "checking the server".to_owned(),
             || -> Result<Self> {
-                let info = ask(session, &Command::new("INFO").arg("everything"), timeout)?;
+                let info = try_call(session, &Command::new("INFO").arg("everything"), timeout)?;
                 let info = info.as_ref().and_then(Reply::text).unwrap_or_default();
                 let config = Command::new("CONFIG").arg("GET").arg("*");
-                let config = ask(session, &config, timeout)?;
-                let user = ask(session, &Command::new("ACL").arg("WHOAMI"), timeout)?;
+                let config = try_call(session, &config, timeout)?;
+                let user = try_call(session, &Command::new("ACL").arg("WHOAMI"), timeout)?;
                 let user = user.as_ref().and_then(Reply::text);
                 let user = user.map(|u| String::from_utf8_lossy(u).into_owned());
-                let user = subject.user.map(str::to_owned).or(user);
+                let user = scope.user.map(str::to_owned).or(user);
                 Ok(Self {
                     info: info_fields(&String::from_utf8_lossy(info)),
                     config: config.map_or(BTreeMap::new(), |c| pairs(&c)),
-                    rights: rights::look(session, subject, user.as_deref())?,
+                    permissions: rights::check(session, scope, user.as_deref())?,
                     user,
                     clock: clock(session, timeout)?,
                     ping: ping(session, timeout)?,
-                    wait: wait(session, subject)?,
-                    topics: topics(session, subject)?,
+                    wait: wait(session, scope)?,
+                    topics: topics(session, scope)?,
                 })
             },
         )??;
@@ -109,7 +109,7 @@ impl Facts {
 }
 
 /// Runs a command, mapping an error reply to `None`.
-pub(super) fn ask(
+pub(super) fn try_call(
     session: &mut Session,
     command: &Command,
     timeout: Duration,
@@ -132,12 +132,12 @@ fn pairs(reply: &Reply) -> BTreeMap<String, String> {
     all.map(|pair| (text(&pair[0]), text(&pair[1]))).collect()
 }
 
-/// Samples `TIME` several times and uses the fastest round trip.
-fn clock(session: &mut Session, timeout: Duration) -> Result<Option<Clock>> {
-    let mut best: Option<Clock> = None;
+/// Samples `TIMESTAMP_DIGITS` several times and uses the fastest round trip.
+fn clock(session: &mut Session, timeout: Duration) -> Result<Option<ClockSkew>> {
+    let mut best: Option<ClockSkew> = None;
     for _ in 0..5 {
         let before = now();
-        let Some(reply) = ask(session, &Command::new("TIME"), timeout)? else {
+        let Some(reply) = try_call(session, &Command::new("TIME"), timeout)? else {
             return Ok(None);
         };
         let after = now();
@@ -149,51 +149,51 @@ fn clock(session: &mut Session, timeout: Duration) -> Result<Option<Clock>> {
         };
         let server = seconds * 1000 + micros / 1000;
         let seen = compare(before, after, server);
-        if best.is_none_or(|b| seen.within_ms < b.within_ms) {
+        if best.is_none_or(|b| seen.error_ms < b.error_ms) {
             best = Some(seen);
         }
     }
     Ok(best)
 }
 
-fn compare(before: SystemTime, after: SystemTime, server_ms: i64) -> Clock {
+fn compare(before: SystemTime, after: SystemTime, server_ms: i64) -> ClockSkew {
     let ms = |t: SystemTime| {
         let since = t.duration_since(UNIX_EPOCH).unwrap_or_default();
         i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
     };
     let (before, after) = (ms(before), ms(after));
-    let around = (after - before).unsigned_abs();
-    Clock {
+    let round_trip = (after - before).unsigned_abs();
+    ClockSkew {
         ahead_ms: server_ms - before.midpoint(after),
-        within_ms: around / 2 + 1,
+        error_ms: round_trip / 2 + 1,
     }
 }
 
 fn ping(session: &mut Session, timeout: Duration) -> Result<Option<Latency>> {
     let mut took = Vec::with_capacity(PINGS);
     for _ in 0..PINGS {
-        let began = now_ns();
-        if ask(session, &Command::new("PING"), timeout)?.is_none() {
+        let started = now_ns();
+        if try_call(session, &Command::new("PING"), timeout)?.is_none() {
             return Ok(None);
         }
-        took.push(Duration::from_nanos(now_ns() - began));
+        took.push(Duration::from_nanos(now_ns() - started));
     }
     Ok(latency(took))
 }
 
-fn wait(session: &mut Session, subject: &Subject<'_>) -> Result<Option<Latency>> {
-    let key = rights::probe_key(subject.prefix, "s");
+fn wait(session: &mut Session, scope: &CheckScope<'_>) -> Result<Option<Latency>> {
+    let key = rights::probe_key(scope.prefix, "s");
     let read = Command::new("XREAD")
         .arg("BLOCK")
         .arg(WAIT.as_millis() as u64);
     let read = read.arg("STREAMS").key(key).arg("0-0");
     let mut late = Vec::with_capacity(WAITS);
     for _ in 0..WAITS {
-        let began = now_ns();
-        if ask(session, &read, subject.timeout + WAIT)?.is_none() {
+        let started = now_ns();
+        if try_call(session, &read, scope.timeout + WAIT)?.is_none() {
             return Ok(None);
         }
-        late.push(Duration::from_nanos(now_ns() - began).saturating_sub(WAIT));
+        late.push(Duration::from_nanos(now_ns() - started).saturating_sub(WAIT));
     }
     Ok(latency(late))
 }
@@ -207,16 +207,16 @@ fn latency(mut took: Vec<Duration>) -> Option<Latency> {
     Some(Latency {
         p50: at(50)?,
         p99: at(99)?,
-        most: *took.last()?,
+        max: *took.last()?,
     })
 }
 
-fn topics(session: &mut Session, subject: &Subject<'_>) -> Result<Vec<Topic>> {
+fn topics(session: &mut Session, scope: &CheckScope<'_>) -> Result<Vec<TopicFacts>> {
     let mut topics = Vec::new();
-    for name in subject.topics {
-        let (prefix, timeout) = (subject.prefix, subject.timeout);
+    for name in scope.topics {
+        let (prefix, timeout) = (scope.prefix, scope.timeout);
         let meta = format!("{prefix}m:{{{name}}}");
-        let partitions = ask(
+        let partitions = try_call(
             session,
             &Command::new("HGET").key(&meta).arg("partitions"),
             timeout,
@@ -231,11 +231,11 @@ fn topics(session: &mut Session, subject: &Subject<'_>) -> Result<Vec<Topic>> {
         }
         let mut expiring = Vec::new();
         for keys in keys.chunks(500) {
-            let asks: Vec<_> = keys
+            let commands: Vec<_> = keys
                 .iter()
                 .map(|key| Command::new("PTTL").key(key))
                 .collect();
-            for (key, ttl) in keys.iter().zip(session.call_all(&asks, timeout)?) {
+            for (key, ttl) in keys.iter().zip(session.call_all(&commands, timeout)?) {
                 let ttl = ttl
                     .ok()
                     .and_then(|ms| ms.int())
@@ -243,7 +243,7 @@ fn topics(session: &mut Session, subject: &Subject<'_>) -> Result<Vec<Topic>> {
                 expiring.extend(ttl.map(|ms| (key.clone(), Duration::from_millis(ms))));
             }
         }
-        topics.push(Topic {
+        topics.push(TopicFacts {
             name: name.clone(),
             partitions,
             expiring,
@@ -259,10 +259,7 @@ mod tests {
     #[test]
     fn clock_skew_is_measured_from_round_trip_midpoint() {
         let at = |ms| UNIX_EPOCH + Duration::from_millis(ms);
-        let clock = |ahead_ms, within_ms| Clock {
-            ahead_ms,
-            within_ms,
-        };
+        let clock = |ahead_ms, error_ms| ClockSkew { ahead_ms, error_ms };
         assert_eq!(compare(at(1000), at(1010), 1005), clock(0, 6));
         assert_eq!(compare(at(1000), at(1000), 900), clock(-100, 1));
         assert_eq!(compare(at(1000), at(1020), 3010), clock(2000, 11));
@@ -272,7 +269,7 @@ mod tests {
     fn computes_latency_percentiles() {
         let ms = Duration::from_millis;
         let of = latency((1..=100).rev().map(ms).collect()).unwrap();
-        assert_eq!((of.p50, of.p99, of.most), (ms(51), ms(100), ms(100)));
+        assert_eq!((of.p50, of.p99, of.max), (ms(51), ms(100), ms(100)));
         assert_eq!(latency(vec![ms(7)]).unwrap().p99, ms(7));
         assert!(latency(Vec::new()).is_none());
     }

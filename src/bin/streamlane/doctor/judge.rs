@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use streamlane::ServerTrouble;
+use streamlane::KnownServerBug;
 
 use super::{
-    Finding, Verdict,
-    facts::{Clock, Facts, Latency, Topic},
-    rights::{Held, Right, Role},
+    CheckStatus, Finding,
+    facts::{ClockSkew, Latency, ServerFacts, TopicFacts},
+    rights::{Access, AclRole, Permission},
 };
-use crate::place::span;
+use crate::place::format_duration;
 
 /// Latency above this is a warning, never an error: the acceptable value depends on the
 /// application.
@@ -18,8 +18,8 @@ const SLOW: Duration = Duration::from_millis(10);
 const SLOW_WAIT: Duration = Duration::from_millis(250);
 
 /// Clock skew thresholds for a warning and for an error.
-const APART_MS: u64 = 1_000;
-const TOO_FAR_APART_MS: u64 = 30_000;
+const SKEW_WARNING_MS: u64 = 1_000;
+const SKEW_ERROR_MS: u64 = 30_000;
 
 type Version = (u32, u32, u32);
 
@@ -29,12 +29,12 @@ enum Family {
     Valkey,
 }
 
-pub(crate) fn judge(facts: &Facts) -> Vec<Finding> {
+pub(crate) fn run_checks(facts: &ServerFacts) -> Vec<Finding> {
     let mut all = vec![version(facts), role(facts)];
     all.extend(persistence(facts));
     all.extend(memory(facts));
     all.extend(connections(facts));
-    all.extend(rights(facts.user.as_deref(), &facts.rights));
+    all.extend(permissions(facts.user.as_deref(), &facts.permissions));
     all.push(clock(facts.clock));
     all.push(latency("latency", "PING round trip", SLOW, facts.ping));
     all.push(latency(
@@ -47,17 +47,17 @@ pub(crate) fn judge(facts: &Facts) -> Vec<Finding> {
     all
 }
 
-fn finding(check: &'static str, verdict: Verdict, what: impl Into<String>) -> Finding {
+fn finding(check: &'static str, status: CheckStatus, message: impl Into<String>) -> Finding {
     Finding {
         check,
-        status: verdict,
-        message: what.into(),
+        status,
+        message: message.into(),
         fix: None,
     }
 }
 
 impl Finding {
-    fn with(mut self, fix: impl Into<String>) -> Self {
+    fn with_fix(mut self, fix: impl Into<String>) -> Self {
         self.fix = Some(fix.into());
         self
     }
@@ -69,59 +69,63 @@ fn parse(text: &str) -> Option<Version> {
     Some((next()?, next()?, next().unwrap_or(0)))
 }
 
-fn version(facts: &Facts) -> Finding {
+fn version(facts: &ServerFacts) -> Finding {
     let valkey = facts
         .info("valkey_version")
         .map(|text| (Family::Valkey, "Valkey", text));
     let redis = || Some((Family::Redis, "Redis", facts.info("redis_version")?));
     let Some((family, name, text)) = valkey.or_else(redis) else {
-        let why = "INFO is not permitted";
-        return finding("version", Verdict::Unknown, why)
-            .with("grant +info, or run this as an administrator");
+        let reason = "INFO is not permitted";
+        return finding("version", CheckStatus::Unknown, reason)
+            .with_fix("grant +info, or run this as an administrator");
     };
     let Some(version) = parse(text) else {
-        return finding("version", Verdict::Unknown, format!("{name} {text}"));
+        return finding("version", CheckStatus::Unknown, format!("{name} {text}"));
     };
     if family == Family::Redis && version < (7, 0, 0) {
-        let what = format!("{name} {text} is too old");
-        return finding("version", Verdict::Error, what)
-            .with("upgrade to Redis 7.0 or later, or to Valkey");
+        let message = format!("{name} {text} is too old");
+        return finding("version", CheckStatus::Error, message)
+            .with_fix("upgrade to Redis 7.0 or later, or to Valkey");
     }
     if family == Family::Redis
-        && let Some(trouble) = ServerTrouble::of(text)
+        && let Some(bug) = KnownServerBug::of(text)
     {
-        let what = format!("{name} {text}: {}; {}", trouble.what, trouble.avoided);
-        let fix = format!("upgrade to {} or later", trouble.mended);
-        return finding("version", Verdict::Error, what).with(fix);
+        let message = format!("{name} {text}: {}; {}", bug.description, bug.workaround);
+        let fix = format!("upgrade to {} or later", bug.fixed_in);
+        return finding("version", CheckStatus::Error, message).with_fix(fix);
     }
-    finding("version", Verdict::Ok, format!("{name} {text}"))
+    finding("version", CheckStatus::Ok, format!("{name} {text}"))
 }
 
-fn role(facts: &Facts) -> Finding {
+fn role(facts: &ServerFacts) -> Finding {
     let part = match facts.info("cluster_enabled") {
         Some("1") => " and part of a cluster",
         _ => "",
     };
     match facts.info("role") {
-        Some("slave") => finding("role", Verdict::Error, "the server is a read-only replica")
-            .with("connect to the primary, or to a hostname that follows failovers"),
+        Some("slave") => finding(
+            "role",
+            CheckStatus::Error,
+            "the server is a read-only replica",
+        )
+        .with_fix("connect to the primary, or to a hostname that follows failovers"),
         Some("master") => {
             let n = facts.number("connected_slaves").unwrap_or(0);
             finding(
                 "role",
-                Verdict::Ok,
+                CheckStatus::Ok,
                 format!("a primary with {n} replica(s){part}"),
             )
         }
         _ => finding(
             "role",
-            Verdict::Unknown,
+            CheckStatus::Unknown,
             "the server does not report its role",
         ),
     }
 }
 
-fn persistence(facts: &Facts) -> Vec<Finding> {
+fn persistence(facts: &ServerFacts) -> Vec<Finding> {
     let mut found = Vec::new();
     let aof = match facts.config("appendonly") {
         Some(text) => Some(text == "yes"),
@@ -130,48 +134,49 @@ fn persistence(facts: &Facts) -> Vec<Finding> {
     let snapshots = facts.config("save").map(|save| !save.is_empty());
     found.push(match (aof, snapshots) {
         (Some(true), _) if facts.config("appendfsync") == Some("no") => {
-            let what = "AOF is enabled, but fsync is left to the operating system (appendfsync no)";
-            finding("persistence", Verdict::Warn, what).with("appendfsync everysec")
+            let message =
+                "AOF is enabled, but fsync is left to the operating system (appendfsync no)";
+            finding("persistence", CheckStatus::Warn, message).with_fix("appendfsync everysec")
         }
         (Some(true), _) => finding(
             "persistence",
-            Verdict::Ok,
+            CheckStatus::Ok,
             "AOF is enabled (appendonly yes)",
         ),
         (Some(false), Some(true)) => {
-            let what =
+            let message =
                 "only RDB snapshots are enabled: a crash loses all writes since the last snapshot";
-            finding("persistence", Verdict::Warn, what).with("appendonly yes")
+            finding("persistence", CheckStatus::Warn, message).with_fix("appendonly yes")
         }
         (Some(false), Some(false)) => {
-            let what =
+            let message =
                 "persistence is disabled: a restart loses all messages, positions and leases";
-            finding("persistence", Verdict::Error, what).with("appendonly yes")
+            finding("persistence", CheckStatus::Error, message).with_fix("appendonly yes")
         }
         _ => finding(
             "persistence",
-            Verdict::Unknown,
+            CheckStatus::Unknown,
             "CONFIG GET is not permitted",
         )
-        .with("grant +config|get"),
+        .with_fix("grant +config|get"),
     });
-    for (field, what) in [
+    for (field, message) in [
         ("rdb_last_bgsave_status", "the last snapshot failed"),
         ("aof_last_write_status", "the last AOF write failed"),
         ("aof_last_bgrewrite_status", "the last AOF rewrite failed"),
     ] {
         if facts.info(field).is_some_and(|status| status != "ok") {
-            let what = format!("{what}: the server may reject all writes (MISCONF)");
+            let message = format!("{message}: the server may reject all writes (MISCONF)");
             found.push(
-                finding("disk", Verdict::Error, what)
-                    .with("check the server log, free disk space and directory permissions"),
+                finding("disk", CheckStatus::Error, message)
+                    .with_fix("check the server log, free disk space and directory permissions"),
             );
         }
     }
     found
 }
 
-fn memory(facts: &Facts) -> Vec<Finding> {
+fn memory(facts: &ServerFacts) -> Vec<Finding> {
     let mut found = Vec::new();
     let limit = facts.config("maxmemory").and_then(|m| m.parse().ok());
     let limit: Option<u64> = limit.or_else(|| facts.number("maxmemory"));
@@ -179,31 +184,31 @@ fn memory(facts: &Facts) -> Vec<Finding> {
     let mb = |bytes: u64| bytes / (1 << 20);
     found.push(match (used, limit) {
         (Some(used), Some(limit)) if limit > 0 && used >= limit / 10 * 9 => {
-            let what = format!(
+            let message = format!(
                 "{} MB of {} MB are in use: publishing fails when memory is full",
                 mb(used),
                 mb(limit)
             );
-            finding("memory", Verdict::Error, what)
-                .with("raise maxmemory, or lower MaxLen of topics")
+            finding("memory", CheckStatus::Error, message)
+                .with_fix("raise maxmemory, or lower MaxLen of topics")
         }
         (Some(used), Some(limit)) if limit > 0 => finding(
             "memory",
-            Verdict::Ok,
+            CheckStatus::Ok,
             format!("{} MB of {} MB are in use", mb(used), mb(limit)),
         ),
         (Some(used), Some(_)) => {
-            let what = format!(
+            let message = format!(
                 "{} MB are in use and maxmemory is not set: the OOM killer may stop the \
                  server",
                 mb(used)
             );
-            finding("memory", Verdict::Warn, what)
-                .with("set maxmemory below the machine's available memory")
+            finding("memory", CheckStatus::Warn, message)
+                .with_fix("set maxmemory below the machine's available memory")
         }
         _ => finding(
             "memory",
-            Verdict::Unknown,
+            CheckStatus::Unknown,
             "the server does not report its memory usage",
         ),
     });
@@ -213,92 +218,101 @@ fn memory(facts: &Facts) -> Vec<Finding> {
     found.push(match policy {
         None => finding(
             "eviction",
-            Verdict::Unknown,
+            CheckStatus::Unknown,
             "the server does not report its eviction policy",
         ),
-        Some("noeviction") => finding("eviction", Verdict::Ok, "eviction is disabled (noeviction)"),
+        Some("noeviction") => finding(
+            "eviction",
+            CheckStatus::Ok,
+            "eviction is disabled (noeviction)",
+        ),
         Some(policy) => {
             // Volatile policies evict only keys with a TTL, which excludes streams and positions.
-            let what = if policy.starts_with("allkeys") {
+            let victims = if policy.starts_with("allkeys") {
                 "whole topics and positions"
             } else {
                 "leases and markers that have a TTL"
             };
             let evicted = facts.number("evicted_keys").unwrap_or(0);
-            let what = format!(
-                "{policy}: under memory pressure the server evicts {what} ({evicted} keys so \
+            let message = format!(
+                "{policy}: under memory pressure the server evicts {victims} ({evicted} keys so \
                  far)"
             );
             let limited = limit.is_none_or(|limit| limit > 0);
-            let verdict = if limited || evicted > 0 {
-                Verdict::Error
+            let status = if limited || evicted > 0 {
+                CheckStatus::Error
             } else {
-                Verdict::Warn
+                CheckStatus::Warn
             };
-            finding("eviction", verdict, what).with("maxmemory-policy noeviction")
+            finding("eviction", status, message).with_fix("maxmemory-policy noeviction")
         }
     });
     found
 }
 
-fn connections(facts: &Facts) -> Vec<Finding> {
+fn connections(facts: &ServerFacts) -> Vec<Finding> {
     let mut found = Vec::new();
-    let most = facts.config("maxclients").and_then(|n| n.parse().ok());
-    let most: Option<u64> = most.or_else(|| facts.number("maxclients"));
-    if let (Some(now), Some(most)) = (facts.number("connected_clients"), most) {
-        let what = format!("{now} of {most} connections are in use");
-        found.push(if now * 10 >= most * 8 {
-            finding("connections", Verdict::Error, what)
-                .with("raise maxclients: each consumed partition uses one connection")
+    let max = facts.config("maxclients").and_then(|n| n.parse().ok());
+    let max: Option<u64> = max.or_else(|| facts.number("maxclients"));
+    if let (Some(now), Some(max)) = (facts.number("connected_clients"), max) {
+        let message = format!("{now} of {max} connections are in use");
+        found.push(if now * 10 >= max * 8 {
+            finding("connections", CheckStatus::Error, message)
+                .with_fix("raise maxclients: each consumed partition uses one connection")
         } else {
-            finding("connections", Verdict::Ok, what)
+            finding("connections", CheckStatus::Ok, message)
         });
     }
     if let Some(seconds) = facts.config("timeout").filter(|t| *t != "0") {
-        let what = format!(
+        let message = format!(
             "the server closes connections that are idle for {seconds} s, forcing reconnects"
         );
-        found.push(finding("idle", Verdict::Warn, what).with("timeout 0"));
+        found.push(finding("idle", CheckStatus::Warn, message).with_fix("timeout 0"));
     }
     found
 }
 
-fn rights(user: Option<&str>, rights: &[Right]) -> Vec<Finding> {
+fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
     let user = user.unwrap_or("this user");
     let mut found = Vec::new();
-    for role in [Role::Publish, Role::Consume, Role::Queue, Role::Operate] {
-        let of_role = || rights.iter().filter(move |r| r.role == role);
-        let missing = of_role().filter_map(|r| match &r.held {
-            Held::No(why) => Some((r.command, why)),
+    for role in [
+        AclRole::Publish,
+        AclRole::Consume,
+        AclRole::Queue,
+        AclRole::Operate,
+    ] {
+        let of_role = || permissions.iter().filter(move |r| r.role == role);
+        let missing = of_role().filter_map(|r| match &r.access {
+            Access::Denied(reason) => Some((r.command, reason)),
             _ => None,
         });
         let missing: Vec<_> = missing.collect();
         let name = role.name();
-        if let Some((_, why)) = missing.first() {
+        if let Some((_, reason)) = missing.first() {
             let mut commands: Vec<_> = missing
                 .iter()
                 .map(|(c, _)| format!("+{}", c.to_ascii_lowercase()))
                 .collect();
             commands.dedup();
-            let what = format!("{user} lacks permissions for {name}: {why}");
-            let verdict = match role {
-                Role::Publish | Role::Consume => Verdict::Error,
-                Role::Queue | Role::Operate => Verdict::Warn,
+            let message = format!("{user} lacks permissions for {name}: {reason}");
+            let status = match role {
+                AclRole::Publish | AclRole::Consume => CheckStatus::Error,
+                AclRole::Queue | AclRole::Operate => CheckStatus::Warn,
             };
-            found.push(finding("acl", verdict, what).with(format!(
+            found.push(finding("acl", status, message).with_fix(format!(
                 "ACL SETUSER {user} {} and allow the topic keys, if the user needs this role",
                 commands.join(" ")
             )));
-        } else if of_role().all(|r| r.held == Held::Unknown) {
+        } else if of_role().all(|r| r.access == Access::Unknown) {
             found.push(finding(
                 "acl",
-                Verdict::Unknown,
+                CheckStatus::Unknown,
                 format!("cannot determine the permissions of {user} for {name}"),
             ));
         } else {
             found.push(finding(
                 "acl",
-                Verdict::Ok,
+                CheckStatus::Ok,
                 format!("{user} has the permissions for {name}"),
             ));
         }
@@ -306,63 +320,73 @@ fn rights(user: Option<&str>, rights: &[Right]) -> Vec<Finding> {
     found
 }
 
-fn clock(clock: Option<Clock>) -> Finding {
-    let Some(Clock {
+fn clock(clock: Option<ClockSkew>) -> Finding {
+    let Some(ClockSkew {
         ahead_ms,
-        within_ms,
+        error_ms: within_ms,
     }) = clock
     else {
-        return finding("clock", Verdict::Unknown, "TIME is not permitted").with("grant +time");
+        return finding("clock", CheckStatus::Unknown, "TIME is not permitted")
+            .with_fix("grant +time");
     };
-    let apart = ahead_ms.unsigned_abs().saturating_sub(within_ms);
-    let (far, which) = (
-        span(Duration::from_millis(ahead_ms.unsigned_abs())),
+    let skew = ahead_ms.unsigned_abs().saturating_sub(within_ms);
+    let (offset, direction) = (
+        format_duration(Duration::from_millis(ahead_ms.unsigned_abs())),
         if ahead_ms < 0 { "behind" } else { "ahead of" },
     );
-    let what = format!("the server's clock is {far} {which} the local clock");
+    let message = format!("the server's clock is {offset} {direction} the local clock");
     let fix =
         "synchronize both clocks with NTP: timestamps, ages and delays use the server's clock";
-    match apart {
-        TOO_FAR_APART_MS.. => finding("clock", Verdict::Error, what).with(fix),
-        APART_MS.. => finding("clock", Verdict::Warn, what).with(fix),
-        _ => finding("clock", Verdict::Ok, "clock skew is below one second"),
+    match skew {
+        SKEW_ERROR_MS.. => finding("clock", CheckStatus::Error, message).with_fix(fix),
+        SKEW_WARNING_MS.. => finding("clock", CheckStatus::Warn, message).with_fix(fix),
+        _ => finding("clock", CheckStatus::Ok, "clock skew is below one second"),
     }
 }
 
-fn latency(check: &'static str, what: &str, slow: Duration, found: Option<Latency>) -> Finding {
-    let Some(Latency { p50, p99, most }) = found else {
+fn latency(check: &'static str, message: &str, slow: Duration, found: Option<Latency>) -> Finding {
+    let Some(Latency {
+        p50,
+        p99,
+        max: most,
+    }) = found
+    else {
         return finding(
             check,
-            Verdict::Unknown,
+            CheckStatus::Unknown,
             "the server rejected the probe command",
         );
     };
-    let what = format!("{what} {p50:.1?} (p50), {p99:.1?} (p99), {most:.1?} (max)");
+    let message = format!("{message} {p50:.1?} (p50), {p99:.1?} (p99), {most:.1?} (max)");
     let fix = "check SLOWLOG, the load on the server's host, and the network";
     if p99 >= slow {
-        finding(check, Verdict::Warn, what).with(fix)
+        finding(check, CheckStatus::Warn, message).with_fix(fix)
     } else {
-        finding(check, Verdict::Ok, what)
+        finding(check, CheckStatus::Ok, message)
     }
 }
 
-fn topic(topic: &Topic) -> Vec<Finding> {
+fn topic(topic: &TopicFacts) -> Vec<Finding> {
     if topic.partitions == 0 {
-        let what = format!("topic {:?} does not exist", topic.name);
+        let message = format!("topic {:?} does not exist", topic.name);
         return vec![
-            finding("topic", Verdict::Error, what).with("check the topic name and --prefix"),
+            finding("topic", CheckStatus::Error, message)
+                .with_fix("check the topic name and --prefix"),
         ];
     }
     if topic.expiring.is_empty() {
-        let what = format!(
+        let message = format!(
             "{}: {} partition(s), no expiring keys",
             topic.name, topic.partitions
         );
-        return vec![finding("topic", Verdict::Ok, what)];
+        return vec![finding("topic", CheckStatus::Ok, message)];
     }
     let expiring = topic.expiring.iter().map(|(key, left)| {
-        let what = format!("{key} expires in {}: its data will be lost", span(*left));
-        finding("topic", Verdict::Error, what).with(format!(
+        let message = format!(
+            "{key} expires in {}: its data will be lost",
+            format_duration(*left)
+        );
+        finding("topic", CheckStatus::Error, message).with_fix(format!(
             "PERSIST {key}, and find the client that set the TTL"
         ))
     });

@@ -1,27 +1,27 @@
 use super::*;
 
-fn facts(info: &[(&str, &str)], config: &[(&str, &str)]) -> Facts {
+fn facts(info: &[(&str, &str)], config: &[(&str, &str)]) -> ServerFacts {
     let map = |pairs: &[(&str, &str)]| {
         pairs
             .iter()
             .map(|(n, v)| ((*n).to_owned(), (*v).to_owned()))
             .collect()
     };
-    Facts {
+    ServerFacts {
         info: map(info),
         config: map(config),
-        ..Facts::default()
+        ..ServerFacts::default()
     }
 }
 
-fn verdict(all: &[Finding], check: &str) -> Verdict {
+fn status(all: &[Finding], check: &str) -> CheckStatus {
     let found = all.iter().find(|f| f.check == check);
     found
         .unwrap_or_else(|| panic!("no {check} in {all:?}"))
         .status
 }
 
-use Verdict::{Error, Ok as Fine, Unknown, Warn};
+use CheckStatus::{Error, Ok as Fine, Unknown, Warn};
 
 #[test]
 fn unsupported_and_buggy_versions_are_errors() {
@@ -43,7 +43,7 @@ fn unsupported_and_buggy_versions_are_errors() {
         let found = version(&facts(&[("redis_version", "7.2.4"), (field, text)], &[]));
         assert_eq!(found.status, expected, "{field} {text}: {found:?}");
     }
-    assert_eq!(version(&Facts::default()).status, Unknown);
+    assert_eq!(version(&ServerFacts::default()).status, Unknown);
 }
 
 #[test]
@@ -66,7 +66,7 @@ fn checks_persistence_settings() {
         (&[], Unknown),
     ] {
         assert_eq!(
-            verdict(&persistence(&facts(&[], config)), "persistence"),
+            status(&persistence(&facts(&[], config)), "persistence"),
             expected,
             "{config:?}"
         );
@@ -77,7 +77,7 @@ fn checks_persistence_settings() {
         "aof_last_bgrewrite_status",
     ] {
         assert_eq!(
-            verdict(&persistence(&facts(&[(field, "err")], &[])), "disk"),
+            status(&persistence(&facts(&[(field, "err")], &[])), "disk"),
             Error
         );
         assert_eq!(persistence(&facts(&[(field, "ok")], &[])).len(), 1);
@@ -94,7 +94,7 @@ fn checks_memory_usage_and_eviction_policy() {
         (&high, "0", Warn),
     ] {
         let found = memory(&facts(&[("used_memory", used)], &[("maxmemory", limit)]));
-        assert_eq!(verdict(&found, "memory"), expected, "{used} of {limit}");
+        assert_eq!(status(&found, "memory"), expected, "{used} of {limit}");
     }
     for (policy, limit, evicted, expected) in [
         ("noeviction", "1", "0", Fine),
@@ -106,14 +106,14 @@ fn checks_memory_usage_and_eviction_policy() {
         let config = [("maxmemory-policy", policy), ("maxmemory", limit)];
         let found = memory(&facts(&[("evicted_keys", evicted)], &config));
         assert_eq!(
-            verdict(&found, "eviction"),
+            status(&found, "eviction"),
             expected,
             "{policy} {limit} {evicted}"
         );
     }
-    let silent = memory(&Facts::default());
+    let silent = memory(&ServerFacts::default());
     assert_eq!(
-        (verdict(&silent, "memory"), verdict(&silent, "eviction")),
+        (status(&silent, "memory"), status(&silent, "eviction")),
         (Unknown, Unknown)
     );
 }
@@ -123,7 +123,10 @@ fn checks_role_and_connection_limits() {
     for (info, expected) in [
         (&[("role", "master")][..], Fine),
         (&[("role", "slave")], Error),
-        (&[("role", "master"), ("cluster_enabled", "1")], Verdict::Ok),
+        (
+            &[("role", "master"), ("cluster_enabled", "1")],
+            CheckStatus::Ok,
+        ),
         (&[], Unknown),
     ] {
         assert_eq!(role(&facts(info, &[])).status, expected, "{info:?}");
@@ -133,10 +136,10 @@ fn checks_role_and_connection_limits() {
             &[("connected_clients", clients), ("maxclients", "100")],
             &[],
         ));
-        assert_eq!(verdict(&found, "connections"), expected);
+        assert_eq!(status(&found, "connections"), expected);
     }
     assert_eq!(
-        verdict(&connections(&facts(&[], &[("timeout", "300")])), "idle"),
+        status(&connections(&facts(&[], &[("timeout", "300")])), "idle"),
         Warn
     );
     assert!(connections(&facts(&[], &[("timeout", "0")])).is_empty());
@@ -144,21 +147,21 @@ fn checks_role_and_connection_limits() {
 
 #[test]
 fn missing_permissions_suggest_acl_setuser() {
-    let right = |role, command, held| Right {
+    let permission = |role, command, held| Permission {
         role,
         command,
-        held,
+        access: held,
     };
-    let no = || Held::No("no permissions".into());
-    let found = rights(
+    let no = || Access::Denied("no permissions".into());
+    let found = permissions(
         Some("svc"),
         &[
-            right(Role::Publish, "XADD", Held::Yes),
-            right(Role::Publish, "HSET", Held::Unknown),
-            right(Role::Consume, "XREAD", no()),
-            right(Role::Consume, "EVAL", no()),
-            right(Role::Queue, "XACK", no()),
-            right(Role::Operate, "INFO", Held::Unknown),
+            permission(AclRole::Publish, "XADD", Access::Allowed),
+            permission(AclRole::Publish, "HSET", Access::Unknown),
+            permission(AclRole::Consume, "XREAD", no()),
+            permission(AclRole::Consume, "EVAL", no()),
+            permission(AclRole::Queue, "XACK", no()),
+            permission(AclRole::Operate, "INFO", Access::Unknown),
         ],
     );
     let verdicts: Vec<_> = found.iter().map(|f| f.status).collect();
@@ -185,9 +188,9 @@ fn checks_clock_skew_and_latency_thresholds() {
         (30_000, 0, Error),
         (-30_000, 0, Error),
     ] {
-        let found = clock(Some(Clock {
+        let found = clock(Some(ClockSkew {
             ahead_ms,
-            within_ms,
+            error_ms: within_ms,
         }));
         assert_eq!(found.status, expected, "{ahead_ms} {within_ms}");
     }
@@ -201,7 +204,7 @@ fn checks_clock_skew_and_latency_thresholds() {
             Some(Latency {
                 p50: took,
                 p99: took,
-                most: took,
+                max: took,
             }),
         );
         assert_eq!(found.status, expected, "{us}");
@@ -216,14 +219,14 @@ fn expiring_topic_keys_are_errors() {
             .iter()
             .map(|(k, s)| ((*k).to_owned(), Duration::from_secs(*s)))
             .collect();
-        topic(&Topic {
+        topic(&TopicFacts {
             name: "orders".into(),
             partitions,
             expiring,
         })
     };
-    assert_eq!(verdict(&of(0, &[]), "topic"), Error);
-    assert_eq!(verdict(&of(2, &[]), "topic"), Fine);
+    assert_eq!(status(&of(0, &[]), "topic"), Error);
+    assert_eq!(status(&of(2, &[]), "topic"), Fine);
     let found = of(2, &[("a", 60), ("b", 1)]);
     assert_eq!(found.len(), 2);
     assert_eq!(

@@ -9,16 +9,16 @@ use std::fmt::Write;
 use serde::Serialize;
 
 use crate::{
-    end::{End, Result},
+    end::{Exit, Result},
     known,
-    open::Global,
-    out::{Out, shown},
+    open::GlobalArgs,
+    out::{Output, escape},
     topics,
 };
 
 use self::{
-    facts::{Facts, Subject},
-    judge::judge,
+    facts::{CheckScope, ServerFacts},
+    judge::run_checks,
 };
 
 /// Check the server's configuration and suggest fixes
@@ -51,14 +51,14 @@ pub(crate) struct Doctor {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub(crate) struct Finding {
     check: &'static str,
-    status: Verdict,
+    status: CheckStatus,
     message: String,
     fix: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Verdict {
+pub(crate) enum CheckStatus {
     Ok,
     Warn,
     Error,
@@ -67,7 +67,7 @@ pub(crate) enum Verdict {
 }
 
 #[derive(Serialize)]
-struct Found<'a> {
+struct NodeFinding<'a> {
     server: &'a str,
     #[serde(flatten)]
     finding: Finding,
@@ -75,26 +75,26 @@ struct Found<'a> {
 
 impl Finding {
     fn text(&self) -> String {
-        let verdict = match self.status {
-            Verdict::Ok => "ok",
-            Verdict::Warn => "warn",
-            Verdict::Error => "error",
-            Verdict::Unknown => "unknown",
+        let status = match self.status {
+            CheckStatus::Ok => "ok",
+            CheckStatus::Warn => "warn",
+            CheckStatus::Error => "error",
+            CheckStatus::Unknown => "unknown",
         };
         let mut text = format!(
-            "{verdict:7} {:12} {}",
+            "{status:7} {:12} {}",
             self.check,
-            shown(self.message.as_bytes())
+            escape(self.message.as_bytes())
         );
         if let Some(fix) = &self.fix {
-            let _ = write!(text, "\n{:21}-> {}", "", shown(fix.as_bytes()));
+            let _ = write!(text, "\n{:21}-> {}", "", escape(fix.as_bytes()));
         }
         text
     }
 }
 
 impl Doctor {
-    pub(crate) fn run(&self, global: &Global) -> Result {
+    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
         let streams = global.open()?;
         let admin = streams.admin();
         let mut topics = self.topics.clone();
@@ -102,33 +102,33 @@ impl Doctor {
             // If listing is denied, the ACL check reports the missing permissions.
             topics = topics::all(&admin).unwrap_or_default();
         }
-        let mut subject = Subject {
+        let mut scope = CheckScope {
             prefix: known::prefix(&streams),
             topics: &topics,
             user: self.user.as_deref(),
             timeout: global.timeout,
         };
-        let mut out = Out::of(global);
+        let mut out = Output::new(global);
         let mut sessions = admin.sessions()?;
-        let (several, mut bad) = (sessions.len() > 1, 0);
+        let (several, mut errors) = (sessions.len() > 1, 0);
         for session in &mut sessions {
             if several {
                 out.line(format!("{}:", session.endpoint()))?;
             }
-            let facts = Facts::gather(session, &subject)?;
-            for finding in judge(&facts) {
-                bad += usize::from(finding.status == Verdict::Error);
+            let facts = ServerFacts::gather(session, &scope)?;
+            for finding in run_checks(&facts) {
+                errors += usize::from(finding.status == CheckStatus::Error);
                 let server = session.endpoint();
-                out.show(&Found { server, finding }, |f| f.finding.text())?;
+                out.show(&NodeFinding { server, finding }, |f| f.finding.text())?;
             }
             // Topic checks are routed by key, so run them only once.
-            subject.topics = &[];
+            scope.topics = &[];
         }
-        out.line(match bad {
+        out.line(match errors {
             0 => "No errors found".to_owned(),
             n => format!("{n} error(s) found"),
         })?;
         out.flush()?;
-        Ok(End::well(bad == 0))
+        Ok(Exit::success_if(errors == 0))
     }
 }

@@ -4,18 +4,18 @@ use streamlane::{Command, ErrorKind, Session};
 
 use crate::end::Result;
 
-use super::facts::{Subject, ask};
+use super::facts::{CheckScope, try_call};
 
 /// A workload that needs a particular set of permissions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Role {
+pub(crate) enum AclRole {
     Publish,
     Consume,
     Queue,
     Operate,
 }
 
-impl Role {
+impl AclRole {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Publish => "publishing",
@@ -28,58 +28,58 @@ impl Role {
 
 /// One command that a role needs.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Right {
-    pub(crate) role: Role,
+pub(crate) struct Permission {
+    pub(crate) role: AclRole,
     pub(crate) command: &'static str,
-    pub(crate) held: Held,
+    pub(crate) access: Access,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Held {
-    Yes,
+pub(crate) enum Access {
+    Allowed,
     /// Denied, with the server's error message.
-    No(String),
+    Denied(String),
     Unknown,
 }
 
 /// The commands that each role needs. `S`, `H` and `D` stand for nonexistent stream, position and
 /// dead-letter keys. Commands prefixed with `!` would write, so they are only dry-run.
-const NEEDS: [(Role, &str); 32] = [
-    (Role::Publish, "XADD S NOMKSTREAM * b x t x"),
-    (Role::Publish, "HMGET H f"),
-    (Role::Publish, "!HSET H f x"),
-    (Role::Publish, "EVAL return~1 0"),
-    (Role::Publish, "EXISTS S"),
-    (Role::Consume, "XREAD COUNT 1 STREAMS S 0-0"),
-    (Role::Consume, "XINFO STREAM S"),
-    (Role::Consume, "XREVRANGE S + - COUNT 1"),
-    (Role::Consume, "HGETALL H"),
-    (Role::Consume, "HDEL H f"),
-    (Role::Consume, "GETRANGE S 0 0"),
-    (Role::Consume, "!HSET H f x"),
-    (Role::Consume, "EVAL return~1 1 H"),
+const REQUIRED_COMMANDS: [(AclRole, &str); 32] = [
+    (AclRole::Publish, "XADD S NOMKSTREAM * b x t x"),
+    (AclRole::Publish, "HMGET H f"),
+    (AclRole::Publish, "!HSET H f x"),
+    (AclRole::Publish, "EVAL return~1 0"),
+    (AclRole::Publish, "EXISTS S"),
+    (AclRole::Consume, "XREAD COUNT 1 STREAMS S 0-0"),
+    (AclRole::Consume, "XINFO STREAM S"),
+    (AclRole::Consume, "XREVRANGE S + - COUNT 1"),
+    (AclRole::Consume, "HGETALL H"),
+    (AclRole::Consume, "HDEL H f"),
+    (AclRole::Consume, "GETRANGE S 0 0"),
+    (AclRole::Consume, "!HSET H f x"),
+    (AclRole::Consume, "EVAL return~1 1 H"),
     (
-        Role::Consume,
+        AclRole::Consume,
         "EVALSHA 0000000000000000000000000000000000000000 1 H",
     ),
-    (Role::Queue, "XREADGROUP GROUP g m STREAMS S >"),
-    (Role::Queue, "XGROUP SETID S g 0-0"),
-    (Role::Queue, "XINFO GROUPS S"),
-    (Role::Queue, "XPENDING S g"),
-    (Role::Queue, "XLEN S"),
-    (Role::Queue, "XACK S g 1-1"),
-    (Role::Queue, "XCLAIM S g m 0 1-1"),
-    (Role::Queue, "ZRANGE H 0 0"),
-    (Role::Queue, "ZREM H f"),
-    (Role::Operate, "XRANGE S - + COUNT 1"),
-    (Role::Operate, "XLEN S"),
-    (Role::Operate, "XDEL D 1-1"),
-    (Role::Operate, "XTRIM S MAXLEN 0"),
-    (Role::Operate, "UNLINK S"),
-    (Role::Operate, "PTTL S"),
-    (Role::Operate, "TIME"),
-    (Role::Operate, "INFO"),
-    (Role::Operate, "CONFIG GET save"),
+    (AclRole::Queue, "XREADGROUP GROUP g m STREAMS S >"),
+    (AclRole::Queue, "XGROUP SETID S g 0-0"),
+    (AclRole::Queue, "XINFO GROUPS S"),
+    (AclRole::Queue, "XPENDING S g"),
+    (AclRole::Queue, "XLEN S"),
+    (AclRole::Queue, "XACK S g 1-1"),
+    (AclRole::Queue, "XCLAIM S g m 0 1-1"),
+    (AclRole::Queue, "ZRANGE H 0 0"),
+    (AclRole::Queue, "ZREM H f"),
+    (AclRole::Operate, "XRANGE S - + COUNT 1"),
+    (AclRole::Operate, "XLEN S"),
+    (AclRole::Operate, "XDEL D 1-1"),
+    (AclRole::Operate, "XTRIM S MAXLEN 0"),
+    (AclRole::Operate, "UNLINK S"),
+    (AclRole::Operate, "PTTL S"),
+    (AclRole::Operate, "TIME"),
+    (AclRole::Operate, "INFO"),
+    (AclRole::Operate, "CONFIG GET save"),
 ];
 
 /// Returns a key of a nonexistent topic.
@@ -92,39 +92,39 @@ pub(super) fn probe_key(prefix: &str, kind: &str) -> String {
 
 /// Checks permissions with `ACL DRYRUN`. If that is denied, checks the connected user by running
 /// the commands on nonexistent keys.
-pub(super) fn look(
+pub(super) fn check(
     session: &mut Session,
-    subject: &Subject<'_>,
+    scope: &CheckScope<'_>,
     user: Option<&str>,
-) -> Result<Vec<Right>> {
+) -> Result<Vec<Permission>> {
     let mut dry = user.is_some();
-    let mut rights = Vec::with_capacity(NEEDS.len());
-    for (role, need) in NEEDS {
-        let words: Vec<_> = words(need.trim_start_matches('!'), subject.prefix);
+    let mut permissions = Vec::with_capacity(REQUIRED_COMMANDS.len());
+    for (role, need) in REQUIRED_COMMANDS {
+        let words: Vec<_> = words(need.trim_start_matches('!'), scope.prefix);
         let command = need
             .trim_start_matches('!')
             .split(' ')
             .next()
             .unwrap_or_default();
-        let mut held = Held::Unknown;
+        let mut access = Access::Unknown;
         if let Some(user) = user.filter(|_| dry) {
-            let asked = Command::new("ACL").arg("DRYRUN").arg(user);
-            let asked = words.iter().fold(asked, Command::arg);
-            match ask(session, &asked, subject.timeout)? {
-                Some(answer) => held = read(answer.text().unwrap_or_default()),
+            let dry_run = Command::new("ACL").arg("DRYRUN").arg(user);
+            let dry_run = words.iter().fold(dry_run, Command::arg);
+            match try_call(session, &dry_run, scope.timeout)? {
+                Some(reply) => access = parse_dry_run(reply.text().unwrap_or_default()),
                 None => dry = false,
             }
         }
-        if held == Held::Unknown && !dry && subject.user.is_none() && !need.starts_with('!') {
-            held = probe(session, &words, subject)?;
+        if access == Access::Unknown && !dry && scope.user.is_none() && !need.starts_with('!') {
+            access = probe(session, &words, scope)?;
         }
-        rights.push(Right {
+        permissions.push(Permission {
             role,
             command,
-            held,
+            access,
         });
     }
-    Ok(rights)
+    Ok(permissions)
 }
 
 fn words(need: &str, prefix: &str) -> Vec<String> {
@@ -138,21 +138,21 @@ fn words(need: &str, prefix: &str) -> Vec<String> {
 }
 
 /// Parses an `ACL DRYRUN` reply.
-fn read(answer: &[u8]) -> Held {
-    if answer == b"OK" {
-        return Held::Yes;
+fn parse_dry_run(reply: &[u8]) -> Access {
+    if reply == b"OK" {
+        return Access::Allowed;
     }
-    Held::No(String::from_utf8_lossy(answer).into_owned())
+    Access::Denied(String::from_utf8_lossy(reply).into_owned())
 }
 
-fn probe(session: &mut Session, words: &[String], subject: &Subject<'_>) -> Result<Held> {
+fn probe(session: &mut Session, words: &[String], scope: &CheckScope<'_>) -> Result<Access> {
     let command = Command::new(&words[0]);
     let command = words[1..].iter().fold(command, Command::arg);
-    match session.call(&command, subject.timeout) {
-        Ok(_) => Ok(Held::Yes),
-        Err(e) if e.server_code() == Some("NOPERM") => Ok(Held::No(e.to_string())),
+    match session.call(&command, scope.timeout) {
+        Ok(_) => Ok(Access::Allowed),
+        Err(e) if e.server_code() == Some("NOPERM") => Ok(Access::Denied(e.to_string())),
         // Any other error means that the command passed the ACL check.
-        Err(e) if e.kind() == ErrorKind::Server => Ok(Held::Yes),
+        Err(e) if e.kind() == ErrorKind::Server => Ok(Access::Allowed),
         Err(e) => Err(e.into()),
     }
 }
@@ -167,7 +167,7 @@ mod tests {
             words("EVAL return~1 1 H", "re:"),
             ["EVAL", "return 1", "1", "re:p:{streamlane-doctor}:doctor"]
         );
-        for (_, need) in NEEDS {
+        for (_, need) in REQUIRED_COMMANDS {
             for word in words(need, "x:").iter().filter(|w| w.contains('{')) {
                 assert!(
                     word.starts_with("x:") && word.contains("{streamlane-doctor}"),
@@ -175,7 +175,10 @@ mod tests {
                 );
             }
         }
-        assert_eq!(read(b"OK"), Held::Yes);
-        assert_eq!(read(b"User x has no"), Held::No("User x has no".into()));
+        assert_eq!(parse_dry_run(b"OK"), Access::Allowed);
+        assert_eq!(
+            parse_dry_run(b"User x has no"),
+            Access::Denied("User x has no".into())
+        );
     }
 }

@@ -4,62 +4,62 @@ use std::{collections::VecDeque, time::SystemTime};
 
 use streamlane::ConsumerProgress;
 
-const KEPT: usize = 120;
+const MAX_SAMPLES: usize = 120;
 
 /// The throughput of one partition. `None` marks an unknown rate.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub(crate) struct Rates {
     /// Entries processed per second, oldest sample first.
-    pub(crate) finished: VecDeque<Option<f64>>,
+    pub(crate) processed: VecDeque<Option<f64>>,
     /// Entries published per second in the latest sample.
     pub(crate) added: Option<f64>,
 }
 
 impl Rates {
     /// Returns the latest processing rate per second.
-    pub(crate) fn now(&self) -> Option<f64> {
-        *self.finished.back()?
+    pub(crate) fn latest(&self) -> Option<f64> {
+        *self.processed.back()?
     }
 }
 
 #[derive(Default)]
 pub(crate) struct History {
     at: Option<SystemTime>,
-    partitions: Vec<Partition>,
+    partitions: Vec<PartitionHistory>,
 }
 
 #[derive(Clone, Default)]
-struct Partition {
+struct PartitionHistory {
     added: u64,
     /// The total number of processed entries, if known.
-    finished: Option<u64>,
+    processed: Option<u64>,
     rates: Rates,
 }
 
 impl History {
     /// Records a sample, unless it has the same timestamp as the previous one.
-    pub(crate) fn note(&mut self, seen: &ConsumerProgress) {
-        let since = self.at.and_then(|at| seen.at.duration_since(at).ok());
+    pub(crate) fn record(&mut self, sample: &ConsumerProgress) {
+        let since = self.at.and_then(|at| sample.at.duration_since(at).ok());
         if since.is_some_and(|since| since.is_zero()) {
             return;
         }
         let seconds = since.map(|since| since.as_secs_f64());
-        self.at = Some(seen.at);
+        self.at = Some(sample.at);
         self.partitions
-            .resize(seen.partitions.len(), Partition::default());
-        for (p, seen) in self.partitions.iter_mut().zip(&seen.partitions) {
-            let finished = seen.lag.map(|lag| seen.added.saturating_sub(lag));
+            .resize(sample.partitions.len(), PartitionHistory::default());
+        for (p, sample) in self.partitions.iter_mut().zip(&sample.partitions) {
+            let processed = sample.lag.map(|lag| sample.added.saturating_sub(lag));
             if let Some(seconds) = seconds {
-                let grown = p.finished.zip(finished);
+                let grown = p.processed.zip(processed);
                 p.rates
-                    .finished
+                    .processed
                     .push_back(grown.map(|(then, now)| rate(then, now, seconds)));
-                p.rates.added = Some(rate(p.added, seen.added, seconds));
-                while p.rates.finished.len() > KEPT {
-                    p.rates.finished.pop_front();
+                p.rates.added = Some(rate(p.added, sample.added, seconds));
+                while p.rates.processed.len() > MAX_SAMPLES {
+                    p.rates.processed.pop_front();
                 }
             }
-            (p.added, p.finished) = (seen.added, finished);
+            (p.added, p.processed) = (sample.added, processed);
         }
     }
 

@@ -9,10 +9,10 @@ use std::time::Duration;
 use streamlane::{Admin, ConsumerProgress};
 
 use crate::{
-    end::{End, Failure, Result},
-    open::Global,
-    out::Out,
-    place::{duration, now, wait},
+    end::{CliError, Exit, Result},
+    open::GlobalArgs,
+    out::Output,
+    place::{now, parse_duration, sleep},
     status,
 };
 
@@ -40,7 +40,7 @@ pub(crate) struct Watch {
     consumer: String,
 
     /// Refresh interval
-    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_duration)]
     every: Duration,
 
     /// Exit after this many refreshes
@@ -49,76 +49,79 @@ pub(crate) struct Watch {
 }
 
 /// The last successful sample, and the error if a later refresh failed.
-struct Seen {
+struct LastSample {
     progress: ConsumerProgress,
-    trouble: Option<String>,
+    error: Option<String>,
 }
 
 impl Watch {
-    pub(crate) fn run(&self, global: &Global) -> Result {
+    pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
         let streams = global.open()?;
         let admin = streams.admin();
-        let place = admin.session()?.endpoint().to_owned();
-        let mut seen = Seen {
+        let endpoint = admin.session()?.endpoint().to_owned();
+        let mut sample = LastSample {
             progress: admin.progress(&self.topic, &self.consumer)?,
-            trouble: None,
+            error: None,
         };
         let mut history = History::default();
         if !global.json
             && let Some(mut terminal) = Terminal::open()?
         {
             for _ in 0..self.times.unwrap_or(u64::MAX) {
-                history.note(&seen.progress);
+                history.record(&sample.progress);
                 let (width, height) = terminal.size();
                 let screen = Screen {
-                    place: &place,
-                    progress: &seen.progress,
+                    endpoint: &endpoint,
+                    progress: &sample.progress,
                     rates: &history.rates(),
-                    trouble: seen.trouble.as_deref(),
+                    error: sample.error.as_deref(),
                 };
                 terminal.draw(&view(&screen, width, height))?;
-                if terminal.ended_within(self.every)? {
+                if terminal.wait_for_quit(self.every)? {
                     break;
                 }
-                self.look(&admin, &mut seen);
+                self.refresh(&admin, &mut sample);
             }
             drop(terminal);
-            return Ok(End::well(status::is_well(&seen.progress)));
+            return Ok(Exit::success_if(status::is_healthy(&sample.progress)));
         }
-        self.plainly(global, &admin, seen)
+        self.run_plain(global, &admin, sample)
     }
 
-    fn plainly(&self, global: &Global, admin: &Admin, mut seen: Seen) -> Result {
-        let mut out = Out::of(global);
+    fn run_plain(&self, global: &GlobalArgs, admin: &Admin, mut sample: LastSample) -> Result {
+        let mut out = Output::new(global);
         for n in 0..self.times.unwrap_or(u64::MAX) {
             if n > 0 {
-                wait(self.every);
-                self.look(admin, &mut seen);
+                sleep(self.every);
+                self.refresh(admin, &mut sample);
                 out.line("")?;
             }
-            if let Some(trouble) = &seen.trouble {
-                crate::stderr::say(format_args!("{}: {trouble}", crate::place::date(now())));
+            if let Some(error) = &sample.error {
+                crate::stderr::print_err(format_args!(
+                    "{}: {error}",
+                    crate::place::format_time(now())
+                ));
             } else {
-                status::show(&mut out, &seen.progress)?;
+                status::show(&mut out, &sample.progress)?;
                 out.flush()?;
             }
         }
-        if let Some(trouble) = seen.trouble {
-            return Err(Failure::failed(trouble));
+        if let Some(error) = sample.error {
+            return Err(CliError::failed(error));
         }
-        Ok(End::well(status::is_well(&seen.progress)))
+        Ok(Exit::success_if(status::is_healthy(&sample.progress)))
     }
 
     /// Fetches a new sample, keeping the previous one on error.
-    fn look(&self, admin: &Admin, seen: &mut Seen) {
+    fn refresh(&self, admin: &Admin, sample: &mut LastSample) {
         match admin.progress(&self.topic, &self.consumer) {
             Ok(progress) => {
-                *seen = Seen {
+                *sample = LastSample {
                     progress,
-                    trouble: None,
+                    error: None,
                 }
             }
-            Err(e) => seen.trouble = Some(e.to_string()),
+            Err(e) => sample.error = Some(e.to_string()),
         }
     }
 }

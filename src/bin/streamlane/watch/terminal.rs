@@ -21,11 +21,11 @@ const REST_OF_LINE: &str = "\x1b[K";
 const REST_OF_SCREEN: &str = "\x1b[J";
 
 /// Used if the terminal does not report its size.
-const USUAL: (usize, usize) = (80, 24);
+const DEFAULT_SIZE: (usize, usize) = (80, 24);
 
 /// Restores the original terminal mode when dropped.
 pub(super) struct Terminal {
-    before: Termios,
+    original: Termios,
 }
 
 #[expect(
@@ -38,12 +38,12 @@ impl Terminal {
         if !io::stdin().is_terminal() || !io::stdout().is_terminal() {
             return Ok(None);
         }
-        let before = tcgetattr(io::stdin()).map_err(io::Error::from)?;
-        let mut ours = before.clone();
+        let original = tcgetattr(io::stdin()).map_err(io::Error::from)?;
+        let mut raw = original.clone();
         // Read Ctrl-C as input instead of a signal, so that `Drop` can restore the terminal.
-        ours.local_modes -= LocalModes::ICANON | LocalModes::ECHO | LocalModes::ISIG;
-        tcsetattr(io::stdin(), OptionalActions::Now, &ours).map_err(io::Error::from)?;
-        let terminal = Self { before };
+        raw.local_modes -= LocalModes::ICANON | LocalModes::ECHO | LocalModes::ISIG;
+        tcsetattr(io::stdin(), OptionalActions::Now, &raw).map_err(io::Error::from)?;
+        let terminal = Self { original };
         terminal.write(ENTER)?;
         Ok(Some(terminal))
     }
@@ -54,7 +54,7 @@ impl Terminal {
             Ok(size) if size.ws_col > 0 && size.ws_row > 0 => {
                 (size.ws_col.into(), size.ws_row.into())
             }
-            _ => USUAL,
+            _ => DEFAULT_SIZE,
         }
     }
 
@@ -72,7 +72,7 @@ impl Terminal {
     }
 
     /// Waits up to `time` and returns whether a quit key was pressed.
-    pub(super) fn ended_within(&mut self, time: Duration) -> Result<bool> {
+    pub(super) fn wait_for_quit(&mut self, time: Duration) -> Result<bool> {
         let until = now_ns() + u64::try_from(time.as_nanos()).unwrap_or(u64::MAX / 2);
         loop {
             let left = Duration::from_nanos(until.saturating_sub(now_ns()));
@@ -86,7 +86,7 @@ impl Terminal {
                 Err(e) => return Err(io::Error::from(e).into()),
             }
             let mut key = [0];
-            if stdin.lock().read(&mut key)? == 0 || ends(key[0]) {
+            if stdin.lock().read(&mut key)? == 0 || is_quit_key(key[0]) {
                 return Ok(true);
             }
         }
@@ -103,11 +103,11 @@ impl Drop for Terminal {
     fn drop(&mut self) {
         // Errors cannot be reported from `drop`.
         let _ = self.write(LEAVE);
-        let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.before);
+        let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.original);
     }
 }
 
 /// q, Q, ctrl-c, ctrl-d.
-fn ends(key: u8) -> bool {
+fn is_quit_key(key: u8) -> bool {
     matches!(key, b'q' | b'Q' | 0x03 | 0x04)
 }

@@ -3,25 +3,25 @@
 use streamlane::{ConsumerProgress, PartitionProgress, ProgressState};
 
 use crate::{
-    demo::grouped,
-    out::{cut, shown},
-    place::date,
-    status::{id, lag, number, owner, summary, word},
+    demo::with_commas,
+    out::{escape, truncate},
+    place::format_time,
+    status::{id, lag, number, owner, state_name, summary},
 };
 
 use super::history::Rates;
 
 pub(crate) struct Screen<'a> {
-    pub(crate) place: &'a str,
+    pub(crate) endpoint: &'a str,
     pub(crate) progress: &'a ConsumerProgress,
     /// Indexed by partition.
     pub(crate) rates: &'a [Rates],
     /// The error that makes the displayed data stale.
-    pub(crate) trouble: Option<&'a str>,
+    pub(crate) error: Option<&'a str>,
 }
 
 /// The number of header and footer lines.
-const AROUND: usize = 6;
+const RESERVED_LINES: usize = 6;
 
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
@@ -65,25 +65,25 @@ impl Column {
 pub(crate) fn view(screen: &Screen<'_>, width: usize, height: usize) -> Vec<String> {
     let all = screen.progress;
     let mut lines = vec![
-        both_ends(
+        justify(
             &format!(
                 "{} / {}",
-                shown(all.topic.as_bytes()),
-                shown(all.consumer.as_bytes())
+                escape(all.topic.as_bytes()),
+                escape(all.consumer.as_bytes())
             ),
-            &format!("{}  {}", screen.place, date(all.at)),
+            &format!("{}  {}", screen.endpoint, format_time(all.at)),
             width,
         ),
         summary(all),
-        pace(screen),
-        screen
-            .trouble
-            .map_or(String::new(), |why| format!("! {}", shown(why.as_bytes()))),
+        total_rates(screen),
+        screen.error.map_or(String::new(), |reason| {
+            format!("! {}", escape(reason.as_bytes()))
+        }),
     ];
     let columns = columns(width, all.is_group);
     lines.push(row(&columns, |c| c.name().to_owned()));
-    let room = height.saturating_sub(AROUND);
-    let (chosen, left_out) = choose(&all.partitions, room);
+    let max_rows = height.saturating_sub(RESERVED_LINES);
+    let (chosen, left_out) = choose(&all.partitions, max_rows);
     for p in chosen {
         let rates = screen.rates.get(p.partition as usize);
         let spark = columns.iter().find(|(c, _)| *c == Column::Spark);
@@ -101,7 +101,7 @@ pub(crate) fn view(screen: &Screen<'_>, width: usize, height: usize) -> Vec<Stri
     }
     lines.push("Press q or Ctrl-C to quit".to_owned());
     lines.truncate(height);
-    let fitting = lines.iter().map(|line| cut(line.trim_end(), width));
+    let fitting = lines.iter().map(|line| truncate(line.trim_end(), width));
     fitting.collect()
 }
 
@@ -139,7 +139,7 @@ fn columns(width: usize, is_group: bool) -> Vec<(Column, usize)> {
 
 fn row(columns: &[(Column, usize)], text: impl Fn(Column) -> String) -> String {
     let cells = columns.iter().map(|(column, width)| {
-        let text = cut(&text(*column), *width);
+        let text = truncate(&text(*column), *width);
         let fill = " ".repeat(width - text.chars().count());
         if column.is_number() {
             fill + &text
@@ -153,10 +153,12 @@ fn row(columns: &[(Column, usize)], text: impl Fn(Column) -> String) -> String {
 fn cell(column: Column, p: &PartitionProgress, rates: Option<&Rates>, width: usize) -> String {
     match column {
         Column::Partition => p.partition.to_string(),
-        Column::State => word(p.state).into(),
+        Column::State => state_name(p.state).into(),
         Column::Lag => lag(p),
         Column::Pending => number(p.pending),
-        Column::Rate => rates.and_then(Rates::now).map_or("?".into(), whole),
+        Column::Rate => rates
+            .and_then(Rates::latest)
+            .map_or("?".into(), format_rate),
         Column::Spark => rates.map_or(String::new(), |rates| sparkline(rates, width)),
         Column::Position => id(p.position),
         Column::Tail => id(p.tail),
@@ -166,81 +168,82 @@ fn cell(column: Column, p: &PartitionProgress, rates: Option<&Rates>, width: usi
 
 /// Draws the latest rates, scaled to their maximum.
 fn sparkline(rates: &Rates, width: usize) -> String {
-    let from = rates.finished.len().saturating_sub(width);
-    let latest = || rates.finished.iter().skip(from);
-    let most = latest()
-        .flatten()
-        .fold(0.0_f64, |most, rate| most.max(*rate));
+    let from = rates.processed.len().saturating_sub(width);
+    let latest = || rates.processed.iter().skip(from);
+    let max = latest().flatten().fold(0.0_f64, |max, rate| max.max(*rate));
     latest()
-        .map(|rate| rate.map_or(' ', |rate| bar(rate, most)))
+        .map(|rate| rate.map_or(' ', |rate| bar(rate, max)))
         .collect()
 }
 
 #[expect(clippy::cast_sign_loss, reason = "rates are never negative")]
-fn bar(rate: f64, most: f64) -> char {
-    if rate <= 0.0 || most <= 0.0 {
+fn bar(rate: f64, max: f64) -> char {
+    if rate <= 0.0 || max <= 0.0 {
         return BARS[0];
     }
     let last = BARS.len() - 1;
     // Any nonzero rate must look different from zero.
-    BARS[((rate / most * 7.0).ceil() as usize).clamp(1, last)]
+    BARS[((rate / max * 7.0).ceil() as usize).clamp(1, last)]
 }
 
 #[expect(clippy::cast_sign_loss, reason = "rates are never negative")]
-fn whole(rate: f64) -> String {
+fn format_rate(rate: f64) -> String {
     match rate {
         0.0 => "0".into(),
         rate if rate < 10.0 => format!("{rate:.1}"),
-        rate => grouped(rate.round() as u64),
+        rate => with_commas(rate.round() as u64),
     }
 }
 
 /// Selects the partitions that fit, preferring unhealthy and then lagging ones, and summarizes the
 /// rest.
-fn choose(all: &[PartitionProgress], room: usize) -> (Vec<&PartitionProgress>, Option<String>) {
-    if all.len() <= room {
+fn choose(all: &[PartitionProgress], max_rows: usize) -> (Vec<&PartitionProgress>, Option<String>) {
+    if all.len() <= max_rows {
         return (all.iter().collect(), None);
     }
     let mut chosen: Vec<_> = all.iter().collect();
     chosen.sort_by_key(|p| (urgency(p.state), p.partition));
-    let left_out = chosen.split_off(room.saturating_sub(1));
+    let left_out = chosen.split_off(max_rows.saturating_sub(1));
     chosen.sort_by_key(|p| p.partition);
-    let wrong = left_out.iter().filter(|p| p.state.is_wrong()).count();
+    let unhealthy = left_out
+        .iter()
+        .filter(|p| p.state.needs_attention())
+        .count();
     let behind = left_out
         .iter()
         .filter(|p| p.state == ProgressState::Behind)
         .count();
     let text = format!(
-        "... and {} more: {wrong} need attention, {behind} behind, {} others",
+        "... and {} more: {unhealthy} need attention, {behind} behind, {} others",
         left_out.len(),
-        left_out.len() - wrong - behind
+        left_out.len() - unhealthy - behind
     );
     (chosen, Some(text))
 }
 
 fn urgency(state: ProgressState) -> u8 {
     match state {
-        state if state.is_wrong() => 0,
+        state if state.needs_attention() => 0,
         ProgressState::Behind => 1,
         _ => 2,
     }
 }
 
 /// Formats the total publish and processing rates.
-fn pace(screen: &Screen<'_>) -> String {
+fn total_rates(screen: &Screen<'_>) -> String {
     let sum = |of: fn(&Rates) -> Option<f64>| {
         let known: Vec<_> = screen.rates.iter().filter_map(of).collect();
         if known.is_empty() {
             "?".into()
         } else {
-            whole(known.iter().sum())
+            format_rate(known.iter().sum())
         }
     };
-    let (added, finished) = (sum(|r| r.added), sum(Rates::now));
-    format!("published {added}/s, processed {finished}/s")
+    let (added, processed) = (sum(|r| r.added), sum(Rates::latest));
+    format!("published {added}/s, processed {processed}/s")
 }
 
-fn both_ends(left: &str, right: &str, width: usize) -> String {
+fn justify(left: &str, right: &str, width: usize) -> String {
     let taken = left.chars().count() + right.chars().count();
     format!(
         "{left}{}{right}",

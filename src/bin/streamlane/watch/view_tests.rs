@@ -4,7 +4,7 @@ use streamlane::{Member, StreamId};
 
 use super::{super::history::History, *};
 
-const BEGAN_MS: u64 = 1_769_846_400_000;
+const START_MS: u64 = 1_769_846_400_000;
 
 fn partition(n: u32, state: ProgressState, lag: Option<u64>) -> PartitionProgress {
     let mut p = PartitionProgress::default();
@@ -13,9 +13,9 @@ fn partition(n: u32, state: ProgressState, lag: Option<u64>) -> PartitionProgres
     p.lag = lag;
     p.added = 1_000_000;
     p.length = 10_000;
-    p.tail = Some(StreamId::new(BEGAN_MS + 5_000, 3));
-    p.position = lag.map(|lag| StreamId::new(BEGAN_MS + 5_000 - lag, 0));
-    if !matches!(state, ProgressState::Unowned | ProgressState::NoStream) {
+    p.tail = Some(StreamId::new(START_MS + 5_000, 3));
+    p.position = lag.map(|lag| StreamId::new(START_MS + 5_000 - lag, 0));
+    if !matches!(state, ProgressState::Unassigned | ProgressState::NoStream) {
         let mut owner = Member::default();
         owner.instance = format!("1b3a00{}7-aaaa-bbbb-cccc-000000000000", n % 2);
         owner.pod = format!("billing-{}", n % 2);
@@ -26,7 +26,7 @@ fn partition(n: u32, state: ProgressState, lag: Option<u64>) -> PartitionProgres
 
 /// Simulates watching a consumer whose partitions cover every state.
 fn watched(partitions: u32, is_group: bool, seconds: u64) -> (ConsumerProgress, Vec<Rates>) {
-    use ProgressState::{Ahead, Behind, CaughtUp, Gap, NoPosition, NoStream, Unowned};
+    use ProgressState::{Ahead, Behind, CaughtUp, Gap, NoPosition, NoStream, Unassigned};
     let mut all = ConsumerProgress::default();
     all.topic = "orders".into();
     all.consumer = "billing".into();
@@ -38,7 +38,7 @@ fn watched(partitions: u32, is_group: bool, seconds: u64) -> (ConsumerProgress, 
             let (state, lag) = match n % 10 {
                 1 => (Behind, Some(5)),
                 2 => (Behind, None),
-                3 => (Unowned, Some(4_900)),
+                3 => (Unassigned, Some(4_900)),
                 5 => (Gap, Some(1_234)),
                 6 => (Ahead, Some(0)),
                 7 => (NoPosition, None),
@@ -55,31 +55,27 @@ fn watched(partitions: u32, is_group: bool, seconds: u64) -> (ConsumerProgress, 
         .into();
     let mut history = History::default();
     for second in 0..=seconds {
-        all.at = StreamId::new(BEGAN_MS + 1000 * second, 0).timestamp();
-        history.note(&all);
+        all.at = StreamId::new(START_MS + 1000 * second, 0).timestamp();
+        history.record(&all);
         for p in &mut all.partitions {
             // Each partition has a different rate, and the rates of even partitions fluctuate.
-            let pace = u64::from(p.partition + 1) * 100;
+            let rate = u64::from(p.partition + 1) * 100;
             p.added += if p.partition % 2 == 0 {
-                pace * (second % 8)
+                rate * (second % 8)
             } else {
-                pace
+                rate
             };
         }
     }
     (all, history.rates())
 }
 
-fn screen<'a>(
-    all: &'a ConsumerProgress,
-    rates: &'a [Rates],
-    trouble: Option<&'a str>,
-) -> Screen<'a> {
+fn screen<'a>(all: &'a ConsumerProgress, rates: &'a [Rates], error: Option<&'a str>) -> Screen<'a> {
     Screen {
-        place: "redis.internal:6379",
+        endpoint: "redis.internal:6379",
         progress: all,
         rates,
-        trouble,
+        error,
     }
 }
 
@@ -100,9 +96,9 @@ fn golden(name: &str, lines: &[String], width: usize, height: usize) {
     if env::var_os("STREAMLANE_WRITE").is_some() {
         fs::write(&path, &text).unwrap();
     }
-    let there = fs::read_to_string(&path).unwrap_or_default();
+    let expected = fs::read_to_string(&path).unwrap_or_default();
     assert!(
-        text == there,
+        text == expected,
         "{name} differs (set STREAMLANE_WRITE=1 to update it):\n{text}"
     );
 }
@@ -132,11 +128,10 @@ fn renders_ordered_consumer_at_200x50() {
 #[test]
 fn renders_work_queue_during_outage() {
     let (all, rates) = watched(10, true, 30);
-    let trouble =
-        "read consumer progress at redis.internal:6379: connect failed: connection refused";
+    let error = "read consumer progress at redis.internal:6379: connect failed: connection refused";
     golden(
         "watch-queue-80x24.txt",
-        &view(&screen(&all, &rates, Some(trouble)), 80, 24),
+        &view(&screen(&all, &rates, Some(error)), 80, 24),
         80,
         24,
     );
@@ -185,27 +180,31 @@ fn control_characters_in_names_are_escaped() {
 fn rates_are_computed_between_samples() {
     let mut history = History::default();
     let mut all = ConsumerProgress::default();
-    let mut look = |second: u64, added: u64, lag: Option<u64>| {
+    let mut sample = |second: u64, added: u64, lag: Option<u64>| {
         let mut p = PartitionProgress::default();
         (p.added, p.lag) = (added, lag);
         all.at = std::time::UNIX_EPOCH + Duration::from_secs(second);
         all.partitions = vec![p];
-        history.note(&all);
+        history.record(&all);
         let rates = history.rates().remove(0);
-        (rates.now(), rates.added)
+        (rates.latest(), rates.added)
     };
-    assert_eq!(look(10, 100, Some(50)), (None, None));
-    assert_eq!(look(10, 200, Some(50)), (None, None), "no time has passed");
-    assert_eq!(look(12, 300, Some(50)), (Some(100.0), Some(100.0)));
-    assert_eq!(look(13, 300, Some(20)), (Some(30.0), Some(0.0)));
+    assert_eq!(sample(10, 100, Some(50)), (None, None));
     assert_eq!(
-        look(14, 310, None),
+        sample(10, 200, Some(50)),
+        (None, None),
+        "no time has passed"
+    );
+    assert_eq!(sample(12, 300, Some(50)), (Some(100.0), Some(100.0)));
+    assert_eq!(sample(13, 300, Some(20)), (Some(30.0), Some(0.0)));
+    assert_eq!(
+        sample(14, 310, None),
         (None, Some(10.0)),
         "an unknown rate must not be reported as 0"
     );
-    assert_eq!(look(15, 310, Some(10)), (None, Some(0.0)));
+    assert_eq!(sample(15, 310, Some(10)), (None, Some(0.0)));
     assert_eq!(
-        look(16, 310, Some(310)),
+        sample(16, 310, Some(310)),
         (Some(0.0), Some(0.0)),
         "a reset must not produce a negative rate"
     );
@@ -214,7 +213,7 @@ fn rates_are_computed_between_samples() {
 #[test]
 fn sparkline_distinguishes_zero_from_low_rates() {
     let mut rates = Rates::default();
-    rates.finished.extend([
+    rates.processed.extend([
         Some(9.0),
         Some(0.0),
         None,
@@ -223,9 +222,9 @@ fn sparkline_distinguishes_zero_from_low_rates() {
         Some(100.0),
     ]);
     assert_eq!(sparkline(&rates, 5), "▁ ▂▅█");
-    rates.finished = [Some(0.0), Some(0.0)].into();
+    rates.processed = [Some(0.0), Some(0.0)].into();
     assert_eq!(sparkline(&rates, 5), "▁▁");
-    assert_eq!(whole(0.0), "0");
-    assert_eq!(whole(0.25), "0.2");
-    assert_eq!(whole(1234.5), "1,235");
+    assert_eq!(format_rate(0.0), "0");
+    assert_eq!(format_rate(0.25), "0.2");
+    assert_eq!(format_rate(1234.5), "1,235");
 }

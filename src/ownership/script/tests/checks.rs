@@ -2,18 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::world::{Field, LOOK, N, SLACK, Taste, World};
+use super::world::{DUMP, Field, MemberProfile, N, SLACK, World};
 use crate::{
-    ownership::share::View,
-    wire::{Claimant, PRESENCE},
+    ownership::share::RenewalView,
+    wire::{LeaseHolder, PRESENCE},
 };
 
 impl World {
     /// Asserts that the server's values and expiries match the model.
     pub(super) fn compare(&mut self) {
-        let there = self.run(LOOK, &[self.mode()]);
+        let dump = self.run(DUMP, &[self.mode()]);
         let mut server = BTreeMap::new();
-        for field in there.items() {
+        for field in dump.items() {
             let [name, value, left] = field.items() else {
                 panic!("{field:?}");
             };
@@ -26,7 +26,7 @@ impl World {
             (server.iter().map(|(n, f)| (n.clone(), f.0.clone()))).collect();
         assert_eq!(found, model);
         for (name, (_, left)) in &server {
-            let end = self.fields[name].end;
+            let end = self.fields[name].expiry;
             assert_eq!(
                 left.is_some(),
                 end.is_some(),
@@ -42,23 +42,23 @@ impl World {
         }
     }
 
-    pub(super) fn compare_view(&self, view: &View, me: &str) {
+    pub(super) fn compare_view(&self, view: &RenewalView, me: &str) {
         for p in 0..N {
-            assert_eq!(view.owners.get(&p).map(Claimant::as_str), self.owner(p));
+            assert_eq!(view.owners.get(&p).map(LeaseHolder::as_str), self.owner(p));
         }
         let present = self.fields.iter().filter(|f| f.0.starts_with(PRESENCE));
         let present: BTreeSet<&str> = present.map(|f| f.1.value.as_str()).collect();
-        let members: BTreeSet<&str> = view.members.iter().map(Claimant::as_str).collect();
+        let members: BTreeSet<&str> = view.members.iter().map(LeaseHolder::as_str).collect();
         assert_eq!(members, present);
         assert_eq!(view.length, self.fields.len() as u64);
-        let takes = format!("takes:{}", Claimant::read(me.as_bytes()).instance());
+        let takes = format!("takes:{}", LeaseHolder::read(me.as_bytes()).instance());
         let others = self
             .fields
             .iter()
             .filter(|(name, f)| f.value != me && **name != takes);
-        let end = others.filter_map(|(_, field)| field.end).min();
-        assert_eq!(view.first_end.is_some(), end.is_some());
-        if let (Some(left), Some(end)) = (view.first_end, end) {
+        let end = others.filter_map(|(_, field)| field.expiry).min();
+        assert_eq!(view.next_expiry.is_some(), end.is_some());
+        if let (Some(left), Some(end)) = (view.next_expiry, end) {
             let expected = end.duration_since(self.now);
             assert!(left <= expected && left + SLACK >= expected, "{left:?}");
         }
@@ -73,21 +73,21 @@ impl World {
                 if owner != Some(m.claimant.as_str()) {
                     settled.remove(&p);
                     assert!(
-                        self.doubtful.contains(&p),
+                        self.tampered.contains(&p),
                         "partition {p} is owned by {owner:?}, but {m:?} believes it holds \
                          the lease"
                     );
                 }
             }
         }
-        self.doubtful.retain(|p| !settled.contains(p));
+        self.tampered.retain(|p| !settled.contains(p));
     }
 
     /// Runs renewals without faults until all stale fields have expired.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn converge(&mut self) {
         for _ in 0..25 {
             for i in self.alive() {
-                self.cycle(i);
+                self.renew(i);
                 self.release(i, false);
             }
             self.wait(30);
@@ -96,10 +96,10 @@ impl World {
 
     /// Asserts that the assignment is complete, stable, and balanced if all members are
     /// unrestricted.
-    pub(super) fn assert_settled(&mut self) {
+    pub(super) fn assert_converged(&mut self) {
         let live = self.members.iter().filter(|m| m.alive && !m.superseded);
-        let live: Vec<(&Taste, BTreeSet<u32>)> = live
-            .map(|m| (&m.taste, self.owned_by(m.claimant.as_str())))
+        let live: Vec<(&MemberProfile, BTreeSet<u32>)> = live
+            .map(|m| (&m.profile, self.owned_by(m.claimant.as_str())))
             .collect();
         for p in (0..N).filter(|p| live.iter().all(|(_, owned)| !owned.contains(p))) {
             assert_eq!(
@@ -107,21 +107,21 @@ impl World {
                 None,
                 "partition {p} is owned by a dead member"
             );
-            for (taste, owned) in &live {
-                let full = owned.len() >= taste.most as usize;
-                let takes = !taste.foreign && !full && !taste.refused.contains(&p);
+            for (profile, owned) in &live {
+                let full = owned.len() >= profile.max as usize;
+                let takes = !profile.foreign && !full && !profile.excluded.contains(&p);
                 assert!(
                     !takes,
                     "partition {p} is unassigned although a member has capacity: {live:?}"
                 );
             }
         }
-        for (taste, owned) in &live {
-            assert!(owned.len() <= taste.most as usize && owned.is_disjoint(&taste.refused));
+        for (profile, owned) in &live {
+            assert!(owned.len() <= profile.max as usize && owned.is_disjoint(&profile.excluded));
         }
         if live
             .iter()
-            .all(|(taste, _)| !taste.foreign && !taste.is_narrow())
+            .all(|(profile, _)| !profile.foreign && !profile.is_restricted())
         {
             let counts = live.iter().map(|(_, owned)| owned.len());
             let spread = counts.clone().max().unwrap() - counts.min().unwrap();
@@ -135,7 +135,7 @@ impl World {
         let settled = owners(self);
         for _ in 0..2 {
             for i in self.alive() {
-                self.cycle(i);
+                self.renew(i);
             }
             assert_eq!(owners(self), settled, "the assignment must be stable");
         }

@@ -7,23 +7,23 @@ use std::{
 };
 
 use super::{
-    super::{ALWAYS, CYCLE, RELEASE, Script},
+    super::{NO_DEADLINE, RELEASE, RENEW, Script},
     plan::plan,
 };
 use crate::{
     clock,
     ownership::{
-        renewal::{Renewal, read},
-        share::{Rhythm, Share},
+        renewal::{Renewal, parse_renewal},
+        share::{LeaseTiming, Rebalancer},
     },
     testing::{Client, PrivateServer, Reply},
-    wire::{Claimant, InstanceId, PRESENCE},
+    wire::{InstanceId, LeaseHolder, PRESENCE},
 };
 
 pub(super) const N: u32 = 8;
 /// The unit of simulated time, long enough that real elapsed time is negligible.
-pub(super) const PIECE: Duration = Duration::from_secs(1000);
-pub(super) const RHYTHM: Rhythm = Rhythm {
+pub(super) const TICK: Duration = Duration::from_secs(1000);
+pub(super) const TIMING: LeaseTiming = LeaseTiming {
     renew: Duration::from_mins(500),
     ttl: Duration::from_hours(25),
 };
@@ -32,32 +32,32 @@ pub(super) const SLACK: Duration = Duration::from_secs(500);
 
 /// A member's partition limits and implementation.
 #[derive(Clone, Debug)]
-pub(super) struct Taste {
-    pub(super) most: u32,
-    pub(super) refused: BTreeSet<u32>,
+pub(super) struct MemberProfile {
+    pub(super) max: u32,
+    pub(super) excluded: BTreeSet<u32>,
     /// The member is another RedisEvents implementation, without incarnations.
     pub(super) foreign: bool,
 }
 
-impl Taste {
+impl MemberProfile {
     pub(super) fn plain() -> Self {
         Self {
-            most: N,
-            refused: BTreeSet::new(),
+            max: N,
+            excluded: BTreeSet::new(),
             foreign: false,
         }
     }
 
-    pub(super) fn is_narrow(&self) -> bool {
-        self.most < N || !self.refused.is_empty()
+    pub(super) fn is_restricted(&self) -> bool {
+        self.max < N || !self.excluded.is_empty()
     }
 }
 
 #[derive(Debug)]
 pub(super) struct Member {
-    pub(super) claimant: Claimant,
-    pub(super) taste: Taste,
-    pub(super) share: Share,
+    pub(super) claimant: LeaseHolder,
+    pub(super) profile: MemberProfile,
+    pub(super) rebalancer: Rebalancer,
     pub(super) first: bool,
     /// When the member considers its leases expired.
     pub(super) until: Instant,
@@ -76,7 +76,7 @@ impl Member {
 
     /// Returns the partitions the member believes it holds.
     pub(super) fn certain(&self, now: Instant) -> BTreeSet<u32> {
-        let held = self.share.held().iter().copied();
+        let held = self.rebalancer.held().iter().copied();
         held.filter(|_| now < self.until).collect()
     }
 }
@@ -85,7 +85,7 @@ impl Member {
 pub(super) struct Field {
     pub(super) value: String,
     /// `None` if the expiry was removed.
-    pub(super) end: Option<Instant>,
+    pub(super) expiry: Option<Instant>,
 }
 
 pub(super) type Fields = BTreeMap<String, Field>;
@@ -101,7 +101,7 @@ pub(super) struct Expected {
 
 pub(super) struct World {
     pub(super) client: Client,
-    pub(super) by_field: bool,
+    pub(super) has_field_ttl: bool,
     pub(super) hash: String,
     pub(super) set: String,
     pub(super) now: Instant,
@@ -109,7 +109,7 @@ pub(super) struct World {
     /// Without hash field expiry, expired fields remain until the next renewal.
     pub(super) fields: Fields,
     /// Externally deleted leases, which two members may hold temporarily.
-    pub(super) doubtful: BTreeSet<u32>,
+    pub(super) tampered: BTreeSet<u32>,
 }
 
 /// The renewal script used by other RedisEvents implementations.
@@ -153,7 +153,7 @@ for _, name in ipairs(redis.call('HKEYS', KEYS[1])) do
 end";
 
 /// Returns each field's name, value and remaining TTL in ms (empty if none).
-pub(super) const LOOK: &str = r"
+pub(super) const DUMP: &str = r"
 local t, found = redis.call('TIME'), {}
 local all = redis.call('HGETALL', KEYS[1])
 for i = 1, #all, 2 do
@@ -176,19 +176,19 @@ impl World {
         let mut client = server.client().unwrap();
         let probe = ["HPTTL", "none", "FIELDS", "1", "x"];
         Self {
-            by_field: client.command(&probe).is_ok(),
+            has_field_ttl: client.command(&probe).is_ok(),
             client,
             hash: format!("re:o:{{t{world}}}:c"),
             set: format!("re:e:{{t{world}}}:c"),
             now: clock::now(),
             members: Vec::new(),
             fields: Fields::new(),
-            doubtful: BTreeSet::new(),
+            tampered: BTreeSet::new(),
         }
     }
 
     pub(super) fn mode(&self) -> &'static str {
-        if self.by_field { "f" } else { "s" }
+        if self.has_field_ttl { "f" } else { "s" }
     }
 
     pub(super) fn run(&mut self, text: &str, args: &[&str]) -> Reply {
@@ -199,22 +199,22 @@ impl World {
 
     pub(super) fn script(&mut self, script: &Script, args: &[String]) -> Reply {
         let mut args: Vec<&str> = args.iter().map(String::as_str).collect();
-        let always = ALWAYS.to_string();
+        let always = NO_DEADLINE.to_string();
         args.push(&always);
         self.run(script.text, &args)
     }
 
-    pub(super) fn join(&mut self, id: u32, taste: Taste) {
+    pub(super) fn join(&mut self, id: u32, profile: MemberProfile) {
         let (pod, id) = (format!("pod{id}"), InstanceId::derive(&id.to_string()));
-        let claimant = if taste.foreign {
-            Claimant::read(format!("{id}|{pod}").as_bytes())
+        let claimant = if profile.foreign {
+            LeaseHolder::read(format!("{id}|{pod}").as_bytes())
         } else {
-            Claimant::new(id, &pod)
+            LeaseHolder::new(id, &pod)
         };
         self.members.push(Member {
             claimant,
-            taste,
-            share: Share::default(),
+            profile,
+            rebalancer: Rebalancer::default(),
             first: true,
             until: self.now,
             alive: true,
@@ -223,10 +223,10 @@ impl World {
     }
 
     /// Advances time in the model and on the server.
-    pub(super) fn wait(&mut self, pieces: u32) {
-        let time = PIECE * pieces;
+    pub(super) fn wait(&mut self, ticks: u32) {
+        let time = TICK * ticks;
         self.now += time;
-        if self.by_field {
+        if self.has_field_ttl {
             self.purge();
         }
         let ms = time.as_millis().to_string();
@@ -237,13 +237,13 @@ impl World {
     pub(super) fn purge(&mut self) {
         let now = self.now;
         self.fields
-            .retain(|_, field| field.end.is_none_or(|end| end > now));
+            .retain(|_, field| field.expiry.is_none_or(|expiry| expiry > now));
     }
 
     pub(super) fn extend(&mut self, name: String, value: &str) {
         let field = Field {
             value: value.to_owned(),
-            end: Some(self.now + RHYTHM.ttl),
+            expiry: Some(self.now + TIMING.ttl),
         };
         self.fields.insert(name, field);
     }
@@ -262,52 +262,52 @@ impl World {
     }
 
     /// Runs one renewal and checks its result.
-    pub(super) fn cycle(&mut self, i: usize) {
-        if self.members[i].taste.foreign {
-            return self.foreign_cycle(i);
+    pub(super) fn renew(&mut self, i: usize) {
+        if self.members[i].profile.foreign {
+            return self.foreign_renew(i);
         }
         self.purge();
         let (now, m) = (self.now, &mut self.members[i]);
         let holds = !m.first && now < m.until;
         if !holds {
-            m.share.ended();
+            m.rebalancer.clear();
         }
-        let standing = match (m.first, holds) {
+        let state = match (m.first, holds) {
             (true, _) => "first",
             (false, true) => "again",
             (false, false) => "back",
         };
-        let certain = m.share.held().clone();
-        let beyond = m.share.beyond(now, RHYTHM);
-        let may_claim = m.share.may_claim(now, RHYTHM);
+        let certain = m.rebalancer.held().clone();
+        let adopted = m.rebalancer.adoptable(now, TIMING);
+        let may_claim = m.rebalancer.may_acquire(now, TIMING);
         let args = [
             m.value(),
-            RHYTHM.ttl.as_millis().to_string(),
+            TIMING.ttl.as_millis().to_string(),
             N.to_string(),
             m.claimant.presence(),
             self.mode().to_owned(),
-            standing.to_owned(),
-            self.members[i].taste.most.to_string(),
+            state.to_owned(),
+            self.members[i].profile.max.to_string(),
             u8::from(may_claim).to_string(),
             numbers(&certain),
-            numbers(&beyond),
-            numbers(&self.members[i].taste.refused),
+            numbers(&adopted),
+            numbers(&self.members[i].profile.excluded),
             String::new(),
         ];
-        let answer = self.script(&CYCLE, &args);
-        let renewal = read(value_of(&answer)).expect("a valid script reply");
+        let response = self.script(&RENEW, &args);
+        let renewal = parse_renewal(value_of(&response)).expect("a valid script reply");
 
         let (me, presence) = (&args[0], &args[3]);
         let live = self.value(presence).filter(|value| value != me);
-        if let Some(later) = live.filter(|_| standing != "first") {
-            let by = matches!(&renewal, Renewal::Superseded(by) if by.as_str() == later);
-            assert!(by, "{renewal:?} instead of {later}");
+        if let Some(later) = live.filter(|_| state != "first") {
+            let matches_successor = matches!(&renewal, Renewal::Superseded(matches_successor) if matches_successor.as_str() == later);
+            assert!(matches_successor, "{renewal:?} instead of {later}");
             let m = &mut self.members[i];
             m.superseded = true;
-            m.share.ended();
-            let end = now + RHYTHM.ttl;
+            m.rebalancer.clear();
+            let expiry = now + TIMING.ttl;
             for field in self.fields.values_mut() {
-                field.end.get_or_insert(end);
+                field.expiry.get_or_insert(expiry);
             }
             return self.compare();
         }
@@ -315,7 +315,7 @@ impl World {
             panic!("{renewal:?} without a newer process");
         };
         let before = view.held.intersection(&self.owned_by(me)).count();
-        let expected = self.expect(i, standing == "again", may_claim, &certain, &beyond);
+        let expected = self.expect(i, state == "again", may_claim, &certain, &adopted);
         assert_eq!(view.restored, expected.restored);
         assert_eq!(view.presence_gone, expected.presence_gone);
         assert_eq!(view.held, expected.held, "held");
@@ -325,23 +325,23 @@ impl World {
 
         // Invariants that do not depend on the model.
         let m = &mut self.members[i];
-        let (claimed, taste) = (&expected.claimed, &m.taste);
+        let (claimed, profile) = (&expected.claimed, &m.profile);
         assert!(claimed.is_empty() || may_claim && expected.restored.is_empty());
-        assert!(claimed.is_disjoint(&taste.refused));
-        assert!(claimed.is_empty() || before + claimed.len() <= taste.most as usize);
+        assert!(claimed.is_disjoint(&profile.excluded));
+        assert!(claimed.is_empty() || before + claimed.len() <= profile.max as usize);
         assert!(
             claimed.is_disjoint(&view.surplus),
             "acquired a surplus partition"
         );
 
-        (m.first, m.superseded, m.until) = (false, false, now + RHYTHM.ttl.saturating_sub(SLACK));
-        let step = m.share.renewed(&view, N, now, RHYTHM);
-        assert!(step.taken.is_disjoint(&certain) && step.lost.is_subset(&certain));
+        (m.first, m.superseded, m.until) = (false, false, now + TIMING.ttl.saturating_sub(SLACK));
+        let step = m.rebalancer.on_renewed(&view, N, now, TIMING);
+        assert!(step.assigned.is_disjoint(&certain) && step.lost.is_subset(&certain));
         assert!(
-            step.taken.is_disjoint(&view.restored),
+            step.assigned.is_disjoint(&view.restored),
             "a restored lease must not restart its lane"
         );
-        assert_eq!(m.share.held(), &view.held);
+        assert_eq!(m.rebalancer.held(), &view.held);
         self.assert_one_holder();
     }
 
@@ -352,11 +352,11 @@ impl World {
         again: bool,
         may_claim: bool,
         certain: &BTreeSet<u32>,
-        beyond: &BTreeSet<u32>,
+        adopted: &BTreeSet<u32>,
     ) -> Expected {
         let m = &self.members[i];
         let (me, presence, takes) = (m.value(), m.claimant.presence(), m.takes());
-        let taste = m.taste.clone();
+        let profile = m.profile.clone();
         let presence_gone = again && !self.fields.contains_key(&presence);
         self.extend(presence, &me);
         let mut restored = certain.clone();
@@ -365,18 +365,18 @@ impl World {
             self.extend(p.to_string(), &me);
         }
         let may_claim = may_claim && !presence_gone && restored.is_empty();
-        if taste.is_narrow() {
-            let text = format!("{} {}", taste.most, numbers(&taste.refused));
+        if profile.is_restricted() {
+            let text = format!("{} {}", profile.max, numbers(&profile.excluded));
             self.extend(takes, &text);
         } else {
             self.fields.remove(&takes);
         }
-        let end = self.now + RHYTHM.ttl;
+        let expiry = self.now + TIMING.ttl;
         for field in self.fields.values_mut() {
-            field.end.get_or_insert(end);
+            field.expiry.get_or_insert(expiry);
         }
 
-        let plan = plan(&self.fields, &me, beyond);
+        let plan = plan(&self.fields, &me, adopted);
         let mut held = self.owned_by(&me);
         let mut claimed: BTreeSet<u32> = (0..N).collect();
         claimed.retain(|p| may_claim && self.owner(*p).is_none() && plan.get(p) == Some(&me));
@@ -395,11 +395,11 @@ impl World {
         }
     }
 
-    pub(super) fn foreign_cycle(&mut self, i: usize) {
+    pub(super) fn foreign_renew(&mut self, i: usize) {
         let (me, presence) = (self.members[i].value(), self.members[i].claimant.presence());
-        let (seconds, n) = (RHYTHM.ttl.as_secs().to_string(), N.to_string());
-        let answer = self.run(FOREIGN, &[&me, &seconds, &n, &presence]);
-        let held = answer.items().iter().map(|r| r.text().parse().unwrap());
+        let (seconds, n) = (TIMING.ttl.as_secs().to_string(), N.to_string());
+        let response = self.run(FOREIGN, &[&me, &seconds, &n, &presence]);
+        let held = response.items().iter().map(|r| r.text().parse().unwrap());
         let held: BTreeSet<u32> = held.collect();
         for p in self.owned_by(&me).difference(&held) {
             self.fields.remove(&p.to_string());
@@ -415,32 +415,32 @@ impl World {
     /// Releases the revoked partitions, or only one of them if `some` is set.
     pub(super) fn release(&mut self, i: usize, some: bool) {
         let m = &mut self.members[i];
-        let leaving = (0..N).filter(|p| m.share.is_leaving(*p));
+        let leaving = (0..N).filter(|p| m.rebalancer.is_releasing(*p));
         let leaving: BTreeSet<u32> = leaving.take(if some { 1 } else { N as usize }).collect();
         if leaving.is_empty() {
             return;
         }
-        m.share.released(&leaving);
+        m.rebalancer.mark_released(&leaving);
         let me = m.value();
         let names: BTreeSet<String> = leaving.iter().map(u32::to_string).collect();
-        self.give_up(&me, &names);
+        self.delete_fields(&me, &names);
     }
 
     /// Shuts a member down cleanly, releasing its leases and heartbeat.
     pub(super) fn leave(&mut self, i: usize) {
         let m = &mut self.members[i];
         m.alive = false;
-        m.share.ended();
+        m.rebalancer.clear();
         let (me, presence, takes) = (m.value(), m.claimant.presence(), m.takes());
         let mut names: BTreeSet<String> = (0..N).map(|p| p.to_string()).collect();
         names.insert(presence.clone());
         if self.value(&presence) == Some(&me) {
             self.fields.remove(&takes);
         }
-        self.give_up(&me, &names);
+        self.delete_fields(&me, &names);
     }
 
-    pub(super) fn give_up(&mut self, me: &str, names: &BTreeSet<String>) {
+    pub(super) fn delete_fields(&mut self, me: &str, names: &BTreeSet<String>) {
         let mut args = vec![me.to_owned()];
         args.extend(names.iter().cloned());
         let gone = self.script(&RELEASE, &args).int();
@@ -452,27 +452,27 @@ impl World {
     }
 
     /// Modifies the keys externally.
-    pub(super) fn meddle(&mut self, how: &Meddling) {
+    pub(super) fn tamper(&mut self, how: &Tampering) {
         let (hash, set) = (self.hash.clone(), self.set.clone());
         let delete = |name: &str| vec!["HDEL".to_owned(), hash.clone(), name.to_owned()];
         let command = match how {
-            Meddling::Claim(p) => {
+            Tampering::Lease(p) => {
                 self.fields.remove(&p.to_string());
-                self.doubtful.insert(*p);
+                self.tampered.insert(*p);
                 delete(&p.to_string())
             }
-            Meddling::Presence(id) => {
+            Tampering::Presence(id) => {
                 let id = InstanceId::derive(&id.to_string());
                 let presence = format!("{PRESENCE}{id}");
                 self.fields.remove(&presence);
                 delete(&presence)
             }
-            Meddling::End(p) => {
+            Tampering::Expiry(p) => {
                 let name = p.to_string();
                 if let Some(field) = self.fields.get_mut(&name) {
-                    field.end = None;
+                    field.expiry = None;
                 }
-                if self.by_field {
+                if self.has_field_ttl {
                     ["HPERSIST", &hash, "FIELDS", "1", &name]
                         .map(str::to_owned)
                         .to_vec()
@@ -480,17 +480,19 @@ impl World {
                     ["ZREM", &set, &name].map(str::to_owned).to_vec()
                 }
             }
-            Meddling::Hash => {
+            Tampering::Hash => {
                 self.fields.clear();
-                self.doubtful.extend(0..N);
+                self.tampered.extend(0..N);
                 vec!["DEL".to_owned(), hash]
             }
-            Meddling::Set => {
-                if self.by_field {
+            Tampering::Set => {
+                if self.has_field_ttl {
                     // Simulates an expiry set left by an older server version.
                     ["ZADD", &set, "1", "0"].map(str::to_owned).to_vec()
                 } else {
-                    self.fields.values_mut().for_each(|field| field.end = None);
+                    self.fields
+                        .values_mut()
+                        .for_each(|field| field.expiry = None);
                     vec!["DEL".to_owned(), set]
                 }
             }
@@ -509,23 +511,23 @@ impl World {
         alive.get(i % alive.len().max(1)).copied()
     }
 
-    pub(super) fn happen(&mut self, event: Event) {
+    pub(super) fn apply(&mut self, event: Event) {
         match event {
-            Event::Join(id, mut taste) => {
+            Event::Join(id, mut profile) => {
                 // Other implementations require hash field expiry.
-                taste.foreign &= self.by_field;
+                profile.foreign &= self.has_field_ttl;
                 // Other implementations cannot detect a duplicate instance ID, so do not create
                 // one.
                 let instance = InstanceId::derive(&id.to_string());
                 let same = |m: &&Member| m.alive && m.claimant.instance() == instance;
                 let mut same = self.members.iter().filter(same);
-                if self.alive().len() < 5 && same.all(|m| !m.taste.foreign && !taste.foreign) {
-                    self.join(id, taste);
+                if self.alive().len() < 5 && same.all(|m| !m.profile.foreign && !profile.foreign) {
+                    self.join(id, profile);
                 }
             }
-            Event::Wait(pieces) => self.wait(pieces),
-            Event::Meddle(how) => self.meddle(&how),
-            Event::Cycle(i) => _ = self.pick(i).map(|i| self.cycle(i)),
+            Event::Wait(ticks) => self.wait(ticks),
+            Event::Tamper(how) => self.tamper(&how),
+            Event::Renew(i) => _ = self.pick(i).map(|i| self.renew(i)),
             Event::Release(i) => _ = self.pick(i).map(|i| self.release(i, true)),
             Event::Leave(i) => _ = self.pick(i).map(|i| self.leave(i)),
             Event::Die(i) => _ = self.pick(i).map(|i| self.members[i].alive = false),
@@ -548,22 +550,22 @@ fn value_of(reply: &Reply) -> redis::Value {
 
 #[derive(Clone, Debug)]
 pub(super) enum Event {
-    Join(u32, Taste),
-    Cycle(usize),
+    Join(u32, MemberProfile),
+    Renew(usize),
     Release(usize),
     Leave(usize),
     Die(usize),
     Wait(u32),
-    Meddle(Meddling),
+    Tamper(Tampering),
 }
 
 /// The item to delete externally.
 #[derive(Clone, Debug)]
-pub(super) enum Meddling {
-    Claim(u32),
+pub(super) enum Tampering {
+    Lease(u32),
     Presence(u32),
     /// The expiry of a lease.
-    End(u32),
+    Expiry(u32),
     Hash,
     Set,
 }
