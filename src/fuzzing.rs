@@ -1,8 +1,8 @@
 //! Entry points for the fuzz targets, one function per target.
 
 use crate::{
-    batch::{BodyLocation, Filter, Index, ParseProgress},
-    net::resp::value_end,
+    message::{BodyLocation, Filter, Index, ParseProgress},
+    resp::value_end,
     wire::{DecodeError, Entry, Headers, MAX_ID_BYTES, PayloadRef, StreamId, pack},
 };
 
@@ -176,5 +176,5 @@ fn index(bytes: &[u8], step: usize, filter: &Filter) -> (Vec<String>, String) {
 
 /// Checks that JSON which `serde_json` decodes is decoded to the same value.
 pub fn json(data: &[u8]) {
-    crate::batch::json_differential::check(data);
+    crate::message::json_differential::check(data);
 }

@@ -169,7 +169,8 @@
 //!
 //! ```no_run
 //! use std::time::Duration;
-//! use streamlane::{Delivery, Message, Streams};
+//! use streamlane::{Message, Streams};
+//! use streamlane::config::Delivery;
 //!
 //! # fn send(_: &Message<'_>) -> Result<(), std::io::Error> { Ok(()) }
 //! # fn main() -> Result<(), streamlane::Error> {
@@ -360,93 +361,52 @@
 //! TLS and sentinels are not in this version, and on a cluster a topic lies on one node, with all its partitions.
 //! Settings that would need more are refused rather than ignored.
 
-mod admin;
-mod backoff;
-mod batch;
-mod clock;
-mod consume;
-mod consumer;
-mod error;
-mod fence;
-mod foreign;
-mod fork;
+pub mod admin;
+mod assignment;
+mod commands;
+pub mod config;
+pub mod consumer;
+mod delay;
+pub mod error;
 #[cfg(fuzzing)]
 #[doc(hidden)]
 pub mod fuzzing;
-mod handler;
-mod log;
-mod monitor;
+pub mod handler;
+pub mod health;
+pub mod idempotency;
+pub mod message;
+pub mod metrics;
 mod net;
-mod observe;
-mod os;
-mod ownership;
-mod policy;
+pub mod outbox;
 mod position;
-mod publish;
-mod queue;
-mod quiet;
+pub mod producer;
+mod resp;
 mod retention;
-mod settings;
+mod runtime;
+mod scripts;
 mod streams;
-mod sync;
 #[cfg(feature = "testing")]
 pub mod testing;
-mod trace;
-mod trims;
+mod topic;
+pub mod trace;
 mod wire;
 
-pub use admin::{
-    Admin, ConsumerProgress, DeadLetter, DeadLetterPage, DeadLetters, DeletePreview, DeleteTopic,
-    Entries, EntryPage, GroupDescription, GroupMember, GroupPartition, PartitionDescription,
-    PartitionPreview, PartitionProgress, PayloadState, PendingMessage, PendingMessages,
-    PendingOrder, PendingPage, PendingPolicy, ProgressState, ReplayRecord, ReplayResult,
-    ReplaySummary, ReplayTo, Reset, ResetDirection, ResetPreview, ResetTo, Session, StoredEntry,
-    Tail, TopicConsumer, TopicDescription, TopicPage,
-};
-pub use admin::{
-    AlterPreview, AlterTopic, ConsumerInfo, ConsumerKind, DeleteConsumer, DeleteConsumerReport,
-    PartitionTrim, TrimTo, TrimTopic,
-};
-pub use batch::{Batch, Fields, Json, Message, Messages, OwnedBatch, OwnedMessage, Scratch, Text};
-pub use consume::{Gap, GapCause};
-pub use consumer::{Consumer, ConsumerBuilder, HasHandler, NoHandler, ShutdownReport};
-pub use error::{Error, ErrorKind, Outcome, Result, ServerErrorKind};
-pub use handler::{
-    Action, BatchHandler, Codec, Failure, HandlerResult, MessageHandler, OrAction, Schema,
-    TypedBatchHandler, TypedHandler, typed, typed_batch,
-};
-pub use monitor::LaneState;
-pub use net::KnownServerBug;
-#[cfg(feature = "http")]
-pub use observe::HttpServer;
-pub use observe::{
-    Health, HealthContext, HealthData, IdleConsumer, Instrument, InstrumentKind, Metrics,
-    PartitionHealth, PartitionStatus, Reason, Rule, Sample, Status, Value, evaluate,
-    evaluate_partition, find_idle,
-};
-pub use ownership::{LeaseState, Member, Ownership};
-pub use position::Position;
-pub use publish::{
-    AppendResult, BufferedPublisher, Claim, ClaimResult, CloseReport, Command, CommitResult,
-    Committed, Completion, Condition, DedicatedPublisher, DedupeBuilder, DelayBuilder, FlushReport,
-    ForwardResult, Forwarder, Idempotency, MessageType, Outbox, PartialFailure, PublishAck,
-    PublishBuilder, PublishStats, Publisher, Receipt, Record, Reply, RetentionLimits,
-    ScheduledMessage, SourcePosition, StateEvent, StateStore, ToArg, Transaction, Undelivered,
-    WithType,
-};
-pub use retention::RetentionReport;
 #[doc(hidden)]
-pub use settings::settings_table;
-pub use settings::{
-    AckDelete, ConnectionString, ConsumerSettings, Delivery, Instances, OnError, Persist,
-    PositionAhead, ProducerSettings, ReadMode, Secret, Settings, StartFrom, TopicSettings, Trim,
-};
-pub use streams::Streams;
-pub use trace::{Span, SpanEnd, SpanError, SpanHooks, SpanKind, SpanValue};
-pub use trims::{TrimReason, TrimStats};
-pub use wire::{DeadLetterReason, DecodeError, HeaderIter, Headers, StreamId, Traceparent};
+pub use crate::config::show::settings_table;
 #[doc(hidden)]
-pub use wire::{keys_of, keys_table};
+pub use crate::wire::keys_of;
+#[doc(hidden)]
+pub use crate::wire::keys_table;
+pub use crate::{
+    config::root::Settings,
+    consumer::Consumer,
+    error::{Error, ErrorKind, Outcome, Result},
+    handler::failure::{Failure, HandlerResult, OrAction},
+    message::view::{Batch, Message},
+    producer::publisher::Publisher,
+    streams::Streams,
+    wire::StreamId,
+};
 
 #[cfg(doc)]
 #[doc = include_str!("docs/keys.md")]
@@ -466,7 +426,7 @@ pub mod tool {}
 
 #[cfg(doc)]
 #[doc = include_str!("docs/metrics.md")]
-pub mod metrics {}
+pub mod metrics_guide {}
 
 /// The blocks of the README are compiled with the tests, where the feature is on that one of them shows.
 #[cfg(all(doctest, feature = "http"))]

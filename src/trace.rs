@@ -11,11 +11,11 @@ use std::{
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
+pub use crate::wire::Traceparent;
 use crate::{
-    batch::{Message, Text},
-    clock, foreign, log,
-    quiet::{LogThrottle, Suppressed},
-    wire::{StreamId, Traceparent},
+    message::{Message, Text},
+    runtime::{LogThrottle, Suppressed, clock, log, unwind},
+    wire::StreamId,
 };
 
 /// Callbacks that export spans, for example to OpenTelemetry, `tracing` or a log.
@@ -40,7 +40,7 @@ pub enum SpanKind {
     /// Publishing one message, batch or transaction, from before the first write until the last
     /// reply.
     ///
-    /// A [`BufferedPublisher`](crate::BufferedPublisher) creates a span on its sender thread for
+    /// A [`BufferedPublisher`](crate::producer::BufferedPublisher) creates a span on its sender thread for
     /// each batch and each retry.
     Publish,
     /// A handler call, with one message or a batch.
@@ -69,13 +69,13 @@ pub struct Span<'a> {
     ///
     /// For a process span, this is the message's `traceparent`. A batch has a parent only if all
     /// its traced messages belong to one trace. The same rule applies to the batches of a
-    /// [`BufferedPublisher`](crate::BufferedPublisher).
+    /// [`BufferedPublisher`](crate::producer::BufferedPublisher).
     ///
     /// For other publish spans, it comes from [`trace_with`](crate::Streams::trace_with). The
     /// message carries the same context, so its publish and process spans are siblings.
     pub parent: Option<Traceparent>,
     /// The contexts of the first 16 messages of a batch, excluding the parent. Set for handler
-    /// batches and [`BufferedPublisher`](crate::BufferedPublisher) batches.
+    /// batches and [`BufferedPublisher`](crate::producer::BufferedPublisher) batches.
     pub links: &'a [Traceparent],
     /// The age of the last message when the handler was called. Includes any clock skew between
     /// server and client.
@@ -371,7 +371,7 @@ impl Tracing {
 
     /// Runs a hook. Logs and returns `None` if it panics.
     fn call_hook<R>(&self, hook: impl FnOnce() -> R) -> Option<R> {
-        let result = foreign::catch(hook);
+        let result = unwind::catch(hook);
         if result.is_err()
             && let Some(suppressed) = self.0.log_throttle.lock().permit()
         {

@@ -11,7 +11,30 @@ use std::{
     path::Path,
 };
 
-use streamlane::*;
+use streamlane::{
+    admin::{Admin, PartitionPreview, Reset, ResetPreview, ResetTo},
+    config::{ConnectionString, ConsumerSettings, ProducerSettings, Secret, TopicSettings},
+    consumer::{
+        ConsumerBuilder, Gap, GapCause, HasHandler, LaneState, NoHandler, Position, ShutdownReport,
+    },
+    error::ServerErrorKind,
+    handler::{Action, BatchHandler, MessageHandler, Schema, typed, typed_batch},
+    health::{Health, PartitionStatus},
+    idempotency::{Claim, ForwardResult, Forwarder, Idempotency, SourcePosition},
+    message::{
+        DecodeError, Fields, HeaderIter, Headers, Json, OwnedBatch, OwnedMessage, Scratch, Text,
+    },
+    outbox::{
+        AppendResult, Command, CommitResult, Condition, Outbox, PartialFailure, Reply, StateEvent,
+        StateStore, Transaction,
+    },
+    producer::{
+        BufferedPublisher, CloseReport, DedicatedPublisher, DedupeBuilder, DelayBuilder,
+        FlushReport, PublishAck, PublishBuilder, Receipt, Record, ScheduledMessage, Undelivered,
+        WithType,
+    },
+    *,
+};
 
 fn send_and_sync<T: Send + Sync>() {}
 fn send<T: Send>() {}

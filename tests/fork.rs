@@ -8,6 +8,9 @@ use std::{
 };
 
 use streamlane::{
+    health::{HttpServer, Status},
+    outbox::Outbox,
+    producer::{BufferedPublisher, DedicatedPublisher, Record},
     testing::{PrivateServer, eventually},
     *,
 };

@@ -4,7 +4,10 @@ use std::{cell::Cell, hint::black_box, time::Duration};
 
 use serde::Deserialize;
 use streamlane::{
-    Batch, ConsumerBuilder, Delivery, HasHandler, Message, Schema, typed, typed_batch,
+    Batch, Message,
+    config::Delivery,
+    consumer::{ConsumerBuilder, HasHandler},
+    handler::{Schema, typed, typed_batch},
 };
 
 use crate::{

@@ -12,7 +12,7 @@ use std::{
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 use rustix::net::RecvFlags;
-use streamlane::{LaneState, Message, StartFrom, testing::eventually};
+use streamlane::{Message, config::StartFrom, consumer::LaneState, testing::eventually};
 
 use crate::{
     Bench, BenchResult, drain,

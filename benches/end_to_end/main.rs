@@ -27,7 +27,11 @@ mod upkeep;
 
 use std::{error::Error, io, process::ExitCode};
 
-use streamlane::{ProducerSettings, Settings, Streams, TopicSettings, testing::PrivateServer};
+use streamlane::{
+    Settings, Streams,
+    config::{ProducerSettings, TopicSettings},
+    testing::PrivateServer,
+};
 
 use self::{machine::Placement, options::Options};
 

@@ -2,7 +2,12 @@
 
 use std::time::{Duration, SystemTime};
 
-use streamlane::{Command, Condition, Record, SourcePosition, StreamId, WithType};
+use streamlane::{
+    StreamId,
+    idempotency::SourcePosition,
+    outbox::{Command, Condition},
+    producer::{Record, WithType},
+};
 
 use crate::{
     Bench, BenchResult, KEY, TYPE, drain,

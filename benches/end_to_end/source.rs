@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-use streamlane::{ConsumerBuilder, StartFrom};
+use streamlane::{config::StartFrom, consumer::ConsumerBuilder};
 
 use crate::{
     Bench, BenchResult,

@@ -3,7 +3,8 @@
 use std::{fs, thread, time::Duration};
 
 use streamlane::{
-    Message, Record,
+    Message,
+    producer::Record,
     testing::{PrivateServer, Reply},
 };
 

@@ -4,8 +4,11 @@ use std::{sync::mpsc, thread, time::Duration};
 
 use serde::Deserialize;
 use streamlane::{
-    Batch, ConsumerBuilder, HasHandler, Message, Record, Schema, StreamId, Streams,
-    testing::PrivateServer, typed,
+    Batch, Message, StreamId, Streams,
+    consumer::{ConsumerBuilder, HasHandler},
+    handler::{Schema, typed},
+    producer::Record,
+    testing::PrivateServer,
 };
 
 use crate::BenchResult;

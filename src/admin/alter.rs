@@ -2,16 +2,20 @@
 
 use std::{fmt, time::Duration};
 
-use crate::{
-    Admin, Error, ErrorKind, Result, RetentionLimits, Settings, StreamId, TopicSettings, Trim,
-    TrimTo, log,
-    net::{Connection, Deadline, ShortReplyReader},
-    publish::RetentionRecord,
-    retention::{RetentionPolicy, server_ms},
-    wire::check_topic,
+use super::{
+    Admin, DEFAULT_TIMEOUT, count,
+    trim::{TrimTo, select_partitions},
 };
-
-use super::{DEFAULT_TIMEOUT, stream, trim::select_partitions};
+use crate::{
+    config::{Settings, TopicSettings, Trim},
+    error::{Error, ErrorKind, Result},
+    net::Connection,
+    resp::ShortReplyReader,
+    retention::{RetentionPolicy, server_ms},
+    runtime::{Deadline, log},
+    topic::{RetentionLimits, RetentionRecord},
+    wire::{StreamId, check_topic},
+};
 
 const OPERATION: &str = "alter a topic";
 
@@ -222,7 +226,7 @@ impl AlterTopic {
                 return Err(Error::new(ErrorKind::Argument, OPERATION, what));
             }
             let mut count_up_to = |id, cap| -> Result<u64> {
-                let (n, all) = stream::count(
+                let (n, all) = count::count(
                     c,
                     &plan.stream,
                     (StreamId::MIN, id),

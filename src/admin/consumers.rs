@@ -9,23 +9,23 @@ use std::{
 
 use redis::{Cmd, Value};
 
-use crate::{
-    Admin, Error, Member, Result, StreamId, clock,
-    clock::parse_timestamp,
-    consume::{CommitMode, StreamInfo, registered},
-    error::ErrorKind,
-    log,
-    net::{Connection, Deadline},
-    queue::{GroupInfo, groups, is_group_missing, is_streamlane_member},
-    wire::{LeaseHolder, Ordinal, PRESENCE, PositionValue, check_consumer, check_topic},
-};
-
 use super::{
-    AdminContext, DEFAULT_TIMEOUT,
+    Admin, AdminContext, DEFAULT_TIMEOUT,
     delete::refuse_unprocessed,
     groups::{MAX_LISTED_MEMBERS, members_of},
     ownership::live_leases,
     trim::{discover_or_log, scan_consumers, select_partitions},
+};
+use crate::{
+    assignment::Member,
+    commands::{GroupInfo, StreamInfo},
+    consumer::{is_group_missing, is_streamlane_member},
+    error::{Error, ErrorKind, Result},
+    net::Connection,
+    retention::groups,
+    runtime::{Deadline, clock, clock::parse_timestamp, log},
+    topic::{CommitMode, registered},
+    wire::{LeaseHolder, Ordinal, PRESENCE, PositionValue, StreamId, check_consumer, check_topic},
 };
 
 /// A group member that was active within this time is considered alive.
@@ -37,12 +37,12 @@ const ACK_CHUNK: usize = 500;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum ConsumerKind {
-    /// In positions. Used by [`Delivery::Ordered`](crate::Delivery::Ordered) and RedisEvents
+    /// In positions. Used by [`Delivery::Ordered`](crate::config::Delivery::Ordered) and RedisEvents
     /// consumers.
     Positions,
     /// In a Redis consumer group.
     Group,
-    /// Progress is not stored ([`Persist::None`](crate::Persist::None)).
+    /// Progress is not stored ([`Persist::None`](crate::config::Persist::None)).
     Ephemeral,
 }
 
@@ -674,8 +674,12 @@ fn first_pending(
     group: &str,
     deadline: Deadline,
 ) -> Result<Option<StreamId>> {
-    match crate::queue::first_pending(c, stream.as_bytes(), group.as_bytes(), deadline.remaining())
-    {
+    match crate::retention::first_pending(
+        c,
+        stream.as_bytes(),
+        group.as_bytes(),
+        deadline.remaining(),
+    ) {
         Err(e) if is_group_missing(&e) => Ok(None),
         found => found,
     }

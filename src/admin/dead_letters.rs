@@ -6,19 +6,17 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use crate::{
-    Admin, DeadLetterReason, Error, PayloadState, Result, StreamId,
-    clock::{self, IsoTimestamp},
-    error::ErrorKind,
-    net::{Connection, Deadline, Interrupt},
-    wire::{ParsedDeadLetter, check_consumer, check_topic},
-};
-
 use super::{
-    AdminContext, DEFAULT_TIMEOUT,
-    payloads::MAX_PAGE_BYTES,
+    Admin, AdminContext, DEFAULT_TIMEOUT,
+    payloads::{MAX_PAGE_BYTES, PayloadState},
     replay::{ReplayRecord, ReplayResult, ReplayTo},
     stored::size,
+};
+use crate::{
+    error::{Error, ErrorKind, Result},
+    net::{Connection, Interrupt},
+    runtime::{Deadline, clock, clock::IsoTimestamp},
+    wire::{DeadLetterReason, ParsedDeadLetter, StreamId, check_consumer, check_topic},
 };
 
 /// Target size of one `XRANGE` reply.
@@ -30,12 +28,13 @@ impl Admin {
     /// Returns a handle to the dead letters of a consumer, initially unfiltered.
     ///
     /// A message becomes a dead letter when it fails permanently under
-    /// [`OnError::Park`](crate::OnError::Park), or when the handler returns
-    /// [`Action::DeadLetter`](crate::Action::DeadLetter).
+    /// [`OnError::Park`](crate::config::OnError::Park), or when the handler returns
+    /// [`Action::DeadLetter`](crate::handler::Action::DeadLetter).
     ///
     /// ```no_run
     /// use std::time::Duration;
-    /// use streamlane::{DeadLetterReason, ReplayTo, Streams};
+    /// use streamlane::Streams;
+    /// use streamlane::admin::{DeadLetterReason, ReplayTo};
     ///
     /// # fn main() -> Result<(), streamlane::Error> {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
@@ -179,8 +178,8 @@ impl DeadLetter {
     }
 
     /// Returns the message headers.
-    pub fn headers(&self) -> crate::Headers<'_> {
-        crate::Headers::new(self.field(b"h").unwrap_or_default())
+    pub fn headers(&self) -> crate::wire::Headers<'_> {
+        crate::wire::Headers::new(self.field(b"h").unwrap_or_default())
     }
 
     /// Returns the message key, if present. An empty key is returned as `Some`.

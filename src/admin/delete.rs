@@ -9,24 +9,21 @@ use std::{
 
 use redis::Value;
 
-use crate::{
-    Admin, Error, Result,
-    consume::StreamInfo,
-    error::ErrorKind,
-    log,
-    net::{Connection, Deadline},
-    publish::PartitionList,
-    queue::{GroupInfo, is_streamlane_member},
-    wire::{KeyKind, KeyName, KeyOwner, KeyRow, Keys, PRESENCE, check_topic, escape_glob},
-};
-
 use super::{
-    AdminContext, DEFAULT_TIMEOUT,
+    Admin, AdminContext, DEFAULT_TIMEOUT,
     groups::{MAX_LISTED_MEMBERS, groups_of, members_of},
     layout::StoredLayout,
     ownership::live_leases,
-    sweep::scan,
     topics::PIPELINE_SIZE,
+};
+use crate::{
+    commands::{GroupInfo, StreamInfo, scan},
+    consumer::is_streamlane_member,
+    error::{Error, ErrorKind, Result},
+    net::Connection,
+    runtime::{Deadline, log},
+    topic::PartitionList,
+    wire::{KeyKind, KeyName, KeyOwner, KeyRow, Keys, PRESENCE, check_topic, escape_glob},
 };
 
 /// A group member of another client is considered dead after this idle time. streamlane members are

@@ -2,18 +2,18 @@
 
 use std::{cmp::Reverse, fmt, sync::Arc, time::Duration};
 
-use crate::{
-    Admin, Error, Result, StreamId,
-    consume::StreamInfo,
-    net::{Connection, Deadline},
-    wire::check_topic,
-};
-
 use super::{
-    AdminContext, DEFAULT_TIMEOUT, StoredEntry,
+    Admin, AdminContext, DEFAULT_TIMEOUT,
     payloads::{MAX_PAGE_BYTES, fetch_page, page_len},
-    stored::{EntryReply, parse_entry},
+    stored::{EntryReply, StoredEntry, parse_entry},
     topics::{PIPELINE_SIZE, no_such_partition, topic_not_found},
+};
+use crate::{
+    commands::StreamInfo,
+    error::{Error, Result},
+    net::Connection,
+    runtime::Deadline,
+    wire::{StreamId, check_topic},
 };
 
 /// Target size of one `XRANGE` reply.
@@ -111,7 +111,7 @@ impl Admin {
 ///
 /// Each call opens its own connection. Each round trip requests about 1 MiB to avoid blocking the
 /// server, and has its own timeout (default 30 s). External payloads (`ClaimCheck`) are included
-/// unless they [exceed 1 MiB](crate::PayloadState::NotFetched).
+/// unless they [exceed 1 MiB](crate::admin::PayloadState::NotFetched).
 #[derive(Clone)]
 #[must_use = "this query does nothing until `page` is called"]
 pub struct Entries {

@@ -1,9 +1,11 @@
 //! `XINFO` queries for consumer groups.
 
 use crate::{
-    Result,
-    net::{Connection, Deadline},
-    queue::{GroupInfo, MemberInfo, is_group_missing, parse_groups, parse_members},
+    commands::{GroupInfo, MemberInfo, parse_groups, parse_members},
+    consumer::is_group_missing,
+    error::Result,
+    net::Connection,
+    runtime::Deadline,
 };
 
 /// Members of larger groups are not listed, because `XINFO CONSUMERS` would block the server.

@@ -2,15 +2,15 @@
 
 use std::time::SystemTime;
 
+use super::AdminContext;
 use crate::{
-    Result, TopicSettings,
-    clock::parse_timestamp,
-    net::{Connection, Deadline},
-    publish::{ClientRole, TopicRef, count_streams, infer_partition_count},
+    config::TopicSettings,
+    error::Result,
+    net::Connection,
+    runtime::{Deadline, clock::parse_timestamp},
+    topic::{ClientRole, TopicRef, count_streams, infer_partition_count},
     wire::topic::{TopicRecord, field},
 };
-
-use super::AdminContext;
 
 /// The layout of a topic as stored in Redis.
 pub(super) struct StoredLayout {

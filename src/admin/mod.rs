@@ -2,10 +2,11 @@
 
 mod alter;
 mod consumers;
+mod count;
 mod dead_letters;
 mod delete;
 mod entries;
-mod follow;
+mod group_reset;
 mod groups;
 mod layout;
 mod ownership;
@@ -13,46 +14,47 @@ mod payloads;
 mod pending;
 mod preview;
 mod progress;
-mod regroup;
 mod replay;
 mod reset;
 mod session;
 mod stored;
-mod stream;
-mod sweep;
+mod tail;
 mod topics;
 mod trim;
 
 use std::{fmt, sync::Arc, time::Duration};
 
+pub use self::{
+    alter::{AlterPreview, AlterTopic},
+    consumers::{ConsumerInfo, ConsumerKind, DeleteConsumer, DeleteConsumerReport},
+    dead_letters::{DeadLetter, DeadLetterPage, DeadLetters, ReplaySummary},
+    delete::{DeletePreview, DeleteTopic},
+    entries::{Entries, EntryPage},
+    group_reset::PendingPolicy,
+    payloads::PayloadState,
+    pending::{
+        GroupDescription, GroupMember, GroupPartition, PendingMessage, PendingMessages,
+        PendingOrder, PendingPage,
+    },
+    preview::{PartitionPreview, ResetDirection, ResetPreview},
+    progress::{ConsumerProgress, PartitionProgress, ProgressState},
+    replay::{ReplayRecord, ReplayResult, ReplayTo},
+    reset::{Reset, ResetTo},
+    session::Session,
+    stored::StoredEntry,
+    tail::Tail,
+    topics::{PartitionDescription, TopicConsumer, TopicDescription, TopicPage},
+    trim::{PartitionTrim, TrimTo, TrimTopic},
+};
 use crate::{
-    Result, Settings,
-    monitor::DeadLetterStats,
-    net::{Connection, Deadline, Target},
-    trims::TrimCounters,
+    config::Settings,
+    error::Result,
+    metrics::{DeadLetterStats, TrimCounters},
+    net::{Connection, Target},
+    runtime::Deadline,
     wire::{Keys, slot_of},
 };
-
-pub use alter::{AlterPreview, AlterTopic};
-pub use consumers::{ConsumerInfo, ConsumerKind, DeleteConsumer, DeleteConsumerReport};
-pub use dead_letters::{DeadLetter, DeadLetterPage, DeadLetters, ReplaySummary};
-pub use delete::{DeletePreview, DeleteTopic};
-pub use entries::{Entries, EntryPage};
-pub use follow::Tail;
-pub use payloads::PayloadState;
-pub use pending::{
-    GroupDescription, GroupMember, GroupPartition, PendingMessage, PendingMessages, PendingOrder,
-    PendingPage,
-};
-pub use preview::{PartitionPreview, ResetDirection, ResetPreview};
-pub use progress::{ConsumerProgress, PartitionProgress, ProgressState};
-pub use regroup::PendingPolicy;
-pub use replay::{ReplayRecord, ReplayResult, ReplayTo};
-pub use reset::{Reset, ResetTo};
-pub use session::Session;
-pub use stored::StoredEntry;
-pub use topics::{PartitionDescription, TopicConsumer, TopicDescription, TopicPage};
-pub use trim::{PartitionTrim, TrimTo, TrimTopic};
+pub use crate::{retention::RetentionReport, topic::RetentionLimits, wire::DeadLetterReason};
 
 /// Inspects and manages topics and consumers, whether or not they are running.
 ///
@@ -124,7 +126,8 @@ impl Admin {
     /// returns its partial result.
     ///
     /// ```no_run
-    /// use streamlane::{ReplayTo, Streams};
+    /// use streamlane::Streams;
+    /// use streamlane::admin::ReplayTo;
     ///
     /// # fn main() -> Result<(), streamlane::Error> {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;

@@ -4,14 +4,15 @@ use std::{collections::BTreeMap, time::Duration};
 
 use redis::Value;
 
+use super::{Admin, AdminContext, DEFAULT_TIMEOUT};
 use crate::{
-    Admin, Error, Instances, LeaseState, Member, Ownership, Result,
-    error::ErrorKind,
-    net::{Connection, Deadline},
+    assignment::{LeaseState, Member, Ownership},
+    config::Instances,
+    error::{Error, ErrorKind, Result},
+    net::Connection,
+    runtime::Deadline,
     wire::{Keys, LeaseHolder, PRESENCE, check_consumer, check_topic, topic::TopicRecord},
 };
-
-use super::{AdminContext, DEFAULT_TIMEOUT};
 
 impl Admin {
     /// Returns the current owner of each partition, according to the consumer's leases.

@@ -4,13 +4,13 @@ use std::{fmt, time::Duration};
 
 use redis::{Cmd, Value};
 
+use super::{Admin, AdminContext, DEFAULT_TIMEOUT, stored::StoredEntry};
 use crate::{
-    Admin, Error, Result, ServerErrorKind,
-    net::{Connection, Deadline},
+    error::{Error, Result, ServerErrorKind},
+    net::Connection,
+    runtime::Deadline,
     wire::PayloadRef,
 };
-
-use super::{AdminContext, DEFAULT_TIMEOUT, StoredEntry};
 
 /// A page ends early once it reaches this size.
 pub(super) const MAX_PAGE_BYTES: usize = 16 << 20;

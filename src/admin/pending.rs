@@ -4,20 +4,18 @@ use std::{cmp::Reverse, collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use redis::Value;
 
-use crate::{
-    Admin, Error, Result, StreamId,
-    consume::{RETRIES, StreamInfo},
-    error::ErrorKind,
-    net::{Connection, Deadline},
-    queue::is_group_missing,
-    wire::{check_consumer, check_topic},
-};
-
 use super::{
-    AdminContext, DEFAULT_TIMEOUT,
+    Admin, AdminContext, DEFAULT_TIMEOUT, count,
     groups::{MAX_LISTED_MEMBERS, groups_of, members_of},
-    stream,
     topics::{PIPELINE_SIZE, no_such_partition, topic_not_found},
+};
+use crate::{
+    commands::StreamInfo,
+    consumer::{RETRIES, is_group_missing},
+    error::{Error, ErrorKind, Result},
+    net::Connection,
+    runtime::Deadline,
+    wire::{StreamId, check_consumer, check_topic},
 };
 
 /// Entries per `XPENDING`.
@@ -35,7 +33,8 @@ impl Admin {
     ///
     /// ```no_run
     /// use std::time::Duration;
-    /// use streamlane::{PendingOrder, Streams};
+    /// use streamlane::Streams;
+    /// use streamlane::admin::PendingOrder;
     ///
     /// # fn main() -> Result<(), streamlane::Error> {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
@@ -107,7 +106,7 @@ pub struct PendingMessages {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct PendingMessage {
-    /// The partition, or [`RETRIES`](crate::PartitionStatus::RETRIES) for the retry stream.
+    /// The partition, or [`RETRIES`](crate::health::PartitionStatus::RETRIES) for the retry stream.
     pub partition: u32,
     /// The ID in that stream.
     pub id: StreamId,
@@ -166,7 +165,7 @@ impl PendingPage {
 }
 
 impl PendingMessages {
-    /// Filters by partition. [`RETRIES`](crate::PartitionStatus::RETRIES) selects the retry stream.
+    /// Filters by partition. [`RETRIES`](crate::health::PartitionStatus::RETRIES) selects the retry stream.
     pub fn partition(mut self, partition: u32) -> Self {
         self.partition = Some(partition);
         self
@@ -374,7 +373,7 @@ pub struct GroupDescription {
     pub topic: String,
     /// The consumer name, which is also the group name.
     pub consumer: String,
-    /// The partitions in ascending order, followed by [`RETRIES`](crate::PartitionStatus::RETRIES)
+    /// The partitions in ascending order, followed by [`RETRIES`](crate::health::PartitionStatus::RETRIES)
     /// if the retry stream exists.
     pub partitions: Vec<GroupPartition>,
     /// The members, sorted by name, with totals over all partitions. `None` if a partition has more
@@ -390,7 +389,7 @@ pub struct GroupDescription {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct GroupPartition {
-    /// The partition, or [`RETRIES`](crate::PartitionStatus::RETRIES).
+    /// The partition, or [`RETRIES`](crate::health::PartitionStatus::RETRIES).
     pub partition: u32,
     /// The last delivered ID, or `None` if the group does not exist.
     pub delivered: Option<StreamId>,
@@ -525,7 +524,7 @@ fn count_lag(
 ) -> Result<(u64, bool)> {
     let extent = StreamInfo::fetch(c, stream.as_bytes(), deadline.remaining())?;
     let between = (after, extent.last);
-    stream::count(
+    count::count(
         c,
         stream,
         between,

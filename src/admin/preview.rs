@@ -2,11 +2,10 @@
 
 use std::fmt;
 
-use crate::{StreamId, clock::IsoTimestamp};
-
 use super::reset::ResetTo;
+use crate::{runtime::clock::IsoTimestamp, wire::StreamId};
 
-/// The expected effect of a [`Reset`](super::Reset). Displays as one line per partition.
+/// The expected effect of a [`Reset`](crate::admin::Reset). Displays as one line per partition.
 #[derive(Clone, PartialEq, Debug)]
 #[non_exhaustive]
 pub struct ResetPreview {
@@ -48,10 +47,10 @@ pub struct PartitionPreview {
     /// entries were trimmed or deleted.
     pub trimmed_away: bool,
     /// The number of pending entries, for a consumer group. If nonzero, the reset requires
-    /// [`Reset::pending`](super::Reset::pending).
+    /// [`Reset::pending`](crate::admin::Reset::pending).
     pub pending: Option<u64>,
     /// The lease holder or a live group member, as `<instance>|<pod>`. If set, the reset requires
-    /// [`force`](super::Reset::force).
+    /// [`force`](crate::admin::Reset::force).
     pub owner: Option<String>,
 }
 
@@ -155,7 +154,7 @@ impl fmt::Display for PartitionPreview {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::parse_timestamp;
+    use crate::runtime::clock::parse_timestamp;
 
     #[test]
     fn preview_displays_one_line_per_partition() {

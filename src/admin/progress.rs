@@ -8,16 +8,18 @@ use std::{
 
 use redis::Value;
 
-use crate::{
-    Admin, Error, Member, Result, StreamId,
-    consume::{StreamInfo, registered},
-    error::ErrorKind,
-    net::{Connection, Deadline},
-    queue::GroupInfo,
-    wire::{LeaseHolder, Ordinal, PRESENCE, PositionValue, check_consumer, check_topic},
+use super::{
+    Admin, AdminContext, DEFAULT_TIMEOUT, count, groups::groups_of, ownership::live_leases,
 };
-
-use super::{AdminContext, DEFAULT_TIMEOUT, groups::groups_of, ownership::live_leases, stream};
+use crate::{
+    assignment::Member,
+    commands::{GroupInfo, StreamInfo},
+    error::{Error, ErrorKind, Result},
+    net::Connection,
+    runtime::Deadline,
+    topic::registered,
+    wire::{LeaseHolder, Ordinal, PRESENCE, PositionValue, StreamId, check_consumer, check_topic},
+};
 
 /// Partitions per round trip. Small because each `XINFO STREAM` reply includes two full entries.
 const PIPELINE_SIZE: usize = 32;
@@ -313,7 +315,7 @@ impl ProgressQuery<'_> {
     ) -> Result<(Option<u64>, Option<u64>)> {
         let between = (after, extent.newest.unwrap_or(after));
         let deadlines = [until, self.deadline];
-        let counted = stream::count(c, stream, between, extent, COUNT_LIMIT, deadlines)?;
+        let counted = count::count(c, stream, between, extent, COUNT_LIMIT, deadlines)?;
         Ok(match counted {
             (n, true) => (Some(n), None),
             (n, false) => (None, Some(n).filter(|n| *n > 0)),

@@ -2,21 +2,19 @@
 
 use std::{borrow::Cow, time::SystemTime};
 
+use super::dead_letters::{DeadLetter, DeadLetters};
 use crate::{
-    Result, StreamId, clock,
-    error::{Error, ErrorKind},
-    monitor::{DURATION_BOUNDS, DeadLetterCounts},
-    net::{
-        Connection,
-        script::{Script, with_eval_fallback},
-    },
-    queue::RetryMetadata,
+    consumer::RetryMetadata,
+    error::{Error, ErrorKind, Result},
+    metrics::{DURATION_BOUNDS, DeadLetterCounts},
+    net::Connection,
+    runtime::clock,
+    scripts::{Script, with_eval_fallback},
     wire::{
-        FIRST_ID, Headers, MAX_REFERENCE_BYTES, PAYLOAD_MISSING, PayloadRef, REFERENCE, pack_one,
+        FIRST_ID, Headers, MAX_REFERENCE_BYTES, PAYLOAD_MISSING, PayloadRef, REFERENCE, StreamId,
+        pack_one,
     },
 };
-
-use super::dead_letters::{DeadLetter, DeadLetters};
 
 /// The recipients of a replayed dead letter.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -25,7 +23,7 @@ pub enum ReplayTo {
     /// Publish a new message to the original partition. Every consumer receives it, including those
     /// that already processed the original.
     EveryConsumerOfTheTopic,
-    /// Redeliver only to the consumer that failed, which must be a [work queue](crate::Delivery).
+    /// Redeliver only to the consumer that failed, which must be a [work queue](crate::config::Delivery).
     /// The message keeps its ID, and its attempt count is reset.
     ThisConsumer,
 }

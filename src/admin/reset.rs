@@ -6,29 +6,26 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use crate::{
-    Error, Result, StartFrom, StreamId,
-    clock::{self, IsoTimestamp},
-    consume::{CommitMode, StreamInfo, register, registered},
-    error::ErrorKind,
-    log,
-    net::{Connection, Deadline},
-    queue::first_pending,
-    retention::is_any_between,
-    wire::{
-        InstanceId, MAX_POSITION_BYTES, PRESENCE, PositionValue, ResetMarker, check_consumer,
-        check_topic,
-    },
-};
-
 use super::{
-    AdminContext, DEFAULT_TIMEOUT,
+    AdminContext, DEFAULT_TIMEOUT, count, group_reset,
+    group_reset::PendingPolicy,
     groups::groups_of,
     ownership::live_leases,
     preview::{PartitionPreview, ResetDirection, ResetPreview},
-    regroup::{self, PendingPolicy},
-    stream,
     topics::{no_such_partition, topic_not_found},
+};
+use crate::{
+    commands::StreamInfo,
+    config::StartFrom,
+    error::{Error, ErrorKind, Result},
+    net::Connection,
+    retention::{first_pending, is_any_between},
+    runtime::{Deadline, clock, clock::IsoTimestamp, log},
+    topic::{CommitMode, register, registered},
+    wire::{
+        InstanceId, MAX_POSITION_BYTES, PRESENCE, PositionValue, ResetMarker, StreamId,
+        check_consumer, check_topic,
+    },
 };
 
 /// Maximum entries to count per partition when computing a group's `ENTRIESREAD`.
@@ -62,11 +59,12 @@ impl ResetTo {
     }
 }
 
-/// A builder that resets a consumer, created by [`Admin::reset`](super::Admin::reset).
+/// A builder that resets a consumer, created by [`Admin::reset`](crate::admin::Admin::reset).
 ///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
-/// use streamlane::{ResetTo, Streams};
+/// use streamlane::Streams;
+/// use streamlane::admin::ResetTo;
 ///
 /// let streams = Streams::connect("redis://127.0.0.1:6379")?;
 /// let reset = streams.admin().reset("orders", "billing", ResetTo::Start).partition(3);
@@ -84,7 +82,7 @@ impl ResetTo {
 /// without committing it, and resumes at the target. The marker remains until the new position is
 /// committed, so the reset survives a crash.
 ///
-/// A consumer group (see [`Delivery`](crate::Delivery)) is moved immediately, one partition at a
+/// A consumer group (see [`Delivery`](crate::config::Delivery)) is moved immediately, one partition at a
 /// time, and [`pending`](Self::pending) controls its unacknowledged messages. A consumer with
 /// `Persist: None` ignores resets.
 #[derive(Clone)]
@@ -176,7 +174,7 @@ impl Reset {
     }
 
     /// Sets how to treat the pending messages of a consumer group (see
-    /// [`Delivery`](crate::Delivery)).
+    /// [`Delivery`](crate::config::Delivery)).
     ///
     /// Required if any messages are pending; the preview reports how many. Scheduled retries are
     /// not affected.
@@ -319,7 +317,7 @@ impl Reset {
             let mut current = position.and_then(|v| Some(PositionValue::parse(&v)?.id));
             let mut pending = None;
             if is_group {
-                let group = regroup::group_position(c, &key, &self.consumer, deadline)?;
+                let group = group_reset::group_position(c, &key, &self.consumer, deadline)?;
                 (current, pending) = (group.delivered, Some(group.pending));
                 let member = || owners.iter().find(|(field, _)| field.starts_with(PRESENCE));
                 owner = owner.or_else(|| Some(member()?.1.clone()));
@@ -446,7 +444,7 @@ impl Reset {
         let baseline = current.unwrap_or(assumed);
         let between = (baseline.min(target), baseline.max(target));
         let (entries, exact) =
-            stream::count(c, &key, between, &stream, self.count_limit, deadlines)?;
+            count::count(c, &key, between, &stream, self.count_limit, deadlines)?;
         Ok(PartitionPreview {
             partition,
             current,
@@ -513,8 +511,8 @@ impl Reset {
             let at = (&*reset.key, &*meta, reset.partition);
             let set = ordinal(c, reset, deadline).and_then(|ordinal| {
                 let id = reset.target;
-                let to = regroup::GroupResetTarget { id, ordinal };
-                regroup::set(c, at, &self.consumer, to, self.pending, deadline)
+                let to = group_reset::GroupResetTarget { id, ordinal };
+                group_reset::set(c, at, &self.consumer, to, self.pending, deadline)
             });
             set.map_err(|e| {
                 let moved: Vec<_> = resets[..i].iter().map(|p| p.partition).collect();
@@ -605,7 +603,7 @@ impl fmt::Debug for Reset {
 fn ordinal(c: &mut Connection, reset: &PartitionReset, deadline: Deadline) -> Result<Option<u64>> {
     let (stream, behind) = (&reset.stream, (reset.target, reset.stream.last));
     let half = Deadline::after(deadline.remaining() / 2);
-    let (left, exact) = stream::count(
+    let (left, exact) = count::count(
         c,
         &reset.key,
         behind,

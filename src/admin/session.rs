@@ -2,14 +2,14 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
+use super::{Admin, AdminContext};
 use crate::{
-    Admin, Command, Error, Reply, Result,
-    error::{ErrorKind, Outcome},
-    net::{ConnectionPool, Deadline, RedirectState, Target, is_redirect},
+    error::{Error, ErrorKind, Outcome, Result},
+    net::{ConnectionPool, RedirectState, Target, is_redirect},
+    outbox::{Command, Reply},
+    runtime::Deadline,
     wire::slot_of,
 };
-
-use super::AdminContext;
 
 impl Admin {
     /// Opens a dedicated connection for arbitrary Redis [commands](Command).
@@ -19,7 +19,8 @@ impl Admin {
     ///
     /// ```no_run
     /// use std::time::Duration;
-    /// use streamlane::{Command, Streams};
+    /// use streamlane::Streams;
+    /// use streamlane::outbox::Command;
     ///
     /// # fn main() -> Result<(), streamlane::Error> {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;

@@ -2,13 +2,12 @@
 
 use std::fmt;
 
+use super::payloads::{PayloadFetch, PayloadState};
 use crate::{
-    DecodeError, Error, ErrorKind, Headers, PayloadState, Result, StreamId,
-    clock::IsoTimestamp,
-    wire::{Entry, Keys, PayloadRef, REFERENCE, hash_tag},
+    error::{Error, ErrorKind, Result},
+    runtime::clock::IsoTimestamp,
+    wire::{DecodeError, Entry, Headers, Keys, PayloadRef, REFERENCE, StreamId, hash_tag},
 };
-
-use super::payloads::PayloadFetch;
 
 /// The number of body bytes that `Display` prints.
 const PREVIEW_BYTES: usize = 48;

@@ -7,19 +7,18 @@ use std::{
 
 use redis::Value;
 
-use crate::{
-    Admin, Error, Result, StreamId, TopicSettings,
-    consume::{CommitMode, StreamInfo, registered},
-    error::ErrorKind,
-    log,
-    net::{Connection, Deadline},
-    publish::{ClientRole, PartitionList, TopicRef, ensure_topic},
-    wire::{KeyKind, Keys, PositionValue, check_topic, escape_glob},
-};
-
 use super::{
-    AdminContext, DEFAULT_TIMEOUT, groups::groups_of, layout::StoredLayout, sweep::scan,
+    Admin, AdminContext, DEFAULT_TIMEOUT, groups::groups_of, layout::StoredLayout,
     trim::discover_or_log,
+};
+use crate::{
+    commands::{StreamInfo, scan},
+    config::TopicSettings,
+    error::{Error, ErrorKind, Result},
+    net::Connection,
+    runtime::{Deadline, log},
+    topic::{ClientRole, CommitMode, PartitionList, TopicRef, ensure_topic, registered},
+    wire::{KeyKind, Keys, PositionValue, StreamId, check_topic, escape_glob},
 };
 
 /// Partitions queried per round trip.
@@ -58,7 +57,7 @@ pub struct TopicDescription {
     pub partitioner: Option<String>,
     /// The recorded `MaxLen`. [`Admin::alter`] previews and changes all retention limits.
     pub max_len: Option<u64>,
-    /// The number of delayed messages ([`PublishBuilder::deliver_after`](crate::PublishBuilder::deliver_after)).
+    /// The number of delayed messages ([`PublishBuilder::deliver_after`](crate::producer::PublishBuilder::deliver_after)).
     pub delayed: u64,
     /// Its consumers, by name: the same as [`Admin::consumers`] lists.
     pub consumers: Vec<TopicConsumer>,

@@ -2,24 +2,22 @@
 
 use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
 
-use crate::{
-    Admin, Error, Result, RetentionReport, StreamId, TrimReason, clock,
-    consume::{ConsumerScan, StreamInfo},
-    error::ErrorKind,
-    log,
-    net::{Connection, Deadline, Interrupt},
-    publish::LimitsCache,
-    queue::{TrimOptions, TrimStrategy, slowest, trim, trim_oldest},
-    retention::{
-        PartitionRef, RetentionPolicy, TrimJob, UnregisteredConsumers, all_readers, is_any_between,
-        server_ms, sweep,
-    },
-    wire::check_topic,
-};
-
 use super::{
-    AdminContext, DEFAULT_TIMEOUT, stream,
+    Admin, AdminContext, DEFAULT_TIMEOUT, count,
     topics::{no_such_partition, topic_not_found},
+};
+use crate::{
+    commands::{StreamInfo, TrimOptions, TrimStrategy, trim, trim_oldest},
+    error::{Error, ErrorKind, Result},
+    metrics::TrimReason,
+    net::{Connection, Interrupt},
+    retention::{
+        PartitionRef, RetentionPolicy, RetentionReport, TrimJob, UnregisteredConsumers,
+        all_readers, is_any_between, server_ms, slowest, sweep,
+    },
+    runtime::{Deadline, clock, log},
+    topic::{ConsumerScan, LimitsCache},
+    wire::{StreamId, check_topic},
 };
 
 /// Maximum entries that a preview counts per partition.
@@ -102,7 +100,8 @@ impl Admin {
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
-    /// use streamlane::{Streams, TrimTo};
+    /// use streamlane::Streams;
+    /// use streamlane::admin::TrimTo;
     ///
     /// let streams = Streams::connect("redis://127.0.0.1:6379")?;
     /// let trim = streams.admin().trim("orders", TrimTo::Length(10_000));
@@ -231,7 +230,7 @@ impl TrimTopic {
                 let upto = plan.from.before();
                 let limit = plan.limit.min(COUNT_LIMIT);
                 let between = (StreamId::MIN, upto);
-                let (trimmed, counted) = stream::count(
+                let (trimmed, counted) = count::count(
                     c,
                     &plan.stream,
                     between,

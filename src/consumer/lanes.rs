@@ -13,14 +13,16 @@ use std::{
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use parking_lot::Mutex;
 
-use super::FailHook;
+use super::{
+    FailHook,
+    lane::{LOST, LaneConfig, LaneSpec, LaneSpecFactory, PAUSE, RETRIES},
+};
 use crate::{
-    Error, ErrorKind, LaneState, Result, clock,
-    consume::{LOST, LaneConfig, LaneSpec, LaneSpecFactory, PAUSE, RETRIES},
-    foreign,
-    monitor::{HistogramSnapshot, LaneStats},
+    error::{Error, ErrorKind, Result},
+    health::LagTracker,
+    metrics::{HistogramSnapshot, LaneState, LaneStats},
     net::STOP,
-    observe::LagTracker,
+    runtime::{clock, unwind},
     streams::WeakStreams,
 };
 
@@ -225,7 +227,7 @@ impl LaneSet {
             }
             state.resources.take()
         };
-        let _ = foreign::catch(|| drop(resources)); // Drops user closures, which may hold a consumer handle.
+        let _ = unwind::catch(|| drop(resources)); // Drops user closures, which may hold a consumer handle.
     }
 
     /// Waits for all lanes to exit. Returns `false` on timeout.

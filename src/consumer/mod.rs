@@ -1,9 +1,12 @@
 //! The consumer builder and the handle to a running consumer.
 
 mod builder;
+mod group;
+pub(crate) mod lane;
 mod lanes;
-mod running;
-mod seen;
+mod ordered;
+mod snapshot;
+mod supervisor;
 
 use std::{
     collections::BTreeSet,
@@ -12,17 +15,34 @@ use std::{
     time::Duration,
 };
 
-use crate::{
-    Error, ErrorKind, LaneState, LeaseState, Ownership, PartitionStatus, Position, Result,
-    StreamId, Streams,
-    consume::{PAUSE, last_entry},
-    fork, log,
-    net::{Deadline, Interrupt, STOP},
+pub use self::{
+    builder::{ConsumerBuilder, HasHandler, NoHandler},
+    ordered::{Gap, GapCause},
 };
-
-pub use builder::{ConsumerBuilder, HasHandler, NoHandler};
-use lanes::LaneHandle;
-pub(crate) use running::Supervisor;
+pub(crate) use self::{
+    group::{
+        GroupCheckpoint, GroupContext, GroupKeys, GroupLanes, GroupStart, RetryMetadata,
+        checkpoint_fields, create_group, is_group_missing, is_streamlane_member, member_name,
+    },
+    lane::{GroupIdentity, LaneSpecFactory, RETRIES, ReadConfig},
+    ordered::{CommittedPosition, PositionStore, StartContext, StartPoint, resolve},
+    supervisor::Supervisor,
+};
+use self::{lane::PAUSE, lanes::LaneHandle};
+pub use crate::{
+    assignment::{LeaseState, Member, Ownership},
+    metrics::lane_stats::LaneState,
+    position::Position,
+};
+use crate::{
+    commands::last_entry,
+    error::{Error, ErrorKind, Result},
+    health::PartitionStatus,
+    net::{Interrupt, STOP},
+    runtime::{Deadline, fork, log},
+    streams::Streams,
+    wire::StreamId,
+};
 
 /// Called when a consumer fails under `OnError: Fail`.
 type FailHook = Arc<dyn Fn(&Error) + Send + Sync>;

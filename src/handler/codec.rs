@@ -2,16 +2,18 @@
 
 use serde::Deserialize;
 
-use crate::{HandlerResult, Json};
+use super::failure::HandlerResult;
+use crate::message::Json;
 
 /// Decodes message bodies into values of type `V`, which may borrow from the body for `'a`.
 ///
 /// [`Json`] is built in. To add a format, implement this trait for the values it can decode, and
-/// pass it to [`codec`](crate::ConsumerBuilder::codec) or
-/// [`codec_batches`](crate::ConsumerBuilder::codec_batches):
+/// pass it to [`codec`](crate::consumer::ConsumerBuilder::codec) or
+/// [`codec_batches`](crate::consumer::ConsumerBuilder::codec_batches):
 ///
 /// ```
-/// use streamlane::{Codec, HandlerResult};
+/// use streamlane::HandlerResult;
+/// use streamlane::handler::Codec;
 ///
 /// /// A type that can be parsed from a `name=value` body.
 /// trait FromLine<'a>: Sized {
@@ -59,8 +61,8 @@ impl<'a, V: Deserialize<'a>> Codec<'a, V> for Json {
     }
 }
 
-/// Combines a typed handler with codec `C` into a boxed [`MessageHandler`](crate::MessageHandler)
-/// or [`BatchHandler`](crate::BatchHandler).
+/// Combines a typed handler with codec `C` into a boxed [`MessageHandler`](crate::handler::MessageHandler)
+/// or [`BatchHandler`](crate::handler::BatchHandler).
 ///
 /// This is equivalent to a bound on the codec, but the compiler defers it until the handler type is
 /// inferred. A bound on the codec would reject single-type codecs too early.

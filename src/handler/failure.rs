@@ -5,7 +5,11 @@ use std::{
 };
 
 use super::report::{BoxError, Report, boxed};
-use crate::{DecodeError, Error, ErrorKind, Message};
+use crate::{
+    error::{Error, ErrorKind},
+    message::Message,
+    wire::DecodeError,
+};
 
 /// The result type of handlers.
 pub type HandlerResult<T = ()> = std::result::Result<T, Failure>;
@@ -14,7 +18,7 @@ pub type HandlerResult<T = ()> = std::result::Result<T, Failure>;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Action {
-    /// Apply the consumer's [`OnError`](crate::OnError) policy. By default the message is logged,
+    /// Apply the consumer's [`OnError`](crate::config::OnError) policy. By default the message is logged,
     /// counted and skipped.
     Skip,
     /// Retry the message indefinitely: after 1, 2, 4, 8 and 16 seconds, then every 30 seconds. Only
@@ -22,12 +26,12 @@ pub enum Action {
     Block,
     /// Retry once after this delay, then apply the policy if the message fails again.
     ///
-    /// The retry preserves order, except in a [`WorkQueue`](crate::Delivery::WorkQueue). With
-    /// [`OnError::Retry`](crate::OnError::Retry), it counts as one of the policy's out-of-order
+    /// The retry preserves order, except in a [`WorkQueue`](crate::config::Delivery::WorkQueue). With
+    /// [`OnError::Retry`](crate::config::OnError::Retry), it counts as one of the policy's out-of-order
     /// attempts and uses this delay.
     RetryAfter(Duration),
     /// Dead-letter the message and continue, regardless of the policy. See
-    /// [`Admin::dead_letters`](crate::Admin::dead_letters).
+    /// [`Admin::dead_letters`](crate::admin::Admin::dead_letters).
     DeadLetter,
     /// Stop this partition and leave its position before the message.
     Stop,

@@ -1,16 +1,23 @@
 //! Handler traits, codecs and handler errors.
 
 mod codec;
-mod failure;
+mod decode_buffers;
+pub(crate) mod failure;
+mod policy;
 mod report;
-mod rooms;
 mod traits;
 mod typed;
 mod typed_batch;
 
-pub use codec::Codec;
-pub(crate) use codec::DecodedBy;
-pub use failure::{Action, Failure, HandlerResult, OrAction};
-pub use traits::{BatchHandler, MessageHandler};
-pub use typed::{Schema, TypedHandler, typed};
-pub use typed_batch::{TypedBatchHandler, typed_batch};
+pub use self::{
+    codec::Codec,
+    failure::Action,
+    traits::{BatchHandler, MessageHandler},
+    typed::{Schema, TypedHandler, typed},
+    typed_batch::{TypedBatchHandler, typed_batch},
+};
+pub(crate) use self::{
+    codec::DecodedBy,
+    failure::{Failure, HandlerResult},
+    policy::{FailedCall, FailureDecision, NextAction, decide},
+};

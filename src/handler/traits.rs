@@ -1,6 +1,7 @@
 //! The batch and message handler traits.
 
-use crate::{Batch, HandlerResult, Message};
+use super::failure::HandlerResult;
+use crate::message::{Batch, Message};
 
 /// Handles the messages of one partition, one batch at a time.
 ///

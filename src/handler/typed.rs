@@ -2,9 +2,13 @@
 
 use std::marker::PhantomData;
 
-use crate::{Codec, HandlerResult, Message, MessageHandler};
-
-use super::{codec::DecodedBy, rooms::DecodeBuffers};
+use super::{
+    codec::{Codec, DecodedBy},
+    decode_buffers::DecodeBuffers,
+    failure::HandlerResult,
+    traits::MessageHandler,
+};
+use crate::message::Message;
 
 /// Handles the decoded messages of one partition, one at a time and in order.
 ///
@@ -12,7 +16,8 @@ use super::{codec::DecodedBy, rooms::DecodeBuffers};
 ///
 /// ```
 /// use serde::Deserialize;
-/// use streamlane::{HandlerResult, Message, TypedHandler};
+/// use streamlane::{HandlerResult, Message};
+/// use streamlane::handler::TypedHandler;
 ///
 /// #[derive(Deserialize)]
 /// struct Order<'a> {
@@ -38,7 +43,8 @@ use super::{codec::DecodedBy, rooms::DecodeBuffers};
 ///
 /// ```compile_fail,E0521
 /// # use serde::Deserialize;
-/// # use streamlane::{HandlerResult, Message, TypedHandler};
+/// # use streamlane::{HandlerResult, Message};
+/// # use streamlane::handler::TypedHandler;
 /// # #[derive(Deserialize)]
 /// # struct Order<'a> { customer: &'a str }
 /// struct Postman;
@@ -71,11 +77,11 @@ pub trait TypedHandler: Send {
 }
 
 /// Specifies the lifetime-generic value type of a closure that is used as a [`TypedHandler`] or
-/// [`TypedBatchHandler`](crate::TypedBatchHandler).
+/// [`TypedBatchHandler`](crate::handler::TypedBatchHandler).
 ///
 /// ```
 /// # use serde::Deserialize;
-/// use streamlane::{Schema, typed};
+/// use streamlane::handler::{Schema, typed};
 /// # #[derive(Deserialize)]
 /// # struct Order<'a> { id: u64, customer: &'a str }
 ///

@@ -2,17 +2,24 @@
 
 use std::{marker::PhantomData, mem};
 
-use crate::{
-    Batch, BatchHandler, Codec, Failure, HandlerResult, Schema, batch::recycle_vec, foreign,
+use super::{
+    codec::{Codec, DecodedBy},
+    decode_buffers::DecodeBuffers,
+    failure::{Failure, HandlerResult},
+    traits::BatchHandler,
+    typed::Schema,
 };
-
-use super::{codec::DecodedBy, rooms::DecodeBuffers};
+use crate::{
+    message::{Batch, recycle_vec},
+    runtime::unwind,
+};
 
 /// Handles the decoded messages of one partition, one batch at a time.
 ///
 /// ```
 /// use serde::Deserialize;
-/// use streamlane::{Batch, HandlerResult, TypedBatchHandler};
+/// use streamlane::{Batch, HandlerResult};
+/// use streamlane::handler::TypedBatchHandler;
 ///
 /// #[derive(Deserialize)]
 /// struct Order<'a> {
@@ -39,7 +46,8 @@ use super::{codec::DecodedBy, rooms::DecodeBuffers};
 ///
 /// ```compile_fail,E0521
 /// # use serde::Deserialize;
-/// # use streamlane::{Batch, HandlerResult, TypedBatchHandler};
+/// # use streamlane::{Batch, HandlerResult};
+/// # use streamlane::handler::TypedBatchHandler;
 /// # #[derive(Deserialize)]
 /// # struct Order<'a> { customer: &'a str }
 /// struct Postman(Vec<&'static str>);
@@ -64,7 +72,7 @@ use super::{codec::DecodedBy, rooms::DecodeBuffers};
     note = "wrap a closure: `typed_batch::<Order<'static>>(|orders, batch| Ok(()))`"
 )]
 pub trait TypedBatchHandler: Send {
-    /// The decoded type. See [`TypedHandler`](crate::TypedHandler::Value).
+    /// The decoded type. See [`TypedHandler`](crate::handler::TypedHandler::Value).
     type Value<'a>: Send;
 
     /// Processes a batch, where `values[i]` is decoded from `batch.get(i)`. Returning `Ok` marks
@@ -80,7 +88,8 @@ pub trait TypedBatchHandler: Send {
 ///
 /// ```
 /// # use serde::Deserialize;
-/// # use streamlane::{Batch, Schema, typed_batch};
+/// # use streamlane::Batch;
+/// # use streamlane::handler::{Schema, typed_batch};
 /// # #[derive(Deserialize)]
 /// # struct Order<'a> { id: u64, customer: &'a str }
 /// # impl Schema for Order<'static> { type Of<'a> = Order<'a>; }
@@ -185,7 +194,7 @@ fn decode_all<'a, C: Codec<'a, V>, V>(
     buffers: &'a mut [Vec<u8>],
     values: &mut Vec<V>,
 ) -> Result<HandlerResult, String> {
-    foreign::catch(|| {
+    unwind::catch(|| {
         for (message, scratch) in batch.messages().zip(buffers) {
             if let Some(reason) = message.malformed() {
                 return Err(Failure::malformed(reason));

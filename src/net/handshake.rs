@@ -4,16 +4,16 @@
 use std::time::{Duration, Instant};
 
 use super::{
-    known,
-    replies::{ReplyReader, error_text},
-    resp::{self, Cursor, Head},
+    reply_reader::{ReplyReader, error_text},
+    server_bugs,
     socket::Socket,
     target::Target,
 };
 use crate::{
-    clock,
     error::{Error, ErrorKind, ServerErrorKind},
-    log,
+    resp,
+    resp::{Cursor, Head},
+    runtime::{clock, log},
 };
 
 /// Longer client names are truncated.
@@ -89,7 +89,7 @@ impl Handshake<'_> {
             None => self.without_hello(&common)?,
         };
         if let Some(version) = server.version.as_deref()
-            && known::is_unsupported(version)
+            && server_bugs::is_unsupported(version)
         {
             let message = format!(
                 "Redis {version} is not supported: Redis 7.0 or later, or Valkey, is required"

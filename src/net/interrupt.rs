@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::socket::Socket;
-use crate::{
+use crate::runtime::{
     clock,
     sync::{AtomicU32, Condvar, Mutex, Ordering},
 };

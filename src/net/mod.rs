@@ -4,39 +4,32 @@
 //! holds the address and credentials. [`Connection::dial`] waits at the endpoint's circuit breaker,
 //! resolves the host name, connects a [`Socket`] and runs the [`handshake`].
 
-mod background;
+mod circuit_breaker;
 mod connection;
-mod deadline;
-mod gate;
 mod handshake;
-mod inbox;
 mod interrupt;
-mod known;
-mod lines;
-mod replies;
+mod pool;
+mod reply_reader;
 mod resolver;
-pub(crate) mod resp;
-pub(crate) mod script;
-mod skim;
+mod server_bugs;
 mod socket;
 mod target;
 mod topology;
+mod worker;
 
 use std::time::{Duration, Instant};
 
-pub(crate) use background::{Worker, supervise};
-pub(crate) use connection::{Connection, Duplex};
-pub(crate) use deadline::Deadline;
-pub(crate) use gate::CircuitBreaker;
-pub(crate) use inbox::ShortReplyReader;
-pub(crate) use interrupt::{Interrupt, STOP};
-pub use known::KnownServerBug;
-pub(crate) use lines::ConnectionPool;
-pub(crate) use skim::ElidingReader;
-pub(crate) use target::{SecretBytes, Target};
-pub(crate) use topology::{RedirectState, is_redirect};
-
-use crate::clock;
+pub use self::server_bugs::KnownServerBug;
+pub(crate) use self::{
+    circuit_breaker::CircuitBreaker,
+    connection::{Connection, Duplex},
+    interrupt::{Interrupt, STOP},
+    pool::ConnectionPool,
+    target::{SecretBytes, Target},
+    topology::{RedirectState, is_redirect},
+    worker::{Worker, supervise},
+};
+use crate::runtime::clock;
 
 /// Returns the instant `time` from now, or a year from now on overflow.
 pub(crate) fn after(time: Duration) -> Instant {

@@ -11,7 +11,7 @@ use std::{
 };
 
 use super::interrupt::Interrupt;
-use crate::{
+use crate::runtime::{
     clock,
     fork::PerProcess,
     sync::{Condvar, Mutex},

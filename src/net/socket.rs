@@ -16,7 +16,7 @@ use rustix::{
 use socket2::{Domain, SockAddr, TcpKeepalive, Type};
 
 use super::interrupt::Interrupt;
-use crate::{clock, fork::Process, os};
+use crate::runtime::{clock, fork::Process, os};
 
 /// How often a pending connect checks for interruption.
 const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -14,8 +14,7 @@ use std::{
 use super::topology::Topology;
 use crate::{
     error::{Error, Result},
-    log,
-    os::MAX_SOCKET_PATH,
+    runtime::{log, os::MAX_SOCKET_PATH},
 };
 
 const DEFAULT_PORT: u16 = 6379;

@@ -15,17 +15,16 @@ use parking_lot::Mutex;
 use redis::Value;
 
 use super::{
-    Connection, Deadline, Interrupt,
-    gate::{self, CircuitBreaker},
+    circuit_breaker,
+    circuit_breaker::CircuitBreaker,
+    connection::Connection,
     handshake::RequiredRole,
+    interrupt::Interrupt,
     target::{Address, Target},
 };
 use crate::{
-    Result,
-    backoff::exponential,
-    clock,
-    error::{Error, ErrorKind, Outcome},
-    fork::Process,
+    error::{Error, ErrorKind, Outcome, Result},
+    runtime::{Deadline, clock, exponential, fork::Process},
 };
 
 const LAST_SLOT: u16 = 16_383;
@@ -466,7 +465,7 @@ impl DialContext<'_> {
         self.interrupt
             .pause(REFRESH_INTERVAL.min(deadline.remaining()));
         if self.interrupt.is_aborted() {
-            return gate::stopped(e.endpoint().unwrap_or_default());
+            return circuit_breaker::stopped(e.endpoint().unwrap_or_default());
         }
         e
     }

@@ -2,5 +2,5 @@
 
 mod table;
 
-pub use table::Position;
-pub(crate) use table::{PositionTable, PositionWriter};
+pub use self::table::Position;
+pub(crate) use self::table::{PositionTable, PositionWriter};

@@ -11,8 +11,8 @@ use std::{array, sync::Arc};
 use crossbeam_utils::CachePadded;
 
 use crate::{
-    StreamId,
-    sync::{AtomicBool, AtomicU32, AtomicU64, OnceLock, Ordering, fence, spin},
+    runtime::sync::{AtomicBool, AtomicU32, AtomicU64, OnceLock, Ordering, fence, spin},
+    wire::StreamId,
 };
 
 /// Sentinel for an unknown ordinal.

@@ -4,8 +4,9 @@
 //! harmless, because decisions depend only on server state. One thread serves all topics of a
 //! client and also expires dead letters.
 
-mod clamp;
+mod low_watermark;
 mod sweep;
+mod trim_bound;
 mod trimmer;
 
 use std::{
@@ -17,21 +18,23 @@ use std::{
 
 use parking_lot::Mutex;
 
+pub use self::sweep::RetentionReport;
+use self::trimmer::Trimmer;
+pub(crate) use self::{
+    low_watermark::{LowWatermark, first_pending, groups, low_watermark, readers, slowest},
+    sweep::{
+        PartitionRef, RetentionPolicy, TrimJob, UnregisteredConsumers, all_readers, is_any_between,
+        sweep,
+    },
+    trimmer::server_ms,
+};
 use crate::{
-    TopicSettings, Trim, monitor,
+    config::{TopicSettings, Trim},
+    metrics::TrimCounters,
     net::{Interrupt, Target, Worker},
-    publish::PartitionCount,
-    trims::TrimCounters,
+    topic::PartitionCount,
     wire::Keys,
 };
-
-pub use sweep::RetentionReport;
-pub(crate) use sweep::{
-    PartitionRef, RetentionPolicy, TrimJob, UnregisteredConsumers, all_readers, is_any_between,
-    sweep,
-};
-use trimmer::Trimmer;
-pub(crate) use trimmer::server_ms;
 
 /// Signals that a topic or dead-letter stream was added.
 const ADDED: u32 = 1 << 1;
@@ -47,7 +50,7 @@ pub(crate) struct RetentionConfig {
     pub(crate) timeout: Duration,
     pub(crate) counts: Arc<TrimCounters>,
     /// Dead-letter counters.
-    pub(crate) dead_letters: Arc<monitor::DeadLetterStats>,
+    pub(crate) dead_letters: Arc<crate::metrics::DeadLetterStats>,
 }
 
 impl RetentionConfig {

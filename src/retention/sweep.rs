@@ -4,15 +4,19 @@ use std::{collections::BTreeSet, time::Duration};
 
 use redis::Value;
 
-use crate::{
-    Result, RetentionLimits, StreamId, Trim, TrimReason,
-    net::Connection,
-    queue::{PartitionReader, ReaderProgress, TrimOptions, TrimStrategy, readers, slowest, trim},
-    trims::PartitionTrims,
-    wire::Keys,
+use super::{
+    low_watermark::{PartitionReader, ReaderProgress, readers, slowest},
+    trim_bound::{PartitionStats, TrimDecision, TrimLimits, decide},
 };
-
-use super::clamp::{PartitionStats, TrimDecision, TrimLimits, decide};
+use crate::{
+    commands::{TrimOptions, TrimStrategy, trim},
+    config::Trim,
+    error::Result,
+    metrics::{PartitionTrims, TrimReason},
+    net::Connection,
+    topic::RetentionLimits,
+    wire::{Keys, StreamId},
+};
 
 /// A placeholder reader that protects unread entries until the consumer scan completes.
 const UNKNOWN: &str = "(consumer scan in progress)";

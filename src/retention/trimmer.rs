@@ -8,28 +8,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{
-    Result, StreamId,
-    backoff::jittered,
-    clock,
-    consume::ConsumerScan,
-    error::{Error, ErrorKind, ServerErrorKind},
-    log,
-    net::{
-        Connection, ConnectionPool, Deadline, STOP, Target,
-        script::{Script, with_eval_fallback},
-    },
-    publish::RELEASE,
-    queue::{TrimOptions, TrimStrategy, trim},
-    quiet::{LogThrottle, Suppressed},
-    wire::topic::field,
-};
-
 use super::{
     ADDED, GRACE, RetainedTopic, Shared,
     sweep::{
         PartitionRef, RetentionPolicy, RetentionReport, TrimJob, UnregisteredConsumers, sweep,
     },
+};
+use crate::{
+    commands::{TrimOptions, TrimStrategy, trim},
+    error::{Error, ErrorKind, Result, ServerErrorKind},
+    idempotency::RELEASE,
+    net::{Connection, ConnectionPool, STOP, Target},
+    runtime::{Deadline, LogThrottle, Suppressed, clock, jittered, log},
+    scripts::{Script, with_eval_fallback},
+    topic::ConsumerScan,
+    wire::{StreamId, topic::field},
 };
 
 /// The TTL of a trim lock.

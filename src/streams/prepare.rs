@@ -6,21 +6,22 @@ use parking_lot::Mutex;
 
 use super::{Inner, Streams, env_var};
 use crate::{
-    ConsumerSettings, Delivery, Error, ErrorKind, Instances, Persist, ReadMode, Result, Settings,
-    StartFrom, StreamId,
-    batch::{ArenaPool, Filter},
-    consume::{
-        CommitMode, CommittedPosition, GroupIdentity, LaneSpecFactory, PositionStore, ReadConfig,
-        StartContext, StartPoint, register, resolve,
+    assignment::{AssignmentConfig, Assignor, ConflictConfig, InstanceSlot, Lease, StaticAssignor},
+    config::{ConsumerSettings, Delivery, Instances, Persist, ReadMode, Settings, StartFrom},
+    consumer::{
+        CommittedPosition, GroupContext, GroupIdentity, GroupKeys, GroupLanes, GroupStart,
+        LaneSpecFactory, PositionStore, ReadConfig, StartContext, StartPoint, member_name, resolve,
     },
-    fork::PerProcess,
-    log,
-    net::{Connection, Deadline, ShortReplyReader, Target},
-    ownership::{AssignmentConfig, Assignor, ConflictConfig, InstanceSlot, Lease, StaticAssignor},
-    publish::{ClientRole, PartitionCount, TopicRef, count_streams, ensure_topic},
-    queue::{GroupContext, GroupKeys, GroupLanes, GroupStart, member_name},
-    trims::TrimCounters,
-    wire::{LeaseHolder, check_consumer, check_topic, client_name},
+    error::{Error, ErrorKind, Result},
+    message::{ArenaPool, Filter},
+    metrics::TrimCounters,
+    net::{Connection, Target},
+    resp::ShortReplyReader,
+    runtime::{Deadline, fork::PerProcess, log},
+    topic::{
+        ClientRole, CommitMode, PartitionCount, TopicRef, count_streams, ensure_topic, register,
+    },
+    wire::{LeaseHolder, StreamId, check_consumer, check_topic, client_name},
 };
 
 /// The resources needed to start a consumer.

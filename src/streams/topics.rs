@@ -10,21 +10,19 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::{Consumers, counted::TopicCounters};
+use super::{Consumers, counters::TopicCounters};
 use crate::{
-    Result, TopicSettings,
+    config::TopicSettings,
     consumer::Supervisor,
-    error::{Error, ErrorKind},
-    log,
-    net::{
-        Connection, ConnectionPool, Deadline, Interrupt, STOP, ShortReplyReader, Target, Worker,
-        resp,
-    },
-    publish::{
+    error::{Error, ErrorKind, Result},
+    net::{Connection, ConnectionPool, Interrupt, STOP, Target, Worker},
+    resp,
+    resp::ShortReplyReader,
+    runtime::{Deadline, LogThrottle, Suppressed, log},
+    topic::{
         GROWN, LimitsCache, PartitionCount, StreamProbe, TopicRef, TopicRegistry, count_streams,
         restore_metadata,
     },
-    quiet::{LogThrottle, Suppressed},
     wire::{
         Keys,
         topic::{TopicRecord, field},

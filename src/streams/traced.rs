@@ -1,13 +1,17 @@
 //! Tracing methods of `Streams`.
 
 use super::Streams;
-use crate::{Error, ErrorKind, Result, SpanHooks, Traceparent, trace::Tracing};
+use crate::{
+    error::{Error, ErrorKind, Result},
+    trace::{SpanHooks, Tracing},
+    wire::Traceparent,
+};
 
 impl Streams {
     /// Installs a callback that returns the calling thread's trace context.
     ///
     /// `current` runs on the publishing thread for every message without an explicit
-    /// [`traceparent`](crate::Record::traceparent), so it should be fast. It may itself publish a
+    /// [`traceparent`](crate::producer::Record::traceparent), so it should be fast. It may itself publish a
     /// small message that has a `traceparent`. Publishing a batch or a deduplicated message from it
     /// can deadlock.
     ///
@@ -15,7 +19,8 @@ impl Streams {
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
-    /// use streamlane::{Streams, Traceparent};
+    /// use streamlane::Streams;
+    /// use streamlane::trace::Traceparent;
     ///
     /// # fn current_ids() -> Option<([u8; 16], [u8; 8])> { None }
     /// let streams = Streams::connect("redis://127.0.0.1:6379")?;
@@ -39,7 +44,7 @@ impl Streams {
 
     /// Installs hooks that receive a span for every publish call and every handler call.
     ///
-    /// See [`Span`](crate::Span) for names and attributes. Consumers that are already running are
+    /// See [`Span`](crate::trace::Span) for names and attributes. Consumers that are already running are
     /// not affected. The hooks run inline and add to the latency of each call. Without hooks, no
     /// span data is collected.
     ///
@@ -47,7 +52,8 @@ impl Streams {
     ///
     /// ```no_run
     /// # fn main() -> Result<(), streamlane::Error> {
-    /// use streamlane::{Span, SpanEnd, SpanHooks, Streams};
+    /// use streamlane::Streams;
+    /// use streamlane::trace::{Span, SpanEnd, SpanHooks};
     ///
     /// struct Log;
     ///

@@ -385,5 +385,4 @@ where
 }
 
 #[cfg(test)]
-#[path = "check_tests.rs"]
 mod tests;

@@ -41,8 +41,7 @@ pub use self::{
     server::{Aof, Engine, PrivateServer, ServerBuilder},
     stub::{ReceivedCommand, Stub, StubResponse},
 };
-
-use crate::clock;
+use crate::runtime::clock;
 
 /// Polls a condition every 2 ms until it holds or the timeout elapses. Returns whether it held.
 pub fn eventually(timeout: Duration, mut condition: impl FnMut() -> bool) -> bool {

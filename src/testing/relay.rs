@@ -17,7 +17,7 @@ use super::{
     PrivateServer,
     listener::{Listener, Port},
 };
-use crate::{clock, fork::Condvar};
+use crate::runtime::{clock, fork::Condvar};
 
 /// One of the two directions through a [`Relay`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -408,5 +408,4 @@ impl Shared {
 }
 
 #[cfg(test)]
-#[path = "relay_tests.rs"]
 mod tests;

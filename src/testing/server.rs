@@ -21,7 +21,7 @@ use super::{
     resp::{Client, Reply},
     sleep,
 };
-use crate::{clock, os::MAX_SOCKET_PATH};
+use crate::runtime::{clock, os::MAX_SOCKET_PATH};
 
 /// The timeout for starting or stopping, which can take seconds on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -543,5 +543,4 @@ fn escaped(text: &str) -> String {
 }
 
 #[cfg(test)]
-#[path = "server_tests.rs"]
 mod tests;

@@ -17,7 +17,7 @@ use super::{
     listener::{Listener, Port},
     resp::Reply,
 };
-use crate::{clock, fork::Condvar};
+use crate::runtime::{clock, fork::Condvar};
 
 /// A [`Stub`]'s response to a command.
 #[derive(Clone, PartialEq, Eq, Debug)]

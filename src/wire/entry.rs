@@ -57,7 +57,7 @@ pub(crate) struct Entry<'a> {
     pub(crate) correlation_id: &'a [u8],
     /// An absent value is distinct from an empty one.
     pub(crate) traceparent: Option<&'a [u8]>,
-    /// The packed block; see [`Headers`](super::Headers). Not checked.
+    /// The packed block; see [`Headers`](crate::message::Headers). Not checked.
     pub(crate) headers: &'a [u8],
 }
 

@@ -6,10 +6,10 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use super::decimal::{self, MAX_DIGITS};
+use super::{decimal, decimal::MAX_DIGITS};
 use crate::{
-    clock,
     error::{Error, ErrorKind},
+    runtime::clock,
 };
 
 pub(crate) const MAX_ID_BYTES: usize = 2 * MAX_DIGITS + 1;

@@ -7,7 +7,7 @@ use std::{
 
 use sha2::{Digest, Sha256};
 
-use crate::{clock, fork::PerProcess};
+use crate::runtime::{clock, fork::PerProcess};
 
 pub(crate) const GUID_LEN: usize = 36;
 

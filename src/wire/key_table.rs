@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use super::Keys;
+use super::keys::Keys;
 
 /// The purpose of a key, in documentation order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

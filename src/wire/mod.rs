@@ -4,7 +4,7 @@
 //! Parsers borrow from their input and validate all lengths. Encoders write to caller-provided
 //! buffers.
 
-mod claim;
+mod dead_letter;
 pub(crate) mod decimal;
 mod entry;
 mod headers;
@@ -12,33 +12,34 @@ mod id;
 mod identity;
 mod key_table;
 mod keys;
-mod letter;
+mod lease;
+mod partitioner;
 mod payload;
 mod position_value;
-mod route;
 pub(crate) mod topic;
 mod trace;
 
-pub(crate) use claim::{LeaseHolder, PRESENCE};
-pub use entry::DecodeError;
-pub(crate) use entry::{Entry, Field, REFERENCE};
-pub use headers::{HeaderIter, Headers};
-pub(crate) use headers::{MAX_ATTEMPTS_LEN, max_attempts, pack, pack_one};
-pub(crate) use id::MAX_ID_BYTES;
-pub use id::StreamId;
-pub(crate) use identity::{InstanceId, client_name, pod_name};
-pub(crate) use key_table::{KeyKind, KeyName, KeyOwner, KeyRow};
-pub use key_table::{keys_of, keys_table};
-pub(crate) use keys::{
-    Keys, check_consumer, check_scope, check_topic, escape_glob, hash_tag, position_owner, slot_of,
+pub use self::{
+    dead_letter::DeadLetterReason,
+    entry::DecodeError,
+    headers::{HeaderIter, Headers},
+    id::StreamId,
+    key_table::{keys_of, keys_table},
+    trace::Traceparent,
 };
-pub use letter::DeadLetterReason;
-pub(crate) use letter::{
-    DeadLetterMetadata, FIRST_ID, MAX_FIELDS, PAYLOAD_MISSING, ParsedDeadLetter,
+pub(crate) use self::{
+    dead_letter::{DeadLetterMetadata, FIRST_ID, MAX_FIELDS, PAYLOAD_MISSING, ParsedDeadLetter},
+    entry::{Entry, Field, REFERENCE},
+    headers::{MAX_ATTEMPTS_LEN, max_attempts, pack, pack_one},
+    id::MAX_ID_BYTES,
+    identity::{InstanceId, client_name, pod_name},
+    key_table::{KeyKind, KeyName, KeyOwner, KeyRow},
+    keys::{
+        Keys, check_consumer, check_scope, check_topic, escape_glob, hash_tag, position_owner,
+        slot_of,
+    },
+    lease::{LeaseHolder, PRESENCE},
+    partitioner::{RoundRobin, XXH3, hash_of, partition_of, partition_of_hash},
+    payload::{MAX_REFERENCE_BYTES, PayloadRef},
+    position_value::{MAX_ORDINAL_BYTES, MAX_POSITION_BYTES, Ordinal, PositionValue, ResetMarker},
 };
-pub(crate) use payload::{MAX_REFERENCE_BYTES, PayloadRef};
-pub(crate) use position_value::{
-    MAX_ORDINAL_BYTES, MAX_POSITION_BYTES, Ordinal, PositionValue, ResetMarker,
-};
-pub(crate) use route::{RoundRobin, XXH3, hash_of, partition_of, partition_of_hash};
-pub use trace::Traceparent;

@@ -3,11 +3,12 @@
 use std::{fmt, time::SystemTime};
 
 use super::{
-    decimal::{self, MAX_DIGITS},
+    decimal,
+    decimal::MAX_DIGITS,
     id::{MAX_ID_BYTES, StreamId},
     identity::{GUID_LEN, InstanceId},
 };
-use crate::clock::{IsoTimestamp, parse_timestamp};
+use crate::runtime::clock::{IsoTimestamp, parse_timestamp};
 
 pub(crate) const MAX_POSITION_BYTES: usize = MAX_ID_BYTES + 1 + GUID_LEN;
 

@@ -1,6 +1,6 @@
 //! Topic metadata, and validation of the configured partition count and partitioner against it.
 
-use super::route::XXH3;
+use super::partitioner::XXH3;
 use crate::error::Error;
 
 /// The version of the entry format this crate writes, and the only one it reads.
@@ -14,7 +14,7 @@ pub(crate) mod field {
     pub(crate) const PARTITIONS: &str = "partitions";
     /// [`VERSION`](super::VERSION), decimal.
     pub(crate) const VERSION: &str = "v";
-    /// Creation time in [`IsoTimestamp`](crate::clock::IsoTimestamp) format. Informational only.
+    /// Creation time in [`IsoTimestamp`](crate::runtime::clock::IsoTimestamp) format. Informational only.
     pub(crate) const CREATED: &str = "createdUtc";
     /// The number of messages each partition keeps. Other implementations write it only at creation.
     pub(crate) const MAX_LEN: &str = "maxLen";

@@ -22,16 +22,17 @@ use std::{
     time::{Duration, Instant},
 };
 
+use counting::AllocCount;
 use serde::{Deserialize, Serialize};
 use streamlane::{
-    Batch, BufferedPublisher, Codec, Consumer, ConsumerBuilder, DedicatedPublisher, Delivery,
-    HandlerResult, HasHandler, Message, MessageType, Persist, ProducerSettings, Record, Result,
-    Schema, Scratch, Settings, StreamId, Streams, TopicSettings, TypedBatchHandler, WithType,
+    Batch, Consumer, HandlerResult, Message, Result, Settings, StreamId, Streams,
+    config::{Delivery, Persist, ProducerSettings, TopicSettings},
+    consumer::{ConsumerBuilder, HasHandler},
+    handler::{Codec, Schema, TypedBatchHandler, typed, typed_batch},
+    message::Scratch,
+    producer::{BufferedPublisher, DedicatedPublisher, MessageType, Record, WithType},
     testing::{PrivateServer, Reply},
-    typed, typed_batch,
 };
-
-use counting::AllocCount;
 use window::{Pacer, Window};
 
 /// Number of measured messages, across all threads.

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use streamlane::{Consumer, Delivery, HandlerResult, Message, Streams, testing::eventually};
+use streamlane::{
+    Consumer, HandlerResult, Message, Streams, config::Delivery, testing::eventually,
+};
 
 use crate::support::*;
 

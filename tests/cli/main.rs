@@ -3,17 +3,17 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod checkup;
 mod clustered;
 mod consumers;
+mod dead_letters;
 mod demo;
+mod doctor;
+mod errors;
 mod help;
 mod jobs;
-mod letters;
 mod progress;
 mod publishing;
 mod reading;
-mod refusals;
 mod runbooks;
 mod safeguards;
 mod support;

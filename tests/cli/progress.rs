@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 use streamlane::{
-    Delivery, HandlerResult, Message, OrAction,
+    HandlerResult, Message, OrAction,
+    config::Delivery,
     testing::{PrivateServer, eventually},
 };
 

@@ -5,7 +5,7 @@ use std::{
     process::Stdio,
 };
 
-use streamlane::{Settings, Streams, TopicSettings};
+use streamlane::{Settings, Streams, config::TopicSettings};
 
 use crate::support::*;
 

@@ -2,7 +2,7 @@
 
 use streamlane::testing::PrivateServer;
 
-use crate::{letters::with_dead_letters, support::*};
+use crate::{dead_letters::with_dead_letters, support::*};
 
 fn cli(server: &PrivateServer, line: &str) -> CliOutput {
     run(server, &line.split(' ').collect::<Vec<_>>())

@@ -157,7 +157,7 @@ pub(crate) fn seed_topic(
         .connection_string(server.url())
         .with_topic(
             topic,
-            streamlane::TopicSettings::default()
+            streamlane::config::TopicSettings::default()
                 .partitions(partitions)
                 .max_len(1_000_000),
         );

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use streamlane::{Delivery, HandlerResult, Message, OrAction, testing::eventually};
+use streamlane::{HandlerResult, Message, OrAction, config::Delivery, testing::eventually};
 
 use crate::support::*;
 

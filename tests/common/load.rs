@@ -13,7 +13,8 @@ use std::{
 };
 
 use streamlane::{
-    Outcome, Publisher, Record, Result, StreamId, Streams,
+    Outcome, Publisher, Result, StreamId, Streams,
+    producer::Record,
     testing::{Event, Kind, Recorder, eventually},
 };
 

@@ -11,7 +11,7 @@ pub mod worker;
 use std::{env, time::Duration};
 
 use parking_lot::{Mutex, MutexGuard};
-use streamlane::{Settings, Streams, TopicSettings, testing::PrivateServer};
+use streamlane::{Settings, Streams, config::TopicSettings, testing::PrivateServer};
 
 use crate::{MAX_PARALLEL_TESTS, PARTITIONS};
 

@@ -13,7 +13,8 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use streamlane::{
-    Batch, Consumer, Delivery, HandlerResult, Message, OrAction, Persist, Streams,
+    Batch, Consumer, HandlerResult, Message, OrAction, Streams,
+    config::{Delivery, Persist},
     testing::{Event, Kind, PrivateServer, Recorder, eventually, now_ns},
 };
 

@@ -19,20 +19,21 @@
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, unreachable_pub)]
 
-mod claims;
-#[path = "../common/mod.rs"]
-mod common;
+mod consumer_kills;
+mod dead_letters;
 mod delays;
-mod deliveries;
-mod forwards;
-mod kills;
-mod outages;
-mod parking;
+mod forwarder;
+mod idempotency;
+mod poison_messages;
+mod publish_apis;
 mod publishers;
 mod queues;
+mod server_kills;
+mod shutdown;
 mod soak;
-mod stops;
-mod ways;
+
+#[path = "../common/mod.rs"]
+mod common;
 
 use common::*;
 

@@ -30,8 +30,8 @@ use crate::{
     number_from_env,
     process::Process,
     proof::{Logs, by_id, numbered, numbered_entries},
+    publish_apis::{PublishApi, PublishFn, Stored},
     serial_guard, untrimmed,
-    ways::{PublishApi, PublishFn, Stored},
 };
 
 /// Environment variables with the server URL and the log directory.

@@ -11,7 +11,9 @@ use std::{
 
 use parking_lot::Mutex;
 use streamlane::{
-    Consumer, Delivery, HandlerResult, Message, ReplayTo, StreamId,
+    Consumer, HandlerResult, Message, StreamId,
+    admin::ReplayTo,
+    config::Delivery,
     testing::{
         Aof, Direction, Event, Fault, Kind, PrivateServer, Relay, Reply, Report, Rules, eventually,
     },

@@ -3,15 +3,18 @@
 use std::time::Duration;
 
 use serde_json::json;
-use streamlane::{Admin, AlterTopic, RetentionLimits, Trim};
+use streamlane::{
+    admin::{Admin, AlterTopic, RetentionLimits},
+    config::Trim,
+};
 
 use crate::{
-    ask,
-    end::{CliError, Exit, Result},
-    open::GlobalArgs,
+    confirm,
+    exit::{CliError, Exit, Result},
+    global_args::GlobalArgs,
     out::Output,
-    place::parse_duration,
     stderr::with_progress,
+    time_args::parse_duration,
 };
 
 /// Change how many messages a topic keeps, and for how long
@@ -86,7 +89,7 @@ impl Alter {
                     preview.unprocessed
                 )));
             }
-            ask::require(
+            confirm::require(
                 global,
                 &format!(
                     "This changes the retention of topic {} and deletes {} messages.",

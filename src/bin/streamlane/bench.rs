@@ -8,17 +8,20 @@ use std::{
 
 use serde::Serialize;
 use streamlane::{
-    Command, HandlerResult, Message, Publisher, Record, Streams, TopicSettings,
+    HandlerResult, Message, Publisher, Streams,
+    config::TopicSettings,
+    outbox::Command,
+    producer::Record,
     testing::{eventually, now_ns},
 };
 
 use crate::{
-    demo::{keys_of, with_commas},
-    end::{CliError, Exit, Result},
-    known,
-    open::GlobalArgs,
+    demo::{keys_of, text::with_commas},
+    exit::{CliError, Exit, Result},
+    global_args::GlobalArgs,
     out::{Output, Table},
     stderr::with_progress,
+    topic_lookup,
 };
 
 const CONSUMER: &str = "bench";
@@ -199,9 +202,9 @@ fn drain(streams: &Streams, topic: &str, all: u64, done: &AtomicU64) -> Result<C
 }
 
 fn remove(streams: &Streams, topic: &str, partitions: u32, timeout: Duration) -> Result<()> {
-    let keys = keys_of(known::prefix(streams), topic, CONSUMER, partitions);
+    let keys = keys_of(topic_lookup::prefix(streams), topic, CONSUMER, partitions);
     let unlink = keys.iter().fold(Command::new("UNLINK"), Command::key);
-    let listed = format!("{}topics", known::prefix(streams));
+    let listed = format!("{}topics", topic_lookup::prefix(streams));
     let unlist = Command::new("ZREM").key(listed).arg(topic);
     for reply in streams
         .admin()

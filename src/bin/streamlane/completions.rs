@@ -7,7 +7,7 @@ use clap_complete::Shell;
 
 use crate::{
     Cli,
-    end::{Exit, Result},
+    exit::{Exit, Result},
 };
 
 /// Generate a shell completion script

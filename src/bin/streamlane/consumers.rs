@@ -1,16 +1,16 @@
 //! `streamlane consumers`: lists and deletes consumers.
 
 use serde_json::json;
-use streamlane::{Admin, ConsumerInfo, ConsumerKind, DeleteConsumerReport};
+use streamlane::admin::{Admin, ConsumerInfo, ConsumerKind, DeleteConsumerReport};
 
 use crate::{
-    ask,
-    end::{CliError, Exit, Result},
-    open::GlobalArgs,
+    confirm,
+    exit::{CliError, Exit, Result},
+    global_args::GlobalArgs,
     out::{Output, Table, escape, escape_lines},
-    place::{format_duration, format_time},
     status::{id, number},
     stderr::{print_err, with_progress},
+    time_args::{format_duration, format_time},
 };
 
 /// List and delete the consumers of a topic
@@ -194,7 +194,7 @@ impl Delete {
         if !self.force && !preview.unprocessed.is_empty() {
             return Err(CliError::needs_force(preview.unprocessed.join(", ")));
         }
-        ask::require(
+        confirm::require(
             global,
             &format!("This permanently deletes consumer {consumer} of topic {topic}."),
         )?;

@@ -4,19 +4,21 @@ use std::time::SystemTime;
 
 use serde::Serialize;
 use streamlane::{
-    Admin, DeadLetter, DeadLetterReason, DeadLetters as Letters, ReplayResult, ReplaySummary,
-    ReplayTo, StreamId,
+    StreamId,
+    admin::{
+        Admin, DeadLetter, DeadLetterReason, DeadLetters as Letters, ReplayResult, ReplaySummary,
+        ReplayTo,
+    },
 };
 
 use crate::{
-    ask,
-    end::{CliError, Exit, Result},
-    entry,
+    confirm, entry,
+    exit::{CliError, Exit, Result},
+    global_args::GlobalArgs,
     job::Job,
-    open::GlobalArgs,
     out::{Output, Table, escape, truncate},
-    place::{format_time, parse_time},
     text::{Bytes, insert},
+    time_args::{format_time, parse_time},
 };
 
 const PAGE_LEN: usize = 500;
@@ -371,7 +373,7 @@ impl ReplayArgs {
             self.source.check(admin)?;
         }
         let ConsumerArgs { topic, consumer } = &self.source;
-        ask::require(
+        confirm::require(
             global,
             &format!(
                 "This replays {n} dead letter(s) of {consumer} on topic {topic} {recipients}."
@@ -454,7 +456,7 @@ impl Delete {
             self.refuse_unreplayed(&letters)?;
         }
         let ConsumerArgs { topic, consumer } = &self.source;
-        ask::require(
+        confirm::require(
             global,
             &format!("This permanently deletes {n} dead letter(s) of {consumer} on topic {topic}."),
         )?;

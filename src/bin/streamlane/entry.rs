@@ -1,15 +1,18 @@
 //! `streamlane entry`, and the entry formatting shared with other commands.
 
 use serde_json::{Value, json};
-use streamlane::{PayloadState, StoredEntry, StreamId};
+use streamlane::{
+    StreamId,
+    admin::{PayloadState, StoredEntry},
+};
 
 use crate::{
-    end::{Exit, Result},
-    open::GlobalArgs,
+    exit::{Exit, Result},
+    global_args::GlobalArgs,
     out::{Output, escape},
-    place::format_time,
     stderr::print_err,
     text::{Bytes, insert},
+    time_args::format_time,
 };
 
 /// Show one stream entry
@@ -114,7 +117,7 @@ pub(crate) fn to_json(entry: &StoredEntry) -> Value {
     object
 }
 
-pub(crate) fn headers_json(headers: streamlane::Headers<'_>) -> Value {
+pub(crate) fn headers_json(headers: streamlane::message::Headers<'_>) -> Value {
     headers.iter().flatten().map(|(n, v)| pair(n, v)).collect()
 }
 

@@ -9,11 +9,11 @@ use std::{
 };
 
 use signal_hook::{consts::SIGINT, flag};
-use streamlane::Admin;
+use streamlane::admin::Admin;
 
 use crate::{
-    demo::with_commas,
-    end::{CliError, Exit, Result},
+    demo::text::with_commas,
+    exit::{CliError, Exit, Result},
     stderr::{print_err, with_progress},
 };
 

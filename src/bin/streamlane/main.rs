@@ -5,28 +5,28 @@
 )]
 
 mod alter;
-mod ask;
 mod bench;
 mod completions;
+mod confirm;
 mod consumers;
 mod dead_letters;
 mod demo;
 mod doctor;
-mod end;
 mod entry;
+mod exit;
+mod global_args;
 mod job;
-mod known;
-mod open;
 mod out;
 mod ownership;
 mod pending;
-mod place;
 mod publish;
 mod reset;
 mod status;
 mod stderr;
 mod tail;
 mod text;
+mod time_args;
+mod topic_lookup;
 mod topics;
 mod trim;
 mod watch;
@@ -35,8 +35,10 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand, error::ErrorKind};
 
-use end::{CliError, EXIT_STATUS, Exit, Result};
-use open::GlobalArgs;
+use self::{
+    exit::{CliError, EXIT_STATUS, Exit, Result},
+    global_args::GlobalArgs,
+};
 
 /// Inspect and manage streamlane topics and consumers
 ///

@@ -7,7 +7,7 @@ use std::{
 
 use serde::Serialize;
 
-use crate::{end::Result, open::GlobalArgs};
+use crate::{exit::Result, global_args::GlobalArgs};
 
 /// Buffered stdout in text or JSON mode.
 pub(crate) struct Output {

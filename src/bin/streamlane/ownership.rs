@@ -1,11 +1,11 @@
 //! `streamlane ownership`: shows the partition assignment.
 
 use serde::Serialize;
-use streamlane::Member;
+use streamlane::consumer::Member;
 
 use crate::{
-    end::{CliError, Exit, Result},
-    open::GlobalArgs,
+    exit::{CliError, Exit, Result},
+    global_args::GlobalArgs,
     out::{Output, Table, escape},
 };
 

@@ -3,13 +3,16 @@
 use std::time::Duration;
 
 use serde_json::json;
-use streamlane::{PartitionStatus, PendingMessage, PendingOrder, PendingPage};
+use streamlane::{
+    admin::{PendingMessage, PendingOrder, PendingPage},
+    health::PartitionStatus,
+};
 
 use crate::{
-    end::{Exit, Result},
-    open::GlobalArgs,
+    exit::{Exit, Result},
+    global_args::GlobalArgs,
     out::{Output, Table, escape},
-    place::{format_duration, parse_duration},
+    time_args::{format_duration, parse_duration},
 };
 
 const PAGE_LEN: usize = 1000;

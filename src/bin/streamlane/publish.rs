@@ -7,16 +7,16 @@ use std::{
 };
 
 use serde::Serialize;
-use streamlane::{Publisher, Record};
+use streamlane::{Publisher, producer::Record};
 
 use crate::{
-    demo::with_commas,
-    end::{CliError, Exit, Result},
-    known,
-    open::GlobalArgs,
+    demo::text::with_commas,
+    exit::{CliError, Exit, Result},
+    global_args::GlobalArgs,
     out::{Output, escape},
-    place::{format_time, parse_duration},
     stderr::with_progress,
+    time_args::{format_time, parse_duration},
+    topic_lookup,
 };
 
 /// Lines published per round trip.
@@ -95,7 +95,9 @@ struct ScheduledJson {
 impl Publish {
     pub(crate) fn run(&self, global: &GlobalArgs) -> Result {
         let streams = global.open()?;
-        if !self.create && known::partitions(&streams, &self.topic, global.timeout)?.is_none() {
+        if !self.create
+            && topic_lookup::partitions(&streams, &self.topic, global.timeout)?.is_none()
+        {
             let error = CliError::no_topic(&self.topic);
             return Err(CliError::NotFound(format!(
                 "{error}; pass --create to create it"

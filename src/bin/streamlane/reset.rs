@@ -1,16 +1,19 @@
 //! `streamlane reset`: resets the positions of a consumer.
 
 use serde::Serialize;
-use streamlane::{Admin, PartitionPreview, PendingPolicy, ResetDirection, ResetPreview, StartFrom};
+use streamlane::{
+    admin::{Admin, PartitionPreview, PendingPolicy, ResetDirection, ResetPreview},
+    config::StartFrom,
+};
 
 use crate::{
-    ask,
-    end::{CliError, Exit, Result},
+    confirm,
+    exit::{CliError, Exit, Result},
+    global_args::GlobalArgs,
     job::Job,
-    open::GlobalArgs,
     out::{Output, escape},
-    place::PositionArg,
     stderr::with_progress,
+    time_args::PositionArg,
 };
 
 /// Reset the positions of a consumer
@@ -140,7 +143,7 @@ impl Reset {
                     preview.total_to_skip()
                 )));
             }
-            ask::require(global, &prompt(&preview))?;
+            confirm::require(global, &prompt(&preview))?;
             let all = preview.partitions.len() as u64;
             moved = job.run("resetting", (all, "partitions"), || reset.apply())?;
             for (partition, target) in &moved {
@@ -170,7 +173,7 @@ impl Reset {
         )))
     }
 
-    fn build(&self, admin: &Admin, global: &GlobalArgs) -> streamlane::Reset {
+    fn build(&self, admin: &Admin, global: &GlobalArgs) -> streamlane::admin::Reset {
         let mut reset = admin
             .reset(&self.topic, &self.consumer, self.to.into())
             .timeout(global.timeout)

@@ -3,14 +3,17 @@
 use std::time::SystemTime;
 
 use serde::Serialize;
-use streamlane::{Admin, ConsumerProgress, PartitionProgress, ProgressState, StreamId};
+use streamlane::{
+    StreamId,
+    admin::{Admin, ConsumerProgress, PartitionProgress, ProgressState},
+};
 
 use crate::{
-    demo::with_commas,
-    end::{CliError, Exit, Result},
-    open::GlobalArgs,
+    demo::text::with_commas,
+    exit::{CliError, Exit, Result},
+    global_args::GlobalArgs,
     out::{Output, Table, escape},
-    place::{format_duration, format_time},
+    time_args::{format_duration, format_time},
     topics,
 };
 

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use streamlane::{Admin, ResetTo, StoredEntry, Tail as TailReader};
+use streamlane::admin::{Admin, ResetTo, StoredEntry, Tail as TailReader};
 
 use crate::{
-    end::{CliError, Exit, Result},
     entry,
-    open::GlobalArgs,
+    exit::{CliError, Exit, Result},
+    global_args::GlobalArgs,
     out::Output,
-    place::{PositionArg, sleep},
     publish::parse_header,
     stderr::print_err,
+    time_args::{PositionArg, sleep},
 };
 
 /// The `BLOCK` timeout of each read.

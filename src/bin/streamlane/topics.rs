@@ -3,19 +3,22 @@
 use std::fmt::Write;
 
 use serde_json::json;
-use streamlane::{Admin, TopicDescription, TopicSettings};
+use streamlane::{
+    admin::{Admin, TopicDescription},
+    config::TopicSettings,
+};
 
 use crate::{
     alter::Alter,
-    ask,
-    demo::with_commas,
-    end::{CliError, Exit, Result},
+    confirm,
+    demo::text::with_commas,
+    exit::{CliError, Exit, Result},
+    global_args::GlobalArgs,
     job::Job,
-    open::GlobalArgs,
     out::{Output, Table, escape, escape_lines},
-    place::format_time,
     status::id,
     stderr::{print_err, with_progress},
+    time_args::format_time,
 };
 
 const PAGE_LEN: usize = 1000;
@@ -280,7 +283,7 @@ impl Delete {
         if !self.force && !preview.unprocessed.is_empty() {
             return Err(CliError::needs_force(preview.unprocessed.join(", ")));
         }
-        ask::require(
+        confirm::require(
             global,
             &format!(
                 "This permanently deletes topic {} with {} entries.",
@@ -309,7 +312,7 @@ impl Delete {
 
 fn object(t: &TopicDescription) -> serde_json::Value {
     let text = |id: Option<streamlane::StreamId>| id.map(|id| id.to_string());
-    let partition = |p: &streamlane::PartitionDescription| {
+    let partition = |p: &streamlane::admin::PartitionDescription| {
         json!({
             "partition": p.partition,
             "key": p.key,
@@ -322,7 +325,7 @@ fn object(t: &TopicDescription) -> serde_json::Value {
             "memory": p.memory,
         })
     };
-    let consumer = |c: &streamlane::TopicConsumer| json!({ "name": c.name, "is_group": c.is_group, "registered": c.registered });
+    let consumer = |c: &streamlane::admin::TopicConsumer| json!({ "name": c.name, "is_group": c.is_group, "registered": c.registered });
     json!({
         "topic": t.topic,
         "has_metadata": t.has_metadata,

@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use serde_json::json;
-use streamlane::{PartitionTrim, TrimTo};
+use streamlane::admin::{PartitionTrim, TrimTo};
 
 use crate::{
-    ask,
-    demo::with_commas,
-    end::{Exit, Result},
+    confirm,
+    demo::text::with_commas,
+    exit::{Exit, Result},
+    global_args::GlobalArgs,
     job::Job,
-    open::GlobalArgs,
     out::{Output, escape},
-    place::parse_duration,
     stderr::with_progress,
+    time_args::parse_duration,
 };
 
 /// Delete the oldest messages of a topic
@@ -89,7 +89,7 @@ impl Trim {
         } else {
             ""
         };
-        ask::require(
+        confirm::require(
             global,
             &format!(
                 "This permanently deletes {least}{} messages of topic {}{suffix}.",

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::ConsumerBuilder;
 
 /// Thresholds for [`Streams::health`](crate::Streams::health). Each configures one
-/// [`Rule`](crate::Rule).
+/// [`Rule`](crate::health::Rule).
 impl<H> ConsumerBuilder<H> {
     /// Sets how long a partition may be blocked before it changes from degraded to unhealthy.
     /// Default: 5 min.

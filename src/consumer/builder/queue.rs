@@ -2,12 +2,16 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{super::running::Supervisor, ConsumerBuilder};
+use super::ConsumerBuilder;
 use crate::{
-    AckDelete, ConsumerSettings, Delivery, OnError, Result,
-    consume::RETRIES,
+    config::{AckDelete, ConsumerSettings, Delivery, OnError},
+    consumer::{
+        group::{GroupContext, ReclaimConfig, Reclaimer},
+        lane::RETRIES,
+        supervisor::Supervisor,
+    },
+    error::Result,
     net::Target,
-    queue::{GroupContext, ReclaimConfig, Reclaimer},
 };
 
 /// Work queue options.

@@ -3,7 +3,7 @@
 use std::{io, mem, time::Duration};
 
 use super::Connection;
-use crate::net::{Deadline, socket::SendError};
+use crate::{net::socket::SendError, runtime::Deadline};
 
 /// Shorter than both the TCP user timeout and the time for which the gate reports an unanswered call.
 const MAX_INTERVAL: Duration = Duration::from_secs(8);

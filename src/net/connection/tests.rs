@@ -13,7 +13,10 @@ use redis::{ConnectionLike, cmd};
 use super::*;
 use crate::{
     error::ServerErrorKind,
-    net::{Interrupt, STOP, SecretBytes},
+    net::{
+        interrupt::{Interrupt, STOP},
+        target::SecretBytes,
+    },
 };
 
 const LONG: Duration = Duration::from_secs(20);

@@ -2,10 +2,9 @@
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-use streamlane::{
-    Batch, Consumer, DedicatedPublisher, Message, Outgoing, Publisher, Settings, StartFrom,
-    StreamId, Streams, TopicSettings,
-};
+use streamlane::{Batch, Consumer, Message, Outgoing, Publisher, Settings, StreamId, Streams};
+use streamlane::config::{StartFrom, TopicSettings};
+use streamlane::producer::DedicatedPublisher;
 
 use super::Peer;
 use crate::{MAX_LEN, KEY, BenchResult, TYPE, meter::Meter, site::Workload};

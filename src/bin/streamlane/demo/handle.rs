@@ -1,7 +1,7 @@
 //! The demo's handler, which records every message it receives.
 
 use crossbeam_channel::Sender;
-use streamlane::{HandlerResult, Message, MessageHandler, StreamId, testing::now_ns};
+use streamlane::{HandlerResult, Message, StreamId, handler::MessageHandler, testing::now_ns};
 
 use super::plan::{MessageTag, PARTITIONS, Workload};
 

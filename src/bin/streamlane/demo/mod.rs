@@ -1,11 +1,11 @@
 //! `streamlane demo`: publishes and consumes messages, measures performance and verifies delivery.
 
-mod figures;
 mod handle;
 mod plan;
 mod publish;
+mod report;
 mod server;
-mod text;
+pub(crate) mod text;
 mod verify;
 
 use std::{
@@ -17,14 +17,14 @@ use std::{
 };
 
 use crossbeam_channel::{Receiver, unbounded};
-use streamlane::{Consumer, Settings, Streams, TopicSettings, testing::now_ns};
+use streamlane::{Consumer, Settings, Streams, config::TopicSettings, testing::now_ns};
 
 pub(crate) use self::text::with_commas;
 use self::{
-    figures::{DemoReport, PhaseReport, PositionCheck},
     handle::{Log, RecordingHandler},
     plan::{PARTITIONS, Phase, Workload},
     publish::Publishers,
+    report::{DemoReport, PhaseReport, PositionCheck},
     server::Server,
     verify::{InjectedFault, verify},
 };

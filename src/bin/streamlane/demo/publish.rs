@@ -6,7 +6,11 @@ use std::{
     thread::{self, ScopedJoinHandle},
 };
 
-use streamlane::{DedicatedPublisher, Error, Publisher, Record, Result, StreamId, testing::now_ns};
+use streamlane::{
+    Error, Publisher, Result, StreamId,
+    producer::{DedicatedPublisher, Record},
+    testing::now_ns,
+};
 
 use super::plan::{
     BATCH, BODY_BYTES, KEYS, MessageTag, PUBLISHERS, Phase, Workload, key_text, write_body,

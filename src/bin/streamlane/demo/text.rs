@@ -6,8 +6,8 @@ use std::{
 };
 
 use super::{
-    figures::{DemoReport, Quantiles},
     plan::{BATCH, Phase},
+    report::{DemoReport, Quantiles},
     verify::Verification,
 };
 

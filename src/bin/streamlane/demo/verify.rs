@@ -138,8 +138,8 @@ impl InjectedFault {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{handle::HandlerCall, plan::PUBLISHERS};
     use super::*;
+    use crate::demo::{handle::HandlerCall, plan::PUBLISHERS};
 
     /// Builds a correct history with three messages per key on two partitions.
     fn clean() -> (Vec<Vec<StreamId>>, Vec<Log>) {

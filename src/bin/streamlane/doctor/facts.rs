@@ -5,11 +5,15 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use streamlane::{Command, ErrorKind, Reply, Session, testing::now_ns};
+use streamlane::{
+    ErrorKind,
+    admin::Session,
+    outbox::{Command, Reply},
+    testing::now_ns,
+};
 
-use crate::{end::Result, place::now, stderr::with_progress};
-
-use super::rights::{self, Permission};
+use super::{acl, acl::Permission};
+use crate::{exit::Result, stderr::with_progress, time_args::now};
 
 /// Sample counts for `PING` and for blocking reads.
 const PINGS: usize = 300;
@@ -83,7 +87,7 @@ impl ServerFacts {
                 Ok(Self {
                     info: info_fields(&String::from_utf8_lossy(info)),
                     config: config.map_or(BTreeMap::new(), |c| pairs(&c)),
-                    permissions: rights::check(session, scope, user.as_deref())?,
+                    permissions: acl::check(session, scope, user.as_deref())?,
                     user,
                     clock: clock(session, timeout)?,
                     ping: ping(session, timeout)?,
@@ -182,7 +186,7 @@ fn ping(session: &mut Session, timeout: Duration) -> Result<Option<Latency>> {
 }
 
 fn wait(session: &mut Session, scope: &CheckScope<'_>) -> Result<Option<Latency>> {
-    let key = rights::probe_key(scope.prefix, "s");
+    let key = acl::probe_key(scope.prefix, "s");
     let read = Command::new("XREAD")
         .arg("BLOCK")
         .arg(WAIT.as_millis() as u64);

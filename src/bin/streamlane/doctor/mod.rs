@@ -1,24 +1,22 @@
 //! `streamlane doctor`: checks a server's configuration and health.
 
+mod acl;
+mod checks;
 mod facts;
-mod judge;
-mod rights;
 
 use std::fmt::Write;
 
 use serde::Serialize;
 
-use crate::{
-    end::{Exit, Result},
-    known,
-    open::GlobalArgs,
-    out::{Output, escape},
-    topics,
-};
-
 use self::{
+    checks::run_checks,
     facts::{CheckScope, ServerFacts},
-    judge::run_checks,
+};
+use crate::{
+    exit::{Exit, Result},
+    global_args::GlobalArgs,
+    out::{Output, escape},
+    topic_lookup, topics,
 };
 
 /// Check the server's configuration and suggest fixes
@@ -103,7 +101,7 @@ impl Doctor {
             topics = topics::all(&admin).unwrap_or_default();
         }
         let mut scope = CheckScope {
-            prefix: known::prefix(&streams),
+            prefix: topic_lookup::prefix(&streams),
             topics: &topics,
             user: self.user.as_deref(),
             timeout: global.timeout,

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, time::SystemTime};
 
-use streamlane::ConsumerProgress;
+use streamlane::admin::ConsumerProgress;
 
 const MAX_SAMPLES: usize = 120;
 

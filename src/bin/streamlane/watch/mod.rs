@@ -6,20 +6,19 @@ mod view;
 
 use std::time::Duration;
 
-use streamlane::{Admin, ConsumerProgress};
-
-use crate::{
-    end::{CliError, Exit, Result},
-    open::GlobalArgs,
-    out::Output,
-    place::{now, parse_duration, sleep},
-    status,
-};
+use streamlane::admin::{Admin, ConsumerProgress};
 
 use self::{
     history::History,
     terminal::Terminal,
     view::{Screen, view},
+};
+use crate::{
+    exit::{CliError, Exit, Result},
+    global_args::GlobalArgs,
+    out::Output,
+    status,
+    time_args::{now, parse_duration, sleep},
 };
 
 /// Show a live view of a consumer's progress
@@ -99,7 +98,7 @@ impl Watch {
             if let Some(error) = &sample.error {
                 crate::stderr::print_err(format_args!(
                     "{}: {error}",
-                    crate::place::format_time(now())
+                    crate::time_args::format_time(now())
                 ));
             } else {
                 status::show(&mut out, &sample.progress)?;

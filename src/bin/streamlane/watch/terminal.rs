@@ -11,7 +11,7 @@ use rustix::{
 };
 use streamlane::testing::now_ns;
 
-use crate::end::Result;
+use crate::exit::Result;
 
 /// Switches to the alternate screen and hides the cursor.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l";

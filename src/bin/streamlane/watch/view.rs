@@ -1,15 +1,14 @@
 //! Renders the live view as a pure function of the sample and the screen size.
 
-use streamlane::{ConsumerProgress, PartitionProgress, ProgressState};
-
-use crate::{
-    demo::with_commas,
-    out::{escape, truncate},
-    place::format_time,
-    status::{id, lag, number, owner, state_name, summary},
-};
+use streamlane::admin::{ConsumerProgress, PartitionProgress, ProgressState};
 
 use super::history::Rates;
+use crate::{
+    demo::text::with_commas,
+    out::{escape, truncate},
+    status::{id, lag, number, owner, state_name, summary},
+    time_args::format_time,
+};
 
 pub(crate) struct Screen<'a> {
     pub(crate) endpoint: &'a str,
@@ -252,5 +251,4 @@ fn justify(left: &str, right: &str, width: usize) -> String {
 }
 
 #[cfg(test)]
-#[path = "view_tests.rs"]
 mod tests;

@@ -1,0 +1,77 @@
+//! A common interface to the two partition assignment strategies.
+
+use std::sync::Arc;
+
+use super::{
+    conflict::ConflictingWriters,
+    fence::Fence,
+    lease::Lease,
+    mailbox::{Mailbox, RebalanceListener},
+    static_heartbeat::StaticAssignor,
+};
+use crate::error::Result;
+
+/// The partition assignment strategy of one consumer instance.
+#[derive(Clone, Debug)]
+pub(crate) enum Assignor {
+    /// Leases determine ownership.
+    Lease(Arc<Lease>),
+    /// The instance index determines ownership. The entries in Redis are informational.
+    Static(Arc<StaticAssignor>),
+}
+
+impl Assignor {
+    /// Returns the fence to check before each delivery.
+    pub(crate) fn fence(&self) -> Arc<Fence> {
+        match self {
+            Self::Lease(lease) => Arc::clone(lease.fence()),
+            Self::Static(_) => Arc::new(Fence::never_expiring()),
+        }
+    }
+
+    /// Returns the lease that fences writes; `None` under static assignment.
+    pub(crate) fn lease(&self) -> Option<&Arc<Lease>> {
+        match self {
+            Self::Lease(lease) => Some(lease),
+            Self::Static(_) => None,
+        }
+    }
+
+    /// Returns the collector of conflicting writers; `None` with leases.
+    pub(crate) fn conflicts(&self) -> Option<&Arc<ConflictingWriters>> {
+        match self {
+            Self::Lease(_) => None,
+            Self::Static(assignor) => Some(assignor.conflicts()),
+        }
+    }
+
+    /// Returns the mailbox of the assignment thread.
+    pub(crate) fn mailbox(&self) -> &Mailbox {
+        match self {
+            Self::Lease(lease) => lease.mailbox(),
+            Self::Static(assignor) => assignor.mailbox(),
+        }
+    }
+
+    /// Returns the ID that distinguishes this run of the instance from others.
+    pub(crate) fn epoch(&self) -> &str {
+        let claimant = match self {
+            Self::Lease(lease) => lease.claimant(),
+            Self::Static(assignor) => assignor.claimant(),
+        };
+        claimant.incarnation()
+    }
+
+    /// Runs the assignment loop; see [`Lease::run`].
+    pub(crate) fn run(
+        &self,
+        lanes: &dyn RebalanceListener,
+        on_started: impl FnMut(Result<()>),
+        on_released: impl FnMut(),
+    ) {
+        match self {
+            Self::Lease(lease) => lease.run(lanes, on_started, on_released),
+            Self::Static(assignor) => assignor.run(lanes, on_started, on_released),
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Configuration and connection setup shared by both assignment strategies.
+
+use std::{sync::Arc, time::Duration};
+
+use super::map::{Ownership, OwnershipCache};
+use crate::{
+    config::Instances,
+    error::{Error, Result, ServerErrorKind},
+    net::{Connection, Interrupt, Target},
+    wire::{LeaseHolder, PRESENCE},
+};
+
+#[derive(Debug)]
+pub(crate) struct AssignmentConfig {
+    pub(crate) topic: Arc<str>,
+    pub(crate) consumer: Arc<str>,
+    pub(crate) target: Arc<Target>,
+    pub(crate) client_name: String,
+    pub(crate) connect_timeout: Duration,
+    /// The key of the ownership hash. The next field is the key of its expiry set.
+    pub(crate) owners_key: String,
+    pub(crate) expiries_key: String,
+    pub(crate) ttl: Duration,
+    pub(crate) renew: Duration,
+    /// The maximum number of partitions to acquire (leases only).
+    pub(crate) max_partitions: Option<u32>,
+    /// Only partitions where `p % modulo == remainder` are acquired (leases only).
+    pub(crate) modulo: u32,
+    pub(crate) remainder: u32,
+    pub(crate) shutdown_timeout: Duration,
+}
+
+impl AssignmentConfig {
+    /// Returns the timeout of one request.
+    pub(super) fn timeout(&self) -> Duration {
+        self.connect_timeout.min(self.ttl / 3)
+    }
+
+    /// Returns the empty ownership map used before the first renewal.
+    pub(super) fn initial_map(&self, mode: Instances, me: &LeaseHolder) -> OwnershipCache {
+        let (topic, consumer) = (&self.topic, &self.consumer);
+        OwnershipCache::new(Ownership::initial(
+            topic,
+            consumer,
+            mode,
+            Some(me),
+            self.renew,
+        ))
+    }
+
+    /// Connects and probes whether the server supports hash field expiry.
+    pub(super) fn dial(
+        &self,
+        stop: &Arc<Interrupt>,
+        timeout: Duration,
+    ) -> Result<(Connection, bool)> {
+        let mut connection =
+            Connection::dial(&self.target, &self.client_name, Some(stop), timeout)?;
+        let mut probe = redis::cmd("HPTTL");
+        probe
+            .arg(&self.owners_key)
+            .arg("FIELDS")
+            .arg(1)
+            .arg(PRESENCE);
+        let has_field_ttl = match connection.call(&probe, timeout) {
+            Ok(_) => true,
+            Err(e) if e.server_error_kind() == Some(ServerErrorKind::UnknownCommand) => false,
+            // The command exists. The next request reports the missing permissions.
+            Err(e) if e.server_error_kind() == Some(ServerErrorKind::NoPermission) => true,
+            Err(e) => return Err(self.with_context(e)),
+        };
+        Ok((connection, has_field_ttl))
+    }
+
+    /// Returns the server time in ms. Blocks for one round trip.
+    pub(super) fn time(&self, connection: &mut Connection, timeout: Duration) -> Result<u64> {
+        let time: Result<(u64, u64)> = connection.query(&redis::cmd("TIME"), timeout);
+        let (seconds, micros) = time.map_err(|e| self.with_context(e))?;
+        Ok(seconds * 1000 + micros / 1000)
+    }
+
+    pub(super) fn with_context(&self, e: Error) -> Error {
+        self.target.add_context(e.with_key(&self.owners_key))
+    }
+}

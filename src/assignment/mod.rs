@@ -1,0 +1,33 @@
+//! Partition assignment, by leases or by static instance index.
+
+mod assignor;
+mod config;
+mod conflict;
+mod faults;
+mod fence;
+mod grace;
+mod lease;
+mod mailbox;
+mod map;
+mod owner_store;
+mod range_assignor;
+mod rebalance;
+mod renewal;
+mod renewer;
+mod script;
+mod static_heartbeat;
+mod static_state;
+
+pub use self::map::{LeaseState, Member, Ownership};
+pub(crate) use self::{
+    assignor::Assignor,
+    config::AssignmentConfig,
+    conflict::ConflictingWriters,
+    faults::ReadFault,
+    fence::Fence,
+    lease::Lease,
+    mailbox::RebalanceListener,
+    range_assignor::InstanceSlot,
+    script::owner_of,
+    static_heartbeat::{ConflictConfig, StaticAssignor},
+};

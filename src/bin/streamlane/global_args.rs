@@ -1,0 +1,86 @@
+//! Global options and connection setup.
+
+use std::{path::PathBuf, time::Duration};
+
+use streamlane::{Settings, Streams, admin::Admin};
+
+use crate::{
+    exit::{CliError, Result},
+    time_args::parse_duration,
+};
+
+/// Caps the connect timeout regardless of `--timeout`.
+const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "Global options")]
+pub(crate) struct GlobalArgs {
+    /// Redis URL; overrides STREAMS__CONNECTIONSTRING and --settings
+    ///
+    /// For example redis://:password@host:6379/0, unix:///path or host:port,password=...
+    #[arg(long, global = true, value_name = "URL")]
+    url: Option<String>,
+
+    /// JSON settings file, in the format that services use
+    #[arg(long, global = true, value_name = "FILE")]
+    settings: Option<PathBuf>,
+
+    /// Key prefix (default: "re:")
+    #[arg(long, global = true, value_name = "PREFIX")]
+    prefix: Option<String>,
+
+    /// Print JSON; lists have one object per line
+    #[arg(long, global = true)]
+    pub(crate) json: bool,
+
+    /// Skip confirmation prompts
+    #[arg(long, short, global = true)]
+    pub(crate) yes: bool,
+
+    /// Timeout for server requests, such as 500ms, 10s or 2m
+    #[arg(long, global = true, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
+    pub(crate) timeout: Duration,
+
+    /// Also print library warnings
+    #[arg(long, short, global = true)]
+    pub(crate) verbose: bool,
+}
+
+impl GlobalArgs {
+    /// Loads the settings. Flags override the environment, which overrides the file.
+    pub(crate) fn settings(&self) -> Result<Settings> {
+        let usage_error = |e: streamlane::Error| CliError::usage(e.to_string());
+        let file = self.settings.as_ref().map(Settings::from_json_file);
+        let file = file.transpose().map_err(usage_error)?;
+        let mut settings = file
+            .unwrap_or_default()
+            .overlay_env()
+            .map_err(usage_error)?;
+        if let Some(url) = &self.url {
+            settings = settings.connection_string(url.as_str());
+        }
+        if let Some(prefix) = &self.prefix {
+            settings = settings.key_prefix(prefix);
+        }
+        if settings.connection_string.is_none() {
+            return Err(CliError::usage(
+                "no server specified; pass --url redis://host:6379 or --settings FILE, or \
+                 set STREAMS__CONNECTIONSTRING",
+            ));
+        }
+        settings.check().map_err(usage_error)?;
+        // Fail immediately if the server is not ready, instead of waiting as a service would.
+        Ok(settings
+            .connect_timeout(self.timeout.min(MAX_CONNECT_TIMEOUT))
+            .publish_timeout(self.timeout)
+            .start_timeout(Duration::from_millis(1)))
+    }
+
+    pub(crate) fn open(&self) -> Result<Streams> {
+        Ok(Streams::open(self.settings()?)?)
+    }
+
+    pub(crate) fn admin(&self) -> Result<Admin> {
+        Ok(self.open()?.admin())
+    }
+}

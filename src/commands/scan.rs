@@ -1,0 +1,41 @@
+//! A throttled `SCAN`. It sleeps after each step for as long as the step took, which leaves the
+//! server about half of its time for other clients.
+
+use std::time::Duration;
+
+use crate::{
+    error::Result,
+    net::{Connection, Interrupt},
+    runtime::clock,
+};
+
+const SCAN_COUNT: u32 = 1000;
+const MAX_PAUSE: Duration = Duration::from_millis(50);
+
+/// Passes matching keys to the callback until it returns `false`, and returns whether the scan
+/// completed. A key may be passed more than once. `timeout` applies to each round trip.
+pub(crate) fn scan(
+    c: &mut Connection,
+    pattern: &str,
+    timeout: Duration,
+    mut visit: impl FnMut(&mut Connection, Vec<Vec<u8>>) -> Result<bool>,
+) -> Result<bool> {
+    let pause = Interrupt::default();
+    let mut cursor = String::from("0");
+    loop {
+        let started = clock::now();
+        let mut cmd = redis::cmd("SCAN");
+        cmd.arg(&cursor).arg("MATCH").arg(pattern);
+        cmd.arg("COUNT").arg(SCAN_COUNT);
+        let (next, keys): (String, Vec<Vec<u8>>) = c.query(&cmd, timeout)?;
+        let took = started.elapsed().min(MAX_PAUSE);
+        if !visit(c, keys)? {
+            return Ok(false);
+        }
+        if next == "0" {
+            return Ok(true);
+        }
+        cursor = next;
+        pause.sleep(took, 0);
+    }
+}

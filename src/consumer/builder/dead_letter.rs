@@ -1,0 +1,84 @@
+//! Builder options for dead-lettering.
+
+use std::{sync::Arc, time::Duration};
+
+use super::ConsumerBuilder;
+use crate::{
+    config::{ConsumerSettings, OnError},
+    consumer::lane::{BackoffFn, RetryConfig},
+};
+
+/// Dead-letter options.
+impl<H> ConsumerBuilder<H> {
+    /// Selects [`OnError::Park`]: retries a failed message in place up to `attempts` times with
+    /// backoff, then dead-letters it and continues.
+    ///
+    /// See [`Admin::dead_letter_retention`](crate::admin::Admin::dead_letter_retention) to inspect and replay dead letters.
+    pub fn dead_letter_after(self, attempts: u32) -> Self {
+        self.with(move |s| s.on_error(OnError::Park).park_attempts(attempts))
+    }
+
+    /// Sets the initial and maximum delay between in-place retries. The delay doubles on each
+    /// retry. Default: 100 ms and 10 s.
+    pub fn dead_letter_delays(self, initial: Duration, max: Duration) -> Self {
+        self.with(move |s| s.park_backoff_base(initial).park_backoff_max(max))
+    }
+
+    /// Sets the maximum random increase of each in-place retry delay, in percent. Default: 25.
+    pub fn dead_letter_jitter(self, percent: u32) -> Self {
+        self.with(move |s| s.park_jitter(percent))
+    }
+
+    /// Sets a custom backoff function, which maps the retry number (from 1) to the delay before
+    /// that retry.
+    ///
+    /// It runs on the lane's thread. If it panics, the built-in backoff applies.
+    pub fn dead_letter_backoff(
+        mut self,
+        backoff: impl Fn(u32) -> Duration + Send + Sync + 'static,
+    ) -> Self {
+        self.dead_letter_backoff = Some(Arc::new(backoff));
+        self
+    }
+
+    /// Limits the deliveries of a message that crashes the process or hangs the handler.
+    ///
+    /// Beyond the limit, the message fails without a handler call and [`OnError`] applies. Zero
+    /// means no limit. Default: 20.
+    pub fn max_deliveries(self, max: u32) -> Self {
+        self.with(move |s| s.max_deliveries(max))
+    }
+
+    /// Sets the approximate maximum number of dead letters and their maximum age. The oldest are
+    /// deleted first. Default: 100,000 and zero (no age limit).
+    pub fn dead_letter_retention(self, max: u64, age: Duration) -> Self {
+        self.with(move |s| s.dead_letters_max_len(max).dead_letters_max_age(age))
+    }
+}
+
+/// Extracts the retry and dead-letter configuration.
+pub(super) fn retry_config(settings: &ConsumerSettings, backoff: Option<BackoffFn>) -> RetryConfig {
+    let s = settings;
+    let (attempts, base, max, jitter) = match settings.on_error {
+        OnError::Retry => (
+            s.retry_attempts,
+            s.retry_backoff_base,
+            s.retry_backoff_max,
+            s.retry_jitter,
+        ),
+        _ => (
+            s.park_attempts,
+            s.park_backoff_base,
+            s.park_backoff_max,
+            s.park_jitter,
+        ),
+    };
+    RetryConfig {
+        attempts,
+        base,
+        max,
+        jitter,
+        backoff,
+        retention: (settings.dead_letters_max_len, settings.dead_letters_max_age),
+    }
+}

@@ -1,0 +1,675 @@
+//! The consumer builder.
+
+mod dead_letter;
+mod health;
+mod queue;
+
+use std::{
+    fmt,
+    sync::{Arc, OnceLock, atomic::AtomicBool},
+    time::{Duration, SystemTime},
+};
+
+use parking_lot::Mutex;
+use serde::Deserialize;
+
+use super::{
+    Consumer, FailHook,
+    lane::{BackoffFn, Classify, Handler, HandlerFactory, LaneConfig, Semaphore, traced},
+    lanes::{LaneResources, LaneSet},
+    ordered::{FlushSchedule, FlushState, Flusher, Gap, GapHook, PoisonConfig, Resets},
+    supervisor::Supervisor,
+};
+use crate::{
+    config::{
+        ConsumerSettings, Delivery, Instances, OnError, Persist, PositionAhead, ReadMode, StartFrom,
+    },
+    error::{Error, Result},
+    handler::{
+        Action, BatchHandler, DecodedBy, Failure, HandlerResult, MessageHandler, TypedBatchHandler,
+        TypedHandler,
+    },
+    health::PartitionStatus,
+    message::{Batch, Json, Message},
+    metrics::ConsumerCounters,
+    position::PositionTable,
+    streams::{PreparedConsumer, Streams},
+};
+
+/// Configures and starts a consumer.
+///
+/// Created by [`Streams::consumer`]. Set a handler, then call [`start`](ConsumerBuilder::start).
+///
+/// # Examples
+///
+/// ```no_run
+/// # use streamlane::{Message, Streams};
+/// # fn main() -> Result<(), streamlane::Error> {
+/// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
+/// let consumer = streams
+///     .consumer("orders")
+///     .name("billing")
+///     .batch_size(500)
+///     .messages(|_partition| |m: &Message<'_>| {
+///         println!("received {}", m.id());
+///         Ok(())
+///     })
+///     .start()?;
+/// # drop(consumer); Ok(()) }
+/// ```
+#[must_use = "a consumer does nothing before `start`"]
+pub struct ConsumerBuilder<H = NoHandler> {
+    streams: Streams,
+    source: SettingsSource,
+    name: Option<String>,
+    overrides: Vec<SettingsOverride>,
+    classify: Option<Classify>,
+    dead_letter_backoff: Option<BackoffFn>,
+    on_lane_start: Option<Arc<dyn Fn(u32) + Send + Sync>>,
+    on_gap: Option<GapHook>,
+    on_fail: Option<FailHook>,
+    handler: H,
+}
+
+/// Type state of a [`ConsumerBuilder`] without a handler.
+#[derive(Clone, Copy, Debug)]
+pub struct NoHandler;
+
+/// Type state of a [`ConsumerBuilder`] with a handler.
+pub struct HasHandler(HandlerFactory);
+
+impl fmt::Debug for HasHandler {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("HasHandler")
+    }
+}
+
+/// The source of a consumer's base settings.
+#[derive(Clone, Debug)]
+enum SettingsSource {
+    /// The `Consumers` entry for this topic, selected once the consumer name is known.
+    Topic(String),
+    Entry(Box<ConsumerSettings>),
+}
+
+/// A builder option that overrides the loaded settings.
+type SettingsOverride = Box<dyn FnOnce(ConsumerSettings) -> ConsumerSettings + Send>;
+
+impl<H: fmt::Debug> fmt::Debug for ConsumerBuilder<H> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ConsumerBuilder")
+            .field("seed", &self.source)
+            .field("name", &self.name)
+            .field("handler", &self.handler)
+            .finish_non_exhaustive()
+    }
+}
+
+impl ConsumerBuilder {
+    pub(crate) fn for_topic(streams: Streams, topic: String) -> Self {
+        Self::new(streams, SettingsSource::Topic(topic))
+    }
+
+    pub(crate) fn from_settings(streams: Streams, entry: ConsumerSettings) -> Self {
+        Self::new(streams, SettingsSource::Entry(Box::new(entry)))
+    }
+
+    fn new(streams: Streams, source: SettingsSource) -> Self {
+        Self {
+            streams,
+            source,
+            name: None,
+            overrides: Vec::new(),
+            classify: None,
+            dead_letter_backoff: None,
+            on_lane_start: None,
+            on_gap: None,
+            on_fail: None,
+            handler: NoHandler,
+        }
+    }
+
+    /// Sets a handler that receives messages in batches.
+    ///
+    /// Each lane has its own handler. `make` is called on the lane's thread with the partition
+    /// number, when the lane starts and after the handler panics. If `make` itself panics, the lane
+    /// keeps its current handler, or restarts after one second if it has none.
+    pub fn batches<F, B>(self, make: F) -> ConsumerBuilder<HasHandler>
+    where
+        F: Fn(u32) -> B + Send + Sync + 'static,
+        B: BatchHandler + 'static,
+    {
+        self.with_handler(Arc::new(move |p| Handler::Batches(Box::new(make(p)))))
+    }
+
+    /// Sets a handler that receives one message at a time.
+    ///
+    /// See [`batches`](Self::batches) for `make`. A closure must annotate its argument type:
+    /// `.messages(|_partition| |m: &Message<'_>| Ok(()))`.
+    pub fn messages<F, M>(self, make: F) -> ConsumerBuilder<HasHandler>
+    where
+        F: Fn(u32) -> M + Send + Sync + 'static,
+        M: MessageHandler + 'static,
+    {
+        self.with_handler(Arc::new(move |p| Handler::Messages(Box::new(make(p)))))
+    }
+
+    /// Sets a handler that receives one decoded JSON message at a time.
+    ///
+    /// See [`batches`](Self::batches) for `make`, and [`typed`](crate::handler::typed) to use a closure.
+    pub fn json<F, T>(self, make: F) -> ConsumerBuilder<HasHandler>
+    where
+        F: Fn(u32) -> T + Send + Sync + 'static,
+        T: TypedHandler + 'static,
+        for<'a> T::Value<'a>: Deserialize<'a>,
+    {
+        self.codec(Json::default(), make)
+    }
+
+    /// Sets a handler that receives batches of decoded JSON messages.
+    ///
+    /// See [`batches`](Self::batches) for `make`, and [`typed_batch`](crate::handler::typed_batch) to use a
+    /// closure.
+    pub fn json_batches<F, T>(self, make: F) -> ConsumerBuilder<HasHandler>
+    where
+        F: Fn(u32) -> T + Send + Sync + 'static,
+        T: TypedBatchHandler + 'static,
+        for<'a> T::Value<'a>: Deserialize<'a>,
+    {
+        self.codec_batches(Json::default(), make)
+    }
+
+    /// Like [`json`](Self::json), but decodes with a custom [`Codec`](crate::handler::Codec). Each lane
+    /// clones `codec`.
+    #[expect(
+        private_bounds,
+        reason = "the bound only requires that the codec decodes the handler's values"
+    )]
+    pub fn codec<C, F, T>(self, codec: C, make: F) -> ConsumerBuilder<HasHandler>
+    where
+        C: Clone + Send + Sync + 'static,
+        F: Fn(u32) -> T + Send + Sync + 'static,
+        T: TypedHandler + DecodedBy<C, dyn MessageHandler> + 'static,
+    {
+        self.with_handler(Arc::new(move |p| {
+            Handler::Messages(make(p).decoded_by(codec.clone()))
+        }))
+    }
+
+    /// Like [`json_batches`](Self::json_batches), but decodes with a custom
+    /// [`Codec`](crate::handler::Codec). Each lane clones `codec`.
+    #[expect(
+        private_bounds,
+        reason = "the bound only requires that the codec decodes the handler's values"
+    )]
+    pub fn codec_batches<C, F, T>(self, codec: C, make: F) -> ConsumerBuilder<HasHandler>
+    where
+        C: Clone + Send + Sync + 'static,
+        F: Fn(u32) -> T + Send + Sync + 'static,
+        T: TypedBatchHandler + DecodedBy<C, dyn BatchHandler> + 'static,
+    {
+        self.with_handler(Arc::new(move |p| {
+            Handler::Batches(make(p).decoded_by(codec.clone()))
+        }))
+    }
+
+    /// Sets a single message handler that all lanes call concurrently.
+    pub fn shared<F>(self, handle: F) -> ConsumerBuilder<HasHandler>
+    where
+        F: Fn(&Message<'_>) -> HandlerResult + Send + Sync + 'static,
+    {
+        let handle = Arc::new(handle);
+        self.messages(move |_| {
+            let handle = Arc::clone(&handle);
+            move |m: &Message<'_>| handle(m)
+        })
+    }
+
+    /// Like [`shared`](Self::shared), but for batches.
+    pub fn shared_batches<F>(self, handle: F) -> ConsumerBuilder<HasHandler>
+    where
+        F: Fn(&Batch<'_>) -> HandlerResult + Send + Sync + 'static,
+    {
+        let handle = Arc::new(handle);
+        self.batches(move |_| {
+            let handle = Arc::clone(&handle);
+            move |b: &Batch<'_>| handle(b)
+        })
+    }
+
+    fn with_handler(self, factory: HandlerFactory) -> ConsumerBuilder<HasHandler> {
+        ConsumerBuilder {
+            streams: self.streams,
+            source: self.source,
+            name: self.name,
+            overrides: self.overrides,
+            classify: self.classify,
+            dead_letter_backoff: self.dead_letter_backoff,
+            on_lane_start: self.on_lane_start,
+            on_gap: self.on_gap,
+            on_fail: self.on_fail,
+            handler: HasHandler(factory),
+        }
+    }
+}
+
+/// General options. See [`ConsumerSettings`] for the corresponding setting keys and their ranges.
+impl<H> ConsumerBuilder<H> {
+    /// Sets the consumer name, under which positions are stored. Default: the `Consumer` setting,
+    /// or else the name of the executable.
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.name = Some(name.into());
+        self
+    }
+
+    /// Sets the maximum number of messages per batch. Default: 100.
+    pub fn batch_size(self, messages: u32) -> Self {
+        self.with(move |s| s.batch_size(messages))
+    }
+
+    /// Sets the target size of one read, in bytes. Default: 256 KiB.
+    pub fn batch_bytes(self, bytes: u32) -> Self {
+        self.with(move |s| s.batch_bytes(bytes))
+    }
+
+    /// Sets the `BLOCK` timeout of a read. It does not delay shutdown. Default: 1 s.
+    pub fn block(self, timeout: Duration) -> Self {
+        self.with(move |s| s.block(timeout))
+    }
+
+    /// Sets how long to wait for a reply beyond the `block` timeout before reconnecting. Default: 3
+    /// s.
+    pub fn read_slack(self, slack: Duration) -> Self {
+        self.with(move |s| s.read_slack(slack))
+    }
+
+    /// Selects blocking reads or polling. Default: [`ReadMode::Block`].
+    pub fn read_mode(self, mode: ReadMode) -> Self {
+        self.with(move |s| s.read_mode(mode))
+    }
+
+    /// Sets the maximum delay between polls under [`ReadMode::Poll`]. Default: 50 ms.
+    pub fn max_idle_delay(self, delay: Duration) -> Self {
+        self.with(move |s| s.max_idle_delay(delay))
+    }
+
+    /// Sets how long to busy-wait for a reply before sleeping. Default: zero.
+    pub fn spin(self, spin: Duration) -> Self {
+        self.with(move |s| s.spin(spin))
+    }
+
+    /// Sets when positions are committed. Default: [`Persist::AsyncBatch`].
+    pub fn persist(self, persist: Persist) -> Self {
+        self.with(move |s| s.persist(persist))
+    }
+
+    /// Sets the commit interval under `AsyncBatch`. In every mode, this is also how often the
+    /// consumer checks for resets. Default: 1 s.
+    pub fn persist_interval(self, interval: Duration) -> Self {
+        self.with(move |s| s.persist_interval(interval))
+    }
+
+    /// Sets the policy for handler errors that do not request an action. Default:
+    /// [`OnError::BestEffort`].
+    pub fn on_error(self, policy: OnError) -> Self {
+        self.with(move |s| s.on_error(policy))
+    }
+
+    /// Sets where to start reading. Default: [`StartFrom::Stored`].
+    pub fn start_from(self, from: StartFrom) -> Self {
+        self.with(move |s| s.start_from(from))
+    }
+
+    /// Starts reading at the first message published at or after the given time.
+    pub fn start_from_date(self, time: SystemTime) -> Self {
+        self.with(move |s| s.start_from(StartFrom::Date).start_from_date(time))
+    }
+
+    /// Sets where to start if no position is stored. Default: [`StartFrom::Beginning`].
+    pub fn start_from_when_missing(self, from: StartFrom) -> Self {
+        self.with(move |s| s.start_from_when_missing(from))
+    }
+
+    /// Sets the policy for a stored position that is ahead of the stream and does not belong to it.
+    /// Default: [`PositionAhead::Stop`].
+    pub fn position_ahead(self, policy: PositionAhead) -> Self {
+        self.with(move |s| s.position_ahead(policy))
+    }
+
+    /// Delivers only messages of these types and skips the rest. Default: all types.
+    pub fn filter(self, types: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        let types: Vec<String> = types.into_iter().map(Into::into).collect();
+        self.with(move |s| s.filter(types))
+    }
+
+    /// Sets whether the next batch is prefetched while the handler runs. Default: `true`.
+    pub fn read_ahead(self, on: bool) -> Self {
+        self.with(move |s| s.backpressure_enabled(on))
+    }
+
+    /// Sets how partitions are assigned to instances. Default: [`Instances::Lease`].
+    pub fn instances(self, mode: Instances) -> Self {
+        self.with(move |s| s.instances(mode))
+    }
+
+    /// Selects [`Instances::Static`] and makes this instance number `index` of `count`.
+    pub fn instance_of(self, index: u32, count: u32) -> Self {
+        self.with(move |s| {
+            let s = s.instances(Instances::Static);
+            s.instances_index(index).instances_count(count)
+        })
+    }
+
+    /// Sets how long two instances may commit to the same partition under [`Instances::Static`].
+    /// Default: 1 min.
+    ///
+    /// During this time the conflict is only logged. Then the instance with the greater ID stops
+    /// reading the partition.
+    pub fn contested_grace(self, grace: Duration) -> Self {
+        self.with(move |s| s.contested_grace(grace))
+    }
+
+    /// Sets how often to check whether a partition given up in a conflict is free again, under
+    /// [`Instances::Static`]. Zero disables the check. Default: 30 s.
+    pub fn contested_recheck(self, interval: Duration) -> Self {
+        self.with(move |s| s.contested_recheck(interval))
+    }
+
+    /// Sets the lease lifetime. If an instance crashes, its partitions are reassigned after this
+    /// time. Default: 30 s.
+    pub fn lease_ttl(self, ttl: Duration) -> Self {
+        self.with(move |s| s.lease_ttl(ttl))
+    }
+
+    /// Sets the lease renewal interval. Default: 10 s.
+    pub fn lease_renew(self, interval: Duration) -> Self {
+        self.with(move |s| s.lease_renew(interval))
+    }
+
+    /// Sets the maximum number of partitions this instance owns. Default: no limit.
+    pub fn max_partitions(self, partitions: u32) -> Self {
+        self.with(move |s| s.max_partitions(partitions))
+    }
+
+    /// Restricts this instance to partitions where `partition % modulo == remainder`. Default: all
+    /// partitions.
+    pub fn partitions_where(self, modulo: u32, remainder: u32) -> Self {
+        self.with(move |s| s.partition_modulo(modulo).partition_remainder(remainder))
+    }
+
+    /// Sets how long a handler call may run before it is reported as stalled. Zero disables the
+    /// check. Default: 5 min.
+    pub fn stalled(self, after: Duration) -> Self {
+        self.with(move |s| s.stalled(after))
+    }
+
+    /// Sets whether the partition of a stalled handler is released to another instance. Default:
+    /// `false`.
+    pub fn hand_over_when_stalled(self, on: bool) -> Self {
+        self.with(move |s| s.hand_over_when_stalled(on))
+    }
+
+    /// Sets how long shutdown waits for running handlers. Default: 10 s.
+    pub fn shutdown_timeout(self, timeout: Duration) -> Self {
+        self.with(move |s| s.shutdown_timeout(timeout))
+    }
+
+    /// Sets a function that chooses the [`Action`] for errors returned with a bare `?`.
+    ///
+    /// It runs on the lane's thread after a failure. If it returns `None` or panics, the error
+    /// policy applies.
+    ///
+    /// # Examples
+    ///
+    /// [`Failure::is`] and [`Failure::downcast_ref`] search the whole chain of causes, including errors inside
+    /// `anyhow::Error` and `eyre::Report`.
+    ///
+    /// ```no_run
+    /// # use streamlane::{Message, Streams};
+    /// # use streamlane::handler::Action;
+    /// # #[derive(Debug)] struct LedgerError;
+    /// # impl std::fmt::Display for LedgerError {
+    /// #     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result { f.write_str("down") }
+    /// # }
+    /// # impl std::error::Error for LedgerError {}
+    /// # fn post(_: &Message<'_>) -> Result<(), LedgerError> { Ok(()) }
+    /// # fn main() -> Result<(), streamlane::Error> {
+    /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
+    /// let consumer = streams
+    ///     .consumer("orders")
+    ///     .classify(|e| e.is::<LedgerError>().then_some(Action::Block))
+    ///     .messages(|_| |m: &Message<'_>| Ok(post(m)?)) // never skipped while the ledger is down
+    ///     .start()?;
+    /// # drop(consumer); Ok(()) }
+    /// ```
+    pub fn classify<F>(mut self, classify: F) -> Self
+    where
+        F: Fn(&Failure) -> Option<Action> + Send + Sync + 'static,
+    {
+        self.classify = Some(Arc::new(classify));
+        self
+    }
+
+    /// Sets a hook that runs on each new lane thread before its first read. It receives the
+    /// partition number. Use it to set CPU affinity or thread priority.
+    pub fn on_lane_start(mut self, f: impl Fn(u32) + Send + Sync + 'static) -> Self {
+        self.on_lane_start = Some(Arc::new(f));
+        self
+    }
+
+    /// Sets a hook that is called for each [`Gap`], for example to raise an alert or recover the
+    /// missing messages.
+    ///
+    /// The hook runs on the lane that detected the gap, before it continues reading. See
+    /// [`GapCause`](crate::consumer::GapCause) for which gaps warrant an alert.
+    ///
+    /// Lanes check for gaps at startup, after connecting and every two seconds between reads. Queue
+    /// members also check about once a second while they are blocked, and only one member reports
+    /// each gap. An ordered consumer reports a gap again if it restarts before processing a later
+    /// message.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use streamlane::{Message, Streams};
+    /// # fn main() -> Result<(), streamlane::Error> {
+    /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
+    /// let consumer = streams
+    ///     .consumer("orders")
+    ///     .on_gap(|gap| eprintln!("{}[{}] after {}: {gap}", gap.topic, gap.partition, gap.position))
+    ///     .messages(|_| |_: &Message<'_>| Ok(()))
+    ///     .start()?;
+    /// # drop(consumer); Ok(()) }
+    /// ```
+    pub fn on_gap(mut self, f: impl Fn(&Gap) + Send + Sync + 'static) -> Self {
+        self.on_gap = Some(Arc::new(f));
+        self
+    }
+
+    /// Sets a hook that is called once when the consumer fails under `OnError: Fail`.
+    ///
+    /// It runs on the failed lane, after the other lanes were signalled to stop. Without a hook,
+    /// all consumers of the [`Streams`] stop and [`Streams::wait`] returns the error.
+    pub fn on_fail(mut self, f: impl Fn(&Error) + Send + Sync + 'static) -> Self {
+        self.on_fail = Some(Arc::new(f));
+        self
+    }
+
+    fn with(
+        mut self,
+        change: impl FnOnce(ConsumerSettings) -> ConsumerSettings + Send + 'static,
+    ) -> Self {
+        self.overrides.push(Box::new(change));
+        self
+    }
+
+    /// Applies the builder's overrides to the loaded settings.
+    fn resolve_settings(
+        streams: &Streams,
+        source: SettingsSource,
+        name: Option<String>,
+        overrides: Vec<SettingsOverride>,
+    ) -> Result<ConsumerSettings> {
+        let all = streams.settings();
+        let source = match (source, name) {
+            (SettingsSource::Topic(topic), Some(name)) => all.consumer_named(&topic, &name),
+            (SettingsSource::Topic(topic), None) => all.consumer_for(&topic)?,
+            (SettingsSource::Entry(entry), Some(name)) => entry.consumer(name),
+            (SettingsSource::Entry(entry), None) => *entry,
+        };
+        Ok(overrides
+            .into_iter()
+            .fold(source, |settings, change| change(settings)))
+    }
+}
+
+impl ConsumerBuilder<HasHandler> {
+    /// Starts the consumer, with one lane for each partition assigned to this instance.
+    ///
+    /// Creates the topic if needed. Start positions are resolved and, unless `Persist` is `None`,
+    /// stored before this returns. The assignment changes later as instances join and leave.
+    ///
+    /// Blocks for a few round trips, or up to `StartTimeoutMs` while the server is loading its
+    /// dataset.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the settings are invalid or do not match the existing topic, a consumer with this
+    /// topic and name is already running in this process, or the server is unreachable. Returns
+    /// [`ErrorKind::ShutdownReport`](crate::ErrorKind::ShutdownReport) if [`Streams::stop`] is called while
+    /// waiting for the server.
+    #[expect(clippy::too_many_lines, reason = "only wires components together")]
+    pub fn start(self) -> Result<Consumer> {
+        let ConsumerBuilder {
+            streams,
+            source: seed,
+            name,
+            overrides: changes,
+            classify,
+            dead_letter_backoff: park_backoff,
+            on_lane_start,
+            on_gap,
+            on_fail,
+            handler,
+        } = self;
+        let settings = Self::resolve_settings(&streams, seed, name, changes)?;
+        let PreparedConsumer {
+            settings,
+            lane_specs: seats,
+            partitions,
+            starts,
+            store,
+            group,
+            assignor: claims,
+            assignment_timeout: patience,
+            read_config: read_plan,
+            pool,
+            target,
+            flusher_name,
+            flush_timeout,
+            name_guard,
+        } = streams.prepare(&settings)?;
+        let resets = Arc::new(Resets::default());
+        let counters = Arc::<ConsumerCounters>::default();
+        let config = LaneConfig {
+            fence: claims.fence(),
+            read: read_plan,
+            read_ahead: settings.reads_ahead(),
+            idle_cap: settings.max_idle_delay,
+            persist: settings.persist,
+            on_error: settings.on_error,
+            classify,
+            retry: dead_letter::retry_config(&settings, park_backoff),
+            max_deliveries: match settings.max_deliveries {
+                // Redis counts the first read even if the handler never saw the entry.
+                1 if group.is_some() => 2,
+                max => max,
+            },
+            poison: PoisonConfig::from_settings(&settings),
+            out_of_order: settings.delivery == Delivery::WorkQueue,
+            permits: settings
+                .max_in_flight
+                .map(|calls| Arc::new(Semaphore::new(calls))),
+            counters: Arc::clone(&counters),
+            factory: traced(handler.0, streams.tracing()),
+            on_start: on_lane_start,
+            on_gap,
+            trims: Arc::clone(streams.trims()),
+            position_ahead: settings.position_ahead,
+            pool,
+            target: Arc::clone(&target),
+            store: store.clone(),
+            resets: Arc::clone(&resets),
+        };
+        let (topic, consumer) = (&seats.topic, &seats.consumer);
+        let status = PartitionStatus::for_consumer(topic, consumer, claims.epoch(), &settings);
+        let running = Arc::new(Supervisor {
+            topic: Arc::clone(topic),
+            name: Arc::clone(&seats.consumer),
+            target: Arc::clone(&target),
+            partitions,
+            table: Arc::new(PositionTable::new(starts.len() as u32)),
+            start_positions: Mutex::new(starts),
+            assignor: claims,
+            assignor_exit: OnceLock::new(),
+            deferred: Mutex::default(),
+            counters: Arc::clone(&counters),
+            max_in_flight: settings.max_in_flight,
+            max_partitions: settings.max_partitions,
+            partition_filter: (settings.partition_modulo, settings.partition_remainder),
+            stalled: settings.stalled,
+            hand_over_when_stalled: settings.hand_over_when_stalled,
+            resets: Arc::clone(&resets),
+            group: group.clone(),
+            is_work_queue: settings.delivery == Delivery::WorkQueue,
+            lanes: LaneSet::new(LaneResources {
+                config: Arc::new(config),
+                retries: group.as_ref().map(|group| group.keys.retries.clone()),
+                sample_interval: streams.settings().sample_interval,
+                specs: seats,
+                on_fail,
+                streams: streams.downgrade(),
+            }),
+            shutdown_timeout: settings.shutdown_timeout,
+            status,
+            flush_interrupt: Arc::default(),
+            flushed: Arc::default(),
+            flusher: OnceLock::new(),
+            threads: Mutex::default(),
+            stop_requested_at: OnceLock::new(),
+            timeout_logged: AtomicBool::new(false),
+            failed: AtomicBool::new(false),
+            uncommitted: Mutex::default(),
+            guard: Mutex::new(Some(name_guard)),
+        });
+        let consumer = Consumer {
+            running: Arc::clone(&running),
+            streams: streams.clone(),
+        };
+        if let Some(group) = &group {
+            let endpoint = (target, flusher_name);
+            running.spawn_reclaimer(queue::reclaimer(&running, group, &settings, endpoint))?;
+        } else if settings.persist != Persist::None {
+            let flusher = Flusher::new(
+                running.to_string(),
+                FlushState {
+                    table: Arc::clone(&running.table),
+                    resets,
+                    store,
+                    counters,
+                },
+                target,
+                flusher_name,
+                [&running.flush_interrupt, &running.flushed].map(Arc::clone),
+                flush_timeout,
+            );
+            running.spawn_flusher(flusher, FlushSchedule::from_settings(&settings))?;
+        }
+        streams.register(&running);
+        running.spawn_assignor(patience)?;
+        if group.is_some() {
+            queue::start(&running)?;
+        }
+        Ok(consumer)
+    }
+}

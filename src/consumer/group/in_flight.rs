@@ -1,0 +1,213 @@
+//! In-flight entries of a lane. The reclaimer resets their idle time so that other members do not
+//! claim them.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU8, Ordering::Relaxed},
+};
+
+use parking_lot::Mutex;
+
+use super::group_recovery::{checkpoint_fields, missed_field};
+use crate::{
+    consumer::{
+        lane::{LaneSpec, PAUSE},
+        ordered::Gap,
+    },
+    metrics::{LaneState, LaneStats},
+    net::Interrupt,
+    runtime::{LogThrottle, SuppressedLosses, clock, log},
+    wire::StreamId,
+};
+
+/// The entries a lane is processing, shared with the [`Reclaimer`](super::reclaimer::Reclaimer).
+#[derive(Debug)]
+pub(crate) struct InFlight {
+    identity: LaneIdentity,
+    entries: Mutex<InFlightEntries>,
+    /// Entries were claimed for this member and the lane has not read them yet.
+    has_claimed: AtomicBool,
+    /// Another member has pending entries in a partition that this instance owns.
+    strays: AtomicBool,
+    /// A gap is waiting to be passed to the `on_gap` hook.
+    has_missed: AtomicBool,
+    missed: Mutex<UnreportedGap>,
+    /// The number of checkpoints still to write for the latest activity.
+    checkpoints_due: AtomicU8,
+}
+
+/// The parts of a lane that survive a restart.
+#[derive(Clone, Debug)]
+pub(super) struct LaneIdentity {
+    name: Arc<str>,
+    interrupt: Arc<Interrupt>,
+    monitor: Arc<LaneStats>,
+    /// The metadata fields for the checkpoint, the ordinal and this member's loss counter.
+    fields: Arc<[String; 3]>,
+}
+
+impl LaneIdentity {
+    pub(super) fn new(spec: &LaneSpec, member: &str) -> Self {
+        let [mark, count] = checkpoint_fields(spec.partition);
+        Self {
+            name: spec.to_string().into(),
+            interrupt: Arc::clone(&spec.interrupt),
+            monitor: Arc::clone(&spec.stats),
+            fields: [mark, count, missed_field(spec.partition, member)].into(),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct UnreportedGap {
+    gap: Option<Gap>,
+    log_throttle: LogThrottle,
+}
+
+/// Checkpoint twice, because acknowledgements reach the server after the in-flight set changes.
+const CHECKPOINTS_PER_CHANGE: u8 = 2;
+
+#[derive(Debug, Default)]
+struct InFlightEntries {
+    /// Ascending.
+    ids: Vec<StreamId>,
+    /// When the entries were fetched, on the coarse clock. `alive_ms` is when their idle time was
+    /// last reset.
+    since_ms: u64,
+    alive_ms: u64,
+}
+
+impl InFlight {
+    pub(super) fn new(identity: LaneIdentity) -> Self {
+        Self {
+            identity,
+            entries: Mutex::default(),
+            has_claimed: AtomicBool::default(),
+            strays: AtomicBool::default(),
+            has_missed: AtomicBool::default(),
+            missed: Mutex::default(),
+            checkpoints_due: AtomicU8::default(),
+        }
+    }
+
+    pub(super) fn fields(&self) -> &[String; 3] {
+        &self.identity.fields
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.identity.interrupt.bits() & PAUSE != 0
+    }
+
+    /// See [`LaneStats::cannot_read`].
+    pub(super) fn cannot_read(&self) -> bool {
+        self.identity.monitor.cannot_read()
+    }
+
+    /// Replaces the in-flight set with newly fetched entries.
+    pub(super) fn set(&self, ids: impl Iterator<Item = StreamId>) {
+        let mut entries = self.entries.lock();
+        entries.ids.clear();
+        entries.ids.extend(ids);
+        entries.ids.sort_unstable(); // The keep-alive script requires ascending IDs.
+        entries.since_ms = clock::coarse_ms();
+        entries.alive_ms = entries.since_ms;
+        self.checkpoints_due.store(CHECKPOINTS_PER_CHANGE, Relaxed);
+    }
+
+    pub(super) fn clear(&self) {
+        self.entries.lock().ids.clear();
+        self.checkpoints_due.store(CHECKPOINTS_PER_CHANGE, Relaxed);
+    }
+
+    /// Returns `true` if the lane is waiting for new entries, and so cannot miss any.
+    pub(super) fn is_idle(&self) -> bool {
+        self.identity.monitor.state() == LaneState::Running && self.entries.lock().ids.is_empty()
+    }
+
+    /// Returns the in-flight IDs if their idle time has not been reset for `ms`.
+    pub(super) fn older_than(&self, ms: u64) -> Vec<StreamId> {
+        let entries = self.entries.lock();
+        match clock::coarse_ms().saturating_sub(entries.alive_ms) {
+            age if age >= ms => entries.ids.clone(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Records that the idle time was reset at `at_ms` on the coarse clock.
+    pub(super) fn mark_refreshed(&self, at_ms: u64) {
+        let mut entries = self.entries.lock();
+        entries.alive_ms = entries.alive_ms.max(at_ms);
+    }
+
+    /// Returns `true` if the same entries have been in flight for at least `ms`.
+    pub(super) fn is_busy_for(&self, ms: u64) -> bool {
+        let entries = self.entries.lock();
+        !entries.ids.is_empty() && clock::coarse_ms().saturating_sub(entries.since_ms) >= ms
+    }
+
+    pub(super) fn needs_checkpoint(&self) -> bool {
+        self.checkpoints_due.load(Relaxed) > 0
+    }
+
+    pub(super) fn mark_checkpointed(&self) {
+        let less = |n: u8| n.checked_sub(1);
+        let _ = self.checkpoints_due.fetch_update(Relaxed, Relaxed, less);
+    }
+
+    /// Makes the lane read its pending entries before new ones.
+    pub(super) fn signal_claimed(&self) {
+        self.has_claimed.store(true, Relaxed);
+    }
+
+    /// Counts pending entries that were deleted from the stream.
+    pub(super) fn record_lost(&self, entries: u64) {
+        self.identity.monitor.record_gap(Some(entries), true);
+    }
+
+    /// Counts and logs messages trimmed before delivery, even while the lane is busy.
+    #[cold]
+    pub(super) fn record_gap(&self, gap: Gap) {
+        self.identity.monitor.record_gap(gap.lost, true);
+        let mut missed = self.missed.lock();
+        let permit = missed.log_throttle.permit_weighted(gap.lost.unwrap_or(1));
+        let line = permit.map(|more| {
+            let (lane, more, remedy) = (
+                &self.identity.name,
+                SuppressedLosses(more),
+                gap.cause.remedy(),
+            );
+            format!("{gap} (event=gap_detected {lane}){more}{remedy}")
+        });
+        // Merge gaps that the busy lane has not collected yet.
+        let earlier = missed.gap.take();
+        missed.gap = Some(earlier.map_or(gap.clone(), |earlier| earlier.merge(gap)));
+        drop(missed);
+        self.has_missed.store(true, Relaxed);
+        if let Some(line) = line {
+            log::error!("{line}");
+        }
+    }
+
+    /// Takes the gap to pass to the `on_gap` hook.
+    pub(super) fn take_gap(&self) -> Option<Gap> {
+        if !self.has_missed.load(Relaxed) || !self.has_missed.swap(false, Relaxed) {
+            return None;
+        }
+        self.missed.lock().gap.take()
+    }
+
+    /// Returns and clears the flag set by [`signal_claimed`](Self::signal_claimed).
+    pub(super) fn take_claimed(&self) -> bool {
+        self.has_claimed.load(Relaxed) && self.has_claimed.swap(false, Relaxed)
+    }
+
+    /// Makes the lane claim other members' pending entries in its partition.
+    pub(super) fn signal_strays(&self) {
+        self.strays.store(true, Relaxed);
+    }
+
+    /// Returns and clears the flag set by [`signal_strays`](Self::signal_strays).
+    pub(super) fn take_strays(&self) -> bool {
+        self.strays.load(Relaxed) && self.strays.swap(false, Relaxed)
+    }
+}

@@ -1,0 +1,38 @@
+//! Derives each lane's keys and client name.
+
+use std::sync::Arc;
+
+use super::run_loop::LaneSpec;
+use crate::wire::{Keys, client_name};
+
+pub(crate) struct LaneSpecFactory {
+    pub(crate) topic: Arc<str>,
+    pub(crate) consumer: Arc<str>,
+    pub(crate) keys: Keys,
+    pub(crate) co_located: bool,
+    /// The pod name used in Redis client names.
+    pub(crate) pod: String,
+}
+
+impl LaneSpecFactory {
+    /// Builds the spec of a lane that reads `key`. `name` becomes part of its client name.
+    pub(crate) fn for_stream(&self, lane: u32, key: &str, name: &str) -> LaneSpec {
+        let (topic, consumer) = (&self.topic, &self.consumer);
+        let tag = if self.co_located { topic } else { key };
+        LaneSpec {
+            topic: Arc::clone(topic),
+            consumer: Arc::clone(consumer),
+            partition: lane,
+            key: key.as_bytes().into(),
+            payload_prefix: self.keys.payload(tag).into_bytes().into(),
+            client_name: client_name(&["streams-rd", topic, consumer, name, &self.pod]),
+            interrupt: Arc::default(),
+            stats: Arc::default(),
+        }
+    }
+
+    pub(crate) fn for_partition(&self, partition: u32) -> LaneSpec {
+        let key = self.keys.stream(&self.topic, partition, self.co_located);
+        self.for_stream(partition, &key, &format!("p{partition}"))
+    }
+}

@@ -1,0 +1,377 @@
+//! The background thread that commits positions and polls for reset markers, one group of
+//! partitions at a time.
+
+use std::{
+    fmt,
+    ops::Range,
+    sync::{Arc, atomic::Ordering},
+    time::{Duration, Instant},
+};
+
+use super::{
+    commit_scripts::PositionCommit,
+    resets::Resets,
+    store::{MAX_PARTITIONS_PER_COMMIT, PositionStore},
+};
+use crate::{
+    assignment::Lease,
+    config::ConsumerSettings,
+    error::{Error, ErrorKind, Result},
+    metrics::ConsumerCounters,
+    net::{Connection, Interrupt, Target},
+    position::{Position, PositionTable},
+    resp::ShortReplyReader,
+    runtime::{LogThrottle, Suppressed, clock, log},
+};
+
+/// Requests an immediate commit of all positions.
+pub(crate) const FLUSH: u32 = 1 << 1;
+
+/// Periodically commits the in-memory positions to Redis.
+pub(crate) struct Flusher {
+    name: String,
+    table: Arc<PositionTable>,
+    resets: Arc<Resets>,
+    store: PositionStore,
+    target: Arc<Target>,
+    client_name: String,
+    interrupt: Arc<Interrupt>,
+    /// Notified after each full flush, successful or not.
+    flushed: Arc<Interrupt>,
+    connection: Option<Connection>,
+    dirty: Vec<(u32, Position)>,
+    /// The commit result for each element of `dirty`.
+    results: Vec<PositionCommit>,
+    /// The partitions of the current group to poll for reset markers.
+    owned: Vec<u32>,
+    commands: Vec<u8>,
+    replies: ShortReplyReader,
+    /// The start of the current commit outage, if it was logged.
+    failing_since: Option<Instant>,
+    log_throttle: LogThrottle,
+    poll_throttle: LogThrottle,
+    stale_throttle: LogThrottle,
+    counters: Arc<ConsumerCounters>,
+    timeout: Duration,
+}
+
+/// The consumer state that the flusher works on.
+pub(crate) struct FlushState {
+    pub(crate) table: Arc<PositionTable>,
+    pub(crate) resets: Arc<Resets>,
+    pub(crate) store: PositionStore,
+    pub(crate) counters: Arc<ConsumerCounters>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FlushSchedule {
+    /// How often each partition is committed and polled.
+    pub(crate) interval: Duration,
+    /// Whether to commit periodically. In the sync modes the lanes commit, and the flusher only
+    /// does the final commit.
+    pub(crate) commits: bool,
+}
+
+impl FlushSchedule {
+    pub(crate) fn from_settings(settings: &ConsumerSettings) -> Self {
+        Self {
+            interval: settings.persist_interval,
+            commits: !settings.persist.is_sync(),
+        }
+    }
+}
+
+impl Flusher {
+    pub(crate) fn new(
+        name: String,
+        state: FlushState,
+        target: Arc<Target>,
+        client_name: String,
+        [interrupt, flushed]: [Arc<Interrupt>; 2],
+        timeout: Duration,
+    ) -> Self {
+        let FlushState {
+            table,
+            resets,
+            store,
+            counters: meters,
+        } = state;
+        Self {
+            name,
+            store,
+            target,
+            client_name,
+            interrupt,
+            flushed,
+            connection: None,
+            dirty: Vec::with_capacity(MAX_PARTITIONS_PER_COMMIT),
+            results: Vec::with_capacity(MAX_PARTITIONS_PER_COMMIT),
+            owned: Vec::with_capacity(MAX_PARTITIONS_PER_COMMIT),
+            commands: Vec::with_capacity(MAX_PARTITIONS_PER_COMMIT * 256),
+            replies: ShortReplyReader::default(),
+            failing_since: None,
+            log_throttle: LogThrottle::default(),
+            poll_throttle: LogThrottle::default(),
+            stale_throttle: LogThrottle::default(),
+            counters: meters,
+            timeout,
+            resets,
+            table,
+        }
+    }
+
+    /// Commits and polls each partition once per interval, until a bit of `until` is set. Requests
+    /// are spread over the interval to avoid load spikes. [`FLUSH`] triggers an immediate commit.
+    pub(crate) fn run(&mut self, schedule: FlushSchedule, until: u32) {
+        // Connect early so that the first commit is fast. A failure is reported when a commit
+        // fails.
+        self.connection = self.dial().ok();
+        let mut group = 0;
+        loop {
+            let groups = self.groups().max(1);
+            let pause = (schedule.interval / groups as u32).max(Duration::from_millis(1));
+            if !self.interrupt.sleep(pause, until | FLUSH) {
+                group %= groups;
+                // Skip the poll after a failed commit, so that one outage is logged once.
+                if !schedule.commits || self.flush_group(group) {
+                    self.poll_resets(group);
+                }
+                group += 1;
+            } else if self.interrupt.bits() & until != 0 {
+                return;
+            } else {
+                self.flush_all();
+            }
+        }
+    }
+
+    /// Returns the number of partition groups, which grows with the topic.
+    fn groups(&self) -> usize {
+        (self.table.len() as usize).div_ceil(MAX_PARTITIONS_PER_COMMIT)
+    }
+
+    /// Commits all changed positions. Returns the partitions that remain uncommitted.
+    pub(crate) fn flush_all(&mut self) -> Vec<u32> {
+        self.interrupt.clear(FLUSH); // Clear first, so that a later request triggers another flush.
+        for group in 0..self.groups() {
+            if !self.flush_group(group) {
+                break; // Each remaining group would wait for its own timeout.
+            }
+        }
+        self.flushed.wake();
+        (0..self.table.len())
+            .filter(|p| self.uncommitted(*p).is_some())
+            .collect()
+    }
+
+    fn partitions_of(&self, group: usize) -> Range<u32> {
+        let first = (group * MAX_PARTITIONS_PER_COMMIT) as u32;
+        first..(first + MAX_PARTITIONS_PER_COMMIT as u32).min(self.table.len())
+    }
+
+    /// Returns the uncommitted position, unless a reset is in progress.
+    fn uncommitted(&self, p: u32) -> Option<Position> {
+        let now = self.table.uncommitted(p)?;
+        (!self.resets.is_in_progress(p)).then_some(now)
+    }
+
+    /// Returns `false` if the request failed or was not sent. Individual positions may be rejected
+    /// even on `true`.
+    fn flush_group(&mut self, group: usize) -> bool {
+        self.dirty.clear();
+        for p in self.partitions_of(group) {
+            let now = self.uncommitted(p);
+            self.dirty.extend(now.map(|now| (p, now)));
+        }
+        if self.dirty.is_empty() {
+            return true;
+        }
+        if self
+            .lease()
+            .is_some_and(|lease| !lease.fence().is_valid_strict())
+        {
+            return false; // The leases may have expired.
+        }
+        self.results.clear();
+        let written = self.with_connection("store positions", |f, connection| {
+            let Self {
+                store,
+                commands,
+                replies: inbox,
+                dirty,
+                results: fates,
+                timeout,
+                ..
+            } = f;
+            let each = |_, commit_result| fates.push(commit_result);
+            store.store(connection, (commands, inbox), dirty, *timeout, each)
+        });
+        match written {
+            Ok(()) => {
+                self.log_recovery();
+                self.apply_results(group);
+                true
+            }
+            Err(e) => {
+                self.log_failure(&e);
+                false
+            }
+        }
+    }
+
+    fn apply_results(&mut self, group: usize) {
+        let (mut reset, mut lease_lost) = (false, false);
+        for ((p, written), commit_result) in self.dirty.iter().zip(&self.results) {
+            match commit_result {
+                PositionCommit::Stored => self.table.mark_committed(*p, written.version),
+                PositionCommit::Stale => {
+                    // The stored position already covers these messages.
+                    self.table.mark_committed(*p, written.version);
+                    if self.resets.lane_commit(*p) > written.id {
+                        continue; // Our own lane committed it, for example with a dead letter.
+                    }
+                    if let Some(more) = self.stale_throttle.permit() {
+                        log::warn!(
+                            "commit skipped: another writer stored a later position \
+                             (event=commit_stale {} partition={p} id={}){}",
+                            self.name,
+                            written.id,
+                            Suppressed(more)
+                        );
+                    }
+                    continue;
+                }
+                PositionCommit::ResetPending => reset = true,
+                PositionCommit::NoLease => lease_lost = true,
+                PositionCommit::NotOwner => {
+                    // Discard it: the new owner resumes from the stored position.
+                    self.table.mark_committed(*p, written.version);
+                    lease_lost = true;
+                }
+            }
+            if *commit_result != PositionCommit::Stored {
+                log::debug!(
+                    "commit rejected: {1} ({0} partition={p})",
+                    self.name,
+                    commit_result.description()
+                );
+            }
+        }
+        if let Some(lease) = self.lease().filter(|_| lease_lost) {
+            lease.mailbox().request_renewal();
+        }
+        if reset {
+            self.poll_resets(group);
+        }
+    }
+
+    fn lease(&self) -> Option<&Arc<Lease>> {
+        self.store.lease()
+    }
+
+    /// Polls a group's reset markers and signals the affected lanes.
+    fn poll_resets(&mut self, group: usize) {
+        self.owned.clear();
+        for p in self.partitions_of(group) {
+            if self.resets.begin_poll(p) {
+                self.owned.push(p);
+            }
+        }
+        if self.owned.is_empty() {
+            return;
+        }
+        self.commands.clear();
+        self.store
+            .render_marker_poll(&mut self.commands, &self.owned);
+        let polled = self.with_connection("look for reset markers", |f, connection| {
+            let (name, owned, resets) = (&f.name, &f.owned, &f.resets);
+            let found = |i: usize, value: &[u8]| {
+                let p = owned[i];
+                if let Some(reset) = resets.offer(p, value) {
+                    log::warn!(
+                        "reset marker found: {reset} (event=reset_found {name} partition={p})"
+                    );
+                }
+            };
+            f.replies
+                .query_fields(connection, &f.commands, owned.len(), f.timeout, found)
+        });
+        match polled {
+            // Only this thread sees this rejection. The lanes report an unreachable server.
+            Err(e) if e.kind() == ErrorKind::Server => {
+                if let Some(more) = self.poll_throttle.permit() {
+                    log::warn!(
+                        "reset poll failed, retrying: {e} (event=reset_poll_failed {self}){}",
+                        Suppressed(more)
+                    );
+                }
+            }
+            Err(e) => log::debug!("reset poll failed: {e} ({self})"),
+            Ok(()) => {}
+        }
+    }
+
+    /// Runs commands on the cached connection, reconnecting if needed.
+    fn with_connection(
+        &mut self,
+        operation: &'static str,
+        run: impl FnOnce(&mut Self, &mut Connection) -> Result<()>,
+    ) -> Result<()> {
+        // Servers close idle connections. Reconnecting is safe because nothing was sent yet.
+        let cached = self.connection.take();
+        let cached = cached.and_then(|mut c| c.check_idle().is_ok().then_some(c));
+        let mut connection = match cached {
+            Some(connection) => connection,
+            None => self.dial()?,
+        };
+        let done = run(self, &mut connection);
+        if done
+            .as_ref()
+            .err()
+            .is_none_or(Error::is_connection_reusable)
+        {
+            self.connection = Some(connection);
+        }
+        done.map_err(|e| {
+            let e = e.with_operation(operation).with_key(self.store.key());
+            self.target.add_context(e)
+        })
+    }
+
+    fn dial(&self) -> Result<Connection> {
+        let (name, interrupt) = (&self.client_name, Some(&self.interrupt));
+        Connection::dial(&self.target, name, interrupt, self.timeout)
+    }
+
+    /// Logs a failed commit. The positions stay in the table for the next flush.
+    fn log_failure(&mut self, e: &Error) {
+        *self.counters.commit_error.lock() = Some(e.to_string());
+        self.counters.flush_failures.fetch_add(1, Ordering::Relaxed);
+        if let Some(more) = self.log_throttle.permit() {
+            self.failing_since.get_or_insert_with(clock::now);
+            log::warn!(
+                "position commit failed, retrying: {e} (event=commit_failed {self} \
+                 count={}){}",
+                self.dirty.len(),
+                Suppressed(more)
+            );
+        }
+    }
+
+    fn log_recovery(&mut self) {
+        *self.counters.commit_error.lock() = None;
+        if let Some(since) = self.failing_since.take() {
+            // Do not reset the throttle, or a flapping server would flood the log.
+            let seconds = since.elapsed().as_secs_f64();
+            log::info!(
+                "position commits resumed after {seconds:.1} s (event=commit_recovered {self})"
+            );
+        }
+    }
+}
+
+impl fmt::Display for Flusher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name)
+    }
+}

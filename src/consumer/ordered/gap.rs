@@ -1,0 +1,709 @@
+//! Gap detection: compares a read position with the stream's counters to find lost messages.
+
+use std::{fmt, sync::Arc};
+
+use crate::{commands::StreamInfo, wire::StreamId};
+
+/// Messages that disappeared from a stream before the consumer read them.
+///
+/// Passed to the [`on_gap`](crate::consumer::ConsumerBuilder::on_gap) hook.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Gap {
+    /// The topic.
+    pub topic: Arc<str>,
+    /// The consumer's name.
+    pub consumer: Arc<str>,
+    /// The partition.
+    pub partition: u32,
+    /// The last ID read before the gap.
+    pub position: StreamId,
+    /// The first remaining message after the gap. `None` if there is none, or if the gap was
+    /// detected after the consumer had read past it.
+    pub first: Option<StreamId>,
+    /// The exact number of missing messages, or `None` if unknown.
+    pub lost: Option<u64>,
+    /// Why the messages are missing.
+    pub cause: GapCause,
+    /// Reading resumes after this ID.
+    pub resumes_after: StreamId,
+}
+
+/// The cause of a [`Gap`].
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[non_exhaustive]
+pub enum GapCause {
+    /// The messages were trimmed or deleted before they were read.
+    Removed,
+    /// Messages were removed, but possibly all of them had been read: the position has no entry
+    /// count to compare with. This needs no alert and does not affect health.
+    Uncounted,
+    /// The server lost its most recent messages, for example in a failover or a restore. The
+    /// remaining messages were already processed and are not redelivered.
+    TailLost,
+    /// The stream was deleted or flushed and then recreated. It is read from the beginning, except
+    /// for entries that were already read.
+    Recreated,
+    /// The stored position was ahead of the stream and did not belong to it, so it was moved
+    /// according to `PositionAhead`.
+    Ahead,
+}
+
+impl Gap {
+    /// Merges this gap with one that was detected later.
+    pub(crate) fn merge(self, other: Self) -> Self {
+        let sum = self.lost.zip(other.lost);
+        Self {
+            lost: sum.map(|(one, more)| one + more),
+            position: self.position,
+            ..other
+        }
+    }
+}
+
+impl GapCause {
+    /// Returns the remedy to append to the log message.
+    pub(crate) fn remedy(self) -> &'static str {
+        match self {
+            Self::Removed => "; raise MaxLen or consume faster",
+            _ => "",
+        }
+    }
+}
+
+impl fmt::Display for Gap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { position, .. } = self;
+        match self.lost {
+            Some(1) => f.write_str("1 message")?,
+            Some(n) => write!(f, "{n} messages")?,
+            None => f.write_str("an unknown number of messages")?,
+        }
+        match self.cause {
+            GapCause::Removed => write!(
+                f,
+                " after {position} were trimmed or deleted before they were read"
+            )?,
+            GapCause::Uncounted => write!(
+                f,
+                " after {position} were trimmed or deleted, and may or may not have been read"
+            )?,
+            GapCause::TailLost => write!(
+                f,
+                " are missing: the server lost the end of the stream, which had been read up \
+                 to {position}"
+            )?,
+            GapCause::Recreated => write!(
+                f,
+                " may be missing: the stream was deleted and recreated after being read up \
+                 to {position}"
+            )?,
+            GapCause::Ahead => write!(
+                f,
+                " may be missing: the stored position {position} was ahead of the stream"
+            )?,
+        }
+        match self.first {
+            Some(first) => write!(f, "; the first message after the gap is {first}"),
+            None => write!(f, "; reading resumes after {}", self.resumes_after),
+        }
+    }
+}
+
+/// A read position and its ordinal.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct ReadPosition {
+    /// The last ID read.
+    pub(crate) id: StreamId,
+    /// The number of entries ever added up to and including `id`, if known.
+    pub(crate) ordinal: Option<u64>,
+}
+
+/// Earlier observations of a stream.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct StreamHistory {
+    /// The stream's state at the previous check.
+    pub(crate) previous: Option<StreamInfo>,
+    /// Whether this lane reached the position by reading, as opposed to loading it.
+    pub(crate) read_here: bool,
+    /// Whether the stored position has also disappeared from the server.
+    pub(crate) position_lost: bool,
+}
+
+/// The result of a gap check.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum GapCheck {
+    /// No gap. Holds the position's ordinal, if known.
+    NoGap(Option<u64>),
+    /// Messages are missing. Reading resumes at `at`.
+    Gap {
+        cause: GapCause,
+        lost: Option<u64>,
+        first: Option<StreamId>,
+        at: ReadPosition,
+    },
+    /// The position is ahead of the stream and does not belong to it.
+    Ahead,
+}
+
+/// Checks a read position for gaps.
+///
+/// Compares the server's count of added entries with the lane's count of read entries. The
+/// difference is exact if the position is before the first remaining entry or at the end of the
+/// stream. Otherwise a gap is only detected by a later check.
+pub(crate) fn check_gap(
+    position: ReadPosition,
+    now: &StreamInfo,
+    history: &StreamHistory,
+) -> GapCheck {
+    let ReadPosition { id, ordinal } = position;
+    let gap = |cause, lost, first, id, ordinal| GapCheck::Gap {
+        cause,
+        lost,
+        first,
+        at: ReadPosition {
+            id,
+            ordinal: Some(ordinal),
+        },
+    };
+    // The stream extended at least to the read position.
+    let earlier = history
+        .previous
+        .map(|previous| previous.grown_to(id, ordinal.unwrap_or_default()));
+    // If nothing was ever removed, the entries already read must still exist.
+    let may_be_trimmed = now.removed > 0 || ordinal.is_none_or(|n| n == 0);
+    let same_stream = match now.first {
+        Some(first) if id < first && !may_be_trimmed => false,
+        _ => !history.position_lost && earlier.is_none_or(|earlier| now.is_same_stream(&earlier)),
+    };
+    // Counters only decrease if the tail was lost or the stream was recreated.
+    let rollback_cause = if now.added > 0 && same_stream {
+        GapCause::TailLost
+    } else {
+        GapCause::Recreated
+    };
+    // All `upto` entries up to `end` were either read or removed.
+    let compare = |upto: u64, first: Option<StreamId>, end: StreamId| match ordinal {
+        Some(n) if n == upto => GapCheck::NoGap(ordinal),
+        Some(n) if n < upto => gap(GapCause::Removed, Some(upto - n), first, end, upto),
+        Some(_) => gap(rollback_cause, None, first, end, upto),
+        None => gap(GapCause::Uncounted, None, first, end, upto),
+    };
+    if id == StreamId::MIN && ordinal.is_none() {
+        // A new consumer starts with the remaining entries.
+        return GapCheck::NoGap(Some(now.removed));
+    }
+    if id > now.last {
+        let beginning = || {
+            gap(
+                GapCause::Recreated,
+                None,
+                now.first,
+                StreamId::MIN,
+                now.removed,
+            )
+        };
+        let tail = || gap(GapCause::TailLost, None, None, now.last, now.added);
+        return match ordinal {
+            // The position is a start time later than all messages.
+            _ if id.is_time_boundary() => GapCheck::NoGap(Some(now.added)),
+            _ if now.added == 0 => beginning(),
+            None if !history.read_here => GapCheck::Ahead,
+            Some(n) if n < now.added && !history.read_here => GapCheck::Ahead,
+            Some(n) if n < now.added => beginning(),
+            _ if same_stream => tail(),
+            _ => beginning(),
+        };
+    }
+    if id == now.last {
+        return match ordinal {
+            None => GapCheck::NoGap(Some(now.added)),
+            Some(_) => compare(now.added, None, id),
+        };
+    }
+    match now.first {
+        // The stream is empty.
+        None => compare(now.added, None, now.last),
+        Some(first) if id < first => compare(now.removed, now.first, id),
+        // The position is in the middle of the stream.
+        Some(_) => match ordinal {
+            Some(n) if n > now.added => GapCheck::Gap {
+                cause: rollback_cause,
+                lost: None,
+                first: None,
+                at: ReadPosition { id, ordinal: None },
+            },
+            _ => GapCheck::NoGap(ordinal),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn id(n: u64) -> StreamId {
+        StreamId::new(n, 0)
+    }
+
+    fn position(n: u64, ordinal: impl Into<Option<u64>>) -> ReadPosition {
+        ReadPosition {
+            id: id(n),
+            ordinal: ordinal.into(),
+        }
+    }
+
+    /// `first` is ignored if `length` is 0.
+    fn info(first: u64, last: u64, added: u64, length: u64) -> StreamInfo {
+        StreamInfo {
+            newest: None,
+            deleted: None,
+            first: (length > 0).then(|| id(first)),
+            last: id(last),
+            added,
+            removed: added - length,
+        }
+    }
+
+    const STORED: StreamHistory = StreamHistory {
+        previous: None,
+        read_here: false,
+        position_lost: false,
+    };
+
+    fn read(previous: StreamInfo) -> StreamHistory {
+        StreamHistory {
+            previous: Some(previous),
+            read_here: true,
+            position_lost: false,
+        }
+    }
+
+    fn gap(
+        cause: GapCause,
+        lost: impl Into<Option<u64>>,
+        first: impl Into<Option<u64>>,
+        at: ReadPosition,
+    ) -> GapCheck {
+        GapCheck::Gap {
+            cause,
+            lost: lost.into(),
+            first: first.into().map(id),
+            at,
+        }
+    }
+
+    #[track_caller]
+    fn assert_checks(rows: &[(ReadPosition, StreamInfo, StreamHistory, GapCheck)]) {
+        for (position, now, history, want) in rows {
+            let got = check_gap(*position, now, history);
+            assert_eq!(got, *want, "{position:?} in {now:?}, {history:?}");
+        }
+    }
+
+    #[test]
+    fn counts_removed_unread_entries() {
+        use GapCause::{Removed, Uncounted};
+        use GapCheck::NoGap;
+        let hundred = info(1, 100, 100, 100);
+        assert_checks(&[
+            // No gap.
+            (
+                position(0, 0),
+                info(1, 100, 100, 100),
+                STORED,
+                NoGap(Some(0)),
+            ),
+            (position(40, 40), hundred, STORED, NoGap(Some(40))),
+            (position(100, 100), hundred, STORED, NoGap(Some(100))),
+            (
+                position(0, 0),
+                StreamInfo::default(),
+                STORED,
+                NoGap(Some(0)),
+            ),
+            (
+                position(0, None),
+                StreamInfo::default(),
+                STORED,
+                NoGap(Some(0)),
+            ),
+            (
+                position(0, None),
+                info(96, 100, 100, 5),
+                STORED,
+                NoGap(Some(95)),
+            ),
+            (
+                position(0, None),
+                info(0, 100, 100, 0),
+                STORED,
+                NoGap(Some(100)),
+            ),
+            // Only entries that were read are removed.
+            (
+                position(40, 40),
+                info(41, 100, 100, 60),
+                STORED,
+                NoGap(Some(40)),
+            ),
+            (
+                position(100, 100),
+                info(0, 100, 100, 0),
+                STORED,
+                NoGap(Some(100)),
+            ),
+            // Unread entries are removed.
+            (
+                position(10, 10),
+                info(96, 100, 100, 5),
+                STORED,
+                gap(Removed, 85, 96, position(10, 95)),
+            ),
+            (
+                position(0, 0),
+                info(96, 100, 100, 5),
+                STORED,
+                gap(Removed, 95, 96, position(0, 95)),
+            ),
+            (
+                position(10, 10),
+                info(0, 100, 100, 0),
+                STORED,
+                gap(Removed, 90, None, position(100, 100)),
+            ),
+            // A deletion in the middle is detected at the end.
+            (
+                position(50, 50),
+                info(1, 100, 100, 99),
+                STORED,
+                NoGap(Some(50)),
+            ),
+            (
+                position(100, 99),
+                info(1, 100, 100, 99),
+                STORED,
+                gap(Removed, 1, None, position(100, 100)),
+            ),
+            // The ordinal is unknown.
+            (position(40, None), hundred, STORED, NoGap(None)),
+            (position(100, None), hundred, STORED, NoGap(Some(100))),
+            (
+                position(10, None),
+                info(96, 100, 100, 5),
+                STORED,
+                gap(Uncounted, None, 96, position(10, 95)),
+            ),
+            (
+                position(10, None),
+                info(0, 100, 100, 0),
+                STORED,
+                gap(Uncounted, None, None, position(100, 100)),
+            ),
+        ]);
+    }
+
+    #[test]
+    fn lost_tail_resumes_at_remaining_end() {
+        use GapCause::TailLost;
+        let hundred = info(1, 100, 100, 100);
+        assert_checks(&[
+            (
+                position(100, 100),
+                info(1, 90, 90, 90),
+                STORED,
+                gap(TailLost, None, None, position(90, 90)),
+            ),
+            (
+                position(100, None),
+                info(1, 90, 90, 90),
+                read(hundred),
+                gap(TailLost, None, None, position(90, 90)),
+            ),
+            (
+                position(100, 100),
+                info(81, 90, 90, 10),
+                read(info(91, 100, 100, 10)),
+                gap(TailLost, None, None, position(90, 90)),
+            ),
+            // Later appends hide the lost tail.
+            (
+                position(100, 100),
+                info(1, 101, 91, 91),
+                read(hundred),
+                gap(
+                    TailLost,
+                    None,
+                    None,
+                    ReadPosition {
+                        id: id(100),
+                        ordinal: None,
+                    },
+                ),
+            ),
+            (
+                position(101, 101),
+                info(1, 101, 91, 91),
+                read(hundred),
+                gap(TailLost, None, None, position(101, 91)),
+            ),
+        ]);
+    }
+
+    #[test]
+    fn recreated_stream_is_read_from_beginning() {
+        use GapCause::Recreated;
+        let hundred = info(1, 100, 100, 100);
+        assert_checks(&[
+            (
+                position(100, 100),
+                StreamInfo::default(),
+                read(hundred),
+                gap(Recreated, None, None, position(0, 0)),
+            ),
+            (
+                position(100, None),
+                StreamInfo::default(),
+                STORED,
+                gap(Recreated, None, None, position(0, 0)),
+            ),
+            (
+                position(100, 100),
+                info(5, 7, 3, 3),
+                StreamHistory {
+                    previous: Some(hundred),
+                    ..STORED
+                },
+                gap(Recreated, None, 5, position(0, 0)),
+            ),
+            (
+                position(100, 100),
+                info(81, 90, 90, 10),
+                StreamHistory {
+                    position_lost: true,
+                    ..read(info(91, 100, 100, 10))
+                },
+                gap(Recreated, None, 81, position(0, 80)),
+            ),
+            (
+                position(100, 100),
+                info(1, 90, 100, 100),
+                read(info(1, 50, 50, 50)),
+                gap(Recreated, None, 1, position(0, 0)),
+            ),
+            (
+                position(100, 100),
+                info(200, 209, 10, 10),
+                STORED,
+                gap(Recreated, None, 200, position(100, 0)),
+            ),
+            (
+                position(100, 100),
+                info(7, 9, 500, 3),
+                read(hundred),
+                gap(Recreated, None, 7, position(0, 497)),
+            ),
+            (
+                position(100, 100),
+                info(200, 209, 10, 10),
+                read(hundred),
+                gap(Recreated, None, 200, position(100, 0)),
+            ),
+            (
+                position(209, 110),
+                info(200, 209, 10, 10),
+                read(hundred),
+                gap(Recreated, None, None, position(209, 10)),
+            ),
+            // Without evidence of recreation, an operator must decide.
+            (
+                position(100, None),
+                info(1, 90, 90, 90),
+                STORED,
+                GapCheck::Ahead,
+            ),
+            (
+                position(100, 80),
+                info(1, 90, 90, 90),
+                STORED,
+                GapCheck::Ahead,
+            ),
+            (position(u64::MAX, None), hundred, STORED, GapCheck::Ahead),
+        ]);
+    }
+    #[test]
+    fn future_start_time_is_not_a_gap() {
+        let moment = ReadPosition {
+            id: StreamId::new(200, 0).before(),
+            ordinal: None,
+        };
+        for now in [StreamInfo::default(), info(1, 100, 100, 100)] {
+            let fine = GapCheck::NoGap(Some(now.added));
+            assert_eq!(check_gap(moment, &now, &STORED), fine);
+            let counted = ReadPosition {
+                ordinal: Some(now.added),
+                ..moment
+            };
+            assert_eq!(check_gap(counted, &now, &read(now)), fine);
+        }
+    }
+
+    #[test]
+    fn display_includes_count_position_and_resume_point() {
+        let gap = |lost, first, cause| Gap {
+            topic: "orders".into(),
+            consumer: "billing".into(),
+            partition: 3,
+            position: id(10),
+            first,
+            lost,
+            cause,
+            resumes_after: id(95),
+        };
+        let text = gap(Some(85), Some(id(96)), GapCause::Removed).to_string();
+        assert_eq!(
+            text,
+            "85 messages after 10-0 were trimmed or deleted before they were read; the first \
+             message after the gap is 96-0"
+        );
+        let text = gap(None, None, GapCause::Removed).to_string();
+        assert!(text.contains("unknown number"), "{text}");
+        assert!(text.ends_with("reading resumes after 95-0"), "{text}");
+    }
+
+    /// A model of a stream and a reader that tracks the true number of lost entries.
+    #[derive(Default)]
+    struct Model {
+        entries: BTreeSet<u64>,
+        last: u64,
+        added: u64,
+        reader: u64,
+        counted: Option<u64>,
+        unread_lost: u64,
+        reported: u64,
+        previous: Option<StreamInfo>,
+    }
+
+    #[derive(Clone, Copy, Debug)]
+    enum Op {
+        Add(u64),
+        Trim(usize),
+        Delete(usize),
+        Read(usize),
+        Check,
+    }
+
+    fn act() -> impl Strategy<Value = Op> {
+        prop_oneof![
+            3 => (1..4u64).prop_map(Op::Add),
+            1 => (0..8usize).prop_map(Op::Trim),
+            1 => (0..8usize).prop_map(Op::Delete),
+            2 => (1..6usize).prop_map(Op::Read),
+            2 => Just(Op::Check),
+        ]
+    }
+
+    impl Model {
+        fn remove(&mut self, n: u64) {
+            if self.entries.remove(&n) && n > self.reader {
+                self.unread_lost += 1;
+            }
+        }
+
+        fn info(&self) -> StreamInfo {
+            StreamInfo {
+                newest: None,
+                deleted: None,
+                first: self.entries.first().map(|n| id(*n)),
+                last: id(self.last),
+                added: self.added,
+                removed: self.added - self.entries.len() as u64,
+            }
+        }
+
+        /// Runs a gap check. Returns `true` if all losses so far must have been reported.
+        fn check(&mut self) -> bool {
+            let now = self.info();
+            let position = ReadPosition {
+                id: id(self.reader),
+                ordinal: self.counted,
+            };
+            let history = StreamHistory {
+                previous: self.previous,
+                read_here: true,
+                position_lost: false,
+            };
+            if let Some(previous) = self.previous {
+                assert!(now.is_same_stream(&previous), "{now:?} {previous:?}");
+            }
+            self.previous = Some(now);
+            let at = match check_gap(position, &now, &history) {
+                GapCheck::NoGap(ordinal) => ReadPosition {
+                    ordinal,
+                    ..position
+                },
+                GapCheck::Gap {
+                    cause, lost, at, ..
+                } => {
+                    assert_eq!(cause, GapCause::Removed);
+                    self.reported += lost.unwrap();
+                    at
+                }
+                GapCheck::Ahead => panic!("the position cannot be ahead in this model"),
+            };
+            self.reader = at.id.ms();
+            self.counted = at.ordinal;
+            assert_eq!(
+                check_gap(at, &now, &history),
+                GapCheck::NoGap(at.ordinal),
+                "a gap must be reported only once"
+            );
+            self.reader >= self.last || self.entries.first().is_none_or(|f| self.reader < *f)
+        }
+    }
+
+    proptest! {
+        /// Reported losses never exceed actual losses, and equal them whenever an exact count is
+        /// possible.
+        #[test]
+        fn reported_losses_match_actual_losses(acts in prop::collection::vec(act(), 0..60)) {
+            let mut w = Model { counted: Some(0), ..Model::default() };
+            for act in acts {
+                match act {
+                    Op::Add(step) => {
+                        w.last += step;
+                        w.added += 1;
+                        w.entries.insert(w.last);
+                    }
+                    Op::Trim(n) => {
+                        let gone: Vec<u64> = w.entries.iter().take(n).copied().collect();
+                        for n in gone {
+                            w.remove(n);
+                        }
+                    }
+                    Op::Delete(n) => {
+                        if let Some(n) = w.entries.iter().nth(n).copied() {
+                            w.remove(n);
+                        }
+                    }
+                    Op::Read(n) => {
+                        let next = w.entries.range(w.reader + 1..).take(n);
+                        let next: Vec<u64> = next.copied().collect();
+                        w.reader = next.last().copied().unwrap_or(w.reader);
+                        w.counted = w.counted.map(|c| c + next.len() as u64);
+                    }
+                    Op::Check => {
+                        let certain = w.check();
+                        prop_assert!(w.reported <= w.unread_lost);
+                        prop_assert!(!certain || w.reported == w.unread_lost,
+                            "reported {} of {}", w.reported, w.unread_lost);
+                    }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,372 @@
+//! Position resets for a running consumer.
+//!
+//! A reset marker passes through three stages:
+//!
+//! 1. Found: the flusher has read it and signalled the lane.
+//! 2. Applied: the lane has discarded its unprocessed messages and moved its cursor.
+//! 3. Committed: before its next read, the lane has stored the new position and deleted the marker.
+//!
+//! In the first two stages the flusher does not commit the partition, so that an old position
+//! cannot overwrite the reset.
+
+use std::{collections::BTreeMap, mem, sync::Arc};
+
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+
+use super::{commit_scripts::PositionCommit, positions::PositionTracker, store::CommittedPosition};
+use crate::{
+    config::Persist,
+    consumer::lane::Lane,
+    error::{Error, ErrorKind, Result},
+    net::Interrupt,
+    runtime::log,
+    wire::{ResetMarker, StreamId},
+};
+
+/// Set while a reset is pending for the lane.
+pub(crate) const RESET: u32 = 1 << 3;
+
+/// A reset marker with its raw value, which is compared on deletion so that a newer marker
+/// survives.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct StoredMarker {
+    pub(crate) reset: ResetMarker,
+    pub(crate) value: Box<[u8]>,
+}
+
+impl StoredMarker {
+    pub(crate) fn parse(value: &[u8]) -> Option<Self> {
+        Some(Self {
+            reset: ResetMarker::parse(value)?,
+            value: value.into(),
+        })
+    }
+
+    /// Returns the target position.
+    pub(crate) fn start(&self) -> CommittedPosition {
+        CommittedPosition {
+            id: self.reset.target,
+            // The ordinal is unknown. This also keeps a reset to the start from reporting trimmed
+            // entries as a gap.
+            ordinal: None,
+        }
+    }
+}
+
+/// The reset state of each partition of a consumer.
+#[derive(Debug, Default)]
+pub(crate) struct Resets(Mutex<BTreeMap<u32, Slot>>);
+
+#[derive(Debug, Default)]
+struct Slot {
+    /// Signals the lane. If `None`, the partition is not polled for markers.
+    lane: Option<Arc<Interrupt>>,
+    stage: Stage,
+    /// The last position that the lane may have committed itself, for example with a dead letter.
+    lane_commit: StreamId,
+}
+
+#[derive(Debug, Default)]
+enum Stage {
+    #[default]
+    None,
+    Found(StoredMarker),
+    Applied(StoredMarker),
+    /// Kept until the next poll starts, because a reply in flight may still contain the marker.
+    Committed(StoredMarker),
+}
+
+impl Resets {
+    /// Registers a lane until the returned handle is dropped.
+    pub(crate) fn join(self: &Arc<Self>, partition: u32, interrupt: &Arc<Interrupt>) -> LaneResets {
+        // Old state can be dropped, because a new lane reloads the marker with its position.
+        *self.slot(partition) = Slot {
+            lane: Some(Arc::clone(interrupt)),
+            stage: Stage::None,
+            lane_commit: StreamId::MIN,
+        };
+        LaneResets {
+            resets: Arc::clone(self),
+            partition,
+            interrupt: Arc::clone(interrupt),
+        }
+    }
+
+    /// Returns `true` if the partition should be polled. Call before sending each poll.
+    pub(crate) fn begin_poll(&self, partition: u32) -> bool {
+        let mut slot = self.slot(partition);
+        if matches!(slot.stage, Stage::Committed(_)) {
+            slot.stage = Stage::None;
+        }
+        slot.lane.is_some()
+    }
+
+    /// Passes a new marker to the lane and returns it. Ignores a marker that is already known.
+    pub(crate) fn offer(&self, partition: u32, value: &[u8]) -> Option<ResetMarker> {
+        let mut slot = self.slot(partition);
+        let slot = &mut *slot;
+        let lane = slot.lane.as_ref()?;
+        if slot.stage.marker().is_some_and(|m| *m.value == *value) {
+            return None;
+        }
+        let marker = StoredMarker::parse(value)?;
+        let reset = marker.reset;
+        slot.stage = Stage::Found(marker);
+        lane.abort(RESET);
+        Some(reset)
+    }
+
+    /// Returns `true` if a reset is in progress, during which the flusher must not commit.
+    pub(crate) fn is_in_progress(&self, partition: u32) -> bool {
+        let stage = &self.slot(partition).stage;
+        matches!(stage, Stage::Found(_) | Stage::Applied(_))
+    }
+
+    /// Returns the last position that the lane may have committed itself.
+    pub(crate) fn lane_commit(&self, partition: u32) -> StreamId {
+        self.slot(partition).lane_commit
+    }
+
+    fn slot(&self, partition: u32) -> MappedMutexGuard<'_, Slot> {
+        MutexGuard::map(self.0.lock(), |slots| slots.entry(partition).or_default())
+    }
+}
+
+impl Stage {
+    fn marker(&self) -> Option<&StoredMarker> {
+        match self {
+            Self::None => None,
+            Self::Found(m) | Self::Applied(m) | Self::Committed(m) => Some(m),
+        }
+    }
+}
+
+/// A lane's handle to its reset state.
+#[derive(Debug)]
+pub(crate) struct LaneResets {
+    resets: Arc<Resets>,
+    partition: u32,
+    interrupt: Arc<Interrupt>,
+}
+
+impl LaneResets {
+    /// Takes the pending reset and clears the signal, so that the lane can reconnect.
+    pub(crate) fn take(&self) -> Option<StoredMarker> {
+        let mut slot = self.resets.slot(self.partition);
+        if let Some(lane) = &slot.lane {
+            lane.clear(RESET);
+        }
+        match mem::take(&mut slot.stage) {
+            Stage::Found(marker) => {
+                slot.stage = Stage::Applied(marker.clone());
+                Some(marker)
+            }
+            other => {
+                slot.stage = other;
+                None
+            }
+        }
+    }
+
+    /// Sets the initial state from the marker that the lane loaded, if any.
+    pub(crate) fn init(&self, marker: Option<&StoredMarker>) {
+        let stage = marker.map_or(Stage::None, |m| Stage::Applied(m.clone()));
+        self.resets.slot(self.partition).stage = stage;
+    }
+
+    /// Returns the reset that is applied but not committed.
+    pub(crate) fn applied(&self) -> Option<StoredMarker> {
+        match &self.resets.slot(self.partition).stage {
+            Stage::Applied(marker) => Some(marker.clone()),
+            _ => None,
+        }
+    }
+
+    /// Records that the lane is about to commit `position` itself.
+    pub(crate) fn record_commit(&self, position: StreamId) {
+        self.resets.slot(self.partition).lane_commit = position;
+    }
+
+    /// Marks the applied reset as committed, unless a newer one was found.
+    pub(crate) fn mark_committed(&self) {
+        let mut slot = self.resets.slot(self.partition);
+        slot.lane_commit = StreamId::MIN;
+        slot.stage = match mem::take(&mut slot.stage) {
+            Stage::Applied(marker) => Stage::Committed(marker),
+            other => other,
+        };
+    }
+}
+
+impl Drop for LaneResets {
+    fn drop(&mut self) {
+        // Keep the stage, so that the final flush does not overwrite an uncommitted reset.
+        let mut slot = self.resets.slot(self.partition);
+        // The next lane may have joined already.
+        slot.lane.take_if(|l| Arc::ptr_eq(l, &self.interrupt));
+    }
+}
+
+impl Lane<PositionTracker> {
+    /// Applies the pending reset and discards fetched messages. The new position is committed
+    /// before the next read.
+    pub(crate) fn apply_reset(&mut self) {
+        let Some(marker) = self.tracker.resets.take() else {
+            return;
+        };
+        let from = self.tracker.writer.load().id;
+        let to = marker.start().id;
+        let start = CommittedPosition {
+            // If the target is in flight, its ordinal is known and later gaps can be sized.
+            ordinal: self.ordinal_of(to),
+            ..marker.start()
+        };
+        self.reader.seek(to);
+        self.tracker.poison.reset();
+        self.overwrite_position(start);
+        self.tracker.pending_reset = Some(marker);
+        log::warn!("position reset (event=position_reset {self} from={from} to={to})");
+    }
+
+    /// Commits the applied reset, if any, and deletes its marker.
+    pub(crate) fn commit_reset(&mut self) -> Result<()> {
+        let Some(marker) = &self.tracker.pending_reset else {
+            return Ok(());
+        };
+        let (marker, position) = (marker.clone(), self.tracker.writer.load());
+        if self.force_commit(Some(&marker), position.id)? {
+            self.tracker.writer.mark_committed(position.version);
+            log::info!(
+                "reset committed and marker cleared (event=reset_committed {self} \
+                 position={})",
+                position.id
+            );
+        } else {
+            log::info!(
+                "a newer reset is pending and will be applied next (event=reset_superseded \
+             {self})"
+            );
+        }
+        self.tracker.pending_reset = None;
+        self.tracker.resets.mark_committed();
+        Ok(())
+    }
+
+    /// Overwrites the stored position and deletes `marker`. Returns `false` if a different marker
+    /// is present.
+    pub(crate) fn force_commit(
+        &mut self,
+        marker: Option<&StoredMarker>,
+        to: StreamId,
+    ) -> Result<bool> {
+        if self.config.persist == Persist::None {
+            return Ok(true);
+        }
+        let (partition, slack) = (self.context.partition, self.config.read.slack);
+        let Some(connection) = self.reader.connection() else {
+            return Err(Error::new(
+                ErrorKind::Io,
+                "move the position",
+                "not connected",
+            ));
+        };
+        let commit_result = self
+            .tracker
+            .store
+            .force_commit(connection, partition, marker, to, slack)?;
+        match commit_result {
+            PositionCommit::Stored => Ok(true),
+            PositionCommit::ResetPending => Ok(false),
+            commit_result => Err(self.commit_rejected(commit_result)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::StreamId;
+
+    fn slot() -> (Arc<Resets>, Arc<Interrupt>, LaneResets) {
+        let (resets, interrupt) = (Arc::<Resets>::default(), Arc::default());
+        let lane = resets.join(1, &interrupt);
+        (resets, interrupt, lane)
+    }
+
+    fn target(marker: Option<StoredMarker>) -> Option<StreamId> {
+        marker.map(|m| m.reset.target)
+    }
+
+    #[test]
+    fn marker_is_applied_once_and_cleared_on_commit() {
+        let (resets, interrupt, lane) = slot();
+        assert!(resets.begin_poll(1) && !resets.is_in_progress(1));
+        assert!(resets.offer(1, b"5-0|when").is_some());
+        assert!(interrupt.is_aborted() && resets.is_in_progress(1));
+        assert!(
+            resets.offer(1, b"the marker is already known").is_none(),
+            "no news"
+        );
+        assert_eq!(target(lane.take()), Some(StreamId::new(5, 0)));
+        assert!(!interrupt.is_aborted() && resets.is_in_progress(1));
+        assert!(lane.take().is_none() && resets.offer(1, b"5-0|when").is_none());
+        assert_eq!(target(lane.applied()), Some(StreamId::new(5, 0)));
+        lane.mark_committed();
+        assert!(!resets.is_in_progress(1) && lane.applied().is_none());
+    }
+
+    #[test]
+    fn committed_marker_is_ignored_until_next_poll() {
+        let (resets, _, lane) = slot();
+        resets.offer(1, b"5-0");
+        lane.take();
+        lane.mark_committed();
+        assert!(
+            resets.offer(1, b"5-0").is_none(),
+            "the poll started before the commit"
+        );
+        assert!(resets.begin_poll(1));
+        // In a new poll, an identical marker without a timestamp is a new reset.
+        assert!(resets.offer(1, b"5-0").is_some());
+    }
+
+    #[test]
+    fn newer_marker_replaces_reset_in_progress() {
+        let (resets, interrupt, lane) = slot();
+        resets.offer(1, b"5-0|a");
+        resets.offer(1, b"5-0|b");
+        assert_eq!(*lane.take().unwrap().value, *b"5-0|b");
+        assert!(resets.offer(1, b"3-0").is_some() && interrupt.is_aborted());
+        lane.mark_committed();
+        assert!(
+            resets.is_in_progress(1),
+            "the newer reset must still be pending"
+        );
+        assert_eq!(target(lane.take()), Some(StreamId::new(3, 0)));
+    }
+
+    #[test]
+    fn only_partitions_with_a_lane_are_polled() {
+        let (resets, interrupt, lane) = slot();
+        assert!(!resets.begin_poll(0) && resets.offer(0, b"5-0").is_none());
+        for unreadable in [&b""[..], b"5", b"not-an-id"] {
+            assert!(resets.offer(1, unreadable).is_none());
+        }
+        resets.offer(1, b"5-0");
+        lane.take();
+        drop(lane);
+        assert!(!resets.begin_poll(1) && resets.offer(1, b"7-0").is_none());
+        assert!(
+            resets.is_in_progress(1),
+            "the final flush must not undo the reset"
+        );
+        let last = resets.join(1, &interrupt);
+        assert!(!resets.is_in_progress(1));
+        let _next = resets.join(1, &Arc::default());
+        drop(last);
+        assert!(
+            resets.begin_poll(1),
+            "dropping the old handle must not unregister the new lane"
+        );
+    }
+}

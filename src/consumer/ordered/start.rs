@@ -1,0 +1,366 @@
+//! Resolves a consumer's start positions.
+
+use std::{
+    ops::Range,
+    time::{Duration, SystemTime},
+};
+
+use super::store::{CommittedPosition, LoadedPosition, LoadedPositions, PositionStore};
+use crate::{
+    commands::StreamInfo,
+    config::StartFrom,
+    error::{Error, Result},
+    net::Connection,
+    runtime::log,
+    scripts::{Script, with_eval_fallback, write_despite_oom},
+    wire::{InstanceId, MAX_ORDINAL_BYTES, Ordinal, PRESENCE, StreamId},
+};
+
+/// The metadata field that records the applied `StartFrom`, so that a restart does not apply it
+/// again.
+const APPLIED: &str = "startFrom";
+
+/// A consumer's `StartFrom` settings.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StartPoint {
+    pub(crate) from: StartFrom,
+    pub(crate) when_missing: StartFrom,
+    pub(crate) date: Option<SystemTime>,
+}
+
+/// The keys, instance ID and timeout needed to resolve start positions.
+pub(crate) struct StartContext<'a> {
+    pub(crate) streams: &'a [Box<[u8]>],
+    pub(crate) ownership: &'a str,
+    pub(crate) expiries: &'a str,
+    pub(crate) instance: InstanceId,
+    /// Receives a partition and the number of messages removed from it before the consumer first started.
+    pub(crate) on_trimmed: &'a dyn Fn(u32, u64),
+    pub(crate) timeout: Duration,
+}
+
+impl StartPoint {
+    /// Returns the value to store once applied, or `None` for `Stored`.
+    fn label(&self) -> Result<Option<String>> {
+        Ok(match self.from {
+            StartFrom::Stored => None,
+            StartFrom::Beginning => Some("Beginning".into()),
+            StartFrom::Now => Some("Now".into()),
+            StartFrom::Date => Some(format!(
+                "Date {}",
+                StreamId::starting_at(self.require_date()?).ms()
+            )),
+        })
+    }
+
+    fn require_date(&self) -> Result<SystemTime> {
+        self.date
+            .ok_or_else(|| Error::config("StartFrom: Date requires StartFromDate"))
+    }
+}
+
+/// Partitions added after a consumer's first start are read from the beginning, so that no message
+/// is missed.
+const ADDED: CommittedPosition = CommittedPosition {
+    id: StreamId::MIN,
+    ordinal: Some(0),
+};
+
+/// Returns the start position of each partition.
+///
+/// With a `store`, a start point other than `Stored` acts as a reset. It is applied once per
+/// consumer, and only if no other instance is alive. Missing positions are stored before this
+/// returns, which pins `Now`. Reset markers are left for the lanes.
+pub(crate) fn resolve(
+    connection: &mut Connection,
+    context: &StartContext<'_>,
+    point: StartPoint,
+    store: Option<&mut PositionStore>,
+) -> Result<Vec<CommittedPosition>> {
+    let streams = context.streams;
+    let Some(store) = store else {
+        return initial_positions(connection, context, point);
+    };
+    let partitions = streams.len() as u32;
+    let label = point.label()?;
+    if let Some(label) = &label {
+        let applied = applied(connection, context, store)?;
+        if applied.as_deref() != Some(label.as_bytes()) {
+            let starts = initial_positions(connection, context, point)?;
+            if apply(connection, context, store, label, &starts)? {
+                store.store_partition_count(connection, partitions, context.timeout)?;
+                return Ok(starts);
+            }
+        }
+    }
+    let LoadedPositions {
+        positions,
+        known_partitions: known,
+    } = store.load(connection, 0..partitions, context.timeout)?;
+    let (mut missing, mut gone) = (Vec::new(), Vec::new());
+    let mut starts = Vec::with_capacity(positions.len());
+    let from = if label.is_some() {
+        point.from
+    } else {
+        point.when_missing
+    };
+    for ((p, stored), key) in (0..).zip(positions).zip(streams) {
+        starts.push(match stored {
+            LoadedPosition::At(s) => s,
+            stored => {
+                if stored == LoadedPosition::Lost {
+                    gone.push(p);
+                }
+                let start = if known.is_some_and(|n| p >= n) {
+                    ADDED
+                } else {
+                    initial_position(connection, context, key, from, point)?
+                };
+                missing.push((p, start));
+                start
+            }
+        });
+    }
+    if !gone.is_empty() {
+        log::error!(
+            "stored positions have disappeared, messages may be redelivered or missed \
+             (event=position_lost key={} partitions={gone:?} start={from:?})",
+            String::from_utf8_lossy(store.key()),
+        );
+    }
+    for (p, existing) in store_initial(connection, store, &missing, context.timeout)? {
+        starts[p as usize] = existing;
+    }
+    if known != Some(partitions) {
+        store.store_partition_count(connection, partitions, context.timeout)?;
+    }
+    Ok(starts)
+}
+
+/// Initializes the positions of new partitions, unless another instance already did. Returns their
+/// start positions.
+pub(crate) fn extend(
+    connection: &mut Connection,
+    store: &PositionStore,
+    added: Range<u32>,
+    timeout: Duration,
+) -> Result<Vec<CommittedPosition>> {
+    let end = added.end;
+    let missing: Vec<_> = added.map(|p| (p, ADDED)).collect();
+    let existing = store_initial(connection, store, &missing, timeout)?;
+    store.store_partition_count(connection, end, timeout)?;
+    let mut starts = vec![ADDED; missing.len()];
+    for (p, start) in existing {
+        let first = missing.first().map_or(0, |(p, _)| *p);
+        starts[(p - first) as usize] = start;
+    }
+    Ok(starts)
+}
+
+/// Stores initial positions. If another instance stored one first, keeps and returns that position.
+fn store_initial(
+    connection: &mut Connection,
+    store: &PositionStore,
+    missing: &[(u32, CommittedPosition)],
+    timeout: Duration,
+) -> Result<Vec<(u32, CommittedPosition)>> {
+    let set = |name, p: u32, start: &CommittedPosition| {
+        let mut cmd = redis::cmd(name);
+        let value = store.value_of(start.id);
+        cmd.arg(store.key()).arg(p).arg(value);
+        cmd
+    };
+    let commands: Vec<_> = missing.iter().map(|(p, s)| set("HSETNX", *p, s)).collect();
+    let (mut follow_up, mut others) = (Vec::new(), Vec::new());
+    let replies = write_despite_oom(connection, store.key(), &commands, timeout)?;
+    for ((p, start), new) in missing.iter().zip(replies) {
+        let mut is_new = matches!(new, redis::Value::Int(1));
+        if !is_new {
+            let loaded = store.load(connection, *p..*p + 1, timeout)?.positions[0];
+            if let LoadedPosition::At(stored) = loaded {
+                others.push((*p, stored));
+            } else {
+                // Overwrite the corrupt value.
+                follow_up.push(set("HSET", *p, start));
+                is_new = true;
+            }
+        }
+        if let Some(entries) = start.ordinal.filter(|_| is_new) {
+            let (id, mut buf) = (start.id, [0; MAX_ORDINAL_BYTES]);
+            let mut cmd = redis::cmd("HSET");
+            cmd.arg(store.meta_key()).arg(format!("{p}:ordinal"));
+            cmd.arg(Ordinal { id, entries }.encode(&mut buf));
+            follow_up.push(cmd);
+        }
+    }
+    if !follow_up.is_empty() {
+        write_despite_oom(connection, store.meta_key(), &follow_up, timeout)?;
+    }
+    Ok(others)
+}
+
+/// Loads the start point that was last applied.
+fn applied(
+    connection: &mut Connection,
+    context: &StartContext<'_>,
+    store: &PositionStore,
+) -> Result<Option<Vec<u8>>> {
+    let mut cmd = redis::cmd("HGET");
+    cmd.arg(store.meta_key()).arg(APPLIED);
+    connection.query(&cmd, context.timeout)
+}
+
+/// Resets all positions to `starts`, unless `label` was already applied or another instance is
+/// alive. Uses a script because instances may start concurrently. Returns `true` if applied.
+fn apply(
+    connection: &mut Connection,
+    context: &StartContext<'_>,
+    store: &PositionStore,
+    label: &str,
+    starts: &[CommittedPosition],
+) -> Result<bool> {
+    let presence = format!("{PRESENCE}{}", context.instance);
+    let mut args: Vec<Vec<u8>> = vec![label.into(), presence.into()];
+    for (p, start) in starts.iter().enumerate() {
+        args.push(p.to_string().into());
+        args.push(store.value_of(start.id));
+        let ordinal = start.ordinal.map(|entries| {
+            let id = start.id;
+            Ordinal { id, entries }
+                .encode(&mut [0; MAX_ORDINAL_BYTES])
+                .to_vec()
+        });
+        args.push(ordinal.unwrap_or_default());
+    }
+    let reply = with_eval_fallback(|form| {
+        let (name, script) = RESET_TO.command_and_script(form);
+        let mut cmd = redis::cmd(name);
+        cmd.arg(script)
+            .arg(4)
+            .arg(store.key())
+            .arg(store.meta_key());
+        cmd.arg(context.ownership).arg(context.expiries).arg(&args);
+        connection.query::<String>(&cmd, context.timeout)
+    });
+    let reply = reply.map_err(|e| {
+        let key = String::from_utf8_lossy(store.key());
+        let keys = [&*key, context.ownership, context.expiries];
+        RESET_TO.with_acl_hint(e.with_operation("apply StartFrom"), &keys)
+    })?;
+    match reply.strip_prefix(PRESENCE) {
+        Some(other) => log::warn!(
+            "StartFrom {label} is not applied while another instance is running \
+             (event=start_from_ignored key={} instance={other})",
+            context.ownership
+        ),
+        None if reply.is_empty() => return Ok(true),
+        None => {} // Another instance applied it first.
+    }
+    Ok(false)
+}
+
+/// Applies a start point.
+///
+/// - `KEYS`: position hash, metadata hash, ownership hash, expiry set.
+/// - `ARGV`: start point label; this instance's presence field; then for each partition its number,
+///   position value and ordinal (or empty).
+///
+/// Returns an empty string on success, `done` if already applied, or the presence field of another
+/// live instance.
+const RESET_TO: Script = Script {
+    text: r"#!lua flags=allow-oom
+local positions, meta, hash, set = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
+local t = redis.call('TIME')
+local now = t[1] * 1000 + math.floor(t[2] / 1000)
+if redis.call('HGET', meta, 'startFrom') == ARGV[1] then return 'done' end
+for _, name in ipairs(redis.call('HKEYS', hash)) do
+  if string.sub(name, 1, 2) == 'i:' and name ~= ARGV[2] then
+    local score = redis.call('ZSCORE', set, name)
+    if not score or tonumber(score) > now then return name end
+  end
+end
+for i = 3, #ARGV, 3 do
+  redis.call('HSET', positions, ARGV[i], ARGV[i + 1])
+  if ARGV[i + 2] ~= '' then redis.call('HSET', meta, ARGV[i] .. ':ordinal', ARGV[i + 2]) end
+end
+redis.call('HSET', meta, 'startFrom', ARGV[1])
+return ''",
+    sha1: "f0ffea3d194f3752ea50ce358ae25f915ab627d5",
+    acl_rules: "+eval +evalsha +time +hget +hset +hkeys +zscore",
+};
+
+/// Computes the start position of every partition, ignoring stored positions.
+fn initial_positions(
+    connection: &mut Connection,
+    context: &StartContext<'_>,
+    point: StartPoint,
+) -> Result<Vec<CommittedPosition>> {
+    context
+        .streams
+        .iter()
+        .map(|key| initial_position(connection, context, key, point.from, point))
+        .collect()
+}
+
+/// Computes one start position, ignoring the stored position.
+fn initial_position(
+    connection: &mut Connection,
+    context: &StartContext<'_>,
+    key: &[u8],
+    from: StartFrom,
+    point: StartPoint,
+) -> Result<CommittedPosition> {
+    Ok(match from {
+        StartFrom::Beginning => {
+            let ordinal = removed_baseline(connection, key, context.timeout)?;
+            if let Some(count @ 1..) = ordinal
+                && let Some(p) = context.streams.iter().position(|s| **s == *key)
+            {
+                (context.on_trimmed)(p as u32, count);
+            }
+            CommittedPosition {
+                id: StreamId::MIN,
+                ordinal,
+            }
+        }
+        StartFrom::Now => {
+            let now = StreamInfo::without_bodies(connection, key, context.timeout)?;
+            CommittedPosition {
+                id: now.last,
+                ordinal: Some(now.added),
+            }
+        }
+        StartFrom::Date => CommittedPosition {
+            id: StreamId::starting_at(point.require_date()?).before(),
+            ordinal: None,
+        },
+        StartFrom::Stored => {
+            return Err(Error::config(
+                "StartFromWhenMissing: Stored is not allowed, because the setting applies \
+                 when no position is stored; use Beginning, Now or Date",
+            ));
+        }
+    })
+}
+
+/// Returns the number of entries removed from an empty stream, as the baseline for gap detection.
+///
+/// For a non-empty stream, the lane finds the baseline later. `XINFO STREAM` includes entries and
+/// could exceed the server's output limit, which must not prevent startup.
+fn removed_baseline(
+    connection: &mut Connection,
+    key: &[u8],
+    timeout: Duration,
+) -> Result<Option<u64>> {
+    let mut cmd = redis::cmd("XLEN");
+    cmd.arg(key);
+    let gone = connection.query(&cmd, timeout).and_then(|length: u64| {
+        let empty = (length == 0).then(|| StreamInfo::fetch(connection, key, timeout));
+        Ok(empty.transpose()?.map(|now| now.removed))
+    });
+    match gone {
+        // Reading still works if these commands are denied.
+        Err(e) if e.is_connection_reusable() && !e.is_retryable() => Ok(None),
+        gone => gone,
+    }
+}

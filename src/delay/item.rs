@@ -1,0 +1,134 @@
+//! Encodes delay queue items: an entry and its destination as a `MessagePack` array of strings.
+//!
+//! The elements are the 1-based index of the target among the script's streams, the `MAXLEN` limit
+//! (empty for no trimming), `~` or `=`, then alternating field names and values. The encoding
+//! matches `cmsgpack.pack`, so scripts can also create and modify items.
+
+use crate::config::Trim;
+
+/// Trimming applied to the target stream on append.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct ItemTrim {
+    pub(crate) mode: Trim,
+    pub(crate) max_len: u64,
+}
+
+/// Writes the item header for stream `target` (0-based). Call [`text`] twice for each of the
+/// `pairs` fields afterwards.
+pub(crate) fn write_header(out: &mut Vec<u8>, target: u32, trimmed: ItemTrim, pairs: usize) {
+    write_array_header(out, 3 + 2 * pairs);
+    write_string(out, (u64::from(target) + 1).to_string().as_bytes());
+    match trimmed.mode {
+        Trim::None => write_string(out, b""),
+        Trim::Approx | Trim::Exact => write_string(out, trimmed.max_len.to_string().as_bytes()),
+    }
+    let exactly = trimmed.mode == Trim::Exact;
+    write_string(out, if exactly { b"=" } else { b"~" });
+}
+
+/// Appends a binary-safe string.
+pub(crate) fn write_string(out: &mut Vec<u8>, bytes: &[u8]) {
+    let n = bytes.len();
+    match n {
+        0..32 => out.push(0xa0 | n as u8),
+        32..0x100 => out.extend([0xd9, n as u8]),
+        0x100..0x1_0000 => {
+            out.push(0xda);
+            out.extend((n as u16).to_be_bytes());
+        }
+        _ => {
+            out.push(0xdb);
+            out.extend((n as u32).to_be_bytes());
+        }
+    }
+    out.extend_from_slice(bytes);
+}
+
+fn write_array_header(out: &mut Vec<u8>, n: usize) {
+    match n {
+        0..16 => out.push(0x90 | n as u8),
+        16..0x1_0000 => {
+            out.push(0xdc);
+            out.extend((n as u16).to_be_bytes());
+        }
+        _ => {
+            out.push(0xdd);
+            out.extend((n as u32).to_be_bytes());
+        }
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+    use crate::testing::{PrivateServer, Reply};
+
+    fn item(target: u32, mode: Trim, fields: &[(&[u8], &[u8])]) -> Vec<u8> {
+        let mut out = Vec::new();
+        let max_len = 10;
+        write_header(&mut out, target, ItemTrim { mode, max_len }, fields.len());
+        for (name, value) in fields {
+            write_string(&mut out, name);
+            write_string(&mut out, value);
+        }
+        out
+    }
+
+    #[test]
+    fn item_is_encoded_as_string_array() {
+        let bytes = item(0, Trim::Approx, &[(b"b", b"\x00\xff"), (b"k", b"")]);
+        assert_eq!(bytes, b"\x97\xa11\xa210\xa1~\xa1b\xa2\x00\xff\xa1k\xa0");
+        let bytes = item(65_535, Trim::None, &[]);
+        assert_eq!(bytes, b"\x93\xa565536\xa0\xa1~");
+        let bytes = item(1, Trim::Exact, &[]);
+        assert_eq!(bytes, b"\x93\xa12\xa210\xa1=");
+    }
+
+    #[test]
+    fn encoding_matches_server_cmsgpack() {
+        let server = PrivateServer::start().unwrap();
+        let all: Vec<u8> = (0..=255).collect();
+        let large = all.repeat(20_000_000 / all.len());
+        let texts: [&[u8]; 12] = [
+            b"",
+            b"\0",
+            b"x",
+            &all[..31],
+            &all[..32],
+            &all[..255],
+            &all,
+            &large[..0xffff],
+            &large[..0x1_0000],
+            &large,
+            b"\xc0\xc1\xdd",
+            b"\r\n$-1\r\n",
+        ];
+        let few: Vec<_> = texts.iter().map(|t| (*t, *t)).collect();
+        let one: &[u8] = b"1";
+        let many = vec![(one, one); 3000];
+        let largest = vec![(&b""[..], &all[..]); 33_000]; // requires a 32-bit array length
+        for fields in [&few[..], &few[..6], &few[..7], &[], &many, &largest] {
+            let bytes = item(3, Trim::Exact, fields);
+            // Returns the length-prefixed strings, and whether repacking reproduces the item.
+            let script = "local parts = cmsgpack.unpack(ARGV[1])
+                local out = {}
+                for i = 1, #parts do out[i] = #parts[i] .. ':' .. parts[i] end
+                return {table.concat(out), cmsgpack.pack(parts) == ARGV[1] and 1 or 0, #parts}";
+            let args = [&b"EVAL"[..], script.as_bytes(), b"0", &bytes];
+            let reply = server.command(&args).unwrap();
+            let mut expected = Vec::new();
+            let head: [&[u8]; 3] = [b"4", b"10", b"="];
+            let pairs = fields.iter().flat_map(|(n, v)| [*n, *v]);
+            for part in head.into_iter().chain(pairs) {
+                expected.extend(format!("{}:", part.len()).into_bytes());
+                expected.extend(part);
+            }
+            let [texts, same, n] = reply.items() else {
+                panic!("{reply:?}")
+            };
+            assert_eq!(n.text(), (3 + 2 * fields.len()).to_string());
+            assert!(*texts == Reply::Bulk(expected), "{} fields", fields.len());
+            assert_eq!(same.int(), Some(1), "{} fields", fields.len());
+        }
+    }
+}

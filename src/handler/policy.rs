@@ -1,0 +1,456 @@
+//! Decides how to handle a failed handler call. The decision is a pure function of the error
+//! policy, the requested action and the handler's progress; the lane executes it.
+
+use std::time::Duration;
+
+use super::failure::Action;
+use crate::{config::OnError, metrics::ErrorAction};
+
+/// A failed handler call.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FailedCall {
+    pub(crate) policy: OnError,
+    /// The action requested by the failure or by the `classify` hook.
+    pub(crate) action: Option<Action>,
+    /// Number of messages passed to the handler.
+    pub(crate) delivered: usize,
+    /// Number of messages the handler marked as done, if it marked any. Always `None` for message
+    /// handlers.
+    pub(crate) done: Option<usize>,
+    /// Whether the failed message has already used its `RetryAfter`.
+    pub(crate) retried: bool,
+    /// Retries of the failed message so far, under the dead-letter or retry policy.
+    pub(crate) attempts: u32,
+    /// The limit for `attempts`.
+    pub(crate) max_attempts: u32,
+    /// Whether retrying is pointless: the entry is malformed or exceeded `MaxDeliveries`.
+    pub(crate) is_permanent: bool,
+    /// Whether the message may be retried out of order.
+    pub(crate) out_of_order: bool,
+}
+
+/// The decision for a failure. The position advances past the first `finished` messages; the rest
+/// are redelivered.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct FailureDecision {
+    pub(crate) finished: usize,
+    pub(crate) next: NextAction,
+}
+
+/// The action to take after advancing the position.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum NextAction {
+    /// Skip the message at `finished - 1` (or the whole batch) and continue.
+    Continue,
+    /// Block the partition and redeliver the remaining messages with backoff.
+    Block,
+    /// Redeliver the remaining messages after this delay.
+    Retry(Duration),
+    /// Redeliver the remaining messages after the dead-letter policy's backoff.
+    RetryWithBackoff,
+    /// Schedule the next `n` messages for retry and continue. Without a delay, the retry policy's
+    /// backoff applies.
+    ScheduleRetry(usize, Option<Duration>),
+    /// Dead-letter the next `n` messages and continue.
+    DeadLetter(usize),
+    /// Stop this lane.
+    StopPartition,
+    /// Stop every consumer and report the error.
+    Fail,
+}
+
+impl NextAction {
+    /// Returns the metric label for this action.
+    pub(crate) fn error_action(self) -> ErrorAction {
+        match self {
+            Self::Continue => ErrorAction::BestEffort,
+            Self::Block => ErrorAction::Block,
+            Self::Retry(_) | Self::ScheduleRetry(..) => ErrorAction::Retry,
+            Self::RetryWithBackoff | Self::DeadLetter(_) => ErrorAction::Park,
+            Self::StopPartition => ErrorAction::StopPartition,
+            Self::Fail => ErrorAction::Fail,
+        }
+    }
+}
+
+pub(crate) fn decide(f: &FailedCall) -> FailureDecision {
+    let done = f.done.unwrap_or(0).min(f.delivered);
+    let next = match f.action.unwrap_or(Action::Skip) {
+        Action::Block => NextAction::Block,
+        Action::Stop => NextAction::StopPartition,
+        Action::DeadLetter => dead_letter(f, done),
+        Action::RetryAfter(delay) if f.policy == OnError::Retry => retry(f, done, Some(delay)),
+        Action::RetryAfter(delay) if !f.retried && f.out_of_order => {
+            for_failed_messages(f, done, |n| NextAction::ScheduleRetry(n, Some(delay)))
+        }
+        Action::RetryAfter(delay) if !f.retried => NextAction::Retry(delay),
+        Action::RetryAfter(_) | Action::Skip => match f.policy {
+            OnError::BestEffort => NextAction::Continue,
+            OnError::StopPartition => NextAction::StopPartition,
+            OnError::Fail => NextAction::Fail,
+            OnError::Park if done == f.delivered => NextAction::Continue,
+            OnError::Park if f.attempts < f.max_attempts && !f.is_permanent => {
+                NextAction::RetryWithBackoff
+            }
+            OnError::Park => dead_letter(f, done),
+            OnError::Retry => retry(f, done, None),
+        },
+    };
+    let finished = match (next, f.done) {
+        // The handler reported no progress, so the whole batch failed.
+        (NextAction::Continue, None) => f.delivered,
+        (NextAction::Continue, Some(_)) => (done + 1).min(f.delivered),
+        _ => done,
+    };
+    FailureDecision { finished, next }
+}
+
+/// Schedules a retry of the failed messages, or dead-letters them if no attempts remain.
+fn retry(f: &FailedCall, done: usize, delay: Option<Duration>) -> NextAction {
+    if f.attempts < f.max_attempts && !f.is_permanent {
+        return for_failed_messages(f, done, |n| NextAction::ScheduleRetry(n, delay));
+    }
+    dead_letter(f, done)
+}
+
+fn dead_letter(f: &FailedCall, done: usize) -> NextAction {
+    for_failed_messages(f, done, NextAction::DeadLetter)
+}
+
+/// Builds an action from the number of failed messages. Continues if all were marked done.
+fn for_failed_messages(
+    f: &FailedCall,
+    done: usize,
+    next: impl FnOnce(usize) -> NextAction,
+) -> NextAction {
+    match f.done {
+        None => next(f.delivered),
+        Some(_) if done < f.delivered => next(1),
+        Some(_) => NextAction::Continue,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DELAY: Duration = Duration::from_millis(20);
+
+    /// Covers every combination of policy, action, progress and handler kind.
+    #[test]
+    fn decides_skip_block_stop_and_fail() {
+        use Action::{Block as Blk, RetryAfter, Skip, Stop};
+        use NextAction::{Block, Continue, Fail, Retry, StopPartition as End};
+        use OnError::{BestEffort as Best, Fail as Fl, StopPartition as StopP};
+        let (m, b) = (1, 5); // Messages per call: message handler, batch handler.
+        let again = Some(RetryAfter(DELAY));
+        #[rustfmt::skip]
+        let table = [
+            // Columns: policy, action, delivered, done, retried -> finished, next action.
+            // The policy decides for a bare `?` and for an explicit skip.
+            (Best,  None,         m, None,    false, 1, Continue),
+            (Best,  Some(Skip),   m, None,    false, 1, Continue),
+            (StopP, None,         m, None,    false, 0, End),
+            (StopP, Some(Skip),   m, None,    false, 0, End),
+            (Fl,    None,         m, None,    false, 0, Fail),
+            (Fl,    Some(Skip),   m, None,    false, 0, Fail),
+            // Without progress marks, the whole batch fails.
+            (Best,  None,         b, None,    false, 5, Continue),
+            (StopP, None,         b, None,    false, 0, End),
+            (Fl,    None,         b, None,    false, 0, Fail),
+            // With progress marks, only the first unfinished message fails.
+            (Best,  None,         b, Some(0), false, 1, Continue),
+            (Best,  Some(Skip),   b, Some(2), false, 3, Continue),
+            (Best,  None,         b, Some(4), false, 5, Continue),
+            (Best,  None,         b, Some(5), false, 5, Continue),
+            (StopP, None,         b, Some(0), false, 0, End),
+            (StopP, None,         b, Some(2), false, 2, End),
+            (StopP, Some(Skip),   b, Some(5), false, 5, End),
+            (Fl,    None,         b, Some(0), false, 0, Fail),
+            (Fl,    None,         b, Some(2), false, 2, Fail),
+            (Fl,    Some(Skip),   b, Some(5), false, 5, Fail),
+            // Block overrides every policy and never skips.
+            (Best,  Some(Blk),    m, None,    false, 0, Block),
+            (StopP, Some(Blk),    m, None,    false, 0, Block),
+            (Fl,    Some(Blk),    m, None,    false, 0, Block),
+            (Best,  Some(Blk),    m, None,    true,  0, Block),
+            (Best,  Some(Blk),    b, None,    false, 0, Block),
+            (StopP, Some(Blk),    b, Some(0), false, 0, Block),
+            (Best,  Some(Blk),    b, Some(2), false, 2, Block),
+            (Fl,    Some(Blk),    b, Some(4), true,  4, Block),
+            // RetryAfter retries in place once, then the policy decides.
+            (Best,  again,        m, None,    false, 0, Retry(DELAY)),
+            (StopP, again,        m, None,    false, 0, Retry(DELAY)),
+            (Fl,    again,        m, None,    false, 0, Retry(DELAY)),
+            (Best,  again,        m, None,    true,  1, Continue),
+            (StopP, again,        m, None,    true,  0, End),
+            (Fl,    again,        m, None,    true,  0, Fail),
+            (Best,  again,        b, None,    false, 0, Retry(DELAY)),
+            (Best,  again,        b, None,    true,  5, Continue),
+            (Best,  again,        b, Some(2), false, 2, Retry(DELAY)),
+            (Best,  again,        b, Some(2), true,  3, Continue),
+            (StopP, again,        b, Some(2), true,  2, End),
+            (Fl,    again,        b, Some(2), true,  2, Fail),
+            // Stop ends the lane under every policy.
+            (Best,  Some(Stop),   m, None,    false, 0, End),
+            (StopP, Some(Stop),   m, None,    false, 0, End),
+            (Fl,    Some(Stop),   m, None,    false, 0, End),
+            (Best,  Some(Stop),   b, None,    true,  0, End),
+            (Fl,    Some(Stop),   b, Some(3), false, 3, End),
+        ];
+        for (policy, action, delivered, done, retried, finished, next) in table {
+            let f = FailedCall {
+                policy,
+                action,
+                delivered,
+                done,
+                retried,
+                attempts: 0,
+                max_attempts: 0,
+                is_permanent: false,
+                out_of_order: false,
+            };
+            assert_eq!(decide(&f), FailureDecision { finished, next }, "{f:?}");
+        }
+    }
+
+    #[test]
+    fn decides_dead_lettering() {
+        use Action::{Block as Blk, DeadLetter as Dead, RetryAfter, Skip, Stop};
+        use NextAction::{
+            Block, Continue, DeadLetter as Letters, Retry, RetryWithBackoff as Again,
+            StopPartition as End,
+        };
+        use OnError::{BestEffort as Best, Fail as Fl, Park, StopPartition as StopP};
+        let (m, b) = (1, 5);
+        let later = Some(RetryAfter(DELAY));
+        let max_attempts = 2;
+        #[rustfmt::skip]
+        let table = [
+            // Columns: policy, action, delivered, done, retried, attempts, malformed -> finished,
+            // next action.
+            // A message is retried up to the limit, then dead-lettered.
+            (Park,  None,         m, None,    false, 0, false, 0, Again),
+            (Park,  None,         m, None,    false, 1, false, 0, Again),
+            (Park,  None,         m, None,    false, 2, false, 0, Letters(1)),
+            (Park,  None,         m, None,    false, 3, false, 0, Letters(1)),
+            (Park,  Some(Skip),   m, None,    false, 1, false, 0, Again),
+            (Park,  Some(Skip),   m, None,    false, 2, false, 0, Letters(1)),
+            // Malformed entries are not retried.
+            (Park,  None,         m, None,    false, 0, true,  0, Letters(1)),
+            (Park,  Some(Skip),   m, None,    true,  0, true,  0, Letters(1)),
+            // Without progress marks, the whole batch is retried and dead-lettered.
+            (Park,  None,         b, None,    false, 1, false, 0, Again),
+            (Park,  None,         b, None,    false, 2, false, 0, Letters(5)),
+            // With progress marks, only the first unfinished message fails.
+            (Park,  None,         b, Some(0), false, 1, false, 0, Again),
+            (Park,  None,         b, Some(0), false, 2, false, 0, Letters(1)),
+            (Park,  None,         b, Some(3), false, 0, false, 3, Again),
+            (Park,  None,         b, Some(3), false, 2, false, 3, Letters(1)),
+            (Park,  None,         b, Some(3), false, 0, true,  3, Letters(1)),
+            (Park,  None,         b, Some(4), false, 2, false, 4, Letters(1)),
+            // If all messages are done, none is dead-lettered.
+            (Park,  None,         b, Some(5), false, 0, false, 5, Continue),
+            (Park,  None,         b, Some(5), false, 2, false, 5, Continue),
+            // An explicit action overrides the policy.
+            (Park,  Some(Blk),    m, None,    false, 2, false, 0, Block),
+            (Park,  Some(Blk),    b, Some(2), false, 2, true,  2, Block),
+            (Park,  Some(Stop),   m, None,    false, 2, false, 0, End),
+            (Park,  Some(Stop),   b, Some(2), true,  0, false, 2, End),
+            (Park,  later,        m, None,    false, 2, false, 0, Retry(DELAY)),
+            (Park,  later,        m, None,    true,  0, false, 0, Again),
+            (Park,  later,        m, None,    true,  2, false, 0, Letters(1)),
+            (Park,  later,        b, Some(2), true,  2, false, 2, Letters(1)),
+            (Park,  Some(Dead),   m, None,    false, 0, false, 0, Letters(1)),
+            (Park,  Some(Dead),   b, Some(1), false, 0, false, 1, Letters(1)),
+            // The DeadLetter action applies under every policy.
+            (Best,  Some(Dead),   m, None,    false, 0, false, 0, Letters(1)),
+            (StopP, Some(Dead),   m, None,    true,  0, false, 0, Letters(1)),
+            (Fl,    Some(Dead),   m, None,    false, 0, true,  0, Letters(1)),
+            (Best,  Some(Dead),   b, None,    false, 0, false, 0, Letters(5)),
+            (StopP, Some(Dead),   b, Some(0), false, 0, false, 0, Letters(1)),
+            (Fl,    Some(Dead),   b, Some(4), false, 0, false, 4, Letters(1)),
+            (Best,  Some(Dead),   b, Some(5), false, 0, false, 5, Continue),
+            // Other policies treat a malformed entry as an ordinary failure.
+            (Best,  None,         m, None,    false, 0, true,  1, Continue),
+            (StopP, None,         m, None,    false, 0, true,  0, End),
+            (Best,  later,        m, None,    true,  9, false, 1, Continue),
+        ];
+        for (policy, action, delivered, done, retried, attempts, malformed, finished, next) in table
+        {
+            let f = FailedCall {
+                policy,
+                action,
+                delivered,
+                done,
+                retried,
+                attempts,
+                max_attempts,
+                is_permanent: malformed,
+                out_of_order: false,
+            };
+            assert_eq!(decide(&f), FailureDecision { finished, next }, "{f:?}");
+        }
+    }
+
+    #[test]
+    fn decides_out_of_order_retries() {
+        use Action::{Block as Blk, DeadLetter as Dead, RetryAfter, Skip, Stop};
+        use NextAction::{
+            Block, Continue, DeadLetter as Letters, Fail, Retry as InPlace,
+            RetryWithBackoff as Again, ScheduleRetry, StopPartition as End,
+        };
+        use OnError::{BestEffort as Best, Fail as Fl, Park, Retry as Ret, StopPartition as StopP};
+        let (m, b) = (1, 5);
+        let after = Some(RetryAfter(DELAY));
+        let own = Some(DELAY);
+        let max_attempts = 2;
+        #[rustfmt::skip]
+        let table = [
+            // Columns: policy, action, delivered, done, retried, attempts, permanent, out of order
+            // -> finished, next action.
+            // A message is rescheduled up to the limit, then dead-lettered.
+            (Ret,   None,         m, None,    false, 0, false, true,  0, ScheduleRetry(1, None)),
+            (Ret,   None,         m, None,    false, 1, false, true,  0, ScheduleRetry(1, None)),
+            (Ret,   None,         m, None,    true,  1, false, true,  0, ScheduleRetry(1, None)),
+            (Ret,   None,         m, None,    false, 2, false, true,  0, Letters(1)),
+            (Ret,   None,         m, None,    false, 3, false, true,  0, Letters(1)),
+            (Ret,   None,         m, None,    false, 0, false, false, 0, ScheduleRetry(1, None)),
+            (Ret,   Some(Skip),   m, None,    false, 1, false, false, 0, ScheduleRetry(1, None)),
+            (Ret,   Some(Skip),   m, None,    false, 2, false, false, 0, Letters(1)),
+            // Permanent failures are not retried.
+            (Ret,   None,         m, None,    false, 0, true,  true,  0, Letters(1)),
+            (Ret,   after,        m, None,    false, 0, true,  true,  0, Letters(1)),
+            (Ret,   None,         b, Some(3), false, 0, true,  true,  3, Letters(1)),
+            // Without progress marks, the whole batch is retried and dead-lettered.
+            (Ret,   None,         b, None,    false, 0, false, true,  0, ScheduleRetry(5, None)),
+            (Ret,   None,         b, None,    false, 2, false, true,  0, Letters(5)),
+            // With progress marks, only the first unfinished message fails, if there is one.
+            (Ret,   None,         b, Some(0), false, 0, false, true,  0, ScheduleRetry(1, None)),
+            (Ret,   None,         b, Some(3), false, 0, false, true,  3, ScheduleRetry(1, None)),
+            (Ret,   None,         b, Some(3), false, 2, false, true,  3, Letters(1)),
+            (Ret,   None,         b, Some(5), false, 0, false, true,  5, Continue),
+            (Ret,   after,        b, Some(5), false, 2, false, true,  5, Continue),
+            // The requested delay applies every time, and each retry counts as an attempt.
+            (Ret,   after,        m, None,    false, 0, false, true,  0, ScheduleRetry(1, own)),
+            (Ret,   after,        m, None,    true,  1, false, true,  0, ScheduleRetry(1, own)),
+            (Ret,   after,        m, None,    false, 0, false, false, 0, ScheduleRetry(1, own)),
+            (Ret,   after,        m, None,    true,  2, false, true,  0, Letters(1)),
+            (Ret,   after,        b, None,    false, 1, false, true,  0, ScheduleRetry(5, own)),
+            (Ret,   after,        b, Some(2), false, 1, false, true,  2, ScheduleRetry(1, own)),
+            // An explicit action overrides the policy.
+            (Ret,   Some(Blk),    m, None,    false, 2, true,  true,  0, Block),
+            (Ret,   Some(Blk),    b, Some(2), false, 0, false, true,  2, Block),
+            (Ret,   Some(Stop),   m, None,    false, 0, false, true,  0, End),
+            (Ret,   Some(Dead),   m, None,    false, 0, false, true,  0, Letters(1)),
+            (Ret,   Some(Dead),   b, Some(1), false, 0, false, true,  1, Letters(1)),
+            // Other policies allow one out-of-order retry before they apply.
+            (Best,  after,        m, None,    false, 0, false, true,  0, ScheduleRetry(1, own)),
+            (StopP, after,        m, None,    false, 0, false, true,  0, ScheduleRetry(1, own)),
+            (Fl,    after,        m, None,    false, 0, false, true,  0, ScheduleRetry(1, own)),
+            (Park,  after,        m, None,    false, 0, false, true,  0, ScheduleRetry(1, own)),
+            (Best,  after,        b, None,    false, 0, false, true,  0, ScheduleRetry(5, own)),
+            (Best,  after,        b, Some(2), false, 0, false, true,  2, ScheduleRetry(1, own)),
+            (Best,  after,        b, Some(5), false, 0, false, true,  5, Continue),
+            (Best,  after,        m, None,    true,  1, false, true,  1, Continue),
+            (Best,  after,        b, None,    true,  1, false, true,  5, Continue),
+            (Best,  after,        b, Some(2), true,  1, false, true,  3, Continue),
+            (StopP, after,        m, None,    true,  1, false, true,  0, End),
+            (Fl,    after,        m, None,    true,  1, false, true,  0, Fail),
+            (Park,  after,        m, None,    true,  1, false, true,  0, Again),
+            (Park,  after,        m, None,    true,  2, false, true,  0, Letters(1)),
+            // If order must be kept, the retry happens in place.
+            (Best,  after,        m, None,    false, 0, false, false, 0, InPlace(DELAY)),
+            // Allowing out-of-order retries does not by itself cause one.
+            (Best,  None,         m, None,    false, 0, false, true,  1, Continue),
+            (Park,  None,         m, None,    false, 0, false, true,  0, Again),
+            (Best,  Some(Blk),    m, None,    false, 0, false, true,  0, Block),
+        ];
+        for row in table {
+            let (policy, action, delivered, done, retried, attempts, ..) = row;
+            let (.., is_permanent, out_of_order, finished, next) = row;
+            let f = FailedCall {
+                policy,
+                action,
+                delivered,
+                done,
+                retried,
+                attempts,
+                max_attempts,
+                is_permanent,
+                out_of_order,
+            };
+            assert_eq!(decide(&f), FailureDecision { finished, next }, "{f:?}");
+        }
+    }
+
+    #[test]
+    fn progress_is_kept_and_only_skip_advances_further() {
+        for policy in [
+            OnError::BestEffort,
+            OnError::StopPartition,
+            OnError::Fail,
+            OnError::Park,
+            OnError::Retry,
+        ] {
+            for action in [
+                None,
+                Some(Action::Skip),
+                Some(Action::Block),
+                Some(Action::Stop),
+                Some(Action::DeadLetter),
+                Some(Action::RetryAfter(DELAY)),
+            ] {
+                for delivered in 1..6 {
+                    for done in (0..=delivered).map(Some).chain([None]) {
+                        for n in 0..24 {
+                            let (retried, malformed) = (n % 2 == 1, n % 4 > 1);
+                            let (out_of_order, attempts) = (n % 8 > 3, n / 8);
+                            let f = FailedCall {
+                                policy,
+                                action,
+                                delivered,
+                                done,
+                                retried,
+                                attempts,
+                                max_attempts: 2,
+                                is_permanent: malformed,
+                                out_of_order,
+                            };
+                            let s = decide(&f);
+                            if let NextAction::DeadLetter(n) | NextAction::ScheduleRetry(n, _) =
+                                s.next
+                            {
+                                assert!(n > 0 && s.finished + n <= delivered, "{f:?} {s:?}");
+                            }
+                            let retries = policy == OnError::Retry;
+                            let requested = matches!(action, Some(Action::RetryAfter(_)));
+                            if let NextAction::ScheduleRetry(_, delay) = s.next {
+                                let can_retry = attempts < 2 && !malformed;
+                                let once = requested && out_of_order && !retried;
+                                assert!(if retries { can_retry } else { once }, "{f:?} {s:?}");
+                                assert_eq!(delay.is_some(), requested, "{f:?} {s:?}");
+                            }
+                            // The Retry policy never retries in place and never drops a failed
+                            // message.
+                            let in_place = matches!(
+                                s.next,
+                                NextAction::RetryWithBackoff | NextAction::Retry(_)
+                            );
+                            assert!(!retries || !in_place, "{f:?} {s:?}");
+                            let none_left = s.finished == done.unwrap_or(0);
+                            assert!(!retries || none_left, "{f:?} {s:?}");
+                            let again = s.next == NextAction::RetryWithBackoff;
+                            assert!(!again || attempts < 2 && !malformed && s.finished < delivered);
+                            assert!(s.finished >= done.unwrap_or(0) && s.finished <= delivered);
+                            let moved = s.finished > done.unwrap_or(0);
+                            assert!(!moved || s.next == NextAction::Continue, "{f:?} {s:?}");
+                            // Continuing must make progress, or the lane would spin.
+                            assert!(s.next != NextAction::Continue || s.finished > 0);
+                        }
+                    }
+                }
+            }
+        }
+    }
+}

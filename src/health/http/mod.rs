@@ -1,0 +1,213 @@
+//! A minimal HTTP server for metrics and health. One thread polls a bounded number of non-blocking
+//! connections, so a slow client cannot delay others.
+
+mod exchange;
+
+use std::{
+    fmt, io,
+    net::{Shutdown, SocketAddr, TcpListener, ToSocketAddrs},
+    os::unix::net::UnixStream,
+    sync::Arc,
+    thread::{self, JoinHandle},
+    time::{Duration, Instant},
+};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use self::exchange::{HttpConnection, Interest};
+use crate::{
+    error::{Error, Result},
+    runtime::{clock, fork, fork::Process, log, unwind},
+};
+
+/// Above this limit, a new connection evicts the oldest one.
+const MAX_CLIENTS: usize = 32;
+/// The maximum lifetime of a connection.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The backoff after `accept` fails, for example with `EMFILE`.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Maps request paths to responses.
+pub(crate) trait Routes: Send + Sync {
+    /// Returns the response for a path, or `None` for a 404. Must not contact Redis.
+    fn page(&self, path: &str) -> Option<HttpResponse>;
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct HttpResponse {
+    /// Selects status 200 if true and 503 if false.
+    pub(crate) is_ok: bool,
+    pub(crate) content_type: &'static str,
+    pub(crate) body: String,
+}
+
+/// An HTTP server for metrics and health, created by
+/// [`Streams::serve_http`](crate::Streams::serve_http).
+///
+/// Dropping it closes the listener and all connections, and waits for the thread to finish
+/// rendering its current response.
+#[must_use = "the server stops when dropped"]
+pub struct HttpServer {
+    addr: SocketAddr,
+    /// Closing this socket stops the thread.
+    stop: Option<UnixStream>,
+    thread: Option<JoinHandle<()>>,
+    process: Process,
+}
+
+impl HttpServer {
+    /// Listens on the first address that can be bound.
+    pub(crate) fn start(addr: impl ToSocketAddrs, routes: Arc<dyn Routes>) -> Result<Self> {
+        let failed = |e| Error::io("listen for HTTP", e);
+        let listener = TcpListener::bind(addr).map_err(failed)?;
+        listener.set_nonblocking(true).map_err(failed)?;
+        let addr = listener.local_addr().map_err(failed)?;
+        let (stop, stopped) = UnixStream::pair().map_err(failed)?;
+        let serving = HttpLoop {
+            listener,
+            stopped,
+            routes,
+            clients: Vec::with_capacity(MAX_CLIENTS),
+        };
+        let thread = thread::Builder::new().name("http".into());
+        let thread = thread.spawn(move || serving.run()).map_err(failed)?;
+        Ok(Self {
+            addr,
+            stop: Some(stop),
+            thread: Some(thread),
+            process: Process::default(),
+        })
+    }
+
+    /// Returns the bound address, including the assigned port if port 0 was requested.
+    pub fn addr(&self) -> SocketAddr {
+        self.addr
+    }
+}
+
+impl Drop for HttpServer {
+    fn drop(&mut self) {
+        if self.process.is_forked() {
+            return fork::leak(self.thread.take());
+        }
+        if let Some(stop) = self.stop.take() {
+            // Closing is not enough while a forked child has a copy of the descriptor.
+            let _ = stop.shutdown(Shutdown::Both);
+        }
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join(); // the thread catches panics in routes
+        }
+    }
+}
+
+impl fmt::Debug for HttpServer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HttpServer")
+            .field("addr", &self.addr)
+            .finish_non_exhaustive()
+    }
+}
+
+struct HttpLoop {
+    listener: TcpListener,
+    stopped: UnixStream,
+    routes: Arc<dyn Routes>,
+    /// Oldest first.
+    clients: Vec<HttpConnection>,
+}
+
+impl HttpLoop {
+    fn run(mut self) {
+        let mut backoff_until = None;
+        loop {
+            let ready = match self.wait(backoff_until) {
+                Ok(Some(ready)) => ready,
+                Ok(None) => return,
+                Err(e) => {
+                    log::error!(
+                        "metrics and health server stopped: {e} (event=http_server_failed); \
+                     restart the process"
+                    );
+                    return;
+                }
+            };
+            let now = clock::now();
+            let routes = &*self.routes;
+            let mut at = 0;
+            self.clients.retain_mut(|client| {
+                let is_ready = ready.get(at).copied().unwrap_or(false);
+                at += 1;
+                now < client.deadline && (!is_ready || client.step(|path| page(routes, path)))
+            });
+            backoff_until = match self.accept(now) {
+                Ok(()) => None,
+                Err(_) => Some(now + ACCEPT_BACKOFF),
+            };
+        }
+    }
+
+    /// Polls all sockets and returns the readiness of each client, or `None` on shutdown.
+    fn wait(&self, backoff_until: Option<Instant>) -> io::Result<Option<Vec<bool>>> {
+        let now = clock::now();
+        let mut fds = vec![PollFd::new(&self.stopped, PollFlags::IN)];
+        if backoff_until.is_none_or(|until| until <= now) {
+            fds.push(PollFd::new(&self.listener, PollFlags::IN));
+        }
+        let first = fds.len();
+        fds.extend(self.clients.iter().map(|client| {
+            let flags = match client.interest() {
+                Interest::Read => PollFlags::IN,
+                Interest::Write => PollFlags::OUT,
+            };
+            PollFd::new(&client.stream, flags)
+        }));
+        let deadlines = self.clients.iter().map(|client| client.deadline);
+        let soonest = deadlines.chain(backoff_until).min();
+        let time = soonest.map(|at| at.saturating_duration_since(now) + Duration::from_millis(1));
+        let time = time.and_then(|time| Timespec::try_from(time).ok());
+        match poll(&mut fds, time.as_ref()) {
+            Ok(_) => {}
+            Err(rustix::io::Errno::INTR) => return Ok(Some(Vec::new())),
+            Err(e) => return Err(e.into()),
+        }
+        if !fds[0].revents().is_empty() {
+            return Ok(None);
+        }
+        let ready = fds[first..].iter().map(|fd| !fd.revents().is_empty());
+        Ok(Some(ready.collect()))
+    }
+
+    fn accept(&mut self, now: Instant) -> io::Result<()> {
+        for _ in 0..MAX_CLIENTS {
+            let stream = match self.listener.accept() {
+                Ok((stream, _)) => stream,
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Ok(()),
+                // The client disconnected before it was accepted.
+                Err(e) if e.kind() == io::ErrorKind::ConnectionAborted => continue,
+                Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
+                Err(e) => return Err(e),
+            };
+            stream.set_nonblocking(true)?;
+            if self.clients.len() == MAX_CLIENTS {
+                self.clients.remove(0);
+            }
+            self.clients
+                .push(HttpConnection::new(stream, now + CLIENT_TIMEOUT));
+        }
+        Ok(())
+    }
+}
+
+/// Renders a response, turning a panic into a 503.
+fn page(routes: &dyn Routes, path: &str) -> Option<HttpResponse> {
+    unwind::catch(|| routes.page(path)).unwrap_or_else(|_| {
+        Some(HttpResponse {
+            is_ok: false,
+            content_type: "text/plain; charset=utf-8",
+            body: "internal error: panic while rendering the response\n".into(),
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,364 @@
+//! Tracks the latest server sample and the progress times of a partition for the lifetime of its
+//! lane.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::{
+    sample,
+    sample::{Anchor, GroupSample, PendingSample},
+    status::PartitionStatus,
+};
+use crate::{
+    commands::StreamInfo,
+    metrics::{LaneState, LaneStats},
+    position::Position,
+    runtime::clock,
+    wire::StreamId,
+};
+
+/// A sample is fresh for this long or for four intervals, whichever is longer.
+const MIN_FRESH_FOR: Duration = Duration::from_mins(1);
+/// The number of one-minute buckets in the dead-letter window.
+const WINDOW_MINUTES: usize = 10;
+const MINUTE_MS: u64 = 60_000;
+
+/// The lag state of one partition. Timestamps use the coarse clock.
+#[derive(Debug)]
+pub(crate) struct LagTracker {
+    /// How long a sample stays fresh.
+    fresh_ms: u64,
+    /// Whether progress is stored in a consumer group.
+    is_queue: bool,
+    state: Mutex<LagState>,
+}
+
+#[derive(Debug, Default)]
+struct LagState {
+    /// The latest sample and its timestamp.
+    sample: Option<(LagSample, u64)>,
+    /// When the next sample is due.
+    due_ms: u64,
+    /// Whether a sampling error was already logged.
+    error_logged: bool,
+    /// Whether trimmed unread messages were already logged.
+    gap_logged: bool,
+    anchor: Option<Anchor>,
+    /// The last observed position, or the group's last delivered ID.
+    position: Option<StreamId>,
+    /// When the position last changed.
+    position_since_ms: u64,
+    /// When the current position was first seen to be behind the tail.
+    behind_ms: Option<u64>,
+    /// The newest entry ID and when it was first seen.
+    tail: Option<(StreamId, u64)>,
+    dead_letters: WindowCounter,
+}
+
+/// The server state from one round trip. `stream` is `None` if the stream does not exist.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct ServerSample {
+    pub(crate) stream: Option<StreamInfo>,
+    pub(crate) group: Option<GroupSample>,
+    pub(crate) pending_sample: PendingSample,
+    /// The length of the dead-letter stream, if requested.
+    pub(crate) dead_letters: Option<u64>,
+}
+
+/// The server state combined with the consumer's position at sampling time.
+#[derive(Clone, Copy, Debug)]
+struct LagSample {
+    exists: bool,
+    stream: StreamInfo,
+    lag: Option<u64>,
+    /// Queue modes: an upper bound on the age of the oldest undelivered entry.
+    oldest_age: Option<Duration>,
+    pending_sample: PendingSample,
+    pending: Option<u64>,
+    dead_letters: Option<u64>,
+}
+
+impl LagSample {
+    fn tail(&self) -> StreamId {
+        self.stream.newest.unwrap_or_default()
+    }
+}
+
+impl LagTracker {
+    pub(crate) fn new(is_queue: bool, interval: Duration) -> Self {
+        let state = LagState {
+            position_since_ms: clock::coarse_ms(),
+            ..LagState::default()
+        };
+        Self {
+            fresh_ms: MIN_FRESH_FOR.max(4 * interval).as_millis() as u64,
+            is_queue,
+            state: Mutex::new(state),
+        }
+    }
+
+    /// Records the lane's position and its total number of dead letters.
+    pub(crate) fn record_progress(&self, position: Position, dead_letters: u64) {
+        let now_ms = clock::coarse_ms();
+        let mut state = self.state.lock();
+        state.dead_letters.update(dead_letters, now_ms);
+        if !self.is_queue && position.version > 0 {
+            state.update_position(position.id, now_ms);
+        }
+    }
+
+    /// Returns the dead-letter count, if it was sampled with this partition.
+    pub(crate) fn dead_letters(&self) -> Option<u64> {
+        self.state.lock().sample.as_ref()?.0.dead_letters
+    }
+
+    pub(crate) fn is_due(&self, now_ms: u64) -> bool {
+        now_ms >= self.state.lock().due_ms
+    }
+
+    /// Records a sample, given the position at the time of the request.
+    pub(crate) fn record_sample(&self, then: Position, reply: &ServerSample, due_ms: u64) {
+        let (now_ms, wall_ms) = (clock::coarse_ms(), clock::unix_ms(clock::wall()));
+        let mut state = self.state.lock();
+        let is_known = !self.is_queue && then.version > 0;
+        let position = is_known.then_some((then.id, then.ordinal));
+        state.apply_sample(position, reply, now_ms, wall_ms);
+        state.due_ms = due_ms;
+        state.error_logged = false;
+    }
+
+    /// Returns the number of trimmed unread messages, only when it first becomes nonzero.
+    pub(crate) fn missing(&self, monitor: &LaneStats) -> Option<u64> {
+        let mut state = self.state.lock();
+        let (sample, _) = state.sample.as_ref()?;
+        let missing = monitor.missing(sample.stream.removed);
+        let was_logged = std::mem::replace(&mut state.gap_logged, missing > 0);
+        (missing > 0 && !was_logged).then_some(missing)
+    }
+
+    /// Discards the sample after an error reply. Returns `true` if the error was not yet logged.
+    pub(crate) fn record_rejection(&self, due_ms: u64) -> bool {
+        let mut state = self.state.lock();
+        state.sample = None;
+        state.anchor = None;
+        state.tail = None;
+        state.behind_ms = None;
+        state.due_ms = due_ms;
+        !std::mem::replace(&mut state.error_logged, true)
+    }
+
+    /// Records a rejected group query. Returns `true` if the error was not yet logged.
+    pub(crate) fn record_group_rejection(&self) -> bool {
+        !std::mem::replace(&mut self.state.lock().error_logged, true)
+    }
+
+    /// Fills in the lag fields of `status`, whose state and position must already be set.
+    pub(crate) fn fill_status(&self, monitor: &LaneStats, status: &mut PartitionStatus) {
+        self.record_progress(status.position, status.dead_lettered);
+        let (now_ms, wall_ms) = (clock::coarse_ms(), clock::unix_ms(clock::wall()));
+        let lane = LaneReads {
+            is_reading: status.state == LaneState::Running,
+            last_read_empty: monitor.is_caught_up(),
+            last_empty_read_ms: monitor.caught_up_ms(),
+        };
+        let state = self.state.lock();
+        state.fill_status(self, lane, status, (now_ms, wall_ms));
+        if status.sample_is_fresh
+            && let Some((sample, _)) = &state.sample
+        {
+            status.missing = monitor.missing(sample.stream.removed);
+        }
+    }
+}
+
+/// The result of the lane's own recent reads.
+#[derive(Clone, Copy)]
+struct LaneReads {
+    is_reading: bool,
+    /// Whether the last read returned no entries.
+    last_read_empty: bool,
+    last_empty_read_ms: Option<u64>,
+}
+
+impl LagState {
+    /// Records the current position, or the group's last delivered ID.
+    fn update_position(&mut self, position: StreamId, now_ms: u64) {
+        if self.position != Some(position) {
+            let is_first = self.position.replace(position).is_none();
+            if !is_first {
+                self.position_since_ms = now_ms;
+            }
+            self.behind_ms = None;
+        }
+        let tail = self.sample.as_ref().map(|(s, _)| s.tail());
+        let is_behind = tail.is_some_and(|tail| tail > position);
+        self.behind_ms = match self.behind_ms {
+            _ if !is_behind => None,
+            since => since.or(Some(now_ms)),
+        };
+    }
+
+    fn apply_sample(
+        &mut self,
+        position: Option<(StreamId, Option<u64>)>,
+        reply: &ServerSample,
+        now_ms: u64,
+        wall_ms: u64,
+    ) {
+        let ServerSample {
+            stream,
+            group,
+            pending_sample: first,
+            dead_letters,
+        } = *reply;
+        let exists = stream.is_some();
+        let stream = stream.unwrap_or_default();
+        self.anchor = group.and_then(|g| sample::anchor(&stream, &g, self.anchor.as_ref()));
+        let lag = match (position, self.anchor, group) {
+            (Some((id, ordinal)), ..) => stream.entries_after(id, ordinal),
+            (None, Some(anchor), _) => anchor.unread(&stream),
+            (None, None, Some(group)) => stream.entries_after(group.delivered, None),
+            // Without a position, the lag is known only if the stream is empty.
+            (None, None, None) => (stream.length() == 0).then_some(0),
+        };
+        let oldest_age = group.map(|g| {
+            let since = g.delivered.max(stream.first.unwrap_or_default());
+            let has_backlog = lag != Some(0);
+            Duration::from_millis(if has_backlog {
+                wall_ms.saturating_sub(since.ms())
+            } else {
+                0
+            })
+        });
+        let sample = LagSample {
+            exists,
+            stream,
+            lag,
+            oldest_age,
+            pending_sample: first,
+            pending: group.map(|g| g.pending),
+            dead_letters,
+        };
+        let tail = sample.tail();
+        let seen = self.tail.map(|(id, _)| id);
+        if seen.is_none() || tail > StreamId::MIN && seen != Some(tail) {
+            self.tail = Some((tail, now_ms));
+        }
+        self.sample = Some((sample, now_ms));
+        // The tail may have changed, so recheck whether the position is behind it.
+        let position = group.map(|g| g.delivered).or(self.position);
+        if let Some(position) = position {
+            self.update_position(position, now_ms);
+        }
+    }
+
+    fn fill_status(
+        &self,
+        tracker: &LagTracker,
+        lane: LaneReads,
+        status: &mut PartitionStatus,
+        (now_ms, wall_ms): (u64, u64),
+    ) {
+        let since = |then_ms: u64| Duration::from_millis(now_ms.saturating_sub(then_ms));
+        let sample = self.sample.as_ref();
+        let fresh = sample.filter(|(_, at)| now_ms.saturating_sub(*at) <= tracker.fresh_ms);
+        status.recent_dead_letters = self.dead_letters.sum(now_ms);
+        status.position_unchanged = self.position.map(|_| since(self.position_since_ms));
+        status.sample_is_fresh = fresh.is_some();
+        status.behind_for = self.behind_ms.filter(|_| fresh.is_some()).map(since);
+        status.tail_unchanged = self.tail.map(|(_, at)| since(at));
+        if let Some((s, at)) = sample {
+            status.sample_age = Some(since(*at));
+            status.stream_exists = Some(s.exists);
+            status.stream_length = Some(s.stream.length());
+            status.tail = Some(s.tail());
+            status.lag_entries = s.lag;
+            status.oldest_idle = s.pending_sample.oldest_idle;
+            status.max_deliveries = s.pending_sample.max_deliveries;
+            if tracker.is_queue {
+                status.unread = s.lag;
+                status.pending = status.pending.or(s.pending);
+            }
+        }
+        status.caught_up = if lane.is_reading {
+            lane.last_read_empty
+        } else {
+            let position = status.position;
+            let is_caught_up = |s: &LagSample| {
+                let at_the_end = position.version > 0 && position.id >= s.tail();
+                if tracker.is_queue {
+                    s.lag == Some(0)
+                } else {
+                    at_the_end
+                }
+            };
+            fresh.is_some_and(|(s, _)| is_caught_up(s))
+        };
+        if status.caught_up {
+            status.lag_entries = Some(0);
+            status.unread = tracker.is_queue.then_some(0);
+            status.lag = Some(Duration::ZERO);
+            return;
+        }
+        // No unread entry can be older than the lane's last empty read.
+        let at_most = lane.last_empty_read_ms.map(since);
+        let age = match sample {
+            Some((s, _)) if tracker.is_queue => s.oldest_age,
+            _ if tracker.is_queue => None,
+            sample => {
+                let first = sample.and_then(|(s, _)| s.stream.first);
+                let position = Some(status.position)
+                    .filter(|p| p.version > 0)
+                    .map(|p| p.id);
+                let next = position.filter(|id| *id > StreamId::MIN).max(first);
+                next.map(|id| Duration::from_millis(wall_ms.saturating_sub(id.ms())))
+            }
+        };
+        // If the sampled tail is processed, no unread entry can be older than the sample.
+        let at_most = match sample {
+            Some((s, at)) if !tracker.is_queue && status.position.id >= s.tail() => {
+                Some(at_most.map_or(since(*at), |t| t.min(since(*at))))
+            }
+            _ => at_most,
+        };
+        status.lag = match (age, at_most) {
+            (Some(age), Some(at_most)) => Some(age.min(at_most)),
+            (age, at_most) => age.or(at_most),
+        };
+    }
+}
+
+/// A counter with a sliding window of one-minute buckets.
+#[derive(Debug, Default)]
+struct WindowCounter {
+    total: u64,
+    /// The minute of the last update.
+    minute: u64,
+    buckets: [u64; WINDOW_MINUTES],
+}
+
+impl WindowCounter {
+    /// Adds the increase of `total` to the current bucket.
+    fn update(&mut self, total: u64, now_ms: u64) {
+        let minute = now_ms / MINUTE_MS;
+        for expired in (self.minute + 1..=minute).rev().take(WINDOW_MINUTES) {
+            self.buckets[expired as usize % WINDOW_MINUTES] = 0;
+        }
+        self.minute = self.minute.max(minute);
+        self.buckets[self.minute as usize % WINDOW_MINUTES] += total.saturating_sub(self.total);
+        self.total = total;
+    }
+
+    fn sum(&self, now_ms: u64) -> u64 {
+        let minute = now_ms / MINUTE_MS;
+        let minutes = (self.minute + 1).saturating_sub(WINDOW_MINUTES as u64)..=self.minute;
+        minutes
+            .filter(|m| m + WINDOW_MINUTES as u64 > minute)
+            .map(|m| self.buckets[m as usize % WINDOW_MINUTES])
+            .sum()
+    }
+}
+
+#[cfg(test)]
+mod tests;

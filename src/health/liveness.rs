@@ -1,0 +1,96 @@
+//! Detects failures that require a process restart.
+
+use std::time::Duration;
+
+use crate::metrics::LaneState;
+
+/// The state of a thread that should be running.
+#[derive(Clone, Debug)]
+pub(crate) struct ThreadStatus {
+    /// The display name.
+    pub(crate) name: String,
+    pub(crate) has_exited: bool,
+    /// Set only for lane threads.
+    pub(crate) state: Option<LaneState>,
+    /// The duration of the current handler call.
+    pub(crate) handler_for: Option<Duration>,
+    /// The stall threshold. Zero disables it.
+    pub(crate) stalled_after: Duration,
+}
+
+/// Describes the threads that exited unexpectedly or are stuck in a handler. Outages, lag and
+/// blocked or stopped partitions are excluded, because a restart does not fix them.
+pub(crate) fn liveness_failures(threads: impl Iterator<Item = ThreadStatus>) -> Vec<String> {
+    threads
+        .filter_map(|thread| liveness_failure(&thread))
+        .collect()
+}
+
+fn liveness_failure(thread: &ThreadStatus) -> Option<String> {
+    let name = &thread.name;
+    if thread.has_exited {
+        // A lane sets `Stopped` before any intentional exit.
+        let stopped_cleanly = thread.state == Some(LaneState::Stopped);
+        return (!stopped_cleanly).then(|| format!("{name}: thread exited unexpectedly"));
+    }
+    let limit = Some(thread.stalled_after).filter(|limit| !limit.is_zero())?;
+    let since = thread.handler_for.filter(|since| *since > limit)?;
+    Some(format!(
+        "{name}: the handler has not returned for {:.1} s; StalledSeconds is {}",
+        since.as_secs_f64(),
+        limit.as_secs()
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_exited_or_stalled_threads_fail_liveness() {
+        use LaneState::{
+            Ahead, Blocked, Disconnected, LeaseExpired, Paused, Refused, Running, Starting, Stopped,
+        };
+        let limit = Duration::from_mins(5);
+        let all = [
+            Starting,
+            Running,
+            Blocked,
+            Disconnected,
+            Refused,
+            Ahead,
+            LeaseExpired,
+            Paused,
+            Stopped,
+        ];
+        let is_live = |has_exited, state, handler_for, stalled_after| {
+            let name = "orders[3]/billing".into();
+            liveness_failure(&ThreadStatus {
+                name,
+                has_exited,
+                state,
+                handler_for,
+                stalled_after,
+            })
+            .is_none()
+        };
+        let second = Duration::from_secs(1);
+        for state in all.map(Some).into_iter().chain([None]) {
+            assert!(is_live(false, state, None, limit), "{state:?}");
+            assert_eq!(
+                is_live(true, state, None, limit),
+                state == Some(Stopped),
+                "{state:?}"
+            );
+            assert!(is_live(false, state, Some(limit), limit), "{state:?}");
+            assert!(
+                !is_live(false, state, Some(limit + second), limit),
+                "{state:?}"
+            );
+            assert!(
+                is_live(false, state, Some(limit * 9), Duration::ZERO),
+                "a zero threshold disables the check"
+            );
+        }
+    }
+}

@@ -1,0 +1,31 @@
+//! Partition status, health checks and metrics.
+
+mod health;
+#[cfg(feature = "http")]
+mod http;
+mod lag_tracker;
+mod liveness;
+mod rules;
+mod sample;
+mod sampler;
+mod status;
+
+#[cfg(feature = "http")]
+pub(crate) use self::http::HttpResponse;
+#[cfg(feature = "http")]
+pub use self::http::HttpServer;
+#[cfg(feature = "http")]
+pub(crate) use self::http::Routes;
+pub use self::{
+    health::{
+        Health, HealthContext, HealthData, IdleConsumer, PartitionHealth, Reason, Rule, Status,
+    },
+    rules::{evaluate, evaluate_partition, find_idle},
+    status::PartitionStatus,
+};
+pub(crate) use self::{
+    lag_tracker::LagTracker,
+    liveness::{ThreadStatus, liveness_failures},
+    sampler::{SampleSource, SampleTarget, Sampler, SamplerConfig},
+};
+pub use crate::net::KnownServerBug;

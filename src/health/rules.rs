@@ -1,0 +1,432 @@
+//! Evaluates the health rules as pure functions of status snapshots.
+
+use std::time::Duration;
+
+use super::{
+    health::{Health, HealthContext, HealthData, IdleConsumer, PartitionHealth, Reason, Rule},
+    status::PartitionStatus,
+};
+use crate::{
+    assignment::{LeaseState, Ownership},
+    config::Instances,
+    metrics::LaneState,
+};
+
+/// How long a gap keeps a partition degraded.
+const GAP_WINDOW: Duration = Duration::from_mins(10);
+
+/// Whether a rule applies to a partition.
+type Applies = fn(&PartitionStatus) -> bool;
+
+/// The per-partition rules, in priority order.
+const PARTITION_RULES: [(Rule, Applies); 16] = [
+    (Rule::ConnectionDown, |p| p.state == LaneState::Disconnected),
+    (Rule::Refused, |p| p.state == LaneState::Refused),
+    (Rule::PositionAhead, |p| p.state == LaneState::Ahead),
+    (Rule::ClaimsLapsed, |p| p.state == LaneState::LeaseExpired),
+    (Rule::BlockedTooLong, blocked_too_long),
+    (Rule::StoppedTooLong, stopped_too_long),
+    (Rule::BehindTail, |p| {
+        let limit = p.unhealthy_behind;
+        is_reading(p) && !limit.is_zero() && p.behind_for >= Some(limit)
+    }),
+    (Rule::Blocked, |p| {
+        p.state == LaneState::Blocked && !blocked_too_long(p)
+    }),
+    (Rule::Stopped, |p| {
+        p.state == LaneState::Stopped && !stopped_too_long(p)
+    }),
+    (Rule::Stalled, |p| {
+        exceeds(p.handler_elapsed, p.stalled_after)
+    }),
+    (Rule::Lagging, |p| {
+        let may_wait = is_reading(p) || p.state == LaneState::Paused;
+        may_wait && p.lag > Some(p.unhealthy_lag) && p.lag_entries != Some(0)
+    }),
+    (Rule::Gap, |p| {
+        p.missing > 0 || p.since_gap.is_some_and(|t| t <= GAP_WINDOW)
+    }),
+    (Rule::PendingTooLong, |p| {
+        let is_active = p.state != LaneState::Paused;
+        p.sample_is_fresh && is_active && exceeds(p.oldest_idle, p.degraded_pending)
+    }),
+    (Rule::DeliveredTooOften, |p| {
+        let limit = Some(p.degraded_deliveries).filter(|n| *n > 0);
+        p.sample_is_fresh && limit.is_some() && p.max_deliveries >= limit
+    }),
+    (Rule::CommitFailing, |p| p.commit_error.is_some()),
+    (Rule::DeadLetters, |p| {
+        p.degraded_dead_letters > 0 && p.recent_dead_letters >= p.degraded_dead_letters
+    }),
+];
+
+/// Returns whether `time` exceeds `limit`. A zero limit is disabled.
+fn exceeds(time: Option<Duration>, limit: Duration) -> bool {
+    !limit.is_zero() && time > Some(limit)
+}
+
+fn is_reading(p: &PartitionStatus) -> bool {
+    matches!(p.state, LaneState::Running | LaneState::Starting)
+}
+
+fn blocked_too_long(p: &PartitionStatus) -> bool {
+    p.state == LaneState::Blocked && p.in_state > p.unhealthy_block
+}
+
+fn stopped_too_long(p: &PartitionStatus) -> bool {
+    let has_backlog = p.lag_entries.is_some_and(|n| n > 0);
+    p.state == LaneState::Stopped
+        && p.stopped_by_conflict
+        && has_backlog
+        && p.in_state > p.unhealthy_stopped
+}
+
+/// Returns the rules that match a partition. None match if it was stopped on request.
+fn rules_of(p: &PartitionStatus) -> impl Iterator<Item = Rule> {
+    let active = PARTITION_RULES
+        .iter()
+        .filter(|_| !p.was_stopped_on_request());
+    active
+        .filter(|(_, applies)| applies(p))
+        .map(|(rule, _)| *rule)
+}
+
+/// Evaluates the health of one partition, without I/O.
+///
+/// ```
+/// use std::time::Duration;
+/// use streamlane::consumer::LaneState;
+/// use streamlane::health::{PartitionStatus, Rule, Status, evaluate_partition};
+///
+/// let mut partition = PartitionStatus::default();
+/// partition.state = LaneState::Blocked;
+/// partition.in_state = Duration::from_secs(301); // UnhealthyBlockSeconds is 300
+/// let evaluate_partition = evaluate_partition(&partition);
+/// assert_eq!((evaluate_partition.status, evaluate_partition.rule), (Status::Unhealthy, Rule::BlockedTooLong));
+/// ```
+pub fn evaluate_partition(partition: &PartitionStatus) -> PartitionHealth {
+    PartitionHealth::from_rule(rules_of(partition).next().unwrap_or(Rule::Fine))
+}
+
+/// Returns the consumers that have been idle for longer than `DegradedSilenceSeconds`.
+///
+/// A consumer is idle if each of its partitions in the slice is running, is caught up according to
+/// a fresh sample, and has not advanced for that long. Performs no I/O.
+pub fn find_idle(partitions: &[PartitionStatus]) -> Vec<IdleConsumer> {
+    let mut found: Vec<(IdleConsumer, bool)> = Vec::new();
+    for p in partitions {
+        if p.was_stopped_on_request() || p.partition == PartitionStatus::RETRIES {
+            continue;
+        }
+        let limit = p.degraded_silence;
+        let unchanged = p.position_unchanged.unwrap_or_default();
+        let at_tail = p.sample_is_fresh && p.tail.is_some() && p.behind_for.is_none();
+        let caught_up = p.state == LaneState::Running && at_tail;
+        let is_silent = caught_up && exceeds(Some(unchanged), limit);
+        let known = found
+            .iter_mut()
+            .find(|(s, _)| s.topic == p.topic && s.consumer == p.consumer);
+        if let Some((silence, all)) = known {
+            silence.idle_for = silence.idle_for.min(unchanged);
+            *all &= is_silent;
+            continue;
+        }
+        let silence = IdleConsumer {
+            topic: p.topic.clone(),
+            consumer: p.consumer.clone(),
+            idle_for: unchanged,
+            limit,
+        };
+        found.push((silence, is_silent));
+    }
+    let silent = found.into_iter().filter(|(_, all)| *all);
+    silent.map(|(silence, _)| silence).collect()
+}
+
+/// Evaluates the health of a process, without I/O.
+///
+/// The highest-priority matching [rule](Rule) determines the status, which is never better than the
+/// worst [`evaluate_partition`] of a partition. Partitions that were stopped on request are ignored.
+pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Health {
+    let active = partitions.iter().filter(|p| !p.was_stopped_on_request());
+    let active: Vec<&PartitionStatus> = active.collect();
+    let silent = find_idle(partitions);
+    let mut reasons = Vec::new();
+    let mut add = |rule, subject: String, message: String| {
+        reasons.push(Reason {
+            rule,
+            subject,
+            message,
+        });
+    };
+    if let Some(reason) = &context.connection_error {
+        add(Rule::ConnectionDown, String::new(), reason.clone());
+    }
+    for p in &active {
+        for rule in rules_of(p) {
+            add(rule, p.to_string(), describe_match(rule, p));
+        }
+    }
+    for o in &context.ownership {
+        for (rule, message) in assignment_problems(o) {
+            add(rule, format!("{}/{}", o.topic, o.consumer), message);
+        }
+    }
+    for (rule, message) in process_problems(&active, context) {
+        add(rule, String::new(), message);
+    }
+    for (topic, error) in &context.publish_failures {
+        add(
+            Rule::PublishFailing,
+            topic.clone(),
+            format!("publishing to {topic} is failing: {error}"),
+        );
+    }
+    for s in &silent {
+        let subject = format!("{}/{}", s.topic, s.consumer);
+        let (idle_for, limit) = (s.idle_for.as_secs_f64(), s.limit.as_secs());
+        let message = format!(
+            "{subject} has received no messages for {idle_for:.1} s; DegradedSilenceSeconds is \
+             {limit}"
+        );
+        add(Rule::Silent, subject, message);
+    }
+    reasons.sort_by_key(|r| r.rule);
+    let rule = reasons.first().map_or(Rule::Fine, |r| r.rule);
+    let mut liveness_failures = context.liveness_failures.clone();
+    if context.connection_error.is_none() {
+        let frozen = reasons.iter().filter(|r| r.rule == Rule::BehindTail);
+        liveness_failures.extend(frozen.map(|r| r.message.clone()));
+    }
+    Health {
+        status: rule.status(),
+        rule,
+        description: describe(&reasons),
+        liveness_failures,
+        data: data(&active, context, &reasons),
+        reasons,
+    }
+}
+
+/// Summarizes the reasons with one clause per rule.
+fn describe(reasons: &[Reason]) -> String {
+    let by_rule = reasons.chunk_by(|a, b| a.rule == b.rule);
+    let sentences: Vec<String> = by_rule
+        .map(|group| match group {
+            [first] => first.message.clone(),
+            [first, others @ ..] => format!("{} (and {} more)", first.message, others.len()),
+            [] => String::new(),
+        })
+        .collect();
+    sentences.join("; ")
+}
+
+/// Describes why a rule matches a partition.
+fn describe_match(rule: Rule, p: &PartitionStatus) -> String {
+    let seconds = |time: Duration| format!("{:.1} s", time.as_secs_f64());
+    let in_state = |message: &str| {
+        let reason = Some(&p.reason).filter(|reason| !reason.is_empty());
+        let reason = reason.map_or(String::new(), |reason| format!(": {reason}"));
+        format!("{p} {message} for {}{reason}", seconds(p.in_state))
+    };
+    match rule {
+        Rule::ConnectionDown => in_state("has been disconnected"),
+        Rule::Refused => in_state("could not be read"),
+        Rule::PositionAhead => in_state("has had a position beyond the end of its stream"),
+        Rule::ClaimsLapsed => in_state("has been without a valid lease"),
+        Rule::BlockedTooLong => {
+            let limit = p.unhealthy_block.as_secs();
+            let blocked = in_state("has been blocked");
+            format!("{blocked}; UnhealthyBlockSeconds is {limit}")
+        }
+        Rule::StoppedTooLong => format!(
+            "{p} was stopped by an ownership conflict {} ago and is {} entries behind, past \
+             UnhealthyStoppedSeconds of {}: {}",
+            seconds(p.in_state),
+            p.lag_entries.unwrap_or_default(),
+            p.unhealthy_stopped.as_secs(),
+            p.reason,
+        ),
+        Rule::BehindTail => format!(
+            "{p} has been behind the tail for {} without progress, past \
+             UnhealthyBehindSeconds of {}: position {}, tail {}",
+            seconds(p.behind_for.unwrap_or_default()),
+            p.unhealthy_behind.as_secs(),
+            p.position.id,
+            p.tail.unwrap_or_default(),
+        ),
+        Rule::Blocked => in_state("has been blocked"),
+        Rule::Stopped => in_state("has been stopped"),
+        Rule::Stalled => format!(
+            "{p}: the handler has not returned for {}; StalledSeconds is {}",
+            seconds(p.handler_elapsed.unwrap_or_default()),
+            p.stalled_after.as_secs()
+        ),
+        Rule::Lagging => {
+            let count = p.lag_entries.map_or_else(
+                || "an unknown number of messages".into(),
+                |n| format!("{n} messages"),
+            );
+            format!(
+                "{p}: {count} waiting, the oldest for up to {}; UnhealthyLagMs is {}",
+                seconds(p.lag.unwrap_or_default()),
+                p.unhealthy_lag.as_millis()
+            )
+        }
+        Rule::Gap if p.missing > 0 => format!(
+            "{p}: {} unread messages were trimmed; {} others are known to be lost since start",
+            p.missing, p.lost
+        ),
+        Rule::Gap => format!(
+            "{p} found a gap {} ago: {} messages are known to be lost since start, in {} gaps",
+            seconds(p.since_gap.unwrap_or_default()),
+            p.lost,
+            p.gaps,
+        ),
+        Rule::PendingTooLong => format!(
+            "{p}: a pending message has been idle for {}; DegradedPendingSeconds is {}",
+            seconds(p.oldest_idle.unwrap_or_default()),
+            p.degraded_pending.as_secs()
+        ),
+        Rule::DeliveredTooOften => format!(
+            "{p}: a pending message was delivered {} times; DegradedDeliveries is {}",
+            p.max_deliveries.unwrap_or_default(),
+            p.degraded_deliveries
+        ),
+        Rule::CommitFailing => format!(
+            "{p}: cannot commit the position: {}",
+            p.commit_error.as_deref().unwrap_or_default()
+        ),
+        Rule::DeadLetters => format!(
+            "{p}: {} messages became dead letters within 10 minutes; DegradedDeadLetters is {}",
+            p.recent_dead_letters, p.degraded_dead_letters
+        ),
+        _ => p.to_string(), // not a per-partition rule
+    }
+}
+
+/// Evaluates the process-wide rules.
+fn process_problems(active: &[&PartitionStatus], context: &HealthContext) -> Vec<(Rule, String)> {
+    let mut found = Vec::new();
+    let HealthContext {
+        consumers,
+        consumers_started,
+        ..
+    } = *context;
+    if consumers > 0 && consumers_started == 0 {
+        let message = format!("all {consumers} consumers were stopped");
+        found.push((Rule::NoConsumerStarted, message));
+    }
+    // Every instance has a retry lane, so it does not count as a running partition.
+    let mut partitions = active.iter();
+    let first = partitions.find(|p| p.partition != PartitionStatus::RETRIES);
+    let is_stopped = |p: &&&PartitionStatus| p.state == LaneState::Stopped;
+    if let Some(first) = first.filter(is_stopped)
+        && partitions.all(|p| is_stopped(&p) || p.partition == PartitionStatus::RETRIES)
+    {
+        let message = format!(
+            "all partitions are stopped; {}",
+            describe_match(Rule::Stopped, first)
+        );
+        found.push((Rule::AllPartitionsStopped, message));
+    }
+    let reads = |p: &&PartitionStatus| {
+        matches!(
+            p.state,
+            LaneState::Running | LaneState::Paused | LaneState::Blocked
+        )
+    };
+    let starts = |p: &&PartitionStatus| p.state == LaneState::Starting;
+    if active.iter().any(starts) && !active.iter().any(reads) {
+        let message = "no partition has completed its first read".to_owned();
+        found.push((Rule::NotReadingYet, message));
+    }
+    found
+}
+
+/// Evaluates the partition assignment rules.
+fn assignment_problems(o: &Ownership) -> Vec<(Rule, String)> {
+    let subject = format!("{}/{}", o.topic, o.consumer);
+    let mut found = Vec::new();
+    match o.lease_state {
+        LeaseState::Superseded => {
+            let me = o.me.as_ref().map_or("(unknown)", |me| &*me.pod);
+            let message = format!("{subject}: superseded by a newer process with pod name {me}");
+            found.push((Rule::Superseded, message));
+        }
+        LeaseState::LeaseExpired => {
+            let message = format!("{subject}: the leases were not renewed in time");
+            found.push((Rule::ClaimsLapsed, message));
+        }
+        LeaseState::Joining
+            if o.me.is_some() && o.members.is_empty() && o.mode == Instances::Lease =>
+        {
+            let message = format!("{subject}: waiting for the first lease renewal");
+            found.push((Rule::NotReadingYet, message));
+        }
+        LeaseState::Held => found.extend(orphan_reason(o)),
+        LeaseState::Joining => {}
+    }
+    if o.unowned_for > Some(o.unowned_threshold) {
+        let message = format!("{subject}: partitions {:?} are unassigned", o.unowned());
+        found.push((Rule::Unowned, message));
+    }
+    if let Some((p, by)) = o.contested.first() {
+        let message = format!("{subject}: ownership conflict with {by} on partition {p}");
+        found.push((Rule::Contested, message));
+    }
+    found
+}
+
+/// Reports partitions that are leased to a process that is gone. Only that process's successor becomes unready.
+fn orphan_reason(o: &Ownership) -> Option<(Rule, String)> {
+    let orphaned = o.orphaned();
+    let owners = || {
+        orphaned
+            .iter()
+            .filter_map(|p| o.owners[*p as usize].as_ref())
+    };
+    let predecessor =
+        o.me.as_ref()
+            .and_then(|me| owners().find(|owner| owner.instance == me.instance));
+    let owner = predecessor.or_else(|| owners().next())?;
+    let rule = if predecessor.is_some() && o.owned.is_empty() {
+        Rule::NotReadingYet
+    } else {
+        Rule::Unowned
+    };
+    let message = format!(
+        "{}/{}: partitions {orphaned:?} are not read until the leases of a previous process of {owner} expire",
+        o.topic, o.consumer
+    );
+    Some((rule, message))
+}
+
+fn data(active: &[&PartitionStatus], context: &HealthContext, reasons: &[Reason]) -> HealthData {
+    let count = |state| active.iter().filter(|p| p.state == state).count();
+    let first_match = |rule| reasons.iter().find(move |r: &&Reason| r.rule == rule);
+    let known = active.iter().filter(|p| p.lag.is_some());
+    let worst = known.max_by_key(|p| p.lag);
+    let behind = first_match(Rule::BehindTail);
+    let behind = behind.and_then(|r| active.iter().find(|p| p.to_string() == r.subject));
+    HealthData {
+        consumers: context.consumers,
+        consumers_started: context.consumers_started,
+        partitions: active.len(),
+        partitions_blocked: count(LaneState::Blocked),
+        partitions_stopped: count(LaneState::Stopped),
+        partitions_starting: count(LaneState::Starting),
+        partitions_behind: active.iter().filter(|p| p.behind_for.is_some()).count(),
+        worst_lag: worst.and_then(|p| Some((p.to_string(), p.lag?))),
+        worst_lag_entries: worst.and_then(|p| p.lag_entries),
+        connection: first_match(Rule::ConnectionDown).map(|r| r.message.clone()),
+        behind: behind.and_then(|p| Some((p.to_string(), p.behind_for?))),
+        ownership_degraded: first_match(Rule::Unowned)
+            .or(first_match(Rule::Contested))
+            .is_some(),
+        silent: first_match(Rule::Silent).map(|r| r.subject.clone()),
+    }
+}
+
+#[cfg(test)]
+mod tests;

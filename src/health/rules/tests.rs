@@ -1,0 +1,552 @@
+mod table;
+
+use std::collections::BTreeSet;
+
+use LaneState::{
+    Ahead, Blocked, Disconnected, LeaseExpired, Paused, Refused, Running, Starting, Stopped,
+};
+use Status::{Degraded, Healthy, Unhealthy};
+use proptest::prelude::*;
+
+use self::table::*;
+use super::*;
+use crate::{
+    assignment::Member,
+    config::{Instances, settings_table},
+    health::health::Status,
+    position::Position,
+    wire::StreamId,
+};
+
+/// Cases in which several rules match.
+#[allow(clippy::too_many_lines)]
+fn priority_cases() -> Vec<Row> {
+    let one = || consumers(1, 1);
+    let p = in_state;
+    let many = [
+        behind(Running, 3000),
+        lags(Running, 120_001, None),
+        p(Blocked, 301),
+        in_conflict(301, Some(1)),
+    ];
+    let without_the_first = |n: usize| {
+        let mut order = [2, 3, 0, 1].map(|i| many[i].clone()).to_vec();
+        order.drain(..n);
+        order
+    };
+    let lagging = || vec![lags(Running, 120_001, None)];
+    let superseded = || with_ownership(|o| o.lease_state = LeaseState::Superseded);
+    vec![
+        (without_the_first(0), one(), Unhealthy, Rule::BlockedTooLong),
+        (without_the_first(1), one(), Unhealthy, Rule::StoppedTooLong),
+        (without_the_first(2), one(), Unhealthy, Rule::BehindTail),
+        (without_the_first(3), one(), Degraded, Rule::Lagging),
+        (
+            vec![behind(Running, 3000)],
+            consumers(1, 0),
+            Unhealthy,
+            Rule::BehindTail,
+        ),
+        // Assignment rules.
+        (
+            vec![p(Blocked, 301)],
+            superseded(),
+            Unhealthy,
+            Rule::Superseded,
+        ),
+        (
+            vec![p(Ahead, 0)],
+            superseded(),
+            Unhealthy,
+            Rule::PositionAhead,
+        ),
+        (
+            vec![p(Running, 1)],
+            with_ownership(|o| o.lease_state = LeaseState::LeaseExpired),
+            Unhealthy,
+            Rule::ClaimsLapsed,
+        ),
+        (
+            vec![],
+            with_ownership(|o| o.lease_state = LeaseState::Joining),
+            Healthy,
+            Rule::Fine,
+        ),
+        (
+            vec![p(Running, 1)],
+            with_ownership(|o| o.unowned_for = Some(s(10))),
+            Healthy,
+            Rule::Fine,
+        ),
+        (
+            vec![p(Running, 1)],
+            with_ownership(|o| o.unowned_for = Some(ms(10_001))),
+            Degraded,
+            Rule::Unowned,
+        ),
+        (
+            lagging(),
+            with_ownership(|o| o.unowned_for = Some(s(11))),
+            Degraded,
+            Rule::Lagging,
+        ),
+        (vec![p(Running, 1)], contested(), Degraded, Rule::Contested),
+        (
+            vec![with(Running, |p| p.since_gap = Some(s(1)))],
+            contested(),
+            Degraded,
+            Rule::Contested,
+        ),
+        (vec![p(Blocked, 1)], contested(), Degraded, Rule::Blocked),
+        (
+            vec![idle_partition(0, 60_001)],
+            contested(),
+            Degraded,
+            Rule::Contested,
+        ),
+        // Priority among the degraded rules.
+        (
+            vec![with(Running, |p| p.since_gap = Some(s(1))), p(Stopped, 1)],
+            one(),
+            Degraded,
+            Rule::Stopped,
+        ),
+        (
+            vec![
+                lags(Running, 120_001, None),
+                with(Running, |p| p.handler_elapsed = Some(s(301))),
+            ],
+            one(),
+            Degraded,
+            Rule::Stalled,
+        ),
+        (
+            vec![idle_partition(0, 60_001), p(Running, 1)],
+            one(),
+            Healthy,
+            Rule::Fine,
+        ),
+    ]
+}
+
+#[test]
+fn highest_priority_rule_determines_status() {
+    let rows: Vec<Row> = [lane_cases(), progress_cases(), priority_cases()].concat();
+    assert!(rows.len() >= 100, "{}", rows.len());
+    let mut covered = BTreeSet::new();
+    for (partitions, context, status, rule) in rows {
+        let h = evaluate(&partitions, &context);
+        let states: Vec<_> = partitions.iter().map(|p| (p.state, p.in_state)).collect();
+        let shown = format!("{states:?} {context:?}: {h}");
+        assert_eq!((h.status, h.rule), (status, rule), "{shown}");
+        assert_eq!(h.description.is_empty(), rule == Rule::Fine, "{shown}");
+        assert_eq!(h.reasons.is_empty(), rule == Rule::Fine, "{shown}");
+        covered.insert(rule);
+    }
+    let all: BTreeSet<_> = Rule::ALL.iter().copied().collect();
+    assert_eq!(covered, all, "every rule needs a test case");
+}
+
+#[test]
+fn single_partition_uses_per_partition_rules() {
+    let rows = [
+        (in_state(Running, 9), Healthy, Rule::Fine),
+        (in_state(Starting, 9), Healthy, Rule::Fine),
+        (in_state(Paused, 99_999), Healthy, Rule::Fine),
+        (stopped_on_request(), Healthy, Rule::Fine),
+        (in_state(Disconnected, 0), Unhealthy, Rule::ConnectionDown),
+        (in_state(Refused, 0), Unhealthy, Rule::Refused),
+        (in_state(Ahead, 0), Unhealthy, Rule::PositionAhead),
+        (in_state(LeaseExpired, 0), Unhealthy, Rule::ClaimsLapsed),
+        (in_state(Blocked, 300), Degraded, Rule::Blocked),
+        (in_state(Blocked, 301), Unhealthy, Rule::BlockedTooLong),
+        // `AllPartitionsStopped` is not a per-partition rule.
+        (in_state(Stopped, 99_999), Degraded, Rule::Stopped),
+        (in_conflict(301, Some(1)), Unhealthy, Rule::StoppedTooLong),
+        (behind(Running, 3000), Unhealthy, Rule::BehindTail),
+        (lags(Running, 120_001, Some(1)), Degraded, Rule::Lagging),
+        (idle_partition(0, 99_999_999), Healthy, Rule::Fine),
+    ];
+    for (partition, status, rule) in rows {
+        let g = evaluate_partition(&partition);
+        assert_eq!((g.status, g.rule), (status, rule), "{partition:?}");
+    }
+}
+
+#[test]
+fn consumer_is_idle_only_if_all_partitions_are_caught_up() {
+    let silent = |partitions: &[PartitionStatus]| {
+        let found = find_idle(partitions);
+        found
+            .iter()
+            .map(|s| (format!("{}/{}", s.topic, s.consumer), s.idle_for))
+            .collect::<Vec<_>>()
+    };
+    let of = |consumer: &str, p: PartitionStatus| PartitionStatus {
+        consumer: consumer.into(),
+        ..p
+    };
+    let quiet = || idle_partition(0, 61_000);
+    assert_eq!(silent(&[]), []);
+    let expected = [("orders/billing".to_owned(), s(61))];
+    assert_eq!(silent(&[quiet()]), expected);
+    assert_eq!(
+        silent(&[idle_partition(1, 99_000), quiet()]),
+        expected,
+        "the shortest idle time is reported"
+    );
+    // Consumers are evaluated independently.
+    let other = of("other", idle_partition(0, 5));
+    assert_eq!(silent(&[other.clone(), quiet()]), expected);
+    let loud = of("other", idle_partition(1, 70_000));
+    assert_eq!(silent(&[other, quiet(), loud]), expected);
+    for (name, change) in [
+        (
+            "off",
+            (|p| p.degraded_silence = Duration::ZERO) as fn(&mut PartitionStatus),
+        ),
+        ("old", |p| p.sample_is_fresh = false),
+        ("unknown", |p| p.tail = None),
+        ("behind", |p| p.behind_for = Some(Duration::ZERO)),
+        ("nowhere", |p| p.position_unchanged = None),
+        ("blocked", |p| p.state = Blocked),
+        ("starting", |p| p.state = Starting),
+        ("paused", |p| p.state = Paused),
+    ] {
+        let mut p = quiet();
+        change(&mut p);
+        assert_eq!(silent(&[quiet(), p]), [], "{name}");
+    }
+    // The retry lane is ignored.
+    let retries = PartitionStatus {
+        partition: PartitionStatus::RETRIES,
+        ..idle_partition(0, 1)
+    };
+    assert_eq!(silent(&[retries, quiet()]), expected);
+}
+
+#[test]
+fn description_includes_partition_duration_and_reason() {
+    let one = consumers(1, 1);
+    let description = |p: &[PartitionStatus]| evaluate(p, &one).description;
+    assert_eq!(evaluate(&[], &one).to_string(), "Healthy");
+    let h = evaluate(&[in_state(Blocked, 301)], &one);
+    assert!(
+        h.to_string()
+            .starts_with("Unhealthy (BlockedTooLong): orders[3]/billing")
+    );
+    assert_eq!(
+        h.description,
+        "orders[3]/billing has been blocked for 301.0 s: why; UnhealthyBlockSeconds is 300"
+    );
+    let text = description(&[in_conflict(301, Some(42)), in_state(Running, 1)]);
+    for part in [
+        "ownership conflict",
+        "42 entries behind",
+        "UnhealthyStoppedSeconds of 300",
+        "why",
+    ] {
+        assert!(text.contains(part), "{part}: {text}");
+    }
+    let mut frozen = behind(Running, 3040);
+    frozen.position = Position {
+        id: StreamId::new(7, 1),
+        ..Position::default()
+    };
+    frozen.tail = Some(StreamId::new(9, 0));
+    let text = description(&[frozen]);
+    for part in [
+        "behind the tail for 3.0 s",
+        "UnhealthyBehindSeconds of 3",
+        "7-1",
+        "9-0",
+    ] {
+        assert!(text.contains(part), "{part}: {text}");
+    }
+    // Each rule appears once, in priority order.
+    let gap = with(Running, |p| {
+        p.since_gap = Some(s(1));
+        (p.gaps, p.lost) = (2, 85);
+    });
+    let all = [
+        gap,
+        in_state(Blocked, 1),
+        in_state(Blocked, 2),
+        lags(Running, 121_000, None),
+    ];
+    assert_eq!(
+        description(&all),
+        "orders[3]/billing has been blocked for 1.0 s: why (and 1 more); orders[3]/billing: an unknown number \
+         of messages waiting, the oldest for up to 121.0 s; UnhealthyLagMs is 120000; orders[3]/billing found a \
+         gap 1.0 s ago: 85 messages are known to be lost since start, in 2 gaps"
+    );
+    let rules: Vec<_> = evaluate(&all, &one)
+        .reasons
+        .iter()
+        .map(|r| r.rule)
+        .collect();
+    assert_eq!(
+        rules,
+        [Rule::Blocked, Rule::Blocked, Rule::Lagging, Rule::Gap]
+    );
+}
+
+#[test]
+fn health_data_uses_redis_events_key_names() {
+    let names = |h: &Health| h.data.pairs().iter().map(|(n, _)| *n).collect::<Vec<_>>();
+    let always = [
+        "consumers",
+        "consumersStarted",
+        "partitions",
+        "partitionsBlocked",
+        "partitionsStopped",
+        "partitionsStarting",
+        "partitionsBehind",
+        "ownershipDegraded",
+    ];
+    let h = evaluate(&[], &HealthContext::default());
+    assert_eq!(names(&h), always);
+    assert!(h.data.pairs().iter().all(|(_, v)| v == "0" || v == "false"));
+    let partitions = [
+        behind(Running, 3000),
+        PartitionStatus {
+            partition: 1,
+            ..lags(Running, 9_500, Some(4))
+        },
+        lags(Running, 9_400, Some(400)),
+        in_state(Blocked, 1),
+        in_state(Stopped, 1),
+        in_state(Starting, 1),
+        stopped_on_request(),
+    ];
+    let context = HealthContext {
+        consumers: 3,
+        consumers_started: 2,
+        connection_error: Some("away".into()),
+        ..contested()
+    };
+    let h = evaluate(&partitions, &context);
+    let of = |name| {
+        let pairs = h.data.pairs();
+        let mut pairs = pairs.into_iter();
+        pairs.find(|(n, _)| *n == name).map(|(_, v)| v)
+    };
+    for (name, value) in [
+        ("consumers", "3"),
+        ("consumersStarted", "2"),
+        ("partitions", "6"),
+        ("partitionsBlocked", "1"),
+        ("partitionsStopped", "1"),
+        ("partitionsStarting", "1"),
+        ("partitionsBehind", "1"),
+        ("worstLagMs", "9500"),
+        ("worstLagPartition", "orders[1]/billing"),
+        ("worstLagEntries", "4"),
+        ("connection", "away"),
+        ("behindPartition", "orders[3]/billing"),
+        ("behindMs", "3000"),
+        ("ownershipDegraded", "true"),
+    ] {
+        assert_eq!(of(name).as_deref(), Some(value), "{name}");
+    }
+    assert_eq!(of("silentConsumer"), None);
+    let h = evaluate(&[idle_partition(0, 60_001)], &consumers(1, 1));
+    assert_eq!(h.data.silent.as_deref(), Some("orders/billing"));
+}
+
+#[test]
+fn outage_and_idleness_do_not_fail_liveness() {
+    let live = |partitions: &[PartitionStatus], context: &HealthContext| {
+        let h = evaluate(partitions, context);
+        (h.is_live(), h.is_ready())
+    };
+    let one = consumers(1, 1);
+    let worst = [behind(Running, 9999), in_state(Stopped, 9)];
+    assert_eq!(live(&worst, &down()), (true, false), "Redis is unreachable");
+    assert_eq!(live(&worst, &one), (false, false));
+    assert_eq!(live(&[in_state(Stopped, 9)], &one), (true, false));
+    let dead = HealthContext {
+        liveness_failures: vec!["its thread has ended".into()],
+        ..consumers(1, 1)
+    };
+    assert_eq!(live(&[], &dead), (false, true));
+    assert_eq!(live(&[in_state(Paused, 99_999)], &one), (true, true));
+    assert_eq!(live(&[idle_partition(0, 99_999_999)], &one), (true, true));
+    assert_eq!(live(&[], &one), (true, true));
+    assert_eq!(live(&[in_state(Starting, 0)], &one), (true, false));
+    assert_eq!(live(&[in_state(Blocked, 999)], &one), (true, false));
+    assert_eq!(live(&[in_state(Blocked, 9)], &one), (true, true));
+    assert_eq!(
+        live(&[stopped_on_request()], &consumers(1, 0)),
+        (true, false)
+    );
+}
+
+/// Compares the names, order, statuses and default thresholds.
+#[test]
+fn documented_rule_table_matches_code() {
+    let page = include_str!("../../docs/health.md");
+    let rows: Vec<Vec<&str>> = page
+        .lines()
+        .filter(|l| l.starts_with("| `"))
+        .map(|l| l.trim_matches('|').split('|').map(str::trim).collect())
+        .collect();
+    let documented: Vec<_> = rows.iter().map(|r| (r[0], r[1])).collect();
+    let want: Vec<_> = Rule::ALL
+        .iter()
+        .map(|r| (format!("`{}`", r.name()), format!("{:?}", r.status())))
+        .collect();
+    let want: Vec<_> = want.iter().map(|(n, s)| (&**n, &**s)).collect();
+    assert_eq!(documented, want);
+    let keys = settings_table();
+    let mut thresholds = 0;
+    for row in &rows {
+        assert_eq!(row.len(), 4, "{row:?}");
+        let Some((key, default)) = row[3].split_once(' ') else {
+            assert_eq!(row[3], "");
+            continue;
+        };
+        thresholds += 1;
+        let key = key.trim_matches('`');
+        let default = default.trim_matches(['(', ')']).trim_end_matches(": off");
+        let line = keys
+            .lines()
+            .find(|l| l.starts_with(&format!("| `Consumers[n]:{key}` |")));
+        let line = line.unwrap_or_else(|| panic!("{key} is not a setting"));
+        let cells: Vec<_> = line.split('|').map(str::trim).collect();
+        assert_eq!(cells[4], default, "{key}");
+    }
+    assert_eq!(thresholds, 9);
+    // Per-partition rules use the same priority order.
+    assert!(PARTITION_RULES.windows(2).all(|w| w[0].0 < w[1].0));
+    assert!(Rule::ALL.windows(2).all(|w| w[0] < w[1]));
+    let worse = Rule::ALL.windows(2);
+    assert!(worse.into_iter().all(|w| w[0].status() >= w[1].status()));
+}
+
+fn any_state() -> impl Strategy<Value = LaneState> {
+    prop::sample::select(vec![
+        Starting,
+        Running,
+        Blocked,
+        Disconnected,
+        Refused,
+        Ahead,
+        LeaseExpired,
+        Paused,
+        Stopped,
+    ])
+}
+
+/// Durations up to 8 s, plus the extremes.
+fn any_time() -> impl Strategy<Value = Duration> {
+    prop_oneof![
+        (0..8000u64).prop_map(ms),
+        Just(Duration::MAX),
+        Just(Duration::ZERO)
+    ]
+}
+
+fn maybe_time() -> impl Strategy<Value = Option<Duration>> {
+    prop::option::of(any_time())
+}
+
+prop_compose! {
+    fn any_partition()(
+        (state, reason, partition, in_state, stopped_by_conflict) in
+            (any_state(), any::<bool>(), prop::sample::select(vec![0, 1, PartitionStatus::RETRIES]), any_time(), any::<bool>()),
+        (entries, lag, behind_for, handler_elapsed) in
+            (prop::option::of(0..3u64), maybe_time(), maybe_time(), maybe_time()),
+        (unchanged, since_gap, fresh, tail, caught_up) in
+            (maybe_time(), maybe_time(), any::<bool>(), prop::option::of(0..3u64), any::<bool>()),
+        (idle, deliveries, letters) in (maybe_time(), prop::option::of(0..20u64), 0..200u64),
+        limits in prop::array::uniform7(any_time()),
+        counts in (0..12u64, 0..120u64),
+        consumer in 0..2u8,
+    ) -> PartitionStatus {
+        let mut p = crate::health::status::PartitionStatus {
+            state,
+            partition,
+            in_state,
+            stopped_by_conflict,
+            lag_entries: entries,
+            lag,
+            behind_for,
+            handler_elapsed,
+            position_unchanged: unchanged,
+            since_gap,
+            sample_is_fresh: fresh,
+            tail: tail.map(|n| StreamId::new(n, 0)),
+            caught_up,
+            oldest_idle: idle,
+            max_deliveries: deliveries,
+            recent_dead_letters: letters,
+            reason: if reason { "why".into() } else { String::new() },
+            consumer: if consumer == 0 { "a".into() } else { "b".into() },
+            ..PartitionStatus::default()
+        };
+        [
+            p.unhealthy_block, p.unhealthy_stopped, p.unhealthy_behind, p.unhealthy_lag,
+            p.stalled_after, p.degraded_silence, p.degraded_pending,
+        ] = limits;
+        (p.degraded_deliveries, p.degraded_dead_letters) = counts;
+        p
+    }
+}
+
+/// Makes one property of a partition worse.
+fn worsen(p: &PartitionStatus, how: usize, by: Duration) -> PartitionStatus {
+    let mut p = p.clone();
+    let later = |t: Option<Duration>| Some(t.unwrap_or_default().saturating_add(by));
+    match how {
+        0 => p.in_state = p.in_state.saturating_add(by),
+        1 => p.lag = later(p.lag),
+        2 => p.behind_for = p.behind_for.map(|t| t.saturating_add(by)),
+        3 => p.handler_elapsed = later(p.handler_elapsed),
+        4 => p.oldest_idle = later(p.oldest_idle),
+        5 => p.max_deliveries = Some(p.max_deliveries.unwrap_or_default() + 1),
+        6 => p.recent_dead_letters += 1,
+        7 => p.position_unchanged = later(p.position_unchanged),
+        8 => p.since_gap = p.since_gap.map(|t| t.saturating_sub(by)),
+        9 => p.lag_entries = p.lag_entries.map(|n| n + 1),
+        _ => p.state = Disconnected,
+    }
+    p
+}
+
+const MUTATIONS: usize = 11;
+
+proptest! {
+    /// The overall status is also never better than that of any partition.
+    #[test]
+    fn evaluation_is_deterministic_and_monotonic(
+        partitions in prop::collection::vec(any_partition(), 0..5),
+        (all, started, connection_error) in (0..3usize, 0..3usize, prop::option::of(Just("away".to_owned()))),
+        (which, how, by) in (any::<prop::sample::Index>(), 0..MUTATIONS, any_time()),
+    ) {
+        let context = HealthContext { connection_error, ..consumers(all, started.min(all)) };
+        let h = evaluate(&partitions, &context);
+        prop_assert_eq!(&h, &evaluate(&partitions, &context));
+        prop_assert_eq!(h.status, h.rule.status());
+        prop_assert_eq!(h.status == Healthy, h.description.is_empty());
+        prop_assert!(h.reasons.windows(2).all(|w| w[0].rule <= w[1].rule));
+        for p in &partitions {
+            prop_assert!(h.status >= evaluate_partition(p).status, "{:?}", p);
+        }
+        prop_assert!(h.is_live() || h.status == Unhealthy);
+        prop_assert!(context.connection_error.is_none() || h.is_live());
+        if partitions.is_empty() {
+            return Ok(());
+        }
+        let at = which.index(partitions.len());
+        let worse = worsen(&partitions[at], how, by);
+        prop_assert!(evaluate_partition(&worse).status >= evaluate_partition(&partitions[at]).status, "{:?}", worse);
+        let mut after = partitions.clone();
+        after[at] = worse;
+        let then = evaluate(&after, &context);
+        prop_assert!(then.status >= h.status, "{h}\n{then}\n{:?}", after[at]);
+        // An outage is always unhealthy.
+        let away = HealthContext { connection_error: Some("away".into()), ..context };
+        prop_assert!(evaluate(&partitions, &away).status == Unhealthy);
+    }
+}

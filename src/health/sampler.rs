@@ -1,0 +1,403 @@
+//! The background thread that samples partition lag from Redis. It is independent of lanes and
+//! handlers. If sampling fails, it retries later.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use super::{
+    lag_tracker::{LagTracker, ServerSample},
+    sample::{parse_count, parse_group, parse_pending},
+    status::PartitionStatus,
+};
+use crate::{
+    commands::StreamInfo,
+    consumer::{GroupContext, is_group_missing},
+    error::{Error, ErrorKind, Result},
+    metrics::LaneStats,
+    net::{Connection, ConnectionPool, Interrupt, STOP, Target, Worker},
+    position::Position,
+    resp,
+    resp::{Cursor, ElidingReader, Head},
+    runtime::{LogThrottle, Suppressed, clock, log},
+};
+
+/// How often to record local progress and check for due samples.
+const TICK: Duration = Duration::from_secs(1);
+/// The maximum and initial number of streams per round trip. Each `XINFO STREAM` reply includes two
+/// full entries, which can be large.
+const MAX_PIPELINE: usize = 64;
+const INITIAL_PIPELINE: usize = 4;
+/// Round-trip times that halve or double the number of streams per round trip.
+const SLOW_MS: u64 = 250;
+const FAST_MS: u64 = 25;
+/// The sampling interval is at least this multiple of the round-trip time, which limits server
+/// load.
+const MIN_INTERVAL_FACTOR: u64 = 100;
+/// The `XPENDING` count.
+const PENDING_COUNT: &[u8] = b"100";
+
+/// Provides the partitions to sample.
+pub(crate) trait SampleSource: Send + Sync {
+    /// Records the current position of every lane, without I/O.
+    fn record_progress(&self);
+    /// Returns the partitions currently assigned to this process.
+    fn targets(&self) -> Vec<SampleTarget>;
+}
+
+/// A partition to sample.
+pub(crate) struct SampleTarget {
+    pub(crate) topic: Arc<str>,
+    pub(crate) consumer: Arc<str>,
+    pub(crate) partition: u32,
+    pub(crate) key: Box<[u8]>,
+    /// The server that holds the stream.
+    pub(crate) node: Arc<Target>,
+    /// The consumer group, in the queue modes.
+    pub(crate) group: Option<Arc<GroupContext>>,
+    /// The dead-letter key. Set on only one partition per consumer, because all share it.
+    pub(crate) dead_letters: Option<Box<[u8]>>,
+    pub(crate) position: Position,
+    pub(crate) monitor: Arc<LaneStats>,
+    pub(crate) lag_tracker: Arc<LagTracker>,
+}
+
+impl fmt::Display for SampleTarget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.partition {
+            PartitionStatus::RETRIES => write!(
+                f,
+                "topic={} partition=retry consumer={}",
+                self.topic, self.consumer
+            ),
+            p => write!(
+                f,
+                "topic={} partition={p} consumer={}",
+                self.topic, self.consumer
+            ),
+        }
+    }
+}
+
+pub(crate) struct SamplerConfig {
+    pub(crate) client_name: String,
+    /// The time between samples of a partition.
+    pub(crate) interval: Duration,
+    /// The timeout for connecting and for each round trip.
+    pub(crate) timeout: Duration,
+}
+
+/// The lag sampler. Its thread starts on first use.
+pub(crate) struct Sampler {
+    shared: Arc<SamplerShared>,
+    thread: Worker,
+}
+
+struct SamplerShared {
+    config: SamplerConfig,
+    interrupt: Arc<Interrupt>,
+    source: Box<dyn SampleSource>,
+}
+
+impl Sampler {
+    pub(crate) fn new(config: SamplerConfig, source: impl SampleSource + 'static) -> Self {
+        let interrupt = Arc::<Interrupt>::default();
+        Self {
+            thread: Worker::new(Arc::clone(&interrupt), Duration::ZERO),
+            shared: Arc::new(SamplerShared {
+                config,
+                interrupt,
+                source: Box::new(source),
+            }),
+        }
+    }
+
+    /// Starts the thread if it is not running. If spawning fails, consumers still work but their
+    /// lag is unknown.
+    pub(crate) fn start(&self) {
+        let sample = || {
+            let mut sampler = SamplerLoop::new(Arc::clone(&self.shared));
+            move || sampler.run()
+        };
+        let consequence = "consumer lag is unknown";
+        self.thread.start("sampler", consequence, sample);
+    }
+}
+
+struct SamplerLoop {
+    shared: Arc<SamplerShared>,
+    requests: Vec<u8>,
+    reader: ElidingReader,
+    /// The number of streams in the next round trip.
+    pipeline_size: usize,
+    /// Set when even the reply for a single stream is cut off; see [`StreamInfo::ask_without_bodies`].
+    strip_bodies: bool,
+    throttle: LogThrottle,
+}
+
+impl SamplerLoop {
+    fn new(shared: Arc<SamplerShared>) -> Self {
+        Self {
+            shared,
+            requests: Vec::new(),
+            reader: ElidingReader::default(),
+            pipeline_size: INITIAL_PIPELINE,
+            strip_bodies: false,
+            throttle: LogThrottle::default(),
+        }
+    }
+
+    fn run(&mut self) {
+        let shared = Arc::clone(&self.shared);
+        let (name, interrupt) = (&shared.config.client_name, &shared.interrupt);
+        let mut pool = ConnectionPool::new(name, interrupt, shared.config.timeout);
+        while !shared.interrupt.sleep(TICK, STOP) {
+            shared.source.record_progress();
+            let now_ms = clock::coarse_ms();
+            let mut due = shared.source.targets();
+            // Round to the nearest tick, so that a sample is not a whole tick late.
+            due.retain(|s| s.lag_tracker.is_due(now_ms + TICK.as_millis() as u64 / 2));
+            if due.is_empty() {
+                continue;
+            }
+            let result = pool.for_each_server(&mut due, |s| &s.node, |c, due| self.sample(c, due));
+            if let Err(e) = result
+                && shared.interrupt.bits() & STOP == 0
+            {
+                self.log_failure(&e);
+            }
+        }
+    }
+
+    /// Samples the due partitions of one server.
+    fn sample(&mut self, connection: &mut Connection, due: &[SampleTarget]) -> Result<()> {
+        let mut rest = due;
+        let mut retryable = None;
+        while !rest.is_empty() && self.shared.interrupt.bits() & STOP == 0 {
+            let (chunk, more) = rest.split_at(self.pipeline_size.min(rest.len()));
+            if let Err(e) = self.sample_chunk(connection, chunk) {
+                if !e.is_connection_reusable() {
+                    self.strip_bodies |= self.pipeline_size == 1 && e.kind() == ErrorKind::Io;
+                    self.pipeline_size = 1;
+                    return Err(e);
+                }
+                retryable = Some(e);
+            }
+            rest = more;
+        }
+        retryable.map_or(Ok(()), Err)
+    }
+
+    /// Samples partitions in one round trip. Returns connection errors and retryable server errors,
+    /// and logs the others.
+    fn sample_chunk(&mut self, connection: &mut Connection, chunk: &[SampleTarget]) -> Result<()> {
+        let config = &self.shared.config;
+        self.requests.clear();
+        let mut sent = Vec::new();
+        for (i, target) in chunk.iter().enumerate() {
+            if let Some(dead_letters) = &target.dead_letters {
+                resp::encode_command(&mut self.requests, &[b"XLEN", dead_letters]);
+                sent.push((i, SampleRequest::DeadLetters));
+            }
+            let requests = encode_requests(&mut self.requests, target, self.strip_bodies);
+            sent.extend(requests.iter().map(|q| (i, *q)));
+        }
+        let mut replies: Vec<SampleReply> = chunk.iter().map(|_| SampleReply::default()).collect();
+        let started_ms = clock::coarse_ms();
+        let on_reply = |n: usize, reply: &[u8]| {
+            let (i, request) = sent[n];
+            replies[i].on_reply(request, reply, &chunk[i]);
+        };
+        let (requests, n) = (&self.requests, sent.len());
+        let result = self
+            .reader
+            .exchange(connection, requests, n, config.timeout, on_reply);
+        result.map_err(|e| e.with_operation("sample consumer lag"))?;
+        let now_ms = clock::coarse_ms();
+        let took = now_ms.saturating_sub(started_ms);
+        if took > SLOW_MS {
+            self.pipeline_size = (self.pipeline_size / 2).max(1);
+        } else if took < FAST_MS {
+            self.pipeline_size = (self.pipeline_size * 2).min(MAX_PIPELINE);
+        }
+        let due_ms = now_ms + (config.interval.as_millis() as u64).max(took * MIN_INTERVAL_FACTOR);
+        let mut retryable = None;
+        for (target, parsed) in chunk.iter().zip(replies) {
+            let add_context = |e: Error| {
+                e.with_key(&*target.key)
+                    .with_endpoint(connection.endpoint())
+            };
+            match parsed.stream {
+                Err(e) if e.is_retryable() || !e.is_connection_reusable() => {
+                    retryable = Some(add_context(e))
+                }
+                // Scripts may be forbidden; use plain XINFO on the next tick.
+                Err(_) if self.strip_bodies => self.strip_bodies = false,
+                Err(e) => {
+                    if target.lag_tracker.record_rejection(due_ms) {
+                        self.log_rejection(target, "lag", &add_context(e));
+                    }
+                }
+                Ok(stream) => {
+                    let reply = ServerSample {
+                        stream,
+                        group: parsed.group,
+                        pending_sample: parsed.pending,
+                        dead_letters: parsed.dead_letters,
+                    };
+                    if let (Some(plan), Some(group)) = (&target.group, parsed.group) {
+                        plan.set_pending(target.partition, group.pending);
+                    }
+                    target
+                        .lag_tracker
+                        .record_sample(target.position, &reply, due_ms);
+                    if let Some(missing) = target.lag_tracker.missing(&target.monitor) {
+                        log::error!(
+                            "unread messages were trimmed while the consumer is behind \
+                             (event=unread_trimmed {target} count={missing}); find out why \
+                             it is slow or blocked, or raise MaxLen"
+                        );
+                    }
+                    if let Some(e) = parsed.rejection
+                        && target.lag_tracker.record_group_rejection()
+                    {
+                        self.log_rejection(target, "pending entries", &add_context(e));
+                    }
+                }
+            }
+        }
+        retryable.map_or(Ok(()), Err)
+    }
+
+    fn log_rejection(&mut self, target: &SampleTarget, quantity: &str, e: &Error) {
+        if let Some(more) = self.throttle.permit() {
+            let more = Suppressed(more);
+            log::warn!(
+                "cannot sample {quantity} for health checks: {e} (event=lag_sample_rejected \
+             {target}){more}; check the XINFO and XPENDING permissions"
+            );
+        }
+    }
+
+    fn log_failure(&mut self, e: &Error) {
+        // Lanes already log outages.
+        match e.kind() {
+            ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout | ErrorKind::Server => {
+                log::debug!("lag sampling failed: {e}");
+            }
+            _ => {
+                if let Some(more) = self.throttle.permit() {
+                    let more = Suppressed(more);
+                    log::warn!(
+                        "lag sampling failed, retrying: {e} (event=lag_sample_failed){more}"
+                    );
+                }
+            }
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum SampleRequest {
+    DeadLetters,
+    Pending,
+    Groups,
+    Stream,
+}
+
+/// Encodes the requests for a partition. `XINFO STREAM` comes last, so that it includes every entry
+/// delivered to the group.
+fn encode_requests(
+    out: &mut Vec<u8>,
+    target: &SampleTarget,
+    strip_bodies: bool,
+) -> &'static [SampleRequest] {
+    let (key, mut all) = (&*target.key, &[SampleRequest::Stream][..]);
+    if let Some(plan) = &target.group {
+        let group = plan.member.group.as_bytes();
+        resp::encode_command(out, &[b"XPENDING", key, group, b"-", b"+", PENDING_COUNT]);
+        resp::encode_command(out, &[b"XINFO", b"GROUPS", key]);
+        all = &[
+            SampleRequest::Pending,
+            SampleRequest::Groups,
+            SampleRequest::Stream,
+        ];
+    }
+    if strip_bodies {
+        StreamInfo::ask_without_bodies(out, key);
+    } else {
+        StreamInfo::encode_request(out, key);
+    }
+    all
+}
+
+/// The parsed replies for one partition.
+struct SampleReply {
+    stream: Result<Option<StreamInfo>>,
+    group: Option<super::sample::GroupSample>,
+    pending: super::sample::PendingSample,
+    dead_letters: Option<u64>,
+    /// A permanent error from `XPENDING` or `XINFO GROUPS`.
+    rejection: Option<Error>,
+}
+
+impl Default for SampleReply {
+    fn default() -> Self {
+        Self {
+            stream: Ok(None),
+            group: None,
+            pending: super::sample::PendingSample::default(),
+            dead_letters: None,
+            rejection: None,
+        }
+    }
+}
+
+impl SampleReply {
+    fn on_reply(&mut self, request: SampleRequest, reply: &[u8], target: &SampleTarget) {
+        let name = target.group.as_ref().map_or("", |g| &*g.member.group);
+        match request {
+            SampleRequest::Stream => self.stream = StreamInfo::from_reply(reply),
+            SampleRequest::DeadLetters => self.dead_letters = parse_count(reply),
+            _ if self.check_error(request, reply) => {}
+            SampleRequest::Groups => self.group = parse_group(reply, name.as_bytes()),
+            SampleRequest::Pending => self.pending = parse_pending(reply),
+        }
+    }
+
+    /// Returns whether the reply is an error, and records it if it is permanent. A missing group or
+    /// stream is left for the lane to report.
+    fn check_error(&mut self, request: SampleRequest, reply: &[u8]) -> bool {
+        let Ok(Head::Error(text)) = Cursor::new(reply, 0).head() else {
+            return false;
+        };
+        let command = match request {
+            SampleRequest::Groups => "XINFO",
+            _ => "XPENDING",
+        };
+        let e = Error::server(command, text.of(reply));
+        if !is_group_missing(&e) && !e.is_retryable() {
+            self.rejection = Some(e);
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_keys_and_transient_errors_are_not_recorded() {
+        for (reply, refused) in [
+            ("-ERR no such key\r\n", false),
+            ("-NOGROUP no such key or group\r\n", false),
+            ("-LOADING the data\r\n", false),
+            ("-NOPERM no permission\r\n", true),
+            ("-WRONGTYPE of something else\r\n", true),
+        ] {
+            let mut parsed = SampleReply::default();
+            assert!(parsed.check_error(SampleRequest::Groups, reply.as_bytes()));
+            assert_eq!(parsed.rejection.is_some(), refused, "{reply}");
+        }
+        assert!(!SampleReply::default().check_error(SampleRequest::Groups, b"*0\r\n"));
+    }
+}

@@ -1,0 +1,245 @@
+//! The status snapshot of a partition.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use crate::{
+    config::{ConsumerSettings, Delivery},
+    metrics::LaneState,
+    position::Position,
+    wire::StreamId,
+};
+
+/// A snapshot of one partition of a consumer.
+///
+/// Lag, stream and pending fields are sampled from Redis every `SampleIntervalMs`; see
+/// [`sample_age`](Self::sample_age). Unknown values are `None`. Sampling needs the `XINFO`
+/// permission, plus `XPENDING` in the queue modes, and logs a warning if it is denied. Counters
+/// start at 0 each time the partition is assigned to this instance.
+///
+/// The `Default` value has no sample and the default thresholds, for use in tests.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct PartitionStatus {
+    /// The topic.
+    pub topic: Arc<str>,
+    /// The consumer's name.
+    pub consumer: Arc<str>,
+    /// The partition, or [`RETRIES`](Self::RETRIES).
+    pub partition: u32,
+    /// Identifies this start of the process in leases. See [`Member::epoch`](crate::consumer::Member::epoch).
+    pub epoch: Arc<str>,
+    /// The state of the lane.
+    pub state: LaneState,
+    /// The cause of the state. Empty while running, and after a requested pause or stop.
+    pub reason: String,
+    /// The time spent in the current state.
+    pub in_state: Duration,
+    /// Whether the lane was stopped by an ownership conflict rather than by the error policy.
+    pub stopped_by_conflict: bool,
+    /// The position up to which messages are processed. Always the default value for a
+    /// [queue](crate::config::Delivery).
+    pub position: Position,
+    /// Why the position is not stored in Redis, while background commits fail.
+    pub commit_error: Option<String>,
+    /// The time since the position changed, checked once per second. Queue modes use the group's
+    /// last delivered ID.
+    pub position_unchanged: Option<Duration>,
+    /// Whether the lane's last read was empty or, if it is not reading, a fresh sample shows no
+    /// backlog.
+    pub caught_up: bool,
+    /// The exact number of unprocessed messages (queue modes: undelivered messages). `None` if it
+    /// cannot be determined, for example after `XDEL`.
+    pub lag_entries: Option<u64>,
+    /// An upper bound on the age of the oldest unprocessed message (queue modes: oldest undelivered
+    /// message). Zero if [caught up](Self::caught_up).
+    pub lag: Option<Duration>,
+    /// Whether the stream exists. Publishers and consumers create it, so `false` means it was
+    /// deleted.
+    pub stream_exists: Option<bool>,
+    /// The stream length, including messages that were already read.
+    pub stream_length: Option<u64>,
+    /// The ID of the newest entry, or `0-0` if the stream is empty.
+    pub tail: Option<StreamId>,
+    /// The age of the last sample, if any.
+    pub sample_age: Option<Duration>,
+    /// Whether the sample is recent enough for health rules: at most one minute or four intervals
+    /// old, whichever is longer.
+    pub sample_is_fresh: bool,
+    /// The time since a new entry was last seen at the end of the stream.
+    pub tail_unchanged: Option<Duration>,
+    /// How long the position has been behind the tail without changing. `None` if it is not behind
+    /// or the sample is stale.
+    pub behind_for: Option<Duration>,
+    /// Messages handled successfully since start.
+    pub handled: u64,
+    /// Messages skipped after a failure under `OnError: BestEffort`.
+    pub skipped: u64,
+    /// Messages dead-lettered since start. See [`Admin::dead_letters`](crate::admin::Admin::dead_letters).
+    pub dead_lettered: u64,
+    /// Messages dead-lettered in about the last 10 minutes.
+    pub recent_dead_letters: u64,
+    /// Old dead letters that were permanently trimmed to stay within `DeadLetters:MaxLen`.
+    pub dead_letters_trimmed: u64,
+    /// Queue modes: messages scheduled for retry since start.
+    pub retried: u64,
+    /// Queue modes: messages completed after another member claimed them, and therefore handled
+    /// twice.
+    pub late: u64,
+    /// Queue modes: messages not yet delivered to any member, as of the last sample.
+    pub unread: Option<u64>,
+    /// Queue modes: messages delivered to any member but not acknowledged, as of the last sample.
+    /// They are not counted in [`unread`](Self::unread).
+    pub pending: Option<u64>,
+    /// Queue modes: the longest idle time among the first 100 pending messages. The idle time is
+    /// reset periodically while a handler runs.
+    pub oldest_idle: Option<Duration>,
+    /// Queue modes: the highest delivery count among the first 100 pending messages.
+    pub max_deliveries: Option<u64>,
+    /// Failed handler calls since start, including each retry of a blocked message.
+    pub failures: u64,
+    /// Entries rejected by the consumer's filter since start.
+    pub filtered: u64,
+    /// Connections opened since start.
+    pub connects: u64,
+    /// Gaps detected since start. A gap occurs when messages are removed before they are read.
+    pub gaps: u64,
+    /// Messages known to be lost in gaps.
+    pub lost: u64,
+    /// Unread messages that were already trimmed at the last sample, or 0 if unknown. They move to
+    /// `lost` when the lane reaches the gap, or immediately in the queue modes.
+    pub missing: u64,
+    /// Possible gaps for which the number of lost messages is unknown. Not included in `lost`.
+    pub unknown_gaps: u64,
+    /// The time since the last gap was detected.
+    pub since_gap: Option<Duration>,
+    /// The duration of the current handler call, if any.
+    pub handler_elapsed: Option<Duration>,
+    /// The current or latest local attempt at the in-flight message, starting at 1. It is 0 if no
+    /// message is in flight.
+    pub attempt: u32,
+    /// The duration after which a handler call is stalled (`StalledSeconds`). Zero disables the
+    /// rule.
+    pub stalled_after: Duration,
+    /// The time after which a blocked partition is unhealthy (`UnhealthyBlockSeconds`).
+    pub unhealthy_block: Duration,
+    /// The time after which a partition that has a backlog and was stopped by an ownership conflict
+    /// is unhealthy (`UnhealthyStoppedSeconds`).
+    pub unhealthy_stopped: Duration,
+    /// The time without progress after which a partition with a backlog is unhealthy
+    /// (`UnhealthyBehindSeconds`). Zero disables the rule.
+    pub unhealthy_behind: Duration,
+    /// The lag above which a partition is degraded (`UnhealthyLagMs`).
+    pub unhealthy_lag: Duration,
+    /// The time without messages after which a consumer is degraded (`DegradedSilenceSeconds`).
+    /// Zero disables the rule.
+    pub degraded_silence: Duration,
+    /// The idle time of a pending message above which a partition is degraded: the larger of
+    /// `DegradedPendingSeconds` and `Claim:IdleMs`. Zero disables the rule.
+    pub degraded_pending: Duration,
+    /// The delivery count at which a pending message degrades the partition (`DegradedDeliveries`).
+    /// Zero disables the rule.
+    pub degraded_deliveries: u64,
+    /// The number of dead letters within about 10 minutes that degrades the partition
+    /// (`DegradedDeadLetters`). Zero disables the rule.
+    pub degraded_dead_letters: u64,
+}
+
+impl PartitionStatus {
+    /// The partition number of a [queue's](crate::config::Delivery) retry lane, which redelivers messages
+    /// from all partitions.
+    pub const RETRIES: u32 = crate::consumer::RETRIES;
+
+    /// Creates a status with only the consumer's identity and thresholds set.
+    pub(crate) fn for_consumer(
+        topic: &Arc<str>,
+        consumer: &Arc<str>,
+        epoch: &str,
+        settings: &ConsumerSettings,
+    ) -> Self {
+        // Work queue members share partitions, so no single member can be behind.
+        let behind = match settings.delivery {
+            Delivery::WorkQueue => Duration::ZERO,
+            Delivery::Ordered | Delivery::LeasedQueue => settings.unhealthy_behind,
+        };
+        // The idle time of an in-flight message may approach `claim_idle` between refreshes.
+        let pending = match settings.degraded_pending {
+            Duration::ZERO => Duration::ZERO,
+            limit => limit.max(settings.claim_idle),
+        };
+        Self {
+            topic: Arc::clone(topic),
+            consumer: Arc::clone(consumer),
+            partition: 0,
+            epoch: epoch.into(),
+            state: LaneState::Starting,
+            reason: String::new(),
+            in_state: Duration::ZERO,
+            stopped_by_conflict: false,
+            position: Position::default(),
+            commit_error: None,
+            position_unchanged: None,
+            caught_up: false,
+            lag_entries: None,
+            lag: None,
+            stream_exists: None,
+            stream_length: None,
+            tail: None,
+            sample_age: None,
+            sample_is_fresh: false,
+            tail_unchanged: None,
+            behind_for: None,
+            handled: 0,
+            skipped: 0,
+            dead_lettered: 0,
+            recent_dead_letters: 0,
+            dead_letters_trimmed: 0,
+            retried: 0,
+            late: 0,
+            unread: None,
+            pending: None,
+            oldest_idle: None,
+            max_deliveries: None,
+            failures: 0,
+            filtered: 0,
+            connects: 0,
+            gaps: 0,
+            lost: 0,
+            missing: 0,
+            unknown_gaps: 0,
+            since_gap: None,
+            handler_elapsed: None,
+            attempt: 0,
+            stalled_after: settings.stalled,
+            unhealthy_block: settings.unhealthy_block,
+            unhealthy_stopped: settings.unhealthy_stopped,
+            unhealthy_behind: behind,
+            unhealthy_lag: settings.unhealthy_lag,
+            degraded_silence: settings.degraded_silence,
+            degraded_pending: pending,
+            degraded_deliveries: settings.degraded_deliveries.into(),
+            degraded_dead_letters: settings.degraded_dead_letters.into(),
+        }
+    }
+
+    /// Returns whether the lane was stopped on request rather than by a failure.
+    pub(crate) fn was_stopped_on_request(&self) -> bool {
+        self.state == LaneState::Stopped && self.reason.is_empty()
+    }
+}
+
+impl Default for PartitionStatus {
+    fn default() -> Self {
+        let nameless = Arc::from("");
+        Self::for_consumer(&nameless, &nameless, "", &ConsumerSettings::default())
+    }
+}
+
+impl fmt::Display for PartitionStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (topic, consumer) = (&self.topic, &self.consumer);
+        match self.partition {
+            Self::RETRIES => write!(f, "{topic}[retry]/{consumer}"),
+            partition => write!(f, "{topic}[{partition}]/{consumer}"),
+        }
+    }
+}

@@ -1,0 +1,586 @@
+//! Effectively-once forwarding from an ordered source to a topic.
+
+use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use redis::Value;
+
+use crate::{
+    error::{Error, ErrorKind, Outcome, Result},
+    message::Message,
+    producer::{
+        EncodeBuffers, Encoder, ExclusiveConnection, ExternalPayloads, PublishConfig, Record,
+        check_marker, check_ttl, requires_reconnect,
+    },
+    resp,
+    runtime::{Deadline, LogThrottle, Suppressed, clock, log},
+    scripts::{EvalMode, Script, with_eval_fallback},
+    wire::StreamId,
+};
+
+/// Forwards messages from ordered sources to a topic without duplicates.
+///
+/// A source message is forwarded once, even if it is redelivered or delivered to two instances.
+/// Created by [`Streams::forwarder`](crate::Streams::forwarder).
+///
+/// The forwarder stores a *high-water mark* per source (the last forwarded position) and an
+/// expiring *dedupe marker* per message. One script writes both with the published messages, so a
+/// client crash cannot separate them. The mark detects duplicates of any age. The marker also
+/// detects a message that reappears at a new position, for example after the source is recreated.
+///
+/// ```no_run
+/// # fn main() -> Result<(), streamlane::Error> {
+/// use streamlane::{HandlerResult, Message, OrAction, Streams};
+/// use streamlane::idempotency::{ForwardResult, SourcePosition};
+/// use streamlane::producer::Record;
+///
+/// let streams = Streams::connect("redis://127.0.0.1:6379")?;
+/// let shipping = streams.forwarder("shipping")?;
+/// let consumer = streams
+///     .consumer("orders")
+///     .name("to-shipping")
+///     .shared(move |m: &Message<'_>| -> HandlerResult {
+///         let out = [Record::new("Ship", m.body()).key(m.key().as_bytes())];
+///         match shipping.forward(&SourcePosition::of(m), &out).or_block()? {
+///             ForwardResult::Forwarded(_) | ForwardResult::AlreadyForwarded => Ok(()),
+///             ForwardResult::OutOfOrder { mark } => {
+///                 // Stop for an operator to investigate instead of skipping the message.
+///                 Err(format!("{} came after {mark}, which was forwarded", m.id())).or_stop()
+///             }
+///         }
+///     })
+///     .start()?;
+/// # drop(consumer);
+/// # Ok(()) }
+/// ```
+///
+/// Large bodies follow the target topic's `ClaimCheck` and `PayloadTtlSeconds` settings, regardless
+/// of the source.
+///
+/// Cloning is cheap. Clones share one connection and their calls are serialized. Marks and markers
+/// are compatible with other RedisEvents clients.
+#[derive(Clone)]
+pub struct Forwarder {
+    shared: Arc<ForwarderShared>,
+    /// Key of the hash of high-water marks.
+    marks_key: String,
+    marker_ttl: Duration,
+}
+
+struct ForwarderShared {
+    config: Arc<PublishConfig>,
+    state: Mutex<ForwardState>,
+    log_throttle: Mutex<LogThrottle>,
+}
+
+struct ForwardState {
+    exclusive: ExclusiveConnection,
+    encode_buffers: EncodeBuffers,
+}
+
+/// The origin of a forwarded message: a source name, a position and a dedupe ID.
+///
+/// The source must be ordered, because every position at or below the high-water mark counts as
+/// forwarded. Messages from a [work queue](crate::config::Delivery) can arrive out of order and are
+/// rejected.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SourcePosition<'a> {
+    name: Cow<'a, str>,
+    position: StreamId,
+    dedupe_id: Cow<'a, [u8]>,
+    in_order: bool,
+}
+
+impl<'a> SourcePosition<'a> {
+    /// Creates a source position from a message read by an ordered consumer.
+    ///
+    /// The name is `<topic>:<partition>/<consumer>`, so each consumer is a separate source. The
+    /// position is the message ID, and the dedupe ID is `<name>:<id>`.
+    pub fn of(message: &Message<'_>) -> SourcePosition<'static> {
+        let (topic, partition) = (message.topic(), message.partition());
+        let name = format!("{topic}:{partition}/{}", message.consumer());
+        SourcePosition {
+            in_order: message.is_in_order(),
+            ..SourcePosition::in_order(name, message.id())
+        }
+    }
+
+    /// Creates a position in a custom source whose order the caller guarantees.
+    ///
+    /// `name` must be unique among the target topic's sources. The dedupe ID is
+    /// `<name>:<position>`.
+    ///
+    /// When you replace a `RedisEvents` forwarder, pass the `source` string it used, and keep its forwarder name and
+    /// [dedupe IDs](Self::dedupe_id). [`SourcePosition::of`] uses a different name, which has no high-water mark yet, so a
+    /// replay would forward every message again.
+    pub fn in_order(name: impl Into<Cow<'a, str>>, position: StreamId) -> Self {
+        let name = name.into();
+        Self {
+            dedupe_id: format!("{name}:{position}").into_bytes().into(),
+            name,
+            position,
+            in_order: true,
+        }
+    }
+
+    /// Sets a dedupe ID (1 to 1024 bytes) that is independent of the position, such as an event ID.
+    ///
+    /// All sources of a target topic share one ID namespace, as does the
+    /// [`Streams::idempotency`](crate::Streams::idempotency) scope named after that topic.
+    #[must_use]
+    pub fn dedupe_id(mut self, id: impl Into<Cow<'a, [u8]>>) -> Self {
+        self.dedupe_id = id.into();
+        self
+    }
+}
+
+/// The result of [`Forwarder::forward`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[must_use = "out-of-order messages are not forwarded"]
+pub enum ForwardResult {
+    /// The messages were published. Contains their IDs in order.
+    Forwarded(Vec<StreamId>),
+    /// The source message is a duplicate, and nothing was published. The high-water mark was
+    /// advanced if it was below this position.
+    AlreadyForwarded,
+    /// The position is below the high-water mark and has no dedupe marker. Nothing was published,
+    /// and a warning is logged.
+    ///
+    /// Either the source is out of order and the message was never forwarded, or its marker has
+    /// expired.
+    OutOfOrder {
+        /// The source's high-water mark.
+        mark: StreamId,
+    },
+}
+
+const DEFAULT_MARKER_TTL: Duration = Duration::from_hours(7 * 24);
+
+const DEFAULT_NAME: &str = "forward";
+
+/// Publishes messages and updates the high-water mark and dedupe marker. Returns a status and IDs.
+///
+/// Keys: the marks hash, the marker, each external payload, then each message's stream. Arguments:
+/// the source, the position, the marker TTL (ms), the payload count, the payload TTL (ms), the
+/// bodies, then for each message an argument count and its `XADD` arguments after the key.
+///
+/// IDs are compared as strings, length first, because Lua numbers lose precision. An invalid mark
+/// sorts below all IDs. If an `XADD` fails, the script undoes its writes. It runs the undo commands
+/// as no-ops and writes the mark and marker first, so that permission errors occur before anything
+/// is published.
+pub(crate) const FORWARD: Script = Script {
+    text: "#!lua
+local function less(a, b)
+    if #a ~= #b then return #a < #b end
+    return a < b
+end
+local mark = redis.call('HGET', KEYS[1], ARGV[1])
+local ms, seq = string.match(mark or '', '^0*(%d+)%-0*(%d+)$')
+local at, nth = string.match(ARGV[2], '^(%d+)%-(%d+)$')
+local seen = redis.call('EXISTS', KEYS[2]) == 1
+if ms and not less(ms, at) and (ms ~= at or not less(seq, nth)) then
+    if seen or (ms == at and seq == nth) then return {'already'} end
+    return {'behind', mark}
+end
+local payloads = tonumber(ARGV[4])
+if not seen then
+    redis.call('DEL', KEYS[2])
+    if not mark then redis.call('HDEL', KEYS[1], ARGV[1]) end
+    if #KEYS > 3 + payloads then redis.call('XDEL', KEYS[3 + payloads], '0-0') end
+    for k = 1, payloads do redis.call('SET', KEYS[2 + k], ARGV[5 + k], 'PX', ARGV[5]) end
+end
+redis.call('HSET', KEYS[1], ARGV[1], ARGV[2])
+if seen then return {'already'} end
+redis.call('SET', KEYS[2], '', 'PX', ARGV[3])
+local done, i = {'forwarded'}, 6 + payloads
+for k = 3 + payloads, #KEYS do
+    local n = tonumber(ARGV[i])
+    local id = redis.pcall('XADD', KEYS[k], unpack(ARGV, i + 1, i + n))
+    if type(id) == 'table' then
+        for d = 2, #done do redis.call('XDEL', KEYS[payloads + d + 1], done[d]) end
+        redis.call('DEL', unpack(KEYS, 2, 2 + payloads))
+        if mark then
+            redis.call('HSET', KEYS[1], ARGV[1], mark)
+        else
+            redis.call('HDEL', KEYS[1], ARGV[1])
+        end
+        return id
+    end
+    done[#done + 1] = id
+    i = i + n + 1
+end
+return done",
+    sha1: "fd9626d1550421522680341d350a533869808963",
+    acl_rules: "+eval +evalsha +hget +hset +hdel +exists +set +del +xadd +xdel",
+};
+
+impl Forwarder {
+    pub(crate) fn new(config: PublishConfig) -> Result<Self> {
+        if !config.settings.co_locate_partitions {
+            let description = format!(
+                "topic {:?} has CoLocatePartitions false, but forwarding requires all \
+                 partitions in one slot; use a co-located topic",
+                config.topic
+            );
+            return Err(Error::config(description));
+        }
+        let config = Arc::new(config);
+        Ok(Self {
+            marks_key: marks_key(&config, DEFAULT_NAME),
+            marker_ttl: DEFAULT_MARKER_TTL,
+            shared: Arc::new(ForwarderShared {
+                state: Mutex::new(ForwardState {
+                    exclusive: ExclusiveConnection::new(Arc::clone(&config)),
+                    encode_buffers: EncodeBuffers::default(),
+                }),
+                log_throttle: Mutex::default(),
+                config,
+            }),
+        })
+    }
+
+    /// Sets the name under which high-water marks are stored. Default: `forward`.
+    ///
+    /// Independent forwarders between the same source and topic need different names and different
+    /// [dedupe IDs](SourcePosition::dedupe_id).
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is blank.
+    pub fn name(mut self, name: impl AsRef<str>) -> Result<Self> {
+        let name = name.as_ref();
+        if name.trim().is_empty() {
+            return Err(Error::config("the name of a forwarder is blank"));
+        }
+        self.marks_key = marks_key(&self.shared.config, name);
+        Ok(self)
+    }
+
+    /// Sets the TTL of dedupe markers, rounded up to milliseconds. Default: 7 days.
+    ///
+    /// It should exceed the time in which a message can reappear at another position.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `ttl` is less than 1 ms or more than 100 years.
+    pub fn marker_ttl(mut self, ttl: Duration) -> Result<Self> {
+        check_ttl("forward", ttl)?;
+        self.marker_ttl = ttl;
+        Ok(self)
+    }
+
+    /// Returns the name of the target topic.
+    pub fn topic(&self) -> &str {
+        &self.shared.config.topic
+    }
+
+    /// Publishes the messages derived from one source message, unless it was already forwarded.
+    ///
+    /// The messages, high-water mark and marker are written together or not at all. Keys, headers
+    /// and partitions are used as given.
+    ///
+    /// Blocks for one round trip, plus any time spent waiting for other threads, connecting or
+    /// creating the topic. The total is limited by `PublishTimeoutMs` (default 5 s).
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Argument`] if `messages` is empty, the source is a work queue, or its
+    /// name or dedupe ID is blank. Otherwise fails like
+    /// [`Publisher::publish`](crate::Publisher::publish). The call is safe to retry after any
+    /// error.
+    pub fn forward(
+        &self,
+        source: &SourcePosition<'_>,
+        messages: &[Record<'_>],
+    ) -> Result<ForwardResult> {
+        let config = &*self.shared.config;
+        let deadline = Deadline::after(config.timeout);
+        let result = self.check(source, messages).and_then(|()| {
+            let Some(mut state) = self.shared.state.try_lock_for(deadline.remaining()) else {
+                let ms = deadline.timeout().as_millis();
+                let description = format!("waited {ms} ms for other callers of this forwarder");
+                return Err(Error::new(ErrorKind::Timeout, "forward", description));
+            };
+            let forward = || state.forward(self, source, messages, deadline);
+            let result = config.target.follow_redirects(deadline, forward);
+            state.exclusive.mark_idle();
+            result
+        });
+        match &result {
+            Ok(ForwardResult::OutOfOrder { mark }) => self.warn(source, *mark),
+            Ok(_) => {}
+            Err(e) => messages.iter().for_each(|_| config.counts.count_failure(e)),
+        }
+        result.map_err(|e| {
+            let description = format!(
+                "{}, from {} at {}",
+                e.message(),
+                source.name,
+                source.position
+            );
+            let e = match e.key() {
+                Some(_) => e,
+                None => e.with_key(&self.marks_key),
+            };
+            config
+                .target
+                .add_context(e.with_message(description).with_operation("forward"))
+        })
+    }
+
+    fn check(&self, source: &SourcePosition<'_>, messages: &[Record<'_>]) -> Result<()> {
+        let refused = |reason| Err(Error::new(ErrorKind::Argument, "forward", reason));
+        if messages.is_empty() {
+            return refused("no messages to forward; skip the source message instead");
+        }
+        if !source.in_order {
+            return refused(
+                "cannot forward from a queue (Delivery WorkQueue or LeasedQueue) because its \
+                 messages can arrive out of order; use Delivery Ordered, or publish with a \
+                 dedupe id",
+            );
+        }
+        if source.name.trim().is_empty() {
+            return refused("the name of the source is blank");
+        }
+        check_marker("forward", &source.dedupe_id, self.marker_ttl)
+    }
+
+    #[cold]
+    fn warn(&self, source: &SourcePosition<'_>, mark: StreamId) {
+        let permit = self.shared.log_throttle.lock().permit();
+        if let Some(suppressed) = permit {
+            log::warn!(
+                "message not forwarded: it is below the high-water mark and has no dedupe \
+                 marker (event=forward_out_of_order topic={} source={} id={} mark={mark}); \
+                 check for an unordered source or a replay older than the marker TTL{}",
+                self.topic(),
+                source.name,
+                source.position,
+                Suppressed(suppressed)
+            );
+        }
+    }
+}
+
+fn marks_key(config: &PublishConfig, name: &str) -> String {
+    config
+        .keys
+        .state(&config.topic, &format!("{name}:high-water"))
+}
+
+impl ForwardState {
+    fn forward(
+        &mut self,
+        forwarder: &Forwarder,
+        source: &SourcePosition<'_>,
+        messages: &[Record<'_>],
+        deadline: Deadline,
+    ) -> Result<ForwardResult> {
+        let config = &forwarder.shared.config;
+        // Validate every message before connecting.
+        for m in messages {
+            config.entry(m, &mut self.encode_buffers)?;
+        }
+        let encoder = self.exclusive.ensure_ready(deadline)?;
+        let routes = messages
+            .iter()
+            .map(|m| encoder.route(m, || encoder.next_partition()))
+            .collect::<Result<Vec<_>>>()?;
+        let reply = with_eval_fallback(|mode| {
+            self.encode(forwarder, &encoder, mode, source, messages, &routes)?;
+            match self.exchange(deadline) {
+                // The connection was already closed and nothing was sent, so a retry is safe.
+                Err(e) if e.kind() == ErrorKind::Io && e.outcome() == Outcome::NotApplied => {
+                    self.exchange(deadline)
+                }
+                done => done,
+            }
+        });
+        let reply = reply.map_err(|e| {
+            let prefixes = [
+                &*config.keys.idempotency_prefix(&config.topic),
+                &*forwarder.marks_key,
+                &*config.keys.payload(&config.topic),
+            ];
+            let prefixes = &prefixes[..if config.settings.claim_check { 3 } else { 2 }];
+            FORWARD.with_acl_hint(e, prefixes)
+        })?;
+        let result = parse_reply(reply, messages.len())?;
+        for p in &routes {
+            match result {
+                ForwardResult::Forwarded(_) => encoder.count_stored(*p),
+                ForwardResult::AlreadyForwarded => encoder.count_repeated(),
+                ForwardResult::OutOfOrder { .. } => {}
+            }
+        }
+        Ok(result)
+    }
+
+    fn encode(
+        &mut self,
+        forwarder: &Forwarder,
+        encoder: &Encoder,
+        mode: EvalMode,
+        source: &SourcePosition<'_>,
+        messages: &[Record<'_>],
+        routes: &[u32],
+    ) -> Result<()> {
+        let config = &forwarder.shared.config;
+        let (mut appends, mut payloads) = (Vec::new(), ExternalPayloads::default());
+        let mut args = 5;
+        for (m, p) in messages.iter().zip(routes) {
+            let entry = config.entry(m, &mut self.encode_buffers)?;
+            args += 1 + encoder.encode_counted_args(&mut appends, &mut payloads, &entry, *p);
+        }
+        let out = self.exclusive.out();
+        out.clear();
+        let keys = 2 + payloads.n + messages.len();
+        FORWARD.begin(out, mode, keys, args + payloads.n);
+        resp::arg(out, forwarder.marks_key.as_bytes());
+        let prefix = config.keys.idempotency_prefix(&config.topic);
+        resp::arg_joined(out, prefix.as_bytes(), &source.dedupe_id);
+        out.extend_from_slice(&payloads.keys);
+        for p in routes {
+            resp::arg(out, encoder.stream(*p));
+        }
+        resp::arg(out, source.name.as_bytes());
+        resp::arg(out, source.position.to_string().as_bytes());
+        resp::arg_number(out, clock::ceil_ms(forwarder.marker_ttl));
+        resp::arg_number(out, payloads.n as u64);
+        resp::arg_number(out, encoder.payloads().ttl_ms());
+        out.extend_from_slice(&payloads.bodies);
+        out.extend_from_slice(&appends);
+        Ok(())
+    }
+
+    /// Sends the buffered command and reads its reply.
+    fn exchange(&mut self, deadline: Deadline) -> Result<Value> {
+        let mut c = self.exclusive.take_connection(deadline)?;
+        // Redis never executes a partially written command.
+        c.send(self.exclusive.out(), deadline.io_timeout())
+            .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
+        let reply = c.read_replies(1, deadline.io_timeout())?.remove(0);
+        if !reply.as_ref().is_err_and(requires_reconnect) {
+            self.exclusive.return_connection(c);
+        }
+        reply
+    }
+}
+
+fn parse_reply(reply: Value, messages: usize) -> Result<ForwardResult> {
+    let Value::Array(items) = reply else {
+        return Err(unexpected_reply());
+    };
+    let texts = items.iter().map(|item| match item {
+        Value::BulkString(text) => Some(&**text),
+        _ => None,
+    });
+    let texts: Vec<&[u8]> = texts.collect::<Option<_>>().ok_or_else(unexpected_reply)?;
+    let ids = |texts: &[&[u8]]| {
+        texts
+            .iter()
+            .map(|t| StreamId::parse(t))
+            .collect::<Option<Vec<_>>>()
+    };
+    match texts.split_first() {
+        Some((&b"forwarded", rest)) if rest.len() == messages => ids(rest)
+            .map(ForwardResult::Forwarded)
+            .ok_or_else(unexpected_reply),
+        Some((&b"already", [])) => Ok(ForwardResult::AlreadyForwarded),
+        Some((&b"behind", [mark])) => match StreamId::parse(mark) {
+            Some(mark) => Ok(ForwardResult::OutOfOrder { mark }),
+            None => Err(unexpected_reply()),
+        },
+        _ => Err(unexpected_reply()),
+    }
+}
+
+#[cold]
+fn unexpected_reply() -> Error {
+    let reason = "unexpected reply from the forward script";
+    Error::new(ErrorKind::Protocol, "forward", reason).with_outcome(Outcome::Unknown)
+}
+
+impl fmt::Debug for Forwarder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Forwarder")
+            .field("topic", &self.topic())
+            .field("marks", &self.marks_key)
+            .field("endpoint", &self.shared.config.target.endpoint())
+            .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn texts(words: &[&str]) -> Value {
+        let bulk = |w: &&str| Value::BulkString(w.as_bytes().to_vec());
+        Value::Array(words.iter().map(bulk).collect())
+    }
+
+    #[test]
+    fn valid_script_replies_are_parsed() {
+        let id = |ms| StreamId::new(ms, 0);
+        for (reply, messages, result) in [
+            (
+                texts(&["forwarded", "1-0"]),
+                1,
+                ForwardResult::Forwarded(vec![id(1)]),
+            ),
+            (
+                texts(&["forwarded", "1-0", "2-0"]),
+                2,
+                ForwardResult::Forwarded(vec![id(1), id(2)]),
+            ),
+            (texts(&["already"]), 2, ForwardResult::AlreadyForwarded),
+            (
+                texts(&["behind", "9-0"]),
+                1,
+                ForwardResult::OutOfOrder { mark: id(9) },
+            ),
+            // Other clients may write leading zeros.
+            (
+                texts(&["behind", "009-00"]),
+                1,
+                ForwardResult::OutOfOrder { mark: id(9) },
+            ),
+        ] {
+            assert_eq!(parse_reply(reply, messages).unwrap(), result);
+        }
+    }
+
+    #[test]
+    fn invalid_script_reply_has_unknown_outcome() {
+        for reply in [
+            Value::Nil,
+            Value::Okay,
+            texts(&[]),
+            texts(&["forwarded"]),
+            texts(&["forwarded", "1-0", "2-0"]),
+            texts(&["forwarded", "one"]),
+            texts(&["already", "1-0"]),
+            texts(&["behind"]),
+            texts(&["behind", "x"]),
+            texts(&["other"]),
+            Value::Array(vec![Value::Int(1)]),
+        ] {
+            let e = parse_reply(reply.clone(), 1).unwrap_err();
+            let kind = (e.kind(), e.outcome());
+            assert_eq!(kind, (ErrorKind::Protocol, Outcome::Unknown), "{reply:?}");
+        }
+    }
+
+    #[test]
+    fn dedupe_id_defaults_to_name_and_position() {
+        let source = SourcePosition::in_order("orders:3", StreamId::new(7, 1));
+        assert_eq!(&*source.dedupe_id, b"orders:3:7-1");
+        let event = source.dedupe_id(&b"event"[..]);
+        assert_eq!(
+            (&*event.name, &*event.dedupe_id),
+            ("orders:3", &b"event"[..])
+        );
+    }
+}

@@ -1,0 +1,405 @@
+//! Idempotency keys: detects the first use of an ID.
+
+pub(crate) mod forwarder;
+
+use std::{
+    fmt,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use redis::{Cmd, Value};
+
+pub use self::forwarder::{ForwardResult, Forwarder, SourcePosition};
+use crate::{
+    error::{Error, ErrorKind, Result},
+    net::{Connection, Target},
+    producer::{check_marker, check_ttl, dial, requires_reconnect},
+    runtime::{Deadline, clock, log},
+    scripts::{Script, with_eval_fallback},
+    wire::InstanceId,
+};
+
+/// Detects repeated IDs, so that redelivered messages and retried requests are not processed twice.
+///
+/// Created by [`Streams::idempotency`](crate::Streams::idempotency). Cloning is cheap. Clones share
+/// one connection and their calls are serialized. IDs are compared bytewise within a scope and are
+/// shared with other RedisEvents clients. Each call takes one round trip and blocks for at most
+/// `PublishTimeoutMs`.
+///
+/// A marker cannot be set atomically with work outside Redis, so neither method guarantees
+/// exactly-once execution:
+///
+/// | Failure | [`try_begin`](Self::try_begin) | [`claim`](Self::claim) |
+/// |---|---|---|
+/// | The work fails | The ID stays marked until the TTL expires, so the work is **lost** unless you retry it yourself | The claim is released and the next call can retry |
+/// | The process crashes before finishing | **Lost**, as above | [`InProgress`](ClaimResult::InProgress) until the TTL expires, then the next call can retry |
+/// | The work outlasts the TTL | May run **twice** | May run **twice**; [`Claim::complete`] reports the expiry |
+/// | The reply is lost | Returns an error; if the ID was marked, the work is **lost** | Returns an error; then as for a crash |
+/// | The marker is lost (failover, eviction) | May run **twice** | May run **twice** |
+///
+/// A forwarder stores its markers in the scope named after its target topic, where every forwarded
+/// ID counts as completed. Use distinct scope names, such as `shipping/labels`.
+///
+/// If the work is a publish, use [`PublishBuilder::dedupe`](crate::producer::PublishBuilder::dedupe), which stores the message
+/// and marker atomically.
+#[derive(Clone)]
+pub struct Idempotency {
+    shared: Arc<IdempotencyShared>,
+}
+
+struct IdempotencyShared {
+    target: Arc<Target>,
+    client_name: String,
+    connect_timeout: Duration,
+    timeout: Duration,
+    /// Marker key prefix; the ID is appended.
+    prefix: String,
+    connection: Mutex<Option<Connection>>,
+}
+
+/// Marker value for completed work, shared with other RedisEvents clients.
+const DONE: &str = "1";
+
+/// Marks an ID as completed unless another caller has marked it. Returns whether the claim was
+/// still held.
+///
+/// Key: the marker. Arguments: the claim token, the new value, the TTL in milliseconds.
+const COMPLETE: Script = Script {
+    text: "#!lua flags=allow-oom
+local held = redis.call('GET', KEYS[1])
+if held and held ~= ARGV[1] then return 0 end
+redis.call('SET', KEYS[1], ARGV[2], 'PX', ARGV[3])
+return held and 1 or 0",
+    sha1: "6788377e0dd9380fea5382bc06a6211c2d83135e",
+    acl_rules: "+eval +evalsha +get +set",
+};
+
+/// Deletes a key if it holds the given token, and returns whether it did.
+pub(crate) const RELEASE: Script = Script {
+    text: "#!lua flags=allow-oom
+if redis.call('GET', KEYS[1]) ~= ARGV[1] then return 0 end
+return redis.call('DEL', KEYS[1])",
+    sha1: "0bb7d15e4e16cb51dadf9e6431a2a10d7801b995",
+    acl_rules: "+eval +evalsha +get +del",
+};
+
+/// Exposed for the script hash test.
+#[cfg(test)]
+pub(crate) const SCRIPTS: [&Script; 2] = [&COMPLETE, &RELEASE];
+
+impl Idempotency {
+    pub(crate) fn new(
+        target: Arc<Target>,
+        client_name: String,
+        [connect_timeout, timeout]: [Duration; 2],
+        prefix: String,
+    ) -> Self {
+        Self {
+            shared: Arc::new(IdempotencyShared {
+                target,
+                client_name,
+                connect_timeout,
+                timeout,
+                prefix,
+                connection: Mutex::default(),
+            }),
+        }
+    }
+
+    /// Marks `id` for `ttl` and returns `true` if it was not already marked.
+    ///
+    /// The ID stays marked even if the work fails.
+    ///
+    /// ```no_run
+    /// # fn main() -> Result<(), streamlane::Error> {
+    /// # use std::time::Duration;
+    /// # let streams = streamlane::Streams::connect("redis://127.0.0.1:6379")?;
+    /// let payments = streams.idempotency("payments")?;
+    /// if payments.try_begin("payment-17", Duration::from_secs(3600))? {
+    ///     // do it, at most once
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::ToArg`] if `id` is blank or longer than 1024 bytes, or if `ttl` is
+    /// not between 1 ms and 100 years. Also fails if Redis is unreachable or rejects the command;
+    /// [`Error::outcome`] then indicates whether the ID may have been marked.
+    pub fn try_begin(&self, id: impl AsRef<[u8]>, ttl: Duration) -> Result<bool> {
+        let deadline = Deadline::after(self.shared.timeout);
+        let before = self.shared.mark(id.as_ref(), DONE, ttl, deadline)?;
+        Ok(before.is_none())
+    }
+
+    /// Claims `id` for `ttl`, unless it is already claimed or completed.
+    ///
+    /// `ttl` should cover the duration of the work. Dropping the claim without calling
+    /// [`complete`](Claim::complete) releases it, so failed work can be retried.
+    ///
+    /// A handler should skip the message only on [`Completed`](ClaimResult::Completed). [`InProgress`](ClaimResult::InProgress)
+    /// may be its own claim from before a crash or a lost reply, so returning `Ok` could lose the
+    /// message.
+    ///
+    /// ```no_run
+    /// # fn work(_: &streamlane::Message<'_>) -> Result<(), std::io::Error> { Ok(()) }
+    /// use std::time::Duration;
+    /// use streamlane::{HandlerResult, Message, OrAction};
+    /// use streamlane::idempotency::{Idempotency, ClaimResult};
+    ///
+    /// const DAY: Duration = Duration::from_secs(24 * 3600);
+    ///
+    /// fn pay(payments: &Idempotency, m: &Message<'_>) -> HandlerResult {
+    ///     match payments.claim(m.key().as_bytes(), Duration::from_secs(30)).or_block()? {
+    ///         ClaimResult::Acquired(claim) => {
+    ///             work(m).or_block()?; // an error releases the claim and retries the message
+    ///             let _in_time = claim.complete(DAY).or_block()?;
+    ///             Ok(())
+    ///         }
+    ///         ClaimResult::Completed => Ok(()),
+    ///         ClaimResult::InProgress => Err("claimed, perhaps by a process that died").or_block(),
+    ///     }
+    /// }
+    /// # let _: fn(&Idempotency, &Message<'_>) -> HandlerResult = pay;
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// See [`try_begin`](Self::try_begin). After an [`Unknown`](crate::Outcome::Unknown) outcome
+    /// the ID may stay claimed until `ttl` expires.
+    pub fn claim(&self, id: impl AsRef<[u8]>, ttl: Duration) -> Result<ClaimResult> {
+        let deadline = Deadline::after(self.shared.timeout);
+        let token = InstanceId::random().to_string();
+        let requested_at = clock::now();
+        let id = id.as_ref();
+        Ok(match self.shared.mark(id, &token, ttl, deadline)? {
+            None => ClaimResult::Acquired(Claim {
+                shared: Arc::clone(&self.shared),
+                key: self.shared.key(id),
+                // Measured from before the request, so it never expires later here than on the
+                // server.
+                expires_at: requested_at + ttl,
+                release_on_drop: true,
+                token,
+            }),
+            Some(existing) if is_token(&existing) => ClaimResult::InProgress,
+            Some(_) => ClaimResult::Completed,
+        })
+    }
+}
+
+/// The result of [`Idempotency::claim`].
+#[derive(Debug)]
+#[must_use = "dropping a claim releases it"]
+pub enum ClaimResult {
+    /// The claim was acquired. The caller should do the work.
+    Acquired(Claim),
+    /// The ID is marked as completed, by [`Claim::complete`], [`Idempotency::try_begin`], a
+    /// forwarder or another RedisEvents client.
+    Completed,
+    /// Another claim is active; retry later. If its holder has crashed, the ID becomes available
+    /// when the claim expires.
+    InProgress,
+}
+
+impl ClaimResult {
+    /// Returns the claim if it was acquired.
+    pub fn acquired(self) -> Option<Claim> {
+        match self {
+            Self::Acquired(claim) => Some(claim),
+            Self::Completed | Self::InProgress => None,
+        }
+    }
+}
+
+/// Whether a claim was completed before it expired.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[must_use = "if the claim expired, the work may have been done twice"]
+pub enum Completion {
+    /// The claim was still held, so no other caller could have claimed the ID.
+    InTime,
+    /// The claim had expired. Another caller may have done, or be doing, the same work.
+    Late,
+}
+
+/// Returns whether a marker value is a claim token rather than a completion.
+fn is_token(existing: &[u8]) -> bool {
+    InstanceId::parse(existing).is_some()
+}
+
+impl fmt::Debug for Idempotency {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Idempotency")
+            .field("keys", &self.shared.prefix)
+            .field("endpoint", &self.shared.target.endpoint())
+            .finish_non_exhaustive()
+    }
+}
+
+/// An exclusive claim on an ID, held until it is completed, released or expires. See
+/// [`Idempotency::claim`].
+///
+/// Dropping the claim releases it, which blocks for one round trip, at most `PublishTimeoutMs`. If
+/// that fails, a warning is logged and the ID stays claimed until the TTL expires. Releasing never
+/// removes another caller's claim.
+#[must_use = "dropping a claim releases it"]
+pub struct Claim {
+    shared: Arc<IdempotencyShared>,
+    key: Vec<u8>,
+    /// The marker's value while the claim is held. Other RedisEvents clients treat it as a plain
+    /// marker.
+    token: String,
+    expires_at: Instant,
+    release_on_drop: bool,
+}
+
+impl Claim {
+    /// Returns a conservative estimate of the time until the claim expires, using the local clock.
+    ///
+    /// Check it before a step that must not run twice.
+    pub fn remaining(&self) -> Duration {
+        self.expires_at.saturating_duration_since(clock::now())
+    }
+
+    /// Marks the ID as completed for the next `ttl`.
+    ///
+    /// # Errors
+    ///
+    /// See [`Idempotency::try_begin`]. Because the work is done, an error leaves the claim in place
+    /// until it expires.
+    pub fn complete(mut self, ttl: Duration) -> Result<Completion> {
+        self.release_on_drop = false;
+        check_ttl("complete", ttl).map_err(|e| self.shared.add_context(e))?;
+        let ms = clock::ceil_ms(ttl).to_string();
+        let args = [self.token.as_bytes(), DONE.as_bytes(), ms.as_bytes()];
+        let was_held = self.run("complete", &COMPLETE, &args)?;
+        Ok(if was_held {
+            Completion::InTime
+        } else {
+            Completion::Late
+        })
+    }
+
+    /// Releases the claim so that another call can acquire it. Returns `false` if it had already
+    /// expired.
+    ///
+    /// # Errors
+    ///
+    /// Fails if Redis is unreachable or rejects the command. The claim still expires after its TTL.
+    pub fn release(mut self) -> Result<bool> {
+        self.free()
+    }
+
+    fn free(&mut self) -> Result<bool> {
+        self.release_on_drop = false;
+        self.run("release", &RELEASE, &[self.token.as_bytes()])
+    }
+
+    fn run(&self, operation: &'static str, script: &Script, args: &[&[u8]]) -> Result<bool> {
+        let deadline = Deadline::after(self.shared.timeout);
+        let run = |mode| {
+            self.shared
+                .call(&script.on_key(mode, &self.key, args), deadline)
+        };
+        let reply = with_eval_fallback(run).map_err(|e| {
+            script.with_acl_hint(e.with_operation(operation), &[&self.shared.prefix])
+        })?;
+        Ok(reply == Value::Int(1))
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        if self.release_on_drop
+            && let Err(e) = self.free()
+        {
+            log::warn!(
+                "failed to release an idempotency claim: {e} (event=claim_release_failed \
+             expires_in={:?})",
+                self.remaining()
+            );
+        }
+    }
+}
+
+impl fmt::Debug for Claim {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Claim")
+            .field("key", &String::from_utf8_lossy(&self.key))
+            .field("remaining", &self.remaining())
+            .finish_non_exhaustive()
+    }
+}
+
+impl IdempotencyShared {
+    fn key(&self, id: &[u8]) -> Vec<u8> {
+        [self.prefix.as_bytes(), id].concat()
+    }
+
+    /// Sets the marker if it is absent. Otherwise returns its current value.
+    fn mark(
+        &self,
+        id: &[u8],
+        value: &str,
+        ttl: Duration,
+        deadline: Deadline,
+    ) -> Result<Option<Vec<u8>>> {
+        check_marker("claim", id, ttl).map_err(|e| self.add_context(e))?;
+        let mut cmd = redis::cmd("SET");
+        cmd.arg(self.key(id)).arg(value).arg("NX").arg("GET");
+        cmd.arg("PX").arg(clock::ceil_ms(ttl));
+        let reply = self
+            .call(&cmd, deadline)
+            .map_err(|e| e.with_operation("claim"))?;
+        Ok(match reply {
+            Value::Nil => None,
+            Value::BulkString(existing) => Some(existing),
+            other => Some(format!("{other:?}").into_bytes()),
+        })
+    }
+
+    fn call(&self, cmd: &Cmd, deadline: Deadline) -> Result<Value> {
+        let Some(mut connection) = self.connection.try_lock_for(deadline.remaining()) else {
+            let ms = deadline.timeout().as_millis();
+            let description = format!("waited {ms} ms for other callers");
+            return Err(self.add_context(Error::new(ErrorKind::Timeout, "claim", description)));
+        };
+        self.target
+            .follow_redirects(deadline, || self.call_on(&mut connection, cmd, deadline))
+    }
+
+    fn call_on(
+        &self,
+        connection: &mut Option<Connection>,
+        cmd: &Cmd,
+        deadline: Deadline,
+    ) -> Result<Value> {
+        // Detect a closed connection before sending, to avoid an unknown outcome.
+        if connection.as_mut().is_some_and(|c| c.check_idle().is_err()) {
+            *connection = None;
+        }
+        let c = if let Some(c) = connection {
+            c
+        } else {
+            let c = dial(
+                &self.target,
+                &self.client_name,
+                self.connect_timeout,
+                None,
+                deadline,
+            );
+            connection.insert(c.map_err(|e| self.add_context(e))?)
+        };
+        let reply = c.call(cmd, deadline.remaining());
+        if reply.as_ref().is_err_and(requires_reconnect) {
+            *connection = None;
+        }
+        reply
+    }
+
+    fn add_context(&self, e: Error) -> Error {
+        self.target.add_context(e.with_key(&self.prefix))
+    }
+}

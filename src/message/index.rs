@@ -1,0 +1,499 @@
+//! Incrementally parses an `XREAD` or `XREADGROUP` reply in place and records the offsets of its
+//! messages.
+
+use crate::{
+    resp::{Cursor, Head, ParseError, ParseResult, Span},
+    wire::{DecodeError, Field, Headers, PayloadRef, REFERENCE, StreamId},
+};
+
+/// A message's ID and the offsets of its fields in the arena.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct IndexEntry {
+    pub(crate) id: StreamId,
+    /// For an external payload, this is the reference until the body is [fetched](Body::InArena).
+    pub(crate) body: Span,
+    pub(crate) message_type: Span,
+    pub(crate) key: Span,
+    /// Offset of the first field, for looking up rarely used fields on demand.
+    pub(crate) fields: u32,
+    pub(crate) pairs: u32,
+    /// The entry's 1-based position in the reply, counting filtered entries.
+    pub(crate) nth: u32,
+    pub(crate) malformed: Option<DecodeError>,
+    pub(crate) location: BodyLocation,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum BodyLocation {
+    /// In the arena.
+    InArena,
+    /// Stored externally and not fetched yet.
+    External,
+    /// Stored externally, but not found.
+    Missing,
+}
+
+/// The message types to deliver. An empty filter accepts all types.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Filter(Box<[Box<[u8]>]>);
+
+impl Filter {
+    pub(crate) fn new(types: impl IntoIterator<Item: AsRef<str>>) -> Self {
+        let mut types: Vec<Box<[u8]>> = types
+            .into_iter()
+            .filter(|t| !t.as_ref().trim().is_empty())
+            .map(|t| t.as_ref().as_bytes().into())
+            .collect();
+        types.sort();
+        types.dedup();
+        Self(types.into())
+    }
+
+    fn matches(&self, first_type: Option<&[u8]>) -> bool {
+        self.0.is_empty() || first_type.is_some_and(|t| self.0.iter().any(|w| **w == *t))
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ParseProgress {
+    /// The reply is complete and ends at this offset.
+    Complete(usize),
+    /// More bytes are needed, at least up to this offset.
+    Partial(usize),
+    /// The reply is an error with this message.
+    ErrorReply(Span),
+}
+
+/// The messages of one read.
+#[derive(Debug)]
+pub(crate) struct Index {
+    records: Vec<IndexEntry>,
+    at: usize,
+    part: ParseState,
+    streams: ReplyLayout,
+    /// Whether the reply has several streams, so that keys must be compared.
+    several: bool,
+    found: bool,
+    last: Option<StreamId>,
+    read: u32,
+    nils: u32,
+    /// Number of messages with external payloads.
+    external: u32,
+    filtered: u32,
+    /// Skipped entries, if tracked. Consumer groups must still acknowledge them.
+    skipped: Option<Vec<(StreamId, SkipReason)>>,
+}
+
+/// Why an entry is not delivered.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum SkipReason {
+    /// Its type does not match the filter.
+    Filtered,
+    /// It was deleted from the stream while pending.
+    Deleted,
+}
+
+/// The next element that the parser expects.
+#[derive(Clone, Copy, Debug)]
+enum ParseState {
+    Top,
+    Stream { left: usize },
+    Entries { left: usize, streams_left: usize },
+    End,
+}
+
+/// How the streams of the reply are laid out.
+#[derive(Clone, Copy, Debug)]
+enum ReplyLayout {
+    /// An array of pairs, each an array of its own.
+    Nested,
+    /// A map, or the same flattened: key, entries, key, entries.
+    Flat,
+}
+
+impl Index {
+    pub(crate) fn with_capacity(messages: usize) -> Self {
+        Self {
+            records: Vec::with_capacity(messages),
+            at: 0,
+            part: ParseState::Top,
+            streams: ReplyLayout::Nested,
+            several: false,
+            found: false,
+            last: None,
+            read: 0,
+            nils: 0,
+            filtered: 0,
+            external: 0,
+            skipped: None,
+        }
+    }
+
+    /// Enables tracking of skipped entries.
+    pub(crate) fn tracking_skipped(self) -> Self {
+        Self {
+            skipped: Some(Vec::new()),
+            ..self
+        }
+    }
+
+    /// Resets the index for a reply that starts at arena offset `at`.
+    pub(crate) fn clear(&mut self, at: usize) {
+        self.records.clear();
+        self.at = at;
+        self.part = ParseState::Top;
+        self.found = false;
+        self.last = None;
+        self.read = 0;
+        self.nils = 0;
+        self.filtered = 0;
+        self.skipped.iter_mut().for_each(Vec::clear);
+        self.external = 0;
+    }
+
+    pub(crate) fn records(&self) -> &[IndexEntry] {
+        &self.records
+    }
+
+    pub(crate) fn records_mut(&mut self) -> &mut Vec<IndexEntry> {
+        &mut self.records
+    }
+
+    /// Returns the skipped entries, or an empty slice if they are not tracked.
+    pub(crate) fn skipped(&self) -> &[(StreamId, SkipReason)] {
+        self.skipped.as_deref().unwrap_or_default()
+    }
+
+    /// Returns whether any message in the reply references an external payload.
+    pub(crate) fn has_external_payloads(&self) -> bool {
+        self.external > 0
+    }
+
+    /// Returns the payload reference of message `nth` if its body is not in the arena, `bytes`.
+    pub(crate) fn reference(&self, nth: usize, bytes: &[u8]) -> Option<PayloadRef> {
+        let record = self
+            .records
+            .get(nth)
+            .filter(|r| r.location != BodyLocation::InArena)?;
+        PayloadRef::parse(record.body.of(bytes))
+    }
+
+    /// Records the fetched body of message `nth`, or marks it as missing.
+    pub(crate) fn set_payload(&mut self, nth: usize, body: Option<Span>) {
+        let record = &mut self.records[nth];
+        match body {
+            Some(body) => (record.body, record.location) = (body, BodyLocation::InArena),
+            None => record.location = BodyLocation::Missing,
+        }
+    }
+
+    /// Returns the last ID read, including filtered entries.
+    pub(crate) fn last(&self) -> Option<StreamId> {
+        self.last
+    }
+
+    /// Returns the number of entries read, including filtered ones.
+    pub(crate) fn read(&self) -> u32 {
+        self.read
+    }
+
+    pub(crate) fn filtered(&self) -> u32 {
+        self.filtered
+    }
+
+    /// Returns the offset at which parsing resumes.
+    pub(crate) fn at(&self) -> usize {
+        self.at
+    }
+
+    /// Parses as much of `bytes` as possible, as the reply to a read of `key` after `cursor`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the reply is invalid. Earlier entries stay indexed, but must not be used.
+    // Inlining into the large caller would cause register spills.
+    #[inline(never)]
+    pub(crate) fn advance(
+        &mut self,
+        bytes: &[u8],
+        key: &[u8],
+        cursor: StreamId,
+        filter: &Filter,
+    ) -> Result<ParseProgress, &'static str> {
+        match self.run(bytes, key, cursor, filter) {
+            Ok(progress) => Ok(progress),
+            Err(ParseError::Incomplete(need)) => Ok(ParseProgress::Partial(need)),
+            Err(ParseError::Invalid(reason)) => Err(reason),
+        }
+    }
+
+    fn run(
+        &mut self,
+        bytes: &[u8],
+        key: &[u8],
+        cursor: StreamId,
+        filter: &Filter,
+    ) -> ParseResult<ParseProgress> {
+        loop {
+            let mut c = Cursor::new(bytes, self.at);
+            self.part = match self.part {
+                ParseState::Top => match self.top(&mut c, bytes)? {
+                    Ok(part) => part,
+                    Err(rejection) => return Ok(ParseProgress::ErrorReply(rejection)),
+                },
+                ParseState::Stream { left: 0 } => {
+                    if self.several && !self.found {
+                        return Err(ParseError::Invalid(
+                            "several streams, but not the requested one",
+                        ));
+                    }
+                    if self.nils > 0 && self.read == 0 {
+                        return Err(ParseError::Invalid(
+                            "only nil entries, so the cursor cannot advance",
+                        ));
+                    }
+                    ParseState::End
+                }
+                ParseState::Stream { left } => self.stream(&mut c, bytes, key, left)?,
+                ParseState::Entries {
+                    left: 0,
+                    streams_left,
+                } => ParseState::Stream { left: streams_left },
+                ParseState::Entries { left, streams_left } => {
+                    for left in (0..left).rev() {
+                        self.entry(&mut c, bytes, cursor, filter).inspect_err(|_| {
+                            self.part = ParseState::Entries {
+                                left: left + 1,
+                                streams_left,
+                            };
+                        })?;
+                        self.at = c.at();
+                    }
+                    ParseState::Stream { left: streams_left }
+                }
+                ParseState::End => return Ok(ParseProgress::Complete(self.at)),
+            };
+            self.at = c.at();
+        }
+    }
+
+    fn top(&mut self, c: &mut Cursor<'_>, bytes: &[u8]) -> ParseResult<Result<ParseState, Span>> {
+        let streams = loop {
+            match c.head()? {
+                Head::Nil => return Ok(Ok(ParseState::End)),
+                Head::Error(text) => return Ok(Err(text)),
+                Head::Array(n) => {
+                    self.streams = ReplyLayout::Nested;
+                    // A flattened map starts with a key instead of a pair.
+                    if n > 0 && !matches!(Cursor::new(bytes, c.at()).head()?, Head::Array(_)) {
+                        if n % 2 != 0 {
+                            return Err(ParseError::Invalid("a stream key without its entries"));
+                        }
+                        self.streams = ReplyLayout::Flat;
+                        break n / 2;
+                    }
+                    break n;
+                }
+                Head::Map(n) => {
+                    self.streams = ReplyLayout::Flat;
+                    break n;
+                }
+                Head::Push(n) => {
+                    for _ in 0..n {
+                        c.skip()?;
+                    }
+                }
+                Head::Attribute(pairs) => {
+                    for _ in 0..2 * pairs {
+                        c.skip()?;
+                    }
+                }
+                Head::Text(_) | Head::Scalar(_) => {
+                    return Err(ParseError::Invalid("a scalar instead of a list of streams"));
+                }
+            }
+        };
+        self.several = streams > 1;
+        Ok(Ok(ParseState::Stream { left: streams }))
+    }
+
+    fn stream(
+        &mut self,
+        c: &mut Cursor<'_>,
+        bytes: &[u8],
+        key: &[u8],
+        left: usize,
+    ) -> ParseResult<ParseState> {
+        if matches!(self.streams, ReplyLayout::Nested) && c.head()? != Head::Array(2) {
+            return Err(ParseError::Invalid(
+                "a stream that is not a pair of key and entries",
+            ));
+        }
+        let name = c
+            .text()?
+            .ok_or(ParseError::Invalid("a stream without a key"))?;
+        // Accept a single stream under any name, because a proxy may rewrite keys.
+        if self.several && name.of(bytes) != key {
+            c.skip()?;
+            return Ok(ParseState::Stream { left: left - 1 });
+        }
+        self.found = true;
+        match c.head()? {
+            Head::Array(n) => Ok(ParseState::Entries {
+                left: n,
+                streams_left: left - 1,
+            }),
+            Head::Nil => Ok(ParseState::Stream { left: left - 1 }),
+            _ => Err(ParseError::Invalid("something other than entries")),
+        }
+    }
+
+    #[inline]
+    fn entry(
+        &mut self,
+        c: &mut Cursor<'_>,
+        bytes: &[u8],
+        cursor: StreamId,
+        filter: &Filter,
+    ) -> ParseResult<()> {
+        match c.aggregate()? {
+            Head::Array(2) => {}
+            Head::Nil => {
+                self.nils += 1;
+                return Ok(());
+            }
+            _ => {
+                return Err(ParseError::Invalid(
+                    "an entry that is not a pair of id and fields",
+                ));
+            }
+        }
+        let id = c
+            .text()?
+            .ok_or(ParseError::Invalid("an entry without an id"))?;
+        let id = StreamId::parse(id.of(bytes)).ok_or(ParseError::Invalid("an invalid entry id"))?;
+        if id <= self.last.unwrap_or(cursor) {
+            return Err(ParseError::Invalid("an id at or before one already read"));
+        }
+        let (fields, odd) = match c.aggregate()? {
+            Head::Array(n) => (n / 2, n % 2 != 0),
+            Head::Map(n) => (n, false),
+            Head::Nil => {
+                if let Some(skipped) = &mut self.skipped {
+                    skipped.push((id, SkipReason::Deleted));
+                    self.read += 1;
+                    self.last = Some(id);
+                    return Ok(());
+                }
+                (0, false)
+            }
+            _ => return Err(ParseError::Invalid("something other than fields")),
+        };
+        let mut r = IndexEntry {
+            id,
+            body: Span::default(),
+            message_type: Span::default(),
+            key: Span::default(),
+            fields: c.at() as u32,
+            pairs: fields as u32,
+            nth: self.read + 1,
+            malformed: None,
+            location: BodyLocation::InArena,
+        };
+        let mut seen = SeenFields::default();
+        for _ in 0..fields {
+            let name = match c.one_byte() {
+                Some(byte) => Field::of(&[byte]),
+                None => match c.text()? {
+                    Some(name) => Field::of(name.of(bytes)),
+                    None => Field::Other,
+                },
+            };
+            let value = c.text()?.unwrap_or_default();
+            match name {
+                Field::Body => (r.body, seen.body) = (value, true),
+                Field::Type => {
+                    r.message_type = value;
+                    seen.first_type.get_or_insert(value);
+                }
+                Field::Key => r.key = value,
+                Field::Headers => seen.headers = Some(value),
+                // References matter only for empty bodies, which are rescanned below.
+                Field::CorrelationId | Field::Traceparent | Field::Reference | Field::Other => {}
+            }
+        }
+        if odd {
+            c.skip()?;
+        }
+        self.read += 1;
+        self.last = Some(id);
+        if !filter.matches(seen.first_type.map(|t| t.of(bytes))) {
+            self.filtered += 1;
+            if let Some(skipped) = &mut self.skipped {
+                skipped.push((id, SkipReason::Filtered));
+            }
+            return Ok(());
+        }
+        r.malformed = if odd {
+            Some(DecodeError::OddFields)
+        } else if !seen.body {
+            Some(DecodeError::NoBody)
+        } else if seen.first_type.is_none() {
+            Some(DecodeError::NoType)
+        } else if seen
+            .headers
+            .is_some_and(|h| Headers::new(h.of(bytes)).check().is_err())
+        {
+            Some(DecodeError::Headers)
+        } else {
+            None
+        };
+        self.records.push(r);
+        if r.body.len == 0 {
+            self.detect_reference(bytes);
+        }
+        Ok(())
+    }
+
+    /// Checks the last entry, whose body is empty, for a payload reference.
+    #[cold]
+    #[inline(never)]
+    fn detect_reference(&mut self, bytes: &[u8]) {
+        let Some(r) = self.records.last_mut() else {
+            return;
+        };
+        let mut c = Cursor::new(bytes, r.fields as usize);
+        let mut reference = None;
+        for _ in 0..r.pairs {
+            // Cannot fail: the entry was already parsed.
+            let (Ok(name), Ok(value)) = (c.text(), c.text()) else {
+                return;
+            };
+            if name.is_some_and(|name| name.of(bytes) == REFERENCE) {
+                reference = value.or(Some(Span::default()));
+            }
+        }
+        let Some(reference) = reference.filter(|_| r.malformed.is_none()) else {
+            return;
+        };
+        if PayloadRef::parse(reference.of(bytes)).is_none() {
+            r.malformed = Some(DecodeError::Reference);
+            return;
+        }
+        (r.body, r.location) = (reference, BodyLocation::External);
+        self.external += 1;
+    }
+}
+
+#[derive(Default)]
+struct SeenFields {
+    body: bool,
+    first_type: Option<Span>,
+    headers: Option<Span>,
+}
+
+#[cfg(test)]
+mod properties;
+
+#[cfg(test)]
+mod tests;

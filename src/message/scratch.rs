@@ -1,0 +1,271 @@
+//! Buffers for JSON encoding and decoding.
+//!
+//! Bodies are copied before decoding, because in-place parsing would corrupt the arena for
+//! redelivery. The copy costs about 1% of the parse.
+
+use std::{any::type_name, cell::Cell, fmt, mem};
+
+use serde::{Deserialize, Serialize};
+use simd_json::{Buffers, Tape, fill_tape_padded};
+
+use super::tape::Value;
+use crate::error::{Error, ErrorKind, Result};
+
+/// The JSON [`Codec`](crate::handler::Codec), for any type that implements [`Deserialize`].
+///
+/// Strings can be borrowed even if they contain escapes. Working memory is reused between documents
+/// and is not shared with clones.
+///
+/// Every document that `serde_json` decodes is decoded to the same value. simd-json is the fast path. If it fails or
+/// may be inexact, the document is decoded again with `serde_json`, so `Deserialize` can run twice.
+pub struct Json {
+    buffers: Buffers,
+    tape: Tape<'static>,
+}
+
+impl Default for Json {
+    fn default() -> Self {
+        Self {
+            buffers: Buffers::default(),
+            tape: Tape(Vec::new()),
+        }
+    }
+}
+
+impl Clone for Json {
+    fn clone(&self) -> Self {
+        Self::default()
+    }
+}
+
+impl fmt::Debug for Json {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Json")
+    }
+}
+
+/// Buffers up to this capacity are always kept.
+const MAX_RETAINED_CAPACITY: usize = 1 << 18;
+
+/// Returns whether a buffer should be freed, so that one large document does not pin memory.
+fn is_oversized(capacity: usize, used: usize) -> bool {
+    capacity > MAX_RETAINED_CAPACITY && capacity / 8 > used
+}
+
+impl Json {
+    /// Copies `json` into `text` and decodes it. Does not allocate once the buffers are large
+    /// enough.
+    ///
+    /// `original` returns the bytes of `json` for the `serde_json` fallback to borrow from.
+    pub(crate) fn parse<'t, T: Deserialize<'t>>(
+        &mut self,
+        json: &[u8],
+        text: &'t mut Vec<u8>,
+        original: impl FnOnce() -> &'t [u8],
+    ) -> serde_json::Result<T> {
+        text.clear();
+        text.extend_from_slice(json);
+        // The SIMD parser reads past the end of the input.
+        text.resize(json.len() + simd_json::INPUT_PADDING, 0);
+        let mut tape = mem::replace(&mut self.tape, Tape(Vec::new())).reset();
+        let filled = fill_tape_padded(text, json.len(), &mut self.buffers, &mut tape);
+        let inexact = &Cell::new(false);
+        let value = match (filled, &tape.0[..]) {
+            (Ok(()), [node, rest @ ..]) => T::deserialize(Value {
+                node,
+                rest,
+                inexact,
+            })
+            .ok(),
+            _ => None,
+        };
+        let nodes = tape.0.len();
+        self.tape = tape.reset();
+        if is_oversized(self.tape.0.capacity(), nodes) {
+            *self = Self::default();
+        }
+        match value {
+            Some(value) if !inexact.get() => Ok(value),
+            value => fall_back(original(), value),
+        }
+    }
+
+    /// Appends `value` as JSON, leaving `out` unchanged on error.
+    ///
+    /// Uses `serde_json`, which takes about two thirds of the time of `simd_json` for numbers and
+    /// short strings.
+    pub(crate) fn write<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) -> Result<()> {
+        let start = out.len();
+        serde_json::to_writer(&mut *out, value).map_err(|e| {
+            out.truncate(start);
+            let description = "cannot serialize the value as JSON";
+            Error::new(ErrorKind::Argument, "encode", description).with_source(e)
+        })
+    }
+}
+
+/// Reusable buffers for JSON encoding and decoding. See
+/// [`Message::decode_json`](crate::Message::decode_json).
+#[derive(Default)]
+pub struct Scratch {
+    json: Json,
+    text: Vec<u8>,
+    /// An unmodified copy of the document, made only for the `serde_json` fallback.
+    original: Vec<u8>,
+}
+
+impl fmt::Debug for Scratch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Scratch")
+            .field("capacity", &self.text.capacity())
+            .finish_non_exhaustive()
+    }
+}
+
+impl Scratch {
+    /// Decodes a copy of `json`. Does not allocate once the buffers are large enough.
+    pub(crate) fn decode<'s, T: Deserialize<'s>>(
+        &'s mut self,
+        json: &[u8],
+    ) -> serde_json::Result<T> {
+        if is_oversized(self.text.capacity(), json.len()) {
+            self.text = Vec::new();
+            self.original = Vec::new();
+        }
+        let original = &mut self.original;
+        self.json.parse(json, &mut self.text, move || {
+            json.clone_into(original);
+            original
+        })
+    }
+
+    /// Serializes `value` as JSON, for use as the body of a message with options.
+    ///
+    /// ```no_run
+    /// # fn main() -> Result<(), streamlane::Error> {
+    /// # let publisher = streamlane::Streams::connect("redis://127.0.0.1:6379")?.publisher("orders")?;
+    /// let mut scratch = streamlane::message::Scratch::default();
+    /// let body = scratch.encode_json(&["gift", "fragile"])?;
+    /// publisher.message("OrderNoted", body).key("order-1").header("source", "web").publish()?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// Does not allocate once the buffer is large enough.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Argument`] if serialization fails.
+    pub fn encode_json<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<&[u8]> {
+        self.text.clear();
+        Json::write(value, &mut self.text)?;
+        Ok(&self.text)
+    }
+}
+
+/// Clears a vector and changes its element lifetime. In-place `collect` reuses the allocation
+/// because the layouts match.
+pub(crate) fn recycle_vec<A, B>(mut values: Vec<A>) -> Vec<B> {
+    values.clear();
+    let none = |_| unreachable!("the vector is empty");
+    values.into_iter().map(none).collect()
+}
+
+/// Decodes with `serde_json`. `inexact` is the result of the fast path, which alone can borrow escaped strings.
+#[cold]
+fn fall_back<'t, T: Deserialize<'t>>(json: &'t [u8], inexact: Option<T>) -> serde_json::Result<T> {
+    serde_json::from_slice(json).or_else(|e| inexact.ok_or_else(|| describe(&e, type_name::<T>())))
+}
+
+/// Adds the target type to an error and removes the quoted string value, which may be large or confidential.
+fn describe(error: &serde_json::Error, target: &str) -> serde_json::Error {
+    let mut text = error.to_string();
+    if let (Some(start), Some(end)) = (text.find(" \""), text.rfind("\", expected "))
+        && start < end
+    {
+        text.replace_range(start..=end, "");
+    }
+    serde::de::Error::custom(format_args!("decoding {target}: {text}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::Deserialize;
+
+    use super::*;
+
+    #[derive(Deserialize, PartialEq, Debug)]
+    struct Order<'a> {
+        id: u64,
+        customer: &'a str,
+    }
+
+    #[test]
+    fn oversized_buffers_are_released() {
+        let mut scratch = Scratch::default();
+        let large = format!("[{}0]", "0,".repeat(4 * MAX_RETAINED_CAPACITY));
+        let capacities = |s: &Scratch| [s.text.capacity(), s.json.tape.0.capacity()];
+        for _ in 0..2 {
+            let _: Vec<u8> = scratch.decode(large.as_bytes()).unwrap();
+            assert!(
+                capacities(&scratch)
+                    .iter()
+                    .all(|n| *n > 4 * MAX_RETAINED_CAPACITY),
+                "buffers in use should be kept"
+            );
+        }
+        let half = format!("[{}0]", "0,".repeat(2 * MAX_RETAINED_CAPACITY));
+        let _: Vec<u8> = scratch.decode(half.as_bytes()).unwrap();
+        assert!(
+            capacities(&scratch)
+                .iter()
+                .all(|n| *n > 4 * MAX_RETAINED_CAPACITY),
+            "buffers should be kept for a similar size"
+        );
+        let _: Vec<u8> = scratch.decode(b"[1]").unwrap();
+        assert!(
+            capacities(&scratch)
+                .iter()
+                .all(|n| *n <= MAX_RETAINED_CAPACITY)
+        );
+    }
+
+    #[test]
+    fn escaped_strings_are_borrowed_and_input_is_unchanged() {
+        let json = br#"{"id":1,"customer":"A\"B\u00e9"}"#.to_vec();
+        let before = json.clone();
+        let mut scratch = Scratch::default();
+        for _ in 0..2 {
+            let order: Order<'_> = scratch.decode(&json).unwrap();
+            assert_eq!(
+                order,
+                Order {
+                    id: 1,
+                    customer: "A\"Bé"
+                }
+            );
+        }
+        assert_eq!(json, before);
+    }
+
+    #[test]
+    fn decode_succeeds_after_invalid_document() {
+        let mut scratch = Scratch::default();
+        for bad in [&b"{"[..], b"", b"\xff", br#"{"id":"x"}"#, b"[1,2"] {
+            assert!(scratch.decode::<Order<'_>>(bad).is_err());
+            let good = br#"{"id":2,"customer":""}"#;
+            let order: Order<'_> = scratch.decode(good).unwrap();
+            assert_eq!(order.id, 2);
+        }
+    }
+
+    #[test]
+    fn recycled_vector_keeps_allocation() {
+        let text = "x".to_owned();
+        let mut values: Vec<&str> = Vec::with_capacity(100);
+        values.push(&text);
+        let (at, capacity) = (values.as_ptr(), values.capacity());
+        let values: Vec<&'static str> = recycle_vec(values);
+        assert_eq!((values.as_ptr(), values.capacity()), (at, capacity));
+        assert!(values.is_empty());
+    }
+}

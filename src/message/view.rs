@@ -1,0 +1,599 @@
+//! Borrowed views of messages in the arena, valid for one handler call.
+
+use std::{
+    borrow::Cow,
+    cell::Cell,
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::SystemTime,
+};
+
+use serde::Deserialize;
+
+use super::{index::IndexEntry, scratch::Scratch};
+use crate::{
+    assignment::Fence,
+    error::{Error, ErrorKind, Result},
+    net::{Interrupt, STOP},
+    resp::{Cursor, Span},
+    wire::{DecodeError, Field, Headers, StreamId},
+};
+
+/// State shared by all messages of a lane.
+#[derive(Debug)]
+pub(crate) struct MessageContext {
+    pub(crate) topic: Arc<str>,
+    pub(crate) consumer: Arc<str>,
+    pub(crate) partition: u32,
+    pub(crate) interrupt: Arc<Interrupt>,
+    pub(crate) fence: Arc<Fence>,
+    /// The 1-based delivery attempt of the current messages.
+    pub(crate) attempt: AtomicU32,
+    /// Whether messages are delivered in publish order.
+    pub(crate) in_order: bool,
+}
+
+impl MessageContext {
+    fn is_cancelled(&self) -> bool {
+        self.interrupt.bits() & STOP != 0 || !self.fence.is_valid()
+    }
+}
+
+/// Messages from one partition, in stream order, borrowed for one handler call.
+///
+/// All slices point into the lane's receive buffer and cannot outlive the call:
+///
+/// ```compile_fail,E0521
+/// # use streamlane::{Batch, HandlerResult};
+/// let mut kept: Vec<&[u8]> = Vec::new();
+/// # fn takes(_: impl FnMut(&Batch<'_>) -> HandlerResult + 'static) {}
+/// takes(move |batch: &Batch<'_>| {
+///     for m in batch.messages() {
+///         kept.push(m.body()); // borrowed data escapes the call
+///     }
+///     Ok(())
+/// });
+/// ```
+///
+/// The same applies to the batch itself:
+///
+/// ```compile_fail,E0521
+/// # use streamlane::{Batch, HandlerResult};
+/// let mut kept: Option<&Batch<'_>> = None;
+/// # fn takes(_: impl FnMut(&Batch<'_>) -> HandlerResult + 'static) {}
+/// takes(move |batch: &Batch<'_>| {
+///     kept = Some(batch); // borrowed data escapes the call
+///     Ok(())
+/// });
+/// ```
+///
+/// To keep data, copy it with [`to_owned`](Self::to_owned) or [`Message::to_owned`].
+pub struct Batch<'a> {
+    arena: &'a [u8],
+    records: &'a [IndexEntry],
+    /// The number of `records` visible to the handler.
+    len: Cell<usize>,
+    context: &'a MessageContext,
+    /// Called with the last message marked as done.
+    on_done: &'a dyn Fn(&IndexEntry),
+    /// The number of messages marked as done plus one, or 0 if `done` was never called.
+    done: Cell<usize>,
+    /// Whether `each` ended before the last message.
+    stopped_early: Cell<bool>,
+}
+
+impl<'a> Batch<'a> {
+    pub(crate) fn new(
+        arena: &'a [u8],
+        records: &'a [IndexEntry],
+        context: &'a MessageContext,
+        on_done: &'a dyn Fn(&IndexEntry),
+    ) -> Self {
+        Self {
+            arena,
+            records,
+            len: Cell::new(records.len()),
+            context,
+            on_done,
+            done: Cell::new(0),
+            stopped_early: Cell::new(false),
+        }
+    }
+
+    /// Returns the number of messages. A handler never receives an empty batch.
+    pub fn len(&self) -> usize {
+        self.len.get()
+    }
+
+    /// Returns `true` if the batch has no messages.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns the topic name.
+    pub fn topic(&self) -> &'a str {
+        &self.context.topic
+    }
+
+    /// Returns the partition number.
+    pub fn partition(&self) -> u32 {
+        self.context.partition
+    }
+
+    /// Returns an iterator over the messages in stream order.
+    pub fn messages(&self) -> Messages<'a> {
+        Messages {
+            arena: self.arena,
+            records: self.records().iter(),
+            context: self.context,
+        }
+    }
+
+    /// Equivalent to [`messages`](Self::messages).
+    pub fn iter(&self) -> Messages<'a> {
+        self.messages()
+    }
+
+    /// Returns the message at `index`, or `None` if it is out of range.
+    pub fn get(&self, index: usize) -> Option<Message<'a>> {
+        let record = self.records().get(index)?;
+        Some(Message::new(self.arena, record, self.context))
+    }
+
+    /// Marks messages `0..n` as processed, so that they are not redelivered if the handler fails.
+    ///
+    /// The position advances immediately. With `AsyncBatch` it is committed within
+    /// `PersistIntervalMs`, even while the handler is still running.
+    ///
+    /// After any call, including `done(0)`, a failure applies only to message `n`. If that message
+    /// is skipped, the rest are redelivered. Without a call, a failure applies to the whole batch.
+    ///
+    /// `n` is clamped to the batch length. A value lower than an earlier one is ignored.
+    pub fn done(&self, n: usize) {
+        let n = n.min(self.len());
+        let before = self.done.get();
+        if n < before {
+            return;
+        }
+        self.done.set(n + 1);
+        if let Some(last) = n.checked_sub(1) {
+            (self.on_done)(&self.records[last]);
+        }
+    }
+
+    /// Calls `f` for each message and marks it as done on success, so that a failure affects only
+    /// one message.
+    ///
+    /// Stops early if [`is_cancelled`](Self::is_cancelled) becomes true. The remaining messages
+    /// then stay unprocessed, even if the handler returns `Ok`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first error from `f`.
+    pub fn each<E>(&self, mut f: impl FnMut(&Message<'a>) -> Result<(), E>) -> Result<(), E> {
+        self.done(0);
+        for (i, m) in self.messages().enumerate() {
+            if self.is_cancelled() {
+                self.stopped_early.set(true);
+                break;
+            }
+            f(&m)?;
+            self.done(i + 1);
+        }
+        Ok(())
+    }
+
+    /// Returns `true` if the consumer is stopping or no longer holds the partition.
+    ///
+    /// The handler should then finish quickly, or call [`done`](Self::done) and return an error.
+    /// Unprocessed messages are redelivered to the partition's next owner.
+    pub fn is_cancelled(&self) -> bool {
+        self.context.is_cancelled()
+    }
+
+    /// Returns an owned copy. Allocates for each message, like [`Message::to_owned`].
+    pub fn to_owned(&self) -> OwnedBatch {
+        OwnedBatch {
+            topic: self.context.topic.clone(),
+            partition: self.partition(),
+            messages: self.messages().map(|m| m.to_owned()).collect(),
+        }
+    }
+
+    /// Limits the batch to its first `len` messages. The next call delivers the rest.
+    pub(crate) fn truncate(&self, len: usize) {
+        self.len.set(len.min(self.len()));
+    }
+
+    fn records(&self) -> &'a [IndexEntry] {
+        &self.records[..self.len()]
+    }
+
+    /// Returns whether `each` stopped early, in which case `Ok` does not cover the remaining
+    /// messages.
+    pub(crate) fn has_stopped_early(&self) -> bool {
+        self.stopped_early.get()
+    }
+
+    /// Returns the number of messages marked as done, or `None` if `done` was never called.
+    pub(crate) fn progress(&self) -> Option<usize> {
+        self.done.get().checked_sub(1)
+    }
+}
+
+/// Equivalent to [`Batch::messages`].
+impl<'a> IntoIterator for &Batch<'a> {
+    type Item = Message<'a>;
+    type IntoIter = Messages<'a>;
+
+    fn into_iter(self) -> Messages<'a> {
+        self.messages()
+    }
+}
+
+impl fmt::Debug for Batch<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Batch")
+            .field("topic", &self.topic())
+            .field("partition", &self.partition())
+            .field("len", &self.len())
+            .finish_non_exhaustive()
+    }
+}
+
+/// An iterator over the messages of a [`Batch`], in stream order.
+#[derive(Clone, Debug)]
+pub struct Messages<'a> {
+    arena: &'a [u8],
+    records: std::slice::Iter<'a, IndexEntry>,
+    context: &'a MessageContext,
+}
+
+impl<'a> Messages<'a> {
+    fn view(&self, record: &'a IndexEntry) -> Message<'a> {
+        Message::new(self.arena, record, self.context)
+    }
+}
+
+impl<'a> Iterator for Messages<'a> {
+    type Item = Message<'a>;
+
+    fn next(&mut self) -> Option<Message<'a>> {
+        self.records.next().map(|r| self.view(r))
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        self.records.size_hint()
+    }
+}
+
+impl DoubleEndedIterator for Messages<'_> {
+    fn next_back(&mut self) -> Option<Self::Item> {
+        self.records.next_back().map(|r| self.view(r))
+    }
+}
+
+impl ExactSizeIterator for Messages<'_> {}
+
+/// A message, borrowed for one handler call.
+///
+/// Fields need not be UTF-8, so strings are returned as [`Text`]. Borrowed data cannot outlive the
+/// call:
+///
+/// ```compile_fail,E0521
+/// # use streamlane::{HandlerResult, Message};
+/// let mut kept: Vec<&[u8]> = Vec::new();
+/// # fn takes(_: impl FnMut(&Message<'_>) -> HandlerResult + 'static) {}
+/// takes(move |m: &Message<'_>| {
+///     kept.push(m.body()); // borrowed data escapes the call
+///     Ok(())
+/// });
+/// ```
+#[derive(Clone, Copy)]
+pub struct Message<'a> {
+    arena: &'a [u8],
+    record: &'a IndexEntry,
+    context: &'a MessageContext,
+}
+
+impl<'a> Message<'a> {
+    pub(crate) fn new(
+        arena: &'a [u8],
+        record: &'a IndexEntry,
+        context: &'a MessageContext,
+    ) -> Self {
+        Self {
+            arena,
+            record,
+            context,
+        }
+    }
+
+    /// Returns the stream ID, which is unique within the partition and stable across redeliveries.
+    pub fn id(&self) -> StreamId {
+        self.record.id
+    }
+
+    /// Returns the partitioning key, which is empty if none was set.
+    pub fn key(&self) -> Text<'a> {
+        Text(self.record.key.of(self.arena))
+    }
+
+    /// Returns the message type set by the publisher.
+    pub fn message_type(&self) -> Text<'a> {
+        Text(self.record.message_type.of(self.arena))
+    }
+
+    /// Returns the body exactly as published, even if it was stored externally.
+    pub fn body(&self) -> &'a [u8] {
+        self.record.body.of(self.arena)
+    }
+
+    /// Returns the correlation ID, which is empty if none was set.
+    pub fn correlation_id(&self) -> Text<'a> {
+        Text(self.field(Field::CorrelationId).unwrap_or_default())
+    }
+
+    /// Returns the publisher's W3C trace context, if any.
+    pub fn traceparent(&self) -> Option<Text<'a>> {
+        self.field(Field::Traceparent).map(Text)
+    }
+
+    /// Returns the headers, which may be empty.
+    ///
+    /// Reading invalid headers fails. [`malformed`](Self::malformed) reports this in advance.
+    pub fn headers(&self) -> Headers<'a> {
+        Headers::new(self.field(Field::Headers).unwrap_or_default())
+    }
+
+    /// Returns the retry limit set by the publisher. See
+    /// [`Record::max_attempts`](crate::producer::Record::max_attempts).
+    pub fn max_attempts(&self) -> Option<u32> {
+        self.headers().max_attempts()
+    }
+
+    /// Returns the entry's raw fields, including unknown and repeated ones.
+    ///
+    /// An externally stored body (`ClaimCheck`) appears as an empty `b` and a reference in `x`. Use
+    /// [`body`](Self::body) for its contents.
+    pub fn fields(&self) -> Fields<'a> {
+        Fields {
+            cursor: Cursor::new(self.arena, self.record.fields as usize),
+            arena: self.arena,
+            left: self.record.pairs,
+        }
+    }
+
+    /// Returns the reason the entry is not a valid message, if any.
+    ///
+    /// Only batch handlers see malformed entries, in stream order. With message handlers, such
+    /// entries go directly to the error policy.
+    pub fn malformed(&self) -> Option<DecodeError> {
+        self.record.malformed
+    }
+
+    /// Returns the topic name.
+    pub fn topic(&self) -> &'a str {
+        &self.context.topic
+    }
+
+    /// Returns whether the partition is delivered in publish order.
+    pub(crate) fn is_in_order(&self) -> bool {
+        self.context.in_order
+    }
+
+    /// Returns the consumer name.
+    pub fn consumer(&self) -> &'a str {
+        &self.context.consumer
+    }
+
+    /// Returns the partition number.
+    pub fn partition(&self) -> u32 {
+        self.context.partition
+    }
+
+    /// Returns the delivery attempt, starting at 1.
+    ///
+    /// The count increases with each retry and, in the queue modes, when an unacknowledged message
+    /// is reclaimed. Replayed messages start at 1 again. In a batch, this is the count of the first
+    /// message.
+    pub fn attempt(&self) -> u32 {
+        self.context.attempt.load(Ordering::Relaxed)
+    }
+
+    /// Returns the time Redis stored the message, on the server clock with millisecond precision.
+    pub fn timestamp(&self) -> SystemTime {
+        self.id().timestamp()
+    }
+
+    /// Returns `true` if the handler should stop early. See [`Batch::is_cancelled`].
+    pub fn is_cancelled(&self) -> bool {
+        self.context.is_cancelled()
+    }
+
+    /// Decodes the body as JSON, borrowing strings from `scratch`. The body is not modified.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Malformed`] if the body is not valid JSON for `T`.
+    pub fn decode_json<'s, T: Deserialize<'s>>(&self, scratch: &'s mut Scratch) -> Result<T> {
+        scratch.decode(self.body()).map_err(|e| {
+            let (id, bytes) = (self.id(), self.body().len());
+            let description = format!("message {id}: cannot decode JSON of {bytes} bytes");
+            Error::new(ErrorKind::Malformed, "decode", description).with_source(e)
+        })
+    }
+
+    /// Returns an owned copy. Allocates for each field.
+    pub fn to_owned(&self) -> OwnedMessage {
+        OwnedMessage {
+            id: self.id(),
+            partition: self.partition(),
+            key: self.key().as_bytes().into(),
+            message_type: self.message_type().as_bytes().into(),
+            body: self.body().into(),
+            correlation_id: self.correlation_id().as_bytes().into(),
+            traceparent: self.traceparent().map(|t| t.as_bytes().into()),
+            headers: self
+                .headers()
+                .iter()
+                .map_while(Result::ok)
+                .map(|(k, v)| (k.into(), v.into()))
+                .collect(),
+        }
+    }
+
+    /// Returns the last value of a field.
+    fn field(&self, wanted: Field) -> Option<&'a [u8]> {
+        self.fields()
+            .filter(|(name, _)| Field::of(name) == wanted)
+            .map(|(_, value)| value)
+            .last()
+    }
+}
+
+impl fmt::Debug for Message<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Omit the key and body, which may contain personal data.
+        f.debug_struct("Message")
+            .field("id", &self.id())
+            .field("message_type", &self.message_type())
+            .field("body_len", &self.body().len())
+            .finish_non_exhaustive()
+    }
+}
+
+/// The fields of an entry, as (name, value) pairs in stored order.
+#[derive(Clone, Debug)]
+pub struct Fields<'a> {
+    cursor: Cursor<'a>,
+    arena: &'a [u8],
+    left: u32,
+}
+
+impl<'a> Iterator for Fields<'a> {
+    type Item = (&'a [u8], &'a [u8]);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.left = self.left.checked_sub(1)?;
+        // Cannot fail: the entry was already parsed.
+        let mut text =
+            || -> Option<Span> { self.cursor.text().ok().map(Option::unwrap_or_default) };
+        let (name, value) = (text()?, text()?);
+        Some((name.of(self.arena), value.of(self.arena)))
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        (self.left as usize, Some(self.left as usize))
+    }
+}
+
+/// Borrowed text that is usually UTF-8 but does not have to be.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Text<'a>(&'a [u8]);
+
+impl<'a> Text<'a> {
+    /// Returns the raw bytes.
+    pub fn as_bytes(&self) -> &'a [u8] {
+        self.0
+    }
+
+    /// Returns the text as a `str`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the bytes are not valid UTF-8.
+    pub fn as_str(&self) -> Result<&'a str, std::str::Utf8Error> {
+        std::str::from_utf8(self.0)
+    }
+
+    /// Returns the text with invalid UTF-8 replaced by U+FFFD. Allocates only if a replacement is
+    /// needed.
+    pub fn to_string_lossy(&self) -> Cow<'a, str> {
+        String::from_utf8_lossy(self.0)
+    }
+
+    /// Returns `true` if the text is empty.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl<'a> From<&'a [u8]> for Text<'a> {
+    fn from(bytes: &'a [u8]) -> Self {
+        Self(bytes)
+    }
+}
+
+impl PartialEq<str> for Text<'_> {
+    fn eq(&self, other: &str) -> bool {
+        self.0 == other.as_bytes()
+    }
+}
+
+impl PartialEq<&str> for Text<'_> {
+    fn eq(&self, other: &&str) -> bool {
+        self.0 == other.as_bytes()
+    }
+}
+
+impl fmt::Display for Text<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for chunk in self.0.utf8_chunks() {
+            f.write_str(chunk.valid())?;
+            if !chunk.invalid().is_empty() {
+                f.write_str("\u{fffd}")?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for Text<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "\"{}\"", self.0.escape_ascii())
+    }
+}
+
+/// An owned copy of a message, created by [`Message::to_owned`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct OwnedMessage {
+    /// The stream ID.
+    pub id: StreamId,
+    /// The partition number.
+    pub partition: u32,
+    /// The partition key; empty when there was none.
+    pub key: Box<[u8]>,
+    /// The message type.
+    pub message_type: Box<[u8]>,
+    /// The payload.
+    pub body: Box<[u8]>,
+    /// The correlation id; empty when there was none.
+    pub correlation_id: Box<[u8]>,
+    /// The W3C trace context of its publisher.
+    pub traceparent: Option<Box<[u8]>>,
+    /// The headers, up to the first invalid one.
+    pub headers: Vec<Header>,
+}
+
+/// Name and value.
+type Header = (Box<[u8]>, Box<[u8]>);
+
+/// An owned copy of a batch, created by [`Batch::to_owned`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct OwnedBatch {
+    /// The topic name.
+    pub topic: Arc<str>,
+    /// The partition number.
+    pub partition: u32,
+    /// The messages, in stream order.
+    pub messages: Vec<OwnedMessage>,
+}
+
+#[cfg(test)]
+mod tests;

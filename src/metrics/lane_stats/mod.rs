@@ -1,0 +1,313 @@
+//! Per-lane state and counters, readable from any thread. The per-message path neither locks nor
+//! allocates.
+
+mod dead_letters;
+mod errors;
+mod histogram;
+
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed};
+
+use parking_lot::Mutex;
+
+use self::errors::ErrorCounters;
+pub(crate) use self::{
+    dead_letters::{DeadLetterCounts, DeadLetterStats},
+    errors::{ErrorAction, ErrorCount},
+    histogram::{BOUNDS, Bounds, DURATION_BOUNDS, Histogram, HistogramSnapshot, SIZE_BOUNDS},
+};
+use crate::runtime::clock;
+
+/// The state of a lane, the thread that reads one partition.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[non_exhaustive]
+pub enum LaneState {
+    /// The lane has not read anything yet.
+    Starting,
+    /// The lane is processing messages or waiting for new ones.
+    Running,
+    /// The lane keeps retrying one message, because the handler blocked on it or its position
+    /// cannot be committed.
+    Blocked,
+    /// The server is unreachable. The lane keeps retrying.
+    Disconnected,
+    /// The server rejects reads (for example while loading), or user code such as the lane start
+    /// hook panicked. The lane keeps retrying.
+    Refused,
+    /// The stored position is ahead of the stream and does not belong to it. The lane waits for an
+    /// operator to reset it; see the `PositionAhead` setting.
+    Ahead,
+    /// The partition's lease may have expired. The lane waits until it is reacquired.
+    LeaseExpired,
+    /// The lane was paused with [`pause`](crate::Consumer::pause).
+    Paused,
+    /// The lane has exited.
+    Stopped,
+}
+
+impl LaneState {
+    const ALL: [Self; 9] = [
+        Self::Starting,
+        Self::Running,
+        Self::Blocked,
+        Self::Disconnected,
+        Self::Refused,
+        Self::Ahead,
+        Self::LeaseExpired,
+        Self::Paused,
+        Self::Stopped,
+    ];
+}
+
+/// Counters shared by all threads of a consumer. Not updated on the hot path.
+#[derive(Debug, Default)]
+pub(crate) struct ConsumerCounters {
+    pub(crate) errors: ErrorCounters,
+    /// Failed position commits.
+    pub(crate) flush_failures: AtomicU64,
+    /// The error of the last background commit of positions, if it failed.
+    pub(crate) commit_error: Mutex<Option<String>>,
+    /// Time spent waiting for a `MaxInFlight` permit, in ns. Excludes calls that did not wait.
+    pub(crate) permit_wait: Histogram,
+}
+
+/// One lane's state and counters.
+#[derive(Debug, Default)]
+pub(crate) struct LaneStats {
+    state: AtomicU8,
+    /// When the state was entered, on the coarse clock.
+    since_ms: AtomicU64,
+    /// Why the lane is blocked, unable to read or stopped.
+    reason: Mutex<String>,
+    pub(crate) handled: AtomicU64,
+    pub(crate) skipped: AtomicU64,
+    /// Dead-lettered messages.
+    pub(crate) dead_lettered: AtomicU64,
+    /// Dead letters trimmed to make room for newer ones.
+    pub(crate) dead_letters_evicted: AtomicU64,
+    /// Messages scheduled for an out-of-order retry.
+    pub(crate) retried: AtomicU64,
+    /// Acknowledged messages (queue modes).
+    pub(crate) acked: AtomicU64,
+    /// Delivery attempts that failed because the external payload was missing.
+    pub(crate) payload_missing: AtomicU64,
+    /// Acknowledgements rejected because another member had taken over.
+    pub(crate) late_acks: AtomicU64,
+    pub(crate) failures: AtomicU64,
+    pub(crate) filtered: AtomicU64,
+    /// Reads that returned no entries, which proves that the lane had caught up.
+    pub(crate) empty_reads: AtomicU64,
+    pub(crate) connects: AtomicU64,
+    /// Set from the first connection attempt until an attempt succeeds.
+    pub(crate) is_connecting: AtomicBool,
+    /// For ordered lanes: the number of entries ever added up to the cursor, plus one. 0 if
+    /// unknown.
+    read_ordinal: AtomicU64,
+    /// Detected gaps, of known or unknown size.
+    pub(crate) gaps: AtomicU64,
+    /// Messages known to be lost in gaps.
+    pub(crate) lost: AtomicU64,
+    /// Gaps of unknown size.
+    pub(crate) unsized_gaps: AtomicU64,
+    /// Start of the current handler call on the coarse clock; 0 if none is running.
+    call_since_ms: AtomicU64,
+    /// Time of the last gap on the coarse clock; 0 if none.
+    last_gap_ms: AtomicU64,
+    /// Whether the last read was empty.
+    is_caught_up: AtomicBool,
+    /// Time of the last empty read on the coarse clock; 0 if none.
+    caught_up_ms: AtomicU64,
+    /// Consecutive failed handler calls for the in-flight messages.
+    failed_calls: AtomicU32,
+    /// Duration of each uninterrupted run of deliveries, in ns.
+    pub(crate) durations: Histogram,
+    /// Number of messages in each uninterrupted run of deliveries.
+    pub(crate) sizes: Histogram,
+}
+
+impl LaneStats {
+    /// Sets the state. Re-entering the current state does not restart its timer.
+    pub(crate) fn set_state(&self, state: LaneState, reason: &str) {
+        if self.state() != state {
+            self.since_ms.store(clock::coarse_ms(), Relaxed);
+            self.state.store(state as u8, Relaxed);
+        } else if reason.is_empty() {
+            return; // Fast path: nothing changed.
+        }
+        let mut r = self.reason.lock();
+        r.clear();
+        r.push_str(reason);
+    }
+
+    /// Whether the lane has no connection or its last read failed.
+    pub(crate) fn cannot_read(&self) -> bool {
+        self.is_connecting.load(Relaxed)
+            || matches!(self.state(), LaneState::Disconnected | LaneState::Refused)
+    }
+
+    pub(crate) fn state(&self) -> LaneState {
+        LaneState::ALL[usize::from(self.state.load(Relaxed)) % LaneState::ALL.len()]
+    }
+
+    /// Returns the milliseconds spent in the current state.
+    pub(crate) fn in_state_ms(&self) -> u64 {
+        match self.since_ms.load(Relaxed) {
+            0 => 0,
+            since => clock::coarse_ms().saturating_sub(since),
+        }
+    }
+
+    /// Records the start of a handler call. `now_ms` is on the coarse clock.
+    #[inline]
+    pub(crate) fn start_call(&self, now_ms: u64) {
+        self.call_since_ms.store(now_ms, Relaxed);
+    }
+
+    #[inline]
+    pub(crate) fn end_call(&self) {
+        self.call_since_ms.store(0, Relaxed);
+    }
+
+    /// Returns the elapsed milliseconds of the current handler call, if any.
+    pub(crate) fn in_call_ms(&self) -> Option<u64> {
+        match self.call_since_ms.load(Relaxed) {
+            0 => None,
+            since => Some(clock::coarse_ms().saturating_sub(since)),
+        }
+    }
+
+    /// Records an empty read.
+    pub(crate) fn mark_caught_up(&self) {
+        self.caught_up_ms.store(clock::coarse_ms().max(1), Relaxed);
+        self.is_caught_up.store(true, Relaxed);
+    }
+
+    /// Clears the caught-up flag, after a non-empty read or a restart.
+    #[inline]
+    pub(crate) fn mark_behind(&self) {
+        self.is_caught_up.store(false, Relaxed);
+    }
+
+    /// Records that the in-flight messages were discarded and will be fetched again.
+    pub(crate) fn reset_in_flight(&self) {
+        self.mark_behind();
+        self.set_failed_calls(0);
+    }
+
+    pub(crate) fn is_caught_up(&self) -> bool {
+        self.is_caught_up.load(Relaxed)
+    }
+
+    /// Returns the time of the last empty read, on the coarse clock.
+    pub(crate) fn caught_up_ms(&self) -> Option<u64> {
+        match self.caught_up_ms.load(Relaxed) {
+            0 => None,
+            at => Some(at),
+        }
+    }
+
+    pub(crate) fn set_failed_calls(&self, n: u32) {
+        self.failed_calls.store(n, Relaxed);
+    }
+
+    /// Returns the current or latest attempt number, or 0 if no message is in flight.
+    pub(crate) fn attempt(&self) -> u32 {
+        let runs = self.call_since_ms.load(Relaxed) != 0;
+        let failed = self.failed_calls.load(Relaxed);
+        failed.saturating_add(u32::from(runs))
+    }
+
+    /// Records the number of entries ever added up to the cursor.
+    pub(crate) fn set_read_ordinal(&self, ordinal: Option<u64>) {
+        self.read_ordinal
+            .store(ordinal.map_or(0, |n| n + 1), Relaxed);
+    }
+
+    /// Returns how many of the `removed` entries the lane has not read, or 0 if unknown.
+    pub(crate) fn missing(&self, removed: u64) -> u64 {
+        match self.read_ordinal.load(Relaxed) {
+            0 => 0,
+            n => removed.saturating_sub(n - 1),
+        }
+    }
+
+    /// Records a gap. `alarming` is false if possibly nothing was lost.
+    pub(crate) fn record_gap(&self, lost: Option<u64>, alarming: bool) {
+        // Other threads also record gaps, so the addition must be atomic.
+        let count = |counter: &AtomicU64, n| counter.fetch_add(n, Relaxed);
+        if alarming {
+            count(&self.gaps, 1);
+            self.last_gap_ms.store(clock::coarse_ms().max(1), Relaxed);
+        }
+        match lost {
+            Some(n) => count(&self.lost, n),
+            None => count(&self.unsized_gaps, 1),
+        };
+    }
+
+    /// Milliseconds since the last gap was found.
+    pub(crate) fn since_gap_ms(&self) -> Option<u64> {
+        match self.last_gap_ms.load(Relaxed) {
+            0 => None,
+            at => Some(clock::coarse_ms().saturating_sub(at)),
+        }
+    }
+
+    pub(crate) fn reason(&self) -> String {
+        self.reason.lock().clone()
+    }
+}
+
+/// Adds to a single-writer counter without a locked instruction.
+#[inline]
+pub(crate) fn count(counter: &AtomicU64, n: u64) {
+    counter.store(counter.load(Relaxed) + n, Relaxed);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reentering_state_updates_reason_but_not_timer() {
+        let m = LaneStats::default();
+        assert_eq!((m.state(), m.in_state_ms()), (LaneState::Starting, 0));
+        for state in LaneState::ALL {
+            m.set_state(state, "why");
+            assert_eq!(m.state(), state);
+        }
+        let since = m.since_ms.load(Relaxed);
+        m.set_state(LaneState::Stopped, "another reason");
+        assert_eq!(
+            (m.reason().as_str(), m.since_ms.load(Relaxed)),
+            ("another reason", since)
+        );
+        m.set_state(LaneState::Stopped, "");
+        assert_eq!(m.reason(), "another reason");
+        m.set_state(LaneState::Running, "");
+        assert_eq!(m.reason(), "");
+    }
+
+    #[test]
+    fn attempt_counts_failed_and_running_calls() {
+        let m = LaneStats::default();
+        assert_eq!(m.attempt(), 0);
+        m.start_call(7);
+        assert_eq!(m.attempt(), 1);
+        m.end_call();
+        m.set_failed_calls(1);
+        assert_eq!(m.attempt(), 1, "should report the failed attempt");
+        m.start_call(8);
+        assert_eq!(m.attempt(), 2);
+        m.end_call();
+        m.set_failed_calls(0);
+        assert_eq!(m.attempt(), 0);
+    }
+
+    #[test]
+    fn counters_add_up() {
+        let m = LaneStats::default();
+        count(&m.handled, 2);
+        count(&m.handled, 3);
+        assert_eq!(m.handled.load(Relaxed), 5);
+    }
+}

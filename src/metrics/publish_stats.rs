@@ -1,0 +1,233 @@
+//! Per-topic publish counters.
+
+use std::{
+    array,
+    collections::BTreeMap,
+    fmt::{Display, Write},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use parking_lot::Mutex;
+
+use crate::{
+    error::{Error, ErrorKind, Outcome},
+    runtime::clock,
+    wire::RoundRobin,
+};
+
+/// The counters of one topic, shared by all its publishers in this process.
+#[derive(Debug, Default)]
+pub(crate) struct PublishCounts {
+    pub(crate) round_robin: RoundRobin,
+    /// Indexed by partition. Publishers clone the counters, so incrementing takes no lock.
+    stored: Mutex<Vec<Arc<AtomicU64>>>,
+    totals: [AtomicU64; COUNTER_COUNT],
+    last_failure: Mutex<Option<LastFailure>>,
+}
+
+/// How long a failure is reported if no publish succeeds after it.
+const FAILURE_TTL_MS: u64 = 600_000;
+/// Failures less than this far apart belong to one incident.
+const INCIDENT_GAP_MS: u64 = 10_000;
+/// After this many relapses in one incident, a success no longer counts as recovery.
+const MAX_RELAPSES: u64 = 3;
+
+/// The latest failure to publish. Recovery is derived from the counters, so a success costs nothing extra.
+#[derive(Debug, Default)]
+struct LastFailure {
+    at_ms: u64,
+    /// The number of successes before the failure.
+    successes: u64,
+    /// How often publishing failed again after a success, as when only one partition rejects writes.
+    relapses: u64,
+    reason: String,
+}
+
+impl LastFailure {
+    fn update(&mut self, now_ms: u64, successes: u64) {
+        if now_ms.saturating_sub(self.at_ms) >= INCIDENT_GAP_MS {
+            self.relapses = 0;
+        } else if successes != self.successes {
+            self.relapses += 1;
+        }
+        (self.at_ms, self.successes) = (now_ms, successes);
+    }
+
+    fn is_ongoing(&self, now_ms: u64, successes: u64) -> bool {
+        let age = now_ms.saturating_sub(self.at_ms);
+        if successes == self.successes {
+            age < FAILURE_TTL_MS
+        } else {
+            self.relapses >= MAX_RELAPSES && age < INCIDENT_GAP_MS
+        }
+    }
+}
+
+const COUNTER_COUNT: usize = 9;
+
+/// A topic-wide counter. See [`PublishStats`] for the meaning of each.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum PublishCounter {
+    Refused,
+    Unknown,
+    Repeated,
+    Dropped,
+    Returned,
+    Queued,
+    Scheduled,
+    Moved,
+    Postponed,
+}
+
+/// Publish counters by topic name.
+pub(crate) type PublishCountsByTopic = Mutex<BTreeMap<String, Arc<PublishCounts>>>;
+
+impl PublishCounts {
+    /// Returns the per-partition counters, creating any that are missing.
+    pub(crate) fn stored(&self, partitions: usize) -> Vec<Arc<AtomicU64>> {
+        let mut stored = self.stored.lock();
+        let wanted = partitions.max(stored.len());
+        stored.resize_with(wanted, Arc::default);
+        stored[..partitions].to_vec()
+    }
+
+    pub(crate) fn add(&self, count: PublishCounter, n: u64) {
+        self.totals[count as usize].fetch_add(n, Ordering::Relaxed);
+    }
+
+    pub(crate) fn get(&self, count: PublishCounter) -> u64 {
+        self.totals[count as usize].load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn sub(&self, count: PublishCounter, n: u64) {
+        self.totals[count as usize].fetch_sub(n, Ordering::Relaxed);
+    }
+
+    /// Counts a failed publish according to its outcome.
+    pub(crate) fn count_failure(&self, e: &Error) {
+        let count = match e.outcome() {
+            Outcome::NotApplied => PublishCounter::Refused,
+            Outcome::Applied | Outcome::Unknown => PublishCounter::Unknown,
+        };
+        self.add(count, 1);
+        self.record_error(e);
+    }
+
+    /// Records an error for the health check. Ignores invalid messages, backpressure and shutdown.
+    #[cold]
+    pub(crate) fn record_error(&self, e: &Error) {
+        use ErrorKind::{Argument, Full, Stopped, TooLarge};
+        if !matches!(e.kind(), Argument | TooLarge | Full | Stopped) {
+            self.record_failure(e);
+        }
+    }
+
+    /// Records a failure for the health check.
+    pub(crate) fn record_failure(&self, reason: impl Display) {
+        let mut last = self.last_failure.lock();
+        let last = last.get_or_insert_default();
+        last.update(clock::coarse_ms(), self.successes());
+        last.reason.clear();
+        let _ = write!(last.reason, "{reason}");
+    }
+
+    /// Returns the latest error while publishing is failing.
+    pub(crate) fn failure(&self) -> Option<String> {
+        let last = self.last_failure.lock();
+        let last = last.as_ref()?;
+        last.is_ongoing(clock::coarse_ms(), self.successes())
+            .then(|| last.reason.clone())
+    }
+
+    fn successes(&self) -> u64 {
+        let stored = self.stored.lock();
+        let stored: u64 = stored.iter().map(|n| n.load(Ordering::Relaxed)).sum();
+        stored
+            + self.get(PublishCounter::Repeated)
+            + self.get(PublishCounter::Scheduled)
+            + self.get(PublishCounter::Moved)
+    }
+
+    pub(crate) fn status(&self, topic: &str) -> PublishStats {
+        let [
+            refused,
+            unknown,
+            repeated,
+            dropped,
+            returned,
+            queued,
+            scheduled,
+            moved,
+            postponed,
+        ] = array::from_fn(|i| self.totals[i].load(Ordering::Relaxed));
+        let stored = self.stored.lock();
+        PublishStats {
+            topic: topic.to_owned(),
+            stored: stored.iter().map(|n| n.load(Ordering::Relaxed)).collect(),
+            refused,
+            unknown,
+            repeated,
+            dropped,
+            returned,
+            queued,
+            scheduled,
+            moved,
+            postponed,
+        }
+    }
+}
+
+/// Publish statistics for one topic, summed over all its publishers in this process.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct PublishStats {
+    /// The topic name.
+    pub topic: String,
+    /// Number of messages stored, by partition.
+    pub stored: Vec<u64>,
+    /// Number of messages definitely not stored: rejected by Redis or the client, or never sent.
+    pub refused: u64,
+    /// Number of messages that may have been stored, but whose reply was lost.
+    pub unknown: u64,
+    /// Number of duplicates suppressed by a dedupe ID.
+    pub repeated: u64,
+    /// Number of messages dropped from a full queue.
+    pub dropped: u64,
+    /// Number of messages returned unsent by a buffered publisher.
+    pub returned: u64,
+    /// Number of messages currently queued in a buffered publisher.
+    pub queued: u64,
+    /// Number of messages scheduled for later delivery. Not included in `stored`.
+    pub scheduled: u64,
+    /// Number of delayed messages that this process published, regardless of which process
+    /// scheduled them.
+    pub moved: u64,
+    /// Number of times a due message was missing or had to be postponed by a second or a minute.
+    /// The log has the details.
+    pub postponed: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_success_clears_a_failure_unless_failures_keep_recurring() {
+        let (mut last, now) = (LastFailure::default(), 1 << 30);
+        for successes in 0..=MAX_RELAPSES {
+            last.update(now, successes);
+            assert!(last.is_ongoing(now + FAILURE_TTL_MS - 1, successes));
+            assert!(!last.is_ongoing(now + FAILURE_TTL_MS, successes));
+            assert_eq!(
+                last.is_ongoing(now, successes + 1),
+                successes == MAX_RELAPSES
+            );
+            assert!(!last.is_ongoing(now + INCIDENT_GAP_MS, successes + 1));
+        }
+        last.update(now + INCIDENT_GAP_MS, 9);
+        assert!(!last.is_ongoing(now + INCIDENT_GAP_MS, 10));
+    }
+}

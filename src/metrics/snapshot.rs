@@ -1,0 +1,63 @@
+//! The snapshot from which metrics are read.
+
+use std::sync::Arc;
+
+use super::{
+    lane_stats::{DeadLetterCounts, ErrorCount, HistogramSnapshot},
+    publish_stats::PublishStats,
+    trim_stats::TrimStats,
+};
+use crate::{assignment::Ownership, health::PartitionStatus};
+
+#[derive(Default)]
+pub(crate) struct MetricsSnapshot {
+    pub(crate) topics: Vec<TopicSnapshot>,
+    /// Unique by topic and name.
+    pub(crate) consumers: Vec<ConsumerSnapshot>,
+    /// Keyed by topic and consumer.
+    pub(crate) dead_letters: Vec<((String, String), DeadLetterCounts)>,
+    pub(crate) trimmed: Vec<TrimStats>,
+}
+
+pub(crate) struct TopicSnapshot {
+    pub(crate) published: PublishStats,
+    /// Whether the topic has an open buffered publisher.
+    pub(crate) has_queue: bool,
+}
+
+pub(crate) struct ConsumerSnapshot {
+    pub(crate) topic: Arc<str>,
+    pub(crate) name: Arc<str>,
+    pub(crate) is_queue: bool,
+    pub(crate) lanes: Vec<LaneSnapshot>,
+    pub(crate) ownership: Ownership,
+    /// The number of partitions that this instance may lease, regardless of their current owners.
+    pub(crate) eligible: u64,
+    pub(crate) max_partitions: Option<u32>,
+    pub(crate) max_in_flight: Option<u32>,
+    /// Totals of all lanes, including those that have exited.
+    pub(crate) filtered: u64,
+    pub(crate) durations: HistogramSnapshot,
+    pub(crate) sizes: HistogramSnapshot,
+    pub(crate) errors: Vec<ErrorCount>,
+    pub(crate) flush_failures: u64,
+    pub(crate) permit_waits: HistogramSnapshot,
+    /// The length of the dead-letter stream, if known.
+    pub(crate) dead_letters: Option<u64>,
+}
+
+/// A partition lane or the retry lane.
+pub(crate) struct LaneSnapshot {
+    pub(crate) status: PartitionStatus,
+    pub(crate) acked: u64,
+    pub(crate) payload_missing: u64,
+}
+
+impl ConsumerSnapshot {
+    /// Returns the lanes that were not stopped on request.
+    pub(super) fn live(&self) -> impl Iterator<Item = &LaneSnapshot> {
+        self.lanes
+            .iter()
+            .filter(|l| !l.status.was_stopped_on_request())
+    }
+}

@@ -1,0 +1,357 @@
+#![allow(clippy::float_cmp)]
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+    sync::Arc,
+    time::Duration,
+};
+
+use super::{
+    lane_stats::{
+        DURATION_BOUNDS, DeadLetterCounts, ErrorCount, Histogram, LaneState, SIZE_BOUNDS,
+    },
+    publish_stats::PublishStats,
+    table::INSTRUMENTS,
+    trim_stats::TrimReason,
+    *,
+};
+use crate::{
+    assignment::{Member, Ownership},
+    config::Instances,
+    health::PartitionStatus,
+};
+
+#[path = "../../tests/common/prometheus.rs"]
+mod prometheus;
+
+struct FixedSource(fn() -> Option<MetricsSnapshot>);
+
+impl MetricsSource for FixedSource {
+    fn snapshot(&self) -> Option<MetricsSnapshot> {
+        (self.0)()
+    }
+}
+
+const SPECIAL_CHARS: &str = "a:b\"c\\d\ne";
+
+fn member() -> Member {
+    Member {
+        instance: "0".into(),
+        pod: "p".into(),
+        epoch: String::new(),
+    }
+}
+
+/// A partition status with nonzero metric values.
+fn status(topic: &str, consumer: &str, partition: u32) -> PartitionStatus {
+    PartitionStatus {
+        topic: topic.into(),
+        consumer: consumer.into(),
+        partition,
+        state: LaneState::Blocked,
+        reason: "why".into(),
+        in_state: Duration::from_secs(3),
+        handled: 1,
+        skipped: 1,
+        dead_lettered: 1,
+        retried: 1,
+        late: 1,
+        pending: Some(1),
+        unread: Some(1),
+        oldest_idle: Some(Duration::from_secs(1)),
+        max_deliveries: Some(2),
+        lag_entries: Some(1),
+        lag: Some(Duration::from_secs(1)),
+        sample_age: Some(Duration::from_secs(1)),
+        stream_length: Some(20),
+        connects: 1,
+        gaps: 1,
+        lost: 1,
+        unknown_gaps: 1,
+        handler_elapsed: Some(Duration::from_millis(5)),
+        ..PartitionStatus::default()
+    }
+}
+
+fn published(topic: &str) -> PublishStats {
+    PublishStats {
+        topic: topic.into(),
+        stored: vec![11, 12],
+        refused: 1,
+        unknown: 1,
+        repeated: 1,
+        dropped: 1,
+        returned: 1,
+        queued: 1,
+        scheduled: 1,
+        moved: 1,
+        postponed: 1,
+    }
+}
+
+fn trims() -> Vec<super::trim_stats::TrimStats> {
+    let all = super::trim_stats::TrimCounters::default();
+    let trims = all.for_partition(SPECIAL_CHARS, 0);
+    for reason in TrimReason::ALL {
+        trims.add(reason, 2);
+    }
+    trims.add_unread(1);
+    trims.record_release(SPECIAL_CHARS);
+    all.report_trimmed_before_start((SPECIAL_CHARS, 0, SPECIAL_CHARS), 3);
+    all.snapshot()
+}
+
+/// A snapshot that populates every metric of a queue consumer.
+fn full() -> MetricsSnapshot {
+    let sizes = Histogram::default();
+    let times = Histogram::default();
+    sizes.record(&SIZE_BOUNDS, 7);
+    times.record(&DURATION_BOUNDS, 1_500_000);
+    let lane = |partition| LaneSnapshot {
+        status: status(SPECIAL_CHARS, "c", partition),
+        acked: 3,
+        payload_missing: 1,
+    };
+    let topic: Arc<str> = SPECIAL_CHARS.into();
+    let mut ownership = Ownership::initial(
+        &topic,
+        &"c".into(),
+        Instances::Lease,
+        None,
+        Duration::from_secs(1),
+    );
+    ownership.owned = vec![0];
+    ownership.owners = vec![Some(member()), None];
+    ownership.contested = vec![(0, member())];
+    MetricsSnapshot {
+        topics: vec![TopicSnapshot {
+            published: published(SPECIAL_CHARS),
+            has_queue: true,
+        }],
+        consumers: vec![ConsumerSnapshot {
+            topic,
+            name: "c".into(),
+            is_queue: true,
+            lanes: vec![lane(0), lane(PartitionStatus::RETRIES)],
+            ownership,
+            eligible: 2,
+            max_partitions: Some(1),
+            max_in_flight: Some(4),
+            filtered: 5,
+            durations: times.snapshot(),
+            sizes: sizes.snapshot(),
+            errors: vec![ErrorCount {
+                action: "block",
+                type_name: "LedgerDown",
+                count: 2,
+            }],
+            flush_failures: 1,
+            permit_waits: times.snapshot(),
+            dead_letters: Some(3),
+        }],
+        trimmed: trims(),
+        dead_letters: vec![(
+            (SPECIAL_CHARS.into(), "c".into()),
+            DeadLetterCounts {
+                replayed: times.snapshot(),
+                replay_failures: 1,
+                deleted: 1,
+                trimmed: 1,
+            },
+        )],
+    }
+}
+
+fn series(snapshot: &MetricsSnapshot) -> BTreeSet<(String, Vec<String>)> {
+    let mut found = BTreeSet::new();
+    visit(snapshot, &mut |sample| {
+        let names: Vec<_> = sample.labels.iter().map(|(name, _)| *name).collect();
+        assert_eq!(names, sample.instrument.labels);
+        let labels = sample.labels.iter().map(|(_, value)| (*value).to_owned());
+        let name = sample.instrument.name.to_owned();
+        assert!(found.insert((name, labels.collect())), "{sample:?}");
+    });
+    found
+}
+
+#[test]
+fn prometheus_output_parses_with_special_characters_in_labels() {
+    let metrics = Metrics::new(Arc::new(FixedSource(|| Some(full()))));
+    let text = metrics.to_prometheus();
+    let families = prometheus::parse(&text).unwrap_or_else(|e| panic!("{e}\n{text}"));
+    let of = |name: &str| {
+        let found = families.get(name).unwrap_or_else(|| panic!("{name}"));
+        found
+            .series
+            .iter()
+            .map(|(_, series)| series)
+            .collect::<Vec<_>>()
+    };
+    let published = of("streams_published_total");
+    assert_eq!(published[0].0["topic"], SPECIAL_CHARS);
+    assert_eq!((&*published[1].0["partition"], published[1].1), ("1", 12.0));
+    let errors = of("streams_errors_total");
+    assert_eq!(errors[0].0["exception_type"], "LedgerDown");
+    let consumed = of("streams_consumed_total");
+    let partitions: Vec<_> = consumed.iter().map(|s| &*s.0["partition"]).collect();
+    assert_eq!(partitions, ["0", "retry"]);
+    let durations = &families["streams_batch_duration_ms"];
+    let at = |end: &str| {
+        let matches =
+            |s: &&(String, prometheus::Series)| s.1.0.get("le").is_some_and(|le| le == end);
+        durations.series.iter().find(matches).unwrap().1.1
+    };
+    assert_eq!((at("1"), at("2.5"), at("+Inf")), (0.0, 1.0, 1.0));
+    let sum = durations.series.iter().find(|s| s.0.ends_with("_sum"));
+    assert_eq!(sum.unwrap().1.1, 1.5);
+    for (row, name) in INSTRUMENTS.iter().zip(names()) {
+        let instrument = row.instrument;
+        let help = families.get(&name).map(|f| &*f.help);
+        // Queues store no positions.
+        let expected = instrument.name != "streams.positions.flush_failures";
+        assert_eq!(help, expected.then_some(instrument.help), "{name}");
+    }
+}
+
+fn names() -> impl Iterator<Item = String> {
+    INSTRUMENTS
+        .iter()
+        .map(|row| text::PrometheusName(&row.instrument).to_string())
+}
+
+#[test]
+fn unknown_values_and_released_lanes_are_omitted() {
+    let mut snapshot = full();
+    let all = series(&snapshot);
+    let c = &mut snapshot.consumers[0];
+    c.lanes.truncate(1);
+    c.lanes[0].status = PartitionStatus {
+        topic: SPECIAL_CHARS.into(),
+        consumer: "c".into(),
+        ..PartitionStatus::default()
+    };
+    c.ownership.owners = vec![Some(member()); 2];
+    c.ownership.contested.clear();
+    (c.max_partitions, c.max_in_flight, c.dead_letters) = (None, None, None);
+    snapshot.topics[0].has_queue = false;
+    let rest = series(&snapshot);
+    let removed: BTreeSet<&str> = all
+        .difference(&rest)
+        .filter(|(_, labels)| !labels.contains(&"retry".to_owned()))
+        .map(|(name, _)| &**name)
+        .collect();
+    let expected = [
+        "streams.backpressure.wait",
+        "streams.buffer.queued",
+        "streams.dead.length",
+        "streams.lag.entries",
+        "streams.lag.ms",
+        "streams.partitions.contested",
+        "streams.partitions.leased.max",
+        "streams.partitions.unowned",
+        "streams.pending",
+        "streams.pending.most_deliveries",
+        "streams.pending.oldest_idle_ms",
+        "streams.sample.age_ms",
+        "streams.stream.length",
+        "streams.unread",
+    ];
+    assert_eq!(removed.into_iter().collect::<Vec<_>>(), expected);
+    assert!(!rest.iter().any(|(_, l)| l.contains(&"retry".to_owned())));
+    // A lane that was stopped on request exports no series.
+    let status = &mut snapshot.consumers[0].lanes[0].status;
+    (status.state, status.reason) = (LaneState::Stopped, String::new());
+    let left = series(&snapshot);
+    let partitions = left.iter().filter(|(name, _)| *name == "streams.consumed");
+    assert_eq!(partitions.count(), 0);
+}
+
+#[test]
+fn stream_length_uses_newest_sample() {
+    let mut snapshot = full();
+    let mut second = full().consumers.remove(0);
+    second.name = "d".into();
+    let status = &mut second.lanes[0].status;
+    (status.stream_length, status.sample_age) = (Some(30), Some(Duration::ZERO));
+    snapshot.consumers.push(second);
+    for _ in 0..2 {
+        let mut lengths = Vec::new();
+        visit(&snapshot, &mut |sample| {
+            if sample.instrument.name == "streams.stream.length" {
+                let is_30 = sample.value == Value::Gauge(30.0);
+                lengths.push((sample.labels[1].1.to_owned(), is_30));
+            }
+        });
+        assert_eq!(lengths, [("0".to_owned(), true)]);
+        snapshot.consumers.reverse();
+    }
+}
+
+#[test]
+fn queue_metrics_are_omitted_for_ordered_consumers() {
+    let mut snapshot = full();
+    let all = series(&snapshot);
+    snapshot.consumers[0].is_queue = false;
+    let rest = series(&snapshot);
+    let names = |of: &BTreeSet<(String, Vec<String>)>| -> BTreeSet<String> {
+        of.iter().map(|(name, _)| name.clone()).collect()
+    };
+    let removed = &names(&all) - &names(&rest);
+    let queues = INSTRUMENTS.iter().map(|row| row.instrument);
+    let queues = queues.filter(|i| i.help.starts_with("Queues: "));
+    assert_eq!(removed, queues.map(|i| i.name.to_owned()).collect());
+    let added = &names(&rest) - &names(&all);
+    assert_eq!(
+        added.into_iter().collect::<Vec<_>>(),
+        ["streams.positions.flush_failures"]
+    );
+}
+
+#[test]
+fn missing_or_empty_source_produces_no_output() {
+    let metrics = Metrics::new(Arc::new(FixedSource(|| None)));
+    assert_eq!(metrics.to_prometheus(), "");
+    assert_eq!(format!("{metrics:?}"), "Metrics { .. }");
+    let empty = Metrics::new(Arc::new(FixedSource(|| Some(MetricsSnapshot::default()))));
+    assert_eq!(empty.to_prometheus(), "");
+}
+
+#[test]
+fn metric_names_are_well_formed_and_unique() {
+    let mut unique: BTreeMap<String, &str> = BTreeMap::new();
+    for (row, name) in INSTRUMENTS.iter().zip(names()) {
+        let i = &row.instrument;
+        assert!(i.name.starts_with("streams."), "{i:?}");
+        assert!(i.help.ends_with('.') && !i.help.contains('|'), "{i:?}");
+        assert!(unique.insert(name, i.name).is_none(), "{i:?}");
+    }
+    assert_eq!(Metrics::instruments().len(), INSTRUMENTS.len());
+}
+
+#[test]
+fn documented_metric_table_matches_code() {
+    let mut table = String::from(
+        "| Name | Prometheus name | Type | Unit | Labels | Description |\n|---|---|---|---|---|---|\n",
+    );
+    for (row, name) in INSTRUMENTS.iter().zip(names()) {
+        let Instrument {
+            name: own,
+            kind,
+            unit,
+            labels,
+            help,
+        } = row.instrument;
+        let kind = format!("{kind:?}").to_lowercase();
+        let labels = labels.join("`, `");
+        let _ = writeln!(
+            table,
+            "| `{own}` | `{name}` | {kind} | {unit} | `{labels}` | {help} |"
+        );
+    }
+    let page = include_str!("../docs/metrics.md");
+    assert!(
+        page.contains(&table),
+        "docs/metrics.md is out of date; expected:\n{table}"
+    );
+}

@@ -1,0 +1,636 @@
+//! A per-endpoint circuit breaker that limits connection attempts.
+//!
+//! While a server is down, about one attempt per second is allowed across all threads. The first
+//! success releases all waiters. After an idle period, concurrent callers also wait for the first
+//! attempt.
+
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant, SystemTime},
+};
+
+use super::{interrupt::Interrupt, target::Target};
+use crate::{
+    error::{Error, ErrorKind, ServerErrorKind},
+    runtime::{LogThrottle, Suppressed, clock, fork::PerProcess, jittered, log, sync::Mutex},
+};
+
+/// Minimum interval between attempts without a recent success. Jitter is added.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a request timeout marks the server as down, unless a connection succeeds first.
+const TIMEOUT_PENALTY: Duration = Duration::from_secs(15);
+/// How long attempts are unrestricted after a success.
+const HEALTHY_WINDOW: Duration = Duration::from_secs(1);
+
+/// The circuit breaker's state machine, without locking or logging.
+///
+/// After a success, attempts are unrestricted for one second or until a connection is lost.
+/// Otherwise the next attempt starts when the previous one succeeds or a second has passed, so a
+/// hanging attempt delays others no longer than a refused one.
+#[derive(Debug)]
+struct DialLimiter {
+    last_success: Option<Instant>,
+    /// The earliest next attempt when there is no recent success.
+    next: Instant,
+    down: Option<ServerOutage>,
+}
+
+#[derive(Debug)]
+struct ServerOutage {
+    since: Instant,
+    since_wall: SystemTime,
+    failures: u64,
+    last: String,
+    /// The class and code of the server's error reply, if any.
+    server_error: Option<(ServerErrorKind, Box<str>)>,
+    /// Whether the outage was logged, in which case the recovery is logged too.
+    logged: bool,
+}
+
+impl DialLimiter {
+    fn new(now: Instant) -> Self {
+        Self {
+            last_success: None,
+            next: now,
+            down: None,
+        }
+    }
+
+    /// Allows an attempt, or returns the time to try again.
+    fn try_acquire(&mut self, now: Instant, spacing: Duration) -> Result<(), Instant> {
+        if let Some(last_success) = self.last_success {
+            if now.saturating_duration_since(last_success) < HEALTHY_WINDOW {
+                return Ok(());
+            }
+            self.last_success = None;
+            self.next = now;
+        }
+        if now < self.next {
+            return Err(self.next);
+        }
+        self.next = now + spacing;
+        Ok(())
+    }
+
+    fn on_connection_lost(&mut self) {
+        if let Some(last_success) = self.last_success.take() {
+            self.next = last_success;
+        }
+    }
+
+    /// Ends the outage, if there was one, and returns it.
+    fn succeeded(&mut self, now: Instant) -> Option<ServerOutage> {
+        self.last_success = Some(now);
+        self.down.take()
+    }
+
+    /// Records a failure. Ignores it and returns `false` if the attempt started before the last
+    /// success.
+    fn failed(
+        &mut self,
+        started_at: Instant,
+        now: Instant,
+        spacing: Duration,
+        reason: &str,
+    ) -> bool {
+        if let Some(last_success) = self.last_success {
+            if started_at < last_success {
+                return false;
+            }
+            self.last_success = None;
+            self.next = now + spacing;
+        }
+        let down = self.down.get_or_insert_with(|| ServerOutage {
+            since: started_at,
+            since_wall: clock::wall(),
+            failures: 0,
+            last: String::new(),
+            server_error: None,
+            logged: false,
+        });
+        down.failures += 1;
+        reason.clone_into(&mut down.last);
+        true
+    }
+
+    /// Records a cancelled attempt, allowing the next immediately.
+    fn abandoned(&mut self, now: Instant) {
+        if self.last_success.is_none() {
+            self.next = now;
+        }
+    }
+}
+
+/// Keyed by endpoint and credentials hash.
+type Breakers = HashMap<(String, u64), Arc<CircuitBreaker>>;
+
+/// The process-wide circuit breaker for one endpoint.
+#[derive(Debug)]
+pub(crate) struct CircuitBreaker {
+    name: Box<str>,
+    state: Mutex<BreakerState>,
+    attempts: AtomicU64,
+    /// Number of times the server was seen to become a replica.
+    pub(super) demotions: AtomicU64,
+}
+
+#[derive(Debug)]
+struct BreakerState {
+    limiter: DialLimiter,
+    waiting: Vec<Arc<Interrupt>>,
+    /// The last request timeout since the last successful connection.
+    last_timeout: Option<(Instant, String)>,
+    log: LogThrottle,
+    last_attempt: Instant,
+}
+
+impl CircuitBreaker {
+    /// Returns the breaker for the target's endpoint and credentials, so that one rejected login
+    /// does not delay others.
+    ///
+    /// Breakers outlive connections because their state matters most during an outage. An unused
+    /// one can be evicted a minute after its last attempt.
+    pub(crate) fn of(target: &Target) -> Arc<Self> {
+        static BREAKERS: PerProcess<Mutex<Breakers>> = PerProcess::new();
+        let name = (target.endpoint().to_owned(), target.login_hash());
+        let mut gates = BREAKERS.get_or_init(Mutex::default).lock();
+        if let Some(breaker) = gates.get(&name) {
+            return Arc::clone(breaker);
+        }
+        let now = clock::now();
+        gates.retain(|_, breaker| {
+            Arc::strong_count(breaker) > 1
+                || now
+                    .saturating_duration_since(breaker.state.lock().last_attempt)
+                    .as_secs()
+                    < 60
+        });
+        let breaker = Arc::new(Self::new(target.endpoint(), now));
+        gates.insert(name, Arc::clone(&breaker));
+        breaker
+    }
+
+    fn new(name: &str, now: Instant) -> Self {
+        Self {
+            name: name.into(),
+            state: Mutex::new(BreakerState {
+                limiter: DialLimiter::new(now),
+                waiting: Vec::new(),
+                last_timeout: None,
+                log: LogThrottle::default(),
+                last_attempt: now,
+            }),
+            attempts: AtomicU64::new(0),
+            demotions: AtomicU64::new(0),
+        }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn attempts(&self) -> u64 {
+        self.attempts.load(Ordering::Relaxed)
+    }
+
+    /// Describes the current outage, if any.
+    pub(crate) fn outage(&self) -> Option<String> {
+        let (now, state) = (clock::now(), self.state.lock());
+        let Some(down) = &state.limiter.down else {
+            let (at, reason) = state.last_timeout.as_ref()?;
+            let fresh = now.saturating_duration_since(*at) < TIMEOUT_PENALTY;
+            return fresh.then(|| reason.clone());
+        };
+        let seconds = now.saturating_duration_since(down.since).as_secs_f64();
+        Some(format!(
+            "{} has been unreachable for {seconds:.1} s: {}",
+            self.name, down.last
+        ))
+    }
+
+    /// Records a lost connection, so that other attempts wait for the next one.
+    pub(crate) fn on_connection_lost(&self) {
+        self.state.lock().limiter.on_connection_lost();
+    }
+
+    /// Like [`Self::on_connection_lost`], but also marks the server as [`down`](Self::down). Publishers have
+    /// no other way to detect a hung server.
+    pub(crate) fn on_timeout(&self, reason: String) {
+        let mut state = self.state.lock();
+        state.limiter.on_connection_lost();
+        state.last_timeout = Some((clock::now(), reason));
+    }
+
+    /// Records that a call reported as [`unanswered`](Self::unanswered) got a late reply.
+    pub(super) fn answered(&self) {
+        self.state.lock().last_timeout = None;
+    }
+
+    /// Whether the last dial succeeded and no connection was lost since.
+    #[cfg(test)]
+    pub(super) fn is_healthy(&self) -> bool {
+        self.state.lock().limiter.last_success.is_some()
+    }
+
+    /// Waits for permission to connect.
+    ///
+    /// Fails with [`ErrorKind::Stopped`] if interrupted, or at `deadline` with an
+    /// [`ErrorKind::Connect`] that describes the outage.
+    pub(crate) fn acquire(
+        &self,
+        interrupt: &Arc<Interrupt>,
+        deadline: Instant,
+    ) -> Result<DialPermit<'_>, Error> {
+        let started_at = clock::now();
+        let mut waits = false;
+        let result = loop {
+            let seen = interrupt.wakes();
+            if interrupt.is_aborted() {
+                break Err(stopped(&self.name));
+            }
+            let now = clock::now();
+            let mut state = self.state.lock();
+            let next = match state.limiter.try_acquire(now, jittered(RETRY_INTERVAL)) {
+                Ok(()) => {
+                    state.last_attempt = now;
+                    self.attempts.fetch_add(1, Ordering::Relaxed);
+                    break Ok(DialPermit {
+                        breaker: self,
+                        started_at: now,
+                        reported: false,
+                    });
+                }
+                Err(_) if now >= deadline => {
+                    break Err(self.timeout_error(&state.limiter, started_at, now));
+                }
+                Err(next) => next,
+            };
+            if !state.waiting.iter().any(|w| Arc::ptr_eq(w, interrupt)) {
+                state.waiting.push(Arc::clone(interrupt));
+                waits = true;
+            }
+            drop(state);
+            interrupt.wait(seen, next.min(deadline));
+        };
+        if waits {
+            let mut state = self.state.lock();
+            state.waiting.retain(|w| !Arc::ptr_eq(w, interrupt));
+        }
+        result
+    }
+
+    #[cold]
+    fn timeout_error(&self, limiter: &DialLimiter, started_at: Instant, now: Instant) -> Error {
+        let waited = clock::ceil_ms(now - started_at);
+        let message = match &limiter.down {
+            Some(down) => format!(
+                "the server has been down for {:.1} s, since {}; failed attempts: {}, last \
+                 error: {}",
+                now.saturating_duration_since(down.since).as_secs_f64(),
+                clock::IsoTimestamp(down.since_wall),
+                down.failures,
+                down.last
+                    .strip_prefix(&format!("connect at {}: ", self.name))
+                    .unwrap_or(&down.last),
+            ),
+            None => format!(
+                "waited {waited} ms for another connection attempt that is still in progress"
+            ),
+        };
+        let server_error = limiter
+            .down
+            .as_ref()
+            .and_then(|down| down.server_error.clone());
+        Error::new(ErrorKind::Connect, "connect", message)
+            .with_endpoint(&*self.name)
+            .with_server(server_error)
+    }
+}
+
+#[cold]
+pub(super) fn stopped(endpoint: &str) -> Error {
+    Error::new(
+        ErrorKind::Stopped,
+        "connect",
+        "the connection attempt was interrupted",
+    )
+    .with_endpoint(endpoint)
+}
+
+/// Permission for one connection attempt. Dropping it without reporting a result counts as a
+/// failure.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct DialPermit<'a> {
+    breaker: &'a CircuitBreaker,
+    started_at: Instant,
+    reported: bool,
+}
+
+impl DialPermit<'_> {
+    /// Records a success and releases all waiters.
+    pub(crate) fn succeeded(mut self) {
+        self.reported = true;
+        let now = clock::now();
+        let (ended_outage, waiting) = {
+            let mut state = self.breaker.state.lock();
+            let ended_outage = state.limiter.succeeded(now);
+            state.last_timeout = None;
+            (ended_outage, std::mem::take(&mut state.waiting))
+        };
+        wake(waiting);
+        if let Some(down) = ended_outage.filter(|down| down.logged) {
+            log::warn!(
+                "server is reachable again (event=server_reconnected server={} \
+                 downtime_s={:.1} failed_attempts={})",
+                self.breaker.name,
+                now.saturating_duration_since(down.since).as_secs_f64(),
+                down.failures
+            );
+        }
+    }
+
+    /// Records a failure. Logs an error at most every 30 s, and at debug level otherwise.
+    pub(crate) fn failed(mut self, error: &Error) {
+        self.reported = true;
+        self.fail(&error.to_string(), error.server_details());
+    }
+
+    /// Records that the attempt was cancelled, for example on shutdown.
+    pub(crate) fn abandoned(mut self) {
+        self.reported = true;
+        let waiting = {
+            let mut state = self.breaker.state.lock();
+            state.limiter.abandoned(clock::now());
+            std::mem::take(&mut state.waiting)
+        };
+        wake(waiting);
+    }
+
+    fn fail(&self, reason: &str, server_error: Option<(ServerErrorKind, Box<str>)>) {
+        let now = clock::now();
+        let line = {
+            let mut state = self.breaker.state.lock();
+            if !state
+                .limiter
+                .failed(self.started_at, now, jittered(RETRY_INTERVAL), reason)
+            {
+                return;
+            }
+            // The throttle is not reset on recovery, so a flapping server cannot flood the log.
+            let line = state.log.permit();
+            if let Some(down) = &mut state.limiter.down {
+                down.logged |= line.is_some();
+                down.server_error = server_error;
+            }
+            line
+        };
+        match line {
+            None => log::debug!("connection failed: {reason}"),
+            Some(0) => log::error!(
+                "connection failed, retrying at most once per second: {reason} \
+             (event=connect_failed)"
+            ),
+            Some(more) => log::error!(
+                "connection failed: {reason} (event=connect_failed){}",
+                Suppressed(more)
+            ),
+        }
+    }
+}
+
+impl Drop for DialPermit<'_> {
+    fn drop(&mut self) {
+        if !self.reported {
+            self.fail(
+                &format!(
+                    "connect at {}: the attempt did not complete",
+                    self.breaker.name
+                ),
+                None,
+            );
+        }
+    }
+}
+
+fn wake(waiting: Vec<Arc<Interrupt>>) {
+    for w in waiting {
+        w.wake();
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use std::thread;
+
+    use super::*;
+    use crate::net::interrupt::STOP;
+
+    const LONG: Duration = Duration::from_secs(20);
+    const TICK: Duration = Duration::from_millis(1);
+
+    /// The result of a simulated connection attempt.
+    enum Dial {
+        Refused,
+        Silent(Duration),
+    }
+
+    /// Simulates `threads` callers during a one-minute outage. Returns the number of failed
+    /// attempts and the time from recovery until all are connected.
+    fn outage(
+        threads: usize,
+        dial: &Dial,
+        mut limiter: DialLimiter,
+        start: Instant,
+    ) -> (u32, Duration) {
+        let back = start + Duration::from_mins(1);
+        let mut dialling: Vec<Option<(Instant, Instant)>> = vec![None; threads];
+        let mut connected = vec![false; threads];
+        let (mut attempts, mut now) = (0, start);
+        while connected.contains(&false) {
+            for i in 0..threads {
+                match dialling[i] {
+                    _ if connected[i] => {}
+                    Some((started_at, ends)) if now >= ends => {
+                        dialling[i] = None;
+                        limiter.failed(started_at, now, jittered(RETRY_INTERVAL), "refused");
+                    }
+                    Some(_) => {}
+                    None if limiter.try_acquire(now, jittered(RETRY_INTERVAL)).is_err() => {}
+                    None if now >= back => {
+                        limiter.succeeded(now);
+                        connected[i] = true;
+                    }
+                    None => {
+                        attempts += 1;
+                        let lasts = match dial {
+                            Dial::Refused => TICK,
+                            Dial::Silent(time) => *time,
+                        };
+                        dialling[i] = Some((now, now + lasts));
+                    }
+                }
+            }
+            now += TICK;
+        }
+        (attempts, now - back)
+    }
+
+    #[test]
+    fn outage_limits_attempts_to_one_per_second() {
+        let start = clock::now();
+        for dial in [Dial::Refused, Dial::Silent(Duration::from_millis(900))] {
+            let (attempts, took) = outage(17, &dial, DialLimiter::new(start), start);
+            assert!((40..=60).contains(&attempts), "{attempts}");
+            assert!(took < Duration::from_millis(1500), "{took:?}");
+        }
+        // The server was healthy just before all connections were lost.
+        let mut lost = DialLimiter::new(start);
+        lost.succeeded(start);
+        lost.on_connection_lost();
+        let (attempts, _) = outage(17, &Dial::Refused, lost, start);
+        assert!(attempts <= 60, "{attempts}");
+    }
+
+    #[test]
+    fn hanging_attempts_do_not_block_others() {
+        let start = clock::now();
+        let silent = Dial::Silent(Duration::from_secs(5));
+        let (attempts, took) = outage(17, &silent, DialLimiter::new(start), start);
+        assert!((40..=60).contains(&attempts), "{attempts}");
+        assert!(took < Duration::from_millis(5500), "{took:?}");
+    }
+
+    #[test]
+    fn healthy_server_causes_no_waiting() {
+        let t = clock::now();
+        let mut p = DialLimiter::new(t);
+        p.try_acquire(t, RETRY_INTERVAL).unwrap();
+        p.succeeded(t);
+        for ms in 0..5000 {
+            let now = t + Duration::from_millis(ms);
+            // Simulate an occasional `CLIENT KILL`.
+            if ms % 300 == 0 {
+                p.on_connection_lost();
+            }
+            p.try_acquire(now, RETRY_INTERVAL).unwrap();
+            p.succeeded(now);
+        }
+    }
+
+    #[test]
+    fn stale_failure_is_ignored_and_cancellation_allows_next_attempt() {
+        let t = clock::now();
+        let mut p = DialLimiter::new(t);
+        p.try_acquire(t, RETRY_INTERVAL).unwrap();
+        assert_eq!(
+            p.try_acquire(t + TICK, RETRY_INTERVAL),
+            Err(t + RETRY_INTERVAL)
+        );
+        p.abandoned(t + TICK);
+        p.try_acquire(t + TICK, RETRY_INTERVAL).unwrap();
+        p.succeeded(t + TICK);
+        assert!(!p.failed(t, t + 2 * TICK, RETRY_INTERVAL, "timed out"));
+        p.try_acquire(t + 2 * TICK, RETRY_INTERVAL).unwrap();
+        assert!(p.failed(t + 2 * TICK, t + 3 * TICK, RETRY_INTERVAL, "refused"));
+        assert_eq!(
+            p.try_acquire(t + 4 * TICK, RETRY_INTERVAL),
+            Err(t + 3 * TICK + RETRY_INTERVAL)
+        );
+    }
+
+    #[test]
+    fn first_success_releases_all_waiters() {
+        let breaker = CircuitBreaker::new("here", clock::now());
+        let first = breaker
+            .acquire(&Arc::default(), clock::now() + LONG)
+            .unwrap();
+        let started = clock::now();
+        thread::scope(|s| {
+            let others: Vec<_> = (0..8)
+                .map(|_| {
+                    s.spawn(|| {
+                        let permit = breaker
+                            .acquire(&Arc::default(), clock::now() + LONG)
+                            .unwrap();
+                        permit.succeeded();
+                    })
+                })
+                .collect();
+            first.succeeded();
+            for o in others {
+                o.join().unwrap();
+            }
+        });
+        assert_eq!(breaker.attempts(), 9);
+        assert!(breaker.state.lock().waiting.is_empty());
+        assert!(started.elapsed() < LONG);
+    }
+
+    #[test]
+    fn waiter_reports_outage_on_timeout_and_returns_on_stop() {
+        let breaker = CircuitBreaker::new("here:1", clock::now());
+        let idle = Arc::default();
+        let permit = breaker.acquire(&idle, clock::now() + LONG).unwrap();
+        let e = breaker.acquire(&idle, clock::now()).unwrap_err();
+        assert!(e.message().contains("another connection attempt"), "{e}");
+        drop(permit);
+        let e = breaker.acquire(&idle, clock::now()).unwrap_err();
+        assert_eq!(e.kind(), ErrorKind::Connect);
+        assert!(e.is_retryable());
+        let text = e.to_string();
+        assert!(
+            text.starts_with("connect at here:1: the server has been down"),
+            "{text}"
+        );
+        assert!(text.contains("did not complete"), "{text}");
+
+        let interrupt = Arc::new(Interrupt::default());
+        thread::scope(|s| {
+            let waiter = s.spawn(|| {
+                // An attempt is allowed every second, so keep failing until stopped.
+                loop {
+                    match breaker.acquire(&interrupt, clock::now() + LONG) {
+                        Ok(permit) => permit.failed(&Error::config("no")),
+                        Err(e) => return e,
+                    }
+                }
+            });
+            interrupt.set(STOP);
+            assert_eq!(waiter.join().unwrap().kind(), ErrorKind::Stopped);
+        });
+        assert!(breaker.state.lock().waiting.is_empty());
+    }
+
+    #[test]
+    fn breaker_is_shared_per_endpoint_and_user() {
+        let breaker = |url| CircuitBreaker::of(&Target::parse(url).unwrap());
+        let a = breaker("redis://gate.invalid:7000/1");
+        assert!(Arc::ptr_eq(&a, &breaker("redis://gate.invalid:7000/2")));
+        assert!(!Arc::ptr_eq(
+            &a,
+            &breaker("redis://bob:x@gate.invalid:7000")
+        ));
+        assert!(!Arc::ptr_eq(&a, &breaker("redis://gate.invalid:7001")));
+    }
+    #[test]
+    fn request_timeout_marks_server_down_until_reconnect() {
+        let (breaker, idle) = (CircuitBreaker::new("h:1", clock::now()), Arc::default());
+        let dial = || {
+            breaker
+                .acquire(&idle, clock::now() + LONG)
+                .unwrap()
+                .succeeded()
+        };
+        dial();
+        breaker.on_timeout("no answer".to_owned());
+        assert_eq!(breaker.outage().as_deref(), Some("no answer"));
+        assert!(!breaker.is_healthy());
+        dial();
+        assert_eq!(breaker.outage(), None);
+    }
+}
+
+#[cfg(all(test, loom))]
+mod model;

@@ -1,0 +1,103 @@
+//! A per-thread connection pool with one connection per server.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use super::{connection::Connection, interrupt::Interrupt, target::Target};
+use crate::error::Result;
+
+/// Connect timeout for a server known to be down, so that it does not delay work on other servers.
+const OUTAGE_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(crate) struct ConnectionPool {
+    client_name: Box<str>,
+    interrupt: Arc<Interrupt>,
+    connect_timeout: Duration,
+    open: Vec<Connection>,
+}
+
+impl ConnectionPool {
+    /// Creates a pool whose blocking calls can be aborted by `interrupt`.
+    pub(crate) fn new(client_name: &str, interrupt: &Arc<Interrupt>, timeout: Duration) -> Self {
+        Self {
+            client_name: client_name.into(),
+            interrupt: Arc::clone(interrupt),
+            connect_timeout: timeout,
+            open: Vec::new(),
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    /// Closes all connections.
+    pub(crate) fn clear(&mut self) {
+        self.open.clear();
+    }
+
+    /// Returns a connection to the target's server, opening one if needed.
+    ///
+    /// Call [`clear`](Self::clear) after an error that does not [keep the
+    /// connection](crate::Error::is_connection_reusable).
+    pub(crate) fn get(&mut self, target: &Target) -> Result<&mut Connection> {
+        let at = self.find_or_connect(target, self.connect_timeout)?;
+        Ok(&mut self.open[at])
+    }
+
+    fn find_or_connect(&mut self, target: &Target, timeout: Duration) -> Result<usize> {
+        self.open.retain_mut(|c| c.check_idle().is_ok());
+        if let Some(at) = self.open.iter().position(|c| c.serves(target)) {
+            return Ok(at);
+        }
+        let interrupt = Some(&self.interrupt);
+        let c = Connection::dial(target, &self.client_name, interrupt, timeout)?;
+        self.open.push(c);
+        Ok(self.open.len() - 1)
+    }
+
+    /// Groups the items by server, reordering them, and calls `f` for each group.
+    ///
+    /// # Errors
+    ///
+    /// Continues with the other servers after a failure and returns the last error.
+    pub(crate) fn for_each_server<T>(
+        &mut self,
+        mut items: &mut [T],
+        target_of: impl Fn(&T) -> &Arc<Target>,
+        mut f: impl FnMut(&mut Connection, &mut [T]) -> Result<()>,
+    ) -> Result<()> {
+        let (mut result, count) = (Ok(()), items.len());
+        while let Some(first) = items.first() {
+            let target = Arc::clone(target_of(first));
+            let mut group_len = 0;
+            for i in 0..items.len() {
+                if target_of(&items[i]).same_node(&target) {
+                    items.swap(group_len, i);
+                    group_len += 1;
+                }
+            }
+            let (group, rest) = items.split_at_mut(group_len);
+            let timeout = if group_len < count && target.outage().is_some() {
+                self.connect_timeout.min(OUTAGE_CONNECT_TIMEOUT)
+            } else {
+                self.connect_timeout
+            };
+            let done = self.find_or_connect(&target, timeout).and_then(|at| {
+                let done = f(&mut self.open[at], group);
+                if done.as_ref().is_err_and(|e| !e.is_connection_reusable()) {
+                    self.open.swap_remove(at);
+                }
+                done
+            });
+            result = done.and(result);
+            items = rest;
+        }
+        result
+    }
+}
+
+impl fmt::Debug for ConnectionPool {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(&self.open).finish()
+    }
+}

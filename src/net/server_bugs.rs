@@ -1,0 +1,112 @@
+//! Known Redis server bugs and their workarounds.
+
+/// A known bug in a range of Redis versions, and this crate's workaround.
+///
+/// Connecting to an affected server logs the bug. Tools can use this type to check a version in
+/// advance.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct KnownServerBug {
+    /// First affected version.
+    first: [u32; 3],
+    /// Last affected version.
+    last: [u32; 3],
+    /// A description of the bug.
+    pub description: &'static str,
+    /// How this crate avoids the bug.
+    pub workaround: &'static str,
+    /// The first version with the fix.
+    pub fixed_in: &'static str,
+    /// Whether `XAUTOCLAIM` must be avoided.
+    pub(crate) no_autoclaim: bool,
+}
+
+/// Version-specific bugs only. Workarounds that apply to all versions are not reported.
+const KNOWN_BUGS: &[KnownServerBug] = &[
+    KnownServerBug {
+        first: [7, 0, 0],
+        last: [7, 0, 4],
+        description: "XAUTOCLAIM over trimmed entries can overflow the heap and crash the server \
+         (CVE-2022-31144, CVE-2022-35951)",
+        workaround: "XAUTOCLAIM is not sent, so pending entries of other clients that send no heartbeat \
+         are not reclaimed",
+        fixed_in: "7.0.5",
+        no_autoclaim: true,
+    },
+    KnownServerBug {
+        first: [8, 2, 0],
+        last: [8, 2, 2],
+        description: "XACKDEL with several ids can overflow the stack and crash the server \
+         (CVE-2025-62507)",
+        workaround: "XACKDEL is not sent",
+        fixed_in: "8.2.3",
+        no_autoclaim: false,
+    },
+];
+
+impl KnownServerBug {
+    /// Returns the known bug for a Redis version, without contacting a server.
+    ///
+    /// `version` has the format of `redis_version` in `INFO`, such as `8.2.1`. Other formats return
+    /// `None`.
+    ///
+    /// ```
+    /// let bug = streamlane::health::KnownServerBug::of("8.2.1").unwrap();
+    /// assert_eq!(bug.fixed_in, "8.2.3");
+    /// assert!(streamlane::health::KnownServerBug::of("8.2.3").is_none());
+    /// ```
+    pub fn of(version: &str) -> Option<&'static Self> {
+        let version = parse(version)?;
+        KNOWN_BUGS
+            .iter()
+            .find(|t| (t.first..=t.last).contains(&version))
+    }
+}
+
+/// Returns `true` if `version` is older than Redis 7.0. A version that cannot be parsed is accepted.
+pub(super) fn is_unsupported(version: &str) -> bool {
+    parse(version).is_some_and(|[major, ..]| major < 7)
+}
+
+/// Parses a version such as `7.0.15`, ignoring any suffix.
+fn parse(text: &str) -> Option<[u32; 3]> {
+    let mut parts = text.split(['.', '-', '+']).map(|part| part.parse().ok());
+    Some([
+        parts.next()??,
+        parts.next()??,
+        parts.next().flatten().unwrap_or(0),
+    ])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_affected_versions_match() {
+        for (version, fixed_in) in [
+            ("6.2.7", None),
+            ("7.0.0", Some("7.0.5")),
+            ("7.0.3", Some("7.0.5")),
+            ("7.0.4", Some("7.0.5")),
+            ("7.0.5", None),
+            ("7.0.15", None),
+            ("7.2.4", None),
+            ("8.1.9", None),
+            ("8.2.0", Some("8.2.3")),
+            ("8.2", Some("8.2.3")),
+            ("8.2.2-rc1", Some("8.2.3")),
+            ("8.2.3", None),
+            ("9.1.2", None),
+            ("new", None),
+            ("", None),
+        ] {
+            let found = KnownServerBug::of(version);
+            assert_eq!(found.map(|t| t.fixed_in), fixed_in, "{version}");
+        }
+        let [old, new] = KNOWN_BUGS else {
+            panic!("update this test for the new table entry");
+        };
+        assert!(old.no_autoclaim && !new.no_autoclaim);
+    }
+}

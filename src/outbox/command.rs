@@ -1,0 +1,401 @@
+//! User-supplied Redis commands and their replies.
+
+use std::{fmt, ops::Range};
+
+use redis::Value;
+
+use crate::{
+    error::{Error, ErrorKind},
+    resp,
+    wire::{MAX_ID_BYTES, StreamId},
+};
+
+/// A Redis command to run in an outbox transaction or a [session](crate::admin::Admin::session).
+///
+/// Add keys with [`key`](Self::key). In a transaction they must hash to the topic's slot, which is
+/// checked before sending. Arguments are binary-safe and cannot inject commands.
+///
+/// ```
+/// use streamlane::outbox::Command;
+///
+/// let save = Command::new("HSET").key("re:{orders}:state:17").arg("version").arg(8);
+/// assert_eq!(format!("{save:?}"), "HSET re:{orders}:state:17 (+ 2 arguments)");
+/// ```
+#[derive(Clone)]
+#[must_use = "a command does nothing until it is called or its transaction is committed"]
+pub struct Command {
+    /// The RESP-encoded arguments, without the array header.
+    packed: Vec<u8>,
+    args: Vec<ArgRange>,
+}
+
+/// The location of one argument in `packed`.
+#[derive(Clone, Debug)]
+struct ArgRange {
+    at: Range<usize>,
+    is_key: bool,
+}
+
+impl Command {
+    /// Creates a command with the given name, such as `HSET`.
+    pub fn new(name: impl AsRef<[u8]>) -> Self {
+        let command = Self {
+            packed: Vec::new(),
+            args: Vec::new(),
+        };
+        command.push_arg(name.as_ref(), false)
+    }
+
+    /// Adds a key. A command may have several.
+    pub fn key(self, key: impl AsRef<[u8]>) -> Self {
+        self.push_arg(key.as_ref(), true)
+    }
+
+    /// Adds an argument: a string, bytes, an integer or a stream ID.
+    pub fn arg(self, arg: impl ToArg) -> Self {
+        arg.with_bytes(|bytes| self.push_arg(bytes, false))
+    }
+
+    fn push_arg(mut self, bytes: &[u8], is_key: bool) -> Self {
+        resp::arg(&mut self.packed, bytes);
+        let end = self.packed.len() - b"\r\n".len();
+        self.args.push(ArgRange {
+            at: end - bytes.len()..end,
+            is_key,
+        });
+        self
+    }
+
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        resp::command(out, self.args.len());
+        out.extend_from_slice(&self.packed);
+    }
+
+    /// Returns the command name in upper case.
+    pub(crate) fn name(&self) -> String {
+        let name = self.args().next().unwrap_or_default();
+        String::from_utf8_lossy(name).to_ascii_uppercase()
+    }
+
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        let keys = self.args.iter().filter(|w| w.is_key);
+        keys.map(|w| &self.packed[w.at.clone()])
+    }
+
+    fn args(&self) -> impl Iterator<Item = &[u8]> {
+        self.args.iter().map(|w| &self.packed[w.at.clone()])
+    }
+
+    /// Rejects commands that end the transaction, change connection state, or block.
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        let name = self.name();
+        let reason = match &*name {
+            "" => "the command name is empty",
+            "MULTI" | "EXEC" | "DISCARD" | "WATCH" | "UNWATCH" => {
+                "the outbox issues transaction commands itself"
+            }
+            name if let Some(reason) = forbidden_reason(name) => reason,
+            "BLPOP" | "BRPOP" | "BRPOPLPUSH" | "BLMOVE" | "BLMPOP" | "BZPOPMIN" | "BZPOPMAX"
+            | "BZMPOP" | "WAIT" | "WAITAOF" => "blocking commands are not allowed",
+            "XREAD" | "XREADGROUP" if self.has_arg(b"BLOCK") => "blocking commands are not allowed",
+            _ => return self.check_keys(&name),
+        };
+        Err(not_allowed(&name, reason))
+    }
+
+    /// Rejects commands that would make the connection unusable afterwards.
+    pub(crate) fn check_standalone(&self) -> Result<(), Error> {
+        let name = self.name();
+        let reason = match &*name {
+            "" => Some("the command name is empty"),
+            name => forbidden_reason(name),
+        };
+        reason.map_or(Ok(()), |reason| {
+            let description = format!("command {name:?} cannot be called: {reason}");
+            Err(Error::new(ErrorKind::Argument, "call", description))
+        })
+    }
+
+    fn check_keys(&self, name: &str) -> Result<(), Error> {
+        if self.keys().any(<[u8]>::is_empty) {
+            return Err(not_allowed(name, "one of its keys is empty"));
+        }
+        Ok(())
+    }
+
+    fn has_arg(&self, word: &[u8]) -> bool {
+        self.args().any(|w| w.eq_ignore_ascii_case(word))
+    }
+}
+
+/// Returns the reason a command is never allowed, if any.
+fn forbidden_reason(name: &str) -> Option<&'static str> {
+    match name {
+        "SUBSCRIBE" | "PSUBSCRIBE" | "SSUBSCRIBE" | "UNSUBSCRIBE" | "PUNSUBSCRIBE"
+        | "SUNSUBSCRIBE" | "MONITOR" | "SYNC" | "PSYNC" => {
+            Some("it switches the connection to streaming replies")
+        }
+        "AUTH" | "HELLO" | "SELECT" | "CLIENT" | "RESET" | "QUIT" | "ASKING" | "READONLY"
+        | "READWRITE" | "REPLCONF" | "SHUTDOWN" => Some("it changes or ends the connection"),
+        _ => None,
+    }
+}
+
+fn not_allowed(name: &str, reason: &str) -> Error {
+    let description = format!("command {name:?} cannot be part of a transaction: {reason}");
+    Error::new(ErrorKind::Argument, "outbox", description)
+}
+
+/// Shows the name and keys. Other arguments are hidden because they may be secret.
+impl fmt::Debug for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name())?;
+        for key in self.keys() {
+            write!(f, " {}", key.escape_ascii())?;
+        }
+        match self.args.iter().skip(1).filter(|w| !w.is_key).count() {
+            0 => Ok(()),
+            n => write!(f, " (+ {n} arguments)"),
+        }
+    }
+}
+
+/// A value usable as a [`Command`] argument: a string, bytes, an integer or a stream ID, owned or
+/// borrowed.
+pub trait ToArg: sealed::Sealed {
+    /// Calls the closure with the encoded value.
+    #[doc(hidden)]
+    fn with_bytes<R>(&self, to: impl FnOnce(&[u8]) -> R) -> R;
+}
+
+mod sealed {
+    pub trait Sealed {}
+}
+
+macro_rules! arguments {
+    ($($t:ty, |$v:ident| $bytes:expr;)*) => {$(
+        impl sealed::Sealed for $t {}
+
+        impl ToArg for $t {
+            fn with_bytes<R>(&self, to: impl FnOnce(&[u8]) -> R) -> R {
+                let $v = self;
+                to($bytes)
+            }
+        }
+    )*};
+}
+
+arguments! {
+    str, |v| v.as_bytes();
+    String, |v| v.as_bytes();
+    [u8], |v| v;
+    Vec<u8>, |v| v;
+    Box<[u8]>, |v| v;
+    u32, |v| v.to_string().as_bytes();
+    u64, |v| v.to_string().as_bytes();
+    usize, |v| v.to_string().as_bytes();
+    i32, |v| v.to_string().as_bytes();
+    i64, |v| v.to_string().as_bytes();
+    StreamId, |v| v.encode(&mut [0; MAX_ID_BYTES]);
+}
+
+impl<const N: usize> sealed::Sealed for [u8; N] {}
+
+impl<const N: usize> ToArg for [u8; N] {
+    fn with_bytes<R>(&self, to: impl FnOnce(&[u8]) -> R) -> R {
+        to(self)
+    }
+}
+
+impl<T: sealed::Sealed + ?Sized> sealed::Sealed for &T {}
+
+impl<T: ToArg + ?Sized> ToArg for &T {
+    fn with_bytes<R>(&self, to: impl FnOnce(&[u8]) -> R) -> R {
+        (*self).with_bytes(to)
+    }
+}
+
+/// The server's reply to a [`Command`].
+#[derive(Clone, PartialEq, Debug)]
+#[non_exhaustive]
+pub enum Reply {
+    /// A nil reply, as for a missing key, field or member.
+    Nil,
+    /// An integer, or a boolean as 1 or 0.
+    Int(i64),
+    /// A bulk string, a status such as `OK`, or a floating-point number.
+    Text(Vec<u8>),
+    /// An array. Maps, as from `HGETALL`, are flattened to alternating names and values.
+    Array(Vec<Reply>),
+    /// An error nested in an array. A top-level error reply is returned as an [`Error`].
+    Failed(String),
+}
+
+impl Reply {
+    /// Returns the bytes of a string reply, or `None` for other types.
+    pub fn text(&self) -> Option<&[u8]> {
+        match self {
+            Self::Text(bytes) => Some(bytes),
+            _ => None,
+        }
+    }
+
+    /// Returns the value of an integer or of a string containing one, otherwise `None`.
+    pub fn int(&self) -> Option<i64> {
+        match self {
+            Self::Int(n) => Some(*n),
+            Self::Text(bytes) => str::from_utf8(bytes).ok()?.parse().ok(),
+            _ => None,
+        }
+    }
+
+    /// Returns the elements of an array, or an empty slice for other types.
+    pub fn items(&self) -> &[Reply] {
+        match self {
+            Self::Array(items) => items,
+            _ => &[],
+        }
+    }
+
+    pub(crate) fn from_value(value: Value) -> Self {
+        let array =
+            |values: Vec<Value>| Self::Array(values.into_iter().map(Self::from_value).collect());
+        match value {
+            Value::Int(n) => Self::Int(n),
+            Value::Boolean(b) => Self::Int(b.into()),
+            Value::Okay => Self::Text(b"OK".to_vec()),
+            Value::BulkString(bytes) | Value::BigNumber(bytes) => Self::Text(bytes),
+            Value::SimpleString(text) | Value::VerbatimString { text, .. } => {
+                Self::Text(text.into_bytes())
+            }
+            Value::Double(n) => Self::Text(n.to_string().into_bytes()),
+            Value::Array(values) | Value::Set(values) | Value::Push { data: values, .. } => {
+                array(values)
+            }
+            Value::Map(pairs) => array(pairs.into_iter().flat_map(|(k, v)| [k, v]).collect()),
+            Value::Attribute { data, .. } => Self::from_value(*data),
+            Value::ServerError(e) => Self::Failed(error_line(&e)),
+            // Nil, and any variants added to `Value` later.
+            _ => Self::Nil,
+        }
+    }
+}
+
+/// Reconstructs the server's error line.
+fn error_line(e: &redis::ServerError) -> String {
+    match e.details() {
+        Some(details) => format!("{} {details}", e.code()),
+        None => e.code().to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_is_encoded_as_resp_array() {
+        let id: StreamId = "5-1".parse().unwrap();
+        let c = Command::new("XADD")
+            .key("{t}:k")
+            .arg(id)
+            .arg(b"n")
+            .arg(-7)
+            .arg(String::from("a b\r\nc"));
+        let mut out = Vec::new();
+        c.encode(&mut out);
+        let wire: &[u8] =
+            b"*6\r\n$4\r\nXADD\r\n$5\r\n{t}:k\r\n$3\r\n5-1\r\n$1\r\nn\r\n$2\r\n-7\r\n\
+            $6\r\na b\r\nc\r\n";
+        assert_eq!(
+            out.escape_ascii().to_string(),
+            wire.escape_ascii().to_string()
+        );
+        assert_eq!(c.keys().collect::<Vec<_>>(), [b"{t}:k"]);
+    }
+
+    #[test]
+    fn debug_hides_argument_values() {
+        let c = Command::new("set").key("k\n").arg("secret").arg(1);
+        assert_eq!(format!("{c:?}"), "SET k\\n (+ 2 arguments)");
+    }
+
+    #[test]
+    fn commands_unsafe_in_transactions_are_rejected() {
+        for name in [
+            "MULTI",
+            "exec",
+            "Discard",
+            "WATCH",
+            "unwatch",
+            "SUBSCRIBE",
+            "monitor",
+            "SELECT",
+            "QUIT",
+            "reset",
+            "client",
+            "hello",
+            "auth",
+            "blpop",
+            "bzmpop",
+            "wait",
+            "",
+        ] {
+            let e = Command::new(name).arg("x").check().unwrap_err();
+            assert_eq!(e.kind(), ErrorKind::Argument);
+            assert!(e.to_string().contains(&name.to_uppercase()), "{e}");
+        }
+        let read = Command::new("XREAD")
+            .arg("block")
+            .arg(5)
+            .arg("STREAMS")
+            .key("s")
+            .arg("$");
+        assert!(read.check().is_err());
+        assert!(Command::new("SET").key("").arg("v").check().is_err());
+        for fine in [
+            Command::new("SET").key("k").arg(""),
+            Command::new("XREAD").arg("STREAMS").key("s").arg("0"),
+            Command::new("PUBLISH").arg("channel").arg("text"),
+        ] {
+            fine.check().unwrap();
+        }
+    }
+
+    #[test]
+    fn all_reply_types_are_converted() {
+        let of = |wire: &[u8]| Reply::from_value(redis::parse_redis_value(wire).unwrap());
+        let text = |t: &str| Reply::Text(t.into());
+        for (wire, want) in [
+            (&b"$-1\r\n"[..], Reply::Nil),
+            (b"_\r\n", Reply::Nil),
+            (b":-3\r\n", Reply::Int(-3)),
+            (b"#t\r\n", Reply::Int(1)),
+            (b"+OK\r\n", text("OK")),
+            (b"+fine\r\n", text("fine")),
+            (b"$2\r\nab\r\n", text("ab")),
+            (b",1.5\r\n", text("1.5")),
+            (b"=6\r\ntxt:ab\r\n", text("ab")),
+            (
+                b"%1\r\n+k\r\n*1\r\n:1\r\n",
+                Reply::Array(vec![text("k"), Reply::Array(vec![Reply::Int(1)])]),
+            ),
+            (
+                b"*1\r\n-WRONGTYPE Operation\r\n",
+                Reply::Array(vec![Reply::Failed("WRONGTYPE Operation".into())]),
+            ),
+            (
+                b"*1\r\n-ERR no\r\n",
+                Reply::Array(vec![Reply::Failed("ERR no".into())]),
+            ),
+        ] {
+            assert_eq!(of(wire), want, "{}", wire.escape_ascii());
+        }
+        assert_eq!(of(b"$2\r\n17\r\n").int(), Some(17));
+        assert_eq!(of(b"+x\r\n").int(), None);
+        assert_eq!(
+            (of(b":1\r\n").text(), of(b":1\r\n").items().len()),
+            (None, 0)
+        );
+    }
+}

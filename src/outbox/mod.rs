@@ -1,0 +1,302 @@
+//! The transactional outbox: updates state and publishes messages in one `MULTI`/`EXEC`.
+
+mod command;
+mod condition;
+mod exec_reply;
+mod state_store;
+mod transaction;
+
+use std::{error, fmt, sync::Arc};
+
+use parking_lot::{Mutex, MutexGuard};
+
+use self::transaction::{TransactionConnection, TransactionParts};
+pub use self::{
+    command::{Command, Reply, ToArg},
+    condition::Condition,
+    state_store::{AppendResult, StateEvent, StateStore},
+};
+use crate::{
+    error::{Error, ErrorKind, Result},
+    metrics::{PublishCounter, PublishCounts},
+    net::Connection,
+    producer::{PublishConfig, Record, error_of},
+    runtime::Deadline,
+    wire::StreamId,
+};
+
+/// Updates state in Redis and publishes messages in one `MULTI`/`EXEC` transaction.
+///
+/// A client crash cannot separate the update from the messages. However, Redis does not roll back:
+/// if a command fails during `EXEC`, the others still take effect. See [`Transaction::commit`].
+///
+/// ```no_run
+/// # fn main() -> Result<(), streamlane::Error> {
+/// use streamlane::Streams;
+/// use streamlane::outbox::{Command, CommitResult, Condition};
+/// use streamlane::producer::Record;
+///
+/// let outbox = Streams::connect("redis://127.0.0.1:6379")?.outbox("orders")?;
+/// let order = outbox.state_key("order-1")?;
+/// let commit = outbox
+///     .transaction()
+///     .when(Condition::hash_equal(&order, "version", 7))
+///     .command(Command::new("HSET").key(&order).arg("version").arg(8).arg("paid").arg("yes"))
+///     .publish(Record::new("OrderPaid", br#"{"id":1}"#).key("order-1"))
+///     .commit()?;
+/// match commit {
+///     CommitResult::Committed(done) => println!("published as {}", done.ids[0]),
+///     CommitResult::ConditionFailed => println!("concurrent update: reload and retry"),
+/// }
+/// # Ok(()) }
+/// ```
+///
+/// All keys in a transaction must hash to the topic's slot; use [`state_key`](Self::state_key) to
+/// build them. With `CoLocatePartitions: false`, each partition has its own slot. A transaction can
+/// then publish to only one partition, and its keys must use the full stream key as their hash tag.
+///
+/// Cloning is cheap. Clones share one connection and run their transactions one at a time. For
+/// threads that must not wait for each other, call [`Streams::outbox`](crate::Streams::outbox)
+/// again to get a separate connection.
+#[derive(Clone)]
+pub struct Outbox {
+    config: Arc<PublishConfig>,
+    session: Arc<Mutex<TransactionConnection>>,
+}
+
+impl Outbox {
+    pub(crate) fn new(config: PublishConfig) -> Self {
+        let config = Arc::new(config);
+        Self {
+            session: Arc::new(Mutex::new(TransactionConnection::new(Arc::clone(&config)))),
+            config,
+        }
+    }
+
+    /// Returns the topic name.
+    pub fn topic(&self) -> &str {
+        &self.config.topic
+    }
+
+    /// Returns a key for application state in the topic's slot, such as
+    /// `re:{orders}:state:order-1`.
+    ///
+    /// All services that share the topic derive the same key.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is blank.
+    pub fn state_key(&self, name: impl AsRef<str>) -> Result<String> {
+        let name = name.as_ref();
+        if name.trim().is_empty() {
+            let description = format!("the state name {name:?} is blank");
+            return Err(
+                Error::new(ErrorKind::Argument, "outbox", description).with_key(self.topic())
+            );
+        }
+        Ok(self.config.keys.state(&self.config.topic, name))
+    }
+
+    /// Begins a transaction. Nothing is sent before [`commit`](Transaction::commit).
+    pub fn transaction<'a>(&self) -> Transaction<'a> {
+        Transaction {
+            outbox: self.clone(),
+            parts: TransactionParts::default(),
+        }
+    }
+
+    pub(crate) fn config(&self) -> &PublishConfig {
+        &self.config
+    }
+
+    /// Runs read-only commands on the outbox connection.
+    pub(crate) fn read<T>(
+        &self,
+        mut f: impl FnMut(&mut Connection, Deadline) -> Result<T>,
+    ) -> Result<T> {
+        let deadline = Deadline::after(self.config.timeout);
+        let reply = self
+            .lock(deadline)
+            .and_then(|mut s| s.read(deadline, |c| f(c, deadline)));
+        reply.map_err(|e| self.config.target.add_context(e))
+    }
+
+    fn commit(&self, parts: &TransactionParts<'_>) -> Result<CommitResult> {
+        let deadline = Deadline::after(self.config.timeout);
+        parts.check(&self.config)?;
+        self.lock(deadline)?.commit(parts, deadline)
+    }
+
+    fn lock(&self, deadline: Deadline) -> Result<MutexGuard<'_, TransactionConnection>> {
+        if let Some(session) = self.session.try_lock() {
+            return Ok(session);
+        }
+        self.session
+            .try_lock_for(deadline.remaining())
+            .ok_or_else(|| {
+                let description = format!(
+                    "waited {} ms for other callers of this outbox",
+                    deadline.timeout().as_millis()
+                );
+                Error::new(ErrorKind::Timeout, "outbox", description)
+            })
+    }
+}
+
+impl fmt::Debug for Outbox {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Outbox")
+            .field("topic", &self.config.topic)
+            .field("endpoint", &self.config.target.endpoint())
+            .finish_non_exhaustive()
+    }
+}
+
+/// A builder for an [`Outbox`] transaction.
+#[derive(Debug)]
+#[must_use = "nothing is sent before `commit` is called"]
+pub struct Transaction<'a> {
+    /// Owned, so that `'a` depends only on the messages.
+    outbox: Outbox,
+    parts: TransactionParts<'a>,
+}
+
+impl<'a> Transaction<'a> {
+    /// Adds a precondition. The transaction runs only if all conditions hold.
+    pub fn when(mut self, condition: Condition) -> Self {
+        self.parts.conditions.push(condition);
+        self
+    }
+
+    /// Adds a command. Commands run in the order they were added, before the messages are
+    /// published.
+    pub fn command(mut self, command: Command) -> Self {
+        self.parts.commands.push(command);
+        self
+    }
+
+    /// Adds a message to publish. Messages are published in the order they were added.
+    pub fn publish(mut self, message: Record<'a>) -> Self {
+        self.parts.messages.push(message);
+        self
+    }
+
+    /// Executes the transaction if all its conditions hold.
+    ///
+    /// Blocks for two round trips, plus any time spent waiting for other threads, connecting or
+    /// creating the topic. The total, including any wait for an unreachable server, is limited by
+    /// `PublishTimeoutMs` (default 5 s). The transaction is never executed twice.
+    ///
+    /// # Errors
+    ///
+    /// - Before sending: [`ErrorKind::Argument`] if there are no messages, a command is not allowed
+    ///   or a key is in another slot; [`ErrorKind::TooLarge`] for an oversized message.
+    /// - [`Outcome::NotApplied`](crate::Outcome::NotApplied): the transaction was not fully sent,
+    ///   or Redis rejected it. A rejection has the code and key of the first rejected command.
+    /// - [`Outcome::Unknown`](crate::Outcome::Unknown): the reply was lost. Read the state to find
+    ///   out whether the transaction ran.
+    /// - [`Outcome::Applied`](crate::Outcome::Applied): a command failed during `EXEC`, for example
+    ///   with `WRONGTYPE`, and the others were not rolled back. [`Error::partial_failure`] lists the
+    ///   messages that were published.
+    pub fn commit(self) -> Result<CommitResult> {
+        let Self { outbox, parts } = self;
+        let config = &outbox.config;
+        let commit = config.with_span(&parts.messages, || outbox.commit(&parts), error_of);
+        let commit = commit.map_err(|e| {
+            let e = match e.key() {
+                Some(_) => e,
+                None => e.with_key(&config.topic),
+            };
+            config.target.add_context(e.with_operation("outbox"))
+        });
+        if let Err(e) = &commit {
+            count_failed(&config.counts, e, parts.messages.len());
+        }
+        commit
+    }
+}
+
+/// Counts the messages of a failed transaction, except those that were published.
+fn count_failed(counts: &PublishCounts, e: &Error, messages: usize) {
+    match e.partial_failure() {
+        None => (0..messages).for_each(|_| counts.count_failure(e)),
+        Some(partial) => {
+            let unpublished = partial.published.iter().filter(|id| id.is_none()).count();
+            counts.add(PublishCounter::Refused, unpublished as u64);
+            if unpublished > 0 {
+                counts.record_error(e);
+            }
+        }
+    }
+}
+
+/// The result of [`Transaction::commit`].
+#[derive(Clone, PartialEq, Debug)]
+#[must_use = "a condition may have failed"]
+pub enum CommitResult {
+    /// The transaction was executed.
+    Committed(Committed),
+    /// A condition was false or a watched key changed. Nothing was changed or published.
+    ConditionFailed,
+}
+
+impl CommitResult {
+    /// Returns the replies, or `None` if a condition failed.
+    #[must_use = "a condition may have failed"]
+    pub fn committed(self) -> Option<Committed> {
+        match self {
+            Self::Committed(done) => Some(done),
+            Self::ConditionFailed => None,
+        }
+    }
+}
+
+/// The replies to an executed transaction.
+#[derive(Clone, PartialEq, Debug)]
+#[non_exhaustive]
+pub struct Committed {
+    /// The id of each message, in the order they were added.
+    pub ids: Vec<StreamId>,
+    /// The reply to each command, in the order they were added.
+    pub replies: Vec<Reply>,
+}
+
+/// Details of a transaction in which a command failed during `EXEC`. Redis does not roll back the
+/// other commands.
+///
+/// Returned by [`Error::partial_failure`]. The error itself describes the failure.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct PartialFailure {
+    /// The 0-based index of the first failed command. Publish commands are numbered after all user
+    /// commands.
+    pub command: usize,
+    /// The ID of each message in the order added, or `None` if it was not published.
+    pub published: Vec<Option<StreamId>>,
+}
+
+impl fmt::Display for PartialFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the rest of the transaction was executed; published: ")?;
+        for (i, id) in self.published.iter().enumerate() {
+            f.write_str(if i == 0 { "" } else { ", " })?;
+            match id {
+                Some(id) => write!(f, "{id}")?,
+                None => f.write_str("nothing")?,
+            }
+        }
+        Ok(())
+    }
+}
+
+impl error::Error for PartialFailure {}
+
+impl Error {
+    /// Returns the details of a partially failed [outbox](crate::outbox::Outbox) transaction.
+    ///
+    /// In that case [`outcome`](Self::outcome) is [`Applied`](crate::Outcome::Applied), and
+    /// retrying the transaction would publish duplicates.
+    pub fn partial_failure(&self) -> Option<&PartialFailure> {
+        error::Error::source(self)?.downcast_ref()
+    }
+}

@@ -1,0 +1,337 @@
+//! Runs an outbox transaction in two round trips: `WATCH`, condition reads and `MULTI`, then the
+//! commands and `EXEC`.
+
+use std::{borrow::Cow, sync::Arc};
+
+use redis::Value;
+
+use super::{
+    CommitResult, Committed, PartialFailure,
+    command::{Command, Reply},
+    condition::Condition,
+    exec_reply::{
+        BeginResult, ExecResult, in_step, parse_begin_replies, parse_exec_replies, protocol_error,
+    },
+};
+use crate::{
+    error::{Error, ErrorKind, Outcome, Result},
+    net::Connection,
+    producer::{
+        EncodeBuffers, Encoder, ExclusiveConnection, PublishConfig, Record, requires_reconnect,
+    },
+    resp,
+    runtime::Deadline,
+    wire::{StreamId, hash_tag},
+};
+
+#[derive(Debug, Default)]
+pub(crate) struct TransactionParts<'a> {
+    pub(crate) conditions: Vec<Condition>,
+    pub(crate) commands: Vec<Command>,
+    pub(crate) messages: Vec<Record<'a>>,
+}
+
+impl TransactionParts<'_> {
+    /// Runs the checks that need no server.
+    pub(crate) fn check(&self, config: &PublishConfig) -> Result<()> {
+        if self.messages.is_empty() {
+            let reason = "an outbox transaction must publish at least one message; use a regular Redis \
+             client to run only commands";
+            return Err(invalid_argument(reason));
+        }
+        self.conditions.iter().try_for_each(Condition::check_read)?;
+        self.commands.iter().try_for_each(Command::check)?;
+        if config.settings.co_locate_partitions {
+            let any = config.keys.stream(&config.topic, 0, true);
+            self.check_slot(any.as_bytes())?;
+        }
+        Ok(())
+    }
+
+    /// Rejects keys whose hash tag differs from the stream's. Also checked on standalone servers,
+    /// so that working code still works in a cluster.
+    fn check_slot(&self, stream: &[u8]) -> Result<()> {
+        let reads = self.conditions.iter().map(Condition::read);
+        let mut keys = self.commands.iter().chain(reads).flat_map(Command::keys);
+        match keys.find(|key| hash_tag(key) != hash_tag(stream)) {
+            None => Ok(()),
+            Some(key) => {
+                let reason = format!(
+                    "key {} has the hash tag {}, and the stream {} has {}: a transaction cannot span \
+                     slots, so name the key with Outbox::state_key, or give it the same tag in braces",
+                    key.escape_ascii(),
+                    hash_tag(key).escape_ascii(),
+                    stream.escape_ascii(),
+                    hash_tag(stream).escape_ascii(),
+                );
+                Err(invalid_argument(reason).with_key(key))
+            }
+        }
+    }
+
+    /// Adds the index, name and key of command `i` to an error.
+    fn add_command_context(&self, e: Error, i: usize, routes: &Routes<'_>) -> Error {
+        let (name, key) = match self.commands.get(i) {
+            Some(c) => (c.name(), c.keys().next()),
+            None => ("XADD".into(), Some(routes.stream(i - self.commands.len()))),
+        };
+        let e = in_step(&format!("command {i} of the transaction, {name}"), e);
+        match key {
+            Some(key) => e.with_key(key),
+            None => e,
+        }
+    }
+}
+
+#[cold]
+fn invalid_argument(reason: impl Into<Cow<'static, str>>) -> Error {
+    Error::new(ErrorKind::Argument, "outbox", reason)
+}
+
+struct Routes<'a> {
+    encoder: &'a Encoder,
+    /// The partition of each message.
+    partitions: Vec<u32>,
+}
+
+impl Routes<'_> {
+    fn stream(&self, message: usize) -> &[u8] {
+        self.encoder.stream(self.partitions[message])
+    }
+}
+
+/// A connection that runs one transaction at a time.
+#[derive(Debug)]
+pub(crate) struct TransactionConnection {
+    config: Arc<PublishConfig>,
+    /// Its send buffer holds the second round trip.
+    exclusive: ExclusiveConnection,
+    /// Send buffer for the first round trip.
+    begin_buf: Vec<u8>,
+    encode_buffers: EncodeBuffers,
+}
+
+impl TransactionConnection {
+    pub(crate) fn new(config: Arc<PublishConfig>) -> Self {
+        Self {
+            exclusive: ExclusiveConnection::new(Arc::clone(&config)),
+            config,
+            begin_buf: Vec::new(),
+            encode_buffers: EncodeBuffers::default(),
+        }
+    }
+
+    /// Runs read-only commands.
+    pub(crate) fn read<T>(
+        &mut self,
+        deadline: Deadline,
+        mut f: impl FnMut(&mut Connection) -> Result<T>,
+    ) -> Result<T> {
+        let target = Arc::clone(&self.config.target);
+        target.follow_redirects(deadline, || {
+            let mut c = self.exclusive.take_connection(deadline)?;
+            let answer = f(&mut c).map_err(|e| e.with_outcome(Outcome::NotApplied));
+            if !answer.as_ref().is_err_and(requires_reconnect) {
+                self.exclusive.return_connection(c);
+            }
+            answer
+        })
+    }
+
+    pub(crate) fn commit(
+        &mut self,
+        parts: &TransactionParts<'_>,
+        deadline: Deadline,
+    ) -> Result<CommitResult> {
+        let target = Arc::clone(&self.config.target);
+        let commit = target.follow_redirects(deadline, || self.try_commit(parts, deadline));
+        self.exclusive.mark_idle();
+        commit
+    }
+
+    fn try_commit(
+        &mut self,
+        parts: &TransactionParts<'_>,
+        deadline: Deadline,
+    ) -> Result<CommitResult> {
+        let encoder = self.exclusive.ensure_ready(deadline)?;
+        let routes = self.route(parts, &encoder)?;
+        self.encode(parts, &routes)?;
+        // On an early return or a panic, dropping the connection discards its `WATCH` and `MULTI`
+        // state.
+        let mut c = self.exclusive.take_connection(deadline)?;
+        let begun = match self.begin(parts, &mut c, deadline) {
+            // The connection was probably closed while idle. Nothing has changed yet, so retry
+            // once.
+            Err(e) if e.kind() == ErrorKind::Io => {
+                c = self.exclusive.take_connection(deadline)?;
+                self.begin(parts, &mut c, deadline)?
+            }
+            begun => begun?,
+        };
+        if !matches!(begun.holds, Ok(true)) {
+            if !begun.holds.as_ref().is_err_and(requires_reconnect) {
+                self.discard(c, begun.in_multi, deadline);
+            }
+            return begun.holds.map(|_| CommitResult::ConditionFailed);
+        }
+        if deadline.remaining().is_zero() {
+            let reason = format!(
+                "timed out after {} ms before the commands were sent",
+                deadline.timeout().as_millis()
+            );
+            return Err(Error::new(ErrorKind::Timeout, "outbox", reason));
+        }
+        // `EXEC` is written last, so a failed write executes nothing.
+        let sent = c
+            .check_idle()
+            .and_then(|()| c.send(self.exclusive.out(), deadline.io_timeout()));
+        sent.map_err(|e| e.with_outcome(Outcome::NotApplied))?;
+        let queued = parts.commands.len() + parts.messages.len();
+        let executed = parse_exec_replies(c.read_replies(queued + 1, deadline.io_timeout())?);
+        if !matches!(&executed, ExecResult::Failed(_, e) if requires_reconnect(e)) {
+            self.exclusive.return_connection(c);
+        }
+        match executed {
+            ExecResult::Done(values) => {
+                let commit = split_exec_reply(parts, &routes, values)?;
+                if let CommitResult::Committed(Committed { ids, .. }) = &commit
+                    && let (Some(p), Some(id)) = (routes.partitions.last(), ids.last())
+                {
+                    self.config.trace.record_stored(*p, *id);
+                }
+                Ok(commit)
+            }
+            ExecResult::WatchFailed => Ok(CommitResult::ConditionFailed),
+            ExecResult::Failed(Some(i), e) => Err(parts.add_command_context(e, i, &routes)),
+            ExecResult::Failed(None, e) => Err(e),
+        }
+    }
+
+    fn route<'e>(&self, parts: &TransactionParts<'_>, encoder: &'e Encoder) -> Result<Routes<'e>> {
+        let spread = !self.config.settings.co_locate_partitions;
+        let mut partitions: Vec<u32> = Vec::with_capacity(parts.messages.len());
+        for m in &parts.messages {
+            let keyless = || match partitions.first() {
+                // One transaction cannot span slots.
+                Some(p) if spread => *p,
+                _ => encoder.next_partition(),
+            };
+            partitions.push(encoder.route(m, keyless)?);
+        }
+        let routes = Routes {
+            encoder,
+            partitions,
+        };
+        if spread {
+            let first = routes.partitions[0];
+            if let Some(other) = routes.partitions.iter().find(|p| **p != first) {
+                let reason = format!(
+                    "the messages go to partitions {first} and {other}, which CoLocatePartitions=false \
+                     spreads over slots: a transaction cannot span slots, so give them one key or one \
+                     partition"
+                );
+                return Err(invalid_argument(reason));
+            }
+            parts.check_slot(encoder.stream(first))?;
+        }
+        Ok(routes)
+    }
+
+    /// Sends `WATCH`, the condition reads and `MULTI`.
+    ///
+    /// This needs its own round trip: after a rejected `MULTI`, pipelined commands would run
+    /// outside a transaction.
+    fn begin(
+        &mut self,
+        parts: &TransactionParts<'_>,
+        c: &mut Connection,
+        deadline: Deadline,
+    ) -> Result<BeginResult> {
+        let conditions = &parts.conditions;
+        let keys: Vec<&[u8]> = conditions.iter().flat_map(|c| c.read().keys()).collect();
+        self.begin_buf.clear();
+        if !keys.is_empty() {
+            resp::command(&mut self.begin_buf, 1 + keys.len());
+            resp::arg(&mut self.begin_buf, b"WATCH");
+            for key in &keys {
+                resp::arg(&mut self.begin_buf, key);
+            }
+        }
+        for condition in conditions {
+            condition.read().encode(&mut self.begin_buf);
+        }
+        resp::encode_command(&mut self.begin_buf, &[b"MULTI"]);
+        let n = usize::from(!keys.is_empty()) + conditions.len() + 1;
+        let sent = c.send(&self.begin_buf, deadline.io_timeout());
+        let values = sent.and_then(|()| c.read_replies(n, deadline.io_timeout()));
+        let values = values.map_err(|e| e.with_outcome(Outcome::NotApplied))?;
+        Ok(parse_begin_replies(conditions, values))
+    }
+
+    /// Discards a transaction that has no queued commands.
+    fn discard(&mut self, mut c: Connection, in_multi: bool, deadline: Deadline) {
+        let name = if in_multi { "DISCARD" } else { "UNWATCH" };
+        // On failure the connection is dropped, which has the same effect.
+        if let Ok(Value::Okay) = c.call(&redis::cmd(name), deadline.io_timeout()) {
+            self.exclusive.return_connection(c);
+        }
+    }
+
+    /// Encodes the user commands, the messages and `EXEC`.
+    fn encode(&mut self, parts: &TransactionParts<'_>, routes: &Routes<'_>) -> Result<()> {
+        let out = self.exclusive.out();
+        out.clear();
+        for command in &parts.commands {
+            command.encode(out);
+        }
+        for (m, partition) in parts.messages.iter().zip(&routes.partitions) {
+            let entry = self.config.entry(m, &mut self.encode_buffers)?;
+            routes.encoder.append(out, &entry, *partition);
+        }
+        resp::encode_command(out, &[b"EXEC"]);
+        Ok(())
+    }
+}
+
+/// Splits the `EXEC` reply into command replies and message IDs, and reports the first failure.
+fn split_exec_reply(
+    parts: &TransactionParts<'_>,
+    routes: &Routes<'_>,
+    values: Vec<Value>,
+) -> Result<CommitResult> {
+    let mut replies: Vec<_> = values.into_iter().map(Reply::from_value).collect();
+    let mut numbered = replies.iter().enumerate();
+    let failed = numbered.find_map(|(i, reply)| match reply {
+        Reply::Failed(text) => Some((i, Error::server("outbox", text.as_bytes()))),
+        _ => None,
+    });
+    let ids = replies.drain(parts.commands.len()..);
+    let published: Vec<_> = ids.map(|id| parse_xadd_reply(&id)).collect::<Result<_>>()?;
+    for (id, partition) in published.iter().zip(&routes.partitions) {
+        if id.is_some() {
+            routes.encoder.count_stored(*partition);
+        }
+    }
+    let Some((command, e)) = failed else {
+        let ids = published.into_iter().flatten().collect();
+        return Ok(CommitResult::Committed(Committed { ids, replies }));
+    };
+    let e = parts.add_command_context(e, command, routes);
+    if parts.commands.is_empty() && published.iter().all(Option::is_none) {
+        return Err(e);
+    }
+    let partial = PartialFailure { command, published };
+    Err(e.with_outcome(Outcome::Applied).with_source(partial))
+}
+
+/// Parses an `XADD` reply. Returns `None` for an error reply.
+fn parse_xadd_reply(reply: &Reply) -> Result<Option<StreamId>> {
+    match reply {
+        Reply::Failed(_) => Ok(None),
+        id => match id.text().and_then(StreamId::parse) {
+            Some(id) => Ok(Some(id)),
+            None => Err(protocol_error("the XADD reply is not a stream id")),
+        },
+    }
+}

@@ -1,0 +1,617 @@
+//! A publisher that queues messages in memory and sends them from a background thread.
+
+mod accounting;
+mod notifier;
+mod queued_message;
+mod receipt;
+mod sender;
+mod shared;
+
+use std::{
+    fmt,
+    sync::{Arc, Weak, atomic::Ordering},
+    thread,
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+
+use self::{
+    accounting::{FlushResult, Totals},
+    sender::BatchSender,
+    shared::{OverflowPolicy, SharedQueue},
+};
+pub use self::{queued_message::Undelivered, receipt::Receipt};
+use super::{config::PublishConfig, message::Record};
+use crate::{
+    config::ProducerSettings,
+    error::{Error, ErrorKind, Result},
+    metrics::PublishCounter,
+    net::{STOP, after},
+    runtime::{fork, log},
+};
+
+/// Extra time `close` waits for the sender after interrupting it.
+const GRACE: Duration = Duration::from_millis(400);
+
+/// A publisher that queues messages in memory and sends them in batches from a background thread.
+///
+/// Use it for the highest throughput, or when callers must not wait for Redis. Each batch takes one
+/// round trip.
+///
+/// Created by [`Streams::buffered`](crate::Streams::buffered) and configured by the topic's entry
+/// in `Producers`. All handles for a topic share one queue, thread and connection.
+///
+/// ```no_run
+/// # fn main() -> Result<(), streamlane::Error> {
+/// use std::time::Duration;
+/// use streamlane::Streams;
+/// use streamlane::producer::Record;
+///
+/// let streams = Streams::connect("redis://127.0.0.1:6379")?;
+/// let ticks = streams.buffered("ticks")?;
+/// ticks.enqueue(&Record::new("Tick", "101.5").key("EURUSD"))?;
+/// ticks.flush(Duration::from_secs(5)).into_result()?;
+/// # Ok(()) }
+/// ```
+///
+/// # Delivery guarantees
+///
+/// Queued messages are lost if the process crashes. Messages with the same key go to the same
+/// partition, and are stored there in the order they were enqueued.
+///
+/// If the server is paused or slow, the publisher keeps the connection open and waits for replies up to
+/// `RetryForMs`. It logs `event=publish_stalled` and reports the stall in [`health`](crate::Streams::health).
+///
+/// - After a connection, authentication or temporary server error, a message that was definitely
+///   not stored is retried until it is `RetryForMs` old, ahead of later messages for its partition.
+///   It fails instead if a later message for that partition was already stored.
+/// - A message that Redis rejects permanently fails without affecting the others.
+/// - A message whose reply was lost is counted as unknown and never resent. It may still be stored,
+///   possibly after later messages.
+///
+/// Every message has exactly one outcome. [`flush`](Self::flush) and [`close`](Self::close) report
+/// the counts.
+///
+/// # When the queue is full
+///
+/// [`enqueue`](Self::enqueue) blocks for up to `PublishTimeoutMs`, or drops the oldest queued
+/// message if `DropOldest` is set. [`try_enqueue`](Self::try_enqueue) fails immediately.
+/// [`enqueue_timeout`](Self::enqueue_timeout) blocks for up to the given timeout.
+///
+/// Dropping the last handle closes the publisher, blocking for up to `ShutdownTimeoutSeconds`
+/// (default 5 s) plus 0.5 s.
+pub struct BufferedPublisher {
+    handle: Arc<SenderHandle>,
+    /// The totals at this handle's last report.
+    reported: Mutex<Totals>,
+}
+
+/// Message outcomes since this handle's last report, including messages enqueued through other
+/// handles.
+///
+/// Each completed message is counted exactly once across the reports of a handle.
+#[derive(Debug)]
+#[must_use = "messages may have been lost or may still be queued"]
+#[non_exhaustive]
+pub struct FlushReport {
+    /// Number of messages stored.
+    pub stored: u64,
+    /// Number of messages that failed and were definitely not stored.
+    pub refused: u64,
+    /// Number of messages that may have been stored, but whose reply was lost.
+    pub unknown: u64,
+    /// Number of messages dropped from a full queue because of `DropOldest`.
+    pub dropped: u64,
+    /// Number of messages returned by [`reclaim`](BufferedPublisher::reclaim) or
+    /// [`close`](BufferedPublisher::close).
+    pub returned: u64,
+    /// Number of messages covered by the flush that are still queued. The publisher keeps retrying
+    /// them.
+    pub queued: u64,
+    /// The most recent error for a rejected, unknown or dropped message. If there are none, the
+    /// reason messages are still queued or were returned, if known.
+    pub error: Option<Error>,
+}
+
+impl FlushReport {
+    /// Returns `true` if all messages were stored.
+    pub fn is_clean(&self) -> bool {
+        self.lost() + self.returned + self.queued == 0
+    }
+
+    fn lost(&self) -> u64 {
+        self.refused + self.unknown + self.dropped
+    }
+
+    /// Returns `Ok` if all messages were stored.
+    ///
+    /// # Errors
+    ///
+    /// Returns the most recent error if messages were lost. Otherwise returns
+    /// [`ErrorKind::Timeout`] if some are still queued, or [`ErrorKind::Stopped`] if some were
+    /// returned unsent.
+    pub fn into_result(self) -> Result<()> {
+        if self.is_clean() {
+            return Ok(());
+        }
+        let (kind, description) = match self.queued {
+            0 => {
+                let description = format!("{} message(s) returned unsent", self.returned);
+                (ErrorKind::Stopped, description)
+            }
+            n => (ErrorKind::Timeout, format!("{n} message(s) still queued")),
+        };
+        let incomplete = Error::new(kind, "flush", description);
+        let is_lost = self.lost() > 0;
+        Err(match self.error {
+            Some(e) if is_lost => e,
+            Some(retry_error) => incomplete.with_source(retry_error),
+            None => incomplete,
+        })
+    }
+}
+
+/// The result of [`BufferedPublisher::close`].
+#[derive(Debug)]
+#[must_use = "messages may have been lost or returned unsent"]
+#[non_exhaustive]
+pub struct CloseReport {
+    /// Message outcomes. Its `returned` count includes the `undelivered` messages.
+    pub report: FlushReport,
+    /// Messages that were definitely not stored before the timeout, oldest first.
+    pub undelivered: Vec<Undelivered>,
+}
+
+/// Owns the sender thread and closes the publisher on drop.
+pub(crate) struct SenderHandle {
+    shared: Arc<SharedQueue>,
+    thread: Mutex<Option<thread::JoinHandle<()>>>,
+}
+
+impl BufferedPublisher {
+    pub(crate) fn start(config: PublishConfig, settings: ProducerSettings) -> Result<Self> {
+        let shared = Arc::new(SharedQueue::new(config, settings));
+        let sender = BatchSender::new(Arc::clone(&shared));
+        let name = format!("pump-{}", shared.config.topic);
+        let thread = thread::Builder::new()
+            .name(name)
+            .spawn(move || sender.run());
+        let thread = thread.map_err(|e| Error::io("start a thread", e))?;
+        Ok(Self::from_handle(Arc::new(SenderHandle {
+            shared,
+            thread: Mutex::new(Some(thread)),
+        })))
+    }
+
+    fn from_handle(handle: Arc<SenderHandle>) -> Self {
+        let reported = handle.shared.accounting.lock().snapshot(0).totals;
+        Self {
+            handle,
+            reported: Mutex::new(reported),
+        }
+    }
+
+    /// Returns another handle, or `None` if the publisher is closed.
+    pub(crate) fn upgrade(handle: &Weak<SenderHandle>) -> Option<Self> {
+        let handle = handle.upgrade().filter(|h| !h.shared.is_closing())?;
+        Some(Self::from_handle(handle))
+    }
+
+    pub(crate) fn downgrade(&self) -> Weak<SenderHandle> {
+        Arc::downgrade(&self.handle)
+    }
+
+    pub(crate) fn config(&self) -> &PublishConfig {
+        &self.shared().config
+    }
+
+    /// Returns the topic name.
+    pub fn topic(&self) -> &str {
+        &self.shared().config.topic
+    }
+
+    /// Returns the number of queued and in-flight messages.
+    pub fn queued(&self) -> u64 {
+        self.shared().accounting.lock().queued()
+    }
+
+    /// Copies a message into the queue. Does not allocate in steady state.
+    ///
+    /// If the queue is full, blocks for up to `PublishTimeoutMs`, or drops the oldest queued
+    /// message if `DropOldest` is set.
+    ///
+    /// # Errors
+    ///
+    /// On error the message is not queued.
+    ///
+    /// - [`ErrorKind::TooLarge`]: the message exceeds the size limit.
+    /// - [`ErrorKind::ToArg`]: the message is invalid. It must have a type and no dedupe ID.
+    /// - [`ErrorKind::Full`]: the queue stayed full until the timeout.
+    /// - [`ErrorKind::Stopped`]: the publisher is closed.
+    pub fn enqueue(&self, message: &Record<'_>) -> Result<()> {
+        self.shared()
+            .enqueue(message, None, self.shared().overflow_policy())
+    }
+
+    /// Like [`enqueue`](Self::enqueue), but always fails immediately if the queue is full.
+    ///
+    /// # Errors
+    ///
+    /// See [`enqueue`](Self::enqueue).
+    pub fn try_enqueue(&self, message: &Record<'_>) -> Result<()> {
+        self.shared().enqueue(message, None, OverflowPolicy::Fail)
+    }
+
+    /// Like [`enqueue`](Self::enqueue), but blocks for up to `timeout` if the queue is full,
+    /// regardless of the settings.
+    ///
+    /// # Errors
+    ///
+    /// See [`enqueue`](Self::enqueue).
+    pub fn enqueue_timeout(&self, message: &Record<'_>, timeout: Duration) -> Result<()> {
+        self.shared()
+            .enqueue(message, None, OverflowPolicy::Block(timeout))
+    }
+
+    /// Like [`enqueue`](Self::enqueue), but allocates and returns a [`Receipt`] for the message's
+    /// result.
+    ///
+    /// # Errors
+    ///
+    /// See [`enqueue`](Self::enqueue).
+    pub fn enqueue_tracked(&self, message: &Record<'_>) -> Result<Receipt> {
+        let (result_tx, receipt) = Receipt::new();
+        let policy = self.shared().overflow_policy();
+        self.shared().enqueue(message, Some(result_tx), policy)?;
+        Ok(receipt)
+    }
+
+    /// Sends queued messages immediately and blocks for up to `timeout` until each has been stored
+    /// or has failed.
+    ///
+    /// Messages that do not complete in time stay queued. The report covers everything since this
+    /// handle's last report, so give each flushing thread its own [clone](Clone).
+    pub fn flush(&self, timeout: Duration) -> FlushReport {
+        if let Some(report) = self.report_after_fork() {
+            return report;
+        }
+        let shared = self.shared();
+        let until = after(timeout);
+        let number = shared.accounting.lock().flush();
+        shared.notifier.wake();
+        let mut accounting = shared.accounting.lock();
+        while !accounting.is_flush_complete(number) && !accounting.ended {
+            if shared
+                .completed
+                .wait_until(&mut accounting, until)
+                .timed_out()
+            {
+                break;
+            }
+        }
+        let result = accounting.finish_flush(number);
+        drop(accounting);
+        self.report(result)
+    }
+
+    /// Removes and returns all queued messages, oldest first, without blocking.
+    ///
+    /// Use it to redirect messages during an outage. The batch being assembled or sent is not
+    /// included. The receipts of the returned messages report that they were not stored.
+    #[must_use = "the returned messages were not stored and are lost if dropped"]
+    pub fn reclaim(&self) -> Vec<Undelivered> {
+        if self.config().target.process().is_forked() {
+            return Vec::new();
+        }
+        self.shared().drain()
+    }
+
+    /// Closes the publisher for all handles and returns the messages that could not be sent.
+    ///
+    /// Rejects new messages and blocked `enqueue` calls, then waits for up to `timeout` for the
+    /// queue to drain. After `timeout` it closes the connection, counts in-flight messages as
+    /// unknown, and returns within 0.5 s.
+    ///
+    /// A second call reports only what the first did not.
+    pub fn close(&self, timeout: Duration) -> CloseReport {
+        if let Some(report) = self.report_after_fork() {
+            return CloseReport {
+                report,
+                undelivered: Vec::new(),
+            };
+        }
+        let (result, undelivered) = self.handle.close(timeout);
+        CloseReport {
+            report: self.report(result),
+            undelivered,
+        }
+    }
+
+    /// Returns the report for a forked child. The queued messages belong to the parent, which sends them.
+    fn report_after_fork(&self) -> Option<FlushReport> {
+        let error = self.config().target.process().check().err()?;
+        Some(FlushReport {
+            stored: 0,
+            refused: 0,
+            unknown: 0,
+            dropped: 0,
+            returned: 0,
+            queued: self.config().counts.get(PublishCounter::Queued),
+            error: Some(error),
+        })
+    }
+
+    fn shared(&self) -> &SharedQueue {
+        &self.handle.shared
+    }
+
+    /// Builds a report of the changes since this handle's last report.
+    fn report(&self, result: FlushResult) -> FlushReport {
+        let mut before = self.reported.lock();
+        // A concurrent flush on this handle may have reported newer totals.
+        let totals = result.totals.max(*before);
+        let new = totals - *before;
+        *before = totals;
+        drop(before);
+        let error = if new.refused + new.unknown > 0 {
+            result.error
+        } else if new.dropped > 0 {
+            Some(self.shared().dropped_error())
+        } else if result.queued + new.returned > 0 {
+            self.shared().reason(result.retry_error)
+        } else {
+            None
+        };
+        FlushReport {
+            stored: new.stored,
+            refused: new.refused,
+            unknown: new.unknown,
+            dropped: new.dropped,
+            returned: new.returned,
+            queued: result.queued,
+            error,
+        }
+    }
+}
+
+/// Creates another handle to the same queue. Its first report starts from this handle's last
+/// report.
+impl Clone for BufferedPublisher {
+    fn clone(&self) -> Self {
+        Self {
+            handle: Arc::clone(&self.handle),
+            reported: Mutex::new(*self.reported.lock()),
+        }
+    }
+}
+
+impl fmt::Debug for BufferedPublisher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BufferedPublisher")
+            .field("topic", &self.topic())
+            .field("endpoint", &self.shared().config.target.endpoint())
+            .field("queued", &self.queued())
+            .finish_non_exhaustive()
+    }
+}
+
+impl SenderHandle {
+    fn close(&self, timeout: Duration) -> (FlushResult, Vec<Undelivered>) {
+        let shared = &*self.shared;
+        shared.closing.store(true, Ordering::Relaxed);
+        shared.notifier.wake();
+        if !shared.wait_for_exit(timeout) {
+            shared.interrupt.abort(STOP);
+            if !shared.wait_for_exit(GRACE) {
+                log::error!(
+                    "sender thread did not stop in time (event=buffered_stop_timeout \
+                     topic={})",
+                    shared.config.topic
+                );
+                shared.notifier.mark_exited();
+                shared.drain_to_unsent();
+            }
+        }
+        let mut accounting = shared.accounting.lock();
+        let (unsent, ended) = (accounting.take_unsent(), accounting.ended);
+        let queued = accounting.queued();
+        let result = accounting.snapshot(queued);
+        drop(accounting);
+        let thread = self.thread.lock().take();
+        if let Some(thread) = thread.filter(|_| ended) {
+            // A panic has already been logged.
+            let _ = thread.join();
+        }
+        (result, unsent)
+    }
+}
+
+impl Drop for SenderHandle {
+    fn drop(&mut self) {
+        if self.shared.config.target.process().is_forked() {
+            return fork::leak(self.thread.get_mut().take());
+        }
+        let (result, unsent) = self.close(self.shared.settings.shutdown_timeout);
+        if !unsent.is_empty() {
+            let reason = self
+                .shared
+                .reason(result.retry_error)
+                .map(|e| format!(": {e}"));
+            log::error!(
+                "buffered publisher was dropped with unsent messages{2} \
+                 (event=buffered_abandoned topic={0} count={1}); call `close` to recover \
+                 unsent messages",
+                self.shared.config.topic,
+                unsent.len(),
+                reason.unwrap_or_default()
+            );
+        }
+    }
+}
+
+impl fmt::Debug for SenderHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Handle")
+            .field("topic", &self.shared.config.topic)
+            .finish_non_exhaustive()
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+    use crate::{
+        config::TopicSettings,
+        delay::{SchedulerConfig, SchedulerHandle},
+        error::Outcome,
+        metrics::PublishCounts,
+        net::{Target, Worker},
+        trace::Tracing,
+        wire::Keys,
+    };
+
+    const LONG: Duration = Duration::from_secs(20);
+
+    fn shared(settings: ProducerSettings) -> Arc<SharedQueue> {
+        let target = Arc::new(Target::parse("redis://127.0.0.1:1").expect("a URL"));
+        let keys = Keys::with_prefix("re:").expect("a prefix");
+        let config = PublishConfig {
+            scheduler: Arc::new(SchedulerHandle::new(SchedulerConfig {
+                target: Arc::clone(&target),
+                keys: keys.clone(),
+                client_name: "test".to_owned(),
+                timeout: LONG,
+                counts: Arc::default(),
+            })),
+            target,
+            keys,
+            topic: "orders".to_owned(),
+            settings: TopicSettings::default(),
+            client_name: "test".to_owned(),
+            connect_timeout: LONG,
+            timeout: LONG,
+            max_message_bytes: 1000,
+            counts: Arc::<PublishCounts>::default(),
+            partitions: Arc::default(),
+            _refresh: Arc::new(Worker::new(Arc::default(), Duration::ZERO)),
+            trace: Tracing::default(),
+        };
+        Arc::new(SharedQueue::new(config, settings))
+    }
+
+    /// Creates a handle without a sender thread.
+    fn handle(shared: &Arc<SharedQueue>) -> BufferedPublisher {
+        BufferedPublisher::from_handle(Arc::new(SenderHandle {
+            shared: Arc::clone(shared),
+            thread: Mutex::new(None),
+        }))
+    }
+
+    #[test]
+    fn sender_panic_unblocks_all_waiters() {
+        let shared = shared(ProducerSettings::new("orders"));
+        let publisher = handle(&shared);
+        let m = Record::new("T", "B");
+        let mut tracked: Vec<_> = (0..5)
+            .map(|_| publisher.enqueue_tracked(&m).unwrap())
+            .collect();
+        let others = publisher.clone();
+        thread::scope(|s| {
+            let flusher = s.spawn(move || others.flush(LONG));
+            while !shared.accounting.lock().has_pending_flush() {
+                thread::yield_now();
+            }
+            BatchSender::new(Arc::clone(&shared)).panics_with(2);
+            let flushed = flusher.join().unwrap();
+            assert_eq!((flushed.unknown, flushed.returned), (2, 3), "{flushed:?}");
+        });
+        for (i, receipt) in tracked.iter_mut().enumerate() {
+            let e = receipt
+                .wait(LONG)
+                .expect("receipt should have a result")
+                .unwrap_err();
+            let outcome = [Outcome::NotApplied, Outcome::Unknown][usize::from(i < 2)];
+            assert_eq!((e.kind(), e.outcome()), (ErrorKind::Stopped, outcome));
+        }
+        let e = publisher.enqueue(&m).unwrap_err();
+        assert_eq!(e.kind(), ErrorKind::Stopped);
+        assert!(publisher.flush(LONG).error.is_some());
+        assert_eq!(publisher.close(LONG).undelivered.len(), 3);
+        let status = shared.config.counts.status("orders");
+        assert_eq!((status.queued, status.unknown), (0, 2));
+    }
+
+    /// Formats every field of a message for comparison.
+    fn parts(m: &Record<'_>) -> String {
+        let texts = [m.key, m.message_type, m.body, m.correlation_id];
+        let (trace, headers, p) = (m.traceparent, &m.headers, m.partition);
+        format!("{texts:?} {trace:?} {headers:?} {p:?}")
+    }
+
+    #[test]
+    fn reclaimed_message_is_unchanged() {
+        let shared = shared(ProducerSettings::new("orders"));
+        let publisher = handle(&shared);
+        let full = Record::new("T\0", "b\r\n$1")
+            .key("k")
+            .correlation_id("c")
+            .traceparent("")
+            .header("", "v")
+            .header("n", "1:2")
+            .partition(3);
+        let given = [full, Record::new("T", ""), Record::new("T", "x").key("k")];
+        for m in &given {
+            publisher.enqueue(m).unwrap();
+        }
+        let back = publisher.reclaim();
+        assert_eq!(back.len(), given.len());
+        for (m, back) in given.iter().zip(&back) {
+            assert_eq!(parts(m), parts(&back.message()));
+        }
+        let debug = format!("{:?}", back[0]);
+        assert!(
+            debug.contains("body_len: 5") && !debug.contains("$1") && !debug.contains('k'),
+            "{debug}"
+        );
+        shared.on_sender_exit([].into_iter());
+    }
+
+    #[test]
+    fn enqueue_after_final_drain_is_rejected() {
+        let shared = shared(ProducerSettings::new("orders").max_queue(1));
+        let publisher = handle(&shared);
+        let m = Record::new("T", "B");
+        publisher.enqueue(&m).unwrap();
+        let late = thread::scope(|s| {
+            // These callers block on the full queue until the sender exits.
+            let wait = || s.spawn(|| publisher.enqueue_timeout(&m, LONG));
+            let late: Vec<_> = (0..4).map(|_| wait()).collect();
+            while shared.config.counts.status("orders").queued < 5 {
+                thread::yield_now();
+            }
+            shared.on_sender_exit([].into_iter());
+            late.into_iter()
+                .map(|t| t.join().unwrap())
+                .collect::<Vec<_>>()
+        });
+        // The final drain may have included some of the late messages.
+        let seen = 1 + late.iter().filter(|r| r.is_ok()).count();
+        let refused = late.iter().filter_map(|r| r.as_ref().err());
+        for e in refused {
+            assert_eq!(
+                (e.kind(), e.outcome()),
+                (ErrorKind::Stopped, Outcome::NotApplied)
+            );
+        }
+        let closed = publisher.close(LONG);
+        assert_eq!(
+            (closed.report.returned, closed.undelivered.len()),
+            (seen as u64, seen)
+        );
+        assert!(publisher.queued() == 0 && publisher.close(LONG).undelivered.is_empty());
+        let status = shared.config.counts.status("orders");
+        assert_eq!((status.queued, status.returned), (0, seen as u64));
+        assert_eq!(status.refused, 5 - seen as u64);
+    }
+}

@@ -1,0 +1,502 @@
+//! The sender thread. It completes each batch before taking the next.
+
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+
+use super::{
+    accounting::Totals,
+    queued_message::{BoxedMessage, Undelivered},
+    shared::SharedQueue,
+};
+use crate::{
+    error::{Error, ErrorKind, Outcome, ServerErrorKind::Auth},
+    metrics::PublishCounter,
+    net::{Connection, STOP},
+    producer::{
+        config::PublishConfig,
+        encoder::Encoder,
+        exclusive_connection::{
+            CHUNK_BYTES, ExclusiveConnection, is_chunk_full, requires_reconnect,
+        },
+    },
+    runtime::{Deadline, IdleBackoff, LogThrottle, Suppressed, clock, jittered, log, unwind},
+    trace::SpanError,
+    wire::StreamId,
+};
+
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+
+/// After this many connection failures, a large message is assumed to exceed the server's size
+/// limit.
+const MAX_FAILED_SENDS: u32 = 3;
+
+/// The result of one attempt to send a message.
+#[derive(Debug)]
+enum SendResult {
+    /// Awaiting the reply.
+    Sent,
+    Stored(StreamId),
+    /// Definitely not stored; may be retried.
+    Retry(Error),
+    /// Failed permanently.
+    Failed(Error),
+}
+
+impl SendResult {
+    fn from_error(e: Error) -> Self {
+        // Connection and authentication errors are not specific to a message and can be fixed while
+        // it waits. Interrupted messages are kept so that `close` can return them.
+        let is_external = matches!(e.kind(), ErrorKind::Connect | ErrorKind::Stopped)
+            || e.server_error_kind() == Some(Auth);
+        if e.outcome() == Outcome::NotApplied && (e.is_retryable() || is_external) {
+            Self::Retry(e)
+        } else {
+            Self::Failed(e)
+        }
+    }
+}
+
+pub(super) struct BatchSender {
+    shared: Arc<SharedQueue>,
+    exclusive: ExclusiveConnection,
+    /// The incomplete messages of the current batch, in queue order.
+    batch: Vec<BoxedMessage>,
+    /// Results for the prefix of the batch that is being sent.
+    results: Vec<SendResult>,
+    routes: Vec<u32>,
+    /// Scratch buffers, reused between attempts.
+    retries: Vec<BoxedMessage>,
+    has_later_write: Vec<bool>,
+    backoff: IdleBackoff,
+    retry_log: LogThrottle,
+    failure_log: LogThrottle,
+}
+
+impl BatchSender {
+    pub(super) fn new(shared: Arc<SharedQueue>) -> Self {
+        let (config, interrupt) = (Arc::clone(&shared.config), Arc::clone(&shared.interrupt));
+        Self {
+            exclusive: ExclusiveConnection::interruptible(config, interrupt)
+                .on_connect(report_stalls),
+            batch: Vec::with_capacity(shared.settings.max_batch as usize),
+            results: Vec::new(),
+            routes: Vec::new(),
+            retries: Vec::new(),
+            has_later_write: Vec::new(),
+            backoff: IdleBackoff::new(MAX_BACKOFF),
+            retry_log: LogThrottle::default(),
+            failure_log: LogThrottle::default(),
+            shared,
+        }
+    }
+
+    pub(super) fn run(self) {
+        self.run_guarded(Self::run_loop);
+    }
+
+    /// Runs `work`, then releases all waiters, even after a panic.
+    fn run_guarded(mut self, work: impl FnOnce(&mut Self)) {
+        let ran = unwind::catch(|| work(&mut self));
+        if ran.is_err() {
+            let reason = "sender thread panicked with messages in flight";
+            log::error!(
+                "{reason} (event=buffered_sender_panicked topic={})",
+                self.shared.config.topic
+            );
+            let lost = self.add_context(Error::new(ErrorKind::Stopped, "publish", reason));
+            let lost = lost.with_outcome(Outcome::Unknown);
+            self.results.clear();
+            self.results.extend(
+                self.batch
+                    .iter()
+                    .map(|_| SendResult::Failed(lost.duplicate())),
+            );
+            self.complete();
+        }
+        self.shared
+            .on_sender_exit(self.batch.drain(..).map(Undelivered));
+    }
+
+    fn run_loop(&mut self) {
+        while self.collect() {
+            while !self.batch.is_empty() {
+                if self.is_stopped() {
+                    return;
+                }
+                self.send_chunk();
+            }
+        }
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.shared.interrupt.bits() & STOP != 0
+    }
+
+    /// Collects a batch until it is full, the oldest message reaches `MaxWaitMs`, or a flush is
+    /// pending. Returns `false` on shutdown.
+    fn collect(&mut self) -> bool {
+        let shared = Arc::clone(&self.shared);
+        let max = shared.settings.max_batch as usize;
+        while !self.is_stopped() {
+            let closing = shared.is_closing();
+            let flush_now = {
+                let mut accounting = shared.accounting.lock();
+                accounting.take_into(&mut self.batch, max);
+                accounting.has_pending_flush() || closing
+            };
+            let (more, wait) = match self.batch.first() {
+                None if closing => return false,
+                None => (1, Duration::MAX),
+                Some(oldest) => {
+                    let waited = Duration::from_millis(oldest.age_ms());
+                    let left = shared.settings.max_wait.saturating_sub(waited);
+                    (max - self.batch.len(), left)
+                }
+            };
+            if !self.batch.is_empty() && (flush_now || more == 0 || wait.is_zero()) {
+                return true;
+            }
+            shared.notifier.wait(more, wait, || shared.queue.len());
+        }
+        false
+    }
+
+    /// Makes one attempt to send the next chunk of the batch.
+    fn send_chunk(&mut self) {
+        let deadline = Deadline::after(self.shared.config.timeout);
+        self.results.clear();
+        self.routes.clear();
+        match self.exclusive.ensure_ready(deadline) {
+            Ok(encoder) => {
+                self.write(&encoder);
+                let deadline = self.reply_deadline();
+                if self.shared.config.trace.has_spans() {
+                    self.with_span(|sender| sender.exchange(&encoder, deadline));
+                } else {
+                    self.exchange(&encoder, deadline);
+                }
+                preserve_order(&mut self.results, &self.routes, &mut self.has_later_write);
+            }
+            Err(e) if e.kind() == ErrorKind::Stopped => return,
+            // Nothing was sent. Retry unless the settings conflict with the topic: other problems,
+            // such as missing permissions, can be fixed at run time.
+            Err(e) => self
+                .results
+                .extend(self.batch.iter().map(|_| match e.kind() {
+                    ErrorKind::Config => SendResult::Failed(e.duplicate()),
+                    _ => SendResult::Retry(e.duplicate()),
+                })),
+        }
+        self.exclusive.mark_idle();
+        if let Some(e) = self.complete()
+            && !self.is_stopped()
+        {
+            self.shared.config.counts.record_error(&e);
+            self.back_off(&e);
+        }
+    }
+
+    /// Returns the deadline for the encoded messages: when the newest is `RetryForMs` old, but at least
+    /// `PublishTimeoutMs` from now. Disconnecting earlier would lose commands that a paused server has yet to run.
+    fn reply_deadline(&self) -> Deadline {
+        let newest = self.batch[..self.results.len()].last();
+        let age = Duration::from_millis(newest.map_or(0, |parcel| parcel.age_ms()));
+        let left = self.shared.settings.retry_for.saturating_sub(age);
+        Deadline::after(left.max(self.shared.config.timeout))
+    }
+
+    /// Encodes the commands of one chunk.
+    fn write(&mut self, encoder: &Encoder) {
+        let out = self.exclusive.out();
+        out.clear();
+        for parcel in &self.batch {
+            if is_chunk_full(out, self.routes.len(), parcel.len()) {
+                break;
+            }
+            let (result, route) = match parcel.partition(encoder) {
+                Ok(p) => {
+                    parcel.write(out, encoder, p);
+                    (SendResult::Sent, p)
+                }
+                Err(e) => (SendResult::Failed(e), 0),
+            };
+            self.results.push(result);
+            self.routes.push(route);
+        }
+    }
+
+    /// Runs `exchange` inside a trace span that records the chunk's results.
+    #[cold]
+    fn with_span(&mut self, exchange: impl FnOnce(&mut Self)) {
+        let shared = Arc::clone(&self.shared);
+        let (topic, trace) = (&shared.config.topic, &shared.config.trace);
+        let chunk = self.batch[..self.results.len()].iter();
+        let trace_info = chunk.map(|parcel| parcel.type_and_trace());
+        let message_type = trace_info.clone().next().map_or(&[][..], |[t, _]| t);
+        let span = trace.start_send(topic, message_type, &trace_info.map(|[_, trace]| trace));
+        exchange(self);
+        let mut failed = None;
+        for (result, partition) in self.results.iter().zip(&self.routes) {
+            match result {
+                SendResult::Stored(id) => trace.record_stored(*partition, *id),
+                SendResult::Retry(e) | SendResult::Failed(e) => failed = failed.or(Some(e)),
+                SendResult::Sent => {}
+            }
+        }
+        if let Some(span) = span {
+            span.end(failed.map(|e| e as &dyn SpanError));
+        }
+    }
+
+    /// Sends the chunk and reads its replies.
+    fn exchange(&mut self, encoder: &Encoder, deadline: Deadline) {
+        if self.exclusive.out().is_empty() {
+            return;
+        }
+        if let Err(e) = self.exclusive.send(deadline) {
+            self.exclusive.disconnect();
+            return self.fail_unsent(&self.add_context(e));
+        }
+        let mut should_disconnect = false;
+        for i in 0..self.results.len() {
+            if !matches!(self.results[i], SendResult::Sent) {
+                continue;
+            }
+            self.results[i] = match self.exclusive.receive_id(encoder, self.routes[i], deadline) {
+                Ok(id) => SendResult::Stored(id),
+                Err(e) if e.kind() == ErrorKind::Server => {
+                    should_disconnect |= requires_reconnect(&e);
+                    SendResult::from_error(e)
+                }
+                Err(e) => {
+                    self.exclusive.disconnect();
+                    return self.fail_unanswered(&self.add_context(e));
+                }
+            };
+        }
+        if should_disconnect {
+            self.exclusive.disconnect();
+        }
+    }
+
+    /// Records the results of a partially written chunk.
+    fn fail_unsent(&mut self, e: &Error) {
+        let mut sent = self.results.iter_mut().zip(&mut self.batch).rev();
+        let mut sent = sent.by_ref().filter(|(f, _)| matches!(f, SendResult::Sent));
+        // The last command is incomplete, so the server cannot have executed it.
+        if let Some((result, parcel)) = sent.next() {
+            let not_applied = e.duplicate().with_outcome(Outcome::NotApplied);
+            parcel.failed_sends += 1;
+            let too_large = parcel.len() >= CHUNK_BYTES && parcel.failed_sends >= MAX_FAILED_SENDS;
+            *result = if too_large {
+                let description = format!(
+                    "{}; the connection failed {MAX_FAILED_SENDS} times while sending this \
+                     message, which may exceed the server's proto-max-bulk-len",
+                    not_applied.message()
+                );
+                SendResult::Failed(not_applied.with_message(description))
+            } else {
+                SendResult::from_error(not_applied)
+            };
+        }
+        sent.for_each(|(result, _)| *result = SendResult::from_error(e.duplicate()));
+    }
+
+    /// Marks every message still awaiting a reply as having an unknown outcome.
+    fn fail_unanswered(&mut self, e: &Error) {
+        let sent = self
+            .results
+            .iter_mut()
+            .filter(|f| matches!(f, SendResult::Sent));
+        sent.for_each(|result| {
+            *result = SendResult::Failed(e.duplicate().with_outcome(Outcome::Unknown))
+        });
+    }
+
+    fn add_context(&self, e: Error) -> Error {
+        self.shared.config.add_context(e)
+    }
+
+    /// Completes the attempted messages, keeping retryable ones in order. Returns the first
+    /// retryable error.
+    fn complete(&mut self) -> Option<Error> {
+        let shared = Arc::clone(&self.shared);
+        let retry_ms = clock::ceil_ms(shared.settings.retry_for);
+        let (mut totals, mut lost, mut retry_error) = (Totals::default(), None, None);
+        let tried = self.batch.drain(..self.results.len());
+        for (mut parcel, result) in tried.zip(self.results.drain(..)) {
+            let e = match result {
+                SendResult::Stored(id) => {
+                    totals.stored += 1;
+                    parcel.complete(|| Ok(id));
+                    shared.pool.put(parcel);
+                    continue;
+                }
+                SendResult::Retry(e) if parcel.age_ms() < retry_ms => {
+                    retry_error.get_or_insert(e);
+                    self.retries.push(parcel);
+                    continue;
+                }
+                SendResult::Retry(e) | SendResult::Failed(e) => e,
+                SendResult::Sent => unreachable!("every sent message should have a result"),
+            };
+            totals.count_failure(e.outcome());
+            shared.config.counts.count_failure(&e);
+            parcel.complete(|| Err(e.duplicate()));
+            shared.pool.put(parcel);
+            lost = Some(e);
+        }
+        if !self.retries.is_empty() {
+            self.batch.splice(0..0, self.retries.drain(..));
+        }
+        if totals.stored > 0 {
+            self.backoff.reset();
+        }
+        if let Some(e) = &lost
+            && let Some(n) = self.failure_log.permit()
+        {
+            log::error!(
+                "failed to publish buffered messages, not retrying: {e} \
+                 (event=buffered_publish_failed topic={} count={}){}",
+                shared.config.topic,
+                totals.lost(),
+                Suppressed(n)
+            );
+        }
+        shared
+            .config
+            .counts
+            .sub(PublishCounter::Queued, totals.sum());
+        // An interruption must not replace the error that delayed the messages.
+        let tried = retry_error
+            .as_ref()
+            .filter(|e| e.kind() != ErrorKind::Stopped);
+        let waits = tried.map(Error::duplicate);
+        shared.accounting.lock().complete(totals, lost, waits);
+        shared.completed.notify_all();
+        retry_error
+    }
+
+    fn back_off(&mut self, e: &Error) {
+        if let Some(n) = self.retry_log.permit() {
+            // Release the lock before logging: the logger may block or publish to this queue.
+            let queued = self.shared.accounting.lock().queued();
+            log::warn!(
+                "failed to publish buffered messages, retrying: {e} \
+                 (event=buffered_publish_retry topic={} queued={queued}){}",
+                self.shared.config.topic,
+                Suppressed(n)
+            );
+        }
+        let pause = jittered(self.backoff.next_delay());
+        self.shared.interrupt.sleep(pause, STOP);
+    }
+}
+
+/// Preserves ordering by failing retryable messages if a later message for the same partition may
+/// have been stored.
+fn preserve_order(results: &mut [SendResult], routes: &[u32], has_later_write: &mut Vec<bool>) {
+    if !results.iter().any(|f| matches!(f, SendResult::Retry(_))) {
+        return;
+    }
+    has_later_write.clear();
+    for (result, route) in results.iter_mut().zip(routes).rev() {
+        let route = *route as usize;
+        if has_later_write.len() <= route {
+            has_later_write.resize(route + 1, false);
+        }
+        match result {
+            SendResult::Stored(_) => has_later_write[route] = true,
+            SendResult::Failed(e) => has_later_write[route] |= e.outcome() != Outcome::NotApplied,
+            SendResult::Retry(e) if has_later_write[route] => {
+                let description = format!(
+                    "{}; not retried because a later message for the partition may already \
+                     be stored",
+                    e.message()
+                );
+                *result = SendResult::Failed(e.duplicate().with_message(description));
+            }
+            SendResult::Retry(_) | SendResult::Sent => {}
+        }
+    }
+}
+
+/// Logs and records overdue replies. Stops waiting for them after a failover.
+fn report_stalls(connection: &mut Connection, config: &Arc<PublishConfig>) {
+    let (interval, config) = (config.timeout, Arc::clone(config));
+    let quiet = Mutex::new(LogThrottle::default());
+    let report = move |c: &Connection| {
+        if !c.serves(&config.target) {
+            return false;
+        }
+        let endpoint = c.endpoint();
+        config
+            .counts
+            .record_failure(format_args!("no reply from {endpoint}"));
+        if let Some(n) = quiet.lock().permit() {
+            log::warn!(
+                "buffered publish has no reply yet, waiting up to RetryForMs (event=publish_stalled topic={} \
+                 endpoint={endpoint}); check whether Redis is paused or overloaded{}",
+                config.topic,
+                Suppressed(n)
+            );
+        }
+        true
+    };
+    connection.on_stall(interval, Box::new(report));
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+
+    impl BatchSender {
+        /// Takes `n` messages from the queue, then panics.
+        pub(in super::super) fn panics_with(self, n: usize) {
+            self.run_guarded(|sender| {
+                sender
+                    .shared
+                    .accounting
+                    .lock()
+                    .take_into(&mut sender.batch, n);
+                panic!("injected panic");
+            });
+        }
+    }
+
+    #[test]
+    fn retries_never_reorder_a_partition() {
+        let refused = || Error::server("publish", b"OOM no memory");
+        let lost = |outcome| Error::new(ErrorKind::Io, "publish", "gone").with_outcome(outcome);
+        let result = |c: char| match c {
+            's' => SendResult::Stored(StreamId::MIN),
+            'a' => SendResult::Retry(refused()),
+            'r' => SendResult::Failed(lost(Outcome::NotApplied)),
+            'u' => SendResult::Failed(lost(Outcome::Unknown)),
+            _ => unreachable!(),
+        };
+        let short = |f: &SendResult| match f {
+            SendResult::Stored(_) => 's',
+            SendResult::Retry(_) => 'a',
+            SendResult::Failed(e) if e.outcome() == Outcome::Unknown => 'u',
+            SendResult::Failed(_) => 'r',
+            SendResult::Sent => '?',
+        };
+        for (results, routes, kept) in [
+            ("ass", [0, 0, 0], "rss"),
+            ("saa", [0, 0, 0], "saa"),
+            ("asa", [0, 0, 0], "rsa"),
+            ("asa", [0, 1, 0], "asa"),
+            ("aas", [0, 1, 1], "ars"),
+            ("aar", [0, 0, 0], "aar"),
+            ("aau", [0, 9, 0], "rau"),
+            ("", [0, 0, 0], ""),
+        ] {
+            let mut all: Vec<_> = results.chars().map(result).collect();
+            preserve_order(&mut all, &routes, &mut vec![true; 2]);
+            let now: String = all.iter().map(short).collect();
+            assert_eq!(now, kept, "{results} on {routes:?}");
+        }
+    }
+}

@@ -1,0 +1,296 @@
+//! The queue shared by callers and the sender thread, with overflow and shutdown handling.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use crossbeam_channel::{SendTimeoutError, Sender, TrySendError, bounded};
+use parking_lot::Mutex;
+
+use super::{
+    accounting::{Accounting, Totals},
+    notifier::Notifier,
+    queued_message::{BoxedMessage, BufferPool, Undelivered},
+};
+use crate::{
+    config::ProducerSettings,
+    error::{Error, ErrorKind, Result},
+    metrics::PublishCounter,
+    net::{CircuitBreaker, Interrupt, after},
+    producer::{config::PublishConfig, message::Record},
+    runtime::{LogThrottle, Suppressed, fork::Condvar, log},
+    wire::StreamId,
+};
+
+/// Extra pool capacity for buffers held by concurrent `enqueue` calls.
+const SPARE_BUFFERS: usize = 64;
+
+pub(super) struct SharedQueue {
+    pub(super) config: Arc<PublishConfig>,
+    pub(super) settings: ProducerSettings,
+    /// The receiving end is owned by [`Accounting`].
+    pub(super) queue: Sender<BoxedMessage>,
+    pub(super) pool: BufferPool,
+    pub(super) notifier: Notifier,
+    pub(super) interrupt: Arc<Interrupt>,
+    pub(super) accounting: Mutex<Accounting>,
+    /// Notified when messages complete or the sender exits.
+    pub(super) completed: Condvar,
+    pub(super) closing: AtomicBool,
+    pub(super) drop_log: Mutex<LogThrottle>,
+}
+
+/// The action to take when the queue is full.
+#[derive(Clone, Copy)]
+pub(super) enum OverflowPolicy {
+    Fail,
+    Block(Duration),
+    DropOldest,
+}
+
+impl SharedQueue {
+    pub(super) fn new(config: PublishConfig, settings: ProducerSettings) -> Self {
+        let (capacity, batch) = (settings.max_queue as usize, settings.max_batch as usize);
+        let (queue, messages) = bounded(capacity);
+        let interrupt = Arc::<Interrupt>::default();
+        Self {
+            pool: BufferPool::new(capacity + batch + SPARE_BUFFERS),
+            notifier: Notifier::new(Arc::clone(&interrupt)),
+            accounting: Mutex::new(Accounting::new(messages)),
+            completed: Condvar::new(),
+            closing: AtomicBool::new(false),
+            drop_log: Mutex::default(),
+            config: Arc::new(config),
+            queue,
+            interrupt,
+            settings,
+        }
+    }
+
+    pub(super) fn overflow_policy(&self) -> OverflowPolicy {
+        if self.settings.drop_oldest {
+            OverflowPolicy::DropOldest
+        } else {
+            OverflowPolicy::Block(self.config.timeout)
+        }
+    }
+
+    pub(super) fn enqueue(
+        &self,
+        m: &Record<'_>,
+        receipt: Option<Sender<Result<StreamId>>>,
+        policy: OverflowPolicy,
+    ) -> Result<()> {
+        let mut queued = self.pool.take();
+        let filled = self
+            .validate(m)
+            .and_then(|()| queued.fill(&self.config, m, receipt));
+        if let Err(e) = filled {
+            self.pool.put(queued);
+            return Err(self.record_rejection(e));
+        }
+        // Count first, because the sender may complete the message immediately.
+        self.config.counts.add(PublishCounter::Queued, 1);
+        if let Err((mut queued, e)) = self.push(queued, policy) {
+            self.config.counts.sub(PublishCounter::Queued, 1);
+            queued.complete(|| Err(e.duplicate()));
+            self.pool.put(queued);
+            return Err(self.record_rejection(e));
+        }
+        if self.notifier.on_enqueue(|| self.queue.len()) {
+            return self.take_late();
+        }
+        Ok(())
+    }
+
+    /// Rejects a message that was enqueued after the sender's final drain.
+    #[cold]
+    fn take_late(&self) -> Result<()> {
+        let late = self.accounting.lock().take_late();
+        let Some(mut queued) = late else {
+            return Ok(());
+        };
+        self.config.counts.sub(PublishCounter::Queued, 1);
+        queued.complete(|| Err(self.closed_error()));
+        self.pool.put(queued);
+        Err(self.record_rejection(self.closed_error()))
+    }
+
+    fn validate(&self, m: &Record<'_>) -> Result<()> {
+        if self.is_closing() {
+            return Err(self.closed_error());
+        }
+        if m.message_type.is_empty() {
+            let description = "a buffered message needs a type";
+            return Err(self.add_context(Error::new(ErrorKind::Argument, "enqueue", description)));
+        }
+        Ok(())
+    }
+
+    #[cold]
+    fn record_rejection(&self, e: Error) -> Error {
+        self.config.counts.count_failure(&e);
+        e.with_operation("enqueue")
+    }
+
+    fn push(
+        &self,
+        mut queued: BoxedMessage,
+        policy: OverflowPolicy,
+    ) -> Result<(), (BoxedMessage, Error)> {
+        loop {
+            queued = match self.queue.try_send(queued) {
+                Ok(()) => return Ok(()),
+                Err(TrySendError::Full(queued)) => queued,
+                Err(TrySendError::Disconnected(queued)) => {
+                    return Err((queued, self.closed_error()));
+                }
+            };
+            match policy {
+                OverflowPolicy::DropOldest => self.drop_oldest(),
+                OverflowPolicy::Fail => return Err((queued, self.full_error(Duration::ZERO))),
+                OverflowPolicy::Block(time) => {
+                    return self.queue.send_timeout(queued, time).map_err(|e| match e {
+                        SendTimeoutError::Timeout(queued) => (queued, self.full_error(time)),
+                        SendTimeoutError::Disconnected(queued) => (queued, self.closed_error()),
+                    });
+                }
+            }
+        }
+    }
+
+    #[cold]
+    fn drop_oldest(&self) {
+        let Some(mut oldest) = self.accounting.lock().drop_oldest() else {
+            return;
+        };
+        self.completed.notify_all();
+        oldest.complete(|| Err(self.dropped_error()));
+        self.pool.put(oldest);
+        self.config.counts.sub(PublishCounter::Queued, 1);
+        self.config.counts.add(PublishCounter::Dropped, 1);
+        let permit = self.drop_log.lock().permit();
+        if let Some(n) = permit {
+            log::error!(
+                "queue is full, dropping the oldest message (event=buffered_queue_overflow \
+                 topic={} capacity={}){}",
+                self.config.topic,
+                self.settings.max_queue,
+                Suppressed(n)
+            );
+        }
+    }
+
+    pub(super) fn is_closing(&self) -> bool {
+        self.closing.load(Ordering::Relaxed)
+    }
+
+    /// Drains the queue and fails the receipts of the drained messages.
+    pub(super) fn drain(&self) -> Vec<Undelivered> {
+        let mut back = self.accounting.lock().drain();
+        self.completed.notify_all();
+        self.mark_returned(&mut back);
+        back
+    }
+
+    fn mark_returned(&self, messages: &mut [Undelivered]) {
+        let n = messages.len() as u64;
+        self.config.counts.sub(PublishCounter::Queued, n);
+        self.config.counts.add(PublishCounter::Returned, n);
+        for m in messages {
+            m.0.complete(|| {
+                let description = "message was returned unsent";
+                Err(self.add_context(Error::new(ErrorKind::Stopped, "publish", description)))
+            });
+        }
+    }
+
+    /// Drains the queue and stores the messages for `close` to return.
+    pub(super) fn drain_to_unsent(&self) {
+        let back = self.drain();
+        self.accounting.lock().store_unsent(back);
+    }
+
+    /// Records that the sender has exited, leaving the given messages unsent.
+    pub(super) fn on_sender_exit(&self, unsent: impl Iterator<Item = Undelivered>) {
+        let mut unsent: Vec<_> = unsent.collect();
+        self.closing.store(true, Ordering::Relaxed);
+        self.notifier.mark_exited();
+        self.mark_returned(&mut unsent);
+        let returned = Totals {
+            returned: unsent.len() as u64,
+            ..Totals::default()
+        };
+        let mut accounting = self.accounting.lock();
+        accounting.complete(returned, None, None);
+        accounting.store_unsent(unsent);
+        // Final drain. Later messages are rejected by `take_late`.
+        let mut back = accounting.drain();
+        self.mark_returned(&mut back);
+        accounting.store_unsent(back);
+        accounting.ended = true;
+        drop(accounting);
+        self.completed.notify_all();
+    }
+
+    /// Returns the last send error, or the current outage if the first attempt is still in
+    /// progress.
+    pub(super) fn reason(&self, retry_error: Option<Error>) -> Option<Error> {
+        retry_error.or_else(|| {
+            let down = CircuitBreaker::of(&self.config.target).outage()?;
+            Some(self.add_context(Error::new(ErrorKind::Connect, "publish", down)))
+        })
+    }
+
+    fn add_context(&self, e: Error) -> Error {
+        self.config.add_context(e)
+    }
+
+    #[cold]
+    fn closed_error(&self) -> Error {
+        self.add_context(Error::new(
+            ErrorKind::Stopped,
+            "enqueue",
+            "the publisher was closed",
+        ))
+    }
+
+    #[cold]
+    fn full_error(&self, waited: Duration) -> Error {
+        let description = format!(
+            "the queue is full ({} messages) after waiting {} ms",
+            self.settings.max_queue,
+            waited.as_millis()
+        );
+        self.add_context(Error::new(ErrorKind::Full, "enqueue", description))
+    }
+
+    #[cold]
+    pub(super) fn dropped_error(&self) -> Error {
+        let description = format!(
+            "message dropped because the queue is full ({} messages) and DropOldest is set",
+            self.settings.max_queue
+        );
+        self.add_context(Error::new(ErrorKind::Full, "publish", description))
+    }
+
+    /// Waits for the sender to exit. Returns `false` on timeout.
+    pub(super) fn wait_for_exit(&self, time: Duration) -> bool {
+        let until = after(time);
+        let mut accounting = self.accounting.lock();
+        while !accounting.ended {
+            if self
+                .completed
+                .wait_until(&mut accounting, until)
+                .timed_out()
+            {
+                return accounting.ended;
+            }
+        }
+        true
+    }
+}

@@ -1,0 +1,257 @@
+//! Publisher configuration and client-side message validation.
+
+use std::{sync::Arc, time::Duration};
+
+use super::{
+    dedupe::{Dedupe, check_marker},
+    encoder::Encoder,
+    message::Record,
+};
+use crate::{
+    config::TopicSettings,
+    delay::SchedulerHandle,
+    error::{Error, ErrorKind, Outcome, Result},
+    metrics::PublishCounts,
+    net::{Connection, Interrupt, Target, Worker},
+    runtime::Deadline,
+    topic::{ClientRole, PartitionCount, TopicRef, ensure_topic},
+    trace::Tracing,
+    wire::{Entry, Keys, MAX_ATTEMPTS_LEN, Traceparent, XXH3},
+};
+
+/// The configuration and shared services of a publisher.
+#[derive(Clone, Debug)]
+pub(crate) struct PublishConfig {
+    pub(crate) target: Arc<Target>,
+    pub(crate) keys: Keys,
+    pub(crate) topic: String,
+    pub(crate) settings: TopicSettings,
+    pub(crate) client_name: String,
+    pub(crate) connect_timeout: Duration,
+    pub(crate) timeout: Duration,
+    pub(crate) max_message_bytes: usize,
+    /// Shared by all publishers of the topic.
+    pub(crate) counts: Arc<PublishCounts>,
+    /// Shared by all publishers and consumers of the topic.
+    pub(crate) partitions: Arc<PartitionCount>,
+    pub(crate) trace: Tracing,
+    /// Keeps the scheduler thread alive while a publisher exists.
+    pub(crate) scheduler: Arc<SchedulerHandle>,
+    /// Keeps the topic refresh running for a publisher that outlives its `Streams`.
+    pub(crate) _refresh: Arc<Worker>,
+}
+
+/// Reusable storage for an entry's encoded headers and captured trace context.
+#[derive(Debug, Default)]
+pub(crate) struct EncodeBuffers {
+    headers: Vec<u8>,
+    trace: Option<Traceparent>,
+}
+
+impl EncodeBuffers {
+    pub(crate) fn capacity(&self) -> usize {
+        self.headers.capacity()
+    }
+}
+
+impl PublishConfig {
+    /// Runs `publish` inside a trace span; `error` extracts the failure from its result. Hot paths
+    /// skip this call when tracing is off.
+    #[cold]
+    pub(crate) fn with_span<R>(
+        self: &Arc<Self>,
+        messages: &[Record<'_>],
+        publish: impl FnOnce() -> R,
+        error: impl FnOnce(&R) -> Option<Error>,
+    ) -> R {
+        let first = messages.first();
+        let first = first.map_or((&[][..], None), |m| (m.message_type, m.partition));
+        let span = self.trace.start_publish(&self.topic, messages.len(), first);
+        let done = publish();
+        if let Some(span) = span {
+            match error(&done) {
+                None => span.end(None),
+                Some(e) => span.end(Some(&e)),
+            }
+        }
+        done
+    }
+
+    /// Builds the entry for a publisher that does not support deduplication.
+    pub(crate) fn entry<'a>(
+        &self,
+        m: &'a Record<'_>,
+        encode_buffers: &'a mut EncodeBuffers,
+    ) -> Result<Entry<'a>> {
+        if m.dedupe.is_none() {
+            return self.build_entry(m, encode_buffers);
+        }
+        let reason =
+            "a dedupe id is not supported here; publish the message directly or in a batch";
+        Err(self.add_context(Error::new(ErrorKind::Argument, "publish", reason)))
+    }
+
+    /// Builds the entry and validates its dedupe options.
+    #[inline]
+    pub(crate) fn entry_with_dedupe<'a>(
+        &self,
+        m: &'a Record<'_>,
+        encode_buffers: &'a mut EncodeBuffers,
+    ) -> Result<(Entry<'a>, Option<Dedupe<'a>>)> {
+        if let Some(Dedupe { id, ttl }) = m.dedupe {
+            check_marker("publish", id, ttl).map_err(|e| self.add_context(e))?;
+        }
+        Ok((self.build_entry(m, encode_buffers)?, m.dedupe))
+    }
+
+    /// Builds the entry and runs every check that needs no server.
+    #[inline]
+    fn build_entry<'a>(
+        &self,
+        m: &'a Record<'_>,
+        encode_buffers: &'a mut EncodeBuffers,
+    ) -> Result<Entry<'a>> {
+        self.target.process().check()?;
+        encode_buffers.headers.clear();
+        match m.max_attempts {
+            None => crate::wire::pack(&mut encode_buffers.headers, m.headers.iter().copied()),
+            Some(attempts) => pack_with_max_attempts(&mut encode_buffers.headers, m, attempts),
+        }
+        .map_err(|e| self.add_context(e))?;
+        encode_buffers.trace = match m.traceparent {
+            Some(_) => None,
+            None => self.trace.current(),
+        };
+        let current = encode_buffers.trace.as_ref().map(Traceparent::as_bytes);
+        let entry = Entry {
+            body: m.body,
+            message_type: m.message_type,
+            key: m.key,
+            correlation_id: m.correlation_id,
+            traceparent: m.traceparent.or(current),
+            headers: &encode_buffers.headers,
+        };
+        let (size, limit) = (entry.size(), self.max_message_bytes);
+        if size > limit {
+            let reason = format!("the message has {size} bytes; MaxMessageBytes is {limit}");
+            return Err(self.add_context(Error::new(ErrorKind::TooLarge, "publish", reason)));
+        }
+        match (m.partition, self.settings.partitions) {
+            (Some(p), Some(set)) => self.check_partition(p, set.max(self.partitions.count()))?,
+            (None, _) if !m.key.is_empty() => self.check_routing()?,
+            _ => {}
+        }
+        Ok(entry)
+    }
+
+    /// Fails if this client cannot route keys with the topic's partitioner.
+    fn check_routing(&self) -> Result<()> {
+        let partitioner = &*self.settings.partitioner;
+        if partitioner == XXH3 {
+            return Ok(());
+        }
+        let reason = format!(
+            "the topic's Partitioner {partitioner:?} is not supported, so a message with a \
+             key needs an explicit partition"
+        );
+        Err(self.add_context(Error::new(ErrorKind::Argument, "publish", reason)))
+    }
+
+    pub(crate) fn check_partition(&self, p: u32, partitions: u32) -> Result<()> {
+        if p < partitions {
+            return Ok(());
+        }
+        let reason =
+            format!("partition {p} is out of range: the topic has {partitions} known partitions");
+        Err(self.add_context(Error::new(ErrorKind::Argument, "publish", reason)))
+    }
+
+    /// Connects to the topic's server. See [`dial`].
+    pub(crate) fn dial(&self, deadline: Deadline) -> Result<Connection> {
+        self.dial_interruptible(None, deadline)
+    }
+
+    pub(crate) fn dial_interruptible(
+        &self,
+        interrupt: Option<&Arc<Interrupt>>,
+        deadline: Deadline,
+    ) -> Result<Connection> {
+        let (target, name) = (&self.target, &self.client_name);
+        let c = dial(target, name, self.connect_timeout, interrupt, deadline);
+        c.map_err(|e| self.add_context(e))
+    }
+
+    /// Creates and registers the topic if necessary.
+    pub(crate) fn ensure(
+        self: &Arc<Self>,
+        c: &mut Connection,
+        deadline: Deadline,
+    ) -> Result<Arc<Encoder>> {
+        let streams = ensure_topic(c, self.topic_ref(), ClientRole::Publisher, deadline).and_then(
+            |streams| {
+                self.partitions
+                    .limits
+                    .load(c, streams.len() as u32, deadline)?;
+                self.partitions.register(c, &self.topic, deadline)?;
+                Ok(streams)
+            },
+        );
+        let streams = streams.map_err(|e| e.with_outcome(Outcome::NotApplied))?;
+        self.partitions.update_and_notify(streams.len() as u32);
+        Ok(Arc::new(Encoder::new(self, streams)))
+    }
+
+    /// Whether the topic's partition count or retention limits have changed since the encoder was built.
+    #[inline]
+    pub(crate) fn is_encoder_stale(&self, encoder: &Encoder) -> bool {
+        encoder.partitions() < self.partitions.count()
+            || encoder.limits_generation != self.partitions.limits.generation()
+    }
+
+    pub(crate) fn refresh_encoder(self: &Arc<Self>, encoder: &mut Arc<Encoder>) {
+        if self.is_encoder_stale(encoder) {
+            let streams = self.topic_ref().streams(0..self.partitions.count());
+            *encoder = Arc::new(Encoder::new(self, streams));
+        }
+    }
+
+    fn topic_ref(&self) -> TopicRef<'_> {
+        TopicRef {
+            keys: &self.keys,
+            name: &self.topic,
+            settings: &self.settings,
+        }
+    }
+
+    /// Adds the operation, topic and server to an error.
+    pub(crate) fn add_context(&self, e: Error) -> Error {
+        self.target
+            .add_context(e.with_operation("publish").with_key(&self.topic))
+    }
+}
+
+/// Connects, retrying until the deadline or an interrupt. The circuit breaker limits the retry
+/// rate.
+pub(crate) fn dial(
+    target: &Target,
+    client_name: &str,
+    connect_timeout: Duration,
+    interrupt: Option<&Arc<Interrupt>>,
+    deadline: Deadline,
+) -> Result<Connection> {
+    loop {
+        let wait = deadline.remaining().min(connect_timeout);
+        match Connection::dial(target, client_name, interrupt, wait) {
+            Err(e) if e.is_retryable() && !deadline.remaining().is_zero() => {}
+            done => return done,
+        }
+    }
+}
+
+/// Encodes the headers with the attempt limit first, so that it overrides a user header of the same
+/// name.
+fn pack_with_max_attempts(out: &mut Vec<u8>, m: &Record<'_>, attempts: u32) -> Result<()> {
+    let mut buf = [0; MAX_ATTEMPTS_LEN];
+    let cap = crate::wire::max_attempts(attempts, &mut buf);
+    crate::wire::pack(out, [cap].into_iter().chain(m.headers.iter().copied()))
+}

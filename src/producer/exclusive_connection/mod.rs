@@ -1,0 +1,606 @@
+//! A publisher's connection to one topic, used by one caller at a time.
+
+mod delay;
+
+use std::{mem, slice, sync::Arc, time::Duration};
+
+use super::{
+    config::{EncodeBuffers, PublishConfig},
+    dedupe::PublishAck,
+    encoder::Encoder,
+    message::Record,
+};
+use crate::{
+    error::{Error, ErrorKind, Outcome, Result},
+    net::{Connection, Interrupt, RedirectState, is_redirect},
+    resp::{Head, ShortReplyReader},
+    runtime::{Deadline, clock},
+    scripts::{EvalMode, with_eval_fallback},
+    wire::StreamId,
+};
+
+/// Pipelines are sent in chunks, each answered before the next, to bound memory on the client and
+/// server.
+pub(crate) const CHUNK_BYTES: usize = 128 * 1024;
+const CHUNK_MESSAGES: usize = 512;
+
+/// Returns whether a message of `next` bytes must start a new chunk. Large messages are sent alone,
+/// so that a disconnect caused by their size affects no others.
+pub(crate) fn is_chunk_full(chunk: &[u8], messages: usize, next: usize) -> bool {
+    messages == CHUNK_MESSAGES
+        || chunk.len() >= CHUNK_BYTES
+        || next >= CHUNK_BYTES && !chunk.is_empty()
+}
+
+/// A connection idle for longer is checked before writing, because writing to a closed socket gives
+/// an unknown outcome.
+const IDLE_CHECK_MS: u64 = 5;
+
+/// Larger send buffers are freed after use.
+const MAX_RETAINED_BYTES: usize = 1024 * 1024;
+
+/// A connection to one topic. One call at a time.
+#[derive(Debug)]
+pub(crate) struct ExclusiveConnection {
+    config: Arc<PublishConfig>,
+    /// None until the topic is known to exist.
+    encoder: Option<Arc<Encoder>>,
+    connection: Option<Connection>,
+    used_ms: u64,
+    out: Vec<u8>,
+    encode_buffers: EncodeBuffers,
+    /// Scratch buffer for delay queue items.
+    item: Vec<u8>,
+    /// The route or validation error of each message in the current chunk.
+    routes: Vec<Result<MessageRoute>>,
+    reader: ShortReplyReader,
+    setup: fn(&mut Connection, &Arc<PublishConfig>),
+    interrupt: Option<Arc<Interrupt>>,
+}
+
+/// A message's partition and expected reply format.
+#[derive(Clone, Copy, Debug)]
+struct MessageRoute {
+    partition: u32,
+    /// Whether the message uses the dedupe script.
+    deduplicated: bool,
+}
+
+impl ExclusiveConnection {
+    pub(crate) fn new(config: Arc<PublishConfig>) -> Self {
+        Self {
+            config,
+            encoder: None,
+            connection: None,
+            used_ms: 0,
+            out: Vec::with_capacity(4096),
+            encode_buffers: EncodeBuffers::default(),
+            item: Vec::new(),
+            routes: Vec::new(),
+            reader: ShortReplyReader::default(),
+            setup: |_, _| {},
+            interrupt: None,
+        }
+    }
+
+    /// Creates a connection whose blocking calls can be aborted by `interrupt`.
+    pub(crate) fn interruptible(config: Arc<PublishConfig>, interrupt: Arc<Interrupt>) -> Self {
+        Self {
+            interrupt: Some(interrupt),
+            ..Self::new(config)
+        }
+    }
+
+    /// Calls `setup` on every new connection.
+    pub(crate) fn on_connect(mut self, setup: fn(&mut Connection, &Arc<PublishConfig>)) -> Self {
+        self.setup = setup;
+        self
+    }
+
+    pub(crate) fn set_spin(&mut self, spin: Duration) {
+        self.reader.set_spin(spin);
+    }
+
+    pub(crate) fn config(&self) -> &Arc<PublishConfig> {
+        &self.config
+    }
+
+    pub(crate) fn publish(&mut self, m: &Record<'_>, deadline: Deadline) -> Result<PublishAck> {
+        if self.config.trace.has_spans() {
+            let config = Arc::clone(&self.config);
+            return config.with_span(
+                slice::from_ref(m),
+                || self.publish_one(m, deadline),
+                error_of,
+            );
+        }
+        self.publish_one(m, deadline)
+    }
+
+    #[inline]
+    fn publish_one(&mut self, m: &Record<'_>, deadline: Deadline) -> Result<PublishAck> {
+        let published = match self.try_publish(m, deadline) {
+            Err(e) => self.retry_if_redirected(e, m, deadline),
+            published => published,
+        };
+        self.mark_idle();
+        published.inspect_err(|e| self.config.counts.count_failure(e))
+    }
+
+    /// Runs `f`, retrying on cluster redirects.
+    pub(crate) fn follow_redirects<T>(
+        &mut self,
+        deadline: Deadline,
+        mut f: impl FnMut(&mut Self) -> Result<T>,
+    ) -> Result<T> {
+        let mut redirects = RedirectState::default();
+        loop {
+            let e = match f(self) {
+                Err(e) => e,
+                done => return done,
+            };
+            if let Some(e) = redirects.on_error(e, &self.config.target, deadline) {
+                return Err(e);
+            }
+        }
+    }
+
+    fn try_publish(&mut self, m: &Record<'_>, deadline: Deadline) -> Result<PublishAck> {
+        let mut encode_buffers = mem::take(&mut self.encode_buffers);
+        let (entry, dedupe) = self.config.entry_with_dedupe(m, &mut encode_buffers)?;
+        let encoder = self.ensure_ready(deadline)?;
+        let partition = encoder.route(m, || encoder.next_partition())?;
+        let deduplicated = dedupe.is_some();
+        let route = MessageRoute {
+            partition,
+            deduplicated,
+        };
+        let published = match dedupe {
+            None => {
+                self.out.clear();
+                encoder.append(&mut self.out, &entry, partition);
+                self.exchange(&encoder, route, deadline)
+            }
+            Some(dedupe) => with_eval_fallback(|mode| {
+                self.out.clear();
+                encoder.append_deduped(&mut self.out, &entry, dedupe, partition, mode);
+                self.exchange(&encoder, route, deadline)
+            }),
+        };
+        self.encode_buffers = encode_buffers;
+        match &published {
+            Ok(p) => self.config.trace.record_stored(partition, p.id),
+            Err(e) if requires_reconnect(e) => self.connection = None,
+            Err(_) => {}
+        }
+        published
+    }
+
+    /// Sends the buffered command and reads its reply.
+    #[inline]
+    fn exchange(
+        &mut self,
+        encoder: &Encoder,
+        route: MessageRoute,
+        deadline: Deadline,
+    ) -> Result<PublishAck> {
+        // Redis never executes a partially written command.
+        self.send(deadline).map_err(|e| {
+            encoder.add_context(e.with_outcome(Outcome::NotApplied), route.partition)
+        })?;
+        self.receive(encoder, route, deadline)
+    }
+
+    /// Publishes messages in one pipeline and appends one result for each to `results`.
+    pub(crate) fn publish_batch<R: From<PublishAck>>(
+        &mut self,
+        messages: &[Record<'_>],
+        deadline: Deadline,
+        results: &mut Vec<Result<R>>,
+    ) {
+        if self.config.trace.has_spans() {
+            let (config, first) = (Arc::clone(&self.config), results.len());
+            let publish = || {
+                self.publish_all(messages, deadline, results);
+                let errors = results[first..].iter().filter_map(|r| r.as_ref().err());
+                errors.map(Error::duplicate).next()
+            };
+            config.with_span(messages, publish, |e| e.as_ref().map(Error::duplicate));
+        } else {
+            self.publish_all(messages, deadline, results);
+        }
+    }
+
+    fn publish_all<R: From<PublishAck>>(
+        &mut self,
+        messages: &[Record<'_>],
+        deadline: Deadline,
+        results: &mut Vec<Result<R>>,
+    ) {
+        let first = results.len();
+        if let Err(e) = self.try_publish_batch(messages, deadline, results) {
+            self.connection = None;
+            fail_rest(results, first + messages.len(), &self.config.add_context(e));
+        }
+        self.retry_redirected(messages, deadline, &mut results[first..]);
+        self.mark_idle();
+        for e in results[first..].iter().filter_map(|r| r.as_ref().err()) {
+            self.config.counts.count_failure(e);
+        }
+    }
+
+    /// Republishes a message if `e` is a cluster redirect.
+    #[cold]
+    pub(crate) fn retry_if_redirected<R: From<PublishAck>>(
+        &mut self,
+        e: Error,
+        m: &Record<'_>,
+        deadline: Deadline,
+    ) -> Result<R> {
+        let mut result = [Err(e)];
+        self.retry_redirected(slice::from_ref(m), deadline, &mut result);
+        let [result] = result;
+        result
+    }
+
+    /// Republishes redirected messages in order.
+    fn retry_redirected<R: From<PublishAck>>(
+        &mut self,
+        messages: &[Record<'_>],
+        deadline: Deadline,
+        results: &mut [Result<R>],
+    ) {
+        let mut redirects = RedirectState::default();
+        loop {
+            let retries = retryable_redirects(results);
+            let Some(first) = retries.first() else {
+                return;
+            };
+            let rejection = error_of(&results[*first]);
+            if let Some(e) =
+                rejection.and_then(|e| redirects.on_error(e, &self.config.target, deadline))
+            {
+                results[*first] = Err(e);
+                return;
+            }
+            let messages: Vec<_> = retries.iter().map(|i| messages[*i].clone()).collect();
+            let mut done = Vec::with_capacity(retries.len());
+            if let Err(e) = self.try_publish_batch(&messages, deadline, &mut done) {
+                self.connection = None;
+                fail_rest(&mut done, retries.len(), &self.config.add_context(e));
+            }
+            // Keep the redirect error, which is more informative than a timeout.
+            let is_late = |e: &Error| {
+                e.outcome() == Outcome::NotApplied
+                    && !is_redirect(e)
+                    && deadline.remaining().is_zero()
+            };
+            for (i, result) in retries.into_iter().zip(done) {
+                if !result.as_ref().is_err_and(is_late) {
+                    results[i] = result;
+                }
+            }
+        }
+    }
+
+    fn try_publish_batch<R: From<PublishAck>>(
+        &mut self,
+        messages: &[Record<'_>],
+        mut deadline: Deadline,
+        results: &mut Vec<Result<R>>,
+    ) -> Result<()> {
+        let (mut rest, mut keyless_partition) = (messages, None);
+        while !rest.is_empty() {
+            let encoder = self.ensure_ready(deadline)?;
+            // All keyless messages in a batch go to the same partition.
+            let keyless = || *keyless_partition.get_or_insert_with(|| encoder.next_partition());
+            self.publish_chunk(&encoder, &mut rest, keyless, deadline, results)?;
+            deadline = Deadline::after(self.config.timeout);
+        }
+        Ok(())
+    }
+
+    /// Publishes one chunk and appends its results. An error means the rest of the batch must not
+    /// be sent.
+    fn publish_chunk<R: From<PublishAck>>(
+        &mut self,
+        encoder: &Encoder,
+        rest: &mut &[Record<'_>],
+        mut keyless: impl FnMut() -> u32,
+        deadline: Deadline,
+        results: &mut Vec<Result<R>>,
+    ) -> Result<()> {
+        let mut routes = mem::take(&mut self.routes);
+        routes.clear();
+        self.out.clear();
+        let mut script_loaded = false;
+        while let Some((m, after)) = rest.split_first()
+            && !is_chunk_full(&self.out, routes.len(), m.size())
+        {
+            *rest = after;
+            let routed = encoder.route(m, &mut keyless);
+            routes.push(routed.and_then(|p| self.encode(encoder, m, p, &mut script_loaded)));
+        }
+        let (tried, last) = (routes.len(), routes.iter().rposition(Result::is_ok));
+        let unsent = last.and_then(|_| self.send(deadline).err());
+        // After a failed write the last command is incomplete, so it was not executed.
+        let cut_off = last.filter(|_| unsent.is_some());
+        let may_be_oversized =
+            tried == 1 && unsent.as_ref().is_some_and(|e| e.kind() == ErrorKind::Io);
+        let (mut lost, mut should_disconnect) = (unsent, false);
+        for (i, route) in routes.drain(..).enumerate() {
+            let published = match (route, &lost) {
+                (Err(e), _) => Err(e),
+                (Ok(route), None) => {
+                    let partition = route.partition;
+                    let received = self.receive(encoder, route, deadline);
+                    match &received {
+                        Ok(p) => self.config.trace.record_stored(partition, p.id),
+                        Err(e) => {
+                            should_disconnect |= requires_reconnect(e);
+                            lost = Some(e)
+                                .filter(|e| !is_message_error(e))
+                                .map(Error::duplicate);
+                        }
+                    }
+                    received
+                }
+                (Ok(route), Some(e)) => {
+                    let e = encoder.add_context(e.duplicate(), route.partition);
+                    Err(match cut_off {
+                        Some(last) if last == i => e.with_outcome(Outcome::NotApplied),
+                        _ => e,
+                    })
+                }
+            };
+            results.push(published.map(R::from));
+        }
+        self.routes = routes;
+        if should_disconnect || lost.is_some() {
+            self.connection = None;
+        }
+        match lost {
+            // A message sent alone may exceed the server's size limit. Continue with the rest.
+            Some(_) if may_be_oversized => Ok(()),
+            Some(e) => Err(e),
+            None => Ok(()),
+        }
+    }
+
+    /// Encodes one message. The flag tracks whether this chunk already loads the dedupe script.
+    fn encode(
+        &mut self,
+        encoder: &Encoder,
+        m: &Record<'_>,
+        partition: u32,
+        script_loaded: &mut bool,
+    ) -> Result<MessageRoute> {
+        let (entry, dedupe) = self.config.entry_with_dedupe(m, &mut self.encode_buffers)?;
+        // Use `EVAL` for the first in each chunk: retrying after `NOSCRIPT` would reorder messages.
+        let deduplicated = dedupe.is_some();
+        let mode = if deduplicated && mem::replace(script_loaded, true) {
+            EvalMode::EvalSha
+        } else {
+            EvalMode::Eval
+        };
+        match dedupe {
+            None => encoder.append(&mut self.out, &entry, partition),
+            Some(dedupe) => encoder.append_deduped(&mut self.out, &entry, dedupe, partition, mode),
+        }
+        Ok(MessageRoute {
+            partition,
+            deduplicated,
+        })
+    }
+
+    /// Returns the send buffer.
+    pub(crate) fn out(&mut self) -> &mut Vec<u8> {
+        &mut self.out
+    }
+
+    /// Records the end of a call and frees an oversized send buffer.
+    #[inline]
+    pub(crate) fn mark_idle(&mut self) {
+        self.used_ms = clock::coarse_ms();
+        if self.out.capacity() > MAX_RETAINED_BYTES {
+            self.out = Vec::with_capacity(4096);
+        }
+    }
+
+    pub(crate) fn disconnect(&mut self) {
+        self.connection = None;
+    }
+
+    /// Connects and creates the topic if necessary.
+    pub(crate) fn ensure_ready(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
+        if let Some(c) = &mut self.connection
+            && (!self.reader.is_drained()
+                || deadline.started_ms().saturating_sub(self.used_ms) > IDLE_CHECK_MS
+                    && c.check_idle().is_err())
+        {
+            self.connection = None;
+        }
+        let c = if let Some(c) = &mut self.connection {
+            c
+        } else {
+            let mut c = self
+                .config
+                .dial_interruptible(self.interrupt.as_ref(), deadline)?;
+            (self.setup)(&mut c, &self.config);
+            self.reader.clear();
+            self.connection.insert(c)
+        };
+        if let Some(encoder) = &mut self.encoder {
+            self.config.refresh_encoder(encoder);
+            return Ok(Arc::clone(encoder));
+        }
+        // Errors are not cached, so the next call retries.
+        match self.config.ensure(c, deadline) {
+            Ok(encoder) => Ok(Arc::clone(self.encoder.insert(encoder))),
+            Err(e) => {
+                if requires_reconnect(&e) {
+                    self.connection = None;
+                }
+                Err(e)
+            }
+        }
+    }
+
+    /// Takes the connection for an exchange. [Return](Self::return_connection) it only if no
+    /// replies are outstanding.
+    pub(crate) fn take_connection(&mut self, deadline: Deadline) -> Result<Connection> {
+        self.ensure_ready(deadline)?;
+        let c = self.connection.take();
+        c.ok_or_else(|| Error::new(ErrorKind::Io, "publish", "not connected"))
+    }
+
+    pub(crate) fn return_connection(&mut self, c: Connection) {
+        self.connection = Some(c);
+        self.used_ms = clock::coarse_ms();
+    }
+
+    /// Sends the buffer. Reconnects and retries once if the connection failed before any byte was
+    /// written.
+    #[inline]
+    pub(crate) fn send(&mut self, deadline: Deadline) -> Result<()> {
+        match self.try_send(deadline) {
+            Err(e) if e.kind() == ErrorKind::Io && e.outcome() == Outcome::NotApplied => {
+                self.connection = None;
+                self.ensure_ready(deadline)?;
+                self.try_send(deadline)
+            }
+            sent => sent,
+        }
+    }
+
+    #[inline]
+    fn try_send(&mut self, deadline: Deadline) -> Result<()> {
+        let Some(c) = &mut self.connection else {
+            return Err(Error::new(ErrorKind::Io, "publish", "not connected"));
+        };
+        c.send(&self.out, deadline.io_timeout())
+    }
+
+    pub(crate) fn receive_id(
+        &mut self,
+        encoder: &Encoder,
+        partition: u32,
+        deadline: Deadline,
+    ) -> Result<StreamId> {
+        let deduplicated = false;
+        let published = self.receive(
+            encoder,
+            MessageRoute {
+                partition,
+                deduplicated,
+            },
+            deadline,
+        );
+        published.map(|p| p.id)
+    }
+
+    #[inline]
+    fn receive(
+        &mut self,
+        encoder: &Encoder,
+        route: MessageRoute,
+        deadline: Deadline,
+    ) -> Result<PublishAck> {
+        let Some(c) = &mut self.connection else {
+            return Err(Error::new(ErrorKind::Io, "publish", "not connected"));
+        };
+        let MessageRoute {
+            partition,
+            deduplicated: once,
+        } = route;
+        let head = self
+            .reader
+            .next(c, deadline)
+            .map_err(|e| encoder.add_context(e.with_outcome(Outcome::Unknown), partition))?;
+        let text = self.reader.bytes_of(head);
+        if once {
+            encoder.parse_dedupe_reply(head, text, partition)
+        } else {
+            encoder.parse_id(head, text, partition).map(PublishAck::new)
+        }
+    }
+
+    fn receive_raw(&mut self, deadline: Deadline) -> Result<(Head, &[u8])> {
+        let Some(c) = &mut self.connection else {
+            return Err(Error::new(ErrorKind::Io, "publish", "not connected"));
+        };
+        let head = self.reader.next(c, deadline)?;
+        Ok((head, self.reader.bytes_of(head)))
+    }
+}
+
+/// Returns the indexes of redirected messages that can be retried without reordering.
+fn retryable_redirects<R>(results: &[Result<R>]) -> Vec<usize> {
+    let refused = |i: &usize| results[*i].as_ref().is_err_and(is_redirect);
+    let Some(first) = (0..results.len()).find(refused) else {
+        return Vec::new();
+    };
+    let may_be_stored = |r: &Result<R>| match r {
+        Ok(_) => true,
+        Err(e) => e.outcome() != Outcome::NotApplied,
+    };
+    let last = results.iter().rposition(may_be_stored);
+    // After a partition moves, its old node rejects all later messages too. Other errors are safe
+    // to retry only if no later message may have been stored.
+    let keeps_order = |i: &usize| match &results[*i] {
+        Err(e) if last > Some(*i) => matches!(e.server_code(), Some("MOVED" | "ASK" | "READONLY")),
+        _ => true,
+    };
+    let refused = (first..results.len()).filter(refused);
+    refused.filter(keeps_order).collect()
+}
+
+/// Returns whether the error affects only one message, so the remaining replies can still be read.
+fn is_message_error(e: &Error) -> bool {
+    matches!(e.kind(), ErrorKind::Server | ErrorKind::Config)
+}
+
+pub(crate) fn requires_reconnect(e: &Error) -> bool {
+    !e.is_connection_reusable() && e.kind() != ErrorKind::Config
+}
+
+pub(crate) fn error_of<T>(result: &Result<T>) -> Option<Error> {
+    result.as_ref().err().map(Error::duplicate)
+}
+
+/// Fails all remaining, unsent messages with `e`.
+fn fail_rest<R>(results: &mut Vec<Result<R>>, until: usize, e: &Error) {
+    while results.len() < until {
+        results.push(Err(e.duplicate().with_outcome(Outcome::NotApplied)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn redirect_retries_preserve_order() {
+        let of = |text: &str| match text {
+            "" => Ok(()),
+            "lost" => {
+                Err(Error::new(ErrorKind::Io, "publish", "lost").with_outcome(Outcome::Unknown))
+            }
+            rejection => Err(Error::server("publish", rejection.as_bytes())),
+        };
+        for (results, retries) in [
+            (&["", "", ""][..], &[][..]),
+            (&["TRYAGAIN"], &[0]),
+            (&["OOM"], &[]),
+            // Only one of the partitions has moved.
+            (&["MOVED 7 a:1", "", "MOVED 7 a:1", ""], &[0, 2]),
+            (&["", "ASK 7 a:1", "ASK 7 a:1"], &[1, 2]),
+            // A retry could land after a later message.
+            (&["TRYAGAIN", "", "TRYAGAIN", "OOM", "CLUSTERDOWN"], &[2, 4]),
+            (&["CLUSTERDOWN", "TRYAGAIN", "lost"], &[]),
+        ] {
+            let given: Vec<_> = results.iter().map(|text| of(text)).collect();
+            assert_eq!(retryable_redirects(&given), retries, "{results:?}");
+        }
+    }
+}

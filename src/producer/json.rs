@@ -1,0 +1,378 @@
+//! Publishes values as JSON, using thread-local serialization buffers.
+
+use std::{cell::Cell, mem, ops::Range};
+
+use serde::{Serialize, Serializer};
+
+use super::{
+    buffered::BufferedPublisher, config::PublishConfig, dedicated::DedicatedPublisher,
+    message::Record, publisher::Publisher,
+};
+use crate::{
+    error::{Error, Result},
+    message::{Json, recycle_vec},
+    wire::StreamId,
+};
+
+/// Defines the message type under which a Rust type is published.
+///
+/// ```
+/// use serde::Serialize;
+/// use streamlane::producer::MessageType;
+///
+/// #[derive(Serialize)]
+/// struct OrderPlaced<'a> {
+///     id: u64,
+///     customer: &'a str,
+/// }
+///
+/// impl MessageType for OrderPlaced<'_> {
+///     const MESSAGE_TYPE: &'static str = "OrderPlaced";
+/// }
+/// ```
+///
+/// Use [`WithType`] to choose the message type at run time, or for types without this trait.
+pub trait MessageType {
+    /// The name returned by [`Message::message_type`](crate::Message::message_type) and matched by
+    /// [`filter`](crate::consumer::ConsumerBuilder::filter).
+    const MESSAGE_TYPE: &'static str;
+}
+
+impl<T: MessageType + ?Sized> MessageType for &T {
+    const MESSAGE_TYPE: &'static str = T::MESSAGE_TYPE;
+}
+
+/// A value paired with an explicit message type.
+///
+/// ```no_run
+/// # fn main() -> Result<(), streamlane::Error> {
+/// # let publisher = streamlane::Streams::connect("redis://127.0.0.1:6379")?.publisher("orders")?;
+/// use streamlane::producer::WithType;
+///
+/// publisher.publish_json("order-1", &WithType("OrderNoted", &["gift", "fragile"]))?;
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+pub struct WithType<'a, T: ?Sized>(
+    /// The message type.
+    pub &'a str,
+    /// The value.
+    pub &'a T,
+);
+
+impl<T: ?Sized> Clone for WithType<'_, T> {
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+impl<T: ?Sized> Copy for WithType<'_, T> {}
+
+impl<T: Serialize + ?Sized> Serialize for WithType<'_, T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.1.serialize(serializer)
+    }
+}
+
+/// A serializable value that implements [`MessageType`] or is wrapped in [`WithType`].
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` cannot be published as JSON",
+    note = "implement `Serialize` and `MessageType` for it, or wrap it in `WithType`"
+)]
+pub(crate) trait JsonMessage: Serialize {
+    fn message_type(&self) -> &str;
+}
+
+impl<T: MessageType + Serialize + ?Sized> JsonMessage for T {
+    fn message_type(&self) -> &str {
+        T::MESSAGE_TYPE
+    }
+}
+
+impl<T: Serialize + ?Sized> JsonMessage for WithType<'_, T> {
+    fn message_type(&self) -> &str {
+        self.0
+    }
+}
+
+#[expect(private_bounds, reason = "users implement `MessageType` instead")]
+impl Publisher {
+    /// Serializes a value as JSON, publishes it and returns its stream ID.
+    ///
+    /// The value must implement [`MessageType`] or be wrapped in [`WithType`]. Blocks like
+    /// [`publish`](Self::publish) and does not allocate in steady state.
+    ///
+    /// To set headers or other options, use [`Scratch::encode_json`](crate::message::Scratch::encode_json)
+    /// with [`message`](Self::message).
+    ///
+    /// ```no_run
+    /// # use serde::Serialize;
+    /// # use streamlane::producer::MessageType;
+    /// # #[derive(Serialize)] struct OrderPlaced<'a> { id: u64, customer: &'a str }
+    /// # impl MessageType for OrderPlaced<'_> { const MESSAGE_TYPE: &'static str = "OrderPlaced"; }
+    /// # fn main() -> Result<(), streamlane::Error> {
+    /// # let publisher = streamlane::Streams::connect("redis://127.0.0.1:6379")?.publisher("orders")?;
+    /// publisher.publish_json("order-1", &OrderPlaced { id: 1, customer: "Ada" })?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`publish`](Self::publish). If serialization fails, returns
+    /// [`ErrorKind::ToArg`](crate::ErrorKind::ToArg) and sends nothing.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the value's `Serialize` implementation panics. Nothing is sent, and other callers
+    /// are unaffected.
+    pub fn publish_json<V>(&self, key: impl AsRef<[u8]>, value: &V) -> Result<StreamId>
+    where
+        V: JsonMessage + ?Sized,
+    {
+        JsonBuffers::with_local(|buffers| {
+            let body = buffers.encode(value, self.config())?;
+            self.publish(key, value.message_type(), body)
+        })
+    }
+
+    /// Like [`publish_batch`](Self::publish_batch), for pairs of a key and a value to serialize as
+    /// JSON.
+    ///
+    /// All values are serialized before sending starts. A serialization error fails only that
+    /// value.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a `Serialize` implementation panics. Nothing is sent.
+    #[must_use = "individual values may have failed"]
+    pub fn publish_json_batch<K, V>(&self, values: &[(K, V)]) -> Vec<Result<StreamId>>
+    where
+        K: AsRef<[u8]>,
+        V: JsonMessage,
+    {
+        let mut results = Vec::new();
+        JsonBuffers::with_local(|buffers| {
+            buffers.publish_all(values, self.config(), &mut results, |messages, results| {
+                *results = self.publish_batch(messages);
+            });
+        });
+        results
+    }
+}
+
+#[expect(private_bounds, reason = "users implement `MessageType` instead")]
+impl DedicatedPublisher {
+    /// Serializes a value as JSON, publishes it and returns its stream ID.
+    ///
+    /// # Errors
+    ///
+    /// See [`Publisher::publish_json`](crate::Publisher::publish_json).
+    ///
+    /// # Panics
+    ///
+    /// Panics if the value's `Serialize` implementation panics. Nothing is sent.
+    pub fn publish_json<V>(&mut self, key: impl AsRef<[u8]>, value: &V) -> Result<StreamId>
+    where
+        V: JsonMessage + ?Sized,
+    {
+        JsonBuffers::with_local(|buffers| {
+            let body = buffers.encode(value, self.config())?;
+            self.publish(key, value.message_type(), body)
+        })
+    }
+
+    /// Publishes several values as JSON. See
+    /// [`Publisher::publish_json_batch`](crate::Publisher::publish_json_batch).
+    ///
+    /// # Panics
+    ///
+    /// Panics if a `Serialize` implementation panics. Nothing is sent.
+    #[must_use = "individual values may have failed"]
+    pub fn publish_json_batch<K, V>(&mut self, values: &[(K, V)]) -> Vec<Result<StreamId>>
+    where
+        K: AsRef<[u8]>,
+        V: JsonMessage,
+    {
+        let mut results = Vec::with_capacity(values.len());
+        self.publish_json_batch_into(values, &mut results);
+        results
+    }
+
+    /// Like [`publish_json_batch`](Self::publish_json_batch), but appends to `results`. Does not
+    /// allocate in steady state.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a `Serialize` implementation panics. Nothing is sent.
+    pub fn publish_json_batch_into<K, V>(
+        &mut self,
+        values: &[(K, V)],
+        results: &mut Vec<Result<StreamId>>,
+    ) where
+        K: AsRef<[u8]>,
+        V: JsonMessage,
+    {
+        let config = self.config().clone();
+        JsonBuffers::with_local(|buffers| {
+            buffers.publish_all(values, &config, results, |messages, results| {
+                self.publish_batch_into(messages, results);
+            });
+        });
+    }
+}
+
+#[expect(private_bounds, reason = "users implement `MessageType` instead")]
+impl BufferedPublisher {
+    /// Serializes a value as JSON on the calling thread and [enqueues](Self::enqueue) it.
+    ///
+    /// The value must implement [`MessageType`] or be wrapped in [`WithType`]. Does not allocate in
+    /// steady state. To set headers or use another enqueue method, serialize with
+    /// [`Scratch::encode_json`](crate::message::Scratch::encode_json).
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`enqueue`](Self::enqueue). If serialization fails, returns
+    /// [`ErrorKind::ToArg`](crate::ErrorKind::ToArg) and queues nothing.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the value's `Serialize` implementation panics. Nothing is queued.
+    pub fn enqueue_json<V>(&self, key: impl AsRef<[u8]>, value: &V) -> Result<()>
+    where
+        V: JsonMessage + ?Sized,
+    {
+        JsonBuffers::with_local(|buffers| {
+            let body = buffers.encode(value, self.config())?;
+            self.enqueue(&Record::new(value.message_type(), body).key(key.as_ref()))
+        })
+    }
+}
+
+/// Larger buffers are freed after use.
+const MAX_RETAINED_BYTES: usize = 1024 * 1024;
+
+thread_local! {
+    static JSON_BUFFERS: Cell<JsonBuffers> = const { Cell::new(JsonBuffers::new()) };
+}
+
+/// Reusable per-thread serialization buffers.
+#[derive(Default)]
+struct JsonBuffers {
+    bodies: Vec<u8>,
+    /// The range of each body, or `None` if serialization failed.
+    spans: Vec<Option<Range<usize>>>,
+    /// Empty between calls; only the allocation is reused.
+    messages: Vec<Record<'static>>,
+}
+
+impl JsonBuffers {
+    const fn new() -> Self {
+        Self {
+            bodies: Vec::new(),
+            spans: Vec::new(),
+            messages: Vec::new(),
+        }
+    }
+
+    /// Takes the thread's buffers for one call, so that a `Serialize` implementation can safely
+    /// publish or panic.
+    fn with_local<R>(call: impl FnOnce(&mut Self) -> R) -> R {
+        // Thread-locals may be unavailable during thread exit.
+        let mut buffers = JSON_BUFFERS.try_with(Cell::take).unwrap_or_default();
+        let result = call(&mut buffers);
+        if buffers.capacity() <= MAX_RETAINED_BYTES {
+            let _ = JSON_BUFFERS.try_with(|b| b.set(buffers));
+        }
+        result
+    }
+
+    fn capacity(&self) -> usize {
+        self.bodies.capacity()
+            + self.spans.capacity() * size_of::<Option<Range<usize>>>()
+            + self.messages.capacity() * size_of::<Record<'_>>()
+    }
+
+    fn encode<V: Serialize + ?Sized>(
+        &mut self,
+        value: &V,
+        config: &PublishConfig,
+    ) -> Result<&[u8]> {
+        self.bodies.clear();
+        Json::write(value, &mut self.bodies).map_err(|e| record_rejection(e, config))?;
+        Ok(&self.bodies)
+    }
+
+    /// Serializes and publishes `values`, merging serialization errors into `results` in input
+    /// order.
+    fn publish_all<K: AsRef<[u8]>, V: JsonMessage>(
+        &mut self,
+        values: &[(K, V)],
+        config: &PublishConfig,
+        results: &mut Vec<Result<StreamId>>,
+        publish: impl FnOnce(&[Record<'_>], &mut Vec<Result<StreamId>>),
+    ) {
+        self.bodies.clear();
+        self.spans.clear();
+        let (mut errors, first) = (Vec::new(), results.len());
+        for (_, value) in values {
+            let start = self.bodies.len();
+            let written = Json::write(value, &mut self.bodies);
+            self.spans.push(match written {
+                Ok(()) => Some(start..self.bodies.len()),
+                Err(e) => {
+                    errors.push(record_rejection(e, config));
+                    None
+                }
+            });
+        }
+        let mut messages = recycle_vec(mem::take(&mut self.messages));
+        for ((key, value), span) in values.iter().zip(&self.spans) {
+            if let Some(span) = span.clone() {
+                let body = &self.bodies[span];
+                messages.push(Record::new(value.message_type(), body).key(key));
+            }
+        }
+        publish(&messages, results);
+        self.messages = recycle_vec(messages);
+        if !errors.is_empty() {
+            let published = results.split_off(first);
+            let (mut published, mut errors) = (published.into_iter(), errors.into_iter());
+            results.extend(self.spans.iter().filter_map(|span| match span {
+                Some(_) => published.next(),
+                None => errors.next().map(Err),
+            }));
+        }
+    }
+}
+
+/// Counts a serialization failure as a rejected message.
+#[cold]
+fn record_rejection(e: Error, config: &PublishConfig) -> Error {
+    let e = config.add_context(e);
+    config.counts.count_failure(&e);
+    e
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn buffers_are_reused_unless_oversized() {
+        let grown = |additional: usize| {
+            JsonBuffers::with_local(|b| b.bodies.reserve(additional));
+            JsonBuffers::with_local(|b| b.capacity())
+        };
+        assert!(grown(1000) >= 1000);
+        assert_eq!(grown(MAX_RETAINED_BYTES + 1), 0);
+        let within = JsonBuffers::with_local(|outer| {
+            outer.bodies.extend_from_slice(b"half a bo");
+            JsonBuffers::with_local(|inner| inner.bodies.len())
+        });
+        assert_eq!(within, 0, "a nested call should get separate buffers");
+        JsonBuffers::with_local(|b| b.bodies.reserve(1000));
+        let fails = || JsonBuffers::with_local(|_| panic!("serializing"));
+        crate::runtime::unwind::catch(fails).unwrap_err();
+        assert_eq!(JsonBuffers::with_local(|b| b.capacity()), 0);
+    }
+}

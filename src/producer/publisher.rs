@@ -1,0 +1,442 @@
+//! The thread-safe publisher.
+
+use std::{cell::Cell, fmt, slice, sync::Arc, time::Duration};
+
+use parking_lot::{Mutex, MutexGuard};
+
+use super::{
+    config::{EncodeBuffers, PublishConfig},
+    dedicated::DedicatedPublisher,
+    dedupe::PublishAck,
+    delayed::{DeliveryTime, ScheduledMessage},
+    encoder::Encoder,
+    exclusive_connection::{ExclusiveConnection, error_of, requires_reconnect},
+    message::{Publish, PublishBuilder, Record},
+    multiplexer::{Multiplexer, Transport, Waiter},
+};
+use crate::{
+    error::{Error, ErrorKind, Outcome, Result},
+    net::{Connection, Duplex, is_redirect},
+    resp::Head,
+    runtime::Deadline,
+    wire::StreamId,
+};
+
+/// A thread-safe publisher for one topic.
+///
+/// Cloning is cheap. Calls block until Redis replies, for at most `PublishTimeoutMs` (default 5 s),
+/// including time spent waiting for other threads.
+///
+/// Concurrent calls are pipelined over one shared connection. An uncontended call uses the socket
+/// directly. A second connection, opened on demand and used by one call at a time, carries batches,
+/// deduplicated or delayed messages, and messages larger than 64 KiB or `PayloadInlineMax`
+/// (including key and type).
+///
+/// ```no_run
+/// # fn main() -> Result<(), streamlane::Error> {
+/// let streams = streamlane::Streams::connect("redis://127.0.0.1:6379")?;
+/// let orders = streams.publisher("orders")?;
+/// let id = orders.publish("order-1", "OrderPlaced", br#"{"id":1}"#)?;
+/// println!("stored as {id}");
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+pub struct Publisher {
+    shared: Arc<PublisherShared>,
+}
+
+struct PublisherShared {
+    config: Arc<PublishConfig>,
+    /// Larger messages use the exclusive connection.
+    max_multiplexed_bytes: usize,
+    /// The current multiplexer, and the encoder, which survives reconnects.
+    current: Mutex<CurrentConnection>,
+    /// Serializes connection attempts. Keeps the connection if topic creation failed.
+    dialling: Mutex<Option<Connection>>,
+    /// For requests that are not multiplexed.
+    exclusive: Mutex<ExclusiveConnection>,
+}
+
+#[derive(Default)]
+struct CurrentConnection {
+    multiplexer: Option<Arc<Multiplexer<TopicTransport>>>,
+    encoder: Option<Arc<Encoder>>,
+}
+
+/// Writing a larger message would delay other callers too long.
+const MAX_MULTIPLEXED_BYTES: usize = 64 * 1024;
+
+impl Publisher {
+    pub(crate) fn new(config: PublishConfig) -> Self {
+        let config = Arc::new(config);
+        Self {
+            shared: Arc::new(PublisherShared {
+                exclusive: Mutex::new(ExclusiveConnection::new(Arc::clone(&config))),
+                max_multiplexed_bytes: MAX_MULTIPLEXED_BYTES.min(config.settings.max_inline()),
+                config,
+                current: Mutex::default(),
+                dialling: Mutex::default(),
+            }),
+        }
+    }
+
+    pub(crate) fn config(&self) -> &PublishConfig {
+        &self.shared.config
+    }
+
+    /// Returns the topic name.
+    pub fn topic(&self) -> &str {
+        &self.shared.config.topic
+    }
+
+    /// Publishes a message and returns its stream ID.
+    ///
+    /// Messages with the same `key` go to the same partition, and successive calls are stored in
+    /// order. Messages with an empty key are distributed round-robin. The type may be empty, as in
+    /// other RedisEvents clients, although a [buffered](crate::producer::BufferedPublisher) publisher rejects
+    /// that.
+    ///
+    /// Blocks for one round trip. The first call also connects and creates the topic. If Redis is
+    /// unreachable, waits for up to `PublishTimeoutMs` (default 5 s). A message that may have been
+    /// stored is never resent.
+    ///
+    /// # Errors
+    ///
+    /// Check [`Error::outcome`] before retrying:
+    ///
+    /// - [`NotApplied`](crate::Outcome::NotApplied): the message was rejected, too large or not
+    ///   sent.
+    /// - [`Unknown`](crate::Outcome::Unknown): the reply was lost. The message may already be
+    ///   stored, or may still be stored after a later one. A retry can duplicate it unless it has a
+    ///   [dedupe ID](PublishBuilder::dedupe).
+    pub fn publish(
+        &self,
+        key: impl AsRef<[u8]>,
+        message_type: impl AsRef<[u8]>,
+        body: impl AsRef<[u8]>,
+    ) -> Result<StreamId> {
+        let m = Record::new(message_type.as_ref(), body.as_ref()).key(key.as_ref());
+        Ok(self.send(&m)?.id)
+    }
+
+    /// Returns a builder for a message with headers or other options.
+    ///
+    /// ```no_run
+    /// # fn main() -> Result<(), streamlane::Error> {
+    /// # let publisher = streamlane::Streams::connect("redis://127.0.0.1:6379")?.publisher("orders")?;
+    /// let id = publisher
+    ///     .message("OrderPlaced", br#"{"id":1}"#)
+    ///     .key("order-1")
+    ///     .correlation_id("checkout-77")
+    ///     .header("source", "web")
+    ///     .publish()?;
+    /// # drop(id);
+    /// # Ok(()) }
+    /// ```
+    pub fn message<'a, T, B>(
+        &'a self,
+        message_type: &'a T,
+        body: &'a B,
+    ) -> PublishBuilder<'a, &'a Self>
+    where
+        T: AsRef<[u8]> + ?Sized,
+        B: AsRef<[u8]> + ?Sized,
+    {
+        PublishBuilder {
+            publisher: self,
+            message: Record::new(message_type, body),
+        }
+    }
+
+    /// Publishes messages in order in one pipeline and returns a result for each.
+    ///
+    /// The batch is not atomic: each message succeeds or fails separately. All keyless messages go
+    /// to the same partition. Buffer sizes are bounded regardless of the batch size.
+    ///
+    /// Blocks for one round trip per 128 KiB or 512 messages, each with its own `PublishTimeoutMs`.
+    /// Concurrent batches run one at a time.
+    #[must_use = "individual messages may have failed"]
+    pub fn publish_batch(&self, messages: &[Record<'_>]) -> Vec<Result<StreamId>> {
+        let mut results = Vec::with_capacity(messages.len());
+        self.publish_batch_into(messages, &mut results);
+        results
+    }
+
+    /// Like [`publish_batch`](Self::publish_batch), but appends to `results`.
+    ///
+    /// `R` is [`StreamId`], or [`PublishAck`] to also see which messages were duplicates.
+    pub fn publish_batch_into<R: From<PublishAck>>(
+        &self,
+        messages: &[Record<'_>],
+        results: &mut Vec<Result<R>>,
+    ) {
+        let config = &*self.shared.config;
+        let deadline = Deadline::after(config.timeout);
+        match self.shared.exclusive(deadline) {
+            Ok(mut exclusive) => exclusive.publish_batch(messages, deadline, results),
+            Err(e) => results.extend(messages.iter().map(|_| {
+                config.counts.count_failure(&e);
+                Err(e.duplicate())
+            })),
+        }
+    }
+
+    /// Cancels a delayed message that any publisher scheduled on this topic.
+    ///
+    /// Returns `true` if it will never be published, or `false` if it was already published or
+    /// cancelled. Its dedupe marker, if any, is kept. Blocks for one round trip, or two if the
+    /// script is not cached.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ToArg`](ErrorKind::ToArg) if the message's partition is unknown. Also fails
+    /// if Redis is unreachable or rejects the command. When retrying after an unknown outcome,
+    /// `false` may mean that the first call succeeded.
+    pub fn cancel(&self, delayed: &ScheduledMessage) -> Result<bool> {
+        let deadline = Deadline::after(self.shared.config.timeout);
+        let exclusive = self.shared.exclusive(deadline);
+        let mut exclusive = exclusive.map_err(|e| e.with_operation("cancel"))?;
+        exclusive.cancel(delayed, deadline)
+    }
+
+    /// Creates a publisher with its own connection, for a latency-sensitive thread.
+    pub fn dedicated(&self) -> DedicatedPublisher {
+        DedicatedPublisher::new(Arc::clone(&self.shared.config))
+    }
+}
+
+impl Publish for &Publisher {
+    fn send(self, message: &Record<'_>) -> Result<PublishAck> {
+        let shared = &*self.shared;
+        let deadline = Deadline::after(shared.config.timeout);
+        if message.size() > shared.max_multiplexed_bytes || message.dedupe.is_some() {
+            let exclusive = shared.exclusive(deadline);
+            let mut exclusive = exclusive.inspect_err(|e| shared.config.counts.count_failure(e))?;
+            return exclusive.publish(message, deadline);
+        }
+        let publish = || {
+            let id = CallState::with_local(|state| shared.publish(message, state, deadline));
+            id.or_else(|e| shared.retry_if_redirected(e, message, deadline))
+        };
+        let id = if shared.config.trace.has_spans() {
+            let message = slice::from_ref(message);
+            shared.config.with_span(message, publish, error_of)
+        } else {
+            publish()
+        };
+        id.map(PublishAck::new)
+            .inspect_err(|e| shared.config.counts.count_failure(e))
+    }
+
+    fn delay(self, message: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
+        let shared = &*self.shared;
+        let deadline = Deadline::after(shared.config.timeout);
+        let exclusive = shared.exclusive(deadline);
+        let mut exclusive = exclusive.inspect_err(|e| shared.config.counts.count_failure(e))?;
+        exclusive.delay(message, when, deadline)
+    }
+}
+
+impl PublisherShared {
+    fn publish(
+        &self,
+        m: &Record<'_>,
+        state: &mut CallState,
+        deadline: Deadline,
+    ) -> Result<StreamId> {
+        let CallState {
+            waiter: seat,
+            encode_buffers: packing,
+            command,
+        } = state;
+        let entry = self.config.entry(m, packing)?;
+        let mut may_retry = true;
+        loop {
+            let multiplexer = self.multiplexer(deadline)?;
+            let encoder = &*multiplexer.transport().encoder;
+            let p = encoder.route(m, || encoder.next_partition())?;
+            command.clear();
+            encoder.xadd(command, &entry, p);
+            let id = multiplexer.call(seat, command, p, deadline);
+            if !matches!(id, Some(Ok(_))) && multiplexer.is_closed() {
+                self.discard(&multiplexer);
+            }
+            match id {
+                // The connection was closed before anything was sent, so retry on a new one.
+                None => {}
+                Some(Err(e))
+                    if may_retry && was_not_sent(&e) && !deadline.remaining().is_zero() =>
+                {
+                    may_retry = false
+                }
+                Some(id) => return id.inspect(|id| self.config.trace.record_stored(p, *id)),
+            }
+        }
+    }
+
+    /// Retries a redirected message on the exclusive connection.
+    #[cold]
+    fn retry_if_redirected(
+        &self,
+        e: Error,
+        m: &Record<'_>,
+        deadline: Deadline,
+    ) -> Result<StreamId> {
+        // Check before locking, so that a lock timeout cannot replace an unknown outcome.
+        if !self.config.target.is_in_cluster() || !is_redirect(&e) {
+            return Err(e);
+        }
+        match self.exclusive(deadline) {
+            Ok(mut exclusive) => exclusive.retry_if_redirected(e, m, deadline),
+            Err(_) => Err(e),
+        }
+    }
+
+    /// Discards a closed multiplexer unless it was already replaced.
+    #[cold]
+    fn discard(&self, multiplexer: &Arc<Multiplexer<TopicTransport>>) {
+        self.current
+            .lock()
+            .multiplexer
+            .take_if(|l| Arc::ptr_eq(l, multiplexer));
+    }
+
+    /// Returns the current multiplexer, connecting if necessary.
+    fn multiplexer(&self, deadline: Deadline) -> Result<Arc<Multiplexer<TopicTransport>>> {
+        // The multiplexer owns its encoder, so it is replaced when the topic grows.
+        let fits = |multiplexer: &Arc<Multiplexer<TopicTransport>>| {
+            !self
+                .config
+                .is_encoder_stale(&multiplexer.transport().encoder)
+        };
+        let in_use = || self.current.lock().multiplexer.clone().filter(fits);
+        if let Some(multiplexer) = in_use() {
+            return Ok(multiplexer);
+        }
+        let guard = self.dialling.try_lock_for(deadline.remaining());
+        let mut spare = guard.ok_or_else(|| self.lock_timeout(deadline))?;
+        if let Some(multiplexer) = in_use() {
+            return Ok(multiplexer);
+        }
+        let kept = spare
+            .take()
+            .and_then(|mut c| c.check_idle().is_ok().then_some(c));
+        let mut connection = kept.map_or_else(|| self.config.dial(deadline), Ok)?;
+        let known = self.current.lock().encoder.clone();
+        let encoder = match known {
+            Some(mut encoder) => {
+                self.config.refresh_encoder(&mut encoder);
+                encoder
+            }
+            None => match self.config.ensure(&mut connection, deadline) {
+                Ok(encoder) => encoder,
+                // Errors are not cached, so the next call retries.
+                Err(e) => {
+                    *spare = Some(connection).filter(|_| !requires_reconnect(&e));
+                    return Err(e);
+                }
+            },
+        };
+        let multiplexer = Arc::new(Multiplexer::new(TopicTransport {
+            connection: Duplex::new(connection),
+            encoder: Arc::clone(&encoder),
+        }));
+        *self.current.lock() = CurrentConnection {
+            multiplexer: Some(Arc::clone(&multiplexer)),
+            encoder: Some(encoder),
+        };
+        Ok(multiplexer)
+    }
+
+    fn exclusive(&self, deadline: Deadline) -> Result<MutexGuard<'_, ExclusiveConnection>> {
+        self.exclusive
+            .try_lock_for(deadline.remaining())
+            .ok_or_else(|| self.lock_timeout(deadline))
+    }
+
+    #[cold]
+    fn lock_timeout(&self, deadline: Deadline) -> Error {
+        let ms = deadline.timeout().as_millis();
+        let description = format!("waited {ms} ms for other callers of this publisher");
+        self.config
+            .add_context(Error::new(ErrorKind::Timeout, "publish", description))
+    }
+}
+
+/// Returns whether the message never reached the server and is safe to resend.
+fn was_not_sent(e: &Error) -> bool {
+    e.outcome() == Outcome::NotApplied && e.kind() != ErrorKind::Server
+}
+
+thread_local! {
+    static CALL_STATE: Cell<Option<Box<CallState>>> = const { Cell::new(None) };
+}
+
+/// Per-thread waiter and encoding buffers.
+#[derive(Default)]
+struct CallState {
+    waiter: Arc<Waiter<StreamId>>,
+    encode_buffers: EncodeBuffers,
+    command: Vec<u8>,
+}
+
+impl CallState {
+    /// Takes the thread's state for one call. Nested calls and exiting threads get a new one.
+    fn with_local<R>(call: impl FnOnce(&mut Self) -> R) -> R {
+        let state = CALL_STATE.try_with(Cell::take);
+        let mut state = state.ok().flatten().unwrap_or_default();
+        let result = call(&mut state);
+        let _ = CALL_STATE.try_with(|cell| cell.set(Some(state)));
+        result
+    }
+}
+
+/// The multiplexer's transport for one topic.
+struct TopicTransport {
+    connection: Duplex,
+    encoder: Arc<Encoder>,
+}
+
+impl Transport for TopicTransport {
+    type Reply = StreamId;
+
+    fn send(&self, bytes: &[u8], timeout: Duration) -> Result<(), (usize, Error)> {
+        self.connection.send(bytes, timeout)
+    }
+
+    fn receive(&self, buf: &mut [u8], timeout: Duration) -> Result<Option<usize>> {
+        self.connection.recv(buf, timeout)
+    }
+
+    fn check_idle(&self) -> Result<()> {
+        self.connection.check_idle()
+    }
+
+    fn close_on_timeout(&self, timeout: Duration) -> Error {
+        self.connection.close_on_timeout(timeout)
+    }
+
+    fn shutdown(&self) {
+        self.connection.shutdown();
+    }
+
+    fn parse_reply(&self, reply: Head, text: &[u8], partition: u32) -> (Result<StreamId>, bool) {
+        let id = self.encoder.parse_id(reply, text, partition);
+        let is_last = id.as_ref().is_err_and(requires_reconnect);
+        (id, is_last)
+    }
+
+    fn add_context(&self, e: Error, partition: u32) -> Error {
+        self.encoder.add_context(e, partition)
+    }
+}
+
+impl fmt::Debug for Publisher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let config = &*self.shared.config;
+        f.debug_struct("Publisher")
+            .field("topic", &config.topic)
+            .field("endpoint", &config.target.endpoint())
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,246 @@
+//! The low watermark: the ID up to which all readers have processed a stream, and up to which it
+//! may be trimmed.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use redis::Value;
+
+use crate::{
+    commands::{GroupInfo, parse_groups},
+    error::Result,
+    net::Connection,
+    topic::{CommitMode, registered},
+    wire::{Keys, PositionValue, StreamId},
+};
+
+/// Returns a stream's groups, or none if the stream does not exist.
+pub(crate) fn groups(
+    connection: &mut Connection,
+    stream: &[u8],
+    timeout: Duration,
+) -> Result<Vec<GroupInfo>> {
+    let mut cmd = redis::cmd("XINFO");
+    cmd.arg("GROUPS").arg(stream);
+    match connection.call(&cmd, timeout) {
+        Ok(reply) => parse_groups(reply),
+        Err(e) if crate::consumer::is_group_missing(&e) => Ok(Vec::new()),
+        Err(e) => Err(e),
+    }
+}
+
+/// Returns the ID of a group's oldest pending entry.
+pub(crate) fn first_pending(
+    connection: &mut Connection,
+    stream: &[u8],
+    group: &[u8],
+    timeout: Duration,
+) -> Result<Option<StreamId>> {
+    let mut cmd = redis::cmd("XPENDING");
+    cmd.arg(stream).arg(group);
+    let summary: Vec<Value> = connection.query(&cmd, timeout)?;
+    Ok(match summary.get(1) {
+        Some(Value::BulkString(id)) => StreamId::parse(id),
+        _ => None,
+    })
+}
+
+/// The progress of one reader of a partition.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ReaderProgress {
+    /// All entries up to this ID are processed.
+    At(StreamId),
+    /// An ordered consumer without a position for this partition.
+    NoPosition,
+    /// A queue consumer whose group does not exist on this stream.
+    NoGroup,
+    /// A consumer that does not store its progress.
+    Untracked,
+}
+
+/// An ordered consumer or consumer group that reads a partition.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct PartitionReader {
+    pub(crate) name: String,
+    pub(crate) progress: ReaderProgress,
+}
+
+/// Everybody who reads a partition: every group of the stream, every consumer on the topic's register, and of the
+/// `unregistered`, who are on none, those with positions or leases. Blocks for two round trips.
+pub(crate) fn readers(
+    connection: &mut Connection,
+    keys: &Keys,
+    (topic, partition, stream): (&str, u32, &[u8]),
+    unregistered: &BTreeSet<String>,
+    timeout: Duration,
+) -> Result<Vec<PartitionReader>> {
+    let registered = registered(connection, keys, topic, timeout)?;
+    let groups = groups(connection, stream, timeout)?;
+    let mut readers = Vec::new();
+    let mut add = |name: &str, progress| {
+        let name = name.to_owned();
+        readers.push(PartitionReader { name, progress });
+    };
+    let mut positions = Vec::new();
+    for (name, mode) in &registered {
+        match mode {
+            CommitMode::Untracked => add(name, ReaderProgress::Untracked),
+            CommitMode::Positions => positions.push((name, true)),
+            CommitMode::Group | CommitMode::DeletingGroup => {
+                if !groups.iter().any(|g| g.name == name.as_bytes()) {
+                    add(name, ReaderProgress::NoGroup);
+                }
+            }
+        }
+    }
+    let unregistered = unregistered.iter().filter(|n| !registered.contains_key(*n));
+    positions.extend(unregistered.map(|name| (name, false)));
+    let requests: Vec<_> = positions
+        .iter()
+        .flat_map(|(name, _)| {
+            let key = keys.positions(topic, name);
+            let (mut exists, mut position) = (redis::cmd("EXISTS"), redis::cmd("HGET"));
+            exists.arg(&key);
+            if !groups.iter().any(|g| g.name == name.as_bytes()) {
+                // A consumer holds leases before it stores its first position.
+                exists.arg(keys.ownership(topic, name));
+            }
+            position.arg(&key).arg(partition);
+            [exists, position]
+        })
+        .collect();
+    let mut replies = connection.pipeline(&requests, timeout)?.into_iter();
+    for (name, is_registered) in positions {
+        let mut reply = || replies.next().unwrap_or(Ok(Value::Nil));
+        let (exists, position) = (reply()?, reply()?);
+        let position = match &position {
+            Value::BulkString(value) => PositionValue::parse(value),
+            _ => None,
+        };
+        match position {
+            Some(position) => add(name, ReaderProgress::At(position.id)),
+            None if is_registered || matches!(exists, Value::Int(1..)) => {
+                add(name, ReaderProgress::NoPosition);
+            }
+            // The unregistered consumer was deleted.
+            None => {}
+        }
+    }
+    for group in groups {
+        let mut at = group.delivered;
+        if group.pending > 0
+            && let Some(first) = first_pending(connection, stream, &group.name, timeout)?
+        {
+            at = at.min(first.before());
+        }
+        add(
+            &String::from_utf8_lossy(&group.name),
+            ReaderProgress::At(at),
+        );
+    }
+    Ok(readers)
+}
+
+/// The ID up to which all readers have processed a stream.
+#[derive(PartialEq, Eq, Debug)]
+pub(crate) enum LowWatermark {
+    At(StreamId),
+    /// The watermark is unknown for this reason.
+    Unknown(String),
+}
+
+/// Computes the low watermark. It is unknown if any reader's progress is unknown.
+pub(crate) fn low_watermark(readers: &[PartitionReader]) -> LowWatermark {
+    let mut low = None;
+    for PartitionReader {
+        name,
+        progress: standing,
+    } in readers
+    {
+        let reason = match standing {
+            ReaderProgress::At(id) => {
+                low = Some(low.map_or(*id, |low: StreamId| low.min(*id)));
+                continue;
+            }
+            ReaderProgress::NoGroup => "has no group on this partition",
+            ReaderProgress::NoPosition => "has no position for this partition",
+            ReaderProgress::Untracked => "does not store its progress (Persist None)",
+        };
+        return LowWatermark::Unknown(format!("consumer {name:?} {reason}"));
+    }
+    low.map_or_else(
+        || LowWatermark::Unknown("the stream has no consumers".into()),
+        LowWatermark::At,
+    )
+}
+
+/// Returns the lowest position and the readers at it. A missing position or group counts as 0-0.
+/// Returns `None` if no reader stores its progress.
+pub(crate) fn slowest(readers: &[PartitionReader]) -> Option<(StreamId, Vec<&str>)> {
+    let mut slowest: Option<(StreamId, Vec<&str>)> = None;
+    for reader in readers {
+        let at = match reader.progress {
+            ReaderProgress::At(id) => id,
+            ReaderProgress::NoPosition | ReaderProgress::NoGroup => StreamId::MIN,
+            ReaderProgress::Untracked => continue,
+        };
+        match &mut slowest {
+            Some((low, names)) if *low == at => names.push(&reader.name),
+            Some((low, _)) if *low < at => {}
+            _ => slowest = Some((at, vec![&reader.name])),
+        }
+    }
+    slowest
+}
+
+#[cfg(test)]
+mod tests {
+    use ReaderProgress::{At, NoGroup, NoPosition, Untracked};
+
+    use super::*;
+
+    #[test]
+    fn watermark_is_position_of_slowest_reader() {
+        let id = |ms| StreamId::new(ms, 0);
+        let rows: [(&[ReaderProgress], _, _); 8] = [
+            (&[], None, "no consumers"),
+            (&[At(id(5))], Some((id(5), "a")), ""),
+            (&[At(id(5)), At(id(3)), At(id(9))], Some((id(3), "b")), ""),
+            (&[At(id(3)), At(id(5)), At(id(3))], Some((id(3), "ac")), ""),
+            (
+                &[At(id(3)), NoPosition],
+                Some((id(0), "b")),
+                "\"b\" has no position",
+            ),
+            (
+                &[NoGroup, At(id(3))],
+                Some((id(0), "a")),
+                "\"a\" has no group",
+            ),
+            (
+                &[Untracked, At(id(3))],
+                Some((id(3), "b")),
+                "\"a\" does not store",
+            ),
+            (&[Untracked], None, "\"a\" does not store"),
+        ];
+        for (states, clamp, unknown) in rows {
+            let names = ["a", "b", "c"].map(String::from);
+            let each = names.into_iter().zip(states);
+            let readers: Vec<_> = each
+                .map(|(name, progress)| PartitionReader {
+                    name,
+                    progress: *progress,
+                })
+                .collect();
+            let found = slowest(&readers).map(|(low, names)| (low, names.concat()));
+            let clamp = clamp.map(|(low, names): (_, &str)| (low, names.to_owned()));
+            assert_eq!(found, clamp, "{states:?}");
+            match low_watermark(&readers) {
+                LowWatermark::At(low) => assert_eq!((Some(low), unknown), (clamp.map(|c| c.0), "")),
+                LowWatermark::Unknown(reason) => {
+                    assert!(!unknown.is_empty() && reason.contains(unknown), "{reason}");
+                }
+            }
+        }
+    }
+}

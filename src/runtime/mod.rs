@@ -1,0 +1,17 @@
+//! Clocks, deadlines, backoff, logging, panic containment and operating system differences.
+
+mod backoff;
+pub(crate) mod clock;
+mod deadline;
+pub(crate) mod fork;
+pub(crate) mod log;
+mod log_throttle;
+pub(crate) mod os;
+pub(crate) mod sync;
+pub(crate) mod unwind;
+
+pub(crate) use self::{
+    backoff::{BlockBackoff, IdleBackoff, exponential, jittered},
+    deadline::Deadline,
+    log_throttle::{LogThrottle, Suppressed, SuppressedLosses},
+};

@@ -1,0 +1,104 @@
+//! Startup warnings about server configurations that can lose data.
+
+use std::{collections::HashMap, time::Duration};
+
+use crate::{
+    net::{Connection, KnownServerBug},
+    runtime::log,
+};
+
+/// Timeout for `CONFIG GET`.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Warns about known server bugs and unsafe configuration. Skips the latter if `CONFIG GET` fails.
+pub(super) fn check_server(connection: &mut Connection) {
+    if let Some(bug) = connection.server_version().and_then(KnownServerBug::of) {
+        log::warn!(
+            "this server version has a known bug: {1}; {2} (event=known_server_bug \
+             server={0}); upgrade to {3} or later",
+            connection.endpoint(),
+            bug.description,
+            bug.workaround,
+            bug.fixed_in
+        );
+    }
+    let mut cmd = redis::cmd("CONFIG");
+    cmd.arg("GET")
+        .arg("save")
+        .arg("appendonly")
+        .arg("maxmemory")
+        .arg("maxmemory-policy");
+    let Ok(reply) = connection.call(&cmd, TIMEOUT) else {
+        return;
+    };
+    let Ok(config) = redis::from_redis_value::<HashMap<String, String>>(reply) else {
+        return;
+    };
+    for line in durability_warnings(|key| config.get(key).map(String::as_str)) {
+        log::warn!(
+            "{line} (event=server_not_durable server={})",
+            connection.endpoint()
+        );
+    }
+}
+
+/// Returns a warning for each server setting that can lose data.
+fn durability_warnings<'c>(get: impl Fn(&str) -> Option<&'c str>) -> Vec<String> {
+    let mut lines = Vec::new();
+    if get("save") == Some("") && get("appendonly") == Some("no") {
+        lines.push(
+            "persistence is disabled: a server restart loses all messages, positions and \
+             leases; set appendonly yes"
+                .to_owned(),
+        );
+    }
+    let limited = get("maxmemory").is_some_and(|m| m != "0");
+    if let Some(policy) = get("maxmemory-policy").filter(|p| limited && *p != "noeviction") {
+        // Volatile policies only evict keys with a TTL. Topics and positions have none.
+        let evicted = if policy.starts_with("allkeys") {
+            "whole topics and positions"
+        } else {
+            "leases and markers that have a TTL"
+        };
+        lines.push(format!(
+            "maxmemory-policy is {policy}: the server may evict {evicted} when memory is low; \
+             set maxmemory-policy noeviction"
+        ));
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warns_about_settings_that_can_lose_data() {
+        let warnings_for = |pairs: &[(&str, &'static str)]| {
+            let map: HashMap<_, _> = pairs.iter().copied().collect();
+            durability_warnings(|k| map.get(k).copied())
+        };
+        assert!(warnings_for(&[("save", "3600 1"), ("appendonly", "no")]).is_empty());
+        assert!(warnings_for(&[("save", ""), ("appendonly", "yes")]).is_empty());
+        assert!(
+            warnings_for(&[("save", ""), ("appendonly", "no")])[0]
+                .contains("persistence is disabled")
+        );
+        assert!(
+            warnings_for(&[("maxmemory", "0"), ("maxmemory-policy", "allkeys-lru")]).is_empty()
+        );
+        assert!(warnings_for(&[("maxmemory", "1"), ("maxmemory-policy", "noeviction")]).is_empty());
+        assert!(
+            warnings_for(&[("maxmemory", "1"), ("maxmemory-policy", "allkeys-lru")])[0]
+                .contains("whole topics")
+        );
+        assert!(
+            warnings_for(&[("maxmemory", "1"), ("maxmemory-policy", "volatile-ttl")])[0]
+                .contains("TTL")
+        );
+        assert!(
+            warnings_for(&[]).is_empty(),
+            "unknown settings must not cause warnings"
+        );
+    }
+}

@@ -1,0 +1,224 @@
+//! The registry of a topic's consumers and their commit modes.
+//!
+//! Consumers register at startup. This prevents one name from being used with incompatible modes,
+//! and lets trimming find the consumers it must wait for.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use crate::{
+    config::{AckDelete, Delivery, Persist},
+    error::{Error, ErrorKind, Result},
+    net::Connection,
+    runtime::log,
+    scripts::{Script, with_eval_fallback},
+    wire::Keys,
+};
+
+/// How a consumer commits its progress.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum CommitMode {
+    /// Progress is not stored.
+    Untracked,
+    Positions,
+    /// Messages are acknowledged in a consumer group.
+    Group,
+    /// Messages are acknowledged in a consumer group and then deleted.
+    DeletingGroup,
+}
+
+impl CommitMode {
+    const ALL: [(Self, &'static str, &'static str); 4] = [
+        (
+            Self::Untracked,
+            "nothing",
+            "no stored progress (Persist None)",
+        ),
+        (Self::Positions, "positions", "positions (Delivery Ordered)"),
+        (
+            Self::Group,
+            "group",
+            "a consumer group (Delivery WorkQueue or LeasedQueue)",
+        ),
+        (
+            Self::DeletingGroup,
+            "group, deleting",
+            "a consumer group that deletes acknowledged messages (AckDelete Immediate)",
+        ),
+    ];
+
+    pub(crate) fn from_settings(delivery: Delivery, persist: Persist, delete: AckDelete) -> Self {
+        match (delivery.is_queue(), persist, delete) {
+            (true, _, AckDelete::Immediate) => Self::DeletingGroup,
+            (true, ..) => Self::Group,
+            (false, Persist::None, _) => Self::Untracked,
+            (false, ..) => Self::Positions,
+        }
+    }
+
+    pub(crate) fn is_group(self) -> bool {
+        matches!(self, Self::Group | Self::DeletingGroup)
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let found = Self::ALL.iter().find(|(_, t, _)| *t == text);
+        found.map(|(mode, ..)| *mode)
+    }
+
+    /// Returns the stored value and a description for errors.
+    fn texts(self) -> (&'static str, &'static str) {
+        let found = Self::ALL.iter().find(|(mode, ..)| *mode == self);
+        found.map_or(("", ""), |(_, stored, label)| (stored, label))
+    }
+}
+
+/// Registers a consumer.
+///
+/// - `KEYS`: the topic's consumer registry, the consumer's position hash.
+/// - `ARGV`: consumer name, commit mode.
+///
+/// Returns an empty string on success, `m<mode>` if the name is registered with an incompatible
+/// mode, or `o<name>` if another consumer exists and either of the two deletes messages.
+const REGISTER: Script = Script {
+    text: r"#!lua flags=allow-oom
+local name, keeps = ARGV[1], ARGV[2]
+local function group(k) return string.sub(k, 1, 5) == 'group' end
+local there = redis.call('HGET', KEYS[1], name)
+if not there and redis.call('EXISTS', KEYS[2]) == 1 then there = 'positions' end
+if there and group(there) ~= group(keeps) then return 'm' .. there end
+local all = redis.call('HGETALL', KEYS[1])
+for i = 1, #all, 2 do
+  if all[i] ~= name and (keeps == 'group, deleting' or all[i + 1] == 'group, deleting') then return 'o' .. all[i] end
+end
+redis.call('HSET', KEYS[1], name, keeps)
+return ''",
+    sha1: "0258dfc7f80b3852bc45f9ececb9c61871aae993",
+    acl_rules: "+eval +evalsha +hget +hset +hgetall +exists",
+};
+
+/// Registers a consumer of the topic. Blocks for one or two round trips.
+///
+/// # Errors
+///
+/// Returns a configuration error if the name is registered with an incompatible mode, or if one
+/// consumer would delete messages that another needs. A permanent server rejection is an error only
+/// for queue consumers.
+pub(crate) fn register(
+    connection: &mut Connection,
+    keys: &Keys,
+    (topic, consumer): (&str, &str),
+    mode: CommitMode,
+    timeout: Duration,
+) -> Result<()> {
+    let (key, positions) = (keys.consumers(topic), keys.positions(topic, consumer));
+    let reply = with_eval_fallback(|form| {
+        let (name, script) = REGISTER.command_and_script(form);
+        let mut cmd = redis::cmd(name);
+        cmd.arg(script).arg(2).arg(&key).arg(&positions);
+        cmd.arg(consumer).arg(mode.texts().0);
+        connection.query::<String>(&cmd, timeout)
+    });
+    let reply = match reply {
+        // Ordered consumers delete nothing, so they may run unregistered.
+        Err(e) if e.is_connection_reusable() && !e.is_retryable() && !mode.is_group() => {
+            log::debug!("cannot register the consumer: {e} (topic={topic} consumer={consumer})");
+            return Ok(());
+        }
+        Err(e) => {
+            let e = REGISTER.with_acl_hint(e, &[&key, &positions]);
+            return Err(e
+                .with_operation("register consumer")
+                .with_key(key.as_bytes()));
+        }
+        Ok(reply) => reply,
+    };
+    let description = match reply.split_at_checked(1) {
+        None => return Ok(()),
+        Some(("m", existing)) => format!(
+            "consumer {consumer:?} is registered on topic {topic:?} with {} but is \
+             configured with {}, and progress does not carry over; use another Consumer name \
+             or, if this one is no longer in use, run HDEL {key} {consumer:?}",
+            CommitMode::parse(existing).map_or(existing, |k| k.texts().1),
+            mode.texts().1,
+        ),
+        Some((_, other)) => format!(
+            "AckDelete Immediate deletes messages before other consumers read them, so this \
+             consumer and {other:?} cannot share topic {topic:?}; set AckDelete None and \
+             rely on trimming or, if that consumer is no longer in use, run HDEL {key} \
+             {other:?}"
+        ),
+    };
+    Err(Error::new(ErrorKind::Config, "start", description))
+}
+
+/// Returns the topic's registered consumers. Other RedisEvents implementations do not register.
+pub(crate) fn registered(
+    connection: &mut Connection,
+    keys: &Keys,
+    topic: &str,
+    timeout: Duration,
+) -> Result<BTreeMap<String, CommitMode>> {
+    let mut cmd = redis::cmd("HGETALL");
+    cmd.arg(keys.consumers(topic));
+    let all: BTreeMap<String, String> = connection.query(&cmd, timeout)?;
+    let all = all.into_iter();
+    Ok(all
+        .filter_map(|(name, mode)| Some((name, CommitMode::parse(&mode)?)))
+        .collect())
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::{
+        CommitMode::{DeletingGroup, Group, Positions, Untracked},
+        *,
+    };
+    use crate::testing::PrivateServer;
+
+    #[test]
+    fn script_hash_matches_server() {
+        let server = PrivateServer::start().unwrap();
+        let known = server.command(&["SCRIPT", "LOAD", REGISTER.text]).unwrap();
+        assert_eq!(known.text(), REGISTER.sha1);
+    }
+
+    #[test]
+    fn rejects_mode_change_and_sharing_with_deleting_consumer() {
+        let server = PrivateServer::start().unwrap();
+        let register = |topic: &str, name: &str, mode: CommitMode, existing: &[&str]| {
+            let mut args = vec![
+                "EVAL",
+                REGISTER.text,
+                "2",
+                topic,
+                existing.first().unwrap_or(&"-"),
+            ];
+            args.extend([name, mode.texts().0]);
+            server.command(&args).unwrap().text()
+        };
+        assert_eq!(register("t", "a", Positions, &[]), "");
+        assert_eq!(
+            register("t", "a", Untracked, &[]),
+            "",
+            "both modes are ordered"
+        );
+        assert_eq!(register("t", "a", Group, &[]), "mnothing");
+        assert_eq!(register("t", "b", Group, &[]), "");
+        assert_eq!(register("t", "b", Positions, &[]), "mgroup");
+        assert_eq!(register("t", "b", DeletingGroup, &[]), "oa");
+        assert_eq!(register("u", "b", DeletingGroup, &[]), "");
+        assert_eq!(
+            register("u", "b", Group, &[]),
+            "",
+            "disabling deletion is allowed"
+        );
+        assert_eq!(register("u", "b", DeletingGroup, &[]), "");
+        assert_eq!(register("u", "a", Positions, &[]), "ob");
+        assert_eq!(register("u", "c", Group, &[]), "ob");
+        // Positions of an unregistered consumer.
+        server.command(&["HSET", "p", "0", "1-0|x"]).unwrap();
+        assert_eq!(register("v", "a", Group, &["p"]), "mpositions");
+        for (mode, stored, _) in CommitMode::ALL {
+            assert_eq!(CommitMode::parse(stored), Some(mode));
+        }
+    }
+}

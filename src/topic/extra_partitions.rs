@@ -1,0 +1,71 @@
+//! Finds partition streams beyond the recorded partition count.
+//!
+//! The `RedisEvents` outbox appends to as many partitions as its own settings say and writes no topic
+//! metadata. Consumers read these streams, but the record stays unchanged: raising it would reroute keys
+//! and stop services with a lower `PartitionCount` setting from starting.
+
+use std::ops::Range;
+
+use super::create::MAX_PARTITIONS;
+use crate::{error::Result, net::Connection, resp, runtime::Deadline};
+
+/// The search ends after this many consecutive missing streams.
+const WINDOW: u32 = 64;
+
+fn window(first: u32) -> Range<u32> {
+    first..first.saturating_add(WINDOW)
+}
+
+/// Returns one more than the highest partition that has a stream, and at least `known`.
+///
+/// Usually blocks for one round trip. Streams that the ACL hides count as missing.
+pub(crate) fn count_streams(
+    connection: &mut Connection,
+    key: impl Fn(u32) -> String,
+    mut known: u32,
+    by: Deadline,
+) -> Result<u32> {
+    let mut any_exists = |partitions: Range<u32>| {
+        let keys: Vec<_> = partitions.map(&key).collect();
+        match connection.query::<u32>(redis::cmd("EXISTS").arg(keys), by.remaining()) {
+            Err(e) if e.is_connection_reusable() && !e.is_retryable() => Ok(false),
+            count => count.map(|count| count > 0),
+        }
+    };
+    while known < MAX_PARTITIONS && any_exists(window(known))? {
+        // Binary search for the highest stream in the window.
+        let Range { mut start, mut end } = window(known);
+        while end - start > 1 {
+            let middle = start.midpoint(end);
+            if any_exists(middle..end)? {
+                start = middle;
+            } else {
+                end = middle;
+            }
+        }
+        known = end.min(MAX_PARTITIONS);
+    }
+    Ok(known)
+}
+
+/// Caches the first command of [`count_streams`], so that a periodic check does not allocate.
+#[derive(Debug, Default)]
+pub(crate) struct StreamProbe {
+    known: Option<u32>,
+    command: Vec<u8>,
+}
+
+impl StreamProbe {
+    /// The encoded `EXISTS` for the streams that follow the `known` partitions.
+    pub(crate) fn command(&mut self, key: impl Fn(u32) -> String, known: u32) -> &[u8] {
+        if self.known.replace(known) != Some(known) {
+            self.command.clear();
+            resp::command(&mut self.command, 1 + window(known).len());
+            resp::arg(&mut self.command, b"EXISTS");
+            for partition in window(known) {
+                resp::arg(&mut self.command, key(partition).as_bytes());
+            }
+        }
+        &self.command
+    }
+}

@@ -1,0 +1,481 @@
+//! The retention limits recorded in a topic's metadata, and this process's cached copy of them.
+//!
+//! Publishers and consumers only ever raise a limit. `Admin::alter` may lower one, and increases the record's
+//! version when it does. A record that is lower without a newer version was lost, for example in a failover,
+//! and is restored.
+
+use std::{
+    fmt,
+    sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+
+use super::create::TopicRef;
+use crate::{
+    config::{Section, TopicSettings, Trim},
+    error::{Error, Result, ServerErrorKind},
+    net::Connection,
+    resp,
+    resp::ShortReplyReader,
+    runtime::{Deadline, LogThrottle, log},
+    scripts::{Script, with_eval_fallback},
+    wire::{Keys, topic::field},
+};
+
+/// Raises fields of the record unless it was altered since the caller read it.
+/// Key: the topic's metadata. Arguments: the version read, then field names and values.
+pub(crate) const RAISE_LIMITS: Script = Script {
+    text: "#!lua flags=allow-oom
+local words = {Exact = 1, Approx = 2, None = math.huge}
+local function rank(value) return words[value] or tonumber(value or '') or -1 end
+if rank(redis.call('HGET', KEYS[1], 'retentionVersion')) > tonumber(ARGV[1]) then return 0 end
+for i = 2, #ARGV, 2 do
+    if rank(ARGV[i + 1]) > rank(redis.call('HGET', KEYS[1], ARGV[i])) then
+        redis.call('HSET', KEYS[1], ARGV[i], ARGV[i + 1])
+    end
+end
+return 1",
+    sha1: "f87bfcaf619512de71c8229b96fe183a5effa2c4",
+    acl_rules: "+eval +evalsha +hget +hset",
+};
+
+/// The metadata fields, in the order that [`RetentionRecord::read`] and [`RetentionRecord::fields`] use.
+const FIELDS: [&str; 5] = [
+    field::MAX_LEN,
+    "trim",
+    "clampReleaseThreshold",
+    "retentionSeconds",
+    "retentionVersion",
+];
+
+/// The trim modes, from the one that keeps the fewest messages to the one that keeps the most.
+const TRIM_MODES: [(Trim, &str); 3] = [
+    (Trim::Exact, "Exact"),
+    (Trim::Approx, "Approx"),
+    (Trim::None, "None"),
+];
+
+/// Two stream nodes of the default size. Approximate trimming keeps up to one node more than the limit.
+const MIN_SLACK: u64 = 200;
+
+/// The retention limits of a topic. See [`Admin::alter`](crate::admin::Admin::alter).
+#[derive(Clone, Copy, PartialEq, Debug)]
+#[non_exhaustive]
+pub struct RetentionLimits {
+    /// The number of messages each partition keeps (`MaxLen`).
+    pub max_len: u64,
+    /// How publishers enforce `max_len` (`Trim`).
+    pub trim: Trim,
+    /// The age at which the background trimmer deletes messages (`RetentionSeconds`), if any.
+    pub retention: Option<Duration>,
+    /// The fraction of `max_len` at which trimming by age stops waiting for consumers (`ClampReleaseThreshold`).
+    pub clamp_release_threshold: f64,
+}
+
+impl RetentionLimits {
+    /// Whether a stream is so long that another writer must be using a larger limit.
+    pub(crate) fn is_far_exceeded_by(&self, length: u64) -> bool {
+        let slack = (self.max_len / 4).max(MIN_SLACK);
+        self.trim != Trim::None && length > self.max_len.saturating_add(slack)
+    }
+}
+
+impl fmt::Display for RetentionLimits {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "max_len={} trim={:?}", self.max_len, self.trim)?;
+        match self.retention {
+            None => f.write_str(" retention_seconds=none"),
+            Some(age) => write!(
+                f,
+                " retention_seconds={} clamp_release_threshold={}",
+                age.as_secs(),
+                self.clamp_release_threshold
+            ),
+        }
+    }
+}
+
+/// Limits as recorded or configured. `None` means unset.
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+pub(crate) struct RetentionRecord {
+    pub(crate) max_len: Option<u64>,
+    pub(crate) trim: Option<Trim>,
+    pub(crate) threshold: Option<f64>,
+    /// `u64::MAX` if an operator removed the age limit.
+    pub(crate) seconds: Option<u64>,
+    pub(crate) version: Option<u64>,
+}
+
+/// Reusable buffers, so that the periodic refresh does not allocate.
+pub(crate) type Buffers<'a> = (&'a mut Vec<u8>, &'a mut ShortReplyReader);
+
+impl RetentionRecord {
+    /// Returns the limits that are set explicitly.
+    pub(crate) fn configured(s: &TopicSettings) -> Self {
+        Self {
+            max_len: s.is_set("MaxLen").then_some(s.max_len),
+            trim: s.is_set("Trim").then_some(s.trim),
+            threshold: s
+                .is_set("ClampReleaseThreshold")
+                .then_some(s.clamp_release_threshold),
+            seconds: s
+                .retention
+                .map(|age| age.as_secs() + u64::from(age.subsec_nanos() > 0)),
+            version: None,
+        }
+    }
+
+    /// Reads the record in one round trip. Invalid values count as unset.
+    pub(crate) fn read(
+        c: &mut Connection,
+        meta: &str,
+        (out, inbox): Buffers<'_>,
+        by: Deadline,
+    ) -> Result<Self> {
+        out.clear();
+        resp::command(out, 2 + FIELDS.len());
+        for arg in ["HMGET", meta].iter().chain(&FIELDS) {
+            resp::arg(out, arg.as_bytes());
+        }
+        let mut record = Self::default();
+        let read = inbox.query_fields(c, out, FIELDS.len(), by.remaining(), |i, value| {
+            let text = str::from_utf8(value).unwrap_or_default().trim();
+            let positive = text.parse().ok().filter(|n| *n > 0).map(i64::cast_unsigned);
+            match i {
+                0 => record.max_len = positive,
+                1 => record.trim = TRIM_MODES.iter().find(|m| m.1 == text).map(|m| m.0),
+                2 => record.threshold = text.parse().ok().filter(|t| (0.0..=1.0).contains(t)),
+                3 => record.seconds = positive.or((text == "None").then_some(u64::MAX)),
+                _ => record.version = positive,
+            }
+        });
+        read.map_err(|e| {
+            c.on_error_reply(&e);
+            e.with_operation("read retention limits")
+                .with_key(meta)
+                .with_endpoint(c.endpoint())
+        })?;
+        if record.seconds.is_some() {
+            // The default is already in effect, so a later process must not record a lower one.
+            record.threshold = Some(record.limits().clamp_release_threshold);
+        }
+        Ok(record)
+    }
+
+    /// Returns the name and value of each field that is set.
+    pub(crate) fn fields(self) -> Vec<(&'static str, String)> {
+        let values = [
+            self.max_len.map(|n| n.to_string()),
+            TRIM_MODES
+                .iter()
+                .find(|m| Some(m.0) == self.trim)
+                .map(|m| m.1.to_owned()),
+            self.threshold.map(|t| t.to_string()),
+            self.seconds.map(|n| match n {
+                u64::MAX => "None".to_owned(),
+                n => n.to_string(),
+            }),
+            self.version.map(|n| n.to_string()),
+        ];
+        let fields = FIELDS.into_iter().zip(values);
+        fields
+            .filter_map(|(name, value)| Some((name, value?)))
+            .collect()
+    }
+
+    /// Takes, for each field, the value that keeps more messages.
+    fn max(self, other: Self) -> Self {
+        let mut modes = TRIM_MODES.iter().map(|m| m.0);
+        Self {
+            max_len: self.max_len.max(other.max_len),
+            trim: modes.rfind(|m| [self.trim, other.trim].contains(&Some(*m))),
+            threshold: self
+                .threshold
+                .into_iter()
+                .chain(other.threshold)
+                .reduce(f64::max),
+            seconds: self.seconds.max(other.seconds),
+            version: self.version.max(other.version),
+        }
+    }
+
+    /// Fills unset fields from `other`.
+    pub(crate) fn or(self, other: Self) -> Self {
+        Self {
+            max_len: self.max_len.or(other.max_len),
+            trim: self.trim.or(other.trim),
+            threshold: self.threshold.or(other.threshold),
+            seconds: self.seconds.or(other.seconds),
+            version: self.version.or(other.version),
+        }
+    }
+
+    /// Fills unset fields with the defaults.
+    pub(crate) fn limits(self) -> RetentionLimits {
+        RetentionLimits {
+            max_len: self.max_len.unwrap_or(TopicSettings::DEFAULT_MAX_LEN),
+            trim: self.trim.unwrap_or(Trim::Approx),
+            retention: self
+                .seconds
+                .filter(|n| *n != u64::MAX)
+                .map(Duration::from_secs),
+            clamp_release_threshold: self
+                .threshold
+                .unwrap_or(TopicSettings::DEFAULT_RELEASE_THRESHOLD),
+        }
+    }
+}
+
+/// The limits of one topic, shared by everything in a `Streams` that appends to it or trims it.
+#[derive(Debug)]
+#[cfg_attr(test, derive(Default))]
+pub(crate) struct LimitsCache {
+    keys: Keys,
+    topic: String,
+    meta: String,
+    settings: TopicSettings,
+    configured: RetentionRecord,
+    read_only: bool,
+    /// Changes whenever [`current`](Self::current) does. Written under the lock of `state`.
+    generation: AtomicU32,
+    /// Whether this process trims the topic. Other processes need not check stream lengths.
+    enforced: AtomicBool,
+    /// Never held across a round trip or a log call.
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// `None` before the first refresh.
+    record: Option<RetentionRecord>,
+    /// A stream is far longer than the limit, so trimming by length is suspended.
+    suspended: bool,
+    /// The topic was altered and its streams have not been within the new limit since. They are expected to be long.
+    shrinking: bool,
+    /// The ACL denies `XLEN`.
+    lengths_denied: bool,
+    streams: Vec<Box<[u8]>>,
+    suspended_log: LogThrottle,
+    write_log: LogThrottle,
+}
+
+impl State {
+    fn current(&self) -> (RetentionLimits, bool) {
+        (self.record.unwrap_or_default().limits(), self.suspended)
+    }
+}
+
+impl LimitsCache {
+    pub(crate) fn new(keys: &Keys, topic: &str, settings: &TopicSettings) -> Self {
+        Self {
+            keys: keys.clone(),
+            topic: topic.to_owned(),
+            meta: keys.topic_meta(topic),
+            settings: settings.clone(),
+            configured: RetentionRecord::configured(settings),
+            read_only: false,
+            generation: AtomicU32::new(0),
+            enforced: AtomicBool::new(false),
+            state: Mutex::default(),
+        }
+    }
+
+    /// Never writes the record.
+    pub(crate) fn read_only(mut self) -> Self {
+        self.read_only = true;
+        self
+    }
+
+    pub(crate) fn is_configured(&self) -> bool {
+        self.configured != RetentionRecord::default()
+    }
+
+    #[inline]
+    pub(crate) fn generation(&self) -> u32 {
+        self.generation.load(Relaxed)
+    }
+
+    /// Returns the limits as of the last refresh. While trimming by length is suspended, `max_len` is the
+    /// largest value Redis accepts.
+    pub(crate) fn current(&self) -> RetentionLimits {
+        let (mut limits, suspended) = self.state.lock().current();
+        if suspended {
+            limits.max_len = i64::MAX.cast_unsigned();
+        }
+        limits
+    }
+
+    /// Refreshes and returns the limits for a caller that is about to append or trim.
+    pub(crate) fn load(
+        &self,
+        c: &mut Connection,
+        partitions: u32,
+        by: Deadline,
+    ) -> Result<RetentionLimits> {
+        self.enforced.store(true, Relaxed);
+        self.refresh(
+            c,
+            partitions,
+            (&mut Vec::new(), &mut ShortReplyReader::default()),
+            by,
+        )?;
+        Ok(self.current())
+    }
+
+    /// Reads the record and raises it where necessary. Only the first call applies the configured limits, so
+    /// that a running process does not undo `Admin::alter`.
+    pub(crate) fn refresh(
+        &self,
+        c: &mut Connection,
+        partitions: u32,
+        (out, inbox): Buffers<'_>,
+        by: Deadline,
+    ) -> Result<()> {
+        let known_version = self.state.lock().record.map(|r| r.version);
+        let stored = RetentionRecord::read(c, &self.meta, (out, inbox), by)?;
+        let longest = self.longest_stream(c, partitions, (out, inbox), by)?;
+
+        let mut state = self.state.lock();
+        let (previous, before) = (state.record, state.current());
+        let record = match previous {
+            None => stored.max(self.configured),
+            Some(known) if stored.version > known.version => {
+                state.shrinking = true;
+                stored
+            }
+            // Another thread read a newer version during our round trips.
+            Some(known)
+                if stored.version < known.version && Some(known.version) != known_version =>
+            {
+                known
+            }
+            Some(known) => stored.max(known),
+        };
+        let limits = record.limits();
+        state.record = Some(record);
+        let too_long = longest.filter(|n| limits.is_far_exceeded_by(*n));
+        if longest.is_some() || !self.enforced.load(Relaxed) {
+            state.shrinking &= too_long.is_some();
+            state.suspended = too_long.is_some() && !state.shrinking;
+        }
+        if state.current() != before {
+            self.generation.fetch_add(1, Relaxed);
+        }
+        let too_long =
+            too_long.filter(|_| state.suspended && state.suspended_log.permit().is_some());
+        drop(state);
+
+        let topic = &self.topic;
+        if let Some(length) = too_long {
+            log::warn!(
+                "a partition is far longer than the topic's recorded limit, so this process does not trim by length \
+                 (event=trimming_suspended topic={topic} length={length} max_len={}); record the intended limit \
+                 with `streamlane topics alter --max-len`, or set MaxLen",
+                limits.max_len
+            );
+        }
+        let configured = self.configured.or(record).limits();
+        if configured != limits && previous.map(RetentionRecord::limits) != Some(limits) {
+            log::warn!(
+                "using the topic's recorded retention instead of the configured [{configured}] \
+                 (event=retention_setting_ignored topic={topic} {limits}); update or remove the settings, or change \
+                 the topic with `streamlane topics alter`"
+            );
+        }
+        if record != stored && !self.read_only {
+            self.raise(c, record, by)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the length of the longest partition, or `None` if it is irrelevant or unavailable.
+    fn longest_stream(
+        &self,
+        c: &mut Connection,
+        partitions: u32,
+        (out, inbox): Buffers<'_>,
+        by: Deadline,
+    ) -> Result<Option<u64>> {
+        let mut state = self.state.lock();
+        if self.configured.max_len.is_some() || state.lengths_denied || !self.enforced.load(Relaxed)
+        {
+            return Ok(None);
+        }
+        let subject = TopicRef {
+            keys: &self.keys,
+            name: &self.topic,
+            settings: &self.settings,
+        };
+        let added = subject.streams(state.streams.len() as u32..partitions);
+        state.streams.extend(added);
+        out.clear();
+        for stream in &state.streams {
+            resp::encode_command(out, &[b"XLEN", stream]);
+        }
+        let count = state.streams.len();
+        drop(state);
+        let mut longest = None;
+        let read = inbox.exchange(c, out, count, by.remaining(), |_, length| {
+            longest = longest.max(str::from_utf8(length).ok().and_then(|n| n.parse().ok()));
+        });
+        match read {
+            Err(e) if is_denied(&e) => {
+                self.state.lock().lengths_denied = true;
+                log::warn!(
+                    "cannot check stream lengths, so the recorded limit applies even if other services keep more \
+                     (event=length_check_denied topic={}); grant +xlen, or set MaxLen",
+                    self.topic
+                );
+                Ok(longest)
+            }
+            Err(e) if !e.is_connection_reusable() || e.is_retryable() => {
+                Err(e.with_operation("read stream lengths"))
+            }
+            // XADD reports a key of the wrong type.
+            _ => Ok(longest),
+        }
+    }
+
+    /// Stores `record`. A rejected write is logged, and the next refresh retries it.
+    fn raise(&self, c: &mut Connection, record: RetentionRecord, by: Deadline) -> Result<()> {
+        let fields = record.fields();
+        let mut written = with_eval_fallback(|form| {
+            let mut cmd = RAISE_LIMITS.on_key(form, self.meta.as_bytes(), &[]);
+            c.call(
+                cmd.arg(record.version.unwrap_or(0)).arg(&fields),
+                by.remaining(),
+            )
+        });
+        if written.as_ref().is_err_and(is_denied) {
+            // Not atomic. If two processes collide, the one with the larger value restores it.
+            written = c.call(
+                redis::cmd("HSET").arg(&self.meta).arg(&fields),
+                by.remaining(),
+            );
+        }
+        let (topic, limits) = (&self.topic, record.limits());
+        match written {
+            Ok(_) => log::info!(
+                "raised the topic's retention (event=retention_raised topic={topic} {limits})"
+            ),
+            Err(e) if e.is_connection_reusable() => {
+                if self.state.lock().write_log.permit().is_some() {
+                    log::warn!(
+                        "cannot record the topic's retention, so other processes may keep fewer messages: {e} \
+                         (event=retention_not_recorded topic={topic} {limits}); allow HSET on {}, or run \
+                         `streamlane topics alter`",
+                        self.meta
+                    );
+                }
+            }
+            Err(e) => return Err(e),
+        }
+        Ok(())
+    }
+}
+
+fn is_denied(e: &Error) -> bool {
+    e.server_error_kind() == Some(ServerErrorKind::NoPermission)
+}

@@ -1,0 +1,290 @@
+//! `streamlane dead-letters`.
+
+use std::time::Duration;
+
+use streamlane::{
+    Message, Settings, Streams,
+    config::TopicSettings,
+    testing::{PrivateServer, eventually},
+};
+
+use crate::support::*;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+const DEAD_LETTERS: &str = "re:d:{lost}:billing";
+
+/// Creates a single-partition topic and dead-letters its `n` messages.
+pub(crate) fn with_dead_letters(n: u32) -> PrivateServer {
+    let server = server();
+    dead_letter_all(&seed_topic(&server, "lost", 1, n), &server, n);
+    server
+}
+
+/// Runs a consumer that dead-letters every message.
+fn dead_letter_all(streams: &Streams, server: &PrivateServer, messages: u32) {
+    let consumer = streams
+        .consumer("lost")
+        .name("billing")
+        .dead_letter_after(0);
+    let consumer = consumer.messages(|_| |_: &Message<'_>| Err("no such\taccount".into()));
+    let consumer = consumer.start().unwrap();
+    let all_stored = || number(server, &format!("XLEN {DEAD_LETTERS}")) == i64::from(messages);
+    assert!(eventually(TIMEOUT, all_stored));
+    drop(consumer);
+}
+
+fn dead_letters(server: &PrivateServer, subcommand: &str, more: &[&str]) -> CliOutput {
+    run(
+        server,
+        &[&["dead-letters", subcommand, "lost", "billing"], more].concat(),
+    )
+}
+
+#[test]
+fn list_count_and_show_match_stored_dead_letters() {
+    let server = with_dead_letters(12);
+    let stored = ids(&server, DEAD_LETTERS);
+    let listed = dead_letters(&server, "list", &["--json"]).objects(0);
+    assert_eq!(listed.len(), 12);
+    for (n, (letter, id)) in listed.iter().zip(&stored).enumerate() {
+        assert_eq!(letter["id"], **id);
+        let fields = fields(&server, DEAD_LETTERS, id);
+        let field = |name: &str| {
+            fields
+                .iter()
+                .rev()
+                .find(|(n, _)| n == name)
+                .unwrap()
+                .1
+                .clone()
+        };
+        assert_eq!(letter["last_id"], field("!last"));
+        assert_eq!(letter["error"], field("!error"));
+        assert_eq!(
+            (&letter["body"], &letter["key"]),
+            (&field("b").into(), &field("k").into())
+        );
+        assert_eq!(letter["body"], n.to_string());
+        assert_eq!(
+            (&letter["type"], &letter["reason"]),
+            (&"T".into(), &"retries".into())
+        );
+        assert_eq!(
+            (&letter["partition"], &letter["replayed"]),
+            (&0.into(), &().into())
+        );
+    }
+    let table = dead_letters(&server, "list", &["--limit", "5"]).stdout(0);
+    assert_eq!(table.lines().count(), 7, "{table}");
+    assert!(
+        table.contains("truncated") && table.contains("no such\\taccount"),
+        "{table}"
+    );
+
+    assert_eq!(
+        dead_letters(&server, "list", &["--count"]).stdout(0),
+        "12\n"
+    );
+    assert_eq!(
+        dead_letters(&server, "list", &["--count", "--json", "--type", "U"]).object(0)["count"],
+        0
+    );
+    assert_eq!(
+        dead_letters(&server, "list", &["--json", "--reason", "handler"])
+            .objects(0)
+            .len(),
+        0
+    );
+    assert_eq!(
+        dead_letters(&server, "list", &["--json", "--since", "1h"])
+            .objects(0)
+            .len(),
+        12
+    );
+    assert_eq!(
+        dead_letters(&server, "list", &["--json", "--until", "1h"])
+            .objects(0)
+            .len(),
+        0
+    );
+    assert_eq!(
+        dead_letters(&server, "list", &["--json", "--partition", "1"])
+            .objects(0)
+            .len(),
+        0
+    );
+
+    let details = dead_letters(&server, "show", &[&stored[3]]).stdout(0);
+    assert!(
+        details.contains(&stored[3]) && details.contains("body           3\n"),
+        "{details}"
+    );
+    assert_eq!(
+        dead_letters(&server, "show", &[&stored[3], "--json"]).object(0)["body"],
+        "3"
+    );
+    assert!(
+        dead_letters(&server, "show", &["1-1"])
+            .stderr(1)
+            .contains("1-1")
+    );
+}
+
+#[test]
+fn show_includes_headers() {
+    let server = server();
+    let streams = seed_topic(&server, "lost", 1, 1);
+    query(
+        &server,
+        "XADD re:s:{lost}:0 * b x t T h 6:source3:web1:a1:\t",
+    );
+    dead_letter_all(&streams, &server, 2);
+    let stored = ids(&server, DEAD_LETTERS);
+    for (id, expected) in stored.iter().zip(["(none)", "source=web; a=\\t"]) {
+        let text = dead_letters(&server, "show", &[id]).stdout(0);
+        assert!(
+            text.contains(&format!("headers        {expected}\n")),
+            "{text}"
+        );
+    }
+    assert_eq!(
+        dead_letters(&server, "show", &[&stored[1], "--json"]).object(0)["headers"],
+        serde_json::json!([{ "name": "source", "value": "web" }, { "name": "a", "value": "\t" }])
+    );
+}
+
+#[test]
+fn replay_to_ordered_consumer_suggests_the_flag() {
+    let error = dead_letters(
+        &with_dead_letters(1),
+        "replay",
+        &["--all", "--to", "consumer", "--yes"],
+    )
+    .stderr(2);
+    assert!(
+        error.contains("--to everyone") && !error.contains("ReplayTo"),
+        "{error}"
+    );
+}
+
+#[test]
+fn replay_requires_confirmation_and_publishes_once() {
+    let server = with_dead_letters(4);
+    let stored = ids(&server, DEAD_LETTERS);
+    let refused = dead_letters(&server, "replay", &["--all", "--to", "everyone"]).stderr(3);
+    assert!(
+        refused.contains("4 dead letter(s)") && refused.contains("every consumer"),
+        "{refused}"
+    );
+    assert_eq!(number(&server, "XLEN re:s:{lost}:0"), 4);
+
+    let one = dead_letters(
+        &server,
+        "replay",
+        &[&stored[0], "9-9", "--to", "everyone", "--yes", "--json"],
+    )
+    .expect_stderr("dead letter 9-9 not found")
+    .object(1);
+    assert_eq!(
+        (&one["replayed"], &one["not_found"]),
+        (&1.into(), &1.into())
+    );
+    let text = dead_letters(
+        &server,
+        "replay",
+        &["--all", "--to", "everyone", "--yes", "--rate", "1000"],
+    )
+    .stdout(0);
+    assert!(text.contains("replayed 3, already replayed 1,"), "{text}");
+    let stream = ids(&server, "re:s:{lost}:0");
+    assert_eq!(stream.len(), 8);
+    let listed = dead_letters(&server, "list", &["--json"]).objects(0);
+    let replayed: Vec<_> = listed
+        .iter()
+        .map(|l| l["replayed"].as_str().unwrap())
+        .collect();
+    assert_eq!(replayed, stream[4..]);
+    assert_eq!(
+        dead_letters(&server, "list", &["--json", "--unreplayed"])
+            .objects(0)
+            .len(),
+        0
+    );
+}
+
+#[test]
+fn delete_requires_confirmation_and_removes_selected_ids() {
+    let server = with_dead_letters(6);
+    let stored = ids(&server, DEAD_LETTERS);
+    let refused = dead_letters(&server, "delete", &[&stored[0], "--force"]).stderr(3);
+    assert!(
+        refused.contains("deletes 1 dead letter(s)") && refused.contains("--yes"),
+        "{refused}"
+    );
+    let refused = dead_letters(&server, "delete", &["--all", "--force"]).stderr(3);
+    assert!(refused.contains("deletes 6 dead letter(s)"), "{refused}");
+    assert_eq!(ids(&server, DEAD_LETTERS), stored);
+
+    assert_eq!(
+        dead_letters(&server, "delete", &[&stored[1], "--yes", "--force"]).stdout(0),
+        "deleted 1\n"
+    );
+    assert_eq!(
+        ids(&server, DEAD_LETTERS),
+        [&stored[..1], &stored[2..]].concat()
+    );
+    let missed = dead_letters(&server, "delete", &[&stored[1], "--yes", "--json"])
+        .expect_stderr(&format!("dead letter {} not found", stored[1]));
+    assert_eq!(missed.object(1)["deleted"], 0);
+    assert_eq!(
+        dead_letters(
+            &server,
+            "delete",
+            &["--all", "--until", "1h", "--yes", "--json"]
+        )
+        .object(0)["deleted"],
+        0
+    );
+    assert_eq!(
+        dead_letters(&server, "delete", &["--all", "--yes", "--force"]).stdout(0),
+        "deleted 5\n"
+    );
+    assert_eq!(number(&server, &format!("XLEN {DEAD_LETTERS}")), 0);
+}
+
+#[test]
+fn list_fails_for_unknown_consumer() {
+    let server = server();
+    let streams = seed_topic(&server, "lost", 1, 1);
+    let consumer = streams.consumer("lost").name("billing");
+    let consumer = consumer.messages(|_| |_: &Message<'_>| Ok(()));
+    consumer.start().unwrap().drain(TIMEOUT).unwrap();
+    dead_letters(&server, "list", &[]).stdout(0);
+    let wrong = run(&server, &["dead-letters", "list", "lost", "biling"]).stderr(1);
+    assert!(wrong.contains("consumers list lost"), "{wrong}");
+}
+
+#[test]
+fn show_prints_external_payload_or_reports_it_missing() {
+    let server = server();
+    let topic = TopicSettings::default().partitions(1).claim_check(true);
+    let settings = Settings::default().connection_string(server.url());
+    let streams = Streams::open(settings.with_topic("lost", topic)).unwrap();
+    let publisher = streams.publisher("lost").unwrap();
+    publisher.publish("k", "T", "x".repeat(70_000)).unwrap();
+    for key in query(&server, "KEYS re:x:*").items() {
+        query(&server, &format!("DEL {}", key.text()));
+    }
+    let body = "y".repeat(80_000);
+    publisher.publish("k", "T", &body).unwrap();
+    dead_letter_all(&streams, &server, 2);
+    let stored = ids(&server, DEAD_LETTERS);
+    let text = |id| dead_letters(&server, "show", &[id]).stdout(0);
+    let gone = "body           missing: 70000 bytes, stored externally, expired or deleted\n";
+    assert!(text(&stored[0]).contains(gone), "{}", text(&stored[0]));
+    assert!(text(&stored[1]).contains(&format!("body           {body}\n")));
+    let listed = dead_letters(&server, "list", &["--json"]).objects(0);
+    let payload = |n: usize| (&listed[n]["payload"], &listed[n]["body"]);
+    assert_eq!(payload(0), (&"missing".into(), &().into()));
+    assert_eq!(payload(1), (&"fetched".into(), &body.into()));
+}

@@ -1,0 +1,218 @@
+//! Manual trimming through the admin API.
+#![allow(clippy::unwrap_used)]
+
+use std::time::Duration;
+
+use streamlane::{
+    admin::{Admin, PartitionTrim, TrimTo},
+    metrics::TrimReason,
+    testing::PrivateServer,
+    *,
+};
+
+use crate::{
+    retention::background_trim::{
+        HOUR, add, add_old_topic, id, int, len, open_trimmer, retention_settings, set_position,
+        stream,
+    },
+    support::*,
+};
+
+fn admin(server: &PrivateServer) -> Admin {
+    Streams::connect(server.url()).unwrap().admin()
+}
+
+fn first(server: &PrivateServer, topic: &str) -> String {
+    let found = server.command(&["XRANGE", &stream(topic), "-", "+", "COUNT", "1"]);
+    found.unwrap().items()[0].items()[0].text()
+}
+
+fn only(mut all: Vec<PartitionTrim>) -> PartitionTrim {
+    assert_eq!(all.len(), 1);
+    all.remove(0)
+}
+
+#[test]
+fn trim_to_length_keeps_unread_unless_forced() {
+    let server = server();
+    add_old_topic(&server, "cutlen", 350);
+    let admin = admin(&server);
+    let to = |n| admin.trim("cutlen", TrimTo::Length(n));
+    let planned = only(to(345).preview().unwrap());
+    assert_eq!(
+        (planned.length, planned.trimmed, planned.exact),
+        (350, 5, true)
+    );
+    assert_eq!(len(&server, "cutlen"), 350, "a preview must not write");
+    assert_eq!(only(to(345).apply().unwrap()), planned);
+    assert_eq!(first(&server, "cutlen"), id(5));
+    // The position of an unregistered consumer.
+    set_position(&server, "cutlen", "slow", 210);
+    let planned = only(to(100).preview().unwrap());
+    assert_eq!(
+        (planned.trimmed, &planned.held_by[..]),
+        (205, &["slow".into()][..])
+    );
+    assert_eq!(planned.committed.unwrap().to_string(), id(210));
+    assert!(
+        planned
+            .to_string()
+            .contains("205 of 345, held back by slow at ")
+    );
+    assert_eq!(only(to(100).apply().unwrap()), planned);
+    assert_eq!(
+        (len(&server, "cutlen"), &*first(&server, "cutlen")),
+        (140, &*id(210))
+    );
+    // A consumer past the trim point does not block it.
+    set_position(&server, "cutlen", "slow", 300);
+    let done = only(to(100).apply().unwrap());
+    assert_eq!((done.trimmed, done.held_by.len()), (40, 0));
+    assert_eq!(only(to(3).force().preview().unwrap()).trimmed, 97);
+    assert_eq!(only(to(3).force().apply().unwrap()).trimmed, 97);
+    assert_eq!(
+        (len(&server, "cutlen"), &*first(&server, "cutlen")),
+        (3, &*id(347))
+    );
+    assert_eq!(only(to(3).force().apply().unwrap()).trimmed, 0);
+    assert_eq!(
+        warned("event=topic_trimmed topic=cutlen count=97 ").len(),
+        1
+    );
+}
+
+#[test]
+fn trim_to_age_keeps_unread_unless_forced() {
+    let server = server();
+    add_old_topic(&server, "cutage", 20);
+    let streams = open(&server.url(), "cutage", 1);
+    publish(&streams, "cutage", 0..5);
+    set_position(&server, "cutage", "slow", 7);
+    let to = streams.admin().trim("cutage", TrimTo::Age(HOUR));
+    let planned = only(to.preview().unwrap());
+    assert_eq!(
+        (planned.trimmed, &planned.held_by[..]),
+        (7, &["slow".into()][..])
+    );
+    assert_eq!(only(to.clone().force().preview().unwrap()).trimmed, 20);
+    assert_eq!(only(to.apply().unwrap()), planned);
+    assert_eq!(only(to.force().apply().unwrap()).trimmed, 13);
+    assert_eq!(len(&server, "cutage"), 5);
+    let trimmed = &streams.trim_stats()[0];
+    assert_eq!(trimmed.messages(TrimReason::Age), 20);
+}
+
+#[test]
+fn invalid_trim_requests_are_rejected() {
+    let server = server();
+    let admin = admin(&server);
+    let e = admin
+        .trim("nothing", TrimTo::Length(1))
+        .apply()
+        .unwrap_err();
+    assert!(e.to_string().contains("does not exist"), "{e}");
+    add_old_topic(&server, "something", 1);
+    let e = admin.trim("something", TrimTo::Length(1)).partition(1);
+    let e = e.preview().unwrap_err();
+    assert!(e.to_string().contains("partition 1 does not exist"), "{e}");
+    let e = admin.trim_now("something").unwrap_err();
+    assert_eq!(e.kind(), ErrorKind::Config);
+    assert!(e.to_string().contains("RetentionSeconds"), "{e}");
+}
+
+#[test]
+fn trim_now_applies_retention_settings() {
+    let server = server();
+    add_old_topic(&server, "byhand", 30);
+    set_position(&server, "byhand", "slow", 9);
+    let settings = retention_settings(HOUR).background_trim_interval(Duration::ZERO);
+    let (streams, publisher) = open_trimmer(&server.url(), "byhand", settings, "p");
+    publisher.publish("k", "T", "young").unwrap();
+    let done = streams.admin().trim_now("byhand").unwrap();
+    let [done] = &done[..] else {
+        panic!("one partition");
+    };
+    assert_eq!((done.trimmed, done.unread, done.length), (9, 0, 22));
+    assert_eq!(done.low_watermark.unwrap().to_string(), id(9));
+    assert!(done.held_by == ["slow"] && !done.released);
+    server.command(&["DEL", "re:p:{byhand}:slow"]).unwrap();
+    let done = streams.admin().trim_now("byhand").unwrap();
+    assert_eq!((done[0].trimmed, done[0].length), (21, 1));
+    assert_eq!(
+        int(&server, &["EXISTS", "re:tr:{byhand}"]),
+        0,
+        "a manual trim takes no lease"
+    );
+}
+
+#[test]
+fn million_entries_are_trimmed_in_small_steps() {
+    let server = server();
+    add_old_topic(&server, "million", 0);
+    let mut client = server.client().unwrap();
+    client.set_timeout(WAIT_TIMEOUT * 3).unwrap();
+    let make =
+        "for i = 1, 100000 do redis.call('XADD', KEYS[1], ARGV[1] + i .. '-0', 'b', 'x') end";
+    for n in 0..10u64 {
+        let from = (1_700_000_000_000 + n * 100_000).to_string();
+        client
+            .command(&["EVAL", make, "1", &stream("million"), &from])
+            .unwrap();
+    }
+    let key = stream("million");
+    client
+        .command(&["XGROUP", "CREATE", &key, "old", "0"])
+        .unwrap();
+    let read = [
+        "XREADGROUP",
+        "GROUP",
+        "old",
+        "m",
+        "COUNT",
+        "200000",
+        "STREAMS",
+        &key,
+        ">",
+    ];
+    client.command(&read).unwrap();
+    assert_eq!(len(&server, "million"), 1_000_000);
+    client.command(&["CONFIG", "RESETSTAT"]).unwrap();
+    let admin = admin(&server);
+    let listed = admin.consumers("million").unwrap();
+    assert_eq!((listed.len(), listed[0].pending), (1, 200_000));
+    let to = admin.trim("million", TrimTo::Length(500_000));
+    let planned = only(to.preview().unwrap());
+    assert_eq!(
+        (planned.trimmed, &planned.held_by[..]),
+        (0, &["old".into()][..])
+    );
+    assert!(to.timeout(WAIT_TIMEOUT * 3).apply().unwrap()[0].trimmed == 0);
+    let forget = admin
+        .delete_consumer("million", "old")
+        .force()
+        .timeout(WAIT_TIMEOUT * 3);
+    assert_eq!(forget.apply().unwrap().pending, 200_000);
+    let to = admin
+        .trim("million", TrimTo::Length(500_000))
+        .timeout(WAIT_TIMEOUT * 3);
+    let planned = only(to.preview().unwrap());
+    assert!(planned.exact && planned.trimmed == 500_000, "{planned}");
+    assert_eq!(only(to.apply().unwrap()).trimmed, 500_000);
+    let to = admin
+        .trim("million", TrimTo::Age(HOUR))
+        .timeout(WAIT_TIMEOUT * 3);
+    assert_eq!(only(to.apply().unwrap()).trimmed, 500_000);
+    // Count commands instead of timing them, to be independent of machine speed.
+    let stats = client.command(&["INFO", "commandstats"]).unwrap().text();
+    let calls = |name: &str| -> u64 {
+        let line = stats.lines().find_map(|l| l.strip_prefix(name));
+        let calls = line.and_then(|l| l.split(',').next());
+        calls.and_then(|n| n.parse().ok()).unwrap_or(0)
+    };
+    let trims = calls("cmdstat_xtrim:calls=");
+    assert!(trims >= 1000, "a million entries in {trims} steps");
+    let acks = calls("cmdstat_xack:calls=");
+    assert!(acks >= 400, "200 000 pending entries in {acks} steps");
+    // The stream is still usable.
+    add(&server, "million", 2_000_000..2_000_001);
+}

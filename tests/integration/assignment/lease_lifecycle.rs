@@ -1,0 +1,275 @@
+//! Leased assignment combined with topic growth, resets, slow networks and standby members.
+#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
+
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
+
+use streamlane::{
+    admin::ResetTo,
+    consumer::{ConsumerBuilder, LeaseState},
+    health::Status,
+    testing::{Direction, Fault, Relay},
+    *,
+};
+
+use super::{
+    lease_faults::{SCHEDULING_SLACK, fill_up, slow_member},
+    leases::{Member, RENEW, TTL, fill, join, join_as, lease_fields, ms, wait_until_balanced},
+};
+use crate::support::*;
+
+#[test]
+fn new_partitions_are_balanced_and_read_from_start() {
+    let server = server();
+    let start = |pod: &str| {
+        let settings = settings(&server.url(), "added", 4).topic_refresh(ms(100));
+        let streams = Streams::open(settings.pod_name(pod)).unwrap();
+        let builder = rare_renewals(streams.consumer("added").name("c"));
+        let seen = Seen::default();
+        let all = seen.clone();
+        let consumer = builder.shared(move |m: &Message<'_>| {
+            let body = String::from_utf8_lossy(m.body()).into_owned();
+            all.push((m.partition(), body));
+            Ok(())
+        });
+        Member {
+            consumer: consumer.start().unwrap(),
+            streams,
+            seen,
+        }
+    };
+    let (a, b) = (start("a"), start("b"));
+    wait_until("the rebalance", || {
+        a.lanes().len() == 2 && b.lanes().len() == 2
+    });
+    let before = [a.lanes(), b.lanes()];
+    // Publish to the new partitions before any member has discovered them.
+    fill(&server, "added", &["0", "1"]);
+    wait_until_balanced(&[&a, &b]);
+    wait_until("all messages to be processed", || {
+        a.seen.len() + b.seen.len() >= 16
+    });
+    for (m, before) in [&a, &b].iter().zip(before) {
+        for p in before {
+            assert_eq!(m.connects(p), Some(1), "existing lanes must not restart");
+        }
+    }
+    b.consumer.stop();
+    wait_until_balanced(&[&a]);
+    fill(&server, "added", &["2"]);
+    wait_until("all messages to be processed", || {
+        a.seen.len() + b.seen.len() >= 24
+    });
+    let mut all = [a.seen.all(), b.seen.all()].concat();
+    all.sort();
+    let n = all.len();
+    all.dedup();
+    assert_eq!((n, all.len()), (24, 24), "each message is processed once");
+}
+
+/// Makes renewals too rare to trigger anything during the test.
+fn rare_renewals(builder: ConsumerBuilder) -> ConsumerBuilder {
+    let builder = builder.lease_ttl(Duration::from_mins(5));
+    builder.lease_renew(Duration::from_mins(1))
+}
+
+#[test]
+fn rebalance_does_not_wait_for_next_renewal() {
+    let server = server();
+    let a = join_as(&server.url(), "a", "seldom", rare_renewals);
+    wait_until_running(&a.consumer);
+    let joined = Instant::now();
+    let b = join_as(&server.url(), "b", "seldom", rare_renewals);
+    wait_until_balanced(&[&a, &b]);
+    println!("shared after {:?}", joined.elapsed());
+    let stopped_at = Instant::now();
+    b.consumer.stop();
+    wait_until_balanced(&[&a]);
+    fill(&server, "seldom", &["0"]);
+    a.seen.wait_for(8);
+    println!("all read after {:?}", stopped_at.elapsed());
+    assert!(
+        stopped_at.elapsed() < ms(1500),
+        "{:?}",
+        stopped_at.elapsed()
+    );
+}
+
+/// The unreachable member still considers its leases valid, so a takeover would create two owners.
+#[test]
+fn deleted_leases_of_unreachable_member_are_not_taken_early() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let long = |b: ConsumerBuilder| b.lease_ttl(ms(7000));
+    let a = join_as(&server.url(), "a", "late-loss", long);
+    let b = join_as(&relay.url(), "b", "late-loss", long);
+    wait_until_balanced(&[&a, &b]);
+    wait_until_running(&a.consumer);
+    wait_until_running(&b.consumer);
+    let before = (a.lanes(), b.lanes());
+    relay.fault(Direction::Requests, Fault::BlackHole);
+    server
+        .command(&["DEL", "re:o:{late-loss}:c", "re:e:{late-loss}:c"])
+        .unwrap();
+    // Allow several renewals and polls.
+    thread::sleep(ms(2500));
+    assert_eq!(
+        lease_fields(&server, "late-loss").len(),
+        5,
+        "four leases and one heartbeat"
+    );
+    assert_eq!((a.lanes(), b.lanes()), before);
+    relay.heal();
+    wait_until("all leases", || {
+        lease_fields(&server, "late-loss").len() == 10
+    });
+    assert_eq!((a.lanes(), b.lanes()), before);
+    assert_eq!(logged(&["late-loss", "event=partition_lost"]), [""; 0]);
+}
+
+/// The local lease deadline must count from sending the renewal, not from its reply.
+#[test]
+fn slow_renewal_reply_does_not_extend_local_lease() {
+    const HASH: &str = "re:o:{slowly}:c";
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    fill_up(&server, "slowly", 400);
+    let a = slow_member(&relay.url(), "slowly", ms(40));
+    wait_until_running(&a.consumer);
+    relay.fault(Direction::Replies, Fault::Delay(ms(700)));
+    // Allow one delayed renewal, and let the lanes fetch a backlog.
+    thread::sleep(ms(4000));
+    assert_eq!(a.consumer.ownership().lease_state, LeaseState::Held);
+    relay.fault(Direction::Requests, Fault::BlackHole);
+    let has_ended = || {
+        let end = server.command(&["ZSCORE", "re:e:{slowly}:c", "0"]).unwrap();
+        let Ok(end) = end.text().parse::<f64>() else {
+            return server.command(&["HEXISTS", HASH, "0"]).unwrap().int() == Some(0);
+        };
+        let now = server.command(&["TIME"]).unwrap();
+        let [seconds, micros] = [0, 1].map(|i| now.items()[i].text().parse::<f64>().unwrap());
+        end <= seconds * 1e3 + micros / 1e3
+    };
+    assert!(
+        testing::eventually(WAIT_TIMEOUT, has_ended),
+        "the leases should expire on the server"
+    );
+    let ended = Instant::now();
+    thread::sleep(ms(1000));
+    let late = a.calls_between(ended + SCHEDULING_SLACK, Instant::now());
+    assert_eq!(late, 0, "handler calls started after the leases expired");
+    let before = ended.checked_sub(ms(500)).unwrap();
+    assert!(
+        a.calls_between(before, ended) > 0,
+        "the lanes should have been busy"
+    );
+}
+
+#[test]
+fn reset_is_applied_only_by_partition_owner() {
+    let server = server();
+    let url = server.url();
+    let (a, b) = (join(&url, "a", "onereset"), join(&url, "b", "onereset"));
+    wait_until_balanced(&[&a, &b]);
+    fill(&server, "onereset", &["0", "1"]);
+    wait_until("all messages to be processed", || {
+        a.seen.len() == 8 && b.seen.len() == 8
+    });
+    let p = b.lanes()[0];
+    let reset = open(&url, "onereset", 8).admin();
+    let reset = reset.reset("onereset", "c", ResetTo::Start);
+    reset.partition(p).force().apply().unwrap();
+    b.seen.wait_for(10);
+    thread::sleep(2 * RENEW);
+    assert_eq!((a.seen.len(), b.seen.len()), (8, 10));
+    let found = format!("event=reset_found topic=onereset consumer=c partition={p}");
+    assert_eq!(warned(&found).len(), 1);
+    assert_eq!(
+        warned("event=reset_found topic=onereset consumer=c").len(),
+        1
+    );
+}
+
+#[test]
+fn standby_member_is_healthy_and_takes_over() {
+    let server = server();
+    let start = |pod: &str| {
+        let streams = Streams::open(settings(&server.url(), "spare", 1).pod_name(pod)).unwrap();
+        let builder = streams.consumer("spare").name("c");
+        let builder = builder.lease_ttl(TTL).lease_renew(RENEW);
+        let seen = Seen::default();
+        let consumer = recording(builder, &seen).start().unwrap();
+        (consumer, seen, streams)
+    };
+    let (a, b) = (start("a"), start("b"));
+    wait_until("both members in the ownership map", || {
+        b.0.ownership().members.len() == 2 && b.0.ownership().is_fully_assigned()
+    });
+    assert!(b.0.owned().is_empty());
+    thread::sleep(3 * RENEW);
+    for m in [&a, &b] {
+        let health = m.2.health();
+        assert_eq!(health.status, Status::Healthy, "{health}");
+    }
+    assert_eq!(warned("topic=spare consumer=c"), [""; 0]);
+    let line = [
+        "INFO",
+        "topic=spare consumer=c",
+        "b(",
+        "owns partitions [] of 1, epoch ",
+        "full map: 0->a(",
+    ];
+    assert_eq!(
+        logged(&line).len(),
+        1,
+        "an unchanged assignment is logged once"
+    );
+    a.0.stop();
+    publish(&b.2, "spare", 0..1);
+    b.1.wait_for(1);
+    assert_eq!(
+        logged(&[
+            "INFO",
+            "topic=spare consumer=c",
+            "b(",
+            "owns partitions [0] of 1"
+        ])
+        .len(),
+        1
+    );
+}
+
+#[test]
+fn trimmed_history_and_partial_drain_are_logged() {
+    let server = server();
+    fill(&server, "about", &["0", "1", "2"]);
+    let trim = ["XTRIM", "re:s:{about}:3", "MAXLEN", "1"];
+    server.command(&trim).unwrap();
+    let a = join(&server.url(), "a", "about");
+    wait_until("all that is there", || a.seen.len() == 22);
+    let begins = ["WARN", "topic=about partition=3 consumer=c count=2"];
+    wait_until("it to be told", || logged(&begins).len() == 1);
+    let all = logged(&["event=trimmed_before_start topic=about "]);
+    assert_eq!(all.len(), 1, "{all:?}");
+    // Limit this member so that it drains only part of the topic.
+    let b = join_as(&server.url(), "b", "about", |b| b.max_partitions(1));
+    wait_until("the rebalance", || {
+        b.owned_count() == 1 && a.owned_count() == 7
+    });
+    b.consumer.drain(WAIT_TIMEOUT).unwrap();
+    let drained = [
+        "INFO",
+        "topic=about consumer=c",
+        "drained 1 of 8 partitions",
+    ];
+    assert_eq!(logged(&drained).len(), 1);
+    wait_until("the takeover of all partitions", || a.owned_count() == 8);
+    a.consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(
+        logged(&["topic=about consumer=c", "drained"]).len(),
+        1,
+        "a complete drain is not logged"
+    );
+}

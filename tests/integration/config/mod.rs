@@ -1,0 +1,3 @@
+//! Tests of the `config` module.
+
+mod startup;

@@ -1,0 +1,396 @@
+//! How settings, topic metadata and server configuration affect startup.
+#![allow(clippy::unwrap_used)]
+
+use streamlane::{
+    config::{ConsumerSettings, Delivery, Persist, StartFrom, TopicSettings},
+    consumer::ConsumerBuilder,
+    error::ServerErrorKind,
+    testing::PrivateServer,
+    *,
+};
+
+use crate::support::*;
+
+/// Drains the topic and returns the consumer name and the batch sizes.
+fn batches(builder: ConsumerBuilder) -> (String, Vec<usize>) {
+    let seen = Seen::default();
+    let record = seen.clone();
+    let consumer = builder
+        .shared_batches(move |batch| {
+            record.push(batch.len());
+            Ok(())
+        })
+        .start()
+        .unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    (consumer.name().to_owned(), seen.all())
+}
+
+#[test]
+fn builder_overrides_configured_consumer_entry() {
+    let server = server();
+    let entry = |name: &str, size| ConsumerSettings::new("two").consumer(name).batch_size(size);
+    let settings = settings(&server.url(), "one", 1)
+        .with_topic("two", TopicSettings::default().partitions(1))
+        .with_topic("free", TopicSettings::default().partitions(1))
+        .consumer("root")
+        .with_consumer(ConsumerSettings::new("one").consumer("only").batch_size(3))
+        .with_consumer(entry("left", 2))
+        .with_consumer(entry("right", 4));
+    let streams = Streams::open(settings).unwrap();
+    for topic in ["one", "two", "free"] {
+        publish(&streams, topic, 0..6);
+    }
+    let named = |(name, sizes): (String, Vec<usize>), want: &str, want_sizes: &[usize]| {
+        assert_eq!((&*name, &*sizes), (want, want_sizes));
+    };
+    named(batches(streams.consumer("one")), "only", &[3, 3]);
+    named(batches(streams.consumer("one").name("else")), "else", &[6]);
+    named(
+        batches(streams.consumer("one").name("code").batch_size(5)),
+        "code",
+        &[5, 1],
+    );
+    named(batches(streams.consumer_at(1).unwrap()), "left", &[2, 2, 2]);
+    named(
+        batches(streams.consumer("two").name("right")),
+        "right",
+        &[4, 2],
+    );
+    named(batches(streams.consumer("free")), "root", &[6]);
+    let at = streams.consumer_at(2).unwrap().name("other").batch_size(6);
+    named(batches(at), "other", &[6]);
+
+    let e = recording(streams.consumer("two"), &Seen::default())
+        .start()
+        .unwrap_err();
+    for part in ["Consumers[1]", "Consumers[2]"] {
+        assert!(
+            e.kind() == ErrorKind::Config && e.to_string().contains(part),
+            "{e}"
+        );
+    }
+    let e = streams.consumer_at(3).unwrap_err();
+    assert!(e.to_string().contains("3 entries"), "{e}");
+}
+
+#[test]
+fn builder_overrides_configured_health_thresholds() {
+    let server = server();
+    let s = std::time::Duration::from_secs;
+    let entry = ConsumerSettings::new("limits").consumer("c");
+    let entry = entry.unhealthy_lag(s(90)).unhealthy_block(s(91));
+    let settings = settings(&server.url(), "limits", 1).with_consumer(entry);
+    let streams = Streams::open(settings).unwrap();
+    let consumer = streams
+        .consumer("limits")
+        .name("c")
+        .delivery(Delivery::LeasedQueue)
+        .claim_idle(s(1))
+        .unhealthy_block(s(11))
+        .unhealthy_stopped(s(12))
+        .unhealthy_behind(s(13))
+        .unhealthy_lag(s(14))
+        .degraded_silence(s(15))
+        .degraded_pending(s(16))
+        .degraded_deliveries(17)
+        .degraded_dead_letters(18)
+        .stalled(s(19));
+    let consumer = recording(consumer, &Seen::default()).start().unwrap();
+    wait_until_running(&consumer);
+    let p = consumer.partitions().swap_remove(0);
+    let times = [
+        p.unhealthy_block,
+        p.unhealthy_stopped,
+        p.unhealthy_behind,
+        p.unhealthy_lag,
+        p.degraded_silence,
+        p.degraded_pending,
+        p.stalled_after,
+    ];
+    assert_eq!(times, [11, 12, 13, 14, 15, 16, 19].map(s));
+    let counts = (p.degraded_deliveries, p.degraded_dead_letters);
+    assert_eq!(counts, (17, 18));
+}
+
+#[test]
+fn duplicate_consumer_name_in_one_process_is_rejected() {
+    let (server, elsewhere) = (server(), server());
+    let streams = open(&server.url(), "once", 1);
+    let start = |streams: &Streams, topic: &str, name: &str| {
+        recording(streams.consumer(topic).name(name), &Seen::default()).start()
+    };
+    let first = start(&streams, "once", "c").unwrap();
+    // The check also spans `Streams` instances.
+    for again in [&streams, &open(&server.url(), "once", 1)] {
+        let e = start(again, "once", "c").unwrap_err();
+        assert!(
+            e.kind() == ErrorKind::Config && e.to_string().contains("\"c\""),
+            "{e}"
+        );
+    }
+    let others = [
+        start(&streams, "once", "d").unwrap(),
+        start(&streams, "twice", "c").unwrap(),
+        start(&open(&elsewhere.url(), "once", 1), "once", "c").unwrap(),
+    ];
+    for _ in 0..20 {
+        let next = start(&streams, "once", "c");
+        assert!(next.is_err());
+    }
+    first.stop();
+    drop(first);
+    for _ in 0..10 {
+        let next = start(&streams, "once", "c").expect("the previous consumer has stopped");
+        next.stop();
+    }
+    drop(others);
+}
+
+#[test]
+fn start_reports_all_invalid_settings_by_name() {
+    let server = server();
+    let streams = open(&server.url(), "bad", 1);
+    let builder = || streams.consumer("bad").name("c");
+    let ms = std::time::Duration::from_millis;
+    for (builder, keys) in [
+        (builder().batch_size(0), &["BatchSize"][..]),
+        (builder().block(ms(0)), &["BlockMs"]),
+        (builder().persist(Persist::None), &["Persist", "StartFrom"]),
+        (
+            builder().start_from(StartFrom::Date),
+            &["StartFrom", "StartFromDate"],
+        ),
+        (
+            builder().persist_interval(ms(0)).batch_bytes(1),
+            &["PersistIntervalMs", "BatchBytes"],
+        ),
+        (
+            builder().shutdown_timeout(ms(0)).block(ms(0)).batch_size(0),
+            &["ShutdownTimeoutSeconds", "BlockMs", "BatchSize"],
+        ),
+        (builder().name("a{b"), &["a{b"]),
+        (streams.consumer(""), &["Topic"]),
+    ] {
+        let e = recording(builder, &Seen::default()).start().unwrap_err();
+        assert_eq!(e.kind(), ErrorKind::Config, "{e}");
+        for key in keys {
+            assert!(e.to_string().contains(key), "{key}: {e}");
+        }
+    }
+    let keys = server.command(&["KEYS", "*"]).unwrap();
+    assert!(
+        keys.items().is_empty(),
+        "no keys should be created: {keys:?}"
+    );
+}
+
+fn meta(server: &PrivateServer, topic: &str, field: &str) -> String {
+    let key = format!("re:m:{{{topic}}}");
+    server.command(&["HGET", &key, field]).unwrap().text()
+}
+
+fn lane_count(streams: &Streams, topic: &str) -> Result<usize> {
+    let consumer = recording(streams.consumer(topic).name("c"), &Seen::default());
+    Ok(consumer.start()?.partitions().len())
+}
+
+#[test]
+fn topic_is_created_on_first_use() {
+    let server = server();
+    let streams = Streams::connect(server.url()).unwrap();
+    streams
+        .publisher("published")
+        .unwrap()
+        .publish("k", "T", "x")
+        .unwrap();
+    assert_eq!(lane_count(&streams, "consumed").unwrap(), 2);
+    for topic in ["published", "consumed"] {
+        assert_eq!(meta(&server, topic, "partitions"), "2", "{topic}");
+        assert_eq!(meta(&server, topic, "v"), "1");
+        assert_eq!(meta(&server, topic, "maxLen"), "10000");
+        let created = meta(&server, topic, "createdUtc");
+        assert!(
+            created.len() == 33 && created.ends_with("+00:00"),
+            "{created}"
+        );
+        for p in 0..2 {
+            let key = format!("re:s:{{{topic}}}:{p}");
+            assert_eq!(server.command(&["TYPE", &key]).unwrap().text(), "stream");
+            assert!(
+                server
+                    .command(&["XINFO", "GROUPS", &key])
+                    .unwrap()
+                    .items()
+                    .is_empty()
+            );
+        }
+        lane_count(&streams, topic).unwrap();
+        assert_eq!(meta(&server, topic, "createdUtc"), created, "once");
+    }
+}
+
+#[test]
+fn partition_count_can_grow_but_not_shrink() {
+    let server = server();
+    server
+        .command(&["HSET", "re:m:{count}", "partitions", "5", "v", "1"])
+        .unwrap();
+    let default = Streams::connect(server.url()).unwrap();
+    assert_eq!(lane_count(&default, "count").unwrap(), 5);
+    let fewer = open(&server.url(), "count", 4);
+    for e in [
+        lane_count(&fewer, "count").unwrap_err(),
+        fewer
+            .publisher("count")
+            .unwrap()
+            .publish("k", "T", "x")
+            .unwrap_err(),
+    ] {
+        let error_text = e.to_string();
+        assert_eq!(e.kind(), ErrorKind::Config);
+        assert!(
+            ["\"count\"", "5", "4"]
+                .iter()
+                .all(|t| error_text.contains(t)),
+            "{error_text}"
+        );
+    }
+    assert_eq!(meta(&server, "count", "partitions"), "5");
+
+    let before = publish_to(&default, "count", 4, &["kept"]);
+    let more = open(&server.url(), "count", 8);
+    let seen = Seen::default();
+    let consumer = recording(more.consumer("count").name("c"), &seen)
+        .start()
+        .unwrap();
+    assert_eq!(meta(&server, "count", "partitions"), "8");
+    assert_eq!(
+        logged(&[
+            "WARN",
+            "event=partitions_increased topic=count from=5 to=8",
+            "reordered"
+        ])
+        .len(),
+        1
+    );
+    publish_to(&more, "count", 7, &["new"]);
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    let mut seen = seen.all();
+    seen.sort();
+    assert_eq!(seen, ["kept", "new"]);
+    assert_eq!(
+        stored_position(&server, "count", "c", 4),
+        before.first().copied()
+    );
+}
+
+#[test]
+fn unsupported_format_version_is_rejected() {
+    let server = server();
+    server
+        .command(&["HSET", "re:m:{future}", "partitions", "1", "v", "2"])
+        .unwrap();
+    let streams = Streams::connect(server.url()).unwrap();
+    for e in [
+        lane_count(&streams, "future").unwrap_err(),
+        streams
+            .publisher("future")
+            .unwrap()
+            .publish("k", "T", "x")
+            .unwrap_err(),
+    ] {
+        assert!(
+            e.kind() == ErrorKind::Config && e.to_string().contains("version 2"),
+            "{e}"
+        );
+    }
+    let keys = server.command(&["KEYS", "*"]).unwrap();
+    assert_eq!(keys.items().len(), 1, "no keys should be created: {keys:?}");
+}
+
+#[test]
+fn durability_warnings_are_logged_once() {
+    capture_logs();
+    let server = PrivateServer::builder()
+        .config("maxmemory 100mb")
+        .config("maxmemory-policy allkeys-lru");
+    let server = server.start().unwrap();
+    let streams = Streams::connect(server.url()).unwrap();
+    lane_count(&streams, "advice").unwrap();
+    let socket = server.socket_path();
+    let socket = socket.to_str().unwrap();
+    for text in ["persistence is disabled", "maxmemory-policy is allkeys-lru"] {
+        let lines = logged(&["WARN", socket, text]);
+        assert_eq!(lines.len(), 1, "{text}: {lines:?}");
+    }
+    let durable = PrivateServer::builder().aof(testing::Aof::EverySecond);
+    let durable = durable.start().unwrap();
+    Streams::connect(durable.url()).unwrap();
+    let lines = logged(&["WARN", durable.socket_path().to_str().unwrap()]);
+    assert!(lines.is_empty(), "{lines:?}");
+}
+
+#[test]
+fn password_is_never_logged_or_displayed() {
+    capture_logs();
+    let secret = "hunter2-of-this-test";
+    let server = PrivateServer::builder().password(secret).start().unwrap();
+    let socket = server.socket_path();
+    let socket = socket.to_str().unwrap();
+    let plain = format!("redis+unix://{socket}");
+    let settings = |password: &str| {
+        Settings::default()
+            .connection_string(&*plain)
+            .password(password)
+    };
+    for streams in [
+        Streams::connect(server.url()).unwrap(),
+        Streams::open(settings(secret)).unwrap(),
+    ] {
+        assert_eq!(lane_count(&streams, "secret").unwrap(), 2);
+        assert!(!format!("{streams:?} {:?}", streams.settings()).contains(secret));
+    }
+    let lines = logged(&["INFO streamlane", "ConnectionString", socket]);
+    assert_eq!(
+        lines.len(),
+        2,
+        "each open logs its settings once: {lines:?}"
+    );
+    let wrong = "wrong-guess-of-this-test";
+    let e = Streams::open(settings(wrong)).unwrap_err();
+    assert_eq!(e.server_error_kind(), Some(ServerErrorKind::Auth), "{e}");
+    assert!(!format!("{e} {e:?}").contains(wrong));
+    assert!(logged(&[secret]).is_empty() && logged(&[wrong]).is_empty());
+}
+
+#[test]
+fn connections_set_client_names() {
+    let server = server();
+    let streams = open(&server.url(), "named", 2);
+    let consumer = recording(streams.consumer("named").name("billing"), &Seen::default());
+    let consumer = consumer.start().unwrap();
+    wait_until_running(&consumer);
+    publish(&streams, "named", 0..1);
+    wait_until("the position to be stored", || {
+        (0..2).any(|p| stored_position(&server, "named", "billing", p) > Some(StreamId::MIN))
+    });
+    let list = server.command(&["CLIENT", "LIST"]).unwrap().text();
+    let pod = list
+        .lines()
+        .find_map(|l| {
+            l.split("name=streams-rd:named:billing:p0:")
+                .nth(1)?
+                .split(' ')
+                .next()
+        })
+        .unwrap_or_default()
+        .to_owned();
+    assert!(!pod.is_empty(), "{list}");
+    for name in [
+        format!("streams-rd:named:billing:p1:{pod}"),
+        format!("streams-positions:named:billing:{pod}"),
+    ] {
+        assert!(list.contains(&format!("name={name} ")), "{name} in {list}");
+    }
+}

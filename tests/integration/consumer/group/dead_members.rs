@@ -1,0 +1,295 @@
+//! Reclaiming the pending entries of killed members.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use streamlane::{admin::DeadLetterReason, config::Delivery, *};
+
+use super::{child::ChildConfig, fixtures::*};
+
+#[test]
+fn entry_of_killed_member_is_claimed_after_idle_time() {
+    let server = server();
+    let topic = "r50-killed";
+    let (idle, interval) = (ms(1000), ms(100));
+    let job = ChildConfig {
+        ttl: Some(Duration::from_mins(1)),
+        claims: Some((idle, interval)),
+        ..ChildConfig::new(&server, topic, "slow")
+    };
+    let victim = job.start();
+    let streams = as_pod(&server, topic, 1, "sibling");
+    publish_after_group_exists(&server, &streams, topic, 1);
+    job.wait_for_calls(1);
+    // The entry must not be claimed while its owner is alive.
+    let seen = Seen::default();
+    let builder = worker(&streams, topic).lease_ttl(Duration::from_mins(1));
+    let builder = builder.claim_idle(idle).claim_interval(interval);
+    let _sibling = recording(builder, &seen).start().unwrap();
+    thread::sleep(ms(1500));
+    assert_eq!(seen.len(), 0);
+    victim.kill();
+    let begun = Instant::now();
+    seen.wait_for(1);
+    let took = begun.elapsed();
+    // The reclaimer polls once per second.
+    assert!(took < idle + interval + ms(2000), "{took:?}");
+    assert_drained(&server, topic, 1);
+}
+
+/// Waits for the starting member to create the group, then publishes.
+fn publish_after_group_exists(server: &PrivateServer, streams: &Streams, topic: &str, many: u32) {
+    let key = stream(topic, 0);
+    wait_until("the group to be created", || {
+        server.command(&["XPENDING", &key, "c"]).is_ok()
+    });
+    publish(streams, topic, 0..many);
+}
+
+/// A member killed while claiming must leave no lock behind.
+#[test]
+fn reclaim_completes_although_reclaimers_are_killed() {
+    let server = server();
+    let topic = "r52-killed";
+    let key = stream(topic, 0);
+    let streams = open(&server.url(), topic, 1);
+    publish(&streams, topic, 0..300);
+    assert_eq!(orphan(&server, &key, 300).len(), 300);
+    let job = |n: u64| ChildConfig {
+        ttl: Some(ms(600)),
+        claims: Some((ms(100), ms(50))),
+        work: Some(ms(3)),
+        ..ChildConfig::new(&server, topic, &format!("life-{n}"))
+    };
+    for n in 0..10_u64 {
+        let config = job(n);
+        let (process, before) = (config.start(), config.begun().len());
+        // Vary the kill point, including before the first delivery.
+        if n % 3 != 0 {
+            config.wait_for_calls(before + 1);
+        }
+        thread::sleep(ms(n * 37 % 120));
+        process.kill();
+    }
+    let seen = Seen::default();
+    let builder = worker(&streams, topic)
+        .lease_ttl(ms(600))
+        .lease_renew(ms(100));
+    let builder = builder.claim_idle(ms(100)).claim_interval(ms(50));
+    let _last = recording(builder, &seen).start().unwrap();
+    let everything = || {
+        let mut all = job(0).finished();
+        all.extend(seen.all());
+        all.sort_unstable();
+        all.dedup();
+        all.len()
+    };
+    wait_until("all messages to be processed", || everything() == 300);
+    assert_drained(&server, topic, 1);
+    wait_until("the dead members to be removed", || {
+        member_names(&server, &key).len() == 2
+    });
+    leftovers::assert_only_documented_keys(&server, topic, &["c"]);
+}
+
+/// Uses default settings except for the heartbeat TTL.
+#[test]
+fn entries_of_killed_member_go_to_running_or_new_member() {
+    // A lane's first read fetches 16 entries.
+    const PARTITIONS: u32 = 7;
+    const ALL: u32 = 16 * PARTITIONS;
+    for sibling in [true, false] {
+        let server = server();
+        let topic = &format!("r54-killed-{sibling}");
+        let streams = as_pod(&server, topic, PARTITIONS, "other");
+        let job = ChildConfig {
+            ttl: Some(TTL),
+            partitions: PARTITIONS,
+            ..ChildConfig::new(&server, topic, "victim")
+        };
+        let bodies = numbers(0, ALL);
+        let bodies: Vec<_> = bodies.iter().map(String::as_str).collect();
+        for (p, bodies) in (0..).zip(bodies.chunks(16)) {
+            publish_to(&streams, topic, p, bodies);
+        }
+        let victim = job.start();
+        let in_flight = || -> i64 {
+            (0..PARTITIONS)
+                .map(|p| pending(&server, &stream(topic, p)))
+                .sum()
+        };
+        job.wait_for_calls(PARTITIONS as usize);
+        assert_eq!(in_flight(), i64::from(ALL));
+        let seen = Seen::default();
+        let start = || {
+            let builder = worker(&streams, topic).lease_ttl(TTL).lease_renew(RENEW);
+            recording(builder, &seen).start().unwrap()
+        };
+        let there = sibling.then(start);
+        if sibling {
+            thread::sleep(ms(300));
+            assert_eq!(seen.len(), 0);
+        }
+        victim.kill();
+        let begun = Instant::now();
+        let _later = (!sibling).then(start);
+        seen.wait_for(ALL as usize);
+        let took = begun.elapsed();
+        assert!(took < TTL + ms(3000), "sibling {sibling}: {took:?}");
+        assert_drained(&server, topic, PARTITIONS);
+        assert_eq!(
+            sort_numeric(seen.all()),
+            numbers(0, ALL),
+            "each message is processed once"
+        );
+        drop(there);
+    }
+}
+
+#[test]
+fn busy_member_reclaims_once_its_handler_returns() {
+    let server = server();
+    let topic = "r54-slow";
+    let streams = as_pod(&server, topic, 1, "busy");
+    let quick = ms(1000);
+    let job = ChildConfig {
+        ttl: Some(quick),
+        ..ChildConfig::new(&server, topic, "victim")
+    };
+    let victim = job.start();
+    publish_after_group_exists(&server, &streams, topic, 1);
+    job.wait_for_calls(1);
+    let seen = Seen::default();
+    let (all, held) = (seen.clone(), Arc::new(AtomicBool::new(true)));
+    let hold = Arc::clone(&held);
+    let builder = worker(&streams, topic)
+        .lease_ttl(quick)
+        .lease_renew(quick / 6);
+    let sibling = builder.shared(move |m: &Message<'_>| {
+        all.push(text(m));
+        while hold.load(SeqCst) {
+            thread::sleep(ms(2));
+        }
+        Ok(())
+    });
+    let _sibling = sibling.start().unwrap();
+    publish(&streams, topic, 1..2);
+    seen.wait_for(1);
+    thread::sleep(ms(2200)); // Long enough for the reclaimer to stop claiming for this lane.
+    victim.kill();
+    thread::sleep(quick + ms(1500));
+    held.store(false, SeqCst);
+    let begun = Instant::now();
+    assert_eq!(seen.wait_for(2), ["1", "0"]);
+    // Must not wait for the idle scan, which runs every 30 s.
+    assert!(begun.elapsed() < RECOVERY_LIMIT, "{:?}", begun.elapsed());
+    assert_drained(&server, topic, 1);
+}
+
+#[test]
+fn reclaim_works_for_every_transport_and_queue_mode() {
+    let server = server();
+    let cases = [
+        ("r55-tcp-work", server.tcp_url(), false),
+        ("r55-unix-work", server.url(), false),
+        ("r55-tcp-leased", server.tcp_url(), true),
+        ("r55-unix-leased", server.url(), true),
+    ];
+    let victims = cases.each_ref().map(|(topic, url, leased)| {
+        publish(&open(url, topic, 1), topic, 0..50);
+        let job = ChildConfig {
+            ttl: Some(TTL),
+            url: url.clone(),
+            leased: *leased,
+            ..ChildConfig::new(&server, topic, "victim")
+        };
+        (job.start(), job)
+    });
+    for (victim, job) in victims {
+        job.wait_for_calls(1);
+        assert_eq!(pending(&server, &stream(&job.topic, 0)), 16, "{job:?}");
+        victim.kill();
+    }
+    let rest = cases.each_ref().map(|(topic, url, leased)| {
+        let streams = settings(url, topic, 1).pod_name("other");
+        let streams = Streams::open(streams).unwrap();
+        let seen = Seen::default();
+        let builder = member(&streams, topic).delivery(if *leased {
+            Delivery::LeasedQueue
+        } else {
+            Delivery::WorkQueue
+        });
+        let consumer = recording(builder, &seen).start().unwrap();
+        (topic, seen, consumer)
+    });
+    let begun = Instant::now();
+    for (topic, seen, consumer) in rest {
+        let mut all = seen.wait_for(50);
+        if topic.ends_with("work") {
+            all = sort_numeric(all); // Work queues are unordered.
+        }
+        assert_eq!(all, numbers(0, 50), "{topic}");
+        assert!(
+            begun.elapsed() < TTL + RECOVERY_LIMIT,
+            "{topic}: {:?}",
+            begun.elapsed()
+        );
+        assert_drained(&server, topic, 1);
+        consumer.stop();
+    }
+}
+
+/// Crashes count as deliveries, not as failed attempts.
+#[test]
+fn crashes_do_not_consume_retries() {
+    let server = server();
+    let topic = "r58-innocent";
+    let streams = as_pod(&server, topic, 1, "fixed");
+    publish(&streams, topic, 0..1);
+    let job = ChildConfig {
+        retries: Some(3),
+        ..ChildConfig::new(&server, topic, "fixed")
+    };
+    for n in 1..=5 {
+        let process = job.start();
+        job.wait_for_calls(n);
+        process.kill();
+    }
+    let attempts: Vec<_> = job
+        .begun()
+        .into_iter()
+        .map(|(_, attempt)| attempt)
+        .collect();
+    assert_eq!(attempts, [1, 2, 3, 4, 5]);
+    let key = stream(topic, 0);
+    assert_eq!(
+        pending_entries(&server, &key)[0].2,
+        5,
+        "the server counts deliveries"
+    );
+    assert_eq!(read_dead_letters(&streams, topic).len(), 0);
+
+    // All three retries are still available.
+    let seen = Seen::default();
+    let all = seen.clone();
+    let builder = member(&streams, topic).retry(3).retry_delays(SHORT, SHORT);
+    let consumer = builder.shared(move |m: &Message<'_>| {
+        all.push(m.attempt());
+        Err("no such account".into())
+    });
+    let _consumer = consumer.start().unwrap();
+    wait_until("a dead letter", || {
+        read_dead_letters(&streams, topic).len() == 1
+    });
+    assert_drained(&server, topic, 1);
+    assert_eq!(seen.all(), [6, 7, 8, 9]);
+    let letter = &read_dead_letters(&streams, topic)[0];
+    assert_eq!(letter.reason, Some(DeadLetterReason::Retries));
+    assert_eq!((letter.attempts, letter.deliveries), (3, 9));
+}

@@ -1,0 +1,318 @@
+//! Pending entries: deleted entries, claiming idle ones, and slow handlers.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering::SeqCst},
+    thread,
+    time::{Duration, Instant},
+};
+
+use streamlane::{
+    consumer::ConsumerBuilder,
+    testing::{Reply, StubResponse},
+    *,
+};
+
+use super::{
+    fixtures::*,
+    proxy::{forward, intercepting_proxy, is_command},
+};
+
+/// Body, attempt number, start time and end time of each handler call.
+#[derive(Clone, Default)]
+struct Calls(Seen<(String, u32, Instant, Instant)>);
+
+impl Calls {
+    fn handler(&self, work: Duration) -> impl Fn(&Message<'_>) -> HandlerResult + use<> {
+        let all = self.0.clone();
+        move |m| {
+            let begun = Instant::now();
+            thread::sleep(work);
+            all.push((text(m), m.attempt(), begun, Instant::now()));
+            Ok(())
+        }
+    }
+
+    fn bodies(&self) -> Vec<String> {
+        self.0.all().into_iter().map(|(body, ..)| body).collect()
+    }
+}
+
+/// Redis 6.2 replies to `XAUTOCLAIM` with two elements and uses nil for deleted entries.
+#[test]
+fn xautoclaim_reply_with_nil_entries_is_parsed() {
+    let server = server();
+    let topic = "r45-nils";
+    let key = stream(topic, 0);
+    publish(&open(&server.url(), topic, 1), topic, 0..3);
+    let ids = orphan(&server, &key, 3);
+    let cursors = Seen::<String>::default();
+    let (seen_cursors, of) = (cursors.clone(), key.clone());
+    let gone = ids[1..].to_vec();
+    let front = intercepting_proxy(&server, move |args, client| {
+        if !is_command(args, "XAUTOCLAIM") || args[1] != of.as_bytes() {
+            return None;
+        }
+        seen_cursors.push(String::from_utf8_lossy(&args[5]).into_owned());
+        let nil = || Reply::Nil;
+        let (next, entries) = match seen_cursors.len() {
+            1 => ("7-0", vec![nil(), nil()]),
+            2 => {
+                let claimed = forward(client, args).items()[1].items().to_vec();
+                let mut delete = vec![b"XDEL".to_vec(), of.clone().into_bytes()];
+                delete.extend(gone.iter().map(|id| id.clone().into_bytes()));
+                forward(client, &delete);
+                (
+                    "0-0",
+                    claimed.into_iter().take(1).chain([nil(), nil()]).collect(),
+                )
+            }
+            _ => ("0-0", vec![]),
+        };
+        let answer = vec![Reply::bulk(next), Reply::Array(entries)];
+        Some(StubResponse::Reply(Reply::Array(answer)))
+    });
+    let (seen, streams) = (Seen::default(), open(&front.url(), topic, 1));
+    let builder = member(&streams, topic)
+        .claim_idle(ms(100))
+        .claim_interval(ms(50));
+    let consumer = recording(builder, &seen).start().unwrap();
+    assert_eq!(seen.wait_for(1), numbers(0, 1));
+    wait_until("the deleted entries to be counted as lost", || {
+        consumer.partitions()[0].lost == 2
+    });
+    assert_drained(&server, topic, 1);
+    // The scan follows the cursor past the nil entries.
+    wait_until("more claims", || cursors.len() > 2);
+    let all = cursors.all();
+    assert_eq!((&*all[0], &*all[1], &*all[2]), ("0-0", "7-0", "0-0"));
+    assert_eq!(seen.len(), 1);
+    let lines = warned(topic);
+    assert!(
+        lines
+            .iter()
+            .any(|l| l.contains("event=pending_deleted") && l.contains(&ids[1])),
+        "{lines:#?}"
+    );
+    assert!(
+        lines.iter().all(|l| l.contains("event=pending_deleted")),
+        "{lines:#?}"
+    );
+}
+
+/// Covers both claiming idle entries and taking over from a dead member.
+#[test]
+fn deleted_pending_entries_are_reported_as_lost() {
+    for (name, topic) in [("tool", "r47-claimed"), ("svc#0a1b2c3d", "r47-taken-over")] {
+        let server = server();
+        let key = stream(topic, 0);
+        let streams = open(&server.url(), topic, 1);
+        publish(&streams, topic, 0..3);
+        let ids = read_as(&server, name, &key, 3);
+        server.command(&["XDEL", &key, &ids[0], &ids[2]]).unwrap();
+        let seen = Seen::default();
+        let builder = member(&streams, topic).claim_interval(ms(50));
+        let builder = match name {
+            "tool" => builder.claim_idle(ms(100)),
+            _ => builder,
+        };
+        let consumer = recording(builder, &seen).start().unwrap();
+        assert_eq!(seen.wait_for(1), numbers(1, 2), "{topic}");
+        wait_until("the deleted entries to be counted as lost", || {
+            consumer.partitions()[0].lost == 2
+        });
+        assert_drained(&server, topic, 1);
+        assert_eq!(seen.len(), 1, "{topic}");
+        let log_lines = logged(&["ERROR", topic, "event=pending_deleted"]);
+        assert_eq!(log_lines.len(), 1, "{log_lines:?}");
+        assert!(
+            log_lines[0].contains("count=2 "),
+            "the log should include the count: {log_lines:?}"
+        );
+        let named = |id: &String| log_lines[0].contains(id.as_str());
+        let all: Vec<_> = ids.iter().map(named).collect();
+        assert_eq!(all, [true, false, true], "{log_lines:?}");
+        assert_eq!(consumer.partitions()[0].failures, 0);
+    }
+}
+
+/// 250 entries whose idle time keeps being reset precede 100 idle ones.
+#[test]
+fn idle_entries_are_claimed_behind_active_ones() {
+    let server = server();
+    let topic = "r49-behind";
+    let key = stream(topic, 0);
+    publish(&open(&server.url(), topic, 1), topic, 0..350);
+    let ids = orphan(&server, &key, 350);
+    let calls = Calls::default();
+    let stop_flag = AtomicBool::new(false);
+    thread::scope(|s| {
+        s.spawn(|| {
+            let mut keep = vec!["XCLAIM", &key, "c", "tool", "0"];
+            keep.extend(ids[..250].iter().map(String::as_str));
+            keep.push("JUSTID");
+            while !stop_flag.load(SeqCst) {
+                server.command(&keep).unwrap();
+                thread::sleep(ms(50));
+            }
+        });
+        let _stop_guard = StopOnDrop(&stop_flag);
+        let members = ["a", "b"].map(|pod| {
+            let streams = as_pod(&server, topic, 1, pod);
+            let builder = member(&streams, topic).claim_idle(ms(1000));
+            let builder = builder.claim_interval(ms(250));
+            builder.shared(calls.handler(ms(1))).start().unwrap()
+        });
+        calls.0.wait_for(100);
+        thread::sleep(ms(600));
+        assert_eq!(
+            sort_numeric(calls.bodies()),
+            numbers(250, 350),
+            "active entries must not be claimed"
+        );
+        stop_flag.store(true, SeqCst);
+        calls.0.wait_for(350);
+        assert_drained(&server, topic, 1);
+        drop(members);
+    });
+    assert_eq!(
+        sort_numeric(calls.bodies()),
+        numbers(0, 350),
+        "each message is processed once"
+    );
+}
+
+/// The handler takes 3.5 times the claim idle time.
+#[test]
+fn entry_in_slow_handler_is_not_claimed() {
+    thread::scope(|s| {
+        s.spawn(|| check_slow_handler(1));
+        check_slow_handler(2);
+    });
+}
+
+fn check_slow_handler(members: usize) {
+    const IDLE: i64 = 1200;
+    let server = server();
+    let topic = &format!("r50-slow-{members}");
+    let calls = Calls::default();
+    let all: Vec<_> = ["a", "b"][..members]
+        .iter()
+        .map(|pod| {
+            let streams = as_pod(&server, topic, 1, pod);
+            let builder = member(&streams, topic).claim_idle(ms(IDLE.cast_unsigned()));
+            let builder = builder.claim_interval(ms(100));
+            builder.shared(calls.handler(ms(4200))).start().unwrap()
+        })
+        .collect();
+    all.iter().for_each(wait_until_running);
+    publish(&open(&server.url(), topic, 1), topic, 0..1);
+    let key = stream(topic, 0);
+    wait_until("the entry to become pending", || {
+        pending(&server, &key) == 1
+    });
+    let mut oldest = 0;
+    let begun = Instant::now();
+    while begun.elapsed() < ms(3900) {
+        let xpending = ["XPENDING", &key, "c", "-", "+", "10"];
+        let xpending = server.command(&xpending).unwrap();
+        let entry = xpending.items()[0].items();
+        let times = &entry[3];
+        assert_eq!(
+            *times,
+            Reply::Int(1),
+            "resetting the idle time must not count as a delivery"
+        );
+        oldest = oldest.max(entry[2].int().unwrap());
+        thread::sleep(ms(20));
+    }
+    assert!((200..IDLE).contains(&oldest), "idle for {oldest} ms");
+    assert_drained(&server, topic, 1);
+    let calls = calls.0.all();
+    assert_eq!(calls.len(), 1, "{calls:?}");
+    assert_eq!(calls[0].1, 1);
+}
+
+/// The batch takes eight times the claim idle time.
+#[test]
+fn entries_waiting_in_slow_batch_are_not_claimed() {
+    const ONE_READ: u32 = 16;
+    let server = server();
+    let topic = "r51-waiting";
+    let calls = Calls::default();
+    publish(&open(&server.url(), topic, 1), topic, 0..ONE_READ);
+    let start = |pod| {
+        let streams = as_pod(&server, topic, 1, pod);
+        let builder = member(&streams, topic).claim_idle(ms(300));
+        let builder = builder.claim_interval(ms(60));
+        builder.shared(calls.handler(ms(150))).start().unwrap()
+    };
+    let busy = start("busy");
+    wait_until("the whole batch to become pending", || {
+        pending(&server, &stream(topic, 0)) == i64::from(ONE_READ)
+    });
+    // Offset the two members' reclaim timers.
+    thread::sleep(ms(500));
+    let idle = start("idle");
+    calls.0.wait_for(ONE_READ as usize);
+    assert_drained(&server, topic, 1);
+    assert_eq!(
+        sort_numeric(calls.bodies()),
+        numbers(0, ONE_READ),
+        "each message is processed once"
+    );
+    let handled = |c: &Consumer| c.partitions()[0].handled;
+    assert_eq!((handled(&busy), handled(&idle)), (ONE_READ.into(), 0));
+}
+
+#[test]
+fn concurrent_members_claim_each_entry_once() {
+    let server = server();
+    let topic = "r53-at-once";
+    let key = stream(topic, 0);
+    publish(&open(&server.url(), topic, 1), topic, 0..500);
+    assert_eq!(orphan(&server, &key, 500).len(), 500);
+    let calls = Calls::default();
+    let barrier = std::sync::Barrier::new(8);
+    let members: Vec<_> = thread::scope(|s| {
+        let start = |n| {
+            let (server, calls, barrier) = (&server, &calls, &barrier);
+            move || {
+                let streams = as_pod(server, topic, 1, &format!("pod-{n}"));
+                let builder = member(&streams, topic).claim_idle(ms(2000));
+                let builder = builder.claim_interval(ms(50));
+                barrier.wait();
+                builder.shared(calls.handler(ms(2))).start().unwrap()
+            }
+        };
+        let all: Vec<_> = (0..8).map(|n| s.spawn(start(n))).collect();
+        all.into_iter().map(|t| t.join().unwrap()).collect()
+    });
+    calls.0.wait_for(500);
+    assert_drained(&server, topic, 1);
+    assert_eq!(
+        sort_numeric(calls.bodies()),
+        numbers(0, 500),
+        "each message is processed once"
+    );
+    let shares = members.iter().filter(|m| m.partitions()[0].handled > 0);
+    assert!(
+        shares.count() > 1,
+        "several members should share the entries"
+    );
+}
+
+#[test]
+fn zero_claim_idle_or_interval_is_rejected() {
+    let server = server();
+    let streams = open(&server.url(), "r56-zero", 1);
+    let refused = |b: ConsumerBuilder| {
+        let e = b.shared(|_: &Message<'_>| Ok(())).start().unwrap_err();
+        assert_eq!(e.kind(), ErrorKind::Config, "{e}");
+        e.to_string()
+    };
+    let builder = || worker(&streams, "r56-zero");
+    let e = refused(builder().claim_idle(Duration::ZERO));
+    assert!(e.contains("Claim:IdleMs") && e.contains("100"), "{e}");
+    let e = refused(builder().claim_interval(Duration::ZERO));
+    assert!(e.contains("Claim:IntervalMs") && e.contains("50"), "{e}");
+}

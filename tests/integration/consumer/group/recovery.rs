@@ -1,0 +1,418 @@
+//! Recovery from deleted groups, concurrent group creation, and late or lost read replies.
+
+use std::{
+    sync::{
+        Arc, Barrier,
+        atomic::{AtomicBool, AtomicU32, Ordering::SeqCst},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use streamlane::{
+    config::Delivery,
+    consumer::LaneState,
+    testing::{Direction, Fault, Relay, Reply, StubResponse},
+    *,
+};
+
+use super::{
+    fixtures::*,
+    proxy::{has_arg, intercepting_proxy, is_command, strip_block},
+};
+
+/// A command and its arguments, without the key.
+type KeyCommand = &'static [&'static str];
+
+#[test]
+fn read_reply_later_than_block_time_is_tolerated() {
+    let server = server();
+    let topic = "r4-late";
+    let front = intercepting_proxy(&server, |args, client| {
+        let (wait, request) = strip_block(args);
+        let wait = wait
+            .filter(|_| is_command(args, "XREADGROUP") && has_arg(args, &stream("r4-late", 0)))?;
+        client.send(&request).unwrap();
+        Some(match client.receive().unwrap() {
+            Reply::Nil => StubResponse::Delay(wait.mul_f64(1.9), b"*-1\r\n".to_vec()),
+            reply => StubResponse::Reply(reply),
+        })
+    });
+    let (seen, streams) = (Seen::default(), open(&front.url(), topic, 1));
+    let builder = member(&streams, topic).block(ms(500));
+    let consumer = recording(builder, &seen).start().unwrap();
+    wait_until_running(&consumer);
+    thread::sleep(ms(1500));
+    publish(&open(&server.url(), topic, 1), topic, 0..5);
+    assert_eq!(seen.wait_for(5), numbers(0, 5));
+    assert_drained(&server, topic, 1);
+    let status = &consumer.partitions()[0];
+    assert_eq!((status.connects, status.failures), (1, 0), "{status:?}");
+    assert_eq!(warned(topic), [""; 0]);
+}
+
+#[test]
+fn entries_of_lost_read_reply_are_processed_after_reconnect() {
+    let server = server();
+    let topic = "r29-silent";
+    let relay = Relay::to(&server).unwrap();
+    let (seen, streams) = (Seen::default(), open(&relay.url(), topic, 1));
+    // The claim idle time is five minutes, so reclaiming plays no part here.
+    let builder = worker(&streams, topic).block(ms(5000));
+    let consumer = recording(builder, &seen).start().unwrap();
+    let direct = open(&server.url(), topic, 1);
+    publish(&direct, topic, 0..1);
+    seen.wait_for(1);
+    assert_drained(&server, topic, 1);
+
+    relay.fault_existing(Direction::Replies, Fault::Swallow);
+    publish(&direct, topic, 1..4);
+    // The entry is pending, but the member never received it.
+    wait_until("an entry to become pending", || {
+        pending(&server, &stream(topic, 0)) >= 1
+    });
+    thread::sleep(ms(200));
+    assert_eq!(seen.len(), 1);
+    relay.heal();
+    relay.close();
+    let begun = Instant::now();
+    let all = seen.wait_for(4);
+    assert!(begun.elapsed() < RECOVERY_LIMIT, "{:?}", begun.elapsed());
+    assert_eq!(all, numbers(0, 4), "pending entries precede new ones");
+    assert_drained(&server, topic, 1);
+    assert!(consumer.partitions()[0].connects > 1);
+}
+
+/// Flushes once during a blocking read and once during a handler call.
+#[test]
+fn group_is_recreated_after_flushall_and_logged_once() {
+    let server = server();
+    let topic = "r31-flushed";
+    let (seen, streams) = (Seen::default(), open(&server.url(), topic, 1));
+    let (held, all) = (Arc::new(AtomicBool::new(false)), seen.clone());
+    let hold = Arc::clone(&held);
+    let consumer = member(&streams, topic)
+        .block(ms(5000))
+        .shared(move |m: &Message<'_>| {
+            all.push(text(m));
+            while hold.load(SeqCst) {
+                thread::sleep(ms(2));
+            }
+            Ok(())
+        });
+    let consumer = consumer.start().unwrap();
+    let loss_logs = || {
+        let mut lines = warned(&stream(topic, 0));
+        lines.retain(|l| l.contains("event=group_lost"));
+        lines
+    };
+    let is_checkpointed = |id: StreamId| {
+        let mark = ["HGET", &format!("re:p:{{{topic}}}:c:meta"), "0:group"];
+        let mark = server.command(&mark).unwrap().text();
+        // Both the checkpoint and the member's status show no pending entries.
+        mark == format!(" {id}") && consumer.partitions()[0].pending == Some(0)
+    };
+    let ids = publish_to(&streams, topic, 0, &["0", "1"]);
+    seen.wait_for(2);
+    wait_until("the group checkpoint", || is_checkpointed(ids[1]));
+
+    server.command(&["FLUSHALL"]).unwrap();
+    let ids = publish_to(&streams, topic, 0, &["2"]);
+    let begun = Instant::now();
+    seen.wait_for(3);
+    assert!(begun.elapsed() < RECOVERY_LIMIT, "{:?}", begun.elapsed());
+    let lines = loss_logs();
+    assert_eq!(lines.len(), 1, "{lines:#?}");
+    // The log describes the last checkpoint.
+    assert!(lines[0].contains("first_pending=none"), "{}", lines[0]);
+    wait_until("the group checkpoint", || is_checkpointed(ids[0]));
+
+    held.store(true, SeqCst);
+    publish_to(&streams, topic, 0, &["3"]);
+    seen.wait_for(4);
+    server.command(&["FLUSHALL"]).unwrap();
+    held.store(false, SeqCst);
+    publish_to(&streams, topic, 0, &["4"]);
+    let begun = Instant::now();
+    seen.wait_for(5);
+    assert!(begun.elapsed() < RECOVERY_LIMIT, "{:?}", begun.elapsed());
+    assert_eq!(loss_logs().len(), 2, "{:#?}", loss_logs());
+    assert_drained(&server, topic, 1);
+    assert_eq!(seen.all(), numbers(0, 5), "each message is processed once");
+    assert_eq!(consumer.partitions()[0].gaps, 2);
+}
+
+/// A recreated stream can reuse entry IDs.
+#[test]
+fn reused_id_in_recreated_stream_is_delivered() {
+    let server = server();
+    let topic = "r31-same-id";
+    let key = stream(topic, 0);
+    let (seen, streams) = (Seen::default(), open(&server.url(), topic, 1));
+    let (held, all) = (Arc::new(AtomicBool::new(true)), seen.clone());
+    let hold = Arc::clone(&held);
+    let consumer = member(&streams, topic).shared(move |m: &Message<'_>| {
+        all.push(text(m));
+        while hold.load(SeqCst) {
+            thread::sleep(ms(2));
+        }
+        Ok(())
+    });
+    let consumer = consumer.start().unwrap();
+    let add = |body| {
+        let add = ["XADD", &key, "5-1", "b", body, "t", "T"];
+        server.command(&add).unwrap();
+    };
+    add("0");
+    seen.wait_for(1);
+    server.command(&["DEL", &key]).unwrap();
+    add("1");
+    held.store(false, SeqCst);
+    assert_eq!(seen.wait_for(2), numbers(0, 2));
+    assert_drained(&server, topic, 1);
+    drop(consumer);
+}
+
+/// The error that a blocked reader gets depends on the command and the server version.
+#[test]
+fn blocked_reader_recovers_from_stream_removal() {
+    let server = server();
+    let cases: [(&str, KeyCommand); 5] = [
+        ("r32-del", &["DEL"]),
+        ("r32-unlink", &["UNLINK"]),
+        ("r32-expire", &["PEXPIRE", "1"]),
+        ("r32-flush", &["FLUSHDB"]),
+        ("r32-set", &["SET", "x"]),
+    ];
+    for (case, command) in cases {
+        for delivery in [Delivery::WorkQueue, Delivery::LeasedQueue] {
+            let topic = &format!("{case}-{delivery:?}");
+            let key = stream(topic, 0);
+            let (seen, streams) = (Seen::default(), open(&server.url(), topic, 1));
+            let builder = member(&streams, topic).delivery(delivery).block(ms(1000));
+            let consumer = recording(builder, &seen).start().unwrap();
+            publish(&streams, topic, 0..1);
+            seen.wait_for(1);
+            thread::sleep(ms(20)); // Let the lane block again.
+            let mut command: Vec<&str> = command.to_vec();
+            if command[0] != "FLUSHDB" {
+                command.insert(1, &key);
+            }
+            server.command(&command).unwrap();
+            if command[0] == "SET" {
+                wait_until("the Refused state", || {
+                    consumer.partitions()[0].state == LaneState::Refused
+                });
+                server.command(&["DEL", &key]).unwrap();
+            } else if command[0] == "PEXPIRE" {
+                wait_until("the stream to expire", || {
+                    server.command(&["EXISTS", &key]).unwrap() == Reply::Int(0)
+                        || !warned(&key).is_empty()
+                });
+            }
+            let begun = Instant::now();
+            publish(&streams, topic, 1..2);
+            assert_eq!(seen.wait_for(2), numbers(0, 2), "{topic}");
+            let took = begun.elapsed();
+            assert!(took < RECOVERY_LIMIT, "{topic}: {took:?}");
+            wait_until_running(&consumer);
+        }
+    }
+}
+
+/// Injects the error texts of different server versions.
+#[test]
+fn group_is_recreated_for_every_missing_group_error() {
+    for (n, error) in (0..).zip([
+        "NOGROUP No such key 's' or consumer group 'c' in XREADGROUP with GROUP option",
+        "UNBLOCKED the stream key no longer exists",
+        "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)",
+        "ERR no such key",
+    ]) {
+        let server = server();
+        let topic = &format!("r32-says-{n}");
+        let key = stream(topic, 0);
+        let gone = Arc::new(AtomicU32::new(0));
+        let (times, of) = (Arc::clone(&gone), key.clone());
+        let front = intercepting_proxy(&server, move |args, _| {
+            let concerned = is_command(args, "XREADGROUP") && has_arg(args, &of);
+            let less = |n: u32| n.checked_sub(1);
+            let now = concerned && times.fetch_update(SeqCst, SeqCst, less).is_ok();
+            now.then(|| StubResponse::Reply(Reply::Error(error.into())))
+        });
+        let (seen, streams) = (Seen::default(), open(&front.url(), topic, 1));
+        let consumer = recording(member(&streams, topic), &seen).start().unwrap();
+        let direct = open(&server.url(), topic, 1);
+        publish(&direct, topic, 0..1);
+        seen.wait_for(1);
+        server.command(&["XGROUP", "DESTROY", &key, "c"]).unwrap();
+        gone.store(2, SeqCst);
+        publish(&direct, topic, 1..3);
+        let begun = Instant::now();
+        wait_until("the new messages", || seen.all().contains(&"2".into()));
+        assert!(begun.elapsed() < RECOVERY_LIMIT, "{error}: {:?}", begun.elapsed());
+        assert!(seen.all().contains(&"1".into()), "{error}");
+        assert_eq!(gone.load(SeqCst), 0, "{error}");
+        wait_until_running(&consumer);
+        drop(consumer);
+    }
+}
+
+/// The group is destroyed after 8 of 20 messages, and 5 more follow.
+#[test]
+fn destroyed_group_resumes_from_checkpoint() {
+    for stopped in [false, true] {
+        let server = server();
+        let topic = &format!("r34-destroyed-{stopped}");
+        let key = stream(topic, 0);
+        let (seen, streams) = (Seen::<String>::default(), open(&server.url(), topic, 1));
+        let ids = publish_to(
+            &streams,
+            topic,
+            0,
+            &numbers(1, 21)
+                .iter()
+                .map(String::as_str)
+                .collect::<Vec<_>>(),
+        );
+        let (held, all) = (Arc::new(AtomicBool::new(true)), seen.clone());
+        let hold = Arc::clone(&held);
+        let start = || {
+            let (hold, all) = (Arc::clone(&hold), all.clone());
+            let consumer = member(&streams, topic).shared(move |m: &Message<'_>| {
+                if text(m) == "9" {
+                    while hold.load(SeqCst) && !m.is_cancelled() {
+                        thread::sleep(ms(2));
+                    }
+                    if hold.load(SeqCst) {
+                        Err("not now").or_block()?;
+                    }
+                }
+                all.push(text(m));
+                // Slow enough for acknowledgements to be flushed between messages.
+                thread::sleep(ms(60));
+                Ok(())
+            });
+            consumer.start().unwrap()
+        };
+        let consumer = start();
+        seen.wait_for(8);
+        let mark = ["HGET", &format!("re:p:{{{topic}}}:c:meta"), "0:group"];
+        let first = format!("{} ", ids[8]);
+        wait_until("the group checkpoint", || {
+            server.command(&mark).unwrap().text().starts_with(&first)
+        });
+        if stopped {
+            consumer.stop();
+            assert_eq!(pending_entries(&server, &key)[0].0, ids[8].to_string());
+        }
+        server.command(&["XGROUP", "DESTROY", &key, "c"]).unwrap();
+        publish(&streams, topic, 21..26);
+        held.store(false, SeqCst);
+        let _again = stopped.then(start);
+        assert_eq!(seen.wait_for(25), numbers(1, 26), "stopped: {stopped}");
+        assert_drained(&server, topic, 1);
+        assert_eq!(seen.len(), 25, "no duplicates");
+        let lines = warned(&key);
+        let lost: Vec<_> = lines
+            .iter()
+            .filter(|l| l.contains("event=group_lost"))
+            .collect();
+        assert_eq!(lost.len(), 1, "{lines:#?}");
+        for expected in [&*ids[8].to_string(), "last checkpoint"] {
+            assert!(lost[0].contains(expected), "{expected}: {}", lost[0]);
+        }
+    }
+}
+
+#[test]
+fn concurrent_starts_create_one_group_without_warnings() {
+    let server = server();
+    let topic = "r35-at-once";
+    let (seen, barrier) = (Seen::default(), Barrier::new(20));
+    let members: Vec<_> = thread::scope(|s| {
+        let start = |n| {
+            let (server, seen, barrier) = (&server, &seen, &barrier);
+            move || {
+                let streams = as_pod(server, topic, 1, &format!("pod-{n}"));
+                barrier.wait();
+                recording(worker(&streams, topic), seen).start().unwrap()
+            }
+        };
+        let all: Vec<_> = (0..20).map(|n| s.spawn(start(n))).collect();
+        all.into_iter().map(|t| t.join().unwrap()).collect()
+    });
+    for key in [stream(topic, 0), format!("re:rt:{{{topic}}}:c")] {
+        let groups = server.command(&["XINFO", "GROUPS", &key]).unwrap();
+        assert_eq!(groups.items().len(), 1, "{key}");
+        let at = field(&groups.items()[0], "last-delivered-id").text();
+        assert_eq!(at, "0-0", "{key}");
+    }
+    publish(&open(&server.url(), topic, 1), topic, 0..400);
+    seen.wait_for(400);
+    assert_drained(&server, topic, 1);
+    assert_eq!(sort_numeric(seen.all()), numbers(0, 400));
+    assert_eq!(warned(topic), [""; 0]);
+    drop(members);
+}
+
+/// Another process creates the topic between the metadata read and the stream probe.
+#[test]
+fn concurrent_topic_creation_is_not_reported_as_lost_metadata() {
+    let server = server();
+    let topic = "r35-meanwhile";
+    publish(&open(&server.url(), topic, 1), topic, 0..1);
+    let metadata_reads = AtomicU32::new(0);
+    let front = intercepting_proxy(&server, move |args, _| {
+        let concerned = is_command(args, "HMGET") && has_arg(args, "re:m:{r35-meanwhile}");
+        let first = concerned && metadata_reads.fetch_add(1, SeqCst) == 0;
+        first.then(|| StubResponse::Reply(Reply::Array(vec![Reply::Nil; args.len() - 2])))
+    });
+    let (seen, streams) = (Seen::default(), open(&front.url(), topic, 1));
+    let _consumer = recording(member(&streams, topic), &seen).start().unwrap();
+    seen.wait_for(1);
+    assert!(front.count("HMGET") > 1);
+    assert_eq!(warned(topic), [""; 0]);
+}
+
+/// Reading pending entries never blocks, so the member must switch to `>` to avoid a busy loop.
+#[test]
+fn restarted_member_processes_pending_entries_then_blocks() {
+    let server = server();
+    let topic = "r41-restarted";
+    let streams = as_pod(&server, topic, 1, "fixed");
+    let refuses = worker(&streams, topic).shared(|_: &Message<'_>| Err("not now").or_block());
+    publish(&streams, topic, 0..3);
+    let refuses = refuses.start().unwrap();
+    wait_until("three pending entries", || {
+        pending(&server, &stream(topic, 0)) == 3
+    });
+    refuses.stop();
+    assert_eq!(pending(&server, &stream(topic, 0)), 3);
+
+    let seen = Seen::default();
+    let builder = worker(&streams, topic).block(ms(1000));
+    let begun = Instant::now();
+    let consumer = recording(builder, &seen).start().unwrap();
+    assert_eq!(seen.wait_for(3), numbers(0, 3));
+    assert!(begun.elapsed() < RECOVERY_LIMIT, "{:?}", begun.elapsed());
+    publish(&streams, topic, 3..5);
+    seen.wait_for(5);
+    assert_drained(&server, topic, 1);
+    wait_until_running(&consumer);
+    thread::sleep(ms(1200));
+    server.command(&["CONFIG", "RESETSTAT"]).unwrap();
+    let (begun, seconds) = (Instant::now(), 4);
+    thread::sleep(Duration::from_secs(seconds));
+    let all = server.command(&["INFO", "commandstats"]).unwrap().text();
+    let passed = begun.elapsed().as_secs_f64();
+    let calls = |name: &str| -> f64 {
+        let begins = format!("cmdstat_{name}:calls=");
+        let found = all.lines().find_map(|l| l.strip_prefix(&*begins));
+        found.map_or(0.0, |rest| rest.split(',').next().unwrap().parse().unwrap())
+    };
+    // Two lanes read: the partition lane and the retry lane.
+    let reads = calls("xreadgroup") / 2.0 / passed;
+    assert!((0.1..2.0).contains(&reads), "{reads} reads a second: {all}");
+    assert_eq!(seen.all(), numbers(0, 5));
+}

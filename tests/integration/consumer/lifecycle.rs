@@ -1,0 +1,490 @@
+//! Stopping, pausing and draining consumers, including from inside handlers.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    clippy::unwrap_used
+)]
+
+use std::{
+    fs,
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicBool, Ordering::SeqCst},
+        mpsc,
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use streamlane::{
+    config::{Persist, StartFrom},
+    consumer::LaneState,
+    health::Status,
+    testing::PrivateServer,
+    *,
+};
+
+use crate::{process::run_isolated, support::*};
+
+/// Long enough that waiting for a blocking read would fail a test.
+pub(crate) const BLOCK: Duration = Duration::from_secs(30);
+/// Far below `BLOCK`, but generous enough for a busy machine.
+const PROMPT_LIMIT: Duration = Duration::from_secs(5);
+
+#[track_caller]
+pub(crate) fn assert_prompt<T>(description: &str, f: impl FnOnce() -> T) -> T {
+    let start = Instant::now();
+    let result = f();
+    assert!(
+        start.elapsed() < PROMPT_LIMIT,
+        "{description} took {:?}",
+        start.elapsed()
+    );
+    result
+}
+
+pub(crate) fn idle(server: &PrivateServer, topic: &str) -> (Streams, Consumer, Seen<String>) {
+    let streams = open(&server.url(), topic, 2);
+    let seen = Seen::default();
+    let consumer = recording(streams.consumer(topic).name("c").block(BLOCK), &seen);
+    let consumer = consumer.start().unwrap();
+    (streams, consumer, seen)
+}
+
+#[track_caller]
+pub(crate) fn wait_until_stopped(consumer: &Consumer) {
+    wait_until("every lane to end", || {
+        consumer
+            .partitions()
+            .iter()
+            .all(|p| p.state == LaneState::Stopped)
+    });
+}
+
+#[test]
+fn every_stop_path_returns_promptly() {
+    let server = server();
+    let (_streams, consumer, _) = idle(&server, "twice");
+    let first = assert_prompt("the first stop", || consumer.stop());
+    let second = assert_prompt("the second stop", || consumer.stop());
+    assert_eq!(first, second);
+    assert!(first.still_running.is_empty() && first.uncommitted.is_empty());
+
+    let (_streams, consumer, _) = idle(&server, "threads");
+    assert_prompt("stopping from two threads", || {
+        thread::scope(|s| {
+            let other = s.spawn(|| consumer.stop());
+            assert_eq!(consumer.stop(), other.join().unwrap());
+        });
+    });
+
+    let (_streams, consumer, _) = idle(&server, "dropped");
+    assert_prompt("dropping", || drop(consumer));
+
+    let (streams, consumer, _) = idle(&server, "all");
+    let waiting = streams.clone();
+    let waits = thread::spawn(move || waiting.wait());
+    assert_prompt("stopping all", || streams.stop());
+    assert_prompt("waiting for the stop", || waits.join().unwrap().unwrap());
+    wait_until_stopped(&consumer);
+
+    let (_streams, consumer, seen) = idle(&server, "paused");
+    consumer.pause();
+    let streams = open(&server.url(), "paused", 2);
+    publish(&streams, "paused", 0..10);
+    assert_prompt("stopping while paused", || consumer.stop());
+    assert!(seen.all().is_empty());
+}
+
+#[test]
+fn no_handler_runs_after_stop_returns() {
+    let server = server();
+    let streams = open(&server.url(), "after", 4);
+    let stop_flag = AtomicBool::new(false);
+    thread::scope(|s| {
+        s.spawn(|| {
+            let publisher = streams.publisher("after").unwrap();
+            let mut n = 0;
+            while !stop_flag.load(SeqCst) {
+                n += 1;
+                publisher.publish(n.to_string(), "T", "x").unwrap();
+            }
+        });
+        for round in 0..5 {
+            let seen = Seen::default();
+            let consumer = recording(streams.consumer("after").name("c"), &seen)
+                .start()
+                .unwrap();
+            seen.wait_for(50);
+            let stopped = consumer.stop();
+            let handled = seen.len();
+            // Give a stray call time to happen by waiting for another consumer to process new
+            // messages.
+            let other = streams.consumer("after").name(format!("other{round}"));
+            let others = Seen::default();
+            let other = recording(other.start_from(StartFrom::Now), &others)
+                .start()
+                .unwrap();
+            others.wait_for(20);
+            drop(other);
+            assert_eq!(seen.len(), handled);
+            for p in 0..4 {
+                assert_eq!(
+                    stored_position(&server, "after", "c", p),
+                    Some(stopped.positions[p as usize])
+                );
+            }
+        }
+        stop_flag.store(true, SeqCst);
+    });
+    assert_eq!(
+        ["topic=after partition=", "topic=after consumer=c"]
+            .map(warned)
+            .concat(),
+        [""; 0],
+        "a normal stop logs no warnings"
+    );
+}
+
+/// Gives a handler access to its own consumer.
+type ConsumerSlot = Arc<OnceLock<Consumer>>;
+
+#[test]
+fn a_handler_may_stop_its_own_consumer() {
+    let server = server();
+    for (topic, batches) in [("own-m", false), ("own-b", true)] {
+        let streams = open(&server.url(), topic, 1);
+        let ids = publish_to(&streams, topic, 0, &["0", "1", "2"]);
+        let (own, seen) = (ConsumerSlot::default(), Seen::default());
+        let (me, record) = (Arc::clone(&own), seen.clone());
+        let handle = move |m: &Message<'_>| {
+            wait_until("the consumer handle", || me.get().is_some());
+            record.push(String::from_utf8_lossy(m.body()).into_owned());
+            if m.body() == b"1" {
+                me.get().unwrap().stop();
+                assert!(m.is_cancelled());
+            }
+        };
+        let builder = streams.consumer(topic).name("c").block(BLOCK);
+        let consumer = if batches {
+            builder.shared_batches(move |batch| {
+                batch.each(|m| {
+                    handle(m);
+                    Ok(())
+                })
+            })
+        } else {
+            builder.shared(move |m| {
+                handle(m);
+                Ok(())
+            })
+        };
+        own.set(consumer.start().unwrap()).unwrap();
+        let consumer = own.get().unwrap();
+        wait_until_stopped(consumer);
+        assert_eq!(
+            assert_prompt("the external stop", || consumer.stop()).positions,
+            [ids[1]]
+        );
+        assert_eq!(seen.all(), ["0", "1"]);
+        assert_eq!(stored_position(&server, topic, "c", 0), Some(ids[1]));
+    }
+}
+
+#[test]
+fn a_handler_may_hold_the_last_handle_of_its_consumer() {
+    let server = server();
+    let streams = open(&server.url(), "last", 1);
+    publish_to(&streams, "last", 0, &["0"]);
+    let (own, seen) = (ConsumerSlot::default(), Seen::default());
+    let (me, record) = (Arc::clone(&own), seen.clone());
+    let consumer = streams
+        .consumer("last")
+        .name("c")
+        .block(BLOCK)
+        .shared(move |_| {
+            wait_until("the consumer handle", || me.get().is_some());
+            record.push(());
+            Ok(())
+        });
+    own.set(consumer.start().unwrap()).unwrap();
+    seen.wait_for(1);
+    drop(own);
+    assert_prompt("stopping all", || streams.stop());
+    wait_until("the name to be free", || {
+        recording(streams.consumer("last").name("c"), &Seen::default())
+            .start()
+            .is_ok()
+    });
+}
+
+#[test]
+fn handler_can_publish_query_health_and_control_other_consumers() {
+    let server = server();
+    let streams = open(&server.url(), "chatty", 1);
+    let other = recording(streams.consumer("chatty").name("other"), &Seen::default());
+    let other = Arc::new(other.start().unwrap());
+    let seen = Seen::default();
+    let (all, record, stopped) = (streams.clone(), seen.clone(), Arc::clone(&other));
+    let publisher = streams.publisher("chatty").unwrap();
+    let consumer = streams.consumer("chatty").name("c").block(BLOCK);
+    let consumer = consumer.shared(move |m| {
+        let n: u32 = std::str::from_utf8(m.body())?.parse()?;
+        if n < 5 {
+            publisher.publish("k", "T", (n + 1).to_string())?;
+        }
+        assert_eq!(all.health().status, Status::Healthy);
+        assert_eq!(all.partitions().len(), 2);
+        let third = all.consumer("chatty").name("third");
+        let third = recording(third, &Seen::default()).start()?;
+        third.drain(WAIT_TIMEOUT)?;
+        stopped.stop();
+        record.push(n);
+        Ok(())
+    });
+    let consumer = consumer.start().unwrap();
+    streams
+        .publisher("chatty")
+        .unwrap()
+        .publish("k", "T", "3")
+        .unwrap();
+    assert_eq!(seen.wait_for(3), [3, 4, 5]);
+    wait_until_stopped(&other);
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+}
+
+#[test]
+fn stop_respects_shutdown_timeout_when_server_hangs() {
+    let server = server();
+    let timeout = Duration::from_secs(2);
+    for (topic, persist) in [
+        ("frozen", Persist::AsyncBatch),
+        ("frozen-sync", Persist::SyncMessage),
+    ] {
+        let streams = open(&server.url(), topic, 2);
+        let seen = Seen::default();
+        let mut consumer = streams
+            .consumer(topic)
+            .name("c")
+            .persist(persist)
+            .block(BLOCK);
+        if persist == Persist::AsyncBatch {
+            consumer = consumer.persist_interval(Duration::from_hours(1));
+        }
+        let consumer = recording(consumer.shutdown_timeout(timeout), &seen);
+        let consumer = consumer.start().unwrap();
+        publish(&streams, topic, 0..3);
+        seen.wait_for(3);
+        wait_until("the messages to be processed", || {
+            let status = consumer.partitions();
+            status.iter().map(|p| p.handled).sum::<u64>() == 3
+        });
+        server.pause().unwrap();
+        let start = Instant::now();
+        let stopped = consumer.stop();
+        let took = start.elapsed();
+        server.resume().unwrap();
+        assert!(
+            took <= timeout + Duration::from_secs(1),
+            "{topic}: {took:?}"
+        );
+        assert!(stopped.still_running.is_empty());
+        if persist == Persist::AsyncBatch {
+            assert_eq!(
+                stopped.uncommitted.len(),
+                1,
+                "the uncommitted partition is reported"
+            );
+        }
+    }
+}
+
+/// The lanes are in backoff if the server is down, or in the handshake if it hangs.
+#[test]
+fn stop_interrupts_reconnect() {
+    let server = server();
+    for (topic, hangs) in [("away-hangs", true), ("away-gone", false)] {
+        let streams = open(&server.url(), topic, 3);
+        let short = Duration::from_millis(200);
+        let consumer = streams.consumer(topic).name("c").read_slack(short);
+        let consumer = recording(consumer.block(short), &Seen::default());
+        let consumer = consumer.start().unwrap();
+        wait_until_running(&consumer);
+        if hangs {
+            server.pause().unwrap();
+        } else {
+            server.kill();
+        }
+        wait_until("the lanes to disconnect", || {
+            let all = consumer.partitions();
+            all.iter().all(|p| p.state == LaneState::Disconnected)
+        });
+        let start = Instant::now();
+        let stopped = consumer.stop();
+        let took = start.elapsed();
+        if hangs {
+            server.resume().unwrap();
+        }
+        assert!(took < Duration::from_secs(1), "{topic}: {took:?}");
+        assert!(stopped.still_running.is_empty() && stopped.uncommitted.is_empty());
+        wait_until_stopped(&consumer);
+    }
+}
+
+#[test]
+fn stop_interrupts_block_backoff() {
+    let server = server();
+    let streams = open(&server.url(), "blocked-stop", 1);
+    publish_to(&streams, "blocked-stop", 0, &["x"]);
+    let attempts = Seen::default();
+    let record = attempts.clone();
+    let consumer = streams
+        .consumer("blocked-stop")
+        .name("c")
+        .shared(move |m| {
+            record.push(m.attempt());
+            Err("not yet").or_block()
+        })
+        .start()
+        .unwrap();
+    attempts.wait_for(3); // The next attempt is due in 4 s.
+    let start = Instant::now();
+    let stopped = consumer.stop();
+    assert!(
+        start.elapsed() < Duration::from_secs(3),
+        "{:?}",
+        start.elapsed()
+    );
+    assert_eq!(stopped.positions, [StreamId::MIN]);
+    assert_eq!(attempts.len(), 3);
+}
+
+#[test]
+fn stop_detaches_and_reports_stuck_handler() {
+    let server = server();
+    let streams = open(&server.url(), "stuck", 2);
+    publish_to(&streams, "stuck", 1, &["x"]);
+    let (hold, held) = mpsc::channel::<()>();
+    let (held, entered) = (Mutex::new(held), Seen::default());
+    let enter = entered.clone();
+    let consumer = streams
+        .consumer("stuck")
+        .name("c")
+        .shutdown_timeout(Duration::from_secs(1))
+        .shared(move |_| {
+            enter.push(());
+            let _ = held.lock().unwrap().recv();
+            Ok(())
+        })
+        .start()
+        .unwrap();
+    entered.wait_for(1);
+    let stopped = assert_prompt("stopping", || consumer.stop());
+    assert_eq!(stopped.still_running, [1]);
+    // Repeated stops share one shutdown timeout.
+    assert_prompt("repeated stops", || {
+        for _ in 0..30 {
+            assert_eq!(consumer.stop().still_running, [1]);
+            streams.stop();
+        }
+    });
+    assert_eq!(
+        logged(&["WARN", "topic=stuck consumer=c", "lane1-stuck"]).len(),
+        1
+    );
+    drop(hold);
+    wait_until_stopped(&consumer);
+    assert!(consumer.stop().still_running.is_empty());
+}
+
+#[test]
+fn pause_applies_to_consumer_or_single_partition() {
+    let server = server();
+    let (streams, consumer, seen) = idle(&server, "pauses");
+    wait_until_running(&consumer);
+    assert!(consumer.pause_partition(0) && !consumer.pause_partition(2));
+    publish_to(&streams, "pauses", 0, &["a"]);
+    publish_to(&streams, "pauses", 1, &["b"]);
+    seen.wait_for(1);
+    wait_until("partition 0 to pause", || {
+        consumer.partitions()[0].state == LaneState::Paused
+    });
+    assert_eq!(seen.all(), ["b"]);
+    assert_eq!(consumer.position(0).unwrap().id, StreamId::MIN);
+    assert_eq!(
+        streams.health().status,
+        Status::Healthy,
+        "pausing is not a failure"
+    );
+    assert!(consumer.resume_partition(0) && !consumer.resume_partition(2));
+    assert_eq!(seen.wait_for(2), ["b", "a"]);
+    wait_until_running(&consumer);
+
+    consumer.pause();
+    publish_to(&streams, "pauses", 0, &["c"]);
+    publish_to(&streams, "pauses", 1, &["c"]);
+    wait_until("both partitions to pause", || {
+        consumer
+            .partitions()
+            .iter()
+            .all(|p| p.state == LaneState::Paused)
+    });
+    assert_eq!(seen.len(), 2);
+    consumer.resume();
+    seen.wait_for(4);
+}
+
+/// The names of this process's threads.
+pub(crate) fn threads() -> Vec<String> {
+    let tasks = fs::read_dir("/proc/self/task").unwrap();
+    tasks
+        .filter_map(|t| fs::read_to_string(t.ok()?.path().join("comm")).ok())
+        .map(|name| name.trim().to_owned())
+        .collect()
+}
+
+/// Runs in a child process to exclude the threads and descriptors of other tests.
+#[test]
+fn stopped_consumer_leaks_no_threads_or_descriptors() {
+    run_isolated(start_and_stop_consumers);
+}
+
+fn start_and_stop_consumers() {
+    let server = server();
+    let settings = settings(&server.url(), "leftovers", 4);
+    let streams = Streams::open(settings.topic_refresh(Duration::from_millis(10))).unwrap();
+    let cycle = || {
+        let seen = Seen::default();
+        let consumer = recording(streams.consumer("leftovers").name("c"), &seen);
+        let consumer = consumer.start().unwrap();
+        publish(&streams, "leftovers", 0..3);
+        seen.wait_for(3);
+        wait_until_running(&consumer);
+        assert_eq!(threads().iter().filter(|t| *t == "positions").count(), 1);
+        consumer.stop();
+    };
+    let descriptors = || fs::read_dir("/proc/self/fd").unwrap().count();
+    let sorted = || {
+        let mut all = threads();
+        all.sort();
+        all
+    };
+    cycle(); // Starts long-lived threads such as the DNS resolver.
+    wait_until("the topic refresh and scheduler connections", || {
+        ["streams-topics", "streams-delays"]
+            .iter()
+            .all(|name| !connections(&server, name).is_empty())
+    });
+    // The kernel lists a thread for a moment after it was joined.
+    let ours = |t: &String| t.starts_with("lane") || t == "positions";
+    wait_until("the consumer's threads to be gone", || {
+        !threads().iter().any(ours)
+    });
+    let before = (sorted(), descriptors());
+    for _ in 0..5 {
+        cycle();
+        wait_until("threads and descriptors to be as before", || {
+            (sorted(), descriptors()) == before
+        });
+    }
+}

@@ -1,0 +1,343 @@
+//! Consumers make progress and stop in time despite misbehaving servers and handlers.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    clippy::unwrap_used
+)]
+
+use std::{
+    sync::{Arc, Mutex, mpsc},
+    thread,
+    time::{Duration, Instant},
+};
+
+use streamlane::{
+    config::{Instances, OnError, Persist},
+    consumer::LaneState,
+    testing::{Direction, Fault, PrivateServer, Relay, Reply, Stub, StubResponse},
+    *,
+};
+
+use super::lifecycle::{assert_prompt, wait_until_stopped};
+use crate::{producer::publishing::one_partition, support::*};
+
+/// Starts a stub server with one partition and two messages. `other` can override any reply.
+fn two_messages(
+    topic: &str,
+    mut other: impl FnMut(&[Vec<u8>]) -> Option<StubResponse> + Send + 'static,
+) -> Stub {
+    let stream = format!("re:s:{{{topic}}}:0");
+    let meta = format!("re:m:{{{topic}}}");
+    Stub::start(move |args, _| {
+        if let Some(answer) = other(args) {
+            return answer;
+        }
+        let entry = |id: &str| {
+            let fields = ["b", id, "t", "T", "k", "K"].map(Reply::bulk).to_vec();
+            Reply::Array(vec![Reply::bulk(id), Reply::Array(fields)])
+        };
+        StubResponse::Reply(match &args[0][..] {
+            b"HMGET" if args[1] == meta.as_bytes() => one_partition(args),
+            b"HMGET" => Reply::Array(vec![Reply::Nil; args.len() - 2]),
+            // Only partition 0 has a stream.
+            b"EXISTS" if args.len() > 2 => Reply::Int(0),
+            b"EXISTS" | b"HSET" | b"HSETNX" | b"ZADD" | b"WATCH" | b"UNWATCH" => Reply::Int(1),
+            b"TIME" => Reply::Array(vec![Reply::bulk("1"), Reply::bulk("1")]),
+            b"HGETALL" | b"ZRANGE" | b"ZRANGEBYSCORE" => Reply::Array(Vec::new()),
+            b"XREAD" if args.last().unwrap() == b"0-0" => {
+                let entries = Reply::Array(vec![entry("1-0"), entry("2-0")]);
+                Reply::Array(vec![Reply::Array(vec![Reply::bulk(&stream), entries])])
+            }
+            _ => return StubResponse::Default,
+        })
+    })
+    .unwrap()
+}
+
+#[test]
+fn reconnect_backs_off_when_server_closes_on_every_commit() {
+    capture_logs();
+    let mut reads = false;
+    let stub = two_messages("hangs-up", move |args| {
+        reads |= args[0] == b"XREAD";
+        (reads && args[0] == b"HSET" && args[1] == b"re:p:{hangs-up}:c")
+            .then_some(StubResponse::Close)
+    });
+    let streams = open(&stub.url(), "hangs-up", 1);
+    let seen = Seen::default();
+    let consumer = recording(
+        streams
+            .consumer("hangs-up")
+            .name("c")
+            .instances(Instances::Static) // Commits with plain HSET, without a script.
+            .persist(Persist::SyncMessage),
+        &seen,
+    );
+    let consumer = consumer.start().unwrap();
+    seen.wait_for(1);
+    thread::sleep(Duration::from_secs(3));
+    let dials = stub.accepted();
+    assert!(dials < 20, "{dials} connections in 3 s");
+    assert_eq!(
+        seen.len(),
+        1,
+        "the second message must wait for the first commit"
+    );
+    drop(consumer);
+}
+
+#[test]
+fn drain_times_out_when_server_is_unresponsive() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let settings = settings(&relay.url(), "mute", 4).connect_timeout(WAIT_TIMEOUT);
+    let streams = Streams::open(settings).unwrap();
+    let consumer = recording(streams.consumer("mute").name("c"), &Seen::default());
+    let consumer = consumer.start().unwrap();
+    wait_until_running(&consumer);
+    relay.fault(Direction::Replies, Fault::BlackHole);
+    let start = Instant::now();
+    consumer.drain(Duration::from_millis(300)).unwrap_err();
+    assert!(start.elapsed() < WAIT_TIMEOUT / 2, "{:?}", start.elapsed());
+}
+
+/// Complete entries in a partially received reply count as progress.
+#[test]
+fn slow_link_delivers_messages_from_partial_replies() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let streams = open(&relay.url(), "slow", 1);
+    let seen = Seen::default();
+    let consumer = streams
+        .consumer("slow")
+        .name("c")
+        .read_slack(Duration::from_millis(300));
+    let consumer = recording(consumer, &seen).start().unwrap();
+    wait_until_running(&consumer);
+    consumer.pause();
+    let body = "x".repeat(300);
+    publish_to(&open(&server.url(), "slow", 1), "slow", 0, &[&*body; 40]);
+    wait_until("the lane to pause", || {
+        consumer.partitions()[0].state == LaneState::Paused
+    });
+    relay.fault(Direction::Replies, Fault::Trickle(Duration::from_millis(1)));
+    consumer.resume();
+    // The relay slows down on a busy machine, so each message gets its own timeout.
+    for n in 1..=10 {
+        seen.wait_for(n);
+    }
+    relay.heal();
+    seen.wait_for(40);
+    assert_eq!(seen.len(), 40);
+}
+
+#[test]
+fn consumers_stop_in_parallel() {
+    let server = server();
+    let streams = open(&server.url(), "many", 1);
+    publish_to(&streams, "many", 0, &["x"]);
+    let (entered, (hold, held)) = (Seen::default(), mpsc::channel::<()>());
+    let held = Arc::new(Mutex::new(held));
+    let consumers: Vec<_> = (0..6)
+        .map(|n| {
+            let (entered, held) = (entered.clone(), held.clone());
+            let consumer = streams.consumer("many").name(format!("c{n}"));
+            let consumer = consumer.shutdown_timeout(Duration::from_secs(1));
+            let consumer = consumer.shared(move |_| {
+                entered.push(n);
+                let _ = held.lock().unwrap().recv();
+                Ok(())
+            });
+            consumer.start().unwrap()
+        })
+        .collect();
+    entered.wait_for(6);
+    let start = Instant::now();
+    streams.stop();
+    let took = start.elapsed();
+    drop(hold);
+    assert!(took < Duration::from_secs(4), "{took:?}");
+    consumers.iter().for_each(wait_until_stopped);
+}
+
+/// Panics on drop, unless the thread is already unwinding.
+struct PanicOnDrop;
+
+impl Drop for PanicOnDrop {
+    fn drop(&mut self) {
+        assert!(thread::panicking(), "dropped");
+    }
+}
+
+#[test]
+fn panic_in_handler_drop_does_not_restart_failed_lane() {
+    let server = server();
+    let streams = open(&server.url(), "bomb", 1);
+    publish_to(&streams, "bomb", 0, &["x"]);
+    let seen = Seen::default();
+    let (enter, consumer) = (seen.clone(), streams.consumer("bomb").name("c"));
+    let consumer = consumer.on_error(OnError::Fail).messages(move |_| {
+        let (enter, bomb) = (enter.clone(), PanicOnDrop);
+        move |m: &Message<'_>| -> HandlerResult {
+            let _ = &bomb;
+            enter.push(m.id());
+            Err("no".into())
+        }
+    });
+    let consumer = consumer.start().unwrap();
+    seen.wait_for(1);
+    wait_until_stopped(&consumer);
+    assert_eq!(streams.wait().unwrap_err().kind(), ErrorKind::Handler);
+    assert_eq!(seen.len(), 1);
+}
+
+#[test]
+fn malformed_position_reply_fails_start() {
+    for odd in [
+        Reply::Status("OK".into()),
+        Reply::Nil,
+        Reply::Array(vec![Reply::Int(7)]),
+    ] {
+        let answer = odd.clone();
+        let stub = two_messages("odd", move |args| {
+            (args[0] == b"HMGET" && args[1].starts_with(b"re:p:"))
+                .then(|| StubResponse::Reply(answer.clone()))
+        });
+        let streams = open(&stub.url(), "odd", 1);
+        let seen = Seen::default();
+        let started = recording(streams.consumer("odd").name("c"), &seen).start();
+        let e = started.map(drop).expect_err("the start should fail");
+        assert_eq!(e.kind(), ErrorKind::Protocol, "{odd:?}: {e}");
+        assert!(e.to_string().contains("re:p:{odd}:c"), "{e}");
+        assert_eq!((stub.count("HSET"), seen.len()), (0, 0));
+    }
+}
+
+/// Waits for further `XREAD` calls, which shows that the lane has received its commit reply.
+fn wait_for_more_reads(server: &PrivateServer) {
+    let reads = || {
+        let stats = server.command(&["INFO", "commandstats"]).unwrap().text();
+        let reads = stats.split("cmdstat_xread:calls=").nth(1);
+        let reads = reads.and_then(|s| s.split(',').next()?.parse::<u64>().ok());
+        reads.unwrap_or(0)
+    };
+    let before = reads();
+    wait_until("some reads", || reads() > before + 2);
+}
+
+/// Another instance may have advanced the position in the meantime.
+#[test]
+fn stop_does_not_rewrite_committed_positions() {
+    let server = server();
+    for persist in [
+        Persist::SyncBatch,
+        Persist::SyncMessage,
+        Persist::AsyncBatch,
+    ] {
+        let topic = format!("stored-{persist:?}");
+        let streams = open(&server.url(), &topic, 1);
+        let ids = publish_to(&streams, &topic, 0, &["0", "1", "2"]);
+        let consumer = streams.consumer(&*topic).name("c").persist(persist);
+        let consumer = consumer.block(Duration::from_millis(50));
+        let consumer = recording(consumer, &Seen::default()).start().unwrap();
+        let last = || stored_position(&server, &topic, "c", 0) == Some(ids[2]);
+        wait_until("the last position", last);
+        wait_for_more_reads(&server);
+        let key = format!("re:p:{{{topic}}}:c");
+        let further = "99999999999999-7";
+        server.command(&["HSET", &key, "0", further]).unwrap();
+        assert!(consumer.stop().uncommitted.is_empty());
+        let now = stored_position(&server, &topic, "c", 0).unwrap();
+        assert_eq!(now.to_string(), further, "{persist:?}");
+    }
+}
+
+#[test]
+fn stop_during_outage_reports_no_unsaved_sync_positions() {
+    let server = server();
+    let streams = open(&server.url(), "gone", 1);
+    let ids = publish_to(&streams, "gone", 0, &["0", "1"]);
+    let consumer = streams
+        .consumer("gone")
+        .name("c")
+        .persist(Persist::SyncMessage)
+        .block(Duration::from_millis(50));
+    let consumer = recording(consumer, &Seen::default()).start().unwrap();
+    wait_until("the last position", || {
+        stored_position(&server, "gone", "c", 0) == Some(ids[1])
+    });
+    wait_for_more_reads(&server);
+    server.kill();
+    assert!(consumer.stop().uncommitted.is_empty());
+}
+
+#[test]
+fn timed_out_position_connection_is_not_reused() {
+    let late = |reply: Reply| {
+        let after = Duration::from_millis(800);
+        Some(StubResponse::Delay(after, reply.to_bytes()))
+    };
+    let (mut asked, mut stores, mut started) = (0, 0, false);
+    let stub = two_messages("tardy", move |args| {
+        started |= args[0] == b"XREAD";
+        match &args[0][..] {
+            b"HMGET" if args[1].starts_with(b"re:p:") => {
+                asked += 1;
+                (asked == 1).then(|| late(Reply::Array(vec![Reply::bulk("9-9")])))?
+            }
+            // Only the final position is delayed: an earlier one may or may not be flushed.
+            b"HSET" if started && args[1] == b"re:p:{tardy}:c" && args[3].starts_with(b"2-0|") => {
+                stores += 1;
+                (stores == 1).then(|| late(Reply::Int(1)))?
+            }
+            _ => None,
+        }
+    });
+    let settings = settings(&stub.url(), "tardy", 1).connect_timeout(Duration::from_millis(500));
+    let streams = Streams::open(settings.start_timeout(Duration::from_millis(1))).unwrap();
+    let seen = Seen::default();
+    let consumer = || {
+        let consumer = streams.consumer("tardy").name("c");
+        let consumer = consumer.instances(Instances::Static); // Commits with plain HSET, without a script.
+        recording(consumer.persist_interval(Duration::from_millis(10)), &seen)
+    };
+    let e = consumer()
+        .start()
+        .map(drop)
+        .expect_err("the start should time out");
+    assert!(e.kind() == ErrorKind::Timeout && e.is_retryable(), "{e}");
+    let address = stub.addr().to_string();
+    for word in ["re:p:{tardy}:c", &address, "no reply within 500 ms"] {
+        assert!(e.to_string().contains(word), "{word}: {e}");
+    }
+    let _consumer = consumer().start().unwrap();
+    assert_eq!(seen.wait_for(2), ["1-0", "2-0"]);
+    let stores = || {
+        let all = stub.received().into_iter();
+        let stores = all.filter(|s| s.text().contains("HSET re:p:{tardy}:c 0 2-0|"));
+        stores.map(|s| s.connection).collect::<Vec<_>>()
+    };
+    wait_until("the position to be stored again", || stores().len() >= 2);
+    assert_ne!(stores()[0], stores()[1]);
+}
+
+#[test]
+fn stop_interrupts_start_waiting_for_server() {
+    let stub = Stub::start(|args, _| match &args[0][..] {
+        b"HMGET" => {
+            StubResponse::Reply(Reply::Error("LOADING Redis is loading the dataset".into()))
+        }
+        _ => StubResponse::Default,
+    })
+    .unwrap();
+    let streams = open(&stub.url(), "loads", 1);
+    thread::scope(|s| {
+        let start = || recording(streams.consumer("loads").name("c"), &Seen::default()).start();
+        let starting = s.spawn(start);
+        wait_until("a retry", || stub.count("HMGET") > 1);
+        streams.stop();
+        let e = assert_prompt("interrupting the start", || starting.join().unwrap()).unwrap_err();
+        assert_eq!(e.kind(), ErrorKind::Stopped);
+        assert!(e.to_string().contains("LOADING"), "{e}");
+    });
+}

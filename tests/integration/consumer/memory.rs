@@ -1,0 +1,93 @@
+//! Consumer memory is bounded by `BatchBytes`, regardless of `BatchSize`.
+#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
+
+use std::{
+    env, fs,
+    process::{Command, Stdio},
+    sync::{
+        Barrier,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+};
+
+use streamlane::*;
+
+use crate::support::*;
+
+const PARTITIONS: u32 = 16;
+const MESSAGES_PER_PARTITION: usize = 4;
+const BODY: usize = 5_000_000;
+/// Default of `BatchBytes`.
+const BUDGET: usize = 256 * 1024;
+
+/// Allowance for thread stacks and allocator overhead. Far smaller than full batches.
+const SLACK: usize = 32 << 20;
+
+/// Environment variable with the server URL.
+const URL: &str = "STREAMLANE_BUDGET_URL";
+
+#[test]
+fn lane_buffers_one_large_message_at_a_time() {
+    let server = server();
+    let publisher = open(&server.url(), "large", PARTITIONS)
+        .publisher("large")
+        .unwrap();
+    let body = vec![b'x'; BODY];
+    for n in 0..PARTITIONS * MESSAGES_PER_PARTITION as u32 {
+        let message = publisher.message("T", &body).partition(n % PARTITIONS);
+        message.publish().unwrap();
+    }
+    // Measure in a child process to exclude other tests.
+    let output = Command::new(env::current_exe().unwrap())
+        .args(["--exact", "consumer::memory::entry", "--nocapture"])
+        .env(URL, server.url())
+        .stdout(Stdio::null())
+        .output()
+        .unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}");
+    let used: usize = stderr.trim().parse().unwrap_or_else(|_| panic!("{stderr}"));
+    // Each lane holds one message plus 25% spare capacity.
+    let bound = PARTITIONS as usize * (BODY + BODY / 4 + BUDGET);
+    assert!(used < bound + SLACK, "used {used} bytes, limit {bound}");
+    assert!(
+        used > PARTITIONS as usize * BODY,
+        "{used} bytes is implausibly low"
+    );
+}
+
+/// Entry point of the child process. Prints the peak memory growth while every lane holds a
+/// message.
+#[test]
+fn entry() {
+    let Ok(url) = env::var(URL) else { return };
+    let before = resident_bytes();
+    let lanes: &Barrier = Box::leak(Box::new(Barrier::new(PARTITIONS as usize)));
+    let peak: &AtomicUsize = Box::leak(Box::default());
+    // Large replies are slow on a busy machine.
+    let settings = settings(&url, "large", PARTITIONS).connect_timeout(2 * WAIT_TIMEOUT);
+    let consumer = Streams::open(settings)
+        .unwrap()
+        .consumer("large")
+        .name("c")
+        .read_slack(WAIT_TIMEOUT);
+    let consumer = consumer.batch_size(100).shared(move |m: &Message<'_>| {
+        assert_eq!(m.body().len(), BODY);
+        if lanes.wait().is_leader() {
+            peak.fetch_max(resident_bytes() - before, Relaxed);
+        }
+        lanes.wait();
+        Ok(())
+    });
+    let stopped = consumer.start().unwrap().drain(WAIT_TIMEOUT * 3).unwrap();
+    assert!(stopped.uncommitted.is_empty());
+    eprintln!("{}", peak.load(Relaxed));
+}
+
+/// Returns the anonymous resident memory in bytes.
+fn resident_bytes() -> usize {
+    let status = fs::read_to_string("/proc/self/status").unwrap();
+    let line = status.lines().find_map(|l| l.strip_prefix("RssAnon:"));
+    let kb = line.unwrap().trim().trim_end_matches(" kB");
+    kb.parse::<usize>().unwrap() * 1024
+}

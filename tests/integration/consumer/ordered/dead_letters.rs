@@ -1,0 +1,751 @@
+//! Dead-lettering by ordered consumers: triggers, contents and atomicity with the position.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::SeqCst},
+    },
+    time::{Duration, SystemTime},
+};
+
+use streamlane::{
+    admin::{DeadLetter, DeadLetterReason},
+    config::{ConsumerSettings, OnError, Persist, StartFrom},
+    consumer::{ConsumerBuilder, LaneState},
+    handler::Action,
+    testing::{Direction, Fault, PrivateServer, Relay, Reply},
+    *,
+};
+
+use crate::{
+    handler::error_policies::{LedgerDown, text, topic_with_messages},
+    support::*,
+};
+
+const NONE: Duration = Duration::ZERO;
+
+/// Returns a builder that retries twice without backoff and then dead-letters.
+fn dead_lettering(streams: &Streams, topic: &str) -> ConsumerBuilder {
+    let builder = streams.consumer(topic).name("c");
+    builder.dead_letter_after(2).dead_letter_delays(NONE, NONE)
+}
+
+/// All dead letters of consumer `c`.
+pub(crate) fn read_dead_letters(streams: &Streams, topic: &str) -> Vec<DeadLetter> {
+    let page = streams.admin().dead_letters(topic, "c").page(None, 10_000);
+    let page = page.unwrap();
+    assert_eq!(page.next, None);
+    page.letters
+}
+
+fn last_ids(letters: &[DeadLetter]) -> Vec<StreamId> {
+    letters.iter().map(|l| l.last_id).collect()
+}
+
+/// Returns the raw fields of an entry.
+fn fields(server: &PrivateServer, topic: &str, id: StreamId) -> Vec<(String, String)> {
+    let (key, id) = (format!("re:s:{{{topic}}}:0"), id.to_string());
+    let range = server.command(&["XRANGE", &key, &id, &id]).unwrap();
+    let pair = |p: &[Reply]| (p[0].text(), p[1].text());
+    let entry = range.items()[0].items()[1].items();
+    entry.chunks(2).map(pair).collect()
+}
+
+fn dead_letter_fields(letter: &DeadLetter) -> Vec<(String, String)> {
+    let text = |bytes: &Vec<u8>| String::from_utf8_lossy(bytes).into_owned();
+    let fields = letter.fields.iter();
+    fields.map(|(n, v)| (text(n), text(v))).collect()
+}
+
+/// Returns a handler that fails on the message with this body.
+fn failing_at(
+    body: &'static str,
+    seen: &Seen<String>,
+) -> impl Fn(&Message<'_>) -> HandlerResult + use<> {
+    let seen = seen.clone();
+    move |m: &Message<'_>| {
+        seen.push(format!("{} {}", text(m), m.attempt()));
+        if text(m) == body {
+            Err(LedgerDown)?;
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn message_is_dead_lettered_after_retries() {
+    let (server, streams, ids) = topic_with_messages("tried-in-place", 5);
+    let seen = Seen::default();
+    let consumer = dead_lettering(&streams, "tried-in-place")
+        .shared(failing_at("2", &seen))
+        .start()
+        .unwrap();
+    let stopped = consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(
+        seen.all(),
+        ["0 1", "1 1", "2 1", "2 2", "2 3", "3 1", "4 1"]
+    );
+    assert_eq!(stopped.positions, [ids[4]]);
+    assert_eq!(
+        stored_position(&server, "tried-in-place", "c", 0),
+        Some(ids[4])
+    );
+    let status = &consumer.partitions()[0];
+    let counted = (
+        status.handled,
+        status.skipped,
+        status.failures,
+        status.dead_lettered,
+    );
+    assert_eq!(counted, (4, 0, 3, 1));
+
+    let letters = read_dead_letters(&streams, "tried-in-place");
+    let [letter] = &letters[..] else {
+        panic!("{letters:?}")
+    };
+    assert_eq!(
+        (&*letter.topic, &*letter.consumer, letter.partition),
+        ("tried-in-place", "c", 0)
+    );
+    assert_eq!((letter.first_id, letter.last_id), (ids[2], ids[2]));
+    assert_eq!((letter.attempts, letter.deliveries), (2, 3));
+    assert_eq!(letter.reason, Some(DeadLetterReason::Retries));
+    assert_eq!(letter.error, "the ledger is down");
+    assert_eq!(
+        dead_letter_fields(letter),
+        fields(&server, "tried-in-place", ids[2])
+    );
+    assert_eq!((letter.omitted, letter.replayed), (0, None));
+    let now = letter.id.timestamp();
+    assert!(letter.first_failure <= letter.last_failure && letter.last_failure <= now);
+    assert!(letter.first_failure + Duration::from_secs(1) >= ids[2].timestamp());
+
+    let lines = logged(&[
+        "topic=tried-in-place partition=0 consumer=c",
+        "event=message_dead_lettered",
+    ]);
+    assert_eq!(lines.len(), 1, "{lines:?}");
+    let (id, letter) = (ids[2].to_string(), letter.id.to_string());
+    for part in [
+        "ERROR",
+        &id,
+        &letter,
+        "type=T",
+        "deliveries=3",
+        "retries",
+        "the ledger is down",
+        &format!("streamlane dead-letters show tried-in-place c {letter}"),
+        "then replay or delete",
+    ] {
+        assert!(lines[0].contains(part), "{part} in {}", lines[0]);
+    }
+}
+
+#[test]
+fn successful_retry_creates_no_dead_letter() {
+    let (_server, streams, _) = topic_with_messages("mends", 3);
+    let seen = Seen::default();
+    let calls = seen.clone();
+    let consumer = dead_lettering(&streams, "mends").shared(move |m| {
+        calls.push(format!("{} {}", text(m), m.attempt()));
+        // One requested retry, then two from the policy.
+        match m.attempt() {
+            1 => Err(LedgerDown).or_retry_after(Duration::from_millis(1)),
+            2 | 3 => Err(LedgerDown)?,
+            _ => Ok(()),
+        }
+    });
+    let consumer = consumer.start().unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    let each = |n: u32| (1..5).map(move |attempt| format!("{n} {attempt}"));
+    assert_eq!(seen.all(), (0..3).flat_map(each).collect::<Vec<_>>());
+    assert_eq!(consumer.partitions()[0].dead_lettered, 0);
+    assert!(read_dead_letters(&streams, "mends").is_empty());
+}
+
+#[test]
+fn explicit_dead_letter_overrides_policy() {
+    let server = server();
+    for (i, policy) in [
+        OnError::BestEffort,
+        OnError::StopPartition,
+        OnError::Fail,
+        OnError::Park,
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let topic = &format!("asks{i}");
+        let streams = open(&server.url(), topic, 1);
+        let ids = publish_to(&streams, topic, 0, &["0", "handler", "2", "hook", "4"]);
+        let seen = Seen::default();
+        let calls = seen.clone();
+        let builder = streams.consumer(topic).name("c").on_error(policy);
+        let consumer = builder
+            .classify(|e| e.is::<LedgerDown>().then_some(Action::DeadLetter))
+            .shared(move |m| {
+                calls.push(text(m));
+                match &*text(m) {
+                    "handler" => Err("no").or_dead_letter(),
+                    "hook" => Err(LedgerDown)?,
+                    _ => Ok(()),
+                }
+            })
+            .start()
+            .unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(seen.all(), ["0", "handler", "2", "hook", "4"], "{policy:?}");
+        let letters = read_dead_letters(&streams, topic);
+        assert_eq!(last_ids(&letters), [ids[1], ids[3]], "{policy:?}");
+        for letter in &letters {
+            assert_eq!((letter.attempts, letter.deliveries), (0, 1));
+            assert_eq!(letter.reason, Some(DeadLetterReason::Handler));
+        }
+    }
+}
+
+/// Adds three malformed entries, then a valid one with unusual fields.
+fn odd_entries(server: &PrivateServer, topic: &str) -> Vec<StreamId> {
+    let key = format!("re:s:{{{topic}}}:0");
+    let add = |fields: &[&str]| -> StreamId {
+        let cmd = [&["XADD", &key, "*"], fields].concat();
+        server.command(&cmd).unwrap().text().parse().unwrap()
+    };
+    vec![
+        add(&[
+            "t", "NoBody", "k", "", "t", "Again", "!error", "theirs", "", "nameless",
+        ]),
+        add(&["b", "no type", "x", "1", "x", "2", "x", "1"]),
+        add(&["b", "x", "t", "T", "h", "9:broken"]),
+        add(&[
+            "z", "unknown", "b", "first", "t", "T", "b", "", "c", "", "p", "", "!", "13",
+        ]),
+    ]
+}
+
+#[test]
+fn malformed_entry_is_dead_lettered_with_all_fields() {
+    type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
+    let park: Configure = |b| b.dead_letter_after(3);
+    let hook: Configure = |b| {
+        let malformed = |e: &Failure| {
+            let e = e.downcast_ref::<Error>()?;
+            (e.kind() == ErrorKind::Malformed).then_some(Action::DeadLetter)
+        };
+        b.classify(malformed)
+    };
+    let server = server();
+    for (topic, configure) in [("odd-policy", park), ("odd-hook", hook)] {
+        let streams = open(&server.url(), topic, 1);
+        drop(streams.publisher(topic).unwrap());
+        let ids = odd_entries(&server, topic);
+        let seen = Seen::default();
+        let calls = seen.clone();
+        let consumer = configure(streams.consumer(topic).name("c")).shared(move |m| {
+            calls.push(m.id());
+            Err("no").or_dead_letter()
+        });
+        consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(seen.all(), [ids[3]], "only the valid message is delivered");
+        let letters = read_dead_letters(&streams, topic);
+        assert_eq!(last_ids(&letters), ids);
+        for (letter, id) in letters.iter().zip(&ids) {
+            assert_eq!(dead_letter_fields(letter), fields(&server, topic, *id));
+            let reason = if *id == ids[3] {
+                DeadLetterReason::Handler
+            } else {
+                DeadLetterReason::Malformed
+            };
+            assert_eq!(letter.reason, Some(reason));
+        }
+        let present: Vec<_> = letters
+            .iter()
+            .map(|l| (l.body().is_some(), l.key().is_some()))
+            .collect();
+        // Absent and empty fields stay distinct.
+        assert_eq!(
+            present,
+            [(false, true), (true, false), (true, false), (true, false)]
+        );
+        assert_eq!(
+            letters[3].body(),
+            Some(&b""[..]),
+            "the last occurrence of a field wins"
+        );
+    }
+    // Without the policy or the hook, malformed entries are skipped.
+    let streams = open(&server.url(), "odd-skip", 1);
+    drop(streams.publisher("odd-skip").unwrap());
+    odd_entries(&server, "odd-skip");
+    let consumer = streams
+        .consumer("odd-skip")
+        .name("c")
+        .shared(|_| Ok(()))
+        .start()
+        .unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(consumer.partitions()[0].skipped, 3);
+    assert!(read_dead_letters(&streams, "odd-skip").is_empty());
+}
+
+#[test]
+fn dead_letter_keeps_fields_and_truncates_error() {
+    let server = server();
+    let streams = open(&server.url(), "parts", 1);
+    let publisher = streams.publisher("parts").unwrap();
+    let body: Vec<u8> = (0..300_000u32).map(|i| (i % 251) as u8).collect();
+    let full = publisher
+        .message("Order\0Placed", &body)
+        .key("")
+        .header("tenant", "a:b")
+        .correlation_id("c1")
+        .traceparent("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01");
+    full.publish().unwrap();
+    publisher.publish("k", "", "").unwrap();
+    let many: Vec<String> = (0..3500)
+        .flat_map(|n| [format!("f{n}"), n.to_string()])
+        .collect();
+    let mut entry = vec!["XADD", "re:s:{parts}:0", "*", "b", "x", "t", "T"];
+    entry.extend(many.iter().map(String::as_str));
+    server.command(&entry).unwrap();
+    let consumer = dead_lettering(&streams, "parts").shared(|_| Err("ä".repeat(2000).into()));
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    let letters = read_dead_letters(&streams, "parts");
+    assert_eq!(letters.len(), 3);
+    let entries = server
+        .command(&["XRANGE", "re:s:{parts}:0", "-", "+"])
+        .unwrap();
+    for (letter, entry) in letters.iter().zip(entries.items()) {
+        let raw = |reply: &Reply| match reply {
+            Reply::Bulk(bytes) => bytes.clone(),
+            other => panic!("{other:?}"),
+        };
+        let entry = entry.items()[1].items().chunks(2);
+        let entry: Vec<_> = entry.map(|p| (raw(&p[0]), raw(&p[1]))).collect();
+        assert_eq!(letter.fields, entry[..letter.fields.len()]);
+        assert_eq!(letter.fields.len() + letter.omitted, entry.len());
+        assert_eq!(letter.error, "ä".repeat(512));
+    }
+    assert_eq!(
+        letters.iter().map(|l| l.omitted).collect::<Vec<_>>(),
+        [0, 0, 502]
+    );
+    assert_eq!(letters[0].body(), Some(&body[..]));
+}
+
+#[test]
+fn whole_batch_is_dead_lettered_unless_progress_is_reported() {
+    let server = server();
+    for (topic, marks) in [("marked", true), ("unmarked", false)] {
+        let streams = open(&server.url(), topic, 1);
+        let ids = publish_to(&streams, topic, 0, &["0", "1", "2", "3"]);
+        let seen = Seen::default();
+        let calls = seen.clone();
+        let one = move |m: &Message<'_>| -> HandlerResult {
+            if text(m) == "1" {
+                Err(LedgerDown)?;
+            }
+            Ok(())
+        };
+        let consumer = dead_lettering(&streams, topic).shared_batches(move |b| {
+            let bodies: Vec<_> = b.messages().map(|m| text(&m)).collect();
+            calls.push(bodies.join(""));
+            if marks {
+                b.each(one)
+            } else {
+                b.messages().try_for_each(|m| one(&m))
+            }
+        });
+        consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+        let parked = last_ids(&read_dead_letters(&streams, topic));
+        if marks {
+            assert_eq!(seen.all(), ["0123", "123", "123", "23"]);
+            assert_eq!(parked, [ids[1]]);
+        } else {
+            assert_eq!(seen.all(), ["0123", "0123", "0123"]);
+            assert_eq!(parked, ids);
+        }
+    }
+}
+
+#[test]
+fn dead_letter_commits_position_in_every_persist_mode() {
+    type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
+    let hour = Duration::from_hours(1);
+    let cases: [(&str, Configure); 5] = [
+        ("async", |b| b),
+        ("batch", |b| b.persist(Persist::SyncBatch)),
+        ("message", |b| b.persist(Persist::SyncMessage)),
+        ("static", |b| b.instance_of(0, 1)),
+        ("nowhere", |b| {
+            b.persist(Persist::None).start_from(StartFrom::Beginning)
+        }),
+    ];
+    let server = server();
+    for (topic, configure) in cases {
+        let streams = open(&server.url(), topic, 1);
+        let ids = publish_to(&streams, topic, 0, &["0", "1", "2", "3"]);
+        let seen = Seen::default();
+        let calls = seen.clone();
+        let mut builder = dead_lettering(&streams, topic);
+        if topic != "nowhere" {
+            builder = builder.persist_interval(hour);
+        }
+        let consumer = configure(builder).shared(move |m| {
+            calls.push(text(m));
+            match &*text(m) {
+                "1" => Err(LedgerDown)?,
+                // Block so that the position stays at the dead letter.
+                "2" => Err(LedgerDown).or_block(),
+                _ => Ok(()),
+            }
+        });
+        let consumer = consumer.start().unwrap();
+        wait_until("the next message to be delivered", || {
+            seen.all().last().is_some_and(|b| b == "2")
+        });
+        let position = (topic != "nowhere").then_some(ids[1]);
+        assert_eq!(stored_position(&server, topic, "c", 0), position, "{topic}");
+        assert_eq!(
+            last_ids(&read_dead_letters(&streams, topic)),
+            [ids[1]],
+            "{topic}"
+        );
+        if position.is_some() {
+            let key = format!("re:p:{{{topic}}}:c:meta");
+            let ordinal = server.command(&["HGET", &key, "0:ordinal"]).unwrap().text();
+            assert_eq!(ordinal, format!("{} 2", ids[1]), "{topic}");
+        }
+        consumer.stop();
+        assert_eq!(read_dead_letters(&streams, topic).len(), 1, "{topic}");
+    }
+}
+
+#[test]
+fn lost_reply_does_not_duplicate_dead_letter() {
+    type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
+    let cases: [(&str, Configure); 2] = [
+        ("unheard-parks", |b| b),
+        ("unheard-parks-static", |b| b.instance_of(0, 1)),
+    ];
+    for (topic, configure) in cases {
+        let server = server();
+        let relay = Arc::new(Relay::to(&server).unwrap());
+        let direct = open(&server.url(), topic, 1);
+        let ids = publish_to(&direct, topic, 0, &["0", "1", "2"]);
+        let streams = open(&relay.url(), topic, 1);
+        let builder = dead_lettering(&streams, topic).block(Duration::from_millis(100));
+        // Without read-ahead, the write uses the existing, faulty connection.
+        let builder = builder
+            .read_slack(Duration::from_millis(500))
+            .read_ahead(false);
+        let fault = Arc::clone(&relay);
+        let consumer = configure(builder).shared(move |m| {
+            if text(m) == "1" {
+                // Message 0 has already cached the script.
+                fault.fault_existing(Direction::Replies, Fault::Swallow);
+            }
+            if text(m) == "2" {
+                Ok(())
+            } else {
+                Err(LedgerDown).or_dead_letter()
+            }
+        });
+        let consumer = consumer.start().unwrap();
+        wait_until("the last message to be processed", || {
+            consumer.partitions()[0].handled == 1
+        });
+        let status = &consumer.partitions()[0];
+        assert!(
+            status.connects > 1 && status.dead_lettered == 2,
+            "{status:?}"
+        );
+        assert_eq!(last_ids(&read_dead_letters(&direct, topic)), ids[..2]);
+        assert!(
+            warned(&format!("topic={topic} partition=0 consumer=c"))
+                .iter()
+                .any(|l| l.contains("store a dead letter"))
+        );
+    }
+}
+
+#[test]
+fn custom_backoff_is_used_and_interrupted_by_stop() {
+    let (_server, streams, ids) = topic_with_messages("pauses-parks", 1);
+    let backoff_calls = Seen::default();
+    let pauses = backoff_calls.clone();
+    let calls = Arc::new(AtomicU32::new(0));
+    let count = Arc::clone(&calls);
+    let consumer = streams
+        .consumer("pauses-parks")
+        .name("c")
+        .dead_letter_after(4)
+        .dead_letter_delays(NONE, NONE)
+        .dead_letter_backoff(move |nth| {
+            pauses.push(nth);
+            match nth {
+                1 => Duration::from_millis(300),
+                2 => panic!("no pause"),
+                3 => NONE,
+                _ => Duration::from_hours(1),
+            }
+        })
+        .shared(move |_| {
+            count.fetch_add(1, SeqCst);
+            Err(LedgerDown)?
+        })
+        .start()
+        .unwrap();
+    backoff_calls.wait_for(1);
+    assert_eq!(calls.load(SeqCst), 1, "no retry during the backoff");
+    assert_eq!(backoff_calls.wait_for(4), [1, 2, 3, 4]);
+    let begun = SystemTime::now();
+    let stopped = consumer.stop();
+    assert!(begun.elapsed().unwrap() < WAIT_TIMEOUT && stopped.still_running.is_empty());
+    assert_eq!(
+        (calls.load(SeqCst), &stopped.positions[..]),
+        (4, &[StreamId::MIN][..])
+    );
+    assert!(
+        read_dead_letters(&streams, "pauses-parks").is_empty() && stopped.positions[0] < ids[0]
+    );
+    assert_eq!(
+        logged(&[
+            "topic=pauses-parks partition=0 consumer=c",
+            "event=backoff_panicked"
+        ])
+        .len(),
+        1
+    );
+}
+
+#[test]
+fn dead_letters_are_written_during_oom() {
+    let (server, streams, _) = topic_with_messages("full-parks", 0);
+    let consumer = dead_lettering(&streams, "full-parks").shared(|_| Err(LedgerDown)?);
+    let consumer = consumer.start().unwrap();
+    wait_until_running(&consumer);
+    consumer.pause();
+    let ids = publish_to(&streams, "full-parks", 0, &["0", "1", "2"]);
+    server
+        .command(&["CONFIG", "SET", "maxmemory", "1"])
+        .unwrap();
+    let full = server.command(&["SET", "mine", "1"]).unwrap_err();
+    assert!(full.to_string().starts_with("OOM"), "{full}");
+    consumer.resume();
+    wait_until("dead letters", || {
+        consumer.partitions()[0].dead_lettered == 3
+    });
+    assert_eq!(last_ids(&read_dead_letters(&streams, "full-parks")), ids);
+}
+
+#[test]
+fn failed_dead_letter_write_blocks_partition() {
+    let (server, streams, ids) = topic_with_messages("refused-parks", 2);
+    server
+        .command(&["SET", "re:d:{refused-parks}:c", "mine"])
+        .unwrap();
+    let consumer = dead_lettering(&streams, "refused-parks")
+        .shared(|_| Err(LedgerDown)?)
+        .start()
+        .unwrap();
+    let gated_consumer = || {
+        let status = &consumer.partitions()[0];
+        status.state == LaneState::Refused && status.reason.contains("WRONGTYPE")
+    };
+    wait_until("the Refused state", gated_consumer);
+    let status = &consumer.partitions()[0];
+    for part in ["dead letter", "re:d:{refused-parks}:c"] {
+        assert!(status.reason.contains(part), "{}", status.reason);
+    }
+    assert_eq!(
+        (status.dead_lettered, status.position.id),
+        (0, StreamId::MIN)
+    );
+    server.command(&["DEL", "re:d:{refused-parks}:c"]).unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(last_ids(&read_dead_letters(&streams, "refused-parks")), ids);
+}
+
+#[test]
+fn dead_letters_are_trimmed_by_count_and_age() {
+    capture_logs();
+    let server = server();
+    for (topic, max_len, age) in [
+        ("few-parks", 100, NONE),
+        ("brief", 100_000, Duration::from_secs(4)),
+    ] {
+        let streams = open(&server.url(), topic, 1);
+        publish(&streams, topic, 0..150);
+        let consumer = dead_lettering(&streams, topic).dead_letter_retention(max_len, age);
+        let consumer = consumer
+            .shared(|_| Err(LedgerDown).or_dead_letter())
+            .start()
+            .unwrap();
+        wait_until("the dead letters", || {
+            consumer.partitions()[0].dead_lettered == 150
+        });
+        std::thread::sleep(age + age / 8);
+        publish(&streams, topic, 150..300);
+        wait_until("the dead letters", || {
+            consumer.partitions()[0].dead_lettered == 300
+        });
+        // Approximate trimming removes whole nodes of 100 entries.
+        let kept = read_dead_letters(&streams, topic);
+        assert!((100..=200).contains(&kept.len()), "{topic}: {}", kept.len());
+        assert_eq!(
+            kept.last().unwrap().body(),
+            Some(&b"299"[..]),
+            "the newest is kept"
+        );
+        // Only trimming by count is reported as a loss.
+        let displaced = consumer.partitions()[0].dead_letters_trimmed as usize;
+        assert_eq!(displaced, if max_len == 100 { 300 - kept.len() } else { 0 });
+        let lines = logged(&["ERROR", topic, "event=dead_letters_evicted", "MaxLen"]);
+        assert_eq!(lines.is_empty(), displaced == 0, "{lines:?}");
+    }
+}
+
+#[test]
+fn dead_letter_logs_and_keys_are_bounded() {
+    let (server, streams, _) = topic_with_messages("litters", 100);
+    let consumer = dead_lettering(&streams, "litters")
+        .shared(|_| Err(LedgerDown)?)
+        .start()
+        .unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(consumer.partitions()[0].dead_lettered, 100);
+    assert_eq!(
+        logged(&[
+            "ERROR",
+            "topic=litters partition=0 consumer=c",
+            "event=message_dead_lettered"
+        ])
+        .len(),
+        1
+    );
+    assert_eq!(
+        logged(&[
+            "WARN",
+            "topic=litters partition=0 consumer=c",
+            "event=dead_letters_suppressed",
+            "count=99)"
+        ])
+        .len(),
+        1
+    );
+    assert!(logged(&["ERROR", "topic=litters partition=0 consumer=c"]).len() <= 2);
+    let keys = server.command(&["KEYS", "*d:{litters}*"]).unwrap();
+    let mut keys: Vec<_> = keys.items().iter().map(Reply::text).collect();
+    keys.sort();
+    assert_eq!(keys, ["re:d:{litters}:c", "re:d:{litters}:c:meta"]);
+    let marks = server.command(&["HLEN", "re:d:{litters}:c:meta"]).unwrap();
+    assert_eq!(marks.int(), Some(1), "one for each partition");
+}
+
+#[test]
+fn dead_letter_settings_are_applied_and_validated() {
+    let (server, _streams, ids) = topic_with_messages("configured-parking", 1);
+    let entry = ConsumerSettings::new("configured-parking")
+        .consumer("c")
+        .on_error(OnError::Park)
+        .park_attempts(1)
+        .park_backoff_base(NONE);
+    let settings = settings(&server.url(), "configured-parking", 1).with_consumer(entry);
+    let streams = Streams::open(settings).unwrap();
+    let seen = Seen::default();
+    let consumer = streams
+        .consumer("configured-parking")
+        .shared(failing_at("0", &seen));
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(seen.all(), ["0 1", "0 2"]);
+    assert_eq!(
+        last_ids(&read_dead_letters(&streams, "configured-parking")),
+        ids
+    );
+    let e = streams
+        .consumer("configured-parking")
+        .on_error(OnError::BestEffort)
+        .shared(|_| Ok(()))
+        .start()
+        .map(drop)
+        .unwrap_err();
+    let error_text = e.to_string();
+    assert!(
+        error_text.contains("Park:Attempts") && error_text.contains("OnError"),
+        "{error_text}"
+    );
+}
+
+/// Starts a consumer whose handler waits for `go` and then requests dead-lettering.
+fn gated_consumer(
+    streams: &Streams,
+    topic: &str,
+    go: &Arc<AtomicU32>,
+    calls: &Seen<String>,
+) -> Consumer {
+    let (go, calls) = (Arc::clone(go), calls.clone());
+    let builder = streams.consumer(topic).name("c");
+    let builder = builder.persist_interval(Duration::from_millis(20));
+    let consumer = builder.shared(move |m| {
+        calls.push(text(m));
+        while go.load(SeqCst) == 0 {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        Err(LedgerDown).or_dead_letter()
+    });
+    consumer.start().unwrap()
+}
+
+#[test]
+fn stale_owner_cannot_write_dead_letter() {
+    let (server, streams, ids) = topic_with_messages("superseded", 1);
+    let (go, calls) = (Arc::default(), Seen::default());
+    let consumer = gated_consumer(&streams, "superseded", &go, &calls);
+    calls.wait_for(1);
+    let set_owner = |by: &str| {
+        let set = ["HSET", "re:o:{superseded}:c", "0", by];
+        server.command(&set).unwrap();
+    };
+    let own_lease = server
+        .command(&["HGET", "re:o:{superseded}:c", "0"])
+        .unwrap();
+    set_owner("somebody|else");
+    go.store(1, SeqCst);
+    // A lease renewal may detect the takeover before the write does.
+    let is_logged = |text| !logged(&["superseded", text]).is_empty();
+    let refused =
+        || is_logged("another instance owns the partition") || is_logged("event=partition_lost");
+    wait_until("the write to be fenced", refused);
+    assert!(read_dead_letters(&streams, "superseded").is_empty());
+    assert_eq!(
+        stored_position(&server, "superseded", "c", 0),
+        Some(StreamId::MIN)
+    );
+    set_owner(&own_lease.text());
+    wait_until("the dead letter", || {
+        !read_dead_letters(&streams, "superseded").is_empty()
+    });
+    consumer.stop();
+    assert_eq!(last_ids(&read_dead_letters(&streams, "superseded")), ids);
+    assert_eq!(stored_position(&server, "superseded", "c", 0), Some(ids[0]));
+}
+
+#[test]
+fn pending_reset_takes_precedence_over_dead_letter() {
+    let (server, streams, ids) = topic_with_messages("reset-first", 3);
+    let (go, calls) = (Arc::default(), Seen::default());
+    let consumer = gated_consumer(&streams, "reset-first", &go, &calls);
+    calls.wait_for(1);
+    // Reset past the message that is still in the handler.
+    let marker = ids[1].to_string();
+    let reset = ["HSET", "re:p:{reset-first}:c", "__reset:0", &marker];
+    server.command(&reset).unwrap();
+    go.store(1, SeqCst);
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(calls.all(), ["0", "2"]);
+    assert_eq!(
+        last_ids(&read_dead_letters(&streams, "reset-first")),
+        ids[2..]
+    );
+}

@@ -1,0 +1,405 @@
+//! Delivery counting (`MaxDeliveries`) and per-message attempt limits.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+
+use streamlane::{
+    admin::DeadLetterReason,
+    config::{OnError, Persist, StartFrom},
+    consumer::{ConsumerBuilder, LaneState},
+    handler::Action,
+    producer::Record,
+    testing::PrivateServer,
+    *,
+};
+
+use super::dead_letters::read_dead_letters;
+use crate::{
+    handler::error_policies::{LedgerDown, text, topic_with_messages, wait_for_state},
+    support::*,
+};
+
+const NONE: Duration = Duration::ZERO;
+
+fn meta(topic: &str) -> String {
+    format!("re:p:{{{topic}}}:c:meta")
+}
+
+/// Stores a delivery count for the message.
+fn set_delivery_count(server: &PrivateServer, topic: &str, id: StreamId, times: u32) {
+    let value = format!("{id} {times}");
+    let set_delivery_count = ["HSET", &meta(topic), "0:deliveries", &value];
+    server.command(&set_delivery_count).unwrap();
+}
+
+fn delivery_record(server: &PrivateServer, topic: &str) -> String {
+    let get = ["HGET", &meta(topic), "0:deliveries"];
+    server.command(&get).unwrap().text()
+}
+
+#[test]
+fn error_policy_applies_when_max_deliveries_is_reached() {
+    type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
+    let classifier = |e: &Failure| {
+        let e = e.downcast_ref::<Error>()?;
+        (e.kind() == ErrorKind::Handler).then_some(Action::DeadLetter)
+    };
+    let cases: [(&str, Configure, bool, bool); 7] = [
+        // Topic, policy, whether the message is dead-lettered, whether the lane continues.
+        ("given-up", |b| b, false, true),
+        ("given-up-batches", |b| b.batch_size(3), false, true),
+        ("given-up-park", |b| b.dead_letter_after(3), true, true),
+        (
+            "given-up-sync",
+            |b| b.dead_letter_after(3).persist(Persist::SyncMessage),
+            true,
+            true,
+        ),
+        (
+            "given-up-static",
+            |b| b.dead_letter_after(3).instance_of(0, 1),
+            true,
+            true,
+        ),
+        (
+            "given-up-stop",
+            |b| b.on_error(OnError::StopPartition),
+            false,
+            false,
+        ),
+        ("given-up-fail", |b| b.on_error(OnError::Fail), false, false),
+    ];
+    for (topic, configure, dead_lettered, continues) in cases {
+        let (server, streams, ids) = topic_with_messages(topic, 5);
+        set_delivery_count(&server, topic, ids[0], 20);
+        for run in 0..2 {
+            let streams = streams_again(&server, topic, &streams);
+            let seen = Seen::default();
+            let builder = configure(streams.consumer(topic).name("c"));
+            let consumer = recording(builder, &seen).start().unwrap();
+            if continues {
+                consumer.drain(WAIT_TIMEOUT).unwrap();
+                let handled: &[&str] = if run == 0 { &["1", "2", "3", "4"] } else { &[] };
+                assert_eq!(seen.all(), handled, "{topic}");
+                assert_eq!(
+                    stored_position(&server, topic, "c", 0),
+                    Some(ids[4]),
+                    "{topic}"
+                );
+                continue;
+            }
+            let status = wait_for_state(&consumer, 0, LaneState::Stopped);
+            let error_text = if topic.ends_with("fail") {
+                streams.wait().unwrap_err().to_string()
+            } else {
+                status.reason.clone()
+            };
+            for part in [&*ids[0].to_string(), "delivered 20 times", "MaxDeliveries"] {
+                assert!(error_text.contains(part), "{part}: {error_text}");
+            }
+            assert!(seen.all().is_empty() && status.failures == 1, "{topic}");
+            let position = stored_position(&server, topic, "c", 0).unwrap_or(StreamId::MIN);
+            assert_eq!(position, StreamId::MIN, "{topic}");
+            assert_eq!(delivery_record(&server, topic), format!("{} 20", ids[0]));
+        }
+        let letters = read_dead_letters(&streams, topic);
+        let of: Vec<_> = letters
+            .iter()
+            .map(|l| (l.last_id, l.deliveries, l.attempts))
+            .collect();
+        let one = [(ids[0], 20, 0)];
+        assert_eq!(of, if dead_lettered { &one[..] } else { &[] }, "{topic}");
+        assert!(
+            letters
+                .iter()
+                .all(|l| l.reason == Some(DeadLetterReason::Deliveries))
+        );
+        if continues && !dead_lettered {
+            let lines = logged(&[
+                "ERROR",
+                &format!("topic={topic} partition=0 consumer=c"),
+                "delivered 20 times",
+            ]);
+            assert_eq!(lines.len(), 1, "{lines:?}");
+            for part in [
+                &*ids[0].to_string(),
+                "event=message_skipped",
+                "MaxDeliveries",
+            ] {
+                assert!(lines[0].contains(part), "{part}: {}", lines[0]);
+            }
+        }
+    }
+    // The `classify` hook overrides the policy.
+    let (server, streams, ids) = topic_with_messages("given-up-hook", 2);
+    set_delivery_count(&server, "given-up-hook", ids[0], 22);
+    let seen = Seen::default();
+    let builder = streams
+        .consumer("given-up-hook")
+        .name("c")
+        .classify(classifier);
+    let consumer = recording(builder, &seen).start().unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(seen.all(), ["1"]);
+    let letters = read_dead_letters(&streams, "given-up-hook");
+    assert_eq!((letters.len(), letters[0].deliveries), (1, 22));
+    assert_eq!(letters[0].reason, Some(DeadLetterReason::Deliveries));
+}
+
+/// `OnError::Fail` stops the whole `Streams`, so that case needs a new one.
+fn streams_again(server: &PrivateServer, topic: &str, streams: &Streams) -> Streams {
+    if topic.ends_with("fail") {
+        open(&server.url(), topic, 1)
+    } else {
+        streams.clone()
+    }
+}
+
+#[test]
+fn message_is_delivered_below_limit_after_reset_or_without_limit() {
+    type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
+    let cases: [(&str, Configure, u32); 5] = [
+        ("below", |b| b, 19),
+        ("raised", |b| b.max_deliveries(21), 20),
+        ("off", |b| b.max_deliveries(0), 99),
+        (
+            "kept-nowhere",
+            |b| b.persist(Persist::None).start_from(StartFrom::Beginning),
+            99,
+        ),
+        ("forgiven", |b| b, 20),
+    ];
+    for (topic, configure, times) in cases {
+        let (server, streams, ids) = topic_with_messages(topic, 3);
+        set_delivery_count(&server, topic, ids[0], times);
+        if topic == "forgiven" {
+            let marker = ["HSET", &format!("re:p:{{{topic}}}:c"), "__reset:0", "0-0"];
+            server.command(&marker).unwrap();
+        }
+        let seen = Seen::default();
+        let builder = configure(streams.consumer(topic).name("c"));
+        let consumer = recording(builder, &seen).start().unwrap();
+        seen.wait_for(3);
+        drop(consumer);
+        assert_eq!(seen.all(), ["0", "1", "2"], "{topic}");
+        let left = match topic {
+            "below" | "raised" => format!("{} 1", ids[2]), // Each message was counted individually.
+            "forgiven" => format!("{} 1", ids[0]),
+            _ => format!("{} {times}", ids[0]),
+        };
+        assert_eq!(delivery_record(&server, topic), left, "{topic}");
+    }
+}
+
+#[test]
+fn healthy_lane_records_only_its_first_delivery() {
+    let server = server();
+    for (topic, persist) in [
+        ("once", Persist::AsyncBatch),
+        ("once-sync", Persist::SyncBatch),
+    ] {
+        let streams = open(&server.url(), topic, 1);
+        let bodies: Vec<String> = (0..500).map(|n| n.to_string()).collect();
+        let bodies: Vec<&str> = bodies.iter().map(String::as_str).collect();
+        let ids = publish_to(&streams, topic, 0, &bodies);
+        let seen = Seen::default();
+        let start = || {
+            let builder = streams.consumer(topic).name("c").batch_size(20);
+            recording(builder.persist(persist), &seen).start().unwrap()
+        };
+        let consumer = start();
+        seen.wait_for(500);
+        assert_eq!(delivery_record(&server, topic), format!("{} 1", ids[0]));
+        drop(consumer);
+        let idle = start();
+        wait_until_running(&idle);
+        drop(idle);
+        assert_eq!(delivery_record(&server, topic), format!("{} 1", ids[0]));
+        let consumer = start();
+        let more = publish_to(&streams, topic, 0, &["a", "b"]);
+        seen.wait_for(502);
+        assert_eq!(delivery_record(&server, topic), format!("{} 1", more[0]));
+        drop(consumer);
+    }
+}
+
+/// Otherwise crashes during a long block could get the message skipped.
+#[test]
+fn delivery_is_not_counted_while_message_is_blocked() {
+    let (server, streams, ids) = topic_with_messages("blocks-off-record", 2);
+    let topic = "blocks-off-record";
+    set_delivery_count(&server, topic, ids[0], 1);
+    let (calls, fixed) = (Seen::default(), Arc::new(AtomicBool::new(false)));
+    let (record, is_fixed) = (calls.clone(), Arc::clone(&fixed));
+    let server = Arc::new(server);
+    let handler_server = Arc::clone(&server);
+    let consumer = streams.consumer(topic).name("c").shared(move |m| {
+        let field = delivery_record(&handler_server, topic);
+        record.push(format!("{} {field}", text(m)));
+        if is_fixed.load(SeqCst) {
+            Ok(())
+        } else {
+            Err(LedgerDown).or_block()
+        }
+    });
+    let consumer = consumer.start().unwrap();
+    for n in 2..4 {
+        calls.wait_for(n);
+        wait_until("the count to be decremented", || {
+            delivery_record(&server, topic) == format!("{} 1", ids[0])
+        });
+    }
+    fixed.store(true, SeqCst);
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    let calls = calls.all();
+    let (first, second) = (format!("0 {} 2", ids[0]), format!("1 {} 2", ids[0]));
+    assert!(
+        calls[..calls.len() - 1].iter().all(|c| *c == first),
+        "{calls:?}"
+    );
+    assert_eq!(calls.last(), Some(&second), "the lane has advanced");
+}
+
+/// Returns a handler that records the body and attempt number, then fails.
+fn failing(seen: &Seen<String>) -> impl Fn(&Message<'_>) -> HandlerResult + use<> {
+    let seen = seen.clone();
+    move |m: &Message<'_>| {
+        seen.push(format!("{} {}", text(m), m.attempt()));
+        Err(LedgerDown)?
+    }
+}
+
+#[test]
+fn max_attempts_header_lowers_retry_limit() {
+    let server = server();
+    let topic = "caps";
+    let streams = open(&server.url(), topic, 1);
+    let publisher = streams.publisher(topic).unwrap();
+    publisher
+        .message("T", "none")
+        .max_attempts(0)
+        .publish()
+        .unwrap();
+    publisher
+        .message("T", "one")
+        .header("a", "b")
+        .max_attempts(1)
+        .publish()
+        .unwrap();
+    publisher
+        .message("T", "more")
+        .max_attempts(100)
+        .publish()
+        .unwrap();
+    for garbage in ["", "-1", "x", "99999999999999999999999"] {
+        let draft = publisher
+            .message("T", "odd")
+            .header("streamlane-max-attempts", garbage);
+        draft.publish().unwrap();
+    }
+    let many = [Record::new("T", "batch").max_attempts(1)];
+    publisher.publish_batch(&many).remove(0).unwrap();
+    let buffered = streams.buffered(topic).unwrap();
+    buffered
+        .enqueue(&Record::new("T", "queued").max_attempts(0))
+        .unwrap();
+    buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
+    let seen = Seen::default();
+    let builder = streams
+        .consumer(topic)
+        .name("c")
+        .dead_letter_after(2)
+        .dead_letter_delays(NONE, NONE);
+    let consumer = builder.shared(failing(&seen)).start().unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    let letters = read_dead_letters(&streams, topic);
+    let tried: Vec<_> = letters
+        .iter()
+        .map(|l| (String::from_utf8_lossy(l.body().unwrap()), l.attempts))
+        .collect();
+    let odd = ("odd".into(), 2);
+    let expected = [
+        ("none".into(), 0),
+        ("one".into(), 1),
+        ("more".into(), 2),
+        odd.clone(),
+        odd.clone(),
+        odd.clone(),
+        odd,
+        ("batch".into(), 1),
+        ("queued".into(), 0),
+    ];
+    assert_eq!(tried, expected);
+    assert_eq!(seen.all()[..3], ["none 1", "one 1", "one 2"]);
+    let calls: u32 = letters.iter().map(|l| l.deliveries).sum();
+    assert_eq!(seen.len(), calls as usize);
+}
+
+#[test]
+fn max_attempts_limits_batch_retries_and_is_ignored_by_best_effort() {
+    let server = server();
+    let publish = |topic: &str| {
+        let streams = open(&server.url(), topic, 1);
+        let publisher = streams.publisher(topic).unwrap();
+        for (body, cap) in [("0", None), ("1", Some(1)), ("2", Some(9))] {
+            let draft = publisher.message("T", body);
+            let draft = match cap {
+                None => draft,
+                Some(cap) => draft.max_attempts(cap),
+            };
+            draft.publish().unwrap();
+        }
+        streams
+    };
+    let streams = publish("capped-batch");
+    let caps = Seen::default();
+    let record = caps.clone();
+    let builder = streams
+        .consumer("capped-batch")
+        .name("c")
+        .dead_letter_after(3);
+    let consumer = builder
+        .dead_letter_delays(NONE, NONE)
+        .shared_batches(move |b| {
+            record.push(b.messages().map(|m| m.max_attempts()).collect::<Vec<_>>());
+            Err(LedgerDown)?
+        });
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(caps.all(), vec![vec![None, Some(1), Some(9)]; 2]);
+    let attempts: Vec<_> = read_dead_letters(&streams, "capped-batch")
+        .iter()
+        .map(|l| l.attempts)
+        .collect();
+    assert_eq!(attempts, [1, 1, 1]);
+
+    let streams = publish("capped-marked");
+    let seen = Seen::default();
+    let one = failing(&seen);
+    let builder = streams
+        .consumer("capped-marked")
+        .name("c")
+        .dead_letter_after(3);
+    let consumer = builder.dead_letter_delays(NONE, NONE);
+    let consumer = consumer.shared_batches(move |b| b.each(|m| one(m)));
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    let attempts: Vec<_> = read_dead_letters(&streams, "capped-marked")
+        .iter()
+        .map(|l| l.attempts)
+        .collect();
+    assert_eq!(attempts, [3, 1, 3]);
+
+    let streams = publish("capped-skips");
+    let seen = Seen::default();
+    let consumer = streams
+        .consumer("capped-skips")
+        .name("c")
+        .shared(failing(&seen));
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(seen.all(), ["0 1", "1 1", "2 1"]);
+    assert!(read_dead_letters(&streams, "capped-skips").is_empty());
+}

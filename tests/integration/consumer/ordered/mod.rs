@@ -1,0 +1,8 @@
+//! Tests of the `consumer::ordered` module.
+
+pub(crate) mod dead_letters;
+mod delivery_limits;
+mod gaps;
+mod positions;
+mod resets;
+mod start_position;

@@ -1,0 +1,477 @@
+//! When and how positions are committed.
+#![allow(clippy::unwrap_used)]
+
+use std::time::Duration;
+
+use streamlane::{
+    config::{Persist, StartFrom},
+    consumer::LaneState,
+    health::Rule,
+    testing::{Client, PrivateServer},
+    *,
+};
+
+use crate::support::*;
+
+/// Long enough that the flush timer never fires during a test.
+const NEVER: Duration = Duration::from_hours(1);
+const SOON: Duration = Duration::from_millis(20);
+
+fn key(topic: &str) -> String {
+    format!("re:p:{{{topic}}}:c")
+}
+
+fn field(server: &PrivateServer, key: &str, field: &str) -> String {
+    server.command(&["HGET", key, field]).unwrap().text()
+}
+
+/// Replaces a key with a string so that hash commands fail.
+fn set_wrong_type(server: &PrivateServer, key: &str) {
+    server.command(&["SET", key, "no hash"]).unwrap();
+}
+
+/// Records the server's commands with `MONITOR`.
+pub(crate) struct Monitor(Client);
+
+impl Monitor {
+    pub(crate) fn of(server: &PrivateServer) -> Self {
+        let mut client = server.client().unwrap();
+        client.set_timeout(WAIT_TIMEOUT).unwrap();
+        client.command(&["MONITOR"]).unwrap();
+        Self(client)
+    }
+
+    /// Returns the arguments of the recorded commands that begin with `start`.
+    pub(crate) fn commands(mut self, server: &PrivateServer, start: &[&str]) -> Vec<Vec<String>> {
+        server.command(&["ECHO", "that-is-all"]).unwrap();
+        let mut found = Vec::new();
+        loop {
+            let line = self.0.receive().unwrap().text();
+            let words: Vec<String> = line
+                .split_once("] ")
+                .map(|(_, words)| {
+                    words
+                        .split(' ')
+                        .map(|w| w.trim_matches('"').to_owned())
+                        .collect()
+                })
+                .unwrap_or_default();
+            if words.iter().any(|w| w == "that-is-all") {
+                return found;
+            }
+            if words.len() > start.len()
+                && words
+                    .iter()
+                    .zip(start)
+                    .all(|(w, s)| w.eq_ignore_ascii_case(s))
+            {
+                found.push(words);
+            }
+        }
+    }
+}
+
+#[test]
+fn async_positions_are_stored_by_the_timer_and_at_stop() {
+    let server = server();
+    for (topic, interval, by_timer) in [("timer", SOON, true), ("stop", NEVER, false)] {
+        let streams = open(&server.url(), topic, 1);
+        let ids = publish_to(&streams, topic, 0, &["0", "1", "2"]);
+        let seen = Seen::default();
+        let consumer = streams.consumer(topic).name("c").persist_interval(interval);
+        let consumer = recording(consumer, &seen).start().unwrap();
+        seen.wait_for(3);
+        if by_timer {
+            wait_until("the position to be stored", || {
+                stored_position(&server, topic, "c", 0) == Some(ids[2])
+            });
+        } else {
+            wait_until("the last message to be processed", || {
+                consumer.position(0).unwrap().id == ids[2]
+            });
+            assert_eq!(
+                stored_position(&server, topic, "c", 0),
+                Some(StreamId::MIN),
+                "still the initial position"
+            );
+        }
+        assert!(consumer.stop().uncommitted.is_empty());
+        assert_eq!(stored_position(&server, topic, "c", 0), Some(ids[2]));
+    }
+}
+
+#[test]
+fn sync_positions_are_stored_before_the_next_handler_call() {
+    let server = server();
+    let bodies: Vec<String> = (0..12).map(|n| n.to_string()).collect();
+    let bodies: Vec<&str> = bodies.iter().map(String::as_str).collect();
+    // At the start of each call, all earlier batches (or messages) must be committed.
+    for (topic, persist, batches, calls) in [
+        ("sync-batch-b", Persist::SyncBatch, true, 3),
+        ("sync-batch-m", Persist::SyncBatch, false, 12),
+        ("sync-message-b", Persist::SyncMessage, true, 12),
+        ("sync-message-m", Persist::SyncMessage, false, 12),
+    ] {
+        let streams = open(&server.url(), topic, 1);
+        let ids = publish_to(&streams, topic, 0, &bodies);
+        let builder = streams
+            .consumer(topic)
+            .name("c")
+            .batch_size(4)
+            .persist(persist);
+        let seen = Seen::default();
+        let (record, socket) = (seen.clone(), server.socket_path());
+        let record_position = move |id: StreamId| {
+            let mut client = Client::connect_unix(&socket).unwrap();
+            let value = client.command(&["HGET", &key(topic), "0"]).unwrap().text();
+            let at: StreamId = value.split('|').next().unwrap().parse().unwrap();
+            record.push((id, at));
+        };
+        let consumer = if batches {
+            builder.shared_batches(move |batch| {
+                record_position(batch.get(0).unwrap().id());
+                Ok(())
+            })
+        } else {
+            builder.shared(move |m| {
+                record_position(m.id());
+                Ok(())
+            })
+        };
+        consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+        let seen = seen.all();
+        assert_eq!(seen.len(), calls, "{topic}: {seen:?}");
+        for (first, at) in seen {
+            let n = ids.iter().position(|id| *id == first).unwrap();
+            let finished = if persist == Persist::SyncBatch {
+                n / 4 * 4
+            } else {
+                n
+            };
+            let before = finished.checked_sub(1).map_or(StreamId::MIN, |i| ids[i]);
+            assert_eq!(at, before, "{topic}, message {n}");
+        }
+        assert_eq!(stored_position(&server, topic, "c", 0), ids.last().copied());
+    }
+}
+
+#[test]
+fn sync_position_advances_past_filtered_messages() {
+    let server = server();
+    let streams = open(&server.url(), "sync-filter", 1);
+    let publisher = streams.publisher("sync-filter").unwrap();
+    let ids: Vec<StreamId> = ["A", "B", "B", "A", "B"]
+        .iter()
+        .map(|t| publisher.message(*t, "x").partition(0).publish().unwrap())
+        .collect();
+    let seen = Seen::default();
+    let consumer = streams.consumer("sync-filter").name("c").filter(["A"]);
+    let consumer = recording(consumer.persist(Persist::SyncMessage), &seen)
+        .start()
+        .unwrap();
+    seen.wait_for(2);
+    wait_until("the last position to be committed", || {
+        stored_position(&server, "sync-filter", "c", 0) == Some(ids[4])
+    });
+    assert_eq!(
+        field(&server, &(key("sync-filter") + ":meta"), "0:ordinal"),
+        format!("{} 5", ids[4])
+    );
+    drop(consumer);
+}
+
+#[test]
+fn persist_none_writes_no_positions() {
+    let server = server();
+    let streams = open(&server.url(), "none", 2);
+    publish(&streams, "none", 0..20);
+    let before = server.command(&["DBSIZE"]).unwrap();
+    let seen = Seen::default();
+    for handled in [20, 40] {
+        let consumer = streams.consumer("none").name("c").persist(Persist::None);
+        let consumer = consumer.start_from(StartFrom::Beginning);
+        recording(consumer, &seen)
+            .start()
+            .unwrap()
+            .drain(WAIT_TIMEOUT)
+            .unwrap();
+        assert_eq!(seen.len(), handled, "each run starts from the beginning");
+        // Only the consumer registry is written.
+        let reader = server.command(&["DEL", "re:c:{none}"]).unwrap();
+        assert_eq!(reader.int(), Some(1));
+        assert_eq!(server.command(&["DBSIZE"]).unwrap(), before);
+    }
+}
+
+#[test]
+fn position_and_metadata_have_expected_format() {
+    let server = server();
+    let streams = open(&server.url(), "format", 1);
+    let ids = publish_to(&streams, "format", 0, &["0", "1"]);
+    let consumer = recording(streams.consumer("format").name("c"), &Seen::default());
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    let value = field(&server, &key("format"), "0");
+    let (id, writer) = value.split_once('|').unwrap();
+    assert_eq!(id, ids[1].to_string());
+    let parts: Vec<usize> = writer.split('-').map(str::len).collect();
+    assert_eq!(parts, [8, 4, 4, 4, 12], "{writer}");
+    assert!(
+        writer
+            .chars()
+            .all(|c| c == '-' || c.is_ascii_digit() || ('a'..='f').contains(&c)),
+        "{writer}"
+    );
+    let meta = key("format") + ":meta";
+    assert_eq!(field(&server, &meta, "0:instanceId"), writer);
+    assert_eq!(field(&server, &meta, "0:ordinal"), format!("{} 2", ids[1]));
+    let at = field(&server, &meta, "0:updatedUtc");
+    assert!(
+        at.len() == 33 && at.ends_with("+00:00") && at.as_bytes()[19] == b'.',
+        "{at}"
+    );
+}
+
+#[test]
+fn ordinals_include_filtered_entries() {
+    let server = server();
+    let streams = open(&server.url(), "ordinals", 2);
+    let publisher = streams.publisher("ordinals").unwrap();
+    let meta = key("ordinals") + ":meta";
+    let mut n = 0;
+    // Put filtered runs at the start, middle and end.
+    for (run, t) in [(3, "B"), (1, "A"), (40, "B"), (7, "A"), (1, "B")] {
+        for _ in 0..run {
+            n += 1;
+            publisher.publish(format!("k{n}"), t, "x").unwrap();
+        }
+        let seen = Seen::default();
+        let consumer = streams
+            .consumer("ordinals")
+            .name("c")
+            .filter(["A"])
+            .batch_size(4);
+        recording(consumer, &seen)
+            .start()
+            .unwrap()
+            .drain(WAIT_TIMEOUT)
+            .unwrap();
+        for p in 0..2 {
+            let stream = format!("re:s:{{ordinals}}:{p}");
+            let length = server.command(&["XLEN", &stream]).unwrap().text();
+            let at = stored_position(&server, "ordinals", "c", p).unwrap();
+            assert_eq!(
+                field(&server, &meta, &format!("{p}:ordinal")),
+                format!("{at} {length}")
+            );
+        }
+    }
+}
+
+#[test]
+fn unknown_ordinal_is_recovered_at_tail() {
+    let server = server();
+    for (topic, persist) in [
+        ("learns", Persist::AsyncBatch),
+        ("learns-sync", Persist::SyncBatch),
+    ] {
+        let streams = open(&server.url(), topic, 1);
+        publish_to(&streams, topic, 0, &["0", "1", "2"]);
+        server
+            .command(&["XTRIM", &format!("re:s:{{{topic}}}:0"), "MAXLEN", "1"])
+            .unwrap();
+        let seen = Seen::default();
+        let consumer = streams
+            .consumer(topic)
+            .name("c")
+            .start_from_when_missing(StartFrom::Now);
+        let consumer = recording(consumer.block(SOON).persist(persist), &seen)
+            .start()
+            .unwrap();
+        let ordinal = || field(&server, &(key(topic) + ":meta"), "0:ordinal");
+        wait_until("the ordinal to be recovered", || ordinal().ends_with(" 3"));
+        let ids = publish_to(&streams, topic, 0, &["3", "4"]);
+        wait_until("the ordinal to advance", || {
+            ordinal() == format!("{} 5", ids[1])
+        });
+        assert_eq!(seen.all(), ["3", "4"]);
+        drop(consumer);
+    }
+}
+
+#[test]
+fn async_commit_failure_does_not_stop_processing() {
+    let server = server();
+    let streams = open(&server.url(), "wrong-type", 1);
+    let seen = Seen::default();
+    let consumer = streams
+        .consumer("wrong-type")
+        .name("c")
+        .persist_interval(SOON);
+    let consumer = recording(consumer, &seen).start().unwrap();
+    wait_until_running(&consumer);
+    set_wrong_type(&server, &key("wrong-type"));
+    publish_to(&streams, "wrong-type", 0, &["0", "1"]);
+    seen.wait_for(2);
+    wait_until("a warning", || {
+        !logged(&[
+            "WARN",
+            "topic=wrong-type consumer=c",
+            "event=commit_failed",
+            "WRONGTYPE",
+        ])
+        .is_empty()
+    });
+    let ids = publish_to(&streams, "wrong-type", 0, &["2", "3"]);
+    seen.wait_for(4);
+    assert_eq!(consumer.partitions()[0].state, LaneState::Running);
+    let refused = || {
+        let stats = server.command(&["INFO", "commandstats"]).unwrap().text();
+        let line = stats.lines().find(|l| l.starts_with("cmdstat_evalsha:"));
+        let n = line.and_then(|l| l.split("failed_calls=").nth(1));
+        n.map_or(0, |n| n.trim().parse::<u64>().unwrap())
+    };
+    let before = refused();
+    wait_until("two retries", || refused() >= before + 2);
+    server.command(&["DEL", &key("wrong-type")]).unwrap();
+    wait_until("the newest position", || {
+        stored_position(&server, "wrong-type", "c", 0) == Some(ids[1])
+    });
+    wait_until("the recovery to be logged", || {
+        !logged(&[
+            "INFO",
+            "topic=wrong-type consumer=c",
+            "event=commit_recovered",
+        ])
+        .is_empty()
+    });
+    // The reset poll also fails and may log its own warning.
+    let (stores, others): (Vec<_>, Vec<_>) = warned("topic=wrong-type consumer=c")
+        .into_iter()
+        .partition(|line| line.contains("event=commit_failed"));
+    assert_eq!(stores.len(), 1, "retries are not logged again: {stores:?}");
+    assert!(
+        others.len() <= 1 && others.iter().all(|l| l.contains("event=reset_poll_failed")),
+        "{others:?}"
+    );
+    assert!(consumer.stop().uncommitted.is_empty());
+}
+
+#[test]
+fn sync_commit_failure_blocks_lane() {
+    let server = server();
+    for (topic, persist) in [
+        ("waits-b", Persist::SyncBatch),
+        ("waits-m", Persist::SyncMessage),
+    ] {
+        let streams = open(&server.url(), topic, 1);
+        let seen = Seen::default();
+        let consumer = streams
+            .consumer(topic)
+            .name("c")
+            .persist(persist)
+            .batch_size(2);
+        let consumer = recording(consumer, &seen).start().unwrap();
+        wait_until_running(&consumer);
+        set_wrong_type(&server, &key(topic));
+        // Add the entries atomically so that the first batch is full.
+        let xadd =
+            |n: &str| format!("redis.call('XADD', KEYS[1], '*', 'b', '{n}', 't', 'T', 'k', '')");
+        let script: String = ["0", "1", "2", "3"].map(xadd).join(" ");
+        server
+            .command(&["EVAL", &script, "1", &format!("re:s:{{{topic}}}:0")])
+            .unwrap();
+        wait_until("the lane to block", || {
+            let status = &consumer.partitions()[0];
+            status.state == LaneState::Blocked && status.reason.contains("WRONGTYPE")
+        });
+        let unstored = if persist == Persist::SyncBatch { 2 } else { 1 };
+        assert_eq!(seen.len(), unstored, "{topic}: {:?}", seen.all());
+        assert_eq!(streams.health().rule, Rule::Blocked);
+        server.command(&["DEL", &key(topic)]).unwrap();
+        assert_eq!(seen.wait_for(4), ["0", "1", "2", "3"]);
+        wait_until("the position to be committed", || {
+            stored_position(&server, topic, "c", 0) == consumer.position(0).map(|p| p.id)
+        });
+        wait_until("the lane to resume", || {
+            consumer.partitions()[0].state == LaneState::Running
+        });
+        let clients = server.command(&["CLIENT", "LIST"]).unwrap().text();
+        let timer = format!("streams-positions:{topic}");
+        let writes = |l: &str| l.contains(&timer) && !l.contains("cmd=hmget");
+        assert!(
+            !clients.lines().any(writes),
+            "the flusher must not write in sync mode: {clients}"
+        );
+        drop(consumer);
+    }
+}
+
+#[test]
+fn stored_positions_never_move_backwards() {
+    let server = server();
+    for (topic, persist) in [
+        ("forward-a", Persist::AsyncBatch),
+        ("forward-b", Persist::SyncBatch),
+        ("forward-m", Persist::SyncMessage),
+    ] {
+        let streams = open(&server.url(), topic, 4);
+        let monitor = Monitor::of(&server);
+        let seen = Seen::default();
+        let mut consumer = streams
+            .consumer(topic)
+            .name("c")
+            .batch_size(7)
+            .persist(persist);
+        if persist == Persist::AsyncBatch {
+            consumer = consumer.persist_interval(Duration::from_millis(1));
+        }
+        let consumer = recording(consumer, &seen).start().unwrap();
+        let publisher = streams.publisher(topic).unwrap();
+        for n in 0..600 {
+            publisher.publish(format!("k{n}"), "T", "x").unwrap();
+        }
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(seen.len(), 600);
+        let mut last = [StreamId::MIN; 4];
+        let writes = monitor.commands(&server, &["HSET", &key(topic)]);
+        assert!(writes.len() > 4, "{writes:?}");
+        for write in writes {
+            for pair in write[2..].chunks(2) {
+                let (p, id): (usize, StreamId) = (
+                    pair[0].parse().unwrap(),
+                    pair[1].split('|').next().unwrap().parse().unwrap(),
+                );
+                assert!(id >= last[p], "{topic}[{p}] went from {} to {id}", last[p]);
+                last[p] = id;
+            }
+        }
+        for (p, last) in last.into_iter().enumerate() {
+            assert_eq!(stored_position(&server, topic, "c", p as u32), Some(last));
+        }
+    }
+}
+
+#[test]
+fn flush_commits_partitions_in_chunks() {
+    let server = server();
+    let streams = open(&server.url(), "forty", 40);
+    let seen = Seen::default();
+    let consumer = recording(
+        streams.consumer("forty").name("c").persist_interval(NEVER),
+        &seen,
+    );
+    let consumer = consumer.start().unwrap();
+    for p in 0..40 {
+        publish_to(&streams, "forty", p, &["x"]);
+    }
+    seen.wait_for(40);
+    let monitor = Monitor::of(&server);
+    let stopped = consumer.stop();
+    let writes = monitor.commands(&server, &["HSET", &key("forty")]);
+    let sizes: Vec<usize> = writes.iter().map(|w| (w.len() - 2) / 2).collect();
+    assert_eq!(sizes.iter().sum::<usize>(), 40, "{sizes:?}");
+    assert!(sizes.iter().all(|n| *n <= 16), "{sizes:?}");
+    for (p, id) in stopped.positions.into_iter().enumerate() {
+        assert_eq!(stored_position(&server, "forty", "c", p as u32), Some(id));
+    }
+}

@@ -1,0 +1,265 @@
+//! Read modes, type filters, draining and lane threads.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    clippy::unwrap_used
+)]
+
+use std::{
+    sync::{Mutex, mpsc},
+    thread,
+    time::{Duration, Instant},
+};
+
+use streamlane::{config::ReadMode, testing::PrivateServer, *};
+
+use super::lifecycle::{BLOCK, assert_prompt, idle, threads, wait_until_stopped};
+use crate::support::*;
+
+#[test]
+fn drain_finishes_with_empty_or_deleted_tail() {
+    let server = server();
+    // An empty topic.
+    let (_streams, consumer, _) = idle(&server, "empty");
+    assert_prompt("draining an empty topic", || consumer.drain(WAIT_TIMEOUT)).unwrap();
+
+    // The last entries are deleted before and during the drain.
+    let streams = open(&server.url(), "deleted", 1);
+    let ids = publish_to(&streams, "deleted", 0, &["0", "1", "2", "3"]);
+    let delete = |id: StreamId| {
+        let xdel = ["XDEL", "re:s:{deleted}:0", &id.to_string()];
+        server.command(&xdel).unwrap();
+    };
+    delete(ids[3]);
+    let (entered, (hold, held)) = (Seen::default(), mpsc::channel::<()>());
+    let (enter, held) = (entered.clone(), Mutex::new(held));
+    let consumer = streams.consumer("deleted").name("c").batch_size(1);
+    let consumer = consumer.block(Duration::from_millis(50)).read_ahead(false);
+    let consumer = consumer.shared(move |m| {
+        enter.push(m.id());
+        if m.body() == b"0" {
+            let _ = held.lock().unwrap().recv();
+        }
+        Ok(())
+    });
+    let consumer = consumer.start().unwrap();
+    entered.wait_for(1);
+    thread::scope(|s| {
+        let drain = s.spawn(|| assert_prompt("draining", || consumer.drain(WAIT_TIMEOUT)));
+        wait_until("the drain to query the last ID", || {
+            let stats = server.command(&["INFO", "commandstats"]).unwrap().text();
+            stats.contains("cmdstat_xrevrange")
+        });
+        wait_until("the drain to be waiting", || !drain.is_finished());
+        delete(ids[2]);
+        drop(hold);
+        assert_eq!(drain.join().unwrap().unwrap().positions, [ids[1]]);
+    });
+    assert_eq!(entered.all(), ids[..2]);
+}
+
+#[test]
+fn drain_error_names_partition_and_state() {
+    let server = server();
+    for (topic, kind, expected) in [
+        ("drain-blocked", ErrorKind::Timeout, "Blocked"),
+        ("drain-stopped", ErrorKind::Stopped, "Stopped"),
+        ("drain-paused", ErrorKind::Timeout, "not drained"),
+    ] {
+        let streams = open(&server.url(), topic, 2);
+        publish_to(&streams, topic, 1, &["x"]);
+        let consumer = streams.consumer(topic).name("c").block(BLOCK);
+        let consumer = consumer.shared(move |_| match kind {
+            ErrorKind::Stopped => Err("no more").or_stop(),
+            _ => Err("not yet").or_block(),
+        });
+        let consumer = consumer.start().unwrap();
+        if topic == "drain-paused" {
+            consumer.pause();
+        }
+        let e = consumer.drain(Duration::from_millis(500)).unwrap_err();
+        assert_eq!(e.kind(), kind, "{e}");
+        assert!(e.to_string().contains(expected), "{e}");
+        assert!(e.to_string().contains(&format!("{topic}[1]/c")), "{e}");
+        wait_until_stopped(&consumer);
+    }
+}
+
+#[test]
+fn filter_matches_exact_types_and_advances_position() {
+    let server = server();
+    let streams = open(&server.url(), "filtered", 1);
+    let publisher = streams.publisher("filtered").unwrap();
+    let types = ["A", "AB", "a", "B", "", "A", "C", "C"];
+    let ids: Vec<StreamId> = types
+        .iter()
+        .map(|t| publisher.message(*t, *t).partition(0).publish().unwrap())
+        .collect();
+    for (name, filter, want, filtered_out) in [
+        ("some", &["A", "B", "", "A"][..], &["A", "B", "A"][..], 5),
+        ("none", &["X"], &[], 8),
+        ("blank", &[" "], &types, 0),
+    ] {
+        let seen = Seen::default();
+        let consumer = streams
+            .consumer("filtered")
+            .name(name)
+            .filter(filter.iter().copied());
+        let consumer = recording(consumer, &seen).start().unwrap();
+        assert_eq!(
+            consumer.drain(WAIT_TIMEOUT).unwrap().positions,
+            [ids[7]],
+            "{name}"
+        );
+        assert_eq!(seen.all(), want, "{name}");
+        let status = &consumer.partitions()[0];
+        assert_eq!(
+            (status.filtered, status.handled),
+            (filtered_out, want.len() as u64),
+            "{name}"
+        );
+        assert_eq!(stored_position(&server, "filtered", name, 0), Some(ids[7]));
+    }
+}
+
+fn reads(server: &PrivateServer) -> u64 {
+    let stats = server.command(&["INFO", "commandstats"]).unwrap().text();
+    let line = stats
+        .lines()
+        .find_map(|l| l.strip_prefix("cmdstat_xread:calls="));
+    line.map_or(0, |l| l.split(',').next().unwrap().parse().unwrap())
+}
+
+#[test]
+fn read_ahead_prefetches_one_batch() {
+    for (topic, ahead, while_busy) in [("ahead", true, 2), ("behind", false, 1)] {
+        let server = server();
+        let streams = open(&server.url(), topic, 1);
+        let bodies = ["0", "1", "2", "3", "4", "5", "6", "7", "8"];
+        publish_to(&streams, topic, 0, &bodies);
+        let (entered, seen, (hold, held)) =
+            (Seen::default(), Seen::default(), mpsc::channel::<()>());
+        let (enter, record, held) = (entered.clone(), seen.clone(), Mutex::new(held));
+        let consumer = streams
+            .consumer(topic)
+            .name("c")
+            .batch_size(3)
+            .read_ahead(ahead);
+        let consumer = consumer.shared_batches(move |batch| {
+            enter.push(());
+            let _ = held.lock().unwrap().recv();
+            for m in batch.messages() {
+                record.push(String::from_utf8_lossy(m.body()).into_owned());
+            }
+            Ok(())
+        });
+        let consumer = consumer.start().unwrap();
+        entered.wait_for(1);
+        wait_until("the expected number of reads", || {
+            reads(&server) >= while_busy
+        });
+        assert_eq!(reads(&server), while_busy, "{topic}");
+        drop(hold);
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(seen.all(), bodies);
+    }
+}
+
+#[test]
+fn poll_mode_backs_off_when_idle() {
+    let server = server();
+    let streams = open(&server.url(), "polls", 1);
+    let seen = Seen::default();
+    let cap = Duration::from_millis(200);
+    let consumer = streams
+        .consumer("polls")
+        .name("c")
+        .read_mode(ReadMode::Poll);
+    let consumer = recording(consumer.max_idle_delay(cap), &seen)
+        .start()
+        .unwrap();
+    // 0, 1, 2, 4 ... 128 ms, then the cap
+    wait_until("the backoff to reach its cap", || reads(&server) >= 9);
+    let (start, before) = (Instant::now(), reads(&server));
+    wait_until("five more polls", || reads(&server) >= before + 5);
+    assert!(
+        start.elapsed() >= cap * 4,
+        "five polls in {:?}",
+        start.elapsed()
+    );
+    publish(&streams, "polls", 0..50);
+    assert_eq!(seen.wait_for(50).len(), 50);
+    let list = server.command(&["CLIENT", "LIST"]).unwrap().text();
+    let lane = list
+        .lines()
+        .find(|l| l.contains("streams-rd:polls"))
+        .unwrap();
+    assert!(
+        !lane.contains("flags=b"),
+        "poll mode must not use BLOCK: {lane}"
+    );
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+}
+
+#[test]
+fn spinning_lane_delivers_and_drains() {
+    let server = server();
+    let streams = open(&server.url(), "spins", 1);
+    let seen = Seen::default();
+    let consumer = streams.consumer("spins").name("c").block(BLOCK);
+    let consumer = recording(consumer.spin(Duration::from_millis(2)), &seen);
+    let consumer = consumer.start().unwrap();
+    for n in 0..20 {
+        publish(&streams, "spins", n..n + 1);
+        seen.wait_for(n as usize + 1);
+    }
+    assert_prompt("draining", || consumer.drain(WAIT_TIMEOUT)).unwrap();
+}
+
+#[test]
+fn lane_thread_is_named_and_runs_start_hook() {
+    let server = server();
+    let streams = open(&server.url(), "orders-of-ours", 3);
+    let (begun, seen) = (Seen::default(), Seen::default());
+    let name = || thread::current().name().unwrap_or_default().to_owned();
+    let (hook, record) = (begun.clone(), seen.clone());
+    let consumer = streams
+        .consumer("orders-of-ours")
+        .name("c")
+        .on_lane_start(move |p| hook.push((p, name())))
+        .messages(move |p| {
+            let record = record.clone();
+            record.push((p, name()));
+            move |_: &Message<'_>| {
+                record.push((p, name()));
+                Ok(())
+            }
+        });
+    let consumer = consumer.start().unwrap();
+    for p in 0..3 {
+        publish_to(&streams, "orders-of-ours", p, &["x"]);
+    }
+    seen.wait_for(6);
+    let mut begun = begun.all();
+    begun.sort();
+    let names: Vec<(u32, String)> = (0..3)
+        .map(|p| (p, format!("lane{p}-orders-of-ours")))
+        .collect();
+    assert_eq!(begun, names, "the hook runs once per lane");
+    assert!(
+        seen.all().iter().all(|call| names.contains(call)),
+        "{:?}",
+        seen.all()
+    );
+    // Linux truncates thread names to 15 bytes.
+    let lanes = || threads().iter().filter(|t| t.contains("-orders-o")).count();
+    assert!(
+        threads().contains(&"lane2-orders-of".to_owned()),
+        "{:?}",
+        threads()
+    );
+    assert_eq!(lanes(), 3);
+    consumer.stop();
+    // The kernel still lists a thread briefly after it is joined.
+    wait_until("the lane threads to exit", || lanes() == 0);
+}

@@ -1,0 +1,875 @@
+//! Delayed messages are published exactly once, in order and never early, by any running process.
+#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use streamlane::{
+    config::{TopicSettings, Trim},
+    error::ServerErrorKind,
+    metrics::PublishStats,
+    producer::ScheduledMessage,
+    testing::{Aof, Direction, Fault, PrivateServer, Relay, Reply},
+    *,
+};
+
+use crate::{
+    producer::publishing::{entries, length},
+    support::*,
+};
+
+const HOUR: Duration = Duration::from_hours(1);
+const SOON: Duration = Duration::from_millis(50);
+
+fn ms(n: u64) -> Duration {
+    Duration::from_millis(n)
+}
+
+fn text(server: &PrivateServer, command: &[&str]) -> String {
+    server.command(command).unwrap().text()
+}
+
+fn int(server: &PrivateServer, command: &[&str]) -> i64 {
+    server.command(command).unwrap().int().unwrap()
+}
+
+/// Returns the server time in milliseconds.
+fn server_ms(server: &PrivateServer) -> u64 {
+    let time = server.command(&["TIME"]).unwrap();
+    let part = |i: usize| time.items()[i].int().unwrap().cast_unsigned();
+    part(0) * 1000 + part(1) / 1000
+}
+
+fn due_ms(delayed: &ScheduledMessage) -> u64 {
+    delayed
+        .due()
+        .duration_since(UNIX_EPOCH)
+        .unwrap()
+        .as_millis() as u64
+}
+
+fn bodies(server: &PrivateServer, topic: &str, partition: u32) -> Vec<String> {
+    let all = entries(server, topic, partition).into_iter();
+    all.map(|(_, fields)| fields[1].clone()).collect()
+}
+
+fn total(server: &PrivateServer, topic: &str, partitions: u32) -> i64 {
+    (0..partitions).map(|p| length(server, topic, p)).sum()
+}
+
+/// Returns all delay queue keys.
+fn keys(server: &PrivateServer) -> Vec<String> {
+    let keys = server.command(&["KEYS", "re:d[il]:*"]).unwrap();
+    keys.items().iter().map(Reply::text).collect()
+}
+
+fn status(streams: &Streams, topic: &str) -> PublishStats {
+    let mut all = streams.publish_stats().into_iter();
+    all.find(|s| s.topic == topic).unwrap()
+}
+
+#[test]
+fn delayed_messages_are_published_in_due_order() {
+    let server = server();
+    let streams = open(&server.url(), "later", 1);
+    let publisher = streams.publisher("later").unwrap();
+    let delay = |body: &str, d: u64| {
+        let m = publisher.message("T", body).key("k");
+        m.deliver_after(ms(d)).publish().unwrap()
+    };
+    let before = server_ms(&server);
+    let last = delay("last", 5000);
+    let after = server_ms(&server);
+    assert!(
+        (before + 5000..=after + 5001).contains(&due_ms(&last)),
+        "{before} {last} {after}: the due time should use the server clock"
+    );
+    let first = delay("first", 3000);
+    let due_at = first.due() + ms(200);
+    // Messages due in the same millisecond keep their scheduling order.
+    let same = (0..50).map(|n| {
+        let body = format!("same-{n}");
+        let m = publisher.message("T", &body).key("k");
+        m.deliver_at(due_at).publish().unwrap()
+    });
+    let same: Vec<_> = same.collect();
+    let now = publisher.publish("k", "T", "now").unwrap();
+    assert!(
+        same.iter()
+            .all(|d| d.due() == due_at && !d.repeated() && d.partition() == 0)
+    );
+    wait_until("all to be published", || length(&server, "later", 0) == 53);
+    let all = entries(&server, "later", 0);
+    let mut order = vec!["now".to_owned(), "first".to_owned()];
+    order.extend((0..50).map(|n| format!("same-{n}")));
+    order.push("last".to_owned());
+    assert_eq!(bodies(&server, "later", 0), order);
+    let id = |n: usize| all[n].0.parse::<StreamId>().unwrap();
+    assert!(id(0) == now && id(1).ms() >= due_ms(&first) && id(2).ms() >= due_ms(&same[0]));
+    assert!(id(52).ms() >= due_ms(&last), "must not be published early");
+    wait_until("the delay queue keys to be deleted", || {
+        keys(&server).is_empty()
+    });
+    let status = status(&streams, "later");
+    assert_eq!(
+        (status.scheduled, status.moved, status.postponed),
+        (52, 52, 0)
+    );
+    assert_eq!((status.stored, status.refused), (vec![1], 0));
+}
+
+/// Builds the nth edge-case message. A macro, because the publisher types differ.
+macro_rules! nth {
+    ($publisher:expr, $n:expr, $all:expr, $large:expr) => {{
+        let (message_type, body): (&[u8], &[u8]) = match $n {
+            1 => (b"", b""),
+            2 => (b"T", b""),
+            3 => ($all, $all),
+            4 => (b"T", $large),
+            _ => (b"T", b"B"),
+        };
+        let draft = $publisher.message(message_type, body);
+        match $n {
+            2 => draft.key("").correlation_id("").traceparent(""),
+            3 => draft.key($all).correlation_id($all).traceparent($all),
+            4 => draft.key("k"),
+            5 => draft.header("a", "").header("b", $all),
+            _ => draft,
+        }
+    }};
+}
+
+#[test]
+fn delayed_entry_matches_directly_published_entry() {
+    let server = server();
+    let streams = open(&server.url(), "bytes", 1);
+    let publisher = streams.publisher("bytes").unwrap();
+    let mut dedicated = publisher.dedicated();
+    let all: &Vec<u8> = &(0..=255).collect();
+    let large = &all.repeat(40_000);
+    let mut expected = 0;
+    let mut published = |description| {
+        expected += 1;
+        wait_until(description, || length(&server, "bytes", 0) == expected);
+    };
+    for n in 0..6 {
+        nth!(publisher, n, all, large).publish().unwrap();
+        published("the direct message");
+        let later = nth!(publisher, n, all, large).deliver_after(SOON);
+        later.publish().unwrap();
+        published("the delayed message");
+        let past = nth!(dedicated, n, all, large).deliver_at(UNIX_EPOCH);
+        past.publish().unwrap();
+        published("the overdue message");
+    }
+    let range = server.command(&["XRANGE", "re:s:{bytes}:0", "-", "+"]);
+    let range = range.unwrap();
+    let fields: Vec<_> = range.items().iter().map(|e| &e.items()[1]).collect();
+    for (n, same) in fields.chunks(3).enumerate() {
+        assert!(same[0] == same[1] && same[1] == same[2], "message {n}");
+    }
+}
+
+#[test]
+fn past_due_time_publishes_immediately_and_out_of_range_is_rejected() {
+    let server = server();
+    let streams = open(&server.url(), "times", 1);
+    let publisher = streams.publisher("times").unwrap();
+    let draft = || publisher.message("T", "B").key("k");
+    let due_times = [UNIX_EPOCH, SystemTime::now() - HOUR, SystemTime::now()];
+    for due_at in due_times {
+        draft().deliver_at(due_at).publish().unwrap();
+    }
+    draft().deliver_after(Duration::ZERO).publish().unwrap();
+    wait_until("all messages to be published", || {
+        length(&server, "times", 0) == 4
+    });
+    let years = 366 * 24 * HOUR;
+    for (refused, named) in [
+        (draft().deliver_at(UNIX_EPOCH - SOON).publish(), "1970"),
+        (
+            draft().deliver_at(SystemTime::now() + 11 * years).publish(),
+            "10 years",
+        ),
+        (
+            draft().deliver_at(UNIX_EPOCH + 5000 * years).publish(),
+            "10 years",
+        ),
+        (draft().deliver_after(11 * years).publish(), "10 years"),
+        (draft().deliver_after(Duration::MAX).publish(), "10 years"),
+    ] {
+        let e = refused.unwrap_err();
+        assert_eq!(
+            (e.kind(), e.outcome()),
+            (ErrorKind::Argument, Outcome::NotApplied),
+            "{e}"
+        );
+        assert!(e.to_string().contains(named), "{e}");
+    }
+    let far = draft().deliver_after(9 * years).publish().unwrap();
+    assert!(publisher.cancel(&far).unwrap());
+    let large = vec![b'x'; 6_000_000];
+    let small = settings(&server.url(), "times", 1).max_message_bytes(5_000_000);
+    let small = Streams::open(small).unwrap().publisher("times").unwrap();
+    let e = small
+        .message("T", &large)
+        .deliver_after(SOON)
+        .publish()
+        .unwrap_err();
+    assert_eq!(
+        (e.kind(), e.outcome()),
+        (ErrorKind::TooLarge, Outcome::NotApplied),
+        "{e}"
+    );
+    let status = status(&streams, "times");
+    assert_eq!((status.scheduled, status.refused), (5, 5));
+    assert!(keys(&server).is_empty(), "{:?}", keys(&server));
+}
+
+#[test]
+fn delayed_message_can_be_cancelled_by_handle_or_its_string_form() {
+    let server = server();
+    let streams = open(&server.url(), "withdrawn", 2);
+    let publisher = streams.publisher("withdrawn").unwrap();
+    let delay = |key: &str| {
+        let m = publisher.message("T", key).key(key);
+        m.deliver_after(ms(600)).publish().unwrap()
+    };
+    let keys_of = ["a", "b", "c", "d"];
+    let [first, second, third, fourth] = keys_of.map(delay);
+    assert!(publisher.cancel(&first).unwrap());
+    assert!(!publisher.cancel(&first).unwrap(), "already cancelled");
+    let written = second.to_string();
+    let other = open(&server.url(), "withdrawn", 2)
+        .publisher("withdrawn")
+        .unwrap();
+    let read: ScheduledMessage = written.parse().unwrap();
+    assert_eq!(read, second);
+    assert!(other.dedicated().cancel(&read).unwrap());
+    wait_until("the uncancelled messages", || {
+        total(&server, "withdrawn", 2) == 2
+    });
+    let left: BTreeSet<_> = (0..2)
+        .flat_map(|p| bodies(&server, "withdrawn", p))
+        .collect();
+    assert_eq!(left, ["c", "d"].map(String::from).into());
+    assert!(!publisher.cancel(&third).unwrap() && !other.cancel(&fourth).unwrap());
+    wait_until("the delay queue keys to be deleted", || {
+        keys(&server).is_empty()
+    });
+    // A handle with an out-of-range partition.
+    let beyond: ScheduledMessage = format!("7 {}", &written[2..]).parse().unwrap();
+    let e = publisher.cancel(&beyond).unwrap_err();
+    assert_eq!(
+        (e.kind(), e.operation()),
+        (ErrorKind::Argument, "cancel"),
+        "{e}"
+    );
+}
+
+#[test]
+fn lost_cancel_reply_reports_unknown() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let streams = open(&relay.url(), "withdrawn-later", 1);
+    let publisher = streams.publisher("withdrawn-later").unwrap();
+    let m = publisher.message("T", "B");
+    let delayed = m.deliver_after(HOUR).publish().unwrap();
+    relay.fault(Direction::Replies, Fault::CutAfter(0));
+    let e = publisher.cancel(&delayed).unwrap_err();
+    assert_eq!(
+        (e.operation(), e.outcome()),
+        ("cancel", Outcome::Unknown),
+        "{e}"
+    );
+}
+
+#[test]
+fn partition_is_fixed_at_scheduling_time() {
+    let server = server();
+    let streams = open(&server.url(), "grown", 2);
+    let publisher = streams.publisher("grown").unwrap();
+    let names: Vec<_> = (0..40).map(|n| n.to_string()).collect();
+    let delayed: Vec<_> = names
+        .iter()
+        .map(|k| {
+            let m = publisher.message("T", k).key(k);
+            m.deliver_after(ms(1500)).publish().unwrap()
+        })
+        .collect();
+    let keyless: BTreeSet<_> = (0..4)
+        .map(|_| {
+            let m = publisher.message("T", "keyless");
+            m.deliver_after(ms(1500)).publish().unwrap().partition()
+        })
+        .collect();
+    assert_eq!(
+        keyless.len(),
+        2,
+        "keyless messages are assigned round-robin"
+    );
+    let large = open(&server.url(), "grown", 6).publisher("grown").unwrap();
+    // The first publisher does not know this partition yet.
+    let m = large.message("T", "new").partition(5);
+    m.deliver_after(Duration::ZERO).publish().unwrap();
+    wait_until("all messages to be published", || {
+        total(&server, "grown", 6) == 45
+    });
+    for (delayed, k) in delayed.iter().zip(&names) {
+        let there = bodies(&server, "grown", delayed.partition());
+        assert!(there.contains(k), "{delayed}");
+    }
+    assert_eq!(bodies(&server, "grown", 5), ["new"]);
+}
+
+#[test]
+fn non_colocated_partitions_have_separate_delay_queues() {
+    let server = server();
+    let not_colocated = TopicSettings::default()
+        .partitions(4)
+        .co_locate_partitions(false);
+    let settings = settings(&server.url(), "apart", 4).with_topic("apart", not_colocated);
+    let streams = Streams::open(settings).unwrap();
+    let publisher = streams.publisher("apart").unwrap();
+    for n in 0..40 {
+        let (key, id) = (n.to_string(), format!("id-{n}"));
+        let m = publisher.message("T", &key).key(&key).dedupe(&id, HOUR);
+        let delayed = m.deliver_after(ms(300)).publish().unwrap();
+        let stream = format!("re:s:apart:{}", delayed.partition());
+        if n == 0 {
+            assert_eq!(int(&server, &["EXISTS", &format!("re:dl:{{{stream}}}")]), 1);
+            assert_eq!(int(&server, &["EXISTS", &format!("re:di:{{{stream}}}")]), 1);
+            assert_eq!(
+                int(&server, &["EXISTS", &format!("re:once:{{{stream}}}:id-0")]),
+                1
+            );
+        }
+    }
+    let streams_of = |p: u32| format!("re:s:apart:{p}");
+    wait_until("all messages to be published", || {
+        (0..4)
+            .map(|p| int(&server, &["XLEN", &streams_of(p)]))
+            .sum::<i64>()
+            == 40
+    });
+    assert!((0..4).all(|p| int(&server, &["XLEN", &streams_of(p)]) > 0));
+    wait_until("the delay queue keys to be deleted", || {
+        keys(&server).is_empty()
+    });
+}
+
+#[test]
+fn dedupe_id_schedules_message_once() {
+    let server = server();
+    let streams = open(&server.url(), "once-later", 1);
+    let publisher = streams.publisher("once-later").unwrap();
+    let draft = |body: &'static str| publisher.message("T", body).dedupe("id", HOUR);
+    let first = draft("first").deliver_after(ms(800)).publish().unwrap();
+    let again = draft("again").deliver_at(UNIX_EPOCH).publish().unwrap();
+    assert!(!first.repeated() && again.repeated());
+    assert_eq!(
+        (first.due(), first.to_string()),
+        (again.due(), again.to_string())
+    );
+    let e = draft("at once").publish().unwrap_err();
+    assert_eq!(
+        (e.kind(), e.outcome()),
+        (ErrorKind::Argument, Outcome::NotApplied),
+        "{e}"
+    );
+    assert!(int(&server, &["PTTL", "re:once:{once-later}:id"]) > 3_000_000);
+    wait_until("the first message", || {
+        length(&server, "once-later", 0) == 1
+    });
+    assert_eq!(bodies(&server, "once-later", 0), ["first"]);
+    let late = draft("late").deliver_after(SOON).publish().unwrap();
+    assert!(late.repeated() && !publisher.cancel(&late).unwrap());
+    // The dedupe ID was first used by a direct publish.
+    let id = publisher
+        .message("T", "B")
+        .dedupe("other", HOUR)
+        .publish()
+        .unwrap();
+    let m = publisher.message("T", "B").dedupe("other", HOUR);
+    let repeated = m.deliver_after(SOON).publish().unwrap();
+    assert!(repeated.repeated() && due_ms(&repeated) == id.id.ms());
+    assert!(!publisher.cancel(&repeated).unwrap());
+    let status = status(&streams, "once-later");
+    assert_eq!((status.scheduled, status.repeated), (1, 3));
+    // A malformed dedupe marker.
+    text(&server, &["SET", "re:once:{once-later}:odd", "~1 x"]);
+    let odd = || publisher.message("T", "B").dedupe("odd", HOUR);
+    let e = odd().deliver_after(SOON).publish().unwrap_err();
+    assert_eq!(
+        (e.kind(), e.outcome()),
+        (ErrorKind::Config, Outcome::NotApplied),
+        "{e}"
+    );
+    assert_eq!(odd().publish().unwrap_err().kind(), ErrorKind::Config);
+}
+
+#[test]
+fn competing_schedulers_publish_each_message_once() {
+    let server = server();
+    let all = [(); 3].map(|()| open(&server.url(), "shared-delays", 4));
+    let seen = Seen::default();
+    let consumer = recording(all[0].consumer("shared-delays").name("c"), &seen);
+    let consumer = consumer.start().unwrap();
+    let publishers = all
+        .each_ref()
+        .map(|s| s.publisher("shared-delays").unwrap());
+    for n in 0..600_u64 {
+        let body = n.to_string();
+        let m = publishers[n as usize % 3].message("T", &body).key(&body);
+        // Vary the delays so that the scheduler lease changes owner.
+        m.deliver_after(ms(n * 7919 % 1500)).publish().unwrap();
+    }
+    let handled = seen.wait_for(600);
+    let different: BTreeSet<_> = handled.iter().collect();
+    assert_eq!(
+        (different.len(), total(&server, "shared-delays", 4)),
+        (600, 600)
+    );
+    wait_until("the delay queue keys to be deleted", || {
+        keys(&server).is_empty()
+    });
+    let moved = all.iter().flat_map(Streams::publish_stats).map(|s| s.moved);
+    assert_eq!(moved.sum::<u64>(), 600);
+    consumer.stop();
+}
+
+#[test]
+fn consumer_only_process_publishes_due_messages() {
+    let server = server();
+    let gone = open(&server.url(), "left", 1);
+    let publisher = gone.publisher("left").unwrap();
+    drop(gone);
+    let m = publisher.message("T", "while it was there");
+    m.deliver_after(SOON).publish().unwrap();
+    wait_until("the publisher-only process to publish the message", || {
+        length(&server, "left", 0) == 1
+    });
+    let m = publisher.message("T", "after it");
+    m.deliver_after(ms(300)).publish().unwrap();
+    drop(publisher);
+    let seen = Seen::default();
+    let streams = open(&server.url(), "left", 1);
+    let consumer = recording(streams.consumer("left").name("c"), &seen);
+    let consumer = consumer.start().unwrap();
+    assert_eq!(seen.wait_for(2), ["while it was there", "after it"]);
+    wait_until("the move to be counted", || {
+        streams.publish_stats().iter().any(|s| s.moved == 1)
+    });
+    consumer.stop();
+}
+
+#[test]
+fn scheduler_lease_always_expires_or_is_released() {
+    let server = server();
+    let streams = open(&server.url(), "leased", 1);
+    let publisher = streams.publisher("leased").unwrap();
+    let lease = "re:dl:{leased}:mover";
+    // Simulate the lease of a killed process.
+    text(&server, &["SET", lease, "another", "PX", "3000"]);
+    let head = server_ms(&server).to_string();
+    text(&server, &["ZADD", "re:dl:{leased}", &head, "no-item"]);
+    let m = publisher.message("T", "B");
+    let due = m.deliver_after(ms(100)).publish().unwrap();
+    assert_eq!(
+        text(&server, &["GET", lease]),
+        "another",
+        "the lease is unchanged because this message is not due first"
+    );
+    wait_until("the message to be published", || {
+        length(&server, "leased", 0) == 1
+    });
+    let late = entries(&server, "leased", 0)[0]
+        .0
+        .parse::<StreamId>()
+        .unwrap()
+        .ms()
+        - due_ms(&due);
+    eprintln!("late by {late} ms");
+    wait_until("the delay queue keys to be deleted", || {
+        keys(&server).is_empty()
+    });
+    // The lease always has a TTL.
+    let m = publisher.message("T", "B");
+    m.deliver_after(ms(1500)).publish().unwrap();
+    while length(&server, "leased", 0) < 2 {
+        match int(&server, &["PTTL", lease]) {
+            -2 => {}
+            ttl => assert!((0..=3000).contains(&ttl), "{ttl}"),
+        }
+        std::thread::sleep(ms(5));
+    }
+    wait_until("the lease to be released once the queue is empty", || {
+        int(&server, &["EXISTS", lease]) == 0
+    });
+    // No lease is held for a message that is due much later.
+    let m = publisher.message("T", "B");
+    let far = m.deliver_after(HOUR).publish().unwrap();
+    std::thread::sleep(ms(1200));
+    assert_eq!(int(&server, &["EXISTS", lease]), 0);
+    assert!(publisher.cancel(&far).unwrap());
+    // Shutdown releases the lease.
+    let m = publisher.message("T", "B");
+    m.deliver_after(ms(1900)).publish().unwrap();
+    wait_until("the scheduler to acquire the lease", || {
+        int(&server, &["PTTL", lease]) > 0
+    });
+    std::thread::sleep(ms(300)); // Let the scheduler poll once.
+    drop((publisher, streams));
+    assert_eq!(int(&server, &["EXISTS", lease]), 0);
+}
+
+#[test]
+fn corrupt_delayed_message_is_logged_and_does_not_block_others() {
+    let server = server();
+    let streams = open(&server.url(), "bad-delays", 2);
+    let publisher = streams.publisher("bad-delays").unwrap();
+    let draft = |body: &'static str, p: u32| publisher.message("T", body).partition(p);
+    publisher.publish("", "T", "").unwrap();
+    text(&server, &["SET", "re:s:{bad-delays}:1", "no stream"]);
+    text(
+        &server,
+        &["ZADD", "re:dl:{bad-delays}", "1", "broken", "2", "gone"],
+    );
+    text(
+        &server,
+        &["HSET", "re:di:{bad-delays}", "broken", "\u{fffd}"],
+    );
+    draft("stuck", 1).deliver_after(SOON).publish().unwrap();
+    for body in ["one", "two"] {
+        draft(body, 0).deliver_after(ms(100)).publish().unwrap();
+    }
+    wait_until("the valid messages", || {
+        bodies(&server, "bad-delays", 0).ends_with(&["two".into()])
+    });
+    assert!(bodies(&server, "bad-delays", 0).contains(&"one".to_owned()));
+    wait_until("the failures to be counted", || {
+        status(&streams, "bad-delays").postponed == 3
+    });
+    assert_eq!(
+        int(&server, &["ZCARD", "re:dl:{bad-delays}"]),
+        2,
+        "the item without a payload is removed"
+    );
+    let log_lines = logged(&["ERROR", "event=delayed_message_failed", "topic=bad-delays"]);
+    assert_eq!(log_lines.len(), 1, "errors are throttled: {log_lines:?}");
+    assert!(log_lines[0].contains("id=broken"), "{log_lines:?}");
+    // Fix the stream and skip the one-minute retry delay.
+    text(&server, &["DEL", "re:s:{bad-delays}:1"]);
+    let left = server
+        .command(&["ZRANGE", "re:dl:{bad-delays}", "0", "-1"])
+        .unwrap();
+    for id in left.items() {
+        text(&server, &["ZADD", "re:dl:{bad-delays}", "5", &id.text()]);
+    }
+    wait_until("the postponed message", || {
+        bodies(&server, "bad-delays", 1) == ["stuck"]
+    });
+}
+
+#[test]
+fn delayed_messages_survive_restart_and_oom() {
+    capture_logs();
+    let server = PrivateServer::builder()
+        .tcp()
+        .aof(Aof::Always)
+        .start()
+        .unwrap();
+    let streams = open(&server.url(), "restarted", 1);
+    let publisher = streams.publisher("restarted").unwrap();
+    let delay = |body: &'static str, d: u64| {
+        publisher
+            .message("T", body)
+            .deliver_after(ms(d))
+            .publish()
+            .unwrap()
+    };
+    delay("first", 100);
+    wait_until("the first message", || length(&server, "restarted", 0) == 1);
+    for _ in 0..2 {
+        delay("while it was down", 50);
+    }
+    server.kill();
+    server.restart().unwrap();
+    wait_until("the messages that fell due during the outage", || {
+        length(&server, "restarted", 0) == 3
+    });
+    delay("when it was full", 700);
+    text(&server, &["CONFIG", "SET", "maxmemory", "1"]);
+    let e = publisher
+        .message("T", "no")
+        .deliver_after(SOON)
+        .publish()
+        .unwrap_err();
+    assert_eq!(
+        e.server_error_kind(),
+        Some(ServerErrorKind::OutOfMemory),
+        "{e}"
+    );
+    wait_until("the OOM error to be logged", || {
+        !logged(&["event=delayed_publish_failed", "topic=restarted", "OOM"]).is_empty()
+            || !logged(&["event=delayed_", "OOM"]).is_empty()
+    });
+    assert_eq!(length(&server, "restarted", 0), 3);
+    text(&server, &["CONFIG", "SET", "maxmemory", "0"]);
+    wait_until("the message to be published after the OOM", || {
+        length(&server, "restarted", 0) == 4
+    });
+    wait_until("the delay queue keys to be deleted", || {
+        keys(&server).is_empty()
+    });
+}
+
+#[test]
+fn lost_scheduler_reply_causes_no_duplicates() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let streams = open(&relay.url(), "never-heard", 1);
+    let publisher = streams.publisher("never-heard").unwrap();
+    let delay = |d: u64| {
+        let m = publisher.message("T", "B");
+        m.deliver_after(ms(d)).publish().unwrap()
+    };
+    for n in 1..=3 {
+        let due = delay(1500).due();
+        for _ in 0..9 {
+            publisher
+                .message("T", "B")
+                .deliver_at(due)
+                .publish()
+                .unwrap();
+        }
+        wait_until("the scheduler to acquire the lease", || {
+            server_ms(&server) + 200 > due.duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
+        });
+        // The publish script still runs, but its reply is lost.
+        relay.fault_existing(Direction::Replies, Fault::Swallow);
+        wait_until("the messages to be published", || {
+            length(&server, "never-heard", 0) == 10 * n
+        });
+        relay.close();
+    }
+    delay(10);
+    wait_until("the next message", || {
+        length(&server, "never-heard", 0) == 31
+    });
+    wait_until("the delay queue keys to be deleted", || {
+        keys(&server).is_empty()
+    });
+    assert_eq!(length(&server, "never-heard", 0), 31);
+}
+
+#[test]
+fn delayed_publish_applies_max_len() {
+    let server = server();
+    let layout = TopicSettings::default()
+        .partitions(1)
+        .max_len(3)
+        .trim(Trim::Exact);
+    let settings = settings(&server.url(), "trimmed-later", 1).with_topic("trimmed-later", layout);
+    let publisher = Streams::open(settings)
+        .unwrap()
+        .publisher("trimmed-later")
+        .unwrap();
+    for n in 0..10 {
+        let body = n.to_string();
+        publisher
+            .message("T", &body)
+            .deliver_after(SOON)
+            .publish()
+            .unwrap();
+    }
+    wait_until("the last three messages", || {
+        bodies(&server, "trimmed-later", 0) == ["7", "8", "9"]
+    });
+}
+
+#[test]
+fn scheduler_releases_topic_when_last_handle_is_dropped() {
+    let server = server();
+    let streams = open(&server.url(), "let-go", 1);
+    let publisher = streams.publisher("let-go").unwrap();
+    let lease = || int(&server, &["EXISTS", "re:dl:{let-go}:mover"]) == 1;
+    let m = publisher.message("T", "B");
+    let delayed = m.deliver_after(HOUR).publish().unwrap();
+    let id = delayed.to_string();
+    let id = id.rsplit(' ').next().unwrap();
+    wait_until("the lease to be held", || {
+        let later = (server_ms(&server) + 1800).to_string();
+        text(&server, &["ZADD", "re:dl:{let-go}", &later, id]);
+        lease()
+    });
+    let deleted = calls(&server, "del");
+    drop(publisher);
+    wait_until("the lease to be released", || {
+        calls(&server, "del") > deleted
+    });
+    assert!(!lease());
+    wait_until("the connection to be closed", || {
+        connections(&server, "streams-delays").is_empty()
+    });
+    drop(streams);
+}
+
+/// Returns a command's call count from `INFO commandstats`.
+fn calls(server: &PrivateServer, name: &str) -> u64 {
+    let stats = text(server, &["INFO", "commandstats"]);
+    let line = stats
+        .lines()
+        .find(|l| l.starts_with(&format!("cmdstat_{name}:")));
+    let calls = line.and_then(|l| l.split("calls=").nth(1)?.split(',').next()?.parse().ok());
+    calls.unwrap_or(0)
+}
+
+#[test]
+fn idle_scheduler_only_polls_with_exists() {
+    let server = server();
+    let streams = open(&server.url(), "quiet-delays", 2);
+    let publisher = streams.publisher("quiet-delays").unwrap();
+    publisher.publish("k", "T", "B").unwrap();
+    wait_until("the scheduler to connect", || {
+        !connections(&server, "streams-delays").is_empty()
+    });
+    let polls = calls(&server, "exists");
+    wait_until("two polls", || calls(&server, "exists") >= polls + 2);
+    assert_eq!(
+        calls(&server, "zrange") + calls(&server, "evalsha") + calls(&server, "get"),
+        0
+    );
+    assert!(keys(&server).is_empty());
+    let delays = || {
+        let tasks = fs::read_dir("/proc/self/task").unwrap().flatten();
+        let names = tasks.filter_map(|t| fs::read_to_string(t.path().join("comm")).ok());
+        names.filter(|name| name.trim_end() == "delays").count()
+    };
+    assert!(delays() > 0);
+    assert_eq!(connections(&server, "streams-delays").len(), 1);
+    drop((publisher, streams));
+    wait_until("the scheduler to disconnect", || {
+        connections(&server, "streams-delays").is_empty()
+    });
+}
+
+#[test]
+fn corrupt_delay_queue_does_not_affect_other_topics() {
+    let server = server();
+    let streams = open(&server.url(), "sane", 1);
+    text(&server, &["SET", "re:dl:{insane}", "no set"]);
+    text(
+        &server,
+        &["SET", "re:dl:{another}:mover", "x", "PX", "3000"],
+    );
+    text(&server, &["ZADD", "re:dl:{another}", "1", "x"]);
+    text(&server, &["SET", "re:di:{another}", "no hash"]);
+    let all = ["insane", "another", "sane"].map(|topic| streams.publisher(topic).unwrap());
+    for publisher in &all {
+        publisher.publish("k", "T", "B").unwrap();
+    }
+    for n in 1..=3 {
+        let m = all[2].message("T", "B");
+        m.deliver_after(ms(1000)).publish().unwrap();
+        wait_until("the message to be published", || {
+            length(&server, "sane", 0) == 1 + n
+        });
+    }
+    wait_until("both errors to be logged", || {
+        let log_lines = warned("event=delayed_");
+        let of = |description| {
+            log_lines
+                .iter()
+                .any(|l| l.contains("WRONGTYPE") && l.contains(description))
+        };
+        of("{insane}") && of("topic=another")
+    });
+}
+
+#[test]
+fn missing_acl_permission_is_reported_only_when_scheduling() {
+    let server = server();
+    let acl = "on >x ~re:topics ~re:s:* ~re:m:* ~re:p:* ~re:o:* ~re:e:* +@all";
+    let mut setuser = vec!["ACL", "SETUSER", "poor"];
+    setuser.extend(acl.split(' '));
+    assert_eq!(text(&server, &setuser), "OK");
+    let settings = settings(&server.url(), "denied-delays", 1)
+        .username("poor")
+        .password("x");
+    let streams = Streams::open(settings).unwrap();
+    let publisher = streams.publisher("denied-delays").unwrap();
+    publisher.publish("k", "T", "B").unwrap();
+    wait_until("a poll to be denied", || {
+        !logged(&["failed to poll delayed messages", "denied-delays"]).is_empty()
+    });
+    let polls = calls(&server, "exists");
+    std::thread::sleep(ms(2500));
+    assert!(
+        calls(&server, "exists") <= polls + 1,
+        "the scheduler backs off"
+    );
+    assert!(
+        warned("denied-delays").is_empty(),
+        "{:?}",
+        warned("denied-delays")
+    );
+    let e = publisher
+        .message("T", "B")
+        .deliver_after(SOON)
+        .publish()
+        .unwrap_err();
+    assert_eq!(
+        e.server_error_kind(),
+        Some(ServerErrorKind::NoPermission),
+        "{e}"
+    );
+    assert!(
+        e.to_string().contains("~re:dl:*") && e.to_string().contains("+zadd"),
+        "{e}"
+    );
+}
+
+#[test]
+fn scheduler_logs_required_acl_permissions() {
+    for (topic, denied) in [
+        ("no-exists", "exists"),
+        ("no-zrange", "zrange"),
+        ("no-hget", "hget"),
+        ("no-time", "time"),
+    ] {
+        let server = server();
+        let deny = format!("-{denied}");
+        text(
+            &server,
+            &["ACL", "SETUSER", "part", "on", ">x", "~*", "+@all"],
+        );
+        let settings = settings(&server.url(), topic, 1)
+            .username("part")
+            .password("x");
+        let streams = Streams::open(settings).unwrap();
+        let publisher = streams.publisher(topic).unwrap();
+        publisher.publish("k", "T", "B").unwrap();
+        let m = publisher.message("T", "B");
+        m.deliver_after(HOUR).publish().unwrap();
+        text(&server, &["ACL", "SETUSER", "part", &deny]);
+        wait_until("a warning", || {
+            let log_lines = warned("event=delayed_");
+            let grant = "+exists +get +set +pexpire +del ~re:dl:* ~re:di:*";
+            log_lines
+                .iter()
+                .any(|l| l.contains(&format!("'{denied}'")) && l.contains(grant))
+        });
+        if denied == "zrange" {
+            let polls = calls(&server, "exists");
+            std::thread::sleep(ms(2500));
+            assert!(
+                calls(&server, "exists") <= polls + 1,
+                "the scheduler backs off"
+            );
+        }
+    }
+}

@@ -1,0 +1,3 @@
+//! Tests of the `delay` module.
+
+mod delayed_messages;

@@ -1,0 +1,7 @@
+//! Tests of the `handler` module.
+
+mod batch_failures;
+mod conversions;
+pub(crate) mod error_policies;
+mod panics;
+mod typed;

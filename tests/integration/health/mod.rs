@@ -1,0 +1,6 @@
+//! Tests of the `health` module.
+
+#[cfg(feature = "http")]
+mod http;
+mod lag;
+mod rules;

@@ -1,0 +1,634 @@
+//! Health reports during failures, as seen by a polling probe.
+
+use std::{
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use streamlane::{
+    admin::ResetTo,
+    config::{ConsumerSettings, Delivery, Instances},
+    consumer::{Gap, GapCause},
+    health::{Health, Rule, Status},
+    testing::{Aof, PrivateServer},
+    *,
+};
+
+use super::lag::{Turnstile, fresh_sample};
+use crate::support::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+const fn ms(n: u64) -> Duration {
+    Duration::from_millis(n)
+}
+
+/// Connects with a short sample interval and one configured consumer.
+fn streams(
+    server: &PrivateServer,
+    topic: &str,
+    partitions: u32,
+    configure: impl FnOnce(ConsumerSettings) -> ConsumerSettings,
+) -> Streams {
+    let settings = settings(&server.url(), topic, partitions).sample_interval(SECOND);
+    let consumer = configure(ConsumerSettings::new(topic).consumer("c").block(ms(200)));
+    Streams::open(settings.with_consumer(consumer)).unwrap()
+}
+
+/// Polls the health report in the background until dropped.
+struct HealthPoller {
+    seen: Arc<Mutex<Vec<(Instant, Health)>>>,
+    stop_flag: Arc<AtomicBool>,
+    thread: Option<thread::JoinHandle<()>>,
+}
+
+impl HealthPoller {
+    fn of(streams: &Streams) -> Self {
+        let (seen, stop_flag) = (
+            Arc::<Mutex<Vec<_>>>::default(),
+            Arc::<AtomicBool>::default(),
+        );
+        let (all, end, streams) = (seen.clone(), stop_flag.clone(), streams.clone());
+        let thread = thread::spawn(move || {
+            while !end.load(SeqCst) {
+                all.lock().unwrap().push((Instant::now(), streams.health()));
+                thread::sleep(ms(20));
+            }
+        });
+        Self {
+            seen,
+            stop_flag,
+            thread: Some(thread),
+        }
+    }
+
+    /// Waits for a new report with this rule.
+    #[track_caller]
+    fn wait_for(&self, rule: Rule) -> Health {
+        let since = Instant::now();
+        let mut found = None;
+        let found_it = testing::eventually(WAIT_TIMEOUT, || {
+            let seen = self.seen.lock().unwrap();
+            let last = seen.last().filter(|(at, _)| *at >= since);
+            found = last.filter(|(_, h)| h.rule == rule).map(|(_, h)| h.clone());
+            found.is_some()
+        });
+        assert!(found_it, "{rule:?}: {:?}", self.seen.lock().unwrap().last());
+        found.unwrap()
+    }
+
+    /// Returns the reports since the given time, collapsing consecutive ones with the same rule.
+    fn since(&self, from: Instant) -> Vec<Health> {
+        let seen = self.seen.lock().unwrap();
+        let mut all: Vec<Health> = seen
+            .iter()
+            .filter(|(at, _)| *at >= from)
+            .map(|(_, h)| h.clone())
+            .collect();
+        all.dedup_by_key(|h| h.rule);
+        all
+    }
+}
+
+impl Drop for HealthPoller {
+    fn drop(&mut self) {
+        self.stop_flag.store(true, SeqCst);
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
+fn is_unhealthy(h: &Health) -> bool {
+    h.status == Status::Unhealthy
+}
+
+#[test]
+fn stuck_handler_is_unhealthy_only_after_threshold() {
+    let server = server();
+    let limit = Duration::from_secs(3);
+    let streams = streams(&server, "wedged", 1, |c| {
+        c.unhealthy_behind(limit).unhealthy_lag(ms(1500))
+    });
+    let gate = Turnstile::default();
+    let consumer = gate.on(streams.consumer("wedged")).start().unwrap();
+    wait_until_running(&consumer);
+    let poller = HealthPoller::of(&streams);
+    poller.wait_for(Rule::Fine);
+    let began = Instant::now();
+    publish(&streams, "wedged", 0..1);
+    gate.wait_for(0);
+    publish(&streams, "wedged", 1..4);
+    let h = poller.wait_for(Rule::Lagging);
+    assert!(h.description.contains("UnhealthyLagMs is 1500"), "{h}");
+    let h = poller.wait_for(Rule::BehindTail);
+    assert!(began.elapsed() >= limit, "{:?}", began.elapsed());
+    for part in [
+        "behind the tail",
+        "UnhealthyBehindSeconds of 3",
+        "wedged[0]/c",
+    ] {
+        assert!(h.description.contains(part), "{part}: {h}");
+    }
+    assert!(!h.is_live() && !h.is_ready());
+    assert_eq!(h.data.behind.as_ref().unwrap().0, "wedged[0]/c");
+    assert!(h.data.worst_lag_entries.is_some());
+    // Processing one message resets the timer.
+    gate.release(1);
+    let h = poller.wait_for(Rule::Lagging);
+    assert!(h.is_live(), "{h}");
+    gate.open();
+    poller.wait_for(Rule::Fine);
+}
+
+#[test]
+fn idle_paused_or_slow_consumer_is_never_unhealthy() {
+    let server = server();
+    let behind = |c: ConsumerSettings| c.unhealthy_behind(2 * SECOND);
+    let streams = streams(&server, "r81", 2, behind);
+    let busy = streams.consumer("r81").lease_renew(ms(200));
+    let busy = busy.shared(|m: &Message<'_>| {
+        thread::sleep(ms(if m.body() == b"slow" { 100 } else { 0 }));
+        Ok(())
+    });
+    let consumer = busy.start().unwrap();
+    wait_until_running(&consumer);
+    // A second member without partitions.
+    let idle = settings(&server.url(), "r81", 2).pod_name("idle");
+    let idle = Streams::open(idle.sample_interval(SECOND)).unwrap();
+    let none = idle.consumer("r81").name("c").max_partitions(0);
+    let none = recording(none, &Seen::default()).start().unwrap();
+    let pollers = [HealthPoller::of(&streams), HealthPoller::of(&idle)];
+    let began = Instant::now();
+    pollers[0].wait_for(Rule::Fine);
+    // Exceed the limit while idle, then paused, then lagging but progressing.
+    thread::sleep(5 * SECOND / 2);
+    consumer.pause();
+    publish_to(&streams, "r81", 0, &["slow"]);
+    thread::sleep(5 * SECOND / 2);
+    wait_until("the lag to be sampled", || {
+        let all = streams.partitions();
+        all.iter().any(|p| p.lag_entries == Some(1))
+    });
+    consumer.resume();
+    publish_to(&streams, "r81", 1, &["slow"; 50]);
+    wait_until("all messages to be processed", || {
+        let all = streams.partitions();
+        all.iter().map(|p| p.handled).sum::<u64>() == 51
+    });
+    for poller in &pollers {
+        let bad: Vec<_> = poller
+            .since(began)
+            .into_iter()
+            .filter(is_unhealthy)
+            .collect();
+        assert!(bad.is_empty(), "{bad:?}");
+    }
+    assert!(idle.partitions().is_empty() && idle.health().is_live());
+    drop(none);
+}
+
+#[test]
+fn one_stopped_partition_is_degraded_and_all_stopped_is_not_ready() {
+    let server = server();
+    let streams = streams(&server, "all-stop", 2, |c| c);
+    let builder = streams.consumer("all-stop");
+    let builder = builder.shared(|_: &Message<'_>| Err("it is over").or_stop());
+    let consumer = builder.start().unwrap();
+    wait_until_running(&consumer);
+    let poller = HealthPoller::of(&streams);
+    poller.wait_for(Rule::Fine);
+    publish_to(&streams, "all-stop", 1, &["x"]);
+    let h = poller.wait_for(Rule::Stopped);
+    assert!(h.description.contains("all-stop[1]/c") && h.description.contains("it is over"));
+    assert_eq!(
+        (h.status, h.is_live(), h.is_ready()),
+        (Status::Degraded, true, true)
+    );
+    assert_eq!((h.data.partitions, h.data.partitions_stopped), (2, 1));
+    publish_to(&streams, "all-stop", 0, &["x"]);
+    let h = poller.wait_for(Rule::AllPartitionsStopped);
+    assert_eq!((h.is_live(), h.is_ready()), (true, false));
+    consumer.stop();
+    // The rule stays, because the error policy stopped the lanes before `stop` did.
+    poller.wait_for(Rule::AllPartitionsStopped);
+    drop(consumer);
+    poller.wait_for(Rule::Fine);
+}
+
+#[test]
+fn stopped_consumer_is_not_ready_until_dropped() {
+    let server = server();
+    let streams = streams(&server, "told", 1, |c| c);
+    let consumer = recording(streams.consumer("told"), &Seen::default());
+    let consumer = consumer.start().unwrap();
+    wait_until_running(&consumer);
+    let poller = HealthPoller::of(&streams);
+    poller.wait_for(Rule::Fine);
+    consumer.stop();
+    let h = poller.wait_for(Rule::NoConsumerStarted);
+    assert!(h.is_live() && !h.is_ready());
+    assert_eq!((h.data.consumers, h.data.consumers_started), (1, 0));
+    drop(consumer);
+    let h = poller.wait_for(Rule::Fine);
+    assert_eq!(h.data.consumers, 0);
+}
+
+#[test]
+fn partition_stopped_by_conflict_becomes_unhealthy_with_backlog() {
+    let server = server();
+    let join = |pod: &str| {
+        let settings = settings(&server.url(), "left", 1).sample_interval(SECOND);
+        let consumer = ConsumerSettings::new("left").consumer("c");
+        let consumer = consumer.instances(Instances::Static);
+        let consumer = consumer
+            .unhealthy_stopped(SECOND)
+            .contested_grace(Duration::ZERO);
+        let settings = settings.with_consumer(consumer).pod_name(pod);
+        let streams = Streams::open(settings).unwrap();
+        let builder = streams.consumer("left").instance_of(0, 1);
+        let builder = builder.lease_ttl(2 * SECOND).lease_renew(ms(300));
+        let builder = builder.persist_interval(ms(50)).block(ms(200));
+        let consumer = recording(builder, &Seen::default()).start().unwrap();
+        (streams, consumer)
+    };
+    let both = [join("left-a"), join("left-b")];
+    let publisher = open(&server.url(), "left", 1);
+    let pollers = both
+        .each_ref()
+        .map(|(streams, _)| HealthPoller::of(streams));
+    let mut worse = None;
+    wait_until("one instance to report StoppedTooLong", || {
+        publish_to(&publisher, "left", 0, &["x"]);
+        thread::sleep(ms(100));
+        worse = both
+            .iter()
+            .position(|(streams, _)| streams.health().rule == Rule::StoppedTooLong);
+        worse.is_some()
+    });
+    let h = pollers[worse.unwrap()].wait_for(Rule::StoppedTooLong);
+    for part in [
+        "ownership conflict",
+        "entries behind",
+        "UnhealthyStoppedSeconds of 1",
+    ] {
+        assert!(h.description.contains(part), "{part}: {h}");
+    }
+    assert!(h.is_live(), "a restart would not help: {h}");
+    assert_ne!(
+        both[1 - worse.unwrap()].0.health().status,
+        Status::Unhealthy
+    );
+}
+
+#[test]
+fn expired_leases_are_reported_until_reacquired() {
+    let server = server();
+    let streams = streams(&server, "lapses", 2, |c| {
+        c.lease_ttl(2 * SECOND).lease_renew(ms(200))
+    });
+    let consumer = recording(streams.consumer("lapses"), &Seen::default());
+    let consumer = consumer.start().unwrap();
+    wait_until_running(&consumer);
+    let poller = HealthPoller::of(&streams);
+    poller.wait_for(Rule::Fine);
+    let replicas = |n: &str| {
+        let set = ["CONFIG", "SET", "min-replicas-to-write", n];
+        server.command(&set).unwrap();
+    };
+    let began = Instant::now();
+    replicas("1");
+    let h = poller.wait_for(Rule::ClaimsLapsed);
+    assert!(h.is_live() && !h.is_ready(), "{h}");
+    replicas("0");
+    poller.wait_for(Rule::Fine);
+    let rules: Vec<Rule> = poller.since(began).iter().map(|h| h.rule).collect();
+    assert!(!rules.contains(&Rule::AllPartitionsStopped), "{rules:?}");
+    assert!(poller.since(began).iter().all(Health::is_live), "{rules:?}");
+}
+
+#[test]
+fn outage_is_reported_promptly_without_failing_liveness() {
+    let server = PrivateServer::builder().tcp().aof(Aof::Always);
+    capture_logs();
+    let server = server.start().unwrap();
+    let (block, slack) = (ms(200), ms(800));
+    let streams = streams(&server, "away", 2, |c| {
+        c.block(block).read_slack(slack).unhealthy_behind(SECOND)
+    });
+    let gate = Turnstile::default();
+    let consumer = gate.on(streams.consumer("away")).start().unwrap();
+    wait_until_running(&consumer);
+    // One lane stays in its handler throughout.
+    publish_to(&streams, "away", 0, &["stands"]);
+    gate.wait_for(0);
+    let poller = HealthPoller::of(&streams);
+    poller.wait_for(Rule::BehindTail);
+    for kind in ["hangs", "is dead"] {
+        match kind {
+            "hangs" => server.pause().unwrap(),
+            _ => server.kill(),
+        }
+        let began = Instant::now();
+        let h = poller.wait_for(Rule::ConnectionDown);
+        let took = began.elapsed();
+        assert!(took < block + slack + SECOND, "{kind}: {took:?}");
+        assert_eq!((h.status, h.is_live()), (Status::Unhealthy, true));
+        assert!(h.data.connection.is_some(), "{h}");
+        thread::sleep(2 * SECOND);
+        let after = poller.since(began + took);
+        assert!(after.iter().all(Health::is_live), "{kind}: {after:?}");
+        match kind {
+            "hangs" => server.resume().unwrap(),
+            _ => server.restart().unwrap(),
+        }
+        let up = Instant::now();
+        wait_until("the connection to recover", || {
+            streams.health().rule != Rule::ConnectionDown
+        });
+        assert!(up.elapsed() < 5 * SECOND, "{kind}: {:?}", up.elapsed());
+    }
+    gate.open();
+    poller.wait_for(Rule::Fine);
+}
+
+#[test]
+fn expired_stream_is_reported_as_gap_not_lag() {
+    let server = server();
+    let streams = streams(&server, "r38", 1, |c| {
+        c.batch_size(1).unhealthy_behind(9 * SECOND)
+    });
+    let (gate, gaps) = (Turnstile::default(), Seen::<Gap>::default());
+    let gap_sink = gaps.clone();
+    let builder = streams.consumer("r38").read_ahead(false);
+    let builder = builder.on_gap(move |gap| gap_sink.push(gap.clone()));
+    let consumer = gate.on(builder).start().unwrap();
+    wait_until_running(&consumer);
+    let began = Instant::now();
+    let poller = HealthPoller::of(&streams);
+    let ids = publish_to(&streams, "r38", 0, &["0", "1", "2", "3"]);
+    gate.release(2);
+    gate.wait_for(2);
+    let key = ["PEXPIRE", "re:s:{r38}:0", "3000"];
+    server.command(&key).unwrap();
+    wait_until("the stream to expire", || {
+        streams.partitions()[0].stream_exists == Some(false)
+    });
+    let s = streams.partitions()[0].clone();
+    assert_eq!(
+        (s.stream_length, s.lag_entries),
+        (Some(0), Some(0)),
+        "{s:?}"
+    );
+    assert_eq!(s.behind_for, None, "a missing stream has no lag");
+    gate.open();
+    let gap = gaps.wait_for(1)[0].clone();
+    assert_eq!((gap.cause, gap.position), (GapCause::Recreated, ids[2]));
+    let h = poller.wait_for(Rule::Gap);
+    assert_eq!(h.status, Status::Degraded);
+    publish_to(&streams, "r38", 0, &["later"]);
+    wait_until("the new message", || consumer.partitions()[0].handled == 4);
+    let left = server.command(&["PTTL", "re:s:{r38}:0"]).unwrap();
+    assert_eq!(left.int(), Some(-1));
+    assert!(poller.since(began).iter().all(|h| !is_unhealthy(h)));
+}
+
+#[test]
+fn trimmed_unread_messages_are_counted_in_health() {
+    let server = server();
+    let streams = streams(&server, "r76", 1, |c| {
+        c.batch_size(1).persist_interval(ms(20))
+    });
+    let bodies: Vec<String> = (0..100).map(|n| n.to_string()).collect();
+    let bodies: Vec<&str> = bodies.iter().map(String::as_str).collect();
+    let ids = publish_to(&streams, "r76", 0, &bodies);
+    let gate = Turnstile::default();
+    let consumer = gate.on(streams.consumer("r76").read_ahead(false));
+    let consumer = consumer.start().unwrap();
+    gate.release(10);
+    gate.wait_for(10);
+    wait_until("ten messages to be committed", || {
+        stored_position(&server, "r76", "c", 0) == Some(ids[9])
+    });
+    consumer.stop();
+    drop(consumer);
+    let trim = |n: &str| {
+        let trim = ["XTRIM", "re:s:{r76}:0", "MAXLEN", "=", n];
+        server.command(&trim).unwrap();
+    };
+    trim("5");
+    let (gate, gaps) = (Turnstile::default(), Seen::<Gap>::default());
+    let gap_sink = gaps.clone();
+    let builder = streams.consumer("r76").read_ahead(false);
+    let builder = builder.on_gap(move |gap| gap_sink.push(gap.clone()));
+    let consumer = gate.on(builder).start().unwrap();
+    let gap = gaps.wait_for(1)[0].clone();
+    // First gap: detected at startup.
+    let first = Some(ids[95]);
+    assert_eq!(
+        (gap.position, gap.first, gap.lost),
+        (ids[9], first, Some(85))
+    );
+    let h = HealthPoller::of(&streams).wait_for(Rule::Gap);
+    assert!(h.description.contains("85 messages"), "{h}");
+    let s = fresh_sample(&streams, "r76", 0);
+    assert_eq!((s.lag_entries, s.lost, s.gaps), (Some(5), 85, 1), "{s:?}");
+    // Second gap: created while the handler is blocked on entry 95.
+    gate.wait_for(0);
+    publish_to(&streams, "r76", 0, &["a", "b", "c"]);
+    trim("1");
+    gate.open();
+    let gap = gaps.wait_for(2)[1].clone();
+    assert_eq!((gap.position, gap.lost), (ids[95], Some(6)), "{gap:?}");
+    wait_until("the remaining message", || {
+        consumer.partitions()[0].handled == 2
+    });
+    assert_eq!(consumer.partitions()[0].lost, 91);
+}
+
+#[test]
+fn flushall_degrades_health_without_failing_liveness() {
+    let server = server();
+    let streams = streams(&server, "flushed", 2, |c| {
+        let c = c.lease_ttl(2 * SECOND).lease_renew(ms(200));
+        c.unhealthy_behind(2 * SECOND).persist_interval(ms(20))
+    });
+    let seen = Seen::default();
+    let consumer = recording(streams.consumer("flushed"), &seen);
+    let consumer = consumer.start().unwrap();
+    wait_until_running(&consumer);
+    for p in 0..2 {
+        publish_to(&streams, "flushed", p, &["before"]);
+    }
+    seen.wait_for(2);
+    let poller = HealthPoller::of(&streams);
+    poller.wait_for(Rule::Fine);
+    let began = Instant::now();
+    server.command(&["FLUSHALL"]).unwrap();
+    wait_until("a message to be stored", || {
+        let publisher = streams.publisher("flushed").unwrap();
+        let draft = |p| publisher.message("T", "after").partition(p);
+        (0..2).all(|p| draft(p).publish().is_ok())
+    });
+    poller.wait_for(Rule::Gap);
+    seen.wait_for(4);
+    thread::sleep(2 * SECOND);
+    let reports = poller.since(began);
+    assert!(reports.iter().all(Health::is_live), "{reports:?}");
+    let rules: Vec<Rule> = reports.iter().map(|h| h.rule).collect();
+    for never in [
+        Rule::BehindTail,
+        Rule::PositionAhead,
+        Rule::AllPartitionsStopped,
+    ] {
+        assert!(!rules.contains(&never), "{rules:?}");
+    }
+    assert_eq!(poller.wait_for(Rule::Gap).status, Status::Degraded);
+}
+
+#[test]
+fn queue_health_reports_idle_redelivered_and_dead_lettered_messages() {
+    let server = server();
+    let streams = streams(&server, "neglect", 1, |c| {
+        let c = c.delivery(Delivery::WorkQueue).claim_idle(ms(500));
+        let c = c.claim_interval(3600 * SECOND).degraded_pending(SECOND);
+        c.batch_size(1).degraded_dead_letters(2)
+    });
+    let gate = Turnstile::default();
+    let inner = gate.clone();
+    let builder = streams.consumer("neglect").shared(move |m: &Message<'_>| {
+        if m.body() == b"hopeless" {
+            Err("no").or_dead_letter()?;
+        }
+        inner.enter(m)
+    });
+    let consumer = builder.start().unwrap();
+    wait_until_running(&consumer);
+    let poller = HealthPoller::of(&streams);
+    poller.wait_for(Rule::Fine);
+    let ids = publish_to(&streams, "neglect", 0, &["stands"]);
+    gate.wait_for(0);
+    // The idle time is reset while the handler runs.
+    for _ in 0..2 {
+        let s = fresh_sample(&streams, "neglect", 0);
+        assert!(
+            s.oldest_idle.is_some_and(|t| t < WAIT_TIMEOUT) && s.pending == Some(1),
+            "{s:?}"
+        );
+    }
+    // Another consumer claims the entry and abandons it.
+    let id = ids[0].to_string();
+    let take = [
+        "XCLAIM",
+        "re:s:{neglect}:0",
+        "c",
+        "ghost",
+        "0",
+        &id,
+        "RETRYCOUNT",
+        "12",
+    ];
+    server.command(&take).unwrap();
+    let h = poller.wait_for(Rule::PendingTooLong);
+    let rules: Vec<_> = h.reasons.iter().map(|r| r.rule).collect();
+    assert_eq!(
+        rules,
+        [Rule::PendingTooLong, Rule::DeliveredTooOften],
+        "{h}"
+    );
+    assert!(h.description.contains("delivered 12 times"), "{h}");
+    assert_eq!(
+        (h.status, h.is_live(), h.is_ready()),
+        (Status::Degraded, true, true)
+    );
+    let acknowledge = ["XACK", "re:s:{neglect}:0", "c", &id];
+    server.command(&acknowledge).unwrap();
+    poller.wait_for(Rule::Fine);
+    gate.open();
+    publish_to(&streams, "neglect", 0, &["hopeless", "hopeless"]);
+    let h = poller.wait_for(Rule::DeadLetters);
+    assert!(
+        h.description.contains("2 messages became dead letters"),
+        "{h}"
+    );
+    drop(consumer);
+}
+
+#[test]
+fn silence_is_reported_until_next_message() {
+    let server = server();
+    let streams = streams(&server, "silence", 2, |c| c.degraded_silence(3 * SECOND));
+    let seen = Seen::default();
+    let consumer = recording(streams.consumer("silence"), &seen)
+        .start()
+        .unwrap();
+    wait_until_running(&consumer);
+    let poller = HealthPoller::of(&streams);
+    let h = poller.wait_for(Rule::Silent);
+    assert_eq!(h.status, Status::Degraded);
+    assert!(h.description.contains("DegradedSilenceSeconds is 3"), "{h}");
+    assert_eq!(h.data.silent.as_deref(), Some("silence/c"));
+    publish_to(&streams, "silence", 1, &["x"]);
+    seen.wait_for(1);
+    poller.wait_for(Rule::Fine);
+    poller.wait_for(Rule::Silent);
+}
+
+/// A blocked lane does not read, so the sampler has to detect the gap.
+#[test]
+fn gap_behind_blocked_message_is_reported_and_counted_after_reset() {
+    capture_logs();
+    let server = server();
+    let streams = streams(&server, "held-up", 1, |c| c);
+    publish(&streams, "held-up", 0..1);
+    let seen = Seen::default();
+    let handled = seen.clone();
+    let handle = move |m: &Message<'_>| -> HandlerResult {
+        if m.body() == b"0" {
+            Err("the ledger is down").or_block()?;
+        }
+        handled.push(String::from_utf8_lossy(m.body()).into_owned());
+        Ok(())
+    };
+    let consumer = streams.consumer("held-up").shared(handle).start().unwrap();
+    let poller = HealthPoller::of(&streams);
+    poller.wait_for(Rule::Blocked);
+    publish(&streams, "held-up", 1..501);
+    let trim = ["XTRIM", "re:s:{held-up}:0", "MAXLEN", "=", "100"];
+    server.command(&trim).unwrap();
+    let status = || consumer.partitions()[0].clone();
+    wait_until("the missing messages to be sampled", || {
+        status().missing > 0
+    });
+    let reasons = streams.health().reasons;
+    let gap = reasons.iter().find(|r| r.rule == Rule::Gap).unwrap();
+    assert_eq!(status().missing, 400);
+    assert!(gap.message.contains("400 unread messages"), "{gap:?}");
+    assert_eq!(
+        logged(&[
+            "ERROR",
+            "event=unread_trimmed topic=held-up partition=0 consumer=c"
+        ])
+        .len(),
+        1
+    );
+    let at = status().position.id;
+    let blocks = logged(&[
+        "topic=held-up partition=0 consumer=c",
+        "event=partition_blocked",
+    ]);
+    let (before, _) = blocks[0].split_once(" type=").unwrap();
+    let id: StreamId = before.rsplit('=').next().unwrap().parse().unwrap();
+    assert!(at < id);
+    let reset = streams.admin().reset("held-up", "c", ResetTo::Id(id));
+    reset.force().apply().unwrap();
+    seen.wait_for(100);
+    wait_until("the lost messages to be counted", || {
+        (status().lost, status().missing) == (400, 0)
+    });
+    assert_eq!((seen.len(), status().unknown_gaps), (100, 0));
+}

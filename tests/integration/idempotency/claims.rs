@@ -1,0 +1,298 @@
+//! Idempotency markers: `try_begin` and `claim`.
+#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
+
+use std::{
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    thread,
+    time::Duration,
+};
+
+use streamlane::{
+    error::ServerErrorKind,
+    idempotency::{Claim, ClaimResult, Completion, Idempotency},
+    testing::{Direction, Fault, PrivateServer, Relay, Stub, StubResponse},
+    *,
+};
+
+use crate::support::*;
+
+const HOUR: Duration = Duration::from_hours(1);
+const MARKER: &str = "re:dedupe:{bets}:id";
+
+fn text(server: &PrivateServer, command: &[&str]) -> String {
+    server.command(command).unwrap().text()
+}
+
+fn marked(server: &PrivateServer) -> bool {
+    server.command(&["EXISTS", MARKER]).unwrap().int() == Some(1)
+}
+
+/// Expires the marker.
+fn expire_marker(server: &PrivateServer) {
+    text(server, &["PEXPIRE", MARKER, "1"]);
+    wait_until("the marker to expire", || !marked(server));
+}
+
+fn bets(url: &str) -> Idempotency {
+    open(url, "orders", 1).idempotency("bets").unwrap()
+}
+
+#[test]
+fn only_one_concurrent_caller_acquires_id() {
+    let server = server();
+    let bets = bets(&server.url());
+    let firsts = AtomicUsize::new(0);
+    thread::scope(|s| {
+        for t in 0..8 {
+            let (bets, firsts) = (bets.clone(), &firsts);
+            s.spawn(move || {
+                let first = match t % 2 {
+                    0 => bets.try_begin("id", HOUR).unwrap(),
+                    _ => bets.claim("id", HOUR).unwrap().acquired().is_some_and(|c| {
+                        assert!(c.remaining() > HOUR / 2 && c.remaining() <= HOUR);
+                        c.complete(HOUR).unwrap() == Completion::InTime
+                    }),
+                };
+                firsts.fetch_add(first.into(), Relaxed);
+            });
+        }
+    });
+    assert_eq!(firsts.load(Relaxed), 1);
+    assert_eq!(text(&server, &["GET", MARKER]), "1");
+    let left = server.command(&["PTTL", MARKER]).unwrap().int().unwrap();
+    assert!(left > 3_000_000 && left <= 3_600_000, "{left}");
+    // Markers from other implementations count, as do the forwarder's empty ones.
+    for value in ["1", ""] {
+        text(&server, &["SET", MARKER, value]);
+        assert!(!bets.try_begin("id", HOUR).unwrap());
+        assert!(matches!(
+            bets.claim("id", HOUR).unwrap(),
+            ClaimResult::Completed
+        ));
+    }
+    // Scopes are independent.
+    let other = open(&server.url(), "orders", 1)
+        .idempotency("payments")
+        .unwrap();
+    assert!(other.try_begin("id", HOUR).unwrap());
+}
+
+#[test]
+fn try_begin_marker_persists_until_ttl() {
+    let server = server();
+    // The first caller exits without doing the work.
+    assert!(bets(&server.url()).try_begin("id", HOUR).unwrap());
+    let bets = bets(&server.url());
+    assert!(!bets.try_begin("id", HOUR).unwrap());
+    expire_marker(&server);
+    assert!(bets.try_begin("id", Duration::from_micros(1_999)).unwrap());
+}
+
+#[test]
+fn claim_is_released_on_drop_error_or_panic() {
+    let server = server();
+    let bets = bets(&server.url());
+    let claim = || bets.claim("id", HOUR).unwrap().acquired();
+    assert!(claim().unwrap().release().unwrap());
+    assert!(!marked(&server));
+    drop(claim().unwrap());
+    assert!(!marked(&server));
+    let work = || -> Result<()> {
+        let _claim = claim().unwrap();
+        bets.try_begin("", HOUR).map(drop)
+    };
+    work().unwrap_err();
+    assert!(!marked(&server));
+    let panics = thread::scope(|s| {
+        let work = s.spawn(|| {
+            let _claim = claim().unwrap();
+            panic!("intentional panic");
+        });
+        work.join().is_err()
+    });
+    assert!(panics && !marked(&server));
+    assert_eq!(claim().unwrap().complete(HOUR).unwrap(), Completion::InTime);
+    assert!(matches!(
+        bets.claim("id", HOUR).unwrap(),
+        ClaimResult::Completed
+    ));
+    // Simulate a crash by never releasing the claim.
+    expire_marker(&server);
+    let dead = claim().unwrap();
+    // Reporting this as completed would lose the work.
+    assert!(matches!(
+        bets.claim("id", HOUR).unwrap(),
+        ClaimResult::InProgress
+    ));
+    expire_marker(&server);
+    assert!(claim().is_some());
+    drop(dead);
+}
+
+#[test]
+fn expired_claim_does_not_affect_next_holder() {
+    type End = fn(Claim) -> bool;
+    let server = server();
+    let bets = bets(&server.url());
+    let claim = || bets.claim("id", HOUR).unwrap().acquired().unwrap();
+    let release: End = |c| c.release().unwrap();
+    let complete: End = |c| c.complete(HOUR).unwrap() == Completion::InTime;
+    let forget: End = |c| {
+        drop(c);
+        false
+    };
+    for end in [release, complete, forget] {
+        let late = claim();
+        expire_marker(&server);
+        let next = claim();
+        let held = text(&server, &["GET", MARKER]);
+        assert!(!end(late), "the claim has a new holder");
+        assert_eq!(text(&server, &["GET", MARKER]), held);
+        assert!(next.release().unwrap());
+    }
+    // Without a new holder, completion succeeds but is reported as late.
+    let late = claim();
+    expire_marker(&server);
+    assert_eq!(late.complete(HOUR).unwrap(), Completion::Late);
+    assert!(marked(&server));
+    // `remaining` uses the local clock.
+    let brief = bets
+        .claim("other", Duration::from_millis(1))
+        .unwrap()
+        .acquired()
+        .unwrap();
+    wait_until("the claim to expire", || brief.remaining().is_zero());
+}
+
+#[test]
+fn invalid_ids_and_scopes_are_rejected_before_sending() {
+    let stub = Stub::start(|_, _| StubResponse::Default).unwrap();
+    let streams = open(&stub.url(), "orders", 1);
+    for scope in ["", " ", "{a}", "a}", "a\n"] {
+        let e = streams.idempotency(scope).unwrap_err();
+        assert_eq!(e.kind(), ErrorKind::Config, "{e}");
+        assert!(e.to_string().contains("scope"), "{e}");
+    }
+    let bets = streams.idempotency("bets").unwrap();
+    for (id, ttl) in [
+        ("", HOUR),
+        (&*"x".repeat(1025), HOUR),
+        ("id", Duration::ZERO),
+        ("id", Duration::from_micros(400)),
+        ("id", Duration::MAX),
+    ] {
+        for e in [
+            bets.try_begin(id, ttl).unwrap_err(),
+            bets.claim(id, ttl).unwrap_err(),
+        ] {
+            assert_eq!(
+                (e.kind(), e.outcome()),
+                (ErrorKind::Argument, Outcome::NotApplied)
+            );
+            assert!(e.to_string().contains("re:dedupe:{bets}:"), "{e}");
+        }
+    }
+    assert_eq!(stub.count("SET"), 0);
+    let server = server();
+    let claims = open(&server.url(), "orders", 1)
+        .idempotency("bets")
+        .unwrap();
+    assert!(claims.try_begin(b"\0\xff{}\r\n", HOUR).unwrap());
+    assert!(!claims.try_begin(b"\0\xff{}\r\n", HOUR).unwrap());
+}
+
+#[test]
+fn lost_reply_reports_unknown_and_keeps_marker() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let streams = open(&relay.url(), "orders", 1);
+    let bets = streams.idempotency("bets").unwrap();
+    // Load the script into the server's cache.
+    let warm = bets.claim("warm", HOUR).unwrap().acquired().unwrap();
+    assert_eq!(warm.complete(HOUR).unwrap(), Completion::InTime);
+    relay.fault_existing(Direction::Replies, Fault::Swallow);
+    let other = bets.clone();
+    let lost = thread::spawn(move || other.try_begin("id", HOUR));
+    wait_until("the marker", || marked(&server));
+    relay.close();
+    let e = lost.join().unwrap().unwrap_err();
+    assert_eq!(
+        (e.operation(), e.outcome()),
+        ("claim", Outcome::Unknown),
+        "{e}"
+    );
+    assert_eq!(e.key(), Some(MARKER));
+    assert!(
+        !bets.try_begin("id", HOUR).unwrap(),
+        "the marker was set despite the lost reply"
+    );
+
+    expire_marker(&server);
+    let claim = bets.claim("id", HOUR).unwrap().acquired().unwrap();
+    relay.fault_existing(Direction::Replies, Fault::Swallow);
+    let done = thread::spawn(move || claim.complete(HOUR));
+    wait_until("the claim to be completed", || {
+        text(&server, &["GET", MARKER]) == "1"
+    });
+    relay.close();
+    let e = done.join().unwrap().unwrap_err();
+    assert_eq!(
+        (e.operation(), e.outcome()),
+        ("complete", Outcome::Unknown),
+        "{e}"
+    );
+    assert!(marked(&server), "a completed claim must not be released");
+}
+
+#[test]
+fn oom_rejects_new_claims_but_allows_complete_and_release() {
+    let server = server();
+    let bets = bets(&server.url());
+    let [done, given_up] =
+        ["done", "given up"].map(|id| bets.claim(id, HOUR).unwrap().acquired().unwrap());
+    text(&server, &["CONFIG", "SET", "maxmemory", "1"]);
+    let e = bets.claim("id", HOUR).unwrap_err();
+    assert_eq!(
+        (e.server_code(), e.outcome()),
+        (Some("OOM"), Outcome::NotApplied),
+        "{e}"
+    );
+    assert_eq!(done.complete(HOUR).unwrap(), Completion::InTime);
+    assert!(given_up.release().unwrap());
+}
+
+#[test]
+fn completing_without_script_permission_lists_required_acl() {
+    let server = server();
+    let rules = "ACL SETUSER u reset on >p ~* &* +@all -@scripting";
+    text(&server, &rules.split(' ').collect::<Vec<_>>());
+    let bets = bets(&format!("redis://u:p@127.0.0.1:{}", server.port()));
+    assert!(bets.try_begin("simple", HOUR).unwrap());
+    for end in [
+        |c: Claim| c.complete(HOUR).map(drop),
+        |c: Claim| c.release().map(drop),
+    ] {
+        let claim = bets.claim("id", HOUR).unwrap().acquired().unwrap();
+        let e = end(claim).unwrap_err();
+        assert_eq!(
+            e.server_error_kind(),
+            Some(ServerErrorKind::NoPermission),
+            "{e}"
+        );
+        let text = e.to_string();
+        assert!(
+            text.contains("+evalsha") && text.contains("~re:dedupe:{bets}:*"),
+            "{text}"
+        );
+        assert!(marked(&server));
+        expire_marker(&server);
+    }
+    drop(bets.claim("id", HOUR).unwrap());
+    let warnings = warned("re:dedupe:{bets}:id");
+    assert!(
+        warnings
+            .iter()
+            .any(|l| l.contains("event=claim_release_failed")),
+        "{warnings:?}"
+    );
+}

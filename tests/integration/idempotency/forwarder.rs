@@ -1,0 +1,580 @@
+//! The forwarder publishes each message exactly once, and its high-water marks never decrease.
+#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
+
+use std::{
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    thread,
+    time::Duration,
+};
+
+use streamlane::{
+    config::TopicSettings,
+    error::ServerErrorKind,
+    idempotency::{ForwardResult, Forwarder, SourcePosition},
+    producer::Record,
+    testing::{PrivateServer, Stub, StubResponse},
+    *,
+};
+
+use crate::{
+    producer::publishing::{entries, length},
+    support::*,
+};
+
+const MARKS: &str = "re:{shipping}:state:forward:high-water";
+
+fn text(server: &PrivateServer, command: &[&str]) -> String {
+    server.command(command).unwrap().text()
+}
+
+fn int(server: &PrivateServer, command: &[&str]) -> i64 {
+    server.command(command).unwrap().int().unwrap()
+}
+
+fn forwarder(server: &PrivateServer) -> Forwarder {
+    open(&server.url(), "shipping", 2)
+        .forwarder("shipping")
+        .unwrap()
+}
+
+fn at(position: &str) -> SourcePosition<'static> {
+    SourcePosition::in_order("orders:0", position.parse().unwrap())
+}
+
+fn ship(body: &str) -> [Record<'_>; 1] {
+    [Record::new("Ship", body).partition(0)]
+}
+
+fn bodies(server: &PrivateServer, partition: u32) -> Vec<String> {
+    let all = entries(server, "shipping", partition).into_iter();
+    all.map(|(_, fields)| fields[1].clone()).collect()
+}
+
+fn mark(server: &PrivateServer, source: &str) -> String {
+    text(server, &["HGET", MARKS, source])
+}
+
+#[test]
+fn redelivered_message_is_forwarded_once() {
+    let server = server();
+    let streams = open(&server.url(), "orders", 1);
+    let shipping = streams.forwarder("shipping").unwrap();
+    let ids = publish_to(&streams, "orders", 0, &["a", "b", "c"]);
+    // Delete the position to force redelivery.
+    let outcomes = Seen::default();
+    for _ in 0..2 {
+        server.command(&["DEL", "re:p:{orders}:c"]).unwrap();
+        let (to, seen) = (shipping.clone(), outcomes.clone());
+        let consumer =
+            streams
+                .consumer("orders")
+                .name("c")
+                .shared(move |m: &Message<'_>| -> HandlerResult {
+                    let out = [Record::new("Ship", m.body()).key("k")];
+                    seen.push((m.id(), to.forward(&SourcePosition::of(m), &out).or_block()?));
+                    Ok(())
+                });
+        consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    }
+    let outcomes = outcomes.all();
+    let (first, second) = outcomes.split_at(3);
+    assert!(
+        first
+            .iter()
+            .all(|(_, o)| matches!(o, ForwardResult::Forwarded(ids) if ids.len() == 1))
+    );
+    assert!(
+        second
+            .iter()
+            .all(|(_, o)| *o == ForwardResult::AlreadyForwarded),
+        "{second:?}"
+    );
+    let all: Vec<_> = (0..2)
+        .flat_map(|p| entries(&server, "shipping", p))
+        .collect();
+    assert_eq!(
+        all.iter().map(|(_, f)| f[1].clone()).collect::<Vec<_>>(),
+        ["a", "b", "c"]
+    );
+    assert_eq!(all[0].1, ["b", "a", "t", "Ship", "k", "k"]);
+    assert_eq!(mark(&server, "orders:0/c"), ids[2].to_string());
+    let marker = format!("re:dedupe:{{shipping}}:orders:0/c:{}", ids[0]);
+    assert_eq!(text(&server, &["GET", &marker]), "");
+    let week = 7 * 24 * 3600 * 1000;
+    let left = int(&server, &["PTTL", &marker]);
+    assert!(left <= week && left > week - 3_600_000, "{left}");
+    let status = streams
+        .publish_stats()
+        .into_iter()
+        .find(|s| s.topic == "shipping")
+        .unwrap();
+    assert_eq!((status.stored.iter().sum::<u64>(), status.repeated), (3, 3));
+}
+
+#[test]
+fn position_below_mark_is_duplicate_or_out_of_order() {
+    let server = server();
+    let shipping = forwarder(&server);
+    for (position, body) in [("5-0", "five"), ("9-0", "nine"), ("10-0", "ten")] {
+        let done = shipping.forward(&at(position), &ship(body)).unwrap();
+        assert!(
+            matches!(done, ForwardResult::Forwarded(_)),
+            "{position}: {done:?}"
+        );
+    }
+    assert_eq!(
+        shipping.forward(&at("5-0"), &ship("five")).unwrap(),
+        ForwardResult::AlreadyForwarded
+    );
+    // These have no marker: it expired or never existed.
+    let mark_now = "10-0".parse().unwrap();
+    text(&server, &["DEL", "re:dedupe:{shipping}:orders:0:5-0"]);
+    for position in ["5-0", "6-0", "9-18446744073709551615"] {
+        let result = shipping.forward(&at(position), &ship("late")).unwrap();
+        assert_eq!(
+            result,
+            ForwardResult::OutOfOrder { mark: mark_now },
+            "{position}"
+        );
+    }
+    // The position at the mark counts as forwarded even without a marker.
+    text(&server, &["DEL", "re:dedupe:{shipping}:orders:0:10-0"]);
+    assert_eq!(
+        shipping.forward(&at("10-0"), &ship("ten")).unwrap(),
+        ForwardResult::AlreadyForwarded
+    );
+    assert_eq!(bodies(&server, 0), ["five", "nine", "ten"]);
+    assert_eq!(mark(&server, "orders:0"), "10-0");
+    let warnings = warned("event=forward_out_of_order topic=shipping source=orders:0 id=5-0");
+    assert!(warnings.iter().any(|l| l.contains("10-0")), "{warnings:?}");
+}
+
+#[test]
+fn positions_are_compared_numerically() {
+    const U64_MAX: &str = "18446744073709551615";
+    let server = server();
+    let shipping = forwarder(&server);
+    let halves = [
+        "0",
+        "1",
+        "9",
+        "10",
+        "99",
+        "9007199254740992",
+        "9007199254740993",
+        U64_MAX,
+    ];
+    let ids: Vec<String> = halves
+        .iter()
+        .flat_map(|ms| halves.iter().map(move |seq| format!("{ms}-{seq}")))
+        .collect();
+    for marked in &ids {
+        let below: StreamId = marked.parse().unwrap();
+        // Sample nearby and distant IDs.
+        for position in ids.iter().step_by(5).chain([marked]) {
+            let id: StreamId = position.parse().unwrap();
+            text(&server, &["HSET", MARKS, "orders:0", marked]);
+            text(
+                &server,
+                &[
+                    "DEL",
+                    &format!("re:dedupe:{{shipping}}:orders:0:{position}"),
+                ],
+            );
+            let done = shipping.forward(&at(position), &ship("x")).unwrap();
+            let after = mark(&server, "orders:0");
+            match done {
+                ForwardResult::Forwarded(_) => assert!(id > below && after == *position),
+                ForwardResult::AlreadyForwarded => assert!(id == below && after == *marked),
+                ForwardResult::OutOfOrder { mark } => {
+                    assert!(id < below && mark == below && after == *marked);
+                }
+            }
+        }
+    }
+    // Leading zeros are ignored, and an invalid mark sorts below every ID.
+    for (marked, forwarded) in [
+        ("007-00", false),
+        ("007-0", false),
+        ("000-009", true),
+        ("7-1", false),
+        ("nonsense", true),
+        ("7", true),
+        ("-", true),
+        ("", true),
+    ] {
+        text(&server, &["HSET", MARKS, "orders:0", marked]);
+        text(&server, &["DEL", "re:dedupe:{shipping}:orders:0:7-0"]);
+        let done = shipping.forward(&at("7-0"), &ship("x")).unwrap();
+        assert_eq!(
+            matches!(done, ForwardResult::Forwarded(_)),
+            forwarded,
+            "{marked}: {done:?}"
+        );
+    }
+}
+
+#[test]
+fn duplicate_at_new_position_advances_mark() {
+    let server = server();
+    let shipping = forwarder(&server);
+    let event = |position| at(position).dedupe_id(&b"event-1"[..]);
+    assert!(matches!(
+        shipping.forward(&event("5-0"), &ship("event")).unwrap(),
+        ForwardResult::Forwarded(_)
+    ));
+    // The source stream was recreated, so the same event has a new position.
+    assert_eq!(
+        shipping.forward(&event("8-0"), &ship("event")).unwrap(),
+        ForwardResult::AlreadyForwarded
+    );
+    assert_eq!(mark(&server, "orders:0"), "8-0");
+    // A marker written by another implementation or by an idempotency claim.
+    text(&server, &["SET", "re:dedupe:{shipping}:orders:0:9-0", "1"]);
+    assert_eq!(
+        shipping.forward(&at("9-0"), &ship("nine")).unwrap(),
+        ForwardResult::AlreadyForwarded
+    );
+    assert_eq!(
+        (mark(&server, "orders:0"), bodies(&server, 0)),
+        ("9-0".into(), vec!["event".into()])
+    );
+}
+
+#[test]
+fn marks_are_separate_per_source_and_forwarder_name() {
+    let server = server();
+    let shipping = forwarder(&server);
+    let audit = shipping.clone().name("audit").unwrap();
+    let forwarded = |to: &Forwarder, source: SourcePosition<'_>| {
+        let done = to.forward(&source, &ship("x")).unwrap();
+        matches!(done, ForwardResult::Forwarded(_))
+    };
+    assert!(forwarded(&shipping, at("5-0")));
+    assert!(forwarded(
+        &shipping,
+        SourcePosition::in_order("orders:1", "3-0".parse().unwrap())
+    ));
+    assert!(forwarded(&audit, at("4-0").dedupe_id(&b"audit 4-0"[..])));
+    assert!(!forwarded(&shipping, at("5-0")));
+    assert_eq!(length(&server, "shipping", 0), 3);
+    let audit_marks = "re:{shipping}:state:audit:high-water";
+    assert_eq!(text(&server, &["HGET", audit_marks, "orders:0"]), "4-0");
+    assert_eq!(int(&server, &["HLEN", MARKS]), 2);
+    // The marker TTL is configurable.
+    let brief = shipping.marker_ttl(Duration::from_mins(1)).unwrap();
+    assert!(forwarded(&brief, at("6-0")));
+    assert!(int(&server, &["PTTL", "re:dedupe:{shipping}:orders:0:6-0"]) <= 60_000);
+}
+
+#[test]
+fn forward_publishes_multiple_messages_in_one_call() {
+    let server = server();
+    let shipping = forwarder(&server);
+    let out = [
+        Record::new("A", "a")
+            .partition(0)
+            .header("h", "v")
+            .correlation_id("c"),
+        Record::new("B", "b").partition(1),
+        Record::new("C", "c").partition(0),
+    ];
+    let ForwardResult::Forwarded(ids) = shipping.forward(&at("1-0"), &out).unwrap() else {
+        panic!("expected Forwarded");
+    };
+    let stored: Vec<_> = [0, 1].map(|p| entries(&server, "shipping", p)).concat();
+    let texts = |order: [usize; 3]| order.map(|i| stored[i].0.clone());
+    assert_eq!(
+        ids.iter().map(StreamId::to_string).collect::<Vec<_>>(),
+        texts([0, 2, 1])
+    );
+    assert_eq!(
+        stored[0].1,
+        ["b", "a", "t", "A", "k", "", "c", "c", "h", "1:h1:v"]
+    );
+}
+
+#[test]
+fn invalid_arguments_are_rejected_before_sending() {
+    let stub = Stub::start(|_, _| StubResponse::Default).unwrap();
+    let settings = settings(&stub.url(), "shipping", 2).with_topic(
+        "spread",
+        TopicSettings::default().co_locate_partitions(false),
+    );
+    let streams = Streams::open(settings).unwrap();
+    let e = streams.forwarder("spread").unwrap_err();
+    assert_eq!(e.kind(), ErrorKind::Config);
+    assert!(e.to_string().contains("CoLocatePartitions"), "{e}");
+    let shipping = streams.forwarder("shipping").unwrap();
+    let hour = Duration::from_hours(1);
+    let id = StreamId::new(1, 0);
+    for (source, out, named) in [
+        (at("1-0"), vec![], "no messages"),
+        (
+            SourcePosition::in_order(" ", id),
+            ship("x").to_vec(),
+            "blank",
+        ),
+        (at("1-0").dedupe_id(&b""[..]), ship("x").to_vec(), "empty"),
+        (
+            at("1-0").dedupe_id(vec![b'x'; 1025]),
+            ship("x").to_vec(),
+            "1024",
+        ),
+        (
+            at("1-0"),
+            vec![Record::new("T", "B").dedupe("id", hour)],
+            "dedupe id",
+        ),
+    ] {
+        let e = shipping.forward(&source, &out).unwrap_err();
+        let kind = (e.kind(), e.outcome());
+        assert_eq!(kind, (ErrorKind::Argument, Outcome::NotApplied), "{e}");
+        assert!(e.to_string().contains(named), "{e}");
+    }
+    assert_eq!(stub.count("EVALSHA") + stub.count("EVAL"), 0);
+    assert_eq!(
+        shipping.clone().name(" ").unwrap_err().kind(),
+        ErrorKind::Config
+    );
+    assert!(shipping.marker_ttl(Duration::from_micros(10)).is_err());
+}
+
+#[test]
+fn failed_forward_leaves_no_mark_or_marker() {
+    let server = server();
+    let shipping = forwarder(&server);
+    let out = [
+        Record::new("T", "zero").partition(0),
+        Record::new("T", "one").partition(1),
+    ];
+    let forward = || shipping.forward(&at("5-0"), &out);
+    assert!(matches!(
+        shipping.forward(&at("1-0"), &ship("first")).unwrap(),
+        ForwardResult::Forwarded(_)
+    ));
+    let untouched = || {
+        assert_eq!(mark(&server, "orders:0"), "1-0");
+        let marker = "re:dedupe:{shipping}:orders:0:5-0";
+        assert_eq!(int(&server, &["EXISTS", marker]), 0);
+        assert_eq!(bodies(&server, 0), ["first"]);
+    };
+    text(&server, &["CONFIG", "SET", "maxmemory", "1"]);
+    let e = forward().unwrap_err();
+    assert_eq!(
+        (e.server_code(), e.outcome()),
+        (Some("OOM"), Outcome::NotApplied),
+        "{e}"
+    );
+    text(&server, &["CONFIG", "SET", "maxmemory", "0"]);
+    untouched();
+    // This fails after the first message has been added, so the script must undo that.
+    let stream = "re:s:{shipping}:1";
+    text(&server, &["SET", stream, "no stream"]);
+    let e = forward().unwrap_err();
+    assert_eq!(
+        e.server_error_kind(),
+        Some(ServerErrorKind::WrongType),
+        "{e}"
+    );
+    untouched();
+    text(&server, &["DEL", stream]);
+    text(
+        &server,
+        &[
+            "XADD",
+            stream,
+            "18446744073709551615-18446744073709551615",
+            "x",
+            "y",
+        ],
+    );
+    let e = forward().unwrap_err();
+    assert_eq!(
+        (e.kind(), e.outcome()),
+        (ErrorKind::Server, Outcome::NotApplied),
+        "{e}"
+    );
+    untouched();
+    for part in ["orders:0", "5-0", MARKS, "shipping"] {
+        assert!(e.to_string().contains(part), "{part}: {e}");
+    }
+    // A failed first forward creates no mark.
+    let new = SourcePosition::in_order("new", StreamId::new(1, 0));
+    shipping.forward(&new, &out).unwrap_err();
+    assert_eq!(int(&server, &["HEXISTS", MARKS, "new"]), 0);
+    text(&server, &["DEL", stream]);
+    assert!(matches!(forward().unwrap(), ForwardResult::Forwarded(_)));
+    text(&server, &["DEL", MARKS]);
+    text(&server, &["SET", MARKS, "no hash"]);
+    let e = shipping.forward(&at("6-0"), &ship("six")).unwrap_err();
+    assert_eq!(
+        e.server_error_kind(),
+        Some(ServerErrorKind::WrongType),
+        "{e}"
+    );
+    assert_eq!(bodies(&server, 0), ["first", "zero"]);
+}
+
+#[test]
+fn acl_denial_publishes_nothing_and_lists_required_permissions() {
+    let server = server();
+    publish(&open(&server.url(), "shipping", 2), "shipping", 0..1);
+    // The second message fails, so the script has to undo the first.
+    text(&server, &["SET", "re:s:{shipping}:1", "no stream"]);
+    let before = length(&server, "shipping", 0);
+    for denied in ["hset", "del", "hdel", "xdel"] {
+        let rules = format!("ACL SETUSER u reset on >p ~* &* +@all -{denied}");
+        text(&server, &rules.split(' ').collect::<Vec<_>>());
+        let url = format!("redis://u:p@127.0.0.1:{}", server.port());
+        let shipping = open(&url, "shipping", 2).forwarder("shipping").unwrap();
+        let two = [0, 1].map(|p| Record::new("Ship", "five").partition(p));
+        let e = shipping.forward(&at("5-0"), &two).unwrap_err();
+        assert_eq!(
+            e.server_error_kind(),
+            Some(ServerErrorKind::NoPermission),
+            "{e}"
+        );
+        let error_text = e.to_string();
+        for grant in [
+            &*format!("+{denied}"),
+            "+xadd",
+            "~re:dedupe:{shipping}:*",
+            MARKS,
+        ] {
+            assert!(error_text.contains(grant), "{error_text}");
+        }
+        assert_eq!(length(&server, "shipping", 0), before, "{denied}");
+        assert_eq!(int(&server, &["HEXISTS", MARKS, "orders:0"]), 0, "{denied}");
+    }
+}
+
+/// Two forwarders race while a third lags behind.
+#[test]
+fn racing_forwarders_produce_one_copy_in_order() {
+    const EVENTS: u64 = 300;
+    let server = server();
+    let (copies, duplicates) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    thread::scope(|s| {
+        for start in 0..3 {
+            let (server, copies, duplicates) = (&server, &copies, &duplicates);
+            s.spawn(move || {
+                let shipping = forwarder(server);
+                for n in 1..=EVENTS {
+                    if start == 2 && n % 10 == 0 {
+                        thread::yield_now();
+                    }
+                    let source = SourcePosition::in_order("orders:0", StreamId::new(n, 0));
+                    match shipping.forward(&source, &ship(&n.to_string())).unwrap() {
+                        ForwardResult::Forwarded(_) => copies.fetch_add(1, Relaxed),
+                        ForwardResult::AlreadyForwarded => duplicates.fetch_add(1, Relaxed),
+                        other @ ForwardResult::OutOfOrder { .. } => panic!("{n}: {other:?}"),
+                    };
+                }
+            });
+        }
+    });
+    let all: Vec<_> = (1..=EVENTS).map(|n| n.to_string()).collect();
+    assert_eq!(bodies(&server, 0), all);
+    assert_eq!(copies.into_inner(), EVENTS as usize);
+    assert_eq!(duplicates.into_inner(), 2 * EVENTS as usize);
+}
+
+/// When [`cut_after`] closes the connection.
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Cut {
+    /// The server never sees the command.
+    Before,
+    /// The server runs the command, but the reply is lost.
+    After,
+}
+
+/// Starts a proxy that closes the connection carrying the nth command, counted across connections.
+fn cut_after(server: &PrivateServer, n: usize, cut: Cut) -> (Stub, Arc<Mutex<usize>>) {
+    let mut client = server.client().unwrap();
+    let seen = Arc::new(Mutex::new(0));
+    let count = Arc::clone(&seen);
+    let stub = Stub::start(move |args, _| {
+        if matches!(
+            &args[0][..],
+            b"HELLO" | b"CLIENT" | b"PING" | b"CONFIG" | b"INFO"
+        ) {
+            return StubResponse::Default;
+        }
+        let mut seen = count.lock().unwrap();
+        *seen += 1;
+        if *seen == n && cut == Cut::Before {
+            return StubResponse::Close;
+        }
+        client.send(args).unwrap();
+        let reply = client.receive().unwrap();
+        if *seen == n {
+            return StubResponse::Close;
+        }
+        StubResponse::Reply(reply)
+    });
+    (stub.unwrap(), seen)
+}
+
+#[test]
+fn disconnect_at_any_command_leaves_one_copy() {
+    for cut in [Cut::Before, Cut::After] {
+        let (mut n, mut died, mut forwarded) = (0, 0, 0);
+        // Move the cut later until the forwarder finishes before it.
+        loop {
+            n += 1;
+            let server = server();
+            let (stub, seen) = cut_after(&server, n, cut);
+            let doomed = open(&stub.url(), "shipping", 2)
+                .forwarder("shipping")
+                .unwrap();
+            let mut lost = None;
+            for n in 1..=3 {
+                let source = SourcePosition::in_order("orders:0", StreamId::new(n, 0));
+                if let Err(e) = doomed.forward(&source, &ship(&n.to_string())) {
+                    lost = Some(e);
+                    break;
+                }
+            }
+            drop(doomed);
+            // A replacement restarts from the first message.
+            let replacement = forwarder(&server);
+            let mut copies = 0;
+            for n in 1..=3 {
+                let source = SourcePosition::in_order("orders:0", StreamId::new(n, 0));
+                match replacement.forward(&source, &ship(&n.to_string())).unwrap() {
+                    ForwardResult::Forwarded(_) => copies += 1,
+                    ForwardResult::AlreadyForwarded => {}
+                    other @ ForwardResult::OutOfOrder { .. } => {
+                        panic!("{cut:?} {n}: {other:?}")
+                    }
+                }
+            }
+            assert_eq!(
+                bodies(&server, 0),
+                ["1", "2", "3"],
+                "{cut:?} at command {n}"
+            );
+            assert_eq!(mark(&server, "orders:0"), "3-0");
+            forwarded += 3 - copies;
+            match lost {
+                Some(_) => died += 1,
+                // Topic creation is retried, so a cut there causes no failure.
+                None if *seen.lock().unwrap() >= n => {}
+                None => break,
+            }
+        }
+        assert!(
+            died >= 4,
+            "{cut:?}: {died} of {n} runs failed; expected one per script call, including \
+             NOSCRIPT"
+        );
+        assert!(
+            forwarded > 3,
+            "{cut:?}: some runs should fail after forwarding: {forwarded}"
+        );
+    }
+}

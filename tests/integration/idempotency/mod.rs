@@ -1,0 +1,4 @@
+//! Tests of the `idempotency` module.
+
+mod claims;
+mod forwarder;

@@ -1,0 +1,30 @@
+//! Integration tests. Each starts its own server; `STREAMLANE_TEST_SERVER` selects the binary.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    clippy::unwrap_used,
+    unreachable_pub
+)]
+
+mod admin;
+mod assignment;
+mod config;
+mod consumer;
+mod delay;
+mod handler;
+mod health;
+mod idempotency;
+mod metrics;
+mod net;
+mod outbox;
+mod producer;
+mod retention;
+mod support;
+mod topic;
+mod topology;
+mod trace;
+mod wire;
+
+#[allow(dead_code)]
+#[path = "../common/process.rs"]
+mod process;

@@ -1,0 +1,700 @@
+//! Drives every metric above zero, and checks series lifetime and label cardinality.
+
+#![allow(clippy::float_cmp)]
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    thread,
+    time::Duration,
+};
+
+use streamlane::{
+    admin::ReplayTo,
+    config::{ProducerSettings, TopicSettings, Trim},
+    consumer::LaneState,
+    metrics::{Metrics, Value},
+    producer::Record,
+    testing::{Direction, Fault, Relay},
+    *,
+};
+
+use crate::{
+    assignment::leases::ms,
+    consumer::group::basics::{SHORT, stream, worker},
+    support::*,
+};
+
+#[path = "../../common/prometheus.rs"]
+pub(crate) mod prometheus;
+
+const HOUR: Duration = Duration::from_hours(1);
+
+/// The maximum observed value of each instrument, across all labels.
+#[derive(Default)]
+struct Peaks(BTreeMap<&'static str, f64>);
+
+impl Peaks {
+    #[allow(clippy::cast_precision_loss)]
+    fn observe(&mut self, metrics: &Metrics) {
+        metrics.visit(&mut |sample| {
+            let value = match sample.value {
+                Value::Counter(n) => n as f64,
+                Value::Gauge(n) => n,
+                Value::Histogram { count, .. } => count as f64,
+                _ => return,
+            };
+            let peak = self.0.entry(sample.instrument.name).or_default();
+            *peak = peak.max(value);
+        });
+    }
+
+    fn is_seen(&self, name: &str) -> bool {
+        self.0.get(name).is_some_and(|peak| *peak > 0.0)
+    }
+
+    /// Polls until each named instrument has been above zero.
+    #[track_caller]
+    fn wait_for_nonzero(&mut self, streams: &Streams, names: &[&str]) {
+        let metrics = streams.metrics();
+        for name in names {
+            wait_until(name, || {
+                self.observe(&metrics);
+                self.is_seen(name)
+            });
+        }
+    }
+}
+
+/// The values of one instrument, by their labels.
+fn values(streams: &Streams, name: &str) -> BTreeMap<Vec<String>, f64> {
+    let mut found = BTreeMap::new();
+    streams.metrics().visit(&mut |sample| {
+        if sample.instrument.name == name {
+            let labels = sample.labels.iter().map(|(_, value)| (*value).to_owned());
+            let Value::Counter(n) = sample.value else {
+                let Value::Gauge(n) = sample.value else {
+                    return;
+                };
+                found.insert(labels.collect(), n);
+                return;
+            };
+            #[allow(clippy::cast_precision_loss)]
+            found.insert(labels.collect(), n as f64);
+        }
+    });
+    found
+}
+
+fn publishing(peaks: &mut Peaks) {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let topic = "m-publish";
+    let settings = settings(&relay.url(), topic, 2).publish_timeout(ms(500));
+    let streams = Streams::open(settings).unwrap();
+    let publisher = streams.publisher(topic).unwrap();
+    let draft = |p| publisher.message("T", "x").partition(p);
+    for _ in 0..2 {
+        draft(0).dedupe("once", HOUR).publish().unwrap();
+    }
+    draft(0).deliver_after(ms(50)).publish().unwrap();
+    let broken = ["SET", &stream(topic, 1), "no stream"];
+    server.command(&broken).unwrap();
+    draft(1).publish().unwrap_err();
+    draft(1).deliver_after(ms(50)).publish().unwrap();
+    let known = [
+        "streams.published",
+        "streams.publish.repeated",
+        "streams.publish.refused",
+        "streams.delayed.scheduled",
+        "streams.delayed.moved",
+        "streams.delayed.put_off",
+    ];
+    peaks.wait_for_nonzero(&streams, &known);
+    relay.fault(Direction::Replies, Fault::BlackHole);
+    draft(0).publish().unwrap_err();
+    peaks.wait_for_nonzero(&streams, &["streams.publish.unknown"]);
+}
+
+fn buffered(peaks: &mut Peaks) {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let topic = "m-buffer";
+    let producer = ProducerSettings::new(topic).buffered(true).max_queue(100);
+    let producer = producer.max_batch(10).drop_oldest(true);
+    let settings = settings(&relay.url(), topic, 1).with_producer(producer);
+    let streams = Streams::open(settings).unwrap();
+    let publisher = streams.buffered(topic).unwrap();
+    let message = Record::new("T", "x").key("k");
+    publisher.enqueue(&message).unwrap();
+    assert!(publisher.flush(WAIT_TIMEOUT).is_clean());
+    relay.refuse_new(true).unwrap();
+    relay.reset();
+    for _ in 0..1000 {
+        publisher.enqueue(&message).unwrap();
+    }
+    peaks.wait_for_nonzero(
+        &streams,
+        &["streams.buffer.queued", "streams.buffer.dropped"],
+    );
+    let closed = publisher.close(ms(50));
+    assert!(!closed.undelivered.is_empty());
+    peaks.wait_for_nonzero(&streams, &["streams.buffer.returned"]);
+    drop(publisher);
+    wait_until("the queue to be gone", || {
+        values(&streams, "streams.buffer.queued").is_empty()
+    });
+}
+
+#[derive(Debug)]
+struct LedgerDown;
+
+impl std::fmt::Display for LedgerDown {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("the ledger is down")
+    }
+}
+
+impl std::error::Error for LedgerDown {}
+
+/// A handler whose action is selected by the message body.
+fn scripted_handler(m: &Message<'_>, go: &AtomicBool) -> HandlerResult {
+    match m.body() {
+        b"skip" => Err(LedgerDown)?,
+        b"park" => Err(LedgerDown).or_dead_letter(),
+        b"stop" => Err(LedgerDown).or_stop(),
+        b"panic" => panic!("intentional panic"),
+        b"block" if !go.load(SeqCst) => Err(LedgerDown).or_block(),
+        b"wait" => {
+            wait_until("the test to release the handler", || go.load(SeqCst));
+            Ok(())
+        }
+        _ => Ok(()),
+    }
+}
+
+fn consuming(peaks: &mut Peaks) {
+    let server = server();
+    let topic = "m-consume";
+    let settings = settings(&server.url(), topic, 3).sample_interval(ms(1000));
+    let streams = Streams::open(settings).unwrap();
+    let go = Arc::new(AtomicBool::new(false));
+    let handle = {
+        let go = Arc::clone(&go);
+        move |m: &Message<'_>| scripted_handler(m, &go)
+    };
+    let builder = streams.consumer(topic).name("c").filter(["T"]);
+    let builder = builder.max_in_flight(1).max_partitions(2).block(SHORT);
+    let builder = builder.lease_renew(ms(200)).lease_ttl(ms(2000));
+    let consumer = builder.shared(handle).start().unwrap();
+    wait_until("two partitions", || consumer.owned().len() == 2);
+    let own = consumer.owned();
+    let publisher = streams.publisher(topic).unwrap();
+    publisher
+        .message("U", "")
+        .partition(own[0])
+        .publish()
+        .unwrap();
+    publish_to(&streams, topic, own[0], &["fine", "skip", "park", "panic"]);
+    let payload = "0123456789abcdef0123456789abcdef 70000";
+    let raw = [
+        "XADD",
+        &stream(topic, own[0]),
+        "*",
+        "b",
+        "",
+        "t",
+        "T",
+        "x",
+        payload,
+    ];
+    server.command(&raw).unwrap();
+    let known = [
+        "streams.consumed",
+        "streams.filtered",
+        "streams.errors",
+        "streams.skipped",
+        "streams.dead",
+        "streams.payload.missing",
+        "streams.connections",
+        "streams.batch.duration",
+        "streams.batch.size",
+        "streams.in_flight.max",
+        "streams.partitions.eligible",
+        "streams.partitions.leased",
+        "streams.partitions.leased.max",
+        "streams.partitions.unowned",
+    ];
+    peaks.wait_for_nonzero(&streams, &known);
+    let errors = |policy: &str, name: &str| {
+        let labels = [topic, "c", policy, name].map(str::to_owned).to_vec();
+        values(&streams, "streams.errors").get(&labels).copied()
+    };
+    wait_until("all errors", || errors("best_effort", "Error") == Some(1.0));
+    assert_eq!(errors("best_effort", "LedgerDown"), Some(1.0));
+    assert_eq!(errors("best_effort", "HandlerPanic"), Some(1.0));
+    assert_eq!(errors("park", "LedgerDown"), Some(1.0));
+
+    publish_to(&streams, topic, own[1], &["wait"]);
+    let behind = [
+        "streams.in_flight",
+        "streams.handler.busy_ms",
+        "streams.lag.entries",
+        "streams.lag.ms",
+        "streams.stream.length",
+        "streams.sample.age_ms",
+    ];
+    peaks.wait_for_nonzero(&streams, &behind);
+    publish_to(&streams, topic, own[0], &["block"]);
+    // The second call waits for the in-flight permit.
+    thread::sleep(SHORT);
+    go.store(true, SeqCst);
+    peaks.wait_for_nonzero(&streams, &["streams.backpressure.wait"]);
+    go.store(false, SeqCst);
+    publish_to(&streams, topic, own[0], &["block"]);
+    peaks.wait_for_nonzero(&streams, &["streams.blocked", "streams.block.duration_ms"]);
+    go.store(true, SeqCst);
+    publish_to(&streams, topic, own[1], &["stop"]);
+    peaks.wait_for_nonzero(&streams, &["streams.stopped"]);
+    wait_until("the block to end", || {
+        values(&streams, "streams.blocked")
+            .values()
+            .all(|n| *n == 0.0)
+    });
+    assert!(consumer.pause_partition(own[0]));
+    peaks.wait_for_nonzero(&streams, &["streams.paused"]);
+    assert!(consumer.resume_partition(own[0]));
+    wait_until("the pause to end", || {
+        values(&streams, "streams.paused")
+            .values()
+            .all(|n| *n == 0.0)
+    });
+
+    let key = format!("re:p:{{{topic}}}:c");
+    server.command(&["SET", &key, "no hash"]).unwrap();
+    publish_to(&streams, topic, own[0], &["fine"]);
+    peaks.wait_for_nonzero(&streams, &["streams.positions.flush_failures"]);
+    server.command(&["DEL", &key]).unwrap();
+}
+
+fn letters(peaks: &mut Peaks) {
+    let server = server();
+    let topic = "m-letters";
+    let settings = settings(&server.url(), topic, 1).sample_interval(ms(1000));
+    let streams = Streams::open(settings).unwrap();
+    let payload = "0123456789abcdef0123456789abcdef 70000";
+    publish_to(&streams, topic, 0, &["park"]);
+    let raw = [
+        "XADD",
+        &stream(topic, 0),
+        "*",
+        "b",
+        "",
+        "t",
+        "T",
+        "x",
+        payload,
+    ];
+    server.command(&raw).unwrap();
+    let parking = |name: &str, age| {
+        let never = AtomicBool::new(false);
+        let builder = streams.consumer(topic).name(name).dead_letter_after(0);
+        let builder = builder.dead_letter_retention(1000, age);
+        let consumer = builder.shared(move |m: &Message<'_>| scripted_handler(m, &never));
+        consumer.start().unwrap()
+    };
+    let _forgetful = parking("d", ms(1000));
+    parking("c", HOUR).drain(WAIT_TIMEOUT).unwrap();
+    let letters = streams.admin().dead_letters(topic, "c");
+    let all = letters.page(None, 10).unwrap().letters;
+    assert_eq!(all.len(), 2);
+    // Approximate trimming removes whole nodes of 100 entries.
+    publish_to(&streams, "m-many", 0, &["park"; 250]);
+    let many = streams
+        .consumer("m-many")
+        .name("c")
+        .dead_letter_retention(1, HOUR);
+    let many = many.shared(|_| Err(LedgerDown).or_dead_letter());
+    let _many = many.start().unwrap();
+    for letter in &all {
+        let to = ReplayTo::EveryConsumerOfTheTopic;
+        letters.replay(letter.id, to).unwrap();
+    }
+    letters.delete(&[all[0].id]).unwrap();
+    let known = [
+        "streams.dead.length",
+        "streams.dead.replayed",
+        "streams.dead.replay.duration",
+        "streams.dead.replay_failures",
+        "streams.dead.deleted",
+        "streams.dead.trimmed",
+        "streams.dead.displaced",
+    ];
+    peaks.wait_for_nonzero(&streams, &known);
+}
+
+fn queueing(peaks: &mut Peaks) {
+    let server = server();
+    let topic = "m-queue";
+    let settings = settings(&server.url(), topic, 1).sample_interval(ms(1000));
+    let streams = Streams::open(settings).unwrap();
+    let begun = Seen::default();
+    let go = Arc::new(AtomicBool::new(false));
+    let handle = {
+        let (begun, go) = (begun.clone(), Arc::clone(&go));
+        move |m: &Message<'_>| -> HandlerResult {
+            begun.push(());
+            match m.body() {
+                b"fails" if m.attempt() == 1 => Err(LedgerDown)?,
+                _ => scripted_handler(m, &go),
+            }
+        }
+    };
+    let builder = worker(&streams, topic).persist_interval(SHORT);
+    let builder = builder.retry(3).retry_delays(ms(20), ms(20));
+    let consumer = builder.claim_interval(ms(100)).shared(handle);
+    let _consumer = consumer.start().unwrap();
+    publish_to(&streams, topic, 0, &["fails"]);
+    begun.wait_for(2);
+    peaks.wait_for_nonzero(&streams, &["streams.retried", "streams.acked"]);
+    let id = publish_to(&streams, topic, 0, &["wait"])[0].to_string();
+    begun.wait_for(3);
+    // These stay unread while the handler is blocked.
+    publish_to(&streams, topic, 0, &["fine", "fine"]);
+    let sampled = [
+        "streams.pending",
+        "streams.pending.oldest_idle_ms",
+        "streams.pending.most_deliveries",
+        "streams.unread",
+    ];
+    peaks.wait_for_nonzero(&streams, &sampled);
+    let claim = ["XCLAIM", &stream(topic, 0), "c", "tool", "0", &id];
+    server.command(&claim).unwrap();
+    go.store(true, SeqCst);
+    peaks.wait_for_nonzero(&streams, &["streams.late"]);
+}
+
+fn gaps(peaks: &mut Peaks) {
+    let server = server();
+    for (topic, counted) in [("m-counted", true), ("m-uncounted", false)] {
+        let streams = open(&server.url(), topic, 1);
+        let seen = Seen::default();
+        let builder = || streams.consumer(topic).name("c").block(SHORT);
+        let ids = publish_to(&streams, topic, 0, &["0", "1", "2"]);
+        let consumer = recording(builder(), &seen).start().unwrap();
+        seen.wait_for(3);
+        consumer.stop();
+        publish_to(&streams, topic, 0, &["3", "4", "5"]);
+        if !counted {
+            // Another implementation commits a position without an ordinal.
+            let key = format!("re:p:{{{topic}}}:c");
+            server
+                .command(&["HSET", &key, "0", &ids[1].to_string()])
+                .unwrap();
+        }
+        let key = stream(topic, 0);
+        server.command(&["XTRIM", &key, "MAXLEN", "1"]).unwrap();
+        let _consumer = recording(builder(), &seen).start().unwrap();
+        seen.wait_for(4);
+        let known: &[&str] = if counted {
+            &["streams.gaps", "streams.lost"]
+        } else {
+            &["streams.gaps.untold"]
+        };
+        peaks.wait_for_nonzero(&streams, known);
+    }
+    let settings = settings(&server.url(), "m-missing", 1).sample_interval(ms(1000));
+    let streams = Streams::open(settings).unwrap();
+    publish_to(&streams, "m-missing", 0, &["0"]);
+    let builder = streams.consumer("m-missing").name("c").block(SHORT);
+    let builder = builder.shared(|_: &Message<'_>| Err(LedgerDown).or_block());
+    let consumer = builder.start().unwrap();
+    wait_until("the lane to block", || {
+        consumer.partitions()[0].state == LaneState::Blocked
+    });
+    publish_to(&streams, "m-missing", 0, &["1", "2", "3"]);
+    let trim = ["XTRIM", &stream("m-missing", 0), "MAXLEN", "1"];
+    server.command(&trim).unwrap();
+    peaks.wait_for_nonzero(&streams, &["streams.missing"]);
+}
+
+fn conflicts(peaks: &mut Peaks) {
+    let server = server();
+    let topic = "m-contest";
+    let both = ["m-a", "m-b"].map(|pod| {
+        let settings = settings(&server.url(), topic, 1).pod_name(pod);
+        let streams = Streams::open(settings).unwrap();
+        let builder = streams.consumer(topic).name("c").instance_of(0, 1);
+        let builder = builder.lease_ttl(ms(2500)).lease_renew(ms(300));
+        let consumer = recording(builder, &Seen::default()).start().unwrap();
+        (streams, consumer)
+    });
+    peaks.wait_for_nonzero(&both[0].0, &["streams.partitions.contested"]);
+}
+
+fn trimming(peaks: &mut Peaks) {
+    let server = server();
+    let topic = "m-trim";
+    let of_topic = TopicSettings::default().partitions(1).trim(Trim::Exact);
+    let of_topic = of_topic.max_len(100).clamp_release_threshold(0.5);
+    let of_topic = of_topic
+        .retention(ms(1000))
+        .background_trim_interval(ms(1000));
+    let settings = Settings::default().connection_string(server.url());
+    let streams = Streams::open(settings.with_topic(topic, of_topic)).unwrap();
+    let seen = Seen::default();
+    publish_to(&streams, topic, 0, &["first"]);
+    let consumer = recording(streams.consumer(topic).name("c"), &seen);
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    publish(&streams, topic, 0..200);
+    let _publisher = streams.publisher(topic).unwrap();
+    let late = recording(streams.consumer(topic).name("late"), &seen);
+    late.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    let known = [
+        "streams.trimmed",
+        "streams.trimmed.before.start",
+        "streams.trim.attempts",
+        "streams.trimmed.unread",
+        "streams.clamp.released",
+    ];
+    let until = std::time::Instant::now() + 3 * WAIT_TIMEOUT;
+    while !known.iter().all(|n| peaks.is_seen(n)) && std::time::Instant::now() < until {
+        peaks.observe(&streams.metrics());
+        thread::sleep(ms(20));
+    }
+    peaks.wait_for_nonzero(&streams, &known);
+}
+
+#[test]
+fn every_metric_becomes_nonzero() {
+    let mut peaks = Peaks::default();
+    publishing(&mut peaks);
+    buffered(&mut peaks);
+    consuming(&mut peaks);
+    letters(&mut peaks);
+    queueing(&mut peaks);
+    gaps(&mut peaks);
+    conflicts(&mut peaks);
+    trimming(&mut peaks);
+    let names = Metrics::instruments().map(|i| i.name);
+    let unseen: Vec<_> = names.filter(|name| !peaks.is_seen(name)).collect();
+    assert!(unseen.is_empty(), "{unseen:?}");
+}
+
+/// The gauge must be computed at scrape time, because a stuck lane cannot update it.
+#[test]
+fn busy_gauge_grows_while_handler_is_stuck() {
+    let server = server();
+    let topic = "m-frozen";
+    let streams = open(&server.url(), topic, 2);
+    let go = Arc::new(AtomicBool::new(false));
+    let handle = {
+        let go = Arc::clone(&go);
+        move |m: &Message<'_>| scripted_handler(m, &go)
+    };
+    let stop_guard = StopOnDrop(&go);
+    let consumer = streams.consumer(topic).name("c").block(SHORT);
+    let consumer = consumer.shared(handle).start().unwrap();
+    wait_until_running(&consumer);
+    publish_to(&streams, topic, 0, &["wait"]);
+    publish_to(&streams, topic, 1, &["stop"]);
+    let of = |name: &str, partition: &str| {
+        let labels = [topic, partition, "c"].map(str::to_owned).to_vec();
+        values(&streams, name).get(&labels).copied()
+    };
+    let busy = |partition: &str| of("streams.handler.busy_ms", partition).unwrap();
+    wait_until("the call", || busy("0") > 0.0);
+    let first = busy("0");
+    wait_until("the gauge to grow", || busy("0") > first);
+    wait_until("the stop", || of("streams.stopped", "1") == Some(1.0));
+    assert_eq!((busy("1"), of("streams.stopped", "0")), (0.0, Some(0.0)));
+    drop(stop_guard);
+    wait_until("the call to end", || busy("0") == 0.0);
+    assert_eq!(of("streams.consumed", "0"), Some(1.0));
+    consumer.stop();
+    // A normal stop removes a lane's series. A lane stopped by an error keeps them until the handle
+    // is dropped.
+    assert_eq!(
+        (of("streams.consumed", "0"), of("streams.stopped", "0")),
+        (None, None)
+    );
+    assert_eq!(of("streams.stopped", "1"), Some(1.0));
+    drop(consumer);
+    assert!(values(&streams, "streams.stopped").is_empty());
+    assert!(values(&streams, "streams.in_flight").is_empty());
+}
+
+#[test]
+fn released_partition_has_no_series() {
+    let server = server();
+    let topic = "m-released";
+    let join = |pod: &str| {
+        let settings = settings(&server.url(), topic, 2).pod_name(pod);
+        let streams = Streams::open(settings).unwrap();
+        let builder = streams.consumer(topic).name("c").block(SHORT);
+        let builder = builder.lease_renew(ms(200)).lease_ttl(ms(2000));
+        let consumer = recording(builder, &Seen::default()).start().unwrap();
+        (streams, consumer)
+    };
+    let partitions = |streams: &Streams| -> Vec<String> {
+        let all = values(streams, "streams.blocked").into_keys();
+        all.map(|labels| labels[1].clone()).collect()
+    };
+    let first = join("m-first");
+    wait_until("series for both partitions", || {
+        partitions(&first.0) == ["0", "1"]
+    });
+    let batches = |streams: &Streams| {
+        let text = streams.metrics().to_prometheus();
+        let families = prometheus::parse(&text).unwrap();
+        let all = &families["streams_batch_size"].series;
+        all.iter()
+            .find(|(name, _)| name.ends_with("_count"))
+            .unwrap()
+            .1
+            .1
+    };
+    publish_to(&first.0, topic, 0, &["a"]);
+    publish_to(&first.0, topic, 1, &["a"]);
+    wait_until("both messages", || batches(&first.0) == 2.0);
+    let second = join("m-second");
+    wait_until("one partition per instance", || {
+        partitions(&first.0).len() == 1 && partitions(&second.0).len() == 1
+    });
+    assert_ne!(partitions(&first.0), partitions(&second.0));
+    assert_eq!(
+        batches(&first.0),
+        2.0,
+        "consumer-level series survive a rebalance"
+    );
+    drop(second);
+    wait_until("series for both partitions", || {
+        partitions(&first.0) == ["0", "1"]
+    });
+    assert_eq!(batches(&first.0), 2.0);
+}
+
+/// Adds 1000 fake members to the ownership hash and to the consumer group.
+const MEMBERS: &str = "
+for n = 1, 1000 do
+  local id = string.format('00000000-0000-0000-0000-%012d', n)
+  redis.call('HSET', KEYS[1], 'i:' .. id, id .. '|member-' .. n)
+  redis.call('ZADD', KEYS[2], 1e15, 'i:' .. id)
+  for p = 3, 4 do redis.call('XGROUP', 'CREATECONSUMER', KEYS[p], 'q', 'member-' .. n) end
+end";
+
+#[test]
+fn label_cardinality_is_bounded() {
+    let server = server();
+    let topic = "m-labels";
+    let settings = settings(&server.url(), topic, 2).topic_refresh(ms(50));
+    let streams = Streams::open(settings).unwrap();
+    let handle = |m: &Message<'_>| match text(m).parse::<u32>() {
+        Ok(n) if n % 7 == 0 => Err(format!("no {n}"))?,
+        _ => Ok(()),
+    };
+    let ordered = streams.consumer(topic).name("c").instance_of(0, 1);
+    let ordered = ordered
+        .block(SHORT)
+        .lease_renew(ms(200))
+        .lease_ttl(ms(2000));
+    let ordered = ordered.shared(handle).start().unwrap();
+    let queue = worker(&streams, topic).name("q").shared(handle);
+    let queue = queue.start().unwrap();
+    // Compare label sets only, because some instruments appear only while their value is known.
+    let labels = || {
+        let text = streams.metrics().to_prometheus();
+        let families = prometheus::parse(&text).unwrap_or_else(|e| panic!("{e}: {text}"));
+        let all = families.into_values().flat_map(|family| family.series);
+        let labels = all.map(|(_, (labels, _))| format!("{labels:?}"));
+        labels.collect::<BTreeSet<_>>()
+    };
+    let publisher = streams.publisher(topic).unwrap();
+    let publish = |range: std::ops::Range<u32>| {
+        let all = range.map(|n| [format!("key-{n}"), format!("T{n}"), n.to_string()]);
+        let all: Vec<_> = all.collect();
+        let all = all
+            .iter()
+            .map(|[key, of_type, body]| Record::new(of_type, body).key(key));
+        let stored = publisher.publish_batch(&all.collect::<Vec<_>>());
+        assert!(stored.iter().all(Result::is_ok));
+    };
+    let done = |n: f64| {
+        let sum = |name| values(&streams, name).values().sum::<f64>();
+        wait_until("all to be handled", || {
+            sum("streams.consumed") + sum("streams.skipped") == 2.0 * n
+        });
+    };
+    publish(0..100);
+    done(100.0);
+    let before = labels();
+
+    let keys = [
+        "re:o:{m-labels}:c",
+        "re:e:{m-labels}:c",
+        &stream(topic, 0),
+        &stream(topic, 1),
+    ];
+    let members = [&["EVAL", MEMBERS, "4"], &keys[..]].concat();
+    server.command(&members).unwrap();
+    for n in 1..10 {
+        publish(n * 1000..(n + 1) * 1000);
+    }
+    publish(100..1000);
+    done(10_000.0);
+    let known = || streams.ownership().iter().map(|o| o.members.len()).max();
+    wait_until("the members to be seen", || known() > Some(1000));
+    assert_eq!(labels(), before);
+    // Dropped consumers leave no series.
+    for n in 0..20 {
+        let name = format!("passing-{n}");
+        let temporary = streams.consumer(topic).name(&*name).max_partitions(1);
+        drop(recording(temporary, &Seen::default()).start().unwrap());
+    }
+    assert_eq!(labels(), before);
+
+    for n in 0..200 {
+        let topic = format!("dropped-{n}");
+        let publisher = streams.publisher(topic).unwrap();
+        publisher.publish("k", "T", "x").unwrap();
+    }
+    let with_others = labels();
+    let others: Vec<_> = with_others.difference(&before).collect();
+    assert!(others.iter().all(|labels| labels.contains("dropped-")));
+    assert_eq!(others.len(), 200 * 3, "two partitions each, and the topic");
+    let drop_them = "for _, key in ipairs(redis.call('KEYS', '*{dropped-*}*')) do redis.call('UNLINK', key) end";
+    server.command(&["EVAL", drop_them, "0"]).unwrap();
+    wait_until("the series of deleted topics to be removed", || {
+        labels() == before
+    });
+    drop((ordered, queue));
+    let left = streams.metrics().to_prometheus();
+    assert!(!left.contains("consumer="), "{left}");
+}
+
+fn text(m: &Message<'_>) -> String {
+    String::from_utf8_lossy(m.body()).into_owned()
+}
+
+#[test]
+fn metrics_handle_does_not_keep_streams_alive() {
+    let server = server();
+    let streams = open(&server.url(), "m-ends", 1);
+    streams
+        .publisher("m-ends")
+        .unwrap()
+        .publish("k", "T", "x")
+        .unwrap();
+    let metrics = streams.metrics();
+    let other = metrics.clone();
+    assert!(
+        other
+            .to_prometheus()
+            .contains("streams_published_total{topic=\"m-ends\",partition=\"0\"} 1\n")
+    );
+    drop(streams);
+    assert_eq!(metrics.to_prometheus(), "");
+}

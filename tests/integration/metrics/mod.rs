@@ -1,0 +1,3 @@
+//! Tests of the `metrics` module.
+
+pub(crate) mod instruments;

@@ -1,0 +1,514 @@
+//! Servers that are reachable but reject connections or commands.
+#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
+
+use std::{
+    fmt::Debug,
+    thread,
+    time::{Duration, Instant},
+};
+
+use streamlane::{
+    config::Persist,
+    consumer::LaneState,
+    error::ServerErrorKind,
+    health::Rule,
+    testing::{Aof, PrivateServer, Reply, Stub, StubResponse},
+    *,
+};
+
+use super::sockets::ms;
+use crate::support::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Returns `total_connections_received`.
+fn dials(server: &PrivateServer) -> u64 {
+    let info = server.command(&["INFO", "stats"]).unwrap().text();
+    let found = info
+        .lines()
+        .find_map(|l| l.strip_prefix("total_connections_received:"));
+    found.unwrap().trim().parse().unwrap()
+}
+
+/// Returns the number of rejected or failed `XREAD` calls.
+fn refused_reads(server: &PrivateServer) -> u64 {
+    let stats = server.command(&["INFO", "commandstats"]).unwrap().text();
+    let line = stats.lines().find(|l| l.starts_with("cmdstat_xread:"));
+    let of = |name: &str| -> u64 {
+        let count = line.and_then(|l| l.split(name).nth(1));
+        count.map_or(0, |n| n.split(',').next().unwrap().trim().parse().unwrap())
+    };
+    of("rejected_calls=") + of("failed_calls=")
+}
+
+#[track_caller]
+fn assert_rejected(e: &Error, class: ServerErrorKind, code: &str, retryable: bool) {
+    let actual = (e.server_error_kind(), e.server_code(), e.outcome());
+    assert_eq!(
+        actual,
+        (Some(class), Some(code), Outcome::NotApplied),
+        "{e}"
+    );
+    assert_eq!(e.is_retryable(), retryable, "{e}");
+}
+
+/// Asserts that each partition logged at most `at_most` warnings or errors.
+#[track_caller]
+fn assert_few_warnings(topic: &str, partitions: u32, at_most: usize) {
+    for p in 0..partitions {
+        let mut lines = warned(&format!("topic={topic} partition={p} "));
+        // Gap reports are not throttled.
+        lines.retain(|l| !l.contains("event=gap_detected") && !l.contains("event=unread_trimmed"));
+        assert!(lines.len() <= at_most, "{lines:#?}");
+    }
+}
+
+#[test]
+fn database_is_selected_after_every_reconnect() {
+    let server = server();
+    let url = format!("{}/5", server.tcp_url());
+    let streams = open(&url, "base", 2);
+    let seen = Seen::default();
+    let consumer = streams.consumer("base").name("c");
+    let consumer = recording(consumer.persist_interval(ms(5)), &seen)
+        .start()
+        .unwrap();
+    let publisher = streams.publisher("base").unwrap();
+    let mut dedicated = publisher.dedicated();
+    let mut stored = 0;
+    for _ in 0..50 {
+        for n in 0..4 {
+            stored += usize::from(publisher.publish("", "T", n.to_string()).is_ok());
+        }
+        stored += usize::from(dedicated.publish("", "T", "dedicated").is_ok());
+        server
+            .command(&["CLIENT", "KILL", "TYPE", "normal"])
+            .unwrap();
+    }
+    wait_until("publishing to resume", || {
+        publisher.publish("", "T", "last").is_ok()
+    });
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert!(seen.len() > stored, "{} of {stored}", seen.len());
+    assert_eq!(server.command(&["DBSIZE"]).unwrap().int(), Some(0));
+    let keys = server.command(&["INFO", "keyspace"]).unwrap().text();
+    assert!(keys.contains("db5:"), "{keys}");
+
+    let url = format!("{}/99", server.tcp_url());
+    let started = Instant::now();
+    let e = Streams::open(settings(&url, "base", 2)).unwrap_err();
+    assert!(started.elapsed() < 5 * SECOND);
+    assert_eq!(e.kind(), ErrorKind::Config);
+    let address = format!("127.0.0.1:{}", server.port());
+    for word in ["database 99", "databases", &address] {
+        assert!(e.to_string().contains(word), "{word}: {e}");
+    }
+}
+
+#[test]
+fn password_with_special_characters_works_and_is_redacted() {
+    const PASSWORD: &str = "p@s#s/%25+:=?&x";
+    const ENCODED: &str = "p%40s%23s%2F%2525%2B%3A%3D%3F%26x";
+    let server = PrivateServer::builder().tcp().password(PASSWORD);
+    let server = server.start().unwrap();
+    let address = format!("127.0.0.1:{}", server.port());
+    let mut printed = Vec::new();
+    let mut print = |value: &dyn Debug| printed.push(format!("{value:?} {value:#?}"));
+    let mut errors = Vec::new();
+
+    let by_url = settings(&format!("redis://:{ENCODED}@{address}"), "secret", 1);
+    let by_fields = settings(&address, "secret", 1)
+        .username("default")
+        .password(PASSWORD);
+    let by_option = settings(&format!("{address},password={PASSWORD}"), "secret", 1);
+    for settings in [by_url, by_fields, by_option] {
+        print(&settings);
+        let streams = Streams::open(settings).unwrap();
+        let seen = Seen::default();
+        let consumer = recording(streams.consumer("secret").name("c"), &seen);
+        print(&consumer);
+        let consumer = consumer.start().unwrap();
+        let publisher = streams.publisher("secret").unwrap();
+        publisher.publish("k", "T", "hello").unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(seen.all(), ["hello"]);
+        print(&(&streams, &publisher, &consumer, consumer.partitions()));
+    }
+
+    let raw = format!("redis://:{PASSWORD}@{address}");
+    let e = Streams::connect(raw).unwrap_err();
+    assert_eq!(e.kind(), ErrorKind::Config);
+    for word in ["password", "%23"] {
+        assert!(e.to_string().contains(word), "{word}: {e}");
+    }
+    errors.push(e);
+    for wrong in [format!("{PASSWORD}!"), String::new()] {
+        let wrong = settings(&address, "secret", 1).password(&*wrong);
+        let started = Instant::now();
+        let e = Streams::open(wrong).unwrap_err();
+        assert!(
+            started.elapsed() < 5 * SECOND,
+            "authentication errors are not retried"
+        );
+        assert_eq!(e.server_error_kind(), Some(ServerErrorKind::Auth), "{e}");
+        assert!(
+            e.to_string().contains(&address) && !e.is_retryable(),
+            "{e:?}"
+        );
+        errors.push(e);
+    }
+    print(&errors);
+    printed.extend(errors.iter().map(ToString::to_string));
+    printed.extend(logged(&[]));
+    for text in printed {
+        assert!(
+            !text.contains(PASSWORD) && !text.contains(ENCODED),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn client_name_is_sanitized_and_optional() {
+    let server = server();
+    let rules = [
+        "ACL", "SETUSER", "plain", "on", ">pw", "~*", "&*", "+@all", "-client",
+    ];
+    server.command(&rules).unwrap();
+    let restricted = format!("redis://plain:pw@127.0.0.1:{}", server.port());
+    for (url, listed) in [(&*restricted, 0), (&server.tcp_url(), 1)] {
+        let streams = open(url, "greet", 1);
+        let seen = Seen::default();
+        let consumer = recording(streams.consumer("greet").name("büro eins"), &seen)
+            .start()
+            .unwrap();
+        publish(&streams, "greet", 0..1);
+        seen.wait_for(1);
+        wait_until_running(&consumer);
+        assert_eq!(
+            connections(&server, "streams-rd:greet:b-ro-eins:p0").len(),
+            listed
+        );
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        let positions = server.command(&["EXISTS", "re:p:{greet}:büro eins"]);
+        assert_eq!(positions.unwrap().int(), Some(1));
+    }
+    assert_eq!(warned("greet"), [""; 0]);
+}
+
+#[test]
+fn maxclients_is_reported_without_reconnect_storm() {
+    let server = server();
+    let streams = open(&server.tcp_url(), "full", 16);
+    let publisher = streams.publisher("full").unwrap();
+    publisher.publish("k", "T", "first").unwrap();
+    let mut admin = server.client().unwrap();
+    // This client, the publisher and the delay scheduler.
+    let present = 3;
+    wait_until("the startup connection to close", || {
+        let clients = admin.command(&["CLIENT", "LIST"]).unwrap().text();
+        clients.lines().count() == present
+    });
+    let mut limit = |n: usize| {
+        let n = n.to_string();
+        admin.command(&["CONFIG", "SET", "maxclients", &n]).unwrap();
+    };
+    limit(present);
+    let full = settings(&server.tcp_url(), "full", 16).start_timeout(ms(1500));
+    let e = Streams::open(full).unwrap_err();
+    assert_rejected(&e, ServerErrorKind::Transient, "ERR", true);
+    let address = format!("127.0.0.1:{}", server.port());
+    for word in ["connect", "maxclients", &address] {
+        assert!(e.to_string().contains(word), "{word}: {e}");
+    }
+
+    // Allow enough connections for startup and some of the lanes.
+    limit(present + 6);
+    let seen = Seen::default();
+    let consumer = recording(streams.consumer("full").name("c"), &seen)
+        .start()
+        .unwrap();
+    let running_lanes = || {
+        let all = consumer.partitions();
+        all.iter().filter(|p| p.state == LaneState::Running).count()
+    };
+    wait_until("some lanes to run", || running_lanes() >= 3);
+    let is_reported = || streams.health().description.contains("maxclients");
+    wait_until("health to mention maxclients", is_reported);
+    let mut rejected = || {
+        let info = admin.command(&["INFO", "stats"]).unwrap().text();
+        let line = info
+            .lines()
+            .find_map(|l| l.strip_prefix("rejected_connections:"));
+        line.unwrap().trim().parse::<u64>().unwrap()
+    };
+    let (began, before) = (Instant::now(), rejected());
+    thread::sleep(4 * SECOND);
+    let (dials, took) = (rejected() - before, began.elapsed());
+    assert!(
+        (1..=took.as_secs() + 1).contains(&dials),
+        "{dials} in {took:?}"
+    );
+    admin
+        .command(&["CONFIG", "SET", "maxclients", "1000"])
+        .unwrap();
+    let raised_at = Instant::now();
+    wait_until("all lanes to run", || running_lanes() == 16);
+    assert!(
+        raised_at.elapsed() < 5 * SECOND,
+        "{:?}",
+        raised_at.elapsed()
+    );
+    assert_few_warnings("full", 16, 1);
+}
+
+#[test]
+fn rejected_reads_back_off_and_resume() {
+    let server = server();
+    let user = |more: &str| {
+        let rules = [
+            "ACL", "SETUSER", "reader", "on", ">pw", "~*", "&*", "+@all", more,
+        ];
+        server.command(&rules).unwrap()
+    };
+    user("+xread");
+    let url = format!("redis://reader:pw@127.0.0.1:{}", server.port());
+    let streams = open(&url, "refuse", 4);
+    let seen = Seen::default();
+    let consumer = recording(streams.consumer("refuse").name("c"), &seen)
+        .start()
+        .unwrap();
+    wait_until_running(&consumer);
+    let refuse = |inject: &dyn Fn(), fix: &dyn Fn(), class: &str, tag: &str| {
+        inject();
+        wait_until("health to report the error", || {
+            let health = streams.health();
+            health.rule == Rule::Refused && health.description.contains(class)
+        });
+        assert!(
+            consumer
+                .partitions()
+                .iter()
+                .any(|p| p.state == LaneState::Refused)
+        );
+        let (began, before) = (Instant::now(), dials(&server));
+        let (reads, used) = (refused_reads(&server), lane_threads("refuse").1);
+        thread::sleep(2 * SECOND);
+        let dials = dials(&server) - before - 2; // Exclude the two INFO connections.
+        let (reads, used) = (
+            refused_reads(&server) - reads,
+            lane_threads("refuse").1.saturating_sub(used),
+        );
+        let took = began.elapsed();
+        assert!(dials <= took.as_secs() + 1, "{dials} in {took:?}");
+        assert!(
+            (1..=4 * (took.as_secs() + 1)).contains(&reads),
+            "{reads} refused reads in {took:?}"
+        );
+        assert!(used < took.mul_f64(0.02), "{used:?} in {took:?}");
+        fix();
+        let fixed_at = Instant::now();
+        let body = seen.len() as u32;
+        for p in 0..4 {
+            let publisher = streams.publisher("refuse").unwrap();
+            publisher.message("T", tag).partition(p).publish().unwrap();
+        }
+        seen.wait_for(body as usize + 4);
+        assert!(fixed_at.elapsed() < 5 * SECOND, "{:?}", fixed_at.elapsed());
+    };
+    refuse(
+        &|| drop(user("-xread")),
+        &|| drop(user("+xread")),
+        "NOPERM",
+        "permitted",
+    );
+    let key = "re:s:{refuse}:2";
+    refuse(
+        &|| {
+            server.command(&["SET", key, "no stream"]).unwrap();
+        },
+        &|| {
+            server.command(&["DEL", key]).unwrap();
+        },
+        "WRONGTYPE",
+        "retyped",
+    );
+    assert_few_warnings("refuse", 4, 1);
+    for p in 0..4 {
+        let lane = format!("event=read_recovered topic=refuse partition={p} consumer=c");
+        let log_lines = logged(&["INFO", &lane]);
+        assert_eq!(log_lines.len(), 1, "{log_lines:?}");
+    }
+}
+
+#[test]
+fn noreplicas_rejects_publishes_and_defers_commits() {
+    for persist in [Persist::AsyncBatch, Persist::SyncBatch] {
+        let topic = format!("few{persist:?}");
+        let server = PrivateServer::builder().tcp().aof(Aof::EverySecond);
+        let server = server.start().unwrap();
+        let streams = open(&server.url(), &topic, 4);
+        let seen = Seen::default();
+        let consumer = streams.consumer(&topic).name("c").persist(persist);
+        let consumer = match persist {
+            Persist::AsyncBatch => consumer.persist_interval(ms(20)),
+            _ => consumer,
+        };
+        let publisher = streams.publisher(&topic).unwrap();
+        let consumer = recording(consumer, &seen).start().unwrap();
+        consumer.pause();
+        let mut ids = Vec::new();
+        for p in 0..4 {
+            let draft = publisher.message("T", "kept").partition(p);
+            ids.push(draft.publish().unwrap());
+        }
+        let need = |n: &str| server.command(&["CONFIG", "SET", "min-replicas-to-write", n]);
+        need("1").unwrap();
+        consumer.resume();
+        let e = publisher.publish("k", "T", "refused").unwrap_err();
+        assert_rejected(&e, ServerErrorKind::Transient, "NOREPLICAS", true);
+        let key = format!("publish on re:s:{{{topic}}}:");
+        assert!(e.to_string().contains(&key), "{e}");
+        seen.wait_for(4);
+        let (began, before) = (Instant::now(), dials(&server));
+        thread::sleep(2 * SECOND);
+        let dials = dials(&server) - before - 1;
+        // In a sync mode, each lane may reconnect once.
+        assert!(dials <= 4 + began.elapsed().as_secs(), "{dials}");
+        need("0").unwrap();
+        let stored = |id: &StreamId| {
+            let key = format!("re:p:{{{topic}}}:c");
+            let all = server.command(&["HGETALL", &key]).unwrap();
+            let text = format!("{id}|");
+            all.items().iter().any(|v| v.text().starts_with(&text))
+        };
+        let fixed_at = Instant::now();
+        wait_until("all positions to be stored", || ids.iter().all(stored));
+        assert!(fixed_at.elapsed() < 5 * SECOND, "{:?}", fixed_at.elapsed());
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(seen.all(), ["kept"; 4]);
+        assert_few_warnings(&topic, 4, 1);
+        let lines = warned(&format!("topic={topic} consumer=c"));
+        assert!(lines.len() <= 1, "{lines:#?}");
+    }
+}
+
+#[test]
+fn busy_or_paused_server_loses_no_messages() {
+    let server = server();
+    server
+        .command(&["CONFIG", "SET", "lua-time-limit", "100"])
+        .unwrap();
+    let streams = open(&server.url(), "busy", 4);
+    let seen = Seen::default();
+    let handled = seen.clone();
+    let consumer = streams.consumer("busy").name("c").block(ms(300));
+    let consumer = consumer
+        .read_slack(10 * SECOND)
+        .read_ahead(false)
+        .persist_interval(ms(20))
+        .shared(move |m| {
+            handled.push(String::from_utf8_lossy(m.body()).into_owned());
+            // Make the next read arrive while the script is running.
+            if m.body() == b"0" {
+                thread::sleep(ms(500));
+            }
+            Ok(())
+        })
+        .start()
+        .unwrap();
+    let publisher = streams.publisher("busy").unwrap();
+    wait_until_running(&consumer);
+    publisher.publish("k", "T", "0").unwrap();
+    seen.wait_for(1);
+
+    let mut script = server.client().unwrap();
+    let spin = "local t = redis.call('TIME') local till = t[1] * 1000 + t[2] / 1000 + 3000 \
+                repeat t = redis.call('TIME') until t[1] * 1000 + t[2] / 1000 > till";
+    script.send(&["EVAL", spin, "0"]).unwrap();
+    let mut busy = 0;
+    let mut stored = vec!["0".to_owned()];
+    let began = Instant::now();
+    while began.elapsed() < 4 * SECOND {
+        let body = (stored.len() + busy).to_string();
+        match publisher.publish("k", "T", &body) {
+            Ok(_) => stored.push(body),
+            Err(e) => {
+                assert_rejected(&e, ServerErrorKind::Transient, "BUSY", true);
+                busy += 1;
+            }
+        }
+        thread::sleep(ms(20));
+    }
+    assert!(busy > 0, "the server was never busy");
+    seen.wait_for(stored.len());
+
+    server
+        .command(&["CLIENT", "PAUSE", "3000", "WRITE"])
+        .unwrap();
+    let began = Instant::now();
+    publisher.publish("k", "T", "paused").unwrap();
+    assert!(
+        began.elapsed() > SECOND,
+        "the publish should wait for the pause"
+    );
+    stored.push("paused".to_owned());
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(seen.all(), stored);
+    for p in consumer.partitions() {
+        assert_eq!((p.failures, p.skipped, p.connects), (0, 0, 1), "{p}");
+    }
+    assert_few_warnings("busy", 4, 1);
+    let log_lines = warned("topic=busy partition=");
+    assert!(
+        log_lines.iter().any(|l| l.contains("BUSY")),
+        "no lane logged BUSY"
+    );
+}
+
+#[test]
+fn fetch_size_shrinks_to_fit_output_buffer_limit() {
+    let server = server();
+    let limit = "normal 1048576 0 0";
+    let limit = ["CONFIG", "SET", "client-output-buffer-limit", limit];
+    server.command(&limit).unwrap();
+    let streams = open(&server.url(), "large", 1);
+    let publisher = streams.publisher("large").unwrap();
+    let bodies: Vec<_> = (0..40)
+        .map(|n| format!("{n}{}", "x".repeat(100_000)))
+        .collect();
+    for body in &bodies {
+        publisher.publish("k", "T", body).unwrap();
+    }
+    let seen = Seen::default();
+    let consumer = recording(streams.consumer("large").name("c"), &seen)
+        .start()
+        .unwrap();
+    seen.wait_for(40);
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert!(
+        seen.all() == bodies,
+        "messages lost, duplicated or reordered"
+    );
+    let p = &consumer.partitions()[0];
+    assert!(p.connects > 1, "the limit should have closed a connection");
+    assert_few_warnings("large", 1, 1);
+}
+
+#[test]
+fn redis_6_is_refused_with_the_found_and_required_versions() {
+    let stub = Stub::start(|args, _| match &args[0][..] {
+        b"HELLO" => {
+            StubResponse::Reply(Reply::Array(["version", "6.2.14"].map(Reply::bulk).into()))
+        }
+        _ => StubResponse::Default,
+    })
+    .unwrap();
+    let error = Streams::open(settings(&stub.url(), "old", 1)).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Config, "{error}");
+    let message = error.to_string();
+    assert!(
+        message.contains("Redis 6.2.14") && message.contains("Redis 7.0"),
+        "{message}"
+    );
+}

@@ -1,0 +1,508 @@
+//! Slow, unresponsive, closed and idle connections.
+#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
+
+use std::{
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    thread,
+    time::{Duration, Instant},
+};
+
+use streamlane::{
+    config::{Instances, StartFrom},
+    producer::Record,
+    testing::{Direction, Fault, PrivateServer, Relay, Reply, Stub, StubResponse},
+    *,
+};
+
+use crate::{producer::publishing::one_partition, support::*};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+pub(crate) fn ms(n: u64) -> Duration {
+    Duration::from_millis(n)
+}
+
+/// Returns the body of an entry in partition 0.
+fn body_of(server: &PrivateServer, topic: &str, id: StreamId) -> String {
+    let (key, id) = (format!("re:s:{{{topic}}}:0"), id.to_string());
+    let found = server.command(&["XRANGE", &key, &id, &id]).unwrap();
+    let fields = found.items()[0].items()[1].items().to_vec();
+    let at = fields.iter().position(|f| f.text() == "b").unwrap();
+    fields[at + 1].text()
+}
+
+#[track_caller]
+fn assert_timeout_message(e: &Error, words: &[&str]) {
+    let text = e.to_string();
+    for word in words {
+        assert!(text.contains(word), "{word} is not in: {text}");
+    }
+    assert!(e.is_retryable(), "{e:?}");
+    assert!(
+        !text.contains("os error") && !text.contains("temporarily unavailable"),
+        "{text}"
+    );
+}
+
+#[test]
+fn late_reply_is_not_matched_to_next_request() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let settings = settings(&relay.url(), "late", 1).publish_timeout(ms(500));
+    let streams = Streams::open(settings).unwrap();
+    let publisher = streams.publisher("late").unwrap();
+    publisher.publish("k", "T", "first").unwrap();
+
+    relay.fault_existing(Direction::Replies, Fault::Delay(ms(1200)));
+    let e = publisher.publish("k", "T", "slow").unwrap_err();
+    assert_eq!(
+        (e.kind(), e.outcome()),
+        (ErrorKind::Timeout, Outcome::Unknown)
+    );
+    let address = relay.addr().to_string();
+    assert_timeout_message(&e, &["publish on re:s:{late}:0", &address, "500 ms"]);
+    let started = Instant::now();
+    let id = publisher.publish("k", "T", "next").unwrap();
+    assert!(started.elapsed() < SECOND, "{:?}", started.elapsed());
+    assert_eq!(body_of(&server, "late", id), "next");
+}
+
+#[test]
+fn brief_server_hang_causes_only_timeouts() {
+    let server = server();
+    let settings = settings(&server.url(), "hang", 1).publish_timeout(ms(500));
+    let streams = Streams::open(settings).unwrap();
+    let seen = Seen::default();
+    let consumer = recording(
+        streams
+            .consumer("hang")
+            .name("c")
+            .block(ms(100))
+            .read_slack(ms(300)),
+        &seen,
+    )
+    .start()
+    .unwrap();
+    wait_until_running(&consumer);
+    let publisher = streams.publisher("hang").unwrap();
+    publisher.publish("k", "T", "before").unwrap();
+    let mut sleeper = server.client().unwrap();
+    sleeper.send(&["DEBUG", "SLEEP", "1.2"]).unwrap();
+    let (started, mut ids, mut timeouts) = (Instant::now(), Vec::new(), 0);
+    while started.elapsed() < ms(2500) {
+        let body = (ids.len() + timeouts).to_string();
+        match publisher.publish("k", "T", &body) {
+            Ok(id) => ids.push((body, id)),
+            Err(_) => timeouts += 1,
+        }
+    }
+    assert!(timeouts > 0, "some publishes should time out");
+    for (body, id) in [ids.first(), ids.last()].into_iter().flatten() {
+        assert_eq!(&body_of(&server, "hang", *id), body);
+    }
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    let bodies = seen.all();
+    let mut handled = bodies.iter();
+    for (body, _) in &ids {
+        assert!(handled.any(|b| b == body), "{body} is lost or out of order");
+    }
+    let mut once = bodies.clone();
+    once.sort();
+    once.dedup();
+    assert_eq!(once.len(), bodies.len(), "something was handled twice");
+}
+
+#[test]
+fn idle_reads_outlast_command_timeout() {
+    let server = server();
+    let url = format!(
+        "127.0.0.1:{},syncTimeout=200,connectTimeout=5000",
+        server.port()
+    );
+    for (topic, block) in [("idle1h", ms(3_600_000)), ("idle1s", ms(1500))] {
+        let streams = open(&url, topic, 2);
+        let seen = Seen::default();
+        let consumer = recording(streams.consumer(topic).name("c").block(block), &seen)
+            .start()
+            .unwrap();
+        wait_until_running(&consumer);
+        wait_until("the lane, position and lease connections", || {
+            connections(&server, topic).len() == 4
+        });
+        let before = connections(&server, topic);
+        // No connection may be replaced during this time.
+        thread::sleep(ms(3500));
+        assert_eq!(connections(&server, topic), before);
+        assert!(consumer.partitions().iter().all(|p| p.connects == 1));
+        publish(&streams, topic, 0..1);
+        seen.wait_for(1);
+        assert_eq!(warned(topic), [""; 0]);
+    }
+    let streams = open(&url, "idle0", 1);
+    let forever = streams.consumer("idle0").block(Duration::ZERO);
+    let e = recording(forever, &Seen::default()).start().unwrap_err();
+    assert_eq!(e.kind(), ErrorKind::Config);
+    assert!(e.to_string().contains("BlockMs"), "{e}");
+}
+
+#[test]
+fn reply_within_read_slack_is_accepted() {
+    let server = server();
+    let streams = open(&server.url(), "slack", 1);
+    let seen = Seen::default();
+    let consumer = recording(streams.consumer("slack").name("c").block(SECOND), &seen)
+        .start()
+        .unwrap();
+    wait_until_running(&consumer);
+    // Longer than BLOCK, so that one read is certain to be late.
+    let (mut sleeper, mut adder) = (server.client().unwrap(), server.client().unwrap());
+    sleeper.send(&["DEBUG", "SLEEP", "1.8"]).unwrap();
+    adder
+        .send(&["XADD", "re:s:{slack}:0", "*", "t", "T", "b", "kept"])
+        .unwrap();
+    assert_eq!(seen.wait_for(1), ["kept"]);
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(seen.all(), ["kept"]);
+    assert_eq!(consumer.partitions()[0].connects, 1);
+    assert_eq!(warned("topic=slack partition="), [""; 0]);
+}
+
+/// Starts a stub server with one partition. `read` supplies the reply to the nth `XREAD`, counting
+/// from 1.
+fn scripted(read: impl Fn(usize) -> StubResponse + Send + 'static) -> Stub {
+    let mut reads = 0;
+    Stub::start(move |args, _| match &args[0][..] {
+        b"HMGET" if args[1].starts_with(b"re:m:") => StubResponse::Reply(one_partition(args)),
+        b"HMGET" => StubResponse::Reply(Reply::Array(vec![Reply::Nil; args.len() - 2])),
+        // Only partition 0 has a stream.
+        b"EXISTS" if args.len() > 2 => StubResponse::Reply(Reply::Int(0)),
+        b"EXISTS" | b"HSET" | b"HSETNX" | b"ZADD" | b"WATCH" | b"UNWATCH" => {
+            StubResponse::Reply(Reply::Int(1))
+        }
+        b"TIME" => StubResponse::Reply(Reply::Array(vec![Reply::bulk("1"), Reply::bulk("1")])),
+        b"HGETALL" | b"ZRANGE" | b"ZRANGEBYSCORE" => StubResponse::Reply(Reply::Array(Vec::new())),
+        b"XREAD" => {
+            reads += 1;
+            read(reads)
+        }
+        _ => StubResponse::Default,
+    })
+    .unwrap()
+}
+
+/// Returns an `XREAD` reply with one message.
+fn one_message() -> Vec<u8> {
+    let fields = ["t", "T", "b", "kept"].map(Reply::bulk).to_vec();
+    let entry = Reply::Array(vec![Reply::bulk("5-1"), Reply::Array(fields)]);
+    let stream = vec![Reply::bulk("re:s:{stub}:0"), Reply::Array(vec![entry])];
+    Reply::Array(vec![Reply::Array(stream)]).to_bytes()
+}
+
+#[test]
+fn late_read_reconnects_only_beyond_read_slack() {
+    const NIL: &[u8] = b"*-1\r\n";
+    for (slack, connects) in [(3000, 1), (100, 2)] {
+        // The second reply takes 1.9 times BLOCK, and the third has a message.
+        let stub = scripted(|n| match n {
+            1 => StubResponse::Bytes(NIL.to_vec()),
+            2 => StubResponse::Delay(ms(950), NIL.to_vec()),
+            3 => StubResponse::Bytes(one_message()),
+            _ => StubResponse::Delay(ms(400), NIL.to_vec()),
+        });
+        let streams = open(&stub.url(), "stub", 1);
+        let seen = Seen::default();
+        let reads = streams.consumer("stub").name("c").block(ms(500));
+        let reads = reads.instances(Instances::Static);
+        let consumer = recording(reads.read_slack(ms(slack)), &seen)
+            .start()
+            .unwrap();
+        seen.wait_for(1);
+        wait_until("two more reads", || stub.count("XREAD") >= 5);
+        assert_eq!(seen.all(), ["kept"]);
+        let p = &consumer.partitions()[0];
+        assert_eq!((p.connects, p.failures), (connects, 0));
+    }
+}
+
+#[test]
+fn dead_link_is_detected_within_timeouts() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let settings = settings(&relay.url(), "dead-link", 1)
+        .connect_timeout(2 * SECOND)
+        .publish_timeout(ms(700));
+    let streams = Streams::open(settings).unwrap();
+    let (block, slack) = (ms(1000), ms(500));
+    let publisher = streams.publisher("dead-link").unwrap();
+    publisher.publish("k", "T", "before").unwrap();
+    let seen = Seen::default();
+    let consumer = recording(
+        streams
+            .consumer("dead-link")
+            .name("c")
+            .block(block)
+            .read_slack(slack),
+        &seen,
+    )
+    .start()
+    .unwrap();
+    seen.wait_for(1);
+    wait_until_running(&consumer);
+
+    relay.fault_existing(Direction::Requests, Fault::BlackHole);
+    relay.fault_existing(Direction::Replies, Fault::BlackHole);
+    let cut = Instant::now();
+    server
+        .command(&["XADD", "re:s:{dead-link}:0", "*", "t", "T", "b", "direct"])
+        .unwrap();
+    let e = publisher.publish("k", "T", "swallowed").unwrap_err();
+    assert!(cut.elapsed() < ms(700) + SECOND, "{:?}", cut.elapsed());
+    assert_eq!(
+        (e.kind(), e.outcome()),
+        (ErrorKind::Timeout, Outcome::Unknown)
+    );
+    assert_eq!(seen.wait_for(2), ["before", "direct"]);
+    let took = cut.elapsed();
+    assert!(took <= block + slack + 2 * SECOND, "{took:?}");
+    let lines = warned("topic=dead-link partition=0 ");
+    assert_eq!(lines.len(), 1, "{lines:?}");
+    let address = relay.addr().to_string();
+    for word in [
+        "read on re:s:{dead-link}:0",
+        &address,
+        "no reply within 1500 ms",
+    ] {
+        assert!(lines[0].contains(word), "{word}: {}", lines[0]);
+    }
+    let id = publisher.publish("k", "T", "after").unwrap();
+    assert_eq!(seen.wait_for(3)[2], "after");
+    wait_until("the position to be stored over another connection", || {
+        stored_position(&server, "dead-link", "c", 0) == Some(id)
+    });
+}
+
+#[test]
+fn xread_uses_exact_nonzero_block_time() {
+    let server = server();
+    let streams = open(&server.url(), "millis", 1);
+    let mut monitor = server.client().unwrap();
+    monitor.command(&["MONITOR"]).unwrap();
+    for block in [1000, 250_000, 999_000, 1_500_000, 500] {
+        let block = Duration::from_micros(block);
+        let reads = streams.consumer("millis").name("c").block(block);
+        let consumer = match recording(reads, &Seen::default()).start() {
+            Ok(consumer) => consumer,
+            Err(e) => {
+                assert!(block < ms(1) && e.kind() == ErrorKind::Config, "{e}");
+                continue;
+            }
+        };
+        let wanted = block.as_millis().max(1);
+        let next_block_ms = || loop {
+            let line = monitor.receive().unwrap().text();
+            if let Some((_, rest)) = line.split_once("\"XREAD\" \"BLOCK\" \"") {
+                let block_ms: u128 = rest.split('"').next().unwrap().parse().unwrap();
+                // BLOCK is capped at one second until the first read succeeds.
+                assert!(block_ms == wanted || block_ms == wanted.min(1000), "{line}");
+                break block_ms;
+            }
+        };
+        assert!(
+            std::iter::repeat_with(next_block_ms)
+                .take(5)
+                .any(|t| t == wanted)
+        );
+        consumer.stop();
+        // Discard the remaining MONITOR output of this consumer.
+        let mark = wanted.to_string();
+        server.command(&["ECHO", &mark]).unwrap();
+        while !monitor.receive().unwrap().text().contains("\"ECHO\"") {}
+    }
+}
+
+#[test]
+fn handshake_timeout_names_server() {
+    let mute = Stub::start(|_, _| StubResponse::Nothing).unwrap();
+    let server = server();
+    let (live, block) = (open(&server.tcp_url(), "mute", 2), Duration::from_secs(30));
+    let lanes = recording(
+        live.consumer("mute").name("c").block(block),
+        &Seen::default(),
+    )
+    .start()
+    .unwrap();
+    wait_until_running(&lanes);
+    server.pause().unwrap();
+    let frozen = format!("127.0.0.1:{}", server.port());
+    for address in [frozen, mute.addr().to_string()] {
+        let settings = settings(&address, "t", 1).connect_timeout(ms(400));
+        let started = Instant::now();
+        let e = Streams::open(settings).unwrap_err();
+        assert!(started.elapsed() < 2 * SECOND, "{:?}", started.elapsed());
+        assert_eq!(
+            (e.kind(), e.outcome()),
+            (ErrorKind::Connect, Outcome::NotApplied)
+        );
+        assert_timeout_message(&e, &["connect at", &address, "HELLO", "within 400 ms"]);
+    }
+    let started = Instant::now();
+    lanes.stop();
+    assert!(started.elapsed() < SECOND, "{:?}", started.elapsed());
+    server.resume().unwrap();
+}
+
+#[test]
+fn killed_connection_is_replaced_with_accurate_outcomes() {
+    let server = server();
+    let streams = open(&server.url(), "cut", 1);
+    let seen = Seen::default();
+    let consumer = recording(streams.consumer("cut").name("c"), &seen)
+        .start()
+        .unwrap();
+    let publisher = streams.publisher("cut").unwrap();
+    publisher.publish("k", "T", "first").unwrap();
+    wait_until_running(&consumer);
+    let kill = || {
+        server
+            .command(&["CLIENT", "KILL", "TYPE", "normal"])
+            .unwrap()
+    };
+
+    kill();
+    let started = Instant::now();
+    publisher.publish("k", "T", "second").unwrap();
+    assert!(started.elapsed() < SECOND, "{:?}", started.elapsed());
+
+    kill();
+    let bodies = ["third", "fourth"];
+    let batch = bodies.map(|b| Record::new("T", b).key("k"));
+    for stored in publisher.publish_batch(&batch) {
+        stored.unwrap();
+    }
+
+    let (calls, stop_flag) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let (ids, errors) = thread::scope(|s| {
+        let end = StopOnDrop(&stop_flag);
+        let publishing = s.spawn(|| {
+            let (mut ids, mut errors) = (Vec::new(), Vec::new());
+            while !stop_flag.load(Relaxed) {
+                let body = (ids.len() + errors.len()).to_string();
+                match publisher.publish("k", "T", &body) {
+                    Ok(_) => ids.push(body),
+                    Err(e) => errors.push((body, e)),
+                }
+                calls.fetch_add(1, Relaxed);
+            }
+            (ids, errors)
+        });
+        for _ in 0..100 {
+            let before = calls.load(Relaxed);
+            wait_until("publishing to resume", || calls.load(Relaxed) > before + 2);
+            kill();
+        }
+        drop(end);
+        publishing.join().unwrap()
+    });
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    let handled = seen.all();
+    for body in &ids {
+        assert!(
+            handled.contains(body),
+            "{body} was stored and never handled"
+        );
+    }
+    assert!(!errors.is_empty(), "some kills should interrupt a call");
+    for (body, e) in &errors {
+        // Unsent requests are retried on the new connection, so only unknown outcomes remain.
+        assert_eq!(e.outcome(), Outcome::Unknown, "{body}: {e}");
+        assert!(e.is_retryable());
+    }
+}
+
+#[test]
+fn blocking_reads_do_not_delay_other_commands() {
+    let server = server();
+    let streams = open(&server.url(), "wait16", 16);
+    let seen = Seen::default();
+    let reads = streams.consumer("wait16").name("c").block(5 * SECOND);
+    let consumer = recording(reads.persist_interval(ms(100)), &seen)
+        .start()
+        .unwrap();
+    let publisher = streams.publisher("wait16").unwrap();
+    publisher.publish("k", "T", "0").unwrap();
+    seen.wait_for(1);
+    wait_until_running(&consumer);
+    let stored = |id: StreamId| {
+        let all = server.command(&["HGETALL", "re:p:{wait16}:c"]).unwrap();
+        let text = format!("{id}|");
+        all.items().iter().any(|v| v.text().starts_with(&text))
+    };
+    wait_until("a first flush", || {
+        connections(&server, "wait16").len() == 19
+    });
+    let before = connections(&server, "wait16");
+    let mut slowest = Duration::ZERO;
+    for n in 1..200 {
+        let started = Instant::now();
+        let id = publisher.publish("k", "T", n.to_string()).unwrap();
+        slowest = slowest.max(started.elapsed());
+        if n % 50 == 0 {
+            wait_until("the position to be stored", || stored(id));
+            assert!(started.elapsed() < 2 * SECOND, "{:?}", started.elapsed());
+        }
+    }
+    seen.wait_for(200);
+    assert!(
+        slowest < SECOND,
+        "a publish seems to have waited for a blocking read: {slowest:?}"
+    );
+    let mut published = 200;
+    // Retry, because a busy machine causes occasional outliers.
+    wait_until("99 of 100 messages to take less than 50 ms each", || {
+        let quick = (0..100).filter(|_| {
+            let started = Instant::now();
+            publisher.publish("k", "T", "quick").unwrap();
+            started.elapsed() < ms(50)
+        });
+        let quick = quick.count();
+        published += 100;
+        quick >= 99
+    });
+    seen.wait_for(published);
+    let started = Instant::now();
+    let other = streams.consumer("wait16").name("other");
+    drop(recording(other.start_from(StartFrom::Now), &Seen::default()).start());
+    assert!(started.elapsed() < 2 * SECOND, "{:?}", started.elapsed());
+    // 16 lanes, the flusher, the lease thread and the publisher.
+    wait_until("the same connections as before", || {
+        connections(&server, "wait16") == before
+    });
+}
+
+#[test]
+fn server_idle_timeout_causes_no_errors() {
+    let server = server();
+    server.command(&["CONFIG", "SET", "timeout", "1"]).unwrap();
+    let streams = open(&server.url(), "hangup", 1);
+    let seen = Seen::default();
+    let reads = streams.consumer("hangup").name("c");
+    // Longer than the server's timeout, so that the flusher's connection goes idle.
+    let consumer = recording(reads.persist_interval(ms(3000)), &seen)
+        .start()
+        .unwrap();
+    let publisher = streams.publisher("hangup").unwrap();
+    for n in 0..2 {
+        publisher.publish("k", "T", n.to_string()).unwrap();
+        seen.wait_for(n + 1);
+        // The lane is blocked in XREAD and therefore exempt.
+        wait_until("the idle connections to close", || {
+            connections(&server, "streams-pub:hangup").is_empty()
+                && connections(&server, "streams-positions:hangup").is_empty()
+        });
+    }
+    publisher.publish("k", "T", "2").unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(seen.all(), ["0", "1", "2"]);
+    assert_eq!(consumer.partitions()[0].connects, 1);
+    assert_eq!(warned("hangup"), [""; 0]);
+}

@@ -1,0 +1,4 @@
+//! Tests of the `outbox` module.
+
+mod state_store;
+mod transactions;

@@ -1,0 +1,631 @@
+//! Publishing with a dedupe ID stores one entry, however often the call is repeated.
+#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
+
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    thread,
+    time::Duration,
+};
+
+use streamlane::{
+    config::TopicSettings,
+    error::ServerErrorKind,
+    producer::{PublishAck, Record},
+    testing::{Aof, Direction, Fault, PrivateServer, Relay, Reply, Stub, StubResponse},
+    *,
+};
+
+use super::publishing::{assert_publish_fails, entries, length};
+use crate::support::*;
+
+const HOUR: Duration = Duration::from_hours(1);
+
+fn text(server: &PrivateServer, command: &[&str]) -> String {
+    server.command(command).unwrap().text()
+}
+
+/// Returns a command's total and failed call counts.
+fn calls(server: &PrivateServer, name: &str) -> (u64, u64) {
+    let stats = text(server, &["INFO", "commandstats"]);
+    let line = stats
+        .lines()
+        .find(|l| l.starts_with(&format!("cmdstat_{name}:")));
+    let number = |field: &str| {
+        let at = line?.split(field).nth(1)?;
+        at.split(',').next()?.parse().ok()
+    };
+    (
+        number("calls=").unwrap_or(0),
+        number("failed_calls=").unwrap_or(0),
+    )
+}
+
+fn bodies(server: &PrivateServer, topic: &str, partition: u32) -> Vec<String> {
+    let all = entries(server, topic, partition).into_iter();
+    all.map(|(_, fields)| fields[1].clone()).collect()
+}
+
+#[test]
+fn duplicate_publish_returns_first_id() {
+    let server = server();
+    let streams = open(&server.url(), "orders", 2);
+    let publisher = streams.publisher("orders").unwrap();
+    let mut dedicated = publisher.dedicated();
+    let draft = || {
+        publisher
+            .message("T", "B")
+            .key("k")
+            .header("a", "b")
+            .correlation_id("c")
+    };
+    let first = draft().dedupe("id", HOUR).publish().unwrap();
+    assert!(!first.repeated);
+    let plain = draft().publish().unwrap();
+    for again in [
+        draft().dedupe("id", HOUR).publish().unwrap(),
+        publisher
+            .message("other", "body")
+            .key("k")
+            .dedupe("id", HOUR)
+            .publish()
+            .unwrap(),
+        dedicated
+            .message("T", "B")
+            .key("k")
+            .dedupe("id", HOUR)
+            .publish()
+            .unwrap(),
+    ] {
+        assert_eq!((again.id, again.repeated), (first.id, true));
+    }
+    let p = (0..2).find(|p| length(&server, "orders", *p) > 0).unwrap();
+    let all = entries(&server, "orders", p);
+    assert_eq!(all.len(), 2, "{all:?}");
+    assert_eq!(
+        (&all[0].0, &all[1].0),
+        (&first.id.to_string(), &plain.to_string())
+    );
+    assert_eq!(all[0].1, all[1].1, "the entry should match a plain publish");
+    let marker = "re:once:{orders}:id";
+    assert_eq!(text(&server, &["GET", marker]), first.id.to_string());
+    let left = server.command(&["PTTL", marker]).unwrap().int().unwrap();
+    assert!(left > 3_000_000 && left <= 3_600_000, "{left}");
+    let status = streams.publish_stats().remove(0);
+    let counted = (
+        status.stored.iter().sum::<u64>(),
+        status.repeated,
+        status.refused,
+    );
+    assert_eq!(counted, (2, 3, 0));
+}
+
+/// Also verifies the hard-coded script hash.
+#[test]
+fn script_is_sent_only_after_noscript() {
+    let server = server();
+    let publisher = open(&server.url(), "orders", 1)
+        .publisher("orders")
+        .unwrap();
+    let publish = |n: u32| {
+        let id = n.to_string();
+        publisher
+            .message("T", &id)
+            .dedupe(&id, HOUR)
+            .publish()
+            .unwrap();
+    };
+    (0..5).for_each(publish);
+    assert_eq!(
+        (calls(&server, "evalsha").0, calls(&server, "eval").0),
+        (5, 1)
+    );
+    assert_eq!(
+        calls(&server, "evalsha").1,
+        1,
+        "only the first call gets NOSCRIPT"
+    );
+    text(&server, &["SCRIPT", "FLUSH"]);
+    (5..10).for_each(publish);
+    assert_eq!(
+        (calls(&server, "evalsha").0, calls(&server, "eval").0),
+        (10, 2)
+    );
+    let all: Vec<_> = (0..10).map(|n| n.to_string()).collect();
+    assert_eq!(bodies(&server, "orders", 0), all);
+}
+
+#[test]
+fn keyless_message_is_routed_by_dedupe_id() {
+    let server = server();
+    for (topic, colocated) in [("together", true), ("spread", false)] {
+        let layout = TopicSettings::default()
+            .partitions(4)
+            .co_locate_partitions(colocated);
+        let settings = settings(&server.url(), topic, 4).with_topic(topic, layout);
+        let streams = Streams::open(settings).unwrap();
+        // Round-robin routing would send the repeats to different partitions.
+        for _ in 0..3 {
+            let publisher = streams.publisher(topic).unwrap();
+            for n in 0..20 {
+                let id = format!("id-{n}");
+                publisher
+                    .message("T", "B")
+                    .dedupe(&id, HOUR)
+                    .publish()
+                    .unwrap();
+                let batch = [Record::new("T", "B").dedupe(&id, HOUR)];
+                publisher.publish_batch(&batch).remove(0).unwrap();
+            }
+        }
+        let tag = if colocated {
+            format!("{{{topic}}}")
+        } else {
+            topic.into()
+        };
+        let stream = |p: u32| format!("re:s:{tag}:{p}");
+        let lengths: Vec<i64> = (0..4)
+            .map(|p| {
+                server
+                    .command(&["XLEN", &stream(p)])
+                    .unwrap()
+                    .int()
+                    .unwrap()
+            })
+            .collect();
+        assert_eq!(lengths.iter().sum::<i64>(), 20, "{topic}: {lengths:?}");
+        assert!(lengths.iter().all(|n| *n > 0), "{topic}: {lengths:?}");
+        let markers = server.command(&["KEYS", "re:once:*"]).unwrap();
+        let of_topic = |m: &&Reply| m.text().contains(topic);
+        for marker in markers.items().iter().filter(of_topic) {
+            let id = text(&server, &["GET", &marker.text()]);
+            let tag = marker.text().split(['{', '}']).nth(1).unwrap().to_owned();
+            if colocated {
+                assert_eq!(tag, topic);
+            } else {
+                let range = server.command(&["XRANGE", &tag, &id, &id]).unwrap();
+                assert_eq!(
+                    range.items().len(),
+                    1,
+                    "{marker:?} should share its stream's hash tag"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn resend_after_lost_reply_appends_once() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let publisher = open(&relay.url(), "orders", 1).publisher("orders").unwrap();
+    // Open the batch connection, which dedupe publishes also use.
+    publisher
+        .publish_batch(&[Record::new("T", "first").key("k")])
+        .remove(0)
+        .unwrap();
+    relay.fault_existing(Direction::Replies, Fault::Swallow);
+    let once = |p: &Publisher| p.message("T", "lost").key("k").dedupe("id", HOUR).publish();
+    let other = publisher.clone();
+    let lost = thread::spawn(move || once(&other));
+    // The first EVALSHA fails with NOSCRIPT, and that reply is lost.
+    wait_until("the script to be tried", || {
+        calls(&server, "evalsha").0 == 1
+    });
+    relay.close();
+    let e = lost.join().unwrap().unwrap_err();
+    assert_eq!(e.outcome(), Outcome::Unknown, "{e}");
+    assert!(
+        !once(&publisher).unwrap().repeated,
+        "the NOSCRIPT attempt stored nothing"
+    );
+
+    relay.fault_existing(Direction::Replies, Fault::Swallow);
+    let other = publisher.clone();
+    let again = |p: &Publisher| {
+        p.message("T", "again")
+            .key("k")
+            .dedupe("id-2", HOUR)
+            .publish()
+    };
+    let lost = thread::spawn(move || again(&other));
+    wait_until("the message to be stored", || {
+        length(&server, "orders", 0) == 3
+    });
+    relay.close();
+    let e = lost.join().unwrap().unwrap_err();
+    assert_eq!(
+        (e.kind(), e.outcome()),
+        (ErrorKind::Io, Outcome::Unknown),
+        "{e}"
+    );
+    let resent = again(&publisher).unwrap();
+    let stored = entries(&server, "orders", 0);
+    assert_eq!(
+        (resent.id.to_string(), resent.repeated),
+        (stored[2].0.clone(), true)
+    );
+    assert_eq!(bodies(&server, "orders", 0), ["first", "lost", "again"]);
+}
+
+#[test]
+fn marker_outlives_deleted_entry_until_ttl() {
+    let server = server();
+    let publisher = open(&server.url(), "orders", 1)
+        .publisher("orders")
+        .unwrap();
+    let once = |ttl| {
+        publisher
+            .message("T", "B")
+            .dedupe("id", ttl)
+            .publish()
+            .unwrap()
+    };
+    let first = once(HOUR);
+    let deleted = server.command(&["XDEL", "re:s:{orders}:0", &first.id.to_string()]);
+    assert_eq!(deleted.unwrap().int(), Some(1));
+    let again = once(HOUR);
+    assert_eq!(
+        (again.id, again.repeated),
+        (first.id, true),
+        "the deleted entry's ID is returned"
+    );
+    assert_eq!(length(&server, "orders", 0), 0);
+    text(&server, &["PEXPIRE", "re:once:{orders}:id", "1"]);
+    wait_until("the marker to expire", || {
+        server
+            .command(&["EXISTS", "re:once:{orders}:id"])
+            .unwrap()
+            .int()
+            == Some(0)
+    });
+    let after_expiry = once(Duration::from_micros(1500));
+    assert!(!after_expiry.repeated && after_expiry.id > first.id);
+    assert_eq!(length(&server, "orders", 0), 1);
+}
+
+#[test]
+fn batch_reports_duplicates_per_message() {
+    let server = server();
+    let publisher = open(&server.url(), "orders", 1)
+        .publisher("orders")
+        .unwrap();
+    let before = publisher
+        .message("T", "a")
+        .dedupe("a", HOUR)
+        .publish()
+        .unwrap();
+    text(&server, &["SCRIPT", "FLUSH"]);
+    let batch = [
+        Record::new("T", "plain"),
+        Record::new("T", "a").dedupe("a", HOUR),
+        Record::new("T", "b").dedupe("b", HOUR),
+        Record::new("T", "none").dedupe("", HOUR),
+        Record::new("T", "b").dedupe("b", HOUR),
+        Record::new("T", "c").dedupe("c", HOUR),
+    ];
+    let mut results: Vec<Result<PublishAck>> = Vec::new();
+    publisher.publish_batch_into(&batch, &mut results);
+    let e = assert_publish_fails(
+        results.remove(3).map(StreamId::from),
+        ErrorKind::Argument,
+        Outcome::NotApplied,
+    );
+    assert!(e.to_string().contains("empty"), "{e}");
+    let results: Vec<_> = results.into_iter().map(Result::unwrap).collect();
+    let repeated: Vec<_> = results.iter().map(|p| p.repeated).collect();
+    assert_eq!(repeated, [false, true, false, true, false]);
+    assert_eq!(results[1].id, before.id);
+    assert_eq!(results[3].id, results[2].id);
+    assert_eq!(bodies(&server, "orders", 0), ["a", "plain", "b", "c"]);
+    // Publish a multi-chunk batch twice.
+    let ids: Vec<_> = (0..1500).map(|n| n.to_string()).collect();
+    let many: Vec<_> = ids
+        .iter()
+        .map(|id| Record::new("T", id).dedupe(id, HOUR))
+        .collect();
+    let mut dedicated = publisher.dedicated();
+    let [mut once, mut twice] = [Vec::new(), Vec::new()];
+    dedicated.publish_batch_into::<PublishAck>(&many, &mut once);
+    dedicated.publish_batch_into::<PublishAck>(&many, &mut twice);
+    for (a, b) in once.into_iter().zip(twice) {
+        let (a, b) = (a.unwrap(), b.unwrap());
+        assert!(!a.repeated && b.repeated && a.id == b.id);
+    }
+    assert_eq!(bodies(&server, "orders", 0)[4..], ids);
+}
+
+#[test]
+fn dedupe_id_is_binary_safe_and_validated() {
+    let stub = Stub::start(|_, _| StubResponse::Default).unwrap();
+    let publisher = open(&stub.url(), "orders", 1).publisher("orders").unwrap();
+    let once = |id: &[u8], ttl| {
+        let result = publisher.message("T", "B").dedupe(id, ttl).publish();
+        assert_publish_fails(
+            result.map(StreamId::from),
+            ErrorKind::Argument,
+            Outcome::NotApplied,
+        )
+        .to_string()
+    };
+    assert!(once(b"", HOUR).contains("empty"));
+    assert!(once(&[b'x'; 1025], HOUR).contains("1024"));
+    for ttl in [Duration::ZERO, Duration::from_micros(999), Duration::MAX] {
+        assert!(once(b"id", ttl).contains("1 ms"), "{ttl:?}");
+    }
+    assert_eq!(
+        stub.count("HMGET"),
+        0,
+        "invalid messages must not reach the server"
+    );
+
+    let server = server();
+    let publisher = open(&server.url(), "orders", 1)
+        .publisher("orders")
+        .unwrap();
+    let ids: [&[u8]; 5] = [b"\0\r\n", b"\xff\xfe", b"{x}", b"=", &[b'x'; 1024]];
+    for repeated in [false, true] {
+        for id in ids {
+            let done = publisher
+                .message("T", "B")
+                .dedupe(id, HOUR)
+                .publish()
+                .unwrap();
+            assert_eq!(done.repeated, repeated, "{}", id.escape_ascii());
+        }
+    }
+    assert_eq!(length(&server, "orders", 0), 5);
+}
+
+/// Ignoring the dedupe ID would silently allow duplicates.
+#[test]
+fn buffered_and_transactional_apis_reject_dedupe_id() {
+    let server = server();
+    let streams = open(&server.url(), "orders", 1);
+    let outbox = streams.outbox("orders").unwrap();
+    let state = streams.state_store("orders").unwrap();
+    let mut transaction = outbox.transaction();
+    transaction = transaction.publish(Record::new("T", "B").dedupe("id", HOUR));
+    let event = Record::new("T", "B").dedupe("id", HOUR);
+    let buffered = streams.buffered("orders").unwrap();
+    for e in [
+        transaction.commit().unwrap_err(),
+        buffered.enqueue(&event).unwrap_err(),
+        state.append("order-1", 0, &[event]).unwrap_err(),
+    ] {
+        assert_eq!(
+            (e.kind(), e.outcome()),
+            (ErrorKind::Argument, Outcome::NotApplied)
+        );
+        assert!(e.to_string().contains("dedupe id"), "{e}");
+    }
+    assert_eq!(length(&server, "orders", 0), 0);
+}
+
+#[test]
+fn dedupe_ids_and_idempotency_ids_are_independent() {
+    let server = server();
+    let streams = open(&server.url(), "orders", 1);
+    let publisher = streams.publisher("orders").unwrap();
+    let claims = streams.idempotency("orders").unwrap();
+    assert!(claims.try_begin("id", HOUR).unwrap());
+    assert!(
+        !publisher
+            .message("T", "B")
+            .dedupe("id", HOUR)
+            .publish()
+            .unwrap()
+            .repeated
+    );
+    assert!(!claims.try_begin("id", HOUR).unwrap());
+}
+
+/// Connects as an ACL user with all permissions, modified by the rules in `commands`.
+fn user_without(server: &PrivateServer, commands: &str) -> Streams {
+    let mut rules = vec![
+        "ACL", "SETUSER", "u", "reset", "on", ">p", "~*", "&*", "+@all",
+    ];
+    rules.extend(commands.split(' '));
+    text(server, &rules);
+    let url = format!("redis://u:p@127.0.0.1:{}", server.port());
+    open(&url, "orders", 1)
+}
+
+#[test]
+fn acl_denial_stores_nothing_and_lists_required_permissions() {
+    let server = server();
+    publish(&open(&server.url(), "orders", 1), "orders", 0..1);
+    for forbidden in ["-eval -evalsha", "-set", "-get", "-xadd"] {
+        let publisher = user_without(&server, forbidden)
+            .publisher("orders")
+            .unwrap();
+        let result = publisher.message("T", "B").dedupe("id", HOUR).publish();
+        let e = assert_publish_fails(
+            result.map(StreamId::from),
+            ErrorKind::Server,
+            Outcome::NotApplied,
+        );
+        assert_eq!(
+            e.server_error_kind(),
+            Some(ServerErrorKind::NoPermission),
+            "{forbidden}: {e}"
+        );
+        let grant = "+eval +evalsha +get +set +xadd +del ~re:once:*";
+        assert!(e.to_string().contains(grant), "{e}");
+        assert_eq!(length(&server, "orders", 0), 1, "{forbidden}");
+    }
+    text(
+        &server,
+        &[
+            "ACL",
+            "SETUSER",
+            "u",
+            "resetkeys",
+            "~re:s:*",
+            "~re:m:*",
+            "+@all",
+        ],
+    );
+    let url = format!("redis://u:p@127.0.0.1:{}", server.port());
+    let publisher = open(&url, "orders", 1).publisher("orders").unwrap();
+    let e = publisher
+        .message("T", "B")
+        .dedupe("id", HOUR)
+        .publish()
+        .unwrap_err();
+    assert!(e.to_string().contains("~re:once:*"), "{e}");
+    publisher.publish("", "T", "B").unwrap();
+    // The failed attempts left no marker.
+    let publisher = open(&server.url(), "orders", 1)
+        .publisher("orders")
+        .unwrap();
+    assert!(
+        !publisher
+            .message("T", "B")
+            .dedupe("id", HOUR)
+            .publish()
+            .unwrap()
+            .repeated
+    );
+}
+
+#[test]
+fn rejected_publish_can_be_retried_with_same_dedupe_id() {
+    let server = server();
+    let publisher = open(&server.url(), "orders", 1)
+        .publisher("orders")
+        .unwrap();
+    publisher.publish("", "T", "first").unwrap();
+    let once = |id: &str| publisher.message("T", "B").dedupe(id, HOUR).publish();
+    // Cache the script so that the next error is OOM, not NOSCRIPT.
+    once("before").unwrap();
+    text(&server, &["CONFIG", "SET", "maxmemory", "1"]);
+    for _ in 0..2 {
+        let e = once("id").unwrap_err();
+        assert_eq!(
+            (e.server_code(), e.outcome()),
+            (Some("OOM"), Outcome::NotApplied),
+            "{e}"
+        );
+        assert!(e.is_retryable(), "{e}");
+    }
+    text(&server, &["CONFIG", "SET", "maxmemory", "0"]);
+    assert!(!once("id").unwrap().repeated);
+
+    let stream = "re:s:{orders}:0";
+    text(
+        &server,
+        &[
+            "XADD",
+            stream,
+            "18446744073709551615-18446744073709551615",
+            "x",
+            "y",
+        ],
+    );
+    let e = once("exhausted").unwrap_err();
+    assert_eq!(
+        (e.kind(), e.is_retryable()),
+        (ErrorKind::Server, false),
+        "{e}"
+    );
+    text(&server, &["DEL", stream]);
+    text(&server, &["SET", stream, "no stream"]);
+    let e = once("wrong").unwrap_err();
+    assert_eq!(
+        e.server_error_kind(),
+        Some(ServerErrorKind::WrongType),
+        "{e}"
+    );
+    text(&server, &["DEL", stream]);
+    for id in ["exhausted", "wrong"] {
+        assert!(!once(id).unwrap().repeated, "{id}");
+    }
+}
+
+#[test]
+fn invalid_marker_is_reported_and_not_overwritten() {
+    let server = server();
+    let publisher = open(&server.url(), "orders", 1)
+        .publisher("orders")
+        .unwrap();
+    text(&server, &["SET", "re:once:{orders}:id", "hello"]);
+    let batch = [
+        Record::new("T", "a").dedupe("id", HOUR),
+        Record::new("T", "b"),
+    ];
+    let mut results = publisher.publish_batch(&batch);
+    results.remove(1).unwrap();
+    let alone = publisher.message("T", "B").dedupe("id", HOUR).publish();
+    for result in [results.remove(0), alone.map(StreamId::from)] {
+        let e = assert_publish_fails(result, ErrorKind::Config, Outcome::NotApplied);
+        assert!(e.to_string().contains("marker"), "{e}");
+    }
+    assert_eq!(text(&server, &["GET", "re:once:{orders}:id"]), "hello");
+    assert_eq!(length(&server, "orders", 0), 1);
+}
+
+#[test]
+fn retries_across_server_kills_store_one_copy() {
+    const EACH: u32 = 120;
+    capture_logs();
+    let builder = PrivateServer::builder().aof(Aof::Always);
+    let server = builder.start().unwrap();
+    let layout = settings(&server.url(), "orders", 2).publish_timeout(Duration::from_millis(500));
+    let streams = Streams::open(layout).unwrap();
+    let publisher = streams.publisher("orders").unwrap();
+    let stop_flag = &AtomicBool::new(false);
+    let stored: Vec<BTreeMap<String, StreamId>> = thread::scope(|s| {
+        let threads: Vec<_> = (0..2)
+            .map(|t| {
+                let publisher = publisher.clone();
+                s.spawn(move || {
+                    let mut stored = BTreeMap::new();
+                    for n in 0..EACH {
+                        let id = format!("{t}-{n}");
+                        let once = || publisher.message("T", &id).dedupe(&id, HOUR).publish();
+                        let mut done = None;
+                        wait_until("a message to be stored", || {
+                            done = once().ok();
+                            done.is_some()
+                        });
+                        stored.insert(id.clone(), done.unwrap().id);
+                    }
+                    stored
+                })
+            })
+            .collect();
+        let killer = s.spawn({
+            let server = &server;
+            move || {
+                let mut kills = 0;
+                while kills < 3 || !stop_flag.load(Relaxed) && kills < 6 {
+                    let before = length(server, "orders", 0);
+                    let moved =
+                        || stop_flag.load(Relaxed) || length(server, "orders", 0) > before + 5;
+                    wait_until("some messages", moved);
+                    server.kill();
+                    server.restart().unwrap();
+                    kills += 1;
+                }
+            }
+        });
+        let stored = threads.into_iter().map(|t| t.join().unwrap()).collect();
+        stop_flag.store(true, Relaxed);
+        killer.join().unwrap();
+        stored
+    });
+    let mut found = BTreeMap::new();
+    for p in 0..2 {
+        for (id, fields) in entries(&server, "orders", p) {
+            let twice = found.insert(fields[1].clone(), id);
+            assert_eq!(twice, None, "{} is there twice", fields[1]);
+        }
+    }
+    let acknowledged: BTreeMap<_, _> = stored
+        .into_iter()
+        .flatten()
+        .map(|(body, id)| (body, id.to_string()))
+        .collect();
+    assert_eq!(found, acknowledged);
+}

@@ -1,0 +1,215 @@
+//! Publishing while the server is paused, stopped or rejecting writes.
+
+use std::{
+    os::unix::thread::JoinHandleExt,
+    sync::{Arc, mpsc},
+    thread,
+    time::{Duration, Instant},
+};
+
+use streamlane::{
+    config::ProducerSettings,
+    health::{Rule, Status},
+    producer::Record,
+    testing::PrivateServer,
+    *,
+};
+
+use super::{
+    publisher_contract::{TestMessage, publish_apis},
+    publishing::length,
+};
+use crate::support::*;
+
+const SHORT: Duration = Duration::from_millis(300);
+
+fn open_with(url: &str, topic: &str, timeout: Duration, retry_for: Duration) -> Streams {
+    let producer = ProducerSettings::new(topic).retry_for(retry_for);
+    Streams::open(
+        settings(url, topic, 1)
+            .publish_timeout(timeout)
+            .with_producer(producer),
+    )
+    .unwrap()
+}
+
+fn run(server: &PrivateServer, command: &str) {
+    let words: Vec<_> = command.split(' ').collect();
+    server.command(&words).unwrap();
+}
+
+fn is_failing(streams: &Streams) -> bool {
+    streams
+        .health()
+        .reasons
+        .iter()
+        .any(|r| r.rule == Rule::PublishFailing)
+}
+
+/// Enqueues `count` messages of `size` bytes while the server is stopped (SIGSTOP) or has paused writes.
+fn outlast(topic: &str, connected: bool, stop: bool, [count, size]: [usize; 2], outage: Duration) {
+    let server = server();
+    let streams = open_with(&server.tcp_url(), topic, SHORT, 6 * WAIT_TIMEOUT);
+    let buffered = streams.buffered(topic).unwrap();
+    if connected {
+        buffered.enqueue(&Record::new("T", "first")).unwrap();
+        buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
+    }
+    if stop {
+        server.pause().unwrap();
+    } else {
+        run(&server, "CLIENT PAUSE 100000 WRITE");
+    }
+    let body = vec![b'x'; size];
+    for _ in 0..count {
+        buffered.enqueue(&Record::new("T", &body)).unwrap();
+    }
+    wait_until("a health report", || is_failing(&streams));
+    let report = buffered.flush(outage);
+    assert_eq!(report.queued, count as u64, "{topic}: {report:?}");
+    if stop {
+        server.resume().unwrap();
+    } else {
+        run(&server, "CLIENT UNPAUSE");
+    }
+    buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
+    assert_eq!(
+        length(&server, topic, 0).cast_unsigned(),
+        count as u64 + u64::from(connected)
+    );
+    assert!(!connected || !warned(&format!("event=publish_stalled topic={topic} ")).is_empty());
+    wait_until("recovery", || streams.health().status == Status::Healthy);
+}
+
+#[test]
+fn buffered_messages_outlast_a_stall() {
+    outlast("paused", true, false, [2000, 10], 2 * SHORT);
+    outlast("paused-at-start", false, false, [2000, 10], 2 * SHORT);
+    outlast("stopped", true, true, [2000, 10], 2 * SHORT);
+    outlast("stopped-in-send", true, true, [1, 7 << 20], 4 * SHORT);
+}
+
+#[test]
+#[ignore = "takes 35 s"]
+fn buffered_messages_outlast_the_tcp_user_timeout() {
+    outlast(
+        "zero-window",
+        true,
+        true,
+        [2, 500_000],
+        Duration::from_secs(35),
+    );
+}
+
+#[test]
+fn a_stall_longer_than_retry_for_is_reported_as_unknown() {
+    let server = server();
+    let streams = open_with(&server.url(), "expired", SHORT, 8 * SHORT);
+    let buffered = streams.buffered("expired").unwrap();
+    let send = || {
+        buffered.enqueue(&Record::new("T", "x")).unwrap();
+        buffered.flush(WAIT_TIMEOUT)
+    };
+    wait_until("a connection", || send().is_clean());
+    server.pause().unwrap();
+    let start = Instant::now();
+    assert_eq!(send().unknown, 1);
+    assert!(start.elapsed() > 7 * SHORT);
+}
+
+#[test]
+#[expect(unsafe_code, reason = "there is no safe way to signal one thread")]
+fn a_signal_does_not_extend_the_publish_timeout() {
+    const TIMEOUT: Duration = Duration::from_secs(5);
+    signal_hook::flag::register(libc::SIGUSR1, Arc::default()).unwrap();
+    let server = server();
+    let streams = open_with(&server.url(), "signals", TIMEOUT, Duration::ZERO);
+    let mut callers = Vec::new();
+    for i in 0..publish_apis(&streams, "signals").len() {
+        let (streams, (step, steps)) = (streams.clone(), mpsc::sync_channel(0));
+        let thread = thread::spawn(move || {
+            let (way, send) = publish_apis(&streams, "signals").swap_remove(i);
+            send(TestMessage::default()).unwrap();
+            steps.iter().take(2).for_each(drop);
+            let start = Instant::now();
+            send(TestMessage::default()).unwrap_err();
+            let elapsed = start.elapsed();
+            let _ = steps.recv(); // Stay alive until the signal is sent.
+            (way, elapsed)
+        });
+        step.send(()).unwrap();
+        callers.push((thread, step));
+    }
+    server.pause().unwrap();
+    for (_, step) in &callers {
+        step.send(()).unwrap();
+    }
+    thread::sleep(TIMEOUT * 9 / 10);
+    for (thread, _) in &callers {
+        // SAFETY: the thread has not been joined, and the signal has a handler.
+        unsafe { libc::pthread_kill(thread.as_pthread_t() as _, libc::SIGUSR1) };
+    }
+    for (thread, step) in callers {
+        drop(step);
+        let (way, elapsed) = thread.join().unwrap();
+        assert!(
+            (TIMEOUT * 19 / 20..TIMEOUT * 9 / 5).contains(&elapsed),
+            "{way}: {elapsed:?}"
+        );
+    }
+}
+
+/// Commands that make the server reject publishes, and commands that undo them.
+const FAULTS: [[&str; 2]; 3] = [
+    ["CONFIG SET maxmemory 1", "CONFIG SET maxmemory 0"],
+    ["ACL SETUSER default -xadd", "ACL SETUSER default +xadd"],
+    ["SET re:s:{rejected}:0 x", "DEL re:s:{rejected}:0"],
+];
+
+#[test]
+fn health_is_degraded_while_publishes_are_rejected() {
+    let server = server();
+    let open = || open_with(&server.url(), "rejected", WAIT_TIMEOUT, Duration::ZERO);
+    for [fault, fix] in FAULTS {
+        for i in 0..publish_apis(&open(), "rejected").len() {
+            let streams = open();
+            let (way, send) = publish_apis(&streams, "rejected").swap_remove(i);
+            for when in ["at start", "while running"] {
+                run(&server, fault);
+                send(TestMessage::default()).unwrap_err();
+                assert_eq!(
+                    streams.health().rule,
+                    Rule::PublishFailing,
+                    "{way}, {fault}, {when}"
+                );
+                run(&server, fix);
+                send(TestMessage::default()).unwrap();
+                send(TestMessage {
+                    partition: Some(9),
+                    ..TestMessage::default()
+                })
+                .unwrap_err();
+                assert_eq!(streams.health().rule, Rule::Fine, "{way}, {fault}, {when}");
+            }
+        }
+    }
+}
+
+#[test]
+fn health_is_degraded_while_delayed_messages_are_rejected() {
+    for [fault, _] in FAULTS {
+        let server = server();
+        let streams = open(&server.url(), "rejected", 1);
+        let publisher = streams.publisher("rejected").unwrap();
+        // Several, so that one is still waiting when the fault starts on a slow machine.
+        for seconds in [10, 3, 1] {
+            publisher
+                .message("T", "x")
+                .deliver_after(Duration::from_secs(seconds))
+                .publish()
+                .unwrap();
+        }
+        run(&server, fault);
+        wait_until(fault, || is_failing(&streams));
+    }
+}

@@ -1,0 +1,309 @@
+//! Publish failures: outcome classification, deadlines and reply matching.
+#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
+
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
+
+use streamlane::{
+    error::ServerErrorKind,
+    producer::Record,
+    testing::{Direction, Fault, PrivateServer, Relay, Reply, StubResponse},
+    *,
+};
+
+use super::publishing::{
+    assert_publish_fails, entries, length, open_with_timeout, writers, xadd_stub,
+};
+use crate::support::*;
+
+/// Allowed overrun of a deadline on a slow machine.
+const MARGIN: Duration = Duration::from_secs(5);
+
+/// Returns the clients whose last command was `XADD`.
+fn xadd_clients(server: &PrivateServer) -> Vec<String> {
+    let list = server.command(&["CLIENT", "LIST"]).unwrap().text();
+    let ids = list.lines().filter(|l| l.contains("cmd=xadd"));
+    ids.filter_map(|l| l.split(' ').next())
+        .map(str::to_owned)
+        .collect()
+}
+
+#[test]
+fn batch_reconnects_after_readonly() {
+    let stub = xadd_stub(|_| StubResponse::Reply(Reply::Error("READONLY You can't write".into())));
+    let publisher = open(&stub.url(), "orders", 1).publisher("orders").unwrap();
+    for round in 1..=2 {
+        for result in publisher.publish_batch(&vec![Record::new("T", "B"); 3]) {
+            let e = assert_publish_fails(result, ErrorKind::Server, Outcome::NotApplied);
+            assert_eq!(e.server_error_kind(), Some(ServerErrorKind::ReadOnly));
+        }
+        assert_eq!(writers(&stub).len(), round, "each batch reconnects");
+    }
+}
+
+#[test]
+fn lost_reply_reports_unknown_and_is_not_resent() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let publisher = open(&relay.url(), "orders", 1).publisher("orders").unwrap();
+    publisher.publish("k", "T", "first").unwrap();
+    relay.fault_existing(Direction::Replies, Fault::Swallow);
+    let other = publisher.clone();
+    let lost = thread::spawn(move || other.publish("k", "T", "lost"));
+    wait_until("the message to be stored", || {
+        length(&server, "orders", 0) == 2
+    });
+    relay.close();
+    let e = assert_publish_fails(lost.join().unwrap(), ErrorKind::Io, Outcome::Unknown);
+    assert!(e.to_string().contains(&relay.addr().to_string()), "{e}");
+    let id = publisher.publish("k", "T", "next").unwrap();
+    let stored = entries(&server, "orders", 0);
+    let bodies: Vec<_> = stored.iter().map(|(_, f)| &*f[1]).collect();
+    assert_eq!(bodies, ["first", "lost", "next"]);
+    assert_eq!(stored[2].0, id.to_string());
+}
+
+#[test]
+fn disconnect_before_write_reports_not_applied() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let streams = open_with_timeout(&relay.url(), "orders", Duration::from_secs(1));
+    let publisher = streams.publisher("orders").unwrap();
+    publisher.publish("k", "T", "first").unwrap();
+    relay.refuse_new(true).unwrap();
+    relay.reset();
+    idle();
+    let start = Instant::now();
+    let e = assert_publish_fails(
+        publisher.publish("k", "T", "down"),
+        ErrorKind::Connect,
+        Outcome::NotApplied,
+    );
+    assert!(e.is_retryable(), "{e}");
+    assert!(start.elapsed() < Duration::from_secs(1) + MARGIN);
+    for result in publisher.publish_batch(&vec![Record::new("T", "down"); 2]) {
+        assert_eq!(result.unwrap_err().outcome(), Outcome::NotApplied);
+    }
+    assert_eq!(length(&server, "orders", 0), 1);
+    relay.refuse_new(false).unwrap();
+    wait_until("publishing to work again", || {
+        publisher.publish("k", "T", "up").is_ok()
+    });
+    let bodies: Vec<_> = entries(&server, "orders", 0)
+        .into_iter()
+        .map(|(_, f)| f[1].clone())
+        .collect();
+    assert_eq!(bodies, ["first", "up"]);
+}
+
+/// Waits until connections count as idle.
+fn idle() {
+    let start = Instant::now();
+    wait_until("the idle threshold", || {
+        start.elapsed() > Duration::from_millis(30)
+    });
+}
+
+#[test]
+fn partial_write_reports_not_applied() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let publisher = open(&relay.url(), "orders", 1).publisher("orders").unwrap();
+    let body = vec![b'x'; 40 << 20];
+    publisher.publish("k", "T", &body[..100_000]).unwrap();
+    relay.fault_existing(Direction::Requests, Fault::CutAfter(100_000));
+    assert_publish_fails(
+        publisher.publish("k", "T", &body),
+        ErrorKind::Io,
+        Outcome::NotApplied,
+    );
+    assert_eq!(length(&server, "orders", 0), 1);
+    publisher.publish("k", "T", "second").unwrap();
+}
+
+#[test]
+fn late_reply_is_not_matched_to_next_publish() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let timeout = Duration::from_millis(500);
+    let publisher = open_with_timeout(&relay.url(), "orders", timeout)
+        .publisher("orders")
+        .unwrap();
+    // Retry, because the short timeout can expire on a slow machine.
+    wait_until("the first message", || {
+        publisher.publish("k", "T", "first").is_ok()
+    });
+    relay.fault_existing(Direction::Replies, Fault::BlackHole);
+    let start = Instant::now();
+    let e = assert_publish_fails(
+        publisher.publish("k", "T", "late"),
+        ErrorKind::Timeout,
+        Outcome::Unknown,
+    );
+    let took = start.elapsed();
+    assert!(took > timeout / 2 && took < timeout + MARGIN, "{took:?}");
+    assert!(e.to_string().contains("500 ms"), "{e}");
+    relay.heal();
+    let mut id = None;
+    wait_until("the next message", || {
+        id = publisher.publish("k", "T", "next").ok();
+        id.is_some()
+    });
+    let stored = entries(&server, "orders", 0);
+    let (stored_id, fields) = stored.last().unwrap();
+    assert_eq!((stored_id, &*fields[1]), (&id.unwrap().to_string(), "next"));
+}
+
+#[test]
+fn unsolicited_reply_is_not_matched_to_next_publish() {
+    let mut n = 0;
+    let stub = xadd_stub(move |_| {
+        n += 1;
+        let twice = format!("$3\r\n{n}-0\r\n$3\r\n{n}-1\r\n");
+        StubResponse::Bytes(twice.into_bytes())
+    });
+    let publisher = open(&stub.url(), "orders", 1).publisher("orders").unwrap();
+    for n in 1..4 {
+        assert_eq!(
+            publisher.publish("k", "T", "B").unwrap(),
+            StreamId::new(n, 0)
+        );
+    }
+}
+
+#[test]
+fn topic_creation_counts_toward_publish_timeout() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let streams = open_with_timeout(&relay.url(), "orders", Duration::from_secs(1));
+    // Each reply is within the timeout, but their sum is not.
+    relay.fault(Direction::Replies, Fault::Delay(Duration::from_millis(300)));
+    let publisher = streams.publisher("orders").unwrap();
+    let e = publisher.publish("k", "T", "B").unwrap_err();
+    assert_eq!(e.outcome(), Outcome::NotApplied, "{e}");
+    assert!(
+        matches!(e.kind(), ErrorKind::Timeout | ErrorKind::Connect),
+        "{e}"
+    );
+    let made = server.command(&["EXISTS", "re:s:{orders}:0"]).unwrap();
+    assert_eq!(
+        made.int(),
+        Some(0),
+        "five 300 ms round trips cannot finish in 1 s"
+    );
+    relay.heal();
+    wait_until("topic creation to succeed", || {
+        publisher.publish("k", "T", "B").is_ok()
+    });
+}
+
+#[test]
+fn oom_rejection_keeps_connection_open() {
+    let server = server();
+    let streams = open(&server.url(), "orders", 1);
+    let publisher = streams.publisher("orders").unwrap();
+    let memory = |bytes: &str| {
+        let set = ["CONFIG", "SET", "maxmemory", bytes];
+        server.command(&set).unwrap();
+    };
+    memory("1");
+    let out_of_memory = |result| {
+        let e = assert_publish_fails(result, ErrorKind::Server, Outcome::NotApplied);
+        assert_eq!(
+            (e.server_error_kind(), e.server_code()),
+            (Some(ServerErrorKind::OutOfMemory), Some("OOM"))
+        );
+        assert!(
+            e.is_retryable() && e.key().is_some() && e.endpoint().is_some(),
+            "{e}"
+        );
+    };
+    out_of_memory(publisher.publish("k", "T", "no topic yet"));
+    memory("0");
+    publisher
+        .publish("k", "T", "a failure to make the topic is not remembered")
+        .unwrap();
+    for result in publisher.publish_batch(&[Record::new("T", "batches have another connection")]) {
+        result.unwrap();
+    }
+    let writers = xadd_clients(&server);
+    assert_eq!(writers.len(), 2);
+    memory("1");
+    out_of_memory(publisher.publish("k", "T", "B"));
+    for result in publisher.publish_batch(&vec![Record::new("T", "B"); 3]) {
+        out_of_memory(result);
+    }
+    memory("0");
+    publisher.publish("k", "T", "B").unwrap();
+    for result in publisher.publish_batch(&[Record::new("T", "B")]) {
+        result.unwrap();
+    }
+    assert_eq!(xadd_clients(&server), writers);
+    assert_eq!(length(&server, "orders", 0), 4);
+}
+
+#[test]
+fn concurrent_publishes_each_respect_timeout() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let timeout = Duration::from_millis(700);
+    let publisher = open_with_timeout(&relay.url(), "orders", timeout)
+        .publisher("orders")
+        .unwrap();
+    wait_until("the first message", || {
+        publisher.publish("k", "T", "first").is_ok()
+    });
+    relay.fault(Direction::Replies, Fault::BlackHole);
+    let threads: Vec<_> = (0..8)
+        .map(|_| {
+            let publisher = publisher.clone();
+            thread::spawn(move || {
+                let start = Instant::now();
+                (publisher.publish("k", "T", "B"), start.elapsed())
+            })
+        })
+        .collect();
+    for thread in threads {
+        let (result, took) = thread.join().unwrap();
+        let e = result.unwrap_err();
+        assert!(
+            matches!(e.kind(), ErrorKind::Timeout | ErrorKind::Connect),
+            "{e}"
+        );
+        assert!(took < timeout + MARGIN, "{took:?}");
+    }
+    relay.heal();
+    wait_until("publishing to work again", || {
+        publisher.publish("k", "T", "B").is_ok()
+    });
+}
+
+#[test]
+fn closed_idle_connection_is_detected_before_write() {
+    let server = server();
+    let publisher = open(&server.url(), "orders", 1)
+        .publisher("orders")
+        .unwrap();
+    let mut dedicated = publisher.dedicated();
+    for round in 0..4 {
+        publisher.publish("k", "T", "B").unwrap();
+        dedicated.publish("k", "T", "B").unwrap();
+        assert_eq!(xadd_clients(&server).len(), 2);
+        if round < 2 {
+            server
+                .command(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"])
+                .unwrap();
+        } else {
+            server.command(&["CONFIG", "SET", "timeout", "1"]).unwrap();
+        }
+        wait_until("the server to close the connections", || {
+            xadd_clients(&server).is_empty()
+        });
+        server.command(&["CONFIG", "SET", "timeout", "0"]).unwrap();
+        idle();
+    }
+    publisher.publish("k", "T", "B").unwrap();
+    assert_eq!(length(&server, "orders", 0), 9);
+}

@@ -1,0 +1,620 @@
+//! Age-based retention, protection of unread messages, and the trimmer lease.
+#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
+
+use std::{thread, time::Duration};
+
+use streamlane::{
+    config::{AckDelete, Delivery, TopicSettings, Trim},
+    metrics::TrimReason,
+    producer::Record,
+    testing::{Direction, Fault, PrivateServer, Relay, Reply, eventually},
+    *,
+};
+
+use crate::support::*;
+
+/// A timestamp in the past.
+pub(crate) const MS: u64 = 1_700_000_000_000;
+pub(crate) const HOUR: Duration = Duration::from_hours(1);
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
+/// Timeout that allows for lease expiry and several trim passes.
+const TRIM_TIMEOUT: Duration = Duration::from_secs(40);
+
+pub(crate) fn int(server: &PrivateServer, command: &[&str]) -> i64 {
+    server.command(command).unwrap().int().unwrap()
+}
+
+pub(crate) fn stream(topic: &str) -> String {
+    format!("re:s:{{{topic}}}:0")
+}
+
+pub(crate) fn trim_lease_key(topic: &str) -> String {
+    format!("re:tr:{{{topic}}}")
+}
+
+pub(crate) fn len(server: &PrivateServer, topic: &str) -> i64 {
+    int(server, &["XLEN", &stream(topic)])
+}
+
+/// The id of the n-th old entry.
+pub(crate) fn id(n: u64) -> String {
+    format!("{}-0", MS + n)
+}
+
+/// Creates a single-partition topic with `n` old entries.
+pub(crate) fn add_old_topic(server: &PrivateServer, topic: &str, n: u64) {
+    let meta = format!("re:m:{{{topic}}}");
+    server
+        .command(&["HSET", &meta, "partitions", "1", "v", "1"])
+        .unwrap();
+    add(server, topic, 0..n);
+}
+
+pub(crate) fn add(server: &PrivateServer, topic: &str, range: std::ops::Range<u64>) {
+    let mut client = server.client().unwrap();
+    for n in range {
+        let entry = ["XADD", &stream(topic), &id(n), "b", "x", "t", "T", "k", ""];
+        client.send(&entry).unwrap();
+        client.receive().unwrap();
+    }
+}
+
+pub(crate) fn set_position(server: &PrivateServer, topic: &str, consumer: &str, at: u64) {
+    let key = format!("re:p:{{{topic}}}:{consumer}");
+    server.command(&["HSET", &key, "0", &id(at)]).unwrap();
+}
+
+pub(crate) fn retention_settings(age: Duration) -> TopicSettings {
+    TopicSettings::default()
+        .partitions(1)
+        .trim(Trim::Exact)
+        .max_len(10_000)
+        .retention(age)
+        .background_trim_interval(SECOND)
+}
+
+/// Simulates a process that uses the topic until the returned publisher is dropped.
+pub(crate) fn open_trimmer(
+    url: &str,
+    topic: &str,
+    settings: TopicSettings,
+    pod: &str,
+) -> (Streams, Publisher) {
+    let settings = Settings::default()
+        .connection_string(url)
+        .pod_name(pod)
+        .with_topic(topic, settings);
+    let streams = Streams::open(settings).unwrap();
+    let publisher = streams.publisher(topic).unwrap();
+    (streams, publisher)
+}
+
+/// Waits for the counter, which is updated only after the trim's reply arrives.
+#[track_caller]
+fn assert_trimmed(streams: &Streams, reason: TrimReason, n: u64) {
+    wait_for_trim("the trim counter", || trimmed(streams, reason) >= n);
+    assert_eq!(trimmed(streams, reason), n);
+}
+
+fn trimmed(streams: &Streams, reason: TrimReason) -> u64 {
+    streams
+        .trim_stats()
+        .iter()
+        .map(|t| t.messages(reason))
+        .sum()
+}
+
+#[track_caller]
+pub(crate) fn wait_for_trim(description: &str, condition: impl FnMut() -> bool) {
+    assert!(
+        eventually(TRIM_TIMEOUT, condition),
+        "timed out waiting for: {description}"
+    );
+}
+
+/// Sleeps for several trim intervals.
+pub(crate) fn sleep_trim_intervals() {
+    thread::sleep(3 * SECOND);
+}
+
+#[test]
+fn old_entries_are_trimmed_up_to_slowest_consumer() {
+    let server = server();
+    add_old_topic(&server, "slowest", 200);
+    // Neither consumer is registered.
+    set_position(&server, "slowest", "slow", 50);
+    set_position(&server, "slowest", "fast", 120);
+    let (streams, _publisher) =
+        open_trimmer(&server.url(), "slowest", retention_settings(HOUR), "p");
+    wait_for_trim("the processed entries to be trimmed", || {
+        len(&server, "slowest") == 150
+    });
+    let first = server.command(&["XRANGE", &stream("slowest"), "-", "+", "COUNT", "1"]);
+    let first = first.unwrap().items()[0].items()[0].text();
+    assert_eq!(first, id(50), "the entry at the position is kept");
+    wait_until("the warning", || {
+        warned("event=retention_blocked topic=slowest ")
+            .iter()
+            .any(|l| l.contains("consumer=slow "))
+    });
+    server.command(&["DEL", "re:p:{slowest}:slow"]).unwrap();
+    wait_for_trim("trimming up to the next consumer", || {
+        len(&server, "slowest") == 80
+    });
+    server.command(&["DEL", "re:p:{slowest}:fast"]).unwrap();
+    wait_for_trim("all entries to be trimmed", || len(&server, "slowest") == 0);
+    assert_trimmed(&streams, TrimReason::MinId, 120);
+    assert_trimmed(&streams, TrimReason::Age, 80);
+    assert!(
+        streams
+            .trim_stats()
+            .iter()
+            .all(|t| t.unread == 0 && t.released.is_empty())
+    );
+    assert_eq!(logged(&["ERROR", "topic=slowest"]), [""; 0]);
+}
+
+#[test]
+fn recent_and_unacknowledged_entries_are_kept() {
+    let server = server();
+    for topic in ["young", "group"] {
+        add_old_topic(&server, topic, 10);
+    }
+    let group = stream("group");
+    for n in 0..2 {
+        // Groups created by another client.
+        let at = if n == 0 { "0" } else { "$" };
+        let name = format!("g{n}");
+        server
+            .command(&["XGROUP", "CREATE", &group, &name, at])
+            .unwrap();
+    }
+    let read = [
+        "XREADGROUP",
+        "GROUP",
+        "g0",
+        "m",
+        "COUNT",
+        "8",
+        "STREAMS",
+        &group,
+        ">",
+    ];
+    server.command(&read).unwrap();
+    for n in [0, 1, 2, 5] {
+        server.command(&["XACK", &group, "g0", &id(n)]).unwrap();
+    }
+    let (_streams, publisher) = open_trimmer(&server.url(), "young", retention_settings(HOUR), "p");
+    let (_others, _publisher) = open_trimmer(&server.url(), "group", retention_settings(HOUR), "q");
+    for n in 0..5 {
+        publisher.publish("k", "T", n.to_string()).unwrap();
+    }
+    wait_for_trim("the old entries to be trimmed", || {
+        len(&server, "young") == 5
+    });
+    wait_for_trim("the processed entries to be trimmed", || {
+        len(&server, "group") == 7
+    });
+    sleep_trim_intervals();
+    assert_eq!((len(&server, "young"), len(&server, "group")), (5, 7));
+    assert!(
+        !warned("event=retention_blocked topic=group ").is_empty(),
+        "group g0 should block trimming"
+    );
+    for n in [3, 4, 6, 7] {
+        server.command(&["XACK", &group, "g0", &id(n)]).unwrap();
+    }
+    wait_for_trim("the newly acknowledged entries to be trimmed", || {
+        len(&server, "group") == 3
+    });
+    assert_eq!(warned("topic=young "), [""; 0]);
+}
+
+#[test]
+fn caught_up_and_stateless_consumers_do_not_block_trim() {
+    let server = server();
+    add_old_topic(&server, "idle", 30);
+    set_position(&server, "idle", "done", 29);
+    let register = "re:c:{idle}";
+    server
+        .command(&["HSET", register, "forgetful", "nothing"])
+        .unwrap();
+    // The stream exceeds the release threshold, so a blocking consumer would show up in `released`.
+    let settings = retention_settings(HOUR).max_len(10);
+    let (streams, _publisher) = open_trimmer(&server.url(), "idle", settings, "p");
+    wait_for_trim("all entries to be trimmed", || len(&server, "idle") == 0);
+    assert_trimmed(&streams, TrimReason::Age, 30);
+    assert_eq!(streams.trim_stats()[0].released.len(), 0);
+    assert_eq!(warned("topic=idle "), [""; 0]);
+    add(&server, "idle", 30..31);
+    sleep_trim_intervals();
+    assert_eq!(len(&server, "idle"), 1, "the unread entry is kept");
+}
+
+#[test]
+fn registered_consumer_without_position_blocks_trim() {
+    let server = server();
+    add_old_topic(&server, "fresh", 30);
+    server
+        .command(&["HSET", "re:c:{fresh}", "new", "positions"])
+        .unwrap();
+    let (_streams, _publisher) =
+        open_trimmer(&server.url(), "fresh", retention_settings(HOUR), "p");
+    wait_until("the warning", || {
+        warned("event=retention_blocked topic=fresh ")
+            .iter()
+            .any(|l| l.contains("consumer=new"))
+    });
+    assert_eq!(len(&server, "fresh"), 30);
+    server.command(&["HDEL", "re:c:{fresh}", "new"]).unwrap();
+    wait_for_trim("all entries to be trimmed", || len(&server, "fresh") == 0);
+}
+
+#[test]
+fn dead_consumer_stops_blocking_trim_at_threshold() {
+    let server = server();
+    let settings = retention_settings(SECOND)
+        .max_len(100)
+        .clamp_release_threshold(0.5);
+    let (streams, publisher) = open_trimmer(&server.url(), "dead", settings, "p");
+    let send = |n: u32| {
+        // One batch, so that the entries reach the age limit together.
+        let batch: Vec<_> = (0..n)
+            .map(|_| streamlane::producer::Record::new("T", "0").key("k"))
+            .collect();
+        for result in publisher.publish_batch(&batch) {
+            result.unwrap();
+        }
+    };
+    send(1);
+    let seen = Seen::default();
+    let consumer = recording(streams.consumer("dead").name("dead-b"), &seen);
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(seen.all(), ["0"]);
+    send(49);
+    wait_until("the warning", || {
+        let words = warned("event=retention_blocked topic=dead ").into_iter();
+        words.filter(|l| l.contains("consumer=dead-b")).count() == 1
+    });
+    assert!(len(&server, "dead") >= 49, "unread entries are kept");
+    let errors = || logged(&["ERROR", "event=retention_forced topic=dead ", "dead-b"]);
+    assert_eq!(errors().len(), 0, "the backlog is below the threshold");
+    // Ten times MaxLen.
+    send(1000);
+    wait_for_trim("the unread entries to be trimmed", || {
+        errors().len() == 1 && len(&server, "dead") == 0
+    });
+    let of = || {
+        let mut all = streams.trim_stats().into_iter();
+        all.find(|t| t.topic == "dead").unwrap()
+    };
+    wait_for_trim("the unread entries to be counted", || {
+        let gone = of().messages(TrimReason::Age) + of().messages(TrimReason::MaxLen);
+        // Only the first entry was read, and XADD may already have trimmed it.
+        of().unread >= 100 && (0..=1).contains(&(gone - of().unread))
+    });
+    assert_eq!(of().released.get("dead-b"), Some(&1));
+    assert!(errors()[0].contains("consumer=dead-b count="));
+    // New entries are protected until the threshold is reached again.
+    send(20);
+    sleep_trim_intervals();
+    assert_eq!((len(&server, "dead"), errors().len()), (20, 1));
+    send(80);
+    wait_for_trim("the second loss to be logged", || {
+        of().released.get("dead-b") == Some(&2) && errors().len() == 2
+    });
+    wait_for_trim("all entries to be trimmed", || len(&server, "dead") == 0);
+}
+
+#[test]
+fn forced_trim_keeps_recent_entries_that_fit() {
+    let server = server();
+    add_old_topic(&server, "room", 40);
+    set_position(&server, "room", "slow", 9);
+    let settings = retention_settings(HOUR).max_len(100);
+    let (streams, publisher) = open_trimmer(&server.url(), "room", settings, "p");
+    wait_for_trim("the processed entries to be trimmed", || {
+        len(&server, "room") == 31
+    });
+    for n in 0..55 {
+        publisher.publish("k", "T", n.to_string()).unwrap();
+    }
+    // Length 86 exceeds the threshold of 80. The target is 66, and 55 entries are recent.
+    wait_for_trim("the old entries to be trimmed", || {
+        len(&server, "room") == 55
+    });
+    assert_trimmed(&streams, TrimReason::Age, 30);
+    wait_for_trim("the unread counter", || streams.trim_stats()[0].unread > 0);
+    let done = &streams.trim_stats()[0];
+    assert_eq!((done.unread, done.messages(TrimReason::MinId)), (30, 10));
+    assert_eq!(done.messages(TrimReason::MaxLen), 0);
+}
+
+#[test]
+fn one_process_trims_and_another_takes_over_on_stop() {
+    let server = server();
+    add_old_topic(&server, "two", 10);
+    let one = open_trimmer(&server.url(), "two", retention_settings(HOUR), "one");
+    wait_for_trim("a lease", || {
+        int(&server, &["EXISTS", &trim_lease_key("two")]) == 1
+    });
+    let two = open_trimmer(&server.url(), "two", retention_settings(HOUR), "two");
+    wait_for_trim("a trim pass", || len(&server, "two") == 0);
+    sleep_trim_intervals();
+    add(&server, "two", 10..20);
+    wait_for_trim("another trim pass", || len(&server, "two") == 0);
+    assert_trimmed(&one.0, TrimReason::Age, 20);
+    assert_eq!(trimmed(&two.0, TrimReason::Age), 0);
+    let held = || server.command(&["GET", &trim_lease_key("two")]).unwrap();
+    let (before, ttl) = (held(), int(&server, &["PTTL", &trim_lease_key("two")]));
+    assert!((1..=6000).contains(&ttl), "{ttl}");
+    drop(one);
+    assert_eq!(held(), Reply::Nil, "the lease is released");
+    add(&server, "two", 20..30);
+    wait_for_trim("the second process to take over", || {
+        len(&server, "two") == 0
+    });
+    assert_trimmed(&two.0, TrimReason::Age, 10);
+    assert!(held() != Reply::Nil && held() != before);
+}
+
+#[test]
+fn disconnected_trimmer_loses_lease() {
+    let server = server();
+    add_old_topic(&server, "cut", 10);
+    let relay = Relay::to(&server).unwrap();
+    let one = open_trimmer(&relay.url(), "cut", retention_settings(HOUR), "one");
+    wait_for_trim("a trim pass", || len(&server, "cut") == 0);
+    let two = open_trimmer(&server.url(), "cut", retention_settings(HOUR), "two");
+    sleep_trim_intervals();
+    for way in [Direction::Requests, Direction::Replies] {
+        relay.fault(way, Fault::BlackHole);
+    }
+    add(&server, "cut", 10..20);
+    wait_for_trim("the second process to take over", || {
+        len(&server, "cut") == 0
+    });
+    assert_trimmed(&one.0, TrimReason::Age, 10);
+    assert_trimmed(&two.0, TrimReason::Age, 10);
+    relay.heal();
+    drop(one);
+    let held = server.command(&["GET", &trim_lease_key("cut")]).unwrap();
+    assert!(
+        held != Reply::Nil,
+        "the old holder must not release the new lease"
+    );
+}
+
+#[test]
+fn dead_letters_expire_without_new_writes() {
+    let server = server();
+    let streams = open(&server.url(), "letters", 1);
+    publish(&streams, "letters", 0..3);
+    let consumer = streams
+        .consumer("letters")
+        .name("c")
+        .dead_letter_retention(1000, 2 * SECOND)
+        .messages(|_| {
+            |_: &Message<'_>| -> HandlerResult { Err(std::io::Error::other("no")).or_dead_letter() }
+        })
+        .start()
+        .unwrap();
+    let key = "re:d:{letters}:c";
+    wait_for_trim("the dead letters", || int(&server, &["EXISTS", key]) == 1);
+    wait_for_trim("the dead letters to be trimmed", || {
+        int(&server, &["XLEN", key]) == 0
+    });
+    assert_eq!(consumer.partitions()[0].dead_lettered, 3);
+}
+
+#[test]
+fn nothing_is_trimmed_without_scan_permission() {
+    let server = server();
+    add_old_topic(&server, "rights", 10);
+    let user = [
+        "ACL", "SETUSER", "u", "on", ">p", "~*", "&*", "+@all", "-scan",
+    ];
+    server.command(&user).unwrap();
+    let url = server.tcp_url().replace("redis://", "redis://u:p@");
+    let (_streams, _publisher) = open_trimmer(&url, "rights", retention_settings(HOUR), "p");
+    wait_until("the warning", || {
+        warned("event=retention_failed")
+            .iter()
+            .any(|l| l.contains("+scan"))
+            && !warned("event=retention_blocked topic=rights partition=0").is_empty()
+    });
+    assert_eq!(len(&server, "rights"), 10);
+}
+
+#[test]
+fn approximate_trim_exceeds_max_len_by_at_most_one_node() {
+    for (nodes, more) in [("4096", 100), ("0", 100)] {
+        let server = PrivateServer::builder()
+            .config(format!("stream-node-max-bytes {nodes}"))
+            .start()
+            .unwrap();
+        for (size, max) in [(10, 10), (10, 300), (20_000, 10), (20_000, 150)] {
+            for trim in [Trim::Approx, Trim::Exact] {
+                let topic = format!("r95-{size}-{max}-{trim:?}");
+                let settings = TopicSettings::default()
+                    .partitions(1)
+                    .max_len(max)
+                    .trim(trim);
+                let (_streams, publisher) = open_trimmer(&server.url(), &topic, settings, "p");
+                let body = vec![b'x'; size];
+                let all: Vec<_> = (0..500)
+                    .map(|_| Record::new("T", &body[..]).key("k"))
+                    .collect();
+                for stored in publisher.publish_batch(&all) {
+                    stored.unwrap();
+                }
+                let len = len(&server, &topic).cast_unsigned();
+                let upper_bound = if trim == Trim::Exact { max } else { max + more };
+                assert!((max..=upper_bound).contains(&len), "{nodes} {topic}: {len}");
+            }
+        }
+        // The first publish trims a stream that is already far above the limit.
+        add_old_topic(&server, "r95", 3000);
+        let settings = TopicSettings::default().partitions(1).max_len(100);
+        let (_streams, publisher) = open_trimmer(&server.url(), "r95", settings, "p");
+        publisher.publish("k", "T", "x").unwrap();
+        assert!((100..=200).contains(&len(&server, "r95")));
+    }
+}
+
+#[test]
+fn queue_stays_bounded_and_finishes_trimmed_in_flight_entry() {
+    let server = server();
+    let settings = TopicSettings::default().partitions(1).max_len(1000);
+    let (streams, publisher) = open_trimmer(&server.url(), "r96", settings, "p");
+    let seen = Seen::default();
+    let of = seen.clone();
+    let hold = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(true));
+    let held = hold.clone();
+    let consumer = streams
+        .consumer("r96")
+        .name("c")
+        .delivery(Delivery::WorkQueue)
+        .batch_size(1)
+        .messages(move |_| {
+            let (of, held) = (of.clone(), held.clone());
+            move |m: &Message<'_>| -> HandlerResult {
+                of.push(m.id());
+                while m.body() == b"first" && held.load(std::sync::atomic::Ordering::SeqCst) {
+                    thread::sleep(Duration::from_millis(5));
+                }
+                Ok(())
+            }
+        })
+        .start()
+        .unwrap();
+    publisher.publish("k", "T", "first").unwrap();
+    seen.wait_for(1);
+    // Trim the first entry while its handler is still running.
+    let all: Vec<_> = (0..500).map(|_| Record::new("T", "x").key("k")).collect();
+    for _ in 0..40 {
+        for stored in publisher.publish_batch(&all) {
+            stored.unwrap();
+        }
+    }
+    assert!(len(&server, "r96") <= 1100, "bounded by default");
+    let gone = server
+        .command(&["XRANGE", &stream("r96"), "-", "+", "COUNT", "1"])
+        .unwrap();
+    assert!(gone.items()[0].items()[0].text() > seen.all()[0].to_string());
+    hold.store(false, std::sync::atomic::Ordering::SeqCst);
+    wait_until("the remaining messages to be processed", || {
+        let pending = server.command(&["XPENDING", &stream("r96"), "c"]).unwrap();
+        seen.len() > 900 && pending.items()[0].int() == Some(0)
+    });
+    let status = &consumer.partitions()[0];
+    assert_eq!(
+        status.handled,
+        seen.len() as u64,
+        "every delivered message is counted as processed"
+    );
+}
+
+#[test]
+fn ack_delete_counts_only_topic_entries_once() {
+    let server = server();
+    let (streams, publisher) =
+        open_trimmer(&server.url(), "ack-counts", retention_settings(HOUR), "p");
+    // Publish first, so that some acknowledgements are pipelined with a read and some are not.
+    for body in [["x"; 50].as_slice(), &["again", "bad"], &["x"; 30]].concat() {
+        publisher.publish("k", "T", body).unwrap();
+    }
+    let consumer = streams
+        .consumer("ack-counts")
+        .name("c")
+        .delivery(Delivery::WorkQueue)
+        .ack_delete(AckDelete::Immediate)
+        .batch_size(7)
+        .messages(|_| {
+            |m: &Message<'_>| -> HandlerResult {
+                match m.body() {
+                    b"again" if m.attempt() == 1 => Err("later").or_retry_after(SECOND)?,
+                    b"bad" => Err("permanent failure").or_dead_letter()?,
+                    _ => {}
+                }
+                Ok(())
+            }
+        })
+        .start()
+        .unwrap();
+    let retries = "re:rt:{ack-counts}:c";
+    wait_for_trim("all messages to be processed", || {
+        let handled: u64 = consumer.partitions().iter().map(|p| p.handled).sum();
+        handled == 81 && len(&server, "ack-counts") == 0 && int(&server, &["XLEN", retries]) == 0
+    });
+    consumer.stop();
+    assert_trimmed(&streams, TrimReason::Ack, 82);
+    assert_eq!(streams.trim_stats().len(), 1, "{:?}", streams.trim_stats());
+}
+
+#[test]
+fn xdel_and_trim_leave_loadable_rdb() {
+    let server = server();
+    let settings = retention_settings(SECOND);
+    let (streams, publisher) = open_trimmer(&server.url(), "r97", settings, "p");
+    let consumer = streams
+        .consumer("r97")
+        .name("c")
+        .delivery(Delivery::WorkQueue)
+        .ack_delete(AckDelete::Immediate)
+        .messages(|_| {
+            |m: &Message<'_>| -> HandlerResult {
+                // Retry some messages so that entries are deleted out of order.
+                if m.body() == b"waits" && m.attempt() == 1 {
+                    Err("later").or_retry_after(SECOND)?;
+                }
+                Ok(())
+            }
+        })
+        .start()
+        .unwrap();
+    // Build a node of old entries that ends in a recent tombstone.
+    add_old_topic(&server, "r97-hole", 120);
+    let kept = retention_settings(HOUR).background_trim_interval(Duration::ZERO);
+    let (others, young) = open_trimmer(&server.url(), "r97-hole", kept, "q");
+    let last = young.publish("k", "T", "x").unwrap().to_string();
+    let hole = stream("r97-hole");
+    server.command(&["XDEL", &hole, &last]).unwrap();
+    let swept = others.admin().trim_now("r97-hole").unwrap();
+    assert_eq!((swept[0].trimmed, swept[0].length), (120, 0));
+    let info = server.command(&["XINFO", "STREAM", &hole]).unwrap();
+    let nodes = info
+        .items()
+        .chunks(2)
+        .find(|p| p[0].text() == "radix-tree-keys");
+    assert_eq!(nodes.unwrap()[1].int(), Some(0), "no empty node is left");
+    let stream_info = |name: &str| {
+        let stream_info = server
+            .command(&["XINFO", "STREAM", &stream("r97")])
+            .unwrap();
+        let mut pairs = stream_info.items().chunks(2);
+        pairs.find(|p| p[0].text() == name).unwrap()[1]
+            .int()
+            .unwrap()
+    };
+    for round in 0..3 {
+        for n in 0..250 {
+            let body = if n % 3 == 1 { "waits" } else { "x" };
+            publisher.publish("k", "T", body).unwrap();
+        }
+        // An external XDEL past the trim point.
+        let last = publisher.publish("k", "T", "by hand").unwrap();
+        server
+            .command(&["XDEL", &stream("r97"), &last.to_string()])
+            .unwrap();
+        wait_for_trim("all messages to be processed and deleted", || {
+            len(&server, "r97") == 0
+        });
+        assert_eq!(stream_info("radix-tree-keys"), 0, "no empty node is left");
+        let reloaded = server.command(&["DEBUG", "RELOAD"]).unwrap();
+        assert_eq!(reloaded.text(), "OK", "round {round}");
+        server.check_dump().unwrap();
+    }
+    drop(consumer);
+    assert_eq!(logged(&["ERROR", "event=retention_", "topic=r97"]), [""; 0]);
+}

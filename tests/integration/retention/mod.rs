@@ -1,0 +1,3 @@
+//! Tests of the `retention` module.
+
+pub(crate) mod background_trim;

@@ -1,0 +1,529 @@
+//! Adding partitions to a live topic, and recovering lost topic metadata.
+#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
+
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    thread,
+    time::Duration,
+};
+
+use streamlane::{
+    config::{Persist, StartFrom},
+    consumer::{ConsumerBuilder, HasHandler},
+    message::Text,
+    testing::PrivateServer,
+    *,
+};
+
+use crate::{
+    producer::publisher_contract::{TestMessage, publish_apis},
+    support::*,
+};
+
+const SOON: Duration = Duration::from_millis(20);
+const NEVER: Duration = Duration::from_hours(1);
+
+/// Partition, type, key and body of each processed message.
+type Handled = Seen<(u32, String, String, String)>;
+
+/// Connects without a configured partition count.
+fn open_unconfigured(server: &PrivateServer, refresh: Duration) -> Streams {
+    let settings = Settings::default().connection_string(server.url());
+    Streams::open(settings.topic_refresh(refresh)).unwrap()
+}
+
+fn create_topic(server: &PrivateServer, topic: &str, partitions: u32) {
+    let streams = open(&server.url(), topic, partitions);
+    streams
+        .publisher(topic)
+        .unwrap()
+        .publish("k", "Made", "")
+        .unwrap();
+}
+
+fn handling(builder: ConsumerBuilder, seen: &Handled) -> ConsumerBuilder<HasHandler> {
+    let seen = seen.clone();
+    builder.shared(move |m| {
+        let text = |t: Text<'_>| t.to_string();
+        let body = String::from_utf8_lossy(m.body()).into_owned();
+        seen.push((m.partition(), text(m.message_type()), text(m.key()), body));
+        Ok(())
+    })
+}
+
+fn stored_partition_count(server: &PrivateServer, topic: &str) -> String {
+    let meta = format!("re:m:{{{topic}}}");
+    server
+        .command(&["HGET", &meta, "partitions"])
+        .unwrap()
+        .text()
+}
+
+#[test]
+fn publishers_and_consumers_discover_new_partitions() {
+    let server = server();
+    create_topic(&server, "grows", 2);
+    let streams = open_unconfigured(&server, SOON);
+    let seen = Handled::default();
+    let consumer = handling(streams.consumer("grows").name("c"), &seen)
+        .start()
+        .unwrap();
+    wait_until_running(&consumer);
+    let mut apis = publish_apis(&streams, "grows");
+    let kept = std::cell::RefCell::new(streams.publisher("grows").unwrap().dedicated());
+    apis.push((
+        "kept",
+        Box::new(move |m| kept.borrow_mut().publish(m.key, "T", m.body)),
+    ));
+    let mut sent = 0;
+    let mut round = |n: u32| {
+        for (api, send) in &apis {
+            let (key, body) = (format!("{api}-{n}"), n.to_string());
+            let m = TestMessage {
+                key: &key,
+                body: &body,
+                partition: None,
+            };
+            send(m).unwrap_or_else(|e| panic!("{api}: {e}"));
+            sent += 1;
+        }
+    };
+    (0..20).for_each(&mut round);
+    create_topic(&server, "grows", 6);
+    wait_until("the consumer to discover the new partitions", || {
+        consumer.partitions().len() == 6
+    });
+    wait_until_running(&consumer);
+    (20..60).for_each(&mut round);
+    let handled = seen.wait_for(sent + 2);
+    assert_eq!(handled.len(), sent + 2, "nothing is handled twice");
+    for (api, _) in &apis {
+        let of = |after: bool| {
+            let ours = handled
+                .iter()
+                .filter(|(_, _, key, _)| key.starts_with(&format!("{api}-")));
+            let mut late = ours.filter(|(.., n)| (n.parse::<u32>().unwrap() >= 20) == after);
+            late.any(|(p, ..)| *p >= 2)
+        };
+        assert!(
+            !of(false) && of(true),
+            "{api} does not go to the new partitions"
+        );
+    }
+    let partitions = consumer.partitions();
+    assert!(partitions.iter().all(|p| p.connects == 1), "{partitions:?}");
+    // A restart resumes from the committed positions.
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    let again = handling(streams.consumer("grows").name("c"), &seen)
+        .start()
+        .unwrap();
+    again.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(seen.len(), sent + 2);
+    // Explicit partitions are validated against the new count.
+    let draft = streams.publisher("grows").unwrap();
+    draft.message("T", "").partition(5).publish().unwrap();
+    draft.message("T", "").partition(6).publish().unwrap_err();
+}
+
+/// There is no ordering between a key's old and new partition.
+#[test]
+fn growth_keeps_key_order_within_each_partition() {
+    let server = server();
+    create_topic(&server, "order", 2);
+    let streams = open_unconfigured(&server, SOON);
+    let seen = Handled::default();
+    let consumer = handling(streams.consumer("order").name("c"), &seen)
+        .start()
+        .unwrap();
+    let done = AtomicBool::new(false);
+    let sent = thread::scope(|s| {
+        let stop_guard = StopOnDrop(&done);
+        let publishing = s.spawn(|| {
+            let publisher = streams.publisher("order").unwrap();
+            let mut n = 0;
+            while !done.load(Relaxed) {
+                publisher
+                    .publish(format!("key-{}", n % 40), "T", n.to_string())
+                    .unwrap();
+                n += 1;
+            }
+            n
+        });
+        for partitions in [3, 7] {
+            create_topic(&server, "order", partitions);
+            let there = || seen.all().iter().any(|(p, ..)| *p == partitions - 1);
+            wait_until("messages in the last partition", there);
+        }
+        drop(stop_guard);
+        publishing.join().unwrap()
+    });
+    let handled = seen.wait_for(sent + 3);
+    assert_eq!(handled.len(), sent + 3);
+    let mut last = BTreeMap::new();
+    let mut spans = BTreeMap::<_, Vec<(u32, u32)>>::new();
+    for (p, _, key, n) in handled.into_iter().filter(|(_, t, ..)| t == "T") {
+        let n: u32 = n.parse().unwrap();
+        let before = last.insert((key.clone(), p), n);
+        assert!(
+            before.is_none_or(|before| before < n),
+            "{key}: {n} after {before:?} in {p}"
+        );
+        spans.entry(key).or_default().push((n, p));
+    }
+    for (key, mut span) in spans {
+        span.sort_unstable();
+        span.dedup_by_key(|(_, p)| *p);
+        assert!(span.len() <= 3, "{key} moved more than twice: {span:?}");
+    }
+    drop(consumer);
+}
+
+#[test]
+fn new_partition_is_read_from_start_regardless_of_start_from() {
+    let server = server();
+    create_topic(&server, "early", 1);
+    let seen = Handled::default();
+    let streams = open_unconfigured(&server, Duration::from_millis(500));
+    let start = |name: &str| {
+        let consumer = streams.consumer("early").name(name);
+        let consumer = consumer.start_from_when_missing(StartFrom::Now);
+        handling(consumer, &seen).start().unwrap()
+    };
+    let (runs, stopped) = (start("runs"), start("stopped"));
+    stopped.stop();
+    let unstored = streams
+        .consumer("early")
+        .name("unstored")
+        .persist(Persist::None);
+    let unstored = handling(unstored.start_from(StartFrom::Now), &seen)
+        .start()
+        .unwrap();
+    let other = open(&server.url(), "early", 3);
+    publish_to(&other, "early", 2, &["a", "b"]);
+    seen.wait_for(4);
+    assert_eq!(
+        stored_position(&server, "early", "runs", 1),
+        Some(StreamId::MIN),
+        "the initial position is committed immediately"
+    );
+    assert_eq!(stored_position(&server, "early", "stopped", 1), None);
+    let stopped = start("stopped");
+    let handled = seen.wait_for(6);
+    assert_eq!(
+        handled
+            .iter()
+            .filter(|(p, .., body)| *p == 2 && body == "b")
+            .count(),
+        3
+    );
+    drop((runs, stopped, unstored));
+    // Later restarts resume from the committed position.
+    publish_to(&other, "early", 1, &["c"]);
+    let back = start("runs");
+    back.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(seen.len(), 7);
+}
+
+#[test]
+fn discovered_growth_is_shared_within_process() {
+    let server = server();
+    create_topic(&server, "told", 2);
+    let streams = open_unconfigured(&server, NEVER);
+    let consumer = handling(streams.consumer("told").name("c"), &Handled::default());
+    let consumer = consumer.start().unwrap();
+    let old = streams.publisher("told").unwrap();
+    old.publish("k", "T", "").unwrap();
+    create_topic(&server, "told", 4);
+    old.message("T", "").partition(3).publish().unwrap_err();
+    assert_eq!(consumer.partitions().len(), 2);
+    streams
+        .publisher("told")
+        .unwrap()
+        .publish("k", "T", "")
+        .unwrap();
+    old.message("T", "").partition(3).publish().unwrap();
+    wait_until("the consumer to discover the new partitions", || {
+        consumer.partitions().len() == 4
+    });
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+}
+
+#[test]
+fn concurrent_growth_keeps_largest_count() {
+    let server = server();
+    // Cover both the script and the fallback for users without scripting permission.
+    let rules = [
+        "ACL",
+        "SETUSER",
+        "u",
+        "reset",
+        "on",
+        ">p",
+        "~*",
+        "&*",
+        "+@all",
+        "-@scripting",
+    ];
+    server.command(&rules).unwrap();
+    for (topic, user) in [("race", None), ("plain", Some("u"))] {
+        for n in [2, 5, 9] {
+            let grow = |partitions| {
+                let settings = settings(&server.url(), topic, partitions);
+                let settings = match user {
+                    Some(user) => settings.username(user).password("p"),
+                    None => settings,
+                };
+                let publisher = Streams::open(settings).unwrap().publisher(topic).unwrap();
+                // Fails if the topic has already grown further.
+                let _ = publisher.publish("k", "T", "");
+            };
+            thread::scope(|s| {
+                s.spawn(|| grow(n));
+                if user.is_none() {
+                    s.spawn(|| grow(n + 1));
+                    s.spawn(|| grow(n + 2));
+                }
+            });
+            let expected = if user.is_none() { n + 2 } else { n };
+            assert_eq!(stored_partition_count(&server, topic), expected.to_string());
+        }
+    }
+}
+
+#[test]
+fn corrupt_metadata_of_live_topic_is_restored_and_logged() {
+    let server = server();
+    create_topic(&server, "damaged", 3);
+    let streams = open_unconfigured(&server, SOON);
+    let publisher = streams.publisher("damaged").unwrap();
+    publisher.publish("k", "T", "").unwrap();
+    let meta = "re:m:{damaged}";
+    let damages: [(&[&str], &str); 3] = [
+        (&["DEL", meta], "was missing"),
+        (&["HSET", meta, "partitions", "2"], "only 2 partitions"),
+        (&["HSET", meta, "partitions", "many"], "was missing"),
+    ];
+    for (i, (damage, expected_text)) in damages.iter().enumerate() {
+        let log_count = || {
+            logged(&[
+                "ERROR",
+                "event=topic_metadata_restored",
+                "topic=damaged in_use=3",
+                expected_text,
+            ])
+            .len()
+        };
+        let before = log_count();
+        server.command(damage).unwrap();
+        wait_until("the metadata to be restored", || {
+            stored_partition_count(&server, "damaged") == "3"
+        });
+        wait_until("an error log", || log_count() > before);
+        let all = server.command(&["HGETALL", meta]).unwrap().items().len();
+        assert_eq!(all, 10, "damage {i}");
+        publisher.message("T", "").partition(2).publish().unwrap();
+    }
+    assert_eq!(
+        server
+            .command(&["EXISTS", "re:s:{damaged}:3"])
+            .unwrap()
+            .int(),
+        Some(0)
+    );
+}
+
+#[test]
+fn lost_metadata_is_rebuilt_from_remaining_keys() {
+    let server = server();
+    let lose = |topic: &str, partitions: u32| {
+        create_topic(&server, topic, partitions);
+        let consumer = open_unconfigured(&server, NEVER).consumer(topic).name("c");
+        let consumer = handling(consumer, &Handled::default()).start().unwrap();
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        server
+            .command(&["DEL", &format!("re:m:{{{topic}}}")])
+            .unwrap();
+    };
+    let error_count = |topic: &str| {
+        logged(&[
+            "ERROR",
+            &format!("event=topic_metadata_recreated topic={topic} "),
+        ])
+        .len()
+    };
+
+    lose("streams", 70); // More partitions than one probe covers.
+    let publisher = open_unconfigured(&server, NEVER)
+        .publisher("streams")
+        .unwrap();
+    publisher.publish("k", "T", "").unwrap();
+    assert_eq!(
+        (
+            stored_partition_count(&server, "streams"),
+            error_count("streams")
+        ),
+        ("70".into(), 1)
+    );
+
+    // If the last streams are also gone, the positions reveal the count.
+    lose("positions", 5);
+    for p in 3..5 {
+        server
+            .command(&["DEL", &format!("re:s:{{positions}}:{p}")])
+            .unwrap();
+    }
+    let consumer = open_unconfigured(&server, NEVER)
+        .consumer("positions")
+        .name("c");
+    let consumer = handling(consumer, &Handled::default()).start().unwrap();
+    assert_eq!(
+        (consumer.partitions().len(), error_count("positions")),
+        (5, 1)
+    );
+
+    // So does a lease.
+    lose("claims", 2);
+    server
+        .command(&["HSET", "re:o:{claims}:c", "3", "somebody", "i:x", "y"])
+        .unwrap();
+    let consumer = open_unconfigured(&server, NEVER)
+        .consumer("claims")
+        .name("c");
+    let consumer = handling(consumer, &Handled::default()).start().unwrap();
+    let known = consumer.ownership().owners.len();
+    assert_eq!((known, error_count("claims")), (4, 1));
+
+    // The configured count may be higher, but not lower.
+    lose("configured", 3);
+    let fewer = open(&server.url(), "configured", 2)
+        .publisher("configured")
+        .unwrap();
+    let e = fewer.publish("k", "T", "").unwrap_err();
+    assert_eq!(
+        (e.kind(), stored_partition_count(&server, "configured")),
+        (ErrorKind::Config, "3".into())
+    );
+    server.command(&["DEL", "re:m:{configured}"]).unwrap();
+    create_topic(&server, "configured", 4);
+    assert_eq!(
+        (
+            stored_partition_count(&server, "configured"),
+            error_count("configured")
+        ),
+        ("4".into(), 2)
+    );
+
+    // A new topic logs no error.
+    create_topic(&server, "fresh", 2);
+    assert_eq!(error_count("fresh"), 0);
+}
+
+#[test]
+fn shrink_error_lists_partitions_with_unread_messages() {
+    let server = server();
+    let streams = open(&server.url(), "less*", 5);
+    let start = |streams: &Streams, name: &str| {
+        handling(streams.consumer("less*").name(name), &Handled::default()).start()
+    };
+    let refused = |name: &str| {
+        let fewer = open(&server.url(), "less*", 2);
+        let e = start(&fewer, name).map(drop).unwrap_err();
+        assert_eq!(e.kind(), ErrorKind::Config);
+        e.to_string()
+    };
+    start(&streams, "first").unwrap().stop();
+    assert!(
+        refused("first").ends_with("have no unread entries"),
+        "{}",
+        refused("first")
+    );
+    let second = start(&streams, "second").unwrap();
+    for p in [0, 2, 4] {
+        publish_to(&streams, "less*", p, &["x"]);
+    }
+    second.drain(WAIT_TIMEOUT).unwrap();
+    let error_text = refused("second");
+    assert!(
+        error_text.ends_with("consumer has unread entries in partitions 2, 4"),
+        "{error_text}"
+    );
+    start(&streams, "first")
+        .unwrap()
+        .drain(WAIT_TIMEOUT)
+        .unwrap();
+    assert!(refused("second").ends_with("have no unread entries"));
+
+    let publisher = open(&server.url(), "less*", 2).publisher("less*").unwrap();
+    let e = publisher.publish("k", "T", "").unwrap_err();
+    assert_eq!(
+        (e.kind(), e.outcome()),
+        (ErrorKind::Config, Outcome::NotApplied)
+    );
+    let error_text = e.to_string();
+    assert!(
+        error_text.contains("has 5 partitions and is set to 2"),
+        "{error_text}"
+    );
+    assert!(
+        error_text.ends_with("may be unread entries in partitions 2, 4"),
+        "{error_text}"
+    );
+    assert_eq!(stored_partition_count(&server, "less*"), "5");
+}
+
+#[test]
+fn failing_metadata_refresh_warns_once_and_recovers() {
+    let server = server();
+    create_topic(&server, "no-meta", 2);
+    let streams = open_unconfigured(&server, Duration::from_millis(10));
+    let seen = Handled::default();
+    let consumer = handling(streams.consumer("no-meta").name("c"), &seen)
+        .start()
+        .unwrap();
+    let publisher = streams.publisher("no-meta").unwrap();
+    publisher.publish("k", "T", "0").unwrap();
+    let meta = "re:m:{no-meta}";
+    server.command(&["RENAME", meta, "aside"]).unwrap();
+    server.command(&["SET", meta, "no hash"]).unwrap();
+    let log_count = || logged(&["WARN", "event=topic_refresh_failed", meta]).len();
+    wait_until("a warning", || log_count() > 0);
+    for n in 1..50 {
+        publisher.publish("k", "T", n.to_string()).unwrap();
+        thread::sleep(Duration::from_millis(4));
+    }
+    seen.wait_for(51);
+    assert_eq!(log_count(), 1);
+    server.command(&["DEL", meta]).unwrap();
+    server.command(&["RENAME", "aside", meta]).unwrap();
+    create_topic(&server, "no-meta", 4);
+    wait_until("growth to be noticed again", || {
+        consumer.partitions().len() == 4
+    });
+}
+
+#[test]
+fn growth_is_detected_after_server_restart() {
+    let server = server();
+    create_topic(&server, "away", 2);
+    let streams = open_unconfigured(&server, SOON);
+    let consumer = handling(streams.consumer("away").name("c"), &Handled::default());
+    let consumer = consumer.start().unwrap();
+    server.command(&["SAVE"]).unwrap();
+    for partitions in [3, 4] {
+        server.restart().unwrap();
+        create_topic(&server, "away", partitions);
+        server.command(&["SAVE"]).unwrap();
+        wait_until("growth to be noticed", || {
+            consumer.partitions().len() == partitions as usize
+        });
+    }
+    wait_until_running(&consumer);
+    let begun = std::time::Instant::now();
+    drop((consumer, streams));
+    assert!(
+        begun.elapsed() < WAIT_TIMEOUT / 2,
+        "the refresh thread should stop promptly"
+    );
+    assert!(connections(&server, "streams-topics").is_empty());
+}

@@ -1,0 +1,395 @@
+//! Retention limits belong to the topic, not to the process that publishes.
+#![allow(clippy::unwrap_used)]
+
+use std::time::Duration;
+
+use streamlane::{
+    admin::{Admin, AlterTopic, RetentionLimits},
+    config::{Delivery, TopicSettings, Trim},
+    idempotency::SourcePosition,
+    producer::Record,
+    testing::PrivateServer,
+    *,
+};
+
+use crate::{
+    retention::background_trim::{add_old_topic, id, int, len, set_position, stream},
+    support::*,
+};
+
+const HOUR: Duration = Duration::from_hours(1);
+
+fn unset() -> TopicSettings {
+    TopicSettings::default().partitions(1)
+}
+
+fn exact(max_len: u64) -> TopicSettings {
+    unset().max_len(max_len).trim(Trim::Exact)
+}
+
+fn process(url: &str, topic: &str, settings: TopicSettings) -> Streams {
+    let all = Settings::default()
+        .connection_string(url)
+        .allow_untrimmed(true)
+        .topic_refresh(Duration::from_millis(50));
+    Streams::open(all.with_topic(topic, settings)).unwrap()
+}
+
+fn create(server: &PrivateServer, topic: &str, settings: TopicSettings) -> Admin {
+    let admin = process(&server.url(), topic, unset()).admin();
+    assert!(admin.create(topic, settings).unwrap());
+    admin
+}
+
+/// Appends without trimming, like a service with a larger limit.
+fn append(server: &PrivateServer, topic: &str, count: u32) {
+    let script = "for i = 1, ARGV[1] do redis.call('XADD', KEYS[1], '*', 'b', 'x', 't', 'T', 'k', '') end return 1";
+    int(
+        server,
+        &["EVAL", script, "1", &stream(topic), &count.to_string()],
+    );
+}
+
+fn recorded(admin: &Admin, topic: &str) -> RetentionLimits {
+    admin.alter(topic).preview().unwrap().before
+}
+
+fn warnings(event: &str, topic: &str) -> usize {
+    warned(&format!("event={event} topic={topic} ")).len()
+}
+
+#[test]
+fn every_publishing_path_follows_the_record_at_start_and_while_running() {
+    let (server, topic) = (server(), "limits-paths");
+    let admin = create(&server, topic, exact(11_000));
+    append(&server, topic, 11_000);
+    let streams = process(&server.url(), topic, unset().claim_check(true));
+    let (publisher, buffered) = (
+        streams.publisher(topic).unwrap(),
+        streams.buffered(topic).unwrap(),
+    );
+    let (outbox, store) = (
+        streams.outbox(topic).unwrap(),
+        streams.state_store(topic).unwrap(),
+    );
+    let (forwarder, mut dedicated) = (streams.forwarder(topic).unwrap(), publisher.dedicated());
+    let message = || Record::new("T", "x").key("k");
+    let newest = || admin.describe(topic).unwrap().unwrap().partitions[0].last_generated;
+    for limit in [11_000, 5, 8] {
+        if limit < 11_000 {
+            admin.alter(topic).max_len(limit).apply().unwrap();
+            wait_until("the new limit", || {
+                publisher.publish("k", "T", "x").unwrap();
+                len(&server, topic) == limit.cast_signed()
+            });
+        }
+        let dedupe = limit.to_string();
+        let source = SourcePosition::in_order("source", newest());
+        let paths: [(&str, &mut dyn FnMut() -> bool); 10] = [
+            ("single", &mut || publisher.publish("k", "T", "x").is_ok()),
+            ("batch", &mut || {
+                publisher.publish_batch(&[message()])[0].is_ok()
+            }),
+            ("dedicated", &mut || {
+                dedicated.publish("k", "T", "x").is_ok()
+            }),
+            ("dedupe", &mut || {
+                publisher
+                    .message("T", "x")
+                    .dedupe(&dedupe, HOUR)
+                    .publish()
+                    .is_ok()
+            }),
+            ("claim check", &mut || {
+                publisher.publish("k", "T", vec![0; 70_000]).is_ok()
+            }),
+            ("delayed", &mut || {
+                publisher
+                    .message("T", "x")
+                    .deliver_after(Duration::from_millis(1))
+                    .publish()
+                    .is_ok()
+            }),
+            ("buffered", &mut || buffered.enqueue(&message()).is_ok()),
+            ("outbox", &mut || {
+                outbox.transaction().publish(message()).commit().is_ok()
+            }),
+            ("state store", &mut || {
+                store.append_always("a", &[Record::new("T", "x")]).is_ok()
+            }),
+            ("forwarder", &mut || {
+                forwarder.forward(&source, &[message()]).is_ok()
+            }),
+        ];
+        for (path, publish) in paths {
+            let before = newest();
+            assert!(publish(), "{path}");
+            wait_until(path, || newest() > before);
+            assert_eq!(len(&server, topic), limit.cast_signed(), "{path}");
+        }
+    }
+}
+
+#[test]
+fn explicit_settings_raise_the_record_and_never_lower_it() {
+    let server = server();
+    let aged = |hours| exact(50).retention(HOUR * hours);
+    let pairs = [
+        (exact(5), exact(50)),
+        (exact(50), exact(50).trim(Trim::Approx)),
+        (unset().trim(Trim::Approx), unset().trim(Trim::None)),
+        (aged(1), aged(2)),
+        (
+            aged(1).clamp_release_threshold(0.0),
+            aged(1).clamp_release_threshold(0.9),
+        ),
+    ];
+    for (i, (small, large)) in pairs.into_iter().enumerate() {
+        let (kept, raised) = (format!("limits-kept{i}"), format!("limits-raised{i}"));
+        let admin = create(&server, &kept, large.clone());
+        let expected = recorded(&admin, &kept);
+        let streams = process(&server.url(), &kept, small.clone());
+        publish(&streams, &kept, 0..10);
+        publish(&streams, &kept, 0..10);
+        assert_eq!(
+            (recorded(&admin, &kept), len(&server, &kept)),
+            (expected, 20)
+        );
+        assert_eq!(warnings("retention_setting_ignored", &kept), 1);
+
+        create(&server, &raised, small);
+        let streams = process(&server.url(), &raised, large);
+        if i % 2 == 0 {
+            publish(&streams, &raised, 0..1);
+        } else {
+            drop(
+                recording(streams.consumer(&raised).name("c"), &Seen::default())
+                    .start()
+                    .unwrap(),
+            );
+        }
+        assert_eq!(recorded(&admin, &raised), expected);
+        assert_eq!(warnings("retention_setting_ignored", &raised), 0);
+    }
+}
+
+#[test]
+fn a_running_process_restores_a_lost_record_but_does_not_undo_alter() {
+    let (server, topic, meta) = (server(), "limits-lost", "re:m:{limits-lost}");
+    let streams = process(&server.url(), topic, exact(90_000));
+    let admin = streams.admin();
+    publish(&streams, topic, 0..1);
+    admin.alter(topic).max_len(80_000).apply().unwrap();
+    let publisher = streams.publisher(topic).unwrap();
+    publisher.publish("k", "T", "x").unwrap();
+    assert_eq!(recorded(&admin, topic).max_len, 80_000);
+    for damage in [
+        &["HSET", meta, "maxLen", "10000"][..],
+        &["HSET", meta, "maxLen", "x"],
+        &["DEL", meta],
+    ] {
+        server.command(damage).unwrap();
+        wait_until("the record to be restored", || {
+            recorded(&admin, topic).max_len >= 80_000
+        });
+    }
+}
+
+#[test]
+fn a_stream_far_longer_than_the_record_is_not_cut() {
+    let server = server();
+    for (topic, is_running) in [("limits-long-start", false), ("limits-long-running", true)] {
+        let admin = create(&server, topic, exact(100));
+        // The publisher outlives its `Streams`, and must still follow the record.
+        let publisher = process(&server.url(), topic, unset())
+            .publisher(topic)
+            .unwrap();
+        if is_running {
+            publisher.publish("k", "T", "x").unwrap();
+            append(&server, topic, 999);
+            wait_until("a warning", || warnings("trimming_suspended", topic) > 0);
+        } else {
+            append(&server, topic, 1000);
+        }
+        publisher.publish("k", "T", "x").unwrap();
+        assert_eq!(
+            (len(&server, topic), warnings("trimming_suspended", topic)),
+            (1001, 1)
+        );
+        let e = admin
+            .alter(topic)
+            .retention(Some(HOUR))
+            .apply()
+            .unwrap_err();
+        assert_eq!(e.kind(), ErrorKind::Argument);
+        assert_eq!(admin.alter(topic).max_len(100).apply().unwrap(), 901);
+        wait_until("trimming to resume", || {
+            publisher.publish("k", "T", "x").unwrap();
+            len(&server, topic) == 100
+        });
+    }
+}
+
+#[test]
+fn a_delayed_message_uses_the_limit_in_effect_on_delivery() {
+    let (server, topic, bucket) = (server(), "limits-delayed", "re:dl:{limits-delayed}");
+    let streams = process(&server.url(), topic, exact(5));
+    let publisher = streams.publisher(topic).unwrap();
+    publisher
+        .message("T", "x")
+        .deliver_after(HOUR)
+        .publish()
+        .unwrap();
+    streams.admin().alter(topic).max_len(500).apply().unwrap();
+    append(&server, topic, 100);
+    let item = server
+        .command(&["ZRANGE", bucket, "0", "0"])
+        .unwrap()
+        .items()[0]
+        .text();
+    int(&server, &["ZADD", bucket, "1", &item]);
+    wait_until("delivery", || int(&server, &["ZCARD", bucket]) == 0);
+    assert_eq!(len(&server, topic), 101);
+}
+
+#[test]
+fn trimming_by_age_and_external_bodies_follow_the_record() {
+    let (server, topic) = (server(), "limits-age");
+    let ten_years = HOUR * 24 * 3650;
+    let admin = create(&server, topic, exact(1000).retention(ten_years));
+    add_old_topic(&server, topic, 30);
+    set_position(&server, topic, "c", 9);
+    let impatient = process(&server.url(), topic, exact(5).retention(HOUR)).admin();
+    assert_eq!(impatient.trim_now(topic).unwrap()[0].trimmed, 0);
+
+    let settings = unset()
+        .claim_check(true)
+        .background_trim_interval(Duration::from_secs(1));
+    let streams = process(&server.url(), topic, settings);
+    let publisher = streams.publisher(topic).unwrap();
+    publisher.publish("k", "T", vec![0; 70_000]).unwrap();
+    let body = server.command(&["KEYS", "re:x:*"]).unwrap().items()[0].text();
+    assert!(int(&server, &["TTL", &body]) > 3649 * 86_400);
+
+    let alter = admin.alter(topic).retention(Some(HOUR));
+    let counts = |alter: &AlterTopic| alter.preview().map(|p| (p.deleted, p.unprocessed)).unwrap();
+    assert_eq!(
+        counts(&alter.clone().clamp_release_threshold(0.0)),
+        (30, 20)
+    );
+    assert_eq!(counts(&alter), (10, 0));
+    alter.apply().unwrap();
+    wait_until("processed messages to expire", || len(&server, topic) == 22);
+    admin.alter(topic).retention(None).apply().unwrap();
+    assert_eq!(
+        impatient.trim_now(topic).unwrap_err().kind(),
+        ErrorKind::Config
+    );
+}
+
+#[test]
+fn alter_deletes_unprocessed_messages_only_when_forced() {
+    let (server, topic) = (server(), "limits-alter");
+    let admin = create(&server, topic, unset().trim(Trim::None));
+    add_old_topic(&server, topic, 30);
+    server
+        .command(&["XGROUP", "CREATE", &stream(topic), "g", &id(9)])
+        .unwrap();
+    let alter = |n| admin.alter(topic).max_len(n);
+    for (invalid, kind) in [
+        (alter(19), ErrorKind::Argument),
+        (alter(0), ErrorKind::Config),
+        (alter(50).trim(Trim::None), ErrorKind::Config),
+        (alter(50).retention(Some(Duration::ZERO)), ErrorKind::Config),
+        (admin.alter("typo").max_len(5), ErrorKind::NotFound),
+    ] {
+        assert_eq!(invalid.apply().unwrap_err().kind(), kind, "{invalid:?}");
+    }
+    assert_eq!(
+        (recorded(&admin, topic).trim, len(&server, topic)),
+        (Trim::None, 30)
+    );
+    alter(20).apply().unwrap();
+    alter(5).force().apply().unwrap();
+    assert_eq!(
+        (recorded(&admin, topic).trim, len(&server, topic)),
+        (Trim::Approx, 5)
+    );
+}
+
+#[test]
+fn missing_permissions_do_not_stop_publishing() {
+    let server = server();
+    for (topic, denied, settings, record, event) in [
+        (
+            "limits-noscript",
+            "-@scripting",
+            exact(50),
+            50,
+            "retention_raised",
+        ),
+        (
+            "limits-nohset",
+            "-hset",
+            exact(50),
+            10,
+            "retention_not_recorded",
+        ),
+        ("limits-noxlen", "-xlen", unset(), 10, "length_check_denied"),
+    ] {
+        let admin = create(&server, topic, exact(10));
+        server
+            .command(&["ACL", "SETUSER", topic, "on", ">x", "~*", "+@all", denied])
+            .unwrap();
+        let all = Settings::default()
+            .connection_string(server.url())
+            .username(topic)
+            .password("x");
+        publish(
+            &Streams::open(all.with_topic(topic, settings)).unwrap(),
+            topic,
+            0..1,
+        );
+        assert_eq!(recorded(&admin, topic).max_len, record);
+        assert_eq!(
+            logged(&[&format!("event={event} topic={topic}")]).len(),
+            1,
+            "{topic}"
+        );
+    }
+}
+
+#[test]
+fn a_first_start_reports_trimmed_messages_in_every_delivery_mode() {
+    let server = server();
+    for delivery in [
+        Delivery::Ordered,
+        Delivery::WorkQueue,
+        Delivery::LeasedQueue,
+    ] {
+        for left in [0, 5] {
+            let topic = &format!("limits-first-{delivery:?}{left}");
+            add_old_topic(&server, topic, 20);
+            int(
+                &server,
+                &["XTRIM", &stream(topic), "MAXLEN", &left.to_string()],
+            );
+            for is_first in [true, false] {
+                let streams = process(&server.url(), topic, unset());
+                let builder = streams.consumer(topic).name("c").delivery(delivery);
+                recording(builder, &Seen::default())
+                    .start()
+                    .unwrap()
+                    .drain(WAIT_TIMEOUT)
+                    .unwrap();
+                let metrics = streams.metrics().to_prometheus();
+                let line = metrics
+                    .lines()
+                    .find(|l| l.starts_with("streams_trimmed_before_start_total{"));
+                let count = line.map(|l| l.rsplit(' ').next().unwrap().parse::<u32>().unwrap());
+                assert_eq!(count, is_first.then_some(20 - left), "{topic}");
+                assert_eq!(warnings("trimmed_before_start", topic), 1, "{topic}");
+            }
+        }
+    }
+}

@@ -1,0 +1,4 @@
+//! Tests of the `topic` module.
+
+mod growth;
+mod limits;

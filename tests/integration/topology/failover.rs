@@ -1,0 +1,170 @@
+//! Primary failover while consumers hold leases.
+#![allow(clippy::print_stdout)]
+
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
+
+use streamlane::{
+    config::Persist,
+    consumer::{ConsumerBuilder, LeaseState},
+    testing::{PrivateServer, Relay},
+    *,
+};
+
+use crate::{
+    assignment::{lease_faults::*, leases::*},
+    support::*,
+};
+
+/// Two servers, either of which can replicate the other.
+struct Pair([PrivateServer; 2]);
+
+impl Pair {
+    fn start() -> Self {
+        capture_logs();
+        let start = |_| {
+            let server = PrivateServer::builder().tcp();
+            let server = server.config("repl-diskless-sync-delay 0");
+            // Keep reads working on a demoted server, so that only writes fail.
+            server.config("replica-serve-stale-data yes").start()
+        };
+        Self([0, 1].map(|n| start(n).unwrap()))
+    }
+
+    /// Makes one server a replica of the other, or promotes it if `other` is false.
+    fn set_replica(&self, index: usize, other: bool) {
+        let (host, port) = if other {
+            ("127.0.0.1", self.0[1 - index].port().to_string())
+        } else {
+            ("NO", "ONE".to_owned())
+        };
+        let role = ["REPLICAOF", host, &port];
+        self.0[index].command(&role).unwrap();
+    }
+
+    #[track_caller]
+    fn wait_for_link(&self, index: usize) {
+        wait_until("the replication link", || {
+            let info = self.0[index].command(&["INFO", "replication"]).unwrap();
+            info.text().contains("master_link_status:up")
+        });
+    }
+}
+
+/// A replica still serves reads, so only the failed renewals can stop the lanes.
+#[test]
+fn owner_on_demoted_server_stops_at_lease_expiry_and_recovers() {
+    let pair = Pair::start();
+    let [one, _] = &pair.0;
+    fill_up(one, "demoted", 400);
+    let a = slow_member(&one.url(), "demoted", ms(20));
+    pair.set_replica(1, true);
+    pair.wait_for_link(1);
+    a.wait_for_call();
+    pair.set_replica(1, false);
+    pair.set_replica(0, true);
+    let demoted = Instant::now();
+    let publisher = a.streams.publisher("demoted").unwrap();
+    wait_until("a rejected publish", || {
+        match publisher.publish("k", "T", "late") {
+            Ok(_) => false,
+            Err(e) => {
+                assert!(
+                    e.is_retryable() && e.outcome() == Outcome::NotApplied,
+                    "{e}"
+                );
+                true
+            }
+        }
+    });
+    pair.wait_for_link(0);
+    thread::sleep((2 * TTL).saturating_sub(demoted.elapsed()));
+    let late = a.calls_between(demoted + TTL + SCHEDULING_SLACK, Instant::now());
+    assert_eq!(late, 0, "handler calls started after the leases expired");
+    assert!(
+        a.calls_between(demoted.checked_sub(ms(500)).unwrap(), demoted) > 0,
+        "the lanes should have been busy"
+    );
+    assert_eq!(a.consumer.ownership().lease_state, LeaseState::LeaseExpired);
+    pair.set_replica(0, false);
+    let took = a.wait_for_call();
+    println!("resumed after {took:?}");
+    assert!(took < RECOVERY_LIMIT, "{took:?}");
+    publisher.publish("k", "T", "late").unwrap();
+}
+
+/// Connections to the old primary still work but see no new data, so clients must close them.
+#[test]
+fn clients_reconnect_to_new_primary_after_demotion() {
+    thread::scope(|s| {
+        s.spawn(|| run_failover("moved-idle", ms(0), |b| b));
+        s.spawn(|| run_failover("moved-busy", ms(20), |b| b));
+        s.spawn(|| run_failover("moved-sync", ms(20), |b| b.persist(Persist::SyncBatch)));
+        s.spawn(|| run_failover("moved-static", ms(20), |b| b.instance_of(0, 1)));
+    });
+}
+
+/// Runs a failover behind one address. The lanes are busy unless `work` is zero.
+fn run_failover(
+    topic: &str,
+    work: Duration,
+    configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
+) {
+    let pair = Pair::start();
+    let [one, other] = &pair.0;
+    let name = Relay::to(one).unwrap();
+    let (streams, builder) = member_builder(&name.url(), "a", topic);
+    let calls = Seen::default();
+    let all = calls.clone();
+    let a = configure(builder)
+        .shared(move |m: &Message<'_>| {
+            let body = String::from_utf8_lossy(m.body()).into_owned();
+            all.push((m.partition(), body));
+            thread::sleep(work);
+            Ok(())
+        })
+        .start()
+        .unwrap();
+    let is_busy = !work.is_zero();
+    fill_up(one, topic, if is_busy { 400 } else { 1 });
+    calls.wait_for(8);
+    pair.set_replica(1, true);
+    pair.wait_for_link(1);
+    let last = publish_to(&open(&one.url(), topic, 8), topic, 0, &["last"])[0];
+    let stream = format!("re:s:{{{topic}}}:0");
+    let read = ["XRANGE", &stream, &last.to_string(), "+"];
+    wait_until("the replica to catch up", || {
+        !other.command(&read).unwrap().items().is_empty()
+    });
+
+    name.redirect_to(other).unwrap();
+    pair.set_replica(1, false);
+    one.command(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
+    let moved = Instant::now();
+    fill(other, topic, &["new"]);
+    let ours = || connections(one, topic).len();
+    wait_until("all connections to the old primary to close", || {
+        ours() == 0
+    });
+    let took = moved.elapsed();
+    println!("{topic}: disconnected from the old primary after {took:?}");
+    assert!(took < RECOVERY_LIMIT, "{topic}: {took:?}");
+    if is_busy {
+        assert!(
+            calls.len() < 8 * 400,
+            "{topic}: the lanes should still have a backlog"
+        );
+    }
+    wait_until("the messages from the new primary", || {
+        let all = calls.all();
+        (0..8).all(|p| all.contains(&(p, "new".to_owned())))
+    });
+    assert_eq!(a.owned().len(), 8);
+    let memory = |p| a.position(p).map(|s| s.id);
+    wait_until("the positions to be committed", || {
+        (0..8).all(|p| stored_position(other, topic, "c", p) == memory(p))
+    });
+    drop((a, streams));
+}

@@ -1,0 +1,5 @@
+//! Tests of the `topology` module.
+
+mod cluster;
+mod cluster_faults;
+mod failover;

@@ -1,0 +1,3 @@
+//! Tests of the `trace` module.
+
+mod spans;

@@ -1,0 +1,244 @@
+//! Compares the documented key table with the keys that all features actually create.
+#![allow(clippy::unwrap_used)]
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    thread,
+    time::Duration,
+};
+
+use streamlane::{
+    admin::{ReplayResult, ReplayTo, ResetTo},
+    config::{Delivery, TopicSettings},
+    idempotency::{ForwardResult, SourcePosition},
+    outbox::{AppendResult, Command},
+    producer::Record,
+    testing::PrivateServer,
+    *,
+};
+
+use crate::{
+    consumer::group::basics::{SHORT, worker},
+    support::*,
+};
+
+const HOUR: Duration = Duration::from_hours(1);
+const PREFIX: &str = "keys:";
+
+/// Maps each matched table row to an example key.
+type Found = BTreeMap<String, String>;
+
+/// Scans all keys and records matches and mismatches with the table.
+fn scan_keys(server: &PrivateServer, found: &mut Found, wrong: &mut BTreeSet<String>) {
+    let mut cursor = "0".to_owned();
+    loop {
+        let page = server.command(&["SCAN", &cursor, "COUNT", "1000"]).unwrap();
+        for key in page.items()[1].items() {
+            let key = key.text();
+            let key_type = server.command(&["TYPE", &key]).unwrap().text();
+            let left = server.command(&["PTTL", &key]).unwrap().int().unwrap();
+            if key_type == "none" || left == -2 {
+                continue; // Deleted since the scan.
+            }
+            let rows = keys_of(PREFIX, key.as_bytes());
+            let [(row, documented_type, expires)] = &rows[..] else {
+                wrong.insert(format!("{key} should match one row, found {rows:?}"));
+                continue;
+            };
+            if *documented_type != "any" && *documented_type != key_type {
+                wrong.insert(format!(
+                    "{key} is a {key_type}, documented as {documented_type}"
+                ));
+            }
+            // User-defined keys can have any TTL.
+            if *documented_type != "any" && *expires != (left >= 0) {
+                wrong.insert(format!(
+                    "{key} has PTTL {left}, documented as expires={expires}"
+                ));
+            }
+            found.insert(row.clone(), key);
+        }
+        cursor = page.items()[0].text();
+        if cursor == "0" {
+            return;
+        }
+    }
+}
+
+fn open_with(server: &PrivateServer, topic: &str, of_topic: TopicSettings) -> Streams {
+    let settings = Settings::default()
+        .connection_string(server.url())
+        .key_prefix(PREFIX);
+    Streams::open(settings.with_topic(topic, of_topic.partitions(2))).unwrap()
+}
+
+/// Uses every publish feature that creates keys.
+fn publish_all_ways(streams: &Streams, topic: &str) {
+    let publisher = streams.publisher(topic).unwrap();
+    publisher.publish("k", "T", vec![b'x'; 4096]).unwrap();
+    let once = publisher.message("T", "once").key("k");
+    once.dedupe("id", HOUR).publish().unwrap();
+    let later = publisher.message("T", "later").key("k");
+    later.deliver_after(HOUR).publish().unwrap();
+    // A short delay makes the scheduler create its lease key.
+    let soon = publisher.message("T", "soon").key("k");
+    soon.deliver_after(Duration::from_millis(1500))
+        .publish()
+        .unwrap();
+    let batch = [Record::new("T", "a").key("k"), Record::new("T", "b")];
+    for stored in publisher.publish_batch(&batch) {
+        stored.unwrap();
+    }
+    streams
+        .publisher(topic)
+        .unwrap()
+        .dedicated()
+        .publish("k", "T", "d")
+        .unwrap();
+}
+
+/// Uses every feature that creates keys.
+fn use_everything(server: &PrivateServer) {
+    let external = TopicSettings::default()
+        .claim_check(true)
+        .payload_inline_max(1024);
+    let aging = external.clone().max_len(10_000).retention(HOUR);
+    let aging = aging.background_trim_interval(Duration::from_secs(1));
+    let streams = open_with(server, "used", aging);
+    publish_all_ways(&streams, "used");
+    let spread = open_with(server, "used:wide", external.co_locate_partitions(false));
+    publish_all_ways(&spread, "used:wide");
+
+    // Ordered consumers: positions, leases and dead letters.
+    let fails = |m: &Message<'_>| -> HandlerResult {
+        if m.body() == b"once" {
+            Err("no").or_dead_letter()?;
+        }
+        Ok(())
+    };
+    let consumers: Vec<_> = [(&streams, "used"), (&spread, "used:wide")]
+        .into_iter()
+        .map(|(streams, topic)| {
+            let consumer = streams.consumer(topic).name("ordered");
+            consumer.messages(move |_| fails).start().unwrap()
+        })
+        .collect();
+    // Queues, with immediate and delayed retries.
+    let retries = worker(&streams, "used").name("queue");
+    let queue = retries
+        .retry(3)
+        .retry_delays(SHORT, SHORT)
+        .messages(|_| {
+            |m: &Message<'_>| -> HandlerResult {
+                match (m.body(), m.attempt()) {
+                    (b"a", 1) => Err("later").or_retry_after(HOUR)?,
+                    (b"b", _) => Err("no")?,
+                    (b"d", _) => Err("never").or_dead_letter()?,
+                    _ => {}
+                }
+                Ok(())
+            }
+        })
+        .start()
+        .unwrap();
+    let leased = streams.consumer("used").name("leased");
+    let leased = leased.delivery(Delivery::LeasedQueue).messages(|_| {
+        |m: &Message<'_>| -> HandlerResult {
+            if m.body() == b"a" {
+                Err("never").or_dead_letter()?;
+            }
+            Ok(())
+        }
+    });
+    let leased = leased.start().unwrap();
+
+    // State keys, high-water marks and dedupe markers.
+    let outbox = streams.outbox("used").unwrap();
+    let state = format!("{PREFIX}{{used}}:state:mine");
+    let set = Command::new("HSET").key(&state).arg("version").arg(1);
+    let draft = outbox.transaction().command(set);
+    let done = draft.publish(Record::new("T", "B").key("o1")).commit();
+    assert!(done.unwrap().committed().is_some());
+    let store = streams.state_store("used").unwrap();
+    let event = [Record::new("Deposited", "1")];
+    let appended = store.append("a1", 0, &event).unwrap();
+    assert!(matches!(appended, AppendResult::Appended(_)));
+    let forwarder = streams.forwarder("used").unwrap();
+    let source = SourcePosition::in_order("orders:0", "5-0".parse().unwrap());
+    let passed_on = [Record::new("T", "f").partition(0)];
+    let forwarded = forwarder.forward(&source, &passed_on).unwrap();
+    assert!(matches!(forwarded, ForwardResult::Forwarded(_)));
+    let bets = streams.idempotency("bets").unwrap();
+    assert!(bets.try_begin("id", HOUR).unwrap());
+    drop(bets.claim("other", HOUR).unwrap());
+
+    // Dead letter replay.
+    for (name, n) in [("ordered", 1), ("queue", 2), ("leased", 1)] {
+        let letters = streams.admin().dead_letters("used", name);
+        wait_until("dead letters", || letters.count().unwrap() >= n);
+    }
+    let letters = streams.admin().dead_letters("used", "queue");
+    let id = letters.page(None, 1).unwrap().letters[0].id;
+    let replayed = letters.replay(id, ReplayTo::ThisConsumer).unwrap();
+    assert!(
+        matches!(replayed, ReplayResult::Replayed(_)),
+        "{replayed:?}"
+    );
+    wait_until("the delayed messages to be published", || {
+        let all = [streams.publish_stats(), spread.publish_stats()].concat();
+        all.iter().map(|p| p.moved).sum::<u64>() >= 2
+    });
+    streams
+        .admin()
+        .reset("used", "stopped", ResetTo::End)
+        .create()
+        .apply()
+        .unwrap();
+    wait_until("the background trimmer to take its lease", || {
+        let key = format!("{PREFIX}tr:{{used}}");
+        // Long enough for the final scan to find the key.
+        server.command(&["PTTL", &key]).unwrap().int() > Some(0)
+            && server.command(&["PEXPIRE", &key, "60000"]).unwrap().int() == Some(1)
+    });
+    for consumer in consumers.into_iter().chain([queue, leased]) {
+        consumer.stop();
+    }
+}
+
+#[test]
+fn documented_keys_match_created_keys() {
+    let server = server();
+    let (mut found, mut wrong) = (Found::new(), BTreeSet::new());
+    let stop_flag = AtomicBool::new(false);
+    thread::scope(|s| {
+        // Scan continuously, because some keys are short-lived.
+        let scanner = s.spawn(|| {
+            let (mut found, mut wrong) = (Found::new(), BTreeSet::new());
+            while !stop_flag.load(Relaxed) {
+                scan_keys(&server, &mut found, &mut wrong);
+                thread::sleep(Duration::from_millis(20));
+            }
+            (found, wrong)
+        });
+        let ended = StopOnDrop(&stop_flag);
+        use_everything(&server);
+        drop(ended);
+        (found, wrong) = scanner.join().unwrap();
+    });
+    scan_keys(&server, &mut found, &mut wrong);
+    assert!(wrong.is_empty(), "{wrong:#?}");
+    let table = keys_table();
+    let rows = table.lines().skip(2);
+    let mut rows: BTreeSet<_> = rows.map(|row| row.split('`').nth(1).unwrap()).collect();
+    let engine = server.engine().unwrap();
+    let fields_expire = match &*engine.name {
+        "valkey" => engine.version >= (9, 0, 0),
+        _ => engine.version >= (7, 4, 0),
+    };
+    if fields_expire {
+        assert!(rows.remove("e:{T}:C"), "{table}");
+    }
+    let of: BTreeSet<_> = found.keys().map(|row| &**row).collect();
+    assert_eq!(of, rows, "found: {found:#?}");
+}

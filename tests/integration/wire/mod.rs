@@ -1,0 +1,5 @@
+//! Tests of the `wire` module.
+
+mod content;
+mod keyspace;
+mod redisevents;

@@ -1,0 +1,178 @@
+//! Static assignment across processes. Partitions are never taken over, and a restarted instance
+//! resumes from the committed positions.
+
+use std::{
+    collections::BTreeSet,
+    thread,
+    time::{Duration, Instant},
+};
+
+use streamlane::testing::{Kind, Rules, eventually, now_ns};
+
+use crate::{
+    PARTITIONS,
+    allowed_duplicates::AllowedDuplicates,
+    aof,
+    common::{SLACK, WAIT_TIMEOUT, serial_guard, worker::CommitPolicy},
+    fleet::{Fleet, INTERVAL, RENEW, TTL, WINDOW},
+    leases::LeaseTable,
+};
+
+const HALF: u32 = PARTITIONS / 2;
+/// Time limit for logging an ownership change, which must first persist for one renewal interval.
+const DETECTION_LIMIT: Duration = RENEW
+    .saturating_mul(2)
+    .saturating_add(Duration::from_secs(1));
+
+/// `svc-0` owns the first half of the partitions and `svc-1` the second.
+const PODS: [&str; 2] = ["svc-0", "svc-1"];
+
+fn join(fleet: &mut Fleet, n: u32) {
+    fleet.join_static(PODS[n as usize], (n, 2));
+}
+
+/// Waits until exactly the instances in `present` are registered with their partitions.
+#[track_caller]
+fn await_assignment(fleet: &Fleet, present: &[u32]) -> Duration {
+    let expected: BTreeSet<(u32, &str)> = present
+        .iter()
+        .flat_map(|n| (n * HALF..(n + 1) * HALF).map(|p| (p, PODS[*n as usize])))
+        .collect();
+    let is_expected = |claims: &LeaseTable| {
+        let pod = |value: &str| PODS.into_iter().find(|p| value.contains(&format!("|{p}#")));
+        let owned = claims.owners.iter();
+        let owned: BTreeSet<_> = owned.filter_map(|(p, v)| Some((*p, pod(v)?))).collect();
+        owned == expected
+            && claims.owners.len() == expected.len()
+            && claims.members.len() == present.len()
+    };
+    fleet.await_leases(
+        &format!("instances {present:?} own their partitions"),
+        is_expected,
+    )
+}
+
+/// Waits until `pod` logs a line containing all of `words` and returns the elapsed time.
+#[track_caller]
+fn await_log(fleet: &Fleet, pod: &str, words: &[&str]) -> Duration {
+    let begun = Instant::now();
+    let is_logged = || {
+        let lines = fleet.workers[pod].log_output();
+        let mut lines = lines.lines();
+        lines.any(|l| words.iter().all(|w| l.contains(w)))
+    };
+    assert!(eventually(WAIT_TIMEOUT, is_logged), "{pod}: {words:?}");
+    begun.elapsed()
+}
+
+#[test]
+fn partitions_of_dead_static_instance_stay_unassigned_and_are_logged() {
+    let _serial = serial_guard();
+    let mut fleet = Fleet::under_load(CommitPolicy::Within(INTERVAL));
+    join(&mut fleet, 0);
+    join(&mut fleet, 1);
+    await_assignment(&fleet, &[0, 1]);
+    fleet
+        .workers
+        .values()
+        .for_each(|worker| worker.await_ready());
+    thread::sleep(2 * INTERVAL);
+
+    let killed = now_ns();
+    fleet.workers.remove("svc-0").unwrap().kill();
+    let gap = "ownership gap: partitions 0,1,2,3 of 8";
+    let took = await_log(
+        &fleet,
+        "svc-1",
+        &["ERROR", gap, "event=partitions_unassigned"],
+    );
+    eprintln!("unassigned partitions logged after {took:?}");
+    assert!(took < TTL + DETECTION_LIMIT, "{took:?}");
+    await_assignment(&fleet, &[1]);
+    let back = now_ns();
+    join(&mut fleet, 0);
+    eprintln!("reassigned after {:?}", await_assignment(&fleet, &[0, 1]));
+
+    fleet.workers["svc-1"].freeze();
+    let thaw = Instant::now() + 3 * TTL;
+    let gap = "ownership gap: partitions 4,5,6,7 of 8";
+    let took = await_log(
+        &fleet,
+        "svc-0",
+        &["ERROR", gap, "event=partitions_unassigned"],
+    );
+    assert!(took < TTL + DETECTION_LIMIT, "{took:?}");
+    await_assignment(&fleet, &[0]);
+    thread::sleep(thaw.saturating_duration_since(Instant::now()));
+    fleet.workers["svc-1"].thaw();
+    let took = await_assignment(&fleet, &[0, 1]);
+    eprintln!("reacquired after {took:?}");
+    assert!(took < DETECTION_LIMIT + SLACK, "{took:?}");
+
+    fleet.settle();
+    fleet.end();
+    let report = AllowedDuplicates::check(&fleet.logs, WINDOW);
+    assert!(report.counts.handled > 1000);
+    let mut early = 0;
+    fleet.logs.each_handled(|e| {
+        if e.kind == Kind::Started {
+            let pod = e.instance.split('.').next().unwrap();
+            assert_eq!(pod, PODS[(e.partition / HALF) as usize], "{e:?}");
+            let waits = e.partition < HALF && (killed..back).contains(&e.time_ns);
+            early += u32::from(waits && e.instance != "svc-0.0");
+        }
+    });
+    assert_eq!(early, 0, "static partitions must not be taken over");
+    fleet.server.stop().unwrap();
+    aof::positions_never_fall(&fleet.server);
+}
+
+/// Static assignment does not fence a replaced process, so duplicates are expected but loss is not.
+#[test]
+fn resumed_instance_and_its_replacement_both_log_the_conflict() {
+    let _serial = serial_guard();
+    let mut fleet = Fleet::under_load(CommitPolicy::Within(INTERVAL));
+    join(&mut fleet, 0);
+    join(&mut fleet, 1);
+    await_assignment(&fleet, &[0, 1]);
+    let frozen = fleet.workers.remove("svc-1").unwrap();
+    frozen.await_ready();
+    frozen.freeze();
+    await_assignment(&fleet, &[0]);
+    join(&mut fleet, 1);
+    await_assignment(&fleet, &[0, 1]);
+    thread::sleep(2 * RENEW);
+    let twice = "is processed twice";
+    assert!(
+        !fleet.workers["svc-1"].log_output().contains(twice),
+        "no conflict yet"
+    );
+
+    frozen.thaw();
+    await_log(&fleet, "svc-1", &["ERROR", "partition=5 ", twice]);
+    let is_logged = || frozen.log_output().contains(twice);
+    assert!(
+        eventually(WAIT_TIMEOUT, is_logged),
+        "{}",
+        frozen.log_output()
+    );
+    assert!(
+        !fleet.workers["svc-0"].log_output().contains(twice),
+        "svc-0 is not part of the conflict"
+    );
+    frozen.kill();
+    await_assignment(&fleet, &[0, 1]);
+    // The killed process may have committed an older position. Let the replacement commit again.
+    thread::sleep(5 * INTERVAL);
+
+    fleet.settle();
+    fleet.end();
+    let report = fleet.logs.check(Rules {
+        duplicate_window: Duration::MAX,
+        exclusive: false,
+        ..Rules::default()
+    });
+    assert!(report.counts.handled > 1000);
+    let of_others = |d: &&streamlane::testing::Duplicate| d.message.partition < HALF;
+    assert_eq!(report.duplicates.iter().filter(of_others).count(), 0);
+}
