@@ -1,4 +1,4 @@
-//! The metrics API.
+//! The metrics API. The [guide](crate::guide::metrics) lists all metrics.
 
 pub(crate) mod lane_stats;
 mod publish_stats;

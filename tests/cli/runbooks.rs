@@ -11,7 +11,7 @@ use streamlane::{
 use crate::support::*;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-const README: &str = include_str!("../../README.md");
+const OPERATIONS: &str = include_str!("../../src/docs/operations.md");
 const VARIABLE: &str = "STREAMS__CONNECTIONSTRING";
 const URL: &str = "redis://127.0.0.1:6379";
 
@@ -20,11 +20,11 @@ type Scenario = fn(&mut Runbook);
 
 const SCENARIOS: &[(&str, Scenario)] = &[
     ("Replay from a date", replay),
-    ("Who owns what", owners),
-    ("A stuck partition", stuck),
-    ("A full Redis", full),
-    ("Dead letters", dead_letters),
-    ("Moving to a cluster", cluster),
+    ("Find a partition's owner", owners),
+    ("Unblock a partition", stuck),
+    ("Free memory", full),
+    ("Replay dead letters", dead_letters),
+    ("Migrate to a cluster", cluster),
 ];
 
 /// The placeholder cluster URL in the runbooks.
@@ -98,8 +98,8 @@ impl Runbook {
 }
 
 fn section() -> &'static str {
-    let (_, rest) = README.split_once("\n## Runbooks\n").unwrap();
-    rest.split_once("\n## ").unwrap().0
+    let (_, rest) = OPERATIONS.split_once("\n## Runbooks\n").unwrap();
+    rest.split("\n## ").next().unwrap()
 }
 
 fn runbooks() -> Vec<Runbook> {
@@ -116,7 +116,7 @@ fn runbooks() -> Vec<Runbook> {
                 names: Vec::new(),
             });
         } else if line.starts_with("```") {
-            assert!(["```", "```rust,no_run"].contains(&line), "{line}");
+            assert_eq!(line, "```");
             inside = false;
         } else if inside {
             all.last_mut().unwrap().lines.push((line.to_owned(), false));

@@ -1,0 +1,60 @@
+"""Draws the README's throughput chart from the output of this benchmark.
+
+Usage: python3 benches/peers/chart.py < benches/peers/results.md > src/docs/throughput.svg
+"""
+
+import re
+import sys
+from html import escape
+
+TITLE = re.compile(r"\*\*drain: ([^,]+)(?=.*\btcp\b)(?=.* 100 B).*batches of 1000\*\*", re.I)
+ROW = re.compile(r"\| ([^|]+) \| ([\d.]+)")
+LABEL_WIDTH, PANEL_WIDTH, BAR_WIDTH, ROW_HEIGHT, TOP = 220, 220, 165, 26, 100
+
+
+def parse(lines):
+    """Returns {server: {client: thousands of messages per second}}."""
+    servers, table = {}, {}
+    for line in lines:
+        if line.startswith("**"):
+            table = {}
+            if title := TITLE.match(line):
+                servers[title[1]] = table
+        elif row := ROW.match(line):
+            table["bare socket" if row[1] == "floor" else row[1]] = float(row[2])
+    return servers
+
+
+def text(x, y, content, size=13, anchor="start", bold=False):
+    weight = "bold" if bold else "normal"
+    print(f'<text x="{x:.0f}" y="{y}" font-size="{size}" text-anchor="{anchor}" '
+          f'font-weight="{weight}">{escape(content)}</text>')
+
+
+def draw(servers):
+    first = next(iter(servers.values()))
+    clients = sorted(first, key=first.get, reverse=True)
+    scale = BAR_WIDTH / max(max(table.values()) for table in servers.values())
+    width = LABEL_WIDTH + PANEL_WIDTH * max(len(servers), 3)
+    height = TOP + ROW_HEIGHT * len(clients) + 12
+
+    print(f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" '
+          f'viewBox="0 0 {width} {height}" font-family="Helvetica, Arial, sans-serif" fill="#1f2328">')
+    print('<rect width="100%" height="100%" rx="6" fill="#fff"/>')
+    text(16, 30, "Read throughput, in million messages per second", size=17, bold=True)
+    text(16, 52, "100-byte messages, batches of 1,000, loopback TCP. Higher is better.")
+    for column, server in enumerate(servers):
+        text(LABEL_WIDTH + column * PANEL_WIDTH, TOP - 12, server, bold=True)
+    for row, client in enumerate(clients):
+        y = TOP + row * ROW_HEIGHT
+        color = "#0969da" if client.startswith("streamlane") else "#afb8c1"
+        text(LABEL_WIDTH - 12, y + 14, client, anchor="end")
+        for column, table in enumerate(servers.values()):
+            x, length = LABEL_WIDTH + column * PANEL_WIDTH, table[client] * scale
+            print(f'<rect x="{x}" y="{y}" width="{length:.1f}" height="18" fill="{color}"/>')
+            text(x + length + 6, y + 14, f"{table[client] / 1000:.2f}")
+    print("</svg>")
+
+
+if __name__ == "__main__":
+    draw(parse(sys.stdin) or sys.exit("no results for 100 B messages in batches of 1000 over TCP"))

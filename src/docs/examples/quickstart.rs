@@ -1,0 +1,42 @@
+//! Publishes three messages and consumes them in order.
+//!
+//! Run with `cargo run --example quickstart [REDIS_URL]`.
+#![allow(clippy::print_stdout)]
+
+mod support;
+
+use std::{sync::mpsc, time::Duration};
+
+use streamlane::{Message, Streams};
+
+fn main() -> support::Result {
+    let sandbox = support::Sandbox::start("orders")?;
+    let streams = Streams::connect(&sandbox.url)?;
+
+    // Messages with the same key go to the same partition, which keeps them in order.
+    let publisher = streams.publisher(&sandbox.topic)?;
+    for item in ["tea", "milk", "sugar"] {
+        publisher.publish("customer-7", "OrderPlaced", item)?;
+    }
+
+    let (sender, received) = mpsc::channel();
+    let consumer = streams
+        .consumer(&sandbox.topic)
+        .name("billing")
+        .shared(move |message: &Message<'_>| {
+            let item = str::from_utf8(message.body())?;
+            println!("{}: {} ordered {item}", message.id(), message.key());
+            sender.send(item.to_owned())?;
+            Ok(())
+        })
+        .start()?;
+
+    // Process the backlog, commit and stop. A service would call `streams.wait()` instead.
+    consumer.drain(Duration::from_secs(30))?;
+
+    assert_eq!(
+        Vec::from_iter(received.try_iter()),
+        ["tea", "milk", "sugar"]
+    );
+    Ok(())
+}

@@ -1,0 +1,60 @@
+//! Publishes a struct as JSON and decodes it without allocating its strings.
+//!
+//! Run with `cargo run --example typed_json [REDIS_URL]`.
+#![allow(clippy::print_stdout)]
+
+mod support;
+
+use std::{sync::mpsc, time::Duration};
+
+use serde::{Deserialize, Serialize};
+use streamlane::{HandlerResult, Message, Streams, handler::TypedHandler, producer::MessageType};
+
+#[derive(Serialize, Deserialize)]
+struct OrderPlaced<'a> {
+    customer: &'a str,
+    cents: u64,
+}
+
+impl MessageType for OrderPlaced<'_> {
+    const MESSAGE_TYPE: &'static str = "OrderPlaced";
+}
+
+/// Each partition has its own handler, so handler state needs no lock.
+struct Billing {
+    charges: mpsc::Sender<u64>,
+}
+
+impl TypedHandler for Billing {
+    type Value<'a> = OrderPlaced<'a>;
+
+    fn handle(&mut self, order: OrderPlaced<'_>, _: &Message<'_>) -> HandlerResult {
+        println!("charging {} {} cents", order.customer, order.cents);
+        self.charges.send(order.cents)?;
+        Ok(())
+    }
+}
+
+fn main() -> support::Result {
+    let sandbox = support::Sandbox::start("orders")?;
+    let streams = Streams::connect(&sandbox.url)?;
+
+    let publisher = streams.publisher(&sandbox.topic)?;
+    for (customer, cents) in [("ann", 1200), ("bob", 350)] {
+        publisher.publish_json(customer, &OrderPlaced { customer, cents })?;
+    }
+
+    let (sender, charges) = mpsc::channel();
+    let consumer = streams
+        .consumer(&sandbox.topic)
+        .name("billing")
+        .filter([OrderPlaced::MESSAGE_TYPE])
+        .json(move |_partition| Billing {
+            charges: sender.clone(),
+        })
+        .start()?;
+    consumer.drain(Duration::from_secs(30))?;
+
+    assert_eq!(charges.try_iter().sum::<u64>(), 1550);
+    Ok(())
+}

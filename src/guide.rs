@@ -1,0 +1,67 @@
+//! The user guide.
+//!
+//! - **Basics:** [getting started](getting_started), [concepts], [error handling](error_handling).
+//! - **Features:** [publishing], [work queues](work_queues), [outbox and idempotency](outbox),
+//!   [RedisEvents interoperability](interoperability).
+//! - **Production:** [configuration], [retention], [deployment], [operations], [performance],
+//!   [guarantees and limits](guarantees).
+//! - **Reference:** [settings](crate::Settings), [log events](log_events), [metrics],
+//!   [health rules](health), [Redis keys](keys), [command-line tool](tool), [architecture].
+
+/// Declares a module for each Markdown page in `src/docs`.
+///
+/// The pages define their links as file paths, which work in the repository. Markdown uses the
+/// first definition of a label, so the definitions below replace those paths in rustdoc.
+macro_rules! pages {
+    ($($(#[$title:meta])* $name:ident: $file:literal,)*) => {$(
+        $(#[$title])*
+        #[doc = "
+[architecture]: crate::guide::architecture
+[concepts]: crate::guide::concepts
+[configuration]: crate::guide::configuration
+[deployment]: crate::guide::deployment
+[error handling]: crate::guide::error_handling
+[getting started]: crate::guide::getting_started
+[guarantees]: crate::guide::guarantees
+[health]: crate::guide::health
+[interoperability]: crate::guide::interoperability
+[keys]: crate::guide::keys
+[log events]: crate::guide::log_events
+[metrics]: crate::guide::metrics
+[operations]: crate::guide::operations
+[outbox]: crate::guide::outbox
+[performance]: crate::guide::performance
+[publishing]: crate::guide::publishing
+[retention]: crate::guide::retention
+[settings reference]: crate::Settings
+[tool]: crate::guide::tool
+[work queues]: crate::guide::work_queues
+
+"]
+        #[doc = include_str!(concat!("docs/", $file))]
+        pub mod $name {}
+    )*};
+}
+
+pages! {
+    getting_started: "getting-started.md",
+    concepts: "concepts.md",
+    error_handling: "error-handling.md",
+    publishing: "publishing.md",
+    work_queues: "work-queues.md",
+    outbox: "outbox.md",
+    configuration: "configuration.md",
+    retention: "retention.md",
+    deployment: "deployment.md",
+    operations: "operations.md",
+    performance: "performance.md",
+    interoperability: "interoperability.md",
+    guarantees: "guarantees.md",
+    architecture: "architecture.md",
+    log_events: "log-events.md",
+    metrics: "metrics.md",
+    #[doc = "# Health rules"]
+    health: "health.md",
+    keys: "keys.md",
+    tool: "tool.md",
+}
