@@ -44,7 +44,7 @@ pub trait Codec<'a, V> {
     /// # Errors
     ///
     /// An error returned with `?` is an ordinary failure of this message, wrapped in
-    /// [`ErrorKind::DecodeError`](crate::ErrorKind::DecodeError). Like a handler, a codec can request
+    /// [`ErrorKind::Malformed`](crate::ErrorKind::Malformed). Like a handler, a codec can request
     /// another action, such as [`or_block`](crate::OrAction::or_block) when a schema registry is
     /// unreachable.
     ///

@@ -71,7 +71,7 @@ pub trait TypedHandler: Send {
     /// # Errors
     ///
     /// See [`MessageHandler::handle`]. If decoding fails, this method is not called. The message
-    /// then fails with an ordinary [`ErrorKind::DecodeError`](crate::ErrorKind::DecodeError) error,
+    /// then fails with an ordinary [`ErrorKind::Malformed`](crate::ErrorKind::Malformed) error,
     /// unless the codec requests another action.
     fn handle(&mut self, value: Self::Value<'_>, message: &Message<'_>) -> HandlerResult;
 }

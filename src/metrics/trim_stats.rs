@@ -45,7 +45,7 @@ impl TrimReason {
 }
 
 /// Trim counters for one partition since this process started; see
-/// [`Streams::trimmed`](crate::Streams::trimmed).
+/// [`Streams::trim_stats`](crate::Streams::trim_stats).
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct TrimStats {

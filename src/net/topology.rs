@@ -479,7 +479,7 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::ShutdownReport`] if interrupted, [`ErrorKind::Config`] if the database does
+    /// Returns [`ErrorKind::Stopped`] if interrupted, [`ErrorKind::Config`] if the database does
     /// not exist, [`ErrorKind::Protocol`] if the peer is not a Redis server, and otherwise
     /// [`ErrorKind::Connect`].
     pub(crate) fn dial(

@@ -119,7 +119,7 @@ impl Publisher {
     /// # Errors
     ///
     /// Fails like [`publish`](Self::publish). If serialization fails, returns
-    /// [`ErrorKind::ToArg`](crate::ErrorKind::ToArg) and sends nothing.
+    /// [`ErrorKind::Argument`](crate::ErrorKind::Argument) and sends nothing.
     ///
     /// # Panics
     ///
@@ -232,7 +232,7 @@ impl BufferedPublisher {
     /// # Errors
     ///
     /// Fails like [`enqueue`](Self::enqueue). If serialization fails, returns
-    /// [`ErrorKind::ToArg`](crate::ErrorKind::ToArg) and queues nothing.
+    /// [`ErrorKind::Argument`](crate::ErrorKind::Argument) and queues nothing.
     ///
     /// # Panics
     ///

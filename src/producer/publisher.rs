@@ -189,7 +189,7 @@ impl Publisher {
     ///
     /// # Errors
     ///
-    /// Returns [`ToArg`](ErrorKind::ToArg) if the message's partition is unknown. Also fails
+    /// Returns [`Argument`](ErrorKind::Argument) if the message's partition is unknown. Also fails
     /// if Redis is unreachable or rejects the command. When retrying after an unknown outcome,
     /// `false` may mean that the first call succeeded.
     pub fn cancel(&self, delayed: &ScheduledMessage) -> Result<bool> {

@@ -7,7 +7,7 @@ use super::check::Rules;
 /// The number of events of each kind.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Counts {
-    /// [`Kind::PublishAck`](super::Kind::PublishAck).
+    /// [`Kind::Published`](super::Kind::Published).
     pub published: u64,
     /// [`Kind::Unknown`](super::Kind::Unknown).
     pub unknown: u64,
@@ -17,7 +17,7 @@ pub struct Counts {
     pub handled: u64,
     /// [`Kind::Skipped`](super::Kind::Skipped).
     pub skipped: u64,
-    /// [`Kind::Parked`](super::Kind::Parked).
+    /// [`Kind::DeadLettered`](super::Kind::DeadLettered).
     pub dead_lettered: u64,
     /// [`Kind::Lost`](super::Kind::Lost).
     pub lost: u64,

@@ -45,7 +45,7 @@ pub enum DeadLetterReason {
     Deliveries,
     /// The handler or the `classify` hook requested dead-lettering.
     Handler,
-    /// The entry is not a valid message. See [`Malformed`](crate::Malformed).
+    /// The entry is not a valid message. See [`DecodeError`](crate::message::DecodeError).
     Malformed,
     /// The externally stored body (`ClaimCheck`) has expired or was deleted.
     PayloadMissing,

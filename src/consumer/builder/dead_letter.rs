@@ -13,7 +13,7 @@ impl<H> ConsumerBuilder<H> {
     /// Selects [`OnError::Park`]: retries a failed message in place up to `attempts` times with
     /// backoff, then dead-letters it and continues.
     ///
-    /// See [`Admin::dead_letter_retention`](crate::admin::Admin::dead_letter_retention) to inspect and replay dead letters.
+    /// See [`Admin::dead_letters`](crate::admin::Admin::dead_letters) to inspect and replay dead letters.
     pub fn dead_letter_after(self, attempts: u32) -> Self {
         self.with(move |s| s.on_error(OnError::Park).park_attempts(attempts))
     }

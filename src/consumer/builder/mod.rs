@@ -536,7 +536,7 @@ impl ConsumerBuilder<HasHandler> {
     ///
     /// Fails if the settings are invalid or do not match the existing topic, a consumer with this
     /// topic and name is already running in this process, or the server is unreachable. Returns
-    /// [`ErrorKind::ShutdownReport`](crate::ErrorKind::ShutdownReport) if [`Streams::stop`] is called while
+    /// [`ErrorKind::Stopped`](crate::ErrorKind::Stopped) if [`Streams::stop`] is called while
     /// waiting for the server.
     #[expect(clippy::too_many_lines, reason = "only wires components together")]
     pub fn start(self) -> Result<Consumer> {

@@ -226,7 +226,7 @@ impl BufferedPublisher {
     /// On error the message is not queued.
     ///
     /// - [`ErrorKind::TooLarge`]: the message exceeds the size limit.
-    /// - [`ErrorKind::ToArg`]: the message is invalid. It must have a type and no dedupe ID.
+    /// - [`ErrorKind::Argument`]: the message is invalid. It must have a type and no dedupe ID.
     /// - [`ErrorKind::Full`]: the queue stayed full until the timeout.
     /// - [`ErrorKind::Stopped`]: the publisher is closed.
     pub fn enqueue(&self, message: &Record<'_>) -> Result<()> {
