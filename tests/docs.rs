@@ -9,6 +9,9 @@ use std::{
 
 const LOG_EVENTS: &str = include_str!("../src/docs/log-events.md");
 
+/// Calls whose message, including its event name, is formatted elsewhere.
+const PREFORMATTED: [&str; 2] = [r#"log::error!("{line}")"#, r#"log::warn!("{warning}")"#];
+
 /// Returns the path and contents of every Rust file in `src`.
 fn sources() -> Vec<(PathBuf, String)> {
     let mut pending = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("src")];
@@ -87,7 +90,8 @@ fn every_warning_and_error_has_an_event_name() {
         for name in ["log::warn!(", "log::error!("] {
             for (start, _) in code.match_indices(name) {
                 calls += 1;
-                if event_names(macro_call(&code[start..])).next().is_none() {
+                let call = macro_call(&code[start..]);
+                if event_names(call).next().is_none() && !PREFORMATTED.contains(&call) {
                     let line = code[..=start].lines().count();
                     unnamed.push(format!("{}:{line}", path.display()));
                 }

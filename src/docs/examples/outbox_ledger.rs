@@ -51,6 +51,6 @@ fn main() -> support::Result {
         .start()?;
     consumer.drain(Duration::from_secs(30))?;
 
-    assert_eq!(Vec::from_iter(events.try_iter()), [500, 250]);
+    assert_eq!(events.try_iter().collect::<Vec<_>>(), [500, 250]);
     Ok(())
 }

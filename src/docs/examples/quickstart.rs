@@ -35,7 +35,7 @@ fn main() -> support::Result {
     consumer.drain(Duration::from_secs(30))?;
 
     assert_eq!(
-        Vec::from_iter(received.try_iter()),
+        received.try_iter().collect::<Vec<_>>(),
         ["tea", "milk", "sugar"]
     );
     Ok(())
