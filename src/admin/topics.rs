@@ -195,7 +195,7 @@ impl Admin {
     ///
     /// Running publishers and consumers detect the change within `TopicRefreshMs`. Keys that move
     /// to another partition lose their ordering across the change. Services configured with fewer
-    /// `PartitionCount` are rejected afterwards. Blocks for at most 30 s.
+    /// `Partitions` are rejected afterwards. Blocks for at most 30 s.
     ///
     /// Then logs a warning if [foreign members](Self::foreign_members) are live, which can take another 30 s.
     ///

@@ -95,7 +95,7 @@ pub(super) static INSTRUMENTS: &[MetricDef] = &[
         |snapshot, out| per_topic(snapshot, out, |t| t.published.moved),
     ),
     row(
-        (Counter, "streams.delayed.put_off", "attempts", T),
+        (Counter, "streams.delayed.postponed", "attempts", T),
         "Failed attempts to publish a delayed message; the log gives the cause.",
         |snapshot, out| per_topic(snapshot, out, |t| t.published.postponed),
     ),
@@ -185,7 +185,7 @@ pub(super) static INSTRUMENTS: &[MetricDef] = &[
         |snapshot, out| per_queue_lane(snapshot, out, |l| l.status.oldest_idle.map(ms)),
     ),
     row(
-        (Gauge, "streams.pending.most_deliveries", "deliveries", TPC),
+        (Gauge, "streams.pending.max_deliveries", "deliveries", TPC),
         "Queues: highest delivery count among the first 100 pending messages.",
         |snapshot, out| per_queue_lane(snapshot, out, |l| l.status.max_deliveries.map(gauge)),
     ),

@@ -251,7 +251,7 @@ fn unknown_values_and_released_lanes_are_omitted() {
         "streams.partitions.leased.max",
         "streams.partitions.unowned",
         "streams.pending",
-        "streams.pending.most_deliveries",
+        "streams.pending.max_deliveries",
         "streams.pending.oldest_idle_ms",
         "streams.sample.age_ms",
         "streams.stream.length",

@@ -179,7 +179,7 @@ impl<P: Publish> DelayBuilder<'_, P> {
     /// scripts.
     ///
     /// A running process must publish the message when it is due. That process needs ACL
-    /// permissions for scripts, `XADD`, `EXISTS`, `TIMESTAMP_DIGITS`, `GET`, `SET`, `PEXPIRE`, `DEL`, `HGET`,
+    /// permissions for scripts, `XADD`, `EXISTS`, `TIME`, `GET`, `SET`, `PEXPIRE`, `DEL`, `HGET`,
     /// `HDEL`, `ZADD`, `ZREM`, `ZRANGE` and `ZRANGEBYSCORE` on `re:dl:*`, `re:di:*` and the topic's
     /// keys. This process logs a warning if it lacks any of them.
     ///

@@ -2,7 +2,7 @@
 //!
 //! The `RedisEvents` outbox appends to as many partitions as its own settings say and writes no topic
 //! metadata. Consumers read these streams, but the record stays unchanged: raising it would reroute keys
-//! and stop services with a lower `PartitionCount` setting from starting.
+//! and stop services with a lower `Partitions` setting from starting.
 
 use std::ops::Range;
 

@@ -35,7 +35,7 @@ enum ConsumersCommand {
 ///
 ///   streamlane consumers list orders
 ///
-/// `committed` is the lowest committed ID of any partition. `time_lag` is the
+/// `committed` is the lowest committed ID of any partition. `behind` is the
 /// largest time difference between a committed ID and the newest message. `lag`
 /// is the number of unprocessed messages.
 ///

@@ -111,7 +111,7 @@ fn publishing(peaks: &mut Peaks) {
         "streams.publish.refused",
         "streams.delayed.scheduled",
         "streams.delayed.moved",
-        "streams.delayed.put_off",
+        "streams.delayed.postponed",
     ];
     peaks.wait_for_nonzero(&streams, &known);
     relay.fault(Direction::Replies, Fault::BlackHole);
@@ -367,7 +367,7 @@ fn queueing(peaks: &mut Peaks) {
     let sampled = [
         "streams.pending",
         "streams.pending.oldest_idle_ms",
-        "streams.pending.most_deliveries",
+        "streams.pending.max_deliveries",
         "streams.unread",
     ];
     peaks.wait_for_nonzero(&streams, &sampled);

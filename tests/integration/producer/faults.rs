@@ -90,7 +90,6 @@ fn buffered_messages_outlast_a_stall() {
 }
 
 #[test]
-#[ignore = "takes 35 s"]
 fn buffered_messages_outlast_the_tcp_user_timeout() {
     outlast(
         "zero-window",

@@ -136,7 +136,7 @@ fn pairs(reply: &Reply) -> BTreeMap<String, String> {
     all.map(|pair| (text(&pair[0]), text(&pair[1]))).collect()
 }
 
-/// Samples `TIMESTAMP_DIGITS` several times and uses the fastest round trip.
+/// Samples `TIME` several times and uses the fastest round trip.
 fn clock(session: &mut Session, timeout: Duration) -> Result<Option<ClockSkew>> {
     let mut best: Option<ClockSkew> = None;
     for _ in 0..5 {
