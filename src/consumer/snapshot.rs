@@ -11,6 +11,7 @@ use crate::{
 impl Supervisor {
     pub(crate) fn snapshot(&self) -> ConsumerSnapshot {
         let lanes = self.lanes.all();
+        let ownership = self.ownership();
         let totals = self.lanes.totals();
         let (modulo, remainder) = self.partition_filter;
         let may_take = |p: &u32| p % modulo.max(1) == remainder;
@@ -24,7 +25,9 @@ impl Supervisor {
                     payload_missing: lane.spec.stats.payload_missing.load(Relaxed),
                 })
                 .collect(),
-            ownership: self.ownership(),
+            owned: ownership.owned.len(),
+            unowned: ownership.unowned().len(),
+            contested: ownership.contested.len(),
             eligible: (0..self.table.len()).filter(may_take).count() as u64,
             max_partitions: self.max_partitions,
             max_in_flight: self.max_in_flight,

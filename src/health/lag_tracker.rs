@@ -6,9 +6,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::{
-    sample,
+    PartitionStatus, sample,
     sample::{Anchor, GroupSample, PendingSample},
-    status::PartitionStatus,
 };
 use crate::{
     commands::StreamInfo,

@@ -8,7 +8,6 @@ mod liveness;
 mod rules;
 mod sample;
 mod sampler;
-mod status;
 
 #[cfg(feature = "http")]
 pub(crate) use self::http::HttpResponse;
@@ -21,11 +20,10 @@ pub use self::{
         Health, HealthContext, HealthData, IdleConsumer, PartitionHealth, Reason, Rule, Status,
     },
     rules::{evaluate, evaluate_partition, find_idle},
-    status::PartitionStatus,
 };
 pub(crate) use self::{
     lag_tracker::LagTracker,
     liveness::{ThreadStatus, liveness_failures},
     sampler::{SampleSource, SampleTarget, Sampler, SamplerConfig},
 };
-pub use crate::net::KnownServerBug;
+pub use crate::{metrics::partition_status::PartitionStatus, net::KnownServerBug};

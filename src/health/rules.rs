@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::{
+    PartitionStatus,
     health::{Health, HealthContext, HealthData, IdleConsumer, PartitionHealth, Reason, Rule},
-    status::PartitionStatus,
 };
 use crate::{
     assignment::{LeaseState, Ownership},

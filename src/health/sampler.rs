@@ -4,9 +4,9 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use super::{
+    PartitionStatus,
     lag_tracker::{LagTracker, ServerSample},
     sample::{parse_count, parse_group, parse_pending},
-    status::PartitionStatus,
 };
 use crate::{
     commands::StreamInfo,

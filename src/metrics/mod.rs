@@ -1,6 +1,7 @@
 //! The metrics API. The [guide](crate::guide::metrics) lists all metrics.
 
 pub(crate) mod lane_stats;
+pub(crate) mod partition_status;
 mod publish_stats;
 mod snapshot;
 mod table;

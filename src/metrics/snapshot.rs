@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use super::{
     lane_stats::{DeadLetterCounts, ErrorCount, HistogramSnapshot},
+    partition_status::PartitionStatus,
     publish_stats::PublishStats,
     trim_stats::TrimStats,
 };
-use crate::{assignment::Ownership, health::PartitionStatus};
 
 #[derive(Default)]
 pub(crate) struct MetricsSnapshot {
@@ -30,7 +30,9 @@ pub(crate) struct ConsumerSnapshot {
     pub(crate) name: Arc<str>,
     pub(crate) is_queue: bool,
     pub(crate) lanes: Vec<LaneSnapshot>,
-    pub(crate) ownership: Ownership,
+    pub(crate) owned: usize,
+    pub(crate) unowned: usize,
+    pub(crate) contested: usize,
     /// The number of partitions that this instance may lease, regardless of their current owners.
     pub(crate) eligible: u64,
     pub(crate) max_partitions: Option<u32>,

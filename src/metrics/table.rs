@@ -10,10 +10,10 @@ use super::{
         BOUNDS, Bounds, DURATION_BOUNDS, DeadLetterCounts, HistogramSnapshot, LaneState,
         SIZE_BOUNDS,
     },
+    partition_status::PartitionStatus,
     snapshot::{ConsumerSnapshot, LaneSnapshot, MetricsSnapshot, TopicSnapshot},
     trim_stats::{TrimReason, TrimStats},
 };
-use crate::health::PartitionStatus;
 
 /// An instrument and the function that reads its samples.
 pub(super) struct MetricDef {
@@ -373,9 +373,7 @@ pub(super) static INSTRUMENTS: &[MetricDef] = &[
         (Gauge, "streams.partitions.leased", PARTITIONS, TC),
         "Partitions that this instance owns.",
         |snapshot, out| {
-            per_consumer(snapshot, out, |c| {
-                Some(gauge(c.ownership.owned.len() as u64))
-            });
+            per_consumer(snapshot, out, |c| Some(gauge(c.owned as u64)));
         },
     ),
     row(
@@ -387,19 +385,13 @@ pub(super) static INSTRUMENTS: &[MetricDef] = &[
         (Gauge, "streams.partitions.unowned", PARTITIONS, TC),
         "Unassigned partitions; absent if there are none.",
         |snapshot, out| {
-            per_consumer(snapshot, out, |c| {
-                nonzero_gauge(c.ownership.unowned().len())
-            });
+            per_consumer(snapshot, out, |c| nonzero_gauge(c.unowned));
         },
     ),
     row(
         (Gauge, "streams.partitions.contested", PARTITIONS, TC),
         "Partitions with conflicting owners; absent if there are none.",
-        |snapshot, out| {
-            per_consumer(snapshot, out, |c| {
-                nonzero_gauge(c.ownership.contested.len())
-            })
-        },
+        |snapshot, out| per_consumer(snapshot, out, |c| nonzero_gauge(c.contested)),
     ),
     row(
         (Counter, "streams.trimmed", MESSAGES, TRIM),

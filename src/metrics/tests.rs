@@ -11,15 +11,11 @@ use super::{
     lane_stats::{
         DURATION_BOUNDS, DeadLetterCounts, ErrorCount, Histogram, LaneState, SIZE_BOUNDS,
     },
+    partition_status::PartitionStatus,
     publish_stats::PublishStats,
     table::INSTRUMENTS,
     trim_stats::TrimReason,
     *,
-};
-use crate::{
-    assignment::{Member, Ownership},
-    config::Instances,
-    health::PartitionStatus,
 };
 
 #[path = "../../tests/common/prometheus.rs"]
@@ -34,14 +30,6 @@ impl MetricsSource for FixedSource {
 }
 
 const SPECIAL_CHARS: &str = "a:b\"c\\d\ne";
-
-fn member() -> Member {
-    Member {
-        instance: "0".into(),
-        pod: "p".into(),
-        epoch: String::new(),
-    }
-}
 
 /// A partition status with nonzero metric values.
 fn status(topic: &str, consumer: &str, partition: u32) -> PartitionStatus {
@@ -114,16 +102,6 @@ fn full() -> MetricsSnapshot {
         payload_missing: 1,
     };
     let topic: Arc<str> = SPECIAL_CHARS.into();
-    let mut ownership = Ownership::initial(
-        &topic,
-        &"c".into(),
-        Instances::Lease,
-        None,
-        Duration::from_secs(1),
-    );
-    ownership.owned = vec![0];
-    ownership.owners = vec![Some(member()), None];
-    ownership.contested = vec![(0, member())];
     MetricsSnapshot {
         topics: vec![TopicSnapshot {
             published: published(SPECIAL_CHARS),
@@ -134,7 +112,9 @@ fn full() -> MetricsSnapshot {
             name: "c".into(),
             is_queue: true,
             lanes: vec![lane(0), lane(PartitionStatus::RETRIES)],
-            ownership,
+            owned: 1,
+            unowned: 1,
+            contested: 1,
             eligible: 2,
             max_partitions: Some(1),
             max_in_flight: Some(4),
@@ -231,8 +211,7 @@ fn unknown_values_and_released_lanes_are_omitted() {
         consumer: "c".into(),
         ..PartitionStatus::default()
     };
-    c.ownership.owners = vec![Some(member()); 2];
-    c.ownership.contested.clear();
+    (c.unowned, c.contested) = (0, 0);
     (c.max_partitions, c.max_in_flight, c.dead_letters) = (None, None, None);
     snapshot.topics[0].has_queue = false;
     let rest = series(&snapshot);

@@ -464,7 +464,7 @@ prop_compose! {
         counts in (0..12u64, 0..120u64),
         consumer in 0..2u8,
     ) -> PartitionStatus {
-        let mut p = crate::health::status::PartitionStatus {
+        let mut p = crate::health::PartitionStatus {
             state,
             partition,
             in_state,

@@ -2,9 +2,9 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
+use super::lane_stats::LaneState;
 use crate::{
     config::{ConsumerSettings, Delivery},
-    metrics::LaneState,
     position::Position,
     wire::StreamId,
 };
@@ -147,7 +147,7 @@ pub struct PartitionStatus {
 impl PartitionStatus {
     /// The partition number of a [queue's](crate::config::Delivery) retry lane, which redelivers messages
     /// from all partitions.
-    pub const RETRIES: u32 = crate::consumer::RETRIES;
+    pub const RETRIES: u32 = u32::MAX;
 
     /// Creates a status with only the consumer's identity and thresholds set.
     pub(crate) fn for_consumer(
