@@ -1,39 +1,51 @@
-//! The modules of the crate lie in layers, and each uses only what lies above it.
+//! Architecture rules: layer order, no import cycles, and one module per internal type.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, missing_docs)]
+
+mod source_tree;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     env, fs,
-    path::{Path, PathBuf},
     process::Command,
 };
 
-/// From the top down; programs (`src/bin`) are below all of it, for they see only what is public. Modules of one line do not know one another, but for the last: a consumer is
-/// described through `streams` and keeps it alive, so those two are one story in two files.
-///
-/// Two lines are finer than a coarse reading of the layers would have it: a rate limit is measured on
-/// the clock, and a policy decides about the actions that a handler can ask for.
-const LAYERS: [&[&str]; 16] = [
-    &["os"],
-    &["error", "clock", "backoff", "foreign"],
-    &["fork"],
-    &["sync"],
-    &["quiet", "fence", "log"],
-    &["settings", "net", "wire"],
-    &["batch", "position", "monitor", "trims"],
-    &["handler", "trace"],
-    &["policy"],
-    &["publish", "ownership"],
-    &["consume"],
-    &["queue"],
-    &["retention"],
-    &["observe", "admin"],
-    &["fuzzing", "testing"],
-    &["streams", "consumer"],
+use source_tree::{ItemPath, SourceTree};
+
+/// The library's top-level modules. Each may import only the modules before it.
+const LAYERS: &[&str] = &[
+    "error",
+    "runtime",
+    "resp",
+    "wire",
+    "config",
+    "net",
+    "scripts",
+    "commands",
+    "position",
+    "metrics",
+    "message",
+    "trace",
+    "handler",
+    "topic",
+    "delay",
+    "retention",
+    "assignment",
+    "health",
+    "context",
+    "producer",
+    "outbox",
+    "idempotency",
+    "consumer",
+    "admin",
+    "streams",
+    "testing",
+    "fuzzing",
+    "guide",
+    "__private",
 ];
 
-/// Runtimes and what they are built on. None may come along with the default features.
-const ASYNC: [&str; 11] = [
+/// Async runtimes and their building blocks.
+const ASYNC_CRATES: [&str; 11] = [
     "tokio",
     "async-std",
     "smol",
@@ -48,78 +60,35 @@ const ASYNC: [&str; 11] = [
 ];
 
 #[test]
-fn every_module_uses_only_layers_above_its_own() {
-    let root = Root::read();
-    let mut wrong = Vec::new();
-    let mut edges = 0;
-    for file in sources() {
-        let module = module_of(&file);
-        if module == "bin" {
-            continue; // there, `crate` is the program
-        }
-        for used in root.uses(&code_of(&file)) {
-            edges += 1;
-            if !may_use(&module, &used) {
-                wrong.push(format!("{}: {module} uses {used}", file.display()));
-            }
-        }
-    }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert!(edges > 100, "only {edges} uses were found");
+fn modules_import_only_lower_layers() {
+    let library = SourceTree::read("src/lib.rs");
+    assert!(sibling_imports(&library).len() > 200, "imports were missed");
+    assert_none(&layer_violations(&library, LAYERS));
 }
 
 #[test]
-fn every_module_has_its_place() {
-    let placed: BTreeSet<&str> = LAYERS.iter().flat_map(|l| l.iter().copied()).collect();
-    for module in Root::read().modules {
-        assert!(placed.contains(&*module), "{module} is in no layer");
-    }
+fn sibling_modules_have_no_import_cycles() {
+    assert_none(&check_all_crates(cyclic_imports));
 }
 
 #[test]
-fn no_path_goes_around_the_crate_root() {
-    for file in sources() {
-        let depth = file.strip_prefix(src()).unwrap().components().count();
-        let stem = file.file_stem().unwrap();
-        let way_out = match depth {
-            1 => "super::",
-            2 if stem == "mod" => "super::",
-            2 => "super::super::",
-            _ => continue,
-        };
-        let code = code_of(&file);
-        let at = code.lines().find(|l| l.contains(way_out));
-        assert!(at.is_none(), "{}: {at:?}: say crate::", file.display());
-    }
+fn internal_types_have_methods_only_in_their_own_module() {
+    assert_none(&check_all_crates(misplaced_impls));
+}
+
+/// The other checks do not follow names through a glob import.
+#[test]
+fn modules_are_not_glob_imported() {
+    assert_none(&check_all_crates(glob_imports));
+    let tree = SourceTree::parse("mod a { enum E {} use E::*; } use a::*;");
+    assert_eq!(glob_imports(&tree), ["lib.rs:1: glob import a::*"]);
 }
 
 #[test]
-fn a_use_is_found_however_it_is_written() {
-    let root = Root {
-        modules: ["net", "wire", "batch"].map(String::from).into(),
-        exports: BTreeMap::from([("Message".into(), "batch".into())]),
-    };
-    let uses = |code| root.uses(code).into_iter().collect::<Vec<_>>().join(" ");
-    assert_eq!(uses("use crate::net::{Socket, resp::Span};"), "net");
-    assert_eq!(
-        uses("use crate::{\n    Message,\n    wire::{Keys, x::{a, b}},\n};"),
-        "batch wire"
-    );
-    assert_eq!(
-        uses("fn f(m: crate::Message) -> $crate::net::X {}"),
-        "batch net"
-    );
-    assert_eq!(uses("use crate::{net as n, wire};"), "net wire");
-    assert!(!may_use("wire", "net") && !may_use("net", "batch") && !may_use("quiet", "handler"));
-    assert!(may_use("batch", "wire") && may_use("net", "net") && may_use("streams", "consumer"));
-}
-
-#[test]
-fn no_async_runtime_comes_along() {
+fn default_features_have_no_async_runtime() {
     let cargo = env::var("CARGO").unwrap_or_else(|_| "cargo".into());
     let tree = Command::new(cargo)
         .args(["tree", "-e", "normal", "--offline", "--prefix", "none"])
-        .current_dir(env!("CARGO_MANIFEST_DIR"))
         .output()
         .unwrap();
     let (out, err) = (tree.stdout, tree.stderr);
@@ -130,135 +99,239 @@ fn no_async_runtime_comes_along() {
         names.contains("streamlane") && names.contains("redis"),
         "{names:?}"
     );
-    for runtime in ASYNC {
+    for runtime in ASYNC_CRATES {
         assert!(!names.contains(runtime), "{runtime} is in the default tree");
     }
 }
 
-/// What `lib.rs` says: the modules there are, and the module each re-exported name comes from.
-struct Root {
-    modules: BTreeSet<String>,
-    exports: BTreeMap<String, String>,
+#[test]
+fn layer_check_reports_upward_imports_and_unlisted_modules() {
+    let tree = SourceTree::parse("mod a { use crate::b::B; } mod b { struct B; }");
+    assert_none(&layer_violations(&tree, &["b", "a"]));
+    assert_eq!(
+        layer_violations(&tree, &["a", "b"]),
+        ["upward import: a -> b (lib.rs: B)"]
+    );
+    assert_eq!(layer_violations(&tree, &["a"]), ["b is not in LAYERS"]);
 }
 
-impl Root {
-    fn read() -> Self {
-        let code = code_of(&src().join("lib.rs"));
-        let mut root = Self {
-            modules: BTreeSet::new(),
-            exports: BTreeMap::new(),
-        };
-        for line in code.lines() {
-            let line = line.trim_start_matches("pub ");
-            if let Some(module) = line.strip_prefix("mod ").and_then(|l| l.strip_suffix(';')) {
-                root.modules.insert(module.to_owned());
-            }
-        }
-        for export in code.split("pub use ").skip(1) {
-            let export = export.split(';').next().unwrap();
-            let (module, names) = export.split_once("::").unwrap();
-            for name in names.split(|c: char| !c.is_alphanumeric() && c != '_') {
-                root.exports.insert(name.to_owned(), module.to_owned());
-            }
-        }
-        root
-    }
-
-    /// The modules whose names, or re-exported names, follow a `crate::` in the code.
-    fn uses(&self, code: &str) -> BTreeSet<String> {
-        let mut found = BTreeSet::new();
-        for rest in code.split("crate::").skip(1) {
-            for name in first_names(rest) {
-                let module = self.modules.get(name).or_else(|| self.exports.get(name));
-                let module = module.unwrap_or_else(|| panic!("{name} is unknown to lib.rs"));
-                found.insert(module.clone());
-            }
-        }
-        found
-    }
+/// Returns a crate in which `outer::b` imports `outer::a`, and `outer::a` contains `code`.
+fn fixture(code: &str) -> SourceTree {
+    SourceTree::parse(&format!(
+        "pub use outer::b::Public;
+        pub(crate) use outer::Renamed;
+        mod outer {{
+            pub(crate) use b::B as Renamed;
+            mod a {{ struct A; {code} }}
+            mod b {{ use super::a::A; pub struct B; pub struct Public; impl B {{}} }}
+            mod c {{ use super::b::B; struct C; }}
+        }}"
+    ))
 }
 
-/// The first name of each path in a tree of them, such as `a::b`, or `{a::{b, c}, d as e}`.
-fn first_names(tree: &str) -> Vec<&str> {
-    let name = |s| -> &str {
-        let s: &str = str::trim_start(s);
-        let end = s.find(|c: char| !c.is_alphanumeric() && c != '_');
-        &s[..end.unwrap_or(s.len())]
-    };
-    let Some(group) = tree.strip_prefix('{') else {
-        return vec![name(tree)];
-    };
-    let (mut depth, mut from, mut names) = (0, 0, Vec::new());
-    for (at, c) in group.char_indices() {
-        match c {
-            '{' => depth += 1,
-            '}' if depth > 0 => depth -= 1,
-            ',' | '}' if depth == 0 => {
-                names.push(name(&group[from..at]));
-                from = at + 1;
-                if c == '}' {
-                    break;
-                }
-            }
-            _ => {}
-        }
+#[test]
+fn cycle_check_reports_every_form_of_import() {
+    for code in [
+        "use super::b::B;",
+        "use crate::{outer::{b::{self as other}}};",
+        "use super::Renamed;",
+        "use crate::Renamed;",
+        "use crate::outer; fn f() { outer::Renamed::new(); }",
+        "fn f<'a>(_: &'a str) { g('\"', super::b::B, '\"'); }",
+        "mod inner { use super::super::b::B; }",
+        "macro_rules! m { () => { $crate::Renamed }; }",
+        "#[cfg(test)] mod tests {} use super::b::B;",
+        "struct S { #[cfg(test)] x: u8, y: super::b::B }",
+        "#[cfg(not(test))] use super::b::B;",
+    ] {
+        assert_eq!(cyclic_imports(&fixture(code)).len(), 2, "{code}");
     }
-    names.retain(|n| !n.is_empty());
-    names
+    assert_eq!(
+        cyclic_imports(&fixture("use super::c::C;")),
+        [
+            "cycle in crate::outer: a -> c (lib.rs: C)",
+            "cycle in crate::outer: b -> a (lib.rs: A)",
+            "cycle in crate::outer: c -> b (lib.rs: B)",
+        ]
+    );
 }
 
-fn may_use(module: &str, used: &str) -> bool {
-    let layer = |m| LAYERS.iter().position(|l| l.contains(&m));
-    let last = LAYERS.len() - 1;
-    match (layer(module), layer(used)) {
-        (Some(own), Some(other)) => other < own || module == used || (own == last && other == last),
-        _ => false,
+#[test]
+fn cycle_check_ignores_comments_strings_tests_and_other_crates() {
+    for code in [
+        "/// [`super::b::B`]\n /* super::b::B */",
+        r##"const S: [&str; 2] = ["\" super::b::B", r#"" super::b::B"#];"##,
+        "#[cfg(test)] mod tests { use crate::Renamed; }",
+        "use b::B;",
+    ] {
+        assert_none(&cyclic_imports(&fixture(code)));
     }
 }
 
-fn src() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("src")
+#[test]
+fn impl_check_reports_only_inherent_impls_of_internal_types() {
+    for (code, expected) in [
+        ("impl super::b::B {}", 1),
+        (
+            "use crate::Renamed; impl<F: Fn() -> u8> Renamed<F> where F: Send {}",
+            1,
+        ),
+        ("mod inner { use super::A; #[cfg(unix)] impl A {} }", 1),
+        ("type Alias = super::b::B; impl Alias {}", 1),
+        ("impl A {}", 0),
+        ("impl crate::Public {}", 0),
+        ("impl From<A> for super::b::B {}", 0),
+        ("fn f() -> impl super::b::Trait {}", 0),
+    ] {
+        assert_eq!(misplaced_impls(&fixture(code)).len(), expected, "{code}");
+    }
 }
 
-/// Every source file but `lib.rs` and files of tests.
-fn sources() -> Vec<PathBuf> {
-    let (mut found, mut dirs) = (Vec::new(), vec![src()]);
-    while let Some(dir) = dirs.pop() {
-        for entry in fs::read_dir(dir).unwrap() {
-            let path = entry.unwrap().path();
-            let name = path.file_name().unwrap().to_str().unwrap();
-            if path.is_dir() {
-                dirs.extend((name != "tests").then_some(path));
-            } else if path.extension().is_some_and(|e| e == "rs")
-                && name != "lib.rs"
-                && !name.ends_with("tests.rs")
+#[track_caller]
+fn assert_none(violations: &[String]) {
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
+}
+
+/// Runs `check` on the library and on each binary.
+fn check_all_crates(check: fn(&SourceTree) -> Vec<String>) -> Vec<String> {
+    let mut violations = check(&SourceTree::read("src/lib.rs"));
+    for entry in fs::read_dir("src/bin").unwrap() {
+        let mut root = entry.unwrap().path();
+        if root.is_dir() {
+            root.push("main.rs");
+        }
+        violations.extend(check(&SourceTree::read(root)));
+    }
+    violations
+}
+
+/// An import between two children of `parent`, or between their submodules.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Edge {
+    parent: ItemPath,
+    from: String,
+    to: String,
+}
+
+/// The imported names, by importing file.
+type Imports = BTreeMap<String, BTreeSet<String>>;
+
+impl Edge {
+    fn describe(&self, imports: &Imports) -> String {
+        let files: Vec<_> = imports
+            .iter()
+            .map(|(file, names)| format!("{file}: {}", Vec::from_iter(names.clone()).join(", ")))
+            .collect();
+        format!("{} -> {} ({})", self.from, self.to, files.join("; "))
+    }
+}
+
+fn sibling_imports(tree: &SourceTree) -> BTreeMap<Edge, Imports> {
+    let mut edges = BTreeMap::<Edge, Imports>::new();
+    for (path, module) in &tree.modules {
+        for (reference, _) in &module.references {
+            let Some(target) = tree.resolve(path, reference) else {
+                continue;
+            };
+            let Some(depth) = path.iter().zip(&target.module).position(|(a, b)| a != b) else {
+                continue; // One module contains the other.
+            };
+            let edge = Edge {
+                parent: path[..depth].to_vec(),
+                from: path[depth].clone(),
+                to: target.module[depth].clone(),
+            };
+            edges
+                .entry(edge)
+                .or_default()
+                .entry(module.file.display().to_string())
+                .or_default()
+                .insert(target.name.unwrap_or_else(|| target.module.join("::")));
+        }
+    }
+    edges
+}
+
+fn layer_violations(tree: &SourceTree, layers: &[&str]) -> Vec<String> {
+    let layer = |name: &str| layers.iter().position(|layer| *layer == name);
+    let unlisted = tree
+        .modules
+        .keys()
+        .filter(|path| path.len() == 1 && layer(&path[0]).is_none())
+        .map(|path| format!("{} is not in LAYERS", path[0]));
+    let upward = sibling_imports(tree)
+        .into_iter()
+        .filter(|(edge, _)| edge.parent.is_empty() && layer(&edge.from) < layer(&edge.to))
+        .map(|(edge, imports)| format!("upward import: {}", edge.describe(&imports)));
+    unlisted.chain(upward).collect()
+}
+
+/// Describes each import that is part of a cycle.
+fn cyclic_imports(tree: &SourceTree) -> Vec<String> {
+    let edges = sibling_imports(tree);
+    let mut violations = Vec::new();
+    for (edge, imports) in &edges {
+        let siblings: Vec<_> = edges.keys().filter(|e| e.parent == edge.parent).collect();
+        let (mut reachable, mut pending) = (BTreeSet::new(), vec![&edge.to]);
+        while let Some(module) = pending.pop() {
+            if reachable.insert(module) {
+                pending.extend(siblings.iter().filter(|e| e.from == *module).map(|e| &e.to));
+            }
+        }
+        if reachable.contains(&edge.from) {
+            let parent = [&["crate".to_owned()], &edge.parent[..]]
+                .concat()
+                .join("::");
+            violations.push(format!("cycle in {parent}: {}", edge.describe(imports)));
+        }
+    }
+    violations
+}
+
+/// Describes each inherent `impl` of an internal type outside the module that declares the type.
+fn misplaced_impls(tree: &SourceTree) -> Vec<String> {
+    let public: BTreeSet<_> = tree
+        .exports()
+        .into_iter()
+        .filter_map(|export| export.definition)
+        .collect();
+    let mut violations = Vec::new();
+    for (path, module) in &tree.modules {
+        for (self_type, line) in &module.inherent_impls {
+            let Some(target) = tree.resolve(path, self_type) else {
+                continue;
+            };
+            let is_alias = tree
+                .declaration(&target)
+                .is_some_and(|item| item.keyword == "type");
+            if (target.module != *path || is_alias) && !public.contains(&target) {
+                violations.push(format!(
+                    "{}:{line}: impl {} is outside the type's module",
+                    module.file.display(),
+                    self_type.join("::")
+                ));
+            }
+        }
+    }
+    violations
+}
+
+fn glob_imports(tree: &SourceTree) -> Vec<String> {
+    let mut violations = Vec::new();
+    for (path, module) in &tree.modules {
+        for (reference, line) in &module.references {
+            if reference.last().is_some_and(|name| name == "*")
+                && tree
+                    .resolve(path, reference)
+                    .is_some_and(|target| target.name.is_none())
             {
-                found.push(path);
+                violations.push(format!(
+                    "{}:{line}: glob import {}",
+                    module.file.display(),
+                    reference.join("::")
+                ));
             }
         }
     }
-    assert!(found.len() > 50, "only {} files", found.len());
-    found.sort();
-    found
-}
-
-/// `src/net/socket.rs` and `src/net.rs` are both of `net`.
-fn module_of(file: &Path) -> String {
-    let inside = file.strip_prefix(src()).unwrap();
-    let first = inside.components().next().unwrap().as_os_str();
-    first.to_str().unwrap().trim_end_matches(".rs").to_owned()
-}
-
-/// A file's lines without comments, up to its unit tests.
-fn code_of(file: &Path) -> String {
-    let text = fs::read_to_string(file).unwrap();
-    let end = ["\n#[cfg(test)]\nmod ", "\n#[cfg(all(test"]
-        .iter()
-        .filter_map(|tests| text.find(tests))
-        .min();
-    text[..end.unwrap_or(text.len())]
-        .lines()
-        .filter(|l| !l.trim_start().starts_with("//"))
-        .collect::<Vec<_>>()
-        .join("\n")
+    violations
 }
