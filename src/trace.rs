@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 pub use crate::wire::Traceparent;
 use crate::{
     message::{Message, Text},
-    runtime::{LogThrottle, Suppressed, clock, log, unwind},
+    runtime::{LogThrottle, clock, log, unwind},
     wire::StreamId,
 };
 
@@ -372,11 +372,9 @@ impl Tracing {
     /// Runs a hook. Logs and returns `None` if it panics.
     fn call_hook<R>(&self, hook: impl FnOnce() -> R) -> Option<R> {
         let result = unwind::catch(hook);
-        if result.is_err()
-            && let Some(suppressed) = self.0.log_throttle.lock().permit()
-        {
-            let suppressed = Suppressed(suppressed);
-            log::error!(
+        if result.is_err() {
+            log::error_throttled!(
+                self.0.log_throttle.lock(),
                 "span hook panicked, continuing without the span \
                  (event=span_hook_panicked){suppressed}"
             );

@@ -87,7 +87,13 @@ fn every_documented_event_exists() {
 fn every_warning_and_error_has_an_event_name() {
     let (mut calls, mut unnamed) = (0, Vec::new());
     for (path, code) in sources() {
-        for name in ["log::warn!(", "log::error!("] {
+        for name in [
+            "log::warn!(",
+            "log::error!(",
+            "log::warn_throttled!(",
+            "log::error_throttled!(",
+            "log::throttled!(",
+        ] {
             for (start, _) in code.match_indices(name) {
                 calls += 1;
                 let call = macro_call(&code[start..]);

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     error::{Error, ErrorKind, Result},
-    net::{Connection, STOP},
+    net::{LazyConnection, STOP},
     runtime::{LogThrottle, Suppressed, clock, log},
     scripts::{EvalMode, Script, with_eval_fallback},
     wire::LeaseHolder,
@@ -54,7 +54,7 @@ pub(super) struct Renewer<'a> {
     lanes: &'a dyn RebalanceListener,
     rebalancer: Rebalancer,
     grace: Grace,
-    connection: Option<Connection>,
+    connection: LazyConnection,
     server: ServerClock,
     /// No renewal has succeeded yet.
     first: bool,
@@ -83,7 +83,7 @@ impl<'a> Renewer<'a> {
             lanes,
             rebalancer: Rebalancer::default(),
             grace: Grace::default(),
-            connection: None,
+            connection: LazyConnection::default(),
             server: ServerClock::default(),
             first: true,
             superseded: false,
@@ -308,7 +308,7 @@ impl<'a> Renewer<'a> {
     /// Queries the remaining lifetime of a partition's lease. `now_ms` is the server's time.
     fn remaining_lease(&mut self, partition: u32, now_ms: u64) -> Option<Duration> {
         let (config, timeout) = (&self.lease.config, self.timeout());
-        let connection = self.connection.as_mut()?;
+        let connection = self.connection.current()?;
         let ms = if self.lease.has_field_ttl() {
             let mut cmd = redis::cmd("HPTTL");
             cmd.arg(&config.owners_key)
@@ -326,7 +326,7 @@ impl<'a> Renewer<'a> {
                 .map(|expire_all: Option<u64>| expire_all.unwrap_or(0).saturating_sub(now_ms))
         };
         if ms.as_ref().is_err_and(|e| !e.is_connection_reusable()) {
-            self.connection = None;
+            self.connection.close();
         }
         ms.ok().map(Duration::from_millis)
     }
@@ -345,7 +345,7 @@ impl<'a> Renewer<'a> {
 
     fn on_failure(&mut self, e: &Error) -> Duration {
         self.faults.reset();
-        self.connection.take_if(|_| !e.is_connection_reusable());
+        self.connection.on_error(e);
         if self.lease.mailbox.interrupt.bits() & STOP == 0
             && let Some(more) = self.log_throttle.permit()
         {
@@ -423,14 +423,14 @@ impl<'a> Renewer<'a> {
     fn has_changed(&mut self) -> bool {
         self.last_poll = clock::now();
         let timeout = self.timeout();
-        let Some(connection) = &mut self.connection else {
+        let Some(connection) = self.connection.current() else {
             return false; // Reconnect at the next scheduled renewal.
         };
         let mut cmd = redis::cmd("HLEN");
         cmd.arg(&self.lease.config.owners_key);
         let length: Result<u64> = connection.query(&cmd, timeout);
         if length.as_ref().is_err_and(|e| !e.is_connection_reusable()) {
-            self.connection = None;
+            self.connection.close();
         }
         let length = length.ok();
         std::mem::replace(&mut self.length, length) != length
@@ -584,9 +584,8 @@ impl<'a> Renewer<'a> {
 
     /// Connects if needed, and reads the server's time and capabilities.
     fn connect(&mut self) -> Result<()> {
-        let kept = self.connection.take();
-        if let Some(kept) = kept.and_then(|mut c| c.check_idle().is_ok().then_some(c)) {
-            self.connection = Some(kept);
+        if let Some(cached) = self.connection.take() {
+            self.connection.set(cached);
             return Ok(());
         }
         let Lease {
@@ -604,7 +603,7 @@ impl<'a> Renewer<'a> {
         self.server = ServerClock { ms, requested_ms };
         self.lease.has_field_ttl.store(has_field_ttl, Relaxed);
         self.faults.reset();
-        self.connection = Some(connection);
+        self.connection.set(connection);
         Ok(())
     }
 
@@ -666,7 +665,7 @@ impl<'a> Renewer<'a> {
     /// timeout.
     fn call(&mut self, script: &Script, args: &[String], operation: &'static str) -> Result<Value> {
         let (config, timeout, server) = (&self.lease.config, self.timeout(), self.server);
-        let Some(connection) = &mut self.connection else {
+        let Some(connection) = self.connection.current() else {
             return Err(Error::new(ErrorKind::Io, operation, "not connected"));
         };
         let reply = with_eval_fallback(|form: EvalMode| {

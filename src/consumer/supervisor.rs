@@ -27,15 +27,13 @@ use crate::{
     metrics::{ConsumerCounters, LaneState},
     net::{Connection, Interrupt, STOP, Target, supervise},
     position::{Position, PositionTable},
-    runtime::{clock, log, unwind},
+    runtime::{clock, log, thread::spawn_consumer, unwind},
     streams::NameGuard,
     topic::PartitionCount,
 };
 
 /// Signals the flusher that the lanes are shutting down.
 const CLOSING: u32 = 1 << 2;
-/// Stack size of consumer threads, on which handlers run.
-const STACK_BYTES: usize = 2 * 1024 * 1024;
 /// A requested flush is requested again if it has not completed after this time.
 const FLUSH_RETRY: Duration = Duration::from_secs(1);
 /// Delay after a flush that left positions uncommitted.
@@ -422,8 +420,7 @@ impl Supervisor {
 
     fn spawn(&self, name: String, f: impl FnOnce() + Send + 'static) -> Result<()> {
         let label = format!("{self} thread={name}");
-        let builder = thread::Builder::new().name(name).stack_size(STACK_BYTES);
-        let thread = builder.spawn(move || {
+        let thread = spawn_consumer(name, move || {
             // Also catches panics from dropping the user closures that `f` owns.
             if let Err(cause) = unwind::catch(f) {
                 log::error!(

@@ -19,10 +19,10 @@ use crate::{
     error::{Error, ErrorKind, Result, ServerErrorKind},
     idempotency::RELEASE,
     metrics::{PublishCounter, PublishCountsByTopic},
-    net::{Connection, ConnectionPool, STOP},
+    net::{Connection, ConnectionPool},
     resp,
     resp::ShortReplyReader,
-    runtime::{Deadline, LogThrottle, Suppressed, clock, jittered, log},
+    runtime::{Deadline, LogThrottle, clock, jittered, log},
     scripts::with_eval_fallback,
     topic::{MAX_PARTITIONS, StreamKeys, TopicRef},
     wire::{
@@ -171,14 +171,9 @@ impl Scheduler {
         let mut poll_at = clock::now() + jittered(POLL_INTERVAL);
         loop {
             let next = self.next().map_or(poll_at, |next| next.min(poll_at));
-            interrupt.sleep(next.saturating_duration_since(clock::now()), STOP | ADDED);
-            let bits = interrupt.bits();
-            if bits & STOP != 0 {
-                self.release_leases(&mut pool);
-                return;
-            }
-            interrupt.clear(ADDED); // Clear before polling so that no wakeup is lost.
-            let added = bits & ADDED != 0;
+            let Some(added) = interrupt.next_round(clock::until(next), ADDED) else {
+                return self.release_leases(&mut pool);
+            };
             let mut done = Ok(());
             if added || clock::now() >= poll_at {
                 poll_at = clock::now() + jittered(POLL_INTERVAL);
@@ -504,14 +499,12 @@ impl Scheduler {
                     Err(e) if e.is_connection_reusable() => {
                         c.on_error_reply(&e);
                         record_error(&terms.counts, topic, &e);
-                        if let Some(suppressed) = quiet.permit() {
-                            let suppressed = Suppressed(suppressed);
-                            log::error!(
-                                "failed to publish due messages, retrying: {e} \
-                                 (event=delayed_publish_failed topic={}){suppressed}",
-                                topic.name
-                            );
-                        }
+                        log::error_throttled!(
+                            quiet,
+                            "failed to publish due messages, retrying: {e} \
+                             (event=delayed_publish_failed topic={}){suppressed}",
+                            topic.name
+                        );
                         b.next = None; // Retry at the next poll.
                         b.suspend_if_denied(&e)
                     }
@@ -554,8 +547,8 @@ impl Scheduler {
         );
         if logged_elsewhere || !should_warn {
             log::debug!("failed to poll delayed messages: {e}");
-        } else if let Some(more) = self.log_throttle.permit() {
-            let (more, mut grant) = (Suppressed(more), String::new());
+        } else {
+            let mut grant = String::new();
             if e.server_error_kind() == Some(ServerErrorKind::NoPermission) {
                 let (rights, prefix) = (PUBLISH_DUE.acl_rules, self.shared.config.keys.prefix());
                 grant = format!(
@@ -563,9 +556,10 @@ impl Scheduler {
                      {SCHEDULER_PERMISSIONS} ~{prefix}dl:* ~{prefix}di:*"
                 );
             }
-            log::warn!(
+            log::warn_throttled!(
+                self.log_throttle,
                 "failed to poll delayed messages, retrying: {e} \
-                 (event=delayed_poll_failed){grant}{more}"
+                 (event=delayed_poll_failed){grant}{suppressed}"
             );
         }
     }
@@ -588,14 +582,12 @@ fn record_result(
         }
     }
     for (id, why) in &moved.postponed {
-        if let Some(more) = log_throttle.permit() {
-            let more = Suppressed(more);
-            log::error!(
-                "delayed message was not published when due: {why} \
-                 (event=delayed_message_failed topic={} id={id}){more}",
-                topic.name
-            );
-        }
+        log::error_throttled!(
+            log_throttle,
+            "delayed message was not published when due: {why} \
+             (event=delayed_message_failed topic={} id={id}){suppressed}",
+            topic.name
+        );
     }
 }
 

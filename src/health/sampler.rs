@@ -17,7 +17,7 @@ use crate::{
     position::Position,
     resp,
     resp::{Cursor, ElidingReader, Head},
-    runtime::{LogThrottle, Suppressed, clock, log},
+    runtime::{LogThrottle, clock, log},
 };
 
 /// How often to record local progress and check for due samples.
@@ -268,13 +268,11 @@ impl SamplerLoop {
     }
 
     fn log_rejection(&mut self, target: &SampleTarget, quantity: &str, e: &Error) {
-        if let Some(more) = self.throttle.permit() {
-            let more = Suppressed(more);
-            log::warn!(
-                "cannot sample {quantity} for health checks: {e} (event=lag_sample_rejected \
-             {target}){more}; check the XINFO and XPENDING permissions"
-            );
-        }
+        log::warn_throttled!(
+            self.throttle,
+            "cannot sample {quantity} for health checks: {e} (event=lag_sample_rejected \
+         {target}){suppressed}; check the XINFO and XPENDING permissions"
+        );
     }
 
     fn log_failure(&mut self, e: &Error) {
@@ -284,12 +282,10 @@ impl SamplerLoop {
                 log::debug!("lag sampling failed: {e}");
             }
             _ => {
-                if let Some(more) = self.throttle.permit() {
-                    let more = Suppressed(more);
-                    log::warn!(
-                        "lag sampling failed, retrying: {e} (event=lag_sample_failed){more}"
-                    );
-                }
+                log::warn_throttled!(
+                    self.throttle,
+                    "lag sampling failed, retrying: {e} (event=lag_sample_failed){suppressed}"
+                );
             }
         }
     }

@@ -13,7 +13,7 @@ use crate::{
         check_marker, check_ttl, requires_reconnect,
     },
     resp,
-    runtime::{Deadline, LogThrottle, Suppressed, clock, log},
+    runtime::{Deadline, LogThrottle, clock, log},
     scripts::{EvalMode, Script, with_eval_fallback},
     wire::StreamId,
 };
@@ -348,18 +348,15 @@ impl Forwarder {
 
     #[cold]
     fn warn(&self, source: &SourcePosition<'_>, mark: StreamId) {
-        let permit = self.shared.log_throttle.lock().permit();
-        if let Some(suppressed) = permit {
-            log::warn!(
-                "message not forwarded: it is below the high-water mark and has no dedupe \
-                 marker (event=forward_out_of_order topic={} source={} id={} mark={mark}); \
-                 check for an unordered source or a replay older than the marker TTL{}",
-                self.topic(),
-                source.name,
-                source.position,
-                Suppressed(suppressed)
-            );
-        }
+        log::warn_throttled!(
+            self.shared.log_throttle.lock(),
+            "message not forwarded: it is below the high-water mark and has no dedupe \
+             marker (event=forward_out_of_order topic={} source={} id={} mark={mark}); \
+             check for an unordered source or a replay older than the marker TTL{suppressed}",
+            self.topic(),
+            source.name,
+            source.position
+        );
     }
 }
 

@@ -14,7 +14,7 @@ use redis::{Cmd, Value};
 pub use self::forwarder::{ForwardResult, Forwarder, SourcePosition};
 use crate::{
     error::{Error, ErrorKind, Result},
-    net::{Connection, Target},
+    net::{LazyConnection, Target},
     producer::{check_marker, check_ttl, dial, requires_reconnect},
     runtime::{Deadline, clock, log},
     scripts::{Script, with_eval_fallback},
@@ -56,7 +56,7 @@ struct IdempotencyShared {
     timeout: Duration,
     /// Marker key prefix; the ID is appended.
     prefix: String,
-    connection: Mutex<Option<Connection>>,
+    connection: Mutex<LazyConnection>,
 }
 
 /// Marker value for completed work, shared with other RedisEvents clients.
@@ -372,29 +372,17 @@ impl IdempotencyShared {
 
     fn call_on(
         &self,
-        connection: &mut Option<Connection>,
+        connection: &mut LazyConnection,
         cmd: &Cmd,
         deadline: Deadline,
     ) -> Result<Value> {
-        // Detect a closed connection before sending, to avoid an unknown outcome.
-        if connection.as_mut().is_some_and(|c| c.check_idle().is_err()) {
-            *connection = None;
-        }
-        let c = if let Some(c) = connection {
-            c
-        } else {
-            let c = dial(
-                &self.target,
-                &self.client_name,
-                self.connect_timeout,
-                None,
-                deadline,
-            );
-            connection.insert(c.map_err(|e| self.add_context(e))?)
-        };
+        let c = connection.get_or_connect(|| {
+            let (name, timeout) = (&self.client_name, self.connect_timeout);
+            dial(&self.target, name, timeout, None, deadline).map_err(|e| self.add_context(e))
+        })?;
         let reply = c.call(cmd, deadline.remaining());
         if reply.as_ref().is_err_and(requires_reconnect) {
-            *connection = None;
+            connection.close();
         }
         reply
     }

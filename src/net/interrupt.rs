@@ -94,6 +94,17 @@ impl Interrupt {
         }
     }
 
+    /// Waits up to `time` for a worker's next round. Returns `None` on [`STOP`].
+    ///
+    /// Otherwise returns whether a bit of `wake_on` was set. These bits are cleared before the round
+    /// runs, so that a signal during the round triggers another one.
+    pub(crate) fn next_round(&self, time: Duration, wake_on: u32) -> Option<bool> {
+        self.sleep(time, STOP | wake_on);
+        let bits = self.bits();
+        self.clear(bits & wake_on);
+        (bits & STOP == 0).then_some(bits & wake_on != 0)
+    }
+
     /// Waits until none of the bits `held` is set, or one of `wake_on` is.
     pub(crate) fn wait_clear(&self, held: u32, wake_on: u32) {
         let mut state = self.state.lock();

@@ -24,7 +24,7 @@ pub(crate) use self::{
     circuit_breaker::CircuitBreaker,
     connection::{Connection, Duplex},
     interrupt::{Interrupt, STOP},
-    pool::ConnectionPool,
+    pool::{ConnectionPool, LazyConnection},
     target::{SecretBytes, Target},
     topology::{RedirectState, is_redirect},
     worker::{Worker, supervise},

@@ -6,7 +6,6 @@ use std::{
     io,
     net::{IpAddr, SocketAddr, ToSocketAddrs},
     sync::{Arc, OnceLock},
-    thread,
     time::Instant,
 };
 
@@ -15,6 +14,7 @@ use crate::runtime::{
     clock,
     fork::PerProcess,
     sync::{Condvar, Mutex},
+    thread::spawn,
 };
 
 type Lookup = fn(&str, u16) -> io::Result<Vec<SocketAddr>>;
@@ -66,13 +66,11 @@ impl Resolver {
             job_added: Condvar::new(),
         });
         let worker = Arc::clone(&resolver);
-        thread::Builder::new()
-            .name("resolver".into())
-            .spawn(move || {
-                loop {
-                    worker.process_next();
-                }
-            })?;
+        spawn("resolver", move || {
+            loop {
+                worker.process_next();
+            }
+        })?;
         Ok(resolver)
     }
 
@@ -146,6 +144,7 @@ impl Resolver {
 
 #[cfg(all(test, not(loom)))]
 mod tests {
+    use std::thread;
     use std::{
         sync::atomic::{AtomicU32, Ordering},
         time::Duration,

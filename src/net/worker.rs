@@ -12,7 +12,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, bounded};
 use parking_lot::Mutex;
 
 use super::interrupt::{Interrupt, STOP};
-use crate::runtime::{LogThrottle, Suppressed, fork, fork::Process, log, unwind};
+use crate::runtime::{LogThrottle, fork, fork::Process, log, thread::spawn, unwind};
 
 /// Prevents a repeating panic from becoming a busy loop.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -23,13 +23,11 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 pub(crate) fn supervise(context: impl fmt::Display, interrupt: &Interrupt, mut work: impl FnMut()) {
     let mut log_throttle = LogThrottle::default();
     while let Err(reason) = unwind::catch(&mut work) {
-        if let Some(suppressed) = log_throttle.permit() {
-            log::error!(
-                "background thread panicked, restarting: {reason} (event=worker_panicked \
-                 {context}){}",
-                Suppressed(suppressed)
-            );
-        }
+        log::error_throttled!(
+            log_throttle,
+            "background thread panicked, restarting: {reason} (event=worker_panicked \
+             {context}){suppressed}"
+        );
         if interrupt.sleep(RESTART_DELAY, STOP) {
             return;
         }
@@ -85,7 +83,7 @@ impl Worker {
             supervise(context, &interrupt, work);
             drop(alive);
         };
-        match thread::Builder::new().name(name.into()).spawn(run) {
+        match spawn(name, run) {
             Ok(handle) => *thread = Some(WorkerThread { handle, ended }),
             Err(e) => log::warn!(
                 "failed to start a background thread, {consequence}: {e} (event=worker_spawn_failed \

@@ -19,7 +19,7 @@ use crate::{
     error::{Error, ErrorKind, Result, ServerErrorKind},
     idempotency::RELEASE,
     net::{Connection, ConnectionPool, STOP, Target},
-    runtime::{Deadline, LogThrottle, Suppressed, clock, jittered, log},
+    runtime::{Deadline, LogThrottle, clock, jittered, log},
     scripts::{Script, with_eval_fallback},
     topic::ConsumerScan,
     wire::{StreamId, topic::field},
@@ -112,14 +112,10 @@ impl Trimmer {
 
     pub(super) fn run(&mut self) {
         let interrupt = Arc::clone(&self.shared.interrupt);
-        loop {
-            let wait = self.next().saturating_duration_since(clock::now());
-            interrupt.sleep(wait, STOP | ADDED);
-            if interrupt.bits() & STOP != 0 {
-                self.release_locks();
-                return;
-            }
-            interrupt.clear(ADDED);
+        while interrupt
+            .next_round(clock::until(self.next()), ADDED)
+            .is_some()
+        {
             let unused = self.collect();
             if let Err(e) = self.run_once(&unused) {
                 self.pool.clear();
@@ -128,6 +124,7 @@ impl Trimmer {
                 self.log_failure(&e);
             }
         }
+        self.release_locks();
     }
 
     /// Returns when the next task is due.
@@ -365,15 +362,14 @@ impl Trimmer {
     /// Logs a failure that affects only one topic or partition.
     fn sweep_failed(&mut self, i: usize, partition: Option<u32>, e: &Error) {
         let w = &mut self.watched[i];
-        if let Some(suppressed) = w.failure_throttle.permit() {
-            let (topic, suppressed) = (&w.topic.name, Suppressed(suppressed));
-            let partition_label = partition.map_or(String::new(), |p| format!(" partition={p}"));
-            let acl_hint = acl_hint(e, self.shared.config.keys.prefix(), topic);
-            log::error!(
-                "cannot trim by age, retrying: {e} (event=retention_sweep_failed \
-                 topic={topic}{partition_label}){suppressed}{acl_hint}"
-            );
-        }
+        let topic = &w.topic.name;
+        let partition_label = partition.map_or(String::new(), |p| format!(" partition={p}"));
+        let acl_hint = acl_hint(e, self.shared.config.keys.prefix(), topic);
+        log::error_throttled!(
+            w.failure_throttle,
+            "cannot trim by age, retrying: {e} (event=retention_sweep_failed \
+             topic={topic}{partition_label}){suppressed}{acl_hint}"
+        );
     }
 
     /// Deletes expired dead letters.
@@ -534,11 +530,11 @@ impl Trimmer {
         );
         if logged_elsewhere {
             log::debug!("cannot trim topics by age: {e}");
-        } else if let Some(suppressed) = self.log_throttle.permit() {
+        } else {
             let acl_hint = acl_hint(e, self.shared.config.keys.prefix(), "<topic>");
-            log::warn!(
-                "cannot trim topics by age, retrying: {e} (event=retention_failed){}{acl_hint}",
-                Suppressed(suppressed)
+            log::warn_throttled!(
+                self.log_throttle,
+                "cannot trim topics by age, retrying: {e} (event=retention_failed){suppressed}{acl_hint}"
             );
         }
     }
@@ -584,13 +580,11 @@ impl TopicTrimState {
                 );
                 return true;
             }
-            if *unread > 0
-                && let Some(suppressed) = self.log_throttle.permit()
-            {
-                log::warn!(
+            if *unread > 0 {
+                log::warn_throttled!(
+                    self.log_throttle,
                     "deleted more unread messages (event=retention_still_forced \
-                     topic={topic} partition={p} consumer={names} count={unread}){}",
-                    Suppressed(suppressed)
+                     topic={topic} partition={p} consumer={names} count={unread}){suppressed}"
                 );
             }
             return false;
@@ -601,16 +595,13 @@ impl TopicTrimState {
              partition={p})"
             );
         }
-        if !done.held_by.is_empty()
-            && *length > 0
-            && let Some(suppressed) = self.log_throttle.permit()
-        {
-            log::warn!(
+        if !done.held_by.is_empty() && *length > 0 {
+            log::warn_throttled!(
+                self.log_throttle,
                 "keeping unread messages older than RetentionSeconds \
                  (event=retention_blocked topic={topic} partition={p} consumer={names} \
-                 position={} length={length}){}",
-                done.low_watermark.unwrap_or_default(),
-                Suppressed(suppressed)
+                 position={} length={length}){suppressed}",
+                done.low_watermark.unwrap_or_default()
             );
         }
         false

@@ -92,6 +92,11 @@ pub(crate) fn parse_timestamp(text: &str) -> Result<SystemTime, String> {
         .map_err(|e| e.to_string())
 }
 
+/// Returns the time left until `instant`, or zero if it has passed.
+pub(crate) fn until(instant: Instant) -> Duration {
+    instant.saturating_duration_since(now())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -34,10 +34,36 @@ macro_rules! debug {
     ($($text:tt)+) => { $crate::runtime::log::log!($crate::runtime::log::Level::Debug, $($text)+) };
 }
 
+/// Logs a record if a [`LogThrottle`](super::LogThrottle) permits it.
+///
+/// The format string must contain `{suppressed}`, which reports the records dropped since the last
+/// one. A lock taken by the throttle expression is released before the logger runs.
+macro_rules! throttled {
+    ($level:expr, $throttle:expr, $format:literal $(, $arg:expr)* $(,)?) => {{
+        let permit = $throttle.permit();
+        if let Some(count) = permit {
+            $crate::runtime::log::log!(
+                $level, $format, $($arg,)* suppressed = $crate::runtime::Suppressed(count)
+            );
+        }
+    }};
+}
+
+macro_rules! error_throttled {
+    ($($args:tt)+) => { $crate::runtime::log::throttled!($crate::runtime::log::Level::Error, $($args)+) };
+}
+
+macro_rules! warn_throttled {
+    ($($args:tt)+) => { $crate::runtime::log::throttled!($crate::runtime::log::Level::Warn, $($args)+) };
+}
+
 pub(crate) use debug;
 pub(crate) use error;
+pub(crate) use error_throttled;
 pub(crate) use info;
 pub(crate) use log;
+pub(crate) use throttled;
+pub(crate) use warn_throttled;
 pub(crate) use warning as warn;
 
 #[inline]

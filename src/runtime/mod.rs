@@ -8,6 +8,7 @@ pub(crate) mod log;
 mod log_throttle;
 pub(crate) mod os;
 pub(crate) mod sync;
+pub(crate) mod thread;
 pub(crate) mod unwind;
 
 pub(crate) use self::{

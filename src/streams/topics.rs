@@ -15,10 +15,10 @@ use crate::{
     config::TopicSettings,
     consumer::Supervisor,
     error::{Error, ErrorKind, Result},
-    net::{Connection, ConnectionPool, Interrupt, STOP, Target, Worker},
+    net::{Connection, ConnectionPool, Interrupt, Target, Worker},
     resp,
     resp::ShortReplyReader,
-    runtime::{Deadline, LogThrottle, Suppressed, log},
+    runtime::{Deadline, LogThrottle, log},
     topic::{
         GROWN, LimitsCache, PartitionCount, StreamProbe, TopicRef, TopicRegistry, count_streams,
         restore_metadata,
@@ -164,12 +164,10 @@ impl TopicWatcher {
 
     fn run(&mut self) {
         let interrupt = Arc::clone(&self.shared.interrupt);
-        loop {
-            interrupt.sleep(self.shared.watch.interval, STOP | GROWN);
-            if interrupt.bits() & STOP != 0 {
-                return;
-            }
-            interrupt.clear(GROWN); // Clear first, so that later growth triggers another round.
+        while interrupt
+            .next_round(self.shared.watch.interval, GROWN)
+            .is_some()
+        {
             self.collect();
             // Limits come first: restoring lost metadata would otherwise record the defaults.
             let refreshed = self.refresh_limits();
@@ -348,13 +346,11 @@ impl TopicWatcher {
                 log::debug!("partition count refresh failed: {e}");
             }
             _ => {
-                if let Some(suppressed) = self.log_throttle.permit() {
-                    let suppressed = Suppressed(suppressed);
-                    log::warn!(
-                        "partition count refresh failed, retrying: {e} \
-                     (event=topic_refresh_failed){suppressed}"
-                    );
-                }
+                log::warn_throttled!(
+                    self.log_throttle,
+                    "partition count refresh failed, retrying: {e} \
+                 (event=topic_refresh_failed){suppressed}"
+                );
             }
         }
     }

@@ -18,7 +18,7 @@ use crate::{
     config::ConsumerSettings,
     error::{Error, ErrorKind, Result},
     metrics::ConsumerCounters,
-    net::{Connection, Interrupt, Target},
+    net::{Connection, Interrupt, LazyConnection, Target},
     position::{Position, PositionTable},
     resp::ShortReplyReader,
     runtime::{LogThrottle, Suppressed, clock, log},
@@ -38,7 +38,7 @@ pub(crate) struct Flusher {
     interrupt: Arc<Interrupt>,
     /// Notified after each full flush, successful or not.
     flushed: Arc<Interrupt>,
-    connection: Option<Connection>,
+    connection: LazyConnection,
     dirty: Vec<(u32, Position)>,
     /// The commit result for each element of `dirty`.
     results: Vec<PositionCommit>,
@@ -103,7 +103,7 @@ impl Flusher {
             client_name,
             interrupt,
             flushed,
-            connection: None,
+            connection: LazyConnection::default(),
             dirty: Vec::with_capacity(MAX_PARTITIONS_PER_COMMIT),
             results: Vec::with_capacity(MAX_PARTITIONS_PER_COMMIT),
             owned: Vec::with_capacity(MAX_PARTITIONS_PER_COMMIT),
@@ -125,7 +125,9 @@ impl Flusher {
     pub(crate) fn run(&mut self, schedule: FlushSchedule, until: u32) {
         // Connect early so that the first commit is fast. A failure is reported when a commit
         // fails.
-        self.connection = self.dial().ok();
+        if let Ok(connection) = self.dial() {
+            self.connection.set(connection);
+        }
         let mut group = 0;
         loop {
             let groups = self.groups().max(1);
@@ -230,15 +232,13 @@ impl Flusher {
                     if self.resets.lane_commit(*p) > written.id {
                         continue; // Our own lane committed it, for example with a dead letter.
                     }
-                    if let Some(more) = self.stale_throttle.permit() {
-                        log::warn!(
-                            "commit skipped: another writer stored a later position \
-                             (event=commit_stale {} partition={p} id={}){}",
-                            self.name,
-                            written.id,
-                            Suppressed(more)
-                        );
-                    }
+                    log::warn_throttled!(
+                        self.stale_throttle,
+                        "commit skipped: another writer stored a later position \
+                         (event=commit_stale {} partition={p} id={}){suppressed}",
+                        self.name,
+                        written.id
+                    );
                     continue;
                 }
                 PositionCommit::ResetPending => reset = true,
@@ -299,12 +299,10 @@ impl Flusher {
         match polled {
             // Only this thread sees this rejection. The lanes report an unreachable server.
             Err(e) if e.kind() == ErrorKind::Server => {
-                if let Some(more) = self.poll_throttle.permit() {
-                    log::warn!(
-                        "reset poll failed, retrying: {e} (event=reset_poll_failed {self}){}",
-                        Suppressed(more)
-                    );
-                }
+                log::warn_throttled!(
+                    self.poll_throttle,
+                    "reset poll failed, retrying: {e} (event=reset_poll_failed {self}){suppressed}"
+                );
             }
             Err(e) => log::debug!("reset poll failed: {e} ({self})"),
             Ok(()) => {}
@@ -318,21 +316,11 @@ impl Flusher {
         run: impl FnOnce(&mut Self, &mut Connection) -> Result<()>,
     ) -> Result<()> {
         // Servers close idle connections. Reconnecting is safe because nothing was sent yet.
-        let cached = self.connection.take();
-        let cached = cached.and_then(|mut c| c.check_idle().is_ok().then_some(c));
-        let mut connection = match cached {
-            Some(connection) => connection,
-            None => self.dial()?,
-        };
+        let mut connection = self.connection.take().map_or_else(|| self.dial(), Ok)?;
         let done = run(self, &mut connection);
-        if done
-            .as_ref()
-            .err()
-            .is_none_or(Error::is_connection_reusable)
-        {
-            self.connection = Some(connection);
-        }
+        self.connection.set(connection);
         done.map_err(|e| {
+            self.connection.on_error(&e);
             let e = e.with_operation(operation).with_key(self.store.key());
             self.target.add_context(e)
         })

@@ -8,7 +8,7 @@ use std::{
     net::{Shutdown, SocketAddr, TcpListener, ToSocketAddrs},
     os::unix::net::UnixStream,
     sync::Arc,
-    thread::{self, JoinHandle},
+    thread::JoinHandle,
     time::{Duration, Instant},
 };
 
@@ -17,7 +17,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use self::exchange::{HttpConnection, Interest};
 use crate::{
     error::{Error, Result},
-    runtime::{clock, fork, fork::Process, log, unwind},
+    runtime::{clock, fork, fork::Process, log, thread::spawn, unwind},
 };
 
 /// Above this limit, a new connection evicts the oldest one.
@@ -69,8 +69,7 @@ impl HttpServer {
             routes,
             clients: Vec::with_capacity(MAX_CLIENTS),
         };
-        let thread = thread::Builder::new().name("http".into());
-        let thread = thread.spawn(move || serving.run()).map_err(failed)?;
+        let thread = spawn("http", move || serving.run()).map_err(failed)?;
         Ok(Self {
             addr,
             stop: Some(stop),

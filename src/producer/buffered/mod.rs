@@ -28,7 +28,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     metrics::PublishCounter,
     net::{STOP, after},
-    runtime::{fork, log},
+    runtime::{fork, log, thread::spawn},
 };
 
 /// Extra time `close` waits for the sender after interrupting it.
@@ -174,9 +174,7 @@ impl BufferedPublisher {
         let shared = Arc::new(SharedQueue::new(config, settings));
         let sender = BatchSender::new(Arc::clone(&shared));
         let name = format!("pump-{}", shared.config.topic);
-        let thread = thread::Builder::new()
-            .name(name)
-            .spawn(move || sender.run());
+        let thread = spawn(&name, move || sender.run());
         let thread = thread.map_err(|e| Error::io("start a thread", e))?;
         Ok(Self::from_handle(Arc::new(SenderHandle {
             shared,

@@ -353,15 +353,13 @@ impl BatchSender {
         if totals.stored > 0 {
             self.backoff.reset();
         }
-        if let Some(e) = &lost
-            && let Some(n) = self.failure_log.permit()
-        {
-            log::error!(
+        if let Some(e) = &lost {
+            log::error_throttled!(
+                self.failure_log,
                 "failed to publish buffered messages, not retrying: {e} \
-                 (event=buffered_publish_failed topic={} count={}){}",
+                 (event=buffered_publish_failed topic={} count={}){suppressed}",
                 shared.config.topic,
-                totals.lost(),
-                Suppressed(n)
+                totals.lost()
             );
         }
         shared
@@ -434,14 +432,12 @@ fn report_stalls(connection: &mut Connection, config: &Arc<PublishConfig>) {
         config
             .counts
             .record_failure(format_args!("no reply from {endpoint}"));
-        if let Some(n) = quiet.lock().permit() {
-            log::warn!(
-                "buffered publish has no reply yet, waiting up to RetryForMs (event=publish_stalled topic={} \
-                 endpoint={endpoint}); check whether Redis is paused or overloaded{}",
-                config.topic,
-                Suppressed(n)
-            );
-        }
+        log::warn_throttled!(
+            quiet.lock(),
+            "buffered publish has no reply yet, waiting up to RetryForMs (event=publish_stalled topic={} \
+             endpoint={endpoint}); check whether Redis is paused or overloaded{suppressed}",
+            config.topic
+        );
         true
     };
     connection.on_stall(interval, Box::new(report));

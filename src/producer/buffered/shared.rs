@@ -22,7 +22,7 @@ use crate::{
     metrics::PublishCounter,
     net::{CircuitBreaker, Interrupt, after},
     producer::{config::PublishConfig, message::Record},
-    runtime::{LogThrottle, Suppressed, fork::Condvar, log},
+    runtime::{LogThrottle, fork::Condvar, log},
     wire::StreamId,
 };
 
@@ -173,16 +173,13 @@ impl SharedQueue {
         self.pool.put(oldest);
         self.config.counts.sub(PublishCounter::Queued, 1);
         self.config.counts.add(PublishCounter::Dropped, 1);
-        let permit = self.drop_log.lock().permit();
-        if let Some(n) = permit {
-            log::error!(
-                "queue is full, dropping the oldest message (event=buffered_queue_overflow \
-                 topic={} capacity={}){}",
-                self.config.topic,
-                self.settings.max_queue,
-                Suppressed(n)
-            );
-        }
+        log::error_throttled!(
+            self.drop_log.lock(),
+            "queue is full, dropping the oldest message (event=buffered_queue_overflow \
+             topic={} capacity={}){suppressed}",
+            self.config.topic,
+            self.settings.max_queue
+        );
     }
 
     pub(super) fn is_closing(&self) -> bool {

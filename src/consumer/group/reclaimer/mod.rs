@@ -18,7 +18,7 @@ use crate::{
     metrics::TrimReason,
     net::{Connection, Interrupt, STOP, Target},
     resp::ShortReplyReader,
-    runtime::{LogThrottle, Suppressed, clock, log},
+    runtime::{LogThrottle, clock, log},
     scripts::{Script, with_eval_fallback},
     wire::{LeaseHolder, StreamId},
 };
@@ -161,14 +161,12 @@ impl Reclaimer {
                 self.connection = None;
                 // Other consumers can appear unnoticed until the next scan succeeds.
                 self.group.deletes_on_ack.store(false, Relaxed);
-                if self.interrupt.bits() & STOP == 0
-                    && let Some(suppressed) = self.log_throttle.permit()
-                {
-                    log::warn!(
+                if self.interrupt.bits() & STOP == 0 {
+                    log::warn_throttled!(
+                        self.log_throttle,
                         "cannot manage pending entries, retrying: {e} (event=reclaim_failed \
-                         {}){}",
-                        self.name,
-                        Suppressed(suppressed)
+                         {}){suppressed}",
+                        self.name
                     );
                 }
             }
@@ -290,15 +288,13 @@ impl Reclaimer {
         let complete = match discovery.step(self.connection()?, &group) {
             Err(e) if e.is_connection_reusable() => {
                 group.deletes_on_ack.store(false, Relaxed);
-                if let Some(suppressed) = self.quiet_discovery.permit() {
-                    log::warn!(
-                        "AckDelete deletes nothing because the scan for other consumers failed: {e} \
-                         (event=ack_delete_suspended topic={} consumer={}); grant +scan, or set AckDelete to None{}",
-                        group.topic,
-                        group.member.group,
-                        Suppressed(suppressed)
-                    );
-                }
+                log::warn_throttled!(
+                    self.quiet_discovery,
+                    "AckDelete deletes nothing because the scan for other consumers failed: {e} \
+                     (event=ack_delete_suspended topic={} consumer={}); grant +scan, or set AckDelete to None{suppressed}",
+                    group.topic,
+                    group.member.group
+                );
                 return Ok(());
             }
             complete => complete?,
@@ -361,15 +357,13 @@ impl Reclaimer {
             LowWatermark::At(low) => discovery.delivered.get(&n).map_or(low, |id| low.min(*id)),
             LowWatermark::Unknown(reason) => {
                 self.blocked_rounds += 1;
-                if self.blocked_rounds > BLOCKED_WARNING_THRESHOLD
-                    && let Some(suppressed) = self.blocked_throttle.permit()
-                {
-                    log::warn!(
+                if self.blocked_rounds > BLOCKED_WARNING_THRESHOLD {
+                    log::warn_throttled!(
+                        self.blocked_throttle,
                         "cannot delete acknowledged messages (AckDelete AllGroups), so the \
-                         stream keeps growing: {reason} (event=ack_delete_blocked {} key={}){}",
+                         stream keeps growing: {reason} (event=ack_delete_blocked {} key={}){suppressed}",
                         self.name,
-                        stream.escape_ascii(),
-                        Suppressed(suppressed)
+                        stream.escape_ascii()
                     );
                 }
                 return Ok(());

@@ -16,7 +16,7 @@ use crate::{
     },
     error::Result,
     net::KnownServerBug,
-    runtime::{Suppressed, clock, log},
+    runtime::{clock, log},
     wire::StreamId,
 };
 
@@ -110,32 +110,29 @@ impl Reclaimer {
             );
             // Even a failed request may have claimed entries.
             in_flight.signal_claimed();
-            if all.entries > 0
-                && let Some(suppressed) = self.claimed_throttle.permit()
-            {
-                log::info!(
+            if all.entries > 0 {
+                log::throttled!(
+                    log::Level::Info,
+                    self.claimed_throttle,
                     "claimed pending messages of a dead member (event=pending_claimed {} \
-                     partition={} count={} member={name:?}){}{}",
+                     partition={} count={} member={name:?}){}{suppressed}",
                     self.name,
                     label(n),
                     all.entries,
-                    if all.more { "; more remain" } else { "" },
-                    Suppressed(suppressed)
+                    if all.more { "; more remain" } else { "" }
                 );
             }
             if !all.deleted.is_empty() {
-                if let Some(suppressed) = self.deleted_throttle.permit() {
-                    log::error!(
-                        "pending messages were deleted from the stream and are lost \
-                         (event=pending_deleted {} partition={} count={} member={name:?} \
-                         ids=[{}]){}",
-                        self.name,
-                        label(n),
-                        all.deleted.len(),
-                        format_ids(&all.deleted),
-                        Suppressed(suppressed)
-                    );
-                }
+                log::error_throttled!(
+                    self.deleted_throttle,
+                    "pending messages were deleted from the stream and are lost \
+                     (event=pending_deleted {} partition={} count={} member={name:?} \
+                     ids=[{}]){suppressed}",
+                    self.name,
+                    label(n),
+                    all.deleted.len(),
+                    format_ids(&all.deleted)
+                );
                 in_flight.record_lost(all.deleted.len() as u64);
             }
             match taken {
