@@ -208,10 +208,7 @@ impl fmt::Display for HexPreview<'_> {
         if shown.is_empty() {
             return Ok(());
         }
-        write!(f, "\n{:<9} ", "")?;
-        for byte in shown {
-            write!(f, "{byte:02x}")?;
-        }
+        write!(f, "\n{:<9} {}", "", hex::encode(shown))?;
         write!(f, "{more}\n{:<9} ", "")?;
         for byte in shown {
             let c = if byte.is_ascii_graphic() || *byte == b' ' {

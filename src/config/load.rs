@@ -302,15 +302,13 @@ mod tests {
 
     #[test]
     fn loads_from_file_and_process_environment() {
-        let name = format!("streamlane-settings-{}.json", std::process::id());
-        let path = env::temp_dir().join(name);
+        let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
         fs::write(
             &path,
             "\u{feff}{ \"Streams\": { \"Consumer\": \"x\" } } // end",
         )
         .unwrap();
         let read = Settings::from_json_file(&path);
-        fs::remove_file(&path).unwrap();
         assert_eq!(read.unwrap().consumer.as_deref(), Some("x"));
         let given = env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))

@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeMap,
     fmt,
-    hash::{BuildHasher, RandomState},
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -15,7 +14,7 @@ use crate::{
     config::TopicSettings,
     metrics::PublishCountsByTopic,
     net::{Interrupt, Target, Worker},
-    runtime::clock,
+    runtime::random,
     topic::PartitionCount,
     wire::Keys,
 };
@@ -59,8 +58,7 @@ pub(super) struct ScheduledTopic {
 
 impl SchedulerHandle {
     pub(crate) fn new(config: SchedulerConfig) -> Self {
-        let salt = (std::process::id(), clock::wall());
-        let token = format!("{:016x}", RandomState::new().hash_one(salt));
+        let token = hex::encode(random::bytes::<8>());
         let interrupt = Arc::<Interrupt>::default();
         Self {
             thread: Worker::new(Arc::clone(&interrupt), GRACE),

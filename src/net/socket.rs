@@ -400,9 +400,8 @@ mod tests {
     #[test]
     fn hanging_connect_returns_on_deadline_or_stop() {
         // A full Unix listen backlog simulates an unresponsive network.
-        let dir = std::env::temp_dir().join(format!("streamlane-queue-{}", std::process::id()));
-        let _ = std::fs::remove_file(&dir);
-        let address = SockAddr::unix(&dir).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let address = SockAddr::unix(dir.path().join("s")).unwrap();
         let listener = socket2::Socket::new(Domain::UNIX, Type::STREAM, None).unwrap();
         listener.bind(&address).unwrap();
         listener.listen(0).unwrap();
@@ -427,7 +426,6 @@ mod tests {
             dialler.join().unwrap().unwrap_err();
         });
         assert!(started.elapsed() < LONG);
-        let _ = std::fs::remove_file(&dir);
     }
 
     #[test]

@@ -1,9 +1,6 @@
 //! Backoff schedules. They only compute delays and never sleep or read a clock.
 
-use std::{
-    hash::{BuildHasher, RandomState},
-    time::Duration,
-};
+use std::time::Duration;
 
 /// Retry delays for a blocked message: 1, 2, 4, 8, 16, then 30 s indefinitely.
 #[derive(Clone, Debug, Default)]
@@ -55,19 +52,12 @@ pub(crate) fn exponential(nth: u32, base: Duration, max: Duration, jitter: u32) 
     } else {
         delay.map_or(max, |delay| delay.min(max))
     };
-    delay + delay.mul_f64(f64::from(jitter) / 100.0 * random_fraction())
+    delay + delay.mul_f64(f64::from(jitter) / 100.0 * fastrand::f64())
 }
 
 /// Adds up to 25% to `base` so that clients do not all retry at once.
 pub(crate) fn jittered(base: Duration) -> Duration {
-    base + base.mul_f64(random_fraction() / 4.0)
-}
-
-/// Returns a random number in `0.0..=1.0`.
-fn random_fraction() -> f64 {
-    // Every RandomState has different keys, which is random enough for jitter.
-    let r = RandomState::new().hash_one(()) as u32;
-    f64::from(r) / f64::from(u32::MAX)
+    base + base.mul_f64(fastrand::f64() / 4.0)
 }
 
 #[cfg(test)]

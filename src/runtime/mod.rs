@@ -7,6 +7,7 @@ pub(crate) mod fork;
 pub(crate) mod log;
 mod log_throttle;
 pub(crate) mod os;
+pub(crate) mod random;
 pub(crate) mod sync;
 pub(crate) mod thread;
 pub(crate) mod unwind;

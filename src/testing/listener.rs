@@ -1,9 +1,7 @@
 //! Port reservation and a TCP accept thread.
 
 use std::{
-    fmt,
-    hash::{BuildHasher, RandomState},
-    io,
+    fmt, io,
     net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, UdpSocket},
     sync::{
         Arc,
@@ -32,8 +30,7 @@ pub(super) struct Port {
 impl Port {
     pub(super) fn free() -> io::Result<Self> {
         for _ in 0..1000 {
-            let random = RandomState::new().hash_one(()) % 2700;
-            let number = 20_000 + random as u16;
+            let number = fastrand::u16(20_000..22_700);
             let Ok(reservation) = UdpSocket::bind((Ipv4Addr::LOCALHOST, number)) else {
                 continue;
             };

@@ -22,14 +22,7 @@ mod resp;
 mod server;
 mod stub;
 
-use std::{
-    env, fs,
-    io::{self, ErrorKind},
-    path::PathBuf,
-    process,
-    sync::atomic::{AtomicU32, Ordering},
-    time::Duration,
-};
+use std::{io, time::Duration};
 
 pub use self::{
     check::{Checker, Rules},
@@ -64,17 +57,4 @@ fn sleep(d: Duration) {
 
 fn io_error(message: impl Into<String>) -> io::Error {
     io::Error::other(message.into())
-}
-
-/// Creates a temporary directory, skipping any left by an earlier process with the same PID.
-fn new_dir() -> io::Result<PathBuf> {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    loop {
-        let n = NEXT.fetch_add(1, Ordering::Relaxed);
-        let dir = env::temp_dir().join(format!("streamlane-{}-{n}", process::id()));
-        match fs::create_dir(&dir) {
-            Err(e) if e.kind() == ErrorKind::AlreadyExists => {}
-            done => return done.map(|()| dir),
-        }
-    }
 }

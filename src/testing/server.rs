@@ -13,11 +13,11 @@ use std::{
 
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
 
 use super::{
     io_error,
     listener::Port,
-    new_dir,
     resp::{Client, Reply},
     sleep,
 };
@@ -98,7 +98,7 @@ impl ServerBuilder {
             .or_else(|| env::var_os("STREAMLANE_TEST_SERVER").map(PathBuf::from))
             .unwrap_or_else(|| "redis-server".into());
         let mut server = PrivateServer {
-            dir: new_dir()?,
+            dir: TempDir::with_prefix("streamlane-")?,
             binary,
             args: self.args.clone(),
             password: self.password.clone(),
@@ -115,7 +115,7 @@ impl ServerBuilder {
             if self.tcp {
                 server.port = Some(Port::free()?);
             }
-            fs::write(server.dir.join("server.conf"), self.text(&server))?;
+            fs::write(server.dir().join("server.conf"), self.text(&server))?;
             match server.launch(&[], Client::is_ready) {
                 // Another process took the port first.
                 Err(e) if left > 0 && e.kind() == ErrorKind::AddrInUse => {}
@@ -190,7 +190,7 @@ impl fmt::Display for Engine {
 /// ```
 #[derive(Debug)]
 pub struct PrivateServer {
-    dir: PathBuf,
+    dir: TempDir,
     binary: PathBuf,
     args: Vec<String>,
     password: Option<String>,
@@ -244,12 +244,12 @@ impl PrivateServer {
 
     /// Returns the path of the Unix socket.
     pub fn socket_path(&self) -> PathBuf {
-        self.dir.join("s")
+        self.dir().join("s")
     }
 
     /// Returns the directory that holds the configuration, log and data.
     pub fn dir(&self) -> &Path {
-        &self.dir
+        self.dir.path()
     }
 
     /// Returns the server log, including earlier runs.
@@ -271,7 +271,7 @@ impl PrivateServer {
         let name = name.items().get(1).map(Reply::text).unwrap_or_default();
         let checked = Command::new(&self.binary)
             .arg0("redis-check-rdb")
-            .arg(self.dir.join(name))
+            .arg(self.dir().join(name))
             .output()?;
         if checked.status.success() {
             return Ok(());
@@ -398,7 +398,7 @@ impl PrivateServer {
     }
 
     fn log_path(&self) -> PathBuf {
-        self.dir.join("server.log")
+        self.dir().join("server.log")
     }
 
     /// Retries, because another process may briefly hold the port after the kill.
@@ -426,14 +426,14 @@ impl PrivateServer {
             .arg("server.conf")
             .args(&self.args)
             .args(args)
-            .current_dir(&self.dir)
+            .current_dir(self.dir())
             .stdin(Stdio::null())
             .stderr(log.try_clone()?)
             .stdout(log)
             .process_group(0)
             .spawn()
             .map_err(|e| self.spawn_error(&e))?;
-        let mut r = ServerProcess::guarded(child, &self.dir)?;
+        let mut r = ServerProcess::guarded(child, self.dir())?;
         let start = clock::now();
         loop {
             if self.client().and_then(|mut c| up(&mut c)).unwrap_or(false) {
@@ -475,7 +475,6 @@ impl PrivateServer {
 impl Drop for PrivateServer {
     fn drop(&mut self) {
         self.kill();
-        let _ = fs::remove_dir_all(&self.dir);
     }
 }
 

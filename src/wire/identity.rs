@@ -1,17 +1,16 @@
 //! Instance IDs, pod names and the client names shown by `CLIENT LIST`.
 
-use std::{
-    fmt,
-    hash::{BuildHasher, RandomState},
-};
+use std::{fmt, ops::Range};
 
 use sha2::{Digest, Sha256};
 
-use crate::runtime::{clock, fork::PerProcess};
+use super::write_hex;
+use crate::runtime::{fork::PerProcess, random};
 
 pub(crate) const GUID_LEN: usize = 36;
 
-const HYPHENS: [usize; 4] = [8, 13, 18, 23];
+/// The bytes in each hyphen-separated group.
+const GROUPS: [Range<usize>; 5] = [0..4, 4..6, 6..8, 8..10, 10..16];
 
 const MAX_CLIENT_NAME: usize = 256;
 
@@ -45,7 +44,7 @@ impl InstanceId {
 
     /// Generates a random version 4 UUID.
     pub(crate) fn random() -> Self {
-        let mut b = random_bytes();
+        let mut b = random::bytes::<16>();
         b[6] = b[6] & 0x0f | 0x40;
         b[8] = b[8] & 0x3f | 0x80;
         Self(b)
@@ -67,43 +66,24 @@ impl InstanceId {
 
     /// Parses the hyphenated form, ignoring case.
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
-        if text.len() != GUID_LEN || HYPHENS.iter().any(|at| text[*at] != b'-') {
-            return None;
-        }
-        let mut digits = text
-            .iter()
-            .enumerate()
-            .filter(|(at, _)| !HYPHENS.contains(at))
-            .map(|(_, digit)| Some(char::from(*digit).to_digit(16)? as u8));
+        let mut parts = text.split(|b| *b == b'-');
         let mut bytes = [0; 16];
-        for byte in &mut bytes {
-            *byte = digits.next()?? << 4 | digits.next()??;
+        for group in GROUPS {
+            hex::decode_to_slice(parts.next()?, &mut bytes[group]).ok()?;
         }
-        Some(Self(bytes))
+        parts.next().is_none().then_some(Self(bytes))
     }
 
     pub(crate) fn encode(self) -> [u8; GUID_LEN] {
-        let digits = self.0.iter().flat_map(|b| [b >> 4, b & 0x0f]);
         let mut text = [b'-'; GUID_LEN];
-        let free = text
-            .iter_mut()
-            .enumerate()
-            .filter(|(at, _)| !HYPHENS.contains(at));
-        for ((_, slot), digit) in free.zip(digits) {
-            *slot = b"0123456789abcdef"[usize::from(digit)];
+        for (hyphens, group) in GROUPS.into_iter().enumerate() {
+            write_hex(
+                &self.0[group.clone()],
+                &mut text[2 * group.start + hyphens..],
+            );
         }
         text
     }
-}
-
-/// Returns random bytes that are not suitable for cryptography.
-pub(super) fn random_bytes() -> [u8; 16] {
-    // A forked child inherits the `RandomState` keys, so also mix in the process ID and time.
-    let (state, salt) = (RandomState::new(), (std::process::id(), clock::wall()));
-    let mut b = [0; 16];
-    b[..8].copy_from_slice(&state.hash_one((salt, 0)).to_le_bytes());
-    b[8..].copy_from_slice(&state.hash_one((salt, 1)).to_le_bytes());
-    b
 }
 
 impl fmt::Display for InstanceId {

@@ -43,3 +43,10 @@ pub(crate) use self::{
     payload::{MAX_REFERENCE_BYTES, PayloadRef},
     position_value::{MAX_ORDINAL_BYTES, MAX_POSITION_BYTES, Ordinal, PositionValue, ResetMarker},
 };
+
+/// Writes `bytes` as lowercase hex digits at the start of `out`.
+#[inline]
+fn write_hex(bytes: &[u8], out: &mut [u8]) {
+    // Encoding fails only if the output has another length.
+    let _ = hex::encode_to_slice(bytes, &mut out[..2 * bytes.len()]);
+}

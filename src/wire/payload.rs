@@ -9,7 +9,8 @@
 //! Readers build the key from their own prefix and topic, so an entry cannot reference arbitrary
 //! keys. Field `x` is ignored if the body is not empty.
 
-use super::{decimal, identity::random_bytes};
+use super::{decimal, write_hex};
+use crate::runtime::random;
 
 const ID_DIGITS: usize = 32;
 
@@ -31,11 +32,7 @@ impl PayloadRef {
     /// Creates a reference with a new random ID.
     pub(crate) fn generate(len: usize) -> Self {
         let mut id = [0; ID_DIGITS];
-        for (digits, byte) in id.chunks_exact_mut(2).zip(random_bytes()) {
-            for (digit, half) in digits.iter_mut().zip([byte >> 4, byte & 0x0f]) {
-                *digit = b"0123456789abcdef"[usize::from(half)];
-            }
-        }
+        write_hex(&random::bytes::<16>(), &mut id);
         Self {
             id,
             len: len as u32,

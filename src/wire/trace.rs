@@ -2,6 +2,8 @@
 
 use std::{fmt, str};
 
+use super::write_hex;
+
 /// A version 00 W3C `traceparent`, such as
 /// `00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01`.
 ///
@@ -13,9 +15,9 @@ impl Traceparent {
     /// Creates a value from a trace ID, a span ID and trace flags (1 means sampled).
     pub fn new(trace_id: [u8; 16], span_id: [u8; 8], flags: u8) -> Self {
         let mut text = *b"00-................................-................-..";
-        hex(&mut text[3..35], &trace_id);
-        hex(&mut text[36..52], &span_id);
-        hex(&mut text[53..], &[flags]);
+        write_hex(&trace_id, &mut text[3..35]);
+        write_hex(&span_id, &mut text[36..52]);
+        write_hex(&[flags], &mut text[53..]);
         Self(text)
     }
 
@@ -59,13 +61,6 @@ impl fmt::Display for Traceparent {
 impl fmt::Debug for Traceparent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Traceparent({self})")
-    }
-}
-
-fn hex(out: &mut [u8], bytes: &[u8]) {
-    for (pair, byte) in out.chunks_exact_mut(2).zip(bytes) {
-        pair[0] = b"0123456789abcdef"[usize::from(byte >> 4)];
-        pair[1] = b"0123456789abcdef"[usize::from(byte & 15)];
     }
 }
 

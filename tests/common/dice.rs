@@ -6,27 +6,18 @@ use streamlane::testing::now_ns;
 
 use super::number_from_env;
 
-pub struct Rng(u64);
+pub struct Rng(fastrand::Rng);
 
 impl Rng {
     /// Seeds the generator from `STREAMLANE_SEED` or the clock, and prints the seed.
     pub fn new(test: &str) -> Self {
         let seed = number_from_env("STREAMLANE_SEED").unwrap_or_else(now_ns);
         eprintln!("{test}: STREAMLANE_SEED={seed}");
-        Self(seed)
-    }
-
-    /// `SplitMix64`.
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        Self(fastrand::Rng::with_seed(seed))
     }
 
     pub fn below(&mut self, n: u64) -> u64 {
-        self.next() % n
+        self.0.u64(..n)
     }
 
     pub fn one_in(&mut self, n: u64) -> bool {

@@ -1045,8 +1045,7 @@ fn server_kill_keeps_entry_and_payload_together() {
                 });
             }
             wait_until("a successful publish", || works.load(Relaxed));
-            rng = rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            std::thread::sleep(Duration::from_millis(30 + (rng >> 33) % 60));
+            std::thread::sleep(Duration::from_millis(fastrand::u64(30..90)));
             server.kill();
             stop_flag.store(true, Relaxed);
         });
