@@ -28,7 +28,7 @@ impl Admin {
     /// Returns a handle to the dead letters of a consumer, initially unfiltered.
     ///
     /// A message becomes a dead letter when it fails permanently under
-    /// [`OnError::Park`](crate::config::OnError::Park), or when the handler returns
+    /// [`OnError::DeadLetter`](crate::config::OnError::DeadLetter), or when the handler returns
     /// [`Action::DeadLetter`](crate::handler::Action::DeadLetter).
     ///
     /// ```no_run

@@ -342,28 +342,28 @@ fn check_instances(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
 }
 
 fn check_dead_lettering(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
-    const PARK: [&str; 4] = [
+    const DEAD_LETTER_KEYS: [&str; 4] = [
         "Park:Attempts",
         "Park:BackoffBaseMs",
         "Park:BackoffMaxMs",
         "Park:JitterPercent",
     ];
-    if c.on_error != OnError::Park {
-        for key in PARK.into_iter().filter(|key| c.is_set(key)) {
+    if c.on_error != OnError::DeadLetter {
+        for key in DEAD_LETTER_KEYS.into_iter().filter(|key| c.is_set(key)) {
             problems.conflict(
                 at,
                 &[key, "OnError"],
-                "has no effect unless OnError is Park; remove it or set OnError to Park",
+                "has no effect unless OnError is DeadLetter; remove it or set OnError to DeadLetter",
             );
         }
-    } else if c.park_backoff_max < c.park_backoff_base {
+    } else if c.dead_letter_backoff_max < c.dead_letter_backoff_base {
         problems.conflict(
             at,
             &["Park:BackoffMaxMs", "Park:BackoffBaseMs"],
             &format!(
                 "the maximum backoff ({:?}) is less than the initial backoff ({:?}); raise \
                  it or lower Park:BackoffBaseMs",
-                c.park_backoff_max, c.park_backoff_base
+                c.dead_letter_backoff_max, c.dead_letter_backoff_base
             ),
         );
     }
@@ -421,7 +421,7 @@ fn check_delivery(at: &str, c: &ConsumerSettings, problems: &mut Problems) {
             at,
             &["OnError", "Delivery"],
             "is Retry, which reorders messages and conflicts with Delivery Ordered; use \
-             Park, or Delivery WorkQueue",
+             DeadLetter, or Delivery WorkQueue",
         );
     }
     for key in [

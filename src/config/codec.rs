@@ -306,6 +306,8 @@ impl SettingCodec for StringList {
 /// The variants of an enum made by `choices!`.
 pub(crate) trait Named: Copy + PartialEq + 'static {
     const ALL: &'static [(&'static str, Self)];
+    /// Other spellings that are accepted as input.
+    const ALIASES: &'static [(&'static str, Self)];
 }
 
 /// A case-insensitive enum variant name.
@@ -327,6 +329,7 @@ impl<T: Named> SettingCodec for Choice<T> {
         let same = |name: &str| name.eq_ignore_ascii_case(text.trim());
         T::ALL
             .iter()
+            .chain(T::ALIASES)
             .find(|(n, _)| same(n))
             .map(|(_, value)| *value)
     }
@@ -406,6 +409,14 @@ mod tests {
             assert_eq!(Fraction.read(text), value, "{text:?}");
         }
         assert_eq!(Fraction.write(&0.8), ["0.8"]);
+    }
+
+    #[test]
+    fn park_is_an_alias_of_dead_letter() {
+        let codec = choice::<crate::config::OnError>();
+        for text in ["Park", " park", "DeadLetter"] {
+            assert_eq!(codec.write(&codec.read(text).unwrap()), ["DeadLetter"]);
+        }
     }
 
     #[test]

@@ -94,26 +94,26 @@ section! {
         /// has no other consumers. `AllGroups` deletes them once every consumer has processed them.
         ack_delete: AckDelete = AckDelete::None, "AckDelete", choice::<AckDelete>();
         /// The policy for ordinary handler errors. `BestEffort` skips the message. `StopPartition`
-        /// stops its partition. `Fail` stops the consumer. `Park` retries the message in order,
-        /// then dead-letters it. `Retry` (queue modes only) retries it later, out of order, then
-        /// dead-letters it.
+        /// stops its partition. `Fail` stops the consumer. `DeadLetter` (or `Park`)
+        /// retries the message in order, then dead-letters it. `Retry` (queue modes only) retries
+        /// it later, out of order, then dead-letters it.
         on_error: OnError = OnError::BestEffort, "OnError", choice::<OnError>();
         /// Maximum deliveries of a message that crashes the process or hangs its handler. After
         /// that, the message fails without calling the handler and `OnError` applies. Shutdowns
         /// that interrupt the handler also count, so allow a margin. 0 means no limit.
         /// Failed reads do not count. The queue modes treat 1 as 2.
         max_deliveries: u32 = 20, "MaxDeliveries", Integer("deliveries", 0, 1_000_000);
-        /// Number of retries under `Park` before a message is dead-lettered. With 0, the first
+        /// Number of retries under `DeadLetter` before a message is dead-lettered. With 0, the first
         /// failure dead-letters it. The `streamlane-max-attempts` header can lower the limit.
-        park_attempts: u32 = 5, "Park:Attempts", Integer("attempts", 0, 1_000_000);
-        /// Initial backoff under `Park`. It doubles with each retry.
-        park_backoff_base: Duration = Duration::from_millis(100), "Park:BackoffBaseMs",
+        dead_letter_attempts: u32 = 5, "Park:Attempts", Integer("attempts", 0, 1_000_000);
+        /// Initial backoff under `DeadLetter`. It doubles with each retry.
+        dead_letter_backoff_base: Duration = Duration::from_millis(100), "Park:BackoffBaseMs",
             millis(0, 3_600_000);
-        /// Maximum backoff under `Park`, before jitter.
-        park_backoff_max: Duration = Duration::from_secs(10), "Park:BackoffMaxMs",
+        /// Maximum backoff under `DeadLetter`, before jitter.
+        dead_letter_backoff_max: Duration = Duration::from_secs(10), "Park:BackoffMaxMs",
             millis(0, 86_400_000);
-        /// Maximum random increase of each backoff under `Park`.
-        park_jitter: u32 = 25, "Park:JitterPercent", Integer("percent", 0, 100);
+        /// Maximum random increase of each backoff under `DeadLetter`.
+        dead_letter_jitter: u32 = 25, "Park:JitterPercent", Integer("percent", 0, 100);
         /// Number of retries under `Retry` before a message is dead-lettered. With 0, the first
         /// failure dead-letters it. The `streamlane-max-attempts` header can lower the limit.
         retry_attempts: u32 = 5, "Retry:Attempts", Integer("attempts", 0, 1_000_000);
@@ -409,8 +409,8 @@ choices! {
         /// The consumer stops with the error.
         Fail,
         /// The message is retried with backoff up to `Park:Attempts` times while the partition
-        /// waits. It is then dead-lettered and the partition continues.
-        Park,
+        /// waits. It is then dead-lettered and the partition continues. Settings also accept `Park`.
+        DeadLetter | "Park",
         /// Queue modes only. The message is retried with backoff up to `Retry:Attempts` times while
         /// other messages continue. It is then dead-lettered.
         Retry,

@@ -197,7 +197,7 @@ macro_rules! section {
 macro_rules! choices {
     (
         $(#[$attr:meta])*
-        pub enum $name:ident { $( $(#[$vattr:meta])* $variant:ident, )+ }
+        pub enum $name:ident { $( $(#[$vattr:meta])* $variant:ident $(| $alias:literal)?, )+ }
     ) => {
         $(#[$attr])*
         #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -207,6 +207,7 @@ macro_rules! choices {
         impl $crate::config::Named for $name {
             const ALL: &'static [(&'static str, Self)] =
                 &[$( (stringify!($variant), Self::$variant) ),+];
+            const ALIASES: &'static [(&'static str, Self)] = &[$($( ($alias, Self::$variant), )?)+];
         }
     };
 }

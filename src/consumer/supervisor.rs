@@ -501,12 +501,12 @@ impl Supervisor {
                 let LaneTotals {
                     handled,
                     skipped,
-                    dead_lettered: parked,
+                    dead_lettered,
                     ..
                 } = self.lanes.totals();
                 log::info!(
                     "consumer stopped (event=consumer_stopped {self} handled={handled} \
-                     skipped={skipped} dead_letters={parked})"
+                     skipped={skipped} dead_letters={dead_lettered})"
                 );
             }
             for thread in threads {
@@ -569,9 +569,9 @@ impl Supervisor {
                     self.stalled.as_secs()
                 );
             }
-            let parked = spec.stats.dead_lettered.load(Ordering::Relaxed);
+            let dead_lettered = spec.stats.dead_lettered.load(Ordering::Relaxed);
             lane.lag
-                .record_progress(self.position(spec.partition), parked);
+                .record_progress(self.position(spec.partition), dead_lettered);
         }
     }
 

@@ -66,7 +66,7 @@ impl NextAction {
             Self::Continue => ErrorAction::BestEffort,
             Self::Block => ErrorAction::Block,
             Self::Retry(_) | Self::ScheduleRetry(..) => ErrorAction::Retry,
-            Self::RetryWithBackoff | Self::DeadLetter(_) => ErrorAction::Park,
+            Self::RetryWithBackoff | Self::DeadLetter(_) => ErrorAction::DeadLetter,
             Self::StopPartition => ErrorAction::StopPartition,
             Self::Fail => ErrorAction::Fail,
         }
@@ -88,11 +88,11 @@ pub(crate) fn decide(f: &FailedCall) -> FailureDecision {
             OnError::BestEffort => NextAction::Continue,
             OnError::StopPartition => NextAction::StopPartition,
             OnError::Fail => NextAction::Fail,
-            OnError::Park if done == f.delivered => NextAction::Continue,
-            OnError::Park if f.attempts < f.max_attempts && !f.is_permanent => {
+            OnError::DeadLetter if done == f.delivered => NextAction::Continue,
+            OnError::DeadLetter if f.attempts < f.max_attempts && !f.is_permanent => {
                 NextAction::RetryWithBackoff
             }
-            OnError::Park => dead_letter(f, done),
+            OnError::DeadLetter => dead_letter(f, done),
             OnError::Retry => retry(f, done, None),
         },
     };
@@ -221,7 +221,7 @@ mod tests {
             Block, Continue, DeadLetter as Letters, Retry, RetryWithBackoff as Again,
             StopPartition as End,
         };
-        use OnError::{BestEffort as Best, Fail as Fl, Park, StopPartition as StopP};
+        use OnError::{BestEffort as Best, DeadLetter as Dlq, Fail as Fl, StopPartition as StopP};
         let (m, b) = (1, 5);
         let later = Some(RetryAfter(DELAY));
         let max_attempts = 2;
@@ -230,39 +230,39 @@ mod tests {
             // Columns: policy, action, delivered, done, retried, attempts, malformed -> finished,
             // next action.
             // A message is retried up to the limit, then dead-lettered.
-            (Park,  None,         m, None,    false, 0, false, 0, Again),
-            (Park,  None,         m, None,    false, 1, false, 0, Again),
-            (Park,  None,         m, None,    false, 2, false, 0, Letters(1)),
-            (Park,  None,         m, None,    false, 3, false, 0, Letters(1)),
-            (Park,  Some(Skip),   m, None,    false, 1, false, 0, Again),
-            (Park,  Some(Skip),   m, None,    false, 2, false, 0, Letters(1)),
+            (Dlq,   None,         m, None,    false, 0, false, 0, Again),
+            (Dlq,   None,         m, None,    false, 1, false, 0, Again),
+            (Dlq,   None,         m, None,    false, 2, false, 0, Letters(1)),
+            (Dlq,   None,         m, None,    false, 3, false, 0, Letters(1)),
+            (Dlq,   Some(Skip),   m, None,    false, 1, false, 0, Again),
+            (Dlq,   Some(Skip),   m, None,    false, 2, false, 0, Letters(1)),
             // Malformed entries are not retried.
-            (Park,  None,         m, None,    false, 0, true,  0, Letters(1)),
-            (Park,  Some(Skip),   m, None,    true,  0, true,  0, Letters(1)),
+            (Dlq,   None,         m, None,    false, 0, true,  0, Letters(1)),
+            (Dlq,   Some(Skip),   m, None,    true,  0, true,  0, Letters(1)),
             // Without progress marks, the whole batch is retried and dead-lettered.
-            (Park,  None,         b, None,    false, 1, false, 0, Again),
-            (Park,  None,         b, None,    false, 2, false, 0, Letters(5)),
+            (Dlq,   None,         b, None,    false, 1, false, 0, Again),
+            (Dlq,   None,         b, None,    false, 2, false, 0, Letters(5)),
             // With progress marks, only the first unfinished message fails.
-            (Park,  None,         b, Some(0), false, 1, false, 0, Again),
-            (Park,  None,         b, Some(0), false, 2, false, 0, Letters(1)),
-            (Park,  None,         b, Some(3), false, 0, false, 3, Again),
-            (Park,  None,         b, Some(3), false, 2, false, 3, Letters(1)),
-            (Park,  None,         b, Some(3), false, 0, true,  3, Letters(1)),
-            (Park,  None,         b, Some(4), false, 2, false, 4, Letters(1)),
+            (Dlq,   None,         b, Some(0), false, 1, false, 0, Again),
+            (Dlq,   None,         b, Some(0), false, 2, false, 0, Letters(1)),
+            (Dlq,   None,         b, Some(3), false, 0, false, 3, Again),
+            (Dlq,   None,         b, Some(3), false, 2, false, 3, Letters(1)),
+            (Dlq,   None,         b, Some(3), false, 0, true,  3, Letters(1)),
+            (Dlq,   None,         b, Some(4), false, 2, false, 4, Letters(1)),
             // If all messages are done, none is dead-lettered.
-            (Park,  None,         b, Some(5), false, 0, false, 5, Continue),
-            (Park,  None,         b, Some(5), false, 2, false, 5, Continue),
+            (Dlq,   None,         b, Some(5), false, 0, false, 5, Continue),
+            (Dlq,   None,         b, Some(5), false, 2, false, 5, Continue),
             // An explicit action overrides the policy.
-            (Park,  Some(Blk),    m, None,    false, 2, false, 0, Block),
-            (Park,  Some(Blk),    b, Some(2), false, 2, true,  2, Block),
-            (Park,  Some(Stop),   m, None,    false, 2, false, 0, End),
-            (Park,  Some(Stop),   b, Some(2), true,  0, false, 2, End),
-            (Park,  later,        m, None,    false, 2, false, 0, Retry(DELAY)),
-            (Park,  later,        m, None,    true,  0, false, 0, Again),
-            (Park,  later,        m, None,    true,  2, false, 0, Letters(1)),
-            (Park,  later,        b, Some(2), true,  2, false, 2, Letters(1)),
-            (Park,  Some(Dead),   m, None,    false, 0, false, 0, Letters(1)),
-            (Park,  Some(Dead),   b, Some(1), false, 0, false, 1, Letters(1)),
+            (Dlq,   Some(Blk),    m, None,    false, 2, false, 0, Block),
+            (Dlq,   Some(Blk),    b, Some(2), false, 2, true,  2, Block),
+            (Dlq,   Some(Stop),   m, None,    false, 2, false, 0, End),
+            (Dlq,   Some(Stop),   b, Some(2), true,  0, false, 2, End),
+            (Dlq,   later,        m, None,    false, 2, false, 0, Retry(DELAY)),
+            (Dlq,   later,        m, None,    true,  0, false, 0, Again),
+            (Dlq,   later,        m, None,    true,  2, false, 0, Letters(1)),
+            (Dlq,   later,        b, Some(2), true,  2, false, 2, Letters(1)),
+            (Dlq,   Some(Dead),   m, None,    false, 0, false, 0, Letters(1)),
+            (Dlq,   Some(Dead),   b, Some(1), false, 0, false, 1, Letters(1)),
             // The DeadLetter action applies under every policy.
             (Best,  Some(Dead),   m, None,    false, 0, false, 0, Letters(1)),
             (StopP, Some(Dead),   m, None,    true,  0, false, 0, Letters(1)),
@@ -300,7 +300,9 @@ mod tests {
             Block, Continue, DeadLetter as Letters, Fail, Retry as InPlace,
             RetryWithBackoff as Again, ScheduleRetry, StopPartition as End,
         };
-        use OnError::{BestEffort as Best, Fail as Fl, Park, Retry as Ret, StopPartition as StopP};
+        use OnError::{
+            BestEffort as Best, DeadLetter as Dlq, Fail as Fl, Retry as Ret, StopPartition as StopP,
+        };
         let (m, b) = (1, 5);
         let after = Some(RetryAfter(DELAY));
         let own = Some(DELAY);
@@ -348,7 +350,7 @@ mod tests {
             (Best,  after,        m, None,    false, 0, false, true,  0, ScheduleRetry(1, own)),
             (StopP, after,        m, None,    false, 0, false, true,  0, ScheduleRetry(1, own)),
             (Fl,    after,        m, None,    false, 0, false, true,  0, ScheduleRetry(1, own)),
-            (Park,  after,        m, None,    false, 0, false, true,  0, ScheduleRetry(1, own)),
+            (Dlq,   after,        m, None,    false, 0, false, true,  0, ScheduleRetry(1, own)),
             (Best,  after,        b, None,    false, 0, false, true,  0, ScheduleRetry(5, own)),
             (Best,  after,        b, Some(2), false, 0, false, true,  2, ScheduleRetry(1, own)),
             (Best,  after,        b, Some(5), false, 0, false, true,  5, Continue),
@@ -357,13 +359,13 @@ mod tests {
             (Best,  after,        b, Some(2), true,  1, false, true,  3, Continue),
             (StopP, after,        m, None,    true,  1, false, true,  0, End),
             (Fl,    after,        m, None,    true,  1, false, true,  0, Fail),
-            (Park,  after,        m, None,    true,  1, false, true,  0, Again),
-            (Park,  after,        m, None,    true,  2, false, true,  0, Letters(1)),
+            (Dlq,   after,        m, None,    true,  1, false, true,  0, Again),
+            (Dlq,   after,        m, None,    true,  2, false, true,  0, Letters(1)),
             // If order must be kept, the retry happens in place.
             (Best,  after,        m, None,    false, 0, false, false, 0, InPlace(DELAY)),
             // Allowing out-of-order retries does not by itself cause one.
             (Best,  None,         m, None,    false, 0, false, true,  1, Continue),
-            (Park,  None,         m, None,    false, 0, false, true,  0, Again),
+            (Dlq,   None,         m, None,    false, 0, false, true,  0, Again),
             (Best,  Some(Blk),    m, None,    false, 0, false, true,  0, Block),
         ];
         for row in table {
@@ -390,7 +392,7 @@ mod tests {
             OnError::BestEffort,
             OnError::StopPartition,
             OnError::Fail,
-            OnError::Park,
+            OnError::DeadLetter,
             OnError::Retry,
         ] {
             for action in [

@@ -94,7 +94,7 @@ impl<'a> Record<'a> {
 
     /// Limits how many times the message is retried after a handler failure.
     ///
-    /// Applies to consumers using [`OnError::Park`](crate::config::OnError::Park) or
+    /// Applies to consumers using [`OnError::DeadLetter`](crate::config::OnError::DeadLetter) or
     /// [`OnError::Retry`](crate::config::OnError::Retry), and can only lower their configured limit. With
     /// 0, the first failure dead-letters the message. If a whole batch fails, the lowest limit in
     /// it applies.

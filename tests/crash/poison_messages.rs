@@ -71,11 +71,11 @@ fn only_the_crashing_message_is_dead_lettered() {
 #[test]
 fn slow_message_survives_five_kills_with_default_settings() {
     let _serial = serial_guard();
-    for parks in [true, false] {
+    for dead_letters in [true, false] {
         let fixture = Fixture::new();
         let ids = fixture.publish(0, 0..3);
         let job = WorkerConfig {
-            dead_letters: parks,
+            dead_letters,
             ..WorkerConfig::new(&fixture.server, &fixture.logs, "first")
         };
         for n in 0..5 {

@@ -242,11 +242,12 @@ fn buffer_settings_are_rejected_when_unbuffered() {
 }
 
 #[test]
-fn park_settings_require_on_error_park() {
+fn dead_letter_settings_require_the_dead_letter_policy() {
     let c = || {
-        let c = ConsumerSettings::new("t").park_attempts(3);
-        let c = c.park_backoff_base(Duration::from_secs(1));
-        c.park_backoff_max(Duration::from_secs(2)).park_jitter(0)
+        let c = ConsumerSettings::new("t").dead_letter_attempts(3);
+        let c = c.dead_letter_backoff_base(Duration::from_secs(1));
+        c.dead_letter_backoff_max(Duration::from_secs(2))
+            .dead_letter_jitter(0)
     };
     let with = |c| Settings::default().with_consumer(c);
     let lines = error_lines(&with(c()));
@@ -256,13 +257,15 @@ fn park_settings_require_on_error_park() {
         .zip(["Attempts", "BackoffBaseMs", "BackoffMaxMs", "Jitter"])
     {
         let start = format!("Streams:Consumers[0]:Park:{key}");
-        let fix = "remove it or set OnError to Park";
+        let fix = "remove it or set OnError to DeadLetter";
         assert!(line.starts_with(&start) && line.contains(fix), "{line}");
     }
-    let parks = c().on_error(OnError::Park);
-    assert!(with(parks.clone()).check().is_ok());
+    let dead_lettering = c().on_error(OnError::DeadLetter);
+    assert!(with(dead_lettering.clone()).check().is_ok());
     let lines = error_lines(&with(
-        parks.clone().park_backoff_base(Duration::from_secs(3)),
+        dead_lettering
+            .clone()
+            .dead_letter_backoff_base(Duration::from_secs(3)),
     ));
     assert!(
         lines[0].starts_with("Streams:Consumers[0]:Park:BackoffMaxMs: ")
@@ -270,14 +273,20 @@ fn park_settings_require_on_error_park() {
         "{lines:#?}"
     );
     for (out_of_range, key) in [
-        (parks.clone().park_attempts(2_000_000), "Park:Attempts"),
-        (parks.clone().park_jitter(101), "Park:JitterPercent"),
         (
-            c().dead_letters_max_len(0).on_error(OnError::Park),
+            dead_lettering.clone().dead_letter_attempts(2_000_000),
+            "Park:Attempts",
+        ),
+        (
+            dead_lettering.clone().dead_letter_jitter(101),
+            "Park:JitterPercent",
+        ),
+        (
+            c().dead_letters_max_len(0).on_error(OnError::DeadLetter),
             "DeadLetters:MaxLen",
         ),
         (
-            parks.dead_letters_max_age(Duration::MAX),
+            dead_lettering.dead_letters_max_age(Duration::MAX),
             "DeadLetters:MaxAgeSeconds",
         ),
     ] {
@@ -438,7 +447,10 @@ fn retry_settings_require_retry_policy_and_queue_delivery() {
     for (consumer, keys) in [
         (with_retry_keys(with_delivery(Delivery::Ordered)), retries),
         (with_retry_keys(work()), retries),
-        (with_retry_keys(leased().on_error(OnError::Park)), retries),
+        (
+            with_retry_keys(leased().on_error(OnError::DeadLetter)),
+            retries,
+        ),
         (work().retry_attempts(5), &retries[..1]),
         (work().retry_backoff_base(ms(5)), &retries[1..2]),
         (leased().retry_backoff_max(ms(5000)), &retries[2..3]),
@@ -447,7 +459,7 @@ fn retry_settings_require_retry_policy_and_queue_delivery() {
     ] {
         assert_rejected(consumer, keys, text);
     }
-    let text = "is Retry, which reorders messages and conflicts with Delivery Ordered; use Park, or \
+    let text = "is Retry, which reorders messages and conflicts with Delivery Ordered; use DeadLetter, or \
      Delivery WorkQueue";
     let ordered = || retrying(with_delivery(Delivery::Ordered));
     assert_rejected(ordered(), &["OnError"], text);
@@ -462,7 +474,7 @@ fn retry_settings_require_retry_policy_and_queue_delivery() {
     }
     assert_accepted(with_retry_keys(retrying(work())));
     assert_accepted(with_retry_keys(retrying(leased())));
-    assert_accepted(work().on_error(OnError::Park).park_attempts(1));
+    assert_accepted(work().on_error(OnError::DeadLetter).dead_letter_attempts(1));
 }
 
 #[test]
@@ -484,11 +496,11 @@ fn compatible_settings_are_accepted() {
         c().block(Duration::from_hours(1))
             .spin(Duration::from_micros(50)),
         c().on_error(OnError::Fail),
-        c().on_error(OnError::Park).park_attempts(0),
-        c().on_error(OnError::Park)
-            .park_backoff_base(Duration::ZERO)
-            .park_backoff_max(Duration::ZERO)
-            .park_jitter(0),
+        c().on_error(OnError::DeadLetter).dead_letter_attempts(0),
+        c().on_error(OnError::DeadLetter)
+            .dead_letter_backoff_base(Duration::ZERO)
+            .dead_letter_backoff_max(Duration::ZERO)
+            .dead_letter_jitter(0),
         c().dead_letters_max_len(5)
             .dead_letters_max_age(Duration::from_hours(1)),
         c().filter(["a", "b", ""]),

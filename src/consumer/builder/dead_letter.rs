@@ -10,23 +10,29 @@ use crate::{
 
 /// Dead-letter options.
 impl<H> ConsumerBuilder<H> {
-    /// Selects [`OnError::Park`]: retries a failed message in place up to `attempts` times with
+    /// Selects [`OnError::DeadLetter`]: retries a failed message in place up to `attempts` times with
     /// backoff, then dead-letters it and continues.
     ///
     /// See [`Admin::dead_letters`](crate::admin::Admin::dead_letters) to inspect and replay dead letters.
     pub fn dead_letter_after(self, attempts: u32) -> Self {
-        self.with(move |s| s.on_error(OnError::Park).park_attempts(attempts))
+        self.with(move |s| {
+            s.on_error(OnError::DeadLetter)
+                .dead_letter_attempts(attempts)
+        })
     }
 
     /// Sets the initial and maximum delay between in-place retries. The delay doubles on each
     /// retry. Default: 100 ms and 10 s.
     pub fn dead_letter_delays(self, initial: Duration, max: Duration) -> Self {
-        self.with(move |s| s.park_backoff_base(initial).park_backoff_max(max))
+        self.with(move |s| {
+            s.dead_letter_backoff_base(initial)
+                .dead_letter_backoff_max(max)
+        })
     }
 
     /// Sets the maximum random increase of each in-place retry delay, in percent. Default: 25.
     pub fn dead_letter_jitter(self, percent: u32) -> Self {
-        self.with(move |s| s.park_jitter(percent))
+        self.with(move |s| s.dead_letter_jitter(percent))
     }
 
     /// Sets a custom backoff function, which maps the retry number (from 1) to the delay before
@@ -67,10 +73,10 @@ pub(super) fn retry_config(settings: &ConsumerSettings, backoff: Option<BackoffF
             s.retry_jitter,
         ),
         _ => (
-            s.park_attempts,
-            s.park_backoff_base,
-            s.park_backoff_max,
-            s.park_jitter,
+            s.dead_letter_attempts,
+            s.dead_letter_backoff_base,
+            s.dead_letter_backoff_max,
+            s.dead_letter_jitter,
         ),
     };
     RetryConfig {

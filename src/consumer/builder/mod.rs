@@ -546,7 +546,7 @@ impl ConsumerBuilder<HasHandler> {
             name,
             overrides: changes,
             classify,
-            dead_letter_backoff: park_backoff,
+            dead_letter_backoff,
             on_lane_start,
             on_gap,
             on_fail,
@@ -579,7 +579,7 @@ impl ConsumerBuilder<HasHandler> {
             persist: settings.persist,
             on_error: settings.on_error,
             classify,
-            retry: dead_letter::retry_config(&settings, park_backoff),
+            retry: dead_letter::retry_config(&settings, dead_letter_backoff),
             max_deliveries: match settings.max_deliveries {
                 // Redis counts the first read even if the handler never saw the entry.
                 1 if group.is_some() => 2,

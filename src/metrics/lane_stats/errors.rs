@@ -20,7 +20,7 @@ pub(crate) enum ErrorAction {
     /// The message is redelivered until it succeeds.
     Block,
     /// The message was retried in place or dead-lettered.
-    Park,
+    DeadLetter,
     /// The message was scheduled for a later retry.
     Retry,
     /// A read failed and is retried.
@@ -37,7 +37,7 @@ impl ErrorAction {
         Self::StopPartition,
         Self::Fail,
         Self::Block,
-        Self::Park,
+        Self::DeadLetter,
         Self::Retry,
         Self::Transport,
         Self::Ignored,
@@ -49,7 +49,7 @@ impl ErrorAction {
             Self::StopPartition => "stop_partition",
             Self::Fail => "fail",
             Self::Block => "block",
-            Self::Park => "park",
+            Self::DeadLetter => "park",
             Self::Retry => "retry",
             Self::Transport => "transport",
             Self::Ignored => "none",

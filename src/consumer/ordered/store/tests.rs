@@ -310,7 +310,7 @@ fn dead_letter(
     position: bool,
 ) -> (PositionCommit, Option<StreamId>) {
     let id = StreamId::new(ms, 0);
-    let parked = DeadLetterRequest {
+    let request = DeadLetterRequest {
         letter: DeadLetterMetadata {
             topic: "t",
             partition: 0,
@@ -332,7 +332,7 @@ fn dead_letter(
     let mut replies = ShortReplyReader::default();
     let (store, connection) = (&mut fixture.store, &mut fixture.connection);
     let (commit_result, written) = store
-        .dead_letter(connection, &mut replies, &parked, LONG)
+        .dead_letter(connection, &mut replies, &request, LONG)
         .unwrap();
     (commit_result, written.map(|written| written.id))
 }
@@ -468,7 +468,7 @@ fn dead_letter_checks_lease_and_reset_marker() {
         .command(&["SET", "re:d:{t}:c", "mine"])
         .unwrap();
     let id = StreamId::new(6, 0);
-    let parked = DeadLetterRequest {
+    let request = DeadLetterRequest {
         letter: DeadLetterMetadata {
             topic: "t",
             partition: 0,
@@ -490,7 +490,7 @@ fn dead_letter_checks_lease_and_reset_marker() {
     let mut replies = ShortReplyReader::default();
     let rejected = fixture
         .store
-        .dead_letter(&mut fixture.connection, &mut replies, &parked, LONG);
+        .dead_letter(&mut fixture.connection, &mut replies, &request, LONG);
     assert!(rejected.unwrap_err().to_string().contains("WRONGTYPE"));
     assert!(fixture.get("0").starts_with("5-0|"));
 }

@@ -170,7 +170,7 @@ fn explicit_dead_letter_overrides_policy() {
         OnError::BestEffort,
         OnError::StopPartition,
         OnError::Fail,
-        OnError::Park,
+        OnError::DeadLetter,
     ]
     .into_iter()
     .enumerate()
@@ -226,7 +226,7 @@ fn odd_entries(server: &PrivateServer, topic: &str) -> Vec<StreamId> {
 #[test]
 fn malformed_entry_is_dead_lettered_with_all_fields() {
     type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
-    let park: Configure = |b| b.dead_letter_after(3);
+    let policy: Configure = |b| b.dead_letter_after(3);
     let hook: Configure = |b| {
         let malformed = |e: &Failure| {
             let e = e.downcast_ref::<Error>()?;
@@ -235,7 +235,7 @@ fn malformed_entry_is_dead_lettered_with_all_fields() {
         b.classify(malformed)
     };
     let server = server();
-    for (topic, configure) in [("odd-policy", park), ("odd-hook", hook)] {
+    for (topic, configure) in [("odd-policy", policy), ("odd-hook", hook)] {
         let streams = open(&server.url(), topic, 1);
         drop(streams.publisher(topic).unwrap());
         let ids = odd_entries(&server, topic);
@@ -648,9 +648,9 @@ fn dead_letter_settings_are_applied_and_validated() {
     let (server, _streams, ids) = topic_with_messages("configured-parking", 1);
     let entry = ConsumerSettings::new("configured-parking")
         .consumer("c")
-        .on_error(OnError::Park)
-        .park_attempts(1)
-        .park_backoff_base(NONE);
+        .on_error(OnError::DeadLetter)
+        .dead_letter_attempts(1)
+        .dead_letter_backoff_base(NONE);
     let settings = settings(&server.url(), "configured-parking", 1).with_consumer(entry);
     let streams = Streams::open(settings).unwrap();
     let seen = Seen::default();
