@@ -296,8 +296,8 @@ fn started_events_take_precedence_for_overlaps() {
 
 #[test]
 fn reads_log_files_with_torn_lines() {
-    let dir = crate::testing::new_dir().unwrap();
-    let (one, two) = (dir.join("one"), dir.join("two"));
+    let dir = tempfile::tempdir().unwrap();
+    let (one, two) = (dir.path().join("one"), dir.path().join("two"));
     let log = clean();
     let (first, second) = log.split_at(7);
     Recorder::append(&one).unwrap().record_all(first).unwrap();
@@ -324,8 +324,11 @@ fn reads_log_files_with_torn_lines() {
         let e = Checker::default().add_file(&one).unwrap_err().to_string();
         assert!(e.contains(expected), "{e}");
     }
-    assert!(Checker::default().add_file(dir.join("none")).is_err());
-    fs::remove_dir_all(dir).unwrap();
+    assert!(
+        Checker::default()
+            .add_file(dir.path().join("none"))
+            .is_err()
+    );
 }
 
 #[test]

@@ -1029,7 +1029,7 @@ fn server_kill_keeps_entry_and_payload_together() {
     let settings = settings(&server.url(), "killed", 1).publish_timeout(Duration::from_millis(300));
     let topic = claim_check_settings().payload_inline_max(1024);
     let streams = Streams::open(settings.with_topic("killed", topic)).unwrap();
-    let (mut rng, mut stored) = (7_u64, 0);
+    let mut stored = 0;
     for round in 0..6 {
         let publisher = streams.publisher("killed").unwrap();
         let (stop_flag, works) = (AtomicBool::new(false), AtomicBool::new(false));
