@@ -6,7 +6,7 @@ use crate::{
     net::Connection,
     retention::groups,
     runtime::Deadline,
-    scripts::{Script, with_eval_fallback},
+    scripts::{DROP_PENDING, with_eval_fallback},
     wire::StreamId,
 };
 
@@ -19,21 +19,6 @@ pub enum PendingPolicy {
     /// Acknowledge them without processing them.
     Drop,
 }
-
-/// Acknowledges one chunk of pending entries and returns its size. The call that acknowledges the
-/// last chunk also moves the group, so entries delivered from the new position are never dropped.
-///
-/// `KEYS`: stream. `ARGV`: group, chunk size, target ID, `ENTRIESREAD` value.
-const DROP: Script = Script {
-    text: r"#!lua flags=allow-oom
-local found, ids = redis.call('XPENDING', KEYS[1], ARGV[1], '-', '+', ARGV[2]), {}
-for i, entry in ipairs(found) do ids[i] = entry[1] end
-if #ids > 0 then redis.call('XACK', KEYS[1], ARGV[1], unpack(ids)) end
-if #ids < tonumber(ARGV[2]) then redis.call('XGROUP', 'SETID', KEYS[1], ARGV[1], ARGV[3], 'ENTRIESREAD', ARGV[4]) end
-return #ids",
-    sha1: "5bdbe719bb7385543e44b39ee9541ade04076b70",
-    acl_rules: "+eval +evalsha +xpending +xack +xgroup",
-};
 
 /// Entries acknowledged per script call.
 const ACK_CHUNK: u64 = 500;
@@ -141,26 +126,16 @@ fn drop_and_move(
     let args = args.each_ref().map(String::as_bytes);
     loop {
         let dropped = with_eval_fallback(|form| {
-            let cmd = DROP.on_key(form, stream.as_bytes(), &args);
+            let cmd = DROP_PENDING.on_key(form, stream.as_bytes(), &args);
             c.query::<u64>(&cmd, deadline.remaining())
         });
-        let dropped = dropped
-            .map_err(|e: Error| DROP.with_acl_hint(e, &[stream]).with_key(stream.as_bytes()))?;
+        let dropped = dropped.map_err(|e: Error| {
+            DROP_PENDING
+                .with_acl_hint(e, &[stream])
+                .with_key(stream.as_bytes())
+        })?;
         if dropped < ACK_CHUNK {
             return Ok(());
         }
-    }
-}
-
-#[cfg(all(test, not(loom)))]
-mod tests {
-    use super::*;
-    use crate::testing::PrivateServer;
-
-    #[test]
-    fn script_sha1_matches_source() {
-        let server = PrivateServer::start().unwrap();
-        let sha1 = server.command(&["SCRIPT", "LOAD", DROP.text]).unwrap();
-        assert_eq!(sha1.text(), DROP.sha1);
     }
 }

@@ -9,7 +9,7 @@ use crate::{
     metrics::{DURATION_BOUNDS, DeadLetterCounts},
     net::Connection,
     runtime::clock,
-    scripts::{Script, with_eval_fallback},
+    scripts::{REPLAY_DEAD_LETTER, with_eval_fallback},
     wire::{
         FIRST_ID, Headers, MAX_REFERENCE_BYTES, PAYLOAD_MISSING, PayloadRef, REFERENCE, StreamId,
         pack_one,
@@ -65,45 +65,6 @@ impl ReplayRecord {
         })
     }
 }
-
-/// Republishes a dead letter and records the replay. Also prunes up to 100 stale replay records
-/// when they far outnumber the dead letters.
-///
-/// `KEYS`: dead-letter stream, replay records, target stream, optional payload key. `ARGV`:
-/// dead-letter ID, payload TTL in ms and body (only with a payload key), message fields.
-///
-/// Returns `d<new ID>`, `a<record>` if already replayed, `g` if the dead letter is missing, or `n`
-/// if the target stream is missing.
-const REPLAY: Script = Script {
-    text: r"#!lua
-local letters, marks, stream = unpack(KEYS)
-local id = ARGV[1]
-local mark = redis.call('HGET', marks, id)
-if mark then return 'a' .. mark end
-if #redis.call('XRANGE', letters, id, id) == 0 then return 'g' end
-local first, payload = 2, KEYS[4]
-if payload then
-  redis.call('SET', payload, ARGV[3], 'PX', ARGV[2])
-  first = 4
-end
-local new = redis.pcall('XADD', stream, 'NOMKSTREAM', '*', unpack(ARGV, first))
-local refused = type(new) == 'table'
-if payload and (refused or not new) then redis.call('DEL', payload) end
-if refused then return new end
-if not new then return 'n' end
-local t = redis.call('TIME')
-redis.call('HSET', marks, id, string.format('%.0f', t[1] * 1000 + math.floor(t[2] / 1000)) .. ' ' .. new)
-if redis.call('HLEN', marks) > 2 * redis.call('XLEN', letters) + 1000 then
-  for _, field in ipairs(redis.call('HRANDFIELD', marks, 100)) do
-    if string.match(field, '^%d+%-%d+$') and #redis.call('XRANGE', letters, field, field) == 0 then
-      redis.call('HDEL', marks, field)
-    end
-  end
-end
-return 'd' .. new",
-    sha1: "99ee8915d8f03c87fd1297c48c36df200e1eaf4f",
-    acl_rules: "+eval +evalsha +time +hget +hset +hdel +hlen +hrandfield +xadd +xlen +xrange +set +del",
-};
 
 impl DeadLetters {
     /// Also replays messages whose external payload was lost. By default they are skipped.
@@ -180,7 +141,7 @@ impl DeadLetters {
         };
         let payload = self.externalize_body(letter, &mut fields);
         let reply = with_eval_fallback(|form| {
-            let (name, script) = REPLAY.command_and_script(form);
+            let (name, script) = REPLAY_DEAD_LETTER.command_and_script(form);
             let mut cmd = redis::cmd(name);
             cmd.arg(script).arg(3 + usize::from(payload.is_some()));
             cmd.arg(keys.dead_letters(&self.topic, &self.consumer));
@@ -199,7 +160,7 @@ impl DeadLetters {
         });
         let reply = reply.map_err(|e| {
             let letters = keys.dead_letters(&self.topic, &self.consumer);
-            REPLAY
+            REPLAY_DEAD_LETTER
                 .with_acl_hint(e, &[&letters, &keys.payload(&self.topic)])
                 .with_operation("replay a dead letter")
                 .with_key(&*stream)
@@ -352,13 +313,6 @@ mod tests {
     use crate::testing::PrivateServer;
 
     #[test]
-    fn script_sha1_matches_source() {
-        let server = PrivateServer::start().unwrap();
-        let sha1 = server.command(&["SCRIPT", "LOAD", REPLAY.text]).unwrap();
-        assert_eq!(sha1.text(), REPLAY.sha1);
-    }
-
-    #[test]
     fn stale_replay_records_are_pruned_incrementally() {
         const STALE: i64 = 2000;
         let server = PrivateServer::start().unwrap();
@@ -371,7 +325,15 @@ mod tests {
         for n in 1..=5 {
             let (id, before) = (format!("9-{n}"), records());
             server.command(&["XADD", "letters", &id, "!", "1"]).unwrap();
-            let replay = ["EVAL", REPLAY.text, "3", "letters", "marks", "s", &id];
+            let replay = [
+                "EVAL",
+                REPLAY_DEAD_LETTER.text,
+                "3",
+                "letters",
+                "marks",
+                "s",
+                &id,
+            ];
             let replay = [&replay[..], &["b", "body"]].concat();
             assert!(server.command(&replay).unwrap().text().starts_with('d'));
             assert!((before - 99..before).contains(&records()), "{}", records());

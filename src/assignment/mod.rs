@@ -14,9 +14,10 @@ mod range_assignor;
 mod rebalance;
 mod renewal;
 mod renewer;
-mod script;
 mod static_heartbeat;
 mod static_state;
+#[cfg(all(test, not(loom)))]
+mod tests;
 
 pub use self::map::{LeaseState, Member, Ownership};
 pub(crate) use self::{
@@ -28,6 +29,5 @@ pub(crate) use self::{
     lease::Lease,
     mailbox::RebalanceListener,
     range_assignor::InstanceSlot,
-    script::owner_of,
     static_heartbeat::{ConflictConfig, StaticAssignor},
 };

@@ -5,16 +5,12 @@ use std::collections::BTreeSet;
 
 use redis::{Cmd, Value};
 
-use super::{
-    config::AssignmentConfig,
-    script::{NO_DEADLINE, RELEASE},
-    static_state::OwnerEntries,
-};
+use super::{config::AssignmentConfig, static_state::OwnerEntries};
 use crate::{
     error::{Error, ErrorKind, Result, ServerErrorKind},
     net::Connection,
     runtime::clock,
-    scripts::with_eval_fallback,
+    scripts::{RELEASE_LEASES, with_eval_fallback},
     wire::{LeaseHolder, PRESENCE},
 };
 
@@ -143,13 +139,13 @@ impl<'a> OwnerStore<'a> {
         }
         let (config, timeout) = (self.config, self.config.timeout());
         let released = with_eval_fallback(|form| {
-            let (name, text) = RELEASE.command_and_script(form);
+            let (name, text) = RELEASE_LEASES.command_and_script(form);
             let mut cmd = redis::cmd(name);
             cmd.arg(text)
                 .arg(2)
                 .arg(&config.owners_key)
                 .arg(&config.expiries_key);
-            cmd.arg(self.me.as_str()).arg(&fields).arg(NO_DEADLINE);
+            cmd.arg(self.me.as_str()).arg(&fields).arg(u64::MAX);
             self.connection.call(&cmd, timeout).map(drop)
         });
         match released {

@@ -15,7 +15,7 @@ pub(super) enum Renewal {
     Superseded(LeaseHolder),
 }
 
-/// Parses the reply of [`RENEW`].
+/// Parses the reply of `renew_leases.lua`.
 pub(super) fn parse_renewal(reply: Value) -> Option<Renewal> {
     let Value::Array(parts) = reply else {
         return None;

@@ -20,13 +20,12 @@ use super::{
     map::{LeaseState, Member, Ranges},
     rebalance::{LeaseTiming, Rebalancer, RenewalView},
     renewal::{Renewal, parse_renewal},
-    script::{RELEASE, RENEW},
 };
 use crate::{
     error::{Error, ErrorKind, Result},
     net::{LazyConnection, STOP},
     runtime::{LogThrottle, Suppressed, clock, log},
-    scripts::{EvalMode, Script, with_eval_fallback},
+    scripts::{EvalMode, RELEASE_LEASES, RENEW_LEASES, Script, with_eval_fallback},
     wire::LeaseHolder,
 };
 
@@ -579,7 +578,8 @@ impl<'a> Renewer<'a> {
         if presence {
             args.push(claimant.presence());
         }
-        self.call(&RELEASE, &args, "release leases").map(drop)
+        self.call(&RELEASE_LEASES, &args, "release leases")
+            .map(drop)
     }
 
     /// Connects if needed, and reads the server's time and capabilities.
@@ -598,7 +598,7 @@ impl<'a> Renewer<'a> {
         let requested_ms = clock::boot_ms();
         let ms = terms.time(&mut connection, timeout).map_err(|e| {
             let e = e.with_operation("renew leases");
-            RENEW.with_acl_hint(e, &[&terms.owners_key, &terms.expiries_key])
+            RENEW_LEASES.with_acl_hint(e, &[&terms.owners_key, &terms.expiries_key])
         })?;
         self.server = ServerClock { ms, requested_ms };
         self.lease.has_field_ttl.store(has_field_ttl, Relaxed);
@@ -650,7 +650,7 @@ impl<'a> Renewer<'a> {
             space_separated(&self.grace.deferred(n, now, config.shutdown_timeout)),
         ];
         let (sent, requested_ms) = (RenewalTime::now(), clock::boot_ms());
-        let reply = self.call(&RENEW, &args, "renew leases")?;
+        let reply = self.call(&RENEW_LEASES, &args, "renew leases")?;
         let renewal = parse_renewal(reply).ok_or_else(|| {
             let description = "unexpected script reply";
             self.with_context(Error::new(ErrorKind::Protocol, "renew leases", description))

@@ -7,6 +7,7 @@ use crate::{
     net::Connection,
     resp,
     resp::{Cursor, ElidingReader, Head, ParseError, Span},
+    scripts::STREAM_INFO,
     wire::StreamId,
 };
 
@@ -168,13 +169,7 @@ impl StreamInfo {
     /// Like [`ask`](Self::ask), but a script strips the bodies of the first and last entry from the reply. They can
     /// exceed `client-output-buffer-limit`, in which case Redis closes the connection.
     pub(crate) fn ask_without_bodies(out: &mut Vec<u8>, key: &[u8]) {
-        const SCRIPT: &[u8] = b"#!lua flags=no-writes
-local info = redis.pcall('XINFO', 'STREAM', KEYS[1])
-for i = 2, #info, 2 do
-  if type(info[i]) == 'table' then info[i] = {info[i][1]} end
-end
-return info";
-        resp::encode_command(out, &[b"EVAL", SCRIPT, b"1", key]);
+        resp::encode_command(out, &[b"EVAL", STREAM_INFO.text.as_bytes(), b"1", key]);
     }
 
     /// Like [`of`](Self::of), with a small reply. Falls back to plain `XINFO` if the server rejects the script.

@@ -12,18 +12,17 @@ use std::{
 use redis::{Value, cmd};
 
 use super::{
-    DelayQueue, DelayQueueKeys, LEASE_TTL, PUBLISH_DUE, PublishDueResult,
+    DelayQueue, DelayQueueKeys, LEASE_TTL, PublishDueResult,
     handle::{ADDED, GRACE, ScheduledTopic, SchedulerShared},
 };
 use crate::{
     error::{Error, ErrorKind, Result, ServerErrorKind},
-    idempotency::RELEASE,
     metrics::{PublishCounter, PublishCountsByTopic},
     net::{Connection, ConnectionPool},
     resp,
     resp::ShortReplyReader,
     runtime::{Deadline, LogThrottle, clock, jittered, log},
-    scripts::with_eval_fallback,
+    scripts::{PUBLISH_DUE, RELEASE_LOCK, with_eval_fallback},
     topic::{MAX_PARTITIONS, StreamKeys, TopicRef},
     wire::{
         Keys,
@@ -599,8 +598,12 @@ fn release_lease(
     timeout: Duration,
 ) -> Result<()> {
     let key = keys.lease.as_bytes();
-    let released =
-        with_eval_fallback(|mode| c.call(&RELEASE.on_key(mode, key, &[token.as_bytes()]), timeout));
+    let released = with_eval_fallback(|mode| {
+        c.call(
+            &RELEASE_LOCK.on_key(mode, key, &[token.as_bytes()]),
+            timeout,
+        )
+    });
     match released {
         // Harmless: the lease will expire.
         Err(e) if e.is_connection_reusable() => {

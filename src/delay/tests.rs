@@ -5,6 +5,7 @@ use crate::{
     config::Trim,
     error::ServerErrorKind,
     net::Target,
+    scripts::SCHEDULE,
     testing::{PrivateServer, Reply},
 };
 
@@ -269,16 +270,22 @@ fn corrupt_item_does_not_block_others() {
         found.unwrap().1.clone()
     };
     for (i, (description, _)) in bad.iter().enumerate() {
-        assert!(reason(&format!("0{i}")).contains("broken"), "{description}");
+        assert!(
+            reason(&format!("0{i}")).contains("corrupt"),
+            "{description}"
+        );
     }
     assert!(reason("10").starts_with("WRONGTYPE"), "{}", reason("10"));
     assert!(reason("11").contains("partition"));
-    assert!(reason("20").contains("gone"));
+    assert!(reason("20").contains("missing"));
     for (id, description) in [
-        ("00", "; no dead letter: there is no place for letters; it"),
-        ("00", "; it is tried again in a minute"),
-        ("10", "; it is tried again in a minute"),
-        ("11", "; it is tried again in a second"),
+        (
+            "00",
+            "; cannot dead-letter it: no dead-letter stream; retrying",
+        ),
+        ("00", "; retrying in a minute"),
+        ("10", "; retrying in a minute"),
+        ("11", "; retrying in a second"),
     ] {
         assert!(reason(id).contains(description), "{id}: {}", reason(id));
     }
@@ -308,7 +315,7 @@ fn corrupt_item_is_dead_lettered_if_configured() {
         (moved.published, moved.postponed.len(), moved.next),
         (1, 1, None)
     );
-    let kept = "its item is broken; it is kept as a dead letter";
+    let kept = "the item is corrupt; dead-lettered";
     assert_eq!(moved.postponed[0].1, kept);
     let letters = w.command(&["XRANGE", DEAD_LETTERS, "-", "+"]);
     let fields = letters.items()[0].items()[1].items();
@@ -319,7 +326,7 @@ fn corrupt_item_is_dead_lettered_if_configured() {
     let letter = crate::wire::ParsedDeadLetter::parse(pairs.collect()).unwrap();
     assert_eq!(letter.fields, [(b"item".to_vec(), b"\xc1\xff".to_vec())]);
     assert!(
-        letter.error.contains("broken") && letter.since_ms > 0,
+        letter.error.contains("corrupt") && letter.since_ms > 0,
         "{letter:?}"
     );
     assert_eq!(
@@ -332,8 +339,11 @@ fn corrupt_item_is_dead_lettered_if_configured() {
     let moved = w.run(1, Some(DEAD_LETTERS)).unwrap();
     assert_eq!((moved.published, w.count("ZCARD", BUCKET)), (0, 1));
     let reason = &moved.postponed[0].1;
-    assert!(reason.contains("no dead letter: WRONGTYPE"), "{reason}");
-    assert!(reason.ends_with("tried again in a minute"), "{reason}");
+    assert!(
+        reason.contains("cannot dead-letter it: WRONGTYPE"),
+        "{reason}"
+    );
+    assert!(reason.ends_with("retrying in a minute"), "{reason}");
 }
 
 #[test]

@@ -14,7 +14,7 @@ use crate::{
     },
     resp,
     runtime::{Deadline, LogThrottle, clock, log},
-    scripts::{EvalMode, Script, with_eval_fallback},
+    scripts::{EvalMode, FORWARD, with_eval_fallback},
     wire::StreamId,
 };
 
@@ -157,62 +157,6 @@ pub enum ForwardResult {
 const DEFAULT_MARKER_TTL: Duration = Duration::from_hours(7 * 24);
 
 const DEFAULT_NAME: &str = "forward";
-
-/// Publishes messages and updates the high-water mark and dedupe marker. Returns a status and IDs.
-///
-/// Keys: the marks hash, the marker, each external payload, then each message's stream. Arguments:
-/// the source, the position, the marker TTL (ms), the payload count, the payload TTL (ms), the
-/// bodies, then for each message an argument count and its `XADD` arguments after the key.
-///
-/// IDs are compared as strings, length first, because Lua numbers lose precision. An invalid mark
-/// sorts below all IDs. If an `XADD` fails, the script undoes its writes. It runs the undo commands
-/// as no-ops and writes the mark and marker first, so that permission errors occur before anything
-/// is published.
-pub(crate) const FORWARD: Script = Script {
-    text: "#!lua
-local function less(a, b)
-    if #a ~= #b then return #a < #b end
-    return a < b
-end
-local mark = redis.call('HGET', KEYS[1], ARGV[1])
-local ms, seq = string.match(mark or '', '^0*(%d+)%-0*(%d+)$')
-local at, nth = string.match(ARGV[2], '^(%d+)%-(%d+)$')
-local seen = redis.call('EXISTS', KEYS[2]) == 1
-if ms and not less(ms, at) and (ms ~= at or not less(seq, nth)) then
-    if seen or (ms == at and seq == nth) then return {'already'} end
-    return {'behind', mark}
-end
-local payloads = tonumber(ARGV[4])
-if not seen then
-    redis.call('DEL', KEYS[2])
-    if not mark then redis.call('HDEL', KEYS[1], ARGV[1]) end
-    if #KEYS > 3 + payloads then redis.call('XDEL', KEYS[3 + payloads], '0-0') end
-    for k = 1, payloads do redis.call('SET', KEYS[2 + k], ARGV[5 + k], 'PX', ARGV[5]) end
-end
-redis.call('HSET', KEYS[1], ARGV[1], ARGV[2])
-if seen then return {'already'} end
-redis.call('SET', KEYS[2], '', 'PX', ARGV[3])
-local done, i = {'forwarded'}, 6 + payloads
-for k = 3 + payloads, #KEYS do
-    local n = tonumber(ARGV[i])
-    local id = redis.pcall('XADD', KEYS[k], unpack(ARGV, i + 1, i + n))
-    if type(id) == 'table' then
-        for d = 2, #done do redis.call('XDEL', KEYS[payloads + d + 1], done[d]) end
-        redis.call('DEL', unpack(KEYS, 2, 2 + payloads))
-        if mark then
-            redis.call('HSET', KEYS[1], ARGV[1], mark)
-        else
-            redis.call('HDEL', KEYS[1], ARGV[1])
-        end
-        return id
-    end
-    done[#done + 1] = id
-    i = i + n + 1
-end
-return done",
-    sha1: "fd9626d1550421522680341d350a533869808963",
-    acl_rules: "+eval +evalsha +hget +hset +hdel +exists +set +del +xadd +xdel",
-};
 
 impl Forwarder {
     pub(crate) fn new(config: PublishConfig) -> Result<Self> {

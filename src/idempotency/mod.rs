@@ -17,7 +17,7 @@ use crate::{
     net::{LazyConnection, Target},
     producer::{check_marker, check_ttl, dial, requires_reconnect},
     runtime::{Deadline, clock, log},
-    scripts::{Script, with_eval_fallback},
+    scripts::{COMPLETE_CLAIM, RELEASE_LOCK, Script, with_eval_fallback},
     wire::InstanceId,
 };
 
@@ -61,33 +61,6 @@ struct IdempotencyShared {
 
 /// Marker value for completed work, shared with other RedisEvents clients.
 const DONE: &str = "1";
-
-/// Marks an ID as completed unless another caller has marked it. Returns whether the claim was
-/// still held.
-///
-/// Key: the marker. Arguments: the claim token, the new value, the TTL in milliseconds.
-const COMPLETE: Script = Script {
-    text: "#!lua flags=allow-oom
-local held = redis.call('GET', KEYS[1])
-if held and held ~= ARGV[1] then return 0 end
-redis.call('SET', KEYS[1], ARGV[2], 'PX', ARGV[3])
-return held and 1 or 0",
-    sha1: "6788377e0dd9380fea5382bc06a6211c2d83135e",
-    acl_rules: "+eval +evalsha +get +set",
-};
-
-/// Deletes a key if it holds the given token, and returns whether it did.
-pub(crate) const RELEASE: Script = Script {
-    text: "#!lua flags=allow-oom
-if redis.call('GET', KEYS[1]) ~= ARGV[1] then return 0 end
-return redis.call('DEL', KEYS[1])",
-    sha1: "0bb7d15e4e16cb51dadf9e6431a2a10d7801b995",
-    acl_rules: "+eval +evalsha +get +del",
-};
-
-/// Exposed for the script hash test.
-#[cfg(test)]
-pub(crate) const SCRIPTS: [&Script; 2] = [&COMPLETE, &RELEASE];
 
 impl Idempotency {
     pub(crate) fn new(
@@ -274,7 +247,7 @@ impl Claim {
         check_ttl("complete", ttl).map_err(|e| self.shared.add_context(e))?;
         let ms = clock::ceil_ms(ttl).to_string();
         let args = [self.token.as_bytes(), DONE.as_bytes(), ms.as_bytes()];
-        let was_held = self.run("complete", &COMPLETE, &args)?;
+        let was_held = self.run("complete", &COMPLETE_CLAIM, &args)?;
         Ok(if was_held {
             Completion::InTime
         } else {
@@ -294,7 +267,7 @@ impl Claim {
 
     fn free(&mut self) -> Result<bool> {
         self.release_on_drop = false;
-        self.run("release", &RELEASE, &[self.token.as_bytes()])
+        self.run("release", &RELEASE_LOCK, &[self.token.as_bytes()])
     }
 
     fn run(&self, operation: &'static str, script: &Script, args: &[&[u8]]) -> Result<bool> {

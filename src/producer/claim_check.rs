@@ -4,29 +4,15 @@
 use std::time::Duration;
 
 use super::{
-    dedupe::{Dedupe, PUBLISH_DEDUPED},
+    dedupe::Dedupe,
     encoder::{Encoder, encode_fields},
 };
 use crate::{
     error::Error,
     resp,
     runtime::clock,
-    scripts::{EvalMode, Script},
+    scripts::{EvalMode, PUBLISH_DEDUPED, PUBLISH_EXTERNAL},
     wire::{Entry, MAX_REFERENCE_BYTES, PayloadRef, REFERENCE},
-};
-
-/// Stores a payload and appends its entry. Deletes the payload if `XADD` fails.
-///
-/// Keys: the stream and the payload. Arguments: the payload TTL (ms), the body, then the `XADD`
-/// arguments after the key.
-pub(crate) const PUBLISH_EXTERNAL: Script = Script {
-    text: "#!lua
-redis.call('SET', KEYS[2], ARGV[2], 'PX', ARGV[1])
-local id = redis.pcall('XADD', KEYS[1], unpack(ARGV, 3))
-if type(id) == 'table' then redis.pcall('DEL', KEYS[2]) end
-return id",
-    sha1: "2a49604f374914c80d83cc90e5b1b6cce78f3081",
-    acl_rules: "+eval +evalsha +set +del +xadd",
 };
 
 /// Extra `XADD` arguments for the reference field.

@@ -8,7 +8,7 @@ use crate::{
     resp,
     resp::Head,
     runtime::clock,
-    scripts::{EvalMode, Script},
+    scripts::{EvalMode, PUBLISH_DEDUPED},
     wire::{Entry, StreamId},
 };
 
@@ -69,36 +69,6 @@ pub(crate) fn check_ttl(operation: &'static str, ttl: Duration) -> Result<()> {
     let reason = format!("the TTL must be between 1 ms and 100 years, got {ttl:?}");
     Err(Error::new(ErrorKind::Argument, operation, reason))
 }
-
-/// Appends an entry unless its dedupe marker exists.
-///
-/// Keys: the stream, the marker, and optionally an external payload. Arguments: the marker TTL
-/// (ms), the payload TTL (ms) and body if there is a payload, then the `XADD` arguments after the
-/// key.
-///
-/// The marker is first set to an empty value, which counts as absent, so that a permission error
-/// occurs before the append. A failed payload cleanup never hides the `XADD` error. IDs stay
-/// strings because Lua numbers lose precision.
-pub(crate) const PUBLISH_DEDUPED: Script = Script {
-    text: "#!lua
-local id = redis.call('GET', KEYS[2])
-if id and id ~= '' then return '=' .. id end
-redis.call('SET', KEYS[2], '', 'PX', ARGV[1])
-local first = 2
-if KEYS[3] then
-  redis.call('SET', KEYS[3], ARGV[3], 'PX', ARGV[2])
-  first = 4
-end
-id = redis.pcall('XADD', KEYS[1], unpack(ARGV, first))
-if type(id) == 'table' then
-  if KEYS[3] then redis.pcall('DEL', KEYS[3]) end
-  return id
-end
-redis.call('SET', KEYS[2], id, 'PX', ARGV[1])
-return id",
-    sha1: "1c697e07ed20ded1160c04d1cd570bb13646b93d",
-    acl_rules: "+eval +evalsha +get +set +xadd +del",
-};
 
 /// Marks a script reply as the ID of an earlier message.
 const DUPLICATE_PREFIX: &[u8] = b"=";

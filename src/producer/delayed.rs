@@ -12,13 +12,13 @@ use super::{
     message::{Publish, PublishBuilder},
 };
 use crate::{
-    delay::{CANCEL, DelayQueueKeys, LEASE_TTL, SCHEDULE, item},
+    delay::{DelayQueueKeys, LEASE_TTL, item},
     error::{Error, ErrorKind, Outcome, Result},
     metrics::PublishCounter,
     resp,
     resp::Head,
     runtime::clock,
-    scripts::EvalMode,
+    scripts::{CANCEL_SCHEDULED, EvalMode, SCHEDULE},
     wire::{Entry, StreamId},
 };
 
@@ -321,7 +321,7 @@ impl Encoder {
         form: EvalMode,
     ) {
         let keys = self.delay_queue_keys(delayed.partition);
-        CANCEL.begin(out, form, 2, 1);
+        CANCEL_SCHEDULED.begin(out, form, 2, 1);
         resp::arg(out, keys.queue.as_bytes());
         resp::arg(out, keys.items.as_bytes());
         resp::arg(out, delayed.id().as_bytes());
@@ -340,7 +340,7 @@ impl Encoder {
                 let prefix = self.config().keys.prefix();
                 let keys = ["dl:", "di:"].map(|family| format!("{prefix}{family}"));
                 let e = Error::server("cancel", text);
-                Err(CANCEL.with_acl_hint(e, &keys.each_ref().map(|k| &**k)))
+                Err(CANCEL_SCHEDULED.with_acl_hint(e, &keys.each_ref().map(|k| &**k)))
             }
             _ => {
                 let why = "unexpected reply from the cancel script";

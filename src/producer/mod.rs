@@ -30,39 +30,3 @@ pub use self::{
     json::{MessageType, WithType},
     message::{DedupeBuilder, PublishBuilder, Record},
 };
-
-#[cfg(all(test, not(loom)))]
-mod tests {
-    use super::{claim_check::PUBLISH_EXTERNAL, dedupe::PUBLISH_DEDUPED};
-    use crate::{
-        delay, idempotency,
-        idempotency::forwarder::FORWARD,
-        testing::PrivateServer,
-        topic::{create::RAISE_PARTITIONS, limits::RAISE_LIMITS},
-    };
-
-    #[test]
-    fn script_hashes_match_server() {
-        let server = PrivateServer::start().unwrap();
-        let [complete, release] = idempotency::SCRIPTS;
-        let [due, schedule, cancel] = [&delay::PUBLISH_DUE, &delay::SCHEDULE, &delay::CANCEL];
-        for script in [
-            &PUBLISH_EXTERNAL,
-            &PUBLISH_DEDUPED,
-            &FORWARD,
-            &RAISE_PARTITIONS,
-            &RAISE_LIMITS,
-            complete,
-            release,
-            due,
-            schedule,
-            cancel,
-        ] {
-            let known = server.command(&["SCRIPT", "LOAD", script.text]).unwrap();
-            assert_eq!(known.text(), script.sha1, "{}", script.text);
-            // With a shebang, Redis 7 rejects a script up front when out of memory instead of
-            // running part of it.
-            assert!(script.text.starts_with("#!lua"));
-        }
-    }
-}

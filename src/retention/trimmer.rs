@@ -17,10 +17,9 @@ use super::{
 use crate::{
     commands::{TrimOptions, TrimStrategy, trim},
     error::{Error, ErrorKind, Result, ServerErrorKind},
-    idempotency::RELEASE,
     net::{Connection, ConnectionPool, STOP, Target},
     runtime::{Deadline, LogThrottle, clock, jittered, log},
-    scripts::{Script, with_eval_fallback},
+    scripts::{ACQUIRE_LOCK, RELEASE_LOCK, with_eval_fallback},
     topic::ConsumerScan,
     wire::{StreamId, topic::field},
 };
@@ -41,22 +40,6 @@ const MAX_PARTITIONS: u32 = 65_536;
 /// The ACL permissions that trimming needs.
 const ACL_RULES: &str = "+evalsha +eval +get +set +pexpire +del +time +hget +hgetall +exists +scan +xlen +xrange \
                       +xtrim +xdel +xinfo +xpending";
-
-/// Acquires or renews a lock. `KEYS`: the lock. `ARGV`: token, TTL in ms. Returns 1 if held.
-const ACQUIRE_LOCK: Script = Script {
-    text: "#!lua flags=allow-oom
-local holder = redis.call('GET', KEYS[1])
-if holder == ARGV[1] then
-    redis.call('PEXPIRE', KEYS[1], ARGV[2])
-elseif holder then
-    return 0
-else
-    redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])
-end
-return 1",
-    sha1: "8efa2cb0368d63486e6788ad94d5c4ea98d0de2a",
-    acl_rules: "+eval +evalsha +get +set +pexpire",
-};
 
 pub(super) struct Trimmer {
     shared: Arc<Shared>,
@@ -508,7 +491,7 @@ impl Trimmer {
         let connection = self.pool.get(target)?;
         let result = with_eval_fallback(|form| {
             connection.call(
-                &RELEASE.on_key(form, lock_key.as_bytes(), &[token]),
+                &RELEASE_LOCK.on_key(form, lock_key.as_bytes(), &[token]),
                 timeout,
             )
         });
@@ -662,10 +645,6 @@ mod tests {
     #[test]
     fn lock_script_matches_hash_and_is_exclusive() {
         let server = PrivateServer::start().unwrap();
-        let known = server
-            .command(&["SCRIPT", "LOAD", ACQUIRE_LOCK.text])
-            .unwrap();
-        assert_eq!(known.text(), ACQUIRE_LOCK.sha1);
         let acquire = |who: &str| {
             let args = ["EVAL", ACQUIRE_LOCK.text, "1", "lease", who, "60000"];
             server.command(&args).unwrap().int()

@@ -10,7 +10,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::Connection,
     runtime::log,
-    scripts::{Script, with_eval_fallback},
+    scripts::{REGISTER_CONSUMER, with_eval_fallback},
     wire::Keys,
 };
 
@@ -71,30 +71,6 @@ impl CommitMode {
     }
 }
 
-/// Registers a consumer.
-///
-/// - `KEYS`: the topic's consumer registry, the consumer's position hash.
-/// - `ARGV`: consumer name, commit mode.
-///
-/// Returns an empty string on success, `m<mode>` if the name is registered with an incompatible
-/// mode, or `o<name>` if another consumer exists and either of the two deletes messages.
-const REGISTER: Script = Script {
-    text: r"#!lua flags=allow-oom
-local name, keeps = ARGV[1], ARGV[2]
-local function group(k) return string.sub(k, 1, 5) == 'group' end
-local there = redis.call('HGET', KEYS[1], name)
-if not there and redis.call('EXISTS', KEYS[2]) == 1 then there = 'positions' end
-if there and group(there) ~= group(keeps) then return 'm' .. there end
-local all = redis.call('HGETALL', KEYS[1])
-for i = 1, #all, 2 do
-  if all[i] ~= name and (keeps == 'group, deleting' or all[i + 1] == 'group, deleting') then return 'o' .. all[i] end
-end
-redis.call('HSET', KEYS[1], name, keeps)
-return ''",
-    sha1: "0258dfc7f80b3852bc45f9ececb9c61871aae993",
-    acl_rules: "+eval +evalsha +hget +hset +hgetall +exists",
-};
-
 /// Registers a consumer of the topic. Blocks for one or two round trips.
 ///
 /// # Errors
@@ -111,7 +87,7 @@ pub(crate) fn register(
 ) -> Result<()> {
     let (key, positions) = (keys.consumers(topic), keys.positions(topic, consumer));
     let reply = with_eval_fallback(|form| {
-        let (name, script) = REGISTER.command_and_script(form);
+        let (name, script) = REGISTER_CONSUMER.command_and_script(form);
         let mut cmd = redis::cmd(name);
         cmd.arg(script).arg(2).arg(&key).arg(&positions);
         cmd.arg(consumer).arg(mode.texts().0);
@@ -124,7 +100,7 @@ pub(crate) fn register(
             return Ok(());
         }
         Err(e) => {
-            let e = REGISTER.with_acl_hint(e, &[&key, &positions]);
+            let e = REGISTER_CONSUMER.with_acl_hint(e, &[&key, &positions]);
             return Err(e
                 .with_operation("register consumer")
                 .with_key(key.as_bytes()));
@@ -175,19 +151,12 @@ mod tests {
     use crate::testing::PrivateServer;
 
     #[test]
-    fn script_hash_matches_server() {
-        let server = PrivateServer::start().unwrap();
-        let known = server.command(&["SCRIPT", "LOAD", REGISTER.text]).unwrap();
-        assert_eq!(known.text(), REGISTER.sha1);
-    }
-
-    #[test]
     fn rejects_mode_change_and_sharing_with_deleting_consumer() {
         let server = PrivateServer::start().unwrap();
         let register = |topic: &str, name: &str, mode: CommitMode, existing: &[&str]| {
             let mut args = vec![
                 "EVAL",
-                REGISTER.text,
+                REGISTER_CONSUMER.text,
                 "2",
                 topic,
                 existing.first().unwrap_or(&"-"),

@@ -10,7 +10,7 @@ use crate::{
     error::{Error, Result, ServerErrorKind},
     net::Connection,
     runtime::{Deadline, clock, clock::IsoTimestamp, log},
-    scripts::{Script, with_eval_fallback},
+    scripts::{RAISE_PARTITIONS, with_eval_fallback},
     wire::{
         InstanceId, Keys, topic,
         topic::{PartitionDecision, TopicRecord, check_partitioner, field, resolve_partitions},
@@ -30,18 +30,6 @@ pub(crate) enum ClientRole<'a> {
     /// An admin client. Accepts any partitioner.
     Operator,
 }
-
-/// Raises the stored partition count and never lowers it, so concurrent growth keeps the larger
-/// count. Key: the topic metadata. Argument: the count.
-pub(crate) const RAISE_PARTITIONS: Script = Script {
-    text: "#!lua
-local n = tonumber(redis.call('HGET', KEYS[1], 'partitions') or '')
-if n and n >= tonumber(ARGV[1]) then return 0 end
-redis.call('HSET', KEYS[1], 'partitions', ARGV[1])
-return 1",
-    sha1: "7b5a0317bf416033c9c01b0af3bc0fd1c4b000da",
-    acl_rules: "+eval +evalsha +hget +hset",
-};
 
 /// Partitions are probed in windows of this size until a window is empty.
 const PROBE_WINDOW: u32 = 64;

@@ -20,25 +20,8 @@ use crate::{
     resp,
     resp::ShortReplyReader,
     runtime::{Deadline, LogThrottle, log},
-    scripts::{Script, with_eval_fallback},
+    scripts::{RAISE_LIMITS, with_eval_fallback},
     wire::{Keys, topic::field},
-};
-
-/// Raises fields of the record unless it was altered since the caller read it.
-/// Key: the topic's metadata. Arguments: the version read, then field names and values.
-pub(crate) const RAISE_LIMITS: Script = Script {
-    text: "#!lua flags=allow-oom
-local words = {Exact = 1, Approx = 2, None = math.huge}
-local function rank(value) return words[value] or tonumber(value or '') or -1 end
-if rank(redis.call('HGET', KEYS[1], 'retentionVersion')) > tonumber(ARGV[1]) then return 0 end
-for i = 2, #ARGV, 2 do
-    if rank(ARGV[i + 1]) > rank(redis.call('HGET', KEYS[1], ARGV[i])) then
-        redis.call('HSET', KEYS[1], ARGV[i], ARGV[i + 1])
-    end
-end
-return 1",
-    sha1: "f87bfcaf619512de71c8229b96fe183a5effa2c4",
-    acl_rules: "+eval +evalsha +hget +hset",
 };
 
 /// The metadata fields, in the order that [`RetentionRecord::read`] and [`RetentionRecord::fields`] use.

@@ -4,7 +4,6 @@ use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use super::{
     ack_tracker::AckTracker,
-    scripts::ACK,
     shared::{GroupContext, LaneSource},
 };
 use crate::{
@@ -15,7 +14,7 @@ use crate::{
     resp,
     resp::ShortReplyReader,
     runtime::{Suppressed, clock, log},
-    scripts::{EvalMode, with_eval_fallback},
+    scripts::{ACK, EvalMode, with_eval_fallback},
     wire::{MAX_ID_BYTES, StreamId},
 };
 

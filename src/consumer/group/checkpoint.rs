@@ -4,9 +4,7 @@
 //! lane therefore pipelines the check with its read, and the [`Reclaimer`](super::reclaimer::Reclaimer) checks while
 //! the lane is busy.
 
-use super::{
-    group_recovery::GroupCheckpoint, in_flight::InFlight, scripts::CHECKPOINT, shared::GroupContext,
-};
+use super::{group_recovery::GroupCheckpoint, in_flight::InFlight, shared::GroupContext};
 use crate::{
     consumer::ordered::{Gap, GapCause},
     error::{Error, ErrorKind, Result},
@@ -14,7 +12,7 @@ use crate::{
     resp,
     resp::ShortReplyReader,
     runtime::clock,
-    scripts::{EvalMode, with_eval_fallback},
+    scripts::{CHECKPOINT, EvalMode, with_eval_fallback},
     wire::StreamId,
 };
 

@@ -5,13 +5,13 @@
 //! handler returns and the entry stays pending, the increment is undone. All state is in Redis, so this also holds
 //! across restarts. The first read of an entry always counts and needs no extra command.
 
-use super::{ack_tracker::AckTracker, scripts::SET_COUNTS};
+use super::ack_tracker::AckTracker;
 use crate::{
     consumer::lane::Lane,
     error::{Error, ErrorKind, Result, ServerErrorKind},
     net::Connection,
     runtime::log,
-    scripts::with_eval_fallback,
+    scripts::{SET_PENDING_COUNTS, with_eval_fallback},
     wire::StreamId,
 };
 
@@ -107,7 +107,7 @@ impl AckTracker {
         lane.tracker.set_counts(connection, stream, counts)
     }
 
-    /// Runs [`SET_COUNTS`] and returns the IDs of deleted entries.
+    /// Runs [`SET_PENDING_COUNTS`] and returns the IDs of deleted entries.
     fn set_counts(
         &self,
         connection: &mut Connection,
@@ -118,7 +118,7 @@ impl AckTracker {
         let mut deleted = Vec::new();
         for counts in counts.chunks(MAX_ENTRIES_PER_CALL) {
             let ids: Vec<Vec<u8>> = with_eval_fallback(|form| {
-                let mut cmd = SET_COUNTS.on_key(form, stream, &[]);
+                let mut cmd = SET_PENDING_COUNTS.on_key(form, stream, &[]);
                 cmd.arg(&*member.group).arg(&*member.name);
                 for (id, count) in counts {
                     cmd.arg(id.to_string()).arg(count);

@@ -6,7 +6,6 @@ use super::{
     ack_tracker::{AckTracker, isolation_threshold},
     acks::AckResult,
     checkpoint::CheckScope,
-    scripts::ACK,
     shared::LaneSource,
     xclaim::{ClaimedEntries, claim_pending},
 };
@@ -16,7 +15,7 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     metrics::LaneState,
     runtime::{Suppressed, clock, log},
-    scripts::EvalMode,
+    scripts::{ACK, EvalMode},
     wire::{DeadLetterReason, StreamId},
 };
 

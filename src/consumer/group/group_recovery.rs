@@ -60,7 +60,7 @@ pub(crate) struct GroupCheckpoint {
 }
 
 impl GroupCheckpoint {
-    /// Parses the format written by [`CHECKPOINT`](super::scripts::CHECKPOINT).
+    /// Parses the format written by [`CHECKPOINT`](crate::scripts::CHECKPOINT).
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
         let blank = text.iter().position(|b| *b == b' ')?;
         let (pending, delivered) = (&text[..blank], &text[blank + 1..]);

@@ -18,7 +18,6 @@ mod in_flight;
 mod reclaimer;
 mod reject;
 mod retry_metadata;
-mod scripts;
 mod shared;
 mod xclaim;
 

@@ -8,7 +8,6 @@ use super::{
     acks::AckResult,
     group_recovery,
     retry_metadata::RetryMetadata,
-    scripts::{DEAD_LETTER, RETRY},
     shared::LaneSource,
 };
 use crate::{
@@ -19,7 +18,7 @@ use crate::{
     resp,
     resp::ShortReplyReader,
     runtime::{clock, log},
-    scripts::{EvalMode, Script, with_eval_fallback},
+    scripts::{DEAD_LETTER_AND_ACK, EvalMode, RETRY_AND_ACK, Script, with_eval_fallback},
     wire::{DeadLetterMetadata, DeadLetterReason, MAX_FIELDS},
 };
 
@@ -83,7 +82,7 @@ impl Lane<AckTracker> {
         }
         args.extend(fields.into_iter().flat_map(|(n, v)| [n, v]));
         let keys = vec![plan.keys.dead_letters.clone()];
-        let script = &DEAD_LETTER;
+        let script = &DEAD_LETTER_AND_ACK;
         self.send_reject(&RejectRequest { script, keys, args })
     }
 
@@ -125,7 +124,7 @@ impl Lane<AckTracker> {
                 .flat_map(|(n, v)| [n, v]),
         );
         let keys = vec![plan.keys.delay_queue.clone(), plan.keys.items.clone()];
-        let script = &RETRY;
+        let script = &RETRY_AND_ACK;
         self.send_reject(&RejectRequest { script, keys, args })
     }
 

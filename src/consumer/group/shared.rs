@@ -26,7 +26,7 @@ use crate::{
     net::Connection,
     resp,
     retention::groups,
-    scripts::{EvalMode, Script},
+    scripts::{COUNT_RETRIES, EvalMode, NO_ARGS, Script},
     wire::{Keys, StreamId},
 };
 
@@ -196,15 +196,8 @@ impl GroupContext {
         connection: &mut Connection,
         timeout: Duration,
     ) -> Result<u64> {
-        const SCRIPT: &str = "#!lua flags=no-writes
-local scheduled = redis.pcall('ZCARD', KEYS[1])
-if type(scheduled) ~= 'number' then scheduled = #redis.call('ZRANGE', KEYS[1], 0, 999) end
-return scheduled + redis.call('XLEN', KEYS[2])";
-        let mut cmd = redis::cmd("EVAL");
-        cmd.arg(SCRIPT)
-            .arg(2)
-            .arg(&self.keys.delay_queue)
-            .arg(&self.keys.retries);
+        let keys = (&self.keys.delay_queue, &self.keys.retries);
+        let cmd = COUNT_RETRIES.command(EvalMode::Eval, keys, NO_ARGS);
         connection.query(&cmd, timeout)
     }
 

@@ -1,13 +1,10 @@
 //! Claims the pending entries of other members.
 
-use super::{
-    scripts::CLAIM,
-    shared::{GroupContext, LaneSource},
-};
+use super::shared::{GroupContext, LaneSource};
 use crate::{
     error::{Error, ErrorKind, Result},
     net::Connection,
-    scripts::with_eval_fallback,
+    scripts::{CLAIM, with_eval_fallback},
     wire::StreamId,
 };
 

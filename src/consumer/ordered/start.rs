@@ -12,7 +12,7 @@ use crate::{
     error::{Error, Result},
     net::Connection,
     runtime::log,
-    scripts::{Script, with_eval_fallback, write_despite_oom},
+    scripts::{APPLY_START_POINT, with_eval_fallback, write_despite_oom},
     wire::{InstanceId, MAX_ORDINAL_BYTES, Ordinal, PRESENCE, StreamId},
 };
 
@@ -233,7 +233,7 @@ fn apply(
         args.push(ordinal.unwrap_or_default());
     }
     let reply = with_eval_fallback(|form| {
-        let (name, script) = RESET_TO.command_and_script(form);
+        let (name, script) = APPLY_START_POINT.command_and_script(form);
         let mut cmd = redis::cmd(name);
         cmd.arg(script)
             .arg(4)
@@ -245,7 +245,7 @@ fn apply(
     let reply = reply.map_err(|e| {
         let key = String::from_utf8_lossy(store.key());
         let keys = [&*key, context.ownership, context.expiries];
-        RESET_TO.with_acl_hint(e.with_operation("apply StartFrom"), &keys)
+        APPLY_START_POINT.with_acl_hint(e.with_operation("apply StartFrom"), &keys)
     })?;
     match reply.strip_prefix(PRESENCE) {
         Some(other) => log::warn!(
@@ -258,36 +258,6 @@ fn apply(
     }
     Ok(false)
 }
-
-/// Applies a start point.
-///
-/// - `KEYS`: position hash, metadata hash, ownership hash, expiry set.
-/// - `ARGV`: start point label; this instance's presence field; then for each partition its number,
-///   position value and ordinal (or empty).
-///
-/// Returns an empty string on success, `done` if already applied, or the presence field of another
-/// live instance.
-const RESET_TO: Script = Script {
-    text: r"#!lua flags=allow-oom
-local positions, meta, hash, set = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
-local t = redis.call('TIME')
-local now = t[1] * 1000 + math.floor(t[2] / 1000)
-if redis.call('HGET', meta, 'startFrom') == ARGV[1] then return 'done' end
-for _, name in ipairs(redis.call('HKEYS', hash)) do
-  if string.sub(name, 1, 2) == 'i:' and name ~= ARGV[2] then
-    local score = redis.call('ZSCORE', set, name)
-    if not score or tonumber(score) > now then return name end
-  end
-end
-for i = 3, #ARGV, 3 do
-  redis.call('HSET', positions, ARGV[i], ARGV[i + 1])
-  if ARGV[i + 2] ~= '' then redis.call('HSET', meta, ARGV[i] .. ':ordinal', ARGV[i + 2]) end
-end
-redis.call('HSET', meta, 'startFrom', ARGV[1])
-return ''",
-    sha1: "f0ffea3d194f3752ea50ce358ae25f915ab627d5",
-    acl_rules: "+eval +evalsha +time +hget +hset +hkeys +zscore",
-};
 
 /// Computes the start position of every partition, ignoring stored positions.
 fn initial_positions(

@@ -19,19 +19,15 @@ use crate::{
     net::{Connection, Interrupt, STOP, Target},
     resp::ShortReplyReader,
     runtime::{LogThrottle, clock, log},
-    scripts::{Script, with_eval_fallback},
+    scripts::{KEEP_ALIVE, LIVE_MEMBERS, Script, with_eval_fallback},
     wire::{LeaseHolder, StreamId},
 };
 
 mod orphans;
 
 use super::{
-    checkpoint::CheckScope,
-    discovery::Discovery,
-    group_recovery::is_group_missing,
-    in_flight::InFlight,
-    scripts::{KEEP_ALIVE, LIVE_MEMBERS},
-    shared::GroupContext,
+    checkpoint::CheckScope, discovery::Discovery, group_recovery::is_group_missing,
+    in_flight::InFlight, shared::GroupContext,
 };
 use crate::{
     commands::{TrimOptions, TrimStrategy, has_holes, trim},

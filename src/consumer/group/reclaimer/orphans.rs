@@ -10,13 +10,13 @@ use crate::{
     consumer::group::{
         group_recovery::missed_field,
         in_flight::InFlight,
-        scripts::PRUNE,
         shared::LaneSource,
         xclaim::{ClaimedEntries, claim_pending, format_ids},
     },
     error::Result,
     net::KnownServerBug,
     runtime::{clock, log},
+    scripts::REMOVE_MEMBER,
     wire::StreamId,
 };
 
@@ -78,7 +78,7 @@ impl Reclaimer {
                     let missed = missed_field(n, &name);
                     let args = [&*group.member.group, &name, &missed];
                     let keys = [stream, group.keys.meta.as_bytes()];
-                    self.run_script(&PRUNE, &keys, &args)?;
+                    self.run_script(&REMOVE_MEMBER, &keys, &args)?;
                     log::debug!(
                         "removed dead group member ({} partition={} member={name:?})",
                         self.name,

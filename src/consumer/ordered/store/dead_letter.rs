@@ -7,16 +7,13 @@ use super::{
     write::{invalid_script_reply, ordinal},
 };
 use crate::{
-    consumer::{
-        lane::StoredDeadLetter,
-        ordered::commit_scripts::{DEAD_LETTER, PositionCommit},
-    },
+    consumer::{lane::StoredDeadLetter, ordered::commit_scripts::PositionCommit},
     error::{Error, ErrorKind, Result},
     net::Connection,
     position::Position,
     resp,
     resp::ShortReplyReader,
-    scripts::{EvalMode, with_eval_fallback},
+    scripts::{DEAD_LETTER_AND_COMMIT, EvalMode, with_eval_fallback},
     wire::{DeadLetterMetadata, MAX_FIELDS},
 };
 
@@ -60,7 +57,7 @@ impl PositionStore {
         });
         done.map_err(|e| {
             let key = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
-            DEAD_LETTER.with_acl_hint(
+            DEAD_LETTER_AND_COMMIT.with_acl_hint(
                 e,
                 &[&key(&self.dead_letters_key), &key(&self.positions_key)],
             )
@@ -76,7 +73,7 @@ impl PositionStore {
         let DeadLetterRequest { letter, fields, .. } = request;
         debug_assert!(fields.len() <= MAX_FIELDS);
         let own = letter.pairs();
-        DEAD_LETTER.begin(out, form, 6, 11 + 2 * (own.len() + fields.len()));
+        DEAD_LETTER_AND_COMMIT.begin(out, form, 6, 11 + 2 * (own.len() + fields.len()));
         for key in [
             &self.positions_key,
             &self.meta_key,

@@ -4,13 +4,10 @@ use std::time::Duration;
 
 use super::{PositionStore, write::parse_single_result};
 use crate::{
-    consumer::ordered::{
-        commit_scripts::{COUNT, PositionCommit},
-        poison_detector::DeliveryCount,
-    },
+    consumer::ordered::{commit_scripts::PositionCommit, poison_detector::DeliveryCount},
     error::Result,
     net::Connection,
-    scripts::with_eval_fallback,
+    scripts::{STORE_DELIVERY_COUNT, with_eval_fallback},
 };
 
 impl PositionStore {
@@ -45,7 +42,7 @@ impl PositionStore {
         }
         let (me, mode) = self.lease_args();
         let code: String = with_eval_fallback(|form| {
-            let (name, script) = COUNT.command_and_script(form);
+            let (name, script) = STORE_DELIVERY_COUNT.command_and_script(form);
             let mut cmd = redis::cmd(name);
             cmd.arg(script).arg(3).arg(self.meta_key());
             cmd.arg(&*self.ownership_key).arg(&*self.expiries_key);

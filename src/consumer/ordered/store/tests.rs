@@ -4,7 +4,7 @@
 use super::*;
 use crate::{
     assignment::AssignmentConfig,
-    consumer::ordered::commit_scripts::{COUNT, DEAD_LETTER, MOVE, PositionCommit, STORE},
+    consumer::ordered::commit_scripts::PositionCommit,
     net::Target,
     position::Position,
     resp::ShortReplyReader,
@@ -82,15 +82,6 @@ fn at(ms: u64) -> Position {
         id: StreamId::new(ms, 0),
         ordinal: Some(ms),
         version: 2,
-    }
-}
-
-#[test]
-fn script_hashes_match_server() {
-    let fixture = Fixture::new();
-    for script in [&STORE, &MOVE, &DEAD_LETTER, &COUNT] {
-        let known = fixture.server.command(&["SCRIPT", "LOAD", script.text]);
-        assert_eq!(known.unwrap().text(), script.sha1, "{}", script.text);
     }
 }
 

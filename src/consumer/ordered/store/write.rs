@@ -5,17 +5,14 @@ use std::time::Duration;
 
 use super::PositionStore;
 use crate::{
-    consumer::ordered::{
-        commit_scripts::{MOVE, PositionCommit, STORE},
-        resets::StoredMarker,
-    },
+    consumer::ordered::{commit_scripts::PositionCommit, resets::StoredMarker},
     error::{Error, ErrorKind, Result, ServerErrorKind},
     net::Connection,
     position::Position,
     resp,
     resp::ShortReplyReader,
     runtime::{clock, clock::IsoTimestamp, log},
-    scripts::{EvalMode, with_eval_fallback},
+    scripts::{COMMIT_POSITIONS, EvalMode, SET_POSITION, with_eval_fallback},
     wire::{MAX_ORDINAL_BYTES, MAX_POSITION_BYTES, Ordinal, PositionValue, ResetMarker, StreamId},
 };
 
@@ -42,7 +39,7 @@ impl PositionStore {
         let (me, mode) = self.lease_args();
         let marker = marker.map_or(&b""[..], |m| &m.value);
         let moved = with_eval_fallback(|form| {
-            let (name, script) = MOVE.command_and_script(form);
+            let (name, script) = SET_POSITION.command_and_script(form);
             let mut cmd = redis::cmd(name);
             cmd.arg(script).arg(3).arg(self.key());
             cmd.arg(&*self.ownership_key).arg(&*self.expiries_key);
@@ -56,7 +53,9 @@ impl PositionStore {
                 if self.lease.is_none()
                     && e.server_error_kind() == Some(ServerErrorKind::NoPermission) =>
             {
-                let e = add_context(MOVE.with_acl_hint(e, &[&String::from_utf8_lossy(self.key())]));
+                let e = add_context(
+                    SET_POSITION.with_acl_hint(e, &[&String::from_utf8_lossy(self.key())]),
+                );
                 log::warn!(
                     "scripts are not permitted, moving the position without checking for a newer \
                  reset: {e} (event=reset_unchecked partition={partition})"
@@ -205,7 +204,7 @@ impl PositionStore {
     }
 
     fn render_script(&self, form: EvalMode, out: &mut Vec<u8>, positions: &[(u32, Position)]) {
-        STORE.begin(out, form, 4, 2 + 3 * positions.len());
+        COMMIT_POSITIONS.begin(out, form, 4, 2 + 3 * positions.len());
         resp::arg(out, &self.positions_key);
         resp::arg(out, &self.meta_key);
         resp::arg(out, &self.ownership_key);

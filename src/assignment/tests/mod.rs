@@ -11,8 +11,10 @@ use std::sync::OnceLock;
 use proptest::{collection::btree_set, prelude::*};
 
 use self::world::{Event, MemberProfile, N, Tampering, World};
-use super::{RELEASE, RENEW};
-use crate::{scripts::Script, testing::PrivateServer};
+use crate::{
+    scripts::{RELEASE_LEASES, RENEW_LEASES, Script},
+    testing::PrivateServer,
+};
 
 fn profiles() -> impl Strategy<Value = MemberProfile> {
     let foreign = MemberProfile {
@@ -48,15 +50,6 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
 }
 
 #[test]
-fn script_hashes_match_server() {
-    let server = PrivateServer::start().unwrap();
-    for script in [&RENEW, &RELEASE] {
-        let known = server.command(&["SCRIPT", "LOAD", script.text]).unwrap();
-        assert_eq!(known.text(), script.sha1, "{}", script.text);
-    }
-}
-
-#[test]
 fn script_after_deadline_has_no_effect() {
     let server = PrivateServer::start().unwrap();
     let run = |script: &Script, args: &[&str], by: u64| {
@@ -84,9 +77,10 @@ fn script_after_deadline_has_no_effect() {
         "",
     ];
     let release = ["x|a#0badcafe", "0", "1", "i:x"];
-    for (script, args, before, after) in
-        [(&RENEW, &renewal[..], 0, 5), (&RELEASE, &release[..], 5, 2)]
-    {
+    for (script, args, before, after) in [
+        (&RENEW_LEASES, &renewal[..], 0, 5),
+        (&RELEASE_LEASES, &release[..], 5, 2),
+    ] {
         let late = run(script, args, now - 60_000).unwrap_err();
         assert!(late.to_string().contains("LATE"), "{late}");
         assert_eq!(fields(), before);

@@ -11,10 +11,9 @@ use crate::{
     assignment::{
         rebalance::{LeaseTiming, Rebalancer},
         renewal::{Renewal, parse_renewal},
-        script::{NO_DEADLINE, RELEASE, RENEW},
     },
     runtime::clock,
-    scripts::Script,
+    scripts::{RELEASE_LEASES, RENEW_LEASES, Script},
     testing::{Client, PrivateServer, Reply},
     wire::{InstanceId, LeaseHolder, PRESENCE},
 };
@@ -198,7 +197,7 @@ impl World {
 
     pub(super) fn script(&mut self, script: &Script, args: &[String]) -> Reply {
         let mut args: Vec<&str> = args.iter().map(String::as_str).collect();
-        let always = NO_DEADLINE.to_string();
+        let always = u64::MAX.to_string();
         args.push(&always);
         self.run(script.text, &args)
     }
@@ -293,7 +292,7 @@ impl World {
             numbers(&self.members[i].profile.excluded),
             String::new(),
         ];
-        let response = self.script(&RENEW, &args);
+        let response = self.script(&RENEW_LEASES, &args);
         let renewal = parse_renewal(value_of(&response)).expect("a valid script reply");
 
         let (me, presence) = (&args[0], &args[3]);
@@ -442,7 +441,7 @@ impl World {
     pub(super) fn delete_fields(&mut self, me: &str, names: &BTreeSet<String>) {
         let mut args = vec![me.to_owned()];
         args.extend(names.iter().cloned());
-        let gone = self.script(&RELEASE, &args).int();
+        let gone = self.script(&RELEASE_LEASES, &args).int();
         let before = self.fields.len();
         self.fields
             .retain(|name, field| field.value != me || !names.contains(name));

@@ -1,8 +1,8 @@
-//! Lua scripts and their invocation with `EVAL` or `EVALSHA`.
+//! Hashes a script and invokes it with `EVAL` or `EVALSHA`.
 
-use std::time::Duration;
+use std::{sync::OnceLock, time::Duration};
 
-use redis::{Arg, Cmd, Value};
+use redis::{Cmd, FromRedisValue, ToRedisArgs};
 
 use crate::{
     error::{Error, Result, ServerErrorKind},
@@ -15,7 +15,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct Script {
     pub(crate) text: &'static str,
-    pub(crate) sha1: &'static str,
+    sha1: OnceLock<[u8; 40]>,
     /// The ACL rules that the script requires.
     pub(crate) acl_rules: &'static str,
 }
@@ -37,58 +37,103 @@ pub(crate) fn with_eval_fallback<T>(mut run: impl FnMut(EvalMode) -> Result<T>) 
     }
 }
 
-/// Pipelines small bookkeeping writes that must succeed even at `maxmemory`, because a full server needs its
-/// consumers. A command rejected with `OOM` is repeated inside an `allow-oom` script. All keys must be in the
-/// hash slot of `key`.
-pub(crate) fn write_despite_oom(
-    connection: &mut Connection,
-    key: &[u8],
-    acl_rules: &[Cmd],
-    timeout: Duration,
-) -> Result<Vec<Value>> {
-    const SCRIPT: &str = "#!lua flags=allow-oom\nreturn redis.pcall(unpack(ARGV))";
-    let replies = connection.pipeline(acl_rules, timeout)?;
-    let retry = |(command, reply): (&Cmd, Result<Value>)| match reply {
-        Err(oom) if oom.server_error_kind() == Some(ServerErrorKind::OutOfMemory) => {
-            let mut eval = redis::cmd("EVAL");
-            eval.arg(SCRIPT).arg(1).arg(key);
-            for arg in command.args_iter() {
-                if let Arg::Simple(arg) = arg {
-                    eval.arg(arg);
-                }
-            }
-            match connection.call(&eval, timeout) {
-                Err(e) if e.server_error_kind() == Some(ServerErrorKind::NoPermission) => Err(oom),
-                reply => reply,
-            }
+/// An empty `ARGV`.
+pub(crate) const NO_ARGS: &[&str] = &[];
+
+/// Removes comment lines, blank lines and indentation, because some scripts are sent with every
+/// call. Pads the result with spaces.
+pub(super) const fn strip_comments<const N: usize>(mut source: &[u8]) -> [u8; N] {
+    let (mut code, mut len, mut in_comment) = ([b' '; N], 0, false);
+    while let [byte, rest @ ..] = source {
+        if !in_comment {
+            code[len] = *byte;
+            len += 1;
         }
-        reply => reply,
-    };
-    acl_rules.iter().zip(replies).map(retry).collect()
+        source = rest;
+        if *byte == b'\n' {
+            source = source.trim_ascii_start();
+            in_comment = matches!(source, [b'-', b'-', ..]);
+        }
+    }
+    code
 }
 
 impl Script {
+    pub(super) const fn new(code: &'static [u8], acl_rules: &'static str) -> Self {
+        let Ok(text) = str::from_utf8(code) else {
+            unreachable!()
+        };
+        Self {
+            text,
+            sha1: OnceLock::new(),
+            acl_rules,
+        }
+    }
+
+    /// Returns the hash in hexadecimal. Does not allocate.
+    pub(super) fn sha1(&self) -> &[u8; 40] {
+        self.sha1.get().unwrap_or_else(|| self.compute_sha1())
+    }
+
+    #[cold]
+    fn compute_sha1(&self) -> &[u8; 40] {
+        // Hash outside the initializer, which a concurrent `fork` would leave locked in the child.
+        let mut sha1 = [0; 40];
+        let _ = hex::encode_to_slice(sha1_smol::Sha1::from(self.text).digest().bytes(), &mut sha1);
+        self.sha1.get_or_init(|| sha1)
+    }
+
+    /// Runs the script, sending its source if the server has not cached it. Tuples, slices and
+    /// options in `keys` and `args` are flattened. Allocates, so avoid it on hot paths.
+    pub(crate) fn invoke<T: FromRedisValue>(
+        &self,
+        connection: &mut Connection,
+        keys: impl ToRedisArgs,
+        args: impl ToRedisArgs,
+        timeout: Duration,
+    ) -> Result<T> {
+        let deadline = crate::runtime::Deadline::after(timeout);
+        with_eval_fallback(|mode| {
+            let timeout = if mode == EvalMode::EvalSha {
+                timeout
+            } else {
+                deadline.remaining()
+            };
+            connection.query(&self.command(mode, &keys, &args), timeout)
+        })
+    }
+
+    /// Builds the command that [`invoke`](Self::invoke) sends.
+    pub(crate) fn command(
+        &self,
+        mode: EvalMode,
+        keys: impl ToRedisArgs,
+        args: impl ToRedisArgs,
+    ) -> Cmd {
+        let (name, script) = self.command_and_script(mode);
+        let (mut cmd, keys) = (redis::cmd(name), keys.to_redis_args());
+        cmd.arg(script).arg(keys.len()).arg(keys).arg(args);
+        cmd
+    }
+
     /// Encodes the start of a script call. The caller must append `keys` keys and `args` arguments.
     pub(crate) fn begin(&self, out: &mut Vec<u8>, mode: EvalMode, keys: usize, args: usize) {
         let (name, script) = self.command_and_script(mode);
         resp::command(out, 3 + keys + args);
         resp::arg(out, name.as_bytes());
-        resp::arg(out, script.as_bytes());
+        resp::arg(out, script);
         resp::arg_number(out, keys as u64);
     }
 
     /// Builds a single-key script call. Allocates, so avoid it on hot paths.
     pub(crate) fn on_key(&self, mode: EvalMode, key: &[u8], args: &[&[u8]]) -> Cmd {
-        let (name, script) = self.command_and_script(mode);
-        let mut cmd = redis::cmd(name);
-        cmd.arg(script).arg(1).arg(key).arg(args);
-        cmd
+        self.command(mode, key, args)
     }
 
-    pub(crate) fn command_and_script(&self, mode: EvalMode) -> (&'static str, &'static str) {
+    pub(crate) fn command_and_script(&self, mode: EvalMode) -> (&'static str, &[u8]) {
         match mode {
-            EvalMode::Eval => ("EVAL", self.text),
-            EvalMode::EvalSha => ("EVALSHA", self.sha1),
+            EvalMode::Eval => ("EVAL", self.text.as_bytes()),
+            EvalMode::EvalSha => ("EVALSHA", self.sha1()),
         }
     }
 
@@ -144,15 +189,11 @@ mod tests {
 
     #[test]
     fn script_call_header_is_encoded() {
-        let script = Script {
-            text: "return 1",
-            sha1: "e0e1f9",
-            acl_rules: "+eval",
-        };
+        let script = Script::new(b"return 1", "+eval");
         for (mode, wire) in [
             (
                 EvalMode::EvalSha,
-                "*6\r\n$7\r\nEVALSHA\r\n$6\r\ne0e1f9\r\n$1\r\n2\r\n",
+                "*6\r\n$7\r\nEVALSHA\r\n$40\r\ne0e1f9fabfc9d4800c877a703b823ac0578ff8db\r\n$1\r\n2\r\n",
             ),
             (
                 EvalMode::Eval,

@@ -1,0 +1,52 @@
+-- Stores a group's checkpoint and counts entries trimmed before delivery, once per group.
+--
+-- Corrects `entries-read` when the true value is known. Redis 7.0 omits trimmed entries from it, and
+-- does not maintain it on replicas or in the AOF. If it has not advanced despite deliveries, it is
+-- ignored until it can be derived again.
+--
+-- Avoids XINFO STREAM where possible, because its reply includes two entries that can be large.
+--
+-- KEYS: 1 stream, 2 metadata hash.
+-- ARGV: 1 group, 2 checkpoint field, 3 ordinal field, 4 this member's loss counter field, 5 `q` to
+--   return an empty string early if delivered entries remain in the stream.
+-- Reply: `<pending count> <first pending ID> <last delivered ID> <losses> <first stream ID>`, with
+--   `-` for a missing ID. The losses are cumulative, so a lost reply is harmless.
+local function store(field, value)
+  if redis.call('HGET', KEYS[2], field) ~= value then redis.call('HSET', KEYS[2], field, value) end
+end
+local group
+for _, info in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do
+  info = to_map(info)
+  if info['name'] == ARGV[1] then group = info end
+end
+if not group then return redis.error_reply('NOGROUP the consumer group does not exist') end
+local has_delivered_entries = group['lag'] and group['lag'] < redis.call('XLEN', KEYS[1])
+if has_delivered_entries and ARGV[5] == 'q' then return '' end
+
+local pending = redis.call('XPENDING', KEYS[1], ARGV[1])
+local last, read = group['last-delivered-id'], group['entries-read']
+store(ARGV[2], (pending[2] or '') .. ' ' .. last)
+
+local stored_id, ordinal = string.match(redis.call('HGET', KEYS[2], ARGV[3]) or '', '(%S+) (%d+)')
+ordinal = tonumber(ordinal)
+if stored_id and stored_id ~= last then
+  ordinal = id_less(stored_id, last) and read and read > ordinal and read
+end
+local first, lost = nil, tonumber(redis.call('HGET', KEYS[2], ARGV[4]) or 0)
+if not has_delivered_entries or not ordinal or stored_id ~= last and group['lag'] > 0 then
+  local stream = to_map(redis.call('XINFO', 'STREAM', KEYS[1]))
+  first = stream['first-entry'] and stream['first-entry'][1]
+  if not id_less(last, stream['last-generated-id']) then
+    ordinal = stream['entries-added']
+  elseif not first or id_less(last, first) then
+    local removed = stream['entries-added'] - stream['length']
+    if ordinal and ordinal < removed then
+      lost = lost + removed - ordinal
+      store(ARGV[4], string.format('%.0f', lost))
+    end
+    ordinal = removed
+  end
+end
+if ordinal and read ~= ordinal then redis.call('XGROUP', 'SETID', KEYS[1], ARGV[1], last, 'ENTRIESREAD', ordinal) end
+store(ARGV[3], last .. ' ' .. (ordinal and string.format('%.0f', ordinal) or '?'))
+return table.concat({pending[1], pending[2] or '-', last, string.format('%.0f', lost), first or '-'}, ' ')

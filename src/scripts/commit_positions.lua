@@ -1,0 +1,61 @@
+-- Commits the positions of several partitions. An unchanged position is not rewritten, so positions
+-- strictly increase in the server's command log.
+--
+-- KEYS: 1 position hash, 2 metadata hash, 3 ownership hash, 4 expiry set.
+-- ARGV: 1 lease token, 2 expiry mode (see prelude/lease.lua), then for each partition its number,
+--   position value and ordinal (or empty).
+-- Reply: one character per partition: `d` committed, `m` lease missing, `o` owned by another
+--   instance, `r` reset pending, `b` behind the stored position.
+local positions_key, meta_key, owners_key, expiries_key = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
+local token, has_field_ttl = ARGV[1], ARGV[2] == 'f'
+local function is_behind(value, stored)
+  -- Fast path: IDs whose parts have equal lengths compare as strings.
+  if value > stored
+    and string.find(value, '-', 1, true) == string.find(stored, '-', 1, true)
+    and string.find(value, '|', 1, true) == string.find(stored, '|', 1, true) then
+    return false
+  end
+  return is_valid_position(stored) and id_less(value, stored)
+end
+local partitions, fields = {}, {}
+for i = 3, #ARGV, 3 do
+  partitions[#partitions + 1] = ARGV[i]
+  fields[#fields + 1] = ARGV[i]
+  fields[#fields + 1] = '__reset:' .. ARGV[i]
+end
+-- Like `check_lease`, but with one command for all partitions.
+local owners = redis.call('HMGET', owners_key, unpack(partitions))
+if not has_field_ttl then
+  local now = now_ms()
+  for i, expiry in ipairs(redis.call('ZMSCORE', expiries_key, unpack(partitions))) do
+    if expiry and tonumber(expiry) <= now then owners[i] = false end
+  end
+end
+local current = redis.call('HMGET', positions_key, unpack(fields))
+local results, new_positions, new_ordinals = {}, {}, {}
+for i, partition in ipairs(partitions) do
+  local value, ordinal = ARGV[3 * i + 1], ARGV[3 * i + 2]
+  local stored, reset = current[2 * i - 1], current[2 * i]
+  if not owners[i] then
+    results[i] = 'm'
+  elseif owners[i] ~= token then
+    results[i] = 'o'
+  elseif reset then
+    results[i] = 'r'
+  elseif stored and is_behind(value, stored) then
+    results[i] = 'b'
+  else
+    results[i] = 'd'
+    if stored ~= value then
+      new_positions[#new_positions + 1] = partition
+      new_positions[#new_positions + 1] = value
+    end
+    if ordinal ~= '' then
+      new_ordinals[#new_ordinals + 1] = partition .. ':ordinal'
+      new_ordinals[#new_ordinals + 1] = ordinal
+    end
+  end
+end
+if #new_positions > 0 then redis.call('HSET', positions_key, unpack(new_positions)) end
+if #new_ordinals > 0 then redis.call('HSET', meta_key, unpack(new_ordinals)) end
+return table.concat(results)

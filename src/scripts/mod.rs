@@ -1,0 +1,174 @@
+//! All Lua scripts.
+//!
+//! - `*.lua`: one script each, with its `KEYS`, `ARGV` and reply documented at the top.
+//! - `prelude/*.lua`: shared helpers. Redis evaluates them on every call, so each script includes
+//!   only those it uses.
+//! - `script.rs`: hashing, and invocation with `EVAL` or `EVALSHA`.
+//! - This file: the table of scripts.
+
+mod script;
+
+use std::time::Duration;
+
+use redis::{Arg, Cmd, Value};
+
+pub(crate) use self::script::{EvalMode, NO_ARGS, Script, with_eval_fallback};
+use crate::{
+    error::{Result, ServerErrorKind},
+    net::Connection,
+};
+
+/// Declares scripts as `NAME = file, optional shebang flags, [preludes], ACL rules;`.
+///
+/// Every script gets a shebang. Without `allow-oom`, it makes Redis reject the script up front at
+/// `maxmemory` instead of running part of it.
+macro_rules! scripts {
+    ($($name:ident = $file:literal, $($flags:literal,)? [$($prelude:literal),*], $acl:literal;)*) => {
+        $(pub(crate) static $name: Script = {
+            const SOURCE: &str = concat!(
+                "#!lua", $(" flags=", $flags,)? "\n",
+                $(include_str!(concat!("prelude/", $prelude, ".lua")),)*
+                include_str!(concat!($file, ".lua")),
+            );
+            const CODE: &[u8; SOURCE.len()] = &script::strip_comments(SOURCE.as_bytes());
+            Script::new(CODE.trim_ascii_end(), concat!("+eval +evalsha ", $acl))
+        };)*
+
+        #[cfg(all(test, not(loom)))]
+        static ALL: &[(&str, &Script)] = &[$(($file, &$name)),*];
+    };
+}
+
+scripts! {
+    // Publishing
+    PUBLISH_EXTERNAL = "publish_external", [], "+set +del +xadd";
+    PUBLISH_DEDUPED = "publish_deduped", [], "+get +set +xadd +del";
+    FORWARD = "forward", ["stream_id"], "+hget +hset +hdel +exists +set +del +xadd +xdel";
+
+    // Locks and idempotency
+    ACQUIRE_LOCK = "acquire_lock", "allow-oom", [], "+get +set +pexpire";
+    RELEASE_LOCK = "release_lock", "allow-oom", [], "+get +del";
+    COMPLETE_CLAIM = "complete_claim", "allow-oom", [], "+get +set";
+
+    // Topics
+    RAISE_PARTITIONS = "raise_partitions", [], "+hget +hset";
+    RAISE_LIMITS = "raise_limits", "allow-oom", [], "+hget +hset";
+    REGISTER_CONSUMER = "register_consumer", "allow-oom", [], "+hget +hset +hgetall +exists";
+
+    // Delay queues
+    SCHEDULE = "schedule", [], "+time +zrange +zrevrangebyscore +zadd +hsetnx +get +set";
+    CANCEL_SCHEDULED = "cancel_scheduled", "allow-oom", [], "+zrem +hdel";
+    PUBLISH_DUE = "publish_due", ["clock"],
+        "+time +zrange +zrangebyscore +zadd +zrem +hget +hdel +xadd";
+    PUBLISH_DUE_DESPITE_OOM = "publish_due", "allow-oom", ["clock"],
+        "+time +zrange +zrangebyscore +zadd +zrem +hget +hdel +xadd";
+
+    // Partition leases
+    RENEW_LEASES = "renew_leases", "allow-oom", ["clock", "deadline"],
+        "+time +hget +hset +hsetnx +hdel +hkeys +hlen +hgetall +hpexpire +hpttl +del +zadd +zrem +zscore +zrangebyscore";
+    RELEASE_LEASES = "release_leases", "allow-oom", ["clock", "deadline"],
+        "+time +hget +hdel +zrem";
+    LIVE_MEMBERS = "live_members", "allow-oom,no-writes", ["clock", "lease"],
+        "+time +hgetall +zscore";
+
+    // Ordered consumers
+    COMMIT_POSITIONS = "commit_positions", "allow-oom", ["clock", "stream_id", "position"],
+        "+time +hmget +hset +zmscore";
+    SET_POSITION = "set_position", "allow-oom", ["clock", "lease"],
+        "+time +hget +hset +hdel +zscore";
+    STORE_DELIVERY_COUNT = "store_delivery_count", "allow-oom", ["clock", "lease"],
+        "+time +hget +hset +zscore";
+    DEAD_LETTER_AND_COMMIT = "dead_letter_and_commit", "allow-oom", ["clock", "lease", "stream_id", "position", "dead_letter"],
+        "+time +hget +hmget +hset +hexists +zscore +xadd +xlen +xrange +xtrim";
+    APPLY_START_POINT = "apply_start_point", "allow-oom", ["clock", "lease"],
+        "+time +hget +hset +hkeys +zscore";
+
+    // Consumer groups
+    ACK = "ack", "allow-oom", ["clock", "lease", "group"],
+        "+time +hget +zscore +xpending +xack +xdel";
+    DEAD_LETTER_AND_ACK = "dead_letter_and_ack", "allow-oom", ["clock", "lease", "group", "dead_letter"],
+        "+time +hget +zscore +xpending +xack +xdel +xadd +xlen +xtrim";
+    RETRY_AND_ACK = "retry_and_ack", "allow-oom", ["clock", "lease", "group"],
+        "+time +hget +zscore +xpending +xack +xdel +hset +hexists +zadd";
+    CLAIM = "claim", "allow-oom", ["clock", "lease", "group"],
+        "+time +hget +zscore +xpending +xclaim";
+    KEEP_ALIVE = "keep_alive", "allow-oom", ["map", "stream_id"], "+xpending +xinfo +xclaim";
+    SET_PENDING_COUNTS = "set_pending_counts", "allow-oom", ["map", "stream_id"],
+        "+xpending +xinfo +xclaim";
+    REMOVE_MEMBER = "remove_member", "allow-oom", [], "+xpending +xgroup +hdel";
+    CHECKPOINT = "checkpoint", "allow-oom", ["map", "stream_id"],
+        "+xpending +xinfo +xlen +xgroup +hget +hset";
+    DROP_PENDING = "drop_pending", "allow-oom", [], "+xpending +xack +xgroup";
+    COUNT_RETRIES = "count_retries", "no-writes", [], "+zrange +xlen";
+
+    // Other
+    REPLAY_DEAD_LETTER = "replay_dead_letter", ["clock"],
+        "+time +hget +hset +hdel +hlen +hrandfield +xadd +xlen +xrange +set +del";
+    STREAM_INFO = "stream_info", "no-writes", [], "+xinfo";
+    RUN_DESPITE_OOM = "run_despite_oom", "allow-oom", [], "";
+}
+
+/// Pipelines small bookkeeping writes that must succeed even at `maxmemory`, because a full server needs its
+/// consumers. A command rejected with `OOM` is repeated inside an `allow-oom` script. All keys must be in the
+/// hash slot of `key`.
+pub(crate) fn write_despite_oom(
+    connection: &mut Connection,
+    key: &[u8],
+    commands: &[Cmd],
+    timeout: Duration,
+) -> Result<Vec<Value>> {
+    let replies = connection.pipeline(commands, timeout)?;
+    let retry = |(command, reply): (&Cmd, Result<Value>)| match reply {
+        Err(oom) if oom.server_error_kind() == Some(ServerErrorKind::OutOfMemory) => {
+            let mut eval = RUN_DESPITE_OOM.command(EvalMode::Eval, key, NO_ARGS);
+            for arg in command.args_iter() {
+                if let Arg::Simple(arg) = arg {
+                    eval.arg(arg);
+                }
+            }
+            match connection.call(&eval, timeout) {
+                Err(e) if e.server_error_kind() == Some(ServerErrorKind::NoPermission) => Err(oom),
+                reply => reply,
+            }
+        }
+        reply => reply,
+    };
+    commands.iter().zip(replies).map(retry).collect()
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+    use crate::testing::PrivateServer;
+
+    #[test]
+    fn every_script_compiles_and_has_the_server_hash() {
+        let server = PrivateServer::start().unwrap();
+        for (file, script) in ALL {
+            let loaded = server
+                .command(&["SCRIPT", "LOAD", script.text])
+                .expect(file);
+            assert_eq!(loaded.text().as_bytes(), script.sha1(), "{file}");
+            assert!(!script.text.contains("--"), "{file} has a trailing comment");
+        }
+    }
+
+    /// Lua resolves names at run time, so loading a script does not detect a missing prelude.
+    #[test]
+    fn every_script_defines_the_functions_it_calls() {
+        let built_in = "function ipairs pcall select tonumber tostring type unpack";
+        let callbacks = ["f", "on_added"];
+        let is_name = |c: char| c.is_alphanumeric() || c == '_' || c == '.';
+        for (file, script) in ALL {
+            let code: String = script.text.split('\'').step_by(2).collect();
+            for (at, _) in code.match_indices('(') {
+                let name = code[..at].rsplit(|c| !is_name(c)).next().unwrap();
+                let is_defined = name.is_empty()
+                    || name.contains('.')
+                    || built_in.split(' ').chain(callbacks).any(|f| f == name)
+                    || code[..=at].contains(&format!("local function {name}("));
+                assert!(is_defined, "{file} calls {name}");
+            }
+        }
+    }
+}

@@ -1,0 +1,12 @@
+-- Reads the common arguments of a consumer group lane and checks its lease. Requires `lease`.
+--
+-- The scripts also check an entry's owner. Otherwise a member presumed dead could acknowledge an
+-- entry that another member is processing.
+--
+-- KEYS: 1 stream, 2 ownership hash, 3 expiry set.
+-- ARGV: 1 group, 2 member, 3 lease token (or empty), 4 expiry mode, 5 partition,
+--   6 `x` to delete acknowledged entries, else `k`.
+local stream, group, member, delete_on_ack = KEYS[1], ARGV[1], ARGV[2], ARGV[6] == 'x'
+local lease_error = check_lease(KEYS[2], KEYS[3], ARGV[3], ARGV[4], ARGV[5])
+if lease_error == 'm' then return redis.error_reply('UNCLAIMED the partition is unassigned') end
+if lease_error then return redis.error_reply('CLAIMED the partition is owned by another instance') end

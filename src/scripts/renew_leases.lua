@@ -1,0 +1,190 @@
+-- Renews this instance's heartbeat and leases, acquires its share of the free partitions, and
+-- reports the partitions it should release.
+--
+-- Every member computes the same plan on each renewal. Free partitions go to the least loaded
+-- member. Partitions then move from the most to the least loaded member until their loads differ
+-- by at most one. A balanced assignment is left unchanged.
+--
+-- Foreign members (other RedisEvents implementations, whose token has no incarnation) take up to
+-- ceil(partitions / members). While one is alive, no member gives up partitions below that share.
+--
+-- KEYS: 1 ownership hash, 2 expiry set.
+-- ARGV (lists are separated by spaces):
+--    1 lease token
+--    2 TTL in ms
+--    3 partition count
+--    4 presence field
+--    5 expiry mode, see prelude/lease.lua
+--    6 `first` for the first renewal, `again` if the previous one is still valid, else `back`
+--    7 maximum number of partitions
+--    8 `1` if acquiring and releasing are allowed, else `0`
+--    9 partitions with a valid lease
+--   10 partitions to acquire and keep regardless of the plan
+--   11 excluded partitions
+--   12 partitions not to acquire yet while a foreign member is alive, because it may still read them
+--   13 deadline, see prelude/deadline.lua
+-- Reply: {'superseded', token} if a newer process holds the presence field. Otherwise:
+--    1 held partitions
+--    2 partitions to release
+--    3 restored partitions, preceded by `p` if the presence field was restored
+--    4 ms until another member's field next expires (or -1), HLEN, and the server time
+--    5 the fields and values of the ownership hash
+local owners_key, expiries_key = KEYS[1], KEYS[2]
+local token, ttl, partitions, presence = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3]), ARGV[4]
+local has_field_ttl, phase, max = ARGV[5] == 'f', ARGV[6], math.min(tonumber(ARGV[7]), partitions)
+local may_acquire = ARGV[8] == '1'
+local function parse_set(text)
+  local set = {}
+  for p in string.gmatch(text, '%d+') do set[tonumber(p)] = true end
+  return set
+end
+local valid, adopted, excluded = parse_set(ARGV[9]), parse_set(ARGV[10]), ARGV[11]
+if not has_field_ttl then
+  for _, name in ipairs(redis.call('ZRANGEBYSCORE', expiries_key, '-inf', now)) do
+    redis.call('HDEL', owners_key, name)
+    redis.call('ZREM', expiries_key, name)
+  end
+end
+local function extend(name)
+  if has_field_ttl then
+    redis.call('HPEXPIRE', owners_key, ttl, 'FIELDS', 1, name)
+  else
+    redis.call('ZADD', expiries_key, now + ttl, name)
+  end
+end
+local function remaining(name)
+  if has_field_ttl then return redis.call('HPTTL', owners_key, 'FIELDS', 1, name)[1] end
+  local score = redis.call('ZSCORE', expiries_key, name)
+  return score and score - now or -1
+end
+
+local presence_token = redis.call('HGET', owners_key, presence)
+if presence_token and presence_token ~= token and phase ~= 'first' then
+  -- Only add missing expiries, in case the newer process has died.
+  for _, name in ipairs(redis.call('HKEYS', owners_key)) do
+    if remaining(name) < 0 then extend(name) end
+  end
+  return {'superseded', presence_token}
+end
+if has_field_ttl then redis.call('DEL', expiries_key) end
+if presence_token ~= token then redis.call('HSET', owners_key, presence, token) end
+extend(presence)
+-- Restore leases that were deleted while valid. Such a renewal neither acquires nor releases,
+-- because other members' leases may have been deleted too.
+local restored = {}
+if phase == 'again' then
+  if not presence_token then restored[1] = 'p' end
+  for p = 0, partitions - 1 do
+    if valid[p] and redis.call('HSETNX', owners_key, p, token) == 1 then
+      extend(tostring(p))
+      restored[#restored + 1] = p
+    end
+  end
+end
+may_acquire = may_acquire and not restored[1]
+-- Publish this member's maximum and excluded partitions.
+local limits_field = 'takes:' .. string.sub(presence, 3)
+if max < partitions or excluded ~= '' then
+  redis.call('HSET', owners_key, limits_field, max .. ' ' .. excluded)
+  extend(limits_field)
+elseif redis.call('HDEL', owners_key, limits_field) == 1 then
+  redis.call('ZREM', expiries_key, limits_field)
+end
+
+-- Read the members and add missing expiries.
+local fields, members, by_token, has_foreign, next_expiry = {}, {}, {}, false, -1
+local all = redis.call('HGETALL', owners_key)
+for i = 1, #all, 2 do
+  local name, value = all[i], all[i + 1]
+  fields[name] = value
+  if value ~= token and name ~= limits_field then
+    local ttl_left = remaining(name)
+    if ttl_left < 0 then
+      extend(name)
+      ttl_left = ttl
+    end
+    if next_expiry < 0 or ttl_left < next_expiry then next_expiry = ttl_left end
+  end
+  if string.sub(name, 1, 2) == 'i:' and not by_token[value] then
+    local member = {id = string.sub(name, 3), value = value, load = 0, movable = {}, max = partitions, excluded = {}}
+    members[#members + 1], by_token[value] = member, member
+    member.is_native = string.find(value, '#%x%x%x%x%x%x%x%x$')
+    has_foreign = has_foreign or not member.is_native
+  end
+end
+table.sort(members, function(a, b) return a.value < b.value end)
+local foreign_share = has_foreign and math.ceil(partitions / #members) or 0
+for _, member in ipairs(members) do
+  if not member.is_native then
+    member.max = foreign_share
+  elseif fields['takes:' .. member.id] then
+    local limit, rest = string.match(fields['takes:' .. member.id], '^(%d+)(.*)')
+    member.max, member.excluded = tonumber(limit or partitions), parse_set(rest or '')
+  end
+end
+
+-- Compute the plan.
+local self, plan = by_token[token], {}
+local function assign(p, member)
+  plan[p] = member
+  member.load = member.load + 1
+  if member ~= self or not adopted[p] then member.movable[#member.movable + 1] = p end
+end
+local function least_loaded(p)
+  local least
+  for _, member in ipairs(members) do
+    if member.load < member.max and not member.excluded[p] and (not least or member.load < least.load) then least = member end
+  end
+  return least
+end
+local function move_one_from(member)
+  for i = #member.movable, 1, -1 do
+    local p = member.movable[i]
+    local target = least_loaded(p)
+    if target and (member.excluded[p] or member.load > member.max or member.load > foreign_share and target.load + 2 <= member.load) then
+      member.load = member.load - 1
+      table.remove(member.movable, i)
+      assign(p, target)
+      return true
+    end
+  end
+end
+for p = 0, partitions - 1 do
+  local member = by_token[fields[tostring(p)]]
+  if member then assign(p, member) end
+end
+for p = 0, partitions - 1 do
+  if not fields[tostring(p)] then
+    local wanted = adopted[p] and self.load < self.max and not self.excluded[p]
+    local member = wanted and self or least_loaded(p)
+    if member then assign(p, member) end
+  end
+end
+local balanced = {}
+while true do
+  local most_loaded
+  for _, member in ipairs(members) do
+    if not balanced[member] and (not most_loaded or member.load > most_loaded.load) then most_loaded = member end
+  end
+  if not most_loaded then break end
+  if move_one_from(most_loaded) then balanced = {} else balanced[most_loaded] = true end
+end
+
+-- Apply this member's part of the plan.
+local held, surplus = {}, {}
+local deferred = parse_set(has_foreign and ARGV[12] or '')
+for p = 0, partitions - 1 do
+  local name = tostring(p)
+  if may_acquire and not fields[name] and plan[p] == self and not deferred[p] then
+    redis.call('HSET', owners_key, name, token)
+    fields[name] = token
+    all[#all + 1], all[#all + 2] = name, token
+  end
+  if fields[name] == token then
+    extend(name)
+    held[#held + 1] = p
+    if may_acquire and plan[p] ~= self then surplus[#surplus + 1] = p end
+  end
+end
+return {table.concat(held, ' '), table.concat(surplus, ' '), table.concat(restored, ' '),
+  string.format('%.0f %.0f %.0f', next_expiry, redis.call('HLEN', owners_key), now), all}

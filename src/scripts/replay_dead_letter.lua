@@ -1,0 +1,31 @@
+-- Republishes a dead letter and records the replay.
+--
+-- KEYS: 1 dead-letter stream, 2 dead-letter metadata, 3 target stream, 4 external payload (optional).
+-- ARGV: dead-letter ID; with a payload, its TTL in ms and the body; the message fields.
+-- Reply: `d<new ID>`, `a<record>` if already replayed, `g` if the dead letter is missing, or `n` if
+--   the target stream is missing.
+local dead_letters_key, records_key, stream = unpack(KEYS)
+local id = ARGV[1]
+local record = redis.call('HGET', records_key, id)
+if record then return 'a' .. record end
+if #redis.call('XRANGE', dead_letters_key, id, id) == 0 then return 'g' end
+local first, payload = 2, KEYS[4]
+if payload then
+  redis.call('SET', payload, ARGV[3], 'PX', ARGV[2])
+  first = 4
+end
+local new_id = redis.pcall('XADD', stream, 'NOMKSTREAM', '*', unpack(ARGV, first))
+local failed = type(new_id) == 'table'
+if payload and (failed or not new_id) then redis.call('DEL', payload) end
+if failed then return new_id end
+if not new_id then return 'n' end
+redis.call('HSET', records_key, id, string.format('%.0f', now_ms()) .. ' ' .. new_id)
+-- Prune some stale records when they far outnumber the dead letters.
+if redis.call('HLEN', records_key) > 2 * redis.call('XLEN', dead_letters_key) + 1000 then
+  for _, field in ipairs(redis.call('HRANDFIELD', records_key, 100)) do
+    if string.match(field, '^%d+%-%d+$') and #redis.call('XRANGE', dead_letters_key, field, field) == 0 then
+      redis.call('HDEL', records_key, field)
+    end
+  end
+end
+return 'd' .. new_id
