@@ -59,6 +59,7 @@ mod assignment;
 mod commands;
 pub mod config;
 pub mod consumer;
+mod context;
 mod delay;
 pub mod error;
 #[cfg(fuzzing)]
@@ -94,7 +95,7 @@ pub use crate::wire::keys_of;
 pub use crate::wire::keys_table;
 pub use crate::{
     config::root::Settings,
-    consumer::Consumer,
+    consumer::handle::Consumer,
     error::{Error, ErrorKind, Outcome, Result},
     handler::failure::{Failure, HandlerResult, OrAction},
     message::view::{Batch, Message},

@@ -1,4 +1,4 @@
-//! The consumer supervisor: shared state, thread management and shutdown.
+//! Starts a consumer's threads, applies rebalances to its lanes and runs the shutdown sequence.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,22 +14,26 @@ use std::{
 use parking_lot::Mutex;
 
 use super::{
-    ShutdownReport,
-    group::{AckTracker, GroupContext, Reclaimer},
+    group::{AckTracker, GroupContext, ReclaimConfig, Reclaimer},
     lane::{LOST, LaneConfig, LaneExit, LaneSpec, PAUSE, RETRIES},
-    lanes::{ExitGuard, ExitSignal, LaneHandle, LaneResources, LaneSet, LaneTotals, exit_signal},
-    ordered::{CommittedPosition, FLUSH, FlushSchedule, Flusher, PositionTracker, Resets},
+    lane_set::{ExitGuard, ExitSignal, LaneHandle, LaneResources, exit_signal},
+    name_guard::NameGuard,
+    ordered::{
+        CommittedPosition, FLUSH, FlushSchedule, FlushState, Flusher, PositionStore,
+        PositionTracker, Resets,
+    },
+    state::ConsumerState,
 };
 use crate::{
-    assignment::{Assignor, Ownership, ReadFault},
+    assignment::{ReadFault, RebalanceListener},
+    config::Persist,
+    context::{ConsumerStatus, Context, RunningConsumer},
     error::{Error, ErrorKind, Result},
-    health::{PartitionStatus, SampleTarget},
-    metrics::{ConsumerCounters, LaneState},
-    net::{Connection, Interrupt, STOP, Target, supervise},
-    position::{Position, PositionTable},
+    health::ThreadStatus,
+    metrics::LaneState,
+    net::{Connection, Interrupt, STOP, supervise},
+    position::Position,
     runtime::{clock, log, thread::spawn_consumer, unwind},
-    streams::NameGuard,
-    topic::PartitionCount,
 };
 
 /// Signals the flusher that the lanes are shutting down.
@@ -43,98 +47,149 @@ const PROMPT_EXIT: Duration = Duration::from_millis(10);
 /// Extra time beyond the shutdown timeout for background threads to exit.
 const GRACE: Duration = Duration::from_millis(500);
 
-/// State shared by a consumer's threads and handles.
-pub(crate) struct Supervisor {
-    pub(super) topic: Arc<str>,
-    pub(super) name: Arc<str>,
-    /// The server that stores the topic.
-    pub(super) target: Arc<Target>,
-    /// The topic's current partition count.
-    pub(super) partitions: Arc<PartitionCount>,
-    /// Positions of the partitions known to this consumer.
-    pub(super) table: Arc<PositionTable>,
-    pub(super) resets: Arc<Resets>,
-    pub(super) lanes: LaneSet,
-    pub(super) shutdown_timeout: Duration,
+/// Starts and stops a consumer's threads.
+pub(super) struct Supervisor {
+    state: ConsumerState,
+    resets: Arc<Resets>,
+    shutdown_timeout: Duration,
     /// The time of the first stop request, from which the shutdown timeout counts.
-    pub(super) stop_requested_at: OnceLock<Instant>,
+    stop_requested_at: OnceLock<Instant>,
     /// Whether the shutdown timeout warning was logged.
-    pub(super) timeout_logged: AtomicBool,
-    /// The constant fields of every [status](Self::status).
-    pub(super) status: PartitionStatus,
-    pub(super) flush_interrupt: Arc<Interrupt>,
+    timeout_logged: AtomicBool,
+    /// Signals the flusher or, in the queue modes, the reclaimer.
+    flush_interrupt: Arc<Interrupt>,
     /// Notified when a requested flush completes.
-    pub(super) flushed: Arc<Interrupt>,
+    flushed: Arc<Interrupt>,
     /// Start positions for partitions without a stored position.
-    pub(super) start_positions: Mutex<Vec<CommittedPosition>>,
-    /// Consumer group state (queue modes only).
-    pub(super) group: Option<Arc<GroupContext>>,
-    /// Every instance reads every partition, and the lease only records membership.
-    pub(super) is_work_queue: bool,
+    start_positions: Mutex<Vec<CommittedPosition>>,
     /// Unset if positions are not persisted.
-    pub(super) flusher: OnceLock<ExitSignal>,
-    /// The partition assignment strategy.
-    pub(super) assignor: Assignor,
-    /// Signals the exit of the assignment thread.
-    pub(super) assignor_exit: OnceLock<ExitSignal>,
+    flusher_exit: OnceLock<ExitSignal>,
+    assignor_exit: OnceLock<ExitSignal>,
     /// Newly assigned partitions whose previous lane has not exited yet.
-    pub(super) deferred: Mutex<BTreeSet<u32>>,
-    pub(super) counters: Arc<ConsumerCounters>,
-    pub(super) max_in_flight: Option<u32>,
-    pub(super) max_partitions: Option<u32>,
-    /// `(modulo, remainder)`: this instance only takes partitions where `p % modulo == remainder`.
-    pub(super) partition_filter: (u32, u32),
-    /// How long a handler call may run before it counts as stalled. Zero disables the check.
-    pub(super) stalled: Duration,
-    pub(super) hand_over_when_stalled: bool,
+    deferred: Mutex<BTreeSet<u32>>,
     /// May omit threads that have exited.
-    pub(super) threads: Mutex<Vec<JoinHandle<()>>>,
+    threads: Mutex<Vec<JoinHandle<()>>>,
     /// Whether the consumer failed under `OnError: Fail`.
-    pub(super) failed: AtomicBool,
+    failed: AtomicBool,
     /// Partitions whose final position could not be committed.
-    pub(super) uncommitted: Mutex<Vec<u32>>,
+    uncommitted: Mutex<Vec<u32>>,
     /// Released only after all threads have exited, so that two consumers with one name never
     /// overlap.
-    pub(super) guard: Mutex<Option<NameGuard>>,
+    name_guard: Mutex<Option<NameGuard>>,
 }
 
 impl Supervisor {
-    pub(super) fn spawn_flusher(
+    pub(super) fn new(
+        state: ConsumerState,
+        resets: Arc<Resets>,
+        start_positions: Vec<CommittedPosition>,
+        name_guard: NameGuard,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            shutdown_timeout: state.settings.shutdown_timeout,
+            state,
+            resets,
+            stop_requested_at: OnceLock::new(),
+            timeout_logged: AtomicBool::new(false),
+            flush_interrupt: Arc::default(),
+            flushed: Arc::default(),
+            start_positions: Mutex::new(start_positions),
+            flusher_exit: OnceLock::new(),
+            assignor_exit: OnceLock::new(),
+            deferred: Mutex::default(),
+            threads: Mutex::default(),
+            failed: AtomicBool::new(false),
+            uncommitted: Mutex::default(),
+            name_guard: Mutex::new(Some(name_guard)),
+        })
+    }
+
+    pub(super) fn state(&self) -> &ConsumerState {
+        &self.state
+    }
+
+    /// Returns the partitions whose final position could not be committed.
+    pub(super) fn uncommitted(&self) -> Vec<u32> {
+        self.uncommitted.lock().clone()
+    }
+
+    /// Starts all threads. `client_name` is for the connection of the flusher or reclaimer.
+    pub(super) fn start(
         self: &Arc<Self>,
-        mut flusher: Flusher,
-        schedule: FlushSchedule,
+        context: &Context,
+        store: PositionStore,
+        client_name: String,
     ) -> Result<()> {
-        let running = Arc::clone(self);
+        let (state, timeout) = (&self.state, context.settings.connect_timeout);
+        if let Some(group) = &state.group {
+            self.spawn_reclaimer(group, client_name)?;
+        } else if state.settings.persist != Persist::None {
+            self.spawn_flusher(store, client_name, timeout.min(self.shutdown_timeout))?;
+        }
+        context.register(self);
+        self.spawn_assignor(2 * timeout)?;
+        if state.is_work_queue() {
+            (0..state.table.len()).try_for_each(|p| self.start_lane(p))?;
+        }
+        if state.group.is_some() {
+            self.start_lane(RETRIES)?;
+        }
+        Ok(())
+    }
+
+    /// Spawns the thread that commits positions.
+    fn spawn_flusher(
+        self: &Arc<Self>,
+        store: PositionStore,
+        client_name: String,
+        timeout: Duration,
+    ) -> Result<()> {
+        let mut flusher = Flusher::new(
+            self.to_string(),
+            FlushState {
+                table: Arc::clone(&self.state.table),
+                resets: Arc::clone(&self.resets),
+                store,
+                counters: Arc::clone(&self.state.counters),
+            },
+            Arc::clone(&self.state.target),
+            client_name,
+            [&self.flush_interrupt, &self.flushed].map(Arc::clone),
+            timeout,
+        );
+        let schedule = FlushSchedule::from_settings(&self.state.settings);
+        let this = Arc::clone(self);
         let (exit_guard, exit) = exit_signal();
-        let _ = self.flusher.set(exit);
+        let _ = self.flusher_exit.set(exit);
         self.spawn("positions".into(), move || {
-            let label = format_args!("{running} thread=positions");
-            supervise(label, &running.flush_interrupt, || {
+            let label = format_args!("{this} thread=positions");
+            supervise(label, &this.flush_interrupt, || {
                 flusher.run(schedule, CLOSING)
             });
             // Keep committing at the normal interval while slow handlers finish, because the
             // process may be killed first. Reserve a tenth of the timeout for the final flush.
-            let until = clock::now() + running.shutdown_timeout.mul_f64(0.9);
+            let until = clock::now() + this.shutdown_timeout.mul_f64(0.9);
             let interval = schedule.commits.then_some(schedule.interval);
-            let mut pause = interval.map_or(running.shutdown_timeout, |i| i.min(PROMPT_EXIT));
-            while !running
+            let mut pause = interval.map_or(this.shutdown_timeout, |i| i.min(PROMPT_EXIT));
+            while !this
+                .state
                 .lanes
                 .wait_all_exited(until.min(clock::now() + pause))
                 && clock::now() < until
             {
                 flusher.flush_all();
-                pause = interval.unwrap_or(running.shutdown_timeout);
+                pause = interval.unwrap_or(this.shutdown_timeout);
             }
             let uncommitted = flusher.flush_all();
             if !uncommitted.is_empty() {
                 log::warn!(
                     "stopped without committing all positions, some messages will be \
-                     redelivered (event=final_commit_failed {running} partitions={uncommitted:?})"
+                     redelivered (event=final_commit_failed {this} partitions={uncommitted:?})"
                 );
             }
-            *running.uncommitted.lock() = uncommitted;
+            *this.uncommitted.lock() = uncommitted;
             drop(exit_guard);
-            running.assignor.mailbox().notify();
+            this.state.assignor.mailbox().notify();
         })
     }
 
@@ -144,15 +199,15 @@ impl Supervisor {
     ///
     /// Returns [`ErrorKind::Stopped`] if the partition already has a running lane or the consumer
     /// is stopping. Also fails if the thread cannot be spawned.
-    pub(crate) fn start_lane(self: &Arc<Self>, partition: u32) -> Result<()> {
-        if let Some(group) = &self.group {
+    fn start_lane(self: &Arc<Self>, partition: u32) -> Result<()> {
+        if let Some(group) = &self.state.group {
             return self.start_group_lane(partition, group);
         }
-        let Some(mut writer) = self.table.writer(partition) else {
+        let Some(mut writer) = self.state.table.writer(partition) else {
             let description = format!("partition {partition} already has a lane ({self})");
             return Err(Error::new(ErrorKind::Stopped, "start", description));
         };
-        let start = match self.table.load(partition) {
+        let start = match self.state.table.load(partition) {
             Position { version: 0, .. } => {
                 self.start_positions.lock().get(partition as usize).copied()
             }
@@ -160,31 +215,31 @@ impl Supervisor {
             Position { id, ordinal, .. } => Some(CommittedPosition { id, ordinal }),
         };
         let (exit_guard, exit) = exit_signal();
-        let (lane, resources) = self.lanes.add(partition, exit)?;
+        let (lane, resources) = self.state.lanes.add(partition, exit)?;
         // If positions are persisted, the lane replaces this with the stored position.
         let start = start.unwrap_or_default();
         writer.store_committed(start.id, start.ordinal);
-        let name = format!("lane{partition}-{}", self.topic);
-        self.spawn_lane(name, lane, resources, exit_guard, |plan, spec| {
-            super::lane::Lane::run(plan, spec, PositionTracker::factory(plan, spec, writer))
+        let name = format!("lane{partition}-{}", self.state.topic);
+        self.spawn_lane(name, lane, resources, exit_guard, |config, spec| {
+            super::lane::Lane::run(config, spec, PositionTracker::factory(config, spec, writer))
         })
     }
 
     /// [`start_lane`](Self::start_lane) for the queue modes, including the retry lane.
     fn start_group_lane(self: &Arc<Self>, number: u32, group: &Arc<GroupContext>) -> Result<()> {
-        if self.lanes.is_running(number) {
+        if self.state.lanes.is_running(number) {
             let description = format!("partition {number} already has a lane ({self})");
             return Err(Error::new(ErrorKind::Stopped, "start", description));
         }
         let (exit_guard, exit) = exit_signal();
-        let (lane, resources) = self.lanes.add(number, exit)?;
+        let (lane, resources) = self.state.lanes.add(number, exit)?;
         let name = match number {
-            RETRIES => format!("retries-{}", self.topic),
-            partition => format!("lane{partition}-{}", self.topic),
+            RETRIES => format!("retries-{}", self.state.topic),
+            partition => format!("lane{partition}-{}", self.state.topic),
         };
         let group = Arc::clone(group);
-        self.spawn_lane(name, lane, resources, exit_guard, move |plan, spec| {
-            super::lane::Lane::run(plan, spec, AckTracker::factory(&group, spec))
+        self.spawn_lane(name, lane, resources, exit_guard, move |config, spec| {
+            super::lane::Lane::run(config, spec, AckTracker::factory(&group, spec))
         })
     }
 
@@ -196,77 +251,47 @@ impl Supervisor {
         exit_guard: ExitGuard,
         run: impl FnOnce(&Arc<LaneConfig>, &LaneSpec) -> LaneExit + Send + 'static,
     ) -> Result<()> {
-        let (running, handle) = (Arc::clone(self), Arc::clone(&lane));
+        let (this, handle) = (Arc::clone(self), Arc::clone(&lane));
         let started = self.spawn(name, move || {
             let end = run(&resources.config, &lane.spec);
-            running.on_lane_exit(&lane, end, &resources);
+            this.on_lane_exit(&lane, end, &resources);
             drop(exit_guard);
-            running.release_or_restart(&lane);
+            this.release_or_restart(&lane);
         });
-        started.inspect_err(|_| self.lanes.remove(&handle))
+        started.inspect_err(|_| self.state.lanes.remove(&handle))
     }
 
     /// Spawns the thread that manages pending entries.
-    pub(super) fn spawn_reclaimer(self: &Arc<Self>, mut reclaimer: Reclaimer) -> Result<()> {
-        let running = Arc::clone(self);
+    fn spawn_reclaimer(
+        self: &Arc<Self>,
+        group: &Arc<GroupContext>,
+        client_name: String,
+    ) -> Result<()> {
+        let state = &self.state;
+        let config = ReclaimConfig {
+            idle: state.settings.claim_idle,
+            interval: state.settings.claim_interval,
+            ttl: state.settings.effective_lease_ttl(),
+            is_work_queue: state.is_work_queue(),
+        };
+        let mut reclaimer = Reclaimer::new(
+            self.to_string(),
+            Arc::clone(group),
+            config,
+            state.assignor.fence(),
+            (Arc::clone(&state.target), client_name),
+            Arc::clone(&self.flush_interrupt),
+        );
+        let this = Arc::clone(self);
         self.spawn("claims".into(), move || {
-            let interrupt = &running.flush_interrupt;
-            let is_done =
-                || interrupt.bits() & CLOSING != 0 && running.lanes.wait_all_exited(clock::now());
-            supervise(format_args!("{running} thread=claims"), interrupt, || {
+            let interrupt = &this.flush_interrupt;
+            let is_done = || {
+                interrupt.bits() & CLOSING != 0 && this.state.lanes.wait_all_exited(clock::now())
+            };
+            supervise(format_args!("{this} thread=claims"), interrupt, || {
                 reclaimer.run(is_done)
             });
         })
-    }
-
-    /// Returns the server that stores the topic.
-    pub(crate) fn target(&self) -> &Arc<Target> {
-        &self.target
-    }
-
-    pub(crate) fn has_new_partitions(&self) -> bool {
-        self.table.len() < self.partitions.readable()
-    }
-
-    /// Adds the topic's new partitions, which are read from the beginning. Blocks for a few round
-    /// trips.
-    ///
-    /// # Errors
-    ///
-    /// Fails on a Redis error or if a thread cannot be spawned. The caller should retry.
-    pub(crate) fn add_partitions(
-        self: &Arc<Self>,
-        connection: &mut Connection,
-        timeout: Duration,
-    ) -> Result<()> {
-        let added = self.table.len()..self.partitions.readable();
-        let Some(resources) = self.lanes.resources().filter(|_| !added.is_empty()) else {
-            return Ok(());
-        };
-        let starts = if let Some(group) = &self.group {
-            let seats = added
-                .clone()
-                .map(|p| (p, resources.specs.for_partition(p).key));
-            group.create_groups_for_added(connection, seats)?;
-            vec![CommittedPosition::default(); added.len()]
-        } else if self.flusher.get().is_some() {
-            super::ordered::extend(connection, &resources.config.store, added.clone(), timeout)?
-        } else {
-            vec![CommittedPosition::default(); added.len()]
-        };
-        if self.is_work_queue {
-            // Start the lanes before growing the table, so that a failed start is retried.
-            let missing = added.clone().filter(|p| !self.lanes.is_running(*p));
-            missing.into_iter().try_for_each(|p| self.start_lane(p))?;
-        }
-        log::info!(
-            "the topic has grown, reading new partitions from the beginning \
-             (event=partitions_added {self} partitions={added:?})"
-        );
-        self.start_positions.lock().extend(starts);
-        self.table.grow(added.end);
-        self.assignor.mailbox().request_renewal();
-        Ok(())
     }
 
     /// Records why a lane exited and propagates a failure.
@@ -285,7 +310,7 @@ impl Supervisor {
                 spec.stats
                     .set_state(LaneState::Stopped, &unwind::safe_to_string(&e));
                 match &resources.on_fail {
-                    None => resources.streams.fail(e),
+                    None => resources.consumers.fail(e),
                     // Several lanes can fail before they see the stop signal. Call the hook only
                     // once.
                     Some(hook) if !self.failed.swap(true, Ordering::Relaxed) => {
@@ -308,14 +333,14 @@ impl Supervisor {
     /// Discards the uncommitted position of a partition that this instance no longer owns, even if
     /// its handler is still running.
     fn discard_uncommitted(&self, partition: u32) {
-        let position = self.table.load(partition);
-        self.table.mark_committed(partition, position.version);
+        let position = self.state.table.load(partition);
+        self.state.table.mark_committed(partition, position.version);
     }
 
     /// After a lane exits, releases its partition or starts the next lane for it.
     fn release_or_restart(self: &Arc<Self>, lane: &Arc<LaneHandle>) {
-        let dismissed = self.lanes.mark_exited(lane);
-        let (mailbox, p) = (self.assignor.mailbox(), lane.spec.partition);
+        let dismissed = self.state.lanes.mark_exited(lane);
+        let (mailbox, p) = (self.state.assignor.mailbox(), lane.spec.partition);
         // Hold the lock so that a concurrent revocation either sees the new lane or cancels it.
         let mut deferred = self.deferred.lock();
         let next = deferred
@@ -331,7 +356,7 @@ impl Supervisor {
             let stored = self.flush_partition(p, until);
             // Do not release during shutdown, which releases everything after the final flush. Do
             // not release if the lease was reacquired and a new lane exists.
-            if (stored || clock::now() >= until) && self.lanes.get(p).is_none() {
+            if (stored || clock::now() >= until) && self.state.lanes.get(p).is_none() {
                 // The next owner redelivers anything that was not committed in time.
                 self.discard_uncommitted(p);
                 mailbox.mark_releasable(p);
@@ -349,7 +374,7 @@ impl Supervisor {
         if self.start_lane(partition).is_ok() {
             return Ok(());
         }
-        if self.lanes.is_running(partition) {
+        if self.state.lanes.is_running(partition) {
             deferred.insert(partition);
             return Ok(());
         }
@@ -360,7 +385,7 @@ impl Supervisor {
     /// Logs a failed lane start, unless the consumer is stopping. Returns `true` on success.
     fn check_started(&self, partition: u32, result: &Result<()>) -> bool {
         if let Err(e) = result
-            && self.lanes.resources().is_some()
+            && self.state.lanes.resources().is_some()
         {
             log::error!(
                 "cannot start lane: {e} (event=lane_start_failed {self} partition={partition})"
@@ -371,21 +396,22 @@ impl Supervisor {
 
     /// Flushes until the partition's position is committed. Returns `false` on timeout or shutdown.
     fn flush_partition(&self, partition: u32, until: Instant) -> bool {
-        let persists = self.flusher.get().is_some() && partition < self.table.len();
+        let persists = self.flusher_exit.get().is_some() && partition < self.state.table.len();
         // A reset in progress needs no commit, because its marker is stored in Redis.
-        let unstored = || {
-            self.table.uncommitted(partition).is_some() && !self.resets.is_in_progress(partition)
+        let is_uncommitted = || {
+            self.state.table.uncommitted(partition).is_some()
+                && !self.resets.is_in_progress(partition)
         };
         let closing = || self.flush_interrupt.bits() & CLOSING != 0;
-        while persists && unstored() {
+        while persists && is_uncommitted() {
             if clock::now() >= until || closing() {
                 return false;
             }
-            let ownership = self.flushed.wakes();
+            let wakes = self.flushed.wakes();
             self.flush_interrupt.set(FLUSH);
             self.flushed
-                .wait(ownership, until.min(clock::now() + FLUSH_RETRY));
-            if unstored() {
+                .wait(wakes, until.min(clock::now() + FLUSH_RETRY));
+            if is_uncommitted() {
                 self.flushed.pause(FLUSH_PAUSE);
             }
         }
@@ -397,16 +423,16 @@ impl Supervisor {
     /// # Errors
     ///
     /// Returns permanent errors only. The thread retries transient ones.
-    pub(super) fn spawn_assignor(self: &Arc<Self>, timeout: Duration) -> Result<()> {
-        let running = Arc::clone(self);
+    fn spawn_assignor(self: &Arc<Self>, timeout: Duration) -> Result<()> {
+        let this = Arc::clone(self);
         let (exit_guard, exit) = exit_signal();
         let (sender, first_result) = crossbeam_channel::bounded(1);
         let _ = self.assignor_exit.set(exit);
         self.spawn("leases".into(), move || {
-            let lanes: &dyn crate::assignment::RebalanceListener = &running;
+            let lanes: &dyn RebalanceListener = &this;
             let mut exit_guard = Some(exit_guard);
             // Only the first result is received.
-            running.assignor.run(
+            this.state.assignor.run(
                 lanes,
                 |result| drop(sender.try_send(result)),
                 || drop(exit_guard.take()),
@@ -436,83 +462,40 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Signals all threads to stop. Does not block.
-    pub(crate) fn signal_stop(&self) {
-        if self.target().process().is_forked() {
-            return;
-        }
-        self.stop_requested_at.get_or_init(clock::now);
-        self.lanes.stop_all();
-        self.flush_interrupt.set(CLOSING);
-        self.assignor.mailbox().close();
-    }
-
-    /// Stops all threads and waits for up to the shutdown timeout. Does not wait if called from one
-    /// of those threads.
-    pub(crate) fn stop(&self) -> ShutdownReport {
-        self.signal_stop();
-        self.wait_stopped()
-    }
-
-    /// Waits for the signalled threads for the rest of the shutdown timeout.
-    pub(crate) fn wait_stopped(&self) -> ShutdownReport {
-        let me = thread::current().id();
-        let is_own_thread = self.threads.lock().iter().any(|t| t.thread().id() == me);
-        if !is_own_thread && !self.target().process().is_forked() {
-            let requested_at = *self.stop_requested_at.get_or_init(clock::now);
-            self.join(requested_at + self.shutdown_timeout);
-        }
-        ShutdownReport {
-            positions: (0..self.table.len())
-                .map(|p| self.table.load(p).id)
-                .collect(),
-            uncommitted: self.uncommitted.lock().clone(),
-            still_running: self
-                .lanes
-                .all()
-                .iter()
-                .filter(|lane| lane.state() != LaneState::Stopped)
-                .map(|lane| lane.spec.partition)
-                .collect(),
-        }
-    }
-
     fn join(&self, until: Instant) {
-        let lanes_ended = self.lanes.wait_all_exited(until);
-        if let Some(flusher) = self.flusher.get().filter(|f| !f.wait_until(until)) {
+        let lanes_exited = self.state.lanes.wait_all_exited(until);
+        if let Some(flusher) = self.flusher_exit.get().filter(|f| !f.wait_until(until)) {
             // The flusher may be blocked on an unresponsive server.
             self.flush_interrupt.abort(STOP);
             flusher.wait_until(clock::now() + GRACE);
         }
-        if self.group.is_some() {
+        if self.state.group.is_some() {
             // Stops the reclaimer; no in-flight entries need refreshing any more.
             self.flush_interrupt.abort(STOP);
         }
         let release = clock::now() + GRACE;
         if let Some(assignor_exit) = self.assignor_exit.get().filter(|c| !c.wait_until(release)) {
             // The server is unresponsive. Let the leases expire instead.
-            self.assignor.mailbox().abort();
+            self.state.assignor.mailbox().abort();
             assignor_exit.wait_until(clock::now() + GRACE);
         }
-        if lanes_ended {
+        if lanes_exited {
             // Join outside the lock: an exiting lane may drop a consumer handle, which takes it.
             let threads = std::mem::take(&mut *self.threads.lock());
             if !threads.is_empty() {
-                let LaneTotals {
-                    handled,
-                    skipped,
-                    dead_lettered,
-                    ..
-                } = self.lanes.totals();
+                let totals = self.state.lanes.totals();
                 log::info!(
-                    "consumer stopped (event=consumer_stopped {self} handled={handled} \
-                     skipped={skipped} dead_letters={dead_lettered})"
+                    "consumer stopped (event=consumer_stopped {self} handled={} \
+                     skipped={} dead_letters={})",
+                    totals.handled,
+                    totals.skipped,
+                    totals.dead_lettered
                 );
             }
             for thread in threads {
                 let _ = thread.join(); // Panics were logged where they were caught.
             }
-            drop(self.guard.lock().take());
+            drop(self.name_guard.lock().take());
             return;
         }
         if self.timeout_logged.swap(true, Ordering::Relaxed) {
@@ -530,133 +513,111 @@ impl Supervisor {
             self.shutdown_timeout.as_secs_f64()
         );
     }
+}
 
-    /// Returns the partition owners as of the last renewal.
-    pub(crate) fn ownership(&self) -> Ownership {
-        let mut ownership = self.assignor.mailbox().ownership();
-        if self.is_work_queue {
-            ownership.owned = (0..self.table.len()).collect(); // Every member reads every partition.
+impl RunningConsumer for Supervisor {
+    fn status(&self) -> &dyn ConsumerStatus {
+        &self.state
+    }
+
+    fn liveness(&self) -> Vec<ThreadStatus> {
+        let lanes = self.state.lanes.all();
+        let mut liveness: Vec<ThreadStatus> = lanes
+            .iter()
+            .map(|lane| {
+                // Check this first: a lane sets its final state before it exits.
+                let has_exited = lane.has_exited();
+                let status = self.state.status(lane);
+                ThreadStatus {
+                    name: status.to_string(),
+                    has_exited,
+                    state: Some(status.state),
+                    handler_for: status.handler_elapsed,
+                    stalled_after: status.stalled_after,
+                }
+            })
+            .collect();
+        for (thread, ended) in [
+            ("positions", &self.flusher_exit),
+            ("leases", &self.assignor_exit),
+        ] {
+            let ended = ended.get().is_some_and(|e| e.wait_until(clock::now()));
+            liveness.push(ThreadStatus {
+                name: format!("{}/{}: {thread}", self.state.topic, self.state.name),
+                has_exited: ended && self.state.lanes.resources().is_some(),
+                state: None,
+                handler_for: None,
+                stalled_after: Duration::ZERO,
+            });
         }
-        ownership
+        liveness
     }
 
-    pub(crate) fn statuses(&self) -> impl Iterator<Item = PartitionStatus> {
-        self.lanes.all().into_iter().map(|lane| self.status(&lane))
+    fn has_new_partitions(&self) -> bool {
+        self.state.table.len() < self.state.partition_count.readable()
     }
 
-    fn is_stalled(&self, lane: &LaneHandle) -> bool {
-        let limit = self.stalled.as_millis() as u64;
-        limit > 0 && lane.spec.stats.in_call_ms().is_some_and(|ms| ms > limit)
-    }
-
-    /// Returns the in-memory position, or the default in the queue modes.
-    pub(super) fn position(&self, partition: u32) -> Position {
-        match &self.group {
-            None => self.table.load(partition),
-            Some(_) => Position::default(),
-        }
-    }
-
-    /// Samples each lane's progress and logs stalled handlers, once per stall.
-    pub(crate) fn sample_progress(&self) {
-        for lane in self.lanes.all() {
-            let spec = &lane.spec;
-            let is_stalled = self.is_stalled(&lane);
-            if !lane.stalled.swap(is_stalled, Ordering::Relaxed) && is_stalled {
-                log::error!(
-                    "handler has not returned for {} s (StalledSeconds) and blocks its \
-                     partition (event=handler_stalled {spec})",
-                    self.stalled.as_secs()
-                );
-            }
-            let dead_lettered = spec.stats.dead_lettered.load(Ordering::Relaxed);
-            lane.lag
-                .record_progress(self.position(spec.partition), dead_lettered);
-        }
-    }
-
-    /// Returns the streams that the lag sampler should query.
-    pub(crate) fn sample_targets(&self) -> Vec<SampleTarget> {
-        let resources = self.lanes.resources();
-        let mut dead_letter_key = resources.map(|o| o.config.store.dead_letters_key().into());
-        let to_target = |lane: &Arc<LaneHandle>| {
-            let spec = &lane.spec;
-            SampleTarget {
-                dead_letters: dead_letter_key.take(),
-                topic: Arc::clone(&self.topic),
-                consumer: Arc::clone(&self.name),
-                partition: spec.partition,
-                key: spec.key.clone(),
-                node: Arc::clone(&self.target),
-                group: self.group.clone(),
-                position: self.position(spec.partition),
-                monitor: Arc::clone(&spec.stats),
-                lag_tracker: Arc::clone(&lane.lag),
-            }
+    fn add_partitions(
+        self: Arc<Self>,
+        connection: &mut Connection,
+        timeout: Duration,
+    ) -> Result<()> {
+        let added = self.state.table.len()..self.state.partition_count.readable();
+        let Some(resources) = self.state.lanes.resources().filter(|_| !added.is_empty()) else {
+            return Ok(());
         };
-        self.lanes.all().iter().map(to_target).collect()
-    }
-
-    /// Returns `false` after a requested stop. A consumer stopped by its error policy still counts
-    /// as started.
-    pub(crate) fn is_started(&self) -> bool {
-        let failed = |lane: &Arc<LaneHandle>| !lane.spec.stats.reason().is_empty();
-        self.lanes.resources().is_some() || self.lanes.all().iter().any(failed)
-    }
-
-    pub(super) fn status(&self, lane: &LaneHandle) -> PartitionStatus {
-        let spec = &lane.spec;
-        let m = &spec.stats;
-        // A lane in a blocking read only sees the pause when the read returns.
-        let paused = spec.interrupt.bits() & PAUSE != 0 && m.state() == LaneState::Running;
-        let mut status = PartitionStatus {
-            partition: spec.partition,
-            state: if paused { LaneState::Paused } else { m.state() },
-            reason: m.reason(),
-            in_state: Duration::from_millis(m.in_state_ms()),
-            stopped_by_conflict: m.state() == LaneState::Stopped && lane.yield_reason().is_some(),
-            position: self.position(spec.partition),
-            handled: m.handled.load(Ordering::Relaxed),
-            skipped: m.skipped.load(Ordering::Relaxed),
-            dead_lettered: m.dead_lettered.load(Ordering::Relaxed),
-            dead_letters_trimmed: m.dead_letters_evicted.load(Ordering::Relaxed),
-            retried: m.retried.load(Ordering::Relaxed),
-            late: m.late_acks.load(Ordering::Relaxed),
-            pending: self.group.as_ref().and_then(|g| g.pending(spec.partition)),
-            failures: m.failures.load(Ordering::Relaxed),
-            filtered: m.filtered.load(Ordering::Relaxed),
-            connects: m.connects.load(Ordering::Relaxed),
-            gaps: m.gaps.load(Ordering::Relaxed),
-            lost: m.lost.load(Ordering::Relaxed),
-            unknown_gaps: m.unsized_gaps.load(Ordering::Relaxed),
-            since_gap: m.since_gap_ms().map(Duration::from_millis),
-            handler_elapsed: m.in_call_ms().map(Duration::from_millis),
-            attempt: m.attempt(),
-            ..self.status.clone()
+        let starts = if let Some(group) = &self.state.group {
+            let streams = added
+                .clone()
+                .map(|p| (p, resources.specs.for_partition(p).key));
+            group.create_groups_for_added(connection, streams)?;
+            vec![CommittedPosition::default(); added.len()]
+        } else if self.flusher_exit.get().is_some() {
+            super::ordered::extend(connection, &resources.config.store, added.clone(), timeout)?
+        } else {
+            vec![CommittedPosition::default(); added.len()]
         };
-        if spec.partition == RETRIES {
-            status.unhealthy_behind = Duration::ZERO; // All instances share the retry stream.
+        if self.state.is_work_queue() {
+            // Start the lanes before growing the table, so that a failed start is retried.
+            let missing = added.clone().filter(|p| !self.state.lanes.is_running(*p));
+            missing.into_iter().try_for_each(|p| self.start_lane(p))?;
         }
-        if self.group.is_none() && self.table.uncommitted(spec.partition).is_some() {
-            status
-                .commit_error
-                .clone_from(&self.counters.commit_error.lock());
+        log::info!(
+            "the topic has grown, reading new partitions from the beginning \
+             (event=partitions_added {self} partitions={added:?})"
+        );
+        self.start_positions.lock().extend(starts);
+        self.state.table.grow(added.end);
+        self.state.assignor.mailbox().request_renewal();
+        Ok(())
+    }
+
+    fn signal_stop(&self) {
+        if self.state.target.process().is_forked() {
+            return;
         }
-        lane.lag.fill_status(m, &mut status);
-        if status.state == LaneState::Running {
-            // Exclude time in which the lane could not advance, such as a pause.
-            status.behind_for = status.behind_for.map(|t| t.min(status.in_state));
+        self.stop_requested_at.get_or_init(clock::now);
+        self.state.lanes.stop_all();
+        self.flush_interrupt.set(CLOSING);
+        self.state.assignor.mailbox().close();
+    }
+
+    fn wait_stopped(&self) {
+        let me = thread::current().id();
+        let is_own_thread = self.threads.lock().iter().any(|t| t.thread().id() == me);
+        if !is_own_thread && !self.state.target.process().is_forked() {
+            let requested_at = *self.stop_requested_at.get_or_init(clock::now);
+            self.join(requested_at + self.shutdown_timeout);
         }
-        status
     }
 }
 
-impl crate::assignment::RebalanceListener for Arc<Supervisor> {
+impl RebalanceListener for Arc<Supervisor> {
     fn partitions(&self) -> u32 {
-        if self.is_work_queue {
+        if self.state.is_work_queue() {
             0
         } else {
-            self.table.len()
+            self.state.table.len()
         }
     }
 
@@ -668,32 +629,33 @@ impl crate::assignment::RebalanceListener for Arc<Supervisor> {
 
     fn on_revoked(&self, partition: u32) -> bool {
         let deferred = self.deferred.lock().remove(&partition);
-        let runs = self.lanes.dismiss(partition, STOP);
+        let runs = self.state.lanes.dismiss(partition, STOP);
         runs && !deferred
     }
 
     fn on_lost(&self, partition: u32) {
         self.deferred.lock().remove(&partition);
-        self.lanes.dismiss(partition, STOP | LOST);
+        self.state.lanes.dismiss(partition, STOP | LOST);
         self.discard_uncommitted(partition);
     }
 
     fn on_yielded(&self, partition: u32, cause: String) {
         self.deferred.lock().remove(&partition);
-        self.lanes.yield_partition(partition, cause);
+        self.state.lanes.yield_partition(partition, cause);
         self.discard_uncommitted(partition);
     }
 
     fn stalled(&self) -> BTreeSet<u32> {
-        let on = self.hand_over_when_stalled;
-        self.lanes
-            .partitions_where(|lane| on && self.is_stalled(lane))
+        let on = self.state.settings.hand_over_when_stalled;
+        self.state
+            .lanes
+            .partitions_where(|lane| on && self.state.is_stalled(lane))
     }
 
     fn faults(&self) -> BTreeMap<u32, ReadFault> {
-        let failing = self.lanes.partitions_where(|lane| {
+        let failing = self.state.lanes.partitions_where(|lane| {
             let spec = &lane.spec;
-            let is_leased = !self.is_work_queue && spec.partition != RETRIES;
+            let is_leased = !self.state.is_work_queue() && spec.partition != RETRIES;
             // A paused or ended lane does not retry, so its state may be outdated.
             is_leased
                 && spec.stats.cannot_read()
@@ -701,7 +663,7 @@ impl crate::assignment::RebalanceListener for Arc<Supervisor> {
                 && !lane.has_exited()
         });
         let fault = |p| {
-            let lane = self.lanes.get(p)?;
+            let lane = self.state.lanes.get(p)?;
             if lane.spec.stats.is_connecting.load(Ordering::Relaxed) {
                 Some((p, ReadFault::Connect))
             } else {
@@ -713,24 +675,27 @@ impl crate::assignment::RebalanceListener for Arc<Supervisor> {
 
     fn running(&self) -> BTreeSet<u32> {
         let is_leased =
-            |lane: &Arc<LaneHandle>| !self.is_work_queue && lane.spec.partition != RETRIES;
-        self.lanes
+            |lane: &Arc<LaneHandle>| !self.state.is_work_queue() && lane.spec.partition != RETRIES;
+        self.state
+            .lanes
             .partitions_where(|lane| is_leased(lane) && !lane.has_exited())
     }
 
     fn lost_but_running(&self) -> BTreeSet<u32> {
-        self.lanes
+        self.state
+            .lanes
             .partitions_where(|lane| lane.spec.interrupt.bits() & LOST != 0 && !lane.has_exited())
     }
 
     fn all_done(&self) -> bool {
         let now = clock::now();
-        self.lanes.wait_all_exited(now) && self.flusher.get().is_none_or(|f| f.wait_until(now))
+        self.state.lanes.wait_all_exited(now)
+            && self.flusher_exit.get().is_none_or(|f| f.wait_until(now))
     }
 }
 
 impl fmt::Display for Supervisor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "topic={} consumer={}", self.topic, self.name)
+        self.state.fmt(f)
     }
 }

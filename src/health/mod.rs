@@ -24,6 +24,6 @@ pub use self::{
 pub(crate) use self::{
     lag_tracker::LagTracker,
     liveness::{ThreadStatus, liveness_failures},
-    sampler::{SampleSource, SampleTarget, Sampler, SamplerConfig},
+    sampler::{SampleTarget, Sampler},
 };
 pub use crate::{metrics::partition_status::PartitionStatus, net::KnownServerBug};

@@ -10,7 +10,8 @@ use super::{
 };
 use crate::{
     commands::StreamInfo,
-    consumer::{GroupContext, is_group_missing},
+    config::Settings,
+    consumer::is_group_missing,
     error::{Error, ErrorKind, Result},
     metrics::LaneStats,
     net::{Connection, ConnectionPool, Interrupt, STOP, Target, Worker},
@@ -18,6 +19,7 @@ use crate::{
     resp,
     resp::{Cursor, ElidingReader, Head},
     runtime::{LogThrottle, clock, log},
+    wire::client_name,
 };
 
 /// How often to record local progress and check for due samples.
@@ -35,14 +37,6 @@ const MIN_INTERVAL_FACTOR: u64 = 100;
 /// The `XPENDING` count.
 const PENDING_COUNT: &[u8] = b"100";
 
-/// Provides the partitions to sample.
-pub(crate) trait SampleSource: Send + Sync {
-    /// Records the current position of every lane, without I/O.
-    fn record_progress(&self);
-    /// Returns the partitions currently assigned to this process.
-    fn targets(&self) -> Vec<SampleTarget>;
-}
-
 /// A partition to sample.
 pub(crate) struct SampleTarget {
     pub(crate) topic: Arc<str>,
@@ -51,12 +45,12 @@ pub(crate) struct SampleTarget {
     pub(crate) key: Box<[u8]>,
     /// The server that holds the stream.
     pub(crate) node: Arc<Target>,
-    /// The consumer group, in the queue modes.
-    pub(crate) group: Option<Arc<GroupContext>>,
+    /// Set in the queue modes. Receives the pending count of the group, which is named `consumer`.
+    pub(crate) on_pending: Option<Box<dyn Fn(u64)>>,
     /// The dead-letter key. Set on only one partition per consumer, because all share it.
     pub(crate) dead_letters: Option<Box<[u8]>>,
     pub(crate) position: Position,
-    pub(crate) monitor: Arc<LaneStats>,
+    pub(crate) stats: Arc<LaneStats>,
     pub(crate) lag_tracker: Arc<LagTracker>,
 }
 
@@ -77,53 +71,53 @@ impl fmt::Display for SampleTarget {
     }
 }
 
-pub(crate) struct SamplerConfig {
-    pub(crate) client_name: String,
+#[derive(Clone)]
+struct SamplerConfig {
+    client_name: String,
     /// The time between samples of a partition.
-    pub(crate) interval: Duration,
+    interval: Duration,
     /// The timeout for connecting and for each round trip.
-    pub(crate) timeout: Duration,
+    timeout: Duration,
+    interrupt: Arc<Interrupt>,
 }
 
 /// The lag sampler. Its thread starts on first use.
 pub(crate) struct Sampler {
-    shared: Arc<SamplerShared>,
+    config: SamplerConfig,
     thread: Worker,
 }
 
-struct SamplerShared {
-    config: SamplerConfig,
-    interrupt: Arc<Interrupt>,
-    source: Box<dyn SampleSource>,
-}
-
 impl Sampler {
-    pub(crate) fn new(config: SamplerConfig, source: impl SampleSource + 'static) -> Self {
-        let interrupt = Arc::<Interrupt>::default();
-        Self {
-            thread: Worker::new(Arc::clone(&interrupt), Duration::ZERO),
-            shared: Arc::new(SamplerShared {
-                config,
-                interrupt,
-                source: Box::new(source),
-            }),
-        }
+    pub(crate) fn new(settings: &Settings, pod: &str) -> Self {
+        let config = SamplerConfig {
+            client_name: client_name(&["streams-sampler", pod]),
+            interval: settings.sample_interval,
+            timeout: settings.connect_timeout,
+            interrupt: Arc::default(),
+        };
+        let thread = Worker::new(Arc::clone(&config.interrupt), Duration::ZERO);
+        Self { config, thread }
     }
 
-    /// Starts the thread if it is not running. If spawning fails, consumers still work but their
-    /// lag is unknown.
-    pub(crate) fn start(&self) {
-        let sample = || {
-            let mut sampler = SamplerLoop::new(Arc::clone(&self.shared));
-            move || sampler.run()
-        };
-        let consequence = "consumer lag is unknown";
-        self.thread.start("sampler", consequence, sample);
+    /// Starts the thread if it is not running. It calls `targets` on every tick. If spawning fails,
+    /// consumers still work but their lag is unknown.
+    pub(crate) fn start(&self, targets: impl Fn() -> Vec<SampleTarget> + Send + 'static) {
+        self.thread.start("sampler", "consumer lag is unknown", || {
+            let mut sampler = SamplerLoop {
+                config: self.config.clone(),
+                requests: Vec::new(),
+                reader: ElidingReader::default(),
+                pipeline_size: INITIAL_PIPELINE,
+                strip_bodies: false,
+                throttle: LogThrottle::default(),
+            };
+            move || sampler.run(&targets)
+        });
     }
 }
 
 struct SamplerLoop {
-    shared: Arc<SamplerShared>,
+    config: SamplerConfig,
     requests: Vec<u8>,
     reader: ElidingReader,
     /// The number of streams in the next round trip.
@@ -134,25 +128,12 @@ struct SamplerLoop {
 }
 
 impl SamplerLoop {
-    fn new(shared: Arc<SamplerShared>) -> Self {
-        Self {
-            shared,
-            requests: Vec::new(),
-            reader: ElidingReader::default(),
-            pipeline_size: INITIAL_PIPELINE,
-            strip_bodies: false,
-            throttle: LogThrottle::default(),
-        }
-    }
-
-    fn run(&mut self) {
-        let shared = Arc::clone(&self.shared);
-        let (name, interrupt) = (&shared.config.client_name, &shared.interrupt);
-        let mut pool = ConnectionPool::new(name, interrupt, shared.config.timeout);
-        while !shared.interrupt.sleep(TICK, STOP) {
-            shared.source.record_progress();
+    fn run(&mut self, targets: impl Fn() -> Vec<SampleTarget>) {
+        let config = &self.config;
+        let mut pool = ConnectionPool::new(&config.client_name, &config.interrupt, config.timeout);
+        while !self.config.interrupt.sleep(TICK, STOP) {
+            let mut due = targets();
             let now_ms = clock::coarse_ms();
-            let mut due = shared.source.targets();
             // Round to the nearest tick, so that a sample is not a whole tick late.
             due.retain(|s| s.lag_tracker.is_due(now_ms + TICK.as_millis() as u64 / 2));
             if due.is_empty() {
@@ -160,7 +141,7 @@ impl SamplerLoop {
             }
             let result = pool.for_each_server(&mut due, |s| &s.node, |c, due| self.sample(c, due));
             if let Err(e) = result
-                && shared.interrupt.bits() & STOP == 0
+                && self.config.interrupt.bits() & STOP == 0
             {
                 self.log_failure(&e);
             }
@@ -171,7 +152,7 @@ impl SamplerLoop {
     fn sample(&mut self, connection: &mut Connection, due: &[SampleTarget]) -> Result<()> {
         let mut rest = due;
         let mut retryable = None;
-        while !rest.is_empty() && self.shared.interrupt.bits() & STOP == 0 {
+        while !rest.is_empty() && self.config.interrupt.bits() & STOP == 0 {
             let (chunk, more) = rest.split_at(self.pipeline_size.min(rest.len()));
             if let Err(e) = self.sample_chunk(connection, chunk) {
                 if !e.is_connection_reusable() {
@@ -189,7 +170,7 @@ impl SamplerLoop {
     /// Samples partitions in one round trip. Returns connection errors and retryable server errors,
     /// and logs the others.
     fn sample_chunk(&mut self, connection: &mut Connection, chunk: &[SampleTarget]) -> Result<()> {
-        let config = &self.shared.config;
+        let config = &self.config;
         self.requests.clear();
         let mut sent = Vec::new();
         for (i, target) in chunk.iter().enumerate() {
@@ -243,13 +224,13 @@ impl SamplerLoop {
                         pending_sample: parsed.pending,
                         dead_letters: parsed.dead_letters,
                     };
-                    if let (Some(plan), Some(group)) = (&target.group, parsed.group) {
-                        plan.set_pending(target.partition, group.pending);
+                    if let (Some(on_pending), Some(group)) = (&target.on_pending, parsed.group) {
+                        on_pending(group.pending);
                     }
                     target
                         .lag_tracker
                         .record_sample(target.position, &reply, due_ms);
-                    if let Some(missing) = target.lag_tracker.missing(&target.monitor) {
+                    if let Some(missing) = target.lag_tracker.missing(&target.stats) {
                         log::error!(
                             "unread messages were trimmed while the consumer is behind \
                              (event=unread_trimmed {target} count={missing}); find out why \
@@ -307,8 +288,8 @@ fn encode_requests(
     strip_bodies: bool,
 ) -> &'static [SampleRequest] {
     let (key, mut all) = (&*target.key, &[SampleRequest::Stream][..]);
-    if let Some(plan) = &target.group {
-        let group = plan.member.group.as_bytes();
+    if target.on_pending.is_some() {
+        let group = target.consumer.as_bytes();
         resp::encode_command(out, &[b"XPENDING", key, group, b"-", b"+", PENDING_COUNT]);
         resp::encode_command(out, &[b"XINFO", b"GROUPS", key]);
         all = &[
@@ -349,12 +330,11 @@ impl Default for SampleReply {
 
 impl SampleReply {
     fn on_reply(&mut self, request: SampleRequest, reply: &[u8], target: &SampleTarget) {
-        let name = target.group.as_ref().map_or("", |g| &*g.member.group);
         match request {
             SampleRequest::Stream => self.stream = StreamInfo::from_reply(reply),
             SampleRequest::DeadLetters => self.dead_letters = parse_count(reply),
             _ if self.check_error(request, reply) => {}
-            SampleRequest::Groups => self.group = parse_group(reply, name.as_bytes()),
+            SampleRequest::Groups => self.group = parse_group(reply, target.consumer.as_bytes()),
             SampleRequest::Pending => self.pending = parse_pending(reply),
         }
     }

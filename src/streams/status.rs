@@ -5,53 +5,18 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use super::{Consumers, Streams, WeakStreams};
+use super::{Streams, WeakStreams};
 use crate::{
     assignment::Ownership,
-    config::Settings,
-    consumer::Supervisor,
-    health::{
-        Health, HealthContext, PartitionStatus, SampleSource, SampleTarget, Sampler, SamplerConfig,
-        evaluate, liveness_failures,
-    },
+    context::ConsumerStatus,
+    health::{Health, HealthContext, PartitionStatus, evaluate, liveness_failures},
     metrics::{Metrics, MetricsSnapshot, MetricsSource, PublishStats, TopicSnapshot, TrimStats},
-    wire::client_name,
 };
-
-/// Creates the sampler that measures the lag of this process's consumers.
-pub(super) fn sampler(settings: &Settings, pod: &str, consumers: &Arc<Consumers>) -> Sampler {
-    let config = SamplerConfig {
-        client_name: client_name(&["streams-sampler", pod]),
-        interval: settings.sample_interval,
-        timeout: settings.connect_timeout,
-    };
-    Sampler::new(config, LocalConsumers(Arc::clone(consumers)))
-}
-
-/// The consumers that run in this process.
-struct LocalConsumers(Arc<Consumers>);
-
-impl LocalConsumers {
-    fn all(&self) -> Vec<Arc<Supervisor>> {
-        let consumers = self.0.lock();
-        consumers.iter().filter_map(Weak::upgrade).collect()
-    }
-}
-
-impl SampleSource for LocalConsumers {
-    fn record_progress(&self) {
-        self.all().iter().for_each(|c| c.sample_progress());
-    }
-
-    fn targets(&self) -> Vec<SampleTarget> {
-        self.all().iter().flat_map(|c| c.sample_targets()).collect()
-    }
-}
 
 impl Streams {
     /// Returns this client's publish counters for each topic.
     pub fn publish_stats(&self) -> Vec<PublishStats> {
-        let published = self.inner.counters.published.lock();
+        let published = self.context.counters.published.lock();
         published.iter().map(|(topic, c)| c.status(topic)).collect()
     }
 
@@ -61,22 +26,19 @@ impl Streams {
     /// [`AckDelete`](crate::config::AckDelete). Excludes trimming to `MaxLen` on publish, which Redis does
     /// not report.
     pub fn trim_stats(&self) -> Vec<TrimStats> {
-        self.inner.counters.trims.snapshot()
+        self.context.counters.trims.snapshot()
     }
 
     /// Returns the status of each partition of every consumer that this client started and that has
     /// not been dropped.
     pub fn partitions(&self) -> Vec<PartitionStatus> {
-        self.running()
-            .iter()
-            .flat_map(|c| c.statuses().collect::<Vec<_>>())
-            .collect()
+        self.map_consumers(|c| c.partitions()).concat()
     }
 
     /// Returns the partition owners of this client's consumers as of the last lease renewal. Does
     /// not contact Redis.
     pub fn ownership(&self) -> Vec<Ownership> {
-        self.running().iter().map(|c| c.ownership()).collect()
+        self.map_consumers(|c| c.ownership())
     }
 
     /// Returns a handle to this client's metrics. Reading them never contacts Redis.
@@ -88,37 +50,32 @@ impl Streams {
     ///
     /// Uses in-memory state only: it does not contact Redis and holds locks only briefly.
     pub fn health(&self) -> Health {
-        let consumers = self.running();
+        let consumers = self.context.consumers.all();
+        let statuses = || consumers.iter().map(|c| c.status());
         // In a cluster, only nodes that store topics in use affect health.
-        let mut targets: Vec<_> = consumers.iter().map(|c| Arc::clone(c.target())).collect();
-        targets.extend(
-            self.inner
-                .counters
-                .published
-                .lock()
-                .keys()
-                .map(|t| self.topic_target(t)),
-        );
+        let mut targets: Vec<_> = statuses().map(|c| Arc::clone(c.target())).collect();
+        let mut publish_failures = Vec::new();
+        for (topic, counts) in &*self.context.counters.published.lock() {
+            targets.push(self.context.topic_target(topic));
+            publish_failures.extend(counts.failure().map(|error| (topic.clone(), error)));
+        }
         if targets.is_empty() {
-            targets.push(Arc::clone(&self.inner.target));
+            targets.push(Arc::clone(&self.context.target));
         }
         let context = HealthContext {
-            ownership: consumers.iter().map(|c| c.ownership()).collect(),
-            connection_error: targets.iter().find_map(|home| home.outage()),
-            publish_failures: self.publish_failures(),
+            ownership: statuses().map(ConsumerStatus::ownership).collect(),
+            connection_error: targets.iter().find_map(|target| target.outage()),
+            publish_failures,
             consumers: consumers.len(),
-            consumers_started: consumers.iter().filter(|c| c.is_started()).count(),
+            consumers_started: statuses().filter(|c| c.is_started()).count(),
             liveness_failures: liveness_failures(consumers.iter().flat_map(|c| c.liveness())),
         };
         evaluate(&self.partitions(), &context)
     }
 
-    fn publish_failures(&self) -> Vec<(String, String)> {
-        let published = self.inner.counters.published.lock();
-        published
-            .iter()
-            .filter_map(|(topic, counts)| Some((topic.clone(), counts.failure()?)))
-            .collect()
+    fn map_consumers<T>(&self, f: impl Fn(&dyn ConsumerStatus) -> T) -> Vec<T> {
+        let consumers = self.context.consumers.all();
+        consumers.iter().map(|c| f(c.status())).collect()
     }
 }
 
@@ -126,19 +83,15 @@ impl MetricsSource for WeakStreams {
     fn snapshot(&self) -> Option<MetricsSnapshot> {
         let streams = self.upgrade()?;
         let buffered: Vec<String> = {
-            let open = streams.inner.buffered.lock();
+            let open = streams.buffered.lock();
             let open = open.iter().filter(|(_, q)| Weak::strong_count(q) > 0);
             open.map(|(topic, _)| topic.clone()).collect()
         };
         let topics = streams.publish_stats().into_iter();
         // If two consumers share a name, the earlier one has stopped, so keep the later.
         let mut consumers = BTreeMap::new();
-        for running in streams.running() {
-            let snapshot = running.snapshot();
-            consumers.insert(
-                (Arc::clone(&snapshot.topic), Arc::clone(&snapshot.name)),
-                snapshot,
-            );
+        for snapshot in streams.map_consumers(|c| c.metrics()) {
+            consumers.insert((snapshot.topic.clone(), snapshot.name.clone()), snapshot);
         }
         Some(MetricsSnapshot {
             topics: topics
@@ -148,7 +101,7 @@ impl MetricsSource for WeakStreams {
                 })
                 .collect(),
             consumers: consumers.into_values().collect(),
-            dead_letters: streams.inner.counters.dead_letters.snapshot(),
+            dead_letters: streams.context.counters.dead_letters.snapshot(),
             trimmed: streams.trim_stats(),
         })
     }

@@ -3,10 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use super::ConsumerBuilder;
-use crate::{
-    config::{ConsumerSettings, OnError},
-    consumer::lane::{BackoffFn, RetryConfig},
-};
+use crate::config::OnError;
 
 /// Dead-letter options.
 impl<H> ConsumerBuilder<H> {
@@ -43,7 +40,7 @@ impl<H> ConsumerBuilder<H> {
         mut self,
         backoff: impl Fn(u32) -> Duration + Send + Sync + 'static,
     ) -> Self {
-        self.dead_letter_backoff = Some(Arc::new(backoff));
+        self.hooks.backoff = Some(Arc::new(backoff));
         self
     }
 
@@ -59,32 +56,5 @@ impl<H> ConsumerBuilder<H> {
     /// deleted first. Default: 100,000 and zero (no age limit).
     pub fn dead_letter_retention(self, max: u64, age: Duration) -> Self {
         self.with(move |s| s.dead_letters_max_len(max).dead_letters_max_age(age))
-    }
-}
-
-/// Extracts the retry and dead-letter configuration.
-pub(super) fn retry_config(settings: &ConsumerSettings, backoff: Option<BackoffFn>) -> RetryConfig {
-    let s = settings;
-    let (attempts, base, max, jitter) = match settings.on_error {
-        OnError::Retry => (
-            s.retry_attempts,
-            s.retry_backoff_base,
-            s.retry_backoff_max,
-            s.retry_jitter,
-        ),
-        _ => (
-            s.dead_letter_attempts,
-            s.dead_letter_backoff_base,
-            s.dead_letter_backoff_max,
-            s.dead_letter_jitter,
-        ),
-    };
-    RetryConfig {
-        attempts,
-        base,
-        max,
-        jitter,
-        backoff,
-        retention: (settings.dead_letters_max_len, settings.dead_letters_max_age),
     }
 }

@@ -6,39 +6,32 @@ mod queue;
 
 use std::{
     fmt,
-    sync::{Arc, OnceLock, atomic::AtomicBool},
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
-use parking_lot::Mutex;
 use serde::Deserialize;
 
 use super::{
-    Consumer, FailHook,
-    lane::{BackoffFn, Classify, Handler, HandlerFactory, LaneConfig, Semaphore, traced},
-    lanes::{LaneResources, LaneSet},
-    ordered::{FlushSchedule, FlushState, Flusher, Gap, GapHook, PoisonConfig, Resets},
-    supervisor::Supervisor,
+    Gap,
+    handle::Consumer,
+    lane::{Handler, HandlerFactory},
+    startup::{self, Hooks},
 };
 use crate::{
-    config::{
-        ConsumerSettings, Delivery, Instances, OnError, Persist, PositionAhead, ReadMode, StartFrom,
-    },
+    config::{ConsumerSettings, Instances, OnError, Persist, PositionAhead, ReadMode, StartFrom},
+    context::Context,
     error::{Error, Result},
     handler::{
         Action, BatchHandler, DecodedBy, Failure, HandlerResult, MessageHandler, TypedBatchHandler,
         TypedHandler,
     },
-    health::PartitionStatus,
     message::{Batch, Json, Message},
-    metrics::ConsumerCounters,
-    position::PositionTable,
-    streams::{PreparedConsumer, Streams},
 };
 
 /// Configures and starts a consumer.
 ///
-/// Created by [`Streams::consumer`]. Set a handler, then call [`start`](ConsumerBuilder::start).
+/// Created by [`Streams::consumer`](crate::Streams::consumer). Set a handler, then call [`start`](ConsumerBuilder::start).
 ///
 /// # Examples
 ///
@@ -59,15 +52,11 @@ use crate::{
 /// ```
 #[must_use = "a consumer does nothing before `start`"]
 pub struct ConsumerBuilder<H = NoHandler> {
-    streams: Streams,
+    context: Arc<Context>,
     source: SettingsSource,
     name: Option<String>,
     overrides: Vec<SettingsOverride>,
-    classify: Option<Classify>,
-    dead_letter_backoff: Option<BackoffFn>,
-    on_lane_start: Option<Arc<dyn Fn(u32) + Send + Sync>>,
-    on_gap: Option<GapHook>,
-    on_fail: Option<FailHook>,
+    hooks: Hooks,
     handler: H,
 }
 
@@ -98,7 +87,7 @@ type SettingsOverride = Box<dyn FnOnce(ConsumerSettings) -> ConsumerSettings + S
 impl<H: fmt::Debug> fmt::Debug for ConsumerBuilder<H> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ConsumerBuilder")
-            .field("seed", &self.source)
+            .field("source", &self.source)
             .field("name", &self.name)
             .field("handler", &self.handler)
             .finish_non_exhaustive()
@@ -106,25 +95,21 @@ impl<H: fmt::Debug> fmt::Debug for ConsumerBuilder<H> {
 }
 
 impl ConsumerBuilder {
-    pub(crate) fn for_topic(streams: Streams, topic: String) -> Self {
-        Self::new(streams, SettingsSource::Topic(topic))
+    pub(crate) fn for_topic(context: &Arc<Context>, topic: String) -> Self {
+        Self::new(context, SettingsSource::Topic(topic))
     }
 
-    pub(crate) fn from_settings(streams: Streams, entry: ConsumerSettings) -> Self {
-        Self::new(streams, SettingsSource::Entry(Box::new(entry)))
+    pub(crate) fn from_settings(context: &Arc<Context>, entry: ConsumerSettings) -> Self {
+        Self::new(context, SettingsSource::Entry(Box::new(entry)))
     }
 
-    fn new(streams: Streams, source: SettingsSource) -> Self {
+    fn new(context: &Arc<Context>, source: SettingsSource) -> Self {
         Self {
-            streams,
+            context: Arc::clone(context),
             source,
             name: None,
             overrides: Vec::new(),
-            classify: None,
-            dead_letter_backoff: None,
-            on_lane_start: None,
-            on_gap: None,
-            on_fail: None,
+            hooks: Hooks::default(),
             handler: NoHandler,
         }
     }
@@ -239,15 +224,11 @@ impl ConsumerBuilder {
 
     fn with_handler(self, factory: HandlerFactory) -> ConsumerBuilder<HasHandler> {
         ConsumerBuilder {
-            streams: self.streams,
+            context: self.context,
             source: self.source,
             name: self.name,
             overrides: self.overrides,
-            classify: self.classify,
-            dead_letter_backoff: self.dead_letter_backoff,
-            on_lane_start: self.on_lane_start,
-            on_gap: self.on_gap,
-            on_fail: self.on_fail,
+            hooks: self.hooks,
             handler: HasHandler(factory),
         }
     }
@@ -446,14 +427,14 @@ impl<H> ConsumerBuilder<H> {
     where
         F: Fn(&Failure) -> Option<Action> + Send + Sync + 'static,
     {
-        self.classify = Some(Arc::new(classify));
+        self.hooks.classify = Some(Arc::new(classify));
         self
     }
 
     /// Sets a hook that runs on each new lane thread before its first read. It receives the
     /// partition number. Use it to set CPU affinity or thread priority.
     pub fn on_lane_start(mut self, f: impl Fn(u32) + Send + Sync + 'static) -> Self {
-        self.on_lane_start = Some(Arc::new(f));
+        self.hooks.on_lane_start = Some(Arc::new(f));
         self
     }
 
@@ -482,16 +463,16 @@ impl<H> ConsumerBuilder<H> {
     /// # drop(consumer); Ok(()) }
     /// ```
     pub fn on_gap(mut self, f: impl Fn(&Gap) + Send + Sync + 'static) -> Self {
-        self.on_gap = Some(Arc::new(f));
+        self.hooks.on_gap = Some(Arc::new(f));
         self
     }
 
     /// Sets a hook that is called once when the consumer fails under `OnError: Fail`.
     ///
     /// It runs on the failed lane, after the other lanes were signalled to stop. Without a hook,
-    /// all consumers of the [`Streams`] stop and [`Streams::wait`] returns the error.
+    /// all consumers of the [`Streams`](crate::Streams) stop and [`Streams::wait`](crate::Streams::wait) returns the error.
     pub fn on_fail(mut self, f: impl Fn(&Error) + Send + Sync + 'static) -> Self {
-        self.on_fail = Some(Arc::new(f));
+        self.hooks.on_fail = Some(Arc::new(f));
         self
     }
 
@@ -501,25 +482,6 @@ impl<H> ConsumerBuilder<H> {
     ) -> Self {
         self.overrides.push(Box::new(change));
         self
-    }
-
-    /// Applies the builder's overrides to the loaded settings.
-    fn resolve_settings(
-        streams: &Streams,
-        source: SettingsSource,
-        name: Option<String>,
-        overrides: Vec<SettingsOverride>,
-    ) -> Result<ConsumerSettings> {
-        let all = streams.settings();
-        let source = match (source, name) {
-            (SettingsSource::Topic(topic), Some(name)) => all.consumer_named(&topic, &name),
-            (SettingsSource::Topic(topic), None) => all.consumer_for(&topic)?,
-            (SettingsSource::Entry(entry), Some(name)) => entry.consumer(name),
-            (SettingsSource::Entry(entry), None) => *entry,
-        };
-        Ok(overrides
-            .into_iter()
-            .fold(source, |settings, change| change(settings)))
     }
 }
 
@@ -536,140 +498,19 @@ impl ConsumerBuilder<HasHandler> {
     ///
     /// Fails if the settings are invalid or do not match the existing topic, a consumer with this
     /// topic and name is already running in this process, or the server is unreachable. Returns
-    /// [`ErrorKind::Stopped`](crate::ErrorKind::Stopped) if [`Streams::stop`] is called while
+    /// [`ErrorKind::Stopped`](crate::ErrorKind::Stopped) if [`Streams::stop`](crate::Streams::stop) is called while
     /// waiting for the server.
-    #[expect(clippy::too_many_lines, reason = "only wires components together")]
     pub fn start(self) -> Result<Consumer> {
-        let ConsumerBuilder {
-            streams,
-            source: seed,
-            name,
-            overrides: changes,
-            classify,
-            dead_letter_backoff,
-            on_lane_start,
-            on_gap,
-            on_fail,
-            handler,
-        } = self;
-        let settings = Self::resolve_settings(&streams, seed, name, changes)?;
-        let PreparedConsumer {
-            settings,
-            lane_specs: seats,
-            partitions,
-            starts,
-            store,
-            group,
-            assignor: claims,
-            assignment_timeout: patience,
-            read_config: read_plan,
-            pool,
-            target,
-            flusher_name,
-            flush_timeout,
-            name_guard,
-        } = streams.prepare(&settings)?;
-        let resets = Arc::new(Resets::default());
-        let counters = Arc::<ConsumerCounters>::default();
-        let config = LaneConfig {
-            fence: claims.fence(),
-            read: read_plan,
-            read_ahead: settings.reads_ahead(),
-            idle_cap: settings.max_idle_delay,
-            persist: settings.persist,
-            on_error: settings.on_error,
-            classify,
-            retry: dead_letter::retry_config(&settings, dead_letter_backoff),
-            max_deliveries: match settings.max_deliveries {
-                // Redis counts the first read even if the handler never saw the entry.
-                1 if group.is_some() => 2,
-                max => max,
-            },
-            poison: PoisonConfig::from_settings(&settings),
-            out_of_order: settings.delivery == Delivery::WorkQueue,
-            permits: settings
-                .max_in_flight
-                .map(|calls| Arc::new(Semaphore::new(calls))),
-            counters: Arc::clone(&counters),
-            factory: traced(handler.0, streams.tracing()),
-            on_start: on_lane_start,
-            on_gap,
-            trims: Arc::clone(streams.trims()),
-            position_ahead: settings.position_ahead,
-            pool,
-            target: Arc::clone(&target),
-            store: store.clone(),
-            resets: Arc::clone(&resets),
+        let all = &self.context.settings;
+        let mut settings = match (self.source, self.name) {
+            (SettingsSource::Topic(topic), Some(name)) => all.consumer_named(&topic, &name),
+            (SettingsSource::Topic(topic), None) => all.consumer_for(&topic)?,
+            (SettingsSource::Entry(entry), Some(name)) => entry.consumer(name),
+            (SettingsSource::Entry(entry), None) => *entry,
         };
-        let (topic, consumer) = (&seats.topic, &seats.consumer);
-        let status = PartitionStatus::for_consumer(topic, consumer, claims.epoch(), &settings);
-        let running = Arc::new(Supervisor {
-            topic: Arc::clone(topic),
-            name: Arc::clone(&seats.consumer),
-            target: Arc::clone(&target),
-            partitions,
-            table: Arc::new(PositionTable::new(starts.len() as u32)),
-            start_positions: Mutex::new(starts),
-            assignor: claims,
-            assignor_exit: OnceLock::new(),
-            deferred: Mutex::default(),
-            counters: Arc::clone(&counters),
-            max_in_flight: settings.max_in_flight,
-            max_partitions: settings.max_partitions,
-            partition_filter: (settings.partition_modulo, settings.partition_remainder),
-            stalled: settings.stalled,
-            hand_over_when_stalled: settings.hand_over_when_stalled,
-            resets: Arc::clone(&resets),
-            group: group.clone(),
-            is_work_queue: settings.delivery == Delivery::WorkQueue,
-            lanes: LaneSet::new(LaneResources {
-                config: Arc::new(config),
-                retries: group.as_ref().map(|group| group.keys.retries.clone()),
-                sample_interval: streams.settings().sample_interval,
-                specs: seats,
-                on_fail,
-                streams: streams.downgrade(),
-            }),
-            shutdown_timeout: settings.shutdown_timeout,
-            status,
-            flush_interrupt: Arc::default(),
-            flushed: Arc::default(),
-            flusher: OnceLock::new(),
-            threads: Mutex::default(),
-            stop_requested_at: OnceLock::new(),
-            timeout_logged: AtomicBool::new(false),
-            failed: AtomicBool::new(false),
-            uncommitted: Mutex::default(),
-            guard: Mutex::new(Some(name_guard)),
-        });
-        let consumer = Consumer {
-            running: Arc::clone(&running),
-            streams: streams.clone(),
-        };
-        if let Some(group) = &group {
-            let endpoint = (target, flusher_name);
-            running.spawn_reclaimer(queue::reclaimer(&running, group, &settings, endpoint))?;
-        } else if settings.persist != Persist::None {
-            let flusher = Flusher::new(
-                running.to_string(),
-                FlushState {
-                    table: Arc::clone(&running.table),
-                    resets,
-                    store,
-                    counters,
-                },
-                target,
-                flusher_name,
-                [&running.flush_interrupt, &running.flushed].map(Arc::clone),
-                flush_timeout,
-            );
-            running.spawn_flusher(flusher, FlushSchedule::from_settings(&settings))?;
+        for change in self.overrides {
+            settings = change(settings);
         }
-        streams.register(&running);
-        running.spawn_assignor(patience)?;
-        if group.is_some() {
-            queue::start(&running)?;
-        }
-        Ok(consumer)
+        startup::start(&self.context, &settings, self.handler.0, self.hooks)
     }
 }

@@ -1,18 +1,9 @@
-//! Builder options and startup for queue consumers.
+//! Builder options for queue consumers.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use super::ConsumerBuilder;
-use crate::{
-    config::{AckDelete, ConsumerSettings, Delivery, OnError},
-    consumer::{
-        group::{GroupContext, ReclaimConfig, Reclaimer},
-        lane::RETRIES,
-        supervisor::Supervisor,
-    },
-    error::Result,
-    net::Target,
-};
+use crate::config::{AckDelete, Delivery, OnError};
 
 /// Work queue options.
 impl<H> ConsumerBuilder<H> {
@@ -65,39 +56,4 @@ impl<H> ConsumerBuilder<H> {
     pub fn ack_delete(self, policy: AckDelete) -> Self {
         self.with(move |s| s.ack_delete(policy))
     }
-}
-
-/// Starts the retry lane and, for a work queue, a lane for every partition.
-pub(super) fn start(running: &Arc<Supervisor>) -> Result<()> {
-    let all = if running.is_work_queue {
-        running.table.len()
-    } else {
-        0
-    };
-    (0..all)
-        .chain([RETRIES])
-        .try_for_each(|lane| running.start_lane(lane))
-}
-
-/// Creates the reclaimer, which manages the group's pending entries.
-pub(super) fn reclaimer(
-    running: &Arc<Supervisor>,
-    group: &Arc<GroupContext>,
-    settings: &ConsumerSettings,
-    (target, client_name): (Arc<Target>, String),
-) -> Reclaimer {
-    let config = ReclaimConfig {
-        idle: settings.claim_idle,
-        interval: settings.claim_interval,
-        ttl: settings.effective_lease_ttl(),
-        is_work_queue: running.is_work_queue,
-    };
-    Reclaimer::new(
-        running.to_string(),
-        Arc::clone(group),
-        config,
-        running.assignor.fence(),
-        (target, client_name),
-        Arc::clone(&running.flush_interrupt),
-    )
 }

@@ -3,7 +3,7 @@
 use super::Streams;
 use crate::{
     error::{Error, ErrorKind, Result},
-    trace::{SpanHooks, Tracing},
+    trace::SpanHooks,
     wire::Traceparent,
 };
 
@@ -35,7 +35,7 @@ impl Streams {
         &self,
         current: impl Fn() -> Option<Traceparent> + Send + Sync + 'static,
     ) -> Result<()> {
-        if self.inner.trace.set_current(Box::new(current)) {
+        if self.context.trace.set_current(Box::new(current)) {
             return Ok(());
         }
         let message = "a trace context callback is already installed";
@@ -67,7 +67,7 @@ impl Streams {
     ///     fn end(&self, span: u64, end: &SpanEnd<'_>) {
     ///         match end.error {
     ///             None => println!("{span} is done"),
-    ///             Some(why) => println!("{span} failed: {why}"),
+    ///             Some(error) => println!("{span} failed: {error}"),
     ///         }
     ///     }
     /// }
@@ -81,14 +81,10 @@ impl Streams {
     ///
     /// Fails if hooks are already installed. The existing ones are kept.
     pub fn trace_spans(&self, hooks: impl SpanHooks + 'static) -> Result<()> {
-        if self.inner.trace.set_spans(Box::new(hooks)) {
+        if self.context.trace.set_spans(Box::new(hooks)) {
             return Ok(());
         }
         let message = "span hooks are already installed";
         Err(Error::new(ErrorKind::Argument, "trace", message))
-    }
-
-    pub(crate) fn tracing(&self) -> Tracing {
-        self.inner.trace.clone()
     }
 }

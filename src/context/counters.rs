@@ -5,11 +5,11 @@ use std::{collections::BTreeSet, sync::Arc};
 use crate::metrics::{DeadLetterStats, PublishCountsByTopic, TrimCounters};
 
 #[derive(Clone, Default)]
-pub(super) struct TopicCounters {
-    pub(super) published: Arc<PublishCountsByTopic>,
-    pub(super) trims: Arc<TrimCounters>,
+pub(crate) struct TopicCounters {
+    pub(crate) published: Arc<PublishCountsByTopic>,
+    pub(crate) trims: Arc<TrimCounters>,
     /// Admin and retention operations on dead letters.
-    pub(super) dead_letters: Arc<DeadLetterStats>,
+    pub(crate) dead_letters: Arc<DeadLetterStats>,
 }
 
 impl TopicCounters {

@@ -10,10 +10,12 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::{Consumers, counters::TopicCounters};
+use super::{
+    consumers::{ConsumerSet, RunningConsumer},
+    counters::TopicCounters,
+};
 use crate::{
-    config::TopicSettings,
-    consumer::Supervisor,
+    config::{Settings, TopicSettings},
     error::{Error, ErrorKind, Result},
     net::{Connection, ConnectionPool, Interrupt, Target, Worker},
     resp,
@@ -24,32 +26,27 @@ use crate::{
         restore_metadata,
     },
     wire::{
-        Keys,
+        Keys, client_name,
         topic::{TopicRecord, field},
     },
 };
 
 /// The topics in use, and the thread that watches them.
-pub(super) struct Topics {
+pub(crate) struct TopicWatcher {
     shared: Arc<Shared>,
-    pub(super) thread: Arc<Worker>,
-}
-
-/// Configuration of the topic watcher.
-pub(super) struct TopicWatchConfig {
-    pub(super) target: Arc<Target>,
-    pub(super) keys: Keys,
-    pub(super) client_name: String,
-    /// The polling interval.
-    pub(super) interval: Duration,
-    pub(super) timeout: Duration,
-    /// The consumers to notify of new partitions.
-    pub(super) consumers: Arc<Consumers>,
-    pub(super) counters: TopicCounters,
+    thread: Arc<Worker>,
 }
 
 struct Shared {
-    watch: TopicWatchConfig,
+    target: Arc<Target>,
+    keys: Keys,
+    client_name: String,
+    /// The polling interval.
+    interval: Duration,
+    timeout: Duration,
+    /// The consumers to notify of new partitions.
+    consumers: Arc<ConsumerSet>,
+    counters: TopicCounters,
     interrupt: Arc<Interrupt>,
     registry: Arc<TopicRegistry>,
     topics: Mutex<BTreeMap<String, Arc<WatchedTopic>>>,
@@ -65,21 +62,31 @@ struct WatchedTopic {
     /// Dropped when the topic is no longer in use.
     partitions: Weak<PartitionCount>,
     probe: Mutex<StreamProbe>,
-    quiet_unrecorded: Mutex<LogThrottle>,
+    unrecorded_throttle: Mutex<LogThrottle>,
 }
 
-impl Topics {
-    pub(super) fn new(watch: TopicWatchConfig) -> Self {
+impl TopicWatcher {
+    pub(super) fn new(
+        settings: &Settings,
+        target: &Arc<Target>,
+        keys: &Keys,
+        pod: &str,
+        consumers: &Arc<ConsumerSet>,
+        counters: &TopicCounters,
+    ) -> Self {
+        let client_name = client_name(&["streams-topics", pod]);
         let interrupt = Arc::<Interrupt>::default();
         Self {
             thread: Arc::new(Worker::new(Arc::clone(&interrupt), Duration::ZERO)),
             shared: Arc::new(Shared {
-                registry: Arc::new(TopicRegistry::new(
-                    &watch.keys,
-                    &watch.target,
-                    watch.client_name.clone(),
-                )),
-                watch,
+                registry: Arc::new(TopicRegistry::new(keys, target, client_name.clone())),
+                target: Arc::clone(target),
+                keys: keys.clone(),
+                client_name,
+                interval: settings.topic_refresh,
+                timeout: settings.connect_timeout,
+                consumers: Arc::clone(consumers),
+                counters: counters.clone(),
                 interrupt,
                 topics: Mutex::default(),
                 limits: Mutex::default(),
@@ -88,7 +95,7 @@ impl Topics {
     }
 
     /// Returns a topic's partition count, which is refreshed for as long as the handle exists.
-    pub(super) fn partitions(&self, name: &str, settings: &TopicSettings) -> Arc<PartitionCount> {
+    pub(super) fn watch(&self, name: &str, settings: &TopicSettings) -> Arc<PartitionCount> {
         let shared = &self.shared;
         let partitions = {
             let mut topics = shared.topics.lock();
@@ -96,7 +103,7 @@ impl Topics {
                 return p;
             }
             let (watcher, registry) = (&shared.interrupt, &shared.registry);
-            let create = || Arc::new(LimitsCache::new(&shared.watch.keys, name, settings));
+            let create = || Arc::new(LimitsCache::new(&shared.keys, name, settings));
             let limits = Arc::clone(
                 shared
                     .limits
@@ -108,12 +115,12 @@ impl Topics {
             let partitions = Arc::new(partitions);
             let topic = WatchedTopic {
                 name: name.to_owned(),
-                topic_target: shared.watch.target.for_slot(shared.watch.keys.slot(name)),
-                meta: shared.watch.keys.topic_meta(name),
+                topic_target: shared.target.for_slot(shared.keys.slot(name)),
+                meta: shared.keys.topic_meta(name),
                 settings: settings.clone(),
                 partitions: Arc::downgrade(&partitions),
                 probe: Mutex::default(),
-                quiet_unrecorded: Mutex::default(),
+                unrecorded_throttle: Mutex::default(),
             };
             topics.insert(name.to_owned(), Arc::new(topic));
             partitions
@@ -122,10 +129,15 @@ impl Topics {
         partitions
     }
 
+    /// Returns a handle that keeps the thread running after the client is dropped.
+    pub(crate) fn worker(&self) -> Arc<Worker> {
+        Arc::clone(&self.thread)
+    }
+
     /// Starts the thread if it is not running. If that fails, partition counts are not refreshed.
     fn start(&self) {
         let watch = || {
-            let mut watcher = TopicWatcher::new(Arc::clone(&self.shared));
+            let mut watcher = WatchLoop::new(Arc::clone(&self.shared));
             move || watcher.run()
         };
         let consequence = "new partitions will not be detected";
@@ -133,7 +145,7 @@ impl Topics {
     }
 }
 
-struct TopicWatcher {
+struct WatchLoop {
     shared: Arc<Shared>,
     pool: ConnectionPool,
     /// The topics to query in this round.
@@ -141,17 +153,16 @@ struct TopicWatcher {
     /// Unused topics that still have counters.
     unused: Vec<(Arc<Target>, String)>,
     /// The consumers to notify in this round.
-    consumers: Vec<Arc<Supervisor>>,
+    consumers: Vec<Arc<dyn RunningConsumer>>,
     commands: Vec<u8>,
     reader: ShortReplyReader,
     log_throttle: LogThrottle,
 }
 
-impl TopicWatcher {
+impl WatchLoop {
     fn new(shared: Arc<Shared>) -> Self {
-        let watch = &shared.watch;
         Self {
-            pool: ConnectionPool::new(&watch.client_name, &shared.interrupt, watch.timeout),
+            pool: ConnectionPool::new(&shared.client_name, &shared.interrupt, shared.timeout),
             shared,
             topics: Vec::new(),
             unused: Vec::new(),
@@ -164,18 +175,15 @@ impl TopicWatcher {
 
     fn run(&mut self) {
         let interrupt = Arc::clone(&self.shared.interrupt);
-        while interrupt
-            .next_round(self.shared.watch.interval, GROWN)
-            .is_some()
-        {
+        while interrupt.next_round(self.shared.interval, GROWN).is_some() {
             self.collect();
             // Limits come first: restoring lost metadata would otherwise record the defaults.
             let refreshed = self.refresh_limits();
-            let looked = self.refresh();
+            let counted = self.refresh();
             let notified = self.notify_consumers().and(self.remove_deleted());
             self.topics.clear();
             self.consumers.clear();
-            if let Err(e) = looked.and(notified).and(refreshed) {
+            if let Err(e) = counted.and(notified).and(refreshed) {
                 self.log_failure(&e);
             }
         }
@@ -190,47 +198,33 @@ impl TopicWatcher {
             (partitions.count() > 0).then(|| (Arc::clone(t), partitions))
         });
         self.topics.extend(in_use);
-        let counters = self.shared.watch.counters.idle_topics().into_iter();
+        let counters = self.shared.counters.idle_topics().into_iter();
         let unused = counters.filter(|name| !topics.contains_key(name));
-        let topic_target = |name: &String| {
-            self.shared
-                .watch
-                .target
-                .for_slot(self.shared.watch.keys.slot(name))
-        };
+        let topic_target = |name: &String| self.shared.target.for_slot(self.shared.keys.slot(name));
         self.unused = unused.map(|name| (topic_target(&name), name)).collect();
     }
 
     /// Reads each topic's partition count. Restores the metadata if the count is missing or has
     /// decreased.
     fn refresh(&mut self) -> Result<()> {
-        let Self {
-            shared,
-            pool: lines,
-            topics,
-            commands,
-            reader: inbox,
-            ..
-        } = self;
-        let watch = &shared.watch;
-        lines.for_each_server(
-            topics,
+        let (shared, commands, reader) = (&*self.shared, &mut self.commands, &mut self.reader);
+
+        self.pool.for_each_server(
+            &mut self.topics,
             |(topic, _)| &topic.topic_target,
             |connection, topics| {
-                let deadline = Deadline::after(watch.timeout);
+                let deadline = Deadline::after(shared.timeout);
                 commands.clear();
                 for (topic, _) in &*topics {
-                    resp::command(commands, 3);
-                    resp::arg(commands, b"HGET");
-                    resp::arg(commands, topic.meta.as_bytes());
-                    resp::arg(commands, field::PARTITIONS.as_bytes());
+                    let field = field::PARTITIONS.as_bytes();
+                    resp::encode_command(commands, &[b"HGET", topic.meta.as_bytes(), field]);
                 }
-                inbox.clear();
+                reader.clear();
                 connection.send(commands, deadline.io_timeout())?;
                 let (mut rejected, mut damaged) = (None, Vec::new());
                 for (topic, partitions) in &*topics {
-                    let head = inbox.next(connection, deadline)?;
-                    let text = inbox.bytes_of(head);
+                    let head = reader.next(connection, deadline)?;
+                    let text = reader.bytes_of(head);
                     if let resp::Head::Error(_) = head {
                         let e = Error::server("look up partitions", text).with_key(&topic.meta);
                         connection.on_error_reply(&e);
@@ -244,16 +238,16 @@ impl TopicWatcher {
                     }
                 }
                 for (topic, partitions) in damaged {
-                    let subject = TopicRef {
-                        keys: &watch.keys,
+                    let topic_ref = TopicRef {
+                        keys: &shared.keys,
                         name: &topic.name,
                         settings: &topic.settings,
                     };
-                    let n = restore_metadata(connection, subject, partitions.count(), deadline)?;
+                    let n = restore_metadata(connection, topic_ref, partitions.count(), deadline)?;
                     update_count(topic, partitions, n);
                     partitions.register_again(connection, &topic.name, deadline)?;
                 }
-                find_unrecorded(connection, watch, topics, commands, inbox)?;
+                find_unrecorded(connection, shared, topics, commands, reader)?;
                 rejected.map_or(Ok(()), Err)
             },
         )
@@ -270,7 +264,7 @@ impl TopicWatcher {
             |connection, topics| {
                 let mut result = Ok(());
                 for (_, partitions) in topics {
-                    let deadline = Deadline::after(self.shared.watch.timeout);
+                    let deadline = Deadline::after(self.shared.timeout);
                     let buffers = (&mut self.commands, &mut self.reader);
                     match partitions.limits.refresh(
                         connection,
@@ -289,19 +283,17 @@ impl TopicWatcher {
 
     /// Makes consumers pick up new partitions.
     fn notify_consumers(&mut self) -> Result<()> {
-        let watch = &self.shared.watch;
-        let all = watch.consumers.lock();
-        self.consumers.extend(all.iter().filter_map(Weak::upgrade));
-        drop(all);
+        let shared = &*self.shared;
+        shared.consumers.collect_into(&mut self.consumers);
         self.consumers.retain(|c| c.has_new_partitions());
         let consumers = &mut self.consumers;
         self.pool.for_each_server(
             consumers,
-            |c| c.target(),
+            |c| c.status().target(),
             |connection, consumers| {
                 let mut failed = None;
                 for consumer in consumers {
-                    match consumer.add_partitions(connection, watch.timeout) {
+                    match Arc::clone(consumer).add_partitions(connection, shared.timeout) {
                         Err(e) if !e.is_connection_reusable() => return Err(e),
                         Err(e) => failed = Some(e),
                         Ok(()) => {}
@@ -314,20 +306,20 @@ impl TopicWatcher {
 
     /// Removes the counters of deleted topics.
     fn remove_deleted(&mut self) -> Result<()> {
-        let watch = &self.shared.watch;
+        let shared = &*self.shared;
         let (commands, reader) = (&mut self.commands, &mut self.reader);
-        let forget_at = |connection: &mut Connection, unused: &mut [(Arc<Target>, String)]| {
+        let check_server = |connection: &mut Connection, unused: &mut [(Arc<Target>, String)]| {
             commands.clear();
             for (_, name) in &*unused {
-                let meta = watch.keys.topic_meta(name);
+                let meta = shared.keys.topic_meta(name);
                 resp::encode_command(commands, &[b"EXISTS", meta.as_bytes()]);
             }
-            let forget = |i: usize, exists: &[u8]| {
+            let on_reply = |i: usize, exists: &[u8]| {
                 if exists == b"0" {
-                    watch.counters.remove_topic(&unused[i].1);
+                    shared.counters.remove_topic(&unused[i].1);
                 }
             };
-            match reader.exchange(connection, commands, unused.len(), watch.timeout, forget) {
+            match reader.exchange(connection, commands, unused.len(), shared.timeout, on_reply) {
                 Err(e) if e.is_connection_reusable() => Ok(()), // Keep the counters if EXISTS is rejected.
                 result => result,
             }
@@ -335,7 +327,7 @@ impl TopicWatcher {
         self.pool.for_each_server(
             &mut self.unused,
             |(topic_target, _)| topic_target,
-            forget_at,
+            check_server,
         )
     }
 
@@ -359,13 +351,13 @@ impl TopicWatcher {
 /// Checks each topic for streams beyond its recorded partition count, and warns while there are any.
 fn find_unrecorded(
     connection: &mut Connection,
-    watch: &TopicWatchConfig,
+    shared: &Shared,
     topics: &[(Arc<WatchedTopic>, Arc<PartitionCount>)],
     commands: &mut Vec<u8>,
     reader: &mut ShortReplyReader,
 ) -> Result<()> {
     let key = |topic: &WatchedTopic, p| {
-        watch
+        shared
             .keys
             .stream(&topic.name, p, topic.settings.co_locate_partitions)
     };
@@ -379,7 +371,7 @@ fn find_unrecorded(
         connection,
         commands,
         topics.len(),
-        watch.timeout,
+        shared.timeout,
         |i, count| {
             if count != b"0" {
                 found.push(&topics[i]);
@@ -389,7 +381,7 @@ fn find_unrecorded(
     if probed.as_ref().is_err_and(|e| !e.is_connection_reusable()) {
         return probed;
     }
-    let deadline = Deadline::after(watch.timeout);
+    let deadline = Deadline::after(shared.timeout);
     for (topic, partitions) in found {
         let known = partitions.readable();
         partitions.note_streams(count_streams(
@@ -401,7 +393,7 @@ fn find_unrecorded(
     }
     for (topic, partitions) in topics {
         let (streams, recorded) = (partitions.readable(), partitions.count());
-        if streams > recorded && topic.quiet_unrecorded.lock().permit().is_some() {
+        if streams > recorded && topic.unrecorded_throttle.lock().permit().is_some() {
             log::warn!(
                 "found streams beyond the recorded partition count; consumers read them, but publishers disagree \
                  on the partition of a key (event=unrecorded_partitions topic={} recorded={recorded} \

@@ -13,25 +13,25 @@ use std::{
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use parking_lot::Mutex;
 
-use super::{
-    FailHook,
-    lane::{LOST, LaneConfig, LaneSpec, LaneSpecFactory, PAUSE, RETRIES},
-};
+use super::lane::{LOST, LaneConfig, LaneSpec, LaneSpecFactory, PAUSE, RETRIES};
 use crate::{
+    context::ConsumerSet,
     error::{Error, ErrorKind, Result},
     health::LagTracker,
     metrics::{HistogramSnapshot, LaneState, LaneStats},
     net::STOP,
     runtime::{clock, unwind},
-    streams::WeakStreams,
 };
+
+/// Called when a consumer fails under `OnError: Fail`.
+pub(super) type FailHook = Arc<dyn Fn(&Error) + Send + Sync>;
 
 /// Resources shared by all lanes.
 pub(super) struct LaneResources {
     pub(super) config: Arc<LaneConfig>,
     pub(super) on_fail: Option<FailHook>,
-    /// Weak, so that a lane does not keep the client alive.
-    pub(super) streams: WeakStreams,
+    /// The consumers to stop after a failure if there is no `on_fail` hook.
+    pub(super) consumers: Arc<ConsumerSet>,
     pub(super) specs: LaneSpecFactory,
     /// The key of the retry stream (queue modes only).
     pub(super) retries: Option<String>,

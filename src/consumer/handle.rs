@@ -1,0 +1,194 @@
+//! The public handle to a running consumer.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use super::{
+    drain::await_drained, lane::PAUSE, lane_set::LaneHandle, state::ConsumerState,
+    supervisor::Supervisor,
+};
+use crate::{
+    assignment::Ownership,
+    context::{ConsumerStatus, Context, RunningConsumer},
+    error::Result,
+    health::PartitionStatus,
+    metrics::LaneState,
+    position::Position,
+    runtime::{Deadline, fork},
+    wire::StreamId,
+};
+
+/// A handle to a running consumer.
+///
+/// Dropping it stops the consumer, which blocks for up to the shutdown timeout.
+///
+/// # Examples
+///
+/// ```no_run
+/// # use streamlane::Streams;
+/// # fn main() -> Result<(), streamlane::Error> {
+/// # let streams = Streams::connect("redis://127.0.0.1:6379")?;
+/// let consumer = streams.consumer("orders").shared(|_message| Ok(())).start()?;
+/// println!("reading partitions {:?}", consumer.owned());
+/// let report = consumer.stop();
+/// println!("stopped at {:?}", report.positions);
+/// # Ok(()) }
+/// ```
+#[must_use = "dropping it stops the consumer"]
+pub struct Consumer {
+    supervisor: Arc<Supervisor>,
+    context: Arc<Context>,
+}
+
+/// The final state of a stopped consumer.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct ShutdownReport {
+    /// The ID of the last processed message, indexed by partition.
+    pub positions: Vec<StreamId>,
+    /// Partitions whose position could not be committed. Their latest messages will be redelivered.
+    pub uncommitted: Vec<u32>,
+    /// Partitions whose handler did not return in time.
+    pub still_running: Vec<u32>,
+}
+
+impl Consumer {
+    pub(super) fn new(supervisor: Arc<Supervisor>, context: Arc<Context>) -> Self {
+        Self {
+            supervisor,
+            context,
+        }
+    }
+
+    fn state(&self) -> &ConsumerState {
+        self.supervisor.state()
+    }
+
+    /// Returns the topic name.
+    pub fn topic(&self) -> &str {
+        &self.state().topic
+    }
+
+    /// Returns the consumer name.
+    pub fn name(&self) -> &str {
+        &self.state().name
+    }
+
+    /// Stops the consumer and commits its positions.
+    ///
+    /// No new handler calls start. Running calls see `is_cancelled` and are awaited.
+    ///
+    /// Blocks for up to the shutdown timeout (default 10 s), but usually much less because blocking
+    /// reads are interrupted. It may be called repeatedly and from several threads; the timeout
+    /// counts from the first call. Inside a handler it returns immediately, and the consumer stops
+    /// when the handler returns.
+    pub fn stop(&self) -> ShutdownReport {
+        self.supervisor.signal_stop();
+        self.supervisor.wait_stopped();
+        let ConsumerState { table, lanes, .. } = self.state();
+        let still_running = lanes.partitions_where(|lane| lane.state() != LaneState::Stopped);
+        ShutdownReport {
+            positions: (0..table.len()).map(|p| table.load(p).id).collect(),
+            uncommitted: self.supervisor.uncommitted(),
+            still_running: still_running.into_iter().collect(),
+        }
+    }
+
+    /// Processes all messages currently in this instance's partitions, then calls
+    /// [`stop`](Self::stop). Partitions of live instances are left to them.
+    ///
+    /// It also waits for work that no other instance is doing: unassigned or [orphaned](Ownership::orphaned)
+    /// partitions that this instance may take, pending entries of members that are gone and, if this is the only
+    /// instance of a queue, scheduled retries. A crashed instance with another pod name counts as live until its
+    /// lease expires.
+    ///
+    /// Only [`owned`](Self::owned) partitions are drained, and a log line reports if there are
+    /// others. The partitions of a crashed instance are not reassigned until its leases expire.
+    ///
+    /// Blocks for up to `timeout`, including Redis requests, plus the time needed to stop.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Timeout`](crate::ErrorKind::Timeout) if `timeout` elapses, [`ErrorKind::Stopped`](crate::ErrorKind::Stopped) if the error
+    /// policy stopped a partition, or the error from querying the streams. The consumer is stopped
+    /// in every case.
+    pub fn drain(&self, timeout: Duration) -> Result<ShutdownReport> {
+        let outcome = await_drained(&self.context, self.state(), Deadline::after(timeout))
+            .map_err(|e| e.with_operation(format!("drain {}/{}", self.topic(), self.name())));
+
+        let stopped = self.stop();
+        outcome.map(|()| stopped)
+    }
+
+    /// Pauses all partitions, including those assigned later.
+    ///
+    /// No handler call starts until [`resume`](Self::resume). Does not wait for running calls.
+    pub fn pause(&self) {
+        self.state().lanes.pause();
+    }
+
+    /// Resumes all partitions.
+    pub fn resume(&self) {
+        self.state().lanes.resume();
+    }
+
+    /// Pauses one partition. Returns `false` if this instance has no lane for it.
+    pub fn pause_partition(&self, partition: u32) -> bool {
+        let lane = self.state().lanes.get(partition);
+        lane.map(|l| l.spec.interrupt.set(PAUSE)).is_some()
+    }
+
+    /// Resumes one partition. Returns `false` if this instance has no lane for it.
+    pub fn resume_partition(&self, partition: u32) -> bool {
+        let lane = self.state().lanes.get(partition);
+        lane.map(|l| l.spec.interrupt.clear(PAUSE)).is_some()
+    }
+
+    /// Returns the number of handler calls currently running. `MaxInFlight` limits it.
+    pub fn in_flight(&self) -> usize {
+        let in_call = |lane: &Arc<LaneHandle>| lane.spec.stats.in_call_ms().is_some();
+        self.state().lanes.partitions_where(in_call).len()
+    }
+
+    /// Returns a partition's in-memory position, or `None` if this instance has no lane for it.
+    ///
+    /// The committed position normally follows within `PersistIntervalMs`.
+    pub fn position(&self, partition: u32) -> Option<Position> {
+        let lane = self.state().lanes.get(partition)?;
+        Some(self.state().position(lane.spec.partition))
+    }
+
+    /// Returns the partitions this instance currently owns, in ascending order. They change as
+    /// instances join and leave.
+    pub fn owned(&self) -> Vec<u32> {
+        self.ownership().owned
+    }
+
+    /// Returns the partition owners as of the last lease renewal. Does not contact Redis.
+    pub fn ownership(&self) -> Ownership {
+        self.state().ownership()
+    }
+
+    /// Returns the status of each partition of this instance.
+    pub fn partitions(&self) -> Vec<PartitionStatus> {
+        self.state().partitions()
+    }
+}
+
+impl Drop for Consumer {
+    fn drop(&mut self) {
+        if self.state().target().process().is_forked() {
+            return fork::leak(Arc::clone(&self.supervisor));
+        }
+        self.stop();
+    }
+}
+
+impl fmt::Debug for Consumer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Consumer")
+            .field("topic", &self.state().topic)
+            .field("name", &self.state().name)
+            .field("partitions", &self.state().lanes.len())
+            .finish_non_exhaustive()
+    }
+}

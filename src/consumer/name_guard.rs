@@ -1,0 +1,42 @@
+//! Prevents two consumers with the same identity from running in one process.
+
+use std::collections::BTreeSet;
+
+use parking_lot::Mutex;
+
+use crate::{
+    context::Context,
+    error::{Error, ErrorKind, Result},
+    runtime::fork::PerProcess,
+};
+
+/// Reserves a consumer instance's name in this process until dropped.
+#[derive(Debug)]
+pub(super) struct NameGuard(String);
+
+/// Two consumers with the same identity would overwrite each other's positions.
+static NAMES: PerProcess<Mutex<BTreeSet<String>>> = PerProcess::new();
+
+impl NameGuard {
+    pub(super) fn acquire(context: &Context, topic: &str, consumer: &str) -> Result<Self> {
+        let (target, keys, instance) = (&context.target, &context.keys, context.instance);
+        let (endpoint, db, prefix) = (target.endpoint(), target.db(), keys.prefix());
+        let name = format!("{endpoint}/{db} {prefix} {{{topic}}} {consumer} {instance}");
+        let names = NAMES.get_or_init(Mutex::default);
+        if names.lock().insert(name.clone()) {
+            return Ok(Self(name));
+        }
+        let message = format!(
+            "consumer {consumer:?} of topic {topic:?} is already running in this process, or \
+             was stopped and its handler has not returned; stop it first, or use a distinct \
+             Consumer name (or a distinct PodName to run two instances of one consumer)"
+        );
+        Err(Error::new(ErrorKind::Config, "start", message))
+    }
+}
+
+impl Drop for NameGuard {
+    fn drop(&mut self) {
+        NAMES.get_or_init(Mutex::default).lock().remove(&self.0);
+    }
+}

@@ -1,0 +1,378 @@
+//! Consumer startup: validates settings, creates the topic and resolves start positions.
+
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+
+use super::{
+    group::{GroupContext, GroupKeys, GroupLanes, GroupStart, member_name},
+    handle::Consumer,
+    lane::{
+        BackoffFn, Classify, GroupIdentity, HandlerFactory, LaneConfig, LaneSpecFactory,
+        ReadConfig, RetryConfig, Semaphore, traced,
+    },
+    lane_set::{FailHook, LaneResources, LaneSet},
+    name_guard::NameGuard,
+    ordered::{
+        CommittedPosition, GapHook, PoisonConfig, PositionStore, Resets, StartContext, StartPoint,
+        resolve,
+    },
+    state::ConsumerState,
+    supervisor::Supervisor,
+};
+use crate::{
+    assignment::{AssignmentConfig, Assignor, ConflictConfig, InstanceSlot, Lease, StaticAssignor},
+    config::{
+        ConsumerSettings, Delivery, Instances, OnError, Persist, ReadMode, Settings, StartFrom,
+        TopicSettings,
+    },
+    context::{Context, env_var},
+    error::{Error, ErrorKind, Result},
+    message::{ArenaPool, Filter},
+    metrics::ConsumerCounters,
+    net::Connection,
+    position::PositionTable,
+    resp::ShortReplyReader,
+    runtime::{Deadline, log},
+    topic::{
+        ClientRole, CommitMode, PartitionCount, TopicRef, count_streams, ensure_topic, register,
+    },
+    wire::{LeaseHolder, StreamId, check_consumer, check_topic, client_name},
+};
+
+/// The user's callbacks, other than the handler.
+#[derive(Default)]
+pub(super) struct Hooks {
+    pub(super) classify: Option<Classify>,
+    pub(super) backoff: Option<BackoffFn>,
+    pub(super) on_lane_start: Option<Arc<dyn Fn(u32) + Send + Sync>>,
+    pub(super) on_gap: Option<GapHook>,
+    pub(super) on_fail: Option<FailHook>,
+}
+
+/// Starts a consumer. Steps that need Redis are retried while the server is not ready.
+#[expect(clippy::too_many_lines, reason = "only wires components together")]
+pub(super) fn start(
+    context: &Arc<Context>,
+    entry: &ConsumerSettings,
+    handler: HandlerFactory,
+    hooks: Hooks,
+) -> Result<Consumer> {
+    let settings = validate(&context.settings, entry)?;
+    let (topic, consumer) = (&*entry.topic, &*context.settings.name_of(&settings));
+    check_topic(topic)?;
+    check_consumer(consumer)?;
+    let name_guard = NameGuard::acquire(context, topic, consumer)?;
+    let startup = Startup {
+        context,
+        settings: &settings,
+        topic_settings: context.settings.topic(topic),
+        consumer,
+        timeout: context.settings.connect_timeout,
+    };
+    let partitions = context.watch_topic(topic, &startup.topic_settings);
+    let (retention, max_age) = (&context.retention, settings.dead_letters_max_age);
+    retention.watch_dead_letters((topic, consumer), max_age, &partitions);
+    let mut store = PositionStore::new(&context.keys, topic, consumer, context.instance);
+    let assignor = startup.assignor();
+    let is_queue = settings.delivery.is_queue();
+    let group = is_queue.then(|| startup.group(&assignor));
+    let group = group.transpose()?.map(Arc::new);
+    let target = context.topic_target(topic);
+    let (recorded, starts) = context.retry_until_ready(&target, |c| {
+        let (recorded, streams) = startup.join_topic(c, &partitions)?;
+        let starts = match &group {
+            None => startup.resolve_start_positions(c, &streams, &mut store)?,
+            Some(group) => group.create_groups(c, &streams)?,
+        };
+        Ok((recorded, starts))
+    })?;
+    partitions.update_and_notify(recorded);
+    partitions.note_streams(starts.len() as u32);
+
+    let store = store.with_assignor(&assignor);
+    let resets = Arc::new(Resets::default());
+    let counters = Arc::<ConsumerCounters>::default();
+    let read_config = ReadConfig {
+        batch_size: settings.batch_size,
+        batch_bytes: settings.batch_bytes as usize,
+        block: (settings.read_mode == ReadMode::Block).then_some(settings.block),
+        slack: settings.read_slack,
+        spin: settings.spin,
+        connect_timeout: startup.timeout,
+        max_entry_bytes: context.settings.max_message_bytes as usize,
+        filter: Filter::new(settings.filter.iter().map(String::as_str)),
+        group: group.as_ref().map(|group| group.member.clone()),
+    };
+    let config = LaneConfig {
+        fence: assignor.fence(),
+        pool: ArenaPool::new(read_config.arena_bytes()),
+        read: Arc::new(read_config),
+        read_ahead: settings.reads_ahead(),
+        idle_cap: settings.max_idle_delay,
+        persist: settings.persist,
+        on_error: settings.on_error,
+        classify: hooks.classify,
+        retry: retry_config(&settings, hooks.backoff),
+        max_deliveries: match settings.max_deliveries {
+            // Redis counts the first read even if the handler never saw the entry.
+            1 if group.is_some() => 2,
+            max => max,
+        },
+        poison: PoisonConfig::from_settings(&settings),
+        out_of_order: settings.delivery == Delivery::WorkQueue,
+        permits: settings
+            .max_in_flight
+            .map(|calls| Arc::new(Semaphore::new(calls))),
+        counters: Arc::clone(&counters),
+        factory: traced(handler, context.trace.clone()),
+        on_start: hooks.on_lane_start,
+        on_gap: hooks.on_gap,
+        trims: Arc::clone(&context.counters.trims),
+        position_ahead: settings.position_ahead,
+        target: Arc::clone(&target),
+        store: store.clone(),
+        resets: Arc::clone(&resets),
+    };
+    // The member name identifies this run of the process in CLIENT LIST.
+    let pod = group.as_ref().map_or(&*context.pod, |g| &g.member.name);
+    let flusher_name = client_name(&["streams-positions", topic, consumer, pod]);
+    let lanes = LaneSet::new(LaneResources {
+        config: Arc::new(config),
+        retries: group.as_ref().map(|group| group.keys.retries.clone()),
+        sample_interval: context.settings.sample_interval,
+        specs: LaneSpecFactory {
+            topic: topic.into(),
+            consumer: consumer.into(),
+            keys: context.keys.clone(),
+            co_located: startup.topic_settings.co_locate_partitions,
+            pod: pod.to_owned(),
+        },
+        on_fail: hooks.on_fail,
+        consumers: Arc::clone(&context.consumers),
+    });
+    let state = ConsumerState {
+        topic: topic.into(),
+        name: consumer.into(),
+        settings,
+        target,
+        partition_count: partitions,
+        table: Arc::new(PositionTable::new(starts.len() as u32)),
+        lanes,
+        group,
+        assignor,
+        counters,
+    };
+    let supervisor = Supervisor::new(state, resets, starts, name_guard);
+    // If a thread fails to start, dropping the handle stops the others.
+    let handle = Consumer::new(Arc::clone(&supervisor), Arc::clone(context));
+    supervisor.start(context, store, flusher_name)?;
+    Ok(handle)
+}
+
+/// The inputs of the startup steps.
+struct Startup<'a> {
+    context: &'a Context,
+    settings: &'a ConsumerSettings,
+    topic_settings: TopicSettings,
+    consumer: &'a str,
+    /// The timeout of each step.
+    timeout: Duration,
+}
+
+impl Startup<'_> {
+    /// Creates the topic if needed and registers the consumer. Returns the recorded partition count
+    /// and the keys of all streams, which may be more.
+    fn join_topic(
+        &self,
+        c: &mut Connection,
+        partitions: &PartitionCount,
+    ) -> Result<(u32, Vec<Box<[u8]>>)> {
+        let (keys, settings, name) = (&self.context.keys, self.settings, &self.settings.topic);
+        let deadline = || Deadline::after(self.timeout);
+        let topic = TopicRef {
+            keys,
+            name,
+            settings: &self.topic_settings,
+        };
+        let mut streams = ensure_topic(c, topic, ClientRole::Consumer(self.consumer), deadline())?;
+        let recorded = streams.len() as u32;
+        let key = |p| keys.stream(name, p, self.topic_settings.co_locate_partitions);
+        let readable = count_streams(c, key, recorded, deadline())?;
+        streams.extend((recorded..readable).map(|p| key(p).into_bytes().into()));
+        let buffers = (&mut Vec::new(), &mut ShortReplyReader::default());
+        let count = streams.len() as u32;
+        partitions.limits.refresh(c, count, buffers, deadline())?;
+        partitions.register(c, name, deadline())?;
+        let commit_mode =
+            CommitMode::from_settings(settings.delivery, settings.persist, settings.ack_delete);
+        register(c, keys, (name, self.consumer), commit_mode, self.timeout)?;
+        Ok((recorded, streams))
+    }
+
+    /// Creates the consumer's partition assignment strategy.
+    fn assignor(&self) -> Assignor {
+        let (context, c, consumer) = (self.context, self.settings, self.consumer);
+        let topic = &c.topic;
+        let config = AssignmentConfig {
+            topic: topic.as_str().into(),
+            consumer: consumer.into(),
+            target: context.topic_target(topic),
+            client_name: client_name(&["streams-leases", topic, consumer, &context.pod]),
+            connect_timeout: self.timeout,
+            owners_key: context.keys.ownership(topic, consumer),
+            expiries_key: context.keys.expiries(topic, consumer),
+            ttl: c.effective_lease_ttl(),
+            renew: c.effective_lease_renew(),
+            max_partitions: c.max_partitions,
+            modulo: c.partition_modulo,
+            remainder: c.partition_remainder,
+            shutdown_timeout: c.shutdown_timeout,
+        };
+        let claimant = LeaseHolder::new(context.instance, &context.pod);
+        if c.instances == Instances::Lease {
+            return Assignor::Lease(Arc::new(Lease::new(config, claimant)));
+        }
+        let (count, index) = (c.instances_count, c.instances_index);
+        let (slot, notices) =
+            InstanceSlot::resolve(count, index, |name| env_var(&context.settings, name));
+        for (level, message) in notices {
+            log::log!(
+                level,
+                "{message} (event=static_instance_config topic={topic} consumer={consumer})"
+            );
+        }
+        let contention = ConflictConfig {
+            grace: c.contested_grace,
+            recheck: c.contested_recheck,
+        };
+        Assignor::Static(Arc::new(StaticAssignor::new(
+            config, slot, contention, claimant,
+        )))
+    }
+
+    /// Creates the consumer group state for a queue consumer.
+    fn group(&self, assignor: &Assignor) -> Result<GroupContext> {
+        let (context, c, consumer) = (self.context, self.settings, self.consumer);
+        if !self.topic_settings.co_locate_partitions {
+            let message = format!(
+                "Delivery {:?} requires co-located partitions; set CoLocatePartitions of \
+                 topic {:?} to true",
+                c.delivery, c.topic
+            );
+            return Err(Error::new(ErrorKind::Config, "start", message));
+        }
+        let lease = assignor.lease().ok_or_else(|| {
+            Error::new(
+                ErrorKind::Config,
+                "start",
+                "queue delivery requires Instances:Mode Lease",
+            )
+        })?;
+        let member = GroupIdentity {
+            group: consumer.into(),
+            name: member_name(lease.claimant()).into(),
+        };
+        let from = match c.start_from {
+            StartFrom::Stored => c.start_from_when_missing,
+            from => from,
+        };
+        let group_start = match (from, c.start_from_date) {
+            (StartFrom::Now, _) => GroupStart::Tail,
+            (StartFrom::Date, Some(date)) => {
+                GroupStart::After(StreamId::starting_at(date).before())
+            }
+            _ => GroupStart::After(StreamId::MIN),
+        };
+        Ok(GroupContext {
+            member,
+            lease: (c.delivery == Delivery::LeasedQueue).then(|| Arc::clone(lease)),
+            start: group_start,
+            ack_delete: c.ack_delete,
+            deletes_on_ack: false.into(),
+            ack_interval: c.persist_interval,
+            keys: GroupKeys::new(&context.keys, &c.topic, consumer),
+            lanes: GroupLanes::default(),
+            checkpoints: Mutex::default(),
+            missed: Mutex::default(),
+            topic: c.topic.as_str().into(),
+            key_names: context.keys.clone(),
+            timeout: self.timeout,
+            trims: Arc::clone(&context.counters.trims),
+        })
+    }
+
+    fn resolve_start_positions(
+        &self,
+        c: &mut Connection,
+        streams: &[Box<[u8]>],
+        store: &mut PositionStore,
+    ) -> Result<Vec<CommittedPosition>> {
+        let Context { keys, instance, .. } = self.context;
+        let (settings, consumer) = (self.settings, self.consumer);
+        let (name, timeout) = (&settings.topic, self.timeout);
+        let context = StartContext {
+            streams,
+            ownership: &keys.ownership(name, consumer),
+            expiries: &keys.expiries(name, consumer),
+            instance: *instance,
+            on_trimmed: &|p, count| {
+                let trims = &self.context.counters.trims;
+                trims.report_trimmed_before_start((name, p, consumer), count);
+            },
+            timeout,
+        };
+        let point = StartPoint {
+            from: settings.start_from,
+            when_missing: settings.start_from_when_missing,
+            date: settings.start_from_date,
+        };
+        let persisted = settings.persist != Persist::None;
+        resolve(c, &context, point, persisted.then_some(store))
+    }
+}
+
+/// Validates a consumer's settings with the same rules as a settings file.
+fn validate(all: &Settings, entry: &ConsumerSettings) -> Result<ConsumerSettings> {
+    let mut one = all.clone();
+    one.consumers = vec![entry.clone()];
+    one.check().map_err(|e| {
+        let name = format!("consumer {}/{}", entry.topic, all.name_of(entry));
+        let message = e.message().replace("Streams:Consumers[0]", &name);
+        e.with_message(message)
+    })?;
+    let mut entry = entry.clone();
+    // Warnings about configured consumers were logged when the settings were opened.
+    let logged = all.check().unwrap_or_default();
+    for warning in entry.clear_ignored().iter().filter(|w| !logged.contains(w)) {
+        log::warn!("{warning}");
+    }
+    Ok(entry)
+}
+
+/// Extracts the retry and dead-letter configuration.
+fn retry_config(settings: &ConsumerSettings, backoff: Option<BackoffFn>) -> RetryConfig {
+    let s = settings;
+    let (attempts, base, max, jitter) = match settings.on_error {
+        OnError::Retry => (
+            s.retry_attempts,
+            s.retry_backoff_base,
+            s.retry_backoff_max,
+            s.retry_jitter,
+        ),
+        _ => (
+            s.dead_letter_attempts,
+            s.dead_letter_backoff_base,
+            s.dead_letter_backoff_max,
+            s.dead_letter_jitter,
+        ),
+    };
+    RetryConfig {
+        attempts,
+        base,
+        max,
+        jitter,
+        backoff,
+        retention: (settings.dead_letters_max_len, settings.dead_letters_max_age),
+    }
+}

@@ -1,0 +1,213 @@
+//! The parts of a running consumer, and the status reports derived from them.
+
+use std::{
+    fmt,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use super::{
+    group::GroupContext,
+    lane::{PAUSE, RETRIES},
+    lane_set::{LaneHandle, LaneSet},
+};
+use crate::{
+    assignment::{Assignor, Ownership},
+    config::{ConsumerSettings, Delivery},
+    context::ConsumerStatus,
+    health::{PartitionStatus, SampleTarget},
+    metrics::{ConsumerCounters, ConsumerSnapshot, LaneSnapshot, LaneState},
+    net::Target,
+    position::{Position, PositionTable},
+    runtime::log,
+    topic::PartitionCount,
+};
+
+/// The parts that a consumer's threads and its handle share. Each part synchronizes itself.
+pub(super) struct ConsumerState {
+    pub(super) topic: Arc<str>,
+    pub(super) name: Arc<str>,
+    pub(super) settings: ConsumerSettings,
+    /// The server that stores the topic.
+    pub(super) target: Arc<Target>,
+    pub(super) partition_count: Arc<PartitionCount>,
+    /// Positions of the partitions known to this consumer.
+    pub(super) table: Arc<PositionTable>,
+    pub(super) lanes: LaneSet,
+    /// Consumer group state (queue modes only).
+    pub(super) group: Option<Arc<GroupContext>>,
+    pub(super) assignor: Assignor,
+    pub(super) counters: Arc<ConsumerCounters>,
+}
+
+impl ConsumerState {
+    /// In a work queue, every instance reads every partition, and the lease only records membership.
+    pub(super) fn is_work_queue(&self) -> bool {
+        self.settings.delivery == Delivery::WorkQueue
+    }
+
+    /// Returns whether the settings allow this instance to own a partition.
+    pub(super) fn is_eligible(&self, partition: u32) -> bool {
+        partition % self.settings.partition_modulo.max(1) == self.settings.partition_remainder
+    }
+
+    pub(super) fn is_stalled(&self, lane: &LaneHandle) -> bool {
+        let limit = self.settings.stalled.as_millis() as u64;
+        limit > 0 && lane.spec.stats.in_call_ms().is_some_and(|ms| ms > limit)
+    }
+
+    /// Returns the in-memory position, or the default in the queue modes.
+    pub(super) fn position(&self, partition: u32) -> Position {
+        match &self.group {
+            None => self.table.load(partition),
+            Some(_) => Position::default(),
+        }
+    }
+
+    pub(super) fn status(&self, lane: &LaneHandle) -> PartitionStatus {
+        let spec = &lane.spec;
+        let (stats, epoch) = (&spec.stats, self.assignor.epoch());
+        // A lane in a blocking read only sees the pause when the read returns.
+        let paused = spec.interrupt.bits() & PAUSE != 0 && stats.state() == LaneState::Running;
+        let mut status = PartitionStatus {
+            partition: spec.partition,
+            state: if paused {
+                LaneState::Paused
+            } else {
+                stats.state()
+            },
+            reason: stats.reason(),
+            in_state: Duration::from_millis(stats.in_state_ms()),
+            stopped_by_conflict: stats.state() == LaneState::Stopped
+                && lane.yield_reason().is_some(),
+            position: self.position(spec.partition),
+            handled: stats.handled.load(Relaxed),
+            skipped: stats.skipped.load(Relaxed),
+            dead_lettered: stats.dead_lettered.load(Relaxed),
+            dead_letters_trimmed: stats.dead_letters_evicted.load(Relaxed),
+            retried: stats.retried.load(Relaxed),
+            late: stats.late_acks.load(Relaxed),
+            pending: self.group.as_ref().and_then(|g| g.pending(spec.partition)),
+            failures: stats.failures.load(Relaxed),
+            filtered: stats.filtered.load(Relaxed),
+            connects: stats.connects.load(Relaxed),
+            gaps: stats.gaps.load(Relaxed),
+            lost: stats.lost.load(Relaxed),
+            unknown_gaps: stats.unsized_gaps.load(Relaxed),
+            since_gap: stats.since_gap_ms().map(Duration::from_millis),
+            handler_elapsed: stats.in_call_ms().map(Duration::from_millis),
+            attempt: stats.attempt(),
+            ..PartitionStatus::for_consumer(&self.topic, &self.name, epoch, &self.settings)
+        };
+        if spec.partition == RETRIES {
+            status.unhealthy_behind = Duration::ZERO; // All instances share the retry stream.
+        }
+        if self.group.is_none() && self.table.uncommitted(spec.partition).is_some() {
+            status
+                .commit_error
+                .clone_from(&self.counters.commit_error.lock());
+        }
+        lane.lag.fill_status(stats, &mut status);
+        if status.state == LaneState::Running {
+            // Exclude time in which the lane could not advance, such as a pause.
+            status.behind_for = status.behind_for.map(|t| t.min(status.in_state));
+        }
+        status
+    }
+}
+
+impl ConsumerStatus for ConsumerState {
+    fn target(&self) -> &Arc<Target> {
+        &self.target
+    }
+
+    fn is_started(&self) -> bool {
+        let failed = |lane: &Arc<LaneHandle>| !lane.spec.stats.reason().is_empty();
+        self.lanes.resources().is_some() || self.lanes.all().iter().any(failed)
+    }
+
+    fn ownership(&self) -> Ownership {
+        let mut ownership = self.assignor.mailbox().ownership();
+        if self.is_work_queue() {
+            ownership.owned = (0..self.table.len()).collect(); // Every member reads every partition.
+        }
+        ownership
+    }
+
+    fn partitions(&self) -> Vec<PartitionStatus> {
+        self.lanes.all().iter().map(|l| self.status(l)).collect()
+    }
+
+    fn metrics(&self) -> ConsumerSnapshot {
+        let lanes = self.lanes.all();
+        let ownership = self.ownership();
+        let totals = self.lanes.totals();
+        let eligible = (0..self.table.len()).filter(|p| self.is_eligible(*p));
+        ConsumerSnapshot {
+            is_queue: self.group.is_some(),
+            lanes: lanes
+                .iter()
+                .map(|lane| LaneSnapshot {
+                    status: self.status(lane),
+                    acked: lane.spec.stats.acked.load(Relaxed),
+                    payload_missing: lane.spec.stats.payload_missing.load(Relaxed),
+                })
+                .collect(),
+            owned: ownership.owned.len(),
+            unowned: ownership.unowned().len(),
+            contested: ownership.contested.len(),
+            eligible: eligible.count() as u64,
+            max_partitions: self.settings.max_partitions,
+            max_in_flight: self.settings.max_in_flight,
+            filtered: totals.filtered,
+            durations: totals.durations,
+            sizes: totals.sizes,
+            errors: self.counters.errors.snapshot(),
+            flush_failures: self.counters.flush_failures.load(Relaxed),
+            permit_waits: self.counters.permit_wait.snapshot(),
+            dead_letters: lanes.iter().find_map(|lane| lane.lag.dead_letters()),
+            topic: self.topic.clone(),
+            name: self.name.clone(),
+        }
+    }
+
+    fn sample(&self) -> Vec<SampleTarget> {
+        let resources = self.lanes.resources();
+        let mut dead_letter_key = resources.map(|r| r.config.store.dead_letters_key().into());
+        let mut targets = Vec::new();
+        for lane in self.lanes.all() {
+            let spec = &lane.spec;
+            let is_stalled = self.is_stalled(&lane);
+            if !lane.stalled.swap(is_stalled, Relaxed) && is_stalled {
+                log::error!(
+                    "handler has not returned for {} s (StalledSeconds) and blocks its \
+                     partition (event=handler_stalled {spec})",
+                    self.settings.stalled.as_secs()
+                );
+            }
+            let (partition, position) = (spec.partition, self.position(spec.partition));
+            let dead_lettered = spec.stats.dead_lettered.load(Relaxed);
+            lane.lag.record_progress(position, dead_lettered);
+            let group = self.group.clone();
+            targets.push(SampleTarget {
+                dead_letters: dead_letter_key.take(),
+                topic: Arc::clone(&self.topic),
+                consumer: Arc::clone(&self.name),
+                partition,
+                key: spec.key.clone(),
+                node: Arc::clone(&self.target),
+                on_pending: group.map(|g| Box::new(move |n| g.set_pending(partition, n)) as _),
+                position,
+                stats: Arc::clone(&spec.stats),
+                lag_tracker: Arc::clone(&lane.lag),
+            });
+        }
+        targets
+    }
+}
+
+impl fmt::Display for ConsumerState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "topic={} consumer={}", self.topic, self.name)
+    }
+}

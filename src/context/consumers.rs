@@ -1,0 +1,141 @@
+//! The consumers that one client has started, and their common shutdown signal.
+
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+
+use crate::{
+    assignment::Ownership,
+    error::{Error, Result},
+    health::{PartitionStatus, SampleTarget, ThreadStatus},
+    metrics::ConsumerSnapshot,
+    net::{Connection, Target},
+    runtime::{clock, fork::Condvar, log},
+};
+
+/// Controls the threads of a started consumer.
+pub(crate) trait RunningConsumer: Send + Sync {
+    fn status(&self) -> &dyn ConsumerStatus;
+    /// Returns the liveness of each thread.
+    fn liveness(&self) -> Vec<ThreadStatus>;
+    fn has_new_partitions(&self) -> bool;
+    /// Adds the topic's new partitions, which are read from the beginning. Blocks for a few round
+    /// trips. The caller should retry after an error.
+    fn add_partitions(
+        self: Arc<Self>,
+        connection: &mut Connection,
+        timeout: Duration,
+    ) -> Result<()>;
+    /// Signals all threads to stop. Does not block.
+    fn signal_stop(&self);
+    /// Waits for the signalled threads for the rest of the shutdown timeout. Does not wait if called
+    /// from one of those threads.
+    fn wait_stopped(&self);
+}
+
+/// Reports a consumer's state from memory, without I/O.
+pub(crate) trait ConsumerStatus {
+    /// Returns the server that stores the topic.
+    fn target(&self) -> &Arc<Target>;
+    /// Returns `false` after a requested stop. A consumer stopped by its error policy still counts
+    /// as started.
+    fn is_started(&self) -> bool;
+    /// Returns the partition owners as of the last lease renewal.
+    fn ownership(&self) -> Ownership;
+    fn partitions(&self) -> Vec<PartitionStatus>;
+    fn metrics(&self) -> ConsumerSnapshot;
+    /// Records each lane's progress, logs stalled handlers and returns the streams that the lag
+    /// sampler should query.
+    fn sample(&self) -> Vec<SampleTarget>;
+}
+
+/// All started consumers that may still be running. Does not keep them alive.
+pub(crate) struct ConsumerSet {
+    consumers: Mutex<Vec<Weak<dyn RunningConsumer>>>,
+    shutdown: Mutex<ShutdownState>,
+    shutdown_changed: Condvar,
+}
+
+#[derive(Default)]
+struct ShutdownState {
+    stopped: bool,
+    error: Option<Error>,
+}
+
+impl ConsumerSet {
+    pub(super) fn new() -> Self {
+        Self {
+            consumers: Mutex::default(),
+            shutdown: Mutex::default(),
+            shutdown_changed: Condvar::new(),
+        }
+    }
+
+    pub(super) fn add(&self, consumer: Weak<dyn RunningConsumer>) {
+        let mut consumers = self.consumers.lock();
+        consumers.retain(|c| c.strong_count() > 0);
+        consumers.push(consumer);
+    }
+
+    pub(crate) fn all(&self) -> Vec<Arc<dyn RunningConsumer>> {
+        let mut all = Vec::new();
+        self.collect_into(&mut all);
+        all
+    }
+
+    /// Like [`all`](Self::all), but reuses a buffer.
+    pub(super) fn collect_into(&self, all: &mut Vec<Arc<dyn RunningConsumer>>) {
+        all.extend(self.consumers.lock().iter().filter_map(Weak::upgrade));
+    }
+
+    /// Stops all consumers, then unblocks [`wait`](Self::wait).
+    pub(crate) fn stop(&self) {
+        self.stop_all();
+        self.shutdown.lock().stopped = true;
+        self.shutdown_changed.notify_all();
+    }
+
+    /// Signals all consumers to stop and records `error`. Runs on a lane, so it must not block.
+    pub(crate) fn fail(&self, error: Error) {
+        log::error!("stopping all consumers: {error} (event=consumers_stopping)");
+        self.all().iter().for_each(|c| c.signal_stop());
+        let mut shutdown = self.shutdown.lock();
+        shutdown.stopped = true;
+        shutdown.error.get_or_insert(error);
+        self.shutdown_changed.notify_all();
+    }
+
+    /// Blocks until [`stop`](Self::stop) or [`fail`](Self::fail), then waits for the consumers.
+    pub(crate) fn wait(&self) -> Result<()> {
+        let mut shutdown = self.shutdown.lock();
+        while !shutdown.stopped {
+            self.shutdown_changed.wait(&mut shutdown);
+        }
+        let error = shutdown.error.as_ref().map(Error::duplicate);
+        drop(shutdown);
+        self.stop_all();
+        error.map_or(Ok(()), Err)
+    }
+
+    /// Sleeps for `time`. Returns `true` early if the client is stopped.
+    pub(super) fn stopped_within(&self, time: Duration) -> bool {
+        let (until, changed) = (clock::now() + time, &self.shutdown_changed);
+        let mut shutdown = self.shutdown.lock();
+        while !shutdown.stopped && !changed.wait_until(&mut shutdown, until).timed_out() {}
+        shutdown.stopped
+    }
+
+    fn stop_all(&self) {
+        let running = self.all();
+        // Signal all consumers first so that they shut down in parallel.
+        for consumer in &running {
+            consumer.signal_stop();
+        }
+        for consumer in &running {
+            consumer.wait_stopped();
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! The services that all publishers and consumers of one client share.
+//!
+//! - `consumers`: the started consumers and the shutdown signal.
+//! - `topic_watcher`: the thread that detects new partitions and changed retention limits.
+//! - `counters`: per-topic metrics.
+//! - `durability_check`: startup warnings about the server's configuration.
+
+mod consumers;
+mod counters;
+mod durability_check;
+mod topic_watcher;
+
+use std::{env, sync::Arc, time::Duration};
+
+pub(crate) use self::consumers::{ConsumerSet, ConsumerStatus, RunningConsumer};
+use self::{counters::TopicCounters, topic_watcher::TopicWatcher};
+use crate::{
+    config::{Settings, TopicSettings},
+    delay::SchedulerHandle,
+    error::{Error, ErrorKind, Result},
+    health::Sampler,
+    net::{Connection, Target},
+    retention::Retention,
+    runtime::{clock, jittered, log},
+    topic::PartitionCount,
+    trace::Tracing,
+    wire::{InstanceId, Keys, client_name, pod_name, slot_of},
+};
+
+/// Delay between startup attempts.
+const START_RETRY: Duration = Duration::from_millis(250);
+
+/// The settings, identity and background services of one client. Each service starts its thread on
+/// first use.
+pub(crate) struct Context {
+    pub(crate) settings: Settings,
+    pub(crate) target: Arc<Target>,
+    pub(crate) keys: Keys,
+    pub(crate) instance: InstanceId,
+    pub(crate) pod: String,
+    pub(crate) consumers: Arc<ConsumerSet>,
+    pub(crate) topics: TopicWatcher,
+    sampler: Sampler,
+    pub(crate) delays: Arc<SchedulerHandle>,
+    pub(crate) retention: Retention,
+    pub(crate) counters: TopicCounters,
+    pub(crate) trace: Tracing,
+}
+
+impl Context {
+    /// Validates the settings and checks the server.
+    pub(crate) fn open(mut settings: Settings) -> Result<Self> {
+        let (warnings, target) = match (settings.check(), target_of(&settings)) {
+            (Ok(warnings), Ok(target)) => (warnings, target),
+            (Err(e), Ok(_)) | (Ok(_), Err(e)) => return Err(e),
+            (Err(e), Err(address)) => {
+                let both = format!("{}\n{}", e.message(), address.message());
+                return Err(e.with_message(both));
+            }
+        };
+        settings.apply_connect_timeout(target.connect_timeout());
+        let lookup = |name: &str| env_var(&settings, name);
+        let (keys, pod) = (Keys::with_prefix(&settings.key_prefix)?, pod_name(lookup));
+        let target = target.for_slot(slot_of(keys.topics().as_bytes()));
+        let consumers = Arc::new(ConsumerSet::new());
+        let counters = TopicCounters::default();
+        let delays = SchedulerHandle::new(crate::delay::SchedulerConfig {
+            target: Arc::clone(&target),
+            keys: keys.clone(),
+            client_name: client_name(&["streams-delays", &pod]),
+            timeout: settings.connect_timeout,
+            counts: Arc::clone(&counters.published),
+        });
+        let context = Self {
+            retention: Retention::new(crate::retention::RetentionConfig {
+                target: Arc::clone(&target),
+                keys: keys.clone(),
+                client_name: client_name(&["streams-retention", &pod]),
+                token: delays.token().to_owned(),
+                timeout: settings.connect_timeout,
+                counts: Arc::clone(&counters.trims),
+                dead_letters: Arc::clone(&counters.dead_letters),
+            }),
+            delays: Arc::new(delays),
+            topics: TopicWatcher::new(&settings, &target, &keys, &pod, &consumers, &counters),
+            counters,
+            sampler: Sampler::new(&settings, &pod),
+            keys,
+            instance: InstanceId::from_env(lookup),
+            pod,
+            target,
+            consumers,
+            trace: Tracing::default(),
+            settings,
+        };
+        for w in warnings {
+            log::warn!("{w} (event=questionable_setting)");
+        }
+        log::info!(
+            "streamlane {}: {}",
+            env!("CARGO_PKG_VERSION"),
+            context.settings.summary()
+        );
+
+        if context.target.wait_for_server() {
+            match context.dial(&context.target, "streams", Duration::MAX) {
+                Ok(mut c) => durability_check::check_server(&mut c),
+                Err(e) if e.is_retryable() => {
+                    log::warn!(
+                        "cannot connect, starting anyway because abortConnect=false: {e} \
+                     (event=started_disconnected)"
+                    );
+                }
+                Err(e) => return Err(e),
+            }
+        } else {
+            context.retry_until_ready(&context.target, |c| {
+                durability_check::check_server(c);
+                Ok(())
+            })?;
+        }
+        Ok(context)
+    }
+
+    /// Starts the background services for a topic. They run for as long as the result exists.
+    pub(crate) fn watch_topic(&self, topic: &str, settings: &TopicSettings) -> Arc<PartitionCount> {
+        let partitions = self.topics.watch(topic, settings);
+        self.delays.watch(topic, settings, &partitions);
+        self.retention.watch(topic, settings, &partitions);
+        partitions
+    }
+
+    /// Includes a consumer in topic growth, lag sampling, health checks and shutdown.
+    pub(crate) fn register<C: RunningConsumer + 'static>(&self, consumer: &Arc<C>) {
+        self.consumers.add(Arc::<C>::downgrade(consumer));
+        let consumers = Arc::clone(&self.consumers);
+        self.sampler.start(move || {
+            let consumers = consumers.all();
+            consumers.iter().flat_map(|c| c.status().sample()).collect()
+        });
+    }
+
+    /// Returns the server that stores `topic`.
+    pub(crate) fn topic_target(&self, topic: &str) -> Arc<Target> {
+        self.target.for_slot(self.keys.slot(topic))
+    }
+
+    /// Connects within `timeout` or `ConnectTimeoutMs`, whichever is shorter.
+    pub(crate) fn dial(
+        &self,
+        target: &Target,
+        role: &str,
+        timeout: Duration,
+    ) -> Result<Connection> {
+        let name = client_name(&[role, &self.pod]);
+        Connection::dial(
+            target,
+            &name,
+            None,
+            timeout.min(self.settings.connect_timeout),
+        )
+    }
+
+    /// Runs `f`, retrying for up to `StartTimeoutMs` while the server is not ready.
+    pub(crate) fn retry_until_ready<T>(
+        &self,
+        topic_target: &Target,
+        mut f: impl FnMut(&mut Connection) -> Result<T>,
+    ) -> Result<T> {
+        let settings = &self.settings;
+        let until = clock::now() + settings.start_timeout;
+        let mut logged = false;
+        loop {
+            let e = match self
+                .dial(topic_target, "streams-admin", Duration::MAX)
+                .and_then(|mut c| f(&mut c))
+            {
+                Ok(done) => return Ok(done),
+                Err(e) => e,
+            };
+            let should_wait = self.target.wait_for_server() || e.server_error_kind().is_some();
+            if !(e.is_retryable() && should_wait) || clock::now() >= until {
+                return Err(e);
+            }
+            if !std::mem::replace(&mut logged, true) {
+                log::warn!(
+                    "server is not ready, waiting: {e} (event=server_not_ready timeout={:?})",
+                    settings.start_timeout
+                );
+            }
+            if self.consumers.stopped_within(jittered(START_RETRY)) {
+                let message = format!("stopped while waiting for the server: {e}");
+                return Err(Error::new(ErrorKind::Stopped, "start", message));
+            }
+        }
+    }
+}
+
+fn target_of(settings: &Settings) -> Result<Target> {
+    let Some(text) = &settings.connection_string else {
+        return Err(Error::config(
+            "Streams:ConnectionString: no server is configured; use redis://host:6379 or \
+             host:port,password=…",
+        ));
+    };
+    let mut target = Target::parse(text.reveal())?;
+    if let Some(name) = &settings.username {
+        target = target.with_username(name);
+    }
+    if let Some(password) = &settings.password {
+        target = target.with_password(crate::net::SecretBytes::new(password.reveal().as_bytes()));
+    }
+    if let Some(db) = settings.database {
+        target = target.with_db(db);
+    }
+    Ok(target)
+}
+
+/// Reads an environment variable. The `PodName` setting overrides `POD_NAME`.
+pub(crate) fn env_var(settings: &Settings, name: &str) -> Option<String> {
+    let named = settings.pod_name.clone().filter(|_| name == "POD_NAME");
+    named.or_else(|| env::var(name).ok())
+}
